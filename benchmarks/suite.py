@@ -26,6 +26,7 @@ BENCHMARKS = {
     "idle": "memory, CPU and wake-ups of an idle agent",
     "idle_beside": "wake-ups of an idle agent beside a kubelet, and of an idle accountant",
     "queue_rules": "queue rules and accounting (CPU time)",
+    "queue_cycle": "one cycle of the scheduler in a full cluster (CPU time)",
     "accountant": "the queue accountant as a process",
     "list_pods": "memory of an accountant that starts beside many pods",
 }

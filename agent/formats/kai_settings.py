@@ -76,6 +76,7 @@ _FLAGS: Mapping[str, tuple[str, _Read]] = {  # of the scheduler, with the names 
     "gpu-worker-node-label-key": ("gpu-worker-node-label-key", str),
     "full-hierarchy-fairness": ("full-hierarchy-fairness", _boolean),
     "allow-consolidating-reclaim": ("allow-consolidating-reclaim", _boolean),
+    "use-scheduling-signatures": ("use-scheduling-signatures", _boolean),
     "deferred-resize-preemption": ("deferred-resize-preemption", _boolean),
     "max-consolidation-preemptees": ("max-consolidation-preemptees", _number),
     "default-staleness-grace-period": ("default-staleness-grace-period", duration),
@@ -109,6 +110,8 @@ def decode_shard(name: str, spec: Field) -> Shard:
     settings |= {_FLAGS[key][0]: value for key, value in found.items()}
     if (actions := _actions(spec)) != ACTIONS:
         settings["actions"] = actions
+    if spread := _spread(spec):
+        settings["placementStrategy"] = spread
     if off := frozenset(key for key, each in spec.get("plugins").entries(_MAX_ENTRIES) if _is_off(each)):
         settings["plugins"] = off
     if spec.get("usageDBConfig").present:
@@ -167,12 +170,15 @@ def _is_off(entry: Field) -> bool:
     return entry.get("enabled").boolean() is False
 
 
+def _spread(spec: Field) -> tuple[str, ...]:
+    """The resources by which pods are spread over nodes instead of packed."""
+    return tuple(name for name in ("cpu", "gpu") if spec.get("placementStrategy").get(name).text(_MAX_TEXT) == "spread")
+
+
 def _actions(spec: Field) -> Sequence[str]:
     """In the order in which the scheduler runs them. Placement that spreads pods leaves consolidation out."""
     priorities = {name: 100 * (len(ACTIONS) - number) for number, name in enumerate(ACTIONS)}
-    placement = spec.get("placementStrategy")
-    spreads = "spread" in (placement.get("gpu").text(_MAX_TEXT), placement.get("cpu").text(_MAX_TEXT))
-    off = {"consolidation"} if spreads else set[str]()
+    off = {"consolidation"} if _spread(spec) else set[str]()
     for name, entry in spec.get("actions").entries(_MAX_ENTRIES):
         if (enabled := entry.get("enabled").boolean()) is not None:
             (off.discard if enabled else off.add)(name)

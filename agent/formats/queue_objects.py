@@ -441,6 +441,7 @@ def decode_pod_group(document: Mapping[str, object]) -> PodGroup:
             started=_moment(annotations.get(_LAST_START, "")),
             topology=spec.get("topologyConstraint").get("topology").text(_MAX_TEXT),
             topology_level=spec.get("topologyConstraint").get("requiredTopologyLevel").text(_MAX_TEXT),
+            preferred_level=spec.get("topologyConstraint").get("preferredTopologyLevel").text(_MAX_TEXT),
             subgroups=subgroups,
             min_subgroups=spec.get("minSubGroup").integer(),
             min_non_preemptible=spec.get("minNonPreemptible").integer(),
@@ -471,6 +472,7 @@ def _subgroup(field: Field) -> Subgroup:
         field.get("minNonPreemptible").integer(),
         field.get("topologyConstraint").get("topology").text(_MAX_TEXT),
         field.get("topologyConstraint").get("requiredTopologyLevel").text(_MAX_TEXT),
+        field.get("topologyConstraint").get("preferredTopologyLevel").text(_MAX_TEXT),
     )
 
 

@@ -117,6 +117,7 @@ class Subgroup:
     min_non_preemptible: int | None = None  # pods or parts that are not preemptible where the group is semi-preemptible
     topology: str = ""  # its topology; "": the group's
     topology_level: str = ""  # the level of it in which all of its pods need one domain: a node label, or its alias
+    preferred_level: str = ""  # the same, as far as there is room
 
 
 @dataclass(frozen=True, slots=True)
@@ -151,6 +152,7 @@ class PodGroup:
     stale_since: float | None = None  # Unix time since which fewer pods run than it needs
     stale_seconds: float | None = None  # how long that may be so before it is evicted; negative: for ever
     labels: Mapping[str, str] = field(default_factory=dict)
+    preferred_level: str = ""  # as of a subgroup
 
 
 @dataclass(frozen=True, slots=True)

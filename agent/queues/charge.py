@@ -6,7 +6,7 @@ Only the rules use floats in the scheduler's units. A change costs as much as th
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, MutableMapping, Sequence
 from dataclasses import dataclass, replace
 from operator import add, sub
 from typing import NamedTuple
@@ -323,7 +323,7 @@ def quantities_of(resources: ResourceList) -> ResourceQuantities:
 
 
 def charge_shares(
-    shares: dict[str, QueueShare], queue: str, amounts: ResourceQuantities, fixed: ResourceQuantities = ZERO
+    shares: MutableMapping[str, QueueShare], queue: str, amounts: ResourceQuantities, fixed: ResourceQuantities = ZERO
 ) -> None:
     """Charge a queue and its ancestors; negative amounts take away. fixed: the part of work that cannot be preempted."""
     for share in ancestry(shares, queue):

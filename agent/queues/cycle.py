@@ -4,7 +4,8 @@
 2. Whose turn it is: `agent.queues.turns`. A job that cannot start is put aside until the next action.
 3. Which pods come next: all that the minimum lacks, else one. Limits, quota, fair share and room are asked for these alone.
 4. What each action may do: start pods in free room; move running pods to make room (consolidate); take pods of other queues
-   (reclaim); take pods of lower priority in the same queue (preempt). The last three serve each job once.
+   (reclaim); take pods of lower priority in the same queue (preempt). The last three serve each job once, and find
+   their victims in `agent.queues.victims`. Evicted pods wait again from the next cycle on.
 
 Source: KAI-Scheduler pkg/scheduler/actions.
 """
@@ -18,14 +19,23 @@ from enum import StrEnum
 from agent.model.queue import ZERO, QueueShares, ResourceQuantities
 from agent.queues.capacity import explained, job_over_capacity
 from agent.queues.charge import charge_shares
-from agent.queues.consolidation import make_room, moved_pod
 from agent.queues.deferred_resize import growing, make_room_for
-from agent.queues.gang import beyond_minimum, place
+from agent.queues.fair_share import divide_cluster
+from agent.queues.gang import is_met, place
 from agent.queues.jobs import Job
 from agent.queues.options import QueueOptions
-from agent.queues.quantities import minus, plus, summed
-from agent.queues.reasons import hindrance, is_bounded, no_room, why_first, why_no_reclaim
-from agent.queues.reclaim import Reclaimer, Strategy, keeps_victim
+from agent.queues.quantities import minus, summed
+from agent.queues.reasons import (
+    SHORTENED,
+    hindrance,
+    is_bounded,
+    no_room,
+    why_first,
+    why_no_preemption,
+    why_no_reclaim,
+    why_no_scenario,
+)
+from agent.queues.reclaim import Reclaimer, Strategy, can_reclaim
 from agent.queues.reclaim_decision import TakeBack
 from agent.queues.reclaim_search import (
     ReclaimProposal,
@@ -33,14 +43,15 @@ from agent.queues.reclaim_search import (
     VictimPiece,
     can_give,
     candidates,
-    search_preempt,
     search_reclaim,
     victim_order,
 )
-from agent.queues.room import WHOLE, JobPod, Room
+from agent.queues.room import JobPod, Room
+from agent.queues.scenario import Outcome, Session
 from agent.queues.steady_shares import SteadyShares, search_steady, told
-from agent.queues.tree import QueueTree
+from agent.queues.tree import QueueTree, ancestry
 from agent.queues.turns import Turns, Work
+from agent.queues.victims import Failures, Finding, VictimSearch
 
 
 class EventKind(StrEnum):
@@ -73,6 +84,7 @@ class SimulatedEvent:
     take_backs: tuple[TakeBack, ...] = ()  # how they could undo it at once
     pods: tuple[str, ...] = ()
     nodes: tuple[str, ...] = ()  # one for each pod; "" where nodes are not known
+    moves: Mapping[str, str] = field(default_factory=dict)  # pods of the victims that find another place, and its node
 
 
 @dataclass(slots=True)
@@ -82,6 +94,7 @@ class Attempts:
     refused: dict[EventKind, str] = field(default_factory=dict)
     proposal: ReclaimProposal | None = None
     note: str = ""  # what to say about how it started
+    surprise: str = ""  # why it does not start although victims would make room
 
 
 @dataclass(frozen=True, slots=True)
@@ -119,15 +132,12 @@ class Cycle:
         self.attempts: dict[str, Attempts] = {}
         self.victims: dict[str, tuple[VictimPiece, ...]] = {}  # by the job that took them last
         self._tree, self._total, self._options, self._now = tree, total, options, now
-        self._room = room.copy()
-        self._leaving = [
-            pod for work in self.works.values() for pod in work.job.pods if pod.leaving and pod.node is not None
-        ]
-        self._held_by_leaving: dict[str, ResourceQuantities] = {}  # by node, once others may wait for their room
-        for job in {
-            pod.name: work.job for work in self.works.values() for pod in work.job.pods if pod.leaving
-        }.values():
-            self._uncharge_leaving(job)
+        self._room = room.without(pod for work in self.works.values() for pod in work.job.pods if pod.leaving)
+        self._idle = self._room.idle = room.copy()
+        self._room.spread = options.spread
+        self.shortened = False  # a search for victims was shorter than KAI's
+        self._effort = options.search_effort
+        self._uncharge_leaving()
         self._able = {name for name, work in self.works.items() if not hindrance(work.job, tree)}
         self._pending = {name: work for name, work in self.works.items() if work.waiting and name in self._able}
         self._of_queue: dict[str, list[Work]] = {}
@@ -139,9 +149,6 @@ class Cycle:
             if options.deferred_resize_preemption and any(pod.deferred for pod in work.held)
         ]
         self._moved: dict[str, Work] = {}  # jobs that have started or stopped something
-        self._changes = 0  # how often something has started or stopped
-        # By what an action was asked for in vain: `_changes` then, and why not.
-        self._failed: dict[tuple[object, ...], tuple[int, Attempts]] = {}
         self._steady: SteadyShares | None = None
         if options.steady_fair_share_reclaim:
             self._steady = SteadyShares(tree, self.shares, total, options)
@@ -152,6 +159,8 @@ class Cycle:
     def run(self, number: int = 1) -> Iterator[SimulatedEvent]:
         """All actions, one after the other."""
         self.attempts = {}
+        if number > 1:
+            self._settle()
         for action in self._options.actions:
             if action == "allocate":
                 yield from self._allocate(number)
@@ -162,11 +171,24 @@ class Cycle:
                 if kind is not EventKind.CONSOLIDATED:
                     yield from self._grow(number, kind)
 
+    def _settle(self) -> None:
+        """Between two cycles: pods have left, those that waited for their room run, and evicted ones are made anew."""
+        self._room.idle = self._waiting = None
+        self._idle = self._room.idle = self._room.copy()
+        for work in list(self._moved.values()):
+            if work.evicted or work.promised:
+                work.waiting, work.evicted, work.promised = [*work.evicted, *work.waiting], (), ()
+                self._reorder(work)
+
+    def has_room(self, work: Work) -> bool:
+        """Whether the next pods of a job could start now."""
+        return bool(work.next_pods()) and Trial(work, self.shares, self._room, self._options).nodes() is not None
+
     def evict_stale(self, number: int, *, later: bool = False) -> Iterator[SimulatedEvent]:
         """Stop gangs that have run with too few pods for too long. later: as if that time were over."""
         for work in list(self.works.values()):
             job, held = work.job, tuple(work.held)
-            if not held or (job.gang.least <= 1 and not job.gang.parts) or beyond_minimum(job.gang, held) >= 0:
+            if not held or (job.gang.least <= 1 and not job.gang.parts) or is_met(job.gang, held):
                 continue
             patience = self._options.staleness_seconds if job.stale_seconds is None else job.stale_seconds
             over = job.stale_since is not None and self._now >= job.stale_since + patience
@@ -189,19 +211,21 @@ class Cycle:
         found = ((name, places(work.held), places(work.job.held)) for name, work in self._moved.items())
         return frozenset((name, now) for name, now, before in found if now != before)
 
-    def _turns(self, *, takes: bool) -> Turns:
-        """The jobs that an action looks at. takes: it takes something from others."""
+    def _turns(self, kind: EventKind) -> Turns:
+        """The jobs that an action looks at."""
         works = [
             work
             for work in self._pending.values()
-            if work.next_pods() and not (takes and work.job.delayed_until > self._now)
+            if work.next_pods()
+            and (kind is EventKind.ALLOCATED or work.job.delayed_until <= self._now)
+            and (kind is not EventKind.CONSOLIDATED or work.preemptible)
         ]
         self._open = {work.job.name for work in works}
         enters = None if self._steady is None else self._steady.may_enter
         return Turns(works, self.shares, self._total, self._options, enters=enters)
 
     def _allocate(self, number: int) -> Iterator[SimulatedEvent]:
-        turns, started = self._turns(takes=False), dict[str, list[tuple[str, str]]]()
+        turns, started = self._turns(EventKind.ALLOCATED), dict[str, list[tuple[str, str]]]()
         self._waiting = None
         while (work := turns.next()) is not None:
             if (refusal := self._start_in_free_room(work, started)) is not None:
@@ -222,107 +246,119 @@ class Cycle:
         if not capacity.schedulable:
             return explained(capacity)
         nodes = place(job.gang, self._room, pods, work.held)
-        if nodes is None and self._leaving:
-            self._wait_for_leaving()
-            nodes = place(job.gang, self._room, pods, work.held)
         if nodes is None:
             return no_room(pods, self._room)
-        self._start(work, pods, nodes)
+        located = [self._room.located(pod, node) for pod, node in zip(pods, nodes, strict=True)]
+        self._start(work, located, at_once=self._bind(located))
         started.setdefault(job.name, []).extend((pod.name, node) for pod, node in zip(pods, nodes, strict=True))
         return None
 
-    def _uncharge_leaving(self, job: Job) -> None:
-        """No queue pays for pods that are being deleted."""
-        core = {pod.name for pod in job.core(job.held)}
-        for pod in job.held:
-            if pod.leaving:
-                fixed = minus(ZERO, pod.amounts) if pod.name in core else ZERO
-                charge_shares(self.shares, job.queue, minus(ZERO, pod.amounts), fixed)
+    def _uncharge_leaving(self) -> None:
+        """No queue pays for pods that are being deleted, and no fair share grows by them."""
+        leaving = [(work.job, pod) for work in self.works.values() for pod in work.job.pods if pod.leaving]
+        for job, pod in leaving:
+            if pod.node is not None:
+                fixed = pod.amounts if pod in job.core(job.held) else ZERO
+                charge_shares(self.shares, job.queue, minus(ZERO, pod.amounts), minus(ZERO, fixed))
+            for share in ancestry(self.shares, job.queue):
+                self.shares[share.queue.name] = replace(share, request=minus(share.request, pod.amounts))
+        if leaving:
+            fair = divide_cluster(self._tree, self.shares, self._total, self._options).shares
+            self.shares = {name: replace(share, fair_share=fair[name]) for name, share in self.shares.items()}
 
-    def _wait_for_leaving(self) -> None:
-        """From now on pods may go where others are being deleted, and wait for their room."""
-        for pod in self._leaving:
-            self._room.give_back(pod)
-            node = pod.node or ""
-            self._held_by_leaving[node] = plus(self._held_by_leaving.get(node, ZERO), pod.amounts)
-        self._leaving = []
-
-    def waits_on(self, nodes: Iterable[str]) -> list[str]:
-        """Those of the nodes where pods that are being deleted still hold what others have been promised."""
-        return [
-            node
-            for node in dict.fromkeys(nodes)
-            if any(
-                held > max(free, 0.0)
-                for held, free in zip(
-                    self._held_by_leaving.get(node, ZERO), self._room.free.get(node, ZERO), strict=True
-                )
-            )
-        ]
+    def _bind(self, pods: Sequence[JobPod]) -> bool:
+        """Take idle room for all of the pods; for none where one of them must wait for others to leave."""
+        for count, pod in enumerate(pods):
+            if not self._idle.fits(pod, pod.node or ""):
+                for bound in pods[:count]:
+                    self._idle.give_back(bound)
+                return False
+            self._idle.take(pod, pod.node or "")
+        return True
 
     def _take(self, number: int, kind: EventKind) -> Iterator[SimulatedEvent]:
         """Each waiting job once, with what it may take from others."""
-        turns = self._waiting = self._turns(takes=True)
+        turns = self._waiting = self._turns(kind)
+        search = VictimSearch(self._session(), self._now, self._effort)
+        failures = Failures(by_queue=kind is not EventKind.CONSOLIDATED)
         while (work := turns.next()) is not None:
             self._open.discard(work.job.name)
-            asked = kind, *_question(work)
-            at, refused = self._failed.get(asked, (-1, Attempts()))
-            if at == self._changes:  # nothing has changed since the same question had a no
-                attempts = self.attempts.setdefault(work.job.name, Attempts())
-                attempts.refused |= refused.refused
-                attempts.proposal = attempts.proposal or refused.proposal
-                turns.done()
-                continue
-            match kind:
-                case EventKind.CONSOLIDATED:
-                    event = self._consolidate(work, number)
-                case EventKind.RECLAIMED:
-                    event = self._reclaim(work, number)
-                case _:
-                    event = self._preempt(work, number)
+            event = self._serve(work, kind, search, failures, number) if work.next_pods() else None
+            if event is None and kind is EventKind.RECLAIMED and work.next_pods():
+                event = self._reclaim_steadily(work, number)
             turns.done()
             if event is not None:
                 yield event
-            else:
-                attempts = self.attempts.get(work.job.name, Attempts())
-                why = {each: text for each, text in attempts.refused.items() if each is kind}
-                self._failed[asked] = self._changes, Attempts(why, attempts.proposal)
+        self._effort = search.effort
 
-    def _reclaim(self, work: Work, number: int) -> SimulatedEvent | None:
-        proposal = search_reclaim(work, self._victims(), self.shares, self._room, self._options, self._now)
+    def _session(self) -> Session:
+        waiting: dict[str, list[Work]] = {}
+        for work in self._pending.values():
+            for share in ancestry(self.shares, work.job.queue):
+                waiting.setdefault(share.queue.name, []).append(work)
+        return Session(self.works, waiting, self.shares, self._total, self._room, self._options)
+
+    def _serve(
+        self, work: Work, kind: EventKind, search: VictimSearch, failures: Failures, number: int
+    ) -> SimulatedEvent | None:
+        """The turn of one job in an action that takes from others."""
+        reclaimer = Reclaimer(work.job.queue, summed(pod.amounts for pod in work.next_pods()), work.preemptible)
+        precedent = failures.precedent(work) if self._options.scheduling_signatures else ""
+        barred = kind is EventKind.RECLAIMED and not can_reclaim(self.shares, reclaimer, self._options).allowed
+        if barred or precedent:
+            found = Finding()
+        elif kind is EventKind.CONSOLIDATED:
+            found = search.consolidate(work, self._victims)
+        elif kind is EventKind.RECLAIMED:
+            found = search.reclaim(work, reclaimer, self._victims())
+        else:
+            found = search.preempt(work, self._lower(work))
+        self.shortened |= found.shortened
         if work.job.name == self._explained:
-            every = candidates(self.works.values(), self.shares, proposal.reclaimer, self._options)
-            proposal = replace(proposal, candidates=every)
-        if not proposal.possible or proposal.nodes is None:
-            gate, reclaimer = proposal.decision.gate, proposal.reclaimer
-            moves = self._consolidate(work, number, reclaimer) if gate.allowed and not work.preemptible else None
-            if (event := moves or self._reclaim_steadily(work, number)) is not None:
-                return event
-            self._refuse(work, EventKind.RECLAIMED, why_no_reclaim(proposal))
-            self.attempts[work.job.name].proposal = proposal
+            self._explain(work, kind, found, precedent)
+        if found.outcome is None:
+            if not barred and not precedent:
+                failures.add(work)
             return None
-        event = self._replace(work, proposal.pieces, proposal.nodes, number, EventKind.RECLAIMED)
-        self.attempts.setdefault(work.job.name, Attempts()).proposal = proposal
-        taken = proposal.decision.scenario.taken if proposal.decision.scenario is not None else ()
-        strategies = tuple(dict.fromkeys(each.strategy for each in taken))
-        return replace(event, strategies=strategies, take_backs=proposal.decision.take_backs)
+        event = self._commit(work, found.outcome, number, kind)
+        if found.proposal is None or (scenario := found.proposal.decision.scenario) is None:
+            return event
+        strategies = tuple(dict.fromkeys(each.strategy for each in scenario.taken))
+        return replace(event, strategies=strategies, take_backs=found.proposal.decision.take_backs)
+
+    def _explain(self, work: Work, kind: EventKind, found: Finding, precedent: str) -> None:
+        """Keep the reasons behind what a search found."""
+        attempts, shares, options = self.attempts.setdefault(work.job.name, Attempts()), self.shares, self._options
+        if kind is EventKind.RECLAIMED:
+            proposal = found.proposal or search_reclaim(work, self._victims(), shares, self._room, options, self._now)
+            every = candidates(self.works.values(), shares, proposal.reclaimer, options)
+            attempts.proposal = replace(proposal, candidates=every)
+            why = "" if proposal.possible else why_no_reclaim(attempts.proposal)
+        elif kind is EventKind.PREEMPTED:
+            why = why_no_preemption(work, self._lower(work), shares, self._room, options, self._now)
+        else:
+            return
+        if found.outcome is None:
+            attempts.refused[kind] = why or why_no_scenario(found, precedent)
+            attempts.surprise = attempts.surprise if why else attempts.refused[kind]
 
     def _reclaim_steadily(self, work: Work, number: int) -> SimulatedEvent | None:
-        if self._steady is None or self._order is None:
+        if self._steady is None:
             return None
         steady, shares = self._steady, self.shares
-        trial = search_steady(work, self._order, shares, self._room, self._options, self._now, steady)
+        trial = search_steady(work, self._victims(), shares, self._room, self._options, self._now, steady)
         nodes = None if trial is None else trial.nodes()
-        if trial is None or nodes is None:
+        if trial is None or nodes is None or not trial.taken:
             return None
         self.attempts.setdefault(work.job.name, Attempts()).note = told(steady, work.job.queue)
-        event = self._replace(work, trial.taken, nodes, number, EventKind.RECLAIMED)
+        pods = [pod._replace(node=node) for pod, node in zip(trial.pods, nodes, strict=True)]
+        event = self._commit(work, Outcome(trial.taken, pods), number, EventKind.RECLAIMED)
         return replace(event, strategies=(Strategy.STEADY_FAIR_SHARE,))
 
     def _grow(self, number: int, kind: EventKind) -> Iterator[SimulatedEvent]:
         """Make room for pods whose resize is deferred."""
         for work in sorted(self._growing, key=Work.rank):
-            if beyond_minimum(work.job.gang, work.held) < 0 or work.job.delayed_until > self._now:
+            if not is_met(work.job.gang, work.held) or work.job.delayed_until > self._now:
                 continue
             for pod in growing(work, self._room):
                 order = self._victims() if kind is EventKind.RECLAIMED else self._lower(work)
@@ -354,115 +390,57 @@ class Cycle:
         lower = (each for each in self._of_queue[work.job.queue] if each.job.priority < work.job.priority)
         return victim_order(lower, self.shares, self._total, self._options)
 
-    def _preempt(self, work: Work, number: int) -> SimulatedEvent | None:
-        others = [each for each in self._of_queue[work.job.queue] if each is not work]
-        trial = search_preempt(work, others, self.shares, self._total, self._room, self._options, self._now)
-        if (nodes := trial.nodes()) is None:
-            capacity = trial.capacity()
-            found = (
-                f"even without them {capacity.message}" if not capacity.schedulable else "they do not make enough room"
-            )
-            text = found if trial.taken else f"no preemptible pod of lower priority runs in queue {work.job.queue}"
-            self._refuse(work, EventKind.PREEMPTED, text)
-            return None
-        return self._replace(work, trial.taken, nodes, number, EventKind.PREEMPTED)
-
-    def _consolidate(self, work: Work, number: int, reclaimer: Reclaimer | None = None) -> SimulatedEvent | None:
-        """Move running preemptible pods to other nodes, so that the job fits. Nobody loses a pod.
-
-        reclaimer: the job reclaims, so it need not be preemptible, and pods of other queues that may give something move.
-        """
-        pods, job = work.next_pods(), work.job
-        bounded = summed(pod.bounded or pod.amounts for pod in pods)
-        allowed = job_over_capacity(
-            self.shares, job.queue, bounded, preemptible=work.preemptible, options=self._options
-        )
-        if (
-            not (work.preemptible or reclaimer)
-            or not allowed.schedulable
-            or _has_topology(job)
-            or WHOLE in self._room.free
-        ):
-            return None
-        if not self._room.has_in_all(pods):
-            return None
-        asked = "moves", reclaimer, *(pod[1:] for pod in pods)
-        if self._failed.get(asked, (-1, None))[0] == self._changes:
-            return None
-        movable = [
-            (each, pod)
-            for each in self.works.values()
-            if each.job.preemptible
-            and not _has_topology(each.job)
-            and (reclaimer is None or self._may_move(each, reclaimer))
-            for pod in each.held
-            if pod.node is not None and not pod.leaving
-        ]
-        most = -1 if reclaimer else int(self._options.most_moved)
-        if (found := make_room(self._room, pods, [pod for _, pod in movable], most)) is None:
-            self._failed[asked] = self._changes, Attempts()
-            return None
-        nodes, moved = found
-        owners = {pod.name: each for each, pod in movable}
-        for pod, node in moved.items():
-            owner = owners[pod.name]
-            owner.held[owner.held.index(pod)] = moved_pod(pod)._replace(node=node)
-            self._moved[owner.job.name] = owner
-            self._room.give_back(pod)
-        for pod, node in moved.items():
-            self._room.take(moved_pod(pod), node)
-        for pod, node in zip(pods, nodes, strict=True):
-            self._room.take(pod, node)
-        self._start(work, pods, nodes)
-        self.victims[job.name] = tuple(VictimPiece(owners[pod.name].job, pod.amounts, (pod,)) for pod in moved)
-        victims = tuple(dict.fromkeys(owners[pod.name].job.name for pod in moved))
-        names = tuple(pod.name for pod in pods)
-        return SimulatedEvent(number, EventKind.CONSOLIDATED, job.name, job.queue, victims, pods=names, nodes=nodes)
-
-    def _may_move(self, victim: Work, reclaimer: Reclaimer) -> bool:
-        queue = victim.job.queue
-        return queue != reclaimer.queue and keeps_victim(self.shares, reclaimer, queue, self._options).allowed
-
-    def _replace(
-        self, work: Work, pieces: Sequence[VictimPiece], nodes: tuple[str, ...], number: int, kind: EventKind
-    ) -> SimulatedEvent:
-        """The victims stop and wait again, and the job starts."""
-        self.victims[work.job.name] = tuple(pieces)
+    def _commit(self, work: Work, outcome: Outcome, number: int, kind: EventKind) -> SimulatedEvent:
+        """The victims stop or move, and the job gets their room."""
+        job, pieces = work.job, outcome.displaced()
+        self.victims[job.name] = tuple(pieces)
         self._stop(pieces)
-        pods = work.next_pods()
-        for pod, node in zip(pods, nodes, strict=True):
-            self._room.take(pod, node)
-        self._start(work, pods, nodes)
-        victims = tuple(dict.fromkeys(piece.job.name for piece in pieces))
-        names = tuple(pod.name for pod in pods)
-        if not victims:
-            kind = EventKind.ALLOCATED  # an earlier job's victims left enough room
-        return SimulatedEvent(number, kind, work.job.name, work.job.queue, victims, pods=names, nodes=nodes)
+        for owner, pods in (*((self.works[name], [pod]) for name, pod in outcome.placed), (work, outcome.started)):
+            for pod in pods:
+                self._room.take(pod, pod.node or "")
+            self._start(owner, pods, at_once=False)
+        if not outcome.evicted():  # without any victim, those of an earlier job left enough room
+            kind = EventKind.CONSOLIDATED if pieces else EventKind.ALLOCATED
+        return SimulatedEvent(
+            number,
+            kind,
+            job.name,
+            job.queue,
+            tuple(dict.fromkeys(piece.job.name for piece in pieces)),
+            pods=tuple(pod.name for pod in outcome.started),
+            nodes=tuple(pod.node or "" for pod in outcome.started),
+            moves={pod.name: pod.node or "" for _, pod in outcome.placed},
+        )
 
     def _stop(self, pieces: Sequence[VictimPiece]) -> None:
-        """Running pods stop, and wait again."""
+        """Running pods stop."""
         for piece in pieces:
             victim, gone = self.works[piece.job.name], {pod.name for pod in piece.pods}
             fixed = summed(pod.amounts for pod in victim.job.core(victim.held) if pod.name in gone)
             victim.held = [pod for pod in victim.held if pod.name not in gone]
-            victim.waiting = [*(moved_pod(pod)._replace(node=None) for pod in piece.pods), *victim.waiting]
+            victim.evicted = (*(pod.unplaced() for pod in piece.pods), *victim.evicted)
             charge_shares(self.shares, victim.job.queue, minus(ZERO, piece.resources), minus(ZERO, fixed))
             for pod in piece.pods:
                 self._room.give_back(pod)
             self._reorder(victim)
 
-    def _start(self, work: Work, pods: Sequence[JobPod], nodes: Sequence[str]) -> None:
-        """Pods run, for which room has been taken."""
-        for pod, node in zip(tuple(pods), nodes, strict=True):
-            fixed = ZERO if work.preemptible else pod.amounts
-            work.waiting.remove(pod)
-            work.held.append(pod._replace(node=node))
-            charge_shares(self.shares, work.job.queue, pod.amounts, fixed)
+    def _start(self, work: Work, pods: Sequence[JobPod], *, at_once: bool) -> None:
+        """Pods get their nodes, where room has been taken. at_once: no pod is still leaving that room."""
+        names = {pod.name for pod in pods}
+        work.waiting = [pod for pod in work.waiting if pod.name not in names]
+        work.held = [*work.held, *pods]
+        if any(pod.name in names for pod in work.evicted):  # a pod that moves keeps its place in the job
+            places = {pod.name: place for place, pod in enumerate(work.job.pods)}
+            work.held.sort(key=lambda pod: places[pod.name])
+            work.evicted = tuple(pod for pod in work.evicted if pod.name not in names)
+        if not at_once:
+            work.promised = (*work.promised, *sorted(names))
+        fixed = summed(pod.amounts for pod in work.job.core(work.held) if pod.name in names)
+        charge_shares(self.shares, work.job.queue, summed(pod.amounts for pod in pods), fixed)
         self._reorder(work)
 
     def _reorder(self, work: Work) -> None:
         """A job has other pods now, so it and its queues have other places in the orders. Each job has one turn in an action."""
-        self._changes += 1
         self._moved[work.job.name] = work
         if work.waiting and work.job.name in self._able:
             self._pending[work.job.name] = work
@@ -475,19 +453,6 @@ class Cycle:
 
     def _refuse(self, work: Work, kind: EventKind, why: str) -> None:
         self.attempts.setdefault(work.job.name, Attempts()).refused[kind] = why
-
-
-def _question(work: Work) -> tuple[object, ...]:
-    """What a job asks of an action. Jobs that ask the same get the same answer as long as nothing changes."""
-    job, pods = work.job, work.next_pods()
-    beside = tuple(pod.node for pod in work.held) if _has_topology(job) else ()
-    gang = job.gang if job.gang.parts or job.gang.topology else None
-    return job.queue, job.priority, work.preemptible, gang, beside, *(pod[1:] for pod in pods)
-
-
-def _has_topology(job: Job) -> bool:
-    """Whether pods of the job need to be near each other."""
-    return any(part.topology for part in job.gang.all_parts())
 
 
 def ask(
@@ -512,29 +477,39 @@ def ask(
                 "unless the scheduler has --deferred-resize-preemption"
             )
         return JobAnswer(job, None, why)
-    at_first = Trial(work, shares, room, options).nodes() is not None
+    at_first = cycle.has_room(work)
     before = list[SimulatedEvent]()
     for event in cycle.run():
-        if event.job == name:
+        if event.job == name and event.kind is not EventKind.EVICTED:
             attempts = cycle.attempts.get(name, Attempts())
-            late = ", ".join(cycle.waits_on(event.nodes))
-            reason = f"it starts when the pods that are being deleted on {late} are gone" if late else attempts.note
-            return JobAnswer(job, event, reason, attempts.refused, attempts.proposal, cycle.victims.get(name, ()))
+            reason, victims = attempts.note, cycle.victims.get(name, ())
+            if work.promised and not victims:
+                late = ", ".join(dict.fromkeys(pod.node or "nodes" for pod in work.held if pod.name in work.promised))
+                reason = f"it starts when the pods that are being deleted on {late} are gone"
+            return JobAnswer(job, event, _hedged(reason, cycle), attempts.refused, attempts.proposal, victims)
         before.append(event)
     attempts = cycle.attempts.get(name, Attempts())
     refused = attempts.refused
     if not pods:
         return JobAnswer(job, None, f"no pods that may be taken on its node make room for {waits and waits.name}")
-    if at_first and before:
+    lacks = refused.get(EventKind.ALLOCATED, "the scheduler's action allocate is off")
+    takers = [event.job for event in before if event.victims]
+    if takers and cycle.has_room(work):
+        reason = f"{lacks}; the victims of {takers[-1]} leave enough room, so it can start in a later cycle"
+    elif at_first and before:
         first = ", ".join(event.job for event in before[:3])
         reason = f"jobs that come first take the room: {first}" + (" and others" if len(before) > 3 else "")
         reason += f"; {why_first(cycle.works[before[0].job].job, job, shares, total, options)}"
     elif job.delayed_until > now:
-        reason = (
-            f"{refused[EventKind.ALLOCATED]}; it takes nothing from others for {job.delayed_until - now:.0f} s more"
-        )
+        reason = f"{lacks}; it takes nothing from others for {job.delayed_until - now:.0f} s more"
+    elif attempts.surprise:
+        reason = f"{lacks}; {attempts.surprise}"
     elif attempts.proposal is None or is_bounded(attempts.proposal):
-        reason = refused[EventKind.ALLOCATED]
+        reason = lacks
     else:
-        reason = f"{refused[EventKind.ALLOCATED]}; {refused[EventKind.RECLAIMED]}"
-    return JobAnswer(job, None, reason, refused, attempts.proposal)
+        reason = f"{lacks}; {refused[EventKind.RECLAIMED]}"
+    return JobAnswer(job, None, _hedged(reason, cycle), refused, attempts.proposal)
+
+
+def _hedged(reason: str, cycle: Cycle) -> str:
+    return "; ".join(filter(None, (reason, SHORTENED if cycle.shortened else "")))

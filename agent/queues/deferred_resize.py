@@ -46,13 +46,14 @@ def make_room_for(
     reclaims: they are of other queues, by the usual rules, and `order` has them; else it has those of lower priority in its own.
     """
     node = pod.node or ""
-    free, taken, turns, queue = room.free.get(node, ZERO), list[VictimPiece](), order.fork(), work.job.queue
+    free, taken, queue = room.free.get(node, ZERO), list[VictimPiece](), work.job.queue
     reclaimer = Reclaimer(queue, ZERO, work.job.preemptible)
     if reclaims and not can_reclaim(shares, reclaimer, options).allowed:
         return None
     givers, scenario = Givers(shares, reclaimer, options), ReclaimScenario(shares, reclaimer, options)
+    turns = order.fork(givers.may_give if reclaims else None, queue)
     while _lacks(free):
-        victim = turns.next(givers.may_give if reclaims else None, lambda each: each is not work and each.is_on(node))
+        victim = turns.next(lambda each: each is not work and each.is_on(node))
         if victim is None:
             return None
         pods = victim.next_piece_on(node, whole=may_stop(victim.job, queue, shares, now, options))

@@ -13,7 +13,8 @@ from dataclasses import dataclass, replace
 from typing import TypeAlias
 
 from agent.model.queue import PodGroup, Subgroup
-from agent.queues.room import JobPod, Room
+from agent.queues.domains import domains
+from agent.queues.room import Among, JobPod, Room
 
 
 @dataclass(frozen=True, slots=True)
@@ -25,6 +26,7 @@ class Gang:
     parts: tuple[Gang, ...] = ()
     core: int = 0  # so many of its pods or parts are not preemptible, where the job is semi-preemptible
     topology: tuple[str, ...] = ()  # node labels of which all of its pods need the same values, the widest first
+    preferred: tuple[str, ...] = ()  # the same, as far as there is room
 
     def leaves(self) -> Iterator[Gang]:
         """The parts that have pods."""
@@ -45,7 +47,7 @@ Levels: TypeAlias = Callable[[str, str], tuple[str, ...]]  # the node labels dow
 
 def gang_of(group: PodGroup, levels: Levels = lambda _, level: (level,) if level else ()) -> Gang:
     """The gang of a pod group."""
-    topology = levels(group.topology, group.topology_level)
+    topology = levels(group.topology, group.topology_level), levels(group.topology, group.preferred_level)
     if not group.subgroups:
         return _with_core("", group.min_member, (), group.min_non_preemptible, topology)
     below: dict[str, list[Subgroup]] = {}
@@ -57,21 +59,19 @@ def gang_of(group: PodGroup, levels: Levels = lambda _, level: (level,) if level
         least = each.min_member or 0
         if parts:
             least = len(parts) if each.min_subgroups is None else each.min_subgroups
-        return _with_core(
-            each.name,
-            least,
-            parts,
-            each.min_non_preemptible,
-            levels(each.topology or group.topology, each.topology_level),
-        )
+        named = each.topology or group.topology
+        own = levels(named, each.topology_level), levels(named, each.preferred_level)
+        return _with_core(each.name, least, parts, each.min_non_preemptible, own)
 
     parts = tuple(part(each, 1) for each in below.get("", ()))
     least = len(parts) if group.min_subgroups is None else group.min_subgroups
     return _with_core("", least, parts, group.min_non_preemptible, topology)
 
 
-def _with_core(name: str, least: int, parts: tuple[Gang, ...], core: int | None, topology: tuple[str, ...]) -> Gang:
-    return Gang(name, least, parts, least if core is None else max(core, least), topology)
+def _with_core(
+    name: str, least: int, parts: tuple[Gang, ...], core: int | None, levels: Sequence[tuple[str, ...]]
+) -> Gang:
+    return Gang(name, least, parts, least if core is None else max(core, least), *levels)
 
 
 def is_met(gang: Gang, pods: Sequence[JobPod]) -> bool:
@@ -137,31 +137,34 @@ def core_of(gang: Gang, held: Sequence[JobPod]) -> Sequence[JobPod]:
     return [pod for part, pods in parts[: gang.core] for pod in core_of(part, pods)]
 
 
-def place(gang: Gang, room: Room, pods: Sequence[JobPod], held: Sequence[JobPod]) -> tuple[str, ...] | None:
+def place(
+    gang: Gang, room: Room, pods: Sequence[JobPod], held: Sequence[JobPod], among: Among | None = None
+) -> tuple[str, ...] | None:
     """Take room for all of the pods, and say where; None, and nothing is taken, where that cannot be.
 
     held: the pods of the gang that run, beside which topology constraints put the others.
     """
-    if not gang.topology and not gang.parts:
-        return room.place(pods)
-    found = _place(gang, room, pods, held, None)
+    if not (gang.topology or gang.preferred or gang.parts):
+        return room.place(pods, among)
+    found = _place(gang, room, pods, held, among) if room.may_hold(pods) else None
     return None if found is None else tuple(found[pod.name] for pod in pods)
 
 
 def _place(
-    gang: Gang, room: Room, pods: Sequence[JobPod], held: Sequence[JobPod], among: Sequence[str] | None
+    gang: Gang, room: Room, pods: Sequence[JobPod], held: Sequence[JobPod], among: Among | None
 ) -> dict[str, str] | None:
-    """By pod, its node. among: the only nodes that count."""
+    """By pod, its node."""
     if not pods:
         return {}
     beside = [pod.node for pod in held if pod.node is not None]
-    for nodes in room.domains(gang.topology, among, beside) if gang.topology else [among]:
+    is_bound = gang.topology or gang.preferred
+    for nodes in domains(room, gang.topology, gang.preferred, pods, among, beside) if is_bound else [among]:
         if not gang.parts:
             if (placed := room.place(pods, nodes)) is not None:
                 return {pod.name: node for pod, node in zip(pods, placed, strict=True)}
             continue
         found: dict[str, str] = {}
-        for part in gang.parts:
+        for part in _in_order(gang, held):
             inside = _place(part, room, _of(part, pods), _of(part, held), nodes)
             if inside is None:
                 for pod in pods:

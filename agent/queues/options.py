@@ -48,6 +48,10 @@ class QueueOptions:
     reclaim_min_runtime: float = 0.0
     reclaim_resolve: str = "lca"  # whose minimum runtime counts in a reclaim: below the common ancestor, or "queue"
     actions: tuple[str, ...] = ACTIONS  # of a cycle, in their order
+    spread: tuple[str, ...] = ()  # "gpu", "cpu": pods with GPUs, and pods without, go to the emptiest node
+    consolidating_reclaim: bool = True  # a victim that finds another node is no loss to its queue
+    scheduling_signatures: bool = True  # an action passes over jobs that are no smaller than one that failed
+    search_effort: int = 20_000  # ours: victims that are looked at before searches are shortened; some seconds
 
     def __post_init__(self) -> None:
         object.__setattr__(self, "k_value", max(0.0, self.k_value))
@@ -75,6 +79,9 @@ _SETTINGS: Mapping[str, tuple[str, Any]] = {  # by option, the name in KAI's obj
     "reclaim_min_runtime": ("defaultReclaimMinRuntime", int | float),
     "reclaim_resolve": ("reclaimResolveMethod", str),
     "actions": ("actions", tuple),
+    "spread": ("placementStrategy", tuple),
+    "consolidating_reclaim": ("allow-consolidating-reclaim", bool),
+    "scheduling_signatures": ("use-scheduling-signatures", bool),
 }
 
 READ_SETTINGS = frozenset(key for key, _ in _SETTINGS.values())  # the names in KAI's objects

@@ -16,12 +16,13 @@ from agent.queues.options import QueueOptions
 from agent.queues.order import Contender, Order, compare, in_order
 from agent.queues.quantities import format_amount, summed
 from agent.queues.reclaim import level_queues
-from agent.queues.reclaim_search import (
-    ReclaimProposal,
-)
+from agent.queues.reclaim_search import ReclaimProposal, Trial, VictimPiece, may_stop
 from agent.queues.room import JobPod, Room
 from agent.queues.tree import QueueTree
-from agent.queues.turns import Work
+from agent.queues.turns import Turns, Work
+from agent.queues.victims import Finding
+
+SHORTENED = "the search for victims was shortened in this large cluster, so the scheduler may find others"
 
 
 @dataclass(frozen=True, slots=True)
@@ -158,14 +159,43 @@ def why_no_reclaim(proposal: ReclaimProposal) -> str:
     return f"the other queues' preemptible pods are not enough: {amounts_text(proposal.lacking)} more are missing"
 
 
+def why_no_preemption(
+    work: Work, lower: Turns, shares: QueueShares, room: Room, options: QueueOptions, now: float
+) -> str:
+    """Why the pods of lower priority in a job's own queue do not help it; "" where they would."""
+    trial, queue, protected = Trial(work, shares, room, options), work.job.queue, ""
+    while (victim := lower.next()) is not None:
+        whole = may_stop(victim.job, queue, shares, now, options)
+        protected = protected if whole else f"{victim.job.name} has not run for its minimum runtime yet"
+        if pods := victim.next_piece(whole=whole):
+            trial.take(VictimPiece.of(victim.job, pods))
+        lower.done(victim.without(pods) if pods else None)
+    if not trial.taken:
+        return protected or f"no preemptible pod of lower priority runs in queue {queue}"
+    if not (capacity := trial.capacity()).schedulable:
+        return f"even without them {capacity.message}"
+    return "" if trial.nodes() is not None else protected or "they do not make enough room"
+
+
+def why_no_scenario(found: Finding, precedent: str) -> str:
+    """Why the scheduler takes nothing for a job although victims would make room. precedent: a like job that failed before."""
+    if precedent:
+        return f"the scheduler passes it over, since it found no victims for {precedent}, and this job is no smaller"
+    if found.refusal is not None:
+        return f"with the victims that the scheduler picks, {_step(found.refusal)}"
+    if found.ahead:
+        return f"{found.ahead} could make room, but then has its turn first and takes that room again"
+    return "no choice of victims that the scheduler tries makes room"
+
+
 _NOT = {
     QueueRule.GUARANTEE_QUOTA: "holds nothing above its quota, which is protected",
     QueueRule.MAINTAIN_FAIR_SHARE: "holds nothing above its fair share",
     QueueRule.QUOTA_CANDIDATE: "is below its quota",
     QueueRule.IN_QUOTA_PRIORITY: "has no higher priority than the queue that would lose",
     QueueRule.CAN_RECLAIM_FAIR_SHARE: "would be above its fair share",
-    QueueRule.CAN_RECLAIM_QUOTA: "would be above its quota with pods that are not preemptible",
-    QueueRule.NON_PREEMPTIBLE_QUOTA: "would be above its quota with pods that are not preemptible",
+    QueueRule.CAN_RECLAIM_QUOTA: "would have pods that are not preemptible above its quota",
+    QueueRule.NON_PREEMPTIBLE_QUOTA: "would have pods that are not preemptible above its quota",
     QueueRule.UNDER_QUOTA: "would be above its quota",
     QueueRule.SATURATION: "would be more saturated than a queue that loses",
     QueueRule.NO_TAKE_BACK: "could take its resources back at once",

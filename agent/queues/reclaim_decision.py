@@ -26,6 +26,7 @@ from agent.queues.reclaim import (
     keeps_victim,
     reclaimable,
 )
+from agent.queues.tree import ancestry
 
 
 class TakeBackKind(StrEnum):
@@ -72,7 +73,9 @@ def take_backs(
     """
     if not reclaimer.preemptible:
         return
-    after = after_reclaim(shares, reclaimer, victims)
+    queues = {reclaimer.queue, *(group.queue for group in victims)}
+    touched = {share.queue.name: share for queue in queues for share in ancestry(shares, queue)}
+    after = after_reclaim(touched, reclaimer, victims)
     gain = [Victims(reclaimer.queue, (reclaimer.resources,))]
     mixed = any(taken.strategy is Strategy.IN_QUOTA_QUEUE_PRIORITY for taken in verdict.taken)
     taken = iter(verdict.taken)
@@ -129,13 +132,19 @@ def filter_victims(
 
 
 def decide_reclaim(
-    shares: QueueShares, reclaimer: Reclaimer, victims: Sequence[Victims], options: QueueOptions
+    shares: QueueShares,
+    reclaimer: Reclaimer,
+    victims: Sequence[Victims],
+    options: QueueOptions,
+    whole: Reclaimer | None = None,
 ) -> ReclaimDecision:
     """Gate, then filter, then validation; all must say yes. With `forbid_take_back` a scenario that a victim could undo
     at once is refused too.
+
+    whole: the job of which the reclaimer is the first pods; the filter asks for it.
     """
     gate = can_reclaim(shares, reclaimer, options)
-    filtered = filter_victims(shares, reclaimer, (group.queue for group in victims), options)
+    filtered = filter_victims(shares, whole or reclaimer, (group.queue for group in victims), options)
     if not gate.allowed:
         return ReclaimDecision(False, gate.steps, gate, filtered)
     refused = next((verdict for verdict in filtered.values() if not verdict.allowed), None)

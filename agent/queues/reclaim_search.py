@@ -1,7 +1,7 @@
-"""Which running pods make room for a waiting job: victims of other queues (reclaim), or of lower priority in its own (preempt).
+"""What the rules of reclaim let other queues give to a waiting job, and what it would still lack: the reasons behind a "no".
 
 Victims go one after the other, from the end of the scheduler's order, until the job fits: limits on every level hold without
-them, and nodes have room. Those that turn out not to be needed stay. Source: KAI-Scheduler pkg/scheduler/actions/common/solvers.
+them, and nodes have room. Those that turn out not to be needed stay. Which victims the scheduler picks: `agent.queues.solver`.
 """
 
 from __future__ import annotations
@@ -195,8 +195,8 @@ def search_reclaim(
     givers = Givers(shares, reclaimer, options)
     nodes = trial.nodes()
     if nodes is None and can_reclaim(shares, reclaimer, options).allowed:
-        scenario, turns = ReclaimScenario(shares, reclaimer, options), order.fork()
-        while nodes is None and (victim := turns.next(givers.may_give, trial.could_use)) is not None:
+        scenario, turns = ReclaimScenario(shares, reclaimer, options), order.fork(givers.may_give, reclaimer.queue)
+        while nodes is None and (victim := turns.next(trial.could_use)) is not None:
             queue = victim.job.queue
             if not (pods := victim.next_piece(whole=may_stop(victim.job, work.job.queue, shares, now, options))):
                 turns.done()
@@ -231,6 +231,11 @@ class Givers:
         self._shares, self._reclaimer, self._options = shares, reclaimer, options
         self._path = {share.queue.name for share in ancestry(shares, reclaimer.queue)}
 
+    def includes(self, queue: str) -> bool:
+        """Whether a queue and all above it may give."""
+        path = ancestry(self._shares, queue)
+        return bool(path) and all(self.may_give(share.queue.name) for share in reversed(path))
+
     def may_give(self, queue: str) -> bool:
         """Ask for a queue, parents before children."""
         if queue in self._path:
@@ -260,38 +265,6 @@ def _spare(trial: Trial, shares: QueueShares, reclaimer: Reclaimer, options: Que
         for piece in before:
             if id(piece) not in kept:
                 trial.take(piece)
-
-
-def search_preempt(
-    work: Work,
-    works: Iterable[Work],
-    shares: QueueShares,
-    total: ResourceQuantities,
-    room: Room,
-    options: QueueOptions,
-    now: float = inf,
-) -> Trial:
-    """Victims of lower priority in the job's own queue. The job fits without them where `nodes` says so."""
-    trial = Trial(work, shares, room, options)
-    lower = [
-        each
-        for each in works
-        if each.job.preemptible
-        and each.held
-        and each.job.queue == work.job.queue
-        and each.job.priority < work.job.priority
-    ]
-    turns = Turns(lower, shares, total, options, last_first=True)
-    while trial.nodes() is None and (victim := turns.next()) is not None:
-        if not (pods := victim.next_piece(whole=may_stop(victim.job, work.job.queue, shares, now, options))):
-            turns.done()
-            continue
-        piece = VictimPiece.of(victim.job, pods)
-        trial.take(piece)
-        turns.done(victim.without(pods), piece.resources)
-    if trial.nodes() is not None:
-        trial.spare()
-    return trial
 
 
 def grouped(pieces: Sequence[VictimPiece]) -> list[Victims]:

@@ -1,16 +1,18 @@
 """Free room on the nodes, and where pods would go. A pod needs one node that has all of its request and the labels it asks for.
 
-Each pod goes to the node with the least free room that is enough, as KAI-Scheduler packs by default. Where no nodes are known,
-the whole cluster counts as one.
+Of the nodes that have room a pod prefers, in this order: its topology domain, a GPU that is shared already, room that is idle now
+to room that others are leaving, for a pod without GPUs a node without any, the fullest node (the emptiest where pods are spread),
+the first by name. Where no nodes are known, the whole cluster counts as one.
+Source: KAI-Scheduler plugins gpusharingorder, nodeavailability, resourcetype, nodeplacement.
 """
 
 from __future__ import annotations
 
 from bisect import bisect_left, insort
-from collections.abc import Iterable, Mapping, Sequence
+from collections import Counter
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from copy import copy
-from itertools import islice
-from math import inf
+from math import floor, inf
 from typing import NamedTuple, TypeAlias
 
 from agent.model.queue import ResourceQuantities
@@ -21,7 +23,7 @@ from agent.queues.shared_gpus import Parts
 
 WHOLE = ""  # the name of the one node that a cluster without known nodes counts as
 
-
+Among: TypeAlias = Mapping[str, int]  # the only nodes that count, with their ranks: the lowest is preferred
 _Size: TypeAlias = tuple[object, ...]  # a request, and what it asks of a node
 _NO_FACTS = NodeFacts()
 
@@ -41,6 +43,10 @@ class JobPod(NamedTuple):
     devices: tuple[str, ...] = ()  # those that it has parts of, as far as it says so
     needs: NodeNeeds = NO_NEEDS  # what else it asks of its node
 
+    def unplaced(self) -> JobPod:
+        """The pod as one that waits."""
+        return self._replace(node=None, devices=())
+
 
 class Room:
     """What each node has free. Changes in place; `copy` it to try something."""
@@ -54,10 +60,14 @@ class Room:
     ) -> None:
         """facts: what else nodes say of themselves. Where they are not known, labels alone count."""
         self.free = dict(free)
+        self.idle: Room | None = None  # the part of it that no pod is still leaving; None: all of it
+        self.spread: Collection[str] = ()  # "gpu", "cpu": pods with GPUs, and pods without, go to the emptiest node
+        self._capacity = dict(free)
         self._facts = {name: NodeFacts(each) for name, each in (labels or {}).items()} if facts is None else facts
         self._extras: dict[str, Mapping[str, float]] = {name: each.extras for name, each in self._facts.items()}
         self.labels = labels or {}
-        self._by_size = sorted(map(self._place_of, self.free))  # nodes, the one with the least free room first
+        self._by_gpus = sorted((free.gpu, node) for node, free in self.free.items())
+        self._by_cpus = sorted(map(self._cpu_place, self.free))
         self._tolerance = tolerance
         # For requests that no node had room for, how many entries of `_grown` there were then: only later ones matter.
         self._too_large: dict[_Size, int] = {}
@@ -74,16 +84,33 @@ class Room:
 
     def copy(self) -> Room:
         """The same room, to try something."""
+        self.free_in_all()  # once, for all copies
         copied = copy(self)
-        copied.free, copied._by_size = dict(self.free), list(self._by_size)
+        copied.free, copied._by_gpus, copied._by_cpus = dict(self.free), list(self._by_gpus), list(self._by_cpus)
         copied._extras = dict(self._extras)
         copied._parts, copied._has_parts = dict(self._parts), dict(self._has_parts)
         copied._too_large, copied._lacked, copied._grown = dict(self._too_large), dict(self._lacked), list(self._grown)
         return copied
 
+    def without(self, pods: Iterable[JobPod]) -> Room:
+        """The room when these pods have left."""
+        left = self.copy()
+        for pod in pods:
+            left.give_back(pod)
+        left._too_large, left._lacked, left._grown = {}, {}, []
+        return left
+
+    def home(self, node: str) -> str:
+        """What a node is called here."""
+        return WHOLE if WHOLE in self.free else node
+
+    def located(self, pod: JobPod, node: str) -> JobPod:
+        """A pod that occupies a part of the node, with that node and the GPUs that it shares there."""
+        return pod._replace(node=self.home(node), devices=self._has_parts.get((node, pod.name), ()))
+
     def take(self, pod: JobPod, node: str) -> None:
         """The pod occupies a part of the node."""
-        if node in self.free:
+        if (node := self.home(node)) in self.free:
             self._set(node, minus(self.free[node], pod.amounts))
             self._use_extras(node, pod, -1.0)
             if pod.shares and node != WHOLE:
@@ -93,8 +120,8 @@ class Room:
 
     def give_back(self, pod: JobPod) -> None:
         """The pod has left its node."""
-        if pod.node is not None and pod.node in self.free:
-            self._grow(pod.node, pod.amounts)
+        if pod.node is not None and self.home(pod.node) in self.free:
+            self._grow(self.home(pod.node), pod.amounts)
             self._use_extras(pod.node, pod, 1.0)
             if devices := self._has_parts.pop((pod.node, pod.name), None):
                 self._parts[pod.node] = shared_gpus.give_back(pod.amounts.gpu, self._parts[pod.node], devices)
@@ -108,20 +135,22 @@ class Room:
         self._set(node, plus(self.free[node], amounts))
         self._grown.append(node)
 
-    def _place_of(self, node: str) -> tuple[float, float, str]:
-        free = self.free[node]
-        return free.gpu, free.cpu, node
+    def _cpu_place(self, node: str) -> tuple[bool, float, str]:
+        return self._capacity[node].gpu > 0, self.free[node].cpu, node
 
     def _set(self, node: str, free: ResourceQuantities) -> None:
-        del self._by_size[bisect_left(self._by_size, self._place_of(node))]
+        del self._by_gpus[bisect_left(self._by_gpus, (self.free[node].gpu, node))]
+        del self._by_cpus[bisect_left(self._by_cpus, self._cpu_place(node))]
         if self._free_in_all is not None:
             self._free_in_all = plus(minus(self._free_in_all, _positive(self.free[node])), _positive(free))
         self.free[node] = free
-        insort(self._by_size, self._place_of(node))
+        insort(self._by_gpus, (free.gpu, node))
+        insort(self._by_cpus, self._cpu_place(node))
 
     def fits(self, pod: JobPod, node: str) -> bool:
         """Whether the node has room for the pod, and the labels that it needs."""
-        free = self.free[node]
+        if (free := self.free.get(node)) is None:
+            return False
         for want, more in zip(pod.amounts, free, strict=True):
             if want > 0 and want - more > self._tolerance:
                 return False
@@ -147,7 +176,7 @@ class Room:
 
     def lacks(self, wanted: ResourceQuantities, pod: JobPod) -> bool:
         """Whether the pod's node has less of something than is wanted, which the pod holds."""
-        if pod.node is None or (free := self.free.get(pod.node)) is None:
+        if pod.node is None or (free := self.free.get(self.home(pod.node))) is None:
             return False
         held = pod.amounts
         return (
@@ -156,44 +185,72 @@ class Room:
             or (held[1] > 0 and wanted[1] > free[1])
         )
 
-    def node_for(self, pod: JobPod, among: Iterable[str] | None = None) -> str | None:
-        """The node that the pod would go to; None where none has room. among: the only nodes that count."""
+    def with_free_gpus(self) -> list[str]:
+        """The nodes that have a GPU free, or a part of one."""
+        return [node for _, node in self._by_gpus[bisect_left(self._by_gpus, (shared_gpus.NOISE, "")) :]]
+
+    def node_for(self, pod: JobPod, among: Among | None = None) -> str | None:
+        """The node that the pod would go to; None where none has room."""
         if among is not None:
-            return self._least_free(pod, among)
-        size = pod.amounts, pod.selector, pod.shares, pod.needs
-        if (known := self._too_large.get(size)) is not None:
-            found = self._least_free(pod, set(self._grown[known:]))
+            ranked = [(rank, self._preference(pod, node)) for node, rank in among.items() if self.fits(pod, node)]
+            return min(ranked)[1][-1] if ranked else None
+        is_packed = not self.spread and not (self._parts and (pod.shares or pod.amounts.gpu))
+        found = []
+        for node in self._fitting(pod):
+            if is_packed and self._is_idle(pod, node):
+                return node
+            found.append(self._preference(pod, node))
+        return min(found)[-1] if found else None
+
+    def _fitting(self, pod: JobPod) -> Iterator[str]:
+        """The nodes that have room for a pod, in the order in which they are packed."""
+        size, found = (pod.amounts, pod.selector, pod.shares, pod.needs), False
+        grown = None if (known := self._too_large.get(size)) is None else set(self._grown[known:])
+        if pod.amounts.gpu > 0:
+            first = bisect_left(self._by_gpus, (pod.amounts.gpu - self._tolerance, ""))
+            places: Sequence[tuple[float, str] | tuple[bool, float, str]] = self._by_gpus[first:]
         else:
-            least = pod.amounts.gpu - self._tolerance if pod.amounts.gpu > 0 else -inf
-            nodes = islice(self._by_size, bisect_left(self._by_size, (least, -inf, "")), None)
-            found = next((node for _, _, node in nodes if self.fits(pod, node)), None)
-        if found is None:
+            least, by_cpus = pod.amounts.cpu - self._tolerance if pod.amounts.cpu > 0 else -inf, self._by_cpus
+            places = by_cpus[bisect_left(by_cpus, (False, least, "")) : bisect_left(by_cpus, (True, -inf, ""))]
+            places = [*places, *by_cpus[bisect_left(by_cpus, (True, least, "")) :]]
+        for place in places if grown is None or grown else ():
+            if (grown is None or place[-1] in grown) and self.fits(pod, place[-1]):
+                found = True
+                yield place[-1]
+        if not found:
             self._too_large[size] = len(self._grown)
-        return found
 
-    def _least_free(self, pod: JobPod, among: Iterable[str]) -> str | None:
-        found = [self._place_of(node) for node in among if self.fits(pod, node)]
-        return min(found)[2] if found else None
+    def _is_idle(self, pod: JobPod, node: str) -> bool:
+        return self.idle is None or self.idle.fits(pod, node)
 
-    def domains(
-        self, labels: Sequence[str], among: Iterable[str] | None, beside: Iterable[str]
-    ) -> Iterable[Sequence[str]]:
-        """The nodes that have the same values of these labels, by value. beside: only those with all of these nodes."""
-        if WHOLE in self.free:
-            return [[WHOLE]]
-        found: dict[tuple[str, ...], list[str]] = {}
-        for node in self.free if among is None else among:
-            values = tuple(self.labels.get(node, {}).get(label, "") for label in labels)
-            if all(values):
-                found.setdefault(values, []).append(node)
-        needed = set(beside)
-        return [nodes for _, nodes in sorted(found.items()) if needed <= set(nodes)]
+    def _preference(self, pod: JobPod, node: str) -> tuple[bool, bool, bool, float, str]:
+        """The smallest is preferred."""
+        free, capacity, parts = self.free[node], self._capacity[node], self._parts.get(node, {})
+        if pod.amounts.gpu:
+            resource, left, of = "gpu", round(shared_gpus.unshared(free.gpu, parts), 6), capacity.gpu
+        else:
+            resource, left, of = "cpu", free.cpu, capacity.cpu
+        joins = bool(pod.shares) and shared_gpus.fits(pod.amounts.gpu / pod.shares, 1, 0.0, parts)
+        wastes_gpus = not pod.amounts.gpu and capacity.gpu > 0
+        fullness = -left / (of or inf) if resource in self.spread else left
+        return not joins, not self._is_idle(pod, node), wastes_gpus, fullness, node
 
-    def place(self, pods: Sequence[JobPod], among: Sequence[str] | None = None) -> tuple[str, ...] | None:
-        """Take room for all of the pods, and say where; None, and nothing is taken, where one of them has none.
+    def may_hold(self, pods: Sequence[JobPod]) -> bool:
+        """Whether the pods could have room: False is certain, True only for equal pods that ask nothing more of nodes."""
+        if not self.has_in_all(pods):
+            return False
+        for pod, count in Counter(pod._replace(name="", part="") for pod in pods).items():
+            for node in self._fitting(pod):
+                times = (free / want for want, free in zip(pod.amounts, self.free[node], strict=True) if want > 0)
+                count -= floor(min(times, default=count) + shared_gpus.NOISE)
+                if count <= 0:
+                    break
+            else:
+                return False
+        return True
 
-        among: the only nodes that count.
-        """
+    def place(self, pods: Sequence[JobPod], among: Among | None = None) -> tuple[str, ...] | None:
+        """Take room for all of the pods, and say where; None, and nothing is taken, where one of them has none."""
         placed: list[str] = []
         for pod in pods:
             if (node := self.node_for(pod, among)) is None:
@@ -204,12 +261,15 @@ class Room:
             placed.append(node)
         return tuple(placed)
 
-    def has_in_all(self, pods: Sequence[JobPod]) -> bool:
-        """Whether the nodes together have as much free as the pods need, wherever it is."""
+    def free_in_all(self) -> ResourceQuantities:
+        """What the nodes have free together."""
         if self._free_in_all is None:
             self._free_in_all = summed(map(_positive, self.free.values()))
-        wanted = summed(pod.amounts for pod in pods)
-        return not any(_missing(wanted, self._free_in_all))
+        return self._free_in_all
+
+    def has_in_all(self, pods: Sequence[JobPod]) -> bool:
+        """Whether the nodes together have as much free as the pods need, wherever it is."""
+        return max(minus(summed(pod.amounts for pod in pods), self.free_in_all())) <= shared_gpus.NOISE
 
     def first_without_place(self, pods: Sequence[JobPod]) -> tuple[int, Room]:
         """The position of the first pod that has no place beside those before it, the last one if all have, and the room then."""

@@ -33,7 +33,6 @@ _HERE = {  # settings that this module, charges and the resize check go by
 }
 _USUAL: Mapping[str, object] = {  # what KAI-Scheduler does anyway
     "full-hierarchy-fairness": True,
-    "allow-consolidating-reclaim": True,
     "deferred-resize-preemption": False,
     "steadyFairShareReclaim": False,
     "max-consolidation-preemptees": 16,

@@ -12,22 +12,27 @@ from typing import TypeAlias
 
 Parts: TypeAlias = Mapping[str, float]  # by shared device, how much of it is used
 
-_NOISE = 1e-6  # sums of hundredths are not exact
+NOISE = 1e-6  # sums of hundredths are not exact
+
+
+def unshared(free: float, parts: Parts) -> float:
+    """The GPUs of a node of which no part is used. free: GPUs in all."""
+    return free - sum(1 - used for used in parts.values())
 
 
 def fits(gpus: float, devices: int, free: float, parts: Parts) -> bool:
     """Whether a node has the GPUs. devices: that the pod wants equal parts of; 0: whole ones. free: GPUs in all."""
-    idle = free - sum(1 - used for used in parts.values())
+    idle = unshared(free, parts)
     if not devices:
-        return gpus <= idle + _NOISE
+        return gpus <= idle + NOISE
     part = gpus / devices
-    return sum(part <= 1 - used + _NOISE for used in parts.values()) + max(0, floor(idle + _NOISE)) >= devices
+    return sum(part <= 1 - used + NOISE for used in parts.values()) + max(0, floor(idle + NOISE)) >= devices
 
 
 def take(gpus: float, devices: int, parts: Parts, known: Sequence[str]) -> tuple[Parts, tuple[str, ...]]:
     """Use parts of devices, and say which. known: those that the pod has already, as far as it says so."""
     part, left = gpus / devices, dict(parts)
-    free = sorted((1 - used, device) for device, used in parts.items() if part <= 1 - used + _NOISE)
+    free = sorted((1 - used, device) for device, used in parts.items() if part <= 1 - used + NOISE)
     chosen = [*known, *(device for _, device in free if device not in known)][:devices]
     number = 0
     while len(chosen) < devices:
@@ -44,6 +49,6 @@ def give_back(gpus: float, parts: Parts, devices: Sequence[str]) -> Parts:
     left = dict(parts)
     for device in devices:
         left[device] = left.get(device, 0.0) - gpus / len(devices)
-        if left[device] <= _NOISE:
+        if left[device] <= NOISE:
             del left[device]
     return left

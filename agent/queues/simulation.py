@@ -27,6 +27,7 @@ class SimulationOutcome:
     looped: bool  # a state came back, so it would go on for ever
     rounds: int
     reasons: Mapping[str, str] = field(default_factory=dict)  # why jobs wait at the end
+    shortened: bool = False  # a search for victims was shorter than KAI's
 
 
 def simulate(
@@ -65,7 +66,9 @@ def simulate(
         if job.waiting and job.queue
         for refused in [cycle.attempts.get(job.name, Attempts()).refused]
     }
-    return SimulationOutcome(tuple(events), found, charged(tree, found, total, options), looped, number, reasons)
+    return SimulationOutcome(
+        tuple(events), found, charged(tree, found, total, options), looped, number, reasons, cycle.shortened
+    )
 
 
 def charged(tree: QueueTree, jobs: Iterable[Job], total: ResourceQuantities, options: QueueOptions) -> QueueShares:

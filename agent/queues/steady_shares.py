@@ -94,9 +94,10 @@ def search_steady(
     trial, queue = Trial(work, shares, room, options), work.job.queue
     if not steady.may_enter(shares[queue], trial.request):
         return None
-    floor, turns = _Floor(steady, shares, queue, trial.request), order.fork()
+    floor = _Floor(steady, shares, queue, trial.request)
+    turns = order.fork(floor.may_give, queue)
     while trial.nodes() is None:
-        if (victim := turns.next(floor.may_give, trial.could_use)) is None:
+        if (victim := turns.next(trial.could_use)) is None:
             return None
         pods = victim.next_piece(whole=may_stop(victim.job, queue, shares, now, options))
         piece = VictimPiece.of(victim.job, pods)

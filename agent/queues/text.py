@@ -12,9 +12,10 @@ from agent.queues.cycle import EventKind, JobAnswer, SimulatedEvent
 from agent.queues.derivation import QueueStep
 from agent.queues.fair_share import FairShares
 from agent.queues.quantities import format_amount, summed
-from agent.queues.reasons import Precedence, amounts_text
+from agent.queues.reasons import SHORTENED, Precedence, amounts_text
 from agent.queues.reclaim_search import ReclaimProposal, VictimPiece
 from agent.queues.resize_admission import NOTHING, CPUMemory, ResizeAnswer
+from agent.queues.room import JobPod
 from agent.queues.shards import Part
 from agent.queues.simulation import SimulationOutcome
 from agent.queues.snapshot import Snapshot
@@ -191,15 +192,16 @@ def answer_lines(answer: JobAnswer) -> Iterator[str]:
     job, event = answer.job, answer.event
     pods = Work(job).next_pods()
     asked = amounts_text(summed(pod.amounts for pod in pods)) or "nothing"
-    waiting = len(job.waiting)
-    yield f"{job.name} in queue {job.queue or '(none)'} asks for {asked}, for {len(pods)} of {waiting} waiting pods"
+    wants = (
+        f"asks for {asked}, for {len(pods)} of {len(job.waiting)} waiting pods" if pods else "has no pod that may start"
+    )
+    yield f"{job.name} in queue {job.queue or '(none)'} {wants}"
     for kind, why in answer.refused.items():
         if event is None or kind is not event.kind:  # else it is about the pods after these
             yield f"not {kind}: {why}"
     if answer.proposal is not None:
         yield from reclaim_lines(job.name, answer.proposal)
-    what = "moves" if event is not None and event.kind is EventKind.CONSOLIDATED else "victim"
-    yield from _victim_lines(what, answer.victims)
+    yield from _victim_lines(answer.victims, {} if event is None else event.moves)
     if event is None:
         yield f"decision: no: {answer.reason}"
         return
@@ -208,17 +210,20 @@ def answer_lines(answer: JobAnswer) -> Iterator[str]:
     yield f"decision: {_DECISIONS[event.kind]}" + (f"; on {nodes}" if nodes else "") + late
 
 
-def _victim_lines(what: str, pieces: Iterable[VictimPiece]) -> Iterator[str]:
-    """A line for each job that gives something."""
-    given: dict[str, list[VictimPiece]] = {}
+def _victim_lines(pieces: Iterable[VictimPiece], moves: Mapping[str, str]) -> Iterator[str]:
+    """A line for each job that loses pods, and for each whose pods move. moves: by pod, its new node."""
+    given: dict[tuple[str, str, str], list[JobPod]] = {}
     for piece in pieces:
-        given.setdefault(piece.job.name, []).append(piece)
-    for name, found in given.items():
-        pods = [pod for piece in found for pod in piece.pods]
+        for pod in piece.pods:
+            given.setdefault(("moves" if pod.name in moves else "victim", piece.job.name, piece.job.queue), []).append(
+                pod
+            )
+    for (what, name, queue), pods in given.items():
         count = f"{len(pods)} pods of " if len(pods) > 1 else ""
         where = ", ".join(dict.fromkeys(pod.node for pod in pods if pod.node))
-        amounts = amounts_text(summed(piece.resources for piece in found))
-        yield f"{what}: {count}{name} of queue {found[0].job.queue}, {amounts}" + (f", on {where}" if where else "")
+        to = ", ".join(dict.fromkeys(moves[pod.name] for pod in pods if pod.name in moves))
+        line = f"{what}: {count}{name} of queue {queue}, {amounts_text(summed(pod.amounts for pod in pods))}"
+        yield line + (f", on {where}" if where else "") + (f", to {to}" if to else "")
 
 
 def reclaim_lines(job: str, proposal: ReclaimProposal) -> Iterator[str]:
@@ -248,6 +253,8 @@ def simulation_lines(tree: QueueTree, outcome: SimulationOutcome, take_backs: Ma
     for event in outcome.events:
         yield _event(event)
     yield f"{outcome.rounds} rounds: " + ("it goes round in circles" if outcome.looped else "nothing moves any more")
+    if outcome.shortened:
+        yield SHORTENED
     for kind, count in take_backs.items():
         yield f"could be taken back at once: {count} x {kind}"
     waiting = [job for job in outcome.jobs if job.waiting and job.queue]

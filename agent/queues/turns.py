@@ -7,7 +7,8 @@ pkg/scheduler/actions/utils/job_order_by_queue.go.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Container, Iterable, Sequence
+from copy import copy
 from heapq import heapify, heappop, heappush
 
 from agent.model.queue import ZERO, QueueShare, QueueShares, ResourceQuantities
@@ -15,7 +16,7 @@ from agent.queues.gang import beyond_minimum, next_elastic, next_surplus, next_t
 from agent.queues.jobs import Job
 from agent.queues.options import QueueOptions
 from agent.queues.order import Contender, Standing, comes_first, standing
-from agent.queues.quantities import summed
+from agent.queues.quantities import plus, summed
 from agent.queues.room import JobPod
 from agent.queues.tree import ancestry
 
@@ -23,15 +24,38 @@ from agent.queues.tree import ancestry
 class Work:
     """A job while the scheduler decides about it. Changes in place. Pods that are being deleted belong to it no more."""
 
-    __slots__ = ("held", "job", "waiting")
+    __slots__ = ("_first", "evicted", "held", "job", "promised", "waiting")
 
     def __init__(self, job: Job) -> None:
         self.job = job
         self.held = [pod for pod in job.pods if pod.node is not None and not pod.leaving]
         self.waiting = [pod for pod in job.pods if pod.node is None and not pod.leaving]
+        self.evicted: tuple[JobPod, ...] = ()  # in this cycle; they wait from the next one on
+        self.promised: tuple[str, ...] = ()  # pods of `held` that start once others have left their room
+        self._first: Sequence[JobPod] = ()
+
+    def first(self, count: int) -> Work:
+        """The job as if only so many of its next pods had to start."""
+        part = copy(self)
+        part._first = self.next_pods()[:count]
+        return part
+
+    def unplaced(self, names: Container[str]) -> Work:
+        """The job as if these running pods waited."""
+        other = copy(self)
+        other.held = [pod for pod in self.held if pod.name not in names]
+        other.waiting = [*(pod.unplaced() for pod in self.held if pod.name in names), *self.waiting]
+        return other
+
+    def allocated(self) -> ResourceQuantities:
+        """What its pods hold that have started."""
+        promised = set(self.promised)
+        return summed(pod.amounts for pod in self.held if pod.name not in promised)
 
     def next_pods(self) -> Sequence[JobPod]:
         """The pods that start next: all that the minimum lacks, else one. Empty where none waits, or too few are there."""
+        if self._first:
+            return self._first
         gang = self.job.gang
         if not gang.parts and gang.least <= 1:
             return self.waiting[:1]
@@ -70,13 +94,15 @@ class Work:
 
     def without(self, pods: Iterable[JobPod]) -> Work | None:
         """What is left of a victim when these pods are gone; None where nothing runs any more."""
-        left, gone = Work(self.job), {pod.name for pod in pods}
+        left, gone = copy(self), {pod.name for pod in pods}
         left.held = [pod for pod in self.held if pod.name not in gone]
         return left if left.held else None
 
     def now(self) -> Job:
         """The job as it is now."""
-        return self.job.with_pods((*self.held, *(pod for pod in self.job.pods if pod.leaving), *self.waiting))
+        return self.job.with_pods(
+            (*self.held, *(pod for pod in self.job.pods if pod.leaving), *self.evicted, *self.waiting)
+        )
 
     def rank(self) -> tuple[int, int, int, str]:
         """The smallest comes first in its queue."""
@@ -128,7 +154,8 @@ class Turns:
         self._jobs: dict[str, list[_JobTurn]] = {}  # by queue
         self._queues: dict[str, list[_QueueTurn]] = {}  # by parent
         self._versions: dict[tuple[str, str], int] = {}  # of queues and jobs
-        self._taken: dict[str, tuple[ResourceQuantities, ...]] = {}  # victims by queue, descendants included
+        self._taken: dict[str, ResourceQuantities] = {}  # by queue, what its victims so far held
+        self._counts: Callable[[str], bool] | None = None
         self._outdated = 0  # about how many entries of queues count no more
         self._path: list[str] = []  # to the queue of the job that was given last, leaf to root
         for work in works:
@@ -143,12 +170,17 @@ class Turns:
             self._queues.setdefault(shares[name].parent, []).append(_QueueTurn(name, self._standing(name), 0, self))
         heapify(self._queues.get("", []))
 
-    def fork(self) -> Turns:
-        """The same order, to try something."""
+    def fork(self, counts: Callable[[str], bool] | None = None, beside: str = "") -> Turns:
+        """The same order, to try something.
+
+        counts: whether a queue has turns. One that has none loses its place, with all queues below it. beside: a queue of whose
+        ancestors only some children count.
+        """
         fork = Turns((), self._shares, self._total, self._options, last_first=self._last_first)
-        fork._base = self
-        if self._outdated > len(self._versions) / 4:
+        fork._base, fork._counts = self, counts or self._counts
+        if self._base is None and self._outdated > len(self._versions) / 4:
             self._clean()
+        fork._compare([share.queue.name for share in ancestry(self._shares, beside)])
         return fork
 
     def _clean(self) -> None:
@@ -164,20 +196,16 @@ class Turns:
             left, right = right, left
         return comes_first(left, right, self._options)
 
-    def next(
-        self, counts: Callable[[str], bool] | None = None, useful: Callable[[Work], bool] | None = None
-    ) -> Work | None:
+    def next(self, useful: Callable[[Work], bool] | None = None) -> Work | None:
         """The job whose turn it is; None at the end. `done` is to be called before the next one.
 
-        counts: whether a queue has turns. One that has none loses its place, with all queues below it. useful: the same of a job.
+        useful: whether a job has a turn.
         """
         while True:
             parent, self._path = "", []
             while (turns := self._queues_of(parent)) and self._current(turns):
-                name = heappop(turns).name
-                if counts is None or counts(name):
-                    parent = name
-                    self._path.insert(0, parent)
+                parent = heappop(turns).name
+                self._path.insert(0, parent)
             if not self._path:
                 return None
             jobs = self._jobs_of(parent)
@@ -193,8 +221,7 @@ class Turns:
     def done(self, again: Work | None = None, taken: ResourceQuantities | None = None) -> None:
         """The job has had its turn. again: it comes back into the order. taken: of a victim, what was taken."""
         if taken is not None:
-            for name in self._path:
-                self._taken[name] = (*self._taken.get(name, ()), taken)
+            self._taken[self._path[0]] = plus(self._taken.get(self._path[0], ZERO), taken)
         if again is not None:
             self._put(again)
         self._compare(self._path)
@@ -235,7 +262,7 @@ class Turns:
         """The jobs of a queue, the first of which is a current one."""
         jobs = self._jobs.get(queue)
         if jobs is None:
-            jobs = self._jobs[queue] = [] if self._base is None else list(self._base._jobs.get(queue, ()))
+            jobs = self._jobs[queue] = [] if self._base is None else list(self._base._jobs_of(queue))
         while jobs and jobs[0].version != self._version("job", jobs[0].work.job.name):
             heappop(jobs)
         return jobs
@@ -243,21 +270,27 @@ class Turns:
     def _queues_of(self, parent: str) -> list[_QueueTurn]:
         turns = self._queues.get(parent)
         if turns is None:
-            turns = self._queues[parent] = [] if self._base is None else list(self._base._queues.get(parent, ()))
+            turns = self._queues[parent] = [] if self._base is None else list(self._base._queues_of(parent))
         return turns
 
     def _current(self, turns: list[_QueueTurn]) -> bool:
         """Whether a queue has a turn; entries that count no more are dropped."""
-        while turns and turns[0].version != self._version("queue", turns[0].name):
+        while turns and (
+            turns[0].version != self._version("queue", turns[0].name)
+            or (self._counts is not None and not self._counts(turns[0].name))
+        ):
             heappop(turns)
         return bool(turns)
 
     def _standing(self, name: str) -> Standing:
         share, leaf = self._shares[name], name
-        if self._last_first:
-            return standing(Contender(share, ZERO, self._taken.get(name, ())), self._total, self._options)
         while not self._jobs_of(leaf):
-            leaf = self._queues_of(leaf)[0].name
+            if not self._current(below := self._queues_of(leaf)):
+                return standing(Contender(share), self._total, self._options)
+            leaf = below[0].name
+        if self._last_first:  # a queue stands as it would without its next victim
+            victims = self._taken.get(leaf, ZERO), self._jobs_of(leaf)[0].work.allocated()
+            return standing(Contender(share, ZERO, victims), self._total, self._options)
         job = summed(pod.amounts for pod in self._jobs_of(leaf)[0].work.next_pods())
         found = standing(Contender(share, job), self._total, self._options)
         if self._enters is None or not job.gpu:

@@ -540,7 +540,7 @@ def test_a_part_of_a_gpu_moves_to_another_gpu_of_its_node() -> None:
     halves = [parts(name, "a", "0.5", on="n1", device=name) for name in ("x", "y")]
     found = answer(read(node(gpu=2), queue("a"), halves, job("new", "a", gpu=1)), "new")
     assert found.event is not None
-    assert (found.event.kind, victims(found)) == (EventKind.CONSOLIDATED, ["t/x-0"])
+    assert (found.event.kind, victims(found)) == (EventKind.CONSOLIDATED, ["t/y-0"])
 
 
 def test_work_that_cannot_be_preempted_moves_pods_of_other_queues_by_reclaim() -> None:

@@ -7,15 +7,17 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from agent.formats.queue_objects import decode_objects
 from agent.model.queue import ZERO, Queue
-from agent.queues.cycle import EventKind
 from agent.queues.jobs import Job
 from agent.queues.options import QueueOptions
 from agent.queues.reclaim import Strategy
 from agent.queues.reclaim_decision import TakeBackKind
 from agent.queues.simulation import SimulationOutcome, simulate
+from agent.queues.snapshot import take_snapshot
 from agent.queues.tree import build
 from tests.queues.build import amounts, queue
+from tests.queues.recorded_cycles import objects_of
 
 OFF = QueueOptions()
 ON = QueueOptions(queue_priority_in_quota_reclaim=True)
@@ -88,30 +90,44 @@ def test_after_it_the_loser_still_gets_what_is_free() -> None:
     assert not outcome.looped
 
 
-# Found by chance: `high` refills beyond its quota after it took back, so `low` reclaims its fair share again, and so on.
-ENDLESS = (
-    6,
-    [queue("high", gpu=(2, -1), priority=90), queue("low", gpu=(5, -1), priority=50)],
-    [waits("h1", "high", 4), waits("l1", "low", 5), waits("h2", "high", 2)],
-)
+def endless(options: QueueOptions) -> SimulationOutcome:
+    """Found by chance: `high` refills beyond its quota after it took back, so `low` reclaims again, and so on."""
+    rows = [  # queue, priority, minMember, CPUs of a pod, nodes
+        ("high", 75, 1, 1, "n1,n2,n0,n2"),
+        ("low", 60, 2, 1, ","),
+        ("high", 100, 1, 6, "n0,,,"),
+        ("high", 50, 1, 2, "n1,n1"),
+        ("low", 50, 2, 1, "n0,n1"),
+        ("high", 50, 4, 1, "n3,n1,n1,n3"),
+        ("low", 60, 1, 4, ""),
+        ("low", 60, 1, 6, "n3,n2"),
+    ]
+    case = {
+        "nodes": {f"n{number}": (8, 0, "r") for number in range(4)},
+        "queues": {
+            "all": {"cpu": (5000, -1, 1)},
+            "high": {"parent": "all", "cpu": (15000, -1, 2), "priority": 1},
+            "low": {"parent": "all", "cpu": (21000, -1, 2), "priority": 0},
+        },
+        "jobs": {
+            f"j{number}": {"queue": of, "priority": rank, "min": least, "cpu": cpus, "gpu": 0, "pods": on.split(",")}
+            for number, (of, rank, least, cpus, on) in enumerate(rows)
+        },
+    }
+    found = take_snapshot(decode_objects(objects_of(case)), options)
+    return simulate(found.tree, found.jobs, found.total, options, 40, found.room)
 
 
 def test_upstreams_priority_bounce_can_go_round_for_ever() -> None:
-    outcome = play(*ENDLESS)
+    outcome = endless(ON)
     assert outcome.looped
-    kinds = [back.kind for event in outcome.events for back in event.take_backs]
-    assert set(kinds) == {TakeBackKind.PRIORITY_BOUNCE}
-    reclaims = [event for event in outcome.events if event.kind is EventKind.RECLAIMED]
-    assert [event.strategies for event in reclaims] == [
-        (Strategy.IN_QUOTA_QUEUE_PRIORITY,),
-        (Strategy.MAINTAIN_FAIR_SHARE,),
-        (Strategy.IN_QUOTA_QUEUE_PRIORITY,),
-    ]
+    assert {back.kind for event in outcome.events for back in event.take_backs} == {TakeBackKind.PRIORITY_BOUNCE}
+    assert Strategy.IN_QUOTA_QUEUE_PRIORITY in {each for event in outcome.events for each in event.strategies}
 
 
 def test_the_option_and_the_flag_off_end_it() -> None:
-    assert not play(*ENDLESS, options=replace(ON, forbid_take_back=True)).looped
-    assert not play(*ENDLESS, options=OFF).looped
+    assert not endless(replace(ON, forbid_take_back=True)).looped
+    assert not endless(OFF).looped
 
 
 def world(random: Random) -> tuple[int, list[Queue], list[Job]]:

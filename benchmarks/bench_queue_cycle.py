@@ -1,0 +1,60 @@
+"""One cycle of the scheduler, as `pinfold queues reclaim` runs it, beside a cluster of a tenth of the size. CPU time.
+
+Pods of one GPU fill every node, and a third of the queues hold nothing. Five jobs wait for each department.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterator, Sequence
+from random import Random
+
+from agent.model.queue import UNLIMITED, Queue, ResourceQuantities
+from agent.queues.jobs import Job
+from agent.queues.options import QueueOptions
+from agent.queues.quantities import summed
+from agent.queues.room import JobPod
+from agent.queues.simulation import simulate
+from agent.queues.snapshot import free_room
+from agent.queues.tree import build
+from benchmarks.figure import Figure, Scale
+from benchmarks.problems import WrongResultError
+from benchmarks.row import Reference, Row
+
+
+def rows(scale: Scale) -> Iterator[Row]:
+    departments = scale.pick(100, 10)
+    for kind, sizes in scale.pick((("single pods", (1,)), ("gangs", (1, 1, 2, 4))), (("single pods", (1,)),)):
+        what = f"cycle, {100 * departments:,} queues, {480 * departments:,} pods, {5 * departments} {kind} wait"
+        yield Row(what, _cycle(departments, sizes), reference=Reference("a tenth", _cycle(departments // 10, sizes)))
+
+
+def _queue(name: str, parent: str, gpus: int) -> Queue:
+    unlimited = ResourceQuantities(UNLIMITED, UNLIMITED, UNLIMITED)
+    weights = ResourceQuantities(1, 1, 1)
+    return Queue(name, parent=parent, deserved=unlimited._replace(gpu=gpus), limit=unlimited, over_quota_weight=weights)
+
+
+def _job(name: str, queue: str, pods: int, gpus: int, node: str | None, created: int) -> Job:
+    members = (JobPod(f"{name}-{number}", ResourceQuantities(2000, 0, gpus), node) for number in range(pods))
+    return Job(name, queue, preemptible=True, min_member=pods, created=created).with_pods(members)
+
+
+def _cycle(departments: int, sizes: Sequence[int]) -> Figure:
+    """sizes: from which a waiting job's number of pods, and their GPUs, are drawn."""
+    random = Random(1)
+    teams = [_queue(f"q{n}", f"d{n % departments}", 4) for n in range(99 * departments)]
+    tree, _ = build([*(_queue(f"d{n}", "", 480) for n in range(departments)), *teams])
+    nodes = {f"n{n}": ResourceQuantities(64_000, 0, 8) for n in range(60 * departments)}
+    jobs = [
+        _job(f"t/r{n}", f"q{random.randrange(66 * departments)}", 1, 1, f"n{n // 8}", random.randrange(10**6))
+        for n in range(8 * len(nodes))
+    ]
+    jobs += [
+        _job(f"t/w{n}", random.choice(teams).name, random.choice(sizes), random.choice(sizes), None, n)
+        for n in range(5 * departments)
+    ]
+    room, began = free_room(nodes, {}, jobs, 0.0), time.process_time()
+    if not simulate(tree, jobs, summed(nodes.values()), QueueOptions(), 1, room).events:
+        raise WrongResultError("no job reclaims in a cluster where queues hold more than their share")
+    return Figure.of([(time.process_time() - began) * 1000])

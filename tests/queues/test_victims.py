@@ -1,0 +1,117 @@
+"""Victims and nodes: as KAI-Scheduler picks them, and within the rules where the search is shortened."""
+
+from __future__ import annotations
+
+import json
+from collections import Counter
+from pathlib import Path
+
+import pytest
+
+from agent.queues.cycle import EventKind, ask
+from agent.queues.options import QueueOptions
+from agent.queues.snapshot import take_snapshot
+from agent.queues.text import answer_lines
+from tests.queues.build import amounts
+from tests.queues.recorded_cycles import changes, cycle_of
+from tests.queues.test_cycle import answer, job, node, play, queue, read, victims
+
+RECORDED = [
+    json.loads(line) for line in (Path(__file__).parents[2] / "fixtures/kai/cycles.jsonl").read_text().splitlines()
+]
+DIFFERENT = [
+    "gpus-36",
+    "cpus-11",
+    "cpus-23",
+    "subgroups-19",
+    "subgroups-24",
+    "subgroups-37",
+    "subgroups-39",
+    "topology-33",
+    "topology-35",
+    "fractions-12",
+]  # docs/queues.md says where
+
+
+def test_a_cycle_starts_moves_and_evicts_the_pods_that_kai_did():
+    assert [case["id"] for case in RECORDED if changes(case) not in case["changes"]] == DIFFERENT
+
+
+@pytest.mark.parametrize("effort", [0, 5, 20_000])
+def test_however_short_the_search_no_node_overflows_no_limit_is_passed_and_protected_pods_stay(effort):
+    took = 0
+    for case in RECORDED:
+        cycle = cycle_of(case, search_effort=effort)
+        before = dict(cycle.shares)
+        lost = {name for event in cycle.run() for name in event.victims}
+        took += bool(lost)
+        assert all(cycle.works[name].job.preemptible for name in lost)
+        cpus, gpus = Counter(), Counter()
+        for pod in (pod for work in cycle.works.values() for pod in work.held):
+            cpus[pod.node] += pod.amounts.cpu / 1000
+            gpus[pod.node] += pod.amounts.gpu
+        assert all(cpus[name] <= has[0] and gpus[name] <= has[1] for name, has in case["nodes"].items()), case["id"]
+        for name, share in cycle.shares.items():
+            for held, earlier, limit in zip(share.allocated, before[name].allocated, share.queue.limit, strict=True):
+                assert limit == -1 or held <= max(limit, earlier), case["id"]
+    assert took > 100
+
+
+def borrowed(*waiting):
+    return read(
+        node(gpu=4), queue("a", gpu=(0, -1)), queue("b", gpu=(4, -1)), job("old", "a", on="n1", gpu=4), *waiting
+    )
+
+
+def test_an_answer_says_when_the_search_was_shortened():
+    objects = borrowed(job("new", "b", gpu=2))
+    hasty = answer(objects, "new", search_effort=0)
+    assert victims(hasty) == ["t/old-0"]
+    assert "shortened" in hasty.reason
+    assert answer(objects, "new").reason == ""
+
+
+def test_with_a_given_total_pods_of_any_node_can_be_victims():
+    found = take_snapshot(borrowed(job("new", "b", gpu=2)), QueueOptions(), amounts(gpu=4))
+    told = ask("t/new", found.tree, found.jobs, found.shares, found.total, found.room, QueueOptions())
+    assert victims(told) == ["t/old-0"]
+
+
+def test_room_that_another_jobs_victims_leave_is_given_in_the_next_cycle():
+    objects = borrowed(job("first", "b", gpu=2), job("second", "b", gpu=2, day=2))
+    assert "the victims of t/first leave enough room" in answer(objects, "second").reason
+    assert [(event.round, event.job) for event in play(objects).events] == [(1, "t/first"), (2, "t/second")]
+
+
+def test_a_victim_whose_turn_comes_first_takes_its_room_again_and_is_named():
+    queues = [queue("a", priority=200, gpu=(1, -1)), queue("b", gpu=(3, -1))]
+    waiting = [*job("huge", "b", 2, spec={"minMember": 2}, gpu=40), *job("new", "b", gpu=2, day=2)]
+    found = answer(read(node(gpu=4), queues, job("old", "a", on="n1", gpu=4), waiting), "new")
+    assert found.event is None
+    assert "t/old could make room, but then has its turn first" in found.reason
+
+
+def test_a_job_that_is_no_smaller_than_one_that_failed_is_passed_over():
+    objects = read(
+        node(cpu=8, gpu=4),
+        queue("a"),
+        job("old", "a", on="n1", gpu=4),
+        job("wide", "a", priority=75, cpu=100, gpu=1),
+        job("new", "a", priority=75, day=2, cpu=1, gpu=2),
+    )
+    assert "passes it over, since it found no victims for t/wide" in answer(objects, "new").reason
+    assert victims(answer(objects, "new", scheduling_signatures=False)) == ["t/old-0"]
+
+
+def test_a_pod_that_moves_is_told_with_its_new_node():
+    runs = [*job("x", "a", on="n1", gpu=2), *job("y", "a", on="n2", gpu=2)]
+    found = answer(read(node("n1", gpu=4), node("n2", gpu=4), queue("a"), runs, job("new", "a", gpu=4)), "new")
+    assert "moves: t/y of queue a, gpu 2 GPUs, on n2, to n1" in answer_lines(found)
+
+
+def test_a_gang_that_runs_with_as_many_subgroups_as_it_needs_is_not_stale():
+    parts = [{"name": name, "minMember": 1} for name in "xy"]
+    gang = job("gang", "a", 2, spec={"minMember": None, "minSubGroup": 1, "subGroups": parts}, gpu=4)
+    for name, pod in zip("xy", gang[2:], strict=True):
+        pod["metadata"]["labels"] = {"kai.scheduler/subgroup-name": name}
+    assert [event.kind for event in play(read(node(gpu=4), queue("a"), gang)).events] == [EventKind.ALLOCATED]

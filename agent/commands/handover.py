@@ -19,7 +19,8 @@ from agent.commands.state_files import read_file, read_state
 from agent.config.kubelet.start import running_kubelet
 from agent.config.load import DEFAULT_PATH, load
 from agent.config.schema import Config
-from agent.daemon.handover_settings import adopted_settings, manager_settings, settings_text
+from agent.config.yaml_file import read_yaml
+from agent.daemon.handover_settings import adopted_settings, manager_settings, settings_text, take_over_warnings
 from agent.daemon.rules import read_machine, rules_here
 from agent.errors import AgentError, BadInputError
 from agent.formats.kubelet_files.cpu_manager import ContainerKey
@@ -27,6 +28,7 @@ from agent.formats.kubelet_files.handover import (
     ALLOCATED_FILE,
     CPU_FILE,
     MEMORY_FILE,
+    ended_by_whole_cores,
     export,
     forms_for,
     read_files,
@@ -42,6 +44,7 @@ from agent.model.state import Epoch, State
 from agent.node.state.files import FileOps, write_durably
 from agent.node.state.mode import Mode, ModeFile
 from agent.node.state.store import StateStore
+from agent.policy.cpumanager.options import FULL_PCPUS_ONLY
 from agent.policy.reconcile.beside_kubelet import admitted_by_kubelet
 from agent.policy.repair.apply import plan_repair
 from agent.policy.repair.plan import Holders
@@ -99,7 +102,7 @@ def import_command(
     if plan_only and apply_:
         raise click.UsageError("--plan and --apply exclude each other")
     options = parse_flags(flags)
-    loaded = load(config, options)
+    loaded, drop_in = load(config, options), (config or DEFAULT_PATH).parent / "config.d" / "kubelet.yaml"
     values, settings, whole = loaded.config, {}, directory is None
     directory = directory or _kubelet_directory(values)
     files = _manager_files(directory)
@@ -113,10 +116,12 @@ def import_command(
     if whole and (imported.cpu_policy, imported.memory_policy) == ("none", "None"):
         return _nothing_to_take(directory, Path(values.state.directory))
     if whole:
-        settings = adopted_settings(loaded, imported)
+        settings = adopted_settings(loaded, imported, drop_in)
         values = load(config, {**settings, **options}).config
         if apply_:
             _require_stopped(values)
+        for warning in take_over_warnings(loaded, settings):
+            click.echo(f"warning: {visible(warning)}")
     rules = rules_here(values, root)
     records, uids = record_pods(imported, _pods(pods_path), beside_kubelet=values.sources.of_kubelet)
     for note in imported.notes:
@@ -139,7 +144,7 @@ def import_command(
         if whole and mode.mode is Mode.RELEASED:  # of an earlier time: what is taken over shall stay in force
             mode.set(Mode.RUNNING)
     if whole:
-        _finish_take_over(values, config or DEFAULT_PATH, settings, directory, files, apply_=apply_)
+        _finish_take_over(values, drop_in, settings, directory, files, apply_=apply_)
     elif apply_:
         click.echo(
             "next: set the kubelet's cpuManagerPolicy: none and memoryManagerPolicy: None, and move these files away:"
@@ -196,7 +201,7 @@ def _nothing_to_take(directory: Path, own: Path) -> int:
 
 def _finish_take_over(
     config: Config,
-    file: Path,
+    drop_in: Path,
     settings: Mapping[str, Any],
     directory: Path,
     files: Mapping[str, bytes],
@@ -204,11 +209,11 @@ def _finish_take_over(
     apply_: bool,
 ) -> None:
     """Keep the kubelet's settings as pinfold's, and its state files out of its way. Said, and done where apply_ is true."""
-    drop_in = file.parent / "config.d" / "kubelet.yaml"
     if settings:
         if apply_:
             drop_in.parent.mkdir(parents=True, exist_ok=True)
-            write_file(drop_in, settings_text(settings).encode())
+            earlier = read_yaml(drop_in)[0] if drop_in.exists() else {}
+            write_file(drop_in, settings_text({**earlier, **settings}).encode(), 0o644)
         click.echo(f"{'written' if apply_ else 'to write'}: {drop_in}, what the kubelet has set: {', '.join(settings)}")
     kept = Path(config.state.directory) / KEPT
     off = switched_off(files)
@@ -340,6 +345,8 @@ def export_command(
     made = export(state, forms_for(kubelet_version, pod_level_managers=pod_level_managers))
     for text in made.lost:
         click.echo(f"lost: {text}")
+    if mode is not None:
+        values = _harmless(values, state)
     for text in made.refused:
         click.echo(f"kubelet {kubelet_version} refuses to start: {text}")
     files = dict(made.files)
@@ -349,7 +356,8 @@ def export_command(
         click.echo(f"left alone: {ALLOCATED_FILE}, in which the kubelet keeps the sizes of its pods")
     if target is None or mode == "plan" or (made.refused and not force):
         for name, data in files.items():
-            click.echo(f"not written: {name}, {len(data)} bytes")
+            planned = mode == "plan" and target is not None and (force or not made.refused)
+            click.echo((f"to write: {target}/{name}" if planned else f"not written: {name}") + f", {len(data)} bytes")
     else:
         _put(target, files, force=force, hands_back=mode == "apply")
     if mode is not None and (force or not made.refused):
@@ -359,6 +367,18 @@ def export_command(
             write_file(Path(values.state.directory) / HANDED_BACK, _stamp(state))
         _say_next(values)
     return 1 if made.refused else 0
+
+
+def _harmless(config: Config, state: State) -> Config:
+    """The settings for the kubelet: pinfold's, without `full-pcpus-only` where that would end running pods."""
+    if not (ended := list(ended_by_whole_cores(state, read_machine(config).topology))):
+        return config
+    click.echo(
+        f"warning: a kubelet that starts with {FULL_PCPUS_ONLY} judges running pods as new ones, and would end "
+        f"{visible(', '.join(ended))}. Leave that option out until the node is drained"
+    )
+    options = {name: text for name, text in config.cpuManagerPolicyOptions.items() if name != FULL_PCPUS_ONLY}
+    return config.model_copy(update={"cpuManagerPolicyOptions": options})
 
 
 def _put(target: Path, files: Mapping[str, bytes], *, force: bool, hands_back: bool) -> None:
@@ -419,12 +439,12 @@ def _say_next(config: Config) -> None:
         click.echo(f"  {line}")
 
 
-def write_file(path: Path, data: bytes) -> None:
+def write_file(path: Path, data: bytes, mode: int = 0o600) -> None:
     """Put a whole file in place, durably: beside it, fsync, rename. Raises AgentError."""
     files = FileOps()
     new = path.with_name(f".{path.name}.pinfold")
     try:
-        write_durably(files, new, data)
+        write_durably(files, new, data, mode)
         files.rename(new, path)
     except OSError as error:
         raise AgentError(

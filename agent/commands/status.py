@@ -136,6 +136,9 @@ def render(status: Mapping[str, Any], now: float | None = None, *, wide: bool = 
         yield f"{toned('problem', Tone.WARNING)}  {visible(problem)}"
     yield ""
     yield from _numa(status["numa"], wide=wide)
+    listed = set(map(_name, status["pods"]))
+    for held in (held for node in status["numa"] for held in node["held"] if held["pod"] not in listed):
+        yield f"{visible(held['pod'])} holds {cpu_names(CPUSet.parse(held['cpus']))}; no source has listed this pod yet"
     if status["pods"] or status["refused"]:
         yield ""
         yield from pod_lines(status, now, wide=wide)

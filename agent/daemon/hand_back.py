@@ -8,7 +8,7 @@ that they have (`hand_back_cgroups`); else they get every CPU too (`release_cgro
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
-from contextlib import ExitStack, closing
+from contextlib import ExitStack, closing, suppress
 from dataclasses import replace
 from pathlib import Path, PurePosixPath
 from typing import Any
@@ -30,20 +30,20 @@ from agent.policy.cgroups.names import CgroupKey, ContainerCgroup, PodCgroup, QO
 from agent.policy.cgroups.settings import Settings
 
 
+def _around_containers(hierarchy: Hierarchy, cgroup_root: str) -> Sequence[PurePosixPath]:
+    """The cgroups of QoS classes, then those of pods."""
+    driver = detect_driver(hierarchy, cgroup_root)
+    found = {} if driver is None else find_kubepods(hierarchy, driver, {}, cgroup_root)
+    return [found[key] for key in sorted(found, key=lambda key: not isinstance(key, QOSCgroup))]
+
+
 def narrow_groups(hierarchy: Hierarchy, online: CPUSet, cgroup_root: str = "/") -> Sequence[PurePosixPath]:
     """The cgroups of QoS classes and pods that lack online CPUs, in the order in which to widen them."""
-    driver = detect_driver(hierarchy, cgroup_root)
-    if driver is None:
-        return ()
-    found = find_kubepods(hierarchy, driver, {}, cgroup_root)
     narrow = []
-    for key in sorted(found, key=lambda key: not isinstance(key, QOSCgroup)):
-        try:
-            seen = hierarchy.observe(found[key])
-        except CgroupGoneError:
-            continue
-        if seen.cpus and not online <= seen.cpus:
-            narrow.append(found[key])
+    for group in _around_containers(hierarchy, cgroup_root):
+        with suppress(CgroupGoneError):
+            if (cpus := hierarchy.observe(group).cpus) and not online <= cpus:
+                narrow.append(group)
     return narrow
 
 
@@ -124,13 +124,16 @@ def _containers(hierarchy: Hierarchy, state: State, cgroup_root: str) -> Mapping
 
 
 def hand_back_cgroups(config: Config, online: CPUSet, *, apply: bool) -> Sequence[PurePosixPath]:
-    """Widen what is too narrow on this machine, or only find it. Raises CgroupError."""
+    """Widen what is too narrow on this machine, or only find it. Slices keep no set of ours. Raises CgroupError."""
     section = config.enforcement
     if section.backend == "none":
         return ()
     hierarchy = detect(Path(section.cgroupRoot))
     narrow = narrow_groups(hierarchy, online, section.kubeletCgroupRoot)
     if apply:
-        manager = systemd(section, hierarchy)
-        widen(UnitWriter(hierarchy, manager.bus) if manager.bus is not None else hierarchy, narrow, online)
+        bus = systemd(section, hierarchy).bus
+        units = None if bus is None else UnitWriter(hierarchy, bus)
+        widen(units or hierarchy, narrow, online)
+        if units is not None:
+            units.forget(online, _around_containers(hierarchy, section.kubeletCgroupRoot))
     return narrow

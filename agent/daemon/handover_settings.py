@@ -2,16 +2,21 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+import json
+from collections.abc import Iterator, Mapping
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
 import yaml
 
+from agent.config.kubelet.merged import KubeletConfig
 from agent.config.load import LoadedConfig
 from agent.config.schema import Config
 from agent.daemon.kubelet_policy import kubelet_settings
+from agent.errors import AgentError
 from agent.formats.kubelet_files.handover import Imported
+from agent.model.cpuset import CPUSet
 
 # A kubelet whose managers are off has no use for these, and its administrator may remove them.
 MANAGER_KEYS = (
@@ -36,15 +41,14 @@ _HEADER = """\
 """
 
 
-def adopted_settings(loaded: LoadedConfig, imported: Imported) -> dict[str, Any]:
+def adopted_settings(loaded: LoadedConfig, imported: Imported, drop_in: Path) -> dict[str, Any]:
     """What the kubelet has set and pinfold's own configuration has not.
 
     imported: the kubelet's state files. They say which policies are in force, and what memory is reserved, also where the
-    kubelet's configuration was changed already.
+    kubelet's configuration was changed already. drop_in: what an earlier take-over wrote there is taken over anew.
     """
     config = loaded.config
-    root = Path(config.node.root)
-    kubelet = kubelet_settings(root / config.node.kubeletRoot.lstrip("/"), root, _path(config.kubeletConfig))
+    kubelet = _kubelet(config)
     theirs = dict(kubelet.values)
     if imported.cpu_policy == "static":
         theirs["cpuManagerPolicy"] = imported.cpu_policy
@@ -52,14 +56,47 @@ def adopted_settings(loaded: LoadedConfig, imported: Imported) -> dict[str, Any]
         theirs["memoryManagerPolicy"] = imported.memory_policy
         theirs["reservedMemory"] = theirs.get("reservedMemory") or _reserved_memory(imported)
     keys = MANAGER_KEYS if config.has_kubelet_config else (*MANAGER_KEYS, *_RESERVATIONS)
-    adopted = {key: theirs[key] for key in keys if theirs.get(key) and key not in loaded.own}
+    own = {key for key in loaded.own if not loaded.origin(key).startswith(f"{drop_in}:")}
+    adopted = {key: theirs[key] for key in keys if theirs.get(key) and key not in own}
     if kubelet.runtime and not config.enforcement.runtimeEndpoint and config.enforcement.backend != "none":
         adopted[RUNTIME] = kubelet.runtime  # it must be told that the CPUs have changed which the kubelet gave it
     return adopted
 
 
-def _path(text: str | None) -> Path | None:
-    return Path(text) if text is not None else None
+def take_over_warnings(loaded: LoadedConfig, adopted: Mapping[str, Any]) -> Iterator[str]:
+    """What in pinfold's own configuration makes the node behave otherwise than under its kubelet."""
+    config = loaded.config
+    ours, theirs = config.model_dump(), _kubelet(config).values
+    for key in MANAGER_KEYS:
+        is_off = str(theirs.get(key)).lower() == "none"  # the administrator may have prepared the kubelet already
+        if (
+            key not in adopted
+            and theirs.get(key)
+            and not is_off
+            and _spelled(key, ours[key]) != _spelled(key, theirs[key])
+        ):
+            yield (
+                f"{loaded.origin(key)}: {key} is {ours[key]}, the kubelet has {theirs[key]}; "
+                "pinfold goes by its own value, so change it there to go on as the kubelet did"
+            )
+    if not config.sources.of_kubelet:
+        yield (
+            "no source names this kubelet, so pinfold will not learn which of its pods come and go: "
+            "set sources.pods, sources.kubelet or sources.apiserver (docs/kubelet.md)"
+        )
+
+
+def _spelled(key: str, value: object) -> str:
+    """One spelling for equal settings."""
+    if key == "reservedSystemCPUs":
+        with suppress(AgentError):
+            return str(CPUSet.parse(str(value)))
+    return json.dumps(value, sort_keys=True, default=str)
+
+
+def _kubelet(config: Config) -> KubeletConfig:
+    root, file = Path(config.node.root), config.kubeletConfig
+    return kubelet_settings(root / config.node.kubeletRoot.lstrip("/"), root, None if file is None else Path(file))
 
 
 def _reserved_memory(imported: Imported) -> list[dict[str, Any]]:
@@ -83,5 +120,5 @@ def settings_text(settings: Mapping[str, Any], header: str = _HEADER) -> str:
     plain = dict(settings)
     if RUNTIME in plain:
         section, _, key = RUNTIME.partition(".")
-        plain[section] = {key: plain.pop(RUNTIME)}
+        plain[section] = {**(plain.get(section) or {}), key: plain.pop(RUNTIME)}
     return header + str(yaml.safe_dump(plain, sort_keys=False))

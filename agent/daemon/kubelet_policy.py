@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from agent.config.kubelet.merged import KubeletConfig, read_kubelet_config
-from agent.config.kubelet.start import KubeletStart, kubelet_start
+from agent.config.kubelet.start import KubeletStart, kubelet_start, reachable
 from agent.config.yaml_file import ConfigError
 from agent.errors import AgentError
 
@@ -180,7 +180,7 @@ def _config_file(directory: Path, start: KubeletStart | None) -> Path | None:
     if not start.flags.config:
         return None
     named = start.path(start.flags.config)
-    return named if named.exists() else usual
+    return named if reachable(named) else usual
 
 
 def _read_config(file: Path | None, start: KubeletStart | None) -> KubeletConfig | None:

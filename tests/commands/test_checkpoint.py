@@ -165,6 +165,37 @@ def hand_over(tmp_path: Path) -> tuple[str | Path, ...]:
     return "--config", config
 
 
+def test_a_take_over_names_own_settings_that_differ_from_the_kubelets_and_a_missing_source(tmp_path, capsys):
+    plan = ("import", "--plan", *hand_over(tmp_path), "--set")
+    out = run(capsys, *plan, "reservedSystemCPUs=0")[1]
+    assert "reservedSystemCPUs is 0, the kubelet has 0,16" in out
+    assert "no source names this kubelet" in out
+    assert "warning" not in run(capsys, *plan, "reservedSystemCPUs=16,0", "--set", "sources.pods={}")[1]
+
+
+@pytest.mark.parametrize(("cpus", "ends"), [("1", True), ("1-8,17-24", True), ("1-7,17-23", False)])
+def test_the_way_back_leaves_whole_cores_out_where_the_kubelet_would_end_a_running_pod(tmp_path, capsys, cpus, ends):
+    options, held = hand_over(tmp_path), CPUSet.parse(cpus)
+    file = write_cpu_checkpoint("static", CPUState(CPUSet.parse("0-31") - held, {"db": {"app": held}}), CPUVersion.V2)
+    (tmp_path / "node/var/lib/kubelet/cpu_manager_state").write_bytes(file)
+    run(capsys, "import", "--apply", *options)
+    out = run(capsys, "export", "--kubelet-version", "1.36", "--apply", *options)[1]
+    assert ("would end db" in out, "full-pcpus-only: 'true'" in out) == (ends, not ends)
+
+
+def test_a_second_take_over_follows_the_kubelet_and_loses_no_setting_of_the_first(tmp_path, capsys):
+    options = hand_over(tmp_path)
+    run(capsys, "import", "--apply", *options)
+    run(capsys, "export", "--kubelet-version", "1.36", "--apply", *options)
+    (tmp_path / "node/var/lib/kubelet/config.yaml").write_text(
+        "cpuManagerPolicy: static\nreservedSystemCPUs: 0,8,16,24\ntopologyManagerPolicy: restricted\n"
+    )
+    assert run(capsys, "import", "--apply", *options)[0] == 0
+    found = load(tmp_path / "etc/config.yaml").config
+    assert (found.cpuManagerPolicy, found.cpuManagerPolicyOptions) == ("static", {"full-pcpus-only": "true"})
+    assert (found.reservedSystemCPUs, found.topologyManagerPolicy) == ("0,8,16,24", "restricted")
+
+
 def test_one_command_takes_a_node_over_and_one_hands_it_back(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -290,7 +321,7 @@ def test_export_beside_a_kubelet_leaves_the_sizes_of_its_pods_alone(
     common: list[str | Path] = ["export", "--kubelet-version", "1.36", "--force", "--to", kubelet, *settings]
     out = run(capsys, *common, "--plan")[1]
     assert "left alone: allocated_pods_state" in out
-    assert "not written: cpu_manager_state" in out
+    assert f"to write: {tmp_path}/kubelet/cpu_manager_state" in out
     out = run(capsys, *common, "--apply")[1]
     assert f"written: {kubelet / 'cpu_manager_state'}" in out
     assert "next: set the kubelet's cpuManagerPolicy" in out

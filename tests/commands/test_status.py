@@ -11,6 +11,7 @@ import yaml
 
 from agent.cli import main
 from agent.commands.pods import names_file
+from agent.commands.status import render
 from agent.formats.documents import MAX_BYTES
 from tests.agents import Agent, pod_text, running
 
@@ -77,6 +78,13 @@ def test_the_pods_of_a_file_can_be_asked_for(ask, tmp_path: Path) -> None:
     file = tmp_path / "web.yaml"
     file.write_text(pod_text("web"))
     assert ask("status", "-o", "name", "-f", str(file))[1] == "default/web\n"
+
+
+def test_cpus_of_a_pod_that_no_source_has_listed_are_named(ask) -> None:
+    status = json.loads(ask("status", "-o", "json")[1])
+    assert "no source" not in "".join(render(status))
+    status["numa"][0]["held"].append({"pod": "unknown/uid-a", "cpus": "6-7"})
+    assert "unknown/uid-a holds CPUs 6-7; no source has listed this pod yet" in render(status)
 
 
 def test_yaml_says_what_json_says(ask) -> None:

@@ -48,4 +48,4 @@ def test_what_pinfold_left_narrow_is_widened_from_the_top_and_no_container_moves
 
 
 def test_without_a_kubelets_cgroups_there_is_nothing_to_widen(hierarchy: Hierarchy) -> None:
-    assert narrow_groups(hierarchy, ALL) == ()
+    assert narrow_groups(hierarchy, ALL) == []

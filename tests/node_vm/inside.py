@@ -262,7 +262,10 @@ def restart() -> Any:
     before, known, pods = held(), repairs(), status()["pods"]
     stopped = sh("systemctl", "stop", "pinfold", seconds=300)
     down = held()
-    started = sh("systemctl", "start", "pinfold", seconds=300)
+    # The unit may not look into a process that has more capabilities, as a kubelet has.
+    with subprocess.Popen([shutil.copy("/bin/sleep", "/usr/local/bin/kubelet"), "600"]) as kubelet:
+        started = sh("systemctl", "start", "pinfold", seconds=300)
+        kubelet.kill()
     until(lambda: status()["ready"], "ready")
     time.sleep(2.0)
     return {

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from agent.config.kubelet.start import KubeletStart
+from agent.config.kubelet.start import KubeletStart, reachable
 from agent.config.yaml_file import ConfigError, read_yaml
 
 # what is read from an existing KubeletConfiguration, so that nothing is entered twice
@@ -58,12 +58,12 @@ def read_kubelet_config(file: Path | None, directory: Path | None, start: Kubele
     kubelet without a file. The file gets the default eviction thresholds before the drop-ins lie over it, a kubelet without a
     file gets none.
     """
-    if file is not None and directory is None and file.is_dir():
+    if file is not None and directory is None and reachable(file) and file.is_dir():
         file, directory = None, file
     flags = start.flags if start is not None else None
     if start is not None and flags is not None and directory is None and flags.config_dir:
         named = start.path(flags.config_dir)
-        directory = named if named.is_dir() else None
+        directory = named if reachable(named) and named.is_dir() else None
     document: dict[str, Any] = {"evictionHard": {}}
     origins: dict[str, str] = {}
     if file is not None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import re
 import shlex
 from collections.abc import Iterator, Mapping, Sequence
@@ -48,6 +49,11 @@ class KubeletStart:
         return self.root / text.lstrip("/") if text.startswith("/") else self.cwd / text
 
 
+def reachable(path: Path) -> bool:
+    """Whether a path exists and this process may go there. `Path.exists` raises where it may not."""
+    return os.path.exists(path)  # noqa: PTH110
+
+
 def kubelet_start(root: Path, directory: Path) -> KubeletStart | None:
     """root: the directory with proc/ and etc/. directory: the kubelet's own, by which it is told from those of other nodes.
 
@@ -68,7 +74,8 @@ def running_kubelet(proc: Path, directory: Path) -> KubeletStart | None:
         words = _read(process / "cmdline").split("\0")
         embedded = name != _KUBELET
         flags = parse_kubelet_flags(_own(words[1:], embedded=embedded)) if any(words) else None
-        root, cwd = (each if each.exists() else proc.parent for each in (process / "root", process / "cwd"))
+        # These links need CAP_SYS_PTRACE, which the unit of pinfold does not give.
+        root, cwd = (each if reachable(each) else proc.parent for each in (process / "root", process / "cwd"))
         start = KubeletStart(f"process {process.name}", root, cwd, True, flags, embedded)
         if _may_use(process, start, directory):
             return start
@@ -105,7 +112,7 @@ def _of_unit(root: Path, directory: Path) -> KubeletStart | None:
         flags = parse_kubelet_flags(_own(words[programs[0] + 1 :], embedded=embedded))
         start = KubeletStart(name, root, root, False, flags, embedded)
         here = start.path(flags.root_dir or DEFAULT_ROOT)
-        if here == directory or (here.exists() and directory.exists() and here.samefile(directory)):
+        if here == directory or (reachable(here) and reachable(directory) and here.samefile(directory)):
             return start
     return None
 
@@ -136,7 +143,7 @@ def _command(root: Path, unit: str) -> list[str]:
 def _unit_files(root: Path, unit: str) -> Iterator[Path]:
     """The unit's file and its drop-ins, in the order in which they count."""
     folders = [root / folder for folder in _UNIT_FOLDERS]
-    main = next((path for folder in folders if (path := folder / unit).exists()), None)
+    main = next((path for folder in folders if reachable(path := folder / unit)), None)
     if main is None:
         return
     yield main

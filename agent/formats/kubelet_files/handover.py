@@ -31,6 +31,7 @@ from agent.formats.kubelet_files.memory_manager import (
     write_memory_checkpoint,
 )
 from agent.model.cpuset import CPUSet, union
+from agent.model.machine import CPUTopology
 from agent.model.pod import Pod
 from agent.model.state import (
     CPUState,
@@ -43,7 +44,7 @@ from agent.model.state import (
     ResizeState,
     State,
 )
-from agent.policy.cpumanager.options import STRICT_RESERVATION
+from agent.policy.cpumanager.options import FULL_PCPUS_ONLY, STRICT_RESERVATION
 from agent.policy.go_text import parse_bool
 from agent.policy.memorymanager.static import MachineState
 from agent.policy.memorymanager.tables import count
@@ -156,7 +157,10 @@ def _lost(state: State, forms: Forms) -> Iterator[str]:
         if record.resize.state is not ResizeState.NONE:
             yield f"pod {names[uid]}: its resize ({record.resize.state}) begins anew"
         if record.unplaced is not None:
-            yield f"pod {names[uid]}: that it is unplaced"
+            yield (
+                f"pod {names[uid]}: that it is unplaced. The kubelet ends this pod if it finds no room for it either: "
+                "make room, or move the pod, before you hand the node back"
+            )
         if record.degraded is not None:
             yield f"pod {names[uid]}: that it is degraded ({record.degraded.message})"
     if state.pods:
@@ -164,6 +168,20 @@ def _lost(state: State, forms: Forms) -> Iterator[str]:
     theirs = {uid for uid, record in state.pods.items() if admitted_by_kubelet(record.source)}
     if set(state.manifest_uids.values()) - theirs:
         yield "UIDs of manifests without one: the kubelet makes its own, so those pods are new to it"
+
+
+def ended_by_whole_cores(state: State, topology: CPUTopology) -> Iterator[str]:
+    """The running pods that a kubelet with `full-pcpus-only` ends when it starts (SMTAlignmentError; seen with 1.34).
+
+    It judges each pod as a new one: the CPUs must be whole cores, and as many must be free beside those that the pod holds.
+    """
+    if not parse_bool(state.policy.cpu_options.get(FULL_PCPUS_ONLY, "false")):
+        return
+    reserved = union(core for core in map(CPUSet, topology.core_masks.values()) if core & state.policy.reserved_cpus)
+    free = len(state.grants.cpu.default - reserved)
+    for uid, sets in state.grants.cpu.entries.items():
+        if any(len(cpus) % topology.cpus_per_core or len(cpus) > free for cpus in sets.values()):
+            yield state.pods[uid].pod.namespaced_name if uid in state.pods else uid
 
 
 def _refused(state: State, cpu: CPUState) -> Iterator[str]:

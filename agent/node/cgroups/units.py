@@ -6,7 +6,7 @@ the setting is in force but not kept, and the agent reports that for as long as 
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from pathlib import Path, PurePosixPath
@@ -64,12 +64,13 @@ class UnitWriter:
         self._told = {group: told for group, told in self._told.items() if group in here}
         self._not_kept = {group: error for group, error in self._not_kept.items() if group in here}
 
-    def forget(self, cpus: CPUSet) -> None:
+    def forget(self, cpus: CPUSet, earlier: Iterable[PurePosixPath] = ()) -> None:
         """Take the sets of CPUs and memory nodes off all units that were told any, so that none of ours is left in systemd.
 
-        cpus: what their cgroups must have then, whatever systemd makes of an empty set. Raises CgroupError.
+        cpus: what their cgroups must have then, whatever systemd makes of an empty set. earlier: cgroups whose units an
+        earlier process may have told some. Raises CgroupError.
         """
-        for group in self._told:
+        for group in dict.fromkeys((*earlier, *self._told)):
             unit = unit_of(group)
             if unit is None:
                 continue

@@ -145,6 +145,11 @@ def test_units_keep_no_set_once_they_are_let_go(corner: Corner, lost: set[str]) 
     assert len(corner.asked) == asked
 
 
+def test_units_forget_the_sets_of_an_earlier_process_too(corner: Corner) -> None:
+    corner.writer.forget(CPUSet.parse("0-7"), [QOS])
+    assert dict(corner.manager.calls[-1][1][2])["AllowedCPUs"] == ("ay", b"")
+
+
 def test_a_quota_finer_than_a_percent_is_rounded_for_systemd_and_exact_in_the_file(corner: Corner) -> None:
     corner.writer.write(QOS, Settings(quota_us=12_500))
     assert corner.says(QOS, "cpu.max") == "12500 100000"

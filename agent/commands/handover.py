@@ -20,7 +20,13 @@ from agent.config.kubelet.start import running_kubelet
 from agent.config.load import DEFAULT_PATH, load
 from agent.config.schema import Config
 from agent.config.yaml_file import read_yaml
-from agent.daemon.handover_settings import adopted_settings, manager_settings, settings_text, take_over_warnings
+from agent.daemon.handover_settings import (
+    adopted_settings,
+    manager_settings,
+    runtime_endpoint,
+    settings_text,
+    take_over_warnings,
+)
 from agent.daemon.rules import read_machine, rules_here
 from agent.errors import AgentError, BadInputError
 from agent.formats.kubelet_files.cpu_manager import ContainerKey
@@ -361,7 +367,7 @@ def export_command(
     else:
         _put(target, files, force=force, hands_back=mode == "apply")
     if mode is not None and (force or not made.refused):
-        _widen_cgroups(values, apply_=mode == "apply")
+        _hand_back_cgroups(values, state, apply_=mode == "apply")
     if mode == "apply" and (force or not made.refused):
         if state_path is None:
             write_file(Path(values.state.directory) / HANDED_BACK, _stamp(state))
@@ -425,16 +431,24 @@ def _require_stopped(config: Config) -> None:
         raise BadInputError("the kubelet runs and writes these files itself", hint="stop it first; its pods run on")
 
 
-def _widen_cgroups(config: Config, *, apply_: bool) -> None:
-    from agent.daemon.hand_back import hand_back_cgroups  # asks systemd, which no other checkpoint command needs
+def _hand_back_cgroups(config: Config, state: State, *, apply_: bool) -> None:
+    # These ask systemd and the runtime, which no other checkpoint command needs.
+    from agent.daemon.hand_back import hand_back_cgroups, keep_quotas_lifted
 
     groups = hand_back_cgroups(config, read_machine(config).topology.all, apply=apply_)
     for group in groups:
         click.echo(f"{'widened' if apply_ else 'to widen'}: {visible(str(group))}")
+    try:
+        if apply_:
+            keep_quotas_lifted(config, state, runtime_endpoint(config))
+    except AgentError as error:
+        click.echo(f"warning: pinned containers may get their CPU quota back, so run this again: {visible(str(error))}")
 
 
 def _say_next(config: Config) -> None:
-    click.echo("next: set the kubelet's cpuManagerPolicy and memoryManagerPolicy, then start it. pinfold had:")
+    click.echo(
+        "next: set the kubelet's cpuManagerPolicy and memoryManagerPolicy, then start it. To go on as pinfold did:"
+    )
     for line in settings_text(manager_settings(config), header="").splitlines():
         click.echo(f"  {line}")
 

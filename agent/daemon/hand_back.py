@@ -27,7 +27,7 @@ from agent.node.cgroups.hierarchy import Hierarchy, detect
 from agent.node.cgroups.kubepods import detect_driver, find_kubepods
 from agent.node.cgroups.units import UnitWriter
 from agent.policy.cgroups.names import CgroupKey, ContainerCgroup, PodCgroup, QOSCgroup, parse_cgroup
-from agent.policy.cgroups.settings import Settings
+from agent.policy.cgroups.settings import NO_LIMIT, Settings
 
 
 def _around_containers(hierarchy: Hierarchy, cgroup_root: str) -> Sequence[PurePosixPath]:
@@ -137,3 +137,25 @@ def hand_back_cgroups(config: Config, online: CPUSet, *, apply: bool) -> Sequenc
         if units is not None:
             units.forget(online, _around_containers(hierarchy, section.kubeletCgroupRoot))
     return narrow
+
+
+def keep_quotas_lifted(config: Config, state: State, endpoint: str) -> None:
+    """Tell the runtime which containers with CPUs of their own run without a CPU quota. Raises CgroupError.
+
+    It remembers the quota of each one that a kubelet made while its policy was none, and would put that in force again with the
+    kubelet's first update.
+    """
+    from agent.node.cgroups.runtime import CRIClient, RuntimeWriter
+
+    section = config.enforcement
+    if section.backend != "cgroup" or not endpoint:
+        return
+    hierarchy = detect(Path(section.cgroupRoot))
+    if (driver := detect_driver(hierarchy, section.kubeletCgroupRoot)) is None:
+        return
+    containers = _containers(hierarchy, state, section.kubeletCgroupRoot)
+    with closing(CRIClient(endpoint, calls=BoundedCalls(30.0))) as client:
+        for key, group in find_kubepods(hierarchy, driver, containers, section.kubeletCgroupRoot).items():
+            with suppress(CgroupGoneError):
+                if isinstance(key, ContainerCgroup) and key.container and hierarchy.observe(group).quota_us == NO_LIMIT:
+                    RuntimeWriter(hierarchy, client).write(group, Settings(quota_us=NO_LIMIT))

@@ -94,6 +94,11 @@ def _spelled(key: str, value: object) -> str:
     return json.dumps(value, sort_keys=True, default=str)
 
 
+def runtime_endpoint(config: Config) -> str:
+    """The container runtime's socket as pinfold or the kubelet names it; "" where neither does."""
+    return config.enforcement.runtimeEndpoint or _kubelet(config).runtime
+
+
 def _kubelet(config: Config) -> KubeletConfig:
     root, file = Path(config.node.root), config.kubeletConfig
     return kubelet_settings(root / config.node.kubeletRoot.lstrip("/"), root, None if file is None else Path(file))

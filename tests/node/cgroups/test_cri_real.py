@@ -13,8 +13,9 @@ import pytest
 
 from agent.config.schema import Config
 from agent.daemon.backends import assemble
+from agent.daemon.hand_back import keep_quotas_lifted
 from agent.model.cpuset import CPUSet
-from agent.model.state import CPUState, Grants
+from agent.model.state import CPUState, Epoch, Grants, State
 from agent.node.cgroups.enforcer import Enforcer
 from agent.node.cgroups.errors import CgroupGoneError, CgroupPermissionError, RuntimeCallError
 from agent.node.cgroups.files import KernelFiles
@@ -25,7 +26,7 @@ from agent.node.machine.processes import affinity
 from agent.policy.cgroups.intents import CgroupOptions
 from agent.policy.cgroups.names import CgroupKey, ContainerCgroup
 from agent.policy.cgroups.pins import pins
-from agent.policy.cgroups.settings import Settings
+from agent.policy.cgroups.settings import NO_LIMIT, Settings
 from tests.node.cgroups.cgroup_parent import ROOT, need_cpus, real_parent
 from tests.node.cgroups.containerd import Containerd, Message, private_containerd
 
@@ -248,3 +249,16 @@ def test_a_runtime_that_crashes_costs_no_container_its_cpus_and_is_used_again_af
             time.sleep(0.1)
     node.pin("0-1")
     assert node.affinities(made) == {"0-1"}
+
+
+def test_after_the_way_back_a_kubelets_update_brings_no_quota_back_to_exclusive_cpus(node: Node) -> None:
+    made = {uid: node.runtime.create(node.pod(uid), "main", "sleep 600", cpus=1) for uid in ("db", "web")}
+    for instance in made.values():
+        node.runtime.call("StartContainer", {1: instance})
+    db, web, own = node.group(made["db"]), node.group(made["web"]), CPUSet.parse("1")
+    node.hierarchy.write(db, Settings(cpus=own, quota_us=NO_LIMIT))
+    state = State(Epoch(0, "0" * 16), grants=Grants(CPUState(CPUSet.parse("0"), {"db": {"main": own}})))
+    config = Config.model_validate({"enforcement": {"kubeletCgroupRoot": f"/{node.parent}"}})
+    keep_quotas_lifted(config, state, node.runtime.socket)
+    node.writer.write(db, Settings(cpus=own))
+    assert [node.hierarchy.observe(group).quota_us for group in (db, web)] == [NO_LIMIT, 100_000]

@@ -89,7 +89,7 @@ def encode_node_resource_topology(
     pods_fingerprint: also say which pods it is about, for schedulers that reserve beyond what they see here.
     running_pods_only: such a scheduler counts only pods that are Running (informerMode: Shared).
     settled: the value of an annotation that means nothing. A change of it makes schedulers try waiting pods again.
-    renewed: another value than before has a scheduler with a cache read the object again, see `offers_less`.
+    renewed: another value than before has a scheduler with a cache read the object again: `offers_less`, `is_emptied`.
     """
     metadata: dict[str, Any] = {"name": report.node}
     if node_uid:
@@ -129,6 +129,15 @@ def offers_less(before: Occupancy, after: Occupancy) -> bool:
     return pods(before) == pods(after) and any(size < had.get(key, size) for key, size in amounts(after).items())
 
 
+def is_emptied(before: Occupancy, after: Occupancy, *, running_pods_only: bool) -> bool:
+    """Whether a pod has gone, and none is left that a scheduler counts.
+
+    Its cache compares no fingerprint of such a node (overreserve.go), so the node stays full there until an attribute changes.
+    """
+    has_lost = bool(_counted(before, running_pods_only) or before.pods.keys() - after.pods.keys())
+    return has_lost and not _counted(after, running_pods_only)
+
+
 def _attributes(policies: NodePolicies, most_nodes: int) -> list[dict[str, str]]:
     named = {
         "topologyManagerPolicy": policies.topology,
@@ -141,12 +150,17 @@ def _attributes(policies: NodePolicies, most_nodes: int) -> list[dict[str, str]]
 
 
 def _fingerprint(report: Occupancy, running_only: bool) -> list[dict[str, str]]:
+    value = fingerprint(_counted(report, running_only))
+    return [{"name": ATTRIBUTE, "value": value}, {"name": METHOD_ATTRIBUTE, "value": "all"}]
+
+
+def _counted(report: Occupancy, running_only: bool) -> list[tuple[str, str]]:
     """A scheduler counts all pods that are bound and not Pending, finished ones too (podprovider.go, IsPodRelevantDedicated)."""
     pods = [(pod.namespace, pod.name) for pod in report.pods.values()]
     if report.bound is not None:
         counted = (pod for pod in report.bound if pod.phase != "Pending")
         pods = [(pod.namespace, pod.name) for pod in counted if pod.phase == "Running" or not running_only]
-    return [{"name": ATTRIBUTE, "value": fingerprint(pods)}, {"name": METHOD_ATTRIBUTE, "value": "all"}]
+    return pods
 
 
 def _with_shared_memory(report: Occupancy) -> Iterable[Zone]:

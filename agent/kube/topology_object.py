@@ -21,6 +21,7 @@ from agent.formats.node_resource_topology import (
     SparseNUMAIdsError,
     check_schedulers,
     encode_node_resource_topology,
+    is_emptied,
     offers_less,
 )
 from agent.kube.client import Server, StatusError
@@ -115,7 +116,7 @@ class TopologyObject:
         if self._clock() < earliest:
             self._reports.pause(earliest - self._clock())
             report = self._reports.newest or report  # more may have changed meanwhile
-        renewed = self._renewed ^ (self._told is not None and offers_less(self._told, report))
+        renewed = self._renewed ^ self._caches_would_miss(report)
         wanted = self._encode(report, renewed=renewed)
         self._next_write = max(self._next_write, self._clock()) + interval
         is_news = wanted != self._written
@@ -123,6 +124,12 @@ class TopologyObject:
             self._told, self._renewed = report, renewed
             if is_news and self._options.pods_fingerprint and not settling:
                 self._settle_at = self._clock() + self._options.settled_seconds
+
+    def _caches_would_miss(self, report: Occupancy) -> bool:
+        told, running_only = self._told, self._options.running_pods_only
+        return told is not None and (
+            offers_less(told, report) or is_emptied(told, report, running_pods_only=running_only)
+        )
 
     def _encode(self, report: Occupancy, *, renewed: bool) -> Mapping[str, Any]:
         return encode_node_resource_topology(

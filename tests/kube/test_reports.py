@@ -261,6 +261,22 @@ def test_a_scheduler_with_a_cache_reads_the_object_again_when_less_is_there_for_
         assert [*values, attribute()] == ["8", "9", "9", "9"]
 
 
+def test_a_scheduler_with_a_cache_reads_the_object_again_when_the_last_pod_has_gone() -> None:
+    cluster, node = Cluster(), small_node()
+
+    def attribute() -> str:
+        return {each["name"]: each["value"] for each in cluster.topologies["worker-1"]["attributes"]}[
+            "topologyManagerMaxNUMANodes"
+        ]
+
+    with writing(cluster, placement=False) as running:
+        node.want(labelled())
+        running.show(node)
+        assert attribute() == "8"
+        running.writer.show(report_of(small_node()))
+        wait_until(lambda: attribute() == "9", attribute)
+
+
 def test_a_request_that_the_end_of_the_agent_breaks_off_is_no_fault() -> None:
     cluster = Cluster()
     cluster.answers.clear()

@@ -255,13 +255,14 @@ class Cycle:
 
     def _uncharge_leaving(self) -> None:
         """No queue pays for pods that are being deleted, and no fair share grows by them."""
-        leaving = [(work.job, pod) for work in self.works.values() for pod in work.job.pods if pod.leaving]
-        for job, pod in leaving:
-            if pod.node is not None:
-                fixed = pod.amounts if pod in job.core(job.held) else ZERO
-                charge_shares(self.shares, job.queue, minus(ZERO, pod.amounts), minus(ZERO, fixed))
+        leaving = [work.job for work in self.works.values() if any(pod.leaving for pod in work.job.pods)]
+        for job in leaving:
+            asked, held, fixed = (
+                summed(pod.amounts for pod in pods if pod.leaving) for pods in (job.pods, job.held, job.core(job.held))
+            )
+            charge_shares(self.shares, job.queue, minus(ZERO, held), minus(ZERO, fixed))
             for share in ancestry(self.shares, job.queue):
-                self.shares[share.queue.name] = replace(share, request=minus(share.request, pod.amounts))
+                self.shares[share.queue.name] = replace(share, request=minus(share.request, asked))
         if leaving:
             fair = divide_cluster(self._tree, self.shares, self._total, self._options).shares
             self.shares = {name: replace(share, fair_share=fair[name]) for name, share in self.shares.items()}
@@ -427,15 +428,19 @@ class Cycle:
     def _start(self, work: Work, pods: Sequence[JobPod], *, at_once: bool) -> None:
         """Pods get their nodes, where room has been taken. at_once: no pod is still leaving that room."""
         names = {pod.name for pod in pods}
-        work.waiting = [pod for pod in work.waiting if pod.name not in names]
-        work.held = [*work.held, *pods]
+        if names == {pod.name for pod in work.waiting[: len(pods)]}:  # the usual case, which must not cost all its pods
+            del work.waiting[: len(pods)]
+        else:
+            work.waiting = [pod for pod in work.waiting if pod.name not in names]
+        work.held.extend(pods)
         if any(pod.name in names for pod in work.evicted):  # a pod that moves keeps its place in the job
             places = {pod.name: place for place, pod in enumerate(work.job.pods)}
             work.held.sort(key=lambda pod: places[pod.name])
             work.evicted = tuple(pod for pod in work.evicted if pod.name not in names)
         if not at_once:
             work.promised = (*work.promised, *sorted(names))
-        fixed = summed(pod.amounts for pod in work.job.core(work.held) if pod.name in names)
+        core = work.job.core(work.held if work.job.semi_preemptible else pods)
+        fixed = summed(pod.amounts for pod in core if pod.name in names)
         charge_shares(self.shares, work.job.queue, summed(pod.amounts for pod in pods), fixed)
         self._reorder(work)
 

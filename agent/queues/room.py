@@ -195,12 +195,13 @@ class Room:
             ranked = [(rank, self._preference(pod, node)) for node, rank in among.items() if self.fits(pod, node)]
             return min(ranked)[1][-1] if ranked else None
         is_packed = not self.spread and not (self._parts and (pod.shares or pod.amounts.gpu))
-        found = []
-        for node in self._fitting(pod):
-            if is_packed and self._is_idle(pod, node):
-                return node
-            found.append(self._preference(pod, node))
-        return min(found)[-1] if found else None
+        if not is_packed:
+            return min(self._fitting(pod), key=lambda node: self._preference(pod, node), default=None)
+        nodes = self._fitting(pod)
+        first = next(nodes, None)
+        if first is None or self.idle is None or self.idle.fits(pod, first) or self.idle.node_for(pod) is None:
+            return first
+        return next((node for node in nodes if self.idle.fits(pod, node)), first)
 
     def _fitting(self, pod: JobPod) -> Iterator[str]:
         """The nodes that have room for a pod, in the order in which they are packed."""
@@ -220,9 +221,6 @@ class Room:
         if not found:
             self._too_large[size] = len(self._grown)
 
-    def _is_idle(self, pod: JobPod, node: str) -> bool:
-        return self.idle is None or self.idle.fits(pod, node)
-
     def _preference(self, pod: JobPod, node: str) -> tuple[bool, bool, bool, float, str]:
         """The smallest is preferred."""
         free, capacity, parts = self.free[node], self._capacity[node], self._parts.get(node, {})
@@ -233,7 +231,8 @@ class Room:
         joins = bool(pod.shares) and shared_gpus.fits(pod.amounts.gpu / pod.shares, 1, 0.0, parts)
         wastes_gpus = not pod.amounts.gpu and capacity.gpu > 0
         fullness = -left / (of or inf) if resource in self.spread else left
-        return not joins, not self._is_idle(pod, node), wastes_gpus, fullness, node
+        waits = self.idle is not None and not self.idle.fits(pod, node)
+        return not joins, waits, wastes_gpus, fullness, node
 
     def may_hold(self, pods: Sequence[JobPod]) -> bool:
         """Whether the pods could have room: False is certain, True only for equal pods that ask nothing more of nodes."""

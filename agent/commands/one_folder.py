@@ -121,7 +121,7 @@ def next_steps(directory: Path, page: str, *, enforces: bool) -> Iterator[str]:
     if page:
         yield f"Status page: {page}"
     if not enforces:
-        yield "This user cannot write cgroups: the agent decides and serves, and enforces nothing."
+        yield "The agent decides and serves, and enforces nothing: this user cannot write cgroups, or the backend is none."
     yield ""
 
 

@@ -106,6 +106,8 @@ def _access(cluster: _Entry, user: _Entry) -> Access:
             account=user.where,
         )
     except AccessConfigError as error:
+        if str(error).startswith((cluster.where, user.where)):
+            raise
         raise AccessConfigError(f"{cluster.where}: {error}", hint=error.hint) from error
 
 

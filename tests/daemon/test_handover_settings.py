@@ -24,7 +24,9 @@ def test_what_the_kubelet_has_is_kept_where_pinfold_says_nothing_itself(tmp_path
     own.write_text(f"node: {{root: {tmp_path}}}\nreservedSystemCPUs: '0'\n")
     table = MemoryTable(total=1000, system_reserved=100, allocatable=900, reserved=0, free=900)
     memory = MemoryState({0: NUMANodeState(0, 1, {"memory": table})})
-    found = adopted_settings(load(own), Imported(Grants(memory=memory), "static", "Static"))
+    found = adopted_settings(
+        load(own), Imported(Grants(memory=memory), "static", "Static"), tmp_path / "config.d/kubelet.yaml"
+    )
     assert found == {
         "cpuManagerPolicy": "static",
         "memoryManagerPolicy": "Static",

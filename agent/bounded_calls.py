@@ -11,6 +11,7 @@ import threading
 import time
 from collections.abc import Callable
 from concurrent.futures import Future
+from functools import partial
 from queue import SimpleQueue
 from typing import Any, Generic, TypeVar
 
@@ -43,7 +44,7 @@ class BoundedCalls:
         self.ended = ended
         self._wait = wait_seconds
         self._lock = threading.Lock()
-        self._idle: SimpleQueue[Call[Any]] | None = None  # to the thread that waits for work
+        self._idle: SimpleQueue[Callable[[], bool]] | None = None  # to the thread that waits for work
         self._calls: dict[str, Call[Any]] = {}  # under way
 
     @property
@@ -69,11 +70,11 @@ class BoundedCalls:
         if work is None:
             work = SimpleQueue()
             try:
-                threading.Thread(target=self._work, args=(work,), name="calls", daemon=True).start()
+                threading.Thread(target=_work, args=(work,), name="calls", daemon=True).start()
             except RuntimeError:  # no memory, or too many processes: better made here than not at all
                 self._make(call, None)
                 return call
-        work.put(call)
+        work.put(partial(self._make, call, work))
         return call
 
     def wait(self, call: Call[_T]) -> _T:
@@ -89,11 +90,11 @@ class BoundedCalls:
                 raise _timeout() from error
         return call.result.result()
 
-    def _work(self, work: SimpleQueue[Call[Any]]) -> None:
-        while self._make(work.get(), work):
-            pass
+    def __del__(self) -> None:
+        if self._idle is not None:
+            self._idle.put(lambda: False)
 
-    def _make(self, call: Call[Any], work: SimpleQueue[Call[Any]] | None) -> bool:
+    def _make(self, call: Call[Any], work: SimpleQueue[Callable[[], bool]] | None) -> bool:
         """Whether this thread waits for more work. It does so before the caller knows: the next call comes at once."""
         try:
             outcome, error = call.make(), None
@@ -111,6 +112,12 @@ class BoundedCalls:
         if call.late:
             self.ended()
         return stays
+
+
+def _work(work: SimpleQueue[Callable[[], bool]]) -> None:
+    """While it waits, the thread holds nothing of its owner, so both can end."""
+    while work.get()():
+        pass
 
 
 def _timeout() -> TimeoutError:

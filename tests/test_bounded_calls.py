@@ -63,3 +63,9 @@ def test_a_call_is_made_although_no_thread_can_be_started(monkeypatch: pytest.Mo
     monkeypatch.setattr(threading.Thread, "start", refuse)
     calls = BoundedCalls()
     assert [calls.run("sum", lambda: 1 + 1) for _ in range(2)] == [2, 2]
+
+
+def test_the_waiting_thread_ends_with_its_owner() -> None:
+    thread = BoundedCalls(60.0).run("who", threading.current_thread)
+    thread.join(60.0)
+    assert not thread.is_alive()

@@ -45,4 +45,4 @@ def test_what_the_kubelet_has_is_kept_where_pinfold_says_nothing_itself(tmp_path
         "memoryManagerPolicy": "Static",
         "reservedMemory": [{"numaNode": 0, "limits": {"memory": "100"}}],
     }
-    assert adopted_settings(after, Imported(Grants(memory=memory), "static", "Static")) == {}
+    assert adopted_settings(after, Imported(Grants(memory=memory), "static", "Static"), tmp_path / "absent") == {}

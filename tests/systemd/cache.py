@@ -58,10 +58,15 @@ def dependency_wheels() -> Path:
     return kept("wheels", recipe, build)
 
 
+def cached_path(kind: str, recipe: tuple[str, ...]) -> Path:
+    """The directory for this kind and recipe; it exists only after a complete build."""
+    key = hashlib.sha256("\n".join(recipe).encode()).hexdigest()[:16]
+    return cache_directory() / f"{kind}-{key}"
+
+
 def kept(kind: str, recipe: tuple[str, ...], build: Callable[[Path], None]) -> Path:
     """The directory of this kind that `build` fills by this recipe; built once."""
-    key = hashlib.sha256("\n".join(recipe).encode()).hexdigest()[:16]
-    path = cache_directory() / f"{kind}-{key}"
+    path = cached_path(kind, recipe)
     path.parent.mkdir(parents=True, exist_ok=True)
     with _alone(path.with_suffix(".lock")):
         if not path.is_dir():

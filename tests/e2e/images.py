@@ -1,0 +1,53 @@
+"""Container images made from packages, so that tests need no registry."""
+
+from __future__ import annotations
+
+import hashlib
+import io
+import json
+import shutil
+import subprocess
+import tarfile
+from collections.abc import Sequence
+from pathlib import Path
+
+import pytest
+
+PAUSE = ("sh", "-c", "trap exit TERM; sleep 2147483647 & wait")
+
+
+def busybox_archive(path: Path, name: str, command: Sequence[str]) -> Path:
+    """Write an image of the host's static busybox to `path`, for `ctr images import`."""
+    busybox = shutil.which("busybox") or pytest.skip("busybox-static is not installed: run `make packages`")
+    layer = io.BytesIO()
+    with tarfile.open(fileobj=layer, mode="w", dereference=True) as tar:
+        _add(tar, "bin", type=tarfile.DIRTYPE, mode=0o755)
+        _add(tar, "tmp", type=tarfile.DIRTYPE, mode=0o1777)
+        tar.add(busybox, "bin/busybox")
+        for applet in sorted(set(subprocess.check_output([busybox, "--list"], text=True).split()) - {"busybox"}):
+            _add(tar, f"bin/{applet}", type=tarfile.SYMTYPE, linkname="busybox")
+    return _write_archive(path, name, layer.getvalue(), command)
+
+
+def _write_archive(path: Path, name: str, layer: bytes, command: Sequence[str]) -> Path:
+    config = {
+        "architecture": subprocess.check_output(["dpkg", "--print-architecture"], text=True).strip(),
+        "os": "linux",
+        "config": {"Env": ["PATH=/usr/local/bin:/usr/bin:/bin"], "Cmd": list(command)},
+        "rootfs": {"type": "layers", "diff_ids": [f"sha256:{hashlib.sha256(layer).hexdigest()}"]},
+        "history": [{"created": "1970-01-01T00:00:00Z"}],
+    }
+    manifest = [{"Config": "config.json", "RepoTags": [name], "Layers": ["layer.tar"]}]
+    with tarfile.open(path, "w") as tar:
+        _add(tar, "manifest.json", json.dumps(manifest).encode())
+        _add(tar, "config.json", json.dumps(config).encode())
+        _add(tar, "layer.tar", layer)
+    return path
+
+
+def _add(tar: tarfile.TarFile, name: str, content: bytes = b"", **fields: object) -> None:
+    member = tarfile.TarInfo(name)
+    member.size = len(content)
+    for field, value in fields.items():
+        setattr(member, field, value)
+    tar.addfile(member, io.BytesIO(content))

@@ -74,8 +74,8 @@ class Agent:
             "control": {"socket": str(self.directory / "control.sock")},
             "nodeService": {"socket": str(self.directory / "node.sock")},
             "http": {"port": 0},
-            "enforcement": {"backend": "none", "periodSeconds": 0.2},
             **self.config,
+            "enforcement": {"backend": "none", **self.config.get("enforcement", {"periodSeconds": 0.2})},
         }
         path = self.directory / "config.yaml"
         path.write_text(yaml.safe_dump(values))

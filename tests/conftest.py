@@ -13,28 +13,42 @@ from agent.serve.loop import ServingLoop
 from tests.shared import SHARED
 
 # No deadlines: the machines that run this are shared, and a slow moment is not a defect.
-settings.register_profile("quick", max_examples=60, deadline=None)
 settings.register_profile(
-    "long", max_examples=2000, deadline=None, suppress_health_check=[HealthCheck.too_slow, HealthCheck.data_too_large]
+    "quick", max_examples=60, deadline=None, derandomize=True, suppress_health_check=[HealthCheck.too_slow]
+)
+settings.register_profile(
+    "exhaustive",
+    max_examples=2000,
+    deadline=None,
+    suppress_health_check=[HealthCheck.too_slow, HealthCheck.data_too_large],
 )
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
-    parser.addoption("--long", action="store_true", help="run the tests marked long, and try properties harder")
+    parser.addoption("--long", action="store_true", help="also run the tests marked long, real or shared")
+    parser.addoption(
+        "--exhaustive", action="store_true", help="run every test, with 2,000 random examples per property"
+    )
 
 
 def pytest_configure(config: pytest.Config) -> None:
-    settings.load_profile("long" if config.getoption("--long") else "quick")
+    settings.load_profile("exhaustive" if config.getoption("--exhaustive") else "quick")
 
 
+@pytest.hookimpl(tryfirst=True)  # before -m is evaluated
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    no_vectors = pytest.mark.skip(reason=f"the vectors are not there: {SHARED}")
-    not_long = pytest.mark.skip(reason="takes minutes: run with --long")
+    """Mark `real` and `shared` tests as `long`, and deselect the tiers that were not requested."""
+    excluded = {"exhaustive"} if config.getoption("--long") else {"exhaustive", "long"}
+    selected, deselected = [], []
     for item in items:
         if item.get_closest_marker("shared") and not SHARED.is_dir():
-            item.add_marker(no_vectors)
-        if item.get_closest_marker("long") and not config.getoption("--long"):
-            item.add_marker(not_long)
+            item.add_marker(pytest.mark.skip(reason=f"the vectors are not there: {SHARED}"))
+        if item.get_closest_marker("real") or item.get_closest_marker("shared"):
+            item.add_marker(pytest.mark.long)
+        wanted = config.getoption("--exhaustive") or excluded.isdisjoint(mark.name for mark in item.iter_markers())
+        (selected if wanted else deselected).append(item)
+    config.hook.pytest_deselected(items=deselected)
+    items[:] = selected
 
 
 @pytest.hookimpl(wrapper=True)

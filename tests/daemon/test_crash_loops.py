@@ -11,7 +11,9 @@ import pytest
 from tests.agents import pod_text, running
 
 
-@pytest.mark.parametrize("rounds", [pytest.param(8, id="short"), pytest.param(300, id="long", marks=pytest.mark.long)])
+@pytest.mark.parametrize(
+    "rounds", [pytest.param(8, id="short"), pytest.param(300, id="long", marks=pytest.mark.exhaustive)]
+)
 def test_after_every_kill_the_state_is_one_that_was_decided(tmp_path: Path, rounds: int) -> None:
     """Manifests come and go while the agent is killed. After each restart every pod that kept its file and its uid has the
     CPUs it had, and no CPU has two owners."""

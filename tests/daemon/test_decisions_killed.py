@@ -122,11 +122,13 @@ def test_a_kill_at_every_file_operation_leaves_exactly_before_or_after(tmp_path:
 ERRORS = [errno.EIO, errno.ENOSPC, errno.EROFS, errno.EACCES, errno.ENOENT]
 
 
-@pytest.mark.parametrize("turn", [0, *(pytest.param(turn, marks=pytest.mark.long) for turn in range(1, len(ERRORS)))])
+@pytest.mark.parametrize(
+    "turn", [0, *(pytest.param(turn, marks=pytest.mark.exhaustive) for turn in range(1, len(ERRORS)))]
+)
 def test_an_error_at_every_file_operation_is_refused_rolled_back_and_heals(
     tmp_path: Path, case: Case, turn: int
 ) -> None:
-    """Errors take turns over the operations; with --long each is tried at each."""
+    """Errors take turns over the operations; with --exhaustive each is tried at each."""
     counting = StruckOps(nothing)
     decide(set_up(tmp_path / "undisturbed", case), case, counting)
     after = comparable(stored(tmp_path / "undisturbed"))
@@ -171,7 +173,7 @@ def stored_beside(directory: Path, copy: Path) -> State:
 
 
 @pytest.mark.parametrize(
-    "operations", [pytest.param(60, id="short"), pytest.param(1000, id="long", marks=pytest.mark.long)]
+    "operations", [pytest.param(60, id="short"), pytest.param(1000, id="long", marks=pytest.mark.exhaustive)]
 )
 @pytest.mark.timeout(3600)
 def test_random_decisions_killed_at_random_moments(tmp_path: Path, operations: int) -> None:

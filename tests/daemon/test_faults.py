@@ -96,7 +96,8 @@ def test_a_disk_that_fails_from_the_start_does_not_keep_the_agent_from_starting(
 
 
 @pytest.mark.parametrize(
-    "places", [pytest.param(range(0, 17, 4), id="some"), pytest.param(range(17), id="all", marks=pytest.mark.long)]
+    "places",
+    [pytest.param(range(0, 17, 4), id="some"), pytest.param(range(17), id="all", marks=pytest.mark.exhaustive)],
 )
 def test_killed_at_a_file_operation_of_a_decision_the_agent_goes_on_from_before_or_after(
     tmp_path: Path, places: range

@@ -38,7 +38,7 @@ def workload(count: int) -> list[Pod]:
 
 
 @pytest.mark.parametrize(
-    "restarts", [pytest.param(8, id="short"), pytest.param(1000, id="long", marks=pytest.mark.long)]
+    "restarts", [pytest.param(8, id="short"), pytest.param(1000, id="long", marks=pytest.mark.exhaustive)]
 )
 @pytest.mark.timeout(3600)
 def test_restarts_with_200_running_pods_change_nothing(tmp_path: Path, restarts: int) -> None:
@@ -64,7 +64,9 @@ def no_writes(name: str, number: int) -> None:
     assert name in ("open", "close"), name
 
 
-@pytest.mark.parametrize("reboots", [pytest.param(5, id="short"), pytest.param(200, id="long", marks=pytest.mark.long)])
+@pytest.mark.parametrize(
+    "reboots", [pytest.param(5, id="short"), pytest.param(200, id="long", marks=pytest.mark.exhaustive)]
+)
 def test_reboots_with_drifting_memory_move_nothing(tmp_path: Path, reboots: int) -> None:
     """Each boot has another boot id, and some MiB of memory are on the other NUMA node (kubernetes#131253)."""
     rng = random.Random(reboots)
@@ -93,7 +95,9 @@ def test_reboots_with_drifting_memory_move_nothing(tmp_path: Path, reboots: int)
             assert not state_manager.repair.waiting
 
 
-@pytest.mark.parametrize("restarts", [pytest.param(3, id="short"), pytest.param(60, id="long", marks=pytest.mark.long)])
+@pytest.mark.parametrize(
+    "restarts", [pytest.param(3, id="short"), pytest.param(60, id="long", marks=pytest.mark.exhaustive)]
+)
 def test_the_whole_agent_restarted_changes_no_byte(tmp_path: Path, restarts: int) -> None:
     with running(tmp_path) as agent:
         for number in range(8):

@@ -211,7 +211,7 @@ def test_with_the_option_nothing_accepted_can_be_undone(found: Scene, flag: bool
         assert not list(take_backs(found.shares, found.reclaimer, found.victims, decision.scenario, options))
 
 
-@pytest.mark.parametrize("scenes", [4_000, pytest.param(60_000, marks=pytest.mark.long)])
+@pytest.mark.parametrize("scenes", [4_000, pytest.param(60_000, marks=pytest.mark.exhaustive)])
 def test_the_exceptions_are_rare_and_counted(scenes: int, record_property: Callable[[str, object], None]) -> None:
     random, counts = Random(7), Counter[str]()
     for _ in range(scenes):

@@ -415,7 +415,7 @@ def test_a_read_only_remount_refuses_can_still_be_read_and_recovers(tmp_path: Pa
         assert stored(disk) == small_state(2)
 
 
-@pytest.mark.long
+@pytest.mark.exhaustive
 def test_a_thousand_saves_killed_at_random_moments(tmp_path: Path) -> None:
     generation = 0
     for round_ in range(100):

@@ -136,7 +136,7 @@ def test_a_split_is_what_trying_everything_finds(case: tuple[list[int], int, int
     assert best_split(counts, width, groups, size) == split(counts, width, groups, size)
 
 
-@pytest.mark.long
+@pytest.mark.exhaustive
 @given(splits(most_nodes=9))
 def test_a_split_over_more_nodes_is_what_trying_everything_finds(case: tuple[list[int], int, int, int]) -> None:
     counts, width, groups, size = case

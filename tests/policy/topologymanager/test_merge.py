@@ -236,7 +236,7 @@ def test_eight_nodes_are_merged_as_enumeration_does(policy: TopologyPolicy, data
     check_folded(policy, data, 8)
 
 
-@pytest.mark.long
+@pytest.mark.exhaustive
 @settings(max_examples=60)
 @given(policies(), st.data())
 def test_twelve_nodes_are_merged_as_enumeration_does(policy: TopologyPolicy, data: st.DataObject) -> None:

@@ -37,7 +37,7 @@ def drawn_distances(data: st.DataObject, nodes: int) -> NUMADistances | None:
 @pytest.fixture(scope="session")
 def most_nodes(pytestconfig: pytest.Config) -> int:
     """How many nodes the properties are tried on."""
-    return 11 if pytestconfig.getoption("--long") else 7
+    return 11 if pytestconfig.getoption("--exhaustive") else 7
 
 
 @given(st.data())

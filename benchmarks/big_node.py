@@ -26,9 +26,14 @@ PATIENCE_SECONDS = 120.0  # on a busy machine
 EXCLUSIVE = 400  # pods that get a CPU for themselves at most; the others share
 
 
+def is_pinned(number: int) -> bool:
+    """Whether the pod of this number has an exclusive CPU."""
+    return number % 2 == 1 and number < 2 * EXCLUSIVE
+
+
 def manifest(number: int) -> str:
     """Every second pod has a CPU of its own, as long as there are some; the others have two containers."""
-    exclusive = number % 2 == 1 and number < 2 * EXCLUSIVE
+    exclusive = is_pinned(number)
     amounts = {"cpu": "1" if exclusive else "50m", "memory": "64Mi"}
     main = {"name": "main", "image": "example", "resources": {"requests": amounts, "limits": amounts}}
     side = {"name": "side", "image": "example", "resources": {}}

@@ -22,6 +22,7 @@ BENCHMARKS = {
     "enforce": "from a change to written cpusets (root)",
     "gate": "start of a container that waits for its CPUs (root)",
     "podresources": "PodResources over a unix socket",
+    "pod_event": "CPU time of one pod event, by the number of other pods",
     "restart": "restart until ready, nothing moved",
     "idle": "memory, CPU and wake-ups of an idle agent",
     "idle_beside": "wake-ups of an idle agent beside a kubelet, and of an idle accountant",

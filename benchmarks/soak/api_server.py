@@ -103,7 +103,7 @@ def api_server(pods: Pods, port: int) -> Iterator[None]:
 
         def do_POST(self) -> None:
             self.rfile.read(int(self.headers.get("Content-Length", "0")))
-            self._answer(201, b"{}")
+            self._answer(201, b'{"taken":"applied"}' if self.path == "/v1/reports" else b"{}")  # also as an accountant
 
         do_PATCH = do_POST  # noqa: N815 - the names that http.server looks for
 

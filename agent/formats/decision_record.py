@@ -2,7 +2,7 @@
 
 A record holds what the agent decided in one turn of its loop. The first one of a file has the whole state before it
 (`before`); each later one follows the one above it (`follows`), so that a record grows with the decision and not with the
-node. Of a pod only names, kinds and resources are kept: nothing else decides.
+node. Of a pod only names, kinds, resources and the QoS class are kept: nothing else decides.
 """
 
 from __future__ import annotations
@@ -22,9 +22,10 @@ from agent.model.machine import Machine
 from agent.model.pod import Pod
 from agent.model.podresources import DeviceNodes, PodDevices
 from agent.model.state import Grants, State
-from agent.policy.admission.node_fit import NodeCapacity
+from agent.policy.admission.node_fit import HELD_BY, NodeCapacity
 from agent.policy.managers import ManagerConfig
 from agent.policy.memorymanager.hugepages import HUGEPAGES_IN_USE
+from agent.policy.pods.charge import charged
 from agent.policy.reconcile.beside_kubelet import PAUSED, admitted_by_kubelet
 from agent.policy.reconcile.devices import DEVICES_AWAITED
 from agent.policy.reconcile.observation import Decision, DecisionKind
@@ -140,7 +141,7 @@ def _node(node: NodeCapacity) -> dict[str, Any]:
 
 
 def _state(state: State) -> dict[str, Any]:
-    return {"grants": encode_grants(state.grants), "pods": [_pod(record.pod) for record in state.pods.values()]}
+    return {"grants": encode_grants(state.grants), "pods": [_pod(charged(record)) for record in state.pods.values()]}
 
 
 def _pod(pod: Pod) -> dict[str, object]:
@@ -149,7 +150,9 @@ def _pod(pod: Pod) -> dict[str, object]:
 
 def _outcome(decision: Decision, grants: Grants) -> dict[str, Any]:
     if decision.event in (DecisionKind.REFUSED, DecisionKind.UNPLACED):
-        return {"admitted": False, "reason": decision.reason, "message": decision.message}
+        # a record has the sizes that pods are charged for, but not the resizes behind them
+        message = decision.message.partition(HELD_BY)[0] if decision.reason.startswith("OutOf") else decision.message
+        return {"admitted": False, "reason": decision.reason, "message": message}
     uid = decision.pod.uid
     cpus, memory = grants.cpu.entries.get(uid, {}), grants.memory.entries.get(uid, {})
     pod_cpus = grants.cpu.pod_entries.get(uid)

@@ -11,7 +11,7 @@ from agent.formats.topology_text import format_bytes
 from agent.model.cpuset import node_ids, union_of
 from agent.model.pod import Pod
 from agent.model.podresources import NO_DEVICES, NodeDevices, PodDevices
-from agent.model.state import Blocks, Grants, PodRecord, State
+from agent.model.state import Blocks, Grants, PodRecord, ResizeState, State
 from agent.policy.admission.advice import advised
 from agent.policy.admission.eligibility import exclusive_requests
 from agent.policy.admission.explain import Derivation, NUMAReport, aligned_nodes, derive, why_not_pinned
@@ -120,8 +120,14 @@ def _explain_here(
     if mark is not None:
         verdict = replace(verdict, reason=mark.reason, message=mark.message)
         derivation = replace(derivation, admitted=True, reason=mark.reason, message=mark.message, hint="")
-    notes = _notes(managers, pod)
-    return _explanation(managers, verdict, derivation, notes)
+    return _explanation(managers, verdict, derivation, [*_resize_notes(record), *_notes(managers, pod)])
+
+
+def _resize_notes(record: PodRecord) -> Iterator[str]:
+    resize = record.resize
+    if resize.state is not ResizeState.NONE:
+        why = resize.message or resize.error
+        yield f"resize {resize.state}" + (f": {why}" if why else "")
 
 
 def _derive(

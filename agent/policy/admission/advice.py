@@ -8,8 +8,8 @@ from dataclasses import replace
 from agent.model.pod import Pod
 from agent.model.podresources import PodDevices
 from agent.model.quantity import Quantity
-from agent.model.state import State
-from agent.policy.admission.node_fit import NodeCapacity, PodAmounts, in_words
+from agent.model.state import Resize, ResizeState, State
+from agent.policy.admission.node_fit import HELD_BY, NodeCapacity, PodAmounts, in_words
 from agent.policy.admission.pod import admit_pod, name_ending_pods
 from agent.policy.admission.result import AdmissionResult
 from agent.policy.grants import fresh
@@ -36,7 +36,7 @@ def advised(
 ) -> AdmissionResult:
     """The refusal with a hint that can be followed: how many CPUs would be given now, and whether waiting can help at all.
 
-    Costs at most six admissions. amounts: kept while many pods are checked.
+    Costs at most seven admissions. amounts: kept while many pods are checked.
     """
     if refused.admitted or not _OF_ROOM.search(refused.hint):
         return refused
@@ -48,6 +48,11 @@ def advised(
     if refused.reason != "OutOfpods":
         fewer = _fewer_cpus(managers, node, state, pod, refused, devices, amounts)
         ways.append(f"ask for at most {in_words('cpu', fewer)}" if fewer else "request less")
+    if (
+        HELD_BY in refused.message
+        and admit_pod(managers, node, _withdrawn(state), pod, devices=devices, amounts=amounts).admitted
+    ):
+        ways.append("withdraw the deferred resize")
     empty = replace(state, grants=fresh(managers), pods={})
     if admit_pod(managers, node, empty, pod, devices=devices).admitted:
         ways.append("wait until other pods end")
@@ -61,6 +66,16 @@ def advised(
     if not any("other pods" in way for way in ways):
         hint += "; even without other pods this node has no room for it"
     return replace(refused, hint=hint)
+
+
+def _withdrawn(state: State) -> State:
+    """The state without its deferred resizes."""
+    withdrawn = {
+        uid: replace(record, resize=Resize(actual=record.resize.actual))
+        for uid, record in state.pods.items()
+        if record.resize.state is ResizeState.DEFERRED
+    }
+    return replace(state, pods={**state.pods, **withdrawn})
 
 
 def _fewer_cpus(

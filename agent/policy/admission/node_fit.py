@@ -6,16 +6,19 @@ earlier.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
 
 from agent.model.pod import Pod, is_memory
 from agent.model.quantity import ZERO, Quantity
+from agent.model.state import PodRecord, ResizeState
 from agent.policy.pods.partitions import counts_reserved_cpus
 from agent.policy.pods.requests import SizingOptions, pod_requests
 from agent.policy.refusal import Refusal
 
 _NO_DEVICES = "a device needs a kubelet, whose plugins give it: create the pod through the API server"
+HELD_BY = "; held by "  # separates the kubelet's message from the resizes that it does not mention
+_NAMED = 3  # resizes in a message
 
 
 @dataclass(frozen=True, slots=True)
@@ -67,25 +70,54 @@ class PodAmounts:
         return found
 
 
-def check_node_fit(node: NodeCapacity, running: Iterable[Pod], pod: Pod, amounts: PodAmounts | None = None) -> None:
+def check_node_fit(
+    node: NodeCapacity,
+    running: Iterable[Pod],
+    pod: Pod,
+    amounts: PodAmounts | None = None,
+    *,
+    allocated: Pod | None = None,
+) -> None:
     """Refuse a pod that the node's allocatable amounts no longer hold beside the running ones. Raises OutOfResource.
 
     cpu is counted in millicores, everything else in whole units. A resource that the node does not know is not judged
-    where the pod asks for none of it. amounts: kept from the judgement before.
+    where the pod asks for none of it. amounts: kept from the previous check.
+    allocated: the pod before a resize. Only what grows is checked, so that a pod on an overcommitted node can shrink.
     """
     amounts = amounts or PodAmounts()
     others = [other for other in running if other.uid != pod.uid]
     allocatable = node.allocatable
-    if "pods" in allocatable and len(others) + 1 > allocatable["pods"].value():
+    if allocated is None and "pods" in allocatable and len(others) + 1 > allocatable["pods"].value():
         raise OutOfResource("pods", 1, len(others), allocatable["pods"].value())
     asked, held_by_others = _amounts(pod), amounts.of(others)
+    had = {} if allocated is None else _amounts(allocated)
     for resource in sorted(asked):
         requested, held = asked[resource], sum(each.get(resource, 0) for each in held_by_others)
         total = amount(resource, allocatable.get(resource, ZERO))
         if resource == "ephemeral-storage" or (counts_reserved_cpus(resource) and resource not in allocatable):
             continue
-        if requested > 0 and requested + held > total:
+        if requested > had.get(resource, 0) and requested + held > total:
             raise OutOfResource(resource, requested, held, total)
+
+
+def held_by_resizes(resource: str, records: Iterable[PodRecord], charge: Callable[[PodRecord], Pod]) -> str:
+    """The end of a rejection's message: the resizes that hold some of the resource, largest first; "" if none does.
+
+    A resize holds what its pod is charged beyond the smaller of its allocated and its deferred size.
+    """
+    holders = []
+    for record in records:
+        if (counted := charge(record)) is record.pod:
+            continue
+        deferred = record.resize.desired if record.resize.state is ResizeState.DEFERRED else None
+        most, *sizes = (_amounts(each).get(resource, 0) for each in (counted, record.pod, deferred or record.pod))
+        if (held := most - min(sizes)) > 0:
+            kind = "deferred" if deferred else "unfinished"
+            holders.append((-held, f"the {kind} resize of {record.pod.namespaced_name} ({_left(resource, held)})"))
+    if not holders:
+        return ""
+    more = f" and {len(holders) - _NAMED} more" if holders[_NAMED:] else ""
+    return HELD_BY + ", ".join(text for _, text in sorted(holders)[:_NAMED]) + more
 
 
 def _amounts(pod: Pod) -> Mapping[str, int]:

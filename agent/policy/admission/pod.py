@@ -13,10 +13,10 @@ from dataclasses import replace
 from agent.model.cpuset import CPUSet
 from agent.model.pod import Container, Pod, most_at_once
 from agent.model.podresources import PodDevices
-from agent.model.state import Grants, PodPhase, PodRecord, ResizeState, State
+from agent.model.state import Grants, PodPhase, State
 from agent.policy.admission.draft import AdmissionDraft
 from agent.policy.admission.eligibility import ExclusiveRequests, exclusive_requests
-from agent.policy.admission.node_fit import NodeCapacity, PodAmounts, check_node_fit
+from agent.policy.admission.node_fit import NodeCapacity, OutOfResource, PodAmounts, check_node_fit, held_by_resizes
 from agent.policy.admission.pod_level import admit_pod_level
 from agent.policy.admission.result import AdmissionResult
 from agent.policy.cpumanager import static as cpu_static
@@ -25,6 +25,7 @@ from agent.policy.managers import Managers
 from agent.policy.memorymanager import static as memory_static
 from agent.policy.memorymanager.hugepages import FreeHugepages, FreeHugepagesRule, check_free_hugepages
 from agent.policy.memorymanager.placement import allocate_memory
+from agent.policy.pods.charge import charged
 from agent.policy.pods.validation import InvalidPodError, require_valid
 from agent.policy.refusal import AllocationError, Refusal
 from agent.policy.topologymanager.devices import NO_HINTS, DeviceHints, device_hints
@@ -69,18 +70,17 @@ def admit_pod(
         return verdict
     try:
         if node is not None:
-            check_node_fit(node, map(_charged, state.pods.values()), pod, amounts)
+            check_node_fit(node, map(charged, state.pods.values()), pod, amounts)
         if hugepages is not None and hugepages.rule is FreeHugepagesRule.REFUSE:
             check_free_hugepages(verdict.grants, pod, hugepages)
+    except OutOfResource as refusal:
+        refused = AdmissionResult.refused(state.grants, verdict.claims, refusal)
+        return replace(
+            refused, message=refused.message + held_by_resizes(refusal.resource, state.pods.values(), charged)
+        )
     except Refusal as refusal:
         return AdmissionResult.refused(state.grants, verdict.claims, refusal)
     return verdict
-
-
-def _charged(record: PodRecord) -> Pod:
-    """The pod with the sizes that count: room for a deferred resize stays reserved, as schedulers count it."""
-    resize = record.resize
-    return resize.desired if resize.state is ResizeState.DEFERRED and resize.desired is not None else record.pod
 
 
 def name_ending_pods(

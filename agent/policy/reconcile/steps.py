@@ -13,12 +13,13 @@ from dataclasses import dataclass, field, replace
 from agent.model.pod import Pod
 from agent.model.state import Affinity, FirstGrant, Grants, PodPhase, PodRecord, ResizeState, State
 from agent.policy.admission.advice import advised
-from agent.policy.admission.node_fit import NodeCapacity, PodAmounts
+from agent.policy.admission.node_fit import NodeCapacity, PodAmounts, held_by_resizes
 from agent.policy.admission.pod import admit_pod
 from agent.policy.admission.result import AdmissionResult
 from agent.policy.grants import free_again, hold_back, holds, init_containers_ended, remove
 from agent.policy.managers import Managers
 from agent.policy.memorymanager.hugepages import HUGEPAGES_IN_USE, FreeHugepagesRule, missing_hugepages
+from agent.policy.pods.charge import occupied
 from agent.policy.reconcile import resize_events
 from agent.policy.reconcile.beside_kubelet import (
     RESIZE_SHORT,
@@ -180,6 +181,7 @@ def _follow_resources(run: Reconciliation, record: PodRecord, pod: Pod) -> None:
     if after is record:
         return
     run.put(after)
+    run.resized |= record.resize.state is ResizeState.DEFERRED  # the room that it held may be free now
     if after.resize.desired is None:
         run.say(DecisionKind.RESIZE_WITHDRAWN, pod, message="the manifest asks for what is allocated again")
     else:
@@ -195,6 +197,7 @@ def _follow_sizes(run: Reconciliation, record: PodRecord, wanted: DesiredPod) ->
     if record.unplaced is None:
         run.decisions += resize_decisions(record, after)
     run.resized = run.resized or after.pod is not record.pod or after.resize.actual is not record.resize.actual
+    run.resized |= record.resize.state is ResizeState.DEFERRED
     if after.pod is not record.pod:
         run.accepted[after.pod.uid] = record.pod
 
@@ -281,9 +284,12 @@ def _follow_with_pins_of(run: Reconciliation, record: PodRecord, old: Pod) -> No
 def _try_resize(run: Reconciliation, record: PodRecord, trigger: str) -> bool:
     desired, resize = record.resize.desired, record.resize
     assert desired is not None
-    running = [each.pod for each in run.state.pods.values()]
+    running = map(occupied, run.state.pods.values())
     free = run.free_for(record)
     verdict = decide_resize(run.managers, run.node, free, running, record, desired, run.amounts)
+    if verdict.reason == "OutOfmemory":
+        others = (each for each in run.state.pods.values() if each is not record)
+        verdict = replace(verdict, message=verdict.message + held_by_resizes("memory", others, occupied))
     if (why := run.seen.over_queue.get(desired.namespaced_name)) is not None:
         verdict = ResizeResult(ResizeState.INFEASIBLE, run.state.grants, OVER_QUEUE, why)
     after = answered(record, verdict)
@@ -295,6 +301,7 @@ def _try_resize(run: Reconciliation, record: PodRecord, trigger: str) -> bool:
     if after != record:
         run.put(after)
     if verdict.state is not resize.state:
+        run.resized |= resize.state is ResizeState.DEFERRED
         event = (
             DecisionKind.RESIZE_DEFERRED if verdict.state is ResizeState.DEFERRED else DecisionKind.RESIZE_INFEASIBLE
         )

@@ -50,8 +50,8 @@ def decide_resize(
 ) -> ResizeResult:
     """Decide about one resize.
 
-    running: every pod that holds a place here, with its allocated resources. amounts: kept while many resizes are
-    decided.
+    running: every pod that holds a place here, with the sizes that it occupies.
+    amounts: kept while many resizes are decided.
     """
     gates, allocated = managers.gates, record.pod
     violations = resize_violations(allocated, desired, pod_level_resources=gates.pod_level_resources)
@@ -71,7 +71,7 @@ def decide_resize(
         lacks = pinned_shortfall(managers, alone(managers, grants, desired.uid), desired)
         return ResizeResult(_NEVER, grants, refusal.reason, _with_lacks(str(refusal), lacks), lacks)
     try:
-        check_node_fit(node, running, desired, amounts)
+        check_node_fit(node, running, desired, amounts, allocated=allocated)
     except OutOfResource as error:
         lacks = (node_shortfall(error), *(pinned_shortfall(managers, grants, desired) if refusal is not None else ()))
         return ResizeResult(ResizeState.DEFERRED, grants, error.reason, str(error), lacks)
@@ -105,7 +105,7 @@ def _never(managers: Managers, node: NodeCapacity, grants: Grants, allocated: Po
         if off and managers.memory is not None and _changes(grants, allocated, desired, "memory"):
             text = 'Resize is infeasible for Guaranteed Pods alongside Memory Manager policy "Static"'
             return ResizeResult(_NEVER, grants, "guaranteed_pod_memory_manager_static_policy", text)
-    return _above_the_node(node, grants, desired)
+    return _above_the_node(node, grants, allocated, desired)
 
 
 def _changes(grants: Grants, allocated: Pod, desired: Pod, resource: str) -> bool:
@@ -127,13 +127,13 @@ def _changes(grants: Grants, allocated: Pod, desired: Pod, resource: str) -> boo
     return old.requests.get(resource) != new.requests.get(resource)
 
 
-def _above_the_node(node: NodeCapacity, grants: Grants, desired: Pod) -> ResizeResult | None:
-    """Larger than the whole node; memory is named where both are."""
-    asked = pod_requests(desired, SizingOptions())
+def _above_the_node(node: NodeCapacity, grants: Grants, allocated: Pod, desired: Pod) -> ResizeResult | None:
+    """Growth beyond the whole node; memory is named if both exceed it."""
+    had, asked = pod_requests(allocated, SizingOptions()), pod_requests(desired, SizingOptions())
     for resource in ("memory", "cpu"):
         requested = amount(resource, asked.get(resource, ZERO))
         capacity = amount(resource, node.allocatable.get(resource, ZERO))
-        if requested > capacity:
+        if requested > max(capacity, amount(resource, had.get(resource, ZERO))):
             text = f"Node didn't have enough capacity: {resource}, requested: {requested}, capacity: {capacity}"
             lacks = (Shortfall(resource, requested - capacity),)
             return ResizeResult(_NEVER, grants, "insufficient_node_allocatable", text, lacks)

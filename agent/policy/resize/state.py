@@ -2,8 +2,7 @@
 
 A resize is requested, withdrawn, answered, and then in force. Every step gives the next record;
 `agent.policy.reconcile.decide` puts it in the state, so that each is on disk before anything follows. Conditions are
-the kubelet's (`PodResizePending`, `PodResizeInProgress`, KEP-1287). The effective request of a pod is computed from
-`as_status` by the helper that the scheduler uses, so that both always agree.
+the kubelet's (`PodResizePending`, `PodResizeInProgress`, KEP-1287).
 """
 
 from __future__ import annotations
@@ -20,10 +19,10 @@ from agent.model.pod import (
     PodStatusResources,
     ResourceRequirements,
     StatusList,
-    maximum,
 )
 from agent.model.quantity import Quantity
 from agent.model.state import PodRecord, Resize, ResizeState, State
+from agent.policy.pods.charge import effective, largest
 from agent.policy.pods.requests import (
     RESIZE_PENDING,
     SizingOptions,
@@ -35,7 +34,6 @@ from agent.policy.resize.decide import ResizeResult
 
 _RESIZE_IN_PROGRESS = "PodResizeInProgress"
 _PENDING_REASONS = {ResizeState.DEFERRED: "Deferred", ResizeState.INFEASIBLE: "Infeasible"}
-_EFFECTIVE = SizingOptions(use_status_resources=True, in_place_pod_level_resources=True)
 
 
 def conditions(resize: Resize) -> tuple[PodCondition, ...]:
@@ -82,39 +80,16 @@ def _container_status(container: Container, in_force: ResourceRequirements) -> C
 
 def effective_requests(record: PodRecord) -> Mapping[str, Quantity]:
     """What this pod counts for: the largest of desired, allocated and actual; not the desired one while it is Infeasible."""
-    return pod_requests(as_status(record), _EFFECTIVE)
+    return pod_requests(effective(record), SizingOptions())
 
 
 def effective_container_requests(pod: Pod) -> Mapping[str, Mapping[str, Quantity]]:
     """The same per container, before any aggregation. pod: as `as_status` gives it."""
     statuses = {status.name: status for status in pod.status.container_statuses}
     infeasible = resize_infeasible(pod)
-    return {
-        each.name: container_requests(each, statuses.get(each.name), infeasible=infeasible) for each in pod.containers
-    }
-
-
-def largest(one: Pod | None, other: Pod) -> Pod:
-    """The most of two sizes of a pod: what may be in force between them. A limit that one of them lacks is none."""
-    if one is None:
-        return other
-    sizes = {container.name: container.resources for container in one.containers}
-    containers = tuple(
-        replace(each, resources=_largest(sizes.get(each.name, each.resources), each.resources))
-        for each in other.containers
-    )
-    own = other.resources
-    if own is not None and one.resources is not None:
-        own = _largest(one.resources, own)
-    return replace(other, containers=containers, resources=own)
-
-
-def _largest(one: ResourceRequirements, other: ResourceRequirements) -> ResourceRequirements:
-    limits = maximum(one.limits, other.limits)
-    return ResourceRequirements(
-        maximum(one.requests, other.requests),
-        {name: amount for name, amount in limits.items() if name in one.limits and name in other.limits},
-    )
+    # the scheduler's helper ignores the status of init containers, although a kubelet can resize them
+    resizable = (replace(each, kind=ContainerKind.APP) for each in pod.containers)
+    return {each.name: container_requests(each, statuses.get(each.name), infeasible=infeasible) for each in resizable}
 
 
 def same_sizes(one: Pod, other: Pod) -> bool:

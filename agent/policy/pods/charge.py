@@ -1,0 +1,69 @@
+"""What a pod is charged for during a resize, when its desired, allocated and actual sizes differ (KEP-1287)."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+from agent.model.pod import MEMORY, Pod, ResourceRequirements, maximum
+from agent.model.state import PodRecord, ResizeState
+from agent.policy.pods.requests import SizingOptions, pod_requests
+
+_WITHOUT_OVERHEAD = SizingOptions(exclude_overhead=True)
+
+
+def charged(record: PodRecord) -> Pod:
+    """The pod as it counts against new pods: a deferred resize keeps its room."""
+    return effective(record) if record.resize.state is ResizeState.DEFERRED else occupied(record)
+
+
+def effective(record: PodRecord) -> Pod:
+    """The pod as schedulers count it: max(desired, allocated, actual), without the desired sizes if they are infeasible."""
+    resize = record.resize
+    held = largest(resize.actual, record.pod)
+    return held if resize.desired is None or resize.state is ResizeState.INFEASIBLE else largest(held, resize.desired)
+
+
+def occupied(record: PodRecord) -> Pod:
+    """The pod as it counts against other resizes: its allocated sizes, and memory that a shrink has not released yet.
+
+    Desired sizes do not count, or two deferred resizes would block each other. CPU is compressible, so it is free at once.
+    """
+    actual = record.resize.actual
+    if actual is None:
+        return record.pod
+    containers = tuple(replace(each, resources=_memory_only(each.resources)) for each in actual.containers)
+    own = None if actual.resources is None else _memory_only(actual.resources)
+    return largest(replace(actual, containers=containers, resources=own), record.pod)
+
+
+def _memory_only(resources: ResourceRequirements) -> ResourceRequirements:
+    return replace(resources, requests={name: size for name, size in resources.requests.items() if name == MEMORY})
+
+
+def largest(one: Pod | None, other: Pod) -> Pod:
+    """The maximum of an earlier and a later size of a pod, per container and resource. A missing limit is unlimited."""
+    if one is None:
+        return other
+    sizes = {container.name: container.resources for container in one.containers}
+    containers = tuple(
+        replace(each, resources=_largest(sizes.get(each.name, each.resources), each.resources))
+        for each in other.containers
+    )
+    return replace(other, containers=containers, resources=_largest_pod_level(one, other))
+
+
+def _largest_pod_level(one: Pod, other: Pod) -> ResourceRequirements | None:
+    """A resize can add a pod-level request; the size without it counts with the sum of its containers."""
+    if other.resources is None:
+        return None
+    own = _largest(one.resources or other.resources, other.resources)
+    totals = maximum(own.requests, pod_requests(one, _WITHOUT_OVERHEAD), pod_requests(other, _WITHOUT_OVERHEAD))
+    return replace(own, requests={name: totals[name] for name in own.requests})
+
+
+def _largest(one: ResourceRequirements, other: ResourceRequirements) -> ResourceRequirements:
+    limits = maximum(one.limits, other.limits)
+    return ResourceRequirements(
+        maximum(one.requests, other.requests),
+        {name: amount for name, amount in limits.items() if name in one.limits and name in other.limits},
+    )

@@ -137,6 +137,9 @@ def facts(loaded: LoadedConfig, directory: Path) -> Iterator[str]:
         memory = resource == MEMORY or is_hugepages(resource)
         shown = (format_bytes(each.value()) if memory else str(each) for each in (amount, whole or ZERO))
         yield f"{resource}: reserved {' of '.join(shown)}"
+    if hugepages := sum(map(machine.hugepage_bytes, machine.numa_nodes)):
+        allocatable = capacity.allocatable.get(MEMORY, ZERO).value()
+        yield f"memory: {format_bytes(hugepages)} in hugepages, {format_bytes(allocatable)} allocatable"
 
 
 def flatten(section: Section, prefix: str = "") -> Iterator[tuple[str, Any, bool]]:

@@ -74,9 +74,13 @@ def _eviction_threshold(machine: Machine, config: Config) -> Fraction:
 
 
 def node_capacity(machine: Machine, config: Config) -> NodeCapacity:
-    """Capacity and allocatable (capacity minus reserved, never below zero) for node fit."""
+    """Capacity and allocatable: capacity minus reserved, for memory also minus all hugepages, never below zero.
+
+    Source: kubelet nodestatus/setters.go, MachineInfo.
+    """
     whole = capacity(machine, config)
     kept = reserved(machine, config)
+    kept["memory"] += Quantity.of(sum(map(machine.hugepage_bytes, machine.numa_nodes)))
     left = {}
     for resource, amount in whole.items():
         rest = amount.number - kept[resource].number if resource in kept else amount.number

@@ -181,8 +181,8 @@ def _with_shared_memory(report: Occupancy) -> Iterable[Zone]:
 
 
 def _sum(zones: Sequence[Amounts]) -> Amounts:
-    size = sum(zone.allocatable for zone in zones)
-    return Amounts(size, size, 0, sum(zone.free if zone.available is None else zone.available for zone in zones))
+    free = sum(zone.free if zone.available is None else zone.available for zone in zones)
+    return Amounts(sum(zone.capacity for zone in zones), sum(zone.allocatable for zone in zones), 0, free)
 
 
 def _zone(zone: Zone) -> dict[str, Any]:

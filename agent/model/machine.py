@@ -170,6 +170,10 @@ class Machine:
         """Every NUMA node id, ascending: those with memory only included."""
         return tuple(sorted(set(self.numa_memory) | set(self.topology.numa_masks)))
 
+    def hugepage_bytes(self, node: int) -> int:
+        """The part of a NUMA node's memory that is pre-allocated as hugepages of any size."""
+        return sum(size for resource, size in self.numa_memory.get(node, {}).items() if resource != "memory")
+
     @cached_property
     def numa_mask(self) -> NodeMask:
         """`numa_nodes` as a mask: the topology manager's default affinity."""

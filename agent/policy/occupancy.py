@@ -304,11 +304,12 @@ def _near(masks: Iterable[NodeMask], node: int) -> int:
 
 
 def _memory(state: State, machine: Machine, node: int) -> dict[str, Amounts]:
-    """As the memory manager counts; without it the node's plain amounts, of which nothing is held."""
+    """As the memory manager counts; without it nothing is held, and only hugepages reduce allocatable memory."""
     tables = state.grants.memory.machine.get(node)
     if tables is None:
         plain = machine.numa_memory.get(node, {})
-        return {kind: Amounts(size, size, 0, size) for kind, size in sorted(plain.items())}
+        usable = {**plain, "memory": max(plain.get("memory", 0) - machine.hugepage_bytes(node), 0)}
+        return {kind: Amounts(size, usable[kind], 0, usable[kind]) for kind, size in sorted(plain.items())}
     return {
         kind: Amounts(table.total, table.allocatable, table.reserved, table.free)
         for kind, table in sorted(tables.memory.items())

@@ -77,7 +77,7 @@ def fresh_machine_state(manager: MemoryManager) -> dict[int, NUMANodeState]:
     for node in manager.machine.numa_nodes:
         amounts = manager.machine.numa_memory.get(node, {})
         reserved = manager.system_reserved.get(node, {})
-        hugepages = sum(amount for resource, amount in amounts.items() if resource != "memory")
+        hugepages = manager.machine.hugepage_bytes(node)
         tables = {}
         for resource, total in amounts.items():
             held = reserved.get(resource, 0) + (hugepages if resource == "memory" else 0)

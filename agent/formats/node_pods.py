@@ -7,11 +7,13 @@ one that the kubelet has accepted, `resources` of the status the one in force. T
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field, replace
 
 from agent.formats.pods import JSONObject, decode_pod
 from agent.model.pod import (
+    CPU,
+    MEMORY,
     Container,
     ContainerKind,
     ContainerState,
@@ -19,12 +21,14 @@ from agent.model.pod import (
     Pod,
     PodCondition,
     PodStatus,
+    QOSClass,
     ResourceList,
     ResourceRequirements,
     StatusList,
 )
-from agent.model.quantity import Quantity
+from agent.model.quantity import ZERO, Quantity
 from agent.model.state import Resize, ResizeState
+from agent.policy.pods.read_back import limit_reads_as, request_reads_as
 from agent.policy.pods.requests import RESIZE_PENDING
 
 MIRROR = "kubernetes.io/config.mirror"  # on an API server's copy of a static pod: the UID that the kubelet knows it by
@@ -40,7 +44,7 @@ _CONTAINER_ID = re.compile(r"[a-z0-9+.-]+://([0-9a-f]{64})", re.ASCII)
 class NodePod:
     """A pod of this node."""
 
-    pod: Pod  # with its allocated sizes, without status
+    pod: Pod  # with its allocated sizes; of its status only the QoS class
     terminal: bool = False  # phase Succeeded or Failed
     # the last container, in the order in which they start, that runs by its status; "" where none does
     running: str = ""
@@ -49,6 +53,8 @@ class NodePod:
     # desired and actual sizes, where they differ from the allocated ones
     resize: Resize = field(default_factory=Resize)
     phase: str = ""  # of its status
+    # containers ("" for the pod level) whose status has no sizes while a resize waits: `pod` has their desired sizes
+    unconfirmed: tuple[str, ...] = ()
 
 
 def decode_node_pod(obj: JSONObject) -> NodePod:
@@ -67,7 +73,22 @@ def decode_node_pod(obj: JSONObject) -> NodePod:
         controller=_controller(obj),
         resize=_resize(pod, allocated),
         phase=pod.status.phase,
+        unconfirmed=_without_sizes(pod) if _condition(pod, RESIZE_PENDING) or _is_unobserved(obj, pod) else (),
     )
+
+
+def _is_unobserved(obj: JSONObject, pod: Pod) -> bool:
+    """Whether the status describes an earlier spec: the kubelet has not answered the last edit yet."""
+    status = obj.get("status")
+    observed = status.get("observedGeneration") if isinstance(status, dict) else None
+    return isinstance(observed, int) and 0 < observed < pod.generation
+
+
+def _without_sizes(pod: Pod) -> tuple[str, ...]:
+    """The containers without `allocatedResources`, such as those not created yet; "" for the pod level."""
+    reported = {name for name, status in _statuses(pod).items() if status.allocated_resources is not None}
+    names = tuple(each.name for each in pod.containers if each.name not in reported)
+    return (*names, "") if pod.resources is not None and pod.status.allocated_resources is None else names
 
 
 def _controller(obj: JSONObject) -> str:
@@ -88,20 +109,19 @@ def container_id(text: str) -> str:
 
 
 def _accepted(pod: Pod) -> Pod:
-    """The pod with its allocated sizes (KEP-1287), as far as its status tells them; without the status.
+    """The pod with its allocated sizes (KEP-1287), as far as its status tells them, and with its QoS class.
 
     A resource whose allocated request differs from the spec's waits for its resize: then the limit in force counts. Otherwise
     the spec's sizes are the allocated ones.
     """
     statuses = _statuses(pod)
-    pending = _condition(pod, RESIZE_PENDING) is not None
-    containers = tuple(_accepted_container(each, statuses.get(each.name), pending) for each in pod.containers)
+    containers = tuple(_accepted_container(pod, each, statuses.get(each.name)) for each in pod.containers)
     return replace(
         pod,
         containers=containers,
-        resources=_accepted_pod_level(pod, pending),
+        resources=_accepted_pod_level(pod),
         annotations={key: text for key, text in pod.annotations.items() if key != _LAST_APPLIED},
-        status=PodStatus(),
+        status=PodStatus(qos_class=pod.status.qos_class),
     )
 
 
@@ -113,18 +133,25 @@ def _condition(pod: Pod, kind: str) -> PodCondition | None:
     return next((each for each in pod.status.conditions if each.type == kind and each.status != "False"), None)
 
 
-def _accepted_container(container: Container, status: ContainerStatus | None, pending: bool) -> Container:
-    if status is None or status.allocated_resources is None or container.kind is ContainerKind.INIT:
+def _accepted_container(pod: Pod, container: Container, status: ContainerStatus | None) -> Container:
+    if status is None or status.allocated_resources is None:
         return container
-    limits = status.resources.limits if status.resources is not None else {}
-    return replace(container, resources=_allocated(container.resources, status.allocated_resources, limits, pending))
+    if _has_finished(container, status) and _condition(pod, RESIZE_PENDING) is None:
+        return container
+    limits = status.resources.limits if status.resources is not None else None
+    return replace(container, resources=_allocated(pod, container.resources, status.allocated_resources, limits, {}))
 
 
-def _accepted_pod_level(pod: Pod, pending: bool) -> ResourceRequirements | None:
+def _has_finished(container: Container, status: ContainerStatus) -> bool:
+    """The kubelet stops updating the status of a finished init container once the runtime has removed it."""
+    return container.kind is ContainerKind.INIT and status.state is ContainerState.TERMINATED
+
+
+def _accepted_pod_level(pod: Pod) -> ResourceRequirements | None:
     if pod.resources is None or pod.status.allocated_resources is None:
         return pod.resources
-    limits = (pod.status.resources.limits if pod.status.resources is not None else None) or {}
-    return _allocated(pod.resources, _without_overhead(pod, pod.status.allocated_resources), limits, pending)
+    limits = pod.status.resources.limits if pod.status.resources is not None else None
+    return _allocated(pod, pod.resources, _without_overhead(pod, pod.status.allocated_resources), limits, pod.overhead)
 
 
 def _without_overhead(pod: Pod, allocated: ResourceList) -> ResourceList:
@@ -136,15 +163,35 @@ def _without_overhead(pod: Pod, allocated: ResourceList) -> ResourceList:
 
 
 def _allocated(
-    spec: ResourceRequirements, allocated: ResourceList, in_force: ResourceList, pending: bool
+    pod: Pod, spec: ResourceRequirements, allocated: ResourceList, reported: ResourceList | None, overhead: ResourceList
 ) -> ResourceRequirements:
-    waiting = {name for name, amount in spec.requests.items() if name in allocated and allocated[name] != amount}
-    if not waiting and pending:
-        waiting = {name for name, amount in spec.limits.items() if in_force.get(name, amount) != amount}
-    if not waiting:
+    """The allocated sizes of a container or of the pod level. A status has no allocated limits, so these are inferred.
+
+    reported: the actual limits; None if the status has none.
+    overhead: what the actual limits may include.
+    """
+    pending = _condition(pod, RESIZE_PENDING) is not None
+    addable = (CPU, MEMORY) if pending else ()  # if the status lacks one of these, the waiting resize adds it
+    waiting = {name for name, amount in spec.requests.items() if allocated.get(name, amount) != amount}
+    if not waiting and not pending:
         return spec
-    requests = {name: allocated[name] if name in waiting else amount for name, amount in spec.requests.items()}
-    limits = {name: in_force.get(name, amount) if name in waiting else amount for name, amount in spec.limits.items()}
+    requests = {
+        name: allocated[name] if name in waiting else amount
+        for name, amount in spec.requests.items()
+        if name in allocated or name not in addable
+    }
+    if pod.status.qos_class == QOSClass.GUARANTEED and spec.requests == spec.limits:
+        return ResourceRequirements(requests, requests)
+    if reported is None:
+        return ResourceRequirements(requests, spec.limits)
+    if pending and (not waiting or _condition(pod, _RESIZE_IN_PROGRESS) is None):
+        waiting = set(spec.limits)
+    actual = _reported(spec.limits, reported, limit_reads_as, overhead)
+    limits = {
+        name: max(actual[name], requests.get(name, ZERO)) if name in waiting else amount
+        for name, amount in spec.limits.items()
+        if name in reported or name not in addable
+    }
     return ResourceRequirements(requests, limits)
 
 
@@ -153,7 +200,7 @@ def _resize(pod: Pod, allocated: Pod) -> Resize:
     pending, progress = _condition(pod, RESIZE_PENDING), _condition(pod, _RESIZE_IN_PROGRESS)
     desired = replace(allocated, containers=pod.containers, resources=pod.resources)
     actual = _actual(pod, allocated)
-    waits = _sizes(desired) != _sizes(allocated)
+    waits = _sizes(desired) != _sizes(allocated) or (pending is not None and bool(_without_sizes(pod)))
     moves = progress is not None or _sizes(actual) != _sizes(allocated)
     error = progress.message if progress is not None and progress.reason == "Error" else ""
     state = ResizeState.NONE
@@ -179,24 +226,37 @@ def _actual(pod: Pod, allocated: Pod) -> Pod:
     statuses = _statuses(pod)
     containers = tuple(_actual_container(each, statuses.get(each.name)) for each in allocated.containers)
     own, reported = allocated.resources, pod.status.resources
-    if own is not None and reported is not None:
-        requests = _reported(own.requests, reported.requests)
-        # some runtimes report the cgroup of the whole pod, with its overhead
-        if requests == {
-            name: amount + pod.overhead[name] for name, amount in own.requests.items() if name in pod.overhead
-        }:
-            requests = dict(own.requests)
-        own = ResourceRequirements(requests, _reported(own.limits, reported.limits or {}))
+    # These values come from the pod's cgroup, which pinfold writes too: without the condition they are no sign of a resize.
+    if own is not None and reported is not None and _condition(pod, _RESIZE_IN_PROGRESS) is not None:
+        own = _actual_sizes(own, ResourceRequirements(reported.requests, reported.limits or {}), pod.overhead)
     return replace(allocated, containers=containers, resources=own)
 
 
 def _actual_container(container: Container, status: ContainerStatus | None) -> Container:
-    if status is None or status.resources is None or container.kind is ContainerKind.INIT:
+    if status is None or status.resources is None or _has_finished(container, status):
         return container
-    had, reported = container.resources, status.resources
-    resources = ResourceRequirements(_reported(had.requests, reported.requests), _reported(had.limits, reported.limits))
-    return replace(container, resources=resources)
+    return replace(container, resources=_actual_sizes(container.resources, status.resources, {}))
 
 
-def _reported(allocated: ResourceList, reported: ResourceList) -> dict[str, Quantity]:
-    return {name: reported.get(name, amount) for name, amount in allocated.items()}
+def _actual_sizes(
+    allocated: ResourceRequirements, reported: ResourceRequirements, overhead: ResourceList
+) -> ResourceRequirements:
+    return ResourceRequirements(
+        _reported(allocated.requests, reported.requests, request_reads_as, overhead),
+        _reported(allocated.limits, reported.limits, limit_reads_as, overhead),
+    )
+
+
+def _reported(
+    expected: ResourceList,
+    reported: ResourceList,
+    reads_as: Callable[[str, Quantity, Quantity], bool],
+    overhead: ResourceList,
+) -> dict[str, Quantity]:
+    """The reported amounts without overhead; the expected ones where the only difference is rounding."""
+    found = dict(expected)
+    for name, amount in expected.items():
+        seen, extra = reported.get(name, amount), overhead.get(name, ZERO)
+        if seen != amount and not reads_as(name, amount, seen) and not reads_as(name, amount + extra, seen):
+            found[name] = seen - extra if seen > extra else seen
+    return found

@@ -152,7 +152,8 @@ class Redaction:
             if listed in spec:
                 spec[listed] = [{**each, "name": self.name(each["name"], "c")} for each in spec[listed]]
         names = {"name": self.name(meta["name"], "pod"), "namespace": self.name(meta.get("namespace", ""), "ns")}
-        return {"metadata": {**names, "uid": self.uid(meta.get("uid", ""))}, "spec": spec}
+        status = {"status": {"qosClass": qos}} if (qos := pod.get("status", {}).get("qosClass")) else {}
+        return {"metadata": {**names, "uid": self.uid(meta.get("uid", ""))}, "spec": spec, **status}
 
     def _grants_json(self, grants: Mapping[str, Any]) -> Mapping[str, Any]:
         return {

@@ -193,12 +193,12 @@ class Pod:
 
     @property
     def as_asked(self) -> Pod:
-        """The pod without anything that has no influence on its place: labels, status, times, its node."""
+        """The pod without anything that has no influence on its place: labels, times, its node, most of its status."""
         return replace(
             self,
             labels={},
             annotations={},
-            status=PodStatus(),
+            status=PodStatus(qos_class=self.status.qos_class),
             ephemeral_containers=(),
             node_name="",
             scheduler_name="",

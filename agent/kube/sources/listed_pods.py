@@ -99,6 +99,7 @@ def _wanted(found: NodePod, source: str) -> DesiredPod:
         controller=found.controller,
         resize=found.resize,
         phase=found.phase,
+        unconfirmed=found.unconfirmed,
     )
 
 

@@ -15,7 +15,7 @@ from agent.policy.admission.eligibility import ExclusiveRequests, exclusive_requ
 from agent.policy.admission.pod_level import check_shared_pool
 from agent.policy.cpumanager.static import exclusive_cpus
 from agent.policy.feature_gates import FeatureGates
-from agent.policy.pods.qos import container_equivalent_guaranteed, qos_class
+from agent.policy.pods.qos import container_equivalent_guaranteed, pod_qos, qos_class
 from agent.policy.pods.requests import pod_level_resources_set
 from agent.policy.pods.validation import validate_pod
 from agent.policy.refusal import EmptyPodSharedPoolError
@@ -214,6 +214,8 @@ def _lint_pod_level(pod: Pod, gates: FeatureGates, scope: TopologyScope | None) 
 
 
 def _empty_object(pod: Pod) -> Iterator[LintFinding]:
+    if pod_qos(pod, pod_level_resources=True) is not QOSClass.BEST_EFFORT:
+        return  # the status has another class, as from Kubernetes 1.37 on
     if any(container.resources != ResourceRequirements() for container in pod.containers):
         yield LintFinding(
             "empty-pod-level",

@@ -11,8 +11,9 @@ from __future__ import annotations
 from dataclasses import replace
 
 from agent.model.pod import Pod
-from agent.model.state import PodPhase, PodProblem, PodRecord, Shortfall
+from agent.model.state import PodPhase, PodProblem, PodRecord, ResizeState, Shortfall
 from agent.policy.admission.result import AdmissionResult
+from agent.policy.pods.qos import pod_qos
 from agent.policy.reconcile.observation import DesiredPod
 from agent.policy.resize.decide import describe
 from agent.policy.resize.pinned import PinnedResizeRefusal
@@ -55,8 +56,10 @@ def followed(record: PodRecord, *, terminating: bool, running: bool) -> PodRecor
 
 def follow_sizes(record: PodRecord, wanted: DesiredPod, now_seconds: float) -> PodRecord:
     """The record with the sizes of the pod's status: the kubelet decides what is allocated, and when a resize has ended."""
+    wanted = _with_known_sizes(wanted, record.pod)
     before, told = record.resize, wanted.resize
-    pod = record.pod if same_sizes(record.pod, wanted.pod) else replace(wanted.pod, status=record.pod.status)
+    listed = wanted.pod if wanted.pod.status.qos_class else replace(wanted.pod, status=record.pod.status)
+    pod = record.pod if same_sizes(record.pod, listed) and _same_class(record.pod, listed) else listed
     edited = not same_sizes(before.desired or record.pod, told.desired or wanted.pod)
     waited = before.desired is not None
     resize = replace(
@@ -67,6 +70,31 @@ def follow_sizes(record: PodRecord, wanted: DesiredPod, now_seconds: float) -> P
         generation=before.generation + edited,
     )
     return replace(record, pod=pod, resize=resize)
+
+
+def _with_known_sizes(wanted: DesiredPod, known: Pod) -> DesiredPod:
+    """The listed pod with the sizes known before in place of those that its kubelet has not confirmed."""
+    if not wanted.unconfirmed:
+        return wanted
+    kept = {each.name: each for each in known.containers if each.name in wanted.unconfirmed}
+
+    def restored(pod: Pod) -> Pod:
+        own = known.resources if "" in wanted.unconfirmed else pod.resources
+        return replace(pod, containers=tuple(kept.get(each.name, each) for each in pod.containers), resources=own)
+
+    allocated, resize = restored(wanted.pod), wanted.resize
+    if resize.actual is not None:
+        resize = replace(resize, actual=restored(resize.actual))
+    if resize.desired is None and not same_sizes(allocated, wanted.pod):
+        resize = replace(resize, state=ResizeState.PENDING, desired=wanted.pod)
+    return replace(wanted, pod=allocated, resize=resize)
+
+
+def _same_class(one: Pod, other: Pod) -> bool:
+    """Whether two pods of equal sizes are in one QoS class. A pod may have been recorded without its `qosClass`."""
+    return one.status.qos_class == other.status.qos_class or all(
+        pod_qos(one, pod_level_resources=gate) is pod_qos(other, pod_level_resources=gate) for gate in (True, False)
+    )
 
 
 def _same_or_new(before: Pod | None, now: Pod | None) -> Pod | None:

@@ -93,6 +93,8 @@ class DesiredPod:
     findings: tuple[LintFinding, ...] = field(default=(), compare=False)  # keys of its manifest that have no effect
     resize: Resize = NO_RESIZE  # beside a kubelet: the desired and actual sizes, as the pod's status has them
     phase: str = ""  # beside a kubelet: of the pod's status
+    # beside a kubelet: containers ("" for the pod level) whose sizes in `pod` are desired and may not be allocated
+    unconfirmed: tuple[str, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)

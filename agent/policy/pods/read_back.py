@@ -1,0 +1,30 @@
+"""Sizes that a kubelet reads back from a cgroup, where they are rounded: 1 CPU returns as 975m on cgroup v2.
+
+Source: kubelet kubelet_pods.go (convertToAPIPodLevelResourcesStatus), kubernetes/kubernetes#137628.
+"""
+
+from __future__ import annotations
+
+from agent.model.pod import CPU, MEMORY
+from agent.model.quantity import Quantity
+from agent.policy.cgroups.settings import MAX_SHARES, MIN_SHARES, quota_of, shares_of, weight_of
+
+_PAGE_BYTES = (1, 4 << 10, 16 << 10, 64 << 10)  # unrounded, and the base page sizes of Linux
+
+
+def request_reads_as(resource: str, written: Quantity, reported: Quantity) -> bool:
+    """Whether a request can be reported as this amount after its conversion to `cpu.shares` or `cpu.weight`."""
+    if resource != CPU or written == reported:
+        return written.value() == reported.value()
+    shares = shares_of(written.milli_value())
+    from_weight = (weight_of(shares) - 1) * (MAX_SHARES - MIN_SHARES) // 9999 + MIN_SHARES
+    return any(abs(reported.milli_value() * 1024 - each * 1000) < 1024 for each in (shares, from_weight))
+
+
+def limit_reads_as(resource: str, written: Quantity, reported: Quantity) -> bool:
+    """Whether a limit can be reported as this amount: a CFS quota has a minimum, and memory is limited in whole pages."""
+    if resource == CPU:
+        return quota_of(written.milli_value()) == quota_of(reported.milli_value())
+    if resource == MEMORY:
+        return any(reported.value() == written.value() // page * page for page in _PAGE_BYTES)
+    return written == reported

@@ -1,0 +1,166 @@
+"""Pod statuses as kubelets write them, from the listed object to the pod's record."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from agent.formats.node_pods import decode_node_pod
+from agent.formats.redaction import Redaction
+from agent.kube.sources.listed_pods import ListedPods
+from agent.model.state import Resize, ResizeState
+from agent.policy.reconcile.observation import DesiredPod
+from agent.policy.resize.state import as_status, effective_container_requests, effective_requests
+from tests.pods import sized, spelt
+from tests.policy.reconciling import Node
+from tests.replay.test_decision_record import differences, looks
+
+Json = dict[str, Any]
+IN_PROGRESS = [{"type": "PodResizeInProgress", "status": "True"}]
+
+
+def pending(reason: str = "Deferred") -> list[Json]:
+    return [{"type": "PodResizePending", "status": "True", "reason": reason}]
+
+
+def size(cpu: str, memory: str = "1Gi") -> Json:
+    return {kind: {"cpu": cpu, "memory": memory} for kind in ("requests", "limits")}
+
+
+def created(name: str, allocated: Json, actual: Json | None = None, state: str = "running") -> list[Json]:
+    return [
+        {
+            "name": name,
+            "state": {state: {}},
+            "allocatedResources": allocated["requests"],
+            "resources": actual or allocated,
+        }
+    ]
+
+
+def pod(main: Json, spec: Json | None = None, **status: object) -> Json:
+    return {
+        "metadata": {"name": "p", "uid": "p", "generation": 2},
+        "spec": {"containers": [{"name": "main", "resources": main}], **(spec or {})},
+        "status": {"containerStatuses": [{"name": "main", "state": {"waiting": {}}}], **status},
+    }
+
+
+def loader(desired: Json, allocated: Json, state: str = "running", **status: object) -> Json:
+    spec = {"initContainers": [{"name": "load", "resources": desired}]}
+    return pod(size("2"), spec, initContainerStatuses=created("load", allocated, state=state), **status)
+
+
+def listed(obj: Json) -> DesiredPod:
+    pods = ListedPods("kubelet")
+    pods.put(obj)
+    return pods.view(0.0).wanted[0]
+
+
+@pytest.mark.parametrize(
+    ("cpu", "request_read", "limit_read", "memory_read"),
+    [
+        ("1", "975m", "1", "999997440"),
+        ("100m", "79m", "100m", "999948288"),
+        ("1m", "2m", "10m", "1G"),
+        ("300", "256", "300", "1G"),
+    ],
+)
+def test_rounded_values_are_no_resize(cpu: str, request_read: str, limit_read: str, memory_read: str) -> None:
+    own = size(cpu, "1G")
+    read = {"requests": {"cpu": request_read, "memory": "1G"}, "limits": {"cpu": limit_read, "memory": memory_read}}
+    assert decode_node_pod(pod(own, containerStatuses=created("main", own, read))).resize == Resize()
+    whole = pod({}, {"resources": own}, allocatedResources=own["requests"], resources=read)
+    assert decode_node_pod(whole).resize == Resize()
+    whole["status"]["conditions"] = IN_PROGRESS
+    found = decode_node_pod(whole)
+    assert found.resize.actual == found.pod
+
+
+def test_a_pod_level_resize_in_progress_has_its_actual_sizes_without_overhead() -> None:
+    spec = {"resources": size("2"), "overhead": {"cpu": "250m"}}
+    actual = decode_node_pod(pod({}, spec, resources=size("4250m"), conditions=IN_PROGRESS)).resize.actual
+    assert actual is not None
+    assert actual.resources == sized("cpu=4 memory=1Gi", "cpu=4 memory=1Gi")
+
+
+@pytest.mark.parametrize("qos", ["", "Guaranteed"])
+def test_rounding_does_not_reach_the_allocated_sizes_of_a_deferred_resize(qos: str) -> None:
+    status = {"allocatedResources": size("1", "1G")["requests"], "resources": size("1", "999997440")}
+    found = decode_node_pod(pod({}, {"resources": size("1", "2G")}, conditions=pending(), qosClass=qos, **status))
+    assert found.pod.resources == sized("cpu=1 memory=1G", "cpu=1 memory=1G")
+
+
+def test_what_a_deferred_resize_adds_is_not_allocated() -> None:
+    had = {"requests": {"cpu": "1"}}
+    found = decode_node_pod(pod(size("1"), containerStatuses=created("main", had), conditions=pending()))
+    assert (found.pod.containers[0].resources, found.resize.state) == (sized("cpu=1"), ResizeState.DEFERRED)
+
+
+@pytest.mark.parametrize("recorded_without_class", [False, True])
+def test_the_qos_class_of_the_status_counts(recorded_without_class: bool) -> None:
+    node = Node()
+    if recorded_without_class:
+        node.reconcile(listed(pod(size("2"), {"resources": {}})))
+        assert node.cpus == "shared=0-7"
+    node.reconcile(listed(pod(size("2"), {"resources": {}}, qosClass="Guaranteed")))
+    assert node.cpus == "p/main=1-2 shared=0,3-7"
+
+
+def test_a_qos_class_that_agrees_with_the_spec_changes_no_record() -> None:
+    node = Node()
+    node.reconcile(listed(pod(size("2"))))
+    before = node.state
+    node.reconcile(listed(pod(size("2"), qosClass="Guaranteed")))
+    assert node.state is before
+
+
+def test_a_decision_by_qos_class_replays() -> None:
+    records = list(looks(Node().managers, [[listed(pod(size("2"), {"resources": {}}, qosClass="Guaranteed"))]]))
+    assert records[1]["want"]["ops"][0]["pod"]["containers"][0]["assigned_cpus"] == "1-2"
+    assert differences(records) == differences([dict(Redaction(b"key").record(each)) for each in records]) == []
+
+
+@pytest.mark.parametrize(("reason", "effective"), [("Deferred", "5"), ("Infeasible", "3")])
+def test_a_waiting_resize_of_an_init_container_is_not_allocated(reason: str, effective: str) -> None:
+    node = Node()
+    node.reconcile(listed(loader(size("5"), size("3"), conditions=pending(reason))))
+    record = node.state.pods["p"]
+    assert (len(node.state.grants.cpu.entries["p"]["load"]), record.resize.state) == (3, reason.lower())
+    assert spelt(effective_requests(record)) == f"cpu={effective} memory=1Gi"
+    assert effective_container_requests(as_status(record))["load"] == effective_requests(record)
+
+
+def test_the_stale_status_of_a_finished_init_container_is_no_resize() -> None:
+    assert decode_node_pod(loader(size("5"), size("3"), "terminated")).resize == Resize()
+
+
+@pytest.mark.parametrize("cpus", ["1", "6"])
+@pytest.mark.parametrize(
+    ("status", "state"),
+    [
+        ({"conditions": pending()}, "deferred"),
+        ({"conditions": pending("Infeasible"), "containerStatuses": []}, "infeasible"),
+        ({"observedGeneration": 1}, "pending"),
+    ],
+)
+def test_a_container_not_yet_created_keeps_its_sizes_until_the_resize_is_accepted(
+    cpus: str, status: Json, state: str
+) -> None:
+    node = Node()
+    node.reconcile(listed(pod(size("2"))))
+    node.reconcile(listed(pod(size(cpus), **status)))
+    before, record = node.state, node.state.pods["p"]
+    assert (node.cpus, record.resize.state, record.degraded) == ("p/main=1-2 shared=0,3-7", state, None)
+    assert node.reconcile(listed(pod(size(cpus), **status))) == ""
+    assert node.state is before
+    node.reconcile(listed(pod(size(cpus), observedGeneration=2)))
+    assert (len(node.state.grants.cpu.held), node.state.pods["p"].resize.state) == (int(cpus), "none")
+
+
+def test_pod_level_sizes_without_status_are_kept_too() -> None:
+    node = Node()
+    node.reconcile(listed(pod({}, {"resources": size("2")})))
+    node.reconcile(listed(pod({}, {"resources": size("6")}, conditions=pending())))
+    assert node.state.pods["p"].pod.resources == sized("cpu=2 memory=1Gi", "cpu=2 memory=1Gi")

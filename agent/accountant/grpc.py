@@ -27,6 +27,7 @@ from agent.accountant.questions import Answer, BusyError, NotInSyncError, QueueQ
 from agent.errors import AgentError
 from agent.proto import queues_v1_pb2 as v1
 from agent.queues.what_if import MAX_BYTES
+from agent.serve.connections import QUEUE_GRPC
 from agent.serve.grpc import TOO_MANY_UNREAD, ServerBounds, Unread, bounded_server
 from agent.serve.http import HTTPAddressError, is_loopback
 from agent.serve.loop import ServingLoop
@@ -44,7 +45,7 @@ _CONNECTIONS = (("grpc.max_connection_age_ms", 60_000), ("grpc.max_connection_ag
 _THREADS = 4  # of its own: questions that take long must not hold up probes and scrapes
 _STOP_SECONDS = 1.0
 UNREAD_BYTES = 16 * 1024 * 1024  # kept twice: every answer is made for its call
-BOUNDS = ServerBounds(connections=128, streams=16, request_bytes=MAX_BYTES, calls=4 * MAX_UNDER_WAY)
+BOUNDS = ServerBounds(connections=QUEUE_GRPC, streams=16, request_bytes=MAX_BYTES, calls=4 * MAX_UNDER_WAY)
 _CODES: dict[type[AgentError], grpc.StatusCode] = {
     StandbyError: grpc.StatusCode.UNAVAILABLE,
     NotInSyncError: grpc.StatusCode.FAILED_PRECONDITION,
@@ -162,7 +163,7 @@ class QueueService:
 
     async def _start(self) -> None:
         await self._set(health_pb2.HealthCheckResponse.NOT_SERVING)
-        server = bounded_server(BOUNDS, _CONNECTIONS)
+        server = bounded_server(BOUNDS, self._loop.budget, _CONNECTIONS)
         server.add_generic_rpc_handlers((self._handlers(),))
         health_pb2_grpc.add_HealthServicer_to_server(self._health, server)
         names = (SERVICE, health_pb2.DESCRIPTOR.services_by_name["Health"].full_name, reflection.SERVICE_NAME)

@@ -35,6 +35,7 @@ from agent.queues.node_report import NodeReport, report_of_occupancy
 from agent.queues.options import Profile, QueueOptions
 from agent.queues.quantities import parse_total
 from agent.queues.resize_admission import ResizeOptions
+from agent.serve.connections import QUEUE_API
 from agent.serve.health import Check, HealthChecks
 from agent.serve.http import HTTPServer, Limits, Route, health_routes
 from agent.serve.loop import ServingLoop
@@ -44,7 +45,7 @@ from agent.serve.tls import GRPCCertificates, ServerTLS
 
 _log = logging.getLogger("pinfold")
 TICK_SECONDS = 5.0
-_API_LIMITS = Limits(connections=256, idle_seconds=300.0)  # agents keep their connection between reports
+_API_LIMITS = Limits(connections=QUEUE_API, idle_seconds=300.0)  # agents keep their connection between reports
 _OPEN = ("/metrics", "/livez", "/readyz", "/healthz")  # for scrapers and probes, which show no certificate
 
 

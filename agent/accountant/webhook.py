@@ -26,6 +26,7 @@ from agent.formats.admission_review import (
     reviewed_pods,
 )
 from agent.queues.resize_admission import ResizeReason
+from agent.serve.connections import WEBHOOK
 from agent.serve.http import Limits, LoopPosting, Request, Response
 from agent.serve.series import Counters
 
@@ -39,7 +40,7 @@ JUDGED = frozenset({ResizeReason.FITS, ResizeReason.REJECTED, ResizeReason.LEDGE
 
 # An API server keeps a connection of its own for every review under way, and idle ones for 90 seconds (Go's transport): it
 # should be the one that closes them. A body that is cut off is answered before the API server gives up.
-WEBHOOK_LIMITS = Limits(connections=1024, idle_seconds=120.0, body_seconds=3.0, large_bodies=16)
+WEBHOOK_LIMITS = Limits(connections=WEBHOOK, idle_seconds=120.0, body_seconds=3.0, large_bodies=16)
 
 
 class ResizeWebhook:

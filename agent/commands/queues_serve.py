@@ -21,6 +21,7 @@ from agent.commands.long_lived import LongLived
 from agent.commands.options import config_options, parse_flags
 from agent.config.load import load
 from agent.config.schema import Config
+from agent.daemon.descriptors import accountant_listeners, reserve_descriptors
 from agent.daemon.source_settings import apiserver_access, own_namespace
 from agent.log import say, set_up
 from agent.node.service_manager import from_environment
@@ -65,7 +66,7 @@ def serve(config: Config) -> None:
     act_on({signal.SIGTERM: stopped.set, signal.SIGINT: stopped.set, signal.SIGHUP: _say_restart})
     ticked = LongLived().collect
     with (
-        ServingLoop() as loop,
+        ServingLoop(reserve_descriptors(accountant_listeners(section))) as loop,
         QueueServer(section, loop, cluster=cluster, lease=lease(config), ticked=ticked) as server,
     ):
         say(

@@ -19,6 +19,7 @@ from typing import TYPE_CHECKING, Any
 from agent.config.load import LoadedConfig, load
 from agent.config.schema import Config
 from agent.daemon.backends import Backend, observe_only
+from agent.daemon.descriptors import agent_listeners, reserve_descriptors
 from agent.daemon.enforcement import Enforcement
 from agent.daemon.first_state import resume
 from agent.daemon.loop import Daemon, Periods
@@ -125,7 +126,7 @@ def run(
     rules = rules_of(read_machine(config), config)
     counters, health_checks = Counters(), HealthChecks()
     with ExitStack() as stack:
-        loop = stack.enter_context(ServingLoop())
+        loop = stack.enter_context(ServingLoop(reserve_descriptors(agent_listeners(config))))
         feeds, backend = prepare(config, loop, stack)
         for warning in config_warnings(loaded):
             say(_log, logging.WARNING, "configuration", oddity=warning)

@@ -6,5 +6,5 @@ Where a change begins:
 * the node service (gRPC): `node_service`; bounds of all gRPC servers: `grpc`
 * HTTP: `http`; the pages and probes on it: `status_page`, `health`; metrics: `series` (counters), `metrics` (gauges, text)
 * commands that change something: `control`, and `control_client` for `pinfold`
-* certificates: `tls`; unix sockets: `sockets`
+* certificates: `tls`; unix sockets: `sockets`; connection limits: `connections`
 """

@@ -11,6 +11,8 @@ from typing import TypeAlias
 
 import grpc.aio
 
+from agent.serve.connections import ConnectionBudget
+
 _OPTIONS = (
     ("grpc.server_handshake_timeout_ms", 10_000),  # for those that say nothing; gRPC's default is two minutes
     # On, a call counts until its memory is free, so that clients which keep to the limit see calls refused in a burst.
@@ -40,10 +42,12 @@ class ServerBounds:
     calls: int  # of all connections, until the answer is read; gRPC refuses further ones with RESOURCE_EXHAUSTED
 
 
-def bounded_server(bounds: ServerBounds, options: Sequence[tuple[str, int]] = ()) -> grpc.aio.Server:
+def bounded_server(
+    bounds: ServerBounds, budget: ConnectionBudget, options: Sequence[tuple[str, int]] = ()
+) -> grpc.aio.Server:
     """A server that has these bounds; further `options` are gRPC's channel arguments."""
     limits = (
-        ("grpc.max_allowed_incoming_connections", bounds.connections),
+        ("grpc.max_allowed_incoming_connections", budget.allowed(bounds.connections)),
         ("grpc.max_concurrent_streams", bounds.streams),
         ("grpc.max_receive_message_length", bounds.request_bytes),
     )

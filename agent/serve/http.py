@@ -11,6 +11,7 @@ import ipaddress
 import logging
 import os
 import socket
+import ssl
 from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
@@ -22,7 +23,9 @@ import h11
 
 from agent.errors import AgentError
 from agent.formats.safe_text import visible
+from agent.serve.connections import HTTP
 from agent.serve.health import Check, HealthChecks
+from agent.serve.listener import Listener
 from agent.serve.loop import ServingLoop
 from agent.serve.sockets import SocketAccess, SocketFile
 from agent.serve.tls import ServerTLS, peer_name
@@ -86,7 +89,7 @@ class Limits:
     body_seconds: float = 10.0  # then the body
     idle_seconds: float = 30.0  # between two requests of a connection
     answer_seconds: float = 10.0  # until the client has taken the answer
-    connections: int = 64  # at one time; one more ends the oldest, so that idle ones lock out no client
+    connections: int = HTTP  # at one time; one more ends the oldest, so that idle ones lock out no client
     large_bodies: int = 8  # read at one time, above 64 KiB each
 
 
@@ -355,8 +358,7 @@ class HTTPServer:
         self._limits = self._site.limits
         self._tls = tls
         self._file = None if socket is None else SocketFile(socket)
-        self._connections: dict[asyncio.Task[None], None] = {}  # oldest first
-        self._server: asyncio.Server | None = None
+        self._listener: Listener | None = None
 
     @property
     def is_lost(self) -> bool:
@@ -385,48 +387,50 @@ class HTTPServer:
         self._loop.run(self._close())
 
     async def _listen(self) -> None:
-        limit = self._limits.head_bytes
         tls = None if self._tls is None else self._tls.context()
-        handshake = None if tls is None else self._limits.request_seconds
-        place = {"host": self.address, "port": self.port} if self._held is None else {"sock": self._held}
-        self._server = await asyncio.start_server(
-            self._connected,
-            **place,
-            limit=limit,
-            backlog=self._limits.connections,
-            ssl=tls,
-            ssl_handshake_timeout=handshake,
-        )
-        self.port = self._server.sockets[0].getsockname()[1]
+        sockets = [self._held] if self._held is not None else await _bind_all(self.address, self.port)
+        self._accept_on(sockets, tls)
+        self.port = sockets[0].getsockname()[1]
 
     async def _listen_at(self, path: str) -> None:
-        limits = self._limits
-        self._server = await asyncio.start_unix_server(
-            self._connected, path, limit=limits.head_bytes, backlog=limits.connections
-        )
+        with socket.socket(socket.AF_UNIX) as listening:
+            listening.bind(path)
+            self._accept_on([listening.dup()], None)
+
+    def _accept_on(self, sockets: list[socket.socket], tls: ssl.SSLContext | None) -> None:
+        for each in sockets:
+            each.listen(self._limits.connections)
+        allowed = self._loop.budget.allowed(self._limits.connections)
+        self._listener = Listener(sockets, allowed, lambda client: self._serve(client, tls))
 
     async def _close(self) -> None:
-        if self._server is None:
-            return
-        self._server.close()
-        for task in self._connections:
-            task.cancel()
-        await asyncio.gather(*self._connections, return_exceptions=True)
-        self._server = None
+        if self._listener is not None:
+            await self._listener.close()
+            self._listener = None
 
-    async def _connected(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        task = asyncio.current_task()
-        assert task is not None
-        if len(self._connections) >= self._limits.connections:
-            next(iter(self._connections)).cancel()
-        self._connections[task] = None
-        try:
-            await _Connection(reader, writer, self._site).serve()
-        except (TimeoutError, ConnectionError, h11.ProtocolError, asyncio.CancelledError):
-            pass  # the client is gone or too slow, or gives way to another
-        finally:
-            self._connections.pop(task, None)
-            writer.transport.abort()  # a client that took its answer has all of it by now: see set_write_buffer_limits
+    async def _serve(self, client: socket.socket, tls: ssl.SSLContext | None) -> None:
+        loop = asyncio.get_running_loop()
+        reader = asyncio.StreamReader(self._limits.head_bytes)
+        with suppress(OSError, h11.ProtocolError):  # the client is gone, too slow, or fails the TLS handshake
+            transport, protocol = await loop.connect_accepted_socket(
+                lambda: asyncio.StreamReaderProtocol(reader),
+                client,
+                ssl=tls,
+                ssl_handshake_timeout=None if tls is None else self._limits.request_seconds,
+                ssl_shutdown_timeout=None if tls is None else _LINGER_SECONDS,
+            )
+            writer = asyncio.StreamWriter(transport, protocol, reader, loop)
+            try:
+                await _Connection(reader, writer, self._site).serve()
+            finally:
+                transport.abort()  # a client that took its answer has all of it by now: see set_write_buffer_limits
+
+
+async def _bind_all(address: str, port: int) -> list[socket.socket]:
+    """Bind a socket for each IP address that `address` resolves to."""
+    server = await asyncio.get_running_loop().create_server(asyncio.Protocol, address, port, start_serving=False)
+    async with server:
+        return [each.dup() for each in server.sockets]
 
 
 def health_routes(health_checks: HealthChecks) -> Mapping[str, Route]:

@@ -8,13 +8,19 @@ from collections.abc import Callable, Coroutine
 from types import TracebackType
 from typing import Any, Self, TypeVar
 
+from agent.serve.connections import ConnectionBudget
+
 T = TypeVar("T")
 
 
 class ServingLoop:
-    """An event loop in a thread of its own, for callers that have none. Use as a context manager."""
+    """An event loop in a thread of its own, for callers that have none. Use as a context manager.
 
-    def __init__(self) -> None:
+    budget: limits the connections of every server on this loop.
+    """
+
+    def __init__(self, budget: ConnectionBudget | None = None) -> None:
+        self.budget = budget or ConnectionBudget()
         self._loop = asyncio.new_event_loop()
         self._thread = threading.Thread(target=self._loop.run_forever, name="serving", daemon=True)
 

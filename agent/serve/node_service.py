@@ -37,6 +37,7 @@ from agent.model.occupancy import Occupancy
 from agent.model.state import Grants, PodRecord
 from agent.policy.occupancy import NodeIdentity, OccupancyMaker
 from agent.proto import node_v1_pb2 as v1
+from agent.serve.connections import NODE_SERVICE
 from agent.serve.grpc import TOO_MANY_UNREAD, ServerBounds, Unread, bounded_server
 from agent.serve.loop import ServingLoop
 from agent.serve.node_view import NodeSnapshots, NodeView, find_pod
@@ -265,7 +266,7 @@ _READ_SECONDS = 60.0  # for one event
 _STOP_SECONDS = 1.0
 UNREAD_BYTES = 8 * 1024 * 1024  # kept twice: every answer is made for its call
 BOUNDS = ServerBounds(
-    connections=MAX_WATCHERS + 16, streams=MAX_WATCHERS + 16, request_bytes=MAX_BYTES + 4096, calls=2 * MAX_WATCHERS
+    connections=NODE_SERVICE, streams=MAX_WATCHERS + 16, request_bytes=MAX_BYTES + 4096, calls=2 * MAX_WATCHERS
 )
 
 Context = grpc.aio.ServicerContext[bytes, bytes]
@@ -323,7 +324,7 @@ class NodeService:
     async def _start(self) -> None:
         self._show(self._snapshots.read()[1])
         path = self._file.claim()
-        server = bounded_server(BOUNDS)
+        server = bounded_server(BOUNDS, self._loop.budget)
         server.add_generic_rpc_handlers((self._handlers(),))
         health_pb2_grpc.add_HealthServicer_to_server(self._health, server)
         names = (SERVICE, health_pb2.DESCRIPTOR.services_by_name["Health"].full_name, reflection.SERVICE_NAME)

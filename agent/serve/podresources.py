@@ -20,6 +20,7 @@ from google.protobuf.message import DecodeError, Message
 from agent.formats.podresources import Answers
 from agent.proto import podresources_v1_pb2 as v1
 from agent.proto import podresources_v1alpha1_pb2 as v1alpha1
+from agent.serve.connections import POD_RESOURCES, ConnectionBudget
 from agent.serve.grpc import TOO_MANY_UNREAD, ServerBounds, Unread, bounded_server
 from agent.serve.loop import ServingLoop
 from agent.serve.sockets import SocketAccess, SocketFile, SocketPathError
@@ -60,7 +61,7 @@ KUBELET_LIMIT = RateLimit(per_second=100.0, burst=10)
 RATE_LIMITED = "rejected by rate limit"  # the kubelet's text
 UNREAD_BYTES = 16 * 1024 * 1024
 # The largest real request holds two names, 320 bytes. So many calls that one refused for them would be over the rate limit, too.
-BOUNDS = ServerBounds(connections=320, streams=8, request_bytes=4096, calls=1000)
+BOUNDS = ServerBounds(connections=POD_RESOURCES, streams=8, request_bytes=4096, calls=1000)
 _STOP_SECONDS = 1.0  # for calls that are being answered; an answer that is not read by then is dropped
 _OPTIONS = (
     # One that answers pings but opens no flow-control window ends with its connection. Others reconnect without noticing.
@@ -146,7 +147,7 @@ class PodResourcesServer:
         self.publish(answers or self._answers)
         try:
             for serving in self._servings:
-                self._loop.run(serving.start())
+                self._loop.run(serving.start(self._loop.budget))
         except BaseException:
             self.stop()
             raise
@@ -182,9 +183,9 @@ class _Serving:
     def is_lost(self) -> bool:
         return self._file.is_lost
 
-    async def start(self) -> None:
+    async def start(self, budget: ConnectionBudget) -> None:
         path = self._file.claim()
-        server = bounded_server(BOUNDS, _OPTIONS)
+        server = bounded_server(BOUNDS, budget, _OPTIONS)
         server.add_generic_rpc_handlers(tuple(self._services()))
         try:
             server.add_insecure_port(f"unix:{quote(str(path))}")

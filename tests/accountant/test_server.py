@@ -91,7 +91,12 @@ def free_port() -> int:
 
 @contextmanager
 def serving(
-    directory: Path, ca: Pair, pair: Pair, sources: dict[str, Any] | None = None, **section: Any
+    directory: Path,
+    ca: Pair,
+    pair: Pair,
+    sources: dict[str, Any] | None = None,
+    launcher: tuple[str, ...] = ("-m", "agent"),
+    **section: Any,
 ) -> Iterator[Served]:
     """`pinfold queues serve` with a webhook, an API, a socket and a ledger."""
     values = {
@@ -110,7 +115,7 @@ def serving(
         **section,
     }
     (directory / "config.yaml").write_text(yaml.safe_dump({"queues": values, "sources": sources or {}}))
-    command = [sys.executable, "-m", "agent", "queues", "serve", "--config", str(directory / "config.yaml")]
+    command = [sys.executable, *launcher, "queues", "serve", "--config", str(directory / "config.yaml")]
     environment = {key: value for key, value in os.environ.items() if key not in ("NOTIFY_SOCKET", "JOURNAL_STREAM")}
     process = subprocess.Popen(command, stderr=subprocess.PIPE, text=True, env=environment)
     assert process.stderr is not None

@@ -24,7 +24,7 @@ from agent.serve.node_view import NodeSnapshots
 from agent.serve.podresources import BOUNDS, RATE_LIMITED, Endpoint, PodResourcesServer
 from agent.serve.sockets import SocketAccess
 from tests.serve.clients import SECONDS, channel, client, names, raw_call
-from tests.serve.raw_http2 import DATA, END_STREAM, SETTINGS, RawClient, frame
+from tests.serve.raw_http2 import DATA, END_STREAM, PREFACE, SETTINGS, RawClient, frame
 from tests.serve.views import empty_view, shared, with_pods
 
 LIST = "/v1.PodResourcesLister/List"
@@ -155,13 +155,16 @@ def test_connections_beyond_the_bound_are_closed_and_cost_no_other_socket_anythi
 ) -> None:
     calm = path.with_name("calm.sock")
     with serving(loop, Endpoint(SocketAccess(path)), Endpoint(SocketAccess(calm), "calm")), ExitStack() as stack:
-        strangers = [
-            stack.enter_context(socket.socket(socket.AF_UNIX, socket.SOCK_STREAM))
-            for _ in range(3 * BOUNDS.connections)
-        ]
-        for stranger in strangers:
+        accepted = 0
+        for _ in range(3 * BOUNDS.connections):
+            stranger = stack.enter_context(socket.socket(socket.AF_UNIX, socket.SOCK_STREAM))
             stranger.connect(os.fspath(path))
-        assert sum(map(kept, strangers)) == BOUNDS.connections
+            if kept(stranger):
+                accepted += 1
+                stranger.sendall(PREFACE + frame(SETTINGS, 0, 0, b""))  # or the handshake timeout would free its place
+            else:
+                stranger.close()  # clients and server share this process's descriptors
+        assert accepted == BOUNDS.connections
         with client(calm) as stub:
             assert names(stub) == ["web"]
 

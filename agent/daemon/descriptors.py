@@ -1,0 +1,67 @@
+"""Fits the configured servers of the agent or the accountant to the process's file descriptor limit."""
+
+from __future__ import annotations
+
+import logging
+import resource
+from collections.abc import Sequence
+from contextlib import suppress
+
+from agent.config.schema import Config, QueuesSection
+from agent.log import say
+from agent.serve.connections import (
+    HTTP,
+    NODE_SERVICE,
+    POD_RESOURCES,
+    QUEUE_API,
+    QUEUE_GRPC,
+    WEBHOOK,
+    ConnectionBudget,
+    DescriptorLimitError,
+    fit,
+    overhead,
+)
+
+_log = logging.getLogger("pinfold")
+
+
+def agent_listeners(config: Config) -> list[int]:
+    """Return the usual connection limit of each socket that the agent listens on."""
+    return [
+        *[POD_RESOURCES] * (1 + len(config.podResources.clients)),
+        *([NODE_SERVICE] if config.nodeService.socket else []),
+        *([HTTP] if config.http.port else []),
+        *(accountant_listeners(config.queues) if config.queues.enabled else []),
+    ]
+
+
+def accountant_listeners(section: QueuesSection) -> list[int]:
+    """Return the usual connection limit of each socket that the accountant listens on."""
+    listeners = (
+        (section.webhook.port, WEBHOOK),
+        (section.api.port, QUEUE_API),
+        (section.socket, QUEUE_API),
+        (section.grpc.port, QUEUE_GRPC),
+        (section.grpc.socket, QUEUE_GRPC),
+    )
+    return [connections for enabled, connections in listeners if enabled]
+
+
+def reserve_descriptors(listeners: Sequence[int]) -> ConnectionBudget:
+    """Raise the soft descriptor limit as far as needed and allowed, and fit the listeners to it. Raises DescriptorLimitError."""
+    needed = overhead(listeners) + sum(listeners)
+    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+    if soft < needed:
+        with suppress(OSError, ValueError):  # a seccomp filter may forbid it; Python reports EPERM as ValueError
+            resource.setrlimit(resource.RLIMIT_NOFILE, (min(needed, hard), hard))
+            soft = min(needed, hard)
+    budget = fit(listeners, soft)
+    if soft < needed:
+        facts = {
+            "percent": int(budget.share * 100),
+            "open_files": soft,
+            "needed": needed,
+            "hint": DescriptorLimitError.hint,
+        }
+        say(_log, logging.WARNING, "connection limits reduced", **facts)
+    return budget

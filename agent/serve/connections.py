@@ -1,0 +1,55 @@
+"""Connection limits of all servers in one process, fitted to its file descriptor limit.
+
+Each client connection takes a descriptor, and a process with none left cannot write its state or a cgroup.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from fractions import Fraction
+
+from agent.errors import AgentError
+
+# Connections for each listening socket, if there are enough descriptors.
+POD_RESOURCES = 320
+NODE_SERVICE = 80
+HTTP = 64
+WEBHOOK = 1024
+QUEUE_API = 256
+QUEUE_GRPC = 128
+
+RESERVED = 128  # descriptors for files, outgoing connections and the control socket's clients
+_PER_LISTENER = 4  # its IPv4 and IPv6 sockets, a connection that is being rejected, and the one that it always allows
+
+
+class DescriptorLimitError(AgentError):
+    """The descriptor limit leaves no room for clients."""
+
+    hint = "raise LimitNOFILE in the unit, the container's nofile limit, or ulimit -n"
+
+
+@dataclass(frozen=True, slots=True)
+class ConnectionBudget:
+    """The share of its usual connections that each server may accept."""
+
+    share: Fraction = Fraction(1)
+
+    def allowed(self, usual: int) -> int:
+        """Return the connection limit of a listener whose usual limit is `usual`."""
+        return max(1, int(usual * self.share))
+
+
+def fit(listeners: Sequence[int], descriptors: int) -> ConnectionBudget:
+    """Reduce all connection limits by one factor until they fit. Raises DescriptorLimitError."""
+    available = descriptors - overhead(listeners)
+    if available < 0:
+        raise DescriptorLimitError(
+            f"the limit of {descriptors} open files is too low: at least {overhead(listeners)} are needed"
+        )
+    return ConnectionBudget(Fraction(available, sum(listeners))) if available < sum(listeners) else ConnectionBudget()
+
+
+def overhead(listeners: Sequence[int]) -> int:
+    """Return the number of descriptors that are not shared among clients."""
+    return RESERVED + _PER_LISTENER * len(listeners)

@@ -8,12 +8,13 @@ To add a field to the report: `agent/model/occupancy.py` has it, `agent/policy/o
 
 from __future__ import annotations
 
-import json
 from collections.abc import Mapping
 from datetime import UTC, datetime
 from typing import Any
 
+from agent.formats.json_text import compact, member
 from agent.model.cpuset import NodeMask, node_ids
+from agent.model.derived import Derived, changed_keys
 from agent.model.occupancy import (
     Amounts,
     ContainerOccupancy,
@@ -41,18 +42,13 @@ class OccupancyEncoder:
     """Writes full reports of one node. Keeps the text of every pod, since most do not change from one to the next."""
 
     def __init__(self) -> None:
-        self._texts: dict[str, tuple[PodOccupancy, str]] = {}
+        self._texts: Derived[str, str] = Derived()
 
     def encode(self, report: Occupancy) -> str:
         """The full report on one line."""
-        texts: dict[str, tuple[PodOccupancy, str]] = {}
-        for uid, pod in report.pods.items():
-            known = self._texts.get(uid)
-            keep = known is not None and _same(known[0], pod)
-            texts[uid] = known if known and keep else (pod, f"{_dumps(uid)}:{_dumps(encode_pod(pod))}")
-        self._texts = texts
-        pods = ",".join(text for _, text in texts.values())
-        return f'{_dumps(_head(report))[:-1]},"pods":{{{pods}}},"gone":[]}}'
+        texts = self._texts.update(lambda uid: member(uid, encode_pod(report.pods[uid])), report.pods)
+        pods = ",".join(texts.values())
+        return f'{compact(_head(report))[:-1]},"pods":{{{pods}}},"gone":[]}}'
 
 
 def encode_occupancy(report: Occupancy) -> str:
@@ -62,18 +58,11 @@ def encode_occupancy(report: Occupancy) -> str:
 
 def encode_changes(base: Occupancy, report: Occupancy) -> str:
     """What is different since `base`, an earlier report of the same node: to be applied to that one only."""
-    changed = {uid: encode_pod(pod) for uid, pod in report.pods.items() if not _same(base.pods.get(uid), pod)}
-    gone = [uid for uid in base.pods if uid not in report.pods]
+    uids = [uid for uid in changed_keys(base.pods, report.pods) if base.pods.get(uid) != report.pods.get(uid)]
+    changed = {uid: encode_pod(report.pods[uid]) for uid in uids if uid in report.pods}
+    gone = [uid for uid in uids if uid not in report.pods]
     stamp = {"base": {"epoch": str(base.epoch), "generation": base.generation}}
-    return _dumps({**_head(report), **stamp, "pods": changed, "gone": gone})
-
-
-def _same(before: PodOccupancy | None, now: PodOccupancy) -> bool:
-    return before is now or before == now  # mostly the very same object, which is quick to see
-
-
-def _dumps(document: object) -> str:
-    return json.dumps(document, separators=(",", ":"))
+    return compact({**_head(report), **stamp, "pods": changed, "gone": gone})
 
 
 def _head(report: Occupancy) -> dict[str, Any]:
@@ -210,4 +199,4 @@ def encode_placement(held: Holdings) -> str | None:
         if amounts:
             listed = {kind: str(Quantity.of(amount)) for kind, amount in sorted(amounts.items())}
             zones.append({"zone": name, "amount": listed})
-    return json.dumps(zones, separators=(",", ":")) if zones else None
+    return compact(zones) if zones else None

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field
+from typing import NamedTuple
 
 from agent.model.cpuset import bits
 from agent.model.pod import ContainerKind
@@ -27,6 +28,13 @@ class Answers:
     get: Mapping[tuple[str, str], bytes] = field(default_factory=dict)
 
 
+class _Encoded(NamedTuple):
+    name: tuple[str, str]
+    pod: PodView
+    get: bytes
+    v1alpha1: bytes
+
+
 class AnswersEncoder:
     """Makes the answers of one view after the other. A change touches one pod or a few: the others are not serialised again.
 
@@ -34,19 +42,25 @@ class AnswersEncoder:
     """
 
     def __init__(self) -> None:
-        self._pods: dict[PodView, tuple[bytes, bytes]] = {}
+        self._pods: dict[tuple[str, str], _Encoded] = {}
 
     def encode(self, view: PodResourcesView) -> Answers:
         """The answers that describe `view`."""
-        known = self._pods
-        # The answers of List and Get both hold PodResources as field 1, so List is all of Get's answers in a row.
-        made = [(pod, known.get(pod) or (encode_get(pod), _list_element_v1alpha1(pod))) for pod in view.pods]
-        self._pods = dict(made)
+        made = []
+        for pod in view.pods:
+            known = self._pods.get(name := (pod.namespace, pod.name))
+            if known is None or (known.pod is not pod and known.pod != pod):
+                known = _Encoded(name, pod, encode_get(pod), _list_element_v1alpha1(pod))
+            elif known.pod is not pod:
+                known = known._replace(pod=pod)  # so that identity suffices next time
+            made.append(known)
+        self._pods = {each.name: each for each in made}
         return Answers(
-            list=b"".join(chunk for _, (chunk, _) in made),
-            list_v1alpha1=b"".join([*(chunk for _, (_, chunk) in made), *map(_list_element_v1alpha1, view.ended)]),
+            # The answers of List and Get both hold PodResources as field 1, so List is all of Get's answers in a row.
+            list=b"".join([each.get for each in made]),
+            list_v1alpha1=b"".join([each.v1alpha1 for each in made] + list(map(_list_element_v1alpha1, view.ended))),
             allocatable=encode_allocatable(view),
-            get={(pod.namespace, pod.name): chunk for pod, (chunk, _) in made},
+            get={each.name: each.get for each in made},
         )
 
 

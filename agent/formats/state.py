@@ -17,12 +17,15 @@ import json
 import re
 from collections.abc import Callable, Mapping
 from dataclasses import fields as dataclass_fields
+from dataclasses import replace
 from typing import Any, TypeVar
 
 from agent.errors import AgentError, BadInputError
 from agent.formats.fields import Field, FieldError, integer, mapping, numbered, text
+from agent.formats.json_text import JSONText, compact, encode_object, join_members, member
 from agent.formats.pods import decode_pod, encode_pod
 from agent.model.cpuset import CPUListError, CPUSet, NodeMask, format_list
+from agent.model.derived import Derived
 from agent.model.pod import Pod
 from agent.model.state import (
     Affinity,
@@ -76,34 +79,54 @@ class NewerStateError(AgentError):
         self.state = state
 
 
-class StateEncoder:
-    """Writes states. Keeps the text of every pod record it has written, since most pods do not change from one to the next."""
+class GrantsEncoder:
+    """Encodes grants, reusing the text of every pod whose grant is unchanged since the previous call."""
 
     def __init__(self) -> None:
-        self._texts: dict[str, tuple[PodRecord, str]] = {}
+        self._cpus: Derived[str, str] = Derived()
+        self._memory: Derived[str, str] = Derived()
+
+    def encode(self, grants: Grants) -> dict[str, JSONText]:
+        """Return the members of `encode_grants` as text."""
+        cpu, memory = grants.cpu, grants.memory
+        entries = {
+            "cpu": self._cpus.update(lambda uid: member(uid, encode_sets(cpu.entries[uid])), cpu.entries),
+            "memory": self._memory.update(lambda uid: member(uid, _encode_held(memory.entries[uid])), memory.entries),
+        }
+        rest = encode_grants(Grants(replace(cpu, entries={}), replace(memory, entries={})))
+        return {name: encode_object(rest[name] | {"entries": join_members(entries[name].values())}) for name in rest}
+
+
+class StateEncoder:
+    """Encodes states, reusing the text of every record and grant that is unchanged since the previous call."""
+
+    def __init__(self) -> None:
+        self._records: Derived[str, bytes] = Derived()
+        self._grants = GrantsEncoder()
 
     def encode(self, state: State) -> bytes:
         """The whole file."""
-        payload = self._payload(state).encode("ascii")
-        digest = hashlib.sha256(payload).hexdigest()
-        return b'{"schema":%d,"bytes":%d,"sha256":"%s"}\n%s\n' % (SCHEMA, len(payload), digest.encode(), payload)
+        pods = state.pods
+        records = self._records.update(lambda uid: compact(encode_record(uid, pods[uid])).encode("ascii"), pods)
+        payload = (self._head(state)[:-1].encode("ascii"), b',"pods":[', b",".join(records.values()), b"]}")
+        digest = hashlib.sha256()
+        for part in payload:
+            digest.update(part)
+        header = compact({"schema": SCHEMA, "bytes": sum(map(len, payload)), "sha256": digest.hexdigest()})
+        return b"".join((header.encode("ascii"), b"\n", *payload, b"\n"))
 
-    def _payload(self, state: State) -> str:
+    def _head(self, state: State) -> str:
+        """The payload without `pods`."""
         head = {
             "schema": SCHEMA,
             "epoch": str(state.epoch),
             "generation": state.generation,
             "boot_id": state.boot_id,
             "policy": _encode_policy(state.policy),
-            **encode_grants(state.grants),
+            **self._grants.encode(state.grants),
             "manifest_uids": dict(state.manifest_uids),
         }
-        texts: dict[str, tuple[PodRecord, str]] = {}
-        for uid, record in state.pods.items():
-            known = self._texts.get(uid)
-            texts[uid] = known if known and known[0] is record else (record, _dumps(encode_record(uid, record)))
-        self._texts = texts
-        return f'{_dumps(head)[:-1]},"pods":[{",".join(line for _, line in texts.values())}]}}'
+        return encode_object(head)
 
 
 def encode(state: State) -> bytes:
@@ -179,10 +202,6 @@ def _readable_part(payload: object) -> State | None:
         return _decode_state(payload, strict=False)
     except BadInputError:
         return None
-
-
-def _dumps(value: object) -> str:
-    return json.dumps(value, separators=(",", ":"))
 
 
 _POLICY = frozenset(field.name for field in dataclass_fields(PolicyInForce))
@@ -263,7 +282,7 @@ def encode_record(uid: str, record: PodRecord) -> dict[str, Any]:
         "pod": encode_pod(record.pod),
         "first": {
             "cpus": encode_sets(first.cpus),
-            "memory": {name: encode_blocks(blocks) for name, blocks in first.memory.items()},
+            "memory": _encode_held(first.memory),
         },
     }
     if first.pod_cpus is not None:
@@ -410,13 +429,14 @@ def encode_grants(grants: Grants) -> dict[str, Any]:
         },
         "memory": {
             "machine": {str(node): _encode_node(state) for node, state in memory.machine.items()},
-            "entries": {
-                uid: {name: encode_blocks(blocks) for name, blocks in held.items()}
-                for uid, held in memory.entries.items()
-            },
+            "entries": {uid: _encode_held(held) for uid, held in memory.entries.items()},
             "pod_entries": {uid: encode_blocks(blocks) for uid, blocks in memory.pod_entries.items()},
         },
     }
+
+
+def _encode_held(held: Mapping[str, Blocks]) -> dict[str, Any]:
+    return {name: encode_blocks(blocks) for name, blocks in held.items()}
 
 
 def _encode_node(state: NUMANodeState) -> dict[str, Any]:

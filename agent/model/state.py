@@ -10,6 +10,7 @@ import re
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from enum import StrEnum
+from itertools import chain
 from typing import Self
 
 from agent.errors import BadInputError
@@ -94,10 +95,14 @@ class Grants:
     memory: MemoryState = field(default_factory=MemoryState)
 
     @property
+    def by_pod(self) -> tuple[Mapping[str, object], ...]:
+        """Every mapping from pod UID to something that the pod holds."""
+        return self.cpu.entries, self.cpu.pod_entries, self.memory.entries, self.memory.pod_entries
+
+    @property
     def holders(self) -> tuple[str, ...]:
         """The UIDs of the pods that hold anything, each once."""
-        held = (self.cpu.entries, self.cpu.pod_entries, self.memory.entries, self.memory.pod_entries)
-        return tuple(dict.fromkeys(uid for entries in held for uid in entries))
+        return tuple(dict.fromkeys(chain(*self.by_pod)))
 
 
 class EpochError(BadInputError):

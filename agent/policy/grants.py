@@ -43,12 +43,12 @@ def remove(managers: Managers, grants: Grants, uid: str) -> Grants:
         return grants
     cpu, memory = grants.cpu, grants.memory
     held = cpu.held_by(uid)
-    others = (cpu.held_by(other) for other in {**cpu.entries, **cpu.pod_entries} if other != uid)
+    others = CPUState(cpu.default, _without(cpu.entries, uid), _without(cpu.pod_entries, uid))
     if managers.cpu is not None:
         # two pods can hold one CPU, if a kubelet's file said so
-        returned = (held & managers.cpu.managed) - union(others)
+        returned = (held & managers.cpu.managed) - others.held
     else:  # with policy none there is a shared pool only while pods hold CPUs of the static policy
-        returned = (held & managers.machine.topology.all) - union(others) if cpu.default else CPUSet()
+        returned = (held & managers.machine.topology.all) - others.held if cpu.default else CPUSet()
     machine = memory.machine
     if uid in memory.pod_entries:
         machine = memory_static.release(machine, memory.pod_entries[uid])
@@ -56,7 +56,7 @@ def remove(managers: Managers, grants: Grants, uid: str) -> Grants:
         for blocks in memory.entries.get(uid, {}).values():
             machine = memory_static.release(machine, blocks)
     return Grants(
-        CPUState(cpu.default | returned, _without(cpu.entries, uid), _without(cpu.pod_entries, uid)),
+        replace(others, default=cpu.default | returned),
         MemoryState(machine, _without(memory.entries, uid), _without(memory.pod_entries, uid)),
     )
 
@@ -146,10 +146,7 @@ def hold_back(grants: Grants, pods: Iterable[PodRecord]) -> Grants:
     """
     stuck: dict[int, int] = {}
     for record in pods:
-        if record.resize.actual is not None and record.pod.uid in {
-            **grants.memory.entries,
-            **grants.memory.pod_entries,
-        }:
+        if record.resize.actual is not None and charged_blocks(grants.memory, record.pod.uid):
             in_force, allocated = (
                 pod_requests(pod, SizingOptions()).get("memory", ZERO).value()
                 for pod in (record.resize.actual, record.pod)

@@ -10,9 +10,10 @@ from collections.abc import Iterable, Mapping
 from enum import StrEnum
 
 from agent.model.cpuset import CPUSet
+from agent.model.derived import Derived
 from agent.model.pod import Container, ContainerKind, Pod
-from agent.model.podresources import NOTHING_PASSED, ContainerView, Passed, PodResourcesView, PodView
-from agent.model.state import Blocks, Grants, MemoryBlock
+from agent.model.podresources import NOTHING_PASSED, ContainerView, Passed, PassedDevices, PodResourcesView, PodView
+from agent.model.state import Blocks, Grants, MemoryBlock, State
 from agent.policy.cgroups.intents import has_slice
 from agent.policy.pods.qos import container_equivalent_guaranteed
 
@@ -52,6 +53,33 @@ def podresources_view(
         allocatable_memory=_allocatable_memory(grants),
         allocatable_devices=allocatable_devices,
     )
+
+
+class PodResourcesViews:
+    """Computes `podresources_view` for successive states, reusing the views of unchanged pods."""
+
+    def __init__(self, shape: Shape = Shape.V1_37) -> None:
+        self._shape = shape
+        self._pods: Derived[str, tuple[bool, PodView]] = Derived()  # whether it is terminal, and its view
+
+    def of(self, state: State, allocatable_cpus: CPUSet, devices: PassedDevices) -> PodResourcesView:
+        """Return the view of a state. devices: those of another server, passed through."""
+
+        def view(uid: str) -> tuple[bool, PodView]:
+            pod = state.pods[uid].pod
+            if pod.terminal:
+                return True, _pod_view(pod, Grants(), self._shape, {})
+            return False, _pod_view(pod, state.grants, self._shape, devices.of(pod.uid, pod.namespace, pod.name))
+
+        asked = dict.fromkeys(devices.uids) if devices.pods else {}
+        views = self._pods.update(view, state.pods, *state.grants.by_pod, asked, context=devices.pods).values()
+        return PodResourcesView(
+            pods=tuple([pod for terminal, pod in views if not terminal]),
+            ended=tuple([pod for terminal, pod in views if terminal]),
+            allocatable_cpus=allocatable_cpus,
+            allocatable_memory=_allocatable_memory(state.grants),
+            allocatable_devices=devices.allocatable,
+        )
 
 
 def _pod_view(pod: Pod, grants: Grants, shape: Shape, passed: Mapping[str, Passed]) -> PodView:

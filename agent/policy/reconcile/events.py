@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 
+from agent.model.derived import changed_keys
 from agent.model.pod import Pod
 from agent.model.state import PodPhase, PodProblem, PodRecord, State
 from agent.policy.reconcile.beside_kubelet import admitted_by_kubelet
@@ -47,15 +48,16 @@ class PodEvents:
 
     def __init__(self, state: State) -> None:
         self._told: dict[str, _Told] = {}
+        self._pods: Mapping[str, PodRecord] = {}
         self.update(state)
 
     def update(self, state: State) -> list[PodEvent]:
         """The Events that are due; none about pods that the API server does not have."""
-        before, self._told = self._told, {}
+        before, self._pods = self._pods, state.pods
         events: list[PodEvent] = []
-        for uid, record in state.pods.items():
-            if admitted_by_kubelet(record.source):
-                told = before.get(uid, _NOTHING)
+        for uid in changed_keys(before, state.pods):
+            told, record = self._told.pop(uid, _NOTHING), state.pods.get(uid)
+            if record is not None and admitted_by_kubelet(record.source):
                 events += _of_pod(told, record)
                 self._told[uid] = told.and_now(record)
         return events

@@ -1,0 +1,59 @@
+"""Per-pod results that are recomputed only if their inputs change.
+
+Values are immutable, and a decision copies only what it changes. An entry that is the same object as before therefore has the
+same content. Comparing identities finds what changed between any two states, however many lie between them, so no code has to
+report its changes and none can forget to.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from typing import Generic, TypeVar
+
+K = TypeVar("K")
+V = TypeVar("V")
+
+_ABSENT = object()
+
+
+def changed_keys(before: Mapping[K, object], after: Mapping[K, object]) -> list[K]:
+    """Return the keys that were added, removed, or map to another object."""
+    if before is after:
+        return []
+    changed = [key for key, value in after.items() if before.get(key, _ABSENT) is not value]
+    if len(before) + sum(key not in before for key in changed) > len(after):
+        changed += [key for key in before if key not in after]
+    return changed
+
+
+class Derived(Generic[K, V]):
+    """A memoized `{key: compute(key) for key in keys}`. It holds the inputs and results of the last call only."""
+
+    def __init__(self) -> None:
+        self._inputs: tuple[Mapping[K, object], ...] = ()
+        self._context: object = _ABSENT
+        self._values: dict[K, V] = {}
+
+    def update(
+        self, compute: Callable[[K], V], keys: Mapping[K, object], *others: Mapping[K, object], context: object = None
+    ) -> Mapping[K, V]:
+        """Return the result for each of `keys`, in their order. No argument may be modified afterwards.
+
+        compute: may read only `context` and its key's entries in `keys` and `others`.
+        context: what all results depend on, compared by equality.
+        """
+        inputs = (keys, *others)
+        if context is not self._context and context != self._context:
+            values = {key: compute(key) for key in keys}
+        else:
+            stale = [key for pair in zip(self._inputs, inputs, strict=True) for key in changed_keys(*pair)]
+            values = self._values.copy() if stale else self._values
+            for key in dict.fromkeys(stale):
+                if key in keys:
+                    values[key] = compute(key)
+                else:
+                    values.pop(key, None)
+            if keys is not self._inputs[0] and list(values) != list(keys):
+                values = {key: values[key] for key in keys}
+        self._inputs, self._context, self._values = inputs, context, values
+        return values

@@ -5,8 +5,13 @@ A pod whose newest form cannot be read keeps its last one: garbage is no proof t
 
 from __future__ import annotations
 
+import hashlib
+import marshal
+from bisect import bisect_left
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
+from itertools import chain
+from typing import Any
 
 from agent.errors import AgentError
 from agent.formats.node_pods import NodePod, decode_node_pod
@@ -22,10 +27,48 @@ MAX_PROBLEMS = 20
 MAX_DELETED = 32  # the loop reads each view within a second; a pod beyond these counts as missing from the list
 
 
-@dataclass(slots=True)
+@dataclass(frozen=True, slots=True)
 class _Entry:
     pod: NodePod | None = None
     problem: str = ""
+
+
+class _Index:
+    """The parts of a view, updated one pod at a time. A key is the UID of an object; a mirror pod stands for another UID."""
+
+    def __init__(self) -> None:
+        self._order: list[tuple[str, str, str]] = []  # sorted; parallel to `wanted`
+        self.wanted: list[DesiredPod] = []
+        self._instances: dict[str, tuple[tuple[str, ContainerCgroup], ...]] = {}
+        self._running: dict[str, str] = {}
+        self._merged: tuple[Mapping[str, ContainerCgroup], frozenset[str]] | None = None
+
+    def update(self, key: str, before: NodePod | None, now: NodePod | None, source: str) -> None:
+        had = self._instances.pop(key, ()), self._running.pop(key, "")
+        if before is not None:
+            position = bisect_left(self._order, _rank(key, before))
+            del self._order[position], self.wanted[position]
+        if now is not None:
+            position = bisect_left(self._order, rank := _rank(key, now))
+            self._order.insert(position, rank)
+            self.wanted.insert(position, _wanted(now, source))
+            self._instances[key] = tuple(
+                (found, ContainerCgroup(now.pod.uid, name)) for found, name in now.instances.items()
+            )
+            if now.running:
+                self._running[key] = now.pod.uid
+        if had != (self._instances.get(key, ()), self._running.get(key, "")):
+            self._merged = None
+
+    def containers(self) -> tuple[Mapping[str, ContainerCgroup], frozenset[str]]:
+        """Return all containers by id, and the UIDs of the pods with a running one."""
+        if self._merged is None:
+            self._merged = dict(chain.from_iterable(self._instances.values())), frozenset(self._running.values())
+        return self._merged
+
+
+def _rank(key: str, found: NodePod) -> tuple[str, str, str]:
+    return found.pod.creation_timestamp, found.pod.namespaced_name, key
 
 
 @dataclass(slots=True)
@@ -36,6 +79,9 @@ class ListedPods:
     node: str = ""  # pods that are bound to another node are passed over; "" where the source has this node's only
     _entries: dict[str, _Entry] = field(default_factory=dict)
     _deleted: tuple[str, ...] = ()  # UIDs, the newest last
+    _problems: dict[str, str] = field(default_factory=dict, init=False)
+    _digests: dict[str, bytes] = field(default_factory=dict, init=False)  # of the objects of the last list
+    _index: _Index = field(default_factory=_Index, init=False)
 
     def put(self, obj: object) -> None:
         """A pod is here, or has changed. Raises AccessError for too many."""
@@ -43,7 +89,7 @@ class ListedPods:
         before = self._entries.get(uid)
         if before is None and len(self._entries) >= MAX_PODS:
             raise AccessError(f"source {self.source}: more than {MAX_PODS} pods on one node")
-        self._entries[uid] = _decode(obj, before, self.node)
+        self._set(uid, _decode(obj, before, self.node))
 
     def __contains__(self, uid: str) -> bool:
         """Whether a pod of this UID is here."""
@@ -51,11 +97,11 @@ class ListedPods:
 
     def unreadable(self, error: AgentError) -> None:
         """Something came that may be about any pod. It is named until the next `replace`, and changes none."""
-        self._entries[""] = _Entry(problem=f"{error}; the pods known keep their last form")
+        self._set("", _Entry(problem=f"{error}; the pods known keep their last form"))
 
     def drop(self, uid: str) -> None:
         """The source says that a pod is gone; a list without the pod says less."""
-        self._entries.pop(uid, None)
+        self._set(uid, None)
         self._deleted = (*self._deleted[1 - MAX_DELETED :], uid)
 
     def replace(self, objects: Sequence[object], unreadable: Sequence[AgentError] = ()) -> None:
@@ -64,30 +110,51 @@ class ListedPods:
         """
         if len(objects) > MAX_PODS:
             raise AccessError(f"source {self.source}: {len(objects)} pods on one node, at most {MAX_PODS} are read")
-        before, self._entries = self._entries, {}
-        if unreadable or not all(map(uid_of, objects)):
-            self._entries = {uid: entry for uid, entry in before.items() if entry.pod is not None}
-        for obj in objects:
-            self._entries[uid_of(obj)] = _decode(obj, before.get(uid_of(obj)), self.node)
+        listed = {uid_of(obj): obj for obj in objects}
+        incomplete = bool(unreadable) or "" in listed
+        for uid in self._entries.keys() - listed.keys():
+            if not incomplete or self._entries[uid].pod is None:
+                self._set(uid, None)
+        for uid, obj in listed.items():
+            if not (digest := _digest(obj)) or digest != self._digests.get(uid):
+                self._set(uid, _decode(obj, self._entries.get(uid), self.node))
+                self._digests[uid] = digest
         for error in unreadable:
             self.unreadable(error)
 
     def view(self, heard: float) -> SourceView:
         """What is here now. Pods in the order of their creation, which is the kubelet's order of admission after its start."""
-        pods = [entry.pod for entry in self._entries.values() if entry.pod is not None]
-        pods.sort(key=lambda each: (each.pod.creation_timestamp, each.pod.namespaced_name))
-        problems = [entry.problem for entry in self._entries.values() if entry.problem]
+        instances, running = self._index.containers()
         return SourceView(
-            wanted=tuple(_wanted(each, self.source) for each in pods),
+            wanted=tuple(self._index.wanted),
             synced=True,
-            problems=tuple(problems[:MAX_PROBLEMS]),
-            instances={
-                found: ContainerCgroup(each.pod.uid, name) for each in pods for found, name in each.instances.items()
-            },
-            running=frozenset(each.pod.uid for each in pods if each.running),
+            problems=tuple(self._problems.values())[:MAX_PROBLEMS],
+            instances=instances,
+            running=running,
             deleted=frozenset(self._deleted),
             heard=heard,
         )
+
+    def _set(self, uid: str, entry: _Entry | None) -> None:
+        """Store or remove an entry. A pod that decodes to the same value stays the same object in the view."""
+        self._digests.pop(uid, None)
+        before, now = self._entries.pop(uid, _Entry()), entry or _Entry()
+        if before.pod != now.pod:
+            self._index.update(uid, before.pod, now.pod, self.source)
+        if entry is not None:
+            self._entries[uid] = before if before == entry else entry
+        if now.problem:
+            self._problems[uid] = now.problem
+        else:
+            self._problems.pop(uid, None)
+
+
+def _digest(obj: Any) -> bytes:
+    """Identify the content of a JSON value, much faster than decoding it; empty if it is nested too deeply."""
+    try:
+        return hashlib.sha256(marshal.dumps(obj, 2)).digest()  # later versions also encode which objects are shared
+    except ValueError:
+        return b""
 
 
 def _wanted(found: NodePod, source: str) -> DesiredPod:

@@ -14,6 +14,7 @@ from dataclasses import dataclass, field, replace
 
 from agent.errors import AgentError
 from agent.kube.worker import Follower
+from agent.model.pod import Pod
 from agent.policy.cgroups.names import ContainerCgroup
 from agent.policy.reconcile.observation import DesiredPod
 
@@ -66,9 +67,9 @@ class Feed:
         return replace(self._view, heard=time.monotonic()) if self._standing else self._view
 
     def publish(self, view: SourceView) -> None:
-        """Replace the view. Notifies the loop unless only the age differs."""
+        """Replace the view. Notifies the loop if the difference can cause a decision."""
         before, self._view = self._view, view
-        if replace(before, heard=view.heard) != view:
+        if _needs_decision(before, view):
             self._changed()
 
     def heard(self) -> None:
@@ -101,6 +102,24 @@ class Feed:
 
     def _failed(self, error: Exception) -> None:
         self.publish(replace(self._view, fault=_in_words(error)))
+
+
+def _needs_decision(before: SourceView, now: SourceView) -> bool:
+    if len(before.wanted) != len(now.wanted) or replace(before, heard=now.heard, wanted=now.wanted) != now:
+        return True
+    pairs = zip(before.wanted, now.wanted, strict=True)
+    return any(_without_metadata(old) != _without_metadata(new) for old, new in pairs if old is not new)
+
+
+def _without_metadata(wanted: DesiredPod) -> DesiredPod:
+    """Labels and annotations are read when a pod is admitted, resized or evicted, but cause none of these."""
+
+    def bare(pod: Pod) -> Pod:
+        return replace(pod, labels={}, annotations={}, generation=0)
+
+    desired, actual = wanted.resize.desired, wanted.resize.actual
+    resize = replace(wanted.resize, desired=desired and bare(desired), actual=actual and bare(actual))
+    return replace(wanted, pod=bare(wanted.pod), resize=resize)
 
 
 def _in_words(error: Exception) -> str:

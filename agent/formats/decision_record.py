@@ -14,10 +14,12 @@ from typing import Any
 
 from agent.formats.explanation import block_objects
 from agent.formats.fields import Field, mapping
+from agent.formats.json_text import JSONText, compact, encode_object
 from agent.formats.pods import encode_pod
 from agent.formats.resource_lists import encode_resources
-from agent.formats.state import encode_grants
+from agent.formats.state import GrantsEncoder, encode_grants
 from agent.model.cpuset import MAX_NODES, NodeMask, node_ids, node_mask
+from agent.model.derived import Derived, changed_keys
 from agent.model.machine import Machine
 from agent.model.pod import Pod
 from agent.model.podresources import DeviceNodes, PodDevices
@@ -56,6 +58,42 @@ def can_follow(decisions: Sequence[Decision]) -> bool:
         and not (each.event is DecisionKind.UNPLACED and each.reason in _OUTSIDE)
         for each in decisions
     )
+
+
+def replay_differences(one: State, other: State) -> set[str]:
+    """Return the UIDs of the pods that a record shows differently in the two states. A pod's phase is not shown."""
+
+    def shown(state: State, uid: str) -> object:
+        record = state.pods.get(uid)
+        return record and charged(record).as_asked, [held.get(uid) for held in state.grants.by_pod]
+
+    pairs = zip((one.pods, *one.grants.by_pod), (other.pods, *other.grants.by_pod), strict=True)
+    changed = {uid for pair in pairs for uid in changed_keys(*pair)}
+    return {uid for uid in changed if shown(one, uid) != shown(other, uid)}
+
+
+def is_complete(before: State, after: State, decisions: Sequence[Decision]) -> bool:
+    """Whether these decisions account for every pod that differs between the two states."""
+    replayed = {each.pod.uid for each in decisions if each.event in _JUDGED or each.event is DecisionKind.RELEASED}
+    return replay_differences(before, after) <= replayed
+
+
+class SnapshotEncoder:
+    """Encodes records that begin with a whole state, reusing the text of pods that are unchanged since the previous one."""
+
+    def __init__(self) -> None:
+        self._grants = GrantsEncoder()
+        self._pods: Derived[str, str] = Derived()
+
+    def encode(self, record: Mapping[str, Any], before: State) -> str:
+        """Encode a record that follows another one, with `before` in place of that reference."""
+        pods = self._pods.update(lambda uid: compact(_pod(charged(before.pods[uid]))), before.pods)
+        state = {
+            "grants": encode_object(self._grants.encode(before.grants)),
+            "pods": JSONText(f"[{','.join(pods.values())}]"),
+        }
+        given = {"before" if name == "follows" else name: value for name, value in record["input"].items()}
+        return encode_object({**record, "input": encode_object(given | {"before": encode_object(state)})})
 
 
 def topology_record(machine: Machine) -> dict[str, Any]:

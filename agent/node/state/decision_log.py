@@ -6,13 +6,19 @@ They are for people who look for a fault. A write that fails is reported and cha
 from __future__ import annotations
 
 import contextlib
-import json
 import os
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from pathlib import Path
-from typing import Any
 
-from agent.formats.decision_record import can_follow, decision_record, topology_record
+from agent.formats.decision_record import (
+    SnapshotEncoder,
+    can_follow,
+    decision_record,
+    is_complete,
+    replay_differences,
+    topology_record,
+)
+from agent.formats.json_text import compact
 from agent.model.machine import Machine
 from agent.model.state import State
 from agent.policy.admission.node_fit import NodeCapacity
@@ -37,7 +43,8 @@ class DecisionLog:
         self._directory = directory
         self._max_file = max_bytes // 2
         self._machine: tuple[Machine, str] | None = None  # written to the current file
-        self._last: tuple[State, Managers, str] | None = None  # what the next record may follow
+        self._last: tuple[State, Managers, NodeCapacity, str] | None = None  # what the next record may follow
+        self._snapshots = SnapshotEncoder()
         self._written = 0
         self._known = False  # whether `_written` is true of the file: not after a start or a failed write
         self.problem = ""
@@ -60,7 +67,7 @@ class DecisionLog:
             lines = self._lines(ident, before, after, decisions, managers, node)
             if lines:
                 self._append(lines)
-                self._last = (after, managers, ident)
+                self._last = (after, managers, node, ident) if is_complete(before, after, decisions) else None
         except OSError as error:
             self.problem = f"{self._directory / CURRENT}: {error.strerror}"
             self._known = False
@@ -75,17 +82,26 @@ class DecisionLog:
         decisions: Sequence[Decision],
         managers: Managers,
         node: NodeCapacity,
-    ) -> list[Mapping[str, Any]]:
-        lines: list[Mapping[str, Any]] = []
-        if self._machine is None or self._machine[0] is not managers.machine:
-            lines.append(topology_record(managers.machine))
-            self._machine = (managers.machine, str(lines[0]["id"]))
-            self._last = None
-        start: State | str = before
-        if self._last is not None and self._last[0] is before and self._last[1] is managers:
-            start = self._last[2]
-        record = decision_record(ident, self._machine[1], managers.config, node, start, after, decisions)
-        return [*lines, record] if record is not None else []
+    ) -> list[str]:
+        lines, machine = [], self._machine
+        if machine is None or machine[0] is not managers.machine:
+            topology = topology_record(managers.machine)
+            lines.append(compact(topology))
+            machine, self._last = (managers.machine, str(topology["id"])), None
+        follows = self._follows(before, managers, node)
+        record = decision_record(ident, machine[1], managers.config, node, follows, after, decisions)
+        if record is None:
+            return []
+        self._machine = machine
+        return [*lines, compact(record) if follows else self._snapshots.encode(record, before)]
+
+    def _follows(self, before: State, managers: Managers, node: NodeCapacity) -> str:
+        """Return the id of the last record if its replay ends in `before`, else ""."""
+        if self._last is None:
+            return ""
+        state, last_managers, last_node, ident = self._last
+        same = last_managers is managers and last_node == node and state.grants == before.grants
+        return ident if same and not replay_differences(state, before) else ""
 
     def _resume(self) -> None:
         """Go on after the last whole line; the next record repeats the machine and the state, for there is nothing to follow."""
@@ -105,8 +121,8 @@ class DecisionLog:
             current.replace(self._directory / PREVIOUS)
         self._written, self._machine, self._last = 0, None, None
 
-    def _append(self, records: Sequence[Mapping[str, Any]]) -> None:
-        data = "".join(json.dumps(record, separators=(",", ":")) + "\n" for record in records).encode()
+    def _append(self, lines: Sequence[str]) -> None:
+        data = "".join(line + "\n" for line in lines).encode()
         descriptor = os.open(
             self._directory / CURRENT, os.O_WRONLY | os.O_CREAT | os.O_APPEND | os.O_CLOEXEC | os.O_NOFOLLOW, _MODE
         )

@@ -1,12 +1,19 @@
 """What the decision log keeps over restarts and failed writes."""
 
 import json
+from dataclasses import replace
 
 import pytest
 
+from agent.model.state import State
 from agent.node.state.decision_log import CURRENT, PREVIOUS, DecisionLog
+from agent.policy.grants import fresh
+from agent.policy.reconcile.decide import decide as decide_pods
+from agent.policy.reconcile.observation import DesiredPod, Observation, Plan
 from tests.policy.nodes import pod
+from tests.replay.test_decision_record import NODE, ROOM, differences
 from tests.state_managers import reconcile, rules, started
+from tests.states import EPOCH
 
 
 def decide(directory, name, max_bytes=1 << 20):
@@ -44,3 +51,38 @@ def test_a_full_file_makes_room(tmp_path):
     decide(tmp_path, "a")
     decide(tmp_path, "b", max_bytes=10)
     assert (kinds(tmp_path / PREVIOUS), kinds(tmp_path / CURRENT)) == (["topology", "admission"],) * 2
+
+
+def logged(directory, *listings, restart_at=None):
+    """The records after reconciling each of these lists of pods; they must replay as they were decided."""
+    log, plan = DecisionLog(directory, 1 << 20), Plan(State(EPOCH, grants=fresh(NODE)))
+    for number, wanted in enumerate(listings):
+        log = DecisionLog(directory, 1 << 20) if number == restart_at else log
+        before, plan = plan.state, decide_pods(NODE, ROOM, plan.state, Observation(wanted), plan.refused)
+        if plan.decisions:
+            log.record(before, plan.state, plan.decisions, NODE, ROOM)
+    records = [json.loads(line) for line in (directory / CURRENT).read_text().splitlines()]
+    assert differences(records) == []
+    return records
+
+
+A, B, C = (DesiredPod(pod(name, cpu="1"), "kubelet") for name in "abc")
+
+
+def test_phase_change_does_not_repeat_the_whole_state(tmp_path):
+    running = replace(A, running="app")
+    _, first, second = logged(tmp_path, [A], [running], [running, B])
+    assert second["input"]["follows"] == first["id"]
+
+
+@pytest.mark.parametrize("admitted_meanwhile", [[], [C]])
+def test_change_without_a_decision_repeats_the_whole_state(tmp_path, admitted_meanwhile):
+    unplaced, resized = (DesiredPod(pod("large", cpu=cpu), "kubelet") for cpu in ("20", "30"))
+    records = logged(tmp_path, [unplaced], [resized, *admitted_meanwhile], [resized, *admitted_meanwhile, B])
+    assert "before" in records[-1]["input"]
+
+
+def test_machine_is_recorded_although_the_first_decision_has_no_record(tmp_path):
+    ending = replace(A, pod=replace(A.pod, deletion_timestamp="2026-01-01T00:00:00Z"))
+    records = logged(tmp_path, [A], [ending], [], restart_at=1)
+    assert [each["kind"] for each in records] == ["topology", "admission"] * 2

@@ -16,6 +16,15 @@ V = TypeVar("V")
 _ABSENT = object()
 
 
+def without(entries: Mapping[K, V], key: K) -> Mapping[K, V]:
+    """Return the mapping without this key; the same object if it does not have it."""
+    if key not in entries:
+        return entries
+    rest = dict(entries)
+    del rest[key]
+    return rest
+
+
 def changed_keys(before: Mapping[K, object], after: Mapping[K, object]) -> list[K]:
     """Return the keys that were added, removed, or map to another object."""
     if before is after:

@@ -10,9 +10,9 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Set
 from dataclasses import replace
-from typing import TypeVar
 
 from agent.model.cpuset import CPUSet, bits, union
+from agent.model.derived import without
 from agent.model.pod import ContainerKind, Pod, most_at_once
 from agent.model.quantity import ZERO
 from agent.model.state import CPUState, Grants, MemoryState, MemoryTable, NUMANodeState, PodRecord, nodes_of
@@ -23,8 +23,6 @@ from agent.policy.memorymanager import static as memory_static
 from agent.policy.memorymanager.static import MemoryManager, fresh_machine_state
 from agent.policy.memorymanager.tables import charged_blocks, count
 from agent.policy.pods.requests import SizingOptions, pod_requests
-
-_T = TypeVar("_T")
 
 
 def holds(grants: Grants, uid: str) -> bool:
@@ -43,7 +41,7 @@ def remove(managers: Managers, grants: Grants, uid: str) -> Grants:
         return grants
     cpu, memory = grants.cpu, grants.memory
     held = cpu.held_by(uid)
-    others = CPUState(cpu.default, _without(cpu.entries, uid), _without(cpu.pod_entries, uid))
+    others = CPUState(cpu.default, without(cpu.entries, uid), without(cpu.pod_entries, uid))
     if managers.cpu is not None:
         # two pods can hold one CPU, if a kubelet's file said so
         returned = (held & managers.cpu.managed) - others.held
@@ -57,7 +55,7 @@ def remove(managers: Managers, grants: Grants, uid: str) -> Grants:
             machine = memory_static.release(machine, blocks)
     return Grants(
         replace(others, default=cpu.default | returned),
-        MemoryState(machine, _without(memory.entries, uid), _without(memory.pod_entries, uid)),
+        MemoryState(machine, without(memory.entries, uid), without(memory.pod_entries, uid)),
     )
 
 
@@ -182,10 +180,6 @@ def free_again(before: Grants, held_back: Grants, after: Grants, uid: str) -> Gr
     for block in charged_blocks(after.memory, uid):
         machine = memory_static.charge(machine, block.nodes, block.type, block.size)
     return replace(after, memory=replace(after.memory, machine=machine))
-
-
-def _without(entries: Mapping[str, _T], uid: str) -> Mapping[str, _T]:
-    return {key: value for key, value in entries.items() if key != uid} if uid in entries else entries
 
 
 def fresh(managers: Managers) -> Grants:

@@ -17,7 +17,7 @@ from agent.policy.reconcile import resize_events
 from agent.policy.reconcile.beside_kubelet import admitted_by_kubelet
 from agent.policy.reconcile.desired import with_uids
 from agent.policy.reconcile.devices import misaligned
-from agent.policy.reconcile.observation import Decision, DecisionKind, Observation, Plan, Refused
+from agent.policy.reconcile.observation import Decision, DecisionKind, Observation, Plan, Refused, Scope
 from agent.policy.reconcile.steps import Reconciliation, admit_new, follow_known, place, release_unknown, try_resizes
 from agent.policy.resize.state import Actuation, in_progress, settled
 
@@ -38,13 +38,16 @@ def decide(
     retry: something may have changed that the state does not show by itself (the configuration, the machine).
     amounts: kept from one call to the next, so that only new pods are added up.
     """
-    run = Reconciliation(managers, node, state, seen, state, amounts or PodAmounts())
+    scope = seen.scope
+    if scope is None or not scope.is_for(managers, state, seen.wanted):
+        scope = Scope.whole(managers, state, seen.wanted)
+    run = Reconciliation(managers, node, state, seen, state, amounts or PodAmounts(), uids=scope.uids)
     waiting = {key: each.pod for key, each in refused.items() if each.pod.uid not in state.pods}
-    known = with_uids(state, seen.wanted)  # those who are yet to come need none here
+    known = with_uids(state, scope.wanted)  # those who are yet to come need none here
     follow_known(run, known)
     release_unknown(run, known)
     # a pod that has just ended gives its name a new uid
-    wanted = with_uids(run.state, seen.wanted, seen.fresh_uids, waiting)
+    wanted = with_uids(run.state, scope.wanted, seen.fresh_uids, waiting)
     try_resizes(run, retry=retry)
     free = retry or run.released or run.resized
     place(run, retry=free)
@@ -72,9 +75,11 @@ def start_container(state: State, uid: str, container: str, managers: Managers |
 
 def settle(state: State, done: Actuation) -> Plan:
     """The state once the kernel was told: resizes that are in force end, those that cannot be put in force say why."""
+    if not (resizing := in_progress(state)):
+        return Plan(state)
     pods = dict(state.pods)
     decisions = []
-    for uid in sorted(in_progress(state)):
+    for uid in sorted(resizing):
         if admitted_by_kubelet(pods[uid].source):
             continue  # the pod's status says when its sizes are in force
         before, after = pods[uid].resize, settled(pods[uid], done)

@@ -15,23 +15,30 @@ MISSING_ANSWERS = 3
 _NO_PODS: Mapping[str, Pod] = {}
 
 
-def ending(state: State, wanted: Sequence[DesiredPod], silent_sources: frozenset[str] = frozenset()) -> frozenset[str]:
+def ending(
+    state: State,
+    wanted: Sequence[DesiredPod],
+    silent_sources: frozenset[str] = frozenset(),
+    *,
+    uids: Iterable[str] | None = None,
+) -> frozenset[str]:
     """UIDs of the pods that no source wants any more, or not like this: they go once their containers have stopped.
 
     Grants without a record of their pod are among them as long as no source names the pod.
+    uids: the records to look at, if `wanted` is that of a `Scope`.
     """
     by_uid = speakers(state, with_uids(state, wanted))
     known = (
         uid
-        for uid, record in state.pods.items()
-        if record.source not in silent_sources and not goes_on(record, by_uid.get(uid))
+        for uid in (state.pods if uids is None else uids)
+        if state.pods[uid].source not in silent_sources and not goes_on(state.pods[uid], by_uid.get(uid))
     )
     return frozenset((*known, *(uid for uid in without_record(state) if uid not in by_uid)))
 
 
 def without_record(state: State) -> list[str]:
     """UIDs that hold something and of which nothing else is known."""
-    return [uid for uid in state.grants.holders if uid not in state.pods]
+    return list(dict.fromkeys(uid for held in state.grants.by_pod for uid in held if uid not in state.pods))
 
 
 def with_uids(

@@ -23,6 +23,8 @@ def keep_running(
 
     Also one sentence for each of these edits. They are judged again whenever the state changes.
     """
+    if not wanted:
+        return [], ()
     running = {record.pod.namespaced_name: record for record in state.pods.values()}
     kept: list[DesiredPod] = []
     refused: list[str] = []

@@ -92,8 +92,11 @@ def next_eviction(
 
 def _evictable(state: State, seen: Observation) -> Iterator[tuple[PodRecord, DesiredPod]]:
     """Unplaced pods that their source lists now and that may be evicted, in the order in which they would be placed."""
-    listed = {each.pod.uid: each for each in seen.wanted if admitted_by_kubelet(each.source)}
-    for uid, record in state.pods.items():
+    unplaced = {uid: record for uid, record in state.pods.items() if record.unplaced is not None}
+    listed = {
+        each.pod.uid: each for each in seen.wanted if each.pod.uid in unplaced and admitted_by_kubelet(each.source)
+    }
+    for uid, record in unplaced.items():
         wanted = listed.get(uid)
         if wanted is None or record.unplaced is None or record.phase is PodPhase.TERMINATING or wanted.terminal:
             continue

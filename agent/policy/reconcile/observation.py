@@ -6,10 +6,12 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from enum import StrEnum
 
+from agent.model.occupancy import BoundPod
 from agent.model.pod import Pod
 from agent.model.podresources import NO_DEVICES, NodeDevices, PodDevices
 from agent.model.state import PodProblem, Resize, State
 from agent.policy.admission.lint import LintFinding
+from agent.policy.managers import Managers
 from agent.policy.memorymanager.hugepages import FreeHugepages
 
 ContainerKey = tuple[str, str]  # pod UID, container name
@@ -95,6 +97,31 @@ class DesiredPod:
     phase: str = ""  # beside a kubelet: of the pod's status
     # beside a kubelet: containers ("" for the pod level) whose sizes in `pod` are desired and may not be allocated
     unconfirmed: tuple[str, ...] = ()
+    bound: BoundPod = field(init=False, compare=False, repr=False)  # as every report lists it
+
+    def __post_init__(self) -> None:
+        object.__setattr__(self, "bound", BoundPod(self.pod.namespace, self.pod.name, self.phase))
+
+
+@dataclass(frozen=True, slots=True)
+class Scope:
+    """The pods that a reconciliation has to look at; see `agent.policy.reconcile.steady`."""
+
+    # managers, state, listed: the inputs for which it is valid
+    managers: Managers
+    state: State
+    listed: Sequence[DesiredPod]
+    wanted: Sequence[DesiredPod]  # a subsequence of `listed`
+    uids: Sequence[str]  # a subsequence of `state.pods`
+
+    @classmethod
+    def whole(cls, managers: Managers, state: State, listed: Sequence[DesiredPod]) -> Scope:
+        """The scope that skips no pod."""
+        return cls(managers, state, listed, listed, list(state.pods))
+
+    def is_for(self, managers: Managers, state: State, listed: Sequence[DesiredPod]) -> bool:
+        """Whether it was computed from these very objects."""
+        return self.managers is managers and self.state is state and self.listed is listed
 
 
 @dataclass(frozen=True, slots=True)
@@ -113,6 +140,7 @@ class Observation:
     cgroups_seen: bool = False
     devices: NodeDevices = NO_DEVICES  # those that a kubelet has given to pods
     over_queue: Mapping[str, str] = field(default_factory=dict)  # "namespace/name" -> why its queue lets it not grow
+    scope: Scope | None = field(default=None, compare=False, repr=False)  # None: look at every pod
 
 
 @dataclass(frozen=True, slots=True)

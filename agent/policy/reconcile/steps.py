@@ -10,6 +10,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 
+from agent.model.derived import without
 from agent.model.pod import Pod
 from agent.model.state import Affinity, FirstGrant, Grants, PodPhase, PodRecord, ResizeState, State
 from agent.policy.admission.advice import advised
@@ -62,6 +63,12 @@ class Reconciliation:
     refused: dict[str, Refused] = field(default_factory=dict)  # by "namespace/name"
     decisions: list[Decision] = field(default_factory=list)
     accepted: dict[str, Pod] = field(default_factory=dict)  # UID -> the pod before the resize that its kubelet accepted
+    uids: Sequence[str] | None = None  # the existing pods to look at; None for all
+
+    def records(self) -> Mapping[str, PodRecord]:
+        """The current records of the pods to look at, in the order of their admission."""
+        pods = self.state.pods
+        return pods if self.uids is None else {uid: pods[uid] for uid in self.uids if uid in pods}
 
     def say(self, event: DecisionKind, pod: Pod, reason: str = "", message: str = "", hint: str = "") -> None:
         """Something has happened that people shall hear."""
@@ -111,7 +118,7 @@ class Reconciliation:
 def follow_known(run: Reconciliation, wanted: Sequence[DesiredPod]) -> None:
     """Follow what the sources say of the pods that are here, and end those that have ended."""
     by_uid = speakers(run.state, wanted)
-    for uid, record in run.state.pods.items():
+    for uid, record in run.records().items():
         each = by_uid.get(uid)
         if _is_unheard(run, record):
             if each is not None and each.source not in run.seen.silent_sources:
@@ -215,8 +222,8 @@ def _end(run: Reconciliation, record: PodRecord, *, listed: bool) -> None:
     key = record.pod.namespaced_name
     run.state = replace(
         run.state,
-        pods={other: kept for other, kept in run.state.pods.items() if other != uid},
-        manifest_uids={name: kept for name, kept in run.state.manifest_uids.items() if name != key},
+        pods=without(run.state.pods, uid),
+        manifest_uids=without(run.state.manifest_uids, key),
     )
     run.say(DecisionKind.RELEASED, record.pod)
 
@@ -235,7 +242,7 @@ def try_resizes(run: Reconciliation, *, retry: bool) -> None:
     _follow_with_pins(run, retry=retry or run.released or run.resized)
     gates = run.managers.gates
     freed = "pod_terminated" if run.released else "periodic_retry"
-    ours = [record for record in run.state.pods.values() if not admitted_by_kubelet(record.source)]
+    ours = [record for record in run.records().values() if not admitted_by_kubelet(record.source)]
     for record in retry_order(ours, pod_level_resources=gates.pod_level_resources):
         waiting = record.resize.state
         quiet = waiting is ResizeState.DEFERRED and run.state is run.before
@@ -252,7 +259,7 @@ def _follow_with_pins(run: Reconciliation, *, retry: bool) -> None:
 
     retry: also those that lacked room before.
     """
-    for uid, record in run.state.pods.items():
+    for uid, record in run.records().items():
         short = record.degraded is not None and record.degraded.reason == RESIZE_SHORT
         old = run.accepted.get(uid, record.pod if short and retry else None)
         if old is None or record.unplaced is not None or record.phase is PodPhase.TERMINATING:
@@ -315,7 +322,7 @@ def place(run: Reconciliation, *, retry: bool) -> None:
 
     Those that waited for their devices are tried once these are known, or have been awaited long enough.
     """
-    for uid, record in run.state.pods.items():
+    for uid, record in run.records().items():
         waited = is_awaiting(record.unplaced)
         if record.unplaced is None or record.phase is PodPhase.TERMINATING or not (retry or waited):
             continue
@@ -333,8 +340,8 @@ def place(run: Reconciliation, *, retry: bool) -> None:
 
 def admit_new(run: Reconciliation, wanted: Sequence[DesiredPod], before: Mapping[str, Refused], *, retry: bool) -> None:
     """Admit pods that are wanted and not here, in the order of their sources. before: what was refused last time."""
-    names = {record.pod.namespaced_name: record for record in run.state.pods.values()}
-    here = (record.pod for record in run.state.pods.values() if record.phase is not PodPhase.TERMINATING)
+    names = {record.pod.namespaced_name: record for record in run.records().values()}
+    here = (record.pod for record in run.records().values() if record.phase is not PodPhase.TERMINATING)
     seen_uids = {pod.uid: pod.namespaced_name for pod in here}
     for each in wanted:
         if each.terminal:

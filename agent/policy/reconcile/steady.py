@@ -1,0 +1,67 @@
+"""Which pods a reconciliation can skip.
+
+A pod is steady if its record already reflects what its source lists and it waits for nothing, so that no step would touch it,
+whatever happens to other pods. Skipping is only an optimization: `decide` returns the same plan with and without a `Scope`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
+
+from agent.model.derived import Derived
+from agent.model.state import PodPhase, PodRecord, State
+from agent.policy.admission.node_fit import NodeCapacity, PodAmounts
+from agent.policy.managers import Managers
+from agent.policy.reconcile.desired import goes_on, with_uids
+from agent.policy.reconcile.observation import DesiredPod, Observation, Scope
+from agent.policy.reconcile.steps import Reconciliation, follow_known
+
+_ANY_NODE = NodeCapacity({}, {})  # `follow_known` admits nothing
+
+
+class SteadyPods:
+    """Finds the steady pods of successive states, checking only those whose record, grants or listing changed."""
+
+    def __init__(self) -> None:
+        self._names: Derived[str, str] = Derived()  # UID -> "namespace/name" of a steady pod, else ""
+
+    def scope(self, managers: Managers, state: State, wanted: Sequence[DesiredPod]) -> Scope:
+        """Return what is left to reconcile without the steady pods."""
+        listed = {each.pod.uid or _manifest_key(state.manifest_uids, each): each for each in wanted}
+
+        def steady_name(uid: str) -> str:
+            record, each = state.pods[uid], listed.get(uid)
+            steady = each is not None and _is_steady(managers, state, record, each)
+            return record.pod.namespaced_name if steady else ""
+
+        names = self._names.update(steady_name, state.pods, listed, *state.grants.by_pod, context=managers)
+        uids = [uid for uid, name in names.items() if not name]
+        rest = [each for uid, each in listed.items() if not names.get(uid)]
+        taken = set(names.values())
+        taken.discard("")
+        others = (*(each.pod for each in rest), *(state.pods[uid].pod for uid in uids))
+        if (
+            len(listed) < len(wanted)
+            or len(taken) + len(uids) < len(names)
+            or any(pod.namespaced_name in taken for pod in others)
+        ):
+            return Scope.whole(managers, state, wanted)  # pods that share a UID or a name affect each other
+        return Scope(managers, state, wanted, rest, uids)
+
+
+def _manifest_key(uids: Mapping[str, str], wanted: DesiredPod) -> str:
+    """The UID generated for a manifest that has none; its name until it is admitted."""
+    name = wanted.pod.namespaced_name
+    return uids.get(name) or name
+
+
+def _is_steady(managers: Managers, state: State, record: PodRecord, wanted: DesiredPod) -> bool:
+    waits = record.unplaced or record.degraded or record.resize.desired or record.phase is PodPhase.TERMINATING
+    same = (record.source, record.pod.namespaced_name) == (wanted.source, wanted.pod.namespaced_name)
+    if waits or not same or not goes_on(record, wanted):
+        return False
+    alone = replace(state, pods={record.pod.uid: record})
+    trial = Reconciliation(managers, _ANY_NODE, alone, Observation(), alone, PodAmounts())
+    follow_known(trial, with_uids(state, [wanted]))
+    return trial.state is alone

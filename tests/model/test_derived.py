@@ -1,0 +1,35 @@
+"""The memo of per-pod results."""
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from agent.model.derived import Derived
+
+mappings = st.dictionaries(st.sampled_from("abcd"), st.sampled_from([None, 1, 2]))
+
+
+@given(st.lists(st.tuples(mappings, mappings, st.sampled_from("xxxy")), max_size=6))
+def test_results_equal_full_computation_and_are_never_modified(calls) -> None:
+    derived, found, expected = Derived(), [], []
+    for keys, other, context in calls:
+        full = {key: (value, other.get(key, "absent"), context) for key, value in keys.items()}
+        found.append(derived.update(full.get, keys, other, context=context))
+        expected.append(list(full.items()))
+    assert [list(each.items()) for each in found] == expected
+
+
+def test_only_changed_keys_are_computed() -> None:
+    derived, computed = Derived(), []
+    derived.update(computed.append, {"a": 1, "b": 1, "c": 1, "d": 1}, {"c": 1})
+    computed.clear()
+    derived.update(computed.append, {"a": 1, "b": 2, "c": 1, "e": 1}, {"b": 1})
+    assert sorted(computed) == ["b", "c", "e"]
+
+
+def test_failed_computation_is_retried() -> None:
+    derived, changed = Derived(), {"a": 2, "b": 2}
+    derived.update(str.upper, {"a": 1})
+    with pytest.raises(KeyError):
+        derived.update({"a": "partial"}.__getitem__, changed)
+    assert derived.update(changed.get, changed) == changed

@@ -9,12 +9,15 @@ an object about the same pods may replace what it has reserved.
 
 from __future__ import annotations
 
+import struct
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
+from functools import reduce
 from typing import Any
 
 from agent.errors import AgentError
 from agent.formats.occupancy import zone_name
+from agent.model.derived import Derived
 from agent.model.occupancy import Amounts, NodePolicies, Occupancy, Zone
 from agent.model.quantity import Quantity
 
@@ -83,6 +86,7 @@ def encode_node_resource_topology(
     running_pods_only: bool = False,
     settled: str = "",
     renewed: bool = False,
+    fingerprints: Fingerprints | None = None,
 ) -> dict[str, Any]:
     """The object as an API server takes it. node_uid: of the Node object that shall own it; "" for no owner.
 
@@ -90,6 +94,7 @@ def encode_node_resource_topology(
     running_pods_only: such a scheduler counts only pods that are Running (informerMode: Shared).
     settled: the value of an annotation that means nothing. A change of it makes schedulers try waiting pods again.
     renewed: another value than before has a scheduler with a cache read the object again: `offers_less`, `is_emptied`.
+    fingerprints: kept between calls, so that only new pods are hashed.
     """
     metadata: dict[str, Any] = {"name": report.node}
     if node_uid:
@@ -104,7 +109,7 @@ def encode_node_resource_topology(
         "topologyPolicies": [_DEPRECATED[report.policies.topology][report.policies.scope]],
         "attributes": [
             *_attributes(report.policies, max(len(report.zones), _ASSUMED_ZONES) + renewed),
-            *(_fingerprint(report, running_pods_only) if pods_fingerprint else ()),
+            *(_fingerprint(report, running_pods_only, fingerprints or Fingerprints()) if pods_fingerprint else ()),
         ],
         "zones": [_zone(zone) for zone in _with_shared_memory(report)],
     }
@@ -126,7 +131,7 @@ def offers_less(before: Occupancy, after: Occupancy) -> bool:
         }
 
     had = amounts(before)
-    return pods(before) == pods(after) and any(size < had.get(key, size) for key, size in amounts(after).items())
+    return any(size < had.get(key, size) for key, size in amounts(after).items()) and pods(before) == pods(after)
 
 
 def is_emptied(before: Occupancy, after: Occupancy, *, running_pods_only: bool) -> bool:
@@ -134,8 +139,9 @@ def is_emptied(before: Occupancy, after: Occupancy, *, running_pods_only: bool) 
 
     Its cache compares no fingerprint of such a node (overreserve.go), so the node stays full there until an attribute changes.
     """
-    has_lost = bool(_counted(before, running_pods_only) or before.pods.keys() - after.pods.keys())
-    return has_lost and not _counted(after, running_pods_only)
+    if any(_counted(after, running_pods_only)):
+        return False
+    return any(_counted(before, running_pods_only)) or bool(before.pods.keys() - after.pods.keys())
 
 
 def _attributes(policies: NodePolicies, most_nodes: int) -> list[dict[str, str]]:
@@ -149,18 +155,18 @@ def _attributes(policies: NodePolicies, most_nodes: int) -> list[dict[str, str]]
     return [{"name": name, "value": value} for name, value in named.items()]
 
 
-def _fingerprint(report: Occupancy, running_only: bool) -> list[dict[str, str]]:
-    value = fingerprint(_counted(report, running_only))
+def _fingerprint(report: Occupancy, running_only: bool, fingerprints: Fingerprints) -> list[dict[str, str]]:
+    value = fingerprints.of(_counted(report, running_only))
     return [{"name": ATTRIBUTE, "value": value}, {"name": METHOD_ATTRIBUTE, "value": "all"}]
 
 
-def _counted(report: Occupancy, running_only: bool) -> list[tuple[str, str]]:
+def _counted(report: Occupancy, running_only: bool) -> Iterable[tuple[str, str]]:
     """A scheduler counts all pods that are bound and not Pending, finished ones too (podprovider.go, IsPodRelevantDedicated)."""
-    pods = [(pod.namespace, pod.name) for pod in report.pods.values()]
-    if report.bound is not None:
-        counted = (pod for pod in report.bound if pod.phase != "Pending")
-        pods = [(pod.namespace, pod.name) for pod in counted if pod.phase == "Running" or not running_only]
-    return pods
+    if report.bound is None:
+        return ((pod.namespace, pod.name) for pod in report.pods.values())
+    if running_only:
+        return ((pod.namespace, pod.name) for pod in report.bound if pod.phase == "Running")
+    return ((pod.namespace, pod.name) for pod in report.bound if pod.phase != "Pending")
 
 
 def _with_shared_memory(report: Occupancy) -> Iterable[Zone]:
@@ -226,8 +232,26 @@ def fingerprint(pods: Iterable[tuple[str, str]]) -> str:
     Each pod is hashed as its name, seeded with the hash of its namespace; the hashes, sorted, are hashed in order. Source:
     k8stopologyawareschedwg/podfingerprint.
     """
-    hashes = sorted(xxh64(name.encode(), seed=xxh64(namespace.encode())) for namespace, name in pods)
-    return f"{PREFIX}{xxh64(b''.join(each.to_bytes(8, 'little') for each in hashes)):016x}"
+    return Fingerprints().of(pods)
+
+
+class Fingerprints:
+    """Computes `fingerprint` repeatedly, hashing only the pods that the previous call did not have."""
+
+    def __init__(self) -> None:
+        self._hashes: Derived[tuple[str, str], int] = Derived()
+        self._last: tuple[list[tuple[str, str]], str] | None = None
+
+    def of(self, pods: Iterable[tuple[str, str]]) -> str:
+        """Return the fingerprint of these (namespace, name) pairs."""
+        names = list(pods)
+        if self._last is None or self._last[0] != names:
+            hashes = self._hashes.update(
+                lambda pod: xxh64(pod[1].encode(), xxh64(pod[0].encode())), dict.fromkeys(names)
+            )
+            data = struct.pack(f"<{len(names)}Q", *sorted(hashes[name] for name in names))
+            self._last = names, f"{PREFIX}{xxh64(data):016x}"
+        return self._last[1]
 
 
 def xxh64(data: bytes, seed: int = 0) -> int:
@@ -235,11 +259,9 @@ def xxh64(data: bytes, seed: int = 0) -> int:
     position, length = 0, len(data)
     if length >= 32:
         lanes = [(seed + _P1 + _P2) & _MASK, (seed + _P2) & _MASK, seed & _MASK, (seed - _P1) & _MASK]
-        while position <= length - 32:
-            for index in range(4):
-                word = int.from_bytes(data[position : position + 8], "little")
-                lanes[index] = _round(lanes[index], word)
-                position += 8
+        position = length - length % 32
+        words = struct.unpack_from(f"<{position // 8}Q", data)
+        lanes = [reduce(_round, words[index::4], lane) for index, lane in enumerate(lanes)]
         digest = sum(_rotate(lane, turn) for lane, turn in zip(lanes, (1, 7, 12, 18), strict=True)) & _MASK
         for lane in lanes:
             digest = ((digest ^ _round(0, lane)) * _P1 + _P4) & _MASK

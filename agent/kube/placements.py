@@ -19,6 +19,7 @@ from agent.kube.access import AccessError
 from agent.kube.client import Server, StatusError
 from agent.kube.newest_report import NewestReport
 from agent.kube.report_parts import MANAGER, MAX_ANSWER, MAX_LIST, ForeignWriterError, WriterOptions, encode_body
+from agent.model.derived import Derived
 from agent.model.occupancy import Occupancy
 
 _FOREIGN_WINDOW_SECONDS = 600.0
@@ -42,6 +43,7 @@ class PlacementAnnotations:
         self._clock = clock
         self._foreign = foreign
         self.check_seconds = options.resync_seconds or inf
+        self._wanted: Derived[str, str | None] = Derived()
         self._values: dict[str, str | None] = {}  # as far as they are known; None where the pod has none
         self._names: dict[str, tuple[str, str]] = {}  # namespace and name
         self._absent: set[str] = set()  # the API server does not have these pods
@@ -66,11 +68,13 @@ class PlacementAnnotations:
 
     def write(self, report: Occupancy) -> None:
         """Bring the annotations up to this report. Raises AccessError."""
-        for uid, pod in report.pods.items():
-            self._names.setdefault(uid, (pod.namespace, pod.name))
-            self._annotate(uid, encode_placement(pod.held))
+        wanted = self._wanted.update(lambda uid: encode_placement(report.pods[uid].held), report.pods)
+        for uid, value in wanted.items():
+            if value != self._values.get(uid) or uid in self._refused:
+                self._names.setdefault(uid, (report.pods[uid].namespace, report.pods[uid].name))
+                self._annotate(uid, value)
         for uid in [uid for uid in self._names if uid not in report.pods]:
-            if uid in self._ours:
+            if uid in self._ours and _may_exist(report, *self._names[uid]):
                 self._annotate(uid, None)  # it has ended, or is none of ours any more
             self._forget(uid)
 
@@ -131,6 +135,11 @@ class PlacementAnnotations:
         self._refused.pop(uid, None)
         self._values[uid] = wanted
         self._ours.add(uid)
+
+
+def _may_exist(report: Occupancy, namespace: str, name: str) -> bool:
+    """Whether the API server may still have this pod: a finished pod stays bound, a deleted one does not."""
+    return report.bound is None or any(pod.name == name and pod.namespace == namespace for pod in report.bound)
 
 
 def _writers(managed_fields: Any) -> str:

@@ -18,6 +18,7 @@ from agent.errors import AgentError
 from agent.formats.node_resource_topology import (
     API_VERSION,
     PLURAL,
+    Fingerprints,
     SparseNUMAIdsError,
     check_schedulers,
     encode_node_resource_topology,
@@ -74,6 +75,7 @@ class TopologyObject:
         self._written: Mapping[str, Any] | None = None
         self._told: Occupancy | None = None  # what was written last is of this report
         self._renewed = False
+        self._fingerprints = Fingerprints()
         self._unsure = True  # whether it may have become another one since
         self._uid = ""
         self._is_omitted = False
@@ -138,6 +140,7 @@ class TopologyObject:
             pods_fingerprint=self._options.pods_fingerprint,
             running_pods_only=self._options.running_pods_only,
             renewed=renewed,
+            fingerprints=self._fingerprints,
             settled=f"{report.epoch}-{self._settled}" if self._settled else "",
         )
 

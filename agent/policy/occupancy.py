@@ -9,9 +9,9 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, replace
-from typing import NamedTuple
 
 from agent.model.cpuset import CPUSet, NodeMask, union
+from agent.model.derived import Derived, changed_keys
 from agent.model.machine import Machine
 from agent.model.occupancy import (
     Amounts,
@@ -27,22 +27,22 @@ from agent.model.occupancy import (
     Terms,
     Zone,
 )
-from agent.model.pod import Pod, add
+from agent.model.pod import Pod, ResourceList, add
 from agent.model.podresources import NO_DEVICES, NodeDevices
-from agent.model.quantity import ZERO
+from agent.model.quantity import ZERO, Quantity
 from agent.model.queue import POD_GROUP_ANNOTATION, QUEUE_LABEL
-from agent.model.state import Blocks, PodRecord, State
+from agent.model.state import PodRecord, State
 from agent.policy.admission.node_fit import NodeCapacity
 from agent.policy.available import available
 from agent.policy.cgroups.intents import has_slice
 from agent.policy.feature_gates import FeatureGates
 from agent.policy.managers import Managers
 from agent.policy.memorymanager.hugepages import FreeHugepages
-from agent.policy.memorymanager.tables import Split, cut, pod_splits
+from agent.policy.memorymanager.tables import PodSplits, Split, cut
 from agent.policy.pods.kai import gpu_request, pod_preemptibility
 from agent.policy.pods.qos import pod_qos
 from agent.policy.pods.requests import SizingOptions, pod_requests
-from agent.policy.reconcile.beside_kubelet import admitted_by_kubelet
+from agent.policy.reconcile.beside_kubelet import KUBELET_SOURCES
 from agent.policy.reconcile.observation import DesiredPod
 from agent.policy.resize.state import as_status, effective_container_requests, effective_requests
 
@@ -57,17 +57,25 @@ class NodeIdentity:
     queue_label: str = QUEUE_LABEL  # the pods' label that names their queue; KAI's is configurable
 
 
-class _Basis(NamedTuple):
-    """The values that a pod's part of a report is made from; while they are equal, the part is."""
+class _Totals:
+    """The sum of all pods' effective requests, adjusted by the pods that differ from the previous call."""
 
-    record: PodRecord
-    cpus: Mapping[str, CPUSet] | None
-    pod_cpus: CPUSet | None
-    memory: Mapping[str, Blocks] | None
-    pod_memory: Blocks | None
-    splits: Mapping[str, Split]
-    gates: FeatureGates
-    machine: Machine
+    def __init__(self) -> None:
+        self._pods: Mapping[str, PodOccupancy] = {}
+        self._sums: ResourceList = {}
+
+    def of(self, pods: Mapping[str, PodOccupancy]) -> ResourceList:
+        changed = changed_keys(self._pods, pods)
+        removed = add(*(self._pods[uid].terms.effective for uid in changed if uid in self._pods))
+        sums = {}
+        for name, total in add(self._sums, *(pods[uid].terms.effective for uid in changed if uid in pods)).items():
+            # as in `add`, the first amount that is not zero decides how the sum is spelled
+            for amount in (pod.terms.effective[name] for pod in pods.values() if name in pod.terms.effective):
+                sums[name] = Quantity((total - removed.get(name, ZERO)).number, amount.format)
+                if amount:
+                    break
+        self._pods, self._sums = pods, sums
+        return sums
 
 
 class OccupancyMaker:
@@ -75,7 +83,9 @@ class OccupancyMaker:
 
     def __init__(self, origin: NodeIdentity) -> None:
         self._origin = origin
-        self._pods: dict[str, tuple[_Basis, PodOccupancy]] = {}
+        self._splits = PodSplits()
+        self._pods: Derived[str, PodOccupancy] = Derived()
+        self._totals = _Totals()
 
     def report(
         self,
@@ -95,33 +105,24 @@ class OccupancyMaker:
         devices: what the kubelet says of the devices of its plugins. hugepages: what is really free, where that can refuse a pod.
         A pod of which nothing has changed is the same object as in the report before.
         """
-        cpu, memory = state.grants.cpu, state.grants.memory
-        splits = pod_splits(memory, state.pods)
-        made: dict[str, tuple[_Basis, PodOccupancy]] = {}
-        for uid, record in state.pods.items():
-            basis = _Basis(
-                record,
-                cpu.entries.get(uid),
-                cpu.pod_entries.get(uid),
-                memory.entries.get(uid),
-                memory.pod_entries.get(uid),
-                splits.get(uid, {}),
-                managers.gates,
-                managers.machine,
-            )
-            known = self._pods.get(uid)
-            if known is None or known[0] != basis:
-                pod = _pod(record, state, managers.gates, managers.machine, basis.splits, self._origin)
-                known = basis, pod
-            made[uid] = known
-        self._pods = made
-        pods = {uid: pod for uid, (_, pod) in made.items()}
+        gates, machine = managers.gates, managers.machine
+        splits = self._splits.of(state.grants.memory, state.pods)
+        pods = self._pods.update(
+            lambda uid: _pod(state.pods[uid], state, gates, machine, splits.get(uid, {}), self._origin),
+            state.pods,
+            splits,
+            *state.grants.by_pod,
+            context=(gates, machine),
+        )
         zones = tuple(_zones(state, managers, pinning, devices, hugepages))
-        return _report(pods, state, managers, capacity, self._origin, now_seconds, pinning, bound, zones)
+        return _report(
+            pods, self._totals.of(pods), state, managers, capacity, self._origin, now_seconds, pinning, bound, zones
+        )
 
 
 def _report(
     pods: Mapping[str, PodOccupancy],
+    totals: ResourceList,
     state: State,
     managers: Managers,
     capacity: NodeCapacity,
@@ -148,7 +149,7 @@ def _report(
         capacity=capacity.capacity,
         allocatable=capacity.allocatable,
         reserved=reserved,
-        totals=add(*(pod.terms.effective for pod in pods.values())),
+        totals=totals,
         zones=zones,
         pods=pods,
         bound=bound,
@@ -166,9 +167,7 @@ def _policies(managers: Managers) -> NodePolicies:
 
 def bound_pods(listed: Iterable[DesiredPod]) -> tuple[BoundPod, ...]:
     """The pods that an API server has bound to this node, finished ones included: all that a kubelet's sources list."""
-    return tuple(
-        BoundPod(each.pod.namespace, each.pod.name, each.phase) for each in listed if admitted_by_kubelet(each.source)
-    )
+    return tuple([each.bound for each in listed if each.source in KUBELET_SOURCES])
 
 
 def _pod(

@@ -22,7 +22,7 @@ from agent.kube.access import Access
 from agent.kube.client import Server
 from agent.kube.report_parts import ForeignWriterError, WriterOptions
 from agent.kube.reports import ReportWriter
-from agent.model.occupancy import Occupancy
+from agent.model.occupancy import BoundPod, Occupancy
 from tests.formats.test_occupancy import labelled, report_of, small_node
 from tests.kube.servers import wait_until
 from tests.nodes import named
@@ -536,3 +536,17 @@ def test_the_object_gets_its_owner_once_the_node_can_be_read() -> None:
         running.past += 60
         running.show(node)
         assert cluster.topologies["worker-1"]["metadata"]["ownerReferences"][0]["uid"] == "node-uid"
+
+
+@pytest.mark.parametrize(
+    ("bound", "patches"),
+    [pytest.param((), 1, id="deleted"), pytest.param((BoundPod("default", "db", "Succeeded"),), 2, id="finished")],
+)
+def test_annotation_is_removed_only_from_a_pod_that_still_exists(bound: tuple[BoundPod, ...], patches: int) -> None:
+    cluster, node = Cluster("db"), busy_node()
+    with writing(cluster) as running:
+        running.show(node)
+        node.end("db")
+        running.writer.show(replace(report_of(node), bound=bound))
+        wait_until(lambda: running.done == 2)
+        assert sum("/pods/db" in path for _, path in cluster.requests) == patches

@@ -11,8 +11,9 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 
-from agent.model.cpuset import NodeMask, node_ids, node_mask
-from agent.model.state import Blocks, MemoryState, NUMANodeState
+from agent.model.cpuset import NodeMask, node_ids, node_mask, union_of
+from agent.model.derived import Derived
+from agent.model.state import Blocks, MemoryState, NUMANodeState, nodes_of
 from agent.policy.memorymanager.static import MachineState
 
 Split = dict[int, dict[str, int]]  # NUMA node -> resource type -> bytes
@@ -116,7 +117,7 @@ def pod_splits(memory: MemoryState, order: Iterable[str]) -> dict[str, dict[str,
     all pods are what the tables say is reserved.
     """
     uids = [uid for uid in order if uid in memory.entries or uid in memory.pod_entries]
-    uids += [uid for uid in {**memory.entries, **memory.pod_entries} if uid not in uids]
+    uids = list(dict.fromkeys((*uids, *memory.entries, *memory.pod_entries)))
     left = {
         node: {kind: table.reserved for kind, table in state.memory.items()} for node, state in memory.machine.items()
     }
@@ -129,6 +130,38 @@ def pod_splits(memory: MemoryState, order: Iterable[str]) -> dict[str, dict[str,
     return {
         uid: {name: _split_blocks(left, blocks) for name, blocks in entries.items()} for uid, entries in charged.items()
     }
+
+
+class PodSplits:
+    """Computes `pod_splits` for successive states. An unchanged split is the same object as before.
+
+    Only on NUMA nodes that some pod spans does the split of one pod depend on others.
+    """
+
+    def __init__(self) -> None:
+        self._nodes: Derived[str, NodeMask] = Derived()
+        self._splits: Derived[str, dict[str, Split]] = Derived()
+        self._shared: Mapping[str, dict[str, Split]] = {}
+
+    def of(self, memory: MemoryState, order: Iterable[str]) -> Mapping[str, Mapping[str, Split]]:
+        """Return the splits by UID. order: UIDs in the order of their admission."""
+        held: Mapping[str, object] = {**memory.entries, **memory.pod_entries} if memory.pod_entries else memory.entries
+        nodes = self._nodes.update(lambda uid: nodes_of(charged_blocks(memory, uid)), held)
+        spanned = union_of(mask for mask in set(nodes.values()) if mask.bit_count() > 1)
+        shared = pod_splits(_only(memory, [uid for uid in nodes if nodes[uid] & spanned]), order) if spanned else {}
+        self._shared = {uid: self._shared[uid] if self._shared.get(uid) == now else now for uid, now in shared.items()}
+        return self._splits.update(
+            lambda uid: shared.get(uid) or pod_splits(_only(memory, [uid]), ())[uid], held, self._shared
+        )
+
+
+def _only(memory: MemoryState, uids: Sequence[str]) -> MemoryState:
+    """The same tables with the blocks of these pods only."""
+    return MemoryState(
+        memory.machine,
+        {uid: memory.entries[uid] for uid in uids if uid in memory.entries},
+        {uid: memory.pod_entries[uid] for uid in uids if uid in memory.pod_entries},
+    )
 
 
 def _split_blocks(left: Split, blocks: Blocks) -> Split:

@@ -1,0 +1,235 @@
+"""Whatever is skipped or reused between two events equals the full computation, over seeded histories of a node."""
+
+from __future__ import annotations
+
+import json
+import random
+from collections.abc import Iterator
+from dataclasses import dataclass, replace
+from typing import Any
+
+import pytest
+
+from agent.formats import state as state_format
+from agent.formats.decision_record import SnapshotEncoder, decision_record
+from agent.formats.node_resource_topology import Fingerprints, fingerprint
+from agent.formats.occupancy import OccupancyEncoder, encode_changes, encode_occupancy
+from agent.formats.podresources import AnswersEncoder
+from agent.kube.sources.listed_pods import ListedPods
+from agent.model.cpuset import CPUSet
+from agent.model.pod import add
+from agent.model.podresources import Passed, PassedDevices
+from agent.model.quantity import Quantity
+from agent.model.state import State
+from agent.policy.admission.node_fit import NodeCapacity
+from agent.policy.grants import fresh, refit
+from agent.policy.managers import Managers
+from agent.policy.memorymanager.tables import PodSplits, pod_splits
+from agent.policy.occupancy import NodeIdentity, OccupancyMaker
+from agent.policy.podresources import PodResourcesViews, podresources_view
+from agent.policy.reconcile.decide import decide, settle
+from agent.policy.reconcile.desired import ending
+from agent.policy.reconcile.events import PodEvents
+from agent.policy.reconcile.observation import DesiredPod, Observation, Plan
+from agent.policy.reconcile.steady import SteadyPods
+from agent.policy.resize.state import Actuation
+from agent.proto import podresources_v1_pb2 as v1
+from tests.policy.nodes import machine, managers, pod
+from tests.states import EPOCH
+
+ROOM = NodeCapacity({}, {"cpu": Quantity.of(20), "memory": Quantity.parse("30Gi"), "pods": Quantity.of(20)})
+MACHINE = machine({0: "0-3", 1: "4-7", 2: "8-11", 3: "12-15"})
+CONFIGURATIONS = [
+    managers(MACHINE, memory_policy="Static", topology_policy="best-effort", scope=scope, cpu_policy=policy)
+    for scope, policy in (("pod", "static"), ("container", "static"), ("container", "none"))
+]
+SEEDS = [*range(5), *(pytest.param(seed, marks=pytest.mark.long) for seed in range(5, 60))]
+
+
+@dataclass(frozen=True)
+class Step:
+    """One full reconciliation. last: the plan before it."""
+
+    managers: Managers
+    last: Plan
+    seen: Observation
+    retry: bool
+    plan: Plan
+
+
+def api_pod(rng: random.Random, number: int) -> dict[str, Any]:
+    """A pod in any stage of its life. Its shape depends on its number; now and then it has the name of another."""
+
+    def sized(cpu: str, memory: str) -> dict[str, Any]:
+        return {"requests": {"cpu": cpu, "memory": memory}, "limits": {"cpu": cpu, "memory": memory}}
+
+    desired, other = (sized(rng.choice(["1", "1", "2", "500m"]), rng.choice(["1Gi", "1G", "5Gi", "9Gi"])) for _ in "ab")
+    spec: dict[str, Any] = {"containers": [{"name": "app", "resources": desired}]}
+    if number % 4 == 1:
+        spec["initContainers"] = [{"name": "init", "resources": sized("3", "1Gi")}]
+    if number % 4 == 2:
+        spec["resources"] = sized("3", "9Gi")
+    container = {
+        "name": "app",
+        "state": {rng.choice(["running", "running", "waiting"]): {}},
+        "containerID": f"containerd://{number:032x}{rng.randrange(2):032x}",
+        "allocatedResources": (other if rng.random() < 0.1 else desired)["requests"],
+        "resources": other if rng.random() < 0.1 else desired,
+    }
+    metadata = {
+        "uid": str(number),
+        "namespace": "test",
+        "name": f"pod-{rng.randrange(12) if rng.random() < 0.04 else number}",
+        "creationTimestamp": f"2026-01-01T00:00:0{rng.randrange(3)}Z",
+        **({"deletionTimestamp": "2026-01-02T00:00:00Z"} if rng.random() < 0.1 else {}),
+    }
+    status = {"phase": "Succeeded" if rng.random() < 0.1 else "Running", "containerStatuses": [container]}
+    return {"metadata": metadata, "spec": spec, "status": status}
+
+
+def manifest(rng: random.Random, number: int) -> DesiredPod:
+    made = pod(str(number), cpu=rng.choice(["1", "2", "6", "300m"]), memory=rng.choice(["1Gi", "2Gi", "9Gi"]))
+    uid = str(rng.randrange(12)) if rng.random() < 0.06 else made.uid if number % 2 else ""
+    return DesiredPod(replace(made, uid=uid), fingerprint=rng.choice("aaab"))
+
+
+def steps(rng: random.Random) -> Iterator[Step]:
+    rules = rng.choice(CONFIGURATIONS)
+    last, listed, files = Plan(State(EPOCH, grants=fresh(rules))), ListedPods("apiserver"), dict[int, DesiredPod]()
+    for now in range(80):
+        for number in rng.sample(range(12), rng.choice([0, 1, 1, 1, 3])):
+            if rng.random() < 0.3:
+                listed.drop(str(number))
+                files.pop(number, None)
+            elif number < 8:
+                listed.put(api_pod(rng, number))
+            else:
+                files[number] = manifest(rng, number)
+        if reloaded := rng.random() < 0.05:
+            rules = rng.choice(CONFIGURATIONS)
+            last = replace(last, state=replace(last.state, grants=refit(rules, last.state.grants)))
+        if rng.random() < 0.03:  # a restart
+            last = Plan(state_format.decode(state_format.encode(last.state)))
+        seen = Observation(
+            [*listed.view(0).wanted, *files.values()],
+            silent_sources=frozenset(each for each in ("apiserver", "manifests") if rng.random() < 0.05),
+            alive=frozenset((uid, "app") for uid in last.state.pods if rng.random() < 0.3),
+            fresh_uids=[f"fresh-{now}-{number}" for number in files],
+            now_seconds=float(now),
+            paused=rng.random() < 0.1,
+            cgroups_seen=True,
+        )
+        plan = decide(rules, ROOM, last.state, seen, last.refused, retry=reloaded)
+        yield Step(rules, last, seen, reloaded, plan)
+        last = replace(plan, state=settle(plan.state, Actuation()).state) if rng.random() < 0.5 else plan
+
+
+@pytest.fixture(scope="module", params=SEEDS)
+def history(request: pytest.FixtureRequest) -> list[Step]:
+    return list(steps(random.Random(request.param)))
+
+
+@pytest.fixture
+def some_steps(history: list[Step]) -> list[Step]:
+    """As a consumer sees them: it misses some, and a failed write takes it back to an earlier state."""
+    rng = random.Random(0)
+    return [history[index - 2 * (rng.random() < 0.1)] for index in range(2, len(history)) if rng.random() < 0.6]
+
+
+def test_skipping_steady_pods_changes_no_plan(history: list[Step]) -> None:
+    steady, skipped = SteadyPods(), 0
+    for step in history:
+        state, seen = step.last.state, step.seen
+        scope = steady.scope(step.managers, state, seen.wanted)
+        plan = decide(step.managers, ROOM, state, replace(seen, scope=scope), step.last.refused, retry=step.retry)
+        assert scope == SteadyPods().scope(step.managers, state, seen.wanted)
+        assert plan == step.plan
+        assert list(plan.state.pods) == list(step.plan.state.pods)
+        assert ending(state, scope.wanted, uids=scope.uids) == ending(state, seen.wanted)
+        skipped += len(state.pods) - len(scope.uids)
+    assert skipped
+
+
+def test_scope_of_another_state_is_ignored(history: list[Step]) -> None:
+    for step in history[::4]:
+        seen = replace(step.seen, scope=SteadyPods().scope(step.managers, step.plan.state, step.seen.wanted))
+        assert decide(step.managers, ROOM, step.last.state, seen, step.last.refused, retry=step.retry) == step.plan
+
+
+def test_state_file_equals_full_encoding(some_steps: list[Step]) -> None:
+    encoder = state_format.StateEncoder()
+    for state in (step.plan.state for step in some_steps):
+        data = encoder.encode(state)
+        assert data == state_format.encode(state)
+        assert json.dumps(state_format.encode_grants(state.grants), separators=(",", ":"))[1:-1].encode() in data
+
+
+def test_decision_log_snapshot_equals_full_encoding(some_steps: list[Step]) -> None:
+    encoder = SnapshotEncoder()
+    for step in some_steps:
+        starts: tuple[State | str, ...] = (step.last.state, "")
+        whole, following = (
+            decision_record("id", "machine", step.managers.config, ROOM, start, step.plan.state, step.plan.decisions)
+            for start in starts
+        )
+        if following is not None:
+            assert encoder.encode(following, step.last.state) == json.dumps(whole, separators=(",", ":"))
+
+
+def test_podresources_equal_full_computation(some_steps: list[Step]) -> None:
+    views, encoder, devices, rng = PodResourcesViews(), AnswersEncoder(), PassedDevices(), random.Random(0)
+    gpu = Passed(v1.ContainerResources(devices=[v1.ContainerDevices(resource_name="gpu")]).SerializeToString())
+    for state in (step.plan.state for step in some_steps):
+        if rng.random() < 0.3:
+            given = {("test", f"pod-{number}"): {"app": gpu} for number in range(rng.choice([0, 6, 12, 12]))}
+            devices = PassedDevices(given, uids=frozenset(state.pods))
+        pods = [record.pod for record in state.pods.values()]
+        passed = {each.uid: devices.of(each.uid, each.namespace, each.name) for each in pods}
+        full = podresources_view(pods, state.grants, CPUSet(6), passed=passed)
+        assert encoder.encode(views.of(state, CPUSet(6), devices)) == AnswersEncoder().encode(full)
+
+
+def test_reports_equal_full_computation(some_steps: list[Step]) -> None:
+    node = NodeIdentity("n1")
+    maker, encoder, splits, fingerprints = OccupancyMaker(node), OccupancyEncoder(), PodSplits(), Fingerprints()
+    base, received = maker.report(State(EPOCH), CONFIGURATIONS[0], ROOM, 0), dict[str, Any]()
+    for step in some_steps:
+        state = step.plan.state
+        report = maker.report(state, step.managers, ROOM, 0)
+        full = OccupancyMaker(node).report(state, step.managers, ROOM, 0)
+        text = encode_occupancy(replace(full, totals=add(*(each.terms.effective for each in full.pods.values()))))
+        assert encoder.encode(report) == text
+        assert splits.of(state.grants.memory, state.pods) == pod_splits(state.grants.memory, state.pods)
+        changes, base = json.loads(encode_changes(base, report)), report
+        received = {uid: each for uid, each in (received | changes["pods"]).items() if uid not in changes["gone"]}
+        assert received == json.loads(text)["pods"]
+        names = [(each.namespace, each.name) for each in report.pods.values()]
+        assert fingerprints.of(names) == fingerprint(names)
+
+
+def test_events_equal_those_of_checking_every_pod(some_steps: list[Step]) -> None:
+    incremental, full = PodEvents(State(EPOCH)), PodEvents(State(EPOCH))
+    for state in (step.plan.state for step in some_steps):
+        copied = replace(state, pods={uid: replace(record) for uid, record in state.pods.items()})
+        assert incremental.update(state) == full.update(copied)
+
+
+@pytest.mark.parametrize("seed", SEEDS[:20])
+def test_source_view_equals_that_of_a_first_list(seed: int) -> None:
+    rng, listed, objects = random.Random(seed), ListedPods("apiserver"), dict[int, Any]()
+    versions = {number: [api_pod(rng, number) for _ in range(2)] for number in range(4)}
+    for _ in range(60):
+        number, watched = rng.randrange(4), rng.random() < 0.6
+        if rng.random() < 0.25:
+            objects.pop(number, None)
+        else:
+            objects[number] = rng.choice(versions[number])
+        if not watched:
+            listed.replace(rng.sample(list(objects.values()), len(objects)))
+        elif number in objects:
+            listed.put(objects[number])
+        else:
+            listed.drop(str(number))
+        first = ListedPods("apiserver")
+        first.replace(list(objects.values()))
+        assert replace(listed.view(0), deleted=frozenset()) == first.view(0)

@@ -1,4 +1,4 @@
-"""Where the recorded vectors lie: beside the repository, read in place. Without them the tests that need them are skipped."""
+"""Locations of recorded decisions: a selection in fixtures/, and the optional full set beside the repository."""
 
 from __future__ import annotations
 
@@ -9,8 +9,10 @@ from pathlib import Path
 from typing import Any
 
 SHARED = Path(__file__).resolve().parents[2] / "shared"
-KUBELET = SHARED / "conformance" / "kubelet"
-QUEUES = SHARED / "conformance" / "queues"
+CONFORMANCE = SHARED / "conformance"
+KUBELET = CONFORMANCE / "kubelet"
+QUEUES = CONFORMANCE / "queues"
+SELECTED = Path(__file__).resolve().parents[1] / "fixtures" / "decisions"
 
 
 def records(path: Path) -> Iterator[dict[str, Any]]:

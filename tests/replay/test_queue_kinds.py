@@ -10,7 +10,7 @@ import pytest
 from agent.queues.options import Profile
 from agent.replay.check import Tally, check
 from agent.replay.runner import Context, answer, handler
-from tests.shared import QUEUES, records
+from tests.shared import QUEUES, SELECTED, records
 
 KINDS = ("fair_share", "reclaimable", "queue_order", "resize_admission", "capacity_policy")
 
@@ -30,11 +30,10 @@ def test_every_record_agrees(kind: str, profile: Profile) -> None:
     assert not tally.known
 
 
-@pytest.mark.shared
 def test_where_upstream_has_several_answers_ours_is_one_of_them() -> None:
     decide = handler("fair_share")
     assert decide is not None
-    for record in records(QUEUES / "fair_share_order_dependent.jsonl.gz"):
+    for record in records(SELECTED / "queues" / "fair_share_order_dependent.jsonl.gz"):
         ours = decide(record["input"], Context())["fairShare"]
         assert any(_close(ours, outcome.get("fairShare", outcome)) for outcome in record["outcomes"]), record["id"]
 

@@ -302,10 +302,9 @@ def test_pod_level_sizes_of_a_pod_level_allocation_are_infeasible_by_default() -
     assert node_.record("p").resize.message == BY_CPU_MANAGER
 
 
-@pytest.mark.shared
-def test_the_recorded_run_of_a_real_kubelet(shared_dir: Path) -> None:
+def test_the_recorded_run_of_a_real_kubelet() -> None:
     """The same edits in the same order give the same conditions and the same events, word for word."""
-    folder = shared_dir / "samples" / "kubelet" / "host-v1-resize"
+    folder = Path(__file__).resolve().parents[3] / "fixtures" / "kubelet" / "resize-1.36"
     stages = {path.name[:2]: decode_pod(json.loads(path.read_text())) for path in sorted(folder.glob("[01]*.json"))}
     wanted = {stage: replace(pod, status=type(pod.status)()) for stage, pod in stages.items()}
     node_ = Node(node(regular(2)), capacity("cpu=1500m memory=3Gi"))

@@ -1,0 +1,66 @@
+"""pinfold decides as the kubelet and KAI-Scheduler did in fixtures/decisions."""
+
+from __future__ import annotations
+
+import pytest
+
+from agent.queues.options import Profile
+from agent.replay.check import Tally, check
+from agent.replay.runner import Context, answer
+from tests.replay.recorded import differences, lines
+from tests.replay.selection import select, sources
+from tests.shared import CONFORMANCE, SELECTED, records
+
+# `known` counts the deliberate differences of docs/differences.md.
+KUBELET = {
+    "admission": Tally(ok=106),
+    "admission_irregular": Tally(ok=26),
+    "admission_podlevel": Tally(ok=54),
+    "admission_podlevel_irregular": Tally(ok=19),
+    "checkpoint": Tally(ok=96),
+    "effective_requests": Tally(ok=157),
+    "pod_qos": Tally(ok=78),
+    "startup": Tally(ok=58, known=8),
+    "take_cpus": Tally(ok=615),
+    "take_cpus_irregular": Tally(ok=73),
+    "topology_hints": Tally(ok=409, known=5),
+}
+QUEUES = {"capacity_policy": 61, "fair_share": 163, "queue_order": 150, "reclaimable": 158, "resize_admission": 128}
+
+
+@pytest.mark.parametrize("name", KUBELET)
+def test_decisions_match_the_kubelet(name: str) -> None:
+    tally, found = differences(SELECTED / "kubelet" / f"{name}.jsonl.gz")
+    assert found == []
+    assert tally == KUBELET[name]
+
+
+@pytest.mark.parametrize("profile", Profile)
+@pytest.mark.parametrize("name", QUEUES)
+def test_decisions_match_kai_scheduler(name: str, profile: Profile) -> None:
+    context, tally = Context(profile=profile), Tally()
+    for record in records(SELECTED / "queues" / f"{name}.jsonl.gz"):
+        assert check(record, answer(record, context), tally, profile) is None, record["id"]
+    assert tally == Tally(ok=QUEUES[name])
+
+
+def test_order_dependent_reclaims_match_in_the_parts_that_do_not_vary() -> None:
+    recorded = list(records(SELECTED / "queues" / "reclaimable_order_dependent.jsonl.gz"))
+    assert recorded
+    for record in recorded:
+        ours, theirs = answer(record, Context())["output"], record["upstream"]
+        assert ours["canReclaimResources"] == theirs["canReclaimResources"], record["id"]
+        for flag in ("off", "on"):
+            assert ours[flag]["filterVictim"] == theirs[flag]["filterVictim"], record["id"]
+
+
+def test_recorded_decisions_stay_below_one_megabyte() -> None:
+    files = [path for name in ("decisions", "kubelet", "kai") for path in (SELECTED.parent / name).rglob("*.json*")]
+    assert 0 < sum(path.stat().st_size for path in files) < 1_000_000
+
+
+@pytest.mark.shared
+def test_selection_is_reproducible_from_the_full_vectors() -> None:
+    assert len(sources()) == len(list(SELECTED.glob("*/*.jsonl.gz")))
+    for source in sources():
+        assert lines(SELECTED / source.relative_to(CONFORMANCE)) == select(source), source.name

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import ast
 import contextlib
 import io
 import json
@@ -152,3 +153,19 @@ def test_on_a_terminal_lines_are_for_people_and_obey_nothing(monkeypatch: pytest
     line = PlainFormatter(journal=False).format(record).partition(" ")[2]
     level = "\x1b[33mwarning\x1b[0m" if colour else "warning"
     assert line == f"{level} refused pod=a\\u001b[2J\\nb"
+
+
+def test_no_log_call_formats_values_into_its_event() -> None:
+    calls = [
+        (path.name, node)
+        for path in (Path(__file__).parents[1] / "agent").rglob("*.py")
+        if "getLogger" in (source := path.read_text())
+        for node in ast.walk(ast.parse(source))
+        if isinstance(node, ast.Call) and isinstance(node.func, ast.Attribute)
+        if node.func.attr in ("debug", "info", "warning", "error", "exception")
+        and ast.unparse(node.func.value) in ("log", "_log")
+    ]
+    assert calls
+    assert [
+        f"{name}:{call.lineno}" for name, call in calls if call.args[1:] or isinstance(call.args[0], ast.JoinedStr)
+    ] == []

@@ -19,6 +19,7 @@ from agent.formats.lease import API, MAX_BYTES, LeaseRecord, decode_lease, encod
 from agent.kube.access import Access
 from agent.kube.client import Server, StatusError
 from agent.kube.worker import Worker
+from agent.log import say
 from agent.queues.election import ElectionOptions, Standing, claim, next_standing, release, remaining, written
 from agent.serve.health import Check
 
@@ -97,9 +98,9 @@ class LeaseCandidate:
             record = release(self._standing, self._options, time.time())
             if record is not None:
                 self._send(server, record, document)
-                log.info("lease %s given back", self.name)
+                say(log, logging.INFO, "lease released", lease=self.name)
         except AgentError as error:
-            log.warning("lease %s not given back, it runs out: %s", self.name, error)
+            say(log, logging.WARNING, "lease not released", lease=self.name, error=error, hint="it will expire")
 
     def term(self) -> int:
         """The number of the term that runs now; 0 while this process does not hold the Lease."""
@@ -136,7 +137,7 @@ class LeaseCandidate:
                 if stopping.is_set():
                     return
                 if str(error) != self._problem:
-                    log.warning("lease %s cannot be kept: %s", self.name, error)
+                    say(log, logging.WARNING, "lease update failed", lease=self.name, error=error)
                 self._problem = str(error)
                 asked = getattr(error, "retry_after", None) or 0.0
             self._tell()
@@ -162,7 +163,7 @@ class LeaseCandidate:
             raise
         self._standing = written(self._standing, made, self._options, sent, self._clock())
         if self._standing.term != before:
-            log.info("lease %s held by %s", self.name, self.identity)
+            say(log, logging.INFO, "lease acquired", lease=self.name, holder=self.identity)
             self._held = True
             self._began()
 
@@ -188,7 +189,7 @@ class LeaseCandidate:
         """Say once that a hold has ended."""
         if self._held and not self._standing.holds(self._clock()):
             self._held = False
-            log.warning("lease lost: %s", self.reason())
+            say(log, logging.WARNING, "lease lost", reason=self.reason())
 
 
 class Replica:

@@ -143,13 +143,14 @@ class KindWatch:
                 return
         if str(error) != self.problem:
             defect = None if isinstance(error, AgentError) else error
-            log.error("%s: what was known stays: %s", self.kind.name, error, exc_info=defect)
+            facts = {"kind": self.kind.name, "error": error, "hint": "the last known objects stay in use"}
+            log.error("watch failed", exc_info=defect, extra={"facts": facts})
         self.problem = str(error) or type(error).__name__
 
     def _heard(self) -> None:
         self._follower.answered()
         if self.problem not in ("", _NOT_LISTED):
-            log.info("%s: followed again", self.kind.name)
+            say(log, logging.INFO, "watch recovered", kind=self.kind.name)
         self.problem = ""
 
     def _replace(self, items: Iterator[object]) -> None:

@@ -16,6 +16,7 @@ from dataclasses import dataclass
 from agent.accountant.store import SLOW_SECONDS, AccountantStore, Kept, LedgerJournal, StoreError
 from agent.bounded_calls import BoundedCalls
 from agent.formats.queue_objects import QueueObjects
+from agent.log import say
 from agent.model.pod import Pod
 from agent.model.queue import ResourceQuantities
 from agent.queues.accountant import Accountant, AccountantOptions, Unready, decide, refuse_growth
@@ -269,7 +270,7 @@ class AccountantService:
         except TimeoutError:
             problem = f"{store.directory}: the disk has not answered yet"
         if problem and problem != self._report_problem:
-            log.error("not kept: %s", problem)
+            say(log, logging.ERROR, "node report not saved", error=problem)
         elif self._report_problem and not problem:
             log.info("reports of nodes are kept again")
         self._report_problem = problem

@@ -24,6 +24,7 @@ from types import TracebackType
 from typing import Self
 
 from agent.errors import AgentError
+from agent.log import say
 from agent.queues.ledger import Ledger, Reservation
 from agent.queues.ledger_file import encode_head, encode_line, read_journal
 from agent.queues.node_report import NodeReport, ReportError, decode_report, encode_report
@@ -110,12 +111,19 @@ class AccountantStore:
                 if len(data) > _MAX_JOURNAL:
                     damage.append(f"there is more than {_MAX_JOURNAL} bytes")
                 if content.torn and not damage:  # the write that a crash cut short was never confirmed
-                    log.warning("%s: the last line is cut short and passed over", self._journal)
+                    say(log, logging.WARNING, "truncated last ledger line ignored", file=self._journal)
             if damage:
                 aside = self._journal.with_name("ledger.jsonl.damaged")
                 self._journal.rename(aside)
                 more = f", and {len(damage) - _TOLD} more" if len(damage) > _TOLD else ""
-                log.error("%s: damaged: %s%s; kept as %s", self._journal, "; ".join(damage[:_TOLD]), more, aside)
+                say(
+                    log,
+                    logging.ERROR,
+                    "ledger damaged",
+                    file=self._journal,
+                    error="; ".join(damage[:_TOLD]) + more,
+                    kept_as=aside,
+                )
             self._written = dict(found)
             self._rewrite()
         except OSError as error:
@@ -161,7 +169,7 @@ class AccountantStore:
         if _is_open(self._journal, self._descriptor):
             return
         self.rewrite()
-        log.error("%s: was removed or replaced while it was in use, and is written anew", self._journal)
+        say(log, logging.ERROR, "ledger removed or replaced while in use, and rewritten", file=self._journal)
 
     def rewrite(self) -> None:
         """Write the journal anew. Raises StoreError; then the one before stays in use."""
@@ -176,7 +184,7 @@ class AccountantStore:
             self._rewrite()
         except OSError as error:
             self._most_lines = self._lines + _MIN_LINES
-            log.warning("%s: not shortened: %s", self._journal, error.strerror)
+            say(log, logging.WARNING, "ledger not compacted", file=self._journal, error=error.strerror)
 
     def _rewrite(self) -> None:
         new = self._journal.with_name("ledger.jsonl.new")
@@ -219,7 +227,7 @@ class AccountantStore:
             try:
                 yield decode_report(path.read_bytes())
             except (OSError, ReportError) as error:
-                log.warning("%s: passed over: %s", path, error)
+                say(log, logging.WARNING, "saved node report ignored", file=path, error=error)
 
     def _path(self, node: str) -> Path:
         """A node's name never becomes a path."""
@@ -340,7 +348,7 @@ class LedgerJournal:
 
     def _report(self, problem: str) -> None:
         if problem and not self._problem:
-            log.error("reservations cannot be stored, so no pod may grow: %s", problem)
+            say(log, logging.ERROR, "reservations cannot be stored, so no pod may grow", error=problem)
         elif self._problem and not problem:
             log.info("reservations are stored again")
         self._problem = problem

@@ -25,6 +25,7 @@ from agent.formats.admission_review import (
     encode_answer,
     reviewed_pods,
 )
+from agent.log import say
 from agent.queues.resize_admission import ResizeReason
 from agent.serve.connections import WEBHOOK
 from agent.serve.http import Limits, LoopPosting, Request, Response
@@ -125,7 +126,14 @@ class ResizeWebhook:
     def _tell(self, review: AdmissionRequest, answer: AdmissionAnswer, reason: str) -> None:
         """Log rejections: people ask about them, and admissions would fill a log. The journal reports its own trouble once."""
         if not answer.allowed and reason != LEDGER_WRITE:
-            log.info("resize rejected pod=%s/%s reason=%s: %s", review.namespace, review.name, reason, answer.message)
+            say(
+                log,
+                logging.INFO,
+                "resize rejected",
+                pod=f"{review.namespace}/{review.name}",
+                reason=reason,
+                message=answer.message,
+            )
 
 
 class _Commits:

@@ -116,7 +116,7 @@ class ListWatch:
                     self._change(kind, obj)
                 self._heard()
         except _GoneError as error:
-            _log.info("%s: listed again: %s", self._where, error)
+            _log.info("listed again", extra={"facts": {"source": self._where, "error": error}})
             self._version = ""
         finally:
             if self._standing:

@@ -160,7 +160,7 @@ class _Site:
             if route is not None:
                 return await asyncio.to_thread(route, request)
         except Exception:
-            log.exception("http path=%s failed", request.path)
+            log.exception("http request failed", extra={"facts": {"path": request.path}})
             return Response("internal error; see the agent's log\n", status=HTTPStatus.INTERNAL_SERVER_ERROR)
         paths = " ".join(sorted(self._routes))
         return Response(f"not found; there is {paths}\n", status=HTTPStatus.NOT_FOUND)

@@ -78,11 +78,11 @@ class ServerTLS:
             self._signature = signature
             self.reloads += 1
             self._tell("")
-            log.info("certificate reloaded from %s", self._files[0])
+            log.info("certificate reloaded", extra={"facts": {"file": self._files[0]}})
 
     def _tell(self, problem: str) -> None:
         if problem and problem != self._problem:
-            log.error("certificate not reloaded, the former one stays: %s", problem)
+            log.error("certificate not reloaded, the former one stays", extra={"facts": {"error": problem}})
         self._problem = problem
 
     def _sign(self) -> _Signature:

@@ -74,7 +74,9 @@ def test_a_damaged_journal_is_kept_aside_and_counts_as_lost(
     head, *lines = journal.read_bytes().splitlines(keepends=True)
     journal.write_bytes(damaged := head + damage + b"".join(lines))
     assert loaded(tmp_path) == (Ledger({"a": ONE}), Kept.DAMAGED)
-    assert f"{journal}: damaged: line 2: " in caplog.text
+    (facts,) = (vars(each)["facts"] for each in caplog.records if each.message == "ledger damaged")
+    assert facts["file"] == journal
+    assert facts["error"].startswith("line 2: ")
     assert (tmp_path / "ledger.jsonl.damaged").read_bytes() == damaged
     assert loaded(tmp_path) == (Ledger({"a": ONE}), Kept.WHOLE)
 

@@ -21,6 +21,7 @@ import pytest
 
 from agent import moved
 from agent.model.queue import Queue
+from tests.policy.cpu_machines import regular
 
 LIST = Path(__file__).with_name("earlier_names.txt")
 
@@ -115,6 +116,15 @@ def test_what_has_no_successor_works_as_before() -> None:
     assert reserved.queue_path("team", queues) == ["team", "root"]
     for kind, module in importlib.import_module("agent.replay.kinds").MODULES.items():
         assert callable(importlib.import_module(module).replay), kind
+
+
+@pytest.mark.parametrize("spread", ["spread_cores", "distribute_across_cores"])
+def test_earlier_picks_take_their_options_one_by_one(spread: str) -> None:
+    topology = regular(8, sockets=2, numa=2, smt=2)
+    packed, _ = fetch("agent.policy.cpu_packed", "pick_packed")
+    distributed, _ = fetch("agent.policy.cpu_distributed", "pick_distributed")
+    assert packed(topology, 0xFF, 2, prefer_uncore=False, **{spread: True}) == 0b11
+    assert distributed(topology, 0xFF, 4, group_size=2, min_numa_nodes=2, **{spread: False}) == 0b01010101
 
 
 def test_earlier_pickles_load() -> None:

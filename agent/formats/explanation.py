@@ -164,8 +164,8 @@ def _notes(managers: Managers, pod: Pod) -> list[str]:
             "topologyManagerScope: pod has no effect with topologyManagerPolicy: none: each container is placed alone"
         )
     manager = managers.cpu
-    if manager is not None and manager.options.full_pcpus_only and managers.effective_scope is TopologyScope.POD:
-        loose = [name for name, cpus in asked.cpus.items() if asked.pod_level and cpus % manager.group_size]
+    if manager is not None and managers.effective_scope is TopologyScope.POD:
+        loose = [name for name, cpus in asked.cpus.items() if asked.pod_level and not manager.allows(cpus)]
         if loose:
             notes.append(
                 f"{', '.join(loose)} shares a core inside the pod: full-pcpus-only holds for the pod as a whole"

@@ -7,9 +7,11 @@ from dataclasses import replace
 from typing import NamedTuple
 
 from agent.formats.fields import Field, T
+from agent.model.machine import CPUTopology
 from agent.model.pod import Pod
 from agent.model.queue import ClusterNode, Queue, ResourceQuantities
 from agent.model.state import PodProblem, PodRecord, ResizeState
+from agent.policy.cpumanager.assignment import PickOptions, _pick_distributed, _pick_packed
 from agent.policy.reconcile.beside_kubelet import RESIZE_SHORT, pins_follow
 from agent.policy.reconcile.observation import DesiredPod
 from agent.queues.charge import quantities_of
@@ -131,3 +133,16 @@ def cluster_total(nodes: Iterable[ClusterNode]) -> ResourceQuantities:
 def cluster_allocatable(allocatable: Mapping[str, ResourceQuantities]) -> ResourceQuantities:
     """What all nodes have to give together, in the order of their names."""
     return summed(allocatable[name] for name in sorted(allocatable))
+
+
+def pick_packed(
+    topology: CPUTopology, free: int, need: int, *, distribute_across_cores: bool, prefer_uncore: bool
+) -> int:
+    return _pick_packed(topology, free, need, PickOptions(False, distribute_across_cores, prefer_uncore))
+
+
+def pick_distributed(
+    topology: CPUTopology, free: int, need: int, *, group_size: int, distribute_across_cores: bool, min_numa_nodes: int
+) -> int:
+    options = PickOptions(True, distribute_across_cores, cpu_group_size=group_size)
+    return _pick_distributed(topology, free, need, options, min_numa_nodes)

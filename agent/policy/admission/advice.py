@@ -97,7 +97,7 @@ def _fewer_cpus(
     ((name, count),) = asked.cpus.items()
     free = state.grants.cpu.default - managers.cpu.reserved
     widest = max((free.mask & mask).bit_count() for mask in managers.machine.topology.numa_masks.values())
-    step = managers.cpu.group_size if managers.cpu.options.full_pcpus_only else 1
+    step = managers.cpu.step
     for most in dict.fromkeys((len(free) // step * step, widest // step * step)):
         fewer = _with_cpus(pod, name, most)
         if 0 < most < count and admit_pod(managers, node, state, fewer, devices=devices, amounts=amounts).admitted:

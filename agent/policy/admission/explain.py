@@ -120,7 +120,7 @@ def derive(
     anyone = pods_in_the_way(managers, grants, pod, owners, judge)
     return replace(
         derivation,
-        nearest=nearest_fit(grants, pod, asked, judge, _cpu_step(managers)),
+        nearest=nearest_fit(grants, pod, asked, judge, 1 if managers.cpu is None else managers.cpu.step),
         pods_in_the_way=anyone,
         all_in_the_way=() if anyone else all_in_the_way(managers, grants, pod, owners, judge),
     )
@@ -264,11 +264,6 @@ class _Trial:
     def fits(self, amount: int) -> bool:
         changed = _resized(self.pod, self.container, self.resource, amount * self.unit)
         return self.judge(self.grants, changed).admitted
-
-
-def _cpu_step(managers: Managers) -> int:
-    """full-pcpus-only refuses amounts that are no whole cores."""
-    return managers.cpu.group_size if managers.cpu is not None and managers.cpu.options.full_pcpus_only else 1
 
 
 def _largest(top: int, fits: Callable[[int], bool]) -> int | None:

@@ -24,11 +24,19 @@ Rules and their source (kubelet cm/cpumanager, KEP-3570):
 * Packed is the default: whole sockets and NUMA nodes first, then whole cores, then single threads. Of several that would
   do, the one with the fewest free CPUs is taken, so that large free ones stay whole.
 * `full-pcpus-only` (KEP-2625) is decided by two methods of `CPUManager`: `usable` says which free CPUs can be given, `allows`
-  says which counts.
+  says which counts (multiples of `step`).
 * Cores, sockets and caches go by their real CPUs. The kubelet uses averages (kubernetes/kubernetes#140495).
 * In a resize the CPUs of the first admission stay (KEP-5554).
 
-To add an option: its name and field in options.py, what it allows in static.py, the order of picking in assignment.py.
+To add an option:
+
+| what | file |
+| --- | --- |
+| its name and field | options.py |
+| what it allows, and `pick_options` if it changes the pick | static.py |
+| its field of `PickOptions`, and the order of picking | assignment.py |
+| where a resized container grows | growth.py, `_regions` |
+| its field in recorded picks | agent/replay/take_cpus.py |
 
 Example: two sockets with two cores each. CPUs 0 and 4 are one core, and so are 1 and 5, 2 and 6, 3 and 7. CPU 0 is reserved.
 

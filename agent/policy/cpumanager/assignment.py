@@ -57,34 +57,15 @@ def take_cpus(
     if free.bit_count() < n:
         raise NotEnoughCPUs(n, free.bit_count())
     if options.distribute_across_numa:
-        return CPUSet(
-            _pick_distributed(
-                topology,
-                free,
-                n,
-                group_size=options.cpu_group_size,
-                distribute_across_cores=options.distribute_across_cores,
-                min_numa_nodes=min_numa_nodes,
-            )
-        )
-    return CPUSet(
-        _pick_packed(
-            topology,
-            free,
-            n,
-            distribute_across_cores=options.distribute_across_cores,
-            prefer_uncore=options.prefer_uncore,
-        )
-    )
+        return CPUSet(_pick_distributed(topology, free, n, options, min_numa_nodes))
+    return CPUSet(_pick_packed(topology, free, n, options))
 
 
-def _pick_packed(
-    topology: CPUTopology, free: int, need: int, *, distribute_across_cores: bool, prefer_uncore: bool
-) -> int:
+def _pick_packed(topology: CPUTopology, free: int, need: int, options: PickOptions) -> int:
     """`need` CPUs out of `free`, which holds at least as many: whole elements first, large to small, then single CPUs."""
     stages = [_whole_outer, _whole_inner]
-    stages += [_uncores] if prefer_uncore else []
-    stages += [_threads_by_socket] if distribute_across_cores else [_whole_cores, _threads_by_core]
+    stages += [_uncores] if options.prefer_uncore and not options.distribute_across_numa else []
+    stages += [_threads_by_socket] if options.distribute_across_cores else [_whole_cores, _threads_by_core]
     picked = 0
     for stage in stages:
         taken = stage(topology, free, need)
@@ -235,14 +216,13 @@ def _uncore_order(topology: CPUTopology, free: int) -> list[int]:
     return [uncore for numa in _numa_order(topology, free) for uncore in _best_fit(uncores_of[numa], free, numa)]
 
 
-def _pick_distributed(
-    topology: CPUTopology, free: int, need: int, *, group_size: int, distribute_across_cores: bool, min_numa_nodes: int
-) -> int:
-    """`need` CPUs out of `free`, which holds at least as many, in groups of `group_size`, from as few nodes as can share evenly.
+def _pick_distributed(topology: CPUTopology, free: int, need: int, options: PickOptions, min_numa_nodes: int) -> int:
+    """`need` CPUs out of `free`, which holds at least as many, in whole groups, from as few nodes as can share evenly.
 
     min_numa_nodes: the fewest nodes to begin with; where no so many can share evenly, the most that can. Packed where the need
     is no multiple of the group or where no number of nodes works.
     """
+    group_size = options.cpu_group_size
     if need % group_size == 0:
         groups = need // group_size
         nodes = list(dict.fromkeys(_numa_order(topology, free)))  # one that lies in two sockets is listed for both
@@ -251,8 +231,8 @@ def _pick_distributed(
             split = best_split(counts, width, groups, group_size)
             if split is not None:
                 per_node = zip(nodes, split, strict=True)
-                return _take_split(topology, free, per_node, groups // width, group_size, distribute_across_cores)
-    return _pick_packed(topology, free, need, distribute_across_cores=distribute_across_cores, prefer_uncore=False)
+                return _take_split(topology, free, per_node, groups // width, options)
+    return _pick_packed(topology, free, need, options)
 
 
 def _widths(topology: CPUTopology, nodes: int, groups: int, group_size: int, min_numa_nodes: int) -> Iterable[int]:
@@ -268,12 +248,7 @@ def _widths(topology: CPUTopology, nodes: int, groups: int, group_size: int, min
 
 
 def _take_split(
-    topology: CPUTopology,
-    free: int,
-    split: Iterable[tuple[int, int]],
-    share: int,
-    group_size: int,
-    distribute_across_cores: bool,
+    topology: CPUTopology, free: int, split: Iterable[tuple[int, int]], share: int, options: PickOptions
 ) -> int:
     """From each node its even share at once, then what it gives beyond that group by group. split: (node, groups)."""
     taken = 0
@@ -282,13 +257,7 @@ def _take_split(
             continue
         rest = node & free
         for count in (share, *[1] * (groups - share)):
-            cpus = _pick_packed(
-                topology,
-                rest,
-                count * group_size,
-                distribute_across_cores=distribute_across_cores,
-                prefer_uncore=False,
-            )
+            cpus = _pick_packed(topology, rest, count * options.cpu_group_size, options)
             rest &= ~cpus
             taken |= cpus
     return taken

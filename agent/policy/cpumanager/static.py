@@ -39,7 +39,12 @@ class CPUManager:
 
     def allows(self, count: int) -> bool:
         """Whether one container can have `count` exclusive CPUs: with full-pcpus-only a multiple of the SMT width."""
-        return not self.options.full_pcpus_only or count % self.group_size == 0
+        return count % self.step == 0
+
+    @property
+    def step(self) -> int:
+        """Exclusive CPUs are granted in multiples of this: the SMT width with full-pcpus-only, else 1."""
+        return self.pick.cpu_group_size
 
     @property
     def group_size(self) -> int:

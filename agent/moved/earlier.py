@@ -9,16 +9,21 @@ from typing import NamedTuple
 from agent.formats.fields import Field, T
 from agent.model.machine import CPUTopology
 from agent.model.pod import Pod
-from agent.model.queue import ClusterNode, Queue, ResourceQuantities
+from agent.model.queue import ClusterNode, Queue, QueueShares, ResourceQuantities
 from agent.model.state import PodProblem, PodRecord, ResizeState
 from agent.policy.cpumanager.assignment import PickOptions, _pick_distributed, _pick_packed
 from agent.policy.reconcile.beside_kubelet import RESIZE_SHORT, pins_follow
 from agent.policy.reconcile.observation import DesiredPod
-from agent.queues.charge import quantities_of
+from agent.queues.charge import ChargeOptions, PodCharge, quantities_of
+from agent.queues.jobs import Job, Member, _job_pod, jobs_of_members, members_of
 from agent.queues.ledger import Reservation, Reserved
+from agent.queues.options import Profile, QueueOptions
 from agent.queues.quantities import summed
+from agent.queues.reclaim_search import ReclaimProposal, candidates, search_reclaim, victim_order
 from agent.queues.resize_admission import CPUMemory
+from agent.queues.room import WHOLE, Room
 from agent.queues.tree import ancestry
+from agent.queues.turns import Work
 from agent.queues.workloads import Directory
 from agent.replay import runner
 
@@ -136,13 +141,60 @@ def cluster_allocatable(allocatable: Mapping[str, ResourceQuantities]) -> Resour
 
 
 def pick_packed(
-    topology: CPUTopology, free: int, need: int, *, distribute_across_cores: bool, prefer_uncore: bool
+    topology: CPUTopology,
+    free: int,
+    need: int,
+    *,
+    spread_cores: bool = False,
+    distribute_across_cores: bool = False,
+    prefer_uncore: bool,
 ) -> int:
-    return _pick_packed(topology, free, need, PickOptions(False, distribute_across_cores, prefer_uncore))
+    return _pick_packed(
+        topology, free, need, PickOptions(False, spread_cores or distribute_across_cores, prefer_uncore)
+    )
 
 
 def pick_distributed(
-    topology: CPUTopology, free: int, need: int, *, group_size: int, distribute_across_cores: bool, min_numa_nodes: int
+    topology: CPUTopology,
+    free: int,
+    need: int,
+    *,
+    group_size: int,
+    spread_cores: bool = False,
+    distribute_across_cores: bool = False,
+    min_numa_nodes: int,
 ) -> int:
-    options = PickOptions(True, distribute_across_cores, cpu_group_size=group_size)
+    options = PickOptions(True, spread_cores or distribute_across_cores, cpu_group_size=group_size)
     return _pick_distributed(topology, free, need, options, min_numa_nodes)
+
+
+def jobs_of(
+    pods: Iterable[Pod], directory: Directory, options: ChargeOptions, profile: Profile = Profile.V0_18
+) -> list[Job]:
+    """The jobs of these pods that wait or run, in the order of their names. Pods that have ended are left out."""
+    return jobs_of_members(members_of(pods, directory, options), directory, options, profile)
+
+
+def jobs_from(members: Mapping[str, list[PodCharge]], min_members: Mapping[str, int]) -> list[Job]:
+    """The jobs of charges alone. members: by job, its pods in the order of their names; min_members: 1 where absent."""
+    found = []
+    for name, charges in sorted(members.items()):
+        pods = [_job_pod(Member(charge, WHOLE), None) for charge in charges]
+        job = Job(name, charges[0].queue, charges[0].preemptible, min_member=min_members.get(name, 1))
+        found.append(job.with_pods(pods))
+    return found
+
+
+def propose(
+    job: Job,
+    jobs: Iterable[Job],
+    shares: QueueShares,
+    total: ResourceQuantities,
+    free: ResourceQuantities,
+    options: QueueOptions,
+) -> ReclaimProposal:
+    """Victims for a waiting job in a cluster that counts as one node. free: what no queue holds now."""
+    works = [Work(each) for each in jobs if each.name != job.name]
+    order = victim_order(works, shares, total, options)
+    found = search_reclaim(Work(job), order, shares, Room.whole(free, options.profile.tolerance), options)
+    return replace(found, candidates=candidates(works, shares, found.reclaimer, options))

@@ -121,13 +121,6 @@ class Member(NamedTuple):
     pod: Pod | None = None  # None where only a node's report has it
 
 
-def jobs_of(
-    pods: Iterable[Pod], directory: Directory, options: ChargeOptions, profile: Profile = Profile.V0_18
-) -> list[Job]:
-    """The jobs of these pods that wait or run, in the order of their names. Pods that have ended are left out."""
-    return jobs_of_members(members_of(pods, directory, options), directory, options, profile)
-
-
 def members_of(pods: Iterable[Pod], directory: Directory, options: ChargeOptions) -> dict[str, list[Member]]:
     """The pods that wait or run, by the name of their job."""
     members: dict[str, list[Member]] = {}
@@ -138,16 +131,6 @@ def members_of(pods: Iterable[Pod], directory: Directory, options: ChargeOptions
             name = charge.pod if group is None else f"{group.namespace}/{group.name}"
             members.setdefault(name, []).append(Member(charge, pod.node_name, pod))
     return members
-
-
-def jobs_from(members: Mapping[str, list[PodCharge]], min_members: Mapping[str, int]) -> list[Job]:
-    """The jobs of charges alone. members: by job, its pods in the order of their names; min_members: 1 where absent."""
-    found = []
-    for name, charges in sorted(members.items()):
-        pods = [_job_pod(Member(charge, WHOLE), None) for charge in charges]
-        job = Job(name, charges[0].queue, charges[0].preemptible, min_member=min_members.get(name, 1))
-        found.append(job.with_pods(pods))
-    return found
 
 
 def jobs_of_members(

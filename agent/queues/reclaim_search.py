@@ -130,21 +130,6 @@ class Trial:
                 self._room.take(pod, pod.node)
 
 
-def propose(
-    job: Job,
-    jobs: Iterable[Job],
-    shares: QueueShares,
-    total: ResourceQuantities,
-    free: ResourceQuantities,
-    options: QueueOptions,
-) -> ReclaimProposal:
-    """Victims for a waiting job in a cluster that counts as one node. free: what no queue holds now."""
-    works = [Work(each) for each in jobs if each.name != job.name]
-    order = victim_order(works, shares, total, options)
-    found = search_reclaim(Work(job), order, shares, Room.whole(free, options.profile.tolerance), options)
-    return replace(found, candidates=candidates(works, shares, found.reclaimer, options))
-
-
 def may_stop(victim: Job, reclaimer_queue: str, shares: QueueShares, now: float, options: QueueOptions) -> bool:
     """Whether a running job has run for its minimum runtime. Before that, others take only what it has beyond its minimum.
 

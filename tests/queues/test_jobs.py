@@ -7,8 +7,9 @@ from dataclasses import replace
 from agent.formats.pods import decode_pod
 from agent.model.pod import Pod
 from agent.model.queue import ZERO, PodGroup, ResourceQuantities
+from agent.moved.earlier import jobs_of
 from agent.queues.charge import ChargeOptions
-from agent.queues.jobs import Job, job_named, jobs_of
+from agent.queues.jobs import Job, job_named
 from agent.queues.room import JobPod
 from agent.queues.workloads import Directory
 

@@ -355,24 +355,42 @@ def export_command(
         values = _harmless(values, state)
     for text in made.refused:
         click.echo(f"kubelet {kubelet_version} refuses to start: {text}")
-    files = dict(made.files)
+    files = _exported_files(made.files, state, target)
+    if target is None or (made.refused and not force):
+        _list_files("not written: ", files)
+    elif mode == "plan":
+        _list_files(f"to write: {target}/", files)
+        _hand_back_cgroups(values, state, apply_=False)
+    elif mode == "apply":
+        _hand_back(values, state, target, files, force=force, own_state=state_path is None)
+    else:
+        _put(target, files, force=force, hands_back=False)
+    return 1 if made.refused else 0
+
+
+def _exported_files(files: Mapping[str, bytes], state: State, target: Path | None) -> Mapping[str, bytes]:
+    """The files to write: without the allocated sizes if the kubelet maintains them itself."""
     theirs = any(admitted_by_kubelet(record.source) for record in state.pods.values())
     if ALLOCATED_FILE in files and (theirs or (target is not None and (target / ALLOCATED_FILE).exists())):
-        del files[ALLOCATED_FILE]
         click.echo(f"left alone: {ALLOCATED_FILE}, in which the kubelet keeps the sizes of its pods")
-    if target is None or mode == "plan" or (made.refused and not force):
-        for name, data in files.items():
-            planned = mode == "plan" and target is not None and (force or not made.refused)
-            click.echo((f"to write: {target}/{name}" if planned else f"not written: {name}") + f", {len(data)} bytes")
-    else:
-        _put(target, files, force=force, hands_back=mode == "apply")
-    if mode is not None and (force or not made.refused):
-        _hand_back_cgroups(values, state, apply_=mode == "apply")
-    if mode == "apply" and (force or not made.refused):
-        if state_path is None:
-            write_file(Path(values.state.directory) / HANDED_BACK, _stamp(state))
-        _say_next(values)
-    return 1 if made.refused else 0
+        return {name: data for name, data in files.items() if name != ALLOCATED_FILE}
+    return files
+
+
+def _list_files(prefix: str, files: Mapping[str, bytes]) -> None:
+    for name, data in files.items():
+        click.echo(f"{prefix}{name}, {len(data)} bytes")
+
+
+def _hand_back(
+    config: Config, state: State, target: Path, files: Mapping[str, bytes], *, force: bool, own_state: bool
+) -> None:
+    """Return the node to its kubelet. own_state: the state is the agent's, and is marked as handed back."""
+    _put(target, files, force=force, hands_back=True)
+    _hand_back_cgroups(config, state, apply_=True)
+    if own_state:
+        write_file(Path(config.state.directory) / HANDED_BACK, _stamp(state))
+    _say_next(config)
 
 
 def _harmless(config: Config, state: State) -> Config:

@@ -16,7 +16,7 @@ from functools import lru_cache
 from unicodedata import normalize
 
 from agent.errors import AgentError, BadInputError
-from agent.formats.fields import Field, FieldError
+from agent.formats.fields import Field, FieldError, T
 from agent.formats.go_durations import duration
 from agent.formats.kai_settings import KAI_API, SINGLETON, Shard, decode_config, decode_shard
 from agent.formats.other_schedulers import scheduler_of
@@ -112,65 +112,93 @@ def decode_objects(documents: Iterable[object]) -> QueueObjects:
 
     One bad object never stops the others. Kinds that have nothing to do with queues are ignored.
     """
-    found: list[Queue | PodGroup | PriorityClass | Pod | ClusterNode | Topology | Shard] = []
-    problems: list[AgentError] = []
-    unknown_keys: list[UnknownKey] = []
-    others: dict[tuple[str, str], list[str]] = {}  # names by kind and scheduler
-    configs: dict[str, Mapping[str, object]] = {}
-    gaps: list[str] = []
-    planned: list[tuple[Pod, ...]] = []  # of each workload that no cluster has seen
-    reader = QueuePods()
+    collector = _Collector()
     for item in _objects(documents):
         try:
-            if not isinstance(item, Mapping):
-                raise _NoObjectError(item)
-            for key in ("apiVersion", "kind"):
-                if not isinstance(said := item.get(key), str | None):
-                    raise QueueObjectError(
-                        "object", _told_name(item), FieldError(key, f"must be text, not {said!r:.40}")
-                    )
-            if item.get("kind") == "Config" and _is_kais(item):
-                configs[_told_name(item)] = _settings(item)
-            elif is_workload_manifest(item):
-                planned.append(tuple(_planned(item)))
-            elif (value := _decode(item, reader)) is not None:
-                found.append(value)
-                if isinstance(value, Queue):
-                    unknown_keys.extend(_unknown_keys(item, value.name))
-                elif isinstance(value, PodGroup):
-                    unknown_keys.extend(_doubtful(item, value))
-                elif isinstance(value, Shard):
-                    unknown_keys.extend(UnknownKey("SchedulingShard", value.name, *each) for each in value.remarks)
-            elif scheduler := scheduler_of(item):
-                others.setdefault((str(item.get("kind")), scheduler), []).append(_told_name(item))
-            elif has_unknown_pods(item):
-                kind = visible(str(item.get("kind")))
-                gaps.append(
-                    f"{kind} {visible(_told_name(item))}: its pods are known once a cluster has made them; add them"
-                )
-            else:
-                _refuse_misspelt(item)
+            collector.add(_checked(item))
         except AgentError as error:
-            problems.append(error)
-    if planned:
-        made = [each.namespaced_name for each in found if isinstance(each, Pod)]
-        for pods in planned:  # an export may be without UIDs
-            if pods and not any(name.startswith(pods[0].namespaced_name.removesuffix("0")) for name in made):
-                found.extend(pods)
-    return QueueObjects(
-        queues=tuple(each for each in found if isinstance(each, Queue)),
-        pod_groups=tuple(each for each in found if isinstance(each, PodGroup)),
-        priority_classes=tuple(each for each in found if isinstance(each, PriorityClass)),
-        pods=tuple(each for each in found if isinstance(each, Pod)),
-        nodes=tuple(each for each in found if isinstance(each, ClusterNode)),
-        problems=tuple(problems),
-        unknown_keys=tuple(unknown_keys),
-        others=tuple(_not_read(kind, scheduler, names) for (kind, scheduler), names in others.items()),
-        settings=configs.get(SINGLETON) or next(iter(configs.values()), {}),
-        shards=tuple(each for each in found if isinstance(each, Shard)),
-        gaps=tuple(gaps),
-        topologies=tuple(each for each in found if isinstance(each, Topology)),
-    )
+            collector.problems.append(error)
+    return collector.result()
+
+
+def _checked(item: object) -> Mapping[str, object]:
+    """The item as a Kubernetes object. Raises BadInputError if it is none."""
+    if not isinstance(item, Mapping):
+        raise _NoObjectError(item)
+    for key in ("apiVersion", "kind"):
+        if not isinstance(value := item.get(key), str | None):
+            raise QueueObjectError("object", _told_name(item), FieldError(key, f"must be text, not {value!r:.40}"))
+    return item
+
+
+class _Collector:
+    """Sorts the objects of one collection by kind."""
+
+    def __init__(self) -> None:
+        self.problems: list[AgentError] = []
+        self._found: list[object] = []
+        self._unknown_keys: list[UnknownKey] = []
+        self._others: dict[tuple[str, str], list[str]] = {}  # names by kind and scheduler
+        self._configs: dict[str, Mapping[str, object]] = {}
+        self._gaps: list[str] = []
+        self._planned: list[tuple[Pod, ...]] = []  # of each workload that no cluster has seen
+        self._reader = QueuePods()
+
+    def add(self, item: Mapping[str, object]) -> None:
+        """Decode one object. Raises AgentError."""
+        if item.get("kind") == "Config" and _is_kais(item):
+            self._configs[_told_name(item)] = _settings(item)
+        elif is_workload_manifest(item):
+            self._planned.append(tuple(_planned(item)))
+        elif (value := _decode(item, self._reader)) is not None:
+            self._found.append(value)
+            self._unknown_keys.extend(_ignored_keys(item, value))
+        elif scheduler := scheduler_of(item):
+            self._others.setdefault((str(item.get("kind")), scheduler), []).append(_told_name(item))
+        elif has_unknown_pods(item):
+            kind, name = visible(str(item.get("kind"))), visible(_told_name(item))
+            self._gaps.append(f"{kind} {name}: its pods are known once a cluster has made them; add them")
+        else:
+            _refuse_misspelt(item)
+
+    def result(self) -> QueueObjects:
+        return QueueObjects(
+            queues=self._all(Queue),
+            pod_groups=self._all(PodGroup),
+            priority_classes=self._all(PriorityClass),
+            pods=tuple(self._pods()),
+            nodes=self._all(ClusterNode),
+            problems=tuple(self.problems),
+            unknown_keys=tuple(self._unknown_keys),
+            others=tuple(_not_read(kind, scheduler, names) for (kind, scheduler), names in self._others.items()),
+            settings=self._configs.get(SINGLETON) or next(iter(self._configs.values()), {}),
+            shards=self._all(Shard),
+            gaps=tuple(self._gaps),
+            topologies=self._all(Topology),
+        )
+
+    def _all(self, kind: type[T]) -> tuple[T, ...]:
+        return tuple(each for each in self._found if isinstance(each, kind))
+
+    def _pods(self) -> Iterator[Pod]:
+        """The listed pods, then those of workloads that have none listed. Matched by name: an export may lack UIDs."""
+        listed = self._all(Pod)
+        yield from listed
+        names = [each.namespaced_name for each in listed] if self._planned else []
+        for pods in filter(None, self._planned):
+            prefix = pods[0].namespaced_name.removesuffix("0")
+            if not any(name.startswith(prefix) for name in names):
+                yield from pods
+
+
+def _ignored_keys(item: Mapping[str, object], value: object) -> Iterable[UnknownKey]:
+    if isinstance(value, Queue):
+        return _unknown_keys(item, value.name)
+    if isinstance(value, PodGroup):
+        return _doubtful(item, value)
+    if isinstance(value, Shard):
+        return (UnknownKey("SchedulingShard", value.name, *each) for each in value.remarks)
+    return ()
 
 
 def joined(parts: Sequence[QueueObjects]) -> QueueObjects:

@@ -204,17 +204,22 @@ def _difference(record: object, line: JSONObject, profile: str) -> str | None:
         return None if any(said.startswith(text) for text in errors) else f"error {said!r}, wanted one of {errors}"
     if kind == "admission":
         return _admission(record, output)
-    if kind == "capacity_policy":  # its message is information
-        want = {rule: {k: v for k, v in answer.items() if k != "message"} for rule, answer in want.items()}
-    if kind == "resize_admission":
-        want = {k: v for k, v in want.items() if k not in ("message", "oldSpec", "newSpec", "effectiveOld")}
-    if kind == "fair_share":  # computed in floats there and here, and written without a point where they are whole
-        want = {**want, "fairShare": {queue: _as_floats(shares) for queue, shares in want["fairShare"].items()}}
     if kind == "startup" and "error" not in want and output.get("error"):
         return f"error {output['error']!r}, wanted a start"
     if kind == "take_cpus" and "error" in want and output.get("cpus"):
         return f"cpus {output['cpus']}, wanted error {want['error']!r}"
-    return compare(output, want)
+    return compare(output, _comparable(kind, want))
+
+
+def _comparable(kind: object, want: Any) -> Any:
+    """What a record wants, without its purely informational fields."""
+    if kind == "capacity_policy":  # its message is information
+        return {rule: {k: v for k, v in answer.items() if k != "message"} for rule, answer in want.items()}
+    if kind == "resize_admission":
+        return {k: v for k, v in want.items() if k not in ("message", "oldSpec", "newSpec", "effectiveOld")}
+    if kind == "fair_share":  # computed in floats there and here, and written without a point where they are whole
+        return {**want, "fairShare": {queue: _as_floats(shares) for queue, shares in want["fairShare"].items()}}
+    return want
 
 
 def _safety(record: JSONObject, output: JSONObject) -> str | None:
@@ -259,24 +264,30 @@ def compare(have: Any, want: Any, where: str = "", key: str = "") -> str | None:
                 return None if _same_quantity(have, want) else difference
             return _compare_maps(have, want, where, key, difference)
         case list():
-            if not want and not have:
-                return None
-            if not isinstance(have, list) or len(have) != len(want):
-                return difference
-            pairs = enumerate(zip(have, want, strict=True))
-            return next((d for i, (a, b) in pairs if (d := compare(a, b, f"{where}[{i}]"))), None)
-        case bool() | None:
-            return None if have is want or (want is None and have in ([], {})) else difference
-        case str():
-            if key in _BY_PREFIX:
-                return None if isinstance(have, str) and have.startswith(want) else difference
-            return None if have == want else difference
+            return _compare_lists(have, want, where, difference)
         case _:
-            if isinstance(have, bool) or not isinstance(have, int | float):
-                return difference
-            if isinstance(have, int) and isinstance(want, int):  # bytes, CPUs, counts: exactly
-                return None if have == want else difference
-            return None if abs(have - want) <= _FLOAT_TOLERANCE * max(1.0, abs(want)) else difference
+            return None if _same_scalar(have, want, key) else difference
+
+
+def _compare_lists(have: Any, want: list[Any], where: str, difference: str) -> str | None:
+    if not want and not have:
+        return None
+    if not isinstance(have, list) or len(have) != len(want):
+        return difference
+    pairs = enumerate(zip(have, want, strict=True))
+    return next((d for i, (a, b) in pairs if (d := compare(a, b, f"{where}[{i}]"))), None)
+
+
+def _same_scalar(have: Any, want: Any, key: str) -> bool:
+    if isinstance(want, bool | None):
+        return have is want or (want is None and have in ([], {}))
+    if isinstance(want, str):
+        return isinstance(have, str) and (have.startswith(want) if key in _BY_PREFIX else have == want)
+    if isinstance(have, bool) or not isinstance(have, int | float):
+        return False
+    if isinstance(have, int) and isinstance(want, int):  # bytes, CPUs, counts: exactly
+        return have == want
+    return bool(abs(have - want) <= _FLOAT_TOLERANCE * max(1.0, abs(want)))
 
 
 def _compare_maps(have: Any, want: JSONObject, where: str, key: str, difference: str) -> str | None:

@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+from agent.config.kubelet.flags import KubeletFlags
 from agent.config.kubelet.start import KubeletStart, reachable
 from agent.config.yaml_file import ConfigError, read_yaml
 
@@ -36,6 +37,7 @@ DEFAULT_EVICTION_HARD = {
     "imagefs.inodesFree": "5%",
 }
 FLAG = "the kubelet's "  # begins the origin of a value that comes from a flag
+_Merged = tuple[dict[str, Any], dict[str, str]]  # a configuration, and the origin of each dotted key
 
 
 @dataclass(frozen=True, slots=True)
@@ -60,39 +62,61 @@ def read_kubelet_config(file: Path | None, directory: Path | None, start: Kubele
     """
     if file is not None and directory is None and reachable(file) and file.is_dir():
         file, directory = None, file
-    flags = start.flags if start is not None else None
-    if start is not None and flags is not None and directory is None and flags.config_dir:
-        named = start.path(flags.config_dir)
-        directory = named if reachable(named) and named.is_dir() else None
-    document: dict[str, Any] = {"evictionHard": {}}
-    origins: dict[str, str] = {}
-    if file is not None:
-        document, lines = _read_file(file)
-        origins = {key: f"{file}:{line}" for key, line in lines.items()}
-        given = document.get("evictionHard")
-        if given is None:
-            document["evictionHard"] = dict(DEFAULT_EVICTION_HARD)
-        elif isinstance(given, dict) and document.get("mergeDefaultEvictionSettings") is True:
-            document["evictionHard"] = {**DEFAULT_EVICTION_HARD, **given}
+    directory = directory or _config_dir(start)
+    document, origins = _read_base(file)
     for drop_in in _drop_ins(directory) if directory is not None else ():
-        patch, lines = _read_file(drop_in)
-        document = _merge_patch(document, patch)
-        origins = _without(origins, [key for key, value in patch.items() if not isinstance(value, dict)])
-        origins |= {key: f"{drop_in}:{line}" for key, line in lines.items()}
-    warnings = [
-        f"{origins.get(key, file or directory)}: {key} has no effect, did you mean {near[0]}?"
-        for key in sorted(document.keys() - set(KUBELET_KEYS))
-        if (near := difflib.get_close_matches(key, KUBELET_KEYS, n=1, cutoff=0.85))
-    ]
-    if start is not None and flags is not None:
-        # a flag replaces a map whole, save for gates
-        gates = {**(document.get("featureGates") or {}), **flags.values.get("featureGates", {})}
-        document = {**document, **flags.values, "featureGates": gates}
-        origins = _without(origins, [key for key in flags.values if key != "featureGates"])
-        origins |= {key: f"{FLAG}{flag} ({start.origin})" for key, flag in flags.flags.items() if key != "featureGates"}
-        for name in flags.values.get("featureGates", {}):
-            origins[f"featureGates.{name}"] = f"{FLAG}--feature-gates ({start.origin})"
-        warnings += [f"{start.origin}: {each}: the kubelet does not start with it" for each in flags.malformed]
+        document, origins = _with_drop_in(document, origins, drop_in)
+    warnings = list(_misspelt_keys(document, origins, file or directory))
+    if start is not None and start.flags is not None:
+        document, origins = _with_flags(document, origins, start.flags, start.origin)
+        warnings += [f"{start.origin}: {each}: the kubelet does not start with it" for each in start.flags.malformed]
+    return _selected(document, origins, warnings)
+
+
+def _config_dir(start: KubeletStart | None) -> Path | None:
+    """The directory that --config-dir names, if it exists."""
+    if start is None or start.flags is None or not start.flags.config_dir:
+        return None
+    named = start.path(start.flags.config_dir)
+    return named if reachable(named) and named.is_dir() else None
+
+
+def _read_base(file: Path | None) -> _Merged:
+    """The --config file with the default eviction thresholds."""
+    if file is None:
+        return {"evictionHard": {}}, {}
+    document, lines = _read_file(file)
+    given = document.get("evictionHard")
+    if given is None:
+        document["evictionHard"] = dict(DEFAULT_EVICTION_HARD)
+    elif isinstance(given, dict) and document.get("mergeDefaultEvictionSettings") is True:
+        document["evictionHard"] = {**DEFAULT_EVICTION_HARD, **given}
+    return document, {key: f"{file}:{line}" for key, line in lines.items()}
+
+
+def _with_drop_in(document: Mapping[str, Any], origins: Mapping[str, str], drop_in: Path) -> _Merged:
+    patch, lines = _read_file(drop_in)
+    kept = _without(origins, [key for key, value in patch.items() if not isinstance(value, dict)])
+    return _merge_patch(document, patch), kept | {key: f"{drop_in}:{line}" for key, line in lines.items()}
+
+
+def _misspelt_keys(document: Mapping[str, Any], origins: Mapping[str, str], source: Path | None) -> Iterator[str]:
+    for key in sorted(document.keys() - set(KUBELET_KEYS)):
+        if near := difflib.get_close_matches(key, KUBELET_KEYS, n=1, cutoff=0.85):
+            yield f"{origins.get(key, source)}: {key} has no effect, did you mean {near[0]}?"
+
+
+def _with_flags(document: Mapping[str, Any], origins: Mapping[str, str], flags: KubeletFlags, source: str) -> _Merged:
+    """A flag replaces a whole map, except for feature gates."""
+    gates = flags.values.get("featureGates", {})
+    merged = _without(origins, [key for key in flags.values if key != "featureGates"])
+    merged |= {key: f"{FLAG}{flag} ({source})" for key, flag in flags.flags.items() if key != "featureGates"}
+    merged |= {f"featureGates.{name}": f"{FLAG}--feature-gates ({source})" for name in gates}
+    return {**document, **flags.values, "featureGates": {**(document.get("featureGates") or {}), **gates}}, merged
+
+
+def _selected(document: Mapping[str, Any], origins: Mapping[str, str], warnings: list[str]) -> KubeletConfig:
+    """The part of a merged configuration that pinfold reads."""
     below = {key: document[key] for key in KUBELET_KEYS if document.get(key) is not None}
     if "reservedMemory" in below:
         below["reservedMemory"] = _quantities(below["reservedMemory"])

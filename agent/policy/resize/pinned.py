@@ -24,6 +24,7 @@ from agent.policy.memorymanager.growth import bytes_of
 from agent.policy.memorymanager.static import pod_request
 from agent.policy.refusal import Refusal, SMTAlignmentError
 from agent.policy.resize.draft import ResizeDraft
+from agent.policy.resize.init_containers import resize_init_containers
 from agent.policy.resize.pod_level import resize_pod_level
 from agent.policy.topologymanager.hints import Hint
 from agent.policy.topologymanager.options import TopologyScope
@@ -118,7 +119,7 @@ def alone(managers: Managers, grants: Grants, uid: str) -> Grants:
 
 
 def _resizable(pod: Pod) -> list[Container]:
-    """The containers whose size can change: ordinary init containers keep theirs."""
+    """The containers that keep what their first admission gave: all but ordinary init containers."""
     return [container for container in pod.containers if container.kind is not ContainerKind.INIT]
 
 
@@ -215,6 +216,7 @@ def _attempt(managers: Managers, grants: Grants, floor: FirstGrant, asked: Exclu
         resize_pod_level(draft)
     else:
         _resize_containers(draft)
+        resize_init_containers(draft, lambda container: _init_affinity(draft, container))
     check_minimum_shared_pool(managers, grants.cpu.default, draft.shared, pod)
     return PinnedResize(_commit(grants, draft), draft.affinities)
 
@@ -304,6 +306,17 @@ def _container_affinity(draft: ResizeDraft, container: Container) -> Hint:
             draft.asked.memory.get(name, {}) if blocks else {},
             grows=_more_memory(draft, container),
             nodes=nodes_of(blocks),
+        ),
+    )
+
+
+def _init_affinity(draft: ResizeDraft, container: Container) -> Hint:
+    """The hint for an init container that grows. Its memory stays on its NUMA nodes if these have room."""
+    held, blocks = draft.cpus.get(container.name, CPUSet()), draft.memory.get(container.name, ())
+    return draft.merged(
+        draft.cpu_provider(held, max(_target(draft, container), len(held))),
+        draft.memory_provider(
+            [blocks], draft.asked.memory.get(container.name, {}), grows=False, nodes=nodes_of(blocks)
         ),
     )
 

@@ -12,7 +12,9 @@ from agent.kube.sources.listed_pods import ListedPods
 from agent.model.state import Resize, ResizeState
 from agent.policy.reconcile.observation import DesiredPod
 from agent.policy.resize.state import as_status, effective_container_requests, effective_requests
+from tests import nodes
 from tests.pods import sized, spelt
+from tests.policy.cpu_machines import regular
 from tests.policy.reconciling import Node
 from tests.replay.test_decision_record import differences, looks
 
@@ -130,6 +132,32 @@ def test_a_waiting_resize_of_an_init_container_is_not_allocated(reason: str, eff
     assert (len(node.state.grants.cpu.entries["p"]["load"]), record.resize.state) == (3, reason.lower())
     assert spelt(effective_requests(record)) == f"cpu={effective} memory=1Gi"
     assert effective_container_requests(as_status(record))["load"] == effective_requests(record)
+
+
+@pytest.mark.parametrize("scope", ["container", "pod"])
+def test_grants_follow_an_accepted_resize_of_an_init_container(scope: str) -> None:
+    topology = regular(12, sockets=2, numa=2)
+    node = Node(nodes.node(topology, memory_policy="Static", topology_policy="single-numa-node", topology_scope=scope))
+    for wanted, cpus, memory, degraded in (
+        (size("1"), "p/load=1 p/main=1-2 shared=0,3-11", "load=0@0 main=1@0", False),
+        (size("2"), "p/load=1-2 p/main=1-2 shared=0,3-11", "load=0@0 main=1@0", False),
+        (size("5", "4Gi"), "p/load=1-5 p/main=1-2 shared=0,6-11", "load=3@0 main=1@0", False),
+        (size("6", "4Gi"), "p/load=1-5 p/main=1-2 shared=0,6-11", "load=3@0 main=1@0", True),
+        (size("5", "80Gi"), "p/load=1-5 p/main=1-2 shared=0,6-11", "load=3@0 main=1@0", True),
+        (size("1", "2Gi"), "p/load=1 p/main=1-2 shared=0,3-11", "load=2@0 main=1@0", False),
+    ):
+        node.reconcile(listed(loader(wanted, wanted)))
+        assert (node.cpus, nodes.memory_of(node.state.grants, "p")) == (cpus, memory)
+        assert (node.state.pods["p"].degraded is not None) is degraded
+
+
+def test_an_init_container_does_not_grow_into_the_cpus_of_an_earlier_sidecar() -> None:
+    node = Node()
+    for cpus in ("1", "3"):
+        obj = loader(size(cpus), size(cpus))
+        obj["spec"]["initContainers"].insert(0, {"name": "side", "restartPolicy": "Always", "resources": size("1")})
+        node.reconcile(listed(obj))
+    assert node.cpus == "p/side=1 p/load=2-4 p/main=2-3 shared=0,5-7"
 
 
 def test_the_stale_status_of_a_finished_init_container_is_no_resize() -> None:

@@ -1,0 +1,63 @@
+"""Resize of ordinary init containers, which a kubelet accepts from 1.36 on (InPlacePodVerticalScalingInitContainers).
+
+An init container runs alone, beside the sidecars before it. So it reuses what the pod's other containers hold, and only
+the rest comes from the node.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from agent.model.cpuset import CPUSet, union
+from agent.model.pod import MEMORY, Container, ContainerKind
+from agent.policy.cpumanager.growth import grow
+from agent.policy.memorymanager.growth import bytes_of
+from agent.policy.resize.draft import ResizeDraft
+from agent.policy.topologymanager.hints import Hint
+
+_Align = Callable[[Container], Hint]
+
+
+def resize_init_containers(draft: ResizeDraft, align: _Align) -> None:
+    """Fit the grants of init containers to their requests, after all other containers. Raises Refusal and NotEnoughCPUs.
+
+    align: merges the hints for a container that needs more from the node.
+    """
+    sidecars: list[str] = []
+    for container in draft.pod.containers:
+        if container.kind is ContainerKind.SIDECAR:
+            sidecars.append(container.name)
+        elif container.kind is ContainerKind.INIT:
+            _resize_cpus(draft, container, sidecars, align)
+            _resize_memory(draft, container, sidecars, align)
+
+
+def _resize_cpus(draft: ResizeDraft, container: Container, sidecars: list[str], align: _Align) -> None:
+    name, manager = container.name, draft.managers.cpu
+    held, total = draft.cpus.get(name, CPUSet()), draft.asked.cpus.get(name, 0)
+    if manager is None or not held or total in (0, len(held)):
+        return
+    reusable = union(cpus for other, cpus in draft.cpus.items() if other != name and other not in sidecars)
+    if total < len(held):
+        reused = draft.shrunk(held & reusable, CPUSet(), total)
+        draft.cpus[name] = draft.shrunk(held, reused, total)
+        draft.give_back(held)
+        return
+    draft.cpus[name] = held = grow(manager, reusable, held, min(total - len(held), len(reusable - held)), None)
+    if total > len(held):
+        draft.cpus[name] = draft.grown(held, total, align(container))
+
+
+def _resize_memory(draft: ResizeDraft, container: Container, sidecars: list[str], align: _Align) -> None:
+    """The block of an init container is only the part that no later container reuses."""
+    name = container.name
+    held, wanted = bytes_of(draft.memory, name), draft.asked.memory.get(name, {}).get(MEMORY)
+    if draft.managers.memory is None or wanted is None or MEMORY not in held:
+        return
+    missing = wanted - sum(bytes_of(draft.memory, each).get(MEMORY, 0) for each in draft.memory if each not in sidecars)
+    size = min(held[MEMORY] + max(missing, 0), wanted)
+    if size != held[MEMORY]:
+        blocks = draft.memory[name]
+        draft.memory[name] = draft.resize_blocks(
+            blocks, blocks, {**held, MEMORY: size}, align(container) if missing > 0 else None
+        )

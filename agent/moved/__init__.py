@@ -256,7 +256,7 @@ NAMES: Mapping[str, str] = {
     "agent.policy.resize_order.increases": "agent.policy.resize.decide._increases",
     "agent.policy.resize_pinned.floor_of": "agent.policy.resize.pinned._floor_of",
     "agent.policy.resize_pinned.resizable": "agent.policy.resize.pinned._resizable",
-    "agent.policy.resize_terms.EFFECTIVE": "agent.policy.resize.state._EFFECTIVE",
+    "agent.policy.resize_terms.EFFECTIVE": "agent.moved.earlier.EFFECTIVE",
     "agent.policy.resize_terms.RESIZE_IN_PROGRESS": "agent.policy.resize.state._RESIZE_IN_PROGRESS",
     "agent.policy.second.SECOND_SOURCES": "agent.policy.reconcile.beside_kubelet.KUBELET_SOURCES",
     "agent.policy.second.after_resize": "agent.moved.earlier.after_resize",

@@ -12,6 +12,7 @@ from agent.model.pod import Pod
 from agent.model.queue import ClusterNode, Queue, QueueShares, ResourceQuantities
 from agent.model.state import PodProblem, PodRecord, ResizeState
 from agent.policy.cpumanager.assignment import PickOptions, _pick_distributed, _pick_packed
+from agent.policy.pods.requests import SizingOptions
 from agent.policy.reconcile.beside_kubelet import RESIZE_SHORT, pins_follow
 from agent.policy.reconcile.observation import DesiredPod
 from agent.queues.charge import ChargeOptions, PodCharge, quantities_of
@@ -27,6 +28,7 @@ from agent.queues.turns import Work
 from agent.queues.workloads import Directory
 from agent.replay import runner
 
+EFFECTIVE = SizingOptions(use_status_resources=True, in_place_pod_level_resources=True)
 REPLAY_MODULES: Mapping[str, str] = {kind: f"agent.replay.{kind}" for kind in runner._FUNCTIONS}
 
 

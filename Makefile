@@ -1,0 +1,64 @@
+PYTHON ?= python3
+BUILDER ?= buildah
+BIN := .venv/bin
+PYTEST := $(BIN)/python -m pytest -q
+VERSION = $(shell $(PYTHON) -c 'import agent; print(agent.__version__)')
+DEBIAN := buildah busybox-static chromium chromium-driver containerd e2fsprogs iproute2 iptables mmdebstrap openssl \
+	procps prometheus qemu-system-x86 qemu-utils runc systemd-container
+
+.PHONY: help venv lint test test-long packages test-root test-e2e test-vm ci image dist lock generate
+
+help:
+	@awk -F ':.*## ' '/^[a-z0-9-]+:.*## / { printf "%-10s %s\n", $$1, $$2 }' Makefile
+
+venv: .venv/installed ## Create .venv with the locked dependencies
+.venv/installed: requirements.lock pyproject.toml
+	test -x $(BIN)/pip || $(PYTHON) -m venv .venv
+	$(BIN)/pip install -q -r requirements.lock
+	$(BIN)/pip install -q -e '.[dev]'
+	touch $@
+
+lint: venv ## Check style, types and generated code
+	$(BIN)/ruff check .
+	$(BIN)/ruff format --check .
+	$(BIN)/mypy
+	$(BIN)/python -m agent.proto.generate --check
+
+test: venv ## Run the default suite
+	$(PYTEST) -n auto
+
+test-long: venv ## Run the slow tests that need no root
+	$(PYTEST) -n auto --long -m 'long and not real' --ignore tests/node_vm
+
+packages: venv ## As root: install the programs for the next three targets
+	dpkg -s $(DEBIAN) > /dev/null 2>&1 || { apt-get -qq update && \
+		DEBIAN_FRONTEND=noninteractive apt-get -qq install -y --no-install-recommends $(DEBIAN) > /dev/null; }
+	$(BIN)/python -m tests.e2e.packages
+
+test-root: packages ## As root: test with real cgroups, containerd, systemd and a browser
+	$(PYTEST) --long -m real --ignore tests/e2e --ignore tests/node_vm
+
+test-e2e: packages ## As root: test the image and the manifests in a one-node cluster
+	$(PYTEST) --long tests/e2e
+
+test-vm: packages ## As root: test the systemd unit in a virtual machine
+	$(PYTEST) --long tests/node_vm
+
+ci: ## As root: run everything
+	bash .ci/run
+
+image: ## Build the container image
+	$(BUILDER) build -f examples/kubernetes/Containerfile -t localhost/pinfold:$(VERSION) .
+
+dist: venv ## Build the wheel and the offline bundle in dist/
+	$(BIN)/python -m build --wheel --no-isolation
+	$(BIN)/python -m release.bundle
+
+lock: venv ## Rewrite requirements.lock; UPGRADE=1 takes the newest versions
+	$(BIN)/pip install -q uv
+	$(BIN)/python -m release.lock $(if $(UPGRADE),--upgrade)
+
+generate: venv ## Regenerate gRPC code, the manual page, completions and image tags
+	$(BIN)/python -m agent.proto.generate
+	$(BIN)/python -m release.man_page
+	$(BIN)/python -m release.image_tags

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from importlib.machinery import ModuleSpec
 from types import ModuleType
 
-__version__ = "0.1.0"
+__version__ = "0.2.0"  # the only definition; run `make generate` after changing it
 
 _PUBLIC_OR_PURE = tuple(f"agent.{room}" for room in ("client", "formats", "model", "policy", "queues", "replay"))
 

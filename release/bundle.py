@@ -16,13 +16,13 @@ import subprocess
 import sys
 import tarfile
 import tempfile
-import tomllib
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 
+from agent import __version__
 from agent.version import commit
+from release.lock import CHECKOUT, locked
 
-CHECKOUT = Path(__file__).resolve().parents[1]
 INSTALLER = Path(__file__).with_name("install.sh")
 # manylinux wheels that run on glibc 2.34 and later, Debian 12's and RHEL 9's; pip takes no ranges
 PLATFORMS = ("manylinux2014", "manylinux_2_17", "manylinux_2_28", "manylinux_2_34")
@@ -32,17 +32,9 @@ class BuildError(Exception):
     """A tool that the bundle is made with failed; the text is what it said."""
 
 
-def project() -> dict[str, object]:
-    """The table `project` of pyproject.toml."""
-    table: dict[str, object] = tomllib.loads((CHECKOUT / "pyproject.toml").read_text(encoding="utf-8"))["project"]
-    return table
-
-
 def requirements() -> tuple[str, ...]:
-    """What pinfold depends on at run time, as pyproject.toml says."""
-    found = project()["dependencies"]
-    assert isinstance(found, list)
-    return tuple(map(str, found))
+    """Return the locked run-time dependencies, as entries of a requirements file."""
+    return tuple(locked("runtime").values())
 
 
 def download(wanted: Sequence[str], directory: Path, python: str, machine: str) -> None:
@@ -51,25 +43,27 @@ def download(wanted: Sequence[str], directory: Path, python: str, machine: str) 
     target = [f"--python-version={python}", "--implementation=cp", f"--abi={abi}", "--abi=abi3", "--abi=none"]
     platforms = [f"--platform={name}_{machine}" for name in PLATFORMS]
     pip = [sys.executable, "-m", "pip", "download", "--quiet", "--only-binary=:all:", f"--dest={directory}"]
-    run([*pip, *target, *platforms, *wanted])
+    with tempfile.NamedTemporaryFile("w", encoding="utf-8") as listing:  # pip accepts hashes only in a file
+        print(*wanted, sep="\n", file=listing, flush=True)
+        run([*pip, *target, *platforms, f"--requirement={listing.name}"])
 
 
-def build_wheel(directory: Path) -> Path:
-    """pinfold's own wheel, of the checkout as it is."""
-    run([sys.executable, "-m", "build", "--wheel", f"--outdir={directory}", str(CHECKOUT)])
+def build_wheel(directory: Path, source: Path = CHECKOUT) -> Path:
+    """Build pinfold's wheel from `source` with the installed (locked) build backend."""
+    run([sys.executable, "-m", "build", "--wheel", "--no-isolation", f"--outdir={directory}", str(source)])
     (wheel,) = directory.glob("pinfold-*.whl")
     return wheel
 
 
 def make(output: Path, python: str, machine: str) -> Path:
     """The archive, below `output`, with its checksum beside it. Raises BuildError."""
-    name = f"pinfold-{project()['version']}-offline-cp{python.replace('.', '')}-linux_{machine}"
+    name = f"pinfold-{__version__}-offline-cp{python.replace('.', '')}-linux_{machine}"
     with tempfile.TemporaryDirectory() as temporary:
         root = Path(temporary) / name
         wheels = root / "wheels"
         wheels.mkdir(parents=True)
         own = build_wheel(wheels)
-        download([*requirements(), "pip"], wheels, python, machine)
+        download([*requirements(), locked("build")["pip"]], wheels, python, machine)
         shutil.copy(INSTALLER, root / "install.sh")
         (root / "BUNDLE.txt").write_text(_about(own, python, machine), encoding="utf-8")
         (root / "SHA256SUMS").write_text(_sums(root), encoding="ascii")

@@ -41,7 +41,7 @@ spec:
       tolerations: [{operator: Exists}]
       containers:
         - name: pinfold
-          image: localhost/pinfold:0.1.0
+          image: localhost/pinfold:0.2.0
           args: [run]
           env:
             - {name: NODE_NAME, valueFrom: {fieldRef: {fieldPath: spec.nodeName}}}

@@ -6,4 +6,4 @@ resources:
   - daemonset.yaml
 # An image from a registry of yours:
 #images:
-#  - {name: localhost/pinfold, newName: registry.example/pinfold, newTag: 0.1.0}
+#  - {name: localhost/pinfold, newName: registry.example/pinfold, newTag: 0.2.0}

@@ -7,6 +7,6 @@ spec:
   containers:
     - name: main
       image: busybox:1
-      command: [sh, -c, "grep Cpus_allowed_list /proc/self/status; exec sleep 3600"]
+      command: [sh, -c, "grep Cpus_allowed_list /proc/self/status; trap exit TERM; sleep 3600 & wait"]
       resources:
         limits: {cpu: "1", memory: 64Mi}

@@ -82,7 +82,7 @@ spec:
       securityContext: {runAsNonRoot: true, runAsUser: 65532, fsGroup: 65532, seccompProfile: {type: RuntimeDefault}}
       containers:
         - name: queues
-          image: localhost/pinfold:0.1.0 # README.md here says how to build it
+          image: localhost/pinfold:0.2.0 # README.md here says how to build it
           args: [queues, serve, --config, /etc/pinfold/config.yaml]
           ports:
             - {name: webhook, containerPort: 9443}

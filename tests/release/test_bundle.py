@@ -44,4 +44,4 @@ def test_a_tool_that_fails_is_quoted(tmp_path: Path) -> None:
 
 
 def test_every_run_time_dependency_is_wanted() -> None:
-    assert {"grpcio", "pydantic", "pyudev"} <= {name.split(">")[0] for name in requirements()}
+    assert {"grpcio", "pydantic", "pyudev"} <= {name.split("==")[0] for name in requirements()}

@@ -2,17 +2,18 @@
 
 from __future__ import annotations
 
-import os
 import platform
 import shutil
 import subprocess
-import sys
-import tempfile
-import tomllib
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
+
+from agent import __version__
+from release.bundle import download
+from release.lock import locked
+from tests.systemd.cache import memory_directory, root_file_system
 
 ROOT = Path(__file__).resolve().parents[2]
 pytestmark = [pytest.mark.real, pytest.mark.timeout(1800)]
@@ -42,40 +43,24 @@ class Buildah:
         return self("run", "--isolation", "chroot", container, "--", *command)
 
 
-def download(requirements: Sequence[str], python: str, folder: Path) -> None:
-    """Wheels for another Python than ours, so that the build needs no network."""
-    choice = ("--only-binary", ":all:", "--python-version", python)
-    command = [sys.executable, "-m", "pip", "download", "-q", "-d", str(folder), *choice, *requirements]
-    subprocess.run(command, check=True, stdin=subprocess.DEVNULL)
-
-
 @pytest.fixture
 def folder() -> Iterator[Path]:
-    """Not tmp_path, which stays after the test: images take a gigabyte."""
-    with tempfile.TemporaryDirectory() as name:
-        yield Path(name)
+    with memory_directory() as directory:
+        yield directory
 
 
 def test_the_containerfile_builds_from_a_clone_and_the_image_runs(folder: Path) -> None:
     for tool in ("buildah", "mmdebstrap"):
         if shutil.which(tool) is None:
             pytest.skip(f"{tool} is not installed: apt-get install {tool}")
-    if os.geteuid() != 0:
-        pytest.skip("buildah needs root here")
-    buildah, base = Buildah(folder), folder / "base.tar"
-    suite = platform.freedesktop_os_release()["VERSION_CODENAME"]
-    subprocess.run(
-        ["mmdebstrap", "--quiet", "--variant=minbase", "--include=python3-venv", suite, str(base)], check=True
-    )
+    buildah = Buildah(folder)
     container = buildah("from", "scratch")
-    buildah("add", container, base, "/")
+    buildah("add", container, root_file_system(), "/")
     buildah("commit", container, "localhost/base:1")
-    base.unlink()
-    project = tomllib.loads((ROOT / "pyproject.toml").read_text())
     version = "import sys; print('%d.%d' % sys.version_info[:2])"
     python = buildah.run("localhost/base:1", "python3", "-c", version)
     wheels, settings = folder / "wheels", folder / "pip.conf"
-    download([*project["project"]["dependencies"], *project["build-system"]["requires"]], python, wheels)
+    download(list(locked("runtime", "build").values()), wheels, python, platform.machine())
     settings.write_text("[global]\nno-index = true\nfind-links = /wheels\n")
     buildah(
         "build",
@@ -83,7 +68,8 @@ def test_the_containerfile_builds_from_a_clone_and_the_image_runs(folder: Path) 
         *("--volume", f"{wheels}:/wheels:ro", "--volume", f"{settings}:/etc/pip.conf:ro"),
         *("--file", ROOT / "examples/kubernetes/Containerfile", "--tag", "localhost/pinfold:test", ROOT),
     )
-    assert buildah.run("localhost/pinfold:test", "pinfold", "--version").startswith(
-        f"pinfold {project['project']['version']}"
-    )
+    assert buildah.run("localhost/pinfold:test", "pinfold", "--version").startswith(f"pinfold {__version__}")
     assert "NUMA node 0" in buildah.run("localhost/pinfold:test", "pinfold", "topology")
+    installed = buildah.run("localhost/pinfold:test", "pip", "freeze", "--exclude", "pinfold")
+    pins = {entry.split()[0] for entry in locked("runtime").values()}
+    assert set(installed.lower().replace("_", "-").split()) == pins

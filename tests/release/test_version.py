@@ -8,6 +8,7 @@ from pathlib import Path
 
 from agent import __version__
 from agent.version import commit
+from release.image_tags import files, retag
 
 
 def test_a_build_says_what_it_was_built_from(tmp_path: Path) -> None:
@@ -45,3 +46,14 @@ def test_the_command_prints_release_and_commit() -> None:
     command = [sys.executable, "-m", "agent", "--version"]
     done = subprocess.run(command, capture_output=True, text=True, check=True, timeout=60)
     assert done.stdout == f"pinfold {__version__} (commit {commit()})\n"
+
+
+def test_image_tags_follow_the_version() -> None:
+    texts = {path.name: path.read_text() for path in files()}
+    assert [name for name, text in texts.items() if retag(text) != text] == [], "run `make generate`"
+    assert "image: localhost/pinfold:9.8.7\n" in retag(texts["daemonset.yaml"], "9.8.7")
+    assert [name for name, text in texts.items() if __version__ in retag(text, "9.8.7")] == []
+
+
+def test_the_changelog_has_a_section_for_the_version() -> None:
+    assert f"\n## {__version__}\n" in (Path(__file__).resolve().parents[2] / "CHANGELOG.md").read_text()

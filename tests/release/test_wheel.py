@@ -8,6 +8,8 @@ import sys
 import zipfile
 from pathlib import Path
 
+from agent import __version__
+
 ROOT = Path(__file__).resolve().parents[2]
 
 
@@ -17,7 +19,7 @@ def test_a_build_that_asks_for_compiled_modules_gets_the_normal_wheel(tmp_path: 
     environment = {**os.environ, "PINFOLD_COMPILED": "1"}
     subprocess.run(command, cwd=ROOT, env=environment, capture_output=True, text=True, check=True, timeout=120)
     (wheel,) = tmp_path.iterdir()
-    assert wheel.name.endswith("-py3-none-any.whl")
+    assert wheel.name == f"pinfold-{__version__}-py3-none-any.whl"
     names = zipfile.ZipFile(wheel).namelist()
     assert "agent/policy/cpumanager/assignment.py" in names
     assert not [name for name in names if name.endswith(".so")]

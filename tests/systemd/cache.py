@@ -13,8 +13,11 @@ import os
 import platform
 import shutil
 import subprocess
+import tempfile
 from collections.abc import Callable, Iterator
 from pathlib import Path
+
+import pytest
 
 from release.bundle import PLATFORMS, download, requirements
 
@@ -75,6 +78,20 @@ def kept(kind: str, recipe: tuple[str, ...], build: Callable[[Path], None]) -> P
             build(new)
             new.rename(path)
     return path
+
+
+@contextlib.contextmanager
+def memory_directory() -> Iterator[Path]:
+    """A temporary tmpfs, for images: on some disks, deleting their files takes minutes. Skips the test without root."""
+    if os.geteuid() != 0:
+        pytest.skip("needs root")
+    with tempfile.TemporaryDirectory(prefix="pinfold-test-") as name:
+        if subprocess.run(["mount", "-t", "tmpfs", "-o", "mode=755", "tmpfs", name], check=False).returncode:
+            pytest.skip("needs permission to mount a tmpfs")
+        try:
+            yield Path(name)
+        finally:
+            run(["umount", "--lazy", name])
 
 
 @contextlib.contextmanager

@@ -18,6 +18,8 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
 
+from waiting import wait_until  # tests/waiting.py, copied next to this script
+
 UNIT = "pinfold.service"
 OVERRIDE = Path("/run/systemd/system/pinfold.service.d/test.conf")
 SOCKET = Path("/run/pinfold/pod-resources/kubelet.sock")
@@ -65,13 +67,9 @@ def main_pid() -> int:
 
 
 def until(what: str, done: Callable[[], Any], pause: float = 0.05) -> Any:
-    """What `done` gives as soon as that is true."""
-    end = time.monotonic() + SECONDS
-    while not (given := done()):
-        if time.monotonic() > end:
-            raise TimeoutError(f"{what}: not within {SECONDS} s; {unit('ActiveState', 'SubState', 'StatusText')}")
-        time.sleep(pause)
-    return given
+    """Wait for `done`; a timeout shows the state of the unit."""
+    state = ("ActiveState", "SubState", "StatusText")
+    return wait_until(done, lambda: f"{what}; {unit(*state)}", timeout=SECONDS, interval=pause)
 
 
 def status() -> Seen:
@@ -97,6 +95,18 @@ def follow(sections: dict[str, list[str]], heading: str, between: Callable[[], A
         ran.append({"commands": block, "code": done.returncode, "said": done.stdout})
         between()
     return ran
+
+
+def provide_wheel(which: str) -> None:
+    """Make the wheel in /dist/WHICH the only one in the admin's directory."""
+    for wheel in HOME.glob("*.whl"):
+        wheel.unlink()
+    for wheel in Path("/dist", which).iterdir():
+        (HOME / wheel.name).symlink_to(wheel)
+
+
+def installed_version() -> str:
+    return run("pinfold", "--version").stdout.split()[1]
 
 
 def write_pod(name: str, resources: str) -> None:
@@ -377,8 +387,10 @@ class Steps:
         return {"journal": entries, "all": journal("--boot")}
 
     def upgrade(self) -> Seen:
+        before = installed_version()
+        provide_wheel("new")
         ran = follow(self.sections, "Upgrading")
-        return {"ran": ran, "again": self._again()}
+        return {"ran": ran, "again": self._again(), "versions": [before, installed_version()]}
 
     def uninstall(self) -> Seen:
         ran = follow(self.sections, "Removing it")
@@ -422,8 +434,7 @@ def main() -> None:
     os.environ["PATH"] = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
     make_cgroups_writable()
     HOME.mkdir()
-    for wheel in Path("/dist").iterdir():
-        (HOME / wheel.name).symlink_to(wheel)
+    provide_wheel("old")
     steps = Steps(job["sections"], job["parent"])
     seen: dict[str, Seen] = {}
     for name in ORDER:

@@ -18,6 +18,7 @@ from typing import Any
 
 import pytest
 
+from agent import __version__
 from release.bundle import build_wheel
 from tests.systemd.cache import REPOSITORY, dependency_wheels, root_file_system
 from tests.systemd.container import boot
@@ -25,6 +26,7 @@ from tests.systemd.document import sections
 
 # the first run on a machine makes a root file system
 pytestmark = [pytest.mark.real, pytest.mark.timeout(1500)]
+OLD_VERSION = "0.1.0"
 
 Seen = Mapping[str, Any]
 EXPOSURE = 3.0  # below this; systemd calls up to 4 OK
@@ -58,9 +60,10 @@ def everything(tmp_path_factory: pytest.TempPathFactory) -> Seen:
     job, out, dist = (directory / name for name in ("job", "out", "dist"))
     for made in (job, out, dist):
         made.mkdir()
-    build_wheel(dist)
-    for name in ("inside.py", "units.py"):
-        shutil.copy(Path(__file__).with_name(name), job)
+    build_wheel(dist / "new")
+    build_wheel(dist / "old", _source_with_version(directory / "source", OLD_VERSION))
+    for name in ("inside.py", "units.py", "../waiting.py"):
+        shutil.copy(Path(__file__).parent / name, job)
     group = f"pinfold-systemd-{os.getpid()}"
     told = {"parent": group, "sections": sections(REPOSITORY / "docs" / "install.md")}
     (job / "install.json").write_text(json.dumps(told))
@@ -68,6 +71,14 @@ def everything(tmp_path_factory: pytest.TempPathFactory) -> Seen:
     seen: Seen = json.loads((out / "seen.json").read_text())
     print(json.dumps({step: facts["took"] for step, facts in seen.items()}))
     return seen
+
+
+def _source_with_version(directory: Path, version: str) -> Path:
+    """Copy the source tree and change the version in the one place that defines it."""
+    shutil.copytree(REPOSITORY, directory, ignore=shutil.ignore_patterns(".*", "__pycache__", "tests", "fixtures"))
+    definition = directory / "agent/__init__.py"
+    definition.write_text(definition.read_text().replace(f'"{__version__}"', f'"{version}"'))
+    return directory
 
 
 def _need_means() -> None:
@@ -292,6 +303,11 @@ def test_the_journal_has_lines_with_their_priorities(everything: Seen) -> None:
     assert "pod=default/large" in refusal["MESSAGE"]
     started = [entry for entry in seen["all"] if entry["MESSAGE"].startswith("started ")]
     assert {entry["PRIORITY"] for entry in started} == {"6"}
+
+
+def test_the_documented_upgrade_replaces_a_lower_version(everything: Seen) -> None:
+    assert __version__ != OLD_VERSION
+    assert step(everything, "upgrade")["versions"] == [OLD_VERSION, __version__]
 
 
 def test_an_upgrade_moves_nothing(everything: Seen) -> None:

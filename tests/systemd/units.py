@@ -7,10 +7,11 @@ from __future__ import annotations
 
 import json
 import subprocess
-import time
 from collections.abc import Callable
 from pathlib import Path, PurePosixPath
 from typing import Any
+
+from waiting import wait_until  # tests/waiting.py, copied next to this script
 
 from agent.model.cpuset import CPUSet
 from agent.node.cgroups.systemd import SystemdBus, SystemdError
@@ -33,15 +34,6 @@ def said(unit: str) -> dict[str, str]:
 def group_of(pid: int) -> str:
     lines = Path(f"/proc/{pid}/cgroup").read_text().splitlines()
     return next(line.split(":", 2)[2] for line in lines if line.startswith("0::"))
-
-
-def until(done: Callable[[], bool]) -> bool:
-    end = time.monotonic() + 30
-    while not done():
-        if time.monotonic() > end:
-            return False
-        time.sleep(0.01)
-    return True
 
 
 def refusals(bus: SystemdBus, scope: str, inside: str, pid: int) -> dict[str, list[str]]:
@@ -69,7 +61,7 @@ def main() -> None:
     child = subprocess.Popen(["sleep", "1000"], stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL)
     bus.start_scope(scope.name, pod.name, child.pid, "A container", properties_of(WANTED))
     seen: dict[str, Any] = {"version": bus.version(), "top": bus.control_group(), "scope": str(scope)}
-    seen["moved"] = until(lambda: group_of(child.pid) == f"/{scope}")
+    seen["moved"] = wait_until(lambda: group_of(child.pid) == f"/{scope}")
     seen["said"] = [said(unit) for unit in (pod.name, scope.name)]
     for unit in (pod.name, scope.name):
         bus.set_properties(unit, properties_of(Settings(cpus=CPUSet.parse("1"))))
@@ -78,7 +70,7 @@ def main() -> None:
     seen["refusals"] = refusals(bus, scope.name, pod.name, child.pid)
     bus.stop(pod.name)
     seen["ended"] = child.wait(30)
-    seen["left"] = not until(lambda: not any(Path("/run/systemd/transient").iterdir()))
+    seen["left"] = not wait_until(lambda: not any(Path("/run/systemd/transient").iterdir()))
     print(json.dumps(seen))
 
 

@@ -1,0 +1,26 @@
+"""`python -m release.image_tags` sets the image tags in examples/kubernetes to `agent.__version__`."""
+
+from __future__ import annotations
+
+import re
+from pathlib import Path
+
+from agent import __version__
+
+EXAMPLES = Path(__file__).resolve().parents[1] / "examples" / "kubernetes"
+_TAG = re.compile(r"(/pinfold:|/pinfold, newTag: )\d[\w.-]*")
+
+
+def retag(text: str, version: str = __version__) -> str:
+    """Return `text` with every tag of pinfold's image set to `version`."""
+    return _TAG.sub(lambda match: match[1] + version, text)
+
+
+def files() -> list[Path]:
+    """Return the files that may name the image."""
+    return sorted(path for path in EXAMPLES.rglob("*") if path.is_file())
+
+
+if __name__ == "__main__":
+    for file in files():
+        file.write_text(retag(file.read_text(encoding="utf-8")), encoding="utf-8")

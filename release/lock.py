@@ -1,0 +1,70 @@
+"""requirements.lock: exact versions and hashes for the image, the offline bundle and CI.
+
+`python -m release.lock [--upgrade]` rewrites it from pyproject.toml with uv. It is a pip requirements file in three
+sections, so that the image and the bundle can leave out the tools. A package is in the first section that needs it.
+"""
+
+from __future__ import annotations
+
+import argparse
+import re
+import subprocess
+import sys
+import tempfile
+import tomllib
+from collections.abc import Sequence
+from pathlib import Path
+
+CHECKOUT = Path(__file__).resolve().parents[1]
+LOCK = CHECKOUT / "requirements.lock"
+HEADER = "# Generated from pyproject.toml by `make lock`. Do not edit.\n"
+_ENTRY = re.compile(r"^([\w.-]+)==.*\n(?: +--hash.*\n)+", re.MULTILINE)
+
+
+def declared() -> dict[str, list[str]]:
+    """Return the requirements in pyproject.toml by section."""
+    document = tomllib.loads((CHECKOUT / "pyproject.toml").read_text(encoding="utf-8"))
+    return {
+        "runtime": document["project"]["dependencies"],
+        "build": [*document["build-system"]["requires"], "pip"],  # the bundle brings its own pip
+        "dev": document["project"]["optional-dependencies"]["dev"],
+    }
+
+
+def locked(*sections: str) -> dict[str, str]:
+    """Return the entries of these sections by package name, in the format of a requirements file."""
+    _, *parts = re.split(r"^# \[(\w+)\]$", LOCK.read_text(encoding="utf-8"), flags=re.MULTILINE)
+    texts = dict(zip(parts[::2], parts[1::2], strict=True))
+    return _entries("".join(texts[section] for section in sections))
+
+
+def _entries(text: str) -> dict[str, str]:
+    return {match[1]: match[0] for match in _ENTRY.finditer(text)}
+
+
+def _resolve(requirements: Sequence[str], preferred: str) -> dict[str, str]:
+    """Resolve for every supported Python and platform, keeping the versions in `preferred` if possible."""
+    with tempfile.TemporaryDirectory() as directory:
+        output = Path(directory) / "requirements.txt"
+        output.write_text(preferred, encoding="utf-8")
+        options = ("--quiet", "--universal", "--python-version=3.11", "--generate-hashes", f"--output-file={output}")
+        command = [sys.executable, "-m", "uv", "pip", "compile", *options, "-"]
+        subprocess.run(command, input="\n".join(requirements), text=True, check=True)
+        return _entries(output.read_text(encoding="utf-8"))
+
+
+def main() -> None:
+    """Rewrite the lock file."""
+    parser = argparse.ArgumentParser(prog="python -m release.lock", description=__doc__)
+    parser.add_argument("--upgrade", action="store_true", help="move every package to its newest allowed version")
+    previous = "" if parser.parse_args().upgrade else LOCK.read_text(encoding="utf-8")
+    sections = declared()
+    remaining = _resolve([each for requirements in sections.values() for each in requirements], previous)
+    everything, text = "".join(remaining.values()), HEADER
+    for section, requirements in sections.items():
+        text += f"\n# [{section}]\n" + "".join(remaining.pop(name, "") for name in _resolve(requirements, everything))
+    LOCK.write_text(text, encoding="utf-8")
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,33 @@
+"""requirements.lock matches pyproject.toml and works with any package index."""
+
+from __future__ import annotations
+
+import re
+
+import pytest
+from packaging.requirements import Requirement
+from packaging.utils import canonicalize_name
+
+from release.lock import LOCK, declared, locked
+
+SECTIONS = list(declared())
+
+
+@pytest.mark.parametrize("section", SECTIONS)
+def test_every_declared_requirement_is_locked_at_an_allowed_version(section):
+    entries = locked(*SECTIONS[: SECTIONS.index(section) + 1])
+    for requirement in map(Requirement, declared()[section]):
+        entry = entries.get(canonicalize_name(requirement.name))
+        assert entry, f"{requirement} is not locked: run `make lock`"
+        assert re.search(r"==(\S+)", entry)[1] in requirement.specifier, f"{requirement}: run `make lock`"
+
+
+def test_the_lock_has_only_hashed_pins_and_no_index():
+    lines = [line for line in LOCK.read_text().splitlines() if line and not line.startswith("#")]
+    assert lines == "".join(locked(*SECTIONS).values()).splitlines()
+    assert "://" not in LOCK.read_text()
+
+
+def test_the_runtime_section_has_indirect_dependencies_and_no_tools():
+    assert {"pydantic-core", "pysocks"} <= locked("runtime").keys()
+    assert not {"pytest", "hatchling", "ruff"} & locked("runtime").keys()

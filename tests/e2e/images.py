@@ -5,6 +5,7 @@ from __future__ import annotations
 import hashlib
 import io
 import json
+import platform
 import shutil
 import subprocess
 import tarfile
@@ -12,6 +13,11 @@ from collections.abc import Sequence
 from pathlib import Path
 
 import pytest
+
+from release.bundle import download
+from release.lock import locked
+from tests.e2e import packages
+from tests.systemd.cache import OPTIONS, SUITE, kept, memory_directory, run
 
 PAUSE = ("sh", "-c", "trap exit TERM; sleep 2147483647 & wait")
 
@@ -27,6 +33,27 @@ def busybox_archive(path: Path, name: str, command: Sequence[str]) -> Path:
         for applet in sorted(set(subprocess.check_output([busybox, "--list"], text=True).split()) - {"busybox"}):
             _add(tar, f"bin/{applet}", type=tarfile.SYMTYPE, linkname="busybox")
     return _write_archive(path, name, layer.getvalue(), command)
+
+
+def base_archive() -> Path:
+    """A stand-in for the Containerfile's base image: its name and Python version, on Debian.
+
+    Its pip finds the locked wheels in the image, so a build needs no network.
+    """
+    python, requirements = packages.python().parent, list(locked("runtime", "build").values())
+
+    def build(directory: Path) -> None:
+        with memory_directory() as root:
+            run(["mmdebstrap", *OPTIONS, SUITE, str(root)])
+            shutil.rmtree(root / "usr/local")
+            shutil.copytree(python, root / "usr/local", symlinks=True, ignore=shutil.ignore_patterns("*.a", "share"))
+            download(requirements, root / "wheels", packages.IMAGE_PYTHON, platform.machine())
+            (root / "etc/pip.conf").write_text("[global]\nno-index = true\nfind-links = /wheels\n")
+            layer = subprocess.check_output(["tar", "--create", "--directory", root, "."])
+        directory.mkdir()
+        _write_archive(directory / "image.tar", packages.BASE_IMAGE, layer, ["python3"])
+
+    return kept("base-image", (packages.BASE_IMAGE, SUITE, *OPTIONS, *requirements), build) / "image.tar"
 
 
 def _write_archive(path: Path, name: str, layer: bytes, command: Sequence[str]) -> Path:

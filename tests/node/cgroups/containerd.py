@@ -27,6 +27,8 @@ from typing import TypeAlias, Union
 import grpc
 import pytest
 
+from tests.e2e import packages
+
 IMAGE = "localhost/pinfold/busybox:1"
 NODE_NETWORK = 2  # runtime.v1.NamespaceMode
 Message: TypeAlias = Mapping[int, Union[str, int, "Message", Sequence[Union[str, "Message"]]]]
@@ -164,15 +166,11 @@ def _has_nri(tools: str) -> bool:
 def private_containerd(*, nri: bool = False) -> Iterator[Containerd]:
     """Skips the test, with the reason, where containerd is not installed or we are not root.
 
-    nri: one with NRI, from the directory CONTAINERD_WITH_NRI where the installed one has none.
+    nri: one with NRI, the one of the cluster tests if the installed one has none.
     """
     tools = os.environ.get("PATH", os.defpath)
-    if nri:
-        tools = f"{os.environ.get('CONTAINERD_WITH_NRI', '')}:{tools}".lstrip(":")
-        if not _has_nri(tools):
-            pytest.skip(
-                "no containerd with NRI (1.7 or later): set CONTAINERD_WITH_NRI to the directory of its programs"
-            )
+    if nri and not _has_nri(tools):
+        tools = f"{packages.containerd()}:{tools}"
     for tool in ("containerd", "runc", "ctr", "busybox"):
         if shutil.which(tool, path=tools) is None:
             pytest.skip(f"{tool} is not installed: apt-get install containerd runc busybox-static")

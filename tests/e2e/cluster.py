@@ -1,0 +1,144 @@
+"""The test cluster (node.sh): commands on its node, its objects, and what its kernel says about containers."""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+import shutil
+import subprocess
+from pathlib import Path
+
+import pytest
+
+from agent.model.cpuset import CPUSet
+from tests.e2e import images, packages
+from tests.systemd.cache import REPOSITORY
+from tests.waiting import wait_for_value, wait_until
+
+NODE = "node1"
+EXAMPLES = REPOSITORY / "examples/kubernetes"
+TIMEOUT_SECONDS = 120
+POLLING = {"timeout": TIMEOUT_SECONDS, "interval": 0.5}  # each poll starts kubectl
+HOST_TOOLS = ("buildah", "mmdebstrap", "busybox", "ip", "iptables", "nsenter", "openssl", "pgrep", "unshare")
+AGENT = ("--namespace=kube-system", "--selector=app.kubernetes.io/name=pinfold")
+
+
+def allowed_cpus(text: str) -> CPUSet:
+    """The first `Cpus_allowed_list` in a process's status or a container's log."""
+    match = re.search(r"Cpus_allowed_list:\s*(\S+)", text)
+    assert match, f"no CPU list in {text!r}"
+    return CPUSet.parse(match[1])
+
+
+class Cluster:
+    """A cluster with its files in `directory`. The constructor skips the test if a prerequisite is missing."""
+
+    def __init__(self, directory: Path) -> None:
+        self.cpus = CPUSet.of(os.sched_getaffinity(0))
+        if not Path("/sys/fs/cgroup/cpuset").is_dir():
+            pytest.skip("the cluster needs a host with cgroup v1; tests/node_vm covers cgroup v2")
+        if len(self.cpus) < 2 or 0 not in self.cpus:
+            pytest.skip("the cluster needs CPU 0 and at least one more")
+        if missing := [tool for tool in HOST_TOOLS if shutil.which(tool) is None]:
+            pytest.skip(f"not installed: {', '.join(missing)}; run `make packages`")
+        programs = (packages.kubernetes(), packages.etcd(), packages.containerd(), packages.runc())
+        self.directory = directory
+        self._environment = {
+            "PATH": os.pathsep.join([*map(str, programs), os.environ["PATH"]]),
+            "TMPDIR": str(directory),
+            "HOME": str(directory),
+            "CLUSTER_DIR": str(directory),
+            "CNI_BIN": str(packages.cni()),
+            "BUILDAH_ISOLATION": "chroot",
+            "STORAGE_DRIVER": "overlay",
+        }
+        (directory / "images").mkdir()
+        images.busybox_archive(directory / "images/pause.tar", "localhost/pause:1", images.PAUSE)
+        images.busybox_archive(directory / "images/busybox.tar", "busybox:1", ["sh"])
+
+    def node(self, *arguments, stdin="", check=True, cwd=None, timeout=600) -> str:
+        """Call node.sh and return its output. With `check=False` a failure is no error, and stderr is included."""
+        command = [str(Path(__file__).with_name("node.sh")), *map(str, arguments)]
+        done = subprocess.run(
+            command,
+            input=stdin,
+            env=self._environment,
+            cwd=cwd or self.directory,
+            capture_output=True,
+            text=True,
+            timeout=timeout,
+            check=False,
+        )
+        if not check:
+            return done.stdout + done.stderr
+        assert done.returncode == 0, f"{' '.join(command[1:])}\n{done.stdout[-3000:]}{done.stderr[-3000:]}"
+        return done.stdout
+
+    def run(self, *command, **options) -> str:
+        """Run a command as root on the node."""
+        return self.node("run", *command, **options)
+
+    def kubectl(self, *arguments, **options) -> str:
+        return self.run("kubectl", *arguments, timeout=TIMEOUT_SECONDS, **options)
+
+    def apply(self, *objects) -> None:
+        self.kubectl("apply", "-f", "-", stdin=json.dumps({"apiVersion": "v1", "kind": "List", "items": objects}))
+
+    def get(self, *what):
+        return json.loads(self.kubectl("get", *what, "-o", "json"))
+
+    def wait(self, condition: str, *what) -> None:
+        self.kubectl("wait", f"--for={condition}", f"--timeout={TIMEOUT_SECONDS - 10}s", *what)
+
+    def start(self, *pods) -> None:
+        """Create pods and wait until they are ready."""
+        self.apply(*pods)
+        self.wait("condition=Ready", *(f"pod/{pod['metadata']['name']}" for pod in pods))
+
+    def resize(self, pod: str, requests, *flags, **options) -> str:
+        patch = {"spec": {"containers": [{"name": "main", "resources": {"requests": requests}}]}}
+        return self.kubectl("patch", "pod", pod, "--subresource=resize", "-p", json.dumps(patch), *flags, **options)
+
+    def first_cpus(self, pod: str, container: str = "main") -> CPUSet:
+        """The CPUs that the container printed as its first action."""
+        return allowed_cpus(wait_until(lambda: self.kubectl("logs", pod, "-c", container), f"log of {pod}", **POLLING))
+
+    def pid(self, pod: str) -> int:
+        """The process of the pod's first container, as the node sees it."""
+        container = self.get("pod", pod)["status"]["containerStatuses"][0]["containerID"].removeprefix("containerd://")
+        return int(self.run("cat", f"/run/containerd/io.containerd.runtime.v2.task/k8s.io/{container}/init.pid"))
+
+    def affinity(self, pid: int) -> CPUSet:
+        """The CPUs on which the kernel lets this process run. Fails if the process has exited."""
+        return allowed_cpus(self.run("cat", f"/proc/{pid}/status"))
+
+    def wait_for_affinity(self, pid: int, expected: CPUSet) -> None:
+        wait_for_value(lambda: str(self.affinity(pid)), str(expected), **POLLING)
+
+    def in_agent(self, *command, **options) -> str:
+        return self.kubectl("-n", "kube-system", "exec", "daemonset/pinfold", "--", *command, **options)
+
+    def wait_for_agent(self) -> None:
+        """Wait until the agent is ready and connected to the runtime."""
+
+        def doctor():
+            return self.in_agent("pinfold", "doctor", "--config", "/etc/pinfold/config.yaml", check=False)
+
+        self.kubectl("-n", "kube-system", "rollout", "status", "daemonset/pinfold")
+        wait_until(lambda: re.search(r"^ok +nri", doctor(), re.M), doctor, **POLLING)
+
+    def diagnostics(self) -> dict[str, str]:
+        """Logs by title. They are read from disk, so they are there when the API server or the kubelet is not."""
+        files = [
+            *sorted(self.directory.glob("var/log/pods/kube-system_pinfold*/*/*.log")),
+            *(self.directory / f"log/{name}.log" for name in ("kubelet", "containerd", "init")),
+        ]
+        found = {
+            str(path.relative_to(self.directory)): "\n".join(path.read_text(errors="replace").splitlines()[-60:])
+            for path in files
+            if path.exists()
+        }
+        found["pods"] = self.kubectl("get", "pods", "-A", "--request-timeout=5s", check=False)
+        found["warnings"] = self.kubectl("events", "-A", "--types=Warning", "--request-timeout=5s", check=False)[-4000:]
+        return found

@@ -1,0 +1,36 @@
+"""Runs the commands of the deployment guide, as written, in a copy of the checkout."""
+
+from __future__ import annotations
+
+import shutil
+
+from tests.e2e.cluster import EXAMPLES, NODE, TIMEOUT_SECONDS, Cluster
+from tests.e2e.images import base_archive
+from tests.systemd.cache import REPOSITORY
+from tests.systemd.document import sections
+
+SECTIONS = sections(EXAMPLES / "README.md")
+INSTALLATION = ("1. Build the image", "2. Prepare the node", "3. Deploy")
+BUILD_SECONDS = 600
+
+
+class Guide:
+    """outputs: what each command printed when it last ran."""
+
+    def __init__(self, cluster: Cluster) -> None:
+        self._cluster, self._clone = cluster, cluster.directory / "clone"
+        self.outputs: dict[str, str] = {}
+        generated = shutil.ignore_patterns(".git", ".venv*", ".*_cache", ".hypothesis", "__pycache__")
+        shutil.copytree(REPOSITORY, self._clone, symlinks=True, ignore=generated)
+        cluster.run("buildah", "pull", f"docker-archive:{base_archive()}")
+
+    def follow(self, heading: str) -> None:
+        """Run each command of a section; all must succeed."""
+        for command in "\n".join(SECTIONS[heading]).replace(" NODE ", f" {NODE} ").splitlines():
+            timeout = BUILD_SECONDS if command.startswith("buildah") else TIMEOUT_SECONDS
+            self.outputs[command] = self._cluster.run("bash", "-ec", command, cwd=self._clone, timeout=timeout)
+
+    def output(self, part: str) -> str:
+        """The output of the one command that contains `part`."""
+        (found,) = (output for command, output in self.outputs.items() if part in command)
+        return found

@@ -1,0 +1,207 @@
+#!/bin/bash
+# A one-node Kubernetes cluster for the tests; cluster.py calls this. Needs root and cgroup v1.
+#
+#   node.sh up                   start; after `down` this is a reboot: objects, images and /var/lib stay, /run is empty
+#   node.sh run COMMAND...       run on the node, where kubectl and ctr are set up
+#   node.sh stop|start PROGRAM   etcd, kube-apiserver, kube-controller-manager, kube-scheduler, kube-proxy, containerd, kubelet
+#   node.sh down                 kill everything at once
+#
+#   CLUSTER_DIR                  data, configuration (written once), log/, and images/*.tar to import
+#   PATH, CNI_BIN                where the programs and the CNI plugins are
+#   FEATURE_GATES                such as DRAConsumableCapacity=true
+#
+# The node has its own network, mounts, process ids, host name and cgroup root. So its paths are the usual ones,
+# nothing listens on the host, and killing its first process kills all others. There is no cluster DNS.
+set -euo pipefail
+: "${CLUSTER_DIR:?}" "${CNI_BIN:?}" "${FEATURE_GATES:=}"
+self=$(realpath "$0")
+dir=$(realpath -m "$CLUSTER_DIR")
+pki=$dir/pki
+node=node1 address=10.200.0.1 port=21443 services=10.96.0.0/24 pods=10.244.0.0/24
+export CLUSTER_DIR=$dir KUBECONFIG=$dir/super-admin.conf KUBECACHEDIR=$dir/cache
+
+await() { # what, command...
+    local what=$1 end=$((SECONDS + 180))
+    shift
+    until "$@" >/dev/null 2>&1; do
+        ((SECONDS < end)) || { echo "timed out: $what; see $dir/log" >&2; return 1; }
+        sleep 0.3
+    done
+    echo "${SECONDS} s: $what"
+}
+
+first_process() { # its id on the host; fails if the node is down
+    local pid
+    pid=$(pgrep -P "$(cat "$dir/unshare.pid" 2>/dev/null)" 2>/dev/null) &&
+        grep -qzxF "CLUSTER_DIR=$dir" "/proc/$pid/environ" && echo "$pid"
+}
+
+on_node() { # replaces the shell, so that a timeout kills the command
+    local pid
+    pid=$(first_process) || { echo "the node is down" >&2; return 1; }
+    exec nsenter -t "$pid" -m -n -p -u -C env -C "$PWD" "$@"
+}
+
+hierarchies() { # lines of: folder, controllers, the caller's cgroup
+    while IFS=: read -r id controllers path; do
+        [ "$id" = 0 ] || echo "/sys/fs/cgroup/${controllers#name=} $controllers $path"
+    done </proc/self/cgroup
+}
+
+configure() {
+    cat >"$dir/kubeadm.yaml" <<END
+apiVersion: kubeadm.k8s.io/v1beta4
+kind: InitConfiguration
+localAPIEndpoint: {advertiseAddress: $address, bindPort: $port}
+nodeRegistration: {name: $node, criSocket: "unix:///run/containerd/containerd.sock"}
+---
+apiVersion: kubeadm.k8s.io/v1beta4
+kind: ClusterConfiguration
+kubernetesVersion: $(kubeadm version -o short)
+certificatesDir: "$pki"
+encryptionAlgorithm: ECDSA-P256
+networking: {serviceSubnet: $services}
+END
+    kubeadm init phase certs all --config "$dir/kubeadm.yaml"
+    kubeadm init phase kubeconfig all --config "$dir/kubeadm.yaml" --kubeconfig-dir "$dir"
+    mkdir -p "$dir/cni" /var/lib/kubelet
+    cat >"$dir/cni/10-pods.conflist" <<END
+{"cniVersion": "1.0.0", "name": "pods", "plugins": [{"type": "ptp",
+ "ipam": {"type": "host-local", "subnet": "$pods", "dataDir": "/run/cni-ipam", "routes": [{"dst": "0.0.0.0/0"}]}}]}
+END
+    cat >"$dir/containerd.toml" <<END
+version = 2
+disabled_plugins = ["io.containerd.internal.v1.opt"]
+[plugins."io.containerd.grpc.v1.cri"]
+  sandbox_image = "localhost/pause:1"
+  restrict_oom_score_adj = true
+  disable_apparmor = true
+  cni = {bin_dir = "$CNI_BIN", conf_dir = "$dir/cni"}
+[plugins."io.containerd.nri.v1.nri"]
+  disable = false
+END
+    cat >/var/lib/kubelet/config.yaml <<END
+apiVersion: kubelet.config.k8s.io/v1beta1
+kind: KubeletConfiguration
+authentication: {x509: {clientCAFile: "$pki/ca.crt"}}
+cgroupDriver: cgroupfs
+failCgroupV1: false
+failSwapOn: false
+oomScoreAdj: 0
+localStorageCapacityIsolation: false
+evictionHard: {memory.available: 100Mi}
+imageGCHighThresholdPercent: 100
+resolvConf: ""
+END
+}
+
+launch() {
+    local flags gates=--feature-gates=$FEATURE_GATES
+    case $1 in
+    etcd) flags=(--data-dir "$dir/etcd" --unsafe-no-fsync --listen-peer-urls http://127.0.0.1:21380
+        --listen-client-urls http://127.0.0.1:21379 --advertise-client-urls http://127.0.0.1:21379) ;;
+    kube-apiserver) flags=("$gates" --etcd-servers http://127.0.0.1:21379 --service-cluster-ip-range "$services"
+        --bind-address "$address" --advertise-address "$address" --secure-port "$port" --allow-privileged
+        --authorization-mode "Node,RBAC" --enable-admission-plugins NodeRestriction --client-ca-file "$pki/ca.crt"
+        --tls-cert-file "$pki/apiserver.crt" --tls-private-key-file "$pki/apiserver.key"
+        --kubelet-client-certificate "$pki/apiserver-kubelet-client.crt" --kubelet-client-key "$pki/apiserver-kubelet-client.key"
+        --kubelet-preferred-address-types InternalIP --service-account-issuer https://kubernetes.default.svc
+        --service-account-key-file "$pki/sa.pub" --service-account-signing-key-file "$pki/sa.key") ;;
+    kube-controller-manager) flags=("$gates" --kubeconfig "$dir/controller-manager.conf" --leader-elect=false --secure-port 0
+        --use-service-account-credentials --root-ca-file "$pki/ca.crt" --service-account-private-key-file "$pki/sa.key"
+        --flex-volume-plugin-dir "$dir/volume-plugins" --kube-api-qps 200) ;;
+    kube-scheduler) flags=("$gates" --kubeconfig "$dir/scheduler.conf" --leader-elect=false --secure-port 0) ;;
+    kube-proxy) flags=(--kubeconfig "$KUBECONFIG" --cluster-cidr "$pods" --oom-score-adj 0 --conntrack-max-per-core 0
+        --healthz-bind-address 127.0.0.1:21256 --metrics-bind-address 127.0.0.1:21249) ;;
+    containerd) flags=(--config "$dir/containerd.toml") ;;
+    kubelet) flags=("$gates" --config /var/lib/kubelet/config.yaml --kubeconfig "$dir/kubelet.conf" --node-ip "$address"
+        --volume-plugin-dir "$dir/volume-plugins") ;;
+    *) echo "no such program: $1" >&2; return 2 ;;
+    esac
+    (
+        for procs in /sys/fs/cgroup/*/cgroup.procs; do echo 0 >"$procs"; done
+        exec setsid "$1" "${flags[@]}"
+    ) </dev/null >>"$dir/log/$1.log" 2>&1 &
+    echo $! >"/run/$1.pid"
+}
+
+case ${1:-} in
+up)
+    ! first_process >/dev/null || { echo "the node is up already" >&2; exit 1; }
+    [ -d /sys/fs/cgroup/cpuset ] || { echo "needs cgroup v1" >&2; exit 1; }
+    mkdir -p "$dir"/{log,var/lib,var/log}
+    (
+        while read -r folder _ path; do
+            own=$folder${path%/}/cluster-$$
+            mkdir "$own"
+            echo "$own" >>"$dir/cgroups"
+            [ ! -e "$own/cpuset.cpus" ] || for file in cpuset.cpus cpuset.mems; do cat "$own/../$file" >"$own/$file"; done
+            # By default the whole node has the weight of one process, and its probes fail on a busy host.
+            [ ! -e "$own/cpu.shares" ] || echo 65536 >"$own/cpu.shares"
+            echo 0 >"$own/cgroup.procs"
+        done <<<"$(hierarchies)"
+        exec setsid unshare --mount --net --pid --uts --cgroup --kill-child --mount-proc "$self" _init
+    ) </dev/null >"$dir/log/init.log" 2>&1 &
+    echo $! >"$dir/unshare.pid"
+    await namespaces "$self" run test -e /run/node-prepared
+    on_node "$self" _boot
+    ;;
+_init)
+    [ $$ = 1 ]
+    hostname "$node"
+    mount -t tmpfs -o mode=755 tmpfs /run
+    mount --bind "$dir/var/lib" /var/lib
+    mount --bind "$dir/var/log" /var/log
+    umount -R /sys
+    mount -t sysfs sysfs /sys
+    mount -t tmpfs tmpfs /sys/fs/cgroup
+    hierarchies | while read -r folder controllers _; do
+        mkdir "$folder"
+        mount -t cgroup -o "${controllers/name=/none,name=}" cgroup "$folder"
+    done
+    # The kubelet sets these for the whole machine: it gets copies. So does the boot id, which is new at each start.
+    for setting in vm/{overcommit_memory,panic_on_oom} kernel/{panic,panic_on_oops,keys/root_max{keys,bytes},random/boot_id}; do
+        cat "/proc/sys/${setting/boot_id/uuid}" >"/run/sysctl.${setting##*/}"
+        mount --bind "/run/sysctl.${setting##*/}" "/proc/sys/$setting"
+    done
+    mount --make-rshared /
+    ip link set lo up
+    ip link add eth0 up type bridge # without ports: nothing leaves the node
+    ip address add "$address/24" dev eth0
+    ip route add "$services" dev eth0
+    touch /run/node-prepared
+    while :; do sleep 3600 & wait; done # reaps orphans
+    ;;
+_boot)
+    [ -e /var/lib/kubelet/config.yaml ] || configure >"$dir/log/kubeadm.log"
+    for program in etcd containerd kube-apiserver; do launch "$program"; done
+    await containerd ctr version
+    for image in "$dir"/images/*.tar; do ctr -n k8s.io images import "$image" >/dev/null; done
+    await "API server" kubectl get --raw /readyz
+    kubectl get clusterrolebinding to-kubelet >/dev/null 2>&1 || kubectl create clusterrolebinding to-kubelet \
+        --clusterrole system:kubelet-api-admin --user kube-apiserver-kubelet-client >/dev/null
+    for program in kube-controller-manager kube-scheduler kubelet kube-proxy; do launch "$program"; done
+    await controllers kubectl get serviceaccount/default configmap/kube-root-ca.crt
+    await kubelet kubectl wait "node/$node" --for "jsonpath={.status.nodeInfo.bootID}=$(cat /run/sysctl.boot_id)"
+    await "node ready" kubectl wait "node/$node" --for condition=Ready
+    ;;
+run) shift; on_node "$@" ;;
+start | stop) on_node "$self" "_$1" "${2:?which program?}" ;;
+_start) launch "$2" ;;
+_stop)
+    pid=$(cat "/run/$2.pid")
+    if [ "$2" = kube-apiserver ]; then kill -KILL "$pid"; else kill "$pid"; fi # its graceful end takes a minute
+    await "$2 ended" test ! -e "/proc/$pid"
+    ;;
+down)
+    if pid=$(first_process); then
+        kill -KILL "$pid"
+        await "processes ended" test ! -e "/proc/$pid"
+    fi
+    [ ! -e "$dir/cgroups" ] || while read -r own; do
+        [ ! -d "$own" ] || await "cgroups removed" find "$own" -depth -type d -delete >/dev/null
+    done <"$dir/cgroups"
+    rm -f "$dir/cgroups" "$dir/unshare.pid"
+    ;;
+*) sed -n '2,14s/^# \?//p' "$self" >&2; exit 2 ;;
+esac

@@ -1,0 +1,49 @@
+"""A restart of the agent, the kubelet or containerd moves no container, and pinning continues afterwards."""
+
+from __future__ import annotations
+
+import pytest
+
+from tests.e2e.cluster import AGENT, allowed_cpus
+from tests.e2e.workloads import ONE_CPU, assert_pinned, pod
+
+pytestmark = [pytest.mark.real, pytest.mark.timeout(1200)]  # the first test builds the image
+
+
+def replace_agent(cluster):
+    cluster.kubectl("delete", "pod", *AGENT)
+
+
+def kill_agent(cluster):
+    status = cluster.get("pods", *AGENT)["items"][0]["status"]["containerStatuses"][0]
+    task = status["containerID"].removeprefix("containerd://")
+    cluster.run("ctr", "-n", "k8s.io", "tasks", "kill", "--signal=KILL", task)
+    cluster.wait(f"jsonpath={{.status.containerStatuses[0].restartCount}}={status['restartCount'] + 1}", "pod", *AGENT)
+
+
+def restart_kubelet(cluster):
+    cluster.node("stop", "kubelet")
+    cluster.node("start", "kubelet")
+
+
+def restart_containerd(cluster):
+    cluster.node("stop", "containerd")
+    cluster.node("start", "containerd")
+
+
+@pytest.mark.parametrize("restart", [replace_agent, kill_agent, restart_kubelet, restart_containerd])
+def test_containers_keep_their_cpus_and_the_next_pod_starts_pinned(cluster, neighbour, restart):
+    watch = "trap exit TERM; while sleep 0.1; do grep Cpus_allowed_list /proc/self/status; done"
+    cluster.start(pod("before", ONE_CPU, watch))
+    cpus, pid = assert_pinned(cluster.first_cpus("before")), cluster.pid("before")
+
+    restart(cluster)
+    cluster.wait_for_agent()
+
+    assert cluster.affinity(pid) == cpus
+    assert cluster.affinity(neighbour) == cluster.cpus - cpus
+    assert {allowed_cpus(line) for line in cluster.kubectl("logs", "before").splitlines()} == {cpus}
+    cluster.kubectl("delete", "pod", "before")
+    cluster.wait_for_affinity(neighbour, cluster.cpus)
+    cluster.start(pod("after", ONE_CPU))
+    assert cluster.affinity(neighbour) == cluster.cpus - assert_pinned(cluster.first_cpus("after"))

@@ -1,0 +1,26 @@
+"""Pods for the cluster tests. Every container prints its allowed CPUs before it does anything else."""
+
+from __future__ import annotations
+
+from agent.model.cpuset import CPUSet
+
+ONE_CPU = {"limits": {"cpu": "1", "memory": "64Mi"}}
+IDLE = "trap exit TERM; sleep 3600 & wait"
+RESERVED_CPU = 0  # in daemonset.yaml
+
+
+def container(name="main", resources=None, then=IDLE, **fields):
+    command = ["sh", "-c", f"grep Cpus_allowed_list /proc/self/status; {then}"]
+    return {"name": name, "image": "busybox:1", "command": command, "resources": resources or {}, **fields}
+
+
+def pod(name, resources=None, then=IDLE, **spec):
+    defaults = {"containers": [container("main", resources, then)], "dnsPolicy": "Default"}
+    return {"apiVersion": "v1", "kind": "Pod", "metadata": {"name": name}, "spec": {**defaults, **spec}}
+
+
+def assert_pinned(cpus: CPUSet) -> CPUSet:
+    """Check that `cpus` is what a container with ONE_CPU must get, and return it."""
+    assert len(cpus) == 1, f"not pinned: CPUs {cpus}"
+    assert RESERVED_CPU not in cpus, "runs on the reserved CPU"
+    return cpus

@@ -64,7 +64,7 @@ class BoundedCalls:
             if name in self._calls:
                 raise _timeout()
             if len(self._calls) >= _MOST:
-                raise TimeoutError(errno.ETIMEDOUT, f"not tried while {_MOST} others have no answer")
+                raise TimeoutError(errno.ETIMEDOUT, f"not tried while {_MOST} others are blocked")
             self._calls[name] = call
             work, self._idle = self._idle, None
         if work is None:
@@ -122,4 +122,4 @@ def _work(work: SimpleQueue[Callable[[], bool]]) -> None:
 
 def _timeout() -> TimeoutError:
     """Without a number that grows: trouble that stays the same is said once."""
-    return TimeoutError(errno.ETIMEDOUT, "no answer yet")
+    return TimeoutError(errno.ETIMEDOUT, "timed out")

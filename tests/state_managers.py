@@ -7,6 +7,7 @@ from contextlib import contextmanager
 from dataclasses import replace
 from pathlib import Path
 
+from agent.bounded_calls import BoundedCalls
 from agent.daemon.first_state import resume
 from agent.daemon.state import NodeRules, StateManager
 from agent.model.pod import Pod
@@ -32,10 +33,12 @@ def rules(of: Managers | None = None, **others: object) -> NodeRules:
 
 
 @contextmanager
-def started(directory: Path, under: NodeRules | None = None, files: FileOps | None = None) -> Iterator[StateManager]:
+def started(
+    directory: Path, under: NodeRules | None = None, files: FileOps | None = None, calls: BoundedCalls | None = None
+) -> Iterator[StateManager]:
     """A state_manager as the agent's start makes it; closed as its end, or its death, does."""
     with StateStore(directory, files) as store:
-        yield resume(store, under or rules())
+        yield resume(store, under or rules(), calls=calls)
 
 
 def reconcile(

@@ -130,7 +130,9 @@ def render(status: Mapping[str, Any], now: float | None = None, *, wide: bool = 
         yield toned("no container gets CPUs of its own", Tone.WARNING) + ": cpuManagerPolicy is none"
     elif cpus["online"] == cpus["reserved"]:
         yield toned("no container gets CPUs of its own", Tone.WARNING) + ": all CPUs are reserved"
-    if status["paused"]:
+    if status.get("released"):
+        yield toned("released", Tone.WARNING) + ": no container is pinned; grants are kept for pinfold pause --off"
+    elif status["paused"]:
         yield toned("paused", Tone.WARNING) + ": no new exclusive CPUs (pinfold pause --off)"
     for problem in status["problems"]:
         yield f"{toned('problem', Tone.WARNING)}  {visible(problem)}"

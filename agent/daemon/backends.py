@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import logging
 import time
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from contextlib import ExitStack, closing
 from dataclasses import dataclass, replace
 from pathlib import Path, PurePosixPath
@@ -84,17 +84,19 @@ class Backend:
         return self.enforcement
 
 
-def assemble(config: Config, stack: ExitStack) -> Backend:
-    """The backend that the configuration asks for. stack: closes what it holds open.
+def assemble(config: Config, stack: ExitStack, on_late_write: Callable[[], None] = lambda: None) -> Backend:
+    """Build the configured backend without writing anything.
 
-    Raises CgroupError where there are no cgroups that it needs, ConfigError, KubeletConflictError.
+    stack: closes its connections.
+    on_late_write: called from another thread when a write that had timed out completes.
+    Raises CgroupError if a required cgroup is missing, ConfigError, KubeletConflictError.
     """
     section = config.enforcement
     if found := conflicts(config):
         return Backend(observe_only(), found)
     if section.backend == "none":
-        return Backend(Enforcement(ObserveOnly(), None, section.podQuota == "strict"))
-    calls = BoundedCalls()
+        return Backend(observe_only())
+    calls = BoundedCalls(ended=on_late_write)
     hierarchy = detect(Path(section.cgroupRoot), BoundedFiles(calls, KernelFiles()))
     if section.backend == "cri":
         return _through_the_runtime(config, hierarchy, calls, stack)
@@ -114,17 +116,21 @@ def assemble(config: Config, stack: ExitStack) -> Backend:
 
         hold = RememberedSets(runtime).hold
     enforcer = CgroupEnforcer(units or hierarchy, find, time.monotonic, hold=hold)
-    strict, root = section.podQuota == "strict", section.kubeletCgroupRoot
-    rival = PolicyWatch(kubelet_directory(config)).problem
     enforcement = Enforcement(
-        enforcer, cgroups, strict, hierarchy, kubelet, root, units=units, calls=calls, rival=rival
+        enforcer=enforcer,
+        exec_cgroups=cgroups,
+        hierarchy=hierarchy,
+        kubelet=kubelet,
+        kubelet_root=section.kubeletCgroupRoot,
+        units=units,
+        conflicting_manager=PolicyWatch(kubelet_directory(config)).problem,
     )
     return Backend(enforcement, manager=manager)
 
 
 def observe_only(why: str = "") -> Enforcement:
     """A backend that reads no cgroup and writes none, whatever the configuration asks for. why: for `pinfold status`."""
-    return Enforcement(ObserveOnly(), None, not_in_force=why)
+    return Enforcement(enforcer=ObserveOnly(), observe_reason=why)
 
 
 def systemd(section: EnforcementSection, hierarchy: Hierarchy) -> Manager:
@@ -155,7 +161,7 @@ def _runtime(section: EnforcementSection, calls: BoundedCalls, stack: ExitStack)
         return None
     from agent.node.cgroups.runtime import CRIClient
 
-    own = BoundedCalls(ended=lambda: calls.ended())  # noqa: PLW0108 - which is set later
+    own = BoundedCalls(ended=calls.ended)
     return stack.enter_context(closing(CRIClient(section.runtimeEndpoint, calls=own)))
 
 
@@ -196,9 +202,14 @@ def _through_the_runtime(config: Config, hierarchy: Hierarchy, calls: BoundedCal
 
     writer = RuntimeWriter(hierarchy, runtime, units)
     enforcer = CgroupEnforcer(writer, find, time.monotonic, name="cri", hold=hold)
-    strict, root = section.podQuota == "strict", section.kubeletCgroupRoot
-    rival = PolicyWatch(kubelet_directory(config)).problem
-    enforcement = Enforcement(enforcer, None, strict, hierarchy, kubelet, root, units=units, calls=calls, rival=rival)
+    enforcement = Enforcement(
+        enforcer=enforcer,
+        hierarchy=hierarchy,
+        kubelet=kubelet,
+        kubelet_root=section.kubeletCgroupRoot,
+        units=units,
+        conflicting_manager=PolicyWatch(kubelet_directory(config)).problem,
+    )
     return Backend(enforcement, manager=manager)
 
 

@@ -6,10 +6,11 @@ import logging
 import os
 import time
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
-from typing import Any
+from typing import Any, Protocol
 
+from agent.daemon.desired import Desired
 from agent.daemon.enforcement import Enforcement
 from agent.daemon.state import StateManager
 from agent.errors import AgentError, BadInputError
@@ -18,15 +19,16 @@ from agent.formats.manifests import decode_manifests
 from agent.formats.pod_names import full_names, similar_pod
 from agent.formats.status import encode_status, encode_steps
 from agent.log import say
-from agent.model.cpuset import CPUSet, NodeMask, node_mask
+from agent.model.cpuset import CPUSet
 from agent.model.pod import ContainerKind, Pod
 from agent.model.state import PodRecord
 from agent.node.machine.processes import Process
-from agent.node.state.mode import Mode, ModeFile
+from agent.node.state.mode import Mode
+from agent.node.state.store import StateWriteError
 from agent.policy.cgroups.intents import has_slice
 from agent.policy.cgroups.names import ContainerCgroup, QOSCgroup
 from agent.policy.cgroups.pins import Pin
-from agent.policy.memorymanager.hugepages import FreeHugepages, asks_for_hugepages
+from agent.policy.memorymanager.hugepages import asks_for_hugepages
 from agent.serve.control import ControlRequestError
 from agent.serve.control_client import FINISHED, PREPARE, ExecFinished, ExecGrant, ExecRequest
 from agent.serve.health import HealthChecks
@@ -40,21 +42,22 @@ class UnknownPodError(BadInputError):
     hint = "see `pinfold status` for the pods that are here and those that were refused"
 
 
+class Reconcile(Protocol):
+    """Runs one iteration of the loop."""
+
+    def __call__(self, *, resync: bool = False) -> None: ...
+
+
 @dataclass(slots=True)
 class ControlMethods:
-    """problems: of the sources, one sentence each. reconcile: one turn of the loop. reload: reads the configuration again.
-
-    hugepages: how many are really free at this moment; None if `node.freeHugepages` ignores them.
-    """
+    """The handlers of control requests."""
 
     state_manager: StateManager
+    desired: Desired
     enforcement: Enforcement
     health_checks: HealthChecks
-    problems: Callable[[], Sequence[str]]
-    reconcile: Callable[[], None]
-    reload: Callable[[], None]
-    mode: ModeFile
-    hugepages: Callable[[], FreeHugepages | None] = lambda: None
+    problems: Callable[[], Sequence[str]]  # those that do not affect readiness, one sentence each
+    reconcile: Reconcile
     page: str = ""  # the address of the status page, "" for none
     started_seconds: float = field(default_factory=time.time)
 
@@ -66,7 +69,7 @@ class ControlMethods:
             case "explain":
                 return {"pods": [{"text": each.text, "json": each.encoded} for each in self._explain(params)]}
             case "reload":
-                self.reload()
+                self._reload()
                 return {}
             case "repair":
                 return self._repair(
@@ -78,7 +81,7 @@ class ControlMethods:
             case "release":
                 return self._release(apply=_flag(method, params, "apply", absent=False))
             case "look":
-                self.reconcile()
+                self.reconcile(resync=True)
                 return {}
             case _ if method == PREPARE:
                 return self._prepare(ExecRequest.decode(params)).encode()
@@ -96,41 +99,43 @@ class ControlMethods:
             self.state_manager.refused,
             [*problems, *self.problems()],
             ready=self.health_checks.is_ready(),
-            paused=self.mode.mode is not Mode.RUNNING,
+            paused=self.state_manager.mode is not Mode.RUNNING,
+            released=self.state_manager.mode is Mode.RELEASED,
             misaligned=self.state_manager.misaligned,
         )
         return {**status, "agent": agent}
 
+    def _reload(self) -> None:
+        self.desired.reload()
+        self.reconcile()
+        if self.desired.rules_pending:
+            raise self.desired.pending_error()
+
     # --- pause and release ---
 
     def _pause(self, *, on: bool) -> None:
-        """Pause or resume. A released node stays released until it resumes: that puts the grants in force again."""
-        if not on or self.mode.mode is Mode.RUNNING:
-            self.mode.set(Mode.PAUSED if on else Mode.RUNNING)
-        if not on:
-            self.enforcement.widened = None
-            self.state_manager.try_again()
-        say(_log, logging.WARNING, "paused" if on else "resumed")
-        self.reconcile()
+        if on:
+            self.desired.pause()
+        else:
+            self.desired.resume()
+        self._apply_mode("paused" if on else "resumed")
+
+    def _apply_mode(self, event: str, **facts: object) -> None:
+        """Try to apply the desired mode now. Raises ChangePendingError if the loop has to retry."""
+        self.reconcile(resync=True)
+        say(_log, logging.WARNING, event, **facts, pending=self.desired.mode_pending or None)
+        if self.desired.mode_pending:
+            raise self.desired.pending_error()
 
     def _release(self, *, apply: bool) -> Mapping[str, Any]:
-        """What would be written, or was: nothing is written before it is durable that it is meant."""
-        before = self.enforcement.widened
-        self.enforcement.widened = all_cpus_and_nodes(self.state_manager)
-        try:
-            pins = self.enforcement.lacking(self.state_manager.state, self.state_manager.managers.machine)
-            if apply:
-                self.mode.set(Mode.RELEASED)
-        except AgentError:
-            self.enforcement.widened = before
-            raise
+        """Return the cgroup writes of a release. With `apply`, they are made once the mode is saved."""
+        pins = self.enforcement.plan(replace(self.state_manager.snapshot.target, released=True))
         changes = [encode_pin(pin, self.state_manager.state.pods) for pin in pins]
         if not apply:
-            self.enforcement.widened = before
             return {"applied": False, "changes": changes, "failed": {}}
-        say(_log, logging.WARNING, "released: every container may use every CPU", writes=len(pins))
-        failed = self.enforcement.apply(self.state_manager.state, self.state_manager.managers.machine).faults
-        self.reconcile()
+        self.desired.release()
+        self._apply_mode("released: every container may use every CPU", writes=len(pins))
+        failed = self.enforcement.apply(self.state_manager.snapshot.target).faults
         shown = {str(key): str(error) for key, error in failed.items()}
         return {"applied": True, "changes": changes, "failed": shown}
 
@@ -141,10 +146,19 @@ class ControlMethods:
             return {"directory": str(own), "steps": None}
         if not apply:
             return {"directory": str(own), "steps": encode_steps(self.state_manager.plan_repair())}
-        plan = self.state_manager.apply_repair()
-        for step in plan.steps:
-            say(_log, logging.WARNING, "repair applied", rule=step.rule, what=step.text)
-        self.reconcile()
+        if self.desired.rules_pending:  # a repair under outdated rules could hand out an offline or reserved CPU
+            raise AgentError(
+                f"cannot repair before this is applied: {self.desired.pending}",
+                hint="fix the problems that `pinfold status` lists, then repeat the command",
+            )
+        try:
+            plan = self.state_manager.apply_repair()
+        except StateWriteError as error:
+            hint = (
+                "fix the error above, then repeat the command if `pinfold checkpoint repair --plan` still lists steps"
+            )
+            raise AgentError(str(error), hint=hint) from error
+        self.reconcile(resync=True)
         return {"directory": str(own), "steps": encode_steps(plan)}
 
     # --- explain ---
@@ -162,7 +176,11 @@ class ControlMethods:
         found = decode_manifests(text, str(params.get("file", "manifest")), pod_level_resources=gate)
         if found.problems:
             raise found.problems[0]
-        hugepages = self.hugepages() if any(asks_for_hugepages(each.pod) for each in found.pods) else None
+        hugepages = (
+            state_manager.rules.options.free_hugepages()
+            if any(asks_for_hugepages(each.pod) for each in found.pods)
+            else None
+        )
         return list(
             explain_each(
                 state_manager.managers,
@@ -170,7 +188,7 @@ class ControlMethods:
                 state_manager.state,
                 found.pods,
                 hugepages,
-                is_paused=self.mode.mode is not Mode.RUNNING,
+                is_paused=self.state_manager.mode is not Mode.RUNNING,
             )
         )
 
@@ -199,7 +217,7 @@ class ControlMethods:
         self.state_manager.started(pod.uid, container)
         state = self.state_manager.state
         wanted, groups = self.enforcement.prepare(
-            state, self.state_manager.managers.machine, ContainerCgroup(pod.uid, container), process
+            self.state_manager.snapshot.target, ContainerCgroup(pod.uid, container), process
         )
         say(_log, logging.INFO, "exec", pod=pod.namespaced_name, container=container, cpus=wanted.cpus)
         return ExecGrant(
@@ -231,12 +249,6 @@ class ControlMethods:
         say(_log, logging.INFO, "exec finished", pod=name, container=ended.container, how=how)
         if self.enforcement.exec_cgroups is not None:
             self.enforcement.exec_cgroups.remove(ContainerCgroup(ended.uid, ended.container))
-
-
-def all_cpus_and_nodes(state_manager: StateManager) -> tuple[CPUSet, NodeMask]:
-    """The CPUs and memory nodes of the machine, as a release gives them to every container."""
-    machine = state_manager.managers.machine
-    return machine.topology.all, node_mask(machine.numa_memory)
 
 
 def _flag(method: str, params: Mapping[str, Any], name: str, *, absent: bool | None = None) -> bool:

@@ -13,7 +13,7 @@ from functools import partial
 
 from agent.bounded_calls import BoundedCalls
 from agent.daemon.enforcement import Enforced
-from agent.daemon.first_state import APPLY, tell_steps, waiting_text
+from agent.daemon.first_state import APPLY, log_steps, waiting_text
 from agent.daemon.problems import Problems
 from agent.daemon.state import StateManager
 from agent.errors import AgentError
@@ -66,27 +66,27 @@ class EventRecorder:
         if self._state_manager.state is not before:
             self._counters.observe("pinfold_decision_duration_seconds", seconds)
         self._time_admissions(decisions, seconds)
-        self.decided(decisions)
+        self.log_decisions(decisions)
         self._record(before, decisions)
         self._announce_marks()
 
-    def decided(self, decisions: Iterable[Decision]) -> None:
+    def log_decisions(self, decisions: Iterable[Decision]) -> None:
         """Count decisions, and log each."""
         for decision in decisions:
             count_decision(self._counters, decision, self._state_manager.managers, self._state_manager.state.grants)
             self._resizes.count(decision, time.monotonic())
             self._log_decision(decision)
 
-    def repair(self) -> None:
+    def record_repair(self) -> None:
         """Steps that were made by themselves, and those that an operator must confirm."""
-        tell_steps(self._state_manager.take_made())
+        log_steps(self._state_manager.take_repaired())
         waiting = waiting_text(self._state_manager.repair)
         if waiting:
             self._problems.report("repair", AgentError(waiting, hint=APPLY))
         else:
             self._problems.clear("repair")
 
-    def drifted(self, done: Enforced) -> tuple[str, ...]:
+    def record_drift(self, done: Enforced) -> tuple[str, ...]:
         """What others had changed and was put right: logged and counted, and as a line each for the page."""
         lines = []
         for drift in done.drift:
@@ -99,7 +99,7 @@ class EventRecorder:
             lines.append(f"{when} {drift.key}: {drift.setting} had been changed by {drift.writer}")
         return tuple(lines)
 
-    def enforced(self, done: Enforced, narrow: AgentError | None, not_kept: Iterable[str]) -> None:
+    def record_enforcement(self, done: Enforced, narrow: AgentError | None, not_kept: Iterable[str]) -> None:
         """Whether the cgroups are as they should be.
 
         narrow: why containers cannot get all CPUs of the machine. not_kept: what is in force and may be undone by others; the

@@ -15,6 +15,7 @@ from dataclasses import replace
 from datetime import UTC, datetime
 from pathlib import Path
 
+from agent.bounded_calls import BoundedCalls
 from agent.daemon.enforcement import Enforcement
 from agent.daemon.state import NodeRules, StateManager
 from agent.log import say
@@ -29,22 +30,28 @@ _EPOCH = re.compile(rb'"epoch":"([0-9a-f]{12}-[0-9a-f]{16})"')
 APPLY = "see `pinfold checkpoint repair --plan`, then run `pinfold checkpoint repair --apply`"
 
 
-def resume(store: StateStore, rules: NodeRules, wrote: Callable[[float], None] = lambda seconds: None) -> StateManager:
+def resume(
+    store: StateStore,
+    rules: NodeRules,
+    observe_write: Callable[[float], None] = lambda seconds: None,
+    calls: BoundedCalls | None = None,
+) -> StateManager:
     """Go on from the stored state. A fallback begins a new epoch, so that no reader runs backwards.
 
-    wrote: takes the seconds of every write. Raises StateReadError if permission is lacking.
+    observe_write, calls: see `StateManager`.
+    Raises StateReadError if permission is lacking.
     """
     try:
         loaded = store.load(datetime.now(UTC))
     except NewerStateFileError as newer:
         say(_log, logging.ERROR, "observe only: nothing is decided or written", why=newer, hint=newer.hint)
         state = newer.state if newer.state is not None else State(_new_epoch(None))
-        return StateManager(store, rules, state, wrote, frozen=newer)
+        return StateManager(store, rules, state, observe_write, frozen=newer, calls=calls)
     for aside in loaded.set_aside:
         say(_log, logging.ERROR, "state file set aside", file=aside.path, kept_as=aside.kept_as, why=aside.why)
     if loaded.state is not None and loaded.origin is LoadedFrom.CURRENT:
-        return StateManager(store, rules, loaded.state, wrote, stored=True)
-    return StateManager(store, rules, _fallback(loaded, store.path), wrote)
+        return StateManager(store, rules, loaded.state, observe_write, stored=True, calls=calls)
+    return StateManager(store, rules, _fallback(loaded, store.path), observe_write, calls=calls)
 
 
 def _fallback(loaded: LoadedState, path: Path) -> State:
@@ -75,7 +82,7 @@ def _new_epoch(previous: Epoch | None) -> Epoch:
     return Epoch.after(previous, now_millis=time.time_ns() // 1_000_000, nonce=secrets.token_hex(8))
 
 
-def tell_steps(steps: Iterable[RepairStep]) -> None:
+def log_steps(steps: Iterable[RepairStep]) -> None:
     """A log line for every step that was made by itself."""
     for step in steps:
         say(_log, logging.WARNING, "repaired", rule=step.rule, what=step.text)

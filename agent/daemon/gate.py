@@ -13,13 +13,13 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from concurrent.futures import CancelledError
 from pathlib import Path
 
-from agent.daemon.enforcement import Enforcement
 from agent.daemon.starts import StartOutcome, StartRequest, own_settings
-from agent.daemon.state import StateManager
+from agent.daemon.state import Snapshot
 from agent.formats.nri import ContainerEvent, Event, NRIContainer, NRIError, Runtime
 from agent.log import say
 from agent.model.pod import QOSClass
 from agent.node.nri import NRIClient
+from agent.node.state.mode import Mode
 from agent.policy.cgroups.names import ContainerCgroup
 from agent.policy.cgroups.settings import Settings
 from agent.policy.grants import holds
@@ -57,23 +57,21 @@ class StartGate:
         self,
         path: Path,
         wait_seconds: float,
-        state_manager: StateManager,
-        enforcement: Enforcement,
+        snapshot: Callable[[], Snapshot],
         counters: Counters,
         submit: Callable[[StartRequest], None],
         wake: Callable[[], None],
         *,
         in_creation: bool = False,
     ) -> None:
-        self._state_manager = state_manager
-        self._enforcement = enforcement
+        self._snapshot = snapshot
         self._counters = counters
         self._submit = submit
         self._wake = wake
         self._longest_wait = self._wait = wait_seconds
         self._in_creation = in_creation
         self._last: StartRequest | None = None
-        self._said: set[str] = set()  # why there was no connection, since the last one
+        self._logged: set[str] = set()  # why there was no connection, since the last one
         self._client = NRIClient(path, self)
         self.instances: Mapping[str, ContainerCgroup] = {}
         """The runtime's containers, by their id."""
@@ -93,7 +91,7 @@ class StartGate:
     def connected(self, runtime: Runtime) -> Collection[Event]:
         self._wait = min(self._longest_wait, runtime.request_seconds / 2)
         self.problem = ""
-        self._said.clear()
+        self._logged.clear()
         say(_log, logging.INFO, "NRI is connected", runtime=runtime, wait_seconds=f"{self._wait:g}")
         always = (Event.RUN_POD_SANDBOX, Event.STOP_CONTAINER, Event.STOP_POD_SANDBOX, Event.REMOVE_POD_SANDBOX)
         if self._in_creation:
@@ -108,8 +106,8 @@ class StartGate:
 
     def disconnected(self, error: NRIError) -> None:
         self.problem = f"NRI: {error}; containers start before their CPUs are in force"
-        if str(error) not in self._said:
-            self._said.add(str(error))
+        if str(error) not in self._logged:
+            self._logged.add(str(error))
             say(_log, logging.WARNING, "NRI is not connected", error=error, hint=error.hint)
 
     def handle(self, event: ContainerEvent) -> Settings | None:
@@ -117,7 +115,7 @@ class StartGate:
         match event.event:
             case Event.RUN_POD_SANDBOX:
                 # a source that polls tells of the pod now, and its containers need not wait for that
-                if event.qos is QOSClass.GUARANTEED and event.pod_uid not in self._state_manager.state.pods:
+                if event.qos is QOSClass.GUARANTEED and event.pod_uid not in self._snapshot().state.pods:
                     self._wake()
             case Event.START_CONTAINER if container is not None:
                 self.instances = {**self.instances, container.id: _key(container)}
@@ -125,33 +123,30 @@ class StartGate:
             case Event.CREATE_CONTAINER if container is not None:
                 return self._create(container)
             case Event.UPDATE_CONTAINER if container is not None:
-                return self._in_force(container)
+                return own_settings(self._snapshot(), _key(container))
             case Event.STOP_CONTAINER | Event.STOP_POD_SANDBOX | Event.REMOVE_POD_SANDBOX:
                 if container is not None:
                     self.instances = {key: each for key, each in self.instances.items() if key != container.id}
-                if holds(self._state_manager.state.grants, event.pod_uid):
+                if holds(self._snapshot().state.grants, event.pod_uid):
                     self._wake()
         return None
 
     def _create(self, container: NRIContainer) -> Settings | None:
+        snapshot = self._snapshot()
         if self._in_creation:
             self._start(container, pin=False)
-        elif may_hold(container, self._state_manager.managers) and not self._is_decided(container):
+        elif may_hold(container, snapshot.rules.managers) and not _is_decided(snapshot, container):
             self._wait_for_loop(container, pin=False)
-        return self._in_force(container)
-
-    def _in_force(self, container: NRIContainer) -> Settings | None:
-        released = self._enforcement.widened is not None
-        return None if released else own_settings(self._state_manager, _key(container))
+        return own_settings(self._snapshot(), _key(container))
 
     def _start(self, container: NRIContainer, *, pin: bool = True) -> None:
         """Hold the container back while that is of use, and count how it starts."""
         began = time.monotonic()
         outcome = StartOutcome.SHARED
-        released = self._enforcement.widened is not None
-        if may_hold(container, self._state_manager.managers) and not released:
-            own = own_settings(self._state_manager, _key(container)) is not None
-            if not self._is_decided(container) or (own and pin):
+        snapshot = self._snapshot()
+        if may_hold(container, snapshot.rules.managers) and snapshot.mode is not Mode.RELEASED:
+            own = own_settings(snapshot, _key(container)) is not None
+            if not _is_decided(snapshot, container) or (own and pin):
                 outcome = self._wait_for_loop(container, pin=pin)
                 self._counters.observe("pinfold_start_wait_seconds", time.monotonic() - began)
             elif own:
@@ -169,22 +164,23 @@ class StartGate:
                 why=why,
             )
 
-    def _is_decided(self, container: NRIContainer) -> bool:
-        """Whether it is known what the container has of its own."""
-        record = self._state_manager.state.pods.get(container.pod_uid)
-        return record is not None and not is_awaiting(record.unplaced)
-
     def _wait_for_loop(self, container: NRIContainer, *, pin: bool) -> StartOutcome:
         last = self._last
-        if last is not None and not last.pod_unknown and not last.answer.done():
+        if last is not None and not last.pod_unknown and not last.response.done():
             return StartOutcome.LATE  # one container has waited for a loop that is busy: the next ones would in vain
         request = StartRequest(_key(container), container.pod, time.monotonic() + self._wait, pin)
         self._last = request
         self._submit(request)
         try:
-            return request.answer.result(self._wait)
+            return request.response.result(self._wait)
         except (TimeoutError, CancelledError):
             return StartOutcome.UNKNOWN if request.pod_unknown else StartOutcome.LATE
+
+
+def _is_decided(snapshot: Snapshot, container: NRIContainer) -> bool:
+    """Return whether the container's grant, or the lack of one, is known."""
+    record = snapshot.state.pods.get(container.pod_uid)
+    return record is not None and not is_awaiting(record.unplaced)
 
 
 def _key(container: NRIContainer) -> ContainerCgroup:

@@ -17,9 +17,10 @@ from agent.bounded_calls import BoundedCalls
 from agent.config.schema import Config
 from agent.daemon.backends import assemble, kubelet_policy, systemd
 from agent.daemon.control import encode_pin
+from agent.daemon.enforcement import Target
 from agent.daemon.rules import read_machine
 from agent.errors import AgentError
-from agent.model.cpuset import CPUSet, node_mask
+from agent.model.cpuset import CPUSet
 from agent.model.state import State
 from agent.node.cgroups.enforcer import Groups
 from agent.node.cgroups.errors import CgroupGoneError
@@ -77,9 +78,9 @@ def release_cgroups(config: Config, state: State, *, apply: bool) -> Mapping[str
         enforcement.list_instances(containers)
         memory = {uid: {**entries, "": ()} for uid, entries in state.grants.memory.entries.items()}
         everything = replace(state, grants=replace(state.grants, memory=replace(state.grants.memory, entries=memory)))
-        enforcement.widened = machine.topology.all, node_mask(machine.numa_memory)
-        changes = [encode_pin(pin, state.pods) for pin in enforcement.lacking(everything, machine)]
-        failed = enforcement.apply(everything, machine).faults if apply else {}
+        target = Target(everything, machine, released=True)
+        changes = [encode_pin(pin, state.pods) for pin in enforcement.plan(target)]
+        failed = enforcement.apply(target).faults if apply else {}
         if apply and enforcement.units is not None:
             enforcement.units.forget(machine.topology.all)
         if apply and config.enforcement.runtimeEndpoint:

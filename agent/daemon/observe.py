@@ -19,9 +19,9 @@ from agent.model.pod import Pod
 from agent.model.podresources import NO_DEVICES, NodeDevices, PassedDevices
 from agent.model.state import PodProblem, ResizeState, State
 from agent.node.cgroups.kubepods import Instances
-from agent.node.state.mode import Mode, ModeFile
+from agent.node.state.mode import Mode
 from agent.policy.cgroups.names import ContainerCgroup
-from agent.policy.memorymanager.hugepages import FreeHugepages, asks_for_hugepages
+from agent.policy.memorymanager.hugepages import asks_for_hugepages
 from agent.policy.reconcile.beside_kubelet import admitted_by_kubelet
 from agent.policy.reconcile.desired import MissingPods, ending
 from agent.policy.reconcile.devices import is_awaiting
@@ -185,39 +185,36 @@ _NO_MANIFESTS = Listing()  # where that source is not configured
 
 
 class Observer:
-    """Called by the daemon's loop; `health` by any thread, and `awaited` is set by any.
+    """Builds observations. Only the loop calls it, except for `health`.
 
-    manifests: None where that source is not configured. hugepages: how many are really free at this moment; asked only while a
-    pod that wants some waits for admission. unix_clock: seconds since 1970. calls: read the manifests, whose disk may hang.
+    calls: bounds the wait for the manifests, whose disk may hang.
+    started: returns the containers that the runtime has reported.
+    refuse_growth: see `Inputs`.
     """
 
     def __init__(
         self,
         state_manager: StateManager,
         enforcement: Enforcement,
-        manifests: ManifestDirectory | None,
         sources: PodSources,
         devices: DeviceWatch,
-        mode: ModeFile,
         health_checks: HealthChecks,
-        hugepages: Callable[[], FreeHugepages | None],
         unix_clock: Callable[[], float],
         calls: BoundedCalls,
+        *,
+        started: Callable[[], Instances] = dict,
+        refuse_growth: Callable[[Sequence[tuple[Pod, Pod]]], Mapping[str, str]] | None = None,
     ) -> None:
         self._state_manager = state_manager
         self._enforcement = enforcement
-        self.manifests = manifests
+        self.manifests: ManifestDirectory | None = None
         self._sources = sources
         self._devices = devices
-        self._mode = mode
         self._health_checks = health_checks
-        self.hugepages = hugepages
         self._unix_clock = unix_clock
         self._calls = calls
-        self.started: Callable[[], Instances] = dict  # the containers that the runtime has told of
-        # which of the pods that shall grow their queues have no room for, and why, by "namespace/name"
-        self.refuse_growth: Callable[[Sequence[tuple[Pod, Pod]]], Mapping[str, str]] = lambda _: {}
-        self.awaited = False  # whether a source has news that `observe` has not read
+        self._started = started
+        self._refuse_growth = refuse_growth
         self._listing = Listing()
         self._refused_edits: tuple[str, ...] = ()  # of manifests whose pods run on as they were
         self._manifests_read: float | None = None
@@ -229,8 +226,13 @@ class Observer:
 
     def listing(self) -> Listing:
         """The manifests as they are now; the same listing where nothing has changed."""
-        if self.manifests is None:
+        rules = self._state_manager.rules
+        if rules.options.manifests is None:
+            self.manifests = None
             return _NO_MANIFESTS
+        if self.manifests is None or self.manifests.path != rules.options.manifests:
+            self.manifests = ManifestDirectory(rules.options.manifests)
+        self.manifests.pod_level_resources = rules.managers.gates.pod_level_resources
         if (
             self.manifests.on_device
         ):  # its names are in the kernel's memory, and a thread more would wake up every second
@@ -241,9 +243,13 @@ class Observer:
             problem = f"{self.manifests.path}: {error.strerror}; pods known from there are kept"
             return Listing(self._listing.pods, (problem,), readable=False)
 
+    def invalidate(self) -> None:
+        """Record that an input has changed since the last observation."""
+        self._quiet = None
+
     def nothing_new(self, listing: Listing) -> bool:
         """Whether a turn would find what the last one found. An idle agent stops here, however many pods it holds."""
-        if self._quiet is None or self.awaited or self._state_manager.restless:
+        if self._quiet is None or self._state_manager.needs_reconcile:
             return False
         if self._quiet[0] is not listing or self._quiet[1] is not self._state_manager.state:
             return False
@@ -260,10 +266,9 @@ class Observer:
         self._listing = listing
         if listing.readable:
             self._manifests_read = time.monotonic()
-        self.awaited = False
         beside = self._sources.poll()
-        self._enforcement.list_instances({**self.started(), **beside.instances})
-        manager, is_paused = self._state_manager, self._mode.mode is not Mode.RUNNING
+        self._enforcement.list_instances({**self._started(), **beside.instances})
+        manager, is_paused = self._state_manager, self._state_manager.mode is not Mode.RUNNING
         pods, self._refused_edits = keep_running(
             manager.managers, manager.node, manager.state, listing.pods, is_paused=is_paused
         )
@@ -281,12 +286,12 @@ class Observer:
             self._alive(beside, wanted),
             fresh,
             self._unix_clock(),
-            self.hugepages() if any(map(asks_for_hugepages, new)) else None,
+            manager.rules.options.free_hugepages() if any(map(asks_for_hugepages, new)) else None,
             sources=beside.names if self.manifests is None else beside.names | {"manifests"},
             cgroups_seen=self._enforcement.hierarchy is not None,
             paused=is_paused,
             devices=self._devices.seen(),
-            over_queue=self.refuse_growth(self._resizes(wanted)),
+            over_queue=self._refuse_growth(self._resizes(wanted)) if self._refuse_growth is not None else {},
         )
 
     def _resizes(self, wanted: Sequence[DesiredPod]) -> Sequence[tuple[Pod, Pod]]:

@@ -33,13 +33,15 @@ if TYPE_CHECKING:
     from agent.kube.sources.source import Feed
 
 
-def prepare(config: Config, loop: EventLoop, stack: ExitStack) -> tuple[Sequence[Feed], Backend]:
+def prepare(
+    config: Config, loop: EventLoop, stack: ExitStack, on_late_write: Callable[[], None]
+) -> tuple[Sequence[Feed], Backend]:
     """Make the pod sources (the one that knows best first) and the backend, and do every other check.
 
     loop: for the sources. stack: closes what they hold open.
     Raises the first error that `config_errors` would give.
     """
-    feeds, backend = pod_sources(config, loop), assemble(config, stack)
+    feeds, backend = pod_sources(config, loop), assemble(config, stack, on_late_write)
     for check in _checks(config):
         check()
     return feeds, backend

@@ -6,6 +6,8 @@ Called by the daemon's loop alone.
 from __future__ import annotations
 
 import logging
+from collections.abc import Iterator
+from contextlib import contextmanager
 
 from agent.daemon.state import StateManager
 from agent.errors import AgentError
@@ -29,8 +31,10 @@ class Problems:
         self._health_checks = health_checks
         self._counters = counters
         self._service = service
-        self._unsaved: StateWriteError | None = None
-        self._said: dict[str, str] = {}  # what was last logged about each subject
+        self._write_error: StateWriteError | None = None
+        self._status = ""
+        self._started = False
+        self._logged: dict[str, str] = {}  # what was last logged about each subject
 
     def report(self, subject: str, error: AgentError, text: str | None = None, *, kind: str = "") -> None:
         """The agent is not ready because of `subject`. text: said instead of the error's own. kind: trouble of one kind is logged
@@ -39,35 +43,65 @@ class Problems:
         shown = text or str(error)
         reason = f"{shown} ({error.hint})" if error.hint else shown
         self._health_checks.set(subject, Check(False, reason))
-        if self._said.get(subject) != (kind or reason):
+        if self._logged.get(subject) != (kind or reason):
             say(_log, logging.ERROR, f"{subject} failed", error=shown, hint=error.hint)
-            self._said[subject] = kind or reason
-            self._service.status(self.summary())
+            self._logged[subject] = kind or reason
+            self.update_status()
 
     def clear(self, subject: str) -> None:
         """Nothing is wrong with `subject`, or nothing any more."""
         self._health_checks.set(subject, Check(True))
-        if self._said.pop(subject, None) is not None:
+        if self._logged.pop(subject, None) is not None:
             say(_log, logging.INFO, f"{subject} recovered")
-            self._service.status(self.summary())
+            self.update_status()
 
     def warn(self, subject: str, problem: str, event: str) -> None:
         """Something that the agent is ready in spite of; "" where it is no more."""
-        if problem and self._said.get(subject) != problem:
+        if problem and self._logged.get(subject) != problem:
             say(_log, logging.WARNING, event, problem=problem)
-        self._said[subject] = problem
+        self._logged[subject] = problem
 
-    def unsaved(self, error: StateWriteError) -> None:
-        """A state could not be made durable, and so never was."""
-        if error is not self._unsaved:  # one that hangs is reported again and again
-            self._unsaved = error
+    def pending(self, changes: str) -> None:
+        """Fail readiness while desired changes are not applied; `changes` is empty once they are."""
+        reason = f"not applied yet: {changes} (the agent retries automatically and admits no pod meanwhile)"
+        self._health_checks.set("pending", Check(False, reason) if changes else Check(True))
+
+    def started(self) -> None:
+        """Notify the service manager that start-up is complete."""
+        self._started = True
+        self._service.ready(self.summary())
+
+    @contextmanager
+    def reloading(self) -> Iterator[None]:
+        """Notify the service manager of the start and the end of a reload."""
+        if not self._started:  # the end of a reload would signal readiness before the sockets listen
+            yield
+            return
+        self._service.reloading()
+        try:
+            yield
+        finally:
+            self._service.ready(self.summary())
+
+    def update_status(self) -> None:
+        """Send the summary to the service manager if it has changed."""
+        if (status := self.summary()) != self._status:
+            self._status = status
+            self._service.status(status)
+
+    def write_failed(self, error: StateWriteError) -> None:
+        """Report a failed write, unless the disk is only slow so far."""
+        if self._state_manager.is_writing:
+            return
+        if error is not self._write_error:  # one that hangs is reported again and again
+            self._write_error = error
             self._counters.add("pinfold_state_write_failures_total")
         self.report("state", error)
 
-    def defect(self, error: Exception) -> None:
+    def internal_error(self, error: Exception) -> None:
         """Report an error that no code foresaw; called where it is handled."""
         text = f"{type(error).__name__}: {error}"
-        if text not in self._said.get("decision", ""):
+        if text not in self._logged.get("decision", ""):
             _log.exception("a decision failed")
         hint = "what is held stays held; please report this with the output of `pinfold gather`"
         self.report("decision", AgentError(f"internal error: {text}", hint=hint))

@@ -1,25 +1,28 @@
-"""Tells the servers what the node holds: PodResources' answers and the view of it, each made once per change."""
+"""Publishes the node to servers and report targets. Each response, view and report is built once per change."""
 
 from __future__ import annotations
 
 import time
 from collections import deque
 from collections.abc import Callable, Sequence
+from contextlib import suppress
+from dataclasses import replace
 from typing import TYPE_CHECKING
 
-from agent.bounded_calls import BoundedCalls
+from agent.bounded_calls import BoundedCalls, Call
 from agent.daemon.problems import Problems
 from agent.daemon.report import Reporter
 from agent.daemon.state import StateManager
 from agent.formats.kubelet_files.handover import NEWEST, export
 from agent.formats.podresources import Answers, AnswersEncoder
 from agent.model.cpuset import CPUSet
-from agent.model.occupancy import Pinning
+from agent.model.occupancy import BoundPod, Pinning
 from agent.model.podresources import PassedDevices
 from agent.model.state import State
 from agent.node.state.kubelet_files import KubeletFiles
+from agent.node.state.mode import Mode
+from agent.node.state.report_epoch import ReportEpoch
 from agent.policy.managers import Managers
-from agent.policy.memorymanager.hugepages import FreeHugepages
 from agent.policy.podresources import Shape, podresources_view
 from agent.serve.health import Check, HealthChecks
 from agent.serve.node_view import NodeSnapshots, NodeView
@@ -32,10 +35,12 @@ _NO_DEVICES = PassedDevices()
 
 
 class Publisher:
-    """Called by the daemon's loop alone. serve: takes the answers of a change, after the first `answers`.
+    """Publishes the applied state. Only the loop calls it.
 
-    upstream: whose devices are passed through; asked soon when other pods are here than before. reporter: of occupancy.
-    observes: whether a kubelet pins here and the agent only watches. hugepages: what is really free, where that can refuse a pod.
+    serve: receives the PodResources responses after every change.
+    upstream: the server whose devices are passed through; it is polled when the set of pods changes.
+    observes: the kubelet pins on this node, and the agent only observes.
+    unix_clock: seconds since 1970, for the epoch of reports.
     """
 
     def __init__(
@@ -49,7 +54,7 @@ class Publisher:
         upstream: Upstream | None = None,
         reporter: Reporter | None = None,
         observes: bool = False,
-        hugepages: Callable[[], FreeHugepages | None] = lambda: None,
+        unix_clock: Callable[[], float] = time.time,
     ) -> None:
         self._state_manager = state_manager
         self._health_checks = health_checks
@@ -59,57 +64,76 @@ class Publisher:
         self._upstream = upstream
         self._reporter = reporter
         self._observes = observes
-        self._hugepages = hugepages
+        self._epoch = ReportEpoch(state_manager.directory, state_manager.files, state_manager.state.epoch, unix_clock())
+        self._calls = state_manager.calls or BoundedCalls()
+        self._generation = 0
+        self._stamped: tuple[NodeView, tuple[BoundPod, ...]] | None = None  # the inputs of that generation
         self._since = time.monotonic()
         self._drift: deque[str] = deque(maxlen=_DRIFT_LINES)
         self._made_from: tuple[State, Managers, PassedDevices] | None = None
         self._encoder = AnswersEncoder()
         self.answers = Answers()
-        self.paused = self.released = False
 
-    def began(self, seconds: float) -> None:
-        """A turn of the loop began, by the monotonic clock: what it publishes was seen then."""
+    def begin(self, seconds: float) -> None:
+        """Record the monotonic time at which an iteration began, to measure the delay of reports."""
         self._since = seconds
 
-    def drifted(self, line: str) -> None:
-        """Remember one repair of what another program had changed."""
+    def add_drift(self, line: str) -> None:
+        """Record one repair of a change by another program."""
         self._drift.append(line)
 
-    def publish(self, problems: Sequence[str]) -> None:
-        """Show the state in force. problems: of the pod sources, one sentence each."""
+    def publish(self, problems: Sequence[str], *, pending: bool = False, mispinned: int = 0) -> None:
+        """Publish the applied state.
+
+        problems: those that do not affect readiness, one sentence each.
+        pending: the desired rules or mode are not applied yet.
+        mispinned: the number of cgroups that differ from the state.
+        """
         state_manager = self._state_manager
         self._publish_answers(
             state_manager.state,
             state_manager.managers,
             self._upstream.devices() if self._upstream is not None else _NO_DEVICES,
         )
-        pinning, hugepages = self._pinning(), self._hugepages()
-        if self._reporter is not None:
-            self._reporter.update(self._since, pinning=pinning, hugepages=hugepages)
-        wrong = self._health_checks.problems()
-        self._snapshots.publish(
-            NodeView(
-                state_manager.state,
-                state_manager.managers,
-                state_manager.node,
-                state_manager.refused,
-                (*wrong, *problems),
-                ready=not wrong,
-                drift=tuple(self._drift),
-                paused=self.paused,
-                devices=state_manager.devices,
-                misaligned=state_manager.misaligned,
-                pinning=pinning,
-                hugepages=hugepages,
-            )
+        failed = self._health_checks.problems()
+        view = NodeView(
+            state_manager.state,
+            state_manager.managers,
+            state_manager.node,
+            state_manager.refused,
+            (*failed, *problems),
+            ready=not failed,
+            drift=tuple(self._drift),
+            paused=state_manager.mode is not Mode.RUNNING,
+            released=state_manager.mode is Mode.RELEASED,
+            devices=state_manager.devices,
+            misaligned=state_manager.misaligned,
+            mispinned=mispinned,
+            pinning=self._pinning(pending=pending),
+            hugepages=state_manager.rules.options.reported_hugepages(),
         )
+        view = self._with_stamp(view, state_manager.bound)
+        if self._reporter is not None:
+            self._reporter.update(view, state_manager.bound, self._since)
+        self._snapshots.publish(view)
 
-    def _pinning(self) -> Pinning:
-        """Whether new pods can get something exclusive. While the state cannot be saved they get nothing."""
-        if self.released or self._observes:
+    def _with_stamp(self, view: NodeView, bound: tuple[BoundPod, ...]) -> NodeView:
+        """Add the report's epoch and generation, which increases whenever an input of the report changes."""
+        if self._stamped is None or not view.same_report_as(self._stamped[0]) or bound is not self._stamped[1]:
+            self._stamped = view, bound
+            self._generation += 1
+            if not self._epoch.saved and self._state_manager.frozen is None:
+                with suppress(OSError):  # retried with the next report; the state's own writes report a failing disk
+                    self._calls.run("report epoch", self._epoch.save)
+        return replace(view, report_stamp=(self._epoch.epoch, self._generation))
+
+    def _pinning(self, *, pending: bool) -> Pinning:
+        """Return whether new pods can get exclusive resources. They cannot while no decision can be committed."""
+        manager = self._state_manager
+        if manager.mode is Mode.RELEASED or self._observes:
             return Pinning.OFF
-        stuck = self._state_manager.problem is not None or self._state_manager.frozen is not None
-        return Pinning.PAUSED if self.paused or stuck else Pinning.ON
+        stuck = pending or manager.write_error is not None or manager.frozen is not None
+        return Pinning.PAUSED if manager.mode is Mode.PAUSED or stuck else Pinning.ON
 
     def _publish_answers(self, state: State, managers: Managers, devices: PassedDevices) -> None:
         before = self._made_from
@@ -129,7 +153,9 @@ class Publisher:
 class KubeletMirror:
     """Writes the state in the kubelet's file formats after every change, for other programs.
 
-    A write that fails refuses no pod. Called by the daemon's loop alone. files: None if the configuration wants none.
+    A failed write rejects no pod. Only the loop calls it.
+
+    files: None if disabled.
     """
 
     def __init__(
@@ -145,18 +171,20 @@ class KubeletMirror:
         self._health_checks = health_checks
         self._problems = problems
         self._calls = calls
-        self._written: State | None = None
+        self._last: tuple[State, Call[str]] | None = None  # a write that succeeded or is in progress
 
     def write(self) -> None:
-        """Bring the files up to the state in force."""
-        files = self._files
-        if files is None or self._written is self._state_manager.state:
+        """Update the files to the applied state. A write that timed out counts once it completes."""
+        files, state = self._files, self._state_manager.state
+        if files is None or (self._last is not None and not self._last[1].result.done()):
             return
-        contents = export(self._state_manager.state, NEWEST).files
         try:
-            problem = self._calls.run("kubelet files", lambda: files.write(contents))
+            if self._last is None or self._last[0] is not state:
+                contents = export(state, NEWEST).files
+                self._last = state, self._calls.begin("kubelet files", lambda: files.write(contents))
+            if problem := self._calls.wait(self._last[1]):
+                self._last = None
         except TimeoutError as error:
             problem = f"{self._state_manager.directory}: {error.strerror}"
         self._health_checks.set("kubeletFiles", Check(True, problem))
         self._problems.warn("kubeletFiles", problem, "the kubelet's files are not up to date")
-        self._written = None if problem else self._state_manager.state

@@ -1,6 +1,6 @@
-"""Makes the occupancy report of every state in force and delivers it.
+"""Builds occupancy reports and delivers them.
 
-Called by the daemon's loop, after the state is durable and enforced; the report that it made is read from any thread.
+The loop calls it after the state is saved and enforced. `Publisher` assigns each report its epoch and generation.
 """
 
 from __future__ import annotations
@@ -12,22 +12,17 @@ from collections.abc import Callable, Sequence
 from contextlib import ExitStack
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, NamedTuple, Protocol
+from typing import TYPE_CHECKING, Protocol
 
 from agent.config.schema import Config, KubernetesReportsSection
 from agent.daemon.source_settings import access, apiserver_access, node_name
-from agent.daemon.state import StateManager
 from agent.errors import AgentError
 from agent.formats.occupancy import OccupancyEncoder
 from agent.log import say
-from agent.model.occupancy import BoundPod, Occupancy, Pinning
-from agent.model.podresources import NodeDevices
-from agent.model.state import State
-from agent.policy.admission.node_fit import NodeCapacity
-from agent.policy.managers import Managers
-from agent.policy.memorymanager.hugepages import FreeHugepages
+from agent.model.occupancy import BoundPod, Occupancy
 from agent.policy.occupancy import NodeIdentity, OccupancyMaker
 from agent.policy.reconcile.events import PodEvent
+from agent.serve.node_view import NodeView
 from agent.serve.series import Counters
 
 if TYPE_CHECKING:
@@ -46,9 +41,10 @@ class ReportSink(Protocol):
     def name(self) -> str: ...
 
     def deliver(self, report: Occupancy, since: float) -> bool:
-        """Take a report; whether it is delivered, not only on its way. since: when its change was seen, on a monotonic clock.
+        """Accept a report; return True if it was delivered, False if it was only queued.
 
-        Raises AgentError; it is then brought again.
+        since: when its change was observed, on a monotonic clock.
+        Raises AgentError; the delivery is then retried.
         """
 
 
@@ -60,63 +56,59 @@ class SpoolSink:
     def __init__(self, spool: ReportSpool) -> None:
         self._spool = spool
         self._encoder = OccupancyEncoder()
-        self._last = ""  # the name of the report that is there
 
     def deliver(self, report: Occupancy, since: float) -> bool:
         name, text = f"{report.epoch}-{report.generation:012d}", self._encoder.encode(report)
-        self._spool.put(name, f"{text}\n".encode(), anew=name == self._last)  # after a pause, say
-        self._last = name
+        self._spool.put(name, f"{text}\n".encode())
         return True
 
 
 class DeliveryStatus:
-    """What became of reports on their way: counted, and a lasting fault said once. Called from any one thread, apart from
-    `on_its_way`, which the loop calls.
+    """Counts the deliveries to one target and logs a persistent error once.
+
+    The loop calls `queued`; the delivering thread calls the rest.
     """
 
     def __init__(self, name: str, counters: Counters, clock: Callable[[], float] = time.monotonic) -> None:
         self.name = name
         self._counters = counters
         self._clock = clock
-        self._said = ""
-        self._since: deque[float] = deque(maxlen=1)  # when the oldest change was seen that has not arrived
+        self._logged = ""
+        self._since: deque[float] = deque(maxlen=1)  # when the oldest undelivered change was observed
 
-    def on_its_way(self, since: float) -> None:
-        """A report has been given to the sender, which delivers only the newest: the oldest change waits the longest."""
+    def queued(self, since: float) -> None:
+        """Record a queued report. Only the newest is sent, so the delay counts from the oldest change."""
         if not self._since:
             self._since.append(since)
 
     def failed(self, error: AgentError) -> None:
-        """A report did not arrive, or only in part."""
+        """Record a failed or partial delivery."""
         self._counters.add("pinfold_report_failures_total", target=self.name)
-        if self._said != str(error):
-            self._said = str(error)
+        if self._logged != str(error):
+            self._logged = str(error)
             say(_log, logging.ERROR, "report not delivered", target=self.name, error=error, hint=error.hint)
 
-    def left_out(self, error: AgentError) -> None:
-        """A part of the reports is left to another program."""
+    def skipped(self, error: AgentError) -> None:
+        """Record that another program owns a part of the report."""
         self._counters.add("pinfold_report_failures_total", target=self.name)
         say(_log, logging.ERROR, "report not delivered", target=self.name, error=error, hint=error.hint)
 
     def delivered(self) -> None:
-        """A report has arrived."""
-        if self._said:
-            self._said = ""
+        """Record a successful delivery."""
+        if self._logged:
+            self._logged = ""
             say(_log, logging.INFO, "reports are delivered again", target=self.name)
         self._counters.add("pinfold_reports_total", target=self.name)
         if self._since:
             self._counters.observe("pinfold_report_delay_seconds", self._clock() - self._since.pop(), target=self.name)
 
     @property
-    def faulty(self) -> bool:
-        return bool(self._said)
+    def failing(self) -> bool:
+        return bool(self._logged)
 
 
 class RemoteSink:
-    """A server: an API server (`kubernetes`) or an accountant. A thread of its own delivers the reports.
-
-    status: what became of them.
-    """
+    """An API server (`kubernetes`) or an accountant. A worker thread delivers the reports."""
 
     def __init__(self, status: DeliveryStatus, sender: ReportWriter | AccountantClient) -> None:
         self.name = status.name
@@ -124,34 +116,20 @@ class RemoteSink:
         self._status = status
 
     def deliver(self, report: Occupancy, since: float) -> bool:
-        self._status.on_its_way(since)
+        self._status.queued(since)
         self.sender.show(report)
         return False
 
 
-class _Basis(NamedTuple):
-    """What a report is made from."""
-
-    state: State
-    managers: Managers
-    node: NodeCapacity
-    bound: tuple[BoundPod, ...]
-    devices: NodeDevices
-    pinning: Pinning
-    hugepages: FreeHugepages | None
-
-    def same_as(self, other: _Basis) -> bool:
-        """Whether nothing differs. Large values are the same object as long as nothing has changed."""
-        same = all(ours is theirs for ours, theirs in zip(self[:-1], other[:-1], strict=True))
-        return same and self.hugepages == other.hugepages
-
-
 class Reporter:
-    """Makes a report of every state in force. targets: get it in turn. clock, now: seconds of a monotonic clock and Unix time."""
+    """Builds a report for every change and hands it to each target.
+
+    clock: monotonic seconds.
+    now: Unix seconds.
+    """
 
     def __init__(
         self,
-        state_manager: StateManager,
         origin: NodeIdentity,
         targets: tuple[ReportSink, ...],
         counters: Counters,
@@ -159,67 +137,48 @@ class Reporter:
         clock: Callable[[], float] = time.monotonic,
         now: Callable[[], float] = time.time,
     ) -> None:
-        self._state_manager = state_manager
         self._maker = OccupancyMaker(origin)
         self._targets = targets
         self._now = now
-        self._made_from: _Basis | None = None
-        self._told = {target.name: DeliveryStatus(target.name, counters, clock) for target in targets}
+        self._statuses = {target.name: DeliveryStatus(target.name, counters, clock) for target in targets}
         self.report: Occupancy | None = None
 
-    def update(self, since: float, *, pinning: Pinning = Pinning.ON, hugepages: FreeHugepages | None = None) -> None:
-        """Report the state in force if it is another one, and try again what failed.
+    def update(self, view: NodeView, bound: tuple[BoundPod, ...], since: float) -> None:
+        """Deliver the view's report if it is new; otherwise retry failed deliveries.
 
-        since: when it was seen, by `clock`. pinning: whether new pods can get something exclusive. hugepages: what is really
-        free, where that can refuse a pod.
+        bound: the pods that an API server has bound to this node.
+        since: when the change was observed, by `clock`.
         """
         if not self._targets:
-            return  # a first report of 250 pods takes tens of milliseconds: the node service makes one when a client asks
-        manager = self._state_manager
-        basis = _Basis(
-            manager.state, manager.managers, manager.node, manager.bound, manager.devices, pinning, hugepages
-        )
-        if self._made_from is not None and basis.same_as(self._made_from):
-            for target in self._targets:
-                if self._told[target.name].faulty and self.report is not None:
-                    self._deliver(target, self.report, since)
-            return
-        self.report = self._maker.report(
-            manager.state,
-            manager.managers,
-            manager.node,
-            self._now(),
-            pinning=pinning,
-            bound=manager.bound,
-            devices=manager.devices,
-            hugepages=hugepages,
-        )
-        self._made_from = basis
+            return  # a first report of 250 pods takes tens of milliseconds; the node service builds its own on demand
+        previous = self.report
+        if self.report is None or self.report.stamp != view.report_stamp:
+            self.report = view.report(self._maker, self._now(), bound)
         for target in self._targets:
-            self._deliver(target, self.report, since)
+            if self.report is not previous or self._statuses[target.name].failing:
+                self._deliver(target, self.report, since)
 
     def _deliver(self, target: ReportSink, report: Occupancy, since: float) -> None:
         try:
             arrived = target.deliver(report, since)
         except AgentError as error:
-            self._told[target.name].failed(error)
+            self._statuses[target.name].failed(error)
             return
         if arrived:
-            self._told[target.name].on_its_way(since)
-            self._told[target.name].delivered()
+            self._statuses[target.name].queued(since)
+            self._statuses[target.name].delivered()
 
 
-# Clients of servers are imported where the configuration asks for them: they are a large part of a start.
+# Clients are imported only if configured: they are a large part of the start-up time.
 
 
 def reporter(
     config: Config,
-    state_manager: StateManager,
     counters: Counters,
     senders: Sequence[RemoteSink],
     queues: QueueServer | None,
 ) -> Reporter:
-    """The maker of occupancy reports, with its receivers. queues: the accountant in this process, if there is one."""
+    """Build the reporter with its targets, including the in-process accountant `queues`, if any."""
     targets: list[ReportSink] = []
     if queues is not None:
         from agent.accountant.server import LocalQueues
@@ -231,11 +190,11 @@ def reporter(
         dropped = partial(counters.add, "pinfold_reports_dropped_total", target=SpoolSink.name)
         targets.append(SpoolSink(ReportSpool(Path(spool.directory), spool.keep, dropped=dropped)))
     targets += senders
-    return Reporter(state_manager, origin(config), tuple(targets), counters)
+    return Reporter(origin(config), tuple(targets), counters)
 
 
 def senders_of(config: Config, counters: Counters) -> Sequence[RemoteSink]:
-    """What brings reports to other machines. Raises ConfigError where no API server is known."""
+    """Build the remote targets. Raises ConfigError if no API server is known."""
     found: list[RemoteSink] = []
     if (kubernetes := config.reports.kubernetes) is not None:
         status = DeliveryStatus("kubernetes", counters)
@@ -251,20 +210,20 @@ def senders_of(config: Config, counters: Counters) -> Sequence[RemoteSink]:
 
 
 def announcer(config: Config, stack: ExitStack) -> Callable[[PodEvent], None]:
-    """The writer of Kubernetes Events, started; one that does nothing where Events are off."""
+    """Start the Event writer and return its input; a no-op if Events are disabled."""
     section = config.reports.kubernetes
     if section is None or not section.events:
         return lambda event: None
     from agent.kube.client import Server
     from agent.kube.events import EventWriter
 
-    said: list[str] = [""]
+    logged: list[str] = [""]
 
     def failed(error: AgentError | None) -> None:
         text = str(error) if error is not None else ""
-        if text and text != said[0]:
+        if text and text != logged[0]:
             say(_log, logging.WARNING, "event not written", error=text, hint=error.hint if error is not None else "")
-        said[0] = text
+        logged[0] = text
 
     writer = EventWriter(Server(apiserver_access(config)), node_name(config), failed)
     writer.worker.start()
@@ -273,12 +232,12 @@ def announcer(config: Config, stack: ExitStack) -> Callable[[PodEvent], None]:
 
 
 def origin(config: Config) -> NodeIdentity:
-    """What occupancy reports say of this node."""
+    """Return the node's identity in reports."""
     return NodeIdentity(node_name(config), config.reports.queueLabel)
 
 
 def _report_writer(config: Config, section: KubernetesReportsSection, status: DeliveryStatus) -> ReportWriter:
-    """What puts reports into Kubernetes. Raises ConfigError where no API server is known."""
+    """Build the Kubernetes report writer. Raises ConfigError if no API server is known."""
     from agent.kube.client import Server
     from agent.kube.report_parts import WriterOptions
     from agent.kube.reports import ReportWriter
@@ -296,7 +255,7 @@ def _report_writer(config: Config, section: KubernetesReportsSection, status: De
     def omitted(reason: AgentError) -> None:
         say(_log, logging.WARNING, "topology object not written", reason=reason, hint=reason.hint)
 
-    def mended(what: AgentError) -> None:
+    def rewritten(what: AgentError) -> None:
         say(_log, logging.WARNING, "topology object written again", why=what, hint=what.hint)
 
     return ReportWriter(
@@ -305,6 +264,6 @@ def _report_writer(config: Config, section: KubernetesReportsSection, status: De
         status.failed,
         status.delivered,
         omitted=omitted,
-        foreign=status.left_out,
-        mended=mended,
+        foreign=status.skipped,
+        mended=rewritten,
     )

@@ -1,18 +1,93 @@
-"""What a state must fit on this node: the machine as it is now and the configuration, as one value."""
+"""Builds the rules from the configuration and the machine: at start, on reload and after hotplug."""
 
 from __future__ import annotations
 
+import logging
+from collections.abc import Callable
+from contextlib import suppress
+from functools import partial
 from pathlib import Path
 
 from agent.config.schema import Config
-from agent.daemon.settings import manager_config, node_capacity
-from agent.daemon.state import NodeRules
+from agent.daemon.settings import free_hugepages_now, manager_config, node_capacity, refusing_hugepages
+from agent.daemon.state import LoopOptions, NodeRules
+from agent.log import say
 from agent.model.machine import Machine
 from agent.model.quantity import Quantity
 from agent.node.machine.capture import open_sysroot
 from agent.node.machine.topology import read_topology
 from agent.policy.discovery import policy_machine
 from agent.policy.managers import policy_in_force, start
+
+_log = logging.getLogger("pinfold")
+
+# The sections that are read at start, each with the keys that a reload still applies. All other keys are reloadable. The rules
+# are built from these keys only, so a key is either applied or reported as needing a restart.
+_RELOADABLE_KEYS = {
+    "node": ("root", "minSharedCPUs", "maxPods", "freeHugepages"),
+    "state": ("memoryTolerance", "confirmNewCPUs"),
+    "enforcement": ("periodSeconds", "podQuota"),
+    "sources": ("manifests",),
+    "reports": (),
+    "podResources": (),
+    "nodeService": (),
+    "http": (),
+    "control": (),
+    "queues": (),
+}
+
+
+class ConfiguredRules:
+    """The rules of a running agent, as a `RulesSource`. Raises AgentError if the configuration does not fit the machine.
+
+    config: the configuration at start.
+    load: reads it again.
+    """
+
+    def __init__(self, config: Config, load: Callable[[], Config]) -> None:
+        self._config = config
+        self._load = load
+        self._online = _online(config)
+        self.rules = rules_of(read_machine(config), config)
+
+    def reload(self) -> NodeRules:
+        loaded = self._load()
+        config = _with_reloadable_keys(self._config, loaded)
+        online = _online(config)
+        self.rules = rules_of(read_machine(config), config)
+        self._config, self._online = config, online
+        for section in _RELOADABLE_KEYS:
+            if getattr(config, section).model_dump() != getattr(loaded, section).model_dump():
+                say(_log, logging.WARNING, "needs a restart", section=section)
+        return self.rules
+
+    def rediscover(self) -> NodeRules:
+        self._online = _online(self._config)
+        machine = read_machine(self._config)
+        if machine != self.rules.managers.machine:
+            self.rules = rules_of(machine, self._config)
+        return self.rules
+
+    def machine_changed(self) -> bool:
+        return _online(self._config) != self._online
+
+
+def _with_reloadable_keys(running: Config, loaded: Config) -> Config:
+    """Return `loaded`, with the running value of every key that needs a restart."""
+    sections = {
+        name: getattr(running, name).model_copy(update={key: getattr(getattr(loaded, name), key) for key in keys})
+        for name, keys in _RELOADABLE_KEYS.items()
+    }
+    return loaded.model_copy(update=sections)
+
+
+def _online(config: Config) -> list[bytes]:
+    """Read the kernel's lists of online CPUs and NUMA nodes."""
+    lists = []
+    for kind in ("cpu", "node"):
+        with suppress(OSError):  # a kernel without NUMA has no second list
+            lists.append(Path(config.node.root, "sys/devices/system", kind, "online").read_bytes())
+    return lists
 
 
 def read_machine(config: Config) -> Machine:
@@ -37,6 +112,19 @@ def rules_of(machine: Machine, config: Config) -> NodeRules:
         boot_id(config),
         Quantity.parse(config.state.memoryTolerance).value(),
         config.state.confirmNewCPUs,
+        _loop_options(config),
+    )
+
+
+def _loop_options(config: Config) -> LoopOptions:
+    manifests = config.sources.manifests
+    return LoopOptions(
+        manifests=Path(manifests.path) if manifests is not None else None,
+        poll_seconds=manifests.periodSeconds if manifests is not None else 3600.0,
+        resync_seconds=config.enforcement.periodSeconds,
+        strict_pod_quota=config.enforcement.podQuota == "strict",
+        free_hugepages=partial(free_hugepages_now, config),
+        reported_hugepages=partial(refusing_hugepages, config),
     )
 
 

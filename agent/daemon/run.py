@@ -9,30 +9,29 @@ from __future__ import annotations
 import logging
 import os
 import signal
-import threading
 from collections.abc import Callable
 from contextlib import ExitStack
-from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from agent.bounded_calls import BoundedCalls
 from agent.config.load import LoadedConfig, load
 from agent.config.schema import Config
 from agent.daemon.backends import Backend, observe_only
 from agent.daemon.descriptors import agent_listeners, reserve_descriptors
 from agent.daemon.enforcement import Enforcement
 from agent.daemon.first_state import resume
-from agent.daemon.loop import Daemon, Periods
+from agent.daemon.inbox import Changed, Inbox
+from agent.daemon.loop import Daemon, Inputs, Outputs
 from agent.daemon.observe import DeviceWatch, PodSources
 from agent.daemon.preflight import config_warnings, gated, prepare
 from agent.daemon.publish import Publisher
 from agent.daemon.report import announcer, reporter, senders_of
-from agent.daemon.rules import read_machine, rules_of
+from agent.daemon.rules import ConfiguredRules
 from agent.daemon.server_settings import page_address, sockets
 from agent.daemon.servers import Serving, bound_http
-from agent.daemon.settings import free_hugepages_now, refusing_hugepages
-from agent.daemon.state import NodeRules, StateManager
-from agent.kube.sources.manifests import ManifestDirectory
+from agent.daemon.state import NodeRules, Snapshot, StateManager
 from agent.log import say
 from agent.node.machine.hotplug import Hotplug, HotplugError, KernelEvents
 from agent.node.other_managers import other_managers
@@ -43,7 +42,6 @@ from agent.node.state.kubelet_files import KubeletFiles
 from agent.node.state.store import StateStore
 from agent.policy.managers import why_nothing_is_pinned
 from agent.policy.podresources import Shape
-from agent.policy.reconcile.beside_kubelet import KUBELET_SOURCES
 from agent.serve.health import Check, HealthChecks
 from agent.serve.loop import ServingLoop
 from agent.serve.series import Counters
@@ -51,166 +49,109 @@ from agent.serve.sockets import refuse_taken
 
 if TYPE_CHECKING:
     from agent.accountant.server import QueueServer
+    from agent.daemon.gate import StartGate
 
 _log = logging.getLogger("pinfold")
-RESTART_SECTIONS = ("node", "state", "reports", "podResources", "nodeService", "http", "control", "queues")
-_LIVE = {"periodSeconds": 1.0, "podQuota": "kubelet"}  # what of `enforcement` a reload applies
-
-
-def manifests(config: Config, *, pod_level: bool) -> ManifestDirectory | None:
-    """The manifests source, if configured."""
-    source = config.sources.manifests
-    return None if source is None else ManifestDirectory(Path(source.path), pod_level)
-
-
-def periods(config: Config) -> Periods:
-    """How often the loop polls the sources and checks the cgroups."""
-    source = config.sources.manifests.periodSeconds if config.sources.manifests is not None else 3600.0
-    return Periods(source, config.enforcement.periodSeconds)
-
-
-def rediscover(daemon: Daemon, config: Config) -> None:
-    """Go on under the machine as it is now. Raises AgentError; then everything stays as it was."""
-    machine = read_machine(config)
-    if machine != daemon.state_manager.managers.machine:
-        daemon.state_manager.under(rules_of(machine, config))
-
-
-def reconfigure(daemon: Daemon, running: Config, path: Path | None, flags: dict[str, Any]) -> None:
-    """Apply what can change live, and say what needs a restart. Raises AgentError; then everything stays as it was."""
-    config = load(path, flags).config
-    rules = rules_of(read_machine(config), config)
-    daemon.state_manager.under(rules)
-    source, current = manifests(config, pod_level=rules.managers.gates.pod_level_resources), daemon.observer.manifests
-    if source is None or current is None or source.path != current.path:
-        daemon.observer.manifests = source
-    daemon.observer.hugepages = lambda: free_hugepages_now(config)
-    daemon.periods = periods(config)
-    daemon.rediscover = lambda daemon: rediscover(daemon, config)
-    daemon.enforcement.strict_pod_quota = config.enforcement.podQuota == "strict"
-    for section in _stale(config, running):
-        say(_log, logging.WARNING, "needs a restart", section=section)
-
-
-def _stale(config: Config, running: Config) -> list[str]:
-    """Sections that say something else than what runs, and are not read while it runs."""
-    stale = [name for name in RESTART_SECTIONS if getattr(config, name) != getattr(running, name)]
-    if config.enforcement.model_copy(update=_LIVE) != running.enforcement.model_copy(update=_LIVE):
-        stale.append("enforcement")
-    if any(getattr(config.sources, name) != getattr(running.sources, name) for name in KUBELET_SOURCES):
-        stale.append("sources")
-    return stale
-
-
-@dataclass(frozen=True, slots=True)
-class _Node:
-    """What the agent decides about and writes to. newer: the state is of a newer program. decides: false if it only observes."""
-
-    state_manager: StateManager
-    enforcement: Enforcement
-    newer: bool
-    decides: bool
 
 
 def run(
     loaded: LoadedConfig, path: Path | None, flags: dict[str, Any], started: Callable[[], None] = lambda: None
 ) -> None:
-    """Wire everything up, serve until SIGTERM or SIGINT, and take it down again. path, flags: for a reload.
+    """Build and start the agent, serve until SIGTERM or SIGINT, and shut it down.
 
-    started: called once all sockets answer.
+    path, flags: where a reload reads the configuration.
+    started: called once all sockets are listening.
     """
-    config = loaded.config
-    hung_up = threading.Event()
-    # by default it would end the start, and systemd would not try again
-    signal.signal(signal.SIGHUP, lambda *_: hung_up.set())
-    rules = rules_of(read_machine(config), config)
+    config, inbox = loaded.config, Inbox()
+    # by default SIGHUP would terminate the start-up, and systemd would not retry
+    signal.signal(signal.SIGHUP, lambda *_: inbox.notify(Changed.CONFIGURATION))
+    rules = ConfiguredRules(config, lambda: load(path, flags).config)
     counters, health_checks = Counters(), HealthChecks()
     with ExitStack() as stack:
         loop = stack.enter_context(ServingLoop(reserve_descriptors(agent_listeners(config))))
-        feeds, backend = prepare(config, loop, stack)
-        for warning in config_warnings(loaded):
-            say(_log, logging.WARNING, "configuration", oddity=warning)
-        if backend.enforcement.hierarchy is not None:
-            for other in other_managers(Path(config.node.root) / "proc", own=(os.getpid(),)):
-                say(_log, logging.WARNING, "another program pins containers here", who=other, hint=other.hint)
+        feeds, backend = prepare(config, loop, stack, partial(inbox.notify, Changed.CGROUPS))
+        _log_warnings(loaded, backend)
         sources = PodSources(feeds, health_checks)
         store = stack.enter_context(StateStore(Path(config.state.directory)))
-        # first of all: an agent that cannot serve must not touch the pods of another
+        # before any write: an agent that cannot serve must not touch the pods of another
         refuse_taken(access.path for access in sockets(config))
         listening = bound_http(config, stack)
-        node = _node(store, rules, counters, health_checks, backend)
-        serving = Serving(config, loop, node.state_manager, counters, health_checks, lambda: daemon.reconcile())  # noqa: PLW0108 - made below
+        observe_write = partial(counters.observe, "pinfold_state_write_duration_seconds")
+        state_manager = resume(store, rules.rules, observe_write, BoundedCalls(ended=inbox.notify))
+
+        def snapshot() -> Snapshot:
+            return state_manager.snapshot
+
+        enforces = state_manager.frozen is None and not backend.conflicts
+        enforcement = backend.open() if enforces else _observe_only(backend, health_checks)
+        gate = _gate(config, snapshot, counters, inbox, sources) if enforces and gated(config) else None
+        serving = Serving(config, loop, snapshot, counters, health_checks, inbox, gate)
         queues = _queue_server(config, loop, stack)
         announce = announcer(config, stack)
-        evictions = None  # an agent that only observes evicts no pod
-        if node.decides and config.enforcement.eviction is not None:
+        evictions = None
+        if enforces and config.enforcement.eviction is not None:
             from agent.daemon.evictions import evictions_of
 
-            evictions = evictions_of(config, counters, announce, lambda: daemon.reconcile(), stack)  # noqa: PLW0108 - made below
+            evictions = evictions_of(config, counters, announce, inbox.notify, stack)
         senders = senders_of(config, counters)
-        publisher = Publisher(
-            node.state_manager,
-            health_checks,
-            serving.shown,
-            serving.resources.publish,
-            shape=_shape(config),
-            upstream=serving.devices,
-            reporter=reporter(config, node.state_manager, counters, senders, queues),
-            observes=bool(backend.conflicts),
-            hugepages=lambda: refusing_hugepages(config),
-        )
-        daemon = Daemon(
-            node.state_manager,
-            manifests(config, pod_level=rules.managers.gates.pod_level_resources),
-            node.enforcement,
-            publisher,
-            health_checks,
-            counters,
-            from_environment(),
-            periods=periods(config),
-            reconfigure=lambda daemon: reconfigure(daemon, config, path, flags),
-            hugepages=lambda: free_hugepages_now(config),
-            rediscover=lambda daemon: rediscover(daemon, config),
-            kubelet_files=_kubelet_files(config) if not node.newer else None,
-            decision_log=_decision_log(config),
+        inputs = Inputs(
             sources=sources,
+            rules=rules,
+            devices=_device_watch(config, state_manager, serving),
+            gate=gate,
+            refuse_growth=queues.service.refuse_growth if queues is not None else None,
+        )
+        outputs = Outputs(
+            publisher=Publisher(
+                state_manager,
+                health_checks,
+                serving.views,
+                serving.resources.publish,
+                shape=_shape(config),
+                upstream=serving.devices,
+                reporter=reporter(config, counters, senders, queues),
+                observes=bool(backend.conflicts),
+            ),
+            health_checks=health_checks,
+            counters=counters,
+            service=from_environment(),
+            kubelet_files=_kubelet_files(config) if state_manager.frozen is None else None,
+            decision_log=_decision_log(config),
             announce=announce,
-            devices=_device_watch(config, node.state_manager, serving),
             evictions=evictions,
+            recreate_sockets=serving.recreate_sockets,
             page=page_address(config),
         )
-        if queues is not None:
-            daemon.observer.refuse_growth = queues.service.refuse_growth
-        _listen(daemon, sources, stack)
-        if hung_up.is_set():
-            daemon.reload()
+        daemon = Daemon(inbox, state_manager, enforcement, inputs, outputs)
+        _watch(inbox, sources, stack)
         for target in senders:
             target.sender.worker.start()
             stack.callback(target.sender.worker.stop)
         serving.start(daemon, listening, stack)
-        if node.decides and gated(config):
-            _hold_starts(config, daemon, counters, stack)
-        _say_started(config, rules)
+        if gate is not None:  # last, because containers wait for the loop from now on
+            gate.start()
+            stack.callback(gate.stop)
+        _log_started(config, state_manager.rules)
         started()
         daemon.run()
     say(_log, logging.INFO, "stopped; all pins stay")
 
 
-def _node(
-    store: StateStore, rules: NodeRules, counters: Counters, health_checks: HealthChecks, backend: Backend
-) -> _Node:
-    """The state in force and the cgroups. Only observes if a kubelet pins here too, or a newer pinfold wrote the state."""
-    state_manager = resume(
-        store, rules, lambda seconds: counters.observe("pinfold_state_write_duration_seconds", seconds)
-    )
-    newer = state_manager.frozen is not None
-    decides = not newer and not backend.conflicts
-    pinned = "; ".join(map(str, backend.conflicts))
-    enforcement = backend.open() if decides else observe_only(pinned)
-    if backend.conflicts:
-        health_checks.set("kubelet", Check(True, f"only observing: {pinned}"))
-        say(_log, logging.WARNING, "only observing", why=pinned)
-    return _Node(state_manager, enforcement, newer, decides)
+def _log_warnings(loaded: LoadedConfig, backend: Backend) -> None:
+    for warning in config_warnings(loaded):
+        say(_log, logging.WARNING, "configuration", oddity=warning)
+    if backend.enforcement.hierarchy is not None:
+        for other in other_managers(Path(loaded.config.node.root) / "proc", own=(os.getpid(),)):
+            say(_log, logging.WARNING, "another program pins containers here", who=other, hint=other.hint)
+
+
+def _observe_only(backend: Backend, health_checks: HealthChecks) -> Enforcement:
+    """Return the backend for a node whose kubelet pins too, or whose state a newer pinfold wrote."""
+    conflicts = "; ".join(map(str, backend.conflicts))
+    if conflicts:
+        health_checks.set("kubelet", Check(True, f"only observing: {conflicts}"))
+        say(_log, logging.WARNING, "only observing", why=conflicts)
+    return observe_only(conflicts)
 
 
 def _queue_server(config: Config, loop: ServingLoop, stack: ExitStack) -> QueueServer | None:
@@ -222,40 +163,47 @@ def _queue_server(config: Config, loop: ServingLoop, stack: ExitStack) -> QueueS
     return stack.enter_context(QueueServer(config.queues, loop))
 
 
-def _listen(daemon: Daemon, sources: PodSources, stack: ExitStack) -> None:
-    """Have the kernel, the pod sources and signals wake the daemon."""
+def _watch(inbox: Inbox, sources: PodSources, stack: ExitStack) -> None:
+    """Connect hotplug events, pod sources and signals to the inbox."""
+
+    def machine_changed(events: str) -> None:
+        say(_log, logging.INFO, "hotplug", events=events)
+        inbox.notify(Changed.MACHINE)
+
     try:
-        hotplug = Hotplug(KernelEvents(), daemon.machine_changed)
+        hotplug = Hotplug(KernelEvents(), machine_changed)
     except HotplugError as error:
         say(_log, logging.WARNING, "hotplug is not watched", error=error, hint=error.hint)
     else:
         hotplug.start()
         stack.callback(hotplug.stop)
-    sources.start(daemon.reconcile)
+    sources.start(inbox.notify)
     stack.callback(sources.stop)
-    act_on({signal.SIGTERM: daemon.stop, signal.SIGINT: daemon.stop, signal.SIGHUP: daemon.reload})
+    reload = partial(inbox.notify, Changed.CONFIGURATION)
+    act_on({signal.SIGTERM: inbox.stop, signal.SIGINT: inbox.stop, signal.SIGHUP: reload})
 
 
-def _hold_starts(config: Config, daemon: Daemon, counters: Counters, stack: ExitStack) -> None:
-    """Have the runtime hold containers back until they are pinned. Last of all: before, the loop could not answer."""
+def _gate(
+    config: Config, snapshot: Callable[[], Snapshot], counters: Counters, inbox: Inbox, sources: PodSources
+) -> StartGate:
+    """Build the NRI plugin that delays containers until they are pinned."""
     from agent.daemon.gate import StartGate
+
+    def containers_changed() -> None:
+        sources.refresh()
+        inbox.notify()
 
     section = config.enforcement
     assert section.nri is not None
-    gate = StartGate(
+    return StartGate(
         Path(section.nri.socket),
         section.nri.waitSeconds,
-        daemon.state_manager,
-        daemon.enforcement,
+        snapshot,
         counters,
-        daemon.hold_start,
-        daemon.containers_changed,
+        inbox.submit,
+        containers_changed,
         in_creation=section.backend == "cri",
     )
-    daemon.gate = gate
-    daemon.observer.started = lambda: gate.instances
-    gate.start()
-    stack.callback(gate.stop)
 
 
 def _device_watch(config: Config, state_manager: StateManager, serving: Serving) -> DeviceWatch:
@@ -279,7 +227,7 @@ def _decision_log(config: Config) -> DecisionLog | None:
     return DecisionLog(Path(section.directory), section.decisionBytes) if section.decisionBytes else None
 
 
-def _say_started(config: Config, rules: NodeRules) -> None:
+def _log_started(config: Config, rules: NodeRules) -> None:
     say(
         _log,
         logging.INFO,

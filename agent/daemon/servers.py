@@ -12,12 +12,13 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from agent.config.schema import Config
+from agent.daemon.inbox import Inbox
 from agent.daemon.loop import Daemon
 from agent.daemon.observe import devices_awaited
 from agent.daemon.report import origin
 from agent.daemon.server_settings import endpoints, http_tls, node_access
 from agent.daemon.source_settings import node_name
-from agent.daemon.state import StateManager
+from agent.daemon.state import Snapshot
 from agent.model.machine import Machine
 from agent.model.topology import Topology
 from agent.node.machine.topology import read_topology
@@ -30,34 +31,43 @@ from agent.serve.series import Counters
 from agent.serve.sockets import LocalServers
 
 if TYPE_CHECKING:
+    from agent.daemon.gate import StartGate
     from agent.serve.metrics import GaugedNode
     from agent.serve.node_service import NodeService
     from agent.serve.podresources_upstream import Upstream
 
 
 class Serving:
-    """One agent's servers. news: called when the devices of the kubelet's PodResources have changed.
+    """The servers of one agent. The loop publishes to `resources` and `views`.
 
-    resources, devices, shown: what the agent publishes to; devices is None where none are passed through.
+    `devices` is the upstream PodResources server, if one is configured.
     """
 
     def __init__(
         self,
         config: Config,
         loop: ServingLoop,
-        state_manager: StateManager,
+        snapshot: Callable[[], Snapshot],
         counters: Counters,
         health_checks: HealthChecks,
-        news: Callable[[], None],
+        inbox: Inbox,
+        gate: StartGate | None,
     ) -> None:
         self._config = config
         self._loop = loop
-        self._state_manager = state_manager
+        self._snapshot = snapshot
+        self._gate = gate
         self._counters = counters
         self._health_checks = health_checks
         self.resources = PodResourcesServer(loop, endpoints(config))
-        self.devices = _upstream(config, loop, state_manager, news)
-        self.shown = NodeSnapshots()
+        self.devices = _upstream(config, loop, snapshot, inbox.notify)
+        self.views = NodeSnapshots()
+        self._control = ControlServer(Path(config.control.socket), inbox.call)
+        self._listening = LocalServers(())
+
+    def recreate_sockets(self) -> str:
+        """Recreate the sockets whose file was removed; return the error, if any."""
+        return self._listening.mend()
 
     def start(self, daemon: Daemon, listening: socket.socket | None, stack: ExitStack) -> None:
         """Serve what `daemon` holds, until the stack is closed. listening: bound for HTTP; None where that is off."""
@@ -69,8 +79,8 @@ class Serving:
         service = self._node_service(stack)
         if listening is not None:
             self._http(daemon, service, listening, stack)
-        control = stack.enter_context(ControlServer(Path(self._config.control.socket), daemon.call))
-        daemon.mend_sockets = LocalServers([self.resources, control, *([service] if service is not None else [])]).mend
+        stack.enter_context(self._control)
+        self._listening = LocalServers([self.resources, self._control, *([service] if service is not None else [])])
 
     def _node_service(self, stack: ExitStack) -> NodeService | None:
         config = self._config
@@ -78,7 +88,7 @@ class Serving:
             return None
         from agent.serve.node_service import NodeService
 
-        service = NodeService(self._loop, node_access(config), self.shown, node_name(config), origin(config))
+        service = NodeService(self._loop, node_access(config), self.views, node_name(config), origin(config))
         service.start()
         stack.callback(service.stop)
         return service
@@ -102,7 +112,7 @@ class Serving:
                 kubelet_names=config.http.kubeletMetrics,
             )
         )
-        page = StatusPage(self.shown, node_name(config), _machine_facts(config, self._state_manager))
+        page = StatusPage(self.views, node_name(config), _machine_facts(config, self._snapshot))
         routes = {**health_routes(health_checks), "/metrics": metrics_route(registry), **page.routes()}
         tls = http_tls(config)
         if tls is not None:
@@ -123,23 +133,23 @@ class Serving:
         """What the gauges are computed from, now."""
         from agent.serve.metrics import GaugedNode
 
-        state_manager = self._state_manager
+        _, view = self.views.read()
         return GaugedNode(
-            state_manager.state,
-            state_manager.managers.machine,
+            view.state,
+            view.managers.machine,
             self._health_checks.is_ready(),
             self._source_health(daemon),
-            refused=len(state_manager.refused),
-            mispinned=daemon.mispinned,
+            refused=len(view.refused),
+            mispinned=view.mispinned,
             watchers=service.watchers if service is not None else 0,
-            misaligned=len(state_manager.misaligned),
-            nri_connected=daemon.gate is not None and not daemon.gate.problem,
+            misaligned=len(view.misaligned),
+            nri_connected=self._gate is not None and not self._gate.problem,
         )
 
     def _source_health(self, daemon: Daemon) -> Mapping[str, SourceHealth]:
         """The health of every source that the agent reads."""
         devices = {"podresources-upstream": self.devices.health()} if self.devices is not None else {}
-        return {**daemon.observer.health(), **devices}
+        return {**daemon.source_health(), **devices}
 
 
 def bound_http(config: Config, stack: ExitStack) -> socket.socket | None:
@@ -152,7 +162,7 @@ def bound_http(config: Config, stack: ExitStack) -> socket.socket | None:
 
 
 def _upstream(
-    config: Config, loop: ServingLoop, state_manager: StateManager, changed: Callable[[], None]
+    config: Config, loop: ServingLoop, snapshot: Callable[[], Snapshot], changed: Callable[[], None]
 ) -> Upstream | None:
     """The PodResources server whose devices are passed through, if configured."""
     section = config.podResources.upstream
@@ -164,19 +174,19 @@ def _upstream(
     return Upstream(
         loop,
         access,
-        lambda: frozenset(state_manager.state.pods),
+        lambda: frozenset(snapshot().state.pods),
         changed,
-        lambda: devices_awaited(state_manager.state),
-        lambda: state_manager.managers.machine.numa_mask,
+        lambda: devices_awaited(snapshot().state),
+        lambda: snapshot().rules.managers.machine.numa_mask,
     )
 
 
-def _machine_facts(config: Config, state_manager: StateManager) -> Callable[[], Topology]:
+def _machine_facts(config: Config, snapshot: Callable[[], Snapshot]) -> Callable[[], Topology]:
     """The facts of the machine in force, for its picture: read for the first client and after every change of the machine."""
     known: list[tuple[Machine, Topology]] = []
 
     def facts() -> Topology:
-        machine = state_manager.managers.machine
+        machine = snapshot().rules.managers.machine
         if not known or known[0][0] is not machine:
             known[:] = [(machine, read_topology(Path(config.node.root)))]
         return known[0][1]

@@ -9,9 +9,10 @@ from dataclasses import dataclass, field, replace
 from enum import StrEnum
 
 from agent.daemon.enforcement import Enforcement
-from agent.daemon.state import StateManager
+from agent.daemon.state import Snapshot, StateManager
 from agent.log import say
 from agent.node.cgroups.errors import CgroupError
+from agent.node.state.mode import Mode
 from agent.policy.cgroups.intents import CgroupOptions, intent
 from agent.policy.cgroups.names import ContainerCgroup
 from agent.policy.cgroups.settings import Settings
@@ -47,7 +48,7 @@ class StartRequest:
     """By the monotonic clock: the container goes on then, whatever the answer."""
     pin: bool = True
     """Its cgroup exists, and is to be written."""
-    answer: Future[StartOutcome] = field(default_factory=Future)
+    response: Future[StartOutcome] = field(default_factory=Future)
     pod_unknown: bool = False
     """The loop has looked for its pod in vain."""
 
@@ -64,29 +65,29 @@ class PendingStarts:
         """`answer` comes to it."""
         self._waiting.append(request)
 
-    def answer(self) -> bool:
+    def respond(self) -> bool:
         """Pin those whose pods are decided, and let them go on; whether none is left."""
         if self._waiting:
             now = time.monotonic()
-            self._waiting = [each for each in self._waiting if not self._answered(each) and now < each.due]
+            self._waiting = [each for each in self._waiting if not self._try_respond(each) and now < each.due]
         return not self._waiting
 
-    def _answered(self, request: StartRequest) -> bool:
+    def _try_respond(self, request: StartRequest) -> bool:
         record = self._state_manager.state.pods.get(request.container.pod)
         if record is None or is_awaiting(record.unplaced):
             request.pod_unknown = True
             return False
         outcome = self._pinned(request)
-        if request.answer.set_running_or_notify_cancel():
-            request.answer.set_result(outcome)
+        if request.response.set_running_or_notify_cancel():
+            request.response.set_result(outcome)
         return True
 
     def _pinned(self, request: StartRequest) -> StartOutcome:
-        container, state_manager = request.container, self._state_manager
+        container, snapshot = request.container, self._state_manager.snapshot
         if request.pin:
             key = replace(container, instance="")
             try:
-                self._enforcement.pin(state_manager.state, state_manager.managers.machine, container.instance, key)
+                self._enforcement.pin(snapshot.target, container.instance, key)
             except Exception as error:  # noqa: BLE001 - the container must start and the loop go on, whatever is wrong here
                 if not isinstance(error, CgroupError):
                     _log.error("pinning a container failed", exc_info=error)
@@ -94,19 +95,16 @@ class PendingStarts:
                     facts = {"pod": request.pod, "container": container.container, "why": error}
                     say(_log, logging.WARNING, "a container starts unpinned", **facts)
                 return StartOutcome.FAILED
-        return StartOutcome.PINNED if own_settings(state_manager, container) is not None else StartOutcome.SHARED
+        return StartOutcome.PINNED if own_settings(snapshot, container) is not None else StartOutcome.SHARED
 
 
-def own_settings(state_manager: StateManager, container: ContainerCgroup) -> Settings | None:
-    """The CPUs, memory nodes and quota of a container that has CPUs or memory nodes of its own; None for all others.
-
-    From the values in force at this moment, so any thread may ask.
-    """
-    state = state_manager.state
+def own_settings(snapshot: Snapshot, container: ContainerCgroup) -> Settings | None:
+    """Return a container's CPUs, memory nodes and quota; None if it has nothing exclusive or the node is released."""
+    state = snapshot.state
     record = state.pods.get(container.pod)
-    if record is None:
+    if record is None or snapshot.mode is Mode.RELEASED:
         return None
-    machine = state_manager.managers.machine
+    machine = snapshot.rules.managers.machine
     options = CgroupOptions(online=machine.topology.all, nodes=machine.numa_mask)
     found = intent(container, state.grants, {container.pod: record.pod}, options)
     wanted = found.settings

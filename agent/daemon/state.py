@@ -1,19 +1,27 @@
-"""Holds the state in force: a decision counts once it is durable, and one that cannot be saved never happened."""
+"""The applied state, rules and mode, and the one way to change them: write to disk, then replace the snapshot."""
 
 from __future__ import annotations
 
+import errno
+import logging
 import time
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
+from functools import partial
 from pathlib import Path
 
 from agent.bounded_calls import BoundedCalls, Call
+from agent.daemon.enforcement import Target
+from agent.log import say
 from agent.model.occupancy import BoundPod
 from agent.model.podresources import NO_DEVICES
 from agent.model.state import PodProblem, PolicyInForce, State
+from agent.node.state.files import FileOps
+from agent.node.state.mode import Mode, ModeFile
 from agent.node.state.store import NewerStateFileError, StateStore, StateWriteError
 from agent.policy.admission.node_fit import NodeCapacity, PodAmounts
 from agent.policy.managers import Managers
+from agent.policy.memorymanager.hugepages import FreeHugepages
 from agent.policy.occupancy import bound_pods
 from agent.policy.reconcile.decide import decide, settle, start_container
 from agent.policy.reconcile.observation import Decision, Observation, Refused
@@ -22,52 +30,84 @@ from agent.policy.repair.apply import plan_repair, with_all_steps, with_safe_ste
 from agent.policy.repair.plan import Change, RepairPlan, RepairStep
 from agent.policy.resize.state import Actuation
 
+_log = logging.getLogger("pinfold")
+_SLOW_WRITE_SECONDS = 10.0  # a busy disk may take this long before it counts as an error
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class LoopOptions:
+    """The reloadable settings that do not affect which states are valid."""
+
+    manifests: Path | None = None  # the directory of static pods, if configured
+    poll_seconds: float = 3600.0  # between two reads of that directory
+    resync_seconds: float = 3600.0  # between two checks of all cgroups
+    strict_pod_quota: bool = False
+    free_hugepages: Callable[[], FreeHugepages | None] = lambda: None  # reads the kernel's counts; None if ignored
+    reported_hugepages: Callable[[], FreeHugepages | None] = lambda: None  # the same, if too few reject a pod
+
 
 @dataclass(frozen=True, slots=True)
 class NodeRules:
-    """What a state must fit: the machine and the configuration.
-
-    tolerance_bytes: by how much a NUMA node's memory may differ from boot to boot. confirm_added: new CPUs wait for an operator.
-    """
+    """Everything that a reload or a hotplug event can change: the configuration as it applies to the machine."""
 
     managers: Managers
     node: NodeCapacity
     policy: PolicyInForce
     boot_id: str = ""
-    tolerance_bytes: int = 64 << 20
-    confirm_added: bool = False
+    tolerance_bytes: int = 64 << 20  # by how much a NUMA node's memory may differ between boots
+    confirm_added: bool = False  # new CPUs wait for an operator
+    options: LoopOptions = field(default_factory=LoopOptions)
 
     def change_of(self, state: State) -> Change:
-        """From the rules that a state was written under to these; one that begins was written under none."""
+        """Return the change from the rules that a state was written under; a new state has none."""
         return self.change_from(state.policy if state.generation else None)
 
     def change_from(self, was: PolicyInForce | None) -> Change:
-        """From these rules to ours. was: None for a kubelet's files, which do not say under which rules they were written."""
+        """Return the change from `was`, which is None for a kubelet's files: they do not record their rules."""
         return Change(was, self.policy, self.tolerance_bytes, self.confirm_added)
 
 
-_PATIENCE_SECONDS = 10.0  # a busy disk may take that long: no fault yet
+@dataclass(frozen=True, slots=True)
+class Snapshot:
+    """What is applied. Every commit replaces it whole, so any thread may read it."""
+
+    state: State
+    rules: NodeRules
+    mode: Mode
+
+    @property
+    def target(self) -> Target:
+        """What the cgroups must match."""
+        return Target(
+            self.state,
+            self.rules.managers.machine,
+            released=self.mode is Mode.RELEASED,
+            strict_pod_quota=self.rules.options.strict_pod_quota,
+        )
+
+
+_OnCommit = Callable[[], tuple[Decision, ...]]
 
 
 @dataclass(frozen=True, slots=True)
 class _Write:
-    """A state on its way to the disk. stored: called once it is there; what it returns was decided with it."""
+    """A commit whose write is in progress."""
 
-    state: State
-    stored: Callable[[], tuple[Decision, ...]]
+    snapshot: Snapshot
+    on_commit: _OnCommit
     call: Call[None]
 
 
 class StateManager:
-    """The state, the rules it is decided by, and the store that makes it durable. One thread at a time.
+    """Owns the snapshot and the files behind it. Other threads may read `snapshot` and nothing else.
 
-    problem: why the last decision could not be saved, None while all is well. repair: how the state fits the rules; what waits in
-    it an operator must confirm. stored: whether the file says exactly `state`. frozen: the newer file over which nothing is
-    decided and nothing saved; None for all others. wrote: takes the seconds of every write. misaligned: UID -> why its devices
-    are far from its CPUs. devices: what the last observation knew of them.
+    A method that changes something raises StateWriteError if its write fails or times out, and leaves the snapshot as it was. A
+    timeout does not cancel the write: no other commit is possible until `complete_write` has seen it finish.
 
-    calls: where it is given, a write that takes long is waited for no longer than it says. The state of before stays in force
-    meanwhile, and nothing new is decided; once the write has ended, what was decided with it counts.
+    observe_write: receives the duration of every write, in seconds.
+    stored: whether the state file contains exactly `state`.
+    frozen: set if a newer pinfold wrote the state file; it is raised instead of deciding, and the file is never written.
+    calls: bounds the wait for a write; None to wait in the calling thread.
     """
 
     def __init__(
@@ -75,31 +115,43 @@ class StateManager:
         store: StateStore,
         rules: NodeRules,
         state: State,
-        wrote: Callable[[float], None] = lambda seconds: None,
+        observe_write: Callable[[float], None] = lambda seconds: None,
         *,
         stored: bool = False,
         frozen: NewerStateFileError | None = None,
+        calls: BoundedCalls | None = None,
     ) -> None:
         self._store = store
-        self._wrote = wrote
-        self.rules = rules
-        self.state = state
+        self._mode_file = ModeFile(self.directory / "mode", store.files)
+        self._observe_write = observe_write
+        self.calls = calls
         self.frozen = frozen
+        self.snapshot = Snapshot(state, rules, self._mode_file.mode)
+        self.saved_mode: Mode | None = self.mode  # None if the content of the mode file is uncertain
         self.refused: Mapping[str, Refused] = {}
-        self.misaligned: Mapping[str, PodProblem] = {}
+        self.misaligned: Mapping[str, PodProblem] = {}  # by UID: why a pod's devices are far from its CPUs
         self.bound: tuple[BoundPod, ...] = ()  # pods that an API server has bound to this node, as last observed
-        self.devices = NO_DEVICES
-        self.problem: StateWriteError | None = None
-        self.repair = RepairPlan((), state.grants, state.grants)
+        self.devices = NO_DEVICES  # as last observed
+        self.write_error: StateWriteError | None = None  # of the last write
+        self.repair = RepairPlan((), state.grants, state.grants)  # its waiting steps need an operator
         self._stored = stored
-        self._made: tuple[RepairStep, ...] = ()
-        self._fits = False  # whether the state has been fitted to the rules; tried again where it could not be saved
-        self._retry = True
+        self._repaired: tuple[RepairStep, ...] = ()
+        self._fits = False  # whether the loaded state has been fitted to the rules
         self._amounts = PodAmounts()
-        self._looked: State | None = None
-        self.calls: BoundedCalls | None = None
-        self._late: _Write | None = None
-        self._decided: tuple[Decision, ...] = ()  # with a write that was late
+        self._decided: Snapshot | None = None  # the result of the last decision
+        self._write: _Write | None = None
+
+    @property
+    def state(self) -> State:
+        return self.snapshot.state
+
+    @property
+    def rules(self) -> NodeRules:
+        return self.snapshot.rules
+
+    @property
+    def mode(self) -> Mode:
+        return self.snapshot.mode
 
     @property
     def managers(self) -> Managers:
@@ -111,174 +163,220 @@ class StateManager:
 
     @property
     def directory(self) -> Path:
-        """Where the state is."""
+        """The state directory."""
         return self._store.path.parent
 
-    def reconcile(self, seen: Observation, running: Running | None = None) -> tuple[Decision, ...]:
-        """Decide about what is seen. running: where containers run, for those that the state does not know; None: no need.
-
-        Raises StateWriteError; then nothing has changed. Raises NewerStateFileError while frozen.
-        """
-        if self.frozen is not None:
-            raise self.frozen.with_traceback(None)  # or it would grow with every turn
-        self._settle_late()
-        state, repair = (self.state, self.repair) if self._fits else self._fitted(self.rules)
-        made = () if self._fits else repair.steps
-        retry = self._retry or self.state is not self._looked  # an init container may have given its memory back
-        found: tuple[Decision, ...] = ()
-        fitted = state.grants
-        if running is not None:
-            state, found = recover(self.managers, self.node, state, seen, running, self.refused)
-        plan = decide(self.managers, self.node, state, seen, self.refused, retry=retry, amounts=self._amounts)
-        after = plan.state
-        if repair.waiting and after.grants != fitted:  # a pod that had to do with what waits may have ended
-            repair = self._fit(self.rules, after)
-            after = with_safe_steps(after, repair, self.rules.change_of(after))
-            made += repair.steps
-        if after is not self.state:
-            after = replace(after, generation=self.state.generation + 1)
-
-        def stored() -> tuple[Decision, ...]:
-            self._made += tuple(step for step in made if step.safe)
-            self.refused, self.repair, self._fits = plan.refused, repair, True
-            self.misaligned, self.devices = plan.misaligned, seen.devices
-            bound = bound_pods(seen.wanted)
-            self.bound = self.bound if bound == self.bound else bound
-            self._retry, self._looked = False, self.state
-            return (*found, *plan.decisions)
-
-        decided, self._decided = (*self._decided, *self._adopt(after, stored)), ()
-        return decided
+    @property
+    def files(self) -> FileOps:
+        """The file operations for the state directory."""
+        return self._store.files
 
     @property
-    def restless(self) -> bool:
-        """Whether the next turn may find something to do although nothing outside has changed."""
-        return self._retry or not self._fits or not self._stored or self.frozen is not None
+    def needs_reconcile(self) -> bool:
+        """Whether a decision may change something although the observation is the same."""
+        return self.snapshot is not self._decided or not self._stored
+
+    @property
+    def needs_save(self) -> bool:
+        """Whether the state file may differ from the applied state."""
+        return not self._stored and self.frozen is None
 
     @property
     def is_writing(self) -> bool:
-        """Whether a write is under way that may still end in good time."""
-        return self._late is not None and self._late.call.seconds < _PATIENCE_SECONDS
+        """Whether a write is in progress and not yet slow enough to count as an error."""
+        return self._write is not None and self._write.call.seconds < _SLOW_WRITE_SECONDS
 
-    @property
-    def must_save(self) -> bool:
-        """Whether the state in force may not be on the disk."""
-        return not self._stored and self.frozen is None
+    def reconcile(self, seen: Observation, running: Running | None = None) -> tuple[Decision, ...]:
+        """Decide about an observation and commit the result.
 
-    def save_again(self) -> None:
-        """Write the state at the next turn: it may not be on the disk any more."""
-        self._stored = False
+        running: the cpusets of running containers, to adopt those that the state does not know; None after adoption.
+        """
+        self._check_not_frozen()
+        state, repair = (self.state, self.repair) if self._fits else self._fitted(self.rules)
+        steps = () if self._fits else repair.steps
+        retry = self.snapshot is not self._decided  # any other commit may have made room for rejected pods
+        adopted: tuple[Decision, ...] = ()
+        fitted = state.grants
+        if running is not None:
+            state, adopted = recover(self.managers, self.node, state, seen, running, self.refused)
+        plan = decide(self.managers, self.node, state, seen, self.refused, retry=retry, amounts=self._amounts)
+        after = plan.state
+        if repair.waiting and after.grants != fitted:  # the pod of a waiting step may have terminated
+            repair = _plan_repair(self.rules, after)
+            after = with_safe_steps(after, repair, self.rules.change_of(after))
+            steps += repair.steps
+        if after is not self.state:
+            after = replace(after, generation=self.state.generation + 1)
 
-    def try_again(self) -> None:
-        """Try everything that waits again at the next turn: something has changed that the state does not show."""
-        self._retry = True
+        def on_commit() -> tuple[Decision, ...]:
+            self._record_fit(repair, steps)
+            self.refused, self.misaligned, self.devices = plan.refused, plan.misaligned, seen.devices
+            bound = bound_pods(seen.wanted)
+            self.bound = self.bound if bound == self.bound else bound
+            self._decided = self.snapshot
+            return (*adopted, *plan.decisions)
+
+        return self._commit_state(after, self.rules, on_commit)
 
     def settle(self, done: Actuation) -> tuple[Decision, ...]:
-        """Enter what became of the pods' sizes in the kernel. Raises StateWriteError; then nothing has changed."""
+        """Commit which resizes the kernel has completed or failed."""
         if self.frozen is not None:
             return ()
-        self._settle_late()
         plan = settle(self.state, done)
-        return self._adopt(plan.state, lambda: plan.decisions)
+        return () if plan.state is self.state else self._commit_state(plan.state, self.rules, lambda: plan.decisions)
 
     def started(self, uid: str, container: str) -> None:
-        """A container of this pod starts. Raises StateWriteError; then it must not. Raises NewerStateFileError while frozen."""
-        if self.frozen is not None:
-            raise self.frozen.with_traceback(None)  # or it would grow with every turn
-        self._settle_late()
-        self._adopt(start_container(self.state, uid, container, self.managers))
+        """Commit that a container starts. If this raises, the container must not start."""
+        self._check_not_frozen()
+        self._commit_state(start_container(self.state, uid, container, self.managers), self.rules, tuple)
 
-    def under(self, rules: NodeRules) -> None:
-        """Go on under these rules, after a start, a reload or a change of the machine: what is held stays held.
-
-        The safe steps of the repair are made at once (`take_made`), the others wait in `repair`. Pods that were refused are tried
-        again. Raises StateWriteError; then the rules are the old ones.
-        """
-        self._settle_late()
+    def apply_rules(self, rules: NodeRules) -> None:
+        """Commit new rules together with the safe repair steps that they need. Running pods keep their grants."""
         state, repair = self._fitted(rules)
-        if self.frozen is None:
-            self._adopt(state)
-        self.rules, self.repair, self._retry, self._fits = rules, repair, True, True
-        self._made += tuple(step for step in repair.steps if step.safe)
 
-    def take_made(self) -> tuple[RepairStep, ...]:
-        """The safe steps that were made since the last call, for the log."""
-        made, self._made = self._made, ()
-        return made
+        def on_commit() -> tuple[Decision, ...]:
+            self._record_fit(repair, repair.steps)
+            return ()
+
+        self._commit_state(state if self.frozen is None else self.state, rules, on_commit)
+
+    def apply_mode(self, mode: Mode) -> None:
+        """Commit a mode."""
+
+        def write() -> None:
+            try:
+                self._mode_file.write(mode)
+            except OSError as error:
+                raise StateWriteError(self._mode_file.path, "save the mode", error) from error
+
+        def on_commit() -> tuple[Decision, ...]:
+            self.saved_mode = mode
+            return ()
+
+        self._check_no_write()
+        self.saved_mode = None  # a write can fail after it has replaced the file
+        self._commit(replace(self.snapshot, mode=mode), self._mode_file.path, write, on_commit)
 
     def plan_repair(self) -> RepairPlan:
-        """What does not fit now."""
-        return self._fit(self.rules, self.state)
+        """Return the steps that would fit the state to the rules."""
+        return _plan_repair(self.rules, self.state)
 
     def apply_repair(self) -> RepairPlan:
-        """Make the steps that wait, as an operator wants it; the plan that was carried out.
-
-        Raises StateWriteError; then nothing has changed. Raises NewerStateFileError while frozen.
-        """
-        if self.frozen is not None:
-            raise self.frozen.with_traceback(None)  # or it would grow with every turn
-        self._settle_late()
+        """Commit all repair steps, including those that wait for an operator, and return them."""
+        self._check_not_frozen()
         repair = self.plan_repair()
-        self._adopt(with_all_steps(self.state, repair, self.rules.change_of(self.state)))
-        self.repair, self._retry = self.plan_repair(), True
+
+        def on_commit() -> tuple[Decision, ...]:
+            self.repair = self.plan_repair()
+            for step in repair.applied().steps:
+                say(_log, logging.WARNING, "repair applied", rule=step.rule, what=step.text)
+            return ()
+
+        self._commit_state(with_all_steps(self.state, repair, self.rules.change_of(self.state)), self.rules, on_commit)
         return repair.applied()
 
+    def take_repaired(self) -> tuple[RepairStep, ...]:
+        """Return the safe repair steps that were committed since the last call."""
+        steps, self._repaired = self._repaired, ()
+        return steps
+
+    def mark_unsaved(self) -> None:
+        """Make the next iteration rewrite the files, which may have been removed."""
+        self._stored = False
+        if self.mode is not Mode.RUNNING:
+            self.saved_mode = None
+
+    def complete_write(self) -> tuple[tuple[Decision, ...], float] | None:
+        """Finish the commit whose write timed out, if any; return its decisions and its duration in seconds.
+
+        Raises StateWriteError if the write has failed or is still in progress.
+        """
+        write = self._write
+        if write is None or not write.call.result.done():
+            self._check_no_write()
+            return None
+        self._write = None
+        try:
+            write.call.result.result()
+        except StateWriteError as error:
+            self._record_failure(error)
+            raise
+        return self._finish(write.snapshot, write.on_commit, write.call.seconds), write.call.seconds
+
     def _fitted(self, rules: NodeRules) -> tuple[State, RepairPlan]:
-        """The state with the safe steps made, and the whole plan."""
-        repair = self._fit(rules, self.state)
+        """Return the state after the safe repair steps, and the whole plan."""
+        repair = _plan_repair(rules, self.state)
         after = with_safe_steps(replace(self.state, boot_id=rules.boot_id), repair, rules.change_of(self.state))
         if after == self.state:
             return self.state, repair
         return replace(after, generation=self.state.generation + 1), repair
 
-    def _fit(self, rules: NodeRules, state: State) -> RepairPlan:
-        return plan_repair(rules.managers, state.grants, state.pods, rules.change_of(state))
+    def _record_fit(self, repair: RepairPlan, steps: tuple[RepairStep, ...]) -> None:
+        self.repair, self._fits = repair, True
+        self._repaired += tuple(step for step in steps if step.safe)
 
-    def _adopt(self, state: State, stored: Callable[[], tuple[Decision, ...]] = lambda: ()) -> tuple[Decision, ...]:
-        """Make this the state in force as soon as it is durable; what `stored` returns. Raises StateWriteError."""
-        if state is self.state and self._stored:
-            return stored()
+    def _commit_state(self, state: State, rules: NodeRules, on_commit: _OnCommit) -> tuple[Decision, ...]:
+        self._check_no_write()
+        snapshot = Snapshot(state, rules, self.mode)
+        if state is self.state and not self.needs_save:
+            return self._commit(snapshot, self._store.path, None, on_commit)
+
+        def on_saved() -> tuple[Decision, ...]:
+            self._stored = True
+            return on_commit()
+
+        self._stored = False
+        return self._commit(snapshot, self._store.path, partial(self._store.save, state), on_saved)
+
+    def _commit(
+        self, snapshot: Snapshot, path: Path, write: Callable[[], None] | None, on_commit: _OnCommit
+    ) -> tuple[Decision, ...]:
+        """Write, replace the snapshot, and return the result of `on_commit`.
+
+        Whatever belongs to a change must be in `snapshot` or `on_commit`: code after this call is skipped by a timeout.
+        write: saves the change to `path`; None if no file changes.
+        """
+        if write is None:
+            return self._finish(snapshot, on_commit, None)
         started = time.perf_counter()
         try:
-            self._save(state, stored)
-        except StateWriteError as error:
-            self.problem, self._stored = error, False
-            raise
-        self._wrote(time.perf_counter() - started)
-        return self._take(state, stored)
-
-    def _save(self, state: State, stored: Callable[[], tuple[Decision, ...]]) -> None:
-        if self.calls is None:
-            self._store.save(state)
-            return
-        try:
-            call = self.calls.begin("state", lambda: self._store.save(state))
-            self._late = _Write(state, stored, call)
-            self.calls.wait(call)
+            if self.calls is None:
+                write()
+            else:
+                call = self.calls.begin("state", write)
+                try:
+                    self.calls.wait(call)
+                except TimeoutError:
+                    self._write = _Write(snapshot, on_commit, call)
+                    raise
         except TimeoutError as error:
-            raise StateWriteError(self._store.path, "write the new state", error) from error
-        except Exception:
-            self._late = None
+            self.write_error = StateWriteError(path, "write the new state", error)
+            raise self.write_error from error
+        except StateWriteError as error:
+            self._record_failure(error)
             raise
-        self._late = None
+        return self._finish(snapshot, on_commit, time.perf_counter() - started)
 
-    def _take(self, state: State, stored: Callable[[], tuple[Decision, ...]]) -> tuple[Decision, ...]:
-        self.problem, self._stored, self.state = None, True, state
-        return stored()
+    def _finish(self, snapshot: Snapshot, on_commit: _OnCommit, write_seconds: float | None) -> tuple[Decision, ...]:
+        if write_seconds is not None:
+            self._observe_write(write_seconds)
+        self.snapshot, self.write_error = snapshot, None
+        return on_commit()
 
-    def _settle_late(self) -> None:
-        """Take over what a late write has stored. Raises StateWriteError while it has not ended."""
-        write = self._late
-        if write is None:
-            return
-        if not write.call.result.done():
-            assert self.problem is not None
-            raise self.problem.with_traceback(None)
-        self._late = None
-        error = write.call.result.exception()
-        if error is None:
-            self._wrote(write.call.seconds)
-            self._fits, self._retry = False, True  # what came with the write may know better
-            self._decided += self._take(write.state, write.stored)
-        elif not isinstance(error, StateWriteError):
-            raise error
+    def _record_failure(self, error: StateWriteError) -> None:
+        self.write_error = error
+        if error.errno == errno.ENOENT:  # the directory was removed, with the other file too
+            self.mark_unsaved()
+
+    def _check_no_write(self) -> None:
+        if self._write is not None:
+            assert self.write_error is not None
+            raise self.write_error.with_traceback(None)
+
+    def _check_not_frozen(self) -> None:
+        if self.frozen is not None:
+            raise self.frozen.with_traceback(None)  # or the traceback would grow with every iteration
+
+
+def _plan_repair(rules: NodeRules, state: State) -> RepairPlan:
+    return plan_repair(rules.managers, state.grants, state.pods, rules.change_of(state))

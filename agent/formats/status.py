@@ -7,6 +7,7 @@ from typing import Any
 
 from agent.formats.explanation import block_objects
 from agent.model.cpuset import CPUSet, NodeMask, node_ids
+from agent.model.isolation import Isolation
 from agent.model.state import Blocks, PodProblem, PodRecord, State
 from agent.policy.admission.explain import asked_amounts, why_not_pinned
 from agent.policy.admission.placements import placements, with_shared_pool
@@ -28,19 +29,23 @@ def encode_status(
     *,
     ready: bool,
     paused: bool = False,
+    released: bool = False,
     pods: bool = True,
     misaligned: Mapping[str, PodProblem] = _NONE,
 ) -> dict[str, Any]:
     """The whole status. Lists of CPUs are in kernel form, sizes in bytes. problems: one sentence each. pods: those too.
 
     misaligned: UID -> why the pod's devices are far from its CPUs.
+    released: pods are shown as unpinned; `numa` still lists the grants that are kept for them.
     """
+    shown = [_pod(record, state, managers, misaligned.get(uid)) for uid, record in state.pods.items()] if pods else []
     reserved = managers.cpu.reserved if managers.cpu is not None else state.policy.reserved_cpus
     return {
         "epoch": str(state.epoch),
         "generation": state.generation,
         "ready": ready,
         "paused": paused,
+        "released": released,
         "problems": list(problems),
         "policy": {
             "cpuManagerPolicy": "none" if managers.cpu is None else "static",
@@ -61,9 +66,7 @@ def encode_status(
             for node, numa in state.grants.memory.machine.items()
         },
         "numa": _encode_numa(state, managers),
-        "pods": [_pod(record, state, managers, misaligned.get(uid)) for uid, record in state.pods.items()]
-        if pods
-        else [],
+        "pods": [_unpinned(pod, managers.machine.topology.all) for pod in shown] if released else shown,
         "refused": [
             {
                 "uid": each.pod.uid,
@@ -111,6 +114,18 @@ def _pod(record: PodRecord, state: State, managers: Managers, misaligned: PodPro
             }
             for placed in placements(with_shared_pool(managers, state.grants), pod, managers.gates)
         ],
+    }
+
+
+def _unpinned(pod: Mapping[str, Any], online: CPUSet) -> dict[str, Any]:
+    """Return an encoded pod as it runs on a released node."""
+    anywhere = {"isolation": str(Isolation.HOST), "cpus": str(online), "memory": []}
+    return {
+        **pod,
+        "cpus": None,
+        "memory": [],
+        "notPinned": pod["notPinned"] or "the node is released; `pinfold pause --off` pins the pod again",
+        "containers": [{**container, **anywhere} for container in pod["containers"]],
     }
 
 

@@ -109,7 +109,9 @@ def render_body(content: PageContent) -> str:
 
 def _summary(status: Mapping[str, Any]) -> str:
     state = '<span class="pill good">ready</span>' if status["ready"] else '<span class="pill bad">not ready</span>'
-    if status.get("paused"):
+    if status.get("released"):
+        state += ' <span class="pill warn">released: no container is pinned</span>'
+    elif status.get("paused"):
         state += ' <span class="pill warn">paused: no new exclusive CPUs</span>'
     cpus, policy = status["cpus"], status["policy"]
     held = sum(len(CPUSet.parse(each["cpus"])) for node in status["numa"] for each in node["held"])

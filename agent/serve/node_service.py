@@ -208,24 +208,8 @@ class OccupancyFeed:
     def of(self, view: NodeView) -> Occupancy:
         """The report of the state in force."""
         before = self._made_from
-        if (
-            before is None
-            or before.state is not view.state
-            or before.managers is not view.managers
-            or before.capacity is not view.capacity
-            or before.devices is not view.devices
-            or (before.pinning, before.hugepages) != (view.pinning, view.hugepages)
-        ):
-            report = self._maker.report(
-                view.state,
-                view.managers,
-                view.capacity,
-                self._now(),
-                pinning=view.pinning,
-                devices=view.devices,
-                hugepages=view.hugepages,
-            )
-            self._reports.append(report)
+        if before is None or before.report_stamp != view.report_stamp or not view.same_report_as(before):
+            self._reports.append(view.report(self._maker, self._now()))
             self._made_from = view
         return self._reports[-1]
 

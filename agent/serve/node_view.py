@@ -4,17 +4,18 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Any
 
 from agent.formats.status import encode_status
-from agent.model.occupancy import Pinning
+from agent.model.occupancy import BoundPod, Occupancy, Pinning
 from agent.model.pod import Pod
 from agent.model.podresources import NO_DEVICES, NodeDevices
-from agent.model.state import PodProblem, State
+from agent.model.state import Epoch, PodProblem, State
 from agent.policy.admission.node_fit import NodeCapacity
 from agent.policy.managers import Managers
 from agent.policy.memorymanager.hugepages import FreeHugepages
+from agent.policy.occupancy import OccupancyMaker
 from agent.policy.reconcile.observation import Refused
 
 
@@ -36,6 +37,9 @@ class NodeView:
     )  # by UID: why devices are far from the pod's CPUs
     pinning: Pinning = Pinning.ON
     hugepages: FreeHugepages | None = None  # what is really free, where that can refuse a pod
+    released: bool = False
+    mispinned: int = 0  # cgroups that differed from the state after the last enforcement
+    report_stamp: tuple[Epoch, int] | None = None  # of this view's occupancy report; None: that of the state
 
     def status(self, *, pods: bool = True) -> dict[str, Any]:
         """The view as `pinfold status -o json` has it. pods: those too."""
@@ -46,21 +50,45 @@ class NodeView:
             self.problems,
             ready=self.ready,
             paused=self.paused,
+            released=self.released,
             pods=pods,
             misaligned=self.misaligned,
         )
         return {**status, "drift": list(self.drift)}
 
-    def same_as(self, other: NodeView) -> bool:
-        """Whether nothing differs. Large values are the same object as long as nothing has changed."""
+    def report(self, maker: OccupancyMaker, now_seconds: float, bound: tuple[BoundPod, ...] | None = None) -> Occupancy:
+        """Build the occupancy report of this view."""
+        report = maker.report(
+            self.state,
+            self.managers,
+            self.capacity,
+            now_seconds,
+            pinning=self.pinning,
+            bound=bound,
+            devices=self.devices,
+            hugepages=self.hugepages,
+        )
+        epoch, generation = self.report_stamp or self.state.stamp
+        return replace(report, epoch=epoch, generation=generation)
+
+    def same_report_as(self, other: NodeView) -> bool:
+        """Return whether every input of `report` is unchanged, the stamp aside."""
         return (
             self.state is other.state
             and self.managers is other.managers
             and self.capacity is other.capacity
-            and (self.refused is other.refused or self.refused == other.refused)
             and (self.devices is other.devices or self.devices == other.devices)
-            and self.misaligned == other.misaligned
             and (self.pinning, self.hugepages) == (other.pinning, other.hugepages)
+        )
+
+    def same_as(self, other: NodeView) -> bool:
+        """Whether nothing differs. Large values are the same object as long as nothing has changed."""
+        return (
+            self.same_report_as(other)
+            and (self.refused is other.refused or self.refused == other.refused)
+            and self.misaligned == other.misaligned
+            and (self.released, self.mispinned) == (other.released, other.mispinned)
+            and self.report_stamp == other.report_stamp
             and (self.problems, self.ready, self.paused, self.drift)
             == (other.problems, other.ready, other.paused, other.drift)
         )

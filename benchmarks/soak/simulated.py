@@ -23,21 +23,20 @@ from prometheus_client import CollectorRegistry, generate_latest
 
 from agent.daemon.enforcement import Enforcement
 from agent.daemon.first_state import resume
-from agent.daemon.loop import Daemon
+from agent.daemon.inbox import Changed, Inbox
+from agent.daemon.loop import Daemon, Inputs, Outputs
 from agent.daemon.observe import PodSources
 from agent.daemon.publish import Publisher
 from agent.daemon.report import Reporter
-from agent.daemon.state import NodeRules, StateManager
+from agent.daemon.state import LoopOptions, NodeRules, StateManager
 from agent.formats.podresources import Answers
 from agent.kube.access import Access
 from agent.kube.client import Server
 from agent.kube.events import EventWriter
-from agent.kube.sources.manifests import ManifestDirectory
 from agent.kube.sources.source import SourceView
 from agent.model.occupancy import Occupancy
 from agent.model.pod import Pod
 from agent.node.cgroups.enforcer import CgroupEnforcer
-from agent.node.service_manager import ServiceManager
 from agent.node.state.decision_log import DecisionLog
 from agent.node.state.kubelet_files import KubeletFiles
 from agent.node.state.store import StateStore
@@ -147,7 +146,14 @@ class World:
 
     def rules(self) -> NodeRules:
         policies = {"memory_policy": "Static", "topology_policy": "best-effort"}
-        return rules(managers(_LESS if self.shrunk else _WHOLE, **policies))  # type: ignore[arg-type]
+        options = LoopOptions(manifests=self.folder / "manifests")
+        return rules(managers(_LESS if self.shrunk else _WHOLE, **policies), options=options)  # type: ignore[arg-type]
+
+    reload = rediscover = rules
+
+    def machine_changed(self) -> bool:
+        """No hotplug event is missed here."""
+        return False
 
     @contextmanager
     def living(self) -> Iterator[Living]:
@@ -156,22 +162,25 @@ class World:
         shown.listen(feed.show)
         with StateStore(self.folder / "state") as store:
             state_manager = resume(store, self.rules())
-            reporter = Reporter(state_manager, NodeIdentity("soak", "kai.scheduler/queue"), (_Target(),), counters)
+            reporter = Reporter(NodeIdentity("soak", "kai.scheduler/queue"), (_Target(),), counters)
             events = EventWriter(Server(Access("http://127.0.0.1:9")), "soak")  # never started: it keeps the newest
             daemon = Daemon(
+                Inbox(),
                 state_manager,
-                ManifestDirectory(self.folder / "manifests"),
-                Enforcement(CgroupEnforcer(self.groups, self.groups.find, time.monotonic), None),
-                Publisher(state_manager, health_checks, shown, _unread, reporter=reporter),
-                health_checks,
-                counters,
-                ServiceManager.of({}, os.getpid()),
-                rediscover=lambda daemon: daemon.state_manager.under(self.rules()),
-                kubelet_files=KubeletFiles(self.folder / "state"),
-                decision_log=DecisionLog(self.folder / "state", 1 << 20),
-                sources=PodSources((self.source,), health_checks),  # type: ignore[arg-type] # a Feed of ours
-                announce=events.tell,
-                unix_clock=lambda: _BEGIN + self.now,
+                Enforcement(enforcer=CgroupEnforcer(self.groups, self.groups.find, time.monotonic)),
+                Inputs(
+                    sources=PodSources((self.source,), health_checks),  # type: ignore[arg-type] # a Feed of ours
+                    rules=self,
+                    unix_clock=lambda: _BEGIN + self.now,
+                ),
+                Outputs(
+                    publisher=Publisher(state_manager, health_checks, shown, _unread, reporter=reporter),
+                    health_checks=health_checks,
+                    counters=counters,
+                    kubelet_files=KubeletFiles(self.folder / "state"),
+                    decision_log=DecisionLog(self.folder / "state", 1 << 20),
+                    announce=events.tell,
+                ),
             )
             registry = CollectorRegistry()
             registry.register(
@@ -211,13 +220,13 @@ class World:
         self.fill()
         if self.rng.random() < 0.005:
             self.shrunk = not self.shrunk
-            agent.state_manager.under(self.rules())
+            agent.daemon.inbox.notify(Changed.MACHINE)
             self.done["hotplug"] += 1
 
     def empty(self, agent: Living) -> None:
         """Everything ends."""
         self.shrunk, self.source.silent_until = False, 0.0
-        agent.state_manager.under(self.rules())
+        agent.daemon.inbox.notify(Changed.MACHINE)
         (self.folder / "manifests" / "broken.yaml").unlink(missing_ok=True)
         self.source.pods.clear()
         while self._manifest_goes():

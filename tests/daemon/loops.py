@@ -2,38 +2,32 @@
 
 from __future__ import annotations
 
-import os
 import threading
-import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 
 from agent.daemon.enforcement import Enforcement
-from agent.daemon.loop import Daemon, Periods
+from agent.daemon.inbox import Inbox
+from agent.daemon.loop import Daemon, Inputs, Outputs
 from agent.daemon.observe import PodSources
 from agent.daemon.publish import Publisher
 from agent.daemon.state import StateManager
-from agent.node.service_manager import ServiceManager
 from agent.serve.health import HealthChecks
 from agent.serve.node_view import NodeSnapshots
 from agent.serve.series import Counters
 
 
 @contextmanager
-def looping(state_manager: StateManager, enforcement: Enforcement, *sources, calls=None) -> Iterator[Daemon]:
+def looping(state_manager: StateManager, enforcement: Enforcement, *sources, inbox=None, gate=None) -> Iterator[Daemon]:
     """A daemon whose periodic enforcement never comes."""
     health_checks = HealthChecks()
+    publisher = Publisher(state_manager, health_checks, NodeSnapshots(), lambda answers: None)
     daemon = Daemon(
+        inbox or Inbox(),
         state_manager,
-        None,
         enforcement,
-        Publisher(state_manager, health_checks, NodeSnapshots(), lambda answers: None),
-        health_checks,
-        Counters(),
-        ServiceManager.of({}, os.getpid()),
-        periods=Periods(3600.0, 3600.0),
-        sources=PodSources(sources, health_checks),
-        calls=calls,
+        Inputs(sources=PodSources(sources, health_checks), gate=gate),
+        Outputs(publisher=publisher, health_checks=health_checks, counters=Counters()),
     )
     daemon.prepare()
     thread = threading.Thread(target=daemon.run)
@@ -41,13 +35,5 @@ def looping(state_manager: StateManager, enforcement: Enforcement, *sources, cal
     try:
         yield daemon
     finally:
-        daemon.stop()
+        daemon.inbox.stop()
         thread.join(30)
-
-
-def until(true) -> bool:
-    """Whether it becomes true within half a minute."""
-    end = time.monotonic() + 30
-    while not true() and time.monotonic() < end:
-        time.sleep(0.01)
-    return true()

@@ -143,12 +143,12 @@ def test_an_error_at_every_file_operation_is_refused_rolled_back_and_heals(
             caught = refusal(state_manager, case)
             if caught is not None:
                 refused += 1
-                assert state_manager.problem is caught
+                assert state_manager.write_error is caught
                 assert str(directory) in str(caught)
                 assert caught.hint
                 assert state_manager.state in (state, stored_beside(directory, tmp_path / f"copy-{place}"))
                 case.act(state_manager)  # the disk is well again: only this one operation failed
-            assert state_manager.problem is None
+            assert state_manager.write_error is None
         assert comparable(stored(directory)) == after
     assert refused >= 5
 

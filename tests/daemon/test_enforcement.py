@@ -8,7 +8,7 @@ from pathlib import Path, PurePosixPath
 
 import pytest
 
-from agent.daemon.enforcement import Enforcement
+from agent.daemon.enforcement import Enforcement, Target
 from agent.kube.sources.source import SourceView
 from agent.model.cpuset import CPUSet
 from agent.model.pod import QOSClass
@@ -19,11 +19,12 @@ from agent.node.cgroups.hierarchy import Hierarchy, detect
 from agent.node.cgroups.kubepods import KubeletCgroups
 from agent.policy.cgroups.names import ContainerCgroup, Driver, pod_cgroup
 from agent.policy.reconcile.observation import DesiredPod
-from tests.daemon.loops import looping, until
+from tests.daemon.loops import looping
 from tests.node.cgroups.scripted_cgroup2 import ScriptedV2
 from tests.policy.nodes import machine, pod
 from tests.state_managers import started
 from tests.states import EPOCH
+from tests.waiting import wait_until
 
 DB = pod("db", cpu="2")
 KEY = ContainerCgroup("db", "app")
@@ -59,7 +60,7 @@ def node(tmp_path: Path) -> Node:
     hierarchy = detect(kernel.root, kernel)
     kubelet = KubeletCgroups(hierarchy)
     enforcer = CgroupEnforcer(hierarchy, kubelet.find, time.monotonic)
-    return Node(kernel, hierarchy, Enforcement(enforcer, None, hierarchy=hierarchy, kubelet=kubelet))
+    return Node(kernel, hierarchy, Enforcement(enforcer=enforcer, hierarchy=hierarchy, kubelet=kubelet))
 
 
 def test_a_restarted_container_gets_its_cpus_with_the_news_of_its_id(tmp_path: Path, node: Node) -> None:
@@ -72,8 +73,8 @@ def test_a_restarted_container_gets_its_cpus_with_the_news_of_its_id(tmp_path: P
             node.start_container(container_id)
             assert node.cpus(container_id) != own
             node.instances = {container_id: KEY}
-            daemon.reconcile()
-            assert until(lambda container_id=container_id: node.cpus(container_id) == own)
+            daemon.inbox.notify()
+            assert wait_until(lambda container_id=container_id: node.cpus(container_id) == own)
 
 
 ONLINE, OFFLINE = machine({0: "0-3", 1: "4-7"}), machine({0: "0-3", 1: "4,6-7"})
@@ -89,11 +90,11 @@ def test_one_container_is_pinned_by_itself(node: Node) -> None:
     node.start_container(FIRST)
     node.start_container(SECOND, web)
     node.enforcement.list_instances({SECOND: web})
-    settings = node.enforcement.pin(HELD, ONLINE, FIRST, KEY)
+    settings = node.enforcement.pin(Target(HELD, ONLINE), FIRST, KEY)
     assert (str(settings.cpus), node.cpus(FIRST)) == ("4-5", "4-5")
     assert node.cpus(SECOND, web) == "0-7", "the next period does the others"
     with pytest.raises(CgroupGoneError, match="no cgroup"):
-        node.enforcement.pin(HELD, ONLINE, "d" * 64, KEY)
+        node.enforcement.pin(Target(HELD, ONLINE), "d" * 64, KEY)
 
 
 def test_cpus_that_are_offline_are_neither_wanted_nor_drift(node: Node) -> None:
@@ -102,13 +103,13 @@ def test_cpus_that_are_offline_are_neither_wanted_nor_drift(node: Node) -> None:
     node.start_container(SECOND, web)
     node.enforcement.list_instances({FIRST: KEY, SECOND: web})
     node.kernel.online = CPUSet.parse("0-4,6-7")
-    first = node.enforcement.apply(HELD, OFFLINE)
+    first = node.enforcement.apply(Target(HELD, OFFLINE))
     assert (first.faults, node.cpus(FIRST), node.cpus(SECOND, web)) == ({}, "4", "0-3,6-7")
     node.kernel.writes.clear()
-    again = node.enforcement.apply(HELD, OFFLINE)
+    again = node.enforcement.apply(Target(HELD, OFFLINE))
     assert (again.written, again.drift, again.faults, node.kernel.writes) == (0, (), {}, [])
     node.kernel.online = CPUSet.parse("0-7")
-    node.enforcement.apply(HELD, ONLINE)
+    node.enforcement.apply(Target(HELD, ONLINE))
     assert node.cpus(FIRST) == "4-5"
 
 
@@ -117,5 +118,5 @@ def test_a_container_whose_cpus_are_all_offline_runs_in_the_shared_pool(node: No
     node.enforcement.list_instances({FIRST: KEY})
     node.kernel.online = CPUSet.parse("0-3,6-7")
     held = replace(HELD, grants=Grants(CPUState(CPUSet.parse("0-3,6-7"), {"db": {"app": CPUSet.parse("4-5")}})))
-    assert not node.enforcement.apply(held, machine({0: "0-3", 1: "6-7"})).faults
+    assert not node.enforcement.apply(Target(held, machine({0: "0-3", 1: "6-7"}))).faults
     assert node.cpus(FIRST) == "0-3,6-7"

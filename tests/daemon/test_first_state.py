@@ -126,7 +126,7 @@ def test_a_change_under_running_pods(tmp_path: Path, row: Row) -> None:
             assert [step.rule for step in state_manager.repair.waiting] == list(row.waits)
             assert marks(state_manager) == list(row.marks)
             assert bool(waiting_text(state_manager.repair)) == bool(row.waits)
-            made = [step.rule for step in state_manager.take_made()]
+            made = [step.rule for step in state_manager.take_repaired()]
         assert made == list(row.made)
         row = replace(row, made=())
     with started(tmp_path, row.under) as state_manager:
@@ -161,7 +161,7 @@ def test_the_cpu_that_comes_back_is_all_that_is_needed(tmp_path: Path) -> None:
     with started(tmp_path, rules(managers(machine({0: "0-4,6-7"})))) as state_manager:
         reconcile(state_manager, A, B)
         assert marks(state_manager) == [("b", "CPUsOffline")]
-        state_manager.under(rules())
+        state_manager.apply_rules(rules())
         assert marks(state_manager) == []
         assert held(state_manager) == "a=1-2 b=3-5 shared=0,6-7"
 
@@ -250,7 +250,7 @@ def test_memory_that_drifts_from_boot_to_boot_is_the_new_base(tmp_path: Path) ->
         reconcile(state_manager, big)
         assert not state_manager.repair.waiting
         assert marks(state_manager) == []
-        drift = [step.text for step in state_manager.take_made() if step.rule is RepairRule.MEMORY_DRIFT]
+        drift = [step.text for step in state_manager.take_repaired() if step.rule is RepairRule.MEMORY_DRIFT]
         assert ["42991616 less" in drift[0], "42991616 more" in drift[1]] == [True, True]
         assert state_manager.state.grants.memory.machine[0].memory["memory"].total == 68676485120
 

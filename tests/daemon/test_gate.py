@@ -1,90 +1,119 @@
-"""The gate between a fake runtime and the loop: who waits, for how long, and what is counted."""
+"""The gate between a fake runtime and the real loop: who waits, for how long, and what is counted."""
 
 from __future__ import annotations
 
-import queue
 import threading
+import time
 from collections.abc import Iterator
-from dataclasses import dataclass, field
+from contextlib import contextmanager
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 
 import pytest
 
+from agent.daemon.enforcement import Enforcement, Target
 from agent.daemon.gate import StartGate
-from agent.daemon.starts import PendingStarts, StartRequest
+from agent.daemon.inbox import Inbox
+from agent.daemon.starts import StartRequest
 from agent.daemon.state import StateManager
 from agent.formats.nri import NRIError
-from agent.model.cpuset import CPUSet
-from agent.model.machine import Machine
-from agent.model.state import State
-from agent.node.cgroups.errors import CgroupGoneError
-from agent.policy.cgroups.names import ContainerCgroup
+from agent.kube.sources.source import SourceView
+from agent.model.pod import QOSClass
+from agent.node.cgroups.enforcer import CgroupEnforcer
+from agent.node.cgroups.hierarchy import detect
+from agent.node.cgroups.kubepods import KubeletCgroups
+from agent.policy.cgroups.names import ContainerCgroup, Driver, pod_cgroup
 from agent.policy.cgroups.settings import Settings
+from agent.policy.managers import start
+from agent.policy.reconcile.observation import DesiredPod
 from agent.proto import nri_v1alpha1_pb2 as nri
 from agent.serve.series import Counters
-from tests.kube.servers import wait_until
+from tests.daemon.loops import looping
+from tests.node.cgroups.scripted_cgroup2 import ScriptedV2
 from tests.node.nri_runtime import FakeRuntime
-from tests.policy.nodes import pod
-from tests.state_managers import reconcile, started
+from tests.policy.nodes import machine, pod
+from tests.policy.nodes import managers as managers_of
+from tests.state_managers import rules, started
+from tests.waiting import wait_until
 
 ID = "c" * 64
 
 
-@dataclass
-class Cgroups:
-    """What the loop writes: the gate's edge to the kernel."""
+@dataclass(kw_only=True)
+class Cgroups(Enforcement):
+    """The real enforcement, recording which containers were pinned for their start."""
 
     pinned: list[str] = field(default_factory=list)
-    gone: bool = False
-    widened: tuple[CPUSet, int] | None = None
 
-    def pin(self, state: State, machine: Machine, container_id: str, key: ContainerCgroup) -> Settings:
-        if self.gone:
-            raise CgroupGoneError(container_id, "the cgroup is gone")
+    def pin(self, target: Target, container_id: str, key: ContainerCgroup) -> Settings:
+        settings = super().pin(target, container_id, key)
         self.pinned.append(f"{key.pod}/{key.container}")
-        return Settings()
+        return settings
 
 
-@dataclass
-class Loop:
-    """Takes requests as the daemon's loop does, while it is not busy."""
+class Kubelet:
+    """A pod source that blocks the loop while `free` is clear."""
 
-    starts: PendingStarts
-    requests: queue.Queue[StartRequest] = field(default_factory=queue.Queue)
-    free: threading.Event = field(default_factory=threading.Event)
-    woken: int = 0
+    name = "kubelet"
 
-    def run(self) -> None:
-        while True:
-            request = self.requests.get()
-            self.free.wait()
-            self.starts.add(request)
-            self.starts.answer()
+    def __init__(self) -> None:
+        self.pods = [pod("db", cpu="1"), pod("small", cpu="500m")]
+        self.free, self.blocked, self.refreshed = threading.Event(), threading.Event(), threading.Event()
+        self.free.set()
+
+    def view(self) -> SourceView:
+        if not self.free.is_set():
+            self.blocked.set()
+            assert self.free.wait(60)
+        return SourceView(tuple(DesiredPod(each, "kubelet") for each in self.pods), synced=True, heard=1.0)
+
+    def refresh(self) -> None:
+        self.refreshed.set()
+
+
+class Node:
+    """A runtime, a scripted kernel and a kubelet around the gate."""
+
+    def __init__(self, folder: Path, state_manager: StateManager, name: str, wait: float, **options: bool) -> None:
+        self.runtime = FakeRuntime(folder / "nri.sock", name=name)
+        self.kernel = ScriptedV2(folder / "cgroup")
+        hierarchy = detect(self.kernel.root, self.kernel)
+        groups = KubeletCgroups(hierarchy)
+        enforcer = CgroupEnforcer(hierarchy, groups.find, time.monotonic)
+        self.cgroups = Cgroups(enforcer=enforcer, hierarchy=hierarchy, kubelet=groups)
+        self.kubelet, self.inbox, self.counters = Kubelet(), Inbox(), Counters()
+        self.requests: list[StartRequest] = []
+        self.woken = 0
+        self.gate = StartGate(
+            self.runtime.path, wait, lambda: state_manager.snapshot, self.counters, self.submit, self.wake, **options
+        )
+
+    def submit(self, start: StartRequest) -> None:
+        self.requests.append(start)
+        self.inbox.submit(start)
 
     def wake(self) -> None:
         self.woken += 1
+        self.inbox.notify()
 
+    def block_loop(self) -> None:
+        self.kubelet.free.clear()
+        self.inbox.notify()
+        wait_until(self.kubelet.blocked.is_set)
 
-@dataclass
-class Node:
-    runtime: FakeRuntime
-    state_manager: StateManager
-    cgroups: Cgroups
-    loop: Loop
-    counters: Counters
-    gate: StartGate
+    def create_cgroup(self, uid: str) -> Path:
+        group = pod_cgroup(Driver.CGROUPFS, QOSClass.GUARANTEED, uid) / ID
+        self.cgroups.hierarchy.create(group)
+        return self.kernel.root / group
 
     def started(self) -> dict[str, int]:
         """How containers started."""
         ((_, values),) = (each for each in self.counters.totals() if each[0].name == "pinfold_container_starts_total")
         return {outcome: count for (outcome,), count in values.items() if count}
 
-    def wait_for_request(self) -> None:
-        wait_until(lambda: not self.loop.requests.empty())
 
-
-def request(uid: str, cpus: int = 1, parent: str = "/kubepods/pod{uid}") -> nri.StartContainerRequest:
-    shares = nri.LinuxResources(cpu=nri.LinuxCPU(shares=nri.OptionalUInt64(value=cpus * 1024 or 2)))
+def request(uid: str, cpus: float = 1, parent: str = "/kubepods/pod{uid}") -> nri.StartContainerRequest:
+    shares = nri.LinuxResources(cpu=nri.LinuxCPU(shares=nri.OptionalUInt64(value=int(cpus * 1024) or 2)))
     return nri.StartContainerRequest(
         pod=nri.PodSandbox(
             id="p" * 64,
@@ -97,44 +126,39 @@ def request(uid: str, cpus: int = 1, parent: str = "/kubepods/pod{uid}") -> nri.
     )
 
 
-def made(
-    tmp_path: Path, state_manager: StateManager, *, name: str = "containerd", wait: float = 10.0, **options: bool
-) -> Node:
-    runtime = FakeRuntime(tmp_path / "nri.sock", name=name)
-    cgroups, counters = Cgroups(), Counters()
-    loop = Loop(PendingStarts(state_manager, cgroups))  # type: ignore[arg-type]
-    loop.free.set()
-    threading.Thread(target=loop.run, daemon=True).start()
-    gate = StartGate(runtime.path, wait, state_manager, cgroups, counters, loop.requests.put, loop.wake, **options)  # type: ignore[arg-type]
-    gate.start()
-    runtime.shake_hands()
-    return Node(runtime, state_manager, cgroups, loop, counters, gate)
+@contextmanager
+def gated(folder: Path, under=None, *, name="containerd", wait=10.0, **options: bool) -> Iterator[Node]:
+    with started(folder / "state", under) as state_manager:
+        node = Node(folder, state_manager, name, wait, **options)
+        with looping(state_manager, node.cgroups, node.kubelet, inbox=node.inbox, gate=node.gate):
+            node.gate.start()
+            try:
+                node.runtime.shake_hands(timeout_millis=60_000)
+                node.inbox.call("status", {})  # the iteration that the handshake caused is over
+                yield node
+            finally:
+                node.kubelet.free.set()
+                node.gate.stop()
+                node.runtime.close()
 
 
 @pytest.fixture
-def state_manager(tmp_path: Path) -> Iterator[StateManager]:
-    with started(tmp_path / "state") as state_manager:
-        reconcile(state_manager, pod("db", cpu="1"), pod("small", cpu="500m"))
-        yield state_manager
-
-
-@pytest.fixture
-def node(tmp_path: Path, state_manager: StateManager) -> Iterator[Node]:
-    node = made(tmp_path, state_manager)
-    yield node
-    node.gate.stop()
-    node.runtime.close()
+def node(tmp_path: Path) -> Iterator[Node]:
+    with gated(tmp_path) as node:
+        yield node
 
 
 def test_an_exclusive_container_starts_once_it_is_pinned(node: Node) -> None:
+    group = node.create_cgroup("db")
     node.runtime.call("StartContainer", request("db"))
+    assert node.kernel.read(group / "cpuset.cpus.effective") == "1"
     assert node.cgroups.pinned == ["db/app"]
     assert node.started() == {"pinned": 1}
     assert node.gate.instances == {ID: ContainerCgroup("db", "app", ID)}
 
 
 def test_containers_that_have_nothing_of_their_own_do_not_wait(node: Node) -> None:
-    node.loop.free.clear()
+    node.block_loop()
     node.runtime.call("StartContainer", request("web", 0, "/kubepods/besteffort/pod{uid}"))
     node.runtime.call("StartContainer", request("api", 2, "/kubepods/burstable/pod{uid}"))
     node.runtime.call("StartContainer", request("small", 1))
@@ -143,109 +167,102 @@ def test_containers_that_have_nothing_of_their_own_do_not_wait(node: Node) -> No
 
 
 def test_after_a_release_no_container_waits(node: Node) -> None:
-    node.cgroups.widened = (CPUSet.parse("0-7"), 1)
+    node.inbox.call("release", {"apply": True})
     node.runtime.call("StartContainer", request("db"))
     assert (node.cgroups.pinned, node.started()) == ([], {"shared": 1})
 
 
 def test_a_container_waits_until_its_pod_is_known(node: Node) -> None:
+    node.create_cgroup("new")
     runtime = threading.Thread(target=node.runtime.call, args=("StartContainer", request("new")))
     runtime.start()
-    wait_until(lambda: not node.loop.starts.answer())
-    reconcile(
-        node.state_manager, *(record.pod for record in node.state_manager.state.pods.values()), pod("new", cpu="1")
-    )
-    assert node.loop.starts.answer()
+    wait_until(node.kubelet.refreshed.is_set)
+    assert runtime.is_alive()
+    node.kubelet.pods.append(pod("new", cpu="1"))
+    node.inbox.notify()
     runtime.join()
     assert node.cgroups.pinned == ["new/app"]
     assert node.started() == {"pinned": 1}
 
 
 def test_a_cgroup_that_cannot_be_written_lets_the_container_start(node: Node, caplog: pytest.LogCaptureFixture) -> None:
-    node.cgroups.gone = True
     assert node.runtime.call("StartContainer", request("db")).status.code == 0
     assert node.started() == {"failed": 1}
     assert "a container starts unpinned" in caplog.text
 
 
-def test_a_busy_loop_delays_one_container_and_not_the_next(tmp_path: Path, state_manager: StateManager) -> None:
-    node = made(tmp_path, state_manager, wait=0.05)
-    node.loop.free.clear()
-    for _ in range(3):
-        node.runtime.call("StartContainer", request("db"))
-    assert node.started() == {"late": 3}
-    assert node.loop.requests.empty(), "only the first was handed to the loop, which has it in its hands"
-    node.loop.free.set()
-    wait_until(lambda: node.cgroups.pinned == ["db/app"])
-    wait_until(lambda: node.runtime.call("StartContainer", request("db")) is not None and "pinned" in node.started())
-    node.gate.stop()
-    node.runtime.close()
+def test_a_busy_loop_delays_one_container_and_not_the_next(tmp_path: Path) -> None:
+    with gated(tmp_path, wait=0.05) as node:
+        node.block_loop()
+        node.create_cgroup("db")
+        for _ in range(3):
+            node.runtime.call("StartContainer", request("db"))
+        assert node.started() == {"late": 3}
+        assert len(node.requests) == 1, "only the first was submitted"
+        node.kubelet.free.set()
+        wait_until(lambda: node.cgroups.pinned == ["db/app"])
+        wait_until(
+            lambda: node.runtime.call("StartContainer", request("db")) is not None and "pinned" in node.started()
+        )
 
 
-def test_a_pod_of_which_no_source_tells_delays_its_container_until_the_deadline(
-    tmp_path: Path, state_manager: StateManager
-) -> None:
-    node = made(tmp_path, state_manager, wait=0.05)
-    node.runtime.call("StartContainer", request("stranger"))
-    assert node.started() == {"unknown": 1}
-    wait_until(node.loop.starts.answer)
-    node.gate.stop()
-    node.runtime.close()
+def test_a_pod_of_which_no_source_tells_delays_its_container_until_the_deadline(tmp_path: Path) -> None:
+    with gated(tmp_path, wait=0.3) as node:
+        node.runtime.call("StartContainer", request("stranger"))
+        assert node.started() == {"unknown": 1}
+        node.inbox.call("status", {})
+        node.kubelet.pods.append(pod("stranger", cpu="1"))
+        node.inbox.call("look", {})
+        node.inbox.call("status", {})
+        assert not node.requests[0].response.done(), "the expired request was dropped"
 
 
 def test_the_end_of_a_pod_that_holds_something_wakes_the_loop(node: Node) -> None:
-    before = node.loop.woken
+    before = node.woken
     node.runtime.call("StopPodSandbox", request("web"))
     node.runtime.call("StopContainer", request("small"))
-    assert node.loop.woken == before
+    assert node.woken == before
     node.runtime.call("StartContainer", request("db"))
     node.runtime.call("StopContainer", request("db"))
-    assert node.loop.woken == before + 1
+    assert node.woken == before + 1
     assert node.gate.instances == {}
     node.runtime.call("StopPodSandbox", request("db"))
-    assert node.loop.woken == before + 2
+    assert node.woken == before + 2
 
 
 def test_a_new_pod_that_may_hold_something_has_the_sources_asked_before_its_containers_start(node: Node) -> None:
-    before = node.loop.woken
+    before = node.woken
     node.runtime.call("RunPodSandbox", request("db"))
     node.runtime.call("RunPodSandbox", request("web", 0, "/kubepods/besteffort/pod{uid}"))
-    assert node.loop.woken == before
+    assert node.woken == before
     node.runtime.call("RunPodSandbox", request("new"))
-    assert node.loop.woken == before + 1
+    assert node.woken == before + 1
 
 
-def test_cri_o_gets_the_grant_when_it_creates_and_when_it_updates_the_container(
-    tmp_path: Path, state_manager: StateManager
-) -> None:
-    node = made(tmp_path, state_manager, name="cri-o")
-    assert node.runtime.events == sum(1 << number - 1 for number in (1, 2, 3, 4, 6, 8, 10))
-    created = nri.CreateContainerResponse.FromString(node.runtime.call("CreateContainer", request("db")).payload)
-    cpu = created.adjust.linux.resources.cpu
-    assert (cpu.cpus, cpu.quota.value) == ("1", -1)
-    assert node.cgroups.pinned == []
-    updated = nri.UpdateContainerResponse.FromString(node.runtime.call("UpdateContainer", request("db")).payload)
-    assert [(each.container_id, each.linux.resources.cpu.cpus) for each in updated.update] == [(ID, "1")]
-    node.runtime.call("StartContainer", request("db"))
-    assert node.cgroups.pinned == ["db/app"]
-    assert node.runtime.call("CreateContainer", request("small")).payload == b""
-    node.cgroups.widened = (CPUSet.parse("0-7"), 1)
-    assert node.runtime.call("CreateContainer", request("db")).payload == b"", "released: no container is pinned"
-    node.gate.stop()
-    node.runtime.close()
+def test_cri_o_gets_the_grant_when_it_creates_and_when_it_updates_the_container(tmp_path: Path) -> None:
+    with gated(tmp_path, name="cri-o") as node:
+        node.create_cgroup("db")
+        assert node.runtime.events == sum(1 << number - 1 for number in (1, 2, 3, 4, 6, 8, 10))
+        created = nri.CreateContainerResponse.FromString(node.runtime.call("CreateContainer", request("db")).payload)
+        cpu = created.adjust.linux.resources.cpu
+        assert (cpu.cpus, cpu.quota.value) == ("1", -1)
+        assert node.cgroups.pinned == []
+        updated = nri.UpdateContainerResponse.FromString(node.runtime.call("UpdateContainer", request("db")).payload)
+        assert [(each.container_id, each.linux.resources.cpu.cpus) for each in updated.update] == [(ID, "1")]
+        node.runtime.call("StartContainer", request("db"))
+        assert node.cgroups.pinned == ["db/app"]
+        assert node.runtime.call("CreateContainer", request("small")).payload == b""
+        node.inbox.call("release", {"apply": True})
+        assert node.runtime.call("CreateContainer", request("db")).payload == b"", "released: no container is pinned"
 
 
-def test_where_the_runtime_writes_the_cgroups_containers_are_created_with_their_grant(
-    tmp_path: Path, state_manager: StateManager
-) -> None:
-    node = made(tmp_path, state_manager, in_creation=True)
-    node.loop.free.clear()  # it may be calling the runtime, which waits for the gate
-    assert node.runtime.events == sum(1 << number - 1 for number in (1, 2, 3, 4, 10))
-    created = nri.CreateContainerResponse.FromString(node.runtime.call("CreateContainer", request("db")).payload)
-    assert created.adjust.linux.resources.cpu.cpus == "1"
-    assert (node.cgroups.pinned, node.started()) == ([], {"pinned": 1})
-    node.gate.stop()
-    node.runtime.close()
+def test_where_the_runtime_writes_the_cgroups_containers_are_created_with_their_grant(tmp_path: Path) -> None:
+    with gated(tmp_path, in_creation=True) as node:
+        node.block_loop()  # it may be calling the runtime, which waits for the gate
+        assert node.runtime.events == sum(1 << number - 1 for number in (1, 2, 3, 4, 10))
+        created = nri.CreateContainerResponse.FromString(node.runtime.call("CreateContainer", request("db")).payload)
+        assert created.adjust.linux.resources.cpu.cpus == "1"
+        assert (node.cgroups.pinned, node.started()) == ([], {"pinned": 1})
 
 
 def test_a_missing_connection_is_a_problem_that_is_logged_once(node: Node, caplog: pytest.LogCaptureFixture) -> None:
@@ -255,3 +272,32 @@ def test_a_missing_connection_is_a_problem_that_is_logged_once(node: Node, caplo
     wait_until(lambda: caplog.text.count("NRI is not connected") == 2)
     node.gate.disconnected(NRIError(f"{node.runtime.path}: no runtime listens there"))
     assert caplog.text.count("NRI is not connected") == 2, "the end of the connection, and why there is no new one"
+
+
+@pytest.mark.parametrize(
+    ("memory_policy", "cpus", "uid", "outcome"),
+    [("Static", 0.5, "small", "pinned"), ("None", 0.5, "unlisted", "shared"), ("None", 1, "db", "pinned")],
+)
+def test_container_waits_if_one_manager_may_pin_it(tmp_path: Path, memory_policy, cpus, uid, outcome) -> None:
+    two_nodes = machine({0: "0-3", 1: "4-7"})
+    config = replace(managers_of(two_nodes, memory_policy=memory_policy).config, feature_gates={})
+    with gated(tmp_path, rules(start(two_nodes, config))) as node:
+        group = node.create_cgroup(uid)
+        node.runtime.call("StartContainer", request(uid, cpus))
+        assert node.started() == {outcome: 1}
+        assert node.kernel.read(group / "cpuset.mems.effective") == ("0" if memory_policy == "Static" else "0-1")
+
+
+def test_container_created_during_a_release_plan_gets_its_cpuset(tmp_path: Path, monkeypatch) -> None:
+    with gated(tmp_path, in_creation=True) as node:
+        node.create_cgroup("db")
+        read, payloads = node.kernel.read, []
+
+        def create_container_then_read(path):
+            payloads.append(node.runtime.call("CreateContainer", request("db")).payload)
+            return read(path)
+
+        monkeypatch.setattr(node.kernel, "read", create_container_then_read)
+        node.inbox.call("release", {"apply": False})
+        created = map(nri.CreateContainerResponse.FromString, payloads)
+        assert {each.adjust.linux.resources.cpu.cpus for each in created} == {"1"}

@@ -13,6 +13,8 @@ import pytest
 from agent.bounded_calls import BoundedCalls
 from agent.daemon.backends import observe_only
 from agent.daemon.enforcement import Enforcement
+from agent.daemon.inbox import Changed, Inbox
+from agent.daemon.state import LoopOptions
 from agent.kube.sources.manifests import Listing, ManifestDirectory
 from agent.kube.sources.source import SourceView
 from agent.model.pod import Pod, QOSClass
@@ -24,11 +26,12 @@ from agent.node.state.store import StateWriteError
 from agent.policy.cgroups.names import ContainerCgroup, Driver, pod_cgroup
 from agent.policy.reconcile.observation import DesiredPod
 from tests.agents import pod_text
-from tests.daemon.loops import looping, until
+from tests.daemon.loops import looping
 from tests.faults import StruckOps
 from tests.node.cgroups.scripted_cgroup2 import ScriptedV2
 from tests.policy.nodes import pod
-from tests.state_managers import started, stored
+from tests.state_managers import rules, started, stored
+from tests.waiting import wait_until
 
 SOON = 0.05
 
@@ -51,10 +54,11 @@ class Kubelet:
     pods: list[Pod] = field(default_factory=list)
     instances: dict[str, ContainerCgroup] = field(default_factory=dict)
     name: str = "kubelet"
+    deleted: frozenset[str] = frozenset()
 
     def view(self) -> SourceView:
         wanted = tuple(DesiredPod(each, "kubelet") for each in self.pods)
-        return SourceView(wanted, synced=True, instances=dict(self.instances), heard=1.0)
+        return SourceView(wanted, synced=True, instances=dict(self.instances), deleted=self.deleted, heard=1.0)
 
 
 @pytest.fixture
@@ -65,22 +69,25 @@ def disk() -> Iterator[Tap]:
 
 
 def test_a_disk_that_hangs_holds_up_no_question_and_its_decision_counts_in_the_end(tmp_path: Path, disk: Tap) -> None:
-    kubelet = Kubelet([pod("a")])
+    kubelet, inbox = Kubelet([pod("a")]), Inbox()
     with (
-        started(tmp_path, files=StruckOps(disk.pass_through)) as state_manager,
-        looping(state_manager, observe_only(), kubelet, calls=BoundedCalls(SOON)) as daemon,
+        started(tmp_path, files=StruckOps(disk.pass_through), calls=BoundedCalls(SOON, inbox.notify)) as state_manager,
+        looping(state_manager, observe_only(), kubelet, inbox=inbox) as daemon,
     ):
-        assert state_manager.state.pods.keys() == {"a"}
+        wait_until(lambda: state_manager.state.pods.keys() == {"a"})
         disk.open.clear()
         kubelet.pods.append(pod("b"))
-        daemon.reconcile()
-        assert until(lambda: state_manager.must_save)
+        daemon.inbox.notify()
+        assert wait_until(lambda: state_manager.needs_save)
         for _ in range(3):
-            assert [each["uid"] for each in daemon.call("status", {})["pods"]] == ["a"], "not stored, so not decided"
+            assert [each["uid"] for each in daemon.inbox.call("status", {})["pods"]] == ["a"], (
+                "not stored, so not decided"
+            )
         assert daemon.health_checks.is_ready(), "a busy disk is no fault yet"
         kubelet.pods = [pod("a"), pod("c")]  # b has gone while its state was on the way
+        kubelet.deleted = frozenset({"b"})
         disk.open.set()
-        assert until(lambda: state_manager.state.pods.keys() == {"a", "c"})
+        assert wait_until(lambda: state_manager.state.pods.keys() == {"a", "c"})
         assert daemon.health_checks.is_ready()
         shown = state_manager.state
     assert stored(tmp_path).grants == shown.grants
@@ -89,32 +96,32 @@ def test_a_disk_that_hangs_holds_up_no_question_and_its_decision_counts_in_the_e
 def test_a_disk_that_stays_silent_makes_the_agent_unready_until_it_answers(
     tmp_path: Path, disk: Tap, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("agent.daemon.state._PATIENCE_SECONDS", 0.1)
-    monkeypatch.setattr("agent.daemon.loop._AGAIN_SECONDS", 0.01)
-    kubelet = Kubelet([pod("a")])
+    monkeypatch.setattr("agent.daemon.state._SLOW_WRITE_SECONDS", 0.1)
+    monkeypatch.setattr("agent.daemon.loop._RETRY_SECONDS", 0.01)
+    kubelet, inbox = Kubelet([pod("a")]), Inbox()
     with (
-        started(tmp_path, files=StruckOps(disk.pass_through)) as state_manager,
-        looping(state_manager, observe_only(), kubelet, calls=BoundedCalls(SOON)) as daemon,
+        started(tmp_path, files=StruckOps(disk.pass_through), calls=BoundedCalls(SOON, inbox.notify)) as state_manager,
+        looping(state_manager, observe_only(), kubelet, inbox=inbox) as daemon,
     ):
         disk.open.clear()
         kubelet.pods.append(pod("b"))
-        daemon.reconcile()
-        assert until(lambda: not daemon.health_checks.is_ready())
-        assert "no answer yet" in daemon.health_checks.ready()["state"].reason
+        daemon.inbox.notify()
+        assert wait_until(lambda: not daemon.health_checks.is_ready())
+        assert "timed out" in daemon.health_checks.ready()["state"].reason
         assert all(check.ok for check in daemon.health_checks.live().values())
         disk.open.set()
-        assert until(daemon.health_checks.is_ready)
+        assert wait_until(daemon.health_checks.is_ready)
         assert state_manager.state.pods.keys() == {"a", "b"}
 
 
 def test_a_process_that_ends_while_its_disk_hangs_keeps_the_directory(tmp_path: Path, disk: Tap) -> None:
     """Else its late write could come after the first one of its successor."""
-    with started(tmp_path, files=StruckOps(disk.pass_through)) as state_manager:
-        calls = state_manager.calls = BoundedCalls(SOON)
+    calls = BoundedCalls(SOON)
+    with started(tmp_path, files=StruckOps(disk.pass_through), calls=calls) as state_manager:
         disk.open.clear()
         for _ in range(50):
-            with pytest.raises(StateWriteError, match="no answer yet") as raised:
-                state_manager.under(state_manager.rules)
+            with pytest.raises(StateWriteError, match="timed out") as raised:
+                state_manager.apply_rules(state_manager.rules)
         assert len(raised.traceback) < 5, "what is raised again and again keeps no frame of before"
     with pytest.raises(Exception, match="held by another pinfold"), started(tmp_path):
         pass
@@ -140,11 +147,12 @@ def test_a_cgroup_write_that_hangs_holds_up_no_other_and_is_put_right_when_it_co
     tmp_path: Path, disk: Tap
 ) -> None:
     kernel = SlowKernel(tmp_path / "cgroup", disk)
-    calls = BoundedCalls(SOON)
+    inbox = Inbox()
+    calls = BoundedCalls(SOON, lambda: inbox.notify(Changed.CGROUPS))
     hierarchy = detect(kernel.root, BoundedFiles(calls, kernel))
     groups = KubeletCgroups(hierarchy)
     enforcement = Enforcement(
-        CgroupEnforcer(hierarchy, groups.find, time.monotonic), None, hierarchy=hierarchy, kubelet=groups, calls=calls
+        enforcer=CgroupEnforcer(hierarchy, groups.find, time.monotonic), hierarchy=hierarchy, kubelet=groups
     )
     kubelet = Kubelet()
 
@@ -161,7 +169,7 @@ def test_a_cgroup_write_that_hangs_holds_up_no_other_and_is_put_right_when_it_co
     start("shared", "a", "1500m")
     with (
         started(tmp_path / "state") as state_manager,
-        looping(state_manager, enforcement, kubelet) as daemon,
+        looping(state_manager, enforcement, kubelet, inbox=inbox) as daemon,
     ):
 
         def own(uid: str) -> str:
@@ -170,15 +178,15 @@ def test_a_cgroup_write_that_hangs_holds_up_no_other_and_is_put_right_when_it_co
         kernel.hung = "a" * 64
         disk.open.clear()
         start("first", "b", "2")
-        daemon.reconcile()
-        assert until(lambda: cpus("first", "b") == own("first")), "pinned although the write before it hangs"
+        daemon.inbox.notify()
+        assert wait_until(lambda: cpus("first", "b") == own("first")), "pinned although the write before it hangs"
         start("second", "c", "2")
-        daemon.reconcile()
-        assert until(lambda: cpus("second", "c") == own("second"))
-        assert until(lambda: "not answered yet" in daemon.health_checks.ready()["enforcement"].reason)
+        daemon.inbox.notify()
+        assert wait_until(lambda: cpus("second", "c") == own("second"))
+        assert wait_until(lambda: "not answered yet" in daemon.health_checks.ready()["enforcement"].reason)
         disk.open.set()  # the first write comes now, and says what was right before the second pod
-        assert until(lambda: cpus("shared", "a") == str(state_manager.state.grants.cpu.default))
-        assert until(daemon.health_checks.is_ready)
+        assert wait_until(lambda: cpus("shared", "a") == str(state_manager.state.grants.cpu.default))
+        assert wait_until(daemon.health_checks.is_ready)
         assert calls.late == 0
 
 
@@ -196,24 +204,27 @@ class Away(ManifestDirectory):
         return found
 
 
-def test_manifests_on_a_network_disk_that_hangs_end_no_pod(tmp_path: Path, disk: Tap) -> None:
+def test_manifests_on_a_network_disk_that_hangs_end_no_pod(
+    tmp_path: Path, disk: Tap, monkeypatch: pytest.MonkeyPatch
+) -> None:
     (tmp_path / "manifests").mkdir()
     (tmp_path / "manifests" / "a.yaml").write_text(pod_text("a", "2"))
+    monkeypatch.setattr("agent.daemon.observe.ManifestDirectory", lambda path: Away(path, disk))
+    inbox, options = Inbox(), LoopOptions(manifests=tmp_path / "manifests")
     with (
-        started(tmp_path / "state") as state_manager,
-        looping(state_manager, observe_only(), calls=BoundedCalls(SOON)) as daemon,
+        started(tmp_path / "state", rules(options=options), calls=BoundedCalls(SOON, inbox.notify)) as state_manager,
+        looping(state_manager, observe_only(), inbox=inbox) as daemon,
     ):
 
         def names() -> list[str]:
-            return [each["name"] for each in daemon.call("status", {})["pods"]]
+            return [each["name"] for each in daemon.inbox.call("status", {})["pods"]]
 
-        daemon.observer.manifests = Away(tmp_path / "manifests", disk)
-        daemon.reconcile()
-        assert until(lambda: names() == ["a"])
+        daemon.inbox.notify()
+        assert wait_until(lambda: names() == ["a"])
         disk.open.clear()
         (tmp_path / "manifests" / "b.yaml").write_text(pod_text("b", "2"))
-        daemon.reconcile()
-        assert until(lambda: any("no answer yet" in each for each in daemon.call("status", {})["problems"]))
+        daemon.inbox.notify()
+        assert wait_until(lambda: any("timed out" in each for each in daemon.inbox.call("status", {})["problems"]))
         assert names() == ["a"]
         disk.open.set()
-        assert until(lambda: names() == ["a", "b"])
+        assert wait_until(lambda: names() == ["a", "b"])

@@ -245,7 +245,9 @@ def test_a_grant_without_a_record_stays_until_nothing_of_its_pod_runs(tmp_path: 
     """As after an import without the kubelet's list of pods."""
     with started(tmp_path) as state_manager:
         reconcile(state_manager, A, B)
-        state_manager.state = replace(state_manager.state, pods={"b": state_manager.state.pods["b"]})
+        state_manager.snapshot = replace(
+            state_manager.snapshot, state=replace(state_manager.state, pods={"b": state_manager.state.pods["b"]})
+        )
         reconcile(state_manager, B)
         reconcile(state_manager, B, cgroups_seen=True, alive=[("a", "")])
         reconcile(state_manager, B, cgroups_seen=True, silent_sources=frozenset({"manifests"}))
@@ -259,6 +261,6 @@ def test_a_grant_without_a_record_is_its_pods_when_a_source_lists_it(tmp_path: P
     with started(tmp_path) as state_manager:
         reconcile(state_manager, A, B)
         before = state_manager.state.grants
-        state_manager.state = replace(state_manager.state, pods={})
+        state_manager.snapshot = replace(state_manager.snapshot, state=replace(state_manager.state, pods={}))
         reconcile(state_manager, A, B, cgroups_seen=True)
         assert (list(state_manager.state.pods), state_manager.state.grants) == (["a", "b"], before)

@@ -4,8 +4,9 @@ import threading
 
 from agent.daemon.backends import observe_only
 from agent.kube.sources.source import SourceView
-from tests.daemon.loops import looping, until
+from tests.daemon.loops import looping
 from tests.state_managers import started
+from tests.waiting import wait_until
 
 
 class HungSource:
@@ -26,35 +27,35 @@ class HungSource:
         return SourceView(synced=True, heard=1.0)
 
 
-def test_a_loop_that_is_held_up_fails_the_probe_of_liveness_until_it_goes_on(tmp_path, monkeypatch):
-    monkeypatch.setattr("agent.daemon.loop._STUCK_SECONDS", 1.0)
+def test_stalled_loop_fails_liveness_until_it_continues(tmp_path, monkeypatch):
+    monkeypatch.setattr("agent.daemon.loop._STALLED_SECONDS", 1.0)
     monkeypatch.setattr("agent.daemon.loop._LONGEST_WAIT_SECONDS", 0.1)
     source = HungSource()
     with started(tmp_path) as state_manager, looping(state_manager, observe_only(), source) as daemon:
         live = daemon.health_checks.live
-        assert until(lambda: "loop" in live())
+        assert wait_until(lambda: "loop" in live())
         source.free.clear()
-        daemon.reconcile()
-        assert until(lambda: not live()["loop"].ok)
-        assert "has not turned for" in live()["loop"].reason
+        daemon.inbox.notify()
+        assert wait_until(lambda: not live()["loop"].ok)
+        assert "reconcile loop stalled for" in live()["loop"].reason
         source.free.set()
-        assert until(lambda: live()["loop"].ok)
+        assert wait_until(lambda: live()["loop"].ok)
 
 
-def test_news_that_was_seen_already_holds_up_no_question(tmp_path, monkeypatch):
+def test_stale_wakeup_does_not_delay_control_request(tmp_path, monkeypatch):
     """Under churn there is always some news; what has piled up once would never become less."""
     source = HungSource()
     with started(tmp_path) as state_manager, looping(state_manager, observe_only(), source) as daemon:
-        assert daemon.call("status", {})["ready"]
-        monkeypatch.setattr(daemon.observer, "nothing_new", lambda listing: False)  # pods come and go without end
+        assert daemon.inbox.call("status", {})["ready"]
+        monkeypatch.setattr(daemon._observer, "nothing_new", lambda listing: False)  # pods come and go without end
         source.free.clear()
-        daemon.reconcile()
-        assert until(lambda: not daemon.observer.awaited)  # the loop is in a turn
+        daemon.inbox.notify()
+        assert wait_until(lambda: not daemon.inbox.has_changes)  # the loop is in a turn
         seen = source.views
         for _ in range(50):
-            daemon.reconcile()
-            daemon.observer.awaited = False  # as turns do that come by the clock
-        source.looked = daemon.reconcile  # there is news again whenever it looks
+            daemon.inbox.notify()
+            daemon.inbox.take_changes()  # as turns do that come by the clock
+        source.looked = daemon.inbox.notify  # there is news again whenever it looks
         answered = []
 
         def encode_status(*_, **__):
@@ -63,6 +64,6 @@ def test_news_that_was_seen_already_holds_up_no_question(tmp_path, monkeypatch):
 
         monkeypatch.setattr("agent.daemon.control.encode_status", encode_status)
         threading.Timer(0.2, source.free.set).start()  # once the question waits behind all that
-        daemon.call("status", {})
+        daemon.inbox.call("status", {})
         source.looked = lambda: None
         assert answered[0] < seen + 20

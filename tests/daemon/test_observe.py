@@ -12,7 +12,6 @@ from agent.daemon.observe import DeviceWatch, Observer, PodSources
 from agent.kube.sources.manifests import Listing
 from agent.node.cgroups.enforcer import ObserveOnly
 from agent.node.cgroups.errors import CgroupError
-from agent.node.state.mode import ModeFile
 from agent.policy.reconcile.observation import DesiredPod
 from agent.serve.health import HealthChecks
 from tests.nodes import named
@@ -32,13 +31,10 @@ def test_after_a_look_that_failed_there_is_something_new(tmp_path: Path) -> None
         health_checks = HealthChecks()
         observer = Observer(
             state_manager,
-            Unreadable(ObserveOnly(), None),
-            None,
+            Unreadable(enforcer=ObserveOnly()),
             PodSources((), health_checks),
             DeviceWatch(state_manager),
-            ModeFile(tmp_path / "mode"),
             health_checks,
-            lambda: None,
             lambda: 0.0,
             BoundedCalls(),
         )

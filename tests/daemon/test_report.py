@@ -16,11 +16,11 @@ def delays(counters: Counters) -> tuple[int, float]:
 def test_the_delay_of_a_remote_report_runs_from_its_oldest_change_to_its_arrival() -> None:
     counters, times = Counters(), iter([14.0, 21.0])
     told = DeliveryStatus("kubernetes", counters, lambda: next(times))
-    told.on_its_way(10.0)
-    told.on_its_way(12.0)  # a newer report takes the older one's place before it has arrived
+    told.queued(10.0)
+    told.queued(12.0)  # a newer report takes the older one's place before it has arrived
     told.delivered()
     assert delays(counters) == (1, 4.0)
-    told.on_its_way(20.0)
+    told.queued(20.0)
     told.delivered()
     assert delays(counters) == (2, 5.0)
 

@@ -14,7 +14,7 @@ from pathlib import Path, PurePosixPath
 import pytest
 import yaml
 
-from agent.daemon.enforcement import Enforcement
+from agent.daemon.enforcement import Enforcement, Target
 from agent.daemon.state import NodeRules, StateManager
 from agent.model.cpuset import CPUSet
 from agent.model.pod import Pod
@@ -70,7 +70,7 @@ def test_a_running_process_grows_and_shrinks_with_its_container(
     hierarchy = detect(ROOT)
     cgroups = ExecCgroups(hierarchy, parent)
     cgroups.open()
-    enforcement = Enforcement(CgroupEnforcer(hierarchy, cgroups.find, time.monotonic), cgroups)
+    enforcement = Enforcement(enforcer=CgroupEnforcer(hierarchy, cgroups.find, time.monotonic), exec_cgroups=cgroups)
     pod = named("p", guaranteed("1", "64Mi"))
     with StateStore(tmp_path / "own") as store:
         store.load(datetime.now(UTC))
@@ -80,13 +80,13 @@ def test_a_running_process_grows_and_shrinks_with_its_container(
 
         def want(desired: Pod) -> list[DecisionKind]:
             done = [each.event for each in state_manager.reconcile(Observation([DesiredPod(desired)]))]
-            outcome = enforcement.apply(state_manager.state, managers.machine)
+            outcome = enforcement.apply(Target(state_manager.state, managers.machine))
             assert not outcome.faults
             return [*done, *(each.event for each in state_manager.settle(outcome.actuation))]
 
         want(pod)
         first = set(state_manager.state.grants.cpu.entries["p"]["app"])
-        _, groups = enforcement.prepare(state_manager.state, managers.machine, ContainerCgroup("p", "app"))
+        _, groups = enforcement.prepare(Target(state_manager.state, managers.machine), ContainerCgroup("p", "app"))
         for group in groups:
             (group / "cgroup.procs").write_text(str(process.pid))
         assert affinity(process.pid) == first
@@ -103,7 +103,7 @@ def test_a_running_process_grows_and_shrinks_with_its_container(
         process.kill()
         process.wait()
         assert state_manager.reconcile(Observation([])) is not None
-        enforcement.apply(state_manager.state, managers.machine)
+        enforcement.apply(Target(state_manager.state, managers.machine))
 
 
 def burstable_text(memory: str, cpu: str = "200m") -> str:

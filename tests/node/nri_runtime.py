@@ -41,13 +41,16 @@ class FakeRuntime:
         self._reader, self._waiting = MessageReader(), []
         return ttrpc.Request.FromString(self._next().data)
 
-    def shake_hands(self, *pieces: nri.SynchronizeRequest) -> nri.RegisterPluginRequest:
+    def shake_hands(self, *pieces: nri.SynchronizeRequest, timeout_millis: int = 2000) -> nri.RegisterPluginRequest:
         """Take the next plugin as a runtime does, and list the containers. What the plugin said of itself."""
         request = self.accept()
         assert (request.service, request.method) == ("nri.pkg.api.v1alpha1.Runtime", "RegisterPlugin")
         self.send(WireMessage(MuxConnection.PLUGIN_CALLS, 1, MessageKind.ANSWER, b""))
         configure = nri.ConfigureRequest(
-            runtime_name=self.name, runtime_version="2.1.9", request_timeout=2000, NRI_version=self.nri_version
+            runtime_name=self.name,
+            runtime_version="2.1.9",
+            request_timeout=timeout_millis,
+            NRI_version=self.nri_version,
         )
         self.events = nri.ConfigureResponse.FromString(self.call("Configure", configure).payload).events
         for piece in pieces or (nri.SynchronizeRequest(),):

@@ -1,11 +1,10 @@
-"""Whether the agent gives anything exclusive: what an operator said with `pinfold pause` and `release` holds over restarts."""
+"""The mode that `pinfold pause` and `pinfold release` set. It persists across restarts."""
 
 from __future__ import annotations
 
 from enum import StrEnum
 from pathlib import Path
 
-from agent.bounded_calls import BoundedCalls
 from agent.errors import AgentError
 from agent.node.state.files import FileOps, read_up_to, sync_directory, write_durably
 
@@ -19,39 +18,38 @@ class Mode(StrEnum):
 
 
 class ModeFileError(AgentError):
-    """The mode cannot be kept."""
+    """The mode cannot be saved."""
 
-    hint = "see the state directory's permissions and free space, then repeat the command; nothing has changed"
+    hint = "check the state directory's permissions and free space, then repeat the command"
 
 
 class ModeFile:
-    """A file of one word beside the state; absent while the agent runs as usual. calls: make the writes, which may hang."""
+    """A one-word file beside the state; absent in mode `running`."""
 
-    def __init__(self, path: Path, files: FileOps | None = None, calls: BoundedCalls | None = None) -> None:
-        self._calls = calls or BoundedCalls()
-        self._path = path
+    def __init__(self, path: Path, files: FileOps | None = None) -> None:
+        self.path = path
         self._files = files or FileOps()
-        self.mode = self._read()
 
     def set(self, mode: Mode) -> None:
-        """Durable when it returns. Raises ModeFileError; then the mode is the old one."""
+        """Save the mode for a command that runs without the agent. Raises ModeFileError."""
         try:
-            self._calls.run("mode", lambda: self._keep(mode))
+            self.write(mode)
         except OSError as error:
-            raise ModeFileError(f"{self._path}: {error.strerror}") from error
-        self.mode = mode
+            raise ModeFileError(f"{self.path}: {error.strerror}") from error
 
-    def _keep(self, mode: Mode) -> None:
+    def write(self, mode: Mode) -> None:
+        """Save the mode durably. Raises OSError; the file then has the old or the new mode."""
         if mode is Mode.RUNNING:
-            self._path.unlink(missing_ok=True)
+            self.path.unlink(missing_ok=True)
         else:
             self._write(mode)
-        sync_directory(self._files, self._path.parent)
+        sync_directory(self._files, self.path.parent)
 
-    def _read(self) -> Mode:
-        """Anything but a word that is known means paused: an operator wanted less than usual."""
+    @property
+    def mode(self) -> Mode:
+        """The saved mode. An unreadable file means paused, since it exists only if an operator restricted the agent."""
         try:
-            text = read_up_to(self._files, self._path, 64).decode("ascii", "replace").strip()
+            text = read_up_to(self._files, self.path, 64).decode("ascii", "replace").strip()
         except FileNotFoundError:
             return Mode.RUNNING
         except OSError:
@@ -59,6 +57,6 @@ class ModeFile:
         return Mode(text) if text in list(Mode) else Mode.PAUSED
 
     def _write(self, mode: Mode) -> None:
-        new = self._path.with_name(f".{self._path.name}.new")
+        new = self.path.with_name(f".{self.path.name}.new")
         write_durably(self._files, new, f"{mode}\n".encode())
-        self._files.rename(new, self._path)
+        self._files.rename(new, self.path)

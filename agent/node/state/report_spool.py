@@ -41,22 +41,22 @@ class ReportSpool:
         self._dropped = dropped
         self._calls = BoundedCalls()
 
-    def put(self, name: str, report: bytes, *, anew: bool = False) -> Path:
-        """Add a report; one of this name that is there already is the same one, unless it is made `anew`.
+    def put(self, name: str, report: bytes) -> Path:
+        """Add a report; one of this name that is there already is the same one.
 
         name: sorts like the node's states. Durable on return. Raises ReportSpoolError; then nothing of it is there, or its disk
         has not answered yet.
         """
         try:
-            return self._calls.run("put", lambda: self._put(name, report, anew=anew))
+            return self._calls.run("put", lambda: self._put(name, report))
         except TimeoutError as error:
             raise ReportSpoolError(f"{self.directory}: {error.strerror}") from error
 
-    def _put(self, name: str, report: bytes, *, anew: bool) -> Path:
+    def _put(self, name: str, report: bytes) -> Path:
         path = self.directory / f"{name}{_SUFFIX}"
         try:
             self.directory.mkdir(mode=0o750, parents=True, exist_ok=True)
-            if anew or not self._files.exists(path):
+            if not self._files.exists(path):
                 self._write(path, report)
             self._bound()
         except OSError as error:

@@ -220,6 +220,11 @@ class StateStore:
             self._lock = None
 
     @property
+    def files(self) -> FileOps:
+        """The file operations, for other files in the directory."""
+        return self._files
+
+    @property
     def path(self) -> Path:
         """The state file."""
         return self._directory / NAME

@@ -1,0 +1,126 @@
+"""The desired configuration, machine topology and mode, reconciled against what is applied.
+
+A reload, a hotplug event, `pause` and `release` only change what is desired. Every iteration of the loop calls `apply` until the
+snapshot matches. Meanwhile the agent is not ready and makes no decision, because it would use outdated rules.
+"""
+
+from __future__ import annotations
+
+from typing import Protocol
+
+from agent.daemon.problems import Problems
+from agent.daemon.state import NodeRules, StateManager
+from agent.errors import AgentError
+from agent.node.state.mode import Mode
+
+
+class RulesSource(Protocol):
+    """Where the rules come from."""
+
+    def reload(self) -> NodeRules:
+        """Read the configuration and the machine. Raises AgentError and keeps the previous configuration."""
+
+    def rediscover(self) -> NodeRules:
+        """Read the machine; return the same object as before if it is unchanged. Raises AgentError."""
+
+    def machine_changed(self) -> bool:
+        """Check cheaply whether a hotplug event was missed."""
+
+
+class ChangePendingError(AgentError):
+    """A change was accepted but is not applied yet."""
+
+    hint = (
+        "fix the error above; the agent retries until the change is applied and is not ready meanwhile. "
+        "If it restarts before that, check `pinfold status` and repeat the command"
+    )
+
+
+class Desired:
+    """What the snapshot must converge to. Only the loop calls it.
+
+    source: None if the rules never change.
+    """
+
+    def __init__(self, state_manager: StateManager, source: RulesSource | None, problems: Problems) -> None:
+        self._state_manager = state_manager
+        self._source = source
+        self._problems = problems
+        self._rules = state_manager.rules
+        self._mode = state_manager.mode
+        self._machine_stale = False
+
+    def reload(self) -> None:
+        """Read the configuration. An invalid one is reported and raised as AgentError; the previous one stays desired."""
+        if self._source is None:
+            return
+        try:
+            with self._problems.reloading():
+                self._rules = self._source.reload()
+                self._problems.clear("configuration")
+        except AgentError as error:
+            self._problems.report("configuration", error)
+            raise
+
+    def invalidate_machine(self) -> None:
+        """Make `apply` read the machine again."""
+        self._machine_stale = self._source is not None
+
+    def poll_machine(self) -> None:
+        """Notice hotplug without a kernel event, which does not reach every container."""
+        if self._source is not None and self._source.machine_changed():
+            self.invalidate_machine()
+
+    def pause(self) -> None:
+        """Allocate nothing exclusive. A released node stays released."""
+        if self._mode is Mode.RUNNING:
+            self._mode = Mode.PAUSED
+
+    def release(self) -> None:
+        """Pause, and unpin every container."""
+        self._mode = Mode.RELEASED
+
+    def resume(self) -> None:
+        """Undo `pause` and `release`."""
+        self._mode = Mode.RUNNING
+
+    @property
+    def mode_pending(self) -> bool:
+        """Whether the snapshot or the mode file may differ from the desired mode."""
+        return self._mode is not self._state_manager.saved_mode
+
+    @property
+    def rules_pending(self) -> bool:
+        """Whether the applied rules may differ from the configuration or the machine."""
+        return self._machine_stale or self._rules is not self._state_manager.rules
+
+    @property
+    def pending(self) -> str:
+        """Describe what is not applied yet; empty if everything is."""
+        rules = ["the new configuration or machine topology"] if self.rules_pending else []
+        mode = [f"mode {self._mode}"] if self.mode_pending else []
+        return " and ".join(rules + mode)
+
+    def pending_error(self) -> ChangePendingError:
+        """Return the error for a command whose change is pending."""
+        cause = self._state_manager.write_error or "see `pinfold status`"
+        return ChangePendingError(f"accepted, but not applied yet: {self.pending}: {cause}")
+
+    def apply(self) -> None:
+        """Commit whatever differs. Raises StateWriteError."""
+        if self._machine_stale:
+            self._rediscover()
+        if self.mode_pending:
+            self._state_manager.apply_mode(self._mode)
+        if self._rules is not self._state_manager.rules:
+            self._state_manager.apply_rules(self._rules)
+
+    def _rediscover(self) -> None:
+        assert self._source is not None
+        try:
+            self._rules = self._source.rediscover()
+        except AgentError as error:
+            self._problems.report("machine", error)
+        else:
+            self._machine_stale = False
+            self._problems.clear("machine")

@@ -1,0 +1,100 @@
+"""The only way for other threads and signal handlers to reach the reconcile loop."""
+
+from __future__ import annotations
+
+import enum
+import queue
+import threading
+from collections.abc import Mapping
+from concurrent.futures import Future
+from dataclasses import dataclass, field
+from typing import Any
+
+from agent.daemon.starts import StartRequest
+from agent.errors import AgentError
+
+
+class Changed(enum.Enum):
+    """An input that the loop must read again. A flag carries no data, so repeated notifications merge."""
+
+    PODS = enum.auto()
+    """A pod source, the runtime or the kubelet's devices changed, or a disk access that had timed out completed."""
+    CONFIGURATION = enum.auto()
+    """SIGHUP."""
+    MACHINE = enum.auto()
+    """CPUs, memory or NUMA nodes were added or removed."""
+    CGROUPS = enum.auto()
+    """A cgroup write that had timed out completed, possibly with an outdated value."""
+
+
+@dataclass(frozen=True, slots=True)
+class ControlRequest:
+    """A call from the control socket."""
+
+    method: str
+    params: Mapping[str, Any]
+    response: Future[Mapping[str, Any]] = field(default_factory=Future)
+
+
+class Inbox:
+    """Flags and a queue of requests. Any thread may add to it; only the loop takes from it."""
+
+    def __init__(self) -> None:
+        self._queue: queue.SimpleQueue[ControlRequest | StartRequest | None] = queue.SimpleQueue()
+        self._changed: set[Changed] = set()
+        self._wakeup = threading.Lock()  # held while a wakeup is queued: more of them would delay requests
+        self.stopping = False
+
+    def notify(self, changed: Changed = Changed.PODS) -> None:
+        """Set a flag and wake the loop. Never blocks, so a signal handler may call it."""
+        self._changed.add(changed)
+        self._wake()
+
+    def stop(self) -> None:
+        """Stop the loop after its current iteration."""
+        self.stopping = True
+        self._wake()
+
+    def submit(self, request: ControlRequest | StartRequest) -> None:
+        """Queue a request; the caller waits for its `response`."""
+        self._queue.put(request)
+
+    def call(self, method: str, params: Mapping[str, Any]) -> Mapping[str, Any]:
+        """Submit a control request and wait for the response. Raises what the loop raised."""
+        request = ControlRequest(method, params)
+        self.submit(request)
+        return request.response.result()
+
+    def next(self, timeout_seconds: float) -> ControlRequest | StartRequest | None:
+        """Return the oldest request, or None after a wakeup or the timeout."""
+        try:
+            request = self._queue.get(timeout=timeout_seconds)
+        except queue.Empty:
+            return None
+        if request is None:
+            self._wakeup.release()
+        return request
+
+    @property
+    def has_changes(self) -> bool:
+        """Whether a flag is set."""
+        return bool(self._changed)
+
+    def take_changes(self) -> set[Changed]:
+        """Return and clear the flags. Read the inputs afterwards, so that no change is missed."""
+        taken = self._changed.copy()
+        self._changed.difference_update(taken)
+        return taken
+
+    def reject_queued(self, error: AgentError) -> None:
+        """Fail every queued request."""
+        while not self._queue.empty():
+            request = self._queue.get()
+            if isinstance(request, ControlRequest):
+                request.response.set_exception(error)
+            elif request is not None:
+                request.response.cancel()
+
+    def _wake(self) -> None:
+        if self._wakeup.acquire(blocking=False):
+            self._queue.put(None)

@@ -1,0 +1,41 @@
+"""The epoch of occupancy reports: every run of the agent has a greater one.
+
+Reports also change when the state does not (a pause, a reload) and when it cannot be saved, so they cannot use the state's
+generation. They are counted in memory within an epoch. The clock orders epochs if the disk cannot be written, and the file
+`report_epoch` orders them if the clock was set back.
+"""
+
+from __future__ import annotations
+
+import os
+import secrets
+from contextlib import suppress
+from pathlib import Path
+
+from agent.model.state import Epoch, EpochError
+from agent.node.state.files import FileOps, read_up_to, sync_directory, write_all
+
+
+class ReportEpoch:
+    """The epoch of this run, after `state_epoch` and after the one saved in `directory`."""
+
+    def __init__(self, directory: Path, files: FileOps, state_epoch: Epoch, now_seconds: float) -> None:
+        self._path = directory / "report_epoch"
+        self._files = files
+        previous = state_epoch
+        with suppress(OSError, EpochError):
+            saved = read_up_to(files, self._path, len(str(state_epoch)))
+            previous = max(previous, Epoch.parse(saved.decode("ascii", "replace")))
+        self.epoch = Epoch.after(previous, now_millis=int(now_seconds * 1000), nonce=secrets.token_hex(8))
+        self.saved = False
+
+    def save(self) -> None:
+        """Overwrite the file in place, which needs no free block on most file systems. Raises OSError."""
+        fd = self._files.open(self._path, os.O_WRONLY | os.O_CREAT | os.O_NOFOLLOW)
+        try:
+            write_all(self._files, fd, f"{self.epoch}\n".encode())
+            self._files.fsync(fd)
+        finally:
+            self._files.close(fd)
+        sync_directory(self._files, self._path.parent)
+        self.saved = True

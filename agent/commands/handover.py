@@ -14,19 +14,19 @@ from typing import Any
 
 import click
 
-from agent.commands.options import config_options, parse_flags
-from agent.commands.state_files import read_file, read_state
-from agent.config.kubelet.start import running_kubelet
-from agent.config.load import DEFAULT_PATH, load
-from agent.config.schema import Config
-from agent.config.yaml_file import read_yaml
-from agent.daemon.handover_settings import (
+from agent.commands.handover_settings import (
     adopted_settings,
     manager_settings,
     runtime_endpoint,
     settings_text,
     take_over_warnings,
 )
+from agent.commands.options import config_options, parse_flags
+from agent.commands.state_files import read_file, read_state
+from agent.config.kubelet.start import running_kubelet
+from agent.config.load import DEFAULT_PATH, load
+from agent.config.schema import Config
+from agent.config.yaml_file import read_yaml
 from agent.daemon.rules import read_machine, rules_here
 from agent.errors import AgentError, BadInputError
 from agent.formats.kubelet_files.cpu_manager import ContainerKey
@@ -451,7 +451,7 @@ def _require_stopped(config: Config) -> None:
 
 def _hand_back_cgroups(config: Config, state: State, *, apply_: bool) -> None:
     # These ask systemd and the runtime, which no other checkpoint command needs.
-    from agent.daemon.hand_back import hand_back_cgroups, keep_quotas_lifted
+    from agent.commands.hand_back import hand_back_cgroups, keep_quotas_lifted
 
     groups = hand_back_cgroups(config, read_machine(config).topology.all, apply=apply_)
     for group in groups:

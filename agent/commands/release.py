@@ -45,9 +45,9 @@ def command(mode: str, output: str, socket: Path, config: Path | None, flags: tu
 def _without_agent(config: Path | None, flags: tuple[str, ...], *, apply: bool) -> Mapping[str, Any]:
     """The same by this process. What a lost or damaged state cannot say, the cgroups' names do."""
     # here, for a running agent needs none of it
+    from agent.commands.hand_back import release_cgroups
     from agent.commands.state_files import read_state
     from agent.config.load import load
-    from agent.daemon.hand_back import release_cgroups
     from agent.model.state import Epoch, State
     from agent.node.state.mode import Mode, ModeFile
     from agent.node.state.store import StateStore

@@ -11,9 +11,9 @@ from pathlib import Path, PurePosixPath
 
 import pytest
 
+from agent.commands.hand_back import keep_quotas_lifted
 from agent.config.schema import Config
 from agent.daemon.backends import assemble
-from agent.daemon.hand_back import keep_quotas_lifted
 from agent.model.cpuset import CPUSet
 from agent.model.state import CPUState, Epoch, Grants, State
 from agent.node.cgroups.enforcer import Enforcer

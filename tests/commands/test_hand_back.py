@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from agent.daemon.hand_back import narrow_groups, widen
+from agent.commands.hand_back import narrow_groups, widen
 from agent.model.cpuset import CPUSet
 from agent.model.pod import QOSClass
 from agent.node.cgroups.hierarchy import Hierarchy, detect

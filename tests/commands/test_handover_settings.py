@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from pathlib import Path
 
+from agent.commands.handover_settings import adopted_settings, manager_settings, settings_text
 from agent.config.load import load
-from agent.daemon.handover_settings import adopted_settings, manager_settings, settings_text
 from agent.formats.kubelet_files.handover import Imported
 from agent.model.state import Grants, MemoryState, MemoryTable, NUMANodeState
 

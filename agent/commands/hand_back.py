@@ -1,8 +1,8 @@
-"""Takes pinfold's settings off the cgroups where no agent runs: all of them, or those that a kubelet never sets itself.
+"""Removes pinfold's cgroup settings while no agent is running.
 
-A kubelet sets the CPUs of containers, never those of QoS classes and pods. If these stay as narrow as pinfold left them, new
-containers do not start (cgroup v1) or run on too few CPUs (v2). Where it gets its own managers back, containers keep the CPUs
-that they have (`hand_back_cgroups`); else they get every CPU too (`release_cgroups`).
+A kubelet sets the cpusets of containers, never those of QoS classes and pods. If these stay restricted, new containers
+fail to start (cgroup v1) or run on too few CPUs (v2). If the kubelet's managers take over, containers keep their CPUs
+(`hand_back_cgroups`); otherwise they get all CPUs too (`release_cgroups`).
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ from agent.policy.cgroups.names import CgroupKey, ContainerCgroup, PodCgroup, QO
 from agent.policy.cgroups.settings import NO_LIMIT, Settings
 
 
-def _around_containers(hierarchy: Hierarchy, cgroup_root: str) -> Sequence[PurePosixPath]:
+def _parent_cgroups(hierarchy: Hierarchy, cgroup_root: str) -> Sequence[PurePosixPath]:
     """The cgroups of QoS classes, then those of pods."""
     driver = detect_driver(hierarchy, cgroup_root)
     found = {} if driver is None else find_kubepods(hierarchy, driver, {}, cgroup_root)
@@ -41,7 +41,7 @@ def _around_containers(hierarchy: Hierarchy, cgroup_root: str) -> Sequence[PureP
 def narrow_groups(hierarchy: Hierarchy, online: CPUSet, cgroup_root: str = "/") -> Sequence[PurePosixPath]:
     """The cgroups of QoS classes and pods that lack online CPUs, in the order in which to widen them."""
     narrow = []
-    for group in _around_containers(hierarchy, cgroup_root):
+    for group in _parent_cgroups(hierarchy, cgroup_root):
         with suppress(CgroupGoneError):
             if (cpus := hierarchy.observe(group).cpus) and not online <= cpus:
                 narrow.append(group)
@@ -58,10 +58,12 @@ def widen(writer: Groups, groups: Iterable[PurePosixPath], online: CPUSet) -> No
 
 
 def release_cgroups(config: Config, state: State, *, apply: bool) -> Mapping[str, Any]:
-    """Give every container all CPUs and memory nodes, and the quota of its own limits; the answer of the agent's `release`.
+    """Give every container all CPUs and memory nodes and the quota of its limits; return the response of `release`.
 
-    state: says whose CPUs these are; an empty one where it is lost. Units of systemd have no set of their own afterwards. Where
-    the kubelet's own managers have the containers only the cgroups around them are widened. Raises CgroupError.
+    The cpusets of systemd units are reset. If the kubelet's managers are active, only QoS and pod cgroups are widened.
+    Raises CgroupError.
+
+    state: identifies the owners of exclusive CPUs; empty if the state was lost.
     """
     if config.enforcement.backend != "none" and any(kubelet_policy(config).conflicts()):
         online = read_machine(config).topology.all
@@ -84,14 +86,14 @@ def release_cgroups(config: Config, state: State, *, apply: bool) -> Mapping[str
         if apply and enforcement.units is not None:
             enforcement.units.forget(machine.topology.all)
         if apply and config.enforcement.runtimeEndpoint:
-            failed = {**failed, **_tell_runtime(config.enforcement.runtimeEndpoint, containers, machine.topology.all)}
+            failed = {**failed, **_update_runtime(config.enforcement.runtimeEndpoint, containers, machine.topology.all)}
         return {"applied": apply, "changes": changes, "failed": {str(key): str(why) for key, why in failed.items()}}
 
 
-def _tell_runtime(
+def _update_runtime(
     endpoint: str, containers: Mapping[str, ContainerCgroup], cpus: CPUSet
 ) -> Mapping[CgroupKey, AgentError]:
-    """Have the runtime forget older CPUs: it puts what it was told last in force again with a kubelet's next resize."""
+    """Replace the cpusets that the runtime has stored, or it reapplies them at the kubelet's next resize."""
     from agent.node.cgroups.runtime import CRIClient, RememberedSets
 
     failed: dict[CgroupKey, AgentError] = {}
@@ -108,8 +110,10 @@ def _tell_runtime(
 
 
 def _containers(hierarchy: Hierarchy, state: State, cgroup_root: str) -> Mapping[str, ContainerCgroup]:
-    """Every container of the kubelet's pods by its id. One with CPUs of its own is known by them; the others have no name here,
-    for all of them get the same."""
+    """Return the containers of kubelet-managed pods by id.
+
+    A container with exclusive CPUs is identified by them. The others need no name, since all get the same settings.
+    """
     driver = detect_driver(hierarchy, cgroup_root)
     found: dict[str, ContainerCgroup] = {}
     for key, group in (find_kubepods(hierarchy, driver, {}, cgroup_root) if driver is not None else {}).items():
@@ -125,7 +129,7 @@ def _containers(hierarchy: Hierarchy, state: State, cgroup_root: str) -> Mapping
 
 
 def hand_back_cgroups(config: Config, online: CPUSet, *, apply: bool) -> Sequence[PurePosixPath]:
-    """Widen what is too narrow on this machine, or only find it. Slices keep no set of ours. Raises CgroupError."""
+    """Return the restricted QoS and pod cgroups; with `apply` widen them and reset their slices. Raises CgroupError."""
     section = config.enforcement
     if section.backend == "none":
         return ()
@@ -136,15 +140,14 @@ def hand_back_cgroups(config: Config, online: CPUSet, *, apply: bool) -> Sequenc
         units = None if bus is None else UnitWriter(hierarchy, bus)
         widen(units or hierarchy, narrow, online)
         if units is not None:
-            units.forget(online, _around_containers(hierarchy, section.kubeletCgroupRoot))
+            units.forget(online, _parent_cgroups(hierarchy, section.kubeletCgroupRoot))
     return narrow
 
 
 def keep_quotas_lifted(config: Config, state: State, endpoint: str) -> None:
-    """Tell the runtime which containers with CPUs of their own run without a CPU quota. Raises CgroupError.
+    """Notify the runtime of pinned containers that run without a CPU quota. Raises CgroupError.
 
-    It remembers the quota of each one that a kubelet made while its policy was none, and would put that in force again with the
-    kubelet's first update.
+    It stores the quota of each container created under the kubelet's policy none, and would reapply it at the first update.
     """
     from agent.node.cgroups.runtime import CRIClient, RuntimeWriter
 

@@ -1,4 +1,4 @@
-"""The settings of the resource managers that go with a node from its kubelet to pinfold, and back."""
+"""The resource manager settings that migrate with a node between its kubelet and pinfold."""
 
 from __future__ import annotations
 
@@ -42,10 +42,10 @@ _HEADER = """\
 
 
 def adopted_settings(loaded: LoadedConfig, imported: Imported, drop_in: Path) -> dict[str, Any]:
-    """What the kubelet has set and pinfold's own configuration has not.
+    """Return the kubelet's settings that pinfold's own configuration does not set.
 
-    imported: the kubelet's state files. They say which policies are in force, and what memory is reserved, also where the
-    kubelet's configuration was changed already. drop_in: what an earlier take-over wrote there is taken over anew.
+    imported: the kubelet's state files; they have the active policies and reserved memory even if its configuration changed.
+    drop_in: written by an earlier import; its settings are imported again.
     """
     config = loaded.config
     kubelet = _kubelet(config)
@@ -59,12 +59,12 @@ def adopted_settings(loaded: LoadedConfig, imported: Imported, drop_in: Path) ->
     own = {key for key in loaded.own if not loaded.origin(key).startswith(f"{drop_in}:")}
     adopted = {key: theirs[key] for key in keys if theirs.get(key) and key not in own}
     if kubelet.runtime and not config.enforcement.runtimeEndpoint and config.enforcement.backend != "none":
-        adopted[RUNTIME] = kubelet.runtime  # it must be told that the CPUs have changed which the kubelet gave it
+        adopted[RUNTIME] = kubelet.runtime  # it must be notified when a cpuset from the kubelet changes
     return adopted
 
 
 def take_over_warnings(loaded: LoadedConfig, adopted: Mapping[str, Any]) -> Iterator[str]:
-    """What in pinfold's own configuration makes the node behave otherwise than under its kubelet."""
+    """Yield a warning for each setting that makes the node behave differently than under its kubelet."""
     config = loaded.config
     ours, theirs = config.model_dump(), _kubelet(config).values
     for key in MANAGER_KEYS:
@@ -73,11 +73,11 @@ def take_over_warnings(loaded: LoadedConfig, adopted: Mapping[str, Any]) -> Iter
             key not in adopted
             and theirs.get(key)
             and not is_off
-            and _spelled(key, ours[key]) != _spelled(key, theirs[key])
+            and _canonical(key, ours[key]) != _canonical(key, theirs[key])
         ):
             yield (
                 f"{loaded.origin(key)}: {key} is {ours[key]}, the kubelet has {theirs[key]}; "
-                "pinfold goes by its own value, so change it there to go on as the kubelet did"
+                "pinfold uses its own value, so change it there to keep the kubelet's behavior"
             )
     if not config.sources.of_kubelet:
         yield (
@@ -86,8 +86,8 @@ def take_over_warnings(loaded: LoadedConfig, adopted: Mapping[str, Any]) -> Iter
         )
 
 
-def _spelled(key: str, value: object) -> str:
-    """One spelling for equal settings."""
+def _canonical(key: str, value: object) -> str:
+    """Return a canonical form, so that equal settings compare equal."""
     if key == "reservedSystemCPUs":
         with suppress(AgentError):
             return str(CPUSet.parse(str(value)))
@@ -95,7 +95,7 @@ def _spelled(key: str, value: object) -> str:
 
 
 def runtime_endpoint(config: Config) -> str:
-    """The container runtime's socket as pinfold or the kubelet names it; "" where neither does."""
+    """Return the runtime's socket from pinfold's or the kubelet's configuration; "" if neither sets it."""
     return config.enforcement.runtimeEndpoint or _kubelet(config).runtime
 
 
@@ -115,13 +115,13 @@ def _reserved_memory(imported: Imported) -> list[dict[str, Any]]:
 
 
 def manager_settings(config: Config) -> dict[str, Any]:
-    """What the kubelet needs to go on as pinfold did, without what has its default."""
+    """Return the non-default settings that the kubelet needs to behave as pinfold did."""
     plain = config.model_dump(include=set(MANAGER_KEYS))
     return {key: plain[key] for key in MANAGER_KEYS if getattr(config, key) != type(config).model_fields[key].default}
 
 
 def settings_text(settings: Mapping[str, Any], header: str = _HEADER) -> str:
-    """The settings as a file of the configuration."""
+    """Render the settings as a configuration file."""
     plain = dict(settings)
     if RUNTIME in plain:
         section, _, key = RUNTIME.partition(".")

@@ -1,4 +1,4 @@
-"""What the configuration means on a machine: the managers' settings, the node's capacity and what is left for pods."""
+"""Derives the managers' settings, capacity and allocatable from the configuration and the machine."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ EXCLUSIVE_RESIZE = ("InPlacePodVerticalScalingExclusiveCPUs", "InPlacePodVertica
 
 
 def capacity(machine: Machine, config: Config) -> dict[str, Quantity]:
-    """The node's whole amounts: CPUs, bytes of memory and of every hugepage size, pods."""
+    """Return the node's capacity: CPUs, pods, and bytes of memory and of each hugepage size."""
     amounts: dict[str, int] = {"cpu": machine.topology.num_cpus, "pods": config.node.maxPods}
     for node in machine.numa_memory.values():
         for resource, size in node.items():
@@ -39,7 +39,7 @@ def capacity(machine: Machine, config: Config) -> dict[str, Quantity]:
 
 
 def reserved(machine: Machine, config: Config) -> dict[str, Quantity]:
-    """Per resource what pods never get: kubeReserved + systemReserved, for memory also the hard eviction threshold.
+    """Return kubeReserved + systemReserved per resource, for memory plus the hard eviction threshold.
 
     An explicit reservedSystemCPUs list replaces the CPU sum, as in the kubelet. Raises ConfigError.
     """
@@ -55,7 +55,7 @@ def reserved(machine: Machine, config: Config) -> dict[str, Quantity]:
 
 
 def _eviction_threshold(machine: Machine, config: Config) -> Fraction:
-    """The bytes that the kubelet's threshold stands for; 0% and 100% switch it off (pkg/kubelet/eviction/helpers.go)."""
+    """Return the hard eviction threshold in bytes; 0% and 100% disable it (pkg/kubelet/eviction/helpers.go)."""
     text = config.evictionHard.get(_MEMORY_SIGNAL, "0")
     if text in ("0%", "100%"):
         return Fraction(0)
@@ -89,10 +89,10 @@ def node_capacity(machine: Machine, config: Config) -> NodeCapacity:
 
 
 def feature_gates(config: Config) -> Mapping[str, bool]:
-    """The configured gates; where the kubelet's configuration does not rule, the pod-level managers are on by default, unless
-    AllAlpha: false says that nothing of their stage shall be.
+    """Return the configured feature gates with pinfold's defaults.
 
-    `resize.exclusive` turns on those for the resize of pinned pods.
+    The pod-level managers are on by default, unless a kubelet's configuration is used or AllAlpha is false.
+    `resize.exclusive` enables the gates for resizing pinned pods.
     """
     gates = dict(config.featureGates)
     on = FeatureGates.of({**gates, POD_LEVEL_MANAGERS: False})
@@ -138,7 +138,10 @@ def manager_config(machine: Machine, config: Config) -> ManagerConfig:
 
 
 def free_hugepages_now(config: Config, root: Path | None = None) -> FreeHugepages | None:
-    """How many are free, and what follows from too few. None if `node.freeHugepages` ignores them. root: None for `node.root`."""
+    """Read the free hugepages, with the rule for a shortage; None if `node.freeHugepages` is `ignore`.
+
+    root: overrides `node.root`.
+    """
     rule = FreeHugepagesRule(config.node.freeHugepages)
     if rule is FreeHugepagesRule.IGNORE:
         return None
@@ -146,5 +149,5 @@ def free_hugepages_now(config: Config, root: Path | None = None) -> FreeHugepage
 
 
 def refusing_hugepages(config: Config) -> FreeHugepages | None:
-    """How many are free, where too few refuse a pod: read for every report, so only if it matters."""
+    """Read the free hugepages only if a shortage rejects pods, since every report calls this."""
     return free_hugepages_now(config) if config.node.freeHugepages == "refuse" else None

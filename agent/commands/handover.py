@@ -47,7 +47,7 @@ from agent.formats.safe_text import visible
 from agent.formats.status import encode_steps, render_steps
 from agent.model.pod import Pod
 from agent.model.state import Epoch, State
-from agent.node.state.files import FileOps, write_durably
+from agent.node.state.files import FileOps, replace_file
 from agent.node.state.mode import Mode, ModeFile
 from agent.node.state.store import StateStore
 from agent.policy.cpumanager.options import FULL_PCPUS_ONLY
@@ -472,12 +472,9 @@ def _say_next(config: Config) -> None:
 
 
 def write_file(path: Path, data: bytes, mode: int = 0o600) -> None:
-    """Put a whole file in place, durably: beside it, fsync, rename. Raises AgentError."""
-    files = FileOps()
-    new = path.with_name(f".{path.name}.pinfold")
+    """Replace a file atomically. Raises AgentError."""
     try:
-        write_durably(files, new, data, mode)
-        files.rename(new, path)
+        replace_file(FileOps(), path, data, mode)
     except OSError as error:
         raise AgentError(
             f"{path}: cannot write: {error.strerror}", hint="give a directory that root can write"

@@ -16,7 +16,7 @@ from pathlib import Path, PurePosixPath
 
 from agent.errors import AgentError
 from agent.model.cpuset import MAX_CPUS, CPUSet
-from agent.node.state.files import FileOps, read_up_to, sync_directory, write_durably
+from agent.node.state.files import FileOps, read_up_to, replace_file, sync_directory
 
 FILE_NAME = "50-pinfold.conf"
 MARK = "# Written by `pinfold host-services --apply`, taken back by `pinfold host-services --remove`."
@@ -134,9 +134,7 @@ def _read(path: Path, mark: str) -> str | None:
 
 def _write(path: Path, content: str, files: FileOps) -> None:
     path.parent.mkdir(parents=True, exist_ok=True)
-    new = path.with_name(f".{path.name}.new")  # systemd reads *.conf only
-    write_durably(files, new, content.encode(), 0o644)
-    files.rename(new, path)
+    replace_file(files, path, content.encode(), 0o644)
     sync_directory(files, path.parent)
 
 

@@ -5,6 +5,7 @@ a test can fail or kill at any of them.
 from __future__ import annotations
 
 import os
+from contextlib import suppress
 from pathlib import Path
 
 
@@ -46,16 +47,30 @@ def write_all(files: FileOps, fd: int, data: bytes) -> None:
         rest = rest[files.write(fd, rest) :]
 
 
-def write_durably(files: FileOps, path: Path, data: bytes, mode: int = 0o600) -> None:
-    """Make a file with this content, which is on the disk on return; its name is after `sync_directory` only. Raises OSError,
-    ELOOP for a symbolic link.
+def replace_file(
+    files: FileOps, path: Path, data: bytes, mode: int = 0o600, *, sync: bool = True, temporary: Path | None = None
+) -> None:
+    """Replace a file atomically: write a temporary file, then rename it. Raises OSError; the old file is then unchanged.
+
+    sync: flush the content before the rename. The rename itself is durable only after `sync_directory`.
+    temporary: overwritten if it is a regular file. By default a hidden file beside `path`, which is always recreated.
     """
-    fd = files.open(path, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_NOFOLLOW, mode)
+    new = temporary or path.with_name(f".{path.name}.new")
+    if temporary is None and files.exists(new):
+        files.unlink(new)
     try:
-        write_all(files, fd, data)
-        files.fsync(fd)
-    finally:
-        files.close(fd)
+        fd = files.open(new, os.O_WRONLY | os.O_CREAT | os.O_NOFOLLOW | (os.O_TRUNC if temporary else os.O_EXCL), mode)
+        try:
+            write_all(files, fd, data)
+            if sync:
+                files.fsync(fd)
+        finally:
+            files.close(fd)
+        files.rename(new, path)
+    except OSError:
+        with suppress(OSError):
+            files.unlink(new)
+        raise
 
 
 def sync_directory(files: FileOps, directory: Path) -> None:

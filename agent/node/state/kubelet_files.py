@@ -2,12 +2,10 @@
 
 from __future__ import annotations
 
-import contextlib
-import os
 from collections.abc import Mapping
 from pathlib import Path
 
-from agent.node.state.files import FileOps, write_all
+from agent.node.state.files import FileOps, replace_file
 
 
 class KubeletFiles:
@@ -27,20 +25,9 @@ class KubeletFiles:
             if self._written.get(name) == data:
                 continue
             try:
-                self._replace(self._directory / name, data)
+                replace_file(self._files, self._directory / name, data, sync=False)
             except OSError as error:
                 self._written.pop(name, None)
                 return f"{self._directory / name}: {error.strerror}"
             self._written[name] = data
         return ""
-
-    def _replace(self, path: Path, data: bytes) -> None:
-        new = path.with_name(f".{path.name}.pinfold")
-        with contextlib.suppress(FileNotFoundError):
-            self._files.unlink(new)
-        fd = self._files.open(new, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_NOFOLLOW)
-        try:
-            write_all(self._files, fd, data)
-        finally:
-            self._files.close(fd)
-        self._files.rename(new, path)

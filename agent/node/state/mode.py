@@ -6,7 +6,7 @@ from enum import StrEnum
 from pathlib import Path
 
 from agent.errors import AgentError
-from agent.node.state.files import FileOps, read_up_to, sync_directory, write_durably
+from agent.node.state.files import FileOps, read_up_to, replace_file, sync_directory
 
 
 class Mode(StrEnum):
@@ -42,7 +42,7 @@ class ModeFile:
         if mode is Mode.RUNNING:
             self.path.unlink(missing_ok=True)
         else:
-            self._write(mode)
+            replace_file(self._files, self.path, f"{mode}\n".encode())
         sync_directory(self._files, self.path.parent)
 
     @property
@@ -55,8 +55,3 @@ class ModeFile:
         except OSError:
             return Mode.PAUSED
         return Mode(text) if text in list(Mode) else Mode.PAUSED
-
-    def _write(self, mode: Mode) -> None:
-        new = self.path.with_name(f".{self.path.name}.new")
-        write_durably(self._files, new, f"{mode}\n".encode())
-        self._files.rename(new, self.path)

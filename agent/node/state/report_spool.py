@@ -13,7 +13,7 @@ from pathlib import Path
 
 from agent.bounded_calls import BoundedCalls
 from agent.errors import AgentError
-from agent.node.state.files import FileOps, sync_directory, write_durably
+from agent.node.state.files import FileOps, replace_file, sync_directory
 
 _SUFFIX = ".json"
 _PARTIAL = ".partial"
@@ -71,14 +71,7 @@ class ReportSpool:
             return []
 
     def _write(self, path: Path, report: bytes) -> None:
-        partial = path.with_suffix(_PARTIAL)
-        try:
-            write_durably(self._files, partial, report, 0o640)
-            self._files.rename(partial, path)
-        except OSError:
-            with contextlib.suppress(OSError):  # half a report only takes room: no reader opens it
-                self._files.unlink(partial)
-            raise
+        replace_file(self._files, path, report, 0o640, temporary=path.with_suffix(_PARTIAL))
         sync_directory(self._files, self.directory)
 
     def _bound(self) -> None:

@@ -209,7 +209,7 @@ class Daemon:
                 self._enforce(resync=resync)
             self._publish()
             if decisions is not None:
-                self._observer.settle(decided=bool(decisions))
+                self._observer.end_iteration(decided=bool(decisions))
         self._last_poll = time.monotonic()
         if resync:
             self._last_resync = self._last_poll
@@ -240,7 +240,7 @@ class Daemon:
 
     def _is_idle(self, listing: Listing) -> bool:
         enforced = not self._enforcement.needs_apply(self._state_manager.snapshot.target)
-        return self._recovered and enforced and self._observer.nothing_new(listing)
+        return self._recovered and enforced and self._observer.is_unchanged(listing)
 
     def _decide(self, listing: Listing, *, converged: bool) -> tuple[Decision, ...] | None:
         """Observe, decide and save. Return None if that was not possible; the cause is reported."""
@@ -257,7 +257,7 @@ class Daemon:
             self._problems.clear("state")
             self._recorder.record_repair()
             self._recorder.record_decisions(before, decisions, time.perf_counter() - started)
-            self._devices.tell(self._outputs.announce)
+            self._devices.report_misaligned(self._outputs.announce)
             if self._outputs.evictions is not None:
                 self._outputs.evictions.update(self._state_manager.state, seen, ready=self.health_checks.is_ready())
         return decisions

@@ -6,7 +6,7 @@ import logging
 import time
 import uuid
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING
 
 from agent.bounded_calls import BoundedCalls
@@ -28,6 +28,7 @@ from agent.policy.reconcile.devices import is_awaiting
 from agent.policy.reconcile.edits import keep_running
 from agent.policy.reconcile.events import PodEvent, device_events
 from agent.policy.reconcile.observation import DesiredPod, Observation
+from agent.policy.reconcile.steady import SteadyPods
 from agent.policy.resize.state import same_sizes
 from agent.serve.health import Check, HealthChecks, SourceHealth
 
@@ -39,51 +40,51 @@ _log = logging.getLogger("pinfold")
 
 @dataclass(frozen=True, slots=True)
 class Listed:
-    """What the sources say together. A pod that two of them list is one, as the first of them says.
-
-    names: of all sources there are. silent: those that could not be read. running: pods of which a container runs by its status.
-    deleted: pods of which a source has said that they are gone. heard: by source, the time of its last answer.
-    """
+    """The merged views of the pod sources. If several list a pod, the first one wins."""
 
     wanted: tuple[DesiredPod, ...] = ()
-    names: frozenset[str] = frozenset()
-    silent: frozenset[str] = frozenset()
-    instances: Mapping[str, ContainerCgroup] = field(default_factory=dict)
-    running: frozenset[str] = frozenset()
-    deleted: frozenset[str] = frozenset()
-    heard: Mapping[str, float] = field(default_factory=dict)
+    names: frozenset[str] = frozenset()  # of all configured sources
+    unreachable: frozenset[str] = frozenset()  # sources that could not be read
+    instances: Mapping[str, ContainerCgroup] = field(default_factory=dict)  # by container id
+    running: frozenset[str] = frozenset()  # pods whose status has a running container
+    deleted: frozenset[str] = frozenset()  # pods whose deletion a source has reported
+    last_response: Mapping[str, float] = field(default_factory=dict)  # by source, on the monotonic clock
 
 
 class PodSources:
-    """All pod sources beside the manifests as one. sources: the one that knows best first. health_checks: show their health."""
+    """Merges all pod sources other than the manifests.
+
+    sources: the most authoritative first.
+    health_checks: gets one check per source.
+    """
 
     def __init__(self, sources: Sequence[Feed], health_checks: HealthChecks) -> None:
         self._sources = tuple(sources)
         self._health_checks = health_checks
-        self._said: dict[str, str] = {}
+        self._logged: dict[str, str] = {}
 
     def start(self, changed: Callable[[], None]) -> None:
-        """Begin to follow them; `changed` is called in any thread."""
+        """Start the sources; `changed` is called in any thread."""
         for source in self._sources:
             source.start(changed)
 
     def stop(self) -> None:
-        """Follow them no longer."""
+        """Stop the sources."""
         for source in self._sources:
             source.stop()
 
     def refresh(self) -> None:
-        """Have those that poll do it now."""
+        """Make the polling sources poll now."""
         for source in self._sources:
             source.refresh()
 
     def poll(self) -> Listed:
-        """What they say now; a fault is logged once."""
+        """Return the current pods. Each error is logged once."""
         views = {source.name: source.view() for source in self._sources}
         wanted: dict[str, DesiredPod] = {}
         instances: dict[str, ContainerCgroup] = {}
         for name, view in views.items():
-            self._tell(name, view)
+            self._report_health(name, view)
             for each in view.wanted:
                 wanted.setdefault(each.pod.uid, each)
             instances.update(view.instances)
@@ -98,11 +99,11 @@ class PodSources:
         )
 
     def problems(self) -> tuple[str, ...]:
-        """Objects that cannot be used, one sentence each."""
+        """Return the invalid objects, one sentence each."""
         return tuple(problem for source in self._sources for problem in source.view().problems)
 
     def health(self) -> Mapping[str, SourceHealth]:
-        """For the metrics: by source."""
+        """Return the health of each source by name."""
         now = time.monotonic()
         views = {source.name: source.view() for source in self._sources}
         return {
@@ -110,13 +111,13 @@ class PodSources:
             for name, view in views.items()
         }
 
-    def _tell(self, name: str, view: SourceView) -> None:
+    def _report_health(self, name: str, view: SourceView) -> None:
         fault = view.fault or ("" if view.synced else "has not answered yet")
         self._health_checks.set(f"source-{name}", Check(not fault, fault))
         text = "; ".join((view.fault, *view.problems)).strip("; ")
-        if text == self._said.get(name, ""):
+        if text == self._logged.get(name, ""):
             return
-        self._said[name] = text
+        self._logged[name] = text
         if text:
             say(_log, logging.ERROR if view.fault else logging.WARNING, "pod source", source=name, problem=text)
         else:
@@ -124,9 +125,11 @@ class PodSources:
 
 
 class DeviceWatch:
-    """The devices that a kubelet gives to pods, and warnings if they are far from the pods' CPUs.
+    """Tracks the devices that the kubelet allocates to pods, and warns if they are far from the pods' CPUs.
 
-    Called by the daemon's loop. upstream: the kubelet's PodResources; None if it is not configured.
+    Only the loop calls it.
+
+    upstream: the kubelet's PodResources; None if it is not configured.
     """
 
     def __init__(
@@ -135,43 +138,43 @@ class DeviceWatch:
         self._state_manager = state_manager
         self._upstream = upstream
         self._wait = wait_seconds
-        self._told: Mapping[str, PodProblem] = {}
-        self._made: tuple[PassedDevices, State, NodeDevices] | None = None
+        self._reported: Mapping[str, PodProblem] = {}
+        self._cached: tuple[PassedDevices, State, NodeDevices] | None = None
 
-    def seen(self) -> NodeDevices:
-        """What the kubelet says of the devices of the pods that are here."""
+    def observe(self) -> NodeDevices:
+        """Return the devices of the admitted pods, as the kubelet reports them."""
         if self._upstream is None:
             return NO_DEVICES
         passed, state, answering = self._upstream.devices(), self._state_manager.state, self._upstream.answering
-        made = self._made
-        if made is None or made[0] is not passed or made[1] is not state or made[2].answering != answering:
+        cached = self._cached
+        if cached is None or cached[0] is not passed or cached[1] is not state or cached[2].answering != answering:
             allocatable = passed.allocatable_nodes if self._upstream.known else None
             devices = NodeDevices(_by_uid(passed, state), allocatable, answering, self._wait, passed.uids)
-            self._made = made = (passed, state, devices)
-        return made[2]
+            self._cached = cached = (passed, state, devices)
+        return cached[2]
 
-    def tell(self, announce: Callable[[PodEvent], None]) -> None:
-        """Say which pods' devices have turned out to be elsewhere since the last time. Devices move no pod."""
-        before, self._told = self._told, self._state_manager.misaligned
-        if before == self._told:
+    def report_misaligned(self, announce: Callable[[PodEvent], None]) -> None:
+        """Log and announce changes in device alignment since the last call. No pod is moved."""
+        before, self._reported = self._reported, self._state_manager.misaligned
+        if before == self._reported:
             return
         state = self._state_manager.state
-        for uid, mark in self._told.items():
+        for uid, mark in self._reported.items():
             if uid in state.pods and before.get(uid) != mark:
                 pod = state.pods[uid].pod
                 text = "devices on other NUMA nodes"
                 say(_log, logging.WARNING, text, pod=pod.namespaced_name, uid=uid, message=mark.message)
-        for event in device_events(before, self._told, state):
+        for event in device_events(before, self._reported, state):
             announce(event)
 
 
 def devices_awaited(state: State) -> bool:
-    """Whether a pod waits for the kubelet to tell its devices."""
+    """Whether a pod waits for the kubelet to report its devices."""
     return any(is_awaiting(record.unplaced) for record in state.pods.values())
 
 
 def _by_uid(passed: PassedDevices, state: State) -> Mapping[str, Mapping[str, Mapping[str, tuple[int, ...]]]]:
-    """A pod that came after the question was asked has no devices, whatever its name."""
+    """Key devices by pod UID. A pod admitted after the request has none, even if its name matches."""
     if not passed.nodes:
         return {}
     return {
@@ -181,7 +184,7 @@ def _by_uid(passed: PassedDevices, state: State) -> Mapping[str, Mapping[str, Ma
     }
 
 
-_NO_MANIFESTS = Listing()  # where that source is not configured
+_NO_MANIFESTS = Listing()  # if that source is not configured
 
 
 class Observer:
@@ -216,16 +219,20 @@ class Observer:
         self._started = started
         self._refuse_growth = refuse_growth
         self._listing = Listing()
-        self._refused_edits: tuple[str, ...] = ()  # of manifests whose pods run on as they were
+        self._refused_edits: tuple[str, ...] = ()  # of manifests whose pods continue unchanged
         self._manifests_read: float | None = None
-        self._said = ""  # the problems of manifests that were last logged
-        self._listed: set[str] = set()  # names of pods, here or wanted, that a source has listed since the start
+        self._logged = ""  # the problems of manifests that were last logged
+        # names of restored pods that no source has listed since the agent started
+        self._unlisted = {record.pod.namespaced_name for record in state_manager.state.pods.values()}
+        self._steady = SteadyPods()
         self._missing = MissingPods()
         self._ending: frozenset[str] = frozenset()  # pods that wait for their containers to stop
-        self._quiet: tuple[Listing, State] | None = None  # what the last turn saw, if it had nothing to do
+        self._idle_inputs: tuple[Listing, State] | None = (
+            None  # the inputs of the last iteration, if it decided nothing
+        )
 
     def listing(self) -> Listing:
-        """The manifests as they are now; the same listing where nothing has changed."""
+        """Return the current manifests; the same object if nothing has changed."""
         rules = self._state_manager.rules
         if rules.options.manifests is None:
             self.manifests = None
@@ -233,9 +240,7 @@ class Observer:
         if self.manifests is None or self.manifests.path != rules.options.manifests:
             self.manifests = ManifestDirectory(rules.options.manifests)
         self.manifests.pod_level_resources = rules.managers.gates.pod_level_resources
-        if (
-            self.manifests.on_device
-        ):  # its names are in the kernel's memory, and a thread more would wake up every second
+        if self.manifests.on_device:  # served from the kernel's cache; another thread would add a wakeup per poll
             return self.manifests.list()
         try:
             return self._calls.run("manifests", self.manifests.list)
@@ -245,24 +250,24 @@ class Observer:
 
     def invalidate(self) -> None:
         """Record that an input has changed since the last observation."""
-        self._quiet = None
+        self._idle_inputs = None
 
-    def nothing_new(self, listing: Listing) -> bool:
-        """Whether a turn would find what the last one found. An idle agent stops here, however many pods it holds."""
-        if self._quiet is None or self._state_manager.needs_reconcile:
+    def is_unchanged(self, listing: Listing) -> bool:
+        """Return whether no input has changed since an idle iteration. An idle agent stops here, however many pods it holds."""
+        if self._idle_inputs is None or self._state_manager.needs_reconcile:
             return False
-        if self._quiet[0] is not listing or self._quiet[1] is not self._state_manager.state:
+        if self._idle_inputs[0] is not listing or self._idle_inputs[1] is not self._state_manager.state:
             return False
         self._manifests_read = time.monotonic()
         return True
 
-    def settle(self, *, decided: bool) -> None:
-        """A turn is over. decided: whether it had anything to do."""
-        self._quiet = None if decided or self._ending else (self._listing, self._state_manager.state)
+    def end_iteration(self, *, decided: bool) -> None:
+        """Record the end of an iteration, and whether it made any decision."""
+        self._idle_inputs = None if decided or self._ending else (self._listing, self._state_manager.state)
 
     def observe(self, listing: Listing) -> Observation:
-        """Everything as it is now. Raises CgroupError."""
-        self._quiet = None  # until this turn has ended
+        """Return the current inputs of a decision. Raises CgroupError."""
+        self._idle_inputs = None  # until this iteration has ended
         self._listing = listing
         if listing.readable:
             self._manifests_read = time.monotonic()
@@ -272,31 +277,34 @@ class Observer:
         pods, self._refused_edits = keep_running(
             manager.managers, manager.node, manager.state, listing.pods, is_paused=is_paused
         )
-        self._tell_problems(listing)
+        self._report_problems(listing)
         wanted = [*beside.wanted, *pods]
         wanted += self._unread(listing, wanted)
-        silent = beside.silent if listing.readable else beside.silent | {"manifests"}
-        self._ending = ending(self._state_manager.state, wanted, silent)
-        fresh = [str(uuid.uuid4()) for each in listing.pods if not each.pod.uid]
-        here = {record.pod.namespaced_name for record in self._state_manager.state.pods.values()}
-        new = [each.pod for each in listing.pods if each.pod.namespaced_name not in here]
+        unreachable = beside.unreachable if listing.readable else beside.unreachable | {"manifests"}
+        scope = self._steady.scope(manager.managers, manager.state, wanted)
+        in_scope = replace(manager.state, pods={uid: manager.state.pods[uid] for uid in scope.uids})
+        self._ending = ending(manager.state, scope.wanted, unreachable, uids=scope.uids)
+        fresh = [str(uuid.uuid4()) for each in scope.wanted if not each.pod.uid]
+        here = {record.pod.namespaced_name for record in in_scope.pods.values()}
+        new = [each.pod for each in scope.wanted if each.source == "manifests" and each.pod.namespaced_name not in here]
         return Observation(
             wanted,
-            silent,
-            self._alive(beside, wanted),
+            unreachable,
+            self._alive(beside, in_scope, scope.wanted),
             fresh,
             self._unix_clock(),
             manager.rules.options.free_hugepages() if any(map(asks_for_hugepages, new)) else None,
             sources=beside.names if self.manifests is None else beside.names | {"manifests"},
             cgroups_seen=self._enforcement.hierarchy is not None,
             paused=is_paused,
-            devices=self._devices.seen(),
-            over_queue=self._refuse_growth(self._resizes(wanted)) if self._refuse_growth is not None else {},
+            devices=self._devices.observe(),
+            over_queue=self._refuse_growth(self._resizes(in_scope, scope.wanted)) if self._refuse_growth else {},
+            scope=scope,
         )
 
-    def _resizes(self, wanted: Sequence[DesiredPod]) -> Sequence[tuple[Pod, Pod]]:
-        """Pods with the sizes that they have and shall have. Without those that a kubelet admits, or that wait for room here."""
-        records = {record.pod.namespaced_name: record for record in self._state_manager.state.pods.values()}
+    def _resizes(self, state: State, wanted: Sequence[DesiredPod]) -> Sequence[tuple[Pod, Pod]]:
+        """Return (allocated, desired) for each resize, except deferred ones and those that a kubelet admits."""
+        records = {record.pod.namespaced_name: record for record in state.pods.values()}
         found: list[tuple[Pod, Pod]] = []
         for each in wanted:
             record = records.get(each.pod.namespaced_name)
@@ -311,26 +319,26 @@ class Observer:
         return found
 
     def refresh(self) -> None:
-        """Have the sources that poll do it now."""
+        """Make the polling sources poll now."""
         self._sources.refresh()
 
     def problems(self) -> tuple[str, ...]:
-        """What is wrong with the sources' objects, one sentence each."""
+        """Return the problems of the sources' objects, one sentence each."""
         return (*self._listing.problems, *self._listing.notes, *self._refused_edits, *self._sources.problems())
 
     def health(self) -> Mapping[str, SourceHealth]:
-        """Every pod source by name, for the metrics."""
+        """Return the health of each pod source by name."""
         health = dict(self._sources.health())
         if self.manifests is not None and self._manifests_read is not None:
             health["manifests"] = SourceHealth(self._listing.readable, time.monotonic() - self._manifests_read)
         return health
 
-    def _alive(self, beside: Listed, wanted: Sequence[DesiredPod]) -> frozenset[tuple[str, str]]:
-        """What still runs of the pods that are to end: (uid, container), with "" for the pod as such."""
+    def _alive(self, beside: Listed, state: State, wanted: Sequence[DesiredPod]) -> frozenset[tuple[str, str]]:
+        """Return (UID, container) for what still runs of terminating pods; "" stands for the pod itself."""
         alive: set[tuple[str, str]] = set()
         if self._enforcement.hierarchy is None:
             missing = self._ending - beside.deleted
-            missing = self._missing.alive(self._state_manager.state, wanted, missing, beside.heard, time.monotonic())
+            missing = self._missing.alive(state, wanted, missing, beside.last_response, time.monotonic())
             alive.update((uid, "") for uid in missing)
         for uid in self._ending:
             alive.update((uid, name) for name in self._enforcement.alive(uid))
@@ -339,25 +347,29 @@ class Observer:
         return frozenset(alive)
 
     def _unread(self, listing: Listing, wanted: Sequence[DesiredPod]) -> Sequence[DesiredPod]:
-        """Pods that hold a place here and whose file this process has never been able to read: a file that was broken while
-        the agent was down must not end them."""
+        """Return the restored pods whose manifest may be one that this process could never read.
+
+        A file that became invalid while the agent was down must not terminate its pods.
+        """
+        if not self._unlisted:
+            return ()
         records = self._state_manager.state.pods.values()
-        held = {record.pod.namespaced_name for record in records}
-        self._listed = {each.pod.namespaced_name for each in wanted} | (self._listed & held)
+        self._unlisted &= {record.pod.namespaced_name for record in records}
+        self._unlisted -= {each.pod.namespaced_name for each in wanted}
         if not listing.problems:
             return ()
         return [
             DesiredPod(record.resize.desired or record.pod, record.source, record.fingerprint)
             for record in records
-            if record.source == "manifests" and record.pod.namespaced_name not in self._listed
+            if record.source == "manifests" and record.pod.namespaced_name in self._unlisted
         ]
 
-    def _tell_problems(self, listing: Listing) -> None:
+    def _report_problems(self, listing: Listing) -> None:
         problems = (*listing.problems, *listing.notes, *self._refused_edits)
         text = "; ".join(problems)
-        if text != self._said:
+        if text != self._logged:
             for problem in problems:
                 say(_log, logging.ERROR, "manifest", problem=problem)
-            self._said = text
+            self._logged = text
         # a broken manifest is not the agent's fault: the message names it, and the agent stays ready
         self._health_checks.set("manifests", Check(listing.readable, text))

@@ -23,7 +23,7 @@ from agent.node.state.kubelet_files import KubeletFiles
 from agent.node.state.mode import Mode
 from agent.node.state.report_epoch import ReportEpoch
 from agent.policy.managers import Managers
-from agent.policy.podresources import Shape, podresources_view
+from agent.policy.podresources import PodResourcesViews, Shape
 from agent.serve.health import Check, HealthChecks
 from agent.serve.node_view import NodeSnapshots, NodeView
 
@@ -60,7 +60,7 @@ class Publisher:
         self._health_checks = health_checks
         self._snapshots = snapshots
         self._serve = serve
-        self._shape = shape
+        self._views = PodResourcesViews(shape)
         self._upstream = upstream
         self._reporter = reporter
         self._observes = observes
@@ -140,10 +140,7 @@ class Publisher:
         if before is not None and before[0] is state and before[1] is managers and before[2] is devices:
             return
         allocatable = managers.cpu.allocatable if managers.cpu is not None else CPUSet()
-        pods = [record.pod for record in state.pods.values()]
-        passed = {pod.uid: devices.of(pod.uid, pod.namespace, pod.name) for pod in pods} if devices.pods else {}
-        view = podresources_view(pods, state.grants, allocatable, self._shape, passed, devices.allocatable)
-        self.answers = self._encoder.encode(view)
+        self.answers = self._encoder.encode(self._views.of(state, allocatable, devices))
         self._made_from = (state, managers, devices)
         self._serve(self.answers)
         if self._upstream is not None and (before is None or before[0].pods.keys() != state.pods.keys()):

@@ -47,7 +47,7 @@ def test_stale_wakeup_does_not_delay_control_request(tmp_path, monkeypatch):
     source = HungSource()
     with started(tmp_path) as state_manager, looping(state_manager, observe_only(), source) as daemon:
         assert daemon.inbox.call("status", {})["ready"]
-        monkeypatch.setattr(daemon._observer, "nothing_new", lambda listing: False)  # pods come and go without end
+        monkeypatch.setattr(daemon._observer, "is_unchanged", lambda listing: False)  # pods come and go without end
         source.free.clear()
         daemon.inbox.notify()
         assert wait_until(lambda: not daemon.inbox.has_changes)  # the loop is in a turn

@@ -1,4 +1,4 @@
-"""What a look is made of, and when one would find nothing new."""
+"""What an observation contains, and when none is needed."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ class Unreadable(Enforcement):
         raise CgroupError(Path("pod") / uid, "cannot be read")
 
 
-def test_after_a_look_that_failed_there_is_something_new(tmp_path: Path) -> None:
+def test_failed_observation_is_retried(tmp_path: Path) -> None:
     with started(tmp_path) as state_manager:
         health_checks = HealthChecks()
         observer = Observer(
@@ -41,8 +41,8 @@ def test_after_a_look_that_failed_there_is_something_new(tmp_path: Path) -> None
         listing = Listing((DesiredPod(named("a", guaranteed("2")), fingerprint="one"),))
         for _ in range(2):
             decisions = state_manager.reconcile(observer.observe(listing))
-            observer.settle(decided=bool(decisions))
-        assert observer.nothing_new(listing)
+            observer.end_iteration(decided=bool(decisions))
+        assert observer.is_unchanged(listing)
         with pytest.raises(CgroupError):
             observer.observe(Listing())
-        assert not observer.nothing_new(listing)
+        assert not observer.is_unchanged(listing)

@@ -1,20 +1,22 @@
-"""An hour of the agent's loop at high speed: the real daemon, state_manager, state file and servers' values in this process.
+"""An hour of the agent's loop at high speed: the real daemon, state_manager, state file and servers' values.
 
-One turn is one second by its clock. The first third starts the agent anew from its state file now and then; after that one agent
-lives to the end, for what only a long life shows. Nothing sleeps, and nothing is asked over a socket.
+One iteration is one second by its clock. In the first third the agent restarts from its state file every minute, each time as a
+new process; after that one agent runs to the end, to show slow leaks. Nothing sleeps, and no socket is used.
 """
 
 from __future__ import annotations
 
 import gc
 import logging
+import multiprocessing
 import os
 import random
 import sys
 import tempfile
 import time
 from collections import Counter
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
+from concurrent.futures import ProcessPoolExecutor
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -295,22 +297,24 @@ class World:
         new.rename(self.folder / "manifests" / f"{name}.yaml")
 
 
+def _sample() -> Mapping[str, float]:
+    """Measure this process. Memory blocks are those of Python's allocator; tracemalloc would be many times slower."""
+    gc.collect()
+    return {
+        "Python objects": float(len(gc.get_objects())),
+        "Python memory blocks": float(sys.getallocatedblocks()),
+        "resident memory": resident_mib(os.getpid()),
+        "file descriptors": float(entries("/proc/self/fd")),
+    }
+
+
 class _Gauge:
-    """Samples of this process. Memory blocks are those of Python's allocator. tracemalloc knows bytes and places too, and makes a
-    turn many times as expensive.
-    """
+    """Samples over simulated time."""
 
     def __init__(self) -> None:
         self._values: dict[str, list[tuple[float, float]]] = {}
 
-    def sample(self, now: float) -> None:
-        gc.collect()
-        seen = {
-            "Python objects": float(len(gc.get_objects())),
-            "Python memory blocks": float(sys.getallocatedblocks()),
-            "resident memory": resident_mib(os.getpid()),
-            "file descriptors": float(entries("/proc/self/fd")),
-        }
+    def add(self, now: float, seen: Mapping[str, float]) -> None:
         for what, value in seen.items():
             self._values.setdefault(what, []).append((now, value))
 
@@ -337,8 +341,8 @@ def soak(hours: float, seed: int = 1) -> Part:
     place = "/dev/shm" if os.access("/dev/shm", os.W_OK) else None
     with tempfile.TemporaryDirectory(prefix="pinfold-soak-", dir=place) as name, counting() as lines:
         world = World(Path(name), random.Random(seed))
-        first, trends = _size_of_an_empty_state(world), list[Trend]()
-        trends += _restarting(world, int(turns * _RESTARTING))
+        first = _size_of_an_empty_state(world)
+        world, trends = _restarting(world, int(turns * _RESTARTING), lines)
         trends += _one_life(world, turns - int(turns * _RESTARTING))
         last = _size_of_an_empty_state(world)
         if abs(last - first) > 64:  # digits of the generation
@@ -352,18 +356,29 @@ def soak(hours: float, seed: int = 1) -> Part:
     )
 
 
-def _restarting(world: World, turns: int) -> list[Trend]:
+def _restarting(world: World, turns: int, lines: _Lines) -> tuple[World, list[Trend]]:
+    """Run one agent after another, each in a new process: only what the state directory carries over can grow.
+
+    Within one process resident memory would rise without a leak, since the C library keeps the heap that earlier agents and
+    their threads have freed.
+    """
     gauge = _Gauge()
     life = min(_RESTART_SECONDS, max(turns // 6, 1))
-    for number in range(turns // life):
-        with world.living() as agent:
-            held = agent.state_manager.state.grants
-            for _ in range(life):
-                world.turn(agent)
-        del agent, held
-        gauge.sample(world.now)
-        world.done["restart"] = number + 1
-    return gauge.trends("over restarts")
+    for _ in range(turns // life):
+        with ProcessPoolExecutor(1, multiprocessing.get_context("spawn")) as process:
+            world, sample, logged = process.submit(_until_restart, world, life).result()
+        gauge.add(world.now, sample)
+        lines.counts += logged
+        world.done["restart"] += 1
+    return world, gauge.trends("over restarts")
+
+
+def _until_restart(world: World, turns: int) -> tuple[World, Mapping[str, float], Counter[tuple[str, str]]]:
+    """Run one agent; return the world afterwards, a sample from just before the agent stops, and what it logged."""
+    with counting() as lines, world.living() as agent:
+        for _ in range(turns):
+            world.turn(agent)
+        return world, _sample(), lines.counts
 
 
 def _one_life(world: World, turns: int) -> list[Trend]:
@@ -373,7 +388,7 @@ def _one_life(world: World, turns: int) -> list[Trend]:
         for number in range(turns):
             world.turn(agent)
             if number % every == 0:
-                gauge.sample(world.now)
+                gauge.add(world.now, _sample())
         world.empty(agent)
         state = agent.state_manager.state
         if state.pods or agent.state_manager.refused or state.grants.cpu.held:

@@ -27,6 +27,7 @@ from tests.policy.nodes import cpus, machine, managers
 from tests.states import EPOCH
 
 
+@pytest.mark.long
 def test_a_simulated_minute_breaks_no_law_and_leaves_nothing(tmp_path: Path) -> None:
     path = tmp_path / "soak.json"
     arguments = ["--minutes", "0", "--simulated-hours", "0.01", "-o", "json", "--output-file", str(path)]

@@ -69,7 +69,9 @@ def replay(record_input: JSONObject, context: Context) -> Mapping[str, Any]:
 
 def _begin(node: _Node, record_input: JSONObject) -> None:
     before, amounts = record_input["before"], record_input["node"]
-    node.grants = decode_grants(before["grants"]["cpu"], before["grants"]["memory"])
+    grants = decode_grants(before["grants"]["cpu"], before["grants"]["memory"])
+    if grants != Grants():  # a node's first state is recorded before its pools are set up
+        node.grants = grants
     node.pods = {pod.uid: pod for pod in map(decode_pod, before["pods"])}
     node.fit = NodeCapacity(
         *({name: Quantity.parse(text) for name, text in amounts[key].items()} for key in ("capacity", "allocatable"))

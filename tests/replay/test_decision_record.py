@@ -12,10 +12,11 @@ from hypothesis import strategies as st
 
 from agent.formats.decision_record import can_follow, decision_record, topology_record
 from agent.formats.redaction import Redaction
+from agent.formats.state import encode_grants
 from agent.model.pod import Pod
 from agent.model.podresources import NodeDevices
 from agent.model.quantity import Quantity
-from agent.model.state import Epoch, State
+from agent.model.state import Epoch, Grants, State
 from agent.policy.admission.node_fit import NodeCapacity
 from agent.policy.grants import fresh
 from agent.policy.managers import Managers
@@ -159,3 +160,9 @@ def test_labels_and_statuses_of_a_pod_are_not_kept() -> None:
         "u", "p", labels={"team": "hush"}, annotations={"a": "hush"}, node_name="hush", containers=(guaranteed("1"),)
     )
     assert "hush" not in json.dumps(list(looks(NODE, [[DesiredPod(told)]])))
+
+
+def test_the_first_record_of_a_node_replays_without_recorded_pools() -> None:
+    machine, record = looks(NODE, [[DesiredPod(PODS["middle"])]])
+    record["input"]["before"]["grants"] = encode_grants(Grants())
+    assert differences([machine, record]) == []

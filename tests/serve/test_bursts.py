@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 import socket
 import struct
-import time
 from collections import Counter
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing, contextmanager
@@ -26,6 +25,7 @@ from agent.serve.sockets import SocketAccess
 from tests.serve.clients import SECONDS, channel, client, names, raw_call
 from tests.serve.raw_http2 import DATA, END_STREAM, PREFACE, SETTINGS, RawClient, frame
 from tests.serve.views import empty_view, shared, with_pods
+from tests.waiting import wait_for_value
 
 LIST = "/v1.PodResourcesLister/List"
 ANSWERS = Answers(list=encode_get(PodView("web", "default")))
@@ -78,10 +78,7 @@ def test_without_a_rate_limit_a_thousand_calls_at_once_are_all_answered(loop: Se
 def until(opened: grpc.Channel, method: str, wanted: str) -> None:
     """Call until the outcome is this: what others send or close is still being taken note of."""
     call = raw_call(opened, method)
-    end = time.monotonic() + SECONDS
-    while (seen := outcome(call)) != wanted:
-        assert time.monotonic() < end, seen
-        time.sleep(0.01)
+    wait_for_value(lambda: outcome(call), wanted)
 
 
 def outcome(call: Callable[..., bytes]) -> str:

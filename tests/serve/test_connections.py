@@ -85,6 +85,7 @@ def test_agent_saves_its_state_while_clients_fill_every_socket(tmp_path: Path, p
         assert "Too many open files" not in agent.log()
 
 
+@pytest.mark.long
 def test_accountant_saves_its_ledger_while_clients_fill_every_socket(tmp_path: Path, pairs: tuple[Pair, Pair]) -> None:
     write_objects(tmp_path / "objects.yaml", CLUSTER)
     path, port = tmp_path / "grpc.sock", free_port()
@@ -99,6 +100,7 @@ def test_accountant_saves_its_ledger_while_clients_fill_every_socket(tmp_path: P
         assert served.get("/v1/reservations")["byQueue"]["leaf"]["cpu"] == 2000
 
 
+@pytest.mark.long
 def test_agent_raises_its_soft_limit_instead_of_reducing_connections(tmp_path: Path) -> None:
     config = {"node": {"root": str(TWO_SOCKETS)}}
     with launched(Agent(tmp_path, config, launcher=limited(LIMIT, 1024))) as agent:

@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 import random
 import socket
-import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, suppress
@@ -21,6 +20,7 @@ from agent.serve.podresources import BOUNDS, Endpoint, PodResourcesServer
 from agent.serve.sockets import SocketAccess
 from tests.serve.clients import SECONDS, channel, client, code_of, names, raw_call
 from tests.serve.raw_http2 import PREFACE, RawClient
+from tests.waiting import wait_until
 
 LIST = "/v1.PodResourcesLister/List"
 ANSWERS = Answers(list=encode_get(PodView("web", "default")) * 4000)  # about 64 KiB
@@ -138,13 +138,11 @@ def test_a_client_that_reads_nothing_costs_a_bounded_amount_and_only_its_own_gro
         for _ in range(120):
             stranger.call(LIST)
     with client(path) as stub, client(path.with_name("calm.sock")) as calm:
-        while code_of(stub) == "OK":
-            time.sleep(0.01)  # the strangers' calls are still coming in
+        wait_until(lambda: code_of(stub) != "OK")  # the strangers' calls are still coming in
         assert code_of(stub) == "RESOURCE_EXHAUSTED"
         assert len(names(calm)) == 4000
         assert resident_kib() - before < 32 * 1024  # 960 answers are 60 MiB
         for stranger in strangers:
             stranger.close()
-        while code_of(stub) != "OK":
-            time.sleep(0.01)
+        wait_until(lambda: code_of(stub) == "OK")
     assert answers_well(path)

@@ -5,7 +5,6 @@ from __future__ import annotations
 import http.client
 import socket
 import threading
-import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
@@ -13,6 +12,7 @@ import pytest
 
 from agent.serve.http import HTTPAddressError, HTTPServer, Limits, Request, Response
 from agent.serve.loop import ServingLoop
+from tests.waiting import wait_until
 
 Start = Callable[..., HTTPServer]
 LOOPBACK = "127.0.0.1"
@@ -195,8 +195,7 @@ def test_a_client_that_does_not_take_its_answer_loses_it(start: Start, loop: Ser
     with socket.create_connection((server.address, server.port), timeout=20) as deaf:
         deaf.sendall(b"GET /large HTTP/1.1\r\nHost: localhost\r\n\r\n")
         assert established(server) == 1
-        while established(server):
-            time.sleep(0.01)
+        wait_until(lambda: not established(server))
     assert ask(server, "/hello")[0] == 200
 
 

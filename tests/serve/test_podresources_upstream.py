@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import time
 import urllib.request
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from pathlib import Path
@@ -24,6 +24,7 @@ from agent.serve.podresources_upstream import Upstream, UpstreamAccess, clean_no
 from tests.agents import PATIENCE_SECONDS, Agent, pod_text, running
 from tests.serve.browser import free_port
 from tests.serve.kubelets import Kubelet, serving
+from tests.waiting import wait_for_value
 
 GPU = v1.ContainerDevices(
     resource_name="example.com/gpu", device_ids=["gpu-1", "gpu-0"], topology=v1.TopologyInfo(nodes=[v1.NUMANode(ID=1)])
@@ -41,13 +42,6 @@ def pod(name: str, container: str = "main") -> v1.PodResources:
         name=container, cpu_ids=[4095], memory=[wrong], devices=[GPU], dynamic_resources=[CLAIM]
     )
     return v1.PodResources(name=name, namespace="default", containers=[told])
-
-
-def until(look: Callable[[], object], wanted: object) -> None:
-    end = time.monotonic() + PATIENCE_SECONDS
-    while (seen := look()) != wanted:
-        assert time.monotonic() < end, seen
-        time.sleep(0.02)
 
 
 @contextmanager
@@ -75,7 +69,7 @@ def test_devices_are_merged_per_container_and_nothing_else(tmp_path: Path) -> No
         agent.manifest("b", pod_text("b"))
         agent.until(lambda status: len(status["pods"]) == 2)
         with asking(agent) as stub:
-            until(lambda: list(container(stub, "a").devices), [GPU])
+            wait_for_value(lambda: list(container(stub, "a").devices), [GPU])
             merged = container(stub, "a")
             assert list(merged.dynamic_resources) == [CLAIM]
             assert list(merged.cpu_ids) == [1, 17]
@@ -101,13 +95,13 @@ def test_a_server_that_hangs_leaves_its_last_answer(tmp_path: Path) -> None:
         agent.manifest("a", pod_text("a", "2"))
         agent.until_pod("a")
         with asking(agent) as stub:
-            until(lambda: list(container(stub, "a").devices), [GPU])
-            until(lambda: sample(port, "pinfold_source_readable"), 1.0)
+            wait_for_value(lambda: list(container(stub, "a").devices), [GPU])
+            wait_for_value(lambda: sample(port, "pinfold_source_readable"), 1.0)
             kubelet.hang = True
-            until(lambda: sample(port, "pinfold_source_readable"), 0.0)
+            wait_for_value(lambda: sample(port, "pinfold_source_readable"), 0.0)
             assert list(container(stub, "a").devices) == [GPU]
             kubelet.hang = False
-            until(lambda: sample(port, "pinfold_source_readable"), 1.0)
+            wait_for_value(lambda: sample(port, "pinfold_source_readable"), 1.0)
 
 
 def test_a_server_that_comes_late_and_goes_early_leaves_its_last_answer_and_an_age(tmp_path: Path) -> None:
@@ -119,11 +113,11 @@ def test_a_server_that_comes_late_and_goes_early_leaves_its_last_answer_and_an_a
         assert list(container(stub, "a").devices) == []
         assert sample(port, "pinfold_source_readable") == 0.0
         with serving(Kubelet(pod("a")), path):
-            until(lambda: list(container(stub, "a").devices), [GPU])
-        until(lambda: sample(port, "pinfold_source_readable"), 0.0)
+            wait_for_value(lambda: list(container(stub, "a").devices), [GPU])
+        wait_for_value(lambda: sample(port, "pinfold_source_readable"), 0.0)
         assert list(container(stub, "a").devices) == [GPU]
         before = sample(port, "pinfold_source_age_seconds")
-        until(lambda: sample(port, "pinfold_source_age_seconds") > before, wanted=True)
+        wait_for_value(lambda: sample(port, "pinfold_source_age_seconds") > before, wanted=True)
 
 
 def test_a_new_pod_does_not_inherit_the_devices_of_its_name(tmp_path: Path) -> None:
@@ -141,7 +135,7 @@ def test_a_new_pod_has_the_server_asked_at_once(tmp_path: Path) -> None:
         agent.manifest("a", pod_text("a", "2"))
         agent.until_pod("a")
         with asking(agent) as stub:
-            until(lambda: list(container(stub, "a").devices), [GPU])
+            wait_for_value(lambda: list(container(stub, "a").devices), [GPU])
 
 
 def test_what_a_kubelet_prepares_after_it_has_admitted_a_pod_becomes_known_soon(tmp_path: Path) -> None:
@@ -154,10 +148,10 @@ def test_what_a_kubelet_prepares_after_it_has_admitted_a_pod_becomes_known_soon(
         agent.manifest("a", pod_text("a", "2"))
         agent.until_pod("a")
         with asking(agent) as stub:
-            until(lambda: list(container(stub, "a").devices), [GPU])
+            wait_for_value(lambda: list(container(stub, "a").devices), [GPU])
             assert list(container(stub, "a").dynamic_resources) == []
             kubelet.pods = [prepared]
-            until(lambda: list(container(stub, "a").dynamic_resources), [CLAIM])
+            wait_for_value(lambda: list(container(stub, "a").dynamic_resources), [CLAIM])
 
 
 def test_devices_that_a_kubelet_learns_one_by_one_after_its_restart_all_become_known(tmp_path: Path) -> None:
@@ -170,13 +164,13 @@ def test_devices_that_a_kubelet_learns_one_by_one_after_its_restart_all_become_k
 
     with running(tmp_path, podResources=section, http={"port": port}) as agent, asking(agent) as stub:
         with serving(kubelet, path):
-            until(lambda: allocatable(stub), [GPU])
-        until(lambda: sample(port, "pinfold_source_readable"), 0.0)
+            wait_for_value(lambda: allocatable(stub), [GPU])
+        wait_for_value(lambda: sample(port, "pinfold_source_readable"), 0.0)
         kubelet.devices = []
         with serving(kubelet, path):
-            until(lambda: allocatable(stub), [])
+            wait_for_value(lambda: allocatable(stub), [])
             kubelet.devices = [GPU]
-            until(lambda: allocatable(stub), [GPU])
+            wait_for_value(lambda: allocatable(stub), [GPU])
 
 
 def test_the_longer_nothing_changes_the_less_is_asked(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -187,10 +181,10 @@ def test_the_longer_nothing_changes_the_less_is_asked(tmp_path: Path, monkeypatc
         asker = Upstream(loop, UpstreamAccess(path, 3600), frozenset, lambda: None)
         began = time.monotonic()
         asker.start()
-        until(lambda: kubelet.asked >= 6, wanted=True)
+        wait_for_value(lambda: kubelet.asked >= 6, wanted=True)
         assert time.monotonic() - began > 0.05 * (1 + 2 + 4 + 8 + 16)
         asker.poll()
-        until(lambda: kubelet.asked >= 9, wanted=True)  # news of pods: at once, and soon again
+        wait_for_value(lambda: kubelet.asked >= 9, wanted=True)  # news of pods: at once, and soon again
         asker.stop()
 
 
@@ -204,10 +198,12 @@ def test_devices_that_come_after_a_pod_has_waited_for_them_in_vain_become_known_
         access = UpstreamAccess(tmp_path / "kubelet.sock", 3600)
         asker = Upstream(loop, access, frozenset[str], lambda: None, lambda: awaited[0])
         asker.start()
-        until(lambda: kubelet.asked >= 16, wanted=True)
+        wait_for_value(lambda: kubelet.asked >= 16, wanted=True)
         awaited[0] = False
         asked = kubelet.asked
-        until(lambda: kubelet.asked >= asked + 4, wanted=True)  # as after any news, not as after 16 looks without any
+        wait_for_value(
+            lambda: kubelet.asked >= asked + 4, wanted=True
+        )  # as after any news, not as after 16 looks without any
         asker.stop()
 
 
@@ -229,10 +225,10 @@ def test_an_answer_that_cannot_be_read_is_a_fault_and_the_server_is_asked_again(
         asked = Upstream(loop, UpstreamAccess(tmp_path / "kubelet.sock", 0.05), frozenset[str], lambda: None)
         asked.start()
         try:
-            until(lambda: asked.answering, False)
+            wait_for_value(lambda: asked.answering, False)
             assert not asked.health().readable
             garbled.well = True
-            until(lambda: asked.answering, True)
+            wait_for_value(lambda: asked.answering, True)
             assert asked.health().readable
         finally:
             asked.stop()

@@ -116,6 +116,11 @@ def main(args: list[str] | None = None) -> None:
     except AgentError as error:
         _show(error)
         sys.exit(error.exit_status)
+    except OSError as error:
+        if error.filename is None:
+            raise
+        _show(AgentError(f"{error.filename}: {error.strerror}", hint="check the path, its permissions and free space"))
+        sys.exit(AgentError.exit_status)
     except SystemExit:
         if sys.stdout is not stdout:  # click's answer to EPIPE: the reader, `head` say, has what it wanted
             sys.exit(128 + signal.SIGPIPE)

@@ -270,7 +270,10 @@ class ObjectFiles:
 
     def _files(self) -> Iterator[Path]:
         for path in self.paths:
-            yield from self._inside(path) if path.is_dir() else (path,)
+            try:
+                yield from self._inside(path) if path.is_dir() else (path,)
+            except OSError as error:
+                raise _unreadable(path, error) from error
 
     def _inside(self, directory: Path) -> Iterator[Path]:
         try:

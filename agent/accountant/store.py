@@ -198,6 +198,7 @@ class AccountantStore:
             _sync_directory(self.directory)
         except OSError:
             os.close(descriptor)
+            _discard(new)
             raise
         if self._descriptor >= 0:
             os.close(self._descriptor)
@@ -207,11 +208,12 @@ class AccountantStore:
     def save_report(self, report: NodeReport) -> None:
         """Keep a node's full report. Raises StoreError."""
         path = self._path(report.node)
+        new = path.with_suffix(".new")
         try:
-            new = path.with_suffix(".new")
             new.write_bytes(encode_report(report))
             new.rename(path)
         except OSError as error:
+            _discard(new)
             raise StoreError(path, error) from error
 
     def forget(self, node: str) -> None:
@@ -232,6 +234,12 @@ class AccountantStore:
     def _path(self, node: str) -> Path:
         """A node's name never becomes a path."""
         return self._nodes / f"{hashlib.sha256(node.encode()).hexdigest()[:32]}.json"
+
+
+def _discard(partial: Path) -> None:
+    """Free the space of a failed write: the ledger needs it for its next line."""
+    with contextlib.suppress(OSError):
+        partial.unlink()
 
 
 def _is_open(path: Path, descriptor: int) -> bool:

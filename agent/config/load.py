@@ -95,11 +95,14 @@ def _kubelet_paths(values: Mapping[str, Any], flags: Mapping[str, Any]) -> tuple
 
 def _files(path: Path | None) -> Iterator[Path]:
     main = path if path is not None else DEFAULT_PATH
-    if path is not None or main.exists():
-        yield main
     drop_ins = main.parent / "config.d"
-    if drop_ins.is_dir():
-        yield from sorted(drop_ins.glob("*.yaml"))
+    try:
+        if path is not None or main.exists():
+            yield main
+        if drop_ins.is_dir():  # not glob(), which treats an unreadable directory as empty
+            yield from sorted(each for each in drop_ins.iterdir() if each.name.endswith(".yaml"))
+    except OSError as error:
+        raise ConfigError(f"{error.filename}: {error.strerror}", hint="check the path and its permissions") from error
 
 
 def _replaced(key: str, document: Mapping[str, Any]) -> bool:

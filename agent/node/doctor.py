@@ -223,10 +223,17 @@ def clock(root: Path, now_seconds: float, written: Iterable[Path]) -> Iterator[C
     yield CheckResult("clock", Severity.OK, f"clock source {source or 'unknown'}")
 
 
+def _is_reachable(path: Path) -> bool:
+    try:
+        return path.exists()
+    except OSError:
+        return False
+
+
 def directories(paths: Mapping[str, Path]) -> Iterator[CheckResult]:
     """What the agent writes: permissions and free space. paths: configuration key -> directory."""
     for key, path in paths.items():
-        there = next(each for each in (path, *path.parents) if each.exists())
+        there = next(each for each in (path, *path.parents) if _is_reachable(each))
         if not os.access(there, os.W_OK | os.X_OK):
             hint = "run as root, or make it the agent's own"
             yield CheckResult("directories", Severity.FAILURE, f"{key}: {there} cannot be written", hint)

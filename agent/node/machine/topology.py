@@ -30,11 +30,14 @@ def read_topology(root: Path) -> Topology:
     Raises SysfsError, with the path, where the tree shows no CPU, where a file cannot be read for another reason than
     absence, and where the machine keeps changing. Everything else is repaired by the stated rule and noted in `notes`.
     """
+    notes: tuple[str, ...] = ()
     for _ in range(HOTPLUG_RETRIES):
         before = _online_files(root)
         topology = _read(Sysfs(root))
-        if _online_files(root) == before:
+        # A CPU that went offline and returned leaves the lists unchanged, but causes notes that a second read does not repeat.
+        if _online_files(root) == before and topology.notes in ((), notes):
             return topology
+        notes = topology.notes
     raise SysfsError(
         f"{root}/{CPU_DIR}/online: changed during each of {HOTPLUG_RETRIES} attempts to read the machine",
         hint="wait until CPU hotplug has settled and try again",

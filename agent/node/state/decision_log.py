@@ -21,6 +21,7 @@ from agent.formats.decision_record import (
 from agent.formats.json_text import compact
 from agent.model.machine import Machine
 from agent.model.state import State
+from agent.node.state.files import FileOps, write_all
 from agent.policy.admission.node_fit import NodeCapacity
 from agent.policy.managers import Managers
 from agent.policy.reconcile.observation import Decision
@@ -127,7 +128,7 @@ class DecisionLog:
             self._directory / CURRENT, os.O_WRONLY | os.O_CREAT | os.O_APPEND | os.O_CLOEXEC | os.O_NOFOLLOW, _MODE
         )
         try:
-            os.write(descriptor, data)
+            write_all(FileOps(), descriptor, data)
         finally:
             os.close(descriptor)
         self._written += len(data)

@@ -5,6 +5,7 @@ Layout 1: everything below `pinfold/`; contents.json first. Members that do not 
 
 from __future__ import annotations
 
+import contextlib
 import gzip
 import hashlib
 import io
@@ -37,6 +38,12 @@ class ArchiveExistsError(AgentError):
     exit_status = 2
 
 
+class ArchiveWriteError(AgentError):
+    """The archive cannot be written."""
+
+    hint = "check the directory's permissions and free space, or name another file with --output"
+
+
 class SupportArchive:
     """Collects members in memory up to `max_bytes`, then `write`s them all."""
 
@@ -59,7 +66,7 @@ class SupportArchive:
         self._members[name] = content
 
     def write(self, path: Path, about: Mapping[str, object], now_seconds: int) -> Mapping[str, object]:
-        """Make the file, readable by its owner alone; what its table of contents says. Raises ArchiveExistsError, OSError."""
+        """Make the file, readable by its owner alone; what its table of contents says. Raises AgentError."""
         files = {
             name: {"bytes": len(content), "sha256": hashlib.sha256(content).hexdigest()}
             for name, content in self._members.items()
@@ -69,12 +76,19 @@ class SupportArchive:
             descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
         except FileExistsError as error:
             raise ArchiveExistsError(f"{path}: exists already") from error
+        except OSError as error:
+            raise ArchiveWriteError(f"{path}: {error.strerror}") from error
         table = json.dumps(contents, indent=1).encode()
-        with os.fdopen(descriptor, "wb") as stream, tarfile.open(fileobj=stream, mode="w:gz") as tar:
-            for name, content in ((CONTENTS, table), *self._members.items()):
-                member = tarfile.TarInfo(f"{TOP}/{name}")
-                member.size, member.mode, member.mtime = len(content), 0o644, now_seconds
-                tar.addfile(member, io.BytesIO(content))
+        try:
+            with os.fdopen(descriptor, "wb") as stream, tarfile.open(fileobj=stream, mode="w:gz") as tar:
+                for name, content in ((CONTENTS, table), *self._members.items()):
+                    member = tarfile.TarInfo(f"{TOP}/{name}")
+                    member.size, member.mode, member.mtime = len(content), 0o644, now_seconds
+                    tar.addfile(member, io.BytesIO(content))
+        except OSError as error:
+            with contextlib.suppress(OSError):
+                path.unlink()
+            raise ArchiveWriteError(f"{path}: {error.strerror}") from error
         return contents
 
 

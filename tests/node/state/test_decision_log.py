@@ -1,6 +1,7 @@
 """What the decision log keeps over restarts and failed writes."""
 
 import json
+import resource
 from dataclasses import replace
 
 import pytest
@@ -86,3 +87,20 @@ def test_machine_is_recorded_although_the_first_decision_has_no_record(tmp_path)
     ending = replace(A, pod=replace(A.pod, deletion_timestamp="2026-01-01T00:00:00Z"))
     records = logged(tmp_path, [A], [ending], [], restart_at=1)
     assert [each["kind"] for each in records] == ["topology", "admission"] * 2
+
+
+def test_a_partial_write_is_reported_and_does_not_damage_the_next_record(tmp_path):
+    with started(tmp_path / "state") as state_manager:
+        before = state_manager.state
+        decisions = reconcile(state_manager, pod("a", cpu="1"))
+        turn = (before, state_manager.state, decisions, rules().managers, rules().node)
+    log = DecisionLog(tmp_path, 1 << 20)
+    soft, hard = resource.getrlimit(resource.RLIMIT_FSIZE)
+    resource.setrlimit(resource.RLIMIT_FSIZE, (100, hard))
+    try:
+        log.record(*turn)
+    finally:
+        resource.setrlimit(resource.RLIMIT_FSIZE, (soft, hard))
+    assert "File too large" in log.problem
+    log.record(*turn)
+    assert kinds(tmp_path / CURRENT) == ["topology", "admission"]

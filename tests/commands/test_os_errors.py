@@ -1,0 +1,20 @@
+"""A path that the operating system rejects is reported without a traceback."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from agent.cli import main
+from tests.agents import TWO_SOCKETS
+
+
+def test_error_names_the_path_and_the_cause(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    name = tmp_path / ("x" * 300)  # fails in stat(2) as an inaccessible directory does, but for root too
+    with pytest.raises(SystemExit) as ended:
+        main(
+            ["checkpoint", "repair", "--plan", "--set", f"state.directory={name}", "--set", f"node.root={TWO_SOCKETS}"]
+        )
+    assert ended.value.code == 3
+    assert f"pinfold: error: {name}/pinfold_state: File name too long" in capsys.readouterr().err

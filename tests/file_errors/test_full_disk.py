@@ -1,0 +1,68 @@
+"""On a full disk a write fails with its path, keeps the old content, leaves no partial file, and succeeds once there is room."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from datetime import UTC, datetime
+from pathlib import Path
+
+import pytest
+
+from agent.accountant.store import AccountantStore, StoreError
+from agent.errors import AgentError
+from agent.node.state.report_spool import ReportSpool, ReportSpoolError
+from agent.node.state.store import StateStore, StateWriteError
+from agent.node.state.support_archive import SupportArchive, is_support_archive
+from tests.accountant.clusters import report
+from tests.states import small_state
+
+NOW = datetime(2026, 1, 1, tzinfo=UTC)
+LeaveFree = Callable[[int], None]
+
+
+def files() -> dict[str, bytes]:
+    return {str(path): path.read_bytes() for path in Path("/data").rglob("*") if path.is_file()}
+
+
+def fails_then_succeeds(write: Callable[[], object], error: type[AgentError], leave_free: LeaveFree) -> None:
+    before = files()
+    leave_free(10)
+    with pytest.raises(error, match=r"/data.*No space left on device"):
+        write()
+    assert files() == before
+    leave_free(1 << 20)
+    write()
+
+
+def test_state_survives_a_full_disk(leave_free: LeaveFree) -> None:
+    with StateStore(Path("/data")) as store:
+        store.load(NOW)
+        store.save(small_state(1))
+        fails_then_succeeds(lambda: store.save(small_state(2)), StateWriteError, leave_free)
+        assert store.load(NOW).state == small_state(2)
+
+
+def test_spool_drops_no_report_for_one_that_does_not_fit(leave_free: LeaveFree) -> None:
+    spool = ReportSpool(Path("/data"), keep=1)
+    spool.put("1", b"the first report")
+    fails_then_succeeds(lambda: spool.put("2", b"the second report"), ReportSpoolError, leave_free)
+    assert files() == {"/data/2.json": b"the second report"}
+
+
+def test_accountant_keeps_the_last_report_of_a_node(leave_free: LeaveFree) -> None:
+    with AccountantStore(Path("/data")) as store:
+        store.save_report(report(1, {"p1": 1.0}))
+        fails_then_succeeds(lambda: store.save_report(report(2, {"p1": 2.0})), StoreError, leave_free)
+        assert list(store.load_reports()) == [report(2, {"p1": 2.0})]
+
+
+def test_failed_ledger_compaction_frees_its_space(leave_free: LeaveFree) -> None:
+    with AccountantStore(Path("/data")) as store:
+        store.load_ledger()
+        fails_then_succeeds(store.rewrite, StoreError, leave_free)
+
+
+def test_support_archive_can_be_retried_under_the_same_name(leave_free: LeaveFree) -> None:
+    path = Path("/data/support.tar.gz")
+    fails_then_succeeds(lambda: SupportArchive(1 << 20).write(path, {}, 0), AgentError, leave_free)
+    assert is_support_archive(path)

@@ -1,0 +1,69 @@
+"""What cannot be read is reported with its path, and never treated as absent or empty."""
+
+from __future__ import annotations
+
+from datetime import UTC, datetime
+from pathlib import Path
+
+import pytest
+from pyfakefs.fake_filesystem import FakeFilesystem
+
+from agent.accountant.object_files import ObjectFileError, ObjectFiles
+from agent.config.load import ConfigError, load
+from agent.kube.sources.manifests import ManifestDirectory
+from agent.node.doctor import Severity, directories
+from agent.node.state.store import StateReadError, StateStore
+from tests.agents import pod_text
+from tests.states import small_state
+
+NOW = datetime(2026, 1, 1, tzinfo=UTC)
+
+
+@pytest.mark.parametrize("name", ["", "config.yaml", "config.d", "config.d/policy.yaml"])
+def test_unreadable_configuration_is_not_replaced_by_defaults(disk: FakeFilesystem, name: str) -> None:
+    disk.create_file("/data/config.yaml", contents="reservedSystemCPUs: '0'\n")
+    disk.create_file("/data/config.d/policy.yaml", contents="cpuManagerPolicy: static\n")
+    assert load(Path("/data/config.yaml")).config.cpuManagerPolicy == "static"
+    Path("/data", name).chmod(0)
+    with pytest.raises(ConfigError, match=f"/data/{name}.*: Permission denied"):
+        load(Path("/data/config.yaml"))
+
+
+def test_unreadable_state_is_neither_set_aside_nor_replaced_by_the_previous_one() -> None:
+    with StateStore(Path("/data")) as store:
+        store.load(NOW)
+        store.save(small_state(1))
+        store.save(small_state(2))
+        store.path.chmod(0)
+        with pytest.raises(StateReadError, match="/data/pinfold_state: cannot read: Permission denied"):
+            store.load(NOW)
+        store.path.chmod(0o600)
+        assert store.load(NOW).state == small_state(2)
+
+
+@pytest.mark.parametrize(("name", "mode"), [("", 0), ("pods", 0), ("pods", 0o400), ("pods/db.yaml", 0)])
+def test_unreadable_manifest_keeps_its_pod(disk: FakeFilesystem, name: str, mode: int) -> None:
+    disk.create_file("/data/pods/db.yaml", contents=pod_text("db", "2"))
+    source = ManifestDirectory(Path("/data/pods"), pod_level_resources=True)
+    (pod,) = source.list().pods
+    Path("/data", name).chmod(mode)
+    for _ in range(3):
+        listing = source.list()
+        assert listing.pods == (pod,)
+        assert "Permission denied" in listing.problems[0]
+
+
+@pytest.mark.parametrize(("name", "mode"), [("", 0), ("queues", 0), ("queues", 0o400), ("queues/a.yaml", 0)])
+def test_unreadable_queue_objects_are_named(disk: FakeFilesystem, name: str, mode: int) -> None:
+    disk.create_file("/data/queues/a.yaml", contents="kind: Queue\n")
+    Path("/data", name).chmod(mode)
+    with pytest.raises(ObjectFileError, match=r"/data/queues.*: Permission denied"):
+        ObjectFiles([Path("/data/queues")]).read()
+
+
+def test_doctor_reports_a_directory_below_an_inaccessible_one(disk: FakeFilesystem) -> None:
+    disk.create_dir("/data/state")
+    Path("/data").chmod(0)
+    (result,) = directories({"state.directory": Path("/data/state")})
+    assert result.level is Severity.FAILURE
+    assert "/data cannot be written" in str(result)

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import gc
 import os
+import tempfile
 from collections.abc import Generator, Iterator
 from pathlib import Path
 
@@ -51,6 +53,10 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     items[:] = selected
 
 
+def pytest_collection_finish() -> None:
+    gc.freeze()  # or every full collection scans the thousands of collected tests
+
+
 @pytest.hookimpl(wrapper=True)
 def pytest_runtest_makereport(
     item: pytest.Item, call: pytest.CallInfo[None]
@@ -69,6 +75,12 @@ def shared_dir() -> Path:
     if not SHARED.is_dir():
         pytest.skip(f"the vectors are not there: {SHARED}")
     return SHARED
+
+
+@pytest.fixture
+def tmp_path(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """As pytest's, with a short name: the path of a unix socket is limited to 107 bytes."""
+    return Path(tempfile.mkdtemp(prefix="t", dir=tmp_path_factory.getbasetemp()))
 
 
 @pytest.fixture

@@ -28,6 +28,7 @@ ROW = Row(
 CURVE = Curve("c", "A curve", "pods", "ms", (Series("a<b", ((10.0, 1.0), (100.0, 10.0), (1000.0, 100.0))),))
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("name", [*BENCHMARKS, *CURVES])
 def test_every_name_is_measured_and_its_record_reads_back(name: str, tmp_path: Path) -> None:
     found = run(name, QUICK, lambda: 0.0)

@@ -85,7 +85,7 @@ def examine(config: Config) -> Iterator[CheckResult]:
     yield from doctor_checks.kernel(root)
     yield from _machine(config, root)
     section = config.enforcement
-    if section.backend != "none":
+    if section.traits.enforces:
         yield from doctor_checks.cgroups(Path(section.cgroupRoot), group_path(section.parent))
         yield from _units(section)
         yield from doctor_checks.runtime(section.runtimeEndpoint, root)
@@ -182,7 +182,7 @@ def _strangers(config: Config) -> Iterator[CheckResult]:
     own = (plain, exec_slice(plain))
     kubelets = (qos_cgroup(driver, QOSClass.GUARANTEED, section.kubeletCgroupRoot) for driver in Driver)
     theirs = shared | reserved
-    if section.backend != "none" and theirs:
+    if section.traits.enforces and theirs:
         yield from doctor_checks.strangers(Path(section.cgroupRoot), (*own, *kubelets), online - theirs, theirs)
 
 

@@ -65,7 +65,7 @@ def release_cgroups(config: Config, state: State, *, apply: bool) -> Mapping[str
 
     state: identifies the owners of exclusive CPUs; empty if the state was lost.
     """
-    if config.enforcement.backend != "none" and any(kubelet_policy(config).conflicts()):
+    if config.enforcement.traits.enforces and any(kubelet_policy(config).conflicts()):
         online = read_machine(config).topology.all
         groups = hand_back_cgroups(config, online, apply=apply)
         widened = [{"cgroup": str(group), "pod": "", "settings": {"cpus": str(online)}} for group in groups]
@@ -131,7 +131,7 @@ def _containers(hierarchy: Hierarchy, state: State, cgroup_root: str) -> Mapping
 def hand_back_cgroups(config: Config, online: CPUSet, *, apply: bool) -> Sequence[PurePosixPath]:
     """Return the restricted QoS and pod cgroups; with `apply` widen them and reset their slices. Raises CgroupError."""
     section = config.enforcement
-    if section.backend == "none":
+    if not section.traits.enforces:
         return ()
     hierarchy = detect(Path(section.cgroupRoot))
     narrow = narrow_groups(hierarchy, online, section.kubeletCgroupRoot)
@@ -152,7 +152,7 @@ def keep_quotas_lifted(config: Config, state: State, endpoint: str) -> None:
     from agent.node.cgroups.runtime import CRIClient, RuntimeWriter
 
     section = config.enforcement
-    if section.backend != "cgroup" or not endpoint:
+    if not section.traits.writes_directly or not endpoint:
         return
     hierarchy = detect(Path(section.cgroupRoot))
     if (driver := detect_driver(hierarchy, section.kubeletCgroupRoot)) is None:

@@ -58,7 +58,7 @@ def adopted_settings(loaded: LoadedConfig, imported: Imported, drop_in: Path) ->
     keys = MANAGER_KEYS if config.has_kubelet_config else (*MANAGER_KEYS, *_RESERVATIONS)
     own = {key for key in loaded.own if not loaded.origin(key).startswith(f"{drop_in}:")}
     adopted = {key: theirs[key] for key in keys if theirs.get(key) and key not in own}
-    if kubelet.runtime and not config.enforcement.runtimeEndpoint and config.enforcement.backend != "none":
+    if kubelet.runtime and not config.enforcement.runtimeEndpoint and config.enforcement.traits.enforces:
         adopted[RUNTIME] = kubelet.runtime  # it must be notified when a cpuset from the kubelet changes
     return adopted
 

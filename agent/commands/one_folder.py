@@ -174,7 +174,7 @@ def run_in(directory: Path, config: Path | None, values: dict[str, Any]) -> None
     else:
         values = {**settings, **values}
     loaded = load(path, values)
-    enforces = loaded.config.enforcement.backend != "none"
+    enforces = loaded.config.enforcement.traits.enforces
 
     def show_next_steps() -> None:
         click.echo("\n".join(next_steps(directory, page_address(loaded.config), enforces=enforces)))

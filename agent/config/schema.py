@@ -8,7 +8,7 @@ values mean on a machine is `agent.daemon.settings`. docs/configuration.md descr
 from __future__ import annotations
 
 import re
-from typing import Annotated, Literal
+from typing import Annotated, Literal, NamedTuple
 
 from pydantic import AfterValidator, BaseModel, ConfigDict, Field, ValidationInfo, field_validator, model_validator
 
@@ -365,6 +365,25 @@ class NRISection(Section):
     waitSeconds: Annotated[float, Field(gt=0, le=10)] = 0.5
 
 
+class BackendTraits(NamedTuple):
+    """What a value of `enforcement.backend` implies. Code checks these and never the name."""
+
+    writes_directly: bool = False  # pinfold writes the containers' cgroups, itself or through systemd
+    through_runtime: bool = False  # the container runtime writes them
+
+    @property
+    def enforces(self) -> bool:
+        """Whether cgroups are read and written at all."""
+        return self.writes_directly or self.through_runtime
+
+
+_BACKENDS = {
+    "none": BackendTraits(),
+    "cgroup": BackendTraits(writes_directly=True),
+    "cri": BackendTraits(through_runtime=True),
+}
+
+
 class EnforcementSection(Section):
     """How CPUs, memory nodes and quotas are put in force."""
 
@@ -385,6 +404,11 @@ class EnforcementSection(Section):
     podQuota: Literal["kubelet", "strict"] = "kubelet"
     eviction: EvictionSection | None = None  # of pods for which there is no room; None for none
     nri: NRISection | None = None  # None: containers do not wait for their CPUs
+
+    @property
+    def traits(self) -> BackendTraits:
+        """What the backend does."""
+        return _BACKENDS[self.backend]
 
 
 class StateSection(Section):

@@ -57,7 +57,7 @@ def kubelet_policy(config: Config) -> KubeletPolicy:
 
 def conflicts(config: Config) -> tuple[PolicyConflict, ...]:
     """The policies of this node's kubelet that pin too; raises KubeletConflictError where the configuration says to refuse."""
-    if config.enforcement.backend == "none":
+    if not config.enforcement.traits.enforces:
         return ()
     found = tuple(kubelet_policy(config).conflicts())
     if found and config.enforcement.onKubeletPolicy == "refuse":
@@ -94,11 +94,11 @@ def assemble(config: Config, stack: ExitStack, on_late_write: Callable[[], None]
     section = config.enforcement
     if found := conflicts(config):
         return Backend(observe_only(), found)
-    if section.backend == "none":
+    if not section.traits.enforces:
         return Backend(observe_only())
     calls = BoundedCalls(ended=on_late_write)
     hierarchy = detect(Path(section.cgroupRoot), BoundedFiles(calls, KernelFiles()))
-    if section.backend == "cri":
+    if section.traits.through_runtime:
         return _through_the_runtime(config, hierarchy, calls, stack)
     parent = group_path(section.parent)
     runtime = _runtime(section, calls, stack)

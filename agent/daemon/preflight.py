@@ -92,7 +92,7 @@ def config_warnings(loaded: LoadedConfig) -> Iterator[str]:
 def gated(config: Config) -> bool:
     """Whether containers shall wait for their CPUs: those of a kubelet, where the agent writes cgroups at all."""
     section = config.enforcement
-    return section.nri is not None and section.backend != "none" and config.sources.of_kubelet
+    return section.nri is not None and section.traits.enforces and config.sources.of_kubelet
 
 
 def nri_problem(config: Config) -> NRIError | None:

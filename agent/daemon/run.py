@@ -202,7 +202,7 @@ def _gate(
         counters,
         inbox.submit,
         containers_changed,
-        in_creation=section.backend == "cri",
+        in_creation=section.traits.through_runtime,
     )
 
 

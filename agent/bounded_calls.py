@@ -13,7 +13,7 @@ from collections.abc import Callable
 from concurrent.futures import Future
 from functools import partial
 from queue import SimpleQueue
-from typing import Any, Generic, TypeVar
+from typing import Any, Final, Generic, TypeVar
 
 _T = TypeVar("_T")
 _WAIT_SECONDS = 2.0
@@ -41,7 +41,7 @@ class BoundedCalls:
     """Any thread may call. ended: called in another thread when a call that was late has ended."""
 
     def __init__(self, wait_seconds: float = _WAIT_SECONDS, ended: Callable[[], None] = lambda: None) -> None:
-        self.ended = ended
+        self.ended: Final = ended
         self._wait = wait_seconds
         self._lock = threading.Lock()
         self._idle: SimpleQueue[Callable[[], bool]] | None = None  # to the thread that waits for work
@@ -80,9 +80,8 @@ class BoundedCalls:
     def wait(self, call: Call[_T]) -> _T:
         """As `run`; may be called again for a call that was late."""
         try:
-            call.result.exception(
-                _WAIT_BESIDE_SECONDS if self.late else self._wait
-            )  # raises only if there is no result yet
+            # raises only if there is no result yet
+            call.result.exception(min(_WAIT_BESIDE_SECONDS, self._wait) if self.late else self._wait)
         except TimeoutError as error:
             with self._lock:
                 call.late = self._calls.get(call.name) is call

@@ -77,6 +77,18 @@ def fail_at(place: int, error: int) -> Strike:
     return strike
 
 
+def crash_once(function: Callable[..., object]) -> Callable[..., object]:
+    """Wrap a function so that its first call raises KeyError, as a bug would."""
+    errors = [KeyError("injected")]
+
+    def wrapper(*arguments: object, **keywords: object) -> object:
+        if errors:
+            raise errors.pop()
+        return function(*arguments, **keywords)
+
+    return wrapper
+
+
 def nothing(name: str, number: int) -> None:
     """No fault."""
 

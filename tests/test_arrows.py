@@ -19,12 +19,12 @@ BELOW = {
     "formats": {"model", "policy", "proto"},
     "queues": {"model", "policy", "formats"},
     "replay": {"model", "policy", "formats", "queues"},
-    "node": {"model", "policy", "formats", "queues", "proto", "bounded_calls"},
-    "kube": {"model", "policy", "formats", "queues", "proto"},
-    "serve": {"model", "policy", "formats", "queues", "proto"},
+    "node": {"model", "policy", "formats", "queues", "proto", "bounded_calls", "worker"},
+    "kube": {"model", "policy", "formats", "queues", "proto", "worker"},
+    "serve": {"model", "policy", "formats", "queues", "proto", "worker"},
     "config": {"model", "formats"},
     "client": {"proto"},
-    "accountant": {"model", "formats", "queues", "proto", "kube", "serve", "config", "log", "bounded_calls"},
+    "accountant": {"model", "formats", "queues", "proto", "kube", "serve", "config", "log", "bounded_calls", "worker"},
     "daemon": {"model", "policy", "formats", "node", "kube", "serve", "accountant", "config", "log", "bounded_calls"},
 }
 # what reaches outside a value: files, processes, clocks, chance, environment, logs, network

@@ -18,10 +18,10 @@ from agent.errors import AgentError
 from agent.formats.lease import API, MAX_BYTES, LeaseRecord, decode_lease, encode_lease
 from agent.kube.access import Access
 from agent.kube.client import Server, StatusError
-from agent.kube.worker import Worker
 from agent.log import say
 from agent.queues.election import ElectionOptions, Standing, claim, next_standing, release, remaining, written
 from agent.serve.health import Check
+from agent.worker import Worker
 
 log = logging.getLogger("pinfold")
 
@@ -77,11 +77,12 @@ class LeaseCandidate:
         self._standing = Standing()
         self._problem = ""
         self._held = False  # as it was said last
+        self._announced_term = 0
         self._began: Callable[[], None] = lambda: None
         self._worker = Worker("lease", self._run, self._server.abort)
 
     def start(self, began: Callable[[], None] = lambda: None) -> None:
-        """Begin to stand."""
+        """Start leader election."""
         self._began = began
         self._worker.start()
 
@@ -154,7 +155,7 @@ class LeaseCandidate:
         record = claim(self._standing, self._options, self._clock(), time.time())
         if record is None or self._worker.stopping.is_set():
             return
-        sent, before = self._clock(), self._standing.term
+        sent = self._clock()
         try:
             made = self._send(self._server, record, document)
         except StatusError as error:
@@ -162,10 +163,11 @@ class LeaseCandidate:
                 return  # the next reading shows who was faster
             raise
         self._standing = written(self._standing, made, self._options, sent, self._clock())
-        if self._standing.term != before:
+        if self._standing.term != self._announced_term:
             say(log, logging.INFO, "lease acquired", lease=self.name, holder=self.identity)
             self._held = True
             self._began()
+            self._announced_term = self._standing.term  # last, so that a restarted worker repeats `began`
 
     def _read_lease(self, server: Server) -> dict[str, object] | None:
         """Read the Lease; the whole object, None where there is none."""

@@ -30,7 +30,6 @@ from agent.kube.access import Access, AccessError
 from agent.kube.client import Server, StatusError
 from agent.kube.list_watch import ListBounds, ListWatch
 from agent.kube.objects import uid_of
-from agent.kube.worker import Follower
 from agent.log import say
 from agent.model.queue import QUEUE_LABEL
 from agent.queues.completion import completed
@@ -38,6 +37,7 @@ from agent.queues.known_objects import PodChanges
 from agent.queues.shards import part_of
 from agent.queues.workloads import slim
 from agent.serve.health import Check, HealthChecks
+from agent.worker import Follower
 
 log = logging.getLogger("pinfold")
 

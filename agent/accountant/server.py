@@ -6,7 +6,7 @@
 from __future__ import annotations
 
 import logging
-import threading
+import math
 import time
 from collections.abc import Callable, Mapping
 from contextlib import ExitStack
@@ -36,12 +36,13 @@ from agent.queues.options import Profile, QueueOptions
 from agent.queues.quantities import parse_total
 from agent.queues.resize_admission import ResizeOptions
 from agent.serve.connections import QUEUE_API
-from agent.serve.health import Check, HealthChecks
+from agent.serve.health import Check, HealthChecks, check_workers
 from agent.serve.http import HTTPServer, Limits, Route, health_routes
 from agent.serve.loop import ServingLoop
 from agent.serve.series import Counters
 from agent.serve.sockets import LocalServers, SocketAccess
 from agent.serve.tls import GRPCCertificates, ServerTLS
+from agent.worker import Worker
 
 _log = logging.getLogger("pinfold")
 TICK_SECONDS = 5.0
@@ -111,7 +112,6 @@ class QueueServer:
         self._lease = lease
         self._ticked = ticked
         self._stack = ExitStack()
-        self._stopping = threading.Event()
         self._servers: list[HTTPServer | QueueService] = []
         self._local = ""  # the node of the agent that this is part of
 
@@ -140,7 +140,8 @@ class QueueServer:
             self._cluster.start()
             self._stack.callback(self._cluster.stop)
         intake.poll()
-        self.health_checks.watch("nodes", self._nodes)
+        self._show_nodes()
+        self.health_checks.watch("workers", check_workers)
         self.health_checks.watch("store", lambda: Check(not self.service.store_problem, self.service.store_problem))
         replica = Replica(self.service, self._lease)
         replica.start()
@@ -159,10 +160,9 @@ class QueueServer:
             posts = {**api.questions(), **api.intake()}
             self._listen(HTTPServer(self._loop, "", 0, routes, _API_LIMITS, posts=posts, socket=access))
         self._serve_grpc(section.grpc, questions)
-        thread = threading.Thread(target=self._watch, args=(intake,), name="queues", daemon=True)
-        thread.start()
-        self._stack.callback(thread.join)
-        self._stack.callback(self._stopping.set)
+        self._worker = Worker("queues", lambda: self._watch(intake))
+        self._worker.start()
+        self._stack.callback(self._worker.stop, math.inf)
 
     def _serve_webhook(self, section: QueuesWebhookSection, health: Mapping[str, Route], replica: Replica) -> None:
         if not section.port:
@@ -219,8 +219,9 @@ class QueueServer:
     def _watch(self, intake: QueueIntake) -> None:
         sockets = LocalServers(self._servers)
         due = time.monotonic() + TICK_SECONDS
-        while not self._stopping.wait(min(self._section.objectsPeriodSeconds, TICK_SECONDS)):
+        while not self._worker.stopping.wait(min(self._section.objectsPeriodSeconds, TICK_SECONDS)):
             self._guarded(intake.poll)
+            self._guarded(self._show_nodes)
             self._guarded(self._show_health)
             if time.monotonic() >= due:
                 self._guarded(self._tick)
@@ -245,14 +246,14 @@ class QueueServer:
     def _guarded(self, step: Callable[[], None]) -> None:
         try:
             step()
-        except Exception:  # noqa: BLE001 - a bug in one round must not end all later ones; the log has its traceback
-            _log.exception("queue accounting: a step failed; it is tried again")
+        except Exception as error:  # noqa: BLE001 - a bug in one step must not stop the others
+            _log.error("queue accounting: a step failed; it is tried again")
+            self._worker.record_crash(error, TICK_SECONDS)
 
-    def _nodes(self) -> Check:
-        """Missing nodes are noteworthy, no reason to be out of service: the webhook has its own rule for them."""
-        taken = self.service.view().capture
-        stale, missing = len(taken.stale_since), len(taken.missing)
-        return Check(True, f"{len(taken.nodes)} counted, {stale} of them silent, {missing} missing")
+    def _show_nodes(self) -> None:
+        """Missing nodes do not affect readiness: the webhook has its own rule for them."""
+        counted, stale, missing = self.service.node_counts()
+        self.health_checks.set("nodes", Check(True, f"{counted} counted, {stale} of them silent, {missing} missing"))
 
 
 def _path(text: str) -> Path | None:

@@ -69,6 +69,7 @@ class AccountantService:
         self._views: dict[str | None, tuple[int, AccountantView]] = {}  # by the shard that was asked for
         self._journal: LedgerJournal | None = None
         self._report_problem = ""  # why a node's report could not be kept
+        self._unsaved: dict[str, None] = {}  # nodes whose file is outdated, least recently tried first
         if store is not None:
             self._resume(store)
 
@@ -153,12 +154,22 @@ class AccountantService:
         self._keep_node(node)
         return known
 
-    def _keep_node(self, node: str) -> None:
-        """Write what the node says by now, or that it is gone."""
-        with self._keeping:  # one after another, or an older state could come to lie over a newer one
+    def _keep_node(self, node: str) -> bool:
+        """Save the node's current report, or remove it. Return whether that succeeded; `tick` retries if not."""
+        with self._keeping:  # serialized, or an older report could overwrite a newer one
             with self._lock:
                 whole = self._accountant.report_of(node)
             self._keep(lambda store: store.forget(node) if whole is None else store.save_report(whole))
+            self._unsaved.pop(node, None)
+            if self._report_problem:
+                self._unsaved[node] = None
+            return not self._report_problem
+
+    def node_counts(self) -> tuple[int, int, int]:
+        """Return the numbers of counted, stale and missing nodes."""
+        with self._lock:
+            accounting = self._accountant.accounting
+            return len(accounting.nodes()), len(accounting.stale()), len(self._accountant.missing_nodes())
 
     def tick(self) -> int:
         """To be called every few seconds; says how many pods are kept."""
@@ -172,6 +183,9 @@ class AccountantService:
                 done.result(SLOW_SECONDS)
         for node in gone:
             self._keep_node(node)
+        for node in self._unsaved.copy():
+            if not self._keep_node(node):
+                break
         return pods
 
     def begin_resize(self, old: Pod, new: Pod, *, reserve: bool = True) -> tuple[ReviewResult, Future[None] | None]:

@@ -28,6 +28,7 @@ from agent.log import say
 from agent.queues.ledger import Ledger, Reservation
 from agent.queues.ledger_file import encode_head, encode_line, read_journal
 from agent.queues.node_report import NodeReport, ReportError, decode_report, encode_report
+from agent.worker import Worker
 
 log = logging.getLogger(__name__)
 
@@ -283,7 +284,7 @@ class LedgerJournal:
         self._stopping = False
         self._problem = ""
         self._writing_since: float | None = None
-        self._thread = threading.Thread(target=self._run, name="ledger", daemon=True)
+        self._worker = Worker("ledger", self._run, self._wanted.set)
 
     @property
     def problem(self) -> str:
@@ -294,14 +295,13 @@ class LedgerJournal:
 
     def start(self) -> None:
         """Begin to write."""
-        self._thread.start()
+        self._worker.start()
 
     def stop(self) -> None:
         """Write what is entered and end. A disk that hangs is not waited for without end."""
         with self._guard:
             self._stopping = True
-        self._wanted.set()
-        self._thread.join(SLOW_SECONDS)
+        self._worker.stop(SLOW_SECONDS)
 
     def write(self, entries: Entries, *, wake: bool = True) -> Future[None]:
         """Done once the entries are on disk; fails with StoreError where they are not. Later entries of a pod win.

@@ -36,7 +36,7 @@ from agent.node.state.kubelet_files import KubeletFiles
 from agent.node.state.store import NAME, NewerStateFileError, StateWriteError, needs_saving, storage_problem
 from agent.policy.reconcile.events import PodEvent
 from agent.policy.reconcile.observation import Decision
-from agent.serve.health import Check, HealthChecks, SourceHealth
+from agent.serve.health import Check, HealthChecks, SourceHealth, check_workers
 from agent.serve.series import Counters
 
 if TYPE_CHECKING:
@@ -130,6 +130,7 @@ class Daemon:
         service = self._outputs.service
         self._problems.started()
         self.health_checks.watch("loop", self._liveness, live=True)
+        self.health_checks.watch("workers", check_workers)
         while not self.inbox.stopping:
             self.run_once(_LONGEST_WAIT_SECONDS)
             service.alive()

@@ -15,8 +15,8 @@ from agent.formats.occupancy import encode_changes, encode_occupancy
 from agent.kube.access import AccessError
 from agent.kube.client import Server, StatusError
 from agent.kube.newest_report import NewestReport
-from agent.kube.worker import Worker
 from agent.model.occupancy import Occupancy
+from agent.worker import Worker, backoff
 
 PATH = "/v1/reports"
 _MAX_ANSWER = 64 << 10
@@ -51,7 +51,8 @@ class AccountantClient:
         self._server.abort()
 
     def _run(self) -> None:
-        wait = 0.0
+        wait, failures = 0.0, 0
+        self._acknowledged = None  # after a crash, start with a full report
         quiet: float | None = None
         while (report := self._reports.next(self._acknowledged, wait=wait, quiet=quiet)) is not None:
             try:
@@ -61,12 +62,13 @@ class AccountantClient:
             except AccessError as error:
                 self._failed(error)
                 asked = error.retry_after if isinstance(error, StatusError) else None
-                wait = max(asked or 0.0, min(max(wait * 2, _FIRST_WAIT), _LONGEST_WAIT))
+                wait = backoff(failures, None, asked, _LONGEST_WAIT, _FIRST_WAIT)
+                failures += 1
                 continue
             if self._acknowledged is not report:
                 self._acknowledged = report
                 self._delivered()
-            wait, quiet = 0.0, self._beat_seconds
+            wait, failures, quiet = 0.0, 0, self._beat_seconds
 
     def _push(self, report: Occupancy) -> bool:
         """Send the report; whether it was taken. Raises AccessError."""

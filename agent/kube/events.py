@@ -16,8 +16,8 @@ from datetime import UTC, datetime
 
 from agent.errors import AgentError
 from agent.kube.client import Server, StatusError
-from agent.kube.worker import Worker, backoff
 from agent.policy.reconcile.events import PodEvent
+from agent.worker import Worker, backoff
 
 COMPONENT = "pinfold"
 MAX_WAITING = 200
@@ -79,9 +79,15 @@ class EventWriter:
                     failures += 1
                     stopping.wait(backoff(failures, self._rng, getattr(error, "retry_after", None)))
                     continue
-            if self._waiting and self._waiting[0] == (event, when):  # else it has gone, being the oldest
-                self._waiting.popleft()
+            except Exception:
+                self._discard(event, when)  # or the restarted worker would crash on it again
+                raise
+            self._discard(event, when)
             stopping.wait(self._interval)
+
+    def _discard(self, event: PodEvent, when: float) -> None:
+        if self._waiting and self._waiting[0] == (event, when):  # otherwise it was dropped as the oldest
+            self._waiting.popleft()
 
     def _write(self, event: PodEvent, when: float) -> None:
         namespace = event.pod.namespace

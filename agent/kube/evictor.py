@@ -14,8 +14,8 @@ from enum import StrEnum
 
 from agent.errors import AgentError
 from agent.kube.client import Server, StatusError
-from agent.kube.worker import Worker
 from agent.model.pod import Pod
+from agent.worker import Worker
 
 _MAX_ANSWER = 64 << 10
 _RIGHTS = "give the account what examples/kubernetes/rbac-eviction.yaml has"
@@ -63,7 +63,11 @@ class Evictor:
             pod = self._asked.get()
             if pod is None:
                 continue
-            answer = self._ask(pod)
+            try:
+                answer = self._ask(pod)
+            except Exception as error:  # the caller evicts no other pod until it has a result
+                self._ended(Evicted(pod, EvictionOutcome.FAILED, f"internal error: {type(error).__name__}: {error}"))
+                raise
             if not self.worker.stopping.is_set():
                 self._ended(answer)
 

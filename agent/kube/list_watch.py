@@ -17,7 +17,7 @@ from http import HTTPStatus
 from agent.kube.access import AccessError
 from agent.kube.client import Server, StatusError
 from agent.kube.objects import decode_json, metadata_text
-from agent.kube.worker import STEADY_SECONDS, backoff
+from agent.worker import STEADY_SECONDS, backoff
 
 _MAX_EVENT_BYTES = 8 << 20  # the API server's own bound of an object is 3 MiB
 WATCH_SECONDS = 300  # asked of the server, and as much again at random

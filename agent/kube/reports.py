@@ -21,8 +21,8 @@ from agent.kube.newest_report import NewestReport
 from agent.kube.placements import PlacementAnnotations
 from agent.kube.report_parts import WriterOptions
 from agent.kube.topology_object import TopologyObject
-from agent.kube.worker import Worker
 from agent.model.occupancy import Occupancy
+from agent.worker import Worker, backoff
 
 _BACKOFF_SECONDS = (1.0, 60.0)  # first and longest wait after a failure
 _LASTING_SECONDS = 600.0  # longest wait after a failure that ends when a right or a definition is added
@@ -34,7 +34,7 @@ class _Part:
 
     content: TopologyObject | PlacementAnnotations
     check_at: float = -inf
-    wait: float = 0.0  # after errors in a row, 0 where the last attempt was good
+    failures: int = 0  # consecutive
     due: float = inf  # when there is something to do without a new report
 
 
@@ -81,6 +81,8 @@ class ReportWriter:
         self._server.abort()
 
     def _run(self) -> None:
+        for part in self._parts:
+            part.check_at = -inf  # after a crash, what was written is uncertain
         seen: Occupancy | None = None
         delivered: Occupancy | None = None
         while (report := self._reports.next(seen, quiet=self._quiet(seen))) is not None:
@@ -93,13 +95,13 @@ class ReportWriter:
     def _quiet(self, seen: Occupancy | None) -> float | None:
         """Seconds until there is something to do without a new report, None for never."""
         due = min(
-            (part.due if part.wait else min(part.due, part.content.again_at()) for part in self._parts), default=inf
+            (part.due if part.failures else min(part.due, part.content.again_at()) for part in self._parts), default=inf
         )
         return max(due - self._clock(), 0.0) if seen is not None and due < inf else None
 
     def _attempt(self, part: _Part, report: Occupancy) -> bool:
         """Write a part of the report, unless it waits after an error. Whether the API server has it."""
-        if part.wait and self._clock() < part.due:
+        if part.failures and self._clock() < part.due:
             return False
         try:
             if self._clock() >= part.check_at:
@@ -114,8 +116,9 @@ class ReportWriter:
             lasting = isinstance(error, StatusError) and error.status in (HTTPStatus.FORBIDDEN, HTTPStatus.NOT_FOUND)
             asked = error.retry_after if isinstance(error, StatusError) else None
             first, longest = _BACKOFF_SECONDS
-            part.wait = max(asked or 0.0, min(max(part.wait * 2, first), _LASTING_SECONDS if lasting else longest))
-            part.due = self._clock() + part.wait
+            longest = _LASTING_SECONDS if lasting else longest
+            part.due = self._clock() + backoff(part.failures, None, asked, longest, first)
+            part.failures += 1
             return False
-        part.wait, part.due = 0.0, part.check_at
+        part.failures, part.due = 0, part.check_at
         return True

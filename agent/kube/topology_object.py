@@ -30,6 +30,7 @@ from agent.kube.newest_report import NewestReport
 from agent.kube.objects import decode_json, metadata_text, uid_of
 from agent.kube.report_parts import MANAGER, MAX_ANSWER, MAX_LIST, ForeignWriterError, WriterOptions, encode_body
 from agent.model.occupancy import Occupancy
+from agent.worker import backoff
 
 _CHECK_SECONDS = 60.0
 _QUIET_SECONDS = 600.0  # another exporter that has changed nothing for so long has gone
@@ -81,7 +82,7 @@ class TopologyObject:
         self._is_omitted = False
         self._owner_uid = ""
         self._owner_at = -inf  # when the Node is asked for again, while its UID is not known
-        self._owner_wait = 0.0
+        self._owner_attempts = 0
         self._left: tuple[str, float] | None = (
             None  # the version that another exporter wrote, and since when it is there
         )
@@ -91,7 +92,7 @@ class TopologyObject:
 
     def again_at(self) -> float:
         """When there is something to do without a new report."""
-        waits_for_owner = not self._owner_uid and self._owner_wait
+        waits_for_owner = not self._owner_uid and self._owner_attempts
         return min(self._settle_at, self._owner_at if waits_for_owner else inf)
 
     def check(self, node: str) -> None:
@@ -202,8 +203,9 @@ class TopologyObject:
         except StatusError as error:
             if error.status not in (HTTPStatus.FORBIDDEN, HTTPStatus.NOT_FOUND):
                 raise
-        self._owner_wait = min(max(self._owner_wait * 2, _OWNER_SECONDS[0]), _OWNER_SECONDS[1])
-        self._owner_at = self._clock() + self._owner_wait
+        first, longest = _OWNER_SECONDS
+        self._owner_at = self._clock() + backoff(self._owner_attempts, longest_seconds=longest, first_seconds=first)
+        self._owner_attempts += 1
 
     def _omit(self, node: str, reason: AgentError) -> None:
         """Have no object. One that an older pinfold has written goes, one of another exporter stays."""

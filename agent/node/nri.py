@@ -10,7 +10,6 @@ import contextlib
 import errno
 import logging
 import socket
-import threading
 import time
 from collections.abc import Collection, Sequence
 from pathlib import Path
@@ -21,6 +20,7 @@ from google.protobuf.message import Message
 from agent.formats import nri
 from agent.formats.nri import ContainerEvent, Event, MessageKind, MuxConnection, NRIContainer, NRIError, Runtime
 from agent.policy.cgroups.settings import Settings
+from agent.worker import Worker, backoff
 
 PLUGIN_NAME, PLUGIN_INDEX = "pinfold", "90"  # of several plugins the last word is best ours
 _CHUNK = 256 << 10  # bytes
@@ -29,7 +29,6 @@ _ANSWER_SECONDS = (
 )
 _FIRST_WAIT_SECONDS, _LONGEST_WAIT_SECONDS = 0.1, 5.0
 _STEADY_SECONDS = 10.0  # a connection that has held for so long is taken up again at once
-_STOP_SECONDS = 2.0
 _SWITCHES = (
     "switch NRI on in the runtime and restart it: containerd 1.7 has `disable = false` in "
     '[plugins."io.containerd.nri.v1.nri"], CRI-O `enable_nri = true` in [crio.nri]'
@@ -59,30 +58,25 @@ class NRIClient:
     def __init__(self, path: Path, subscriber: Subscriber) -> None:
         self._path = path
         self._subscriber = subscriber
-        self._stopping = threading.Event()
         self._socket: socket.socket | None = None
-        self._thread = threading.Thread(target=self._run, name="nri", daemon=True)
+        self._worker = Worker("nri", self._run, lambda: _shut(self._socket))
 
     @property
     def running(self) -> bool:
         """Whether the thread has not ended."""
-        return self._thread.is_alive()
+        return self._worker.is_alive()
 
     def start(self) -> None:
         """Begin to connect."""
-        self._thread.start()
+        self._worker.start()
 
     def stop(self) -> None:
         """Close the connection; containers start without waiting from now on."""
-        self._stopping.set()
-        end = time.monotonic() + _STOP_SECONDS
-        while self._thread.is_alive() and time.monotonic() < end:
-            _shut(self._socket)
-            self._thread.join(0.05)
+        self._worker.stop()
 
     def _run(self) -> None:
-        wait = 0.0
-        while not self._stopping.wait(wait):
+        wait, failures = 0.0, 0
+        while not self._worker.stopping.wait(wait):
             began = time.monotonic()
             try:
                 self._follow()
@@ -93,11 +87,14 @@ class NRIClient:
                 problem = NRIError(
                     f"internal error: {type(error).__name__}", hint="please report this with the agent's log"
                 )
-            if self._stopping.is_set():
+            if self._worker.stopping.is_set():
                 return
             self._subscriber.disconnected(problem)
-            steady = time.monotonic() - began > _STEADY_SECONDS
-            wait = 0.0 if steady else min(max(wait * 2, _FIRST_WAIT_SECONDS), _LONGEST_WAIT_SECONDS)
+            if time.monotonic() - began > _STEADY_SECONDS:
+                wait, failures = 0.0, 0
+            else:
+                wait = backoff(failures, longest_seconds=_LONGEST_WAIT_SECONDS, first_seconds=_FIRST_WAIT_SECONDS)
+                failures += 1
 
     def _follow(self) -> None:
         """Connect and answer until the connection ends, which is an error too. Raises NRIError."""

@@ -6,6 +6,8 @@ import threading
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 
+from agent.worker import failing_workers
+
 
 @dataclass(frozen=True, slots=True)
 class Check:
@@ -24,6 +26,16 @@ class SourceHealth:
 
 
 Probe = Callable[[], Check]
+
+
+def check_workers() -> Check:
+    """Fail while a background thread of this process has not recovered from a crash."""
+    failing = "; ".join(failing_workers())
+    return (
+        Check(False, f"{failing} (restarted automatically; please report this with the log)")
+        if failing
+        else Check(True)
+    )
 
 
 class HealthChecks:

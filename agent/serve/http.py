@@ -65,6 +65,16 @@ LoopRoute = Callable[[Request], Awaitable[Response]]
 
 
 @dataclass(frozen=True, slots=True)
+class InlineRoute:
+    """A route that never blocks. It runs on the event loop, so it responds while all worker threads are busy."""
+
+    route: Route
+
+    def __call__(self, request: Request) -> Response:
+        return self.route(request)
+
+
+@dataclass(frozen=True, slots=True)
 class Posting:
     """What answers POST of a path, in a worker thread."""
 
@@ -157,6 +167,8 @@ class _Site:
                     return await post.route(request)
                 case Posting():
                     return await asyncio.to_thread(post.route, request)
+            if isinstance(route, InlineRoute):
+                return route(request)
             if route is not None:
                 return await asyncio.to_thread(route, request)
         except Exception:
@@ -445,7 +457,7 @@ def health_routes(health_checks: HealthChecks) -> Mapping[str, Route]:
     def ready(request: Request) -> Response:
         return _answer(request, health_checks.ready())
 
-    return {"/livez": live, "/healthz": live, "/readyz": ready}
+    return {"/livez": InlineRoute(live), "/healthz": InlineRoute(live), "/readyz": InlineRoute(ready)}
 
 
 def _answer(request: Request, checks: Mapping[str, Check]) -> Response:

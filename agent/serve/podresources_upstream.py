@@ -128,7 +128,11 @@ class Upstream:
             while True:
                 due = self._due.is_set()
                 self._due.clear()
-                news = await self._ask(stub)
+                try:
+                    news = await self._ask(stub)
+                except Exception as error:  # noqa: BLE001 - a bug must not end the polling unnoticed
+                    news, self._deaf = False, True
+                    self._failed(f"internal error: {type(error).__name__}: {error}")
                 awaited = self._awaited()
                 quiet = FIRST_QUIET_SECONDS if due or news or awaited else 2 * quiet
                 quiet = min(quiet, self._access.period_seconds, _RETRY_SECONDS if self._trouble else math.inf)

@@ -24,7 +24,7 @@ from agent.queues.resize_admission import CPUMemory
 from agent.serve.http import Request
 from agent.serve.series import Counters
 from tests.accountant.clusters import Clock, cluster, pod, report, upsize
-from tests.daemon.loops import until
+from tests.waiting import wait_until
 
 RACERS, ROOM = 400, 57
 LEDGER = AccountantOptions(ledger=LedgerOptions())
@@ -248,9 +248,9 @@ def test_a_disk_that_hangs_refuses_growth_in_time_and_holds_up_no_report(
     answer = asyncio.run(ask(hook, 1))
     assert not answer["allowed"]
     assert "cannot be written" in answer["status"]["message"]
-    assert until(lambda: "not answered yet" in service.store_problem)
+    assert wait_until(lambda: "not answered yet" in service.store_problem)
     service.take_report(report(2, {"u1": 1.0}))
     service.tick()
     disk.gate.set()
-    assert until(lambda: not service.store_problem)
+    assert wait_until(lambda: not service.store_problem)
     assert asyncio.run(ask(hook, 1))["allowed"]

@@ -4,7 +4,9 @@ import threading
 
 from agent.daemon.backends import observe_only
 from agent.kube.sources.source import SourceView
+from agent.worker import Worker
 from tests.daemon.loops import looping
+from tests.faults import crash_once
 from tests.state_managers import started
 from tests.waiting import wait_until
 
@@ -67,3 +69,16 @@ def test_stale_wakeup_does_not_delay_control_request(tmp_path, monkeypatch):
         daemon.inbox.call("status", {})
         source.looked = lambda: None
         assert answered[0] < seen + 20
+
+
+def test_crashed_worker_fails_readiness(tmp_path):
+    done = threading.Event()
+    worker = Worker("report-writer", crash_once(done.wait), done.set)
+    with started(tmp_path) as state_manager, looping(state_manager, observe_only()) as daemon:
+        assert daemon.inbox.call("status", {})["ready"]
+        worker.start()
+        try:
+            (problem,) = wait_until(daemon.health_checks.problems)
+        finally:
+            worker.stop()
+    assert problem.startswith("workers: report-writer crashed: KeyError")

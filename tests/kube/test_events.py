@@ -12,6 +12,7 @@ from agent.kube.access import Access
 from agent.kube.client import Server
 from agent.kube.events import MAX_WAITING, EventWriter
 from agent.policy.reconcile.events import PodEvent
+from tests.faults import crash_once
 from tests.kube.servers import Answer, Asked, HTTPPart, served, wait_until
 from tests.nodes import named
 
@@ -86,3 +87,12 @@ def test_the_oldest_go_where_too_many_wait() -> None:
         wait_until(lambda: len(part.asked) == MAX_WAITING)
         writer.worker.stop()
         assert messages(part)[0] == "no room 50"
+
+
+def test_event_that_crashes_the_worker_is_dropped(monkeypatch) -> None:
+    monkeypatch.setattr(Server, "send", crash_once(Server.send))
+    with writing([]) as (writer, part, faults):
+        writer.tell(told(1))
+        writer.tell(told(2))
+        wait_until(lambda: faults == [None])
+        assert messages(part) == ["no room 2"]

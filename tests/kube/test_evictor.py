@@ -12,6 +12,7 @@ import pytest
 from agent.kube.access import Access
 from agent.kube.client import Server
 from agent.kube.evictor import Evicted, EvictionOutcome, Evictor
+from tests.faults import crash_once
 from tests.kube.servers import Answer, Asked, HTTPPart, served, wait_until
 from tests.nodes import named
 
@@ -104,3 +105,12 @@ def test_a_server_that_is_away_is_a_failure() -> None:
     wait_until(lambda: bool(answers))
     evictor.worker.stop()
     assert answers[0].outcome is EvictionOutcome.FAILED
+
+
+def test_eviction_that_crashes_the_worker_fails_and_the_next_succeeds(monkeypatch) -> None:
+    monkeypatch.setattr(Server, "send", crash_once(lambda *_, **__: b"{}"))
+    with evicting(201) as (evictor, _, answers):
+        evictor.evict(POD)
+        evictor.evict(POD)
+        wait_until(lambda: len(answers) == 2)
+    assert [each.outcome for each in answers] == [EvictionOutcome.FAILED, EvictionOutcome.EVICTED]

@@ -22,7 +22,9 @@ from agent.kube.access import Access
 from agent.kube.client import Server
 from agent.kube.report_parts import ForeignWriterError, WriterOptions
 from agent.kube.reports import ReportWriter
+from agent.kube.topology_object import TopologyObject
 from agent.model.occupancy import BoundPod, Occupancy
+from tests.faults import crash_once
 from tests.formats.test_occupancy import labelled, report_of, small_node
 from tests.kube.servers import wait_until
 from tests.nodes import named
@@ -550,3 +552,12 @@ def test_annotation_is_removed_only_from_a_pod_that_still_exists(bound: tuple[Bo
         running.writer.show(replace(report_of(node), bound=bound))
         wait_until(lambda: running.done == 2)
         assert sum("/pods/db" in path for _, path in cluster.requests) == patches
+
+
+def test_report_is_written_after_the_worker_crashed(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(TopologyObject, "write", crash_once(TopologyObject.write))
+    cluster = Cluster()
+    with writing(cluster) as running:
+        running.show(small_node())
+        assert "KeyError" in running.writer.worker.problem
+    assert len(cluster.topologies) == 1

@@ -13,10 +13,10 @@ from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
 
 from agent.errors import AgentError
-from agent.kube.worker import Follower
 from agent.model.pod import Pod
 from agent.policy.cgroups.names import ContainerCgroup
 from agent.policy.reconcile.observation import DesiredPod
+from agent.worker import Follower
 
 _log = logging.getLogger("pinfold")
 

@@ -10,7 +10,6 @@ import math
 import os
 import select
 import socket
-import threading
 import time
 from collections.abc import Callable
 from typing import Protocol
@@ -18,6 +17,7 @@ from typing import Protocol
 import pyudev
 
 from agent.errors import AgentError
+from agent.worker import Worker
 
 SUBSYSTEMS = ("cpu", "memory", "node")
 SETTLED_SECONDS = 0.2  # a memory card or a core comes as a burst of events
@@ -87,20 +87,21 @@ class Hotplug:
     def __init__(self, events: Events, changed: Callable[[str], None]) -> None:
         self._events = events
         self._changed = changed
-        self._stopping = threading.Event()
-        self._thread = threading.Thread(target=self._run, name="hotplug", daemon=True)
+        self._worker = Worker("hotplug", self._run)
 
     def start(self) -> None:
-        self._thread.start()
+        self._worker.start()
 
     def stop(self) -> None:
-        self._stopping.set()
+        self._worker.stopping.set()
         self._events.wake()
-        self._thread.join()
+        self._worker.join()
         self._events.close()
 
     def _run(self) -> None:
-        while not self._stopping.is_set():
+        if self._worker.problem:
+            self._changed("events were lost")
+        while not self._worker.stopping.is_set():
             first = self._next(None)
             if first is None:
                 continue

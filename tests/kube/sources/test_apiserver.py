@@ -16,7 +16,7 @@ from agent.kube.access import Access, AccessConfigError
 from agent.kube.list_watch import Pace
 from agent.kube.sources.apiserver import APIServerSource
 from agent.kube.sources.source import Feed
-from agent.kube.worker import LONGEST_WAIT_SECONDS, backoff
+from agent.worker import LONGEST_WAIT_SECONDS, backoff
 from tests.kube.servers import Answer, Asked, HTTPPart, bookmark, certificate, event, pod, pod_list, served, wait_until
 from tests.shared import SHARED
 

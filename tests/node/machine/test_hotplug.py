@@ -12,6 +12,7 @@ from pathlib import Path
 import pytest
 
 from agent.node.machine.hotplug import Hotplug, HotplugError, KernelEvents
+from tests.faults import crash_once
 from tests.threads import woken
 
 
@@ -110,3 +111,10 @@ def test_lost_events_are_reported_once_and_the_thread_sleeps_again() -> None:
         assert woken("hotplug", 1.5) == 0
         trigger.write_text("change")
         assert told.get(timeout=10) == f"change {trigger.parent.name}"
+
+
+def test_crash_is_reported_as_lost_events() -> None:
+    events = Injected()
+    events.next = crash_once(events.next)
+    with watched(events) as told:
+        assert told.get(timeout=30) == "events were lost"

@@ -4,15 +4,18 @@ from __future__ import annotations
 
 import threading
 import time
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
 
+from agent import worker
 from agent.errors import AgentError
-from agent.kube import worker
 from agent.kube.client import StatusError
 from agent.kube.sources.source import Feed
-from agent.kube.worker import Follower, Worker, backoff
+from agent.serve.health import check_workers
+from agent.worker import Follower, Worker, backoff
+from tests.faults import crash_once
 from tests.kube.servers import wait_until
 
 
@@ -114,3 +117,29 @@ def test_a_server_that_asks_to_wait_is_left_alone_for_so_long(monkeypatch: pytes
     follower.worker.stop()
     assert waits[:2] == [30.0, 30.0]
     assert waits[2] <= 2.0
+
+
+def test_crashed_worker_is_logged_restarted_and_unhealthy_until_it_recovers(monkeypatch, caplog) -> None:
+    now, restarted, done = [0.0], threading.Event(), threading.Event()
+    monkeypatch.setattr(worker, "FIRST_WAIT_SECONDS", 0.001)
+    monkeypatch.setattr(worker, "time", SimpleNamespace(monotonic=lambda: now[0]))
+    one = Worker("fragile", crash_once(lambda: (restarted.set(), done.wait())), done.set)
+    one.start()
+    try:
+        wait_until(restarted.is_set)
+        assert not check_workers().ok
+        assert "fragile crashed: KeyError: 'injected'" in check_workers().reason
+        assert "worker crashed" in caplog.messages
+        now[0] += worker.RECOVERY_SECONDS + 1
+        assert "fragile" not in check_workers().reason
+    finally:
+        one.stop()
+
+
+def test_repeated_crashes_back_off(monkeypatch) -> None:
+    counts = []
+    monkeypatch.setattr(worker, "backoff", lambda crashes: counts.append(crashes) or 0.0)
+    one = Worker("fragile", crash_once(crash_once(crash_once(lambda: None))))
+    one.start()
+    one.join(30)
+    assert counts == [0, 1, 2]

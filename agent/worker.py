@@ -1,0 +1,161 @@
+"""Supervised background threads, and the backoff after failures."""
+
+from __future__ import annotations
+
+import logging
+import random
+import threading
+import time
+from collections.abc import Callable
+from math import inf
+
+STOP_SECONDS = 2.0
+FIRST_WAIT_SECONDS = 0.5
+LONGEST_WAIT_SECONDS = 60.0
+STEADY_SECONDS = 1.0  # a server that has responded for this long counts as healthy
+RECOVERY_SECONDS = 10.0  # a restarted worker that has run for this long counts as healthy
+
+_log = logging.getLogger("pinfold")
+
+
+class Worker(threading.Thread):
+    """A background thread that is restarted if it crashes, and can be stopped while it is blocked.
+
+    A crash is logged and listed by `failing_workers` until the worker has recovered.
+
+    work: the thread's body; it returns once `stopping` is set, and is called again with backoff if it raises.
+    wake: interrupts a blocking call in `work`; may be called more than once.
+    """
+
+    def __init__(self, name: str, work: Callable[[], None], wake: Callable[[], None] = lambda: None) -> None:
+        super().__init__(name=name, daemon=True)
+        self.stopping = threading.Event()
+        self._work = work
+        self._wake = wake
+        self._crash = ("", -inf)  # the last error, and when the worker counts as healthy again
+
+    @property
+    def problem(self) -> str:
+        """The last crash; empty if the worker has recovered."""
+        error, until = self._crash
+        return error if time.monotonic() < until else ""
+
+    def run(self) -> None:
+        crashes = 0
+        while True:
+            try:
+                self._work()
+            except Exception as error:  # noqa: BLE001 - any bug; it is logged and fails a health check
+                crashes = crashes + 1 if self.problem else 0
+                wait = backoff(crashes)
+                self.record_crash(error, wait)
+                if not self.stopping.wait(wait):
+                    continue
+            return
+
+    def record_crash(self, error: Exception, retry_seconds: float) -> None:
+        """Report an unexpected error. `work` calls this for a step that it retries by itself."""
+        text = f"{type(error).__name__}: {error}"
+        self._crash = text, time.monotonic() + retry_seconds + RECOVERY_SECONDS
+        facts = {"worker": self.name, "error": text, "retry_seconds": f"{retry_seconds:.1f}"}
+        _log.error("worker crashed", exc_info=error, extra={"facts": facts})
+
+    def stop(self, timeout_seconds: float | None = None) -> None:
+        """Stop the thread. One that cannot be interrupted within the timeout exits with the process."""
+        self.stopping.set()
+        end = time.monotonic() + (STOP_SECONDS if timeout_seconds is None else timeout_seconds)
+        while self.is_alive() and time.monotonic() < end:
+            self._wake()
+            self.join(0.05)
+
+
+def failing_workers() -> list[str]:
+    """Describe every worker of this process that has crashed and not yet recovered."""
+    workers = (each for each in threading.enumerate() if isinstance(each, Worker))
+    return [f"{each.name} crashed: {problem}" for each in workers if (problem := each.problem)]
+
+
+class Follower:
+    """Calls `work` repeatedly in the thread `worker`, with backoff after errors.
+
+    work: returns the seconds until its next call.
+    failed: receives every error.
+    """
+
+    def __init__(
+        self,
+        name: str,
+        work: Callable[[], float],
+        failed: Callable[[Exception], None],
+        wake: Callable[[], None],
+        rng: random.Random | None = None,
+        longest_seconds: float = LONGEST_WAIT_SECONDS,
+    ) -> None:
+        self._longest = longest_seconds
+        self._work = work
+        self._failed = failed
+        self._rng = rng or random.Random()
+        self._healthy_since = inf  # in this call of `work`
+        self._last_reset = -inf
+        self._wake = wake
+        self._due = threading.Event()
+        self.worker = Worker(name, self._run, self._interrupt)
+
+    def answered(self) -> None:
+        """Record a good response from the server; `work` calls this."""
+        self._healthy_since = min(self._healthy_since, time.monotonic())
+
+    def refresh(self) -> None:
+        """Call `work` now, unless it is running or backing off."""
+        self._due.set()
+
+    def _interrupt(self) -> None:
+        self._due.set()
+        self._wake()
+
+    def _run(self) -> None:
+        failures = 0
+        stopping = self.worker.stopping
+        while not stopping.is_set():
+            self._healthy_since = inf
+            try:
+                wait, failures = self._work(), 0
+            except Exception as error:  # noqa: BLE001 - a defect must not end the thread unnoticed: `failed` shows it
+                if stopping.is_set():
+                    return
+                self._failed(error)
+                if self._was_healthy():
+                    failures = 0
+                wait = backoff(failures, self._rng, getattr(error, "retry_after", None), self._longest)
+                failures += 1
+            (stopping if failures else self._due).wait(wait)
+            self._due.clear()
+
+    def _was_healthy(self) -> bool:
+        """Return whether to reset the backoff.
+
+        A single good response resets it only once a minute, since a server may break every connection.
+        """
+        now = time.monotonic()
+        if now - self._healthy_since >= STEADY_SECONDS:
+            return True
+        if self._healthy_since < inf and now - self._last_reset >= LONGEST_WAIT_SECONDS:
+            self._last_reset = now
+            return True
+        return False
+
+
+def backoff(
+    failures: int,
+    rng: random.Random | None = None,
+    retry_after: float | None = None,
+    longest_seconds: float = LONGEST_WAIT_SECONDS,
+    first_seconds: float | None = None,
+) -> float:
+    """Return the seconds to wait: exponential, with jitter so that the nodes of a cluster do not retry together.
+
+    failures: the consecutive failures before this one.
+    retry_after: the minimum that the server asked for.
+    """
+    longest = min((first_seconds or FIRST_WAIT_SECONDS) * (1 << min(failures, 10)), longest_seconds)
+    return max(longest * (rng or random).uniform(0.5, 1.0), retry_after or 0.0)

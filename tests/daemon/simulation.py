@@ -1,0 +1,289 @@
+"""The real loop, stepped by the test's thread, on a generated sysfs tree, in-memory cgroups and a disk that can fail.
+
+The machine has CPUs 0-7 on two NUMA nodes and 16 GiB of memory, 4 GiB of it in 1 GiB pages. Nothing depends on real time: a
+write times out exactly when the disk blocks it, and every step polls the manifests.
+"""
+
+from __future__ import annotations
+
+import errno
+import json
+import os
+import stat
+import threading
+import time
+from contextlib import suppress
+from dataclasses import replace
+from itertools import pairwise
+from pathlib import Path
+
+import yaml
+
+from agent.bounded_calls import BoundedCalls
+from agent.config.load import load
+from agent.daemon.enforcement import Enforcement
+from agent.daemon.first_state import resume
+from agent.daemon.inbox import Changed, ControlRequest, Inbox
+from agent.daemon.loop import Daemon, Inputs, Outputs
+from agent.daemon.observe import PodSources
+from agent.daemon.publish import Publisher
+from agent.daemon.report import Reporter
+from agent.daemon.rules import ConfiguredRules
+from agent.formats.state import decode
+from agent.model.cpuset import CPUSet
+from agent.node.cgroups.enforcer import CgroupEnforcer
+from agent.node.state.files import FileOps
+from agent.node.state.mode import ModeFile
+from agent.node.state.store import NAME, StateStore
+from agent.policy.cgroups.names import ContainerCgroup
+from agent.policy.occupancy import NodeIdentity, OccupancyMaker
+from agent.serve.health import HealthChecks
+from agent.serve.node_view import NodeSnapshots
+from agent.serve.series import Counters
+from benchmarks.soak.memory_groups import MemoryGroups
+from tests.node.machine.sysfs_tree import regular, write_tree
+
+ALL_CPUS = CPUSet.parse("0-7")
+GIB = 1 << 30
+FAULTS = ("slow", "full", "unflushed")
+
+
+class Disk(FileOps):
+    """Real files, without the cost of fsync.
+
+    fault: "slow" blocks the fsync of a file, "full" fails every write, "unflushed" fails the fsync of the directory, which
+    comes after the rename.
+    """
+
+    def __init__(self) -> None:
+        self.fault = ""
+        self.blocked: list[threading.Event] = []
+        self.blocked_writes_fail = False
+
+    def write(self, fd, data):
+        if self.fault == "full":
+            raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
+        return super().write(fd, data)
+
+    def fsync(self, fd):
+        is_directory = stat.S_ISDIR(os.fstat(fd).st_mode)
+        fails = is_directory and self.fault == "unflushed"
+        if self.fault == "slow" and not is_directory:
+            self.blocked.append(unblocked := threading.Event())
+            unblocked.wait()
+            fails = self.blocked_writes_fail
+        if fails:
+            raise OSError(errno.EIO, os.strerror(errno.EIO))
+
+
+class Calls(BoundedCalls):
+    """Times out when the disk blocks a call, however busy the test machine is."""
+
+    def __init__(self, disk: Disk, ended) -> None:
+        super().__init__(0.0, ended)
+        self._disk = disk
+
+    def wait(self, call):
+        while not call.result.done() and len(self._disk.blocked) <= self.late:
+            with suppress(TimeoutError):
+                call.result.exception(0.001)
+        return super().wait(call)
+
+
+class Simulation:
+    """One node across restarts of its agent. sources, outputs: passed to the daemon at the next start."""
+
+    name = "spool"  # as a report target
+
+    def __init__(self, folder: Path) -> None:
+        self.folder, self.directory = folder, folder / "state"
+        self.disk, self.groups, self.online = Disk(), MemoryGroups(ALL_CPUS), ALL_CPUS
+        self.now = 4e9  # Unix seconds, after any state's epoch
+        self.sources, self.outputs = [], {}
+        self.reports, self.events = [], []
+        self.writes = []  # (applied state, new state) of every attempt to save
+        self.config = {
+            "cpuManagerPolicy": "static",
+            "reservedSystemCPUs": "0",
+            "resize": {"exclusive": True},
+            "node": {"root": str(folder / "root")},
+            "sources": {"manifests": {"path": str(folder / "manifests"), "periodSeconds": 0.000001}},
+            "enforcement": {"periodSeconds": 3600.0},
+        }
+        self._completed = threading.Semaphore(0)
+        (folder / "manifests").mkdir()
+        machine = regular(nodes=2, memory_kib=8 << 20, hugepages={1 << 20: (2, 2)})
+        write_tree(folder / "root", replace(machine, cpus=tuple(replace(cpu, caches=()) for cpu in machine.cpus)))
+        self.configure()
+
+    # --- the agent ---
+
+    def start(self) -> None:
+        node = self
+
+        class RecordingStore(StateStore):
+            def save(self, state):
+                node.writes.append((node.state, state))
+                super().save(state)
+
+        def write_completed():
+            self.inbox.notify()
+            self._completed.release()
+
+        self.now += 1
+        self.inbox, self.health, self.views, self.counters = Inbox(), HealthChecks(), NodeSnapshots(), Counters()
+        rules = ConfiguredRules(self._load(), self._load)
+        self._store = RecordingStore(self.directory, self.disk)
+        self.manager = resume(self._store, rules.rules, calls=Calls(self.disk, write_completed))
+        reporter = Reporter(NodeIdentity("node"), (self,), self.counters, now=lambda: 0.0)
+        self.answers = []
+        publisher = Publisher(
+            self.manager, self.health, self.views, self.answers.append, reporter=reporter, unix_clock=lambda: self.now
+        )
+        self.daemon = Daemon(
+            self.inbox,
+            self.manager,
+            Enforcement(enforcer=CgroupEnforcer(self.groups, self.groups.find, time.monotonic)),
+            Inputs(sources=PodSources(self.sources, self.health), rules=rules, unix_clock=lambda: self.now),
+            Outputs(
+                publisher=publisher,
+                health_checks=self.health,
+                counters=self.counters,
+                announce=self.events.append,
+                **self.outputs,
+            ),
+        )
+        self.daemon.prepare()
+        self.run()
+
+    def kill(self, *, lose_writes: bool = False) -> None:
+        self.complete_writes(fail=lose_writes)
+        self._store.close()
+
+    def restart(self, *, lose_writes: bool = False) -> None:
+        self.kill(lose_writes=lose_writes)
+        self.start()
+
+    def run(self) -> None:
+        """Step the loop until a step commits nothing."""
+        for _ in range(20):
+            before = self.state
+            self.daemon.run_once()
+            if self.state is before:
+                return
+        raise AssertionError("the loop does not converge")
+
+    def call(self, method: str, **params):
+        request = ControlRequest(method, params)
+        self.inbox.submit(request)
+        while not request.response.done():
+            self.daemon.run_once()
+        return request.response.result()
+
+    def notify(self, changed: Changed = Changed.PODS) -> None:
+        self.inbox.notify(changed)
+        self.run()
+
+    def repair(self):
+        return self.call("repair", directory=str(self.directory.resolve()), apply=True)
+
+    def deliver(self, report, since) -> bool:
+        self.reports.append(report)
+        return True
+
+    def _load(self):
+        return load(self.folder / "config.yaml").config
+
+    # --- its environment ---
+
+    def configure(self, **keys) -> None:
+        """Edit the configuration file; sections are merged."""
+        for key, value in keys.items():
+            self.config[key] = {**self.config.get(key, {}), **value} if isinstance(value, dict) else value
+        (self.folder / "config.yaml").write_text(yaml.safe_dump(self.config))
+
+    def sighup(self, **keys) -> None:
+        self.configure(**keys)
+        self.notify(Changed.CONFIGURATION)
+
+    def hotplug(self, cpu: int, *, event: bool = True) -> None:
+        """Take a CPU offline, or bring it back."""
+        self.online = CPUSet(self.online.mask ^ 1 << cpu)
+        cpus = self.folder / "root/sys/devices/system/cpu"
+        (cpus / "online").write_text(f"{self.online}\n")
+        (cpus / "offline").write_text(f"{ALL_CPUS - self.online}\n")
+        (cpus / f"cpu{cpu}/online").write_text(f"{int(cpu in self.online)}\n")
+        if event:
+            self.notify(Changed.MACHINE)
+
+    def apply(self, name: str, cpu: str = "1", gib: int = 1, hugepages: int = 0) -> None:
+        """Create or resize a Guaranteed pod, whose UID is its name."""
+        limits = {"cpu": cpu, "memory": f"{gib}Gi"} | ({"hugepages-1Gi": f"{hugepages}Gi"} if hugepages else {})
+        spec = {"containers": [{"name": "app", "image": "example", "resources": {"limits": limits}}]}
+        new = self.folder / "new"
+        new.write_text(
+            json.dumps({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": name, "uid": name}, "spec": spec})
+        )
+        new.rename(self.folder / "manifests" / f"{name}.json")
+        self.run()
+
+    def delete(self, name: str) -> None:
+        (self.folder / "manifests" / f"{name}.json").unlink()
+        self.run()
+
+    def run_containers(self) -> None:
+        """Run exactly the containers of the admitted pods."""
+        if {key.pod for key in self.groups.find()} != self.state.pods.keys():
+            self.groups.run(self.state.pods)
+            self.notify(Changed.CGROUPS)
+
+    def complete_writes(self, *, fail: bool = False) -> None:
+        """Let the blocked writes finish. The disk stays slow."""
+        self.disk.blocked_writes_fail = fail
+        while self.disk.blocked:
+            self.disk.blocked.pop().set()
+            assert self._completed.acquire(timeout=30)
+
+    def heal(self) -> None:
+        self.disk.fault = ""
+        self.complete_writes()
+        self.run()
+        self.run()  # the first step may only have collected a failed write
+
+    # --- what tests read ---
+
+    @property
+    def state(self):
+        return self.manager.state
+
+    def granted(self) -> dict[str, str]:
+        return {uid: str(entries["app"]) for uid, entries in self.state.grants.cpu.entries.items()}
+
+    def cgroup_cpus(self, name: str) -> str:
+        return str(self.groups.observe(self.groups.find()[ContainerCgroup(name, "app", "1")]).effective)
+
+    def offered_cpus(self) -> int:
+        """The exclusive CPUs that the last report offers to schedulers."""
+        cpus = [zone.resources["cpu"] for zone in self.reports[-1].zones]
+        return sum(each.free if each.available is None else each.available for each in cpus)
+
+    def assert_disk_agrees(self) -> None:
+        assert decode((self.directory / NAME).read_bytes()) == self.state
+        assert ModeFile(self.directory / "mode").mode is self.manager.mode
+
+    def assert_restart_agrees(self) -> None:
+        def applied():
+            return self.state, self.manager.mode, self.manager.node, self.manager.rules.policy
+
+        before = applied()
+        self.restart()
+        assert applied() == before
+
+    def assert_reports_ordered(self) -> None:
+        """Check the reports since the last call, and that the last one is up to date."""
+        for earlier, later in pairwise(self.reports):
+            assert later.stamp > earlier.stamp
+        del self.reports[:-1]
+        view = self.views.read()[1]
+        assert view.state is self.state
+        assert self.reports[0] == view.report(OccupancyMaker(NodeIdentity("node")), 0.0, self.manager.bound)

@@ -1,0 +1,271 @@
+"""A state machine drives the real loop through every operation, on a disk that may be slow or full at any step.
+
+The model knows only what the test did: the manifests, the configuration, the online CPUs and the requested mode. It computes
+allocatable resources itself.
+"""
+
+from __future__ import annotations
+
+import shutil
+import tempfile
+from collections import Counter
+from contextlib import suppress
+from pathlib import Path
+
+import pytest
+from hypothesis import HealthCheck, seed, settings
+from hypothesis import strategies as st
+from hypothesis.stateful import (
+    RuleBasedStateMachine,
+    initialize,
+    invariant,
+    precondition,
+    rule,
+    run_state_machine_as_test,
+)
+
+from agent.daemon.desired import ChangePendingError
+from agent.errors import AgentError
+from agent.model.cpuset import CPUSet
+from agent.model.state import ResizeState
+from agent.node.state.mode import Mode
+from tests.daemon.simulation import FAULTS, GIB, Simulation
+
+disks = st.sampled_from(["", "", "", "slow", *FAULTS])
+millis = st.sampled_from([1000, 2000, 500, 3000])
+sizes = st.sampled_from([1, 2, 4, 7])
+indexes = st.integers(0, 5)
+
+
+def requests(pod) -> Counter:
+    (container,) = pod.containers
+    return Counter({name: amount.number for name, amount in container.resources.requests.items()}, pods=1)
+
+
+def owned(state) -> set[tuple[str, int]]:
+    return {(uid, cpu) for uid, entries in state.grants.cpu.entries.items() for cpu in entries["app"]}
+
+
+class NodeModel(RuleBasedStateMachine):
+    def __init__(self) -> None:
+        super().__init__()
+        self.node = Simulation(Path(tempfile.mkdtemp()))
+        self.manifests: dict[str, tuple[int, int, int]] = {}  # millicores, GiB of memory, GiB of hugepages
+        self.created = 0
+        self.reserved, self.reserved_gib, self.max_pods = CPUSet.parse("0"), 0, 110
+        self.mode = Mode.RUNNING
+        self.possible_modes = {self.mode}  # after a crash: the last confirmed one, or any requested since
+        self.node.start()
+
+    def teardown(self) -> None:
+        self.node.kill()
+        shutil.rmtree(self.node.folder)
+
+    def allocatable(self) -> dict[str, int]:
+        return {
+            "cpu": len(self.node.online - self.reserved),
+            "memory": (16 - 4 - self.reserved_gib) * GIB - (100 << 20),
+            "hugepages-1Gi": 4 * GIB,
+            "pods": self.max_pods,
+        }
+
+    def use_disk(self, fault: str) -> None:
+        """Change the disk without stepping the loop, so that a late write and the next operation meet in one iteration."""
+        self.node.disk.fault = fault
+        if fault != "slow":
+            self.node.complete_writes()
+
+    def write_manifest(self, name: str, cpu: int, gib: int, hugepages: int) -> None:
+        self.manifests[name] = cpu, gib, hugepages
+        self.node.apply(name, f"{cpu}m", gib, hugepages)
+        self.check_writes()
+
+    def pick(self, index: int) -> str:
+        return list(self.manifests)[index % len(self.manifests)]
+
+    def before_request(self, disk: str) -> None:
+        """Change the disk and handle its wakeup, which would be ahead of a control request in the inbox."""
+        self.use_disk(disk)
+        self.node.run()
+        self.check_writes()
+
+    def request(self, method: str, **params) -> bool:
+        """Return whether the agent confirmed the change."""
+        try:
+            self.node.call(method, **params)
+        except ChangePendingError:
+            assert self.node.disk.fault
+            assert not self.node.health.is_ready()
+            return False
+        return True
+
+    # --- operations ---
+
+    @initialize(cpus=st.tuples(millis, millis), gib=st.sampled_from([9, 4]))
+    def start_busy(self, cpus, gib):
+        """Start with two pods; with 9 GiB the first has a deferred resize."""
+        for cpu in cpus:
+            self.admit("", cpu, 3, 0)
+        self.resize("", 0, 0, gib)
+
+    @rule(disk=disks, cpu=millis, gib=sizes, hugepages=st.sampled_from([0, 0, 3]))
+    def admit(self, disk, cpu, gib, hugepages):
+        self.use_disk(disk)
+        self.created += 1
+        self.write_manifest(f"p{self.created}", cpu, gib, hugepages)
+
+    @precondition(lambda self: self.manifests)
+    @rule(disk=disks, index=indexes, more_cpus=st.sampled_from([0, 1, -1, 3]), gib=sizes | st.just(9))
+    def resize(self, disk, index, more_cpus, gib):
+        self.use_disk(disk)
+        name = self.pick(index)
+        cpu, _, hugepages = self.manifests[name]
+        self.write_manifest(name, max(cpu + 1000 * more_cpus, min(cpu, 1000)), gib, hugepages)
+
+    @precondition(lambda self: self.manifests)
+    @rule(disk=disks, index=indexes)
+    def delete(self, disk, index):
+        self.use_disk(disk)
+        name = self.pick(index)
+        del self.manifests[name]
+        self.node.delete(name)
+
+    @rule(
+        disk=disks,
+        cpus=st.sampled_from(["0-1", "0", "0,4"]),
+        gib=st.sampled_from([0, 2]),
+        pods=st.sampled_from([110, 3]),
+        signal=st.booleans(),
+    )
+    def reload(self, disk, cpus, gib, pods, signal):
+        (self.use_disk if signal else self.before_request)(disk)
+        self.reserved, self.reserved_gib, self.max_pods = CPUSet.parse(cpus), gib, pods
+        self.node.configure(reservedSystemCPUs=cpus, kubeReserved={"memory": f"{gib}Gi"}, node={"maxPods": pods})
+        if signal:
+            self.node.sighup()
+        elif self.request("reload"):
+            assert self.rules_applied()
+
+    @rule(disk=disks, cpu=st.sampled_from([3, 2, 5]))
+    def hotplug(self, disk, cpu):
+        self.use_disk(disk)
+        self.node.hotplug(cpu)
+
+    @rule(disk=disks, command=st.sampled_from(["pause", "release", "resume", "resume"]))
+    def set_mode(self, disk, command):
+        self.before_request(disk)
+        if command == "release":
+            self.mode, confirmed = Mode.RELEASED, self.request("release", apply=True)
+        elif command == "pause":
+            self.mode = Mode.PAUSED if self.mode is Mode.RUNNING else self.mode
+            confirmed = self.request("pause", on=True)
+        else:
+            self.mode, confirmed = Mode.RUNNING, self.request("pause", on=False)
+        self.possible_modes = {self.mode} if confirmed else self.possible_modes | {self.mode}
+
+    @precondition(lambda self: self.node.manager.repair.waiting)
+    @rule(disk=disks)
+    def repair(self, disk):
+        self.before_request(disk)
+        with suppress(*([AgentError] if disk else [])):
+            self.node.repair()
+        self.check_writes(may_move=True)
+
+    @precondition(lambda self: self.node.disk.blocked)
+    @rule(fail=st.booleans())
+    def complete_slow_write(self, fail):
+        self.node.complete_writes(fail=fail)
+
+    @rule(disk=disks, lose_writes=st.booleans())
+    def restart(self, disk, lose_writes):
+        self.node.kill(lose_writes=lose_writes)
+        held = {uid for uid in self.node.state.pods if uid in self.manifests}
+        self.node.groups.run(held)
+        self.use_disk(disk)
+        self.node.start()
+        assert held <= self.node.state.pods.keys()
+        assert self.node.manager.mode in self.possible_modes
+        self.mode = self.node.manager.mode
+
+    @rule()
+    def recover_and_restart(self):
+        self.node.heal()
+        self.check()
+        self.node.assert_restart_agrees()
+
+    # --- invariants ---
+
+    def rules_applied(self) -> bool:
+        manager = self.node.manager
+        return (manager.managers.cpu.reserved, manager.managers.machine.topology.all) == (
+            self.reserved,
+            self.node.online,
+        ) and ({name: amount.number for name, amount in manager.node.allocatable.items()} == self.allocatable())
+
+    @invariant()
+    def check(self):
+        node = self.node
+        node.run()
+        node.run_containers()
+        self.check_writes()
+        node.assert_reports_ordered()
+        if not node.disk.fault:
+            self.check_converged()
+        elif not self.rules_applied() or node.manager.mode is not self.mode:
+            assert not node.health.is_ready()
+
+    def check_writes(self, *, may_move: bool = False) -> None:
+        """Check every state that the loop tried to save, against the model at that time."""
+        while self.node.writes:
+            before, after = self.node.writes.pop(0)
+            cpus = [cpu for _, cpu in owned(after)] + list(after.grants.cpu.default)
+            assert len(cpus) == len(set(cpus)), "a CPU has two owners"
+            for uid, cpu in owned(after) - owned(before):
+                assert cpu in self.node.online - self.reserved, "a reserved or offline CPU was allocated"
+                assert uid in before.pods or self.mode is Mode.RUNNING, "a CPU was allocated during a pause"
+            for uid, _ in owned(before) - owned(after):
+                if uid in self.manifests and not may_move:
+                    shrunk = requests(before.pods[uid].pod) - requests(after.pods[uid].pod)
+                    assert "cpu" in shrunk, "a running pod lost a CPU"
+            self.check_fit(before, after)
+
+    def check_fit(self, before, after) -> None:
+        allocated, charged, limits = Counter(), Counter(), self.allocatable()
+        for record in after.pods.values():
+            desired = record.resize.desired if record.resize.state is ResizeState.DEFERRED else record.pod
+            allocated += requests(record.pod)
+            charged += requests(record.pod) | requests(desired)
+        for uid, record in after.pods.items():
+            if uid in before.pods:
+                for name in requests(record.pod) - requests(before.pods[uid].pod):
+                    assert allocated[name] <= limits[name], f"a resize exceeds allocatable {name}"
+            else:
+                for name in requests(record.pod):
+                    assert charged[name] <= limits[name], f"an admission exceeds allocatable {name}"
+
+    def check_converged(self) -> None:
+        """On a working disk every change is applied, saved, enforced and reported."""
+        node, manager = self.node, self.node.manager
+        assert self.rules_applied()
+        assert manager.mode is self.mode
+        node.assert_disk_agrees()
+        assert {*node.state.pods, *(each.pod.uid for each in manager.refused.values())} == self.manifests.keys()
+        assert [problem.split(":")[0] for problem in node.health.problems()] == (
+            ["repair"] if manager.repair.waiting else []
+        )
+        assert [zone.resources["memory"].allocatable for zone in node.reports[-1].zones] == [6 * GIB, 6 * GIB]
+        for uid in node.state.pods:
+            expected = node.state.grants.cpu.held_by(uid) & node.online or node.state.grants.cpu.default
+            actual = CPUSet.parse(node.cgroup_cpus(uid)) & node.online
+            assert actual == (node.online if self.mode is Mode.RELEASED else expected & node.online)
+
+
+@pytest.mark.parametrize(
+    ("number", "examples"),
+    [(0, 20), pytest.param(1, 100, marks=pytest.mark.long), pytest.param(2, 2000, marks=pytest.mark.exhaustive)],
+)
+def test_loop_keeps_its_invariants(number: int, examples: int) -> None:
+    budget = settings(
+        max_examples=examples, stateful_step_count=25, database=None, suppress_health_check=list(HealthCheck)
+    )
+    run_state_machine_as_test(seed(number)(NodeModel), settings=budget)

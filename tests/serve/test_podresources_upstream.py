@@ -117,7 +117,7 @@ def test_a_server_that_comes_late_and_goes_early_leaves_its_last_answer_and_an_a
         wait_for_value(lambda: sample(port, "pinfold_source_readable"), 0.0)
         assert list(container(stub, "a").devices) == [GPU]
         before = sample(port, "pinfold_source_age_seconds")
-        wait_for_value(lambda: sample(port, "pinfold_source_age_seconds") > before, wanted=True)
+        wait_for_value(lambda: sample(port, "pinfold_source_age_seconds") > before, expected=True)
 
 
 def test_a_new_pod_does_not_inherit_the_devices_of_its_name(tmp_path: Path) -> None:
@@ -181,10 +181,10 @@ def test_the_longer_nothing_changes_the_less_is_asked(tmp_path: Path, monkeypatc
         asker = Upstream(loop, UpstreamAccess(path, 3600), frozenset, lambda: None)
         began = time.monotonic()
         asker.start()
-        wait_for_value(lambda: kubelet.asked >= 6, wanted=True)
+        wait_for_value(lambda: kubelet.asked >= 6, expected=True)
         assert time.monotonic() - began > 0.05 * (1 + 2 + 4 + 8 + 16)
         asker.poll()
-        wait_for_value(lambda: kubelet.asked >= 9, wanted=True)  # news of pods: at once, and soon again
+        wait_for_value(lambda: kubelet.asked >= 9, expected=True)  # news of pods: at once, and soon again
         asker.stop()
 
 
@@ -198,11 +198,11 @@ def test_devices_that_come_after_a_pod_has_waited_for_them_in_vain_become_known_
         access = UpstreamAccess(tmp_path / "kubelet.sock", 3600)
         asker = Upstream(loop, access, frozenset[str], lambda: None, lambda: awaited[0])
         asker.start()
-        wait_for_value(lambda: kubelet.asked >= 16, wanted=True)
+        wait_for_value(lambda: kubelet.asked >= 16, expected=True)
         awaited[0] = False
         asked = kubelet.asked
         wait_for_value(
-            lambda: kubelet.asked >= asked + 4, wanted=True
+            lambda: kubelet.asked >= asked + 4, expected=True
         )  # as after any news, not as after 16 looks without any
         asker.stop()
 

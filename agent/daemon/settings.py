@@ -2,18 +2,21 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Mapping
 from fractions import Fraction
+from functools import lru_cache
 from pathlib import Path
 
 from agent.config.load import ConfigError
 from agent.config.schema import Config
+from agent.log import say
 from agent.model.cpuset import CPUSet
 from agent.model.machine import Machine
 from agent.model.pod import is_memory
 from agent.model.quantity import Quantity, QuantityError
 from agent.node.machine.numa import read_hugepages
-from agent.node.machine.sysfs import Sysfs
+from agent.node.machine.sysfs import Sysfs, SysfsError
 from agent.policy.admission.node_fit import NodeCapacity
 from agent.policy.discovery import free_hugepages
 from agent.policy.feature_gates import ALL_ALPHA, FeatureGates
@@ -145,7 +148,16 @@ def free_hugepages_now(config: Config, root: Path | None = None) -> FreeHugepage
     rule = FreeHugepagesRule(config.node.freeHugepages)
     if rule is FreeHugepagesRule.IGNORE:
         return None
-    return FreeHugepages(rule, free_hugepages(read_hugepages(Sysfs(root or Path(config.node.root)))))
+    try:
+        return FreeHugepages(rule, free_hugepages(read_hugepages(Sysfs(root or Path(config.node.root)))))
+    except SysfsError as error:  # as if the kernel reported no count: other pods still need their decisions
+        _warn_hugepages_unknown(str(error))
+        return None
+
+
+@lru_cache(maxsize=1)  # the count is read for every report: log each error once
+def _warn_hugepages_unknown(error: str) -> None:
+    say(logging.getLogger("pinfold"), logging.WARNING, "free hugepages are not checked", error=error)
 
 
 def refusing_hugepages(config: Config) -> FreeHugepages | None:

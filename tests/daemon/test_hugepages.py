@@ -94,3 +94,16 @@ def test_reports_show_no_hugepages_for_which_a_pod_would_be_refused(tmp_path: Pa
         pages = "sys/devices/system/node/node1/hugepages/hugepages-2048kB/free_hugepages"
         (Path(root) / pages).write_text("0\n")
         wait_until(lambda: reported() == [8 << 20, 0], reported)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("rule", ["warn", "refuse"])
+def test_agent_survives_an_unreadable_count_of_free_pages(tmp_path: Path, rule: str) -> None:
+    root = machine(tmp_path / "root", 64)
+    with running(tmp_path, node={"root": root, "freeHugepages": rule}) as agent:
+        count = Path(root, "sys/devices/system/node/node1/hugepages/hugepages-2048kB/free_hugepages")
+        count.unlink()
+        count.mkdir()  # unreadable for root too
+        agent.manifest("web", manifest("web"))
+        agent.until_pod("web")
+        agent.until_logged(f"{count}: Is a directory")

@@ -21,7 +21,7 @@ from agent.node.machine.processes import Process
 from agent.policy.cgroups.drift import Drift
 from agent.policy.cgroups.intents import CgroupOptions, Intents, released
 from agent.policy.cgroups.names import CgroupKey, CgroupNameError, ContainerCgroup, PodCgroup, QOSCgroup
-from agent.policy.cgroups.pins import HeldBack, Pin, hold_back, limits_to_check, pins_of
+from agent.policy.cgroups.pins import HeldBack, Pin, PinPlan, hold_back, limits_to_check, pins_of
 from agent.policy.cgroups.settings import Settings
 from agent.policy.reconcile.beside_kubelet import admitted_by_kubelet
 from agent.policy.resize.state import Actuation, in_progress
@@ -113,29 +113,30 @@ class Enforcement:
         known = frozenset(self.kubelet.listed) if self.kubelet is not None else frozenset()
         seen = self.enforcer.observe()
         self._pinned = known
-        intents = self._intents_of(target)
-        plan = pins_of(intents, seen.groups)
+        plan = pins_of(self._intents_of(target), seen.groups) if seen.groups else PinPlan()
         pinned = {pin.key for pin in plan.pins}
         resizing = in_progress(state)
         limits = limits_to_check(plan, resizing)
         plan, held = hold_back(plan, limits, self.enforcer.memory_usage(limits))
         applied = self.enforcer.apply(plan)
-        self.enforcer.settle({key: intents.of(key).settings for key in seen.groups if key not in pinned})
+        self.enforcer.settle(
+            {key: self._intents_of(target).of(key).settings for key in seen.groups if key not in pinned}
+        )
         faults: dict[CgroupKey, AgentError] = {**seen.unreadable, **applied.failed}
         faults.update(self._sweep(state))
-        actuation = self._actuation(resizing, intents, {**faults, **{each.key: each for each in held}})
+        actuation = self._actuation(resizing, target, {**faults, **{each.key: each for each in held}})
         self._applied = target
         return Enforced(
             applied.written, seen.drift, faults, plan.starved, applied.gap_seconds, applied.seconds, actuation
         )
 
     def _actuation(
-        self, resizing: frozenset[str], intents: Intents, wrong: Mapping[CgroupKey, AgentError | HeldBack]
+        self, resizing: frozenset[str], target: Target, wrong: Mapping[CgroupKey, AgentError | HeldBack]
     ) -> Actuation:
         """Read the cgroups back: a resize is complete when the kernel reports the new values."""
         if not resizing:
             return Actuation()
-        differing = {pin.key for pin in pins_of(intents, self.enforcer.observe().groups).pins}
+        differing = {pin.key for pin in self.plan(target)}
         errors = {key.pod: str(why) for key, why in wrong.items() if not isinstance(key, QOSCgroup)}
         unsettled = {key.pod for key in differing if not isinstance(key, QOSCgroup)}
         return Actuation({uid: why for uid, why in errors.items() if uid in resizing}, frozenset(unsettled))

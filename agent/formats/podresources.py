@@ -7,9 +7,9 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field
-from typing import NamedTuple
 
 from agent.model.cpuset import bits
+from agent.model.derived import changed_span
 from agent.model.pod import ContainerKind
 from agent.model.podresources import ContainerView, PodResourcesView, PodView
 from agent.model.state import Blocks, MemoryBlock
@@ -28,13 +28,6 @@ class Answers:
     get: Mapping[tuple[str, str], bytes] = field(default_factory=dict)
 
 
-class _Encoded(NamedTuple):
-    name: tuple[str, str]
-    pod: PodView
-    get: bytes
-    v1alpha1: bytes
-
-
 class AnswersEncoder:
     """Makes the answers of one view after the other. A change touches one pod or a few: the others are not serialised again.
 
@@ -42,25 +35,27 @@ class AnswersEncoder:
     """
 
     def __init__(self) -> None:
-        self._pods: dict[tuple[str, str], _Encoded] = {}
+        self._pods: tuple[PodView, ...] = ()
+        # parallel to `_pods`
+        self._names: list[tuple[str, str]] = []
+        self._v1: list[bytes] = []
+        self._v1alpha1: list[bytes] = []
 
     def encode(self, view: PodResourcesView) -> Answers:
         """The answers that describe `view`."""
-        made = []
-        for pod in view.pods:
-            known = self._pods.get(name := (pod.namespace, pod.name))
-            if known is None or (known.pod is not pod and known.pod != pod):
-                known = _Encoded(name, pod, encode_get(pod), _list_element_v1alpha1(pod))
-            elif known.pod is not pod:
-                known = known._replace(pod=pod)  # so that identity suffices next time
-            made.append(known)
-        self._pods = {each.name: each for each in made}
+        old, new = changed_span(self._pods, view.pods)
+        known = dict(zip(self._pods[old], zip(self._v1[old], self._v1alpha1[old], strict=True), strict=True))
+        made = [known.get(pod) or (encode_get(pod), _list_element_v1alpha1(pod)) for pod in view.pods[new]]
+        self._pods = view.pods
+        self._names[old] = [(pod.namespace, pod.name) for pod in view.pods[new]]
+        self._v1[old] = [chunk for chunk, _ in made]
+        self._v1alpha1[old] = [chunk for _, chunk in made]
         return Answers(
             # The answers of List and Get both hold PodResources as field 1, so List is all of Get's answers in a row.
-            list=b"".join([each.get for each in made]),
-            list_v1alpha1=b"".join([each.v1alpha1 for each in made] + list(map(_list_element_v1alpha1, view.ended))),
+            list=b"".join(self._v1),
+            list_v1alpha1=b"".join([*self._v1alpha1, *map(_list_element_v1alpha1, view.ended)]),
             allocatable=encode_allocatable(view),
-            get={each.name: each.get for each in made},
+            get=dict(zip(self._names, self._v1, strict=True)),
         )
 
 

@@ -102,13 +102,16 @@ class StateEncoder:
 
     def __init__(self) -> None:
         self._records: Derived[str, bytes] = Derived()
+        self._uids: Derived[str, str] = Derived()
         self._grants = GrantsEncoder()
 
     def encode(self, state: State) -> bytes:
         """The whole file."""
         pods = state.pods
-        records = self._records.update(lambda uid: compact(encode_record(uid, pods[uid])).encode("ascii"), pods)
-        payload = (self._head(state)[:-1].encode("ascii"), b',"pods":[', b",".join(records.values()), b"]}")
+        texts = self._records.update(lambda uid: f",{compact(encode_record(uid, pods[uid]))}".encode("ascii"), pods)
+        first, *others = texts.values() or [b""]
+        # hashed in parts, so that a large state is copied only once
+        payload = (self._head(state)[:-1].encode("ascii"), b',"pods":[', first.removeprefix(b","), *others, b"]}")
         digest = hashlib.sha256()
         for part in payload:
             digest.update(part)
@@ -117,6 +120,7 @@ class StateEncoder:
 
     def _head(self, state: State) -> str:
         """The payload without `pods`."""
+        uids = self._uids.update(lambda name: member(name, state.manifest_uids[name]), state.manifest_uids)
         head = {
             "schema": SCHEMA,
             "epoch": str(state.epoch),
@@ -124,7 +128,7 @@ class StateEncoder:
             "boot_id": state.boot_id,
             "policy": _encode_policy(state.policy),
             **self._grants.encode(state.grants),
-            "manifest_uids": dict(state.manifest_uids),
+            "manifest_uids": join_members(uids.values()),
         }
         return encode_object(head)
 

@@ -7,7 +7,9 @@ report its changes and none can forget to.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
+from itertools import compress, count, filterfalse, repeat
+from operator import is_not
 from typing import Generic, TypeVar
 
 K = TypeVar("K")
@@ -29,10 +31,19 @@ def changed_keys(before: Mapping[K, object], after: Mapping[K, object]) -> list[
     """Return the keys that were added, removed, or map to another object."""
     if before is after:
         return []
-    changed = [key for key, value in after.items() if before.get(key, _ABSENT) is not value]
+    # this runs over all pods a dozen times per event, so the loop is left to C
+    changed = list(compress(after, map(is_not, map(before.get, after, repeat(_ABSENT)), after.values())))
     if len(before) + sum(key not in before for key in changed) > len(after):
-        changed += [key for key in before if key not in after]
+        changed += filterfalse(after.__contains__, before)
     return changed
+
+
+def changed_span(before: Sequence[object], after: Sequence[object]) -> tuple[slice, slice]:
+    """Return the part of `before` that was replaced, and the part of `after` that replaces it."""
+    shorter = min(len(before), len(after))
+    head = next(compress(count(), map(is_not, before, after)), shorter)
+    tail = next(compress(range(shorter - head), map(is_not, reversed(before), reversed(after))), shorter - head)
+    return slice(head, len(before) - tail), slice(head, len(after) - tail)
 
 
 class Derived(Generic[K, V]):

@@ -2,18 +2,27 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 
 from agent.bounded_calls import BoundedCalls
 from agent.daemon.enforcement import Enforcement
+from agent.daemon.inbox import Inbox
+from agent.daemon.loop import Daemon, Inputs, Outputs
 from agent.daemon.observe import DeviceWatch, Observer, PodSources
+from agent.daemon.publish import Publisher
+from agent.kube.sources.listed_pods import ListedPods
 from agent.kube.sources.manifests import Listing
+from agent.kube.sources.source import Feed
 from agent.node.cgroups.enforcer import ObserveOnly
 from agent.node.cgroups.errors import CgroupError
 from agent.policy.reconcile.observation import DesiredPod
 from agent.serve.health import HealthChecks
+from agent.serve.node_view import NodeSnapshots
+from agent.serve.series import Counters
+from tests.kube.servers import pod
 from tests.nodes import named
 from tests.pods import guaranteed
 from tests.state_managers import started
@@ -46,3 +55,94 @@ def test_failed_observation_is_retried(tmp_path: Path) -> None:
         with pytest.raises(CgroupError):
             observer.observe(Listing())
         assert not observer.is_unchanged(listing)
+
+
+def test_observation_leaves_only_changed_pods_to_reconcile(tmp_path: Path) -> None:
+    with started(tmp_path) as state_manager:
+        checks, enforcement = HealthChecks(), Enforcement(enforcer=ObserveOnly())
+        observer = Observer(
+            state_manager,
+            enforcement,
+            PodSources((), checks),
+            DeviceWatch(state_manager),
+            checks,
+            float,
+            BoundedCalls(),
+        )
+        kept, deleted, added = (DesiredPod(named(name, guaranteed("1"))) for name in "abc")
+        state_manager.reconcile(observer.observe(Listing((kept, deleted))))
+        seen = observer.observe(Listing((kept, added)))
+        assert seen.scope.is_for(state_manager.managers, state_manager.state, seen.wanted)
+        assert (seen.scope.wanted, seen.scope.uids) == ([added], [deleted.pod.uid])
+
+
+class WatchedNode:
+    """A daemon with one watched source, stepped by the test."""
+
+    def __init__(self, state_manager) -> None:
+        self.state_manager, self.observations = state_manager, 0
+        self.pods, self.feed = ListedPods("apiserver"), Feed("apiserver", lambda: 3600.0, lambda: None)
+        checks = HealthChecks()
+        publisher = Publisher(state_manager, checks, NodeSnapshots(), lambda answers: None)
+        self.daemon = Daemon(
+            Inbox(),
+            state_manager,
+            Enforcement(enforcer=ObserveOnly()),
+            Inputs(sources=PodSources([self.feed], checks), unix_clock=self._clock),
+            Outputs(publisher=publisher, health_checks=checks, counters=Counters()),
+        )
+
+    def _clock(self) -> float:
+        self.observations += 1  # every observation reads the time
+        return 0.0
+
+    def decides_after(self, obj) -> bool:
+        before = self.observations
+        self.pods.put(obj)
+        self.feed.publish(self.pods.view(0.0))
+        self.daemon.run_once()
+        return self.observations > before
+
+
+def container(**fields):
+    return {"containerStatuses": [{"name": "main", "state": {"running": {}}, **fields}]}
+
+
+@pytest.fixture
+def watched(tmp_path: Path) -> Iterator[WatchedNode]:
+    """An idle node with the running pod db."""
+    with started(tmp_path) as state_manager:
+        node = WatchedNode(state_manager)
+        node.feed.start(node.daemon.inbox.notify)
+        try:
+            assert node.decides_after(pod("db", cpu="1", status=container()))
+            node.daemon.prepare()
+            yield node
+        finally:
+            node.feed.stop()
+
+
+@pytest.mark.parametrize(
+    ("update", "decides"),
+    [
+        ({"metadata": {"annotations": {"example.com/note": "x"}}}, False),
+        ({"metadata": {"labels": {"version": "2"}}}, False),
+        ({"metadata": {"resourceVersion": "9", "finalizers": ["example.com/keep"]}}, False),
+        ({"metadata": {"generation": 2}}, False),
+        ({"status": container(ready=True) | {"conditions": [{"type": "Ready", "status": "True"}]}}, False),
+        ({"status": container() | {"podIP": "192.0.2.1"}}, False),
+        ({"cpu": "2"}, True),
+        ({"metadata": {"deletionTimestamp": "2026-01-02T00:00:00Z"}}, True),
+        ({"status": container(containerID=f"containerd://{1:064x}")}, True),
+        ({"status": container(state={"waiting": {}})}, True),
+        ({"status": container() | {"phase": "Failed"}}, True),
+    ],
+    ids=str,
+)
+def test_only_a_relevant_update_causes_a_decision(watched: WatchedNode, update, decides: bool) -> None:
+    assert watched.decides_after(pod("db", **{"cpu": "1", "status": container(), **update})) is decides
+
+
+def test_ignored_update_is_visible_to_the_next_decision(watched: WatchedNode) -> None:
+    assert not watched.decides_after(pod("db", cpu="1", status=container(), metadata={"labels": {"version": "2"}}))
+    assert watched.feed.view().wanted[0].pod.labels == {"version": "2"}

@@ -4,7 +4,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from agent.model.derived import Derived
+from agent.model.derived import Derived, changed_span
 
 mappings = st.dictionaries(st.sampled_from("abcd"), st.sampled_from([None, 1, 2]))
 
@@ -17,6 +17,14 @@ def test_results_equal_full_computation_and_are_never_modified(calls) -> None:
         found.append(derived.update(full.get, keys, other, context=context))
         expected.append(list(full.items()))
     assert [list(each.items()) for each in found] == expected
+
+
+@given(st.lists(st.booleans(), max_size=5), st.lists(st.booleans(), max_size=5))
+def test_replacing_the_changed_span_gives_the_new_sequence(before, after) -> None:
+    old, new = changed_span(before, after)
+    assert bool(before[old] or after[new]) == (before != after)
+    before[old] = after[new]
+    assert before == after
 
 
 def test_only_changed_keys_are_computed() -> None:

@@ -264,8 +264,8 @@ class Daemon:
         return decisions
 
     @contextlib.contextmanager
-    def _reporting_errors(self) -> Iterator[None]:
-        """Turn the failure of a step into a failed health check."""
+    def _reporting_errors(self, subject: str = "decision") -> Iterator[None]:
+        """Turn the failure of a step into a failed health check; an unexpected error fails the check `subject`."""
         try:
             yield
         except StateWriteError as error:
@@ -275,13 +275,13 @@ class Daemon:
         except CgroupError as error:
             self._problems.report("enforcement", error)
         except Exception as error:  # noqa: BLE001 - a bug must not cause a crash loop: allocations are kept and served
-            self._problems.internal_error(error)
+            self._problems.internal_error(subject, error)
 
     def _enforce(self, *, resync: bool) -> None:
         target = self._state_manager.snapshot.target
         if not resync and not self._enforcement.needs_apply(target):
             return
-        with self._reporting_errors():
+        with self._reporting_errors("enforcement"):
             done = self._enforcement.apply(target)
             narrow = self._enforcement.too_narrow(target.machine.topology.all)
             for line in self._recorder.record_drift(done):

@@ -98,13 +98,13 @@ class Problems:
             self._counters.add("pinfold_state_write_failures_total")
         self.report("state", error)
 
-    def internal_error(self, error: Exception) -> None:
+    def internal_error(self, subject: str, error: Exception) -> None:
         """Report an error that no code foresaw; called where it is handled."""
         text = f"{type(error).__name__}: {error}"
-        if text not in self._logged.get("decision", ""):
+        if text not in self._logged.get(subject, ""):
             _log.exception("a decision failed")
         hint = "what is held stays held; please report this with the output of `pinfold gather`"
-        self.report("decision", AgentError(f"internal error: {text}", hint=hint))
+        self.report(subject, AgentError(f"internal error: {text}", hint=hint))
 
     def summary(self) -> str:
         """The agent in one line."""

@@ -12,6 +12,7 @@ from agent.accountant.lease import LeaseCandidate, LeaseName, boot_seconds
 from agent.kube.access import Access
 from agent.queues.election import ElectionOptions
 from tests.accountant.leases import PATH, LeaseStore, keeping
+from tests.faults import crash_once
 from tests.kube.servers import Answer, Asked, HTTPPart, wait_until
 
 NAME = LeaseName("pinfold", "queues")
@@ -248,3 +249,11 @@ def test_at_the_end_a_server_that_does_not_answer_is_not_waited_for_long(store: 
 
 def test_paths() -> None:
     assert NAME.path == f"{PATH}/queues"
+
+
+def test_start_of_a_term_is_repeated_after_a_crash(store: LeaseStore) -> None:
+    store.put("", 1)
+    calls = []
+    with keeping(store) as part, standing(part, began=crash_once(lambda: calls.append("began"))) as candidate:
+        wait_until(lambda: calls)
+        assert (calls, candidate.term()) == (["began"], 1)

@@ -11,10 +11,11 @@ from typing import Any
 
 from agent.model.pod import QOSClass
 from agent.policy.cgroups.names import Driver, pod_cgroup, qos_cgroup
-from tests.agents import PATIENCE_SECONDS, Agent, running
+from tests.agents import Agent, running
 from tests.kube.servers import Answer, Asked, pod, pod_list, served
 from tests.node.cgroups.cgroup_parent import need_cpus, real_parent
 from tests.node.cgroups.containerd import Containerd
+from tests.waiting import wait_until
 
 FIRST_ACT = "busybox grep Cpus_allowed_list /proc/self/status"
 
@@ -51,10 +52,7 @@ class Node:
         began = time.monotonic()
         self.runtime.call("StartContainer", {1: made})
         self.took.append(time.monotonic() - began)
-        end = time.monotonic() + PATIENCE_SECONDS
-        while not (log.exists() and "list:" in log.read_text()):
-            assert time.monotonic() < end, f"{name} printed nothing"
-            time.sleep(0.01)
+        wait_until(lambda: bool(log.exists() and "list:" in log.read_text()), lambda: f"{name} printed nothing")
         printed = log.read_text().split()[-1]
         log.unlink()
         return printed

@@ -6,7 +6,6 @@ import json
 import os
 import subprocess
 import sys
-import time
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -20,10 +19,11 @@ from agent.model.pod import QOSClass
 from agent.node.cgroups.hierarchy import Hierarchy
 from agent.policy.cgroups.names import Driver, pod_cgroup, qos_cgroup
 from agent.policy.cgroups.settings import Settings
-from tests.agents import PATIENCE_SECONDS, Agent, affinity, running
-from tests.kube.servers import Answer, Asked, HTTPPart, pod, pod_list, served, wait_until
+from tests.agents import Agent, affinity, running
+from tests.kube.servers import Answer, Asked, HTTPPart, pod, pod_list, served
 from tests.node.cgroups.cgroup_parent import join, need_cpus, real_parent
 from tests.runtime_names import Runtime, container_leaf
+from tests.waiting import wait_until
 
 pytestmark = pytest.mark.real
 
@@ -69,10 +69,10 @@ class Beside:
     server: HTTPPart
 
     def until_affinity(self, pid: int, wanted: set[int]) -> None:
-        end = time.monotonic() + PATIENCE_SECONDS
-        while affinity(pid) != wanted:
-            assert time.monotonic() < end, f"{affinity(pid)}, not {wanted}: {self.agent.status()}\n{self.agent.log()}"
-            time.sleep(0.02)
+        wait_until(
+            lambda: affinity(pid) == wanted,
+            lambda: f"{affinity(pid)}, not {wanted}: {self.agent.status()}\n{self.agent.log()}",
+        )
 
 
 @pytest.fixture
@@ -156,10 +156,7 @@ def test_a_quota_that_the_kubelet_writes_back_is_undone(beside: Beside) -> None:
     group = pod_cgroup(Driver.CGROUPFS, QOSClass.GUARANTEED, "uid-db", beside.kubelet.root)
     cpu = next(path for path in beside.kubelet.hierarchy.directories(group) if (path / "cpu.shares").exists())
     (cpu / "cpu.cfs_quota_us").write_text("100000")
-    end = time.monotonic() + PATIENCE_SECONDS
-    while (cpu / "cpu.cfs_quota_us").read_text().strip() != "-1":
-        assert time.monotonic() < end
-        time.sleep(0.02)
+    wait_until(lambda: (cpu / "cpu.cfs_quota_us").read_text().strip() == "-1")
     beside.agent.until_logged("drift repaired")
     beside.agent.until_logged('"kubelet"')
 

@@ -18,6 +18,7 @@ from agent.node.cgroups.hierarchy import Hierarchy, detect
 from agent.policy.cgroups.settings import Settings
 from tests.agents import PATIENCE_SECONDS, Agent, affinity, pod_text, running
 from tests.node.cgroups.cgroup_parent import need_cpus, real_parent
+from tests.waiting import wait_until
 
 pytestmark = pytest.mark.real
 
@@ -55,10 +56,7 @@ def agent(tmp_path: Path) -> Iterator[Agent]:
 
 
 def until_affinity(pid: int, wanted: set[int]) -> None:
-    end = time.monotonic() + PATIENCE_SECONDS
-    while affinity(pid) != wanted:
-        assert time.monotonic() < end, f"process {pid} may use {affinity(pid)}, not {wanted}"
-        time.sleep(0.02)
+    wait_until(lambda: affinity(pid) == wanted, lambda: f"process {pid} may use {affinity(pid)}, not {wanted}")
 
 
 def test_shared_processes_leave_exclusive_cpus_and_return(agent: Agent) -> None:

@@ -20,11 +20,12 @@ from agent.policy.reconcile.events import PodEvent
 from agent.policy.reconcile.eviction import EvictionRule
 from agent.serve.series import Counters
 from tests.agents import Agent, running
-from tests.kube.servers import Answer, Asked, event, pod_list, served, wait_until
+from tests.kube.servers import Answer, Asked, event, pod_list, served
 from tests.kube.servers import pod as listed
 from tests.policy.reconcile.test_eviction import node, pod
 from tests.serve.browser import free_port
 from tests.serve.test_podresources_upstream import samples
+from tests.waiting import wait_until
 
 
 @dataclass

@@ -11,8 +11,8 @@ import pytest
 import yaml
 
 from tests.agents import running
-from tests.kube.servers import wait_until
 from tests.node.machine.sysfs_tree import regular, write_tree
+from tests.waiting import wait_until
 
 
 def manifest(name: str) -> str:

@@ -8,8 +8,8 @@ import urllib.request
 from pathlib import Path
 
 from tests.agents import PATIENCE_SECONDS, Agent, pod_text, running
-from tests.kube.servers import wait_until
 from tests.serve.browser import free_port
+from tests.waiting import wait_until
 
 
 def refusals(agent: Agent) -> list[str]:

@@ -10,9 +10,9 @@ from agent.model.state import Epoch
 from agent.queues.charge import NANO
 from agent.queues.node_report import NodeReport, decode_report
 from tests.agents import PATIENCE_SECONDS, TWO_SOCKETS, Agent, pod_text, running
-from tests.kube.servers import wait_until
 from tests.kube.test_accountant_client import Accountant, listening
 from tests.kube.test_reports import Cluster, serving
+from tests.waiting import wait_until
 
 
 def spooled(tmp_path: Path, **more: Any) -> dict[str, Any]:

@@ -10,8 +10,8 @@ import pytest
 
 from agent.serve.control_client import RemoteError
 from tests.agents import TWO_SOCKETS, Agent, pod_text, running
-from tests.kube.servers import wait_until
 from tests.serve.clients import client, names
+from tests.waiting import wait_until
 
 
 def test_pods_come_and_go_with_their_files(tmp_path: Path) -> None:

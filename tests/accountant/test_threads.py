@@ -1,0 +1,60 @@
+"""The accountant's probes do no work, and a node file that could not be written is retried."""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
+from http.client import HTTPConnection
+
+import pytest
+
+from agent.accountant.server import QueueServer
+from agent.accountant.service import AccountantService
+from agent.accountant.store import AccountantStore, StoreError
+from agent.config.schema import QueuesSection
+from agent.queues.accountant import AccountantOptions
+from agent.serve.health import HealthChecks
+from agent.serve.http import HTTPServer, health_routes
+from tests.accountant.clusters import report
+from tests.waiting import wait_for_value
+
+
+def test_readiness_counts_nodes_without_computing_fair_shares(loop, monkeypatch):
+    monkeypatch.setattr("agent.accountant.service.view_of", lambda *_: pytest.fail("a probe computed fair shares"))
+    section = QueuesSection.model_validate({"api": {"port": 0}, "objectsPeriodSeconds": 0.01})
+    with QueueServer(section, loop) as server:
+        server.service.take_report(report(1, {"p": 1}))
+        wait_for_value(lambda: server.health_checks.ready()["nodes"].reason, "1 counted, 0 of them silent, 0 missing")
+
+
+@pytest.mark.parametrize("path", ["/livez", "/readyz"])
+def test_probe_responds_while_the_thread_pool_is_busy(loop, path):
+    pool, done = ThreadPoolExecutor(1), threading.Event()
+    loop.call(lambda: asyncio.get_running_loop().set_default_executor(pool))
+    server = HTTPServer(loop, "127.0.0.1", 0, health_routes(HealthChecks()))
+    server.start()
+    pool.submit(done.wait)
+    try:
+        with closing(HTTPConnection("127.0.0.1", server.port, timeout=15)) as connection:
+            connection.request("GET", path)
+            assert connection.getresponse().read() == b"ok"
+    finally:
+        done.set()
+        server.stop()
+
+
+def test_released_node_does_not_return_after_a_failed_write(tmp_path, monkeypatch):
+    def fail(node):
+        raise StoreError(tmp_path, "Input/output error")
+
+    with AccountantStore(tmp_path) as store:
+        service = AccountantService(AccountantOptions(), lambda: 1e9, store)
+        service.take_report(report(1, {"p": 1}))
+        with monkeypatch.context() as patch:
+            patch.setattr(store, "forget", fail)
+            service.release("n1")
+        assert service.store_problem
+        service.tick()
+        assert (list(store.load_reports()), service.store_problem) == ([], "")

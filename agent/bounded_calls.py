@@ -1,7 +1,7 @@
-"""Makes calls that may hang: a disk that does not answer, a cgroup write that waits until memory has moved.
+"""Runs calls that may hang, such as a write to an unresponsive disk, in other threads and with a timeout.
 
-Each runs in another thread, and the caller waits for a bounded time. What is late goes on, since the kernel takes no call back;
-until it has ended, no second one of its name begins. How many may hang is bounded too.
+A timeout does not cancel the call: it may still take effect, and no second call of its name starts until it completes. A caller
+that writes must either keep the `Call` and collect its result, or read back and retry when `ended` is called.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ _MOST = 16
 
 
 class Call(Generic[_T]):
-    """One call under way."""
+    """One call in progress."""
 
     def __init__(self, name: str, make: Callable[[], _T]) -> None:
         self.name = name
@@ -38,7 +38,10 @@ class Call(Generic[_T]):
 
 
 class BoundedCalls:
-    """Any thread may call. ended: called in another thread when a call that was late has ended."""
+    """A bounded number of calls; thread-safe.
+
+    ended: called from another thread when a call that timed out completes.
+    """
 
     def __init__(self, wait_seconds: float = _WAIT_SECONDS, ended: Callable[[], None] = lambda: None) -> None:
         self.ended: Final = ended
@@ -54,7 +57,7 @@ class BoundedCalls:
             return sum(call.late for call in self._calls.values())
 
     def run(self, name: str, make: Callable[[], _T]) -> _T:
-        """What `make` returns or raises. Raises TimeoutError, an OSError, where it is late or one of this name still is."""
+        """Return the result of `make`. Raises TimeoutError, an OSError, if it or an earlier call of this name hangs."""
         return self.wait(self.begin(name, make))
 
     def begin(self, name: str, make: Callable[[], _T]) -> Call[_T]:
@@ -120,5 +123,5 @@ def _work(work: SimpleQueue[Callable[[], bool]]) -> None:
 
 
 def _timeout() -> TimeoutError:
-    """Without a number that grows: trouble that stays the same is said once."""
+    """Return an error with a constant message, so that it is logged only once."""
     return TimeoutError(errno.ETIMEDOUT, "timed out")

@@ -1,6 +1,23 @@
-"""The running agent.
+"""The running agent. One thread, the reconcile loop, decides and writes; `run` builds and starts everything around it.
 
-run.py makes and starts everything, loop.py is the loop: observe.py, state.py (decides and saves), enforcement.py,
-publish.py, announce.py.
-*settings.py and backends.py say what sections of the configuration mean.
+An iteration (`loop`) applies the desired rules and mode (`desired`, `rules`), observes (`observe`), decides and saves (`state`),
+writes cgroups (`enforcement`) and publishes (`publish`, `report`, `events`, `problems`).
+
+    thread                        owns                            reaches the loop by
+    main                          state, rules, mode, cgroups     is the loop
+    source-*, hotplug, signals    a connection, its newest view   a flag in the inbox; never waits
+    control, control-client       the socket; one request         a request in the inbox, and its future
+    nri                           the runtime's connection        the same with a deadline; reads the snapshot
+    serving and its pool          gRPC, HTTP                      reads the snapshot and the published view
+    report-writer, accountant,    a connection and its backlog    receives values from it;
+    events, evictions, log                                        evictions returns results and sets a flag
+    calls                         one write that may hang         a flag, when a write that timed out completes
+
+Where a change begins:
+
+* a reloadable key: a field of `state.NodeRules` or `LoopOptions`, set and listed in `rules`
+* something new to save: a method of `StateManager` that ends in `_commit`
+* a new input of the cgroups: `enforcement.Target`; of reports: `NodeView.report` and `same_report_as`
+* a backend: its `BackendTraits` in `agent.config.schema`, and `backends.assemble`
+* a thread: an `agent.worker.Worker` that is given the `inbox`
 """

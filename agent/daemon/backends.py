@@ -1,6 +1,6 @@
-"""What the section `enforcement` means on this machine: a backend, or none where the kubelet's own policy stands against it.
+"""Builds the enforcement backend from the section `enforcement`; it only observes if the kubelet pins too.
 
-The client of a container runtime is imported where one is configured: its messages are much of a start otherwise.
+The container runtime's client is imported only if configured, because its messages are slow to load.
 """
 
 from __future__ import annotations
@@ -22,9 +22,9 @@ from agent.daemon.kubelet_policy import (
     KubeletPolicy,
     PolicyConflict,
     PolicyWatch,
+    lacks_state_files,
     policies_of,
     read_kubelet_policy,
-    unwritten,
 )
 from agent.daemon.source_settings import kubelet_configz
 from agent.log import say
@@ -45,18 +45,18 @@ _log = logging.getLogger("pinfold")
 
 
 def kubelet_directory(config: Config) -> Path:
-    """The kubelet's own directory on this machine."""
+    """Return the kubelet's root directory."""
     return Path(config.node.root) / config.node.kubeletRoot.lstrip("/")
 
 
 def kubelet_policy(config: Config) -> KubeletPolicy:
-    """What this node's kubelet does about CPUs and memory, by its files and, where these do not say it, by its own answer."""
+    """Read the kubelet's CPU and memory policies from its files, or from /configz if they are missing."""
     policy = read_kubelet_policy(kubelet_directory(config), Path(config.node.root))
-    return replace(policy, answered=policies_of(kubelet_configz(config))) if unwritten(policy) else policy
+    return replace(policy, configz=policies_of(kubelet_configz(config))) if lacks_state_files(policy) else policy
 
 
 def conflicts(config: Config) -> tuple[PolicyConflict, ...]:
-    """The policies of this node's kubelet that pin too; raises KubeletConflictError where the configuration says to refuse."""
+    """Return the kubelet's policies that pin too. Raises KubeletConflictError with `onKubeletPolicy: refuse`."""
     if not config.enforcement.traits.enforces:
         return ()
     found = tuple(kubelet_policy(config).conflicts())
@@ -67,9 +67,10 @@ def conflicts(config: Config) -> tuple[PolicyConflict, ...]:
 
 @dataclass(frozen=True, slots=True)
 class Backend:
-    """An enforcement backend as it was put together: nothing is written yet.
+    """An enforcement backend that has not written anything yet.
 
-    conflicts: what else pins here; then it only observes. manager: what was found of systemd, None if it was not asked.
+    conflicts: the kubelet's policies that pin too; with any, the backend only observes.
+    manager: the result of probing systemd; None if it was not probed.
     """
 
     enforcement: Enforcement
@@ -77,9 +78,9 @@ class Backend:
     manager: Manager | None = None
 
     def open(self) -> Enforcement:
-        """Make the backend ready for use: log how cgroups are written, and make our own ones. Raises CgroupError."""
+        """Log how cgroups are written, and create pinfold's own. Raises CgroupError."""
         if self.manager is not None:
-            _say(self.manager)
+            _log_manager(self.manager)
         self.enforcement.open()
         return self.enforcement
 
@@ -99,18 +100,18 @@ def assemble(config: Config, stack: ExitStack, on_late_write: Callable[[], None]
     calls = BoundedCalls(ended=on_late_write)
     hierarchy = detect(Path(section.cgroupRoot), BoundedFiles(calls, KernelFiles()))
     if section.traits.through_runtime:
-        return _through_the_runtime(config, hierarchy, calls, stack)
+        return _cri_backend(config, hierarchy, calls, stack)
     parent = group_path(section.parent)
     runtime = _runtime(section, calls, stack)
     kubelet = _kubelet_cgroups(config, hierarchy, runtime)
     manager = systemd(section, hierarchy)
-    units, of_exec = _units(manager, hierarchy)
-    cgroups = ExecCgroups(hierarchy, parent, of_exec)
+    units, exec_units = _units(manager, hierarchy)
+    cgroups = ExecCgroups(hierarchy, parent, exec_units)
 
     def find() -> Mapping[CgroupKey, PurePosixPath]:
         return {**cgroups.find(), **(kubelet.find() if kubelet is not None else {})}
 
-    hold = units.hold if units is not None else _nothing
+    hold = units.hold if units is not None else _hold_nothing
     if runtime is not None and kubelet is not None and hierarchy.version == 1:
         from agent.node.cgroups.runtime import RememberedSets
 
@@ -129,18 +130,18 @@ def assemble(config: Config, stack: ExitStack, on_late_write: Callable[[], None]
 
 
 def observe_only(why: str = "") -> Enforcement:
-    """A backend that reads no cgroup and writes none, whatever the configuration asks for. why: for `pinfold status`."""
+    """Return a backend that neither reads nor writes cgroups. `pinfold status` shows `why`."""
     return Enforcement(enforcer=ObserveOnly(), observe_reason=why)
 
 
 def systemd(section: EnforcementSection, hierarchy: Hierarchy) -> Manager:
-    """Whether systemd holds the cgroups' settings here. It is asked, nothing is changed."""
+    """Check whether systemd manages the cgroups, without changing anything."""
     if section.systemd == "none":
         return Manager(None, "enforcement.systemd is none")
     return find_manager(hierarchy, Path(section.cgroupRoot), SystemdBus())
 
 
-def _say(manager: Manager) -> None:
+def _log_manager(manager: Manager) -> None:
     level = logging.WARNING if manager.odd else logging.INFO
     if manager.bus is None:
         say(_log, level, "cgroups are written directly", why=manager.text)
@@ -149,7 +150,7 @@ def _say(manager: Manager) -> None:
 
 
 def _units(manager: Manager, hierarchy: Hierarchy) -> tuple[UnitWriter, ExecUnits] | tuple[None, None]:
-    """Who writes what systemd manages, and makes units for `pinfold exec`."""
+    """Return the writer of systemd's cgroups and the creator of units for `pinfold exec`."""
     if manager.bus is None:
         return None, None
     writer = UnitWriter(hierarchy, manager.bus)
@@ -165,19 +166,19 @@ def _runtime(section: EnforcementSection, calls: BoundedCalls, stack: ExitStack)
     return stack.enter_context(closing(CRIClient(section.runtimeEndpoint, calls=own)))
 
 
-def _nothing(settings: Mapping[PurePosixPath, Settings]) -> None:
+def _hold_nothing(settings: Mapping[PurePosixPath, Settings]) -> None:
     return
 
 
 def _kubelet_cgroups(config: Config, hierarchy: Hierarchy, runtime: CRIClient | None) -> KubeletCgroups | None:
     if not config.sources.of_kubelet:
         return None
-    ask = runtime.instances if runtime is not None else None
-    return KubeletCgroups(hierarchy, config.enforcement.kubeletCgroupRoot, ask)
+    list_instances = runtime.instances if runtime is not None else None
+    return KubeletCgroups(hierarchy, config.enforcement.kubeletCgroupRoot, list_instances)
 
 
-def _through_the_runtime(config: Config, hierarchy: Hierarchy, calls: BoundedCalls, stack: ExitStack) -> Backend:
-    """Backend cri: the runtime writes the containers' cgroups; what is in force is read from the files all the same."""
+def _cri_backend(config: Config, hierarchy: Hierarchy, calls: BoundedCalls, stack: ExitStack) -> Backend:
+    """Build backend `cri`: the runtime writes the containers' cgroups, and pinfold reads them from the files."""
     section = config.enforcement
     runtime = _runtime(section, calls, stack)
     kubelet = _kubelet_cgroups(config, hierarchy, runtime)
@@ -195,7 +196,7 @@ def _through_the_runtime(config: Config, hierarchy: Hierarchy, calls: BoundedCal
     units, _ = _units(manager, hierarchy)
 
     def hold(settings: Mapping[PurePosixPath, Settings]) -> None:
-        if units is not None:  # the scopes of containers are the runtime's to write
+        if units is not None:  # the runtime writes the scopes of containers
             units.hold({group: each for group, each in settings.items() if group.suffix == ".slice"})
 
     from agent.node.cgroups.runtime import RuntimeWriter
@@ -214,7 +215,7 @@ def _through_the_runtime(config: Config, hierarchy: Hierarchy, calls: BoundedCal
 
 
 def group_path(text: str) -> PurePosixPath:
-    """`enforcement.parent` as a path below the hierarchy. Raises ConfigError for one that leaves it."""
+    """Parse `enforcement.parent`. Raises ConfigError if the path leaves the hierarchy."""
     path = PurePosixPath(text)
     if path.is_absolute() or ".." in path.parts or not path.parts:
         raise ConfigError(f"enforcement.parent: {text!r} is not a relative path below the cgroup root")

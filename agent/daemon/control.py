@@ -1,4 +1,4 @@
-"""What the control socket's methods do; called in the loop's own thread."""
+"""The methods of the control socket. They run in the loop's thread."""
 
 from __future__ import annotations
 
@@ -37,9 +37,9 @@ _log = logging.getLogger("pinfold")
 
 
 class UnknownPodError(BadInputError):
-    """No pod of this name holds a place here."""
+    """No pod of this name is admitted."""
 
-    hint = "see `pinfold status` for the pods that are here and those that were refused"
+    hint = "see `pinfold status` for the admitted and the rejected pods"
 
 
 class Reconcile(Protocol):
@@ -62,7 +62,7 @@ class ControlMethods:
     started_seconds: float = field(default_factory=time.time)
 
     def call(self, method: str, params: Mapping[str, Any]) -> Mapping[str, Any]:
-        """Answer one request. Raises AgentError, which the caller gets as it is."""
+        """Handle one request. An AgentError is passed to the client unchanged."""
         match method:
             case "status":
                 return self._status()
@@ -88,7 +88,9 @@ class ControlMethods:
             case _ if method == FINISHED:
                 self._finished(ExecFinished.decode(params))
                 return {}
-        raise BadInputError(f"unknown method {method[:40]!r}", hint="agent and command are of different versions")
+        raise BadInputError(
+            f"unknown method {method[:40]!r}", hint="use the same pinfold version for the agent and the command"
+        )
 
     def _status(self) -> Mapping[str, Any]:
         problems = self.health_checks.problems()
@@ -140,7 +142,7 @@ class ControlMethods:
         return {"applied": True, "changes": changes, "failed": shown}
 
     def _repair(self, directory: str, *, apply: bool) -> Mapping[str, Any]:
-        """The steps of a repair, made where `apply` says so. steps: None where this agent's state is in another directory."""
+        """Plan or apply a repair. `steps` is None if this agent uses another state directory."""
         own = self.state_manager.directory.resolve()
         if Path(directory) != own:
             return {"directory": str(own), "steps": None}
@@ -164,7 +166,7 @@ class ControlMethods:
     # --- explain ---
 
     def _explain(self, params: Mapping[str, Any]) -> list[Explanation]:
-        """Of a manifest's pods, or of a pod that is known by name."""
+        """Explain the pods of a manifest, or a known pod by name."""
         state_manager = self.state_manager
         if "manifest" not in params:
             pod = self._known(str(params.get("pod", "")))
@@ -172,7 +174,7 @@ class ControlMethods:
                 explain(state_manager.managers, state_manager.node, state_manager.state, pod, state_manager.devices)
             ]
         gate = state_manager.managers.gates.pod_level_resources
-        text = str(params["manifest"]).encode(errors="surrogatepass")  # lone surrogates are named as what is no UTF-8
+        text = str(params["manifest"]).encode(errors="surrogatepass")  # lone surrogates are reported as invalid UTF-8
         found = decode_manifests(text, str(params.get("file", "manifest")), pod_level_resources=gate)
         if found.problems:
             raise found.problems[0]
@@ -199,7 +201,7 @@ class ControlMethods:
     # --- exec ---
 
     def _prepare(self, request: ExecRequest) -> ExecGrant:
-        """Make the container's cgroup with its grant in force; earlier init containers end here."""
+        """Create the container's cgroup with its grant applied. Earlier init containers count as terminated."""
         name, container = request.pod, request.container
         process = Process(request.pid, request.started) if request.pid else None
         if self.state_manager.frozen is not None:
@@ -252,19 +254,19 @@ class ControlMethods:
 
 
 def _flag(method: str, params: Mapping[str, Any], name: str, *, absent: bool | None = None) -> bool:
-    """A parameter that is true or false; absent: what it is where it is not given, None: it must be.
+    """Return a boolean parameter. Raises ControlRequestError.
 
-    Raises ControlRequestError.
+    absent: the default; None if the parameter is required.
     """
     value = params.get(name, absent)
     if not isinstance(value, bool):
         given = repr(value)[:40] if name in params else "nothing"
-        raise ControlRequestError(f"{method} wants {name} as true or false, not {given}")
+        raise ControlRequestError(f"{method} requires {name} to be true or false, not {given}")
     return value
 
 
 def encode_pin(pin: Pin, pods: Mapping[str, PodRecord]) -> Mapping[str, Any]:
-    """One write, as the answer to `release` has it."""
+    """Encode one cgroup write for the response to `release`."""
     wanted = pin.settings
     values = {
         "cpus": None if wanted.cpus is None else str(wanted.cpus),

@@ -1,6 +1,6 @@
-"""Tells people what was decided and what became of it: the log, the counters, the decision log, Events.
+"""Records decisions and their results in the log, the metrics, the decision log and Kubernetes Events.
 
-What is wrong with the agent is `agent.daemon.problems`; what servers answer is `agent.daemon.publish`.
+The agent's own errors are in `agent.daemon.problems`.
 """
 
 from __future__ import annotations
@@ -39,7 +39,11 @@ WARNINGS = (
 
 
 class EventRecorder:
-    """Called by the daemon's loop alone. announce: tells Kubernetes of a pod. decision_log: None where none is kept."""
+    """Records what the loop has done. Only the loop calls it.
+
+    decision_log: None if disabled.
+    announce: writes a Kubernetes Event.
+    """
 
     def __init__(
         self,
@@ -58,11 +62,15 @@ class EventRecorder:
         self._calls = calls
         self._resizes = ResizeCounts(counters)
         self._announced = state_manager.state
-        self._passing: Set[CgroupKey] = frozenset()  # cgroups with a fault that may pass, at the last look
+        self._transient: Set[CgroupKey] = frozenset()  # cgroups with a possibly transient error in the last enforcement
         self._events = PodEvents(state_manager.state)
 
     def record_decisions(self, before: State, decisions: tuple[Decision, ...], seconds: float) -> None:
-        """Record what one turn has decided. before: the state that it began with. seconds: what it took."""
+        """Record the decisions of one commit.
+
+        before: the previous state.
+        seconds: how long deciding and saving took.
+        """
         if self._state_manager.state is not before:
             self._counters.observe("pinfold_decision_duration_seconds", seconds)
         self._time_admissions(decisions, seconds)
@@ -78,7 +86,7 @@ class EventRecorder:
             self._log_decision(decision)
 
     def record_repair(self) -> None:
-        """Steps that were made by themselves, and those that an operator must confirm."""
+        """Log automatic repair steps, and fail readiness while others wait for an operator."""
         log_steps(self._state_manager.take_repaired())
         waiting = waiting_text(self._state_manager.repair)
         if waiting:
@@ -87,7 +95,7 @@ class EventRecorder:
             self._problems.clear("repair")
 
     def record_drift(self, done: Enforced) -> tuple[str, ...]:
-        """What others had changed and was put right: logged and counted, and as a line each for the page."""
+        """Log and count repaired drift; return a line for each, for the status page."""
         lines = []
         for drift in done.drift:
             self._counters.add("pinfold_drift_repairs_total", writer=drift.writer)
@@ -99,38 +107,40 @@ class EventRecorder:
             lines.append(f"{when} {drift.key}: {drift.setting} had been changed by {drift.writer}")
         return tuple(lines)
 
-    def record_enforcement(self, done: Enforced, narrow: AgentError | None, not_kept: Iterable[str]) -> None:
-        """Whether the cgroups are as they should be.
+    def record_enforcement(self, done: Enforced, narrow: AgentError | None, at_risk: Iterable[str]) -> None:
+        """Update the health check `enforcement`.
 
-        narrow: why containers cannot get all CPUs of the machine. not_kept: what is in force and may be undone by others; the
-        agent stays ready.
+        narrow: why containers cannot get all CPUs of the machine.
+        at_risk: applied settings that other programs may undo; the agent stays ready.
         """
-        self._problems.warn("units", "; ".join(not_kept), "may not stay in force")
+        self._problems.warn("units", "; ".join(at_risk), "may not stay in force")
         self._counters.observe("pinfold_isolation_gap_seconds", done.gap_seconds)
-        # a container has just started inside, or much memory moves: no fault unless it is still so at the next look
-        passing = {key for key, fault in done.faults.items() if isinstance(fault, CgroupBusyError | CgroupLateError)}
-        faults = {key: fault for key, fault in done.faults.items() if key not in passing - self._passing}
-        self._passing = passing
+        # a container has just started inside, or memory is migrating: an error only if it persists
+        transient = {key for key, fault in done.faults.items() if isinstance(fault, CgroupBusyError | CgroupLateError)}
+        faults = {key: fault for key, fault in done.faults.items() if key not in transient - self._transient}
+        self._transient = transient
         if faults:
             key, fault = next(iter(faults.items()))
-            text = f"{len(faults)} cgroups are not as they should be: {key}: {fault}"
+            text = f"{len(faults)} cgroups differ from the state: {key}: {fault}"
             self._problems.report("enforcement", fault, text, kind=type(fault).__name__)
         elif done.starved:
-            what = f"the shared pool is empty: {len(done.starved)} cgroups keep what they had, {done.starved[0]} first"
-            self._problems.report("enforcement", AgentError(what, hint="end an exclusive pod, or reserve fewer CPUs"))
+            what = f"the shared pool is empty: {len(done.starved)} cgroups keep their previous CPUs, {done.starved[0]} first"
+            self._problems.report(
+                "enforcement", AgentError(what, hint="delete a pod with exclusive CPUs, or reserve fewer CPUs")
+            )
         elif narrow is not None:
             self._problems.report("enforcement", narrow)
         else:
             self._problems.clear("enforcement")
 
     def _time_admissions(self, decisions: tuple[Decision, ...], seconds: float) -> None:
-        """The kubelet's histogram counts pods; one turn's time is shared among the pods that it decided about."""
-        judged = sum(decision.event in (DecisionKind.ADMITTED, DecisionKind.REFUSED) for decision in decisions)
-        for _ in range(judged):
-            self._counters.observe("kubelet_topology_manager_admission_duration_ms", 1000 * seconds / judged)
+        """Divide an iteration's duration among its pods, because the kubelet's histogram counts pods."""
+        pods = sum(decision.event in (DecisionKind.ADMITTED, DecisionKind.REFUSED) for decision in decisions)
+        for _ in range(pods):
+            self._counters.observe("kubelet_topology_manager_admission_duration_ms", 1000 * seconds / pods)
 
     def _record(self, before: State, decisions: tuple[Decision, ...]) -> None:
-        """Keep the decisions for `pinfold replay`. A write that fails changes nothing else."""
+        """Save the decisions for `pinfold replay`. A failed write only causes a warning."""
         state_manager, log = self._state_manager, self._decision_log
         if log is None or not decisions:
             return
@@ -143,7 +153,7 @@ class EventRecorder:
         self._problems.warn("decisions", problem, "decisions are not recorded")
 
     def _announce_marks(self) -> None:
-        """Pods that run with less than before, or with all again, since the last time."""
+        """Write Events for pods that became degraded, unplaced or restored since the last call."""
         before, self._announced = self._announced, self._state_manager.state
         if before is not self._state_manager.state:
             for event in self._events.update(self._state_manager.state):

@@ -1,4 +1,4 @@
-"""Evicts pods that have had no room for too long, one after another, each with an Event. Off by default."""
+"""Evicts pods that have been unplaced for too long, one at a time, each with an Event. Disabled by default."""
 
 from __future__ import annotations
 
@@ -21,13 +21,15 @@ from agent.policy.reconcile.observation import Observation
 from agent.serve.series import Counters
 
 _log = logging.getLogger("pinfold")
-_MOST_DOUBLINGS = 6  # of the interval, before one pod that could not be evicted is tried again
+_MAX_DOUBLINGS = 6  # of the interval, before one pod that could not be evicted is tried again
 
 
 class Evictions:
-    """`update` is called by the daemon's loop, `ended` by any thread. evict: has a pod evicted, and returns at once.
+    """Schedules evictions. The loop calls `update`; any thread may call `ended`.
 
-    announce: tells Kubernetes. clock: seconds, never back.
+    evict: starts an eviction without blocking.
+    announce: writes a Kubernetes Event.
+    clock: monotonic seconds.
     """
 
     def __init__(
@@ -43,66 +45,66 @@ class Evictions:
         self._counters = counters
         self._announce = announce
         self._clock = clock
-        self._answers: queue.SimpleQueue[Evicted] = queue.SimpleQueue()
+        self._results: queue.SimpleQueue[Evicted] = queue.SimpleQueue()
         self._since: Mapping[str, float] = {}
         self._failures: dict[str, int] = {}
         self._not_before: dict[str, float] = {}
         self._due = clock()
-        self._asked: tuple[Pod, str] | None = None  # who is being evicted, and why
+        self._in_flight: tuple[Pod, str] | None = None  # who is being evicted, and why
 
-    def ended(self, answer: Evicted) -> None:
-        """An eviction was answered."""
-        self._answers.put(answer)
+    def ended(self, result: Evicted) -> None:
+        """Queue the result of an eviction."""
+        self._results.put(result)
 
     def update(self, state: State, seen: Observation, *, ready: bool) -> None:
-        """Take the answers that have come, and evict the next pod if it is time. ready: whether all is well with the agent."""
+        """Process results, and evict the next pod if it is due and the agent is ready."""
         now = self._clock()
-        while not self._answers.empty():
-            self._take(self._answers.get(), now)
+        while not self._results.empty():
+            self._record(self._results.get(), now)
         self._since = waiting_since(self._since, state, seen, ready=ready, now=now)
         for uid in self._failures.keys() - state.pods.keys():
             del self._failures[uid], self._not_before[uid]
-        if self._asked is not None or now < self._due:
+        if self._in_flight is not None or now < self._due:
             return
         pod = next_eviction(state, seen, self._since, self._not_before, now, self._rule.after_seconds)
         mark = state.pods[pod.uid].unplaced if pod is not None else None
         if pod is None or mark is None:
             return
         seconds = now - self._since[pod.uid]
-        self._asked = (pod, f"no room on this node for {seconds:.0f} s: {mark.message}")
+        self._in_flight = (pod, f"no room on this node for {seconds:.0f} s: {mark.message}")
         self._due = now + self._rule.interval_seconds
-        say(_log, logging.WARNING, "evicting", pod=pod.namespaced_name, uid=pod.uid, message=self._asked[1])
+        say(_log, logging.WARNING, "evicting", pod=pod.namespaced_name, uid=pod.uid, message=self._in_flight[1])
         self._evict(pod)
 
-    def _take(self, answer: Evicted, now: float) -> None:
-        pod, why = self._asked if self._asked is not None else (answer.pod, "")
-        self._asked = None
-        self._counters.add("pinfold_evictions_total", outcome=str(answer.outcome))
-        again = self._back_off(pod, answer, now)
-        level = logging.INFO if answer.outcome in (EvictionOutcome.EVICTED, EvictionOutcome.GONE) else logging.WARNING
+    def _record(self, result: Evicted, now: float) -> None:
+        pod, why = self._in_flight if self._in_flight is not None else (result.pod, "")
+        self._in_flight = None
+        self._counters.add("pinfold_evictions_total", outcome=str(result.outcome))
+        again = self._back_off(pod, result, now)
+        level = logging.INFO if result.outcome in (EvictionOutcome.EVICTED, EvictionOutcome.GONE) else logging.WARNING
         say(
             _log,
             level,
-            f"eviction {answer.outcome}",
+            f"eviction {result.outcome}",
             pod=pod.namespaced_name,
             uid=pod.uid,
-            message=answer.message,
-            hint=answer.hint,
+            message=result.message,
+            hint=result.hint,
             again_in_seconds=f"{again:.0f}",
         )
-        if answer.outcome is EvictionOutcome.EVICTED:
+        if result.outcome is EvictionOutcome.EVICTED:
             self._announce(PodEvent(pod, "EvictedUnplaced", why, warning=True))
 
-    def _back_off(self, pod: Pod, answer: Evicted, now: float) -> float:
-        """Seconds until this pod may be asked about again: one that was evicted and stays is not asked about at once either.
+    def _back_off(self, pod: Pod, result: Evicted, now: float) -> float:
+        """Return the seconds until this pod may be evicted again, also if it was evicted and is still there.
 
-        What failed for a reason that is not the pod's holds up every pod.
+        A failure that is not specific to the pod delays all evictions.
         """
         failures = self._failures[pod.uid] = self._failures.get(pod.uid, 0) + 1
-        doubled = self._rule.interval_seconds * float(1 << min(failures, _MOST_DOUBLINGS))
-        wait = max(doubled, answer.retry_after or 0.0)
+        doubled = self._rule.interval_seconds * float(1 << min(failures, _MAX_DOUBLINGS))
+        wait = max(doubled, result.retry_after or 0.0)
         self._not_before[pod.uid] = now + wait
-        if answer.outcome is EvictionOutcome.FAILED:
+        if result.outcome is EvictionOutcome.FAILED:
             self._due = max(self._due, now + wait)
         return wait
 
@@ -114,16 +116,16 @@ def evictions_of(
     changed: Callable[[], None],
     stack: ExitStack,
 ) -> Evictions | None:
-    """Evictions as configured, their thread started; None where they are not wanted. changed: called after every answer.
+    """Start the eviction worker, if configured. Raises ConfigError if no API server is known.
 
-    Raises ConfigError where no API server is known.
+    changed: called after every result.
     """
     section = config.enforcement.eviction
     if section is None:
         return None
 
-    def ended(answer: Evicted) -> None:
-        evictions.ended(answer)
+    def ended(result: Evicted) -> None:
+        evictions.ended(result)
         changed()
 
     evictor = Evictor(Server(apiserver_access(config)), ended)

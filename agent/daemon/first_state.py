@@ -1,7 +1,7 @@
-"""How the agent comes up over what it finds: the stored state, trusted as far as it can be, and what already runs.
+"""Start-up: loads the saved state, and finds the containers that already run.
 
-The order: load; where the file is a newer program's, only observe; after a fallback begin a new epoch; fit
-the state to the machine and the configuration; and before anything new is granted, take over what runs and is not known.
+If a newer pinfold wrote the file, the agent only observes. After a fallback to an older or empty state, a new epoch begins. The
+first iteration fits the state to the rules and adopts unknown running containers before it admits any pod.
 """
 
 from __future__ import annotations
@@ -36,10 +36,10 @@ def resume(
     observe_write: Callable[[float], None] = lambda seconds: None,
     calls: BoundedCalls | None = None,
 ) -> StateManager:
-    """Go on from the stored state. A fallback begins a new epoch, so that no reader runs backwards.
+    """Load the saved state. A fallback starts a new epoch, so that no reader goes backwards.
 
     observe_write, calls: see `StateManager`.
-    Raises StateReadError if permission is lacking.
+    Raises StateReadError if permission is denied.
     """
     try:
         loaded = store.load(datetime.now(UTC))
@@ -55,7 +55,7 @@ def resume(
 
 
 def _fallback(loaded: LoadedState, path: Path) -> State:
-    """The previous generation, or an empty state, in an epoch after every one that is known of."""
+    """Return the previous generation, or an empty state, in an epoch after every known one."""
     damaged = {*path.parent.glob(f"{path.name}.damaged-*"), *(aside.kept_as for aside in loaded.set_aside)}
     epochs = [epoch for each in damaged if (epoch := _salvaged(each)) is not None]
     if loaded.state is None:
@@ -69,7 +69,7 @@ def _fallback(loaded: LoadedState, path: Path) -> State:
 
 
 def _salvaged(path: Path) -> Epoch | None:
-    """The epoch that a damaged file seems to be of: with it not even a clock that was set back lets readers run backwards."""
+    """Return the epoch in a damaged file, which keeps epochs ordered even if the clock was set back."""
     try:
         with path.open("rb") as stream:
             found = _EPOCH.search(stream.read(4096))
@@ -83,25 +83,22 @@ def _new_epoch(previous: Epoch | None) -> Epoch:
 
 
 def log_steps(steps: Iterable[RepairStep]) -> None:
-    """A log line for every step that was made by itself."""
+    """Log every automatic repair step."""
     for step in steps:
         say(_log, logging.WARNING, "repaired", rule=step.rule, what=step.text)
 
 
 def waiting_text(repair: RepairPlan) -> str:
-    """What an operator must confirm, as one sentence per step; "" where nothing waits."""
+    """Describe the steps that an operator must confirm; empty if there are none."""
     return "; ".join(f"{step.rule}: {step.text}" for step in repair.waiting)
 
 
 def running_containers(enforcement: Enforcement) -> Running:
-    """Where every container that holds tasks may run, as its cgroup says. Raises CgroupError.
-
-    Nothing with backend `none`.
-    """
+    """Read the cpusets of all containers that have tasks; none with backend `none`. Raises CgroupError."""
     seen = enforcement.enforcer.observe()
     containers: dict[str, dict[str, EffectiveCpuset]] = {}
     for key, group in seen.groups.items():
-        # a runtime's cgroup is there for as long as its container runs; ours stay behind when theirs has ended
+        # a runtime's cgroup exists only while its container runs; ours outlive their containers
         if isinstance(key, ContainerCgroup) and (key.instance or key.container in enforcement.running(key.pod)):
             observed = EffectiveCpuset(group.effective, group.mems)
             containers.setdefault(key.pod, {})[key.container] = observed

@@ -1,8 +1,8 @@
-"""The gate at a container's start: the runtime holds its program back until the container's CPUs are in force.
+"""The start gate: the runtime delays a container's first instruction until its cpuset is applied.
 
-A container that may hold CPUs or NUMA memory of its own goes to the loop, which pins it and reads its cgroup; all others start at
-once. The runtime gets its answer within a deadline, whatever the loop does: a container that is late starts as it would without
-the gate, and the loop's next turn pins it.
+A container that may get exclusive CPUs or NUMA memory is submitted to the loop, which pins it and reads its cgroup back; all
+others start at once. The runtime always gets its response within a deadline. After a timeout the container starts unpinned, and
+the next iteration pins it.
 """
 
 from __future__ import annotations
@@ -31,9 +31,9 @@ _log = logging.getLogger("pinfold")
 
 
 def may_hold(container: NRIContainer, managers: Managers) -> bool:
-    """Whether the container may get CPUs or memory nodes of its own: the others need not wait.
+    """Return whether the container may get exclusive CPUs or memory nodes, and so must wait.
 
-    By what the runtime knows of it, because its pod may be unknown yet.
+    Uses only what the runtime knows, because the pod may not be listed yet.
     """
     if container.qos is not QOSClass.GUARANTEED:
         return False
@@ -46,11 +46,12 @@ def may_hold(container: NRIContainer, managers: Managers) -> bool:
 
 
 class StartGate:
-    """The runtime's side: takes what it tells, in the NRI client's thread.
+    """Handles the runtime's events in the NRI client's thread.
 
-    submit: hands a start to the loop. wake: has the loop and the pod sources see what has changed. in_creation: containers get
-    their grant when they are created, because the runtime writes their cgroups (`enforcement.backend: cri`) and must not be
-    called meanwhile.
+    snapshot: returns what is applied.
+    submit: queues a start for the loop.
+    wake: makes the pod sources poll and the loop reconcile.
+    in_creation: apply the grant in CreateContainer, because the runtime writes the cgroups and must not be called meanwhile.
     """
 
     def __init__(
@@ -71,7 +72,7 @@ class StartGate:
         self._longest_wait = self._wait = wait_seconds
         self._in_creation = in_creation
         self._last: StartRequest | None = None
-        self._logged: set[str] = set()  # why there was no connection, since the last one
+        self._logged: set[str] = set()  # connection errors since the last success
         self._client = NRIClient(path, self)
         self.instances: Mapping[str, ContainerCgroup] = {}
         """The runtime's containers, by their id."""
@@ -79,7 +80,7 @@ class StartGate:
         """Why there is no connection, as a sentence; "" while there is one."""
 
     def start(self) -> None:
-        """Begin to connect; from then on containers wait for the loop."""
+        """Start connecting; from then on containers wait for the loop."""
         self._client.start()
 
     def stop(self) -> None:
@@ -105,7 +106,7 @@ class StartGate:
         self._wake()  # some of them may have started while there was no connection
 
     def disconnected(self, error: NRIError) -> None:
-        self.problem = f"NRI: {error}; containers start before their CPUs are in force"
+        self.problem = f"NRI: {error}; containers start before their cpuset is applied"
         if str(error) not in self._logged:
             self._logged.add(str(error))
             say(_log, logging.WARNING, "NRI is not connected", error=error, hint=error.hint)
@@ -114,7 +115,7 @@ class StartGate:
         container = event.container
         match event.event:
             case Event.RUN_POD_SANDBOX:
-                # a source that polls tells of the pod now, and its containers need not wait for that
+                # poll now, so that the pod is known before its containers start
                 if event.qos is QOSClass.GUARANTEED and event.pod_uid not in self._snapshot().state.pods:
                     self._wake()
             case Event.START_CONTAINER if container is not None:
@@ -140,7 +141,7 @@ class StartGate:
         return own_settings(self._snapshot(), _key(container))
 
     def _start(self, container: NRIContainer, *, pin: bool = True) -> None:
-        """Hold the container back while that is of use, and count how it starts."""
+        """Delay the container if necessary, and count the outcome."""
         began = time.monotonic()
         outcome = StartOutcome.SHARED
         snapshot = self._snapshot()
@@ -150,11 +151,11 @@ class StartGate:
                 outcome = self._wait_for_loop(container, pin=pin)
                 self._counters.observe("pinfold_start_wait_seconds", time.monotonic() - began)
             elif own:
-                # the loop is not asked: it may be calling the runtime, which waits for this answer
+                # bypass the loop: it may be calling the runtime, which waits for this response
                 outcome = StartOutcome.PINNED
         self._counters.add("pinfold_container_starts_total", outcome=outcome)
         if outcome in (StartOutcome.LATE, StartOutcome.UNKNOWN):
-            why = "the loop was busy" if outcome is StartOutcome.LATE else "no pod source had told of its pod"
+            why = "the loop was busy" if outcome is StartOutcome.LATE else "no pod source had listed its pod"
             say(
                 _log,
                 logging.WARNING,
@@ -167,7 +168,7 @@ class StartGate:
     def _wait_for_loop(self, container: NRIContainer, *, pin: bool) -> StartOutcome:
         last = self._last
         if last is not None and not last.pod_unknown and not last.response.done():
-            return StartOutcome.LATE  # one container has waited for a loop that is busy: the next ones would in vain
+            return StartOutcome.LATE  # the loop is still busy, so this container would time out too
         request = StartRequest(_key(container), container.pod, time.monotonic() + self._wait, pin)
         self._last = request
         self._submit(request)

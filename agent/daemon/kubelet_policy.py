@@ -1,4 +1,4 @@
-"""Whether the kubelet of this node pins CPUs or memory too: two managers on one node undo each other's work."""
+"""Detects whether the node's kubelet pins CPUs or memory too: two managers undo each other's work."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ _STATE = {"cpuManagerPolicy": "cpu_manager_state", "memoryManagerPolicy": "memor
 
 @dataclass(frozen=True, slots=True)
 class PolicyConflict:
-    """A policy of the kubelet's that pins. origin: the file or flag that says so."""
+    """A kubelet policy that pins, and the file or flag (`origin`) that sets it."""
 
     key: str
     value: str
@@ -31,7 +31,7 @@ class PolicyConflict:
 
 @dataclass(frozen=True, slots=True)
 class LeftStateFile:
-    """A state file of another policy than the kubelet will start with: it refuses to start over it."""
+    """A leftover state file of another policy, which prevents the kubelet from starting."""
 
     path: Path
     written: str
@@ -39,15 +39,13 @@ class LeftStateFile:
 
     @property
     def hint(self) -> str:
-        """What to do, by the direction in which the node goes."""
+        """The remedy, which depends on the direction of the migration."""
         if self.configured in ("none", "None"):
-            return (
-                "to give its pods to pinfold: pinfold checkpoint import --apply; where it has none, move the file away"
-            )
+            return "to give its pods to pinfold: pinfold checkpoint import --apply; if it has none, move the file away"
         return "set that policy to none, or hand pinfold's pods back to the kubelet: pinfold checkpoint export --apply"
 
     def __str__(self) -> str:
-        return f"{self.path}: is of policy {self.written}, and the kubelet will not start over it with policy {self.configured}"
+        return f"{self.path}: written by policy {self.written}, so the kubelet will not start with policy {self.configured}"
 
 
 class KubeletConflictError(AgentError):
@@ -61,57 +59,59 @@ class KubeletConflictError(AgentError):
 
 @dataclass(frozen=True, slots=True)
 class KubeletPolicy:
-    """What the kubelet of one directory does about CPUs and memory, and will do after its next start.
+    """A kubelet's CPU and memory policies, now and after its next start.
 
-    configured: key -> (value, origin). complete: nothing else than `configured` decides at the next start.
-    in_force: what the kubelet wrote down at its last start, "" where it did not; answered: for these, what it says itself.
+    complete: `configured` alone determines the next start.
+    configured: key -> (value, origin).
+    active: the policies in its state files; "" if a file is missing.
+    configz: the policies from /configz, for missing state files.
     """
 
     directory: Path
     runs: bool
     complete: bool
     configured: Mapping[str, tuple[str, str]]
-    in_force: Mapping[str, str]
-    edited: Mapping[str, bool]  # whether the configuration file is newer than that
-    answered: Mapping[str, str] = field(default_factory=dict)
+    active: Mapping[str, str]
+    edited: Mapping[str, bool]  # whether the configuration file is newer than the state file
+    configz: Mapping[str, str] = field(default_factory=dict)
 
     def conflicts(self) -> Iterator[PolicyConflict]:
-        """The policies that pin now, or will at the next start."""
+        """Yield the policies that pin now or will after the next start."""
         for key, (pinning, off) in _KEYS.items():
             written, origin = self.configured.get(key, ("", ""))
-            in_force, edited = self.in_force[key], self.edited[key]
-            if not in_force and key in self.answered:
-                if self.answered[key] == pinning:
+            active, edited = self.active[key], self.edited[key]
+            if not active and key in self.configz:
+                if self.configz[key] == pinning:
                     yield PolicyConflict(key, pinning, "the kubelet's /configz")
                 continue
             if self.complete:
-                now = self.runs and in_force == pinning
+                now = self.runs and active == pinning
                 later = written == pinning
             else:  # a flag that is not known may win over the file
-                now = in_force == pinning and not (written == off and edited and not self.runs)
-                later = written == pinning and not (in_force == off and self.runs and not edited)
+                now = active == pinning and not (written == off and edited and not self.runs)
+                later = written == pinning and not (active == off and self.runs and not edited)
             if now:
                 yield PolicyConflict(key, pinning, str(self.directory / _STATE[key]))
             elif later:
                 yield PolicyConflict(key, pinning, origin)
 
     def left_files(self) -> Iterator[LeftStateFile]:
-        """State files over which the next start fails."""
+        """Yield the state files that will make the next start fail."""
         for key, (_, off) in _KEYS.items():
             next_policy = self.configured.get(key, ("", ""))[0] or off
-            if self.complete and self.in_force[key] not in ("", next_policy):
-                yield LeftStateFile(self.directory / _STATE[key], self.in_force[key], next_policy)
+            if self.complete and self.active[key] not in ("", next_policy):
+                yield LeftStateFile(self.directory / _STATE[key], self.active[key], next_policy)
 
 
 class PolicyWatch:
-    """Whether the kubelet of a directory has begun to pin while pinfold runs: it writes its state files when it starts."""
+    """Detects from its state files that a kubelet has started to pin while pinfold runs."""
 
     def __init__(self, directory: Path) -> None:
         self._directory = directory
         self._known: dict[str, tuple[int, str]] = {}
 
     def problem(self) -> str:
-        """One sentence, "" as long as it does not. Files are read again only when they have changed."""
+        """Describe the conflict; empty if there is none. Only changed files are read again."""
         for key, (pinning, _) in _KEYS.items():
             path = self._directory / _STATE[key]
             modified = _modified(path)
@@ -123,13 +123,13 @@ class PolicyWatch:
         return ""
 
 
-def unwritten(policy: KubeletPolicy) -> bool:
-    """Whether the kubelet's directory does not say what is in force, for one because it is not mounted here."""
-    return not all(policy.in_force.values())
+def lacks_state_files(policy: KubeletPolicy) -> bool:
+    """Return whether a state file is missing, for example because the kubelet's directory is not mounted."""
+    return not all(policy.active.values())
 
 
 def policies_of(configz: bytes) -> Mapping[str, str]:
-    """The policies in a kubelet's answer to GET /configz; none where it is something else."""
+    """Parse the policies from a response to GET /configz; empty if it is invalid."""
     try:
         found = json.loads(configz)["kubeletconfig"]
         return {key: str(found[key]) for key in _KEYS}
@@ -138,9 +138,9 @@ def policies_of(configz: bytes) -> Mapping[str, str]:
 
 
 def kubelet_settings(directory: Path, root: Path, config: Path | None = None) -> KubeletConfig:
-    """The keys of KubeletConfiguration that concern pinfold, as this kubelet is or will be started; none where no file says it.
+    """Return the KubeletConfiguration keys that concern pinfold; empty if no file is readable.
 
-    config: its configuration file where the kubelet itself names none.
+    config: the configuration file to use if the kubelet's flags name none.
     """
     start = kubelet_start(root, directory)
     named = start is not None and start.flags is not None and start.flags.config
@@ -149,10 +149,11 @@ def kubelet_settings(directory: Path, root: Path, config: Path | None = None) ->
 
 
 def read_kubelet_policy(directory: Path, root: Path = Path("/"), config: Path | None = None) -> KubeletPolicy:
-    """directory: the kubelet's own, /var/lib/kubelet. root: where proc/ and etc/ are.
+    """Read a kubelet's policies. Missing and unreadable files are ignored.
 
-    config: its configuration file; None = the one that it is started with, else `config.yaml` in the directory. Files that are
-    absent or cannot be read say nothing.
+    directory: the kubelet's root directory.
+    root: the directory that contains proc/ and etc/.
+    config: its configuration file; by default the one in its flags, else `config.yaml` in `directory`.
     """
     start = kubelet_start(root, directory)
     file = config or _config_file(directory, start)
@@ -173,7 +174,7 @@ def read_kubelet_policy(directory: Path, root: Path = Path("/"), config: Path | 
 
 
 def _config_file(directory: Path, start: KubeletStart | None) -> Path | None:
-    """None for a kubelet that is started without a file."""
+    """Return the kubelet's configuration file; None if it is started without one."""
     usual = directory / "config.yaml"
     if start is None or not start.complete or start.flags is None:
         return usual
@@ -184,7 +185,7 @@ def _config_file(directory: Path, start: KubeletStart | None) -> Path | None:
 
 
 def _read_config(file: Path | None, start: KubeletStart | None) -> KubeletConfig | None:
-    """None where a file cannot be read: what flags say may not be all then."""
+    """Return None if a file is unreadable, because the flags alone may be incomplete."""
     try:
         return read_kubelet_config(file, None, start)
     except ConfigError:

@@ -1,7 +1,6 @@
-"""What `run` would refuse on this host, found without changing anything: the same checks for `config check` and the start.
+"""Read-only checks that `config check` and the agent's start share.
 
-What only a start can tell is not here: whether a socket, a port or the state directory is in use. `config check` runs beside
-the agent that uses them.
+Whether a socket, a port or the state directory is in use is not checked here, because `config check` runs beside the agent.
 """
 
 from __future__ import annotations
@@ -36,10 +35,10 @@ if TYPE_CHECKING:
 def prepare(
     config: Config, loop: EventLoop, stack: ExitStack, on_late_write: Callable[[], None]
 ) -> tuple[Sequence[Feed], Backend]:
-    """Make the pod sources (the one that knows best first) and the backend, and do every other check.
+    """Build the pod sources and the backend, and run all other checks. Raises the first of `config_errors`.
 
-    loop: for the sources. stack: closes what they hold open.
-    Raises the first error that `config_errors` would give.
+    loop: runs the sources.
+    stack, on_late_write: see `assemble`.
     """
     feeds, backend = pod_sources(config, loop), assemble(config, stack, on_late_write)
     for check in _checks(config):
@@ -48,7 +47,7 @@ def prepare(
 
 
 def config_errors(config: Config) -> Iterator[AgentError]:
-    """Everything that the agent would not start with, one for each subject."""
+    """Yield the errors that would prevent a start, one per subject."""
     with ServingLoop() as loop, ExitStack() as stack:
         for check in (lambda: pod_sources(config, loop), lambda: assemble(config, stack), *_checks(config)):
             try:
@@ -58,18 +57,18 @@ def config_errors(config: Config) -> Iterator[AgentError]:
 
 
 def _checks(config: Config) -> Iterator[Callable[[], object]]:
-    """Those that make nothing."""
-    for check in (_state, _reports, _eviction, _certificate, _queues, _sockets_apart):
+    """Yield the checks that build nothing."""
+    for check in (_state, _reports, _eviction, _certificate, _queues, _distinct_sockets):
         yield partial(check, config)
     for socket in sockets(config):
         yield SocketFile(socket).check
 
 
 def config_warnings(loaded: LoadedConfig) -> Iterator[str]:
-    """Warnings about settings that are probably mistakes, one sentence each; the agent starts with them.
+    """Yield warnings about settings that are probably mistakes; the agent starts with them.
 
-    Gates that decide nothing here: a kubelet refuses a name that it does not know ("unrecognized feature gate"), and which names
-    it knows differs from release to release. Those of the kubelet's own file are its business.
+    An unknown feature gate is only a warning, because the names differ between releases. Gates in the kubelet's own file are
+    not checked.
     """
     yield from loaded.warnings
     ours = known_gates()
@@ -79,7 +78,7 @@ def config_warnings(loaded: LoadedConfig) -> Iterator[str]:
         origin = loaded.origin(f"featureGates.{name}")
         if origin.startswith((*theirs, FLAG)):
             continue
-        yield f"{origin}: featureGates.{name} decides nothing here{_meant(name, ours)}"
+        yield f"{origin}: featureGates.{name} has no effect on pinfold{_suggestion(name, ours)}"
     key = f"cpuManagerPolicyOptions.{ALIGN_BY_SOCKET}"
     align_by_socket = loaded.config.cpuManagerPolicyOptions.get(ALIGN_BY_SOCKET, "")
     if align_by_socket.lower() in ("true", "t", "1") and loaded.config.topologyManagerPolicy == "none":
@@ -90,13 +89,13 @@ def config_warnings(loaded: LoadedConfig) -> Iterator[str]:
 
 
 def gated(config: Config) -> bool:
-    """Whether containers shall wait for their CPUs: those of a kubelet, where the agent writes cgroups at all."""
+    """Return whether containers wait for their cpuset: NRI, a backend and a source of kubelet pods are configured."""
     section = config.enforcement
     return section.nri is not None and section.traits.enforces and config.sources.of_kubelet
 
 
 def nri_problem(config: Config) -> NRIError | None:
-    """Why containers would not wait for their CPUs although they shall. The agent starts all the same."""
+    """Return why the configured start gate cannot work. The agent starts anyway."""
     if config.enforcement.nri is None or not gated(config):
         return None
     from agent.node.nri import check_socket
@@ -104,7 +103,7 @@ def nri_problem(config: Config) -> NRIError | None:
     return check_socket(Path(config.enforcement.nri.socket))
 
 
-def _meant(name: str, known: Iterable[str]) -> str:
+def _suggestion(name: str, known: Iterable[str]) -> str:
     lower = {each.lower(): each for each in known}
     near = difflib.get_close_matches(name.lower(), lower, n=1, cutoff=0.85)
     return f", did you mean {lower[near[0]]}?" if near else ""
@@ -134,18 +133,18 @@ def _certificate(config: Config) -> None:
 def _queues(config: Config) -> None:
     if config.queues.enabled:
         from agent.accountant.server import (
-            total_of,  # the accountant's rules are much of a start, and most agents have none
+            total_of,  # the accountant's rules are slow to import, and most agents have none
         )
 
         total_of(config.queues)
 
 
-def _sockets_apart(config: Config) -> None:
-    """Two at one path: the second would find it in use, by ourselves."""
+def _distinct_sockets(config: Config) -> None:
+    """Reject two sockets at one path."""
     paths = [access.path for access in sockets(config)]
     for path in paths:
         if paths.count(path) > 1:
             raise ConfigError(
-                f"{path}: two of the configured sockets are there",
+                f"{path}: two sockets are configured with this path",
                 hint="give podResources, its clients, nodeService, control and queues a path each",
             )

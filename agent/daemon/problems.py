@@ -1,7 +1,4 @@
-"""Records what is wrong with the agent, by subject: in the health checks, in the service's status, and once in the log.
-
-Called by the daemon's loop alone.
-"""
+"""Reports the agent's own errors by subject: in the health checks, in the service's status, and once in the log."""
 
 from __future__ import annotations
 
@@ -22,7 +19,10 @@ _log = logging.getLogger("pinfold")
 
 
 class Problems:
-    """service: the service manager that started the agent; its status shows the problems."""
+    """The current errors of the agent. Only the loop calls it.
+
+    service: the service manager that started the agent.
+    """
 
     def __init__(
         self, state_manager: StateManager, health_checks: HealthChecks, counters: Counters, service: ServiceManager
@@ -37,8 +37,10 @@ class Problems:
         self._logged: dict[str, str] = {}  # what was last logged about each subject
 
     def report(self, subject: str, error: AgentError, text: str | None = None, *, kind: str = "") -> None:
-        """The agent is not ready because of `subject`. text: said instead of the error's own. kind: trouble of one kind is logged
-        once, however its text changes while it lasts.
+        """Fail the readiness check `subject`.
+
+        text: replaces the error's message.
+        kind: errors of one kind are logged once, even if their message changes.
         """
         shown = text or str(error)
         reason = f"{shown} ({error.hint})" if error.hint else shown
@@ -49,14 +51,14 @@ class Problems:
             self.update_status()
 
     def clear(self, subject: str) -> None:
-        """Nothing is wrong with `subject`, or nothing any more."""
+        """Pass the readiness check `subject`."""
         self._health_checks.set(subject, Check(True))
         if self._logged.pop(subject, None) is not None:
             say(_log, logging.INFO, f"{subject} recovered")
             self.update_status()
 
     def warn(self, subject: str, problem: str, event: str) -> None:
-        """Something that the agent is ready in spite of; "" where it is no more."""
+        """Log once a problem that does not affect readiness; `problem` is empty when it is resolved."""
         if problem and self._logged.get(subject) != problem:
             say(_log, logging.WARNING, event, problem=problem)
         self._logged[subject] = problem
@@ -93,22 +95,22 @@ class Problems:
         """Report a failed write, unless the disk is only slow so far."""
         if self._state_manager.is_writing:
             return
-        if error is not self._write_error:  # one that hangs is reported again and again
+        if error is not self._write_error:  # a hung write is reported by every iteration
             self._write_error = error
             self._counters.add("pinfold_state_write_failures_total")
         self.report("state", error)
 
     def internal_error(self, subject: str, error: Exception) -> None:
-        """Report an error that no code foresaw; called where it is handled."""
+        """Report an unexpected exception. Call it from the handler, for the traceback."""
         text = f"{type(error).__name__}: {error}"
         if text not in self._logged.get(subject, ""):
             _log.exception("a decision failed")
-        hint = "what is held stays held; please report this with the output of `pinfold gather`"
+        hint = "running pods keep their allocations; please report this with the output of `pinfold gather`"
         self.report(subject, AgentError(f"internal error: {text}", hint=hint))
 
     def summary(self) -> str:
-        """The agent in one line."""
+        """Return the agent's status in one line."""
         state = self._state_manager.state
-        wrong = self._health_checks.problems()
-        ready = f"not ready ({visible('; '.join(wrong).replace(chr(10), '; '))})" if wrong else "ready"
+        failed = self._health_checks.problems()
+        ready = f"not ready ({visible('; '.join(failed).replace(chr(10), '; '))})" if failed else "ready"
         return f"{ready}: {len(state.pods)} pods, {len(self._state_manager.refused)} refused, generation {state.generation}"

@@ -91,18 +91,18 @@ def _online(config: Config) -> list[bytes]:
 
 
 def read_machine(config: Config) -> Machine:
-    """The machine below `node.root`, which is the directory that holds sys/ and proc/."""
+    """Read the machine below `node.root`, the directory that contains sys/ and proc/."""
     return policy_machine(read_topology(Path(config.node.root)))
 
 
 def rules_here(config: Config, captured: Path | None) -> NodeRules:
-    """The rules on this machine, or on a captured one (a directory or an archive)."""
+    """Build the rules for this machine, or for a captured one (a directory or an archive)."""
     with open_sysroot(captured if captured is not None else Path(config.node.root)) as directory:
         return rules_of(policy_machine(read_topology(directory)), config)
 
 
 def rules_of(machine: Machine, config: Config) -> NodeRules:
-    """What a state must fit. Raises ConfigError and StartError."""
+    """Build the rules. Raises ConfigError and StartError."""
     settings = manager_config(machine, config)
     managers = start(machine, settings)
     return NodeRules(
@@ -129,7 +129,7 @@ def _loop_options(config: Config) -> LoopOptions:
 
 
 def boot_id(config: Config) -> str:
-    """The kernel's id of this boot; empty where there is none (a captured tree)."""
+    """Return the kernel's boot id; empty for a captured tree without one."""
     try:
         path = Path(config.node.root) / "proc/sys/kernel/random/boot_id"
         return path.read_text(encoding="ascii").strip()

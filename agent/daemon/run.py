@@ -1,7 +1,7 @@
-"""An agent from its configuration: everything made, started in order, and taken down again.
+"""Builds the agent from its configuration, starts its parts in order, and shuts them down.
 
-What is off by configuration is not imported either, here and in `agent.daemon.servers`, `report`, `source_settings` and
-`backends`: the function that makes such a part imports it.
+Disabled parts are not imported, here and in `servers`, `report`, `source_settings` and `backends`: the function that builds a
+part imports it.
 """
 
 from __future__ import annotations
@@ -155,7 +155,7 @@ def _observe_only(backend: Backend, health_checks: HealthChecks) -> Enforcement:
 
 
 def _queue_server(config: Config, loop: ServingLoop, stack: ExitStack) -> QueueServer | None:
-    """The accountant in this process, started; None where none is wanted."""
+    """Start the in-process accountant, if enabled."""
     if not config.queues.enabled:
         return None
     from agent.accountant.server import QueueServer
@@ -212,17 +212,17 @@ def _device_watch(config: Config, state_manager: StateManager, serving: Serving)
 
 
 def _kubelet_files(config: Config) -> KubeletFiles | None:
-    """The kubelet's files beside the state, where they are wanted."""
+    """Return the writer of the kubelet's state files, if enabled."""
     return KubeletFiles(Path(config.state.directory)) if config.state.kubeletFiles else None
 
 
 def _shape(config: Config) -> Shape:
-    """The release whose PodResources answers are given: pod-level CPUs are shown as 1.37 does unless configured otherwise."""
+    """Return the Kubernetes release whose PodResources responses are served; 1.37 by default."""
     return Shape(config.podResources.shape or Shape.V1_37)
 
 
 def _decision_log(config: Config) -> DecisionLog | None:
-    """Where decisions are kept for later, if anywhere."""
+    """Return the decision log, if enabled."""
     section = config.state
     return DecisionLog(Path(section.directory), section.decisionBytes) if section.decisionBytes else None
 

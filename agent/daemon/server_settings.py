@@ -11,7 +11,7 @@ from agent.serve.tls import ServerTLS
 
 
 def sockets(config: Config) -> list[SocketAccess]:
-    """All sockets that the agent makes."""
+    """Return all sockets that the agent creates."""
     found = [each.access for each in endpoints(config)]
     if config.nodeService.socket:
         found.append(node_access(config))
@@ -37,7 +37,7 @@ def node_access(config: Config) -> SocketAccess:
 
 
 def page_address(config: Config) -> str:
-    """Where people find the status page; "" where it is off."""
+    """Return the URL of the status page; empty if HTTP is disabled."""
     section = config.http
     address = section.address
     if address in ("", "0.0.0.0", "::"):

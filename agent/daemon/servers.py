@@ -1,6 +1,6 @@
 """Starts the local servers: PodResources, node service, HTTP, control socket.
 
-What is off by configuration is not imported either: that is time of every start and memory of every agent.
+Disabled servers are not imported, which saves start-up time and memory.
 """
 
 from __future__ import annotations
@@ -70,7 +70,10 @@ class Serving:
         return self._listening.mend()
 
     def start(self, daemon: Daemon, listening: socket.socket | None, stack: ExitStack) -> None:
-        """Serve what `daemon` holds, until the stack is closed. listening: bound for HTTP; None where that is off."""
+        """Run the first iteration, then serve until the stack is closed.
+
+        listening: the bound HTTP socket; None if HTTP is disabled.
+        """
         self.resources.start(daemon.prepare())
         stack.callback(self.resources.stop)
         if self.devices is not None:
@@ -94,7 +97,7 @@ class Serving:
         return service
 
     def _http(self, daemon: Daemon, service: NodeService | None, listening: socket.socket, stack: ExitStack) -> None:
-        """Probes, metrics and the page."""
+        """Serve probes, metrics and the status page."""
         from prometheus_client import CollectorRegistry, ProcessCollector
 
         from agent.serve.http import HTTPServer, health_routes
@@ -130,7 +133,7 @@ class Serving:
         stack.callback(http.stop)
 
     def _observed(self, daemon: Daemon, service: NodeService | None) -> GaugedNode:
-        """What the gauges are computed from, now."""
+        """Return the current inputs of the gauges."""
         from agent.serve.metrics import GaugedNode
 
         _, view = self.views.read()
@@ -153,7 +156,7 @@ class Serving:
 
 
 def bound_http(config: Config, stack: ExitStack) -> socket.socket | None:
-    """The address of the HTTP server, taken; None where it is off. Raises AgentError."""
+    """Bind the HTTP address; None if HTTP is disabled. Raises AgentError."""
     if not config.http.port:
         return None
     from agent.serve.http import bound
@@ -182,7 +185,7 @@ def _upstream(
 
 
 def _machine_facts(config: Config, snapshot: Callable[[], Snapshot]) -> Callable[[], Topology]:
-    """The facts of the machine in force, for its picture: read for the first client and after every change of the machine."""
+    """Return a reader of the topology for the status page, cached until the machine changes."""
     known: list[tuple[Machine, Topology]] = []
 
     def facts() -> Topology:

@@ -1,6 +1,6 @@
-"""What the section `sources` means: the pod sources that it asks for, and the node's name that they need.
+"""Builds the pod sources from the section `sources`, and finds the node's name.
 
-A source is imported where it is asked for: each is a client of a server, and most nodes have none or one.
+A source is imported only if configured: most nodes have at most one.
 """
 
 from __future__ import annotations
@@ -24,14 +24,14 @@ SERVICE_ACCOUNT = Path("/var/run/secrets/kubernetes.io/serviceaccount")  # where
 
 
 def node_name(config: Config, environment: Mapping[str, str] = os.environ) -> str:
-    """The name of this node's Node object: configured, else $NODE_NAME, else the host's name as the kubelet takes it."""
+    """Return the name of the Node object: as configured, else $NODE_NAME, else the lowercase host name."""
     return config.node.name or environment.get("NODE_NAME", "") or os.uname().nodename.strip().lower()
 
 
 def sources(config: Config, loop: EventLoop, environment: Mapping[str, str] = os.environ) -> list[Feed]:
-    """The sources beside the manifests, the one that knows best first. Raises ConfigError, AccessConfigError.
+    """Build the sources other than manifests, the most authoritative first. Raises ConfigError, AccessConfigError.
 
-    loop: runs when the first of them is started.
+    loop: must be running when the first source starts.
     """
     found: list[Feed] = []
     pods, kubelet, apiserver = config.sources.pods, config.sources.kubelet, config.sources.apiserver
@@ -51,12 +51,12 @@ def sources(config: Config, loop: EventLoop, environment: Mapping[str, str] = os
 
 
 def apiserver_access(config: Config, environment: Mapping[str, str] = os.environ) -> Access:
-    """The API server: that of `sources.apiserver`, else the one that a pod's environment names. Raises ConfigError."""
+    """Return the API server of `sources.apiserver`, else the in-cluster one. Raises ConfigError."""
     return _apiserver_access(config.sources.apiserver or APIServerSourceSection(), environment)
 
 
 def access(section: ServerSource, url: str = "", account: Path | None = None) -> Access:
-    """How to reach the server of a section. url, account: what holds where the section says nothing."""
+    """Return how to reach a section's server; `url` and the service `account` directory are defaults."""
     from agent.kube.access import Access
 
     def file(name: str, default: str = "") -> Path | None:
@@ -84,7 +84,7 @@ def _pods_socket(config: Config, section: PodsSourceSection) -> Path:
 
 
 def _kubelet_access(config: Config, section: ServerSource, environment: Mapping[str, str]) -> Access:
-    """A kubelet's own certificate names the node, never the address that it is asked at."""
+    """Return how to reach the kubelet, whose certificate names the node and not the address."""
     return replace(access(section), other_name=node_name(config, environment))
 
 
@@ -110,13 +110,13 @@ def own_namespace(account: Path = SERVICE_ACCOUNT) -> str:
         return (account / "namespace").read_text(encoding="utf-8").strip()
     except OSError as error:
         raise ConfigError(
-            f"{account}/namespace: {error.strerror}: which namespace the Lease is in is not known",
+            f"{account}/namespace: {error.strerror}: cannot determine the namespace of the Lease",
             hint="set queues.lease.namespace, or run pinfold as a pod",
         ) from error
 
 
 def kubelet_configz(config: Config, environment: Mapping[str, str] = os.environ) -> bytes:
-    """The configuration in force as the kubelet of `sources.kubelet` tells it; empty where it cannot be asked or does not say."""
+    """Fetch /configz from the kubelet of `sources.kubelet`; empty if that fails."""
     section = config.sources.kubelet
     if section is None:
         return b""
@@ -126,25 +126,25 @@ def kubelet_configz(config: Config, environment: Mapping[str, str] = os.environ)
     try:
         return Server(found).get("/configz", limit=1 << 20)
     except AgentError:
-        return b""  # most accounts may not, and the read-only port has no such page
+        return b""  # most accounts lack permission, and the read-only port has no such page
 
 
 def probe_sources(
     config: Config, environment: Mapping[str, str] = os.environ
 ) -> Iterator[tuple[str, AgentError | None]]:
-    """Ask every source beside the manifests once: its name, and why it cannot be read."""
+    """Query every source other than manifests once; yield its name and its error, if any."""
     pods, kubelet, apiserver = config.sources.pods, config.sources.kubelet, config.sources.apiserver
     if pods is not None:
         from agent.kube.sources.pods_api import probe
 
-        yield "pods", _fault(lambda: probe(_pods_socket(config, pods), pods.timeoutSeconds))
+        yield "pods", _error_of(lambda: probe(_pods_socket(config, pods), pods.timeoutSeconds))
     if kubelet is not None:
         from agent.kube.client import Server
         from agent.kube.sources.kubelet import MAX_BYTES
 
         yield (
             "kubelet",
-            _fault(lambda: Server(_kubelet_access(config, kubelet, environment)).get("/pods", limit=MAX_BYTES)),
+            _error_of(lambda: Server(_kubelet_access(config, kubelet, environment)).get("/pods", limit=MAX_BYTES)),
         )
     if apiserver is not None:
         from agent.kube.client import Server
@@ -153,13 +153,13 @@ def probe_sources(
         query = {"fieldSelector": f"spec.nodeName={node_name(config, environment)}", "limit": "1"}
         yield (
             "apiserver",
-            _fault(lambda: Server(_apiserver_access(apiserver, environment)).get(PATH, query, limit=MAX_PAGE_BYTES)),
+            _error_of(lambda: Server(_apiserver_access(apiserver, environment)).get(PATH, query, limit=MAX_PAGE_BYTES)),
         )
 
 
-def _fault(ask: Callable[[], object]) -> AgentError | None:
+def _error_of(request: Callable[[], object]) -> AgentError | None:
     try:
-        ask()
+        request()
     except AgentError as error:
         return error
     return None

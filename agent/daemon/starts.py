@@ -1,4 +1,4 @@
-"""Containers that wait to start until the loop has pinned them. `agent.daemon.gate` brings them from the runtime."""
+"""Containers that wait to start until the loop has pinned them. `agent.daemon.gate` submits them."""
 
 from __future__ import annotations
 
@@ -29,9 +29,9 @@ class StartOutcome(StrEnum):
     SHARED = "shared"
     """In the shared pool, where it belongs."""
     UNKNOWN = "unknown"
-    """Before any pod source told of its pod."""
+    """Before any pod source listed its pod."""
     LATE = "late"
-    """Before the loop came to it."""
+    """Before the loop handled it."""
     FAILED = "failed"
     """Its cgroup could not be written."""
 
@@ -45,16 +45,16 @@ class StartRequest:
     pod: str
     """namespace/name, for the log."""
     due: float
-    """By the monotonic clock: the container goes on then, whatever the answer."""
+    """The monotonic time at which the container starts even without a response."""
     pin: bool = True
     """Its cgroup exists, and is to be written."""
     response: Future[StartOutcome] = field(default_factory=Future)
     pod_unknown: bool = False
-    """The loop has looked for its pod in vain."""
+    """The loop has not found its pod yet."""
 
 
 class PendingStarts:
-    """The loop's side: containers that wait until their pod is decided. Called by the loop alone."""
+    """The containers that wait until their pod is decided. Only the loop calls it."""
 
     def __init__(self, state_manager: StateManager, enforcement: Enforcement) -> None:
         self._state_manager = state_manager
@@ -62,11 +62,11 @@ class PendingStarts:
         self._waiting: list[StartRequest] = []
 
     def add(self, request: StartRequest) -> None:
-        """`answer` comes to it."""
+        """Queue a request for `respond`."""
         self._waiting.append(request)
 
     def respond(self) -> bool:
-        """Pin those whose pods are decided, and let them go on; whether none is left."""
+        """Pin and release the containers whose pods are decided; return whether none is left."""
         if self._waiting:
             now = time.monotonic()
             self._waiting = [each for each in self._waiting if not self._try_respond(each) and now < each.due]
@@ -88,10 +88,10 @@ class PendingStarts:
             key = replace(container, instance="")
             try:
                 self._enforcement.pin(snapshot.target, container.instance, key)
-            except Exception as error:  # noqa: BLE001 - the container must start and the loop go on, whatever is wrong here
+            except Exception as error:  # noqa: BLE001 - the container must start and the loop continue after any error
                 if not isinstance(error, CgroupError):
                     _log.error("pinning a container failed", exc_info=error)
-                elif time.monotonic() < request.due:  # else it runs, or has ended, and the next turn looks after it
+                elif time.monotonic() < request.due:  # otherwise it has started, and the next iteration pins it
                     facts = {"pod": request.pod, "container": container.container, "why": error}
                     say(_log, logging.WARNING, "a container starts unpinned", **facts)
                 return StartOutcome.FAILED

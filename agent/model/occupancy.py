@@ -145,7 +145,7 @@ class BoundPod(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Occupancy:
-    """A node occupancy report. (epoch, generation) names the state that it is of."""
+    """A node occupancy report. (epoch, generation) is greater whenever the content differs."""
 
     node: str
     boot_id: str

@@ -1,6 +1,6 @@
 """The node occupancy report: what each pod holds, in which NUMA zone, and what is free.
 
-It is made from the state and the rules in force alone, so a report equals the state of the generation that it names. To add a
+It is built from the state and the applied rules; the daemon then gives it its own epoch and generation. To add a
 field, add it in `agent.model.occupancy`, fill it here and write it in `agent.formats.occupancy`.
 """
 

@@ -87,5 +87,5 @@ def test_every_process_stands_under_a_name_of_its_own() -> None:
 def test_the_namespace_is_the_pods_own_or_must_be_given(tmp_path: Path) -> None:
     (tmp_path / "namespace").write_text("kube-system\n")
     assert own_namespace(tmp_path) == "kube-system"
-    with pytest.raises(ConfigError, match="which namespace the Lease is in is not known"):
+    with pytest.raises(ConfigError, match="cannot determine the namespace of the Lease"):
         own_namespace(tmp_path / "none")

@@ -24,11 +24,11 @@ def agent(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Agent]:
 @pytest.mark.parametrize(
     ("method", "params", "said"),
     [
-        ("pause", {"on": "x"}, "pause wants on as true or false, not 'x'"),
-        ("pause", {"on": 1}, "pause wants on as true or false, not 1"),
-        ("pause", {}, "pause wants on as true or false, not nothing"),
-        ("release", {"apply": "true"}, "release wants apply as true or false, not 'true'"),
-        ("repair", {"directory": "/", "apply": None}, "repair wants apply as true or false, not None"),
+        ("pause", {"on": "x"}, "pause requires on to be true or false, not 'x'"),
+        ("pause", {"on": 1}, "pause requires on to be true or false, not 1"),
+        ("pause", {}, "pause requires on to be true or false, not nothing"),
+        ("release", {"apply": "true"}, "release requires apply to be true or false, not 'true'"),
+        ("repair", {"directory": "/", "apply": None}, "repair requires apply to be true or false, not None"),
     ],
 )
 def test_a_switch_is_true_or_false_and_nothing_happens_for_anything_else(

@@ -93,7 +93,7 @@ def test_a_configuration_that_is_right_is_said_to_be_and_nothing_is_made(place: 
         ("reports", {"kubernetes": {}}, "KUBERNETES_SERVICE_HOST"),
         ("http", {"port": 9557, "certificate": "{dir}/absent", "key": "{dir}/absent"}, "{dir}/absent"),
         ("http", {"port": 9557, "certificate": "{dir}/plain", "key": "{dir}/plain"}, "not PEM, or of the wrong kind"),
-        ("control", {"socket": "{dir}/node.sock"}, "{dir}/node.sock: two of the configured sockets are there"),
+        ("control", {"socket": "{dir}/node.sock"}, "{dir}/node.sock: two sockets are configured with this path"),
         ("queues", {"enabled": True, "total": "cpu=lots"}, "queues.total: invalid quantity 'lots'"),
         ("sources", {"kubelet": {"url": "https://127.0.0.1:999999"}}, "'https://127.0.0.1:999999' is not an address"),
         ("topologyManagerScope", "node", 'topologyManagerScope (--topology-manager-scope) "node" must be one of'),
@@ -134,8 +134,8 @@ def test_a_gate_that_decides_nothing_is_a_warning_with_what_was_meant(place: Pla
     assert done.returncode == 0
     lines = done.stderr.splitlines()
     assert len(lines) == 2
-    assert "GracefulNodeShutdown decides nothing here" in lines[0]
-    assert lines[1].endswith("PodLevelResourceManager decides nothing here, did you mean PodLevelResourceManagers?")
+    assert "GracefulNodeShutdown has no effect on pinfold" in lines[0]
+    assert lines[1].endswith("PodLevelResourceManager has no effect on pinfold, did you mean PodLevelResourceManagers?")
 
 
 def test_align_by_socket_without_a_topology_policy_is_a_warning(place: Place) -> None:

@@ -141,9 +141,7 @@ def test_a_memory_limit_below_current_use_waits_with_an_error_until_the_use_fall
     )
     process, pid = agent.run_in("b", f"exec {sys.executable} {script} {release}")
     assert limit_of(pid) == 128 << 20
-    wait_until(
-        lambda: not (int(Path(f"/proc/{pid}/statm").read_text().split()[1]) * os.sysconf("SC_PAGE_SIZE") < 48 << 20)
-    )
+    wait_until(lambda: int(Path(f"/proc/{pid}/statm").read_text().split()[1]) * os.sysconf("SC_PAGE_SIZE") >= 48 << 20)
     agent.manifest("b", burstable_text("32Mi", cpu="100m"))
     status = agent.until(lambda status: status["pods"][0]["resize"] == "error")
     (condition,) = status["pods"][0]["conditions"]

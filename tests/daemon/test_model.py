@@ -103,10 +103,11 @@ class NodeModel(RuleBasedStateMachine):
 
     @initialize(cpus=st.tuples(millis, millis), gib=st.sampled_from([9, 4]))
     def start_busy(self, cpus, gib):
-        """Start with two pods; with 9 GiB the first has a deferred resize."""
+        """Start with two pods, a resize of the first (deferred with 9 GiB), and a third pod."""
         for cpu in cpus:
             self.admit("", cpu, 3, 0)
         self.resize("", 0, 0, gib)
+        self.admit("", 1000, 1, 0)
 
     @rule(disk=disks, cpu=millis, gib=sizes, hugepages=st.sampled_from([0, 0, 3]))
     def admit(self, disk, cpu, gib, hugepages):

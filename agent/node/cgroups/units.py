@@ -12,7 +12,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path, PurePosixPath
 
 from agent.model.cpuset import CPUSet
-from agent.node.cgroups.errors import CgroupGoneError
+from agent.node.cgroups.errors import CgroupGoneError, NoControllerError
 from agent.node.cgroups.hierarchy import Hierarchy
 from agent.node.cgroups.systemd import SystemdBus, SystemdError
 from agent.policy.cgroups.settings import Observed, Settings, lacking
@@ -30,7 +30,13 @@ class UnitWriter:
         self._not_kept: dict[PurePosixPath, SystemdError] = {}
 
     def observe(self, group: PurePosixPath) -> Observed:
-        return self._hierarchy.observe(group)
+        try:
+            return self._hierarchy.observe(group)
+        except NoControllerError:
+            if group.suffix != ".slice":
+                raise
+        # systemd enables cpuset for a slice only when a unit needs it: with the first container, or with our first write.
+        return Observed(effective=self.observe(group.parent).effective)
 
     def memory_usage(self, group: PurePosixPath) -> int | None:
         return self._hierarchy.memory_usage(group)

@@ -12,7 +12,7 @@ import pytest
 
 from agent.errors import BadInputError
 from agent.model.cpuset import CPUSet
-from agent.node.cgroups.errors import NotEffectiveError
+from agent.node.cgroups.errors import NoControllerError, NotEffectiveError
 from agent.node.cgroups.exec import ExecCgroups, ExecUnits
 from agent.node.cgroups.hierarchy import Hierarchy, detect
 from agent.node.cgroups.systemd import SystemdBus, SystemdError
@@ -263,3 +263,18 @@ def test_a_manager_that_refuses_a_scope_is_an_error_and_nothing_is_made(corner: 
     with pytest.raises(SystemdError, match="not today"):
         corner.exec.prepare(MAIN, Settings(), NARROW, process)
     assert corner.exec.find() == {}
+
+
+def test_slice_without_the_cpuset_controller_inherits_its_cpus(corner: Corner) -> None:
+    """As the kubelet's slices are until their first container starts."""
+    corner.hierarchy.write(QOS, NARROW)
+    empty, plain = QOS / "kubepods-burstable-podu_1.slice", PLAIN / "podu-1"
+    for group in (empty, plain):
+        corner.kernel.mkdir(corner.kernel.root / group)
+    seen = corner.writer.observe(empty)
+    assert (seen.cpus, seen.effective) == (CPUSet(), NARROW.cpus)
+    with pytest.raises(NoControllerError):
+        corner.writer.observe(plain)
+    corner.refuses = "no"
+    with pytest.raises(NoControllerError):
+        corner.writer.write(empty, NARROW)

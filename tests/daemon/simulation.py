@@ -91,7 +91,7 @@ class Calls(BoundedCalls):
 
 
 class Simulation:
-    """One node across restarts of its agent. sources, outputs: passed to the daemon at the next start."""
+    """One node across restarts of its agent. `sources`, `outputs` and `observes` take effect at the next start."""
 
     name = "spool"  # as a report target
 
@@ -99,7 +99,7 @@ class Simulation:
         self.folder, self.directory = folder, folder / "state"
         self.disk, self.groups, self.online = Disk(), MemoryGroups(ALL_CPUS), ALL_CPUS
         self.now = 4e9  # Unix seconds, after any state's epoch
-        self.sources, self.outputs = [], {}
+        self.sources, self.outputs, self.observes = [], {}, False
         self.reports, self.events = [], []
         self.writes = []  # (applied state, new state) of every attempt to save
         self.config = {
@@ -138,12 +138,19 @@ class Simulation:
         reporter = Reporter(NodeIdentity("node"), (self,), self.counters, now=lambda: 0.0)
         self.answers = []
         publisher = Publisher(
-            self.manager, self.health, self.views, self.answers.append, reporter=reporter, unix_clock=lambda: self.now
+            self.manager,
+            self.health,
+            self.views,
+            self.answers.append,
+            reporter=reporter,
+            observes=self.observes,
+            unix_clock=lambda: self.now,
         )
+        self.enforcement = self.build_enforcement()
         self.daemon = Daemon(
             self.inbox,
             self.manager,
-            Enforcement(enforcer=CgroupEnforcer(self.groups, self.groups.find, time.monotonic)),
+            self.enforcement,
             Inputs(sources=PodSources(self.sources, self.health), rules=rules, unix_clock=lambda: self.now),
             Outputs(
                 publisher=publisher,
@@ -155,6 +162,9 @@ class Simulation:
         )
         self.daemon.prepare()
         self.run()
+
+    def build_enforcement(self) -> Enforcement:
+        return Enforcement(enforcer=CgroupEnforcer(self.groups, self.groups.find, time.monotonic))
 
     def kill(self, *, lose_writes: bool = False) -> None:
         self.complete_writes(fail=lose_writes)

@@ -4,15 +4,17 @@ from __future__ import annotations
 
 import shutil
 from collections.abc import Callable
-from contextlib import nullcontext
+from contextlib import ExitStack, nullcontext
 from dataclasses import replace
 from typing import NamedTuple
 
 import pytest
 
 from agent.commands.status import render
+from agent.daemon import run
 from agent.daemon.desired import ChangePendingError
 from agent.daemon.inbox import Changed
+from agent.daemon.observe import PodSources
 from agent.errors import AgentError
 from agent.kube.sources.source import SourceView
 from agent.model.cpuset import CPUSet
@@ -27,19 +29,9 @@ from agent.policy.reconcile.observation import DesiredPod
 from agent.serve.node_service import OccupancyFeed
 from tests.daemon.simulation import FAULTS, GIB, Simulation
 from tests.faults import crash_once
+from tests.node.machine.test_hotplug import Injected
 from tests.policy.nodes import pod
-
-
-@pytest.fixture
-def node(tmp_path):
-    """A node whose pod `db` runs on CPU 1."""
-    node = Simulation(tmp_path)
-    node.start()
-    node.apply("db")
-    node.run_containers()
-    assert node.cgroup_cpus("db") == "1"
-    yield node
-    node.kill()
+from tests.waiting import wait_until
 
 
 def failing(node: Simulation) -> list[str]:
@@ -279,6 +271,19 @@ def test_nothing_is_allocated_while_the_machine_does_not_fit_the_configuration(n
     assert (node.granted()["web"], failing(node)) == ("3", [])
 
 
+def test_kernel_event_makes_the_loop_read_the_machine(node, monkeypatch):
+    events = Injected()
+    monkeypatch.setattr(run, "KernelEvents", lambda: events)
+    monkeypatch.setattr(run, "act_on", lambda actions: None)  # leave pytest's signal handlers alone
+    with ExitStack() as stack:
+        run._watch(node.inbox, PodSources((), node.health), stack)
+        node.hotplug(2, event=False)
+        events.queue.put("offline cpu2")
+        wait_until(lambda: node.inbox.has_changes)
+        node.run()
+    assert str(node.state.grants.cpu.default) == "0,3-7"
+
+
 def test_resync_notices_hotplug_without_an_event(node):
     for _ in range(2):
         node.hotplug(2, event=False)
@@ -418,9 +423,10 @@ def test_running_container_is_adopted_when_its_source_responds_late(node):
 
 
 @pytest.mark.parametrize("fault", FAULTS)
-def test_lost_state_on_a_failing_disk_unpins_nothing(node, fault):
+@pytest.mark.parametrize("lost", [NAME, f"{NAME}*"], ids=["newest", "all"])
+def test_lost_state_on_a_failing_disk_unpins_nothing(node, fault, lost):
     set_cpus(node, "db", "6")
-    for path in node.directory.glob(f"{NAME}*"):
+    for path in node.directory.glob(lost):
         path.unlink()
     node.disk.fault = fault
     node.restart()

@@ -12,6 +12,7 @@ import pytest
 
 from agent.formats.state import decode
 from agent.model.state import State
+from agent.serve.control_client import RemoteError
 from tests.agents import TWO_SOCKETS, Agent, launched, pod_text, running
 
 
@@ -61,6 +62,21 @@ def test_a_decision_that_cannot_be_made_durable_did_not_happen(tmp_path: Path, f
         agent.until(lambda status: status["ready"] and [pod["name"] for pod in status["pods"]] == ["b"])
         agent.until_logged('"state failed"')
         assert agent.log().count('"state failed"') == 1
+
+
+def test_sighup_and_release_on_a_hung_disk_are_applied_when_it_recovers(tmp_path: Path) -> None:
+    with faulty(tmp_path) as (agent, faults):
+        tell(faults, "fsync hang")
+        agent.config["reservedSystemCPUs"] = "0,2"
+        agent.write_config()
+        agent.hang_up()
+        assert agent.until(lambda status: not status["ready"])["cpus"]["reserved"] == "0"
+        with pytest.raises(RemoteError, match="accepted, but not applied yet"):
+            agent.control.call("release", {"apply": True})
+        tell(faults, "")
+        status = agent.until(lambda status: status["ready"])
+        assert (status["cpus"]["reserved"], status["released"]) == ("0,2", True)
+        assert (str(stored(agent).policy.reserved_cpus), (agent.state / "mode").read_text()) == ("0,2", "released\n")
 
 
 def test_a_deleted_directory_is_named_and_used_again_once_it_is_there(tmp_path: Path) -> None:

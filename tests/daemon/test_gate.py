@@ -301,3 +301,16 @@ def test_container_created_during_a_release_plan_gets_its_cpuset(tmp_path: Path,
         node.inbox.call("release", {"apply": False})
         created = map(nri.CreateContainerResponse.FromString, payloads)
         assert {each.adjust.linux.resources.cpu.cpus for each in created} == {"1"}
+
+
+def test_deadline_is_at_most_half_of_the_runtimes_timeout(tmp_path: Path) -> None:
+    with gated(tmp_path, wait=3600) as node:
+        node.runtime.call("StartContainer", request("db"))
+        assert node.requests[0].due <= time.monotonic() + 30
+
+
+def test_write_that_has_no_effect_is_not_counted_as_pinned(node: Node, monkeypatch) -> None:
+    node.create_cgroup("db")
+    monkeypatch.setattr(node.kernel, "write", lambda path, text: None)
+    node.runtime.call("StartContainer", request("db"))
+    assert node.started() == {"failed": 1}

@@ -1,0 +1,111 @@
+"""What the real loop passes on: PodResources, reports, the decision log, evictions, and systemd's notifications."""
+
+from __future__ import annotations
+
+import threading
+from types import SimpleNamespace
+
+import pytest
+
+from agent.daemon.inbox import Changed, ControlRequest
+from agent.errors import AgentError
+from agent.node.service_manager import ServiceManager
+from agent.node.state.decision_log import DecisionLog
+from agent.node.state.store import NAME, NewerStateFileError
+from agent.proto import podresources_v1_pb2 as v1
+from tests.daemon.test_state_files import newer_copy
+
+
+def test_podresources_follow_pods_and_rules(node):
+    node.apply("web")
+    assert node.answers[-1].get.keys() == {("default", "db"), ("default", "web")}
+    node.sighup(reservedSystemCPUs="0-1")
+    assert v1.AllocatableResourcesResponse.FromString(node.answers[-1].allocatable).cpu_ids == [2, 3, 4, 5, 6, 7]
+
+
+def test_agent_with_a_newer_state_file_writes_and_offers_nothing(node):
+    (node.directory / NAME).write_bytes(newer_copy(node.directory / NAME, understood=True))
+    files = {path: path.read_bytes() for path in node.directory.iterdir()}
+    node.restart()
+    node.apply("web")
+    node.sighup(reservedSystemCPUs="0,2-6")
+    with pytest.raises(NewerStateFileError):
+        node.repair()
+    assert (node.granted(), node.offered_cpus(), node.health.is_ready()) == ({"db": "1"}, 0, False)
+    assert v1.AllocatableResourcesResponse.FromString(node.answers[-1].allocatable).cpu_ids == [1, 7]
+    assert {path: path.read_bytes() for path in node.directory.iterdir()} == files
+
+
+def test_observing_agent_reports_no_policy(node):
+    assert node.reports[-1].policies.cpu == "static"
+    node.observes = True
+    node.restart()
+    assert node.reports[-1].policies.cpu == "none"
+
+
+def test_failed_report_is_delivered_without_another_change(node, monkeypatch):
+    def fail(report, since):
+        raise AgentError("the spool is full")
+
+    with monkeypatch.context() as patch:
+        patch.setattr(node, "deliver", fail)
+        node.apply("web")
+    node.call("look")
+    assert node.reports[-1].pods.keys() == {"db", "web"}
+    node.assert_reports_ordered()
+
+
+def test_decision_that_is_written_late_reaches_the_decision_log(node):
+    (log := node.folder / "log").mkdir()
+    node.outputs = {"decision_log": DecisionLog(log, 1 << 20)}
+    node.restart()
+    node.disk.fault = "slow"
+    node.apply("web")
+    assert list(log.iterdir()) == []
+    node.heal()
+    assert any('"web"' in path.read_text() for path in log.iterdir())
+
+
+def test_evictions_learn_that_the_agent_is_not_ready(node):
+    seen = []
+    node.outputs = {"evictions": SimpleNamespace(update=lambda *_, ready: seen.append(ready))}
+    node.restart()
+    node.hotplug(1)
+    assert (seen[0], seen[-1]) == (True, False)
+
+
+def test_repair_needs_apply_and_the_agents_own_directory(node):
+    node.hotplug(1)
+    assert node.call("repair", directory=str(node.folder), apply=True)["steps"] is None
+    assert node.call("repair", directory=str(node.directory.resolve()))["steps"]
+    assert node.granted() == {"db": "1"}
+
+
+def test_stopping_loop_rejects_queued_requests(node):
+    node.inbox.stop()
+    node.inbox.submit(request := ControlRequest("pause", {"on": True}))
+    node.daemon.run()
+    with pytest.raises(AgentError, match="stopping"):
+        request.response.result(0)
+
+
+def test_systemd_is_notified_of_start_reload_watchdog_and_stop(node, monkeypatch):
+    messages = []
+
+    def receive(service, message):
+        if not message.startswith("STATUS"):
+            messages.append(message.partition("=")[0])
+        if message.startswith("WATCHDOG"):
+            node.inbox.stop()
+
+    monkeypatch.setattr(ServiceManager, "_send", receive)
+    node.outputs = {"service": ServiceManager(watchdog_seconds=30.0)}
+    node.restart()
+    node.sighup()
+    assert messages == [], "a reload during start-up must not signal readiness"
+    node.inbox.notify(Changed.CONFIGURATION)
+    timeout = threading.Timer(10, node.inbox.stop)
+    timeout.start()
+    node.daemon.run()
+    timeout.cancel()
+    assert messages == ["READY", "RELOADING", "READY", "WATCHDOG", "STOPPING"]

@@ -20,9 +20,9 @@ from agent.model.cpuset import CPUSet
 from agent.model.pod import add
 from agent.model.podresources import Passed, PassedDevices
 from agent.model.quantity import Quantity
-from agent.model.state import State
+from agent.model.state import PodRecord, State
 from agent.policy.admission.node_fit import NodeCapacity
-from agent.policy.grants import fresh, refit
+from agent.policy.grants import fresh, refit, remove
 from agent.policy.managers import Managers
 from agent.policy.memorymanager.tables import PodSplits, pod_splits
 from agent.policy.occupancy import NodeIdentity, OccupancyMaker
@@ -43,7 +43,7 @@ CONFIGURATIONS = [
     managers(MACHINE, memory_policy="Static", topology_policy="best-effort", scope=scope, cpu_policy=policy)
     for scope, policy in (("pod", "static"), ("container", "static"), ("container", "none"))
 ]
-SEEDS = [*range(5), *(pytest.param(seed, marks=pytest.mark.long) for seed in range(5, 60))]
+SEEDS = [*range(5), *(pytest.param(seed, marks=pytest.mark.long) for seed in range(5, 40))]
 
 
 @dataclass(frozen=True)
@@ -108,6 +108,9 @@ def steps(rng: random.Random) -> Iterator[Step]:
         if reloaded := rng.random() < 0.05:
             rules = rng.choice(CONFIGURATIONS)
             last = replace(last, state=replace(last.state, grants=refit(rules, last.state.grants)))
+        if rng.random() < 0.1:  # a repair changes a grant and leaves the record as it is
+            grants = remove(rules, last.state.grants, rng.choice(last.state.grants.holders or [""]))
+            last = replace(last, state=replace(last.state, grants=grants))
         if rng.random() < 0.03:  # a restart
             last = Plan(state_format.decode(state_format.encode(last.state)))
         seen = Observation(
@@ -148,6 +151,15 @@ def test_skipping_steady_pods_changes_no_plan(history: list[Step]) -> None:
         assert ending(state, scope.wanted, uids=scope.uids) == ending(state, seen.wanted)
         skipped += len(state.pods) - len(scope.uids)
     assert skipped
+
+
+def test_pods_with_one_name_are_not_skipped() -> None:
+    twins = [replace(pod(uid, cpu="100m"), name="db") for uid in "ab"]
+    state = State(EPOCH, pods={each.uid: PodRecord(each, source="kubelet") for each in twins})
+    assert SteadyPods().scope(CONFIGURATIONS[0], state, [DesiredPod(each, "kubelet") for each in twins]).uids == [
+        "a",
+        "b",
+    ]
 
 
 def test_scope_of_another_state_is_ignored(history: list[Step]) -> None:

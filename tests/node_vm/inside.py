@@ -1,8 +1,4 @@
-"""What happens inside the virtual node: everything is done here and written down, the tests outside judge it.
-
-Runs with the guest's own Python as root; /job has the program (site/), the unit and its companions (systemd/), and out/. Two
-boots: the second one, with the disk of the first, is the reboot.
-"""
+"""Guest steps for `test_node.py`: the unit with pods from manifests, `pinfold exec`, hotplug and restarts."""
 
 from __future__ import annotations
 
@@ -11,20 +7,14 @@ import os
 import shutil
 import signal
 import subprocess
-import sys
 import threading
 import time
-import traceback
-from collections.abc import Callable
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path, PurePosixPath
 from typing import Any
 
-JOB = Path("/job")
-sys.path.insert(0, "/opt/pinfold/site")
-CGROUP = Path("/sys/fs/cgroup")
-PATIENCE_SECONDS = 120.0
-SEEN: dict[str, Any] = {}
+from tests.node_vm.guest import CGROUP, grip, install_unit, properties, run_steps, sh, status, until
+
 PODS: dict[str, dict[str, Any]] = {}  # what the kubelet lists
 INSTANCE = "ab" * 32
 CONFIG = """\
@@ -38,38 +28,12 @@ enforcement: {periodSeconds: 1}
 BESIDE = "sources: {kubelet: {url: 'http://127.0.0.1:10255', periodSeconds: 0.5}}\n"
 
 
-def sh(*command: str, seconds: float = PATIENCE_SECONDS) -> dict[str, Any]:
-    done = subprocess.run(
-        command, stdin=subprocess.DEVNULL, capture_output=True, text=True, timeout=seconds, check=False
-    )
-    return {"code": done.returncode, "said": done.stdout + done.stderr}
-
-
-def until(done: Callable[[], Any], what: str) -> Any:
-    end = time.monotonic() + PATIENCE_SECONDS
-    while time.monotonic() < end:
-        try:
-            if found := done():
-                return found
-        except Exception:  # noqa: BLE001 - not yet
-            pass
-        time.sleep(0.2)
-    raise AssertionError(f"not within {PATIENCE_SECONDS} s: {what}; {json.dumps(status())[:3000]}")
-
-
-def status() -> Any:
-    from agent.serve.control_client import ControlClient
-
-    return ControlClient(Path("/run/pinfold/control.sock"), timeout_seconds=60.0).call("status", {})
-
-
 def pod(name: str) -> Any:
     return next(each for each in status()["pods"] if each["name"] == name)
 
 
 def show(*names: str) -> dict[str, str]:
-    lines = sh("systemctl", "show", "pinfold", *(f"--property={name}" for name in names))["said"].splitlines()
-    return dict(line.split("=", 1) for line in lines if "=" in line)
+    return properties("pinfold", *names)
 
 
 def manifest(name: str, resources: dict[str, Any], containers: dict[str, dict[str, Any]]) -> None:
@@ -97,25 +61,6 @@ def start_in(name: str, container: str) -> Path:
     group = scope_of(name, container)
     until(lambda: (group / "cgroup.procs").read_text().split(), f"a process in {group}")
     return group
-
-
-def grip(group: Path) -> dict[str, str]:
-    """What a cgroup and its first process may use, as the kernel says."""
-    found = {
-        name: (group / name).read_text().strip()
-        for name in ("cpuset.cpus", "cpuset.cpus.effective", "cpuset.mems", "cpu.max")
-        if (group / name).exists()
-    }
-    pids = (group / "cgroup.procs").read_text().split()
-    if pids:
-        found["affinity"] = ",".join(map(str, sorted(os.sched_getaffinity(int(pids[0])))))
-    return found
-
-
-def properties(unit: str, *names: str) -> dict[str, str]:
-    """What systemd says of a unit."""
-    lines = sh("systemctl", "show", unit, *(f"--property={name}" for name in names))["said"].splitlines()
-    return dict(line.split("=", 1) for line in lines if "=" in line)
 
 
 def repairs() -> list[str]:
@@ -148,16 +93,6 @@ def told_again(groups: dict[str, Path]) -> Any:
     }
 
 
-def step(function: Callable[[], Any]) -> None:
-    started = time.monotonic()
-    try:
-        seen = function()
-    except Exception:  # noqa: BLE001 - the next step may tell more
-        seen = {"error": traceback.format_exc()}
-    SEEN[function.__name__] = {**(seen or {}), "took": round(time.monotonic() - started, 1)}
-    print(function.__name__, json.dumps(SEEN[function.__name__])[:500], flush=True)
-
-
 GROUPS: dict[str, Path] = {}
 
 
@@ -166,19 +101,7 @@ def machine() -> Any:
 
 
 def install() -> Any:
-    units = JOB / "systemd"
-    for source, target in (
-        ("pinfold.service", "/etc/systemd/system"),
-        ("sysusers.d/pinfold.conf", "/etc/sysusers.d"),
-        ("tmpfiles.d/pinfold.conf", "/etc/tmpfiles.d"),
-    ):
-        Path(target).mkdir(parents=True, exist_ok=True)
-        shutil.copy(units / source, target)
-    ran = [sh("systemd-sysusers"), sh("systemd-tmpfiles", "--create", "/etc/tmpfiles.d/pinfold.conf")]
-    Path("/etc/pinfold/config.yaml").write_text(CONFIG)
-    override = Path("/etc/systemd/system/pinfold.service.d/emulated.conf")
-    override.parent.mkdir()
-    override.write_text("[Service]\nTimeoutStartSec=600\n")  # emulated CPUs on a busy machine
+    ran = install_unit(CONFIG)
     ran += [sh("systemctl", "daemon-reload"), sh("pinfold", "config", "check"), sh("pinfold", "doctor")]
     return {"ran": ran}
 
@@ -340,6 +263,7 @@ def _restarted(kill: int) -> Any:
     )
     until(lambda: show("MainPID")["MainPID"] not in (main, "0"), "another process")
     until(lambda: status()["ready"], "ready")
+    until(lambda: show("ActiveState")["ActiveState"] != "activating", "systemd to receive READY=1")
     after = {name: grip(group) for name, group in GROUPS.items()}
     return {"before": before, "after": after, "pods": status()["pods"] == held, **show("ActiveState", "NRestarts")}
 
@@ -415,10 +339,6 @@ def beside() -> Any:
     }
 
 
-def journal() -> Any:
-    return {"lines": sh("journalctl", "--no-pager", "-u", "pinfold", "-o", "cat")["said"].splitlines()[-400:]}
-
-
 def before_reboot() -> Any:
     sh("sync")
     return {"pods": [each for each in status()["pods"] if each["name"] != "gu"], "epoch": status()["epoch"]}
@@ -434,41 +354,14 @@ def after_reboot() -> Any:
     }
 
 
+def journal() -> Any:
+    return {"lines": sh("journalctl", "--no-pager", "-u", "pinfold", "-o", "cat")["said"].splitlines()[-400:]}
+
+
 FIRST = (
-    *(
-        machine,
-        install,
-        start,
-        exclusive,
-        pod_level,
-        drift,
-        scope,
-        daemon_reload,
-        restart,
-        reload,
-        host_services,
-        offline,
-        offline_shared,
-        killed,
-        watchdog,
-    ),
-    *(beside, before_reboot, journal),
+    *(machine, install, start, exclusive, pod_level, drift, scope, daemon_reload, restart, reload, host_services),
+    *(offline, offline_shared, killed, watchdog, beside, before_reboot, journal),
 )
 
-
-def main() -> None:
-    first = not (JOB / "out/first.json").exists()
-    if first:
-        shutil.copytree(JOB / "site", "/opt/pinfold/site")
-        program = Path("/opt/pinfold/bin/pinfold")
-        program.parent.mkdir()
-        program.write_text('#!/bin/sh\nPYTHONPATH=/opt/pinfold/site exec /usr/bin/python3 -m agent "$@"\n')
-        program.chmod(0o755)
-        Path("/usr/local/bin/pinfold").symlink_to(program)
-    for function in FIRST if first else (after_reboot, journal):
-        step(function)
-    (JOB / "out" / ("first.json" if first else "second.json")).write_text(json.dumps(SEEN, indent=1))
-
-
 if __name__ == "__main__":
-    main()
+    run_steps(FIRST, [after_reboot])

@@ -6,15 +6,27 @@ import shutil
 import subprocess
 from pathlib import Path
 
+from tests.systemd.cache import run
+
 BOOT_SECONDS = 1500.0  # one boot with everything that is done in it, on a busy machine
 JOB_DISK = "700M"
 # Without this CPU model threads do not show as siblings.
 CPU = "max,vendor=GenuineIntel,family=6,model=85,stepping=7"
+# One host thread for all CPUs: with a thread each, on a small or busy host, CPUs spin on locks whose holders are not scheduled.
+EMULATION = ("-accel", "tcg,thread=single")
+KERNEL_ARGUMENTS = (
+    "root=/dev/vda rw console=ttyS0 quiet no_timer_check oops=panic panic=-1",
+    "mitigations=off nokaslr cryptomgr.notests init_on_alloc=0 systemd.mask=systemd-udev-trigger.service",  # for speed
+)
 NUMA = [
     *("-object", "memory-backend-ram,id=m0,size=1G", "-object", "memory-backend-ram,id=m1,size=1G"),
     *("-numa", "node,nodeid=0,cpus=0-3,memdev=m0", "-numa", "node,nodeid=1,cpus=4-7,memdev=m1"),
     *("-numa", "dist,src=0,dst=1,val=21"),
 ]
+
+
+class EmulatorCrashError(Exception):
+    """qemu aborted or the guest's kernel panicked."""
 
 
 class Machine:
@@ -25,11 +37,14 @@ class Machine:
         self._directory = directory
         self._root, self._job = directory / "root.qcow2", directory / "job.img"
         backing = ["-b", str(image / "disk.qcow2"), "-F", "qcow2"]
-        _run(["qemu-img", "create", "-q", "-f", "qcow2", *backing, str(self._root)])
-        _run(["mke2fs", "-q", "-t", "ext4", "-L", "job", "-d", str(job), str(self._job), JOB_DISK])
+        run(["qemu-img", "create", "-q", "-f", "qcow2", *backing, str(self._root)])
+        run(["mke2fs", "-q", "-t", "ext4", "-L", "job", "-d", str(job), str(self._job), JOB_DISK])
 
     def boot(self) -> None:
-        """Let it run until it powers off. One of ten boots dies in qemu's MSI-X code, hence no vectors."""
+        """Let it run until it powers off. One of ten boots dies in qemu's MSI-X code, hence no vectors.
+
+        Raises EmulatorCrashError.
+        """
         console = self._directory / "console.log"
         drives = [
             option
@@ -40,31 +55,30 @@ class Machine:
             )
         ]
         command = [
-            *("qemu-system-x86_64", "-accel", "tcg,thread=multi", "-machine", "q35", "-cpu", CPU, "-m", "2048"),
+            *("qemu-system-x86_64", *EMULATION, "-machine", "q35", "-cpu", CPU, "-m", "2048"),
             *("-smp", "8,sockets=2,cores=2,threads=2", *NUMA, *drives, "-nodefaults", "-no-user-config"),
             *("-display", "none", "-no-reboot", "-serial", f"file:{console}"),
             *("-kernel", str(self._image / "vmlinuz"), "-initrd", str(self._image / "initrd")),
-            *("-append", "root=/dev/vda rw console=ttyS0 mitigations=off nokaslr quiet"),
+            *("-append", " ".join(KERNEL_ARGUMENTS)),
         ]
+        console.write_text("")
         try:
-            _run(command, BOOT_SECONDS)
-        except AssertionError as error:
-            tail = console.read_text(errors="replace")[-3000:] if console.exists() else ""
-            raise AssertionError(f"{error}\n{tail}") from error
+            done = subprocess.run(
+                command, stdin=subprocess.DEVNULL, capture_output=True, text=True, timeout=BOOT_SECONDS, check=False
+            )
+        except subprocess.TimeoutExpired as error:
+            raise AssertionError(f"no power-off within {BOOT_SECONDS} s\n{_tail(console)}") from error
+        if done.returncode < 0 or b"Kernel panic" in console.read_bytes():
+            raise EmulatorCrashError(f"{done.stderr}\n{_tail(console)}")
+        assert done.returncode == 0, f"{done.stderr}\n{_tail(console)}"
 
     def out(self) -> Path:
         """What it left in /job/out."""
         found = self._directory / "out"
         shutil.rmtree(found, ignore_errors=True)
-        _run(["debugfs", "-R", f"rdump /out {self._directory}", str(self._job)])
+        run(["debugfs", "-R", f"rdump /out {self._directory}", str(self._job)])
         return found
 
 
-def _run(command: list[str], seconds: float = 120.0) -> None:
-    try:
-        done = subprocess.run(
-            command, stdin=subprocess.DEVNULL, capture_output=True, text=True, timeout=seconds, check=False
-        )
-    except subprocess.TimeoutExpired as error:
-        raise AssertionError(f"{command[0]} did not end within {seconds} s") from error
-    assert done.returncode == 0, f"{' '.join(command)}: {done.returncode}\n{done.stdout}{done.stderr}"
+def _tail(console: Path) -> str:
+    return console.read_text(errors="replace")[-6000:]

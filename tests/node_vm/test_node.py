@@ -6,73 +6,19 @@ Two boots for all: `inside.py` does everything in there and writes down what it 
 
 from __future__ import annotations
 
-import json
-import os
-import shutil
-import subprocess
-import sys
-from collections.abc import Mapping
 from pathlib import Path
-from typing import Any
 
 import pytest
 
 from agent.model.cpuset import CPUSet
-from release.bundle import build_wheel
-from tests.node_vm.image import base_image
-from tests.node_vm.machine import Machine
-from tests.systemd.cache import REPOSITORY, dependency_wheels
+from tests.node_vm.scenario import Seen, run_scenario, step
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(3600)]  # not `real`: .ci/run has a step of its own for it
 
-Seen = Mapping[str, Any]
-TOOLS = {
-    "qemu-system-x86_64": "qemu-system-x86",
-    "qemu-img": "qemu-utils",
-    "mmdebstrap": "mmdebstrap",
-    "mke2fs": "e2fsprogs",
-    "debugfs": "e2fsprogs",
-}
-
 
 @pytest.fixture(scope="module")
-def everything(tmp_path_factory: pytest.TempPathFactory) -> Seen:
-    """What was seen, by step; the second boot's steps under `reboot`."""
-    absent = "; ".join(f"{tool} (apt-get install {name})" for tool, name in TOOLS.items() if shutil.which(tool) is None)
-    needs = absent or ("" if os.geteuid() == 0 else "root, to make a root file system")
-    if needs:
-        (pytest.fail if os.environ.get("CI") else pytest.skip)(f"needs {needs}")
-    image, wheels = base_image(), dependency_wheels()
-    directory = tmp_path_factory.mktemp("vm")
-    job = directory / "job"
-    (job / "out").mkdir(parents=True)
-    wheel = build_wheel(directory)
-    install = [sys.executable, "-m", "pip", "install", "--quiet", "--no-index", f"--find-links={wheels}"]
-    only = ["--python-version=3.11", "--only-binary=:all:", f"--target={job / 'site'}", str(wheel)]
-    subprocess.run([*install, *only], check=True)
-    subprocess.run([sys.executable, "-m", "compileall", "-q", str(job / "site")], check=False)
-    shutil.copytree(REPOSITORY / "systemd", job / "systemd")
-    shutil.copy(Path(__file__).with_name("inside.py"), job)
-    (job / "run.sh").write_text("export PYTHONDONTWRITEBYTECODE=1\nexec python3 -u /job/inside.py\n")
-    machine = Machine(image, job, directory)
-    seen: dict[str, Any] = {}
-    for boot, name in enumerate(("first.json", "second.json")):
-        machine.boot()
-        found = machine.out() / name
-        assert found.exists(), f"boot {boot + 1}: {(machine.out() / 'log').read_text()[-4000:]}"
-        steps = json.loads(found.read_text())
-        seen.update(steps if boot == 0 else {"reboot": steps})
-    took = {name: facts.get("took") for name, facts in seen.items()}
-    print(json.dumps(took))
-    return seen
-
-
-def step(everything: Seen, name: str) -> Seen:
-    """What one step saw; fails with its own traceback where it could not be done."""
-    seen: Seen = everything[name]
-    lines = everything.get("journal", {}).get("lines", ())[-40:]
-    assert "error" not in seen, "\n".join((seen["error"], *lines))
-    return seen
+def everything(pinfold_job: Path, tmp_path_factory: pytest.TempPathFactory) -> Seen:
+    return run_scenario("inside", pinfold_job, tmp_path_factory.mktemp("node"))
 
 
 def cpus(text: str) -> CPUSet:
@@ -213,7 +159,7 @@ def test_beside_a_kubelet_with_the_systemd_driver(everything: Seen) -> None:
 
 
 def test_a_reboot_keeps_the_state(everything: Seen) -> None:
-    before, after = step(everything, "before_reboot"), step(everything["reboot"], "after_reboot")
+    before, after = step(everything, "before_reboot"), step(everything, "after_reboot")
     held = [[(pod["uid"], pod["name"], pod["containers"]) for pod in each["pods"]] for each in (before, after)]
     assert held[0] == held[1]
     assert before["epoch"] == after["epoch"]

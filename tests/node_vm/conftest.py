@@ -1,0 +1,43 @@
+"""What both virtual nodes share."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import sys
+from pathlib import Path
+
+import pytest
+
+from release.bundle import build_wheel
+from tests.node_vm.scenario import Seen
+from tests.systemd.cache import PYTHON, REPOSITORY, dependency_wheels, run
+
+TOOLS = {
+    "qemu-system-x86_64": "qemu-system-x86",
+    "qemu-img": "qemu-utils",
+    "mmdebstrap": "mmdebstrap",
+    "mke2fs": "e2fsprogs",
+    "debugfs": "e2fsprogs",
+}
+
+
+@pytest.fixture(scope="session")
+def pinfold_job(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """A directory with the installed wheel, the shipped unit files and the guest's scripts."""
+    absent = "; ".join(f"{tool} (apt-get install {name})" for tool, name in TOOLS.items() if shutil.which(tool) is None)
+    if needs := absent or ("" if os.geteuid() == 0 else "root, to make a root file system"):
+        (pytest.fail if os.environ.get("CI") else pytest.skip)(f"needs {needs}")
+    job, wheel = tmp_path_factory.mktemp("job"), build_wheel(tmp_path_factory.mktemp("wheel"))
+    install = [sys.executable, "-m", "pip", "install", "--quiet", "--no-index", f"--find-links={dependency_wheels()}"]
+    run([*install, f"--python-version={PYTHON}", "--only-binary=:all:", f"--target={job / 'site'}", str(wheel)])
+    for name in ("systemd", "tests/node_vm"):
+        shutil.copytree(REPOSITORY / name, job / name)
+    shutil.copy(REPOSITORY / "tests/waiting.py", job / "tests")
+    return job
+
+
+@pytest.fixture(autouse=True)
+def _print_logs(everything: Seen) -> None:
+    """pytest shows this output if the test fails."""
+    print(everything["logs"])

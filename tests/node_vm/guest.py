@@ -1,0 +1,125 @@
+"""Runs steps inside the virtual node and records what they observe; the tests outside check the records.
+
+Runs as root with the guest's own Python. /job has pinfold (site/), the shipped unit files (systemd/), and out/ for results.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import shutil
+import subprocess
+import sys
+import time
+import traceback
+from collections.abc import Callable, Sequence
+from pathlib import Path
+from typing import Any
+
+from tests.waiting import wait_until
+
+JOB = Path("/job")
+CGROUP = Path("/sys/fs/cgroup")
+TIMEOUT_SECONDS = 240.0  # emulated CPUs on a busy machine
+
+Step = Callable[[], Any]
+
+
+def sh(*command: str, seconds: float = TIMEOUT_SECONDS) -> dict[str, Any]:
+    done = subprocess.run(
+        command, stdin=subprocess.DEVNULL, capture_output=True, text=True, timeout=seconds, check=False
+    )
+    return {"code": done.returncode, "said": done.stdout + done.stderr}
+
+
+def until(done: Callable[[], Any], what: str, interval: float = 0.2) -> Any:
+    """Wait for a true result. Exceptions count as false, since files and sockets appear late; a timeout shows the last one."""
+    last: object = None
+
+    def attempt() -> Any:
+        nonlocal last
+        try:
+            last = done()
+        except Exception as error:  # noqa: BLE001 - reported on timeout
+            last = error
+            return None
+        return last
+
+    return wait_until(attempt, lambda: f"{what}; last result: {last!r}", timeout=TIMEOUT_SECONDS, interval=interval)
+
+
+def status() -> Any:
+    from agent.serve.control_client import ControlClient
+
+    return ControlClient(Path("/run/pinfold/control.sock"), timeout_seconds=60.0).call("status", {})
+
+
+def grip(group: Path) -> dict[str, str]:
+    """What a cgroup and its first process may use, as the kernel says."""
+    found = {
+        name: (group / name).read_text().strip()
+        for name in ("cpuset.cpus", "cpuset.cpus.effective", "cpuset.mems", "cpu.max")
+        if (group / name).exists()
+    }
+    pids = (group / "cgroup.procs").read_text().split()
+    if pids:
+        found["affinity"] = ",".join(map(str, sorted(os.sched_getaffinity(int(pids[0])))))
+    return found
+
+
+def properties(unit: str, *names: str) -> dict[str, str]:
+    """What systemd says of a unit."""
+    lines = sh("systemctl", "show", unit, *(f"--property={name}" for name in names))["said"].splitlines()
+    return dict(line.split("=", 1) for line in lines if "=" in line)
+
+
+def install_unit(config: str) -> list[dict[str, Any]]:
+    """Install the shipped unit with this configuration, and return the results of the commands."""
+    units = JOB / "systemd"
+    for source, target in (
+        ("pinfold.service", "/etc/systemd/system"),
+        ("sysusers.d/pinfold.conf", "/etc/sysusers.d"),
+        ("tmpfiles.d/pinfold.conf", "/etc/tmpfiles.d"),
+    ):
+        Path(target).mkdir(parents=True, exist_ok=True)
+        shutil.copy(units / source, target)
+    ran = [sh("systemd-sysusers"), sh("systemd-tmpfiles", "--create", "/etc/tmpfiles.d/pinfold.conf")]
+    Path("/etc/pinfold/config.yaml").write_text(config)
+    override = Path("/etc/systemd/system/pinfold.service.d/emulated.conf")
+    override.parent.mkdir()
+    override.write_text("[Service]\nTimeoutStartSec=600\n")  # emulated CPUs on a busy machine
+    return ran
+
+
+def run_steps(first_boot: Sequence[Step], second_boot: Sequence[Step]) -> None:
+    """Run this boot's steps until one fails, and write their results and the logs to out/."""
+    boot = 2 if (JOB / "out/1.json").exists() else 1
+    if boot == 1:
+        _install_program()
+    sys.path.insert(0, "/opt/pinfold/site")
+    seen = {}
+    for step in first_boot if boot == 1 else second_boot:
+        started = time.monotonic()
+        try:
+            seen[step.__name__] = step()
+        except Exception:  # noqa: BLE001 - reported by the tests of this step and of later ones
+            seen["error"] = traceback.format_exc()
+            print(seen["error"], sh("pinfold", "status")["said"])
+            break
+        progress = f"{step.__name__}: {time.monotonic() - started:.1f} s"
+        Path("/dev/console").write_text(f"{progress}\n")
+        print(progress, json.dumps(seen[step.__name__])[:2000])
+    sh("journalctl", "--sync")
+    for unit in ("pinfold", "kubelet", "containerd"):
+        print(f"--- {unit} ---")
+        print(sh("journalctl", "--boot", "--lines=300", f"--unit={unit}", "--output=short-monotonic")["said"])
+    (JOB / f"out/{boot}.json").write_text(json.dumps(seen, indent=1))
+
+
+def _install_program() -> None:
+    program = Path("/opt/pinfold/bin/pinfold")
+    program.parent.mkdir(parents=True)
+    subprocess.run(["cp", "-a", JOB / "site", "/opt/pinfold/site"], check=True)
+    program.write_text('#!/bin/sh\nPYTHONPATH=/opt/pinfold/site exec /usr/bin/python3 -m agent "$@"\n')
+    program.chmod(0o755)
+    Path("/usr/local/bin/pinfold").symlink_to(program)

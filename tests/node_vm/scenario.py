@@ -1,0 +1,60 @@
+"""Runs a guest script on a new virtual node, through one reboot."""
+
+from __future__ import annotations
+
+import json
+import shutil
+import warnings
+from collections.abc import Iterable, Mapping
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from tests.node_vm.image import base_image
+from tests.node_vm.machine import EmulatorCrashError, Machine
+
+Seen = Mapping[str, Any]
+
+
+def run_scenario(script: str, pinfold_job: Path, directory: Path, files: Iterable[Path] = ()) -> Seen:
+    """Return each step's result under its name, the guest's output under `logs`, and a failed step's traceback under `error`.
+
+    script: a module of this package that calls `guest.run_steps`.
+    files: copied to /job.
+    """
+    job = shutil.copytree(pinfold_job, directory / "job")
+    (job / "out").mkdir()
+    (job / "run.sh").write_text(f"cd /job && exec python3 -u -m tests.node_vm.{script}\n")
+    for file in files:
+        shutil.copy(file, job)
+    try:
+        return _boot_twice(job, directory / "machine")
+    except EmulatorCrashError as error:
+        warnings.warn(f"the emulator crashed; retrying once: {error}", stacklevel=1)
+        return _boot_twice(job, directory / "retry")
+
+
+def _boot_twice(job: Path, directory: Path) -> Seen:
+    directory.mkdir()
+    machine = Machine(base_image(), job, directory)
+    seen: dict[str, Any] = {"logs": ""}
+    for boot in (1, 2):
+        machine.boot()
+        out = machine.out()
+        seen["logs"] += f"=== boot {boot} ===\n{(out / 'log').read_text(errors='replace')}"
+        (directory / "logs").write_text(seen["logs"])
+        if not (out / f"{boot}.json").exists():
+            pytest.fail(f"boot {boot} left no results\n{seen['logs']}")
+        seen |= json.loads((out / f"{boot}.json").read_text())
+        if "error" in seen:
+            break
+    return seen
+
+
+def step(everything: Seen, name: str) -> Seen:
+    """Return the result of a step. Fails the test if this step or an earlier one failed."""
+    if name not in everything:
+        pytest.fail(f"step {name} did not complete:\n{everything['error']}")
+    seen: Seen = everything[name]
+    return seen

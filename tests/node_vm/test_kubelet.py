@@ -1,0 +1,118 @@
+"""The shipped unit beside the packaged kubelet and containerd: NRI, cgroup v2, the systemd driver, two NUMA nodes, one reboot.
+
+CPUs 0-3 are NUMA node 0, CPUs 4-7 node 1, and 0-1 are reserved. `inside_kubelet.py` starts these pods in order:
+
+    web    Burstable
+    db     2 exclusive CPUs; deleted before the reboot
+    cache  2 exclusive CPUs, and a container `proxy` with a fraction of a CPU
+    batch  BestEffort
+"""
+
+from __future__ import annotations
+
+import os
+from pathlib import Path
+
+import pytest
+
+from agent.model.cpuset import CPUSet
+from tests.e2e import packages
+from tests.e2e.images import PAUSE, busybox_archive
+from tests.node_vm.inside_kubelet import IMAGE
+from tests.node_vm.scenario import Seen, run_scenario, step
+
+pytestmark = [pytest.mark.long, pytest.mark.timeout(3600)]
+
+EXCLUSIVE = {"db": {"cpus": "2-3", "mems": "0", "quota": "max"}, "cache": {"cpus": "4-5", "mems": "1", "quota": "max"}}
+SHARED = ("web", "proxy", "batch")
+SHARED_POOL = "0-1,6-7"
+
+
+def known_defect(reason: str) -> pytest.MarkDecorator:
+    """Not strict: each of these is a race that the agent sometimes wins."""
+    return pytest.mark.xfail(reason=reason, raises=AssertionError, strict=False)
+
+
+@pytest.fixture(scope="module")
+def everything(pinfold_job: Path, tmp_path_factory: pytest.TempPathFactory) -> Seen:
+    directory = tmp_path_factory.mktemp("kubelet")
+    try:
+        files = [
+            packages.kubernetes() / "kubelet",
+            *(packages.containerd() / name for name in ("containerd", "containerd-shim-runc-v2", "ctr")),
+            busybox_archive(directory / "busybox.tar", IMAGE, PAUSE),
+        ]
+    except pytest.skip.Exception as missing:
+        if os.environ.get("CI"):
+            pytest.fail(str(missing))
+        raise
+    return run_scenario("inside_kubelet", pinfold_job, directory, files)
+
+
+def placement(container: Seen) -> Seen:
+    return {key: container[key] for key in ("cpus", "mems", "quota")}
+
+
+def test_unit_starts_together_with_the_kubelet_and_containerd(everything: Seen) -> None:
+    seen = step(everything, "start")
+    assert [each for each in seen["ran"] if each["code"] != 0] == []
+    assert (seen["ActiveState"], seen["NRestarts"]) == ("active", "0")
+
+
+@pytest.mark.parametrize("name", EXCLUSIVE)
+def test_exclusive_container_is_pinned_to_one_numa_node_from_its_first_instruction(everything: Seen, name: str) -> None:
+    seen = step(everything, "pods")
+    assert seen["printed"][name] == EXCLUSIVE[name]
+    assert placement(seen["running"][name]) == EXCLUSIVE[name]
+
+
+def test_running_shared_containers_leave_exclusive_cpus_and_keep_their_quota(everything: Seen) -> None:
+    seen = step(everything, "pods")
+    assert seen["printed"]["web"]["cpus"] == "0-7"
+    assert {seen["running"][name]["cpus"] for name in SHARED} == {SHARED_POOL}
+    assert [seen["running"][name]["quota"] for name in SHARED] == ["90000", "90000", "max"]
+
+
+def test_new_shared_pod_starts_outside_exclusive_cpus(everything: Seen) -> None:
+    assert step(everything, "pods")["printed"]["batch"] == {"cpus": SHARED_POOL, "mems": "0-1", "quota": "max"}
+
+
+def test_container_with_only_numa_memory_starts_outside_the_exclusive_cpus_of_its_pod(everything: Seen) -> None:
+    proxy = step(everything, "pods")["printed"]["proxy"]
+    assert proxy["cpus"] == SHARED_POOL
+    assert proxy["mems"] in ("0", "1")
+
+
+@pytest.mark.parametrize("event", ["daemon-reload without the agent", "restart of the agent"])
+def test_no_container_moves_or_restarts(everything: Seen, event: str) -> None:
+    assert step(everything, "restarts")[event] == step(everything, "pods")["running"]
+
+
+def test_cpus_of_a_deleted_pod_return_to_the_shared_pool(everything: Seen) -> None:
+    cpus = {name: container["cpus"] for name, container in step(everything, "delete").items()}
+    assert cpus == {"cache": "4-5", **dict.fromkeys(SHARED, "0-3,6-7")}
+
+
+def test_containers_are_pinned_again_after_a_reboot(everything: Seen) -> None:
+    seen = step(everything, "after_reboot")
+    cache = seen["running"]["cache"]
+    assert (seen["ActiveState"], seen["NRestarts"]) == ("active", "0")
+    assert placement(cache) in EXCLUSIVE.values()
+    rest = CPUSet.parse("0-7") - CPUSet.parse(cache["cpus"])
+    assert {seen["running"][name]["cpus"] for name in SHARED} == {str(rest)}
+
+
+@known_defect("if the kubelet's first pod list after a boot is incomplete, the missing pods lose their CPUs")
+def test_pod_keeps_its_cpus_across_a_reboot(everything: Seen) -> None:
+    assert placement(step(everything, "after_reboot")["running"]["cache"]) == EXCLUSIVE["cache"]
+
+
+@known_defect("the unit is not ordered before the kubelet, so containers can start before NRI is connected")
+def test_container_is_pinned_from_its_first_instruction_after_a_reboot(everything: Seen) -> None:
+    seen = step(everything, "after_reboot")
+    assert seen["printed"]["cache"] == placement(seen["running"]["cache"])
+
+
+def test_agent_logs_no_traceback(everything: Seen) -> None:
+    assert "admitted pod=default/db-node" in everything["logs"]
+    assert "Traceback" not in everything["logs"]

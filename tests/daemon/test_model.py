@@ -6,6 +6,7 @@ allocatable resources itself.
 
 from __future__ import annotations
 
+import os
 import shutil
 import tempfile
 from collections import Counter
@@ -31,6 +32,7 @@ from agent.model.state import ResizeState
 from agent.node.state.mode import Mode
 from tests.daemon.simulation import FAULTS, GIB, Simulation
 
+TMPFS = "/dev/shm" if os.access("/dev/shm", os.W_OK) else None  # a run replaces thousands of files
 disks = st.sampled_from(["", "", "", "slow", *FAULTS])
 millis = st.sampled_from([1000, 2000, 500, 3000])
 sizes = st.sampled_from([1, 2, 4, 7])
@@ -49,7 +51,7 @@ def owned(state) -> set[tuple[str, int]]:
 class NodeModel(RuleBasedStateMachine):
     def __init__(self) -> None:
         super().__init__()
-        self.node = Simulation(Path(tempfile.mkdtemp()))
+        self.node = Simulation(Path(tempfile.mkdtemp(dir=TMPFS)))
         self.manifests: dict[str, tuple[int, int, int]] = {}  # millicores, GiB of memory, GiB of hugepages
         self.created = 0
         self.reserved, self.reserved_gib, self.max_pods = CPUSet.parse("0"), 0, 110

@@ -232,7 +232,7 @@ class _Connection:
                     answer = await self._site.answer(await self._with_body(request, length))
             except _RefusalError as refusal:
                 await self._send(refusal.response, last=True)
-                await self._pass_over_rest()
+                await self._linger()
                 return
             await self._send(answer, last=answer.last, with_body=request.method != "HEAD")
             if self._http.our_state is not h11.DONE:
@@ -282,8 +282,11 @@ class _Connection:
             raise _RefusalError(HTTPStatus.REQUEST_TIMEOUT, "the body did not arrive in time") from error
         return Request(request.path, request.query, request.method, b"".join(parts), request.peer)
 
-    async def _pass_over_rest(self) -> None:
-        """A close with unread bytes is a reset, which takes the refusal from a client that is still sending (RFC 9112, 9.6)."""
+    async def _linger(self) -> None:
+        """Half-close, then discard input: a close with unread bytes is a reset, which loses the response (RFC 9112, 9.6)."""
+        if self._writer.can_write_eof():  # TLS cannot
+            with suppress(OSError):  # the client has disconnected
+                self._writer.write_eof()
         with suppress(TimeoutError):
             async with asyncio.timeout(_LINGER_SECONDS):
                 left = _LINGER_BYTES

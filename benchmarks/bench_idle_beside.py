@@ -34,12 +34,13 @@ from benchmarks.row import Row, Target
 from benchmarks.soak.samples import cost
 from tests.accountant.clusters import queue
 from tests.agents import Agent, pod_text
-from tests.kube.servers import pod, wait_until
+from tests.kube.servers import pod
 from tests.kube.sources.pods_service import Kubelet as PodsKubelet
 from tests.kube.sources.pods_service import serving as serving_pods
 from tests.serve.browser import free_port
 from tests.serve.kubelets import Kubelet, device, holding
 from tests.serve.kubelets import serving as serving_resources
+from tests.waiting import wait_until
 
 HALF = 15  # of the pods: the kubelet's, and as many manifests
 QUEUES = 50

@@ -26,7 +26,8 @@ from tests.kube.servers import pod
 from tests.serve.browser import free_port
 
 MAX_RATIO = 3  # of the cost on the largest node to that on the smallest
-_QUIET_SECONDS = 0.12  # an event takes two of these at least; the topology object is written five times a second at most
+# An event takes at least two of these, and the topology object is written at most five times a second.
+_QUIET_SECONDS = 0.12
 _QUIET_MS = 0.3  # an agent that uses less CPU time than this in _QUIET_SECONDS has finished
 
 

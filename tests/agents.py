@@ -18,6 +18,7 @@ import yaml
 
 from agent.errors import AgentError
 from agent.serve.control_client import ControlClient
+from tests.waiting import wait_until
 
 PATIENCE_SECONDS = 30.0  # an upper bound on a busy machine; nothing waits that long when all is well
 TWO_SOCKETS = Path(__file__).resolve().parents[1] / "fixtures" / "sysfs" / "two-socket-smt"
@@ -95,10 +96,7 @@ class Agent:
 
     def until_logged(self, text: str) -> None:
         """Wait for a text in the log, which the agent writes in a thread of its own."""
-        end = time.monotonic() + PATIENCE_SECONDS
-        while text not in self.log():
-            assert time.monotonic() < end, f"not logged: {text}\n{self.log()}"
-            time.sleep(0.01)
+        wait_until(lambda: text in self.log(), lambda: f"not logged: {text}\n{self.log()}")
 
     def manifest(self, name: str, text: str) -> None:
         """Put a file there in one step, as an editor with care does."""

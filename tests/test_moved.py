@@ -145,6 +145,7 @@ def test_a_name_that_never_existed_stays_an_error(module: str) -> None:
         importlib.import_module(f"{module}.nothing")
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     "command", [["--version"], ["explain", "--help"], ["config", "check", "--help"], ["run", "--help"]]
 )
@@ -156,6 +157,7 @@ def test_commands_load_no_earlier_name(command: list[str]) -> None:
     assert "agent.moved" not in done.stderr
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("module", "name"), [("admission", "NO_LOCALITY"), ("repair", "plan_repair"), ("resize", "judge_resize")]
 )

@@ -16,7 +16,7 @@ from agent.kube.sources.source import Feed
 from agent.serve.health import check_workers
 from agent.worker import Follower, Worker, backoff
 from tests.faults import crash_once
-from tests.kube.servers import wait_until
+from tests.waiting import wait_until
 
 
 def test_a_thread_that_waits_is_woken_and_ends() -> None:

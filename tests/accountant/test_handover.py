@@ -29,7 +29,10 @@ from agent.serve.series import Counters
 from agent.serve.sockets import SocketAccess
 from tests.accountant.clusters import node, pod, pod_group, queue, upsize
 from tests.accountant.leases import LeaseStore, keeping
-from tests.kube.servers import HTTPPart, wait_until
+from tests.kube.servers import HTTPPart
+from tests.waiting import wait_until
+
+pytestmark = pytest.mark.long
 
 PODS, ROOM = 200, 40  # of one core each; how many of them may have a second one
 

@@ -19,9 +19,12 @@ from agent.accountant.webhook import PATH
 from agent.queues.node_report import encode_report
 from tests.accountant.clusters import node, pod, pod_group, post, queue, report, trusting, upsize
 from tests.accountant.test_objects import KINDS, Cluster, stored
-from tests.accountant.test_server import Served, eventually, serving, write_objects
+from tests.accountant.test_server import Served, serving, write_objects
 from tests.certificates import Pair, make_ca, make_pair
 from tests.kube.servers import HTTPPart, served
+from tests.waiting import wait_until
+
+pytestmark = pytest.mark.long
 
 FULL = encode_report(report(1, {"p1": 4.0, "p2": 4.0}))
 RACERS, ROOM = 120, 17
@@ -79,7 +82,7 @@ def test_growth_admitted_before_a_kill_is_reserved_after_it_though_the_ledger_is
 ) -> None:
     with api_server() as (cluster, part):
         with following(tmp_path, part, pairs) as site:
-            eventually(lambda: complete(site))
+            wait_until(lambda: complete(site))
             assert site.send(FULL) == "applied"
             assert site.admits(upsize("p1", "4", "6"))
             cluster.items["pods"][0] = running("p1", "6", 6)  # stored, and no agent has seen it
@@ -88,7 +91,7 @@ def test_growth_admitted_before_a_kill_is_reserved_after_it_though_the_ledger_is
             cluster.stream(kind).put(None)  # the ends of its watches, or they would take what is for the next process
         rmtree(tmp_path / "state")  # as in a pod that comes up on another node
         with following(tmp_path, part, pairs) as site:
-            eventually(lambda: complete(site))
+            wait_until(lambda: complete(site))
             assert site.send(FULL) == "applied"
             assert site.get("/v1/reservations")["byQueue"]["leaf"]["cpu"] == 2000
             assert not site.admits(upsize("p2", "4", "5"))
@@ -97,17 +100,17 @@ def test_growth_admitted_before_a_kill_is_reserved_after_it_though_the_ledger_is
             assert not site.admits(upsize("p2", "4", "5"))
             cluster.stream("pods").put({"type": "DELETED", "object": running("p2", "4", 12)})
             assert site.send(encode_report(report(3, {"p1": 6.0}))) == "applied"
-            eventually(lambda: site.admits(upsize("p1", "6", "7", dryRun=True)))
+            wait_until(lambda: site.admits(upsize("p1", "6", "7", dryRun=True)))
 
 
 def test_growth_that_the_api_server_stores_only_after_the_restart_is_reserved_too(
     tmp_path: Path, pairs: tuple[Pair, Pair]
 ) -> None:
     with api_server() as (cluster, part), following(tmp_path, part, pairs) as site:
-        eventually(lambda: complete(site))
+        wait_until(lambda: complete(site))
         assert site.send(FULL) == "applied"
         cluster.stream("pods").put({"type": "MODIFIED", "object": running("p1", "6", 11)})
-        eventually(lambda: bool(site.get("/v1/reservations")["reservations"]))
+        wait_until(lambda: bool(site.get("/v1/reservations")["reservations"]))
         assert not site.admits(upsize("p2", "4", "5"))
 
 

@@ -13,7 +13,8 @@ from agent.kube.access import Access
 from agent.queues.election import ElectionOptions
 from tests.accountant.leases import PATH, LeaseStore, keeping
 from tests.faults import crash_once
-from tests.kube.servers import Answer, Asked, HTTPPart, wait_until
+from tests.kube.servers import Answer, Asked, HTTPPart
+from tests.waiting import wait_until
 
 NAME = LeaseName("pinfold", "queues")
 

@@ -19,7 +19,7 @@ from agent.queues.election import ElectionOptions
 from agent.queues.ledger import LedgerOptions
 from tests.accountant.clusters import Clock
 from tests.accountant.leases import LeaseStore, keeping
-from tests.kube.servers import wait_until
+from tests.waiting import wait_until
 
 LEDGER = AccountantOptions(ledger=LedgerOptions())
 

@@ -19,9 +19,12 @@ from agent.proto.queues_v1_pb2_grpc import QueuesStub
 from agent.queues.node_report import encode_report
 from tests.accountant.clusters import node, pod, pod_group, queue, report, upsize
 from tests.accountant.leases import LeaseStore, keeping
-from tests.accountant.test_server import Served, eventually, serving, write_objects
+from tests.accountant.test_server import Served, serving, write_objects
 from tests.certificates import Pair, make_ca, make_pair
 from tests.kube.servers import Answer, Asked, HTTPPart
+from tests.waiting import wait_until
+
+pytestmark = pytest.mark.long
 
 SERVING, NOT_SERVING = health_pb2.HealthCheckResponse.SERVING, health_pb2.HealthCheckResponse.NOT_SERVING
 REPORT = encode_report(report(1, {"p1": 4.0, "p2": 4.0}))
@@ -97,10 +100,10 @@ def test_one_answers_and_after_its_death_the_other_with_all_that_it_had_let_grow
 ) -> None:
     with cluster(tmp_path, pairs) as site:
         first = site.start("a", 8, 6.0)
-        eventually(lambda: ready(first))
+        wait_until(lambda: ready(first))
         second = site.start("b", 8, 6.0)
         identity = site.store.holder()
-        eventually(lambda: f"lease pinfold/queues is held by {identity}" in second.readiness())
+        wait_until(lambda: f"lease pinfold/queues is held by {identity}" in second.readiness())
         assert ready(first)
 
         assert first.send(REPORT) == "applied"
@@ -126,7 +129,7 @@ def test_one_answers_and_after_its_death_the_other_with_all_that_it_had_let_grow
 
         first.process.send_signal(signal.SIGKILL)
         first.process.wait()
-        eventually(lambda: ready(second))
+        wait_until(lambda: ready(second))
         assert site.store.spec()["leaseTransitions"] == 2
         assert second.send(REPORT) == "applied"
         held = second.get("/v1/reservations")["reservations"]
@@ -141,8 +144,8 @@ def test_an_orderly_end_hands_over_at_once(tmp_path: Path, pairs: tuple[Pair, Pa
     """The Lease would last an hour."""
     with cluster(tmp_path, pairs) as site:
         first = site.start("a", 3600, 1800.0)
-        eventually(lambda: ready(first))
-        eventually(lambda: health(first) == SERVING)
+        wait_until(lambda: ready(first))
+        wait_until(lambda: health(first) == SERVING)
         second = site.start("b", 3600, 1800.0, failOpen=False)
         closed = second.review(upsize("p2", "4", "5"))
         assert (closed["allowed"], closed["status"]["code"]) == (False, 503)
@@ -150,8 +153,8 @@ def test_an_orderly_end_hands_over_at_once(tmp_path: Path, pairs: tuple[Pair, Pa
         assert second.admits(upsize("p2", "4", "3")), "what does not grow needs no judgement"
         assert [health(each) for each in (first, second)] == [SERVING, NOT_SERVING]
         first.process.send_signal(signal.SIGTERM)
-        eventually(lambda: ready(second))
-        eventually(lambda: health(second) == SERVING)
+        wait_until(lambda: ready(second))
+        wait_until(lambda: health(second) == SERVING)
         assert first.process.wait(30) == 0
 
 
@@ -160,7 +163,7 @@ def test_a_holder_that_cannot_renew_stops_answering_before_another_begins(
 ) -> None:
     with cluster(tmp_path, pairs) as site:
         first = site.start("a", 4, 1.0)
-        eventually(lambda: ready(first))
+        wait_until(lambda: ready(first))
         second = site.start("b", 4, 1.0)
         cut_off = site.store.holder()
 
@@ -171,11 +174,11 @@ def test_a_holder_that_cannot_renew_stops_answering_before_another_begins(
             return False
 
         site.store.trouble = trouble
-        eventually(lambda: not ready(first))
+        wait_until(lambda: not ready(first))
         assert site.store.holder() == cut_off, "no replica answers until it has run out"
         assert not ready(second)
         said = first.readiness()
         assert "was not renewed within 1 s" in said
         assert "request timed out" in said
-        eventually(lambda: ready(second))
+        wait_until(lambda: ready(second))
         assert not ready(first)

@@ -10,8 +10,7 @@ import signal
 import socket
 import subprocess
 import sys
-import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
@@ -32,6 +31,7 @@ from tests.accountant.clusters import node, pod_group, post, queue, report, trus
 from tests.agents import PATIENCE_SECONDS, pod_text, running
 from tests.certificates import Pair, make_ca, make_pair
 from tests.queues.node_reports import changes
+from tests.waiting import wait_until
 
 CLUSTER = [queue("dept"), queue("leaf", "dept", 10_000), pod_group("pg", "leaf"), node("n1")]
 
@@ -40,13 +40,6 @@ def write_objects(path: Path, objects: list[dict[str, Any]]) -> None:
     new = path.with_suffix(".new")
     new.write_text(yaml.safe_dump_all(objects))
     new.rename(path)
-
-
-def eventually(condition: Callable[[], bool]) -> None:
-    deadline = time.monotonic() + PATIENCE_SECONDS
-    while not condition():
-        assert time.monotonic() < deadline
-        time.sleep(0.05)
 
 
 class Served:
@@ -154,10 +147,10 @@ def test_it_serves_through_kills_edits_and_restarts(tmp_path: Path, pairs: tuple
         assert served.send(encode_report(changes(first, grown))) == "applied"
         assert served.get("/v1/reservations")["byQueue"]["leaf"]["cpu"] == 1000
         write_objects(tmp_path / "objects.yaml", [queue("dept"), queue("leaf", "dept", 20_000), *CLUSTER[2:]])
-        eventually(lambda: served.get("/v1/queue?name=leaf")["queue"]["limit"]["cpu"] == 20_000)
+        wait_until(lambda: served.get("/v1/queue?name=leaf")["queue"]["limit"]["cpu"] == 20_000)
         assert served.admits(upsize("p2", "4", "5"))
         (tmp_path / "objects.yaml").write_text("a: [")
-        eventually(lambda: "objects.yaml" in served.client.get("/readyz", verbose=""))
+        wait_until(lambda: "objects.yaml" in served.client.get("/readyz", verbose=""))
         assert served.get("/v1/queue?name=leaf")["queue"]["limit"]["cpu"] == 20_000, "broken files change nothing"
         served.process.send_signal(signal.SIGHUP)  # changes nothing, and must not end it
         connection = http.client.HTTPConnection("127.0.0.1", served.api_port, timeout=30)
@@ -183,16 +176,16 @@ def test_an_object_that_stays_refused_is_logged_once(tmp_path: Path, caplog: pyt
 
     caplog.set_level("INFO")
     with ServingLoop() as loop, QueueServer(section, loop) as server:
-        eventually(lambda: bool(told()))
+        wait_until(lambda: bool(told()))
         for number in range(3):
             write_objects(path, [*CLUSTER, broken, queue(f"another-{number}", "dept")])
             name = f"another-{number}"
-            eventually(lambda name=name: name in server.service.view().tree.queues)  # type: ignore[misc]
+            wait_until(lambda name=name: name in server.service.view().tree.queues)  # type: ignore[misc]
         assert len(told()) == 1
         write_objects(path, [*CLUSTER, queue("other")])
-        eventually(lambda: "other" in server.service.view().tree.queues)
+        wait_until(lambda: "other" in server.service.view().tree.queues)
         write_objects(path, [*CLUSTER, broken])
-        eventually(lambda: len(told()) == 2)
+        wait_until(lambda: len(told()) == 2)
 
 
 def test_two_replicas_without_a_ledger_say_the_same(tmp_path: Path) -> None:
@@ -291,9 +284,9 @@ def test_the_agent_hosts_the_accountant_for_its_own_node(tmp_path: Path) -> None
             shown = json.loads(client.get("/v1/queue?name=leaf"))
             return float(shown["queue"]["allocated"]["cpu"])
 
-        eventually(lambda: held() == 2000)
+        wait_until(lambda: held() == 2000)
         (agent.manifests / "web.yaml").unlink()
-        eventually(lambda: held() == 0)
+        wait_until(lambda: held() == 0)
         assert json.loads(client.get("/v1/queues"))["complete"] is True
 
 
@@ -314,12 +307,12 @@ def test_a_manifest_does_not_grow_beyond_its_queue(tmp_path: Path) -> None:
             return float(shown["queue"]["allocated"]["cpu"])
 
         wants("2")
-        eventually(lambda: held() == 2000)
+        wait_until(lambda: held() == 2000)
         wants("4")
-        eventually(lambda: "exceeds limit 3 cores" in agent.log())
+        wait_until(lambda: "exceeds limit 3 cores" in agent.log())
         assert held() == 2000
         wants("3")  # which the queue has room for, so the node decides
-        eventually(lambda: "guaranteed_pod_cpu_manager_static_policy" in agent.log())
+        wait_until(lambda: "guaranteed_pod_cpu_manager_static_policy" in agent.log())
 
 
 def test_pods_of_files_count_as_those_of_an_api_server(tmp_path: Path) -> None:
@@ -362,6 +355,6 @@ def test_sockets_whose_files_are_removed_are_made_again(tmp_path: Path, monkeypa
     with ServingLoop() as loop, QueueServer(section, loop):
         for path in paths:
             path.unlink()
-        eventually(lambda: all(path.is_socket() for path in paths))
+        wait_until(lambda: all(path.is_socket() for path in paths))
         asked = QueueClient(ServerAddress(str(paths[0])))
         assert {each["name"] for each in json.loads(asked.get("/v1/queues"))["queues"]} >= {"dept", "leaf"}

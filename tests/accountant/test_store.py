@@ -4,7 +4,6 @@ import errno
 import json
 import os
 import shutil
-import time
 from dataclasses import replace
 from pathlib import Path
 
@@ -17,6 +16,7 @@ from agent.queues.ledger import Ledger, Reservation
 from agent.queues.ledger_file import encode_head, encode_line, encode_reservation
 from agent.queues.resize_admission import CPUMemory
 from tests.accountant.clusters import report
+from tests.waiting import wait_until
 
 ONE = Reservation("prod/p1", "leaf", True, CPUMemory(2000, 0), CPUMemory(1000, 0), 1e9)
 
@@ -167,10 +167,7 @@ def test_a_full_disk_is_logged_once_and_the_journal_goes_on_by_itself(tmp_path, 
                 journal.write({f"u{number}": ONE}).result(20)
         assert "No space left" in journal.problem
         full[0] = False
-        end = time.monotonic() + 20
-        while journal.problem and time.monotonic() < end:
-            time.sleep(0.02)
-        assert not journal.problem
+        wait_until(lambda: not journal.problem, lambda: journal.problem)
         journal.stop()
     assert [each.levelname for each in caplog.records if "reservations" in each.message] == ["ERROR"]
 

@@ -114,6 +114,7 @@ for line in sys.stdin:
 """
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("size", "pieces", "said"),
     [

@@ -10,6 +10,8 @@ import pytest
 
 from tests.agents import pod_text, running
 
+pytestmark = pytest.mark.long
+
 
 @pytest.mark.parametrize(
     "rounds", [pytest.param(8, id="short"), pytest.param(300, id="long", marks=pytest.mark.exhaustive)]

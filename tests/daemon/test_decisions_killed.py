@@ -24,6 +24,8 @@ from tests.policy.nodes import machine, managers, pod
 from tests.state_managers import T8, content, reconcile, rules, started, stored
 from tests.states import EPOCH
 
+pytestmark = pytest.mark.long
+
 A, B, C = pod("a"), pod("b", cpu="3"), pod("c", cpu="1")
 GROWN = replace(A, containers=(replace(A.containers[0], resources=pod("a", memory="2Gi").containers[0].resources),))
 ON_7 = Running({"x": {"app": EffectiveCpuset(CPUSet.parse("6-7"), 1)}}, {"x": "test/pod-x"})

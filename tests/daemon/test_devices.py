@@ -153,7 +153,7 @@ def test_a_device_where_no_cpus_are_left_leaves_the_pod_unplaced_with_the_reason
         assert node.agent is not None
         explained = node.agent.control.call("explain", {"pod": "a"})["pods"][0]["text"]
         assert "example.com/gpu and cpu have none in common" in explained
-        del node.pods["big"]
+        node.pods["big"] = {**node.pods["big"], "status": {"phase": "Succeeded"}}
         assert cpus(node.until("a", placed)) <= NODES[where]
 
 

@@ -207,6 +207,7 @@ def test_a_disruption_budget_is_asked_again_and_an_error_holds_up(tmp_path: Path
         assert (counts["evicted"], counts["refused"], counts["failed"]) == (1.0, 1.0, 1.0)
 
 
+@pytest.mark.long
 def test_a_paused_agent_evicts_no_pod(tmp_path: Path) -> None:
     server = APIServer({"first": owned("first"), "web": owned("web")})
     with beside(tmp_path, server, afterSeconds=2.0, intervalSeconds=0.1) as (agent, _):

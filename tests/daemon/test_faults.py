@@ -15,6 +15,8 @@ from agent.model.state import State
 from agent.serve.control_client import RemoteError
 from tests.agents import TWO_SOCKETS, Agent, launched, pod_text, running
 
+pytestmark = pytest.mark.long
+
 
 @contextmanager
 def faulty(directory: Path) -> Iterator[tuple[Agent, Path]]:

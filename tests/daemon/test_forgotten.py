@@ -11,7 +11,11 @@ from collections import deque
 from collections.abc import Iterator
 from pathlib import Path
 
+import pytest
+
 from benchmarks.soak.simulated import MANIFESTS, PODS, World, counting
+
+pytestmark = pytest.mark.long
 
 SECONDS = 90  # by the simulated clock; some 100 pods more than there are at once
 _NAME = re.compile(r"\b(?:static|pod)-\d+\b")

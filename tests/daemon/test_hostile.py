@@ -177,6 +177,7 @@ def test_beyond_loopback_strangers_get_the_metrics_alone(tmp_path: Path) -> None
         assert [ask(path, known=False) for path in ("/", "/live", "/explain?pod=a", "/readyz")] == [403] * 4
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     "section",
     [

@@ -50,6 +50,7 @@ def test_by_option_the_pod_is_refused_and_admitted_once_they_are_free(tmp_path: 
         agent.until(lambda status: len(status["pods"]) == 1)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("rule", "status", "said"),
     [

@@ -89,6 +89,7 @@ def test_a_pod_that_does_not_fit_runs_unplaced_as_beside_any_kubelet(
         until_cpus(agent, more=20)
 
 
+@pytest.mark.long
 def test_losing_the_kubelet_is_shown_and_moves_nothing_over_a_restart_of_the_agent(
     tmp_path: Path, agent_config: dict[str, Any]
 ) -> None:

@@ -21,6 +21,8 @@ from agent.daemon.backends import assemble
 from tests.agents import TWO_SOCKETS, Agent, launched, pod_text, running
 from tests.node.cgroups.scripted_manager import ScriptedManager
 
+pytestmark = pytest.mark.long
+
 GATE = "featureGates"
 ON_ANOTHER_RUN = """\
 import os, sys

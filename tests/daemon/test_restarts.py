@@ -95,6 +95,7 @@ def test_reboots_with_drifting_memory_move_nothing(tmp_path: Path, reboots: int)
             assert not state_manager.repair.waiting
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     "restarts", [pytest.param(3, id="short"), pytest.param(60, id="long", marks=pytest.mark.exhaustive)]
 )

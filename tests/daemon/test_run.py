@@ -101,6 +101,7 @@ def test_a_restart_continues_exactly(tmp_path: Path) -> None:
         assert (agent.state / "pinfold_state").read_bytes() == state
 
 
+@pytest.mark.long
 def test_kills_at_random_moments_lose_and_move_nothing(tmp_path: Path) -> None:
     """A short form of the kill loop; the long one is in tests/daemon/test_crash_loops.py."""
     rng = random.Random(7)
@@ -148,6 +149,7 @@ def test_a_socket_of_a_live_process_is_refused_and_one_of_a_dead_one_taken_over(
         second.stop()
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("config", "expected"),
     [

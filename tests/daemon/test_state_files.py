@@ -24,6 +24,8 @@ from agent.serve.control_client import RemoteError
 from tests.agents import TWO_SOCKETS, Agent, pod_text, running
 from tests.shared import SHARED
 
+pytestmark = pytest.mark.long
+
 CHECKPOINTS = Path(__file__).parents[2] / "checkpoints"
 
 

@@ -47,11 +47,11 @@ def assert_cpu(cluster, name, *, requested, actual, effective, pending=None):
     sizes = [f"{requested}m", f"{actual}m", f"{actual}m"]
     wait_for_value(of_kubelet, (sizes, pending), **POLLING)
     assert int(cluster.kubectl("exec", name, "--", "cat", "/sys/fs/cgroup/cpu/cpu.shares")) == actual * 1024 // 1000
-    wait_for_value(of_report, [([*sizes, f"{effective}m"], pending and pending.lower())], **POLLING)
+    wait_for_value(of_report, [([*sizes, f"{effective}m"], (pending or "none").lower())], **POLLING)
 
 
 def resize_state(reported):
-    return (reported.get("resize") or {}).get("state")
+    return reported["resize"]["state"]
 
 
 def test_the_report_follows_a_deferred_resize_and_the_shrink_that_makes_room(cluster):

@@ -8,7 +8,6 @@ import socketserver
 import ssl
 import subprocess
 import threading
-import time
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
@@ -18,8 +17,7 @@ from typing import Any
 from urllib.parse import parse_qsl, urlsplit
 
 from agent.serve.tls import peer_name
-
-PATIENCE_SECONDS = 20.0
+from tests.waiting import wait_until
 
 
 @dataclass(frozen=True)
@@ -82,13 +80,6 @@ class HTTPPart:
 
     def until(self, done: Callable[[], bool]) -> None:
         wait_until(done, lambda: f"asked: {self.asked[-5:]}")
-
-
-def wait_until(done: Callable[[], bool], shown: Callable[[], object] = lambda: "") -> None:
-    end = time.monotonic() + PATIENCE_SECONDS
-    while not done():
-        assert time.monotonic() < end, shown()
-        time.sleep(0.005)
 
 
 class _Server(ThreadingHTTPServer):

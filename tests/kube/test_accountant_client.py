@@ -20,10 +20,10 @@ from agent.kube.client import Server
 from agent.queues.accounting import Stamp
 from agent.queues.node_report import ReportedPod, decode_report
 from tests.formats.test_occupancy import report_of, small_node
-from tests.kube.servers import wait_until
 from tests.nodes import named
 from tests.pods import app
 from tests.policy.resizing import Node, sizes
+from tests.waiting import wait_until
 
 
 class Accountant:

@@ -13,8 +13,9 @@ from agent.kube.client import Server
 from agent.kube.events import MAX_WAITING, EventWriter
 from agent.policy.reconcile.events import PodEvent
 from tests.faults import crash_once
-from tests.kube.servers import Answer, Asked, HTTPPart, served, wait_until
+from tests.kube.servers import Answer, Asked, HTTPPart, served
 from tests.nodes import named
+from tests.waiting import wait_until
 
 
 def told(number: int) -> PodEvent:

@@ -13,8 +13,9 @@ from agent.kube.access import Access
 from agent.kube.client import Server
 from agent.kube.evictor import Evicted, EvictionOutcome, Evictor
 from tests.faults import crash_once
-from tests.kube.servers import Answer, Asked, HTTPPart, served, wait_until
+from tests.kube.servers import Answer, Asked, HTTPPart, served
 from tests.nodes import named
+from tests.waiting import wait_until
 
 POD = replace(named("web-1"), uid="u-1", namespace="shop")
 

@@ -26,10 +26,10 @@ from agent.kube.topology_object import TopologyObject
 from agent.model.occupancy import BoundPod, Occupancy
 from tests.faults import crash_once
 from tests.formats.test_occupancy import labelled, report_of, small_node
-from tests.kube.servers import wait_until
 from tests.nodes import named
 from tests.pods import app, guaranteed
 from tests.policy.resizing import Node, sizes
+from tests.waiting import wait_until
 
 TOPOLOGIES = "/apis/topology.node.k8s.io/v1alpha2/noderesourcetopologies/"
 

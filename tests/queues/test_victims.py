@@ -37,6 +37,7 @@ def test_a_cycle_starts_moves_and_evicts_the_pods_that_kai_did():
     assert [case["id"] for case in RECORDED if changes(case) not in case["changes"]] == DIFFERENT
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("effort", [0, 5, 20_000])
 def test_however_short_the_search_no_node_overflows_no_limit_is_passed_and_protected_pods_stay(effort):
     took = 0

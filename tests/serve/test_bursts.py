@@ -27,6 +27,8 @@ from tests.serve.raw_http2 import DATA, END_STREAM, PREFACE, SETTINGS, RawClient
 from tests.serve.views import empty_view, shared, with_pods
 from tests.waiting import wait_for_value
 
+pytestmark = pytest.mark.long
+
 LIST = "/v1.PodResourcesLister/List"
 ANSWERS = Answers(list=encode_get(PodView("web", "default")))
 MAX_CONCURRENT_STREAMS = 3  # in SETTINGS

@@ -208,6 +208,7 @@ def test_the_socket_is_for_its_owner_only(path: Path) -> None:
     assert stat.S_IMODE(path.stat().st_mode) == 0o600
 
 
+@pytest.mark.real
 @pytest.mark.skipif(os.geteuid() != 0, reason="needs root to become another user")
 def test_another_user_is_refused_even_where_the_file_would_let_him() -> None:
     program = (

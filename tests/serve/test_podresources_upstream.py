@@ -154,6 +154,7 @@ def test_what_a_kubelet_prepares_after_it_has_admitted_a_pod_becomes_known_soon(
             wait_for_value(lambda: list(container(stub, "a").dynamic_resources), [CLAIM])
 
 
+@pytest.mark.long
 def test_devices_that_a_kubelet_learns_one_by_one_after_its_restart_all_become_known(tmp_path: Path) -> None:
     path, port = tmp_path / "kubelet.sock", free_port()
     section = {"socket": str(tmp_path / "pr" / "kubelet.sock"), "qps": 0, "upstream": upstream(path, 3600)}

@@ -69,6 +69,7 @@ def test_a_directory_that_is_there_keeps_its_mode(path: Path) -> None:
         assert mode_of(path.parent) == 0o700
 
 
+@pytest.mark.real
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root may give a file to any group")
 def test_the_group_owns_the_socket_and_the_directory_that_was_made_for_it(path: Path) -> None:
     with serve(SocketFile(SocketAccess(path, group=12345))):

@@ -17,8 +17,9 @@ from agent.kube.list_watch import Pace
 from agent.kube.sources.apiserver import APIServerSource
 from agent.kube.sources.source import Feed
 from agent.worker import LONGEST_WAIT_SECONDS, backoff
-from tests.kube.servers import Answer, Asked, HTTPPart, bookmark, certificate, event, pod, pod_list, served, wait_until
+from tests.kube.servers import Answer, Asked, HTTPPart, bookmark, certificate, event, pod, pod_list, served
 from tests.shared import SHARED
+from tests.waiting import wait_until
 
 Watch = Callable[[Answer, str], None]  # the stream, the resourceVersion that was asked for
 

@@ -16,8 +16,9 @@ from agent.kube.sources import kubelet as kubelet_source
 from agent.kube.sources.kubelet import KubeletSource
 from agent.kube.sources.source import Feed
 from agent.policy.cgroups.names import ContainerCgroup
-from tests.kube.servers import Answer, Asked, HTTPPart, certificate, pod, pod_list, served, wait_until
+from tests.kube.servers import Answer, Asked, HTTPPart, certificate, pod, pod_list, served
 from tests.shared import SHARED
+from tests.waiting import wait_until
 
 
 @contextmanager

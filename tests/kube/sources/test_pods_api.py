@@ -29,7 +29,7 @@ from agent.kube.sources.source import Feed
 from agent.model.state import ResizeState
 from agent.proto import pods_v1alpha1_pb2 as v1alpha1
 from agent.serve.loop import ServingLoop
-from tests.kube.servers import pod, pod_list, served, wait_until
+from tests.kube.servers import pod, pod_list, served
 from tests.kube.sources.pods_service import (
     SYNCED,
     Event,
@@ -45,6 +45,7 @@ from tests.kube.sources.pods_service import (
 )
 from tests.shared import SHARED
 from tests.threads import woken
+from tests.waiting import wait_until
 
 A, B, C = pod("a", 1, "2"), pod("b", 2), pod("c", 3)
 CUT = grpc.StatusCode.UNAVAILABLE
@@ -428,6 +429,7 @@ def test_a_socket_without_a_server(tmp_path: Path) -> None:
         probe(path, 5.0)
 
 
+@pytest.mark.real
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root can give a socket away")
 def test_a_socket_of_another_user_is_not_believed(tmp_path: Path) -> None:
     path = tmp_path / "pods.sock"

@@ -9,7 +9,6 @@ import signal
 import subprocess
 import sys
 import threading
-import time
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path, PurePosixPath
@@ -26,6 +25,7 @@ from agent.policy.cgroups.settings import Settings
 from agent.serve.control import ControlServer
 from agent.serve.control_client import FINISHED, PREPARE, ExecFinished, ExecGrant
 from tests.node.cgroups.cgroup_parent import need_cpus, real_parent
+from tests.waiting import wait_until
 
 pytestmark = pytest.mark.real
 DB = ContainerCgroup("uid-1", "db")
@@ -121,14 +121,6 @@ def node(tmp_path: Path) -> Iterator[Node]:
             yield found
         finally:
             found.stop()
-
-
-def eventually(check: Any) -> None:
-    """Wait for what the kernel does in its own time."""
-    give_up = time.monotonic() + SECONDS
-    while not check():
-        assert time.monotonic() < give_up
-        time.sleep(0.01)
 
 
 def gone(process: Process) -> bool:
@@ -270,7 +262,7 @@ def test_a_signal_while_the_agent_makes_the_cgroup_ends_the_process_that_waits_f
         assert len(waiting) == 1
         client.send_signal(number)
         assert client.wait(SECONDS) != 0
-        eventually(lambda: gone(waiting[0]))
+        wait_until(lambda: gone(waiting[0]))
     finally:
         going_on.set()
         client.kill()
@@ -296,13 +288,13 @@ def test_the_command_outlives_the_agent_and_the_client(node: Node) -> None:
         node.start()
         assert node.groups.alive(DB)
         os.kill(pid, signal.SIGTERM)
-        eventually(lambda: not node.groups.alive(DB))
+        wait_until(lambda: not node.groups.alive(DB))
 
 
 def test_an_agent_that_comes_back_learns_of_the_end_of_an_init_container(node: Node) -> None:
     with node.running("sh", "-c", "echo up; sleep 0.2", container="setup") as client:
         node.stop()
-        eventually(lambda: not node.groups.alive(ContainerCgroup(DB.pod, "setup")))
+        wait_until(lambda: not node.groups.alive(ContainerCgroup(DB.pod, "setup")))
         node.start()
         assert client.wait(SECONDS) == 0
         assert node.finished == [ExecFinished("uid-1", "setup", 0)]

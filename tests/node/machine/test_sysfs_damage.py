@@ -34,6 +34,7 @@ def tree(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactor
     return write_tree(tmp_path_factory.mktemp("tree"), machine, style)
 
 
+@pytest.mark.long
 @given(st.data())
 def test_damage_gives_a_consistent_machine_or_an_error(tree: Path, data: st.DataObject) -> None:
     whole = tree_files(tree)

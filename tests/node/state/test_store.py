@@ -143,6 +143,7 @@ def kill(name: str) -> None:
     os.kill(os.getpid(), signal.SIGKILL)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("kind", [Faulty, NoHardLinks])
 @pytest.mark.parametrize("half", [False, True])
 @pytest.mark.parametrize("saves_before", [0, 1, 2])

@@ -1,5 +1,7 @@
 PYTHON ?= python3
 BUILDER ?= buildah
+# More workers than the two cores of a small machine: many tests wait for another process.
+WORKERS ?= 4
 BIN := .venv/bin
 PYTEST := $(BIN)/python -m pytest -q
 VERSION = $(shell $(PYTHON) -c 'import agent; print(agent.__version__)')
@@ -25,10 +27,10 @@ lint: venv ## Check style, types and generated code
 	$(BIN)/python -m agent.proto.generate --check
 
 test: venv ## Run the default suite
-	$(PYTEST) -n auto
+	$(PYTEST) -n $(WORKERS)
 
 test-long: venv ## Run the slow tests that need no root
-	$(PYTEST) -n auto --long -m 'long and not real' --ignore tests/node_vm
+	$(PYTEST) -n $(WORKERS) --long -m 'long and not real' --ignore tests/node_vm
 
 packages: venv ## As root: install the programs for the next three targets
 	dpkg -s $(DEBIAN) > /dev/null 2>&1 || { apt-get -qq update && \

@@ -6,17 +6,18 @@ refuses it, as client-go does (plugin/pkg/client/auth/exec). No secret is part o
 
 from __future__ import annotations
 
-import contextlib
 import json
 import os
 import ssl
 import subprocess
+import tempfile
 import time
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from datetime import datetime
 from math import inf
 from pathlib import Path
+from typing import IO
 
 from agent.formats.safe_text import visible
 from agent.kube.access import Access, AccessError, ExecPlugin
@@ -203,13 +204,16 @@ def _text(path: Path | None) -> str:
 
 def _load_text(context: ssl.SSLContext, certificate: str, key: str) -> None:
     """Python loads certificates from files only: here from one in memory, so that no key is written to a disk."""
-    descriptor = os.memfd_create("client-certificate", os.MFD_CLOEXEC)
-    try:
-        with contextlib.closing(os.fdopen(descriptor, "w", encoding="utf-8", closefd=False)) as stream:
-            stream.write(f"{certificate}\n{key}\n")
-        context.load_cert_chain(f"/proc/self/fd/{descriptor}", password=_no_password)
-    finally:
-        os.close(descriptor)
+    with _memory_file() as stream:
+        stream.write(f"{certificate}\n{key}\n".encode())
+        stream.flush()
+        context.load_cert_chain(f"/proc/self/fd/{stream.fileno()}", password=_no_password)
+
+
+def _memory_file() -> IO[bytes]:
+    if hasattr(os, "memfd_create"):  # missing from builds for an old C library, such as conda's
+        return os.fdopen(os.memfd_create("client-certificate", os.MFD_CLOEXEC), "wb")
+    return tempfile.TemporaryFile(dir="/dev/shm")
 
 
 def _no_password() -> str:

@@ -43,6 +43,7 @@ class CgroupOptions:
     reserved: CPUSet = field(
         default_factory=CPUSet
     )  # where the platform's pods run, see `agent.policy.pods.partitions`
+    unpinned: frozenset[str] = frozenset()  # UIDs of pods that get back the quotas that their kubelet had set
 
 
 @dataclass(frozen=True, slots=True)
@@ -129,7 +130,7 @@ def _pod_intent(uid: str, cpu: CPUState, pod: Pod | None, rules: CgroupOptions) 
     bounds = _pod_bounds(pod)
     lifted = _quota_is_lifted(cpu, pod, rules)
     if uid not in rules.owned:
-        quota = _pod_quota(bounds, lifted=lifted) if own else None
+        quota = _pod_quota(bounds, lifted=lifted) if own or uid in rules.unpinned else None
         return Intent(Settings(cpus=cpus or None, quota_us=quota), own)
     settings = Settings(
         cpus=cpus or None,
@@ -158,8 +159,8 @@ def _pod_quota(bounds: _PodBounds, *, lifted: bool) -> int:
 def _container_intent(uid: str, name: str, grants: Grants, pod: Pod | None, rules: CgroupOptions) -> Intent:
     own = grants.cpu.entries.get(uid, {}).get(name, CPUSet())
     shared = rules.reserved if pod is not None and is_partitioned(pod) else CPUSet()
-    cpus = own or _pod_rest(grants.cpu, uid) or shared or grants.cpu.default or None
-    mems = nodes_of(grants.memory.entries.get(uid, {}).get(name, ()))
+    cpus = own or _pod_pool(grants.cpu, uid, pod) or shared or grants.cpu.default or None
+    mems = nodes_of(grants.memory.entries.get(uid, {}).get(name) or grants.memory.pod_entries.get(uid, ()))
     base = Settings(cpus=cpus, mems=mems or None)
     container = next((one for one in pod.containers if one.name == name), None) if pod else None
     if pod is None or container is None:
@@ -179,13 +180,17 @@ def _container_intent(uid: str, name: str, grants: Grants, pod: Pod | None, rule
     return Intent(settings, own)
 
 
-def _pod_rest(cpu: CPUState, uid: str) -> CPUSet:
-    """Where a container without a grant runs in a pod with a pod-level allocation, a debug container for example.
+def _pod_pool(cpu: CPUState, uid: str, pod: Pod | None) -> CPUSet:
+    """Return the CPUs of a pod-level allocation outside its slices, for a container without a grant such as a debug container.
 
-    It cannot run outside the allocation, because its pod's cgroup ends there.
+    If the slices take all of them, return the whole allocation: the pod's cgroup has no other CPUs.
     """
-    pod_cpus = cpu.pod_entries.get(uid, CPUSet())
-    return (pod_cpus - union(cpu.entries.get(uid, {}).values())) or pod_cpus
+    pod_cpus, entries = cpu.pod_entries.get(uid, CPUSet()), cpu.entries.get(uid, {})
+    if pod is None or not pod_cpus:
+        return (pod_cpus - union(entries.values())) or pod_cpus
+    slices = [each for each in pod.containers if has_slice(cpu, pod, each)]
+    lasting = pod_cpus - union(entries[each.name] for each in slices if each.kind is not ContainerKind.INIT)
+    return (lasting - union(entries[each.name] for each in slices)) or lasting or pod_cpus
 
 
 def _container_quota(cpu: CPUState, pod: Pod, container: Container, rules: CgroupOptions) -> int | None:
@@ -195,8 +200,8 @@ def _container_quota(cpu: CPUState, pod: Pod, container: Container, rules: Cgrou
         # a kubelet may have resized the container below the CPUs that it keeps
         limit = container.resources.limits.get("cpu")
         return quota_of(limit.milli_value()) if limit and limit.milli_value() < 1000 * len(own) else NO_LIMIT
-    if own:
-        return _limit_quota(container)  # a member of the pod's shared pool
+    if own or pod.uid in rules.unpinned:  # `own`: a member of the pod's shared pool
+        return _kubelet_quota(pod, container)
     if not _quota_is_lifted(cpu, pod, rules):
         return None
     total = _pod_bounds(pod).cpu_limit_millis
@@ -254,6 +259,12 @@ def _limit_quota(container: Container) -> int:
     return quota_of(limit.milli_value()) if limit else NO_LIMIT
 
 
+def _kubelet_quota(pod: Pod, container: Container) -> int:
+    """Return the quota of the container's limit, or else of the pod-level limit (kubelet getCPULimit)."""
+    limit = container.resources.limits.get("cpu") or (pod.resources.limits.get("cpu") if pod.resources else None)
+    return quota_of(limit.milli_value()) if limit else NO_LIMIT
+
+
 def _pages(limit_bytes: int | None, page_bytes: int) -> int:
     return NO_LIMIT if limit_bytes is None else limit_bytes // page_bytes * page_bytes
 
@@ -261,15 +272,15 @@ def _pages(limit_bytes: int | None, page_bytes: int) -> int:
 def released(grants: Grants, pods: Mapping[str, Pod], rules: CgroupOptions, online: CPUSet, nodes: NodeMask) -> Intents:
     """The intents of a node without pinning; the grants themselves stay in the state.
 
-    Pods that hold something get the quotas of their limits back too, a kubelet's among them: its own formulas give the
-    same.
+    Pods that hold something get the quotas of their limits back. Other settings of a kubelet's pods are left alone.
     """
-    everywhere = MemoryBlock("memory", 0, nodes)
-    bound = {uid: dict.fromkeys(entries, (everywhere,)) for uid, entries in grants.memory.entries.items()}
-    owned = rules.owned | {uid for uid in pods if holds(grants, uid)}
-    return Intents(
-        Grants(CPUState(online), MemoryState(entries=bound)), pods, replace(rules, owned=owned, strict_pod_quota=True)
+    everywhere = (MemoryBlock("memory", 0, nodes),)
+    memory = MemoryState(
+        entries={uid: dict.fromkeys(entries, everywhere) for uid, entries in grants.memory.entries.items()},
+        pod_entries=dict.fromkeys(grants.memory.pod_entries, everywhere),
     )
+    unpinned = frozenset(uid for uid in pods if holds(grants, uid)) - rules.owned
+    return Intents(Grants(CPUState(online), memory), pods, replace(rules, unpinned=unpinned, strict_pod_quota=True))
 
 
 _SPEC = SizingOptions()  # a pod's record holds its allocated resources as the spec

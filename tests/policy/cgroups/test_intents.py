@@ -171,7 +171,7 @@ def test_in_pod_scope_the_pod_level_allocation_is_the_bound_and_pool_members_kee
     )
     assert of("db", AT_POD_LEVEL, POD_LEVEL).settings.quota_us == NO_LIMIT
     assert of("a", AT_POD_LEVEL, POD_LEVEL).settings.quota_us == 50_000
-    assert of("b", AT_POD_LEVEL, POD_LEVEL).settings.quota_us == NO_LIMIT
+    assert of("b", AT_POD_LEVEL, POD_LEVEL).settings.quota_us == 400_000, "without a limit of its own, that of the pod"
     assert cpus_of("a", AT_POD_LEVEL, POD_LEVEL) == "3-4"
 
 
@@ -179,6 +179,11 @@ def test_an_unplanned_container_stays_inside_its_pods_pod_level_allocation() -> 
     assert cpus_of("debugger", grants("0,5-7", pod_cpus="1-4", db="1-2"), POD_LEVEL) == "3-4"
     assert cpus_of("debugger", grants("0,5-7", pod_cpus="1-2", db="1-2"), POD_LEVEL) == "1-2"
     assert cpus_of("debugger", grants("0-3"), POD_LEVEL) == "0-3"
+
+
+def test_debug_container_joins_the_pool_and_the_memory_nodes_of_a_pod_level_allocation():
+    held = replace(AT_POD_LEVEL, memory=MemoryState(pod_entries={"u1": (MemoryBlock("memory", GIB, 0b10),)}))
+    assert of("debugger", held, POD_LEVEL).settings == Settings(CPUSet.parse("3-4"), 0b10)
 
 
 def test_of_other_peoples_pods_only_what_follows_from_a_grant_is_touched() -> None:

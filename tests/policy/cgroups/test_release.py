@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 from agent.model.cpuset import CPUSet
 from agent.model.pod import QOSClass
 from agent.policy.cgroups.intents import CgroupOptions, released
 from agent.policy.cgroups.names import ContainerCgroup, PodCgroup, QOSCgroup
+from agent.policy.cgroups.settings import Settings
 from tests.nodes import admitted, named, node
 from tests.pods import app, guaranteed
 from tests.policy.cpu_machines import regular
@@ -33,3 +36,14 @@ def test_a_kubelets_pod_that_held_nothing_is_left_as_it_is_but_for_its_cpus() ->
     intents = released(admitted(managers, web), {"web": web}, CgroupOptions(), ALL, 1)
     settings = intents.of(ContainerCgroup("web", "app")).settings
     assert (settings.cpus, settings.quota_us, settings.memory_bytes) == (ALL, None, None)
+
+
+def test_kubelets_pod_gets_back_its_quotas_and_nothing_that_pinfold_never_set():
+    pool = replace(named("db", guaranteed("2"), app(name="side")), resources=guaranteed("4").resources)
+    grants = admitted(node(regular(8), topology_scope="pod", topology_policy="best-effort"), pool)
+    intents = released(grants, {"db": pool}, CgroupOptions(), ALL, 1)
+    found = [
+        intents.of(key).settings
+        for key in (PodCgroup("db"), ContainerCgroup("db", "app"), ContainerCgroup("db", "side"))
+    ]
+    assert found == [Settings(ALL, quota_us=quota) for quota in (400_000, 200_000, 400_000)]

@@ -10,6 +10,7 @@ import errno
 import threading
 import time
 from collections.abc import Callable
+from concurrent import futures
 from concurrent.futures import Future
 from functools import partial
 from queue import SimpleQueue
@@ -18,6 +19,7 @@ from typing import Any, Final, Generic, TypeVar
 _T = TypeVar("_T")
 _WAIT_SECONDS = 2.0
 _WAIT_BESIDE_SECONDS = 0.2  # for another call while one hangs: what hangs together must not be waited for one by one
+_FIRST_POLL_SECONDS, _POLL_SECONDS = 0.05, 0.002  # for an effect: alone, and while another call hangs
 _MOST = 16
 
 
@@ -56,6 +58,11 @@ class BoundedCalls:
         with self._lock:
             return sum(call.late for call in self._calls.values())
 
+    def names(self) -> list[str]:
+        """Return the names of the calls in progress."""
+        with self._lock:
+            return list(self._calls)
+
     def run(self, name: str, make: Callable[[], _T]) -> _T:
         """Return the result of `make`. Raises TimeoutError, an OSError, if it or an earlier call of this name hangs."""
         return self.wait(self.begin(name, make))
@@ -91,6 +98,21 @@ class BoundedCalls:
             if call.late:
                 raise _timeout() from error
         return call.result.result()
+
+    def wait_for_effect(self, call: Call[None], has_effect: Callable[[], bool]) -> None:
+        """As `wait`, but return as soon as `has_effect`. The call then continues like one that timed out."""
+        end, step = time.monotonic() + self._wait, _POLL_SECONDS if self.late else _FIRST_POLL_SECONDS
+        while not futures.wait([call.result], min(step, self._wait)).done:
+            effective = has_effect()
+            if effective or time.monotonic() >= end:
+                with self._lock:
+                    call.late = self._calls.get(call.name) is call
+                if not call.late:
+                    break
+                if effective:
+                    return
+                raise _timeout()
+        call.result.result()
 
     def __del__(self) -> None:
         if self._idle is not None:

@@ -98,14 +98,15 @@ def assemble(config: Config, stack: ExitStack, on_late_write: Callable[[], None]
     if not section.traits.enforces:
         return Backend(observe_only())
     calls = BoundedCalls(ended=on_late_write)
-    hierarchy = detect(Path(section.cgroupRoot), BoundedFiles(calls, KernelFiles()))
+    files = BoundedFiles(calls, KernelFiles())
+    hierarchy = detect(Path(section.cgroupRoot), files)
     if section.traits.through_runtime:
-        return _cri_backend(config, hierarchy, calls, stack)
+        return _cri_backend(config, hierarchy, files, calls, stack)
     parent = group_path(section.parent)
     runtime = _runtime(section, calls, stack)
     kubelet = _kubelet_cgroups(config, hierarchy, runtime)
     manager = systemd(section, hierarchy)
-    units, exec_units = _units(manager, hierarchy)
+    units, exec_units = _units(manager, hierarchy, files)
     cgroups = ExecCgroups(hierarchy, parent, exec_units)
 
     def find() -> Mapping[CgroupKey, PurePosixPath]:
@@ -149,11 +150,13 @@ def _log_manager(manager: Manager) -> None:
         say(_log, level, "cgroups are written through unit properties", by=manager.text)
 
 
-def _units(manager: Manager, hierarchy: Hierarchy) -> tuple[UnitWriter, ExecUnits] | tuple[None, None]:
+def _units(
+    manager: Manager, hierarchy: Hierarchy, files: BoundedFiles
+) -> tuple[UnitWriter, ExecUnits] | tuple[None, None]:
     """Return the writer of systemd's cgroups and the creator of units for `pinfold exec`."""
     if manager.bus is None:
         return None, None
-    writer = UnitWriter(hierarchy, manager.bus)
+    writer = UnitWriter(hierarchy, manager.bus, files.is_migrating)
     return writer, ExecUnits(hierarchy, manager.bus, writer)
 
 
@@ -177,7 +180,9 @@ def _kubelet_cgroups(config: Config, hierarchy: Hierarchy, runtime: CRIClient | 
     return KubeletCgroups(hierarchy, config.enforcement.kubeletCgroupRoot, list_instances)
 
 
-def _cri_backend(config: Config, hierarchy: Hierarchy, calls: BoundedCalls, stack: ExitStack) -> Backend:
+def _cri_backend(
+    config: Config, hierarchy: Hierarchy, files: BoundedFiles, calls: BoundedCalls, stack: ExitStack
+) -> Backend:
     """Build backend `cri`: the runtime writes the containers' cgroups, and pinfold reads them from the files."""
     section = config.enforcement
     runtime = _runtime(section, calls, stack)
@@ -193,7 +198,7 @@ def _cri_backend(config: Config, hierarchy: Hierarchy, calls: BoundedCalls, stac
 
     find = containers if section.containersOnly else kubelet.find
     manager = systemd(section, hierarchy)
-    units, _ = _units(manager, hierarchy)
+    units, _ = _units(manager, hierarchy, files)
 
     def hold(settings: Mapping[PurePosixPath, Settings]) -> None:
         if units is not None:  # the runtime writes the scopes of containers
@@ -201,7 +206,7 @@ def _cri_backend(config: Config, hierarchy: Hierarchy, calls: BoundedCalls, stac
 
     from agent.node.cgroups.runtime import RuntimeWriter
 
-    writer = RuntimeWriter(hierarchy, runtime, units)
+    writer = RuntimeWriter(hierarchy, runtime, units, files.is_migrating)
     enforcer = CgroupEnforcer(writer, find, time.monotonic, name="cri", hold=hold)
     enforcement = Enforcement(
         enforcer=enforcer,

@@ -54,6 +54,11 @@ class RuntimeServiceStub:
                 request_serializer=agent_dot_proto_dot_cri__runtime__v1__pb2.ContainerStatusRequest.SerializeToString,
                 response_deserializer=agent_dot_proto_dot_cri__runtime__v1__pb2.ContainerStatusResponse.FromString,
                 _registered_method=True)
+        self.StopContainer = channel.unary_unary(
+                '/runtime.v1.RuntimeService/StopContainer',
+                request_serializer=agent_dot_proto_dot_cri__runtime__v1__pb2.StopContainerRequest.SerializeToString,
+                response_deserializer=agent_dot_proto_dot_cri__runtime__v1__pb2.StopContainerResponse.FromString,
+                _registered_method=True)
         self.UpdateContainerResources = channel.unary_unary(
                 '/runtime.v1.RuntimeService/UpdateContainerResources',
                 request_serializer=agent_dot_proto_dot_cri__runtime__v1__pb2.UpdateContainerResourcesRequest.SerializeToString,
@@ -88,6 +93,12 @@ class RuntimeServiceServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def StopContainer(self, request, context):
+        """Missing associated documentation comment in .proto file."""
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def UpdateContainerResources(self, request, context):
         """Missing associated documentation comment in .proto file."""
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
@@ -116,6 +127,11 @@ def add_RuntimeServiceServicer_to_server(servicer, server):
                     servicer.ContainerStatus,
                     request_deserializer=agent_dot_proto_dot_cri__runtime__v1__pb2.ContainerStatusRequest.FromString,
                     response_serializer=agent_dot_proto_dot_cri__runtime__v1__pb2.ContainerStatusResponse.SerializeToString,
+            ),
+            'StopContainer': grpc.unary_unary_rpc_method_handler(
+                    servicer.StopContainer,
+                    request_deserializer=agent_dot_proto_dot_cri__runtime__v1__pb2.StopContainerRequest.FromString,
+                    response_serializer=agent_dot_proto_dot_cri__runtime__v1__pb2.StopContainerResponse.SerializeToString,
             ),
             'UpdateContainerResources': grpc.unary_unary_rpc_method_handler(
                     servicer.UpdateContainerResources,
@@ -231,6 +247,33 @@ class RuntimeService:
             '/runtime.v1.RuntimeService/ContainerStatus',
             agent_dot_proto_dot_cri__runtime__v1__pb2.ContainerStatusRequest.SerializeToString,
             agent_dot_proto_dot_cri__runtime__v1__pb2.ContainerStatusResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def StopContainer(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/runtime.v1.RuntimeService/StopContainer',
+            agent_dot_proto_dot_cri__runtime__v1__pb2.StopContainerRequest.SerializeToString,
+            agent_dot_proto_dot_cri__runtime__v1__pb2.StopContainerResponse.FromString,
             options,
             channel_credentials,
             insecure,

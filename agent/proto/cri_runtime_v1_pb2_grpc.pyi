@@ -39,6 +39,7 @@ class RuntimeServiceStub:
     ListPodSandbox: _grpc.UnaryUnaryMultiCallable[_cri_runtime_v1_pb2.ListPodSandboxRequest, _cri_runtime_v1_pb2.ListPodSandboxResponse]
     ListContainers: _grpc.UnaryUnaryMultiCallable[_cri_runtime_v1_pb2.ListContainersRequest, _cri_runtime_v1_pb2.ListContainersResponse]
     ContainerStatus: _grpc.UnaryUnaryMultiCallable[_cri_runtime_v1_pb2.ContainerStatusRequest, _cri_runtime_v1_pb2.ContainerStatusResponse]
+    StopContainer: _grpc.UnaryUnaryMultiCallable[_cri_runtime_v1_pb2.StopContainerRequest, _cri_runtime_v1_pb2.StopContainerResponse]
     UpdateContainerResources: _grpc.UnaryUnaryMultiCallable[_cri_runtime_v1_pb2.UpdateContainerResourcesRequest, _cri_runtime_v1_pb2.UpdateContainerResourcesResponse]
 
 @_typing.type_check_only
@@ -48,6 +49,7 @@ class RuntimeServiceAsyncStub(RuntimeServiceStub):
     ListPodSandbox: _aio.UnaryUnaryMultiCallable[_cri_runtime_v1_pb2.ListPodSandboxRequest, _cri_runtime_v1_pb2.ListPodSandboxResponse]  # type: ignore[assignment]
     ListContainers: _aio.UnaryUnaryMultiCallable[_cri_runtime_v1_pb2.ListContainersRequest, _cri_runtime_v1_pb2.ListContainersResponse]  # type: ignore[assignment]
     ContainerStatus: _aio.UnaryUnaryMultiCallable[_cri_runtime_v1_pb2.ContainerStatusRequest, _cri_runtime_v1_pb2.ContainerStatusResponse]  # type: ignore[assignment]
+    StopContainer: _aio.UnaryUnaryMultiCallable[_cri_runtime_v1_pb2.StopContainerRequest, _cri_runtime_v1_pb2.StopContainerResponse]  # type: ignore[assignment]
     UpdateContainerResources: _aio.UnaryUnaryMultiCallable[_cri_runtime_v1_pb2.UpdateContainerResourcesRequest, _cri_runtime_v1_pb2.UpdateContainerResourcesResponse]  # type: ignore[assignment]
 
 class RuntimeServiceServicer(metaclass=_abc_1.ABCMeta):
@@ -78,6 +80,13 @@ class RuntimeServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _cri_runtime_v1_pb2.ContainerStatusRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_cri_runtime_v1_pb2.ContainerStatusResponse, _abc.Awaitable[_cri_runtime_v1_pb2.ContainerStatusResponse]]: ...
+
+    @_abc_1.abstractmethod
+    def StopContainer(
+        self,
+        request: _cri_runtime_v1_pb2.StopContainerRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_cri_runtime_v1_pb2.StopContainerResponse, _abc.Awaitable[_cri_runtime_v1_pb2.StopContainerResponse]]: ...
 
     @_abc_1.abstractmethod
     def UpdateContainerResources(

@@ -18,6 +18,7 @@ from agent.policy.cgroups.names import CgroupNameError
 MAX_FILE_BYTES = 1 << 20  # cgroup.procs of a cgroup with 100,000 tasks
 
 _HALF_A_PAGE = 2048
+_CPUS, _MEMS = "/cpuset.cpus", "/cpuset.mems"
 
 
 class CgroupFiles(Protocol):
@@ -77,6 +78,9 @@ class BoundedFiles:
 
     The caller waits for a bounded time. A write that is late still takes effect; until then its file takes no other. Raises
     TimeoutError meanwhile.
+
+    A write to `cpuset.mems` takes effect at once but returns only when the pages have migrated, and until then so does every
+    other write to a cpuset (kernel/cgroup/cpuset.c, cpuset_write_resmask). The caller waits for the effect only.
     """
 
     def __init__(self, calls: BoundedCalls, files: CgroupFiles) -> None:
@@ -85,8 +89,25 @@ class BoundedFiles:
         self.read = files.read
         self.children = files.children
 
+    def is_migrating(self) -> bool:
+        """Return whether the kernel may still be moving pages for one of these writes."""
+        return any(name.endswith(_MEMS) for name in self._calls.names())
+
     def write(self, path: str, text: str) -> None:
-        self._calls.run(path, partial(self._files.write, path, text))
+        call = self._calls.begin(path, partial(self._files.write, path, text))
+        if path.endswith(_MEMS) or (path.endswith(_CPUS) and self.is_migrating()):
+            self._calls.wait_for_effect(call, partial(self._shows, path, text))
+        else:
+            self._calls.wait(call)
+
+    def _shows(self, path: str, text: str) -> bool:
+        """Raises OSError."""
+        if self.read(path) != text:
+            return False
+        try:
+            return self.read(f"{path}.effective") == text
+        except FileNotFoundError:  # cgroup v1, where what is configured is effective
+            return True
 
     def mkdir(self, path: str) -> None:
         self._calls.run(path, partial(self._files.mkdir, path))

@@ -6,8 +6,8 @@ its status then still shows the old values. So every kind of setting is sent alo
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-from contextlib import suppress
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager, suppress
 from functools import partial
 from pathlib import PurePosixPath
 from typing import TypeVar
@@ -26,12 +26,14 @@ from agent.node.cgroups.errors import (
 )
 from agent.node.cgroups.hierarchy import Hierarchy
 from agent.policy.cgroups.names import ContainerCgroup, parse_cgroup
-from agent.policy.cgroups.settings import CFS_PERIOD_US, Observed, Settings
+from agent.policy.cgroups.settings import CFS_PERIOD_US, Observed, Settings, lacking
 from agent.proto import cri_runtime_v1_pb2 as cri
 from agent.proto import cri_runtime_v1_pb2_grpc as cri_grpc
 
 POD_UID = "io.kubernetes.pod.uid"  # the kubelet's labels (pkg/kubelet/types/labels.go)
 CONTAINER_NAME = "io.kubernetes.container.name"
+_GRACE_PERIOD = "io.kubernetes.pod.terminationGracePeriod"  # the kubelet's annotation of a container, in seconds
+_DEFAULT_GRACE_SECONDS = 30
 MAX_ANSWER = 16 << 20  # bytes, as the kubelet's own client
 Request = TypeVar("Request")
 Answer = TypeVar("Answer")
@@ -93,9 +95,23 @@ class CRIClient:
         request = cri.UpdateContainerResourcesRequest(container_id=container_id, linux=resources)
         self._call(self._stub.UpdateContainerResources, request)
 
+    def stop(self, container_id: str) -> None:
+        """Send a container its stop signal, and kill it after its pod's grace period. Blocks meanwhile. Raises as `update`."""
+        status = self._call(self._stub.ContainerStatus, cri.ContainerStatusRequest(container_id=container_id)).status
+        text = status.annotations.get(_GRACE_PERIOD, "")
+        grace = int(text) if text.isascii() and text.isdecimal() else _DEFAULT_GRACE_SECONDS
+        request = cri.StopContainerRequest(container_id=container_id, timeout=grace)
+        with self._translating_errors():
+            self._stub.StopContainer(request, timeout=grace + self._timeout)
+
     def _call(self, method: grpc.UnaryUnaryMultiCallable[Request, Answer], request: Request) -> Answer:
-        try:
+        with self._translating_errors():
             return self._calls.run(self._path, partial(method, request, timeout=self._timeout))
+
+    @contextmanager
+    def _translating_errors(self) -> Iterator[None]:
+        try:
+            yield
         except TimeoutError as error:
             raise RuntimeCallError(self._path, "the runtime has not answered yet") from error
         except grpc.RpcError as error:
@@ -112,12 +128,20 @@ class RuntimeWriter:
     these are written past it, so that a container starts outside exclusive CPUs before the runtime writes it.
 
     around: writes these; the hierarchy itself where it is None.
+    is_migrating: whether a write to `cpuset.mems` is in progress. The runtime would have systemd wait for it.
     """
 
-    def __init__(self, hierarchy: Hierarchy, client: CRIClient, around: Groups | None = None) -> None:
+    def __init__(
+        self,
+        hierarchy: Hierarchy,
+        client: CRIClient,
+        around: Groups | None = None,
+        is_migrating: Callable[[], bool] = lambda: False,
+    ) -> None:
         self._hierarchy = hierarchy
         self._client = client
         self._around = around or hierarchy
+        self._is_migrating = is_migrating
 
     def observe(self, group: PurePosixPath) -> Observed:
         """What the container's cgroup says, whatever the runtime believes."""
@@ -134,6 +158,12 @@ class RuntimeWriter:
             raise RuntimeCallError(str(group), "is not a cgroup of the kubelet's: the runtime cannot write it")
         if not parsed.container_id:
             self._write_around(group, settings)
+            return
+        if settings.mems is not None:
+            with suppress(CgroupError):  # the mount may be read-only; the runtime then moves the pages
+                self._hierarchy.write(group, Settings(mems=settings.mems))
+        if self._is_migrating():
+            self._hierarchy.write(group, lacking(self._hierarchy.observe(group), settings))
             return
         self._update(group, parsed.container_id, settings)
         try:

@@ -6,13 +6,13 @@ the setting is in force but not kept, and the agent reports that for as long as 
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from pathlib import Path, PurePosixPath
 
 from agent.model.cpuset import CPUSet
-from agent.node.cgroups.errors import CgroupGoneError, NoControllerError
+from agent.node.cgroups.errors import CgroupError, CgroupGoneError, NoControllerError
 from agent.node.cgroups.hierarchy import Hierarchy
 from agent.node.cgroups.systemd import SystemdBus, SystemdError
 from agent.policy.cgroups.settings import Observed, Settings, lacking
@@ -20,11 +20,17 @@ from agent.policy.cgroups.systemd_units import NO_SETS, OLDEST_VERSION, properti
 
 
 class UnitWriter:
-    """hierarchy: the cgroup v2 whose slices and scopes are the units of the manager behind `bus`."""
+    """Writes cgroups through systemd, but never lets it migrate pages: PID 1 would hang until they have moved.
 
-    def __init__(self, hierarchy: Hierarchy, bus: SystemdBus) -> None:
+    hierarchy: the cgroup v2 whose slices and scopes are the units of the manager behind `bus`.
+    is_migrating: whether a write to `cpuset.mems` is in progress. Meanwhile files are written, and `hold` sets the properties
+    afterwards.
+    """
+
+    def __init__(self, hierarchy: Hierarchy, bus: SystemdBus, is_migrating: Callable[[], bool] = lambda: False) -> None:
         self._hierarchy = hierarchy
         self._bus = bus
+        self._is_migrating = is_migrating
         self._told: dict[PurePosixPath, Settings] = {}
         self._fresh: set[PurePosixPath] = set()  # written since the last `hold`
         self._not_kept: dict[PurePosixPath, SystemdError] = {}
@@ -44,7 +50,13 @@ class UnitWriter:
     def write(self, group: PurePosixPath, settings: Settings) -> None:
         """Put these settings in force. Raises CgroupError where not even the files take them, ValueError for an empty set."""
         unit = unit_of(group)
-        if unit is not None:
+        if unit is not None and settings.mems is not None:
+            with suppress(CgroupError):  # the write below reports it, unless systemd only had to enable the controller
+                self._hierarchy.write(group, Settings(mems=settings.mems))
+        if self._is_migrating():
+            self._told.pop(group, None)
+            settings = lacking(self.observe(group), settings)
+        elif unit is not None:
             self._tell(group, unit, settings)
             seen = self._hierarchy.observe(group)
             left = lacking(seen, settings)
@@ -63,7 +75,7 @@ class UnitWriter:
         for group, exact in settings.items():
             unit, wanted = unit_of(group), whole_percents(exact)
             told = self._told.get(group, Settings())
-            if unit is not None and told.overlaid(wanted) != told:
+            if unit is not None and told.overlaid(wanted) != told and not self._is_migrating():
                 self._tell(group, unit, wanted)
         here = settings.keys() | self._fresh
         self._fresh.clear()

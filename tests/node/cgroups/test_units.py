@@ -4,16 +4,19 @@ from __future__ import annotations
 
 import os
 import subprocess
+import threading
 from collections.abc import Iterator
 from pathlib import Path, PurePosixPath
 from typing import Any
 
 import pytest
 
+from agent.bounded_calls import BoundedCalls
 from agent.errors import BadInputError
 from agent.model.cpuset import CPUSet
 from agent.node.cgroups.errors import NoControllerError, NotEffectiveError
 from agent.node.cgroups.exec import ExecCgroups, ExecUnits
+from agent.node.cgroups.files import BoundedFiles
 from agent.node.cgroups.hierarchy import Hierarchy, detect
 from agent.node.cgroups.systemd import SystemdBus, SystemdError
 from agent.node.cgroups.units import UnitWriter
@@ -22,6 +25,7 @@ from agent.policy.cgroups.names import ContainerCgroup, PodCgroup
 from agent.policy.cgroups.settings import Settings
 from tests.node.cgroups.scripted_cgroup2 import ScriptedV2
 from tests.node.cgroups.scripted_manager import Answer, RefusalError, ScriptedManager
+from tests.waiting import wait_until
 
 QOS = PurePosixPath("kubepods.slice/kubepods-burstable.slice")
 PLAIN = PurePosixPath("kubepods/burstable")
@@ -278,3 +282,34 @@ def test_slice_without_the_cpuset_controller_inherits_its_cpus(corner: Corner) -
     corner.refuses = "no"
     with pytest.raises(NoControllerError):
         corner.writer.write(empty, NARROW)
+
+
+def test_neither_systemd_nor_the_caller_waits_for_pages_to_migrate(tmp_path):
+    corner, migrated, ended, waiters = Corner(tmp_path), threading.Event(), threading.Semaphore(0), []
+    scope = QOS / "db.scope"
+    corner.hierarchy.create(scope)
+    write = corner.kernel.write
+
+    def write_then_wait_for_the_migration(path, text):
+        write(path, text)
+        if not migrated.is_set():
+            waiters.append(threading.current_thread().name)
+            assert migrated.wait(60)
+
+    corner.kernel.write = write_then_wait_for_the_migration
+    files = BoundedFiles(BoundedCalls(60, ended.release), corner.kernel)
+    writer = UnitWriter(detect(corner.kernel.root, files), corner.bus, files.is_migrating)
+    wanted = {scope: Settings(CPUSet.parse("2"), 0b10), QOS: NARROW}
+    with corner.manager.listening():
+        for group, settings in wanted.items():
+            writer.write(group, settings)
+        writer.hold(wanted)
+        seen = corner.hierarchy.observe(scope)
+        assert (str(seen.effective), seen.mems, corner.manager.calls) == ("2", 0b10, [])
+        wait_until(lambda: waiters == ["calls"] * 3)
+        migrated.set()
+        assert all(ended.acquire(timeout=30) for _ in waiters)
+        writer.hold(wanted)
+    told = {body[0]: sorted(dict(body[2])) for _, body in corner.manager.calls}
+    assert told == {"db.scope": ["AllowedCPUs", "AllowedMemoryNodes"], QOS.name: ["AllowedCPUs"]}
+    assert writer.problems() == ()

@@ -13,6 +13,7 @@ STOP_SECONDS = 2.0
 FIRST_WAIT_SECONDS = 0.5
 LONGEST_WAIT_SECONDS = 60.0
 STEADY_SECONDS = 1.0  # a server that has responded for this long counts as healthy
+_EAGER_PAUSE_SECONDS = 0.2  # the part of a backoff that no `refresh` shortens
 RECOVERY_SECONDS = 10.0  # a restarted worker that has run for this long counts as healthy
 
 _log = logging.getLogger("pinfold")
@@ -80,6 +81,7 @@ class Follower:
 
     work: returns the seconds until its next call.
     failed: receives every error.
+    eager: `refresh` also ends a backoff. For a server on this node, which no other node's agent calls.
     """
 
     def __init__(
@@ -90,8 +92,11 @@ class Follower:
         wake: Callable[[], None],
         rng: random.Random | None = None,
         longest_seconds: float = LONGEST_WAIT_SECONDS,
+        *,
+        eager: bool = False,
     ) -> None:
         self._longest = longest_seconds
+        self._eager = eager
         self._work = work
         self._failed = failed
         self._rng = rng or random.Random()
@@ -106,7 +111,7 @@ class Follower:
         self._healthy_since = min(self._healthy_since, time.monotonic())
 
     def refresh(self) -> None:
-        """Call `work` now, unless it is running or backing off."""
+        """Call `work` now, or as soon as it has returned. A backoff is ended only if `eager`."""
         self._due.set()
 
     def _interrupt(self) -> None:
@@ -117,7 +122,7 @@ class Follower:
         failures = 0
         stopping = self.worker.stopping
         while not stopping.is_set():
-            self._healthy_since = inf
+            self._healthy_since, pause = inf, 0.0
             try:
                 wait, failures = self._work(), 0
             except Exception as error:  # noqa: BLE001 - a defect must not end the thread unnoticed: `failed` shows it
@@ -126,9 +131,12 @@ class Follower:
                 self._failed(error)
                 if self._was_healthy():
                     failures = 0
-                wait = backoff(failures, self._rng, getattr(error, "retry_after", None), self._longest)
+                retry_after = getattr(error, "retry_after", None)
+                wait = backoff(failures, self._rng, retry_after, self._longest)
+                pause = min(wait, _EAGER_PAUSE_SECONDS) if self._eager and not retry_after else wait
                 failures += 1
-            (stopping if failures else self._due).wait(wait)
+            if not stopping.wait(pause):
+                self._due.wait(wait - pause)
             self._due.clear()
 
     def _was_healthy(self) -> bool:

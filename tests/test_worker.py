@@ -143,3 +143,14 @@ def test_repeated_crashes_back_off(monkeypatch) -> None:
     one.start()
     one.join(30)
     assert counts == [0, 1, 2]
+
+
+def test_refresh_ends_the_backoff_of_an_eager_follower(monkeypatch):
+    monkeypatch.setattr("agent.worker.FIRST_WAIT_SECONDS", 3600.0)
+    errors = []
+    follower = Follower("test", lambda: 1 / 0, errors.append, lambda: None, longest_seconds=3600.0, eager=True)
+    follower.worker.start()
+    wait_until(lambda: errors)
+    follower.refresh()
+    wait_until(lambda: len(errors) == 2)
+    follower.worker.stop()

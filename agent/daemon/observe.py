@@ -22,7 +22,8 @@ from agent.node.cgroups.kubepods import Instances
 from agent.node.state.mode import Mode
 from agent.policy.cgroups.names import ContainerCgroup
 from agent.policy.memorymanager.hugepages import asks_for_hugepages
-from agent.policy.reconcile.beside_kubelet import admitted_by_kubelet
+from agent.policy.reconcile.beside_kubelet import admitted_by_kubelet, is_static
+from agent.policy.reconcile.completeness import UnconfirmedPods
 from agent.policy.reconcile.desired import MissingPods, ending
 from agent.policy.reconcile.devices import is_awaiting
 from agent.policy.reconcile.edits import keep_running
@@ -40,7 +41,7 @@ _log = logging.getLogger("pinfold")
 
 @dataclass(frozen=True, slots=True)
 class Listed:
-    """The merged views of the pod sources. If several list a pod, the first one wins."""
+    """The merged views of the pod sources. If several list a pod, the first one wins, unless another has seen it end."""
 
     wanted: tuple[DesiredPod, ...] = ()
     names: frozenset[str] = frozenset()  # of all configured sources
@@ -83,20 +84,34 @@ class PodSources:
         views = {source.name: source.view() for source in self._sources}
         wanted: dict[str, DesiredPod] = {}
         instances: dict[str, ContainerCgroup] = {}
+        ended: dict[str, DesiredPod | None] = {}
         for name, view in views.items():
             self._report_health(name, view)
             for each in view.wanted:
-                wanted.setdefault(each.pod.uid, each)
+                if wanted.setdefault(each.pod.uid, each) is not each and each.terminal:
+                    ended[each.pod.uid] = each
             instances.update(view.instances)
+            ended.update(dict.fromkeys(view.deleted))
+        # A polled list lags behind a watch, which may show the pod's successor already. Static pods reuse their UID.
+        ended = {uid: last for uid, last in ended.items() if uid in wanted and not is_static(wanted[uid].pod)}
+        for uid, last in ended.items():
+            if last is None:
+                del wanted[uid]
+            else:
+                wanted[uid] = last
         return Listed(
             tuple(wanted.values()),
             frozenset(views),
             frozenset(name for name, view in views.items() if view.silent),
             instances,
-            frozenset().union(*(view.running for view in views.values())),
+            frozenset().union(*(view.running for view in views.values())).difference(ended),
             frozenset().union(*(view.deleted for view in views.values())),
             {name: view.heard for name, view in views.items()},
         )
+
+    def find(self, uid: str) -> DesiredPod | None:
+        """Return a pod as it is listed now. Any thread may call it."""
+        return next((each for source in self._sources for each in source.view().wanted if each.pod.uid == uid), None)
 
     def problems(self) -> tuple[str, ...]:
         """Return the invalid objects, one sentence each."""
@@ -226,6 +241,7 @@ class Observer:
         self._unlisted = {record.pod.namespaced_name for record in state_manager.state.pods.values()}
         self._steady = SteadyPods()
         self._missing = MissingPods()
+        self._unconfirmed = UnconfirmedPods(state_manager.state)
         self._ending: frozenset[str] = frozenset()  # pods that wait for their containers to stop
         self._idle_inputs: tuple[Listing, State] | None = (
             None  # the inputs of the last iteration, if it decided nothing
@@ -334,8 +350,11 @@ class Observer:
         return health
 
     def _alive(self, beside: Listed, state: State, wanted: Sequence[DesiredPod]) -> frozenset[tuple[str, str]]:
-        """Return (UID, container) for what still runs of terminating pods; "" stands for the pod itself."""
-        alive: set[tuple[str, str]] = set()
+        """Return (UID, container) for what still runs of terminating pods, or may run again; "" stands for the pod itself."""
+        unconfirmed = self._unconfirmed.update(
+            self._state_manager.state, beside.wanted, beside.unreachable, beside.last_response, time.monotonic()
+        )
+        alive = {(uid, "") for uid in unconfirmed - beside.deleted}
         if self._enforcement.hierarchy is None:
             missing = self._ending - beside.deleted
             missing = self._missing.alive(state, wanted, missing, beside.last_response, time.monotonic())

@@ -55,6 +55,7 @@ class NodePod:
     phase: str = ""  # of its status
     # containers ("" for the pod level) whose status has no sizes while a resize waits: `pod` has their desired sizes
     unconfirmed: tuple[str, ...] = ()
+    restartable: tuple[str, ...] = ()  # containers that the kubelet starts again whatever their exit code
 
 
 def decode_node_pod(obj: JSONObject) -> NodePod:
@@ -74,6 +75,24 @@ def decode_node_pod(obj: JSONObject) -> NodePod:
         resize=_resize(pod, allocated),
         phase=pod.status.phase,
         unconfirmed=_without_sizes(pod) if _condition(pod, RESIZE_PENDING) or _is_unobserved(obj, pod) else (),
+        restartable=_restartable(obj, pod),
+    )
+
+
+def _restartable(obj: JSONObject, pod: Pod) -> tuple[str, ...]:
+    """Sidecars, and app containers whose own restart policy (KEP-5307), or else the pod's, is Always."""
+    spec = obj.get("spec")
+    listed = spec.get("containers") if isinstance(spec, dict) else None
+    own = {
+        each.get("name"): each.get("restartPolicy")
+        for each in (listed if isinstance(listed, list) else ())
+        if isinstance(each, dict)
+    }
+    return tuple(
+        each.name
+        for each in pod.containers
+        if each.kind is ContainerKind.SIDECAR
+        or (each.kind is ContainerKind.APP and (own.get(each.name) or pod.restart_policy or "Always") == "Always")
     )
 
 

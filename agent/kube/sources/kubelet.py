@@ -29,7 +29,7 @@ class KubeletSource:
         self._pods = ListedPods(NAME)
         self._seen = b""
         self._node = ""  # to which the pods are bound
-        self.feed = Feed(NAME, self._poll, self._server.abort)
+        self.feed = Feed(NAME, self._poll, self._server.abort, local=True)
 
     def _poll(self) -> float:
         body = self._server.get("/pods", limit=MAX_BYTES)

@@ -167,6 +167,7 @@ def _wanted(found: NodePod, source: str) -> DesiredPod:
         resize=found.resize,
         phase=found.phase,
         unconfirmed=found.unconfirmed,
+        restartable=found.restartable,
     )
 
 

@@ -191,7 +191,7 @@ class PodsSource:
         self._loop = loop
         self._pods = ListedPods(_NAME)
         self._stream: _PodsStream | None = None
-        self.feed = Feed(_NAME, self._follow, self._wake)
+        self.feed = Feed(_NAME, self._follow, self._wake, local=True)
 
     def _wake(self) -> None:
         stream = self._stream

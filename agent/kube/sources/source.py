@@ -44,7 +44,7 @@ class Feed:
     """Runs `work` again and again in a thread, and holds the view that it publishes.
 
     name: as in the configuration's `sources`, and in the pods' records. work: follows the source once, and returns the
-    seconds until its next turn. wake: ends a wait for the server.
+    seconds until its next turn. wake: ends a wait for the server. local: the server is this node's kubelet.
 
     An AgentError of `work` means that the source cannot be read. The log shows any other error as a defect.
     """
@@ -55,12 +55,14 @@ class Feed:
         work: Callable[[], float],
         wake: Callable[[], None],
         rng: random.Random | None = None,
+        *,
+        local: bool = False,
     ) -> None:
         self.name = name
         self._standing = False
         self._view = SourceView()
         self._changed: Callable[[], None] = lambda: None
-        self._follower = Follower(f"source-{name}", work, self._failed, wake, rng)
+        self._follower = Follower(f"source-{name}", work, self._failed, wake, rng, eager=local)
 
     def view(self) -> SourceView:
         """The newest view; returns at once."""
@@ -93,7 +95,7 @@ class Feed:
         self._follower.worker.start()
 
     def refresh(self) -> None:
-        """Poll now instead of after the period; a source that is told of changes, or cannot be read, goes on as it does."""
+        """Poll now. A local source also retries now: after a boot, its backoff may be long when the first pod starts."""
         self._follower.refresh()
 
     def stop(self) -> None:

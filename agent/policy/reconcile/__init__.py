@@ -29,6 +29,7 @@ Pod a ends, and the list has b and c:
 
     b/app=3-6 c/app=1-2,7 shared=0         released a, placed c
 
-The other files: desired.py says which pods continue, steady.py which need no look, devices.py which wait for a kubelet's
-devices, eviction.py which may leave for another node; events.py and resize_events.py have the texts of Kubernetes Events.
+The other files: desired.py says which pods continue, completeness.py when a list proves that one is gone, steady.py which
+can be skipped, devices.py which wait for a kubelet's devices, holding.py whose containers wait for CPUs, eviction.py which
+may leave for another node; events.py and resize_events.py have the texts of Kubernetes Events.
 """

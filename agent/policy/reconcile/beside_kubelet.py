@@ -26,6 +26,23 @@ _KEPT_FOR_LIFE = ("exclusiveness_changed", "cpu_manager_policy_none")
 PAUSED = "Paused"
 PAUSED_MESSAGE = "no new exclusive CPUs or memory are given while the agent is paused"
 PAUSED_HINT = "go on with: pinfold pause --off"
+CRITICAL_PRIORITY = 2_000_000_000  # scheduling SystemCriticalPriority, that of system-cluster-critical
+_CRITICAL_CLASSES = ("system-cluster-critical", "system-node-critical")
+_STATIC = (
+    "kubernetes.io/config.mirror",
+    "kubernetes.io/config.hash",
+)  # annotations of a mirror pod and of its original
+_CONFIG_SOURCE = "kubernetes.io/config.source"  # "api" if the kubelet has the pod from the API server
+
+
+def is_static(pod: Pod) -> bool:
+    """Return whether the kubelet has this pod from a file or a URL, and not from the API server."""
+    return any(name in pod.annotations for name in _STATIC) or pod.annotations.get(_CONFIG_SOURCE, "api") != "api"
+
+
+def is_critical(pod: Pod) -> bool:
+    """Return whether the pod has a system-critical priority."""
+    return (pod.priority or 0) >= CRITICAL_PRIORITY or pod.priority_class_name in _CRITICAL_CLASSES
 
 
 def admitted_by_kubelet(source: str) -> bool:

@@ -29,8 +29,7 @@ class _Told:
     unplaced: frozenset[str] = frozenset()
     degraded: frozenset[str] = frozenset()
 
-    def and_now(self, record: PodRecord) -> _Told:
-        unplaced, degraded = _unplaced(record), record.degraded
+    def and_now(self, unplaced: PodProblem | None, degraded: PodProblem | None) -> _Told:
         return _Told(
             self.unplaced | {unplaced.reason} if unplaced else frozenset(),
             self.degraded | {degraded.reason} if degraded else frozenset(),
@@ -43,36 +42,50 @@ _NOTHING = _Told()
 class PodEvents:
     """Which Events are due, from one state to the next: each reason once until the pod has everything again or is gone.
 
-    Reasons take turns while other pods come and go. state: the agent's first; the process before has told what it says.
+    Reasons take turns while other pods come and go.
+
+    state: the agent's first; the previous process has reported what it says.
+    repeat_unplaced: report its unplaced pods again, because that process may have had Events disabled or lost them.
     """
 
-    def __init__(self, state: State) -> None:
+    def __init__(self, state: State, *, repeat_unplaced: bool = False) -> None:
         self._told: dict[str, _Told] = {}
         self._pods: Mapping[str, PodRecord] = {}
+        self._created: frozenset[str] = frozenset()
+        self._repeat: list[str] = []
         self.update(state)
+        self._repeat = [uid for uid, told in self._told.items() if told.unplaced and repeat_unplaced]
 
-    def update(self, state: State) -> list[PodEvent]:
-        """The Events that are due; none about pods that the API server does not have."""
-        before, self._pods = self._pods, state.pods
+    def update(self, state: State, created: frozenset[str] = frozenset()) -> list[PodEvent]:
+        """Return the Events that are due; none about pods that the API server does not have.
+
+        created: UIDs of pods for which the runtime has begun to create a container.
+        """
+        due = dict.fromkeys((*changed_keys(self._pods, state.pods), *(created - self._created), *self._repeat))
+        repeat, self._repeat, self._pods, self._created = self._repeat, [], state.pods, created
         events: list[PodEvent] = []
-        for uid in changed_keys(before, state.pods):
+        for uid in due:
             told, record = self._told.pop(uid, _NOTHING), state.pods.get(uid)
             if record is not None and admitted_by_kubelet(record.source):
-                events += _of_pod(told, record)
-                self._told[uid] = told.and_now(record)
+                unplaced = _unplaced(record, accepted=uid in created or bool(told.unplaced))
+                if unplaced is not None and uid in repeat:
+                    told = _Told(degraded=told.degraded)
+                events += _of_pod(told, record, unplaced)
+                self._told[uid] = told.and_now(unplaced, record.degraded)
         return events
 
 
-def _of_pod(told: _Told, record: PodRecord) -> Iterator[PodEvent]:
+def _of_pod(told: _Told, record: PodRecord, unplaced: PodProblem | None) -> Iterator[PodEvent]:
     pod, degraded = record.pod, record.degraded
-    yield from _change(pod, told.unplaced, _unplaced(record), "Unplaced", "Placed", "has what it asked for now")
+    yield from _change(pod, told.unplaced, unplaced, "Unplaced", "Placed", "has what it asked for now")
     reason = degraded.reason if degraded else ""
     yield from _change(pod, told.degraded, degraded, reason, "Restored", "has all of its CPUs and memory again")
 
 
-def _unplaced(record: PodRecord) -> PodProblem | None:
-    """A moment's wait for devices is no Event. Until a container runs, the kubelet may still refuse the pod."""
-    return None if is_awaiting(record.unplaced) or record.phase is PodPhase.ADMITTED else record.unplaced
+def _unplaced(record: PodRecord, *, accepted: bool) -> PodProblem | None:
+    """A short wait for devices is no Event, nor is a pod that the kubelet may still reject."""
+    uncertain = record.phase is PodPhase.ADMITTED and not accepted
+    return None if uncertain or is_awaiting(record.unplaced) else record.unplaced
 
 
 def _change(

@@ -13,15 +13,11 @@ from dataclasses import dataclass
 from agent.model.pod import Pod
 from agent.model.state import PodPhase, PodProblem, PodRecord, State
 from agent.policy.admission.pod import INVALID_POD
-from agent.policy.reconcile.beside_kubelet import PAUSED, admitted_by_kubelet
+from agent.policy.reconcile.beside_kubelet import CRITICAL_PRIORITY as CRITICAL_PRIORITY  # a released name
+from agent.policy.reconcile.beside_kubelet import PAUSED, admitted_by_kubelet, is_critical, is_static
 from agent.policy.reconcile.devices import DEVICES_AWAITED
 from agent.policy.reconcile.observation import DesiredPod, Observation
 
-CRITICAL_PRIORITY = 2_000_000_000  # scheduling SystemCriticalPriority, that of system-cluster-critical
-_CRITICAL_CLASSES = ("system-cluster-critical", "system-node-critical")
-# annotations of an API server's copy and of a kubelet
-_STATIC = ("kubernetes.io/config.mirror", "kubernetes.io/config.hash")
-_CONFIG_SOURCE = "kubernetes.io/config.source"  # "api" where the kubelet has the pod from the API server
 _KEPT_OWNERS = {
     "": "no controller would make it anew",
     "DaemonSet": "it would come back here",
@@ -46,11 +42,11 @@ def kept(pod: Pod, controller: str, mark: PodProblem) -> str:
     """Why this unplaced pod is never evicted; "" where it may be. controller: kind of the owner, "" for none."""
     if mark.reason in _OTHER_MARKS:
         return _OTHER_MARKS[mark.reason]
-    if any(name in pod.annotations for name in _STATIC) or pod.annotations.get(_CONFIG_SOURCE, "api") != "api":
+    if is_static(pod):
         return _KEPT_OWNERS["Node"]
     if controller in _KEPT_OWNERS:
         return _KEPT_OWNERS[controller]
-    if (pod.priority or 0) >= CRITICAL_PRIORITY or pod.priority_class_name in _CRITICAL_CLASSES:
+    if is_critical(pod):
         return "it is critical"
     return ""
 

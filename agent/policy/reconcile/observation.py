@@ -97,6 +97,7 @@ class DesiredPod:
     phase: str = ""  # beside a kubelet: of the pod's status
     # beside a kubelet: containers ("" for the pod level) whose sizes in `pod` are desired and may not be allocated
     unconfirmed: tuple[str, ...] = ()
+    restartable: tuple[str, ...] = ()  # beside a kubelet: containers that it starts again whatever their exit code
     bound: BoundPod = field(init=False, compare=False, repr=False)  # as every report lists it
 
     def __post_init__(self) -> None:

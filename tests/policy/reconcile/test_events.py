@@ -73,3 +73,21 @@ def test_reasons_that_take_turns_are_logged_once_each_until_all_is_well_or_the_p
 
 def test_an_event_about_one_problem_says_nothing_of_the_other() -> None:
     assert [len(each) for each in told(None, record(FULL), record(FULL, FULL), record(degraded=FULL))] == [1, 1, 1]
+
+
+def test_pod_whose_container_is_being_created_gets_its_event_before_it_runs():
+    state = replace(small_state(), pods={"db": record(FULL, phase=PodPhase.ADMITTED)})
+    events = PodEvents(state)
+    reasons = [
+        [each.reason for each in events.update(state, frozenset(created))] for created in ([], ["db"], ["db"], [])
+    ]
+    assert reasons == [[], ["Unplaced"], [], []]
+    placed = replace(state, pods={"db": record(phase=PodPhase.ADMITTED)})
+    assert [each.reason for each in events.update(placed)] == ["Placed"]
+
+
+@pytest.mark.parametrize(("now", "expected"), [(record(FULL), ["Unplaced"]), (record(), ["Placed"])])
+def test_pod_that_was_unplaced_before_the_start_is_reported_once(now, expected):
+    events = PodEvents(replace(small_state(), pods={"db": record(FULL)}), repeat_unplaced=True)
+    state = replace(small_state(), pods={"db": now})
+    assert [each.reason for each in (*events.update(state), *events.update(state))] == expected

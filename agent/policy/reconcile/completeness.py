@@ -1,0 +1,90 @@
+"""Whether a kubelet's pod list is complete enough to prove that a pod is gone.
+
+After a reboot no pod has processes, and the kubelet lists no pods at first, then its static pods, and only when the API server
+responds, which can take minutes, the others. It adds those one by one, oldest first (kubelet.go, HandlePodAdditions). The
+kubelet's own managers likewise drop no entry before all pod sources are ready (cpu_manager.go, removeStaleState).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from math import inf
+
+from agent.model.pod import Pod
+from agent.model.state import PodPhase, State
+from agent.policy.reconcile.beside_kubelet import admitted_by_kubelet, is_static
+from agent.policy.reconcile.desired import without_record
+from agent.policy.reconcile.observation import DesiredPod
+
+SETTLE_SECONDS = 5.0  # a list that has not grown for this long is no longer being filled
+_APISERVER = "apiserver"
+
+
+class UnconfirmedPods:
+    """The pods that no source has listed since the agent started, or since their source was last unreachable.
+
+    state: the one that the agent starts with.
+    """
+
+    def __init__(self, state: State) -> None:
+        self._uids = {
+            *without_record(state),
+            *(uid for uid, each in state.pods.items() if admitted_by_kubelet(each.source)),
+        }
+        self._seen: set[str] = set()
+        self._grew_at = inf
+
+    def update(
+        self,
+        state: State,
+        wanted: Sequence[DesiredPod],
+        unreachable: frozenset[str],
+        heard: Mapping[str, float],
+        now: float,
+    ) -> frozenset[str]:
+        """Return the UIDs of the pods that must keep their allocations although they may be missing from the list.
+
+        wanted: the pods of all sources other than manifests.
+        heard: by configured source, the time of its last response, on the clock of `now`.
+        """
+        if unreachable:
+            self._uids.update(uid for uid, record in state.pods.items() if record.source in unreachable)
+        if not self._uids or not heard:
+            self._seen = set()
+            return frozenset()
+        listed = [each for each in wanted if each.source not in unreachable]
+        uids = {each.pod.uid for each in listed}
+        if not uids <= self._seen:
+            self._grew_at = now
+        self._seen = uids
+        self._uids &= {*state.pods, *state.grants.holders} - uids
+        settled = any(at - self._grew_at >= SETTLE_SECONDS for name, at in heard.items() if name != _APISERVER)
+        from_api = _APISERVER in heard and _APISERVER not in unreachable
+        of_kubelet = [each.pod for each in listed if each.source != _APISERVER]
+
+        def is_gone(uid: str) -> bool:
+            record = state.pods.get(uid)
+            pod = record.pod if record is not None else Pod(uid, uid)
+            if record is not None and record.phase is PodPhase.TERMINATING:
+                return True
+            if from_api and (not is_static(pod) or len(heard) == 1):
+                return True
+            return _proves_absence(of_kubelet, pod, state, settled=settled)
+
+        self._uids = {uid for uid in self._uids if not is_gone(uid)}
+        return frozenset(self._uids)
+
+
+def _proves_absence(listed: Sequence[Pod], pod: Pod, state: State, *, settled: bool) -> bool:
+    """Return whether a kubelet that lists these pods would list `pod` too if it still existed."""
+    from_api = [each for each in listed if not is_static(each)]
+    if is_static(pod):  # the kubelet reads its files before it asks the API server
+        replaced = any(each.namespaced_name == pod.namespaced_name for each in listed)
+        return bool(from_api) or replaced or (settled and bool(listed))
+    created = pod.creation_timestamp
+    return any(
+        settled
+        or each.creation_timestamp > created
+        or (each.creation_timestamp == created and each.uid not in state.pods)
+        for each in from_api
+    )

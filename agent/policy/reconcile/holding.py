@@ -1,0 +1,39 @@
+"""Whether a container waits until its pod has its CPUs (`enforcement.unplaced: wait`), or starts in the shared pool."""
+
+from __future__ import annotations
+
+from agent.model.state import PodPhase, PodRecord
+from agent.policy.managers import Managers
+from agent.policy.reconcile.beside_kubelet import is_critical, is_static
+from agent.policy.reconcile.devices import asks_for_a_place
+from agent.policy.reconcile.observation import DesiredPod
+
+ANNOTATION = "pinfold.dev/unplaced"  # `share` or `wait`; any other value is ignored
+SHARE, WAIT = "share", "wait"
+_OWN_LABEL = ("app.kubernetes.io/name", "pinfold")
+
+
+def hold_reason(
+    managers: Managers, record: PodRecord | None, listed: DesiredPod | None, default: str, *, is_restart: bool
+) -> str:
+    """Return why a container of this pod must not be created yet; "" if it may start.
+
+    record: None if no decision about the pod is saved yet.
+    listed: the pod as its source lists it now. If both are None the pod may be critical, so it starts.
+    default: `enforcement.unplaced`.
+    is_restart: the container has run before.
+    """
+    pod = listed.pod if listed is not None else record.pod if record is not None else None
+    if pod is None or (record is not None and record.unplaced is None):
+        return ""
+    chosen = pod.annotations.get(ANNOTATION)
+    if (chosen if chosen in (SHARE, WAIT) else default) != WAIT or not asks_for_a_place(managers, pod):
+        return ""
+    has_run = is_restart or (record is not None and record.phase is PodPhase.RUNNING) or bool(listed and listed.running)
+    if has_run or is_static(pod) or is_critical(pod) or _OWN_LABEL in pod.labels.items():
+        return ""
+    why = record.unplaced.message if record and record.unplaced else "no decision is saved yet (see `pinfold status`)"
+    return (
+        f"pinfold: waiting for exclusive CPUs or NUMA memory: {why}. "
+        f"To start in the shared pool instead, annotate the pod with {ANNOTATION}={SHARE}"
+    )

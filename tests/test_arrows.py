@@ -25,7 +25,19 @@ BELOW = {
     "config": {"model", "formats"},
     "client": {"proto"},
     "accountant": {"model", "formats", "queues", "proto", "kube", "serve", "config", "log", "bounded_calls", "worker"},
-    "daemon": {"model", "policy", "formats", "node", "kube", "serve", "accountant", "config", "log", "bounded_calls"},
+    "daemon": {
+        "model",
+        "policy",
+        "formats",
+        "node",
+        "kube",
+        "serve",
+        "accountant",
+        "config",
+        "log",
+        "bounded_calls",
+        "worker",
+    },
 }
 # what reaches outside a value: files, processes, clocks, chance, environment, logs, network
 IMPURE = {

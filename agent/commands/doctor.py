@@ -16,6 +16,7 @@ from agent.config.load import load
 from agent.config.schema import Config, EnforcementSection
 from agent.daemon.backends import group_path, kubelet_policy, systemd
 from agent.daemon.kubelet_policy import KubeletConflictError, KubeletPolicy
+from agent.daemon.kubelet_reservation import reservation_problem
 from agent.daemon.preflight import gated, nri_problem
 from agent.daemon.settings import manager_config
 from agent.daemon.source_settings import probe_sources
@@ -96,6 +97,7 @@ def examine(config: Config) -> Iterator[CheckResult]:
     for name, fault in probe_sources(config):
         yield _source(name, fault, awaited=name in ("kubelet", "pods") and not runs)
     yield from doctor_checks.services(root, [pid] if (pid := holding_pid(Path(config.state.directory))) else [])
+    yield from doctor_checks.unit_enabled(root)
     yield from _strangers(config)
     state = Path(config.state.directory)
     yield from doctor_checks.clock(root, time.time(), [state / "pinfold_state"])
@@ -168,6 +170,8 @@ def _machine(config: Config, root: Path) -> Iterator[CheckResult]:
         yield CheckResult("reserved", Severity.WARNING, text, "set cpuManagerPolicy: static and reservedSystemCPUs")
         return
     yield from doctor_checks.reserved_cpus(machine.topology, managers.cpu.reserved, doctor_checks.isolated_cpus(root))
+    if config.enforcement.traits.enforces and (problem := reservation_problem(config, managers)) is not None:
+        yield CheckResult("reserved", Severity.WARNING, str(problem), problem.hint)
 
 
 def _strangers(config: Config) -> Iterator[CheckResult]:

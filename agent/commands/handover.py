@@ -234,7 +234,7 @@ def _finish_take_over(
         )
     if apply_:
         click.echo("next: in the kubelet's configuration cpuManagerPolicy: none and memoryManagerPolicy: None, and no")
-        click.echo("      cpuManagerPolicyOptions; then start pinfold, then the kubelet")
+        click.echo("      cpuManagerPolicyOptions; then: systemctl enable --now pinfold && systemctl start kubelet")
 
 
 def _epoch(before: Epoch | None) -> Epoch:

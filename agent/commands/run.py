@@ -8,8 +8,6 @@ from pathlib import Path
 import click
 
 from agent.commands.options import config_options, parse_flags
-from agent.config.load import load
-from agent.daemon.run import run
 from agent.log import set_up
 
 
@@ -36,10 +34,22 @@ def command(config: Path | None, flags: tuple[str, ...], directory: Path | None,
     set_up(verbose=verbose)
     values = parse_flags(flags)
     if directory is None:
-        run(load(config, values), config, values)
+        gc.disable()  # nearly everything that the start creates stays, and collecting it took a fifth of the time
+        from agent.config.load import load
+        from agent.daemon.run import run
+
+        try:
+            run(load(config, values), config, values, started=_resume_collection)
+        finally:
+            gc.enable()
     else:
         from agent.commands.one_folder import run_in
 
         run_in(directory.resolve(), config, values)
     gc.freeze()  # the interpreter would look through everything once more before it ends
     return 0
+
+
+def _resume_collection() -> None:
+    gc.freeze()
+    gc.enable()

@@ -362,7 +362,10 @@ class NRISection(Section):
 
     socket: PathText = "/var/run/nri/nri.sock"
     # for how long a start waits at most; never more than half of the time that the runtime allows
-    waitSeconds: Annotated[float, Field(gt=0, le=10)] = 0.5
+    waitSeconds: Annotated[float, Field(gt=0, le=10)] = 1.0
+    # how long systemd, and so the kubelet, waits for the first connection
+    startupSeconds: Annotated[float, Field(ge=0, le=30)] = 10.0
+    required: bool = False  # the runtime requires this plugin: exclusive CPUs also go into the container's spec
 
 
 class BackendTraits(NamedTuple):
@@ -404,6 +407,16 @@ class EnforcementSection(Section):
     podQuota: Literal["kubelet", "strict"] = "kubelet"
     eviction: EvictionSection | None = None  # of pods for which there is no room; None for none
     nri: NRISection | None = None  # None: containers do not wait for their CPUs
+    unplaced: Literal["share", "wait"] = "share"  # whether a pod without free CPUs starts in the shared pool
+    restartUnpinned: bool = False  # restart, once, an exclusive container that started before its cpuset was applied
+
+    @model_validator(mode="after")
+    def _needs(self) -> EnforcementSection:
+        if self.unplaced == "wait" and (self.nri is None or not self.traits.enforces):
+            raise ValueError("unplaced: wait holds containers through NRI: set nri: {} and a backend other than none")
+        if self.restartUnpinned and (self.nri is None or not self.runtimeEndpoint):
+            raise ValueError("restartUnpinned stops containers through the runtime: set runtimeEndpoint and nri: {}")
+        return self
 
     @property
     def traits(self) -> BackendTraits:
@@ -449,6 +462,7 @@ class KubernetesReportsSection(Section):
 
     nodeResourceTopology: bool = True
     placementAnnotations: bool = True
+    unplacedAnnotations: bool = False  # mark pods that lack their exclusive CPUs or memory, with the reason
     events: bool = True  # Events about pods that run with less than they asked for or held
     podsFingerprint: bool = True  # say in the topology object which pods it is about, for schedulers with a cache
     informerMode: Literal["Dedicated", "Shared"] = "Dedicated"  # of that cache; with Shared it counts Running pods only

@@ -10,7 +10,8 @@ writes cgroups (`enforcement`) and publishes (`publish`, `report`, `events`, `pr
     nri                           the runtime's connection        the same with a deadline; reads the snapshot
     serving and its pool          gRPC, HTTP                      reads the snapshot and the published view
     report-writer, accountant,    a connection and its backlog    receives values from it;
-    events, evictions, log                                        evictions returns results and sets a flag
+    events, evictions,                                            evictions returns results and sets a flag
+    restarts, log
     calls                         one write that may hang         a flag, when a write that timed out completes
 
 Where a change begins:

@@ -59,6 +59,7 @@ class ControlMethods:
     problems: Callable[[], Sequence[str]]  # those that do not affect readiness, one sentence each
     reconcile: Reconcile
     page: str = ""  # the address of the status page, "" for none
+    late_starts: Callable[[], Mapping[str, tuple[str, ...]]] = dict  # by pod UID, containers that started unpinned
     started_seconds: float = field(default_factory=time.time)
 
     def call(self, method: str, params: Mapping[str, Any]) -> Mapping[str, Any]:
@@ -104,6 +105,7 @@ class ControlMethods:
             paused=self.state_manager.mode is not Mode.RUNNING,
             released=self.state_manager.mode is Mode.RELEASED,
             misaligned=self.state_manager.misaligned,
+            late_starts=self.late_starts(),
         )
         return {**status, "agent": agent}
 

@@ -20,9 +20,10 @@ from agent.node.cgroups.units import UnitWriter
 from agent.node.machine.processes import Process
 from agent.policy.cgroups.drift import Drift
 from agent.policy.cgroups.intents import CgroupOptions, Intents, released
+from agent.policy.cgroups.late import was_never_pinned
 from agent.policy.cgroups.names import CgroupKey, CgroupNameError, ContainerCgroup, PodCgroup, QOSCgroup
 from agent.policy.cgroups.pins import HeldBack, Pin, PinPlan, hold_back, limits_to_check, pins_of
-from agent.policy.cgroups.settings import Settings
+from agent.policy.cgroups.settings import Observed, Settings
 from agent.policy.reconcile.beside_kubelet import admitted_by_kubelet
 from agent.policy.resize.state import Actuation, in_progress
 
@@ -72,6 +73,8 @@ class Enforcement:
     units: UnitWriter | None = None  # writes the cgroups that systemd manages, if any
     observe_reason: str = ""  # why nothing is written although the state has grants
     conflicting_manager: Callable[[], str] = lambda: ""  # describes another manager that has started to pin here
+    # for each exclusive container of a kubelet's pod: whether it was first seen unpinned, and may have run so
+    found_unpinned: dict[ContainerCgroup, bool] = field(default_factory=dict)
     _applied: Target | None = None  # by the last `apply`
     _opened_for: Machine | None = None
     _intents: tuple[Target, Intents] | None = None
@@ -95,14 +98,21 @@ class Enforcement:
             raise CgroupError(str(key), "no pod source beside a kubelet is configured")
         self.kubelet.listed = {**self.kubelet.listed, container_id: key}
         intents, key = self._intents_of(target), replace(key, instance=container_id)
-        with self.kubelet.without_asking():
-            self.enforcer.apply(pins_of(intents, self.enforcer.observe(key.pod).groups))
+        with self.kubelet.only(key.pod):
             seen = self.enforcer.observe(key.pod).groups
+            self._note_unpinned(target, seen)
+            if (plan := pins_of(intents, seen)).pins:
+                self.enforcer.apply(plan)
+                seen = self.enforcer.observe(key.pod).groups
         if key not in seen:
             raise CgroupGoneError(str(key), "the container has no cgroup")
         if any(pin.key == key for pin in pins_of(intents, {key: seen[key]}).pins):
             raise CgroupError(str(key), "its cgroup has a different value than the one written")
         return intents.of(key).settings
+
+    def pinned_in_time(self, key: ContainerCgroup) -> None:
+        """Record that `pin` has completed before the container's first instruction."""
+        self.found_unpinned[key] = False
 
     def apply(self, target: Target) -> Enforced:
         """Write the settings that differ from the target. Raises CgroupError if the hierarchy itself cannot be read."""
@@ -113,6 +123,10 @@ class Enforcement:
         known = frozenset(self.kubelet.listed) if self.kubelet is not None else frozenset()
         seen = self.enforcer.observe()
         self._pinned = known
+        self.found_unpinned = {
+            key: late for key, late in self.found_unpinned.items() if key in seen.groups or key in seen.unreadable
+        }
+        self._note_unpinned(target, seen.groups)
         plan = pins_of(self._intents_of(target), seen.groups) if seen.groups else PinPlan()
         pinned = {pin.key for pin in plan.pins}
         resizing = in_progress(state)
@@ -129,6 +143,15 @@ class Enforcement:
         return Enforced(
             applied.written, seen.drift, faults, plan.starved, applied.gap_seconds, applied.seconds, actuation
         )
+
+    def _note_unpinned(self, target: Target, groups: Mapping[CgroupKey, Observed]) -> None:
+        intents, reserved = self._intents_of(target), target.state.policy.reserved_cpus
+        for key in groups:
+            if isinstance(key, ContainerCgroup) and key.instance and key not in self.found_unpinned:
+                if target.released:  # the admin wants it unpinned
+                    self.found_unpinned[key] = False
+                elif own := intents.of(key).own:
+                    self.found_unpinned[key] = was_never_pinned(key, own, groups, reserved)
 
     def _actuation(
         self, resizing: frozenset[str], target: Target, wrong: Mapping[CgroupKey, AgentError | HeldBack]

@@ -61,9 +61,8 @@ class EventRecorder:
         self._announce = announce
         self._calls = calls
         self._resizes = ResizeCounts(counters)
-        self._announced = state_manager.state
         self._transient: Set[CgroupKey] = frozenset()  # cgroups with a possibly transient error in the last enforcement
-        self._events = PodEvents(state_manager.state)
+        self._events = PodEvents(state_manager.state, repeat_unplaced=True)
 
     def record_decisions(self, before: State, decisions: tuple[Decision, ...], seconds: float) -> None:
         """Record the decisions of one commit.
@@ -76,7 +75,6 @@ class EventRecorder:
         self._time_admissions(decisions, seconds)
         self.log_decisions(decisions)
         self._record(before, decisions)
-        self._announce_marks()
 
     def log_decisions(self, decisions: Iterable[Decision]) -> None:
         """Count decisions, and log each."""
@@ -84,6 +82,14 @@ class EventRecorder:
             count_decision(self._counters, decision, self._state_manager.managers, self._state_manager.state.grants)
             self._resizes.count(decision, time.monotonic())
             self._log_decision(decision)
+
+    def announce_marks(self, created: frozenset[str]) -> None:
+        """Write Events for pods that became degraded, unplaced or restored since the last call.
+
+        created: see `PodEvents.update`.
+        """
+        for event in self._events.update(self._state_manager.state, created):
+            self._announce(event)
 
     def record_repair(self) -> None:
         """Log automatic repair steps, and fail readiness while others wait for an operator."""
@@ -151,13 +157,6 @@ class EventRecorder:
         except TimeoutError as error:
             problem = f"{state_manager.directory}: {error.strerror}"
         self._problems.warn("decisions", problem, "decisions are not recorded")
-
-    def _announce_marks(self) -> None:
-        """Write Events for pods that became degraded, unplaced or restored since the last call."""
-        before, self._announced = self._announced, self._state_manager.state
-        if before is not self._state_manager.state:
-            for event in self._events.update(self._state_manager.state):
-                self._announce(event)
 
     def _log_decision(self, decision: Decision) -> None:
         pod = decision.pod

@@ -1,8 +1,9 @@
 """The start gate: the runtime delays a container's first instruction until its cpuset is applied.
 
-A container that may get exclusive CPUs or NUMA memory is submitted to the loop, which pins it and reads its cgroup back; all
-others start at once. The runtime always gets its response within a deadline. After a timeout the container starts unpinned, and
-the next iteration pins it.
+At StartContainer the loop writes the container's cgroup and reads it back. That includes shared containers: after a boot, and
+in a Guaranteed pod, the cgroups around them still span exclusive CPUs. The runtime always gets its response within a deadline;
+after a timeout the container starts unpinned, and the next iteration pins it. A plugin cannot wait longer, so a container that
+must wait for free CPUs is rejected at CreateContainer, which the kubelet retries.
 """
 
 from __future__ import annotations
@@ -11,12 +12,14 @@ import logging
 import time
 from collections.abc import Callable, Collection, Mapping, Sequence
 from concurrent.futures import CancelledError
+from dataclasses import dataclass
 from pathlib import Path
 
-from agent.daemon.starts import StartOutcome, StartRequest, own_settings
+from agent.daemon.starts import StartOutcome, StartRequest, is_decided, outcome_of, own_settings
 from agent.daemon.state import Snapshot
-from agent.formats.nri import ContainerEvent, Event, NRIContainer, NRIError, Runtime
+from agent.formats.nri import ContainerEvent, CreationRejectedError, Event, NRIContainer, NRIError, Runtime
 from agent.log import say
+from agent.model.derived import without
 from agent.model.pod import QOSClass
 from agent.node.nri import NRIClient
 from agent.node.state.mode import Mode
@@ -24,60 +27,83 @@ from agent.policy.cgroups.names import ContainerCgroup
 from agent.policy.cgroups.settings import Settings
 from agent.policy.grants import holds
 from agent.policy.managers import Managers
-from agent.policy.reconcile.devices import is_awaiting
+from agent.policy.reconcile.holding import SHARE, hold_reason
+from agent.policy.reconcile.observation import DesiredPod
 from agent.serve.series import Counters
 
 _log = logging.getLogger("pinfold")
 
 
 def may_hold(container: NRIContainer, managers: Managers) -> bool:
-    """Return whether the container may get exclusive CPUs or memory nodes, and so must wait.
+    """Return whether the container's pod may get exclusive CPUs or memory nodes, so that the decision must come first.
 
-    Uses only what the runtime knows, because the pod may not be listed yet.
+    Uses only what the runtime knows, because the pod may not be listed yet. A container with a fraction of a CPU may be the
+    sidecar of one that is not created yet.
     """
-    if container.qos is not QOSClass.GUARANTEED:
+    return container.qos is QOSClass.GUARANTEED and (managers.cpu is not None or managers.memory is not None)
+
+
+def needs_pin(container: NRIContainer, snapshot: Snapshot) -> bool:
+    """Return whether the container's cgroup may have to be written before it starts."""
+    if snapshot.mode is Mode.RELEASED or container.qos is None:
         return False
-    whole = container.cpu_millis >= 1000 and container.cpu_millis % 1000 == 0
-    return (
-        managers.memory is not None
-        or managers.gates.pod_level_resource_managers
-        or (managers.cpu is not None and whole)
-    )
+    managers = snapshot.rules.managers
+    narrowed = managers.cpu is not None and snapshot.state.grants.cpu.default != managers.machine.topology.all
+    return narrowed or may_hold(container, managers)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class GateOptions:
+    """The keys of `enforcement.nri`, and what else the configuration says about starts."""
+
+    socket: Path
+    wait_seconds: float
+    startup_seconds: float = 0.0
+    required: bool = False
+    unplaced: str = SHARE
+    in_creation: bool = False  # the runtime writes the cgroups and must not be called meanwhile: pin in CreateContainer
 
 
 class StartGate:
-    """Handles the runtime's events in the NRI client's thread.
+    """Handles the runtime's events in the NRI client's thread. Other threads may read the public attributes.
 
     snapshot: returns what is applied.
     submit: queues a start for the loop.
     wake: makes the pod sources poll and the loop reconcile.
-    in_creation: apply the grant in CreateContainer, because the runtime writes the cgroups and must not be called meanwhile.
+    find_pod: returns a pod as its source lists it now.
     """
 
     def __init__(
         self,
-        path: Path,
-        wait_seconds: float,
+        options: GateOptions,
         snapshot: Callable[[], Snapshot],
         counters: Counters,
         submit: Callable[[StartRequest], None],
         wake: Callable[[], None],
-        *,
-        in_creation: bool = False,
+        find_pod: Callable[[str], DesiredPod | None],
     ) -> None:
+        self.options = options
         self._snapshot = snapshot
         self._counters = counters
         self._submit = submit
         self._wake = wake
-        self._longest_wait = self._wait = wait_seconds
-        self._in_creation = in_creation
-        self._last: StartRequest | None = None
+        self._find_pod = find_pod
+        self._wait = options.wait_seconds
+        self._runtime: Runtime | None = None  # of the current attempt to connect
+        self._validate = True  # False after a runtime has closed the connection for that subscription
+        self._last: StartRequest | None = None  # the oldest that the loop has not seen, else the newest
         self._logged: set[str] = set()  # connection errors since the last success
-        self._client = NRIClient(path, self)
+        self._held: frozenset[str] = frozenset()  # pods whose rejection was logged
+        self._client = NRIClient(options.socket, self)
         self.instances: Mapping[str, ContainerCgroup] = {}
         """The runtime's containers, by their id."""
+        self.starting: frozenset[str] = frozenset()
+        """Ids of the containers that are created and that the gate can still pin before they start."""
+        self.created: frozenset[str] = frozenset()
+        """UIDs of the pods that had no place yet when the runtime began to create one of their containers."""
+        self.is_connected = False
         self.problem = "NRI: not connected yet"
-        """Why there is no connection, as a sentence; "" while there is one."""
+        """Why containers may start unpinned, as a sentence; "" if there is no reason."""
 
     def start(self) -> None:
         """Start connecting; from then on containers wait for the loop."""
@@ -90,22 +116,36 @@ class StartGate:
     # --- called by the client ---
 
     def connected(self, runtime: Runtime) -> Collection[Event]:
-        self._wait = min(self._longest_wait, runtime.request_seconds / 2)
-        self.problem = ""
-        self._logged.clear()
-        say(_log, logging.INFO, "NRI is connected", runtime=runtime, wait_seconds=f"{self._wait:g}")
-        always = (Event.RUN_POD_SANDBOX, Event.STOP_CONTAINER, Event.STOP_POD_SANDBOX, Event.REMOVE_POD_SANDBOX)
-        if self._in_creation:
-            return (*always, Event.CREATE_CONTAINER)
-        if runtime.wants_cpusets_at_creation:
-            return (*always, Event.CREATE_CONTAINER, Event.UPDATE_CONTAINER, Event.START_CONTAINER)
-        return (*always, Event.START_CONTAINER)
+        self._runtime, self._wait = runtime, min(self.options.wait_seconds, runtime.request_seconds / 2)
+        events = [Event.RUN_POD_SANDBOX, Event.STOP_POD_SANDBOX, Event.REMOVE_POD_SANDBOX]
+        events += [Event.CREATE_CONTAINER, Event.STOP_CONTAINER, Event.REMOVE_CONTAINER]
+        if not self.options.in_creation:
+            events += [Event.START_CONTAINER, Event.POST_START_CONTAINER]
+            events += [Event.UPDATE_CONTAINER] if self._sets_spec else []
+        if runtime.validates and self._validate:
+            events.append(Event.VALIDATE_CONTAINER_ADJUSTMENT)
+        return events
 
     def listed(self, containers: Sequence[NRIContainer]) -> None:
+        runtime = self._runtime
+        assert runtime is not None
+        validates = runtime.validates and self._validate
         self.instances = {each.id: _key(each) for each in containers}
+        self.starting = frozenset(each.id for each in containers if each.is_created and not self.options.in_creation)
+        self.problem = ""
+        if self.options.required and not validates:
+            self.problem = f"NRI: {runtime} cannot require plugins; that needs containerd 2.2 or CRI-O 1.34"
+        self.is_connected = True
+        self._logged.clear()
+        say(
+            _log, logging.INFO, "NRI is connected", runtime=runtime, wait_seconds=f"{self._wait:g}", validates=validates
+        )
         self._wake()  # some of them may have started while there was no connection
 
     def disconnected(self, error: NRIError) -> None:
+        # a runtime with an older NRI than its version suggests closes the connection right after the subscription
+        self._validate = self.is_connected or self._runtime is None or not self._validate
+        self._runtime, self.is_connected, self.starting = None, False, frozenset()
         self.problem = f"NRI: {error}; containers start before their cpuset is applied"
         if str(error) not in self._logged:
             self._logged.add(str(error))
@@ -118,41 +158,82 @@ class StartGate:
                 # poll now, so that the pod is known before its containers start
                 if event.qos is QOSClass.GUARANTEED and event.pod_uid not in self._snapshot().state.pods:
                     self._wake()
-            case Event.START_CONTAINER if container is not None:
-                self.instances = {**self.instances, container.id: _key(container)}
-                self._start(container)
             case Event.CREATE_CONTAINER if container is not None:
                 return self._create(container)
+            case Event.START_CONTAINER if container is not None:
+                self.instances = {**self.instances, container.id: _key(container)}
+                self.starting |= {container.id}
+                self._record(container, self._pin(container))
+            case Event.POST_START_CONTAINER if container is not None and container.id in self.starting:
+                self.starting -= {container.id}  # its start had begun before the connection
+                self._wake()
             case Event.UPDATE_CONTAINER if container is not None:
                 return own_settings(self._snapshot(), _key(container))
+            case Event.REMOVE_CONTAINER if container is not None:
+                self.starting -= {container.id}
             case Event.STOP_CONTAINER | Event.STOP_POD_SANDBOX | Event.REMOVE_POD_SANDBOX:
                 if container is not None:
-                    self.instances = {key: each for key, each in self.instances.items() if key != container.id}
+                    self.instances = without(self.instances, container.id)
+                if event.event is Event.REMOVE_POD_SANDBOX:
+                    self.created, self._held = self.created - {event.pod_uid}, self._held - {event.pod_uid}
                 if holds(self._snapshot().state.grants, event.pod_uid):
                     self._wake()
         return None
 
-    def _create(self, container: NRIContainer) -> Settings | None:
-        snapshot = self._snapshot()
-        if self._in_creation:
-            self._start(container, pin=False)
-        elif may_hold(container, snapshot.rules.managers) and not _is_decided(snapshot, container):
-            self._wait_for_loop(container, pin=False)
-        return own_settings(self._snapshot(), _key(container))
+    @property
+    def _sets_spec(self) -> bool:
+        """Whether containers are created with their cpuset. The runtime then writes it again at every resize."""
+        return self.options.required or (self._runtime is not None and self._runtime.wants_cpusets_at_creation)
 
-    def _start(self, container: NRIContainer, *, pin: bool = True) -> None:
-        """Delay the container if necessary, and count the outcome."""
-        began = time.monotonic()
-        outcome = StartOutcome.SHARED
-        snapshot = self._snapshot()
+    def _create(self, container: NRIContainer) -> Settings | None:
+        """Raises CreationRejectedError."""
+        snapshot, key, outcome = self._snapshot(), _key(container), None
+        in_creation = self.options.in_creation
         if may_hold(container, snapshot.rules.managers) and snapshot.mode is not Mode.RELEASED:
-            own = own_settings(snapshot, _key(container)) is not None
-            if not _is_decided(snapshot, container) or (own and pin):
-                outcome = self._wait_for_loop(container, pin=pin)
-                self._counters.observe("pinfold_start_wait_seconds", time.monotonic() - began)
-            elif own:
-                # bypass the loop: it may be calling the runtime, which waits for this response
-                outcome = StartOutcome.PINNED
+            record = snapshot.state.pods.get(key.pod)
+            if record is None or record.unplaced is not None:
+                self.created |= {key.pod}
+                # a loop that calls the runtime waits for this response, so it is only asked if there is no decision at all
+                if not in_creation or not is_decided(snapshot.state, key.pod):
+                    outcome = self._wait_for_loop(container, pin=False)
+                self._check_room(container)
+        snapshot = self._snapshot()
+        if in_creation:
+            self._record(container, outcome or outcome_of(snapshot, key))
+        else:
+            self.starting |= {container.id}
+        return own_settings(snapshot, key, shared_too=in_creation) if in_creation or self._sets_spec else None
+
+    def _check_room(self, container: NRIContainer) -> None:
+        """Raises CreationRejectedError if the container must wait until its pod has its CPUs."""
+        snapshot, uid = self._snapshot(), container.pod_uid
+        record, listed = snapshot.state.pods.get(uid), self._find_pod(uid)
+        managers, default = snapshot.rules.managers, self.options.unplaced
+        if reason := hold_reason(managers, record, listed, default, is_restart=container.is_restart):
+            self._counters.add("pinfold_container_starts_total", outcome=StartOutcome.HELD)
+            if uid not in self._held:
+                self._held |= {uid}
+                say(
+                    _log,
+                    logging.WARNING,
+                    "a container is held",
+                    pod=container.pod,
+                    container=container.name,
+                    why=reason,
+                )
+            raise CreationRejectedError(reason)
+
+    def _pin(self, container: NRIContainer) -> StartOutcome:
+        snapshot = self._snapshot()
+        if not needs_pin(container, snapshot):
+            return StartOutcome.SHARED
+        outcome = self._wait_for_loop(container, pin=True)
+        if outcome is StartOutcome.LATE and not may_hold(container, snapshot.rules.managers):
+            return StartOutcome.SHARED  # except right after a boot, the cgroup of its QoS class confines it
+        return outcome
+
+    def _record(self, container: NRIContainer, outcome: StartOutcome) -> None:
+        self.starting -= {container.id}
         self._counters.add("pinfold_container_starts_total", outcome=outcome)
         if outcome in (StartOutcome.LATE, StartOutcome.UNKNOWN):
             why = "the loop was busy" if outcome is StartOutcome.LATE else "no pod source had listed its pod"
@@ -164,24 +245,24 @@ class StartGate:
                 container=container.name,
                 why=why,
             )
+        if outcome in (StartOutcome.LATE, StartOutcome.UNKNOWN, StartOutcome.FAILED):
+            self._wake()
 
     def _wait_for_loop(self, container: NRIContainer, *, pin: bool) -> StartOutcome:
-        last = self._last
-        if last is not None and not last.pod_unknown and not last.response.done():
-            return StartOutcome.LATE  # the loop is still busy, so this container would time out too
-        request = StartRequest(_key(container), container.pod, time.monotonic() + self._wait, pin)
-        self._last = request
+        began, last = time.monotonic(), self._last
+        if last is not None and not last.pod_unknown and not last.response.done() and began > last.due + self._wait:
+            return StartOutcome.LATE  # the loop is stuck: do not delay every container of the node
+        needs_decision = may_hold(container, self._snapshot().rules.managers)
+        request = StartRequest(_key(container), container.pod, began + self._wait, pin, needs_decision)
+        if last is None or last.pod_unknown or last.response.done():
+            self._last = request
         self._submit(request)
         try:
             return request.response.result(self._wait)
         except (TimeoutError, CancelledError):
             return StartOutcome.UNKNOWN if request.pod_unknown else StartOutcome.LATE
-
-
-def _is_decided(snapshot: Snapshot, container: NRIContainer) -> bool:
-    """Return whether the container's grant, or the lack of one, is known."""
-    record = snapshot.state.pods.get(container.pod_uid)
-    return record is not None and not is_awaiting(record.unplaced)
+        finally:
+            self._counters.observe("pinfold_start_wait_seconds", time.monotonic() - began)
 
 
 def _key(container: NRIContainer) -> ContainerCgroup:

@@ -138,14 +138,18 @@ def policies_of(configz: bytes) -> Mapping[str, str]:
 
 
 def kubelet_settings(directory: Path, root: Path, config: Path | None = None) -> KubeletConfig:
-    """Return the KubeletConfiguration keys that concern pinfold; empty if no file is readable.
+    """As `read_kubelet_settings`; empty if no file is readable."""
+    return read_kubelet_settings(directory, root, config) or KubeletConfig({}, {})
+
+
+def read_kubelet_settings(directory: Path, root: Path, config: Path | None = None) -> KubeletConfig | None:
+    """Return the KubeletConfiguration keys that concern pinfold; None if no file is readable.
 
     config: the configuration file to use if the kubelet's flags name none.
     """
     start = kubelet_start(root, directory)
     named = start is not None and start.flags is not None and start.flags.config
-    found = _read_config(_config_file(directory, start) if named or config is None else config, start)
-    return found if found is not None else KubeletConfig({}, {})
+    return _read_config(_config_file(directory, start) if named or config is None else config, start)
 
 
 def read_kubelet_policy(directory: Path, root: Path = Path("/"), config: Path | None = None) -> KubeletPolicy:

@@ -20,6 +20,7 @@ from agent.daemon.enforcement import Enforcement
 from agent.daemon.events import EventRecorder
 from agent.daemon.first_state import running_containers
 from agent.daemon.inbox import Changed, ControlRequest, Inbox
+from agent.daemon.late_starts import LateStartWatch
 from agent.daemon.observe import DeviceWatch, Observer, PodSources
 from agent.daemon.problems import Problems
 from agent.daemon.publish import KubeletMirror, Publisher
@@ -34,6 +35,7 @@ from agent.node.service_manager import ServiceManager
 from agent.node.state.decision_log import DecisionLog
 from agent.node.state.kubelet_files import KubeletFiles
 from agent.node.state.store import NAME, NewerStateFileError, StateWriteError, needs_saving, storage_problem
+from agent.policy.cgroups.names import ContainerCgroup
 from agent.policy.reconcile.events import PodEvent
 from agent.policy.reconcile.observation import Decision
 from agent.serve.health import Check, HealthChecks, SourceHealth, check_workers
@@ -73,6 +75,7 @@ class Outputs:
     decision_log: DecisionLog | None = None
     announce: Callable[[PodEvent], None] = lambda event: None  # writes a Kubernetes Event
     evictions: Evictions | None = None
+    restart: Callable[[ContainerCgroup], None] | None = None  # stops a container that started unpinned
     recreate_sockets: Callable[[], str] = lambda: ""  # those whose file was removed; returns the error, if any
     page: str = ""  # the URL of the status page
 
@@ -109,8 +112,18 @@ class Daemon:
             refuse_growth=inputs.refuse_growth,
         )
         self._starts = PendingStarts(state_manager, enforcement)
+        self._late = late = LateStartWatch(
+            state_manager, gate, inputs.sources.find, problems, calls, outputs.announce, outputs.restart
+        )
         self._methods = ControlMethods(
-            state_manager, self._desired, enforcement, health_checks, self._problem_texts, self._iterate, outputs.page
+            state_manager,
+            self._desired,
+            enforcement,
+            health_checks,
+            self._problem_texts,
+            self._iterate,
+            outputs.page,
+            late_starts=late.by_pod,
         )
         self._recovered = False  # whether the containers that ran before the agent started have been adopted
         self._mispinned = 0  # cgroups that differed from the state after the last enforcement
@@ -128,14 +141,22 @@ class Daemon:
     def run(self) -> None:
         """Reconcile until the inbox is stopped. Containers stay pinned afterwards."""
         service = self._outputs.service
-        self._problems.started()
         self.health_checks.watch("loop", self._liveness, live=True)
         self.health_checks.watch("workers", check_workers)
+        self._await_gate()
+        self._problems.started()
         while not self.inbox.stopping:
             self.run_once(_LONGEST_WAIT_SECONDS)
             service.alive()
         service.stopping()
         self.inbox.reject_queued(AgentError("the agent is stopping", hint="retry when it is running"))
+
+    def _await_gate(self) -> None:
+        """Reconcile until NRI is connected, for a bounded time: systemd starts the kubelet once the agent is ready."""
+        if self._gate is not None:
+            end = time.monotonic() + self._gate.options.startup_seconds
+            while not (self._gate.is_connected or self.inbox.stopping) and (left := end - time.monotonic()) > 0:
+                self.run_once(left)
 
     def run_once(self, timeout_seconds: float = 0.0) -> None:
         """Wait for a request, a notification or the next period, and handle it."""
@@ -180,12 +201,13 @@ class Daemon:
         self._publish()
 
     def _start(self, request: StartRequest) -> None:
-        """Pin a container that waits to start. If its pod is unknown, read the sources, then make them poll."""
+        """Pin a container that waits to start. If its pod has no decision or no room, reconcile first."""
         self._starts.add(request)
+        if request.pin and self._starts.respond():
+            return
+        self._iterate()
         if not self._starts.respond():
-            self._iterate()
-            if not self._starts.respond():
-                self._observer.refresh()
+            self._observer.refresh()
 
     def _iterate(self, *, resync: bool = False) -> None:
         """Run one iteration.
@@ -208,6 +230,7 @@ class Daemon:
             # before adoption, a failed decision leaves a state that would unpin running containers
             if self._recovered or decisions is not None:
                 self._enforce(resync=resync)
+            self._report_starts()
             self._publish()
             if decisions is not None:
                 self._observer.end_iteration(decided=bool(decisions))
@@ -290,10 +313,18 @@ class Daemon:
             self._recorder.record_enforcement(done, narrow, self._enforcement.problems())
             self._recorder.log_decisions(self._state_manager.settle(done.actuation))
 
+    def _report_starts(self) -> None:
+        with self._reporting_errors():
+            self._recorder.announce_marks(self._gate.created if self._gate is not None else frozenset())
+            self._late.update(self._enforcement.found_unpinned, complete=self._recovered)
+
     def _publish(self) -> None:
         self._problems.update_status()
         self._outputs.publisher.publish(
-            self._problem_texts(), pending=bool(self._desired.pending), mispinned=self._mispinned
+            self._problem_texts(),
+            pending=bool(self._desired.pending),
+            mispinned=self._mispinned,
+            late_starts=self._late.by_pod(),
         )
 
     def _check_sockets(self) -> None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import time
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from typing import TYPE_CHECKING
@@ -13,7 +13,6 @@ from agent.bounded_calls import BoundedCalls, Call
 from agent.daemon.problems import Problems
 from agent.daemon.report import Reporter
 from agent.daemon.state import StateManager
-from agent.formats.kubelet_files.handover import NEWEST, export
 from agent.formats.podresources import Answers, AnswersEncoder
 from agent.model.cpuset import CPUSet
 from agent.model.occupancy import BoundPod, Pinning
@@ -82,12 +81,20 @@ class Publisher:
         """Record one repair of a change by another program."""
         self._drift.append(line)
 
-    def publish(self, problems: Sequence[str], *, pending: bool = False, mispinned: int = 0) -> None:
+    def publish(
+        self,
+        problems: Sequence[str],
+        *,
+        pending: bool = False,
+        mispinned: int = 0,
+        late_starts: Mapping[str, tuple[str, ...]] | None = None,
+    ) -> None:
         """Publish the applied state.
 
         problems: those that do not affect readiness, one sentence each.
         pending: the desired rules or mode are not applied yet.
         mispinned: the number of cgroups that differ from the state.
+        late_starts: by pod UID, the containers that started unpinned.
         """
         state_manager = self._state_manager
         self._publish_answers(
@@ -109,6 +116,7 @@ class Publisher:
             devices=state_manager.devices,
             misaligned=state_manager.misaligned,
             mispinned=mispinned,
+            late_starts=late_starts or {},
             pinning=self._pinning(pending=pending),
             hugepages=state_manager.rules.options.reported_hugepages(),
         )
@@ -175,6 +183,8 @@ class KubeletMirror:
         files, state = self._files, self._state_manager.state
         if files is None or (self._last is not None and not self._last[1].result.done()):
             return
+        from agent.formats.kubelet_files.handover import NEWEST, export  # slow to import, and rarely enabled
+
         try:
             if self._last is None or self._last[0] is not state:
                 contents = export(state, NEWEST).files

@@ -245,6 +245,7 @@ def _report_writer(config: Config, section: KubernetesReportsSection, status: De
     options = WriterOptions(
         topology=section.nodeResourceTopology,
         placement=section.placementAnnotations,
+        unplaced=section.unplacedAnnotations,
         pods_fingerprint=section.podsFingerprint,
         running_pods_only=section.informerMode == "Shared",
         sparse_numa_ids=section.sparseNUMAIds,

@@ -23,6 +23,8 @@ from agent.daemon.descriptors import agent_listeners, reserve_descriptors
 from agent.daemon.enforcement import Enforcement
 from agent.daemon.first_state import resume
 from agent.daemon.inbox import Changed, Inbox
+from agent.daemon.kubelet_reservation import reservation_problem
+from agent.daemon.late_starts import restarter
 from agent.daemon.loop import Daemon, Inputs, Outputs
 from agent.daemon.observe import DeviceWatch, PodSources
 from agent.daemon.preflight import config_warnings, gated, prepare
@@ -70,7 +72,7 @@ def run(
     with ExitStack() as stack:
         loop = stack.enter_context(ServingLoop(reserve_descriptors(agent_listeners(config))))
         feeds, backend = prepare(config, loop, stack, partial(inbox.notify, Changed.CGROUPS))
-        _log_warnings(loaded, backend)
+        _log_warnings(loaded, backend, rules.rules)
         sources = PodSources(feeds, health_checks)
         store = stack.enter_context(StateStore(Path(config.state.directory)))
         # before any write: an agent that cannot serve must not touch the pods of another
@@ -93,6 +95,7 @@ def run(
             from agent.daemon.evictions import evictions_of
 
             evictions = evictions_of(config, counters, announce, inbox.notify, stack)
+        restarts = gate is not None and config.enforcement.restartUnpinned
         senders = senders_of(config, counters)
         inputs = Inputs(
             sources=sources,
@@ -119,6 +122,7 @@ def run(
             decision_log=_decision_log(config),
             announce=announce,
             evictions=evictions,
+            restart=restarter(config.enforcement.runtimeEndpoint, stack) if restarts else None,
             recreate_sockets=serving.recreate_sockets,
             page=page_address(config),
         )
@@ -137,12 +141,14 @@ def run(
     say(_log, logging.INFO, "stopped; all pins stay")
 
 
-def _log_warnings(loaded: LoadedConfig, backend: Backend) -> None:
+def _log_warnings(loaded: LoadedConfig, backend: Backend, rules: NodeRules) -> None:
     for warning in config_warnings(loaded):
         say(_log, logging.WARNING, "configuration", oddity=warning)
     if backend.enforcement.hierarchy is not None:
         for other in other_managers(Path(loaded.config.node.root) / "proc", own=(os.getpid(),)):
             say(_log, logging.WARNING, "another program pins containers here", who=other, hint=other.hint)
+        if (error := reservation_problem(loaded.config, rules.managers)) is not None:
+            say(_log, logging.WARNING, "the scheduler may overfill this node", why=error, hint=error.hint)
 
 
 def _observe_only(backend: Backend, health_checks: HealthChecks) -> Enforcement:
@@ -187,7 +193,7 @@ def _gate(
     config: Config, snapshot: Callable[[], Snapshot], counters: Counters, inbox: Inbox, sources: PodSources
 ) -> StartGate:
     """Build the NRI plugin that delays containers until they are pinned."""
-    from agent.daemon.gate import StartGate
+    from agent.daemon.gate import GateOptions, StartGate
 
     def containers_changed() -> None:
         sources.refresh()
@@ -195,15 +201,15 @@ def _gate(
 
     section = config.enforcement
     assert section.nri is not None
-    return StartGate(
-        Path(section.nri.socket),
-        section.nri.waitSeconds,
-        snapshot,
-        counters,
-        inbox.submit,
-        containers_changed,
+    options = GateOptions(
+        socket=Path(section.nri.socket),
+        wait_seconds=section.nri.waitSeconds,
+        startup_seconds=section.nri.startupSeconds,
+        required=section.nri.required,
+        unplaced=section.unplaced,
         in_creation=section.traits.through_runtime,
     )
+    return StartGate(options, snapshot, counters, inbox.submit, containers_changed, sources.find)
 
 
 def _device_watch(config: Config, state_manager: StateManager, serving: Serving) -> DeviceWatch:

@@ -6,8 +6,9 @@ Disabled servers are not imported, which saves start-up time and memory.
 from __future__ import annotations
 
 import socket
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from contextlib import ExitStack
+from functools import cache, partial
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -32,6 +33,7 @@ from agent.serve.sockets import LocalServers
 
 if TYPE_CHECKING:
     from agent.daemon.gate import StartGate
+    from agent.serve.http import Route
     from agent.serve.metrics import GaugedNode
     from agent.serve.node_service import NodeService
     from agent.serve.podresources_upstream import Upstream
@@ -98,25 +100,15 @@ class Serving:
 
     def _http(self, daemon: Daemon, service: NodeService | None, listening: socket.socket, stack: ExitStack) -> None:
         """Serve probes, metrics and the status page."""
-        from prometheus_client import CollectorRegistry, ProcessCollector
-
         from agent.serve.http import HTTPServer, health_routes
-        from agent.serve.metrics import NodeCollector, metrics_route
-        from agent.serve.status_page import StatusPage
 
         config, health_checks = self._config, self._health_checks
-        registry = CollectorRegistry()
-        ProcessCollector(registry=registry)
-        registry.register(
-            NodeCollector(
-                lambda: self._observed(daemon, service),
-                self._counters,
-                self.resources.calls,
-                kubelet_names=config.http.kubeletMetrics,
-            )
-        )
-        page = StatusPage(self.views, node_name(config), _machine_facts(config, self._snapshot))
-        routes = {**health_routes(health_checks), "/metrics": metrics_route(registry), **page.routes()}
+        # Both are loaded at their first request: containers may be waiting for the agent's start.
+        routes = {
+            **health_routes(health_checks),
+            **_lazy(("/metrics",), partial(self._metrics_routes, daemon, service)),
+            **_lazy(("/", "/live", "/explain"), self._page_routes),
+        }
         tls = http_tls(config)
         if tls is not None:
             health_checks.watch("http-certificate", lambda: Check(True, tls.problem))
@@ -132,6 +124,22 @@ class Serving:
         http.start()
         stack.callback(http.stop)
 
+    def _metrics_routes(self, daemon: Daemon, service: NodeService | None) -> Mapping[str, Route]:
+        from prometheus_client import CollectorRegistry, ProcessCollector
+
+        from agent.serve.metrics import NodeCollector, metrics_route
+
+        registry = CollectorRegistry()
+        ProcessCollector(registry=registry)
+        observed, names = partial(self._observed, daemon, service), self._config.http.kubeletMetrics
+        registry.register(NodeCollector(observed, self._counters, self.resources.calls, kubelet_names=names))
+        return {"/metrics": metrics_route(registry)}
+
+    def _page_routes(self) -> Mapping[str, Route]:
+        from agent.serve.status_page import StatusPage
+
+        return StatusPage(self.views, node_name(self._config), _machine_facts(self._config, self._snapshot)).routes()
+
     def _observed(self, daemon: Daemon, service: NodeService | None) -> GaugedNode:
         """Return the current inputs of the gauges."""
         from agent.serve.metrics import GaugedNode
@@ -146,13 +154,20 @@ class Serving:
             mispinned=view.mispinned,
             watchers=service.watchers if service is not None else 0,
             misaligned=len(view.misaligned),
-            nri_connected=self._gate is not None and not self._gate.problem,
+            nri_connected=self._gate is not None and self._gate.is_connected,
+            started_unpinned=sum(map(len, view.late_starts.values())),
         )
 
     def _source_health(self, daemon: Daemon) -> Mapping[str, SourceHealth]:
         """The health of every source that the agent reads."""
         devices = {"podresources-upstream": self.devices.health()} if self.devices is not None else {}
         return {**daemon.source_health(), **devices}
+
+
+def _lazy(paths: Iterable[str], build: Callable[[], Mapping[str, Route]]) -> Mapping[str, Route]:
+    """Return routes that are built at the first request for one of them."""
+    routes = cache(build)
+    return dict.fromkeys(paths, lambda request: routes()[request.path](request))
 
 
 def bound_http(config: Config, stack: ExitStack) -> socket.socket | None:

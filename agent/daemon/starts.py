@@ -11,11 +11,13 @@ from enum import StrEnum
 from agent.daemon.enforcement import Enforcement
 from agent.daemon.state import Snapshot, StateManager
 from agent.log import say
+from agent.model.state import State
 from agent.node.cgroups.errors import CgroupError
 from agent.node.state.mode import Mode
 from agent.policy.cgroups.intents import CgroupOptions, intent
 from agent.policy.cgroups.names import ContainerCgroup
 from agent.policy.cgroups.settings import Settings
+from agent.policy.grants import holds
 from agent.policy.reconcile.devices import is_awaiting
 
 _log = logging.getLogger("pinfold")
@@ -28,12 +30,16 @@ class StartOutcome(StrEnum):
     """On its own CPUs or NUMA nodes from the first instruction on."""
     SHARED = "shared"
     """In the shared pool, where it belongs."""
+    UNPLACED = "unplaced"
+    """In the shared pool, because there is no room for its pod."""
     UNKNOWN = "unknown"
     """Before any pod source listed its pod."""
     LATE = "late"
     """Before the loop handled it."""
     FAILED = "failed"
     """Its cgroup could not be written."""
+    HELD = "held"
+    """Not at all: its creation was rejected until there is room for its pod."""
 
 
 @dataclass(slots=True, eq=False)
@@ -48,6 +54,8 @@ class StartRequest:
     """The monotonic time at which the container starts even without a response."""
     pin: bool = True
     """Its cgroup exists, and is to be written."""
+    needs_decision: bool = True
+    """False if its QoS class shows that it belongs in the shared pool, whether its pod is known or not."""
     response: Future[StartOutcome] = field(default_factory=Future)
     pod_unknown: bool = False
     """The loop has not found its pod yet."""
@@ -73,11 +81,14 @@ class PendingStarts:
         return not self._waiting
 
     def _try_respond(self, request: StartRequest) -> bool:
-        record = self._state_manager.state.pods.get(request.container.pod)
-        if record is None or is_awaiting(record.unplaced):
-            request.pod_unknown = True
+        if request.needs_decision and not is_decided(self._state_manager.state, request.container.pod):
+            if not request.pod_unknown:
+                request.pod_unknown = True
+                self._pinned(request)  # if the deadline passes, it at least starts outside the CPUs of others
             return False
         outcome = self._pinned(request)
+        if request.pin and outcome is StartOutcome.PINNED and time.monotonic() < request.due:
+            self._enforcement.pinned_in_time(request.container)
         if request.response.set_running_or_notify_cancel():
             request.response.set_result(outcome)
         return True
@@ -95,17 +106,36 @@ class PendingStarts:
                     facts = {"pod": request.pod, "container": container.container, "why": error}
                     say(_log, logging.WARNING, "a container starts unpinned", **facts)
                 return StartOutcome.FAILED
-        return StartOutcome.PINNED if own_settings(snapshot, container) is not None else StartOutcome.SHARED
+        return outcome_of(snapshot, container)
 
 
-def own_settings(snapshot: Snapshot, container: ContainerCgroup) -> Settings | None:
-    """Return a container's CPUs, memory nodes and quota; None if it has nothing exclusive or the node is released."""
+def is_decided(state: State, uid: str) -> bool:
+    """Return whether the pod's grant, or the lack of one, is known."""
+    record = state.pods.get(uid)
+    return record is not None and not is_awaiting(record.unplaced)
+
+
+def outcome_of(snapshot: Snapshot, container: ContainerCgroup) -> StartOutcome:
+    """Return how a container starts if the snapshot is applied to it."""
+    if own_settings(snapshot, container) is not None:
+        return StartOutcome.PINNED
+    record = snapshot.state.pods.get(container.pod)
+    return StartOutcome.UNPLACED if record is not None and record.unplaced is not None else StartOutcome.SHARED
+
+
+def own_settings(snapshot: Snapshot, container: ContainerCgroup, *, shared_too: bool = False) -> Settings | None:
+    """Return a container's CPUs, memory nodes and quota; None if it has nothing exclusive or the node is released.
+
+    shared_too: also for a shared container of a pod that holds something, whose cgroup spans the pod's exclusive CPUs.
+    """
     state = snapshot.state
     record = state.pods.get(container.pod)
-    if record is None or snapshot.mode is Mode.RELEASED:
+    if record is None or snapshot.mode is Mode.RELEASED or not holds(state.grants, container.pod):
         return None
     machine = snapshot.rules.managers.machine
-    options = CgroupOptions(online=machine.topology.all, nodes=machine.numa_mask)
+    options = CgroupOptions(
+        strict_pod_quota=snapshot.rules.options.strict_pod_quota, online=machine.topology.all, nodes=machine.numa_mask
+    )
     found = intent(container, state.grants, {container.pod: record.pod}, options)
     wanted = found.settings
-    return Settings(wanted.cpus, wanted.mems, wanted.quota_us) if found.own or wanted.mems else None
+    return Settings(wanted.cpus, wanted.mems, wanted.quota_us) if found.own or wanted.mems or shared_too else None

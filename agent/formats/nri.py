@@ -9,6 +9,7 @@ Sources: containerd/nri (pkg/net/multiplex, pkg/api) and containerd/ttrpc (PROTO
 from __future__ import annotations
 
 import enum
+import re
 import struct
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
@@ -17,7 +18,7 @@ from typing import TypeVar
 
 from google.protobuf.message import DecodeError, Message
 
-from agent.errors import BadInputError
+from agent.errors import AgentError, BadInputError
 from agent.model.cpuset import CPUSet
 from agent.model.pod import QOSClass
 from agent.policy.cgroups.names import CgroupNameError, checked_container_name, checked_uid, nested_slices, parse_cgroup
@@ -29,10 +30,14 @@ MAX_MESSAGE = 64 << 20  # bytes; containerd 1.7 lists a whole node in one messag
 _FIRST_FRAME = 4096  # a runtime refuses a message whose beginning lies in a longer frame
 _FRAME = struct.Struct(">II")  # connection, length
 _HEADER = struct.Struct(">IIBB")  # ttrpc: length, stream, kind, flags
-_OK, _UNIMPLEMENTED = 0, 12  # gRPC's status codes
+_OK, _UNKNOWN, _UNIMPLEMENTED = 0, 2, 12  # gRPC's status codes
 _RUNTIME_SERVICE = "nri.pkg.api.v1alpha1.Runtime"
 _MAX_TEXT = 300  # characters of a runtime's text that are shown
 _DEFAULT_TIMEOUT_MS = 2000  # containerd 1.7 does not tell its time limit
+_RESTART_COUNT = "io.kubernetes.container.restartCount"  # the kubelet's annotation of a container
+_CONTAINER_CREATED = 1  # of ContainerState
+_FIRST_VALIDATING = {"containerd": (2, 2), "cri-o": (1, 34)}  # the releases with NRI 0.10
+VALIDATE = "ValidateContainerAdjustment"  # an empty response approves the creation
 AnyMessage = TypeVar("AnyMessage", bound=Message)
 
 
@@ -40,6 +45,10 @@ class NRIError(BadInputError):
     """What came through the socket is not NRI, or the runtime refused."""
 
     hint = "see that enforcement.nri.socket is the NRI socket of containerd or CRI-O, and read the runtime's log"
+
+
+class CreationRejectedError(AgentError):
+    """A container must not be created now. The kubelet shows the message to the pod's owner, and retries."""
 
 
 class MuxConnection(enum.IntEnum):
@@ -180,6 +189,11 @@ def unknown_method(call: Call) -> bytes:
     return _answer(call, ttrpc.Response(status=ttrpc.Status(code=_UNIMPLEMENTED, message=text)))
 
 
+def rejection(call: Call, error: CreationRejectedError) -> bytes:
+    """Return the response that fails a CreateContainer call."""
+    return _answer(call, ttrpc.Response(status=ttrpc.Status(code=_UNKNOWN, message=str(error))))
+
+
 def _answer(call: Call, response: ttrpc.Response) -> bytes:
     data = response.SerializeToString()
     return encode_message(WireMessage(MuxConnection.RUNTIME_CALLS, call.stream, MessageKind.ANSWER, data))
@@ -196,8 +210,11 @@ class Event(enum.IntEnum):
     REMOVE_POD_SANDBOX = 3
     CREATE_CONTAINER = 4
     START_CONTAINER = 6
+    POST_START_CONTAINER = 7
     UPDATE_CONTAINER = 8
     STOP_CONTAINER = 10
+    REMOVE_CONTAINER = 11
+    VALIDATE_CONTAINER_ADJUSTMENT = 14  # a runtime that does not know it closes the connection
 
 
 @dataclass(frozen=True, slots=True)
@@ -217,12 +234,22 @@ class Runtime:
         """CRI-O's hooks for fast pods read the CPUs in a container's specification, and never its cgroup."""
         return self.name.lower().startswith("cri-o")
 
+    @property
+    def validates(self) -> bool:
+        """Whether it can require plugins, and fails a creation if a validating plugin hangs or has exited."""
+        version = re.match(r"v?(\d{1,4})\.(\d{1,4})", self.version)
+        first = _FIRST_VALIDATING.get(self.name.lower())
+        known = version is not None and first is not None and (int(version[1]), int(version[2])) >= first
+        return known or bool(self.nri_version)  # reported since NRI 0.12
+
 
 @dataclass(frozen=True, slots=True)
 class NRIContainer:
     """A container as the runtime knows it. id: the runtime's own. qos: by its pod's cgroup; None where that is not a kubelet's.
 
     cpu_millis: the CPU request, 0 for none.
+    is_restart: an earlier instance has run in this pod.
+    is_created: it exists and has not been started.
     """
 
     id: str
@@ -231,6 +258,8 @@ class NRIContainer:
     pod: str
     qos: QOSClass | None
     cpu_millis: int
+    is_restart: bool = False
+    is_created: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -294,8 +323,10 @@ _ContainerRequest = (
 _REQUESTS: Mapping[str, tuple[Event, type[_ContainerRequest]]] = {
     "CreateContainer": (Event.CREATE_CONTAINER, nri.CreateContainerRequest),
     "StartContainer": (Event.START_CONTAINER, nri.StartContainerRequest),
+    "PostStartContainer": (Event.POST_START_CONTAINER, nri.StartContainerRequest),
     "UpdateContainer": (Event.UPDATE_CONTAINER, nri.UpdateContainerRequest),
     "StopContainer": (Event.STOP_CONTAINER, nri.StopContainerRequest),
+    "RemoveContainer": (Event.REMOVE_CONTAINER, nri.StopContainerRequest),
     "RunPodSandbox": (Event.RUN_POD_SANDBOX, nri.StopContainerRequest),  # this and the next two have the pod alone
     "StopPodSandbox": (Event.STOP_POD_SANDBOX, nri.StopContainerRequest),
     "RemovePodSandbox": (Event.REMOVE_POD_SANDBOX, nri.StopContainerRequest),
@@ -334,7 +365,11 @@ def _container(pod: nri.PodSandbox | None, container: nri.Container) -> NRIConta
     # the kubelet rounds shares down, so the request is the smallest that gives them; 2 shares are the least there is
     millis = -(-shares * 1000 // 1024) if shares > 2 else 0
     shown = f"{pod.namespace[:63]}/{pod.name[:253]}"
-    return NRIContainer(container.id, name, uid, shown, _pod_qos(pod), millis)
+    is_restart, is_created = (
+        container.annotations.get(_RESTART_COUNT, "0") != "0",
+        container.state == _CONTAINER_CREATED,
+    )
+    return NRIContainer(container.id, name, uid, shown, _pod_qos(pod), millis, is_restart, is_created)
 
 
 def _pod_qos(pod: nri.PodSandbox) -> QOSClass | None:

@@ -11,6 +11,7 @@ from agent.model.isolation import Isolation
 from agent.model.state import Blocks, PodProblem, PodRecord, State
 from agent.policy.admission.explain import asked_amounts, why_not_pinned
 from agent.policy.admission.placements import placements, with_shared_pool
+from agent.policy.cgroups.late import late_message
 from agent.policy.managers import Managers
 from agent.policy.memorymanager.tables import charged_blocks
 from agent.policy.pods.qos import pod_qos
@@ -32,13 +33,20 @@ def encode_status(
     released: bool = False,
     pods: bool = True,
     misaligned: Mapping[str, PodProblem] = _NONE,
+    late_starts: Mapping[str, tuple[str, ...]] | None = None,
 ) -> dict[str, Any]:
     """The whole status. Lists of CPUs are in kernel form, sizes in bytes. problems: one sentence each. pods: those too.
 
     misaligned: UID -> why the pod's devices are far from its CPUs.
+    late_starts: UID -> the containers that started before their cpuset was applied.
     released: pods are shown as unpinned; `numa` still lists the grants that are kept for them.
     """
-    shown = [_pod(record, state, managers, misaligned.get(uid)) for uid, record in state.pods.items()] if pods else []
+    late = late_starts or {}
+    shown = (
+        [_pod(record, state, managers, misaligned.get(uid), late.get(uid, ())) for uid, record in state.pods.items()]
+        if pods
+        else []
+    )
     reserved = managers.cpu.reserved if managers.cpu is not None else state.policy.reserved_cpus
     return {
         "epoch": str(state.epoch),
@@ -83,7 +91,9 @@ def encode_status(
     }
 
 
-def _pod(record: PodRecord, state: State, managers: Managers, misaligned: PodProblem | None) -> dict[str, Any]:
+def _pod(
+    record: PodRecord, state: State, managers: Managers, misaligned: PodProblem | None, late: tuple[str, ...]
+) -> dict[str, Any]:
     pod = record.pod
     pod_cpus = state.grants.cpu.pod_entries.get(pod.uid)
     return {
@@ -104,6 +114,7 @@ def _pod(record: PodRecord, state: State, managers: Managers, misaligned: PodPro
         "unplaced": record.unplaced.message if record.unplaced else "",
         "degraded": record.degraded.message if record.degraded else "",
         "misaligned": misaligned.message if misaligned else "",
+        "startedUnpinned": late_message(late),
         "notPinned": why_not_pinned(managers, state.grants, record),
         "containers": [
             {

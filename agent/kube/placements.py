@@ -1,4 +1,4 @@
-"""Writes what each pod holds exclusively, and on which NUMA nodes, into an annotation of the pod.
+"""Writes an annotation of each pod: what it holds exclusively on which NUMA nodes, or why it is not pinned.
 
 By merge patches with the pod's UID, so that a new pod of the same name is never meant. Another writer of the annotation is named
 and left alone, unless `force` is set.
@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Callable, Mapping
+from dataclasses import dataclass
 from http import HTTPStatus
 from math import inf
 from typing import Any
@@ -20,23 +21,38 @@ from agent.kube.client import Server, StatusError
 from agent.kube.newest_report import NewestReport
 from agent.kube.report_parts import MANAGER, MAX_ANSWER, MAX_LIST, ForeignWriterError, WriterOptions, encode_body
 from agent.model.derived import Derived
-from agent.model.occupancy import Occupancy
+from agent.model.occupancy import Occupancy, PodOccupancy
 
 _FOREIGN_WINDOW_SECONDS = 600.0
 _TRIES = 5
 
 
-class PlacementAnnotations:
-    """The annotations of one node's pods, by UID. foreign: called with every pod whose annotation has another writer."""
+@dataclass(frozen=True, slots=True)
+class Annotation:
+    """One annotation that pinfold maintains."""
+
+    key: str
+    value: Callable[[PodOccupancy], str | None]  # None: the pod has none
+    outlives_pod: bool = False  # a finished pod keeps it
+
+
+PLACEMENT = Annotation(OBSERVED, lambda pod: encode_placement(pod.held))
+NOT_PINNED = Annotation("pinfold.dev/not-pinned", lambda pod: pod.unplaced or None, outlives_pod=True)
+
+
+class PodAnnotations:
+    """One annotation of one node's pods, by UID. foreign: called with every pod whose annotation has another writer."""
 
     def __init__(
         self,
+        annotation: Annotation,
         server: Server,
         options: WriterOptions,
         reports: NewestReport,
         clock: Callable[[], float],
         foreign: Callable[[AgentError], None],
     ) -> None:
+        self._annotation = annotation
         self._server = server
         self._options = options
         self._reports = reports
@@ -68,13 +84,13 @@ class PlacementAnnotations:
 
     def write(self, report: Occupancy) -> None:
         """Bring the annotations up to this report. Raises AccessError."""
-        wanted = self._wanted.update(lambda uid: encode_placement(report.pods[uid].held), report.pods)
+        wanted = self._wanted.update(lambda uid: self._annotation.value(report.pods[uid]), report.pods)
         for uid, value in wanted.items():
             if value != self._values.get(uid) or uid in self._refused:
                 self._names.setdefault(uid, (report.pods[uid].namespace, report.pods[uid].name))
                 self._annotate(uid, value)
         for uid in [uid for uid in self._names if uid not in report.pods]:
-            if uid in self._ours and _may_exist(report, *self._names[uid]):
+            if uid in self._ours and not self._annotation.outlives_pod and _may_exist(report, *self._names[uid]):
                 self._annotate(uid, None)  # it has ended, or is none of ours any more
             self._forget(uid)
 
@@ -92,8 +108,8 @@ class PlacementAnnotations:
             return {
                 str(each["metadata"]["uid"]): (
                     (str(each["metadata"]["namespace"]), str(each["metadata"]["name"])),
-                    (each["metadata"].get("annotations") or {}).get(OBSERVED),
-                    _writers(each["metadata"].get("managedFields") or []),
+                    (each["metadata"].get("annotations") or {}).get(self._annotation.key),
+                    _writers(each["metadata"].get("managedFields") or [], self._annotation.key),
                 )
                 for each in items
             }
@@ -107,7 +123,7 @@ class PlacementAnnotations:
         self._changed[uid] = now
         if again and not self._options.force:
             self._given_up.add(uid)
-            self._foreign(ForeignWriterError(f"{what}: annotation {OBSERVED} is written by {managers} too"))
+            self._foreign(ForeignWriterError(f"{what}: annotation {self._annotation.key} is written by {managers} too"))
 
     def _annotate(self, uid: str, wanted: str | None) -> None:
         if wanted == self._values.get(uid) or uid in self._absent or uid in self._given_up:
@@ -119,7 +135,7 @@ class PlacementAnnotations:
         namespace, name = self._names[uid]
         self._reports.pause(self._next_write - self._clock())
         self._next_write = self._clock() + 1 / self._options.pods_per_second
-        patch = encode_body({"metadata": {"uid": uid, "annotations": {OBSERVED: wanted}}})
+        patch = encode_body({"metadata": {"uid": uid, "annotations": {self._annotation.key: wanted}}})
         path, query = f"/api/v1/namespaces/{quote(namespace)}/pods/{quote(name)}", {"fieldManager": MANAGER}
         try:
             self._server.send("PATCH", path, patch, "application/merge-patch+json", query, limit=MAX_ANSWER)
@@ -142,13 +158,13 @@ def _may_exist(report: Occupancy, namespace: str, name: str) -> bool:
     return report.bound is None or any(pod.name == name and pod.namespace == namespace for pod in report.bound)
 
 
-def _writers(managed_fields: Any) -> str:
+def _writers(managed_fields: Any, key: str) -> str:
     """The field managers that have the annotation, by metadata.managedFields."""
     names = [
         str(each.get("manager"))
         for each in managed_fields
         if isinstance(each, Mapping)
         and each.get("manager") != MANAGER
-        and f"f:{OBSERVED}" in json.dumps(each.get("fieldsV1") or {})
+        and f"f:{key}" in json.dumps(each.get("fieldsV1") or {})
     ]
     return ", ".join(names) or "an unnamed writer"

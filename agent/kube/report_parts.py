@@ -18,6 +18,7 @@ class WriterOptions:
 
     topology: bool = True
     placement: bool = True
+    unplaced: bool = False
     pods_fingerprint: bool = False
     running_pods_only: bool = False  # in the fingerprint
     sparse_numa_ids: bool = False  # write the topology object although it harms some schedulers

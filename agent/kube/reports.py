@@ -18,7 +18,7 @@ from agent.errors import AgentError
 from agent.kube.access import AccessError
 from agent.kube.client import Server, StatusError
 from agent.kube.newest_report import NewestReport
-from agent.kube.placements import PlacementAnnotations
+from agent.kube.placements import NOT_PINNED, PLACEMENT, PodAnnotations
 from agent.kube.report_parts import WriterOptions
 from agent.kube.topology_object import TopologyObject
 from agent.model.occupancy import Occupancy
@@ -32,7 +32,7 @@ _LASTING_SECONDS = 600.0  # longest wait after a failure that ends when a right 
 class _Part:
     """A part, and when it is tried."""
 
-    content: TopologyObject | PlacementAnnotations
+    content: TopologyObject | PodAnnotations
     check_at: float = -inf
     failures: int = 0  # consecutive
     due: float = inf  # when there is something to do without a new report
@@ -67,8 +67,9 @@ class ReportWriter:
         if options.topology:
             parts = TopologyObject(server, options, reports, clock, omitted=omitted, foreign=foreign, mended=mended)
             self._parts.append(_Part(parts))
-        if options.placement:
-            self._parts.append(_Part(PlacementAnnotations(server, options, reports, clock, foreign)))
+        for annotation, enabled in ((PLACEMENT, options.placement), (NOT_PINNED, options.unplaced)):
+            if enabled:
+                self._parts.append(_Part(PodAnnotations(annotation, server, options, reports, clock, foreign)))
         self.worker = Worker("report-writer", self._run, self._wake)
 
     def show(self, report: Occupancy) -> None:

@@ -46,6 +46,8 @@ _OLDEST, _GOOD = (4, 18), (5, 4)  # kernels: what is tested (v1), and where cpus
 RUNTIME_SOCKETS = ("/run/containerd/containerd.sock", "/run/crio/crio.sock", "/var/run/crio/crio.sock")
 # a state file has some MiB at most, and is written beside the old one
 MIN_FREE_BYTES, GOOD_FREE_BYTES = 8 << 20, 64 << 20
+_UNIT = "pinfold.service"
+_UNIT_DIRECTORIES = tuple(f"{prefix}/systemd/system" for prefix in ("etc", "usr/local/lib", "usr/lib", "lib"))
 _EARLIEST_SECONDS = 1_735_689_600  # 2025-01-01: an earlier clock was never set
 _SERVICES = {  # process name -> what it does to pins, and what to do about it
     "irqbalance": (
@@ -116,6 +118,20 @@ def units(manager: Manager) -> Iterator[CheckResult]:
         "a daemon-reload may undo a write for some seconds; see that systemd answers, or set enforcement.systemd: none"
     )
     yield CheckResult("systemd", Severity.WARNING if manager.odd else Severity.OK, text, hint if manager.odd else "")
+
+
+def unit_enabled(root: Path) -> Iterator[CheckResult]:
+    """Check that pinfold's systemd unit, if it is installed, starts at boot."""
+    if not any(os.path.lexists(root / directory / _UNIT) for directory in _UNIT_DIRECTORIES):
+        return
+    links = (root / directory for directory in _UNIT_DIRECTORIES)
+    wanted = (each for path in links for kind in ("wants", "requires") for each in path.glob(f"*.{kind}"))
+    masked = os.path.realpath(root / _UNIT_DIRECTORIES[0] / _UNIT) == os.devnull
+    if not masked and any(os.path.lexists(directory / _UNIT) for directory in wanted):
+        yield CheckResult("unit", Severity.OK, f"{_UNIT} is enabled")
+    else:
+        text = f"{_UNIT} is not enabled: after a reboot nothing is pinned"
+        yield CheckResult("unit", Severity.WARNING, text, "systemctl enable --now pinfold")
 
 
 def runtime(endpoint: str, root: Path) -> Iterator[CheckResult]:

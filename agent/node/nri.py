@@ -28,12 +28,17 @@ _ANSWER_SECONDS = (
     15.0  # for a registration, which waits for other plugins, and for the rest of a message that has begun
 )
 _FIRST_WAIT_SECONDS, _LONGEST_WAIT_SECONDS = 0.1, 5.0
+_ABSENT_WAIT_SECONDS = 0.5  # while no runtime listens: k3s starts its first pods a second or two after its runtime
 _STEADY_SECONDS = 10.0  # a connection that has held for so long is taken up again at once
 _SWITCHES = (
     "switch NRI on in the runtime and restart it: containerd 1.7 has `disable = false` in "
     '[plugins."io.containerd.nri.v1.nri"], CRI-O `enable_nri = true` in [crio.nri]'
 )
 _log = logging.getLogger("pinfold")
+
+
+class RuntimeAbsentError(NRIError):
+    """No runtime listens at the socket."""
 
 
 class Subscriber(Protocol):
@@ -46,7 +51,10 @@ class Subscriber(Protocol):
         """The containers that exist already. Events follow."""
 
     def handle(self, event: ContainerEvent) -> Settings | None:
-        """One event; the runtime waits meanwhile. Settings: for a creation or an update, what the container shall be given."""
+        """Handle one event while the runtime waits. Return the settings for a creation or an update, if any.
+
+        Raises CreationRejectedError.
+        """
 
     def disconnected(self, error: NRIError) -> None:
         """There is no connection. Called after every attempt."""
@@ -93,7 +101,8 @@ class NRIClient:
             if time.monotonic() - began > _STEADY_SECONDS:
                 wait, failures = 0.0, 0
             else:
-                wait = backoff(failures, longest_seconds=_LONGEST_WAIT_SECONDS, first_seconds=_FIRST_WAIT_SECONDS)
+                longest = _ABSENT_WAIT_SECONDS if isinstance(problem, RuntimeAbsentError) else _LONGEST_WAIT_SECONDS
+                wait = backoff(failures, longest_seconds=longest, first_seconds=_FIRST_WAIT_SECONDS)
                 failures += 1
 
     def _follow(self) -> None:
@@ -149,13 +158,22 @@ class _Session:
             return nri.answer(call, nri.listed(more=more))
         event = nri.read_event(call)
         if event is None:
-            return nri.answer(call) if call.method in ("StateChange", "Shutdown") else nri.unknown_method(call)
-        return nri.answer(call, self._handled(event))
+            return (
+                nri.answer(call)
+                if call.method in ("StateChange", "Shutdown", nri.VALIDATE)
+                else nri.unknown_method(call)
+            )
+        try:
+            return nri.answer(call, self._handled(event))
+        except nri.CreationRejectedError as error:
+            return nri.rejection(call, error)
 
     def _handled(self, event: ContainerEvent) -> Message | None:
         """A defect here must not keep a container from starting."""
         try:
             settings = self._subscriber.handle(event)
+        except nri.CreationRejectedError:
+            raise
         except Exception as error:  # noqa: BLE001
             _log.error("an NRI event failed", exc_info=error)
             return None
@@ -180,9 +198,9 @@ def check_socket(path: Path) -> NRIError | None:
 def _unreachable(path: Path, error: OSError) -> NRIError:
     match error.errno:
         case errno.ENOENT:
-            return NRIError(f"{path}: there is no such socket", hint=_SWITCHES)
+            return RuntimeAbsentError(f"{path}: there is no such socket", hint=_SWITCHES)
         case errno.ECONNREFUSED:
-            return NRIError(f"{path}: no runtime listens there", hint="see that the container runtime runs")
+            return RuntimeAbsentError(f"{path}: no runtime listens there", hint="check that the container runtime runs")
         case errno.EACCES | errno.EPERM:
             return NRIError(f"{path}: not permitted", hint="run the agent as root: the socket is root's alone")
         case _:

@@ -45,6 +45,7 @@ class GaugedNode:
     watchers: int = 0  # clients of the node service
     misaligned: int = 0  # pods whose devices are far from their CPUs
     nri_connected: bool = False  # the runtime tells of containers before they start
+    started_unpinned: int = 0  # running exclusive containers that started before their cpuset was applied
 
 
 def _kubelet_gauges(observed: GaugedNode) -> Iterator[Metric]:
@@ -119,6 +120,8 @@ def _own_gauges(observed: GaugedNode) -> Iterator[Metric]:
     yield from _sources(observed.sources)
     text = "Whether the runtime tells of containers through NRI before they start."
     yield gauge("pinfold_nri_connected", text, [({}, int(observed.nri_connected))])
+    text = "Running exclusive containers that started before their cpuset was applied."
+    yield gauge("pinfold_containers_started_unpinned", text, [({}, observed.started_unpinned)])
     levels = {
         ("cpu", "container"): sum(map(len, grants.cpu.entries.values())),
         ("cpu", "pod"): len(grants.cpu.pod_entries),

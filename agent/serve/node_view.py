@@ -40,6 +40,7 @@ class NodeView:
     released: bool = False
     mispinned: int = 0  # cgroups that differed from the state after the last enforcement
     report_stamp: tuple[Epoch, int] | None = None  # of this view's occupancy report; None: that of the state
+    late_starts: Mapping[str, tuple[str, ...]] = field(default_factory=dict)  # by UID: containers that started unpinned
 
     def status(self, *, pods: bool = True) -> dict[str, Any]:
         """The view as `pinfold status -o json` has it. pods: those too."""
@@ -53,6 +54,7 @@ class NodeView:
             released=self.released,
             pods=pods,
             misaligned=self.misaligned,
+            late_starts=self.late_starts,
         )
         return {**status, "drift": list(self.drift)}
 
@@ -86,7 +88,7 @@ class NodeView:
         return (
             self.same_report_as(other)
             and (self.refused is other.refused or self.refused == other.refused)
-            and self.misaligned == other.misaligned
+            and (self.misaligned, self.late_starts) == (other.misaligned, other.late_starts)
             and (self.released, self.mispinned) == (other.released, other.mispinned)
             and self.report_stamp == other.report_stamp
             and (self.problems, self.ready, self.paused, self.drift)

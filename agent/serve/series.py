@@ -124,7 +124,7 @@ SERIES = (
     Series(
         "pinfold_container_starts_total",
         "Containers whose start the runtime has told through NRI, by how they started.",
-        {"outcome": ("pinned", "shared", "unknown", "late", "failed")},
+        {"outcome": ("pinned", "shared", "unplaced", "held", "unknown", "late", "failed")},
     ),
     Series(
         "pinfold_start_wait_seconds",

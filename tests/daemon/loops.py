@@ -18,7 +18,9 @@ from agent.serve.series import Counters
 
 
 @contextmanager
-def looping(state_manager: StateManager, enforcement: Enforcement, *sources, inbox=None, gate=None) -> Iterator[Daemon]:
+def looping(
+    state_manager: StateManager, enforcement: Enforcement, *sources, inbox=None, gate=None, **outputs
+) -> Iterator[Daemon]:
     """A daemon whose periodic enforcement never comes."""
     health_checks = HealthChecks()
     publisher = Publisher(state_manager, health_checks, NodeSnapshots(), lambda answers: None)
@@ -27,7 +29,7 @@ def looping(state_manager: StateManager, enforcement: Enforcement, *sources, inb
         state_manager,
         enforcement,
         Inputs(sources=PodSources(sources, health_checks), gate=gate),
-        Outputs(publisher=publisher, health_checks=health_checks, counters=Counters()),
+        Outputs(publisher=publisher, health_checks=health_checks, counters=Counters(), **outputs),
     )
     daemon.prepare()
     thread = threading.Thread(target=daemon.run)

@@ -389,6 +389,7 @@ class Kubelet:
 def test_pod_of_a_kubelet_gets_one_event_per_change_and_is_reported_as_bound(node):
     node.sources = [kubelet := Kubelet()]
     kubelet.current = SourceView((DesiredPod(pod("api", cpu="1"), "kubelet"),), synced=True, heard=1.0)
+    node.events.clear()
     node.restart()
     node.hotplug(2)
     node.call("look")

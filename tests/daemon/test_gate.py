@@ -12,8 +12,9 @@ from pathlib import Path
 import pytest
 
 from agent.daemon.enforcement import Enforcement, Target
-from agent.daemon.gate import StartGate
+from agent.daemon.gate import GateOptions, StartGate
 from agent.daemon.inbox import Inbox
+from agent.daemon.observe import PodSources
 from agent.daemon.starts import StartRequest
 from agent.daemon.state import StateManager
 from agent.formats.nri import NRIError
@@ -27,6 +28,7 @@ from agent.policy.cgroups.settings import Settings
 from agent.policy.managers import start
 from agent.policy.reconcile.observation import DesiredPod
 from agent.proto import nri_v1alpha1_pb2 as nri
+from agent.serve.health import HealthChecks
 from agent.serve.series import Counters
 from tests.daemon.loops import looping
 from tests.node.cgroups.scripted_cgroup2 import ScriptedV2
@@ -60,12 +62,16 @@ class Kubelet:
         self.pods = [pod("db", cpu="1"), pod("small", cpu="500m")]
         self.free, self.blocked, self.refreshed = threading.Event(), threading.Event(), threading.Event()
         self.free.set()
+        self.fields = {}  # of DesiredPod, by UID
+        self.instances = {}
+        self.synced = True
 
     def view(self) -> SourceView:
-        if not self.free.is_set():
+        if not self.free.is_set() and threading.current_thread().name != "nri":
             self.blocked.set()
             assert self.free.wait(60)
-        return SourceView(tuple(DesiredPod(each, "kubelet") for each in self.pods), synced=True, heard=1.0)
+        wanted = tuple(DesiredPod(each, "kubelet", **self.fields.get(each.uid, {})) for each in self.pods)
+        return SourceView(wanted, synced=self.synced, instances=self.instances, heard=1.0)
 
     def refresh(self) -> None:
         self.refreshed.set()
@@ -83,10 +89,10 @@ class Node:
         self.cgroups = Cgroups(enforcer=enforcer, hierarchy=hierarchy, kubelet=groups)
         self.kubelet, self.inbox, self.counters = Kubelet(), Inbox(), Counters()
         self.requests: list[StartRequest] = []
-        self.woken = 0
-        self.gate = StartGate(
-            self.runtime.path, wait, lambda: state_manager.snapshot, self.counters, self.submit, self.wake, **options
-        )
+        self.woken, self.events = 0, []
+        settings = GateOptions(socket=self.runtime.path, wait_seconds=wait, **options)
+        find = PodSources([self.kubelet], HealthChecks()).find
+        self.gate = StartGate(settings, lambda: state_manager.snapshot, self.counters, self.submit, self.wake, find)
 
     def submit(self, start: StartRequest) -> None:
         self.requests.append(start)
@@ -101,8 +107,14 @@ class Node:
         self.inbox.notify()
         wait_until(self.kubelet.blocked.is_set)
 
-    def create_cgroup(self, uid: str) -> Path:
-        group = pod_cgroup(Driver.CGROUPFS, QOSClass.GUARANTEED, uid) / ID
+    def list_pod(self, listed, **fields) -> None:
+        """Add or replace a pod, and wait for the decision."""
+        self.kubelet.fields[listed.uid] = fields
+        self.kubelet.pods = [*(each for each in self.kubelet.pods if each.uid != listed.uid), listed]
+        self.inbox.call("look", {})
+
+    def create_cgroup(self, uid: str, qos=QOSClass.GUARANTEED, instance=ID) -> Path:
+        group = pod_cgroup(Driver.CGROUPFS, qos, uid) / instance
         self.cgroups.hierarchy.create(group)
         return self.kernel.root / group
 
@@ -112,7 +124,9 @@ class Node:
         return {outcome: count for (outcome,), count in values.items() if count}
 
 
-def request(uid: str, cpus: float = 1, parent: str = "/kubepods/pod{uid}") -> nri.StartContainerRequest:
+def request(
+    uid: str, cpus: float = 1, parent: str = "/kubepods/pod{uid}", *, name="app", instance=ID, **fields
+) -> nri.StartContainerRequest:
     shares = nri.LinuxResources(cpu=nri.LinuxCPU(shares=nri.OptionalUInt64(value=int(cpus * 1024) or 2)))
     return nri.StartContainerRequest(
         pod=nri.PodSandbox(
@@ -122,18 +136,24 @@ def request(uid: str, cpus: float = 1, parent: str = "/kubepods/pod{uid}") -> nr
             namespace="demo",
             linux=nri.LinuxPodSandbox(cgroup_parent=parent.format(uid=uid)),
         ),
-        container=nri.Container(id=ID, name="app", linux=nri.LinuxContainer(resources=shares)),
+        container=nri.Container(id=instance, name=name, linux=nri.LinuxContainer(resources=shares), **fields),
     )
 
 
 @contextmanager
-def gated(folder: Path, under=None, *, name="containerd", wait=10.0, **options: bool) -> Iterator[Node]:
+def gated(
+    folder: Path, under=None, *, name="containerd", wait=10.0, connect=True, outputs=None, **options
+) -> Iterator[Node]:
     with started(folder / "state", under) as state_manager:
         node = Node(folder, state_manager, name, wait, **options)
-        with looping(state_manager, node.cgroups, node.kubelet, inbox=node.inbox, gate=node.gate):
+        node.kubelet.synced = connect  # otherwise from the second iteration on, as a real source
+        outputs = {"announce": node.events.append, **(outputs or {})}
+        with looping(state_manager, node.cgroups, node.kubelet, inbox=node.inbox, gate=node.gate, **outputs):
+            node.kubelet.synced = True
             node.gate.start()
             try:
-                node.runtime.shake_hands(timeout_millis=60_000)
+                if connect:
+                    node.runtime.shake_hands(timeout_millis=60_000)
                 node.inbox.call("status", {})  # the iteration that the handshake caused is over
                 yield node
             finally:
@@ -157,13 +177,42 @@ def test_an_exclusive_container_starts_once_it_is_pinned(node: Node) -> None:
     assert node.gate.instances == {ID: ContainerCgroup("db", "app", ID)}
 
 
-def test_containers_that_have_nothing_of_their_own_do_not_wait(node: Node) -> None:
+def test_shared_containers_do_not_wait_while_every_cpu_is_shared(node: Node) -> None:
+    del node.kubelet.pods[0]
+    node.inbox.call("look", {})
     node.block_loop()
     node.runtime.call("StartContainer", request("web", 0, "/kubepods/besteffort/pod{uid}"))
     node.runtime.call("StartContainer", request("api", 2, "/kubepods/burstable/pod{uid}"))
-    node.runtime.call("StartContainer", request("small", 1))
-    assert node.started() == {"shared": 3}
-    assert node.cgroups.pinned == []
+    assert node.started() == {"shared": 2}
+    assert node.requests == []
+
+
+@pytest.mark.parametrize(
+    ("uid", "qos"),
+    [("small", QOSClass.GUARANTEED), ("unlisted", QOSClass.BURSTABLE), ("unlisted", QOSClass.BEST_EFFORT)],
+)
+def test_shared_container_starts_outside_exclusive_cpus_although_no_cgroup_around_it_is_narrowed(node, uid, qos):
+    group = node.create_cgroup(uid, qos)
+    node.runtime.call("StartContainer", request(uid, 0.5, f"/{pod_cgroup(Driver.CGROUPFS, qos, uid)}"))
+    assert node.kernel.read(group / "cpuset.cpus.effective") == "0,2-7"
+    assert node.started() == {"shared": 1}
+
+
+@pytest.mark.parametrize("name", ["proxy", "debugger"])
+def test_shared_container_of_a_pinned_pod_starts_outside_its_exclusive_cpus(node, name):
+    node.list_pod(pod("mixed", cpu="2", proxy="200m"))
+    group = node.create_cgroup("mixed")
+    node.runtime.call("StartContainer", request("mixed", 0.2, name=name))
+    assert node.kernel.read(group / "cpuset.cpus.effective") == "0,4-7"
+    assert node.kernel.read(group.parent / "cpuset.cpus.effective") == "0,2-7"
+
+
+def test_shared_container_of_a_pinned_pod_is_created_with_the_shared_pool_where_the_runtime_writes(tmp_path):
+    with gated(tmp_path, in_creation=True) as node:
+        node.list_pod(pod("mixed", cpu="2", proxy="200m"))
+        response = node.runtime.call("CreateContainer", request("mixed", 0.2, name="proxy"))
+        cpu = nri.CreateContainerResponse.FromString(response.payload).adjust.linux.resources.cpu
+        assert (cpu.cpus, cpu.quota.value) == ("0,4-7", 20_000)
 
 
 def test_after_a_release_no_container_waits(node: Node) -> None:
@@ -173,15 +222,16 @@ def test_after_a_release_no_container_waits(node: Node) -> None:
 
 
 def test_a_container_waits_until_its_pod_is_known(node: Node) -> None:
-    node.create_cgroup("new")
+    group = node.create_cgroup("new")
     runtime = threading.Thread(target=node.runtime.call, args=("StartContainer", request("new")))
     runtime.start()
     wait_until(node.kubelet.refreshed.is_set)
     assert runtime.is_alive()
+    assert node.kernel.read(group / "cpuset.cpus.effective") == "0,2-7", "in case the deadline passes"
     node.kubelet.pods.append(pod("new", cpu="1"))
     node.inbox.notify()
     runtime.join()
-    assert node.cgroups.pinned == ["new/app"]
+    assert node.kernel.read(group / "cpuset.cpus.effective") == "2"
     assert node.started() == {"pinned": 1}
 
 
@@ -191,16 +241,16 @@ def test_a_cgroup_that_cannot_be_written_lets_the_container_start(node: Node, ca
     assert "a container starts unpinned" in caplog.text
 
 
-def test_a_busy_loop_delays_one_container_and_not_the_next(tmp_path: Path) -> None:
+def test_a_stuck_loop_delays_two_containers_at_most(tmp_path: Path) -> None:
     with gated(tmp_path, wait=0.05) as node:
         node.block_loop()
         node.create_cgroup("db")
-        for _ in range(3):
+        for _ in range(4):
             node.runtime.call("StartContainer", request("db"))
-        assert node.started() == {"late": 3}
-        assert len(node.requests) == 1, "only the first was submitted"
+        assert node.started() == {"late": 4}
+        assert len(node.requests) <= 2
         node.kubelet.free.set()
-        wait_until(lambda: node.cgroups.pinned == ["db/app"])
+        wait_until(lambda: "db/app" in node.cgroups.pinned)
         wait_until(
             lambda: node.runtime.call("StartContainer", request("db")) is not None and "pinned" in node.started()
         )
@@ -218,6 +268,7 @@ def test_a_pod_of_which_no_source_tells_delays_its_container_until_the_deadline(
 
 
 def test_the_end_of_a_pod_that_holds_something_wakes_the_loop(node: Node) -> None:
+    node.create_cgroup("db")
     before = node.woken
     node.runtime.call("StopPodSandbox", request("web"))
     node.runtime.call("StopContainer", request("small"))
@@ -242,7 +293,7 @@ def test_a_new_pod_that_may_hold_something_has_the_sources_asked_before_its_cont
 def test_cri_o_gets_the_grant_when_it_creates_and_when_it_updates_the_container(tmp_path: Path) -> None:
     with gated(tmp_path, name="cri-o") as node:
         node.create_cgroup("db")
-        assert node.runtime.events == sum(1 << number - 1 for number in (1, 2, 3, 4, 6, 8, 10))
+        assert node.runtime.events == sum(1 << number - 1 for number in (1, 2, 3, 4, 6, 7, 8, 10, 11, 14))
         created = nri.CreateContainerResponse.FromString(node.runtime.call("CreateContainer", request("db")).payload)
         cpu = created.adjust.linux.resources.cpu
         assert (cpu.cpus, cpu.quota.value) == ("1", -1)
@@ -259,7 +310,7 @@ def test_cri_o_gets_the_grant_when_it_creates_and_when_it_updates_the_container(
 def test_where_the_runtime_writes_the_cgroups_containers_are_created_with_their_grant(tmp_path: Path) -> None:
     with gated(tmp_path, in_creation=True) as node:
         node.block_loop()  # it may be calling the runtime, which waits for the gate
-        assert node.runtime.events == sum(1 << number - 1 for number in (1, 2, 3, 4, 10))
+        assert node.runtime.events == sum(1 << number - 1 for number in (1, 2, 3, 4, 10, 11))
         created = nri.CreateContainerResponse.FromString(node.runtime.call("CreateContainer", request("db")).payload)
         assert created.adjust.linux.resources.cpu.cpus == "1"
         assert (node.cgroups.pinned, node.started()) == ([], {"pinned": 1})
@@ -276,7 +327,7 @@ def test_a_missing_connection_is_a_problem_that_is_logged_once(node: Node, caplo
 
 @pytest.mark.parametrize(
     ("memory_policy", "cpus", "uid", "outcome"),
-    [("Static", 0.5, "small", "pinned"), ("None", 0.5, "unlisted", "shared"), ("None", 1, "db", "pinned")],
+    [("Static", 0.5, "small", "pinned"), ("None", 0.5, "small", "shared"), ("None", 1, "db", "pinned")],
 )
 def test_container_waits_if_one_manager_may_pin_it(tmp_path: Path, memory_policy, cpus, uid, outcome) -> None:
     two_nodes = machine({0: "0-3", 1: "4-7"})

@@ -86,6 +86,7 @@ def test_events_of_containers_are_read_from_both_kinds_of_calls() -> None:
         "demo/web",
         QOSClass.BURSTABLE,
         500,
+        is_created=True,
     )
     assert start == nri.ContainerEvent(Event.START_CONTAINER, web.pod_uid, QOSClass.BURSTABLE, web)
     change = nri_v1alpha1_pb2.StateChangeEvent.FromString(call_of("start").payload)

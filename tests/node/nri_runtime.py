@@ -22,6 +22,7 @@ class FakeRuntime:
         self.path = path
         self.cut = cut
         self.name = name
+        self.version = "2.1.9"
         self.nri_version = nri_version
         self.events = 0  # what the plugin has subscribed to
         self._streams = itertools.count(1, 2)
@@ -48,7 +49,7 @@ class FakeRuntime:
         self.send(WireMessage(MuxConnection.PLUGIN_CALLS, 1, MessageKind.ANSWER, b""))
         configure = nri.ConfigureRequest(
             runtime_name=self.name,
-            runtime_version="2.1.9",
+            runtime_version=self.version,
             request_timeout=timeout_millis,
             NRI_version=self.nri_version,
         )

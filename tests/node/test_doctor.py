@@ -126,3 +126,20 @@ def test_a_full_disk(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     for name, level in (("GOOD_FREE_BYTES", WARNING), ("MIN_FREE_BYTES", FAILURE)):
         monkeypatch.setattr(doctor, name, 1 << 70)
         assert levels(doctor.directories({"state.directory": tmp_path})) == [level]
+
+
+@pytest.mark.parametrize(
+    ("files", "levels"),
+    [
+        ([], []),
+        (["etc/systemd/system"], ["warning"]),
+        (["usr/lib/systemd/system", "run/systemd/system/multi-user.target.wants"], ["warning"]),
+        (["usr/lib/systemd/system", "etc/systemd/system/multi-user.target.wants"], ["ok"]),
+        (["etc/systemd/system", "etc/systemd/system/kubelet.service.requires"], ["ok"]),
+    ],
+)
+def test_installed_unit_must_be_enabled(tmp_path, files, levels):
+    for directory in files:
+        (tmp_path / directory).mkdir(parents=True)
+        (tmp_path / directory / "pinfold.service").touch()
+    assert [each.level for each in doctor.unit_enabled(tmp_path)] == levels

@@ -117,22 +117,28 @@ class CgroupEnforcer:
         self._written: dict[CgroupKey, Settings] = {}
 
     def observe(self, pod: str | None = None) -> CgroupsNow:
-        groups = self._find()
+        found = self._find()
+        groups = found
+        if pod is not None:  # `find` may have skipped the others
+            found = {key: group for key, group in found.items() if _is_of(key, pod)}
+            groups = {key: group for key, group in self._groups.items() if not _is_of(key, pod)} | found
         # A restarted container has another group under the same key: what was written went to the one before.
-        self._written = {key: told for key, told in self._written.items() if groups.get(key) == self._groups.get(key)}
+        for key in [
+            key for key, group in self._groups.items() if (now := groups.get(key)) is not group and now != group
+        ]:
+            self._written.pop(key, None)
         self._groups = groups
         seen: dict[CgroupKey, Observed] = {}
         unreadable: dict[CgroupKey, AgentError] = {}
-        for key, group in groups.items():
-            if pod is not None and (isinstance(key, QOSCgroup) or key.pod != pod):
-                continue
+        for key, group in found.items():
             try:
                 seen[key] = self._hierarchy.observe(group)
             except CgroupGoneError:
                 continue
             except AgentError as error:
                 unreadable[key] = error
-        return CgroupsNow(seen, drift(self._written, seen), unreadable)
+        written = {key: self._written[key] for key in seen if key in self._written}
+        return CgroupsNow(seen, drift(written, seen), unreadable)
 
     def apply(self, plan: PinPlan) -> Applied:
         started = last = self._clock()
@@ -177,3 +183,7 @@ class CgroupEnforcer:
     def settle(self, settings: Mapping[CgroupKey, Settings]) -> None:
         self._written.update(settings)
         self._hold({self._groups[key]: each for key, each in settings.items() if key in self._groups})
+
+
+def _is_of(key: CgroupKey, uid: str) -> bool:
+    return not isinstance(key, QOSCgroup) and key.pod == uid

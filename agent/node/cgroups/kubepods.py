@@ -62,6 +62,17 @@ def find_kubepods(
     return found
 
 
+def find_pod(
+    hierarchy: Hierarchy, driver: Driver, uid: str, ids: Mapping[str, ContainerCgroup], cgroup_root: str = "/"
+) -> Mapping[CgroupKey, PurePosixPath]:
+    """Return the part of `find_kubepods` that belongs to one pod, without reading the others."""
+    for qos in _CLASSES:
+        with contextlib.suppress(CgroupNameError):  # no kubelet makes a cgroup for such a UID
+            if hierarchy.exists(group := pod_cgroup(driver, qos, uid, cgroup_root)):
+                return {PodCgroup(uid): group, **_containers(hierarchy, group, ids)}
+    return {}
+
+
 def strange_ids(
     hierarchy: Hierarchy, found: Mapping[CgroupKey, PurePosixPath], ids: Mapping[str, ContainerCgroup]
 ) -> frozenset[str]:
@@ -130,7 +141,7 @@ class KubeletCgroups:
         self._root = cgroup_root
         self._ask = ask
         self._clock = clock
-        self._silent = False
+        self._only: str | None = None
         self._answered: Instances = {}
         self._answered_at = -math.inf
         self._strangers: Mapping[str, float] = {}  # id -> when the runtime was first asked about it, and answered
@@ -141,8 +152,10 @@ class KubeletCgroups:
         driver = detect_driver(self._hierarchy, self._root)  # anew: a kubelet may come later, or with the other driver
         if driver is None:
             return {}
+        if self._only is not None:
+            return find_pod(self._hierarchy, driver, self._only, self._known(), self._root)
         found = find_kubepods(self._hierarchy, driver, self._known(), self._root)
-        if self._ask is None or self._silent or not self._to_ask(found):
+        if self._ask is None or not self._to_ask(found):
             return found
         try:
             self._answered, self._answered_at = self._ask(), self._clock()
@@ -153,13 +166,13 @@ class KubeletCgroups:
         return find_kubepods(self._hierarchy, driver, self._known(), self._root)
 
     @contextmanager
-    def without_asking(self) -> Iterator[None]:
-        """While the runtime may wait for the agent, and what is looked for is known."""
-        self._silent = True
+    def only(self, uid: str) -> Iterator[None]:
+        """Make `find` look for one pod and not call the runtime, which is waiting for the agent."""
+        self._only = uid
         try:
             yield
         finally:
-            self._silent = False
+            self._only = None
 
     def _known(self) -> Instances:
         return {**self.listed, **self._answered}

@@ -117,7 +117,7 @@ def test_a_runtime_that_is_away_is_asked_until_it_is_back_and_what_it_said_holds
 def test_the_runtime_is_not_asked_while_it_waits_for_the_agent(node: Node) -> None:
     node.make("u-1", DB)
     node.says = {DB: ContainerCgroup("u-1", "db")}
-    with node.cgroups.without_asking():
+    with node.cgroups.only("u-1"):
         assert node.find() == set()
     assert node.asked == 0
     assert node.find() == {"db"}

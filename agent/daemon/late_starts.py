@@ -1,0 +1,139 @@
+"""Reports exclusive containers that started before their cpuset was applied, and restarts them if configured."""
+
+from __future__ import annotations
+
+import logging
+import queue
+from collections.abc import Callable, Mapping
+from contextlib import ExitStack
+from dataclasses import replace
+from functools import partial
+from typing import TYPE_CHECKING
+
+from agent.bounded_calls import BoundedCalls
+from agent.daemon.problems import Problems
+from agent.daemon.starts import own_settings
+from agent.daemon.state import StateManager
+from agent.log import say
+from agent.node.cgroups.errors import CgroupError
+from agent.node.state.late_starts import LateStartsFile
+from agent.policy.cgroups.late import LateStarts, late_message
+from agent.policy.cgroups.names import ContainerCgroup
+from agent.policy.reconcile.events import PodEvent
+from agent.policy.reconcile.observation import DesiredPod
+from agent.worker import Worker
+
+if TYPE_CHECKING:
+    from agent.daemon.gate import StartGate
+
+_log = logging.getLogger("pinfold")
+
+
+class LateStartWatch:
+    """Tracks the containers that started unpinned, also across restarts of the agent. Only the loop calls it.
+
+    find_pod: returns a pod as its source lists it now.
+    restart: stops a container without blocking; None if restarts are disabled.
+    """
+
+    def __init__(
+        self,
+        state_manager: StateManager,
+        gate: StartGate | None,
+        find_pod: Callable[[str], DesiredPod | None],
+        problems: Problems,
+        calls: BoundedCalls,
+        announce: Callable[[PodEvent], None],
+        restart: Callable[[ContainerCgroup], None] | None = None,
+    ) -> None:
+        self._state_manager = state_manager
+        self._gate = gate
+        self._find_pod = find_pod
+        self._problems = problems
+        self._calls = calls
+        self._announce = announce
+        self._restart = restart
+        self._file = LateStartsFile(state_manager.directory, state_manager.files, state_manager.rules.boot_id)
+        self._late = self._saved = self._file.load()
+
+    def update(self, found_unpinned: Mapping[ContainerCgroup, bool], *, complete: bool) -> None:
+        """Report and save what has changed, and restart the containers that are due.
+
+        found_unpinned: see `Enforcement`.
+        complete: it has every running exclusive container, because all pod sources have responded.
+        """
+        pods = self._state_manager.state.pods
+        starting = self._gate.starting if self._gate is not None else ()
+        found = {
+            key for key, late in found_unpinned.items() if late and key.pod in pods and key.instance not in starting
+        }
+        for key in sorted(found - self._late.running, key=str):
+            self._report(key, "StartedUnpinned", "container started unpinned", late_message((key.container,)))
+        kept = {key for key in self._late.running if key.pod in pods and (key in found_unpinned or not complete)}
+        self._late = LateStarts(
+            frozenset(found | kept), frozenset(key for key in self._late.restarted if key.pod in pods)
+        )
+        due = [key for key in sorted(self._late.running, key=str) if key in found_unpinned and self._may_restart(key)]
+        after = replace(self._late, restarted=self._late.restarted | {replace(key, instance="") for key in due})
+        if self._save(after):  # first, or an agent in a crash loop would restart them again and again
+            self._late = after
+            for key in due:
+                assert self._restart is not None
+                text = f"restarting container {key.container} once, because it started before its cpuset was applied"
+                self._report(key, "RestartingUnpinned", "restarting a container", text)
+                self._restart(key)
+
+    def by_pod(self) -> Mapping[str, tuple[str, ...]]:
+        """Return the names of the containers that started unpinned, by pod UID."""
+        return self._late.by_pod()
+
+    def _may_restart(self, key: ContainerCgroup) -> bool:
+        """Return whether the kubelet will start the container again, and the gate will then pin it."""
+        if self._restart is None or self._gate is None or not self._gate.is_connected:
+            return False
+        if replace(key, instance="") in self._late.restarted or own_settings(self._state_manager.snapshot, key) is None:
+            return False
+        listed = self._find_pod(key.pod)
+        return (
+            listed is not None
+            and key.container in listed.restartable
+            and not (listed.terminal or listed.pod.terminating)
+        )
+
+    def _save(self, late: LateStarts) -> bool:
+        problem = ""
+        if late != self._saved and self._state_manager.frozen is None:
+            try:
+                self._calls.run("late starts", partial(self._file.save, late))
+                self._saved = late
+            except OSError as error:
+                problem = f"{self._file.path}: {error.strerror}"
+        self._problems.warn("lateStarts", problem, "containers that started unpinned are not saved, nor restarted")
+        return late == self._saved
+
+    def _report(self, key: ContainerCgroup, reason: str, event: str, message: str) -> None:
+        pod = self._state_manager.state.pods[key.pod].pod
+        say(
+            _log, logging.WARNING, event, pod=pod.namespaced_name, uid=pod.uid, container=key.container, message=message
+        )
+        self._announce(PodEvent(pod, reason, message, warning=True))
+
+
+def restarter(endpoint: str, stack: ExitStack) -> Callable[[ContainerCgroup], None]:
+    """Start a worker that stops containers through the runtime, one at a time, and return its input."""
+    from agent.node.cgroups.runtime import CRIClient
+
+    client, due = CRIClient(endpoint), queue.SimpleQueue[ContainerCgroup | None]()
+
+    def work() -> None:
+        while (key := due.get()) is not None and not worker.stopping.is_set():
+            try:
+                client.stop(key.instance)
+            except CgroupError as error:
+                say(_log, logging.WARNING, "container not restarted", uid=key.pod, container=key.container, error=error)
+
+    worker = Worker("restarts", work, lambda: due.put(None))
+    worker.start()
+    stack.callback(client.close)
+    stack.callback(worker.stop)
+    return due.put

@@ -1,0 +1,46 @@
+"""Containers that started before their exclusive cpuset was applied. A program that counts its CPUs once keeps a wrong count."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+
+from agent.model.cpuset import CPUSet
+from agent.policy.cgroups.names import CgroupKey, ContainerCgroup, PodCgroup
+from agent.policy.cgroups.settings import Observed
+
+
+@dataclass(frozen=True, slots=True)
+class LateStarts:
+    """The containers of one boot that started unpinned."""
+
+    running: frozenset[ContainerCgroup] = field(default_factory=frozenset)  # each with its instance
+    restarted: frozenset[ContainerCgroup] = field(default_factory=frozenset)  # without one: never restarted again
+
+    def by_pod(self) -> Mapping[str, tuple[str, ...]]:
+        """Return the names of the running containers by pod UID."""
+        names: dict[str, tuple[str, ...]] = {}
+        for key in sorted(self.running, key=str):
+            names[key.pod] = (*names.get(key.pod, ()), key.container)
+        return names
+
+
+def was_never_pinned(
+    key: ContainerCgroup, own: CPUSet, observed: Mapping[CgroupKey, Observed], reserved: CPUSet
+) -> bool:
+    """Return whether a container that should have the CPUs `own` still has the cpuset that it inherited at its start.
+
+    A container that was pinned and then resized or moved has other CPUs too, but neither all of its pod's nor reserved ones.
+    """
+    cpus, pod = observed[key].effective, observed.get(PodCgroup(key.pod))
+    return not cpus <= own and (pod is None or cpus == pod.effective or bool(cpus & reserved))
+
+
+def late_message(containers: tuple[str, ...]) -> str:
+    """Describe a pod's containers that started unpinned; "" if there are none."""
+    if not containers:
+        return ""
+    return (
+        f"container {', '.join(containers)} started before its cpuset was applied; "
+        "restart it if its program counts CPUs only at startup, as a JVM does"
+    )

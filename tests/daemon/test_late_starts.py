@@ -1,0 +1,192 @@
+"""Exclusive containers that started before their cpuset was applied are reported, and restarted at most once."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+import click
+import pytest
+
+from agent.commands.status import render
+from agent.formats.node_pods import decode_node_pod
+from agent.model.cpuset import CPUSet
+from agent.node.state.files import FileOps
+from agent.node.state.late_starts import LateStartsFile
+from agent.policy.cgroups.late import LateStarts, was_never_pinned
+from agent.policy.cgroups.names import ContainerCgroup, PodCgroup
+from agent.policy.cgroups.settings import Observed
+from agent.proto import nri_v1alpha1_pb2 as nri
+from tests.daemon.test_gate import ID, gated, request
+from tests.kube import servers
+from tests.policy.nodes import pod
+
+CREATED, RUNNING = 1, 3
+OTHER_ID = "d" * 64
+DB = pod("db", cpu="1")
+
+
+def connect(node, uid="db", instance=ID, state=RUNNING):
+    """Connect to a runtime that has created this container without the gate."""
+    node.create_cgroup(uid, instance=instance)
+    started = request(uid, instance=instance, pod_sandbox_id="p" * 64, state=state)
+    node.runtime.shake_hands(
+        nri.SynchronizeRequest(pods=[started.pod], containers=[started.container]), timeout_millis=60_000
+    )
+
+
+def marked(node):
+    node.inbox.call("look", {})
+    return [each["uid"] for each in node.inbox.call("status", {})["pods"] if each["startedUnpinned"]]
+
+
+def test_container_that_started_while_the_agent_was_down_is_reported_until_it_exits(tmp_path):
+    with gated(tmp_path, connect=False) as node:
+        connect(node)
+        assert marked(node) == marked(node) == ["db"]
+        assert [(each.reason, each.warning, each.pod.uid) for each in node.events] == [("StartedUnpinned", True, "db")]
+        assert "started unpinned: container app started before" in click.unstyle(
+            "\n".join(render(node.inbox.call("status", {})))
+        )
+        node.runtime.call("StopContainer", request("db"))
+        assert marked(node) == []
+
+
+def test_report_survives_a_restart_of_the_agent_without_a_second_event(tmp_path):
+    reasons = []
+    for _ in range(2):
+        with gated(tmp_path, connect=False) as node:
+            node.kubelet.instances = {ID: ContainerCgroup("db", "app")}
+            connect(node)
+            assert marked(node) == ["db"]
+            reasons += [each.reason for each in node.events]
+    assert reasons == ["StartedUnpinned"]
+
+
+def test_container_that_the_gate_pinned_is_not_reported_even_if_an_iteration_saw_it_first(tmp_path):
+    with gated(tmp_path, connect=False) as node:
+        connect(node, state=CREATED)
+        assert marked(node) == []
+        node.runtime.call("StartContainer", request("db"))
+        node.runtime.call("PostStartContainer", request("db"))
+        assert (marked(node), node.events) == ([], [])
+
+
+def test_container_whose_start_had_begun_before_the_connection_is_reported(tmp_path):
+    with gated(tmp_path, connect=False) as node:
+        connect(node, state=CREATED)
+        node.runtime.call("PostStartContainer", request("db"))
+        assert marked(node) == ["db"]
+
+
+def test_container_for_which_the_gate_timed_out_is_reported(tmp_path):
+    with gated(tmp_path, wait=0.05) as node:
+        node.block_loop()
+        node.create_cgroup("db")
+        node.runtime.call("StartContainer", request("db"))
+        node.kubelet.free.set()
+        assert marked(node) == ["db"]
+
+
+def test_unplaced_container_is_reported_once_it_gets_its_cpus(tmp_path):
+    with gated(tmp_path) as node:
+        node.list_pod(pod("large", cpu="7"))
+        node.create_cgroup("large")
+        node.runtime.call("StartContainer", request("large", 7))
+        assert marked(node) == []
+        del node.kubelet.pods[0]
+        assert marked(node) == ["large"]
+
+
+def test_release_and_resume_report_nothing(tmp_path):
+    with gated(tmp_path) as node:
+        node.inbox.call("release", {"apply": True})
+        node.create_cgroup("db")
+        node.runtime.call("StartContainer", request("db"))
+        node.inbox.call("look", {})
+        node.inbox.call("pause", {"on": False})
+        assert marked(node) == []
+
+
+@pytest.mark.parametrize(
+    ("container", "of_pod", "expected"),
+    [
+        pytest.param("0-7", "0-7", True, id="inherited"),
+        pytest.param("1-7", "1-7", True, id="inherited, with strict reservation"),
+        pytest.param("0,4-5", "0,2-7", True, id="inherited before the shared pool grew"),
+        pytest.param("2-3", "0,2-7", False, id="pinned"),
+        pytest.param("2-3", "2-3", False, id="inherited a pod-level allocation that is all its own"),
+        pytest.param("2", "0,2-7", False, id="grown"),
+        pytest.param("2-4", "0,2-7", False, id="shrunk"),
+    ],
+)
+def test_what_the_kernel_shows_of_a_container_that_should_have_cpus_2_and_3(container, of_pod, expected):
+    key = ContainerCgroup("db", "app", ID)
+    observed = {
+        each: Observed(effective=CPUSet.parse(text)) for each, text in ((key, container), (PodCgroup("db"), of_pod))
+    }
+    assert was_never_pinned(key, CPUSet.parse("2-3"), observed, CPUSet.parse("0")) is expected
+
+
+# --- restarts ---
+
+
+def test_container_is_restarted_once_even_if_it_starts_unpinned_again(tmp_path):
+    stopped = []
+    for instance in (ID, OTHER_ID):
+        with gated(tmp_path, connect=False, outputs={"restart": stopped.append}) as node:
+            node.list_pod(DB, restartable=("app",))
+            connect(node, instance=instance)
+            assert marked(node) == marked(node) == ["db"]
+    assert stopped == [ContainerCgroup("db", "app", ID)]
+
+
+def test_container_is_not_restarted_before_the_gate_can_pin_it(tmp_path):
+    stopped = []
+    with gated(tmp_path, connect=False, outputs={"restart": stopped.append}) as node:
+        node.kubelet.instances = {ID: ContainerCgroup("db", "app")}
+        node.create_cgroup("db")
+        node.list_pod(DB, restartable=("app",))
+        assert (marked(node), stopped) == (["db"], [])
+        connect(node)
+        assert (marked(node), len(stopped)) == (["db"], 1)
+
+
+@pytest.mark.parametrize("obstacle", ["restart policy", "terminating", "unsaved"])
+def test_container_is_not_restarted_if_it_may_not_come_back_or_could_loop(tmp_path, obstacle):
+    stopped = []
+    with gated(tmp_path, connect=False, outputs={"restart": stopped.append}) as node:
+        listed = replace(DB, deletion_timestamp="2026-01-01T00:00:00Z") if obstacle == "terminating" else DB
+        node.list_pod(listed, restartable=() if obstacle == "restart policy" else ("app",))
+        if obstacle == "unsaved":
+            (tmp_path / "state/late_starts").mkdir()
+        connect(node)
+        assert (marked(node), stopped) == (["db"], [])
+
+
+@pytest.mark.parametrize(
+    ("of_pod", "of_container", "expected"),
+    [
+        ("Always", None, ("side", "main")),
+        ("OnFailure", None, ("side",)),
+        ("Never", None, ("side",)),
+        ("Always", "Never", ("side",)),
+        ("Never", "Always", ("side", "main")),
+    ],
+)
+def test_containers_that_the_kubelet_always_restarts(of_pod, of_container, expected):
+    listed = servers.pod("db")
+    listed["spec"] |= {
+        "restartPolicy": of_pod,
+        "initContainers": [{"name": "init"}, {"name": "side", "restartPolicy": "Always"}],
+    }
+    listed["spec"]["containers"][0]["restartPolicy"] = of_container
+    assert decode_node_pod(listed).restartable == expected
+
+
+def test_file_is_void_after_a_reboot_or_damage(tmp_path):
+    late = LateStarts(frozenset({ContainerCgroup("db", "app", ID)}), frozenset({ContainerCgroup("db", "app")}))
+    file = LateStartsFile(tmp_path, FileOps(), "first")
+    file.save(late)
+    assert (file.load(), LateStartsFile(tmp_path, FileOps(), "second").load()) == (late, LateStarts())
+    file.path.write_bytes(file.path.read_bytes()[:-9])
+    assert file.load() == LateStarts()

@@ -39,6 +39,8 @@ enforcement:
   backend: cgroup
   # Beside a kubelet: containers begin once their CPUs are in force. Needs a runtime with NRI switched on.
   nri: {}
+  # Beside a kubelet: a pod for which no CPUs are free waits, instead of starting in the shared pool.
+  #unplaced: wait
 
 # Metrics and health, on loopback. port 0: none.
 http:

@@ -33,8 +33,8 @@ def test_the_daemonsets_configuration_loads_and_asks_the_kubelet_of_its_node(tmp
     path.write_text(documents("daemonset.yaml")["ConfigMap"]["data"]["config.yaml"])
     config = load(path).config
     with ServingLoop() as loop:
-        (source,) = sources(config, loop, {"NODE_NAME": "n1"})
-    assert source.name == kubelet_source.NAME
+        found = sources(config, loop, {"NODE_NAME": "n1", "KUBERNETES_SERVICE_HOST": "127.0.0.1"})
+    assert [source.name for source in found] == [kubelet_source.NAME, "apiserver"]
     assert config.enforcement.nri is not None
 
 
@@ -51,7 +51,10 @@ def test_the_daemonset_mounts_what_its_configuration_names() -> None:
 @pytest.mark.parametrize(
     ("name", "allowed"),
     [
-        ("rbac.yaml", {("nodes/pods", "get")}),
+        (
+            "rbac.yaml",
+            {("nodes/pods", "get"), ("pods", "list"), ("pods", "watch"), ("pods", "patch"), ("events", "create")},
+        ),
         ("rbac-apiserver.yaml", {("pods", "list"), ("pods", "watch")}),
     ],
 )
@@ -63,7 +66,8 @@ def test_permissions_are_the_least(name: str, allowed: set[tuple[str, str]]) -> 
 def test_one_command_deploys_what_the_daemonset_needs() -> None:
     resources = yaml.safe_load((KUBERNETES / "kustomization.yaml").read_text())["resources"]
     kinds = [each["kind"] for name in resources for each in yaml.safe_load_all((KUBERNETES / name).read_text())]
-    assert kinds == ["ServiceAccount", "ClusterRole", "ClusterRoleBinding", "ConfigMap", "DaemonSet"]
+    assert kinds[:2] == ["ValidatingAdmissionPolicy", "ValidatingAdmissionPolicyBinding"]
+    assert kinds[2:] == ["ServiceAccount", "ClusterRole", "ClusterRoleBinding", "ConfigMap", "DaemonSet"]
 
 
 def test_the_example_pod_gets_a_cpu_of_its_own() -> None:

@@ -21,7 +21,7 @@ WEBHOOK = EXAMPLES / "queues-webhook.yaml"
 # list a list of such; ANY is free. "!" marks what is required. Source: Kubernetes 1.36 OpenAPI.
 ANY = object()
 META = {"name!": str, "namespace": str, "labels": {"*": str}, "annotations": {"*": str}}
-PROBE = {"httpGet!": {"path!": str, "port!": ANY, "scheme": str}}
+PROBE = {"httpGet!": {"path!": str, "port!": ANY, "scheme": str}, "periodSeconds": int, "failureThreshold": int}
 ROLE = {"rules!": [{"apiGroups!": [str], "resources!": [str], "resourceNames": [str], "verbs!": [str]}]}
 BINDING = {
     "roleRef!": {"apiGroup!": str, "kind!": str, "name!": str},
@@ -62,6 +62,7 @@ SCHEMAS: dict[tuple[str, str], Any] = {
                             "image!": str,
                             "args!": [str],
                             "ports!": [{"name!": str, "containerPort!": int}],
+                            "startupProbe!": PROBE,
                             "readinessProbe!": PROBE,
                             "livenessProbe!": PROBE,
                             "resources!": {"requests!": {"*": str}, "limits!": {"*": str}},

@@ -36,6 +36,19 @@ groups:
         annotations:
           summary: "{{ $value }} cgroups of {{ $labels.instance }} are not as they should be"
           description: "A container may run where it should not. readyz?verbose names the first one and why it could not be written."
+      - alert: PinfoldStartedUnpinned
+        expr: pinfold_containers_started_unpinned > 0
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $value }} exclusive containers of {{ $labels.instance }} started before their cpuset was applied"
+          description: "They are pinned now, but may have counted the wrong CPUs. `pinfold status` names them; restart them."
+      - alert: PinfoldStartsMissed
+        expr: sum by (instance) (increase(pinfold_container_starts_total{outcome=~"unknown|late|failed"}[15m])) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "pinfold on {{ $labels.instance }} did not pin containers before their start"
+          description: "The agent's log has the reason. Check its pod source, its disk and its CPU request."
       - alert: PinfoldDriftAgain
         expr: sum by (instance, writer) (increase(pinfold_drift_repairs_total[1h])) > 3
         labels: {severity: warning}

@@ -15,10 +15,14 @@ data:
         url: https://127.0.0.1:10250
         insecureSkipTLSVerify: true # kubelets sign their own certificate; the address is the node's loopback
         tokenFile: /var/run/secrets/kubernetes.io/serviceaccount/token
+      apiserver: {} # a watch: pods are decided before the kubelet starts them
     enforcement:
       backend: cgroup
       runtimeEndpoint: /run/containerd/containerd.sock
-      nri: {} # containers begin once their CPUs are in force; containerd 1.7 has NRI off by default
+      nri: {} # containers start once their cpuset is applied; containerd 1.7 has NRI off by default
+      unplaced: share # or wait: a pod for which no CPUs are free does not start until there are some
+    reports: # Events, and an annotation on pods that are not pinned
+      kubernetes: {unplacedAnnotations: true, nodeResourceTopology: false, placementAnnotations: false}
 ---
 apiVersion: apps/v1
 kind: DaemonSet
@@ -32,6 +36,7 @@ spec:
   template:
     metadata:
       labels: {app.kubernetes.io/name: pinfold}
+      annotations: {pinfold.dev/tolerate-missing: "true"} # for a runtime that requires pinfold (docs/starts.md)
     spec:
       serviceAccountName: pinfold
       priorityClassName: system-node-critical
@@ -50,8 +55,10 @@ spec:
             privileged: true # writes cgroups of other containers; /sys/fs/cgroup is read-only otherwise
             readOnlyRootFilesystem: true
           resources:
-            requests: {cpu: 50m, memory: 96Mi}
+            # The CPU request is the agent's weight in a busy shared pool, where every container start waits for it.
+            requests: {cpu: 500m, memory: 96Mi}
             limits: {memory: 256Mi}
+          startupProbe: {httpGet: {host: 127.0.0.1, port: 9557, path: /livez}, periodSeconds: 2, failureThreshold: 150}
           readinessProbe: {httpGet: {host: 127.0.0.1, port: 9557, path: /readyz}, periodSeconds: 10}
           livenessProbe: {httpGet: {host: 127.0.0.1, port: 9557, path: /livez}, periodSeconds: 10, failureThreshold: 6}
           volumeMounts:

@@ -2,6 +2,7 @@
 apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization
 resources:
+  - own-node-policy.yaml
   - rbac.yaml
   - daemonset.yaml
 # An image from a registry of yours:

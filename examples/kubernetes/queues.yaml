@@ -88,6 +88,7 @@ spec:
             - {name: webhook, containerPort: 9443}
             - {name: api, containerPort: 9558}
             - {name: grpc, containerPort: 9559}
+          startupProbe: {httpGet: {path: /livez, port: api, scheme: HTTPS}, periodSeconds: 2, failureThreshold: 150}
           readinessProbe: {httpGet: {path: /readyz, port: api, scheme: HTTPS}}
           livenessProbe: {httpGet: {path: /livez, port: api, scheme: HTTPS}}
           resources:

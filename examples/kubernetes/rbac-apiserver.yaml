@@ -1,5 +1,5 @@
-# What pinfold needs beside rbac.yaml to be told of pods by the API server (`sources.apiserver`). RBAC cannot say "of its own node": this
-# account may read every pod of the cluster. `sources.kubelet` and `sources.pods` need none of this.
+# What pinfold needs to watch pods at the API server (`sources.apiserver`); rbac.yaml includes it. RBAC cannot limit this to one node:
+# the account may read every pod of the cluster. `sources.kubelet` and `sources.pods` need none of this.
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRole
 metadata: {name: pinfold-apiserver}

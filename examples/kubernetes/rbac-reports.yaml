@@ -1,10 +1,7 @@
 # What pinfold needs to put reports into Kubernetes (`reports.kubernetes`): its node's Node object (to own the topology object), the pods
 # of its node, and the NodeResourceTopology object. A patch that makes an object (server-side apply) needs `create` too.
 # `get` tells whether another exporter of the object has gone. `delete` serves machines with gaps in their NUMA ids, which must not have one.
-apiVersion: v1
-kind: ServiceAccount
-metadata: {name: pinfold, namespace: kube-system}
----
+# Apply it together with rbac.yaml and own-node-policy.yaml, which limits the writes to the agent's own node.
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRole
 metadata: {name: pinfold-reports}

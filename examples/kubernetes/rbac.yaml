@@ -1,6 +1,6 @@
-# What pinfold needs beside a kubelet, and nothing more: to read the pods of the kubelet on its own node (`sources.kubelet`). Kubelets older
-# than 1.33 ask for nodes/proxy in place of nodes/pods: that also lets the account run commands in every pod. What other options need:
-# rbac-apiserver.yaml, rbac-reports.yaml, rbac-eviction.yaml.
+# What daemonset.yaml needs. RBAC cannot limit a rule to one node: this account can read all pods of the cluster, and
+# own-node-policy.yaml limits its writes. Kubelets older than 1.33 require nodes/proxy instead of nodes/pods, which also lets
+# the account run commands in every pod. Other options need rbac-reports.yaml or rbac-eviction.yaml.
 apiVersion: v1
 kind: ServiceAccount
 metadata: {name: pinfold, namespace: kube-system}
@@ -9,7 +9,10 @@ apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRole
 metadata: {name: pinfold}
 rules:
-  - {apiGroups: [""], resources: [nodes/pods], verbs: [get]}
+  - {apiGroups: [""], resources: [nodes/pods], verbs: [get]} # sources.kubelet
+  - {apiGroups: [""], resources: [pods], verbs: [list, watch]} # sources.apiserver
+  - {apiGroups: [""], resources: [pods], verbs: [patch]} # reports.kubernetes.unplacedAnnotations
+  - {apiGroups: [""], resources: [events], verbs: [create]} # reports.kubernetes.events
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRoleBinding

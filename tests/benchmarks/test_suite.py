@@ -25,11 +25,14 @@ ROW = Row(
     recorded=Recorded(0.5, "a program in Go"),
     target=Target("p50 < 1 ms", "p50", 1.0),
 )
+NEED_ROOT = ("enforce", "gate", "gate_busy", "startup")
 CURVE = Curve("c", "A curve", "pods", "ms", (Series("a<b", ((10.0, 1.0), (100.0, 10.0), (1000.0, 100.0))),))
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("name", [*BENCHMARKS, *CURVES])
+@pytest.mark.parametrize(
+    "name", [pytest.param(name, marks=[pytest.mark.real] * (name in NEED_ROOT)) for name in (*BENCHMARKS, *CURVES)]
+)
 def test_every_name_is_measured_and_its_record_reads_back(name: str, tmp_path: Path) -> None:
     found = run(name, QUICK, lambda: 0.0)
     if found.left_out:

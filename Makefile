@@ -5,7 +5,7 @@ WORKERS ?= 4
 BIN := .venv/bin
 PYTEST := $(BIN)/python -m pytest -q
 VERSION = $(shell $(PYTHON) -c 'import agent; print(agent.__version__)')
-DEBIAN := buildah busybox-static chromium chromium-driver containerd e2fsprogs iproute2 iptables mmdebstrap openssl \
+DEBIAN := buildah busybox-static chromium chromium-driver containerd curl e2fsprogs iproute2 iptables mmdebstrap openssl \
 	procps prometheus qemu-system-x86 qemu-utils runc systemd-container
 
 .PHONY: help venv lint test test-long packages test-root test-e2e test-vm ci image dist lock generate

@@ -7,9 +7,12 @@ import os
 import re
 import shutil
 import subprocess
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
+import yaml
 
 from agent.model.cpuset import CPUSet
 from tests.e2e import images, packages
@@ -20,7 +23,7 @@ NODE = "node1"
 EXAMPLES = REPOSITORY / "examples/kubernetes"
 TIMEOUT_SECONDS = 120
 POLLING = {"timeout": TIMEOUT_SECONDS, "interval": 0.5}  # each poll starts kubectl
-HOST_TOOLS = ("buildah", "mmdebstrap", "busybox", "ip", "iptables", "nsenter", "openssl", "pgrep", "unshare")
+HOST_TOOLS = ("buildah", "mmdebstrap", "busybox", "curl", "ip", "iptables", "nsenter", "openssl", "pgrep", "unshare")
 AGENT = ("--namespace=kube-system", "--selector=app.kubernetes.io/name=pinfold")
 
 
@@ -42,7 +45,8 @@ class Cluster:
             pytest.skip("the cluster needs CPU 0 and at least one more")
         if missing := [tool for tool in HOST_TOOLS if shutil.which(tool) is None]:
             pytest.skip(f"not installed: {', '.join(missing)}; run `make packages`")
-        programs = (packages.kubernetes(), packages.etcd(), packages.containerd(), packages.runc())
+        containerd = os.environ.get("CONTAINERD_BIN") or packages.containerd()
+        programs = (packages.kubernetes(), packages.etcd(), containerd, packages.runc())
         self.directory = directory
         self._environment = {
             "PATH": os.pathsep.join([*map(str, programs), os.environ["PATH"]]),
@@ -119,14 +123,73 @@ class Cluster:
     def in_agent(self, *command, **options) -> str:
         return self.kubectl("-n", "kube-system", "exec", "daemonset/pinfold", "--", *command, **options)
 
+    def doctor(self) -> str:
+        return self.in_agent("pinfold", "doctor", "--config", "/etc/pinfold/config.yaml", check=False)
+
+    def metric(self, name: str) -> float | None:
+        """The agent's value of a series, such as `up{a="b"}`; None if it does not respond."""
+        page = self.run("curl", "--silent", "--noproxy", "*", "http://127.0.0.1:9557/metrics", check=False)
+        found = re.search(rf"^{re.escape(name)} (\S+)$", page, re.M)
+        return float(found[1]) if found else None
+
+    def events(self, pod: str) -> dict[str, str]:
+        """The pod's warnings, by reason."""
+        selector = f"involvedObject.uid={self.get('pod', pod)['metadata']['uid']},type=Warning"
+        return {each["reason"]: each["message"] for each in self.get("events", f"--field-selector={selector}")["items"]}
+
+    def restarts(self, pod: str) -> int:
+        return self.get("pod", pod)["status"]["containerStatuses"][0]["restartCount"]
+
     def wait_for_agent(self) -> None:
         """Wait until the agent is ready and connected to the runtime."""
-
-        def doctor():
-            return self.in_agent("pinfold", "doctor", "--config", "/etc/pinfold/config.yaml", check=False)
-
         self.kubectl("-n", "kube-system", "rollout", "status", "daemonset/pinfold")
-        wait_until(lambda: re.search(r"^ok +nri", doctor(), re.M), doctor, **POLLING)
+        wait_for_value(lambda: (self.metric("pinfold_ready"), self.metric("pinfold_nri_connected")), (1, 1), **POLLING)
+
+    @contextmanager
+    def agent_down(self) -> Iterator[None]:
+        self.kubectl("label", "node", NODE, "pinfold/enabled-")
+        try:
+            self.wait("delete", "pod", *AGENT)
+            yield
+        finally:
+            self.kubectl("label", "node", NODE, "pinfold/enabled=true")
+            self.wait_for_agent()
+
+    @contextmanager
+    def configured(self, **enforcement) -> Iterator[None]:
+        """Run the agent with these keys of `enforcement`."""
+
+        def restart_with(text):
+            with self.agent_down():
+                patch = json.dumps({"data": {"config.yaml": text}})
+                self.kubectl("-n", "kube-system", "patch", "configmap", "pinfold", "-p", patch)
+
+        shipped = self.get("-n", "kube-system", "configmap", "pinfold")["data"]["config.yaml"]
+        config = yaml.safe_load(shipped)
+        config["enforcement"] |= enforcement
+        try:
+            restart_with(yaml.safe_dump(config))
+            yield
+        finally:
+            restart_with(shipped)
+
+    @contextmanager
+    def with_lines(self, program: str, path: Path, lines: str) -> Iterator[None]:
+        """Run a program of the node with these lines added to its configuration."""
+
+        def restart_with(text):
+            self.node("stop", program)
+            path.write_text(text)
+            self.node("start", program)
+            wait_until(lambda: self.in_agent("echo", "up", check=False) == "up\n", f"the start of {program}", **POLLING)
+            self.wait_for_agent()
+
+        before = path.read_text()
+        try:
+            restart_with(before + lines)
+            yield
+        finally:
+            restart_with(before)
 
     def diagnostics(self) -> dict[str, str]:
         """Logs by title. They are read from disk, so they are there when the API server or the kubelet is not."""

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import re
 import shutil
+from pathlib import Path
 
 from tests.e2e.cluster import EXAMPLES, NODE, TIMEOUT_SECONDS, Cluster
 from tests.e2e.images import base_archive
@@ -34,3 +36,9 @@ class Guide:
         """The output of the one command that contains `part`."""
         (found,) = (output for command, output in self.outputs.items() if part in command)
         return found
+
+
+def snippet(page: Path, language: str) -> str:
+    """The page's only block in this language."""
+    (found,) = re.findall(rf"^```{language}\n(.*?)^```", page.read_text(), re.M | re.S)
+    return found

@@ -19,6 +19,7 @@ from release.lock import locked
 from tests.e2e import packages
 from tests.systemd.cache import OPTIONS, SUITE, kept, memory_directory, run
 
+OMITTED = ("*.a", "*.pyc", "share")  # as in the official image
 PAUSE = ("sh", "-c", "trap exit TERM; sleep 2147483647 & wait")
 
 
@@ -46,14 +47,14 @@ def base_archive() -> Path:
         with memory_directory() as root:
             run(["mmdebstrap", *OPTIONS, SUITE, str(root)])
             shutil.rmtree(root / "usr/local")
-            shutil.copytree(python, root / "usr/local", symlinks=True, ignore=shutil.ignore_patterns("*.a", "share"))
+            shutil.copytree(python, root / "usr/local", symlinks=True, ignore=shutil.ignore_patterns(*OMITTED))
             download(requirements, root / "wheels", packages.IMAGE_PYTHON, platform.machine())
             (root / "etc/pip.conf").write_text("[global]\nno-index = true\nfind-links = /wheels\n")
             layer = subprocess.check_output(["tar", "--create", "--directory", root, "."])
         directory.mkdir()
         _write_archive(directory / "image.tar", packages.BASE_IMAGE, layer, ["python3"])
 
-    return kept("base-image", (packages.BASE_IMAGE, SUITE, *OPTIONS, *requirements), build) / "image.tar"
+    return kept("base-image", (packages.BASE_IMAGE, SUITE, *OPTIONS, *OMITTED, *requirements), build) / "image.tar"
 
 
 def _write_archive(path: Path, name: str, layer: bytes, command: Sequence[str]) -> Path:

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from tests.e2e.cluster import AGENT, allowed_cpus
+from tests.e2e.cluster import AGENT, POLLING, allowed_cpus
 from tests.e2e.workloads import ONE_CPU, assert_pinned, pod
+from tests.waiting import wait_until
 
 pytestmark = [pytest.mark.real, pytest.mark.timeout(1200)]  # the first test builds the image
 
@@ -24,6 +25,9 @@ def kill_agent(cluster):
 def restart_kubelet(cluster):
     cluster.node("stop", "kubelet")
     cluster.node("start", "kubelet")
+    wait_until(
+        lambda: "Cpus_allowed" in cluster.kubectl("logs", "before", check=False), "the kubelet's pods", **POLLING
+    )
 
 
 def restart_containerd(cluster):

@@ -4,22 +4,66 @@ from __future__ import annotations
 
 import pytest
 
-from tests.e2e.cluster import allowed_cpus
+from tests.e2e.cluster import AGENT, allowed_cpus
 from tests.e2e.workloads import IDLE, ONE_CPU, assert_pinned, container, pod
 
 pytestmark = [pytest.mark.real, pytest.mark.timeout(1200)]  # the first test builds the image
 
 
-def test_every_pod_of_a_job_starts_pinned_and_returns_its_cpu(cluster, neighbour):
+def run_job(cluster, count):
+    """Run pods with one exclusive CPU, as many at once as are scheduled, and check what each printed."""
     template = {"spec": pod("", ONE_CPU, "true", restartPolicy="Never")["spec"]}
-    spec = {"completions": 5, "backoffLimit": 0, "template": template}
+    spec = {"completions": count, "parallelism": 3, "backoffLimit": 0, "template": template}
     cluster.apply({"apiVersion": "batch/v1", "kind": "Job", "metadata": {"name": "batch"}, "spec": spec})
     cluster.wait("condition=Complete", "job/batch")
     names = cluster.kubectl("get", "pods", "--selector=job-name=batch", "-o", "name").split()
-    assert len(names) == 5
+    assert len(names) == count
     for name in names:
         assert_pinned(cluster.first_cpus(name))
+
+
+def test_every_pod_of_a_job_starts_pinned_and_returns_its_cpu(cluster, neighbour):
+    run_job(cluster, 5)
     cluster.wait_for_affinity(neighbour, cluster.cpus)
+    assert cluster.metric("pinfold_containers_started_unpinned") == 0
+
+
+@pytest.fixture
+def light_node(cluster):
+    """Give the node the weight of a few host processes, or its busy pods would starve the tests themselves."""
+    path = "/sys/fs/cgroup/cpu/cpu.shares"
+    before = cluster.run("cat", path).strip()
+    cluster.run("sh", "-c", f"echo 2048 > {path}")
+    yield
+    cluster.kubectl("delete", "pod", "busy", "--ignore-not-found")
+    cluster.run("sh", "-c", f"echo {before} > {path}")
+
+
+def test_agent_starts_and_pins_beside_pods_that_weigh_twice_the_shared_pool(cluster, light_node):
+    spin = "trap exit TERM; " + "(while :; do :; done) & " * 2 * len(cluster.cpus) + "wait"
+    cluster.start(pod("busy", {"requests": {"cpu": "400m"}}, spin))
+    # No scheduler would place a pod with this request, so the weight is written directly.
+    shares = f"/sys/fs/cgroup/cpu/kubepods/burstable/pod{cluster.get('pod', 'busy')['metadata']['uid']}/cpu.shares"
+    cluster.run("sh", "-c", f"echo {2048 * len(cluster.cpus)} > {shares}")
+    cluster.kubectl("delete", "pod", *AGENT)
+    cluster.wait_for_agent()
+    run_job(cluster, 8)
+    assert cluster.get("pods", *AGENT)["items"][0]["status"]["containerStatuses"][0]["restartCount"] == 0
+
+
+def test_shared_containers_of_a_pinned_pod_start_outside_its_cpu_with_their_quota(cluster):
+    small, quota = {"limits": {"cpu": "100m", "memory": "32Mi"}}, "cat /sys/fs/cgroup/cpu/cpu.cfs_quota_us"
+    init = [container("proxy", small, f"{quota}; {IDLE}", restartPolicy="Always"), container("setup", small, quota)]
+    apps = [container("main", ONE_CPU, f"{quota}; {IDLE}"), container("logs", small, f"{quota}; {IDLE}")]
+    cluster.start(pod("mixed", initContainers=init, containers=apps))
+    cluster.kubectl(
+        "debug", "mixed", "--image=busybox:1", "--container=debug", "--", *container(then="true")["command"]
+    )
+    cluster.wait("jsonpath={.status.ephemeralContainerStatuses[0].state.terminated}", "pod/mixed")
+    shared = cluster.cpus - assert_pinned(cluster.first_cpus("mixed"))
+    assert {cluster.first_cpus("mixed", name) for name in ("proxy", "setup", "logs", "debug")} == {shared}
+    quotas = [cluster.kubectl("logs", "mixed", "-c", name).split()[-1] for name in ("main", "proxy", "setup", "logs")]
+    assert quotas == ["-1", "10000", "10000", "10000"]
 
 
 def test_init_containers_start_pinned_and_the_main_container_reuses_their_cpu(cluster, neighbour):

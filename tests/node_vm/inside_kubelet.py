@@ -5,7 +5,9 @@ from __future__ import annotations
 import json
 import re
 import shutil
+import threading
 from collections.abc import Callable
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -20,11 +22,12 @@ reservedSystemCPUs: "0-1"
 memoryManagerPolicy: Static
 reservedMemory: [{numaNode: 0, limits: {memory: 100Mi}}]
 topologyManagerPolicy: single-numa-node
+topologyManagerScope: pod
 sources:
   manifests: null
   kubelet: {url: "http://127.0.0.1:10255", timeoutSeconds: 60}
 enforcement:
-  nri: {waitSeconds: 10}
+  nri: {waitSeconds: 10, startupSeconds: 30}
 """
 FILES = {
     "/etc/containerd/config.toml": f"""\
@@ -90,6 +93,7 @@ done < /proc/self/status
 read quota period < /sys/fs/cgroup/cpu.max
 read boot < /proc/sys/kernel/random/boot_id
 echo "$boot $CONTAINER cpus=$cpus mems=$mems quota=$quota"
+[ "$CONTAINER" != late ] || taskset -c 7 dd if=/dev/zero bs=300M count=1 | { head -c 1; echo filled; sleep 100000; }
 exec sleep 100000
 """
 
@@ -99,11 +103,11 @@ def run(*command: str) -> None:
     assert done["code"] == 0, (command, done)
 
 
-def guaranteed(cpu: str) -> dict[str, Any]:
-    return {"limits": {"cpu": cpu, "memory": "64Mi"}}
+def guaranteed(cpu: str, memory: str = "64Mi") -> dict[str, Any]:
+    return {"requests": {"cpu": cpu, "memory": memory}, "limits": {"cpu": cpu, "memory": memory}}
 
 
-def create_pod(name: str, **resources: dict[str, Any]) -> None:
+def create_pod(name: str, pod_level: dict[str, Any] | None = None, /, **resources: dict[str, Any]) -> None:
     """Create a pod with one container for each keyword, and wait until they all run."""
     containers = [
         {
@@ -116,7 +120,7 @@ def create_pod(name: str, **resources: dict[str, Any]) -> None:
         }
         for container, sizes in resources.items()
     ]
-    spec = {"hostNetwork": True, "terminationGracePeriodSeconds": 1, "containers": containers}
+    spec = {"hostNetwork": True, "terminationGracePeriodSeconds": 1, "containers": containers, "resources": pod_level}
     hidden = MANIFESTS / f".{name}"
     hidden.write_text(json.dumps({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": name}, "spec": spec}))
     hidden.rename(MANIFESTS / f"{name}.json")
@@ -212,6 +216,68 @@ def delete() -> Any:
     )
 
 
+def remove_pod(name: str) -> None:
+    (MANIFESTS / f"{name}.json").unlink()
+    until(lambda: f"{name}-node" not in {pod["name"] for pod in status()["pods"]}, f"the release of {name}", interval=1)
+
+
+def pod_pool() -> Any:
+    create_pod("pool", guaranteed("2", "128Mi"), slice=guaranteed("1"), member={})
+    seen = printed()
+    remove_pod("pool")
+    return seen
+
+
+def migration() -> Any:
+    """Place a pod on NUMA node 0 after it has filled memory on node 1, and record which threads wait for the kernel."""
+    from agent.serve.control_client import ControlClient
+
+    control = ControlClient(Path("/run/pinfold/control.sock"), timeout_seconds=60.0)
+    control.call("pause", {"on": True})
+    create_pod("late", late=guaranteed("2", "400Mi"))
+    until(lambda: any("filled" in log.read_text() for log in Path("/var/log/pods").glob("*/late/*.log")), "memory")
+    process, agent = Path("/proc", sh("pgrep", "-x", "dd")["said"].strip()), properties("pinfold", "MainPID")["MainPID"]
+    scope = (process / "cgroup").read_text().strip().rpartition("/")[2]
+    waiting: set[str] = set()
+
+    def pages(node: int) -> int:
+        return sum(map(int, re.findall(rf" N{node}=(\d+)", (process / "numa_maps").read_text())))
+
+    def is_bound() -> bool:
+        for task in (Path("/proc/1"), *Path(f"/proc/{agent}/task").iterdir()):
+            with suppress(OSError):  # the thread has exited
+                if "flush_workqueue" in (task / "stack").read_text():
+                    waiting.add({"1": "systemd", agent: "loop"}.get(task.name, "worker"))
+        return any(Path(f"/run/systemd/transient/{scope}.d").glob("*AllowedMemoryNodes*"))
+
+    before = pages(1)
+    resume = threading.Thread(target=control.call, args=("pause", {"on": False}))
+    resume.start()
+    until(is_bound, "the unit's property", interval=0.02)
+    resume.join()
+    seen = {"waiting": sorted(waiting), "on node 1 before": before, "on node 0 after": pages(0)}
+    seen |= properties(scope, "AllowedMemoryNodes", "AllowedCPUs")
+    remove_pod("late")
+    return seen
+
+
+def broken_agent() -> Any:
+    """Start a unit that is ordered after pinfold's, together with an agent that fails and with one that hangs."""
+    units = Path("/run/systemd/system")
+    (units / "k3s.service").write_text("[Service]\nExecStart=/bin/sleep infinity\n")
+    (units / "pinfold.service.d").mkdir()
+    seen = {}
+    for name, command in (("fails", "/bin/false"), ("hangs", "/bin/sleep infinity")):
+        run("systemctl", "stop", "pinfold", "k3s")
+        (units / "pinfold.service.d/z.conf").write_text(
+            f"[Service]\nExecStart=\nExecStart={command}\nTimeoutStartSec=3\n"
+        )
+        run("systemctl", "daemon-reload")
+        sh("systemctl", "start", "pinfold", "k3s")
+        seen[name] = properties("k3s", "ActiveState")["ActiveState"]
+    return seen
+
+
 def after_reboot() -> Any:
     def settled(now: dict[str, dict[str, str]]) -> bool:
         shared, cache = {now[name]["cpus"] for name in ("web", "batch", "proxy")}, now["cache"]
@@ -220,8 +286,16 @@ def after_reboot() -> Any:
 
     until(lambda: len(printed()) >= 4, "the output of all containers", interval=2)
     now = running_when(settled, "pinned containers")
-    return {"printed": printed(), "running": now, **properties("pinfold", "ActiveState", "NRestarts")}
+    started = {unit: properties(unit, "ActiveEnterTimestampMonotonic") for unit in ("containerd", "pinfold", "kubelet")}
+    return {
+        "printed": printed(),
+        "running": now,
+        "order": sorted(started, key=lambda unit: int(started[unit]["ActiveEnterTimestampMonotonic"])),
+        "released": log_count("released"),
+        "unpinned": log_count("unpinned"),
+        **properties("pinfold", "ActiveState", "NRestarts"),
+    }
 
 
 if __name__ == "__main__":
-    run_steps([start, pods, restarts, delete], [after_reboot])
+    run_steps([start, pods, restarts, delete, pod_pool, migration], [after_reboot, broken_agent])

@@ -6,6 +6,8 @@ CPUs 0-3 are NUMA node 0, CPUs 4-7 node 1, and 0-1 are reserved. `inside_kubelet
     db     2 exclusive CPUs; deleted before the reboot
     cache  2 exclusive CPUs, and a container `proxy` with a fraction of a CPU
     batch  BestEffort
+    pool   a pod-level allocation of 2 CPUs; deleted at once
+    late   placed while it runs; deleted at once
 """
 
 from __future__ import annotations
@@ -26,11 +28,6 @@ pytestmark = [pytest.mark.long, pytest.mark.timeout(3600)]
 EXCLUSIVE = {"db": {"cpus": "2-3", "mems": "0", "quota": "max"}, "cache": {"cpus": "4-5", "mems": "1", "quota": "max"}}
 SHARED = ("web", "proxy", "batch")
 SHARED_POOL = "0-1,6-7"
-
-
-def known_defect(reason: str) -> pytest.MarkDecorator:
-    """Not strict: each of these is a race that the agent sometimes wins."""
-    return pytest.mark.xfail(reason=reason, raises=AssertionError, strict=False)
 
 
 @pytest.fixture(scope="module")
@@ -102,15 +99,31 @@ def test_containers_are_pinned_again_after_a_reboot(everything: Seen) -> None:
     assert {seen["running"][name]["cpus"] for name in SHARED} == {str(rest)}
 
 
-@known_defect("if the kubelet's first pod list after a boot is incomplete, the missing pods lose their CPUs")
-def test_pod_keeps_its_cpus_across_a_reboot(everything: Seen) -> None:
-    assert placement(step(everything, "after_reboot")["running"]["cache"]) == EXCLUSIVE["cache"]
+def test_unit_starts_between_the_runtime_and_the_kubelet(everything: Seen) -> None:
+    assert step(everything, "after_reboot")["order"] == ["containerd", "pinfold", "kubelet"]
 
 
-@known_defect("the unit is not ordered before the kubelet, so containers can start before NRI is connected")
-def test_container_is_pinned_from_its_first_instruction_after_a_reboot(everything: Seen) -> None:
-    seen = step(everything, "after_reboot")
-    assert seen["printed"]["cache"] == placement(seen["running"]["cache"])
+def test_after_a_reboot_every_container_starts_on_the_cpus_that_it_had(everything: Seen) -> None:
+    seen, before = step(everything, "after_reboot"), step(everything, "delete")
+    assert seen["printed"] == {name: placement(container) for name, container in before.items()}
+    assert placement(seen["running"]["cache"]) == EXCLUSIVE["cache"]
+    assert (seen["released"], seen["unpinned"]) == (0, 0)
+
+
+def test_broken_agent_does_not_keep_the_kubelet_from_starting(everything: Seen) -> None:
+    assert step(everything, "broken_agent") == {"fails": "active", "hangs": "active"}
+
+
+def test_member_of_a_pods_pool_starts_outside_the_slice_and_keeps_a_quota(everything: Seen) -> None:
+    seen = step(everything, "pod_pool")
+    assert seen["slice"] == {"cpus": "2", "mems": "0", "quota": "max"}
+    assert seen["member"] == {"cpus": "3", "mems": "0", "quota": "200000"}
+
+
+def test_neither_systemd_nor_the_loop_waits_while_pages_migrate(everything: Seen) -> None:
+    seen = step(everything, "migration")
+    assert min(seen["on node 1 before"], seen["on node 0 after"]) > 50_000
+    assert (seen["waiting"], seen["AllowedMemoryNodes"], seen["AllowedCPUs"]) == (["worker"], "0", "2-3")
 
 
 def test_agent_logs_no_traceback(everything: Seen) -> None:

@@ -1,0 +1,85 @@
+"""A pod that the scheduler places although no exclusive CPU is free."""
+
+from __future__ import annotations
+
+import pytest
+
+from tests.e2e.cluster import EXAMPLES, POLLING
+from tests.e2e.workloads import ONE_CPU, assert_pinned, pod
+from tests.waiting import wait_for_value, wait_until
+
+pytestmark = [pytest.mark.real, pytest.mark.timeout(1200)]  # the first test builds the image
+
+MARK, OVERRIDE = "pinfold.dev/not-pinned", "pinfold.dev/unplaced"
+ONE_MORE = {"limits": {"cpu": "1", "memory": "32Mi"}}
+
+
+@pytest.fixture
+def shared(cluster):
+    """The shared pool once `holder` has every other CPU. It is resized, so that the scheduler sees room for one more."""
+    count = len(cluster.cpus) - 1
+    cluster.start(pod("holder", {"limits": {**ONE_CPU["limits"], "cpu": str(count)}}))
+    patch = '{"spec": {"containers": [{"name": "main", "resources": {"requests": {"cpu": "100m"}, "limits": {"cpu": "100m"}}}]}}'
+    cluster.kubectl("patch", "pod", "holder", "--subresource=resize", "-p", patch)
+    cluster.wait("jsonpath={.status.containerStatuses[0].resources.requests.cpu}=100m", "pod/holder")
+    return cluster.cpus - cluster.affinity(cluster.pid("holder"))
+
+
+def annotated(manifest, mode):
+    manifest["metadata"]["annotations"] = {OVERRIDE: mode}
+    return manifest
+
+
+def mark(cluster, name):
+    return cluster.get("pod", name)["metadata"].get("annotations", {}).get(MARK, "")
+
+
+def assert_owner_is_warned(cluster, name):
+    assert "not enough cpus" in wait_until(lambda: cluster.events(name).get("Unplaced"), "the Event", **POLLING)
+    assert "not enough cpus" in wait_until(lambda: mark(cluster, name), "the annotation", **POLLING)
+
+
+def wait_until_held(cluster, name):
+    cluster.wait("jsonpath={.status.containerStatuses[0].state.waiting.reason}=CreateContainerError", f"pod/{name}")
+
+
+def test_by_default_it_runs_in_the_shared_pool_and_keeps_its_mark_when_it_has_finished(cluster, shared):
+    cluster.apply(pod("extra", ONE_MORE, "sleep 1", restartPolicy="Never"))
+    cluster.wait("jsonpath={.status.phase}=Succeeded", "pod/extra")
+    assert cluster.first_cpus("extra") == shared
+    assert_owner_is_warned(cluster, "extra")
+
+
+def test_with_the_annotation_it_waits_with_the_reason_and_starts_pinned(cluster, shared):
+    cluster.apply(annotated(pod("extra", ONE_MORE, restartPolicy="Never"), "wait"))
+    wait_until_held(cluster, "extra")
+    assert_owner_is_warned(cluster, "extra")
+    described = cluster.kubectl("describe", "pod", "extra")
+    assert "pinfold: waiting for exclusive CPUs" in described
+    assert "requested=1, available=0" in described
+    cluster.kubectl("delete", "pod", "holder")
+    cluster.wait("condition=Ready", "pod/extra")
+    assert_pinned(cluster.first_cpus("extra"))
+    assert cluster.restarts("extra") == 0
+    wait_for_value(lambda: mark(cluster, "extra"), "", **POLLING)
+
+
+def test_a_node_that_waits_starts_critical_pods_and_evicts_a_held_one(cluster, shared):
+    cluster.kubectl("apply", "-f", EXAMPLES / "rbac-eviction.yaml")
+    try:
+        with cluster.configured(unplaced="wait", eviction={"afterSeconds": 10}, periodSeconds=2):
+            for manifest in (
+                pod("extra", ONE_MORE, priorityClassName="system-cluster-critical"),
+                annotated(pod("extra", ONE_MORE), "share"),
+            ):
+                cluster.start(manifest)
+                assert cluster.first_cpus("extra") == shared
+                cluster.kubectl("delete", "pod", "extra")
+            spec = {"template": {"spec": pod("", ONE_MORE, restartPolicy="Never")["spec"]}, "backoffLimit": 0}
+            cluster.apply({"apiVersion": "batch/v1", "kind": "Job", "metadata": {"name": "batch"}, "spec": spec})
+            listed = ("get", "pods", "--selector=job-name=batch", "-o", "jsonpath={.items[*].metadata.name}")
+            name = wait_until(lambda: cluster.kubectl(*listed), "the Job's pod", **POLLING)
+            wait_until_held(cluster, name)
+            cluster.wait("delete", f"pod/{name}")
+    finally:
+        cluster.kubectl("delete", "-f", EXAMPLES / "rbac-eviction.yaml")

@@ -227,8 +227,12 @@ class Simulation:
             self.notify(Changed.MACHINE)
 
     def apply(self, name: str, cpu: str = "1", gib: int = 1, hugepages: int = 0) -> None:
-        """Create or resize a Guaranteed pod, whose UID is its name."""
-        limits = {"cpu": cpu, "memory": f"{gib}Gi"} | ({"hugepages-1Gi": f"{hugepages}Gi"} if hugepages else {})
+        """Create or resize a pod, whose UID is its name. It is Guaranteed unless `cpu` is empty."""
+        limits = (
+            {"memory": f"{gib}Gi"}
+            | ({"cpu": cpu} if cpu else {})
+            | ({"hugepages-1Gi": f"{hugepages}Gi"} if hugepages else {})
+        )
         spec = {"containers": [{"name": "app", "image": "example", "resources": {"limits": limits}}]}
         new = self.folder / "new"
         new.write_text(

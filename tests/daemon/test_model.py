@@ -14,7 +14,7 @@ from contextlib import suppress
 from pathlib import Path
 
 import pytest
-from hypothesis import HealthCheck, seed, settings
+from hypothesis import HealthCheck, Phase, seed, settings
 from hypothesis import strategies as st
 from hypothesis.stateful import (
     RuleBasedStateMachine,
@@ -35,6 +35,7 @@ from tests.daemon.simulation import FAULTS, GIB, Simulation
 TMPFS = "/dev/shm" if os.access("/dev/shm", os.W_OK) else None  # a run replaces thousands of files
 disks = st.sampled_from(["", "", "", "slow", *FAULTS])
 millis = st.sampled_from([1000, 2000, 500, 3000])
+resizes = st.sampled_from([(4, 1), (0, 9), (0, 4)])  # more CPUs, GiB of memory
 sizes = st.sampled_from([1, 2, 4, 7])
 indexes = st.integers(0, 5)
 
@@ -79,7 +80,7 @@ class NodeModel(RuleBasedStateMachine):
 
     def write_manifest(self, name: str, cpu: int, gib: int, hugepages: int) -> None:
         self.manifests[name] = cpu, gib, hugepages
-        self.node.apply(name, f"{cpu}m", gib, hugepages)
+        self.node.apply(name, f"{cpu}m" if cpu else "", gib, hugepages)
         self.check_writes()
 
     def pick(self, index: int) -> str:
@@ -103,15 +104,15 @@ class NodeModel(RuleBasedStateMachine):
 
     # --- operations ---
 
-    @initialize(cpus=st.tuples(millis, millis), gib=st.sampled_from([9, 4]))
-    def start_busy(self, cpus, gib):
-        """Start with two pods, a resize of the first (deferred with 9 GiB), and a third pod."""
+    @initialize(cpus=st.tuples(millis, millis), resize=resizes, third=st.sampled_from([(0, 7), (1000, 1)]))
+    def start_busy(self, cpus, resize, third):
+        """Start with two pods, a resize of the first that may be deferred, and a third pod that competes with it."""
         for cpu in cpus:
             self.admit("", cpu, 3, 0)
-        self.resize("", 0, 0, gib)
-        self.admit("", 1000, 1, 0)
+        self.resize("", 0, *resize)
+        self.admit("", *third, 0)
 
-    @rule(disk=disks, cpu=millis, gib=sizes, hugepages=st.sampled_from([0, 0, 3]))
+    @rule(disk=disks, cpu=millis | st.just(0), gib=sizes, hugepages=st.sampled_from([0, 0, 3]))
     def admit(self, disk, cpu, gib, hugepages):
         self.use_disk(disk)
         self.created += 1
@@ -123,7 +124,7 @@ class NodeModel(RuleBasedStateMachine):
         self.use_disk(disk)
         name = self.pick(index)
         cpu, _, hugepages = self.manifests[name]
-        self.write_manifest(name, max(cpu + 1000 * more_cpus, min(cpu, 1000)), gib, hugepages)
+        self.write_manifest(name, cpu and max(cpu + 1000 * more_cpus, min(cpu, 1000)), gib, hugepages)
 
     @precondition(lambda self: self.manifests)
     @rule(disk=disks, index=indexes)
@@ -269,6 +270,11 @@ class NodeModel(RuleBasedStateMachine):
 )
 def test_loop_keeps_its_invariants(number: int, examples: int) -> None:
     budget = settings(
-        max_examples=examples, stateful_step_count=25, database=None, suppress_health_check=list(HealthCheck)
+        max_examples=examples,
+        stateful_step_count=25,
+        database=None,
+        suppress_health_check=list(HealthCheck),
+        phases=list(Phase) if examples > 100 else [Phase.generate],  # shrinking a failure takes minutes
+        report_multiple_bugs=False,
     )
     run_state_machine_as_test(seed(number)(NodeModel), settings=budget)

@@ -365,3 +365,11 @@ def test_write_that_has_no_effect_is_not_counted_as_pinned(node: Node, monkeypat
     monkeypatch.setattr(node.kernel, "write", lambda path, text: None)
     node.runtime.call("StartContainer", request("db"))
     assert node.started() == {"failed": 1}
+
+
+def test_container_waits_for_its_numa_nodes_without_the_cpu_manager(tmp_path):
+    two_nodes = machine({0: "0-3", 1: "4-7"})
+    with gated(tmp_path, rules(managers_of(two_nodes, cpu_policy="none", memory_policy="Static"))) as node:
+        group = node.create_cgroup("small")
+        node.runtime.call("StartContainer", request("small", 0.5))
+        assert node.kernel.read(group / "cpuset.mems.effective") == "0"

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import threading
 from dataclasses import replace
 
 import click
@@ -85,6 +86,21 @@ def test_container_for_which_the_gate_timed_out_is_reported(tmp_path):
         node.runtime.call("StartContainer", request("db"))
         node.kubelet.free.set()
         assert marked(node) == ["db"]
+
+
+def test_container_whose_cgroup_was_written_after_the_deadline_is_reported(tmp_path, monkeypatch):
+    with gated(tmp_path, wait=0.05) as node:
+        node.create_cgroup("db")
+        started, write = threading.Event(), node.kernel.write
+        monkeypatch.setattr(node.kernel, "write", lambda path, text: started.wait(60) and write(path, text))
+        node.runtime.call("StartContainer", request("db"))
+        started.set()
+        assert marked(node) == ["db"]
+
+
+def test_metrics_and_status_page_get_the_container(node):
+    assert node.views.read()[1].late_starts == {"db": ("app",)}
+    assert node.views.read()[1].status()["pods"][0]["startedUnpinned"].startswith("container app started before")
 
 
 def test_unplaced_container_is_reported_once_it_gets_its_cpus(tmp_path):

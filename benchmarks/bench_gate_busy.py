@@ -68,7 +68,7 @@ def _measure(request_millis: int, count: int) -> tuple[Figure, Figure]:
             pods.put(pod(f"other-{number}"))
             hierarchy.create(parent / f"kubepods/besteffort/poduid-other-{number}")
         config = {
-            "node": {"root": "/", "name": "n1", "kubeletRoot": name},
+            "node": {"root": "/", "name": "n1", "kubeletRoot": f"{name}/kubelet"},
             "reservedSystemCPUs": str(hierarchy.bounds(parent)[0] - EXCLUSIVE),
             "sources": {"manifests": None, "apiserver": {"url": f"http://127.0.0.1:{port}"}},
             "reports": {

@@ -85,11 +85,15 @@ class PodSources:
         wanted: dict[str, DesiredPod] = {}
         instances: dict[str, ContainerCgroup] = {}
         ended: dict[str, DesiredPod | None] = {}
+        asks_kubelet = any(name != "apiserver" and not view.silent for name, view in views.items())
         for name, view in views.items():
             self._report_health(name, view)
             for each in view.wanted:
-                if wanted.setdefault(each.pod.uid, each) is not each and each.terminal:
-                    ended[each.pod.uid] = each
+                if each.pod.uid in wanted:
+                    if each.terminal:
+                        ended[each.pod.uid] = each
+                elif not (name == "apiserver" and asks_kubelet and is_static(each.pod)):  # a mirror pod may be outdated
+                    wanted[each.pod.uid] = each
             instances.update(view.instances)
             ended.update(dict.fromkeys(view.deleted))
         # A polled list lags behind a watch, which may show the pod's successor already. Static pods reuse their UID.

@@ -84,7 +84,9 @@ class PendingStarts:
         if request.needs_decision and not is_decided(self._state_manager.state, request.container.pod):
             if not request.pod_unknown:
                 request.pod_unknown = True
-                self._pinned(request)  # if the deadline passes, it at least starts outside the CPUs of others
+                # If the deadline passes, it at least starts outside the CPUs of others. An unsaved state may lack adopted pods.
+                if not self._state_manager.needs_save:
+                    self._pinned(request)
             return False
         outcome = self._pinned(request)
         if request.pin and outcome is StartOutcome.PINNED and time.monotonic() < request.due:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shutil
 import threading
 import time
 from collections.abc import Iterator
@@ -373,3 +374,14 @@ def test_container_waits_for_its_numa_nodes_without_the_cpu_manager(tmp_path):
         group = node.create_cgroup("small")
         node.runtime.call("StartContainer", request("small", 0.5))
         assert node.kernel.read(group / "cpuset.mems.effective") == "0"
+
+
+def test_start_in_an_unknown_pod_writes_nothing_while_the_state_cannot_be_saved(tmp_path):
+    with gated(tmp_path, wait=0.05) as node:
+        shutil.rmtree(tmp_path / "state")
+        (tmp_path / "state").touch()
+        node.list_pod(pod("other", cpu="1"))
+        node.create_cgroup("stranger")
+        node.runtime.call("StartContainer", request("stranger"))
+        node.inbox.call("status", {})
+        assert node.cgroups.pinned == []

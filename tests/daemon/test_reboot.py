@@ -160,3 +160,11 @@ def test_end_of_a_pod_in_the_watch_frees_its_cpus_for_its_successor_before_the_n
         node.lists(A, B, new, source="apiserver", deleted=frozenset({"c", "etcd"}))
     assert (node.lost(), node.granted()["new"]) == (["c"], node.before["c"])
     node.kill()
+
+
+def test_outdated_mirror_pod_does_not_block_the_edited_static_pod(tmp_path):
+    node = Node(tmp_path, "kubelet", "apiserver")
+    node.lists(ETCD, A, B, C, source="apiserver", fault="connection refused")
+    node.lists(replace(ETCD, uid="edited"), A, B, C, source="kubelet")
+    assert (node.lost(), node.granted()["edited"]) == (["etcd"], node.before["etcd"])
+    node.kill()

@@ -225,7 +225,7 @@ class QueueServer:
             self._guarded(self._show_health)
             if time.monotonic() >= due:
                 self._guarded(self._tick)
-                self._guarded(lambda: self._show_sockets(sockets.mend()))
+                self._guarded(lambda: self._show_sockets(sockets.recreate_missing()))
                 due = time.monotonic() + TICK_SECONDS
 
     def _show_sockets(self, problem: str) -> None:

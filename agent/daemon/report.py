@@ -266,5 +266,5 @@ def _report_writer(config: Config, section: KubernetesReportsSection, status: De
         status.delivered,
         omitted=omitted,
         foreign=status.skipped,
-        mended=rewritten,
+        rewritten=rewritten,
     )

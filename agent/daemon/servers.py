@@ -69,7 +69,7 @@ class Serving:
 
     def recreate_sockets(self) -> str:
         """Recreate the sockets whose file was removed; return the error, if any."""
-        return self._listening.mend()
+        return self._listening.recreate_missing()
 
     def start(self, daemon: Daemon, listening: socket.socket | None, stack: ExitStack) -> None:
         """Run the first iteration, then serve until the stack is closed.

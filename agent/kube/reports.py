@@ -42,8 +42,8 @@ class ReportWriter:
     """`worker` writes; it calls `failed` or `written` after each attempt.
 
     omitted: called with the reason why no object is written for this machine. foreign: called, in place of `failed`, where
-    another program owns what would be written; it is tried again later. mended: called when the object was changed, and written
-    again.
+    another program owns what would be written; it is tried again later.
+    rewritten: called when the object was changed, and written again.
     """
 
     def __init__(
@@ -55,7 +55,7 @@ class ReportWriter:
         clock: Callable[[], float] = time.monotonic,
         omitted: Callable[[AgentError], None] = lambda reason: None,
         foreign: Callable[[AgentError], None] | None = None,
-        mended: Callable[[AgentError], None] = lambda what: None,
+        rewritten: Callable[[AgentError], None] = lambda what: None,
     ) -> None:
         self._server = server
         self._failed = failed
@@ -65,7 +65,9 @@ class ReportWriter:
         foreign = foreign or failed
         self._parts: list[_Part] = []
         if options.topology:
-            parts = TopologyObject(server, options, reports, clock, omitted=omitted, foreign=foreign, mended=mended)
+            parts = TopologyObject(
+                server, options, reports, clock, omitted=omitted, foreign=foreign, rewritten=rewritten
+            )
             self._parts.append(_Part(parts))
         for annotation, enabled in ((PLACEMENT, options.placement), (NOT_PINNED, options.unplaced)):
             if enabled:

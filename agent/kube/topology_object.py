@@ -63,7 +63,7 @@ class TopologyObject:
         *,
         omitted: Callable[[AgentError], None],
         foreign: Callable[[AgentError], None],
-        mended: Callable[[AgentError], None],
+        rewritten: Callable[[AgentError], None],
     ) -> None:
         self._server = server
         self._options = options
@@ -71,7 +71,7 @@ class TopologyObject:
         self._clock = clock
         self._omitted = omitted
         self._foreign = foreign
-        self._mended = mended
+        self._rewritten = rewritten
         self.check_seconds = options.resync_seconds or _CHECK_SECONDS
         self._written: Mapping[str, Any] | None = None
         self._told: Occupancy | None = None  # what was written last is of this report
@@ -169,14 +169,14 @@ class TopologyObject:
         except ValueError:  # only its beginning was read
             uid = ""
         if uid and self._uid and uid != self._uid:
-            self._mended(MendedObjectError(f"NodeResourceTopology {node} had been removed"))
+            self._rewritten(MendedObjectError(f"NodeResourceTopology {node} had been removed"))
         self._uid = uid or self._uid
 
     def _may_take(self, node: str, conflict: StatusError) -> bool:
         """Whether the object is to be had from its other owner; one that may be an exporter is named once."""
         owners = _OWNERS.findall(str(conflict))
         if owners and all(owner.startswith(_BY_HAND) for owner in owners):
-            self._mended(MendedObjectError(f"NodeResourceTopology {node} had been changed by {', '.join(owners)}"))
+            self._rewritten(MendedObjectError(f"NodeResourceTopology {node} had been changed by {', '.join(owners)}"))
             return True
         there: Mapping[str, object] = {}  # where it may not be read
         try:

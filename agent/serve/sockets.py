@@ -153,7 +153,7 @@ class LocalServers:
         self._servers = tuple(servers)
         self._ended: set[LocalServer] = set()  # could not listen anew yet
 
-    def mend(self) -> str:
+    def recreate_missing(self) -> str:
         """Look once; why one cannot listen, "" where all do."""
         problems: list[str] = []
         for server in self._servers:

@@ -180,7 +180,7 @@ class Running:
             self._written,
             clock=lambda: time.monotonic() + self.past,
             omitted=omitted,
-            mended=lambda what: self.mended.append(str(what)),
+            rewritten=lambda what: self.mended.append(str(what)),
         )
 
     def _written(self) -> None:

@@ -2,6 +2,7 @@
 # A one-node Kubernetes cluster for the tests; cluster.py calls this. Needs root and cgroup v1.
 #
 #   node.sh up                   start; after `down` this is a reboot: objects, images and /var/lib stay, /run is empty
+#   node.sh up --bare            start containerd only; `node.sh control-plane` and `start kubelet` start the rest
 #   node.sh run COMMAND...       run on the node, where kubectl and ctr are set up
 #   node.sh stop|start PROGRAM   etcd, kube-apiserver, kube-controller-manager, kube-scheduler, kube-proxy, containerd, kubelet
 #   node.sh down                 kill everything at once
@@ -125,6 +126,15 @@ launch() {
     echo $! >"/run/$1.pid"
 }
 
+control_plane() {
+    for program in etcd kube-apiserver; do launch "$program"; done
+    await "API server" kubectl get --raw /readyz
+    kubectl get clusterrolebinding to-kubelet >/dev/null 2>&1 || kubectl create clusterrolebinding to-kubelet \
+        --clusterrole system:kubelet-api-admin --user kube-apiserver-kubelet-client >/dev/null
+    for program in kube-controller-manager kube-scheduler kube-proxy; do launch "$program"; done
+    await controllers kubectl get serviceaccount/default configmap/kube-root-ca.crt
+}
+
 case ${1:-} in
 up)
     ! first_process >/dev/null || { echo "the node is up already" >&2; exit 1; }
@@ -144,7 +154,7 @@ up)
     ) </dev/null >"$dir/log/init.log" 2>&1 &
     echo $! >"$dir/unshare.pid"
     await namespaces "$self" run test -e /run/node-prepared
-    on_node "$self" _boot
+    on_node "$self" _boot "${2:-}"
     ;;
 _init)
     [ $$ = 1 ]
@@ -174,17 +184,17 @@ _init)
     ;;
 _boot)
     [ -e /var/lib/kubelet/config.yaml ] || configure >"$dir/log/kubeadm.log"
-    for program in etcd containerd kube-apiserver; do launch "$program"; done
+    launch containerd
     await containerd ctr version
     for image in "$dir"/images/*.tar; do ctr -n k8s.io images import "$image" >/dev/null; done
-    await "API server" kubectl get --raw /readyz
-    kubectl get clusterrolebinding to-kubelet >/dev/null 2>&1 || kubectl create clusterrolebinding to-kubelet \
-        --clusterrole system:kubelet-api-admin --user kube-apiserver-kubelet-client >/dev/null
-    for program in kube-controller-manager kube-scheduler kubelet kube-proxy; do launch "$program"; done
-    await controllers kubectl get serviceaccount/default configmap/kube-root-ca.crt
+    [ "$2" != --bare ] || exit 0
+    control_plane
+    launch kubelet
     await kubelet kubectl wait "node/$node" --for "jsonpath={.status.nodeInfo.bootID}=$(cat /run/sysctl.boot_id)"
     await "node ready" kubectl wait "node/$node" --for condition=Ready
     ;;
+control-plane) on_node "$self" _control-plane ;;
+_control-plane) control_plane ;;
 run) shift; on_node "$@" ;;
 start | stop) on_node "$self" "_$1" "${2:?which program?}" ;;
 _start) launch "$2" ;;
@@ -203,5 +213,5 @@ down)
     done <"$dir/cgroups"
     rm -f "$dir/cgroups" "$dir/unshare.pid"
     ;;
-*) sed -n '2,14s/^# \?//p' "$self" >&2; exit 2 ;;
+*) sed -n '2,15s/^# \?//p' "$self" >&2; exit 2 ;;
 esac

@@ -6,6 +6,7 @@ import json
 import re
 import shutil
 import threading
+from collections import Counter
 from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
@@ -238,7 +239,7 @@ def migration() -> Any:
     until(lambda: any("filled" in log.read_text() for log in Path("/var/log/pods").glob("*/late/*.log")), "memory")
     process, agent = Path("/proc", sh("pgrep", "-x", "dd")["said"].strip()), properties("pinfold", "MainPID")["MainPID"]
     scope = (process / "cgroup").read_text().strip().rpartition("/")[2]
-    waiting: set[str] = set()
+    waiting: Counter[str] = Counter()  # samples
 
     def pages(node: int) -> int:
         return sum(map(int, re.findall(rf" N{node}=(\d+)", (process / "numa_maps").read_text())))
@@ -247,15 +248,17 @@ def migration() -> Any:
         for task in (Path("/proc/1"), *Path(f"/proc/{agent}/task").iterdir()):
             with suppress(OSError):  # the thread has exited
                 if "flush_workqueue" in (task / "stack").read_text():
-                    waiting.add({"1": "systemd", agent: "loop"}.get(task.name, "worker"))
+                    waiting[{"1": "systemd", agent: "loop"}.get(task.name, "worker")] += 1
         return any(Path(f"/run/systemd/transient/{scope}.d").glob("*AllowedMemoryNodes*"))
 
     before = pages(1)
+    run("systemctl", "kill", "--signal=STOP", "kubelet")  # or its periodic update of the slices could make systemd wait
     resume = threading.Thread(target=control.call, args=("pause", {"on": False}))
     resume.start()
     until(is_bound, "the unit's property", interval=0.02)
     resume.join()
-    seen = {"waiting": sorted(waiting), "on node 1 before": before, "on node 0 after": pages(0)}
+    run("systemctl", "kill", "--signal=CONT", "kubelet")
+    seen = {"waiting": waiting, "on node 1 before": before, "on node 0 after": pages(0)}
     seen |= properties(scope, "AllowedMemoryNodes", "AllowedCPUs")
     remove_pod("late")
     return seen

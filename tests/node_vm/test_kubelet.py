@@ -13,6 +13,7 @@ CPUs 0-3 are NUMA node 0, CPUs 4-7 node 1, and 0-1 are reserved. `inside_kubelet
 from __future__ import annotations
 
 import os
+from collections import Counter
 from pathlib import Path
 
 import pytest
@@ -123,7 +124,9 @@ def test_member_of_a_pods_pool_starts_outside_the_slice_and_keeps_a_quota(everyt
 def test_neither_systemd_nor_the_loop_waits_while_pages_migrate(everything: Seen) -> None:
     seen = step(everything, "migration")
     assert min(seen["on node 1 before"], seen["on node 0 after"]) > 50_000
-    assert (seen["waiting"], seen["AllowedMemoryNodes"], seen["AllowedCPUs"]) == (["worker"], "0", "2-3")
+    assert (seen["AllowedMemoryNodes"], seen["AllowedCPUs"]) == ("0", "2-3")
+    waiting = Counter(seen["waiting"])  # any write to a cpuset can be sampled once
+    assert waiting["worker"] > 1 >= max(waiting["systemd"], waiting["loop"])
 
 
 def test_agent_logs_no_traceback(everything: Seen) -> None:

@@ -39,16 +39,22 @@ def light_node(cluster):
     cluster.run("sh", "-c", f"echo {before} > {path}")
 
 
+def shares_file(burstable_pod):
+    return f"/sys/fs/cgroup/cpu/kubepods/burstable/pod{burstable_pod['metadata']['uid']}/cpu.shares"
+
+
 def test_agent_starts_and_pins_beside_pods_that_weigh_twice_the_shared_pool(cluster, light_node):
     spin = "trap exit TERM; " + "(while :; do :; done) & " * 2 * len(cluster.cpus) + "wait"
     cluster.start(pod("busy", {"requests": {"cpu": "400m"}}, spin))
     # No scheduler would place a pod with this request, so the weight is written directly.
-    shares = f"/sys/fs/cgroup/cpu/kubepods/burstable/pod{cluster.get('pod', 'busy')['metadata']['uid']}/cpu.shares"
-    cluster.run("sh", "-c", f"echo {2048 * len(cluster.cpus)} > {shares}")
+    cluster.run("sh", "-c", f"echo {2048 * len(cluster.cpus)} > {shares_file(cluster.get('pod', 'busy'))}")
     cluster.kubectl("delete", "pod", *AGENT)
     cluster.wait_for_agent()
     run_job(cluster, 8)
-    assert cluster.get("pods", *AGENT)["items"][0]["status"]["containerStatuses"][0]["restartCount"] == 0
+    [agent] = cluster.get("pods", *AGENT)["items"]
+    assert agent["status"]["containerStatuses"][0]["restartCount"] == 0
+    # A lighter agent passes the steps above on a fast machine, but delays containers by seconds (benchmarks.gate_busy).
+    assert int(cluster.run("cat", shares_file(agent))) >= 512
 
 
 def test_shared_containers_of_a_pinned_pod_start_outside_its_cpu_with_their_quota(cluster):

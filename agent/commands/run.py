@@ -7,6 +7,7 @@ from pathlib import Path
 
 import click
 
+from agent.commands.interning import no_interning
 from agent.commands.options import config_options, parse_flags
 from agent.log import set_up
 
@@ -33,6 +34,7 @@ def command(config: Path | None, flags: tuple[str, ...], directory: Path | None,
     """
     set_up(verbose=verbose)
     values = parse_flags(flags)
+    click.get_current_context().with_resource(no_interning())
     if directory is None:
         gc.disable()  # nearly everything that the start creates stays, and collecting it took a fifth of the time
         from agent.config.load import load

@@ -1,0 +1,22 @@
+"""Stops `pathlib` from interning path components in a long-running process.
+
+Every pod and container has a cgroup with a name of its own. Interning these names doubles Python's table of interned strings
+(0.9 MiB), and early releases of Python 3.12 never free an interned string. `pathlib` interns nothing from Python 3.14 on.
+"""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
+
+
+@contextmanager
+def no_interning() -> Iterator[None]:
+    """Make `sys.intern` return its argument. The interpreter still interns identifiers."""
+    intern = sys.intern
+    sys.intern = str
+    try:
+        yield
+    finally:
+        sys.intern = intern

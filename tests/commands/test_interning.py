@@ -1,0 +1,27 @@
+"""The names of cgroups do not accumulate in the agent's table of interned strings."""
+
+from __future__ import annotations
+
+import gc
+import sys
+import uuid
+from pathlib import PurePosixPath
+
+from click.testing import CliRunner
+
+from agent.commands import one_folder, run
+
+
+def test_run_interns_no_path_components(monkeypatch, tmp_path):
+    name, components, intern = f"pod{uuid.uuid4()}", [], sys.intern
+
+    def parse_paths(*_):
+        components.extend(PurePosixPath(f"{parent}/{name}").name for parent in ("burstable", "besteffort"))
+
+    monkeypatch.setattr(one_folder, "run_in", parse_paths)
+    monkeypatch.setattr(run, "set_up", lambda verbose: None)
+    monkeypatch.setattr(gc, "freeze", lambda: None)
+    assert CliRunner().invoke(run.command, ["--directory", str(tmp_path)]).exit_code == 0
+    assert components == [name, name]
+    assert components[0] is not components[1]
+    assert sys.intern is intern

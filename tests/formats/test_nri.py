@@ -95,7 +95,9 @@ def test_events_of_containers_are_read_from_both_kinds_of_calls() -> None:
     stop = nri.read_event(call_of("stop"))
     assert stop is not None
     assert stop.event is Event.STOP_CONTAINER
-    assert nri.read_event(call_of("post start")) is None
+    assert nri.read_event(call_of("post start")).event is Event.POST_START_CONTAINER
+    change.event = 9  # POST_UPDATE_CONTAINER, which pinfold does not subscribe to
+    assert nri.read_event(Call(1, "StateChange", change.SerializeToString())) is None
     run = nri.read_event(call_of("run pod"))
     assert run == nri.ContainerEvent(
         Event.RUN_POD_SANDBOX, "80fe1be88d73c88db0c473ccb00250f2", QOSClass.GUARANTEED, None

@@ -9,7 +9,7 @@ from agent.model.pod import QOSClass
 from agent.policy.cgroups.intents import CgroupOptions, released
 from agent.policy.cgroups.names import ContainerCgroup, PodCgroup, QOSCgroup
 from agent.policy.cgroups.settings import Settings
-from tests.nodes import admitted, named, node
+from tests.nodes import PODS_ON, admitted, named, node
 from tests.pods import app, guaranteed
 from tests.policy.cpu_machines import regular
 
@@ -40,7 +40,10 @@ def test_a_kubelets_pod_that_held_nothing_is_left_as_it_is_but_for_its_cpus() ->
 
 def test_kubelets_pod_gets_back_its_quotas_and_nothing_that_pinfold_never_set():
     pool = replace(named("db", guaranteed("2"), app(name="side")), resources=guaranteed("4").resources)
-    grants = admitted(node(regular(8), topology_scope="pod", topology_policy="best-effort"), pool)
+    grants = admitted(
+        node(regular(8), topology_scope="pod", topology_policy="best-effort", feature_gates=PODS_ON), pool
+    )
+    assert len(grants.cpu.pod_entries["db"]) == 4
     intents = released(grants, {"db": pool}, CgroupOptions(), ALL, 1)
     found = [
         intents.of(key).settings

@@ -9,8 +9,7 @@
   More than 10 MiB in it is wrong.
 * A storm is a kind of log line with more than three lines per cause.
 
-Memory still rises in the first half hour of churn. Python's table of interned strings doubles once, by 0.9 MiB, after some 16,500
-paths. The rest is in the C library, less and less, and not explained: so a run of 50 minutes is called growth, one of ten is not.
-`MALLOC_ARENA_MAX=2` helps, as the unit sets it. One heap, `MALLOC_TRIM_THRESHOLD_`, `MALLOC_MMAP_THRESHOLD_` and `malloc_trim`
-gain nothing more.
+The C library's heap keeps growing after the warm-up, less and less, while Python's blocks stay flat, so a much longer run may
+report growth. `MALLOC_ARENA_MAX=2` helps, as the unit sets it. One heap, `MALLOC_TRIM_THRESHOLD_`,
+`MALLOC_MMAP_THRESHOLD_` and `malloc_trim` gain nothing more.
 """

@@ -41,8 +41,9 @@ class Trend:
 
     @property
     def growth(self) -> float:
-        """By how much the line rose from the first sample to the last."""
-        return self.slope * self.seconds / HOUR
+        """The rise of the line, but no more than the range of its points: a line overstates a single step by half."""
+        rise, values = self.slope * self.seconds / HOUR, [value for _, value in self.points]
+        return min(rise, max(values) - min(values)) if values else rise
 
     @property
     def growing(self) -> bool:

@@ -76,6 +76,11 @@ def test_growth_is_distinguished_from_noise(values: list[float], growing: bool) 
     assert not found.overfull
 
 
+@pytest.mark.parametrize(("step", "growing"), [(1, False), (2, True)])
+def test_a_single_step_counts_with_its_own_height(step, growing):
+    assert trend("threads", "", [(number, 22 + step * (number >= 60)) for number in range(120)], 1).growing is growing
+
+
 def test_a_slope_is_per_hour() -> None:
     found = trend("things", "", [(10.0 * number, number / 2) for number in range(120)], grain=0)
     assert found is not None

@@ -14,8 +14,9 @@ from benchmarks.soak.trend import Trend, trend
 
 BLOCKS = "Python's memory blocks"
 _MEMORY = "resident memory"
+_POOL = "threads of gRPC's pool"  # it starts with four, and adds one whenever all are busy
 # growth of this size is none; blocks: of pods that are there at the moment, and of garbage that waits for the collector
-_GRAINS = {_MEMORY: 1.5, BLOCKS: 5000.0, "file descriptors": 2.0, "threads": 1.0}
+_GRAINS = {_MEMORY: 1.5, BLOCKS: 5000.0, "file descriptors": 2.0, "threads": 1.0, _POOL: 4.0}
 
 
 @dataclass
@@ -34,10 +35,13 @@ class Series:
 
     def sample(self, now: float) -> None:
         """Look once. Raises OSError or WrongResultError where the process has ended."""
+        names = [name.rpartition(" ")[0] for name in _threads(self.pid)]
+        pool = names.count("event_engine")
         seen = {
             _MEMORY: resident_mib(self.pid),
             "file descriptors": float(entries(f"/proc/{self.pid}/fd")),
-            "threads": float(entries(f"/proc/{self.pid}/task")),
+            "threads": float(len(names) - pool),
+            _POOL: float(pool),
         }
         if self.blocks is not None and (answered := asked_blocks(self.pid, self.blocks)) is not None:
             seen[BLOCKS] = float(answered)

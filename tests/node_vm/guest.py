@@ -86,7 +86,7 @@ def install_unit(config: str) -> list[dict[str, Any]]:
     ran = [sh("systemd-sysusers"), sh("systemd-tmpfiles", "--create", "/etc/tmpfiles.d/pinfold.conf")]
     Path("/etc/pinfold/config.yaml").write_text(config)
     override = Path("/etc/systemd/system/pinfold.service.d/emulated.conf")
-    override.parent.mkdir()
+    override.parent.mkdir(exist_ok=True)
     override.write_text("[Service]\nTimeoutStartSec=600\n")  # emulated CPUs on a busy machine
     return ran
 

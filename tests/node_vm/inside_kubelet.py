@@ -48,6 +48,7 @@ version = 2
   "io.containerd.timeout.shim.load" = "60s"
   "io.containerd.timeout.task.state" = "60s"
 """,
+    "/etc/systemd/system/pinfold.service.d/watchdog.conf": "[Service]\nWatchdogSec=300\n",
     "/etc/cni/net.d/loopback.conf": '{"cniVersion": "1.0.0", "name": "lo", "type": "loopback"}',
     "/var/lib/kubelet/config.yaml": f"""\
 apiVersion: kubelet.config.k8s.io/v1beta1

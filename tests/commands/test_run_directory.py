@@ -23,6 +23,7 @@ from agent.commands.found_agent import (
 from agent.commands.one_folder import write_settings
 from agent.config.load import load
 from tests.agents import PATIENCE_SECONDS
+from tests.marks import real_as_root
 
 
 @pytest.fixture
@@ -50,6 +51,7 @@ def steps(folder: Path, tmp_path: Path) -> Iterator[list[str]]:
     assert process.wait(PATIENCE_SECONDS) == 0
 
 
+@real_as_root
 def test_the_commands_that_are_printed_work_as_they_stand(folder: Path, steps: list[str], tmp_path: Path) -> None:
     assert [step.split()[0] for step in steps][-3:] == ["pinfold", "pinfold", "cp"]
     script = f'pinfold() {{ {sys.executable} -m agent "$@"; }}\nset -e\n' + "\n".join(steps)
@@ -61,6 +63,7 @@ def test_the_commands_that_are_printed_work_as_they_stand(folder: Path, steps: l
     assert {path.name for path in tmp_path.iterdir()} == {"cache", "log", "my try", "out"}
 
 
+@real_as_root
 def test_a_second_start_keeps_what_people_have_edited(folder: Path, steps: list[str]) -> None:
     from agent.commands.one_folder import prepare_folder
     from agent.model.cpuset import CPUSet
@@ -104,6 +107,7 @@ def test_what_people_configure_wins_over_the_folders_settings(folder: Path) -> N
     assert (found.http.port, found.state.directory, found.state.confirmNewCPUs) == (9, "/x", True)
 
 
+@real_as_root
 def test_every_command_reads_the_folders_configuration(folder: Path, steps: list[str], tmp_path: Path) -> None:
     archive = tmp_path / "support.tar.gz"
     with pytest.raises(SystemExit) as ended:

@@ -227,7 +227,8 @@ def test_where_no_pod_could_be_evicted_the_configuration_is_refused() -> None:
 
 
 def test_without_an_api_server_the_agent_does_not_start() -> None:
-    config = load(None, {"enforcement.eviction": {}, "sources.kubelet.url": "http://127.0.0.1:1"}).config
+    flags = {"enforcement.eviction": {}, "enforcement.backend": "none", "sources.kubelet.url": "http://127.0.0.1:1"}
+    config = load(None, flags).config
     assert [str(fault) for fault in config_errors(config) if "API server" in str(fault)] == [
         "sources.apiserver: no url, and the environment names no API server (KUBERNETES_SERVICE_HOST)"
     ]

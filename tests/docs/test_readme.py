@@ -7,6 +7,8 @@ import subprocess
 import sys
 from pathlib import Path
 
+from tests.marks import real_as_root
+
 README = Path(__file__).resolve().parents[2] / "README.md"
 CAPTURED = "A captured machine"
 
@@ -24,6 +26,7 @@ def test_the_first_two_blocks_are_one_command_each() -> None:
     assert "[dev]" in test
 
 
+@real_as_root
 def test_what_is_shown_of_the_captured_machine_is_what_the_demo_prints() -> None:
     shown = blocks(README.read_text(encoding="utf-8"))[2].splitlines()
     done = subprocess.run(

@@ -1,0 +1,10 @@
+"""Marks that depend on who runs the tests."""
+
+from __future__ import annotations
+
+import os
+
+import pytest
+
+# `pinfold demo` and `pinfold run --directory` create cgroups on the host if they may.
+real_as_root = pytest.mark.real if os.geteuid() == 0 else lambda test: test

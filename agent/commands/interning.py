@@ -1,7 +1,7 @@
 """Stops `pathlib` from interning path components in a long-running process.
 
 Every pod and container has a cgroup with a name of its own. Interning these names doubles Python's table of interned strings
-(0.9 MiB), and early releases of Python 3.12 never free an interned string. `pathlib` interns nothing from Python 3.14 on.
+(0.9 MiB), and Python 3.12.1 never frees an interned string.
 """
 
 from __future__ import annotations

@@ -9,6 +9,7 @@ import signal
 import subprocess
 import threading
 import time
+from contextlib import suppress
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path, PurePosixPath
 from typing import Any
@@ -151,6 +152,10 @@ def daemon_reload() -> Any:
     return told_again({**GROUPS, "pod of db": GROUPS["db"].parent})
 
 
+def transient_files(unit: str) -> list[str]:
+    return [path.name for path in Path("/run/systemd/transient").iterdir() if unit in path.name]
+
+
 def scope() -> Any:
     """What systemd says of the units of `pinfold exec`, and what becomes of them."""
     unit = properties(GROUPS["db"].name, "ActiveState", "Slice", "Delegate", "ControlGroup", "AllowedCPUs", "MemoryMax")
@@ -165,14 +170,16 @@ def scope() -> Any:
     (Path("/etc/pinfold/manifests") / "short.json").unlink()
     until(lambda: all(each["name"] != "short" for each in status()["pods"]), "the pod's end")
     until(lambda: not group.parent.exists(), "the end of its slice")
-    left = [path for path in Path("/run/systemd/transient").iterdir() if str(group.parent.name) in path.name]
+    # systemd removes a stopped unit's cgroup first, and its files when it collects garbage
+    with suppress(AssertionError):
+        until(lambda: not transient_files(group.parent.name), "the removal of its unit files")
     return {
         "unit": unit,
         "pids": pids,
         "ran": ran,
         "group": str(group.relative_to(CGROUP)),
         "shared": shared,
-        "left": len(left),
+        "left": transient_files(group.parent.name),
     }
 
 

@@ -94,7 +94,7 @@ def test_commands_can_follow_each_other_in_a_container_and_leave_no_unit(everyth
     seen = step(everything, "scope")
     said = f"0::/{seen['group']}\nCpus_allowed_list:\t{seen['shared']}\n"
     assert seen["ran"] == [{"code": 0, "said": said}] * 5
-    assert seen["left"] == 0
+    assert seen["left"] == []
 
 
 def test_what_exec_has_started_outlives_a_stop_of_the_agent_with_its_grant(everything: Seen) -> None:

@@ -1,17 +1,17 @@
-"""CPU time of an agent's start with the DaemonSet's configuration, beside release 0.1.0 from this repository's history.
+"""CPU time of an agent's start in its image, beside the image of release 0.1.0 from this repository's history.
 
-The official Python images ship no bytecode for the standard library, and the pod's root file system is read-only. The image of
-0.1.0 therefore compiled that library at every start; today's Containerfile does it once. Both cases are measured.
+Both images are built by their own Containerfile on the cluster tests' stand-in for the base image, which, like the official one,
+has no bytecode for the standard library. Each agent has its DaemonSet's sources and a read-only root file system.
 """
 
 from __future__ import annotations
 
+import os
 import shutil
 import subprocess
-import sysconfig
-import tempfile
 import time
 from collections.abc import Iterator
+from contextlib import ExitStack
 from pathlib import Path
 
 from benchmarks.big_node import process_id, until_ready
@@ -21,40 +21,49 @@ from benchmarks.problems import CannotRunError
 from benchmarks.row import Reference, Row, Target
 from benchmarks.soak.api_server import Pods, api_server
 from tests.agents import TWO_SOCKETS, Agent
+from tests.e2e.images import base_archive
 from tests.kube.servers import pod_list, served
 from tests.serve.browser import free_port
+from tests.systemd.cache import memory_directory
 
 BASELINE = "cebf10e"
+# Arguments: the image's root, the agent's directory, the machine, then the command. `exec` keeps the process id.
+_ENTER = """
+root=$1 own=$2 machine=$3; shift 3
+mkdir -p "$root$own" "$root/machine"
+mount -o bind,ro "$root" "$root"
+mount --bind "$own" "$root$own"
+mount --bind "$machine" "$root/machine"
+for path in /dev /proc; do mount --rbind $path "$root$path"; done
+exec env -i "$(command -v chroot)" "$root" /opt/pinfold/bin/pinfold "$@"
+"""
 
 
 def rows(scale: Scale) -> Iterator[Row]:
+    if os.geteuid() != 0 or not all(map(shutil.which, ("buildah", "mmdebstrap", "micromamba"))):
+        raise CannotRunError("needs root and the programs of `make packages`")
     port = free_port()
-    with (
-        tempfile.TemporaryDirectory() as name,
-        api_server(Pods(), port),
-        served(lambda asked, to: to.json(pod_list())) as kubelet,
-    ):
-        folder = Path(name)
+    with ExitStack() as stack:
+        folder = stack.enter_context(memory_directory())
+        stack.enter_context(api_server(Pods(), port))
+        kubelet = stack.enter_context(served(lambda asked, to: to.json(pod_list())))
+        baseline = _checkout(folder / "checkout")
+        _buildah(folder, "pull", f"docker-archive:{base_archive()}")
         sources = {"manifests": None, "kubelet": {"url": kubelet.url}}
         reports = {"unplacedAnnotations": True, "nodeResourceTopology": False, "placementAnnotations": False}
         watching = {**sources, "apiserver": {"url": f"http://127.0.0.1:{port}"}}
-        now = _agent(folder / "now", ROOT, sources=watching, reports={"kubernetes": reports})
-        compiled = _agent(folder / "compiled", _baseline(folder / "baseline"), sources=sources)
-        uncompiled = _agent(folder / "uncompiled", folder / "baseline", sources=sources)
-        shutil.rmtree(uncompiled.directory / "bytecode" / sysconfig.get_path("stdlib").lstrip("/"), ignore_errors=True)
-        _restore_packages(compiled, uncompiled)
-        took = [[_start(agent) for agent in (now, compiled, uncompiled)] for _ in range(scale.pick(9, 1))]
-    measured, *baselines = (Figure.of(each) for each in zip(*took, strict=True))
-    for what, figure in zip(("with", "without"), baselines, strict=True):
-        reference, target = (
-            Reference(f"0.1.0 {what} stdlib bytecode", figure),
-            Target("half of that", "p50", figure.p50 / 2),
+        agents = (
+            _agent(folder / "now", _image(folder, ROOT, stack), sources=watching, reports={"kubernetes": reports}),
+            _agent(folder / "baseline", _image(folder, baseline, stack), sources=sources),
         )
-        yield Row("CPU time until ready", measured, reference=reference, target=target, compared="p50")
+        took = [[_start(agent) for agent in agents] for _ in range(scale.pick(15, 1))]
+    measured, before = (Figure.of(each) for each in zip(*took, strict=True))
+    reference, target = Reference("0.1.0", before), Target("half of that", "p50", before.p50 / 2)
+    yield Row("CPU time until ready", measured, reference=reference, target=target, compared="p50")
 
 
-def _baseline(directory: Path) -> Path:
-    archive = subprocess.run(["git", "-C", ROOT, "archive", BASELINE, "agent"], capture_output=True, check=False)
+def _checkout(directory: Path) -> Path:
+    archive = subprocess.run(["git", "-C", ROOT, "archive", BASELINE], capture_output=True, check=False)
     if archive.returncode:
         raise CannotRunError(f"needs a git clone with commit {BASELINE}")
     directory.mkdir()
@@ -62,22 +71,32 @@ def _baseline(directory: Path) -> Path:
     return directory
 
 
-def _agent(directory: Path, code: Path, **config: object) -> Agent:
-    """Return an agent that has run once, and whose bytecode is frozen from then on."""
-    environment = {"PYTHONPATH": str(code), "PYTHONPYCACHEPREFIX": str(directory / "bytecode"), "PYTHONSAFEPATH": "1"}
-    agent = Agent(
-        directory, {"node": {"root": str(TWO_SOCKETS), "name": "n1"}, "http": {"port": free_port()}, **config}
+def _buildah(folder: Path, *arguments: str | Path) -> str:
+    storage = ("--root", folder / "storage", "--runroot", folder / "run", "--storage-driver", "overlay")
+    environment = {"PATH": os.environ["PATH"], "BUILDAH_ISOLATION": "chroot"}
+    done = subprocess.run(
+        ["buildah", *storage, *arguments], env=environment, capture_output=True, text=True, check=False
     )
-    agent.environment = environment
+    if done.returncode:
+        raise CannotRunError(f"buildah {arguments[0]} failed: {done.stderr[-2000:]}")
+    return done.stdout.strip()
+
+
+def _image(folder: Path, checkout: Path, stack: ExitStack) -> Path:
+    """Build a checkout's image and return its mounted root."""
+    image = _buildah(folder, "build", "--quiet", "-f", checkout / "examples/kubernetes/Containerfile", checkout)
+    container = _buildah(folder, "from", image.split()[-1])
+    stack.callback(_buildah, folder, "rm", container)
+    return Path(_buildah(folder, "mount", container))
+
+
+def _agent(directory: Path, root: Path, **config: object) -> Agent:
+    """Return an agent that has started once, so that it has a state file and its image is in the page cache."""
+    values = {"node": {"root": "/machine", "name": "n1"}, "http": {"port": free_port()}, **config}
+    launcher = ("--mount", "sh", "-ec", _ENTER, "sh", str(root), str(directory), str(TWO_SOCKETS))
+    agent = Agent(directory, values, program="unshare", launcher=launcher)
     _start(agent)
-    agent.environment = {**environment, "PYTHONDONTWRITEBYTECODE": "1"}
     return agent
-
-
-def _restore_packages(source: Agent, target: Agent) -> None:
-    """pip compiles what it installs, and without a virtual environment that lies inside the standard library's directory."""
-    packages = Path("bytecode", sysconfig.get_path("purelib").lstrip("/"))
-    shutil.copytree(source.directory / packages, target.directory / packages, dirs_exist_ok=True)
 
 
 def _start(agent: Agent) -> float:

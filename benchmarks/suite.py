@@ -22,7 +22,7 @@ BENCHMARKS = {
     "enforce": "from a change to written cpusets (root)",
     "gate": "start of a container that waits for its CPUs (root)",
     "gate_busy": "what the gate adds to a start on a saturated shared pool (root)",
-    "startup": "CPU time of the start, beside release 0.1.0",
+    "startup": "CPU time of the start in the image, beside release 0.1.0",
     "podresources": "PodResources over a unix socket",
     "pod_event": "CPU time of one pod event, by the number of other pods",
     "restart": "restart until ready, nothing moved",

@@ -48,6 +48,7 @@ class Agent:
     process: subprocess.Popen[bytes] | None = None
     launcher: Sequence[str] = ("-m", "agent")
     environment: Mapping[str, str] = field(default_factory=dict)
+    program: str = sys.executable
 
     @property
     def manifests(self) -> Path:
@@ -84,7 +85,7 @@ class Agent:
 
     def start(self, *, wait: bool = True) -> None:
         self.manifests.mkdir(parents=True, exist_ok=True)
-        command = [sys.executable, *self.launcher, "run", "--config", str(self.write_config())]
+        command = [self.program, *self.launcher, "run", "--config", str(self.write_config())]
         env = {**os.environ, **self.environment}
         with (self.directory / "log").open("ab") as log:
             self.process = subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=log, stderr=log, env=env)

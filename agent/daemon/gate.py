@@ -26,30 +26,11 @@ from agent.node.state.mode import Mode
 from agent.policy.cgroups.names import ContainerCgroup
 from agent.policy.cgroups.settings import Settings
 from agent.policy.grants import holds
-from agent.policy.managers import Managers
-from agent.policy.reconcile.holding import SHARE, hold_reason
+from agent.policy.reconcile.holding import SHARE, hold_reason, may_hold, needs_pin
 from agent.policy.reconcile.observation import DesiredPod
 from agent.serve.series import Counters
 
 _log = logging.getLogger("pinfold")
-
-
-def may_hold(container: NRIContainer, managers: Managers) -> bool:
-    """Return whether the container's pod may get exclusive CPUs or memory nodes, so that the decision must come first.
-
-    Uses only what the runtime knows, because the pod may not be listed yet. A container with a fraction of a CPU may be the
-    sidecar of one that is not created yet.
-    """
-    return container.qos is QOSClass.GUARANTEED and (managers.cpu is not None or managers.memory is not None)
-
-
-def needs_pin(container: NRIContainer, snapshot: Snapshot) -> bool:
-    """Return whether the container's cgroup may have to be written before it starts."""
-    if snapshot.mode is Mode.RELEASED or container.qos is None:
-        return False
-    managers = snapshot.rules.managers
-    narrowed = managers.cpu is not None and snapshot.state.grants.cpu.default != managers.machine.topology.all
-    return narrowed or may_hold(container, managers)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -90,7 +71,8 @@ class StartGate:
         self._find_pod = find_pod
         self._wait = options.wait_seconds
         self._runtime: Runtime | None = None  # of the current attempt to connect
-        self._validate = True  # False after a runtime has closed the connection for that subscription
+        self._validates = False  # whether that attempt subscribes to validation
+        self._skip_validation = False  # in the next attempt
         self._last: StartRequest | None = None  # the oldest that the loop has not seen, else the newest
         self._logged: set[str] = set()  # connection errors since the last success
         self._held: frozenset[str] = frozenset()  # pods whose rejection was logged
@@ -122,14 +104,13 @@ class StartGate:
         if not self.options.in_creation:
             events += [Event.START_CONTAINER, Event.POST_START_CONTAINER]
             events += [Event.UPDATE_CONTAINER] if self._sets_spec else []
-        if runtime.validates and self._validate:
+        self._validates = runtime.validates and not self._skip_validation
+        if self._validates:
             events.append(Event.VALIDATE_CONTAINER_ADJUSTMENT)
         return events
 
     def listed(self, containers: Sequence[NRIContainer]) -> None:
-        runtime = self._runtime
-        assert runtime is not None
-        validates = runtime.validates and self._validate
+        runtime, validates = self._runtime, self._validates
         self.instances = {each.id: _key(each) for each in containers}
         self.starting = frozenset(each.id for each in containers if each.is_created and not self.options.in_creation)
         self.problem = ""
@@ -144,8 +125,8 @@ class StartGate:
 
     def disconnected(self, error: NRIError) -> None:
         # a runtime with an older NRI than its version suggests closes the connection right after the subscription
-        self._validate = self.is_connected or self._runtime is None or not self._validate
-        self._runtime, self.is_connected, self.starting = None, False, frozenset()
+        self._skip_validation = self._validates and not self.is_connected
+        self._runtime, self._validates, self.is_connected, self.starting = None, False, False, frozenset()
         self.problem = f"NRI: {error}; containers start before their cpuset is applied"
         if str(error) not in self._logged:
             self._logged.add(str(error))
@@ -189,7 +170,7 @@ class StartGate:
         """Raises CreationRejectedError."""
         snapshot, key, outcome = self._snapshot(), _key(container), None
         in_creation = self.options.in_creation
-        if may_hold(container, snapshot.rules.managers) and snapshot.mode is not Mode.RELEASED:
+        if may_hold(container.qos, snapshot.rules.managers) and snapshot.mode is not Mode.RELEASED:
             record = snapshot.state.pods.get(key.pod)
             if record is None or record.unplaced is not None:
                 self.created |= {key.pod}
@@ -225,12 +206,11 @@ class StartGate:
 
     def _pin(self, container: NRIContainer) -> StartOutcome:
         snapshot = self._snapshot()
-        if not needs_pin(container, snapshot):
+        if snapshot.mode is Mode.RELEASED or not needs_pin(
+            container.qos, snapshot.rules.managers, snapshot.state.grants
+        ):
             return StartOutcome.SHARED
-        outcome = self._wait_for_loop(container, pin=True)
-        if outcome is StartOutcome.LATE and not may_hold(container, snapshot.rules.managers):
-            return StartOutcome.SHARED  # except right after a boot, the cgroup of its QoS class confines it
-        return outcome
+        return self._wait_for_loop(container, pin=True)
 
     def _record(self, container: NRIContainer, outcome: StartOutcome) -> None:
         self.starting -= {container.id}
@@ -252,7 +232,7 @@ class StartGate:
         began, last = time.monotonic(), self._last
         if last is not None and not last.pod_unknown and not last.response.done() and began > last.due + self._wait:
             return StartOutcome.LATE  # the loop is stuck: do not delay every container of the node
-        needs_decision = may_hold(container, self._snapshot().rules.managers)
+        needs_decision = may_hold(container.qos, self._snapshot().rules.managers)
         request = StartRequest(_key(container), container.pod, began + self._wait, pin, needs_decision)
         if last is None or last.pod_unknown or last.response.done():
             self._last = request

@@ -16,8 +16,8 @@ from agent.daemon.starts import own_settings
 from agent.daemon.state import StateManager
 from agent.log import say
 from agent.node.cgroups.errors import CgroupError
-from agent.node.state.late_starts import LateStartsFile
-from agent.policy.cgroups.late import LateStarts, late_message
+from agent.node.state.late_starts import LateStartsError, LateStartsFile
+from agent.policy.cgroups.late import LateStarts, late_message, without_restarts
 from agent.policy.cgroups.names import ContainerCgroup
 from agent.policy.reconcile.events import PodEvent
 from agent.policy.reconcile.observation import DesiredPod
@@ -54,7 +54,11 @@ class LateStartWatch:
         self._announce = announce
         self._restart = restart
         self._file = LateStartsFile(state_manager.directory, state_manager.files, state_manager.rules.boot_id)
-        self._late = self._saved = self._file.load()
+        try:
+            self._late = self._saved = self._file.load()
+        except LateStartsError as error:
+            say(_log, logging.WARNING, "earlier unpinned starts are unknown", error=error, hint=error.hint)
+            self._late, self._saved = without_restarts(state_manager.state), LateStarts()
 
     def update(self, found_unpinned: Mapping[ContainerCgroup, bool], *, complete: bool) -> None:
         """Report and save what has changed, and restart the containers that are due.
@@ -91,14 +95,8 @@ class LateStartWatch:
         """Return whether the kubelet will start the container again, and the gate will then pin it."""
         if self._restart is None or self._gate is None or not self._gate.is_connected:
             return False
-        if replace(key, instance="") in self._late.restarted or own_settings(self._state_manager.snapshot, key) is None:
-            return False
-        listed = self._find_pod(key.pod)
-        return (
-            listed is not None
-            and key.container in listed.restartable
-            and not (listed.terminal or listed.pod.terminating)
-        )
+        is_pinned = own_settings(self._state_manager.snapshot, key) is not None
+        return is_pinned and self._late.may_restart(key, self._find_pod(key.pod))
 
     def _save(self, late: LateStarts) -> bool:
         problem = ""

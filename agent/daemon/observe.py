@@ -245,7 +245,7 @@ class Observer:
         self._unlisted = {record.pod.namespaced_name for record in state_manager.state.pods.values()}
         self._steady = SteadyPods()
         self._missing = MissingPods()
-        self._unconfirmed = UnconfirmedPods(state_manager.state)
+        self._unconfirmed = UnconfirmedPods.at_start(state_manager.state)
         self._ending: frozenset[str] = frozenset()  # pods that wait for their containers to stop
         self._idle_inputs: tuple[Listing, State] | None = (
             None  # the inputs of the last iteration, if it decided nothing
@@ -355,10 +355,10 @@ class Observer:
 
     def _alive(self, beside: Listed, state: State, wanted: Sequence[DesiredPod]) -> frozenset[tuple[str, str]]:
         """Return (UID, container) for what still runs of terminating pods, or may run again; "" stands for the pod itself."""
-        unconfirmed = self._unconfirmed.update(
+        self._unconfirmed = self._unconfirmed.updated(
             self._state_manager.state, beside.wanted, beside.unreachable, beside.last_response, time.monotonic()
         )
-        alive = {(uid, "") for uid in unconfirmed - beside.deleted}
+        alive = {(uid, "") for uid in self._unconfirmed.uids - beside.deleted}
         if self._enforcement.hierarchy is None:
             missing = self._ending - beside.deleted
             missing = self._missing.alive(state, wanted, missing, beside.last_response, time.monotonic())

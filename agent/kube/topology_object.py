@@ -41,7 +41,7 @@ _UNKNOWN_FIELD = "field not declared in schema"
 _DEFINITION = "examples/kubernetes/noderesourcetopology-crd.yaml"
 
 
-class MendedObjectError(AgentError):
+class RestoredObjectError(AgentError):
     """Somebody has changed or removed the object, and it was written again."""
 
     hint = "nothing is to be done; reports.kubernetes.nodeResourceTopology: false has pinfold write none"
@@ -169,14 +169,14 @@ class TopologyObject:
         except ValueError:  # only its beginning was read
             uid = ""
         if uid and self._uid and uid != self._uid:
-            self._rewritten(MendedObjectError(f"NodeResourceTopology {node} had been removed"))
+            self._rewritten(RestoredObjectError(f"NodeResourceTopology {node} had been removed"))
         self._uid = uid or self._uid
 
     def _may_take(self, node: str, conflict: StatusError) -> bool:
         """Whether the object is to be had from its other owner; one that may be an exporter is named once."""
         owners = _OWNERS.findall(str(conflict))
         if owners and all(owner.startswith(_BY_HAND) for owner in owners):
-            self._rewritten(MendedObjectError(f"NodeResourceTopology {node} had been changed by {', '.join(owners)}"))
+            self._rewritten(RestoredObjectError(f"NodeResourceTopology {node} had been changed by {', '.join(owners)}"))
             return True
         there: Mapping[str, object] = {}  # where it may not be read
         try:

@@ -79,6 +79,14 @@ def test_container_whose_start_had_begun_before_the_connection_is_reported(tmp_p
         assert marked(node) == ["db"]
 
 
+def test_shared_container_for_which_the_gate_timed_out_counts_as_late(tmp_path):
+    with gated(tmp_path, wait=0.05) as node:
+        node.block_loop()
+        node.runtime.call("StartContainer", request("web", 0.5, "/kubepods/burstable/pod{uid}"))
+        node.kubelet.free.set()
+        assert node.started() == {"late": 1}
+
+
 def test_container_for_which_the_gate_timed_out_is_reported(tmp_path):
     with gated(tmp_path, wait=0.05) as node:
         node.block_loop()
@@ -199,10 +207,21 @@ def test_containers_that_the_kubelet_always_restarts(of_pod, of_container, expec
     assert decode_node_pod(listed).restartable == expected
 
 
-def test_file_is_void_after_a_reboot_or_damage(tmp_path):
+def test_file_is_void_after_a_reboot(tmp_path):
     late = LateStarts(frozenset({ContainerCgroup("db", "app", ID)}), frozenset({ContainerCgroup("db", "app")}))
     file = LateStartsFile(tmp_path, FileOps(), "first")
     file.save(late)
     assert (file.load(), LateStartsFile(tmp_path, FileOps(), "second").load()) == (late, LateStarts())
-    file.path.write_bytes(file.path.read_bytes()[:-9])
-    assert file.load() == LateStarts()
+
+
+@pytest.mark.parametrize("content", ['{"schema": 1, "boo', "[]"])
+def test_damaged_file_is_logged_and_causes_no_second_restart(tmp_path, caplog, content):
+    stopped = []
+    for instance in (ID, OTHER_ID):
+        with gated(tmp_path, connect=False, outputs={"restart": stopped.append}) as node:
+            node.list_pod(DB, restartable=("app",))
+            connect(node, instance=instance)
+            assert marked(node) == ["db"]
+        (tmp_path / "state/late_starts").write_text(content)
+    assert stopped == [ContainerCgroup("db", "app", ID)]
+    assert "earlier unpinned starts are unknown" in caplog.text

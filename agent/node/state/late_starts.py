@@ -8,6 +8,7 @@ from __future__ import annotations
 import json
 from pathlib import Path
 
+from agent.errors import AgentError
 from agent.node.state.files import FileOps, read_up_to, replace_file
 from agent.policy.cgroups.late import LateStarts
 from agent.policy.cgroups.names import ContainerCgroup
@@ -16,8 +17,14 @@ _SCHEMA = 1
 _MAX_BYTES = 4 << 20
 
 
+class LateStartsError(AgentError):
+    """The file is unreadable or damaged."""
+
+    hint = "containers that started unpinned before now are no longer reported or restarted; restart them if needed"
+
+
 class LateStartsFile:
-    """The file in the state `directory`. It is not flushed, because it is void after a reboot."""
+    """The file in the state `directory`."""
 
     def __init__(self, directory: Path, files: FileOps, boot_id: str) -> None:
         self.path = directory / "late_starts"
@@ -25,19 +32,25 @@ class LateStartsFile:
         self._boot_id = boot_id
 
     def load(self) -> LateStarts:
-        """Return the content; nothing if the file is missing, damaged or from another boot."""
+        """Return the content; nothing if the file is missing or from another boot. Raises LateStartsError."""
         try:
             found = json.loads(read_up_to(self._files, self.path, _MAX_BYTES))
-            if (found["schema"], found["bootId"]) != (_SCHEMA, self._boot_id):
+            if found["bootId"] != self._boot_id:
                 return LateStarts()
+            if found["schema"] != _SCHEMA:
+                raise LateStartsError(f"{self.path}: has schema {found['schema']!r:.20}, expected {_SCHEMA}")
             return LateStarts(
                 frozenset(
                     ContainerCgroup(str(uid), str(name), str(instance)) for uid, name, instance in found["running"]
                 ),
                 frozenset(ContainerCgroup(str(uid), str(name)) for uid, name in found["restarted"]),
             )
-        except (OSError, ValueError, LookupError, TypeError, RecursionError):
+        except FileNotFoundError:
             return LateStarts()
+        except OSError as error:
+            raise LateStartsError(f"{self.path}: {error.strerror}") from error
+        except (ValueError, LookupError, TypeError, RecursionError) as error:
+            raise LateStartsError(f"{self.path}: is damaged") from error
 
     def save(self, late: LateStarts) -> None:
         """Raises OSError."""
@@ -47,4 +60,4 @@ class LateStartsFile:
             "running": sorted((key.pod, key.container, key.instance) for key in late.running),
             "restarted": sorted((key.pod, key.container) for key in late.restarted),
         }
-        replace_file(self._files, self.path, json.dumps(content).encode(), sync=False)
+        replace_file(self._files, self.path, json.dumps(content).encode())

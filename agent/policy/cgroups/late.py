@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 
 from agent.model.cpuset import CPUSet
+from agent.model.state import State
 from agent.policy.cgroups.names import CgroupKey, ContainerCgroup, PodCgroup
 from agent.policy.cgroups.settings import Observed
+from agent.policy.reconcile.observation import DesiredPod
 
 
 @dataclass(frozen=True, slots=True)
@@ -23,6 +25,18 @@ class LateStarts:
         for key in sorted(self.running, key=str):
             names[key.pod] = (*names.get(key.pod, ()), key.container)
         return names
+
+    def may_restart(self, key: ContainerCgroup, listed: DesiredPod | None) -> bool:
+        """Return whether this would be the container's first restart, and the kubelet would start it again."""
+        if listed is None or replace(key, instance="") in self.restarted:
+            return False
+        return key.container in listed.restartable and not (listed.terminal or listed.pod.terminating)
+
+
+def without_restarts(state: State) -> LateStarts:
+    """Return the replacement for a lost record: any container of the state's pods may have been restarted already."""
+    keys = (ContainerCgroup(uid, each.name) for uid, record in state.pods.items() for each in record.pod.containers)
+    return LateStarts(restarted=frozenset(keys))
 
 
 def was_never_pinned(

@@ -8,6 +8,7 @@ kubelet's own managers likewise drop no entry before all pod sources are ready (
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
 from math import inf
 
 from agent.model.pod import Pod
@@ -20,47 +21,44 @@ SETTLE_SECONDS = 5.0  # a list that has not grown for this long is no longer bei
 _APISERVER = "apiserver"
 
 
+@dataclass(frozen=True, slots=True)
 class UnconfirmedPods:
-    """The pods that no source has listed since the agent started, or since their source was last unreachable.
+    """The pods that no source has listed since the agent started, or since their source was last unreachable."""
 
-    state: the one that the agent starts with.
-    """
+    uids: frozenset[str] = frozenset()  # these keep their allocations although they may be missing from the list
+    listed: frozenset[str] = frozenset()  # at the last update
+    grew_at: float = inf  # when that list last gained a pod
 
-    def __init__(self, state: State) -> None:
-        self._uids = {
-            *without_record(state),
-            *(uid for uid, each in state.pods.items() if admitted_by_kubelet(each.source)),
-        }
-        self._seen: set[str] = set()
-        self._grew_at = inf
+    @classmethod
+    def at_start(cls, state: State) -> UnconfirmedPods:
+        """Return all pods of the state that a kubelet runs."""
+        of_kubelet = (uid for uid, each in state.pods.items() if admitted_by_kubelet(each.source))
+        return cls(frozenset((*without_record(state), *of_kubelet)))
 
-    def update(
+    def updated(
         self,
         state: State,
         wanted: Sequence[DesiredPod],
         unreachable: frozenset[str],
         heard: Mapping[str, float],
         now: float,
-    ) -> frozenset[str]:
-        """Return the UIDs of the pods that must keep their allocations although they may be missing from the list.
+    ) -> UnconfirmedPods:
+        """Return the pods that are unconfirmed after this observation.
 
         wanted: the pods of all sources other than manifests.
         heard: by configured source, the time of its last response, on the clock of `now`.
         """
+        uids = self.uids
         if unreachable:
-            self._uids.update(uid for uid, record in state.pods.items() if record.source in unreachable)
-        if not self._uids or not heard:
-            self._seen = set()
-            return frozenset()
-        listed = [each for each in wanted if each.source not in unreachable]
-        uids = {each.pod.uid for each in listed}
-        if not uids <= self._seen:
-            self._grew_at = now
-        self._seen = uids
-        self._uids &= {*state.pods, *state.grants.holders} - uids
-        settled = any(at - self._grew_at >= SETTLE_SECONDS for name, at in heard.items() if name != _APISERVER)
+            uids |= {uid for uid, record in state.pods.items() if record.source in unreachable}
+        if not uids or not heard:
+            return UnconfirmedPods()
+        pods = [each for each in wanted if each.source not in unreachable]
+        listed = frozenset(each.pod.uid for each in pods)
+        grew_at = self.grew_at if listed <= self.listed else now
+        settled = any(at - grew_at >= SETTLE_SECONDS for name, at in heard.items() if name != _APISERVER)
         from_api = _APISERVER in heard and _APISERVER not in unreachable
-        of_kubelet = [each.pod for each in listed if each.source != _APISERVER]
+        of_kubelet = [each.pod for each in pods if each.source != _APISERVER]
 
         def is_gone(uid: str) -> bool:
             record = state.pods.get(uid)
@@ -71,8 +69,8 @@ class UnconfirmedPods:
                 return True
             return _proves_absence(of_kubelet, pod, state, settled=settled)
 
-        self._uids = {uid for uid in self._uids if not is_gone(uid)}
-        return frozenset(self._uids)
+        missing = uids & {*state.pods, *state.grants.holders} - listed
+        return UnconfirmedPods(frozenset(uid for uid in missing if not is_gone(uid)), listed, grew_at)
 
 
 def _proves_absence(listed: Sequence[Pod], pod: Pod, state: State, *, settled: bool) -> bool:

@@ -1,8 +1,9 @@
-"""Whether a container waits until its pod has its CPUs (`enforcement.unplaced: wait`), or starts in the shared pool."""
+"""What a container waits for before it starts: its cpuset, and with `enforcement.unplaced: wait` room for its pod."""
 
 from __future__ import annotations
 
-from agent.model.state import PodPhase, PodRecord
+from agent.model.pod import QOSClass
+from agent.model.state import Grants, PodPhase, PodRecord
 from agent.policy.managers import Managers
 from agent.policy.reconcile.beside_kubelet import is_critical, is_static
 from agent.policy.reconcile.devices import asks_for_a_place
@@ -11,6 +12,21 @@ from agent.policy.reconcile.observation import DesiredPod
 ANNOTATION = "pinfold.dev/unplaced"  # `share` or `wait`; any other value is ignored
 SHARE, WAIT = "share", "wait"
 _OWN_LABEL = ("app.kubernetes.io/name", "pinfold")
+
+
+def may_hold(qos: QOSClass | None, managers: Managers) -> bool:
+    """Return whether a pod of this class may get exclusive CPUs or memory nodes, so that the decision must come first.
+
+    Uses only what the runtime knows, because the pod may not be listed yet. A container with a fraction of a CPU may be the
+    sidecar of one that is not created yet. `qos` is None for a container that is not a kubelet's.
+    """
+    return qos is QOSClass.GUARANTEED and (managers.cpu is not None or managers.memory is not None)
+
+
+def needs_pin(qos: QOSClass | None, managers: Managers, grants: Grants) -> bool:
+    """Return whether the cgroup of a container in a pod of this class may have to be written before it starts."""
+    narrowed = managers.cpu is not None and grants.cpu.default != managers.machine.topology.all
+    return qos is not None and (narrowed or may_hold(qos, managers))
 
 
 def hold_reason(

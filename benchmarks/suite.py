@@ -27,6 +27,7 @@ BENCHMARKS = {
     "pod_event": "CPU time of one pod event, by the number of other pods",
     "restart": "restart until ready, nothing moved",
     "idle": "memory, CPU and wake-ups of an idle agent",
+    "idle_cgroups": "CPU of an idle agent that checks the cgroups of 250 pods (root)",
     "idle_beside": "wake-ups of an idle agent beside a kubelet, and of an idle accountant",
     "queue_rules": "queue rules and accounting (CPU time)",
     "queue_cycle": "one cycle of the scheduler in a full cluster (CPU time)",

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import os
 import time
 from collections.abc import Iterator, Sequence
+from contextlib import suppress
 from pathlib import Path
 
 import click
@@ -26,13 +28,12 @@ from agent.formats.safe_text import visible
 from agent.formats.table import Tone, toned
 from agent.kube.client import StatusError
 from agent.model.cpuset import CPUSet
-from agent.model.pod import QOSClass
 from agent.node import doctor as doctor_checks
 from agent.node.cgroups.hierarchy import detect
+from agent.node.cgroups.kubepods import locate_kubepods
 from agent.node.doctor import CheckResult, Severity
 from agent.node.machine.topology import read_topology
 from agent.node.state.store import holding_pid
-from agent.policy.cgroups.names import Driver, qos_cgroup
 from agent.policy.cgroups.systemd_units import exec_slice
 from agent.policy.discovery import policy_machine
 from agent.policy.managers import start
@@ -47,8 +48,8 @@ _TONES = {Severity.OK: Tone.GOOD, Severity.WARNING: Tone.WARNING, Severity.FAILU
 def command(config: Path | None, flags: tuple[str, ...], output: str) -> int:
     """Check whether pinfold can run on this node, and find out what is wrong when it does not work as expected.
 
-    Nothing is changed, and no agent needs to run. Exit status 0 where the agent would work (warnings included), 1 where it
-    would not.
+    Nothing is changed, and no agent needs to run. If one does, it also reports containers whose allocation the kernel does not
+    enforce. Exit status 1 if a check fails; warnings do not count.
 
     \b
     Examples:
@@ -80,7 +81,7 @@ def render(findings: Sequence[CheckResult]) -> Iterator[str]:
 
 
 def examine(config: Config) -> Iterator[CheckResult]:
-    """Every check, in the order in which their findings are best mended."""
+    """Every check, in the order in which their findings are best fixed."""
     root = Path(config.node.root)
     kubelet_root = root / config.node.kubeletRoot.lstrip("/")
     yield from doctor_checks.kernel(root)
@@ -98,7 +99,7 @@ def examine(config: Config) -> Iterator[CheckResult]:
         yield _source(name, fault, awaited=name in ("kubelet", "pods") and not runs)
     yield from doctor_checks.services(root, [pid] if (pid := holding_pid(Path(config.state.directory))) else [])
     yield from doctor_checks.unit_enabled(root)
-    yield from _strangers(config)
+    yield from _running_agent(config)
     state = Path(config.state.directory)
     yield from doctor_checks.clock(root, time.time(), [state / "pinfold_state"])
     yield from doctor_checks.directories(
@@ -174,20 +175,29 @@ def _machine(config: Config, root: Path) -> Iterator[CheckResult]:
         yield CheckResult("reserved", Severity.WARNING, str(problem), problem.hint)
 
 
-def _strangers(config: Config) -> Iterator[CheckResult]:
-    """Other processes on the CPUs that the running agent has given away. Nothing if no agent runs."""
+def _running_agent(config: Config) -> Iterator[CheckResult]:
+    """What the running agent has found in the kernel, and other processes on its exclusive CPUs."""
+    section = config.enforcement
     try:
         status = ControlClient(Path(config.control.socket)).call("status", {})
-    except AgentError:
+    except AgentError as error:
+        if os.path.lexists(config.control.socket) or holding_pid(Path(config.state.directory)):
+            yield CheckResult("containers", Severity.WARNING, f"not checked: {error}", error.hint)
+        elif not section.traits.enforces:
+            yield CheckResult("containers", Severity.WARNING, "enforcement.backend is none: no container is pinned")
+        else:
+            yield CheckResult("containers", Severity.OK, "not checked, because no agent is running")
         return
+    yield from doctor_checks.containers(status)
     online, shared, reserved = (CPUSet.parse(status["cpus"][name]) for name in ("online", "shared", "reserved"))
-    section = config.enforcement
-    plain = group_path(section.parent)
-    own = (plain, exec_slice(plain))
-    kubelets = (qos_cgroup(driver, QOSClass.GUARANTEED, section.kubeletCgroupRoot) for driver in Driver)
-    theirs = shared | reserved
-    if section.traits.enforces and theirs:
-        yield from doctor_checks.strangers(Path(section.cgroupRoot), (*own, *kubelets), online - theirs, theirs)
+    if section.traits.enforces and (theirs := shared | reserved):
+        plain = group_path(section.parent)
+        owners = [plain, exec_slice(plain)]
+        with suppress(AgentError):  # the check `cgroup` reports it
+            uids = [pod["uid"] for pod in status["pods"]]
+            top = locate_kubepods(detect(Path(section.cgroupRoot)), section.kubeletCgroupRoot, uids)
+            owners += [top.path] if top is not None else []
+        yield from doctor_checks.strangers(Path(section.cgroupRoot), owners, online - theirs, theirs)
 
 
 def _source(name: str, fault: AgentError | None, *, awaited: bool) -> CheckResult:

@@ -25,23 +25,26 @@ from agent.model.state import State
 from agent.node.cgroups.enforcer import Groups
 from agent.node.cgroups.errors import CgroupGoneError
 from agent.node.cgroups.hierarchy import Hierarchy, detect
-from agent.node.cgroups.kubepods import detect_driver, find_kubepods
+from agent.node.cgroups.kubepods import find_kubepods, locate_kubepods
 from agent.node.cgroups.units import UnitWriter
-from agent.policy.cgroups.names import CgroupKey, ContainerCgroup, PodCgroup, QOSCgroup, parse_cgroup
+from agent.policy.cgroups.names import CgroupKey, ContainerCgroup, Kubepods, PodCgroup, QOSCgroup, parse_cgroup
 from agent.policy.cgroups.settings import NO_LIMIT, Settings
 
 
-def _parent_cgroups(hierarchy: Hierarchy, cgroup_root: str) -> Sequence[PurePosixPath]:
+def _kubepods(hierarchy: Hierarchy, config: Config, state: State) -> Kubepods | None:
+    return locate_kubepods(hierarchy, config.enforcement.kubeletCgroupRoot, {*state.pods, *state.grants.holders})
+
+
+def _parent_cgroups(hierarchy: Hierarchy, top: Kubepods | None) -> Sequence[PurePosixPath]:
     """The cgroups of QoS classes, then those of pods."""
-    driver = detect_driver(hierarchy, cgroup_root)
-    found = {} if driver is None else find_kubepods(hierarchy, driver, {}, cgroup_root)
+    found = {} if top is None else find_kubepods(hierarchy, top, {})
     return [found[key] for key in sorted(found, key=lambda key: not isinstance(key, QOSCgroup))]
 
 
-def narrow_groups(hierarchy: Hierarchy, online: CPUSet, cgroup_root: str = "/") -> Sequence[PurePosixPath]:
+def narrow_groups(hierarchy: Hierarchy, online: CPUSet, top: Kubepods | None) -> Sequence[PurePosixPath]:
     """The cgroups of QoS classes and pods that lack online CPUs, in the order in which to widen them."""
     narrow = []
-    for group in _parent_cgroups(hierarchy, cgroup_root):
+    for group in _parent_cgroups(hierarchy, top):
         with suppress(CgroupGoneError):
             if (cpus := hierarchy.observe(group).cpus) and not online <= cpus:
                 narrow.append(group)
@@ -67,7 +70,7 @@ def release_cgroups(config: Config, state: State, *, apply: bool) -> Mapping[str
     """
     if config.enforcement.traits.enforces and any(kubelet_policy(config).conflicts()):
         online = read_machine(config).topology.all
-        groups = hand_back_cgroups(config, online, apply=apply)
+        groups = hand_back_cgroups(config, state, online, apply=apply)
         widened = [{"cgroup": str(group), "pod": "", "settings": {"cpus": str(online)}} for group in groups]
         return {"applied": apply, "changes": widened, "failed": {}}
     with ExitStack() as stack:
@@ -76,11 +79,11 @@ def release_cgroups(config: Config, state: State, *, apply: bool) -> Mapping[str
         if hierarchy is None:
             return {"applied": apply, "changes": [], "failed": {}}
         machine = read_machine(config)
-        containers = _containers(hierarchy, state, config.enforcement.kubeletCgroupRoot)
+        containers = _containers(hierarchy, state, _kubepods(hierarchy, config, state))
         enforcement.list_instances(containers)
         memory = {uid: {**entries, "": ()} for uid, entries in state.grants.memory.entries.items()}
         everything = replace(state, grants=replace(state.grants, memory=replace(state.grants.memory, entries=memory)))
-        target = Target(everything, machine, released=True)
+        target = Target(everything, machine, released=True, cfs_quota=config.cpuCFSQuota)
         changes = [encode_pin(pin, state.pods) for pin in enforcement.plan(target)]
         failed = enforcement.apply(target).faults if apply else {}
         if apply and enforcement.units is not None:
@@ -109,14 +112,13 @@ def _update_runtime(
     return failed
 
 
-def _containers(hierarchy: Hierarchy, state: State, cgroup_root: str) -> Mapping[str, ContainerCgroup]:
+def _containers(hierarchy: Hierarchy, state: State, top: Kubepods | None) -> Mapping[str, ContainerCgroup]:
     """Return the containers of kubelet-managed pods by id.
 
     A container with exclusive CPUs is identified by them. The others need no name, since all get the same settings.
     """
-    driver = detect_driver(hierarchy, cgroup_root)
     found: dict[str, ContainerCgroup] = {}
-    for key, group in (find_kubepods(hierarchy, driver, {}, cgroup_root) if driver is not None else {}).items():
+    for key, group in (find_kubepods(hierarchy, top, {}) if top is not None else {}).items():
         if not isinstance(key, PodCgroup):
             continue
         own = {cpus: name for name, cpus in state.grants.cpu.entries.get(key.pod, {}).items()}
@@ -128,19 +130,20 @@ def _containers(hierarchy: Hierarchy, state: State, cgroup_root: str) -> Mapping
     return found
 
 
-def hand_back_cgroups(config: Config, online: CPUSet, *, apply: bool) -> Sequence[PurePosixPath]:
+def hand_back_cgroups(config: Config, state: State, online: CPUSet, *, apply: bool) -> Sequence[PurePosixPath]:
     """Return the restricted QoS and pod cgroups; with `apply` widen them and reset their slices. Raises CgroupError."""
     section = config.enforcement
     if not section.traits.enforces:
         return ()
     hierarchy = detect(Path(section.cgroupRoot))
-    narrow = narrow_groups(hierarchy, online, section.kubeletCgroupRoot)
+    top = _kubepods(hierarchy, config, state)
+    narrow = narrow_groups(hierarchy, online, top)
     if apply:
         bus = systemd(section, hierarchy).bus
         units = None if bus is None else UnitWriter(hierarchy, bus)
         widen(units or hierarchy, narrow, online)
         if units is not None:
-            units.forget(online, _parent_cgroups(hierarchy, section.kubeletCgroupRoot))
+            units.forget(online, _parent_cgroups(hierarchy, top))
     return narrow
 
 
@@ -155,11 +158,11 @@ def keep_quotas_lifted(config: Config, state: State, endpoint: str) -> None:
     if not section.traits.writes_directly or not endpoint:
         return
     hierarchy = detect(Path(section.cgroupRoot))
-    if (driver := detect_driver(hierarchy, section.kubeletCgroupRoot)) is None:
+    if (top := _kubepods(hierarchy, config, state)) is None:
         return
-    containers = _containers(hierarchy, state, section.kubeletCgroupRoot)
+    containers = _containers(hierarchy, state, top)
     with closing(CRIClient(endpoint, calls=BoundedCalls(30.0))) as client:
-        for key, group in find_kubepods(hierarchy, driver, containers, section.kubeletCgroupRoot).items():
+        for key, group in find_kubepods(hierarchy, top, containers).items():
             with suppress(CgroupGoneError):
                 if isinstance(key, ContainerCgroup) and key.container and hierarchy.observe(group).quota_us == NO_LIMIT:
                     RuntimeWriter(hierarchy, client).write(group, Settings(quota_us=NO_LIMIT))

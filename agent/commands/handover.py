@@ -453,7 +453,7 @@ def _hand_back_cgroups(config: Config, state: State, *, apply_: bool) -> None:
     # These ask systemd and the runtime, which no other checkpoint command needs.
     from agent.commands.hand_back import hand_back_cgroups, keep_quotas_lifted
 
-    groups = hand_back_cgroups(config, read_machine(config).topology.all, apply=apply_)
+    groups = hand_back_cgroups(config, state, read_machine(config).topology.all, apply=apply_)
     for group in groups:
         click.echo(f"{'widened' if apply_ else 'to widen'}: {visible(str(group))}")
     try:

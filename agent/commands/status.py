@@ -22,8 +22,10 @@ from agent.model.isolation import Isolation
 from agent.serve.control_client import ControlClient
 
 WATCH_SECONDS = 1.0
-_HEADS = ("POD", "CONTAINER", "QOS", "CPUS", "KIND", "NUMA", "MEMORY", "STATUS", "AGE", "UID")
-_SPARSE = ("MEMORY", "AGE")  # columns that are left out where they are empty
+_HEADS = ("POD", "CONTAINER", "QOS", "CPUS", "KIND", "NUMA", "MEMORY", "KERNEL", "STATUS", "AGE", "UID")
+_SPARSE = ("MEMORY", "KERNEL", "AGE")  # columns that are left out where they are empty
+_OWN_COLUMN = ("notApplied", "unverified")  # marks that KERNEL shows for each container
+_OUTCOME_TONES = {"applied": Tone.GOOD, "not applied": Tone.BAD}
 
 
 class NoSuchPodError(BadInputError):
@@ -53,7 +55,9 @@ def command(
 ) -> int:
     """Show the CPUs and memory of every pod, what is free, and which pods were refused and why.
 
-    POD is NAME, pod/NAME or NAMESPACE/NAME; without it every pod is shown. Exit status 1 where the agent is not ready.
+    POD is NAME, pod/NAME or NAMESPACE/NAME; without it every pod is shown. The column KERNEL says whether the tasks of a
+    running container really have its CPUs, memory nodes and quota: applied, not applied or unknown.
+    Exit status 1 if the agent is not ready.
 
     \b
     Examples:
@@ -130,10 +134,13 @@ def render(status: Mapping[str, Any], now: float | None = None, *, wide: bool = 
         yield toned("no container gets CPUs of its own", Tone.WARNING) + ": cpuManagerPolicy is none"
     elif cpus["online"] == cpus["reserved"]:
         yield toned("no container gets CPUs of its own", Tone.WARNING) + ": all CPUs are reserved"
-    if status.get("released"):
-        yield toned("released", Tone.WARNING) + ": no container is pinned; grants are kept for pinfold pause --off"
-    elif status["paused"]:
+    if status.get("notEnforced"):
+        yield f"{toned('not enforced', Tone.WARNING)}: {visible(status['notEnforced'])}"
+    elif status["paused"]:  # an agent of an earlier version
         yield toned("paused", Tone.WARNING) + ": no new exclusive CPUs (pinfold pause --off)"
+    if count := status.get("enforcement", {}).get("not applied"):
+        containers = f"{count} running container{'s' * (count != 1)}"
+        yield f"{toned('not applied', Tone.BAD)}: the kernel does not enforce the allocation of {containers}"
     for problem in status["problems"]:
         yield f"{toned('problem', Tone.WARNING)}  {visible(problem)}"
     yield ""
@@ -220,10 +227,10 @@ def _pod_rows(
     pod: Mapping[str, Any], nodes: Mapping[int, CPUSet], now: float | None
 ) -> Iterator[dict[str, str | Cell]]:
     """Head of a column -> its cell, for each part of the pod."""
-    marked = next((word for mark, word in POD_MARKS.items() if pod.get(mark)), "")
+    marked = next((word for mark, word in POD_MARKS.items() if pod.get(mark) and mark not in _OWN_COLUMN), "")
     since = pod.get("admittedSeconds")
     for part in _parts(pod):
-        cpus = CPUSet.parse(part["cpus"])
+        cpus, outcome = CPUSet.parse(part["cpus"]), part.get("enforcement")
         kind = Isolation(part["isolation"]).words if part["isolation"] else "the pod's"
         yield {
             "POD": _name(pod),
@@ -233,6 +240,7 @@ def _pod_rows(
             "KIND": kind if cpus else "",
             "NUMA": ",".join(str(node) for node, own in nodes.items() if own & cpus),
             "MEMORY": ", ".join(amount(block) for block in part["memory"]),
+            "KERNEL": Cell(outcome, _OUTCOME_TONES.get(outcome, Tone.WARNING)) if outcome else "",
             "STATUS": Cell(marked, Tone.WARNING) if marked else pod["phase"],
             "AGE": format_age(now - since) if since and now is not None else "",
             "UID": pod["uid"],

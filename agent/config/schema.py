@@ -515,6 +515,7 @@ class Config(Section):
     topologyManagerScope: str = "container"
     topologyManagerPolicyOptions: dict[str, str] = {}
     featureGates: dict[str, bool] = {}
+    cpuCFSQuota: bool = True  # false: CPU limits are not enforced by quotas
     node: NodeSection = NodeSection()
     sources: SourcesSection = SourcesSection()
     enforcement: EnforcementSection = EnforcementSection()

@@ -194,7 +194,13 @@ def _cri_backend(
         )
 
     def containers() -> Mapping[CgroupKey, PurePosixPath]:
-        return {key: group for key, group in kubelet.find().items() if isinstance(key, ContainerCgroup)}
+        """Return the cgroups that the runtime writes: of a crun container, the inner one."""
+        found = kubelet.find()
+        return {
+            key: group
+            for key, group in found.items()
+            if isinstance(key, ContainerCgroup) and (key.inner or replace(key, inner=True) not in found)
+        }
 
     find = containers if section.containersOnly else kubelet.find
     manager = systemd(section, hierarchy)

@@ -28,6 +28,7 @@ from agent.node.state.store import StateWriteError
 from agent.policy.cgroups.intents import has_slice
 from agent.policy.cgroups.names import ContainerCgroup, QOSCgroup
 from agent.policy.cgroups.pins import Pin
+from agent.policy.cgroups.verification import Verification
 from agent.policy.memorymanager.hugepages import asks_for_hugepages
 from agent.serve.control import ControlRequestError
 from agent.serve.control_client import FINISHED, PREPARE, ExecFinished, ExecGrant, ExecRequest
@@ -60,6 +61,7 @@ class ControlMethods:
     reconcile: Reconcile
     page: str = ""  # the address of the status page, "" for none
     late_starts: Callable[[], Mapping[str, tuple[str, ...]]] = dict  # by pod UID, containers that started unpinned
+    verification: Callable[[], Verification] = Verification
     started_seconds: float = field(default_factory=time.time)
 
     def call(self, method: str, params: Mapping[str, Any]) -> Mapping[str, Any]:
@@ -106,6 +108,7 @@ class ControlMethods:
             released=self.state_manager.mode is Mode.RELEASED,
             misaligned=self.state_manager.misaligned,
             late_starts=self.late_starts(),
+            verification=self.verification(),
         )
         return {**status, "agent": agent}
 

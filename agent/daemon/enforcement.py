@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Collection, Mapping
 from dataclasses import KW_ONLY, dataclass, field, replace
 from pathlib import Path
 
@@ -11,11 +11,12 @@ from agent.errors import AgentError
 from agent.model.cpuset import CPUSet, node_mask
 from agent.model.machine import Machine
 from agent.model.state import State
-from agent.node.cgroups.enforcer import Enforcer
+from agent.node.cgroups.enforcer import CgroupsNow, Enforcer
 from agent.node.cgroups.errors import CgroupError, CgroupGoneError
 from agent.node.cgroups.exec import ExecCgroups
 from agent.node.cgroups.hierarchy import Hierarchy
 from agent.node.cgroups.kubepods import Instances, KubeletCgroups, pod_processes
+from agent.node.cgroups.tasks import TaskFinder
 from agent.node.cgroups.units import UnitWriter
 from agent.node.machine.processes import Process
 from agent.policy.cgroups.drift import Drift
@@ -24,6 +25,8 @@ from agent.policy.cgroups.late import was_never_pinned
 from agent.policy.cgroups.names import CgroupKey, CgroupNameError, ContainerCgroup, PodCgroup, QOSCgroup
 from agent.policy.cgroups.pins import HeldBack, Pin, PinPlan, hold_back, limits_to_check, pins_of
 from agent.policy.cgroups.settings import Observed, Settings
+from agent.policy.cgroups.tasks import Place, Tasks, adjusted
+from agent.policy.cgroups.verification import Verdict, on_released_node, verify
 from agent.policy.reconcile.beside_kubelet import admitted_by_kubelet
 from agent.policy.resize.state import Actuation, in_progress
 
@@ -37,6 +40,8 @@ class Target:
     _: KW_ONLY
     released: bool = False  # every container may use all CPUs and memory nodes
     strict_pod_quota: bool = False
+    cfs_quota: bool = True  # see `CgroupOptions`
+    lift_quotas: bool = True
 
     def same_as(self, other: Target | None) -> bool:
         """Compare in constant time: an unchanged state or machine is the same object."""
@@ -45,6 +50,20 @@ class Target:
             and self.state is other.state
             and self.machine is other.machine
             and (self.released, self.strict_pod_quota) == (other.released, other.strict_pod_quota)
+            and (self.cfs_quota, self.lift_quotas) == (other.cfs_quota, other.lift_quotas)
+        )
+
+    def options(self, owned: frozenset[str] = frozenset()) -> CgroupOptions:
+        """Return the inputs of the intents besides grants and pods. owned: UIDs of the pods that no kubelet runs."""
+        return CgroupOptions(
+            owned,
+            self.strict_pod_quota,
+            os.sysconf("SC_PAGE_SIZE"),
+            self.machine.topology.all,
+            self.machine.numa_mask,
+            self.state.policy.reserved_cpus,
+            cfs_quota=self.cfs_quota,
+            lift_quotas=self.lift_quotas,
         )
 
 
@@ -61,6 +80,17 @@ class Enforced:
     actuation: Actuation = field(default_factory=Actuation)  # the progress of resizes
 
 
+@dataclass(frozen=True, slots=True)
+class _Steady:
+    """An `apply` that had nothing to write. Its results hold for as long as its inputs are equal."""
+
+    target: Target
+    seen: CgroupsNow
+    tasks: Mapping[ContainerCgroup, Tasks]
+    settings: Mapping[CgroupKey, Settings]
+    verdicts: Mapping[ContainerCgroup, Verdict]
+
+
 @dataclass(slots=True, kw_only=True)
 class Enforcement:
     """Reads and writes cgroups through one backend. Only the loop calls it."""
@@ -68,6 +98,7 @@ class Enforcement:
     enforcer: Enforcer
     exec_cgroups: ExecCgroups | None = None  # only with backend `cgroup`
     hierarchy: Hierarchy | None = None  # None with backend `none`
+    tasks: TaskFinder | None = None  # by default, searches `hierarchy`
     kubelet: KubeletCgroups | None = None  # the cgroups of a kubelet's pods, if a source lists such pods
     kubelet_root: str = "/"  # the kubelet's `cgroupRoot`
     units: UnitWriter | None = None  # writes the cgroups that systemd manages, if any
@@ -75,10 +106,18 @@ class Enforcement:
     conflicting_manager: Callable[[], str] = lambda: ""  # describes another manager that has started to pin here
     # for each exclusive container of a kubelet's pod: whether it was first seen unpinned, and may have run so
     found_unpinned: dict[ContainerCgroup, bool] = field(default_factory=dict)
+    # for each running container, as of the last `apply`; none if that failed
+    verdicts: Mapping[ContainerCgroup, Verdict] = field(default_factory=dict)
+    running_containers: Collection[ContainerCgroup] = ()  # of the kubelet's pods, according to their status
+    _steady: _Steady | None = None
     _applied: Target | None = None  # by the last `apply`
     _opened_for: Machine | None = None
     _intents: tuple[Target, Intents] | None = None
     _pinned: frozenset[str] = frozenset()  # ids of the kubelet's containers that the last `apply` knew
+
+    def __post_init__(self) -> None:
+        if self.tasks is None and self.hierarchy is not None:
+            self.tasks = TaskFinder(self.hierarchy)
 
     def needs_apply(self, target: Target) -> bool:
         """Return whether the target has changed, or a container has started, since the last `apply`."""
@@ -97,17 +136,23 @@ class Enforcement:
         if self.kubelet is None:
             raise CgroupError(str(key), "no pod source beside a kubelet is configured")
         self.kubelet.listed = {**self.kubelet.listed, container_id: key}
-        intents, key = self._intents_of(target), replace(key, instance=container_id)
+        key = replace(key, instance=container_id)
         with self.kubelet.only(key.pod):
-            seen = self.enforcer.observe(key.pod).groups
-            self._note_unpinned(target, seen)
-            if (plan := pins_of(intents, seen)).pins:
+            seen = self.enforcer.observe(key.pod)
+            tasks = self._locate(seen, (key,) if key in seen.groups else ())
+            self._note_unpinned(target, seen.groups, tasks)
+            intents = adjusted(self._intents_of(target), seen.groups, tasks)
+            if (plan := pins_of(intents, seen.groups)).pins:
                 self.enforcer.apply(plan)
-                seen = self.enforcer.observe(key.pod).groups
-        if key not in seen:
+                seen = self.enforcer.observe(key.pod)
+        if key not in seen.groups:
             raise CgroupGoneError(str(key), "the container has no cgroup")
-        if any(pin.key == key for pin in pins_of(intents, {key: seen[key]}).pins):
+        if pins_of(
+            intents, {each: seen.groups[each] for each in (key, replace(key, inner=True)) if each in seen.groups}
+        ).pins:
             raise CgroupError(str(key), "its cgroup has a different value than the one written")
+        if intents.of(key).own and key in tasks and tasks[key].place is Place.SANDBOX:
+            raise CgroupError(str(key), "its cgroup holds no tasks, as with gVisor or Kata")
         return intents.of(key).settings
 
     def pinned_in_time(self, key: ContainerCgroup) -> None:
@@ -116,38 +161,86 @@ class Enforcement:
 
     def apply(self, target: Target) -> Enforced:
         """Write the settings that differ from the target. Raises CgroupError if the hierarchy itself cannot be read."""
-        state, self._applied = target.state, None
+        self._applied, self.verdicts, last, self._steady = None, {}, self._steady, None
         if self._opened_for is not None and self._opened_for is not target.machine:
             self.open()
         self._opened_for = target.machine
         known = frozenset(self.kubelet.listed) if self.kubelet is not None else frozenset()
-        seen = self.enforcer.observe()
+        seen, tasks = self._observe(target)
         self._pinned = known
+        if last is not None and target.same_as(last.target) and (seen, tasks) == (last.seen, last.tasks):
+            self.enforcer.settle(last.settings)
+            self._steady, self.verdicts, done = last, last.verdicts, Enforced()
+        else:
+            done = self._write(target, seen, tasks)
+        self._applied = target
+        return replace(done, faults={**done.faults, **self._sweep(target.state)})
+
+    def _write(self, target: Target, seen: CgroupsNow, tasks: Mapping[ContainerCgroup, Tasks]) -> Enforced:
+        """Plan, write and verify."""
         self.found_unpinned = {
             key: late for key, late in self.found_unpinned.items() if key in seen.groups or key in seen.unreadable
         }
-        self._note_unpinned(target, seen.groups)
-        plan = pins_of(self._intents_of(target), seen.groups) if seen.groups else PinPlan()
+        self._note_unpinned(target, seen.groups, tasks)
+        intents = adjusted(self._intents_of(target), seen.groups, tasks)
+        plan = pins_of(intents, seen.groups) if seen.groups else PinPlan()
         pinned = {pin.key for pin in plan.pins}
-        resizing = in_progress(state)
+        resizing = in_progress(target.state)
         limits = limits_to_check(plan, resizing)
         plan, held = hold_back(plan, limits, self.enforcer.memory_usage(limits))
         applied = self.enforcer.apply(plan)
-        self.enforcer.settle(
-            {key: self._intents_of(target).of(key).settings for key in seen.groups if key not in pinned}
-        )
+        settings = {key: intents.of(key).settings for key in seen.groups if key not in pinned}
+        self.enforcer.settle(settings)
         faults: dict[CgroupKey, AgentError] = {**seen.unreadable, **applied.failed}
-        faults.update(self._sweep(state))
+        self.verdicts = self._verify(target, seen, tasks, pinned, faults)
+        if not (pinned or faults or resizing or plan.starved or seen.drift):
+            self._steady = _Steady(target, seen, tasks, settings, self.verdicts)
         actuation = self._actuation(resizing, target, {**faults, **{each.key: each for each in held}})
-        self._applied = target
         return Enforced(
             applied.written, seen.drift, faults, plan.starved, applied.gap_seconds, applied.seconds, actuation
         )
 
-    def _note_unpinned(self, target: Target, groups: Mapping[CgroupKey, Observed]) -> None:
+    def _observe(self, target: Target) -> tuple[CgroupsNow, Mapping[ContainerCgroup, Tasks]]:
+        """Read all cgroups, and find the containers' tasks. Raises CgroupError."""
+        pods = target.state.pods
+        if self.kubelet is not None:
+            self.kubelet.pods = [uid for uid, record in pods.items() if admitted_by_kubelet(record.source)]
+        intents = self._intents_of(target)
+        seen = self.enforcer.observe(wanted=lambda key: intents.of(key).settings)
+        return seen, self._locate(seen, [key for key in self.running_containers if key.pod in pods])
+
+    def _locate(self, seen: CgroupsNow, running: Collection[ContainerCgroup]) -> Mapping[ContainerCgroup, Tasks]:
+        return self.tasks.locate(seen.paths, running) if self.tasks is not None else {}
+
+    def _verify(
+        self,
+        target: Target,
+        seen: CgroupsNow,
+        tasks: Mapping[ContainerCgroup, Tasks],
+        written: Collection[CgroupKey],
+        faults: Mapping[CgroupKey, AgentError],
+    ) -> Mapping[ContainerCgroup, Verdict]:
+        """Return the verdicts, after reading again what the writes since `seen` may have changed."""
+        groups, intents = seen.groups, self._intents_of(target)
+        if written:
+            groups = {key: each for key, each in groups.items() if key not in written}
+            groups |= self.enforcer.read(written).groups
+            if any(each.place is not Place.OWN for each in tasks.values()):
+                tasks = self._locate(seen, tasks.keys())
+        errors = {key: str(error) for key, error in faults.items()}
+        verdicts = {
+            key: verify(key, each, intents, groups, errors)
+            for key, each in tasks.items()
+            if key.pod in target.state.pods
+        }
+        return on_released_node(verdicts, _intents(replace(target, released=False))) if target.released else verdicts
+
+    def _note_unpinned(
+        self, target: Target, groups: Mapping[CgroupKey, Observed], tasks: Mapping[ContainerCgroup, Tasks]
+    ) -> None:
         intents, reserved = self._intents_of(target), target.state.policy.reserved_cpus
-        for key in groups:
-            if isinstance(key, ContainerCgroup) and key.instance and key not in self.found_unpinned:
+        for key, found in tasks.items():
+            if key.instance and key not in self.found_unpinned and found.is_managed and key in groups:
                 if target.released:  # the admin wants it unpinned
                     self.found_unpinned[key] = False
                 elif own := intents.of(key).own:
@@ -192,7 +285,8 @@ class Enforcement:
     def alive(self, uid: str) -> tuple[str, ...]:
         """Return `running`, plus "" if the pod's cgroup under kubepods has tasks. Raises CgroupError."""
         here = self.running(uid)
-        beside = self.hierarchy is not None and bool(pod_processes(self.hierarchy, uid, self.kubelet_root))
+        top = self.kubelet.top if self.kubelet is not None else None
+        beside = self.hierarchy is not None and bool(pod_processes(self.hierarchy, uid, self.kubelet_root, top))
         return (*here, "") if beside else here
 
     def open(self) -> None:
@@ -206,7 +300,8 @@ class Enforcement:
 
     def plan(self, target: Target) -> tuple[Pin, ...]:
         """Return what `apply` would write, without changing anything. Raises CgroupError."""
-        return pins_of(self._intents_of(target), self.enforcer.observe().groups).pins
+        seen, tasks = self._observe(target)
+        return pins_of(adjusted(self._intents_of(target), seen.groups, tasks), seen.groups).pins
 
     def problems(self) -> tuple[str, ...]:
         """Return why grants are not applied or may be overwritten, one sentence each."""
@@ -245,13 +340,8 @@ class Enforcement:
 def _intents(target: Target) -> Intents:
     state, machine = target.state, target.machine
     pods = {uid: record.pod for uid, record in state.pods.items()}
-    options = CgroupOptions(
-        frozenset(uid for uid, record in state.pods.items() if not admitted_by_kubelet(record.source)),
-        target.strict_pod_quota,
-        os.sysconf("SC_PAGE_SIZE"),
-        machine.topology.all,
-        machine.numa_mask,
-        state.policy.reserved_cpus,
+    options = target.options(
+        frozenset(uid for uid, record in state.pods.items() if not admitted_by_kubelet(record.source))
     )
     if target.released:
         return released(state.grants, pods, options, machine.topology.all, node_mask(machine.numa_memory))

@@ -19,7 +19,7 @@ from agent.daemon.state import StateManager
 from agent.errors import AgentError
 from agent.log import say
 from agent.model.state import State
-from agent.node.cgroups.errors import CgroupBusyError, CgroupLateError
+from agent.node.cgroups.errors import CgroupBusyError, CgroupLateError, PartitionError
 from agent.node.state.decision_log import DecisionLog
 from agent.policy.cgroups.names import CgroupKey
 from agent.policy.memorymanager.hugepages import HUGEPAGES_IN_USE
@@ -125,6 +125,8 @@ class EventRecorder:
         transient = {key for key, fault in done.faults.items() if isinstance(fault, CgroupBusyError | CgroupLateError)}
         faults = {key: fault for key, fault in done.faults.items() if key not in transient - self._transient}
         self._transient = transient
+        # the container's verdict reports what another program's partition prevents
+        faults = {key: fault for key, fault in faults.items() if not isinstance(fault, PartitionError)}
         if faults:
             key, fault = next(iter(faults.items()))
             text = f"{len(faults)} cgroups differ from the state: {key}: {fault}"

@@ -1,4 +1,4 @@
-"""The reconcile loop: apply the desired rules and mode, observe, decide, save, enforce, publish.
+"""The reconcile loop: apply the desired rules and mode, observe, decide, save, enforce, verify, publish.
 
 Every step is level-triggered: it compares what should be with what is, so a step that fails is repeated by a later iteration.
 Only the loop's thread changes anything; the package's docstring lists the other threads.
@@ -26,6 +26,7 @@ from agent.daemon.problems import Problems
 from agent.daemon.publish import KubeletMirror, Publisher
 from agent.daemon.starts import PendingStarts, StartRequest
 from agent.daemon.state import StateManager
+from agent.daemon.verification import Verifier
 from agent.errors import AgentError
 from agent.formats.podresources import Answers
 from agent.kube.sources.manifests import Listing
@@ -115,6 +116,7 @@ class Daemon:
         self._late = late = LateStartWatch(
             state_manager, gate, inputs.sources.find, problems, calls, outputs.announce, outputs.restart
         )
+        self._verifier = verifier = Verifier(enforcement)
         self._methods = ControlMethods(
             state_manager,
             self._desired,
@@ -124,6 +126,7 @@ class Daemon:
             self._iterate,
             outputs.page,
             late_starts=late.by_pod,
+            verification=lambda: verifier.verification,
         )
         self._recovered = False  # whether the containers that ran before the agent started have been adopted
         self._mispinned = 0  # cgroups that differed from the state after the last enforcement
@@ -230,7 +233,7 @@ class Daemon:
             # before adoption, a failed decision leaves a state that would unpin running containers
             if self._recovered or decisions is not None:
                 self._enforce(resync=resync)
-            self._report_starts()
+            self._report_containers()
             self._publish()
             if decisions is not None:
                 self._observer.end_iteration(decided=bool(decisions))
@@ -313,8 +316,9 @@ class Daemon:
             self._recorder.record_enforcement(done, narrow, self._enforcement.problems())
             self._recorder.log_decisions(self._state_manager.settle(done.actuation))
 
-    def _report_starts(self) -> None:
+    def _report_containers(self) -> None:
         with self._reporting_errors():
+            self._verifier.update(self._state_manager.snapshot, self._observer.unreachable)
             self._recorder.announce_marks(self._gate.created if self._gate is not None else frozenset())
             self._late.update(self._enforcement.found_unpinned, complete=self._recovered)
 
@@ -325,6 +329,7 @@ class Daemon:
             pending=bool(self._desired.pending),
             mispinned=self._mispinned,
             late_starts=self._late.by_pod(),
+            verification=self._verifier.verification,
         )
 
     def _check_sockets(self) -> None:

@@ -230,6 +230,7 @@ class Observer:
         self._state_manager = state_manager
         self._enforcement = enforcement
         self.manifests: ManifestDirectory | None = None
+        self.unreachable: frozenset[str] = frozenset()  # pod sources, as of the last observation
         self._sources = sources
         self._devices = devices
         self._health_checks = health_checks
@@ -293,6 +294,8 @@ class Observer:
             self._manifests_read = time.monotonic()
         beside = self._sources.poll()
         self._enforcement.list_instances({**self._started(), **beside.instances})
+        self._enforcement.running_containers = [key for each in beside.wanted for key in each.running_containers]
+        self.unreachable = beside.unreachable
         manager, is_paused = self._state_manager, self._state_manager.mode is not Mode.RUNNING
         pods, self._refused_edits = keep_running(
             manager.managers, manager.node, manager.state, listing.pods, is_paused=is_paused

@@ -21,6 +21,7 @@ from agent.model.state import State
 from agent.node.state.kubelet_files import KubeletFiles
 from agent.node.state.mode import Mode
 from agent.node.state.report_epoch import ReportEpoch
+from agent.policy.cgroups.verification import Verification
 from agent.policy.managers import Managers
 from agent.policy.podresources import PodResourcesViews, Shape
 from agent.serve.health import Check, HealthChecks
@@ -88,6 +89,7 @@ class Publisher:
         pending: bool = False,
         mispinned: int = 0,
         late_starts: Mapping[str, tuple[str, ...]] | None = None,
+        verification: Verification | None = None,
     ) -> None:
         """Publish the applied state.
 
@@ -117,6 +119,7 @@ class Publisher:
             misaligned=state_manager.misaligned,
             mispinned=mispinned,
             late_starts=late_starts or {},
+            verification=verification or Verification(),
             pinning=self._pinning(pending=pending),
             hugepages=state_manager.rules.options.reported_hugepages(),
         )

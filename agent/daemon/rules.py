@@ -123,6 +123,7 @@ def _loop_options(config: Config) -> LoopOptions:
         poll_seconds=manifests.periodSeconds if manifests is not None else 3600.0,
         resync_seconds=config.enforcement.periodSeconds,
         strict_pod_quota=config.enforcement.podQuota == "strict",
+        cfs_quota=config.cpuCFSQuota,
         free_hugepages=partial(free_hugepages_now, config),
         reported_hugepages=partial(refusing_hugepages, config),
     )

@@ -156,6 +156,9 @@ class Serving:
             misaligned=len(view.misaligned),
             nri_connected=self._gate is not None and self._gate.is_connected,
             started_unpinned=sum(map(len, view.late_starts.values())),
+            verification=view.verification,
+            paused=view.paused,
+            released=view.released,
         )
 
     def _source_health(self, daemon: Daemon) -> Mapping[str, SourceHealth]:

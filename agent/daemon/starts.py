@@ -14,7 +14,7 @@ from agent.log import say
 from agent.model.state import State
 from agent.node.cgroups.errors import CgroupError
 from agent.node.state.mode import Mode
-from agent.policy.cgroups.intents import CgroupOptions, intent
+from agent.policy.cgroups.intents import intent
 from agent.policy.cgroups.names import ContainerCgroup
 from agent.policy.cgroups.settings import Settings
 from agent.policy.grants import holds
@@ -134,10 +134,6 @@ def own_settings(snapshot: Snapshot, container: ContainerCgroup, *, shared_too: 
     record = state.pods.get(container.pod)
     if record is None or snapshot.mode is Mode.RELEASED or not holds(state.grants, container.pod):
         return None
-    machine = snapshot.rules.managers.machine
-    options = CgroupOptions(
-        strict_pod_quota=snapshot.rules.options.strict_pod_quota, online=machine.topology.all, nodes=machine.numa_mask
-    )
-    found = intent(container, state.grants, {container.pod: record.pod}, options)
+    found = intent(container, state.grants, {container.pod: record.pod}, snapshot.target.options())
     wanted = found.settings
     return Settings(wanted.cpus, wanted.mems, wanted.quota_us) if found.own or wanted.mems or shared_too else None

@@ -42,6 +42,7 @@ class LoopOptions:
     poll_seconds: float = 3600.0  # between two reads of that directory
     resync_seconds: float = 3600.0  # between two checks of all cgroups
     strict_pod_quota: bool = False
+    cfs_quota: bool = True
     free_hugepages: Callable[[], FreeHugepages | None] = lambda: None  # reads the kernel's counts; None if ignored
     reported_hugepages: Callable[[], FreeHugepages | None] = lambda: None  # the same, if too few reject a pod
 
@@ -83,6 +84,8 @@ class Snapshot:
             self.rules.managers.machine,
             released=self.mode is Mode.RELEASED,
             strict_pod_quota=self.rules.options.strict_pod_quota,
+            cfs_quota=self.rules.options.cfs_quota,
+            lift_quotas=self.rules.managers.gates.disable_cpu_quota_with_exclusive_cpus,
         )
 
 

@@ -9,6 +9,7 @@ from agent.model.cpuset import node_ids
 from agent.model.isolation import Isolation
 from agent.model.state import Affinity, Blocks, Grants, PodProblem, PodRecord, State
 from agent.policy.admission.placements import placements
+from agent.policy.cgroups.verification import Verdict
 from agent.policy.feature_gates import FeatureGates
 from agent.policy.pods.qos import pod_qos
 from agent.proto import node_v1_pb2 as v1
@@ -50,6 +51,7 @@ def node_message(status: Mapping[str, Any], name: str, boot_id: str, version: st
             for each in status["refused"]
         ],
         drift=status["drift"],
+        not_enforced=status["notEnforced"],
     )
 
 
@@ -72,8 +74,14 @@ def _numa(node: Mapping[str, Any]) -> v1.NUMANode:
     )
 
 
-def pod_message(record: PodRecord, grants: Grants, gates: FeatureGates, misaligned: PodProblem | None = None) -> v1.Pod:
-    """One pod with its containers; the same as long as its record, its entries in the grants, the gates and the mark are."""
+def pod_message(
+    record: PodRecord,
+    grants: Grants,
+    gates: FeatureGates,
+    misaligned: PodProblem | None = None,
+    verdicts: Mapping[str, Verdict] | None = None,
+) -> v1.Pod:
+    """One pod with its containers; the same as long as its record, its entries in the grants and the other arguments are."""
     pod, affinities = record.pod, record.affinities
     containers = [
         v1.Container(
@@ -85,6 +93,9 @@ def pod_message(record: PodRecord, grants: Grants, gates: FeatureGates, misalign
         )
         for placed in placements(grants, pod, gates)
     ]
+    for container in containers:
+        if verdicts and (verdict := verdicts.get(container.name)):
+            container.enforcement, container.enforcement_reason = str(verdict.outcome), verdict.reason
     return v1.Pod(
         uid=pod.uid,
         namespace=pod.namespace,

@@ -56,6 +56,7 @@ class NodePod:
     # containers ("" for the pod level) whose status has no sizes while a resize waits: `pod` has their desired sizes
     unconfirmed: tuple[str, ...] = ()
     restartable: tuple[str, ...] = ()  # containers that the kubelet starts again whatever their exit code
+    running_containers: tuple[tuple[str, str], ...] = ()  # by its status: name, and id if it has a known form
 
 
 def decode_node_pod(obj: JSONObject) -> NodePod:
@@ -76,6 +77,9 @@ def decode_node_pod(obj: JSONObject) -> NodePod:
         phase=pod.status.phase,
         unconfirmed=_without_sizes(pod) if _condition(pod, RESIZE_PENDING) or _is_unobserved(obj, pod) else (),
         restartable=_restartable(obj, pod),
+        running_containers=tuple(
+            (each.name, container_id(each.container_id)) for each in statuses if each.name in running
+        ),
     )
 
 

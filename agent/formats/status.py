@@ -12,6 +12,7 @@ from agent.model.state import Blocks, PodProblem, PodRecord, State
 from agent.policy.admission.explain import asked_amounts, why_not_pinned
 from agent.policy.admission.placements import placements, with_shared_pool
 from agent.policy.cgroups.late import late_message
+from agent.policy.cgroups.verification import Outcome, Verdict, Verification
 from agent.policy.managers import Managers
 from agent.policy.memorymanager.tables import charged_blocks
 from agent.policy.pods.qos import pod_qos
@@ -20,6 +21,7 @@ from agent.policy.repair.plan import RepairPlan
 from agent.policy.resize.state import conditions
 
 _NONE: Mapping[str, PodProblem] = {}
+_UNVERIFIED = Verification()
 
 
 def encode_status(
@@ -34,6 +36,7 @@ def encode_status(
     pods: bool = True,
     misaligned: Mapping[str, PodProblem] = _NONE,
     late_starts: Mapping[str, tuple[str, ...]] | None = None,
+    verification: Verification = _UNVERIFIED,
 ) -> dict[str, Any]:
     """The whole status. Lists of CPUs are in kernel form, sizes in bytes. problems: one sentence each. pods: those too.
 
@@ -42,11 +45,11 @@ def encode_status(
     released: pods are shown as unpinned; `numa` still lists the grants that are kept for them.
     """
     late = late_starts or {}
-    shown = (
-        [_pod(record, state, managers, misaligned.get(uid), late.get(uid, ())) for uid, record in state.pods.items()]
-        if pods
-        else []
-    )
+    shown = [
+        _verified(_pod(record, state, managers, misaligned.get(uid), late.get(uid, ())), record, verification)
+        for uid, record in (state.pods.items() if pods else ())
+    ]
+    counts = verification.counts(state)
     reserved = managers.cpu.reserved if managers.cpu is not None else state.policy.reserved_cpus
     return {
         "epoch": str(state.epoch),
@@ -55,6 +58,8 @@ def encode_status(
         "paused": paused,
         "released": released,
         "problems": list(problems),
+        "notEnforced": verification.not_enforced(paused=paused, released=released),
+        "enforcement": {str(outcome): counts[outcome] for outcome in Outcome},
         "policy": {
             "cpuManagerPolicy": "none" if managers.cpu is None else "static",
             "memoryManagerPolicy": "None" if managers.memory is None else "Static",
@@ -125,6 +130,29 @@ def _pod(
             }
             for placed in placements(with_shared_pool(managers, state.grants), pod, managers.gates)
         ],
+    }
+
+
+def _verified(pod: Mapping[str, Any], record: PodRecord, verification: Verification) -> dict[str, Any]:
+    """Add the verdicts to an encoded pod. The pod's marks also cover ephemeral containers, which have no entry."""
+    verdicts = verification.of_pod(record.pod)
+
+    def mark(outcome: Outcome) -> str:
+        return "; ".join(
+            f"container {name}: {each.reason}" for name, each in verdicts.items() if each.outcome is outcome
+        )
+
+    def fields(verdict: Verdict | None) -> dict[str, str | None]:
+        return {
+            "enforcement": str(verdict.outcome) if verdict else None,
+            "enforcementReason": verdict.reason if verdict else "",
+        }
+
+    return {
+        **pod,
+        "notApplied": mark(Outcome.NOT_APPLIED),
+        "unverified": "" if verification.disabled else mark(Outcome.UNKNOWN),
+        "containers": [{**each, **fields(verdicts.get(each["name"]))} for each in pod["containers"]],
     }
 
 

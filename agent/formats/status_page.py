@@ -97,6 +97,7 @@ def render_body(content: PageContent) -> str:
     parts = [
         _summary(status),
         _problems(status["problems"]),
+        _not_applied(status["pods"]),
         _refusals(status),
         _resizes(status["pods"]),
         _machine(content),
@@ -124,6 +125,10 @@ def _summary(status: Mapping[str, Any]) -> str:
         "Generation": str(status["generation"]),
     }
     items = "".join(f"<li>{safe(name)}: <b>{safe(value)}</b></li>" for name, value in facts.items())
+    if count := status["enforcement"]["not applied"]:
+        state += f' <span class="pill bad">not applied: {count}</span>'
+    if status["notEnforced"]:
+        state += f'<p class="wrap"><b>Not enforced:</b> {safe(status["notEnforced"])}</p>'
     return f'<section aria-label="Summary">{state}<ul class="facts">{items}</ul></section>'
 
 
@@ -132,6 +137,16 @@ def _problems(problems: Sequence[str]) -> str:
         return ""
     items = "".join(f'<li class="wrap">{safe(problem)}</li>' for problem in problems)
     return f'<section class="trouble"><h2>Not as it should be</h2><ul>{items}</ul></section>'
+
+
+def _not_applied(pods: Sequence[Mapping[str, Any]]) -> str:
+    items = "".join(
+        f'<div class="refusal" {_found_by(pod)}><h3 class="wrap">{safe(_pod_name(pod))}</h3>'
+        f'<p class="wrap">{safe(pod["notApplied"])}</p></div>'
+        for pod in pods
+        if pod["notApplied"]
+    )
+    return items and f'<section class="trouble"><h2>Allocations that the kernel does not enforce</h2>{items}</section>'
 
 
 def _refusals(status: Mapping[str, Any]) -> str:
@@ -304,6 +319,7 @@ def _span(numa: Sequence[int]) -> str:
     return f" on nodes {','.join(map(str, numa))} together" if len(numa) > 1 else ""
 
 
+_OUTCOME_CLASSES = {"applied": "good", "not applied": "bad"}
 _ISOLATION = {"host": "shared with the node", "pod": "shared within the pod", "container": "its own"}
 
 
@@ -333,18 +349,26 @@ def _pod_rows(pod: Mapping[str, Any], colour: str) -> Iterator[str]:
     mark_of_colour = f"{_swatch(colour)} " if colour else ""
     head = f'<th scope="row">{mark_of_colour}{safe(name)}<br><span class="soft">{safe(pod["qos"])}, {safe(pod["phase"])}</span>'
     for mark, word in POD_MARKS.items():
-        if pod[mark]:
+        if pod[mark] and mark != "notApplied":  # that has a section of its own
             head += f'<br><span class="pill warn">{word}</span> <span class="wrap">{safe(pod[mark])}</span>'
     head += f"<br>{_why_link(pod, 'Why here?')}</th>"
     if pod["cpus"] or pod["memory"]:
         pod_cpus = CPUSet.parse(pod["cpus"] or "")
         yield _row(
-            found_by, head, f"{name} pod", "the whole pod", pod_cpus, "the pod's own" if pod_cpus else "", pod["memory"]
+            found_by,
+            head,
+            f"{name} pod",
+            "the whole pod",
+            pod_cpus,
+            safe("the pod's own") if pod_cpus else "",
+            pod["memory"],
         )
         head = "<td></td>"
     for container in pod["containers"]:
         cpus = CPUSet.parse(container["cpus"])
-        how = _ISOLATION.get(container["isolation"], "")
+        how = safe(_ISOLATION.get(container["isolation"], ""))
+        if outcome := container["enforcement"]:
+            how += f' <span class="pill {_OUTCOME_CLASSES.get(outcome, "warn")}">{safe(outcome)}</span>'
         more = "" if head.startswith("<th") else ' class="more"'
         yield _row(
             found_by + more, head, f"{name} {container['name']}", container["name"], cpus, how, container["memory"]
@@ -355,13 +379,14 @@ def _pod_rows(pod: Mapping[str, Any], colour: str) -> Iterator[str]:
 def _row(
     attributes: str, head: str, key: str, what: str, cpus: CPUSet, how: str, memory: Sequence[Mapping[str, Any]]
 ) -> str:
+    """`attributes`, `head` and `how` are HTML."""
     blocks = "<br>".join(
         f"{safe(block['type'])} {format_bytes(block['size'])} on {','.join(map(str, block['numa']))}"
         for block in memory
     )
     return (
         f'<tr {attributes} {_holder(f"row {key}", cpus)}>{head}<td data-name="Container">{safe(what)}</td>'
-        f'<td data-name="CPUs" class="cpus">{_listed(cpus) or "-"}</td><td data-name="These are">{safe(how)}</td>'
+        f'<td data-name="CPUs" class="cpus">{_listed(cpus) or "-"}</td><td data-name="These are">{how}</td>'
         f'<td data-name="Memory">{blocks}</td></tr>'
     )
 

@@ -16,11 +16,13 @@ from agent.model.cpuset import CPUSet
 NOTHING = "-"  # an empty cell would shift the columns for awk and cut
 # what is wrong with a pod that runs: the key in its status -> the word for people
 POD_MARKS = {
+    "notApplied": "not applied",
     "unplaced": "unplaced",
     "degraded": "degraded",
     "misaligned": "misaligned",
     "startedUnpinned": "started unpinned",
     "notPinned": "not pinned",
+    "unverified": "unverified",
 }
 
 

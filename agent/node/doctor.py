@@ -13,8 +13,10 @@ from collections.abc import Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from enum import StrEnum
 from pathlib import Path, PurePosixPath
+from typing import Any
 
 from agent.errors import AgentError
+from agent.formats.table import POD_MARKS
 from agent.model.cpuset import CPUSet, union
 from agent.model.machine import CPUTopology
 from agent.node.cgroups.hierarchy import detect
@@ -46,6 +48,7 @@ _OLDEST, _GOOD = (4, 18), (5, 4)  # kernels: what is tested (v1), and where cpus
 RUNTIME_SOCKETS = ("/run/containerd/containerd.sock", "/run/crio/crio.sock", "/var/run/crio/crio.sock")
 # a state file has some MiB at most, and is written beside the old one
 MIN_FREE_BYTES, GOOD_FREE_BYTES = 8 << 20, 64 << 20
+_LISTED_PODS = 5
 _UNIT = "pinfold.service"
 _UNIT_DIRECTORIES = tuple(f"{prefix}/systemd/system" for prefix in ("etc", "usr/local/lib", "usr/lib", "lib"))
 _EARLIEST_SECONDS = 1_735_689_600  # 2025-01-01: an earlier clock was never set
@@ -163,6 +166,26 @@ def services(root: Path, own: Collection[int] = ()) -> Iterator[CheckResult]:
     if not here and not others:
         text = f"none of {', '.join((*_SERVICES, *PINNING_PROGRAMS))} runs, and no second pinfold"
         yield CheckResult("services", Severity.OK, text)
+
+
+def containers(status: Mapping[str, Any]) -> Iterator[CheckResult]:
+    """Whether the kernel enforces the allocations of the running containers. status: the running agent's."""
+    if "enforcement" not in status:
+        text = "not checked: the running agent is an earlier version"
+        yield CheckResult("containers", Severity.WARNING, text, "restart the agent")
+        return
+    found = [CheckResult("containers", Severity.WARNING, status["notEnforced"])] if status["notEnforced"] else []
+    for mark, level in (("notApplied", Severity.FAILURE), ("unverified", Severity.WARNING)):
+        pods = [pod for pod in status["pods"] if pod[mark]]
+        texts = [f"{pod['namespace']}/{pod['name']} {POD_MARKS[mark]}: {pod[mark]}" for pod in pods[:_LISTED_PODS]]
+        texts += [f"{len(pods) - _LISTED_PODS} more pods are {POD_MARKS[mark]}"] * (len(pods) > _LISTED_PODS)
+        found += [CheckResult("containers", level, text) for text in texts[:-1]]
+        found += [
+            CheckResult("containers", level, text, "see `pinfold status`, and docs/enforcement.md")
+            for text in texts[-1:]
+        ]
+    text = f"the kernel enforces the allocations of all running containers ({status['enforcement']['applied']})"
+    yield from found or [CheckResult("containers", Severity.OK, text)]
 
 
 def reserved_cpus(topology: CPUTopology, reserved: CPUSet, isolated: CPUSet) -> Iterator[CheckResult]:

@@ -32,6 +32,10 @@ PINNING_PROGRAMS = {
         "gives the same CPUs to containers",
         _ONE_OF_TWO,
     ),  # nri-resource-policy-balloons and its relatives
+    "dracpu": (  # dra-driver-cpu
+        "pins the containers that have a CPU claim, and pinfold moves them back to the shared pool",
+        _ONE_OF_TWO,
+    ),
     "cri-resmgr": ("gives the same CPUs to containers", _ONE_OF_TWO),
 }
 _SECOND = (

@@ -220,6 +220,7 @@ class NodeState(_message.Message):
     NUMA_FIELD_NUMBER: _builtins.int
     REFUSED_FIELD_NUMBER: _builtins.int
     DRIFT_FIELD_NUMBER: _builtins.int
+    NOT_ENFORCED_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     boot_id: _builtins.str
     agent_version: _builtins.str
@@ -231,6 +232,8 @@ class NodeState(_message.Message):
     """kept for the system; part of the shared pool"""
     shared_cpus: _builtins.str
     """the shared pool"""
+    not_enforced: _builtins.str
+    """what the node as a whole does not enforce, and why; empty if it enforces everything"""
     @_builtins.property
     def problems(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """one sentence each"""
@@ -261,10 +264,11 @@ class NodeState(_message.Message):
         numa: _abc.Iterable[Global___NUMANode] | None = ...,
         refused: _abc.Iterable[Global___Refusal] | None = ...,
         drift: _abc.Iterable[_builtins.str] | None = ...,
+        not_enforced: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["policy", b"policy"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["agent_version", b"agent_version", "boot_id", b"boot_id", "drift", b"drift", "name", b"name", "numa", b"numa", "online_cpus", b"online_cpus", "paused", b"paused", "policy", b"policy", "problems", b"problems", "ready", b"ready", "refused", b"refused", "reserved_cpus", b"reserved_cpus", "shared_cpus", b"shared_cpus"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["agent_version", b"agent_version", "boot_id", b"boot_id", "drift", b"drift", "name", b"name", "not_enforced", b"not_enforced", "numa", b"numa", "online_cpus", b"online_cpus", "paused", b"paused", "policy", b"policy", "problems", b"problems", "ready", b"ready", "refused", b"refused", "reserved_cpus", b"reserved_cpus", "shared_cpus", b"shared_cpus"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -577,10 +581,15 @@ class Container(_message.Message):
     CPUS_FIELD_NUMBER: _builtins.int
     MEMORY_FIELD_NUMBER: _builtins.int
     HINT_FIELD_NUMBER: _builtins.int
+    ENFORCEMENT_FIELD_NUMBER: _builtins.int
+    ENFORCEMENT_REASON_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     isolation: Global___Container.Isolation.ValueType
     cpus: _builtins.str
     """what it runs on; empty with HOST, where NodeState.shared_cpus holds for all of them"""
+    enforcement: _builtins.str
+    """what the kernel shows: "applied", "not applied" or "unknown"; empty if it is not running"""
+    enforcement_reason: _builtins.str
     @_builtins.property
     def memory(self) -> _containers.RepeatedCompositeFieldContainer[Global___MemoryBlock]: ...
     @_builtins.property
@@ -595,10 +604,12 @@ class Container(_message.Message):
         cpus: _builtins.str = ...,
         memory: _abc.Iterable[Global___MemoryBlock] | None = ...,
         hint: Global___Hint | None = ...,
+        enforcement: _builtins.str = ...,
+        enforcement_reason: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["hint", b"hint"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cpus", b"cpus", "hint", b"hint", "isolation", b"isolation", "memory", b"memory", "name", b"name"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cpus", b"cpus", "enforcement", b"enforcement", "enforcement_reason", b"enforcement_reason", "hint", b"hint", "isolation", b"isolation", "memory", b"memory", "name", b"name"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

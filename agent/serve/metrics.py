@@ -22,6 +22,7 @@ from agent.model.cpuset import CPUSet, union
 from agent.model.machine import Machine
 from agent.model.pod import ContainerKind
 from agent.model.state import PodPhase, ResizeState, State
+from agent.policy.cgroups.verification import Outcome, Verification
 from agent.serve.health import SourceHealth
 from agent.serve.http import Request, Response, Route
 from agent.serve.podresources import CallKind
@@ -46,6 +47,9 @@ class GaugedNode:
     misaligned: int = 0  # pods whose devices are far from their CPUs
     nri_connected: bool = False  # the runtime tells of containers before they start
     started_unpinned: int = 0  # running exclusive containers that started before their cpuset was applied
+    verification: Verification = field(default_factory=Verification)
+    paused: bool = False  # also while released
+    released: bool = False
 
 
 def _kubelet_gauges(observed: GaugedNode) -> Iterator[Metric]:
@@ -122,6 +126,19 @@ def _own_gauges(observed: GaugedNode) -> Iterator[Metric]:
     yield gauge("pinfold_nri_connected", text, [({}, int(observed.nri_connected))])
     text = "Running exclusive containers that started before their cpuset was applied."
     yield gauge("pinfold_containers_started_unpinned", text, [({}, observed.started_unpinned)])
+    counts = observed.verification.counts(observed.state)
+    yield gauge(
+        "pinfold_containers",
+        "Running containers by whether the kernel enforces their allocation.",
+        [({"enforcement": each.name.lower()}, counts[each]) for each in Outcome],
+    )
+    reasons = {
+        "no_backend": bool(observed.verification.disabled),
+        "paused": observed.paused and not observed.released,
+        "released": observed.released,
+    }
+    text = "Whether the node pins no container (no_backend, released) or no new pod (paused)."
+    yield gauge("pinfold_not_enforced", text, [({"reason": name}, int(on)) for name, on in reasons.items()])
     levels = {
         ("cpu", "container"): sum(map(len, grants.cpu.entries.values())),
         ("cpu", "pod"): len(grants.cpu.pod_entries),

@@ -175,11 +175,11 @@ def _pods(view: NodeView, known: Mapping[str, _Made]) -> dict[str, _Made]:
     pods: dict[str, _Made] = {}
     state, gates = view.state, view.managers.gates
     for uid, record in state.pods.items():
-        far = view.misaligned.get(uid)
-        sources = (*_sources(uid, record, state.grants), gates, far)
+        far, verdicts = view.misaligned.get(uid), view.verification.of_pod(record.pod)
+        sources = (*_sources(uid, record, state.grants), gates, far, verdicts)
         made = known.get(uid)
         if made is None or made.sources != sources:
-            message = pod_message(record, state.grants, gates, far)
+            message = pod_message(record, state.grants, gates, far, verdicts)
             made = _Made(sources, message) if made is None or made.message != message else _Made(sources, made.message)
         pods[uid] = made
     return pods

@@ -13,6 +13,7 @@ from agent.model.pod import Pod
 from agent.model.podresources import NO_DEVICES, NodeDevices
 from agent.model.state import Epoch, PodProblem, State
 from agent.policy.admission.node_fit import NodeCapacity
+from agent.policy.cgroups.verification import Verification
 from agent.policy.managers import Managers
 from agent.policy.memorymanager.hugepages import FreeHugepages
 from agent.policy.occupancy import OccupancyMaker
@@ -41,6 +42,7 @@ class NodeView:
     mispinned: int = 0  # cgroups that differed from the state after the last enforcement
     report_stamp: tuple[Epoch, int] | None = None  # of this view's occupancy report; None: that of the state
     late_starts: Mapping[str, tuple[str, ...]] = field(default_factory=dict)  # by UID: containers that started unpinned
+    verification: Verification = field(default_factory=Verification)
 
     def status(self, *, pods: bool = True) -> dict[str, Any]:
         """The view as `pinfold status -o json` has it. pods: those too."""
@@ -55,6 +57,7 @@ class NodeView:
             pods=pods,
             misaligned=self.misaligned,
             late_starts=self.late_starts,
+            verification=self.verification,
         )
         return {**status, "drift": list(self.drift)}
 
@@ -90,6 +93,7 @@ class NodeView:
             and (self.refused is other.refused or self.refused == other.refused)
             and (self.misaligned, self.late_starts) == (other.misaligned, other.late_starts)
             and (self.released, self.mispinned) == (other.released, other.mispinned)
+            and self.verification == other.verification
             and self.report_stamp == other.report_stamp
             and (self.problems, self.ready, self.paused, self.drift)
             == (other.problems, other.ready, other.paused, other.drift)

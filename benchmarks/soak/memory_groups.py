@@ -9,7 +9,7 @@ from pathlib import PurePosixPath
 from agent.model.cpuset import CPUSet
 from agent.node.cgroups.errors import CgroupGoneError
 from agent.policy.cgroups.names import CgroupKey, ContainerCgroup, PodCgroup
-from agent.policy.cgroups.settings import Observed, Settings
+from agent.policy.cgroups.settings import EVERY_SETTING, Observed, Settings
 
 
 class MemoryGroups:
@@ -40,7 +40,7 @@ class MemoryGroups:
         self._groups[path] = self._groups[path].overlaid(Settings(cpus=self._cpus))
         return True
 
-    def observe(self, group: PurePosixPath) -> Observed:
+    def observe(self, group: PurePosixPath, only: Settings = EVERY_SETTING) -> Observed:
         if group not in self._groups:
             raise CgroupGoneError(str(group), "has been removed")
         said = self._groups[group]
@@ -51,6 +51,9 @@ class MemoryGroups:
         if group not in self._groups:
             raise CgroupGoneError(str(group), "has been removed")
         self._groups[group] = self._groups[group].overlaid(settings)
+
+    def has_own_tasks(self, group: PurePosixPath) -> bool:
+        return True
 
     def memory_usage(self, group: PurePosixPath) -> int | None:
         return 0

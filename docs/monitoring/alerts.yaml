@@ -36,6 +36,13 @@ groups:
         annotations:
           summary: "{{ $value }} cgroups of {{ $labels.instance }} are not as they should be"
           description: "A container may run where it should not. readyz?verbose names the first one and why it could not be written."
+      - alert: PinfoldNotApplied
+        expr: pinfold_containers{enforcement="not_applied"} > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "The kernel does not enforce the allocations of {{ $value }} containers on {{ $labels.instance }}"
+          description: "Their tasks have other CPUs, memory nodes or quotas, or were not found. `pinfold status` gives the reasons."
       - alert: PinfoldStartedUnpinned
         expr: pinfold_containers_started_unpinned > 0
         for: 2m

@@ -10,6 +10,7 @@ from agent.commands.hand_back import narrow_groups, widen
 from agent.model.cpuset import CPUSet
 from agent.model.pod import QOSClass
 from agent.node.cgroups.hierarchy import Hierarchy, detect
+from agent.node.cgroups.kubepods import locate_kubepods
 from agent.policy.cgroups.names import Driver, pod_cgroup, qos_cgroup
 from agent.policy.cgroups.settings import Settings
 from tests.node.cgroups.scripted_cgroup2 import ScriptedV2
@@ -38,14 +39,14 @@ def test_what_pinfold_left_narrow_is_widened_from_the_top_and_no_container_moves
     for leaf, pod in leaves.items():
         hierarchy.write(leaf, Settings(cpus=OWN if pod == exclusive else SHARED))
     before = {leaf: hierarchy.observe(leaf).effective for leaf in leaves}
-    narrow = narrow_groups(hierarchy, ALL)
+    narrow = narrow_groups(hierarchy, ALL, locate_kubepods(hierarchy))
     assert narrow[0] == burstable
     assert set(narrow) == {burstable, shared, exclusive}  # the third pod inherits what is above it
     widen(hierarchy, narrow, ALL)
     assert {hierarchy.observe(group).effective for group in (burstable, shared, exclusive, untouched)} == {ALL}
     assert {leaf: hierarchy.observe(leaf).effective for leaf in leaves} == before
-    assert narrow_groups(hierarchy, ALL) == []
+    assert narrow_groups(hierarchy, ALL, locate_kubepods(hierarchy)) == []
 
 
 def test_without_a_kubelets_cgroups_there_is_nothing_to_widen(hierarchy: Hierarchy) -> None:
-    assert narrow_groups(hierarchy, ALL) == []
+    assert narrow_groups(hierarchy, ALL, locate_kubepods(hierarchy)) == []

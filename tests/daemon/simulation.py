@@ -32,6 +32,7 @@ from agent.daemon.rules import ConfiguredRules
 from agent.formats.state import decode
 from agent.model.cpuset import CPUSet
 from agent.node.cgroups.enforcer import CgroupEnforcer
+from agent.node.cgroups.tasks import TaskFinder
 from agent.node.state.files import FileOps
 from agent.node.state.mode import ModeFile
 from agent.node.state.store import NAME, StateStore
@@ -164,7 +165,9 @@ class Simulation:
         self.run()
 
     def build_enforcement(self) -> Enforcement:
-        return Enforcement(enforcer=CgroupEnforcer(self.groups, self.groups.find, time.monotonic))
+        return Enforcement(
+            enforcer=CgroupEnforcer(self.groups, self.groups.find, time.monotonic), tasks=TaskFinder(self.groups)
+        )
 
     def kill(self, *, lose_writes: bool = False) -> None:
         self.complete_writes(fail=lose_writes)

@@ -117,6 +117,7 @@ class Node:
     def create_cgroup(self, uid: str, qos=QOSClass.GUARANTEED, instance=ID) -> Path:
         group = pod_cgroup(Driver.CGROUPFS, qos, uid) / instance
         self.cgroups.hierarchy.create(group)
+        self.kernel.run(group, 100 + len(self.kernel.alive))
         return self.kernel.root / group
 
     def started(self) -> dict[str, int]:

@@ -168,6 +168,7 @@ def _wanted(found: NodePod, source: str) -> DesiredPod:
         phase=found.phase,
         unconfirmed=found.unconfirmed,
         restartable=found.restartable,
+        running_containers=tuple(ContainerCgroup(found.pod.uid, *each) for each in found.running_containers),
     )
 
 

@@ -12,13 +12,18 @@ from pathlib import PurePosixPath
 from typing import Protocol
 
 from agent.errors import AgentError
-from agent.node.cgroups.errors import CgroupError, CgroupGoneError, CgroupLateError
+from agent.node.cgroups.errors import CgroupError, CgroupGoneError, CgroupLateError, PartitionError
 from agent.policy.cgroups.drift import Drift, drift, isolation_gap
 from agent.policy.cgroups.names import CgroupKey, QOSCgroup
 from agent.policy.cgroups.pins import Pin, PinPlan
-from agent.policy.cgroups.settings import Observed, Settings
+from agent.policy.cgroups.settings import EVERY_SETTING, Observed, Settings
 
 Find = Callable[[], Mapping[CgroupKey, PurePosixPath]]
+Wanted = Callable[[CgroupKey], Settings]
+
+
+def _everything(key: CgroupKey) -> Settings:
+    return EVERY_SETTING
 
 
 @dataclass(frozen=True, slots=True)
@@ -26,11 +31,13 @@ class CgroupsNow:
     """groups: what every cgroup says now. drift: what another program changed since we wrote it.
 
     unreadable: cgroups that are there and could not be read, with the reason.
+    paths: where each cgroup is.
     """
 
     groups: Mapping[CgroupKey, Observed] = field(default_factory=dict)
     drift: tuple[Drift, ...] = ()
     unreadable: Mapping[CgroupKey, AgentError] = field(default_factory=dict)
+    paths: Mapping[CgroupKey, PurePosixPath] = field(default_factory=dict)
 
 
 @dataclass(frozen=True, slots=True)
@@ -53,8 +60,14 @@ class Enforcer(Protocol):
     @property
     def name(self) -> str: ...
 
-    def observe(self, pod: str | None = None) -> CgroupsNow:
-        """Read every cgroup that containers run in, or those of one pod. Raises CgroupError if the hierarchy cannot be read."""
+    def observe(self, pod: str | None = None, wanted: Wanted = _everything) -> CgroupsNow:
+        """Read every cgroup that containers run in, or those of one pod. Raises CgroupError if the hierarchy cannot be read.
+
+        wanted: the settings that a cgroup should have. Others are not read, which saves most of an idle agent's CPU time.
+        """
+
+    def read(self, keys: Iterable[CgroupKey], wanted: Wanted = _everything) -> CgroupsNow:
+        """Read these of the cgroups observed last again."""
 
     def apply(self, plan: PinPlan) -> Applied:
         """Write what the plan says, in its order; a failed write does not stop the rest."""
@@ -71,7 +84,10 @@ class ObserveOnly:
 
     name = "none"
 
-    def observe(self, pod: str | None = None) -> CgroupsNow:
+    def observe(self, pod: str | None = None, wanted: Wanted = _everything) -> CgroupsNow:
+        return CgroupsNow()
+
+    def read(self, keys: Iterable[CgroupKey], wanted: Wanted = _everything) -> CgroupsNow:
         return CgroupsNow()
 
     def apply(self, plan: PinPlan) -> Applied:
@@ -87,7 +103,7 @@ class ObserveOnly:
 class Groups(Protocol):
     """What is needed of a hierarchy here; `agent.node.cgroups.runtime` has it too, with the runtime as the one who writes."""
 
-    def observe(self, group: PurePosixPath) -> Observed: ...
+    def observe(self, group: PurePosixPath, only: Settings = EVERY_SETTING) -> Observed: ...
 
     def write(self, group: PurePosixPath, settings: Settings) -> None: ...
 
@@ -116,7 +132,7 @@ class CgroupEnforcer:
         self._groups: Mapping[CgroupKey, PurePosixPath] = {}
         self._written: dict[CgroupKey, Settings] = {}
 
-    def observe(self, pod: str | None = None) -> CgroupsNow:
+    def observe(self, pod: str | None = None, wanted: Wanted = _everything) -> CgroupsNow:
         found = self._find()
         groups = found
         if pod is not None:  # `find` may have skipped the others
@@ -128,17 +144,28 @@ class CgroupEnforcer:
         ]:
             self._written.pop(key, None)
         self._groups = groups
+        return self._read(found, wanted)
+
+    def read(self, keys: Iterable[CgroupKey], wanted: Wanted = _everything) -> CgroupsNow:
+        return self._read({key: self._groups[key] for key in keys if key in self._groups}, wanted)
+
+    def _read(self, found: Mapping[CgroupKey, PurePosixPath], wanted: Wanted) -> CgroupsNow:
         seen: dict[CgroupKey, Observed] = {}
         unreadable: dict[CgroupKey, AgentError] = {}
+        written: dict[CgroupKey, Settings] = {}
         for key, group in found.items():
+            only, before = wanted(key), self._written.get(key)
+            if before is not None and before is not only:
+                only = only.overlaid(before)
             try:
-                seen[key] = self._hierarchy.observe(group)
+                seen[key] = self._hierarchy.observe(group, only)
+                if before is not None:
+                    written[key] = before
             except CgroupGoneError:
                 continue
             except AgentError as error:
                 unreadable[key] = error
-        written = {key: self._written[key] for key in seen if key in self._written}
-        return CgroupsNow(seen, drift(written, seen), unreadable)
+        return CgroupsNow(seen, drift(written, seen), unreadable, found)
 
     def apply(self, plan: PinPlan) -> Applied:
         started = last = self._clock()
@@ -154,7 +181,7 @@ class CgroupEnforcer:
                 group = None
             except CgroupError as error:
                 failed[pin.key] = error
-                if isinstance(error, CgroupLateError):
+                if isinstance(error, CgroupLateError | PartitionError):
                     self._written.pop(pin.key, None)  # what it says next may be this write, not drift
                 timeline.append((pin, None))
                 continue

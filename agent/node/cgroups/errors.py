@@ -107,6 +107,12 @@ class NotEffectiveError(CgroupError):
     )
 
 
+class PartitionError(NotEffectiveError):
+    """Another program's cpuset partition overrides the cpuset. That is no fault of the agent."""
+
+    hint = "recreate the pod, or remove the partition; CRI-O creates one for the annotation cpu-load-balancing.crio.io"
+
+
 class RuntimeCallError(CgroupError):
     """The container runtime, which should write the cgroup, cannot be asked, or refused."""
 

@@ -132,7 +132,7 @@ class ExecCgroups:
             has, _ = self._hierarchy.bounds(parent)
         except CgroupGoneError:
             return None
-        if cpus <= has:
+        if cpus <= has or cpus <= has | self._hierarchy.partitioned():
             return None
         what = f"containers here can get CPUs {has} only, not {cpus - has}"
         return OutsideParentError(self._hierarchy.directories(parent)[0], what)

@@ -8,11 +8,12 @@ from __future__ import annotations
 import contextlib
 import os
 from collections.abc import Iterable
-from functools import partial
+from functools import lru_cache, partial
 from pathlib import Path, PurePosixPath
 from typing import Protocol
 
 from agent.bounded_calls import BoundedCalls
+from agent.model.cpuset import CPUSet
 from agent.policy.cgroups.names import CgroupNameError
 
 MAX_FILE_BYTES = 1 << 20  # cgroup.procs of a cgroup with 100,000 tasks
@@ -70,7 +71,7 @@ class KernelFiles:
 
     def children(self, path: str) -> list[str]:
         with os.scandir(path) as entries:
-            return sorted(entry.name for entry in entries if entry.is_dir(follow_symlinks=False))
+            return sorted([entry.name for entry in entries if entry.is_dir(follow_symlinks=False)])
 
 
 class BoundedFiles:
@@ -114,6 +115,12 @@ class BoundedFiles:
 
     def rmdir(self, path: str) -> None:
         self._calls.run(path, partial(self._files.rmdir, path))
+
+
+@lru_cache(maxsize=128)
+def parse_ids(text: str) -> CPUSet:
+    """Parse a list of CPUs or memory nodes. Most cgroups of a node have the same one."""
+    return CPUSet.parse(text)
 
 
 MAX_DEPTH = 32  # groups inside a container's own; a workload cannot make us walk for ever

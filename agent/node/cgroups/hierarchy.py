@@ -15,7 +15,7 @@ from agent.node.cgroups.errors import Action, NoControllerError, explain
 from agent.node.cgroups.files import CgroupFiles, KernelFiles
 from agent.node.cgroups.v1 import CgroupV1
 from agent.node.cgroups.v2 import CgroupV2
-from agent.policy.cgroups.settings import Observed, Settings
+from agent.policy.cgroups.settings import EVERY_SETTING, Observed, Settings
 
 
 class Hierarchy(Protocol):
@@ -36,8 +36,8 @@ class Hierarchy(Protocol):
     def children(self, group: PurePosixPath) -> list[str]:
         """The names of the groups directly below, sorted."""
 
-    def observe(self, group: PurePosixPath, *, resources: bool = True) -> Observed:
-        """What the group says of itself; without `resources` its CPUs and memory nodes only."""
+    def observe(self, group: PurePosixPath, only: Settings = EVERY_SETTING) -> Observed:
+        """Read the group's CPUs, and those of its other settings that are set in `only`."""
 
     def memory_usage(self, group: PurePosixPath) -> int | None:
         """Bytes in use by the group and those below it, page cache included. None: no memory controller here."""
@@ -59,6 +59,12 @@ class Hierarchy(Protocol):
 
     def processes(self, group: PurePosixPath) -> tuple[int, ...]:
         """The processes in the group and in groups below it, ascending."""
+
+    def has_own_tasks(self, group: PurePosixPath) -> bool:
+        """Return whether the group itself holds a task. cgroup v1 shows only those of the caller's PID namespace."""
+
+    def partitioned(self) -> CPUSet:
+        """Return the CPUs in cpuset partitions, which tasks outside the partitions cannot use."""
 
     def remove(self, group: PurePosixPath) -> None:
         """Remove the group with the empty groups below it. Raises CgroupBusyError while tasks are inside. Gone is fine."""

@@ -8,104 +8,181 @@ from __future__ import annotations
 import contextlib
 import math
 import time
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import replace
+from itertools import chain
 from pathlib import PurePosixPath
 
 from agent.model.pod import QOSClass
-from agent.node.cgroups.errors import CgroupGoneError, RuntimeCallError
+from agent.node.cgroups.errors import CgroupError, CgroupGoneError, RuntimeCallError
 from agent.node.cgroups.hierarchy import Hierarchy
 from agent.policy.cgroups.names import (
+    CRUN_SUBGROUP,
     CgroupKey,
     CgroupNameError,
     ContainerCgroup,
     Driver,
+    Kubepods,
+    ParsedCgroup,
     PodCgroup,
     QOSCgroup,
+    is_kubepods,
     parse_cgroup,
-    pod_cgroup,
-    qos_cgroup,
 )
 
 _CLASSES = (QOSClass.GUARANTEED, QOSClass.BURSTABLE, QOSClass.BEST_EFFORT)
+_SEARCH_DEPTH = 6
 
 
-def detect_driver(hierarchy: Hierarchy, cgroup_root: str = "/") -> Driver | None:
-    """The driver whose kubepods cgroup exists; None where no kubelet has made one."""
-    for driver in Driver:
-        if hierarchy.exists(qos_cgroup(driver, QOSClass.GUARANTEED, cgroup_root)):
-            return driver
-    return None
+def locate_kubepods(
+    hierarchy: Hierarchy, cgroup_root: str = "/", uids: Collection[str] = (), last: Kubepods | None = None
+) -> Kubepods | None:
+    """Return the kubelet's top cgroup; None if it has not created one.
+
+    cgroup_root: the kubelet's `cgroupRoot`. If that is "/" and none of the pods is there, the hierarchy is searched.
+    uids: some of its pods. They distinguish its cgroup from those of other kubelets, and from one left by the other driver.
+    last: the previous result, which saves the search.
+    """
+    candidates = (last, *(Kubepods.below(driver, cgroup_root) for driver in Driver))
+    expected = [top for top in dict.fromkeys(candidates) if top is not None and hierarchy.exists(top.path)]
+    searched = (Kubepods(group) for group in outside_kubepods(hierarchy) if is_kubepods(group.name))
+    for top in chain(expected, searched if uids and not cgroup_root.strip("/") else ()):
+        if any(_pod_group(hierarchy, top, uid) for uid in uids):
+            return top
+    return max(expected, key=lambda top: len(_names(hierarchy, top.path)), default=None)
+
+
+def outside_kubepods(hierarchy: Hierarchy) -> Iterator[PurePosixPath]:
+    """Yield the cgroups near the top of the hierarchy, breadth first, without the content of any kubepods."""
+    level = [PurePosixPath()]
+    for _ in range(_SEARCH_DEPTH):
+        parents, level = level, []
+        for parent in parents:
+            with contextlib.suppress(CgroupError):  # gone, or another user's
+                level += [parent / name for name in hierarchy.children(parent)]
+        yield from level
+        level = [group for group in level if not is_kubepods(group.name)]
+
+
+_Children = tuple[tuple[PurePosixPath, ParsedCgroup], ...]
+
+
+class KubepodsScan:
+    """One pass over a kubelet's cgroups. Raises CgroupError if the hierarchy cannot be read.
+
+    before: the previous pass. Its paths are reused, because parsing one takes longer than finding it.
+    complete: also list the pods in which `before` has found all known containers, for `container_ids`.
+    """
+
+    def __init__(
+        self, hierarchy: Hierarchy, top: Kubepods, before: KubepodsScan | None = None, *, complete: bool = False
+    ) -> None:
+        self._complete = complete
+        self._found_before = before._found if before is not None else {}
+        self._found: dict[PurePosixPath, tuple[set[str] | None, dict[CgroupKey, PurePosixPath]]] = {}
+        self._hierarchy = hierarchy
+        self._top = top
+        self._earlier = before._listed if before is not None else {}
+        self._listed: dict[PurePosixPath, tuple[list[str], _Children]] = {}
+
+    def all(self, ids: Mapping[str, ContainerCgroup]) -> Mapping[CgroupKey, PurePosixPath]:
+        """Return every QoS and pod cgroup, and the container cgroups whose id is in `ids` (id -> container).
+
+        Both instances of a container that restarts are found, each with its id as `instance`. Containers of unknown ids are
+        left out: the pause container, and ones that the runtime does not list yet.
+        """
+        found: dict[CgroupKey, PurePosixPath] = {}
+        by_pod: dict[str, set[str]] = {}
+        for instance, key in ids.items():
+            by_pod.setdefault(key.pod, set()).add(instance)
+        for qos in _CLASSES:
+            parent = self._top.qos(qos)
+            if qos is not QOSClass.GUARANTEED and self._hierarchy.exists(parent):
+                found[QOSCgroup(qos)] = parent
+            for group, parsed in self._children(parent):
+                if parsed.uid and parsed.qos is qos:
+                    found[PodCgroup(parsed.uid)] = group
+                    found.update(self._known_containers(group, by_pod.get(parsed.uid, set()), ids))
+        return found
+
+    def pod(self, uid: str, ids: Mapping[str, ContainerCgroup]) -> Mapping[CgroupKey, PurePosixPath]:
+        """Return the part of `all` that belongs to one pod, without reading the others."""
+        group = _pod_group(self._hierarchy, self._top, uid)
+        return {} if group is None else {PodCgroup(uid): group, **dict(self._containers(group, ids))}
+
+    def container_ids(self) -> frozenset[str]:
+        """Return the ids of all container cgroups that this pass has seen, known or not."""
+        return frozenset(parsed.container_id for _, children in self._listed.values() for _, parsed in children) - {""}
+
+    def _known_containers(
+        self, pod: PurePosixPath, own: set[str], ids: Mapping[str, ContainerCgroup]
+    ) -> Mapping[CgroupKey, PurePosixPath]:
+        """A container's cgroup never moves, and reading it shows whether it still exists.
+
+        A result is reused only once two passes agree: crun creates its inner cgroup a moment after the scope.
+        """
+        settled, found = self._found_before.get(pod, (None, None))
+        if found is None or settled != own or self._complete:
+            before, found = found, dict(self._containers(pod, ids))
+            settled = {key.instance for key in found if isinstance(key, ContainerCgroup)} if found == before else None
+        self._found[pod] = settled, found
+        return found
+
+    def _containers(
+        self, pod: PurePosixPath, ids: Mapping[str, ContainerCgroup]
+    ) -> Iterator[tuple[CgroupKey, PurePosixPath]]:
+        for group, parsed in self._children(pod):
+            if (known := ids.get(parsed.container_id)) is not None:
+                key = ContainerCgroup(known.pod, known.container, parsed.container_id)
+                yield key, group
+                if has_crun_subgroup(self._hierarchy, group):
+                    yield replace(key, inner=True), group / CRUN_SUBGROUP
+
+    def _children(self, parent: PurePosixPath) -> _Children:
+        if (listed := self._listed.get(parent)) is None:
+            names, listed = _names(self._hierarchy, parent), self._earlier.get(parent)
+            if listed is None or listed[0] != names:
+                groups = (parent / name for name in names)
+                listed = names, tuple((group, parsed) for group in groups if (parsed := parse_cgroup(group)))
+            self._listed[parent] = listed
+        return listed[1]
 
 
 def find_kubepods(
-    hierarchy: Hierarchy, driver: Driver, ids: Mapping[str, ContainerCgroup], cgroup_root: str = "/"
+    hierarchy: Hierarchy, top: Kubepods, ids: Mapping[str, ContainerCgroup]
 ) -> Mapping[CgroupKey, PurePosixPath]:
-    """Every QoS and pod cgroup, and the container cgroups whose id is in `ids` (id -> container).
-
-    Both instances of a container that restarts are found, each with its id as `instance`. Containers of unknown ids are left
-    out: the pause container, and ones that the runtime does not list yet. Raises CgroupError where the hierarchy cannot be
-    read.
-    """
-    found: dict[CgroupKey, PurePosixPath] = {}
-    for qos in _CLASSES:
-        parent = qos_cgroup(driver, qos, cgroup_root)
-        if qos is not QOSClass.GUARANTEED and hierarchy.exists(parent):
-            found[QOSCgroup(qos)] = parent
-        for name in _names(hierarchy, parent):
-            pod = parse_cgroup(parent / name)
-            if pod is None or not pod.uid or pod.qos is not qos:
-                continue
-            found[PodCgroup(pod.uid)] = parent / name
-            found.update(_containers(hierarchy, parent / name, ids))
-    return found
+    """Return `KubepodsScan.all` of a single pass."""
+    return KubepodsScan(hierarchy, top).all(ids)
 
 
-def find_pod(
-    hierarchy: Hierarchy, driver: Driver, uid: str, ids: Mapping[str, ContainerCgroup], cgroup_root: str = "/"
-) -> Mapping[CgroupKey, PurePosixPath]:
-    """Return the part of `find_kubepods` that belongs to one pod, without reading the others."""
-    for qos in _CLASSES:
-        with contextlib.suppress(CgroupNameError):  # no kubelet makes a cgroup for such a UID
-            if hierarchy.exists(group := pod_cgroup(driver, qos, uid, cgroup_root)):
-                return {PodCgroup(uid): group, **_containers(hierarchy, group, ids)}
-    return {}
-
-
-def strange_ids(
-    hierarchy: Hierarchy, found: Mapping[CgroupKey, PurePosixPath], ids: Mapping[str, ContainerCgroup]
-) -> frozenset[str]:
-    """The containers of the pods that `find_kubepods` has found whose id is not in `ids`."""
-    pods = (group for key, group in found.items() if isinstance(key, PodCgroup))
-    parsed = (parse_cgroup(pod / name) for pod in pods for name in _names(hierarchy, pod))
-    return frozenset(each.container_id for each in parsed if each is not None and each.container_id) - ids.keys()
-
-
-def pod_processes(hierarchy: Hierarchy, uid: str, cgroup_root: str = "/") -> tuple[int, ...]:
+def pod_processes(
+    hierarchy: Hierarchy, uid: str, cgroup_root: str = "/", last: Kubepods | None = None
+) -> tuple[int, ...]:
     """The processes of a kubelet's pod, those of the pause container included. Raises CgroupError."""
-    driver = detect_driver(hierarchy, cgroup_root)
-    if driver is None:
-        return ()
-    try:
-        groups = [pod_cgroup(driver, qos, uid, cgroup_root) for qos in _CLASSES]
-    except CgroupNameError:
-        return ()  # a UID out of a file that a person wrote, of which no kubelet makes a cgroup
-    for group in groups:
-        with contextlib.suppress(CgroupGoneError):  # of another class
+    top = locate_kubepods(hierarchy, cgroup_root, (uid,), last)
+    if top is not None and (group := _pod_group(hierarchy, top, uid)) is not None:
+        with contextlib.suppress(CgroupGoneError):
             return hierarchy.processes(group)
     return ()
 
 
-def _containers(
-    hierarchy: Hierarchy, pod: PurePosixPath, ids: Mapping[str, ContainerCgroup]
-) -> dict[CgroupKey, PurePosixPath]:
-    found: dict[CgroupKey, PurePosixPath] = {}
-    for name in _names(hierarchy, pod):
-        parsed = parse_cgroup(pod / name)
-        if parsed is not None and parsed.container_id in ids:
-            found[replace(ids[parsed.container_id], instance=parsed.container_id)] = pod / name
-    return found
+def _pod_group(hierarchy: Hierarchy, top: Kubepods, uid: str) -> PurePosixPath | None:
+    with contextlib.suppress(CgroupNameError):  # no kubelet creates a cgroup for such a UID
+        return next((group for qos in _CLASSES if hierarchy.exists(group := top.pod(qos, uid))), None)
+    return None
+
+
+def has_crun_subgroup(hierarchy: Hierarchy, scope: PurePosixPath) -> bool:
+    """Return whether crun runs this container. A child of the same name beside others or beside tasks is the workload's."""
+    with contextlib.suppress(CgroupGoneError):
+        return (
+            scope.name.endswith(".scope")
+            and hierarchy.exists(scope / CRUN_SUBGROUP)
+            and hierarchy.children(scope) == [CRUN_SUBGROUP]
+            and not hierarchy.has_own_tasks(scope)
+        )
+    return False
 
 
 def _names(hierarchy: Hierarchy, group: PurePosixPath) -> list[str]:
@@ -142,20 +219,26 @@ class KubeletCgroups:
         self._ask = ask
         self._clock = clock
         self._only: str | None = None
+        self._scan: KubepodsScan | None = None
         self._answered: Instances = {}
         self._answered_at = -math.inf
         self._strangers: Mapping[str, float] = {}  # id -> when the runtime was first asked about it, and answered
         self.listed: Instances = {}
+        self.pods: Collection[str] = ()  # the UIDs of the kubelet's pods, set by the loop
+        self.top: Kubepods | None = None  # as of the last `find`
 
     def find(self) -> Mapping[CgroupKey, PurePosixPath]:
         """QoS, pod and known container cgroups. Raises CgroupError where the hierarchy cannot be read."""
-        driver = detect_driver(self._hierarchy, self._root)  # anew: a kubelet may come later, or with the other driver
-        if driver is None:
+        # every time: a kubelet may start later, or with another driver or root
+        uids = self.pods if self._only is None else (self._only,)
+        top = self.top = locate_kubepods(self._hierarchy, self._root, uids, self.top)
+        if top is None:
             return {}
         if self._only is not None:
-            return find_pod(self._hierarchy, driver, self._only, self._known(), self._root)
-        found = find_kubepods(self._hierarchy, driver, self._known(), self._root)
-        if self._ask is None or not self._to_ask(found):
+            return KubepodsScan(self._hierarchy, top).pod(self._only, self._known())
+        scan = self._scan = KubepodsScan(self._hierarchy, top, self._scan, complete=self._ask is not None)
+        found = scan.all(self._known())
+        if self._ask is None or not self._to_ask(scan):
             return found
         try:
             self._answered, self._answered_at = self._ask(), self._clock()
@@ -163,7 +246,7 @@ class KubeletCgroups:
             # one that restarts has the same containers afterwards; what it said before holds until it answers again
             self._strangers = {}
             return found
-        return find_kubepods(self._hierarchy, driver, self._known(), self._root)
+        return scan.all(self._known())
 
     @contextmanager
     def only(self, uid: str) -> Iterator[None]:
@@ -177,10 +260,10 @@ class KubeletCgroups:
     def _known(self) -> Instances:
         return {**self.listed, **self._answered}
 
-    def _to_ask(self, found: Mapping[CgroupKey, PurePosixPath]) -> bool:
+    def _to_ask(self, scan: KubepodsScan) -> bool:
         """Whether there is a container that the runtime has not been asked about for long enough, or its answer is old."""
         now = self._clock()
-        strangers = strange_ids(self._hierarchy, found, self._known())
+        strangers = scan.container_ids() - self._known().keys()
         self._strangers = {each: self._strangers.get(each, now) for each in strangers}
         young = any(now - since < _YOUNG_SECONDS for since in self._strangers.values())
         return young or now - self._answered_at >= _AGAIN_SECONDS

@@ -22,11 +22,13 @@ from agent.node.cgroups.errors import (
     CgroupGoneError,
     CgroupPermissionError,
     NotEffectiveError,
+    PartitionError,
     RuntimeCallError,
 )
 from agent.node.cgroups.hierarchy import Hierarchy
+from agent.node.cgroups.kubepods import has_crun_subgroup
 from agent.policy.cgroups.names import ContainerCgroup, parse_cgroup
-from agent.policy.cgroups.settings import CFS_PERIOD_US, Observed, Settings, lacking
+from agent.policy.cgroups.settings import CFS_PERIOD_US, EVERY_SETTING, Observed, Settings, lacking
 from agent.proto import cri_runtime_v1_pb2 as cri
 from agent.proto import cri_runtime_v1_pb2_grpc as cri_grpc
 
@@ -143,9 +145,9 @@ class RuntimeWriter:
         self._around = around or hierarchy
         self._is_migrating = is_migrating
 
-    def observe(self, group: PurePosixPath) -> Observed:
+    def observe(self, group: PurePosixPath, only: Settings = EVERY_SETTING) -> Observed:
         """What the container's cgroup says, whatever the runtime believes."""
-        return self._hierarchy.observe(group)
+        return self._hierarchy.observe(group, only)
 
     def memory_usage(self, group: PurePosixPath) -> int | None:
         return self._hierarchy.memory_usage(group)
@@ -156,7 +158,8 @@ class RuntimeWriter:
         parsed = parse_cgroup(group)
         if parsed is None:
             raise RuntimeCallError(str(group), "is not a cgroup of the kubelet's: the runtime cannot write it")
-        if not parsed.container_id:
+        # crun applies an update to its inner cgroup, but not every version does so to the scope around it
+        if not parsed.container_id or has_crun_subgroup(self._hierarchy, group):
             self._write_around(group, settings)
             return
         if settings.mems is not None:
@@ -199,8 +202,10 @@ class RuntimeWriter:
 
     def _require(self, group: PurePosixPath, settings: Settings) -> None:
         seen = self._hierarchy.observe(group)
-        if settings.cpus is not None and not seen.cpus == seen.effective == settings.cpus:
+        if settings.cpus is not None and not seen.has_cpus(settings.cpus):
             found = f"{seen.effective} (configured: {str(seen.cpus)!r})"
+            if seen.effective and seen.effective <= self._hierarchy.partitioned():
+                raise PartitionError(str(group), f"is in a cpuset partition, so its tasks keep CPUs {found}")
             raise NotEffectiveError(str(group), f"the runtime took CPUs {settings.cpus}, its tasks have {found}")
         if settings.mems is not None and seen.mems != settings.mems:
             found = f"{CPUSet(seen.mems)}"

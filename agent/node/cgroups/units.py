@@ -15,7 +15,7 @@ from agent.model.cpuset import CPUSet
 from agent.node.cgroups.errors import CgroupError, CgroupGoneError, NoControllerError
 from agent.node.cgroups.hierarchy import Hierarchy
 from agent.node.cgroups.systemd import SystemdBus, SystemdError
-from agent.policy.cgroups.settings import Observed, Settings, lacking
+from agent.policy.cgroups.settings import EVERY_SETTING, Observed, Settings, lacking
 from agent.policy.cgroups.systemd_units import NO_SETS, OLDEST_VERSION, properties_of, unit_of, whole_percents
 
 
@@ -35,9 +35,9 @@ class UnitWriter:
         self._fresh: set[PurePosixPath] = set()  # written since the last `hold`
         self._not_kept: dict[PurePosixPath, SystemdError] = {}
 
-    def observe(self, group: PurePosixPath) -> Observed:
+    def observe(self, group: PurePosixPath, only: Settings = EVERY_SETTING) -> Observed:
         try:
-            return self._hierarchy.observe(group)
+            return self._hierarchy.observe(group, only)
         except NoControllerError:
             if group.suffix != ".slice":
                 raise

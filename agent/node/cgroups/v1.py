@@ -20,8 +20,8 @@ from agent.node.cgroups.errors import (
     explain,
     make_all,
 )
-from agent.node.cgroups.files import CgroupFiles, directory, levels, subgroups
-from agent.policy.cgroups.settings import CFS_PERIOD_US, NO_LIMIT, Observed, Settings
+from agent.node.cgroups.files import CgroupFiles, directory, levels, parse_ids, subgroups
+from agent.policy.cgroups.settings import CFS_PERIOD_US, EVERY_SETTING, NO_LIMIT, Observed, Settings
 
 _NO_MEMORY_LIMIT = 1 << 62  # unlimited reads as 2^63 rounded down to a page; no machine has half of that
 
@@ -53,17 +53,15 @@ class CgroupV1:
         except OSError as error:
             raise explain(1, Action.READ, path, error) from error
 
-    def observe(self, group: PurePosixPath, *, resources: bool = True) -> Observed:
-        base = self._dir("cpuset", group)
-        cpus = CPUSet.parse(self._read_file(f"{base}/cpuset.cpus"))
-        mems = CPUSet.parse(self._read_file(f"{base}/cpuset.mems")).mask
+    def observe(self, group: PurePosixPath, only: Settings = EVERY_SETTING) -> Observed:
+        cpus = parse_ids(self._read("cpuset", group, "cpuset.cpus"))
         return Observed(
             cpus=cpus,
             effective=cpus,  # on v1 the two never differ (kernel/cgroup/cpuset.c, legacy hierarchy)
-            mems=mems,
-            quota_us=self._quota(group),
-            shares=self._number("cpu", group, "cpu.shares") if resources else None,
-            memory_bytes=self._memory(group) if resources else None,
+            mems=0 if only.mems is None else parse_ids(self._read("cpuset", group, "cpuset.mems")).mask,
+            quota_us=None if only.quota_us is None else self._quota(group),
+            shares=None if only.shares is None else self._number("cpu", group, "cpu.shares"),
+            memory_bytes=None if only.memory_bytes is None else self._memory(group),
         )
 
     def memory_usage(self, group: PurePosixPath) -> int | None:
@@ -118,6 +116,12 @@ class CgroupV1:
                 if not isinstance(gone, CgroupGoneError) or path == self._dir("cpuset", group):
                     raise gone from error
         return tuple(sorted(found))
+
+    def has_own_tasks(self, group: PurePosixPath) -> bool:
+        return bool(self._read("cpuset", group, "cgroup.procs"))
+
+    def partitioned(self) -> CPUSet:
+        return CPUSet()
 
     def remove(self, group: PurePosixPath) -> None:
         for mount in self._mounts.values():

@@ -2,29 +2,33 @@
 
 What is special: an accepted CPU set proves nothing. CPUs that the parent does not have, or that are offline, are kept in
 cpuset.cpus while the tasks run on all of the parent's; so every set is read back from the `.effective` file. Controllers have to
-be enabled in every parent, and processes live in leaves only.
+be enabled in every parent, and processes live in leaves only. The CPUs of a cpuset partition, which other programs create,
+are missing from the `.effective` file of every cgroup outside it, its ancestors included.
 """
 
 from __future__ import annotations
 
 import errno
-from collections.abc import Callable
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import suppress
 from pathlib import Path, PurePosixPath
 
-from agent.model.cpuset import CPUSet, NodeMask
+from agent.model.cpuset import CPUSet, NodeMask, union
 from agent.node.cgroups.errors import (
     Action,
     CgroupError,
     CgroupGoneError,
     NoControllerError,
     NotEffectiveError,
+    PartitionError,
     explain,
     make_all,
 )
-from agent.node.cgroups.files import CgroupFiles, directory, levels, subgroups
-from agent.policy.cgroups.settings import CFS_PERIOD_US, NO_LIMIT, Observed, Settings, weight_of
+from agent.node.cgroups.files import MAX_DEPTH, CgroupFiles, directory, levels, parse_ids, subgroups
+from agent.policy.cgroups.settings import CFS_PERIOD_US, EVERY_SETTING, NO_LIMIT, Observed, Settings, weight_of
 
 _MAX = "max"
+_NO_CPUS = CPUSet()
 
 
 class CgroupV2:
@@ -36,6 +40,7 @@ class CgroupV2:
         self._root = str(root)
         self._controllers = controllers
         self._files = files
+        self._partitions: tuple[str, Mapping[PurePosixPath, CPUSet]] | None = None  # with the root's effective CPUs
 
     @property
     def controllers(self) -> frozenset[str]:
@@ -54,22 +59,44 @@ class CgroupV2:
         except OSError as error:
             raise explain(2, Action.READ, path, error) from error
 
-    def observe(self, group: PurePosixPath, *, resources: bool = True) -> Observed:
-        cpus = self._optional(group, "cpuset.cpus")
-        effective = CPUSet.parse(self._read(group, "cpuset.cpus.effective"))
-        mems = self._optional(group, "cpuset.mems")
-        quota = _quota_of(self._optional(group, "cpu.max"))
-        if not resources:
-            return Observed(CPUSet.parse(cpus or ""), effective, CPUSet.parse(mems or "").mask, quota)
-        weight, memory = self._optional(group, "cpu.weight"), self._optional(group, "memory.max")
+    def observe(self, group: PurePosixPath, only: Settings = EVERY_SETTING) -> Observed:
+        cpus = parse_ids(self._optional(group, "cpuset.cpus") or "")
+        effective = parse_ids(self._read(group, "cpuset.cpus.effective"))
+        mems = None if only.mems is None else self._optional(group, "cpuset.mems")
+        weight = None if only.shares is None else self._optional(group, "cpu.weight")
+        memory = None if only.memory_bytes is None else self._optional(group, "memory.max")
         return Observed(
-            cpus=CPUSet.parse(cpus or ""),
+            cpus=cpus,
             effective=effective,
-            mems=CPUSet.parse(mems or "").mask,
-            quota_us=quota,
+            mems=parse_ids(mems).mask if mems else 0,
+            quota_us=None if only.quota_us is None else _quota_of(self._optional(group, "cpu.max")),
             weight=int(weight) if weight else None,
             memory_bytes=None if memory is None else NO_LIMIT if memory == _MAX else int(memory),
+            effective_mems=parse_ids(self._read(group, "cpuset.mems.effective")).mask if mems else None,
+            withheld=_NO_CPUS if cpus <= effective else (cpus - effective) & self.partitioned(),
         )
+
+    def partitioned(self) -> CPUSet:
+        return union(self._find_partitions().values())
+
+    def _find_partitions(self) -> Mapping[PurePosixPath, CPUSet]:
+        """Return the valid partitions. The search is repeated only when the root has lost or regained CPUs."""
+        top = PurePosixPath()
+        remaining = self._read(top, "cpuset.cpus.effective")
+        if self._partitions is None or self._partitions[0] != remaining:
+            self._partitions = remaining, dict(self._partitions_below(top))
+        return self._partitions[1]
+
+    def _partitions_below(self, parent: PurePosixPath) -> Iterator[tuple[PurePosixPath, CPUSet]]:
+        """Every ancestor of a partition is one too, or, since Linux 6.7, has `cpuset.cpus.exclusive`."""
+        for name in self.children(parent) if len(parent.parts) < MAX_DEPTH else ():
+            group = parent / name
+            with suppress(CgroupGoneError):
+                is_partition = self._optional(group, "cpuset.cpus.partition") in ("root", "isolated")
+                if is_partition:
+                    yield group, CPUSet.parse(self._read(group, "cpuset.cpus.effective"))
+                if is_partition or self._optional(group, "cpuset.cpus.exclusive"):
+                    yield from self._partitions_below(group)
 
     def memory_usage(self, group: PurePosixPath) -> int | None:
         usage = self._optional(group, "memory.current")
@@ -130,6 +157,14 @@ class CgroupV2:
                     continue
                 raise failed from error
         return tuple(sorted(found))
+
+    def has_own_tasks(self, group: PurePosixPath) -> bool:
+        try:
+            return bool(self._read(group, "cgroup.procs"))
+        except CgroupError as error:
+            if error.errno == errno.EOPNOTSUPP:  # a threaded group, as Kata's sandbox
+                return bool(self._read(group, "cgroup.threads"))
+            raise
 
     def remove(self, group: PurePosixPath) -> None:
         for path in reversed(subgroups(self._dir(group), self._files)):
@@ -196,12 +231,21 @@ class CgroupV2:
             raise ValueError(f"{group}/{name}: an empty set is never written")
         self._write(group, name, str(wanted), action)
         effective = CPUSet.parse(self._read(group, f"{name}.effective"))
-        if effective != wanted:
-            above = self._read(group.parent, f"{name}.effective")
-            raise NotEffectiveError(
-                f"{self._dir(group)}/{name}",
-                f"{str(wanted)!r} was accepted, but its tasks get {str(effective)!r}; the parent cgroup has {above!r}",
-            )
+        if effective == wanted:
+            return
+        path, accepted = (
+            f"{self._dir(group)}/{name}",
+            f"{str(wanted)!r} was accepted, but its tasks get {str(effective)!r}",
+        )
+        if action is Action.CPUS:
+            if effective == wanted - self.partitioned():
+                return
+            for partition, cpus in reversed(list(self._find_partitions().items())):
+                if group.is_relative_to(partition) or wanted <= cpus:
+                    raise PartitionError(path, f"{accepted}: {partition} is a cpuset partition with CPUs {cpus}")
+        raise NotEffectiveError(
+            path, f"{accepted}; the parent cgroup has {self._read(group.parent, f'{name}.effective')!r}"
+        )
 
 
 def _quota_of(text: str | None) -> int | None:

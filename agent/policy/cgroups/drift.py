@@ -54,7 +54,7 @@ def drift(written: Mapping[CgroupKey, Settings], observed: Mapping[CgroupKey, Ob
 
 def _drift(key: CgroupKey, wrote: Settings, seen: Observed) -> list[Drift]:
     found: list[Drift] = []
-    if wrote.cpus is not None and not seen.cpus == seen.effective == wrote.cpus:
+    if wrote.cpus is not None and not seen.has_cpus(wrote.cpus):
         shown = str(seen.effective) if seen.cpus else f"{seen.effective} (inherited)"
         found.append(Drift(key, "cpus", str(wrote.cpus), shown, _cpus_writer(wrote.cpus, seen)))
     if wrote.mems is not None and seen.mems != wrote.mems:

@@ -10,6 +10,7 @@ pinfold.
 from __future__ import annotations
 
 from collections.abc import Mapping
+from copy import copy
 from dataclasses import dataclass, field, replace
 from typing import assert_never
 
@@ -44,6 +45,8 @@ class CgroupOptions:
         default_factory=CPUSet
     )  # where the platform's pods run, see `agent.policy.pods.partitions`
     unpinned: frozenset[str] = frozenset()  # UIDs of pods that get back the quotas that their kubelet had set
+    cfs_quota: bool = True  # the kubelet's `cpuCFSQuota`; without it no cgroup has a quota
+    lift_quotas: bool = True  # the feature gate DisableCPUQuotaWithExclusiveCPUs
 
 
 @dataclass(frozen=True, slots=True)
@@ -52,6 +55,7 @@ class Intent:
 
     settings: Settings
     own: CPUSet = field(default_factory=CPUSet)  # its CPUs that no other cgroup may use; empty for shared ones
+    limit_us: int | None = None  # of a kubelet's pod whose quota is lifted: the quota that it would have otherwise
 
 
 def intent(key: CgroupKey, grants: Grants, pods: Mapping[str, Pod], rules: CgroupOptions) -> Intent:
@@ -62,10 +66,13 @@ def intent(key: CgroupKey, grants: Grants, pods: Mapping[str, Pod], rules: Cgrou
     set is never written, since runtimes and cgroup v2 take it for "no bound" (kubernetes/kubernetes#141196). CPUs and NUMA
     nodes that are offline are left out: the kernel would refuse them (cgroup v1) or not make them effective (v2).
     """
-    return _in_force(_granted(key, grants, pods, rules), grants.cpu.default, rules)
+    wanted = _online_part(_granted(key, grants, pods, rules), grants.cpu.default, rules)
+    if not rules.cfs_quota and wanted.settings.quota_us is not None:
+        return Intent(replace(wanted.settings, quota_us=NO_LIMIT), wanted.own)
+    return wanted
 
 
-def _in_force(wanted: Intent, shared: CPUSet, rules: CgroupOptions) -> Intent:
+def _online_part(wanted: Intent, shared: CPUSet, rules: CgroupOptions) -> Intent:
     """The intent without what is offline. A cgroup that has lost all its CPUs runs in the shared pool until they are back."""
     cpus, mems, own = wanted.settings.cpus, wanted.settings.mems, wanted.own
     if rules.online is not None and cpus is not None:
@@ -74,7 +81,7 @@ def _in_force(wanted: Intent, shared: CPUSet, rules: CgroupOptions) -> Intent:
         mems = mems & rules.nodes or None
     if (cpus, mems, own) == (wanted.settings.cpus, wanted.settings.mems, wanted.own):
         return wanted
-    return Intent(replace(wanted.settings, cpus=cpus, mems=mems), own)
+    return replace(wanted, settings=replace(wanted.settings, cpus=cpus, mems=mems), own=own)
 
 
 def _granted(key: CgroupKey, grants: Grants, pods: Mapping[str, Pod], rules: CgroupOptions) -> Intent:
@@ -101,9 +108,18 @@ class Intents:
 
     def of(self, key: CgroupKey) -> Intent:
         """What the cgroup `key` shall say."""
-        if key not in self._known:
-            self._known[key] = intent(key, self._grants, self._pods, self._rules)
-        return self._known[key]
+        found = self._known.get(key)
+        if found is None:
+            found = self._known[key] = intent(key, self._grants, self._pods, self._rules)
+        return found
+
+    def overridden(self, changes: Mapping[CgroupKey, Intent]) -> Intents:
+        """Return these intents with some replaced."""
+        if not changes:
+            return self
+        result = copy(self)
+        result._known = {**self._known, **changes}
+        return result
 
 
 def has_slice(cpu: CPUState, pod: Pod, container: Container) -> bool:
@@ -131,7 +147,8 @@ def _pod_intent(uid: str, cpu: CPUState, pod: Pod | None, rules: CgroupOptions) 
     lifted = _quota_is_lifted(cpu, pod, rules)
     if uid not in rules.owned:
         quota = _pod_quota(bounds, lifted=lifted) if own or uid in rules.unpinned else None
-        return Intent(Settings(cpus=cpus or None, quota_us=quota), own)
+        limit = _pod_quota(bounds, lifted=False) if lifted else None
+        return Intent(Settings(cpus=cpus or None, quota_us=quota), own, limit)
     settings = Settings(
         cpus=cpus or None,
         quota_us=_pod_quota(bounds, lifted=lifted),
@@ -147,7 +164,7 @@ def _quota_is_lifted(cpu: CPUState, pod: Pod, rules: CgroupOptions) -> bool:
     A pod-level allocation is a bound in itself. In scope container a quota would throttle exclusive CPUs by their
     neighbours' use.
     """
-    if rules.strict_pod_quota:
+    if rules.strict_pod_quota or not rules.lift_quotas:
         return False
     return pod.uid in cpu.pod_entries or any(has_slice(cpu, pod, container) for container in pod.containers)
 
@@ -196,11 +213,11 @@ def _pod_pool(cpu: CPUState, uid: str, pod: Pod | None) -> CPUSet:
 def _container_quota(cpu: CPUState, pod: Pod, container: Container, rules: CgroupOptions) -> int | None:
     """The quota that follows from the grant; None where the grant says nothing about it."""
     own = cpu.entries.get(pod.uid, {}).get(container.name, CPUSet())
-    if has_slice(cpu, pod, container):
+    if has_slice(cpu, pod, container) and rules.lift_quotas:
         # a kubelet may have resized the container below the CPUs that it keeps
         limit = container.resources.limits.get("cpu")
         return quota_of(limit.milli_value()) if limit and limit.milli_value() < 1000 * len(own) else NO_LIMIT
-    if own or pod.uid in rules.unpinned:  # `own`: a member of the pod's shared pool
+    if own or pod.uid in rules.unpinned:  # `own`: a member of the pod's shared pool, or a slice that keeps its quota
         return _kubelet_quota(pod, container)
     if not _quota_is_lifted(cpu, pod, rules):
         return None

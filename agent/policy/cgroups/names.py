@@ -17,6 +17,8 @@ from typing import TypeAlias
 from agent.errors import BadInputError
 from agent.model.pod import QOSClass
 
+CRUN_SUBGROUP = "container"  # crun(1), run.oci.systemd.subgroup: the default on cgroup v2
+
 
 class CgroupNameError(BadInputError):
     """A UID, container name or id that cannot be part of a cgroup path."""
@@ -29,10 +31,12 @@ class ContainerCgroup:
     pod: str  # UID
     container: str
     instance: str = ""  # the runtime's id, where there is a runtime; while a container restarts two instances may exist
+    inner: bool = False  # the child `container`, in which crun puts the tasks and repeats the settings
 
     def __str__(self) -> str:
         name = f" {self.container}" if self.container else ""  # not known where no agent runs
-        return f"pod {self.pod} container{name}" + (f" ({self.instance[:12]})" if self.instance else "")
+        inner = f"/{CRUN_SUBGROUP}" if self.inner else ""
+        return f"pod {self.pod} container{name}" + (f" ({self.instance[:12]}{inner})" if self.instance else "")
 
 
 @dataclass(frozen=True, slots=True)
@@ -128,23 +132,45 @@ def _root_components(cgroup_root: str) -> list[str]:
     return [part.removesuffix(".slice") for part in cgroup_root.split("/") if part]
 
 
+@dataclass(frozen=True, slots=True)
+class Kubepods:
+    """The cgroup around all pods of one kubelet, relative to the hierarchy. Its name shows the driver."""
+
+    path: PurePosixPath
+
+    @classmethod
+    def below(cls, driver: Driver, cgroup_root: str = "/") -> Kubepods:
+        """Return the one that a kubelet with this driver and `cgroupRoot` creates. Raises CgroupNameError."""
+        return cls(_join(driver, [*_root_components(cgroup_root), "kubepods"]))
+
+    def qos(self, qos: QOSClass) -> PurePosixPath:
+        """Return the cgroup that the pods of a QoS class are in: kubepods itself for Guaranteed."""
+        return self.path if qos is QOSClass.GUARANTEED else self._child(self.path, qos.lower())
+
+    def pod(self, qos: QOSClass, uid: str) -> PurePosixPath:
+        """Return a pod's cgroup. Raises CgroupNameError.
+
+        uid: for file pods the config hash, as in the kubelet's /pods. The systemd driver writes '-' as '_', and `parse_cgroup`
+        gives '-' back, so a UID with '_' is rejected there.
+        """
+        if self.path.suffix == ".slice" and "_" in uid:
+            raise CgroupNameError(f"pod UID {uid[:140]!r}: '_' has no name of its own under the systemd driver")
+        return self._child(self.qos(qos), f"pod{checked_uid(uid)}")
+
+    def _child(self, parent: PurePosixPath, name: str) -> PurePosixPath:
+        if self.path.suffix != ".slice":
+            return parent / name
+        return parent / f"{parent.stem}-{name.replace('-', '_')}.slice"
+
+
 def qos_cgroup(driver: Driver, qos: QOSClass, cgroup_root: str = "/") -> PurePosixPath:
-    """The cgroup that the pods of a QoS class are in, relative to the hierarchy: kubepods itself for Guaranteed."""
-    components = [*_root_components(cgroup_root), "kubepods"]
-    return _join(driver, components if qos is QOSClass.GUARANTEED else [*components, qos.lower()])
+    """Return `Kubepods.qos` for a kubelet with this driver and `cgroupRoot`."""
+    return Kubepods.below(driver, cgroup_root).qos(qos)
 
 
 def pod_cgroup(driver: Driver, qos: QOSClass, uid: str, cgroup_root: str = "/") -> PurePosixPath:
-    """A pod's cgroup, relative to the hierarchy. uid: for file pods the config hash, as in the kubelet's /pods.
-
-    The systemd driver writes '-' as '_'; `parse_cgroup` gives '-' back, so a UID with '_' is refused there.
-    """
-    if driver is Driver.SYSTEMD and "_" in uid:
-        raise CgroupNameError(f"pod UID {uid[:140]!r}: '_' has no name of its own under the systemd driver")
-    components = [*_root_components(cgroup_root), "kubepods"]
-    if qos is not QOSClass.GUARANTEED:
-        components.append(qos.lower())
-    return _join(driver, [*components, f"pod{checked_uid(uid)}"])
+    """Return `Kubepods.pod` for a kubelet with this driver and `cgroupRoot`."""
+    return Kubepods.below(driver, cgroup_root).pod(qos, uid)
 
 
 @dataclass(frozen=True, slots=True)
@@ -165,7 +191,7 @@ def parse_cgroup(path: PurePosixPath) -> ParsedCgroup | None:
     CRI-O's monitor (`crio-conmon-<id>`) is no container and gives None: its CPUs are the node's business.
     """
     parts = list(path.parts)
-    start = next((at for at, part in enumerate(parts) if _is_kubepods(part)), None)
+    start = next((at for at, part in enumerate(parts) if is_kubepods(part)), None)
     if start is None:
         return None
     systemd = parts[start].endswith(".slice")
@@ -186,5 +212,6 @@ def parse_cgroup(path: PurePosixPath) -> ParsedCgroup | None:
     return ParsedCgroup(qos, uid, container[1], inner=len(rest) > 2) if container else None
 
 
-def _is_kubepods(part: str) -> bool:
+def is_kubepods(part: str) -> bool:
+    """Return whether this is the name of a `Kubepods` cgroup."""
     return part == "kubepods" or part == "kubepods.slice" or part.endswith("-kubepods.slice")

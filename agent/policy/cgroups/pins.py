@@ -111,7 +111,7 @@ def _cpu_steps(seen: Observed, wanted: Intent, stays_in_pod: CPUSet) -> list[tup
     already; an exclusive one waits for its grant and leaves only what its pod leaves.
     """
     final = wanted.settings.cpus
-    if final is None or (seen.cpus == final and seen.effective == final):
+    if final is None or seen.has_cpus(final):
         return []
     stays = seen.effective & final
     if wanted.own:
@@ -125,7 +125,7 @@ def _cpu_steps(seen: Observed, wanted: Intent, stays_in_pod: CPUSet) -> list[tup
         if cpus and cpus != last:
             steps.append((step, cpus))
             last = cpus
-    # Configured as wanted, yet not in effect (the parent was narrower): say it again, now that the parents were mended.
+    # Configured as wanted, yet not in effect (the parent was narrower): say it again, now that the parents were fixed.
     return steps or [(PinStep.GRANT if wanted.own else PinStep.WIDEN, final)]
 
 
@@ -148,7 +148,7 @@ def _tighter(seen: int | None, wanted: int | None) -> bool:
 
 
 def _order(pin: Pin) -> tuple[int, bool, int, str]:
-    depth = 0 if isinstance(pin.key, QOSCgroup) else 2 if isinstance(pin.key, ContainerCgroup) else 1
+    depth = 0 if isinstance(pin.key, QOSCgroup) else 2 + pin.key.inner if isinstance(pin.key, ContainerCgroup) else 1
     if pin.step is PinStep.SHRINK:
         return pin.step, bool(pin.own), -depth, str(pin.key)
     return pin.step, not pin.own, depth, str(pin.key)

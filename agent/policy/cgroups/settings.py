@@ -56,11 +56,12 @@ class Settings:
 
 
 _NOTHING = Settings()
+EVERY_SETTING = Settings(CPUSet(), 0, NO_LIMIT, MIN_SHARES, NO_LIMIT)  # for callers that only ask which ones are set
 
 
 @dataclass(frozen=True, slots=True)
 class Observed:
-    """The settings that a cgroup has. None: the file is not there (controller absent, or the root cgroup)."""
+    """The settings that a cgroup has. None: not read, or the file is missing (no controller, or the root cgroup)."""
 
     cpus: CPUSet = field(default_factory=CPUSet)  # as configured; empty on v2 where the parent's are inherited
     effective: CPUSet = field(default_factory=CPUSet)  # the CPUs that its tasks really may use
@@ -69,6 +70,12 @@ class Observed:
     shares: int | None = None  # on v1
     weight: int | None = None  # on v2
     memory_bytes: int | None = None
+    effective_mems: NodeMask | None = None  # None: not read, because `mems` is inherited or is effective by definition
+    withheld: CPUSet = field(default_factory=CPUSet)  # configured CPUs that another cgroup's cpuset partition has taken
+
+    def has_cpus(self, cpus: CPUSet) -> bool:
+        """Return whether these CPUs are configured, and effective except for those in other cgroups' partitions."""
+        return self.cpus == cpus and (self.effective == cpus or self.effective == cpus - self.withheld)
 
 
 def shares_differ(seen: Observed, shares: int | None) -> bool:
@@ -83,7 +90,7 @@ def shares_differ(seen: Observed, shares: int | None) -> bool:
 def lacking(seen: Observed, wanted: Settings) -> Settings:
     """What of these settings the cgroup does not say, or does not put in force. A file that is absent lacks nothing."""
     return Settings(
-        cpus=wanted.cpus if wanted.cpus is not None and not seen.cpus == seen.effective == wanted.cpus else None,
+        cpus=wanted.cpus if wanted.cpus is not None and not seen.has_cpus(wanted.cpus) else None,
         mems=wanted.mems if wanted.mems is not None and seen.mems != wanted.mems else None,
         quota_us=wanted.quota_us if seen.quota_us not in (None, wanted.quota_us) else None,
         shares=wanted.shares if shares_differ(seen, wanted.shares) else None,

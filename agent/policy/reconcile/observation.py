@@ -11,6 +11,7 @@ from agent.model.pod import Pod
 from agent.model.podresources import NO_DEVICES, NodeDevices, PodDevices
 from agent.model.state import PodProblem, Resize, State
 from agent.policy.admission.lint import LintFinding
+from agent.policy.cgroups.names import ContainerCgroup
 from agent.policy.managers import Managers
 from agent.policy.memorymanager.hugepages import FreeHugepages
 
@@ -98,6 +99,7 @@ class DesiredPod:
     # beside a kubelet: containers ("" for the pod level) whose sizes in `pod` are desired and may not be allocated
     unconfirmed: tuple[str, ...] = ()
     restartable: tuple[str, ...] = ()  # beside a kubelet: containers that it starts again whatever their exit code
+    running_containers: tuple[ContainerCgroup, ...] = ()  # beside a kubelet: by the pod's status
     bound: BoundPod = field(init=False, compare=False, repr=False)  # as every report lists it
 
     def __post_init__(self) -> None:

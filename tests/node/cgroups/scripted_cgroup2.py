@@ -9,7 +9,7 @@ import errno
 import os
 from pathlib import Path, PurePosixPath
 
-from agent.model.cpuset import CPUListError, CPUSet
+from agent.model.cpuset import CPUListError, CPUSet, union
 
 CONTROLLERS = ("cpu", "cpuset", "io", "memory", "pids")
 _FILES = {
@@ -37,7 +37,9 @@ class ScriptedV2:
         root.mkdir(exist_ok=True)
         self._put(root / "cgroup.controllers", " ".join(CONTROLLERS))
         self._put(root / "cgroup.subtree_control", "cpu memory")
-        self._put(root / "cgroup.procs", "")
+        for name in ("cgroup.procs", "cpuset.cpus.effective", "cpuset.mems.effective"):
+            self._put(root / name, "")
+        self._partitions: dict[Path, CPUSet] = {}
 
     # The system calls, as agent.node.cgroups.files.CgroupFiles has them.
 
@@ -111,7 +113,9 @@ class ScriptedV2:
 
     def _effective(self, path: Path, name: str) -> CPUSet:
         if path == self.root:
-            return self.online if name == "cpuset.cpus" else self._nodes
+            return self.online - union(self._partitions.values()) if name == "cpuset.cpus" else self._nodes
+        if name == "cpuset.cpus" and path in self._partitions:
+            return self._partitions[path]
         above = self._effective(path.parent, name)
         own = path / name
         return (CPUSet.parse(own.read_text()) & above if own.exists() else above) or above
@@ -149,6 +153,13 @@ class ScriptedV2:
         for procs in self.root.rglob("cgroup.procs"):
             self._put(procs, "\n".join(line for line in self.read(procs).split() if line != str(pid)))
         self._put(path, "\n".join([*self.read(path).split(), str(pid)]))
+
+    def partition(self, group: PurePosixPath, cpus: str) -> None:
+        """Make the group a remote partition, as CRI-O does on Linux 6.7 and later."""
+        for level in (group, *group.parents[:-1]):
+            self._put(self.root / level / "cpuset.cpus.exclusive", cpus)
+        self._put(self.root / group / "cpuset.cpus.partition", "isolated")
+        self._partitions[self.root / group] = CPUSet.parse(cpus)
 
     def run(self, group: PurePosixPath, pid: int) -> None:
         """A process begins in the group."""

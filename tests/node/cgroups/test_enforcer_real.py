@@ -17,10 +17,10 @@ from agent.node.cgroups.enforcer import Applied, CgroupEnforcer
 from agent.node.cgroups.errors import CgroupError
 from agent.node.cgroups.exec import ExecCgroups
 from agent.node.cgroups.hierarchy import Hierarchy
-from agent.node.cgroups.kubepods import detect_driver, find_kubepods
+from agent.node.cgroups.kubepods import find_kubepods, locate_kubepods
 from agent.node.machine.processes import affinity, foreign_processes
 from agent.policy.cgroups.intents import CgroupOptions, intent
-from agent.policy.cgroups.names import CgroupKey, ContainerCgroup, Driver, PodCgroup, QOSCgroup, pod_cgroup
+from agent.policy.cgroups.names import CgroupKey, ContainerCgroup, Driver, Kubepods, PodCgroup, QOSCgroup, pod_cgroup
 from agent.policy.cgroups.pins import pins
 from agent.policy.cgroups.settings import Settings
 from tests.node.cgroups.cgroup_parent import join, need_cpus, real_parent, sleeper
@@ -165,9 +165,9 @@ def kubepods(corner: Corner) -> tuple[Callable[[], Mapping[CgroupKey, PurePosixP
     )
     for group in (one / ("a" * 64), one / ("f" * 64), two / ("b" * 64), two / ("e" * 64)):
         corner.hierarchy.create(group)
-    driver = detect_driver(corner.hierarchy, root)
-    assert driver is Driver.CGROUPFS
-    return lambda: find_kubepods(corner.hierarchy, driver, ids, root), two
+    top = locate_kubepods(corner.hierarchy, root)
+    assert top == Kubepods.below(Driver.CGROUPFS, root)
+    return lambda: find_kubepods(corner.hierarchy, top, ids), two
 
 
 def test_a_kubelets_cgroups_are_narrowed_with_their_pause_containers(corner: Corner) -> None:
@@ -193,7 +193,9 @@ def test_a_restarted_container_keeps_its_cpus_whatever_the_order_of_stop_and_sta
     ids: dict[str, ContainerCgroup] = {}
     pod = pod_cgroup(Driver.CGROUPFS, QOSClass.GUARANTEED, "e", root)
     enforcer = CgroupEnforcer(
-        corner.hierarchy, lambda: find_kubepods(corner.hierarchy, Driver.CGROUPFS, ids, root), time.monotonic
+        corner.hierarchy,
+        lambda: find_kubepods(corner.hierarchy, Kubepods.below(Driver.CGROUPFS, root), ids),
+        time.monotonic,
     )
     first, second = pod / ("1" * 64), pod / ("2" * 64)
 

@@ -8,8 +8,8 @@ import pytest
 
 from agent.model.pod import QOSClass
 from agent.node.cgroups.hierarchy import Hierarchy, detect
-from agent.node.cgroups.kubepods import detect_driver, find_kubepods
-from agent.policy.cgroups.names import ContainerCgroup, Driver, PodCgroup, QOSCgroup, pod_cgroup, qos_cgroup
+from agent.node.cgroups.kubepods import find_kubepods, locate_kubepods
+from agent.policy.cgroups.names import ContainerCgroup, Driver, Kubepods, PodCgroup, QOSCgroup, pod_cgroup, qos_cgroup
 from tests.node.cgroups.scripted_cgroup2 import ScriptedV2
 from tests.runtime_names import Runtime, container_leaf
 
@@ -42,10 +42,13 @@ def node(hierarchy: Hierarchy, driver: Driver, runtime: Runtime, root: str) -> t
 @pytest.mark.parametrize("runtime", Runtime)
 @pytest.mark.parametrize("driver", Driver)
 def test_pods_and_known_containers_are_found(hierarchy: Hierarchy, driver: Driver, runtime: Runtime, root: str) -> None:
-    assert detect_driver(hierarchy, root) is None
+    assert locate_kubepods(hierarchy, root) is None
     one, two = node(hierarchy, driver, runtime, root)
-    assert detect_driver(hierarchy, root) is driver
-    assert find_kubepods(hierarchy, driver, IDS, root) == {
+    top = Kubepods.below(driver, root)
+    assert locate_kubepods(hierarchy, root) == locate_kubepods(hierarchy, "/", ["gone", "u-2"]) == top
+    inner = {ContainerCgroup("u-1", "db", DB, inner=True): one / container_leaf(driver, runtime, DB) / "container"}
+    assert find_kubepods(hierarchy, top, IDS) == {
+        **(inner if driver is Driver.SYSTEMD else {}),
         QOSCgroup(QOSClass.BURSTABLE): qos_cgroup(driver, QOSClass.BURSTABLE, root),
         QOSCgroup(QOSClass.BEST_EFFORT): qos_cgroup(driver, QOSClass.BEST_EFFORT, root),
         PodCgroup("u-1"): one,
@@ -60,11 +63,20 @@ def test_both_instances_of_a_restarting_container_are_found(hierarchy: Hierarchy
     one, _ = node(hierarchy, driver, runtime, "/")
     later = "d" * 64
     hierarchy.create(one / container_leaf(driver, runtime, later))
-    found = find_kubepods(hierarchy, driver, {**IDS, later: ContainerCgroup("u-1", "db")})
+    found = find_kubepods(hierarchy, Kubepods.below(driver), {**IDS, later: ContainerCgroup("u-1", "db")})
     for instance in (DB, later):
         group = one / container_leaf(driver, runtime, instance)
         assert found[ContainerCgroup("u-1", "db", instance)] == group
 
 
 def test_a_node_without_a_kubelet_has_nothing(hierarchy: Hierarchy) -> None:
-    assert find_kubepods(hierarchy, Driver.CGROUPFS, IDS) == {}
+    assert find_kubepods(hierarchy, Kubepods.below(Driver.CGROUPFS), IDS) == {}
+
+
+def test_cgroups_of_other_kubelets_and_of_the_other_driver_are_not_chosen(hierarchy: Hierarchy) -> None:
+    for driver, root in ((Driver.CGROUPFS, "/"), (Driver.SYSTEMD, "/another")):
+        hierarchy.create(pod_cgroup(driver, QOSClass.GUARANTEED, "other", root))
+    node(hierarchy, Driver.SYSTEMD, Runtime.CONTAINERD, "/mine/deep")
+    assert locate_kubepods(hierarchy, "/", ["u-1"]) == Kubepods.below(Driver.SYSTEMD, "/mine/deep")
+    assert locate_kubepods(hierarchy, "/another", ["u-1"]) == Kubepods.below(Driver.SYSTEMD, "/another")
+    assert locate_kubepods(hierarchy, "/", ["new"]) == Kubepods.below(Driver.CGROUPFS)

@@ -70,8 +70,10 @@ def test_what_is_written_is_read_back(kernel: ScriptedV2, hierarchy: Hierarchy) 
         ("pinfold/u/db/cpu.weight", "79"),
         ("pinfold/u/db/cpu.max", "50000 100000"),
     ]
-    assert hierarchy.observe(GROUP) == Observed(cpus("1-2"), cpus("1-2"), 0b10, 50_000, None, 79, 1 << 30)
-    assert hierarchy.observe(GROUP, resources=False) == Observed(cpus("1-2"), cpus("1-2"), 0b10, 50_000)
+    assert hierarchy.observe(GROUP) == Observed(cpus("1-2"), cpus("1-2"), 0b10, 50_000, None, 79, 1 << 30, 0b10)
+    assert hierarchy.observe(GROUP, Settings(mems=1, quota_us=1)) == Observed(
+        cpus("1-2"), cpus("1-2"), 0b10, 50_000, effective_mems=0b10
+    )
     hierarchy.write(GROUP, Settings(quota_us=NO_LIMIT, memory_bytes=NO_LIMIT))
     seen = hierarchy.observe(GROUP)
     assert (seen.quota_us, seen.memory_bytes) == (NO_LIMIT, NO_LIMIT)

@@ -1,0 +1,60 @@
+"""Keeps the node's verdicts between two enforcements, and logs their changes."""
+
+from __future__ import annotations
+
+import logging
+import time
+from collections.abc import Collection, Mapping
+
+from agent.daemon.enforcement import Enforcement
+from agent.daemon.state import Snapshot
+from agent.log import say
+from agent.policy.cgroups.names import ContainerCgroup
+from agent.policy.cgroups.verification import UNCHECKED, Outcome, Verdict, Verification, after_grace
+
+_log = logging.getLogger("pinfold")
+_GRACE_PERIODS = 1.5  # the second periodic check after the first miss decides
+_BACKEND_NONE = "enforcement.backend is none"
+
+
+class Verifier:
+    """Turns the results of enforcement into what the views show. Only the loop calls it."""
+
+    def __init__(self, enforcement: Enforcement) -> None:
+        self._enforcement = enforcement
+        self._missing_since: Mapping[ContainerCgroup, float] = {}
+        self._logged: frozenset[ContainerCgroup] = frozenset()
+        self._disabled = "" if enforcement.tasks is not None else enforcement.observe_reason or _BACKEND_NONE
+        self.verification = Verification(disabled=self._disabled)
+
+    def update(self, snapshot: Snapshot, unreachable: Collection[str]) -> None:
+        """Compute `verification`. unreachable: the pod sources whose statuses may be outdated."""
+        if self._disabled:
+            return
+        pods = snapshot.state.pods
+        found = {**dict.fromkeys(self._enforcement.running_containers, UNCHECKED), **self._enforcement.verdicts}
+        verdicts, self._missing_since = after_grace(
+            {key: each for key, each in found.items() if key.pod in pods},
+            self._missing_since,
+            time.monotonic(),
+            _GRACE_PERIODS * snapshot.rules.options.resync_seconds,
+            {uid for uid, record in pods.items() if record.source in unreachable} if unreachable else (),
+        )
+        self._log_changes(snapshot, verdicts)
+        self.verification = Verification.of(verdicts)
+
+    def _log_changes(self, snapshot: Snapshot, verdicts: Mapping[ContainerCgroup, Verdict]) -> None:
+        failing = frozenset(key for key, each in verdicts.items() if each.outcome is Outcome.NOT_APPLIED)
+        for key in sorted(failing ^ self._logged, key=str):
+            if key in verdicts:
+                verdict = verdicts[key]
+                say(
+                    _log,
+                    logging.WARNING if key in failing else logging.INFO,
+                    "allocation checked",
+                    pod=snapshot.state.pods[key.pod].pod.namespaced_name,
+                    container=key.container,
+                    outcome=verdict.outcome,
+                    reason=verdict.reason,
+                )
+        self._logged = failing

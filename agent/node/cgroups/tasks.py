@@ -1,0 +1,101 @@
+"""Finds the cgroup that holds the tasks of each running container, wherever its runtime has put them."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Collection, Mapping
+from contextlib import suppress
+from dataclasses import replace
+from pathlib import PurePosixPath
+
+from agent.model.cpuset import union
+from agent.node.cgroups.errors import CgroupError, CgroupGoneError
+from agent.node.cgroups.hierarchy import Hierarchy
+from agent.node.cgroups.kubepods import outside_kubepods
+from agent.policy.cgroups.names import CgroupKey, ContainerCgroup, PodCgroup
+from agent.policy.cgroups.settings import Observed
+from agent.policy.cgroups.tasks import Place, Tasks
+
+_OWN, _NOWHERE = Tasks(Place.OWN), Tasks(Place.NOWHERE)
+_LONG_ID = re.compile(r"([0-9a-f]{12})[0-9a-f]{52}")
+_MONITOR = "conmon-"  # CRI-O's monitor has the container's id in its cgroup's name too
+
+
+class TaskFinder:
+    """Searches the hierarchy at most once for each container that is missing from its pod's cgroup."""
+
+    def __init__(self, hierarchy: Hierarchy) -> None:
+        self._hierarchy = hierarchy
+        self._elsewhere: dict[str, PurePosixPath | None] = {}  # by container id
+
+    def locate(
+        self, groups: Mapping[CgroupKey, PurePosixPath], running: Collection[ContainerCgroup] = ()
+    ) -> Mapping[ContainerCgroup, Tasks]:
+        """Return the tasks of every container whose cgroup has some, and of every one in `running`. Raises CgroupError.
+
+        groups: the cgroups that pinfold writes.
+        running: the containers that run according to their pods' status.
+        """
+        found: dict[ContainerCgroup, Tasks] = {}
+        for key, group in groups.items():
+            if not isinstance(key, ContainerCgroup):
+                continue
+            container = replace(key, inner=False) if key.inner else key
+            if (not key.inner or container not in groups) and (tasks := self._inside(key, group, groups)):
+                found[container] = tasks
+        missing = [key for key in running if key not in found]
+        if ids := {key.instance for key in missing if key not in groups} - {""}:
+            self._search(ids)
+        return found | {key: self._outside(key, groups) for key in missing}
+
+    def _inside(
+        self, key: ContainerCgroup, group: PurePosixPath, groups: Mapping[CgroupKey, PurePosixPath]
+    ) -> Tasks | None:
+        with suppress(CgroupGoneError):
+            if self._hierarchy.has_own_tasks(group):
+                return _OWN
+            if not self._hierarchy.processes(group):
+                return None
+            children = self._hierarchy.children(group)
+            if key.inner or len(children) != 1 or replace(key, inner=True) in groups:
+                return _OWN
+            return Tasks(Place.SUBGROUP, str(group / children[0]), self._observe(group / children[0]))
+        return None
+
+    def _search(self, ids: set[str]) -> None:
+        new = ids - self._elsewhere.keys()
+        self._elsewhere = {each: self._elsewhere.get(each) for each in ids}
+        for group in outside_kubepods(self._hierarchy) if new else ():
+            if _MONITOR not in group.name:
+                self._elsewhere.update((each, group) for each in new if each in group.name)
+
+    def _outside(self, key: ContainerCgroup, groups: Mapping[CgroupKey, PurePosixPath]) -> Tasks:
+        with suppress(CgroupGoneError):
+            if (group := self._elsewhere.get(key.instance)) is not None and self._hierarchy.processes(group):
+                return Tasks(Place.ELSEWHERE, str(group), self._observe(group))
+        with suppress(CgroupGoneError):
+            if (pod := groups.get(PodCgroup(key.pod))) is not None:
+                return self._sandbox(pod, frozenset(groups.values()))
+        return _NOWHERE
+
+    def _sandbox(self, pod: PurePosixPath, known: frozenset[PurePosixPath]) -> Tasks:
+        """Return the pod's tasks that belong to none of its containers, with all CPUs that any of them may use."""
+        children = (pod / name for name in self._hierarchy.children(pod) if _MONITOR not in name)
+        holders = [pod] if self._hierarchy.has_own_tasks(pod) else []
+        holders += [
+            group
+            for group in children
+            if group not in known and (self._hierarchy.has_own_tasks(group) or self._hierarchy.processes(group))
+        ]
+        if not holders:
+            return _NOWHERE
+        seen = [self._observe(group) or self._hierarchy.observe(pod) for group in holders]
+        merged = replace(seen[0], effective=union(each.effective for each in seen))
+        return Tasks(Place.SANDBOX, ", ".join(_LONG_ID.sub(r"\1...", group.name) for group in holders), merged)
+
+    def _observe(self, group: PurePosixPath) -> Observed | None:
+        """Return None if the cpuset controller is not enabled there, so that the parent's settings apply."""
+        try:
+            return self._hierarchy.observe(group)
+        except CgroupError:
+            return None

@@ -1,0 +1,85 @@
+"""Where the tasks of a container are, and what that changes about the settings to write."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterator, Mapping
+from dataclasses import dataclass, replace
+from enum import Enum, auto
+
+from agent.model.cpuset import CPUSet, union
+from agent.policy.cgroups.intents import Intent, Intents
+from agent.policy.cgroups.names import CgroupKey, ContainerCgroup, PodCgroup
+from agent.policy.cgroups.settings import Observed
+
+
+class Place(Enum):
+    """The kind of cgroup that holds a container's tasks."""
+
+    OWN = auto()
+    """The container's, or cgroups that the workload has created in it."""
+    SUBGROUP = auto()
+    """The only child of the container's, created by the workload or by a runtime that pinfold does not know."""
+    ELSEWHERE = auto()
+    """One with the container's id outside its pod's."""
+    SANDBOX = auto()
+    """Probably another one of its pod, as with gVisor and Kata. A container that has just exited looks the same."""
+    NOWHERE = auto()
+    """None was found."""
+
+
+@dataclass(frozen=True, slots=True)
+class Tasks:
+    """The cgroup that holds a container's tasks. `path` and `seen` are only set for cgroups that pinfold does not write."""
+
+    place: Place
+    path: str = ""
+    seen: Observed | None = None  # None if it could not be read
+
+    @property
+    def is_managed(self) -> bool:
+        """Whether the settings of the container's cgroup bound them."""
+        return self.place in (Place.OWN, Place.SUBGROUP)
+
+
+def adjusted(
+    intents: Intents, observed: Mapping[CgroupKey, Observed], tasks: Mapping[ContainerCgroup, Tasks]
+) -> Intents:
+    """Return the intents that are safe to write to these cgroups.
+
+    tasks: of every container that runs.
+    """
+    by_pod: dict[str, list[Tasks]] = {}
+    for key, found in tasks.items():
+        by_pod.setdefault(key.pod, []).append(found)
+    changes: dict[CgroupKey, Intent] = {}
+    for pod, seen in observed.items():
+        if isinstance(pod, PodCgroup):
+            wanted = intents.of(pod)
+            if wanted.limit_us is not None and not _are_confined(by_pod.get(pod.pod, ()), wanted.own):
+                quota = wanted.limit_us if pod.pod in by_pod else None  # None: nothing is known, so nothing changes
+                changes[pod] = replace(wanted, settings=replace(wanted.settings, quota_us=quota))
+            if seen.withheld:
+                changes.update(_beside_partitions(pod.pod, seen.withheld, intents, observed))
+    return intents.overridden(changes)
+
+
+def _are_confined(tasks: Collection[Tasks], own: CPUSet) -> bool:
+    """Return whether a pod may lose its quota, which is the host's only limit on a sandbox.
+
+    All containers of a pod have one runtime, so one with tasks in its own cgroup shows that there is no sandbox.
+    """
+    if any(each.is_managed for each in tasks):
+        return True
+    return bool(tasks) and all(each.seen is not None and each.seen.effective <= own for each in tasks)
+
+
+def _beside_partitions(
+    uid: str, withheld: CPUSet, intents: Intents, observed: Mapping[CgroupKey, Observed]
+) -> Iterator[tuple[CgroupKey, Intent]]:
+    """Keep the CPUs of one container's partition out of its siblings' cpusets: on Linux 6.12 that invalidates it."""
+    containers = [key for key in observed if isinstance(key, ContainerCgroup) and key.pod == uid]
+    partitioned = withheld & union(observed[key].effective for key in containers)
+    for key in containers:
+        wanted, foreign = intents.of(key), partitioned - observed[key].effective
+        if (cpus := wanted.settings.cpus) is not None and cpus & foreign:
+            yield key, Intent(replace(wanted.settings, cpus=cpus - foreign or None), wanted.own - foreign)

@@ -1,0 +1,224 @@
+"""Compares what the kernel allows the tasks of each running container with the container's allocation.
+
+Only cgroups that hold the tasks count as evidence. A container whose tasks are not found is never `applied`.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Collection, Iterator, Mapping
+from dataclasses import dataclass, field
+from enum import StrEnum
+from typing import assert_never
+
+from agent.model.cpuset import CPUSet
+from agent.model.pod import Pod
+from agent.model.state import State
+from agent.policy.cgroups.intents import Intent, Intents
+from agent.policy.cgroups.names import CgroupKey, ContainerCgroup, PodCgroup
+from agent.policy.cgroups.settings import CFS_PERIOD_US, NO_LIMIT, Observed, Settings
+from agent.policy.cgroups.tasks import Place, Tasks
+
+
+class Outcome(StrEnum):
+    """Whether the kernel enforces a container's allocation, from best to worst."""
+
+    APPLIED = "applied"
+    UNKNOWN = "unknown"
+    NOT_APPLIED = "not applied"
+
+
+@dataclass(frozen=True, slots=True)
+class Verdict:
+    """The outcome for one container, with the reason unless it is `applied`."""
+
+    outcome: Outcome
+    reason: str = ""
+    may_have_exited: bool = False  # a container that exited after its last status was written looks the same
+
+
+APPLIED = Verdict(Outcome.APPLIED)
+UNCHECKED = Verdict(Outcome.UNKNOWN, "its cgroup has not been checked yet")
+_EXITED = Verdict(Outcome.UNKNOWN, "its tasks were not found; it may have just exited")
+_RELEASED = Verdict(Outcome.NOT_APPLIED, "the node is released; `pinfold pause --off` pins the container again")
+_RANK = {outcome: rank for rank, outcome in enumerate(Outcome)}
+
+
+@dataclass(frozen=True, slots=True)
+class Verification:
+    """The verdicts of a node."""
+
+    by_pod: Mapping[str, Mapping[str, Verdict]] = field(
+        default_factory=dict
+    )  # by UID and name; running containers only
+    disabled: str = ""  # why no cgroup is read or written at all
+
+    @classmethod
+    def of(cls, verdicts: Mapping[ContainerCgroup, Verdict]) -> Verification:
+        """Group verdicts by pod. Of two instances of a container, the worse one counts."""
+        by_pod: dict[str, dict[str, Verdict]] = {}
+        for key, verdict in verdicts.items():
+            own = by_pod.setdefault(key.pod, {})
+            if key.container not in own or _RANK[verdict.outcome] > _RANK[own[key.container].outcome]:
+                own[key.container] = verdict
+        return cls(by_pod)
+
+    def of_pod(self, pod: Pod) -> Mapping[str, Verdict]:
+        """Return the verdicts of a pod's running containers by name. Without cgroups any of them may be running."""
+        if self.disabled:
+            return dict.fromkeys((each.name for each in pod.containers), Verdict(Outcome.UNKNOWN, self.disabled))
+        return self.by_pod.get(pod.uid, {})
+
+    def counts(self, state: State) -> Counter[Outcome]:
+        """Return the number of containers with each outcome."""
+        return Counter(each.outcome for record in state.pods.values() for each in self.of_pod(record.pod).values())
+
+    def not_enforced(self, *, paused: bool, released: bool) -> str:
+        """Return what the node as a whole does not enforce; "" if it enforces everything."""
+        if self.disabled:
+            return f"{self.disabled}: the agent pins no container and checks none"
+        if released:
+            return "the node is released: no container is pinned; allocations are kept for `pinfold pause --off`"
+        return (
+            "the node is paused: new pods get no exclusive CPUs or memory until `pinfold pause --off`" if paused else ""
+        )
+
+
+def verify(
+    key: ContainerCgroup,
+    tasks: Tasks,
+    intents: Intents,
+    observed: Mapping[CgroupKey, Observed],
+    errors: Mapping[CgroupKey, str],
+) -> Verdict:
+    """Return the verdict for one running container.
+
+    observed: the cgroups that pinfold writes, read after its last write.
+    errors: why some of them could not be read or written.
+    """
+    wanted = intents.of(key)
+    if wanted.settings.cpus is None and intents.exclusive:
+        return Verdict(Outcome.NOT_APPLIED, "the shared pool is empty, so it keeps its previous CPUs")
+    if (wanted.settings.cpus, wanted.settings.mems, wanted.settings.quota_us) == (None, None, None):
+        return APPLIED  # the policies are none
+    if tasks.is_managed:
+        return _verify_managed(key, tasks, intents, observed, errors)
+    return _verify_unmanaged(tasks, wanted, has_pod=PodCgroup(key.pod) in observed)
+
+
+def _verify_managed(
+    key: ContainerCgroup,
+    tasks: Tasks,
+    intents: Intents,
+    observed: Mapping[CgroupKey, Observed],
+    errors: Mapping[CgroupKey, str],
+) -> Verdict:
+    wanted, inner, pod = (
+        intents.of(key),
+        ContainerCgroup(key.pod, key.container, key.instance, inner=True),
+        PodCgroup(key.pod),
+    )
+    leaf = inner if inner in observed or inner in errors else key
+    if leaf not in observed:
+        return Verdict(Outcome.UNKNOWN, f"its cgroup cannot be read: {errors[leaf]}") if leaf in errors else _EXITED
+    found = list(_differences(wanted, observed[leaf]))
+    if leaf is inner and key in observed:
+        found += _quota_difference("outer cgroup's ", wanted.settings, observed[key])
+    if pod in observed:
+        found += _quota_difference("pod's ", intents.of(pod).settings, observed[pod])
+    if found:
+        cause = next((f" ({errors[each]})" for each in (leaf, key, pod) if each in errors), "")
+        return Verdict(Outcome.NOT_APPLIED, f"{'; '.join(found)}{cause}")
+    if tasks.seen is not None and (narrower := _restrictions(observed[leaf], tasks.seen)):
+        where = f"its tasks are in {tasks.path}, which pinfold leaves to the workload"
+        return Verdict(Outcome.UNKNOWN, f"{where}, and there {narrower}")
+    return APPLIED
+
+
+def _restrictions(container: Observed, child: Observed) -> str:
+    """Describe how a child cgroup restricts tasks further than the container's; "" if it does not."""
+    has_quota = child.quota_us not in (None, NO_LIMIT)
+    mems = container.mems if child.mems and container.mems else None
+    same = Settings(container.effective, mems, container.quota_us if has_quota else None)
+    return "; ".join(_differences(Intent(same), child))
+
+
+def _verify_unmanaged(tasks: Tasks, wanted: Intent, *, has_pod: bool) -> Verdict:
+    match tasks.place:
+        case Place.ELSEWHERE:
+            found = list(_differences(wanted, tasks.seen)) if tasks.seen is not None else ["it has no cpuset"]
+            remedy = (
+                "give the kubelet and the runtime the same cgroup driver"
+                if has_pod
+                else "check enforcement.kubeletCgroupRoot and the kubelet's cgroupsPerQOS"
+            )
+            where = f"its tasks are in {tasks.path}, which pinfold does not manage"
+            return Verdict(Outcome.NOT_APPLIED, f"{where}: {'; '.join(found)}; {remedy}") if found else APPLIED
+        case Place.SANDBOX:
+            sets = Intent(Settings(wanted.settings.cpus, wanted.settings.mems), wanted.own)
+            where = f"it has no cgroup with tasks, as with gVisor or Kata; its pod's tasks are in {tasks.path}"
+            if tasks.seen is not None and (found := list(_differences(sets, tasks.seen))):
+                return Verdict(Outcome.NOT_APPLIED, f"{where}: {'; '.join(found)}", may_have_exited=True)
+            return Verdict(Outcome.UNKNOWN, where)  # they may be only those of the pause container
+        case Place.NOWHERE | Place.OWN | Place.SUBGROUP:
+            missing = "no cgroup with its tasks" if has_pod else "no cgroup of its pod"
+            remedy = "check that enforcement.cgroupRoot is the host's cgroup mount, and that the agent sees the host's processes"
+            return Verdict(Outcome.NOT_APPLIED, f"it is listed as running, but {missing} was found; {remedy}", True)
+    assert_never(tasks.place)
+
+
+def _differences(wanted: Intent, seen: Observed) -> Iterator[str]:
+    """Describe each effective value that is not the wanted one. Partitions of others may only shrink a shared cpuset."""
+    cpus, mems = wanted.settings.cpus, wanted.settings.mems
+    if cpus is not None and seen.effective != cpus and seen.effective != cpus - (seen.withheld - wanted.own):
+        taken = cpus & seen.withheld
+        partition = f", and another program's cpuset partition holds {taken}" if taken else ""
+        yield f"the CPUs are {seen.effective}, not {cpus}{partition}"
+    effective_mems = seen.mems if seen.effective_mems is None else seen.effective_mems
+    if mems is not None and effective_mems != mems:
+        yield f"the memory nodes are {CPUSet(effective_mems) or 'inherited'}, not {CPUSet(mems)}"
+    yield from _quota_difference("", wanted.settings, seen)
+
+
+def _quota_difference(whose: str, wanted: Settings, seen: Observed) -> Iterator[str]:
+    quota = NO_LIMIT if seen.quota_us is None else seen.quota_us  # without the cpu controller nothing is throttled
+    if wanted.quota_us not in (None, quota):
+        yield f"the {whose}CFS quota is {_quota_text(quota)}, not {_quota_text(wanted.quota_us)}"
+
+
+def _quota_text(quota_us: int | None) -> str:
+    return "unlimited" if quota_us in (None, NO_LIMIT) else f"{(quota_us or 0) * 1000 // CFS_PERIOD_US}m"
+
+
+def on_released_node(
+    verdicts: Mapping[ContainerCgroup, Verdict], allocated: Intents
+) -> Mapping[ContainerCgroup, Verdict]:
+    """Mark the containers whose exclusive CPUs or memory nodes are not enforced because the node is released.
+
+    verdicts: against the settings of a released node, so that a release that failed keeps its reason.
+    allocated: the intents that would apply otherwise.
+    """
+
+    def holds(key: ContainerCgroup) -> bool:
+        return bool(allocated.of(key).own or allocated.of(key).settings.mems)
+
+    return {key: _RELEASED if each is APPLIED and holds(key) else each for key, each in verdicts.items()}
+
+
+def after_grace(
+    verdicts: Mapping[ContainerCgroup, Verdict],
+    missing_since: Mapping[ContainerCgroup, float],
+    now: float,
+    grace_seconds: float,
+    outdated: Collection[str] = (),
+) -> tuple[Mapping[ContainerCgroup, Verdict], Mapping[ContainerCgroup, float]]:
+    """Return the verdicts, with `unknown` for containers that may have exited, and the next `missing_since`.
+
+    outdated: UIDs of pods whose source is unreachable, so that their status may never catch up.
+    """
+    since = {
+        key: now if key.pod in outdated else missing_since.get(key, now)
+        for key, each in verdicts.items()
+        if each.may_have_exited
+    }
+    return {**verdicts, **{key: _EXITED for key, at in since.items() if now - at < grace_seconds}}, since

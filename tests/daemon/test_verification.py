@@ -1,0 +1,384 @@
+"""The real loop on a scripted cgroup v2 kernel: verdicts follow the tasks, whatever the runtime's layout."""
+
+from __future__ import annotations
+
+import errno
+import time
+from contextlib import contextmanager
+from dataclasses import replace
+from pathlib import PurePosixPath
+
+import click
+import pytest
+
+from agent.commands.status import render
+from agent.daemon.backends import observe_only
+from agent.daemon.enforcement import Enforcement
+from agent.formats.node_messages import node_message, pod_message
+from agent.formats.status_page import PageContent, render_body
+from agent.kube.sources.listed_pods import ListedPods
+from agent.model.cpuset import CPUSet
+from agent.model.pod import QOSClass
+from agent.node.cgroups.enforcer import CgroupEnforcer
+from agent.node.cgroups.hierarchy import detect
+from agent.node.cgroups.kubepods import KubeletCgroups
+from agent.node.doctor import Severity, containers
+from agent.policy.cgroups.names import Driver, Kubepods
+from agent.policy.cgroups.settings import Settings, quota_of
+from agent.policy.cgroups.verification import Outcome, Verdict
+from agent.policy.feature_gates import FeatureGates
+from tests.daemon.loops import looping
+from tests.kube import servers
+from tests.node.cgroups.scripted_cgroup2 import ScriptedV2
+from tests.state_managers import rules, started
+
+GUARANTEED = QOSClass.GUARANTEED
+SHARED = "0,3-7"  # beside a container with the exclusive CPUs 1-2
+
+
+class Node:
+    """A kernel, a runtime's cgroups, and the kubelet that lists their pods."""
+
+    name = "kubelet"
+
+    def __init__(self, folder):
+        self.folder, self.kernel = folder, ScriptedV2(folder / "cgroup")
+        self.hierarchy = detect(self.kernel.root, self.kernel)
+        self.top = Kubepods.below(Driver.SYSTEMD)
+        self.pods, self.fault = {}, ""
+
+    def view(self):
+        listed = ListedPods(self.name)
+        listed.replace(list(self.pods.values()))
+        return replace(listed.view(1.0), fault=self.fault)
+
+    def list_pod(self, name, **cpus):
+        """List a running Guaranteed pod, and return the ids of its containers."""
+        listed = self.pods[name] = servers.pod(name, uid=name)
+        sizes = {
+            each: {key: {"cpu": cpu, "memory": "64Mi"} for key in ("requests", "limits")} for each, cpu in cpus.items()
+        }
+        ids = {each: f"{name}/{each}".encode().hex().ljust(64, "0") for each in cpus}
+        listed["spec"]["containers"] = [{"name": each, "resources": sizes[each]} for each in cpus]
+        listed["status"]["containerStatuses"] = [
+            {"name": each, "containerID": f"cri-o://{ids[each]}", "state": {"running": {}}} for each in cpus
+        ]
+        return list(ids.values())
+
+    def cgroup(self, group, millis=0, cpus="", *, tasks=False):
+        group = PurePosixPath(group)
+        self.hierarchy.create(group)
+        self.hierarchy.write(group, Settings(CPUSet.parse(cpus) or None, quota_us=quota_of(millis) if millis else None))
+        if tasks:
+            self.kernel.run(group, 100 + len(self.kernel.alive))
+        return group
+
+    def pod_cgroup(self, name, millis=2000):
+        return self.cgroup(self.top.pod(GUARANTEED, name), millis)
+
+    def run_pod(self, name, **cpus):
+        """Run a pod as runc does, and return the cgroups of its containers."""
+        millis = [int(float(cpu) * 1000) for cpu in cpus.values()]
+        around, ids = self.pod_cgroup(name, sum(millis)), self.list_pod(name, **cpus)
+        self.cgroup(around / f"crio-{'f' * 64}.scope", tasks=True)
+        return [
+            self.cgroup(around / f"crio-{each}.scope", size, tasks=True) for each, size in zip(ids, millis, strict=True)
+        ]
+
+    def allowed(self, group):
+        """The CPUs of a cgroup's tasks, and the tightest quota on the way to it."""
+        quotas = [self.hierarchy.observe(each).quota_us for each in (group, *group.parents[:-1])]
+        return str(self.hierarchy.observe(group).effective), min((each for each in quotas if each > 0), default=None)
+
+    @contextmanager
+    def agent(self, *, enforcement=None, root="/", gates=None, **options):
+        groups, under = KubeletCgroups(self.hierarchy, root), rules()
+        enforcer = CgroupEnforcer(self.hierarchy, groups.find, time.monotonic)
+        enforcement = enforcement or Enforcement(enforcer=enforcer, hierarchy=self.hierarchy, kubelet=groups)
+        under = replace(under, options=replace(under.options, **{"resync_seconds": 0.02, **options}))
+        under = replace(under, managers=replace(under.managers, gates=FeatureGates.of(gates or {})))
+        with (
+            started(self.folder / "state", under) as self.manager,
+            looping(self.manager, enforcement, self) as self.daemon,
+        ):
+            yield self
+
+    def status(self):
+        """The status after the grace period for missing tasks."""
+        self.daemon.inbox.call("look", {})
+        time.sleep(0.04)
+        self.daemon.inbox.call("look", {})
+        return self.daemon.inbox.call("status", {})
+
+    def verdict(self, pod="db", index=0):
+        (found,) = (each["containers"][index] for each in self.status()["pods"] if each["name"] == pod)
+        return found["enforcement"], found["enforcementReason"]
+
+
+@pytest.fixture
+def node(tmp_path):
+    return Node(tmp_path)
+
+
+@pytest.mark.parametrize(
+    "top",
+    [
+        Kubepods.below(Driver.SYSTEMD).path,
+        Kubepods.below(Driver.SYSTEMD, "/kubelet").path,
+        Kubepods.below(Driver.CGROUPFS, "/a/b").path,
+        "system.slice/docker-1.scope/kubelet.slice/kubelet-kubepods.slice",
+    ],
+    ids=str,
+)
+def test_containers_are_pinned_and_verified_below_any_cgroup_root(node, top):
+    node.top = Kubepods(PurePosixPath(top))
+    (db,), (web,) = node.run_pod("db", main="2"), node.run_pod("web", main="0.5")
+    with node.agent():
+        assert node.verdict() == node.verdict("web") == ("applied", "")
+        assert (node.allowed(db), node.allowed(web)) == (("1-2", None), (SHARED, 50_000))
+        assert node.status()["enforcement"] == {"applied": 2, "unknown": 0, "not applied": 0}
+
+
+def test_configured_cgroup_root_is_the_only_one_that_is_written(node):
+    (db,) = node.run_pod("db", main="2")
+    with node.agent(root="/wrong"):
+        assert node.verdict()[0] == "not applied"
+        assert node.allowed(db) == ("0-7", 200_000)
+
+
+def test_container_without_any_cgroup_is_not_applied_in_every_view(node, caplog):
+    node.list_pod("db", main="2")
+    with node.agent():
+        status, state = node.status(), node.manager.state
+    assert status["ready"]
+    assert "no cgroup of its pod was found" in status["pods"][0]["notApplied"]
+    assert "exclusive  0     not applied" in click.unstyle("\n".join(render(status)))
+    assert "Allocations that the kernel does not enforce" in render_body(PageContent(status, None, {}, {}))
+    assert [each.level for each in containers(status)] == [Severity.FAILURE]
+    assert caplog.text.count("allocation checked") == 1
+    message = pod_message(
+        state.pods["db"], state.grants, FeatureGates(), None, {"main": Verdict(Outcome.NOT_APPLIED, "why")}
+    )
+    assert (message.containers[0].enforcement, message.containers[0].enforcement_reason) == ("not applied", "why")
+
+
+def test_missing_tasks_are_unknown_while_the_container_may_have_just_exited(node):
+    node.list_pod("db", main="2")
+    with node.agent(resync_seconds=3600):
+        assert node.verdict() == ("unknown", "its tasks were not found; it may have just exited")
+
+
+def test_missing_tasks_are_unknown_while_the_status_is_outdated(node):
+    node.list_pod("db", main="2")
+    with node.agent():
+        node.fault = "connection refused"
+        assert node.verdict()[0] == "unknown"
+
+
+def test_container_that_is_not_running_has_no_verdict(node):
+    node.list_pod("db", main="2")
+    node.pods["db"]["status"]["containerStatuses"][0]["state"] = {"waiting": {}}
+    with node.agent():
+        assert node.verdict() == (None, "")
+
+
+def test_tasks_that_leave_their_cgroup_are_noticed(node):
+    (db,) = node.run_pod("db", main="2")
+    with node.agent():
+        assert node.verdict()[0] == node.verdict()[0] == "applied"
+        node.kernel.run(node.cgroup("user.slice"), node.hierarchy.processes(db)[0])
+        assert node.verdict()[0] == "not applied"
+
+
+@pytest.mark.parametrize(
+    ("cpus", "millis", "expected"), [("", 0, "not applied"), ("1-2", 2000, "not applied"), ("1-2", 0, "applied")]
+)
+def test_container_outside_its_pods_cgroup_is_found_and_compared(node, cpus, millis, expected):
+    (instance,), around = node.list_pod("db", main="2"), node.pod_cgroup("db")
+    node.cgroup(f"system.slice/crio-conmon-{instance}.scope", cpus="1-2", tasks=True)
+    stray = node.cgroup(
+        f"system.slice/containerd.service/{around.name}:cri-containerd:{instance}", millis, cpus, tasks=True
+    )
+    with node.agent():
+        outcome, reason = node.verdict()
+    assert (outcome, str(stray) in reason) == (expected, expected != "applied")
+
+
+def test_write_that_fails_is_the_reason(node, monkeypatch):
+    def write(path, text):
+        raise OSError(errno.EROFS, "Read-only file system")
+
+    node.run_pod("db", main="2")
+    monkeypatch.setattr(node.kernel, "write", write)
+    with node.agent():
+        outcome, reason = node.verdict()
+    assert outcome == "not applied"
+    assert reason.startswith(
+        "the CPUs are 0-7, not 1-2; the CFS quota is 2000m, not unlimited; the pod's CFS quota is 2000m"
+    )
+    assert "read-only" in reason
+
+
+def test_verdicts_are_unknown_while_the_hierarchy_cannot_be_read(node, monkeypatch):
+    def children(path):
+        raise OSError(errno.EIO, "I/O error")
+
+    node.run_pod("db", main="2")
+    with node.agent():
+        assert node.verdict()[0] == "applied"
+        monkeypatch.setattr(node.kernel, "children", children)
+        assert node.verdict()[0] == "unknown"
+
+
+# --- crun ---
+
+
+def run_with_crun(node, name, cpu, cpus="", subgroup="container"):
+    (instance,), millis = node.list_pod(name, main=cpu), int(float(cpu) * 1000)
+    scope = node.cgroup(node.pod_cgroup(name, millis) / f"crio-{instance}.scope", millis, cpus)
+    return node.cgroup(scope / subgroup, millis, cpus, tasks=True)
+
+
+def test_inner_cgroup_of_crun_is_pinned_widened_and_released(node):
+    db, web = run_with_crun(node, "db", "2"), run_with_crun(node, "web", "1.5", cpus="0,7")
+    with node.agent():
+        assert node.verdict() == node.verdict("web") == ("applied", "")
+        assert (node.allowed(db), node.allowed(web)) == (("1-2", None), (SHARED, 150_000))
+        assert node.daemon.inbox.call("release", {"apply": True})["failed"] == {}
+        assert (node.allowed(db), node.allowed(web)) == (("0-7", 200_000), ("0-7", 150_000))
+
+
+def test_subgroup_with_another_name_is_left_alone_and_not_called_applied(node):
+    db = run_with_crun(node, "db", "2", subgroup="custom")
+    with node.agent():
+        outcome, reason = node.verdict()
+        assert (outcome, node.allowed(db)) == ("unknown", ("1-2", 200_000))
+        assert "the CFS quota is 2000m, not unlimited" in reason
+
+
+def test_cgroups_of_the_workload_stay_its_own(node):
+    (instance,) = node.list_pod("db", main="2")
+    scope = node.cgroup(node.pod_cgroup("db") / f"crio-{instance}.scope")
+    own = [node.cgroup(scope / name, 300, "2", tasks=True) for name in ("container", "init.scope")]
+    with node.agent():
+        assert node.verdict() == ("applied", "")
+        assert [node.allowed(each) for each in own] == [("2", 30_000)] * 2
+
+
+# --- sandboxes ---
+
+
+def run_in_sandbox(node, runtime, cpu="2", pod_millis=2000):
+    (instance,), around = node.list_pod("db", main=cpu), node.pod_cgroup("db", pod_millis)
+    if runtime == "gvisor":
+        node.cgroup(around / f"cri-containerd-{instance}.scope")
+    return node.cgroup(
+        around / ("kata_" + "5" * 64 if runtime == "kata" else f"cri-containerd-{'5' * 64}.scope"), tasks=True
+    )
+
+
+@pytest.mark.parametrize("pod_millis", [2000, 0], ids=["as the kubelet set it", "lifted earlier"])
+@pytest.mark.parametrize("runtime", ["gvisor", "kata"])
+def test_sandbox_keeps_its_cpu_limit_and_is_not_applied(node, runtime, pod_millis):
+    sandbox = run_in_sandbox(node, runtime, pod_millis=pod_millis)
+    with node.agent():
+        outcome, reason = node.verdict()
+        assert (outcome, node.allowed(sandbox)) == ("not applied", ("0-7", 200_000))
+        assert reason.endswith("the CPUs are 0-7, not 1-2")
+        assert not node.status()["pods"][0]["startedUnpinned"], "a restart would not help"
+
+
+def test_pod_keeps_its_cpu_limit_until_a_container_has_tasks(node):
+    sandbox = run_in_sandbox(node, "gvisor")
+    del node.pods["db"]["status"]["containerStatuses"]
+    with node.agent():
+        assert (node.verdict()[0], node.allowed(sandbox)) == (None, ("0-7", 200_000))
+
+
+def test_sandbox_that_is_confined_to_its_cpus_loses_its_quota(node):
+    sandbox = node.cgroup(run_in_sandbox(node, "kata"), cpus="1-2")
+    with node.agent():
+        assert (node.verdict()[0], node.allowed(sandbox)) == ("unknown", ("1-2", None))
+
+
+def test_restart_of_the_agent_does_not_bring_a_quota_back_before_the_kubelet_responds(node):
+    (db,) = node.run_pod("db", main="2")
+    with node.agent():
+        node.status()
+    node.pods, node.fault = {}, "connection refused"
+    with node.agent():
+        node.status()
+        assert node.allowed(db) == ("1-2", None)
+
+
+# --- partitions ---
+
+
+def test_partition_of_a_container_is_neither_drift_nor_an_error(node, caplog):
+    main, proxy = node.run_pod("db", main="2", proxy="0.5")
+    with node.agent():
+        node.status()
+        node.kernel.partition(main, "1-2")
+        node.kernel.writes.clear()
+        status = node.status()
+        assert (status["ready"], status["enforcement"]["applied"], node.kernel.writes) == (True, 2, [])
+        assert "drift" not in caplog.text
+
+        failed = node.daemon.inbox.call("release", {"apply": True})["failed"]
+        assert [f"{main} is a cpuset partition with CPUs 1-2" in each for each in failed.values()] == [True]
+        assert str(node.hierarchy.observe(proxy).cpus) == SHARED, (
+            "its CPUs in a sibling's cpuset invalidate a partition"
+        )
+        assert node.status()["ready"]
+        assert "cpuset partition" in node.verdict()[1]
+        assert "drift" not in caplog.text
+
+
+@pytest.mark.parametrize(("taken", "exclusive"), [("7", "applied"), ("2", "not applied"), ("1-2", "not applied")])
+def test_partition_outside_the_pods_only_matters_to_the_owner_of_its_cpus(node, taken, exclusive):
+    node.run_pod("db", main="2")
+    node.run_pod("web", main="0.5")
+    with node.agent():
+        node.status()
+        node.kernel.partition(node.cgroup("realtime"), taken)
+        assert (node.verdict()[0], node.verdict("web")[0], node.status()["ready"]) == (exclusive, "applied", True)
+        assert ("partition" in node.verdict()[1]) is (exclusive != "applied")
+
+
+# --- the kubelet's settings ---
+
+
+def test_no_quota_is_written_if_the_kubelet_has_them_off(node):
+    ids, around = node.list_pod("db", main="2", proxy="0.2"), node.pod_cgroup("db", 0)
+    groups = [node.cgroup(around / f"crio-{each}.scope", tasks=True) for each in ids]
+    with node.agent(cfs_quota=False):
+        assert node.status()["enforcement"]["applied"] == 2
+        assert [node.allowed(each) for each in groups] == [("1-2", None), (SHARED, None)]
+        node.daemon.inbox.call("release", {"apply": True})
+        assert [node.allowed(each) for each in groups] == [("0-7", None)] * 2
+
+
+def test_quotas_stay_if_their_feature_gate_is_off(node):
+    (db,) = node.run_pod("db", main="2")
+    with node.agent(gates={"DisableCPUQuotaWithExclusiveCPUs": False}):
+        assert node.verdict() == ("applied", "")
+        assert [node.hierarchy.observe(each).quota_us for each in (db, db.parent)] == [200_000] * 2
+
+
+# --- nodes that do not enforce ---
+
+
+@pytest.mark.parametrize(
+    ("mode", "outcome", "text"),
+    [("none", "unknown", "backend is none"), ("pause", "applied", "paused"), ("release", "not applied", "released")],
+)
+def test_every_view_says_what_the_node_does_not_enforce(node, mode, outcome, text):
+    node.run_pod("db", main="2")
+    with node.agent(enforcement=observe_only() if mode == "none" else None):
+        if mode != "none":
+            node.daemon.inbox.call(mode, {"on": True, "apply": True})
+        status = {**node.status(), "drift": []}
+    assert (status["pods"][0]["containers"][0]["enforcement"], text in status["notEnforced"]) == (outcome, True)
+    assert f"not enforced: {status['notEnforced']}" in click.unstyle("\n".join(render(status)))
+    assert "Not enforced:" in render_body(PageContent(status, None, {}, {}))
+    assert next(containers(status)).text == node_message(status, "", "", "").not_enforced == status["notEnforced"]

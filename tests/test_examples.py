@@ -53,7 +53,14 @@ def test_the_daemonset_mounts_what_its_configuration_names() -> None:
     [
         (
             "rbac.yaml",
-            {("nodes/pods", "get"), ("pods", "list"), ("pods", "watch"), ("pods", "patch"), ("events", "create")},
+            {
+                ("nodes/pods", "get"),
+                ("nodes/configz", "get"),
+                ("pods", "list"),
+                ("pods", "watch"),
+                ("pods", "patch"),
+                ("events", "create"),
+            },
         ),
         ("rbac-apiserver.yaml", {("pods", "list"), ("pods", "watch")}),
     ],

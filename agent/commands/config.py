@@ -8,16 +8,22 @@ from pathlib import Path
 from typing import Any
 
 import click
+import yaml
 
 from agent.commands.found_agent import find_config
 from agent.commands.options import config_options, parse_flags, socket_option
 from agent.commands.output import output_option, show
+from agent.config.kubelet.locate import SETTINGS_HINT
 from agent.config.load import LoadedConfig, load
 from agent.config.schema import Section
+from agent.config.yaml_file import ConfigError
+from agent.daemon.node_kubelet import load_on_node, node_kubelet
 from agent.daemon.preflight import config_errors, config_warnings, nri_problem
 from agent.daemon.settings import POD_LEVEL_MANAGERS, manager_config, node_capacity, reserved
 from agent.errors import AgentError
+from agent.formats.safe_text import visible
 from agent.formats.topology_text import format_bytes
+from agent.model.machine import CPUTopology
 from agent.model.pod import MEMORY, is_hugepages
 from agent.model.quantity import ZERO
 from agent.node.machine.capture import open_sysroot
@@ -49,7 +55,7 @@ def show_config(config: Path | None, flags: tuple[str, ...], changed: bool, outp
       pinfold config show --config ./config.yaml
       pinfold config show --changed
     """
-    loaded = load(find_config(config), parse_flags(flags))
+    loaded = load_on_node(find_config(config), parse_flags(flags))
     values = {key: (value, _origin(loaded, key, default=default)) for key, value, default in flatten(loaded.config)}
     if changed:
         values = {key: found for key, found in values.items() if found[1] != "default"}
@@ -75,7 +81,7 @@ def check(config: Path | None, flags: tuple[str, ...], root: Path | None) -> int
     Example:
       pinfold config check --config ./config.yaml
     """
-    loaded = load(find_config(config), parse_flags(flags))
+    loaded = load_on_node(find_config(config), parse_flags(flags))
     found = list(config_errors(loaded.config)) if root is None else []
     for warning in config_warnings(loaded):
         click.echo(f"warning: {warning}", err=True)
@@ -92,6 +98,27 @@ def check(config: Path | None, flags: tuple[str, ...], root: Path | None) -> int
     if found:
         raise found[0]
     click.echo("\n".join(lines))
+    return 0
+
+
+@command.command("kubelet")
+@config_options
+def show_kubelet(config: Path | None, flags: tuple[str, ...]) -> int:
+    """Show where this node's kubelet was found, and those of its effective settings that concern pinfold.
+
+    The output is a KubeletConfiguration, which `checkpoint import --kubelet-config` reads.
+
+    \b
+    Example:
+      pinfold config kubelet
+    """
+    kubelet = node_kubelet(load(find_config(config), parse_flags(flags)).config)
+    if (settings := kubelet.settings) is None:
+        raise ConfigError(f"the kubelet's settings were not found: {kubelet.problem}", hint=SETTINGS_HINT)
+    runtime = {"containerRuntimeEndpoint": kubelet.runtime} if kubelet.runtime else {}
+    head = {"apiVersion": "kubelet.config.k8s.io/v1beta1", "kind": "KubeletConfiguration"}
+    click.echo(f"# {visible(str(kubelet))}")
+    click.echo(yaml.safe_dump({**head, **settings.values, **settings.node, **runtime}, sort_keys=False), nl=False)
     return 0
 
 
@@ -126,6 +153,8 @@ def facts(loaded: LoadedConfig, directory: Path) -> Iterator[str]:
     if managers.cpu is not None:
         exclusive = managers.cpu.allocatable or "none"
         yield f"CPUs: online {machine.topology.all}, reserved {managers.cpu.reserved}, exclusive {exclusive}"
+        if managers.cpu.options.distribute_across_cores and not managers.cpu.options.spread_by_topology:
+            yield from _adjacent_siblings(machine.topology)
         if managers.gates.pod_level_resource_managers:
             origin = loaded.origin(f"featureGates.{POD_LEVEL_MANAGERS}")
             where = "pinfold's default" if origin == "default" else origin
@@ -140,6 +169,14 @@ def facts(loaded: LoadedConfig, directory: Path) -> Iterator[str]:
     if hugepages := sum(map(machine.hugepage_bytes, machine.numa_nodes)):
         allocatable = capacity.allocatable.get(MEMORY, ZERO).value()
         yield f"memory: {format_bytes(hugepages)} in hugepages, {format_bytes(allocatable)} allocatable"
+
+
+def _adjacent_siblings(topology: CPUTopology) -> Iterator[str]:
+    if any(core & core >> 1 for core in topology.core_masks.values()):
+        yield (
+            "warning: distribute-cpus-across-cores has no effect here, because SMT siblings have adjacent numbers; "
+            'kubeletVersion: "1.38" spreads by topology'
+        )
 
 
 def flatten(section: Section, prefix: str = "") -> Iterator[tuple[str, Any, bool]]:

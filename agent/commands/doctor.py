@@ -13,12 +13,13 @@ import click
 from agent.commands.found_agent import find_config
 from agent.commands.options import config_options, parse_flags
 from agent.commands.output import output_option, show
-from agent.config.kubelet.start import running_kubelet
+from agent.config.kubelet.locate import SETTINGS_HINT, Kubelet
 from agent.config.load import load
 from agent.config.schema import Config, EnforcementSection
-from agent.daemon.backends import group_path, kubelet_policy, systemd
-from agent.daemon.kubelet_policy import KubeletConflictError, KubeletPolicy
+from agent.daemon.backends import group_path, systemd
+from agent.daemon.kubelet_policy import KubeletConflictError, kubelet_policy
 from agent.daemon.kubelet_reservation import reservation_problem
+from agent.daemon.node_kubelet import follows_kubelet, kubelet_defaults, kubelet_warnings, node_kubelet
 from agent.daemon.preflight import gated, nri_problem
 from agent.daemon.settings import manager_config
 from agent.daemon.source_settings import probe_sources
@@ -82,21 +83,18 @@ def render(findings: Sequence[CheckResult]) -> Iterator[str]:
 
 def examine(config: Config) -> Iterator[CheckResult]:
     """Every check, in the order in which their findings are best fixed."""
-    root = Path(config.node.root)
-    kubelet_root = root / config.node.kubeletRoot.lstrip("/")
+    root, kubelet = Path(config.node.root), node_kubelet(config)
     yield from doctor_checks.kernel(root)
-    yield from _machine(config, root)
+    yield from _machine(config, root, kubelet)
     section = config.enforcement
     if section.traits.enforces:
         yield from doctor_checks.cgroups(Path(section.cgroupRoot), group_path(section.parent))
         yield from _units(section)
-        yield from doctor_checks.runtime(section.runtimeEndpoint, root)
+        yield from doctor_checks.runtime(section.runtimeEndpoint, kubelet.runtime or kubelet.socket)
         yield from _nri(config)
-        observes = section.onKubeletPolicy == "observe"
-        yield from _kubelet(kubelet_policy(config), observes=observes)
-    runs = running_kubelet(root / "proc", kubelet_root) is not None
+        yield from _kubelet(config, kubelet)
     for name, fault in probe_sources(config):
-        yield _source(name, fault, awaited=name in ("kubelet", "pods") and not runs)
+        yield _source(name, fault, kubelet)
     yield from doctor_checks.services(root, [pid] if (pid := holding_pid(Path(config.state.directory))) else [])
     yield from doctor_checks.unit_enabled(root)
     yield from _running_agent(config)
@@ -111,8 +109,12 @@ def examine(config: Config) -> Iterator[CheckResult]:
     )
 
 
-def _kubelet(policy: KubeletPolicy, *, observes: bool) -> Iterator[CheckResult]:
-    """Whether the node's kubelet pins too. observes: then the configuration has pinfold only watch."""
+def _kubelet(config: Config, kubelet: Kubelet) -> Iterator[CheckResult]:
+    """Whether the node's kubelet pins too, and whether its settings were found."""
+    if not kubelet.is_present and not follows_kubelet(config):
+        yield CheckResult("kubelet", Severity.OK, "none was found, and no source names one")
+        return
+    policy, observes = kubelet_policy(kubelet), config.enforcement.onKubeletPolicy == "observe"
     found = list(policy.conflicts())
     for conflict in found:
         if observes:
@@ -122,8 +124,14 @@ def _kubelet(policy: KubeletPolicy, *, observes: bool) -> Iterator[CheckResult]:
             yield CheckResult("kubelet", Severity.FAILURE, str(conflict), KubeletConflictError.hint)
     for left in policy.left_files():
         yield CheckResult("kubelet", Severity.WARNING, str(left), left.hint)
+    if not policy.is_known:
+        text = f"unknown whether it pins: {kubelet.directory} has no state files, and {kubelet.problem}"
+        yield CheckResult("kubelet", Severity.WARNING, text, SETTINGS_HINT)
+        return
     if not found:
-        yield CheckResult("kubelet", Severity.OK, "no policy of its own that pins")
+        yield CheckResult("kubelet", Severity.OK, f"no policy of its own that pins ({kubelet})")
+    for warning in kubelet_warnings(kubelet_defaults(config, kubelet), kubelet):
+        yield CheckResult("kubelet", Severity.WARNING, warning)
 
 
 def _nri(config: Config) -> Iterator[CheckResult]:
@@ -146,7 +154,7 @@ def _units(section: EnforcementSection) -> Iterator[CheckResult]:
     yield from doctor_checks.units(systemd(section, hierarchy))
 
 
-def _machine(config: Config, root: Path) -> Iterator[CheckResult]:
+def _machine(config: Config, root: Path, kubelet: Kubelet) -> Iterator[CheckResult]:
     """The machine as it is read, and the configuration on it."""
     try:
         topology = read_topology(root)
@@ -171,7 +179,7 @@ def _machine(config: Config, root: Path) -> Iterator[CheckResult]:
         yield CheckResult("reserved", Severity.WARNING, text, "set cpuManagerPolicy: static and reservedSystemCPUs")
         return
     yield from doctor_checks.reserved_cpus(machine.topology, managers.cpu.reserved, doctor_checks.isolated_cpus(root))
-    if config.enforcement.traits.enforces and (problem := reservation_problem(config, managers)) is not None:
+    if config.enforcement.traits.enforces and (problem := reservation_problem(config, managers, kubelet)) is not None:
         yield CheckResult("reserved", Severity.WARNING, str(problem), problem.hint)
 
 
@@ -200,11 +208,16 @@ def _running_agent(config: Config) -> Iterator[CheckResult]:
         yield from doctor_checks.strangers(Path(section.cgroupRoot), owners, online - theirs, theirs)
 
 
-def _source(name: str, fault: AgentError | None, *, awaited: bool) -> CheckResult:
-    """awaited: no kubelet runs yet, and pinfold may start first."""
+def _source(name: str, fault: AgentError | None, kubelet: Kubelet) -> CheckResult:
     if fault is None:
         return CheckResult("source", Severity.OK, f"{name} answers")
-    if awaited and not isinstance(fault, StatusError):
+    if name in ("kubelet", "pods") and not kubelet.runs and not isinstance(fault, StatusError):
         text = f"{name}: no kubelet runs, and pinfold waits for it ({fault})"
         return CheckResult("source", Severity.WARNING, text, fault.hint)
+    address = kubelet.settings.node.get("address", "") if kubelet.settings is not None else ""
+    if name == "kubelet" and address not in ("", "0.0.0.0", "::", "127.0.0.1") and not isinstance(fault, StatusError):
+        hint = (
+            f"the kubelet listens on {address} only: use that address in sources.kubelet.url, or use sources.apiserver"
+        )
+        return CheckResult("source", Severity.FAILURE, f"{name}: {fault}", hint)
     return CheckResult("source", Severity.FAILURE, f"{name}: {fault}", fault.hint)

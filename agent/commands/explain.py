@@ -16,6 +16,7 @@ from agent.commands.pods import MAX_FILE_BYTES, files_option, names_file, read_f
 from agent.commands.state_files import read_state
 from agent.config.load import load
 from agent.config.schema import Config
+from agent.daemon.node_kubelet import load_on_node
 from agent.daemon.settings import feature_gates, free_hugepages_now, manager_config, node_capacity
 from agent.errors import BadInputError
 from agent.formats.documents import MAX_BYTES, decode_text
@@ -148,15 +149,14 @@ def _judged(client: ControlClient, socket: Path, name: str, data: bytes) -> Sequ
 
 
 def _offline(files: Iterable[tuple[str, bytes]], node: _Node) -> Iterator[Mapping[str, Any]]:
-    gate = node.managers.gates.pod_level_resources
-    pods = (pod for name, data in files for pod in _decoded(data, name, pod_level_resources=gate))
+    pods = (pod for name, data in files for pod in _decoded(data, name, node.managers.gates))
     for answer in explain_each(node.managers, node.capacity, node.state, pods, node.hugepages):
         yield {"text": answer.text, "json": answer.encoded}
 
 
-def _decoded(data: bytes, file: str, *, pod_level_resources: bool = True) -> tuple[DesiredPod, ...]:
+def _decoded(data: bytes, file: str, gates: FeatureGates | None = None) -> tuple[DesiredPod, ...]:
     """The pods of a file. Other objects in it are named on standard error. Raises BadInputError."""
-    found = decode_manifests(data, file, pod_level_resources=pod_level_resources, max_bytes=MAX_FILE_BYTES)
+    found = decode_manifests(data, file, gates=gates, max_bytes=MAX_FILE_BYTES)
     if found.problems:
         raise found.problems[0]
     if not found.pods:
@@ -172,7 +172,7 @@ def _config(path: Path | None, flags: tuple[str, ...]) -> Config:
 
 
 def _node(root: Path | None, config_path: Path | None, flags: tuple[str, ...], state_path: Path | None) -> _Node:
-    config = load(config_path, parse_flags(flags)).config
+    config = load_on_node(config_path, parse_flags(flags)).config
     with open_sysroot(root if root is not None else Path(config.node.root)) as directory:
         machine = policy_machine(read_topology(directory))
         hugepages = free_hugepages_now(config, directory)
@@ -204,7 +204,7 @@ def _pod_objects(
     files: Mapping[str, bytes], gates: FeatureGates, scope: TopologyScope | None
 ) -> Iterator[tuple[str, str, tuple[LintFinding, ...]]]:
     for file, data in files.items():
-        for each in _decoded(data, file, pod_level_resources=gates.pod_level_resources):
+        for each in _decoded(data, file, gates):
             findings = (*each.findings, *lint_pod(each.pod, gates, scope))
             yield f"{Path(file)}:{each.line}", each.pod.namespaced_name, findings
 

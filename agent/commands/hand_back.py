@@ -15,9 +15,11 @@ from typing import Any
 
 from agent.bounded_calls import BoundedCalls
 from agent.config.schema import Config
-from agent.daemon.backends import assemble, kubelet_policy, systemd
+from agent.daemon.backends import assemble, systemd
 from agent.daemon.control import encode_pin
 from agent.daemon.enforcement import Target
+from agent.daemon.kubelet_policy import kubelet_policy
+from agent.daemon.node_kubelet import kubelet_cgroup_root, kubelet_defaults, node_kubelet
 from agent.daemon.rules import read_machine
 from agent.errors import AgentError
 from agent.model.cpuset import CPUSet
@@ -32,7 +34,9 @@ from agent.policy.cgroups.settings import NO_LIMIT, Settings
 
 
 def _kubepods(hierarchy: Hierarchy, config: Config, state: State) -> Kubepods | None:
-    return locate_kubepods(hierarchy, config.enforcement.kubeletCgroupRoot, {*state.pods, *state.grants.holders})
+    """A lost state has no pods to search for, and the kubelet's settings may be unknown: try both."""
+    found = locate_kubepods(hierarchy, config.enforcement.kubeletCgroupRoot, {*state.pods, *state.grants.holders})
+    return found or locate_kubepods(hierarchy, kubelet_cgroup_root(config))
 
 
 def _parent_cgroups(hierarchy: Hierarchy, top: Kubepods | None) -> Sequence[PurePosixPath]:
@@ -68,22 +72,26 @@ def release_cgroups(config: Config, state: State, *, apply: bool) -> Mapping[str
 
     state: identifies the owners of exclusive CPUs; empty if the state was lost.
     """
-    if config.enforcement.traits.enforces and any(kubelet_policy(config).conflicts()):
+    kubelet = node_kubelet(config)
+    if config.enforcement.traits.enforces and any(kubelet_policy(kubelet).conflicts()):
         online = read_machine(config).topology.all
         groups = hand_back_cgroups(config, state, online, apply=apply)
         widened = [{"cgroup": str(group), "pod": "", "settings": {"cpus": str(online)}} for group in groups]
         return {"applied": apply, "changes": widened, "failed": {}}
     with ExitStack() as stack:
-        enforcement = assemble(config, stack).enforcement
+        enforcement = assemble(config, stack, located=lambda: kubelet).enforcement
         hierarchy = enforcement.hierarchy
         if hierarchy is None:
             return {"applied": apply, "changes": [], "failed": {}}
         machine = read_machine(config)
-        containers = _containers(hierarchy, state, _kubepods(hierarchy, config, state))
+        top = _kubepods(hierarchy, config, state)
+        if enforcement.kubelet is not None:
+            enforcement.kubelet.top = top
+        containers = _containers(hierarchy, state, top)
         enforcement.list_instances(containers)
         memory = {uid: {**entries, "": ()} for uid, entries in state.grants.memory.entries.items()}
         everything = replace(state, grants=replace(state.grants, memory=replace(state.grants.memory, entries=memory)))
-        target = Target(everything, machine, released=True, cfs_quota=config.cpuCFSQuota)
+        target = Target(everything, machine, released=True, cfs_quota=kubelet_defaults(config, kubelet).cpuCFSQuota)
         changes = [encode_pin(pin, state.pods) for pin in enforcement.plan(target)]
         failed = enforcement.apply(target).faults if apply else {}
         if apply and enforcement.units is not None:

@@ -15,18 +15,22 @@ from typing import Any
 import click
 
 from agent.commands.handover_settings import (
+    KubeletSettings,
     adopted_settings,
-    manager_settings,
-    runtime_endpoint,
+    kubelet_settings,
+    lost_when_stopped,
+    needs_pod_level_managers,
     settings_text,
     take_over_warnings,
 )
 from agent.commands.options import config_options, parse_flags
 from agent.commands.state_files import read_file, read_state
-from agent.config.kubelet.start import running_kubelet
+from agent.config.kubelet.locate import Kubelet, locate_kubelet
+from agent.config.kubelet.merged import read_kubelet_config
 from agent.config.load import DEFAULT_PATH, load
 from agent.config.schema import Config
 from agent.config.yaml_file import read_yaml
+from agent.daemon.node_kubelet import node_kubelet
 from agent.daemon.rules import read_machine, rules_here
 from agent.errors import AgentError, BadInputError
 from agent.formats.kubelet_files.cpu_manager import ContainerKey
@@ -47,6 +51,7 @@ from agent.formats.safe_text import visible
 from agent.formats.status import encode_steps, render_steps
 from agent.model.pod import Pod
 from agent.model.state import Epoch, State
+from agent.model.versions import minor_of
 from agent.node.state.files import FileOps, replace_file
 from agent.node.state.mode import Mode, ModeFile
 from agent.node.state.store import StateStore
@@ -76,6 +81,13 @@ HANDED_BACK = "handed-back"
     help='For a CPU file of V1: the runtime\'s containers, [{"ID", "UID", "Name"}].',
 )
 @click.option("--accept-unverified", is_flag=True, help="Accept files without a checksum.")
+@click.option(
+    "--kubelet-config",
+    "saved_settings",
+    type=click.Path(exists=True, dir_okay=False, path_type=Path),
+    help="The kubelet's effective settings, as saved from `pinfold config kubelet`  [default: discovered].",
+)
+@click.option("--force", is_flag=True, help="Take the node over even if the kubelet's settings are not found.")
 @click.option("--plan", "plan_only", is_flag=True, help="Only show what --apply does (the default).")
 @click.option("--apply", "apply_", is_flag=True, help="Do it. Without DIR this takes the node over.")
 @click.option("--sysroot", "root", type=click.Path(path_type=Path), help="A captured machine: directory or archive.")
@@ -85,6 +97,8 @@ def import_command(
     pods_path: Path | None,
     containers_path: Path | None,
     accept_unverified: bool,
+    saved_settings: Path | None,
+    force: bool,
     plan_only: bool,
     apply_: bool,
     root: Path | None,
@@ -110,7 +124,14 @@ def import_command(
     options = parse_flags(flags)
     loaded, drop_in = load(config, options), (config or DEFAULT_PATH).parent / "config.d" / "kubelet.yaml"
     values, settings, whole = loaded.config, {}, directory is None
-    directory = directory or _kubelet_directory(values)
+    running = node_kubelet(values) if whole else None
+    kubelet = _stopped_kubelet(values, saved_settings)
+    if running is not None and running.runs and running.directory.resolve() != kubelet.directory.resolve():
+        raise BadInputError(
+            f"the kubelet's root directory {running.directory} cannot be found once the kubelet is stopped",
+            hint="set node.kubeletRoot to it",
+        )
+    directory = directory or kubelet.directory
     files = _manager_files(directory)
     if whole:
         files |= _cut_off(files, Path(values.state.directory))
@@ -121,12 +142,13 @@ def import_command(
     imported = read_files(files, _containers(containers_path), accept_unverified=accept_unverified)
     if whole and (imported.cpu_policy, imported.memory_policy) == ("none", "None"):
         return _nothing_to_take(directory, Path(values.state.directory))
-    if whole:
-        settings = adopted_settings(loaded, imported, drop_in)
-        values = load(config, {**settings, **options}).config
+    if running is not None:
         if apply_:
-            _require_stopped(values)
-        for warning in take_over_warnings(loaded, settings):
+            _require_stopped(values, running)
+        _check_settings(running, kubelet, force=force)
+        settings = adopted_settings(loaded, kubelet, imported, drop_in)
+        values = load(config, {**settings, **options}).config
+        for warning in take_over_warnings(loaded, kubelet, settings):
             click.echo(f"warning: {visible(warning)}")
     rules = rules_here(values, root)
     records, uids = record_pods(imported, _pods(pods_path), beside_kubelet=values.sources.of_kubelet)
@@ -159,8 +181,29 @@ def import_command(
     return 1 if plan.waiting else 0
 
 
-def _kubelet_directory(config: Config) -> Path:
-    return Path(config.node.root) / config.node.kubeletRoot.lstrip("/")
+def _stopped_kubelet(config: Config, saved_settings: Path | None) -> Kubelet:
+    """Return the kubelet as --apply will find it. --plan uses the same, so that both do the same."""
+    kubelet = locate_kubelet(config, stopped=True)
+    if saved_settings is None:
+        return kubelet
+    return replace(kubelet, file=saved_settings, on_disk=read_kubelet_config(saved_settings, None), problem="")
+
+
+def _check_settings(running: Kubelet, stopped: Kubelet, *, force: bool) -> None:
+    """Warn about settings that would not be taken over. Raises BadInputError if none are found, unless forced."""
+    save = (
+        "while the kubelet runs, save its settings with `pinfold config kubelet > kubelet.yaml`, "
+        "then add --kubelet-config kubelet.yaml"
+    )
+    if stopped.settings is None:
+        later = " once it is stopped" if running.runs and running.settings is not None else ""
+        problem = f"the kubelet's settings cannot be found{later}: {stopped.problem}"
+        if not force:
+            raise BadInputError(problem, hint=f"{save}; or set them in pinfold's configuration and add --force")
+        click.echo(f"warning: {visible(problem)}; its reserved CPUs, options and topology policy may not be taken over")
+    elif running.runs and (keys := lost_when_stopped(running, stopped)):
+        found = f"the running kubelet has other values than its files and its unit, which count here: {', '.join(keys)}"
+        click.echo(f"warning: {found}. To take over the running ones: {save}")
 
 
 def _manager_files(directory: Path) -> dict[str, bytes]:
@@ -297,7 +340,7 @@ def _json(path: Path) -> Any:
 @click.option(
     "--pod-level-managers",
     is_flag=True,
-    help="That kubelet has the gate PodLevelResourceManagers on; matters for 1.36 only.",
+    help="That kubelet has the gate PodLevelResourceManagers on. By default, as in its or pinfold's configuration.",
 )
 @click.option(
     "--state",
@@ -344,15 +387,22 @@ def export_command(
     """
     values = load(config, parse_flags(flags)).config if mode is not None else Config()
     state = read_state(state_path or Path(values.state.directory))
+    kubelet, minor = node_kubelet(values) if mode is not None else Kubelet(Path()), minor_of(kubelet_version) or 0
+    theirs = {} if mode is None or (found := locate_kubelet(values, stopped=True).settings) is None else found.values
     if mode is not None:
-        target = target or _kubelet_directory(values)
+        target = target or kubelet.directory
+        pod_level_managers = pod_level_managers or needs_pod_level_managers(values, theirs, minor)
     if mode == "apply":
-        _require_stopped(values)
-    made = export(state, forms_for(kubelet_version, pod_level_managers=pod_level_managers))
+        _require_stopped(values, kubelet)
+    forms = forms_for(kubelet_version, pod_level_managers=pod_level_managers)
+    made = export(state, forms)
     for text in made.lost:
         click.echo(f"lost: {text}")
-    if mode is not None:
-        values = _harmless(values, state)
+    if forms.pod_entries and (state.grants.cpu.pod_entries or state.grants.memory.pod_entries):
+        pod_level_managers = True
+        click.echo("note: the kubelet starts with these files only if the feature gate PodLevelResourceManagers is on")
+    values = _harmless(values, state) if mode is not None else values
+    settings = kubelet_settings(values, theirs, minor, pod_level_managers=pod_level_managers)
     for text in made.refused:
         click.echo(f"kubelet {kubelet_version} refuses to start: {text}")
     files = _exported_files(made.files, state, target)
@@ -360,9 +410,19 @@ def export_command(
         _list_files("not written: ", files)
     elif mode == "plan":
         _list_files(f"to write: {target}/", files)
-        _hand_back_cgroups(values, state, apply_=False)
+        _hand_back_cgroups(values, state, kubelet, apply_=False)
+        _print_settings("afterwards the kubelet needs these settings:", settings)
     elif mode == "apply":
-        _hand_back(values, state, target, files, force=force, own_state=state_path is None)
+        if not (force or kubelet.is_present or target != kubelet.directory):
+            raise BadInputError(
+                f"no kubelet was found that uses {target}: {kubelet.problem}",
+                hint="set node.kubeletRoot to the kubelet's --root-dir, or add --force",
+            )
+        _put(target, files, force=force, hands_back=True)
+        _hand_back_cgroups(values, state, kubelet, apply_=True)
+        if state_path is None:
+            write_file(Path(values.state.directory) / HANDED_BACK, _stamp(state))
+        _print_settings("next: set the kubelet's cpuManagerPolicy and the other keys below, then start it:", settings)
     else:
         _put(target, files, force=force, hands_back=False)
     return 1 if made.refused else 0
@@ -380,17 +440,6 @@ def _exported_files(files: Mapping[str, bytes], state: State, target: Path | Non
 def _list_files(prefix: str, files: Mapping[str, bytes]) -> None:
     for name, data in files.items():
         click.echo(f"{prefix}{name}, {len(data)} bytes")
-
-
-def _hand_back(
-    config: Config, state: State, target: Path, files: Mapping[str, bytes], *, force: bool, own_state: bool
-) -> None:
-    """Return the node to its kubelet. own_state: the state is the agent's, and is marked as handed back."""
-    _put(target, files, force=force, hands_back=True)
-    _hand_back_cgroups(config, state, apply_=True)
-    if own_state:
-        write_file(Path(config.state.directory) / HANDED_BACK, _stamp(state))
-    _say_next(config)
 
 
 def _harmless(config: Config, state: State) -> Config:
@@ -437,7 +486,7 @@ def _is_off(name: str, data: bytes) -> bool:
     return found.state is not None and str(found.state.get("policyName", "")).lower() == "none"
 
 
-def _require_stopped(config: Config) -> None:
+def _require_stopped(config: Config, kubelet: Kubelet) -> None:
     """Raises BadInputError while the agent or the kubelet runs: each would undo what is written."""
     try:
         ControlClient(Path(config.control.socket)).call("status", {})
@@ -445,11 +494,11 @@ def _require_stopped(config: Config) -> None:
         pass
     else:
         raise BadInputError("the agent runs and would pin again", hint="stop it first: systemctl stop pinfold")
-    if running_kubelet(Path(config.node.root) / "proc", _kubelet_directory(config)):
+    if kubelet.runs:
         raise BadInputError("the kubelet runs and writes these files itself", hint="stop it first; its pods run on")
 
 
-def _hand_back_cgroups(config: Config, state: State, *, apply_: bool) -> None:
+def _hand_back_cgroups(config: Config, state: State, kubelet: Kubelet, *, apply_: bool) -> None:
     # These ask systemd and the runtime, which no other checkpoint command needs.
     from agent.commands.hand_back import hand_back_cgroups, keep_quotas_lifted
 
@@ -458,16 +507,16 @@ def _hand_back_cgroups(config: Config, state: State, *, apply_: bool) -> None:
         click.echo(f"{'widened' if apply_ else 'to widen'}: {visible(str(group))}")
     try:
         if apply_:
-            keep_quotas_lifted(config, state, runtime_endpoint(config))
+            keep_quotas_lifted(config, state, config.enforcement.runtimeEndpoint or kubelet.runtime)
     except AgentError as error:
         click.echo(f"warning: pinned containers may get their CPU quota back, so run this again: {visible(str(error))}")
 
 
-def _say_next(config: Config) -> None:
-    click.echo(
-        "next: set the kubelet's cpuManagerPolicy and memoryManagerPolicy, then start it. To go on as pinfold did:"
-    )
-    for line in settings_text(manager_settings(config), header="").splitlines():
+def _print_settings(heading: str, settings: KubeletSettings) -> None:
+    for warning in settings.warnings:
+        click.echo(f"warning: {visible(warning)}")
+    click.echo(heading)
+    for line in settings_text(settings.values, header="").splitlines():
         click.echo(f"  {line}")
 
 

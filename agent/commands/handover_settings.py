@@ -5,35 +5,25 @@ from __future__ import annotations
 import json
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
 import yaml
 
-from agent.config.kubelet.merged import KubeletConfig
+from agent.config.kubelet.keys import MANAGER_KEYS, RESERVATION_KEYS
+from agent.config.kubelet.locate import Kubelet
+from agent.config.kubelet.merged import DEFAULT_EVICTION_HARD, KubeletConfig
 from agent.config.load import LoadedConfig
 from agent.config.schema import Config
-from agent.daemon.kubelet_policy import kubelet_settings
+from agent.daemon.settings import POD_LEVEL_MANAGERS, feature_gates
 from agent.errors import AgentError
 from agent.formats.kubelet_files.handover import Imported
 from agent.model.cpuset import CPUSet
+from agent.model.pod import CPU, is_memory
+from agent.model.versions import OPTION_VERSIONS
+from agent.policy.feature_gates import FeatureGates, known_gates
 
-# A kubelet whose managers are off has no use for these, and its administrator may remove them.
-MANAGER_KEYS = (
-    "cpuManagerPolicy",
-    "cpuManagerPolicyOptions",
-    "reservedSystemCPUs",
-    "memoryManagerPolicy",
-    "reservedMemory",
-    "topologyManagerPolicy",
-    "topologyManagerScope",
-    "topologyManagerPolicyOptions",
-)
-_RESERVATIONS = (
-    "systemReserved",
-    "kubeReserved",
-    "evictionHard",
-)  # these stay the kubelet's, and `kubeletConfig` reads them
 RUNTIME = "enforcement.runtimeEndpoint"
 _HEADER = """\
 # What this node's kubelet had set when pinfold took over its CPUs and memory (`pinfold checkpoint import`).
@@ -41,32 +31,79 @@ _HEADER = """\
 """
 
 
-def adopted_settings(loaded: LoadedConfig, imported: Imported, drop_in: Path) -> dict[str, Any]:
+_NO_SETTINGS = KubeletConfig({}, {})
+_GATES = "featureGates"
+_ALPHA_GATES = {  # of each map of options
+    "cpuManagerPolicyOptions": "CPUManagerPolicyAlphaOptions",
+    "topologyManagerPolicyOptions": "TopologyManagerPolicyAlphaOptions",
+}
+# Other gates that change how the managers behave, and the minor version that introduced them. The remaining ones that pinfold
+# reads concern the kubelet itself, which has had its own values all along.
+_MANAGER_GATES = {
+    "DisableCPUQuotaWithExclusiveCPUs": 33,
+    "InPlacePodVerticalScalingExclusiveCPUs": 32,
+    "InPlacePodVerticalScalingExclusiveMemory": 34,
+}
+
+
+# --- from the kubelet ---
+
+
+def adopted_settings(loaded: LoadedConfig, kubelet: Kubelet, imported: Imported, drop_in: Path) -> dict[str, Any]:
     """Return the kubelet's settings that pinfold's own configuration does not set.
 
     imported: the kubelet's state files; they have the active policies and reserved memory even if its configuration changed.
     drop_in: written by an earlier import; its settings are imported again.
     """
-    config = loaded.config
-    kubelet = _kubelet(config)
-    theirs = dict(kubelet.values)
+    config, theirs = loaded.config, dict((kubelet.on_disk or _NO_SETTINGS).values)
     if imported.cpu_policy == "static":
         theirs["cpuManagerPolicy"] = imported.cpu_policy
     if imported.memory_policy == "Static":
         theirs["memoryManagerPolicy"] = imported.memory_policy
         theirs["reservedMemory"] = theirs.get("reservedMemory") or _reserved_memory(imported)
-    keys = MANAGER_KEYS if config.has_kubelet_config else (*MANAGER_KEYS, *_RESERVATIONS)
+    # With `kubeletConfig` the reservations stay the kubelet's. It has no use for the others, so its admin may remove them.
+    keys = MANAGER_KEYS if config.has_kubelet_config else (*MANAGER_KEYS, *RESERVATION_KEYS)
     own = {key for key in loaded.own if not loaded.origin(key).startswith(f"{drop_in}:")}
     adopted = {key: theirs[key] for key in keys if theirs.get(key) and key not in own}
+    ours = config.featureGates if _GATES in own else {}
+    if (gates := {**_deciding_gates(theirs, imported, config), **ours}) != ours:
+        adopted[_GATES] = gates  # whole, because a drop-in replaces the map
     if kubelet.runtime and not config.enforcement.runtimeEndpoint and config.enforcement.traits.enforces:
         adopted[RUNTIME] = kubelet.runtime  # it must be notified when a cpuset from the kubelet changes
     return adopted
 
 
-def take_over_warnings(loaded: LoadedConfig, adopted: Mapping[str, Any]) -> Iterator[str]:
+def _deciding_gates(theirs: Mapping[str, Any], imported: Imported, config: Config) -> dict[str, bool]:
+    """The pod-level managers are always named: they are on by default here, which would move running pods."""
+    gates = {name: on for name, on in _map(theirs, _GATES).items() if name in known_gates()}
+    in_use = bool(imported.grants.cpu.pod_entries or imported.grants.memory.pod_entries)
+    of_kubelet = FeatureGates.of({**gates, "PodLevelResources": True}, kubelet_version=config.kubeletVersion)
+    return {**gates, POD_LEVEL_MANAGERS: in_use or of_kubelet.pod_level_resource_managers}
+
+
+def _map(settings: Mapping[str, Any], key: str) -> dict[str, Any]:
+    return dict(found) if isinstance(found := settings.get(key), Mapping) else {}
+
+
+def lost_when_stopped(running: Kubelet, stopped: Kubelet) -> list[str]:
+    """Return the keys in which the running kubelet differs from what its files and its unit say."""
+    now, later = ((each.settings or _NO_SETTINGS).values for each in (running, stopped))
+
+    def value(settings: Mapping[str, Any], key: str) -> str:
+        found = settings.get(key) or Config.model_fields[key].default
+        if key == _GATES:
+            found = {name: on for name, on in _map(settings, key).items() if name in known_gates()}
+        return _canonical(key, found)
+
+    # a running kubelet rewrites the reservations if it has reservedSystemCPUs, and adds defaults to evictionHard
+    keys = (*MANAGER_KEYS, _GATES, *(() if now.get("reservedSystemCPUs") else ("systemReserved", "kubeReserved")))
+    return [key for key in keys if running.settings is not None and value(now, key) != value(later, key)]
+
+
+def take_over_warnings(loaded: LoadedConfig, kubelet: Kubelet, adopted: Mapping[str, Any]) -> Iterator[str]:
     """Yield a warning for each setting that makes the node behave differently than under its kubelet."""
     config = loaded.config
-    ours, theirs = config.model_dump(), _kubelet(config).values
+    ours, theirs = config.model_dump(), (kubelet.on_disk or _NO_SETTINGS).values
     for key in MANAGER_KEYS:
         is_off = str(theirs.get(key)).lower() == "none"  # the administrator may have prepared the kubelet already
         if (
@@ -94,16 +131,6 @@ def _canonical(key: str, value: object) -> str:
     return json.dumps(value, sort_keys=True, default=str)
 
 
-def runtime_endpoint(config: Config) -> str:
-    """Return the runtime's socket from pinfold's or the kubelet's configuration; "" if neither sets it."""
-    return config.enforcement.runtimeEndpoint or _kubelet(config).runtime
-
-
-def _kubelet(config: Config) -> KubeletConfig:
-    root, file = Path(config.node.root), config.kubeletConfig
-    return kubelet_settings(root / config.node.kubeletRoot.lstrip("/"), root, None if file is None else Path(file))
-
-
 def _reserved_memory(imported: Imported) -> list[dict[str, Any]]:
     """`reservedMemory` as the tables of the memory manager have it."""
     found = []
@@ -114,10 +141,63 @@ def _reserved_memory(imported: Imported) -> list[dict[str, Any]]:
     return found
 
 
-def manager_settings(config: Config) -> dict[str, Any]:
-    """Return the non-default settings that the kubelet needs to behave as pinfold did."""
+# --- to the kubelet ---
+
+
+@dataclass(frozen=True, slots=True)
+class KubeletSettings:
+    """What a kubelet needs to start with the exported files and to behave as pinfold did."""
+
+    values: Mapping[str, Any]  # keys of its configuration, each with its whole new value
+    warnings: tuple[str, ...] = ()
+
+
+def needs_pod_level_managers(config: Config, theirs: Mapping[str, Any], minor: int) -> bool:
+    """Return whether the kubelet gets this gate. In 1.36 it is alpha, so pinfold's default does not count."""
+    if minor < 36:
+        return False
+    named = config.featureGates.get(POD_LEVEL_MANAGERS) or _map(theirs, _GATES).get(POD_LEVEL_MANAGERS)
+    return bool(named or (minor >= 37 and feature_gates(config).get(POD_LEVEL_MANAGERS)))
+
+
+def kubelet_settings(
+    config: Config, theirs: Mapping[str, Any], minor: int, *, pod_level_managers: bool
+) -> KubeletSettings:
+    """Return the settings for a kubelet of version 1.`minor`. theirs: its current ones, as far as they are known."""
     plain = config.model_dump(include=set(MANAGER_KEYS))
-    return {key: plain[key] for key in MANAGER_KEYS if getattr(config, key) != type(config).model_fields[key].default}
+    values = {key: plain[key] for key in MANAGER_KEYS if getattr(config, key) != Config.model_fields[key].default}
+    gates, warnings = _map(theirs, _GATES), []
+    for key, alpha_gate in _ALPHA_GATES.items():
+        options = {}
+        for name, text in values.pop(key, {}).items():
+            since, beta_since = OPTION_VERSIONS.get(name, (38, None))
+            if minor < since:
+                warnings.append(f"kubelet 1.{minor} does not have the option {name}, so it is omitted")
+                continue
+            options[name] = text
+            gates |= {alpha_gate: True} if beta_since is None or minor < beta_since else {}
+        values |= {key: options} if options else {}
+    gates |= {name: on for name, on in config.featureGates.items() if minor >= _MANAGER_GATES.get(name, minor + 1)}
+    gates |= {POD_LEVEL_MANAGERS: True} if pod_level_managers and minor >= 36 else {}
+    values |= _reservations(config, theirs) | ({_GATES: gates} if gates != _map(theirs, _GATES) else {})
+    return KubeletSettings(values, tuple(warnings))
+
+
+def _reservations(config: Config, theirs: Mapping[str, Any]) -> dict[str, Any]:
+    """The static policies need a CPU reservation, and memory reservations that add up to `reservedMemory`."""
+    counts_cpus = config.cpuManagerPolicy == "static" and not config.reservedSystemCPUs
+    counts_memory = config.memoryManagerPolicy == "Static"
+
+    def matters(name: str) -> bool:
+        return counts_cpus if name == CPU else counts_memory and (is_memory(name) or name == "memory.available")
+
+    changed: dict[str, Any] = {}
+    for key in RESERVATION_KEYS:
+        before = _map(theirs, key) if key in theirs or key != "evictionHard" else DEFAULT_EVICTION_HARD
+        after = {name: text for name, text in before.items() if not matters(name)}
+        after |= {name: text for name, text in getattr(config, key).items() if matters(name)}
+        changed |= {key: after} if after != before else {}
+    return changed
 
 
 def settings_text(settings: Mapping[str, Any], header: str = _HEADER) -> str:

@@ -12,6 +12,7 @@ from agent.commands.options import config_options, parse_flags
 from agent.config.load import ConfigError, load
 from agent.config.schema import Config
 from agent.daemon.backends import group_path
+from agent.daemon.node_kubelet import kubelet_cgroup_root
 from agent.daemon.settings import manager_config
 from agent.formats.safe_text import visible
 from agent.model.cpuset import CPUSet
@@ -141,7 +142,7 @@ def _refuse_containers_inside(config: Config) -> None:
     """Refuse a configuration whose containers are inside one of the units: they would be kept on the reserved CPUs too."""
     groups = {
         "enforcement.parent": group_path(config.enforcement.parent),
-        "enforcement.kubeletCgroupRoot": PurePosixPath(config.enforcement.kubeletCgroupRoot.lstrip("/")),
+        "enforcement.kubeletCgroupRoot": PurePosixPath(kubelet_cgroup_root(config).lstrip("/")),
     }
     for key, group in groups.items():
         if unit := host_unit_of(group):

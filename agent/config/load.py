@@ -17,8 +17,9 @@ from typing import Annotated, Any, Literal, Union, get_args, get_origin
 from pydantic import ValidationError
 from pydantic_core import ErrorDetails
 
+from agent.config.kubelet.distributions import DEFAULT_ROOT
 from agent.config.kubelet.merged import read_kubelet_config
-from agent.config.kubelet.start import DEFAULT_ROOT, kubelet_start
+from agent.config.kubelet.start import kubelet_start
 from agent.config.schema import Config, Section
 from agent.config.yaml_file import ConfigError, read_yaml
 
@@ -73,7 +74,7 @@ def load(path: Path | None = None, flags: Mapping[str, Any] | None = None) -> Lo
     if kubelet_file is not None or kubelet_directory is not None:
         start = kubelet_start(*_kubelet_paths(values, flags or {}))
         below = read_kubelet_config(kubelet_file, kubelet_directory, start)
-        values, origins = {**below.values, **values}, {**below.origins, **origins}
+        values, origins = {**below.values, **values}, {**_of_keys(below.origins, below.values), **origins}
         warnings += below.warnings
     for key, value in (flags or {}).items():
         _set(values, key, value)
@@ -82,6 +83,10 @@ def load(path: Path | None = None, flags: Mapping[str, Any] | None = None) -> Lo
         return LoadedConfig(Config.model_validate(values), origins, tuple(warnings), own)
     except ValidationError as error:
         raise ConfigError(_explain(error, origins), hint=_meant(error)) from error
+
+
+def _of_keys(origins: Mapping[str, str], values: Mapping[str, Any]) -> dict[str, str]:
+    return {key: where for key, where in origins.items() if key.partition(".")[0] in values}
 
 
 def _kubelet_paths(values: Mapping[str, Any], flags: Mapping[str, Any]) -> tuple[Path, Path]:

@@ -15,6 +15,7 @@ from pydantic import AfterValidator, BaseModel, ConfigDict, Field, ValidationInf
 from agent.errors import AgentError
 from agent.model.cpuset import CPUSet
 from agent.model.quantity import Quantity
+from agent.model.versions import OLDEST_MINOR, minor_of
 
 
 class Section(BaseModel):
@@ -279,10 +280,11 @@ class NodeSection(Section):
 
     root: PathText = "/"  # the directory with sys/ and proc/, another one to try out a captured machine
     name: str = ""  # of its Node object, "" for $NODE_NAME, else the host name
-    kubeletRoot: str = "/var/lib/kubelet"  # the kubelet's own directory
+    kubeletRoot: str = "/var/lib/kubelet"  # the kubelet's --root-dir; discovered unless set
     # what exclusive grants must leave shared; default 1 with strict-cpu-reservation, else 0
     minSharedCPUs: Annotated[int, Field(ge=0)] | None = None
-    maxPods: Annotated[int, Field(ge=1)] = 110
+    maxPods: Annotated[int, Field(ge=1)] = 110  # this and podsPerCore default to the kubelet's
+    podsPerCore: Annotated[int, Field(ge=0)] = 0  # a further limit, per logical CPU; 0: none
     # what becomes of a pod whose NUMA nodes have fewer hugepages free than it is given, because something else took
     # them
     freeHugepages: Literal["ignore", "warn", "refuse"] = "warn"
@@ -393,7 +395,7 @@ class EnforcementSection(Section):
     backend: Literal["none", "cgroup", "cri"] = "cgroup"
     # what to do where this node's kubelet pins CPUs or memory too
     onKubeletPolicy: Literal["refuse", "observe"] = "refuse"
-    kubeletCgroupRoot: str = "/"  # its `cgroupRoot`
+    kubeletCgroupRoot: str = "/"  # its `cgroupRoot`; with "/" the pods' cgroups are searched for
     # the socket of the container runtime: backend cri writes through it, backend cgroup learns from it which containers
     # run; "" for none
     runtimeEndpoint: str = ""
@@ -502,7 +504,7 @@ class Config(Section):
 
     kubeletConfig: str | None = None  # its --config file, or its --config-dir where it has no file
     kubeletConfigDir: str | None = None  # its --config-dir
-    kubeletVersion: Literal["1.36", "1.37"] = "1.36"
+    kubeletVersion: str = "1.36"
     cpuManagerPolicy: str = "none"
     cpuManagerPolicyOptions: dict[str, str] = {}
     reservedSystemCPUs: str = ""
@@ -515,7 +517,7 @@ class Config(Section):
     topologyManagerScope: str = "container"
     topologyManagerPolicyOptions: dict[str, str] = {}
     featureGates: dict[str, bool] = {}
-    cpuCFSQuota: bool = True  # false: CPU limits are not enforced by quotas
+    cpuCFSQuota: bool = True  # false: CPU limits are not enforced by quotas; defaults to the kubelet's
     node: NodeSection = NodeSection()
     sources: SourcesSection = SourcesSection()
     enforcement: EnforcementSection = EnforcementSection()
@@ -539,6 +541,13 @@ class Config(Section):
             told = f"did you mean {meant}?" if meant else f"known are {', '.join(known)}"
             raise ValueError(f'unknown policy: "{text}"; {told}')
         return text or cls.model_fields[name].default
+
+    @field_validator("kubeletVersion")
+    @classmethod
+    def _known_version(cls, text: str) -> str:
+        if (minor := minor_of(text)) is None or minor < OLDEST_MINOR:
+            raise ValueError(f'expected "1.{OLDEST_MINOR}" or a later version; for an older kubelet, omit this key')
+        return f"1.{minor}"
 
     @property
     def has_kubelet_config(self) -> bool:

@@ -1,11 +1,13 @@
 """The running agent. One thread, the reconcile loop, decides and writes; `run` builds and starts everything around it.
 
 An iteration (`loop`) applies the desired rules and mode (`desired`, `rules`), observes (`observe`), decides and saves (`state`),
-writes cgroups (`enforcement`) and publishes (`publish`, `report`, `events`, `problems`).
+writes cgroups (`enforcement`), checks them (`verification`) and
+ publishes (`publish`, `report`, `events`, `problems`).
 
     thread                        owns                            reaches the loop by
     main                          state, rules, mode, cgroups     is the loop
     source-*, hotplug, signals    a connection, its newest view   a flag in the inbox; never waits
+    kubelet-settings              what is known of the kubelet    the same
     control, control-client       the socket; one request         a request in the inbox, and its future
     nri                           the runtime's connection        the same with a deadline; reads the snapshot
     serving and its pool          gRPC, HTTP                      reads the snapshot and the published view

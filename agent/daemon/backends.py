@@ -10,23 +10,17 @@ import time
 from collections.abc import Callable, Mapping
 from contextlib import ExitStack, closing
 from dataclasses import dataclass, replace
+from functools import cache, partial
 from pathlib import Path, PurePosixPath
 from typing import TYPE_CHECKING
 
 from agent.bounded_calls import BoundedCalls
+from agent.config.kubelet.locate import Kubelet
 from agent.config.load import ConfigError
 from agent.config.schema import Config, EnforcementSection
 from agent.daemon.enforcement import Enforcement
-from agent.daemon.kubelet_policy import (
-    KubeletConflictError,
-    KubeletPolicy,
-    PolicyConflict,
-    PolicyWatch,
-    lacks_state_files,
-    policies_of,
-    read_kubelet_policy,
-)
-from agent.daemon.source_settings import kubelet_configz
+from agent.daemon.kubelet_policy import KubeletConflictError, PolicyConflict, PolicyWatch, kubelet_policy
+from agent.daemon.node_kubelet import node_kubelet
 from agent.log import say
 from agent.node.cgroups.enforcer import CgroupEnforcer, ObserveOnly
 from agent.node.cgroups.exec import ExecCgroups, ExecUnits
@@ -44,22 +38,9 @@ if TYPE_CHECKING:
 _log = logging.getLogger("pinfold")
 
 
-def kubelet_directory(config: Config) -> Path:
-    """Return the kubelet's root directory."""
-    return Path(config.node.root) / config.node.kubeletRoot.lstrip("/")
-
-
-def kubelet_policy(config: Config) -> KubeletPolicy:
-    """Read the kubelet's CPU and memory policies from its files, or from /configz if they are missing."""
-    policy = read_kubelet_policy(kubelet_directory(config), Path(config.node.root))
-    return replace(policy, configz=policies_of(kubelet_configz(config))) if lacks_state_files(policy) else policy
-
-
-def conflicts(config: Config) -> tuple[PolicyConflict, ...]:
+def conflicts(config: Config, kubelet: Kubelet) -> tuple[PolicyConflict, ...]:
     """Return the kubelet's policies that pin too. Raises KubeletConflictError with `onKubeletPolicy: refuse`."""
-    if not config.enforcement.traits.enforces:
-        return ()
-    found = tuple(kubelet_policy(config).conflicts())
+    found = tuple(kubelet_policy(kubelet).conflicts())
     if found and config.enforcement.onKubeletPolicy == "refuse":
         raise KubeletConflictError("; ".join(map(str, found)))
     return found
@@ -85,23 +66,31 @@ class Backend:
         return self.enforcement
 
 
-def assemble(config: Config, stack: ExitStack, on_late_write: Callable[[], None] = lambda: None) -> Backend:
+def assemble(
+    config: Config,
+    stack: ExitStack,
+    on_late_write: Callable[[], None] = lambda: None,
+    located: Callable[[], Kubelet] | None = None,
+) -> Backend:
     """Build the configured backend without writing anything.
 
     stack: closes its connections.
     on_late_write: called from another thread when a write that had timed out completes.
+    located: returns what is known about the kubelet now; by default it is located once.
     Raises CgroupError if a required cgroup is missing, ConfigError, KubeletConflictError.
     """
     section = config.enforcement
-    if found := conflicts(config):
-        return Backend(observe_only(), found)
     if not section.traits.enforces:
         return Backend(observe_only())
+    located = located or cache(partial(node_kubelet, config))
+    if found := conflicts(config, located()):
+        return Backend(observe_only(), found)
+    watch = PolicyWatch(located)
     calls = BoundedCalls(ended=on_late_write)
     files = BoundedFiles(calls, KernelFiles())
     hierarchy = detect(Path(section.cgroupRoot), files)
     if section.traits.through_runtime:
-        return _cri_backend(config, hierarchy, files, calls, stack)
+        return _cri_backend(config, hierarchy, files, calls, stack, watch)
     parent = group_path(section.parent)
     runtime = _runtime(section, calls, stack)
     kubelet = _kubelet_cgroups(config, hierarchy, runtime)
@@ -125,7 +114,7 @@ def assemble(config: Config, stack: ExitStack, on_late_write: Callable[[], None]
         kubelet=kubelet,
         kubelet_root=section.kubeletCgroupRoot,
         units=units,
-        conflicting_manager=PolicyWatch(kubelet_directory(config)).problem,
+        conflicting_manager=watch.problem,
     )
     return Backend(enforcement, manager=manager)
 
@@ -181,7 +170,7 @@ def _kubelet_cgroups(config: Config, hierarchy: Hierarchy, runtime: CRIClient | 
 
 
 def _cri_backend(
-    config: Config, hierarchy: Hierarchy, files: BoundedFiles, calls: BoundedCalls, stack: ExitStack
+    config: Config, hierarchy: Hierarchy, files: BoundedFiles, calls: BoundedCalls, stack: ExitStack, watch: PolicyWatch
 ) -> Backend:
     """Build backend `cri`: the runtime writes the containers' cgroups, and pinfold reads them from the files."""
     section = config.enforcement
@@ -220,7 +209,7 @@ def _cri_backend(
         kubelet=kubelet,
         kubelet_root=section.kubeletCgroupRoot,
         units=units,
-        conflicting_manager=PolicyWatch(kubelet_directory(config)).problem,
+        conflicting_manager=watch.problem,
     )
     return Backend(enforcement, manager=manager)
 

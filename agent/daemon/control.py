@@ -175,12 +175,12 @@ class ControlMethods:
         state_manager = self.state_manager
         if "manifest" not in params:
             pod = self._known(str(params.get("pod", "")))
-            return [
-                explain(state_manager.managers, state_manager.node, state_manager.state, pod, state_manager.devices)
-            ]
-        gate = state_manager.managers.gates.pod_level_resources
+            mode = state_manager.mode
+            notes = self.verification().notes(pod, paused=mode is not Mode.RUNNING, released=mode is Mode.RELEASED)
+            state, devices = state_manager.state, state_manager.devices
+            return [explain(state_manager.managers, state_manager.node, state, pod, devices, enforcement=notes)]
         text = str(params["manifest"]).encode(errors="surrogatepass")  # lone surrogates are reported as invalid UTF-8
-        found = decode_manifests(text, str(params.get("file", "manifest")), pod_level_resources=gate)
+        found = decode_manifests(text, str(params.get("file", "manifest")), gates=state_manager.managers.gates)
         if found.problems:
             raise found.problems[0]
         hugepages = (

@@ -21,7 +21,7 @@ class RulesSource(Protocol):
         """Read the configuration and the machine. Raises AgentError and keeps the previous configuration."""
 
     def rediscover(self) -> NodeRules:
-        """Read the machine; return the same object as before if it is unchanged. Raises AgentError."""
+        """Read the machine and the kubelet's settings; return the same object if they are unchanged. Raises AgentError."""
 
     def machine_changed(self) -> bool:
         """Check cheaply whether a hotplug event was missed."""

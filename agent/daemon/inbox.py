@@ -22,7 +22,7 @@ class Changed(enum.Enum):
     CONFIGURATION = enum.auto()
     """SIGHUP."""
     MACHINE = enum.auto()
-    """CPUs, memory or NUMA nodes were added or removed."""
+    """CPUs, memory or NUMA nodes were added or removed, or the kubelet's settings have changed."""
     CGROUPS = enum.auto()
     """A cgroup write that had timed out completed, possibly with an outdated value."""
 

@@ -3,13 +3,12 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from agent.config.kubelet.merged import KubeletConfig, read_kubelet_config
-from agent.config.kubelet.start import KubeletStart, kubelet_start, reachable
-from agent.config.yaml_file import ConfigError
+from agent.config.kubelet.locate import Kubelet
+from agent.config.kubelet.merged import CONFIGZ
 from agent.errors import AgentError
 
 MAX_BYTES = 16 << 20
@@ -64,7 +63,7 @@ class KubeletPolicy:
     complete: `configured` alone determines the next start.
     configured: key -> (value, origin).
     active: the policies in its state files; "" if a file is missing.
-    configz: the policies from /configz, for missing state files.
+    configz: the policies from /configz, which are preferred to `active`.
     """
 
     directory: Path
@@ -74,16 +73,13 @@ class KubeletPolicy:
     active: Mapping[str, str]
     edited: Mapping[str, bool]  # whether the configuration file is newer than the state file
     configz: Mapping[str, str] = field(default_factory=dict)
+    is_known: bool = True  # False if neither its settings nor a state file were found
 
     def conflicts(self) -> Iterator[PolicyConflict]:
         """Yield the policies that pin now or will after the next start."""
         for key, (pinning, off) in _KEYS.items():
             written, origin = self.configured.get(key, ("", ""))
-            active, edited = self.active[key], self.edited[key]
-            if not active and key in self.configz:
-                if self.configz[key] == pinning:
-                    yield PolicyConflict(key, pinning, "the kubelet's /configz")
-                continue
+            active, edited = self.configz.get(key) or self.active[key], self.edited[key]
             if self.complete:
                 now = self.runs and active == pinning
                 later = written == pinning
@@ -91,7 +87,9 @@ class KubeletPolicy:
                 now = active == pinning and not (written == off and edited and not self.runs)
                 later = written == pinning and not (active == off and self.runs and not edited)
             if now:
-                yield PolicyConflict(key, pinning, str(self.directory / _STATE[key]))
+                yield PolicyConflict(
+                    key, pinning, CONFIGZ if key in self.configz else str(self.directory / _STATE[key])
+                )
             elif later:
                 yield PolicyConflict(key, pinning, origin)
 
@@ -104,96 +102,56 @@ class KubeletPolicy:
 
 
 class PolicyWatch:
-    """Detects from its state files that a kubelet has started to pin while pinfold runs."""
+    """Detects that a kubelet has started to pin while pinfold runs. kubelet: returns what is known about it now."""
 
-    def __init__(self, directory: Path) -> None:
-        self._directory = directory
-        self._known: dict[str, tuple[int, str]] = {}
+    def __init__(self, kubelet: Callable[[], Kubelet]) -> None:
+        self._kubelet = kubelet
+        self._known: dict[Path, tuple[int, str]] = {}
 
     def problem(self) -> str:
-        """Describe the conflict; empty if there is none. Only changed files are read again."""
+        """Describe the conflict; empty if there is none. Only changed state files are read again."""
+        kubelet = self._kubelet()
         for key, (pinning, _) in _KEYS.items():
-            path = self._directory / _STATE[key]
+            path = kubelet.directory / _STATE[key]
             modified = _modified(path)
-            if self._known.get(key, (-1, ""))[0] != modified:
-                self._known[key] = modified, _policy_name(path)
-            if self._known[key][1] == pinning:
-                conflict = PolicyConflict(key, pinning, str(path))
+            if self._known.get(path, (-1, ""))[0] != modified:
+                self._known[path] = modified, _policy_name(path)
+            origins = {CONFIGZ: _live_policies(kubelet).get(key), str(path): self._known[path][1]}
+            if origin := next((where for where, policy in origins.items() if policy == pinning), ""):
+                conflict = PolicyConflict(key, pinning, origin)
                 return f"{conflict}, and moves the same containers as pinfold ({KubeletConflictError.hint})"
         return ""
 
 
-def lacks_state_files(policy: KubeletPolicy) -> bool:
-    """Return whether a state file is missing, for example because the kubelet's directory is not mounted."""
-    return not all(policy.active.values())
-
-
-def policies_of(configz: bytes) -> Mapping[str, str]:
-    """Parse the policies from a response to GET /configz; empty if it is invalid."""
-    try:
-        found = json.loads(configz)["kubeletconfig"]
-        return {key: str(found[key]) for key in _KEYS}
-    except (ValueError, TypeError, LookupError, RecursionError):
-        return {}
-
-
-def kubelet_settings(directory: Path, root: Path, config: Path | None = None) -> KubeletConfig:
-    """As `read_kubelet_settings`; empty if no file is readable."""
-    return read_kubelet_settings(directory, root, config) or KubeletConfig({}, {})
-
-
-def read_kubelet_settings(directory: Path, root: Path, config: Path | None = None) -> KubeletConfig | None:
-    """Return the KubeletConfiguration keys that concern pinfold; None if no file is readable.
-
-    config: the configuration file to use if the kubelet's flags name none.
-    """
-    start = kubelet_start(root, directory)
-    named = start is not None and start.flags is not None and start.flags.config
-    return _read_config(_config_file(directory, start) if named or config is None else config, start)
-
-
-def read_kubelet_policy(directory: Path, root: Path = Path("/"), config: Path | None = None) -> KubeletPolicy:
-    """Read a kubelet's policies. Missing and unreadable files are ignored.
-
-    directory: the kubelet's root directory.
-    root: the directory that contains proc/ and etc/.
-    config: its configuration file; by default the one in its flags, else `config.yaml` in `directory`.
-    """
-    start = kubelet_start(root, directory)
-    file = config or _config_file(directory, start)
-    found = _read_config(file, start)
+def kubelet_policy(kubelet: Kubelet) -> KubeletPolicy:
+    """Read a kubelet's policies. Missing and unreadable files are ignored."""
+    start, found, directory = kubelet.start, kubelet.on_disk, kubelet.directory
+    is_generated = start is not None and start.distribution is not None and start.distribution.generated
     configured = {
-        key: (str(found.values[key]), found.origins.get(key, str(file)))
+        key: (str(found.values[key]), found.origins.get(key, str(kubelet.file)))
         for key in _KEYS
         if found is not None and key in found.values
     }
+    active = {key: _policy_name(directory / name) for key, name in _STATE.items()}
+    if (
+        is_generated and not kubelet.runs and any(active.values())
+    ):  # the file is of its last start, like the state files
+        configured = {}
     return KubeletPolicy(
         directory,
-        start is not None and start.runs,
-        start is not None and start.complete and found is not None,
+        kubelet.runs,
+        start is not None and start.complete and found is not None and not is_generated,
         configured,
-        {key: _policy_name(directory / name) for key, name in _STATE.items()},
-        {key: _modified(file) > _modified(directory / name) for key, name in _STATE.items()},
+        active,
+        {key: _modified(kubelet.file) > _modified(directory / name) for key, name in _STATE.items()},
+        _live_policies(kubelet),
+        is_known=kubelet.settings is not None or any(active.values()),
     )
 
 
-def _config_file(directory: Path, start: KubeletStart | None) -> Path | None:
-    """Return the kubelet's configuration file; None if it is started without one."""
-    usual = directory / "config.yaml"
-    if start is None or not start.complete or start.flags is None:
-        return usual
-    if not start.flags.config:
-        return None
-    named = start.path(start.flags.config)
-    return named if reachable(named) else usual
-
-
-def _read_config(file: Path | None, start: KubeletStart | None) -> KubeletConfig | None:
-    """Return None if a file is unreadable, because the flags alone may be incomplete."""
-    try:
-        return read_kubelet_config(file, None, start)
-    except ConfigError:
-        return None
+def _live_policies(kubelet: Kubelet) -> Mapping[str, str]:
+    values = kubelet.live.values if kubelet.live is not None else {}
+    return {key: str(values[key]) for key in _KEYS if key in values}
 
 
 def _modified(path: Path | None) -> int:

@@ -57,9 +57,14 @@ class PodSources:
 
     sources: the most authoritative first.
     health_checks: gets one check per source.
+    recovered: called when a source that was unreachable responds again.
     """
 
-    def __init__(self, sources: Sequence[Feed], health_checks: HealthChecks) -> None:
+    def __init__(
+        self, sources: Sequence[Feed], health_checks: HealthChecks, recovered: Callable[[], None] = lambda: None
+    ) -> None:
+        self._recovered = recovered
+        self._failing: set[str] = set()
         self._sources = tuple(sources)
         self._health_checks = health_checks
         self._logged: dict[str, str] = {}
@@ -133,6 +138,11 @@ class PodSources:
     def _report_health(self, name: str, view: SourceView) -> None:
         fault = view.fault or ("" if view.synced else "has not answered yet")
         self._health_checks.set(f"source-{name}", Check(not fault, fault))
+        if view.fault:
+            self._failing.add(name)
+        elif name in self._failing:
+            self._failing.remove(name)
+            self._recovered()
         text = "; ".join((view.fault, *view.problems)).strip("; ")
         if text == self._logged.get(name, ""):
             return
@@ -260,7 +270,7 @@ class Observer:
             return _NO_MANIFESTS
         if self.manifests is None or self.manifests.path != rules.options.manifests:
             self.manifests = ManifestDirectory(rules.options.manifests)
-        self.manifests.pod_level_resources = rules.managers.gates.pod_level_resources
+        self.manifests.gates = rules.managers.gates
         if self.manifests.on_device:  # served from the kernel's cache; another thread would add a wakeup per poll
             return self.manifests.list()
         try:

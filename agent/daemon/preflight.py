@@ -12,6 +12,7 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from agent.config.kubelet.locate import Kubelet
 from agent.config.kubelet.merged import FLAG
 from agent.config.load import ConfigError, LoadedConfig
 from agent.config.schema import Config
@@ -20,6 +21,7 @@ from agent.daemon.server_settings import http_tls, sockets
 from agent.daemon.source_settings import access, apiserver_access
 from agent.daemon.source_settings import sources as pod_sources
 from agent.errors import AgentError
+from agent.model.versions import NEWEST_MINOR, is_at_least, newer_options
 from agent.node.state.store import check_directory
 from agent.policy.cpumanager.options import ALIGN_BY_SOCKET
 from agent.policy.feature_gates import known_gates
@@ -33,14 +35,14 @@ if TYPE_CHECKING:
 
 
 def prepare(
-    config: Config, loop: EventLoop, stack: ExitStack, on_late_write: Callable[[], None]
+    config: Config, loop: EventLoop, stack: ExitStack, on_late_write: Callable[[], None], located: Callable[[], Kubelet]
 ) -> tuple[Sequence[Feed], Backend]:
     """Build the pod sources and the backend, and run all other checks. Raises the first of `config_errors`.
 
     loop: runs the sources.
-    stack, on_late_write: see `assemble`.
+    stack, on_late_write, located: see `assemble`.
     """
-    feeds, backend = pod_sources(config, loop), assemble(config, stack, on_late_write)
+    feeds, backend = pod_sources(config, loop), assemble(config, stack, on_late_write, located)
     for check in _checks(config):
         check()
     return feeds, backend
@@ -71,6 +73,7 @@ def config_warnings(loaded: LoadedConfig) -> Iterator[str]:
     not checked.
     """
     yield from loaded.warnings
+    yield from _version_warnings(loaded)
     ours = known_gates()
     paths = (path for path in (loaded.config.kubeletConfig, loaded.config.kubeletConfigDir) if path is not None)
     theirs = tuple(f"{path.rstrip('/')}{end}" for path in paths for end in ":/")
@@ -86,6 +89,18 @@ def config_warnings(loaded: LoadedConfig) -> Iterator[str]:
     if loaded.config.topologyManagerScope == "pod" and loaded.config.topologyManagerPolicy == "none":
         key = "topologyManagerScope"
         yield f"{loaded.origin(key)}: {key}: pod has no effect with topologyManagerPolicy: none"
+
+
+def _version_warnings(loaded: LoadedConfig) -> Iterator[str]:
+    version = loaded.config.kubeletVersion
+    if is_at_least(version, NEWEST_MINOR + 1):
+        known = (
+            f"this version knows Kubernetes up to 1.{NEWEST_MINOR}, so some decisions may differ from that kubelet's"
+        )
+        yield f"{loaded.origin('kubeletVersion')}: kubeletVersion {version}: {known}"
+    for key in ("cpuManagerPolicyOptions", "topologyManagerPolicyOptions"):
+        for name in newer_options(getattr(loaded.config, key), version):
+            yield f"{loaded.origin(f'{key}.{name}')}: {key}.{name} is ignored: this version does not know the option"
 
 
 def gated(config: Config) -> bool:

@@ -24,7 +24,7 @@ _log = logging.getLogger("pinfold")
 # The sections that are read at start, each with the keys that a reload still applies. All other keys are reloadable. The rules
 # are built from these keys only, so a key is either applied or reported as needing a restart.
 _RELOADABLE_KEYS = {
-    "node": ("root", "minSharedCPUs", "maxPods", "freeHugepages"),
+    "node": ("root", "minSharedCPUs", "maxPods", "podsPerCore", "freeHugepages"),
     "state": ("memoryTolerance", "confirmNewCPUs"),
     "enforcement": ("periodSeconds", "podQuota"),
     "sources": ("manifests",),
@@ -42,30 +42,36 @@ class ConfiguredRules:
 
     config: the configuration at start.
     load: reads it again.
+    complete: fills in the defaults that come from the kubelet; `rediscover` applies their changes.
     """
 
-    def __init__(self, config: Config, load: Callable[[], Config]) -> None:
-        self._config = config
+    def __init__(
+        self, config: Config, load: Callable[[], Config], complete: Callable[[Config], Config] = lambda config: config
+    ) -> None:
+        self._loaded, self._config = config, complete(config)
         self._load = load
+        self._complete = complete
         self._online = _online(config)
-        self.rules = rules_of(read_machine(config), config)
+        self.rules = rules_of(read_machine(config), self._config)
 
     def reload(self) -> NodeRules:
         loaded = self._load()
-        config = _with_reloadable_keys(self._config, loaded)
+        wanted = self._complete(loaded)
+        config = _with_reloadable_keys(self._config, wanted)
         online = _online(config)
         self.rules = rules_of(read_machine(config), config)
-        self._config, self._online = config, online
+        self._loaded, self._config, self._online = loaded, config, online
         for section in _RELOADABLE_KEYS:
-            if getattr(config, section).model_dump() != getattr(loaded, section).model_dump():
+            if getattr(config, section).model_dump() != getattr(wanted, section).model_dump():
                 say(_log, logging.WARNING, "needs a restart", section=section)
         return self.rules
 
     def rediscover(self) -> NodeRules:
-        self._online = _online(self._config)
-        machine = read_machine(self._config)
-        if machine != self.rules.managers.machine:
-            self.rules = rules_of(machine, self._config)
+        config = _with_reloadable_keys(self._config, self._complete(self._loaded))
+        self._online = _online(config)
+        machine = read_machine(config)
+        if machine != self.rules.managers.machine or config.model_dump() != self._config.model_dump():
+            self.rules, self._config = rules_of(machine, config), config
         return self.rules
 
     def machine_changed(self) -> bool:

@@ -16,6 +16,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from agent.bounded_calls import BoundedCalls
+from agent.config.kubelet.locate import Kubelet
 from agent.config.load import LoadedConfig, load
 from agent.config.schema import Config
 from agent.daemon.backends import Backend, observe_only
@@ -26,6 +27,7 @@ from agent.daemon.inbox import Changed, Inbox
 from agent.daemon.kubelet_reservation import reservation_problem
 from agent.daemon.late_starts import restarter
 from agent.daemon.loop import Daemon, Inputs, Outputs
+from agent.daemon.node_kubelet import KubeletWatch, follows_kubelet, kubelet_defaults, node_kubelet, with_kubelet
 from agent.daemon.observe import DeviceWatch, PodSources
 from agent.daemon.preflight import config_warnings, gated, prepare
 from agent.daemon.publish import Publisher
@@ -67,13 +69,17 @@ def run(
     config, inbox = loaded.config, Inbox()
     # by default SIGHUP would terminate the start-up, and systemd would not retry
     signal.signal(signal.SIGHUP, lambda *_: inbox.notify(Changed.CONFIGURATION))
-    rules = ConfiguredRules(config, lambda: load(path, flags).config)
+    found = node_kubelet(config) if follows_kubelet(config) or config.enforcement.traits.enforces else Kubelet(Path())
+    watch = KubeletWatch(config, found, partial(inbox.notify, Changed.MACHINE))
+    rules = ConfiguredRules(
+        config, lambda: load(path, flags).config, lambda each: kubelet_defaults(each, watch.kubelet)
+    )
     counters, health_checks = Counters(), HealthChecks()
     with ExitStack() as stack:
         loop = stack.enter_context(ServingLoop(reserve_descriptors(agent_listeners(config))))
-        feeds, backend = prepare(config, loop, stack, partial(inbox.notify, Changed.CGROUPS))
-        _log_warnings(loaded, backend, rules.rules)
-        sources = PodSources(feeds, health_checks)
+        feeds, backend = prepare(config, loop, stack, partial(inbox.notify, Changed.CGROUPS), lambda: watch.kubelet)
+        _log_warnings(with_kubelet(loaded, found), backend, rules.rules, found)
+        sources = PodSources(feeds, health_checks, recovered=watch.refresh)
         store = stack.enter_context(StateStore(Path(config.state.directory)))
         # before any write: an agent that cannot serve must not touch the pods of another
         refuse_taken(access.path for access in sockets(config))
@@ -128,6 +134,9 @@ def run(
         )
         daemon = Daemon(inbox, state_manager, enforcement, inputs, outputs)
         _watch(inbox, sources, stack)
+        if follows_kubelet(config):
+            watch.worker.start()
+            stack.callback(watch.worker.stop)
         for target in senders:
             target.sender.worker.start()
             stack.callback(target.sender.worker.stop)
@@ -141,13 +150,13 @@ def run(
     say(_log, logging.INFO, "stopped; all pins stay")
 
 
-def _log_warnings(loaded: LoadedConfig, backend: Backend, rules: NodeRules) -> None:
+def _log_warnings(loaded: LoadedConfig, backend: Backend, rules: NodeRules, kubelet: Kubelet) -> None:
     for warning in config_warnings(loaded):
         say(_log, logging.WARNING, "configuration", oddity=warning)
     if backend.enforcement.hierarchy is not None:
         for other in other_managers(Path(loaded.config.node.root) / "proc", own=(os.getpid(),)):
             say(_log, logging.WARNING, "another program pins containers here", who=other, hint=other.hint)
-        if (error := reservation_problem(loaded.config, rules.managers)) is not None:
+        if (error := reservation_problem(loaded.config, rules.managers, kubelet)) is not None:
             say(_log, logging.WARNING, "the scheduler may overfill this node", why=error, hint=error.hint)
 
 

@@ -15,6 +15,7 @@ from agent.model.cpuset import CPUSet
 from agent.model.machine import Machine
 from agent.model.pod import is_memory
 from agent.model.quantity import Quantity, QuantityError
+from agent.model.versions import newer_options
 from agent.node.machine.numa import read_hugepages
 from agent.node.machine.sysfs import Sysfs, SysfsError
 from agent.policy.admission.node_fit import NodeCapacity
@@ -32,7 +33,8 @@ EXCLUSIVE_RESIZE = ("InPlacePodVerticalScalingExclusiveCPUs", "InPlacePodVertica
 
 def capacity(machine: Machine, config: Config) -> dict[str, Quantity]:
     """Return the node's capacity: CPUs, pods, and bytes of memory and of each hugepage size."""
-    amounts: dict[str, int] = {"cpu": machine.topology.num_cpus, "pods": config.node.maxPods}
+    cpus, limit = machine.topology.num_cpus, config.node.maxPods
+    amounts: dict[str, int] = {"cpu": cpus, "pods": min(limit, config.node.podsPerCore * cpus or limit)}
     for node in machine.numa_memory.values():
         for resource, size in node.items():
             amounts[resource] = amounts.get(resource, 0) + size
@@ -102,7 +104,8 @@ def feature_gates(config: Config) -> Mapping[str, bool]:
     if config.resize.exclusive:
         gates |= dict.fromkeys(EXCLUSIVE_RESIZE, True)
     if config.has_kubelet_config or not on.pod_level_resources or gates.get(ALL_ALPHA) is False:
-        return gates
+        of_kubelet = FeatureGates.of({**gates, "PodLevelResources": True}, kubelet_version=config.kubeletVersion)
+        return {POD_LEVEL_MANAGERS: of_kubelet.pod_level_resource_managers, **gates}
     return {POD_LEVEL_MANAGERS: True, **gates}
 
 
@@ -125,7 +128,7 @@ def manager_config(machine: Machine, config: Config) -> ManagerConfig:
         }
     return ManagerConfig(
         cpu_policy=config.cpuManagerPolicy,
-        cpu_options=config.cpuManagerPolicyOptions,
+        cpu_options=_known(config.cpuManagerPolicyOptions, config),
         reserved_cpus=explicit,
         reserved_cpu_millis=kept["cpu"].milli_value() if "cpu" in kept else 0,
         memory_policy=config.memoryManagerPolicy,
@@ -133,11 +136,16 @@ def manager_config(machine: Machine, config: Config) -> ManagerConfig:
         node_reserved_memory={r: q.value() for r, q in kept.items() if is_memory(r)},
         topology_policy=config.topologyManagerPolicy,
         topology_scope=scope,
-        topology_options=config.topologyManagerPolicyOptions,
+        topology_options=_known(config.topologyManagerPolicyOptions, config),
         feature_gates=feature_gates(config),
         kubelet_version=config.kubeletVersion,
         min_shared_cpus=config.node.minSharedCPUs,
     )
+
+
+def _known(options: Mapping[str, str], config: Config) -> Mapping[str, str]:
+    ignored = newer_options(options, config.kubeletVersion)
+    return {name: text for name, text in options.items() if name not in ignored}
 
 
 def free_hugepages_now(config: Config, root: Path | None = None) -> FreeHugepages | None:

@@ -11,6 +11,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from agent.config.kubelet.locate import locate_kubelet
 from agent.config.load import ConfigError
 from agent.config.schema import APIServerSourceSection, Config, PodsSourceSection, ServerSource
 from agent.errors import AgentError
@@ -80,7 +81,10 @@ def _pods_socket(config: Config, section: PodsSourceSection) -> Path:
     """The configured socket, else the one below the kubelet's directory."""
     if "socket" in section.model_fields_set:
         return Path(section.socket)
-    return Path(config.node.kubeletRoot, "pods-api", "pods-api.sock")
+    is_discovered = "kubeletRoot" not in config.node.model_fields_set and config.node.root == "/"
+    return Path(
+        locate_kubelet(config).directory if is_discovered else config.node.kubeletRoot, "pods-api", "pods-api.sock"
+    )
 
 
 def _kubelet_access(config: Config, section: ServerSource, environment: Mapping[str, str]) -> Access:
@@ -122,11 +126,11 @@ def kubelet_configz(config: Config, environment: Mapping[str, str] = os.environ)
         return b""
     from agent.kube.client import Server
 
-    found = replace(_kubelet_access(config, section, environment), timeout_seconds=min(section.timeoutSeconds, 2.0))
     try:
+        found = replace(_kubelet_access(config, section, environment), timeout_seconds=min(section.timeoutSeconds, 2.0))
         return Server(found).get("/configz", limit=1 << 20)
     except AgentError:
-        return b""  # most accounts lack permission, and the read-only port has no such page
+        return b""  # it may be down, the account may lack permission, and the read-only port has no such page
 
 
 def probe_sources(

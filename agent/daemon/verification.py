@@ -13,7 +13,6 @@ from agent.policy.cgroups.names import ContainerCgroup
 from agent.policy.cgroups.verification import UNCHECKED, Outcome, Verdict, Verification, after_grace
 
 _log = logging.getLogger("pinfold")
-_GRACE_PERIODS = 1.5  # the second periodic check after the first miss decides
 _BACKEND_NONE = "enforcement.backend is none"
 
 
@@ -37,7 +36,7 @@ class Verifier:
             {key: each for key, each in found.items() if key.pod in pods},
             self._missing_since,
             time.monotonic(),
-            _GRACE_PERIODS * snapshot.rules.options.resync_seconds,
+            snapshot.rules.options.resync_seconds,
             {uid for uid, record in pods.items() if record.source in unreachable} if unreachable else (),
         )
         self._log_changes(snapshot, verdicts)

@@ -62,15 +62,16 @@ def explain(
     findings: Iterable[LintFinding] = (),
     *,
     is_paused: bool = False,
+    enforcement: Iterable[str] = (),
 ) -> Explanation:
     """Judge `pod` on the node as it is, and say why. A pod that is here already is shown as it runs.
 
     devices: what is known of those that pods have. hugepages: what is really free; None if the configuration ignores them.
-    is_paused: the agent gives nothing exclusive now.
+    is_paused: the agent gives nothing exclusive now. enforcement: notes for a pod that is here (`Verification.notes`).
     """
     here = next((each for each in state.pods.values() if each.pod.namespaced_name == pod.namespaced_name), None)
     if here is not None and _is_that(pod, here):
-        return _explain_here(managers, capacity, state, here, devices)
+        return _explain_here(managers, capacity, state, here, devices, enforcement)
     notes: list[str] = []
     if here is not None:
         uid = here.pod.uid
@@ -103,7 +104,12 @@ def _is_that(pod: Pod, here: PodRecord) -> bool:
 
 
 def _explain_here(
-    managers: Managers, capacity: NodeCapacity, state: State, record: PodRecord, devices: NodeDevices
+    managers: Managers,
+    capacity: NodeCapacity,
+    state: State,
+    record: PodRecord,
+    devices: NodeDevices,
+    enforcement: Iterable[str],
 ) -> Explanation:
     """A pod that is here has been admitted. Of an unplaced one the CPUs and the memory that it lacks are explained."""
     pod, mark = record.pod, record.unplaced
@@ -120,7 +126,7 @@ def _explain_here(
     if mark is not None:
         verdict = replace(verdict, reason=mark.reason, message=mark.message)
         derivation = replace(derivation, admitted=True, reason=mark.reason, message=mark.message, hint="")
-    return _explanation(managers, verdict, derivation, [*_resize_notes(record), *_notes(managers, pod)])
+    return _explanation(managers, verdict, derivation, [*enforcement, *_resize_notes(record), *_notes(managers, pod)])
 
 
 def _resize_notes(record: PodRecord) -> Iterator[str]:

@@ -23,7 +23,7 @@ from agent.formats.documents import (
     read_value,
     split_documents,
 )
-from agent.formats.pod_fields import unknown_fields
+from agent.formats.pod_fields import is_mistake_in_resources, unknown_fields
 from agent.formats.pods import PodError, decode_pod, describe
 from agent.model.pod import (
     CPU,
@@ -36,6 +36,7 @@ from agent.model.pod import (
     is_pod_level_resource,
 )
 from agent.model.quantity import Quantity
+from agent.policy.feature_gates import FeatureGates
 from agent.policy.reconcile.observation import DesiredPod
 
 MAX_PODS = 1000  # of one file; a node runs a few hundred at most
@@ -73,9 +74,14 @@ class Manifests:
 
 
 def decode_manifests(
-    data: bytes, source: str, *, pod_level_resources: bool = True, max_bytes: int = MAX_BYTES
+    data: bytes,
+    source: str,
+    *,
+    pod_level_resources: bool = True,
+    max_bytes: int = MAX_BYTES,
+    gates: FeatureGates | None = None,
 ) -> Manifests:
-    """Read a file of pods. source: its name, for messages. pod_level_resources: the feature gate PodLevelResources.
+    """Read a file of pods. source: its name, for messages. pod_level_resources, gates: see `apply_defaults`.
 
     Nothing is raised: whatever cannot be used is among the problems.
     """
@@ -88,7 +94,7 @@ def decode_manifests(
             (others if isinstance(found, OtherKindError) else problems).append(found)
             continue
         try:
-            each = _pod(found, source, pod_level_resources)
+            each = _pod(found, source, gates or FeatureGates(pod_level_resources=pod_level_resources))
             name = each.pod.namespaced_name
             if name in names:
                 raise ManifestError(source, each.line, f"pod {name} is in line {names[name]} of this file already")
@@ -190,13 +196,13 @@ def _refusal(value: Mapping[str, Value], kinds: tuple[str, ...]) -> str:
     return ""
 
 
-def _pod(found: _Object, source: str, pod_level_resources: bool) -> DesiredPod:
+def _pod(found: _Object, source: str, gates: FeatureGates) -> DesiredPod:
     _check_requirements(found, source)
     try:
         pod = decode_pod(found.value)
     except PodError as error:
         raise ManifestError(source, found.lines.find(error.path), str(error), hint=error.hint) from error
-    defaulted = apply_defaults(pod, pod_level_resources=pod_level_resources)
+    defaulted = apply_defaults(pod, gates=gates)
     findings = unknown_fields(found.value)
     return DesiredPod(defaulted, fingerprint=fingerprint(found.value), line=found.lines.line, findings=findings)
 
@@ -205,7 +211,7 @@ def _check_requirements(found: _Object, source: str) -> None:
     """Refuse a misspelt field in `resources`: passed over, it would silently cost a pod its CPUs."""
     for path, resources in _requirements(found.value.get("spec")):
         for key in resources:
-            if key not in _REQUIREMENTS:
+            if key not in _REQUIREMENTS and is_mistake_in_resources(key):
                 why = f"pod {describe(found.value)}: {path}.{key[:80]}: there is no such field"
                 hint = f"the fields of resources are {', '.join(_REQUIREMENTS)}"
                 raise ManifestError(source, found.lines.find(f"{path}.{key}"), why, hint=hint)
@@ -259,15 +265,20 @@ def _without_sizes(holder: Mapping[str, Value]) -> dict[str, Value]:
     return {**kept, "resources": left} if left else kept
 
 
-def apply_defaults(pod: Pod, *, pod_level_resources: bool) -> Pod:
-    """The pod with its defaults. pod_level_resources: the feature gate PodLevelResources.
+def apply_defaults(pod: Pod, *, pod_level_resources: bool = True, gates: FeatureGates | None = None) -> Pod:
+    """The pod with its defaults. gates: by default those of 1.36, with PodLevelResources set to `pod_level_resources`.
 
     Source: kubernetes 1.36 pkg/apis/core/v1/defaults.go (SetDefaults_Pod, SetDefaults_ResourceList); pod-level: KEP-2837.
 
     Amounts finer than a thousandth are rounded up. In a container a limit without a request is the request too. At pod level, in
     this order: a hugepages limit is the sum of the containers'; with any limit set, a missing request of cpu or memory is
     the sum of the containers' requests; a request that is then still missing equals the limit. Twice is the same as once.
+
+    Since 1.37 (pkg/api/pod/util.go, DefaultPodLevelResources) requests are filled in without a limit too, and a missing
+    pod-level limit becomes the larger of the request and the containers' limits, if all have one. An empty
+    `resources` counts as absent.
     """
+    gates = gates or FeatureGates(pod_level_resources=pod_level_resources)
     containers = tuple(
         replace(container, resources=_requests_from_limits(_rounded(container.resources)))
         for container in pod.containers
@@ -282,26 +293,37 @@ def apply_defaults(pod: Pod, *, pod_level_resources: bool) -> Pod:
     if pod.resources is None:
         return pod
     resources = _rounded(pod.resources)
-    return replace(pod, resources=_pod_level(pod, resources) if pod_level_resources else resources)
+    if not gates.pod_level_resources:
+        return replace(pod, resources=resources)
+    if not (resources.requests or resources.limits):
+        return replace(pod, resources=None if gates.pod_level_resources_fix_qos_class else resources)
+    return replace(pod, resources=_pod_level(pod, resources, as_1_37=gates.pod_level_resources_fix_defaulting))
 
 
 def _requests_from_limits(resources: ResourceRequirements) -> ResourceRequirements:
     return ResourceRequirements({**resources.limits, **resources.requests}, resources.limits)
 
 
-def _pod_level(pod: Pod, resources: ResourceRequirements) -> ResourceRequirements:
+def _pod_level(pod: Pod, resources: ResourceRequirements, *, as_1_37: bool) -> ResourceRequirements:
     requests, limits = dict(resources.requests), dict(resources.limits)
-    if requests or limits:
-        for name, amount in aggregate((each.kind, each.resources.limits) for each in pod.containers).items():
-            if is_hugepages(name) and name not in requests:
-                limits.setdefault(name, amount)
-    if limits:
+    of_containers = aggregate((each.kind, each.resources.limits) for each in pod.containers)
+    for name, amount in of_containers.items():
+        if is_hugepages(name) and name not in requests:
+            limits.setdefault(name, amount)
+    if limits or as_1_37:
         for name, amount in aggregate((each.kind, each.resources.requests) for each in pod.containers).items():
             if is_pod_level_resource(name) and not is_hugepages(name):
                 requests.setdefault(name, amount)
         for name, amount in limits.items():
             if is_pod_level_resource(name):
                 requests.setdefault(name, amount)
+    for name, request in requests.items() if as_1_37 else ():
+        if (
+            is_pod_level_resource(name)
+            and name in of_containers
+            and all(name in each.resources.limits for each in pod.containers)
+        ):
+            limits.setdefault(name, max(request, of_containers[name], key=lambda amount: amount.number))
     return ResourceRequirements(requests, limits)
 
 

@@ -10,6 +10,7 @@ from collections.abc import Iterator, Mapping
 from typing import Any
 
 from agent.formats.safe_text import visible
+from agent.model.versions import NEWEST_MINOR
 from agent.policy.admission.lint import LintFinding, LintSeverity
 
 
@@ -39,12 +40,13 @@ _CONTAINER = _words(
 _OF_RESOURCES = ("requests", "limits", "claims")
 _LISTS = ("initContainers", "containers", "ephemeralContainers")
 _ALIKE = 0.75
+_TYPO_CHARACTERS = 3
 
 
 def unknown_fields(manifest: Mapping[str, Any]) -> tuple[LintFinding, ...]:
     """Every key of the pod, its metadata, spec and containers that is misspelt or probably at a wrong place.
 
-    A key that is like no known one may be a field of a later Kubernetes, and is passed over.
+    Any other unknown key may be a field of a later Kubernetes, and is only a warning.
     """
     spec = manifest.get("spec")
     found = [*_of(manifest, "", _POD), *_of(manifest.get("metadata"), "metadata", _METADATA), *_of(spec, "spec", _SPEC)]
@@ -52,7 +54,28 @@ def unknown_fields(manifest: Mapping[str, Any]) -> tuple[LintFinding, ...]:
         containers = spec.get(listed) if isinstance(spec, Mapping) else None
         for index, container in enumerate(containers if isinstance(containers, list) else ()):
             found += _of(container, f"spec.{listed}[{index}]", _CONTAINER)
-    return (*found, *_of_the_whole_pod(spec))
+            found += _of_resources(container, f"spec.{listed}[{index}]")
+    return (*found, *_of_resources(spec, "spec"), *_of_the_whole_pod(spec), *_claims(spec))
+
+
+def is_mistake_in_resources(key: str) -> bool:
+    """Return whether an unknown key of `resources` is a typo or misplaced, rather than a field of a later Kubernetes."""
+    is_resource = key in ("cpu", "memory", "ephemeral-storage") or "/" in key or key.startswith("hugepages-")
+    return is_resource or bool(_advice(key, frozenset(_OF_RESOURCES)))
+
+
+def _of_resources(holder: object, path: str) -> Iterator[LintFinding]:
+    resources = holder.get("resources") if isinstance(holder, Mapping) else None
+    return _of(resources, f"{path}.resources", frozenset(_OF_RESOURCES))
+
+
+def _claims(spec: object) -> Iterator[LintFinding]:
+    if isinstance(spec, Mapping) and spec.get("resourceClaims"):
+        message = (
+            "resource claims (DRA) are not counted, so neither their devices nor their CPUs are part of this answer"
+        )
+        advice = "request CPUs with resources.limits.cpu; pinfold cannot run beside dra-driver-cpu"
+        yield LintFinding("resource-claims", LintSeverity.NOTE, "spec.resourceClaims", message, advice)
 
 
 def _of_the_whole_pod(spec: object) -> Iterator[LintFinding]:
@@ -68,10 +91,16 @@ def _of_the_whole_pod(spec: object) -> Iterator[LintFinding]:
 
 def _of(holder: object, path: str, known: frozenset[str]) -> Iterator[LintFinding]:
     for key in holder if isinstance(holder, Mapping) else ():
-        if key not in known and (advice := _advice(str(key), known)):
-            place = visible(f"{path}.{str(key)[:80]}" if path else str(key)[:80])
+        if key in known:
+            continue
+        place = visible(f"{path}.{str(key)[:80]}" if path else str(key)[:80])
+        if advice := _advice(str(key), known):
             message = "there is no such field; Kubernetes refuses it, here it has no effect"
             yield LintFinding("unknown-field", LintSeverity.ERROR, place, message, advice)
+        else:
+            message = f"Kubernetes 1.{NEWEST_MINOR} has no such field, and it has no effect here"
+            advice = "remove it, unless it is a field of a later version"
+            yield LintFinding("newer-field", LintSeverity.WARNING, place, message, advice)
 
 
 def _advice(key: str, known: frozenset[str]) -> str:
@@ -81,6 +110,13 @@ def _advice(key: str, known: frozenset[str]) -> str:
     places = (("a container", _CONTAINER), ("spec", _SPEC), ("metadata", _METADATA))
     place = next((name for name, fields in places if key in fields), "")
     lower = {each.lower(): each for each in known}
-    if not place and (near := difflib.get_close_matches(key.lower(), lower, n=1, cutoff=_ALIKE)):
+    near = difflib.get_close_matches(key.lower(), lower, n=1, cutoff=_ALIKE)
+    if not place and near and _is_typo(key.lower(), near[0]):
         return f"did you mean {lower[near[0]]}?"
     return f"{key} is a field of {place}: check the indentation" if place else ""
+
+
+def _is_typo(key: str, field: str) -> bool:
+    """Long names of different fields can be very similar, so count the characters that differ."""
+    same = sum(block.size for block in difflib.SequenceMatcher(None, key, field).get_matching_blocks())
+    return max(len(key), len(field)) - same <= _TYPO_CHARACTERS

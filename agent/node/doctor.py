@@ -45,7 +45,6 @@ class CheckResult:
 
 
 _OLDEST, _GOOD = (4, 18), (5, 4)  # kernels: what is tested (v1), and where cpuset on cgroup v2 is complete
-RUNTIME_SOCKETS = ("/run/containerd/containerd.sock", "/run/crio/crio.sock", "/var/run/crio/crio.sock")
 # a state file has some MiB at most, and is written beside the old one
 MIN_FREE_BYTES, GOOD_FREE_BYTES = 8 << 20, 64 << 20
 _LISTED_PODS = 5
@@ -137,11 +136,10 @@ def unit_enabled(root: Path) -> Iterator[CheckResult]:
         yield CheckResult("unit", Severity.WARNING, text, "systemctl enable --now pinfold")
 
 
-def runtime(endpoint: str, root: Path) -> Iterator[CheckResult]:
-    """The container runtime's socket; where none is configured, which are there."""
+def runtime(endpoint: str, found: str) -> Iterator[CheckResult]:
+    """The container runtime's socket. found: the one that was discovered, if any."""
     if not endpoint:
-        found = [path for path in RUNTIME_SOCKETS if (root / path.lstrip("/")).exists()]
-        text = f"not configured; here is {found[0]}" if found else "not configured, and none is here"
+        text = f"not configured; here is {found}" if found else "not configured, and none was found"
         yield CheckResult("runtime", Severity.OK, text)
         return
     client = CRIClient(endpoint, timeout_seconds=3.0)

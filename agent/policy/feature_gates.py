@@ -9,10 +9,13 @@ from collections.abc import Mapping
 from dataclasses import dataclass, fields
 
 from agent.errors import BadInputError
+from agent.model.versions import is_at_least
 
 _NAMES: Mapping[str, str] = {
     "pod_level_resources": "PodLevelResources",
     "pod_level_resource_managers": "PodLevelResourceManagers",
+    "pod_level_resources_fix_defaulting": "PodLevelResourcesFixDefaulting",
+    "pod_level_resources_fix_qos_class": "PodLevelResourcesFixKubeletQOSClass",
     "cpu_manager_policy_alpha_options": "CPUManagerPolicyAlphaOptions",
     "cpu_manager_policy_beta_options": "CPUManagerPolicyBetaOptions",
     "disable_cpu_quota_with_exclusive_cpus": "DisableCPUQuotaWithExclusiveCPUs",
@@ -24,6 +27,7 @@ _NAMES: Mapping[str, str] = {
 
 
 _MANAGERS = _NAMES["pod_level_resource_managers"]
+_ON_SINCE_1_37 = ("PodLevelResourcesFixDefaulting", "PodLevelResourcesFixKubeletQOSClass")
 _ALPHA = frozenset(
     {
         "CPUManagerPolicyAlphaOptions",
@@ -63,6 +67,8 @@ class FeatureGates:
     in_place_pod_level_resources_vertical_scaling: bool = True
     in_place_pod_vertical_scaling_exclusive_cpus: bool = False
     in_place_pod_vertical_scaling_exclusive_memory: bool = False
+    pod_level_resources_fix_defaulting: bool = False
+    pod_level_resources_fix_qos_class: bool = False
 
     @classmethod
     def of(cls, gates: Mapping[str, bool], *, kubelet_version: str = "1.36") -> FeatureGates:
@@ -72,18 +78,17 @@ class FeatureGates:
         decide nothing here are ignored, as a kubelet's configuration holds many. Raises FeatureGateError where the pod-level
         managers are on without pod-level resources (KEP-5526 depends on KEP-2837).
         """
-        alpha = _ALPHA | {_MANAGERS} if kubelet_version == "1.36" else _ALPHA
-        beta = _BETA | {_MANAGERS} if kubelet_version != "1.36" else _BETA
+        is_later = is_at_least(kubelet_version, 37)  # the pod-level managers are beta then, but still off by default
+        alpha = _ALPHA if is_later else _ALPHA | {_MANAGERS}
+        beta = _BETA | {_MANAGERS, *_ON_SINCE_1_37} if is_later else _BETA
         stages = {
             name: gates[each]
             for each, stage in ((ALL_ALPHA, alpha), (ALL_BETA, beta))
             if each in gates
             for name in stage
         }
-        gates = {**stages, **gates}
+        gates = {**dict.fromkeys(_ON_SINCE_1_37, is_later), **stages, **gates}
         values = {f.name: gates[_NAMES[f.name]] for f in fields(cls) if _NAMES[f.name] in gates}
-        if kubelet_version == "1.37":
-            values.setdefault("pod_level_resource_managers", True)
         result = cls(**values)
         if result.pod_level_resource_managers and not result.pod_level_resources:
             raise FeatureGateError(

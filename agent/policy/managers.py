@@ -6,12 +6,13 @@ What the kubelet refuses is refused with its texts (kubelet cm/container_manager
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 
 from agent.errors import BadInputError
 from agent.model.cpuset import CPUSet
 from agent.model.machine import Machine
 from agent.model.state import PolicyInForce
+from agent.model.versions import is_at_least
 from agent.policy.cpumanager import static as cpu_static
 from agent.policy.cpumanager.options import CPUOptionError, StaticOptions
 from agent.policy.cpumanager.static import CPUManager, CPUReservationError
@@ -135,6 +136,7 @@ def _cpu(machine: Machine, config: ManagerConfig, gates: FeatureGates) -> CPUMan
         )
     try:
         options = StaticOptions.parse(config.cpu_options, gates)
+        options = replace(options, spread_by_topology=is_at_least(config.kubelet_version, 38))
         _check_align_by_socket(machine, config, options)
         return cpu_static.reserve(machine.topology, options, config.reserved_cpus, count)
     except (CPUOptionError, CPUReservationError) as error:

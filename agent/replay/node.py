@@ -13,7 +13,9 @@ from agent.replay.runner import JSONObject
 
 def decode_config(config: JSONObject) -> ManagerConfig:
     """`input.config` of a record."""
-    node_reserved = config.get("node_reserved_memory")
+    node_reserved, gates = config.get("node_reserved_memory"), config.get("feature_gates") or {}
+    if config.get("kubelet_version") == "1.37":  # release 0.1.0 took this gate to be on there; later records name it
+        gates = {"PodLevelResourceManagers": gates.get("AllBeta", True), **gates}
     return ManagerConfig(
         cpu_policy=config["cpu_policy"],
         cpu_options=config.get("cpu_options") or {},
@@ -25,7 +27,7 @@ def decode_config(config: JSONObject) -> ManagerConfig:
         topology_policy=config.get("topology_policy") or "none",
         topology_scope=config.get("topology_scope") or "container",
         topology_options=config.get("topology_options") or {},
-        feature_gates=config.get("feature_gates") or {},
+        feature_gates=gates,
         kubelet_version=config.get("kubelet_version") or "1.36",
         min_shared_cpus=config.get("min_shared_cpus"),
     )

@@ -29,7 +29,7 @@ from grpc_reflection.v1alpha import reflection
 from agent import __version__
 from agent.errors import AgentError
 from agent.formats.documents import MAX_BYTES
-from agent.formats.explanation import Explanation, explain, explain_each
+from agent.formats.explanation import Explanation, explain_each
 from agent.formats.manifests import decode_manifests
 from agent.formats.node_messages import explanation_message, node_message, pod_message, position_message
 from agent.formats.occupancy import OccupancyEncoder, encode_changes
@@ -469,8 +469,8 @@ def _explanations(view: NodeView, request: v1.ExplainRequest) -> list[Explanatio
         pod = find_pod(view, request.pod)
         if pod is None:
             raise LookupError(f"no pod {request.pod} is here, and none was refused")
-        return [explain(view.managers, view.capacity, view.state, pod, view.devices)]
-    found = decode_manifests(request.manifest, "manifest", pod_level_resources=view.managers.gates.pod_level_resources)
+        return [view.explain(pod)]
+    found = decode_manifests(request.manifest, "manifest", gates=view.managers.gates)
     if found.problems:
         raise found.problems[0]
     if len(found.pods) > MAX_EXPLAINED:

@@ -7,6 +7,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field, replace
 from typing import Any
 
+from agent.formats.explanation import Explanation, explain
 from agent.formats.status import encode_status
 from agent.model.occupancy import BoundPod, Occupancy, Pinning
 from agent.model.pod import Pod
@@ -60,6 +61,11 @@ class NodeView:
             verification=self.verification,
         )
         return {**status, "drift": list(self.drift)}
+
+    def explain(self, pod: Pod) -> Explanation:
+        """Explain a pod that is here or was rejected."""
+        notes = self.verification.notes(pod, paused=self.paused, released=self.released)
+        return explain(self.managers, self.capacity, self.state, pod, self.devices, enforcement=notes)
 
     def report(self, maker: OccupancyMaker, now_seconds: float, bound: tuple[BoundPod, ...] | None = None) -> Occupancy:
         """Build the occupancy report of this view."""

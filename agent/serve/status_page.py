@@ -7,7 +7,6 @@ import threading
 from collections.abc import Callable, Mapping
 
 from agent.formats.cpu_owners import cpu_owners, pod_colours
-from agent.formats.explanation import explain
 from agent.formats.status_page import HEADERS, PageContent, render_body, render_explanation, render_page
 from agent.model.topology import Topology
 from agent.serve.http import Request, Response, Route
@@ -54,7 +53,7 @@ class StatusPage:
             text, status = "Too many explanations are asked for at once; try again.", 503
         else:
             try:
-                text, status = explain(view.managers, view.capacity, view.state, pod, view.devices).text, 200
+                text, status = view.explain(pod).text, 200
             finally:
                 self._explaining.release()
         return Response(render_explanation(self._name, name, text), HTML, status, HEADERS)

@@ -4,8 +4,12 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from agent.commands.handover_settings import adopted_settings, manager_settings, settings_text
+import pytest
+
+from agent.commands.handover_settings import adopted_settings, kubelet_settings, needs_pod_level_managers, settings_text
+from agent.config.kubelet.locate import locate_kubelet
 from agent.config.load import load
+from agent.config.schema import Config
 from agent.formats.kubelet_files.handover import Imported
 from agent.model.state import Grants, MemoryState, MemoryTable, NUMANodeState
 
@@ -25,7 +29,10 @@ def test_what_the_kubelet_has_is_kept_where_pinfold_says_nothing_itself(tmp_path
     table = MemoryTable(total=1000, system_reserved=100, allocatable=900, reserved=0, free=900)
     memory = MemoryState({0: NUMANodeState(0, 1, {"memory": table})})
     found = adopted_settings(
-        load(own), Imported(Grants(memory=memory), "static", "Static"), tmp_path / "config.d/kubelet.yaml"
+        load(own),
+        locate_kubelet(load(own).config),
+        Imported(Grants(memory=memory), "static", "Static"),
+        tmp_path / "config.d/kubelet.yaml",
     )
     assert found == {
         "cpuManagerPolicy": "static",
@@ -33,16 +40,83 @@ def test_what_the_kubelet_has_is_kept_where_pinfold_says_nothing_itself(tmp_path
         "reservedMemory": [{"numaNode": 0, "limits": {"memory": "100"}}],
         "kubeReserved": {"cpu": "500m"},
         "evictionHard": found["evictionHard"],
+        "featureGates": {"PodLevelResourceManagers": False},
         "enforcement.runtimeEndpoint": "unix:///run/containerd/containerd.sock",
     }
     (tmp_path / "config.d").mkdir()
     (tmp_path / "config.d/kubelet.yaml").write_text(settings_text(found))
     after = load(own)
     assert after.config.enforcement.runtimeEndpoint == "unix:///run/containerd/containerd.sock"
-    assert manager_settings(after.config) == {
+    assert kubelet_settings(after.config, {}, 36, pod_level_managers=False).values == {
         "cpuManagerPolicy": "static",
         "reservedSystemCPUs": "0",
         "memoryManagerPolicy": "Static",
         "reservedMemory": [{"numaNode": 0, "limits": {"memory": "100"}}],
     }
-    assert adopted_settings(after, Imported(Grants(memory=memory), "static", "Static"), tmp_path / "absent") == {}
+    assert (
+        adopted_settings(
+            after,
+            locate_kubelet(after.config),
+            Imported(Grants(memory=memory), "static", "Static"),
+            tmp_path / "absent",
+        )
+        == {}
+    )
+
+
+STATIC = {"cpuManagerPolicy": "static", "reservedSystemCPUs": "0"}
+ALPHA, MANAGERS = "CPUManagerPolicyAlphaOptions", "PodLevelResourceManagers"
+
+
+@pytest.mark.parametrize(
+    ("minor", "ours", "theirs", "expected"),
+    [
+        (34, {"cpuManagerPolicyOptions": {"align-by-socket": "true"}}, {"Other": True}, {"Other": True, ALPHA: True}),
+        (33, {"cpuManagerPolicyOptions": {"prefer-align-cpus-by-uncorecache": "true"}}, {}, {ALPHA: True}),
+        (34, {"cpuManagerPolicyOptions": {"prefer-align-cpus-by-uncorecache": "true"}}, {}, None),
+        (34, {"featureGates": {MANAGERS: True}}, {}, None),
+        (36, {}, {}, None),
+        (36, {"featureGates": {MANAGERS: True}}, {}, {MANAGERS: True}),
+        (37, {}, {}, {MANAGERS: True}),
+        (37, {"featureGates": {MANAGERS: False}}, {}, None),
+        (32, {"featureGates": {"DisableCPUQuotaWithExclusiveCPUs": False}}, {}, None),
+        (
+            33,
+            {"featureGates": {"DisableCPUQuotaWithExclusiveCPUs": False}},
+            {},
+            {"DisableCPUQuotaWithExclusiveCPUs": False},
+        ),
+    ],
+)
+def test_kubelet_gets_the_gates_that_it_needs_and_knows(minor, ours, theirs, expected):
+    config, current = Config.model_validate({**STATIC, **ours}), {"featureGates": theirs}
+    managers = needs_pod_level_managers(config, current, minor)
+    assert kubelet_settings(config, current, minor, pod_level_managers=managers).values.get("featureGates") == expected
+
+
+def test_option_that_the_kubelet_does_not_know_is_omitted_with_a_warning():
+    config = Config.model_validate({**STATIC, "cpuManagerPolicyOptions": {"strict-cpu-reservation": "true"}})
+    found = kubelet_settings(config, {}, 31, pod_level_managers=False)
+    assert (found.values, found.warnings) == (
+        STATIC,
+        ("kubelet 1.31 does not have the option strict-cpu-reservation, so it is omitted",),
+    )
+
+
+def test_kubelet_gets_the_reservations_that_its_static_policies_check():
+    ours = {
+        "cpuManagerPolicy": "static",
+        "memoryManagerPolicy": "Static",
+        "kubeReserved": {"cpu": "2", "memory": "1Gi"},
+    }
+    theirs = {
+        "kubeReserved": {"ephemeral-storage": "1Gi"},
+        "systemReserved": {"memory": "5Gi"},
+        "evictionHard": {"nodefs.available": "5%"},
+    }
+    found = kubelet_settings(Config.model_validate(ours), theirs, 36, pod_level_managers=False).values
+    assert {key: found[key] for key in theirs} == {
+        "kubeReserved": {"ephemeral-storage": "1Gi", "cpu": "2", "memory": "1Gi"},
+        "systemReserved": {},
+        "evictionHard": {"nodefs.available": "5%", "memory.available": "100Mi"},
+    }

@@ -135,7 +135,7 @@ def test_a_wrong_configuration_is_refused_by_name(tmp_path: Path, text: str, fla
         ("podresources: {}\n", "unknown key", "did you mean podResources?"),
         ("zork: 1\n", "unknown key", "see docs/configuration.md"),
         ("http: {port: '9557'}\n", "expected a whole number, without quotes (given: '9557')", "docs/configuration.md"),
-        ("kubeletVersion: 1.36\n", "should be '1.36' or '1.37' (given: 1.36)", "docs/configuration.md"),
+        ("kubeletVersion: 1.36\n", "write it in quotes (given: 1.36)", "docs/configuration.md"),
         ("control: {socket: 7}\n", "expected text; write it in quotes (given: 7)", "docs/configuration.md"),
         ("podResources: {mode: 0660}\n", "expected text; write it in quotes (given: 0660)", "docs/configuration.md"),
         ("podResources: {mode: rw}\n", 'three octal digits in quotes, such as "0660"', "docs/configuration.md"),

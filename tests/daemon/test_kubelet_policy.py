@@ -3,15 +3,31 @@
 from __future__ import annotations
 
 import os
+from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
 
+from agent.config.kubelet.locate import Kubelet, locate_kubelet
 from agent.config.schema import Config
-from agent.daemon.backends import conflicts
-from agent.daemon.kubelet_policy import KubeletConflictError, PolicyWatch, read_kubelet_policy
+from agent.daemon import backends
+from agent.daemon.kubelet_policy import KubeletConflictError, PolicyWatch, kubelet_policy
+from agent.daemon.node_kubelet import node_kubelet
 from tests.kube.servers import Answer, Asked, served
 from tests.shared import SHARED
+
+
+def read_kubelet_policy(directory, root, file=None):
+    """The policy of the kubelet in `directory`, which is linked into the machine `root`."""
+    root.mkdir(exist_ok=True)
+    if not (root / "kubelet").exists():
+        (root / "kubelet").symlink_to(directory)
+    values = {"node": {"root": str(root), "kubeletRoot": "/kubelet"}, "kubeletConfig": file and str(file)}
+    return kubelet_policy(locate_kubelet(Config.model_validate(values)))
+
+
+def conflicts(config):
+    return backends.conflicts(config, node_kubelet(config))
 
 
 @pytest.mark.parametrize(
@@ -69,7 +85,9 @@ def test_the_agent_refuses_or_observes_as_configured(tmp_path: Path) -> None:
     assert "onKubeletPolicy: observe" in refused.value.hint
     observing = Config.model_validate({**values, "enforcement": {"onKubeletPolicy": "observe"}})
     assert len(conflicts(observing)) == 1
-    assert not conflicts(Config.model_validate({**values, "enforcement": {"backend": "none"}}))
+    assert not backends.assemble(
+        Config.model_validate({**values, "enforcement": {"backend": "none"}}), ExitStack()
+    ).conflicts
 
 
 @pytest.mark.shared
@@ -102,7 +120,7 @@ def test_a_kubelet_whose_directory_is_not_here_is_asked_itself(tmp_path: Path, s
 
 
 def test_a_kubelet_that_begins_to_pin_later_is_noticed(tmp_path: Path) -> None:
-    state, watch = tmp_path / "cpu_manager_state", PolicyWatch(tmp_path)
+    state, watch = tmp_path / "cpu_manager_state", PolicyWatch(lambda: Kubelet(tmp_path))
     assert watch.problem() == ""
     state.write_text('{"policyName":"none"}')
     assert watch.problem() == ""

@@ -6,8 +6,8 @@ import pytest
 import yaml
 
 from agent.commands.doctor import examine
+from agent.config.kubelet.merged import reserved_by_kubelet
 from agent.config.schema import Config
-from agent.daemon.kubelet_reservation import reserved_by_kubelet
 from tests.node.machine.sysfs_tree import regular, write_tree
 
 
@@ -31,6 +31,10 @@ def test_whole_cpus_that_a_kubelet_reserves(settings, expected):
     [
         ({"kubeReserved": {"cpu": "1"}}, "the kubelet reserves 1 CPUs, and pinfold reserves 2 (0-1)"),
         ({"reservedSystemCPUs": "0-1"}, ""),
+        (
+            {"reservedSystemCPUs": "0-3"},
+            "the kubelet reserves CPUs 0-3 for the system, but pinfold can allocate 2-3 exclusively",
+        ),
         (None, "cannot read how many CPUs the kubelet reserves, and pinfold reserves 2 (0-1)"),
     ],
 )

@@ -378,6 +378,8 @@ def test_every_view_says_what_the_node_does_not_enforce(node, mode, outcome, tex
         if mode != "none":
             node.daemon.inbox.call(mode, {"on": True, "apply": True})
         status = {**node.status(), "drift": []}
+        (explained,) = node.daemon.inbox.call("explain", {"pod": "db"})["pods"]
+    assert status["notEnforced"] in explained["text"]
     assert (status["pods"][0]["containers"][0]["enforcement"], text in status["notEnforced"]) == (outcome, True)
     assert f"not enforced: {status['notEnforced']}" in click.unstyle("\n".join(render(status)))
     assert "Not enforced:" in render_body(PageContent(status, None, {}, {}))

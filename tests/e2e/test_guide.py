@@ -55,7 +55,12 @@ def test_the_service_account_has_the_documented_permissions_and_no_others(cluste
         table = cluster.kubectl("auth", "can-i", "--list", f"--as=system:serviceaccount:kube-system:{account}")
         return {" ".join(line.split()) for line in table.splitlines()}
 
-    expected = {"nodes/pods [] [] [get]", "pods [] [] [list watch patch]", "events [] [] [create]"}
+    expected = {
+        "nodes/pods [] [] [get]",
+        "nodes/configz [] [] [get]",
+        "pods [] [] [list watch patch]",
+        "events [] [] [create]",
+    }
     assert permissions("pinfold") - permissions("default") == expected
 
 

@@ -44,7 +44,7 @@ def test_unreadable_state_is_neither_set_aside_nor_replaced_by_the_previous_one(
 @pytest.mark.parametrize(("name", "mode"), [("", 0), ("pods", 0), ("pods", 0o400), ("pods/db.yaml", 0)])
 def test_unreadable_manifest_keeps_its_pod(disk: FakeFilesystem, name: str, mode: int) -> None:
     disk.create_file("/data/pods/db.yaml", contents=pod_text("db", "2"))
-    source = ManifestDirectory(Path("/data/pods"), pod_level_resources=True)
+    source = ManifestDirectory(Path("/data/pods"))
     (pod,) = source.list().pods
     Path("/data", name).chmod(mode)
     for _ in range(3):

@@ -57,8 +57,12 @@ def test_a_key_without_effect_is_named(pod: dict[str, Any], path: str, advice: s
     assert [(each.path, each.advice) for each in unknown_fields(pod)] == [(path, advice)]
 
 
-def test_right_pods_and_fields_of_later_releases_are_passed_over() -> None:
-    assert unknown_fields(manifest({"resources": WHOLE, "zzz": 1}, quux={}, resources=WHOLE)) == ()
+def test_right_pods_and_fields_of_later_releases_are_no_errors() -> None:
+    found = unknown_fields(manifest({"resources": WHOLE, "zzz": 1}, quux={}, resources=WHOLE))
+    assert [(each.path, each.severity) for each in found] == [
+        ("spec.quux", "warning"),
+        ("spec.containers[0].zzz", "warning"),
+    ]
     assert unknown_fields({"spec": {"containers": ["x", None]}, "metadata": []}) == ()
 
 

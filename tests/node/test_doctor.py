@@ -63,14 +63,13 @@ def test_a_hierarchy_that_cannot_be_written(tmp_path: Path) -> None:
 
 
 def test_a_runtime_that_does_not_answer(tmp_path: Path) -> None:
-    (finding,) = doctor.runtime(str(tmp_path / "none.sock"), tmp_path)
+    (finding,) = doctor.runtime(str(tmp_path / "none.sock"), "")
     assert finding.level is FAILURE
     assert "runtimeEndpoint" in finding.hint
 
 
-def test_a_runtime_that_is_not_configured_is_named(tmp_path: Path) -> None:
-    put(tmp_path, "run/containerd/containerd.sock", "")
-    (finding,) = doctor.runtime("", tmp_path)
+def test_a_runtime_that_is_not_configured_is_named() -> None:
+    (finding,) = doctor.runtime("", "/run/containerd/containerd.sock")
     assert (finding.level, finding.text) == (OK, "not configured; here is /run/containerd/containerd.sock")
 
 

@@ -1,4 +1,4 @@
-"""The virtual node's root disk: Debian with systemd, udev, runc and a kernel, cached outside the repository.
+"""The virtual node's root disk: Debian with systemd, udev, runc, crun and a kernel, cached outside the repository.
 
 A unit in it mounts the second disk, runs its `run.sh` and powers off, so the node needs no network. The disk is built without
 loop devices (mmdebstrap(1), mke2fs -d).
@@ -14,7 +14,7 @@ from tests.systemd.cache import OPTIONS, SUITE, kept, run
 
 PACKAGES = (
     *("systemd", "systemd-sysv", "udev", "dbus", "kmod", "linux-image-cloud-amd64", "initramfs-tools"),
-    *("python3", "procps", "util-linux", "runc"),
+    *("python3", "procps", "util-linux", "runc", "crun"),
 )
 DISK = "6G"
 _UNIT = """\

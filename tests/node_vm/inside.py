@@ -148,6 +148,26 @@ def drift() -> Any:
     return {"before": before, "after": grip(GROUPS["db"])}
 
 
+def partition() -> Any:
+    """Another program takes a CPU of the shared pool into a cpuset partition."""
+    from agent.serve.control_client import ControlClient
+
+    group, known = CGROUP / "realtime", repairs()
+    group.mkdir()
+    (group / "cpuset.cpus").write_text("7")
+    (group / "cpuset.cpus.partition").write_text("root")
+    ControlClient(Path("/run/pinfold/control.sock"), timeout_seconds=60.0).call("look", {})
+    seen = {
+        "partition": (group / "cpuset.cpus.partition").read_text().strip(),
+        "web": grip(GROUPS["web"]),
+        "status": {key: value for key, value in status().items() if key in ("ready", "enforcement")},
+        "repairs": [line for line in repairs() if line not in known],
+    }
+    (group / "cpuset.cpus.partition").write_text("member")
+    group.rmdir()
+    return seen
+
+
 def daemon_reload() -> Any:
     return told_again({**GROUPS, "pod of db": GROUPS["db"].parent})
 
@@ -366,7 +386,20 @@ def journal() -> Any:
 
 
 FIRST = (
-    *(machine, install, start, exclusive, pod_level, drift, scope, daemon_reload, restart, reload, host_services),
+    *(
+        machine,
+        install,
+        start,
+        exclusive,
+        pod_level,
+        drift,
+        partition,
+        scope,
+        daemon_reload,
+        restart,
+        reload,
+        host_services,
+    ),
     *(offline, offline_shared, killed, watchdog, beside, before_reboot, journal),
 )
 

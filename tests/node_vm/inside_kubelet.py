@@ -142,7 +142,8 @@ def printed() -> dict[str, dict[str, str]]:
 def running() -> dict[str, dict[str, str]]:
     """What the kernel allows the process of each container now."""
     found = {}
-    for scope in (CGROUP / "kubepods.slice").rglob("cri-containerd-*.scope"):
+    scopes = list((CGROUP / "kubepods.slice").rglob("cri-containerd-*.scope"))
+    for scope in (*scopes, *(each / "container" for each in scopes if (each / "container").exists())):
         for pid in (scope / "cgroup.procs").read_text().split():
             if name := re.search(r"\bCONTAINER=(\w+)", Path(f"/proc/{pid}/environ").read_text()):
                 allowed = dict(re.findall(r"(\w+)_allowed_list:\t(.*)", Path(f"/proc/{pid}/status").read_text()))
@@ -265,6 +266,28 @@ def migration() -> Any:
     return seen
 
 
+def verdicts() -> dict[str, str]:
+    return {each["name"]: each["enforcement"] for pod in status()["pods"] for each in pod["containers"]}
+
+
+def crun() -> Any:
+    """Run new pods with crun, then free CPUs for the shared one, and release the node."""
+    from agent.serve.control_client import ControlClient
+
+    config, connected = Path("/etc/containerd/config.toml"), log_count("NRI is connected")
+    config.write_text(config.read_text().replace("SystemdCgroup = true", 'SystemdCgroup = true, BinaryName = "crun"'))
+    run("systemctl", "restart", "containerd")
+    until(lambda: log_count("NRI is connected") > connected, "NRI", interval=1)
+    create_pod("crun", pinned=guaranteed("1"), beside=guaranteed("900m"))
+    until(lambda: verdicts()["pinned"] == verdicts()["beside"] == "applied", "the verdicts", interval=1)
+    first = running()
+    seen = {"printed": printed(), "cgroup": Path(f"/proc/{first['pinned']['pid']}/cgroup").read_text().strip()}
+    remove_pod("cache")
+    seen["widened"] = running_when(lambda now: now["beside"]["cpus"] != first["beside"]["cpus"], "a larger shared pool")
+    control = ControlClient(Path("/run/pinfold/control.sock"), timeout_seconds=60.0)
+    return {**seen, "failed": control.call("release", {"apply": True})["failed"], "released": running()}
+
+
 def broken_agent() -> Any:
     """Start a unit that is ordered after pinfold's, together with an agent that fails and with one that hangs."""
     units = Path("/run/systemd/system")
@@ -302,4 +325,4 @@ def after_reboot() -> Any:
 
 
 if __name__ == "__main__":
-    run_steps([start, pods, restarts, delete, pod_pool, migration], [after_reboot, broken_agent])
+    run_steps([start, pods, restarts, delete, pod_pool, migration], [after_reboot, crun, broken_agent])

@@ -8,6 +8,7 @@ CPUs 0-3 are NUMA node 0, CPUs 4-7 node 1, and 0-1 are reserved. `inside_kubelet
     batch  BestEffort
     pool   a pod-level allocation of 2 CPUs; deleted at once
     late   placed while it runs; deleted at once
+    crun   after the reboot, with crun: 1 exclusive CPU, and a container `beside` with a fraction of a CPU
 """
 
 from __future__ import annotations
@@ -127,6 +128,18 @@ def test_neither_systemd_nor_the_loop_waits_while_pages_migrate(everything: Seen
     assert (seen["AllowedMemoryNodes"], seen["AllowedCPUs"]) == ("0", "2-3")
     waiting = Counter(seen["waiting"])  # any write to a cpuset can be sampled once
     assert waiting["worker"] > 1 >= max(waiting["systemd"], waiting["loop"])
+
+
+def test_tasks_in_the_inner_cgroup_of_crun_are_pinned_widened_and_released(everything: Seen) -> None:
+    seen = step(everything, "crun")
+    assert seen["cgroup"].endswith(".scope/container")
+    assert seen["printed"]["pinned"] == {"cpus": "2", "mems": "0", "quota": "max"}
+    assert seen["printed"]["beside"] == {"cpus": "0-1,3,6-7", "mems": "0", "quota": "90000"}
+    assert seen["widened"]["beside"]["cpus"] == "0-1,3-7"
+    assert (seen["failed"], placement(seen["released"]["pinned"])) == (
+        {},
+        {"cpus": "0-7", "mems": "0-1", "quota": "100000"},
+    )
 
 
 def test_agent_logs_no_traceback(everything: Seen) -> None:

@@ -69,6 +69,13 @@ def test_what_others_write_to_the_cgroups_is_undone(everything: Seen) -> None:
     assert seen["after"] == seen["before"]
 
 
+def test_partition_of_another_program_is_neither_drift_nor_an_error(everything: Seen) -> None:
+    seen = step(everything, "partition")
+    assert (seen["partition"], seen["web"]["cpuset.cpus"], seen["web"]["affinity"]) == ("root", "0-1,6-7", "0,1,6")
+    assert seen["status"] == {"ready": True, "enforcement": {"applied": 4, "unknown": 0, "not applied": 0}}
+    assert seen["repairs"] == []
+
+
 def assert_kept(reloaded: Seen) -> None:
     assert reloaded["code"] == 0
     assert reloaded["control"] == "", "a set that was written past systemd is lost"

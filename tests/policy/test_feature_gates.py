@@ -22,7 +22,7 @@ def changed(gates: Mapping[str, bool], version: str = "1.36") -> set[str]:
     ("gates", "version", "differs"),
     [
         ({}, "1.36", set()),
-        ({}, "1.37", {"pod_level_resource_managers"}),
+        ({}, "1.37", {"pod_level_resources_fix_defaulting", "pod_level_resources_fix_qos_class"}),
         ({"PodLevelResourceManagers": True}, "1.36", {"pod_level_resource_managers"}),
         ({"Unheard": True}, "1.36", set()),
         (
@@ -36,7 +36,7 @@ def changed(gates: Mapping[str, bool], version: str = "1.36") -> set[str]:
             },
         ),
         ({"AllAlpha": False}, "1.36", set()),
-        ({"AllAlpha": False}, "1.37", {"pod_level_resource_managers"}),
+        ({"AllAlpha": False}, "1.37", {"pod_level_resources_fix_defaulting", "pod_level_resources_fix_qos_class"}),
         (
             {"AllBeta": False},
             "1.36",

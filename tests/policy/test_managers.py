@@ -46,8 +46,8 @@ def test_without_alignment_there_is_no_pod_scope(policy: str, scope: str, effect
     ("version", "gates", "expected"),
     [
         ("1.36", {}, False),
-        ("1.37", {}, True),
-        ("1.37", {"PodLevelResourceManagers": False}, False),
+        ("1.37", {}, False),
+        ("1.37", {"PodLevelResourceManagers": True}, True),
         ("1.36", {"PodLevelResourceManagers": True}, True),
     ],
 )

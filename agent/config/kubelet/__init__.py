@@ -1,1 +1,1 @@
-"""A kubelet's configuration as the kubelet reads it: its start, its flags, and its files below these."""
+"""This node's kubelet. `locate` is the entry point; a new distribution is a row in `distributions`."""

@@ -60,7 +60,9 @@ def _pairs(arguments: Sequence[str]) -> Iterator[tuple[str, str]]:
             continue
         name, given, text = argument[2:].partition("=")
         name = name.replace("_", "-")
-        if name in _PATHS or name in _KEYS:
+        if name in _KEYS and _KEYS[name][1] is _boolean:  # a following word is never its value
+            yield name, text if given else "true"
+        elif name in _PATHS or name in _KEYS:
             yield name, text if given else next(left, "")
 
 
@@ -86,11 +88,14 @@ def _one_pair(text: str) -> dict[str, str]:
 _TRUE, _FALSE = ("1", "t", "T", "true", "TRUE", "True"), ("0", "f", "F", "false", "FALSE", "False")
 
 
+def _boolean(text: str) -> bool:
+    if text not in (*_TRUE, *_FALSE):
+        raise ValueError(f"{text} is neither true nor false")
+    return text in _TRUE
+
+
 def _gates(text: str) -> dict[str, bool]:
-    found = _map(text)
-    if odd := [value for value in found.values() if value not in (*_TRUE, *_FALSE)]:
-        raise ValueError(f"{odd[0]} is neither true nor false")
-    return {name: value in _TRUE for name, value in found.items()}
+    return {name: _boolean(value) for name, value in _map(text).items()}
 
 
 def _reserved_memory(text: str) -> list[dict[str, Any]] | None:
@@ -121,4 +126,11 @@ _KEYS: Mapping[str, tuple[str, Callable[[str], Any]]] = {
     "topology-manager-policy-options": ("topologyManagerPolicyOptions", _map),
     "feature-gates": ("featureGates", _gates),
     "container-runtime-endpoint": ("containerRuntimeEndpoint", str),
+    "cpu-cfs-quota": ("cpuCFSQuota", _boolean),
+    "cpu-cfs-quota-period": ("cpuCFSQuotaPeriod", str),
+    "max-pods": ("maxPods", int),
+    "pods-per-core": ("podsPerCore", int),
+    "cgroup-root": ("cgroupRoot", str),
+    "cgroups-per-qos": ("cgroupsPerQOS", _boolean),
+    "address": ("address", str),
 }

@@ -3,30 +3,21 @@
 from __future__ import annotations
 
 import difflib
+import json
 from collections.abc import Iterator, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
+from math import ceil
 from pathlib import Path
 from typing import Any
 
 from agent.config.kubelet.flags import KubeletFlags
-from agent.config.kubelet.start import KubeletStart, reachable
+from agent.config.kubelet.keys import ALL_KEYS, KUBELET_KEYS, NODE_KEYS
+from agent.config.kubelet.start import KubeletStart
+from agent.config.kubelet.units import reachable
 from agent.config.yaml_file import ConfigError, read_yaml
-
-# what is read from an existing KubeletConfiguration, so that nothing is entered twice
-KUBELET_KEYS = (
-    "cpuManagerPolicy",
-    "cpuManagerPolicyOptions",
-    "reservedSystemCPUs",
-    "systemReserved",
-    "kubeReserved",
-    "evictionHard",
-    "memoryManagerPolicy",
-    "reservedMemory",
-    "topologyManagerPolicy",
-    "topologyManagerScope",
-    "topologyManagerPolicyOptions",
-    "featureGates",
-)
+from agent.errors import AgentError
+from agent.model.cpuset import CPUSet
+from agent.model.quantity import Quantity
 
 # what the kubelet adds where its file has no evictionHard, or mergeDefaultEvictionSettings: true
 DEFAULT_EVICTION_HARD = {
@@ -37,20 +28,33 @@ DEFAULT_EVICTION_HARD = {
     "imagefs.inodesFree": "5%",
 }
 FLAG = "the kubelet's "  # begins the origin of a value that comes from a flag
+CONFIGZ = f"{FLAG}/configz"
+_LOOKALIKES = {  # a key of another kind of file -> what to do with that file
+    "kubeletconfig": "this is a response of /configz: extract the settings with `jq .kubeletconfig`",
+    "kubelet-arg": "this is a configuration of k3s or RKE2, which pinfold finds by itself: remove kubeletConfig",
+}
 _Merged = tuple[dict[str, Any], dict[str, str]]  # a configuration, and the origin of each dotted key
 
 
 @dataclass(frozen=True, slots=True)
 class KubeletConfig:
-    """values: those of KUBELET_KEYS. origins: dotted key -> its origin. warnings: misspelt keys and flags.
+    """The keys of a kubelet's configuration that pinfold reads."""
 
-    runtime: containerRuntimeEndpoint, "" where that is not said.
-    """
+    values: Mapping[str, Any]  # of KUBELET_KEYS
+    origins: Mapping[str, str]  # by dotted key
+    warnings: tuple[str, ...] = ()  # misspelled keys and flags
+    node: Mapping[str, Any] = field(default_factory=dict)  # of NODE_KEYS
 
-    values: Mapping[str, Any]
-    origins: Mapping[str, str]
-    warnings: tuple[str, ...] = ()
-    runtime: str = ""
+
+def decode_configz(body: bytes) -> KubeletConfig | None:
+    """Parse a response to GET /configz; None if it is anything else."""
+    try:
+        document = json.loads(body)["kubeletconfig"]
+    except (ValueError, TypeError, LookupError, RecursionError):
+        return None
+    return (
+        _selected(document, dict.fromkeys(document, CONFIGZ), []) if isinstance(document, dict) and document else None
+    )
 
 
 def read_kubelet_config(file: Path | None, directory: Path | None, start: KubeletStart | None = None) -> KubeletConfig:
@@ -64,7 +68,7 @@ def read_kubelet_config(file: Path | None, directory: Path | None, start: Kubele
         file, directory = None, file
     directory = directory or _config_dir(start)
     document, origins = _read_base(file)
-    for drop_in in _drop_ins(directory) if directory is not None else ():
+    for drop_in in _drop_ins(directory, _originals(start)) if directory is not None else ():
         document, origins = _with_drop_in(document, origins, drop_in)
     warnings = list(_misspelt_keys(document, origins, file or directory))
     if start is not None and start.flags is not None:
@@ -79,6 +83,10 @@ def _config_dir(start: KubeletStart | None) -> Path | None:
         return None
     named = start.path(start.flags.config_dir)
     return named if reachable(named) and named.is_dir() else None
+
+
+def _originals(start: KubeletStart | None) -> Mapping[str, Path]:
+    return {} if start is None else {name: start.path(text) for name, text in start.originals.items()}
 
 
 def _read_base(file: Path | None) -> _Merged:
@@ -101,9 +109,10 @@ def _with_drop_in(document: Mapping[str, Any], origins: Mapping[str, str], drop_
 
 
 def _misspelt_keys(document: Mapping[str, Any], origins: Mapping[str, str], source: Path | None) -> Iterator[str]:
-    for key in sorted(document.keys() - set(KUBELET_KEYS)):
-        if near := difflib.get_close_matches(key, KUBELET_KEYS, n=1, cutoff=0.85):
-            yield f"{origins.get(key, source)}: {key} has no effect, did you mean {near[0]}?"
+    read = {key.lower(): key for key in (*KUBELET_KEYS, *NODE_KEYS)}
+    for key in sorted(map(str, document.keys() - ALL_KEYS)):
+        if near := difflib.get_close_matches(key.lower(), read, n=1, cutoff=0.78):
+            yield f"{origins.get(key, source)}: {key} has no effect, did you mean {read[near[0]]}?"
 
 
 def _with_flags(document: Mapping[str, Any], origins: Mapping[str, str], flags: KubeletFlags, source: str) -> _Merged:
@@ -120,8 +129,9 @@ def _selected(document: Mapping[str, Any], origins: Mapping[str, str], warnings:
     below = {key: document[key] for key in KUBELET_KEYS if document.get(key) is not None}
     if "reservedMemory" in below:
         below["reservedMemory"] = _quantities(below["reservedMemory"])
-    known = {key: where for key, where in origins.items() if key.split(".")[0] in below}
-    return KubeletConfig(below, known, tuple(warnings), str(document.get("containerRuntimeEndpoint") or ""))
+    node = {key: document[key] for key in NODE_KEYS if document.get(key) is not None}
+    known = {key: where for key, where in origins.items() if key.split(".")[0] in (*below, *node)}
+    return KubeletConfig(below, known, tuple(warnings), node)
 
 
 def _quantities(reservations: Any) -> Any:
@@ -150,19 +160,25 @@ def _read_file(path: Path) -> tuple[dict[str, Any], dict[str, int]]:
         )
     if document.get("kind", "KubeletConfiguration") != "KubeletConfiguration":
         raise ConfigError(f"{path}: kind is {document.get('kind')!r}, expected KubeletConfiguration")
+    if "kind" not in document and not document.keys() & ALL_KEYS:
+        hint = next((text for key, text in _LOOKALIKES.items() if key in document), "name the kubelet's --config file")
+        raise ConfigError(f"{path}: is not a KubeletConfiguration: it has none of its keys", hint=hint)
     return document, lines
 
 
-def _drop_ins(directory: Path) -> Iterator[Path]:
-    """Every *.conf file in the directory and below, in the order of their names, as the kubelet walks them."""
+def _drop_ins(directory: Path, originals: Mapping[str, Path] | None = None) -> Iterator[Path]:
+    """Every *.conf file in the directory and below, in the order of their names, as the kubelet walks them.
+
+    originals: by name, what the entries are copies of.
+    """
     try:
-        entries = sorted(directory.iterdir())
+        entries = {entry.name: entry for entry in directory.iterdir()} | dict(originals or {})
     except OSError as error:
         raise ConfigError(f"{directory}: {error.strerror}", hint="check the path and its permissions") from error
-    for entry in entries:
+    for name, entry in sorted(entries.items()):
         if entry.is_dir() and not entry.is_symlink():
             yield from _drop_ins(entry)
-        elif entry.suffix == ".conf":
+        elif name.endswith(".conf"):
             yield entry
 
 
@@ -178,3 +194,17 @@ def _merge_patch(below: Mapping[str, Any], patch: Mapping[str, Any]) -> dict[str
         else:
             merged[key] = value
     return merged
+
+
+def reserved_by_kubelet(settings: Mapping[str, Any]) -> int | None:
+    """Return the number of whole CPUs that a KubeletConfiguration keeps from pods; None if it is invalid.
+
+    A fraction counts as a whole CPU: no pod that requests whole CPUs fits into the rest.
+    """
+    try:
+        if listed := settings.get("reservedSystemCPUs"):
+            return len(CPUSet.parse(str(listed)))
+        amounts = ((settings.get(key) or {}).get("cpu", "0") for key in ("kubeReserved", "systemReserved"))
+        return ceil(sum(Quantity.parse(str(amount)).number for amount in amounts))
+    except (AgentError, AttributeError):
+        return None

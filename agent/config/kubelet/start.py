@@ -1,205 +1,169 @@
-"""How the kubelet of this node is started: the command line of its process or, while it does not run, of its systemd unit."""
+"""How the kubelet of this node is started: by its process or, while it does not run, by its distribution's systemd unit."""
 
 from __future__ import annotations
 
 import os
 import re
-import shlex
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from contextlib import suppress
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 
+from agent.config.kubelet.distributions import DEFAULT_ROOT, DISTRIBUTIONS, Distribution, Launcher
 from agent.config.kubelet.flags import KubeletFlags, parse_kubelet_flags
+from agent.config.kubelet.launchers import launch_of
+from agent.config.kubelet.units import find_units, is_enabled, reachable, read_text
+from agent.config.yaml_file import ConfigError
 
-MAX_BYTES = 1 << 20
-DEFAULT_ROOT = "/var/lib/kubelet"
 _KUBELET = "kubelet"
-_HOSTS = ("kubelite", "k3s-server", "k3s-agent")  # programs with a kubelet inside; it gets what --kubelet-arg says
-_UNITS = ("kubelet.service", "k3s.service", "k3s-agent.service")
-_UNIT_FOLDERS = (
-    "etc/systemd/system",
-    "run/systemd/system",
-    "usr/local/lib/systemd/system",
-    "usr/lib/systemd/system",
-    "lib/systemd/system",
-)
+_HOSTS = {name: each for each in DISTRIBUTIONS for name in each.processes}
+_NESTED_PID_NAMESPACE = re.compile(r"^NSpid:\s+\d+(\s+\d+)?", re.M)
 
 
 @dataclass(frozen=True, slots=True)
 class KubeletStart:
-    """origin: the process or the unit. root, cwd: where its absolute and its relative paths begin. runs: it does so now.
+    """How one kubelet is started."""
 
-    flags: None where the command line cannot be read. embedded: it is part of another program, which may give it more flags.
-    """
-
-    origin: str
-    root: Path
-    cwd: Path
+    origin: str  # the process or the unit
+    root: Path  # where its absolute paths begin
+    cwd: Path  # where its relative paths begin
     runs: bool
-    flags: KubeletFlags | None = None
-    embedded: bool = False
+    flags: KubeletFlags | None = None  # None if none are known
+    gap: str = ""  # why some flags may be missing
+    distribution: Distribution | None = None  # None if the layout is not in the table
+    originals: Mapping[str, str] = field(default_factory=dict)  # see `Launch`
 
     @property
     def complete(self) -> bool:
-        """Whether its flags are known, all of them."""
-        return self.flags is not None and not self.embedded
+        """Whether all its flags are known."""
+        return self.flags is not None and not self.gap
+
+    @property
+    def root_dir(self) -> str:
+        """Its --root-dir."""
+        return (self.flags.root_dir if self.flags is not None else "") or DEFAULT_ROOT
 
     def path(self, text: str) -> Path:
         """A path of its command line as this process sees it."""
         return self.root / text.lstrip("/") if text.startswith("/") else self.cwd / text
 
 
-def reachable(path: Path) -> bool:
-    """Whether a path exists and this process may go there. `Path.exists` raises where it may not."""
-    return os.path.exists(path)  # noqa: PTH110
-
-
 def kubelet_start(root: Path, directory: Path) -> KubeletStart | None:
-    """root: the directory with proc/ and etc/. directory: the kubelet's own, by which it is told from those of other nodes.
+    """Return this node's kubelet; None if none runs and no unit starts one.
 
-    None where no kubelet runs and no unit starts one.
+    root: the directory with proc/ and etc/.
+    directory: where the kubelet's root directory is expected. Of several kubelets, the one that uses it is preferred.
     """
-    return running_kubelet(root / "proc", directory) or _of_unit(root, directory)
+    return running_kubelet(root / "proc", directory) or installed_kubelet(root, directory)
 
 
 def running_kubelet(proc: Path, directory: Path) -> KubeletStart | None:
-    """The kubelet that uses this directory, on its own or inside a distribution's server.
+    """Return the kubelet that uses this directory, or else the host's own, whatever its --root-dir.
 
-    Kubelets of other nodes may run on the same machine, each in a container with directories of its own, as those of kind do.
+    Kubelets of other nodes may run on the same machine in PID namespaces of their own, as those of kind do.
     """
-    for process in sorted(proc.glob("[0-9]*")):
-        name = _read(process / "comm").strip()
-        if name != _KUBELET and name not in _HOSTS:
-            continue
-        words = _read(process / "cmdline").split("\0")
-        embedded = name != _KUBELET
-        flags = parse_kubelet_flags(_own(words[1:], embedded=embedded)) if any(words) else None
-        # These links need CAP_SYS_PTRACE, which the unit of pinfold does not give.
-        root, cwd = (each if reachable(each) else proc.parent for each in (process / "root", process / "cwd"))
-        start = KubeletStart(f"process {process.name}", root, cwd, True, flags, embedded)
-        if _may_use(process, start, directory):
+    of_host = None
+    for process, name in _kubelet_processes(proc):
+        start, is_nested = _of_process(process, name), _is_nested(process)
+        uses_it = _same(process / "root" / start.root_dir.lstrip("/"), directory)
+        if uses_it:
             return start
+        if of_host is None and (is_nested is False or (is_nested is None and uses_it is None)):
+            of_host = start
+    return of_host
+
+
+def installed_kubelet(root: Path, directory: Path) -> KubeletStart | None:
+    """Return the kubelet that a unit starts: the one that uses this directory, preferring enabled units."""
+    found = [start for distribution in _with_units() for start in _of_units(distribution, root)]
+    return min(
+        found,
+        key=lambda start: (not is_enabled(root, start.origin), not _same(start.path(start.root_dir), directory)),
+        default=None,
+    )
+
+
+def _kubelet_processes(proc: Path) -> Iterator[tuple[Path, str]]:
+    names: list[str] = []
+    with suppress(OSError):
+        names = sorted(filter(str.isdecimal, os.listdir(proc)), key=int)  # noqa: PTH208 - thousands of entries
+    for process in (proc / name for name in names):
+        if (name := read_text(process / "comm").strip()) == _KUBELET or name in _HOSTS:
+            yield process, name
+
+
+def _is_nested(process: Path) -> bool | None:
+    """Return whether a process is in a PID namespace below that of /proc; None if that cannot be seen."""
+    if found := _NESTED_PID_NAMESPACE.search(read_text(process / "status")):
+        return found[1] is not None
+    with suppress(OSError):
+        return (process / "ns/pid").readlink() != (process.parent / "1/ns/pid").readlink()
     return None
 
 
-def _may_use(process: Path, start: KubeletStart, directory: Path) -> bool:
-    """Whether this is its directory; also where that cannot be seen."""
-    named = start.flags.root_dir if start.flags is not None else ""
+def _same(one: Path, other: Path) -> bool | None:
+    """Return whether two paths name the same file; None if one of them cannot be reached."""
     try:
-        return (process / "root" / (named or DEFAULT_ROOT).lstrip("/")).samefile(directory)
+        return one.samefile(other)
     except OSError:
-        return True
+        return None
 
 
-def _own(words: Sequence[str], *, embedded: bool) -> Sequence[str]:
-    """What the kubelet itself gets. embedded: in a server with its own flags, and --kubelet-arg=NAME=VALUE."""
-    given = [] if embedded else list(words)
-    left = iter(words)
-    for word in left:
-        name, found, text = word.partition("=")
-        if name == "--kubelet-arg":
-            given.append(f"--{text if found else next(left, '')}")
-    return given
+def _of_process(process: Path, name: str) -> KubeletStart:
+    proc, command = process.parent, [word for word in read_text(process / "cmdline").split("\0") if word]
+    # These links need CAP_SYS_PTRACE, which pinfold's unit lacks. Unlike them, the alternatives outlive the process.
+    root, cwd = (each if reachable(each) else proc.parent for each in (process / "root", process / "cwd"))
+    root = next((each for each in (proc.parent, proc / "1/root") if _same(each, root)), root)
+    start = KubeletStart(f"process {process.name}", root, cwd, True)
+    if name == _KUBELET:
+        flags = parse_kubelet_flags(command[1:]) if command else None
+        return replace(start, flags=flags, distribution=_distribution_of(flags) if flags is not None else None)
+    distribution = _HOSTS[name]
+    if distribution.launcher is Launcher.RANCHER:  # k3s overwrites its command line, to hide the token
+        units = sorted(_of_units(distribution, root), key=lambda each: not is_enabled(root, each.origin))
+        if units:
+            return replace(units[0], origin=f"{start.origin}, {units[0].origin}", runs=True)
+        start = replace(start, gap=f"{distribution.name} hides its command line, and has no systemd unit here")
+    return _launched(start, distribution, command, {}) or start
 
 
-def _of_unit(root: Path, directory: Path) -> KubeletStart | None:
-    for name in _UNITS:
-        words = _command(root, name)
-        programs = [number for number, word in enumerate(words) if word.rpartition("/")[2] in (_KUBELET, "k3s")]
-        if not programs:
-            continue
-        embedded = words[programs[0]].rpartition("/")[2] != _KUBELET
-        flags = parse_kubelet_flags(_own(words[programs[0] + 1 :], embedded=embedded))
-        start = KubeletStart(name, root, root, False, flags, embedded)
-        here = start.path(flags.root_dir or DEFAULT_ROOT)
-        if here == directory or (reachable(here) and reachable(directory) and here.samefile(directory)):
-            return start
+def _with_units() -> Iterator[Distribution]:
+    """All distributions that start the kubelet directly have the same unit."""
+    yield from {each.units: each for each in DISTRIBUTIONS}.values()
+
+
+def _of_units(distribution: Distribution, root: Path) -> Iterator[KubeletStart]:
+    for unit in (unit for pattern in distribution.units for unit in find_units(root, pattern)):
+        start = KubeletStart(unit.name, root, root, False)
+        if distribution.launcher is not Launcher.DIRECT:
+            program = distribution.data.rpartition("/")[2]
+            if any(program in word.rpartition("/")[2] for word in unit.command):
+                yield from filter(None, [_launched(start, distribution, unit.command, unit.environment)])
+        elif (found := _launched(start, distribution, unit.command, {})) is not None and found.flags is not None:
+            yield replace(found, distribution=_distribution_of(found.flags))
+        elif unit.command:
+            yield replace(start, gap=f"{unit.name} starts the kubelet through {unit.command[0]}")
+
+
+def _launched(
+    start: KubeletStart, distribution: Distribution, command: Sequence[str], environment: Mapping[str, str]
+) -> KubeletStart | None:
+    try:
+        launch = launch_of(distribution, start.root, command, environment)
+    except ConfigError as error:
+        return replace(start, gap=str(error), distribution=distribution)
+    if launch is None:
+        return None
+    flags = parse_kubelet_flags(launch.arguments)
+    return replace(start, flags=flags, distribution=distribution, originals=launch.originals)
+
+
+def _distribution_of(flags: KubeletFlags) -> Distribution | None:
+    """Recognize a distribution by the paths in its kubelet's command line."""
+    paths = (flags.config, flags.config_dir, flags.root_dir)
+    for each in DISTRIBUTIONS:
+        if (each.config and each.config == flags.config) or (
+            each.data and any(p.startswith(f"{each.data}/") for p in paths)
+        ):
+            return each
     return None
-
-
-# --- systemd's files, as far as a kubelet's unit needs them (systemd.service(5), systemd.exec(5)) ---
-
-
-def _command(root: Path, unit: str) -> list[str]:
-    """The words of a unit's ExecStart=, with its variables filled in; none where there is no such unit."""
-    commands: list[str] = []
-    plain: dict[str, str] = {}
-    files: list[str] = []
-    for path in _unit_files(root, unit):
-        for key, value in _settings(_read(path)):
-            lists = {"ExecStart": commands, "EnvironmentFile": files}
-            if key == "Environment":
-                plain = {**plain, **_assignments(_words(value))} if value else {}
-            elif key in lists:
-                lists[key][:] = [*lists[key], value] if value else []
-    if not commands:
-        return []
-    variables = dict(plain)
-    for name in files:
-        variables |= _assignments(_environment(_read(root / name.lstrip("-/"))))
-    return [part for word in _words(commands[0]) for part in _filled(word, variables)]
-
-
-def _unit_files(root: Path, unit: str) -> Iterator[Path]:
-    """The unit's file and its drop-ins, in the order in which they count."""
-    folders = [root / folder for folder in _UNIT_FOLDERS]
-    main = next((path for folder in folders if reachable(path := folder / unit)), None)
-    if main is None:
-        return
-    yield main
-    drop_ins: dict[str, Path] = {}
-    for folder in folders:
-        for path in (folder / f"{unit}.d").glob("*.conf"):
-            drop_ins.setdefault(path.name, path)
-    yield from (drop_ins[name] for name in sorted(drop_ins))
-
-
-def _settings(text: str) -> Iterator[tuple[str, str]]:
-    section = ""
-    for line in _lines(text):
-        if line.startswith("["):
-            section = line
-        elif section == "[Service]" and "=" in line:
-            key, _, value = line.partition("=")
-            yield key.strip(), value.strip()
-
-
-def _lines(text: str) -> Iterator[str]:
-    """Whole lines: comments are left out, and a backslash at the end goes on with the next."""
-    kept = (line for line in text.splitlines() if not line.lstrip().startswith(("#", ";")))
-    for line in re.sub(r"\\(\n|$)", " ", "\n".join(kept)).splitlines():
-        if line.strip():
-            yield line.strip()
-
-
-def _environment(text: str) -> Iterator[str]:
-    for line in _lines(text):
-        name, _, value = line.partition("=")
-        quoted = value[:1] in ("'", '"')
-        yield f"{name.strip()}={' '.join(_words(value)) if quoted else value}"
-
-
-def _assignments(words: Iterator[str] | Sequence[str]) -> Mapping[str, str]:
-    return {name: value for name, found, value in (word.partition("=") for word in words) if found}
-
-
-def _words(text: str) -> list[str]:
-    try:
-        return shlex.split(text)
-    except ValueError:  # a quote without its other half, with which systemd does not start the unit either
-        return []
-
-
-def _filled(word: str, variables: Mapping[str, str]) -> list[str]:
-    """$NAME alone becomes as many words as its value has, ${NAME} a part of this one."""
-    if alone := re.fullmatch(r"\$(\w+)", word):
-        return _words(variables.get(alone[1], ""))
-    return [re.sub(r"\$\{(\w+)\}", lambda found: variables.get(found[1], ""), word)]
-
-
-def _read(path: Path) -> str:
-    try:
-        with path.open("rb") as stream:
-            return stream.read(MAX_BYTES).decode(errors="replace")
-    except OSError:
-        return ""

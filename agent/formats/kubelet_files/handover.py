@@ -6,7 +6,6 @@ Files are checked one by one and against each other. Each kubelet version reads 
 from __future__ import annotations
 
 import json
-import re
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, field, replace
 
@@ -44,13 +43,12 @@ from agent.model.state import (
     ResizeState,
     State,
 )
+from agent.model.versions import minor_of
 from agent.policy.cpumanager.options import FULL_PCPUS_ONLY, STRICT_RESERVATION
 from agent.policy.go_text import parse_bool
 from agent.policy.memorymanager.static import MachineState
 from agent.policy.memorymanager.tables import count
 from agent.policy.reconcile.beside_kubelet import admitted_by_kubelet
-
-_VERSION = re.compile(r"v?1\.(\d{1,3})(?:\.\d+)?(?:[-+].*)?", re.ASCII)
 
 
 @dataclass(frozen=True, slots=True)
@@ -73,10 +71,9 @@ def forms_for(kubelet_version: str, *, pod_level_managers: bool) -> Forms:
     pod_level_managers: whether PodLevelResourceManagers is on there; 1.36 reads only the forms that go with its gate.
     Raises CheckpointError for a text that is no version, and for 1.17 and older: those know containers by their ids only.
     """
-    match = _VERSION.fullmatch(kubelet_version.strip())
-    if match is None:
+    minor = minor_of(kubelet_version)
+    if minor is None:
         raise CheckpointError(f"{kubelet_version!r} is not a kubelet version", hint="write it as 1.36 or v1.36.2")
-    minor = int(match[1])
     if minor < 18:
         raise CheckpointError(
             f"kubelet {kubelet_version} names containers by their ids in its file, which pinfold does not keep",

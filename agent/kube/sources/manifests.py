@@ -15,6 +15,7 @@ from pathlib import Path
 
 from agent.formats.documents import MAX_BYTES
 from agent.formats.manifests import decode_manifests
+from agent.policy.feature_gates import FeatureGates
 from agent.policy.reconcile.observation import DesiredPod
 
 SUFFIXES = (".yaml", ".yml", ".json")
@@ -51,7 +52,7 @@ class ManifestDirectory:
     """One directory."""
 
     path: Path
-    pod_level_resources: bool = True  # the feature gate, for defaulting
+    gates: FeatureGates = field(default_factory=FeatureGates)  # for defaulting
     on_device: bool = (
         False  # whether it was last seen on a disk of this machine, and not on another one's that may be away
     )
@@ -148,7 +149,7 @@ class ManifestDirectory:
         except OSError as error:
             kept = before.pods if before is not None else ()
             return _File(_UNREADABLE, kept, (f"{_shown(path)}: {error.strerror}",))
-        found = decode_manifests(data, _shown(path), pod_level_resources=self.pod_level_resources)
+        found = decode_manifests(data, _shown(path), gates=self.gates)
         problems = tuple(f"{problem} ({problem.hint})" for problem in found.problems)
         if not found.pods and not problems:
             passed_over = "; ".join(f"{each} ({each.hint})" for each in found.passed_over)

@@ -73,6 +73,13 @@ class Verification:
         """Return the number of containers with each outcome."""
         return Counter(each.outcome for record in state.pods.values() for each in self.of_pod(record.pod).values())
 
+    def notes(self, pod: Pod, *, paused: bool, released: bool) -> tuple[str, ...]:
+        """Return what an explanation of this pod must add, because the kernel may not enforce what it shows."""
+        node = self.not_enforced(paused=paused, released=released)
+        verdicts = self.by_pod.get(pod.uid, {}).items()
+        own = (f"container {name}: {each.outcome}: {each.reason}" for name, each in verdicts if each.reason)
+        return (*([f"not enforced: {node}"] if node else []), *own)
+
     def not_enforced(self, *, paused: bool, released: bool) -> str:
         """Return what the node as a whole does not enforce; "" if it enforces everything."""
         if self.disabled:

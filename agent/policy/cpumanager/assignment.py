@@ -11,9 +11,9 @@ Source: kubelet cm/cpumanager/cpu_assignment.go, takeByTopologyNUMAPacked and ta
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
-from itertools import chain
+from itertools import chain, zip_longest
 from math import ceil
 
 from agent.errors import AgentError
@@ -30,6 +30,9 @@ class PickOptions:
     distribute_across_cores: bool = False  # no whole cores: single threads by ascending id inside a socket
     prefer_uncore: bool = False  # look at uncore caches before cores; packed only
     cpu_group_size: int = 1  # CPUs that stay together when distributing: the SMT width with full-pcpus-only, else 1
+    spread_by_topology: bool = (
+        False  # `distribute_across_cores` as since Kubernetes 1.38: one thread of each core first
+    )
 
 
 class NotEnoughCPUs(AgentError):  # noqa: N818 - the answer is no; nothing broke
@@ -65,7 +68,8 @@ def _pick_packed(topology: CPUTopology, free: int, need: int, options: PickOptio
     """`need` CPUs out of `free`, which holds at least as many: whole elements first, large to small, then single CPUs."""
     stages = [_whole_outer, _whole_inner]
     stages += [_uncores] if options.prefer_uncore and not options.distribute_across_numa else []
-    stages += [_threads_by_socket] if options.distribute_across_cores else [_whole_cores, _threads_by_core]
+    spread = _threads_across_cores if options.spread_by_topology else _threads_by_socket
+    stages += [spread] if options.distribute_across_cores else [_whole_cores, _threads_by_core]
     picked = 0
     for stage in stages:
         taken = stage(topology, free, need)
@@ -117,6 +121,17 @@ def _threads_by_core(topology: CPUTopology, free: int, need: int) -> int:
 
 def _threads_by_socket(topology: CPUTopology, free: int, need: int) -> int:
     return _take_single(_socket_order(topology, free), free, need)
+
+
+def _threads_across_cores(topology: CPUTopology, free: int, need: int) -> int:
+    """Socket by socket: the first free thread of every core, then the second (kubernetes/kubernetes#140766)."""
+
+    def threads(socket: int) -> Iterator[int]:
+        loose = (core & free for _, core in sorted(topology.core_masks.items()) if core & socket & free)
+        rounds = zip_longest(*(CPUSet(core) for core in sorted(loose, key=int.bit_count)))
+        return (1 << cpu for cpus in rounds for cpu in cpus if cpu is not None)
+
+    return _take_single((cpu for socket in _socket_order(topology, free) for cpu in threads(socket)), free, need)
 
 
 def _take_whole(elements: Iterable[int], free: int, need: int) -> int:

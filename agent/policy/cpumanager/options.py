@@ -50,6 +50,7 @@ class StaticOptions:
     align_by_socket: bool = False
     strict_reservation: bool = False
     prefer_uncore: bool = False
+    spread_by_topology: bool = False  # no option: see `PickOptions`
 
     @classmethod
     def parse(cls, options: Mapping[str, str], gates: FeatureGates) -> StaticOptions:

@@ -77,6 +77,7 @@ def pick_options(topology: CPUTopology, options: StaticOptions) -> PickOptions:
         distribute_across_numa=options.distribute_across_numa,
         distribute_across_cores=options.distribute_across_cores,
         prefer_uncore=options.prefer_uncore,
+        spread_by_topology=options.spread_by_topology,
         cpu_group_size=topology.cpus_per_core if options.full_pcpus_only else 1,
     )
 

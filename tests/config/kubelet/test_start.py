@@ -25,7 +25,7 @@ def test_a_kubelet_runs_here_when_it_uses_this_nodes_directory(
     process, inside = tmp_path / "proc" / "7", tmp_path / "inside"
     for directory in (process, inside / "var/lib/kubelet", inside / "data/kubelet"):
         directory.mkdir(parents=True)
-    (process / "comm").write_text("kubelet\n")
+    (process / "comm").write_text(arguments.partition("\0")[0])
     (process / "cmdline").write_text(arguments)
     (process / "root").symlink_to(inside)
     assert bool(running_kubelet(tmp_path / "proc", inside / own)) == runs

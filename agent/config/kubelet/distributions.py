@@ -1,0 +1,111 @@
+"""Where each distribution keeps its kubelet. `source` names what each row was checked against; docs/distributions.md has more."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from enum import Enum, auto
+
+DEFAULT_ROOT = "/var/lib/kubelet"
+_CONTAINERD = "/run/containerd/containerd.sock"
+_RANCHER_CONTAINERD = "/run/k3s/containerd/containerd.sock"
+
+
+class Launcher(Enum):
+    """What gives the kubelet its flags."""
+
+    DIRECT = auto()  # its own command line
+    RANCHER = auto()  # k3s or RKE2: `kubelet-arg` in their configuration and command line
+    K0S = auto()  # k0s: `--kubelet-extra-args`, and a generated file
+    KUBELITE = auto()  # MicroK8s: a file of arguments
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Distribution:
+    """The defaults of one distribution. Paths are the host's; flags override them."""
+
+    name: str
+    source: str
+    launcher: Launcher = Launcher.DIRECT
+    processes: tuple[str, ...] = ()  # programs with a kubelet inside, by `comm`
+    units: tuple[str, ...] = ("kubelet.service",)  # glob patterns
+    config: str = ""  # the kubelet's --config
+    generated: bool = False  # that file is rewritten at each start, so it does not predict the next one
+    data: str = ""  # the launcher's own directory
+    runtime: str = _CONTAINERD
+
+
+DISTRIBUTIONS = (
+    Distribution(
+        name="kubeadm or kind",
+        source="kubernetes/release, cmd/krel/templates/latest/kubeadm; kubernetes-sigs/kind, images/base/files",
+        config=f"{DEFAULT_ROOT}/config.yaml",
+    ),
+    Distribution(
+        name="EKS",
+        source="awslabs/amazon-eks-ami, nodeadm/internal/kubelet",
+        config="/etc/kubernetes/kubelet/config.json",
+    ),
+    Distribution(
+        name="EKS on Amazon Linux 2",
+        source="awslabs/amazon-eks-ami, templates/al2/runtime",
+        config="/etc/kubernetes/kubelet/kubelet-config.json",
+    ),
+    Distribution(
+        name="GKE",
+        source="kubernetes/kubernetes, cluster/gce/gci/configure-helper.sh",
+        config="/home/kubernetes/kubelet-config.yaml",
+    ),
+    Distribution(
+        name="AKS",
+        source="Azure/AgentBaker, parts/linux/cloud-init/artifacts",
+        config="/etc/default/kubeletconfig.json",
+    ),
+    Distribution(
+        name="Bottlerocket",
+        source="bottlerocket-os/bottlerocket-core-kit, packages/kubernetes-1.31",
+        config="/etc/kubernetes/kubelet/config",
+    ),
+    Distribution(
+        name="Talos",
+        source="siderolabs/talos, internal/app/machined/pkg/system/services/kubelet.go",
+        units=(),
+        config="/etc/kubernetes/kubelet.yaml",
+        generated=True,
+    ),
+    Distribution(
+        name="k3s",
+        source="k3s-io/k3s, pkg/configfilearg and pkg/daemons/agent",
+        launcher=Launcher.RANCHER,
+        processes=("k3s-server", "k3s-agent"),
+        units=("k3s*.service",),
+        data="/var/lib/rancher/k3s",
+        runtime=_RANCHER_CONTAINERD,
+    ),
+    Distribution(
+        name="RKE2",
+        source="rancher/rke2, pkg/executor/staticpod and bundle/lib/systemd/system",
+        launcher=Launcher.RANCHER,
+        units=("rke2-server.service", "rke2-agent.service"),
+        data="/var/lib/rancher/rke2",
+        runtime=_RANCHER_CONTAINERD,
+    ),
+    Distribution(
+        name="k0s",
+        source="k0sproject/k0s, pkg/component/worker/kubelet.go and pkg/config/cfgvars.go",
+        launcher=Launcher.K0S,
+        units=("k0sworker.service", "k0scontroller.service"),
+        config="/run/k0s/kubelet/config.yaml",
+        generated=True,
+        data="/var/lib/k0s",
+        runtime="/run/k0s/containerd.sock",
+    ),
+    Distribution(
+        name="MicroK8s",
+        source="canonical/microk8s, microk8s-resources and the Kubelite patch",
+        launcher=Launcher.KUBELITE,
+        processes=("kubelite",),
+        units=("snap.microk8s.daemon-kubelite.service",),
+        data="/var/snap/microk8s",
+        runtime="/var/snap/microk8s/common/run/containerd.sock",
+    ),
+)

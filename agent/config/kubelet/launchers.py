@@ -1,0 +1,140 @@
+"""The command line that k3s, RKE2, k0s or MicroK8s gives its kubelet, reconstructed from the distribution's own files."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
+from pathlib import Path, PurePosixPath
+from typing import Any, assert_never
+
+from agent.config.kubelet.distributions import Distribution, Launcher
+from agent.config.kubelet.units import reachable, read_text
+from agent.config.yaml_file import ConfigError, read_yaml
+
+# k3s copies what `config` and `config-dir` name into its own drop-in directory, under these names
+_RANCHER_COPIES = {"config": "10-cli-config.conf", "config-dir": "20-cli-config-dir"}
+_KUBELET_ARG = "kubelet-arg"
+
+
+@dataclass(frozen=True, slots=True)
+class Launch:
+    """A kubelet's arguments. `originals` maps drop-ins that are copied at each start to the paths that they come from."""
+
+    arguments: tuple[str, ...]
+    originals: Mapping[str, str] = field(default_factory=dict)
+
+
+def launch_of(
+    distribution: Distribution, root: Path, command: Sequence[str], environment: Mapping[str, str]
+) -> Launch | None:
+    """Return the kubelet's arguments; None if the command starts no kubelet. Raises ConfigError.
+
+    root: the host's root directory.
+    command, environment: of the distribution's unit or process.
+    """
+    match distribution.launcher:
+        case Launcher.DIRECT:
+            program = next((at for at, word in enumerate(command) if word.rpartition("/")[2] == "kubelet"), None)
+            return None if program is None else Launch(tuple(command[program + 1 :]))
+        case Launcher.RANCHER:
+            return _rancher(distribution, root, command, environment)
+        case Launcher.K0S:
+            return _k0s(distribution, root, command)
+        case Launcher.KUBELITE:
+            return _kubelite(distribution, root, command)
+    assert_never(distribution.launcher)
+
+
+def _values(command: Sequence[str], *names: str) -> list[str]:
+    """Return the values of a flag, written as `NAME=VALUE` or `NAME VALUE`."""
+    found, words = [], iter(command)
+    for word in words:
+        name, given, text = word.partition("=")
+        if name in names:
+            found.append(text if given else next(words, ""))
+    return found
+
+
+def _last(command: Sequence[str], *names: str) -> str:
+    return next(reversed(_values(command, *names)), "")
+
+
+def _below(root: Path, path: str) -> Path:
+    return root / path.lstrip("/")
+
+
+def _rancher(distribution: Distribution, root: Path, command: Sequence[str], environment: Mapping[str, str]) -> Launch:
+    program = PurePosixPath(distribution.data).name
+    file = environment.get(f"{program.upper()}_CONFIG_FILE") or next(iter(_values(command, "--config", "-c")), "")
+    if "://" in file:
+        raise ConfigError(f"{distribution.name} reads its configuration from a URL")
+    settings = _rancher_settings(_below(root, file or f"/etc/rancher/{program}/config.yaml"), required=bool(file))
+    data = _last(command, "--data-dir", "-d") or next(reversed(settings.get("data-dir", ())), distribution.data)
+    given = [
+        each.removeprefix("--") for each in (*settings.get(_KUBELET_ARG, ()), *_values(command, f"--{_KUBELET_ARG}"))
+    ]
+    pairs = [
+        (name.rstrip("+-"), text if found else "true") for name, found, text in (each.partition("=") for each in given)
+    ]
+    endpoint = "container-runtime-endpoint"
+    pairs[:0] = [(endpoint, each) for each in (*settings.get(endpoint, ()), *_values(command, f"--{endpoint}"))]
+    drop_ins = f"{data}/agent/etc/kubelet.conf.d"
+    if not reachable(_below(root, drop_ins)):  # older releases pass everything as flags
+        return Launch(tuple(f"--{name}={text}" for name, text in pairs))
+    flags = (f"--{name}={text}" for name, text in pairs if name not in _RANCHER_COPIES)
+    originals = {_RANCHER_COPIES[name]: text for name, text in pairs if name in _RANCHER_COPIES}
+    return Launch(
+        (f"--config-dir={drop_ins}", *flags), {k: v for k, v in originals.items() if not v.startswith(drop_ins)}
+    )
+
+
+def _rancher_settings(file: Path, *, required: bool) -> Mapping[str, list[str]]:
+    """Merge a file and its drop-ins: `key` replaces the earlier values, and `key+` appends to them."""
+    merged: dict[str, list[str]] = {}
+    for path in _rancher_files(file, required=required):
+        for key, value in read_yaml(path, as_kubelet=True)[0].items():
+            values: Any = value if isinstance(value, list) else [] if value is None else [value]
+            name = str(key).removesuffix("+")
+            merged[name] = [*(merged.get(name, ()) if name != key else ()), *map(str, values)]
+    return merged
+
+
+def _rancher_files(file: Path, *, required: bool) -> Iterator[Path]:
+    """A file that is merely hidden from this process must not count as missing."""
+    try:
+        names = {each.name for each in file.parent.iterdir()}
+        drop_ins = sorted(file.with_name(f"{file.name}.d").iterdir()) if f"{file.name}.d" in names else []
+    except FileNotFoundError:
+        names, drop_ins = set(), []
+    except OSError as error:
+        raise ConfigError(f"{error.filename}: {error.strerror}") from error
+    if file.name in names or (required and not drop_ins):
+        yield file
+    yield from (each for each in drop_ins if each.suffix.lower() in (".yaml", ".yml"))
+
+
+def _k0s(distribution: Distribution, root: Path, command: Sequence[str]) -> Launch | None:
+    has_worker = any(word.removesuffix("=true") in ("worker", "--enable-worker", "--single") for word in command)
+    if not has_worker:
+        return None
+    data = _last(command, "--data-dir") or distribution.data
+    files = (distribution.config, f"{data}/kubelet-config.yaml")  # the second one before 1.32
+    config = next((each for each in files if reachable(_below(root, each))), files[0])
+    own = (f"--root-dir={_last(command, '--kubelet-root-dir') or f'{data}/kubelet'}", f"--config={config}")
+    return Launch((*own, *_last(command, "--kubelet-extra-args").split()))
+
+
+def _kubelite(distribution: Distribution, root: Path, command: Sequence[str]) -> Launch:
+    """kubelite drops all quotes, splits at spaces, and then expands the snap's variables."""
+    variables = {
+        "SNAP": "/snap/microk8s/current",
+        "SNAP_DATA": f"{distribution.data}/current",
+        "SNAP_COMMON": f"{distribution.data}/common",
+    }
+    file = _below(root, _last(command, "--kubelet-args-file") or f"{variables['SNAP_DATA']}/args/kubelet")
+    if not (text := read_text(file)):
+        raise ConfigError(f"{file}: is missing, empty or unreadable")
+    lines = (line for line in map(str.strip, text.splitlines()) if not line.startswith("#"))
+    words = re.sub("['\"]", "", " ".join(lines)).split()
+    return Launch(tuple(re.sub(r"\$\{?(\w+)\}?", lambda found: variables.get(found[1], ""), word) for word in words))

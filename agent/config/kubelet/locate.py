@@ -1,0 +1,133 @@
+"""Locates this node's kubelet: its process or unit, its root directory, its effective settings and its runtime's socket.
+
+Settings that were not found are never taken for defaults: they are None, and `Kubelet.problem` says why.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from pathlib import Path
+
+from agent.config.kubelet.distributions import DISTRIBUTIONS
+from agent.config.kubelet.merged import CONFIGZ, KubeletConfig, decode_configz, read_kubelet_config
+from agent.config.kubelet.start import KubeletStart, installed_kubelet, kubelet_start
+from agent.config.kubelet.units import reachable
+from agent.config.schema import Config
+from agent.config.yaml_file import ConfigError
+
+_STATE_FILE = "cpu_manager_state"  # every kubelet writes it, whatever its policy
+_CRI_O = ("/run/crio/crio.sock", "/var/run/crio/crio.sock")
+SETTINGS_HINT = (
+    "let the account of sources.kubelet get nodes/configz, or name the kubelet's file with kubeletConfig "
+    "and its --root-dir with node.kubeletRoot (docs/distributions.md)"
+)
+
+
+@dataclass(frozen=True, slots=True)
+class Kubelet:
+    """What is known about this node's kubelet."""
+
+    directory: Path  # its root directory, as this process sees it
+    start: KubeletStart | None = None  # None if neither a process nor a unit was found
+    file: Path | None = None  # its configuration file, if any
+    on_disk: KubeletConfig | None = None  # from its files and flags; may lack flags, see `KubeletStart.gap`
+    live: KubeletConfig | None = None  # from /configz
+    problem: str = ""  # why its settings cannot be found on disk
+    socket: str = ""  # a runtime's socket that exists at a usual path
+
+    @property
+    def runs(self) -> bool:
+        """Whether it is running."""
+        return self.live is not None or (self.start is not None and self.start.runs)
+
+    @property
+    def is_present(self) -> bool:
+        """Whether there is any sign of a kubelet."""
+        return self.start is not None or self.settings is not None or reachable(self.directory / _STATE_FILE)
+
+    @property
+    def settings(self) -> KubeletConfig | None:
+        """Its effective settings; None if they were not found."""
+        return self.live or (None if self.problem else self.on_disk)
+
+    @property
+    def runtime(self) -> str:
+        """The runtime's socket that it is configured with, or else its distribution's; "" if unknown."""
+        found = self.live or self.on_disk
+        configured = str(found.node.get("containerRuntimeEndpoint", "")) if found is not None else ""
+        distribution = self.start.distribution if self.start is not None else None
+        return configured or (self.socket if distribution is not None and distribution.runtime == self.socket else "")
+
+    def __str__(self) -> str:
+        distribution = self.start.distribution if self.start is not None else None
+        facts = (
+            distribution and distribution.name,
+            self.start and self.start.origin,
+            f"root directory {self.directory}",
+        )
+        origin = CONFIGZ if self.live is not None else self.file or "its flags and drop-ins"
+        return ", ".join(map(str, filter(None, (*facts, self.settings and f"settings from {origin}"))))
+
+
+def locate_kubelet(config: Config, configz: bytes = b"", *, stopped: bool = False) -> Kubelet:
+    """Return what can be found out about the kubelet. Raises nothing.
+
+    configz: its response to GET /configz, which is preferred to its files.
+    stopped: ignore its process, and so return what can be found after it has been stopped.
+    """
+    root = Path(config.node.root)
+    configured = root / config.node.kubeletRoot.lstrip("/")
+    start = (installed_kubelet if stopped else kubelet_start)(root, configured)
+    directory = _directory(configured, start, is_explicit="kubeletRoot" in config.node.model_fields_set)
+    file, drop_ins = _config_paths(config, directory, start)
+    problem = _gap(start) if start is not None and not config.has_kubelet_config else ""
+    try:
+        on_disk = read_kubelet_config(file, drop_ins, start)
+    except ConfigError as error:
+        on_disk = None
+        problem = str(error) if start is not None else f"no process or systemd unit of a kubelet was found, and {error}"
+    return Kubelet(directory, start, file, on_disk, decode_configz(configz), problem, _socket(root, start))
+
+
+def _gap(start: KubeletStart) -> str:
+    """Return why the files and flags that can be read may not be all; "" if they are."""
+    if start.gap or start.flags is None:
+        return start.gap or f"the command line of {start.origin} cannot be read"
+    if start.flags.config_dir and not reachable(drop_ins := start.path(start.flags.config_dir)):
+        return f"its --config-dir {drop_ins} cannot be read"
+    return ""
+
+
+def _directory(configured: Path, start: KubeletStart | None, *, is_explicit: bool) -> Path:
+    """Return the kubelet's --root-dir, unless `configured` is a mount of it or was chosen by the admin."""
+    if start is None or start.flags is None:
+        return configured
+    own = start.path(start.root_dir)
+    if reachable(own) and reachable(configured) and own.samefile(configured):
+        return configured
+    if not reachable(own) or (
+        is_explicit and (reachable(configured / _STATE_FILE) or not reachable(own / _STATE_FILE))
+    ):
+        return configured
+    return own
+
+
+def _config_paths(config: Config, directory: Path, start: KubeletStart | None) -> tuple[Path | None, Path | None]:
+    """Return the kubelet's --config, and a --config-dir that overrides the one in its flags."""
+    flags, usual = start.flags if start is not None else None, directory / "config.yaml"
+    file, drop_ins = (None if each is None else Path(each) for each in (config.kubeletConfig, config.kubeletConfigDir))
+    if start is not None and flags is not None and flags.config:
+        named = start.path(flags.config)
+        if reachable(named):
+            return named, drop_ins
+        is_mounted = flags.config == f"{start.root_dir}/config.yaml"  # and so is found in `directory`
+        return file or (usual if is_mounted else named), drop_ins
+    if config.has_kubelet_config:
+        return file, drop_ins
+    return (None if flags is not None else usual), None
+
+
+def _socket(root: Path, start: KubeletStart | None) -> str:
+    own = () if start is None or start.distribution is None else (start.distribution.runtime,)
+    paths = dict.fromkeys((*own, *(each.runtime for each in DISTRIBUTIONS), *_CRI_O))
+    return next((path for path in paths if reachable(root / path.lstrip("/"))), "")

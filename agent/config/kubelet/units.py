@@ -1,0 +1,139 @@
+"""Reads systemd's unit files, as far as a kubelet's unit needs them (systemd.service(5), systemd.exec(5))."""
+
+from __future__ import annotations
+
+import os
+import re
+import shlex
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from pathlib import Path
+
+MAX_BYTES = 1 << 20
+_UNIT_FOLDERS = (
+    "etc/systemd/system",
+    "run/systemd/system",
+    "usr/local/lib/systemd/system",
+    "usr/lib/systemd/system",
+    "lib/systemd/system",
+)
+
+
+@dataclass(frozen=True, slots=True)
+class Unit:
+    """A service: the words of its ExecStart= with the variables filled in, and its environment."""
+
+    name: str
+    command: tuple[str, ...]
+    environment: Mapping[str, str]
+
+
+def reachable(path: Path) -> bool:
+    """Whether a path exists and this process may go there. `Path.exists` raises where it may not."""
+    return os.path.exists(path)  # noqa: PTH110
+
+
+def find_units(root: Path, pattern: str) -> Iterator[Unit]:
+    """Yield the services whose name matches a glob pattern, by name."""
+    names: set[str] = set()
+    for folder in _UNIT_FOLDERS:
+        with suppress(OSError):
+            names.update(path.name for path in (root / folder).glob(pattern))
+    yield from filter(None, (read_unit(root, name) for name in sorted(names)))
+
+
+def is_enabled(root: Path, unit: str) -> bool:
+    """Return whether a target wants or requires the unit."""
+    links = (root / folder for folder in _UNIT_FOLDERS)
+    wanted = (each for path in links for kind in ("wants", "requires") for each in path.glob(f"*.{kind}"))
+    return any(os.path.lexists(directory / unit) for directory in wanted)
+
+
+def read_unit(root: Path, unit: str) -> Unit | None:
+    """Return what a service runs; None if it does not exist or is masked."""
+    commands: list[str] = []
+    plain: dict[str, str] = {}
+    files: list[str] = []
+    for path in _unit_files(root, unit):
+        for key, value in _settings(read_text(path)):
+            lists = {"ExecStart": commands, "EnvironmentFile": files}
+            if key == "Environment":
+                plain = {**plain, **_assignments(_words(value))} if value else {}
+            elif key in lists:
+                lists[key][:] = [*lists[key], value] if value else []
+    if not commands:
+        return None
+    variables = dict(plain)
+    for name in files:
+        variables |= _assignments(
+            _environment(read_text(root / name.replace("%N", unit.removesuffix(".service")).lstrip("-/")))
+        )
+    words = [part for word in _words(commands[0]) for part in _filled(word, variables)]
+    return Unit(unit, tuple(re.sub(r"\\+x20", " ", word) for word in words), variables)
+
+
+def _unit_files(root: Path, unit: str) -> Iterator[Path]:
+    """The unit's file and its drop-ins, in the order in which they count."""
+    folders = [root / folder for folder in _UNIT_FOLDERS]
+    main = next((path for folder in folders if reachable(path := folder / unit)), None)
+    if main is None:
+        return
+    yield main
+    drop_ins: dict[str, Path] = {}
+    for folder in folders:
+        for path in (folder / f"{unit}.d").glob("*.conf"):
+            drop_ins.setdefault(path.name, path)
+    yield from (drop_ins[name] for name in sorted(drop_ins))
+
+
+def _settings(text: str) -> Iterator[tuple[str, str]]:
+    section = ""
+    for line in _lines(text):
+        if line.startswith("["):
+            section = line
+        elif section == "[Service]" and "=" in line:
+            key, _, value = line.partition("=")
+            yield key.strip(), value.strip()
+
+
+def _lines(text: str) -> Iterator[str]:
+    """Whole lines: comments are left out, and a backslash at the end continues on the next."""
+    kept = (line for line in text.splitlines() if not line.lstrip().startswith(("#", ";")))
+    for line in re.sub(r"\\(\n|$)", " ", "\n".join(kept)).splitlines():
+        if line.strip():
+            yield line.strip()
+
+
+def _environment(text: str) -> Iterator[str]:
+    for line in _lines(text):
+        name, _, value = line.partition("=")
+        quoted = value[:1] in ("'", '"')
+        yield f"{name.strip()}={' '.join(_words(value)) if quoted else value}"
+
+
+def _assignments(words: Iterator[str] | Sequence[str]) -> Mapping[str, str]:
+    return {name: value for name, found, value in (word.partition("=") for word in words) if found}
+
+
+def _words(text: str) -> list[str]:
+    try:
+        return shlex.split(text.replace(r"\x20", r"\\x20"))  # keeps systemd's escape of a space
+    except ValueError:  # a quote without its other half, with which systemd does not start the unit either
+        return []
+
+
+def _filled(word: str, variables: Mapping[str, str]) -> list[str]:
+    """$NAME alone becomes as many words as its value has, ${NAME} a part of this one."""
+    if alone := re.fullmatch(r"\$(\w+)", word):
+        return _words(variables.get(alone[1], ""))
+    return [re.sub(r"\$\{(\w+)\}", lambda found: variables.get(found[1], ""), word)]
+
+
+def read_text(path: Path) -> str:
+    """Return the start of a file; "" if it cannot be read."""
+    try:
+        with path.open("rb") as stream:
+            return stream.read(MAX_BYTES).decode(errors="replace")
+    except OSError:
+        return ""

@@ -1,0 +1,112 @@
+"""The settings that pinfold takes from this node's kubelet, also without `kubeletConfig`, and their changes while it runs."""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Callable, Iterator, Mapping
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+from agent.config.kubelet.locate import SETTINGS_HINT, Kubelet, locate_kubelet
+from agent.config.load import LoadedConfig, load
+from agent.config.schema import Config
+from agent.daemon.source_settings import kubelet_configz
+from agent.worker import Worker
+
+REFRESH_SECONDS = 300.0  # for a restart of the kubelet that no pod source has noticed
+_DEFAULT_PERIODS = ("", "100ms")
+
+
+def node_kubelet(config: Config) -> Kubelet:
+    """Locate the kubelet, and request its /configz if `sources.kubelet` is configured. May block for seconds."""
+    return locate_kubelet(config, kubelet_configz(config))
+
+
+def follows_kubelet(config: Config) -> bool:
+    """Return whether the kubelet's settings apply to pinfold."""
+    return config.sources.of_kubelet or config.has_kubelet_config
+
+
+def load_on_node(path: Path | None = None, flags: Mapping[str, Any] | None = None) -> LoadedConfig:
+    """Read the configuration, with the kubelet's values as defaults. Raises ConfigError."""
+    loaded = load(path, flags)
+    return with_kubelet(loaded, node_kubelet(loaded.config)) if follows_kubelet(loaded.config) else loaded
+
+
+def with_kubelet(loaded: LoadedConfig, kubelet: Kubelet) -> LoadedConfig:
+    """Return `kubelet_defaults` with their origins, and with warnings about the kubelet."""
+    config, theirs = kubelet_defaults(loaded.config, kubelet), kubelet.settings.origins if kubelet.settings else {}
+    origins = {key: theirs.get(key.removeprefix("node."), "the kubelet") for key in _defaults(loaded.config, kubelet)}
+    warnings = (*loaded.warnings, *kubelet_warnings(config, kubelet))
+    return replace(loaded, config=config, origins={**loaded.origins, **origins}, warnings=warnings)
+
+
+def kubelet_defaults(config: Config, kubelet: Kubelet) -> Config:
+    """Return the configuration with the kubelet's `cpuCFSQuota`, `maxPods` and `podsPerCore`, unless it sets them itself."""
+    taken = _defaults(config, kubelet)
+    of_node = {key.removeprefix("node."): taken.pop(key) for key in list(taken) if key.startswith("node.")}
+    return config.model_copy(update={**taken, "node": config.node.model_copy(update=of_node)})
+
+
+def _defaults(config: Config, kubelet: Kubelet) -> dict[str, Any]:
+    found = kubelet.settings.node if kubelet.settings is not None and follows_kubelet(config) else {}
+    taken: dict[str, Any] = {}
+    if isinstance(quota := found.get("cpuCFSQuota"), bool) and "cpuCFSQuota" not in config.model_fields_set:
+        taken["cpuCFSQuota"] = quota
+    for key in ("maxPods", "podsPerCore"):
+        if type(count := found.get(key)) is int and count > 0 and key not in config.node.model_fields_set:
+            taken[f"node.{key}"] = count
+    return taken
+
+
+def kubelet_warnings(config: Config, kubelet: Kubelet) -> Iterator[str]:
+    """Yield what pinfold does not know about the kubelet of its pods, or cannot follow."""
+    if not config.sources.of_kubelet or not config.enforcement.traits.enforces:
+        return
+    if kubelet.settings is None:
+        yield f"the kubelet's settings were not found, so cpuCFSQuota and maxPods may differ: {kubelet.problem}; {SETTINGS_HINT}"
+        return
+    node = kubelet.settings.node
+    if node.get("cgroupsPerQOS") is False:
+        yield "the kubelet has cgroupsPerQOS: false, so pods have no cgroups and pinfold cannot pin them; set it to true"
+    if config.cpuCFSQuota and (period := node.get("cpuCFSQuotaPeriod", "")) not in _DEFAULT_PERIODS:
+        yield f"the kubelet has cpuCFSQuotaPeriod: {period}, but the quotas that pinfold changes get a period of 100ms"
+
+
+def kubelet_cgroup_root(config: Config) -> str:
+    """Return the kubelet's `cgroupRoot`: as configured, or else from its files and flags."""
+    if (configured := config.enforcement.kubeletCgroupRoot).strip("/"):
+        return configured
+    settings = locate_kubelet(config).settings
+    return str(settings.node.get("cgroupRoot") or "/") if settings is not None else "/"
+
+
+class KubeletWatch:
+    """Locates the kubelet again in a worker thread, because it may start after the agent or restart with other settings.
+
+    changed: called in that thread when `kubelet` has been replaced.
+    """
+
+    def __init__(self, config: Config, kubelet: Kubelet, changed: Callable[[], None]) -> None:
+        self.kubelet = kubelet
+        self._config = config
+        self._changed = changed
+        self._due = threading.Event()
+        self.worker = Worker("kubelet-settings", self._work, self.refresh)
+
+    def refresh(self) -> None:
+        """Locate the kubelet now. Any thread may call it."""
+        self._due.set()
+
+    def _work(self) -> None:
+        while True:
+            self._due.wait(REFRESH_SECONDS)
+            self._due.clear()
+            if self.worker.stopping.is_set():
+                return
+            found = node_kubelet(self._config)
+            # a kubelet that is down has not changed its settings
+            if found != self.kubelet and (found.runs or not self.kubelet.runs):
+                self.kubelet = found
+                self._changed()

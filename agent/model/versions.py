@@ -1,0 +1,40 @@
+"""Kubernetes versions, and the resource managers' options that differ between them."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping
+
+OLDEST_MINOR = 36  # of `kubeletVersion`: decisions are those of 1.36 unless a later version changes them
+NEWEST_MINOR = 37  # the last release whose changes were gone through
+_VERSION = re.compile(r"v?1\.(\d{1,3})(?:\.\d+)?(?:[-+].*)?", re.ASCII)
+
+# policy option -> the minor version that introduced it, and the first one in which it needs no alpha gate
+OPTION_VERSIONS: Mapping[str, tuple[int, int | None]] = {
+    "full-pcpus-only": (22, 22),
+    "distribute-cpus-across-numa": (23, 33),
+    "align-by-socket": (25, None),
+    "distribute-cpus-across-cores": (31, None),
+    "strict-cpu-reservation": (32, 33),
+    "prefer-align-cpus-by-uncorecache": (32, 34),
+    "prefer-closest-numa-nodes": (26, 28),
+    "max-allowable-numa-nodes": (31, 31),
+}
+_NEWER_OPTIONS = ("numa-allocation-strategy",)  # KEP-6007
+
+
+def minor_of(version: str) -> int | None:
+    """Return 36 for "1.36" or "v1.36.2"; None for a text that is no Kubernetes version."""
+    match = _VERSION.fullmatch(version.strip())
+    return int(match[1]) if match else None
+
+
+def is_at_least(version: str, minor: int) -> bool:
+    """Return whether `version` is 1.`minor` or later."""
+    return (minor_of(version) or 0) >= minor
+
+
+def newer_options(options: Mapping[str, str], version: str) -> list[str]:
+    """Return the policy options that pinfold ignores, because they may belong to a Kubernetes that it does not know."""
+    is_newer = is_at_least(version, NEWEST_MINOR + 1)
+    return [name for name in options if name not in OPTION_VERSIONS and (is_newer or name in _NEWER_OPTIONS)]

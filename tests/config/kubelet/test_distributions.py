@@ -1,0 +1,201 @@
+"""On every distribution the kubelet is found with its settings, and a migration takes them over or says that it cannot."""
+
+from __future__ import annotations
+
+import json
+import shutil
+
+import pytest
+import yaml
+from click.testing import CliRunner
+
+from agent.commands import config as config_command
+from agent.commands.doctor import examine
+from agent.commands.handover import export_command, import_command
+from agent.config.kubelet.locate import locate_kubelet
+from agent.config.load import ConfigError, load
+from agent.daemon.kubelet_policy import kubelet_policy
+from agent.daemon.node_kubelet import load_on_node
+from agent.errors import BadInputError
+from tests.config.kubelet import layouts
+from tests.config.kubelet.layouts import SETTINGS, WITH_UNIT, WITHOUT_UNIT, Host, document
+from tests.kube.servers import served
+
+TAKEN_OVER = {key: value for key, value in SETTINGS.items() if key not in ("cpuCFSQuota", "maxPods")}
+TAKEN_OVER["featureGates"] = {**SETTINGS["featureGates"], "PodLevelResourceManagers": False}
+
+
+@pytest.fixture
+def host(tmp_path):
+    return Host(tmp_path)
+
+
+def invoke(host, command, *words):
+    return CliRunner().invoke(command, [*map(str, words), "--config", str(host.file())], catch_exceptions=False).output
+
+
+def files(host):
+    return {path: path.read_bytes() for path in host.folder.rglob("*") if path.is_file()}
+
+
+def taken_over(host):
+    written = yaml.safe_load((host.folder / "config.d/kubelet.yaml").read_text())
+    return {key: value for key, value in written.items() if key not in ("evictionHard", "enforcement")}
+
+
+def findings(host):
+    return [(each.level, each.text) for each in examine(load(host.file()).config) if each.check == "kubelet"]
+
+
+@pytest.mark.parametrize("layout", [*WITH_UNIT, *WITHOUT_UNIT])
+def test_running_kubelet_is_found_with_its_directory_and_settings(host, layout):
+    layout(host)
+    loaded = load_on_node(host.file())
+    kubelet = locate_kubelet(loaded.config)
+    assert kubelet.directory == host.state.parent
+    assert [each.key for each in kubelet_policy(kubelet).conflicts()] == ["cpuManagerPolicy"]
+    assert (loaded.config.cpuCFSQuota, loaded.config.node.maxPods) == (False, 250)
+    assert loaded.origin("node.maxPods") != "default"
+
+
+@pytest.mark.parametrize("layout", WITH_UNIT)
+def test_apply_takes_over_what_the_plan_showed(host, layout):
+    layout(host)
+    host.file()
+    before = files(host)
+    plan = invoke(host, import_command, "--plan")
+    assert (files(host), "warning" in plan) == (before, False)
+    host.stop()
+    done = invoke(host, import_command, "--apply")
+    assert taken_over(host) == TAKEN_OVER
+    assert next(line.replace("to write", "written") for line in plan.splitlines() if "to write" in line) in done
+    assert json.loads(host.state.read_text())["policyName"] == "none"
+
+
+@pytest.mark.parametrize("layout", WITHOUT_UNIT)
+def test_settings_that_are_not_found_change_nothing_until_they_are_given(host, layout):
+    layout(host)
+    saved = host.folder / "saved.yaml"
+    saved.write_text(invoke(host, config_command.show_kubelet))
+    with pytest.raises(BadInputError, match="cannot be found once it is stopped"):
+        invoke(host, import_command, "--plan")
+    host.stop()
+    before = files(host)
+    with pytest.raises(BadInputError, match="settings cannot be found: ") as error:
+        invoke(host, import_command, "--apply")
+    assert (files(host), "--force" in error.value.hint) == (before, True)
+    invoke(host, import_command, "--apply", "--kubelet-config", saved)
+    assert taken_over(host) == TAKEN_OVER
+
+
+def test_forced_take_over_warns(host):
+    layouts.talos(host)
+    host.stop()
+    host.config["reservedSystemCPUs"] = "0"
+    assert "warning: the kubelet's settings cannot be found" in invoke(host, import_command, "--apply", "--force")
+    assert taken_over(host)["cpuManagerPolicy"] == "static"
+
+
+def test_plan_names_flags_that_only_the_process_has(host):
+    host.put("/var/lib/kubelet/config.yaml", document({"reservedSystemCPUs": "0"}))
+    host.run("kubelet", "kubelet", "--config=/var/lib/kubelet/config.yaml", "--topology-manager-policy=restricted")
+    assert "its files and its unit, which count here: topologyManagerPolicy." in invoke(host, import_command, "--plan")
+
+
+def test_plan_rejects_a_root_directory_that_apply_would_not_find(host):
+    host.run("kubelet", "kubelet", "--root-dir=/data", *layouts.FLAGS, directory="/data")
+    with pytest.raises(BadInputError, match="cannot be found once the kubelet is stopped"):
+        invoke(host, import_command, "--plan")
+
+
+def test_hand_back_writes_into_the_distributions_directory_and_not_where_no_kubelet_is(host):
+    layouts.k0s(host)
+    host.stop()
+    invoke(host, import_command, "--apply")
+    host.config["enforcement"] = {"backend": "none"}
+    assert "reservedSystemCPUs: 0,4" in invoke(host, export_command, "--kubelet-version=1.36", "--apply")
+    assert json.loads(host.state.read_text())["policyName"] == "static"
+    (host.root / "etc/systemd/system/k0sworker.service").unlink()
+    with pytest.raises(BadInputError, match="no kubelet was found"):
+        invoke(host, export_command, "--kubelet-version=1.36", "--apply")
+
+
+def test_generated_file_of_a_stopped_kubelet_does_not_keep_pinfold_from_starting(host):
+    layouts.k0s(host)
+    host.stop()
+    invoke(host, import_command, "--apply")
+    assert list(kubelet_policy(locate_kubelet(load(host.file()).config)).conflicts()) == []
+
+
+def test_runtime_socket_of_the_distribution_is_taken_over(host):
+    layouts.k3s_config(host)
+    host.stop()
+    invoke(host, import_command, "--apply")
+    assert load(host.file()).config.enforcement.runtimeEndpoint == "/run/k3s/containerd/containerd.sock"
+
+
+def test_kubelet_of_the_host_is_noticed_although_another_directory_is_configured(host):
+    layouts.k0s(host)
+    host.config["node"]["kubeletRoot"] = "/var/lib/kubelet"
+    assert [level for level, _ in findings(host)] == ["failure"]
+
+
+def test_kubelet_in_another_pid_namespace_belongs_to_another_node(host):
+    host.run("kubelet", "kubelet", "--root-dir=/other", *layouts.FLAGS, directory="/other", pids="700\t1")
+    ((level, text),) = findings(host)
+    assert (level, text.startswith("unknown whether it pins")) == ("warning", True)
+
+
+def test_k3s_without_a_unit_has_unknown_settings(host):
+    layouts.k3s_config(host)
+    (host.root / "etc/systemd/system/k3s.service").unlink()
+    assert any("k3s hides its command line" in each for each in load_on_node(host.file()).warnings)
+
+
+def test_configz_is_preferred_to_the_files(host):
+    layouts.kubeadm(host)
+    host.state.write_text('{"policyName":"none"}')
+    live = {"cpuManagerPolicy": "static", "maxPods": 30, "cpuCFSQuota": True, "cpuCFSQuotaPeriod": "5ms"}
+    with served(lambda asked, to: to.json({"kubeletconfig": live})) as server:
+        host.config["sources"] = {"kubelet": {"url": server.url}}
+        loaded = load_on_node(host.file())
+        assert ("failure", "the kubelet's /configz: the kubelet runs with cpuManagerPolicy static") in findings(host)
+    assert (loaded.config.cpuCFSQuota, loaded.config.node.maxPods) == (True, 30)
+    assert ["cpuCFSQuotaPeriod: 5ms" in each for each in loaded.warnings] == [True]
+
+
+def test_own_settings_win_over_the_kubelets(host):
+    layouts.kubeadm(host)
+    host.config |= {"cpuCFSQuota": True, "node": {**host.config["node"], "maxPods": 110}}
+    config = load_on_node(host.file()).config
+    assert (config.cpuCFSQuota, config.node.maxPods) == (True, 110)
+
+
+@pytest.mark.parametrize(
+    "content",
+    [
+        {"kubeletconfig": SETTINGS},
+        {"kubelet-arg": layouts.BARE},
+        {"machine": {"kubelet": {"extraConfig": SETTINGS}}},
+        {"kubeletConfig": SETTINGS},
+    ],
+    ids=["configz", "k3s", "Talos", "GKE"],
+)
+def test_file_without_any_key_of_a_kubelet_is_rejected(host, content):
+    host.config["kubeletConfig"] = str(host.put("/other.yaml", json.dumps(content)))
+    with pytest.raises(ConfigError, match="is not a KubeletConfiguration"):
+        load(host.file())
+
+
+def test_misspelled_key_is_named_and_other_keys_of_a_kubelet_are_not(host):
+    settings = {"reservedCpus": "0", "kubeReservedCgroup": "/a", "systemReservedCgroup": "/b", "futureKey": 1}
+    host.config["kubeletConfig"] = str(host.put("/kubelet.yaml", document(settings)))
+    assert [each.rpartition(": ")[2] for each in load(host.file()).warnings] == [
+        "reservedCpus has no effect, did you mean reservedSystemCPUs?"
+    ]
+
+
+def test_drop_ins_that_cannot_be_read_leave_the_settings_unknown(host):
+    layouts.eks(host)
+    shutil.rmtree(host.root / "etc/kubernetes/kubelet/config.json.d")
+    assert locate_kubelet(load(host.file()).config).settings is None

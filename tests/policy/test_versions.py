@@ -1,0 +1,120 @@
+"""What differs between Kubernetes 1.36, 1.37 and later versions."""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+
+import pytest
+
+from agent.config.load import ConfigError, load
+from agent.daemon.preflight import config_warnings
+from agent.daemon.settings import feature_gates, manager_config, node_capacity
+from agent.formats.manifests import decode_manifests
+from agent.model.cpuset import CPUSet
+from agent.node.machine.topology import read_topology
+from agent.policy.cpumanager.assignment import take_cpus
+from agent.policy.cpumanager.static import pick_options
+from agent.policy.discovery import policy_machine
+from agent.policy.feature_gates import FeatureGates
+from agent.policy.managers import start
+from agent.policy.pods.qos import qos_class
+from agent.replay.node import decode_config
+from tests.node.machine.sysfs_tree import regular, write_tree
+
+SYSFS = Path(__file__).parents[2] / "fixtures/sysfs"
+SIZES = {"cpu": "2", "memory": "100Mi"}
+
+
+def configured(tmp_path, **values):
+    (tmp_path / "config.yaml").write_text(
+        json.dumps({"cpuManagerPolicy": "static", "reservedSystemCPUs": "0", **values})
+    )
+    return load(tmp_path / "config.yaml")
+
+
+def decoded(spec, version="1.36", **container):
+    containers = [{"name": "main", "resources": {"limits": SIZES}, **container}]
+    manifest = {
+        "apiVersion": "v1",
+        "kind": "Pod",
+        "metadata": {"name": "a"},
+        "spec": {"containers": containers, **spec},
+    }
+    return decode_manifests(json.dumps(manifest).encode(), "a", gates=FeatureGates.of({}, kubelet_version=version))
+
+
+@pytest.mark.parametrize(
+    ("spec", "before", "since"),
+    [
+        ({"resources": {}}, "BestEffort", "Guaranteed"),
+        ({"resources": {"requests": SIZES}}, "Burstable", "Guaranteed"),
+        ({"resources": {"requests": {"cpu": "3"}}}, "Burstable", "Guaranteed"),
+        ({"resources": {"requests": SIZES}, "initContainers": [{"name": "unlimited"}]}, "Burstable", "Burstable"),
+    ],
+)
+def test_pod_level_defaulting_of_1_37(spec, before, since):
+    pods = [decoded(spec, version).pods[0].pod for version in ("1.36", "1.37")]
+    assert [qos_class(pod, pod_level_resources=True) for pod in pods] == [before, since]
+
+
+@pytest.mark.parametrize(
+    ("spec", "container", "severity"),
+    [
+        ({"scaleDownGracePeriodSeconds": 1}, {}, "warning"),
+        ({}, {"somethingNew": 1}, "warning"),
+        ({}, {"resources": {"somethingNew": 1}}, "warning"),
+        ({"terminationGracePeriodSecond": 1}, {}, "error"),
+        ({"resourceClaims": [{"name": "cpus"}]}, {}, "note"),
+    ],
+)
+def test_field_of_a_newer_version_is_a_warning_and_claims_are_noted(spec, container, severity):
+    assert [each.severity for each in decoded(spec, **container).pods[0].findings] == [severity]
+
+
+@pytest.mark.parametrize(("gates", "expected"), [({}, False), ({"AllBeta": True}, True), ({"AllAlpha": True}, False)])
+def test_pod_level_managers_are_off_in_a_kubelet_of_1_37(tmp_path, gates, expected):
+    (tmp_path / "kubelet.yaml").write_text(json.dumps({"kind": "KubeletConfiguration", "featureGates": gates}))
+    config = configured(tmp_path, kubeletVersion="1.37", kubeletConfig=str(tmp_path / "kubelet.yaml")).config
+    assert feature_gates(config)["PodLevelResourceManagers"] is expected, "named, because replay has another default"
+
+
+def test_decisions_of_release_0_1_replay_with_the_default_that_it_assumed():
+    assert decode_config({"cpu_policy": "static", "kubelet_version": "1.37"}).feature_gates["PodLevelResourceManagers"]
+
+
+@pytest.mark.parametrize(
+    ("values", "warnings"),
+    [
+        ({"kubeletVersion": "v1.37.2"}, 0),
+        ({"kubeletVersion": "1.38"}, 1),
+        ({"kubeletVersion": "1.40", "cpuManagerPolicyOptions": {"future": "true"}}, 2),
+        ({"topologyManagerPolicy": "restricted", "topologyManagerPolicyOptions": {"numa-allocation-strategy": "x"}}, 1),
+    ],
+)
+def test_newer_versions_and_their_options_are_warnings(tmp_path, values, warnings):
+    loaded, machine = configured(tmp_path, **values), policy_machine(read_topology(write_tree(tmp_path, regular())))
+    assert start(machine, manager_config(machine, loaded.config)).cpu is not None
+    assert len(list(config_warnings(loaded))) == warnings
+
+
+@pytest.mark.parametrize("version", ["1.35", "2.0", "latest"])
+def test_other_versions_are_rejected(tmp_path, version):
+    with pytest.raises(ConfigError, match="or a later version"):
+        configured(tmp_path, kubeletVersion=version)
+
+
+@pytest.mark.parametrize(("version", "expected"), [("1.37", "2-5"), ("1.38", "2,4,6,8")])
+def test_cpus_are_spread_by_topology_since_1_38(tmp_path, version, expected):
+    options = {"distribute-cpus-across-cores": "true"}
+    gates = {"CPUManagerPolicyAlphaOptions": True}
+    config = configured(tmp_path, kubeletVersion=version, cpuManagerPolicyOptions=options, featureGates=gates).config
+    machine = policy_machine(read_topology(SYSFS / "q-numa-splits-l3"))
+    cpu, topology = start(machine, manager_config(machine, config)).cpu, machine.topology
+    picked = take_cpus(topology, topology.all - CPUSet.parse("0-1"), 4, pick_options(topology, cpu.options))
+    assert str(picked) == expected
+
+
+def test_pods_per_core_limits_the_capacity(tmp_path):
+    machine = policy_machine(read_topology(write_tree(tmp_path, regular(nodes=2))))
+    assert node_capacity(machine, configured(tmp_path, node={"podsPerCore": 2}).config).capacity["pods"].value() == 16

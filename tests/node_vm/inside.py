@@ -33,6 +33,14 @@ def pod(name: str) -> Any:
     return next(each for each in status()["pods"] if each["name"] == name)
 
 
+def allocations() -> list[Any]:
+    """The pods of the status, without the results of checking their containers."""
+    pods = status()["pods"]
+    for container in (each for found in pods for each in found["containers"]):
+        del container["enforcement"], container["enforcementReason"]
+    return pods
+
+
 def show(*names: str) -> dict[str, str]:
     return properties("pinfold", *names)
 
@@ -209,7 +217,7 @@ def restart() -> Any:
     def held() -> Any:
         return {name: {**grip(group), "pids": (group / "cgroup.procs").read_text()} for name, group in GROUPS.items()}
 
-    before, known, pods = held(), repairs(), status()["pods"]
+    before, known, pods = held(), repairs(), allocations()
     stopped = sh("systemctl", "stop", "pinfold", seconds=300)
     down = held()
     # The unit may not look into a process that has more capabilities, as a kubelet has.
@@ -223,7 +231,7 @@ def restart() -> Any:
         "before": before,
         "down": down,
         "after": held(),
-        "pods": status()["pods"] == pods,
+        "pods": allocations() == pods,
         "repairs": [line for line in repairs() if line not in known],
     }
 
@@ -282,7 +290,7 @@ def offline_shared() -> Any:
 
 def _restarted(kill: int) -> Any:
     before = {name: grip(group) for name, group in GROUPS.items()}
-    main, held = show("MainPID")["MainPID"], status()["pods"]
+    main, held = show("MainPID")["MainPID"], allocations()
     os.kill(int(main), kill)
     until(
         lambda: show("MainPID", "ActiveState") not in ({"MainPID": main, "ActiveState": "active"},) and status(),
@@ -292,7 +300,7 @@ def _restarted(kill: int) -> Any:
     until(lambda: status()["ready"], "ready")
     until(lambda: show("ActiveState")["ActiveState"] != "activating", "systemd to receive READY=1")
     after = {name: grip(group) for name, group in GROUPS.items()}
-    return {"before": before, "after": after, "pods": status()["pods"] == held, **show("ActiveState", "NRestarts")}
+    return {"before": before, "after": after, "pods": allocations() == held, **show("ActiveState", "NRestarts")}
 
 
 def killed() -> Any:
@@ -368,13 +376,13 @@ def beside() -> Any:
 
 def before_reboot() -> Any:
     sh("sync")
-    return {"pods": [each for each in status()["pods"] if each["name"] != "gu"], "epoch": status()["epoch"]}
+    return {"pods": [each for each in allocations() if each["name"] != "gu"], "epoch": status()["epoch"]}
 
 
 def after_reboot() -> Any:
     until(lambda: status()["ready"] or status()["problems"], "an answer")
     return {
-        "pods": [each for each in status()["pods"] if each["name"] != "gu"],
+        "pods": [each for each in allocations() if each["name"] != "gu"],
         "epoch": status()["epoch"],
         **show("ActiveState", "NRestarts"),
         "db": grip(start_in("db", "main")),

@@ -87,6 +87,13 @@ Restart=always
 WantedBy=multi-user.target
 """,
 }
+CRUN = Path("/usr/local/bin/crun")
+# crun 1.8 rejects a bundle that declares OCI 1.2, although it has no field that is new there.
+CRUN_WRAPPER = """\
+#!/bin/sh
+case " $* " in *" create "*) sed -i 's/"ociVersion":"[^"]*"/"ociVersion":"1.0.2"/' config.json;; esac
+exec /usr/bin/crun "$@"
+"""
 # Shell builtins only, so that the first process reads its own affinity before anything else happens.
 PROGRAM = """\
 while read key value; do
@@ -275,7 +282,11 @@ def crun() -> Any:
     from agent.serve.control_client import ControlClient
 
     config, connected = Path("/etc/containerd/config.toml"), log_count("NRI is connected")
-    config.write_text(config.read_text().replace("SystemdCgroup = true", 'SystemdCgroup = true, BinaryName = "crun"'))
+    config.write_text(
+        config.read_text().replace("SystemdCgroup = true", f'SystemdCgroup = true, BinaryName = "{CRUN}"')
+    )
+    CRUN.write_text(CRUN_WRAPPER)
+    CRUN.chmod(0o755)
     run("systemctl", "restart", "containerd")
     until(lambda: log_count("NRI is connected") > connected, "NRI", interval=1)
     create_pod("crun", pinned=guaranteed("1"), beside=guaranteed("900m"))

@@ -89,8 +89,10 @@ class TaskFinder:
         ]
         if not holders:
             return _NOWHERE
-        seen = [self._observe(group) or self._hierarchy.observe(pod) for group in holders]
-        merged = replace(seen[0], effective=union(each.effective for each in seen))
+        seen = [each for group in holders if (each := self._observe(group) or self._observe(pod)) is not None]
+        merged = (
+            replace(seen[0], effective=union(each.effective for each in seen)) if len(seen) == len(holders) else None
+        )
         return Tasks(Place.SANDBOX, ", ".join(_LONG_ID.sub(r"\1...", group.name) for group in holders), merged)
 
     def _observe(self, group: PurePosixPath) -> Observed | None:

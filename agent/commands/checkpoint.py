@@ -11,7 +11,8 @@ from typing import Any
 import click
 
 from agent.commands.found_agent import find_config
-from agent.commands.handover import export_command, import_command
+from agent.commands.handover import import_command
+from agent.commands.handover_export import export_command
 from agent.commands.options import config_options, parse_flags
 from agent.commands.state_files import read_file, read_state
 from agent.config.load import load

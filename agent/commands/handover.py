@@ -1,4 +1,4 @@
-"""`pinfold checkpoint import` and `export`: take a node over from its kubelet's managers, and hand it back."""
+"""`pinfold checkpoint import`: takes a node over from its kubelet's managers."""
 
 from __future__ import annotations
 
@@ -15,11 +15,8 @@ from typing import Any
 import click
 
 from agent.commands.handover_settings import (
-    KubeletSettings,
     adopted_settings,
-    kubelet_settings,
     lost_when_stopped,
-    needs_pod_level_managers,
     settings_text,
     take_over_warnings,
 )
@@ -31,16 +28,13 @@ from agent.config.load import DEFAULT_PATH, load
 from agent.config.schema import Config
 from agent.config.yaml_file import read_yaml
 from agent.daemon.node_kubelet import node_kubelet
-from agent.daemon.rules import read_machine, rules_here
+from agent.daemon.rules import rules_here
 from agent.errors import AgentError, BadInputError
 from agent.formats.kubelet_files.cpu_manager import ContainerKey
 from agent.formats.kubelet_files.handover import (
     ALLOCATED_FILE,
     CPU_FILE,
     MEMORY_FILE,
-    ended_by_whole_cores,
-    export,
-    forms_for,
     read_files,
     record_pods,
     switched_off,
@@ -51,12 +45,9 @@ from agent.formats.safe_text import visible
 from agent.formats.status import encode_steps, render_steps
 from agent.model.pod import Pod
 from agent.model.state import Epoch, State
-from agent.model.versions import minor_of
 from agent.node.state.files import FileOps, replace_file
 from agent.node.state.mode import Mode, ModeFile
 from agent.node.state.store import StateStore
-from agent.policy.cpumanager.options import FULL_PCPUS_ONLY
-from agent.policy.reconcile.beside_kubelet import admitted_by_kubelet
 from agent.policy.repair.apply import plan_repair
 from agent.policy.repair.plan import Holders
 from agent.serve.control_client import AgentNotRunningError, ControlClient
@@ -144,7 +135,7 @@ def import_command(
         return _nothing_to_take(directory, Path(values.state.directory))
     if running is not None:
         if apply_:
-            _require_stopped(values, running)
+            require_stopped(values, running)
         _check_settings(running, kubelet, force=force)
         settings = adopted_settings(loaded, kubelet, imported, drop_in)
         values = load(config, {**settings, **options}).config
@@ -217,7 +208,7 @@ def _cut_off(files: Mapping[str, bytes], own: Path) -> dict[str, bytes]:
     with suppress(BadInputError):
         if _is_handed_back(own, read_state(own)):
             return {}
-    off = {name for name, data in files.items() if name in _MANAGER_FILES and _is_off(name, data)}
+    off = {name for name, data in files.items() if name in _MANAGER_FILES and is_off(name, data)}
     if not off or not files.keys() & set(_MANAGER_FILES) - off:
         return {}
     return {name: read_file(kept / name) for name in off if (kept / name).is_file()}
@@ -226,11 +217,11 @@ def _cut_off(files: Mapping[str, bytes], own: Path) -> dict[str, bytes]:
 def _is_handed_back(own: Path, state: State) -> bool:
     """Whether a kubelet has got this very state: what it holds is the kubelet's since then."""
     with suppress(BadInputError):
-        return read_file(own / HANDED_BACK) == _stamp(state)
+        return read_file(own / HANDED_BACK) == handed_back_stamp(state)
     return False
 
 
-def _stamp(state: State) -> bytes:
+def handed_back_stamp(state: State) -> bytes:
     return f"{state.epoch} {state.generation}\n".encode()
 
 
@@ -333,160 +324,12 @@ def _json(path: Path) -> Any:
         raise BadInputError(f"{path}: not JSON: {error}") from error
 
 
-@click.command("export")
-@click.option(
-    "--kubelet-version", required=True, metavar="1.N", help="Version of the kubelet that will read the files."
-)
-@click.option(
-    "--pod-level-managers",
-    is_flag=True,
-    help="That kubelet has the gate PodLevelResourceManagers on. By default, as in its or pinfold's configuration.",
-)
-@click.option(
-    "--state",
-    "state_path",
-    type=click.Path(exists=True, path_type=Path),
-    metavar="FILE|DIR",
-    help="The state to export  [default: /var/lib/pinfold].",
-)
-@click.option("--plan", "mode", flag_value="plan", help="Show what --apply does on this node, and change nothing.")
-@click.option(
-    "--apply",
-    "mode",
-    flag_value="apply",
-    help="Hand this node back: write into the kubelet's directory, and let its pods' cgroups use every CPU.",
-)
-@click.option(
-    "--to",
-    "target",
-    type=click.Path(file_okay=False, exists=True, path_type=Path),
-    help="Directory to write into  [default with --apply: the kubelet's; else nothing is written].",
-)
-@click.option("--force", is_flag=True, help="Replace files that exist, and write files that this kubelet would refuse.")
-@config_options
-def export_command(
-    kubelet_version: str,
-    pod_level_managers: bool,
-    state_path: Path | None,
-    mode: str | None,
-    target: Path | None,
-    force: bool,
-    config: Path | None,
-    flags: tuple[str, ...],
-) -> int:
-    """Write the kubelet's state files from pinfold's state, and name what they cannot hold.
-
-    --apply hands the node back: stop the kubelet and the agent first, set the kubelet's policies afterwards, and start it. No
-    container moves or changes its size. Exit status 1 where that kubelet would refuse to start.
-
-    \b
-    Examples:
-      pinfold checkpoint export --kubelet-version 1.36 --plan
-      pinfold checkpoint export --kubelet-version 1.36 --apply
-      pinfold checkpoint export --kubelet-version 1.37 --to /tmp/files
-    """
-    values = load(config, parse_flags(flags)).config if mode is not None else Config()
-    state = read_state(state_path or Path(values.state.directory))
-    kubelet, minor = node_kubelet(values) if mode is not None else Kubelet(Path()), minor_of(kubelet_version) or 0
-    theirs = {} if mode is None or (found := locate_kubelet(values, stopped=True).settings) is None else found.values
-    if mode is not None:
-        target = target or kubelet.directory
-        pod_level_managers = pod_level_managers or needs_pod_level_managers(values, theirs, minor)
-    if mode == "apply":
-        _require_stopped(values, kubelet)
-    forms = forms_for(kubelet_version, pod_level_managers=pod_level_managers)
-    made = export(state, forms)
-    for text in made.lost:
-        click.echo(f"lost: {text}")
-    if forms.pod_entries and (state.grants.cpu.pod_entries or state.grants.memory.pod_entries):
-        pod_level_managers = True
-        click.echo("note: the kubelet starts with these files only if the feature gate PodLevelResourceManagers is on")
-    values = _harmless(values, state) if mode is not None else values
-    settings = kubelet_settings(values, theirs, minor, pod_level_managers=pod_level_managers)
-    for text in made.refused:
-        click.echo(f"kubelet {kubelet_version} refuses to start: {text}")
-    files = _exported_files(made.files, state, target)
-    if target is None or (made.refused and not force):
-        _list_files("not written: ", files)
-    elif mode == "plan":
-        _list_files(f"to write: {target}/", files)
-        _hand_back_cgroups(values, state, kubelet, apply_=False)
-        _print_settings("afterwards the kubelet needs these settings:", settings)
-    elif mode == "apply":
-        if not (force or kubelet.is_present or target != kubelet.directory):
-            raise BadInputError(
-                f"no kubelet was found that uses {target}: {kubelet.problem}",
-                hint="set node.kubeletRoot to the kubelet's --root-dir, or add --force",
-            )
-        _put(target, files, force=force, hands_back=True)
-        _hand_back_cgroups(values, state, kubelet, apply_=True)
-        if state_path is None:
-            write_file(Path(values.state.directory) / HANDED_BACK, _stamp(state))
-        _print_settings("next: set the kubelet's cpuManagerPolicy and the other keys below, then start it:", settings)
-    else:
-        _put(target, files, force=force, hands_back=False)
-    return 1 if made.refused else 0
-
-
-def _exported_files(files: Mapping[str, bytes], state: State, target: Path | None) -> Mapping[str, bytes]:
-    """The files to write: without the allocated sizes if the kubelet maintains them itself."""
-    theirs = any(admitted_by_kubelet(record.source) for record in state.pods.values())
-    if ALLOCATED_FILE in files and (theirs or (target is not None and (target / ALLOCATED_FILE).exists())):
-        click.echo(f"left alone: {ALLOCATED_FILE}, in which the kubelet keeps the sizes of its pods")
-        return {name: data for name, data in files.items() if name != ALLOCATED_FILE}
-    return files
-
-
-def _list_files(prefix: str, files: Mapping[str, bytes]) -> None:
-    for name, data in files.items():
-        click.echo(f"{prefix}{name}, {len(data)} bytes")
-
-
-def _harmless(config: Config, state: State) -> Config:
-    """The settings for the kubelet: pinfold's, without `full-pcpus-only` where that would end running pods."""
-    if not (ended := list(ended_by_whole_cores(state, read_machine(config).topology))):
-        return config
-    click.echo(
-        f"warning: a kubelet that starts with {FULL_PCPUS_ONLY} judges running pods as new ones, and would end "
-        f"{visible(', '.join(ended))}. Leave that option out until the node is drained"
-    )
-    options = {name: text for name, text in config.cpuManagerPolicyOptions.items() if name != FULL_PCPUS_ONLY}
-    return config.model_copy(update={"cpuManagerPolicyOptions": options})
-
-
-def _put(target: Path, files: Mapping[str, bytes], *, force: bool, hands_back: bool) -> None:
-    """Write these files. Raises BadInputError where another state would be lost.
-
-    hands_back: this may be done again, so files that say the same already are right.
-    """
-    left = {name: data for name, data in files.items() if not (hands_back and _says(target / name, data))}
-    for name in left:
-        if not force and not _is_of_policy_none(target / name):
-            hint = "move it away, or give --force"
-            if hands_back:
-                hint = "the kubelet has written it since the last hand-over: then it has the node already, and you can start it"
-            raise BadInputError(f"{target / name} is there already", hint=hint)
-    for name, data in files.items():
-        if name in left:
-            write_file(target / name, data)
-        click.echo(f"{'written' if name in left else 'there already'}: {target / name}, {len(data)} bytes")
-
-
-def _says(path: Path, data: bytes) -> bool:
-    return path.is_file() and read_file(path) == data
-
-
-def _is_of_policy_none(path: Path) -> bool:
-    """Whether the file may be replaced: a kubelet whose managers are off writes one in which nothing is given away."""
-    return not path.exists() or _is_off(path.name, read_file(path))
-
-
-def _is_off(name: str, data: bytes) -> bool:
+def is_off(name: str, data: bytes) -> bool:
     found = view(guess_manager(name, data), data)
     return found.state is not None and str(found.state.get("policyName", "")).lower() == "none"
 
 
-def _require_stopped(config: Config, kubelet: Kubelet) -> None:
+def require_stopped(config: Config, kubelet: Kubelet) -> None:
     """Raises BadInputError while the agent or the kubelet runs: each would undo what is written."""
     try:
         ControlClient(Path(config.control.socket)).call("status", {})
@@ -496,28 +339,6 @@ def _require_stopped(config: Config, kubelet: Kubelet) -> None:
         raise BadInputError("the agent runs and would pin again", hint="stop it first: systemctl stop pinfold")
     if kubelet.runs:
         raise BadInputError("the kubelet runs and writes these files itself", hint="stop it first; its pods run on")
-
-
-def _hand_back_cgroups(config: Config, state: State, kubelet: Kubelet, *, apply_: bool) -> None:
-    # These ask systemd and the runtime, which no other checkpoint command needs.
-    from agent.commands.hand_back import hand_back_cgroups, keep_quotas_lifted
-
-    groups = hand_back_cgroups(config, state, read_machine(config).topology.all, apply=apply_)
-    for group in groups:
-        click.echo(f"{'widened' if apply_ else 'to widen'}: {visible(str(group))}")
-    try:
-        if apply_:
-            keep_quotas_lifted(config, state, config.enforcement.runtimeEndpoint or kubelet.runtime)
-    except AgentError as error:
-        click.echo(f"warning: pinned containers may get their CPU quota back, so run this again: {visible(str(error))}")
-
-
-def _print_settings(heading: str, settings: KubeletSettings) -> None:
-    for warning in settings.warnings:
-        click.echo(f"warning: {visible(warning)}")
-    click.echo(heading)
-    for line in settings_text(settings.values, header="").splitlines():
-        click.echo(f"  {line}")
 
 
 def write_file(path: Path, data: bytes, mode: int = 0o600) -> None:

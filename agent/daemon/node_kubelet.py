@@ -96,7 +96,7 @@ class KubeletWatch:
         self.worker = Worker("kubelet-settings", self._work, self.refresh)
 
     def refresh(self) -> None:
-        """Locate the kubelet now. Any thread may call it."""
+        """Make the worker locate the kubelet now. Any thread may call it."""
         self._due.set()
 
     def _work(self) -> None:
@@ -105,8 +105,13 @@ class KubeletWatch:
             self._due.clear()
             if self.worker.stopping.is_set():
                 return
-            found = node_kubelet(self._config)
-            # a kubelet that is down has not changed its settings
-            if found != self.kubelet and (found.runs or not self.kubelet.runs):
-                self.kubelet = found
-                self._changed()
+            self.locate()
+
+    def locate(self) -> None:
+        """Locate the kubelet in the calling thread. May block for seconds."""
+        found = node_kubelet(self._config)
+        # a kubelet that is down, or whose settings cannot be read now, has not changed them
+        is_down, is_lost = self.kubelet.runs and not found.runs, self.kubelet.settings and not found.settings
+        if found != self.kubelet and not is_down and not is_lost:
+            self.kubelet = found
+            self._changed()

@@ -191,8 +191,10 @@ class Redaction:
         return {**status, "pods": pods, "refused": refused, "numa": numa, "problems": problems, "drift": drift}
 
     def _status_pod(self, pod: Mapping[str, Any]) -> Mapping[str, Any]:
-        containers = [{**each, "name": self.name(each["name"], "c")} for each in pod["containers"]]
-        return {**self._named(pod), **self._sentences(pod), "containers": containers}
+        containers = [
+            {**each, **_without_paths(each), "name": self.name(each["name"], "c")} for each in pod["containers"]
+        ]
+        return {**self._named(pod), **self._sentences(pod), **_without_paths(pod), "containers": containers}
 
     def _named(self, pod: Mapping[str, Any]) -> dict[str, Any]:
         uid = {"uid": self.uid(pod["uid"])} if "uid" in pod else {}
@@ -214,6 +216,11 @@ class Redaction:
         if isinstance(value, Mapping):
             return {name: self.config(each, name) for name, each in value.items()}
         return REDACTED if key in _PLACES and value and isinstance(value, str) else value
+
+
+def _without_paths(entry: Mapping[str, Any]) -> dict[str, str]:
+    """The reasons of verdicts name cgroups, which may contain the names of containers."""
+    return {key: REDACTED for key in ("notApplied", "unverified", "enforcementReason") if entry.get(key)}
 
 
 _SENTENCES = frozenset({"message", "hint", "resizeMessage", "unplaced", "degraded", "misaligned", "startedUnpinned"})

@@ -2,7 +2,11 @@
 
 from __future__ import annotations
 
+from agent.config.load import load
+from agent.daemon.node_kubelet import KubeletWatch, node_kubelet
 from tests.agents import pod_text, running
+from tests.config.kubelet import layouts
+from tests.config.kubelet.layouts import Host
 from tests.kube.servers import pod_list, served
 from tests.waiting import wait_until
 
@@ -27,3 +31,16 @@ def test_kubelet_that_starts_later_is_located_when_its_pods_can_be_read(tmp_path
         assert [each["json"]["admitted"] for each in capacity()] == [True, True]
         settings["maxPods"] = 1
         wait_until(lambda: [each["json"]["admitted"] for each in capacity()] == [True, False])
+
+
+def test_settings_that_cannot_be_read_any_more_are_kept(tmp_path):
+    host, changes = Host(tmp_path), []
+    layouts.talos(host)
+    config = load(host.file()).config
+    watch = KubeletWatch(config, node_kubelet(config), lambda: changes.append(watch.kubelet.settings))
+    file = host.root / "etc/kubernetes/kubelet.yaml"
+    file.unlink()
+    watch.locate()
+    file.write_text(layouts.document({"maxPods": 7}))
+    watch.locate()
+    assert [each.node for each in changes] == [{"maxPods": 7}]

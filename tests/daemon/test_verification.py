@@ -15,6 +15,7 @@ from agent.commands.status import render
 from agent.daemon.backends import observe_only
 from agent.daemon.enforcement import Enforcement
 from agent.formats.node_messages import node_message, pod_message
+from agent.formats.redaction import Redaction
 from agent.formats.status_page import PageContent, render_body
 from agent.kube.sources.listed_pods import ListedPods
 from agent.model.cpuset import CPUSet
@@ -160,6 +161,13 @@ def test_container_without_any_cgroup_is_not_applied_in_every_view(node, caplog)
         state.pods["db"], state.grants, FeatureGates(), None, {"main": Verdict(Outcome.NOT_APPLIED, "why")}
     )
     assert (message.containers[0].enforcement, message.containers[0].enforcement_reason) == ("not applied", "why")
+
+
+def test_support_archive_has_the_outcome_without_the_names_in_its_reason(node):
+    node.list_pod("db", secret="2")
+    with node.agent():
+        redacted = Redaction(b"key").status(node.status())
+    assert (redacted["pods"][0]["containers"][0]["enforcement"], "secret" in str(redacted)) == ("not applied", False)
 
 
 def test_missing_tasks_are_unknown_while_the_container_may_have_just_exited(node):

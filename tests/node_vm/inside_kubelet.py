@@ -91,7 +91,10 @@ CRUN = Path("/usr/local/bin/crun")
 # crun 1.8 rejects a bundle that declares OCI 1.2, although it has no field that is new there.
 CRUN_WRAPPER = """\
 #!/bin/sh
-case " $* " in *" create "*) sed -i 's/"ociVersion":"[^"]*"/"ociVersion":"1.0.2"/' config.json;; esac
+for word; do
+  [ "$previous" != --bundle ] || sed -i 's/"ociVersion":"[^"]*"/"ociVersion":"1.0.2"/' "$word/config.json"
+  previous=$word
+done
 exec /usr/bin/crun "$@"
 """
 # Shell builtins only, so that the first process reads its own affinity before anything else happens.
@@ -172,15 +175,20 @@ def log_count(text: str) -> int:
     return int(sh("journalctl", "--boot", "--unit=pinfold", "--output=cat")["said"].count(text))
 
 
-def raise_assumed_nri_timeout() -> None:
-    """containerd 1.7 does not report its plugin_request_timeout, so pinfold assumes 2 s and holds a container for 1 s at most.
+def raise_timeouts() -> None:
+    """Emulated CPUs can miss two fixed timeouts. Only these constants differ from the wheel.
 
-    Emulated CPUs can miss that. Only this constant differs from the wheel; tests/e2e covers the real deadline.
+    containerd 1.7 does not report its plugin_request_timeout, so pinfold assumes 2 s and holds a container for 1 s at most;
+    tests/e2e covers that deadline. And systemd can take longer than 5 s for a call while a pod starts.
     """
-    module = Path("/opt/pinfold/site/agent/formats/nri.py")
-    text, count = re.subn(r"(?m)^_DEFAULT_TIMEOUT_MS = \w+", "_DEFAULT_TIMEOUT_MS = 60_000", module.read_text())
-    assert count == 1, f"{module} no longer defines _DEFAULT_TIMEOUT_MS"
-    module.write_text(text)
+    for name, constant, value in (
+        ("formats/nri", "_DEFAULT_TIMEOUT_MS", 60_000),
+        ("node/cgroups/systemd", "TIMEOUT_SECONDS", 60),
+    ):
+        module = Path(f"/opt/pinfold/site/agent/{name}.py")
+        text, count = re.subn(rf"(?m)^{constant} = \S+", f"{constant} = {value}", module.read_text())
+        assert count == 1, f"{module} no longer defines {constant}"
+        module.write_text(text)
 
 
 def start() -> Any:
@@ -190,7 +198,7 @@ def start() -> Any:
         Path(name).parent.mkdir(parents=True, exist_ok=True)
         Path(name).write_text(text)
     MANIFESTS.mkdir(parents=True)
-    raise_assumed_nri_timeout()
+    raise_timeouts()
     ran = install_unit(CONFIG)
     run("systemctl", "enable", "--now", "containerd", "kubelet", "pinfold")
     run(str(JOB / "ctr"), "--namespace=k8s.io", "images", "import", str(JOB / "busybox.tar"))

@@ -11,7 +11,8 @@ from click.testing import CliRunner
 
 from agent.commands import config as config_command
 from agent.commands.doctor import examine
-from agent.commands.handover import export_command, import_command
+from agent.commands.handover import import_command
+from agent.commands.handover_export import export_command
 from agent.config.kubelet.locate import locate_kubelet
 from agent.config.load import ConfigError, load
 from agent.daemon.kubelet_policy import kubelet_policy

@@ -1,8 +1,7 @@
 """The running agent. One thread, the reconcile loop, decides and writes; `run` builds and starts everything around it.
 
 An iteration (`loop`) applies the desired rules and mode (`desired`, `rules`), observes (`observe`), decides and saves (`state`),
-writes cgroups (`enforcement`), checks them (`verification`) and
- publishes (`publish`, `report`, `events`, `problems`).
+writes cgroups (`enforcement`), checks them (`verification`) and publishes (`publish`, `report`, `events`, `problems`).
 
     thread                        owns                            reaches the loop by
     main                          state, rules, mode, cgroups     is the loop

@@ -156,7 +156,8 @@ def test_a_lost_state_is_taken_over_from_what_runs_before_anything_is_given(agen
     agent.start()
     status = agent.until_pod("x")
     (after,) = [pod for pod in status["pods"] if pod["name"] == "x"]
-    assert (after["uid"], after["containers"], after["phase"]) == (before["uid"], before["containers"], "running")
+    running = [{**each, "enforcement": "applied"} for each in before["containers"]]
+    assert (after["uid"], after["containers"], after["phase"]) == (before["uid"], running, "running")
     assert affinity(pid) == own
     assert [each["name"] for each in status["refused"]] == ["a-first"]
     assert status["epoch"] > epoch

@@ -284,7 +284,12 @@ def test_the_check_of_a_sound_configuration_makes_the_backend_of_the_start_and_n
 ) -> None:
     place.values.update(silent.parts)
     done = place.call("config", "check", launcher=silent.launcher)
-    assert (done.returncode, done.stderr, silent.manager.connections) == (0, "", 1)
+    (warning,) = done.stderr.splitlines()
+    assert (done.returncode, "the kubelet's settings were not found" in warning, silent.manager.connections) == (
+        0,
+        True,
+        1,
+    )
     assert place.there() == set()
 
 

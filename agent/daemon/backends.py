@@ -101,7 +101,7 @@ def assemble(
     def find() -> Mapping[CgroupKey, PurePosixPath]:
         return {**cgroups.find(), **(kubelet.find() if kubelet is not None else {})}
 
-    hold = units.hold if units is not None else _hold_nothing
+    hold = units.hold if units is not None else None
     if runtime is not None and kubelet is not None and hierarchy.version == 1:
         from agent.node.cgroups.runtime import RememberedSets
 
@@ -156,10 +156,6 @@ def _runtime(section: EnforcementSection, calls: BoundedCalls, stack: ExitStack)
 
     own = BoundedCalls(ended=calls.ended)
     return stack.enter_context(closing(CRIClient(section.runtimeEndpoint, calls=own)))
-
-
-def _hold_nothing(settings: Mapping[PurePosixPath, Settings]) -> None:
-    return
 
 
 def _kubelet_cgroups(config: Config, hierarchy: Hierarchy, runtime: CRIClient | None) -> KubeletCgroups | None:

@@ -22,15 +22,18 @@ class Verifier:
     def __init__(self, enforcement: Enforcement) -> None:
         self._enforcement = enforcement
         self._missing_since: Mapping[ContainerCgroup, float] = {}
+        self._inputs: object = None  # of `verification`
         self._logged: frozenset[ContainerCgroup] = frozenset()
         self._disabled = "" if enforcement.tasks is not None else enforcement.observe_reason or _BACKEND_NONE
         self.verification = Verification(disabled=self._disabled)
 
     def update(self, snapshot: Snapshot, unreachable: Collection[str]) -> None:
         """Compute `verification`. unreachable: the pod sources whose statuses may be outdated."""
-        if self._disabled:
-            return
         pods = snapshot.state.pods
+        inputs = (pods, self._enforcement.verdicts, self._enforcement.running_containers)
+        if self._disabled or (inputs == self._inputs and not self._missing_since):
+            return
+        self._inputs = inputs
         found = {**dict.fromkeys(self._enforcement.running_containers, UNCHECKED), **self._enforcement.verdicts}
         verdicts, self._missing_since = after_grace(
             {key: each for key, each in found.items() if key.pod in pods},

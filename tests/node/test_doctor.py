@@ -80,6 +80,7 @@ def test_a_runtime_that_is_not_configured_is_named() -> None:
         ("numad", FAILURE),
         ("tuned", WARNING),
         ("koordlet", WARNING),
+        ("dracpu", WARNING),
         ("nri-resource-po", WARNING),
         ("sshd", OK),
     ],

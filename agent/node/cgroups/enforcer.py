@@ -113,7 +113,7 @@ class Groups(Protocol):
 class CgroupEnforcer:
     """Backends `cgroup` and `cri`. find: the groups to hold, found anew for every observation. clock: seconds, monotonic.
 
-    hold: takes the groups that already say what they should.
+    hold: takes the groups that already have their settings, if anything needs them.
     """
 
     def __init__(
@@ -122,7 +122,7 @@ class CgroupEnforcer:
         find: Find,
         clock: Callable[[], float],
         name: str = "cgroup",
-        hold: Callable[[Mapping[PurePosixPath, Settings]], None] = lambda settings: None,
+        hold: Callable[[Mapping[PurePosixPath, Settings]], None] | None = None,
     ) -> None:
         self.name = name
         self._hold = hold
@@ -209,7 +209,8 @@ class CgroupEnforcer:
 
     def settle(self, settings: Mapping[CgroupKey, Settings]) -> None:
         self._written.update(settings)
-        self._hold({self._groups[key]: each for key, each in settings.items() if key in self._groups})
+        if self._hold is not None:
+            self._hold({self._groups[key]: each for key, each in settings.items() if key in self._groups})
 
 
 def _is_of(key: CgroupKey, uid: str) -> bool:

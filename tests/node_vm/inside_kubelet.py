@@ -246,12 +246,18 @@ def pod_pool() -> Any:
     return seen
 
 
-def migration() -> Any:
-    """Place a pod on NUMA node 0 after it has filled memory on node 1, and record which threads wait for the kernel."""
+def change_mode(method: str, params: dict[str, bool]) -> Any:
+    """Pause, resume or release. While the guest's disk is slow the agent responds that the change is pending, so retry."""
     from agent.serve.control_client import ControlClient
 
     control = ControlClient(Path("/run/pinfold/control.sock"), timeout_seconds=60.0)
-    control.call("pause", {"on": True})
+    (response,) = until(lambda: [control.call(method, params)], method, interval=1)
+    return response
+
+
+def migration() -> Any:
+    """Place a pod on NUMA node 0 after it has filled memory on node 1, and record which threads wait for the kernel."""
+    change_mode("pause", {"on": True})
     create_pod("late", late=guaranteed("2", "400Mi"))
     until(lambda: any("filled" in log.read_text() for log in Path("/var/log/pods").glob("*/late/*.log")), "memory")
     process, agent = Path("/proc", sh("pgrep", "-x", "dd")["said"].strip()), properties("pinfold", "MainPID")["MainPID"]
@@ -270,7 +276,7 @@ def migration() -> Any:
 
     before = pages(1)
     run("systemctl", "kill", "--signal=STOP", "kubelet")  # or its periodic update of the slices could make systemd wait
-    resume = threading.Thread(target=control.call, args=("pause", {"on": False}))
+    resume = threading.Thread(target=change_mode, args=("pause", {"on": False}))
     resume.start()
     until(is_bound, "the unit's property", interval=0.02)
     resume.join()
@@ -287,8 +293,6 @@ def verdicts() -> dict[str, str]:
 
 def crun() -> Any:
     """Run new pods with crun, then free CPUs for the shared one, and release the node."""
-    from agent.serve.control_client import ControlClient
-
     config, connected = Path("/etc/containerd/config.toml"), log_count("NRI is connected")
     config.write_text(
         config.read_text().replace("SystemdCgroup = true", f'SystemdCgroup = true, BinaryName = "{CRUN}"')
@@ -303,8 +307,7 @@ def crun() -> Any:
     seen = {"printed": printed(), "cgroup": Path(f"/proc/{first['pinned']['pid']}/cgroup").read_text().strip()}
     remove_pod("cache")
     seen["widened"] = running_when(lambda now: now["beside"]["cpus"] != first["beside"]["cpus"], "a larger shared pool")
-    control = ControlClient(Path("/run/pinfold/control.sock"), timeout_seconds=60.0)
-    return {**seen, "failed": control.call("release", {"apply": True})["failed"], "released": running()}
+    return {**seen, "failed": change_mode("release", {"apply": True})["failed"], "released": running()}
 
 
 def broken_agent() -> Any:

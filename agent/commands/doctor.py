@@ -34,7 +34,7 @@ from agent.node.cgroups.hierarchy import detect
 from agent.node.cgroups.kubepods import locate_kubepods
 from agent.node.doctor import CheckResult, Severity
 from agent.node.machine.topology import read_topology
-from agent.node.state.store import holding_pid
+from agent.node.state.store import NAME, holding_pid
 from agent.policy.cgroups.systemd_units import exec_slice
 from agent.policy.discovery import policy_machine
 from agent.policy.managers import start
@@ -99,7 +99,7 @@ def examine(config: Config) -> Iterator[CheckResult]:
     yield from doctor_checks.unit_enabled(root)
     yield from _running_agent(config)
     state = Path(config.state.directory)
-    yield from doctor_checks.clock(root, time.time(), [state / "pinfold_state"])
+    yield from doctor_checks.clock(root, time.time(), [state / NAME])
     yield from doctor_checks.directories(
         {
             "state.directory": state,
@@ -189,12 +189,11 @@ def _running_agent(config: Config) -> Iterator[CheckResult]:
     try:
         status = ControlClient(Path(config.control.socket)).call("status", {})
     except AgentError as error:
-        if os.path.lexists(config.control.socket) or holding_pid(Path(config.state.directory)):
+        # without a socket or a state, no agent has ever allocated anything
+        if os.path.lexists(config.control.socket) or os.path.lexists(Path(config.state.directory, NAME)):
             yield CheckResult("containers", Severity.WARNING, f"not checked: {error}", error.hint)
         elif not section.traits.enforces:
             yield CheckResult("containers", Severity.WARNING, "enforcement.backend is none: no container is pinned")
-        else:
-            yield CheckResult("containers", Severity.OK, "not checked, because no agent is running")
         return
     yield from doctor_checks.containers(status)
     online, shared, reserved = (CPUSet.parse(status["cpus"][name]) for name in ("online", "shared", "reserved"))

@@ -22,7 +22,7 @@ from agent.formats.kubelet_files.handover import Imported
 from agent.model.cpuset import CPUSet
 from agent.model.pod import CPU, is_memory
 from agent.model.versions import OPTION_VERSIONS
-from agent.policy.feature_gates import FeatureGates, known_gates
+from agent.policy.feature_gates import known_gates, kubelet_has_pod_level_managers
 
 RUNTIME = "enforcement.runtimeEndpoint"
 _HEADER = """\
@@ -77,8 +77,7 @@ def _deciding_gates(theirs: Mapping[str, Any], imported: Imported, config: Confi
     """The pod-level managers are always named: they are on by default here, which would move running pods."""
     gates = {name: on for name, on in _map(theirs, _GATES).items() if name in known_gates()}
     in_use = bool(imported.grants.cpu.pod_entries or imported.grants.memory.pod_entries)
-    of_kubelet = FeatureGates.of({**gates, "PodLevelResources": True}, kubelet_version=config.kubeletVersion)
-    return {**gates, POD_LEVEL_MANAGERS: in_use or of_kubelet.pod_level_resource_managers}
+    return {**gates, POD_LEVEL_MANAGERS: in_use or kubelet_has_pod_level_managers(gates, config.kubeletVersion)}
 
 
 def _map(settings: Mapping[str, Any], key: str) -> dict[str, Any]:

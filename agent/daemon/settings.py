@@ -20,7 +20,7 @@ from agent.node.machine.numa import read_hugepages
 from agent.node.machine.sysfs import Sysfs, SysfsError
 from agent.policy.admission.node_fit import NodeCapacity
 from agent.policy.discovery import free_hugepages
-from agent.policy.feature_gates import ALL_ALPHA, FeatureGates
+from agent.policy.feature_gates import ALL_ALPHA, FeatureGates, kubelet_has_pod_level_managers
 from agent.policy.go_text import percentage, quote
 from agent.policy.managers import ManagerConfig
 from agent.policy.memorymanager.hugepages import FreeHugepages, FreeHugepagesRule
@@ -104,8 +104,7 @@ def feature_gates(config: Config) -> Mapping[str, bool]:
     if config.resize.exclusive:
         gates |= dict.fromkeys(EXCLUSIVE_RESIZE, True)
     if config.has_kubelet_config or not on.pod_level_resources or gates.get(ALL_ALPHA) is False:
-        of_kubelet = FeatureGates.of({**gates, "PodLevelResources": True}, kubelet_version=config.kubeletVersion)
-        return {POD_LEVEL_MANAGERS: of_kubelet.pod_level_resource_managers, **gates}
+        return {POD_LEVEL_MANAGERS: kubelet_has_pod_level_managers(gates, config.kubeletVersion), **gates}
     return {POD_LEVEL_MANAGERS: True, **gates}
 
 

@@ -96,3 +96,10 @@ class FeatureGates:
                 hint="enable PodLevelResources in featureGates or disable PodLevelResourceManagers",
             )
         return result
+
+
+def kubelet_has_pod_level_managers(gates: Mapping[str, bool], kubelet_version: str) -> bool:
+    """Return whether these gates enable PodLevelResourceManagers in a kubelet, whatever the gate that it depends on."""
+    return FeatureGates.of(
+        {**gates, "PodLevelResources": True}, kubelet_version=kubelet_version
+    ).pod_level_resource_managers

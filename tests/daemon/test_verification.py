@@ -28,6 +28,7 @@ from agent.policy.cgroups.names import Driver, Kubepods
 from agent.policy.cgroups.settings import Settings, quota_of
 from agent.policy.cgroups.verification import Outcome, Verdict
 from agent.policy.feature_gates import FeatureGates
+from agent.policy.managers import ManagerConfig, start
 from tests.daemon.loops import looping
 from tests.kube import servers
 from tests.node.cgroups.scripted_cgroup2 import ScriptedV2
@@ -92,12 +93,12 @@ class Node:
         return str(self.hierarchy.observe(group).effective), min((each for each in quotas if each > 0), default=None)
 
     @contextmanager
-    def agent(self, *, enforcement=None, root="/", gates=None, **options):
+    def agent(self, *, enforcement=None, root="/", gates=None, managers=None, **options):
         groups, under = KubeletCgroups(self.hierarchy, root), rules()
         enforcer = CgroupEnforcer(self.hierarchy, groups.find, time.monotonic)
         enforcement = enforcement or Enforcement(enforcer=enforcer, hierarchy=self.hierarchy, kubelet=groups)
         under = replace(under, options=replace(under.options, **{"resync_seconds": 0.02, **options}))
-        under = replace(under, managers=replace(under.managers, gates=FeatureGates.of(gates or {})))
+        under = replace(under, managers=managers or replace(under.managers, gates=FeatureGates.of(gates or {})))
         with (
             started(self.folder / "state", under) as self.manager,
             looping(self.manager, enforcement, self) as self.daemon,
@@ -238,6 +239,29 @@ def test_verdicts_are_unknown_while_the_hierarchy_cannot_be_read(node, monkeypat
         assert node.verdict()[0] == "unknown"
 
 
+@pytest.mark.parametrize("name", ["cgroup.procs", "cpuset.cpus.effective"])
+def test_unreadable_tasks_are_unknown_and_other_containers_are_still_pinned(node, monkeypatch, name):
+    def read(path):
+        if str(path).endswith(f"{inner}/{name}"):
+            raise OSError(errno.EIO, "I/O error")
+        return readable(path)
+
+    inner, readable = run_with_crun(node, "web", "0.5", subgroup="custom"), node.kernel.read
+    (db,) = node.run_pod("db", main="2")
+    monkeypatch.setattr(node.kernel, "read", read)
+    with node.agent():
+        outcome, reason = node.verdict("web")
+        assert (outcome, str(inner) in reason) == ("unknown", True)
+        assert (node.verdict()[0], node.allowed(db)) == ("applied", ("1-2", None))
+
+
+def test_container_without_an_allocation_is_not_called_applied_unless_it_is_found(node):
+    node.run_pod("db", main="2")
+    node.list_pod("web", main="1")
+    with node.agent(managers=start(rules().managers.machine, ManagerConfig())):
+        assert (node.verdict()[0], node.verdict("web")[0]) == ("applied", "unknown")
+
+
 # --- crun ---
 
 
@@ -309,6 +333,20 @@ def test_sandbox_that_is_confined_to_its_cpus_loses_its_quota(node):
         assert (node.verdict()[0], node.allowed(sandbox)) == ("unknown", ("1-2", None))
 
 
+def test_sandbox_is_confined_by_a_pod_level_allocation_and_then_loses_its_quota(node):
+    sandbox = run_in_sandbox(node, "gvisor")
+    spec = node.pods["db"]["spec"]
+    spec["resources"] = spec["containers"][0]["resources"]
+    base = rules().managers
+    scope = {
+        "topology_policy": "best-effort",
+        "topology_scope": "pod",
+        "feature_gates": {"PodLevelResourceManagers": True},
+    }
+    with node.agent(managers=start(base.machine, replace(base.config, **scope))):
+        assert (node.verdict()[0], node.allowed(sandbox)) == ("unknown", ("1-2", None))
+
+
 def test_restart_of_the_agent_does_not_bring_a_quota_back_before_the_kubelet_responds(node):
     (db,) = node.run_pod("db", main="2")
     with node.agent():
@@ -351,6 +389,17 @@ def test_partition_outside_the_pods_only_matters_to_the_owner_of_its_cpus(node, 
         node.kernel.partition(node.cgroup("realtime"), taken)
         assert (node.verdict()[0], node.verdict("web")[0], node.status()["ready"]) == (exclusive, "applied", True)
         assert ("partition" in node.verdict()[1]) is (exclusive != "applied")
+
+
+def test_partition_that_prevents_a_resize_is_named(node):
+    (db,), base = node.run_pod("db", main="2"), rules().managers
+    gates = {"InPlacePodVerticalScalingExclusiveCPUs": True}
+    with node.agent(managers=start(base.machine, replace(base.config, feature_gates=gates))):
+        node.status()
+        node.kernel.partition(db, "1-2")
+        node.list_pod("db", main="3")
+        outcome, reason = node.verdict()
+        assert (outcome, f"{db} is a cpuset partition" in reason, node.status()["ready"]) == ("not applied", True, True)
 
 
 # --- the kubelet's settings ---

@@ -110,13 +110,13 @@ def _same(one: Path, other: Path) -> bool | None:
 
 
 def _of_process(process: Path, name: str) -> KubeletStart:
-    proc, command = process.parent, [word for word in read_text(process / "cmdline").split("\0") if word]
+    proc, command = process.parent, read_text(process / "cmdline").split("\0")
     # These links need CAP_SYS_PTRACE, which pinfold's unit lacks. Unlike them, the alternatives outlive the process.
     root, cwd = (each if reachable(each) else proc.parent for each in (process / "root", process / "cwd"))
     root = next((each for each in (proc.parent, proc / "1/root") if _same(each, root)), root)
     start = KubeletStart(f"process {process.name}", root, cwd, True)
     if name == _KUBELET:
-        flags = parse_kubelet_flags(command[1:]) if command else None
+        flags = parse_kubelet_flags(command[1:]) if any(command) else None
         return replace(start, flags=flags, distribution=_distribution_of(flags) if flags is not None else None)
     distribution = _HOSTS[name]
     if distribution.launcher is Launcher.RANCHER:  # k3s overwrites its command line, to hide the token

@@ -9,7 +9,7 @@ from dataclasses import replace
 from pathlib import PurePosixPath
 
 from agent.model.cpuset import union
-from agent.node.cgroups.errors import CgroupError, CgroupGoneError
+from agent.node.cgroups.errors import CgroupError, CgroupGoneError, NoControllerError
 from agent.node.cgroups.hierarchy import Hierarchy
 from agent.node.cgroups.kubepods import outside_kubepods
 from agent.policy.cgroups.names import CgroupKey, ContainerCgroup, PodCgroup
@@ -31,7 +31,7 @@ class TaskFinder:
     def locate(
         self, groups: Mapping[CgroupKey, PurePosixPath], running: Collection[ContainerCgroup] = ()
     ) -> Mapping[ContainerCgroup, Tasks]:
-        """Return the tasks of every container whose cgroup has some, and of every one in `running`. Raises CgroupError.
+        """Return the tasks of every container whose cgroup has some, and of every one in `running`.
 
         groups: the cgroups that pinfold writes.
         running: the containers that run according to their pods' status.
@@ -41,12 +41,22 @@ class TaskFinder:
             if not isinstance(key, ContainerCgroup):
                 continue
             container = replace(key, inner=False) if key.inner else key
-            if (not key.inner or container not in groups) and (tasks := self._inside(key, group, groups)):
-                found[container] = tasks
+            if not key.inner or container not in groups:
+                try:
+                    if tasks := self._inside(key, group, groups):
+                        found[container] = tasks
+                except CgroupError as error:
+                    found[container] = Tasks(Place.UNREADABLE, error=str(error))
         missing = [key for key in running if key not in found]
         if ids := {key.instance for key in missing if key not in groups} - {""}:
             self._search(ids)
-        return found | {key: self._outside(key, groups) for key in missing}
+        known = frozenset(groups.values()) if missing else frozenset()
+        for key in missing:
+            try:
+                found[key] = self._outside(key, groups.get(PodCgroup(key.pod)), known)
+            except CgroupError as error:
+                found[key] = Tasks(Place.UNREADABLE, error=str(error))
+        return found
 
     def _inside(
         self, key: ContainerCgroup, group: PurePosixPath, groups: Mapping[CgroupKey, PurePosixPath]
@@ -69,13 +79,13 @@ class TaskFinder:
             if _MONITOR not in group.name:
                 self._elsewhere.update((each, group) for each in new if each in group.name)
 
-    def _outside(self, key: ContainerCgroup, groups: Mapping[CgroupKey, PurePosixPath]) -> Tasks:
+    def _outside(self, key: ContainerCgroup, pod: PurePosixPath | None, known: frozenset[PurePosixPath]) -> Tasks:
         with suppress(CgroupGoneError):
             if (group := self._elsewhere.get(key.instance)) is not None and self._hierarchy.processes(group):
                 return Tasks(Place.ELSEWHERE, str(group), self._observe(group))
         with suppress(CgroupGoneError):
-            if (pod := groups.get(PodCgroup(key.pod))) is not None:
-                return self._sandbox(pod, frozenset(groups.values()))
+            if pod is not None:
+                return self._sandbox(pod, known)
         return _NOWHERE
 
     def _sandbox(self, pod: PurePosixPath, known: frozenset[PurePosixPath]) -> Tasks:
@@ -99,5 +109,5 @@ class TaskFinder:
         """Return None if the cpuset controller is not enabled there, so that the parent's settings apply."""
         try:
             return self._hierarchy.observe(group)
-        except CgroupError:
+        except NoControllerError:
             return None

@@ -25,6 +25,8 @@ class Place(Enum):
     """Probably another one of its pod, as with gVisor and Kata. A container that has just exited looks the same."""
     NOWHERE = auto()
     """None was found."""
+    UNREADABLE = auto()
+    """A cgroup that may hold them cannot be read."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -33,7 +35,8 @@ class Tasks:
 
     place: Place
     path: str = ""
-    seen: Observed | None = None  # None if it could not be read
+    seen: Observed | None = None  # None if it has no cpuset of its own
+    error: str = ""  # with UNREADABLE
 
     @property
     def is_managed(self) -> bool:

@@ -9,7 +9,6 @@ from collections import Counter
 from collections.abc import Collection, Iterator, Mapping
 from dataclasses import dataclass, field
 from enum import StrEnum
-from typing import assert_never
 
 from agent.model.cpuset import CPUSet
 from agent.model.pod import Pod
@@ -106,10 +105,12 @@ def verify(
     wanted = intents.of(key)
     if wanted.settings.cpus is None and intents.exclusive:
         return Verdict(Outcome.NOT_APPLIED, "the shared pool is empty, so it keeps its previous CPUs")
-    if (wanted.settings.cpus, wanted.settings.mems, wanted.settings.quota_us) == (None, None, None):
-        return APPLIED  # the policies are none
     if tasks.is_managed:
         return _verify_managed(key, tasks, intents, observed, errors)
+    if tasks.place is Place.UNREADABLE:
+        return Verdict(Outcome.UNKNOWN, f"its cgroup cannot be read: {tasks.error}")
+    if not wanted.settings:  # the policies are none
+        return Verdict(Outcome.UNKNOWN, "it has no allocation to enforce, and its own cgroup holds no tasks")
     return _verify_unmanaged(tasks, wanted, has_pod=PodCgroup(key.pod) in observed)
 
 
@@ -167,11 +168,11 @@ def _verify_unmanaged(tasks: Tasks, wanted: Intent, *, has_pod: bool) -> Verdict
             if tasks.seen is not None and (found := list(_differences(sets, tasks.seen))):
                 return Verdict(Outcome.NOT_APPLIED, f"{where}: {'; '.join(found)}", may_have_exited=True)
             return Verdict(Outcome.UNKNOWN, where)  # they may be only those of the pause container
-        case Place.NOWHERE | Place.OWN | Place.SUBGROUP:
+        case _:
             missing = "no cgroup with its tasks" if has_pod else "no cgroup of its pod"
             remedy = "check that enforcement.cgroupRoot is the host's cgroup mount, and that the agent sees the host's processes"
-            return Verdict(Outcome.NOT_APPLIED, f"it is listed as running, but {missing} was found; {remedy}", True)
-    assert_never(tasks.place)
+            reason = f"it is listed as running, but {missing} was found; {remedy}"
+            return Verdict(Outcome.NOT_APPLIED, reason, may_have_exited=True)
 
 
 def _differences(wanted: Intent, seen: Observed) -> Iterator[str]:

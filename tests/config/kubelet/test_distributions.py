@@ -21,6 +21,7 @@ from agent.errors import BadInputError
 from tests.config.kubelet import layouts
 from tests.config.kubelet.layouts import SETTINGS, WITH_UNIT, WITHOUT_UNIT, Host, document
 from tests.kube.servers import served
+from tests.serve.browser import free_port
 
 TAKEN_OVER = {key: value for key, value in SETTINGS.items() if key not in ("cpuCFSQuota", "maxPods")}
 TAKEN_OVER["featureGates"] = {**SETTINGS["featureGates"], "PodLevelResourceManagers": False}
@@ -200,3 +201,25 @@ def test_drop_ins_that_cannot_be_read_leave_the_settings_unknown(host):
     layouts.eks(host)
     shutil.rmtree(host.root / "etc/kubernetes/kubelet/config.json.d")
     assert locate_kubelet(load(host.file()).config).settings is None
+
+
+def test_empty_argument_is_the_value_of_its_flag(host):
+    host.run("kubelet", "kubelet", "--reserved-cpus", "", "--cpu-manager-policy=static", "")
+    values = locate_kubelet(load(host.file()).config).settings.values
+    assert (values["reservedSystemCPUs"], values["cpuManagerPolicy"]) == ("", "static")
+
+
+def test_doctor_names_settings_that_keep_pinfold_from_working(host):
+    host.run("kubelet", "kubelet", "--cgroups-per-qos=false", "--address=192.0.2.7")
+    host.config["sources"] = {"kubelet": {"url": f"http://127.0.0.1:{free_port()}"}}
+    found = list(examine(load(host.file()).config))
+    assert [each.level for each in found if "cgroupsPerQOS: false" in each.text] == ["warning"]
+    assert [each.level for each in found if "listens on 192.0.2.7 only" in each.hint] == ["failure"]
+
+
+@pytest.mark.parametrize(("has_state", "levels"), [(False, []), (True, ["warning"])])
+def test_doctor_does_not_call_containers_ok_without_an_agent(host, has_state, levels):
+    if has_state:
+        (host.folder / "state").mkdir()
+        (host.folder / "state/pinfold_state").touch()
+    assert [each.level for each in examine(load(host.file()).config) if each.check == "containers"] == levels

@@ -10,13 +10,13 @@ from collections.abc import Iterator, Sequence
 from random import Random
 
 from agent.model.queue import UNLIMITED, Queue, ResourceQuantities
-from agent.queues.jobs import Job
-from agent.queues.options import QueueOptions
-from agent.queues.quantities import summed
-from agent.queues.room import JobPod
-from agent.queues.simulation import simulate
-from agent.queues.snapshot import free_room
-from agent.queues.tree import build
+from agent.queues.rules.options import QueueOptions
+from agent.queues.rules.quantities import summed
+from agent.queues.rules.tree import build
+from agent.queues.scheduler.jobs import Job
+from agent.queues.scheduler.room import JobPod
+from agent.queues.scheduler.simulation import simulate
+from agent.queues.scheduler.snapshot import free_room
 from benchmarks.figure import Figure, Scale
 from benchmarks.problems import WrongResultError
 from benchmarks.row import Reference, Row

@@ -27,21 +27,21 @@ from agent.model.pod import Pod
 from agent.model.quantity import Quantity
 from agent.model.queue import QUEUE_LABEL, UNLIMITED, ClusterNode, PodGroup, Queue, QueueShare, ResourceQuantities
 from agent.model.state import Epoch
-from agent.queues.accountant import Accountant, AccountantOptions
-from agent.queues.accountant_view import capture
-from agent.queues.accounting import Accounting, Taken
-from agent.queues.charge import NANO, PodCharge, QueueAmounts
-from agent.queues.fair_share import divide_cluster
-from agent.queues.known_objects import compare as compare_objects
-from agent.queues.ledger import Ledger, LedgerOptions, Reservation, admit
-from agent.queues.node_report import NodeReport, ReportedPod
-from agent.queues.options import QueueOptions
-from agent.queues.order import Contender, compare
-from agent.queues.queue_status import accounted_charge
-from agent.queues.reclaim import Reclaimer, Victims, can_reclaim, reclaimable
-from agent.queues.resize_admission import CPUMemory, ResizeOptions, decide_resize
-from agent.queues.tree import build
-from agent.queues.workloads import Directory
+from agent.queues.accounting.accountant import Accountant, AccountantOptions
+from agent.queues.accounting.known_objects import compare as compare_objects
+from agent.queues.accounting.ledger import Ledger, LedgerOptions, Reservation, admit
+from agent.queues.accounting.node_report import NodeReport, ReportedPod
+from agent.queues.accounting.queue_status import accounted_charge
+from agent.queues.accounting.sources import Accounting, Taken
+from agent.queues.accounting.view import capture
+from agent.queues.rules.charge import NANO, PodCharge, QueueAmounts
+from agent.queues.rules.fair_share import divide_cluster
+from agent.queues.rules.options import QueueOptions
+from agent.queues.rules.order import Contender, compare
+from agent.queues.rules.reclaim import Reclaimer, Victims, can_reclaim, reclaimable
+from agent.queues.rules.resize_admission import CPUMemory, ResizeOptions, decide_resize
+from agent.queues.rules.tree import build
+from agent.queues.rules.workloads import Directory
 from tests.queues.reference import reference_fair_shares, reference_reclaimable
 
 # KAI-Scheduler 0.18.0, its `proportion` plugin in one Go process: CPU microseconds per operation, garbage collection included,

@@ -11,11 +11,11 @@ from agent.accountant.metrics import QUEUE_SERIES, QueueMetrics
 from agent.accountant.service import AccountantService
 from agent.formats.pods import decode_pod
 from agent.formats.queue_objects import QueueObjects, decode_objects
-from agent.queues.accountant import AccountantOptions
-from agent.queues.fair_share import divide_cluster
-from agent.queues.node_report import NodeReport
-from agent.queues.options import QueueOptions
-from agent.queues.tree import build
+from agent.queues.accounting.accountant import AccountantOptions
+from agent.queues.accounting.node_report import NodeReport
+from agent.queues.rules.fair_share import divide_cluster
+from agent.queues.rules.options import QueueOptions
+from agent.queues.rules.tree import build
 from agent.serve.series import Counters
 from benchmarks.bench_queues import flat_group
 from benchmarks.curve import Curve, Series

@@ -95,3 +95,12 @@ def test_pure_rooms_call_nothing_that_reaches_outside(room: str) -> None:
 def test_edges_do_not_import_each_other() -> None:
     for room in EDGES:
         assert not BELOW[room] & set(EDGES)
+
+
+def test_a_queue_package_imports_only_those_before_it() -> None:
+    layers = ["rules", "scheduler", "accounting", "output"]
+    for index, layer in enumerate(layers):
+        assert modules(f"queues/{layer}")
+        later = tuple(f"agent.queues.{each}" for each in layers[index + 1 :])
+        for path in modules(f"queues/{layer}"):
+            assert not [name for name in imports(path) if name.startswith(later)], path

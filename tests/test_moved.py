@@ -1,7 +1,7 @@
 """Programs written against earlier names keep working: every name of earlier_names.txt, its parameters and its members.
 
 A line without indentation is a module. Below it: `name`, `name(parameters)`, where `=0` stands for any default, or
-`Class: members`.
+`Class: members`. A module may be listed once for each release.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ def modules() -> dict[str, list[str]]:
     found: dict[str, list[str]] = {}
     for block in re.split(r"\n(?=\S)", LIST.read_text(encoding="utf-8").strip()):
         module, *lines = block.split("\n")
-        found[module] = [line.strip() for line in lines]
+        found.setdefault(module, []).extend(line.strip() for line in lines)
     return found
 
 
@@ -93,7 +93,7 @@ def test_the_warning_names_the_new_place() -> None:
 
 def test_members_and_parameters_of_a_class_work_by_their_earlier_names() -> None:
     from agent.policy.admission.explain import Derivation
-    from agent.queues.accountant import Accountant
+    from agent.queues.accounting.accountant import Accountant
 
     with pytest.deprecated_call(match="Accountant.hear is now mark_alive"):
         assert Accountant.hear is Accountant.mark_alive  # type: ignore[attr-defined]
@@ -134,7 +134,7 @@ def test_earlier_pickles_load() -> None:
 
 
 @pytest.mark.parametrize(
-    "module", ["agent.policy.verdict", "agent.policy.admission", "agent.queues.tree", "agent.policy"]
+    "module", ["agent.policy.verdict", "agent.policy.admission", "agent.queues.rules.tree", "agent.policy"]
 )
 def test_a_name_that_never_existed_stays_an_error(module: str) -> None:
     with pytest.raises(AttributeError, match=f"'{module}' has no attribute 'nothing'"):
@@ -159,8 +159,14 @@ def test_commands_load_no_earlier_name(command: list[str]) -> None:
 
 @pytest.mark.long
 @pytest.mark.parametrize(
-    ("module", "name"), [("admission", "NO_LOCALITY"), ("repair", "plan_repair"), ("resize", "judge_resize")]
+    ("module", "name"),
+    [
+        ("policy.admission", "NO_LOCALITY"),
+        ("policy.repair", "plan_repair"),
+        ("policy.resize", "judge_resize"),
+        ("queues.accounting", "Accounting"),
+    ],
 )
 def test_packages_that_pinfold_has_loaded_itself_have_their_earlier_names_too(module, name):
-    program = f"import agent.accountant.server, agent.daemon.run; from agent.policy.{module} import {name}"
+    program = f"import agent.accountant.server, agent.daemon.run; from agent.{module} import {name}"
     subprocess.run([sys.executable, "-W", "ignore", "-c", program], check=True, timeout=120)

@@ -13,15 +13,15 @@ from agent.accountant.service import AccountantService
 from agent.errors import AgentError
 from agent.formats.fields import Field, FieldError
 from agent.formats.safe_text import visible
-from agent.queues.accounting import Taken
-from agent.queues.node_report import MAX_BYTES as MAX_REPORT_BYTES
-from agent.queues.node_report import ReportError, decode_report
-from agent.queues.page import HEADERS, render_page
-from agent.queues.what_if import MAX_BYTES as MAX_QUESTION_BYTES
-from agent.queues.what_if import (
+from agent.queues.accounting.node_report import MAX_BYTES as MAX_REPORT_BYTES
+from agent.queues.accounting.node_report import ReportError, decode_report
+from agent.queues.accounting.sources import Taken
+from agent.queues.accounting.what_if import MAX_BYTES as MAX_QUESTION_BYTES
+from agent.queues.accounting.what_if import (
     QuestionError,
     parse_question,
 )
+from agent.queues.output.page import HEADERS, render_page
 from agent.serve.http import Posting, Request, Response, Route
 from agent.serve.series import Counters
 

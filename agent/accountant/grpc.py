@@ -26,7 +26,7 @@ from grpc_reflection.v1alpha import reflection
 from agent.accountant.questions import Answer, BusyError, NotInSyncError, QueueQuestions, StandbyError, UnknownNameError
 from agent.errors import AgentError
 from agent.proto import queues_v1_pb2 as v1
-from agent.queues.what_if import MAX_BYTES
+from agent.queues.accounting.what_if import MAX_BYTES
 from agent.serve.connections import QUEUE_GRPC
 from agent.serve.grpc import TOO_MANY_UNREAD, ServerBounds, Unread, bounded_server
 from agent.serve.http import HTTPAddressError, is_loopback

@@ -1,4 +1,4 @@
-"""Takes part in the election by a Lease (`agent.queues.election`), and says whether this replica of the accountant answers.
+"""Leader election with a Lease: which replica of the accountant answers. Rules: `agent.queues.accounting.election`.
 
 Time alone decides whether this process holds the Lease. A hold ends even while the thread waits for a server. A new holder
 answers after it has reserved the growth that its predecessor admitted.
@@ -19,7 +19,15 @@ from agent.formats.lease import API, MAX_BYTES, LeaseRecord, decode_lease, encod
 from agent.kube.access import Access
 from agent.kube.client import Server, StatusError
 from agent.log import say
-from agent.queues.election import ElectionOptions, Standing, claim, next_standing, release, remaining, written
+from agent.queues.accounting.election import (
+    ElectionOptions,
+    Standing,
+    claim,
+    next_standing,
+    release,
+    remaining,
+    written,
+)
 from agent.serve.health import Check
 from agent.worker import Worker
 

@@ -13,10 +13,10 @@ from typing import NamedTuple
 
 from agent.accountant.service import AccountantService
 from agent.model.queue import RESOURCES, UNLIMITED, Queue, QueueShare, QueueShares
-from agent.queues.accountant_view import AccountantView
-from agent.queues.accounting import Taken
-from agent.queues.charge import QueueTotals
-from agent.queues.resize_admission import NOTHING, CPUMemory, ResizeReason
+from agent.queues.accounting.sources import Taken
+from agent.queues.accounting.view import AccountantView
+from agent.queues.rules.charge import QueueTotals
+from agent.queues.rules.resize_admission import NOTHING, CPUMemory, ResizeReason
 from agent.serve.http import Request, Response
 from agent.serve.metrics import CONTENT_TYPE, family_head, family_text, label_text, sample_text, tallied, write_metrics
 from agent.serve.series import Counters, Series

@@ -32,10 +32,10 @@ from agent.kube.list_watch import ListBounds, ListWatch
 from agent.kube.objects import uid_of
 from agent.log import say
 from agent.model.queue import QUEUE_LABEL
-from agent.queues.completion import completed
-from agent.queues.known_objects import PodChanges
-from agent.queues.shards import part_of
-from agent.queues.workloads import slim
+from agent.queues.accounting.known_objects import PodChanges
+from agent.queues.rules.workloads import slim
+from agent.queues.scheduler.completion import completed
+from agent.queues.scheduler.shards import part_of
 from agent.serve.health import Check, HealthChecks
 from agent.worker import Follower
 

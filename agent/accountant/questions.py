@@ -15,10 +15,16 @@ from typing import Any
 from agent.accountant.service import AccountantService
 from agent.errors import AgentError, BadInputError
 from agent.model.pod import Pod
-from agent.queues.accountant import Unready
-from agent.queues.accountant_view import AccountantView, room_of
-from agent.queues.cycle import ask
-from agent.queues.encode import (
+from agent.queues.accounting.accountant import Unready
+from agent.queues.accounting.view import AccountantView, room_of
+from agent.queues.accounting.what_if import (
+    decode_reclaim_question,
+    decode_resize_question,
+    decode_simulation_question,
+    job_asked,
+    shard_asked,
+)
+from agent.queues.output.encode import (
     encode_answer,
     encode_fair_shares,
     encode_nodes,
@@ -29,10 +35,7 @@ from agent.queues.encode import (
     encode_resize,
     encode_view,
 )
-from agent.queues.jobs import job_named
-from agent.queues.shards import shard_of_job, shard_with
-from agent.queues.simulation import simulate
-from agent.queues.text import (
+from agent.queues.output.text import (
     accountant_lines,
     answer_lines,
     fair_share_lines,
@@ -40,13 +43,10 @@ from agent.queues.text import (
     resize_lines,
     simulation_lines,
 )
-from agent.queues.what_if import (
-    decode_reclaim_question,
-    decode_resize_question,
-    decode_simulation_question,
-    job_asked,
-    shard_asked,
-)
+from agent.queues.scheduler.cycle import ask
+from agent.queues.scheduler.jobs import job_named
+from agent.queues.scheduler.shards import shard_of_job, shard_with
+from agent.queues.scheduler.simulation import simulate
 
 Standby = Callable[[], str]  # why another replica answers, or none yet; "" where this one does
 
@@ -93,7 +93,7 @@ def _about(
 
 
 class QueueQuestions:
-    """standby: asked before every answer. Questions are decoded JSON documents, as `agent.queues.what_if` reads them.
+    """standby: asked before every answer. Questions are decoded JSON documents, as `agent.queues.accounting.what_if` reads them.
 
     Every method raises StandbyError and NotInSyncError, and those with questions QuestionError too.
     """

@@ -29,12 +29,12 @@ from agent.config.schema import QueuesAPISection, QueuesGRPCSection, QueuesSecti
 from agent.model.occupancy import Occupancy
 from agent.model.quantity import QuantityError
 from agent.model.queue import ResourceQuantities
-from agent.queues.accountant import AccountantOptions
-from agent.queues.ledger import LedgerOptions
-from agent.queues.node_report import NodeReport, report_of_occupancy
-from agent.queues.options import Profile, QueueOptions
-from agent.queues.quantities import parse_total
-from agent.queues.resize_admission import ResizeOptions
+from agent.queues.accounting.accountant import AccountantOptions
+from agent.queues.accounting.ledger import LedgerOptions
+from agent.queues.accounting.node_report import NodeReport, report_of_occupancy
+from agent.queues.rules.options import Profile, QueueOptions
+from agent.queues.rules.quantities import parse_total
+from agent.queues.rules.resize_admission import ResizeOptions
 from agent.serve.connections import QUEUE_API
 from agent.serve.health import Check, HealthChecks, check_workers
 from agent.serve.http import HTTPServer, Limits, Route, health_routes

@@ -19,16 +19,16 @@ from agent.formats.queue_objects import QueueObjects
 from agent.log import say
 from agent.model.pod import Pod
 from agent.model.queue import ResourceQuantities
-from agent.queues.accountant import Accountant, AccountantOptions, Unready, decide, refuse_growth
-from agent.queues.accountant_view import AccountantView, capture, captured_jobs, jobs_of_capture, view_of
-from agent.queues.accounting import Taken
-from agent.queues.jobs import Job
-from agent.queues.known_objects import PodChanges, compare
-from agent.queues.ledger import Reservation
-from agent.queues.node_report import NodeReport
-from agent.queues.resize_admission import ResizeAnswer
-from agent.queues.shards import Part
-from agent.queues.workloads import uid_of
+from agent.queues.accounting.accountant import Accountant, AccountantOptions, Unready, decide, refuse_growth
+from agent.queues.accounting.known_objects import PodChanges, compare
+from agent.queues.accounting.ledger import Reservation
+from agent.queues.accounting.node_report import NodeReport
+from agent.queues.accounting.sources import Taken
+from agent.queues.accounting.view import AccountantView, capture, captured_jobs, jobs_of_capture, view_of
+from agent.queues.rules.resize_admission import ResizeAnswer
+from agent.queues.rules.workloads import uid_of
+from agent.queues.scheduler.jobs import Job
+from agent.queues.scheduler.shards import Part
 
 log = logging.getLogger(__name__)
 

@@ -25,9 +25,9 @@ from typing import Self
 
 from agent.errors import AgentError
 from agent.log import say
-from agent.queues.ledger import Ledger, Reservation
-from agent.queues.ledger_file import encode_head, encode_line, read_journal
-from agent.queues.node_report import NodeReport, ReportError, decode_report, encode_report
+from agent.queues.accounting.ledger import Ledger, Reservation
+from agent.queues.accounting.ledger_file import encode_head, encode_line, read_journal
+from agent.queues.accounting.node_report import NodeReport, ReportError, decode_report, encode_report
 from agent.worker import Worker
 
 log = logging.getLogger(__name__)

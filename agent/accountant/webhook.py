@@ -26,7 +26,7 @@ from agent.formats.admission_review import (
     reviewed_pods,
 )
 from agent.log import say
-from agent.queues.resize_admission import ResizeReason
+from agent.queues.rules.resize_admission import ResizeReason
 from agent.serve.connections import WEBHOOK
 from agent.serve.http import Limits, LoopPosting, Request, Response
 from agent.serve.series import Counters

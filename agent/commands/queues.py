@@ -25,10 +25,9 @@ from agent.formats.queue_objects import QueueObjectError, QueueObjects, decode_o
 from agent.formats.safe_text import visible
 from agent.model.pod import Pod
 from agent.model.queue import ResourceQuantities
-from agent.queues.capacity import violations
-from agent.queues.completion import completed
-from agent.queues.cycle import ask
-from agent.queues.encode import (
+from agent.queues.accounting.queue_status import share_charge
+from agent.queues.accounting.what_if import resized
+from agent.queues.output.encode import (
     encode_answer,
     encode_order,
     encode_outcome,
@@ -37,16 +36,7 @@ from agent.queues.encode import (
     encode_snapshot,
     encode_step,
 )
-from agent.queues.jobs import Job, job_named
-from agent.queues.options import Profile, QueueOptions
-from agent.queues.quantities import parse_total
-from agent.queues.queue_status import share_charge
-from agent.queues.reasons import queue_order
-from agent.queues.resize_admission import QueueCharge, ResizeOptions, decide_resize
-from agent.queues.shards import Part, narrowed, part_of, shard_of_job
-from agent.queues.simulation import simulate
-from agent.queues.snapshot import Snapshot, take_snapshot
-from agent.queues.text import (
+from agent.queues.output.text import (
     answer_lines,
     fair_share_lines,
     order_lines,
@@ -55,8 +45,18 @@ from agent.queues.text import (
     simulation_lines,
     status_lines,
 )
-from agent.queues.what_if import resized
-from agent.queues.workloads import SCHEDULER_NAME
+from agent.queues.rules.capacity import violations
+from agent.queues.rules.options import Profile, QueueOptions
+from agent.queues.rules.quantities import parse_total
+from agent.queues.rules.resize_admission import QueueCharge, ResizeOptions, decide_resize
+from agent.queues.rules.workloads import SCHEDULER_NAME
+from agent.queues.scheduler.completion import completed
+from agent.queues.scheduler.cycle import ask
+from agent.queues.scheduler.jobs import Job, job_named
+from agent.queues.scheduler.reasons import queue_order
+from agent.queues.scheduler.shards import Part, narrowed, part_of, shard_of_job
+from agent.queues.scheduler.simulation import simulate
+from agent.queues.scheduler.snapshot import Snapshot, take_snapshot
 
 _F = TypeVar("_F", bound=Callable[..., Any])
 _RULES = (

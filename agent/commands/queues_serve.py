@@ -26,7 +26,7 @@ from agent.daemon.source_settings import apiserver_access, own_namespace
 from agent.log import say, set_up
 from agent.node.service_manager import from_environment
 from agent.node.signals import act_on
-from agent.queues.election import ElectionOptions
+from agent.queues.accounting.election import ElectionOptions
 from agent.serve.loop import ServingLoop
 
 _log = logging.getLogger("pinfold")

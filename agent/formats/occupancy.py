@@ -1,6 +1,6 @@
 """What pods occupy, for schedulers and accountants (docs/reports.md): node reports as JSON, and each pod's annotation.
 
-An accountant reads the same bytes (`agent.queues.node_report`, which passes over what queues do not need). Lists of CPUs
+An accountant reads the same bytes (`agent.queues.accounting.node_report`, which skips what queues do not need). Lists of CPUs
 are in kernel form, resource lists are Kubernetes' own, amounts of zones plain numbers: CPUs and bytes.
 
 To add a field to the report: `agent/model/occupancy.py` has it, `agent/policy/occupancy.py` fills it, this file writes it.

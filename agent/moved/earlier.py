@@ -15,17 +15,17 @@ from agent.policy.cpumanager.assignment import PickOptions, _pick_distributed, _
 from agent.policy.pods.requests import SizingOptions
 from agent.policy.reconcile.beside_kubelet import RESIZE_SHORT, pins_follow
 from agent.policy.reconcile.observation import DesiredPod
-from agent.queues.charge import ChargeOptions, PodCharge, quantities_of
-from agent.queues.jobs import Job, Member, _job_pod, jobs_of_members, members_of
-from agent.queues.ledger import Reservation, Reserved
-from agent.queues.options import Profile, QueueOptions
-from agent.queues.quantities import summed
-from agent.queues.reclaim_search import ReclaimProposal, candidates, search_reclaim, victim_order
-from agent.queues.resize_admission import CPUMemory
-from agent.queues.room import WHOLE, Room
-from agent.queues.tree import ancestry
-from agent.queues.turns import Work
-from agent.queues.workloads import Directory
+from agent.queues.accounting.ledger import Reservation, Reserved
+from agent.queues.rules.charge import ChargeOptions, PodCharge, quantities_of
+from agent.queues.rules.options import Profile, QueueOptions
+from agent.queues.rules.quantities import summed
+from agent.queues.rules.resize_admission import CPUMemory
+from agent.queues.rules.tree import ancestry
+from agent.queues.rules.workloads import Directory
+from agent.queues.scheduler.jobs import Job, Member, _job_pod, jobs_of_members, members_of
+from agent.queues.scheduler.reclaim_search import ReclaimProposal, candidates, search_reclaim, victim_order
+from agent.queues.scheduler.room import WHOLE, Room
+from agent.queues.scheduler.turns import Work
 from agent.replay import runner
 
 EFFECTIVE = SizingOptions(use_status_resources=True, in_place_pod_level_resources=True)

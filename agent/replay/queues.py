@@ -9,16 +9,22 @@ from typing import Any
 from agent.formats.pods import decode_pod
 from agent.formats.queue_objects import decode_pod_group, decode_priority_class, decode_queue
 from agent.model.queue import DEFAULT_QUEUE_PRIORITY, RESOURCES, Queue, QueueShare, QueueShares, ResourceQuantities
-from agent.queues.capacity import CapacityAnswer, Task, job_over_capacity, non_preemptible_over_quota, requested_by
-from agent.queues.encode import number
-from agent.queues.encode import quantities as by_resource
-from agent.queues.fair_share import divide_cluster
-from agent.queues.options import Profile, QueueOptions
-from agent.queues.order import Contender, compare
-from agent.queues.reclaim import Reclaimer, Victims, can_reclaim, keeps_victim, level_queues, reclaimable
-from agent.queues.resize_admission import Rejection, ResizeOptions, decide_resize
-from agent.queues.tree import build
-from agent.queues.workloads import Directory
+from agent.queues.output.encode import number
+from agent.queues.output.encode import quantities as by_resource
+from agent.queues.rules.capacity import (
+    CapacityAnswer,
+    Task,
+    job_over_capacity,
+    non_preemptible_over_quota,
+    requested_by,
+)
+from agent.queues.rules.fair_share import divide_cluster
+from agent.queues.rules.options import Profile, QueueOptions
+from agent.queues.rules.order import Contender, compare
+from agent.queues.rules.reclaim import Reclaimer, Victims, can_reclaim, keeps_victim, level_queues, reclaimable
+from agent.queues.rules.resize_admission import Rejection, ResizeOptions, decide_resize
+from agent.queues.rules.tree import build
+from agent.queues.rules.workloads import Directory
 from agent.replay.runner import Context, JSONObject
 
 

@@ -15,9 +15,9 @@ from agent.formats.queue_objects import QueueObjects, decode_objects
 from agent.kube.access import client_context
 from agent.model.quantity import Quantity
 from agent.model.state import Epoch
-from agent.queues.accountant import AccountantOptions
-from agent.queues.charge import NANO, QueueAmounts
-from agent.queues.node_report import NodeReport, ReportedPod
+from agent.queues.accounting.accountant import AccountantOptions
+from agent.queues.accounting.node_report import NodeReport, ReportedPod
+from agent.queues.rules.charge import NANO, QueueAmounts
 
 EPOCH = Epoch(1, "0" * 16)
 CORES = {"cpu": Quantity.parse("64"), "memory": Quantity.parse("256Gi")}

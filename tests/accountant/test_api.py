@@ -18,9 +18,9 @@ from agent.accountant.service import AccountantService
 from agent.accountant.store import AccountantStore
 from agent.formats.pods import decode_pod
 from agent.formats.queue_objects import decode_objects
-from agent.queues.accountant import AccountantOptions
-from agent.queues.ledger import LedgerOptions
-from agent.queues.node_report import encode_report
+from agent.queues.accounting.accountant import AccountantOptions
+from agent.queues.accounting.ledger import LedgerOptions
+from agent.queues.accounting.node_report import encode_report
 from agent.serve.http import HTTPServer
 from agent.serve.loop import ServingLoop
 from agent.serve.series import Counters

@@ -29,11 +29,11 @@ from agent.formats.pods import decode_pod
 from agent.formats.queue_objects import QueueObjects, decode_objects
 from agent.proto import queues_v1_pb2 as v1
 from agent.proto.queues_v1_pb2_grpc import QueuesStub
-from agent.queues.accountant import AccountantOptions
-from agent.queues.jobs import Job
-from agent.queues.ledger import LedgerOptions
-from agent.queues.options import QueueOptions
-from agent.queues.what_if import MAX_BYTES
+from agent.queues.accounting.accountant import AccountantOptions
+from agent.queues.accounting.ledger import LedgerOptions
+from agent.queues.accounting.what_if import MAX_BYTES
+from agent.queues.rules.options import QueueOptions
+from agent.queues.scheduler.jobs import Job
 from agent.serve.http import HTTPAddressError, HTTPServer
 from agent.serve.loop import ServingLoop
 from agent.serve.series import Counters

@@ -20,9 +20,9 @@ from agent.accountant.store import AccountantStore
 from agent.accountant.webhook import PATH, ResizeWebhook
 from agent.formats.queue_objects import QueueObjects, decode_objects
 from agent.kube.access import Access
-from agent.queues.accountant import AccountantOptions
-from agent.queues.election import ElectionOptions
-from agent.queues.ledger import LedgerOptions
+from agent.queues.accounting.accountant import AccountantOptions
+from agent.queues.accounting.election import ElectionOptions
+from agent.queues.accounting.ledger import LedgerOptions
 from agent.serve.http import HTTPServer
 from agent.serve.loop import ServingLoop
 from agent.serve.series import Counters

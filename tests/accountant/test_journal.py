@@ -18,9 +18,9 @@ from agent.accountant.service import AccountantService
 from agent.accountant.store import AccountantStore, LedgerJournal, StoreError
 from agent.accountant.webhook import ResizeWebhook
 from agent.formats.pods import decode_pod
-from agent.queues.accountant import AccountantOptions
-from agent.queues.ledger import LedgerOptions, Reservation
-from agent.queues.resize_admission import CPUMemory
+from agent.queues.accounting.accountant import AccountantOptions
+from agent.queues.accounting.ledger import LedgerOptions, Reservation
+from agent.queues.rules.resize_admission import CPUMemory
 from agent.serve.http import Request
 from agent.serve.series import Counters
 from tests.accountant.clusters import Clock, cluster, pod, report, upsize

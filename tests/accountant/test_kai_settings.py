@@ -14,9 +14,9 @@ from agent.accountant.service import AccountantService
 from agent.config.schema import QueuesSection
 from agent.formats.pods import decode_pod
 from agent.formats.queue_objects import decode_objects
-from agent.queues.accountant import AccountantOptions
-from agent.queues.options import Profile, QueueOptions
-from agent.queues.shards import ShardError
+from agent.queues.accounting.accountant import AccountantOptions
+from agent.queues.rules.options import Profile, QueueOptions
+from agent.queues.scheduler.shards import ShardError
 from agent.serve.series import Counters
 from tests.accountant.clusters import Clock, node, pod, pod_group, queue
 

@@ -16,7 +16,7 @@ import pytest
 
 from agent.accountant.client import QueueServerError
 from agent.accountant.webhook import PATH
-from agent.queues.node_report import encode_report
+from agent.queues.accounting.node_report import encode_report
 from tests.accountant.clusters import node, pod, pod_group, post, queue, report, trusting, upsize
 from tests.accountant.test_objects import KINDS, Cluster, stored
 from tests.accountant.test_server import Served, serving, write_objects

@@ -10,7 +10,7 @@ import pytest
 
 from agent.accountant.lease import LeaseCandidate, LeaseName, boot_seconds
 from agent.kube.access import Access
-from agent.queues.election import ElectionOptions
+from agent.queues.accounting.election import ElectionOptions
 from tests.accountant.leases import PATH, LeaseStore, keeping
 from tests.faults import crash_once
 from tests.kube.servers import Answer, Asked, HTTPPart

@@ -10,8 +10,8 @@ from agent.accountant.metrics import QUEUE_SERIES, QueueGauges, QueueMetrics
 from agent.accountant.service import AccountantService
 from agent.formats.pods import decode_pod
 from agent.formats.queue_objects import QueueObjects, decode_objects
-from agent.queues.accountant import AccountantOptions
-from agent.queues.ledger import LedgerOptions
+from agent.queues.accounting.accountant import AccountantOptions
+from agent.queues.accounting.ledger import LedgerOptions
 from agent.serve.series import Counters
 from tests.accountant.clusters import Clock, node, pod, pod_group, queue, report, service
 

@@ -14,9 +14,9 @@ from agent.config.load import ConfigError
 from agent.config.schema import Config
 from agent.daemon.source_settings import own_namespace
 from agent.kube.access import Access
-from agent.queues.accountant import AccountantOptions
-from agent.queues.election import ElectionOptions
-from agent.queues.ledger import LedgerOptions
+from agent.queues.accounting.accountant import AccountantOptions
+from agent.queues.accounting.election import ElectionOptions
+from agent.queues.accounting.ledger import LedgerOptions
 from tests.accountant.clusters import Clock
 from tests.accountant.leases import LeaseStore, keeping
 from tests.waiting import wait_until

@@ -16,7 +16,7 @@ from agent.accountant.client import QueueServerError
 from agent.accountant.grpc import SERVICE
 from agent.proto import queues_v1_pb2 as v1
 from agent.proto.queues_v1_pb2_grpc import QueuesStub
-from agent.queues.node_report import encode_report
+from agent.queues.accounting.node_report import encode_report
 from tests.accountant.clusters import node, pod, pod_group, queue, report, upsize
 from tests.accountant.leases import LeaseStore, keeping
 from tests.accountant.test_server import Served, serving, write_objects

@@ -15,7 +15,7 @@ from agent.accountant.objects import QueueIntake
 from agent.accountant.questions import QueueQuestions
 from agent.accountant.service import AccountantService
 from agent.commands.queues import command
-from agent.queues.accountant import AccountantOptions
+from agent.queues.accounting.accountant import AccountantOptions
 from agent.serve.health import HealthChecks
 from tests.accountant.clusters import Clock
 

@@ -25,7 +25,7 @@ from agent.config.load import ConfigError
 from agent.config.schema import QueuesSection
 from agent.formats.queue_objects import decode_objects
 from agent.model.pod import Pod
-from agent.queues.node_report import encode_report
+from agent.queues.accounting.node_report import encode_report
 from agent.serve.loop import ServingLoop
 from tests.accountant.clusters import node, pod_group, post, queue, report, trusting, upsize
 from tests.agents import PATIENCE_SECONDS, pod_text, running

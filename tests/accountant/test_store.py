@@ -12,9 +12,9 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from agent.accountant.store import AccountantStore, Kept, LedgerJournal, StoreError
-from agent.queues.ledger import Ledger, Reservation
-from agent.queues.ledger_file import encode_head, encode_line, encode_reservation
-from agent.queues.resize_admission import CPUMemory
+from agent.queues.accounting.ledger import Ledger, Reservation
+from agent.queues.accounting.ledger_file import encode_head, encode_line, encode_reservation
+from agent.queues.rules.resize_admission import CPUMemory
 from tests.accountant.clusters import report
 from tests.waiting import wait_until
 

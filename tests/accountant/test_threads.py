@@ -14,7 +14,7 @@ from agent.accountant.server import QueueServer
 from agent.accountant.service import AccountantService
 from agent.accountant.store import AccountantStore, StoreError
 from agent.config.schema import QueuesSection
-from agent.queues.accountant import AccountantOptions
+from agent.queues.accounting.accountant import AccountantOptions
 from agent.serve.health import HealthChecks
 from agent.serve.http import HTTPServer, health_routes
 from tests.accountant.clusters import report

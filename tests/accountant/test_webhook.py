@@ -22,9 +22,9 @@ from agent.accountant.service import AccountantService
 from agent.accountant.store import AccountantStore
 from agent.accountant.webhook import PATH, WEBHOOK_LIMITS, ResizeWebhook
 from agent.formats.queue_objects import decode_objects
-from agent.queues.accountant import AccountantOptions
-from agent.queues.ledger import LedgerOptions
-from agent.queues.resize_admission import ResizeOptions
+from agent.queues.accounting.accountant import AccountantOptions
+from agent.queues.accounting.ledger import LedgerOptions
+from agent.queues.rules.resize_admission import ResizeOptions
 from agent.serve.http import HTTPServer
 from agent.serve.loop import ServingLoop
 from agent.serve.series import Counters

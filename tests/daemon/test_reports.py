@@ -7,8 +7,8 @@ from pathlib import Path
 from typing import Any
 
 from agent.model.state import Epoch
-from agent.queues.charge import NANO
-from agent.queues.node_report import NodeReport, decode_report
+from agent.queues.accounting.node_report import NodeReport, decode_report
+from agent.queues.rules.charge import NANO
 from tests.agents import PATIENCE_SECONDS, TWO_SOCKETS, Agent, pod_text, running
 from tests.kube.test_accountant_client import Accountant, listening
 from tests.kube.test_reports import Cluster, serving

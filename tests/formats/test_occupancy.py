@@ -23,8 +23,8 @@ from agent.formats.occupancy import OccupancyEncoder, encode_changes, encode_occ
 from agent.model.cpuset import CPUSet
 from agent.model.occupancy import BoundPod, Held, Holdings, Occupancy
 from agent.policy.occupancy import NodeIdentity, OccupancyMaker
-from agent.queues.charge import NANO
-from agent.queues.node_report import decode_report
+from agent.queues.accounting.node_report import decode_report
+from agent.queues.rules.charge import NANO
 from tests.nodes import GIB, named, node
 from tests.pods import app, guaranteed
 from tests.policy.cpu_machines import regular

@@ -9,7 +9,7 @@ import pytest
 from agent.formats.pods import PodError, decode_pod
 from agent.formats.queue_pods import QueuePods, as_stored
 from agent.model.queue import QUEUE_LABEL
-from agent.queues.workloads import slim
+from agent.queues.rules.workloads import slim
 
 RESIZED = {"name": "main", "resources": {"requests": {"cpu": "3"}}, "allocatedResources": {"cpu": "3"}, "ready": True}
 PLACED = [{"type": "PodScheduled", "status": "True"}, {"type": "Ready", "status": "True", "message": "x"}]

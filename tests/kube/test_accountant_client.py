@@ -17,8 +17,8 @@ from agent.kube import accountant_client
 from agent.kube.access import Access
 from agent.kube.accountant_client import AccountantClient
 from agent.kube.client import Server
-from agent.queues.accounting import Stamp
-from agent.queues.node_report import ReportedPod, decode_report
+from agent.queues.accounting.node_report import ReportedPod, decode_report
+from agent.queues.accounting.sources import Stamp
 from tests.formats.test_occupancy import report_of, small_node
 from tests.nodes import named
 from tests.pods import app

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from agent.queues.node_report import NodeReport
+from agent.queues.accounting.node_report import NodeReport
 
 
 def changes(before: NodeReport, after: NodeReport) -> NodeReport:

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 from agent.formats.queue_objects import decode_objects
-from agent.queues.cycle import Cycle
-from agent.queues.options import QueueOptions
-from agent.queues.snapshot import take_snapshot
+from agent.queues.rules.options import QueueOptions
+from agent.queues.scheduler.cycle import Cycle
+from agent.queues.scheduler.snapshot import take_snapshot
 
 GPU = "nvidia.com/gpu"
 

@@ -9,8 +9,8 @@ import math
 from collections.abc import Iterable, Mapping
 
 from agent.model.queue import QueueShare, QueueShares, ResourceQuantities
-from agent.queues.options import Profile, QueueOptions
-from agent.queues.reclaim import Reclaimer, Victims
+from agent.queues.rules.options import Profile, QueueOptions
+from agent.queues.rules.reclaim import Reclaimer, Victims
 
 
 class _Claim:

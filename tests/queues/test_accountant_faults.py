@@ -11,11 +11,11 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from agent.model.queue import ClusterNode
-from agent.queues.accountant import Accountant
-from agent.queues.accountant_view import capture, view_of
-from agent.queues.accounting import Taken
-from agent.queues.charge import NANO
-from agent.queues.node_report import NodeReport, decode_report, encode_report
+from agent.queues.accounting.accountant import Accountant
+from agent.queues.accounting.node_report import NodeReport, decode_report, encode_report
+from agent.queues.accounting.sources import Taken
+from agent.queues.accounting.view import capture, view_of
+from agent.queues.rules.charge import NANO
 from tests.queues.node_reports import changes
 from tests.queues.test_accountant import CORES, EPOCH, accountant, objects, reported
 

@@ -10,9 +10,9 @@ from hypothesis import strategies as st
 from agent.formats.queue_objects import QueueObjects
 from agent.model.quantity import Quantity
 from agent.model.queue import ClusterNode, PodGroup, Preemptibility, Queue, QueueStatus, ResourceQuantities
-from agent.queues.accountant import Accountant
-from agent.queues.accountant_view import AccountantView, capture, view_of
-from agent.queues.options import QueueOptions
+from agent.queues.accounting.accountant import Accountant
+from agent.queues.accounting.view import AccountantView, capture, view_of
+from agent.queues.rules.options import QueueOptions
 from tests.queues.build import queue
 from tests.queues.test_accountant import CORES, accountant, everybody_reports, full, objects, reported, resize
 

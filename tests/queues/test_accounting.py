@@ -11,9 +11,9 @@ from agent.formats.pods import decode_pod
 from agent.model.pod import Pod
 from agent.model.queue import PodGroup, Preemptibility, Queue
 from agent.model.state import Epoch
-from agent.queues.accounting import UNPLACED, Accounting, Taken
-from agent.queues.capacity import violations
-from agent.queues.charge import (
+from agent.queues.accounting.sources import UNPLACED, Accounting, Taken
+from agent.queues.rules.capacity import violations
+from agent.queues.rules.charge import (
     NANO,
     NO_AMOUNTS,
     ChargeOptions,
@@ -23,10 +23,10 @@ from agent.queues.charge import (
     Totals,
     pod_charge,
 )
-from agent.queues.options import Profile
-from agent.queues.resize_admission import BoundKind, CPUMemory
-from agent.queues.tree import QueueTree, build
-from agent.queues.workloads import Directory
+from agent.queues.rules.options import Profile
+from agent.queues.rules.resize_admission import BoundKind, CPUMemory
+from agent.queues.rules.tree import QueueTree, build
+from agent.queues.rules.workloads import Directory
 from tests.queues.build import amounts, queue
 
 E1, E2 = Epoch(1, "0" * 16), Epoch(2, "0" * 16)

@@ -9,10 +9,10 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from agent.model.queue import Queue, QueueShare, ResourceQuantities
-from agent.queues.fair_share import divide_cluster
-from agent.queues.options import Profile, QueueOptions
-from agent.queues.reclaim import Reclaimer, Victims, reclaimable
-from agent.queues.tree import build
+from agent.queues.rules.fair_share import divide_cluster
+from agent.queues.rules.options import Profile, QueueOptions
+from agent.queues.rules.reclaim import Reclaimer, Victims, reclaimable
+from agent.queues.rules.tree import build
 from tests.queues.reference import reference_fair_shares, reference_reclaimable
 
 AMOUNTS = (-1.0, 0.0, 0.1, 0.3, 1.0, 2.0, 2.5, 7.0, 1e9)

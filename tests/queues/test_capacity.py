@@ -2,8 +2,8 @@ from __future__ import annotations
 
 import pytest
 
-from agent.queues.capacity import Task, job_over_capacity, non_preemptible_over_quota, requested_by
-from agent.queues.options import Profile, QueueOptions
+from agent.queues.rules.capacity import Task, job_over_capacity, non_preemptible_over_quota, requested_by
+from agent.queues.rules.options import Profile, QueueOptions
 from tests.queues.build import amounts, by_name, queue, share
 
 TREE = by_name(

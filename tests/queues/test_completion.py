@@ -7,10 +7,10 @@ from typing import Any
 import pytest
 
 from agent.formats.queue_objects import QueueObjects, decode_objects
-from agent.queues.completion import completed
-from agent.queues.options import QueueOptions
-from agent.queues.shards import Part
-from agent.queues.snapshot import take_snapshot
+from agent.queues.rules.options import QueueOptions
+from agent.queues.scheduler.completion import completed
+from agent.queues.scheduler.shards import Part
+from agent.queues.scheduler.snapshot import take_snapshot
 
 UNLIMITED = {each: {"quota": -1, "limit": -1, "overQuotaWeight": 1} for each in ("cpu", "memory", "gpu")}
 

@@ -10,14 +10,14 @@ from hypothesis import strategies as st
 
 from agent.formats.queue_objects import QueueObjects, decode_objects
 from agent.model.queue import Queue
-from agent.queues.cycle import EventKind, JobAnswer, ask
-from agent.queues.jobs import Job
-from agent.queues.options import Profile, QueueOptions
-from agent.queues.reclaim import Strategy
-from agent.queues.room import Room
-from agent.queues.simulation import SimulationOutcome, charged, simulate
-from agent.queues.snapshot import take_snapshot, unallocated
-from agent.queues.tree import build
+from agent.queues.rules.options import Profile, QueueOptions
+from agent.queues.rules.reclaim import Strategy
+from agent.queues.rules.tree import build
+from agent.queues.scheduler.cycle import EventKind, JobAnswer, ask
+from agent.queues.scheduler.jobs import Job
+from agent.queues.scheduler.room import Room
+from agent.queues.scheduler.simulation import SimulationOutcome, charged, simulate
+from agent.queues.scheduler.snapshot import take_snapshot, unallocated
 from tests.queues.build import amounts
 from tests.queues.test_simulation import worlds
 

@@ -14,7 +14,15 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from agent.formats.lease import LeaseRecord
-from agent.queues.election import ElectionOptions, Standing, claim, next_standing, release, remaining, written
+from agent.queues.accounting.election import (
+    ElectionOptions,
+    Standing,
+    claim,
+    next_standing,
+    release,
+    remaining,
+    written,
+)
 
 A, B = ElectionOptions("a"), ElectionOptions("b")
 WALL, MOMENT = 1_800_000_000.0, "2027-01-15T08:00:00.000000Z"

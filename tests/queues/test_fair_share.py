@@ -7,11 +7,11 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from agent.model.queue import RESOURCES, Queue, QueueShare, ResourceQuantities
-from agent.queues.derivation import QueueRule
-from agent.queues.fair_share import FairShares, divide_cluster
-from agent.queues.options import Profile, QueueOptions
-from agent.queues.quantities import requestable
-from agent.queues.tree import build
+from agent.queues.rules.derivation import QueueRule
+from agent.queues.rules.fair_share import FairShares, divide_cluster
+from agent.queues.rules.options import Profile, QueueOptions
+from agent.queues.rules.quantities import requestable
+from agent.queues.rules.tree import build
 from tests.queues.build import amounts, by_name, queue, share
 
 DEFAULTS = QueueOptions()

@@ -7,8 +7,16 @@ from collections.abc import Sequence
 import pytest
 
 from agent.model.queue import PodGroup, Subgroup
-from agent.queues.gang import beyond_minimum, core_of, gang_of, is_met, next_elastic, next_to_go, next_to_start
-from agent.queues.room import JobPod
+from agent.queues.scheduler.gang import (
+    beyond_minimum,
+    core_of,
+    gang_of,
+    is_met,
+    next_elastic,
+    next_to_go,
+    next_to_start,
+)
+from agent.queues.scheduler.room import JobPod
 from tests.queues.build import amounts
 
 REPLICAS = tuple(Subgroup(f"r{number}", min_member=2) for number in range(4))

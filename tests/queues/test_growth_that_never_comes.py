@@ -7,11 +7,11 @@ from dataclasses import replace
 import pytest
 
 from agent.model.pod import Pod
-from agent.queues.accountant import Accountant, decide
-from agent.queues.charge import NANO
-from agent.queues.ledger import SHOW_SECONDS, STORE_SECONDS, Ledger
-from agent.queues.ledger_file import encode_head, encode_line, read_journal
-from agent.queues.resize_admission import ResizeReason
+from agent.queues.accounting.accountant import Accountant, decide
+from agent.queues.accounting.ledger import SHOW_SECONDS, STORE_SECONDS, Ledger
+from agent.queues.accounting.ledger_file import encode_head, encode_line, read_journal
+from agent.queues.rules.charge import NANO
+from agent.queues.rules.resize_admission import ResizeReason
 from tests.queues.test_accountant import accountant, full, objects, reported
 from tests.queues.test_resize_admission import pod
 

@@ -8,10 +8,10 @@ from agent.formats.pods import decode_pod
 from agent.model.pod import Pod
 from agent.model.queue import ZERO, PodGroup, ResourceQuantities
 from agent.moved.earlier import jobs_of
-from agent.queues.charge import ChargeOptions
-from agent.queues.jobs import Job, job_named
-from agent.queues.room import JobPod
-from agent.queues.workloads import Directory
+from agent.queues.rules.charge import ChargeOptions
+from agent.queues.rules.workloads import Directory
+from agent.queues.scheduler.jobs import Job, job_named
+from agent.queues.scheduler.room import JobPod
 
 GROUPS = Directory.of(pod_groups=[PodGroup("ns", "pg", "team", min_member=2)])
 OPTIONS = ChargeOptions({})

@@ -8,8 +8,7 @@ from hypothesis import strategies as st
 
 from agent.model.quantity import Quantity
 from agent.model.queue import PodGroup, Preemptibility, Queue, QueueStatus
-from agent.queues.charge import Totals
-from agent.queues.ledger import (
+from agent.queues.accounting.ledger import (
     Ledger,
     LedgerOptions,
     Reservation,
@@ -20,10 +19,11 @@ from agent.queues.ledger import (
     settle,
     with_reserved,
 )
-from agent.queues.queue_status import StatusWatch
-from agent.queues.resize_admission import CPUMemory, QueueCharge, ResizeAnswer, ResizeOptions, ResizeReason
-from agent.queues.tree import build
-from agent.queues.workloads import Directory
+from agent.queues.accounting.queue_status import StatusWatch
+from agent.queues.rules.charge import Totals
+from agent.queues.rules.resize_admission import CPUMemory, QueueCharge, ResizeAnswer, ResizeOptions, ResizeReason
+from agent.queues.rules.tree import build
+from agent.queues.rules.workloads import Directory
 from tests.queues.build import queue
 from tests.queues.test_resize_admission import pod
 

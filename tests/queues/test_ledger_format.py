@@ -8,9 +8,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from agent.formats.fields import FieldError
-from agent.queues.ledger import Reservation
-from agent.queues.ledger_file import decode_reservation, encode_reservation
-from agent.queues.resize_admission import CPUMemory
+from agent.queues.accounting.ledger import Reservation
+from agent.queues.accounting.ledger_file import decode_reservation, encode_reservation
+from agent.queues.rules.resize_admission import CPUMemory
 
 amounts = st.builds(CPUMemory, st.integers(0, 10**9), st.integers(0, 2**62))
 reservations = st.builds(

@@ -11,13 +11,13 @@ from hypothesis import strategies as st
 
 from agent.model.pod import Pod
 from agent.model.queue import ClusterNode
-from agent.queues.accountant import Accountant, Unready, decide
-from agent.queues.accounting import Taken
-from agent.queues.charge import NANO
-from agent.queues.known_objects import PodChanges
-from agent.queues.ledger_watch import CATCH_UP_SECONDS
-from agent.queues.node_report import NodeReport
-from agent.queues.resize_admission import ResizeReason
+from agent.queues.accounting.accountant import Accountant, Unready, decide
+from agent.queues.accounting.known_objects import PodChanges
+from agent.queues.accounting.ledger_watch import CATCH_UP_SECONDS
+from agent.queues.accounting.node_report import NodeReport
+from agent.queues.accounting.sources import Taken
+from agent.queues.rules.charge import NANO
+from agent.queues.rules.resize_admission import ResizeReason
 from tests.queues.test_accountant import CORES, EPOCH, NODES, accountant, full, objects, reported, resize
 from tests.queues.test_resize_admission import pod
 

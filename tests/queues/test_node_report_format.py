@@ -10,8 +10,8 @@ from hypothesis import strategies as st
 from agent.model.occupancy import GPUMemory
 from agent.model.quantity import Quantity
 from agent.model.state import Epoch
-from agent.queues.charge import NANO, QueueAmounts
-from agent.queues.node_report import NodeReport, ReportedPod, ReportError, decode_report, encode_report
+from agent.queues.accounting.node_report import NodeReport, ReportedPod, ReportError, decode_report, encode_report
+from agent.queues.rules.charge import NANO, QueueAmounts
 
 amounts = st.builds(
     QueueAmounts,

@@ -7,8 +7,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from agent.model.queue import ResourceQuantities
-from agent.queues.options import Profile, QueueOptions
-from agent.queues.order import Contender, OrderRule, compare, in_order
+from agent.queues.rules.options import Profile, QueueOptions
+from agent.queues.rules.order import Contender, OrderRule, compare, in_order
 from tests.queues.build import amounts, queue, share
 
 TOTAL = ResourceQuantities(8000.0, 64e9, 8.0)

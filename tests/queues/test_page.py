@@ -9,9 +9,9 @@ import pytest
 
 from agent.formats.queue_objects import decode_objects
 from agent.model.queue import Queue
-from agent.queues.accountant import Accountant, AccountantOptions
-from agent.queues.accountant_view import AccountantView
-from agent.queues.page import render_page
+from agent.queues.accounting.accountant import Accountant, AccountantOptions
+from agent.queues.accounting.view import AccountantView
+from agent.queues.output.page import render_page
 from tests.html_outline import Outline
 from tests.queues.build import amounts, queue, share
 from tests.queues.test_accountant import accountant, everybody_reports, objects, resize, view

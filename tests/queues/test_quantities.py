@@ -6,7 +6,7 @@ import pytest
 
 from agent.model.quantity import QuantityError
 from agent.model.queue import ResourceName, ResourceQuantities
-from agent.queues.quantities import (
+from agent.queues.rules.quantities import (
     allocatable,
     exceeds,
     first_excess,

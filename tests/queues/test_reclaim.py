@@ -7,9 +7,9 @@ import pytest
 
 from agent.errors import BadInputError
 from agent.model.queue import QueueShare, ResourceName, ResourceQuantities
-from agent.queues.derivation import QueueRule, QueueStep
-from agent.queues.options import QueueOptions
-from agent.queues.reclaim import (
+from agent.queues.rules.derivation import QueueRule, QueueStep
+from agent.queues.rules.options import QueueOptions
+from agent.queues.rules.reclaim import (
     Reclaimer,
     ReclaimResult,
     Strategy,
@@ -20,7 +20,7 @@ from agent.queues.reclaim import (
     level_queues,
     reclaimable,
 )
-from agent.queues.reclaim_decision import decide_reclaim
+from agent.queues.rules.reclaim_decision import decide_reclaim
 from tests.queues.build import amounts, by_name, queue, share
 
 OFF = QueueOptions()

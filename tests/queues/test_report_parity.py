@@ -18,9 +18,9 @@ from agent.policy.admission.node_fit import NodeCapacity
 from agent.policy.grants import fresh
 from agent.policy.occupancy import NodeIdentity, OccupancyMaker
 from agent.policy.pods.kai import pod_preemptibility
-from agent.queues.charge import NANO, ChargeOptions, PodCharge, pod_charge
-from agent.queues.node_report import NodeReport, charge_of_reported, decode_report, report_of_occupancy
-from agent.queues.workloads import Directory
+from agent.queues.accounting.node_report import NodeReport, charge_of_reported, decode_report, report_of_occupancy
+from agent.queues.rules.charge import NANO, ChargeOptions, PodCharge, pod_charge
+from agent.queues.rules.workloads import Directory
 from tests.nodes import node
 from tests.pods import app
 from tests.policy.cpu_machines import regular

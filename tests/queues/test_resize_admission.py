@@ -11,8 +11,8 @@ from agent.formats.pods import decode_pod
 from agent.model.pod import Pod, PodCondition
 from agent.model.quantity import Quantity
 from agent.model.queue import PodGroup, Preemptibility, Queue, QueueStatus, ResourceQuantities
-from agent.queues.derivation import QueueRule
-from agent.queues.resize_admission import (
+from agent.queues.rules.derivation import QueueRule
+from agent.queues.rules.resize_admission import (
     AdmissionMode,
     BoundKind,
     CPUMemory,
@@ -24,7 +24,7 @@ from agent.queues.resize_admission import (
     growth,
     is_allocated,
 )
-from agent.queues.workloads import Directory
+from agent.queues.rules.workloads import Directory
 from tests.queues.build import queue
 
 Sizes = Mapping[str, str]

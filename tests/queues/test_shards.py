@@ -7,9 +7,9 @@ from typing import Any
 import pytest
 
 from agent.formats.queue_objects import QueueObjects, decode_objects
-from agent.queues.options import Profile, QueueOptions
-from agent.queues.shards import ShardError, narrowed, part_of, shard_of_job
-from agent.queues.snapshot import Snapshot, take_snapshot
+from agent.queues.rules.options import Profile, QueueOptions
+from agent.queues.scheduler.shards import ShardError, narrowed, part_of, shard_of_job
+from agent.queues.scheduler.snapshot import Snapshot, take_snapshot
 
 POOL = "kai.scheduler/node-pool"
 

@@ -9,13 +9,13 @@ from hypothesis import strategies as st
 
 from agent.formats.queue_objects import decode_objects
 from agent.model.queue import ZERO, Queue
-from agent.queues.jobs import Job
-from agent.queues.options import QueueOptions
-from agent.queues.reclaim import Strategy
-from agent.queues.reclaim_decision import TakeBackKind
-from agent.queues.simulation import SimulationOutcome, simulate
-from agent.queues.snapshot import take_snapshot
-from agent.queues.tree import build
+from agent.queues.rules.options import QueueOptions
+from agent.queues.rules.reclaim import Strategy
+from agent.queues.rules.reclaim_decision import TakeBackKind
+from agent.queues.rules.tree import build
+from agent.queues.scheduler.jobs import Job
+from agent.queues.scheduler.simulation import SimulationOutcome, simulate
+from agent.queues.scheduler.snapshot import take_snapshot
 from tests.queues.build import amounts, queue
 from tests.queues.recorded_cycles import objects_of
 

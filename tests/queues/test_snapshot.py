@@ -3,10 +3,10 @@ from __future__ import annotations
 from typing import Any
 
 from agent.formats.queue_objects import decode_objects
-from agent.queues.capacity import violations
-from agent.queues.options import Profile, QueueOptions
-from agent.queues.snapshot import take_snapshot
-from agent.queues.text import status_lines
+from agent.queues.output.text import status_lines
+from agent.queues.rules.capacity import violations
+from agent.queues.rules.options import Profile, QueueOptions
+from agent.queues.scheduler.snapshot import take_snapshot
 from tests.queues.build import amounts
 
 UNBOUNDED = {resource: {"quota": -1, "limit": -1} for resource in ("cpu", "memory", "gpu")}

@@ -13,12 +13,12 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from agent.model.queue import UNLIMITED, Queue, QueueShare, QueueShares, ResourceQuantities
-from agent.queues.fair_share import divide_cluster
-from agent.queues.options import Profile, QueueOptions
-from agent.queues.quantities import plus
-from agent.queues.reclaim import Reclaimer, Strategy, Victims, level_queues, reclaimable
-from agent.queues.reclaim_decision import TakeBackKind, after_reclaim, decide_reclaim, take_backs
-from agent.queues.tree import ancestry, build
+from agent.queues.rules.fair_share import divide_cluster
+from agent.queues.rules.options import Profile, QueueOptions
+from agent.queues.rules.quantities import plus
+from agent.queues.rules.reclaim import Reclaimer, Strategy, Victims, level_queues, reclaimable
+from agent.queues.rules.reclaim_decision import TakeBackKind, after_reclaim, decide_reclaim, take_backs
+from agent.queues.rules.tree import ancestry, build
 from tests.queues.build import amounts, by_name, queue, share
 
 ON = QueueOptions(queue_priority_in_quota_reclaim=True)

@@ -5,12 +5,12 @@ from __future__ import annotations
 from agent.formats.pods import decode_pod
 from agent.model.pod import Pod
 from agent.model.queue import PodGroup
-from agent.queues.fair_share import divide_cluster
-from agent.queues.options import QueueOptions
-from agent.queues.resize_admission import CPUMemory, ResizeOptions, decide_resize
-from agent.queues.text import fair_share_lines, resize_lines, tree_lines
-from agent.queues.tree import build
-from agent.queues.workloads import Directory
+from agent.queues.output.text import fair_share_lines, resize_lines, tree_lines
+from agent.queues.rules.fair_share import divide_cluster
+from agent.queues.rules.options import QueueOptions
+from agent.queues.rules.resize_admission import CPUMemory, ResizeOptions, decide_resize
+from agent.queues.rules.tree import build
+from agent.queues.rules.workloads import Directory
 from tests.queues.build import amounts, by_name, queue, share
 
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from agent.queues.text import accountant_lines, status_lines
+from agent.queues.output.text import accountant_lines, status_lines
 from tests.queues.test_accountant import accountant, delta, everybody_reports, full, reported, resize, view
 
 

@@ -5,7 +5,7 @@ import math
 import pytest
 
 from agent.model.queue import Queue, QueueShare, ResourceQuantities
-from agent.queues.tree import QueueRefusal, ancestry, build
+from agent.queues.rules.tree import QueueRefusal, ancestry, build
 from tests.queues.build import queue
 
 

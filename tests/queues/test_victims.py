@@ -8,10 +8,10 @@ from pathlib import Path
 
 import pytest
 
-from agent.queues.cycle import EventKind, ask
-from agent.queues.options import QueueOptions
-from agent.queues.snapshot import take_snapshot
-from agent.queues.text import answer_lines
+from agent.queues.output.text import answer_lines
+from agent.queues.rules.options import QueueOptions
+from agent.queues.scheduler.cycle import EventKind, ask
+from agent.queues.scheduler.snapshot import take_snapshot
 from tests.queues.build import amounts
 from tests.queues.recorded_cycles import changes, cycle_of
 from tests.queues.test_cycle import answer, job, node, play, queue, read, victims

@@ -9,8 +9,7 @@ import pytest
 from agent.errors import AgentError
 from agent.model.pod import Pod
 from agent.model.queue import ResourceQuantities
-from agent.queues.options import QueueOptions
-from agent.queues.what_if import (
+from agent.queues.accounting.what_if import (
     DEFAULT_ROUNDS,
     MAX_BYTES,
     QuestionError,
@@ -20,6 +19,7 @@ from agent.queues.what_if import (
     parse_question,
     resized,
 )
+from agent.queues.rules.options import QueueOptions
 from tests.pods import app, pod, sized, spelt
 
 WEB = pod(app("cpu=1 memory=1Gi", name="app"), app("cpu=2", name="log"))

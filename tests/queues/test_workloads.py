@@ -8,9 +8,9 @@ from hypothesis import strategies as st
 
 from agent.model.pod import Pod
 from agent.model.queue import PodGroup, Preemptibility, PriorityClass
-from agent.queues.charge import ChargeOptions, pod_charge
-from agent.queues.resize_admission import growth
-from agent.queues.workloads import Directory, is_preemptible, pod_group_of, queue_of, slim
+from agent.queues.rules.charge import ChargeOptions, pod_charge
+from agent.queues.rules.resize_admission import growth
+from agent.queues.rules.workloads import Directory, is_preemptible, pod_group_of, queue_of, slim
 from tests.queues.test_resize_admission import pod
 
 CLASSES = [PriorityClass("train", 50), PriorityClass("build", 100), PriorityClass("default", 75, global_default=True)]

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from agent.queues.options import Profile
+from agent.queues.rules.options import Profile
 from agent.replay.check import Tally, check
 from agent.replay.runner import Context, answer, handler
 from tests.shared import QUEUES, SELECTED, records

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from agent.queues.options import Profile
+from agent.queues.rules.options import Profile
 from agent.replay.check import Tally, check
 from agent.replay.runner import Context, answer
 from tests.replay.recorded import differences, lines

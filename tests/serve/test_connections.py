@@ -17,7 +17,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from agent.node.state.store import NAME
-from agent.queues.node_report import encode_report
+from agent.queues.accounting.node_report import encode_report
 from agent.serve.connections import RESERVED, fit
 from agent.serve.http import HTTPServer, Limits
 from agent.serve.loop import ServingLoop

@@ -2,7 +2,7 @@
 
 GPUs are whole devices, fractions, GPU memory or MIG slices. Fractions and memory are annotations and win over
 resources. GPUs behind resource claims (DRA) are not counted: the claims are objects of their own. The label on
-preemptibility wins over the priority class; the pod group has the last word (`agent.queues.workloads`).
+preemptibility wins over the priority class; the pod group has the last word (`agent.queues.rules.workloads`).
 Source: KAI-Scheduler 0.18, pod grouper.
 """
 

@@ -1,0 +1,74 @@
+"""The queue objects that were read last, and what a new reading changes.
+
+Comparing takes time, so it is apart from applying the changes, which resizes wait for.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass, replace
+from typing import TypeAlias
+
+from agent.formats.queue_objects import QueueObjects
+from agent.model.pod import Pod
+from agent.queues.rules.tree import QueueProblem, QueueTree, build
+from agent.queues.rules.workloads import Directory, GroupKey, changed_groups, uid_of
+
+PodChanges: TypeAlias = Mapping[str, Pod | None]  # by UID: pods that are new or different; None: gone
+
+
+def pod_changes(before: Iterable[Pod], after: Iterable[Pod]) -> dict[str, Pod | None]:
+    """What turns one collection of pods into another. Of several pods of one UID the last counts."""
+    old, new = ({uid_of(pod): pod for pod in pods} for pods in (before, after))
+    changes: dict[str, Pod | None] = dict.fromkeys(old.keys() - new.keys())
+    for uid, pod in new.items():
+        known = old.get(uid)
+        if known is not pod and known != pod:
+            changes[uid] = pod
+    return changes
+
+
+@dataclass(frozen=True, slots=True)
+class KnownObjects:
+    """What was read, and the tree and the directory that follow."""
+
+    objects: QueueObjects
+    tree: QueueTree
+    directory: Directory
+    refused: tuple[QueueProblem, ...] = ()  # queues that are not in them
+
+    @classmethod
+    def none(cls) -> KnownObjects:
+        """Before anything was read."""
+        return cls(QueueObjects(), build(())[0], Directory())
+
+
+@dataclass(frozen=True, slots=True)
+class ObjectChanges:
+    """What a reading changes."""
+
+    known: KnownObjects  # what is known now
+    groups: set[GroupKey] | None  # pod groups that are other ones; None is all of them, for priorities have changed
+    pods: PodChanges  # of those that the objects list
+    nodes: bool  # whether nodes have come, gone or changed
+
+
+def compare(before: KnownObjects, objects: QueueObjects) -> ObjectChanges:
+    """What `objects`, all there is now, changes. Parts that are equal stay the same values."""
+    had = before.objects
+    tree, refused = (before.tree, before.refused) if objects.queues == had.queues else build(objects.queues)
+    directory = before.directory
+    if tree is not before.tree or (objects.pod_groups, objects.priority_classes, objects.topologies) != (
+        had.pod_groups,
+        had.priority_classes,
+        had.topologies,
+    ):
+        directory = Directory.of(tree.queues.values(), objects.pod_groups, objects.priority_classes, objects.topologies)
+        if tree is before.tree:  # what is summed up by queue goes by this mapping
+            directory = replace(directory, queues=before.directory.queues)
+    return ObjectChanges(
+        KnownObjects(objects, tree, directory, refused),
+        changed_groups(before.directory, directory),
+        pod_changes(had.pods, objects.pods),
+        objects.nodes != had.nodes,
+    )

@@ -1,0 +1,138 @@
+"""Keeps an accountant's ledger in step with what pods are charged for: reservations move and end, and a lost ledger is rebuilt.
+
+`agent.queues.accounting.ledger` is the ledger itself, and reserves the growth of one resize.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable
+
+from agent.queues.accounting.cluster import ObservedPods
+from agent.queues.accounting.ledger import (
+    Ledger,
+    LedgerOptions,
+    Reservation,
+    decided_size,
+    end_unstored,
+    expire,
+    follow,
+    rebuild,
+    settle,
+)
+from agent.queues.accounting.sources import Accounting
+from agent.queues.rules.resize_admission import NOTHING, CPUMemory
+
+# longer than an API server takes from a webhook's answer to the stored pod (its own time-out is 34 s)
+CATCH_UP_SECONDS = 60.0
+
+
+class LedgerWatch:
+    """limits: None keeps no reservations. accounting: what pods are charged for; observed: what the API server's pods ask for."""
+
+    def __init__(self, limits: LedgerOptions | None, accounting: Accounting, observed: ObservedPods) -> None:
+        self.ledger = Ledger()
+        # a ledger that was not found is wanted, and the API server's pods are not known yet
+        self.waits_for_pods = False
+        self._limits = limits
+        self._accounting = accounting
+        self._observed = observed
+        self._lost_until = 0.0  # reservations may be missing until all that could be have ended
+        self._rebuilt = False
+        self._catching_up_until = 0.0
+
+    def is_lost(self, now: float) -> bool:
+        """Whether there may be reservations that the ledger lacks."""
+        return now < self._lost_until
+
+    def settle(self, uids: Iterable[str]) -> None:
+        """End reservations whose growth is seen, or whose pods are gone: neither reported nor known to the API server."""
+        concerned = [uid for uid in uids if uid in self.ledger.reservations] if self.ledger.reservations else []
+        if concerned:
+            charges = {uid: self._accounting.charge_of(uid) for uid in concerned}
+            occupied = {
+                uid: NOTHING if each is None else each.allocated.cpu_memory()
+                for uid, each in charges.items()
+                if each is not None or uid in self._observed.charges
+            }
+            gone = [uid for uid in concerned if uid not in occupied]
+            decided = self._decided(concerned)
+            kept = [uid for uid in concerned if self._may_be_older(uid, decided)]
+            self.ledger = settle(self.ledger, occupied, gone, decided, kept)
+            self.follow(concerned)
+
+    def _decided(self, uids: Iterable[str]) -> dict[str, CPUMemory]:
+        """What the API server's pods may come to occupy of which it says by itself what became of their growth."""
+        pods, charges, reservations = self._observed.pods, self._observed.charges, self.ledger.reservations
+        sizes = {uid: decided_size(reservations[uid], pods[uid]) for uid in uids if uid in charges}
+        return {uid: size for uid, size in sizes.items() if size is not None}
+
+    def _may_be_older(self, uid: str, decided: Collection[str]) -> bool:
+        """Whether a pod's charge may be from before its growth, where the API server's pod can tell."""
+        reservation = self.ledger.reservations[uid]
+        if not reservation.generation or uid not in self._observed.charges:
+            return False
+        return uid not in decided or (reservation.behind and self._accounting.is_reported(uid))
+
+    def follow(self, uids: Iterable[str]) -> None:
+        """Move reservations of pods that are charged to another queue now, or are preemptible now or not any more."""
+        charges = {uid: self._accounting.charge_of(uid) for uid in uids if uid in self.ledger.reservations}
+        charged = {uid: (each.queue, each.preemptible) for uid, each in charges.items() if each is not None}
+        self.ledger = follow(self.ledger, charged)
+
+    def expire(self, now: float, pods_seen: float | None = None) -> None:
+        """End reservations whose time has come. pods_seen: when the API server's pods were known last; None: they are not."""
+        self.ledger = expire(self.ledger, now)
+        if pods_seen is not None and self._limits is not None:
+            pods, reservations = self._observed.pods, self.ledger.reservations
+            found = {uid: pods[uid].generation for uid in reservations if uid in pods}
+            reported = {
+                uid: each.generation
+                for uid, each in reservations.items()
+                if uid not in pods and self._accounting.charge_of(uid) is not None
+            }
+            self.ledger = end_unstored(self.ledger, found | reported, pods_seen, self._limits)
+
+    def begin_empty(self) -> None:
+        """A first start: nothing was ever reserved, so without pods to ask there is no reason to wait for any."""
+        self._lost_until = 0.0
+
+    def rebuild(self, now: float, *, pods_known: bool) -> bool:
+        """Reserve all that pods of the API server ask for beyond what is charged; see `Accountant.rebuild_ledger`."""
+        limits = self._limits
+        if limits is None:
+            return True
+        self.waits_for_pods = not pods_known
+        if self.waits_for_pods:
+            self._lost_until = now + limits.ttl_seconds
+            return False
+        self._lost_until = 0.0
+        self._rebuilt = True
+        self._catching_up_until = now + CATCH_UP_SECONDS
+        self._reserve_unseen(self._observed.charges, now)
+        return True
+
+    def catch_up(self, uids: Collection[str], now: float, *, first: bool = False) -> None:
+        """After a rebuild: pods may ask for more than was known then. first: these are of a node's first report, however late."""
+        if now < self._catching_up_until or (first and self._rebuilt):
+            self._reserve_unseen(uids, now)
+
+    def _reserve_unseen(self, uids: Iterable[str], now: float) -> None:
+        """Reserve what these pods of the API server occupy by their spec beyond what they are charged for."""
+        if self._limits is None:
+            return
+        found: dict[str, Reservation] = {}
+        for uid in uids:
+            asked, charged = self._observed.charges.get(uid), self._accounting.charge_of(uid)
+            if asked is None or asked == charged:
+                continue
+            seen = NOTHING if charged is None else charged.allocated.cpu_memory()
+            found[uid] = Reservation(
+                asked.pod,
+                asked.queue,
+                asked.preemptible,
+                asked.allocated.cpu_memory(),
+                seen,
+                now + self._limits.ttl_seconds,
+                self._observed.pods[uid].generation,
+            )
+        self.ledger = rebuild(self.ledger, found)

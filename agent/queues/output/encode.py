@@ -1,0 +1,355 @@
+"""Answers about queues as JSON, for `-o json` and the query API. Names are those of KAI's objects where it has them.
+
+Amounts are in the scheduler's units (millicores, bytes, devices); -1 is unlimited.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from datetime import UTC, datetime
+from operator import itemgetter
+from typing import Any
+
+from agent.model.queue import RESOURCES, ZERO, QueueShare, ResourceQuantities
+from agent.queues.accounting.ledger import Reservation
+from agent.queues.accounting.view import AccountantView
+from agent.queues.rules.capacity import BoundViolation
+from agent.queues.rules.derivation import QueueStep
+from agent.queues.rules.quantities import summed
+from agent.queues.rules.reclaim_decision import TakeBack
+from agent.queues.rules.resize_admission import NOTHING, CPUMemory, ResizeAnswer
+from agent.queues.scheduler.cycle import JobAnswer, SimulatedEvent
+from agent.queues.scheduler.jobs import Job
+from agent.queues.scheduler.reasons import Precedence
+from agent.queues.scheduler.reclaim_search import ReclaimProposal, VictimPiece
+from agent.queues.scheduler.shards import Part
+from agent.queues.scheduler.simulation import SimulationOutcome
+from agent.queues.scheduler.snapshot import Snapshot
+from agent.queues.scheduler.turns import Work
+
+
+def number(amount: float) -> float:
+    """A whole amount without a fraction."""
+    return int(amount) if amount.is_integer() else amount
+
+
+def quantities(amounts: ResourceQuantities) -> dict[str, float]:
+    """By resource name."""
+    return {resource.value: number(amount) for resource, amount in zip(RESOURCES, amounts, strict=True)}
+
+
+def encode_step(step: QueueStep) -> dict[str, Any]:
+    """One step of a derivation."""
+    return {
+        "rule": step.rule.name,
+        "says": str(step.rule),
+        "queue": step.queue,
+        "holds": step.holds,
+        **({"resource": step.resource.value} if step.resource is not None else {}),
+        **({"amounts": {label: number(amount) for label, amount in step.amounts}} if step.amounts else {}),
+        **({"values": dict(step.values)} if step.values else {}),
+    }
+
+
+def _encode_share(share: QueueShare) -> dict[str, Any]:
+    """One queue with everything that is charged to it and due to it."""
+    queue = share.queue
+    return {
+        "name": queue.name,
+        "displayName": queue.display_name,
+        "parentQueue": queue.parent,
+        "priority": queue.priority,
+        "allocated": quantities(share.allocated),
+        "allocatedNonPreemptible": quantities(share.allocated_non_preemptible),
+        "requested": quantities(share.request),
+        "quota": quantities(queue.deserved),
+        "limit": quantities(queue.limit),
+        "overQuotaWeight": quantities(queue.over_quota_weight),
+        "fairShare": quantities(share.fair_share),
+    }
+
+
+def _encode_violation(violation: BoundViolation) -> dict[str, Any]:
+    """A bound that is passed."""
+    return {
+        "queue": violation.queue,
+        "resource": violation.resource.value,
+        "boundKind": violation.bound_kind.value,
+        "held": number(violation.held),
+        "bound": number(violation.bound),
+    }
+
+
+def encode_part(part: Part) -> dict[str, Any]:
+    """Which shard an answer is about; "" where the cluster has none."""
+    return {"shard": part.name, "otherShards": list(part.others)}
+
+
+def encode_snapshot(snapshot: Snapshot, found: list[BoundViolation]) -> dict[str, Any]:
+    """`pinfold queues status`."""
+    return {
+        "total": quantities(snapshot.total),
+        "fromStatus": snapshot.from_status,
+        "queues": [_encode_share(share) for share in snapshot.shares.values()],
+        "violations": [_encode_violation(each) for each in found],
+        "unknownQueues": {
+            name: {"pods": totals.pods, "allocated": quantities(totals.allocated.quantities())}
+            for name, totals in snapshot.unknown.items()
+        },
+        "problems": [str(problem) for problem in snapshot.problems],
+        "remarks": list(snapshot.remarks),
+    }
+
+
+def encode_resize(answer: ResizeAnswer) -> dict[str, Any]:
+    """`pinfold queues check-resize`."""
+    rejection = answer.rejection
+    return {
+        "allowed": answer.allowed,
+        "reason": answer.reason.name,
+        "message": answer.message,
+        "delta": {name: str(amount) for name, amount in answer.delta.items()},
+        "podAllocated": answer.pod_allocated,
+        **({"preemptible": answer.preemptible} if answer.preemptible is not None else {}),
+        **({"podGroup": answer.group.name, "queue": answer.group.queue} if answer.group is not None else {}),
+        **(
+            {
+                "rejection": {
+                    "queue": rejection.queue,
+                    "resource": rejection.resource.value,
+                    "boundKind": rejection.bound_kind.value,
+                    "mode": rejection.mode.value,
+                    "allocatedKind": rejection.allocated_kind,
+                    "allocated": rejection.allocated,
+                    "reserved": rejection.reserved,
+                    "delta": rejection.delta,
+                    "bound": number(rejection.bound),
+                    "room": rejection.room,
+                }
+            }
+            if rejection is not None
+            else {}
+        ),
+        "steps": [encode_step(step) for step in answer.steps],
+    }
+
+
+def encode_order(found: Iterable[Precedence]) -> list[dict[str, Any]]:
+    """`pinfold queues status --order`."""
+    return [
+        {
+            "parentQueue": each.parent,
+            "first": each.first,
+            "second": each.second,
+            "criterion": each.order.rule.value,
+            "values": [each.order.left, each.order.right],
+        }
+        for each in found
+    ]
+
+
+def encode_answer(answer: JobAnswer) -> dict[str, Any]:
+    """`pinfold queues reclaim`."""
+    job, event = answer.job, answer.event
+    request = summed(pod.amounts for pod in Work(job).next_pods())
+    document: dict[str, Any] = {
+        "job": job.name,
+        "queue": job.queue,
+        "request": quantities(request),
+        "lacking": quantities(ZERO),
+        "canReclaim": {"allowed": False, "steps": []},
+        "candidates": {},
+        "steps": [],
+        "takeBacks": [],
+    }
+    if answer.proposal is not None:
+        document = encode_proposal(job.name, answer.proposal)
+    return {
+        **document,
+        "possible": event is not None,
+        "victims": [_encode_victim(piece) for piece in answer.victims],
+        "action": "" if event is None else event.kind.value,
+        "reason": answer.reason,
+        "refused": {kind.value: why for kind, why in answer.refused.items()},
+        "pods": [] if event is None else list(event.pods),
+        "nodes": [] if event is None else list(event.nodes),
+    }
+
+
+def _encode_victim(piece: VictimPiece) -> dict[str, Any]:
+    return {"job": piece.job.name, "queue": piece.job.queue, "resources": quantities(piece.resources)}
+
+
+def encode_proposal(job: str, proposal: ReclaimProposal) -> dict[str, Any]:
+    """What reclaim could do for a job."""
+    decision = proposal.decision
+    return {
+        "job": job,
+        "queue": proposal.reclaimer.queue,
+        "request": quantities(proposal.reclaimer.resources),
+        "possible": proposal.possible,
+        "lacking": quantities(proposal.lacking),
+        "canReclaim": {"allowed": decision.gate.allowed, "steps": [encode_step(step) for step in decision.gate.steps]},
+        "candidates": {
+            name: {"allowed": verdict.allowed, "steps": [encode_step(step) for step in verdict.steps]}
+            for name, verdict in proposal.candidates.items()
+        },
+        "victims": [_encode_victim(piece) for piece in proposal.pieces],
+        "steps": [encode_step(step) for step in decision.steps],
+        "takeBacks": [_encode_take_back(each) for each in decision.take_backs],
+    }
+
+
+def _encode_take_back(found: TakeBack) -> dict[str, Any]:
+    """A way in which victims could undo a reclaim."""
+    return {
+        "kind": found.kind.value,
+        "queue": found.queue,
+        "resources": quantities(found.resources),
+        "releasedBy": [strategy.value for strategy in found.released_by],
+        "by": [strategy.value for strategy in found.by],
+    }
+
+
+def _encode_event(event: SimulatedEvent) -> dict[str, Any]:
+    """A job that starts in a simulation."""
+    return {
+        "round": event.round,
+        "kind": event.kind.value,
+        "job": event.job,
+        "queue": event.queue,
+        "victims": list(event.victims),
+        "strategies": [strategy.value for strategy in event.strategies],
+        "takeBacks": [_encode_take_back(each) for each in event.take_backs],
+        "pods": list(event.pods),
+        "nodes": list(event.nodes),
+    }
+
+
+def encode_outcome(outcome: SimulationOutcome, take_backs: Mapping[str, int]) -> dict[str, Any]:
+    """`pinfold queues simulate`."""
+    return {
+        "rounds": outcome.rounds,
+        "looped": outcome.looped,
+        "takeBacks": dict(take_backs),
+        "events": [_encode_event(event) for event in outcome.events],
+        "waiting": {job.name: quantities(job.pending) for job in outcome.jobs if job.waiting and job.queue},
+        "reasons": dict(outcome.reasons),
+        "queues": [_encode_share(share) for share in outcome.shares.values()],
+    }
+
+
+def moment(seconds: float) -> str:
+    """Unix time as RFC 3339."""
+    return datetime.fromtimestamp(seconds, UTC).isoformat(timespec="milliseconds").replace("+00:00", "Z")
+
+
+def encode_view(view: AccountantView) -> dict[str, Any]:
+    """Everything that `pinfold queues status` shows, and how far it can be trusted."""
+    document = encode_snapshot(view.snapshot, list(view.violations))
+    for share in document["queues"]:
+        share |= _of_queue(view, share["name"])
+    taken = view.capture
+    return {
+        "time": moment(taken.taken),
+        "complete": taken.complete,
+        "missingNodes": sorted(taken.missing),
+        "staleNodes": sorted(taken.stale_since),
+        "statusDiffers": {name: moment(since) for name, since in taken.status_differs.items()},
+        **document,
+    }
+
+
+def _of_queue(view: AccountantView, name: str) -> dict[str, Any]:
+    found: dict[str, Any] = {"reserved": _cpu_memory(view.reserved.get(name, NOTHING))}
+    if name in view.stale:
+        found["stale"] = quantities(view.stale[name].allocated.quantities())
+    return found
+
+
+def _cpu_memory(amounts: CPUMemory) -> dict[str, int]:
+    return {RESOURCES[0].value: amounts.cpu_millis, RESOURCES[1].value: amounts.memory_bytes}
+
+
+def encode_queue(view: AccountantView, name: str, jobs: Iterable[Job]) -> dict[str, Any]:
+    """One queue: itself, its ancestors up to the root, its children, how its fair share came about, and its jobs."""
+    path = [each.name for each in view.tree.path(name)]
+    return {
+        "time": moment(view.capture.taken),
+        "queue": {**_encode_share(view.shares[name]), **_of_queue(view, name)},
+        "path": [{**_encode_share(view.shares[each]), **_of_queue(view, each)} for each in path],
+        "children": list(view.tree.children.get(name, ())),
+        "fairShare": [encode_step(step) for step in view.fair.derivation(view.tree, name)],
+        "violations": [_encode_violation(each) for each in view.violations if each.queue in path],
+        "reservations": [
+            encode_reservation(uid, each)
+            for uid, each in view.capture.ledger.coming().items()
+            if name in [above.name for above in view.tree.path(each.queue)]
+        ],
+        "jobs": [_encode_job(job) for job in jobs if job.queue == name],
+    }
+
+
+def _encode_job(job: Job) -> dict[str, Any]:
+    """A pod group, or a pod without one."""
+    return {
+        "name": job.name,
+        "queue": job.queue,
+        "preemptible": job.preemptible,
+        "pending": quantities(job.pending),
+        "running": [quantities(each) for each in job.running],
+    }
+
+
+def encode_fair_shares(view: AccountantView) -> dict[str, Any]:
+    """Fair shares alone, by queue."""
+    return {
+        "time": moment(view.capture.taken),
+        "total": quantities(view.total),
+        "fairShare": {name: quantities(share.fair_share) for name, share in view.shares.items()},
+    }
+
+
+def encode_reservations(view: AccountantView) -> dict[str, Any]:
+    """Growth that was admitted and that no report shows yet."""
+    return {
+        "time": moment(view.capture.taken),
+        "reservations": [encode_reservation(uid, each) for uid, each in view.capture.ledger.coming().items()],
+        "byQueue": {name: _cpu_memory(amounts) for name, amounts in view.reserved.items()},
+    }
+
+
+def encode_reservation(uid: str, reservation: Reservation) -> dict[str, Any]:
+    """One of them. held: what is still to come."""
+    return {
+        "uid": uid,
+        "pod": reservation.pod,
+        "queue": reservation.queue,
+        "preemptible": reservation.preemptible,
+        "target": _cpu_memory(reservation.target),
+        "held": _cpu_memory(reservation.held),
+        "expires": moment(reservation.expires),
+    }
+
+
+def encode_nodes(view: AccountantView) -> dict[str, Any]:
+    """Which nodes are accounted for, and how."""
+    taken = view.capture
+    return {
+        "time": moment(taken.taken),
+        "complete": taken.complete,
+        "nodes": {
+            name: {
+                "source": "api" if stamp is None else "report",
+                **({} if stamp is None else {"epoch": str(stamp[0]), "generation": stamp[1]}),
+                **({"staleSince": moment(taken.stale_since[name])} if name in taken.stale_since else {}),
+            }
+            for name, stamp in sorted(taken.nodes.items(), key=itemgetter(0))
+        },
+        "missing": sorted(taken.missing),
+        "disagreements": [
+            {"node": node, "uid": uid, "since": moment(since)}
+            for node, pods in taken.disagreements.items()
+            for uid, since in pods.items()
+        ],
+    }

@@ -1,0 +1,264 @@
+"""The queue tree as an HTML page: for each queue and resource one bar with allocated, reserved, quota, fair share and limit.
+
+The server renders it. It has no script and loads nothing from elsewhere. Names and texts from objects are escaped. It is light
+or dark as the reader's system is.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator, Mapping
+from datetime import UTC, datetime
+
+from agent.formats.html_text import safe
+from agent.model.queue import RESOURCES, UNLIMITED, QueueShare, ResourceName
+from agent.queues.accounting.view import AccountantView
+from agent.queues.output.text import remark_lines, time_of_day
+from agent.queues.rules.quantities import format_amount
+from agent.queues.rules.resize_admission import NOTHING, CPUMemory
+
+STYLE = """
+*{box-sizing:border-box}
+:root{color-scheme:light dark;--paper:#f4f6f9;--card:#fff;--ink:#18212b;--soft:#56616e;--line:#d5dce4;--accent:#0b61c4;
+--track:#e6ebf1;--held:#5b9be6;--fixed:#1f5fae;--reserved:#f0a92b;--over:#d3302f;--quota:#17692f;--fair:#8e24aa;--limit:#18212b;
+--good:#17692f;--good-bg:#dff3e4;--bad:#a3161c;--bad-bg:#fde7e7;--warn:#7a4b00;--warn-bg:#fdf0d5}
+@media (prefers-color-scheme:dark){:root{--paper:#101419;--card:#181e25;--ink:#e7edf3;--soft:#9dabb9;--line:#2d3742;
+--accent:#79b4ff;--track:#2a333d;--held:#3f7cc4;--fixed:#8fc0ff;--reserved:#e0a53a;--over:#ef5350;--quota:#7ee29a;--fair:#dd9bf2;
+--limit:#f2f5f8;--good:#86dd9c;--good-bg:#14331d;--bad:#ff9c9c;--bad-bg:#43191c;--warn:#f3c979;--warn-bg:#3b2c0c}}
+body{margin:0;background:var(--paper);color:var(--ink);font:15px/1.45 system-ui,-apple-system,'Segoe UI',Roboto,'DejaVu Sans',
+sans-serif;-webkit-text-size-adjust:100%}
+header,main,footer{max-width:1400px;margin:0 auto;padding:0 16px}
+header{display:flex;flex-wrap:wrap;gap:4px 14px;align-items:baseline;padding-top:14px}
+h1{font-size:20px;margin:0}h1 span{color:var(--soft);font-weight:400}h2{font-size:16px;margin:0 0 10px}
+section{background:var(--card);border:1px solid var(--line);border-radius:10px;padding:14px 16px;margin:12px 0}
+a{color:var(--accent)}.soft{color:var(--soft);font-weight:400}footer{padding-bottom:26px;font-size:13px;color:var(--soft)}
+.pill{display:inline-block;border-radius:99px;padding:1px 10px;font-size:13px;font-weight:600;background:var(--line)}
+.good{background:var(--good-bg);color:var(--good)}.bad{background:var(--bad-bg);color:var(--bad)}
+.warn{background:var(--warn-bg);color:var(--warn)}
+.facts,.legend{display:flex;flex-wrap:wrap;gap:2px 20px;padding:0;margin:8px 0 0;list-style:none;font-size:14px}
+.legend{margin:0 0 10px;font-size:13px;gap:4px 16px}.legend li{display:flex;gap:6px;align-items:center}
+.trouble{border-color:var(--bad);border-left-width:5px}.trouble ul{margin:0;padding-left:20px}.trouble li{overflow-wrap:anywhere}
+.row{display:grid;grid-template-columns:minmax(190px,1.1fr) repeat(var(--columns),minmax(190px,1.6fr));gap:4px 18px;
+padding:7px 0;border-top:1px solid var(--line);align-items:center}
+.head{border-top:0;padding:0 0 4px;font-size:12px;color:var(--soft);font-weight:600}
+summary{cursor:pointer;list-style:none}summary::-webkit-details-marker{display:none}
+summary .name::before{content:"▸ ";color:var(--soft)}details[open]>summary .name::before{content:"▾ "}
+summary .name{font-weight:600}summary:focus-visible{outline:2px solid var(--accent);border-radius:3px}
+.name{padding-left:calc(var(--depth)*18px);overflow-wrap:anywhere}div.row>.name{padding-left:calc(var(--depth)*18px + 16px)}
+.name .pill{font-size:11px;padding:0 7px;margin-left:4px}
+.cell{min-width:0;display:block}.says b{display:none}
+.says{display:block;font-size:12px;color:var(--soft);font-variant-numeric:tabular-nums}
+.bar{display:block;position:relative;height:14px;background:var(--track);border-radius:3px;margin:3px 0}
+.bar.none{opacity:.45}.bar i{position:absolute;top:0;bottom:0;left:0}
+.bar i.held,.key.held{background:var(--held)}.bar i.held{border-radius:3px 0 0 3px}.bar i.over,.key.over{background:var(--over)}
+.bar i.fixed,.key.fixed{background:var(--fixed)}.bar i.fixed{top:auto;height:5px;border-radius:0 0 0 3px}
+.bar i.reserved,.key.reserved{background:repeating-linear-gradient(135deg,var(--reserved) 0 4px,transparent 4px 7px)}
+.bar i.mark{top:-3px;bottom:-3px;width:0;margin-left:-1px;border-left:2px solid}
+.bar i.quota{border-color:var(--quota)}.bar i.fair{border-color:var(--fair);border-left-style:dotted;border-left-width:3px}
+.bar i.limit{border-color:var(--limit);border-left-width:3px;margin-left:-3px}
+.key{display:inline-block;width:14px;height:12px;border-radius:2px}
+.key.quota,.key.fair,.key.limit{width:0;border-left:2px solid var(--quota);border-radius:0;height:15px}
+.key.fair{border-left:3px dotted var(--fair)}.key.limit{border-left:3px solid var(--limit)}
+table{border-collapse:collapse;width:100%;font-size:14px}
+th,td{text-align:left;padding:4px 12px 4px 0;border-top:1px solid var(--line)}
+th{border-top:0;font-size:12px;color:var(--soft)}td{overflow-wrap:anywhere}
+@media (max-width:760px){.row{grid-template-columns:1fr}.head{display:none}.cell{padding-left:16px}.says b{display:inline}}
+""".strip().replace("\n", "")
+
+
+HEADERS: Mapping[str, str] = {
+    "Content-Security-Policy": "default-src 'none'; style-src 'unsafe-inline'; base-uri 'none'; form-action 'none'; "
+    "frame-ancestors 'none'",
+    "Referrer-Policy": "no-referrer",
+    "X-Frame-Options": "DENY",
+}
+REFRESH_SECONDS = 15
+_OPEN_DEPTH = 2  # levels that are unfolded at first
+_MOST_LISTED = 50
+_UNITS = (", cores", "", ", devices")  # in the head of the column, so that they need not stand in every cell
+_UNIT_WORDS = re.compile(r" (cores?|GPUs?)$")
+
+
+def render_page(view: AccountantView) -> str:
+    """The whole document."""
+    shard = f"?shard={safe(view.part.name)}" if view.part.others else ""
+    parts = [_summary(view), _troubles(view), _queues(view), _reservations(view)]
+    moment = datetime.fromtimestamp(view.capture.taken, UTC).strftime("%Y-%m-%d %H:%M:%S UTC")
+    return (
+        '<!doctype html>\n<html lang="en"><head><meta charset="utf-8">'
+        '<meta name="viewport" content="width=device-width,initial-scale=1">'
+        f'<meta http-equiv="refresh" content="{REFRESH_SECONDS}"><title>Queues · pinfold</title><style>{STYLE}</style></head>'
+        f'<body><header><h1>Queues <span>pinfold</span></h1><span class="soft">as of {moment}</span></header>'
+        f"<main>{''.join(parts)}</main>"
+        f'<footer>Also here: <a href="v1/queues{shard}">JSON</a> · <a href="metrics">metrics</a> · '
+        '<a href="readyz?verbose">health</a>. This page only shows; it changes nothing.</footer></body></html>\n'
+    )
+
+
+def _summary(view: AccountantView) -> str:
+    taken = view.capture
+    stale = len(taken.stale_since)
+    pills = []
+    if taken.complete:
+        pills.append('<span class="pill good">every node accounted for</span>')
+    elif taken.outdated_since is not None:
+        pills.append('<span class="pill bad">not in sync: the API server does not answer</span>')
+    elif taken.missing:
+        pills.append(f'<span class="pill bad">{len(taken.missing)} nodes have not reported</span>')
+    elif view.from_status:
+        pills.append('<span class="pill warn">no node reports: charges as Queue.status says</span>')
+    else:
+        pills.append('<span class="pill warn">waiting for nodes</span>')
+    if stale:
+        pills.append(f'<span class="pill warn">{stale} silent nodes, their charge is kept</span>')
+    if view.violations:
+        pills.append(f'<span class="pill bad">{len(view.violations)} bounds exceeded</span>')
+    total = ", ".join(
+        f"{resource} <b>{safe(format_amount(resource, amount))}</b>"
+        for resource, amount in zip(RESOURCES, view.total, strict=True)
+    )
+    facts = [
+        f"To divide: {total}",
+        f"Queues: <b>{len(view.shares)}</b>",
+        f"Nodes: <b>{len(taken.nodes)}</b>",
+        f"Reservations: <b>{len(taken.ledger.coming())}</b>",
+    ]
+    if view.part.shard is not None:
+        others = ", ".join(f'<a href="?shard={safe(name)}">{safe(name)}</a>' for name in view.part.others)
+        facts.insert(0, f"Shard: <b>{safe(view.part.name)}</b>" + (f" (others: {others})" if others else ""))
+    items = "".join(f"<li>{fact}</li>" for fact in facts)
+    return f'<section aria-label="Summary">{" ".join(pills)}<ul class="facts">{items}</ul></section>'
+
+
+def _troubles(view: AccountantView) -> str:
+    lines = list(remark_lines(view))
+    if not lines:
+        return ""
+    more = len(lines) - _MOST_LISTED
+    items = "".join(f"<li>{safe(line)}</li>" for line in lines[:_MOST_LISTED])
+    items += f"<li>and {more} more: see JSON</li>" if more > 0 else ""
+    return f'<section class="trouble"><h2>Not as it should be</h2><ul>{items}</ul></section>'
+
+
+def _queues(view: AccountantView) -> str:
+    if not view.shares:
+        return "<section><h2>Queues</h2><p>There are none.</p></section>"
+    shown = [
+        position for position in range(len(RESOURCES)) if any(_used(each, position) for each in view.shares.values())
+    ]
+    shown = shown or [0]
+    head = "".join(f"<span>{RESOURCES[position]}{_UNITS[position]}</span>" for position in shown)
+    legend = (
+        '<ul class="legend"><li><i class="key held"></i>allocated</li><li><i class="key fixed"></i>of it not preemptible</li>'
+        '<li><i class="key reserved"></i>reserved by admitted resizes</li><li><i class="key over"></i>beyond a bound</li>'
+        '<li><i class="key quota"></i>quota</li><li><i class="key fair"></i>fair share</li>'
+        '<li><i class="key limit"></i>limit</li></ul>'
+    )
+    rows = "".join(_branches(view, shown))
+    return (
+        f'<section style="--columns:{len(shown)}"><h2>Queues</h2>{legend}<div class="tree">'
+        f'<div class="row head"><span>queue, priority</span>{head}</div>{rows}</div></section>'
+    )
+
+
+def _used(share: QueueShare, position: int) -> bool:
+    queue = share.queue
+    amounts = (share.allocated, share.request, share.fair_share, queue.deserved, queue.limit)
+    return any(amount[position] > 0 for amount in amounts)
+
+
+def _branches(view: AccountantView, shown: list[int]) -> Iterator[str]:
+    """Rows; those with children can be folded. A stack instead of recursion, since a tree may be deep."""
+    tree = view.tree
+    stack: list[tuple[str, int] | None] = [(name, 0) for name in reversed(tree.children.get("", ()))]
+    while stack:
+        top = stack.pop()
+        if top is None:
+            yield "</details>"
+            continue
+        name, depth = top
+        row = _row(view, name, depth, shown)
+        if tree.is_leaf(name):
+            yield f'<div class="row">{row}</div>'
+            continue
+        yield f'<details{" open" if depth < _OPEN_DEPTH else ""}><summary class="row">{row}</summary>'
+        stack.append(None)
+        stack += [(child, depth + 1) for child in reversed(tree.children.get(name, ()))]
+
+
+def _row(view: AccountantView, name: str, depth: int, shown: list[int]) -> str:
+    share = view.shares[name]
+    title = safe(name)
+    if share.queue.display_name and share.queue.display_name != name:
+        title = f'{safe(share.queue.display_name)} <span class="soft">{title}</span>'
+    mark = '<span class="pill warn">stale part</span>' if name in view.stale else ""
+    priority = f'<span class="soft">{share.queue.priority}</span>'
+    label = f'<span class="name" style="--depth:{min(depth, 12)}">{title} {priority}{mark}</span>'
+    reserved = view.reserved.get(name, NOTHING)
+    return label + "".join(_cell(view, share, position, reserved) for position in shown)
+
+
+def _cell(view: AccountantView, share: QueueShare, position: int, reserved: CPUMemory) -> str:
+    resource, queue = RESOURCES[position], share.queue
+    held, fixed = share.allocated[position], share.allocated_non_preemptible[position]
+    quota, fair, limit = queue.deserved[position], share.fair_share[position], queue.limit[position]
+    coming = float(reserved[position]) if position < len(reserved) else 0.0
+    full = max(held + coming, fair, *(bound for bound in (quota, limit) if bound != UNLIMITED), 0.0)
+    if limit == UNLIMITED and full < view.total[position]:
+        full = min(view.total[position], full * 1.25)
+    over = any(each.queue == queue.name and each.resource is resource for each in view.violations)
+    says = _says(resource, held, quota, fair, limit)
+    bar = '<span class="bar none"></span>'
+    if full > 0:
+        bar = _bar(full, held, fixed, coming, quota, fair, limit, over=over, says=says)
+    return f'<span class="cell">{bar}<span class="says"><b>{resource}</b> {says}</span></span>'
+
+
+def _bar(
+    full: float,
+    held: float,
+    fixed: float,
+    coming: float,
+    quota: float,
+    fair: float,
+    limit: float,
+    *,
+    over: bool,
+    says: str,
+) -> str:
+    def percent(amount: float) -> str:
+        return f"{min(100.0, max(0.0, amount / full * 100)):.4g}%"
+
+    parts = [f'<i class="held{" over" if over else ""}" style="width:{percent(held)}"></i>']
+    if fixed > 0:
+        parts.append(f'<i class="fixed" style="width:{percent(fixed)}"></i>')
+    if coming > 0:
+        parts.append(f'<i class="reserved" style="left:{percent(held)};width:{percent(coming)}"></i>')
+    for kind, amount in (("quota", quota), ("fair", fair), ("limit", limit)):
+        if amount != UNLIMITED and (amount > 0 or kind == "limit"):
+            parts.append(f'<i class="mark {kind}" style="left:{percent(amount)}"></i>')
+    return f'<span class="bar" role="img" aria-label="{says}">{"".join(parts)}</span>'
+
+
+def _says(resource: ResourceName, held: float, quota: float, fair: float, limit: float) -> str:
+    allocated, deserved, share, most = (
+        "∞" if amount == UNLIMITED else safe(_UNIT_WORDS.sub("", format_amount(resource, amount)))
+        for amount in (held, quota, fair, limit)
+    )
+    return f"{allocated} · quota {deserved} · fair {share} · limit {most}"
+
+
+def _reservations(view: AccountantView) -> str:
+    reservations = view.capture.ledger.coming()
+    if not reservations:
+        return ""
+    rows = "".join(
+        f"<tr><td>{safe(each.pod)}</td><td>{safe(each.queue)}</td>"
+        f"<td>{safe(format_amount(ResourceName.CPU, each.held.cpu_millis))}</td>"
+        f"<td>{safe(format_amount(ResourceName.MEMORY, each.held.memory_bytes))}</td><td>{time_of_day(each.expires)}</td></tr>"
+        for each in sorted(reservations.values(), key=lambda each: each.expires)[:_MOST_LISTED]
+    )
+    return (
+        f"<section><h2>Growth admitted and not seen yet ({len(reservations)})</h2><table><thead><tr><th>pod</th><th>queue</th>"
+        f"<th>cpu</th><th>memory</th><th>ends at</th></tr></thead><tbody>{rows}</tbody></table></section>"
+    )

@@ -1,0 +1,316 @@
+"""Answers about queues as text for a terminal: the queue tree, and the reasons line by line."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Mapping
+from datetime import UTC, datetime
+
+from agent.model.queue import RESOURCES, UNLIMITED, QueueShare, QueueShares, ResourceName
+from agent.queues.accounting.view import AccountantView
+from agent.queues.rules.capacity import BoundViolation
+from agent.queues.rules.derivation import QueueStep
+from agent.queues.rules.fair_share import FairShares
+from agent.queues.rules.quantities import format_amount, summed
+from agent.queues.rules.resize_admission import NOTHING, CPUMemory, ResizeAnswer
+from agent.queues.rules.tree import QueueTree
+from agent.queues.scheduler.cycle import EventKind, JobAnswer, SimulatedEvent
+from agent.queues.scheduler.reasons import SHORTENED, Precedence, amounts_text
+from agent.queues.scheduler.reclaim_search import ReclaimProposal, VictimPiece
+from agent.queues.scheduler.room import JobPod
+from agent.queues.scheduler.shards import Part
+from agent.queues.scheduler.simulation import SimulationOutcome
+from agent.queues.scheduler.snapshot import Snapshot
+from agent.queues.scheduler.turns import Work
+
+_BAR = 20  # cells of a bar
+_MOST_CANDIDATES = 10  # queues that are shown in the answer to a reclaim
+_HEAD = ("QUEUE", "PRIORITY", "RESOURCE", "")
+_AMOUNTS = ("ALLOCATED", "NON-PREEMPTIBLE", "REQUESTED", "QUOTA", "FAIR SHARE", "LIMIT")
+
+
+def part_lines(part: Part) -> Iterator[str]:
+    """Which shard an answer is about."""
+    if part.shard is not None:
+        others = f"; there are also {', '.join(part.others)} (--shard)" if part.others else ""
+        yield f"shard {part.name}{others}"
+
+
+def status_lines(snapshot: Snapshot, found: Iterable[BoundViolation]) -> Iterator[str]:
+    """The queue tree, then what needs attention."""
+    yield from overview_lines(snapshot)
+    yield from trouble_lines(snapshot, found)
+
+
+def overview_lines(snapshot: Snapshot, reserved: Mapping[str, CPUMemory] | None = None) -> Iterator[str]:
+    """What there is to divide, and the queue tree. reserved: by queue, by an accountant's admitted resizes."""
+    total = ", ".join(
+        f"{resource} {format_amount(resource, amount)}"
+        for resource, amount in zip(RESOURCES, snapshot.total, strict=True)
+    )
+    yield f"to divide: {total}" + ("; charges as Queue.status says, no pods given" if snapshot.from_status else "")
+    yield "bars: # allocated, | fair share; NON-PREEMPTIBLE: what of the allocated cannot be preempted" + (
+        "; RESERVED: growth of admitted resizes that no report shows yet" if reserved else ""
+    )
+    yield ""
+    yield from tree_lines(snapshot.tree, snapshot.shares, reserved)
+
+
+def trouble_lines(snapshot: Snapshot, found: Iterable[BoundViolation]) -> Iterator[str]:
+    """What is not as it should be."""
+    for violation in found:
+        yield f"over: {violation}"
+    for name, totals in snapshot.unknown.items():
+        foreign = snapshot.part.shard is not None and any(each.name == name for each in snapshot.part.whole.queues)
+        where = f"queue {name}, which {'is of another shard' if foreign else 'does not exist'}" if name else "no queue"
+        yield f"uncharged: {totals.pods} {'pod' if totals.pods == 1 else 'pods'} of {where}"
+    for problem in snapshot.problems:
+        yield f"refused: {problem}"
+    for remark in snapshot.remarks:
+        yield f"note: {remark}"
+
+
+def order_lines(found: Iterable[Precedence]) -> Iterator[str]:
+    """Which queue is served before which, and by which criterion."""
+    found = list(found)
+    if not found:
+        yield "no two queues with waiting jobs have the same parent"
+    for each in found:
+        of = f"below {each.parent}" if each.parent else "of the cluster"
+        order = each.order
+        yield f"{of}: {each.first} before {each.second} by {order.rule} ({order.left:g}, {order.right:g})"
+
+
+def fair_share_lines(tree: QueueTree, shares: QueueShares, fair: FairShares, name: str) -> Iterator[str]:
+    """How the fair share of a queue came about: its path from the top, what each phase gave, and what was asked for."""
+    for queue in reversed(tree.path(name)):
+        share, divided = shares[queue.name], f"that {queue.parent} divides" if queue.parent else "of the cluster"
+        for position, (resource, steps) in enumerate(zip(RESOURCES, fair.phases(tree, queue.name), strict=True)):
+
+            def amount(number: float, of: ResourceName = resource) -> str:
+                return format_amount(of, number)
+
+            given = [dict(step.amounts) for step in steps]
+            quota, over_quota, left_over = (amount(each["given"]) for each in given)
+            fair_share, of = (amount(given[0][key]) for key in ("fair share", "of"))
+            yield (
+                f"queue {queue.name}, {resource}: fair share {fair_share} of {of} {divided}"
+                f" = quota {quota} + over-quota {over_quota} + left-over {left_over}"
+                f" (requested {amount(share.request[position])}, quota {amount(queue.deserved[position])},"
+                f" limit {amount(queue.limit[position])}, over-quota weight {queue.over_quota_weight[position]:g})"
+            )
+
+
+def tree_lines(tree: QueueTree, shares: QueueShares, reserved: Mapping[str, CPUMemory] | None = None) -> Iterator[str]:
+    """A line for each queue and resource that is used, asked for or bounded. A column for what is reserved, where anything is."""
+    amounts = (*_AMOUNTS[:2], "RESERVED", *_AMOUNTS[2:]) if reserved else _AMOUNTS
+    rows: list[tuple[str, ...]] = [(*_HEAD, *amounts)]
+    for name, depth in _by_branch(tree, "", 0):
+        share, first = shares[name], True
+        for position, resource in enumerate(RESOURCES):
+            if not _matters(share, position):
+                continue
+            label = ("  " * depth + name, str(share.queue.priority)) if first else ("", "")
+            cells = _cells(share, resource, position)
+            if reserved:
+                cells = (*cells[:2], _reserved(reserved.get(name, NOTHING), resource, position), *cells[2:])
+            rows.append((*label, resource.value, _bar(share, position), *cells))
+            first = False
+        if first:
+            rows.append(("  " * depth + name, str(share.queue.priority), *[""] * (len(rows[0]) - 2)))
+    widths = [max(len(row[column]) for row in rows) for column in range(len(rows[0]))]
+    for row in rows:
+        yield "  ".join(cell.ljust(width) for cell, width in zip(row, widths, strict=True)).rstrip()
+
+
+def _by_branch(tree: QueueTree, parent: str, depth: int) -> Iterator[tuple[str, int]]:
+    """Every queue under its parent. A stack instead of recursion, since a tree may be deep."""
+    stack = [(name, depth) for name in reversed(tree.children.get(parent, ()))]
+    while stack:
+        name, level = stack.pop()
+        yield name, level
+        stack += [(child, level + 1) for child in reversed(tree.children.get(name, ()))]
+
+
+def _matters(share: QueueShare, position: int) -> bool:
+    if share.allocated[position] > 0 or share.request[position] > 0 or share.fair_share[position] > 0:
+        return True
+    return share.queue.deserved[position] > 0 or share.queue.limit[position] > 0
+
+
+def _cells(share: QueueShare, resource: ResourceName, position: int) -> tuple[str, ...]:
+    columns = (
+        share.allocated,
+        share.allocated_non_preemptible,
+        share.request,
+        share.queue.deserved,
+        share.fair_share,
+        share.queue.limit,
+    )
+    return tuple(format_amount(resource, amounts[position]) for amounts in columns)
+
+
+def _reserved(amounts: CPUMemory, resource: ResourceName, position: int) -> str:
+    """Resizes change CPU and memory alone."""
+    return format_amount(resource, amounts[position]) if position < len(amounts) else ""
+
+
+def _bar(share: QueueShare, position: int) -> str:
+    """Allocated against whatever is largest of what may be held."""
+    held, fair = share.allocated[position], share.fair_share[position]
+    bounds = [amount for amount in (share.queue.deserved[position], share.queue.limit[position]) if amount != UNLIMITED]
+    full = max(held, fair, *bounds, 0.0)
+    if full <= 0:
+        return "." * _BAR
+    cells = round(held / full * _BAR)
+    drawn = ["#"] * cells + ["."] * (_BAR - cells)
+    if fair > 0:
+        drawn[min(_BAR - 1, round(fair / full * _BAR))] = "|"
+    return "".join(drawn)
+
+
+def resize_lines(answer: ResizeAnswer) -> Iterator[str]:
+    """The answer to a resize, and every bound compared."""
+    yield ("admitted: " if answer.allowed else "") + answer.message
+    if answer.delta:
+        yield "  growth: " + ", ".join(f"{name} {amount}" for name, amount in sorted(answer.delta.items()))
+    if answer.group is not None:
+        kind = "preemptible" if answer.preemptible else "not preemptible"
+        yield f"  pod group {answer.group.name}, queue {answer.group.queue or '(none)'}, {kind}"
+    yield from _steps(answer.steps)
+
+
+_DECISIONS = {
+    EventKind.ALLOCATED: "it fits without victims",
+    EventKind.CONSOLIDATED: "it fits when running pods move to other nodes",
+    EventKind.RECLAIMED: "reclaim",
+    EventKind.PREEMPTED: "preempt pods of lower priority in its queue",
+}
+
+
+def answer_lines(answer: JobAnswer) -> Iterator[str]:
+    """What the scheduler does with a job in its next cycle, and why."""
+    job, event = answer.job, answer.event
+    pods = Work(job).next_pods()
+    asked = amounts_text(summed(pod.amounts for pod in pods)) or "nothing"
+    wants = (
+        f"asks for {asked}, for {len(pods)} of {len(job.waiting)} waiting pods" if pods else "has no pod that may start"
+    )
+    yield f"{job.name} in queue {job.queue or '(none)'} {wants}"
+    for kind, why in answer.refused.items():
+        if event is None or kind is not event.kind:  # else it is about the pods after these
+            yield f"not {kind}: {why}"
+    if answer.proposal is not None:
+        yield from reclaim_lines(job.name, answer.proposal)
+    yield from _victim_lines(answer.victims, {} if event is None else event.moves)
+    if event is None:
+        yield f"decision: no: {answer.reason}"
+        return
+    nodes = ", ".join(dict.fromkeys(filter(None, event.nodes)))
+    late = f"; {answer.reason}" if answer.reason else ""
+    yield f"decision: {_DECISIONS[event.kind]}" + (f"; on {nodes}" if nodes else "") + late
+
+
+def _victim_lines(pieces: Iterable[VictimPiece], moves: Mapping[str, str]) -> Iterator[str]:
+    """A line for each job that loses pods, and for each whose pods move. moves: by pod, its new node."""
+    given: dict[tuple[str, str, str], list[JobPod]] = {}
+    for piece in pieces:
+        for pod in piece.pods:
+            given.setdefault(("moves" if pod.name in moves else "victim", piece.job.name, piece.job.queue), []).append(
+                pod
+            )
+    for (what, name, queue), pods in given.items():
+        count = f"{len(pods)} pods of " if len(pods) > 1 else ""
+        where = ", ".join(dict.fromkeys(pod.node for pod in pods if pod.node))
+        to = ", ".join(dict.fromkeys(moves[pod.name] for pod in pods if pod.name in moves))
+        line = f"{what}: {count}{name} of queue {queue}, {amounts_text(summed(pod.amounts for pod in pods))}"
+        yield line + (f", on {where}" if where else "") + (f", to {to}" if to else "")
+
+
+def reclaim_lines(job: str, proposal: ReclaimProposal) -> Iterator[str]:
+    """What reclaim asks for a job, rule by rule, with the numbers."""
+    yield f"may {job} reclaim at all: " + ("yes" if proposal.decision.gate.allowed else "no")
+    yield from _steps(proposal.decision.gate.steps)
+    gives = {name: _gives(proposal, name) for name in proposal.candidates}
+    for name in sorted(gives, key=lambda each: not gives[each])[:_MOST_CANDIDATES]:
+        refusal, steps = proposal.refusals.get(name), proposal.candidates[name].steps
+        yield f"queue {name}: " + ("could give" if gives[name] else "gives nothing")
+        yield from _steps(steps if refusal is None else (*steps, refusal))
+    if (more := len(gives) - _MOST_CANDIDATES) > 0:
+        yield f"and {more} more queues, which -o json has"
+    yield from _steps(proposal.decision.steps[len(proposal.decision.gate.steps) :])
+    for back in proposal.decision.take_backs:
+        yield f"warning: queue {back.queue} could take back at once ({back.kind}, by {', '.join(dict.fromkeys(back.by))})"
+
+
+def _gives(proposal: ReclaimProposal, queue: str) -> bool:
+    """Whether a queue could lose something to the job."""
+    taken = any(piece.job.queue == queue for piece in proposal.pieces)
+    return proposal.candidates[queue].allowed and (queue not in proposal.refusals or taken)
+
+
+def simulation_lines(tree: QueueTree, outcome: SimulationOutcome, take_backs: Mapping[str, int]) -> Iterator[str]:
+    """Every event, how it ended, and the tree at the end."""
+    for event in outcome.events:
+        yield _event(event)
+    yield f"{outcome.rounds} rounds: " + ("it goes round in circles" if outcome.looped else "nothing moves any more")
+    if outcome.shortened:
+        yield SHORTENED
+    for kind, count in take_backs.items():
+        yield f"could be taken back at once: {count} x {kind}"
+    waiting = [job for job in outcome.jobs if job.waiting and job.queue]
+    if waiting:
+        yield f"still waiting: {', '.join(job.name for job in waiting)}"
+        for job in waiting:
+            if why := outcome.reasons.get(job.name):
+                yield f"  {job.name}: {why}"
+    yield ""
+    yield from tree_lines(tree, outcome.shares)
+
+
+def _event(event: SimulatedEvent) -> str:
+    pods = "" if len(event.pods) < 2 else f" with {len(event.pods)} pods"
+    text = f"round {event.round}: {event.job} starts{pods} (queue {event.queue})"
+    victims = ", ".join(event.victims)
+    match event.kind:
+        case EventKind.ALLOCATED:
+            return text
+        case EventKind.EVICTED:
+            return f"round {event.round}: {event.job} is evicted (queue {event.queue}): too few of its pods run"
+        case EventKind.CONSOLIDATED:
+            return f"{text}, pods of {victims} move for it"
+        case EventKind.RECLAIMED:
+            return f"{text}, taken from {victims} by {', '.join(event.strategies)}"
+        case EventKind.PREEMPTED:
+            return f"{text}, taken from {victims} of lower priority"
+
+
+def _steps(steps: Iterable[QueueStep]) -> Iterator[str]:
+    """One line for each; rules are asked again with every victim, often with the same numbers."""
+    yield from dict.fromkeys(f"  {step}" for step in steps)
+
+
+def accountant_lines(view: AccountantView) -> Iterator[str]:
+    """The queue tree as it is shown of files too, then what needs attention."""
+    yield from overview_lines(view.snapshot, view.reserved)
+    yield from remark_lines(view)
+    if not view.capture.complete and view.capture.outdated_since is None:
+        yield "incomplete: not every node is accounted for, so resizes count what Queue.status says too"
+
+
+def remark_lines(view: AccountantView) -> Iterator[str]:
+    """What is not as it should be, of queues, objects and nodes."""
+    taken = view.capture
+    yield from trouble_lines(view.snapshot, view.violations)
+    if taken.outdated_since is not None:
+        yield f"not in sync: the API server does not answer since {time_of_day(taken.outdated_since)}"
+    for node in sorted(taken.missing):
+        yield f"missing: node {node} has not reported"
+    for node, since in sorted(taken.stale_since.items()):
+        yield f"silent: node {node} since {time_of_day(since)}, its charge is kept"
+    for queue, since in taken.status_differs.items():
+        yield f"disagreement: Queue.status of {queue} differs since {time_of_day(since)}"
+
+
+def time_of_day(moment: float) -> str:
+    """Unix time as people read it today."""
+    return datetime.fromtimestamp(moment, UTC).strftime("%H:%M:%S UTC")

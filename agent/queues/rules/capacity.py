@@ -1,0 +1,184 @@
+"""Bounds of a queue: which it exceeds, and whether it may start a job without exceeding a limit or a quota.
+
+The quota binds work that cannot be preempted. Source: KAI-Scheduler plugins/proportion/capacity_policy.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import dataclass
+
+from agent.model.queue import RESOURCES, UNLIMITED, QueueShare, QueueShares, ResourceName, ResourceQuantities
+from agent.queues.rules.derivation import QueueRule, QueueStep
+from agent.queues.rules.options import Profile, QueueOptions
+from agent.queues.rules.quantities import exceeds, format_amount, plus
+from agent.queues.rules.resize_admission import BoundKind
+from agent.queues.rules.tree import ancestry
+
+NOT_SET = "not set"
+UNSET_LIMIT = "the limit is not set, which counts as 0: write -1 for no limit"
+OVER_LIMIT = "OverLimit"
+NON_PREEMPTIBLE_OVER_QUOTA = "NonPreemptibleOverQuota"
+
+
+@dataclass(frozen=True, slots=True)
+class Task:
+    """What one pod of a job asks for."""
+
+    resources: ResourceQuantities
+    gpu_memory_mib: float = 0.0  # per device, in place of a GPU count, on `gpu_devices` devices
+    gpu_devices: int = 0
+
+
+@dataclass(frozen=True, slots=True)
+class CapacityAnswer:
+    """Whether the job may be allocated. reason, queue and resource name the first check that failed; steps hold every
+    check made.
+    """
+
+    schedulable: bool
+    steps: tuple[QueueStep, ...]
+    reason: str = ""
+
+    @property
+    def failed(self) -> QueueStep | None:
+        """The check that said no."""
+        return None if self.schedulable else self.steps[-1]
+
+    @property
+    def message(self) -> str:
+        """The refusal in a sentence; empty where there is none."""
+        if (step := self.failed) is None or step.resource is None:
+            return ""
+        amounts = dict(step.amounts)
+        requested, allocated, bound = (
+            format_amount(step.resource, amounts[label]) for label in ("requested", "allocated", "bound")
+        )
+        if self.reason == OVER_LIMIT:
+            text = f"queue {step.queue}: {step.resource} limit {bound}, allocated {allocated}, requested {requested}"
+            return f"{text}; {UNSET_LIMIT}" if dict(step.values).get("limit") == NOT_SET else text
+        return (
+            f"queue {step.queue}: {step.resource} quota {bound}, allocated to non-preemptible pods {allocated}, "
+            f"requested {requested}; a preemptible workload may go over quota"
+        )
+
+
+def explained(answer: CapacityAnswer) -> str:
+    """The refusal and what would change it; empty where there is none."""
+    step = answer.failed
+    if step is None or step.resource is None:
+        return ""
+    amounts = dict(step.amounts)
+    needed = amounts["allocated"] + amounts["requested"]
+    more, less = (format_amount(step.resource, each) for each in (needed, needed - amounts["bound"]))
+    if answer.reason == OVER_LIMIT:
+        if dict(step.values).get("limit") == NOT_SET:
+            return answer.message
+        frees = f"starts when {less} less are in use there, or " if amounts["requested"] <= amounts["bound"] else ""
+        return f"{answer.message}; it {frees}needs a limit of {more}"
+    return f"{answer.message}, or set a quota of {more}"
+
+
+def requested_by(tasks: Iterable[Task], node_gpu_memory_mib: float | None) -> ResourceQuantities:
+    """The sum over a job's tasks. GPU memory counts as devices x memory / the memory of a GPU; as 0 where that is not
+    known.
+    """
+    total = ResourceQuantities()
+    for task in tasks:
+        resources = task.resources
+        if task.gpu_memory_mib > 0:
+            gpus = task.gpu_devices * (task.gpu_memory_mib / node_gpu_memory_mib) if node_gpu_memory_mib else 0.0
+            resources = resources._replace(gpu=resources.gpu + gpus)
+        total = plus(total, resources)
+    return total
+
+
+def job_over_capacity(
+    shares: QueueShares, queue: str, requested: ResourceQuantities, *, preemptible: bool, options: QueueOptions
+) -> CapacityAnswer:
+    """The limit on the job's queue and every ancestor; where that passes everywhere and the job is not preemptible, the
+    quota.
+
+    So a limit passed at the root is reported before a quota passed at the leaf. An unknown queue passes.
+    """
+    limit = _over_limit(ancestry(shares, queue), requested, options)
+    if not limit.schedulable or preemptible:
+        return limit
+    quota = non_preemptible_over_quota(shares, queue, requested, preemptible=preemptible, options=options)
+    return CapacityAnswer(quota.schedulable, limit.steps + quota.steps, quota.reason)
+
+
+def non_preemptible_over_quota(
+    shares: QueueShares, queue: str, requested: ResourceQuantities, *, preemptible: bool, options: QueueOptions
+) -> CapacityAnswer:
+    """The quota for non-preemptible work on the job's queue and every ancestor. Preemptible work passes."""
+    if preemptible:
+        return CapacityAnswer(True, ())
+    path = ancestry(shares, queue)
+    checks = [(share, share.allocated_non_preemptible, share.queue.deserved) for share in path]
+    return _check(QueueRule.QUOTA, NON_PREEMPTIBLE_OVER_QUOTA, checks, requested, options.profile.tolerance)
+
+
+def _over_limit(path: Sequence[QueueShare], requested: ResourceQuantities, options: QueueOptions) -> CapacityAnswer:
+    checks = [(share, share.allocated, share.queue.limit) for share in path]
+    return _check(QueueRule.LIMIT, OVER_LIMIT, checks, requested, options.profile.tolerance)
+
+
+def _check(
+    rule: QueueRule,
+    reason: str,
+    checks: Iterable[tuple[QueueShare, ResourceQuantities, ResourceQuantities]],
+    requested: ResourceQuantities,
+    tolerance: float,
+) -> CapacityAnswer:
+    """Every resource that is asked for and bounded, leaf to root, until one fails. A sum of -1 is just a number here."""
+    steps = []
+    for share, allocated, bounds in checks:
+        for resource, held, more, bound in zip(RESOURCES, allocated, requested, bounds, strict=True):
+            if bound == UNLIMITED or more == 0:
+                continue
+            total = held + more
+            holds = not (total > bound and total - bound > tolerance)
+            amounts = (("allocated", held), ("requested", more), ("bound", bound))
+            unset = rule is QueueRule.LIMIT and resource in share.queue.unset_limits
+            values = (("limit", NOT_SET),) if unset and not holds else ()
+            steps.append(QueueStep(rule, share.queue.name, holds, resource, amounts, values))
+            if not holds:
+                return CapacityAnswer(False, tuple(steps), reason)
+    return CapacityAnswer(True, tuple(steps))
+
+
+@dataclass(frozen=True, slots=True)
+class BoundViolation:
+    """A queue holds more of a resource than a bound allows, in the resource's unit."""
+
+    queue: str
+    resource: ResourceName
+    bound_kind: BoundKind
+    held: float
+    bound: float
+
+    def __str__(self) -> str:
+        what = "allocated" if self.bound_kind is BoundKind.LIMIT else "allocated to non-preemptible work"
+        held, bound = (format_amount(self.resource, amount) for amount in (self.held, self.bound))
+        return f"queue {self.queue}: {self.resource} {what} {held}, {self.bound_kind} {bound}"
+
+
+def violations(shares: QueueShares, profile: Profile) -> Iterator[BoundViolation]:
+    """Every bound that is passed now, in the order of `shares`. Queues without `spec.resources` have none."""
+    return (each for share in shares.values() for each in violations_of(share, profile))
+
+
+def violations_of(share: QueueShare, profile: Profile) -> Iterator[BoundViolation]:
+    """The bounds that one queue passes."""
+    queue = share.queue
+    if not queue.has_resources:
+        return
+    checks = (
+        (BoundKind.LIMIT, share.allocated, queue.limit),
+        (BoundKind.QUOTA, share.allocated_non_preemptible, queue.deserved),
+    )
+    for kind, amounts, bounds in checks:
+        for resource, held, bound in zip(RESOURCES, amounts, bounds, strict=True):
+            if held > 0 and exceeds(held, bound, profile.tolerance):
+                yield BoundViolation(queue.name, resource, kind, held, bound)

@@ -1,0 +1,159 @@
+"""Queue order: which of two queues is served first. The first criterion that tells them apart decides.
+
+Source: KAI-Scheduler plugins/proportion/queue_order. The first criterion, queue priority within quota, belongs to in-quota
+reclaim by priority (docs/queues.md).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from dataclasses import dataclass
+from enum import StrEnum
+from functools import cmp_to_key
+from typing import NamedTuple
+
+from agent.model.queue import UNLIMITED, ZERO, QueueShare, ResourceQuantities
+from agent.queues.rules.options import QueueOptions
+from agent.queues.rules.quantities import allocatable_share, fits, minus, over_fair_share, plus
+
+_NO_SHARE_FACTOR = 1000.0  # upstream: use of a resource with no allocatable share weighs a thousandfold
+
+
+class OrderRule(StrEnum):
+    """The rules in the order in which they are asked."""
+
+    IN_QUOTA_PRIORITY = "inQuotaPriority"
+    UNDER_FAIR_SHARE = "underFairShare"
+    UNDER_QUOTA_WITH_JOB = "underQuotaWithJob"
+    PRIORITY = "priority"
+    ZERO_SHARE = "zeroShare"
+    DOMINANT_SHARE_WITH_JOB = "dominantShareWithJob"
+    DOMINANT_SHARE = "dominantShare"
+    ALLOCATABLE_SHARE = "allocatableShare"
+    CREATION_TIME = "creationTime"
+
+
+@dataclass(frozen=True, slots=True)
+class Contender:
+    """A queue, the job it would run next (nothing asked where there is none), and what was already taken from it as
+    victims.
+    """
+
+    share: QueueShare
+    job: ResourceQuantities = ZERO
+    victims: tuple[ResourceQuantities, ...] = ()
+
+
+@dataclass(frozen=True, slots=True)
+class Order:
+    """left_first, and the rule that decided with the value it had on either side (smaller goes first)."""
+
+    left_first: bool
+    rule: OrderRule
+    left: float
+    right: float
+
+    def __str__(self) -> str:
+        return (
+            f"{'left' if self.left_first else 'right'} first by {self.rule} (left {self.left:g}, right {self.right:g})"
+        )
+
+
+_BY_QUEUE = (  # the rules that give each queue a value of its own; the smaller one goes first
+    OrderRule.UNDER_FAIR_SHARE,
+    OrderRule.UNDER_QUOTA_WITH_JOB,
+    OrderRule.PRIORITY,
+    OrderRule.ZERO_SHARE,
+    OrderRule.DOMINANT_SHARE_WITH_JOB,
+    OrderRule.DOMINANT_SHARE,
+)
+
+
+class Standing(NamedTuple):
+    """What the rules ask of one contender, worked out once for all comparisons."""
+
+    values: tuple[float, ...]  # by _BY_QUEUE
+    share: ResourceQuantities  # allocatable
+    created: int
+    name: str
+    enters: bool | None = None  # whether its job may reclaim by steady shares; None: not asked
+
+
+def standing(contender: Contender, total: ResourceQuantities, options: QueueOptions) -> Standing:
+    """total: the cluster, in place of an unlimited share."""
+    share, queue = contender.share, contender.share.queue
+    held, due = plus(share.allocated, contender.job), allocatable_share(share)
+    over_quota = not fits(held, queue.deserved, options.profile.tolerance)
+    uses_zero_share = any(amount > 0 and each == 0 for amount, each in zip(held, due, strict=True))
+    for victim in contender.victims:
+        held = minus(held, victim)
+    dominant, alone = _dominant_share(held, due, total), _dominant_share(share.allocated, due, total)
+    values = (over_fair_share(share), over_quota, -queue.priority, uses_zero_share, dominant, alone)
+    return Standing(values, due, queue.created, queue.name)
+
+
+def compare(left: Contender, right: Contender, total: ResourceQuantities, options: QueueOptions) -> Order:
+    """Which of two queues goes first. total: the cluster, in place of an unlimited share.
+
+    Not antisymmetric: with everything equal the right one goes first both ways, as upstream; `in_order` breaks such
+    ties by name.
+    """
+    return _compare(standing(left, total, options), standing(right, total, options), options)
+
+
+def _compare(left: Standing, right: Standing, options: QueueOptions) -> Order:
+    if options.queue_priority_in_quota_reclaim and _differ_in_quota(left, right):
+        return _decided(OrderRule.IN_QUOTA_PRIORITY, left.values[2], right.values[2])
+    for rule, ours, theirs in zip(_BY_QUEUE, left.values, right.values, strict=True):
+        if ours != theirs:
+            return _decided(rule, ours, theirs)
+    left_larger = not fits(left.share, right.share, options.profile.tolerance)
+    right_larger = not fits(right.share, left.share, options.profile.tolerance)
+    if left_larger != right_larger:
+        return _decided(OrderRule.ALLOCATABLE_SHARE, left_larger, right_larger)
+    return _decided(OrderRule.CREATION_TIME, left.created, right.created)
+
+
+def _differ_in_quota(left: Standing, right: Standing) -> bool:
+    """Whether both stay within their quota with their jobs, and have other priorities."""
+    return not left.values[1] and not right.values[1] and left.values[2] != right.values[2]
+
+
+def _decided(rule: OrderRule, left: float, right: float) -> Order:
+    return Order(left < right, rule, left, right)
+
+
+def _dominant_share(held: ResourceQuantities, share: ResourceQuantities, total: ResourceQuantities) -> float:
+    """The largest of held / share over the resources, never below 0."""
+    dominant = 0.0
+    for amount, due, whole in zip(held, share, total, strict=True):
+        basis = whole if due == UNLIMITED else due
+        value = amount * _NO_SHARE_FACTOR if basis == 0 else amount / basis
+        if value > dominant:
+            dominant = value
+    return dominant
+
+
+def comes_first(left: Standing, right: Standing, options: QueueOptions) -> bool:
+    """Whether the left queue is served first. Where `compare` has only equal creation times left, the name decides."""
+    if left.enters is not None and right.enters is not None and left.enters != right.enters:
+        return left.enters
+    if not options.queue_priority_in_quota_reclaim or not _differ_in_quota(left, right):
+        if left.values != right.values:
+            return left.values < right.values
+        if left.share == right.share:
+            return (left.created, left.name) < (right.created, right.name)
+    order = _compare(left, right, options)
+    if order.rule is OrderRule.CREATION_TIME and order.left == order.right:
+        return left.name < right.name
+    return order.left_first
+
+
+def in_order(contenders: Iterable[Contender], total: ResourceQuantities, options: QueueOptions) -> list[Contender]:
+    """Contenders, first to be served first."""
+    standings = [(standing(each, total, options), each) for each in contenders]
+
+    def difference(left: tuple[Standing, Contender], right: tuple[Standing, Contender]) -> int:
+        return -1 if comes_first(left[0], right[0], options) else 1
+
+    return [each for _, each in sorted(standings, key=cmp_to_key(difference))]

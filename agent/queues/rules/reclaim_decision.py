@@ -1,0 +1,166 @@
+"""The whole reclaim decision for one job: the three questions, and whether a victim could take its resources back at once.
+
+The in-quota design argues that reclaim by queue priority never loops. That holds for every victim that only the new strategy
+releases, as long as the reclaimer's limit is not below its quota. The other cases are found by trying: after the reclaim each
+victim, and all victims of a queue together, become reclaimers against the job that took their place.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from enum import StrEnum
+
+from agent.model.queue import ZERO, QueueShare, QueueShares, ResourceQuantities
+from agent.queues.rules.charge import charge_shares
+from agent.queues.rules.derivation import QueueRule, QueueStep
+from agent.queues.rules.options import QueueOptions
+from agent.queues.rules.quantities import minus, summed
+from agent.queues.rules.reclaim import (
+    Reclaimer,
+    ReclaimResult,
+    Strategy,
+    Victims,
+    can_reclaim,
+    explain,
+    keeps_victim,
+    reclaimable,
+)
+from agent.queues.rules.tree import ancestry
+
+
+class TakeBackKind(StrEnum):
+    """The ways, by name. Only LIMIT_BELOW_QUOTA gives back a victim that the in-quota strategy alone has released."""
+
+    MIXED_STRATEGIES = "mixed-strategies"  # an old strategy released this victim in a scenario with in-quota victims
+    PRIORITY_BOUNCE = "priority-bounce"  # old strategies dropped a queue of higher priority below its quota
+    WITHOUT_PRIORITY = "without-priority"  # old strategies both ways, such as between departments of fair share 0
+    LIMIT_BELOW_QUOTA = "limit-below-quota"  # the reclaimer's allocatable share is capped below its quota
+
+
+@dataclass(frozen=True, slots=True)
+class TakeBack:
+    """Victims of `queue` that could take `resources` back."""
+
+    kind: TakeBackKind
+    queue: str
+    resources: ResourceQuantities
+    # released_by, by: the strategies of the reclaim and of the way back
+    released_by: tuple[Strategy, ...]
+    by: tuple[Strategy, ...]
+
+
+def after_reclaim(shares: QueueShares, reclaimer: Reclaimer, victims: Sequence[Victims]) -> dict[str, QueueShare]:
+    """The shares once the victims are pending and the reclaimer runs. Requests, and so fair shares, are the same as
+    before.
+    """
+    after = dict(shares)
+    for group in victims:
+        for resources in group.resources:
+            charge_shares(after, group.queue, minus(ZERO, resources))
+    fixed = ZERO if reclaimer.preemptible else reclaimer.resources
+    charge_shares(after, reclaimer.queue, reclaimer.resources, fixed)
+    return after
+
+
+def take_backs(
+    shares: QueueShares, reclaimer: Reclaimer, victims: Sequence[Victims], verdict: ReclaimResult, options: QueueOptions
+) -> Iterator[TakeBack]:
+    """Every way in which victims of an accepted scenario could take back from the reclaimer at once.
+
+    verdict: the answer of `reclaimable` to this scenario. A non-preemptible reclaimer cannot be a victim, so there is
+    none.
+    """
+    if not reclaimer.preemptible:
+        return
+    queues = {reclaimer.queue, *(group.queue for group in victims)}
+    touched = {share.queue.name: share for queue in queues for share in ancestry(shares, queue)}
+    after = after_reclaim(touched, reclaimer, victims)
+    gain = [Victims(reclaimer.queue, (reclaimer.resources,))]
+    mixed = any(taken.strategy is Strategy.IN_QUOTA_QUEUE_PRIORITY for taken in verdict.taken)
+    taken = iter(verdict.taken)
+    for group in victims:
+        released = tuple(next(taken).strategy for _ in group.resources)
+        for resources, strategies in _attempts(group, released):
+            back = Reclaimer(group.queue, resources)
+            if (
+                not can_reclaim(after, back, options).allowed
+                or not keeps_victim(after, back, reclaimer.queue, options).allowed
+            ):
+                continue
+            answer = reclaimable(after, back, gain, options)
+            if answer.allowed:
+                by = answer.by_strategy(reclaimer.queue)
+                yield TakeBack(_kind(strategies, by, mixed=mixed), group.queue, resources, strategies, by)
+
+
+def _attempts(
+    group: Victims, released: tuple[Strategy, ...]
+) -> Iterator[tuple[ResourceQuantities, tuple[Strategy, ...]]]:
+    """Each victim alone, then all of the queue together."""
+    for resources, strategy in zip(group.resources, released, strict=True):
+        yield resources, (strategy,)
+    if len(group.resources) > 1:
+        yield summed(group.resources), released
+
+
+def _kind(released: tuple[Strategy, ...], by: tuple[Strategy, ...], *, mixed: bool) -> TakeBackKind:
+    if all(strategy is Strategy.IN_QUOTA_QUEUE_PRIORITY for strategy in released):
+        return TakeBackKind.LIMIT_BELOW_QUOTA
+    if mixed:
+        return TakeBackKind.MIXED_STRATEGIES
+    return TakeBackKind.PRIORITY_BOUNCE if Strategy.IN_QUOTA_QUEUE_PRIORITY in by else TakeBackKind.WITHOUT_PRIORITY
+
+
+@dataclass(frozen=True, slots=True)
+class ReclaimDecision:
+    """Whether the reclaimer gets exactly these victims."""
+
+    allowed: bool
+    steps: tuple[QueueStep, ...]  # every rule asked, the last one decided
+    gate: ReclaimResult
+    filtered: Mapping[str, ReclaimResult]
+    scenario: ReclaimResult | None = None  # None where gate or filter said no
+    take_backs: tuple[TakeBack, ...] = ()  # filled where the option forbids them, or for information
+
+
+def filter_victims(
+    shares: QueueShares, reclaimer: Reclaimer, queues: Iterable[str], options: QueueOptions
+) -> dict[str, ReclaimResult]:
+    """The victim filter for each of these queues: who could be reclaimed, and why not the others."""
+    return {queue: keeps_victim(shares, reclaimer, queue, options) for queue in queues}
+
+
+def decide_reclaim(
+    shares: QueueShares,
+    reclaimer: Reclaimer,
+    victims: Sequence[Victims],
+    options: QueueOptions,
+    whole: Reclaimer | None = None,
+) -> ReclaimDecision:
+    """Gate, then filter, then validation; all must say yes. With `forbid_take_back` a scenario that a victim could undo
+    at once is refused too.
+
+    whole: the job of which the reclaimer is the first pods; the filter asks for it.
+    """
+    gate = can_reclaim(shares, reclaimer, options)
+    filtered = filter_victims(shares, whole or reclaimer, (group.queue for group in victims), options)
+    if not gate.allowed:
+        return ReclaimDecision(False, gate.steps, gate, filtered)
+    refused = next((verdict for verdict in filtered.values() if not verdict.allowed), None)
+    if refused is not None:
+        return ReclaimDecision(False, gate.steps + refused.steps, gate, filtered)
+    scenario = reclaimable(shares, reclaimer, victims, options)
+    steps = gate.steps + tuple(explain(taken, options) for taken in scenario.taken) + scenario.steps
+    if not scenario.allowed:
+        return ReclaimDecision(False, steps, gate, filtered, scenario)
+    found = tuple(take_backs(shares, reclaimer, victims, scenario, options))
+    if found and options.forbid_take_back:
+        steps += tuple(map(_take_back_step, found))
+        return ReclaimDecision(False, steps, gate, filtered, scenario, found)
+    return ReclaimDecision(True, steps, gate, filtered, scenario, found)
+
+
+def _take_back_step(found: TakeBack) -> QueueStep:
+    values = (("way", found.kind.value), ("by", ", ".join(dict.fromkeys(found.by))))
+    return QueueStep(QueueRule.NO_TAKE_BACK, found.queue, False, values=values)

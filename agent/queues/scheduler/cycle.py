@@ -1,0 +1,520 @@
+"""One cycle of the scheduler, in KAI-Scheduler's order of decisions.
+
+1. Which jobs it looks at: `hindrance`.
+2. Whose turn it is: `agent.queues.scheduler.turns`. A job that cannot start is put aside until the next action.
+3. Which pods come next: all that the minimum lacks, else one. Limits, quota, fair share and room are asked for these alone.
+4. What each action may do: start pods in free room; move running pods to make room (consolidate); take pods of other queues
+   (reclaim); take pods of lower priority in the same queue (preempt). The last three serve each job once, and find
+   their victims in `agent.queues.scheduler.victims`. Evicted pods wait again from the next cycle on.
+
+Source: KAI-Scheduler pkg/scheduler/actions.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from enum import StrEnum
+
+from agent.model.queue import ZERO, QueueShares, ResourceQuantities
+from agent.queues.rules.capacity import explained, job_over_capacity
+from agent.queues.rules.charge import charge_shares
+from agent.queues.rules.fair_share import divide_cluster
+from agent.queues.rules.options import QueueOptions
+from agent.queues.rules.quantities import minus, summed
+from agent.queues.rules.reclaim import Reclaimer, Strategy, can_reclaim
+from agent.queues.rules.reclaim_decision import TakeBack
+from agent.queues.rules.tree import QueueTree, ancestry
+from agent.queues.scheduler.deferred_resize import growing, make_room_for
+from agent.queues.scheduler.gang import is_met, place
+from agent.queues.scheduler.jobs import Job
+from agent.queues.scheduler.reasons import (
+    SHORTENED,
+    hindrance,
+    is_bounded,
+    no_room,
+    why_first,
+    why_no_preemption,
+    why_no_reclaim,
+    why_no_scenario,
+)
+from agent.queues.scheduler.reclaim_search import (
+    ReclaimProposal,
+    Trial,
+    VictimPiece,
+    can_give,
+    candidates,
+    search_reclaim,
+    victim_order,
+)
+from agent.queues.scheduler.room import JobPod, Room
+from agent.queues.scheduler.scenario import Outcome, Session
+from agent.queues.scheduler.steady_shares import SteadyShares, search_steady, told
+from agent.queues.scheduler.turns import Turns, Work
+from agent.queues.scheduler.victims import Failures, Finding, VictimSearch
+
+
+class EventKind(StrEnum):
+    """How a job came to run."""
+
+    ALLOCATED = "allocated"
+    CONSOLIDATED = "consolidated"
+    RECLAIMED = "reclaimed"
+    PREEMPTED = "preempted"
+    EVICTED = "evicted"  # it does not start, it is stopped: its gang ran with too few pods
+
+
+_TAKES = {
+    "consolidation": EventKind.CONSOLIDATED,
+    "reclaim": EventKind.RECLAIMED,
+    "preempt": EventKind.PREEMPTED,
+}
+
+
+@dataclass(frozen=True, slots=True)
+class SimulatedEvent:
+    """A job that starts to run, or to run with more pods."""
+
+    round: int
+    kind: EventKind
+    job: str
+    queue: str
+    victims: tuple[str, ...] = ()  # the jobs that gave pieces for it, or whose pods moved
+    strategies: tuple[Strategy, ...] = ()
+    take_backs: tuple[TakeBack, ...] = ()  # how they could undo it at once
+    pods: tuple[str, ...] = ()
+    nodes: tuple[str, ...] = ()  # one for each pod; "" where nodes are not known
+    moves: Mapping[str, str] = field(default_factory=dict)  # pods of the victims that find another place, and its node
+
+
+@dataclass(slots=True)
+class Attempts:
+    """What the actions of a cycle found out about a job that they did not start."""
+
+    refused: dict[EventKind, str] = field(default_factory=dict)
+    proposal: ReclaimProposal | None = None
+    note: str = ""  # what to say about how it started
+    surprise: str = ""  # why it does not start although victims would make room
+
+
+@dataclass(frozen=True, slots=True)
+class JobAnswer:
+    """What the scheduler's next cycle does with a job."""
+
+    job: Job
+    event: SimulatedEvent | None  # None: it does not start
+    reason: str = ""  # why it does not start, or not at once
+    refused: Mapping[EventKind, str] = field(default_factory=dict)  # why an action does not start it
+    proposal: ReclaimProposal | None = None  # None: reclaim was not asked
+    victims: tuple[VictimPiece, ...] = ()
+
+
+class Cycle:
+    """The cluster while the scheduler decides. Changes in place.
+
+    now: Unix time, for jobs that wait before they take from others. explained: the job to say everything about.
+    """
+
+    def __init__(
+        self,
+        tree: QueueTree,
+        jobs: Iterable[Job],
+        shares: QueueShares,
+        total: ResourceQuantities,
+        room: Room,
+        options: QueueOptions,
+        now: float = 0.0,
+        explained: str = "",
+    ) -> None:
+        self._explained = explained
+        self.works = {job.name: Work(job) for job in jobs}
+        self.shares = dict(shares)
+        self.attempts: dict[str, Attempts] = {}
+        self.victims: dict[str, tuple[VictimPiece, ...]] = {}  # by the job that took them last
+        self._tree, self._total, self._options, self._now = tree, total, options, now
+        self._room = room.without(pod for work in self.works.values() for pod in work.job.pods if pod.leaving)
+        self._idle = self._room.idle = room.copy()
+        self._room.spread = options.spread
+        self.shortened = False  # a search for victims was shorter than KAI's
+        self._effort = options.search_effort
+        self._uncharge_leaving()
+        self._able = {name for name, work in self.works.items() if not hindrance(work.job, tree)}
+        self._pending = {name: work for name, work in self.works.items() if work.waiting and name in self._able}
+        self._of_queue: dict[str, list[Work]] = {}
+        for work in self.works.values():
+            self._of_queue.setdefault(work.job.queue, []).append(work)
+        self._growing = [
+            work
+            for work in self.works.values()
+            if options.deferred_resize_preemption and any(pod.deferred for pod in work.held)
+        ]
+        self._moved: dict[str, Work] = {}  # jobs that have started or stopped something
+        self._steady: SteadyShares | None = None
+        if options.steady_fair_share_reclaim:
+            self._steady = SteadyShares(tree, self.shares, total, options)
+        self._order: Turns | None = None  # of all victims
+        self._waiting: Turns | None = None  # the order that an action goes through now
+        self._open: set[str] = set()  # jobs that still have their turn in it
+
+    def run(self, number: int = 1) -> Iterator[SimulatedEvent]:
+        """All actions, one after the other."""
+        self.attempts = {}
+        if number > 1:
+            self._settle()
+        for action in self._options.actions:
+            if action == "allocate":
+                yield from self._allocate(number)
+            elif action == "stalegangeviction":
+                yield from self.evict_stale(number)
+            elif (kind := _TAKES.get(action)) is not None:
+                yield from self._take(number, kind)
+                if kind is not EventKind.CONSOLIDATED:
+                    yield from self._grow(number, kind)
+
+    def _settle(self) -> None:
+        """Between two cycles: pods have left, those that waited for their room run, and evicted ones are made anew."""
+        self._room.idle = self._waiting = None
+        self._idle = self._room.idle = self._room.copy()
+        for work in list(self._moved.values()):
+            if work.evicted or work.promised:
+                work.waiting, work.evicted, work.promised = [*work.evicted, *work.waiting], (), ()
+                self._reorder(work)
+
+    def has_room(self, work: Work) -> bool:
+        """Whether the next pods of a job could start now."""
+        return bool(work.next_pods()) and Trial(work, self.shares, self._room, self._options).nodes() is not None
+
+    def evict_stale(self, number: int, *, later: bool = False) -> Iterator[SimulatedEvent]:
+        """Stop gangs that have run with too few pods for too long. later: as if that time were over."""
+        for work in list(self.works.values()):
+            job, held = work.job, tuple(work.held)
+            if not held or (job.gang.least <= 1 and not job.gang.parts) or is_met(job.gang, held):
+                continue
+            patience = self._options.staleness_seconds if job.stale_seconds is None else job.stale_seconds
+            over = job.stale_since is not None and self._now >= job.stale_since + patience
+            if patience < 0 or not (later or over):
+                continue
+            piece = VictimPiece(job, summed(pod.amounts for pod in held), held)
+            self._stop([piece])
+            yield SimulatedEvent(number, EventKind.EVICTED, job.name, job.queue, pods=tuple(pod.name for pod in held))
+
+    def jobs(self) -> Iterator[Job]:
+        """The jobs as they are now."""
+        return (work.now() if name in self._moved else work.job for name, work in self.works.items())
+
+    def state(self) -> frozenset[object]:
+        """What has moved since the beginning. The same again means that everything is as it was."""
+
+        def places(pods: Iterable[JobPod]) -> tuple[object, ...]:
+            return tuple(sorted((*pod.amounts, pod.node or "") for pod in pods))
+
+        found = ((name, places(work.held), places(work.job.held)) for name, work in self._moved.items())
+        return frozenset((name, now) for name, now, before in found if now != before)
+
+    def _turns(self, kind: EventKind) -> Turns:
+        """The jobs that an action looks at."""
+        works = [
+            work
+            for work in self._pending.values()
+            if work.next_pods()
+            and (kind is EventKind.ALLOCATED or work.job.delayed_until <= self._now)
+            and (kind is not EventKind.CONSOLIDATED or work.preemptible)
+        ]
+        self._open = {work.job.name for work in works}
+        enters = None if self._steady is None else self._steady.may_enter
+        return Turns(works, self.shares, self._total, self._options, enters=enters)
+
+    def _allocate(self, number: int) -> Iterator[SimulatedEvent]:
+        turns, started = self._turns(EventKind.ALLOCATED), dict[str, list[tuple[str, str]]]()
+        self._waiting = None
+        while (work := turns.next()) is not None:
+            if (refusal := self._start_in_free_room(work, started)) is not None:
+                self._refuse(work, EventKind.ALLOCATED, refusal)
+            turns.done(work if refusal is None and work.next_pods() else None)
+        for name, pods in started.items():
+            names, nodes = zip(*pods, strict=True)
+            queue = self.works[name].job.queue
+            yield SimulatedEvent(number, EventKind.ALLOCATED, name, queue, pods=names, nodes=nodes)
+
+    def _start_in_free_room(self, work: Work, started: dict[str, list[tuple[str, str]]]) -> str | None:
+        """Start the next pods of a job; the reason where they cannot start."""
+        pods, job = work.next_pods(), work.job
+        bounded = summed(pod.bounded or pod.amounts for pod in pods)
+        capacity = job_over_capacity(
+            self.shares, job.queue, bounded, preemptible=work.preemptible, options=self._options
+        )
+        if not capacity.schedulable:
+            return explained(capacity)
+        nodes = place(job.gang, self._room, pods, work.held)
+        if nodes is None:
+            return no_room(pods, self._room)
+        located = [self._room.located(pod, node) for pod, node in zip(pods, nodes, strict=True)]
+        self._start(work, located, at_once=self._bind(located))
+        started.setdefault(job.name, []).extend((pod.name, node) for pod, node in zip(pods, nodes, strict=True))
+        return None
+
+    def _uncharge_leaving(self) -> None:
+        """No queue pays for pods that are being deleted, and no fair share grows by them."""
+        leaving = [work.job for work in self.works.values() if any(pod.leaving for pod in work.job.pods)]
+        for job in leaving:
+            asked, held, fixed = (
+                summed(pod.amounts for pod in pods if pod.leaving) for pods in (job.pods, job.held, job.core(job.held))
+            )
+            charge_shares(self.shares, job.queue, minus(ZERO, held), minus(ZERO, fixed))
+            for share in ancestry(self.shares, job.queue):
+                self.shares[share.queue.name] = replace(share, request=minus(share.request, asked))
+        if leaving:
+            fair = divide_cluster(self._tree, self.shares, self._total, self._options).shares
+            self.shares = {name: replace(share, fair_share=fair[name]) for name, share in self.shares.items()}
+
+    def _bind(self, pods: Sequence[JobPod]) -> bool:
+        """Take idle room for all of the pods; for none where one of them must wait for others to leave."""
+        for count, pod in enumerate(pods):
+            if not self._idle.fits(pod, pod.node or ""):
+                for bound in pods[:count]:
+                    self._idle.give_back(bound)
+                return False
+            self._idle.take(pod, pod.node or "")
+        return True
+
+    def _take(self, number: int, kind: EventKind) -> Iterator[SimulatedEvent]:
+        """Each waiting job once, with what it may take from others."""
+        turns = self._waiting = self._turns(kind)
+        search = VictimSearch(self._session(), self._now, self._effort)
+        failures = Failures(by_queue=kind is not EventKind.CONSOLIDATED)
+        while (work := turns.next()) is not None:
+            self._open.discard(work.job.name)
+            event = self._serve(work, kind, search, failures, number) if work.next_pods() else None
+            if event is None and kind is EventKind.RECLAIMED and work.next_pods():
+                event = self._reclaim_steadily(work, number)
+            turns.done()
+            if event is not None:
+                yield event
+        self._effort = search.effort
+
+    def _session(self) -> Session:
+        waiting: dict[str, list[Work]] = {}
+        for work in self._pending.values():
+            for share in ancestry(self.shares, work.job.queue):
+                waiting.setdefault(share.queue.name, []).append(work)
+        return Session(self.works, waiting, self.shares, self._total, self._room, self._options)
+
+    def _serve(
+        self, work: Work, kind: EventKind, search: VictimSearch, failures: Failures, number: int
+    ) -> SimulatedEvent | None:
+        """The turn of one job in an action that takes from others."""
+        reclaimer = Reclaimer(work.job.queue, summed(pod.amounts for pod in work.next_pods()), work.preemptible)
+        precedent = failures.precedent(work) if self._options.scheduling_signatures else ""
+        barred = kind is EventKind.RECLAIMED and not can_reclaim(self.shares, reclaimer, self._options).allowed
+        if barred or precedent:
+            found = Finding()
+        elif kind is EventKind.CONSOLIDATED:
+            found = search.consolidate(work, self._victims)
+        elif kind is EventKind.RECLAIMED:
+            found = search.reclaim(work, reclaimer, self._victims())
+        else:
+            found = search.preempt(work, self._lower(work))
+        self.shortened |= found.shortened
+        if work.job.name == self._explained:
+            self._explain(work, kind, found, precedent)
+        if found.outcome is None:
+            if not barred and not precedent:
+                failures.add(work)
+            return None
+        event = self._commit(work, found.outcome, number, kind)
+        if found.proposal is None or (scenario := found.proposal.decision.scenario) is None:
+            return event
+        strategies = tuple(dict.fromkeys(each.strategy for each in scenario.taken))
+        return replace(event, strategies=strategies, take_backs=found.proposal.decision.take_backs)
+
+    def _explain(self, work: Work, kind: EventKind, found: Finding, precedent: str) -> None:
+        """Keep the reasons behind what a search found."""
+        attempts, shares, options = self.attempts.setdefault(work.job.name, Attempts()), self.shares, self._options
+        if kind is EventKind.RECLAIMED:
+            proposal = found.proposal or search_reclaim(work, self._victims(), shares, self._room, options, self._now)
+            every = candidates(self.works.values(), shares, proposal.reclaimer, options)
+            attempts.proposal = replace(proposal, candidates=every)
+            why = "" if proposal.possible else why_no_reclaim(attempts.proposal)
+        elif kind is EventKind.PREEMPTED:
+            why = why_no_preemption(work, self._lower(work), shares, self._room, options, self._now)
+        else:
+            return
+        if found.outcome is None:
+            attempts.refused[kind] = why or why_no_scenario(found, precedent)
+            attempts.surprise = attempts.surprise if why else attempts.refused[kind]
+
+    def _reclaim_steadily(self, work: Work, number: int) -> SimulatedEvent | None:
+        if self._steady is None:
+            return None
+        steady, shares = self._steady, self.shares
+        trial = search_steady(work, self._victims(), shares, self._room, self._options, self._now, steady)
+        nodes = None if trial is None else trial.nodes()
+        if trial is None or nodes is None or not trial.taken:
+            return None
+        self.attempts.setdefault(work.job.name, Attempts()).note = told(steady, work.job.queue)
+        pods = [pod._replace(node=node) for pod, node in zip(trial.pods, nodes, strict=True)]
+        event = self._commit(work, Outcome(trial.taken, pods), number, EventKind.RECLAIMED)
+        return replace(event, strategies=(Strategy.STEADY_FAIR_SHARE,))
+
+    def _grow(self, number: int, kind: EventKind) -> Iterator[SimulatedEvent]:
+        """Make room for pods whose resize is deferred."""
+        for work in sorted(self._growing, key=Work.rank):
+            if not is_met(work.job.gang, work.held) or work.job.delayed_until > self._now:
+                continue
+            for pod in growing(work, self._room):
+                order = self._victims() if kind is EventKind.RECLAIMED else self._lower(work)
+                pieces = make_room_for(
+                    pod,
+                    work,
+                    order,
+                    self.shares,
+                    self._room,
+                    self._options,
+                    self._now,
+                    reclaims=kind is EventKind.RECLAIMED,
+                )
+                if pieces is not None:
+                    self.victims[work.job.name] = tuple(pieces)
+                    self.attempts.setdefault(work.job.name, Attempts()).note = f"pod {pod.name} grows there"
+                    self._stop(pieces)
+                    victims = tuple(dict.fromkeys(piece.job.name for piece in pieces))
+                    name, queue = work.job.name, work.job.queue
+                    yield SimulatedEvent(number, kind, name, queue, victims, pods=(pod.name,), nodes=(pod.node or "",))
+
+    def _victims(self) -> Turns:
+        if self._order is None:
+            self._order = victim_order(self.works.values(), self.shares, self._total, self._options)
+        return self._order
+
+    def _lower(self, work: Work) -> Turns:
+        """The jobs of lower priority in the job's own queue that can give something."""
+        lower = (each for each in self._of_queue[work.job.queue] if each.job.priority < work.job.priority)
+        return victim_order(lower, self.shares, self._total, self._options)
+
+    def _commit(self, work: Work, outcome: Outcome, number: int, kind: EventKind) -> SimulatedEvent:
+        """The victims stop or move, and the job gets their room."""
+        job, pieces = work.job, outcome.displaced()
+        self.victims[job.name] = tuple(pieces)
+        self._stop(pieces)
+        for owner, pods in (*((self.works[name], [pod]) for name, pod in outcome.placed), (work, outcome.started)):
+            for pod in pods:
+                self._room.take(pod, pod.node or "")
+            self._start(owner, pods, at_once=False)
+        if not outcome.evicted():  # without any victim, those of an earlier job left enough room
+            kind = EventKind.CONSOLIDATED if pieces else EventKind.ALLOCATED
+        return SimulatedEvent(
+            number,
+            kind,
+            job.name,
+            job.queue,
+            tuple(dict.fromkeys(piece.job.name for piece in pieces)),
+            pods=tuple(pod.name for pod in outcome.started),
+            nodes=tuple(pod.node or "" for pod in outcome.started),
+            moves={pod.name: pod.node or "" for _, pod in outcome.placed},
+        )
+
+    def _stop(self, pieces: Sequence[VictimPiece]) -> None:
+        """Running pods stop."""
+        for piece in pieces:
+            victim, gone = self.works[piece.job.name], {pod.name for pod in piece.pods}
+            fixed = summed(pod.amounts for pod in victim.job.core(victim.held) if pod.name in gone)
+            victim.held = [pod for pod in victim.held if pod.name not in gone]
+            victim.evicted = (*(pod.unplaced() for pod in piece.pods), *victim.evicted)
+            charge_shares(self.shares, victim.job.queue, minus(ZERO, piece.resources), minus(ZERO, fixed))
+            for pod in piece.pods:
+                self._room.give_back(pod)
+            self._reorder(victim)
+
+    def _start(self, work: Work, pods: Sequence[JobPod], *, at_once: bool) -> None:
+        """Pods get their nodes, where room has been taken. at_once: no pod is still leaving that room."""
+        names = {pod.name for pod in pods}
+        if names == {pod.name for pod in work.waiting[: len(pods)]}:  # the usual case, which must not cost all its pods
+            del work.waiting[: len(pods)]
+        else:
+            work.waiting = [pod for pod in work.waiting if pod.name not in names]
+        work.held.extend(pods)
+        if any(pod.name in names for pod in work.evicted):  # a pod that moves keeps its place in the job
+            places = {pod.name: place for place, pod in enumerate(work.job.pods)}
+            work.held.sort(key=lambda pod: places[pod.name])
+            work.evicted = tuple(pod for pod in work.evicted if pod.name not in names)
+        if not at_once:
+            work.promised = (*work.promised, *sorted(names))
+        core = work.job.core(work.held if work.job.semi_preemptible else pods)
+        fixed = summed(pod.amounts for pod in core if pod.name in names)
+        charge_shares(self.shares, work.job.queue, summed(pod.amounts for pod in pods), fixed)
+        self._reorder(work)
+
+    def _reorder(self, work: Work) -> None:
+        """A job has other pods now, so it and its queues have other places in the orders. Each job has one turn in an action."""
+        self._moved[work.job.name] = work
+        if work.waiting and work.job.name in self._able:
+            self._pending[work.job.name] = work
+        else:
+            self._pending.pop(work.job.name, None)
+        if self._order is not None:
+            self._order.changed(work, belongs=can_give(work))
+        if self._waiting is not None:
+            self._waiting.changed(work, belongs=work.job.name in self._open)
+
+    def _refuse(self, work: Work, kind: EventKind, why: str) -> None:
+        self.attempts.setdefault(work.job.name, Attempts()).refused[kind] = why
+
+
+def ask(
+    name: str,
+    tree: QueueTree,
+    jobs: Iterable[Job],
+    shares: QueueShares,
+    total: ResourceQuantities,
+    room: Room,
+    options: QueueOptions,
+    now: float = 0.0,
+) -> JobAnswer:
+    """What the next cycle does with one of the jobs, and why. The same cycle as that of a simulation."""
+    cycle = Cycle(tree, jobs, shares, total, room, options, now, name)
+    work = cycle.works[name]
+    job, pods = work.job, work.next_pods()
+    waits = next((pod for pod in work.held if pod.deferred), None)
+    if why := hindrance(job, tree) or ("" if pods or (waits and options.deferred_resize_preemption) else job.idle):
+        if waits is not None and not pods:
+            why += (
+                f"; the resize of pod {waits.name} is deferred, for which KAI takes nothing from others "
+                "unless the scheduler has --deferred-resize-preemption"
+            )
+        return JobAnswer(job, None, why)
+    at_first = cycle.has_room(work)
+    before = list[SimulatedEvent]()
+    for event in cycle.run():
+        if event.job == name and event.kind is not EventKind.EVICTED:
+            attempts = cycle.attempts.get(name, Attempts())
+            reason, victims = attempts.note, cycle.victims.get(name, ())
+            if work.promised and not victims:
+                late = ", ".join(dict.fromkeys(pod.node or "nodes" for pod in work.held if pod.name in work.promised))
+                reason = f"it starts when the pods that are being deleted on {late} are gone"
+            return JobAnswer(job, event, _hedged(reason, cycle), attempts.refused, attempts.proposal, victims)
+        before.append(event)
+    attempts = cycle.attempts.get(name, Attempts())
+    refused = attempts.refused
+    if not pods:
+        return JobAnswer(job, None, f"no pods that may be taken on its node make room for {waits and waits.name}")
+    lacks = refused.get(EventKind.ALLOCATED, "the scheduler's action allocate is off")
+    takers = [event.job for event in before if event.victims]
+    if takers and cycle.has_room(work):
+        reason = f"{lacks}; the victims of {takers[-1]} leave enough room, so it can start in a later cycle"
+    elif at_first and before:
+        first = ", ".join(event.job for event in before[:3])
+        reason = f"jobs that come first take the room: {first}" + (" and others" if len(before) > 3 else "")
+        reason += f"; {why_first(cycle.works[before[0].job].job, job, shares, total, options)}"
+    elif job.delayed_until > now:
+        reason = f"{lacks}; it takes nothing from others for {job.delayed_until - now:.0f} s more"
+    elif attempts.surprise:
+        reason = f"{lacks}; {attempts.surprise}"
+    elif attempts.proposal is None or is_bounded(attempts.proposal):
+        reason = lacks
+    else:
+        reason = f"{lacks}; {refused[EventKind.RECLAIMED]}"
+    return JobAnswer(job, None, _hedged(reason, cycle), refused, attempts.proposal)
+
+
+def _hedged(reason: str, cycle: Cycle) -> str:
+    return "; ".join(filter(None, (reason, SHORTENED if cycle.shortened else "")))

@@ -1,0 +1,63 @@
+"""Topology constraints: the sets of nodes in which the pods of a gang may start, in the order in which they are tried.
+
+A domain is the nodes that have the same labels down to a level. Domains of the preferred level come first, then those of each
+wider one up to the required level. Within a level the fullest comes first. Source: KAI-Scheduler plugins/topology.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterator, Sequence
+from typing import TypeAlias
+
+from agent.model.queue import ResourceQuantities
+from agent.queues.rules.quantities import summed
+from agent.queues.scheduler.room import WHOLE, Among, JobPod, Room
+
+_Domain: TypeAlias = Sequence[str]
+
+_LACKING = 1000.0  # upstream: how full a domain is that has nothing of a resource
+_RANKS = 10  # upstream: in so many steps nodes are ranked by their domain
+
+
+def domains(
+    room: Room,
+    required: Sequence[str],
+    preferred: Sequence[str],
+    pods: Sequence[JobPod],
+    among: Among | None,
+    beside: Collection[str],
+) -> Iterator[Among]:
+    """Where the pods may go. required, preferred: node labels down to that level. beside: nodes on which the gang runs."""
+    if WHOLE in room.free:
+        yield {WHOLE: 0}
+        return
+    wanted = summed(pod.amounts for pod in pods)
+    levels: list[list[_Domain]] = [[list(room.free if among is None else among)]]
+    for label in max(required, preferred, key=len):
+        levels.append([inner for outer in levels[-1] for inner in _divide(room, outer, label, wanted)])
+    ranks = {  # a gang that needs several preferred domains begins with the emptiest
+        node: -(_RANKS * place // len(levels[-1])) if preferred else (among or {}).get(node, 0)
+        for place, domain in enumerate(levels[-1], 1)
+        for node in domain
+    }
+    if required and beside:
+        near = {node for domain in levels[len(required)] if not set(domain).isdisjoint(beside) for node in domain}
+        ranks = {node: rank for node, rank in ranks.items() if node in near}
+    for level in reversed(levels[len(required) :]):
+        for domain in level:
+            if nodes := {node: ranks[node] for node in domain if node in ranks}:
+                yield nodes
+
+
+def _divide(room: Room, outer: _Domain, label: str, wanted: ResourceQuantities) -> list[_Domain]:
+    """The domains of the next level, the fullest first. A node without the label is in none."""
+    inner: dict[str, list[str]] = {}
+    for node in outer:
+        if value := room.labels.get(node, {}).get(label):
+            inner.setdefault(value, []).append(node)
+
+    def fullness(value: str) -> float:
+        pairs = zip(wanted, summed(room.free[node] for node in inner[value]), strict=True)
+        return max((want / free if free > 0 else _LACKING for want, free in pairs if want > 0), default=0.0)
+
+    return [inner[value] for value in sorted(inner, key=lambda value: (-fullness(value), value))]

@@ -1,0 +1,340 @@
+"""Jobs as the scheduler sees them: pods in the order in which they start, and the pieces in which they are taken.
+
+A job starts with the pods that its minimum lacks, all of them or none. After that it grows pod by pod, and shrinks in the reverse
+order. Source: KAI-Scheduler pkg/scheduler/api/podgroup_info.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Collection, Iterable, Mapping, Sequence
+from dataclasses import dataclass, replace
+from typing import NamedTuple
+
+from agent.model.pod import Pod
+from agent.model.queue import ZERO, PodGroup, Preemptibility, ResourceQuantities
+from agent.policy.pods.kai import FRACTION, MEMORY_MIB, PRIORITY_CLASS_LABEL, gpu_request
+from agent.policy.pods.requests import resize_deferred
+from agent.queues.rules.charge import NO_AMOUNTS, ChargeOptions, PodCharge, PodCharges, waiting_amounts
+from agent.queues.rules.options import Profile
+from agent.queues.rules.quantities import summed
+from agent.queues.rules.workloads import DEFAULT_PRIORITY, Directory, pod_group_of, priority_of
+from agent.queues.scheduler.gang import Gang, core_of, gang_of, is_met
+from agent.queues.scheduler.node_fit import needs_of
+from agent.queues.scheduler.room import WHOLE, JobPod
+
+NO_GANG = Gang("", -1)  # where a job is made without one
+_SINGLE = Gang("", 1, core=1)
+_IDLE = "none of its pods waits"
+_SUBGROUP = "kai.scheduler/subgroup-name"  # label of a pod
+_TASK_PRIORITY = "kai.scheduler/task-priority"  # label of a pod: the highest starts first
+_GPU_GROUP = "runai-gpu-group"  # label of a pod: a GPU that it has a part of; `runai-gpu-group/ID` for each of several
+_LEADERS = {  # labels of the pods that start first
+    "training.kubeflow.org/job-role": ("master", "launcher"),
+    "ray.io/node-type": ("head",),
+}
+
+
+@dataclass(frozen=True, slots=True)
+class Job:
+    """A pod group, or a pod without one. Without `pods`, they are made of `pending` and `running`."""
+
+    name: str  # "namespace/name"
+    queue: str
+    preemptible: bool
+    pending: ResourceQuantities = ZERO  # what its waiting pods request together
+    # The pieces in which it would be taken, first to go first: every pod beyond the minimum alone, then the rest as one.
+    running: tuple[ResourceQuantities, ...] = ()
+    pods: tuple[JobPod, ...] = ()  # that run or wait, in the order in which they start
+    min_member: int = 1
+    priority: int = DEFAULT_PRIORITY
+    created: int = 0  # seconds since the epoch
+    hindrance: str = ""  # why the scheduler does not look at it, as far as the job itself says
+    idle: str = _IDLE  # what to say where that is so
+    delayed_until: float = 0.0  # Unix time before which it takes nothing from other jobs
+    started: float | None = None  # Unix time of its last start
+    gang: Gang = NO_GANG  # its minimums; where not given, `min_member` pods
+    semi_preemptible: bool = False  # its core is not preemptible, the rest is
+    stale_since: float | None = None  # Unix time since which fewer pods run than it needs
+    stale_seconds: float | None = (
+        None  # how long that may be so before it is evicted; negative: for ever; None: as usual
+    )
+
+    def __post_init__(self) -> None:
+        if self.gang is NO_GANG:
+            object.__setattr__(self, "gang", Gang("", self.min_member, core=self.min_member))
+        if not self.pods and (any(self.pending) or self.running):
+            held = [JobPod(f"{self.name}-{n}", each, WHOLE) for n, each in enumerate(reversed(self.running))]
+            waits = [JobPod(f"{self.name}-{len(held)}", self.pending)] if any(self.pending) else []
+            object.__setattr__(self, "pods", (*held, *waits))
+
+    def with_pods(self, pods: Iterable[JobPod]) -> Job:
+        """The job with its pods as they are then."""
+        every = tuple(pods)
+        return replace(self, pods=every, pending=_pending(every), running=_running(every, self.min_member))
+
+    @property
+    def held(self) -> tuple[JobPod, ...]:
+        """The pods that run."""
+        return tuple(pod for pod in self.pods if pod.node is not None)
+
+    def core(self, held: Sequence[JobPod]) -> Sequence[JobPod]:
+        """Those of the running pods that are not preemptible."""
+        if self.semi_preemptible:
+            return core_of(self.gang, held)
+        return () if self.preemptible else held
+
+    @property
+    def fixed(self) -> ResourceQuantities:
+        """What its pods hold that are not preemptible."""
+        return (
+            ZERO
+            if self.preemptible and not self.semi_preemptible
+            else summed(each.amounts for each in self.core(self.held))
+        )
+
+    @property
+    def waiting(self) -> tuple[JobPod, ...]:
+        """The pods that wait."""
+        return tuple(pod for pod in self.pods if pod.node is None)
+
+
+def _pending(pods: Sequence[JobPod]) -> ResourceQuantities:
+    return summed(pod.amounts for pod in pods if pod.node is None)
+
+
+def _running(pods: Sequence[JobPod], core: int) -> tuple[ResourceQuantities, ...]:
+    held = [pod for pod in pods if pod.node is not None]
+    return tuple(summed(pod.amounts for pod in piece) for piece in pieces_of(held, core))
+
+
+def pieces_of(pods: Sequence[JobPod], core: int) -> list[tuple[JobPod, ...]]:
+    """The pieces in which pods are taken, first to go first. core: so many of the first pods go together."""
+    return [*((pod,) for pod in reversed(pods[core:])), *([tuple(pods[:core])] if pods[:core] else [])]
+
+
+class Member(NamedTuple):
+    """A pod of a job, as far as it is known."""
+
+    charge: PodCharge
+    node: str  # "" where it has none
+    pod: Pod | None = None  # None where only a node's report has it
+
+
+def members_of(pods: Iterable[Pod], directory: Directory, options: ChargeOptions) -> dict[str, list[Member]]:
+    """The pods that wait or run, by the name of their job."""
+    members: dict[str, list[Member]] = {}
+    charges = PodCharges(directory, options)
+    for pod in pods:
+        if (charge := charges.of(pod)) is not None:
+            group = pod_group_of(pod, directory)
+            name = charge.pod if group is None else f"{group.namespace}/{group.name}"
+            members.setdefault(name, []).append(Member(charge, pod.node_name, pod))
+    return members
+
+
+def jobs_of_members(
+    members: Mapping[str, list[Member]],
+    directory: Directory,
+    options: ChargeOptions,
+    profile: Profile,
+    succeeded: Collection[str] = (),
+) -> list[Job]:
+    """The jobs of these pods. members: by job. succeeded: jobs of which a pod has ended well."""
+    groups = {f"{group.namespace}/{group.name}": group for group in directory.pod_groups.values()}
+    return [
+        _job(name, found, groups.get(name), directory, options, profile, succeeded=name in succeeded)
+        for name, found in sorted(members.items())
+    ]
+
+
+def core_names(group: PodGroup, members: list[Member], directory: Directory, options: ChargeOptions) -> frozenset[str]:
+    """The pods of a semi-preemptible group that run and are not preemptible, "namespace/name"."""
+    if not members:
+        return frozenset()
+    job = _job(f"{group.namespace}/{group.name}", members, group, directory, options, Profile.MAIN)
+    return frozenset(pod.name for pod in job.core(job.held))
+
+
+def _job(
+    name: str,
+    members: list[Member],
+    group: PodGroup | None,
+    directory: Directory,
+    options: ChargeOptions,
+    profile: Profile,
+    *,
+    succeeded: bool = False,
+) -> Job:
+    if len(members) > 1:
+        members.sort(key=_start_order)
+    first = members[0].charge
+    gated = [each.pod for each in members if each.pod is not None and _is_gated(each)]
+    largest = options.largest_device_mib if any(_by_memory(each) for each in members) else None
+    pods = tuple(_job_pod(each, largest) for each in members if not _is_gated(each))
+    gates = ", ".join(dict.fromkeys(gate for pod in gated for gate in pod.scheduling_gates))
+    idle = f"its waiting pods have the scheduling gate {gates}, which must be removed first" if gated else _IDLE
+    gang = _SINGLE if group is None else gang_of(group, directory.levels)
+    least = gang.least if not gang.parts else sum(leaf.least for leaf in gang.leaves())
+    why = _hindrance(pods, gang, members, len(gated), gates, group, directory, options)
+    pending, running, priority = _pending(pods), _running(pods, least), _priority(members, group, directory)
+    if group is None:
+        return Job(name, first.queue, first.preemptible, pending, running, pods, 1, priority, 0, why, idle, gang=gang)
+    semi = group.preemptibility is Preemptibility.SEMI_PREEMPTIBLE and profile is Profile.MAIN
+    return Job(
+        name,
+        first.queue,
+        first.preemptible or semi,
+        pending,
+        running,
+        pods,
+        least,
+        priority,
+        group.created,
+        why,
+        idle,
+        group.delayed_until,
+        group.started,
+        gang,
+        semi,
+        group.stale_since,
+        group.stale_seconds if not succeeded else -1.0,
+    )
+
+
+def _by_memory(member: Member) -> bool:
+    """Whether a pod asks for GPU memory."""
+    return member.pod is not None and MEMORY_MIB in member.pod.annotations
+
+
+def _is_gated(member: Member) -> bool:
+    return member.pod is not None and bool(member.pod.scheduling_gates) and member.charge.allocated == NO_AMOUNTS
+
+
+def _hindrance(
+    pods: Sequence[JobPod],
+    gang: Gang,
+    members: Sequence[Member],
+    gated: int,
+    gates: str,
+    group: PodGroup | None,
+    directory: Directory,
+    options: ChargeOptions,
+) -> str:
+    """Why the scheduler does not look at the job at all; "" where it does."""
+    ours = "", options.scheduler_name
+    for each in members:
+        pod = each.pod
+        if pod is not None and pod.scheduler_name not in ours and each.charge.allocated == NO_AMOUNTS:
+            named = f"pod {each.charge.pod} names the scheduler {pod.scheduler_name}, not {options.scheduler_name}"
+            return f"{named}: set spec.schedulerName"
+    living = [pod for pod in pods if not pod.leaving]
+    if not is_met(gang, living):
+        if gated and not living:
+            return f"its waiting pods have the scheduling gate {gates}, which must be removed first"
+        if gang.parts:
+            found = (leaf for leaf in gang.leaves() if sum(leaf.name == pod.part for pod in living) < leaf.least)
+            return f"its subgroups lack pods: {', '.join(f'{leaf.name} ({leaf.least})' for leaf in found)}"
+        more = f" and {gated} with the scheduling gate {gates}" if gated else ""
+        told = "pod runs or waits" if len(living) == 1 else "pods run or wait"
+        return (
+            f"{len(living)} {told}{more}, and minMember is {gang.least}: {gang.least - len(living)} more must be made, "
+            "or minMember be smaller; pods that have ended do not count"
+        )
+    if group is not None and (lost := directory.lost_topologies(group)):
+        return f"topology {lost[0]} does not exist, which its pod group asks for"
+    if group is not None and group.backed_off:
+        return f"the scheduler failed to place it in node pool {group.backed_off}, and schedulingBackoff is 1"
+    return ""
+
+
+def _job_pod(member: Member, largest_device_mib: int | None) -> JobPod:
+    charge, pod = member.charge, member.pod
+    runs = charge.allocated != NO_AMOUNTS
+    if pod is None:
+        return JobPod(charge.pod, charge.requested.quantities(), member.node if runs else None)
+    bounded = None
+    if not runs and _by_memory(member):
+        bounded = waiting_amounts(pod, largest_device_mib).quantities()
+    return JobPod(
+        charge.pod,
+        charge.requested.quantities(),
+        member.node if runs else None,
+        tuple(sorted(pod.node_selector.items())) if pod.node_selector else (),
+        pod.terminating,
+        bounded,
+        pod.labels.get(_SUBGROUP, ""),
+        runs and resize_deferred(pod),
+        *_shared_gpus(pod),
+        needs_of(pod),
+    )
+
+
+def _shared_gpus(pod: Pod) -> tuple[int, tuple[str, ...]]:
+    """Of how many GPUs a pod wants a part, and those that it has; 0 for whole GPUs."""
+    if FRACTION not in pod.annotations and MEMORY_MIB not in pod.annotations:
+        return 0, ()
+    asked = gpu_request(pod, {})
+    if not asked.devices:
+        return 0, ()
+    return asked.devices, tuple(text for key, text in sorted(pod.labels.items()) if key.startswith(_GPU_GROUP))
+
+
+def _start_order(member: Member) -> tuple[object, ...]:
+    """Leaders, then by the label for it, then the older one, then by name. Running pods come first: they have started."""
+    pod, waits = member.pod, member.charge.allocated == NO_AMOUNTS
+    if pod is None:
+        return waits, True, 2, 0, "", member.charge.pod
+    leads = any(pod.labels.get(label) in roles for label, roles in _LEADERS.items())
+    text = pod.labels.get(_TASK_PRIORITY)
+    number = text is not None and text.lstrip("+-").isdecimal() and len(text) < 12
+    labelled = 2 if text is None else 0 if number else 1
+    return waits, not leads, labelled, -int(text or 0) if number else 0, pod.creation_timestamp, member.charge.pod
+
+
+def _priority(members: Sequence[Member], group: PodGroup | None, directory: Directory) -> int:
+    if group is not None:
+        return priority_of(group.priority_class, directory)
+    pod = members[0].pod
+    if pod is None:
+        return DEFAULT_PRIORITY
+    named = pod.labels.get(PRIORITY_CLASS_LABEL) or pod.priority_class_name
+    return (
+        pod.priority if named == pod.priority_class_name and pod.priority is not None else priority_of(named, directory)
+    )
+
+
+_MADE = re.compile(r"pg-(.+)-[0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12}")
+
+
+def workload_of(group: str) -> str:
+    """The name of the workload for which KAI has made a pod group: pg-NAME-UID; else the group's own."""
+    made = _MADE.fullmatch(group)
+    return group if made is None else made[1]
+
+
+def job_named(jobs: Iterable[Job], name: str) -> Job | None:
+    """The job that people mean by "namespace/name": its own name, that of its workload, or that of one of its pods.
+
+    None where there is none, or several.
+    """
+    of_workload: list[Job] = []
+    of_pod: list[Job] = []
+    for job in jobs:
+        if job.name == name:
+            return job
+        namespace, _, group = job.name.partition("/")
+        if f"{namespace}/{workload_of(group)}" == name:
+            of_workload.append(job)
+        elif any(pod.name == name for pod in job.pods):
+            of_pod.append(job)
+    found = of_workload or of_pod
+    return found[0] if len(found) == 1 else None
+
+
+def by_queue(jobs: Iterable[Job]) -> Mapping[str, list[Job]]:
+    """Jobs by queue, in their order."""
+    found: dict[str, list[Job]] = {}
+    for job in jobs:
+        found.setdefault(job.queue, []).append(job)
+    return found

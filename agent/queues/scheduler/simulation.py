@@ -1,0 +1,91 @@
+"""What would happen: cycles of the scheduler over a snapshot, until nothing moves or a state comes back."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass, field, replace
+
+from agent.model.queue import QueueShare, QueueShares, ResourceQuantities
+from agent.queues.rules.fair_share import divide_cluster
+from agent.queues.rules.options import QueueOptions
+from agent.queues.rules.quantities import plus, summed
+from agent.queues.rules.tree import QueueTree
+from agent.queues.scheduler.cycle import Attempts, Cycle, SimulatedEvent
+from agent.queues.scheduler.jobs import Job
+from agent.queues.scheduler.reasons import hindrance
+from agent.queues.scheduler.room import Room
+from agent.queues.scheduler.snapshot import unallocated
+
+
+@dataclass(frozen=True, slots=True)
+class SimulationOutcome:
+    """What happened in a simulation, and where it ended."""
+
+    events: tuple[SimulatedEvent, ...]  # in order
+    jobs: tuple[Job, ...]  # as they stand at the end
+    shares: QueueShares
+    looped: bool  # a state came back, so it would go on for ever
+    rounds: int
+    reasons: Mapping[str, str] = field(default_factory=dict)  # why jobs wait at the end
+    shortened: bool = False  # a search for victims was shorter than KAI's
+
+
+def simulate(
+    tree: QueueTree,
+    jobs: Iterable[Job],
+    total: ResourceQuantities,
+    options: QueueOptions,
+    max_rounds: int = 100,
+    room: Room | None = None,
+    now: float = 0.0,
+) -> SimulationOutcome:
+    """Cycles until nothing moves. room: what nodes have free; None: the cluster counts as one node. now: Unix time."""
+    jobs = tuple(jobs)
+    shares = charged(tree, jobs, total, options)
+    free = Room.whole(unallocated(shares, total), options.profile.tolerance) if room is None else room
+    cycle = Cycle(tree, jobs, shares, total, free, options, now)
+    events: list[SimulatedEvent] = []
+    seen: set[frozenset[object]] = set()
+    looped = False
+    for number in range(1, max_rounds + 1):
+        state = cycle.state()
+        if looped := state in seen:
+            number -= 1
+            break
+        seen.add(state)
+        before = len(events)
+        events.extend(cycle.run(number))
+        if len(events) == before:
+            events.extend(cycle.evict_stale(number, later=True))  # time passes
+        if len(events) == before:
+            break
+    found = tuple(cycle.jobs())
+    reasons = {
+        job.name: hindrance(job, tree) or next(iter(refused.values()), "")
+        for job in found
+        if job.waiting and job.queue
+        for refused in [cycle.attempts.get(job.name, Attempts()).refused]
+    }
+    return SimulationOutcome(
+        tuple(events), found, charged(tree, found, total, options), looped, number, reasons, cycle.shortened
+    )
+
+
+def charged(tree: QueueTree, jobs: Iterable[Job], total: ResourceQuantities, options: QueueOptions) -> QueueShares:
+    """The shares of every queue with these jobs, fair shares divided."""
+    sums = {name: [0.0] * 9 for name in tree.queues}  # allocated, not preemptible, requested
+    paths: dict[str, list[list[float]]] = {}
+    for job in jobs:
+        if (path := paths.get(job.queue)) is None:
+            path = paths[job.queue] = [sums[queue.name] for queue in tree.path(job.queue)]
+        held = summed(job.running)
+        amounts = (*held, *job.fixed, *plus(held, job.pending))
+        for above in path:
+            for place, amount in enumerate(amounts):
+                above[place] += amount
+    shares = {
+        name: QueueShare(tree.queues[name], *(ResourceQuantities(*each[start : start + 3]) for start in range(0, 9, 3)))
+        for name, each in sums.items()
+    }
+    fair = divide_cluster(tree, shares, total, options).shares
+    return {name: replace(share, fair_share=fair[name]) for name, share in shares.items()}

@@ -1,0 +1,181 @@
+"""One moment of a cluster from its objects: queue tree, charges, fair shares and jobs."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Mapping
+from dataclasses import dataclass, field, replace
+
+from agent.errors import AgentError
+from agent.formats.queue_objects import QueueObjectError, QueueObjects
+from agent.model.queue import (
+    POD_GROUP_ANNOTATION,
+    RESOURCES,
+    UNLIMITED,
+    ZERO,
+    QueueShare,
+    QueueShares,
+    ResourceQuantities,
+)
+from agent.queues.rules.charge import UTILITY_NAMESPACES, ChargeOptions, QueueTotals, Totals, quantities_of, with_core
+from agent.queues.rules.fair_share import FairShares, divide_cluster
+from agent.queues.rules.options import QueueOptions
+from agent.queues.rules.quantities import exceeds, format_amount, minus, summed
+from agent.queues.rules.tree import QueueProblem, QueueTree, build
+from agent.queues.rules.workloads import Directory
+from agent.queues.scheduler.jobs import Job, jobs_of_members, members_of
+from agent.queues.scheduler.node_fit import NodeFacts
+from agent.queues.scheduler.room import Room
+from agent.queues.scheduler.shards import Part, placed
+
+
+@dataclass(frozen=True, slots=True)
+class Snapshot:
+    """What every question about the cluster starts from."""
+
+    tree: QueueTree
+    directory: Directory
+    total: ResourceQuantities  # what there is to divide
+    shares: QueueShares
+    fair: FairShares
+    jobs: tuple[Job, ...]
+    unknown: Mapping[str, QueueTotals]  # charges of queues that the tree does not have, by the name pods give
+    problems: tuple[AgentError | QueueProblem, ...]  # refused objects and queues
+    from_status: bool  # there were no pods, so the charges are what the queues' status says
+    room: Room = field(default_factory=lambda: Room.whole(ZERO))  # what the nodes have free
+    remarks: tuple[str, ...] = ()  # what is missing in the objects, or is probably a mistake
+    protected: frozenset[str] = (
+        frozenset()
+    )  # pods of semi-preemptible groups that are not preemptible, "namespace/name"
+    part: Part = field(default_factory=Part)  # the shard that it shows
+
+
+def unallocated(shares: QueueShares, total: ResourceQuantities) -> ResourceQuantities:
+    """What no queue holds now. A root queue's charge is that of all below it."""
+    for share in shares.values():
+        if not share.queue.parent:
+            total = minus(total, share.allocated)
+    return total
+
+
+def take_snapshot(
+    objects: QueueObjects, options: QueueOptions, total: ResourceQuantities | None = None, part: Part | None = None
+) -> Snapshot:
+    """Charge every pod, divide the cluster. total: what there is to divide, on one node; None: what the nodes have.
+
+    part: the shard that is shown, of which the objects are; None: the cluster is one.
+    """
+    part = part or Part()
+    unreadable = {each.name for each in objects.problems if isinstance(each, QueueObjectError) and each.kind == "Queue"}
+    tree, refused = build(objects.queues, unreadable)
+    directory = Directory.of(tree.queues.values(), objects.pod_groups, objects.priority_classes, objects.topologies)
+    charging = ChargeOptions(
+        {node.name: node.gpu_memory_mib for node in objects.nodes if node.gpu_memory_mib is not None},
+        part.queue_label,
+        part.scheduler_name,
+    )
+    members = members_of(objects.pods, directory, charging)
+    succeeded = {
+        f"{pod.namespace}/{pod.annotations.get(POD_GROUP_ANNOTATION, '')}"
+        for pod in objects.pods
+        if pod.status.phase == "Succeeded"
+    }
+    jobs = tuple(placed(jobs_of_members(members, directory, charging, options.profile, succeeded), part))
+    protected = set[str]()
+    totals = Totals(tree)
+    for job in jobs:
+        core = {pod.name for pod in job.core(job.held)} if job.semi_preemptible else None
+        protected |= core or set()
+        for member in members[job.name]:
+            totals.add(with_core(member.charge, core))
+    from_status = not objects.pods and not part.whole.pods
+    shares = status_shares(tree) if from_status else totals.shares()
+    nodes = {node.name: ZERO if node.not_ready else quantities_of(node.allocatable) for node in objects.nodes}
+    amounts = divisible(nodes, jobs) if total is None else total
+    fair = divide_cluster(tree, shares, amounts, options)
+    shares = {name: replace(share, fair_share=fair.shares[name]) for name, share in shares.items()}
+    room = Room.whole(unallocated(shares, amounts), options.profile.tolerance)
+    if total is None and nodes:
+        facts = {node.name: NodeFacts.of(node) for node in objects.nodes}
+        room = free_room(
+            nodes, {node.name: node.labels for node in objects.nodes}, jobs, options.profile.tolerance, facts
+        )
+    return Snapshot(
+        tree,
+        directory,
+        amounts,
+        shares,
+        fair,
+        jobs,
+        totals.unknown(),
+        (*objects.problems, *refused),
+        from_status,
+        room,
+        (*_remarks(objects, tree), *part.remarks(options.profile)),
+        frozenset(protected),
+        part,
+    )
+
+
+def free_room(
+    nodes: Mapping[str, ResourceQuantities],
+    labels: Mapping[str, Mapping[str, str]],
+    jobs: Iterable[Job],
+    tolerance: float,
+    facts: Mapping[str, NodeFacts] | None = None,
+) -> Room:
+    """What the nodes have free. nodes: what each has for pods, nothing where it is not ready. facts: the rest."""
+    room = Room(nodes, labels, tolerance, facts)
+    for job in jobs:
+        for pod in () if job.name.startswith(UTILITY_NAMESPACES) else job.held:
+            room.take(pod, pod.node or "")
+    return room
+
+
+def divisible(nodes: Mapping[str, ResourceQuantities], jobs: Iterable[Job]) -> ResourceQuantities:
+    """What queues divide: what ready nodes have, less what pods hold there that no queue pays for."""
+    total = summed(nodes[name] for name in sorted(nodes))
+    for job in jobs:
+        if job.queue or job.name.startswith(UTILITY_NAMESPACES):
+            continue
+        for pod in job.held:
+            if any(nodes.get(pod.node or "", ZERO)):
+                total = minus(total, pod.amounts)
+    return total
+
+
+def _remarks(objects: QueueObjects, tree: QueueTree) -> Iterator[str]:
+    """What an answer from these objects lacks, and bounds that contradict each other."""
+    yield from map(str, objects.unknown_keys)
+    yield from objects.others
+    yield from objects.gaps
+    yield from tree_remarks(tree)
+
+
+def tree_remarks(tree: QueueTree) -> Iterator[str]:
+    """Bounds that were not written, or contradict each other."""
+    for queue in tree.queues.values():
+        if queue.unset_limits:
+            names = ", ".join(sorted(queue.unset_limits))
+            yield f"queue {queue.name}: the limit of {names} is not set, which counts as 0: write -1 for no limit"
+        parent = tree.queues.get(queue.parent)
+        if parent is None or not parent.has_resources:
+            continue
+        for resource, quota, limit in zip(RESOURCES, queue.deserved, parent.limit, strict=True):
+            if limit != UNLIMITED and exceeds(quota, limit, 0.0) and quota != UNLIMITED:
+                yield (
+                    f"queue {queue.name}: {resource} quota {format_amount(resource, quota)} is above the limit of its parent "
+                    f"{parent.name}, {format_amount(resource, limit)}"
+                )
+
+
+def status_shares(tree: QueueTree) -> dict[str, QueueShare]:
+    """Every queue with what its status says."""
+    return {
+        name: QueueShare(
+            queue,
+            quantities_of(queue.status.allocated),
+            quantities_of(queue.status.allocated_non_preemptible),
+            quantities_of(queue.status.requested),
+        )
+        for name, queue in tree.queues.items()
+    }

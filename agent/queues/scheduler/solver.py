@@ -1,0 +1,152 @@
+"""The search for a scenario in which a waiting job starts. Consolidation, reclaim and preemption all use it.
+
+Candidates join one after the other, from the end of the scheduler's order. A first pass tries the candidates of one node at a
+time, a second one those of more and more nodes. A gang is solved for 1, 2, 4, ... of its pods, and each step keeps the victims of
+the step before. The first scenario that works and that the action allows counts.
+
+Source: KAI-Scheduler pkg/scheduler/actions/common/solvers, plugins/nodelocalgreedy, plugins/multinodegang.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Sequence
+from copy import copy
+from itertools import accumulate, chain, tee
+from typing import TypeAlias
+
+from agent.model.queue import ZERO
+from agent.queues.scheduler.reclaim_search import VictimPiece
+from agent.queues.scheduler.room import JobPod, Room
+from agent.queues.scheduler.scenario import Outcome, Session, play
+from agent.queues.scheduler.turns import Work
+
+_Victims: TypeAlias = list[VictimPiece]
+_Pass: TypeAlias = Callable[[Room, Sequence[JobPod], Iterator[VictimPiece]], Iterator[_Victims]]
+
+
+class Solver:
+    """One search.
+
+    allows: whether the action accepts an outcome. patience: so many scenarios are tried for one step; KAI has a time limit.
+    """
+
+    def __init__(
+        self, session: Session, candidates: Iterator[VictimPiece], allows: Callable[[Outcome], bool], patience: int
+    ) -> None:
+        self.effort = 0  # victims in all scenarios that were tried
+        self.gave_up = False  # a step ended with scenarios left
+        self.ahead = ""  # a victim that took the room again before the job had its turn
+        self._session, self._allows, self._patience = session, allows, patience
+        self._candidates = tee(candidates, 1)[0]  # each copy of it begins at the first
+        self._known: dict[tuple[int, frozenset[str]], Outcome | None] = {}
+
+    def solve(self, work: Work) -> Outcome | None:
+        """How the job's next pods start; None where no scenario was found."""
+        return self._grow(work, _node_by_node) or self._grow(work, _several_nodes)
+
+    def _grow(self, work: Work, scenarios: _Pass) -> Outcome | None:
+        """Double the number of pods while that works, halve the gap after a failure, and end with all of them."""
+        every = len(work.next_pods())
+        solved, failed, kept = 0, every + 1, list[VictimPiece]()
+        while failed - solved > 1:
+            count = min(every, max(1, 2 * solved)) if failed > every else (solved + failed) // 2
+            if (outcome := self._step(work.first(count), kept, scenarios)) is None:
+                failed = count
+            else:
+                solved = count
+                kept = [each for each in outcome.victims if any(pod.name not in outcome.stayed for pod in each.pods)]
+        return self._step(work, kept, scenarios) if solved else None
+
+    def _step(self, work: Work, kept: _Victims, scenarios: _Pass) -> Outcome | None:
+        pods, room = work.next_pods(), self._session.room.copy()
+        gone = {pod.name for piece in kept for pod in piece.pods}
+        for piece in kept:
+            _vacate(room, piece)
+        candidates = (each for each in copy(self._candidates) if gone.isdisjoint(pod.name for pod in each.pods))
+        for tried, more in enumerate(chain([[]], scenarios(room, pods, candidates))):
+            if tried > self._patience:
+                self.gave_up = True
+                break
+            if (victims := kept + more) and (outcome := self._try(work, victims)) is not None:
+                return outcome
+        return None
+
+    def _try(self, work: Work, victims: _Victims) -> Outcome | None:
+        key = len(work.next_pods()), frozenset(pod.name for piece in victims for pod in piece.pods)
+        if key not in self._known:
+            self.effort += len(victims)
+            outcome = play(self._session, work, victims)
+            if outcome.ahead and not outcome.started:
+                self.ahead = self.ahead or outcome.ahead[0]
+            self._known[key] = outcome if outcome.started and self._allows(outcome) else None
+        return self._known[key]
+
+
+def _vacate(room: Room, piece: VictimPiece) -> None:
+    for pod in piece.pods:
+        room.give_back(pod)
+
+
+def _nodes(room: Room, pods: Sequence[JobPod]) -> list[str]:
+    return list(dict.fromkeys(room.home(pod.node) for pod in pods if pod.node is not None))
+
+
+def _node_by_node(room: Room, pods: Sequence[JobPod], candidates: Iterator[VictimPiece]) -> Iterator[_Victims]:
+    """For each node of the newest candidate's job: all that has joined of the jobs that have a candidate there."""
+    has_room = room.may_hold(pods)  # then a limit stops the job, or nothing does
+    sizes = {pod._replace(name="") for pod in pods}
+    joined: dict[str, VictimPiece] = {}  # by job
+    jobs_on: dict[str, dict[str, None]] = {}
+    useful: set[str] = set()  # nodes that have room for one of the pods without their candidates
+    for piece in candidates:
+        job = piece.job
+        joined[job.name] = VictimPiece.of(job, joined[job.name].pods + piece.pods) if job.name in joined else piece
+        _vacate(room, piece)
+        for node in _nodes(room, piece.pods):
+            jobs_on.setdefault(node, {})[job.name] = None
+            if any(room.fits(pod, node) for pod in sizes):
+                useful.add(node)
+        if not (has_room or useful):
+            continue
+        nodes = sorted(_nodes(room, (*job.pods, *piece.pods)))
+        for names in dict.fromkeys(tuple(jobs_on[node]) for node in nodes if node in jobs_on):
+            victims = [joined[name] for name in names]
+            if has_room or (
+                any(useful.intersection(_nodes(room, each.pods)) for each in victims) and room.may_hold(pods)
+            ):
+                yield victims
+
+
+def _several_nodes(room: Room, pods: Sequence[JobPod], candidates: Iterator[VictimPiece]) -> Iterator[_Victims]:
+    """After each candidate: those of as many nodes as have the GPUs, the smallest nodes first; then of 1, 2, 4, ... more."""
+    smallest = min(pod.amounts.gpu for pod in pods)
+    lacking = sum(pod.amounts.gpu for pod in pods) - room.free_in_all().gpu  # on nodes without a candidate
+    joined: _Victims = []
+    on_node: dict[str, list[int]] = {}  # places in `joined`
+
+    def gpus(node: str) -> float:
+        return max(0.0, room.free.get(node, ZERO).gpu)
+
+    for piece in candidates:
+        before, touched = lacking, _nodes(room, piece.pods)
+        for node in touched:
+            lacking += 0.0 if node in on_node else gpus(node)
+            on_node.setdefault(node, []).append(len(joined))
+        joined.append(piece)
+        _vacate(room, piece)
+        if (lacking == before and max(map(gpus, touched)) < smallest) or not room.may_hold(pods):
+            continue
+        nodes = sorted((node for node in on_node if gpus(node) >= smallest), key=gpus)
+        fewest = sum(found < lacking for found in accumulate(map(gpus, nodes), initial=0.0))
+        for count in _widening(fewest, len(nodes)):
+            yield [joined[place] for place in sorted({place for node in nodes[:count] for place in on_node[node]})]
+
+
+def _widening(first: int, last: int) -> Iterator[int]:
+    """From first to last in steps of 1, 2, 4, ..."""
+    count, step = first, 1
+    while count < last:
+        yield count
+        count, step = count + step, 2 * step
+    if first <= last:
+        yield last

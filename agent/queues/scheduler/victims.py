@@ -1,0 +1,237 @@
+"""What consolidation, reclaim and preemption may take: the candidates of each, and which scenarios it allows.
+
+KAI-Scheduler ends its searches after some minutes. Here effort is counted instead, so the same cluster gets the same answer. Once
+it is used up, candidates join node by node, and searches end early. Their scenarios obey the same rules, but KAI may pick others.
+
+Source: KAI-Scheduler pkg/scheduler/actions (consolidation, reclaim, preempt), plugins/proportion.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from functools import cached_property
+from typing import NamedTuple
+
+from agent.model.queue import ZERO
+from agent.queues.rules.capacity import job_over_capacity
+from agent.queues.rules.derivation import QueueStep
+from agent.queues.rules.quantities import summed
+from agent.queues.rules.reclaim import Reclaimer
+from agent.queues.rules.reclaim_decision import ReclaimDecision, decide_reclaim
+from agent.queues.scheduler.reclaim_search import Givers, ReclaimProposal, VictimPiece, can_give, grouped, may_stop
+from agent.queues.scheduler.room import WHOLE, JobPod, Room
+from agent.queues.scheduler.scenario import Outcome, Session
+from agent.queues.scheduler.solver import Solver
+from agent.queues.scheduler.turns import Turns, Work
+
+_PATIENCE, _HASTY_PATIENCE = 100, 8  # scenarios for one step of a search
+_HASTY_NODES = 30  # whose candidates a hasty search looks at, for each pod of the job
+
+
+class Finding(NamedTuple):
+    """What a search found."""
+
+    outcome: Outcome | None = None  # None: the job does not start
+    ahead: str = ""  # a victim that took the room again before the job had its turn
+    shortened: bool = False  # KAI would have searched further
+    proposal: ReclaimProposal | None = None  # of a reclaim that works
+    refusal: QueueStep | None = None  # the rule of reclaim that refused the last scenario in which the job had room
+
+
+class VictimSearch:
+    """The searches of one action. now: Unix time. effort: what is left for thorough searches."""
+
+    def __init__(self, session: Session, now: float, effort: int) -> None:
+        self.effort = effort
+        self._session, self._now = session, now
+
+    def consolidate(self, work: Work, order: Callable[[], Turns]) -> Finding:
+        """Running pods of any queue move, and each of them finds another place."""
+        session, pods = self._session, work.next_pods()
+        room, options = session.room, session.options
+        if not options.most_moved or WHOLE in room.free or not room.has_in_all(pods):
+            return Finding()
+        bounded = summed(pod.bounded or pod.amounts for pod in pods)
+        if not job_over_capacity(
+            session.shares, work.job.queue, bounded, preemptible=True, options=options
+        ).schedulable:
+            return Finding()
+        # Of more jobs than this KAI looks at a random choice in each cycle. Those that have room elsewhere succeed in the end.
+        chooses = 0 < options.most_moved < len(self._givers) - can_give(work) - 1
+
+        def piece_of(victim: Work) -> tuple[JobPod, ...]:
+            piece = victim.next_piece() if victim.job is not work.job else ()
+            return () if chooses and any(room.node_for(pod) is None for pod in piece) else piece
+
+        def allows(outcome: Outcome) -> bool:
+            jobs = {piece.job.name for piece in outcome.displaced()}
+            return not outcome.evicted() and not (chooses and len(jobs) > options.most_moved + 1)
+
+        turns = order().fork()
+        turns.changed(work, belongs=False)
+        return self._search(work, turns, piece_of, allows)
+
+    def reclaim(self, work: Work, reclaimer: Reclaimer, order: Turns) -> Finding:
+        """Pods of other queues go, as far as the rules of reclaim allow. A pod that finds another place is no loss."""
+        shares, options = self._session.shares, self._session.options
+        givers = Givers(shares, reclaimer, options)
+        refusals: list[QueueStep] = []
+
+        def decide(outcome: Outcome) -> ReclaimDecision:
+            lost = outcome.evicted() if options.consolidating_reclaim else outcome.victims
+            part = Reclaimer(reclaimer.queue, summed(pod.amounts for pod in outcome.started), reclaimer.preemptible)
+            return decide_reclaim(shares, part, grouped(_losses(outcome.victims, lost)), options, whole=reclaimer)
+
+        def allows(outcome: Outcome) -> bool:
+            if not (decision := decide(outcome)).allowed:
+                refusals.append(decision.steps[-1])
+            return decision.allowed
+
+        def piece_of(victim: Work) -> tuple[JobPod, ...]:
+            return self._piece(victim, work) if givers.includes(victim.job.queue) else ()
+
+        found = self._search(work, order.fork(givers.may_give, reclaimer.queue), piece_of, allows)
+        if (outcome := found.outcome) is None:
+            return found._replace(refusal=refusals[-1] if refusals else None)
+        nodes = tuple(pod.node or "" for pod in outcome.started)
+        proposal = ReclaimProposal(reclaimer, givers.asked, tuple(outcome.evicted()), ZERO, decide(outcome), nodes)
+        return found._replace(proposal=proposal)
+
+    def preempt(self, work: Work, lower: Turns) -> Finding:
+        """Pods of lower priority in the job's own queue go."""
+
+        def piece_of(victim: Work) -> tuple[JobPod, ...]:
+            is_lower = victim.job.queue == work.job.queue and victim.job.priority < work.job.priority
+            return self._piece(victim, work) if is_lower else ()
+
+        return self._search(work, lower, piece_of, lambda _: True)
+
+    def _piece(self, victim: Work, taker: Work) -> tuple[JobPod, ...]:
+        shares, options = self._session.shares, self._session.options
+        return victim.next_piece(whole=may_stop(victim.job, taker.job.queue, shares, self._now, options))
+
+    def _search(
+        self,
+        work: Work,
+        order: Turns,
+        piece_of: Callable[[Work], tuple[JobPod, ...]],
+        allows: Callable[[Outcome], bool],
+    ) -> Finding:
+        pods = work.next_pods()
+        if not self._emptied.may_hold(pods):
+            return Finding()
+        if self.effort > 0:
+            solver = Solver(self._session, self._in_order(order.fork(), piece_of), allows, _PATIENCE)
+            outcome = solver.solve(work)
+            shortened = solver.gave_up or self.effort <= 0
+            self.effort -= solver.effort
+            if outcome is not None or not shortened:
+                return Finding(outcome, solver.ahead, shortened)
+        solver = Solver(self._session, self._by_node(order, piece_of, pods), allows, _HASTY_PATIENCE)
+        return Finding(solver.solve(work), solver.ahead, shortened=solver.effort > 0 or order.next() is not None)
+
+    def _in_order(self, order: Turns, piece_of: Callable[[Work], tuple[JobPod, ...]]) -> Iterator[VictimPiece]:
+        """The candidates as KAI takes them."""
+        while self.effort > 0 and (victim := order.next()) is not None:
+            self.effort -= 1
+            pods = piece_of(victim)
+            order.done(victim.without(pods) if pods else None, victim.allocated() if pods else None)
+            if pods:
+                yield VictimPiece.of(victim.job, pods)
+
+    def _by_node(
+        self, order: Turns, piece_of: Callable[[Work], tuple[JobPod, ...]], pods: Sequence[JobPod]
+    ) -> Iterator[VictimPiece]:
+        """Each candidate, and with it the others of its nodes. Nodes that could never hold one of the pods are left out."""
+        room, seen, left = self._session.room, set[str](), _HASTY_NODES * len(pods)
+        sizes, has_room = {pod._replace(name="") for pod in pods}, room.may_hold(pods)
+
+        def nodes_of(victim: Work) -> list[str]:
+            nodes = dict.fromkeys(room.home(pod.node or "") for pod in victim.held)
+            return [node for node in nodes if has_room or any(self._emptied.fits(pod, node) for pod in sizes)]
+
+        while left and (first := order.next(useful=lambda each: each.job.name not in seen and bool(nodes_of(each)))):
+            left -= 1
+            order.done(None, first.allocated())
+            for victim in (first, *(each for node in nodes_of(first) for each in self._on_node.get(node, ()))):
+                rest = None if victim.job.name in seen else victim
+                seen.add(victim.job.name)
+                while rest is not None and (piece := piece_of(rest)):
+                    yield VictimPiece.of(victim.job, piece)
+                    rest = rest.without(piece)
+
+    @cached_property
+    def _givers(self) -> list[Work]:
+        return [each for each in self._session.works.values() if can_give(each)]
+
+    @cached_property
+    def _on_node(self) -> dict[str, list[Work]]:
+        """The jobs that can give something, the least important first."""
+        found: dict[str, list[Work]] = {}
+        for work in sorted(self._givers, key=Work.rank, reverse=True):
+            for node in {self._session.room.home(pod.node or "") for pod in work.held}:
+                found.setdefault(node, []).append(work)
+        return found
+
+    @cached_property
+    def _emptied(self) -> Room:
+        """The room without all preemptible pods. No scenario starts a job that lacks room even there."""
+        return self._session.room.without(pod for work in self._givers for pod in work.held)
+
+
+def _losses(victims: Iterable[VictimPiece], lost: Iterable[VictimPiece]) -> list[VictimPiece]:
+    """The lost pods as the rules of reclaim count them: of each job as many as its minimum together, the others before, alone."""
+    names = {pod.name for piece in lost for pod in piece.pods}
+    of_job: dict[str, list[VictimPiece]] = {}
+    for piece in victims:
+        of_job.setdefault(piece.job.name, []).append(piece)
+    found: list[VictimPiece] = []
+    for pieces in of_job.values():
+        job, core = pieces[0].job, list[JobPod]()
+        left = Counter({leaf.name: leaf.least for leaf in job.gang.leaves()})
+        for pod in (pod for piece in pieces for pod in piece.pods):
+            part = pod.part if job.gang.parts else ""
+            left[part] -= 1
+            if pod.name in names and left[part] >= 0 and not job.semi_preemptible:
+                core.append(pod)
+            elif pod.name in names:
+                found.append(VictimPiece.of(job, (pod,)))
+        if core:
+            found.append(VictimPiece.of(job, tuple(core)))
+    return found
+
+
+class Failures:
+    """The smallest job of each shape for which an action found nothing. KAI passes over later jobs that are no smaller."""
+
+    def __init__(self, *, by_queue: bool) -> None:
+        self._by_queue = by_queue
+        self._smallest: dict[object, Work] = {}
+
+    def precedent(self, work: Work) -> str:
+        """The job because of which this one is passed over; "" where it is not."""
+        failed = self._smallest.get(self._shape(work))
+        if failed is None or any(ours != theirs and _within(ours, theirs) for ours, theirs in _sizes(work, failed)):
+            return ""
+        return failed.job.name
+
+    def add(self, work: Work) -> None:
+        """The action found nothing for a job."""
+        failed = self._smallest.setdefault(self._shape(work), work)
+        if all(_within(ours, theirs) for ours, theirs in _sizes(work, failed)):
+            self._smallest[self._shape(work)] = work
+
+    def _shape(self, work: Work) -> object:
+        job = work.job
+        pods = Counter((pod.part, pod.selector, pod.needs) for pod in work.waiting)
+        levels = tuple((part.topology, part.preferred) for part in job.gang.all_parts())
+        return job.queue if self._by_queue else "", job.priority, levels, frozenset(pods.items())
+
+
+def _sizes(work: Work, other: Work) -> Iterator[tuple[Sequence[float], Sequence[float]]]:
+    return zip(sorted(pod.amounts for pod in work.waiting), sorted(pod.amounts for pod in other.waiting), strict=False)
+
+
+def _within(amounts: Sequence[float], bounds: Sequence[float]) -> bool:
+    return all(amount <= bound for amount, bound in zip(amounts, bounds, strict=True))

@@ -303,9 +303,9 @@ def test_pods_that_stay_bound_to_a_released_node_count_as_the_api_server_says() 
     found = everybody_reports(accountant())
     found.take_objects(found.known.objects, 1, {"u0": seen})
     found.take_objects(objects(nodes=NODES[1:]), 2)
-    assert held(found) == 9000
+    assert held(found) == 5000
     found.take_objects(objects(nodes=NODES[1:]), 3, {"u0": None})
-    assert held(found) == 4000
+    assert held(found) == 0
     assert "n0" not in found.accounting.nodes(), "and nothing of the node is left"
 
 

@@ -293,7 +293,7 @@ def test_whatever_happens_sums_and_stale_sums_are_those_of_what_counts(history: 
             case "tick":
                 found.tick(now * 100)
         expected, stale = Totals(found.totals.tree), Totals(found.totals.tree)
-        for place, charge in found.counted().values():
+        for place, charge in (each for uid in found.counted() for each in found._charged(uid)):
             expected.add(charge)
             if place in found.stale():
                 stale.add(charge)

@@ -124,10 +124,10 @@ def test_the_generation_outlives_a_restart() -> None:
 def test_after_a_rebuild_growth_can_be_taken_back_too() -> None:
     found = accountant(ledger=True)
     found.rebuild_ledger(0)
-    found.take_objects(objects(), 0, {"x": stored("x", 8, 2, actual=2)})
+    found.take_objects(replace(objects(), pods=(stored("x", 8, 2, actual=2),)), 0)
     found.take_report(full("n0", 1, x=reported(2, "x")), 1)
     assert found.ledger.reservations["x"].held.cpu_millis == 6 * NANO // 10**6
-    found.take_objects(objects(), 2, {"x": stored("x", 2, 3)})
+    found.take_objects(replace(objects(), pods=(stored("x", 2, 3),)), 2)
     assert not found.ledger.reservations
 
 
@@ -160,7 +160,7 @@ def test_growth_back_to_the_size_before_a_shrink_is_held_when_the_shrink_shows(r
 
 
 def test_growth_is_counted_from_what_the_node_reports_where_the_status_is_older() -> None:
-    found = two_pods(reports=True)
+    found = accountant(ledger=True, taken=replace(objects(), pods=(stored("x", 2, 1), stored("y", 2, 1))))
     found.take_report(full("n0", 2, x=reported(1, "x"), y=reported(2, "y")), 1)
     assert ask(found, stored("y", 2, 1), 9) is ResizeReason.FITS  # into the core that x has given up
     assert ask(found, stored("x", 1, 2, actual=2), 2) is ResizeReason.REJECTED
@@ -188,11 +188,3 @@ def test_a_pod_that_does_not_exist_leaves_no_reservation() -> None:
     assert ask(found, stored("gone", 2, 1), 6) is ResizeReason.FITS
     pass_time(found, 1 + SHOW_SECONDS)
     assert not found.ledger.reservations
-
-
-def test_a_pod_that_only_its_node_knows_keeps_its_reservation() -> None:
-    found = two_pods()
-    found.take_report(full("n0", 1, x=reported(2, "x"), y=reported(2, "y"), own=reported(2, "own")), 0)
-    assert ask(found, stored("own", 2, 1), 3) is ResizeReason.FITS
-    pass_time(found, 1 + SHOW_SECONDS)
-    assert found.ledger.reservations

@@ -32,11 +32,17 @@ def told(*pods: Pod) -> PodChanges:
     return {pod.uid: pod for pod in pods}
 
 
+def list_pods(found: Accountant, now: float, changes: PodChanges) -> None:
+    """Change pods among the objects, as a file does. Watched pods need no rebuilding: they count in full."""
+    pods = {each.uid: each for each in found.known.objects.pods} | dict(changes)
+    found.take_objects(replace(found.known.objects, pods=tuple(filter(None, pods.values()))), now)
+
+
 def restarted(*pods: Pod, reports: tuple[NodeReport, ...] = ()) -> Accountant:
     """An accountant without a ledger: it was lost. The API server's pods arrive with the objects, reports after them."""
     found = accountant(ledger=True)
     found.rebuild_ledger(0)
-    found.take_objects(objects(), 0, told(*pods))
+    list_pods(found, 0, told(*pods))
     for report in reports:
         assert found.take_report(report, 1) is Taken.APPLIED
     return found
@@ -59,7 +65,7 @@ def test_reports_that_came_before_the_pods_count_too() -> None:
     found = accountant(ledger=True)
     found.rebuild_ledger(0)
     found.take_report(full("n0", 1, u0=reported(4)), 0)
-    found.take_objects(objects(), 1, told(seen("u0", 6)))
+    list_pods(found, 1, told(seen("u0", 6)))
     assert reserved(found) == {"u0": 2000}
 
 
@@ -73,15 +79,15 @@ def test_a_node_that_reports_long_after_the_rebuild_is_compared_then() -> None:
 def test_a_pod_that_its_node_has_not_reported_yet_is_reserved_whole() -> None:
     found = restarted(seen("u0", 6), reports=(full("n0", 1),))
     assert reserved(found) == {"u0": 6000}
-    found.take_objects(objects(), 2, told(replace(seen("u0", 6), priority=7)))
+    list_pods(found, 2, told(replace(seen("u0", 6), priority=7)))
     assert reserved(found) == {"u0": 6000}, "another event about the pod ends nothing"
-    found.take_objects(objects(), 3, {"u0": None})
+    list_pods(found, 3, {"u0": None})
     assert not found.ledger.reservations
 
 
 def test_growth_that_the_api_server_shows_late_is_reserved_too() -> None:
     found = restarted(seen("u0", 4), reports=(full("n0", 1, u0=reported(4)),))
-    found.take_objects(objects(), 5, told(seen("u0", 6)))
+    list_pods(found, 5, told(seen("u0", 6)))
     assert reserved(found) == {"u0": 2000}
 
 
@@ -97,7 +103,7 @@ def test_pods_that_arrive_end_the_wait() -> None:
     found = accountant(ledger=True, taken=objects(nodes=NODES[:1]))
     found.take_report(full("n0", 1, u0=reported(4), u1=reported(1)), 0)
     found.rebuild_ledger(0)
-    found.take_objects(objects(nodes=NODES[:1]), 1, told(seen("u0", 8), seen("u1", 1)))
+    list_pods(found, 1, told(seen("u0", 8), seen("u1", 1)))
     assert resize(found, "u1", 1, 3, now=1) == (ResizeReason.REJECTED, None)
     assert resize(found, "u1", 1, 2, now=1) == (ResizeReason.FITS, None)
 
@@ -105,7 +111,7 @@ def test_pods_that_arrive_end_the_wait() -> None:
 def test_what_was_reserved_here_stays_when_a_lease_comes_back() -> None:
     found = restarted(seen("u0", 4), seen("u1", 2), reports=(full("n0", 1, u0=reported(4), u1=reported(2)),))
     assert resize(found, "u0", 4, 6)[0] is ResizeReason.FITS
-    found.take_objects(objects(), 2, told(seen("u1", 3)))
+    list_pods(found, 2, told(seen("u1", 3)))
     assert found.rebuild_ledger(3)
     assert reserved(found) == {"u0": 2000, "u1": 1000}
 
@@ -128,7 +134,7 @@ class World:
         reported_first = self.chance.random() < 0.5
         if reported_first:
             self.push(found)
-        found.take_objects(found.known.objects, self.now, self.pods())
+        list_pods(found, self.now, self.pods())
         if not reported_first:
             self.push(found)
         return found
@@ -156,7 +162,7 @@ class World:
                 self.shown[uid] = self.spec[uid]
                 self.push(self.accountant)
             case 3:
-                self.accountant.take_objects(self.accountant.known.objects, self.now, told(seen(uid, self.spec[uid])))
+                list_pods(self.accountant, self.now, told(seen(uid, self.spec[uid])))
             case 4:
                 self.accountant = self.start()
             case _:
@@ -171,7 +177,7 @@ def test_however_often_the_ledger_is_lost_no_growth_passes_the_bound(seed: int, 
         assert sum(world.spec.values()) <= ROOM
     world.shown = dict(world.spec)
     world.push(world.accountant)
-    world.accountant.take_objects(world.accountant.known.objects, world.now, world.pods())
+    list_pods(world.accountant, world.now, world.pods())
     assert not world.accountant.ledger.reservations
     assert world.accountant.accounting.totals.of("leaf").allocated.cpu == sum(world.spec.values()) * NANO
 
@@ -183,5 +189,5 @@ def test_it_is_the_rebuilding_that_holds_the_bound(rebuilds: bool) -> None:
     if rebuilds:
         found.rebuild_ledger(0)
     found.take_report(full("n0", 1, u0=reported(4), u1=reported(4)), 0)
-    found.take_objects(found.known.objects, 1, told(seen("u0", 6), seen("u1", 4)))
+    list_pods(found, 1, told(seen("u0", 6), seen("u1", 4)))
     assert (resize(found, "u1", 4, 5)[0] is ResizeReason.REJECTED) == rebuilds

@@ -12,7 +12,14 @@ from enum import StrEnum
 
 from agent.formats.queue_objects import QueueObjects
 from agent.model.pod import Pod, PodStatus
-from agent.model.queue import POD_GROUP_ANNOTATION, QUEUE_LABEL, PodGroup, Preemptibility, ResourceQuantities
+from agent.model.queue import (
+    POD_GROUP_ANNOTATION,
+    QUEUE_LABEL,
+    ClusterNode,
+    PodGroup,
+    Preemptibility,
+    ResourceQuantities,
+)
 from agent.policy.pods.kai import pod_preemptibility
 from agent.policy.pods.requests import resize_infeasible
 from agent.queues.accounting.cluster import NodeRegistry, ObservedPods, ReportedNodes
@@ -28,6 +35,7 @@ from agent.queues.rules.charge import (
     PodCharge,
     QueueAmounts,
     amounts_held,
+    capacity_of,
     occupies,
     with_core,
 )
@@ -57,6 +65,7 @@ class AccountantOptions:
     settle_seconds: float = 30.0
     patience_seconds: float = 60.0  # how long two sources may disagree before the larger counts
     fixed: frozenset[str] = frozenset()  # settings of KAI's objects that count for nothing, since they are set here
+    untrusted_reports: bool = False  # nodes report over the network, so their reports are limited to their capacity
 
     def with_settings(self, settings: Mapping[str, object]) -> AccountantOptions:
         """With what KAI's Config says about charges and resizes, by its names."""
@@ -81,7 +90,9 @@ class Accountant:
         self._configured = options
         self.known = KnownObjects.none()
         self.has_objects = False
-        self.accounting = Accounting(self.known.tree, patience_seconds=options.patience_seconds)
+        self.accounting = Accounting(
+            self.known.tree, patience_seconds=options.patience_seconds, untrusted_reports=options.untrusted_reports
+        )
         self.status_watch = StatusWatch(patience_seconds=options.patience_seconds)
         self.groups: dict[str, str] = {}  # pod UID -> the job it is part of, "namespace/name"
         self.observed = ObservedPods()
@@ -135,9 +146,13 @@ class Accountant:
         for key in list(self.cores) if changes.groups is None else changes.groups & self.cores.keys():
             del self.cores[key]  # `_settle_cores` finds them anew
         refitted = self._roll.list_all(before.objects.nodes, self.known.objects.nodes) if changes.nodes else set()
+        if changes.nodes:
+            self._set_capacities(before.objects.nodes, now)
         self._recharge(changes.groups, refitted, now)
         knew_pods, self.pods_known = self.pods_known, self.pods_known or pods is not None or bool(changes.pods)
-        self.pods_followed = self.pods_followed or pods is not None
+        if pods is not None and not self.pods_followed:
+            self.pods_followed = True
+            self.accounting.watch_pods(now)
         news = {**changes.pods, **(pods or {})}
         touched = self._groups_of(news)
         self._observe(news, changes.groups, refitted, now)
@@ -156,6 +171,14 @@ class Accountant:
         if self.ledger_watch.waits_for_pods and self.pods_known:
             self.rebuild_ledger(now)
         return gone
+
+    def _set_capacities(self, before: Iterable[ClusterNode], now: float) -> None:
+        old = {node.name: node for node in before}
+        for node in self.known.objects.nodes:
+            if old.pop(node.name, None) is not node:
+                self.accounting.set_capacity(node.name, capacity_of(node.allocatable), now)
+        for name in old:
+            self.accounting.set_capacity(name, None, now)
 
     def _recharge(self, groups: Collection[GroupKey] | None, nodes: Collection[str], now: float) -> None:
         """Reported pods whose pod group, or the priorities or the GPUs behind it, are others now. groups: None is all."""
@@ -251,6 +274,7 @@ class Accountant:
 
     def take_report(self, report: NodeReport, now: float) -> Taken:
         """A node's report; see `Accounting`. GAP: the node must send a full one."""
+        was_stale = self.accounting.is_stale(report.node)
         charges = {uid: self._charge(report.node, uid, pod) for uid, pod in report.pods.items()}
         if report.base is None:
             taken = self.accounting.take_report(report.node, report.stamp, charges, now)
@@ -258,6 +282,8 @@ class Accountant:
             taken = self.accounting.take_changes(report.node, report.base, report.stamp, charges, report.gone, now)
         if taken is not Taken.GAP:
             self._roll.mark_alive(report.node, now)
+            if was_stale:
+                self._settle_node(report.node)
         if taken is Taken.APPLIED:
             first = report.node not in self.reports
             known = self.reports.get(report.node)
@@ -269,6 +295,11 @@ class Accountant:
             self.ledger_watch.catch_up(touched, now, first=first)
         return taken
 
+    def _settle_node(self, node: str) -> None:
+        """Update the reservations of a node's pods after the node became stale or alive, which can change their charges."""
+        if self.pods_followed:
+            self.ledger_watch.settle(self.observed.of_node(node))
+
     def _merge(self, report: NodeReport) -> Collection[str]:
         """Keep what the node says altogether; the pods that may have changed."""
         before, gone = self.reports.merge(report)
@@ -278,7 +309,8 @@ class Accountant:
         if before is None:
             self._roll.remember(report.node)
         for uid, pod in report.pods.items():
-            self.groups[uid] = kept_once(f"{pod.namespace}/{pod.pod_group or pod.name}")
+            if not self.pods_followed:
+                self.groups[uid] = kept_once(f"{pod.namespace}/{pod.pod_group or pod.name}")
         for uid in gone:
             if self.accounting.charge_of(uid) is None:
                 self.groups.pop(uid, None)
@@ -329,7 +361,9 @@ class Accountant:
         The silent nodes that are released by it: where Node objects are known, those without one.
         """
         for node, heard in self._roll.silent(now, self.options.silent_seconds):
-            self.accounting.silent(node, heard)
+            if not self.accounting.is_stale(node):
+                self.accounting.silent(node, heard)
+                self._settle_node(node)
         gone = self._roll.deleted(self.accounting.stale())
         for node in gone:
             self.release(node, now)

@@ -8,17 +8,14 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
-from typing import TypeVar
 
 from agent.model.pod import Pod, ResourceList
 from agent.model.queue import POD_GROUP_ANNOTATION, ZERO, ClusterNode, ResourceQuantities
 from agent.queues.accounting.known_objects import PodChanges
 from agent.queues.accounting.node_report import NodeReport, ReportedPod
-from agent.queues.accounting.sources import UNPLACED
+from agent.queues.accounting.sources import UNPLACED, discard
 from agent.queues.rules.charge import ChargeOptions, PodCharge, pod_charge, quantities_of, with_core
 from agent.queues.rules.workloads import Directory, GroupKey
-
-_Key = TypeVar("_Key")
 
 
 class ObservedPods:
@@ -48,9 +45,9 @@ class ObservedPods:
     def _forget(self, uid: str, pod: Pod) -> None:
         if self._names.get((pod.namespace, pod.name)) == uid:
             del self._names[pod.namespace, pod.name]
-        _discard(self._of_node, pod.node_name, uid)
+        discard(self._of_node, pod.node_name, uid)
         if group := pod.annotations.get(POD_GROUP_ANNOTATION):
-            _discard(self._of_group, (pod.namespace, group), uid)
+            discard(self._of_group, (pod.namespace, group), uid)
 
     def named(self, namespace: str, name: str) -> Pod | None:
         """The pod of this name, the newest of them."""
@@ -91,13 +88,6 @@ class ObservedPods:
             found = with_core(found, cores.get((pod.namespace, pod.annotations.get(POD_GROUP_ANNOTATION, ""))))
         self.charges[uid] = found
         return found
-
-
-def _discard(index: dict[_Key, set[str]], key: _Key, uid: str) -> None:
-    members = index[key]
-    members.discard(uid)
-    if not members:
-        del index[key]
 
 
 class ReportedNodes:
@@ -183,7 +173,7 @@ class NodeRegistry:
             node.name: ZERO
             if node.not_ready
             else listed[node.name]
-            if old.get(node.name) == node
+            if (known := old.get(node.name)) is node or known == node
             else quantities_of(node.allocatable)
             for node in nodes
         }

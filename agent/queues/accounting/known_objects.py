@@ -5,7 +5,7 @@ Comparing takes time, so it is apart from applying the changes, which resizes wa
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, replace
 from typing import TypeAlias
 
@@ -48,7 +48,7 @@ class ObjectChanges:
     """What a reading changes."""
 
     known: KnownObjects  # what is known now
-    groups: set[GroupKey] | None  # pod groups that are other ones; None is all of them, for priorities have changed
+    groups: set[GroupKey] | None  # pod groups whose pods may be charged differently now; None is all of them
     pods: PodChanges  # of those that the objects list
     nodes: bool  # whether nodes have come, gone or changed
 
@@ -56,6 +56,8 @@ class ObjectChanges:
 def compare(before: KnownObjects, objects: QueueObjects) -> ObjectChanges:
     """What `objects`, all there is now, changes. Parts that are equal stay the same values."""
     had = before.objects
+    if objects is had:
+        return ObjectChanges(before, set(), {}, nodes=False)
     tree, refused = (before.tree, before.refused) if objects.queues == had.queues else build(objects.queues)
     directory = before.directory
     if tree is not before.tree or (objects.pod_groups, objects.priority_classes, objects.topologies) != (
@@ -72,3 +74,16 @@ def compare(before: KnownObjects, objects: QueueObjects) -> ObjectChanges:
         pod_changes(had.pods, objects.pods),
         objects.nodes != had.nodes,
     )
+
+
+def in_steps(
+    changes: ObjectChanges, pods: PodChanges | None, size: int
+) -> Iterator[tuple[ObjectChanges, PodChanges | None]]:
+    """Split a change into steps of at most `size` pods or pod groups, so that reviews can be answered in between."""
+    groups, items = list(changes.groups or ()), list((pods or {}).items())
+    none: PodChanges | None = None if pods is None else {}
+    yield replace(changes, groups=None if changes.groups is None else set(groups[:size])), none
+    for start in range(size, len(groups), size):
+        yield ObjectChanges(changes.known, set(groups[start : start + size]), {}, nodes=False), none
+    for start in range(0, len(items), size):
+        yield ObjectChanges(changes.known, set(), {}, nodes=False), dict(items[start : start + size])

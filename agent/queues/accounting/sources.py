@@ -1,8 +1,13 @@
-"""Charges every pod to its queue exactly once, from two sources: the agents' node reports and the API server's pods.
+"""Charges every pod to its queue, from two sources: the API server's pods and the agents' node reports.
 
-A node counts as its report says. Without a report it counts as the API server's pods say. Where the two differ on a pod for
-longer than `patience_seconds`, the larger counts. A pod that several nodes claim counts once, where it is largest. A silent
-node keeps its charge, marked stale, until it is released. Time is an argument.
+If the API server's pods are watched, they decide which pods exist, on which node and in which queue. A report can only raise the
+size of a pod on its own node, for example while a shrink is incomplete. The report of a stale node is ignored.
+
+Otherwise a node counts as its report says, even when stale, and as the known pod objects say if it has no report. If the two
+differ on a pod for longer than `patience_seconds`, the larger counts.
+
+If the pods are watched or the reports are untrusted, a report cannot raise a node's total above its allocatable resources.
+Time is an argument.
 """
 
 from __future__ import annotations
@@ -11,7 +16,8 @@ from collections import deque
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from enum import StrEnum
-from typing import TypeAlias
+from operator import ge, sub
+from typing import TypeAlias, TypeVar
 
 from agent.model.state import Epoch
 from agent.queues.rules.charge import NO_AMOUNTS, UTILITY_NAMESPACES, PodCharge, QueueAmounts, Totals, larger
@@ -19,6 +25,8 @@ from agent.queues.rules.tree import QueueTree
 
 Stamp: TypeAlias = tuple[Epoch, int]  # epoch and generation: the order of a node's reports
 PodCharges: TypeAlias = Mapping[str, PodCharge]  # by pod UID
+
+_Key = TypeVar("_Key")
 
 UNPLACED = ""  # the node of pods that have none yet
 
@@ -42,6 +50,7 @@ class _Node:
     api: dict[str, PodCharge] | None = None
     claims: dict[str, PodCharge] = field(default_factory=dict)  # what follows
     differs: dict[str, float] = field(default_factory=dict)  # pods on which the views differ, and since when
+    trimmed: bool = False  # its report claims more than the node has
     alone: tuple[str] = field(init=False)  # its name, as the only claimant
 
     def __post_init__(self) -> None:
@@ -49,14 +58,22 @@ class _Node:
 
 
 class Accounting:
-    """The charges of all nodes. Updates cost what changed; the same reports in any order give the same sums."""
+    """The charges of all nodes. Updates cost what changed; the same reports in any order give the same sums.
 
-    def __init__(self, tree: QueueTree, *, patience_seconds: float = 60.0) -> None:
+    untrusted_reports: limit reports to the node's capacity even if the pods are not watched.
+    """
+
+    def __init__(self, tree: QueueTree, *, patience_seconds: float = 60.0, untrusted_reports: bool = False) -> None:
+        self._untrusted = untrusted_reports
         self.totals = Totals(tree)
         self._patience = patience_seconds
         self._nodes: dict[str, _Node] = {}
         self._claimants: dict[str, tuple[str, ...]] = {}  # pod UID -> the nodes that claim it, nearly always one
         self._counted: dict[str, tuple[str, PodCharge]] = {}  # pod UID -> where it counts, and what is charged
+        self._conflicts: dict[str, list[tuple[str, PodCharge]]] = {}  # pod UID -> further claims that count
+        self._of_queue: dict[str, set[str]] = {}  # the UIDs in `_counted`, by queue
+        self._capacity: dict[str, QueueAmounts] = {}  # allocatable, by Node object
+        self._watched = False
         self._stale = Totals(tree)  # the part of `totals` from silent nodes
         self._silent: dict[str, float] = {}  # silent nodes, and since when
         self._stamps: dict[str, Stamp | None] = {}  # of every node but UNPLACED, the last report's
@@ -64,6 +81,22 @@ class Accounting:
         self._unpaid: dict[str, QueueAmounts] = {}  # by node, what pods hold that no queue pays for
         # since when, node and pod of new differences, as they came
         self._waiting: deque[tuple[float, str, str]] = deque()
+
+    def watch_pods(self, now: float) -> None:
+        """Record that the observed pods are all pods of the cluster, and are kept current."""
+        self._watched = True
+        for node, state in self._nodes.items():
+            if state.report is not None:
+                self._recount(node, state.claims.keys() | (state.api or {}).keys(), now)
+
+    def set_capacity(self, node: str, capacity: QueueAmounts | None, now: float) -> None:
+        """Set the most that reports can charge for a node; None if it is unknown."""
+        if capacity is None:
+            self._capacity.pop(node, None)
+        else:
+            self._capacity[node] = capacity
+        if (state := self._nodes.get(node)) is not None and state.report is not None:
+            self._recount(node, (), now)
 
     def take_report(self, node: str, stamp: Stamp, pods: PodCharges, now: float) -> Taken:
         """A full report: the node's pods are exactly these."""
@@ -124,12 +157,13 @@ class Accounting:
         self._recount(node, {uid}, now)
 
     def silent(self, node: str, since: float) -> None:
-        """The node has sent nothing since then: its charge stays, marked stale."""
+        """Mark a node as stale: it has sent nothing since then."""
         state = self._nodes.get(node)
         if state is not None and node not in self._silent:
             self._silent[node] = since
             for charge in self._counted_of(state):
                 self._stale.add(charge)
+            self._recount_differing(state)
 
     def heard(self, node: str) -> None:
         """The node has sent something again."""
@@ -140,10 +174,20 @@ class Accounting:
         if self._silent.pop(state.name, None) is not None:
             for charge in self._counted_of(state):
                 self._stale.remove(charge)
+            self._recount_differing(state)
+
+    def _recount_differing(self, state: _Node) -> None:
+        """Apply a change between stale and alive, which matters only if the pods are watched."""
+        if self._watched and state.differs:
+            self._recount(state.name, list(state.differs), max(state.differs.values()))
 
     def _counted_of(self, state: _Node) -> Iterator[PodCharge]:
-        """What of the node's claims counts."""
-        return (charge for uid, charge in state.claims.items() if self._counted[uid][0] == state.name)
+        """Return those of the node's claims that count."""
+        for uid in state.claims:
+            yield from (charge for node, charge in self._charged(uid) if node == state.name)
+
+    def _charged(self, uid: str) -> list[tuple[str, PodCharge]]:
+        return [self._counted[uid], *self._conflicts.get(uid, ())] if uid in self._counted else []
 
     def release(self, node: str, now: float) -> None:
         """The node is gone for good, or an operator says so: nothing of it counts any more."""
@@ -173,6 +217,10 @@ class Accounting:
         """Silent nodes, and since when: a copy."""
         return self._silent.copy()
 
+    def is_stale(self, node: str) -> bool:
+        """Return whether the node has stopped reporting."""
+        return node in self._silent
+
     def stale_totals(self) -> Totals:
         """The part of all charges that comes from silent nodes, as it is now."""
         return self._stale.copy()
@@ -193,7 +241,7 @@ class Accounting:
     def is_reported(self, uid: str) -> bool:
         """Whether a pod is charged for what its node reports, not for what the API server says."""
         counted = self._counted.get(uid)
-        return counted is not None and self._nodes[counted[0]].report is not None
+        return not self._watched and counted is not None and self._nodes[counted[0]].report is not None
 
     def pods_of(self, node: str) -> list[str]:
         """The UIDs of the pods that the node claims."""
@@ -221,6 +269,10 @@ class Accounting:
         """Node and charge of everything that counts, by pod UID: a copy, for a reader that takes its time."""
         return self._counted.copy()
 
+    def counted_in(self, queue: str) -> Mapping[str, tuple[str, PodCharge]]:
+        """Like `counted`, for the pods directly in one queue."""
+        return {uid: self._counted[uid] for uid in self._of_queue.get(queue, ())}
+
     def _node(self, name: str) -> _Node:
         """The node, which begins to count with this."""
         if (state := self._nodes.get(name)) is None:
@@ -230,10 +282,10 @@ class Accounting:
         return state
 
     def _recount(self, node: str, uids: Iterable[str], now: float) -> None:
-        """Count these pods of a node anew."""
+        """Recount these pods of a node."""
         state = self._nodes[node]
-        for uid in uids:
-            new, old = self._view(state, uid, now), state.claims.get(uid)
+        for uid, new in self._views(state, uids, now).items():
+            old = state.claims.get(uid)
             if new == old:
                 continue
             if new is None:
@@ -254,26 +306,40 @@ class Accounting:
         else:
             self._differing.discard(node)
 
+    def _views(self, state: _Node, uids: Iterable[str], now: float) -> Mapping[str, PodCharge | None]:
+        """Return what counts of these pods, and of the node's other pods if its capacity may affect them."""
+        views = {uid: self._view(state, uid, now) for uid in uids}
+        capacity = self._capacity.get(state.name) if self._watched or self._untrusted else None
+        reports_more = state.report is not None and (state.api is None or bool(state.differs))
+        if not state.trimmed and (capacity is None or not reports_more):
+            return views
+        views |= {uid: self._view(state, uid, now) for uid in state.claims if uid not in views}
+        trimmed = {} if capacity is None else _trimmed(views, state.api or {}, capacity)
+        state.trimmed = bool(trimmed)
+        return views | trimmed
+
     def _charge(self, uid: str) -> None:
-        """Count a pod where it is claimed; of several claims the one of a node, then the largest. No order of arrival matters."""
-        claimants = self._claimants.get(uid, ())
-        claims = [(node, self._nodes[node].claims[uid]) for node in claimants]
-        if len(claims) > 1:
-            claims.sort(key=lambda claim: (claim[0] != UNPLACED, *claim[1][3:], claim[0]))
-        new = claims[-1] if claims else None
-        old = self._counted.get(uid)
-        if old is not None:
-            self._pay(*old, -1)
-            self.totals.remove(old[1])
-            if old[0] in self._silent:
-                self._stale.remove(old[1])
-            del self._counted[uid]
-        if new is not None:
-            self._pay(*new, 1)
-            self.totals.add(new[1])
-            if new[0] in self._silent:
-                self._stale.add(new[1])
-            self._counted[uid] = new
+        """Update the totals after a change of the claims on a pod."""
+        if old := self._charged(uid):
+            for node, charge in old:
+                self._pay(node, charge, -1)
+                self.totals.remove(charge)
+                if node in self._silent:
+                    self._stale.remove(charge)
+            if queue := self._counted.pop(uid)[1].queue:
+                discard(self._of_queue, queue, uid)
+            self._conflicts.pop(uid, None)
+        if new := _counting([(node, self._nodes[node].claims[uid]) for node in self._claimants.get(uid, ())]):
+            for node, charge in new:
+                self._pay(node, charge, 1)
+                self.totals.add(charge)
+                if node in self._silent:
+                    self._stale.add(charge)
+            self._counted[uid] = new[0]
+            if queue := new[0][1].queue:
+                self._of_queue.setdefault(queue, set()).add(uid)
+            if new[1:]:
+                self._conflicts[uid] = new[1:]
 
     def _pay(self, node: str, charge: PodCharge, sign: int) -> None:
         """Sum up what queues cannot have on the node. KAI's own helpers do not count."""
@@ -285,21 +351,78 @@ class Accounting:
             self._unpaid[node] = left
 
     def _view(self, state: _Node, uid: str, now: float) -> PodCharge | None:
-        """What counts of a pod on a node: the report, else the API server; the larger where they differ for long."""
-        if state.report is None:
-            state.differs.pop(uid, None)
-            return None if state.api is None else state.api.get(uid)
-        told = state.report.get(uid)
-        if state.api is None or (seen := state.api.get(uid)) == told:
+        """Return what counts of a pod on a node, by the rules of this module except the node's capacity."""
+        seen = None if state.api is None else state.api.get(uid)
+        told = seen if state.report is None else state.report.get(uid)
+        if told == seen or (state.api is None and not self._watched):
             state.differs.pop(uid, None)
             return told
         since = state.differs.get(uid)
         if since is None:
             since = state.differs[uid] = now
             self._waiting.append((now, state.name, uid))
+        if self._watched:
+            if seen is None or told is None or state.name in self._silent:
+                return seen
+            return larger(seen, told)._replace(queue=seen.queue, preemptible=seen.preemptible)
         if now - since < self._patience:
             return told
         return (told or seen) if told is None or seen is None else larger(told, seen)
+
+
+def _counting(claims: list[tuple[str, PodCharge]]) -> list[tuple[str, PodCharge]]:
+    """Return which of the nodes' claims on one pod count, the largest first. The order of arrival does not matter.
+
+    A claim that the largest does not cover counts too. Otherwise one node could cancel the charge of another node's pod.
+    """
+    if len(claims) < 2:
+        return claims
+    first, *others = sorted(claims, key=lambda claim: (claim[0] != UNPLACED, *claim[1][3:], claim[0]), reverse=True)
+    return [first, *(each for each in others if each[0] != UNPLACED and not _covers(first[1], each[1]))]
+
+
+def _covers(charge: PodCharge, other: PodCharge) -> bool:
+    return (
+        charge.queue == other.queue
+        and (other.preemptible or not charge.preemptible)
+        and all(map(ge, charge.allocated, other.allocated))
+    )
+
+
+def _trimmed(views: Mapping[str, PodCharge | None], api: PodCharges, capacity: QueueAmounts) -> dict[str, PodCharge]:
+    """Return reduced charges for the pods of one node, if its report raises their sum above the node's capacity.
+
+    Only the part above the API server's size is reduced, by the same factor for all pods.
+    """
+    pods = {uid: view for uid, view in views.items() if view is not None}
+    excess = [sum(view.allocated[index] for view in pods.values()) - most for index, most in enumerate(capacity)]
+    if max(excess) <= 0:
+        return {}
+    above = {
+        uid: [
+            max(0, a - b) for a, b in zip(view.allocated, api[uid].allocated if uid in api else NO_AMOUNTS, strict=True)
+        ]
+        for uid, view in pods.items()
+    }
+    totals = [sum(each) for each in zip(*above.values(), strict=True)]
+    found = {}
+    for uid, surplus in above.items():
+        cut = [
+            min(own, -(-own * over // total)) if own and over > 0 else 0
+            for own, over, total in zip(surplus, excess, totals, strict=True)
+        ]
+        if any(cut):
+            allocated = QueueAmounts(*map(sub, pods[uid].allocated, cut))
+            found[uid] = pods[uid]._replace(allocated=allocated, requested=allocated)
+    return found
+
+
+def discard(index: dict[_Key, set[str]], key: _Key, uid: str) -> None:
+    """Remove a UID from an index, and the key with its last UID."""
+    members = index[key]
+    members.discard(uid)
+    if not members:
+        del index[key]
 
 
 def _shared(pods: PodCharges, others: PodCharges | None) -> dict[str, PodCharge]:

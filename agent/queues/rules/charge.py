@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Mapping, MutableMapping, Sequence
 from dataclasses import dataclass, replace
+from math import ceil
 from operator import add, sub
 from typing import NamedTuple
 
@@ -320,6 +321,13 @@ def _frozen(sums: Sequence[int] | None) -> QueueTotals:
 def quantities_of(resources: ResourceList) -> ResourceQuantities:
     """A resource list in the scheduler's units; GPUs of any vendor and MIG slices, fractions as they are."""
     return QueueAmounts.of(resources).quantities()._replace(gpu=resource_gpus(resources))
+
+
+def capacity_of(allocatable: ResourceList) -> QueueAmounts | None:
+    """Return the most that a node's pods can hold; None for a Node object that lists no CPU or memory."""
+    if CPU not in allocatable or MEMORY not in allocatable:
+        return None
+    return QueueAmounts.of(allocatable, ceil(resource_gpus(allocatable) * 100))
 
 
 def charge_shares(

@@ -156,15 +156,19 @@ def _is_in_step(status: ContainerStatus, container: Container | None) -> bool:
     )
 
 
-def changed_groups(before: Directory, after: Directory) -> set[tuple[str, str]] | None:
-    """The pod groups that are other ones now; None: all, for a priority class has changed."""
-    if before.priority_classes != after.priority_classes:
-        return None
+def changed_groups(before: Directory, after: Directory) -> set[GroupKey]:
+    """Return the pod groups that were added, removed or edited, or whose preemptibility a priority class has changed."""
     old, new = before.pod_groups, after.pod_groups
-    if old == new:
+    if old is new and before.priority_classes is after.priority_classes:
         return set()
-    changed = set(old.keys() ^ new.keys())
-    return changed | {key for key, group in new.items() if key in old and group is not old[key] and group != old[key]}
+    changed = {key for key, group in new.items() if (known := old.get(key)) is not group and known != group}
+    changed.update(old.keys() - new.keys())
+    if before.priority_classes != after.priority_classes:
+        names = {group.priority_class for group in new.values()}
+        moved = {name for name in names if priority_of(name, before) != priority_of(name, after)}
+        concerned = ((key, group) for key, group in new.items() if group.priority_class in moved)
+        changed.update(key for key, group in concerned if is_preemptible(group, before) != is_preemptible(group, after))
+    return changed
 
 
 def pod_group_of(pod: Pod, directory: Directory) -> PodGroup | None:

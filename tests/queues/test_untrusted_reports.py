@@ -1,0 +1,144 @@
+"""A report never makes the accounting worse, and says nothing about other nodes."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from agent.queues.accounting.accountant import Accountant, AccountantOptions
+from agent.queues.accounting.node_report import NodeReport
+from agent.queues.accounting.view import captured_jobs, jobs_of_capture
+from agent.queues.rules.charge import NANO, QueueAmounts
+from agent.queues.rules.resize_admission import ResizeReason
+from tests.queues.test_accountant import EPOCH, accountant, full, objects, reported
+from tests.queues.test_growth_that_never_comes import ask, stored
+
+STALE = 1000  # a time at which every node has been silent for too long
+NODE_CORES = 64
+
+
+def cores(found, queue="leaf"):
+    return found.accounting.totals.of(queue).allocated.cpu / NANO
+
+
+def watching(*pods, ledger=False):
+    found = accountant(ledger=ledger)
+    found.take_objects(objects(), 0, {each.uid: each for each in pods})
+    return found
+
+
+def without_pods():
+    found = Accountant(AccountantOptions(untrusted_reports=True), 0)
+    found.take_objects(objects(), 0)
+    return found
+
+
+def change(found, now, **pods):
+    found.take_objects(found.known.objects, now, pods)
+
+
+@pytest.mark.parametrize("now", [1, STALE], ids=["alive", "stale"])
+@pytest.mark.parametrize("phase", [None, "Failed", "Succeeded"])
+def test_a_pod_that_is_deleted_or_has_ended_costs_nothing_whatever_its_node_reported(phase, now):
+    job = stored("job", 8, 1)
+    found = watching(job)
+    found.take_report(full("n0", 1, job=reported(8, "job")), 0)
+    found.tick(now)
+    change(found, now, job=phase and replace(job, status=replace(job.status, phase=phase)))
+    assert cores(found) == 0
+
+
+@pytest.mark.parametrize("now", [1, STALE], ids=["alive", "stale"])
+def test_a_bound_pod_and_stored_growth_count_before_the_node_reports_them(now):
+    found = watching(stored("x", 2, 1))
+    found.take_report(full("n0", 1, x=reported(2, "x")), 0)
+    found.tick(now)
+    change(found, now, new=stored("new", 3, 1), x=stored("x", 6, 2, actual=2))
+    assert cores(found) == 9
+
+
+def test_a_report_raises_a_size_only_while_its_node_is_alive():
+    found = watching(stored("x", 2, 1))
+    report = full("n0", 1, x=reported(8, "x"))
+    found.take_report(report, 0)
+    assert cores(found) == 8
+    found.tick(STALE)
+    assert cores(found) == 2
+    assert found.accounting.stale_totals().of("leaf").allocated.cpu == 2 * NANO
+    found.take_report(NodeReport("n0", report.stamp, report.stamp), STALE + 1)
+    assert cores(found) == 8
+
+
+def test_admitted_growth_stays_reserved_when_the_report_that_covered_it_goes_stale():
+    found = watching(stored("x", 2, 1), stored("y", 2, 1), ledger=True)
+    found.take_report(full("n0", 1, x=reported(8, "x"), y=reported(2, "y")), 0)
+    assert ask(found, stored("x", 2, 1), 8, now=120) is ResizeReason.FITS
+    found.tick(121)
+    assert ask(found, stored("y", 2, 1), 3, now=121) is ResizeReason.REJECTED
+
+
+def test_a_report_from_before_the_first_list_is_corrected_by_it():
+    found = accountant()
+    found.take_report(full("n0", 1, gone=reported(8, "gone"), x=reported(1, "x")), 0)
+    change(found, 1, x=stored("x", 2, 1))
+    assert cores(found) == 2
+
+
+@pytest.mark.parametrize("node", ["n0", "n1"])
+def test_a_report_changes_neither_the_queue_nor_the_job_of_a_pod(node):
+    found = watching(stored("x", 2, 1))
+    jobs = jobs_of_capture(captured_jobs(found))
+    found.take_report(full(node, 1, x=reported(2, "other")._replace(pod_group="", queue="dept", preemptible=False)), 0)
+    found.tick(100)
+    assert jobs_of_capture(captured_jobs(found)) == jobs
+
+
+@pytest.mark.parametrize("watched", [True, False])
+def test_a_node_cannot_charge_more_than_it_has(watched):
+    found = watching(stored("x", 2, 1), stored("y", 2, 1)) if watched else without_pods()
+    huge = QueueAmounts(10**20, 10**30, 10**12)
+    pods = dict.fromkeys("xy", reported(1)._replace(allocated=huge, requested=huge))
+    found.take_report(full("n0", 1, **pods), 0)
+    totals = found.accounting.totals.of("leaf")
+    assert totals.allocated == totals.requested == QueueAmounts.of(objects().nodes[0].allocatable)
+    found.take_report(NodeReport("n0", (EPOCH, 2), (EPOCH, 1), {"y": reported(2)}), 1)
+    found.take_report(NodeReport("n0", (EPOCH, 3), (EPOCH, 2), {"x": reported(3)}), 1)
+    assert cores(found) == 5
+
+
+def test_deferred_resizes_beyond_the_capacity_of_the_node_count_in_full():
+    found = watching(*(stored(uid, 60, 2, actual=30, reason="Deferred") for uid in "xy"))
+    found.take_report(full("n0", 1, x=reported(61, "x"), y=reported(60, "y")), 0)
+    assert cores(found) == 120
+
+
+@pytest.mark.parametrize("first", [True, False])
+def test_without_watched_pods_a_node_cannot_cancel_the_charge_of_another(first):
+    found = without_pods()
+    reports = [full("n0", 1, x=reported(2, "x")), full("n1", 1, x=reported(3, "x")._replace(pod_group="", queue=""))]
+    for report in reports if first else reversed(reports):
+        found.take_report(report, 0)
+    assert cores(found) == 2
+
+
+SIZES = st.dictionaries(st.sampled_from("uvwx"), st.integers(1, 100))
+STEPS = st.lists(st.tuples(st.sampled_from(["api", "n0", "n1", "stale"]), SIZES), max_size=10)
+
+
+@given(STEPS)
+def test_the_charge_is_between_what_the_api_server_says_and_what_the_node_has(steps):
+    found, api, now = watching(), {}, 0
+    for number, (what, sizes) in enumerate(steps):
+        if what == "api":
+            change(found, now, **{uid: stored(uid, sizes[uid], 1) if uid in sizes else None for uid in "uvwx"})
+            api = sizes
+        elif what == "stale":
+            found.tick(now := now + STALE)
+        else:
+            found.take_report(full(what, number, **{uid: reported(size, uid) for uid, size in sizes.items()}), now)
+        least = sum(api.values())
+        assert least <= cores(found) <= (least if what == "stale" or not api else max(least, NODE_CORES))
+        assert all(found.accounting.charge_of(uid).allocated.cpu >= size * NANO for uid, size in api.items())

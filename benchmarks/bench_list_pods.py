@@ -20,7 +20,7 @@ from typing import Any
 from urllib.parse import parse_qsl, urlsplit
 
 from agent.accountant.client import QueueClient, QueueQuestionError, QueueServerError, ServerAddress
-from agent.accountant.objects import KINDS, POD
+from agent.accountant.kind_watch import KINDS, POD
 from benchmarks.bench_queue_server import NODES, cluster
 from benchmarks.figure import Figure, Scale
 from benchmarks.problems import CannotRunError

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 import yaml
 
-from agent.accountant.objects import KINDS
+from agent.accountant.kind_watch import KINDS
 from agent.accountant.webhook import PATH
 from agent.config.schema import Config
 from agent.formats.lease import API

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from http import HTTPStatus
 from pathlib import Path
 
-from agent.accountant.objects import KINDS, LIST_BOUNDS, WatchedKind
+from agent.accountant.kind_watch import KINDS, LIST_BOUNDS, WatchedKind
 from agent.formats.queue_objects import QueueObjects, decode_objects, joined
 from agent.kube.access import Access
 from agent.kube.client import Server, StatusError

@@ -130,7 +130,7 @@ class QueueQuestions:
             )
         return _about(
             view,
-            lambda: encode_queue(view, name, self._service.jobs(view.part)),
+            lambda: encode_queue(view, name, self._service.jobs(view.part, name)),
             lambda: fair_share_lines(view.tree, view.shares, view.fair, name),
         )
 

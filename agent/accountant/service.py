@@ -1,6 +1,6 @@
 """The accountant that threads share: one lock, one clock, and what must be on disk before a resize is answered.
 
-The lock is held for microseconds. Decoding, comparing, writing, fair shares and pages happen outside it.
+The lock is held for a few milliseconds at most. Decoding, comparing, writing, fair shares and pages happen outside it.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from agent.log import say
 from agent.model.pod import Pod
 from agent.model.queue import ResourceQuantities
 from agent.queues.accounting.accountant import Accountant, AccountantOptions, Unready, decide, refuse_growth
-from agent.queues.accounting.known_objects import PodChanges, compare
+from agent.queues.accounting.known_objects import PodChanges, compare, in_steps
 from agent.queues.accounting.ledger import Reservation
 from agent.queues.accounting.node_report import NodeReport
 from agent.queues.accounting.sources import Taken
@@ -33,6 +33,8 @@ from agent.queues.scheduler.shards import Part
 log = logging.getLogger(__name__)
 
 Clock = Callable[[], float]
+_STEP = 50  # pods or pod groups that are applied under one hold of the lock
+_YIELD_SECONDS = 0.0001  # Python's locks are not fair: without a pause the next step would overtake a waiting review
 
 
 @dataclass(frozen=True, slots=True)
@@ -117,15 +119,19 @@ class AccountantService:
             self._changed()
         return done
 
-    def take_objects(self, objects: QueueObjects, pods: PodChanges | None = None) -> None:
-        """Queues, pod groups and the rest as they are now. pods: what is new of an API server's pods, besides theirs."""
+    def take_objects(self, objects: QueueObjects | None, pods: PodChanges | None = None) -> None:
+        """Apply the current objects, None if they are unchanged. pods: the changes of an API server's pods."""
         with self._taking:
-            changes = compare(self._accountant.known, objects)  # which only this method sets
-            with self._lock:
-                gone = self._accountant.take_objects(changes, self._clock(), pods)
-                self._changed()
-            for node in gone:
-                self._keep_node(node)
+            known = self._accountant.known  # which only this method sets
+            changes = compare(known, known.objects if objects is None else objects)
+            # The first list is one step: a part of it would pass for the whole cluster.
+            for step, some in in_steps(changes, pods, _STEP) if self.has_objects else [(changes, pods)]:
+                with self._lock:
+                    gone = self._accountant.take_objects(step, self._clock(), some)
+                    self._changed()
+                for node in gone:
+                    self._keep_node(node)
+                time.sleep(_YIELD_SECONDS)
 
     def mark_objects_seen(self, silent_seconds: float) -> None:
         """The API server's objects were known so many seconds ago; what was known then has been taken."""
@@ -135,8 +141,10 @@ class AccountantService:
     def take_report(self, report: NodeReport) -> Taken:
         """A node's report. An accepted report is on disk before the answer."""
         with self._lock:
+            was_stale = self._accountant.accounting.is_stale(report.node)
             taken = self._accountant.take_report(report, self._clock())
-            self._changed()
+            if was_stale or taken is Taken.APPLIED:
+                self._changed()
         if taken is Taken.APPLIED:
             self._keep_node(report.node)
         return taken
@@ -258,10 +266,10 @@ class AccountantService:
             return (first,)
         return (self.view(None), first, *(self.view(name) for name in first.part.others))
 
-    def jobs(self, part: Part | None = None) -> list[Job]:
-        """The pod groups with what they hold and wait for. part: those of one shard."""
+    def jobs(self, part: Part | None = None, queue: str | None = None) -> list[Job]:
+        """Return the pod groups with what they hold and wait for: all, or those of one shard or one queue."""
         with self._lock:
-            taken = captured_jobs(self._accountant)
+            taken = captured_jobs(self._accountant, queue)
         return jobs_of_capture(taken, part)
 
     def pod(self, namespace: str, name: str) -> Pod | None:

@@ -1,27 +1,33 @@
-"""Keeps Python's garbage collector away from what lives long.
+"""Keeps Python's garbage collector away from long-lived objects.
 
-The collector walks everything that lives whenever enough is new: with 50,000 pods that is a pause of 0.1 s, in which no review is
-answered. What is kept is free of cycles and ends by reference counts, so it need not be walked.
+A full collection visits every object: with 150,000 pods that takes most of a second, in which no review is answered. The
+accountant's state has no reference cycles, so it can be frozen (`gc.freeze`), and is still freed by reference counting.
 """
 
 from __future__ import annotations
 
 import gc
 
-_GROWTH = 1.25  # by how much the number of kept objects must change before another collection
+_MAX_UNFROZEN = 30_000  # objects; collecting them takes about 10 ms
+# Other objects are frozen along with the state, and a cycle among them is freed only by a full collection. One runs after
+# about as many objects were frozen as the state has.
+_OBJECTS_PER_POD = 20
+_MIN_FROZEN = 200_000
 
 
 class LongLived:
-    """Call `collect` now and then."""
+    """Call `collect` every few seconds."""
 
     def __init__(self) -> None:
-        self._kept = 0
+        self._frozen = 0  # since the last full collection
 
     def collect(self, kept: int) -> None:
-        """Set all objects aside if their number `kept` has changed much since the last time; that takes one full collection."""
-        if self._kept / _GROWTH - 1 <= kept <= self._kept * _GROWTH + 1000:
+        """Freeze the surviving objects if there are many. kept: the number of pods."""
+        if (unfrozen := len(gc.get_objects())) < _MAX_UNFROZEN:
             return
-        gc.unfreeze()
+        self._frozen += unfrozen
+        if self._frozen > _MIN_FROZEN + _OBJECTS_PER_POD * kept:
+            gc.unfreeze()
+            self._frozen = 0
         gc.collect()
         gc.freeze()
-        self._kept = kept

@@ -1,7 +1,7 @@
 """Requests to one HTTP server that knows pods (a kubelet, an API server): bounded answers, and watches line by line.
 
-Stands on urllib3's connections, which cost 8 MiB of memory; the official client costs 86. Every request has a connection of
-its own, since requests are rare and certificates are renewed.
+Stands on urllib3's connections, which cost 8 MiB of memory; the official client costs 86. A connection is reused until the
+server closes it or a certificate changes.
 """
 
 from __future__ import annotations
@@ -71,16 +71,30 @@ class _Body:
     content_type: str
 
 
+@dataclass(frozen=True, slots=True)
+class Reply:
+    """A response of any status."""
+
+    status: int
+    headers: Mapping[str, str]
+    body: bytes
+
+
 class Server:
     """Requests to one server, one at a time from one thread; `abort` may be called from another."""
 
     def __init__(self, access: Access) -> None:
+        self._open: HTTPConnection | None = None
         self._access = access
         self._parts = urlsplit(access.url)
         self._names = access.names
         self._credentials = Credentials(access)
-        self._open: HTTPConnection | None = None
         self._socket: socket.socket | None = None  # of that connection, which forgets it where the server ends it
+        self._aborted = False
+        self._certificates: object = None  # those with which it was opened
+
+    def __del__(self) -> None:
+        self._close()
 
     def get(self, path: str, query: Mapping[str, str] | None = None, *, limit: int) -> bytes:
         """The body of an answer of at most `limit` bytes. Raises AccessError."""
@@ -106,6 +120,15 @@ class Server:
             beginning: bytes = answer.read(limit)
         return beginning
 
+    def exchange(self, method: str, path: str, query: Mapping[str, str], body: bytes, *, limit: int) -> Reply:
+        """Send a request with a JSON body or none, and return the response whatever its status. Raises AccessError."""
+        sent = _Body(method, body, "application/json") if method != "GET" else None
+        with self._answer(path, query, self._access.timeout_seconds, sent, any_status=True) as answer:
+            content: bytes = answer.read(limit + 1)
+        if len(content) > limit:
+            raise AccessError(f"{self._where(path)}: more than {limit} bytes")
+        return Reply(answer.status, answer.headers, content)
+
     def lines(
         self, path: str, query: Mapping[str, str], *, limit: int, quiet_seconds: float, agreed: Callable[[], None]
     ) -> Iterator[bytes]:
@@ -126,6 +149,7 @@ class Server:
 
     def abort(self) -> None:
         """Wake a request that waits for the server; it raises AccessError."""
+        self._aborted = True
         self._credentials.abort()
         if (connection := self._open) is not None and (sock := connection.sock or self._socket) is not None:
             with contextlib.suppress(OSError):  # closed meanwhile: nothing waits any more
@@ -133,37 +157,61 @@ class Server:
 
     @contextlib.contextmanager
     def _answer(
-        self, path: str, query: Mapping[str, str], timeout: float, sent: _Body | None = None
+        self,
+        path: str,
+        query: Mapping[str, str],
+        timeout: float,
+        sent: _Body | None = None,
+        *,
+        any_status: bool = False,
     ) -> Iterator[HTTPResponse]:
         """The answer to a request. timeout: seconds of silence after its head until it is given up."""
         where = self._where(path)
         target = quote(self._parts.path.rstrip("/") + path) + (f"?{urlencode(query)}" if query else "")
         # A watch may be quiet for minutes, but a server that takes that long to begin is not there.
         patience = min(timeout, self._access.timeout_seconds)
+        complete = self._aborted = False
         try:
             answer = self._ask(target, patience, sent)
             if answer.status == HTTPStatus.UNAUTHORIZED and self._credentials.refused():
                 self._close()
                 answer = self._ask(target, patience, sent)
-            if answer.status not in (HTTPStatus.OK, HTTPStatus.CREATED):
+            if not any_status and answer.status not in (HTTPStatus.OK, HTTPStatus.CREATED):
                 refusal = _status_error(where, answer)
+                # after a server error, a new connection may reach a healthier server behind the same address
+                complete = answer.isclosed() and answer.status in (HTTPStatus.NOT_FOUND, HTTPStatus.CONFLICT)
                 if answer.status == HTTPStatus.UNAUTHORIZED and (fault := self._credentials.certificate_fault()):
                     refusal.hint = fault
                 raise refusal
             if self._socket is not None:
                 self._socket.settimeout(patience := timeout)
             yield answer
+            complete = answer.isclosed()
         except (OSError, HTTPError, HTTPException) as error:
             raise self._explain(error, where, patience) from error
         finally:
-            self._close()
+            if not complete:
+                self._close()
 
     def _ask(self, target: str, timeout: float, sent: _Body | None) -> HTTPResponse:
-        """Send a request over a new connection, and read the head of the answer."""
+        """Send a request and read the head of the response."""
         headers = HTTPHeaderDict({"Accept": "application/json", "User-Agent": f"pinfold/{__version__}"})
         for name, value in self._credentials.headers():
             headers.add(name, value)
-        connection = self._connect(timeout)
+        certificates = self._credentials.certificates()
+        if (kept := self._open) is not None and kept.is_connected and certificates == self._certificates:
+            kept.timeout = timeout
+            with contextlib.suppress(ConnectionError, ssl.SSLEOFError):  # the server closed it just as the request left
+                return self._request(kept, target, headers, sent)
+            if self._aborted:
+                raise ConnectionAbortedError
+        self._close()
+        self._certificates = certificates
+        return self._request(self._connect(timeout), target, headers, sent)
+
+    def _request(
+        self, connection: HTTPConnection, target: str, headers: HTTPHeaderDict, sent: _Body | None
+    ) -> HTTPResponse:
         self._socket = connection.sock
         if sent is None:
             connection.request("GET", target, headers=headers, preload_content=False, decode_content=False)
@@ -232,7 +280,7 @@ class Server:
         return connection
 
     def _context(self) -> ssl.SSLContext:
-        """Made anew for every connection, since certificate files are renewed."""
+        """Created for every connection, since certificate files are renewed."""
         access = self._access
         for path in (access.ca_file, access.client_certificate, access.client_key):
             if path is not None and not path.is_file():

@@ -1,7 +1,8 @@
 """The account that a request to an API server or a kubelet shows: a token, a client certificate, or what an exec plugin gives.
 
-Files are read for every connection, since others renew them. The answer of a plugin is kept until it expires or the server
-refuses it, as client-go does (plugin/pkg/client/auth/exec). No secret is part of a message.
+Files are read again for every request or connection, since others renew them.
+The answer of a plugin is kept until it expires or the server rejects it, as client-go does (plugin/pkg/client/auth/exec).
+No secret is part of a message.
 """
 
 from __future__ import annotations
@@ -55,6 +56,12 @@ class Credentials:
             self._issued = _decode(self._run(plugin, where), plugin, where)
         token = self._issued.token or self._token()
         return (*self._access.headers, *([("Authorization", f"Bearer {token}")] if token else []))
+
+    def certificates(self) -> object:
+        """Return a value that changes when a new connection would use other certificates."""
+        access = self._access
+        files = (access.ca_file, access.client_certificate, access.client_key)
+        return self._issued.certificate, [_identity(path) for path in files if path is not None]
 
     def load_certificate(self, context: ssl.SSLContext) -> None:
         """Have the client's certificate shown, where there is one. Raises AccessError."""
@@ -219,3 +226,11 @@ def _memory_file() -> IO[bytes]:
 def _no_password() -> str:
     """Without it OpenSSL asks on the terminal for the password of an encrypted key, and waits."""
     return ""
+
+
+def _identity(path: Path) -> tuple[int, int, int] | None:
+    try:
+        facts = path.stat()
+    except OSError:
+        return None
+    return facts.st_ino, facts.st_size, facts.st_mtime_ns

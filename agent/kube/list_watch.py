@@ -87,6 +87,11 @@ class ListWatch:
         self._standing = False  # a watch is open
         self._last = 0.0
 
+    @property
+    def version(self) -> str:
+        """The resourceVersion up to which all changes were passed on; empty while a list is needed."""
+        return self._version
+
     def silent_seconds(self) -> float:
         """For how long the objects may have changed without notice.
 

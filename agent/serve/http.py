@@ -1,7 +1,7 @@
 """An HTTP server on h11: GET and HEAD of a fixed set of paths, POST of a few; beyond loopback only with TLS.
 
-Everything that a client sends or leaves unread is bounded in size and time. An answer is one write with TCP_NODELAY
-(asyncio's default): two packets would wait for each other (Nagle, delayed acknowledgement).
+Everything that a client sends or leaves unread is bounded in size and time. An answer is one write with TCP_NODELAY:
+two packets would wait for each other (Nagle, delayed acknowledgement).
 """
 
 from __future__ import annotations
@@ -13,8 +13,9 @@ import os
 import socket
 import ssl
 from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping
-from contextlib import suppress
-from dataclasses import dataclass, field
+from concurrent.futures import Executor, ThreadPoolExecutor
+from contextlib import closing, nullcontext, suppress
+from dataclasses import dataclass, field, replace
 from email.utils import formatdate
 from http import HTTPStatus
 from urllib.parse import parse_qs
@@ -28,10 +29,13 @@ from agent.serve.health import Check, HealthChecks
 from agent.serve.listener import Listener
 from agent.serve.loop import ServingLoop
 from agent.serve.sockets import SocketAccess, SocketFile
-from agent.serve.tls import ServerTLS, peer_name
+from agent.serve.stream import Stream
+from agent.serve.tls import ServerTLS, peer_groups, peer_name
 
 TEXT = "text/plain; charset=utf-8"
+VIA = "1.1 pinfold"
 _LARGE_BODY = 64 * 1024  # bytes; of larger ones few are read at one time, which bounds the memory of all together
+_HANDSHAKE_THREADS = 2
 _LINGER_SECONDS = 1.0
 _LINGER_BYTES = 16 * 1024 * 1024
 
@@ -47,6 +51,9 @@ class Request:
     method: str = "GET"  # or HEAD, POST
     body: bytes = b""
     peer: str = ""  # common name of the client's certificate, "" without one
+    groups: tuple[str, ...] = ()  # the organizations of that certificate
+    token: str = field(default="", repr=False)  # the bearer token
+    forwarded: bool = False  # by another pinfold server, which says so in the Via header
 
 
 @dataclass(frozen=True, slots=True)
@@ -62,6 +69,19 @@ class Response:
 
 Route = Callable[[Request], Response]
 LoopRoute = Callable[[Request], Awaitable[Response]]
+# Sees a request before its body is read. Returns the request to answer, or the response that rejects it.
+Guard = Callable[[Request], Awaitable[Request | Response]]
+
+
+@dataclass(frozen=True, slots=True)
+class PooledRoute:
+    """A route that runs in the given threads instead of the loop's default pool."""
+
+    route: Route
+    threads: Executor
+
+    def __call__(self, request: Request) -> Response:
+        return self.route(request)
 
 
 @dataclass(frozen=True, slots=True)
@@ -80,6 +100,7 @@ class Posting:
 
     route: Route
     max_bytes: int
+    threads: Executor | None = None  # None: the loop's default pool
 
 
 @dataclass(frozen=True, slots=True)
@@ -121,16 +142,19 @@ class _Site:
         limits: Limits,
         tls: ServerTLS | None,
         open_paths: frozenset[str],
+        guard: Guard | None,
     ) -> None:
+        self.guard = guard
+        self.draining = False
         self.limits = limits
         self.large = asyncio.Semaphore(limits.large_bodies)
         self._routes = routes
         self._posts = posts
         self._any_host = tls is not None  # no page in a browser can name a machine whose certificate it does not have
-        self._closed = tls is not None and tls.asks_for_certificates
+        self._closed = tls is not None and tls.asks_for_certificates and guard is None
         self._open_paths = open_paths
 
-    def admit(self, head: h11.Request, peer: str) -> tuple[Request, int]:
+    def admit(self, head: h11.Request, peer: str, groups: tuple[str, ...]) -> tuple[Request, int]:
         """A request without its body, and the body's bytes. Raises _RefusalError."""
         method, target = head.method.decode("latin-1"), head.target.decode("latin-1")
         headers = {name.decode("latin-1"): value.decode("latin-1") for name, value in head.headers}
@@ -155,22 +179,27 @@ class _Site:
             values = parse_qs(query, keep_blank_values=True, max_num_fields=16)
         except ValueError as error:
             raise _RefusalError(HTTPStatus.BAD_REQUEST, "too many query parameters") from error
-        return Request(path, {name: found[-1] for name, found in values.items()}, method, peer=peer), length
+        scheme, _, token = headers.get("authorization", "").partition(" ")
+        token = token.strip() if scheme.lower() == "bearer" else ""
+        last = {name: found[-1] for name, found in values.items()}
+        return Request(path, last, method, b"", peer, groups, token, VIA in headers.get("via", "")), length
 
     async def answer(self, request: Request) -> Response:
         """Have a route answer."""
         post = self._posts.get(request.path) if request.method == "POST" else None
-        route = self._routes.get(request.path)
+        route, loop = self._routes.get(request.path), asyncio.get_running_loop()
         try:
             match post:
                 case LoopPosting():
                     return await post.route(request)
                 case Posting():
-                    return await asyncio.to_thread(post.route, request)
+                    return await loop.run_in_executor(post.threads, post.route, request)
             if isinstance(route, InlineRoute):
                 return route(request)
             if route is not None:
-                return await asyncio.to_thread(route, request)
+                return await loop.run_in_executor(
+                    route.threads if isinstance(route, PooledRoute) else None, route, request
+                )
         except Exception:
             log.exception("http request failed", extra={"facts": {"path": request.path}})
             return Response("internal error; see the agent's log\n", status=HTTPStatus.INTERNAL_SERVER_ERROR)
@@ -208,39 +237,41 @@ def is_loopback(address: str) -> bool:
 class _Connection:
     """One client: its requests one after another."""
 
-    def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, site: _Site) -> None:
-        self._reader = reader
-        self._writer = writer
+    def __init__(self, stream: Stream, site: _Site) -> None:
+        self._stream = stream
+        self._method = b""  # of the current request
         self._site = site
         self._limits = site.limits
         self._http = h11.Connection(h11.SERVER, self._limits.head_bytes)
-        self._peer = peer_name(writer.get_extra_info("peercert"))
-        # drain waits until the client has taken everything; with high=0 it hangs over TLS
-        writer.transport.set_write_buffer_limits(high=1)
+        certificate = stream.peer_certificate()
+        self._peer, self._groups = peer_name(certificate), peer_groups(certificate)
 
     async def serve(self) -> None:
         """Answer until either side has had enough. Raises TimeoutError, ConnectionError, h11.RemoteProtocolError."""
-        while True:
-            try:
-                if (head := await self._head()) is None:
-                    return
-                request, length = self._site.admit(head, self._peer)
-                if length > _LARGE_BODY:
-                    async with self._site.large:
-                        answer = await self._site.answer(await self._with_body(request, length))
-                else:
-                    answer = await self._site.answer(await self._with_body(request, length))
-            except _RefusalError as refusal:
-                await self._send(refusal.response, last=True)
-                await self._linger()
-                return
-            await self._send(answer, last=answer.last, with_body=request.method != "HEAD")
-            if self._http.our_state is not h11.DONE:
-                return
+        while await self._exchange():
             self._http.start_next_cycle()
+
+    async def _exchange(self) -> bool:
+        """Answer one request, and return whether another may follow. An idle connection keeps nothing of the last one."""
+        try:
+            if (head := await self._head()) is None:
+                return False
+            request, length = self._site.admit(head, self._peer, self._groups)
+            guarded = request if self._site.guard is None else await self._site.guard(request)
+            if isinstance(guarded, Response):
+                await self._reject(guarded)
+                return False
+            async with self._site.large if length > _LARGE_BODY else nullcontext():
+                answer = await self._site.answer(await self._with_body(guarded, length))
+        except _RefusalError as refusal:
+            await self._reject(refusal.response)
+            return False
+        await self._send(answer, last=answer.last or self._site.draining, with_body=request.method != "HEAD")
+        return self._http.our_state is h11.DONE
 
     async def _head(self) -> h11.Request | None:
         """The next request; None where the client has ended the connection."""
+        self._method = b""
         try:
             event = self._http.next_event()
             if event is h11.NEED_DATA:
@@ -259,17 +290,20 @@ class _Connection:
             if self._http.trailing_data[0]:
                 raise _RefusalError(HTTPStatus.REQUEST_TIMEOUT, "the request did not arrive in time") from error
             raise
-        return event if isinstance(event, h11.Request) else None
+        if not isinstance(event, h11.Request):
+            return None
+        self._method = event.method
+        return event
 
     async def _receive(self, most: int = _LARGE_BODY) -> None:
-        self._http.receive_data(await self._reader.read(most))
+        self._http.receive_data(await self._stream.read(most))
 
     async def _with_body(self, request: Request, length: int) -> Request:
         if not length:
             self._http.next_event()  # the end of the request
             return request
         if self._http.they_are_waiting_for_100_continue:
-            self._writer.write(self._http.send(h11.InformationalResponse(status_code=100, headers=[])) or b"")
+            await self._write(self._http.send(h11.InformationalResponse(status_code=100, headers=[])) or b"")
         parts: list[bytes] = []
         try:
             async with asyncio.timeout(self._limits.body_seconds):
@@ -280,17 +314,16 @@ class _Connection:
                         await self._receive()
         except TimeoutError as error:
             raise _RefusalError(HTTPStatus.REQUEST_TIMEOUT, "the body did not arrive in time") from error
-        return Request(request.path, request.query, request.method, b"".join(parts), request.peer)
+        return replace(request, body=b"".join(parts))
 
-    async def _linger(self) -> None:
-        """Half-close, then discard input: a close with unread bytes is a reset, which loses the response (RFC 9112, 9.6)."""
-        if self._writer.can_write_eof():  # TLS cannot
-            with suppress(OSError):  # the client has disconnected
-                self._writer.write_eof()
+    async def _reject(self, response: Response) -> None:
+        """Respond, half-close and discard input: a close with unread bytes is a reset, which loses the response (RFC 9112)."""
+        await self._send(response, last=True, with_body=self._method != b"HEAD")
+        self._stream.end_writing()
         with suppress(TimeoutError):
             async with asyncio.timeout(_LINGER_SECONDS):
                 left = _LINGER_BYTES
-                while left > 0 and (passed := await self._reader.read(_LARGE_BODY)):
+                while left > 0 and (passed := await self._stream.read(_LARGE_BODY)):
                     left -= len(passed)
 
     async def _send(self, response: Response, *, last: bool, with_body: bool = True) -> None:
@@ -310,9 +343,11 @@ class _Connection:
             status_code=response.status, headers=list(headers.items()), reason=HTTPStatus(response.status).phrase
         )
         parts = [self._http.send(begin), self._http.send(h11.Data(body)) if body and with_body else b""]
-        self._writer.write(b"".join([*filter(None, parts), self._http.send(h11.EndOfMessage()) or b""]))
+        await self._write(b"".join([*filter(None, parts), self._http.send(h11.EndOfMessage()) or b""]))
+
+    async def _write(self, data: bytes) -> None:
         async with asyncio.timeout(self._limits.answer_seconds):
-            await self._writer.drain()
+            await self._stream.write(data)
 
 
 class HTTPAddressError(AgentError):
@@ -348,7 +383,7 @@ class HTTPServer:
 
     address: of loopback, or any with `tls`. port: 0 takes a free one; `port` tells which. open_paths: served to clients without a
     certificate too, where `tls` asks for one. socket: a unix socket to listen on instead of address and port. held: what `bound`
-    gave for the address.
+    gave for the address. guard: decides who may call, instead of the check for a client certificate.
     """
 
     def __init__(
@@ -364,12 +399,13 @@ class HTTPServer:
         open_paths: Collection[str] = (),
         socket: SocketAccess | None = None,
         held: socket.socket | None = None,
+        guard: Guard | None = None,
     ) -> None:
         self.address = address
         self.port = port
         self._held = held
         self._loop = loop
-        self._site = _Site(routes, posts or {}, limits or Limits(), tls, frozenset(open_paths))
+        self._site = _Site(routes, posts or {}, limits or Limits(), tls, frozenset(open_paths), guard)
         self._limits = self._site.limits
         self._tls = tls
         self._file = None if socket is None else SocketFile(socket)
@@ -395,6 +431,10 @@ class HTTPServer:
         except OSError as error:
             raise _address_error(self.address, self.port, error) from error
 
+    def drain(self) -> None:
+        """Close each connection after its next response, so that clients reconnect to another server."""
+        self._site.draining = True
+
     def stop(self) -> None:
         """Close the port and every connection."""
         if self._file is not None:
@@ -415,30 +455,21 @@ class HTTPServer:
     def _accept_on(self, sockets: list[socket.socket], tls: ssl.SSLContext | None) -> None:
         for each in sockets:
             each.listen(self._limits.connections)
+        self._handshakes = ThreadPoolExecutor(_HANDSHAKE_THREADS, "tls")
         allowed = self._loop.budget.allowed(self._limits.connections)
         self._listener = Listener(sockets, allowed, lambda client: self._serve(client, tls))
 
     async def _close(self) -> None:
         if self._listener is not None:
             await self._listener.close()
+            self._handshakes.shutdown(wait=False)
             self._listener = None
 
     async def _serve(self, client: socket.socket, tls: ssl.SSLContext | None) -> None:
-        loop = asyncio.get_running_loop()
-        reader = asyncio.StreamReader(self._limits.head_bytes)
-        with suppress(OSError, h11.ProtocolError):  # the client is gone, too slow, or fails the TLS handshake
-            transport, protocol = await loop.connect_accepted_socket(
-                lambda: asyncio.StreamReaderProtocol(reader),
-                client,
-                ssl=tls,
-                ssl_handshake_timeout=None if tls is None else self._limits.request_seconds,
-                ssl_shutdown_timeout=None if tls is None else _LINGER_SECONDS,
-            )
-            writer = asyncio.StreamWriter(transport, protocol, reader, loop)
-            try:
-                await _Connection(reader, writer, self._site).serve()
-            finally:
-                transport.abort()  # a client that took its answer has all of it by now: see set_write_buffer_limits
+        # an error means that the client is gone, is too slow, or failed the TLS handshake
+        with closing(Stream(client)) as stream, suppress(OSError, h11.ProtocolError):
+            await stream.start(tls, self._handshakes, self._limits.request_seconds)
+            await _Connection(stream, self._site).serve()
 
 
 async def _bind_all(address: str, port: int) -> list[socket.socket]:

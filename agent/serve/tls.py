@@ -9,7 +9,7 @@ from __future__ import annotations
 import logging
 import ssl
 import threading
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
@@ -101,6 +101,7 @@ class ServerTLS:
         certificate, key = self._files[:2]
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
         context.minimum_version = ssl.TLSVersion.TLSv1_2
+        context.num_tickets = 0  # clients keep their connections instead of resuming sessions
         try:
             context.load_cert_chain(certificate, key, password=_no_password)
             if self._client_ca is not None:
@@ -128,11 +129,16 @@ def _no_password() -> str:
 
 def peer_name(certificate: Mapping[str, Any] | None) -> str:
     """The common name in a client's verified certificate; "" without one."""
-    for part in (certificate or {}).get("subject", ()):
-        for name, value in part:
-            if name == "commonName":
-                return str(value)
-    return ""
+    return next(_subject(certificate, "commonName"), "")
+
+
+def peer_groups(certificate: Mapping[str, Any] | None) -> tuple[str, ...]:
+    """Return the organizations in a client's verified certificate, which Kubernetes treats as groups."""
+    return tuple(_subject(certificate, "organizationName"))
+
+
+def _subject(certificate: Mapping[str, Any] | None, wanted: str) -> Iterator[str]:
+    return (str(value) for part in (certificate or {}).get("subject", ()) for name, value in part if name == wanted)
 
 
 class GRPCCertificates:

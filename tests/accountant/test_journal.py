@@ -216,7 +216,7 @@ def test_a_shared_write_that_fails_refuses_all_of_them(service: AccountantServic
     assert {answer["status"]["message"].rpartition(": ")[2] for answer in answers} == {
         "the reservation ledger cannot be written; try again later"
     }
-    assert not service.view().reserved
+    wait_until(lambda: not service.view().reserved)
 
 
 def test_a_client_that_leaves_a_shared_write_takes_nothing_from_the_others(

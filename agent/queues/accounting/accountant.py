@@ -101,6 +101,7 @@ class Accountant:
         # of semi-preemptible groups, the pods that are not preemptible, "namespace/name"
         self.cores: dict[GroupKey, frozenset[str]] = {}
         self._roll = NodeRegistry()
+        self.node_labels: Mapping[str, Mapping[str, str]] = {}
         self.pods_known = False  # whether the API server's pods are known
         self.pods_followed = False  # and new ones are told, not read with other objects
         # when the API server's objects were known last, on the caller's clock; None where no API server is followed
@@ -147,6 +148,7 @@ class Accountant:
             del self.cores[key]  # `_settle_cores` finds them anew
         refitted = self._roll.list_all(before.objects.nodes, self.known.objects.nodes) if changes.nodes else set()
         if changes.nodes:
+            self.node_labels = {node.name: node.labels for node in self.known.objects.nodes}
             self._set_capacities(before.objects.nodes, now)
         self._recharge(changes.groups, refitted, now)
         knew_pods, self.pods_known = self.pods_known, self.pods_known or pods is not None or bool(changes.pods)

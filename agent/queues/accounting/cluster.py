@@ -95,7 +95,7 @@ class ReportedNodes:
 
     def __init__(self) -> None:
         self._reports: dict[str, NodeReport] = {}
-        self._of_group: dict[GroupKey, dict[str, set[str]]] = {}  # pod group -> node -> UIDs
+        self._of_group: dict[GroupKey, dict[str, int]] = {}  # pod group -> node -> number of pods
 
     def get(self, node: str) -> NodeReport | None:
         """What all reports of a node say together, as one full report."""
@@ -113,8 +113,8 @@ class ReportedNodes:
             pods.pop(uid, None)
         allocatable: ResourceList = report.allocatable or ({} if before is None else before.allocatable)
         gone = old.keys() - pods.keys()
-        self._index(report.node, ((uid, old[uid]) for uid in (*gone, *report.pods) if uid in old), known=False)
-        self._index(report.node, ((uid, pods[uid]) for uid in report.pods if uid in pods), known=True)
+        self._index(report.node, (old[uid] for uid in (*gone, *report.pods) if uid in old), known=False)
+        self._index(report.node, (pods[uid] for uid in report.pods if uid in pods), known=True)
         self._reports[report.node] = replace(report, base=None, pods=pods, gone=(), allocatable=allocatable)
         return before, gone
 
@@ -122,30 +122,28 @@ class ReportedNodes:
         """The node is gone."""
         report = self._reports.pop(node, None)
         if report is not None:
-            self._index(node, report.pods.items(), known=False)
+            self._index(node, report.pods.values(), known=False)
 
     def concerned(self, groups: Collection[GroupKey]) -> dict[str, set[str]]:
         """The pods of these pod groups: UIDs by node."""
         found: dict[str, set[str]] = {}
         for key in groups:
-            for node, uids in self._of_group.get(key, {}).items():
-                found.setdefault(node, set()).update(uids)
+            for node in self._of_group.get(key, ()):
+                pods = self._reports[node].pods.items()
+                found.setdefault(node, set()).update(uid for uid, pod in pods if (pod.namespace, pod.pod_group) == key)
         return found
 
     def everything(self) -> dict[str, set[str]]:
         """All pods: UIDs by node."""
         return {node: set(report.pods) for node, report in self._reports.items()}
 
-    def _index(self, node: str, pods: Iterable[tuple[str, ReportedPod]], *, known: bool) -> None:
-        for uid, pod in pods:
+    def _index(self, node: str, pods: Iterable[ReportedPod], *, known: bool) -> None:
+        for pod in pods:
             if not pod.pod_group:
                 continue
             key = pod.namespace, pod.pod_group
-            if known:
-                self._of_group.setdefault(key, {}).setdefault(node, set()).add(uid)
-                continue
-            nodes = self._of_group[key]
-            nodes[node].discard(uid)
+            nodes = self._of_group.setdefault(key, {})
+            nodes[node] = nodes.get(node, 0) + (1 if known else -1)
             if not nodes[node]:
                 del nodes[node]
             if not nodes:

@@ -160,7 +160,7 @@ def capture(accountant: Accountant, now: float) -> Capture:
         (*known.objects.problems, *known.refused),
         accountant.options.queues,
         accountant.objects_seen if accountant.is_outdated(now) else None,
-        {node.name: node.labels for node in known.objects.nodes},
+        accountant.node_labels,
         accounting.unpaid(),
         known.objects,
         accountant.options.fixed,
@@ -281,14 +281,23 @@ class CapturedJobs:
     topologies: Mapping[str, Topology] = field(default_factory=dict)
 
 
-def captured_jobs(accountant: Accountant) -> CapturedJobs:
-    """For `jobs_of_capture`. The accountant must not change meanwhile."""
+def captured_jobs(accountant: Accountant, queue: str | None = None) -> CapturedJobs:
+    """Copy what `jobs_of_capture` needs, for all queues or one. The accountant must not change meanwhile."""
+    groups, pods, pod_groups = accountant.groups, accountant.observed.pods, accountant.directory.pod_groups
+    if queue is None:
+        counted, groups, pods = accountant.accounting.counted(), groups.copy(), pods.copy()
+    else:
+        counted = accountant.accounting.counted_in(queue)
+        groups = {uid: groups[uid] for uid in counted if uid in groups}
+        pods = {uid: pods[uid] for uid in counted if uid in pods}
+        keys = ((namespace, name) for namespace, _, name in (job.partition("/") for job in set(groups.values())))
+        pod_groups = {key: pod_groups[key] for key in keys if key in pod_groups}
     return CapturedJobs(
-        accountant.accounting.counted(),
-        accountant.groups.copy(),
-        accountant.directory.pod_groups,
+        counted,
+        groups,
+        pod_groups,
         accountant.directory.priority_classes,
-        accountant.observed.pods.copy(),
+        pods,
         accountant.charging,
         accountant.options.queues.profile,
         accountant.directory.topologies,

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Mapping, MutableMapping, Sequence
 from dataclasses import dataclass, replace
+from functools import lru_cache
 from math import ceil
 from operator import add, sub
 from typing import NamedTuple
@@ -43,7 +44,7 @@ class QueueAmounts(NamedTuple):
     @classmethod
     def of(cls, resources: ResourceList, gpu_hundredths: int = 0) -> QueueAmounts:
         """CPU and memory of a resource list, exact; GPUs as counted."""
-        return cls(_nanos(resources.get(CPU)), _nanos(resources.get(MEMORY)), gpu_hundredths * GPU_HUNDREDTH)
+        return _interned(_nanos(resources.get(CPU)), _nanos(resources.get(MEMORY)), gpu_hundredths * GPU_HUNDREDTH)
 
     def quantities(self) -> ResourceQuantities:
         """In the scheduler's units: millicores, bytes, devices."""
@@ -55,6 +56,7 @@ class QueueAmounts(NamedTuple):
 
 
 NO_AMOUNTS = QueueAmounts()
+_interned = lru_cache(4096)(QueueAmounts)  # thousands of pods have the same size
 
 
 def _nanos(amount: Quantity | None) -> int:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass, field, replace
 from functools import lru_cache
 from typing import Any, TypeAlias, TypeVar
@@ -120,12 +120,7 @@ def slim(pod: Pod, shared: dict[int, Any], *kept_labels: str) -> Pod:
     )
     if not statuses and status.allocated_resources is None and status.resources is None:
         status = share(status, (status.phase, conditions))
-    labels = {
-        key: value
-        for key, value in pod.labels.items()
-        if key in (*kept_labels, *_LABELS) or key.startswith("runai-gpu-group") or "kai.scheduler/" in key
-    }
-    annotations = {key: pod.annotations[key] for key in _ANNOTATIONS if key in pod.annotations}
+    labels, annotations = queue_labels(pod.labels, kept_labels), queue_annotations(pod.annotations)
     return replace(
         pod,
         namespace=share(pod.namespace, pod.namespace),
@@ -143,6 +138,20 @@ def slim(pod: Pod, shared: dict[int, Any], *kept_labels: str) -> Pod:
         restart_policy="",
         ephemeral_containers=(),
     )
+
+
+def queue_labels(labels: Mapping[str, _T], more: Collection[str]) -> dict[str, _T]:
+    """Return the labels of a pod that matter to queues: KAI's own, and those with the keys `more`."""
+    return {
+        key: value
+        for key, value in labels.items()
+        if key in more or key in _LABELS or key.startswith("runai-gpu-group") or "kai.scheduler/" in key
+    }
+
+
+def queue_annotations(annotations: Mapping[str, _T]) -> dict[str, _T]:
+    """Return the annotations of a pod that matter to queues."""
+    return {key: annotations[key] for key in _ANNOTATIONS if key in annotations}
 
 
 def _requests_alone(resources: ResourceRequirements) -> ResourceRequirements:

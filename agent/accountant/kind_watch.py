@@ -1,0 +1,247 @@
+"""Lists and watches one kind of object at the API server, in a thread and on a connection of its own.
+
+An object that cannot be decoded keeps its last readable form. While the server is unreachable, the last known objects stay.
+"""
+
+from __future__ import annotations
+
+import logging
+import threading
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, replace
+from http import HTTPStatus
+
+from agent.errors import AgentError
+from agent.formats.kai_settings import KAI_API, NODE_POOL_LABEL, TOPOLOGY_API
+from agent.formats.queue_objects import (
+    POD_GROUP_API,
+    PRIORITY_CLASS_API,
+    QUEUE_API,
+    QueueObjects,
+    decode_objects,
+    joined,
+)
+from agent.kube.access import Access, AccessError
+from agent.kube.client import Server, StatusError
+from agent.kube.list_watch import ListBounds, ListWatch
+from agent.kube.objects import metadata_text, uid_of
+from agent.log import say
+from agent.model.pod import Pod
+from agent.model.queue import QUEUE_LABEL
+from agent.queues.accounting.watched_pods import WatchedPods
+from agent.queues.rules.workloads import kept_once
+from agent.worker import Follower
+
+log = logging.getLogger("pinfold")
+
+# a page takes ten times its bytes while it is read, and every kind is listed at one time
+LIST_BOUNDS = ListBounds(page=100, page_bytes=128 << 20, pages=10_000)
+_NOT_LISTED = "not listed yet"
+_LONGEST_WAIT = 10.0  # seconds after failures: growth is judged by what is known here
+
+
+@dataclass(frozen=True, slots=True)
+class WatchedKind:
+    """One kind of object."""
+
+    name: str
+    # api_version, name: elements of a list do not carry them
+    api_version: str
+    path: str  # of its list
+    optional: bool = False  # a cluster may do without it
+
+
+POD = WatchedKind("Pod", "v1", "/api/v1/pods")
+KINDS = (
+    WatchedKind("Queue", QUEUE_API, f"/apis/{QUEUE_API}/queues"),
+    WatchedKind("PodGroup", POD_GROUP_API, f"/apis/{POD_GROUP_API}/podgroups"),
+    WatchedKind("PriorityClass", PRIORITY_CLASS_API, f"/apis/{PRIORITY_CLASS_API}/priorityclasses"),
+    WatchedKind("Node", "v1", "/api/v1/nodes"),
+    WatchedKind("SchedulingShard", KAI_API, f"/apis/{KAI_API}/schedulingshards", optional=True),
+    WatchedKind("Config", KAI_API, f"/apis/{KAI_API}/configs", optional=True),
+    WatchedKind("Topology", TOPOLOGY_API, f"/apis/{TOPOLOGY_API}/topologies", optional=True),
+    POD,
+)
+
+
+LABELS = frozenset({QUEUE_LABEL, NODE_POOL_LABEL})  # KAI's defaults
+
+
+_Decoded = QueueObjects | Pod  # a pod without a wrapper, to save memory
+
+
+class KindWatch:
+    """The objects of one kind by UID, kept current by the thread `worker`.
+
+    labels: the keys of the labels to keep on pods and pod groups.
+    notify: called after each change.
+    """
+
+    def __init__(
+        self,
+        access: Access,
+        kind: WatchedKind,
+        labels: Collection[str] = LABELS,
+        notify: Callable[[], None] = lambda: None,
+    ) -> None:
+        self.kind = kind
+        self._labels = labels
+        self._notify = notify
+        self._pods = WatchedPods(labels)
+        self._joined = (-1, QueueObjects())  # with the number of changes that it includes
+        self.last_event = 0  # the resourceVersion of the last event; 0 if there was none or it is not a number
+        self.problem = _NOT_LISTED
+        server = Server(access)
+        self._where = f"{access.url.rstrip('/')}{kind.path}"
+        self._source = ListWatch(
+            server, self._where, kind.path, self._items, LIST_BOUNDS, self._replace, self._change, self._heard
+        )
+        self._lock = threading.Lock()
+        self._objects: dict[str, _Decoded] = {}
+        self._told: set[str] = set()  # UIDs that are new, different or gone since `drain`
+        self._broken: set[str] = set()  # UIDs of objects with problems
+        self._changes = 0
+        self._listed = False
+        self._follower = Follower(
+            f"watch {kind.name}", self._source.follow, self._failed, server.abort, longest_seconds=_LONGEST_WAIT
+        )
+        self.worker = self._follower.worker
+
+    def now(self) -> tuple[bool, int]:
+        """Whether everything was listed once, and how many changes there were."""
+        with self._lock:
+            return self._listed, self._changes
+
+    def silent_seconds(self) -> float:
+        """For how long these objects may have changed without notice."""
+        return self._source.silent_seconds()
+
+    def version(self) -> int:
+        """Return the resourceVersion up to which all changes are known; 0 if there is none or it is not a number."""
+        return _number(self._source.version)
+
+    def objects(self) -> QueueObjects:
+        """Return all objects; for pods, only the problems. The result is the same object until something changes."""
+        with self._lock:
+            if (changes := self._changes) == self._joined[0]:
+                return self._joined[1]
+            parts = [self._objects[uid] for uid in self._broken] if self.kind is POD else [*self._objects.values()]
+        self._joined = changes, joined([each for each in parts if isinstance(each, QueueObjects)])
+        return self._joined[1]
+
+    def uids(self) -> Sequence[str]:
+        """Those of all of them, and of those that are gone since `drain`."""
+        with self._lock:
+            return (*self._objects, *self._told)
+
+    def drain(self) -> dict[str, Pod | None]:
+        """Return the pods that were added, changed or deleted (None) since the last call, by UID."""
+        with self._lock:
+            told, self._told = self._told, set()
+            return {uid: pod if isinstance(pod := self._objects.get(uid), Pod) else None for uid in told}
+
+    def put_back(self, uids: Iterable[str]) -> None:
+        """`drain` is to give these again."""
+        with self._lock:
+            self._told.update(uids)
+
+    def _failed(self, error: Exception) -> None:
+        if self.kind.optional:
+            self._listed = True  # there are none, as far as is known: nothing else waits for it
+            if isinstance(error, StatusError) and error.status == HTTPStatus.NOT_FOUND:
+                self.problem = ""
+                return
+        if str(error) != self.problem:
+            defect = None if isinstance(error, AgentError) else error
+            facts = {"kind": self.kind.name, "error": error, "hint": "the last known objects stay in use"}
+            log.error("watch failed", exc_info=defect, extra={"facts": facts})
+        self.problem = str(error) or type(error).__name__
+
+    def _heard(self) -> None:
+        self._follower.answered()
+        if self.problem not in ("", _NOT_LISTED):
+            say(log, logging.INFO, "watch recovered", kind=self.kind.name)
+        self.problem = ""
+
+    def _replace(self, items: Iterator[object]) -> None:
+        """These are all objects. Those that are as they were take no more memory."""
+        found = dict(self._decoded(item) for item in items)
+        with self._lock:
+            for uid in self._objects.keys() - found.keys():
+                self._put(uid, None)
+            for uid, decoded in found.items():
+                self._put(uid, decoded)
+            self._listed = True
+            self._changes += 1
+        self._notify()
+
+    def _items(self, page: Mapping[str, object]) -> list[object]:
+        """null is an empty list, as Go writes it."""
+        items = page.get("items")
+        if page.get("kind") != f"{self.kind.name}List" or not isinstance(items, list | None):
+            raise AccessError(f"{self._where}: not a {self.kind.name}List")
+        return items or []
+
+    def _change(self, kind: str, obj: Mapping[str, object]) -> None:
+        uid, decoded = self._decoded(obj)
+        with self._lock:
+            changed = self._put(uid, None if kind == "DELETED" else decoded)
+            self._changes += changed
+            self.last_event = _number(metadata_text(obj, "resourceVersion"))
+        if changed:
+            self._notify()
+
+    def _decoded(self, item: object) -> tuple[str, _Decoded]:
+        """Return an object with its UID. One that cannot be read keeps the form it had."""
+        uid = uid_of(item)
+        before = self._objects.get(uid)  # which only this thread changes
+        decoded = self._decode(item)
+        return uid, before if before is not None and (_has_problems(decoded) or decoded == before) else decoded
+
+    def _decode(self, item: object) -> _Decoded:
+        if not isinstance(item, dict):
+            return decode_objects([item])
+        document = {**item, "apiVersion": self.kind.api_version, "kind": self.kind.name}
+        if self.kind is POD:
+            try:
+                return self._pods.read(document)
+            except AgentError as error:
+                return QueueObjects(problems=(error,))
+        decoded = decode_objects([document])
+        if decoded.pod_groups:
+            groups = (
+                replace(each, labels={key: value for key, value in each.labels.items() if key in self._labels})
+                for each in decoded.pod_groups
+            )
+            return replace(decoded, pod_groups=tuple(groups))
+        if decoded.nodes:  # most labels are the same on thousands of nodes
+            nodes = (
+                replace(each, labels={kept_once(key): kept_once(value) for key, value in each.labels.items()})
+                for each in decoded.nodes
+            )
+            return replace(decoded, nodes=tuple(nodes))
+        return decoded
+
+    def _put(self, uid: str, decoded: _Decoded | None) -> bool:
+        """Keep an object, or forget it (None). Whether that makes a difference: most events change nothing for queues."""
+        if decoded == self._objects.get(uid):
+            return False
+        if self.kind is POD:
+            self._told.add(uid)
+        if decoded is None:
+            del self._objects[uid]
+        else:
+            self._objects[uid] = decoded
+        if _has_problems(decoded):
+            self._broken.add(uid)
+        else:
+            self._broken.discard(uid)
+        return True
+
+
+def _has_problems(decoded: _Decoded | None) -> bool:
+    return isinstance(decoded, QueueObjects) and bool(decoded.problems)
+
+
+def _number(version: str) -> int:
+    return int(version) if version.isdecimal() else 0

@@ -1,0 +1,66 @@
+"""Decodes the pods of a watch into the compact form that the accountant keeps. Pods of one template share their parts."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping
+from contextlib import suppress
+from dataclasses import replace
+from typing import Any
+
+from agent.formats.queue_pods import QueuePods
+from agent.model.pod import Pod
+from agent.queues.rules.workloads import kept_once, queue_annotations, queue_labels, slim
+
+_MAX_TEMPLATES = 2000
+_MAX_READS = 100_000  # bounds the caches that grow with the number of pods, such as those of labels
+
+
+class WatchedPods:
+    """For one thread. labels: the keys of the labels to keep besides KAI's own."""
+
+    def __init__(self, labels: Collection[str]) -> None:
+        self._labels = labels
+        self._clear()
+
+    def _clear(self) -> None:
+        self._reader = QueuePods()
+        self._reads = 0
+        self._shared: dict[int, Any] = {}
+        # By the id of a template's containers: a pod that keeps this id in use, and its slim form.
+        self._templates: dict[int, tuple[Pod, Pod]] = {}
+
+    def read(self, document: Mapping[str, Any]) -> Pod:
+        """Decode a pod. Raises PodError."""
+        if len(self._templates) >= _MAX_TEMPLATES or self._reads >= _MAX_READS:
+            self._clear()
+        self._reads += 1
+        with suppress(AttributeError, KeyError, TypeError):  # not a pod: the reader says what is wrong
+            document = self._reduced(document)
+        pod = self._reader.read(document)
+        if (known := self._templates.get(id(pod.containers))) is None or known[0].status is not pod.status:
+            known = self._templates[id(pod.containers)] = pod, slim(pod, self._shared, *self._labels)
+        return replace(
+            known[1],
+            uid=pod.uid,
+            name=pod.name,
+            namespace=kept_once(pod.namespace),
+            node_name=kept_once(pod.node_name),
+            labels=pod.labels,
+            annotations=pod.annotations,
+            creation_timestamp=kept_once(pod.creation_timestamp),
+            deletion_timestamp=pod.deletion_timestamp,
+            generation=pod.generation,
+        )
+
+    def _reduced(self, document: Mapping[str, Any]) -> Mapping[str, Any]:
+        """Remove what queues ignore and what differs among the pods of one template."""
+        metadata, spec = document["metadata"], document["spec"]
+        labels = queue_labels(metadata.get("labels") or {}, self._labels)
+        annotations = queue_annotations(metadata.get("annotations") or {})
+        if spec.get("nodeName") and "affinity" in spec and _is_daemon(metadata):
+            spec = {**spec, "affinity": None}  # it names the pod's node
+        return {**document, "metadata": {**metadata, "labels": labels, "annotations": annotations}, "spec": spec}
+
+
+def _is_daemon(metadata: Mapping[str, Any]) -> bool:
+    return any(owner.get("kind") == "DaemonSet" for owner in metadata.get("ownerReferences") or ())

@@ -1,0 +1,105 @@
+"""One client's socket on the event loop, with or without TLS.
+
+asyncio's own TLS transport allocates 256 KiB for each connection and runs handshakes on the loop. The accountant keeps a
+connection for each of thousands of nodes, and must answer while they all reconnect.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+import ssl
+from collections.abc import Callable, Mapping
+from concurrent.futures import Executor, Future
+from contextlib import suppress
+from functools import partial
+from typing import Any, TypeVar
+
+_T = TypeVar("_T")
+_WRITE_BYTES = 256 * 1024
+
+
+class Stream:
+    """Takes ownership of an accepted socket; `close` releases it. Methods raise OSError."""
+
+    def __init__(self, client: socket.socket) -> None:
+        self._socket = client
+        self._loop = asyncio.get_running_loop()
+        self._handshake: Future[None] | None = None
+
+    async def start(self, tls: ssl.SSLContext | None, threads: Executor, timeout_seconds: float) -> None:
+        """Prepare the socket, and run the TLS handshake in `threads`. Only time spent waiting for the client counts."""
+        self._socket.setblocking(False)
+        if self._socket.family != socket.AF_UNIX:
+            self._socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        if tls is None:
+            return
+        self._socket = secured = tls.wrap_socket(self._socket, server_side=True, do_handshake_on_connect=False)
+        writing = False
+        while True:
+            began = self._loop.time()
+            async with asyncio.timeout(timeout_seconds):
+                await self._ready(writing=writing)
+            timeout_seconds -= self._loop.time() - began
+            self._handshake = threads.submit(secured.do_handshake)
+            try:
+                await asyncio.wrap_future(self._handshake)
+            except (ssl.SSLWantReadError, ssl.SSLWantWriteError) as error:
+                writing = isinstance(error, ssl.SSLWantWriteError)
+            else:
+                self._handshake = None
+                return
+
+    def peer_certificate(self) -> Mapping[str, Any] | None:
+        """Return the client's verified certificate, if it has shown one."""
+        return self._socket.getpeercert() if isinstance(self._socket, ssl.SSLSocket) else None
+
+    async def read(self, most: int) -> bytes:
+        """Return up to `most` bytes; none if the client has closed the connection."""
+        await asyncio.sleep(0)  # a client that never pauses must not monopolize the loop
+        return await self._retry(lambda: self._socket.recv(most), writing=False)
+
+    async def write(self, data: bytes) -> None:
+        """Return once the kernel has accepted all of `data`."""
+        left = memoryview(data)
+        while left:
+            left = left[await self._retry(partial(self._socket.send, left[:_WRITE_BYTES]), writing=True) :]
+
+    def end_writing(self) -> None:
+        """Half-close the connection, which TLS does not support."""
+        if not isinstance(self._socket, ssl.SSLSocket):
+            with suppress(OSError):  # the client has disconnected
+                self._socket.shutdown(socket.SHUT_WR)
+
+    def close(self) -> None:
+        """Close the socket, as soon as no thread uses it."""
+        handshake, self._handshake, client = self._handshake, None, self._socket
+        if handshake is None:
+            client.close()
+        else:
+            handshake.add_done_callback(lambda _: client.close())
+
+    async def _retry(self, call: Callable[[], _T], *, writing: bool) -> _T:
+        while True:
+            try:
+                return call()
+            except (ssl.SSLWantReadError, ssl.SSLWantWriteError) as error:
+                wants_write = isinstance(error, ssl.SSLWantWriteError)
+            except BlockingIOError:
+                wants_write = writing
+            await self._ready(writing=wants_write)
+
+    async def _ready(self, *, writing: bool) -> None:
+        loop, descriptor = self._loop, self._socket.fileno()
+        ready: asyncio.Future[None] = loop.create_future()
+        add, remove = (loop.add_writer, loop.remove_writer) if writing else (loop.add_reader, loop.remove_reader)
+        add(descriptor, _wake, ready)
+        try:
+            await ready
+        finally:
+            remove(descriptor)
+
+
+def _wake(ready: asyncio.Future[None]) -> None:
+    if not ready.done():
+        ready.set_result(None)

@@ -121,12 +121,14 @@ class _Site:
         limits: Limits,
         tls: ServerTLS | None,
         open_paths: frozenset[str],
+        public: bool,
     ) -> None:
         self.limits = limits
         self.large = asyncio.Semaphore(limits.large_bodies)
         self._routes = routes
         self._posts = posts
-        self._any_host = tls is not None  # no page in a browser can name a machine whose certificate it does not have
+        # no page in a browser can name a machine whose certificate it does not have
+        self._any_host = public or tls is not None
         self._closed = tls is not None and tls.asks_for_certificates
         self._open_paths = open_paths
 
@@ -348,7 +350,7 @@ class HTTPServer:
 
     address: of loopback, or any with `tls`. port: 0 takes a free one; `port` tells which. open_paths: served to clients without a
     certificate too, where `tls` asks for one. socket: a unix socket to listen on instead of address and port. held: what `bound`
-    gave for the address.
+    gave for the address. public: the routes hold nothing private, so they are served on any address without TLS.
     """
 
     def __init__(
@@ -364,12 +366,14 @@ class HTTPServer:
         open_paths: Collection[str] = (),
         socket: SocketAccess | None = None,
         held: socket.socket | None = None,
+        public: bool = False,
     ) -> None:
         self.address = address
         self.port = port
         self._held = held
         self._loop = loop
-        self._site = _Site(routes, posts or {}, limits or Limits(), tls, frozenset(open_paths))
+        self._site = _Site(routes, posts or {}, limits or Limits(), tls, frozenset(open_paths), public)
+        self._public = public
         self._limits = self._site.limits
         self._tls = tls
         self._file = None if socket is None else SocketFile(socket)
@@ -387,7 +391,7 @@ class HTTPServer:
             self._loop.run(self._listen_at(os.fspath(path)))
             self._file.expose()
             return
-        if self._tls is None and not is_loopback(self.address):
+        if self._tls is None and not self._public and not is_loopback(self.address):
             hint = "set http.address to 127.0.0.1 or ::1 and put a TLS proxy before it where others need it"
             raise HTTPAddressError(f"{self.address}: not a loopback address, and TLS is not configured", hint=hint)
         try:
@@ -448,17 +452,20 @@ async def _bind_all(address: str, port: int) -> list[socket.socket]:
         return [each.dup() for each in server.sockets]
 
 
-def health_routes(health_checks: HealthChecks) -> Mapping[str, Route]:
+def health_routes(health_checks: HealthChecks, *, reasons: bool = True) -> Mapping[str, Route]:
     """The answers to probes, in Kubernetes' own text form: /livez, /healthz (the same, the older name) and /readyz.
 
-    `?verbose` lists the checks, and so does every failure.
+    `?verbose` lists the checks, and so does every failure. reasons: include them; they can name pods and files.
     """
 
+    def shown(checks: Mapping[str, Check]) -> Mapping[str, Check]:
+        return checks if reasons else {name: Check(check.ok) for name, check in checks.items()}
+
     def live(request: Request) -> Response:
-        return _answer(request, health_checks.live())
+        return _answer(request, shown(health_checks.live()))
 
     def ready(request: Request) -> Response:
-        return _answer(request, health_checks.ready())
+        return _answer(request, shown(health_checks.ready()))
 
     return {"/livez": InlineRoute(live), "/healthz": InlineRoute(live), "/readyz": InlineRoute(ready)}
 

@@ -260,6 +260,13 @@ class HTTPSection(Section):
         return self
 
 
+class MetricsSection(Section):
+    """A second HTTP listener with only /metrics, /livez, /readyz and /healthz, without authentication. port 0: none."""
+
+    address: Annotated[str, Field(min_length=1)] = "127.0.0.1"
+    port: Annotated[int, Field(ge=0, le=65535)] = 0
+
+
 class ControlSection(Section):
     """The socket for commands that change something; for root alone."""
 
@@ -527,6 +534,7 @@ class Config(Section):
     resize: ResizeSection = ResizeSection()
     reports: ReportsSection = ReportsSection()
     http: HTTPSection = HTTPSection()
+    metrics: MetricsSection = MetricsSection()
     control: ControlSection = ControlSection()
     queues: QueuesSection = QueuesSection()
 
@@ -560,6 +568,12 @@ class Config(Section):
             raise ValueError(
                 "enforcement.eviction: only a kubelet's pods can be evicted: configure sources.apiserver, pods or kubelet"
             )
+        return self
+
+    @model_validator(mode="after")
+    def _separate_ports(self) -> Config:
+        if self.metrics.port and self.metrics.port == self.http.port:
+            raise ValueError(f"metrics.port: {self.metrics.port} is also http.port: choose another port, such as 9560")
         return self
 
     _check_reserved = field_validator("systemReserved", "kubeReserved")(quantities)

@@ -31,6 +31,7 @@ def agent_listeners(config: Config) -> list[int]:
         *[POD_RESOURCES] * (1 + len(config.podResources.clients)),
         *([NODE_SERVICE] if config.nodeService.socket else []),
         *([HTTP] if config.http.port else []),
+        *([HTTP] if config.metrics.port else []),
         *(accountant_listeners(config.queues) if config.queues.enabled else []),
     ]
 

@@ -32,6 +32,7 @@ _RELOADABLE_KEYS = {
     "podResources": (),
     "nodeService": (),
     "http": (),
+    "metrics": (),
     "control": (),
     "queues": (),
 }

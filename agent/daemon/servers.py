@@ -8,11 +8,12 @@ from __future__ import annotations
 import socket
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import ExitStack
+from dataclasses import dataclass
 from functools import cache, partial
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from agent.config.schema import Config
+from agent.config.schema import Config, HTTPSection, MetricsSection
 from agent.daemon.inbox import Inbox
 from agent.daemon.loop import Daemon
 from agent.daemon.observe import devices_awaited
@@ -37,6 +38,14 @@ if TYPE_CHECKING:
     from agent.serve.metrics import GaugedNode
     from agent.serve.node_service import NodeService
     from agent.serve.podresources_upstream import Upstream
+
+
+@dataclass(frozen=True, slots=True)
+class HTTPSockets:
+    """The bound sockets of the sections `http` and `metrics`; None if a section is disabled."""
+
+    http: socket.socket | None
+    metrics: socket.socket | None
 
 
 class Serving:
@@ -71,19 +80,20 @@ class Serving:
         """Recreate the sockets whose file was removed; return the error, if any."""
         return self._listening.recreate_missing()
 
-    def start(self, daemon: Daemon, listening: socket.socket | None, stack: ExitStack) -> None:
-        """Run the first iteration, then serve until the stack is closed.
-
-        listening: the bound HTTP socket; None if HTTP is disabled.
-        """
+    def start(self, daemon: Daemon, listening: HTTPSockets, stack: ExitStack) -> None:
+        """Run the first iteration, then serve until the stack is closed."""
         self.resources.start(daemon.prepare())
         stack.callback(self.resources.stop)
         if self.devices is not None:
             self.devices.start()
             stack.callback(self.devices.stop)
         service = self._node_service(stack)
-        if listening is not None:
-            self._http(daemon, service, listening, stack)
+        # Metrics and the status page are loaded at their first request: containers may be waiting for the agent's start.
+        metrics = _lazy(("/metrics",), partial(self._metrics_routes, daemon, service))
+        if listening.http is not None:
+            self._http(metrics, listening.http, stack)
+        if listening.metrics is not None:
+            self._public_http(metrics, listening.metrics, stack)
         stack.enter_context(self._control)
         self._listening = LocalServers([self.resources, self._control, *([service] if service is not None else [])])
 
@@ -98,17 +108,12 @@ class Serving:
         stack.callback(service.stop)
         return service
 
-    def _http(self, daemon: Daemon, service: NodeService | None, listening: socket.socket, stack: ExitStack) -> None:
+    def _http(self, metrics: Mapping[str, Route], listening: socket.socket, stack: ExitStack) -> None:
         """Serve probes, metrics and the status page."""
         from agent.serve.http import HTTPServer, health_routes
 
         config, health_checks = self._config, self._health_checks
-        # Both are loaded at their first request: containers may be waiting for the agent's start.
-        routes = {
-            **health_routes(health_checks),
-            **_lazy(("/metrics",), partial(self._metrics_routes, daemon, service)),
-            **_lazy(("/", "/live", "/explain"), self._page_routes),
-        }
+        routes = {**health_routes(health_checks), **metrics, **_lazy(("/", "/live", "/explain"), self._page_routes)}
         tls = http_tls(config)
         if tls is not None:
             health_checks.watch("http-certificate", lambda: Check(True, tls.problem))
@@ -121,6 +126,16 @@ class Serving:
             open_paths=frozenset({"/metrics"}),
             held=listening,
         )
+        http.start()
+        stack.callback(http.stop)
+
+    def _public_http(self, metrics: Mapping[str, Route], listening: socket.socket, stack: ExitStack) -> None:
+        """Serve probes and metrics to any client."""
+        from agent.serve.http import HTTPServer, health_routes
+
+        section = self._config.metrics
+        routes = {**health_routes(self._health_checks, reasons=False), **metrics}
+        http = HTTPServer(self._loop, section.address, section.port, routes, held=listening, public=True)
         http.start()
         stack.callback(http.stop)
 
@@ -173,13 +188,17 @@ def _lazy(paths: Iterable[str], build: Callable[[], Mapping[str, Route]]) -> Map
     return dict.fromkeys(paths, lambda request: routes()[request.path](request))
 
 
-def bound_http(config: Config, stack: ExitStack) -> socket.socket | None:
-    """Bind the HTTP address; None if HTTP is disabled. Raises AgentError."""
-    if not config.http.port:
+def bound_http(config: Config, stack: ExitStack) -> HTTPSockets:
+    """Bind the configured HTTP addresses. Raises AgentError."""
+    return HTTPSockets(_bound(config.http, stack), _bound(config.metrics, stack))
+
+
+def _bound(section: HTTPSection | MetricsSection, stack: ExitStack) -> socket.socket | None:
+    if not section.port:
         return None
     from agent.serve.http import bound
 
-    return stack.enter_context(bound(config.http.address, config.http.port))
+    return stack.enter_context(bound(section.address, section.port))
 
 
 def _upstream(

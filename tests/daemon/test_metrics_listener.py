@@ -1,0 +1,66 @@
+"""The listener of the section `metrics`: metrics and health for any client, and nothing else."""
+
+from __future__ import annotations
+
+import http.client
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+from pydantic import ValidationError
+
+from agent.config.schema import Config
+from tests.agents import PATIENCE_SECONDS, Agent, pod_text, running
+from tests.serve.browser import free_port
+from tests.waiting import wait_until
+
+
+@pytest.fixture(scope="module")
+def agent(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Agent]:
+    with running(tmp_path_factory.mktemp("agent"), http={"port": free_port()}, metrics={"port": free_port()}) as agent:
+        agent.manifest("payroll", pod_text("payroll", "2"))
+        agent.until_pod("payroll")
+        yield agent
+
+
+def get(agent: Agent, section: str, path: str, host: str = "localhost") -> tuple[int, str]:
+    connection = http.client.HTTPConnection("127.0.0.1", agent.config[section]["port"], timeout=PATIENCE_SECONDS)
+    try:
+        connection.request("GET", path, headers={"Host": host})
+        response = connection.getresponse()
+        return response.status, response.read().decode()
+    finally:
+        connection.close()
+
+
+@pytest.mark.parametrize("path", ["/metrics", "/livez", "/readyz?verbose", "/healthz"])
+def test_serves_clients_that_use_the_pod_address(agent: Agent, path: str) -> None:
+    status, text = get(agent, "metrics", path, host="10.244.0.7:9560")
+    assert status == 200
+    assert "payroll" not in text
+    assert get(agent, "http", path, host="10.244.0.7:9557")[0] == 421
+
+
+@pytest.mark.parametrize("path", ["/", "/live", "/explain?pod=payroll"])
+def test_status_page_is_only_on_the_private_listener(agent: Agent, path: str) -> None:
+    assert get(agent, "metrics", path)[0] == 404
+    assert "payroll" in get(agent, "http", path)[1]
+
+
+def test_failed_check_is_named_without_its_reason(tmp_path: Path) -> None:
+    with running(tmp_path, http={"port": free_port()}, metrics={"port": free_port()}) as agent:
+        agent.manifests.rmdir()
+        agent.manifests.write_text("not a directory")
+        wait_until(lambda: get(agent, "metrics", "/readyz")[0] == 503, agent.log)
+        assert "[-]manifests failed\n" in get(agent, "metrics", "/readyz")[1]
+        assert str(agent.manifests) in get(agent, "http", "/readyz")[1]
+
+
+def test_works_with_the_status_page_disabled(tmp_path: Path) -> None:
+    with running(tmp_path, metrics={"port": free_port()}) as agent:
+        assert "pinfold_ready 1" in get(agent, "metrics", "/metrics")[1]
+
+
+def test_port_of_the_status_page_is_rejected() -> None:
+    with pytest.raises(ValidationError, match=r"metrics\.port: 9557 is also http\.port"):
+        Config.model_validate({"metrics": {"address": "0.0.0.0", "port": 9557}})

@@ -169,6 +169,7 @@ class Serving:
             mispinned=view.mispinned,
             watchers=service.watchers if service is not None else 0,
             misaligned=len(view.misaligned),
+            nri_enabled=self._gate is not None,
             nri_connected=self._gate is not None and self._gate.is_connected,
             started_unpinned=sum(map(len, view.late_starts.values())),
             verification=view.verification,

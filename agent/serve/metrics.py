@@ -45,6 +45,7 @@ class GaugedNode:
     mispinned: int = 0  # cgroups that the last check found with other values than they should have
     watchers: int = 0  # clients of the node service
     misaligned: int = 0  # pods whose devices are far from their CPUs
+    nri_enabled: bool = False
     nri_connected: bool = False  # the runtime tells of containers before they start
     started_unpinned: int = 0  # running exclusive containers that started before their cpuset was applied
     verification: Verification = field(default_factory=Verification)
@@ -122,6 +123,7 @@ def _own_gauges(observed: GaugedNode) -> Iterator[Metric]:
     )
     yield gauge("pinfold_node_service_watchers", "Clients that watch the node service.", [({}, observed.watchers)])
     yield from _sources(observed.sources)
+    yield gauge("pinfold_nri_enabled", "Whether enforcement.nri is configured.", [({}, int(observed.nri_enabled))])
     text = "Whether the runtime tells of containers through NRI before they start."
     yield gauge("pinfold_nri_connected", text, [({}, int(observed.nri_connected))])
     text = "Running exclusive containers that started before their cpuset was applied."

@@ -1,4 +1,4 @@
-"""Dashboard and alert rules name only series that the agent serves, with labels that these have."""
+"""Dashboard and alert rules name only series that the agent and the accountant serve, with labels that these have."""
 
 from __future__ import annotations
 
@@ -15,6 +15,9 @@ import pytest
 import yaml
 from prometheus_client.parser import text_string_to_metric_families
 
+from agent.accountant.metrics import QUEUE_SERIES, QueueMetrics
+from agent.serve.series import Counters
+from tests.accountant.clusters import report, service
 from tests.agents import PATIENCE_SECONDS, pod_text, running
 from tests.serve.browser import free_port
 
@@ -22,7 +25,7 @@ FOLDER = Path(__file__).resolve().parents[2] / "docs" / "monitoring"
 _SERIES = re.compile(r"\b((?:pinfold|kubelet|resource_manager|process)_\w+)(?:\{([^}]*)\})?")
 _LABEL = re.compile(r"(\w+)\s*(?:=~|!~|!=|=)")
 _GROUPED = re.compile(r"\bby \(([^)]*)\)")
-_FROM_PROMETHEUS = {"instance", "job", "le"}
+_FROM_PROMETHEUS = {"instance", "job", "node", "le"}
 
 
 @pytest.fixture(scope="module")
@@ -45,10 +48,18 @@ def served(tmp_path_factory: pytest.TempPathFactory) -> str:
 
 
 @pytest.fixture(scope="module")
-def labels(served: str) -> dict[str, set[str]]:
+def accountant() -> str:
+    """/metrics of an accountant with a queue above its limit."""
+    accounts = service()
+    accounts.take_report(report(1, {"p1": 20.0}))
+    return QueueMetrics(accounts, Counters(QUEUE_SERIES)).text().decode()
+
+
+@pytest.fixture(scope="module")
+def labels(served: str, accountant: str) -> dict[str, set[str]]:
     """Series -> its labels."""
     found: dict[str, set[str]] = {}
-    for family in text_string_to_metric_families(served):
+    for family in text_string_to_metric_families(served + accountant):
         for sample in family.samples:
             found.setdefault(sample.name, set()).update(sample.labels)
     return found
@@ -122,39 +133,126 @@ def test_panels_do_not_overlap_and_fit_the_width() -> None:
         taken |= cells
 
 
-_TESTS = """
-rule_files: [%s]
-evaluation_interval: 1m
-tests:
-  - interval: 1m
-    input_series:
-      - {series: 'pinfold_ready{instance="n1",job="pinfold"}', values: '0x20'}
-      - {series: 'pinfold_leaked_cpus{instance="n1"}', values: '0x20'}
-      - {series: 'pinfold_drift_repairs_total{instance="n1",writer="systemd"}', values: '0 2 4 6 8 10x20'}
-    alert_rule_test:
-      - eval_time: 10m
-        alertname: PinfoldNotReady
-        exp_alerts: [{exp_labels: {severity: critical, instance: n1, job: pinfold}, exp_annotations: %s}]
-      - {eval_time: 10m, alertname: PinfoldCPUsLeaked, exp_alerts: []}
-"""
+def test_agent_panels_select_and_name_nodes() -> None:
+    for panel in panels():
+        for target in panel["targets"]:
+            assert "instance" not in target["expr"] + target["legendFormat"], panel["title"]
+            assert "pinfold_queue_" in target["expr"] or 'node=~"$node"' in target["expr"], panel["title"]
+
+
+def promtool(*arguments: str | Path, text: str = "") -> subprocess.CompletedProcess[str]:
+    if shutil.which("promtool") is None:
+        pytest.skip("promtool is not installed (Debian package prometheus)")
+    return subprocess.run(["promtool", *arguments], input=text, capture_output=True, text=True, timeout=60, check=False)
+
+
+def assert_accepted(*arguments: str | Path) -> None:
+    done = promtool(*arguments)
+    assert done.returncode == 0, done.stdout + done.stderr
 
 
 @pytest.mark.real
-def test_promtool_accepts_rules_and_our_names(served: str, tmp_path: Path) -> None:
-    if shutil.which("promtool") is None:
-        pytest.skip("promtool is not installed (Debian package prometheus)")
-
-    def promtool(*arguments: str, text: str = "") -> subprocess.CompletedProcess[str]:
-        command = ["promtool", *arguments]
-        return subprocess.run(command, input=text, capture_output=True, text=True, timeout=60, check=False)
-
-    rules = FOLDER / "alerts.yaml"
-    checked = promtool("check", "rules", str(rules))
-    assert checked.returncode == 0, checked.stderr
-    ready = next(rule["annotations"] for rule in alerts() if rule["alert"] == "PinfoldNotReady")
-    said = json.dumps({key: text.replace("{{ $labels.instance }}", "n1") for key, text in ready.items()})
-    (tmp_path / "tests.yaml").write_text(_TESTS % (rules, said))
-    tested = promtool("test", "rules", str(tmp_path / "tests.yaml"))
-    assert tested.returncode == 0, tested.stdout + tested.stderr
+def test_promtool_accepts_rules_and_our_names(served: str) -> None:
+    assert_accepted("check", "rules", FOLDER / "alerts.yaml")
     complaints = promtool("check", "metrics", text=served).stderr.splitlines()
     assert [line for line in complaints if line.startswith(("pinfold_", "process_"))] == []
+
+
+@pytest.mark.real
+def test_promtool_accepts_the_dashboard_queries_and_the_scrape_example(tmp_path: Path) -> None:
+    queries = [text.replace("$__rate_interval", "5m").replace("$node", ".*") for _, text in expressions()]
+    rules = [{"record": f"query:{number}", "expr": text} for number, text in enumerate(queries)]
+    (tmp_path / "rules.yaml").write_text(yaml.safe_dump({"groups": [{"name": "dashboard", "rules": rules}]}))
+    assert_accepted("check", "rules", tmp_path / "rules.yaml")
+    (example,) = re.findall(r"```yaml\n(scrape_configs:.*?)```", (FOLDER / "README.md").read_text(), re.DOTALL)
+    (tmp_path / "prometheus.yaml").write_text(example)
+    assert_accepted("check", "config", tmp_path / "prometheus.yaml")
+    discovered = json.loads(
+        promtool("check", "service-discovery", "--timeout=8s", tmp_path / "prometheus.yaml", "pinfold").stdout
+    )
+    assert [target["labels"]["node"] for target in discovered] == ["worker-1", "worker-2"]
+
+
+AGENT = {"job": "kube-system/pinfold", "instance": "10.0.0.1:9560", "node": "n1"}
+QUEUES = {"job": "pinfold-queues"}
+FIRST, SECOND = ({**QUEUES, "instance": f"10.0.1.{number}:9558", "node": f"n{number}"} for number in (1, 2))
+OVER = {"queue": "team", "resource": "cpu", "bound": "limit"}
+UNNAMED = {"job": "pinfold", "instance": "127.0.0.1:9557"}
+ZERO, ONE, RISING = "0x40", "1x40", "0+1x40"
+
+
+@pytest.mark.real
+@pytest.mark.parametrize(
+    ("alert", "series", "firing"),
+    [
+        ("PinfoldDown", [("up", AGENT, ZERO), ("up", FIRST, ZERO)], AGENT),
+        ("PinfoldNotReady", [("pinfold_ready", AGENT, ZERO)], AGENT),
+        ("PinfoldNotReady", [("pinfold_ready", UNNAMED, ZERO)], UNNAMED),
+        ("PinfoldCPUsLeaked", [("pinfold_leaked_cpus", AGENT, ZERO)], None),
+        (
+            "PinfoldNRIDisconnected",
+            [("pinfold_nri_connected", AGENT, ZERO), ("pinfold_nri_enabled", AGENT, ONE)],
+            AGENT,
+        ),
+        (
+            "PinfoldNRIDisconnected",
+            [("pinfold_nri_connected", AGENT, ZERO), ("pinfold_nri_enabled", AGENT, ZERO)],
+            None,
+        ),
+        (
+            "PinfoldStartsMissed",
+            [("pinfold_container_starts_total", {**AGENT, "outcome": "late"}, RISING)],
+            {"instance": AGENT["instance"], "node": "n1"},
+        ),
+        ("PinfoldAccountantDown", [("up", AGENT, ZERO), ("up", FIRST, ZERO), ("up", SECOND, ONE)], FIRST),
+        ("PinfoldAccountantNoLeader", [("pinfold_queue_answers", each, ZERO) for each in (FIRST, SECOND)], QUEUES),
+        (
+            "PinfoldAccountantNoLeader",
+            [("pinfold_queue_answers", FIRST, ONE), ("pinfold_queue_answers", SECOND, ZERO)],
+            None,
+        ),
+        ("PinfoldAccountantOutOfSync", [("pinfold_queue_in_sync", each, ZERO) for each in (FIRST, SECOND)], QUEUES),
+        (
+            "PinfoldAccountantNodesStale",
+            [("pinfold_queue_nodes", {**each, "state": "stale"}, ONE) for each in (FIRST, SECOND)],
+            QUEUES,
+        ),
+        (
+            "PinfoldQueueOverBound",
+            [("pinfold_queue_over_bound", each | OVER, ONE) for each in (FIRST, SECOND)],
+            QUEUES | OVER,
+        ),
+        (
+            "PinfoldResizeReviewsFail",
+            [("pinfold_queue_resize_reviews_total", {**FIRST, "reason": "LEDGER_WRITE"}, RISING)],
+            {**QUEUES, "reason": "LEDGER_WRITE"},
+        ),
+    ],
+)
+def test_alert_fires_once_with_these_labels(
+    alert: str, series: list[tuple[str, dict[str, str], str]], firing: dict[str, str] | None, tmp_path: Path
+) -> None:
+    rule = next(each for each in alerts() if each["alert"] == alert)
+    expected = []
+    if firing is not None:
+        values = {f"{{{{ $labels.{name} }}}}": value for name, value in firing.items()} | {"{{ $value }}": "1"}
+        values["{{ or $labels.node $labels.instance }}"] = firing.get("node") or firing.get("instance", "")
+        annotations = {
+            key: re.sub("{{.*?}}", lambda match: values[match[0]], text) for key, text in rule["annotations"].items()
+        }
+        expected = [{"exp_labels": firing | rule["labels"], "exp_annotations": annotations}]
+    given = [
+        {"series": name + "{" + ",".join(f'{key}="{value}"' for key, value in own.items()) + "}", "values": samples}
+        for name, own, samples in series
+    ]
+    case = {"eval_time": "30m", "alertname": alert, "exp_alerts": expected}
+    test = {"interval": "1m", "input_series": given, "alert_rule_test": [case]}
+    (tmp_path / "test.yaml").write_text(yaml.safe_dump({"rule_files": [str(FOLDER / "alerts.yaml")], "tests": [test]}))
+    assert_accepted("test", "rules", tmp_path / "test.yaml")
+
+
+def test_agent_alerts_keep_and_name_the_node() -> None:
+    agent, _ = yaml.safe_load((FOLDER / "alerts.yaml").read_text())["groups"]
+    for rule in agent["rules"]:
+        assert "$labels.node" in rule["annotations"]["summary"], rule["alert"]
+        assert all("node" in group.split(", ") for group in _GROUPED.findall(rule["expr"])), rule["alert"]

@@ -143,6 +143,7 @@ class _Site:
         tls: ServerTLS | None,
         open_paths: frozenset[str],
         guard: Guard | None,
+        public: bool,
     ) -> None:
         self.guard = guard
         self.draining = False
@@ -150,7 +151,8 @@ class _Site:
         self.large = asyncio.Semaphore(limits.large_bodies)
         self._routes = routes
         self._posts = posts
-        self._any_host = tls is not None  # no page in a browser can name a machine whose certificate it does not have
+        # no page in a browser can name a machine whose certificate it does not have
+        self._any_host = public or tls is not None
         self._closed = tls is not None and tls.asks_for_certificates and guard is None
         self._open_paths = open_paths
 
@@ -383,7 +385,8 @@ class HTTPServer:
 
     address: of loopback, or any with `tls`. port: 0 takes a free one; `port` tells which. open_paths: served to clients without a
     certificate too, where `tls` asks for one. socket: a unix socket to listen on instead of address and port. held: what `bound`
-    gave for the address. guard: decides who may call, instead of the check for a client certificate.
+    gave for the address. public: the routes hold nothing private, so they are served on any address without TLS.
+    guard: decides who may call, instead of the check for a client certificate.
     """
 
     def __init__(
@@ -400,12 +403,14 @@ class HTTPServer:
         socket: SocketAccess | None = None,
         held: socket.socket | None = None,
         guard: Guard | None = None,
+        public: bool = False,
     ) -> None:
         self.address = address
         self.port = port
         self._held = held
         self._loop = loop
-        self._site = _Site(routes, posts or {}, limits or Limits(), tls, frozenset(open_paths), guard)
+        self._site = _Site(routes, posts or {}, limits or Limits(), tls, frozenset(open_paths), guard, public)
+        self._public = public
         self._limits = self._site.limits
         self._tls = tls
         self._file = None if socket is None else SocketFile(socket)
@@ -423,7 +428,7 @@ class HTTPServer:
             self._loop.run(self._listen_at(os.fspath(path)))
             self._file.expose()
             return
-        if self._tls is None and not is_loopback(self.address):
+        if self._tls is None and not self._public and not is_loopback(self.address):
             hint = "set http.address to 127.0.0.1 or ::1 and put a TLS proxy before it where others need it"
             raise HTTPAddressError(f"{self.address}: not a loopback address, and TLS is not configured", hint=hint)
         try:
@@ -479,17 +484,20 @@ async def _bind_all(address: str, port: int) -> list[socket.socket]:
         return [each.dup() for each in server.sockets]
 
 
-def health_routes(health_checks: HealthChecks) -> Mapping[str, Route]:
+def health_routes(health_checks: HealthChecks, *, reasons: bool = True) -> Mapping[str, Route]:
     """The answers to probes, in Kubernetes' own text form: /livez, /healthz (the same, the older name) and /readyz.
 
-    `?verbose` lists the checks, and so does every failure.
+    `?verbose` lists the checks, and so does every failure. reasons: include them; they can name pods and files.
     """
 
+    def shown(checks: Mapping[str, Check]) -> Mapping[str, Check]:
+        return checks if reasons else {name: Check(check.ok) for name, check in checks.items()}
+
     def live(request: Request) -> Response:
-        return _answer(request, health_checks.live())
+        return _answer(request, shown(health_checks.live()))
 
     def ready(request: Request) -> Response:
-        return _answer(request, health_checks.ready())
+        return _answer(request, shown(health_checks.ready()))
 
     return {"/livez": InlineRoute(live), "/healthz": InlineRoute(live), "/readyz": InlineRoute(ready)}
 

@@ -14,6 +14,7 @@ from collections.abc import Iterator
 from contextlib import ExitStack
 from pathlib import Path
 
+from benchmarks.baseline import checkout
 from benchmarks.big_node import process_id, until_ready
 from benchmarks.figure import Figure, Scale
 from benchmarks.machine import ROOT
@@ -26,7 +27,6 @@ from tests.kube.servers import pod_list, served
 from tests.serve.browser import free_port
 from tests.systemd.cache import memory_directory
 
-BASELINE = "cebf10e"
 # Arguments: the image's root, the agent's directory, the machine, then the command. `exec` keeps the process id.
 _ENTER = """
 root=$1 own=$2 machine=$3; shift 3
@@ -47,7 +47,7 @@ def rows(scale: Scale) -> Iterator[Row]:
         folder = stack.enter_context(memory_directory())
         stack.enter_context(api_server(Pods(), port))
         kubelet = stack.enter_context(served(lambda asked, to: to.json(pod_list())))
-        baseline = _checkout(folder / "checkout")
+        baseline = checkout(folder / "checkout")
         _buildah(folder, "pull", f"docker-archive:{base_archive()}")
         sources = {"manifests": None, "kubelet": {"url": kubelet.url}}
         reports = {"unplacedAnnotations": True, "nodeResourceTopology": False, "placementAnnotations": False}
@@ -60,15 +60,6 @@ def rows(scale: Scale) -> Iterator[Row]:
     measured, before = (Figure.of(each) for each in zip(*took, strict=True))
     reference, target = Reference("0.1.0", before), Target("half of that", "p50", before.p50 / 2)
     yield Row("CPU time until ready", measured, reference=reference, target=target, compared="p50")
-
-
-def _checkout(directory: Path) -> Path:
-    archive = subprocess.run(["git", "-C", ROOT, "archive", BASELINE], capture_output=True, check=False)
-    if archive.returncode:
-        raise CannotRunError(f"needs a git clone with commit {BASELINE}")
-    directory.mkdir()
-    subprocess.run(["tar", "-x", "-C", directory], input=archive.stdout, check=True)
-    return directory
 
 
 def _buildah(folder: Path, *arguments: str | Path) -> str:

@@ -32,6 +32,7 @@ BENCHMARKS = {
     "queue_rules": "queue rules and accounting (CPU time)",
     "queue_cycle": "one cycle of the scheduler in a full cluster (CPU time)",
     "accountant": "the queue accountant as a process",
+    "fleet": "the accountant with 5,000 nodes and 150,000 pods, beside release 0.1.0",
     "list_pods": "memory of an accountant that starts beside many pods",
 }
 CURVES = {

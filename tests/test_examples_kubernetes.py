@@ -1,131 +1,23 @@
-"""The queue manifests have the shape that the API server wants, agree with each other, and the configuration in them is read."""
+"""The queue manifests agree with each other and with the code. tests/e2e applies them to an API server."""
 
 from __future__ import annotations
 
+from itertools import product
 from pathlib import Path
 from typing import Any
 
-import pytest
 import yaml
 
 from agent.accountant.kind_watch import KINDS
 from agent.accountant.webhook import PATH
 from agent.config.schema import Config
+from agent.formats.access_review import ACCESS_REVIEWS, TOKEN_REVIEWS
 from agent.formats.lease import API
+from agent.queues.accounting.permissions import ACTIONS, API_GROUP, Permission
 
 EXAMPLES = Path(__file__).resolve().parents[1] / "examples" / "kubernetes"
 QUEUES = EXAMPLES / "queues.yaml"
 WEBHOOK = EXAMPLES / "queues-webhook.yaml"
-
-# Of the API's schema what these manifests use: field -> what it holds. A dict is an object of exactly these fields, a one-element
-# list a list of such; ANY is free. "!" marks what is required. Source: Kubernetes 1.36 OpenAPI.
-ANY = object()
-META = {"name!": str, "namespace": str, "labels": {"*": str}, "annotations": {"*": str}}
-PROBE = {"httpGet!": {"path!": str, "port!": ANY, "scheme": str}, "periodSeconds": int, "failureThreshold": int}
-ROLE = {"rules!": [{"apiGroups!": [str], "resources!": [str], "resourceNames": [str], "verbs!": [str]}]}
-BINDING = {
-    "roleRef!": {"apiGroup!": str, "kind!": str, "name!": str},
-    "subjects!": [{"kind!": str, "name!": str, "namespace!": str}],
-}
-SCHEMAS: dict[tuple[str, str], Any] = {
-    ("v1", "ServiceAccount"): {},
-    ("v1", "ConfigMap"): {"data!": {"*": str}},
-    ("rbac.authorization.k8s.io/v1", "ClusterRole"): ROLE,
-    ("rbac.authorization.k8s.io/v1", "ClusterRoleBinding"): BINDING,
-    ("rbac.authorization.k8s.io/v1", "Role"): ROLE,
-    ("rbac.authorization.k8s.io/v1", "RoleBinding"): BINDING,
-    ("v1", "Service"): {"spec!": {"selector!": {"*": str}, "ports!": [{"name!": str, "port!": int, "targetPort!": ANY}]}},
-    ("apps/v1", "Deployment"): {
-        "spec!": {
-            "replicas!": int,
-            "strategy!": {"type!": str},
-            "selector!": {"matchLabels!": {"*": str}},
-            "template!": {
-                "metadata!": {"labels!": {"*": str}},
-                "spec!": {
-                    "serviceAccountName!": str,
-                    "priorityClassName": str,
-                    "topologySpreadConstraints": [
-                        {
-                            "maxSkew!": int,
-                            "topologyKey!": str,
-                            "whenUnsatisfiable!": str,
-                            "labelSelector!": {"matchLabels!": {"*": str}},
-                        }
-                    ],
-                    "securityContext!": {
-                        "runAsNonRoot!": bool, "runAsUser!": int, "fsGroup!": int, "seccompProfile!": {"type!": str},
-                    },
-                    "containers!": [
-                        {
-                            "name!": str,
-                            "image!": str,
-                            "args!": [str],
-                            "ports!": [{"name!": str, "containerPort!": int}],
-                            "startupProbe!": PROBE,
-                            "readinessProbe!": PROBE,
-                            "livenessProbe!": PROBE,
-                            "resources!": {"requests!": {"*": str}, "limits!": {"*": str}},
-                            "securityContext!": {
-                                "allowPrivilegeEscalation!": bool,
-                                "readOnlyRootFilesystem!": bool,
-                                "capabilities!": {"drop!": [str]},
-                            },
-                            "volumeMounts!": [{"name!": str, "mountPath!": str, "readOnly": bool}],
-                        }
-                    ],
-                    "volumes!": [
-                        {
-                            "name!": str,
-                            "configMap": {"name!": str},
-                            "secret": {"secretName!": str},
-                            "emptyDir": {"sizeLimit": str},
-                        }
-                    ],
-                },
-            },
-        }
-    },
-    ("admissionregistration.k8s.io/v1", "ValidatingWebhookConfiguration"): {
-        "webhooks!": [
-            {
-                "name!": str,
-                "admissionReviewVersions!": [str],
-                "rules!": [{"apiGroups!": [str], "apiVersions!": [str], "operations!": [str], "resources!": [str], "scope": str}],
-                "clientConfig!": {"service!": {"name!": str, "namespace!": str, "path": str, "port": int}},
-                "matchConditions": [{"name!": str, "expression!": str}],
-                "failurePolicy": str,
-                "matchPolicy": str,
-                "sideEffects!": str,
-                "timeoutSeconds": int,
-            }
-        ]
-    },
-}  # fmt: skip
-
-
-def faults(value: Any, schema: Any, path: str) -> list[str]:
-    """Where a value is not as the schema says."""
-    if schema is ANY:
-        return []
-    if isinstance(schema, list):
-        if not isinstance(value, list):
-            return [f"{path}: must be a list"]
-        return [fault for index, each in enumerate(value) for fault in faults(each, schema[0], f"{path}[{index}]")]
-    if isinstance(schema, dict):
-        if not isinstance(value, dict):
-            return [f"{path}: must be an object"]
-        if "*" in schema:
-            return [fault for key, each in value.items() for fault in faults(each, schema["*"], f"{path}.{key}")]
-        known = {key.rstrip("!"): part for key, part in schema.items()}
-        missing = [f"{path}.{key[:-1]}: required" for key in schema if key.endswith("!") and key[:-1] not in value]
-        unknown = [f"{path}.{key}: not a field" for key in value if key not in known]
-        return [
-            *missing,
-            *unknown,
-            *(fault for key in value if key in known for fault in faults(value[key], known[key], f"{path}.{key}")),
-        ]
-    return [] if type(value) is schema else [f"{path}: must be {schema.__name__}"]
 
 
 def documents(path: Path) -> list[dict[str, Any]]:
@@ -134,22 +26,6 @@ def documents(path: Path) -> list[dict[str, Any]]:
 
 def of_kind(kind: str) -> Any:
     return next(each for each in documents(QUEUES) + documents(WEBHOOK) if each["kind"] == kind)
-
-
-@pytest.mark.parametrize("path", [QUEUES, WEBHOOK], ids=lambda path: path.name)
-def test_every_object_is_as_the_api_server_wants_it(path: Path) -> None:
-    for each in documents(path):
-        schema = {"apiVersion!": str, "kind!": str, "metadata!": META, **SCHEMAS[each["apiVersion"], each["kind"]]}
-        assert faults(each, schema, each["kind"]) == []
-
-
-def test_the_schema_check_finds_mistakes() -> None:
-    schema = {"a!": int, "b": [{"c!": str}]}
-    assert faults({"b": [{"c": 1}], "d": 1}, schema, "x") == [
-        "x.a: required",
-        "x.d: not a field",
-        "x.b[0].c: must be str",
-    ]
 
 
 def test_the_configuration_in_it_is_read() -> None:
@@ -173,22 +49,25 @@ def test_every_file_that_the_configuration_names_is_mounted() -> None:
         section["stateDirectory"],
         *(section[part][key] for part in ("webhook", "api", "grpc") for key in ("certificate", "key")),
     ]
-    for path in [*named, *(section[part]["clientCA"] for part in ("api", "grpc")), container()["args"][-1]]:
+    for path in [
+        *named,
+        *(section["lease"]["forward"][key] for key in ("caFile", "tokenFile")),
+        container()["args"][-1],
+    ]:
         assert any(path == each or path.startswith(f"{each}/") for each in mounted), path
     volumes = {each["name"] for each in of_kind("Deployment")["spec"]["template"]["spec"]["volumes"]}
     assert volumes == {each["name"] for each in container()["volumeMounts"]}
 
 
-def test_the_role_covers_what_is_watched_and_nothing_else() -> None:
-    granted = {
-        (group, resource)
-        for rule in of_kind("ClusterRole")["rules"]
-        for group in rule["apiGroups"]
-        for resource in rule["resources"]
-    }
+def test_the_role_only_watches_objects_and_reviews_access_and_lets_a_standby_forward() -> None:
+    rules = of_kind("ClusterRole")["rules"]
+    granted = {each for rule in rules for each in product(rule["apiGroups"], rule["resources"], rule["verbs"])}
     watched = {(kind.api_version.rpartition("/")[0], kind.path.rpartition("/")[2]) for kind in KINDS}
-    assert granted == watched
-    assert all(rule["verbs"] == ["list", "watch"] for rule in of_kind("ClusterRole")["rules"])
+    reviews = {(path.split("/")[2], path.split("/")[4], "create") for path in (TOKEN_REVIEWS, ACCESS_REVIEWS)}
+    expected = {(*each, verb) for each in watched for verb in ("list", "watch")} | reviews
+    assert {each for each in granted if each[0] != API_GROUP} == expected
+    forwarded = (ACTIONS[each] for each in Permission if each not in (Permission.METRICS, Permission.REPORT_OWN_NODE))
+    assert {(each.group, each.resource, each.verb) for each in forwarded} <= granted
 
 
 def test_the_account_may_read_make_and_renew_its_lease_and_no_other() -> None:

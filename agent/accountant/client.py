@@ -10,8 +10,9 @@ from pathlib import Path
 from typing import Any
 from urllib.parse import urlencode, urlsplit
 
-from agent.errors import AgentError
-from agent.kube.access import client_context
+from agent.errors import AgentError, BadInputError
+from agent.kube.access import Access, client_context
+from agent.kube.credentials import Credentials
 
 _TIMEOUT_SECONDS = 30.0
 _MAX_BYTES = 256 * 1024 * 1024
@@ -38,6 +39,7 @@ class ServerAddress:
     ca: Path | None = None
     certificate: Path | None = None
     key: Path | None = None
+    token_file: Path | None = None  # holds a bearer token
 
 
 class QueueClient:
@@ -55,10 +57,11 @@ class QueueClient:
         return self._ask("POST", f"{path}?{urlencode(query)}" if query else path, json.dumps(document).encode())
 
     def _ask(self, method: str, target: str, body: bytes | None) -> str:
+        headers = {**({"Content-Type": "application/json"} if body else {}), **self._authorization()}
         try:
             connection = self._connect()
             try:
-                connection.request(method, target, body, {"Content-Type": "application/json"} if body else {})
+                connection.request(method, target, body, headers)
                 answer = connection.getresponse()
                 text = answer.read(_MAX_BYTES).decode("utf-8", errors="replace")
             finally:
@@ -72,6 +75,14 @@ class QueueClient:
             raise QueueQuestionError(f"{self._address.target}: {told['error']}", hint=str(told.get("hint", "")))
         hint = str(told.get("hint", "")) or None  # it has answered, so it runs there
         raise QueueServerError(f"{self._address.target}: {answer.status} {told['error']}", hint=hint)
+
+    def _authorization(self) -> dict[str, str]:
+        address = self._address
+        if address.token_file is None:
+            return {}
+        if not address.target.startswith("https://"):
+            raise BadInputError(f"{address.target}: a token is sent only over https", hint="omit --token-file")
+        return dict(Credentials(Access(address.target, token_file=address.token_file)).headers())
 
     def _connect(self) -> http.client.HTTPConnection:
         address = self._address

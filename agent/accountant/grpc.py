@@ -8,9 +8,12 @@ type what becomes of a field, and the constructor checks the values.
 from __future__ import annotations
 
 import asyncio
+import json
+import time
 from collections.abc import Awaitable, Callable, Mapping
 from concurrent.futures import ThreadPoolExecutor
-from functools import cache
+from functools import cache, partial
+from http import HTTPStatus
 from typing import Any, TypeVar
 from urllib.parse import quote
 
@@ -23,13 +26,17 @@ from google.protobuf.message_factory import GetMessageClass
 from grpc_health.v1 import health, health_pb2, health_pb2_grpc
 from grpc_reflection.v1alpha import reflection
 
+from agent.accountant.api import JSON, QUERY_SECONDS
+from agent.accountant.auth import Authorizer, CallerError
+from agent.accountant.forwarding import WAIT_SECONDS, Forward
 from agent.accountant.questions import Answer, BusyError, NotInSyncError, QueueQuestions, StandbyError, UnknownNameError
-from agent.errors import AgentError
+from agent.errors import AgentError, BadInputError
 from agent.proto import queues_v1_pb2 as v1
+from agent.queues.accounting.permissions import Permission
 from agent.queues.accounting.what_if import MAX_BYTES
 from agent.serve.connections import QUEUE_GRPC
 from agent.serve.grpc import TOO_MANY_UNREAD, ServerBounds, Unread, bounded_server
-from agent.serve.http import HTTPAddressError, is_loopback
+from agent.serve.http import HTTPAddressError, Request, bearer_token, is_loopback
 from agent.serve.loop import ServingLoop
 from agent.serve.sockets import SocketAccess, SocketFile, SocketPathError
 from agent.serve.tls import GRPCCertificates
@@ -51,6 +58,25 @@ _CODES: dict[type[AgentError], grpc.StatusCode] = {
     NotInSyncError: grpc.StatusCode.FAILED_PRECONDITION,
     UnknownNameError: grpc.StatusCode.NOT_FOUND,
     BusyError: grpc.StatusCode.RESOURCE_EXHAUSTED,
+}
+_CALLER_CODES = {
+    HTTPStatus.UNAUTHORIZED: grpc.StatusCode.UNAUTHENTICATED,
+    HTTPStatus.FORBIDDEN: grpc.StatusCode.PERMISSION_DENIED,
+    HTTPStatus.SERVICE_UNAVAILABLE: grpc.StatusCode.UNAVAILABLE,
+}
+_ERRORS: dict[int, type[AgentError]] = {
+    HTTPStatus.NOT_FOUND: UnknownNameError,
+    HTTPStatus.SERVICE_UNAVAILABLE: StandbyError,
+}
+_HTTP = {
+    "ListQueues": ("GET", "/v1/queues"),
+    "GetQueue": ("GET", "/v1/queue"),
+    "GetFairShares": ("GET", "/v1/fair-shares"),
+    "ListReservations": ("GET", "/v1/reservations"),
+    "ListNodes": ("GET", "/v1/nodes"),
+    "CheckResize": ("POST", "/v1/check-resize"),
+    "Reclaim": ("POST", "/v1/reclaim"),
+    "Simulate": ("POST", "/v1/simulate"),
 }
 Context = grpc.aio.ServicerContext[bytes, bytes]
 Ask = Callable[[Any], Answer]  # by the request as its JSON form
@@ -113,7 +139,8 @@ class QueueService:
     """Serves between `start` and `stop`, on a socket, on an address, or on both.
 
     access: of the unix socket, None for none. port: of the address; 0: none, unless there is no socket: then a free one, which
-    `port` tells. tls: needed beyond loopback, with a CA of clients.
+    `port` tells. tls: needed beyond loopback, with a CA of clients or with `authorizer`, which checks the callers of the port.
+    forward: how a standby reaches the Lease holder's HTTP API.
     """
 
     def __init__(
@@ -124,7 +151,11 @@ class QueueService:
         address: str = "127.0.0.1",
         port: int = 0,
         tls: GRPCCertificates | None = None,
+        authorizer: Authorizer | None = None,
+        forward: Forward | None = None,
     ) -> None:
+        self._authorizer = authorizer
+        self._forward = forward
         self.address = address
         self.port = port
         self._loop = loop
@@ -182,7 +213,9 @@ class QueueService:
             self._file.expose()
 
     def _listen(self, server: grpc.aio.Server) -> None:
-        if not is_loopback(self.address) and (self._tls is None or not self._tls.asks_for_certificates):
+        if not is_loopback(self.address) and (
+            self._tls is None or not (self._tls.asks_for_certificates or self._authorizer)
+        ):
             raise HTTPAddressError(
                 f"queues.grpc: {self.address} is not a loopback address", hint="give certificate, key and clientCA"
             )
@@ -232,14 +265,44 @@ class QueueService:
             "Reclaim": (v1.ReclaimRequest, v1.ReclaimResponse, asked.reclaim),
             "Simulate": (v1.SimulateRequest, v1.SimulateResponse, asked.simulate),
         }
-        handlers = {name: grpc.unary_unary_rpc_method_handler(self._method(*each)) for name, each in methods.items()}
+        handlers = {
+            name: grpc.unary_unary_rpc_method_handler(self._method(request, response, partial(self._ask, name, ask)))
+            for name, (request, response, ask) in methods.items()
+        }
         return grpc.method_handlers_generic_handler(SERVICE, handlers)
+
+    def _ask(self, name: str, ask: Ask, question: Mapping[str, Any]) -> Answer:
+        """Answer here, or with the holder's response to the same question over HTTP."""
+        if self._forward is None:
+            return ask(question)
+        method, path = _HTTP[name]
+        query, body = (question, b"") if method == "GET" else ({}, json.dumps(question).encode())
+        response = self._forward(Request(path, query, method, body), time.monotonic() + WAIT_SECONDS, QUERY_SECONDS)
+        if response is None:
+            return ask(question)
+        if response.content_type != JSON:
+            raise StandbyError(f"the lease holder responded with HTTP {response.status}", hint="try again")
+        document = json.loads(response.body)
+        if response.status != HTTPStatus.OK:
+            raise _ERRORS.get(response.status, BadInputError)(document["error"], hint=document.get("hint", ""))
+        return Answer(lambda: document)
+
+    async def _authorize(self, context: Context) -> None:
+        if self._authorizer is None or context.peer().startswith("unix:"):
+            return
+        names = dict(context.auth_context()).get("x509_common_name", ())
+        token = bearer_token(str(dict(context.invocation_metadata() or ()).get("authorization", "")))
+        try:
+            await self._authorizer.check(Request("", peer=b"".join(names).decode(), token=token), Permission.READ)
+        except CallerError as error:
+            await context.abort(_CALLER_CODES[error.status], f"{error} ({error.hint})")
 
     def _method(
         self, request: type[Message], response: type[Message], ask: Ask
     ) -> Callable[[bytes, Context], Awaitable[bytes]]:
         # Without serializers the methods get the message bytes as they are: what is no message must not fill the log.
         async def method(data: bytes, context: Context) -> bytes:
+            await self._authorize(context)
             if self._under_way >= MAX_UNDER_WAY:
                 await context.abort(grpc.StatusCode.RESOURCE_EXHAUSTED, "too much is asked at once; try again")
             self._under_way += 1

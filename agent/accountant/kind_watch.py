@@ -118,7 +118,7 @@ class KindWatch:
 
     def version(self) -> int:
         """Return the resourceVersion up to which all changes are known; 0 if there is none or it is not a number."""
-        return _number(self._source.version)
+        return max(self.last_event, _number(self._source.version))
 
     def objects(self) -> QueueObjects:
         """Return all objects; for pods, only the problems. The result is the same object until something changes."""

@@ -1,7 +1,6 @@
 """Leader election with a Lease: which replica of the accountant answers. Rules: `agent.queues.accounting.election`.
 
-Time alone decides whether this process holds the Lease. A hold ends even while the thread waits for a server. A new holder
-answers after it has reserved the growth that its predecessor admitted.
+Time alone decides whether this process holds the Lease. A hold ends even while the thread waits for a server.
 """
 
 from __future__ import annotations
@@ -13,7 +12,6 @@ from collections.abc import Callable
 from dataclasses import dataclass, replace
 from math import inf
 
-from agent.accountant.service import AccountantService
 from agent.errors import AgentError
 from agent.formats.lease import API, MAX_BYTES, LeaseRecord, decode_lease, encode_lease
 from agent.kube.access import Access
@@ -24,18 +22,17 @@ from agent.queues.accounting.election import (
     Standing,
     claim,
     next_standing,
+    predecessor,
     release,
     remaining,
     written,
 )
-from agent.serve.health import Check
 from agent.worker import Worker
 
 log = logging.getLogger("pinfold")
 
 _CONFLICT = 409  # another process has written or created it meanwhile
-# what was admitted last is still on its way through the API server to where the next holder sees it
-LINGER_SECONDS = 1.0
+_REFRESH_SECONDS = 0.1  # the least time between two reads
 _GIVE_BACK_SECONDS = (
     1.0  # for an answer of the API server when the process ends; a Lease that is not given back runs out
 )
@@ -66,7 +63,7 @@ class LeaseName:
 
 
 class LeaseCandidate:
-    """Stands between `start` and `stop`. began: called from its thread when a term has begun, `term` being the new one."""
+    """Takes part in the election between `start` and `stop`."""
 
     def __init__(
         self,
@@ -87,29 +84,57 @@ class LeaseCandidate:
         self._held = False  # as it was said last
         self._announced_term = 0
         self._began: Callable[[], None] = lambda: None
-        self._worker = Worker("lease", self._run, self._server.abort)
+        self._eligible: Callable[[], bool] = lambda: True
+        self._last_held: LeaseRecord | None = None
+        self.predecessor: str | None = None  # of the current term; see `election.predecessor`
+        self._due = threading.Event()
+        self._worker = Worker("lease", self._run, self._wake)
 
-    def start(self, began: Callable[[], None] = lambda: None) -> None:
-        """Start leader election."""
-        self._began = began
+    @property
+    def options(self) -> ElectionOptions:
+        """This candidate's identity and times."""
+        return self._options
+
+    def start(self, began: Callable[[], None] = lambda: None, eligible: Callable[[], bool] = lambda: True) -> None:
+        """Start leader election.
+
+        began: called from the election's thread when a term has begun.
+        eligible: while it returns False, the candidate releases the Lease and only follows who holds it.
+        """
+        self._began, self._eligible = began, eligible
         self._worker.start()
+
+    def refresh(self) -> None:
+        """Read the Lease now instead of at the next interval."""
+        self._due.set()
+
+    def _wake(self) -> None:
+        self._due.set()
+        self._server.abort()
+
+    def holder(self) -> str:
+        """Return the identity of another holder, as last read; empty if there is none."""
+        found = self._standing.seen
+        return "" if found is None or found.holder == self.identity else found.holder
 
     def stop(self) -> None:
         """Give the Lease back, so that another takes it at once. By now nothing may be answered any more."""
         self._worker.stop()
-        held = self._standing.term > 0
-        self._standing = replace(self._standing, held_until=-inf)
-        if not held:
+        if not self._standing.term:
             return
+        self._standing = replace(self._standing, held_until=-inf)
         try:
             access = replace(self._access, timeout_seconds=min(self._access.timeout_seconds, _GIVE_BACK_SECONDS))
-            document = self._read_lease(server := Server(access))
-            record = release(self._standing, self._options, time.time())
-            if record is not None:
-                self._send(server, record, document)
-                say(log, logging.INFO, "lease released", lease=self.name)
+            self._release(server := Server(access), self._read_lease(server))
         except AgentError as error:
             say(log, logging.WARNING, "lease not released", lease=self.name, error=error, hint="it will expire")
+
+    def _release(self, server: Server, document: dict[str, object] | None) -> None:
+        """Stop answering, then release the Lease if this candidate has it. Raises AgentError."""
+        self._standing, self._held = replace(self._standing, held_until=-inf), False
+        if (record := release(self._standing, self._options, time.time())) is not None:
+            self._see(self._send(server, record, document))
+            say(log, logging.INFO, "lease released", lease=self.name)
 
     def term(self) -> int:
         """The number of the term that runs now; 0 while this process does not hold the Lease."""
@@ -150,7 +175,11 @@ class LeaseCandidate:
                 self._problem = str(error)
                 asked = getattr(error, "retry_after", None) or 0.0
             self._tell()
-            stopping.wait(max(self._pause(), asked))
+            pause = self._pause()
+            least = max(min(pause, _REFRESH_SECONDS), asked)
+            if not stopping.wait(least):
+                self._due.wait(pause - least)
+            self._due.clear()
 
     def _pause(self) -> float:
         """Read the Lease again when it runs out, if that is before the usual time."""
@@ -160,6 +189,10 @@ class LeaseCandidate:
     def _round(self) -> None:
         """Read the Lease, and write it where the rules allow it. Raises AgentError."""
         document = self._read_lease(self._server)
+        if not self._eligible():
+            self._release(self._server, document)
+            return
+        claimed = self._standing.seen
         record = claim(self._standing, self._options, self._clock(), time.time())
         if record is None or self._worker.stopping.is_set():
             return
@@ -170,11 +203,14 @@ class LeaseCandidate:
             if error.status == _CONFLICT:
                 return  # the next reading shows who was faster
             raise
+        if claimed is None or claimed.holder != self.identity:
+            self.predecessor = None if claimed is None else predecessor(self._last_held, claimed)
         self._standing = written(self._standing, made, self._options, sent, self._clock())
         if self._standing.term != self._announced_term:
             say(log, logging.INFO, "lease acquired", lease=self.name, holder=self.identity)
             self._held = True
             self._began()
+            self.predecessor = None
             self._announced_term = self._standing.term  # last, so that a restarted worker repeats `began`
 
     def _read_lease(self, server: Server) -> dict[str, object] | None:
@@ -184,10 +220,15 @@ class LeaseCandidate:
         except StatusError as error:
             if error.status != 404:
                 raise
-            self._standing = next_standing(self._standing, None, self._options, self._clock())
+            self._see(None)
             return None
-        self._standing = next_standing(self._standing, record, self._options, self._clock())
+        self._see(record)
         return document
+
+    def _see(self, record: LeaseRecord | None) -> None:
+        self._standing = next_standing(self._standing, record, self._options, self._clock())
+        if record is not None and record.holder:
+            self._last_held = record
 
     def _send(self, server: Server, record: LeaseRecord, document: dict[str, object] | None) -> LeaseRecord:
         """The record as it is now, with its version. Raises AgentError."""
@@ -200,48 +241,3 @@ class LeaseCandidate:
         if self._held and not self._standing.holds(self._clock()):
             self._held = False
             say(log, logging.WARNING, "lease lost", reason=self.reason())
-
-
-class Replica:
-    """lease: None where there are no others. linger_seconds: between the end of answering and giving the Lease back."""
-
-    def __init__(
-        self, service: AccountantService, lease: LeaseCandidate | None, linger_seconds: float = LINGER_SECONDS
-    ) -> None:
-        self._service = service
-        self._lease = lease
-        self._linger_seconds = linger_seconds
-        self._taking = threading.Lock()
-        self._term = 0  # the last one whose ledger was rebuilt
-
-    def start(self) -> None:
-        """Stand for election."""
-        if self._lease is not None:
-            self._lease.start(self._take_over)
-
-    def stop(self) -> None:
-        """Give the Lease back; nothing is answered any more by now."""
-        if self._lease is not None:
-            if self._lease.term():
-                time.sleep(self._linger_seconds)
-            self._lease.stop()
-
-    def standby(self) -> str:
-        """Why this replica does not answer; "" where it does. To be asked after a decision too, which may have taken long."""
-        if self._lease is None:
-            return ""
-        if self._lease.term() not in (0, self._term):
-            return "it has just got the lease, and rebuilds the reservation ledger"
-        return self._lease.reason()
-
-    def check(self) -> Check:
-        """For readiness."""
-        why = self.standby()
-        return Check(not why, why or ("" if self._lease is None else f"lease {self._lease.name} is held"))
-
-    def _take_over(self) -> None:
-        """A term has begun. Before anything is answered in it, growth that others admitted is reserved here too."""
-        with self._taking:
-            if self._lease is not None and (term := self._lease.term()):
-                self._service.take_over()
-                self._term = term

@@ -64,6 +64,10 @@ class ClusterObjects:
         """For how long some kind may have changed without notice."""
         return max(watch.silent_seconds() for watch in self._all if not watch.kind.optional)
 
+    def is_listed(self) -> bool:
+        """Return whether every kind was listed."""
+        return all(watch.now()[0] for watch in self._all)
+
     def changed(self) -> bool:
         """Whether `read` and `pods` would find something else than the last time."""
         found = [watch.now() for watch in self._all]
@@ -144,6 +148,7 @@ class QueueIntake:
         self._from_files = None if self._files.changed() else QueueObjects()
         self._said = ""
         self._refused: frozenset[str] = frozenset()  # as logged
+        self.pods_version = 0  # the resourceVersion up to which pod events were applied
         self._polling = threading.Lock()
         self._taken: tuple[QueueObjects, QueueObjects] | None = (
             None  # the objects of files and cluster that were applied
@@ -156,9 +161,24 @@ class QueueIntake:
         """Take what is new in files and cluster. Nothing before the files were read once: their queues would be missing."""
         with self._polling:
             silent = None if self._cluster is None else self._cluster.silent_seconds()
+            version = 0 if self._cluster is None else self._cluster.pods_version()
             self._take_changes()
+            if self._cluster is not None and self._cluster.is_listed():
+                self.pods_version = version
             if silent is not None and self._service.has_objects:
                 self._service.mark_objects_seen(silent)
+
+    def poll_pods(self) -> None:
+        """Apply changed pods at once. Other objects wait for `poll`, because their changes cost more."""
+        with self._polling:
+            if self._cluster is not None and self._taken is not None and self._cluster.is_listed():
+                version = self._cluster.pods_version()
+                self._take(None)
+                self.pods_version = version
+
+    def last_pod_event(self) -> int:
+        """Return the resourceVersion of the last pod event that was received; 0 if there was none."""
+        return 0 if self._cluster is None else self._cluster.last_pod_event()
 
     def _take_changes(self) -> None:
         changed = self._read_files()

@@ -7,37 +7,54 @@ from __future__ import annotations
 
 import logging
 import math
+import threading
 import time
 from collections.abc import Callable, Mapping
 from contextlib import ExitStack
+from dataclasses import replace
 from pathlib import Path
 from types import TracebackType
 from typing import Self
 
-from agent.accountant.api import QueueAPI
+from agent.accountant.api import QueueAPI, error_responses
+from agent.accountant.auth import PROBES, Authorizer
+from agent.accountant.forwarding import LEDGER_PATH, REVIEW_PATH, Forward, Forwarder
 from agent.accountant.grpc import QueueService
-from agent.accountant.lease import LeaseCandidate, Replica
+from agent.accountant.lease import LeaseCandidate
 from agent.accountant.metrics import QUEUE_SERIES, QueueMetrics
 from agent.accountant.objects import ClusterObjects, QueueIntake
 from agent.accountant.questions import QueueQuestions
+from agent.accountant.replica import Forwarding, Replica
 from agent.accountant.service import AccountantService, Clock, steady_clock
 from agent.accountant.store import AccountantStore
 from agent.accountant.webhook import PATH as WEBHOOK_PATH
-from agent.accountant.webhook import WEBHOOK_LIMITS, ResizeWebhook
+from agent.accountant.webhook import WEBHOOK_LIMITS, HolderReviews, ResizeWebhook
 from agent.config.load import ConfigError
 from agent.config.schema import QueuesAPISection, QueuesGRPCSection, QueuesSection, QueuesWebhookSection
+from agent.kube.access_reviews import AccessReviews
 from agent.model.occupancy import Occupancy
 from agent.model.quantity import QuantityError
 from agent.model.queue import ResourceQuantities
 from agent.queues.accounting.accountant import AccountantOptions
 from agent.queues.accounting.ledger import LedgerOptions
+from agent.queues.accounting.ledger_file import encode_handover
 from agent.queues.accounting.node_report import NodeReport, report_of_occupancy
 from agent.queues.rules.options import Profile, QueueOptions
 from agent.queues.rules.quantities import parse_total
 from agent.queues.rules.resize_admission import ResizeOptions
-from agent.serve.connections import QUEUE_API
+from agent.serve.connections import QUEUE_API, QUEUE_REPORTS
 from agent.serve.health import Check, HealthChecks, check_workers
-from agent.serve.http import HTTPServer, Limits, Route, health_routes
+from agent.serve.http import (
+    HTTPServer,
+    InlineRoute,
+    Limits,
+    LoopPosting,
+    PooledRoute,
+    Posting,
+    Response,
+    Route,
+    health_routes,
+)
 from agent.serve.loop import ServingLoop
 from agent.serve.series import Counters
 from agent.serve.sockets import LocalServers, SocketAccess
@@ -46,8 +63,9 @@ from agent.worker import Worker
 
 _log = logging.getLogger("pinfold")
 TICK_SECONDS = 5.0
-_API_LIMITS = Limits(connections=QUEUE_API, idle_seconds=300.0)  # agents keep their connection between reports
-_OPEN = ("/metrics", "/livez", "/readyz", "/healthz")  # for scrapers and probes, which show no certificate
+_BATCH_SECONDS = 0.02  # pod events are applied at most this often
+# Agents keep their connection between reports. Some bearer tokens have several kilobytes.
+_API_LIMITS = Limits(head_bytes=16384, connections=QUEUE_API, idle_seconds=300.0)
 
 
 def accountant_options(section: QueuesSection) -> AccountantOptions:
@@ -72,6 +90,7 @@ def accountant_options(section: QueuesSection) -> AccountantOptions:
         section.settleSeconds,
         section.patienceSeconds,
         frozenset("queueLabelKey" if name == "queueLabel" else name for name in section.model_fields_set),
+        untrusted_reports=section.accepts_remote_reports,
     )
 
 
@@ -87,7 +106,7 @@ class QueueServer:
     """Use as a context manager: serves in between. Raises AgentError where something cannot be had.
 
     clock: Unix seconds. cluster: objects of an API server, besides those of files. lease: where several replicas share the work
-    of one. ticked: told every few seconds how many pods are kept.
+    of one. ticked: told every few seconds how many pods are kept. reviews: for `auth.kubernetes`. forwarder: for `lease.forward`.
     """
 
     def __init__(
@@ -99,6 +118,8 @@ class QueueServer:
         cluster: ClusterObjects | None = None,
         lease: LeaseCandidate | None = None,
         ticked: Callable[[int], None] | None = None,
+        reviews: AccessReviews | None = None,
+        forwarder: Forwarder | None = None,
     ) -> None:
         self.health_checks = HealthChecks()
         self.counters = Counters(QUEUE_SERIES)
@@ -111,6 +132,9 @@ class QueueServer:
         self._cluster = cluster
         self._lease = lease
         self._ticked = ticked
+        self._reviews = reviews
+        self._forwarder = forwarder
+        self._authorizer = Authorizer(section.auth, reviews)
         self._stack = ExitStack()
         self._servers: list[HTTPServer | QueueService] = []
         self._local = ""  # the node of the agent that this is part of
@@ -143,57 +167,109 @@ class QueueServer:
         self._show_nodes()
         self.health_checks.watch("workers", check_workers)
         self.health_checks.watch("store", lambda: Check(not self.service.store_problem, self.service.store_problem))
-        replica = Replica(self.service, self._lease)
+        if (reviews := self._reviews) is not None:
+            self._stack.callback(reviews.close)
+            self.health_checks.watch("access-reviews", lambda: Check(True, reviews.problem))
+        forward = self._start_replica(intake)
+        self._serve(forward)
+        self._due = threading.Event() if self._cluster is None else self._cluster.pod_events
+        self._worker = Worker("queues", lambda: self._watch(intake), self._due.set)
+        self._worker.start()
+        self._stack.callback(self._worker.stop, math.inf)
+
+    def drain(self) -> None:
+        """Before the end, if standbys forward: hand over the Lease, and keep serving while the Service removes this replica."""
+        if (lease := self._section.lease) is not None and lease.forward is not None:
+            self._replica.drain()
+            for server in filter(None, (self.webhook, self.api)):
+                server.drain()
+            time.sleep(lease.forward.drainSeconds)
+
+    def _start_replica(self, intake: QueueIntake) -> Forward | None:
+        forwarder = self._forwarder
+        forwarding = None if forwarder is None else Forwarding(intake, forwarder.fetch_ledger)
+        self._replica = replica = Replica(self.service, self._lease, forwarding=forwarding)
         replica.start()
         self._stack.callback(replica.stop)  # once nothing listens any more
         if self._lease is not None:
             self.health_checks.watch("lease", replica.check)
-        questions = QueueQuestions(self.service, replica.standby)
-        api = QueueAPI(questions, self.service, self.counters)
+        if forwarder is None:
+            return None
+        self.health_checks.watch("forwarding", lambda: Check(True, forwarder.problem))
+        return lambda request, deadline, timeout: forwarder.forward(request, replica.standby, deadline, timeout)
+
+    def _serve(self, forward: Forward | None) -> None:
+        section, standby = self._section, self._replica.standby
+        questions = QueueQuestions(self.service, standby)
+        api = QueueAPI(questions, self.service, self.counters, forward)
+        self._stack.callback(api.close)
         health = health_routes(self.health_checks)
-        self._serve_webhook(section.webhook, health, replica)
-        metrics = QueueMetrics(self.service, self.counters, replica.standby, section.metricsNamespace).answer
-        routes = {**api.routes(), **health, "/metrics": metrics}
-        self._serve_api(section.api, routes, api)
+        self._serve_webhook(section.webhook, health, forward)
+        metrics = QueueMetrics(self.service, self.counters, standby, section.metricsNamespace).answer
+        routes: dict[str, Route] = {**api.routes(), **health, "/metrics": PooledRoute(metrics, api.reads)}
+        loop = self._stack.enter_context(
+            ServingLoop(self._loop.budget)
+        )  # thousands of nodes must not delay the webhook
+        self._serve_api(loop, section.api, routes, api)
         if section.socket:
             access = SocketAccess(Path(section.socket), int(section.socketMode, 8), section.socketGroup or None)
             posts = {**api.questions(), **api.intake()}
-            self._listen(HTTPServer(self._loop, "", 0, routes, _API_LIMITS, posts=posts, socket=access))
-        self._serve_grpc(section.grpc, questions)
-        self._worker = Worker("queues", lambda: self._watch(intake))
-        self._worker.start()
-        self._stack.callback(self._worker.stop, math.inf)
+            self._listen(HTTPServer(loop, "", 0, routes, _API_LIMITS, posts=posts, socket=access))
+        self._serve_grpc(section.grpc, questions, forward)
 
-    def _serve_webhook(self, section: QueuesWebhookSection, health: Mapping[str, Route], replica: Replica) -> None:
+    def _reviewer(self, holder: HolderReviews | None = None) -> LoopPosting:
+        """Return a handler of reviews, for one event loop."""
+        return ResizeWebhook(
+            self.service,
+            self.counters,
+            fail_open=self._section.failOpen,
+            standby=self._replica.standby,
+            ask_holder=None if holder is None else holder.ask,
+            known_pods_only=self._section.webhook.knownPodsOnly,
+        ).posting()
+
+    def _serve_webhook(
+        self, section: QueuesWebhookSection, health: Mapping[str, Route], forward: Forward | None
+    ) -> None:
         if not section.port:
             return
-        hook = ResizeWebhook(self.service, self.counters, fail_open=self._section.failOpen, standby=replica.standby)
+        holder = None if forward is None else HolderReviews(forward)
+        if holder is not None:
+            self._stack.callback(holder.threads.shutdown, cancel_futures=True)
         tls = ServerTLS(Path(section.certificate), Path(section.key), _path(section.clientCA))
         self.health_checks.watch("webhook-certificate", lambda: Check(True, tls.problem))
-        posts = {WEBHOOK_PATH: hook.posting()}
+        posts = {WEBHOOK_PATH: self._reviewer(holder)}
         self.webhook = HTTPServer(
-            self._loop, section.address, section.port, health, WEBHOOK_LIMITS, posts=posts, tls=tls, open_paths=_OPEN
+            self._loop, section.address, section.port, health, WEBHOOK_LIMITS, posts=posts, tls=tls, open_paths=PROBES
         )
         self._listen(self.webhook)
 
-    def _serve_api(self, section: QueuesAPISection, routes: Mapping[str, Route], api: QueueAPI) -> None:
+    def _serve_api(
+        self, loop: ServingLoop, section: QueuesAPISection, routes: Mapping[str, Route], api: QueueAPI
+    ) -> None:
         if not section.port:
             return
         tls: ServerTLS | None = None
-        posts = dict(api.questions())
+        posts: dict[str, Posting | LoopPosting] = dict(api.questions())
+        limits, guard = _API_LIMITS, None
         if section.certificate:
             tls = files = ServerTLS(Path(section.certificate), Path(section.key), _path(section.clientCA))
             self.health_checks.watch("api-certificate", lambda: Check(True, files.problem))
-            if section.clientCA:
+            if self._section.accepts_remote_reports:
                 posts |= api.intake()
+                limits, guard = replace(limits, connections=QUEUE_REPORTS), self._authorizer.guard
             elif section.address not in ("127.0.0.1", "::1"):
-                raise ConfigError("queues.api: beyond loopback clients must show certificates: give clientCA")
-        self.api = HTTPServer(
-            self._loop, section.address, section.port, routes, _API_LIMITS, posts=posts, tls=tls, open_paths=_OPEN
-        )
+                raise ConfigError(
+                    "queues.api: beyond loopback clients must authenticate: set clientCA or auth.kubernetes"
+                )
+        if self._forwarder is not None:
+            posts[REVIEW_PATH] = self._reviewer()
+            ledger = error_responses(lambda _: Response(encode_handover(self._replica.handover())))
+            routes = {**routes, LEDGER_PATH: InlineRoute(ledger)}
+        self.api = HTTPServer(loop, section.address, section.port, routes, limits, posts=posts, tls=tls, guard=guard)
         self._listen(self.api)
 
-    def _serve_grpc(self, section: QueuesGRPCSection, questions: QueueQuestions) -> None:
+    def _serve_grpc(self, section: QueuesGRPCSection, questions: QueueQuestions, forward: Forward | None) -> None:
         if not section.socket and not section.port:
             return
         access = tls = None
@@ -202,7 +278,8 @@ class QueueServer:
         if section.certificate:
             tls = files = GRPCCertificates(Path(section.certificate), Path(section.key), _path(section.clientCA))
             self.health_checks.watch("grpc-certificate", lambda: Check(True, files.problem))
-        self.grpc = QueueService(self._loop, questions, access, section.address, section.port, tls)
+        authorizer = None if self._section.auth is None else self._authorizer
+        self.grpc = QueueService(self._loop, questions, access, section.address, section.port, tls, authorizer, forward)
         self._listen(self.grpc)
         self._show_health()
 
@@ -219,7 +296,13 @@ class QueueServer:
     def _watch(self, intake: QueueIntake) -> None:
         sockets = LocalServers(self._servers)
         due = time.monotonic() + TICK_SECONDS
-        while not self._worker.stopping.wait(min(self._section.objectsPeriodSeconds, TICK_SECONDS)):
+        period, polled = min(self._section.objectsPeriodSeconds, TICK_SECONDS), time.monotonic()
+        while not self._worker.stopping.wait(min(_BATCH_SECONDS, period) if self._due.is_set() else 0):
+            if self._due.wait(polled + period - time.monotonic()) and time.monotonic() < polled + period:
+                self._due.clear()
+                self._guarded(intake.poll_pods)
+                continue
+            polled = time.monotonic()
             self._guarded(intake.poll)
             self._guarded(self._show_nodes)
             self._guarded(self._show_health)

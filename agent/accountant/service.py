@@ -19,7 +19,7 @@ from agent.formats.queue_objects import QueueObjects
 from agent.log import say
 from agent.model.pod import Pod
 from agent.model.queue import ResourceQuantities
-from agent.queues.accounting.accountant import Accountant, AccountantOptions, Unready, decide, refuse_growth
+from agent.queues.accounting.accountant import Accountant, AccountantOptions, Unready, decide, is_known, refuse_growth
 from agent.queues.accounting.known_objects import PodChanges, compare, in_steps
 from agent.queues.accounting.ledger import Reservation
 from agent.queues.accounting.node_report import NodeReport
@@ -101,6 +101,7 @@ class AccountantService:
             self._accountant.ledger, kept = store.load_ledger()
             if kept is not Kept.WHOLE:
                 self._accountant.rebuild_ledger(now)
+            self._accountant.ledger_watch.unreadable_at = now - store.seconds_since_loss()
             if kept is Kept.NONE:
                 self._accountant.ledger_watch.begin_empty()
             self._journal = LedgerJournal(store)
@@ -118,6 +119,28 @@ class AccountantService:
             done = self._accountant.rebuild_ledger(self._clock())
             self._changed()
         return done
+
+    def inherit(self, reservations: Mapping[str, Reservation]) -> None:
+        """Add the reservations of the previous Lease holder."""
+        with self._lock:
+            self._accountant.ledger_watch.inherit(reservations, self._clock())
+            self._changed()
+
+    def complete_reservations(self) -> Mapping[str, Reservation] | None:
+        """Return all reservations; None if some may have been lost."""
+        with self._lock:
+            lost = self._accountant.ledger_watch.is_lost(self._clock())
+            return None if lost else self._accountant.ledger.reservations
+
+    def can_answer(self) -> bool:
+        """Return whether the objects are current and reservations can be stored. Never blocks."""
+        in_sync = self._accountant.objects_seen is not None and not self._accountant.is_outdated(self._clock())
+        return in_sync and not self.store_problem
+
+    def is_known(self, pod: Pod) -> bool:
+        """Return whether the API server has this pod."""
+        with self._lock:
+            return is_known(self._accountant, pod)
 
     def take_objects(self, objects: QueueObjects | None, pods: PodChanges | None = None) -> None:
         """Apply the current objects, None if they are unchanged. pods: the changes of an API server's pods."""

@@ -19,6 +19,7 @@ from collections.abc import Iterator, Mapping
 from concurrent.futures import Future
 from dataclasses import dataclass, field
 from enum import StrEnum
+from math import inf
 from pathlib import Path
 from types import TracebackType
 from typing import Self
@@ -26,7 +27,7 @@ from typing import Self
 from agent.errors import AgentError
 from agent.log import say
 from agent.queues.accounting.ledger import Ledger, Reservation
-from agent.queues.accounting.ledger_file import encode_head, encode_line, read_journal
+from agent.queues.accounting.ledger_file import SCHEMA, encode_head, encode_line, read_journal
 from agent.queues.accounting.node_report import NodeReport, ReportError, decode_report, encode_report
 from agent.worker import Worker
 
@@ -53,6 +54,7 @@ class Kept(StrEnum):
 
     WHOLE = "whole"
     DAMAGED = "damaged"
+    NEWER = "newer"  # written by a later version
     NONE = "none"
 
 
@@ -101,21 +103,25 @@ class AccountantStore:
 
     def load_ledger(self) -> tuple[Ledger, Kept]:
         """The reservations, and whether they are all. Raises StoreError where the journal cannot be read or written."""
-        found, damage, new = dict[str, Reservation](), list[str](), True
+        found, damage, kept = dict[str, Reservation](), list[str](), Kept.NONE
         try:
             if self._journal.exists():
-                new = False
                 with self._journal.open("rb") as stream:
                     data = stream.read(_MAX_JOURNAL + 1)
                 content = read_journal(data[:_MAX_JOURNAL])
                 found, damage = dict(content.found), list(content.damage)
                 if len(data) > _MAX_JOURNAL:
                     damage.append(f"there is more than {_MAX_JOURNAL} bytes")
+                kept = Kept.NEWER if content.newer_schema else Kept.DAMAGED if damage else Kept.WHOLE
                 if content.torn and not damage:  # the write that a crash cut short was never confirmed
                     say(log, logging.WARNING, "truncated last ledger line ignored", file=self._journal)
-            if damage:
-                aside = self._journal.with_name("ledger.jsonl.damaged")
-                self._journal.rename(aside)
+            if kept is Kept.NEWER:
+                aside = self._journal.rename(self._aside(kept))
+                facts = {"schema": content.newer_schema, "supported": SCHEMA, "kept_as": aside}
+                hint = "its reservations are unknown, so growth is not checked until they have ended; see failOpen"
+                say(log, logging.ERROR, "ledger written by a newer version", file=self._journal, **facts, hint=hint)
+            elif damage:
+                aside = self._journal.rename(self._aside(kept))
                 more = f", and {len(damage) - _TOLD} more" if len(damage) > _TOLD else ""
                 say(
                     log,
@@ -129,7 +135,18 @@ class AccountantStore:
             self._rewrite()
         except OSError as error:
             raise StoreError(self._journal, error) from error
-        return Ledger(found), Kept.NONE if new else Kept.DAMAGED if damage else Kept.WHOLE
+        return Ledger(found), kept
+
+    def seconds_since_loss(self) -> float:
+        """Return the time since an unreadable journal was last set aside, also by an earlier process; infinity if never."""
+        times = [-inf]
+        for kept in (Kept.DAMAGED, Kept.NEWER):
+            with contextlib.suppress(FileNotFoundError):
+                times.append(self._aside(kept).stat().st_ctime)  # which the rename has set
+        return max(0.0, time.time() - max(times))
+
+    def _aside(self, kept: Kept) -> Path:
+        return self._journal.with_name(f"ledger.jsonl.{kept}")
 
     @property
     def reservations(self) -> Mapping[str, Reservation]:

@@ -9,10 +9,14 @@ from __future__ import annotations
 import asyncio
 import logging
 import time
-from collections.abc import Callable
-from concurrent.futures import Future
+from collections.abc import Awaitable, Callable
+from concurrent.futures import Future, ThreadPoolExecutor
+from dataclasses import replace
+from http import HTTPStatus
 
+from agent.accountant.forwarding import REVIEW_PATH, WAIT_SECONDS, Forward
 from agent.accountant.metrics import LEDGER_WRITE, NOT_A_RESIZE, REVIEW_SECONDS, REVIEWS, STANDBY, UNREADABLE, UNREADY
+from agent.accountant.questions import StandbyError
 from agent.accountant.service import AccountantService, ReviewResult
 from agent.accountant.store import SLOW_SECONDS, StoreError
 from agent.formats.admission_review import (
@@ -26,6 +30,7 @@ from agent.formats.admission_review import (
     reviewed_pods,
 )
 from agent.log import say
+from agent.queues.accounting.accountant import Unready
 from agent.queues.rules.resize_admission import ResizeReason
 from agent.serve.connections import WEBHOOK
 from agent.serve.http import Limits, LoopPosting, Request, Response
@@ -35,6 +40,7 @@ log = logging.getLogger(__name__)
 
 PATH = "/validate-resize"
 JSON = "application/json"
+_FORWARDING_THREADS = 16
 
 # what depends on charges and reservations, of which only the replica that answers knows enough
 JUDGED = frozenset({ResizeReason.FITS, ResizeReason.REJECTED, ResizeReason.LEDGER_FULL})
@@ -48,6 +54,8 @@ class ResizeWebhook:
     """fail_open: what cannot be judged yet, or read, is admitted with a warning, as KAI does; False rejects growth then.
 
     standby: why another replica is to be asked, "" where this one is. One that is not to be asked judges no growth.
+    ask_holder: how a standby forwards a review; returns None if this replica has become the holder, or raises StandbyError.
+    known_pods_only: do not check or reserve growth for a pod that the API server's watch does not have.
     """
 
     def __init__(
@@ -57,7 +65,11 @@ class ResizeWebhook:
         *,
         fail_open: bool = True,
         standby: Callable[[], str] = lambda: "",
+        ask_holder: Callable[[Request], Awaitable[Response | None]] | None = None,
+        known_pods_only: bool = False,
     ) -> None:
+        self._ask_holder = ask_holder
+        self._known_pods_only = known_pods_only
         self._service = service
         self._counters = counters
         self._fail_open = fail_open
@@ -77,12 +89,23 @@ class ResizeWebhook:
             self._count("rejected", UNREADABLE)
             return Response(f"{error}\n", status=400)
         answer, reason = await self._decide(review)
+        if reason == STANDBY and request.forwarded:
+            return Response(f"{self._standby()}\n", status=HTTPStatus.MISDIRECTED_REQUEST)
+        if reason == STANDBY and self._ask_holder is not None:
+            try:
+                if (forwarded := await self._ask_holder(request)) is not None:
+                    return forwarded  # the holder has counted and logged it
+            except StandbyError as error:
+                answer = self._unavailable(f"{review.namespace}/{review.name}", str(error))
+            else:
+                answer, reason = await self._decide(review)
         self._count("admitted" if answer.allowed else "rejected", reason)
         self._tell(review, answer, reason)
         body = encode_answer(review.uid, answer, review.version)
         self._counters.observe(REVIEW_SECONDS, time.perf_counter() - begin)
         # the next review may reach a replica that can judge
-        return Response(body, JSON, last=reason in (STANDBY, UNREADY) or bool(self._standby()))
+        last = reason in (STANDBY, UNREADY) or (self._ask_holder is None and bool(self._standby()))
+        return Response(body, JSON, last=last)
 
     async def _decide(self, review: AdmissionRequest) -> tuple[AdmissionAnswer, str]:
         if not review.is_pod_resize:
@@ -95,8 +118,9 @@ class ResizeWebhook:
             text = "the review is not complete: oldObject has no status.phase"
             return self._unjudged(old.namespaced_name, text, 400, "BadRequest"), UNREADABLE
         why = self._standby()
+        unknown = self._known_pods_only and not self._service.is_known(old)
         try:
-            verdict, durable = self._service.begin_resize(old, new, reserve=not review.dry_run and not why)
+            verdict, durable = self._service.begin_resize(old, new, reserve=not (review.dry_run or why or unknown))
             if durable is not None:
                 async with asyncio.timeout(SLOW_SECONDS):
                     await self._commits.wait(durable)
@@ -107,11 +131,18 @@ class ResizeWebhook:
             )
             return AdmissionAnswer(False, text, 500, "InternalError"), LEDGER_WRITE
         why = why or self._standby()  # asked again: the disk may have taken its time
-        if why and verdict.answer.reason in JUDGED:
-            return self._unjudged(old.namespaced_name, why, 503, "ServiceUnavailable"), STANDBY
+        # the holder may know a pod group that a standby has not seen yet
+        no_group = verdict.answer.reason is ResizeReason.POD_GROUP_NOT_FOUND and bool(verdict.answer.delta)
+        if why and (verdict.answer.reason in JUDGED or (no_group and self._ask_holder is not None)):
+            return self._unavailable(old.namespaced_name, why), STANDBY
+        if unknown and (verdict.answer.reason in JUDGED or no_group):
+            return self._unavailable(old.namespaced_name, Unready.POD_UNKNOWN.value), UNREADY
         if verdict.answer.allowed and verdict.unready is not None:
-            return self._unjudged(old.namespaced_name, verdict.unready.value, 503, "ServiceUnavailable"), UNREADY
+            return self._unavailable(old.namespaced_name, verdict.unready.value), UNREADY
         return _answer(verdict), verdict.answer.reason.name
+
+    def _unavailable(self, pod: str, why: str) -> AdmissionAnswer:
+        return replace(self._unjudged(pod, why, 503, "ServiceUnavailable"), retry_seconds=1)
 
     def _unjudged(self, pod: str, why: str, code: int, reason: str) -> AdmissionAnswer:
         if self._fail_open:
@@ -158,3 +189,23 @@ def _answer(verdict: ReviewResult) -> AdmissionAnswer:
     if found.group is not None:
         audit["queue"] = found.group.queue
     return AdmissionAnswer(found.allowed, "" if found.allowed else found.message, audit=audit)
+
+
+class HolderReviews:
+    """A standby's way to the holder for reviews, in threads of its own so that no query delays one."""
+
+    def __init__(self, forward: Forward) -> None:
+        self._forward = forward
+        self.threads = ThreadPoolExecutor(_FORWARDING_THREADS, "forward-reviews")
+
+    async def ask(self, request: Request) -> Response | None:
+        """See `ResizeWebhook`."""
+        arguments = replace(request, path=REVIEW_PATH), time.monotonic() + WAIT_SECONDS, WAIT_SECONDS
+        try:
+            async with asyncio.timeout(2 * WAIT_SECONDS):  # below the shipped webhook's timeoutSeconds
+                response = await asyncio.get_running_loop().run_in_executor(self.threads, self._forward, *arguments)
+        except TimeoutError as error:
+            raise StandbyError("timed out waiting for the lease holder") from error
+        if response is not None and response.status != HTTPStatus.OK:
+            raise StandbyError(f"the lease holder responded with HTTP {response.status}")
+        return response

@@ -83,6 +83,7 @@ def server_options(function: _F) -> _F:
     file = click.Path(path_type=Path)
     decorated: Any = function
     for option in (
+        click.option("--token-file", type=file, help="File with a bearer token for an https server."),
         click.option("--client-key", type=file, help="Key of the client's certificate, PEM."),
         click.option("--client-cert", type=file, help="Certificate to show to an https server, PEM."),
         click.option("--server-ca", type=file, help="CA of an https server, PEM [the system's]."),
@@ -96,8 +97,8 @@ def server_options(function: _F) -> _F:
 def asked_server(values: Mapping[str, Any]) -> tuple[ServerAddress | None, dict[str, Any]]:
     """Which server a command line asks, None for files, and the other parameters."""
     left = dict(values)
-    server, ca, certificate, key = (left.pop(name) for name in ("server", "server_ca", "client_cert", "client_key"))
-    return None if server is None else ServerAddress(server, ca, certificate, key), left
+    server, *files = (left.pop(name) for name in ("server", "server_ca", "client_cert", "client_key", "token_file"))
+    return None if server is None else ServerAddress(server, *files), left
 
 
 def show_answer(text: str, output: str) -> dict[str, Any]:

@@ -13,20 +13,22 @@ from uuid import uuid4
 
 import click
 
+from agent.accountant.forwarding import Forwarder
 from agent.accountant.grpc import QueueService
 from agent.accountant.lease import LeaseCandidate, LeaseName
 from agent.accountant.objects import ClusterObjects
 from agent.accountant.server import QueueServer
 from agent.commands.long_lived import LongLived
 from agent.commands.options import config_options, parse_flags
-from agent.config.load import load
-from agent.config.schema import Config
+from agent.config.load import ConfigError, load
+from agent.config.schema import Config, QueuesSection, ServerSource
 from agent.daemon.descriptors import accountant_listeners, reserve_descriptors
-from agent.daemon.source_settings import apiserver_access, own_namespace
+from agent.daemon.source_settings import access, apiserver_access, own_namespace
+from agent.kube.access_reviews import AccessReviews
 from agent.log import say, set_up
 from agent.node.service_manager import from_environment
 from agent.node.signals import act_on
-from agent.queues.accounting.election import ElectionOptions
+from agent.queues.accounting.election import ElectionOptions, address_of, identity_of
 from agent.serve.loop import ServingLoop
 
 _log = logging.getLogger("pinfold")
@@ -65,9 +67,14 @@ def serve(config: Config) -> None:
     stopped, service = threading.Event(), from_environment()
     act_on({signal.SIGTERM: stopped.set, signal.SIGINT: stopped.set, signal.SIGHUP: _say_restart})
     ticked = LongLived().collect
+    reviews = AccessReviews(apiserver_access(config)) if section.accepts_tokens else None
+    candidate = lease(config)
+    peers = None if candidate is None else forwarder(section, candidate)
     with (
         ServingLoop(reserve_descriptors(accountant_listeners(section))) as loop,
-        QueueServer(section, loop, cluster=cluster, lease=lease(config), ticked=ticked) as server,
+        QueueServer(
+            section, loop, cluster=cluster, lease=candidate, ticked=ticked, reviews=reviews, forwarder=peers
+        ) as server,
     ):
         say(
             _log,
@@ -84,6 +91,7 @@ def serve(config: Config) -> None:
         while not stopped.wait(wait):
             loop.call(service.alive)  # from where reviews are answered: one that hangs is ended
         service.stopping()
+        server.drain()
     say(_log, logging.INFO, "queue accounting stopped")
 
 
@@ -105,5 +113,27 @@ def lease(config: Config) -> LeaseCandidate | None:
         return None
     name = LeaseName(section.namespace or own_namespace(), section.name)
     identity = f"{os.uname().nodename}_{uuid4()}"  # a restarted container is another process: it waits as the others do
+    if section.forward is not None:
+        identity = identity_of(identity, _own_address(section.forward.address, config.queues.api.port))
     options = ElectionOptions(identity, section.durationSeconds, section.renewDeadlineSeconds, section.retrySeconds)
     return LeaseCandidate(apiserver_access(config), name, options)
+
+
+def _own_address(configured: str, port: int) -> str:
+    """Return the HOST:PORT at which other replicas reach this one. Raises ConfigError."""
+    if not (host := configured or os.environ.get("POD_IP", "")):
+        hint = "set it, or set the environment variable POD_IP from status.podIP"
+        raise ConfigError("queues.lease.forward.address: this replica's address is unknown", hint=hint)
+    return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
+
+
+def forwarder(section: QueuesSection, candidate: LeaseCandidate) -> Forwarder | None:
+    """Return the way to the Lease holder, if `lease.forward` is set. Raises ConfigError for a missing file."""
+    if section.lease is None or (forward := section.lease.forward) is None:
+        return None
+    values = forward.model_dump(exclude={"address", "drainSeconds"})
+    for key, name in values.items():
+        if key.endswith("File") and name and not Path(name).is_file():
+            raise ConfigError(f"queues.lease.forward.{key}: {name}: no such file", hint="mount it, or correct the path")
+    source = ServerSource(**{**values, "caFile": forward.caFile or section.api.certificate})
+    return Forwarder(access(source, f"https://{address_of(candidate.identity)}"), candidate)

@@ -70,12 +70,13 @@ class QueuesWebhookSection(Section):
     certificate: str = ""
     key: str = ""
     clientCA: str = ""  # only API servers with a certificate of this CA are answered; "": any
+    # check growth only for pods that the API server's watch has, so that a forged review needs a real pod's UID
+    knownPodsOnly: bool = False
 
 
 class QueuesAPISection(Section):
-    """Page, metrics and query API. port 0: none. With certificate and key https; beyond loopback they and clientCA are needed.
-
-    Clients with a certificate of clientCA may also send node reports.
+    """Page, metrics and query API. port 0: none. With certificate and key https; beyond loopback they are required, and also
+    clientCA or auth.kubernetes. Authenticated clients may also send node reports.
     """
 
     address: str = "127.0.0.1"
@@ -87,7 +88,7 @@ class QueuesAPISection(Section):
 
 class QueuesGRPCSection(Section):
     """The same questions over gRPC (pinfold.queues.v1): on a unix socket, "" for none, and on an address, port 0 for none. With
-    certificate and key TLS; beyond loopback they and clientCA are needed.
+    certificate and key TLS; beyond loopback they are required, and also clientCA or auth.kubernetes.
     """
 
     socket: str = ""
@@ -100,10 +101,38 @@ class QueuesGRPCSection(Section):
     clientCA: str = ""
 
     @model_validator(mode="after")
-    def _beyond_loopback(self) -> QueuesGRPCSection:
+    def _certificates(self) -> QueuesGRPCSection:
         check_certificates(self.certificate, self.key, self.clientCA)
-        if self.port:
-            check_address(self.address, self.clientCA)
+        return self
+
+
+class QueuesAuthSection(Section):
+    """Who may call `api` and `grpc`, and for what. Without this section, a certificate of clientCA may do everything."""
+
+    kubernetes: bool = False  # check bearer tokens with TokenReviews, and permissions with SubjectAccessReviews (RBAC)
+    audience: Annotated[str, Field(min_length=1)] = "pinfold-queues"  # of those tokens
+    # permissions by user name or by a certificate's common name, in addition to RBAC
+    users: dict[str, list[Literal["read", "metrics", "reportOwnNode", "reportAnyNode", "release", "replica"]]] = {}
+    protectMetrics: bool = False  # /metrics requires the permission `metrics`
+
+
+class QueuesForwardSection(Section):
+    """How a standby reaches the `api` port of the Lease holder."""
+
+    address: str = ""  # this replica's IP address; "" for the environment variable POD_IP
+    tlsServerName: str = ""  # a name in the certificate of `api`; "" for the holder's IP address
+    caFile: str = ""  # signed that certificate; "" accepts only this replica's own
+    # a standby's credentials, which need every permission
+    tokenFile: str = ""
+    clientCertificateFile: str = ""
+    clientKeyFile: str = ""
+    # how long a replica keeps serving after SIGTERM, while the Service removes it
+    drainSeconds: Annotated[float, Field(ge=0, le=3600)] = 5.0
+
+    @model_validator(mode="after")
+    def _credentials(self) -> QueuesForwardSection:
+        if not self.tokenFile and not self.clientCertificateFile:
+            raise ValueError("set tokenFile or clientCertificateFile: the Lease holder authenticates standbys")
         return self
 
 
@@ -117,6 +146,9 @@ class QueuesLeaseSection(Section):
     renewDeadlineSeconds: Annotated[float, Field(gt=0)] = 10.0  # for how long its holder answers after its last renewal
     retrySeconds: Annotated[float, Field(gt=0)] = (
         2.0  # between two attempts; all three as in client-go's leader election
+    )
+    forward: QueuesForwardSection | None = (
+        None  # standbys are ready and forward to the holder; None: they are not ready
     )
 
     @model_validator(mode="after")
@@ -136,7 +168,7 @@ class QueuesSection(Section):
     objectsPeriodSeconds: Annotated[float, Field(gt=0, le=3600)] = 2.0
     # objects of the API server too, reached as sources.apiserver says, else as a pod's environment does
     apiserver: bool = False
-    apiserverPods: bool = True  # also its pods, for nodes without an agent
+    apiserverPods: bool = True  # also its pods, which then decide what is charged
     total: str = ""  # what there is to divide, such as cpu=64,memory=512Gi; "": what the nodes have
     stateDirectory: str = ""  # "" keeps nothing
     socket: str = ""  # takes reports and questions of local programs; "": none
@@ -162,6 +194,7 @@ class QueuesSection(Section):
     webhook: QueuesWebhookSection = QueuesWebhookSection()
     api: QueuesAPISection = QueuesAPISection()
     grpc: QueuesGRPCSection = QueuesGRPCSection()
+    auth: QueuesAuthSection | None = None
     lease: QueuesLeaseSection | None = None  # of several replicas one answers; None: there is one
 
     @model_validator(mode="after")
@@ -179,6 +212,37 @@ class QueuesSection(Section):
             )
         if self.lease is not None and self.enabled:
             raise ValueError("lease: an agent accounts for its own node alone: leave lease away, or enabled")
+        return self
+
+    @property
+    def accepts_tokens(self) -> bool:
+        """Whether clients can authenticate with a bearer token."""
+        return self.auth is not None and self.auth.kubernetes
+
+    @property
+    def accepts_remote_reports(self) -> bool:
+        """Whether the `api` port authenticates its clients, and therefore accepts node reports."""
+        return bool(self.api.port and self.api.certificate and (self.api.clientCA or self.accepts_tokens))
+
+    @model_validator(mode="after")
+    def _callers(self) -> QueuesSection:
+        for name, part in (("api", self.api), ("grpc", self.grpc)):
+            if (
+                self.auth is not None
+                and part.port
+                and not (part.certificate and (part.clientCA or self.accepts_tokens))
+            ):
+                raise ValueError(f"auth: {name} needs certificate and key, and either clientCA or auth.kubernetes")
+        if self.grpc.port and not self.accepts_tokens:
+            check_address(self.grpc.address, self.grpc.clientCA)
+        if self.enabled and self.accepts_tokens:
+            raise ValueError("auth.kubernetes: only `pinfold queues serve` supports it; use clientCA with enabled")
+        forwards = self.lease is not None and self.lease.forward is not None
+        if forwards and not self.accepts_remote_reports:
+            raise ValueError("lease.forward: api needs certificate and key, and either clientCA or auth.kubernetes")
+        if (forwards or self.webhook.knownPodsOnly) and not (self.apiserver and self.apiserverPods):
+            key = "lease.forward" if forwards else "webhook.knownPodsOnly"
+            raise ValueError(f"{key}: requires the API server's pods: set apiserver and apiserverPods to true")
         return self
 
 

@@ -15,6 +15,7 @@ from agent.serve.connections import (
     POD_RESOURCES,
     QUEUE_API,
     QUEUE_GRPC,
+    QUEUE_REPORTS,
     WEBHOOK,
     ConnectionBudget,
     DescriptorLimitError,
@@ -40,7 +41,7 @@ def accountant_listeners(section: QueuesSection) -> list[int]:
     """Return the usual connection limit of each socket that the accountant listens on."""
     listeners = (
         (section.webhook.port, WEBHOOK),
-        (section.api.port, QUEUE_API),
+        (section.api.port, QUEUE_REPORTS if section.accepts_remote_reports else QUEUE_API),
         (section.socket, QUEUE_API),
         (section.grpc.port, QUEUE_GRPC),
         (section.grpc.socket, QUEUE_GRPC),

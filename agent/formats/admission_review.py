@@ -68,6 +68,7 @@ class AdmissionAnswer:
     reason: str = "Forbidden"
     warnings: Sequence[str] = ()  # shown by kubectl
     audit: Mapping[str, str] = field(default_factory=dict)  # annotations of the API server's audit log
+    retry_seconds: int = 0  # becomes Retry-After, on which client-go repeats the request by itself
 
 
 def decode_review(body: bytes) -> AdmissionRequest:
@@ -160,6 +161,7 @@ def encode_answer(uid: str, answer: AdmissionAnswer, version: str = API_VERSION)
             "message": answer.message,
             "reason": answer.reason,
             "code": answer.code,
+            **({"details": {"retryAfterSeconds": answer.retry_seconds}} if answer.retry_seconds else {}),
         }
     if answer.warnings:
         response["warnings"] = [_warning(each) for each in answer.warnings]

@@ -17,6 +17,7 @@ NODE_SERVICE = 80
 HTTP = 64
 WEBHOOK = 1024
 QUEUE_API = 256
+QUEUE_REPORTS = 8192  # the same port if nodes report to it: each keeps a connection
 QUEUE_GRPC = 128
 
 RESERVED = 128  # descriptors for files, outgoing connections and the control socket's clients

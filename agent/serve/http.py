@@ -181,8 +181,7 @@ class _Site:
             values = parse_qs(query, keep_blank_values=True, max_num_fields=16)
         except ValueError as error:
             raise _RefusalError(HTTPStatus.BAD_REQUEST, "too many query parameters") from error
-        scheme, _, token = headers.get("authorization", "").partition(" ")
-        token = token.strip() if scheme.lower() == "bearer" else ""
+        token = bearer_token(headers.get("authorization", ""))
         last = {name: found[-1] for name, found in values.items()}
         return Request(path, last, method, b"", peer, groups, token, VIA in headers.get("via", "")), length
 
@@ -207,6 +206,12 @@ class _Site:
             return Response("internal error; see the agent's log\n", status=HTTPStatus.INTERNAL_SERVER_ERROR)
         paths = " ".join(sorted(self._routes))
         return Response(f"not found; there is {paths}\n", status=HTTPStatus.NOT_FOUND)
+
+
+def bearer_token(authorization: str) -> str:
+    """Return the token in the value of an Authorization header; empty for other schemes."""
+    scheme, _, token = authorization.partition(" ")
+    return token.strip() if scheme.lower() == "bearer" else ""
 
 
 def _body_length(headers: Mapping[str, str], most: int | None) -> int:

@@ -1,10 +1,7 @@
-# Calls pinfold for every resize of a running pod. Apply it once the accountant of queues.yaml is ready, with the CA of its certificate.
+# Calls the accountant for resizes that may grow a pod of KAI-Scheduler. queues-install.sh applies it with the CA in caBundle.
 apiVersion: admissionregistration.k8s.io/v1
 kind: ValidatingWebhookConfiguration
-metadata:
-  name: pinfold-queues
-  annotations:
-    cert-manager.io/inject-ca-from: kube-system/pinfold-queues # fills caBundle; elsewhere write it there yourself
+metadata: {name: pinfold-queues}
 webhooks:
   - name: resize.queues.pinfold.dev
     admissionReviewVersions: [v1]
@@ -18,7 +15,25 @@ webhooks:
       service: {name: pinfold-queues, namespace: kube-system, path: /validate-resize, port: 443}
     matchConditions: # pods of other schedulers need not come here at all
       - {name: scheduled-by-kai, expression: "object.spec.schedulerName == 'kai-scheduler'"}
-    failurePolicy: Ignore # as KAI: without an accountant resizes go on unchecked. Fail: nothing of KAI grows then
+      # Shrinks pass even if no replica answers. After an infeasible resize, a pod holds what was allocated, not its spec.
+      - name: may-grow
+        expression: >-
+          ['cpu', 'memory'].exists(r,
+            quantity(object.spec.?resources.?requests[?r].orValue('0')).isGreaterThan(
+              quantity(oldObject.spec.?resources.?requests[?r].orValue('0'))) ||
+            (object.spec.containers + object.spec.?initContainers.orValue([])).exists(new,
+              (oldObject.spec.containers + oldObject.spec.?initContainers.orValue([])).exists(old, old.name == new.name &&
+                quantity(new.?resources.?requests[?r].orValue('0')).isGreaterThan(
+                  quantity(old.?resources.?requests[?r].orValue('0'))))) ||
+            oldObject.status.?conditions.orValue([]).exists(c,
+              c.type == 'PodResizePending' && c.?reason.orValue('') == 'Infeasible') && (
+              has(object.spec.resources) ||
+              (object.spec.containers + object.spec.?initContainers.orValue([])).exists(new,
+                !(oldObject.status.?containerStatuses.orValue([]) + oldObject.status.?initContainerStatuses.orValue([])).exists(old,
+                  old.name == new.name &&
+                  !quantity(new.?resources.?requests[?r].orValue('0')).isGreaterThan(
+                    quantity(old.?allocatedResources[?r].orValue('0')))))))
+    failurePolicy: Fail # with Ignore, as in KAI-Scheduler, growth passes unchecked while no replica answers
     matchPolicy: Equivalent
     sideEffects: NoneOnDryRun # the ledger reserves, except in a dry run
     timeoutSeconds: 5

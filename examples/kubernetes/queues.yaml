@@ -1,8 +1,5 @@
-# The queue accountant in a cluster: resize admission, fair share, reclaim (docs/accountant.md). Needs a certificate for
-# pinfold-queues.kube-system.svc in the secret pinfold-queues-tls (tls.crt, tls.key; cert-manager writes such secrets and renews them,
-# pinfold uses a renewed one at once) and the CA of the agents' certificates in the secret pinfold-clients (ca.crt).
-# The webhook is in queues-webhook.yaml. Of the two replicas one holds the Lease and answers, the other is not ready and follows at once
-# when that one ends, after lease.durationSeconds when it dies: so the Deployment shows 1 of 2 available, always.
+# The queue accountant: resize admission, fair share and reclaim (docs/accountant.md). queues-install.sh creates its certificate
+# and applies this file. Every synced replica is Ready; the Lease holder decides, and the others forward to it.
 apiVersion: v1
 kind: ServiceAccount
 metadata: {name: pinfold-queues, namespace: kube-system}
@@ -15,7 +12,10 @@ rules:
   - {apiGroups: [kai.scheduler], resources: [schedulingshards, configs, topologies], verbs: [list, watch]}
   - {apiGroups: [scheduling.k8s.io], resources: [priorityclasses], verbs: [list, watch]}
   - {apiGroups: [""], resources: [nodes], verbs: [list, watch]}
-  - {apiGroups: [""], resources: [pods], verbs: [list, watch]} # queues.apiserverPods: for nodes without an agent
+  - {apiGroups: [""], resources: [pods], verbs: [list, watch]}
+  - {apiGroups: [authentication.k8s.io], resources: [tokenreviews], verbs: [create]} # queues.auth.kubernetes
+  - {apiGroups: [authorization.k8s.io], resources: [subjectaccessreviews], verbs: [create]}
+  - {apiGroups: [queues.pinfold.dev], resources: [queues, reports, reviews], verbs: [get, create, delete]} # to forward
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRoleBinding
@@ -23,6 +23,25 @@ metadata: {name: pinfold-queues}
 roleRef: {apiGroup: rbac.authorization.k8s.io, kind: ClusterRole, name: pinfold-queues}
 subjects:
   - {kind: ServiceAccount, name: pinfold-queues, namespace: kube-system}
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: ClusterRole
+metadata: {name: pinfold-queues-agent}
+rules:
+  - {apiGroups: [queues.pinfold.dev], resources: [selfreports], verbs: [create]} # for the node in its pod's token
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: ClusterRoleBinding
+metadata: {name: pinfold-queues-agent}
+roleRef: {apiGroup: rbac.authorization.k8s.io, kind: ClusterRole, name: pinfold-queues-agent}
+subjects:
+  - {kind: ServiceAccount, name: pinfold, namespace: kube-system}
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: ClusterRole
+metadata: {name: pinfold-queues-reader} # bind it to those who may see all queues and jobs
+rules:
+  - {apiGroups: [queues.pinfold.dev], resources: [queues], verbs: [get]}
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: Role
@@ -47,10 +66,14 @@ data:
       apiserver: true
       stateDirectory: /var/lib/pinfold-queues
       ledger: true
-      lease: {name: pinfold-queues}
-      webhook: {port: 9443, certificate: /tls/tls.crt, key: /tls/tls.key}
-      api: {address: 0.0.0.0, port: 9558, certificate: /tls/tls.crt, key: /tls/tls.key, clientCA: /clients/ca.crt}
-      grpc: {address: 0.0.0.0, port: 9559, certificate: /tls/tls.crt, key: /tls/tls.key, clientCA: /clients/ca.crt}
+      failOpen: false # growth that cannot be checked is rejected, and can be retried
+      lease:
+        name: pinfold-queues
+        forward: {tlsServerName: pinfold-queues.kube-system.svc, caFile: /tls/ca.crt, tokenFile: /token/token}
+      auth: {kubernetes: true, protectMetrics: false}
+      webhook: {port: 9443, certificate: /tls/tls.crt, key: /tls/tls.key, knownPodsOnly: true}
+      api: {address: 0.0.0.0, port: 9558, certificate: /tls/tls.crt, key: /tls/tls.key}
+      grpc: {address: 0.0.0.0, port: 9559, certificate: /tls/tls.crt, key: /tls/tls.key}
 ---
 apiVersion: v1
 kind: Service
@@ -62,12 +85,20 @@ spec:
     - {name: api, port: 9558, targetPort: api}
     - {name: grpc, port: 9559, targetPort: grpc}
 ---
+apiVersion: policy/v1
+kind: PodDisruptionBudget
+metadata: {name: pinfold-queues, namespace: kube-system}
+spec:
+  maxUnavailable: 1
+  unhealthyPodEvictionPolicy: AlwaysAllow
+  selector: {matchLabels: {app.kubernetes.io/name: pinfold-queues}}
+---
 apiVersion: apps/v1
 kind: Deployment
 metadata: {name: pinfold-queues, namespace: kube-system, labels: {app.kubernetes.io/name: pinfold-queues}}
 spec:
-  replicas: 2 # without the ledger and the lease all of them answer, the same
-  strategy: {type: Recreate} # a rolling update would wait for a second ready replica, which there never is
+  replicas: 2
+  strategy: {type: RollingUpdate, rollingUpdate: {maxSurge: 1, maxUnavailable: 0}}
   selector: {matchLabels: {app.kubernetes.io/name: pinfold-queues}}
   template:
     metadata: {labels: {app.kubernetes.io/name: pinfold-queues}}
@@ -84,14 +115,17 @@ spec:
         - name: queues
           image: localhost/pinfold:0.2.0 # README.md here says how to build it
           args: [queues, serve, --config, /etc/pinfold/config.yaml]
+          env:
+            - {name: POD_IP, valueFrom: {fieldRef: {fieldPath: status.podIP}}} # where other replicas reach this one
           ports:
             - {name: webhook, containerPort: 9443}
             - {name: api, containerPort: 9558}
             - {name: grpc, containerPort: 9559}
-          startupProbe: {httpGet: {path: /livez, port: api, scheme: HTTPS}, periodSeconds: 2, failureThreshold: 150}
-          readinessProbe: {httpGet: {path: /readyz, port: api, scheme: HTTPS}}
-          livenessProbe: {httpGet: {path: /livez, port: api, scheme: HTTPS}}
-          resources:
+          # Probes use the webhook's port, so they never wait behind reconnecting agents.
+          startupProbe: {httpGet: {path: /livez, port: webhook, scheme: HTTPS}, periodSeconds: 2, failureThreshold: 150}
+          readinessProbe: {httpGet: {path: /readyz, port: webhook, scheme: HTTPS}, periodSeconds: 2, timeoutSeconds: 2}
+          livenessProbe: {httpGet: {path: /livez, port: webhook, scheme: HTTPS}, timeoutSeconds: 5, failureThreshold: 6}
+          resources: # docs/accountant.md has the values for larger clusters
             requests: {cpu: 200m, memory: 256Mi}
             limits: {memory: 1Gi}
           securityContext:
@@ -101,10 +135,10 @@ spec:
           volumeMounts:
             - {name: config, mountPath: /etc/pinfold, readOnly: true}
             - {name: tls, mountPath: /tls, readOnly: true}
-            - {name: clients, mountPath: /clients, readOnly: true}
+            - {name: token, mountPath: /token, readOnly: true}
             - {name: state, mountPath: /var/lib/pinfold-queues}
       volumes:
         - {name: config, configMap: {name: pinfold-queues}}
         - {name: tls, secret: {secretName: pinfold-queues-tls}}
-        - {name: clients, secret: {secretName: pinfold-clients}}
-        - {name: state, emptyDir: {sizeLimit: 1Gi}} # outlives the container; a new pod gets reservations from the API server's pods
+        - {name: token, projected: {sources: [{serviceAccountToken: {audience: pinfold-queues, path: token}}]}}
+        - {name: state, emptyDir: {sizeLimit: 1Gi}} # a new holder gets the ledger from the previous one

@@ -11,6 +11,7 @@ from typing import Any
 import pytest
 
 from agent.accountant.api import QueueAPI
+from agent.accountant.auth import Authorizer
 from agent.accountant.client import QueueClient, QueueQuestionError, QueueServerError, ServerAddress
 from agent.accountant.metrics import QUEUE_SERIES, QueueMetrics
 from agent.accountant.questions import QueueQuestions
@@ -257,7 +258,7 @@ def test_beyond_a_socket_reports_need_a_certificate_of_their_node(loop: ServingL
     api = QueueAPI(QueueQuestions(found), found, Counters(QUEUE_SERIES))
     tls = ServerTLS(server_pair.certificate, server_pair.key, ca.certificate)
     posts = {**api.questions(), **api.intake()}
-    server = HTTPServer(loop, "127.0.0.1", 0, api.routes(), posts=posts, tls=tls, open_paths=("/metrics",))
+    server = HTTPServer(loop, "127.0.0.1", 0, api.routes(), posts=posts, tls=tls, guard=Authorizer(None, None).guard)
     server.start()
 
     def send(pair: Pair | None, path: str, body: bytes) -> int:

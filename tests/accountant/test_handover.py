@@ -13,8 +13,9 @@ from pathlib import Path
 import pytest
 
 from agent.accountant.client import QueueClient, QueueServerError, ServerAddress
-from agent.accountant.lease import LeaseCandidate, LeaseName, Replica
+from agent.accountant.lease import LeaseCandidate, LeaseName
 from agent.accountant.metrics import QUEUE_SERIES
+from agent.accountant.replica import Replica
 from agent.accountant.service import AccountantService
 from agent.accountant.store import AccountantStore
 from agent.accountant.webhook import PATH, ResizeWebhook

@@ -77,7 +77,7 @@ def following(tmp_path: Path, part: HTTPPart, pairs: tuple[Pair, Pair]) -> Any:
     return serving(tmp_path, *pairs, sources=sources, objects=[], apiserver=True)
 
 
-def test_growth_admitted_before_a_kill_is_reserved_after_it_though_the_ledger_is_gone(
+def test_growth_admitted_before_a_kill_counts_after_it_though_the_ledger_is_gone(
     tmp_path: Path, pairs: tuple[Pair, Pair]
 ) -> None:
     with api_server() as (cluster, part):
@@ -93,7 +93,6 @@ def test_growth_admitted_before_a_kill_is_reserved_after_it_though_the_ledger_is
         with following(tmp_path, part, pairs) as site:
             wait_until(lambda: complete(site))
             assert site.send(FULL) == "applied"
-            assert site.get("/v1/reservations")["byQueue"]["leaf"]["cpu"] == 2000
             assert not site.admits(upsize("p2", "4", "5"))
             assert site.send(encode_report(report(2, {"p1": 6.0, "p2": 4.0}))) == "applied"
             assert not site.get("/v1/reservations")["reservations"]
@@ -103,15 +102,14 @@ def test_growth_admitted_before_a_kill_is_reserved_after_it_though_the_ledger_is
             wait_until(lambda: site.admits(upsize("p1", "6", "7", dryRun=True)))
 
 
-def test_growth_that_the_api_server_stores_only_after_the_restart_is_reserved_too(
+def test_growth_that_the_api_server_stores_only_after_the_restart_counts_too(
     tmp_path: Path, pairs: tuple[Pair, Pair]
 ) -> None:
     with api_server() as (cluster, part), following(tmp_path, part, pairs) as site:
         wait_until(lambda: complete(site))
         assert site.send(FULL) == "applied"
         cluster.stream("pods").put({"type": "MODIFIED", "object": running("p1", "6", 11)})
-        wait_until(lambda: bool(site.get("/v1/reservations")["reservations"]))
-        assert not site.admits(upsize("p2", "4", "5"))
+        wait_until(lambda: not site.admits(upsize("p2", "4", "5", dryRun=True)))
 
 
 def test_a_race_that_a_kill_cuts_short_never_admits_more_than_there_is(

@@ -7,7 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from agent.accountant.lease import LeaseCandidate, LeaseName, Replica
+from agent.accountant.lease import LeaseCandidate, LeaseName
+from agent.accountant.replica import Replica
 from agent.accountant.service import AccountantService
 from agent.commands.queues_serve import lease
 from agent.config.load import ConfigError

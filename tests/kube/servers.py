@@ -77,6 +77,7 @@ class HTTPPart:
 
     url: str
     asked: list[Asked] = field(default_factory=list)
+    connections: list[socket.socket] = field(default_factory=list)
 
     def until(self, done: Callable[[], bool]) -> None:
         wait_until(done, lambda: f"asked: {self.asked[-5:]}")
@@ -84,6 +85,7 @@ class HTTPPart:
 
 class _Server(ThreadingHTTPServer):
     daemon_threads = True
+    request_queue_size = 128
 
     def handle_error(self, request: Any, client_address: Any) -> None:
         return  # a client that went away is what many of these tests are about
@@ -91,13 +93,22 @@ class _Server(ThreadingHTTPServer):
 
 @contextmanager
 def served(
-    answer: Callable[[Asked, Answer], None], tls: tuple[Path, Path] | None = None, client_ca: Path | None = None
+    answer: Callable[[Asked, Answer], None],
+    tls: tuple[Path, Path] | None = None,
+    client_ca: Path | None = None,
+    *,
+    keep_alive: bool = False,
 ) -> Iterator[HTTPPart]:
     """A server on loopback. tls: its certificate and key. client_ca: clients must show a certificate of this CA."""
     part = HTTPPart("")
 
     class Handler(BaseHTTPRequestHandler):
         protocol_version = "HTTP/1.1"
+        disable_nagle_algorithm = True
+
+        def setup(self) -> None:
+            super().setup()
+            part.connections.append(self.connection)
 
         def do_GET(self) -> None:
             parts = urlsplit(self.path)
@@ -110,7 +121,7 @@ def served(
                 parts.path, dict(parse_qsl(parts.query)), token, self.command, body, headers, peer_name(shown)
             )
             part.asked.append(asked)
-            self.close_connection = True
+            self.close_connection = not keep_alive
             answer(asked, Answer(self))
 
         do_POST = do_PUT = do_GET  # noqa: N815 - the names that http.server looks for

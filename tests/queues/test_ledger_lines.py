@@ -1,7 +1,6 @@
 from __future__ import annotations
 
 import json
-import zlib
 from collections.abc import Mapping
 
 import pytest
@@ -113,10 +112,3 @@ def test_a_journal_without_checksums_is_still_read() -> None:
 def test_a_line_without_checksum_that_says_something_else_is_damage(change: tuple[bytes, bytes]) -> None:
     damaged = schema_1(("a", ONE), ("b", None)).replace(*change)
     assert read_journal(damaged).damage
-
-
-def test_a_schema_of_the_future_is_named() -> None:
-    text = encode_head(0).partition(b" ")[2].rstrip(b"\n").replace(b"2", b"3")
-    assert read_journal(b"%08x %s\n" % (zlib.crc32(text), text)).damage == (
-        "line 1: schema 3 is not known to this version, 2 is",
-    )

@@ -403,6 +403,7 @@ class Unready(StrEnum):
     NO_OBJECTS = "queues and pod groups have not been read yet"
     LEDGER_LOST = "reservations of admitted resizes may have been lost, they are waited for"
     OUTDATED = "the API server does not answer the accountant, so what it knows of queues and pods is too old"
+    POD_UNKNOWN = "the accountant has not seen this pod at the API server"
     NODES_MISSING = "not every node has reported yet, and Queue.status does not say what the queues hold"
 
 
@@ -427,6 +428,15 @@ def decide(
         answer, ledger = admit(accountant.ledger, old, new, *args)
     unready = _unready(accountant, queue, now) if _depends_on_charges(accountant, answer) else None
     return answer, unready, ledger if reserve else accountant.ledger
+
+
+def is_known(accountant: Accountant, pod: Pod) -> bool:
+    """Return whether the API server has a pod with this UID, name and pod group."""
+
+    def facts(each: Pod) -> tuple[str, str | None]:
+        return each.namespaced_name, each.annotations.get(POD_GROUP_ANNOTATION)
+
+    return (known := accountant.observed.pods.get(uid_of(pod))) is not None and facts(known) == facts(pod)
 
 
 def _with_own_preemptibility(accountant: Accountant, group: PodGroup, pod: Pod) -> Directory:

@@ -55,7 +55,7 @@ def next_standing(standing: Standing, found: LeaseRecord | None, options: Electi
     Another holder ends the own hold at once, and so does a Lease given back, which others take at once; not one that only
     lacks a holder.
     """
-    lost = found is not None and (found.holder not in ("", options.identity) or _given_back(found))
+    lost = found is not None and (found.holder not in ("", options.identity) or given_back(found))
     return replace(
         standing,
         seen=found,
@@ -71,7 +71,7 @@ def remaining(standing: Standing, options: ElectionOptions, now: float) -> float
     found = standing.seen
     if found is None or found.holder == options.identity:
         return 0.0
-    if _given_back(found) or (not found.holder and standing.holds(now)):
+    if given_back(found) or (not found.holder and standing.holds(now)):
         term = 0
     else:
         term = found.duration_seconds if found.duration_seconds > 0 else options.lease_seconds
@@ -104,7 +104,7 @@ def written(standing: Standing, record: LeaseRecord, options: ElectionOptions, s
     return Standing(record, now, held_until, standing.term + begins)
 
 
-def _given_back(found: LeaseRecord) -> bool:
+def given_back(found: LeaseRecord) -> bool:
     """Whether its holder has ended in order. One that never had a holder, or whose holder was edited away, is waited for."""
     return not found.holder and bool(found.acquired) and found.duration_seconds <= RELEASED_SECONDS
 
@@ -116,3 +116,23 @@ def release(standing: Standing, options: ElectionOptions, wall: float) -> LeaseR
         return None
     renewed = micro_time(wall, unlike=found.renewed)
     return LeaseRecord("", RELEASED_SECONDS, found.acquired, renewed, found.transitions, found.version)
+
+
+def identity_of(name: str, address: str) -> str:
+    """Return a candidate's identity. address: HOST:PORT at which other replicas reach it; empty if they do not."""
+    return f"{name}@{address}" if address else name
+
+
+def address_of(identity: str) -> str:
+    """Return the HOST:PORT in an identity; empty if it has none."""
+    return identity.partition("@")[2]
+
+
+def predecessor(held: LeaseRecord | None, claimed: LeaseRecord) -> str | None:
+    """Return who had the Lease before a claim: None if it expired, an identity if it was released, empty if that is unknown.
+
+    held: the last record with a holder that the candidate has seen. claimed: the record that its claim replaced.
+    """
+    if not given_back(claimed):
+        return None
+    return held.holder if held is not None and held.transitions == claimed.transitions else ""

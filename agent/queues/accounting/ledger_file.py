@@ -1,14 +1,17 @@
 """The reservation ledger's journal <-> reservations, so that the ledger survives a restart of the accountant.
 
-    <CRC-32 of the rest, 8 hex digits> {"schema":2,"lines":N}                     the first line; N others were written with it
+    <CRC-32 of the rest, 8 hex digits> {"schema":3,"lines":N}                     the first line; N others were written with it
     <CRC-32 of the rest, 8 hex digits> {"uid":"...","reservation":{...}|null}     null: it has ended; a pod's last line counts
 
 A reservation is {"pod", "queue", "preemptible", "target", "seen", "expires", "generation", "behind"}; target and seen are
 {"cpu_millis", "memory_bytes"}, expires is in Unix seconds. generation is missing where it is not known, behind where it is
 false.
 
-The checksum keeps a changed bit from passing for a reservation. Schema 1 had neither first line nor checksums, and is still
-read. A crash cuts the journal short. It then reads as the ledger was before the missing lines.
+The checksum keeps a changed bit from passing for a reservation. A crash cuts the journal short; it then reads as the ledger was
+before the missing lines.
+
+Any change of the fields raises the schema number. Earlier schemas stay readable: 1 has neither the first line nor checksums,
+and 2 exists with and without "generation" and "behind".
 """
 
 from __future__ import annotations
@@ -24,7 +27,7 @@ from agent.queues.accounting.ledger import Reservation
 from agent.queues.rules.resize_admission import CPUMemory
 
 _RESERVATION = {"pod", "queue", "preemptible", "target", "seen", "expires", "generation", "behind"}
-SCHEMA = 2
+SCHEMA = 3
 _MAX_LINE = 16 * 1024
 _CHECKSUM = 9  # bytes: the digits and a blank
 
@@ -75,6 +78,7 @@ class JournalContent:
     found: Mapping[str, Reservation]  # by pod UID, what the lines that can be read say
     damage: tuple[str, ...]  # what is wrong, by line
     torn: bool  # the last one is cut short
+    newer_schema: int = 0  # the schema of a journal that a later version wrote; nothing of it is read
 
 
 def encode_head(lines: int) -> bytes:
@@ -105,7 +109,12 @@ def read_journal(data: bytes) -> JournalContent:
         try:
             text = _text(line, checked=checked)
             if checked and number == 1:
-                promised = _lines_of_head(text)
+                head = Field(json.loads(text))
+                if (schema := head["schema"].count()) > SCHEMA:
+                    return JournalContent({}, (), False, schema)
+                if schema < 2:
+                    raise _DamageError(f"schema {schema} has no such line")
+                promised = head["lines"].count()
             else:
                 _apply(text, found)
         except (_DamageError, FieldError, ValueError, RecursionError) as error:
@@ -137,14 +146,6 @@ def _is_whole(line: bytes) -> bool:
     return True
 
 
-def _lines_of_head(text: bytes) -> int:
-    """The number of lines that were written with the head."""
-    fields = Field(json.loads(text))
-    if (schema := fields["schema"].count()) != SCHEMA:
-        raise _DamageError(f"schema {schema} is not known to this version, {SCHEMA} is")
-    return fields["lines"].count()
-
-
 def _apply(text: bytes, found: dict[str, Reservation]) -> None:
     fields = Field(json.loads(text))
     fields.only({"uid", "reservation"})
@@ -155,3 +156,32 @@ def _apply(text: bytes, found: dict[str, Reservation]) -> None:
         found.pop(uid, None)
     else:
         raise reservation.error("is missing")
+
+
+@dataclass(frozen=True, slots=True)
+class Handover:
+    """What a former Lease holder passes to its successor."""
+
+    reservations: Mapping[str, Reservation]
+    pod_event: int  # the resourceVersion of the last pod event that it received; 0 if there was none
+
+
+class HandoverError(AgentError):
+    """A handover cannot be read."""
+
+
+def encode_handover(handover: Handover) -> bytes:
+    """Return the pod event on a line of its own, followed by a journal."""
+    lines = [encode_line(uid, each) for uid, each in handover.reservations.items()]
+    return b"".join([b"%d\n" % handover.pod_event, encode_head(len(lines)), *lines])
+
+
+def decode_handover(data: bytes) -> Handover:
+    """Raises HandoverError."""
+    event, _, journal = data.partition(b"\n")
+    content = read_journal(journal)
+    if content.newer_schema:
+        raise HandoverError(f"the ledger has schema {content.newer_schema}; this version reads up to {SCHEMA}")
+    if content.damage or not event.isdigit():
+        raise HandoverError(f"not a ledger: {data[:40]!r}")
+    return Handover(content.found, int(event))

@@ -5,10 +5,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable
+from collections.abc import Collection, Iterable, Mapping
+from dataclasses import replace
+from math import inf
 
 from agent.queues.accounting.cluster import ObservedPods
 from agent.queues.accounting.ledger import (
+    STORE_SECONDS,
     Ledger,
     LedgerOptions,
     Reservation,
@@ -37,12 +40,33 @@ class LedgerWatch:
         self._accounting = accounting
         self._observed = observed
         self._lost_until = 0.0  # reservations may be missing until all that could be have ended
+        self.unreadable_at = -inf  # when a stored ledger was found damaged or too new
         self._rebuilt = False
         self._catching_up_until = 0.0
 
     def is_lost(self, now: float) -> bool:
         """Whether there may be reservations that the ledger lacks."""
-        return now < self._lost_until
+        if self._limits is None:
+            return False
+        # Watched pods show admitted growth once the API server has stored it. Pods from files may never show it.
+        wait = min(STORE_SECONDS, self._limits.ttl_seconds) if self._accounting.watched else self._limits.ttl_seconds
+        return now < max(self._lost_until, self.unreadable_at + wait)
+
+    def inherit(self, reservations: Mapping[str, Reservation], now: float) -> None:
+        """Add the reservations of another replica. They start again now, because its clock may differ."""
+        if self._limits is None:
+            return
+        merged = {}
+        for uid, theirs in reservations.items():
+            ours = self.ledger.reservations.get(uid, theirs)
+            merged[uid] = replace(
+                theirs,
+                target=CPUMemory(*map(max, ours.target, theirs.target)),
+                generation=max(ours.generation, theirs.generation),
+                expires=now + self._limits.ttl_seconds,
+            )
+        self.ledger = self.ledger.changed(merged)
+        self.settle([uid for uid in merged if uid in self._observed.pods])  # the watch may not have the others yet
 
     def settle(self, uids: Iterable[str]) -> None:
         """End reservations whose growth is seen, or whose pods are gone: neither reported nor known to the API server."""
@@ -118,7 +142,7 @@ class LedgerWatch:
 
     def _reserve_unseen(self, uids: Iterable[str], now: float) -> None:
         """Reserve what these pods of the API server occupy by their spec beyond what they are charged for."""
-        if self._limits is None:
+        if self._limits is None or self._accounting.watched:  # watched pods are charged in full
             return
         found: dict[str, Reservation] = {}
         for uid in uids:

@@ -73,7 +73,7 @@ class Accounting:
         self._conflicts: dict[str, list[tuple[str, PodCharge]]] = {}  # pod UID -> further claims that count
         self._of_queue: dict[str, set[str]] = {}  # the UIDs in `_counted`, by queue
         self._capacity: dict[str, QueueAmounts] = {}  # allocatable, by Node object
-        self._watched = False
+        self.watched = False  # see `watch_pods`
         self._stale = Totals(tree)  # the part of `totals` from silent nodes
         self._silent: dict[str, float] = {}  # silent nodes, and since when
         self._stamps: dict[str, Stamp | None] = {}  # of every node but UNPLACED, the last report's
@@ -84,7 +84,7 @@ class Accounting:
 
     def watch_pods(self, now: float) -> None:
         """Record that the observed pods are all pods of the cluster, and are kept current."""
-        self._watched = True
+        self.watched = True
         for node, state in self._nodes.items():
             if state.report is not None:
                 self._recount(node, state.claims.keys() | (state.api or {}).keys(), now)
@@ -178,7 +178,7 @@ class Accounting:
 
     def _recount_differing(self, state: _Node) -> None:
         """Apply a change between stale and alive, which matters only if the pods are watched."""
-        if self._watched and state.differs:
+        if self.watched and state.differs:
             self._recount(state.name, list(state.differs), max(state.differs.values()))
 
     def _counted_of(self, state: _Node) -> Iterator[PodCharge]:
@@ -241,7 +241,7 @@ class Accounting:
     def is_reported(self, uid: str) -> bool:
         """Whether a pod is charged for what its node reports, not for what the API server says."""
         counted = self._counted.get(uid)
-        return not self._watched and counted is not None and self._nodes[counted[0]].report is not None
+        return not self.watched and counted is not None and self._nodes[counted[0]].report is not None
 
     def pods_of(self, node: str) -> list[str]:
         """The UIDs of the pods that the node claims."""
@@ -309,7 +309,7 @@ class Accounting:
     def _views(self, state: _Node, uids: Iterable[str], now: float) -> Mapping[str, PodCharge | None]:
         """Return what counts of these pods, and of the node's other pods if its capacity may affect them."""
         views = {uid: self._view(state, uid, now) for uid in uids}
-        capacity = self._capacity.get(state.name) if self._watched or self._untrusted else None
+        capacity = self._capacity.get(state.name) if self.watched or self._untrusted else None
         reports_more = state.report is not None and (state.api is None or bool(state.differs))
         if not state.trimmed and (capacity is None or not reports_more):
             return views
@@ -354,14 +354,14 @@ class Accounting:
         """Return what counts of a pod on a node, by the rules of this module except the node's capacity."""
         seen = None if state.api is None else state.api.get(uid)
         told = seen if state.report is None else state.report.get(uid)
-        if told == seen or (state.api is None and not self._watched):
+        if told == seen or (state.api is None and not self.watched):
             state.differs.pop(uid, None)
             return told
         since = state.differs.get(uid)
         if since is None:
             since = state.differs[uid] = now
             self._waiting.append((now, state.name, uid))
-        if self._watched:
+        if self.watched:
             if seen is None or told is None or state.name in self._silent:
                 return seen
             return larger(seen, told)._replace(queue=seen.queue, preemptible=seen.preemptible)

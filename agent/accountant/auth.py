@@ -1,0 +1,95 @@
+"""Authenticates and authorizes the callers of the accountant's network ports. Rules: `agent.queues.accounting.permissions`."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from http import HTTPStatus
+
+from agent.accountant.api import error_response
+from agent.accountant.forwarding import LEDGER_PATH, REVIEW_PATH
+from agent.config.schema import QueuesAuthSection
+from agent.errors import AgentError
+from agent.formats.access_review import User
+from agent.kube.access_reviews import AccessReviews
+from agent.queues.accounting.permissions import ACTIONS, NODE_PREFIX, Permission, is_granted, node_of
+from agent.serve.http import Request, Response
+
+PROBES = ("/livez", "/readyz", "/healthz")
+_NEEDED = {  # by path; every other one needs READ
+    "/metrics": Permission.METRICS,
+    "/v1/reports": Permission.REPORT_ANY_NODE,
+    "/v1/release": Permission.RELEASE,
+    REVIEW_PATH: Permission.REPLICA,
+    LEDGER_PATH: Permission.REPLICA,
+}
+
+
+class CallerError(AgentError):
+    """The caller is rejected. status: 401, 403, or 503 if the API server could not be asked."""
+
+    def __init__(self, status: HTTPStatus, text: str, hint: str) -> None:
+        super().__init__(text, hint=hint)
+        self.status = status
+
+
+class Authorizer:
+    """section: None for a configuration without `auth`. reviews: None unless `auth.kubernetes` is set."""
+
+    def __init__(self, section: QueuesAuthSection | None, reviews: AccessReviews | None) -> None:
+        self._section = section
+        self._reviews = reviews
+
+    async def guard(self, request: Request) -> Request | Response:
+        """For an HTTPServer. In the returned request, `peer` names the only node for which the caller may report, if any."""
+        protected = self._section is not None and self._section.protectMetrics
+        if request.path in PROBES or (request.path == "/metrics" and not protected):
+            return request
+        try:
+            node = await self.check(request, _NEEDED.get(request.path, Permission.READ))
+        except CallerError as error:
+            challenge = {"WWW-Authenticate": "Bearer"} if error.status is HTTPStatus.UNAUTHORIZED else {}
+            return replace(error_response(str(error), error.status, error.hint), headers=challenge)
+        return replace(request, peer=node and f"{NODE_PREFIX}{node}")
+
+    async def check(self, request: Request, permission: Permission) -> str:
+        """Return the node to which a caller's reports are limited, else an empty string. Raises CallerError."""
+        try:
+            user = await self._authenticate(request, permission)
+            if await self._has(user, permission):
+                return ""
+            if permission is Permission.REPORT_ANY_NODE and (node := node_of(user)):
+                permission = Permission.REPORT_OWN_NODE
+                if await self._has(user, permission):
+                    return node
+        except CallerError:
+            raise
+        except AgentError as error:
+            text = "the accountant cannot check credentials at the API server"
+            raise CallerError(HTTPStatus.SERVICE_UNAVAILABLE, text, "try again; its log has the reason") from error
+        rbac = f", or allow `{ACTIONS[permission]}` in a ClusterRole" if self._reviews is not None else ""
+        text = f"user {user.name!r} does not have the permission {permission}"
+        raise CallerError(HTTPStatus.FORBIDDEN, text, f"grant it in queues.auth.users{rbac}")
+
+    async def _authenticate(self, request: Request, permission: Permission) -> User:
+        if request.peer:
+            return User(request.peer, request.groups)
+        if self._section is None or self._reviews is None:
+            hint = "use a certificate that is signed by the accountant's clientCA"
+            raise CallerError(HTTPStatus.FORBIDDEN, "a client certificate is needed for this path", hint)
+        audience = self._section.audience
+        # Prometheus sends its pod's default token.
+        for accepted in ("", audience) if permission is Permission.METRICS else (audience,):
+            if request.token and (user := await self._reviews.user_of(request.token, accepted)) is not None:
+                return user
+        text = (
+            f"the token is invalid, expired, or not for the audience {audience}" if request.token else "no credentials"
+        )
+        hint = f"send a token from `kubectl create token SERVICEACCOUNT --audience={audience}`"
+        raise CallerError(HTTPStatus.UNAUTHORIZED, text, hint)
+
+    async def _has(self, user: User, permission: Permission) -> bool:
+        if is_granted(user, permission, None if self._section is None else self._section.users):
+            return True
+        if user.name.startswith(NODE_PREFIX) and permission is Permission.REPORT_ANY_NODE:
+            return False  # not worth a review for each node
+        return self._reviews is not None and await self._reviews.allows(user, ACTIONS[permission])

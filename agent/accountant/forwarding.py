@@ -1,0 +1,104 @@
+"""Sends a standby's requests to the Lease holder, whose address is part of its identity in the Lease.
+
+The standby has authorized the caller, and calls the holder's `api` port with its own credentials. A request is forwarded at most
+once: a replica that does not answer rejects a forwarded one with 421.
+"""
+
+from __future__ import annotations
+
+import logging
+import threading
+import time
+from collections.abc import Callable
+from dataclasses import replace
+from http import HTTPStatus
+
+from agent.accountant.lease import LeaseCandidate
+from agent.accountant.questions import Standby, StandbyError
+from agent.errors import AgentError
+from agent.kube.access import Access, AccessError
+from agent.kube.client import Reply, Server
+from agent.log import say
+from agent.queues.accounting.election import address_of
+from agent.queues.accounting.ledger_file import Handover, decode_handover
+from agent.queues.output.page import HEADERS as PAGE_HEADERS
+from agent.serve.http import VIA, Request, Response
+
+log = logging.getLogger("pinfold")
+
+REVIEW_PATH = "/v1/replica/review"
+LEDGER_PATH = "/v1/replica/ledger"
+WAIT_SECONDS = 2.0  # for a holder to appear, and then for its response to a review
+_RETRY_SECONDS = 0.05
+_MAX_BYTES = 256 * 1024 * 1024
+_NOT_AN_ANSWER = (HTTPStatus.MISDIRECTED_REQUEST, HTTPStatus.UNAUTHORIZED, HTTPStatus.FORBIDDEN)
+
+# Forwards a request, given a deadline and a timeout; see `Forwarder.forward`.
+Forward = Callable[[Request, float, float], Response | None]
+
+
+class Forwarder:
+    """Thread-safe; each thread keeps its own connection.
+
+    access: the credentials and the CA; its URL is replaced.
+    """
+
+    def __init__(self, access: Access, lease: LeaseCandidate) -> None:
+        self._access = replace(access, proxy="", headers=(("Via", VIA),))
+        self._lease = lease
+        self._local = threading.local()
+        self.problem = ""  # why the holder did not answer the last request
+
+    def forward(self, request: Request, standby: Standby, deadline: float, timeout_seconds: float) -> Response | None:
+        """Return the holder's response; None if this replica answers itself. Raises StandbyError if none does.
+
+        deadline: until when to wait for a holder, by `time.monotonic`.
+        """
+        while why := standby():
+            if holder := self._lease.holder():
+                try:
+                    reply = self._exchange(holder, request, timeout_seconds)
+                except AgentError as error:
+                    why = f"{why}, which cannot be reached"
+                    self._report(str(error))
+                else:
+                    self._report("")
+                    headers = {name: reply.headers[name] for name in PAGE_HEADERS if name in reply.headers}
+                    return Response(reply.body, reply.headers.get("Content-Type", ""), reply.status, headers)
+            self._lease.refresh()
+            if time.monotonic() >= deadline:
+                raise StandbyError(why, hint="try again: another replica is taking over")
+            time.sleep(_RETRY_SECONDS)
+        self.problem = ""
+        return None
+
+    def fetch_ledger(self, identity: str) -> Handover:
+        """Return the ledger of a former holder. Raises AgentError."""
+        reply = self._exchange(identity, Request(LEDGER_PATH), WAIT_SECONDS)
+        if reply.status != HTTPStatus.OK:
+            raise _unexpected(identity, reply)
+        return decode_handover(reply.body)
+
+    def _exchange(self, identity: str, request: Request, timeout_seconds: float) -> Reply:
+        if not (address := address_of(identity)):
+            raise AccessError(f"the address of replica {identity or '(unknown)'} is not known")
+        if getattr(self._local, "key", None) != (key := (address, timeout_seconds)):
+            self._local.server = Server(
+                replace(self._access, url=f"https://{address}", timeout_seconds=timeout_seconds)
+            )
+            self._local.key = key
+        server: Server = self._local.server
+        method = "POST" if request.method == "POST" else "GET"
+        reply = server.exchange(method, request.path, request.query, request.body, limit=_MAX_BYTES)
+        if reply.status in _NOT_AN_ANSWER:
+            raise _unexpected(identity, reply)
+        return reply
+
+    def _report(self, problem: str) -> None:
+        if problem and not self.problem:
+            say(log, logging.WARNING, "forwarding to the lease holder failed", error=problem)
+        self.problem = problem
+
+
+def _unexpected(identity: str, reply: Reply) -> AccessError:
+    return AccessError(f"replica {identity}: HTTP {reply.status}: {reply.body[:300].decode(errors='replace').strip()}")

@@ -1,0 +1,142 @@
+"""One replica among several: whether it answers, and how it takes over the ledger from the previous Lease holder.
+
+Growth that one holder admitted must count at the next. After a crash, the Lease expires late enough for the API server to have
+stored it. After a release, the successor fetches the ledger and waits for the pod events that its predecessor had seen; if it
+cannot, it waits as long as after a crash. Without forwarding, the predecessor delays the release instead.
+"""
+
+from __future__ import annotations
+
+import logging
+import time
+from collections.abc import Callable
+from dataclasses import dataclass
+
+from agent.accountant.lease import LeaseCandidate
+from agent.accountant.objects import QueueIntake
+from agent.accountant.questions import StandbyError
+from agent.accountant.service import AccountantService
+from agent.errors import AgentError
+from agent.log import say
+from agent.queues.accounting.ledger import STORE_SECONDS
+from agent.queues.accounting.ledger_file import Handover
+from agent.serve.health import Check
+
+log = logging.getLogger("pinfold")
+
+LINGER_SECONDS = 1.0  # for the last admitted growth to reach the next holder's watch
+
+
+@dataclass(frozen=True, slots=True)
+class Forwarding:
+    """What a replica needs if standbys forward to the holder.
+
+    fetch: returns the ledger of the replica with this identity, or raises AgentError.
+    """
+
+    intake: QueueIntake
+    fetch: Callable[[str], Handover]
+
+
+class Replica:
+    """lease: None if there are no other replicas. linger_seconds: between the last answer and the release of the Lease."""
+
+    def __init__(
+        self,
+        service: AccountantService,
+        lease: LeaseCandidate | None,
+        linger_seconds: float = LINGER_SECONDS,
+        forwarding: Forwarding | None = None,
+    ) -> None:
+        self._service = service
+        self._lease = lease
+        self._linger_seconds = linger_seconds
+        self._forwarding = forwarding
+        self._term = 0  # the last one that was taken over
+        self._taking_over = False
+        self._wait = (0.0, 0)  # it answers after this time, or once it has applied this pod event
+        self._draining = False
+
+    def start(self) -> None:
+        """Start leader election."""
+        if self._lease is not None:
+            self._lease.start(self._take_over, self._is_eligible)
+
+    def drain(self) -> None:
+        """Release the Lease and become unready, but keep forwarding."""
+        self._draining = True
+        if self._lease is not None:
+            self._lease.refresh()
+
+    def stop(self) -> None:
+        """Release the Lease; the servers have stopped by now."""
+        if self._lease is not None:
+            if self._lease.term():
+                time.sleep(self._linger_seconds)
+            self._lease.stop()
+
+    def standby(self) -> str:
+        """Return why this replica does not answer; empty if it does. Check again after a decision, which may take long."""
+        if self._lease is None:
+            return ""
+        if self._lease.term() not in (0, self._term):
+            return "it has just got the lease, and rebuilds the reservation ledger"
+        if why := self._lease.reason():
+            return why
+        return (
+            "it has just got the lease, and waits for resizes that the previous holder admitted"
+            if self._waits()
+            else ""
+        )
+
+    def check(self) -> Check:
+        """For readiness."""
+        if self._draining:
+            return Check(False, "terminating")
+        if why := self.standby():
+            return Check(self._forwarding is not None, why)
+        return Check(True, "" if self._lease is None else f"lease {self._lease.name} is held")
+
+    def handover(self) -> Handover:
+        """Return what the next holder needs. Raises StandbyError unless this replica has completed a term and ended it."""
+        if self._lease is None or self._forwarding is None or self._lease.term():
+            raise StandbyError("this replica has not released the lease")
+        reservations = self._service.complete_reservations()
+        if not self._term or self._taking_over or self._waits() or reservations is None:
+            raise StandbyError("the ledger of this replica may be incomplete")
+        return Handover(
+            reservations, self._forwarding.intake.last_pod_event()
+        )  # the event last: it may have ended some
+
+    def _is_eligible(self) -> bool:
+        """A ready standby takes over from a holder that cannot check growth."""
+        return self._forwarding is None or (not self._draining and self._service.can_answer())
+
+    def _waits(self) -> bool:
+        until, event = self._wait
+        caught_up = event and self._forwarding is not None and self._forwarding.intake.pods_version >= event
+        return not caught_up and time.monotonic() < until
+
+    def _take_over(self) -> None:
+        """A term has begun. Reserve the growth that others admitted before anything is answered in it."""
+        if self._lease is None or not (term := self._lease.term()):
+            return
+        self._taking_over = True
+        if self._forwarding is not None:
+            if self._lease.predecessor is not None:
+                self._inherit(self._lease, self._forwarding, self._lease.predecessor)
+            self._forwarding.intake.poll()
+        self._service.take_over()
+        self._term, self._taking_over = term, False
+
+    def _inherit(self, lease: LeaseCandidate, forwarding: Forwarding, predecessor: str) -> None:
+        try:
+            found = forwarding.fetch(predecessor)
+        except AgentError as error:
+            seconds = lease.options.lease_seconds - lease.options.renew_seconds
+            say(log, logging.WARNING, "ledger not handed over", error=error, wait_seconds=seconds)
+            self._wait = time.monotonic() + seconds, 0
+        else:
+            self._service.inherit(found.reservations)
+            self._wait = time.monotonic() + STORE_SECONDS if found.pod_event else 0.0, found.pod_event
+            say(log, logging.INFO, "ledger handed over", source=predecessor, reservations=len(found.reservations))

@@ -1,0 +1,113 @@
+"""TokenReviews (authentication.k8s.io/v1) and SubjectAccessReviews (authorization.k8s.io/v1) as JSON."""
+
+from __future__ import annotations
+
+import base64
+import json
+from dataclasses import dataclass, replace
+from math import inf
+
+from agent.errors import AgentError
+from agent.formats.fields import Field, FieldError
+
+TOKEN_REVIEWS = "/apis/authentication.k8s.io/v1/tokenreviews"
+ACCESS_REVIEWS = "/apis/authorization.k8s.io/v1/subjectaccessreviews"
+MAX_BYTES = 256 * 1024
+_OF_ONE_TOKEN = "authentication.kubernetes.io/"  # extras that identify a token, its pod or its node
+_MAX_TEXT = 4096
+
+
+class AccessReviewError(AgentError):
+    """The response is not a review."""
+
+    hint = "check that sources.apiserver names a Kubernetes API server"
+
+
+@dataclass(frozen=True, slots=True)
+class User:
+    """An authenticated caller."""
+
+    name: str
+    groups: tuple[str, ...] = ()
+    uid: str = ""
+    extra: tuple[tuple[str, tuple[str, ...]], ...] = ()
+
+    @property
+    def account(self) -> User:
+        """The user without what differs among the pods of one ServiceAccount, so that one review serves them all."""
+        return replace(self, extra=tuple(each for each in self.extra if not each[0].startswith(_OF_ONE_TOKEN)))
+
+
+@dataclass(frozen=True, slots=True)
+class Action:
+    """What an RBAC rule allows: a verb on a resource of an API group, or on a URL path."""
+
+    verb: str
+    group: str = ""
+    resource: str = ""
+    path: str = ""
+
+    def __str__(self) -> str:
+        return f"{self.verb} {self.path or f'{self.resource}.{self.group}'}"
+
+
+def encode_token_review(token: str, audience: str) -> bytes:
+    """audience: empty for that of the API server."""
+    spec = {"token": token, **({"audiences": [audience]} if audience else {})}
+    return json.dumps({"apiVersion": "authentication.k8s.io/v1", "kind": "TokenReview", "spec": spec}).encode()
+
+
+def decode_token_review(data: bytes, audience: str) -> User | None:
+    """Return the token's user; None if the token is invalid or for another audience. Raises AccessReviewError."""
+    try:
+        status = _status(data, "TokenReview")
+        # An authenticator that does not know audiences accepts any, and lists none.
+        if not status.get("authenticated").boolean() or (audience and audience not in _texts(status.get("audiences"))):
+            return None
+        user = status.get("user")
+        extra = tuple(sorted((key, _texts(values)) for key, values in user.get("extra").entries(_MAX_TEXT)))
+        name = user.get("username").text(_MAX_TEXT)
+        return User(name, _texts(user.get("groups")), user.get("uid").text(_MAX_TEXT), extra) if name else None
+    except FieldError as error:
+        raise AccessReviewError(f"TokenReview: {error}") from error
+
+
+def encode_access_review(user: User, action: Action) -> bytes:
+    """Return the review that asks whether the user may perform the action in the whole cluster."""
+    attributes = (
+        {"nonResourceAttributes": {"verb": action.verb, "path": action.path}}
+        if action.path
+        else {"resourceAttributes": {"verb": action.verb, "group": action.group, "resource": action.resource}}
+    )
+    spec = {"user": user.name, "groups": user.groups, "uid": user.uid, "extra": dict(user.extra), **attributes}
+    return json.dumps({"apiVersion": "authorization.k8s.io/v1", "kind": "SubjectAccessReview", "spec": spec}).encode()
+
+
+def decode_access_review(data: bytes) -> bool:
+    """Return whether the action is allowed. Raises AccessReviewError."""
+    try:
+        return bool(_status(data, "SubjectAccessReview").get("allowed").boolean())
+    except FieldError as error:
+        raise AccessReviewError(f"SubjectAccessReview: {error}") from error
+
+
+def token_expiry(token: str) -> float:
+    """Return the Unix time at which a JWT expires; infinity for other tokens. The signature is not checked."""
+    try:
+        return float(json.loads(base64.urlsafe_b64decode(token.split(".")[1] + "=="))["exp"])
+    except (ValueError, LookupError, TypeError, OverflowError, RecursionError):
+        return inf
+
+
+def _status(data: bytes, kind: str) -> Field:
+    try:
+        root = Field(json.loads(data))
+    except (ValueError, RecursionError) as error:
+        raise AccessReviewError(f"{kind}: not JSON: {str(error)[:200]}") from error
+    if root.get("kind").text(_MAX_TEXT) != kind:
+        raise root.get("kind").error(f"must be {kind}")
+    return root.get("status")
+
+
+def _texts(field: Field) -> tuple[str, ...]:
+    return tuple(each.text(_MAX_TEXT) for each in field.elements(_MAX_TEXT))

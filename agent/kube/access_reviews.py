@@ -1,0 +1,132 @@
+"""Asks the API server who a token belongs to and what a user may do, and caches the results."""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+import logging
+import random
+import threading
+import time
+from collections.abc import Callable, Hashable
+from concurrent.futures import ThreadPoolExecutor
+from typing import Generic, TypeVar
+
+from agent.errors import AgentError
+from agent.formats.access_review import (
+    ACCESS_REVIEWS,
+    MAX_BYTES,
+    TOKEN_REVIEWS,
+    Action,
+    User,
+    decode_access_review,
+    decode_token_review,
+    encode_access_review,
+    encode_token_review,
+    token_expiry,
+)
+from agent.kube.access import Access, AccessError
+from agent.kube.client import Server
+
+log = logging.getLogger("pinfold")
+_T = TypeVar("_T")
+
+# Revocation takes effect after at most this long. Each entry lives for a random half to all of it, which spreads the renewals.
+ACCEPTED_SECONDS = 240.0
+REJECTED_SECONDS = 10.0
+_MAX_ENTRIES = 20_000
+_MAX_PENDING = 256
+_THREADS = 4
+
+
+class _Cache(Generic[_T]):
+    """Entries with an expiry time; the oldest is evicted when it is full. Thread-safe."""
+
+    def __init__(self) -> None:
+        self._entries: dict[Hashable, tuple[float, _T]] = {}
+        self._lock = threading.Lock()
+
+    def get(self, key: Hashable, now: float) -> _T | None:
+        expires, value = self._entries.get(key, (now, None))
+        return value if now < expires else None
+
+    def put(self, key: Hashable, value: _T, now: float, seconds: float) -> None:
+        with self._lock:
+            self._entries.pop(key, None)
+            while self._entries:
+                oldest, (expires, _) = next(iter(self._entries.items()))
+                if now < expires and len(self._entries) < _MAX_ENTRIES:
+                    break
+                del self._entries[oldest]
+            self._entries[key] = now + seconds, value
+
+
+class AccessReviews:
+    """For use on event loops. The methods raise AgentError if the API server does not answer; that is never cached.
+
+    clock: Unix seconds.
+    """
+
+    def __init__(self, access: Access, clock: Callable[[], float] = time.time) -> None:
+        self.problem = ""  # why the last review failed
+        self._access = access
+        self._clock = clock
+        self._users: _Cache[User] = _Cache()
+        self._allowed: _Cache[bool] = _Cache()
+        self._rejected: _Cache[bool] = _Cache()  # separate, so that invalid tokens cannot evict valid ones
+        self._pending = threading.Semaphore(_MAX_PENDING)
+        self._threads = ThreadPoolExecutor(_THREADS, "access-reviews")
+        self._local = threading.local()
+
+    def close(self) -> None:
+        """Cancel the reviews that have not started."""
+        self._threads.shutdown(wait=False, cancel_futures=True)
+
+    async def user_of(self, token: str, audience: str) -> User | None:
+        """Return the token's user, None if it is invalid. audience: empty for that of the API server."""
+        key, now = (hashlib.sha256(token.encode()).digest(), audience), self._clock()
+        if (user := self._users.get(key, now)) is not None or self._rejected.get(key, now):
+            return user
+        user = decode_token_review(await self._post(TOKEN_REVIEWS, encode_token_review(token, audience)), audience)
+        if user is None:
+            self._rejected.put(key, True, now, REJECTED_SECONDS)
+        else:
+            self._users.put(key, user, now, min(_accepted_seconds(), token_expiry(token) - now))
+        return user
+
+    async def allows(self, user: User, action: Action) -> bool:
+        """Return whether the API server's authorizers allow the action."""
+        key, now = (user.account, action), self._clock()
+        if (cached := self._allowed.get(key, now)) or self._rejected.get(key, now):
+            return bool(cached)
+        if allowed := decode_access_review(await self._post(ACCESS_REVIEWS, encode_access_review(*key))):
+            self._allowed.put(key, True, now, _accepted_seconds())
+        else:
+            self._rejected.put(key, True, now, REJECTED_SECONDS)
+        return allowed
+
+    async def _post(self, path: str, body: bytes) -> bytes:
+        if not self._pending.acquire(blocking=False):
+            raise AccessError(f"{path}: {_MAX_PENDING} reviews are waiting for the API server", hint="try again")
+        try:
+            response = await asyncio.get_running_loop().run_in_executor(self._threads, self._send, path, body)
+        except AgentError as error:
+            if not self.problem:
+                log.warning("access review failed", extra={"facts": {"error": error, "hint": error.hint}})
+            self.problem = str(error)
+            raise
+        else:
+            self.problem = ""
+            return response
+        finally:
+            self._pending.release()
+
+    def _send(self, path: str, body: bytes) -> bytes:
+        if not hasattr(self._local, "server"):
+            self._local.server = Server(self._access)
+        server: Server = self._local.server
+        return server.send("POST", path, body, "application/json", limit=MAX_BYTES)
+
+
+def _accepted_seconds() -> float:
+    return ACCEPTED_SECONDS * random.uniform(0.5, 1.0)

@@ -1,0 +1,56 @@
+"""What a caller of the accountant may do, and the RBAC rule that grants it."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping
+from enum import StrEnum
+
+from agent.formats.access_review import Action, User
+
+NODE_PREFIX = "system:node:"  # of a kubelet's user name
+API_GROUP = "queues.pinfold.dev"  # exists only in RBAC rules
+_SERVICE_ACCOUNT_PREFIX = "system:serviceaccount:"
+_NODE_NAME = "authentication.kubernetes.io/node-name"  # in the token of a pod
+
+
+class Permission(StrEnum):
+    """The values are those of `queues.auth.users`."""
+
+    READ = "read"
+    METRICS = "metrics"
+    REPORT_OWN_NODE = "reportOwnNode"
+    REPORT_ANY_NODE = "reportAnyNode"
+    RELEASE = "release"
+    REPLICA = "replica"  # forward reviews, and fetch the ledger at a handover
+
+
+ACTIONS: Mapping[Permission, Action] = {
+    Permission.READ: Action("get", API_GROUP, "queues"),
+    Permission.METRICS: Action("get", path="/metrics"),
+    Permission.REPORT_OWN_NODE: Action("create", API_GROUP, "selfreports"),
+    Permission.REPORT_ANY_NODE: Action("create", API_GROUP, "reports"),
+    Permission.RELEASE: Action("delete", API_GROUP, "reports"),
+    Permission.REPLICA: Action("create", API_GROUP, "reviews"),
+}
+
+
+def node_of(user: User) -> str:
+    """Return the node of a kubelet's identity or of a pod's token; empty for other users."""
+    if user.name.startswith(NODE_PREFIX):
+        return user.name.removeprefix(NODE_PREFIX)
+    nodes = dict(user.extra).get(_NODE_NAME, ()) if user.name.startswith(_SERVICE_ACCOUNT_PREFIX) else ()
+    return nodes[0] if nodes else ""
+
+
+def is_granted(user: User, permission: Permission, users: Mapping[str, Collection[str]] | None) -> bool:
+    """Return whether a permission holds without RBAC.
+
+    users: the configured permissions by user name. None, for a configuration without `auth`, lets a node read and everyone
+    else do everything. A kubelet's identity may always report for its own node.
+    """
+    is_node = user.name.startswith(NODE_PREFIX)
+    if is_node and permission is Permission.REPORT_OWN_NODE:
+        return True
+    if users is None:
+        return not is_node or permission is Permission.READ
+    return permission in users.get(user.name, ())

@@ -1,0 +1,144 @@
+"""The accountant with 5,000 nodes, 150,000 pods and 1,000 queues, beside release 0.1.0. It takes about 25 minutes.
+
+The API server and the agents are simulated on the same machine, so the latencies include waiting for a CPU. Each release is
+called by its own client: 0.1.0 with a client certificate, the checkout with a token for each node. Idle costs are part of every
+figure that is measured over time.
+"""
+
+from __future__ import annotations
+
+import itertools
+import tempfile
+import threading
+import time
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
+from pathlib import Path
+
+from benchmarks.baseline import BASELINE, checkout
+from benchmarks.figure import Figure, Scale
+from benchmarks.fleet.accountant import Accountant, api_server
+from benchmarks.fleet.agents import BEAT_SECONDS
+from benchmarks.fleet.objects import Fleet, pod_group
+from benchmarks.machine import ROOT
+from benchmarks.row import Reference, Row, Target
+
+Figures = dict[str, list[float]]
+
+
+def rows(scale: Scale) -> Iterator[Row]:
+    large, small = Fleet(scale.pick(5000, 20)), Fleet(scale.pick(200, 10))
+    with tempfile.TemporaryDirectory() as name:
+        old = checkout(Path(name) / "baseline", "agent")
+        with _accountant(ROOT, small) as accountant:
+            few = Figure.of(_pod_events(accountant, scale))
+        now, before = (measure(tree, large, scale) for tree in (ROOT, old))
+
+    def row(key: str, what: str, unit: str, statistic: str, goal: str = "", limit: float = 0.0) -> Row:
+        reference = Reference(BASELINE, Figure.of(before[key])) if key in before else None
+        target = Target(goal, statistic, limit) if goal and not scale.quick else None
+        return Row(what, Figure.of(now[key]), unit, reference, target=target, compared=statistic)
+
+    yield row("start", "CPU time of the start", "s", "least", "1/3 of the baseline", before["start"][0] / 3)
+    yield row("beats", "heartbeats of idle agents", "cores", "least", "<= 0.25", 0.25)
+    yield row(
+        "query", "CPU time of a query for one queue", "ms", "p50", "1/50 of the baseline", min(before["query"]) / 50
+    )
+    yield Row(f"CPU time of a pod event, {small.nodes} nodes", few, compared="p50")
+    yield row("event", "CPU time of a pod event", "ms", "p50", "twice that of the small fleet", 2 * few.at("p50"))
+    yield row("idle", "review, nothing else happening", "ms", "most")
+    yield row("class", "review while an unused PriorityClass is added", "ms", "most", "< 50 ms", 50)
+    yield row("memory", "peak memory with six queries at once", "MiB", "least", "<= 600 MiB", 600)
+    yield row("review", "review under heartbeats, queries and events", "ms", "p99", "p99 <= 50 ms", 50)
+    yield row("forwarded", "the same through a standby", "ms", "p99")
+
+
+def measure(tree: Path, fleet: Fleet, scale: Scale) -> Figures:
+    """Return the samples of one release, by name."""
+    seconds = scale.pick(2 * BEAT_SECONDS, 1.0)
+    with _accountant(tree, fleet) as accountant:
+        found = {"start": [accountant.cpu_seconds()]}
+        found["event"] = _pod_events(accountant, scale)
+        found["idle"] = accountant.review_milliseconds(seconds / 2)
+        unused = {"kind": "PriorityClass", "metadata": {"name": "unused"}, "value": 7}
+        threading.Timer(seconds / 20, accountant.api.put, [unused]).start()
+        found["class"] = accountant.review_milliseconds(seconds / 2)
+        found["query"] = [_cpu_milliseconds(accountant, _after_a_change, accountant, team) for team in range(3)]
+        with accountant.agents() as accepted:
+            time.sleep(seconds / 4)
+            first, cpu = accepted(), accountant.cpu_seconds()
+            time.sleep(seconds)
+            each = (accountant.cpu_seconds() - cpu) / max(1, accepted() - first)
+            found["beats"] = [each * fleet.nodes / BEAT_SECONDS]  # for all of them, also if only some were accepted
+            with _load(accountant):
+                found["review"] = accountant.review_milliseconds(seconds)
+            found["memory"] = [accountant.peak_mib()]
+            if tree == ROOT:
+                with accountant.replica().running() as standby, _load(accountant):
+                    found["forwarded"] = standby.review_milliseconds(seconds)
+    return found
+
+
+@contextmanager
+def _accountant(tree: Path, fleet: Fleet) -> Iterator[Accountant]:
+    with (
+        tempfile.TemporaryDirectory() as name,
+        api_server(fleet).running() as api,
+        Accountant(tree, Path(name), fleet, api).running() as accountant,
+    ):
+        yield accountant
+
+
+def _cpu_milliseconds(accountant: Accountant, step: Callable[..., object], *arguments: object) -> float:
+    before = accountant.cpu_seconds()
+    step(*arguments)
+    return (accountant.cpu_seconds() - before) * 1000
+
+
+def _after_a_change(accountant: Accountant, team: int) -> None:
+    """Query one queue after a reservation, so that no cached result answers it."""
+    accountant.review_milliseconds(0.05)
+    accountant.get(f"/v1/queue?name=team-{team}")
+
+
+def _pod_events(accountant: Accountant, scale: Scale) -> list[float]:
+    """Return the CPU time of single pod events, each with the time in which 0.1.0 polls for it."""
+    pause = scale.pick(2.5, 0.1)
+
+    def event(number: int) -> None:
+        accountant.api.put(accountant.fleet.pod(accountant.fleet.pods - 1 - number, 7))
+        time.sleep(pause)
+
+    time.sleep(4 * pause)  # until the garbage collection after the start has run
+    return [_cpu_milliseconds(accountant, event, number) for number in range(scale.pick(12, 2))]
+
+
+@contextmanager
+def _load(accountant: Accountant) -> Iterator[None]:
+    """Six queries at once and a scrape every 5 seconds, and each second 5 pod events and a new pod group."""
+    done, fleet, api = threading.Event(), accountant.fleet, accountant.api
+
+    def every(seconds: float, step: Callable[[int], object]) -> None:
+        for turn in itertools.count():
+            step(turn)
+            if done.wait(seconds):
+                return
+
+    def query(team: int) -> Callable[[int], object]:
+        return lambda _: accountant.get(f"/v1/queue?name=team-{team}")
+
+    steps: list[tuple[float, Callable[[int], object]]] = [
+        *((5.0, query(team)) for team in range(6)),
+        (5.0, lambda _: accountant.get("/metrics")),
+        (0.2, lambda turn: api.put(fleet.pod(fleet.pods - 1 - turn, 9 + turn))),
+        (1.0, lambda turn: api.put(pod_group(fleet.pod_groups + turn))),
+    ]
+    with ThreadPoolExecutor(len(steps)) as threads:
+        running = [threads.submit(every, *each) for each in steps]
+        try:
+            yield
+        finally:
+            done.set()
+    for each in running:
+        each.result()

@@ -1,0 +1,63 @@
+"""The agents of a fleet in one process, each with the HTTP client of the release in the working directory.
+
+Arguments: the number of nodes, the accountant's URL, its CA, and a client certificate and key; without those, agents use tokens.
+It sends every node's full report and prints a line. Then it sends heartbeats, and answers each line of input with the number of
+heartbeats that were accepted.
+"""
+
+from __future__ import annotations
+
+import itertools
+import json
+import resource
+import sys
+import threading
+import time
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from pathlib import Path
+
+from agent.kube.access import Access, AccessError
+from agent.kube.client import Server
+from benchmarks.fleet.objects import Fleet
+
+BEAT_SECONDS = 20.0
+_THREADS = 32
+
+
+def main(nodes: str, url: str, ca: str, *certificate: str) -> None:
+    hard = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
+    resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
+    fleet, accepted = Fleet(int(nodes)), list[int]()
+
+    def client(number: int) -> Server:
+        if certificate:
+            return Server(Access(url, Path(ca), None, Path(certificate[0]), Path(certificate[1]), timeout_seconds=60))
+        return Server(Access(url, Path(ca), token=f"agent/n{number}/pinfold-queues", timeout_seconds=60))
+
+    servers = [client(number) for number in range(fleet.nodes)]
+
+    def send(number: int, *, full: bool) -> None:
+        body = json.dumps(fleet.report(number, full=full)).encode()
+        servers[number].send("POST", "/v1/reports", body, "application/json", limit=1024)
+
+    def beat(first: int) -> None:
+        began = time.monotonic()
+        for turn in itertools.count():
+            for number in range(first, fleet.nodes, _THREADS):
+                time.sleep(max(0.0, began + (turn + number / fleet.nodes) * BEAT_SECONDS - time.monotonic()))
+                with suppress(AccessError):
+                    send(number, full=False)
+                    accepted.append(number)
+
+    with ThreadPoolExecutor(4) as threads:
+        list(threads.map(lambda number: send(number, full=True), range(fleet.nodes)))
+    print("reported", flush=True)
+    for first in range(min(_THREADS, fleet.nodes)):
+        threading.Thread(target=beat, args=(first,), daemon=True).start()
+    for _ in sys.stdin:
+        print(len(accepted), flush=True)
+
+
+if __name__ == "__main__":
+    main(*sys.argv[1:])

@@ -1,0 +1,159 @@
+"""Every synced replica is ready and forwards to the Lease holder, and no handover lets growth pass unchecked."""
+
+from __future__ import annotations
+
+import http.client
+import itertools
+import json
+import signal
+from concurrent.futures import ThreadPoolExecutor
+
+import grpc
+import pytest
+
+from agent.proto import queues_v1_pb2 as v1
+from agent.proto.queues_v1_pb2_grpc import QueuesStub
+from agent.queues.accounting.node_report import encode_report
+from tests.accountant.api_server import token
+from tests.accountant.clusters import pod_group, report
+from tests.accountant.deployment import deployed, growth, running_pod
+from tests.waiting import wait_until
+
+pytestmark = pytest.mark.long
+
+
+def answers(replica):
+    return "pinfold_queue_answers 1\n" in replica.client.get("/metrics")
+
+
+def two_replicas(site, **options):
+    holder = site.start("a", **options)
+    wait_until(lambda: answers(holder))
+    return holder, site.start("b", **options)
+
+
+def outcome(replica, body):
+    response = replica.review(body)
+    assert "warnings" not in response
+    return 200 if response["allowed"] else response["status"]["code"]
+
+
+def test_a_standby_is_ready_and_gives_the_holders_answers(tmp_path):
+    with deployed(tmp_path) as site:
+        holder, standby = two_replicas(site)
+        assert outcome(holder, growth("p0", 1, 6)) == 200
+        assert "reserved by admitted resizes 5 cores" in standby.review(growth("p1", 1, 5))["status"]["message"]
+        assert outcome(standby, growth("p1", 1, 4)) == 200
+
+        sent = encode_report(report(1, {"p0": 2}))
+        assert site.call(standby, "/v1/reports", sent, token=token("agent", "n2"))[0] == 403
+        assert json.loads(site.call(standby, "/v1/reports", sent, token=token("agent", "n1"))[1])["taken"] == "applied"
+        assert holder.send(sent) == "old"
+
+        status, text = site.call(standby, "/v1/reservations", token=token("reader"))
+        assert (status, len(json.loads(text)["reservations"])) == (200, 2)
+        assert site.call(standby, "/v1/queue?name=none", token=token("reader"))[0] == 404
+        trust = grpc.ssl_channel_credentials(site.ca.certificate.read_bytes())
+        with grpc.secure_channel(f"127.0.0.1:{standby.grpc_port}", trust) as channel:
+            stub, options = (
+                QueuesStub(channel),
+                {"metadata": [("authorization", f"Bearer {token('reader')}")], "timeout": 30},
+            )
+            assert len(stub.ListReservations(v1.ListReservationsRequest(), **options).reservations) == 2
+            assert stub.GetQueue(v1.GetQueueRequest(name="leaf"), **options).queue.name == "leaf"
+            assert not stub.CheckResize(v1.CheckResizeRequest(pod="prod/p1", set={"c.cpu": "9"}), **options).allowed
+            with pytest.raises(grpc.RpcError, match="NOT_FOUND"):
+                stub.GetQueue(v1.GetQueueRequest(name="none"), **options)
+
+
+def test_growth_that_is_admitted_but_not_stored_yet_counts_at_the_next_holder(tmp_path):
+    with deployed(tmp_path) as site:
+        holder, standby = two_replicas(site)
+        assert outcome(holder, growth("p0", 1, 9)) == 200
+        holder.process.send_signal(signal.SIGTERM)
+        wait_until(lambda: answers(standby))
+        assert outcome(standby, growth("p1")) == 403
+        assert holder.process.wait(30) == 0
+
+
+def test_a_terminating_replica_is_unready_and_still_forwards(tmp_path):
+    with deployed(tmp_path) as site:
+        forward = {"address": "127.0.0.1", "tokenFile": str(tmp_path / "token"), "drainSeconds": 3600}
+        holder, standby = two_replicas(site, lease={"name": "queues", "namespace": "pinfold", "forward": forward})
+        holder.process.send_signal(signal.SIGTERM)
+        wait_until(lambda: answers(standby))
+        assert site.call(holder, "/readyz")[0] == 503
+        assert [outcome(holder, growth("p0", 1, cores)) for cores in (10, 9)] == [403, 200]
+
+
+def test_the_next_holder_waits_for_pod_events_that_its_predecessor_has_seen(tmp_path):
+    with deployed(tmp_path) as site:
+        holder, standby = two_replicas(site)
+        with site.api.delaying_last_pod_watch():
+            assert outcome(holder, growth("p0", 1, 9)) == 200
+            site.api.put(running_pod("p0", 9, 2))
+            wait_until(lambda: not holder.get("/v1/reservations")["reservations"])
+            holder.process.send_signal(signal.SIGTERM)
+            wait_until(lambda: "waits for resizes" in site.call(standby, "/readyz?verbose")[1])
+            assert outcome(standby, growth("p1")) == 503
+        wait_until(lambda: answers(standby))
+        assert outcome(standby, growth("p1")) == 403
+
+
+def test_while_a_killed_holder_has_the_lease_growth_is_retryable_and_shrinks_pass(tmp_path):
+    with deployed(tmp_path) as site:
+        holder, standby = two_replicas(site)
+        holder.process.kill()
+        holder.process.wait()
+        status = standby.review(growth("p0"))["status"]
+        assert (status["code"], status["details"]) == (503, {"retryAfterSeconds": 1})
+        assert "try again" in status["message"]
+        assert outcome(standby, growth("p0", 1, 0.5)) == 200
+
+
+def test_a_replica_that_has_not_listed_the_pods_leaves_the_lease_to_one_that_has(tmp_path):
+    with deployed(tmp_path) as site, ThreadPoolExecutor() as threads:
+        site.api.generated["Pod"] = (1, lambda _: 1 / 0)
+        starting = threads.submit(site.start, "a")
+        wait_until(lambda: site.api.count("/leases/queues") >= 3)
+        assert site.api.leases.holder() == ""
+        del site.api.generated["Pod"]
+        wait_until(lambda: answers(starting.result()))
+
+
+@pytest.mark.parametrize("ending", [signal.SIGTERM, signal.SIGKILL], ids=lambda each: each.name)
+def test_racing_resizes_end_exactly_at_the_limit(tmp_path, ending):
+    with deployed(tmp_path, pods=60, limit=100) as site:
+        holder, standby = two_replicas(site, duration=6)
+        replicas, admitted = itertools.cycle([holder, standby]), []
+
+        def resize(name):
+            while True:
+                try:
+                    code = outcome(next(replicas), growth(name))
+                except (OSError, http.client.HTTPException):
+                    continue  # failurePolicy: Fail
+                if code == 200:
+                    site.api.put(running_pod(name, 2, 2))
+                    admitted.append(name)
+                    if len(admitted) >= 10:
+                        holder.process.send_signal(ending)
+                if code != 503:
+                    return code
+
+        with ThreadPoolExecutor(8) as threads:
+            codes = list(threads.map(resize, (f"p{each}" for each in range(60))))
+        # A killed holder's last reservations are lost with their responses, so these resizes are simply repeated.
+        assert (codes.count(200), codes.count(403)) == (40, 20)
+
+
+def test_a_forged_review_reserves_nothing_and_reveals_nothing(tmp_path):
+    with deployed(tmp_path) as site:
+        site.api.put(pod_group("other", "dept"))
+        site.api.put(running_pod("own", 1, group="other"))
+        replica = site.start("a", duration=None)
+        for forged in (growth("guess", 1, 9), growth("guess", 1, 99), growth("own", 1, 9)):
+            status = replica.review(forged)["status"]
+            assert "has not seen this pod" in status["message"]
+            assert "limit" not in status["message"]
+        assert outcome(replica, growth("p0", 1, 9)) == 200

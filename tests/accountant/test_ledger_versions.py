@@ -1,0 +1,76 @@
+"""Ledgers of every release open whole; a newer or damaged one never lets growth pass as checked."""
+
+from __future__ import annotations
+
+import json
+import zlib
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+
+from agent.accountant.service import AccountantService
+from agent.accountant.store import AccountantStore, Kept
+from agent.formats.pods import decode_pod
+from agent.queues.accounting.accountant import AccountantOptions, Unready
+from agent.queues.accounting.ledger import STORE_SECONDS, LedgerOptions, Reservation
+from agent.queues.accounting.ledger_file import SCHEMA, encode_head, encode_line
+from agent.queues.rules.resize_admission import CPUMemory
+from tests.accountant.clusters import Clock, cluster, pod
+
+SAMPLES = Path(__file__).resolve().parents[2] / "checkpoints/pinfold_ledger"
+FIRST = Reservation("prod/p1", "leaf", True, CPUMemory(6000, 0), CPUMemory(4000, 0), 4e9)
+FULL = replace(FIRST, generation=2, behind=True)
+LIMITS = LedgerOptions()
+
+
+def line(value):
+    text = json.dumps(value).encode()
+    return b"%08x %s\n" % (zlib.crc32(text), text)
+
+
+NEWER = line({"schema": SCHEMA + 1, "lines": 1}) + line({"uid": "p1", "reservation": {"other": "fields"}})
+DAMAGED = encode_head(1) + encode_line("p1", FULL).replace(b"6000", b"6001")
+
+
+@pytest.mark.parametrize(("name", "expected"), [("2", FIRST), ("2-generation", FULL), ("3", FULL)])
+def test_the_ledger_of_a_release_opens_whole(tmp_path, name, expected):
+    (tmp_path / "ledger.jsonl").write_bytes((SAMPLES / f"{name}.jsonl").read_bytes())
+    for _ in range(2):  # the first time rewrites it
+        with AccountantStore(tmp_path) as store:
+            ledger, kept = store.load_ledger()
+        assert (ledger.reservations, kept) == ({"p1": expected}, Kept.WHOLE)
+
+
+def test_the_fields_are_those_of_the_schema_number():
+    """If this fails, raise SCHEMA and add a sample. Do not edit an existing one."""
+    assert encode_head(1) + encode_line("p1", FULL) == (SAMPLES / f"{SCHEMA}.jsonl").read_bytes()
+    assert set(Reservation.__slots__) == set(json.loads(encode_line("p1", FULL)[9:])["reservation"])
+
+
+def test_a_newer_ledger_is_named_and_kept(tmp_path, caplog):
+    (tmp_path / "ledger.jsonl").write_bytes(NEWER)
+    with AccountantStore(tmp_path) as store:
+        assert store.load_ledger()[1] is Kept.NEWER
+    assert [each.message for each in caplog.records] == ["ledger written by a newer version"]
+    assert (tmp_path / "ledger.jsonl.newer").read_bytes() == NEWER
+
+
+@pytest.mark.parametrize("content", [NEWER, DAMAGED], ids=["newer", "damaged"])
+@pytest.mark.parametrize("watched", [True, False], ids=["watched pods", "pods from a file"])
+@pytest.mark.parametrize("starts", [1, 2])
+def test_growth_is_not_checked_while_unknown_reservations_may_exist(tmp_path, content, watched, starts):
+    (tmp_path / "ledger.jsonl").write_bytes(content)
+    clock, (old, new) = Clock(), (decode_pod(pod("p2", cores, nodeName="n1")) for cores in "45")
+    for _ in range(starts):
+        with AccountantStore(tmp_path) as store:
+            service = AccountantService(AccountantOptions(ledger=LIMITS), clock, store)
+            service.close()
+    if watched:
+        service.take_objects(cluster(), {"p2": old})
+    else:
+        service.take_objects(replace(cluster(), pods=(old,)))
+    wait = STORE_SECONDS if watched else LIMITS.ttl_seconds
+    for seconds, unready in ((wait / 2, Unready.LEDGER_LOST), (wait / 2, None)):
+        clock.now += seconds
+        assert service.resize(old, new, reserve=False).unready is unready

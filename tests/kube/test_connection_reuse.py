@@ -1,0 +1,56 @@
+"""A client keeps its connection, and replaces it when that is needed."""
+
+from __future__ import annotations
+
+import socket
+
+import pytest
+
+from agent.kube.access import Access
+from agent.kube.client import Server, StatusError
+from tests.certificates import make_ca, make_pair
+from tests.kube.servers import served
+
+
+def echo(asked, to):
+    to.json({"path": asked.path}, 503 if asked.path == "/down" else 200)
+
+
+def test_requests_share_a_connection_until_the_server_closes_it_or_fails():
+    with served(echo, keep_alive=True) as part:
+        server = Server(Access(part.url))
+        server.get("/a", limit=100)
+        server.send("POST", "/b", b"{}", "application/json", limit=100)
+        assert len(part.connections) == 1
+        part.connections[0].shutdown(socket.SHUT_RDWR)
+        assert server.get("/c", limit=100) == b'{"path": "/c"}'
+        with pytest.raises(StatusError):
+            server.get("/down", limit=100)
+        server.get("/d", limit=100)
+        assert len(part.connections) == 3
+
+
+def test_the_unread_rest_of_a_response_is_not_taken_for_the_next():
+    with served(echo, keep_alive=True) as part:
+        server = Server(Access(part.url))
+        assert server.send("POST", "/a", b"{}", "application/json", limit=2) == b'{"'
+        assert server.get("/b", limit=100) == b'{"path": "/b"}'
+
+
+def test_a_renewed_token_needs_no_new_connection_and_a_renewed_certificate_gets_one(tmp_path):
+    ca = make_ca(tmp_path)
+    own, client = make_pair(ca, tmp_path, "server", "server"), make_pair(ca, tmp_path, "client", "first")
+    token = tmp_path / "token"
+    with served(echo, (own.certificate, own.key), ca.certificate, keep_alive=True) as part:
+        server = Server(Access(part.url, ca.certificate, token, client.certificate, client.key))
+        for text in ("one", "two"):
+            token.write_text(text)
+            server.get("/", limit=100)
+        make_pair(ca, tmp_path, "client", "second")
+        server.get("/", limit=100)
+        assert [(each.token, each.peer) for each in part.asked] == [
+            ("one", "first"),
+            ("two", "first"),
+            ("two", "second"),
+        ]
+        assert len(part.connections) == 2

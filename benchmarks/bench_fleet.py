@@ -87,6 +87,8 @@ def _accountant(tree: Path, fleet: Fleet) -> Iterator[Accountant]:
         api_server(fleet).running() as api,
         Accountant(tree, Path(name), fleet, api).running() as accountant,
     ):
+        while "pinfold_queue_answers 1" not in accountant.get("/metrics"):
+            time.sleep(0.5)
         yield accountant
 
 

@@ -74,8 +74,6 @@ class Accountant:
     @contextmanager
     def agents(self) -> Iterator[Callable[[], int]]:
         """Let every node report and then send heartbeats. Yields a function that counts the accepted heartbeats."""
-        while "pinfold_queue_answers 1" not in self.get("/metrics"):
-            time.sleep(0.1)
         credentials = () if self._client is None else (self._client.certificate, self._client.key)
         arguments = self.fleet.nodes, f"https://127.0.0.1:{self._api_port}", self._ca.certificate, *credentials
         with self._python("benchmarks.fleet.agents", *map(str, arguments), log=False) as process:
@@ -146,7 +144,7 @@ class Accountant:
         return False
 
     def _connect(self, port: int) -> http.client.HTTPSConnection:
-        context = trusting(self._ca.certificate, self._client and (self._client.certificate, self._client.key))
+        context = trusting(self._ca.certificate, None if (own := self._client) is None else (own.certificate, own.key))
         return http.client.HTTPSConnection("127.0.0.1", port, timeout=_TIMEOUT_SECONDS, context=context)
 
     @contextmanager

@@ -1,14 +1,17 @@
-"""The shipped accountant, called by the API server through its Service, enforces a queue's limit."""
+"""The shipped accountant, called by the API server through its Service, enforces a queue's limit, also during failovers."""
 
 from __future__ import annotations
 
-import base64
+import json
 import re
+import sys
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
+from pathlib import Path
 
 import pytest
 import yaml
 
-from tests.certificates import make_ca, sign
 from tests.e2e.cluster import EXAMPLES, NODE, POLLING
 from tests.e2e.workloads import pod
 from tests.waiting import wait_for_value, wait_until
@@ -17,6 +20,9 @@ pytestmark = [pytest.mark.real, pytest.mark.timeout(1200)]  # the first test bui
 
 GROUP = "scheduling.run.ai"
 SERVICE = "pinfold-queues.kube-system.svc"
+SYSTEM = ("-n", "kube-system")
+REPLICAS = (*SYSTEM, "--selector=app.kubernetes.io/name=pinfold-queues")
+RACE_LIMIT = 100
 UNLIMITED = {"quota": -1, "limit": -1, "overQuotaWeight": 1}
 
 
@@ -33,51 +39,238 @@ def resource(version, kind, name, **spec):
     return {"apiVersion": version, "kind": kind, "metadata": {"name": name}, "spec": spec}
 
 
-@pytest.fixture
-def accountant(cluster, tmp_path):
-    """The shipped manifests, and a pod with 200m in a queue that is limited to 500m."""
-    cluster.apply(definition("Queue", "v2", "Cluster"), definition("PodGroup", "v2alpha2", "Namespaced"))
-    cluster.wait("condition=Established", "crd", "--all")
-    unlimited = dict.fromkeys(("cpu", "memory", "gpu"), UNLIMITED)
-    limited = {**unlimited, "cpu": {**UNLIMITED, "quota": 500, "limit": 500}}
-    cluster.apply(
-        resource(f"{GROUP}/v2", "Queue", "department", resources=unlimited),
-        resource(f"{GROUP}/v2", "Queue", "team", parentQueue="department", resources=limited),
-        resource(f"{GROUP}/v2alpha2", "PodGroup", "job", queue="team", minMember=1),
+def queue(name, limit_millis):
+    resources = {**dict.fromkeys(("memory", "gpu"), UNLIMITED), "cpu": {**UNLIMITED, "limit": limit_millis}}
+    return resource(f"{GROUP}/v2", "Queue", name, resources=resources)
+
+
+def member(name, group, cpu, node=NODE, namespace="default"):
+    found = pod(name, {"requests": {"cpu": cpu}}, schedulerName="kai-scheduler", nodeName=node)
+    found["metadata"] |= {"annotations": {"pod-group-name": group}, "namespace": namespace}
+    return found
+
+
+def pod_group(name, queue_name, namespace="default"):
+    found = resource(f"{GROUP}/v2alpha2", "PodGroup", name, queue=queue_name, minMember=1)
+    found["metadata"]["namespace"] = namespace
+    return found
+
+
+@pytest.fixture(scope="module")
+def installed(machine, guide):
+    """The accountant, installed by its script. A pod group `job` is in a queue that is limited to 500m."""
+    machine.apply(definition("Queue", "v2", "Cluster"), definition("PodGroup", "v2alpha2", "Namespaced"))
+    crds = [f"crd/{each}.{GROUP}" for each in ("queues", "podgroups")]
+    machine.wait("condition=Established", *crds)
+    machine.apply(queue("team", 500), pod_group("job", "team"))
+    machine.run(EXAMPLES / "queues-install.sh")
+    yield machine
+    for name in ("queues-webhook.yaml", "queues-network-policy.yaml", "queues.yaml"):
+        machine.kubectl("delete", "-f", EXAMPLES / name, "--cascade=foreground")
+    machine.kubectl(
+        *SYSTEM, "delete", "secret/pinfold-queues-tls", "configmap/pinfold-queues-ca", "lease/pinfold-queues"
     )
-    worker = pod("worker", {"requests": {"cpu": "200m"}}, schedulerName="kai-scheduler", nodeName=NODE)
-    worker["metadata"]["annotations"] = {"pod-group-name": "job"}
-    cluster.start(worker)
-
-    ca = make_ca(tmp_path)
-    server = sign(ca, tmp_path, "server", SERVICE, f"subjectAltName=DNS:{SERVICE}\n")
-    secret = ("-n", "kube-system", "create", "secret")
-    cluster.kubectl(*secret, "tls", "pinfold-queues-tls", f"--cert={server.certificate}", f"--key={server.key}")
-    cluster.kubectl(*secret, "generic", "pinfold-clients", f"--from-file=ca.crt={ca.certificate}")
-    cluster.kubectl("apply", "-f", EXAMPLES / "queues.yaml")
-    webhook = yaml.safe_load((EXAMPLES / "queues-webhook.yaml").read_text())
-    webhook["webhooks"][0]["clientConfig"]["caBundle"] = base64.b64encode(ca.certificate.read_bytes()).decode()
-    cluster.apply(webhook)
-    yield
-    cluster.kubectl("delete", "-f", EXAMPLES / "queues-webhook.yaml")
-    cluster.kubectl("delete", "-f", EXAMPLES / "queues.yaml", "--cascade=foreground")
-    cluster.kubectl("-n", "kube-system", "delete", "secret", "pinfold-queues-tls", "pinfold-clients")
-    cluster.kubectl("delete", "crd", "--all")
+    machine.kubectl("delete", *crds)
 
 
-def test_a_resize_beyond_the_limit_is_rejected_and_one_up_to_it_is_applied(cluster, accountant):
-    def too_much(*flags):
-        return cluster.resize("worker", {"cpu": "600m"}, *flags, check=False)
+@pytest.fixture
+def worker(cluster, installed):
+    """A pod with 200m in that pod group, once the webhook checks it."""
+    cluster.start(member("worker", "job", "200m"))
+    dry_run = ("worker", {"cpu": "600m"}, "--dry-run=server")
+    wait_until(lambda: "exceeds limit" in cluster.resize(*dry_run, check=False), "the webhook answers", **POLLING)
 
+
+def service_address(cluster):
+    return cluster.get(*SYSTEM, "service", "pinfold-queues")["spec"]["clusterIP"]
+
+
+def call(cluster, path, token="", body=None, port=9558):
+    """The status and text of a request to the Service."""
+    options = [
+        *(("-H", f"Authorization: Bearer {token}") if token else ()),
+        *(("-d", json.dumps(body)) if body else ()),
+    ]
+    target = ("--resolve", f"{SERVICE}:{port}:{service_address(cluster)}", f"https://{SERVICE}:{port}{path}")
+    ca = cluster.directory / "queues-ca.crt"
+    ca.write_text(cluster.get(*SYSTEM, "configmap", "pinfold-queues-ca")["data"]["ca.crt"])
+    text = cluster.run("curl", "-sS", "--noproxy", "*", "--cacert", ca, "-w", "%{http_code}", *options, *target)
+    return int(text[-3:]), text[:-3]
+
+
+def test_a_resize_beyond_the_limit_is_rejected_and_one_up_to_it_is_applied(cluster, worker):
     def shares():
         return int(cluster.kubectl("exec", "worker", "--", "cat", "/sys/fs/cgroup/cpu/cpu.shares"))
 
-    cluster.wait("jsonpath={.status.readyReplicas}", "-n", "kube-system", "deployment/pinfold-queues")
-    # The webhook fails open until kube-proxy has programmed the Service.
-    wait_until(lambda: "denied" in too_much("--dry-run=server"), "the webhook rejects a dry run", **POLLING)
-
-    assert re.search(r'"resize.queues.pinfold.dev" denied the request: .*team.*limit', too_much())
+    cluster.wait("condition=Available", *SYSTEM, "deployment/pinfold-queues")
+    too_much = cluster.resize("worker", {"cpu": "600m"}, check=False)
+    assert re.search(r'"resize.queues.pinfold.dev" denied the request: .*team.*limit', too_much)
     assert cluster.get("pod", "worker")["spec"]["containers"][0]["resources"]["requests"] == {"cpu": "200m"}
     assert shares() == 204
     assert cluster.resize("worker", {"cpu": "500m"}, check=False) == "pod/worker patched\n"
     wait_for_value(shares, 512, **POLLING)
+
+
+def test_a_forged_review_reserves_nothing(cluster, worker):
+    old, new = ({**member("worker", "job", cpu), "status": {"phase": "Running"}} for cpu in ("1m", "300m"))
+    pods = {"group": "", "version": "v1", "resource": "pods"}
+    request = {
+        "uid": "1",
+        "operation": "UPDATE",
+        "resource": pods,
+        "subResource": "resize",
+        "oldObject": old,
+        "object": new,
+    }
+    review = {"apiVersion": "admission.k8s.io/v1", "kind": "AdmissionReview", "request": request}
+    assert "has not seen this pod" in call(cluster, "/validate-resize", body=review, port=443)[1]
+    assert cluster.resize("worker", {"cpu": "500m"}, check=False) == "pod/worker patched\n"
+
+
+def test_agents_report_with_their_tokens_and_only_for_their_node(cluster, worker):
+    def token(account, *flags):
+        return cluster.kubectl("create", "token", account, *flags).strip()
+
+    audience = "--audience=pinfold-queues"
+    cluster.kubectl("create", "serviceaccount", "reader")
+    binding = ("--clusterrole=pinfold-queues-reader", "--serviceaccount=default:reader")
+    cluster.kubectl("create", "clusterrolebinding", "queue-reader", *binding)
+    reader = token("reader", audience)
+    agent_patch = yaml.safe_load((EXAMPLES / "queues-agent-patch.yaml").read_text())
+    agent_patch["spec"]["template"]["spec"]["hostAliases"] = [{"ip": service_address(cluster), "hostnames": [SERVICE]}]
+    cluster.kubectl(*SYSTEM, "patch", "daemonset", "pinfold", "-p", json.dumps(agent_patch))  # this cluster has no DNS
+    try:
+        cluster.wait_for_agent()
+        wait_until(lambda: "epoch" in call(cluster, "/v1/nodes", reader)[1], "the agent's report", **POLLING)
+        agent = cluster.in_agent("cat", "/queues/token")
+        heartbeat = {"schema": 1, "epoch": f"{0:012x}-{'0' * 16}", "generation": 0}
+        for _ in range(3):  # the Service picks a replica at random
+            assert call(cluster, "/v1/reports", agent, {**heartbeat, "node": NODE})[0] == 200
+            assert call(cluster, "/v1/reports", agent, {**heartbeat, "node": "other"})[0] == 403
+            assert call(cluster, "/v1/queue?name=team", reader)[0] == 200
+        assert call(cluster, "/v1/release", agent, {"node": NODE})[0] == 403
+        assert call(cluster, "/v1/queues", agent)[0] == 403
+        assert call(cluster, "/v1/reports", reader, {**heartbeat, "node": NODE})[0] == 403
+        assert call(cluster, "/v1/queues", token("default", audience))[0] == 403
+        assert call(cluster, "/v1/queues", token("reader"))[0] == 401
+        assert call(cluster, "/v1/queues")[0] == 401
+    finally:
+        cluster.kubectl(*SYSTEM, "rollout", "undo", "daemonset/pinfold")
+        cluster.kubectl("delete", "serviceaccount/reader", "clusterrolebinding/queue-reader")
+        cluster.wait_for_agent()
+
+
+@pytest.fixture(scope="module")
+def racers(installed):
+    """60 pods of one core in the namespace `race`, on a Node that has no kubelet."""
+    namespace = {"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": "race"}}
+    installed.apply(namespace, resource("v1", "Node", "simulated", unschedulable=True))
+    installed.wait("create", "-n", "race", "serviceaccount/default")
+    pods = [member(f"racer-{each}", "race", "1", "simulated", "race") for each in range(60)]
+    for each in pods:
+        each["spec"]["tolerations"] = [{"operator": "Exists"}]
+    installed.apply(queue("race", RACE_LIMIT * 1000), pod_group("race", "race", "race"), *pods)
+    yield installed
+    installed.kubectl("-n", "race", "delete", "pods", "--all", "--force", "--wait=false")
+    installed.kubectl("delete", "node/simulated", "namespace/race", "--wait=false")
+
+
+def holder(cluster):
+    """The name of the pod that holds the Lease, and the holder's identity."""
+    identity = cluster.get(*SYSTEM, "lease", "pinfold-queues")["spec"].get("holderIdentity", "")
+    return identity.partition("_")[0], identity
+
+
+def drain(cluster):
+    cluster.kubectl(*SYSTEM, "label", "pod", holder(cluster)[0], "drained=true")
+    try:
+        cluster.kubectl("drain", NODE, "--pod-selector=drained=true")
+        second = cluster.kubectl(
+            "drain", NODE, REPLICAS[-1].replace("--", "--pod-"), "--dry-run=server", "--timeout=3s", check=False
+        )
+        assert "disruption budget" in second
+    finally:
+        cluster.kubectl("uncordon", NODE)
+
+
+def upgrade(cluster):
+    cluster.kubectl(*SYSTEM, "rollout", "restart", "deployment/pinfold-queues")
+
+
+def kill(cluster):
+    status = cluster.get(*SYSTEM, "pod", holder(cluster)[0])["status"]["containerStatuses"][0]
+    cluster.run(
+        "ctr", "-n", "k8s.io", "tasks", "kill", "-s", "SIGKILL", status["containerID"].removeprefix("containerd://")
+    )
+
+
+@pytest.mark.parametrize("event", [drain, upgrade, kill], ids=lambda event: event.__name__)
+def test_racing_resizes_never_exceed_the_limit_and_shrinks_pass(racers, event):
+    cluster, stop = racers, racers.directory / event.__name__
+
+    def is_settled():
+        pods = cluster.get("pods", *REPLICAS)["items"]
+        return len(pods) == 2 and all(each["status"].get("containerStatuses", [{}])[0].get("ready") for each in pods)
+
+    with ThreadPoolExecutor(1) as thread:
+        racing = thread.submit(cluster.run, sys.executable, Path(__file__).with_name("resize_race.py"), "race", stop)
+        try:
+            wait_until(lambda: Path(f"{stop}.started").exists() or racing.done(), "the queue is full", **POLLING)
+            before = holder(cluster)[1]
+            event(cluster)
+            wait_until(lambda: holder(cluster)[1] not in (before, ""), "another holder", **POLLING)
+            cluster.kubectl(*SYSTEM, "rollout", "status", "deployment/pinfold-queues")
+            wait_until(is_settled, "two ready replicas", **POLLING)
+            Path(f"{stop}.started").unlink()
+            wait_until(lambda: Path(f"{stop}.started").exists() or racing.done(), "growth is checked again", **POLLING)
+        finally:
+            stop.touch()
+        result = json.loads(racing.result())
+    print(result)
+    assert result["peak"] == RACE_LIMIT
+    retryable = {"growth: try again", "growth: failed calling webhook"}
+    assert result["outcomes"].keys() - retryable == {"growth: admitted", "growth: exceeds limit", "shrink: admitted"}
+
+
+@contextmanager
+def without_replicas(cluster):
+    cluster.kubectl(*SYSTEM, "scale", "deployment/pinfold-queues", "--replicas=0")
+    try:
+        cluster.wait("delete", "pod", *REPLICAS)
+        yield
+    finally:
+        cluster.kubectl(*SYSTEM, "scale", "deployment/pinfold-queues", "--replicas=2")
+        cluster.kubectl(*SYSTEM, "rollout", "status", "deployment/pinfold-queues")
+
+
+def test_without_any_replica_only_resizes_that_may_grow_a_pod_fail(cluster, racers):
+    def containers(**cpu):
+        return [{"name": name, "resources": {"requests": {"cpu": amount}}} for name, amount in cpu.items()]
+
+    def passes(name, spec):
+        patch = ("--subresource=resize", "--dry-run=server", "-p", json.dumps({"spec": spec}))
+        text = cluster.kubectl("-n", "race", "patch", "pod", name, *patch, check=False)
+        assert "patched" in text or "failed calling webhook" in text, text
+        return "patched" in text
+
+    plain, infeasible = (member(name, "none", "8", "simulated", "race") for name in ("plain", "infeasible"))
+    plain["spec"]["initContainers"] = [{**containers(side="1")[0], "image": "busybox:1", "restartPolicy": "Always"}]
+    plain["spec"]["containers"].append({"name": "bare", "image": "busybox:1"})
+    cluster.apply(plain, infeasible)
+    status = {
+        "conditions": [{"type": "PodResizePending", "status": "True", "reason": "Infeasible"}],
+        "containerStatuses": [{"name": "main", "allocatedResources": {"cpu": "2"}}],
+    }
+    cluster.kubectl(
+        "-n", "race", "patch", "pod", "infeasible", "--subresource=status", "-p", json.dumps({"status": status})
+    )
+    with without_replicas(cluster):
+        assert passes("plain", {"containers": containers(main="7500m")})
+        assert passes("plain", {"containers": [{"name": "main", "resources": {"limits": {"cpu": "9"}}}]})
+        assert passes("plain", {"initContainers": containers(side="500m")})
+        assert passes("infeasible", {"containers": containers(main="2")})
+        assert not passes("plain", {"containers": containers(main="8001m")})
+        assert not passes("plain", {"containers": containers(bare="1m")})
+        assert not passes("plain", {"containers": [{"name": "main", "resources": {"requests": {"memory": "1Gi"}}}]})
+        assert not passes("plain", {"initContainers": containers(side="2")})
+        assert not passes("infeasible", {"containers": containers(main="3")})

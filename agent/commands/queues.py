@@ -17,11 +17,13 @@ import click
 from click.core import ParameterSource
 
 from agent.accountant.client import QueueClient, QueueServerError, ServerAddress
-from agent.accountant.object_files import ObjectFiles, Places, read_objects, read_text
+from agent.accountant.object_files import ObjectFileError, ObjectFiles, Places, read_objects, read_text
 from agent.commands.output import output_option, show, structured
 from agent.errors import BadInputError
+from agent.formats.fields import FieldError
 from agent.formats.pods import encode_pod
 from agent.formats.queue_objects import QueueObjectError, QueueObjects, decode_objects, joined
+from agent.formats.queue_usage import USAGE_HINT, decode_usage
 from agent.formats.safe_text import visible
 from agent.model.pod import Pod
 from agent.model.queue import ResourceQuantities
@@ -68,7 +70,13 @@ _RULES = (
     click.option("--shard", default="", metavar="NAME", help="The SchedulingShard to look at [default]."),
     click.option("--total", help="What there is to divide, such as cpu=64,memory=512Gi,gpu=8 [sum of the nodes]."),
     click.option("--profile", type=click.Choice([each.value for each in Profile]), default="0.18", help="KAI release."),
-    click.option("--k-value", type=float, default=1.0, help="Weight of past usage in fair shares."),
+    click.option("--k-value", type=float, default=1.0, help="Weight of past usage in fair shares; needs --usage."),
+    click.option(
+        "--usage", type=click.Path(path_type=Path), metavar="FILE", help="Past usage by queue: a QueueUsage document."
+    ),
+    click.option(
+        "--quota-by-priority", is_flag=True, help="Grant quotas in priority order if they exceed the capacity."
+    ),
     output_option(),
 )
 _RECLAIM = (
@@ -123,6 +131,7 @@ class Subject:
     given: frozenset[str] = frozenset()  # options of the command line, which KAI's own settings leave alone
     shard: str = ""  # the SchedulingShard that is asked for
     kubeconfig: Path | None = None  # of the cluster whose objects are read too
+    usage: Path | None = None  # a QueueUsage file; its entries override those in `files`
 
     def objects(self) -> QueueObjects:
         """Everything in the files and the cluster."""
@@ -131,7 +140,10 @@ class Subject:
             parts.append(importlib.import_module("agent.accountant.cluster").read_cluster(self.kubeconfig))
         elif not self.files:
             raise click.UsageError("give files with the objects, --kubeconfig or --server")
-        return joined(parts)
+        objects = joined(parts)
+        if self.usage is None:
+            return objects
+        return replace(objects, usage={**objects.usage, **_read_usage(self.usage, objects)})
 
     def read(self, job: str = "") -> QueueFiles:
         """The moment that the objects show, and the options that hold for it. job: its shard is shown where none is asked for.
@@ -148,7 +160,7 @@ class Subject:
             raise BadInputError(f"no Queue in {', '.join(self.files) or self.kubeconfig}{others}", hint=hint)
         objects = completed(objects, part_of(objects))
         part = part_of(objects, self.shard or (shard_of_job(objects, _with_namespace(job)) if job else ""))
-        options = self.options.with_settings(part.settings, self.given)
+        options = part.options(self.options, self.given)
         return QueueFiles(objects, take_snapshot(narrowed(objects, part), options, self.total, part), options)
 
     def flags(self) -> dict[str, object]:
@@ -202,6 +214,7 @@ def subject_options(*, reclaim: bool = False, only_files: tuple[str, ...] = ("fi
     if "files" in only_files:
         only_files = (*only_files, "more")
     refused = (*only_files, "kubeconfig", "total", "profile", "k_value", "saturation_multiplier")
+    refused += ("usage", "quota_by_priority")
 
     def decorate(function: _F) -> _F:
         @wraps(function)
@@ -218,16 +231,26 @@ def subject_options(*, reclaim: bool = False, only_files: tuple[str, ...] = ("fi
             more: tuple[str, ...] = (),
             kubeconfig: Path | None = None,
             shard: str = "",
+            usage: Path | None = None,
+            quota_by_priority: bool = False,
             **values: Any,
         ) -> Any:
             address, values = asked_server(values)
             if address is not None:
                 _refuse_given(refused)
             rules = Profile.parse(profile)
-            options = QueueOptions(k_value, saturation_multiplier, in_quota_priority, rules, forbid_take_back)
+            options = QueueOptions(
+                k_value,
+                saturation_multiplier,
+                in_quota_priority,
+                rules,
+                forbid_take_back,
+                quota_by_priority=quota_by_priority,
+                k_value_given=_is_given("k_value"),
+            )
             client = None if address is None else QueueClient(address)
             given = frozenset(_SETTABLE[name] for name in _SETTABLE if _is_given(name))
-            subject = Subject((*files, *more), _total(total), options, output, client, given, shard, kubeconfig)
+            subject = Subject((*files, *more), _total(total), options, output, client, given, shard, kubeconfig, usage)
             return function(*args, subject=subject, **values)
 
         decorated: Any = server_options(with_subject)
@@ -274,6 +297,23 @@ def _read(name: str) -> Iterator[QueueObjects]:
         return
     for path, objects in ObjectFiles([Path(name)], deep=True).read_each(decode_objects):
         yield _placed(objects, str(path), partial(_text, path))
+
+
+def _read_usage(path: Path, objects: QueueObjects) -> dict[str, ResourceQuantities]:
+    """Read the file of `--usage`. Raises ObjectFileError if it is invalid, or names a queue that is not in `objects`."""
+    documents = ObjectFiles([path]).read()
+    if not documents:
+        raise ObjectFileError(f"{path}: is empty", hint=USAGE_HINT)
+    try:
+        usage = {name: each for document in documents for name, each in decode_usage(document).items()}
+    except FieldError as error:
+        raise ObjectFileError(f"{path}: {error}", hint=error.hint) from error
+    refused = (each.name for each in objects.problems if isinstance(each, QueueObjectError) and each.kind == "Queue")
+    if unknown := usage.keys() - {*(queue.name for queue in objects.queues), *refused}:
+        raise ObjectFileError(
+            f"{path}: queue {visible(min(unknown))} does not exist", hint="correct the name, or remove the entry"
+        )
+    return usage
 
 
 def _text(path: Path) -> str:
@@ -352,10 +392,12 @@ def status(subject: Subject, name: str | None, order: bool) -> int:
         return 0
     reading = subject.read()
     snapshot = reading.snapshot
+    if name is not None or order:
+        warn(snapshot)
     if name is not None:
         if name not in snapshot.tree.queues:
             raise BadInputError(
-                f"queue {name} is not in the files, or was refused", hint="leave --queue away to see all"
+                f"queue {name} is not in the files, or was refused", hint="omit --queue to list all queues"
             )
         steps = snapshot.fair.derivation(snapshot.tree, name)
         subject.show(

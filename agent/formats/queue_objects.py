@@ -9,7 +9,7 @@ from __future__ import annotations
 import math
 import re
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime
 from difflib import get_close_matches
 from functools import lru_cache
@@ -22,6 +22,7 @@ from agent.formats.kai_settings import KAI_API, SINGLETON, Shard, decode_config,
 from agent.formats.other_schedulers import scheduler_of
 from agent.formats.pods import decode_pod
 from agent.formats.queue_pods import QueuePods, as_stored
+from agent.formats.queue_usage import USAGE_API, USAGE_KIND, decode_usage
 from agent.formats.resource_lists import decode_resources
 from agent.formats.safe_text import visible
 from agent.formats.workload_manifests import has_unknown_pods, is_workload_manifest, pods_of_workload
@@ -68,7 +69,8 @@ class QueueObjectError(BadInputError):
 
     def __init__(self, kind: str, name: str, error: FieldError, place: str = "") -> None:
         where = f"{place}: " if place else ""  # file and line, where they are known
-        super().__init__(f"{where}{visible(kind)} {visible(name) or 'without a name'}: {error}", hint=error.hint)
+        subject = kind if kind == USAGE_KIND and not name else f"{kind} {name or 'without a name'}"
+        super().__init__(f"{where}{visible(subject)}: {error}", hint=error.hint)
         self.error = error
         self.kind = kind
         self.name = name
@@ -104,6 +106,7 @@ class QueueObjects:
     shards: tuple[Shard, ...] = ()  # KAI's SchedulingShards
     topologies: tuple[Topology, ...] = ()
     gaps: tuple[str, ...] = ()  # what an answer needs and is not there
+    usage: Mapping[str, ResourceQuantities] = field(default_factory=dict)  # of QueueUsage documents, by queue name
 
 
 def decode_objects(documents: Iterable[object]) -> QueueObjects:
@@ -142,12 +145,15 @@ class _Collector:
         self._configs: dict[str, Mapping[str, object]] = {}
         self._gaps: list[str] = []
         self._planned: list[tuple[Pod, ...]] = []  # of each workload that no cluster has seen
+        self._usage: dict[str, ResourceQuantities] = {}
         self._reader = QueuePods()
 
     def add(self, item: Mapping[str, object]) -> None:
         """Decode one object. Raises AgentError."""
         if item.get("kind") == "Config" and _is_kais(item):
             self._configs[_told_name(item)] = _settings(item)
+        elif item.get("kind") == USAGE_KIND:
+            self._usage |= _usage(item)
         elif is_workload_manifest(item):
             self._planned.append(tuple(_planned(item)))
         elif (value := _decode(item, self._reader)) is not None:
@@ -175,6 +181,7 @@ class _Collector:
             shards=self._all(Shard),
             gaps=tuple(self._gaps),
             topologies=self._all(Topology),
+            usage=self._usage,
         )
 
     def _all(self, kind: type[T]) -> tuple[T, ...]:
@@ -216,7 +223,17 @@ def joined(parts: Sequence[QueueObjects]) -> QueueObjects:
         tuple(each for part in parts for each in part.shards),
         tuple(each for part in parts for each in part.topologies),
         tuple(each for part in parts for each in part.gaps),
+        {name: each for part in parts for name, each in part.usage.items()},
     )
+
+
+def from_file(objects: QueueObjects, name: str) -> QueueObjects:
+    """Return the objects with the file's name in the message of each refused object."""
+    problems = (
+        QueueObjectError(each.kind, each.name, each.error, name) if isinstance(each, QueueObjectError) else each
+        for each in objects.problems
+    )
+    return replace(objects, problems=tuple(problems))
 
 
 def _planned(document: Mapping[str, object]) -> Iterator[Pod]:
@@ -252,6 +269,7 @@ _KINDS = {
     "Pod": "v1",
     "Node": "v1",
     "SchedulingShard": KAI_API,
+    USAGE_KIND: USAGE_API,
 }
 
 
@@ -286,6 +304,13 @@ def _settings(document: Mapping[str, object]) -> Mapping[str, object]:
         return decode_config(Field(document).get("spec"))
     except FieldError as error:
         raise QueueObjectError("Config", _told_name(document), error) from error
+
+
+def _usage(document: Mapping[str, object]) -> Mapping[str, ResourceQuantities]:
+    try:
+        return decode_usage(document)
+    except FieldError as error:
+        raise QueueObjectError(USAGE_KIND, _told_name(document), error) from error
 
 
 def _shard(document: Mapping[str, object]) -> Shard:

@@ -8,7 +8,7 @@ from datetime import UTC, datetime
 from agent.model.queue import RESOURCES, UNLIMITED, QueueShare, QueueShares, ResourceName
 from agent.queues.accounting.view import AccountantView
 from agent.queues.rules.capacity import BoundViolation
-from agent.queues.rules.derivation import QueueStep
+from agent.queues.rules.derivation import QueueRule, QueueStep
 from agent.queues.rules.fair_share import FairShares
 from agent.queues.rules.quantities import format_amount, summed
 from agent.queues.rules.resize_admission import NOTHING, CPUMemory, ResizeAnswer
@@ -92,11 +92,14 @@ def fair_share_lines(tree: QueueTree, shares: QueueShares, fair: FairShares, nam
             given = [dict(step.amounts) for step in steps]
             quota, over_quota, left_over = (amount(each["given"]) for each in given)
             fair_share, of = (amount(given[0][key]) for key in ("fair share", "of"))
+            usage = "".join(f", {label} {value:g}" for label, value in steps[1].values)
+            reduced = steps[0].rule is QueueRule.DESERVED_BY_PRIORITY
             yield (
                 f"queue {queue.name}, {resource}: fair share {fair_share} of {of} {divided}"
                 f" = quota {quota} + over-quota {over_quota} + left-over {left_over}"
                 f" (requested {amount(share.request[position])}, quota {amount(queue.deserved[position])},"
-                f" limit {amount(queue.limit[position])}, over-quota weight {queue.over_quota_weight[position]:g})"
+                f" limit {amount(queue.limit[position])}, over-quota weight {queue.over_quota_weight[position]:g}{usage})"
+                + ("; quotas exceed the capacity, and are granted by priority" if reduced else "")
             )
 
 

@@ -29,6 +29,7 @@ class QueueRule(StrEnum):
     RESERVED_LIMIT = "allocated + reserved + request fits the limit"
     RESERVED_QUOTA = "non-preemptible allocated + reserved + request fits the quota"
     DESERVED = "deserved first: quota, at most what is requested and allowed"
+    DESERVED_BY_PRIORITY = "deserved first, by priority: the quota is reduced because quotas exceed the capacity"
     OVER_QUOTA = "over-quota: by priority level, weight and past usage, in whole units"
     LEFT_OVER = "left-over: one unit each to the largest fractions of the priority level"
 

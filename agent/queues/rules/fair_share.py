@@ -8,15 +8,15 @@ see `docs/queues.md`).
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import reduce
 from math import floor
 from operator import add, itemgetter, sub
 
-from agent.model.queue import RESOURCES, UNLIMITED, QueueShare, QueueShares, ResourceName, ResourceQuantities
+from agent.model.queue import RESOURCES, UNLIMITED, ZERO, QueueShare, QueueShares, ResourceName, ResourceQuantities
 from agent.queues.rules.derivation import QueueRule, QueueStep
 from agent.queues.rules.options import Profile, QueueOptions
-from agent.queues.rules.quantities import requestable
+from agent.queues.rules.quantities import requestable, summed
 from agent.queues.rules.tree import QueueTree
 
 
@@ -31,6 +31,8 @@ class Division:
     left_over: Mapping[int, float]  # what the last phase gave, by position
     fair_share: Sequence[float]  # everything
     unassigned: float  # what is left; negative where quotas alone exceed the amount
+    reduced: Collection[int] = ()  # positions that got less than their quota under `quota_by_priority`
+    usage: Sequence[float] = ()  # past usage, as a fraction of the cluster's capacity
 
 
 @dataclass(frozen=True, slots=True)
@@ -65,7 +67,8 @@ def divide_cluster(
 
     The total is divided among the top-level queues, then each queue's fair share among its children. Of `shares` the
     request (allocated and pending, children included) and the usage are read; each resource is divided independently.
-    Quotas are never scaled down: the fair shares of siblings may add up to more than there is.
+    `options.past_usage`, if any, replaces the usage in `shares`. Unless `options.quota_by_priority` is set, quotas are
+    never scaled down: the fair shares of siblings may add up to more than there is.
 
     before: an earlier division with the same options, of a tree with the same children. `changed` are the queues that have
     another share than then; siblings that divide what they did then, none of them changed, keep what they got.
@@ -73,11 +76,12 @@ def divide_cluster(
     result = {} if before is None else dict(before.shares)
     divisions = {} if before is None else dict(before.divisions)
     due = _parents_to_divide(tree, total, before, changed)
+    usage = _usage_with_parents(tree, options.past_usage) if options.past_usage else {}
     for parent in ("", *tree.queues):  # parents before children
         if parent not in due or not (names := tree.children.get(parent)):
             continue
         amounts = result[parent] if parent else total
-        group = [shares[name] for name in names]
+        group = [replace(shares[name], usage=usage[name]) if usage else shares[name] for name in names]
         levels = _levels(group)
         cpu, memory, gpu = (
             _divide(resource, position, amount, names, group, levels, options)
@@ -90,6 +94,17 @@ def divide_cluster(
                 result[name] = fair_share
                 due.add(name)
     return FairShares(result, divisions)
+
+
+def _usage_with_parents(tree: QueueTree, given: Mapping[str, ResourceQuantities]) -> dict[str, ResourceQuantities]:
+    """Return the past usage of every queue. A queue without an entry has the sum of its children.
+
+    KAI reads one series per queue, and the series of a parent includes its descendants.
+    """
+    usage = dict.fromkeys(tree.queues, ZERO)
+    for name in reversed(usage):  # children before parents
+        usage[name] = given[name] if name in given else summed(usage[child] for child in tree.children.get(name, ()))
+    return usage
 
 
 def _parents_to_divide(
@@ -129,12 +144,17 @@ def _divide(
         want if want < due else due
         for want, due in zip(most, (amount if q == UNLIMITED else q for q in quota), strict=True)
     ]
+    remainder = reduce(sub, fair, amount)
+    reduced = frozenset[int]()
+    if options.quota_by_priority and remainder < 0:
+        granted = _grant_by_priority(amount, fair, levels)
+        reduced = frozenset(position for position, due in enumerate(fair) if granted[position] < due)
+        fair, remainder = granted, 0.0
     deserved = tuple(fair)
     left_over: dict[int, float] = {}
-    remainder = reduce(sub, fair, amount)
+    usage = [share.usage[index] for share in group]
     if remainder > 0:
         weights = [share.queue.over_quota_weight[index] for share in group]
-        usage = [share.usage[index] for share in group]
         owed: list[dict[int, float]] = []  # by level: position -> the fraction of a unit that rounding down held back
         for level in levels:
             remainder, fractions = _over_quota(remainder, level, most, weights, usage, fair, options.k_value)
@@ -146,7 +166,22 @@ def _divide(
                 break
         for fractions in owed:
             remainder = _left_over(remainder, fractions, group, fair, left_over)
-    return Division(resource, amount, names, deserved, left_over, fair, remainder)
+    return Division(resource, amount, names, deserved, left_over, fair, remainder, reduced, usage)
+
+
+def _grant_by_priority(amount: float, due: Sequence[float], levels: Sequence[Sequence[int]]) -> list[float]:
+    """Grant deserved quotas that exceed `amount`, highest priority first.
+
+    Queues of the level at which the amount runs out share the rest in proportion to what they are due.
+    Source: KAI-Scheduler's design of priority-based in-quota reclaim, section 2. Its code does not implement this.
+    """
+    granted, remainder = [0.0] * len(due), max(amount, 0.0)
+    for level in levels:
+        wanted = reduce(add, (due[position] for position in level))
+        for position in level:
+            granted[position] = due[position] if wanted <= remainder else due[position] * remainder / wanted
+        remainder = max(remainder - wanted, 0.0)
+    return granted
 
 
 def _over_quota(
@@ -228,12 +263,14 @@ def _steps(division: Division, name: str) -> tuple[QueueStep, QueueStep, QueueSt
     left_over = division.left_over.get(position, 0.0)
     over_quota = fair - deserved - left_over
 
-    def step(rule: QueueRule, given: float) -> QueueStep:
+    usage = division.usage[position] if division.usage else 0.0
+
+    def step(rule: QueueRule, given: float, *values: tuple[str, float]) -> QueueStep:
         amounts = (("given", given), ("of", division.amount), ("fair share", fair))
-        return QueueStep(rule, name, given > 0, division.resource, amounts)
+        return QueueStep(rule, name, given > 0, division.resource, amounts, values)
 
     return (
-        step(QueueRule.DESERVED, deserved),
-        step(QueueRule.OVER_QUOTA, over_quota),
+        step(QueueRule.DESERVED_BY_PRIORITY if position in division.reduced else QueueRule.DESERVED, deserved),
+        step(QueueRule.OVER_QUOTA, over_quota, *([("past usage", usage)] if usage else [])),
         step(QueueRule.LEFT_OVER, left_over),
     )

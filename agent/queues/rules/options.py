@@ -1,14 +1,15 @@
-"""Options of the queue rules: arguments of KAI's plugin, the KAI release to follow, and one of pinfold's own."""
+"""Options of the queue rules: arguments of KAI's plugin, the KAI release to follow, and pinfold's own."""
 
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from enum import StrEnum
 from typing import Any, Self
 
 from agent.errors import BadInputError
 from agent.formats.kai_settings import ACTIONS
+from agent.model.queue import ResourceQuantities
 
 
 class Profile(StrEnum):
@@ -33,7 +34,7 @@ class Profile(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class QueueOptions:
-    """Settings of KAI's scheduler and its plugins, and two of ours."""
+    """Settings of KAI's scheduler and its plugins, and pinfold's own."""
 
     k_value: float = 1.0  # how strongly historical usage counts against a queue; negative is 0
     saturation_multiplier: float = 1.0  # upstream's `relcaimerSaturationMultiplier`; below 1 is 1
@@ -52,6 +53,10 @@ class QueueOptions:
     consolidating_reclaim: bool = True  # a victim that finds another node is no loss to its queue
     scheduling_signatures: bool = True  # an action passes over jobs that are no smaller than one that failed
     search_effort: int = 20_000  # ours: victims that are looked at before searches are shortened; some seconds
+    quota_by_priority: bool = False  # ours: quotas that exceed the capacity are granted in priority order
+    # by queue name, as a fraction of the cluster's capacity
+    past_usage: Mapping[str, ResourceQuantities] = field(default_factory=dict, hash=False)
+    k_value_given: bool = field(default=False, compare=False)  # set explicitly, so the user expects an effect
 
     def __post_init__(self) -> None:
         object.__setattr__(self, "k_value", max(0.0, self.k_value))
@@ -64,7 +69,7 @@ class QueueOptions:
             value = None if self.profile is Profile.V0_18 and key in LATER_SETTINGS else settings.get(key)
             if name not in given and isinstance(value, kind) and not (kind is not bool and isinstance(value, bool)):
                 found[name] = value if kind in (bool, str, tuple) else float(value)
-        return replace(self, **found)
+        return replace(self, **found, k_value_given=self.k_value_given or "k_value" in found)
 
 
 _SETTINGS: Mapping[str, tuple[str, Any]] = {  # by option, the name in KAI's objects

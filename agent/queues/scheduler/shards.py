@@ -12,9 +12,10 @@ from dataclasses import dataclass, field, replace
 from agent.errors import BadInputError
 from agent.formats.kai_settings import NODE_POOL_LABEL, Shard
 from agent.formats.queue_objects import QueueObjects
+from agent.formats.safe_text import visible
 from agent.model.pod import Pod
 from agent.model.queue import POD_GROUP_ANNOTATION, QUEUE_LABEL, PodGroup
-from agent.queues.rules.options import LATER_SETTINGS, READ_SETTINGS, Profile
+from agent.queues.rules.options import LATER_SETTINGS, READ_SETTINGS, Profile, QueueOptions
 from agent.queues.rules.workloads import SCHEDULER_NAME
 from agent.queues.scheduler.jobs import Job, workload_of
 
@@ -72,6 +73,23 @@ class Part:
         """What pods name that are the scheduler's."""
         return str(self.settings.get("schedulerName", SCHEDULER_NAME))
 
+    def options(self, base: QueueOptions, given: Collection[str] = ()) -> QueueOptions:
+        """Return `base` with the shard's settings and the queues' past usage.
+
+        given: names of the options that the settings do not override.
+        """
+        return replace(base.with_settings(self.settings, given), past_usage=self.whole.usage or base.past_usage)
+
+    def usage_remarks(self, options: QueueOptions) -> Iterator[str]:
+        """Report a k-value without past usage, and past usage of queues that do not exist."""
+        if options.k_value_given and options.k_value and not options.past_usage:
+            yield (
+                f"the k-value {options.k_value:g} has no effect without past usage: "
+                "add a QueueUsage document to the objects, or pass it with --usage"
+            )
+        for name in sorted(self.whole.usage.keys() - {queue.name for queue in self.whole.queues}):
+            yield f"QueueUsage: queue {visible(name)} does not exist, so its entry is ignored"
+
     def has(self, labels: Mapping[str, str]) -> bool:
         """Whether an object with these labels belongs to it."""
         if self.shard is None:
@@ -102,7 +120,7 @@ class Part:
                     yield f"no SchedulingShard takes {kind} {', '.join(lost[:3])}{more}: see the label {self.label}"
         owner = f"SchedulingShard {self.name}" if self.name else "Config"
         for key in sorted(self.settings.keys() - _HERE):
-            if self.settings[key] == _USUAL.get(key):
+            if self.settings[key] == _USUAL.get(key) or (key == "usageDBConfig" and self.whole.usage):
                 continue
             if key not in READ_SETTINGS:
                 yield f"{owner} sets {key}, which this answer does not go by"

@@ -110,7 +110,7 @@ def take_snapshot(
         (*objects.problems, *refused),
         from_status,
         room,
-        (*_remarks(objects, tree), *part.remarks(options.profile)),
+        (*_remarks(objects, tree), *part.remarks(options.profile), *part.usage_remarks(options)),
         frozenset(protected),
         part,
     )

@@ -1,0 +1,132 @@
+"""KAI's design of priority-based in-quota reclaim, with the option that grants deserved quota in priority order."""
+
+from __future__ import annotations
+
+import click
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from agent.model.queue import QueueShare
+from agent.queues.rules.options import QueueOptions
+from tests.queues.manifests import QUEUE, Document, answer, gpu_shares, node, pod, queue, run, template
+from tests.queues.test_fair_share import gpus, wants
+
+ORDERED = QueueOptions(quota_by_priority=True)
+DESIGN = ("--quota-by-priority", "--in-quota-priority")
+
+
+@pytest.mark.parametrize(
+    ("total", "shares", "expected"),
+    [
+        pytest.param(
+            8,
+            [wants("high", 6, 6, priority=200), wants("low", 6, 6), wants("last", 6, 6, priority=1)],
+            {"high": 6, "low": 2, "last": 0},
+            id="high priority in quota, then low priority in quota",
+        ),
+        pytest.param(
+            10,
+            [wants("high", 10, 4, priority=200), wants("low", 10, 4)],
+            {"high": 6, "low": 4},
+            id="low priority in quota comes before high priority over quota",
+        ),
+        pytest.param(
+            8,
+            [wants("high", 3, 8, priority=200), wants("low", 8, 8)],
+            {"high": 3, "low": 5},
+            id="quota that is not requested goes to the next priority",
+        ),
+        pytest.param(
+            8,
+            [wants("high", 9, -1, 5, priority=200), wants("low", 8, 8)],
+            {"high": 5, "low": 3},
+            id="an unlimited quota is bounded by the limit",
+        ),
+        pytest.param(
+            8,
+            [wants("high", 2, 2, priority=200), wants("a", 8, 8), wants("b", 4, 4)],
+            {"high": 2, "a": 4, "b": 2},
+            id="equal priorities share in proportion",
+        ),
+        pytest.param(
+            8,
+            [
+                wants("high", 6, 6, priority=200),
+                wants("low", 6, 6),
+                wants("humble", 6, 6, parent="high", priority=1),
+                wants("proud", 3, 3, parent="low", priority=999),
+                wants("other", 3, 3, parent="low"),
+            ],
+            {"high": 6, "low": 2, "humble": 6, "proud": 2, "other": 0},
+            id="priorities are compared among siblings",
+        ),
+        pytest.param(0, [wants("high", 1, 1, priority=200), wants("idle", 0)], {"high": 0, "idle": 0}, id="no GPUs"),
+    ],
+)
+def test_quota_is_granted_in_priority_order(total: float, shares: list[QueueShare], expected: dict[str, float]) -> None:
+    assert gpus(total, *shares, options=ORDERED) == expected
+
+
+@given(st.integers(0, 40), st.lists(st.tuples(st.integers(0, 12), st.integers(0, 12), st.integers(0, 2)), max_size=6))
+def test_shares_fit_the_capacity_and_change_only_if_quotas_exceed_it(
+    total: int, queues: list[tuple[int, int, int]]
+) -> None:
+    shares = [wants(f"q{n}", request, quota, priority=rank) for n, (request, quota, rank) in enumerate(queues)]
+    ordered = gpus(total, *shares, options=ORDERED)
+    if sum(min(request, quota) for request, quota, _ in queues) <= total:
+        assert ordered == gpus(total, *shares)
+    else:
+        assert sum(ordered.values()) == pytest.approx(total)
+
+
+def contended(high_quota: int = 8, high_priority: int = 200, preemptibility: str = "preemptible") -> list[Document]:
+    """`low` fills the only node within its quota, and `high` waits for all of it."""
+    return [
+        node("n1"),
+        queue("high", high_quota, priority=high_priority),
+        queue("low", 8),
+        pod("running", template(8, {QUEUE: "low", "kai.scheduler/preemptibility": preemptibility}, nodeName="n1")),
+        pod("urgent", template(8, {QUEUE: "high"})),
+    ]
+
+
+@pytest.mark.parametrize(
+    ("options", "low"), [((), 8), (("--in-quota-priority",), 8), (("--quota-by-priority",), 0), (DESIGN, 0)]
+)
+def test_the_option_is_off_by_default_and_separate_from_in_quota_reclaim(options: tuple[str, ...], low: int) -> None:
+    assert gpu_shares(answer(contended(), "status", *options)[1]) == {"high": 8, "low": low}
+
+
+@pytest.mark.parametrize(
+    ("cluster", "options", "victims"),
+    [
+        pytest.param(contended(), DESIGN, ["default/running"], id="higher priority takes in-quota work"),
+        pytest.param(contended(), DESIGN[:1], [], id="the order alone leaves the quota protected"),
+        pytest.param(contended(high_quota=7), DESIGN, [], id="the reclaimer must stay in quota"),
+        pytest.param(contended(high_priority=100), DESIGN, [], id="the priority must be strictly higher"),
+        pytest.param(contended(preemptibility="non-preemptible"), DESIGN, [], id="the victim must be preemptible"),
+    ],
+)
+def test_the_reclaim_rules_of_the_design(cluster: list[Document], options: tuple[str, ...], victims: list[str]) -> None:
+    _, output = answer(cluster, "reclaim", "--job", "urgent", *options)
+    assert ([each["job"] for each in output["victims"]], output["possible"]) == (victims, bool(victims))
+
+
+def test_the_victim_does_not_reclaim_back() -> None:
+    status, output = answer(contended(), "simulate", *DESIGN)
+    assert (status, [each["job"] for each in output["events"]]) == (0, ["default/urgent"])
+    assert list(output["waiting"]) == ["default/running"]
+
+
+def test_the_derivation_says_that_the_quota_was_reduced() -> None:
+    for name, reduced in (("low", True), ("high", False)):
+        options = ("--queue", name, "--quota-by-priority")
+        assert ("granted by priority" in run(contended(), "status", *options).stdout) is reduced
+        rules = [step["rule"] for step in answer(contended(), "status", *options)[1]]
+        assert ("DESERVED_BY_PRIORITY" in rules) is reduced
+
+
+def test_an_accountant_has_its_own_setting() -> None:
+    with pytest.raises(click.UsageError, match="--quota-by-priority means nothing with --server"):
+        run([], "check-resize", "--pod", "p", "--quota-by-priority", "--server", "http://127.0.0.1:1")

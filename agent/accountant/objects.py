@@ -24,6 +24,7 @@ from agent.formats.queue_objects import (
     QUEUE_API,
     QueueObjects,
     decode_objects,
+    from_file,
     joined,
 )
 from agent.kube.access import Access, AccessError
@@ -357,7 +358,7 @@ class QueueIntake:
         if not self._files.changed():
             return False
         try:
-            objects = joined([each for _, each in self._files.read_each(decode_objects)])
+            objects = joined([from_file(each, str(path)) for path, each in self._files.read_each(decode_objects)])
             self._from_files = objects if self._cluster is not None else completed(objects, part_of(objects))
         except AgentError as error:
             read_before = self._from_files is not None

@@ -59,6 +59,8 @@ def accountant_options(section: QueuesSection) -> AccountantOptions:
             section.queuePriorityInQuotaReclaim,
             Profile.parse(section.profile),
             section.forbidTakeBack,
+            quota_by_priority=section.quotaByPriority,
+            k_value_given="kValue" in section.model_fields_set,
         ),
         ResizeOptions(
             section.schedulerName,

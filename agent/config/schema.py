@@ -149,6 +149,7 @@ class QueuesSection(Section):
     relcaimerSaturationMultiplier: float = 1.0
     queuePriorityInQuotaReclaim: bool = False
     forbidTakeBack: bool = False
+    quotaByPriority: bool = False  # grant quotas in priority order if they exceed the capacity
     validateQuota: bool = True
     blockUpsizeOnBoundedQueues: bool = False
     podLevelRequests: bool = True

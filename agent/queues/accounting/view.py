@@ -70,7 +70,7 @@ class Capture:
 
     def within(self, part: Part, before: AccountantView | None = None) -> Capture:
         """What the scheduler of one shard sees of it, with its settings. before: an earlier view, of any shard."""
-        options = self.options.with_settings(part.settings)
+        options = part.options(self.options)
         if part.shard is None:
             return replace(self, options=options)
         tree, labels = self.totals.tree, self.labels
@@ -134,6 +134,7 @@ class AccountantView:
                 *taken.objects.others,
                 *tree_remarks(self.tree),
                 *self.part.remarks(taken.options.profile),
+                *self.part.usage_remarks(taken.options),
             ),
             part=self.part,
         )

@@ -52,7 +52,7 @@ from agent.queues.rules.options import Profile, QueueOptions
 from agent.queues.rules.quantities import parse_total
 from agent.queues.rules.resize_admission import QueueCharge, ResizeOptions, decide_resize
 from agent.queues.rules.workloads import SCHEDULER_NAME
-from agent.queues.scheduler.completion import completed
+from agent.queues.scheduler.completion import completed, idle_job
 from agent.queues.scheduler.cycle import ask
 from agent.queues.scheduler.jobs import Job, job_named
 from agent.queues.scheduler.reasons import queue_order
@@ -158,7 +158,7 @@ class Subject:
             )
             others = "".join(f"; {each}" for each in (*objects.others, *objects.gaps))
             raise BadInputError(f"no Queue in {', '.join(self.files) or self.kubeconfig}{others}", hint=hint)
-        objects = completed(objects, part_of(objects))
+        objects = completed(objects, part_of(objects), self.options.profile, time.time())
         part = part_of(objects, self.shard or (shard_of_job(objects, _with_namespace(job)) if job else ""))
         options = part.options(self.options, self.given)
         return QueueFiles(objects, take_snapshot(narrowed(objects, part), options, self.total, part), options)
@@ -448,7 +448,7 @@ def check_resize(subject: Subject, name: str, sizes: tuple[str, ...], strict: bo
         text = subject.client.post("/v1/check-resize", question, output="both")
         return 0 if subject.show_answer(text)["allowed"] else 1
     objects = subject.objects()
-    objects = completed(objects, part_of(objects))
+    objects = completed(objects, part_of(objects), subject.options.profile, time.time())
     old = _find_pod(objects.pods, name)
     alone = len(objects.pods) == 1
     part = Part(settings=part_of(objects, subject.shard).settings)  # the resize check looks at the queues of all shards
@@ -498,7 +498,7 @@ def reclaim(subject: Subject, name: str) -> int:
     found = ask(
         job.name,
         snapshot.tree,
-        snapshot.jobs,
+        snapshot.jobs if job in snapshot.jobs else (*snapshot.jobs, job),
         snapshot.shares,
         snapshot.total,
         snapshot.room,
@@ -530,7 +530,9 @@ def simulate_command(subject: Subject, rounds: int) -> int:
     )
     counts = Counter(back.kind.value for event in outcome.events for back in event.take_backs)
     subject.show(
-        snapshot.part, lambda: encode_outcome(outcome, counts), lambda: simulation_lines(snapshot.tree, outcome, counts)
+        snapshot.part,
+        lambda: encode_outcome(outcome, counts),
+        lambda: simulation_lines(snapshot.tree, outcome, counts),
     )
     return reading.status(1 if outcome.looped else 0)
 
@@ -551,7 +553,7 @@ def _find_pod(pods: Sequence[Pod], name: str) -> Pod:
 
 def _find_job(reading: QueueFiles, name: str) -> Job:
     wanted, part = _with_namespace(name), reading.snapshot.part
-    found = job_named(reading.snapshot.jobs, wanted)
+    found = job_named(reading.snapshot.jobs, wanted) or idle_job(reading.objects, wanted)
     if found is not None:
         return found
     if part.shard is not None and (shard := shard_of_job(reading.objects, wanted)) not in ("", part.name):

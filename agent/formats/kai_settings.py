@@ -6,18 +6,20 @@ as text, and takes its default for one that it cannot read, which `remarks` name
 
 from __future__ import annotations
 
+import json
 import math
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from difflib import get_close_matches
 
-from agent.formats.fields import Field
+from agent.formats.fields import Field, FieldError
 from agent.formats.go_durations import duration
 from agent.formats.safe_text import visible
 
 KAI_API = "kai.scheduler/v1"
 TOPOLOGY_API = "kai.scheduler/v1alpha1"
 NODE_POOL_LABEL = "kai.scheduler/node-pool"  # the default of upstream's configurable key
+DEFAULTS_CONFIG_MAP = "defaultPrioritiesConfigMap"  # the setting that names it, as "namespace/name"
 SINGLETON = "kai-config"  # the one Config that counts
 
 _MAX_TEXT = 4096
@@ -25,6 +27,14 @@ _MAX_ENTRIES = 5000
 _TRUE, _FALSE = ("1", "t", "T", "TRUE", "true", "True"), ("0", "f", "F", "FALSE", "false", "False")
 
 ACTIONS = ("allocate", "consolidation", "reclaim", "preempt", "stalegangeviction")  # in the order in which they run
+
+
+@dataclass(frozen=True, slots=True)
+class KindDefaults:
+    """What the pod grouper assigns to workloads of one kind that specify nothing themselves."""
+
+    priority_class: str = ""
+    preemptibility: str = ""
 
 
 @dataclass(frozen=True, slots=True)
@@ -114,6 +124,8 @@ def decode_shard(name: str, spec: Field) -> Shard:
         settings["placementStrategy"] = spread
     if off := frozenset(key for key, each in spec.get("plugins").entries(_MAX_ENTRIES) if _is_off(each)):
         settings["plugins"] = off
+    if spec.get("plugins").get("numa").get("enabled").boolean():
+        settings["plugins.numa"] = True
     if spec.get("usageDBConfig").present:
         settings["usageDBConfig"] = True
     if spec.get("queueDepthPerAction").present:
@@ -195,4 +207,23 @@ def decode_config(spec: Field) -> Mapping[str, object]:
     }
     found |= {key: resize.get(key).boolean() for key in ("validateQuota", "blockUpsizeOnBoundedQueues")}
     found["metricsNamespace"] = spec.get("queueController").get("metricsNamespace").text(_MAX_TEXT) or None
+    grouper = spec.get("podGrouper").get("args")
+    found["gangScheduleDeployment"] = grouper.get("gangScheduleDeployment").boolean()
+    config_map = [grouper.get(f"{DEFAULTS_CONFIG_MAP}{key}").text(_MAX_TEXT) for key in ("Namespace", "Name")]
+    found[DEFAULTS_CONFIG_MAP] = "/".join(config_map) if all(config_map) else None
     return {key: value for key, value in found.items() if value is not None}
+
+
+def decode_kind_defaults(text: str) -> Mapping[str, KindDefaults]:
+    """Parse `data.types` of the pod grouper's ConfigMap, by "Kind.group" or "Kind". Raises FieldError."""
+    try:
+        entries = Field(json.loads(text), "data.types")
+    except (ValueError, RecursionError) as error:
+        raise FieldError("data.types", f"is not JSON: {error}") from error
+    found: dict[str, KindDefaults] = {}
+    for entry in entries.elements(_MAX_ENTRIES):
+        kind, group, *values = (
+            entry.get(key).text(_MAX_TEXT) for key in ("typeName", "group", "priorityName", "preemptibility")
+        )
+        found[f"{kind}.{group}" if group else kind] = KindDefaults(*values)
+    return found

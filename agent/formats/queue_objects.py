@@ -20,12 +20,18 @@ from agent.formats.fields import Field, FieldError, T
 from agent.formats.go_durations import duration
 from agent.formats.kai_settings import KAI_API, SINGLETON, Shard, decode_config, decode_shard
 from agent.formats.other_schedulers import scheduler_of
-from agent.formats.pods import decode_pod
-from agent.formats.queue_pods import QueuePods, as_stored
+from agent.formats.queue_pods import QueuePods
 from agent.formats.queue_usage import USAGE_API, USAGE_KIND, decode_usage
 from agent.formats.resource_lists import decode_resources
 from agent.formats.safe_text import visible
-from agent.formats.workload_manifests import has_unknown_pods, is_workload_manifest, pods_of_workload
+from agent.formats.workload_manifests import (
+    MAX_PODS,
+    Workload,
+    decode_workload,
+    has_unknown_pods,
+    is_workload_manifest,
+    pods_of_workload,
+)
 from agent.model.pod import Pod, Taint
 from agent.model.queue import (
     DEFAULT_QUEUE_PRIORITY,
@@ -107,6 +113,8 @@ class QueueObjects:
     topologies: tuple[Topology, ...] = ()
     gaps: tuple[str, ...] = ()  # what an answer needs and is not there
     usage: Mapping[str, ResourceQuantities] = field(default_factory=dict)  # of QueueUsage documents, by queue name
+    workloads: tuple[Workload, ...] = ()  # manifests; their pods are in `pods` too
+    kind_defaults: Mapping[str, str] = field(default_factory=dict)  # `data.types` of ConfigMaps, by "namespace/name"
 
 
 def decode_objects(documents: Iterable[object]) -> QueueObjects:
@@ -144,7 +152,9 @@ class _Collector:
         self._others: dict[tuple[str, str], list[str]] = {}  # names by kind and scheduler
         self._configs: dict[str, Mapping[str, object]] = {}
         self._gaps: list[str] = []
-        self._planned: list[tuple[Pod, ...]] = []  # of each workload that no cluster has seen
+        self._notes: list[str] = []
+        self._workloads: list[Workload] = []
+        self._kind_defaults: dict[str, str] = {}
         self._usage: dict[str, ResourceQuantities] = {}
         self._reader = QueuePods()
 
@@ -155,12 +165,16 @@ class _Collector:
         elif item.get("kind") == USAGE_KIND:
             self._usage |= _usage(item)
         elif is_workload_manifest(item):
-            self._planned.append(tuple(_planned(item)))
+            self._workloads.append(_workload(item, self._reader))
+        elif (item.get("apiVersion"), item.get("kind")) == ("v1", "ConfigMap"):
+            self._kind_defaults |= _kind_defaults(item)
         elif (value := _decode(item, self._reader)) is not None:
             self._found.append(value)
             self._unknown_keys.extend(_ignored_keys(item, value))
         elif scheduler := scheduler_of(item):
             self._others.setdefault((str(item.get("kind")), scheduler), []).append(_told_name(item))
+        elif item.get("apiVersion") == "v1" and item.get("kind") in ("LimitRange", "ResourceQuota"):
+            self._notes.append(f"{item['kind']} {visible(_told_name(item))} is not applied to manifests")
         elif has_unknown_pods(item):
             kind, name = visible(str(item.get("kind"))), visible(_told_name(item))
             self._gaps.append(f"{kind} {name}: its pods are known once a cluster has made them; add them")
@@ -168,34 +182,33 @@ class _Collector:
             _refuse_misspelt(item)
 
     def result(self) -> QueueObjects:
+        listed = self._all(Pod)
+        workloads = tuple(each for each in self._workloads if not any(map(each.may_own, listed)))
+        truncated = (
+            f"{each.kind} {visible(each.name)}: only its first {MAX_PODS} pods are counted"
+            for each in workloads
+            if each.truncated
+        )
         return QueueObjects(
             queues=self._all(Queue),
             pod_groups=self._all(PodGroup),
             priority_classes=self._all(PriorityClass),
-            pods=tuple(self._pods()),
+            pods=(*listed, *(pod for each in workloads for pod in each.pods)),
             nodes=self._all(ClusterNode),
             problems=tuple(self.problems),
             unknown_keys=tuple(self._unknown_keys),
-            others=tuple(_not_read(kind, scheduler, names) for (kind, scheduler), names in self._others.items()),
+            others=(*(_not_read(*key, names) for key, names in self._others.items()), *self._notes),
             settings=self._configs.get(SINGLETON) or next(iter(self._configs.values()), {}),
             shards=self._all(Shard),
-            gaps=tuple(self._gaps),
+            gaps=(*self._gaps, *truncated),
             topologies=self._all(Topology),
             usage=self._usage,
+            workloads=workloads,
+            kind_defaults=self._kind_defaults,
         )
 
     def _all(self, kind: type[T]) -> tuple[T, ...]:
         return tuple(each for each in self._found if isinstance(each, kind))
-
-    def _pods(self) -> Iterator[Pod]:
-        """The listed pods, then those of workloads that have none listed. Matched by name: an export may lack UIDs."""
-        listed = self._all(Pod)
-        yield from listed
-        names = [each.namespaced_name for each in listed] if self._planned else []
-        for pods in filter(None, self._planned):
-            prefix = pods[0].namespaced_name.removesuffix("0")
-            if not any(name.startswith(prefix) for name in names):
-                yield from pods
 
 
 def _ignored_keys(item: Mapping[str, object], value: object) -> Iterable[UnknownKey]:
@@ -224,6 +237,8 @@ def joined(parts: Sequence[QueueObjects]) -> QueueObjects:
         tuple(each for part in parts for each in part.topologies),
         tuple(each for part in parts for each in part.gaps),
         {name: each for part in parts for name, each in part.usage.items()},
+        tuple(each for part in parts for each in part.workloads),
+        {name: each for part in parts for name, each in part.kind_defaults.items()},
     )
 
 
@@ -236,13 +251,20 @@ def from_file(objects: QueueObjects, name: str) -> QueueObjects:
     return replace(objects, problems=tuple(problems))
 
 
-def _planned(document: Mapping[str, object]) -> Iterator[Pod]:
-    """The pods that a cluster would make of a workload."""
+def _workload(document: Mapping[str, object], reader: QueuePods) -> Workload:
+    """Decode a manifest, with the pods that its controller would create."""
     try:
-        for pod in pods_of_workload(document):
-            yield as_stored(decode_pod(pod))
+        return replace(decode_workload(document), pods=tuple(map(reader.read, pods_of_workload(document))))
     except FieldError as error:
         raise QueueObjectError(str(document.get("kind")), _told_name(document), error) from error
+
+
+def _kind_defaults(config_map: Mapping[str, object]) -> dict[str, str]:
+    """Return `data.types` by "namespace/name". It is parsed later, and only if KAI's Config names this ConfigMap."""
+    data, metadata = config_map.get("data"), config_map.get("metadata")
+    if not (isinstance(data, Mapping) and isinstance(metadata, Mapping) and isinstance(data.get("types"), str)):
+        return {}
+    return {f"{metadata.get('namespace') or 'default'}/{_told_name(config_map)}": data["types"]}
 
 
 class _NoObjectError(BadInputError):
@@ -488,17 +510,17 @@ def decode_pod_group(document: Mapping[str, object]) -> PodGroup:
             min_member=least if least is not None and least >= 0 else 0 if subgroups else 1,
             created=created,
             backed_off=_backed_off(root),
-            delayed_until=max(created, _moment(annotations.get(_LAST_EVICTION, "")) or 0.0) + delay
+            delayed_until=max(created, unix_time(annotations.get(_LAST_EVICTION, "")) or 0.0) + delay
             if delay > 0
             else 0.0,
-            started=_moment(annotations.get(_LAST_START, "")),
+            started=unix_time(annotations.get(_LAST_START, "")),
             topology=spec.get("topologyConstraint").get("topology").text(_MAX_TEXT),
             topology_level=spec.get("topologyConstraint").get("requiredTopologyLevel").text(_MAX_TEXT),
             preferred_level=spec.get("topologyConstraint").get("preferredTopologyLevel").text(_MAX_TEXT),
             subgroups=subgroups,
             min_subgroups=spec.get("minSubGroup").integer(),
             min_non_preemptible=spec.get("minNonPreemptible").integer(),
-            stale_since=_moment(annotations.get(_STALE, "")),
+            stale_since=unix_time(annotations.get(_STALE, "")),
             stale_seconds=-1.0 if patience.startswith("-") else duration(patience),
             labels=_labels(root),
         )
@@ -544,8 +566,8 @@ def _entries(field: Field, keys: Iterable[str]) -> Iterator[tuple[str, Field]]:
     return ((key, each) for key in keys if (each := field.get(key)).present)
 
 
-def _moment(text: str) -> float | None:
-    """Unix time of an RFC 3339 text; None where it is none."""
+def unix_time(text: str) -> float | None:
+    """Parse an RFC 3339 time; None if it is invalid."""
     try:
         found = datetime.fromisoformat(text) if text else None
     except ValueError:
@@ -623,7 +645,7 @@ def _labels(root: Field) -> Mapping[str, str]:
 
 def _told_name(document: object) -> str:
     metadata = document.get("metadata") if isinstance(document, Mapping) else None
-    name = metadata.get("name") if isinstance(metadata, Mapping) else None
+    name = metadata.get("name") or metadata.get("generateName") if isinstance(metadata, Mapping) else None
     return name[:253] if isinstance(name, str) else ""
 
 

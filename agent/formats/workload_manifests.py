@@ -1,27 +1,72 @@
-"""Manifests of workloads that no cluster has made pods of yet: a Job or Deployment as people write it -> its pods.
+"""Manifests of workloads that are not in a cluster yet, and the pods that their controllers would create.
 
-An object of a cluster has a UID or a status, and its pods are beside it. So it gives none here.
+An object exported from a cluster has a UID or a status, and its pods are exported with it, so it yields none here.
+Pod groups are derived in `agent.queues.scheduler.pod_grouper`.
+Source: Kubernetes pkg/apis/batch/v1/defaults.go and the workload controllers.
 """
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterable, Iterator, Mapping
+from dataclasses import dataclass
 from typing import Any
 
 from agent.formats.fields import Field
-from agent.model.queue import POD_GROUP_ANNOTATION
-from agent.policy.pods.kai import PRIORITY_CLASS_LABEL
+from agent.model.pod import Pod
+from agent.model.queue import POD_GROUP_ANNOTATION, QUEUE_LABEL
 
-_KINDS = {("batch/v1", "Job"), ("apps/v1", "Deployment"), ("apps/v1", "StatefulSet"), ("apps/v1", "ReplicaSet")}
-_MOST_PODS = 10_000
+MIN_MEMBER_ANNOTATION = "kai.scheduler/batch-min-member"  # of the workload, not of its pod template
+SKIP_GROUPER_ANNOTATION = "kai.scheduler/skip-podgrouper"  # "true": the user manages the PodGroup
+MAX_PODS = 10_000  # per workload
+
+_KINDS = {
+    ("batch/v1", "Job"),
+    ("batch/v1", "CronJob"),
+    ("apps/v1", "Deployment"),
+    ("apps/v1", "StatefulSet"),
+    ("apps/v1", "ReplicaSet"),
+    ("v1", "ReplicationController"),
+}
 _TEMPLATE_DEPTH = 8  # a RayJob has its pods seven levels below spec
-MIN_MEMBER_ANNOTATION = "kai.scheduler/batch-min-member"  # of a Job
 _MAX_TEXT = 4096
+_MAX_ENTRIES = 5000
+_MIN_MEMBER = re.compile(r"\+?[0-9]{1,9}")
+# What controllers append to a workload's name: an ordinal, or random characters after an optional index or hash.
+_POD_SUFFIX = re.compile(r"[0-9]+|(?:[0-9a-z]+-)?[bcdfghjklmnpqrstvwxz2456789]{5}")
+
+
+@dataclass(frozen=True, slots=True)
+class Workload:
+    """The owner of pods, as far as KAI's pod grouper reads it. For a CronJob that is the Job of its next run."""
+
+    kind: str
+    api_group: str  # "" is the core group
+    namespace: str
+    name: str
+    labels: Mapping[str, str]
+    annotations: Mapping[str, str]  # KAI's only
+    pods: tuple[Pod, ...] = ()
+    idle: str = ""  # why it has no pods
+    generated: bool = False  # named by `generateName`, so another manifest with this name is another workload
+    sequential: bool = False  # each pod is created only when the previous one is ready
+    truncated: bool = False  # it has more than MAX_PODS pods
+
+    def may_own(self, pod: Pod) -> bool:
+        """Return whether a listed pod looks like one of this workload. Names decide, because an export may lack UIDs."""
+        if self.generated or pod.namespace != self.namespace or not pod.name.startswith(f"{self.name}-"):
+            return False
+        suffix = pod.name.removeprefix(f"{self.name}-")
+        return pod.annotations.get(POD_GROUP_ANNOTATION) == self.name or _POD_SUFFIX.fullmatch(suffix) is not None
 
 
 def is_workload_manifest(document: Mapping[str, object]) -> bool:
-    """Whether a cluster would make pods of it."""
-    return (document.get("apiVersion"), document.get("kind")) in _KINDS and _is_new(document)
+    """Return whether the document is a new workload of a known kind, or a new Pod with `generateName`."""
+    kind = document.get("apiVersion"), document.get("kind")
+    if kind == ("v1", "Pod"):
+        metadata = document.get("metadata")
+        return isinstance(metadata, Mapping) and "generateName" in metadata and not metadata.get("name")
+    return kind in _KINDS and _is_new(document)
 
 
 def _is_new(document: Mapping[str, object]) -> bool:
@@ -30,7 +75,7 @@ def _is_new(document: Mapping[str, object]) -> bool:
 
 
 def has_unknown_pods(document: Mapping[str, object]) -> bool:
-    """Whether a cluster would make pods of it in a way that is not known here, as of a PyTorchJob."""
+    """Return whether the document is a new workload of an unsupported kind, such as a PyTorchJob."""
     if not _is_new(document):
         return False
     level = [document.get("spec")]
@@ -45,36 +90,89 @@ def _parts(value: object) -> Iterable[object]:
     return value.values() if isinstance(value, Mapping) else value if isinstance(value, list) else ()
 
 
-def pods_of_workload(document: Mapping[str, object]) -> Iterator[dict[str, Any]]:
-    """The pods as documents, one job together. Raises FieldError."""
+def decode_workload(document: Mapping[str, object]) -> Workload:
+    """Return the workload without its pods, which `pods_of_workload` yields. Raises FieldError."""
     root = Field(document)
-    spec, metadata = root.get("spec"), root.get("metadata")
-    template = spec.get("template")
-    name = metadata.get("name").text(_MAX_TEXT)
-    owned = {key: each.text(_MAX_TEXT) for key, each in metadata.get("labels").entries(_MAX_TEXT)}
-    labels = {key: each.text(_MAX_TEXT) for key, each in template.get("metadata").get("labels").entries(_MAX_TEXT)}
-    labels |= {
-        key: value for key, value in owned.items() if key.startswith("kai.scheduler/") or key == PRIORITY_CLASS_LABEL
-    }
-    if document.get("kind") == "Deployment" and not template.get("spec").get("priorityClassName").present:
-        labels.setdefault(PRIORITY_CLASS_LABEL, "inference")  # as KAI's pod grouper has it
-    annotations = {
-        key: each.text(_MAX_TEXT) for key, each in template.get("metadata").get("annotations").entries(_MAX_TEXT)
-    }
-    for key, each in metadata.get("annotations").entries(_MAX_TEXT):
-        if key == MIN_MEMBER_ANNOTATION:
-            annotations[key] = each.text(_MAX_TEXT)
-    about = {
-        "namespace": metadata.get("namespace").text(_MAX_TEXT) or "default",
-        "labels": labels,
-        "annotations": {**annotations, POD_GROUP_ANNOTATION: name},
-    }
-    for number in range(min(_count(spec), _MOST_PODS)):
-        pod = {"name": f"{name}-{number}", **about}
-        yield {"apiVersion": "v1", "kind": "Pod", "metadata": pod, "spec": template.get("spec").value}
+    kind, metadata, owner = root.get("kind").text(), root.get("metadata"), _owner(root)
+    annotations = owner.get("metadata").get("annotations")
+    if (least := annotations.get(MIN_MEMBER_ANNOTATION)).present and min_member(least.text(_MAX_TEXT)) is None:
+        raise least.error("must be an integer of 0 or more", hint='write the minimum number of pods, such as "2"')
+    name = metadata.get("name").text(_MAX_TEXT) or metadata.get("generateName").text(_MAX_TEXT).rstrip("-.")
+    if not name:
+        raise metadata.get("name").error("required", hint="set metadata.name or metadata.generateName")
+    count, idle = _count(root)
+    return Workload(
+        kind,
+        root.get("apiVersion").text().rpartition("/")[0],
+        metadata.get("namespace").text(_MAX_TEXT) or "default",
+        name,
+        _texts(owner.get("metadata").get("labels")),
+        _texts(annotations, "kai.scheduler/"),
+        idle=idle,
+        generated=not metadata.get("name").value,
+        sequential=kind == "StatefulSet" and root.get("spec").get("podManagementPolicy").text() != "Parallel",
+        truncated=count > MAX_PODS,
+    )
 
 
-def _count(spec: Field) -> int:
-    """How many pods run at one time."""
-    wanted = [spec.get(key).integer() for key in ("replicas", "parallelism", "completions")]
-    return min((each for each in wanted if each is not None), default=1)
+def min_member(text: str) -> int | None:
+    """Parse the value of MIN_MEMBER_ANNOTATION; None if it is invalid."""
+    return int(text) if _MIN_MEMBER.fullmatch(text) else None
+
+
+def pods_of_workload(document: Mapping[str, object]) -> Iterator[dict[str, Any]]:
+    """Yield the pods that run at the same time, as documents named NAME-0, NAME-1 and so on. Raises FieldError."""
+    root, workload = Field(document), decode_workload(document)
+    if workload.kind == "Pod":
+        yield {**document, "metadata": {**dict(_members(root.get("metadata"))), "name": workload.name}}
+        return
+    template = _owner(root).get("spec")["template"]
+    labels, annotations = (_texts(template.get("metadata").get(key), limit=None) for key in ("labels", "annotations"))
+    if QUEUE_LABEL in workload.labels:
+        labels[QUEUE_LABEL] = workload.labels[QUEUE_LABEL]
+    if workload.annotations.get(SKIP_GROUPER_ANNOTATION) == "true":
+        annotations[SKIP_GROUPER_ANNOTATION] = "true"
+    if annotations.get(SKIP_GROUPER_ANNOTATION) != "true":  # KAI replaces the annotation of a pod that has an owner
+        annotations[POD_GROUP_ANNOTATION] = workload.name
+    spec = dict(_members(template["spec"]))
+    if claims := list(root.get("spec").get("volumeClaimTemplates").elements(_MAX_ENTRIES)):
+        names = (each.get("metadata").get("name").text(_MAX_TEXT) for each in claims)
+        volumes = [each.value for each in template["spec"].get("volumes").elements(_MAX_ENTRIES)]
+        spec["volumes"] = volumes + [{"name": name, "persistentVolumeClaim": {"claimName": name}} for name in names]
+    about = {"namespace": workload.namespace, "labels": labels, "annotations": annotations}
+    for number in range(min(_count(root)[0], MAX_PODS)):
+        metadata = {"name": f"{workload.name}-{number}", **about}
+        yield {"apiVersion": "v1", "kind": "Pod", "metadata": metadata, "spec": spec}
+
+
+def _owner(root: Field) -> Field:
+    return root.get("spec").get("jobTemplate") if root.get("kind").value == "CronJob" else root
+
+
+def _members(field: Field) -> Iterator[tuple[str, object]]:
+    return ((key, each.value) for key, each in field.entries())
+
+
+def _texts(field: Field, prefix: str = "", limit: int | None = _MAX_TEXT) -> dict[str, str]:
+    return {key: each.text(limit) for key, each in field.entries(_MAX_ENTRIES) if key.startswith(prefix)}
+
+
+def _count(root: Field) -> tuple[int, str]:
+    """Return how many pods run at the same time, and the reason if there are none."""
+    kind, spec = root.get("kind").value, _owner(root).get("spec")
+    is_job = kind in ("Job", "CronJob")
+    wanted = spec.get("parallelism" if is_job else "replicas")
+    bounds = [(_non_negative(wanted) if wanted.present else 1, wanted.path)]
+    if is_job and (completions := spec.get("completions")).present:
+        bounds.append((_non_negative(completions), completions.path))
+    for switch in (root.get("spec").get("suspend"), spec.get("suspend")) if is_job else (spec.get("paused"),):
+        if switch.boolean():
+            return 0, f"{switch.path} is true"
+    count, path = min(bounds)
+    return count, "" if count else f"{path} is 0"
+
+
+def _non_negative(field: Field) -> int:
+    if (number := field.integer() or 0) < 0:
+        raise field.error("must not be negative")
+    return number

@@ -177,6 +177,7 @@ class Pod:
     # Of pods that queues know (`agent.formats.queue_pods`), else empty. One term of the affinity must hold as a whole.
     node_affinity: tuple[tuple[NodeRequirement, ...], ...] = ()
     tolerations: tuple[Toleration, ...] = ()
+    unchecked_constraints: tuple[str, ...] = ()  # values of `agent.model.queue.Constraint`
 
     @property
     def namespaced_name(self) -> str:
@@ -209,6 +210,7 @@ class Pod:
             node_selector={},
             node_affinity=(),
             tolerations=(),
+            unchecked_constraints=(),
         )
 
     @property

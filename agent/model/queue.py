@@ -106,6 +106,23 @@ class Preemptibility(StrEnum):
     UNSET = ""
 
 
+class Constraint(StrEnum):
+    """A scheduling constraint that the scheduler simulation reports but does not check."""
+
+    RESOURCE_CLAIMS = "resource claims"
+    POD_AFFINITY = "pod affinity"
+    POD_ANTI_AFFINITY = "pod anti-affinity"
+    PREFERRED_AFFINITY = "preferred affinity"
+    NODE_FIELDS = "node affinity by matchFields"
+    TOPOLOGY_SPREAD = "topology spread constraints"
+    VOLUMES = "persistent volumes"
+    HOST_PORTS = "host ports"
+    CONFIG_MAPS = "required ConfigMaps"
+    RUNTIME_CLASS = "RuntimeClass"
+    NODE_PLACEMENT = "node selection and topology"  # checked unless the cluster counts as one node
+    SETTINGS = "scheduler settings"  # of a SchedulingShard, not of a pod
+
+
 @dataclass(frozen=True, slots=True)
 class Subgroup:
     """A part of a pod group. Pods belong to those that have no part below them."""

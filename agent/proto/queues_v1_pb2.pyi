@@ -1164,6 +1164,7 @@ class ReclaimResponse(_message.Message):
     NODES_FIELD_NUMBER: _builtins.int
     SHARD_FIELD_NUMBER: _builtins.int
     OTHER_SHARDS_FIELD_NUMBER: _builtins.int
+    IGNORED_CONSTRAINTS_FIELD_NUMBER: _builtins.int
     job: _builtins.str
     queue: _builtins.str
     possible: _builtins.bool
@@ -1203,6 +1204,8 @@ class ReclaimResponse(_message.Message):
 
     @_builtins.property
     def other_shards(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
+    @_builtins.property
+    def ignored_constraints(self) -> _containers.RepeatedCompositeFieldContainer[Global___IgnoredConstraint]: ...
     def __init__(
         self,
         *,
@@ -1223,14 +1226,46 @@ class ReclaimResponse(_message.Message):
         nodes: _abc.Iterable[_builtins.str] | None = ...,
         shard: _builtins.str = ...,
         other_shards: _abc.Iterable[_builtins.str] | None = ...,
+        ignored_constraints: _abc.Iterable[Global___IgnoredConstraint] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["can_reclaim", b"can_reclaim", "lacking", b"lacking", "request", b"request"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "can_reclaim", b"can_reclaim", "candidates", b"candidates", "job", b"job", "lacking", b"lacking", "nodes", b"nodes", "other_shards", b"other_shards", "pods", b"pods", "possible", b"possible", "queue", b"queue", "reason", b"reason", "refused", b"refused", "request", b"request", "shard", b"shard", "steps", b"steps", "take_backs", b"take_backs", "victims", b"victims"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "can_reclaim", b"can_reclaim", "candidates", b"candidates", "ignored_constraints", b"ignored_constraints", "job", b"job", "lacking", b"lacking", "nodes", b"nodes", "other_shards", b"other_shards", "pods", b"pods", "possible", b"possible", "queue", b"queue", "reason", b"reason", "refused", b"refused", "request", b"request", "shard", b"shard", "steps", b"steps", "take_backs", b"take_backs", "victims", b"victims"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___ReclaimResponse: _TypeAlias = ReclaimResponse  # noqa: Y015
+
+@_typing.final
+class IgnoredConstraint(_message.Message):
+    """A kind of scheduling constraint that the simulation did not check."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    CONSTRAINT_FIELD_NUMBER: _builtins.int
+    JOBS_FIELD_NUMBER: _builtins.int
+    MESSAGE_FIELD_NUMBER: _builtins.int
+    constraint: _builtins.str
+    """such as RESOURCE_CLAIMS or POD_AFFINITY"""
+    message: _builtins.str
+    @_builtins.property
+    def jobs(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """that have it, "namespace/name" """
+
+    def __init__(
+        self,
+        *,
+        constraint: _builtins.str = ...,
+        jobs: _abc.Iterable[_builtins.str] | None = ...,
+        message: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["constraint", b"constraint", "jobs", b"jobs", "message", b"message"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___IgnoredConstraint: _TypeAlias = IgnoredConstraint  # noqa: Y015
 
 @_typing.final
 class Verdict(_message.Message):
@@ -1432,6 +1467,7 @@ class SimulateResponse(_message.Message):
     REASONS_FIELD_NUMBER: _builtins.int
     SHARD_FIELD_NUMBER: _builtins.int
     OTHER_SHARDS_FIELD_NUMBER: _builtins.int
+    IGNORED_CONSTRAINTS_FIELD_NUMBER: _builtins.int
     rounds: _builtins.int
     looped: _builtins.bool
     shard: _builtins.str
@@ -1454,6 +1490,8 @@ class SimulateResponse(_message.Message):
 
     @_builtins.property
     def other_shards(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
+    @_builtins.property
+    def ignored_constraints(self) -> _containers.RepeatedCompositeFieldContainer[Global___IgnoredConstraint]: ...
     def __init__(
         self,
         *,
@@ -1466,10 +1504,11 @@ class SimulateResponse(_message.Message):
         reasons: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
         shard: _builtins.str = ...,
         other_shards: _abc.Iterable[_builtins.str] | None = ...,
+        ignored_constraints: _abc.Iterable[Global___IgnoredConstraint] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["events", b"events", "looped", b"looped", "other_shards", b"other_shards", "queues", b"queues", "reasons", b"reasons", "rounds", b"rounds", "shard", b"shard", "take_backs", b"take_backs", "waiting", b"waiting"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["events", b"events", "ignored_constraints", b"ignored_constraints", "looped", b"looped", "other_shards", b"other_shards", "queues", b"queues", "reasons", b"reasons", "rounds", b"rounds", "shard", b"shard", "take_backs", b"take_backs", "waiting", b"waiting"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

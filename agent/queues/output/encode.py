@@ -19,6 +19,7 @@ from agent.queues.rules.quantities import summed
 from agent.queues.rules.reclaim_decision import TakeBack
 from agent.queues.rules.resize_admission import NOTHING, CPUMemory, ResizeAnswer
 from agent.queues.scheduler.cycle import JobAnswer, SimulatedEvent
+from agent.queues.scheduler.ignored import IgnoredConstraint
 from agent.queues.scheduler.jobs import Job
 from agent.queues.scheduler.reasons import Precedence
 from agent.queues.scheduler.reclaim_search import ReclaimProposal, VictimPiece
@@ -173,7 +174,12 @@ def encode_answer(answer: JobAnswer) -> dict[str, Any]:
         "refused": {kind.value: why for kind, why in answer.refused.items()},
         "pods": [] if event is None else list(event.pods),
         "nodes": [] if event is None else list(event.nodes),
+        "ignoredConstraints": _encode_ignored(answer.ignored),
     }
+
+
+def _encode_ignored(ignored: Iterable[IgnoredConstraint]) -> list[dict[str, Any]]:
+    return [{"constraint": each.constraint.name, "jobs": list(each.jobs), "message": str(each)} for each in ignored]
 
 
 def _encode_victim(piece: VictimPiece) -> dict[str, Any]:
@@ -235,6 +241,7 @@ def encode_outcome(outcome: SimulationOutcome, take_backs: Mapping[str, int]) ->
         "events": [_encode_event(event) for event in outcome.events],
         "waiting": {job.name: quantities(job.pending) for job in outcome.jobs if job.waiting and job.queue},
         "reasons": dict(outcome.reasons),
+        "ignoredConstraints": _encode_ignored(outcome.ignored),
         "queues": [_encode_share(share) for share in outcome.shares.values()],
     }
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Mapping
 from datetime import UTC, datetime
 
-from agent.model.queue import RESOURCES, UNLIMITED, QueueShare, QueueShares, ResourceName
+from agent.model.queue import RESOURCES, UNLIMITED, Constraint, QueueShare, QueueShares, ResourceName
 from agent.queues.accounting.view import AccountantView
 from agent.queues.rules.capacity import BoundViolation
 from agent.queues.rules.derivation import QueueRule, QueueStep
@@ -195,21 +195,26 @@ def answer_lines(answer: JobAnswer) -> Iterator[str]:
     job, event = answer.job, answer.event
     pods = Work(job).next_pods()
     asked = amounts_text(summed(pod.amounts for pod in pods)) or "nothing"
+    own = [each.constraint for each in answer.ignored if job.name in each.jobs]
+    if Constraint.RESOURCE_CLAIMS in own:
+        asked += " besides its resource claims"
     wants = (
         f"asks for {asked}, for {len(pods)} of {len(job.waiting)} waiting pods" if pods else "has no pod that may start"
     )
-    yield f"{job.name} in queue {job.queue or '(none)'} {wants}"
+    yield f"{job.name} in queue {job.queue or '(none)'} {wants}" if job.pods else f"{job.name} has no pods"
     for kind, why in answer.refused.items():
         if event is None or kind is not event.kind:  # else it is about the pods after these
             yield f"not {kind}: {why}"
     if answer.proposal is not None:
         yield from reclaim_lines(job.name, answer.proposal)
     yield from _victim_lines(answer.victims, {} if event is None else event.moves)
+    yield from (f"not checked: {each}" for each in answer.ignored)
     if event is None:
         yield f"decision: no: {answer.reason}"
         return
     nodes = ", ".join(dict.fromkeys(filter(None, event.nodes)))
     late = f"; {answer.reason}" if answer.reason else ""
+    late += f"; not checked: {', '.join(own)}" if own else ""
     yield f"decision: {_DECISIONS[event.kind]}" + (f"; on {nodes}" if nodes else "") + late
 
 
@@ -258,6 +263,7 @@ def simulation_lines(tree: QueueTree, outcome: SimulationOutcome, take_backs: Ma
     yield f"{outcome.rounds} rounds: " + ("it goes round in circles" if outcome.looped else "nothing moves any more")
     if outcome.shortened:
         yield SHORTENED
+    yield from (f"not checked: {each}" for each in outcome.ignored)
     for kind, count in take_backs.items():
         yield f"could be taken back at once: {count} x {kind}"
     waiting = [job for job in outcome.jobs if job.waiting and job.queue]

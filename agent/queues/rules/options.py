@@ -57,6 +57,7 @@ class QueueOptions:
     # by queue name, as a fraction of the cluster's capacity
     past_usage: Mapping[str, ResourceQuantities] = field(default_factory=dict, hash=False)
     k_value_given: bool = field(default=False, compare=False)  # set explicitly, so the user expects an effect
+    ignored_settings: tuple[str, ...] = ()  # names in KAI's objects that have no equivalent here; results report them
 
     def __post_init__(self) -> None:
         object.__setattr__(self, "k_value", max(0.0, self.k_value))

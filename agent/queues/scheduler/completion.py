@@ -1,107 +1,243 @@
-"""What an export of a cluster or a manifest leaves out, filled in as KAI-Scheduler would have it, and named.
+"""Adds the pod groups and priority classes that manifests and partial exports lack, and reports what was assumed.
 
-KAI's pod grouper makes a PodGroup for its pods, with the queue that a label names. So pods alone say most of it.
-Source: KAI-Scheduler pkg/podgrouper/podgrouper/plugins/defaultgrouper, deployments/kai-scheduler/templates/priorityclasses.
+The content of a pod group comes from `agent.queues.scheduler.pod_grouper`.
+Source: KAI-Scheduler pkg/podgrouper/pod_controller.go, deployments/kai-scheduler/templates/priorityclasses.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import replace
+from itertools import count
 
-from agent.formats.queue_objects import QueueObjects
-from agent.formats.workload_manifests import MIN_MEMBER_ANNOTATION
+from agent.formats.fields import FieldError
+from agent.formats.kai_settings import DEFAULTS_CONFIG_MAP, KindDefaults, decode_kind_defaults
+from agent.formats.queue_objects import QueueObjects, unix_time
+from agent.formats.safe_text import visible
+from agent.formats.workload_manifests import MIN_MEMBER_ANNOTATION, SKIP_GROUPER_ANNOTATION, Workload, min_member
 from agent.model.pod import Pod
-from agent.model.queue import POD_GROUP_ANNOTATION, PodGroup, Preemptibility, PriorityClass
-from agent.policy.pods.kai import PREEMPTIBILITY_LABEL, PRIORITY_CLASS_LABEL
+from agent.model.queue import POD_GROUP_ANNOTATION, PodGroup, PriorityClass
+from agent.queues.rules.options import Profile
 from agent.queues.rules.workloads import GroupKey
+from agent.queues.scheduler.jobs import Job, workload_of
+from agent.queues.scheduler.pod_grouper import DEFAULT_CLASS, DEFAULT_QUEUE, PodGrouper, as_owner, spark_application
 from agent.queues.scheduler.shards import Part
 
-DEFAULT_QUEUE = "default-queue"  # of pods that name none
-_OTHER_SCHEDULER = "default-scheduler"
-_USUAL_CLASS = "train"  # of groups that name none; its value is that of an unknown class too
-_OWN_CLASSES = {"build-preemptible": 75, "build": 100, "inference": 125}  # that KAI installs
+__all__ = ["DEFAULT_QUEUE", "completed", "idle_job"]
+
+_OTHER_SCHEDULER = "default-scheduler"  # what the API server assigns to a pod that names none
+_KAI_CLASSES = {DEFAULT_CLASS: 50, "build-preemptible": 75, "build": 100, "inference": 125}
+_BUILT_IN_CLASS = "system-cluster-critical"  # in every cluster, so a list that has it is a full export
 
 
-def completed(objects: QueueObjects, part: Part) -> QueueObjects:
-    """The objects, with the pod groups and priority classes that they only name. `gaps` says what could not be found out."""
+def completed(objects: QueueObjects, part: Part, profile: Profile = Profile.V0_18, now: float = 0.0) -> QueueObjects:
+    """Return the objects with the pod groups that KAI would create and the priority classes that it installs.
+
+    Assumptions are added to `others`, and missing input to `gaps`.
+    now: the Unix time at which the manifests are applied.
+    """
+    given = {each.name for each in objects.priority_classes}
+    carried = {
+        pod.priority_class_name: pod.priority
+        for pod in objects.pods
+        if pod.priority_class_name and pod.priority is not None and pod.priority_class_name not in given
+    }
+    exported = _BUILT_IN_CLASS in given
+    assumed = {
+        name: value for name, value in _KAI_CLASSES.items() if not (exported or name in given or name in carried)
+    }
+    existing = {*given, *carried, *assumed}
+    global_default = next((each.name for each in objects.priority_classes if each.global_default), "")
+    defaults, no_defaults = _kind_defaults(objects, part)
     queues = {queue.name for queue in objects.queues}
-    known = {(group.namespace, group.name) for group in objects.pod_groups}
-    ours = ("", part.scheduler_name)
-    members: dict[GroupKey, list[Pod]] = {}
-    pods: list[Pod] = []
-    for pod in objects.pods:
-        group = pod.annotations.get(POD_GROUP_ANNOTATION, "")
-        if not pod.scheduler_name and not pod.node_name:  # what an API server makes of it
-            pod = replace(pod, scheduler_name=_OTHER_SCHEDULER)
-        if not group and pod.scheduler_name in ours and part.queue_label not in pod.labels and DEFAULT_QUEUE in queues:
-            pod = replace(pod, labels={**pod.labels, part.queue_label: DEFAULT_QUEUE})
-        pods.append(pod)
-        if group and pod.scheduler_name in (*ours, _OTHER_SCHEDULER) and (pod.namespace, group) not in known:
-            members.setdefault((pod.namespace, group), []).append(pod)
-    groups = [_group(key, found, part, queues) for key, found in members.items()]
-    lost = [f"{each.namespace}/{each.name}" for each in groups if not each.queue]
-    made = [f"{each.namespace}/{each.name}" for each in groups if each.queue]
-    every = (*objects.pod_groups, *groups)
-    classes = dict(_classes(objects, every))
-    notes, gaps = list[str](), list[str]()
-    if not queues:
-        notes.append("no Queue is given: add `queues.scheduling.run.ai` to kubectl get")
-    if made:
-        notes.append(f"PodGroup {_some(made)} not given: made from its pods, as KAI-Scheduler does")
-    if lost:
-        gaps.append(f"PodGroup {_some(lost)} not given, and its pods name no queue: no queue is charged for them")
-    if own := sorted(name for name, value in classes.items() if value is not None):
+    grouping = _Grouping(objects, PodGrouper(part, queues, existing, global_default, defaults, profile), now)
+    pods = tuple(grouping.pods())
+    groups = (*objects.pod_groups, *grouping.groups)
+    used = {group.priority_class for group in groups}
+
+    notes = [] if queues else ["no Queue is given: add `queues.scheduling.run.ai` to kubectl get"]
+    notes += grouping.notes()
+    gaps = list(grouping.gaps())
+    if no_defaults and grouping.groups:
+        gaps.append(no_defaults)
+    if own := (used & assumed.keys()) - {DEFAULT_CLASS}:
         notes.append(f"PriorityClass {_some(own)} not given: taken as KAI-Scheduler installs it")
-    if unknown := sorted(name for name, value in classes.items() if value is None):
-        text = f"PriorityClass {_some(unknown)} not given: its groups count as preemptible; add `priorityclasses` to kubectl get"
-        gaps.append(text)
+    advice = "" if exported else "; add `priorityclasses` to kubectl get"
+    if unknown := used - existing - {"", DEFAULT_CLASS}:
+        gaps.append(f"PriorityClass {_some(unknown)} not given: its groups count as preemptible{advice}")
+    if unknown := grouping.requested_classes - existing - used - {""}:
+        text = f"PriorityClass {_some(unknown)} not given: its workloads get the default class of their kind{advice}"
+        (notes if exported else gaps).append(text)
+    added = {**{name: value for name, value in assumed.items() if name in used}, **carried}
     return replace(
         objects,
-        pod_groups=every,
-        pods=tuple(pods),
-        priority_classes=(
-            *objects.priority_classes,
-            *(PriorityClass(name, value) for name, value in classes.items() if value is not None),
-            *_carried(objects),
-        ),
+        pod_groups=groups,
+        pods=pods,
+        priority_classes=(*objects.priority_classes, *(PriorityClass(*each) for each in added.items())),
         others=(*objects.others, *notes),
         gaps=(*objects.gaps, *gaps),
+        workloads=tuple(each for each in objects.workloads if each.idle),
     )
 
 
-def _group(key: GroupKey, pods: list[Pod], part: Part, queues: Iterable[str]) -> PodGroup:
-    """The pod group that KAI would make for these pods."""
-    first = pods[0]
-    least = first.annotations.get(MIN_MEMBER_ANNOTATION, "")
-    preemptibility = first.labels.get(PREEMPTIBILITY_LABEL, "")
-    known = preemptibility in [each.value for each in Preemptibility]
-    return PodGroup(
-        *key,
-        queue=first.labels.get(part.queue_label, DEFAULT_QUEUE if DEFAULT_QUEUE in queues else ""),
-        priority_class=first.labels.get(PRIORITY_CLASS_LABEL) or first.priority_class_name or _USUAL_CLASS,
-        preemptibility=Preemptibility(preemptibility) if known else Preemptibility.UNSET,
-        min_member=int(least) if least.isascii() and least.isdecimal() and len(least) < 9 else 1,
-        labels=first.labels,
-    )
+def idle_job(objects: QueueObjects, name: str) -> Job | None:
+    """Return a job without pods for the workload "namespace/name" if its manifest creates none, as a suspended Job."""
+    found = next((each for each in objects.workloads if each.idle and f"{each.namespace}/{each.name}" == name), None)
+    return None if found is None else Job(name, "", True, hindrance=f"the {found.kind} creates no pods: {found.idle}")
 
 
-def _carried(objects: QueueObjects) -> Iterator[PriorityClass]:
-    """Pods carry the value of their priority class."""
-    given = {each.name for each in objects.priority_classes}
-    found = {pod.priority_class_name: pod.priority for pod in objects.pods if pod.priority_class_name}
-    return (PriorityClass(name, value) for name, value in found.items() if value is not None and name not in given)
+class _Grouping:
+    """Assigns the pods of one collection to pod groups. Read the attributes after `pods` is exhausted."""
+
+    def __init__(self, objects: QueueObjects, grouper: PodGrouper, now: float) -> None:
+        self.groups: list[PodGroup] = []
+        self.requested_classes: set[str] = set()
+        self._objects, self._grouper, self._now = objects, grouper, now
+        self._ours = ("", grouper.part.scheduler_name)
+        planned = {id(pod) for workload in objects.workloads for pod in workload.pods}
+        self._listed = [pod for pod in objects.pods if id(pod) not in planned]
+        self._known: set[GroupKey] = {(group.namespace, group.name) for group in objects.pod_groups}
+        self._taken = self._known | {(pod.namespace, _group_name(pod)) for pod in objects.pods if _is_external(pod)}
+        self._taken |= {(pod.namespace, _group_name(pod)) for pod in self._listed}
+        self._pod_names = {pod.namespaced_name for pod in self._listed}
+        self._serial = count(1)
+        times = (*(group.created for group in objects.pod_groups), *map(_created, self._listed))
+        latest = max(times, default=0) if planned or not all(map(_group_name, self._listed)) else 0
+        self._newest = latest + 1 if latest else 0  # a manifest is younger than everything in the cluster
+        self._remarks: list[str] = []
+        self._reported: list[PodGroup] = []  # not those of bare pods, of which an export can have thousands
+        self._external: set[str] = set()  # groups that users manage and that are missing
+
+    def pods(self) -> Iterator[Pod]:
+        """Yield every pod, annotated with its group."""
+        # A later manifest of the same object replaces an earlier one, as with kubectl apply.
+        workloads = {
+            number if each.generated else (each.kind, each.namespace, each.name): each
+            for number, each in enumerate(self._objects.workloads)
+        }
+        planned = [pod for workload in workloads.values() for pod in self._of_workload(workload)]
+        for pod in self._listed:
+            yield self._without_owner(_with_scheduler(pod))
+        yield from planned
+
+    def notes(self) -> Iterator[str]:
+        """Report what was assumed."""
+        if made := [f"{each.namespace}/{each.name}" for each in self._reported if each.queue]:
+            yield f"PodGroup {_some(made)} not given: made from its pods, as KAI-Scheduler does"
+        yield from dict.fromkeys(self._remarks)
+
+    def gaps(self) -> Iterator[str]:
+        """Report the input that is missing."""
+        if lost := [f"{each.namespace}/{each.name}" for each in self._reported if not each.queue]:
+            yield f"PodGroup {_some(lost)} not given, and its pods name no queue: no queue is charged for them"
+        if missing := self._external - {f"{namespace}/{name}" for namespace, name in self._known}:
+            yield f"PodGroup {_some(missing)} not given, and its pods have {SKIP_GROUPER_ANNOTATION}: add the PodGroup"
+
+    def _of_workload(self, workload: Workload) -> Iterator[Pod]:
+        subject, name = f"{workload.kind} {visible(workload.namespace)}/{visible(workload.name)}", ""
+        if workload.idle:
+            self._remarks.append(f"{subject} creates no pods: {workload.idle}")
+        for pod in (self._with_free_name(_with_scheduler(each)) for each in workload.pods):
+            if workload.kind == "Pod" or _is_external(pod):
+                yield self._without_owner(pod)
+            elif pod.scheduler_name not in self._ours:
+                yield _in_group(pod, "")
+            else:
+                if (separate := self._grouper.groups_each_pod(workload)) or not name:
+                    name = self._free_name(pod.namespace, pod.name if separate else workload.name)
+                    self._reported.append(self._add(name, workload, pod))
+                    self._remarks += (f"{subject}: {each}" for each in self._grouper.ineffective(workload, pod))
+                yield _in_group(pod, name)
+
+    def _without_owner(self, pod: Pod) -> Pod:
+        """Return a pod whose owner is unknown or does not decide its group, and add the group if it is missing."""
+        name = _group_name(pod)
+        if _is_external(pod) and not pod.node_name:
+            if name:
+                self._external.add(f"{pod.namespace}/{name}")
+            return pod
+        if name:
+            if pod.scheduler_name in (*self._ours, _OTHER_SCHEDULER) and (pod.namespace, name) not in self._known:
+                self._add_omitted(name, pod)
+            return pod
+        owner = as_owner(pod)
+        if pod.scheduler_name not in self._ours or not self._grouper.queue(owner, pod):
+            return pod
+        name = spark_application(pod) or self._free_name(pod.namespace, pod.name)
+        if (pod.namespace, name) not in self._known:
+            self._add(name, owner, pod)
+        return _in_group(pod, name)
+
+    def _add_omitted(self, name: str, pod: Pod) -> None:
+        """Add a group that a pod names and the export omits. The pod's metadata stands in for that of its owner."""
+        owner = as_owner(pod)
+        if workload_of(name) != pod.name:  # KAI reads topology annotations from the owner only
+            owner = replace(owner, annotations={})
+        group = self._add(name, owner, pod)
+        if (least := min_member(pod.annotations.get(MIN_MEMBER_ANNOTATION, ""))) is not None:
+            group = self.groups[-1] = replace(group, min_member=least)
+        self._reported.append(group)
+
+    def _add(self, name: str, owner: Workload, pod: Pod) -> PodGroup:
+        created = _created(pod)
+        unknown = 0 if pod.node_name or pod.uid else self._newest
+        group = self._grouper.group(name, owner, pod, created or unknown, created or self._now)
+        self.groups.append(group)
+        self.requested_classes.add(self._grouper.requested_class(owner, pod))
+        self._known.add((pod.namespace, name))
+        self._taken.add((pod.namespace, name))
+        return group
+
+    def _free_name(self, namespace: str, name: str) -> str:
+        """Return the owner's name or, if another group has it, a name of KAI's form pg-NAME-UID."""
+        if (namespace, name) not in self._taken:
+            return name
+        return f"pg-{name}-00000000-0000-0000-0000-{next(self._serial):012x}"
+
+    def _with_free_name(self, pod: Pod) -> Pod:
+        """Return a planned pod under a name that no other pod has."""
+        while pod.namespaced_name in self._pod_names:
+            pod = replace(pod, name=f"{pod.name}-{next(self._serial)}")
+        self._pod_names.add(pod.namespaced_name)
+        return pod
 
 
-def _classes(objects: QueueObjects, groups: Iterable[PodGroup]) -> Iterator[tuple[str, int | None]]:
-    """The priority classes that groups name, that are not given, and whose value no pod carries; None: not known."""
-    given = {each.name for each in objects.priority_classes}
-    carried = {each.name for each in _carried(objects)}
-    own: Mapping[str, int] = {} if given else _OWN_CLASSES
-    for name in {group.priority_class for group in groups} - given - carried - {"", _USUAL_CLASS}:
-        yield name, own.get(name)
+def _group_name(pod: Pod) -> str:
+    return pod.annotations.get(POD_GROUP_ANNOTATION, "")
 
 
-def _some(names: list[str]) -> str:
-    more = f" and {len(names) - 3} more" if len(names) > 3 else ""
-    return f"{', '.join(sorted(names)[:3])}{more}"
+def _is_external(pod: Pod) -> bool:
+    return pod.annotations.get(SKIP_GROUPER_ANNOTATION) == "true"
+
+
+def _created(pod: Pod) -> int:
+    return int(unix_time(pod.creation_timestamp) or 0)
+
+
+def _with_scheduler(pod: Pod) -> Pod:
+    return pod if pod.scheduler_name or pod.node_name else replace(pod, scheduler_name=_OTHER_SCHEDULER)
+
+
+def _in_group(pod: Pod, name: str) -> Pod:
+    if _group_name(pod) == name:
+        return pod
+    return replace(pod, annotations={**pod.annotations, POD_GROUP_ANNOTATION: name})
+
+
+def _kind_defaults(objects: QueueObjects, part: Part) -> tuple[Mapping[str, KindDefaults], str]:
+    """Return the defaults in the ConfigMap that KAI's Config names, and the reason if they are unavailable."""
+    if not (name := str(part.settings.get(DEFAULTS_CONFIG_MAP, ""))):
+        return {}, ""
+    subject = f"ConfigMap {visible(name)}, which has KAI's default priority classes,"
+    if name not in objects.kind_defaults:
+        return {}, f"{subject} is not given: add it"
+    try:
+        return decode_kind_defaults(objects.kind_defaults[name]), ""
+    except FieldError as error:
+        return {}, f"{subject} is ignored: {error}"
+
+
+def _some(names: Iterable[str]) -> str:
+    ordered = sorted(names)
+    more = f" and {len(ordered) - 3} more" if len(ordered) > 3 else ""
+    return f"{', '.join(ordered[:3])}{more}"

@@ -27,6 +27,7 @@ from agent.queues.rules.reclaim_decision import TakeBack
 from agent.queues.rules.tree import QueueTree, ancestry
 from agent.queues.scheduler.deferred_resize import growing, make_room_for
 from agent.queues.scheduler.gang import is_met, place
+from agent.queues.scheduler.ignored import IgnoredConstraint, ignored_constraints
 from agent.queues.scheduler.jobs import Job
 from agent.queues.scheduler.reasons import (
     SHORTENED,
@@ -107,6 +108,7 @@ class JobAnswer:
     refused: Mapping[EventKind, str] = field(default_factory=dict)  # why an action does not start it
     proposal: ReclaimProposal | None = None  # None: reclaim was not asked
     victims: tuple[VictimPiece, ...] = ()
+    ignored: tuple[IgnoredConstraint, ...] = ()  # constraints that were not checked
 
 
 class Cycle:
@@ -471,7 +473,23 @@ def ask(
     now: float = 0.0,
 ) -> JobAnswer:
     """What the next cycle does with one of the jobs, and why. The same cycle as that of a simulation."""
+    jobs = tuple(jobs)
     cycle = Cycle(tree, jobs, shares, total, room, options, now, name)
+    answer = _answer(name, cycle, tree, shares, total, options, now)
+    displaced = {piece.job.name for pieces in cycle.victims.values() for piece in pieces}
+    return replace(answer, ignored=ignored_constraints(jobs, room, options, displaced, name))
+
+
+def _answer(
+    name: str,
+    cycle: Cycle,
+    tree: QueueTree,
+    shares: QueueShares,
+    total: ResourceQuantities,
+    options: QueueOptions,
+    now: float,
+) -> JobAnswer:
+    """Run the cycle until the job starts or the cycle ends."""
     work = cycle.works[name]
     job, pods = work.job, work.next_pods()
     waits = next((pod for pod in work.held if pod.deferred), None)

@@ -11,6 +11,7 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import NamedTuple
 
+from agent.formats.workload_manifests import SKIP_GROUPER_ANNOTATION
 from agent.model.pod import Pod
 from agent.model.queue import ZERO, PodGroup, Preemptibility, ResourceQuantities
 from agent.policy.pods.kai import FRACTION, MEMORY_MIB, PRIORITY_CLASS_LABEL, gpu_request
@@ -228,6 +229,13 @@ def _hindrance(
         if pod is not None and pod.scheduler_name not in ours and each.charge.allocated == NO_AMOUNTS:
             named = f"pod {each.charge.pod} names the scheduler {pod.scheduler_name}, not {options.scheduler_name}"
             return f"{named}: set spec.schedulerName"
+        if (
+            pod is not None
+            and group is None
+            and not each.node
+            and pod.annotations.get(SKIP_GROUPER_ANNOTATION) == "true"
+        ):
+            return f"pod {each.charge.pod} has no PodGroup, and KAI creates none because of {SKIP_GROUPER_ANNOTATION}"
     living = [pod for pod in pods if not pod.leaving]
     if not is_met(gang, living):
         if gated and not living:
@@ -267,6 +275,7 @@ def _job_pod(member: Member, largest_device_mib: int | None) -> JobPod:
         runs and resize_deferred(pod),
         *_shared_gpus(pod),
         needs_of(pod),
+        pod.unchecked_constraints,
     )
 
 
@@ -313,6 +322,11 @@ def workload_of(group: str) -> str:
     return group if made is None else made[1]
 
 
+def first_pod_of(workload: str) -> str:
+    """Return the name of a manifest's first pod, which finds the job if its pod group has another name."""
+    return f"{workload}-0"
+
+
 def job_named(jobs: Iterable[Job], name: str) -> Job | None:
     """The job that people mean by "namespace/name": its own name, that of its workload, or that of one of its pods.
 
@@ -320,6 +334,8 @@ def job_named(jobs: Iterable[Job], name: str) -> Job | None:
     """
     of_workload: list[Job] = []
     of_pod: list[Job] = []
+    of_manifest: list[Job] = []
+    first_pod = first_pod_of(name)
     for job in jobs:
         if job.name == name:
             return job
@@ -328,7 +344,9 @@ def job_named(jobs: Iterable[Job], name: str) -> Job | None:
             of_workload.append(job)
         elif any(pod.name == name for pod in job.pods):
             of_pod.append(job)
-    found = of_workload or of_pod
+        elif any(pod.name == first_pod for pod in job.pods):
+            of_manifest.append(job)
+    found = of_workload or of_pod or of_manifest
     return found[0] if len(found) == 1 else None
 
 

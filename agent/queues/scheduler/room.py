@@ -42,6 +42,7 @@ class JobPod(NamedTuple):
     shares: int = 0  # GPUs that it wants equal parts of; 0: it wants whole ones
     devices: tuple[str, ...] = ()  # those that it has parts of, as far as it says so
     needs: NodeNeeds = NO_NEEDS  # what else it asks of its node
+    unchecked: tuple[str, ...] = ()  # constraints that placement ignores
 
     def unplaced(self) -> JobPod:
         """The pod as one that waits."""

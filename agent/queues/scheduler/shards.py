@@ -10,14 +10,14 @@ from collections.abc import Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field, replace
 
 from agent.errors import BadInputError
-from agent.formats.kai_settings import NODE_POOL_LABEL, Shard
+from agent.formats.kai_settings import DEFAULTS_CONFIG_MAP, NODE_POOL_LABEL, Shard
 from agent.formats.queue_objects import QueueObjects
 from agent.formats.safe_text import visible
 from agent.model.pod import Pod
 from agent.model.queue import POD_GROUP_ANNOTATION, QUEUE_LABEL, PodGroup
 from agent.queues.rules.options import LATER_SETTINGS, READ_SETTINGS, Profile, QueueOptions
 from agent.queues.rules.workloads import SCHEDULER_NAME
-from agent.queues.scheduler.jobs import Job, workload_of
+from agent.queues.scheduler.jobs import Job, first_pod_of, workload_of
 
 DEFAULT_SHARD = "default"  # the one that KAI-Scheduler makes itself
 _WORKERS = "node-role.kubernetes.io/"
@@ -26,6 +26,8 @@ _HERE = {  # settings that this module, charges and the resize check go by
     "queueLabelKey",
     "nodePoolLabelKey",
     "metricsNamespace",
+    "gangScheduleDeployment",
+    DEFAULTS_CONFIG_MAP,
     "validateQuota",
     "blockUpsizeOnBoundedQueues",
     "restrict-node-scheduling",
@@ -78,7 +80,17 @@ class Part:
 
         given: names of the options that the settings do not override.
         """
-        return replace(base.with_settings(self.settings, given), past_usage=self.whole.usage or base.past_usage)
+        return replace(
+            base.with_settings(self.settings, given),
+            past_usage=self.whole.usage or base.past_usage,
+            ignored_settings=tuple(key for key in self._changed_settings() if key not in READ_SETTINGS),
+        )
+
+    def _changed_settings(self) -> Iterator[str]:
+        """Yield the settings that differ from KAI's defaults and that only `QueueOptions` could apply."""
+        for key in sorted(self.settings.keys() - _HERE):
+            if self.settings[key] != _USUAL.get(key) and not (key == "usageDBConfig" and self.whole.usage):
+                yield key
 
     def usage_remarks(self, options: QueueOptions) -> Iterator[str]:
         """Report a k-value without past usage, and past usage of queues that do not exist."""
@@ -119,9 +131,7 @@ class Part:
                     more = f" and {len(lost) - 3} more" if len(lost) > 3 else ""
                     yield f"no SchedulingShard takes {kind} {', '.join(lost[:3])}{more}: see the label {self.label}"
         owner = f"SchedulingShard {self.name}" if self.name else "Config"
-        for key in sorted(self.settings.keys() - _HERE):
-            if self.settings[key] == _USUAL.get(key) or (key == "usageDBConfig" and self.whole.usage):
-                continue
+        for key in self._changed_settings():
             if key not in READ_SETTINGS:
                 yield f"{owner} sets {key}, which this answer does not go by"
             elif profile is Profile.V0_18 and key in LATER_SETTINGS:
@@ -167,6 +177,8 @@ def shard_of_job(objects: QueueObjects, job: str) -> str:
     if not objects.shards:
         return ""
     pod = next((each for each in objects.pods if each.namespaced_name == job), None)
+    if pod is None and not any(job in _names(each) for each in objects.pod_groups):
+        pod = next((each for each in objects.pods if each.namespaced_name == first_pod_of(job)), None)
     names = {job}
     if pod is not None and (own := pod.annotations.get(POD_GROUP_ANNOTATION)):
         names.add(f"{pod.namespace}/{own}")

@@ -12,6 +12,7 @@ from agent.model.queue import (
     RESOURCES,
     UNLIMITED,
     ZERO,
+    Constraint,
     QueueShare,
     QueueShares,
     ResourceQuantities,
@@ -148,6 +149,9 @@ def _remarks(objects: QueueObjects, tree: QueueTree) -> Iterator[str]:
     yield from map(str, objects.unknown_keys)
     yield from objects.others
     yield from objects.gaps
+    claiming = (pod for pod in objects.pods if Constraint.RESOURCE_CLAIMS in pod.unchecked_constraints)
+    if count := sum(pod.status.phase in ("Pending", "Running") for pod in claiming):
+        yield f"devices of resource claims are not counted; {count} {'pod has' if count == 1 else 'pods have'} such claims"
     yield from tree_remarks(tree)
 
 

@@ -1,0 +1,73 @@
+"""The constraints that the simulation does not check and that could change its result."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable, Iterator
+from dataclasses import dataclass
+
+from agent.model.queue import Constraint
+from agent.queues.rules.options import QueueOptions
+from agent.queues.scheduler.jobs import Job
+from agent.queues.scheduler.room import WHOLE, Room
+
+# Of a running pod that stays, only these affect other pods: claims use quota, and anti-affinity bars its neighbours.
+_WHILE_RUNNING = frozenset({Constraint.RESOURCE_CLAIMS, Constraint.POD_ANTI_AFFINITY})
+_EFFECTS = {
+    Constraint.RESOURCE_CLAIMS: "their devices count neither against queues nor against nodes",
+    Constraint.RUNTIME_CLASS: "its overhead, node selector and tolerations are not applied",
+    Constraint.CONFIG_MAPS: "KAI waits until they exist",
+    Constraint.NODE_PLACEMENT: "the cluster counts as one node, because there are no Nodes or the total is set",
+}
+
+
+@dataclass(frozen=True, slots=True)
+class IgnoredConstraint:
+    """A kind of constraint, and the jobs that have it."""
+
+    constraint: Constraint
+    jobs: tuple[str, ...]  # "namespace/name"
+    settings: tuple[str, ...] = ()  # for `Constraint.SETTINGS`, which has no jobs
+
+    def __str__(self) -> str:
+        if self.settings:
+            return f"{self.constraint} {', '.join(self.settings)}: the scheduler may decide differently"
+        more = f" and {len(self.jobs) - 3} more" if len(self.jobs) > 3 else ""
+        effect = _EFFECTS.get(self.constraint, "the scheduler may choose other nodes, or find none")
+        return f"{self.constraint} of {', '.join(self.jobs[:3])}{more}: {effect}"
+
+
+def ignored_constraints(
+    jobs: Iterable[Job], room: Room, options: QueueOptions, displaced: Collection[str] = (), first: str = ""
+) -> tuple[IgnoredConstraint, ...]:
+    """Return the unchecked constraints of these jobs by kind, then the ignored settings.
+
+    displaced: jobs whose running pods are evicted or moved, and so must be placed again.
+    first: the job to list before the others.
+    """
+    found: dict[str, list[str]] = {}
+    without_nodes = WHOLE in room.free
+    for job in jobs:
+        for constraint in set(_of_job(job, displaced=job.name in displaced, without_nodes=without_nodes)):
+            found.setdefault(constraint, []).append(job.name)
+    ignored = [
+        IgnoredConstraint(each, tuple(sorted(found[each], key=lambda name: (name != first, name))))
+        for each in Constraint
+        if each in found
+    ]
+    if options.ignored_settings:
+        ignored.append(IgnoredConstraint(Constraint.SETTINGS, (), options.ignored_settings))
+    return tuple(ignored)
+
+
+def _of_job(job: Job, *, displaced: bool, without_nodes: bool) -> Iterator[str]:
+    for pod in job.pods:
+        if pod.node is not None and not displaced:
+            yield from (each for each in pod.unchecked if each in _WHILE_RUNNING)
+        elif job.queue:
+            yield from pod.unchecked
+            if without_nodes and (pod.selector or pod.needs.affinity or _has_topology(job)):
+                yield Constraint.NODE_PLACEMENT
+
+
+def _has_topology(job: Job) -> bool:
+    return any(part.topology for part in job.gang.all_parts())

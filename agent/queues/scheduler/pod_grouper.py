@@ -1,0 +1,141 @@
+"""The PodGroup that KAI-Scheduler's pod grouper creates for a pod and its owner.
+
+Source: KAI-Scheduler pkg/podgrouper (defaultgrouper, job, deployment, statefulset, cronjobs, podjob). Which pods need
+a group is decided in `agent.queues.scheduler.completion`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterator, Mapping
+from dataclasses import dataclass, field
+
+from agent.formats.go_durations import duration
+from agent.formats.kai_settings import KindDefaults
+from agent.formats.workload_manifests import MIN_MEMBER_ANNOTATION, Workload, min_member
+from agent.model.pod import Pod
+from agent.model.queue import PodGroup, Preemptibility
+from agent.policy.pods.kai import PREEMPTIBILITY_LABEL, PRIORITY_CLASS_LABEL
+from agent.queues.rules.options import Profile
+from agent.queues.scheduler.shards import Part
+
+DEFAULT_QUEUE = "default-queue"  # of pods that name none
+DEFAULT_CLASS = "train"
+_DEPLOYMENT_CLASS = "inference"
+_PROJECT_LABEL = "project"
+_TOPOLOGY = "kai.scheduler/topology"
+_REQUIRED_LEVEL = "kai.scheduler/topology-required-placement"
+_PREFERRED_LEVEL = "kai.scheduler/topology-preferred-placement"
+_PREEMPTION_DELAY = "kai.scheduler/preemption-delay"
+_STALENESS = "kai.scheduler/staleness-grace-period"
+_PREEMPTIBILITIES = {each.value: each for each in Preemptibility}
+
+
+@dataclass(frozen=True, slots=True)
+class PodGrouper:
+    """What the pod grouper knows about the cluster."""
+
+    part: Part  # KAI's settings
+    queues: Collection[str]
+    priority_classes: Collection[str]  # names of those that exist
+    global_default: str = ""  # the class that the API server assigns to new pods that name none
+    defaults: Mapping[str, KindDefaults] = field(default_factory=dict)  # by "Kind.group" or "Kind"
+    profile: Profile = Profile.V0_18
+
+    def group(self, name: str, owner: Workload, pod: Pod, created: int, delay_start: float) -> PodGroup:
+        """Return the pod group. A pod without an owner is its own.
+
+        created: seconds since the epoch; orders jobs of equal priority.
+        delay_start: the Unix time from which a preemption delay counts.
+        """
+        topology = owner.annotations.get(_TOPOLOGY, "")
+        delay = _duration(_PREEMPTION_DELAY, owner, pod)
+        node_pool = {key: value for key, value in pod.labels.items() if key == self.part.label}
+        return PodGroup(
+            pod.namespace,
+            name,
+            queue=self.queue(owner, pod),
+            priority_class=self._priority_class(owner, pod),
+            preemptibility=self._preemptibility(owner, pod),
+            min_member=self._min_member(owner),
+            created=created,
+            delayed_until=delay_start + delay if delay else 0.0,
+            topology=topology,
+            topology_level=owner.annotations.get(_REQUIRED_LEVEL, "") if topology else "",
+            preferred_level=owner.annotations.get(_PREFERRED_LEVEL, "") if topology else "",
+            stale_seconds=_duration(_STALENESS, owner, pod, signed=True),
+            labels={**node_pool, **owner.labels},
+        )
+
+    def groups_each_pod(self, owner: Workload) -> bool:
+        """Return whether every pod of the workload gets a group of its own."""
+        return owner.kind == "Deployment" and self.part.settings.get("gangScheduleDeployment") is False
+
+    def queue(self, owner: Workload, pod: Pod) -> str:
+        """Return the queue's name; "" if the labels name none and there is no default queue."""
+        if (queue := _label(self.part.queue_label, owner, pod)) is not None:
+            return queue
+        if project := _label(_PROJECT_LABEL, owner, pod):
+            return f"{project}-{pod.labels[self.part.label]}" if self.part.label in pod.labels else project
+        return DEFAULT_QUEUE if DEFAULT_QUEUE in self.queues else ""
+
+    def requested_class(self, owner: Workload, pod: Pod) -> str:
+        """Return the priority class that the labels or the pod name, whether or not it exists."""
+        if (labelled := _label(PRIORITY_CLASS_LABEL, owner, pod)) is not None:
+            return labelled
+        return pod.priority_class_name or (self.global_default if pod.priority is None else "")
+
+    def ineffective(self, owner: Workload, pod: Pod) -> Iterator[str]:
+        """Report annotations that KAI ignores, although the author probably relies on them."""
+        for key in (MIN_MEMBER_ANNOTATION, _TOPOLOGY, _REQUIRED_LEVEL, _PREFERRED_LEVEL):
+            if key in pod.annotations and key not in owner.annotations:
+                yield f"{key} has no effect in the pod template: set it in the workload's own metadata"
+        if MIN_MEMBER_ANNOTATION in owner.annotations and not self._reads_min_member(owner):
+            yield f"KAI-Scheduler {self.profile} ignores {MIN_MEMBER_ANNOTATION} on this workload"
+        if _TOPOLOGY not in owner.annotations and owner.annotations.keys() & {_REQUIRED_LEVEL, _PREFERRED_LEVEL}:
+            yield f"its topology placement has no effect without the annotation {_TOPOLOGY}"
+
+    def _priority_class(self, owner: Workload, pod: Pod) -> str:
+        candidates = self.requested_class(owner, pod), self._defaults(owner).priority_class
+        fallback = _DEPLOYMENT_CLASS if owner.kind == "Deployment" else DEFAULT_CLASS
+        return next((name for name in candidates if name in self.priority_classes), fallback)
+
+    def _preemptibility(self, owner: Workload, pod: Pod) -> Preemptibility:
+        labelled = (each.labels.get(PREEMPTIBILITY_LABEL) for each in (owner, pod))
+        candidates = *labelled, self._defaults(owner).preemptibility.lower()
+        return next((_PREEMPTIBILITIES[each] for each in candidates if each in _PREEMPTIBILITIES), Preemptibility.UNSET)
+
+    def _defaults(self, owner: Workload) -> KindDefaults:
+        kind = "Job" if owner.kind == "CronJob" else owner.kind
+        return self.defaults.get(f"{kind}.{owner.api_group}") or self.defaults.get(kind, KindDefaults())
+
+    def _reads_min_member(self, owner: Workload) -> bool:
+        if owner.kind == "StatefulSet":
+            return self.profile is Profile.MAIN and not owner.sequential
+        return owner.kind in ("Job", "Deployment") and not self.groups_each_pod(owner)
+
+    def _min_member(self, owner: Workload) -> int:
+        least = min_member(owner.annotations.get(MIN_MEMBER_ANNOTATION, ""))
+        return least if least is not None and self._reads_min_member(owner) else 1
+
+
+def as_owner(pod: Pod) -> Workload:
+    """Return a pod as its own owner."""
+    return Workload("Pod", "", pod.namespace, pod.name, pod.labels, pod.annotations)
+
+
+def spark_application(pod: Pod) -> str:
+    """Return the name of the group that the pods of a Spark application share; "" for other pods."""
+    return pod.labels.get("spark-app-selector", "") if "spark-app-name" in pod.labels else ""
+
+
+def _label(key: str, owner: Workload, pod: Pod) -> str | None:
+    return owner.labels.get(key, pod.labels.get(key))
+
+
+def _duration(key: str, owner: Workload, pod: Pod, *, signed: bool = False) -> float | None:
+    """Return the first valid duration in the annotations of the owner and the pod, in seconds."""
+    for text in (each.annotations[key] for each in (owner, pod) if key in each.annotations):
+        negative = signed and text.startswith("-")
+        if (seconds := duration(text[1:] if negative else text)) is not None:
+            return -seconds if negative else seconds
+    return None

@@ -1,0 +1,119 @@
+"""The simulation reports the constraints that it does not check."""
+
+from __future__ import annotations
+
+import pytest
+
+from agent.accountant.grpc import message_of
+from agent.accountant.questions import QueueQuestions
+from agent.accountant.service import AccountantService
+from agent.formats.queue_objects import decode_objects
+from agent.proto import queues_v1_pb2
+from agent.queues.accounting.accountant import AccountantOptions
+from tests.accountant.clusters import Clock
+from tests.queues.manifests import QUEUE, Document, answer, node, pod, queue, run, template, workload
+
+CLUSTER = [node("n1"), queue("team", 8, 16)]
+REQUIRED, PREFERRED = (f"{each}DuringSchedulingIgnoredDuringExecution" for each in ("required", "preferred"))
+TERMS = [{"topologyKey": "rack"}]
+CLAIMS: Document = {"resourceClaims": [{"name": "gpus", "resourceClaimName": "gpus"}]}
+VOLUME: Document = {"volumes": [{"name": "data", "persistentVolumeClaim": {"claimName": "data"}}]}
+BY_NAME = {"nodeSelectorTerms": [{"matchFields": [{"key": "metadata.name", "operator": "In", "values": ["n2"]}]}]}
+
+
+def ignored(documents: list[Document], *command: str) -> dict[str, list[str]]:
+    return {each["constraint"]: each["jobs"] for each in answer(documents, *command)[1]["ignoredConstraints"]}
+
+
+@pytest.mark.parametrize(
+    ("spec", "constraint"),
+    [
+        (CLAIMS, "RESOURCE_CLAIMS"),
+        ({"affinity": {"podAffinity": {REQUIRED: TERMS}}}, "POD_AFFINITY"),
+        ({"affinity": {"podAntiAffinity": {REQUIRED: TERMS}}}, "POD_ANTI_AFFINITY"),
+        ({"affinity": {"podAntiAffinity": {PREFERRED: [{"weight": 1}]}}}, "PREFERRED_AFFINITY"),
+        ({"affinity": {"nodeAffinity": {REQUIRED: BY_NAME}}}, "NODE_FIELDS"),
+        ({"topologySpreadConstraints": TERMS}, "TOPOLOGY_SPREAD"),
+        (VOLUME, "VOLUMES"),
+        ({"volumes": [{"name": "data", "ephemeral": {}}]}, "VOLUMES"),
+        ({"containers": [{"name": "main", "ports": [{"containerPort": 80, "hostPort": 80}]}]}, "HOST_PORTS"),
+        ({"hostNetwork": True, "containers": [{"name": "main", "ports": [{"containerPort": 80}]}]}, "HOST_PORTS"),
+        ({"volumes": [{"name": "settings", "configMap": {"name": "settings"}}]}, "CONFIG_MAPS"),
+        ({"containers": [{"name": "main", "envFrom": [{"configMapRef": {"name": "settings"}}]}]}, "CONFIG_MAPS"),
+        ({"runtimeClassName": "kata"}, "RUNTIME_CLASS"),
+    ],
+)
+def test_text_and_json_name_the_constraint_and_the_job(spec: Document, constraint: str) -> None:
+    of = template(**spec)
+    for manifest in (pod("w", of), workload("Job", of)):
+        for command in (("reclaim", "--job", "w"), ("simulate",)):
+            status, output = answer([*CLUSTER, manifest], *command)
+            (entry,) = output["ignoredConstraints"]
+            assert (status, entry["constraint"], entry["jobs"]) == (0, constraint, ["default/w"])
+            assert f"not checked: {entry['message']}\n" in run([*CLUSTER, manifest], *command).stdout
+
+
+def test_an_ordinary_pod_has_nothing_to_report() -> None:
+    volumes = [
+        {"name": "scratch", "emptyDir": {}},
+        {"name": "token", "projected": {"sources": [{"configMap": {"name": "kube-root-ca.crt"}}]}},
+        {"name": "settings", "configMap": {"name": "settings", "optional": True}},
+    ]
+    containers = [{"name": "main", "ports": [{"containerPort": 80}]}]
+    assert ignored([*CLUSTER, pod("w", template(volumes=volumes, containers=containers))], "simulate") == {}
+
+
+def test_a_pod_with_a_claim_does_not_ask_for_nothing() -> None:
+    documents = [*CLUSTER, pod("w", template(0, **CLAIMS))]
+    first, *_, last = run(documents, "reclaim", "--job", "w").stdout.splitlines()
+    assert "asks for nothing besides its resource claims" in first
+    assert last == "decision: it fits without victims; on n1; not checked: resource claims"
+    assert "note: devices of resource claims are not counted; 1 pod has" in run(documents, "status").stdout
+
+
+def test_the_claim_templates_of_a_stateful_set_are_volumes() -> None:
+    manifest = workload("StatefulSet", volumeClaimTemplates=[{"metadata": {"name": "data"}}])
+    assert ignored([*CLUSTER, manifest], "simulate") == {"VOLUMES": ["default/w"]}
+
+
+@pytest.mark.parametrize(("gpus", "volumes"), [(1, {}), (8, {"VOLUMES": ["default/old"]})])
+def test_the_volumes_of_a_running_pod_matter_only_if_it_is_displaced(gpus: int, volumes: Document) -> None:
+    running = pod("old", template(4, {QUEUE: "other"}, nodeName="n1", **VOLUME, **CLAIMS))
+    documents = [*CLUSTER, queue("other"), running, pod("w", template(gpus))]
+    for command in (("reclaim", "--job", "w"), ("simulate",)):
+        assert ignored(documents, *command) == {"RESOURCE_CLAIMS": ["default/old"], **volumes}
+
+
+def test_node_selection_is_ignored_if_the_cluster_counts_as_one_node() -> None:
+    documents = [*CLUSTER, pod("w", template(nodeSelector={"rack": "a"}))]
+    assert ignored(documents, "simulate") == {}
+    assert ignored(documents, "simulate", "--total", "gpu=8") == {"NODE_PLACEMENT": ["default/w"]}
+
+
+@pytest.mark.parametrize("kind", ["LimitRange", "ResourceQuota"])
+def test_namespace_policies_in_the_files_are_reported(kind: str) -> None:
+    policy = {"apiVersion": "v1", "kind": kind, "metadata": {"name": "small"}}
+    assert f"note: {kind} small is not applied" in run([*CLUSTER, policy, pod("w")], "simulate").stderr
+
+
+def test_the_json_has_the_settings_that_are_ignored() -> None:
+    shard = {"apiVersion": "kai.scheduler/v1", "kind": "SchedulingShard", "metadata": {"name": "default"}}
+    documents = [*CLUSTER, pod("w"), {**shard, "spec": {"plugins": {"numa": {"enabled": True}}}}]
+    for command in (("reclaim", "--job", "w"), ("simulate",)):
+        (entry,) = answer(documents, *command)[1]["ignoredConstraints"]
+        assert (entry["constraint"], entry["jobs"]) == ("SETTINGS", [])
+        assert entry["message"].startswith("scheduler settings plugins.numa:")
+
+
+def test_the_accountant_reports_them_for_stored_pods_and_over_grpc() -> None:
+    stored = {
+        **pod("w", template(runtimeClassName="kata", **VOLUME), uid="u1", namespace="ml"),
+        "status": {"phase": "Pending"},
+    }
+    service = AccountantService(AccountantOptions(), Clock())
+    service.take_objects(decode_objects([*CLUSTER, stored]))
+    questions = QueueQuestions(service)
+    reclaim = message_of(questions.reclaim({"job": "ml/w"}).encoded(), queues_v1_pb2.ReclaimResponse)
+    simulation = message_of(questions.simulate({}).encoded(), queues_v1_pb2.SimulateResponse)
+    for found in (reclaim.ignored_constraints, simulation.ignored_constraints):
+        assert [(each.constraint, list(each.jobs)) for each in found] == [("VOLUMES", ["ml/w"])]

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import logging
 import threading
+import time
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence, Set
 from dataclasses import dataclass, replace
 from http import HTTPStatus
@@ -359,7 +360,11 @@ class QueueIntake:
             return False
         try:
             objects = joined([from_file(each, str(path)) for path, each in self._files.read_each(decode_objects)])
-            self._from_files = objects if self._cluster is not None else completed(objects, part_of(objects))
+            self._from_files = (
+                objects
+                if self._cluster is not None
+                else completed(objects, part_of(objects), self._service.options.queues.profile, time.time())
+            )
         except AgentError as error:
             read_before = self._from_files is not None
             said = f"{error}; what was read before stays in force" if read_before else str(error)

@@ -12,6 +12,7 @@ from typing import Any
 
 from agent.formats.fields import Field, FieldError
 from agent.formats.manifests import apply_defaults
+from agent.formats.pod_constraints import unchecked_constraints
 from agent.formats.pods import MAX_ANNOTATION, PodError, decode_pod, has_plain_names
 from agent.model.pod import NodeRequirement, Pod, PodCondition, Toleration
 
@@ -39,7 +40,10 @@ class QueuePods:
             found = self._read(document)
         except (TypeError, ValueError, AttributeError, PodError):
             found = None  # what is wrong is said of the whole pod
-        return _with_place(as_stored(decode_pod(document)), document) if found is None else found
+        if found is not None:
+            return found
+        pod = _with_place(as_stored(decode_pod(document)), document)
+        return replace(pod, unchecked_constraints=unchecked_constraints(document))
 
     def _read(self, document: Mapping[str, object]) -> Pod | None:
         """None for a pod that is not as an API server writes it. So may be an error of another kind than PodError."""
@@ -84,6 +88,7 @@ class QueuePods:
             node_selector=template.node_selector,
             node_affinity=template.node_affinity,
             tolerations=template.tolerations,
+            unchecked_constraints=unchecked_constraints(document),
         )
 
     def _shared(self, texts: Mapping[str, str]) -> Mapping[str, str]:

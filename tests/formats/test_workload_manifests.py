@@ -5,6 +5,8 @@ from typing import Any
 import pytest
 
 from agent.formats.queue_objects import decode_objects
+from agent.queues.scheduler.completion import completed
+from agent.queues.scheduler.shards import Part
 
 
 def workload(kind: str, api: str, metadata: dict[str, Any] | None = None, **spec: Any) -> dict[str, Any]:
@@ -56,8 +58,10 @@ def test_a_job_without_uid_beside_its_pods_is_not_counted_twice() -> None:
 
 def test_labels_of_the_workload_count_before_those_of_its_pods() -> None:
     labels = {"kai.scheduler/queue": "other", "app": "x"}
-    (pod,) = decode_objects([workload("Deployment", "apps/v1", {"labels": labels})]).pods
-    assert pod.labels == {"kai.scheduler/queue": "other", "priorityClassName": "inference"}
+    objects = decode_objects([workload("Deployment", "apps/v1", {"labels": labels})])
+    assert [pod.labels for pod in objects.pods] == [{"kai.scheduler/queue": "other"}]
+    (group,) = completed(objects, Part()).pod_groups
+    assert (group.queue, group.priority_class) == ("other", "inference")
 
 
 def test_a_wrong_field_is_named() -> None:

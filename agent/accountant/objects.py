@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 import threading
+import time
 from collections.abc import Mapping, Sequence, Set
 from pathlib import Path
 
@@ -14,6 +15,7 @@ from agent.errors import AgentError
 from agent.formats.queue_objects import (
     QueueObjects,
     decode_objects,
+    from_file,
     joined,
 )
 from agent.kube.access import Access
@@ -212,8 +214,12 @@ class QueueIntake:
         if not self._files.changed():
             return False
         try:
-            objects = joined([each for _, each in self._files.read_each(decode_objects)])
-            self._from_files = objects if self._cluster is not None else completed(objects, part_of(objects))
+            objects = joined([from_file(each, str(path)) for path, each in self._files.read_each(decode_objects)])
+            self._from_files = (
+                objects
+                if self._cluster is not None
+                else completed(objects, part_of(objects), self._service.options.queues.profile, time.time())
+            )
         except AgentError as error:
             read_before = self._from_files is not None
             said = f"{error}; what was read before stays in force" if read_before else str(error)

@@ -50,6 +50,7 @@ class WatchedPods:
             creation_timestamp=kept_once(pod.creation_timestamp),
             deletion_timestamp=pod.deletion_timestamp,
             generation=pod.generation,
+            unchecked_constraints=pod.unchecked_constraints,
         )
 
     def _reduced(self, document: Mapping[str, Any]) -> Mapping[str, Any]:

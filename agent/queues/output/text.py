@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Mapping
 from datetime import UTC, datetime
 
-from agent.model.queue import RESOURCES, UNLIMITED, QueueShare, QueueShares, ResourceName
+from agent.model.queue import RESOURCES, UNLIMITED, Constraint, QueueShare, QueueShares, ResourceName
 from agent.queues.accounting.view import AccountantView
 from agent.queues.rules.capacity import BoundViolation
-from agent.queues.rules.derivation import QueueStep
+from agent.queues.rules.derivation import QueueRule, QueueStep
 from agent.queues.rules.fair_share import FairShares
 from agent.queues.rules.quantities import format_amount, summed
 from agent.queues.rules.resize_admission import NOTHING, CPUMemory, ResizeAnswer
@@ -92,11 +92,14 @@ def fair_share_lines(tree: QueueTree, shares: QueueShares, fair: FairShares, nam
             given = [dict(step.amounts) for step in steps]
             quota, over_quota, left_over = (amount(each["given"]) for each in given)
             fair_share, of = (amount(given[0][key]) for key in ("fair share", "of"))
+            usage = "".join(f", {label} {value:g}" for label, value in steps[1].values)
+            reduced = steps[0].rule is QueueRule.DESERVED_BY_PRIORITY
             yield (
                 f"queue {queue.name}, {resource}: fair share {fair_share} of {of} {divided}"
                 f" = quota {quota} + over-quota {over_quota} + left-over {left_over}"
                 f" (requested {amount(share.request[position])}, quota {amount(queue.deserved[position])},"
-                f" limit {amount(queue.limit[position])}, over-quota weight {queue.over_quota_weight[position]:g})"
+                f" limit {amount(queue.limit[position])}, over-quota weight {queue.over_quota_weight[position]:g}{usage})"
+                + ("; quotas exceed the capacity, and are granted by priority" if reduced else "")
             )
 
 
@@ -192,21 +195,26 @@ def answer_lines(answer: JobAnswer) -> Iterator[str]:
     job, event = answer.job, answer.event
     pods = Work(job).next_pods()
     asked = amounts_text(summed(pod.amounts for pod in pods)) or "nothing"
+    own = [each.constraint for each in answer.ignored if job.name in each.jobs]
+    if Constraint.RESOURCE_CLAIMS in own:
+        asked += " besides its resource claims"
     wants = (
         f"asks for {asked}, for {len(pods)} of {len(job.waiting)} waiting pods" if pods else "has no pod that may start"
     )
-    yield f"{job.name} in queue {job.queue or '(none)'} {wants}"
+    yield f"{job.name} in queue {job.queue or '(none)'} {wants}" if job.pods else f"{job.name} has no pods"
     for kind, why in answer.refused.items():
         if event is None or kind is not event.kind:  # else it is about the pods after these
             yield f"not {kind}: {why}"
     if answer.proposal is not None:
         yield from reclaim_lines(job.name, answer.proposal)
     yield from _victim_lines(answer.victims, {} if event is None else event.moves)
+    yield from (f"not checked: {each}" for each in answer.ignored)
     if event is None:
         yield f"decision: no: {answer.reason}"
         return
     nodes = ", ".join(dict.fromkeys(filter(None, event.nodes)))
     late = f"; {answer.reason}" if answer.reason else ""
+    late += f"; not checked: {', '.join(own)}" if own else ""
     yield f"decision: {_DECISIONS[event.kind]}" + (f"; on {nodes}" if nodes else "") + late
 
 
@@ -255,6 +263,7 @@ def simulation_lines(tree: QueueTree, outcome: SimulationOutcome, take_backs: Ma
     yield f"{outcome.rounds} rounds: " + ("it goes round in circles" if outcome.looped else "nothing moves any more")
     if outcome.shortened:
         yield SHORTENED
+    yield from (f"not checked: {each}" for each in outcome.ignored)
     for kind, count in take_backs.items():
         yield f"could be taken back at once: {count} x {kind}"
     waiting = [job for job in outcome.jobs if job.waiting and job.queue]

@@ -41,6 +41,7 @@ log = logging.getLogger(__name__)
 PATH = "/validate-resize"
 JSON = "application/json"
 _FORWARDING_THREADS = 16
+_NO_HOLDER = "the leading replica of the queue accountant is unavailable"
 
 # what depends on charges and reservations, of which only the replica that answers knows enough
 JUDGED = frozenset({ResizeReason.FITS, ResizeReason.REJECTED, ResizeReason.LEDGER_FULL})
@@ -95,8 +96,8 @@ class ResizeWebhook:
             try:
                 if (forwarded := await self._ask_holder(request)) is not None:
                     return forwarded  # the holder has counted and logged it
-            except StandbyError as error:
-                answer = self._unavailable(f"{review.namespace}/{review.name}", str(error))
+            except StandbyError:  # the log and /readyz have the details, which name replicas and their addresses
+                answer = self._unavailable(f"{review.namespace}/{review.name}", _NO_HOLDER)
             else:
                 answer, reason = await self._decide(review)
         self._count("admitted" if answer.allowed else "rejected", reason)

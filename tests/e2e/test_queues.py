@@ -184,10 +184,10 @@ def holder(cluster):
 def drain(cluster):
     cluster.kubectl(*SYSTEM, "label", "pod", holder(cluster)[0], "drained=true")
     try:
-        cluster.kubectl("drain", NODE, "--pod-selector=drained=true")
-        second = cluster.kubectl(
-            "drain", NODE, REPLICAS[-1].replace("--", "--pod-"), "--dry-run=server", "--timeout=3s", check=False
-        )
+        command = ("drain", NODE, "--delete-emptydir-data")
+        cluster.kubectl(*command, "--pod-selector=drained=true")
+        others = "--pod-selector=app.kubernetes.io/name=pinfold-queues"
+        second = cluster.kubectl(*command, others, "--dry-run=server", "--timeout=3s", check=False)
         assert "disruption budget" in second
     finally:
         cluster.kubectl("uncordon", NODE)

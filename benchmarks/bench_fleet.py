@@ -31,8 +31,7 @@ def rows(scale: Scale) -> Iterator[Row]:
     large, small = Fleet(scale.pick(5000, 20)), Fleet(scale.pick(200, 10))
     with tempfile.TemporaryDirectory() as name:
         old = checkout(Path(name) / "baseline", "agent")
-        with _accountant(ROOT, small) as accountant:
-            few = Figure.of(_pod_events(accountant, scale))
+        few = measure(ROOT, small, scale)
         now, before = (measure(tree, large, scale) for tree in (ROOT, old))
 
     def row(key: str, what: str, unit: str, statistic: str, goal: str = "", limit: float = 0.0) -> Row:
@@ -45,8 +44,14 @@ def rows(scale: Scale) -> Iterator[Row]:
     yield row(
         "query", "CPU time of a query for one queue", "ms", "p50", "1/50 of the baseline", min(before["query"]) / 50
     )
-    yield Row(f"CPU time of a pod event, {small.nodes} nodes", few, compared="p50")
-    yield row("event", "CPU time of a pod event", "ms", "p50", "twice that of the small fleet", 2 * few.at("p50"))
+    yield row(
+        "event",
+        "CPU time of a pod event",
+        "ms",
+        "p50",
+        "twice that of the small fleet",
+        2 * Figure.of(few["event"]).at("p50"),
+    )
     yield row("idle", "review, nothing else happening", "ms", "most")
     yield row("class", "review while an unused PriorityClass is added", "ms", "most", "< 50 ms", 50)
     yield row("memory", "peak memory with six queries at once", "MiB", "least", "<= 600 MiB", 600)
@@ -67,10 +72,11 @@ def measure(tree: Path, fleet: Fleet, scale: Scale) -> Figures:
         found["query"] = [_cpu_milliseconds(accountant, _after_a_change, accountant, team) for team in range(3)]
         with accountant.agents() as accepted:
             time.sleep(seconds / 4)
-            first, cpu = accepted(), accountant.cpu_seconds()
+            (first, interval), cpu = accepted(), accountant.cpu_seconds()
             time.sleep(seconds)
-            each = (accountant.cpu_seconds() - cpu) / max(1, accepted() - first)
-            found["beats"] = [each * fleet.nodes / BEAT_SECONDS]  # for all of them, also if only some were accepted
+            each = (accountant.cpu_seconds() - cpu) / max(1, accepted()[0] - first)
+            found["beat"] = [each * 1000]
+            found["beats"] = [each * fleet.nodes / interval]  # for all of them, also if only some were accepted
             with _load(accountant):
                 found["review"] = accountant.review_milliseconds(seconds)
             found["memory"] = [accountant.peak_mib()]
@@ -87,7 +93,7 @@ def _accountant(tree: Path, fleet: Fleet) -> Iterator[Accountant]:
         api_server(fleet).running() as api,
         Accountant(tree, Path(name), fleet, api).running() as accountant,
     ):
-        while "pinfold_queue_answers 1" not in accountant.get("/metrics"):
+        while "\npinfold_queue_answers 1\n" not in accountant.get("/metrics"):
             time.sleep(0.5)
         yield accountant
 

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 import time
 from collections.abc import Callable, Mapping
 from concurrent.futures import Executor, ThreadPoolExecutor
+from contextlib import suppress
 from dataclasses import replace
 from http import HTTPStatus
 
@@ -17,7 +19,7 @@ from agent.errors import AgentError
 from agent.formats.fields import Field, FieldError
 from agent.formats.safe_text import visible
 from agent.queues.accounting.node_report import MAX_BYTES as MAX_REPORT_BYTES
-from agent.queues.accounting.node_report import ReportError, decode_report
+from agent.queues.accounting.node_report import NodeReport, ReportError, decode_report
 from agent.queues.accounting.permissions import NODE_PREFIX
 from agent.queues.accounting.sources import Taken
 from agent.queues.accounting.what_if import MAX_BYTES as MAX_QUESTION_BYTES
@@ -26,13 +28,14 @@ from agent.queues.accounting.what_if import (
     parse_question,
 )
 from agent.queues.output.page import HEADERS, render_page
-from agent.serve.http import PooledRoute, Posting, Request, Response, Route
+from agent.serve.http import LoopPosting, PooledRoute, Posting, Request, Response, Route
 from agent.serve.series import Counters
 
 JSON = "application/json"
 HTML = "text/html; charset=utf-8"
 _MAX_RELEASE_BYTES = 4096
 QUERY_SECONDS = 120.0  # for the holder to answer a forwarded query; a simulation can take long
+_MAX_HEARTBEAT_BYTES = 8192
 _REPORT_SECONDS = 5.0
 _UNAVAILABLE = (StandbyError, NotInSyncError, BusyError)
 
@@ -85,10 +88,10 @@ class QueueAPI:
             "/v1/simulate": posting(asked.simulate),
         }
 
-    def intake(self) -> Mapping[str, Posting]:
+    def intake(self) -> Mapping[str, Posting | LoopPosting]:
         """What changes something: node reports, and the release of a node. Only for authorized clients."""
         return {
-            "/v1/reports": Posting(error_responses(self._report), MAX_REPORT_BYTES, self._reports),
+            "/v1/reports": LoopPosting(self._report, MAX_REPORT_BYTES),
             "/v1/release": Posting(self._at_holder(self._release), _MAX_RELEASE_BYTES),
         }
 
@@ -105,11 +108,22 @@ class QueueAPI:
         self._questions.answers()
         return Response(render_page(self._service.view(_shard(request))), HTML, headers=HEADERS)
 
-    def _report(self, request: Request) -> Response:
-        """Answers {"taken": "applied" | "old" | "gap"}; after a gap the node sends a full report.
+    async def _report(self, request: Request) -> Response:
+        """Answer {"taken": "applied" | "old" | "gap"}; after a gap the node sends a full report.
 
-        A standby forwards the report, or rejects it: the node's next connection may reach the holder.
+        A heartbeat is answered on the event loop, because handing it to a thread would double its cost.
         """
+        if len(request.body) <= _MAX_HEARTBEAT_BYTES:
+            with suppress(ReportError, StandbyError):
+                self._questions.answers()
+                report = decode_report(request.body)
+                if _may_report(request.peer, report.node) and self._service.take_heartbeat(report):
+                    return self._taken(report, Taken.OLD)
+        take = error_responses(self._take_report)
+        return await asyncio.get_running_loop().run_in_executor(self._reports, take, request)
+
+    def _take_report(self, request: Request) -> Response:
+        """A standby forwards the report, or rejects it: the node's next connection may reach the holder."""
         if self._forward is None:
             self._questions.answers()
         try:
@@ -124,11 +138,15 @@ class QueueAPI:
         if (forwarded := self._forwarded(request, 0, _REPORT_SECONDS)) is not None:
             return forwarded
         self._questions.answers()
-        taken = self._service.take_report(report)
+        return self._taken(report, self._service.take_report(report))
+
+    def _taken(self, report: NodeReport, taken: Taken) -> Response:
         self._counters.add(REPORTS, taken=taken.value)
         document: dict[str, object] = {"taken": taken.value}
         if taken is not Taken.GAP:
             document |= {"epoch": str(report.stamp[0]), "generation": report.stamp[1]}
+        if (seconds := int(self._service.heartbeat_seconds())) > 0:
+            document["beatSeconds"] = seconds
         return _json(document)
 
     def _release(self, request: Request) -> Response:

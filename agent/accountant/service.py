@@ -172,6 +172,23 @@ class AccountantService:
             self._keep_node(report.node)
         return taken
 
+    def heartbeat_seconds(self) -> float:
+        """Return the heartbeat interval to ask of agents. Never blocks."""
+        return self._accountant.heartbeat_seconds()
+
+    def take_heartbeat(self, report: NodeReport) -> bool:
+        """Accept a report that only repeats a live node's last one. Never blocks; after False, call `take_report`."""
+        if not self._lock.acquire(blocking=False):
+            return False
+        try:
+            known = self._accountant.report_of(report.node)
+            if known is None or known.stamp != report.stamp or self._accountant.accounting.is_stale(report.node):
+                return False
+            self._accountant.mark_alive(report.node, self._clock())
+            return True
+        finally:
+            self._lock.release()
+
     def mark_alive(self, node: str) -> None:
         """The node lives, though it has nothing new to say."""
         with self._lock:

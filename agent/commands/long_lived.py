@@ -20,6 +20,8 @@ class LongLived:
 
     def __init__(self) -> None:
         self._frozen = 0  # since the last full collection
+        # By default every page of a list is visited several times, although it is freed right afterwards.
+        gc.set_threshold(_MAX_UNFROZEN)
 
     def collect(self, kept: int) -> None:
         """Freeze the surviving objects if there are many. kept: the number of pods."""

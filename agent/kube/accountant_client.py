@@ -2,7 +2,7 @@
 
 The client keeps two reports, the newest and the one acknowledged last, however long the accountant is away. The accountant
 counts a report once, also when it is sent again after a break. Every `beat_seconds` the last report is repeated, so that the
-accountant can tell a quiet node from a silent one.
+accountant can tell a quiet node from a silent one. The accountant of a large cluster asks for a longer interval.
 """
 
 from __future__ import annotations
@@ -20,6 +20,7 @@ from agent.worker import Worker, backoff
 
 PATH = "/v1/reports"
 _MAX_ANSWER = 64 << 10
+_LONGEST_BEAT_SECONDS = 3600
 _FIRST_WAIT, _LONGEST_WAIT = 0.5, 30.0  # seconds after a failure
 
 
@@ -37,6 +38,7 @@ class AccountantClient:
         self._failed = failed
         self._delivered = delivered
         self._beat_seconds = beat_seconds
+        self._asked_seconds = 0  # the interval that the accountant asked for last
         self._reports = NewestReport()
         self._acknowledged: Occupancy | None = None
         self.worker = Worker("accountant", self._run, self._wake)
@@ -68,7 +70,7 @@ class AccountantClient:
             if self._acknowledged is not report:
                 self._acknowledged = report
                 self._delivered()
-            wait, failures, quiet = 0.0, 0, self._beat_seconds
+            wait, failures, quiet = 0.0, 0, max(self._beat_seconds, self._asked_seconds)
 
     def _push(self, report: Occupancy) -> bool:
         """Send the report; whether it was taken. Raises AccessError."""
@@ -76,7 +78,8 @@ class AccountantClient:
         text = encode_occupancy(report) if base is None else encode_changes(base, report)
         body = self._server.send("POST", PATH, text.encode(), "application/json", limit=_MAX_ANSWER)
         try:
-            taken = json.loads(body)["taken"]
-        except (ValueError, KeyError, TypeError) as error:
+            answer = json.loads(body)
+            taken, self._asked_seconds = answer["taken"], min(int(answer.get("beatSeconds", 0)), _LONGEST_BEAT_SECONDS)
+        except (ValueError, KeyError, TypeError, OverflowError) as error:
             raise AccessError(f"{PATH}: not the answer of an accountant") from error
         return bool(taken != "gap")

@@ -16,7 +16,7 @@ from http import HTTPStatus
 
 from agent.kube.access import AccessError
 from agent.kube.client import Server, StatusError
-from agent.kube.objects import decode_json, metadata_text
+from agent.kube.objects import decode_json, metadata_text, without_managed_fields
 from agent.worker import STEADY_SECONDS, backoff
 
 _MAX_EVENT_BYTES = 8 << 20  # the API server's own bound of an object is 3 MiB
@@ -156,7 +156,7 @@ class ListWatch:
                 if error.status == HTTPStatus.GONE:  # the list has taken longer than the server keeps its moment
                     raise _GoneError(error) from error
                 raise
-            page = decode_json(data, self._where)
+            page = decode_json(without_managed_fields(data), self._where)
             del data
             more, version = metadata_text(page, "continue"), metadata_text(page, "resourceVersion")
             items = self._items(page)
@@ -184,7 +184,7 @@ class ListWatch:
             for line in self._server.lines(
                 self._path, query, limit=_MAX_EVENT_BYTES, quiet_seconds=quiet, agreed=self._agreed
             ):
-                kind, obj, version = self._event(decode_json(line, self._where))
+                kind, obj, version = self._event(decode_json(without_managed_fields(line), self._where))
                 if _newer(version, self._version):
                     yield kind, obj
                     self._version = version

@@ -3,11 +3,20 @@
 from __future__ import annotations
 
 import json
+import re
 from collections.abc import Mapping
 
 from agent.kube.access import AccessError
 
 _MAX_TEXT = 8192  # characters of metadata; a continue token has some hundred
+
+# An array without nested arrays. The key cannot occur inside a string, where its quotes would be escaped.
+_MANAGED_FIELDS = re.compile(rb'"managedFields": ?\[[^"\[\]]*+(?:"[^"\\]*+(?:\\.[^"\\]*+)*+"[^"\[\]]*+)*+\]')
+
+
+def without_managed_fields(data: bytes) -> bytes:
+    """Empty every `managedFields` in a JSON text. Decoding their hundreds of small objects is most of the cost of a list."""
+    return _MANAGED_FIELDS.sub(b'"managedFields":[]', data)
 
 
 def decode_json(data: bytes, where: str) -> Mapping[str, object]:

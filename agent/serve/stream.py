@@ -16,6 +16,7 @@ from functools import partial
 from typing import Any, TypeVar
 
 _T = TypeVar("_T")
+_READS_PER_TURN = 4
 _WRITE_BYTES = 256 * 1024
 
 
@@ -25,6 +26,7 @@ class Stream:
     def __init__(self, client: socket.socket) -> None:
         self._socket = client
         self._loop = asyncio.get_running_loop()
+        self._reads = 0  # since it last waited
         self._handshake: Future[None] | None = None
 
     async def start(self, tls: ssl.SSLContext | None, threads: Executor, timeout_seconds: float) -> None:
@@ -56,7 +58,10 @@ class Stream:
 
     async def read(self, most: int) -> bytes:
         """Return up to `most` bytes; none if the client has closed the connection."""
-        await asyncio.sleep(0)  # a client that never pauses must not monopolize the loop
+        self._reads += 1
+        if self._reads > _READS_PER_TURN:  # a client that never pauses must not monopolize the loop
+            self._reads = 0
+            await asyncio.sleep(0)
         return await self._retry(lambda: self._socket.recv(most), writing=False)
 
     async def write(self, data: bytes) -> None:
@@ -98,6 +103,7 @@ class Stream:
             await ready
         finally:
             remove(descriptor)
+        self._reads = 0
 
 
 def _wake(ready: asyncio.Future[None]) -> None:

@@ -72,8 +72,8 @@ class Accountant:
             yield self
 
     @contextmanager
-    def agents(self) -> Iterator[Callable[[], int]]:
-        """Let every node report and then send heartbeats. Yields a function that counts the accepted heartbeats."""
+    def agents(self) -> Iterator[Callable[[], tuple[int, float]]]:
+        """Let every node report and then send heartbeats. Yields a function that returns their number and interval."""
         credentials = () if self._client is None else (self._client.certificate, self._client.key)
         arguments = self.fleet.nodes, f"https://127.0.0.1:{self._api_port}", self._ca.certificate, *credentials
         with self._python("benchmarks.fleet.agents", *map(str, arguments), log=False) as process:
@@ -82,9 +82,10 @@ class Accountant:
             if not responses.readline():
                 raise WrongResultError("the accountant did not accept every report")
 
-            def accepted() -> int:
+            def accepted() -> tuple[int, float]:
                 print(file=requests, flush=True)
-                return int(responses.readline())
+                count, interval = responses.readline().split()
+                return int(count), float(interval)
 
             yield accepted
 

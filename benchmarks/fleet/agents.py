@@ -2,7 +2,7 @@
 
 Arguments: the number of nodes, the accountant's URL, its CA, and a client certificate and key; without those, agents use tokens.
 It sends every node's full report and prints a line. Then it sends heartbeats, and answers each line of input with the number of
-heartbeats that were accepted.
+heartbeats that were accepted and their interval.
 """
 
 from __future__ import annotations
@@ -37,26 +37,28 @@ def main(nodes: str, url: str, ca: str, *certificate: str) -> None:
 
     servers = [client(number) for number in range(fleet.nodes)]
 
-    def send(number: int, *, full: bool) -> None:
+    def send(number: int, *, full: bool) -> float:
+        """Return the heartbeat interval."""
         body = json.dumps(fleet.report(number, full=full)).encode()
-        servers[number].send("POST", "/v1/reports", body, "application/json", limit=1024)
+        response = servers[number].send("POST", "/v1/reports", body, "application/json", limit=1024)
+        return max(BEAT_SECONDS, float(json.loads(response).get("beatSeconds", 0)))
 
     def beat(first: int) -> None:
         began = time.monotonic()
         for turn in itertools.count():
             for number in range(first, fleet.nodes, _THREADS):
-                time.sleep(max(0.0, began + (turn + number / fleet.nodes) * BEAT_SECONDS - time.monotonic()))
+                time.sleep(max(0.0, began + (turn + number / fleet.nodes) * interval - time.monotonic()))
                 with suppress(AccessError):
                     send(number, full=False)
                     accepted.append(number)
 
     with ThreadPoolExecutor(4) as threads:
-        list(threads.map(lambda number: send(number, full=True), range(fleet.nodes)))
+        interval = max(threads.map(lambda number: send(number, full=True), range(fleet.nodes)))
     print("reported", flush=True)
     for first in range(min(_THREADS, fleet.nodes)):
         threading.Thread(target=beat, args=(first,), daemon=True).start()
     for _ in sys.stdin:
-        print(len(accepted), flush=True)
+        print(len(accepted), interval, flush=True)
 
 
 if __name__ == "__main__":

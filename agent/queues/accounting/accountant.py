@@ -51,6 +51,8 @@ from agent.queues.rules.resize_admission import (
 from agent.queues.rules.workloads import Directory, GroupKey, kept_once, pod_group_of, queue_of, uid_of
 from agent.queues.scheduler.jobs import Member, core_names
 
+_HEARTBEATS_PER_SECOND = 100  # of all nodes together
+
 
 @dataclass(frozen=True, slots=True)
 class AccountantOptions:
@@ -334,6 +336,10 @@ class Accountant:
         if self.take_report(report, now) is Taken.APPLIED:
             self._roll.mark_stale(report.node)
             self.accounting.silent(report.node, now)
+
+    def heartbeat_seconds(self) -> float:
+        """Return the heartbeat interval to ask of agents: long in a large cluster, but with three before a node is stale."""
+        return min(self.reports.count() / _HEARTBEATS_PER_SECOND, self.options.silent_seconds / 3)
 
     def mark_alive(self, node: str, now: float) -> None:
         """The node lives, though it has nothing new to say."""

@@ -101,6 +101,10 @@ class ReportedNodes:
         """What all reports of a node say together, as one full report."""
         return self._reports.get(node)
 
+    def count(self) -> int:
+        """Return the number of nodes that have reported."""
+        return len(self._reports)
+
     def __contains__(self, node: str) -> bool:
         return node in self._reports
 

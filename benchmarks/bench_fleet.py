@@ -41,6 +41,7 @@ def rows(scale: Scale) -> Iterator[Row]:
 
     yield row("start", "CPU time of the start", "s", "least", "1/3 of the baseline", before["start"][0] / 3)
     yield row("beats", "heartbeats of idle agents", "cores", "least", "<= 0.25", 0.25)
+    yield row("beat", "CPU time of one heartbeat", "ms", "least")
     yield row(
         "query", "CPU time of a query for one queue", "ms", "p50", "1/50 of the baseline", min(before["query"]) / 50
     )
@@ -57,6 +58,10 @@ def rows(scale: Scale) -> Iterator[Row]:
     yield row("memory", "peak memory with six queries at once", "MiB", "least", "<= 600 MiB", 600)
     yield row("review", "review under heartbeats, queries and events", "ms", "p99", "p99 <= 50 ms", 50)
     yield row("forwarded", "the same through a standby", "ms", "p99")
+    yield row("searching", "review during a reclaim search", "ms", "p99")
+    yield row("search memory", "peak memory after that search", "MiB", "least")
+    for key, unit in (("start", "s"), ("beats", "cores"), ("event", "ms"), ("memory", "MiB")):
+        yield Row(f"{key} with {small.nodes} nodes", Figure.of(few[key]), unit, compared="p50")
 
 
 def measure(tree: Path, fleet: Fleet, scale: Scale) -> Figures:
@@ -83,6 +88,11 @@ def measure(tree: Path, fleet: Fleet, scale: Scale) -> Figures:
             if tree == ROOT:
                 with accountant.replica().running() as standby, _load(accountant):
                     found["forwarded"] = standby.review_milliseconds(seconds)
+                with ThreadPoolExecutor(1) as thread:
+                    search = thread.submit(accountant.get, "/v1/reclaim", {"job": "prod/job-0"})
+                    found["searching"] = accountant.review_milliseconds(seconds / 2)
+                    search.result()
+                found["search memory"] = [accountant.peak_mib()]
     return found
 
 

@@ -97,10 +97,11 @@ class Accountant:
         status = Path(f"/proc/{self._pid}/status").read_text()
         return int(re.findall(r"VmHWM:\s*(\d+)", status)[0]) / 1024
 
-    def get(self, path: str) -> str:
-        """Raises WrongResultError unless the status is 200."""
+    def get(self, path: str, question: object = None) -> str:
+        """Return a response of the API. Raises WrongResultError unless the status is 200."""
+        method, body = ("GET", None) if question is None else ("POST", json.dumps(question))
         with closing(self._connect(self._api_port)) as connection:
-            connection.request("GET", path, headers={"Authorization": f"Bearer {token('pinfold-queues')}"})
+            connection.request(method, path, body, {"Authorization": f"Bearer {token('pinfold-queues')}"})
             response = connection.getresponse()
             if response.status != 200:
                 raise WrongResultError(f"{path}: HTTP {response.status}")

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import random
 import threading
+import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
@@ -35,6 +36,7 @@ class Accountant:
         self.taken: list[str] = []
         self.whole = 0
         self.fault = ""
+        self.more: dict[str, int] = {}  # in each response
         self.chance: random.Random | None = None
 
     def post(self, body: bytes) -> tuple[int, Any] | None:
@@ -50,7 +52,7 @@ class Accountant:
             self.stamp, self.pods = None, {}
         answer = self._take(body)
         self.taken.append(answer)
-        return None if fault == "after" else (200, {"taken": answer})
+        return None if fault == "after" else (200, {"taken": answer, **self.more})
 
     def _take(self, body: bytes) -> str:
         report = decode_report(body)
@@ -164,6 +166,15 @@ def test_a_quiet_node_is_not_a_silent_one() -> None:
         client.show(report_of(node))
         wait_until(lambda: accountant.taken.count("old") > 2)
         assert accountant.whole == 1
+
+
+def test_heartbeats_come_no_more_often_than_the_accountant_asks() -> None:
+    accountant, began = Accountant(), time.monotonic()
+    accountant.more = {"beatSeconds": 1}
+    with pushing(accountant, beat_seconds=0.001) as (client, _):
+        client.show(report_of(small_node()))
+        wait_until(lambda: "old" in accountant.taken)
+    assert time.monotonic() - began >= 1
 
 
 @pytest.mark.parametrize("seed", range(6))

@@ -124,6 +124,14 @@ def test_without_watched_pods_a_node_cannot_cancel_the_charge_of_another(first):
     assert cores(found) == 2
 
 
+@pytest.mark.parametrize(("nodes", "seconds"), [(100, 1), (3000, 30), (5000, 40)])
+def test_a_large_cluster_is_asked_for_fewer_heartbeats_but_three_before_a_node_is_stale(nodes, seconds):
+    found = accountant()
+    for number in range(nodes):
+        found.take_report(full(f"n{number}", 1), 0)
+    assert found.heartbeat_seconds() == seconds
+
+
 SIZES = st.dictionaries(st.sampled_from("uvwx"), st.integers(1, 100))
 STEPS = st.lists(st.tuples(st.sampled_from(["api", "n0", "n1", "stale"]), SIZES), max_size=10)
 

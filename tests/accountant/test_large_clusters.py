@@ -1,0 +1,70 @@
+"""What keeps the costs of a large cluster low gives the same results as the plain way."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+import pytest
+
+from agent.formats.queue_objects import decode_objects
+from agent.model.queue import PriorityClass
+from agent.queues.accounting.node_report import NodeReport
+from agent.queues.accounting.watched_pods import WatchedPods
+from agent.queues.rules.workloads import Directory, changed_groups, slim
+from benchmarks.fleet.objects import Fleet
+from tests.accountant.clusters import EPOCH, Clock, node, pod, pod_group, queue, report, service
+
+GROUPS = 120  # more than one step
+
+
+def cluster():
+    groups = [pod_group(f"g{each}", "ab"[each % 2]) for each in range(GROUPS)]
+    for each in groups[:110]:
+        each["spec"]["priorityClassName"] = "used"
+    return decode_objects([queue("a"), queue("b"), node("n1"), *groups])
+
+
+def pods():
+    documents = (pod(f"p{each}", "1", group=f"g{each % GROUPS}", nodeName="n1") for each in range(2 * GROUPS))
+    return {each["metadata"]["uid"]: WatchedPods(()).read(each) for each in documents}
+
+
+@pytest.mark.parametrize(("name", "value", "count"), [("unused", 1000, 0), ("used", 70, 0), ("used", 1000, 110)])
+def test_a_priority_class_concerns_only_the_groups_whose_preemptibility_it_changes(name, value, count):
+    objects, added = cluster(), (PriorityClass(name, value),)
+    before, after = (Directory.of((), objects.pod_groups, classes) for classes in ((), added))
+    assert len(changed_groups(before, after)) == count
+    found = service(objects=objects)
+    found.take_objects(None, pods())
+    found.take_objects(replace(objects, priority_classes=added), {})
+    assert sum(each.allocated_non_preemptible.cpu for each in found.view().shares.values()) == count * 2000
+
+
+def test_the_jobs_of_one_queue_are_those_among_all_jobs():
+    found = service(objects=cluster())
+    found.take_objects(None, pods())
+    found.take_objects(None, {"p0": None, "p2": None, "p122": None})
+    jobs = found.jobs(queue="a")
+    assert len(jobs) == GROUPS // 2 - 1
+    assert jobs == [job for job in found.jobs() if job.queue == "a"]
+
+
+def test_pods_that_share_a_template_are_read_as_each_would_be_alone():
+    fleet, reader = Fleet(8), WatchedPods(())
+    for number in range(fleet.first_job_pod, fleet.pods):
+        document = {"apiVersion": "v1", **fleet.pod(number)}
+        if number % 3 == 0:
+            document["spec"]["resourceClaims"] = [{"name": "gpu"}]
+        assert reader.read(document) == slim(decode_objects([document]).pods[0], {})
+
+
+def test_a_heartbeat_keeps_a_node_alive_but_leaves_gaps_and_stale_nodes_to_the_full_path():
+    found = service(clock=(clock := Clock()))
+    heartbeat = NodeReport("n1", (EPOCH, 1), (EPOCH, 1))
+    assert not found.take_heartbeat(heartbeat)
+    found.take_report(report(1, {}))
+    assert not found.take_heartbeat(NodeReport("n1", (EPOCH, 2), (EPOCH, 2)))
+    for seconds, alive in ((100, True), (100, True), (121, False)):
+        clock.now += seconds
+        found.tick()
+        assert found.take_heartbeat(heartbeat) is alive

@@ -8,28 +8,35 @@ from __future__ import annotations
 
 import gc
 
-_MAX_UNFROZEN = 30_000  # objects; collecting them takes about 10 ms
-# Other objects are frozen along with the state, and a cycle among them is freed only by a full collection. One runs after
-# about as many objects were frozen as the state has.
+_YOUNG = 10_000  # objects; collecting them takes a few milliseconds
+_MAX_COLLECTED = 3 * _YOUNG  # more are frozen without a collection
+_NEVER = 1 << 30
+# Garbage cycles that were frozen are freed only by a full collection. One runs when far more is frozen than the state explains.
 _OBJECTS_PER_POD = 20
-_MIN_FROZEN = 200_000
+_MIN_FROZEN = 300_000
 
 
 class LongLived:
-    """Call `collect` every few seconds."""
+    """Takes over the collection of old objects for the whole process. Call `collect` every few seconds."""
 
     def __init__(self) -> None:
-        self._frozen = 0  # since the last full collection
-        # By default every page of a list is visited several times, although it is freed right afterwards.
-        gc.set_threshold(_MAX_UNFROZEN)
+        self._frozen = 0  # at most; counting takes time
+        self._alive = 0  # after the last full collection
+        gc.set_threshold(_YOUNG, _NEVER)
 
     def collect(self, kept: int) -> None:
         """Freeze the surviving objects if there are many. kept: the number of pods."""
-        if (unfrozen := len(gc.get_objects())) < _MAX_UNFROZEN:
+        if (unfrozen := len(gc.get_objects())) < _YOUNG:
             return
-        self._frozen += unfrozen
-        if self._frozen > _MIN_FROZEN + _OBJECTS_PER_POD * kept:
-            gc.unfreeze()
-            self._frozen = 0
-        gc.collect()
+        if unfrozen <= _MAX_COLLECTED:
+            gc.collect()
         gc.freeze()
+        self._frozen += unfrozen
+        limit = max(_MIN_FROZEN + _OBJECTS_PER_POD * kept, 2 * self._alive)
+        if self._frozen > 2 * limit:
+            self._frozen = gc.get_freeze_count()
+            if self._frozen > limit:
+                gc.unfreeze()
+                gc.collect()
+                gc.freeze()
+                self._frozen = self._alive = gc.get_freeze_count()

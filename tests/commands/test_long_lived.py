@@ -1,0 +1,21 @@
+import subprocess
+import sys
+
+PROGRAM = """
+import gc
+from agent.commands.long_lived import LongLived
+
+collector, most = LongLived(), 0
+for _ in range(40):
+    cycles = [[] for _ in range(50_000)]
+    for each in cycles:
+        each.append(each)
+    collector.collect(0)
+    most = max(most, gc.get_freeze_count())
+print(most)
+"""
+
+
+def test_cycles_that_were_frozen_while_in_use_are_freed_eventually():
+    done = subprocess.run([sys.executable, "-c", PROGRAM], capture_output=True, text=True, check=True, timeout=120)
+    assert 50_000 < int(done.stdout) < 700_000

@@ -28,7 +28,7 @@ from agent.queues.accounting.what_if import (
     parse_question,
 )
 from agent.queues.output.page import HEADERS, render_page
-from agent.serve.http import LoopPosting, PooledRoute, Posting, Request, Response, Route
+from agent.serve.routes import LoopPosting, PooledRoute, Posting, Request, Response, Route
 from agent.serve.series import Counters
 
 JSON = "application/json"

@@ -12,7 +12,7 @@ from agent.errors import AgentError
 from agent.formats.access_review import User
 from agent.kube.access_reviews import AccessReviews
 from agent.queues.accounting.permissions import ACTIONS, NODE_PREFIX, Permission, is_granted, node_of
-from agent.serve.http import Request, Response
+from agent.serve.routes import Request, Response
 
 PROBES = ("/livez", "/readyz", "/healthz")
 _NEEDED = {  # by path; every other one needs READ

@@ -22,7 +22,7 @@ from agent.log import say
 from agent.queues.accounting.election import address_of
 from agent.queues.accounting.ledger_file import Handover, decode_handover
 from agent.queues.output.page import HEADERS as PAGE_HEADERS
-from agent.serve.http import VIA, Request, Response
+from agent.serve.routes import VIA, Request, Response
 
 log = logging.getLogger("pinfold")
 

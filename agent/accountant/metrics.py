@@ -17,8 +17,8 @@ from agent.queues.accounting.sources import Taken
 from agent.queues.accounting.view import AccountantView
 from agent.queues.rules.charge import QueueTotals
 from agent.queues.rules.resize_admission import NOTHING, CPUMemory, ResizeReason
-from agent.serve.http import Request, Response
 from agent.serve.metrics import CONTENT_TYPE, family_head, family_text, label_text, sample_text, tallied, write_metrics
+from agent.serve.routes import Request, Response
 from agent.serve.series import Counters, Series
 
 _UNIT = "cores, bytes, GPUs"

@@ -15,7 +15,7 @@ from typing import Any
 from agent.accountant.service import AccountantService
 from agent.errors import AgentError, BadInputError
 from agent.model.pod import Pod
-from agent.queues.accounting.accountant import Unready
+from agent.queues.accounting.resize_check import Unready
 from agent.queues.accounting.view import AccountantView, room_of
 from agent.queues.accounting.what_if import (
     decode_reclaim_question,

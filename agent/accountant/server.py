@@ -44,18 +44,9 @@ from agent.queues.rules.quantities import parse_total
 from agent.queues.rules.resize_admission import ResizeOptions
 from agent.serve.connections import QUEUE_API, QUEUE_REPORTS
 from agent.serve.health import Check, HealthChecks, check_workers
-from agent.serve.http import (
-    HTTPServer,
-    InlineRoute,
-    Limits,
-    LoopPosting,
-    PooledRoute,
-    Posting,
-    Response,
-    Route,
-    health_routes,
-)
+from agent.serve.http import HTTPServer, Limits
 from agent.serve.loop import ServingLoop
+from agent.serve.routes import InlineRoute, LoopPosting, PooledRoute, Posting, Response, Route, health_routes
 from agent.serve.series import Counters
 from agent.serve.sockets import LocalServers, SocketAccess
 from agent.serve.tls import GRPCCertificates, ServerTLS

@@ -19,10 +19,11 @@ from agent.formats.queue_objects import QueueObjects
 from agent.log import say
 from agent.model.pod import Pod
 from agent.model.queue import ResourceQuantities
-from agent.queues.accounting.accountant import Accountant, AccountantOptions, Unready, decide, is_known, refuse_growth
+from agent.queues.accounting.accountant import Accountant, AccountantOptions
 from agent.queues.accounting.known_objects import PodChanges, compare, in_steps
 from agent.queues.accounting.ledger import Reservation
 from agent.queues.accounting.node_report import NodeReport
+from agent.queues.accounting.resize_check import Unready, decide, is_known, refuse_growth
 from agent.queues.accounting.sources import Taken
 from agent.queues.accounting.view import AccountantView, capture, captured_jobs, jobs_of_capture, view_of
 from agent.queues.rules.resize_admission import ResizeAnswer

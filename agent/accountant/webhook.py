@@ -30,10 +30,11 @@ from agent.formats.admission_review import (
     reviewed_pods,
 )
 from agent.log import say
-from agent.queues.accounting.accountant import Unready
+from agent.queues.accounting.resize_check import Unready
 from agent.queues.rules.resize_admission import ResizeReason
 from agent.serve.connections import WEBHOOK
-from agent.serve.http import Limits, LoopPosting, Request, Response
+from agent.serve.http import Limits
+from agent.serve.routes import LoopPosting, Request, Response
 from agent.serve.series import Counters
 
 log = logging.getLogger(__name__)

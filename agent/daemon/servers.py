@@ -34,10 +34,10 @@ from agent.serve.sockets import LocalServers
 
 if TYPE_CHECKING:
     from agent.daemon.gate import StartGate
-    from agent.serve.http import Route
     from agent.serve.metrics import GaugedNode
     from agent.serve.node_service import NodeService
     from agent.serve.podresources_upstream import Upstream
+    from agent.serve.routes import Route
 
 
 @dataclass(frozen=True, slots=True)
@@ -110,7 +110,8 @@ class Serving:
 
     def _http(self, metrics: Mapping[str, Route], listening: socket.socket, stack: ExitStack) -> None:
         """Serve probes, metrics and the status page."""
-        from agent.serve.http import HTTPServer, health_routes
+        from agent.serve.http import HTTPServer
+        from agent.serve.routes import health_routes
 
         config, health_checks = self._config, self._health_checks
         routes = {**health_routes(health_checks), **metrics, **_lazy(("/", "/live", "/explain"), self._page_routes)}
@@ -131,7 +132,8 @@ class Serving:
 
     def _public_http(self, metrics: Mapping[str, Route], listening: socket.socket, stack: ExitStack) -> None:
         """Serve probes and metrics to any client."""
-        from agent.serve.http import HTTPServer, health_routes
+        from agent.serve.http import HTTPServer
+        from agent.serve.routes import health_routes
 
         section = self._config.metrics
         routes = {**health_routes(self._health_checks, reasons=False), **metrics}

@@ -14,7 +14,8 @@ Example: a team has a limit of 10 cores, and its only pod uses 4. The pod may gr
 >>> from agent.formats.pods import decode_pod
 >>> from agent.formats.queue_objects import QueueObjects
 >>> from agent.model.queue import ClusterNode, PodGroup, Queue, ResourceQuantities
->>> from agent.queues.accounting.accountant import Accountant, AccountantOptions, decide
+>>> from agent.queues.accounting.accountant import Accountant, AccountantOptions
+>>> from agent.queues.accounting.resize_check import decide
 >>> def pod(cpu):
 ...     return decode_pod({
 ...         "metadata": {"namespace": "ml", "name": "train-0", "annotations": {"pod-group-name": "train"}},

@@ -24,8 +24,8 @@ from agent.model.pod import ContainerKind
 from agent.model.state import PodPhase, ResizeState, State
 from agent.policy.cgroups.verification import Outcome, Verification
 from agent.serve.health import SourceHealth
-from agent.serve.http import Request, Response, Route
 from agent.serve.podresources import CallKind
+from agent.serve.routes import Request, Response, Route
 from agent.serve.series import Counters, Histogram, LabelValues, Series
 
 CONTENT_TYPE = "text/plain; version=0.0.4; charset=utf-8"

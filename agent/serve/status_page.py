@@ -9,8 +9,8 @@ from collections.abc import Callable, Mapping
 from agent.formats.cpu_owners import cpu_owners, pod_colours
 from agent.formats.status_page import HEADERS, PageContent, render_body, render_explanation, render_page
 from agent.model.topology import Topology
-from agent.serve.http import Request, Response, Route
 from agent.serve.node_view import NodeSnapshots, NodeView, find_pod
+from agent.serve.routes import Request, Response, Route
 
 HTML = "text/html; charset=utf-8"
 _PATIENCE_SECONDS = 5.0

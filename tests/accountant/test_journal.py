@@ -21,7 +21,7 @@ from agent.formats.pods import decode_pod
 from agent.queues.accounting.accountant import AccountantOptions
 from agent.queues.accounting.ledger import LedgerOptions, Reservation
 from agent.queues.rules.resize_admission import CPUMemory
-from agent.serve.http import Request
+from agent.serve.routes import Request
 from agent.serve.series import Counters
 from tests.accountant.clusters import Clock, cluster, pod, report, upsize
 from tests.waiting import wait_until

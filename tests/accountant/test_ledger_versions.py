@@ -12,9 +12,10 @@ import pytest
 from agent.accountant.service import AccountantService
 from agent.accountant.store import AccountantStore, Kept
 from agent.formats.pods import decode_pod
-from agent.queues.accounting.accountant import AccountantOptions, Unready
+from agent.queues.accounting.accountant import AccountantOptions
 from agent.queues.accounting.ledger import STORE_SECONDS, LedgerOptions, Reservation
 from agent.queues.accounting.ledger_file import SCHEMA, encode_head, encode_line
+from agent.queues.accounting.resize_check import Unready
 from agent.queues.rules.resize_admission import CPUMemory
 from tests.accountant.clusters import Clock, cluster, pod
 

@@ -16,7 +16,8 @@ from agent.accountant.store import AccountantStore, StoreError
 from agent.config.schema import QueuesSection
 from agent.queues.accounting.accountant import AccountantOptions
 from agent.serve.health import HealthChecks
-from agent.serve.http import HTTPServer, health_routes
+from agent.serve.http import HTTPServer
+from agent.serve.routes import health_routes
 from tests.accountant.clusters import report
 from tests.waiting import wait_for_value
 

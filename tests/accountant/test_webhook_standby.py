@@ -14,7 +14,7 @@ from agent.accountant.service import AccountantService
 from agent.accountant.webhook import PATH, ResizeWebhook
 from agent.queues.accounting.accountant import AccountantOptions
 from agent.queues.accounting.ledger import LedgerOptions
-from agent.serve.http import Request
+from agent.serve.routes import Request
 from agent.serve.series import Counters
 from tests.accountant.clusters import pod, report, review, service, upsize
 

@@ -14,10 +14,11 @@ from agent.model.pod import Pod
 from agent.model.quantity import Quantity
 from agent.model.queue import ClusterNode, PodGroup, Preemptibility, PriorityClass, Queue, QueueStatus
 from agent.model.state import Epoch
-from agent.queues.accounting.accountant import Accountant, AccountantOptions, Unready, decide
+from agent.queues.accounting.accountant import Accountant, AccountantOptions
 from agent.queues.accounting.known_objects import pod_changes
 from agent.queues.accounting.ledger import LedgerOptions
 from agent.queues.accounting.node_report import NodeReport, ReportedPod, decode_report, encode_report
+from agent.queues.accounting.resize_check import Unready, decide
 from agent.queues.accounting.sources import Taken
 from agent.queues.accounting.view import AccountantView, capture, captured_jobs, jobs_of_capture, view_of
 from agent.queues.rules.charge import NANO, QueueAmounts

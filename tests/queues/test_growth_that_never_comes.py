@@ -7,9 +7,10 @@ from dataclasses import replace
 import pytest
 
 from agent.model.pod import Pod
-from agent.queues.accounting.accountant import Accountant, decide
+from agent.queues.accounting.accountant import Accountant
 from agent.queues.accounting.ledger import SHOW_SECONDS, STORE_SECONDS, Ledger
 from agent.queues.accounting.ledger_file import encode_head, encode_line, read_journal
+from agent.queues.accounting.resize_check import decide
 from agent.queues.rules.charge import NANO
 from agent.queues.rules.resize_admission import ResizeReason
 from tests.queues.test_accountant import accountant, full, objects, reported

@@ -11,10 +11,11 @@ from hypothesis import strategies as st
 
 from agent.model.pod import Pod
 from agent.model.queue import ClusterNode
-from agent.queues.accounting.accountant import Accountant, Unready, decide
+from agent.queues.accounting.accountant import Accountant
 from agent.queues.accounting.known_objects import PodChanges
 from agent.queues.accounting.ledger_watch import CATCH_UP_SECONDS
 from agent.queues.accounting.node_report import NodeReport
+from agent.queues.accounting.resize_check import Unready, decide
 from agent.queues.accounting.sources import Taken
 from agent.queues.rules.charge import NANO
 from agent.queues.rules.resize_admission import ResizeReason

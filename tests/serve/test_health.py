@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from agent.serve.health import Check, HealthChecks
-from agent.serve.http import Request, Response, health_routes
+from agent.serve.routes import Request, Response, health_routes
 
 
 def health_checks(**ready: bool) -> HealthChecks:

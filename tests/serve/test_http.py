@@ -10,8 +10,9 @@ from pathlib import Path
 
 import pytest
 
-from agent.serve.http import HTTPAddressError, HTTPServer, Limits, Request, Response
+from agent.serve.http import HTTPAddressError, HTTPServer, Limits
 from agent.serve.loop import ServingLoop
+from agent.serve.routes import Request, Response
 from tests.waiting import wait_until
 
 Start = Callable[..., HTTPServer]

@@ -31,9 +31,9 @@ from agent.model.state import (
     ResizeState,
     State,
 )
-from agent.serve.http import Request
 from agent.serve.metrics import CONTENT_TYPE, GaugedNode, NodeCollector, gauge, metrics_route, write_metrics
 from agent.serve.podresources import CallKind
+from agent.serve.routes import Request
 from agent.serve.series import SERIES, Counters
 from tests.states import EPOCH
 

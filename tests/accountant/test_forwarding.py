@@ -76,6 +76,18 @@ def test_growth_that_is_admitted_but_not_stored_yet_counts_at_the_next_holder(tm
         assert holder.process.wait(30) == 0
 
 
+def test_a_holder_that_cannot_fetch_the_ledger_waits_as_after_a_crash(tmp_path):
+    with deployed(tmp_path) as site:
+        site.api.leases.put("an earlier release, without an address", 3600)
+        forward = {"address": "127.0.0.1", "tokenFile": str(tmp_path / "token")}
+        replica = site.start(
+            "a", lease={"name": "queues", "namespace": "pinfold", "durationSeconds": 3600, "forward": forward}
+        )
+        site.api.leases.put("")
+        wait_until(lambda: "waits for resizes" in site.call(replica, "/readyz?verbose")[1])
+        assert outcome(replica, growth("p0")) == 503
+
+
 def test_a_terminating_replica_is_unready_and_still_forwards(tmp_path):
     with deployed(tmp_path) as site:
         forward = {"address": "127.0.0.1", "tokenFile": str(tmp_path / "token"), "drainSeconds": 3600}

@@ -27,7 +27,7 @@ from agent.kube.list_watch import ListBounds, ListWatch
 from agent.kube.objects import metadata_text, uid_of
 from agent.log import say
 from agent.model.pod import Pod
-from agent.model.queue import QUEUE_LABEL
+from agent.model.queue import QUEUE_LABEL, PodGroup
 from agent.queues.accounting.watched_pods import WatchedPods
 from agent.queues.rules.workloads import kept_once
 from agent.worker import Follower
@@ -67,7 +67,7 @@ KINDS = (
 LABELS = frozenset({QUEUE_LABEL, NODE_POOL_LABEL})  # KAI's defaults
 
 
-_Decoded = QueueObjects | Pod  # a pod without a wrapper, to save memory
+_Decoded = QueueObjects | Pod | PodGroup  # the numerous kinds have no wrapper, which saves memory and time
 
 
 class KindWatch:
@@ -126,7 +126,8 @@ class KindWatch:
             if (changes := self._changes) == self._joined[0]:
                 return self._joined[1]
             parts = [self._objects[uid] for uid in self._broken] if self.kind is POD else [*self._objects.values()]
-        self._joined = changes, joined([each for each in parts if isinstance(each, QueueObjects)])
+        groups = QueueObjects(pod_groups=tuple([each for each in parts if isinstance(each, PodGroup)]))
+        self._joined = changes, joined([groups, *[each for each in parts if isinstance(each, QueueObjects)]])
         return self._joined[1]
 
     def uids(self) -> Sequence[str]:
@@ -209,11 +210,10 @@ class KindWatch:
                 return QueueObjects(problems=(error,))
         decoded = decode_objects([document])
         if decoded.pod_groups:
-            groups = (
-                replace(each, labels={key: value for key, value in each.labels.items() if key in self._labels})
-                for each in decoded.pod_groups
-            )
-            return replace(decoded, pod_groups=tuple(groups))
+            (group,) = decoded.pod_groups
+            group = replace(group, labels={key: value for key, value in group.labels.items() if key in self._labels})
+            has_remarks = decoded != QueueObjects(pod_groups=decoded.pod_groups)
+            return replace(decoded, pod_groups=(group,)) if has_remarks else group
         if decoded.nodes:  # most labels are the same on thousands of nodes
             nodes = (
                 replace(each, labels={kept_once(key): kept_once(value) for key, value in each.labels.items()})

@@ -35,7 +35,7 @@ _log = logging.getLogger("pinfold")
 
 # A scrape or a page computes for some milliseconds in a thread of its own; Python's default of 5 ms would let it hold up a review
 # by that much every time.
-SWITCH_SECONDS = 0.0005
+SWITCH_SECONDS = 0.0002
 
 
 @click.command()

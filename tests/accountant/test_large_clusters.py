@@ -5,9 +5,12 @@ from __future__ import annotations
 from dataclasses import replace
 
 import pytest
+from hypothesis import given
+from hypothesis import strategies as st
 
-from agent.formats.queue_objects import decode_objects
-from agent.model.queue import PriorityClass
+from agent.formats.queue_objects import QueueObjects, decode_objects
+from agent.model.queue import PodGroup, PriorityClass
+from agent.queues.accounting.known_objects import KnownObjects, compare
 from agent.queues.accounting.node_report import NodeReport
 from agent.queues.accounting.watched_pods import WatchedPods
 from agent.queues.rules.workloads import Directory, changed_groups, slim
@@ -38,6 +41,16 @@ def test_a_priority_class_concerns_only_the_groups_whose_preemptibility_it_chang
     found.take_objects(None, pods())
     found.take_objects(replace(objects, priority_classes=added), {})
     assert sum(each.allocated_non_preemptible.cpu for each in found.view().shares.values()) == count * 2000
+
+
+@given(
+    st.lists(st.lists(st.sampled_from([PodGroup("prod", name, queue) for name in "xyz" for queue in "ab"])), max_size=5)
+)
+def test_the_index_of_pod_groups_is_that_of_the_last_objects(history):
+    known = KnownObjects.none()
+    for groups in history:
+        known = compare(known, QueueObjects(pod_groups=tuple(groups))).known
+        assert known.directory.pod_groups == Directory.of((), groups).pod_groups
 
 
 def test_the_jobs_of_one_queue_are_those_among_all_jobs():

@@ -5,12 +5,13 @@ Comparing takes time, so it is apart from applying the changes, which resizes wa
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import TypeAlias
 
 from agent.formats.queue_objects import QueueObjects
 from agent.model.pod import Pod
+from agent.model.queue import PodGroup
 from agent.queues.rules.tree import QueueProblem, QueueTree, build
 from agent.queues.rules.workloads import Directory, GroupKey, changed_groups, uid_of
 
@@ -65,7 +66,8 @@ def compare(before: KnownObjects, objects: QueueObjects) -> ObjectChanges:
         had.priority_classes,
         had.topologies,
     ):
-        directory = Directory.of(tree.queues.values(), objects.pod_groups, objects.priority_classes, objects.topologies)
+        directory = Directory.of(tree.queues.values(), (), objects.priority_classes, objects.topologies)
+        directory = replace(directory, pod_groups=_by_name(objects.pod_groups, before))
         if tree is before.tree:  # what is summed up by queue goes by this mapping
             directory = replace(directory, queues=before.directory.queues)
     return ObjectChanges(
@@ -74,6 +76,19 @@ def compare(before: KnownObjects, objects: QueueObjects) -> ObjectChanges:
         pod_changes(had.pods, objects.pods),
         objects.nodes != had.nodes,
     )
+
+
+def _by_name(groups: Sequence[PodGroup], before: KnownObjects) -> Mapping[GroupKey, PodGroup]:
+    """Index pod groups by editing a copy of the earlier index, since few of thousands change at a time."""
+    old, found = before.objects.pod_groups, dict(before.directory.pod_groups)
+    if len(found) == len(old):
+        had, has = set(map(id, old)), set(map(id, groups))
+        for group in [each for each in old if id(each) not in has]:
+            del found[group.namespace, group.name]
+        found.update(((each.namespace, each.name), each) for each in groups if id(each) not in had)
+        if len(found) == len(groups):
+            return found
+    return Directory.of((), groups).pod_groups  # a name occurs twice
 
 
 def in_steps(

@@ -9,6 +9,7 @@ are missing from the `.effective` file of every cgroup outside it, its ancestors
 from __future__ import annotations
 
 import errno
+import os
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
 from pathlib import Path, PurePosixPath
@@ -41,6 +42,7 @@ class CgroupV2:
         self._controllers = controllers
         self._files = files
         self._partitions: tuple[str, Mapping[PurePosixPath, CPUSet]] | None = None  # with the root's effective CPUs
+        self._own: PurePosixPath | None = None  # this process's cgroup, if its cpuset cannot be written
 
     @property
     def controllers(self) -> frozenset[str]:
@@ -65,6 +67,9 @@ class CgroupV2:
         mems = None if only.mems is None else self._optional(group, "cpuset.mems")
         weight = None if only.shares is None else self._optional(group, "cpu.weight")
         memory = None if only.memory_bytes is None else self._optional(group, "memory.max")
+        if group == self._own:
+            cpus = effective
+            mems = None if mems is None else self._read(group, "cpuset.mems.effective")
         return Observed(
             cpus=cpus,
             effective=effective,
@@ -229,7 +234,15 @@ class CgroupV2:
     def _write_set(self, group: PurePosixPath, name: str, wanted: CPUSet, action: Action) -> None:
         if not wanted:
             raise ValueError(f"{group}/{name}: an empty set is never written")
-        self._write(group, name, str(wanted), action)
+        try:
+            self._write(group, name, str(wanted), action)
+        except CgroupError as error:
+            # With the mount option nsdelegate, a process cannot write the root of its own cgroup namespace, which an
+            # unprivileged container has (cgroup-v2.rst, "Delegation"). An empty cpuset there follows the pod's.
+            if error.errno != errno.EPERM or self._read(group, name) or os.getpid() not in self.processes(group):
+                raise
+            self._own = group
+            return
         effective = CPUSet.parse(self._read(group, f"{name}.effective"))
         if effective == wanted:
             return

@@ -32,6 +32,7 @@ class ScriptedV2:
         self._possible = CPUSet.parse(possible)
         self._nodes = CPUSet.parse(nodes)
         self.fail: dict[str, int] = {}
+        self.read_only: Path | None = None  # the root of the writer's cgroup namespace, with nsdelegate
         self.alive: set[int] = set()
         self.writes: list[tuple[str, str]] = []
         root.mkdir(exist_ok=True)
@@ -56,6 +57,8 @@ class ScriptedV2:
             raise _refuse(errno.ENOENT)
         if path.name in self.fail:
             raise _refuse(self.fail.pop(path.name))
+        if path.parent == self.read_only:
+            raise _refuse(errno.EPERM)
         value = text.strip()
         match path.name:
             case "cgroup.procs":

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import errno
+import os
 from collections.abc import Iterator
 from itertools import count
 from pathlib import Path, PurePosixPath
@@ -215,3 +216,23 @@ def test_no_path_is_made_from_an_unchecked_name(groups: ExecCgroups, key: Contai
     ):
         with pytest.raises(CgroupNameError):
             action()
+
+
+@pytest.mark.parametrize("is_own", [True, False])
+def test_the_root_of_the_agents_cgroup_namespace_follows_its_pod_without_failure_or_drift(
+    kernel, groups, enforcer, is_own
+):
+    """With nsdelegate, the kernel rejects writes to that cgroup with EPERM."""
+    (directory,) = prepare(groups, WEB, SHARED)
+    group = PurePosixPath(directory.relative_to(kernel.root))
+    kernel.write(directory / "cpuset.cpus", "")
+    kernel.run(group, os.getpid() if is_own else os.getpid() + 1)
+    kernel.read_only = directory
+    for grants in (GRANTED, SHARED):
+        _, applied = change(enforcer, grants)
+        assert list(applied.failed) == ([] if is_own else [WEB])
+        assert kernel.read(directory / "cpuset.cpus.effective") == str(grants.cpu.default)
+        assert enforcer.observe().drift == ()
+        assert bool(change(enforcer, grants)[0].pins) != is_own
+        if not is_own:
+            break

@@ -22,6 +22,7 @@ COMMANDS: Mapping[str, tuple[str, str]] = {
     "exec": ("agent.commands.exec", "Run a command on the CPUs and memory of a container."),
     "pause": ("agent.commands.pause", "Give no new exclusive CPUs or memory."),
     "release": ("agent.commands.release", "Undo all CPU pinning before you remove the agent."),
+    "cleanup": ("agent.commands.cleanup", "Release the nodes of a cluster after pinfold was deleted."),
     "doctor": ("agent.commands.doctor", "Check whether pinfold can run on this node."),
     "host-services": (
         "agent.commands.host_services",

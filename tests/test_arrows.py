@@ -19,9 +19,9 @@ BELOW = {
     "formats": {"model", "policy", "proto"},
     "queues": {"model", "policy", "formats"},
     "replay": {"model", "policy", "formats", "queues"},
-    "node": {"model", "policy", "formats", "queues", "proto", "bounded_calls", "worker"},
+    "node": {"model", "policy", "formats", "queues", "proto", "bounded_calls", "worker", "own_pod"},
     "kube": {"model", "policy", "formats", "queues", "proto", "worker"},
-    "serve": {"model", "policy", "formats", "queues", "proto", "worker"},
+    "serve": {"model", "policy", "formats", "queues", "proto", "worker", "own_pod"},
     "config": {"model", "formats"},
     "client": {"proto"},
     "accountant": {"model", "formats", "queues", "proto", "kube", "serve", "config", "log", "bounded_calls", "worker"},
@@ -37,6 +37,7 @@ BELOW = {
         "log",
         "bounded_calls",
         "worker",
+        "own_pod",
     },
 }
 # what reaches outside a value: files, processes, clocks, chance, environment, logs, network

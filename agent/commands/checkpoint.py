@@ -13,6 +13,7 @@ import click
 from agent.commands.found_agent import find_config
 from agent.commands.handover import import_command
 from agent.commands.handover_export import export_command
+from agent.commands.migrate import migrate_command
 from agent.commands.options import config_options, parse_flags
 from agent.commands.state_files import read_file, read_state
 from agent.config.load import load
@@ -217,4 +218,5 @@ def _in_file(config: Path | None, flags: tuple[str, ...], root: Path | None, *, 
 
 command.add_command(import_command)
 command.add_command(export_command)
+command.add_command(migrate_command)
 command.add_command(repair_command)

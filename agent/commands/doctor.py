@@ -35,6 +35,7 @@ from agent.node.cgroups.kubepods import locate_kubepods
 from agent.node.doctor import CheckResult, Severity
 from agent.node.machine.topology import read_topology
 from agent.node.state.store import NAME, holding_pid
+from agent.own_pod import MIGRATE, advice
 from agent.policy.cgroups.systemd_units import exec_slice
 from agent.policy.discovery import policy_machine
 from agent.policy.managers import start
@@ -119,7 +120,8 @@ def _kubelet(config: Config, kubelet: Kubelet) -> Iterator[CheckResult]:
     for conflict in found:
         if observes:
             text = f"{conflict}; pinfold only watches, by enforcement.onKubeletPolicy: observe"
-            yield CheckResult("kubelet", Severity.WARNING, text, "it decides and pins nothing while the kubelet does")
+            hint = advice(on_host="it pins nothing while the kubelet does", in_pod=f"to take the node over, {MIGRATE}")
+            yield CheckResult("kubelet", Severity.WARNING, text, hint)
         else:
             yield CheckResult("kubelet", Severity.FAILURE, str(conflict), KubeletConflictError.hint)
     for left in policy.left_files():

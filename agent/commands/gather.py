@@ -6,6 +6,7 @@ import json
 import os
 import platform
 import secrets
+import shlex
 import sys
 import time
 from collections.abc import Iterator, Mapping
@@ -33,6 +34,7 @@ from agent.node.machine.topology import read_topology
 from agent.node.state.decision_log import CURRENT, PREVIOUS
 from agent.node.state.store import NAME
 from agent.node.state.support_archive import DECISIONS, SupportArchive
+from agent.own_pod import own_pod
 from agent.serve.control_client import ControlClient
 
 _PACKAGES = ("click", "grpcio", "jeepney", "protobuf", "prometheus-client", "psutil", "pydantic", "pyudev", "PyYAML")
@@ -76,6 +78,10 @@ def command(
     click.echo(f"{path}: {len(files)} files{'' if no_redact else ', names replaced'}")
     for name, why in archive.left_out.items():
         click.echo(f"left out {name}: {why}")
+    if (pod := own_pod()) is not None:
+        namespace, pod_name = pod
+        source, target = shlex.quote(str(path.resolve())), shlex.quote(path.name)
+        click.echo(f"to download it: kubectl -n {namespace} exec {pod_name} -c pinfold -- cat {source} > {target}")
     return 0
 
 

@@ -7,7 +7,7 @@ import secrets
 import time
 from collections.abc import Mapping
 from contextlib import suppress
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
@@ -29,12 +29,14 @@ from agent.config.schema import Config
 from agent.config.yaml_file import read_yaml
 from agent.daemon.node_kubelet import node_kubelet
 from agent.daemon.rules import rules_here
+from agent.daemon.state import NodeRules
 from agent.errors import AgentError, BadInputError
 from agent.formats.kubelet_files.cpu_manager import ContainerKey
 from agent.formats.kubelet_files.handover import (
     ALLOCATED_FILE,
     CPU_FILE,
     MEMORY_FILE,
+    Imported,
     read_files,
     record_pods,
     switched_off,
@@ -44,10 +46,11 @@ from agent.formats.node_pods import decode_node_pod
 from agent.formats.safe_text import visible
 from agent.formats.status import encode_steps, render_steps
 from agent.model.pod import Pod
-from agent.model.state import Epoch, State
+from agent.model.state import Epoch, PodRecord, State
 from agent.node.state.files import FileOps, replace_file
 from agent.node.state.mode import Mode, ModeFile
 from agent.node.state.store import StateStore
+from agent.own_pod import MIGRATE, advice
 from agent.policy.repair.apply import plan_repair
 from agent.policy.repair.plan import Holders
 from agent.serve.control_client import AgentNotRunningError, ControlClient
@@ -56,6 +59,16 @@ _MANAGER_FILES = (CPU_FILE, MEMORY_FILE)
 # in the state directory: the kubelet's state files after a take-over, and which state the kubelet has got back
 KEPT = "kubelet-files"
 HANDED_BACK = "handed-back"
+
+
+@dataclass(frozen=True, slots=True)
+class KubeletState:
+    """A kubelet's state files and their content. records, uids: see `record_pods`."""
+
+    files: Mapping[str, bytes]
+    imported: Imported
+    records: Mapping[str, PodRecord]
+    uids: Mapping[str, str]
 
 
 @click.command("import")
@@ -145,23 +158,15 @@ def import_command(
     records, uids = record_pods(imported, _pods(pods_path), beside_kubelet=values.sources.of_kubelet)
     for note in imported.notes:
         click.echo(f"note: {note}")
-    change = rules.change_from(None)
-    plan = plan_repair(rules.managers, imported.grants, records, change)
+    plan = plan_repair(rules.managers, imported.grants, records, rules.change_from(None))
     for line in render_steps(encode_steps(plan)):
         click.echo(line)
     if apply_:
-        # the safe steps are made; the others wait for `repair --apply`, the pods marked
-        marked = {uid: replace(record, degraded=plan.marks.get(uid)) for uid, record in records.items()}
-        policy = plan.policy_until_applied(change)
-        known = _write(
-            Path(values.state.directory), State(_epoch(None), 1, "", policy, plan.safe, marked, uids), again=whole
-        )
+        with StateStore(Path(values.state.directory)) as store:
+            known = save_import(store, rules, KubeletState(files, imported, records, uids), whole=whole)
         click.echo(
             f"{'written' if known else 'there already'}: {values.state.directory}, {len(records)} pods known by name"
         )
-        mode = ModeFile(Path(values.state.directory) / "mode")
-        if whole and mode.mode is Mode.RELEASED:  # of an earlier time: what is taken over shall stay in force
-            mode.set(Mode.RUNNING)
     if whole:
         _finish_take_over(values, drop_in, settings, directory, files, apply_=apply_)
     elif apply_:
@@ -195,6 +200,13 @@ def _check_settings(running: Kubelet, stopped: Kubelet, *, force: bool) -> None:
     elif running.runs and (keys := lost_when_stopped(running, stopped)):
         found = f"the running kubelet has other values than its files and its unit, which count here: {', '.join(keys)}"
         click.echo(f"warning: {found}. To take over the running ones: {save}")
+
+
+def read_kubelet_state(config: Config, directory: Path) -> KubeletState:
+    """Read the state files of this node's kubelet, also after an interrupted import. Raises BadInputError, CheckpointError."""
+    files = _manager_files(directory)
+    files |= _cut_off(files, Path(config.state.directory))
+    return KubeletState(files, read_files(files), {}, {})
 
 
 def _manager_files(directory: Path) -> dict[str, bytes]:
@@ -256,13 +268,9 @@ def _finish_take_over(
             write_file(drop_in, settings_text({**earlier, **settings}).encode(), 0o644)
         click.echo(f"{'written' if apply_ else 'to write'}: {drop_in}, what the kubelet has set: {', '.join(settings)}")
     kept = Path(config.state.directory) / KEPT
-    off = switched_off(files)
-    for name in off if apply_ else ():
-        kept.mkdir(parents=True, exist_ok=True)
-        write_file(kept / name, files[name])
-    for name, data in off.items():
-        if apply_:
-            write_file(directory / name, data)
+    if apply_:
+        switch_off_files(Path(config.state.directory), directory, files)
+    for name in switched_off(files):
         click.echo(
             f"{'replaced' if apply_ else 'to replace'}: {directory / name}, by one of policy none; kept in {kept}"
         )
@@ -271,29 +279,49 @@ def _finish_take_over(
         click.echo("      cpuManagerPolicyOptions; then: systemctl enable --now pinfold && systemctl start kubelet")
 
 
+def switch_off_files(own: Path, directory: Path, files: Mapping[str, bytes]) -> None:
+    """Back up the kubelet's state files in the state directory `own`, and replace them with those of policy none."""
+    off = switched_off(files)
+    for name in off:
+        (own / KEPT).mkdir(parents=True, exist_ok=True)
+        write_file(own / KEPT / name, files[name])
+    for name, data in off.items():
+        write_file(directory / name, data)
+
+
 def _epoch(before: Epoch | None) -> Epoch:
     return Epoch.after(before, now_millis=time.time_ns() // 1_000_000, nonce=secrets.token_hex(8))
 
 
-def _write(directory: Path, state: State, *, again: bool) -> bool:
-    """Write the first state. Raises BadInputError where one is there with pods that hold something.
+def save_import(
+    store: StateStore, rules: NodeRules, theirs: KubeletState, *, whole: bool = True, replace_any: bool = False
+) -> bool:
+    """Save the kubelet's allocations as pinfold's state; return False if it has them already.
 
-    again: this may be done twice; False where the same was written before.
+    whole: the node is taken over, which may be repeated and ends an earlier release.
+    replace_any: also replace a state with pods. Otherwise that raises BadInputError, unless it was exported.
     """
-    with StateStore(directory) as store:
-        before = store.load(datetime.now(UTC)).state
-        if before is not None:
-            if before.pods or Holders.of(before.grants, {}).order:
-                if again and before.grants == state.grants:
-                    return False
-                if not (again and _is_handed_back(directory, before)):
-                    raise BadInputError(
-                        f"{store.path}: it has pods that hold CPUs or memory",
-                        hint="an import needs an empty state: move this file away if you do not need it",
-                    )
-            state = replace(state, epoch=_epoch(before.epoch))
+    directory, change = store.path.parent, rules.change_from(None)
+    plan = plan_repair(rules.managers, theirs.imported.grants, theirs.records, change)
+    # the safe steps are made; the others wait for `repair --apply`, the pods marked
+    marked = {uid: replace(record, degraded=plan.marks.get(uid)) for uid, record in theirs.records.items()}
+    before = store.load(datetime.now(UTC)).state
+    epoch = _epoch(before.epoch if before is not None else None)
+    state = State(epoch, 1, "", plan.policy_until_applied(change), plan.safe, marked, theirs.uids)
+    is_new = True
+    if before is not None and not replace_any and (before.pods or Holders.of(before.grants, {}).order):
+        is_new = not (whole and before.grants == state.grants)
+        if is_new and not (whole and _is_handed_back(directory, before)):
+            raise BadInputError(
+                f"{store.path}: it has pods that hold CPUs or memory",
+                hint="an import needs an empty state: move this file away if you do not need it",
+            )
+    if is_new:
         store.save(state)
-    return True
+    mode = ModeFile(directory / "mode")
+    if whole and mode.mode is Mode.RELEASED:
+        mode.set(Mode.RUNNING)
+    return is_new
 
 
 def _pods(path: Path | None) -> list[Pod]:
@@ -336,9 +364,15 @@ def require_stopped(config: Config, kubelet: Kubelet) -> None:
     except AgentNotRunningError:
         pass
     else:
-        raise BadInputError("the agent runs and would pin again", hint="stop it first: systemctl stop pinfold")
+        raise BadInputError(
+            "the agent runs and would pin again",
+            hint=advice(on_host="stop it first: systemctl stop pinfold", in_pod=MIGRATE),
+        )
     if kubelet.runs:
-        raise BadInputError("the kubelet runs and writes these files itself", hint="stop it first; its pods run on")
+        raise BadInputError(
+            "the kubelet runs and writes these files itself",
+            hint=advice(on_host="stop it first; its pods run on", in_pod=MIGRATE),
+        )
 
 
 def write_file(path: Path, data: bytes, mode: int = 0o600) -> None:

@@ -14,6 +14,7 @@ from agent.commands.handover_settings import (
     kubelet_settings,
     needs_pod_level_managers,
     settings_text,
+    with_kubelet_cpu_reservation,
 )
 from agent.commands.options import config_options, parse_flags
 from agent.commands.state_files import read_file, read_state
@@ -33,6 +34,7 @@ from agent.formats.safe_text import visible
 from agent.model.state import State
 from agent.model.versions import minor_of
 from agent.policy.cpumanager.options import FULL_PCPUS_ONLY
+from agent.policy.feature_gates import kubelet_has_pod_level_managers
 from agent.policy.reconcile.beside_kubelet import admitted_by_kubelet
 
 
@@ -131,6 +133,33 @@ def export_command(
     else:
         _put(target, files, force=force, hands_back=False)
     return 1 if made.refused else 0
+
+
+def hand_back(config: Config, kubelet: Kubelet, version: str) -> None:
+    """Hand the node back to a stopped kubelet that already has its new settings. Raises AgentError; may be repeated."""
+    own = Path(config.state.directory)
+    state, theirs = read_state(own), kubelet.settings.values if kubelet.settings is not None else {}
+    has_gate = kubelet_has_pod_level_managers(theirs.get("featureGates") or {}, version)
+    made = export(state, forms_for(version, pod_level_managers=has_gate))
+    if made.refused:
+        raise BadInputError(
+            f"kubelet {version} would not start: {'; '.join(made.refused)}",
+            hint="turn the kubelet's policies off again, and delete these pods before the next attempt",
+        )
+    for text in made.lost:
+        click.echo(f"lost: {text}")
+    # The files come last: the kubelet may start as soon as they exist.
+    _hand_back_cgroups(config, state, kubelet, apply_=True)
+    write_file(own / HANDED_BACK, handed_back_stamp(state))
+    _put(kubelet.directory, _exported_files(made.files, state, kubelet.directory), force=False, hands_back=True)
+
+
+def settings_for_kubelet(config: Config, kubelet: Kubelet, version: str) -> KubeletSettings:
+    """Return the settings with which this kubelet takes over the saved state. Raises BadInputError."""
+    theirs, minor = kubelet.settings.values if kubelet.settings is not None else {}, minor_of(version) or 0
+    config = _harmless(config, read_state(Path(config.state.directory)))
+    config = with_kubelet_cpu_reservation(config, theirs)
+    return kubelet_settings(config, theirs, minor, pod_level_managers=needs_pod_level_managers(config, theirs, minor))
 
 
 def _exported_files(files: Mapping[str, bytes], state: State, target: Path | None) -> Mapping[str, bytes]:

@@ -13,7 +13,7 @@ import yaml
 
 from agent.config.kubelet.keys import MANAGER_KEYS, RESERVATION_KEYS
 from agent.config.kubelet.locate import Kubelet
-from agent.config.kubelet.merged import DEFAULT_EVICTION_HARD, KubeletConfig
+from agent.config.kubelet.merged import DEFAULT_EVICTION_HARD, KubeletConfig, reserved_by_kubelet
 from agent.config.load import LoadedConfig
 from agent.config.schema import Config
 from agent.daemon.settings import POD_LEVEL_MANAGERS, feature_gates
@@ -71,6 +71,35 @@ def adopted_settings(loaded: LoadedConfig, kubelet: Kubelet, imported: Imported,
     if kubelet.runtime and not config.enforcement.runtimeEndpoint and config.enforcement.traits.enforces:
         adopted[RUNTIME] = kubelet.runtime  # it must be notified when a cpuset from the kubelet changes
     return adopted
+
+
+def missing_settings(
+    config: Config, kubelet: Kubelet, imported: Imported, reserved: CPUSet, *, pod_level_pods: bool
+) -> dict[str, Any]:
+    """Return the kubelet's settings without which pinfold would treat this node differently.
+
+    reserved: the CPUs that pinfold reserves.
+    pod_level_pods: whether a pod here has pod-level resources, which pinfold manages by default and most kubelets do not.
+    """
+    theirs, ours = (kubelet.settings or _NO_SETTINGS).values, config.model_dump()
+    ours["reservedSystemCPUs"] = str(reserved)
+    missing = {
+        key: theirs[key]
+        for key in MANAGER_KEYS
+        if theirs.get(key)
+        and theirs[key] != Config.model_fields[key].default
+        and _canonical(key, theirs[key]) != _canonical(key, ours[key])
+    }
+    reserves_more = not theirs.get("reservedSystemCPUs") and (reserved_by_kubelet(theirs) or 0) > len(reserved)
+    if reserves_more or missing.keys() & {"memoryManagerPolicy", "reservedMemory"}:
+        missing |= {key: theirs[key] for key in RESERVATION_KEYS if theirs.get(key)}
+    gates, effective = _deciding_gates(theirs, imported, config), feature_gates(config)
+    if not pod_level_pods:
+        del gates[POD_LEVEL_MANAGERS]
+    relevant = (*_MANAGER_GATES, *_ALPHA_GATES.values(), POD_LEVEL_MANAGERS)
+    if differing := {name: on for name, on in gates.items() if name in relevant and effective.get(name) != on}:
+        missing[_GATES] = differing
+    return missing
 
 
 def _deciding_gates(theirs: Mapping[str, Any], imported: Imported, config: Config) -> dict[str, bool]:
@@ -182,6 +211,22 @@ def kubelet_settings(
     return KubeletSettings(values, tuple(warnings))
 
 
+def with_kubelet_cpu_reservation(config: Config, theirs: Mapping[str, Any]) -> Config:
+    """Return the configuration with the kubelet's reserved CPU amounts, if they round up to as many CPUs as pinfold's.
+
+    Raising 500m to 1 would reserve the same CPU but lower the node's allocatable, and a restarted kubelet rejects running pods
+    that no longer fit.
+    """
+    if theirs.get("reservedSystemCPUs") or reserved_by_kubelet(theirs) != reserved_by_kubelet(config.model_dump()):
+        return config
+    amounts = {
+        key: {name: text for name, text in getattr(config, key).items() if name != CPU}
+        | {name: text for name, text in _map(theirs, key).items() if name == CPU}
+        for key in ("systemReserved", "kubeReserved")
+    }
+    return config.model_copy(update=amounts)
+
+
 def _reservations(config: Config, theirs: Mapping[str, Any]) -> dict[str, Any]:
     """The static policies need a CPU reservation, and memory reservations that add up to `reservedMemory`."""
     counts_cpus = config.cpuManagerPolicy == "static" and not config.reservedSystemCPUs
@@ -199,10 +244,10 @@ def _reservations(config: Config, theirs: Mapping[str, Any]) -> dict[str, Any]:
     return changed
 
 
-def settings_text(settings: Mapping[str, Any], header: str = _HEADER) -> str:
-    """Render the settings as a configuration file."""
+def settings_text(settings: Mapping[str, Any], header: str = _HEADER, *, flow: bool = False) -> str:
+    """Render the settings as a configuration file; with `flow`, on one line."""
     plain = dict(settings)
     if RUNTIME in plain:
         section, _, key = RUNTIME.partition(".")
         plain[section] = {**(plain.get(section) or {}), key: plain.pop(RUNTIME)}
-    return header + str(yaml.safe_dump(plain, sort_keys=False))
+    return header + str(yaml.safe_dump(plain, sort_keys=False, default_flow_style=flow, width=1 << 20))

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path, PurePosixPath
 
@@ -14,16 +15,19 @@ from agent.config.schema import Config
 from agent.daemon.backends import group_path
 from agent.daemon.node_kubelet import kubelet_cgroup_root
 from agent.daemon.settings import manager_config
+from agent.errors import BadInputError
 from agent.formats.safe_text import visible
 from agent.model.cpuset import CPUSet
 from agent.node import host_services as drop_in_files
 from agent.node.cgroups.hierarchy import detect
 from agent.node.host_services import HOST_UNITS, MARK, FileChange, Verb, drop_ins, every_path, host_unit_of
 from agent.node.machine.topology import read_topology
+from agent.own_pod import advice, own_pod
 from agent.policy.discovery import policy_machine
 from agent.policy.managers import start
 from agent.serve.control_client import ControlClient
 
+_IN_POD = "add them to the node's image or configuration management"
 _V2 = "next; afterwards `pinfold doctor` names the processes that are left:"
 _V2_REMOVED = "next; systemd does not widen a unit while processes run in it:"
 _V1 = "next, then restart the services or the node: the affinity applies to processes that start afterwards:"
@@ -54,6 +58,11 @@ def command(config: Path | None, flags: tuple[str, ...], mode: str, shared: bool
       pinfold host-services --apply && systemctl daemon-reload
       pinfold host-services --remove
     """
+    if mode != "plan" and own_pod() is not None and not os.access(directory, os.W_OK):
+        raise BadInputError(
+            f"{directory}: this pod cannot change the node's systemd configuration",
+            hint=f"`pinfold host-services` prints the files; {_IN_POD}",
+        )
     loaded = load(config, parse_flags(flags)).config
     notes: list[str] = []
     wanted: Mapping[PurePosixPath, str] = {}
@@ -135,7 +144,7 @@ def render(changes: Sequence[FileChange], after: Sequence[str], *, done: bool) -
         yield _V1 if any(map(_is_of_v1, changes)) else _V2_REMOVED if len(after) > 1 else _V2
         yield from (f"  {each}" for each in after)
     else:
-        yield f"{count} files to change; nothing was done (--apply does it)"
+        yield f"{count} files to change; nothing was done ({advice(on_host='--apply does it', in_pod=_IN_POD)})"
 
 
 def _refuse_containers_inside(config: Config) -> None:

@@ -66,14 +66,19 @@ def _without_agent(config: Path | None, flags: tuple[str, ...], *, apply: bool) 
 
 def render(answer: Mapping[str, Any]) -> Iterator[str]:
     """The answer as lines for people."""
+    yield from render_changes(answer)
+    count = len(answer["changes"])
+    if answer["applied"]:
+        yield f"released: {count} writes; the agent gives nothing exclusive until `pinfold pause --off`"
+    else:
+        yield f"{count} writes; nothing was done (--apply does it)"
+
+
+def render_changes(answer: Mapping[str, Any]) -> Iterator[str]:
+    """Yield a line for each cgroup that is written, and for each that could not be."""
     for change in answer["changes"]:
         settings = "  ".join(f"{name} {value}" for name, value in change["settings"].items())
         of = f" of {change['pod']}" if change["pod"] else ""
         yield f"{visible(change['cgroup'])}{of}: {settings}"
     for cgroup, why in answer["failed"].items():
         yield f"FAILED {visible(cgroup)}: {visible(why)}"
-    count = len(answer["changes"])
-    if answer["applied"]:
-        yield f"released: {count} writes; the agent gives nothing exclusive until `pinfold pause --off`"
-    else:
-        yield f"{count} writes; nothing was done (--apply does it)"

@@ -3,13 +3,16 @@
 from __future__ import annotations
 
 import gc
+import logging
 from pathlib import Path
+from typing import Any
 
 import click
 
 from agent.commands.interning import no_interning
 from agent.commands.options import config_options, parse_flags
-from agent.log import set_up
+from agent.errors import AgentError
+from agent.log import say, set_up
 
 
 @click.command()
@@ -19,8 +22,16 @@ from agent.log import set_up
     type=click.Path(path_type=Path, file_okay=False),
     help="Try pinfold: keep configuration, pods, state and sockets in this directory, which is made if needed.",
 )
+@click.option(
+    "--fallback-config",
+    "fallback",
+    type=click.Path(path_type=Path, dir_okay=False),
+    help="The configuration file to use if the agent cannot start with the usual one. Ignored if it is empty.",
+)
 @click.option("-v", "--verbose", is_flag=True, help="Log more.")
-def command(config: Path | None, flags: tuple[str, ...], directory: Path | None, verbose: bool) -> int:
+def command(
+    config: Path | None, flags: tuple[str, ...], directory: Path | None, fallback: Path | None, verbose: bool
+) -> int:
     """Run the agent in the foreground.
 
     SIGTERM ends it; containers stay pinned. SIGHUP makes it read its configuration again. With --directory it needs no root,
@@ -37,11 +48,8 @@ def command(config: Path | None, flags: tuple[str, ...], directory: Path | None,
     click.get_current_context().with_resource(no_interning())
     if directory is None:
         gc.disable()  # nearly everything that the start creates stays, and collecting it took a fifth of the time
-        from agent.config.load import load
-        from agent.daemon.run import run
-
         try:
-            run(load(config, values), config, values, started=_resume_collection)
+            _run(config, values, fallback)
         finally:
             gc.enable()
     else:
@@ -50,6 +58,34 @@ def command(config: Path | None, flags: tuple[str, ...], directory: Path | None,
         run_in(directory.resolve(), config, values)
     gc.freeze()  # the interpreter would look through everything once more before it ends
     return 0
+
+
+def _run(config: Path | None, values: dict[str, Any], fallback: Path | None) -> None:
+    from agent.config.load import DEFAULT_PATH, load
+    from agent.daemon.run import run
+
+    try:
+        run(load(config, values), config, values, started=_resume_collection)
+    except AgentError as error:
+        has_started = gc.isenabled()
+        if has_started or fallback is None or _content(fallback) in (b"", _content(config or DEFAULT_PATH)):
+            raise
+        say(
+            logging.getLogger("pinfold"),
+            logging.ERROR,
+            "starting with the fallback configuration",
+            file=fallback,
+            why=error,
+            hint=error.hint,
+        )
+        run(load(fallback, values), config, values, started=_resume_collection)
+
+
+def _content(path: Path) -> bytes:
+    try:
+        return path.read_bytes().strip()
+    except OSError:
+        return b""
 
 
 def _resume_collection() -> None:

@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+import time
 from pathlib import Path
 
 from agent.errors import BadInputError
 from agent.formats.state import MAX_BYTES, DamagedStateError, NewerStateError, UnreadableStateError, decode
 from agent.model.state import State
 from agent.node.state.files import FileOps, read_up_to
-from agent.node.state.store import NAME
+from agent.node.state.store import NAME, StateLockedError, StateStore
 
 
 def read_file(path: Path) -> bytes:
@@ -26,3 +27,15 @@ def read_state(path: Path) -> State:
         return decode(read_file(file))
     except (DamagedStateError, UnreadableStateError, NewerStateError) as error:
         raise BadInputError(f"{file}: {error}", hint=error.hint) from error
+
+
+def hold_state(directory: Path, timeout_seconds: float) -> StateStore:
+    """Lock the state directory once a terminating agent has unlocked it. Raises StateLockedError after the timeout."""
+    deadline = time.monotonic() + timeout_seconds
+    while True:
+        try:
+            return StateStore(directory)
+        except StateLockedError:
+            if time.monotonic() >= deadline:
+                raise
+        time.sleep(0.1)

@@ -564,7 +564,7 @@ class ReportsSection(Section):
 
 
 # as the managers of agent.policy know them; here a mistake has a file and a line
-_POLICIES = {
+POLICIES = {
     "cpuManagerPolicy": ("none", "static"),
     "memoryManagerPolicy": ("None", "Static"),
     "topologyManagerPolicy": ("none", "best-effort", "restricted", "single-numa-node"),
@@ -608,7 +608,7 @@ class Config(Section):
     def _known_policy(cls, text: str, info: ValidationInfo) -> str:
         """Nothing means the default, as in the kubelet (apis/config/v1beta1, SetDefaults_KubeletConfiguration)."""
         name = info.field_name or ""
-        known = _POLICIES.get(name, ())
+        known = POLICIES.get(name, ())
         if text and known and text not in known:
             meant = next((each for each in known if each.lower() == text.lower()), "")
             told = f"did you mean {meant}?" if meant else f"known are {', '.join(known)}"

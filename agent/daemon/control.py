@@ -62,6 +62,7 @@ class ControlMethods:
     page: str = ""  # the address of the status page, "" for none
     late_starts: Callable[[], Mapping[str, tuple[str, ...]]] = dict  # by pod UID, containers that started unpinned
     verification: Callable[[], Verification] = Verification
+    stop: Callable[[], None] = lambda: None  # as SIGTERM does
     started_seconds: float = field(default_factory=time.time)
 
     def call(self, method: str, params: Mapping[str, Any]) -> Mapping[str, Any]:
@@ -83,6 +84,9 @@ class ControlMethods:
                 return {}
             case "release":
                 return self._release(apply=_flag(method, params, "apply", absent=False))
+            case "stop":
+                self.stop()
+                return {}
             case "look":
                 self.reconcile(resync=True)
                 return {}

@@ -10,6 +10,7 @@ from pathlib import Path
 from agent.config.kubelet.locate import Kubelet
 from agent.config.kubelet.merged import CONFIGZ
 from agent.errors import AgentError
+from agent.own_pod import MIGRATE, advice, own_pod
 
 MAX_BYTES = 16 << 20
 _KEYS = {"cpuManagerPolicy": ("static", "none"), "memoryManagerPolicy": ("Static", "None")}
@@ -39,6 +40,8 @@ class LeftStateFile:
     @property
     def hint(self) -> str:
         """The remedy, which depends on the direction of the migration."""
+        if own_pod() is not None:
+            return f"undo the change in the kubelet's configuration, or {MIGRATE}"
         if self.configured in ("none", "None"):
             return "to give its pods to pinfold: pinfold checkpoint import --apply; if it has none, move the file away"
         return "set that policy to none, or hand pinfold's pods back to the kubelet: pinfold checkpoint export --apply"
@@ -50,9 +53,10 @@ class LeftStateFile:
 class KubeletConflictError(AgentError):
     """The kubelet of this node pins CPUs or memory too."""
 
-    hint = (
-        "take the node over (pinfold checkpoint import --plan; docs/kubelet.md) and set the kubelet's policies to none/None in "
-        "its file, drop-ins and flags, or let pinfold only observe: enforcement.onKubeletPolicy: observe"
+    hint = advice(
+        on_host="take the node over (pinfold checkpoint import --plan; docs/kubelet.md) and set the kubelet's policies to "
+        "none/None in its file, drop-ins and flags, or let pinfold only observe: enforcement.onKubeletPolicy: observe",
+        in_pod=f"restart this pod with enforcement.onKubeletPolicy: observe; to take the node over, {MIGRATE}",
     )
 
 
@@ -147,6 +151,12 @@ def kubelet_policy(kubelet: Kubelet) -> KubeletPolicy:
         _live_policies(kubelet),
         is_known=kubelet.settings is not None or any(active.values()),
     )
+
+
+def has_stopped_pinning(kubelet: Kubelet) -> bool:
+    """Return whether the kubelet is known to run with its policies off."""
+    policy = kubelet_policy(kubelet)
+    return policy.runs and policy.is_known and not any(policy.conflicts())
 
 
 def _live_policies(kubelet: Kubelet) -> Mapping[str, str]:

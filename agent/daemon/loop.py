@@ -127,6 +127,7 @@ class Daemon:
             outputs.page,
             late_starts=late.by_pod,
             verification=lambda: verifier.verification,
+            stop=inbox.stop,
         )
         self._recovered = False  # whether the containers that ran before the agent started have been adopted
         self._mispinned = 0  # cgroups that differed from the state after the last enforcement

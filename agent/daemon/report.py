@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Protocol
 
 from agent.config.schema import Config, KubernetesReportsSection
-from agent.daemon.source_settings import access, apiserver_access, node_name
+from agent.daemon.source_settings import accountant_access, apiserver_access, node_name
 from agent.errors import AgentError
 from agent.formats.occupancy import OccupancyEncoder
 from agent.log import say
@@ -204,7 +204,9 @@ def senders_of(config: Config, counters: Counters) -> Sequence[RemoteSink]:
         from agent.kube.client import Server
 
         status = DeliveryStatus("accountant", counters)
-        client = AccountantClient(Server(access(accountant)), status.failed, status.delivered, accountant.beatSeconds)
+        client = AccountantClient(
+            Server(accountant_access(accountant)), status.failed, status.delivered, accountant.beatSeconds
+        )
         found.append(RemoteSink(status, client))
     return found
 

@@ -24,6 +24,7 @@ from agent.daemon.descriptors import agent_listeners, reserve_descriptors
 from agent.daemon.enforcement import Enforcement
 from agent.daemon.first_state import resume
 from agent.daemon.inbox import Changed, Inbox
+from agent.daemon.kubelet_policy import has_stopped_pinning
 from agent.daemon.kubelet_reservation import reservation_problem
 from agent.daemon.late_starts import restarter
 from agent.daemon.loop import Daemon, Inputs, Outputs
@@ -44,6 +45,7 @@ from agent.node.signals import act_on
 from agent.node.state.decision_log import DecisionLog
 from agent.node.state.kubelet_files import KubeletFiles
 from agent.node.state.store import StateStore
+from agent.own_pod import own_pod
 from agent.policy.managers import why_nothing_is_pinned
 from agent.policy.podresources import Shape
 from agent.serve.health import Check, HealthChecks
@@ -70,7 +72,14 @@ def run(
     # by default SIGHUP would terminate the start-up, and systemd would not retry
     signal.signal(signal.SIGHUP, lambda *_: inbox.notify(Changed.CONFIGURATION))
     found = node_kubelet(config) if follows_kubelet(config) or config.enforcement.traits.enforces else Kubelet(Path())
-    watch = KubeletWatch(config, found, partial(inbox.notify, Changed.MACHINE))
+
+    def kubelet_changed() -> None:
+        inbox.notify(Changed.MACHINE)
+        if backend.conflicts and own_pod() is not None and has_stopped_pinning(watch.kubelet):
+            say(_log, logging.INFO, "the kubelet no longer pins; restarting to take over")
+            inbox.stop()
+
+    watch = KubeletWatch(config, found, kubelet_changed)
     rules = ConfiguredRules(
         config, lambda: load(path, flags).config, lambda each: kubelet_defaults(each, watch.kubelet)
     )
@@ -80,7 +89,8 @@ def run(
         feeds, backend = prepare(config, loop, stack, partial(inbox.notify, Changed.CGROUPS), lambda: watch.kubelet)
         _log_warnings(with_kubelet(loaded, found), backend, rules.rules, found)
         sources = PodSources(feeds, health_checks, recovered=watch.refresh)
-        store = stack.enter_context(StateStore(Path(config.state.directory)))
+        # An observer's allocations are not the kubelet's. Saved, they would move containers once the node is migrated.
+        store = stack.enter_context(StateStore(Path(config.state.directory), read_only=bool(backend.conflicts)))
         # before any write: an agent that cannot serve must not touch the pods of another
         refuse_taken(access.path for access in sockets(config))
         listening = bound_http(config, stack)

@@ -10,11 +10,13 @@ from collections.abc import Callable, Iterator, Mapping
 from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING
+from urllib.parse import urlsplit
 
 from agent.config.kubelet.locate import locate_kubelet
 from agent.config.load import ConfigError
 from agent.config.schema import APIServerSourceSection, Config, PodsSourceSection, ServerSource
 from agent.errors import AgentError
+from agent.own_pod import own_pod
 
 if TYPE_CHECKING:
     from agent.kube.access import Access
@@ -75,6 +77,22 @@ def access(section: ServerSource, url: str = "", account: Path | None = None) ->
         verify=not section.insecureSkipTLSVerify,
         timeout_seconds=section.timeoutSeconds,
     )
+
+
+def accountant_access(section: ServerSource, environment: Mapping[str, str] = os.environ) -> Access:
+    """Return how to reach the accountant. A Service in the pod's namespace is reached by the address in the environment.
+
+    That keeps reports independent of the cluster's DNS, which may start after the agent or not serve the host network.
+    """
+    found, pod = access(section), own_pod(environment)
+    url = urlsplit(found.url)
+    service, _, domain = (url.hostname or "").partition(".")
+    address = environment.get(f"{service.upper().replace('-', '_')}_SERVICE_HOST")
+    if pod is None or domain != f"{pod[0]}.svc" or not address:
+        return found
+    netloc = f"{f'[{address}]' if ':' in address else address}:{url.port or 443}"
+    name = found.tls_server_name or f"{service}.{domain}"
+    return replace(found, url=url._replace(netloc=netloc).geturl(), tls_server_name=name)
 
 
 def _pods_socket(config: Config, section: PodsSourceSection) -> Path:

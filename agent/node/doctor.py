@@ -24,6 +24,7 @@ from agent.node.cgroups.runtime import CRIClient
 from agent.node.cgroups.units import Manager
 from agent.node.machine.processes import foreign_processes
 from agent.node.other_managers import PINNING_PROGRAMS, other_managers
+from agent.own_pod import advice
 
 
 class Severity(StrEnum):
@@ -57,7 +58,11 @@ _SERVICES = {  # process name -> what it does to pins, and what to do about it
         "moves interrupts onto exclusive CPUs",
         "keep it off them: IRQBALANCE_BANNED_CPULIST in its configuration, or stop it",
     ),
-    "numad": (Severity.FAILURE, "rewrites cpusets and moves memory by itself", "systemctl disable --now numad"),
+    "numad": (
+        Severity.FAILURE,
+        "rewrites cpusets and moves memory by itself",
+        advice(on_host="systemctl disable --now numad", in_pod="disable the service numad in the node's image"),
+    ),
     "tuned": (
         Severity.WARNING,
         "profiles such as cpu-partitioning move processes and IRQs",
@@ -228,9 +233,10 @@ def strangers(mount: Path, groups: Iterable[PurePosixPath], exclusive: CPUSet, o
     names = Counter(found)
     shown = ", ".join(name for name, _ in names.most_common(6)) + (", ..." if len(names) > 6 else "")
     text = f"{len(found)} processes of the host may run on the exclusive CPUs {exclusive}: {shown}"
-    hint = (
-        f"`pinfold host-services --apply` keeps them on the reserved CPUs; on cgroup v2 and until the next boot: "
-        f"systemctl set-property --runtime system.slice AllowedCPUs={others}, and user.slice and init.scope likewise"
+    hint = advice(
+        on_host="`pinfold host-services --apply` keeps them on the reserved CPUs; on cgroup v2 and until the next boot: "
+        f"systemctl set-property --runtime system.slice AllowedCPUs={others}, and user.slice and init.scope likewise",
+        in_pod="`pinfold host-services` prints systemd drop-ins that confine them; add those to the node's image",
     )
     yield CheckResult("strangers", Severity.WARNING, text, hint)
 

@@ -16,6 +16,7 @@ from pathlib import Path
 from typing import Any, Self
 
 from agent.errors import AgentError
+from agent.own_pod import SEE_AGENT_LOG, advice
 
 CONTROL_SOCKET = Path("/run/pinfold/control.sock")
 MAX_ANSWER_BYTES = 64 * 1024 * 1024  # the status of a full node is far below
@@ -24,7 +25,10 @@ MAX_ANSWER_BYTES = 64 * 1024 * 1024  # the status of a full node is far below
 class AgentNotRunningError(AgentError):
     """No agent answers on the control socket."""
 
-    hint = "start the agent (systemctl start pinfold, or pinfold run), or name its socket with --socket"
+    hint = advice(
+        on_host="start the agent (systemctl start pinfold, or pinfold run), or name its socket with --socket",
+        in_pod=SEE_AGENT_LOG,
+    )
 
 
 class ControlSocketError(AgentError):

@@ -17,6 +17,7 @@ import grpc
 
 from agent.errors import AgentError
 from agent.model.cpuset import MAX_CPUS, CPUSet, node_mask
+from agent.own_pod import SEE_AGENT_LOG, advice
 from agent.proto import podresources_v1_pb2 as v1
 from agent.proto.podresources_v1_pb2_grpc import PodResourcesListerStub
 
@@ -129,13 +130,17 @@ def _try_connect(path: Path) -> None:
             probe.connect(os.fspath(path))
     except FileNotFoundError as error:
         hint = "start the agent (systemctl start pinfold), or name its socket with --socket"
-        raise PodResourcesConnectError(f"{path}: no such socket", hint=hint) from error
+        raise PodResourcesConnectError(
+            f"{path}: no such socket", hint=advice(on_host=hint, in_pod=SEE_AGENT_LOG)
+        ) from error
     except PermissionError as error:
         hint = "join the group that owns the socket, or run as root; podResources.group and mode configure it"
         raise PodResourcesConnectError(f"{path}: not permitted{_ownership(path)}", hint=hint) from error
     except ConnectionRefusedError as error:
         hint = "a process that died left the socket; start the agent (systemctl start pinfold)"
-        raise PodResourcesConnectError(f"{path}: no process listens", hint=hint) from error
+        raise PodResourcesConnectError(
+            f"{path}: no process listens", hint=advice(on_host=hint, in_pod=SEE_AGENT_LOG)
+        ) from error
     except OSError as error:
         hint = "see whether the path is a socket and its server answers"
         raise PodResourcesConnectError(f"{path}: {error.strerror or error}", hint=hint) from error

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from agent.cli import main
-from agent.config.schema import _POLICIES
+from agent.config.schema import POLICIES
 from agent.policy.topologymanager.options import TopologyPolicyName
 from tests.node.machine.sysfs_machines import FIXTURES
 
@@ -73,4 +73,4 @@ def test_it_says_where_no_pod_can_be_pinned(
 
 
 def test_the_known_policies_are_those_of_the_managers() -> None:
-    assert _POLICIES["topologyManagerPolicy"] == tuple(TopologyPolicyName)
+    assert POLICIES["topologyManagerPolicy"] == tuple(TopologyPolicyName)

@@ -4,8 +4,10 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from agent.config.schema import Config
-from agent.daemon.source_settings import probe_sources
+import pytest
+
+from agent.config.schema import Config, ServerSource
+from agent.daemon.source_settings import accountant_access, probe_sources
 from tests.certificates import make_ca
 from tests.kube.servers import pod_list, served
 
@@ -29,3 +31,18 @@ def test_a_kubelets_own_certificate_names_the_node(tmp_path: Path) -> None:
             config = Config.model_validate({"node": {"name": node}, "sources": {"kubelet": {**kubelet, **named}}})
             ((_, fault),) = probe_sources(config)
             assert (fault is None) is good, str(fault)
+
+
+@pytest.mark.parametrize(
+    ("host", "address", "url", "name"),
+    [
+        ("pinfold-queues.ns.svc", "10.96.0.9", "https://10.96.0.9:9558", "pinfold-queues.ns.svc"),
+        ("pinfold-queues.ns.svc", "fd00::9", "https://[fd00::9]:9558", "pinfold-queues.ns.svc"),
+        ("pinfold-queues.ns.svc", "", "https://pinfold-queues.ns.svc:9558", "pinfold-queues.ns.svc"),
+        ("pinfold-queues.other.svc", "10.96.0.9", "https://pinfold-queues.other.svc:9558", "pinfold-queues.other.svc"),
+    ],
+)
+def test_an_accountant_in_the_pods_namespace_is_reached_without_dns(host, address, url, name):
+    environment = {"PINFOLD_POD": "p", "PINFOLD_NAMESPACE": "ns", "PINFOLD_QUEUES_SERVICE_HOST": address}
+    found = accountant_access(ServerSource(url=f"https://{host}:9558"), environment)
+    assert (found.url, found.names) == (url, (name,))

@@ -124,7 +124,7 @@ def served(
             self.close_connection = not keep_alive
             answer(asked, Answer(self))
 
-        do_POST = do_PUT = do_GET  # noqa: N815 - the names that http.server looks for
+        do_POST = do_PUT = do_PATCH = do_DELETE = do_GET  # noqa: N815 - the names that http.server looks for
 
         def log_message(self, format: str, *args: object) -> None:
             return

@@ -5,7 +5,7 @@ Settings that were not found are never taken for defaults: they are None, and `K
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 from agent.config.kubelet.distributions import DISTRIBUTIONS
@@ -69,15 +69,20 @@ class Kubelet:
         return ", ".join(map(str, filter(None, (*facts, self.settings and f"settings from {origin}"))))
 
 
-def locate_kubelet(config: Config, configz: bytes = b"", *, stopped: bool = False) -> Kubelet:
+def locate_kubelet(
+    config: Config, configz: bytes = b"", *, stopped: bool = False, earlier: KubeletStart | None = None
+) -> Kubelet:
     """Return what can be found out about the kubelet. Raises nothing.
 
     configz: its response to GET /configz, which is preferred to its files.
     stopped: ignore its process, and so return what can be found after it has been stopped.
+    earlier: how it ran before. In a container, only this leads to the files and the unit of a kubelet that is down.
     """
     root = Path(config.node.root)
     configured = root / config.node.kubeletRoot.lstrip("/")
     start = (installed_kubelet if stopped else kubelet_start)(root, configured)
+    if start is None and earlier is not None:
+        start = installed_kubelet(earlier.root, configured) or replace(earlier, runs=False)
     directory = _directory(configured, start, is_explicit="kubeletRoot" in config.node.model_fields_set)
     file, drop_ins = _config_paths(config, directory, start)
     problem = _gap(start) if start is not None and not config.has_kubelet_config else ""

@@ -181,13 +181,15 @@ class StateStore:
     One thread at a time. Files are reached through `files`; everything else is the real thing.
     """
 
-    def __init__(self, directory: Path, files: FileOps | None = None) -> None:
+    def __init__(self, directory: Path, files: FileOps | None = None, *, read_only: bool = False) -> None:
         """Take hold of the directory, which is made (0700) where it is absent.
 
+        read_only: `save` does nothing.
         Raises StateLockedError where another process has it and StateWriteError where it cannot be had.
         """
         self._directory = directory
         self._files = files or FileOps()
+        self._read_only = read_only
         self._encoder = StateEncoder()
         self._newer: NewerStateFileError | None = None
         self._loaded = False
@@ -269,6 +271,8 @@ class StateStore:
             raise self._newer.with_traceback(None)
         if not self._loaded:
             raise RuntimeError("save before load could overwrite a state that was never read")
+        if self._read_only:
+            return
         self._saving = True
         try:
             self._save(self._encoder.encode(state))

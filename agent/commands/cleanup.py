@@ -1,0 +1,128 @@
+"""`pinfold cleanup`: what the chart's cleanup pods run after pinfold was deleted from a cluster."""
+
+from __future__ import annotations
+
+import time
+from contextlib import suppress
+from pathlib import Path
+
+import click
+
+from agent.commands.hand_back import release_cgroups
+from agent.commands.handover import HANDED_BACK
+from agent.commands.options import config_options, parse_flags
+from agent.commands.release import render_changes
+from agent.commands.state_files import hold_state, read_state
+from agent.config.load import load
+from agent.daemon.source_settings import apiserver_access, node_name
+from agent.errors import AgentError, BadInputError
+from agent.formats.safe_text import visible
+from agent.kube.access import AccessError
+from agent.kube.cleanup import AGENTS, CLEANUP, daemonsets, is_rolled_out, remove_reports, unready_nodes
+from agent.kube.client import Server
+from agent.model.state import Epoch, State
+from agent.node.state.store import NAME
+
+_AGENT_EXIT_SECONDS = 60.0  # twice a pod's default grace period
+_POLL_SECONDS = 1.0
+_LISTED_NODES = 20
+# The state goes last but for its fallback, so that a repeated run still knows the pods' CPU limits.
+_STATE_FILES = ("mode", "late_starts", HANDED_BACK, f"{NAME}.previous", NAME)
+
+
+class StillInstalledError(AgentError):
+    """A DaemonSet of agents exists, so a missing agent may only be restarting."""
+
+    hint = "delete pinfold first; to keep it, delete the DaemonSet pinfold-cleanup"
+
+
+class CleanupTimeoutError(AgentError):
+    """Some nodes were not released in time."""
+
+    hint = "when these nodes are available, apply examples/kubernetes/cleanup.yaml; a reboot also releases a node"
+    exit_status = 1
+
+
+@click.group()
+def command() -> None:
+    """Release the nodes of a cluster after pinfold was deleted. `helm uninstall` and cleanup.yaml run these commands.
+
+    \b
+    Example:
+      pinfold cleanup node
+    """
+
+
+@command.command("node")
+@config_options
+def clean_node(config: Path | None, flags: tuple[str, ...]) -> int:
+    """Give all CPUs to all containers of this node, then remove pinfold's state and its reports in Kubernetes.
+
+    Unlike after `pinfold release`, an agent that is installed later pins again. Nothing is changed while a DaemonSet of
+    agents exists or an agent runs. Exit status 1 if a cgroup could not be written.
+
+    \b
+    Example:
+      pinfold cleanup node
+    """
+    values = load(config, parse_flags(flags)).config
+    server, directory = Server(apiserver_access(values)), Path(values.state.directory)
+    _require_deleted(server)
+    with hold_state(directory, _AGENT_EXIT_SECONDS):
+        _require_deleted(server)  # it may have been installed again during the wait
+        state = State(Epoch(0, "0" * 16))
+        with suppress(BadInputError):  # the cgroups' names are enough
+            state = read_state(directory)
+        result = release_cgroups(values, state, apply=True)
+        for line in render_changes(result):
+            click.echo(line)
+        if result["failed"]:
+            return 1
+        for name in _STATE_FILES:
+            (directory / name).unlink(missing_ok=True)
+        for report in remove_reports(server, node_name(values)):
+            click.echo(f"removed: {visible(report)}")
+    click.echo(f"node {node_name(values)} is released: {len(result['changes'])} cgroups changed")
+    return 0
+
+
+def _require_deleted(server: Server) -> None:
+    if names := [f"{each['metadata']['namespace']}/{each['metadata']['name']}" for each in daemonsets(server, AGENTS)]:
+        raise StillInstalledError(f"pinfold is still installed: DaemonSet {', '.join(names)}")
+
+
+@command.command("wait")
+@click.option("-n", "--namespace", required=True, help="The namespace of the cleanup DaemonSets.")
+@click.option("--timeout", type=click.FloatRange(min=0), default=240, show_default=True, help="In seconds.")
+@config_options
+def wait(namespace: str, timeout: float, config: Path | None, flags: tuple[str, ...]) -> int:
+    """Wait until the cleanup DaemonSets have released all their nodes. Exit status 1 after the timeout.
+
+    \b
+    Example:
+      pinfold cleanup wait --namespace kube-system
+    """
+    server = Server(apiserver_access(load(config, parse_flags(flags)).config))
+    deadline = time.monotonic() + timeout
+    while True:
+        try:
+            found = [each for each in daemonsets(server, CLEANUP) if each["metadata"]["namespace"] == namespace]
+        except AccessError:  # its permissions are only seconds old
+            if time.monotonic() >= deadline:
+                raise
+            found = []
+        if found and all(map(is_rolled_out, found)):
+            click.echo(f"released nodes: {sum(each['status'].get('numberReady', 0) for each in found)}")
+            return 0
+        if time.monotonic() >= deadline:
+            why = _pending(server, namespace) if found else f"namespace {namespace} has no cleanup DaemonSet"
+            raise CleanupTimeoutError(f"timed out after {timeout:g} s: {why}")
+        time.sleep(_POLL_SECONDS)
+
+
+def _pending(server: Server, namespace: str) -> str:
+    nodes = [f"{node} ({why})" for node, why in sorted(unready_nodes(server, namespace).items())]
+    if not nodes:
+        return f"some nodes have no ready cleanup pod; see `kubectl -n {namespace} events`"
+    more = f", and {len(nodes) - _LISTED_NODES} more" if len(nodes) > _LISTED_NODES else ""
+    return f"not released: {', '.join(nodes[:_LISTED_NODES])}{more}"

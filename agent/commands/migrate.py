@@ -1,0 +1,229 @@
+"""`pinfold checkpoint migrate`: imports or exports a node's allocations when its kubelet is restarted with other policies.
+
+It runs beside the agent in the DaemonSet's pod. No container is restarted while the kubelet is down, so it retries every
+failure instead of exiting. pinfold's configuration is never changed: the chart's values stay its only source.
+"""
+
+from __future__ import annotations
+
+import logging
+import re
+import signal
+import threading
+import time
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+from dataclasses import dataclass
+from math import inf
+from pathlib import Path
+from typing import Any
+from urllib.parse import quote
+
+import click
+
+from agent.commands.handover import read_kubelet_state, save_import, switch_off_files
+from agent.commands.handover_export import hand_back, settings_for_kubelet
+from agent.commands.handover_settings import (
+    missing_settings,
+    settings_text,
+)
+from agent.commands.options import config_options, parse_flags
+from agent.commands.state_files import hold_state
+from agent.config.kubelet.locate import Kubelet, locate_kubelet
+from agent.config.kubelet.start import KubeletStart
+from agent.config.load import load
+from agent.config.schema import Config
+from agent.daemon.kubelet_policy import kubelet_policy
+from agent.daemon.rules import rules_here
+from agent.daemon.source_settings import apiserver_access, node_name
+from agent.errors import AgentError
+from agent.kube.access import AccessError
+from agent.kube.client import Server
+from agent.kube.objects import decode_json
+from agent.kube.paged_list import Object, list_items
+from agent.kube.report_parts import MAX_LIST
+from agent.log import say, set_up
+from agent.model.cpuset import CPUSet
+from agent.node.state.store import StateStore
+from agent.policy.migration import Policies, Step, decide_migration
+from agent.policy.repair.apply import plan_repair
+from agent.serve.control_client import AgentNotRunningError, ControlClient, ControlSocketError
+
+_log = logging.getLogger("pinfold")
+_POLL_SECONDS = 0.5
+_CHECK_SECONDS, _RETRY_SECONDS = 300.0, 10.0  # between two checks of a running kubelet, and after one that failed
+_AGENT_EXIT_SECONDS = 30.0
+_OFF = Policies(cpu=False, memory=False)
+
+
+class MigrationError(AgentError):
+    """The node cannot be migrated as it is configured."""
+
+
+@click.command("migrate")
+@click.option(
+    "--ready-file", type=click.Path(path_type=Path), help="A file that exists while the node can be migrated."
+)
+@config_options
+def migrate_command(ready_file: Path | None, config: Path | None, flags: tuple[str, ...]) -> int:
+    """Wait for the kubelet to be restarted with other policies, and convert the state so that no container moves.
+
+    If its static policies are turned off, this imports its allocations; if they are turned on, it exports pinfold's. It
+    stops the agent for that, and runs until SIGTERM. The chart's value migration.enabled runs it on every node.
+
+    \b
+    Example:
+      pinfold checkpoint migrate --ready-file /tmp/ready
+    """
+    set_up(verbose=False)
+    values = load(config, parse_flags(flags)).config
+    migration, stopping = Migration(values, lambda: _node_facts(values)), threading.Event()
+    signal.signal(signal.SIGTERM, lambda *_: stopping.set())
+    while not stopping.is_set():
+        is_ready = migration.poll()
+        if ready_file is not None and is_ready != ready_file.exists():
+            (ready_file.touch if is_ready else ready_file.unlink)()
+        stopping.wait(_POLL_SECONDS)
+    return 0
+
+
+@dataclass(frozen=True, slots=True)
+class NodeFacts:
+    """What the API server knows about the node."""
+
+    kubelet_version: str
+    pod_level_pods: bool  # whether one of its pods has pod-level resources
+
+
+class Migration:
+    """Watches one node's kubelet. read_facts: may raise AgentError. clock: seconds, monotonic."""
+
+    def __init__(
+        self, config: Config, read_facts: Callable[[], NodeFacts], clock: Callable[[], float] = time.monotonic
+    ) -> None:
+        self._config = config
+        self._read_facts = read_facts
+        self._clock = clock
+        self._facts: NodeFacts | None = None
+        self._start: KubeletStart | None = None  # as last seen running
+        self._next_check = -inf
+        self._is_ready = False
+        self._logged = ""
+
+    def poll(self) -> bool:
+        """Migrate the node if that is due. Return whether it can be migrated; the reason is logged."""
+        try:
+            kubelet = locate_kubelet(self._config, earlier=self._start)
+            if not kubelet.runs:
+                self._convert(kubelet, *_policies(kubelet))
+            elif kubelet.start != self._start or self._clock() >= self._next_check:
+                self._start, self._next_check = kubelet.start, self._clock() + _RETRY_SECONDS
+                self._check(kubelet, *_policies(kubelet))
+        except (AgentError, OSError) as error:
+            self._is_ready = False
+            self._report(logging.ERROR, f"cannot migrate: {error}", getattr(error, "hint", ""))
+        return self._is_ready
+
+    def _check(self, kubelet: Kubelet, written: Policies, configured: Policies) -> None:
+        """Log what the administrator does next. Raises AgentError if a migration would change how the node behaves."""
+        config, facts = self._config, self._current_facts()
+        if any(written):
+            _check_import(config, kubelet, facts)
+            text = f"ready to import: restart the kubelet with {_OFF}, and without cpuManagerPolicyOptions"
+        else:
+            needed = settings_for_kubelet(config, kubelet, facts.kubelet_version)
+            text = f"pinfold manages this node; to roll back, restart the kubelet with {_one_line(needed.values)}"
+            text = "; ".join((text, *needed.warnings))
+        self._report(logging.INFO, text if written == configured else f"waiting for the restart with {configured}")
+        self._is_ready, self._next_check = True, self._clock() + _CHECK_SECONDS
+
+    def _convert(self, kubelet: Kubelet, written: Policies, configured: Policies) -> None:
+        config = self._config
+        own = _static(config.model_dump())
+        step = decide_migration(written, configured, own)
+        if step is Step.UNSUPPORTED:
+            raise MigrationError(
+                f"the kubelet is configured with {configured}, but its state files have {written}",
+                hint=f"to import, give it {_OFF}; to roll back, {own}; or undo the change",
+            )
+        if step is Step.IMPORT:
+            rules, theirs = rules_here(config, None), read_kubelet_state(config, kubelet.directory)
+            with self._without_agent() as store:
+                save_import(store, rules, theirs, replace_any=True)
+                switch_off_files(Path(config.state.directory), kubelet.directory, theirs.files)
+            self._report(logging.INFO, "imported the kubelet's allocations; the kubelet can start")
+        elif step is Step.EXPORT:
+            version = self._current_facts().kubelet_version
+            with self._without_agent():
+                hand_back(config, kubelet, version)
+            self._report(logging.INFO, "exported pinfold's allocations; the kubelet can start")
+
+    def _without_agent(self) -> StateStore:
+        """Stop the agent and lock its state. The kubelet restarts it."""
+        with suppress(AgentNotRunningError, ControlSocketError):  # it may exit before it responds
+            ControlClient(Path(self._config.control.socket)).call("stop", {})
+        return hold_state(Path(self._config.state.directory), _AGENT_EXIT_SECONDS)
+
+    def _current_facts(self) -> NodeFacts:
+        try:
+            self._facts = self._read_facts()
+        except AgentError:
+            if self._facts is None:  # otherwise the API server may be down with this node's kubelet
+                raise
+        return self._facts
+
+    def _report(self, level: int, text: str, hint: str = "") -> None:
+        if text != self._logged:
+            self._logged = text
+            say(_log, level, text, hint=hint or None)
+
+
+def _policies(kubelet: Kubelet) -> tuple[Policies, Policies]:
+    """Return the policies of the kubelet's state files and of its next start. Raises MigrationError if one is unknown."""
+    if kubelet.start is None or kubelet.settings is None:
+        raise MigrationError(
+            f"the kubelet's settings were not found: {kubelet.problem or 'it has neither a process nor a unit'}",
+            hint="drain the node and change the kubelet's policies instead (docs/migration.md)",
+        )
+    active, configured = kubelet_policy(kubelet).active, kubelet.settings.values
+    if kubelet.runs and not any(active.values()):
+        raise MigrationError(f"{kubelet.directory} has no state files", hint="set the chart's paths.kubeletRoot")
+    # a kubelet creates a missing file with its configured policy
+    return _static({key: name or configured.get(key) for key, name in active.items()}), _static(configured)
+
+
+def _static(settings: Mapping[str, Any]) -> Policies:
+    return Policies(settings.get("cpuManagerPolicy") == "static", settings.get("memoryManagerPolicy") == "Static")
+
+
+def _check_import(config: Config, kubelet: Kubelet, facts: NodeFacts) -> None:
+    rules, theirs = rules_here(config, None), read_kubelet_state(config, kubelet.directory)
+    reserved = rules.managers.cpu.reserved if rules.managers.cpu is not None else CPUSet()
+    if missing := missing_settings(config, kubelet, theirs.imported, reserved, pod_level_pods=facts.pod_level_pods):
+        raise MigrationError(
+            "the kubelet has settings that pinfold lacks",
+            hint=f"add them to `config` in the chart's values, or to this node's pool: {_one_line(missing)}",
+        )
+    plan = plan_repair(rules.managers, theirs.imported.grants, theirs.records, rules.change_from(None))
+    if plan.waiting:
+        raise MigrationError(
+            "the kubelet's allocations do not fit pinfold's configuration: "
+            + "; ".join(step.text for step in plan.waiting),
+            hint="give pinfold the kubelet's reserved CPUs and memory; `pinfold config kubelet` shows them",
+        )
+
+
+def _one_line(settings: Mapping[str, Any]) -> str:
+    return settings_text(settings, header="", flow=True).strip()
+
+
+def _node_facts(config: Config) -> NodeFacts:
+    """Ask the API server. Raises AccessError."""
+    server, name = Server(apiserver_access(config)), node_name(config)
+    path = f"/api/v1/nodes/{quote(name)}"
+    node: Object = decode_json(server.get(path, limit=MAX_LIST), path)
+    version = str(node.get("status", {}).get("nodeInfo", {}).get("kubeletVersion", ""))
+    if (release := re.match(r"v(1\.\d+)\.", version)) is None:
+        raise AccessError(f"{path}: {version!r} is not a kubelet version", hint="wait until the node is registered")
+    pods = list_items(server, "/api/v1/pods", {"fieldSelector": f"spec.nodeName={name}"})
+    return NodeFacts(release[1], any(pod["spec"].get("resources") for pod in pods))

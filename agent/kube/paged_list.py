@@ -1,0 +1,27 @@
+"""Lists objects of the API server once, page by page, for commands. The agent itself uses `list_watch`."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from typing import Any
+
+from agent.kube.access import AccessError
+from agent.kube.client import Server
+from agent.kube.objects import decode_json
+from agent.kube.report_parts import MAX_LIST
+
+Object = Mapping[str, Any]
+_PAGE = "250"
+
+
+def list_items(server: Server, path: str, query: Mapping[str, str]) -> Iterator[Object]:
+    """Yield the objects at `path`. Raises AccessError."""
+    position: dict[str, str] = {}
+    while True:
+        page: Object = decode_json(server.get(path, {**query, "limit": _PAGE, **position}, limit=MAX_LIST), path)
+        if not isinstance(page.get("items"), list):
+            raise AccessError(f"{path}: the response is not a list")
+        yield from page["items"]
+        if not (token := page.get("metadata", {}).get("continue")):
+            return
+        position = {"continue": token}

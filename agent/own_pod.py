@@ -1,0 +1,21 @@
+"""Whether this process runs in one of the chart's pods. Hints differ there: it has no systemd, and its root is read-only."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Mapping
+
+
+def own_pod(environment: Mapping[str, str] = os.environ) -> tuple[str, str] | None:
+    """Return the pod's namespace and name; None outside such a pod."""
+    name = environment.get("PINFOLD_POD", "")
+    return (environment.get("PINFOLD_NAMESPACE", ""), name) if name else None
+
+
+def advice(*, on_host: str, in_pod: str) -> str:
+    """Return the text that can be followed where this process runs."""
+    return on_host if own_pod() is None else in_pod
+
+
+MIGRATE = "set the chart's migration.enabled, then change the kubelet's policies and restart it (docs/migration.md)"
+SEE_AGENT_LOG = "the kubelet restarts the agent; `kubectl logs --previous` for this pod shows why it stopped"

@@ -1,0 +1,46 @@
+"""Decides when a node's allocations move between its kubelet and pinfold.
+
+A kubelet does not start if a state file was written by another policy than the configured one (cpu_manager.go, Start). The
+files are converted only then, while it is down: an ordinary restart of the kubelet never migrates a node.
+"""
+
+from __future__ import annotations
+
+from enum import Enum, auto
+from typing import NamedTuple
+
+
+class Policies(NamedTuple):
+    """Whether the CPU manager and the memory manager have their static policy."""
+
+    cpu: bool
+    memory: bool
+
+    def __str__(self) -> str:
+        cpu, memory = "static" if self.cpu else "none", "Static" if self.memory else "None"
+        return f"cpuManagerPolicy: {cpu} and memoryManagerPolicy: {memory}"
+
+
+class Step(Enum):
+    """What to do for a kubelet that is down."""
+
+    WAIT = auto()  # it can start
+    IMPORT = auto()
+    EXPORT = auto()
+    UNSUPPORTED = auto()  # it cannot start, and its new policies are neither off nor pinfold's
+
+
+def decide_migration(written: Policies, configured: Policies, own: Policies) -> Step:
+    """Return the step that lets the kubelet start without moving a container.
+
+    written: the policies of its state files.
+    configured: those of its next start.
+    own: pinfold's.
+    """
+    if written == configured:
+        return Step.WAIT
+    if not any(configured):
+        return Step.IMPORT
+    # an interrupted export has written some of the files
+    is_growing = configured.cpu >= written.cpu and configured.memory >= written.memory
+    return Step.EXPORT if configured == own and is_growing else Step.UNSUPPORTED

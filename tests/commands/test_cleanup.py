@@ -1,0 +1,115 @@
+"""`pinfold cleanup` against an API server on loopback. tests/e2e checks its effect on cgroups."""
+
+from __future__ import annotations
+
+import pytest
+
+from agent.cli import main
+from agent.formats.state import encode
+from tests.agents import TWO_SOCKETS
+from tests.kube.servers import served
+from tests.states import small_state
+
+DAEMONSETS, PODS = "/apis/apps/v1/daemonsets", "/api/v1/pods"
+TOPOLOGY = "/apis/topology.node.k8s.io/v1alpha2/noderesourcetopologies/n1"
+PLACEMENT = "kai.scheduler/numa-placement-observed"
+
+
+def named(name, *, manager="", **metadata):
+    fields = [{"manager": manager, "fieldsV1": {"f:metadata": {"f:annotations": {f"f:{PLACEMENT}": {}}}}}]
+    return {"metadata": {"namespace": "ns", "name": name, "managedFields": fields, **metadata}}
+
+
+@pytest.fixture
+def state(tmp_path):
+    directory = tmp_path / "state"
+    directory.mkdir()
+    (directory / "pinfold_state").write_bytes(encode(small_state()))
+    (directory / "mode").write_text("released\n")
+    (directory / "report_epoch").write_text("kept")
+    return directory
+
+
+@pytest.fixture
+def cleanup(state, capsys):
+    """Runs the command; returns its exit status, its output, and its writes to the API server.
+
+    objects: by path, an object or a list, which is served one item per page.
+    """
+
+    def run(objects, *words):
+        def answer(asked, to):
+            found = objects.get(asked.path, {} if asked.method != "GET" else None)
+            if isinstance(found, list):
+                at = int(asked.query.get("continue", 0))
+                more = str(at + 1) if at + 1 < len(found) else ""
+                found = {"items": found[at : at + 1], "metadata": {"continue": more}}
+            to.json(found or {}, 404 if found is None else 200)
+
+        with served(answer) as server, pytest.raises(SystemExit) as ended:
+            main(["cleanup", *words, "--config", str(config(server.url))])
+        writes = [(each.method, each.path, each.body) for each in server.asked if each.method != "GET"]
+        return ended.value.code, "".join(capsys.readouterr()), writes
+
+    def config(url):
+        path = state.parent / "config.yaml"
+        path.write_text(
+            f"{{node: {{root: {TWO_SOCKETS}, name: n1}}, state: {{directory: {state}}}, enforcement: {{backend: none}},"
+            f" sources: {{apiserver: {{url: '{url}'}}}}}}"
+        )
+        return path
+
+    return run
+
+
+def test_the_state_the_mode_and_only_pinfolds_reports_are_removed(cleanup, state):
+    pods = [named("theirs", manager="exporter"), named("ours", manager="pinfold")]
+    objects = {
+        DAEMONSETS: [named("old", deletionTimestamp="now")],
+        PODS: pods,
+        TOPOLOGY: named("n1", manager="pinfold"),
+    }
+    status, _, writes = cleanup(objects, "node")
+    assert status == 0
+    assert writes == [
+        ("DELETE", TOPOLOGY, {}),
+        ("PATCH", "/api/v1/namespaces/ns/pods/ours", {"metadata": {"annotations": {PLACEMENT: None}}}),
+    ]
+    assert {path.name for path in state.iterdir()} - {"pinfold_state.pid"} == {"report_epoch"}
+
+
+@pytest.mark.parametrize("topology", [{}, {TOPOLOGY: named("n1", manager="exporter")}], ids=["no CRD", "foreign"])
+def test_a_topology_object_that_pinfold_did_not_write_is_left_alone(cleanup, topology):
+    status, _, writes = cleanup({DAEMONSETS: [], PODS: [], **topology}, "node")
+    assert (status, writes) == (0, [])
+
+
+@pytest.mark.parametrize(
+    ("objects", "message"),
+    [({DAEMONSETS: [named("pinfold")]}, "still installed: DaemonSet ns/pinfold"), ({}, "HTTP 404")],
+)
+def test_nothing_changes_unless_pinfold_is_known_to_be_deleted(cleanup, state, objects, message):
+    status, output, writes = cleanup(objects, "node")
+    assert (status, writes) == (3, [])
+    assert message in output
+    assert (state / "pinfold_state").exists()
+
+
+@pytest.mark.parametrize(
+    ("status", "expected", "message"),
+    [
+        ({"observedGeneration": 1, "desiredNumberScheduled": 2, "numberReady": 2}, 0, "released nodes: 2"),
+        ({"observedGeneration": 1, "desiredNumberScheduled": 2, "numberReady": 1}, 1, "n2 (ErrImagePull)"),
+        ({"desiredNumberScheduled": 0, "numberReady": 0}, 1, "timed out"),
+        (None, 1, "has no cleanup DaemonSet"),
+    ],
+)
+def test_wait_succeeds_only_when_every_node_is_released(cleanup, status, expected, message):
+    waiting = {"phase": "Pending", "initContainerStatuses": [{"state": {"waiting": {"reason": "ErrImagePull"}}}]}
+    objects = {
+        DAEMONSETS: [{**named("pinfold-cleanup", generation=1), "status": status}] if status else [],
+        "/api/v1/namespaces/ns/pods": [{**named("pod"), "spec": {"nodeName": "n2"}, "status": waiting}],
+    }
+    code, output, _ = cleanup(objects, "wait", "--namespace=ns", "--timeout=0")
+    assert code == expected
+    assert message in output

@@ -1,0 +1,97 @@
+"""What the chart's pods rely on: a fallback configuration, an observer that saves nothing, and hints without systemd."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import sys
+
+import pytest
+
+from tests.agents import TWO_SOCKETS, Agent, launched, pod_text
+from tests.config.kubelet.layouts import Host, kubeadm
+from tests.node.cgroups.scripted_cgroup2 import ScriptedV2
+from tests.waiting import wait_until
+
+POD = {"PINFOLD_POD": "pinfold-x", "PINFOLD_NAMESPACE": "ns"}
+# Should a test start an agent by mistake, it fails before it touches this machine's default paths.
+UNUSABLE = ("--set=state.directory=/dev/null/state", "--set=enforcement.backend=none")
+
+
+def pinfold(*words, cwd=None):
+    command = [sys.executable, "-m", "agent", *map(str, words)]
+    done = subprocess.run(
+        command, env=os.environ | POD, cwd=cwd, capture_output=True, text=True, timeout=30, check=False
+    )
+    return done.returncode, done.stdout + done.stderr
+
+
+@pytest.fixture
+def agent(tmp_path):
+    (tmp_path / "manifests").mkdir()
+    return Agent(tmp_path, {"node": {"root": str(TWO_SOCKETS)}})
+
+
+@pytest.mark.parametrize("wrong", [{"reservedSystemCPUs": "4000"}, {"unknownKey": 1}])
+def test_the_fallback_is_used_if_the_configuration_is_invalid(agent, tmp_path, wrong):
+    fallback = agent.write_config().rename(tmp_path / "fallback.yaml")
+    agent.config |= wrong
+    command = [sys.executable, "-m", "agent", "run", "--config", agent.write_config(), "--fallback-config", fallback]
+    with (tmp_path / "log").open("wb") as log, subprocess.Popen(command, stderr=log) as agent.process:
+        try:
+            assert agent.until(lambda status: True)["cpus"]["reserved"] == "0"
+            agent.until_logged("starting with the fallback configuration")
+        finally:
+            agent.kill()
+
+
+@pytest.mark.parametrize("is_empty", [False, True], ids=["the same", "empty"])
+def test_an_invalid_configuration_fails_if_the_fallback_is_no_alternative(agent, tmp_path, is_empty):
+    agent.config["reservedSystemCPUs"] = "4000"
+    config, fallback = agent.write_config(), tmp_path / "fallback.yaml"
+    fallback.write_text("" if is_empty else config.read_text())
+    status, output = pinfold("run", "--config", config, "--fallback-config", fallback, *UNUSABLE)
+    assert status != 0
+    assert "4000" in output
+    assert "fallback" not in output.replace(str(tmp_path), "")
+
+
+def test_an_observer_does_not_save_allocations_that_are_not_the_kubelets(tmp_path):
+    host = Host(tmp_path)
+    kubeadm(host)
+    enforcement = {"backend": "cgroup", "onKubeletPolicy": "observe", "cgroupRoot": str(tmp_path / "cgroup")}
+    with launched(Agent(tmp_path, {"node": host.config["node"], "enforcement": enforcement})) as agent:
+        agent.manifest("db", pod_text("db", "1"))
+        wait_until(lambda: "db" in agent.cpus(), agent.log)
+        assert agent.stop() == 0
+    assert not (agent.state / "pinfold_state").exists()
+
+
+def test_hints_in_the_pod_do_not_rely_on_systemd(tmp_path):
+    host = Host(tmp_path)
+    kubeadm(host)
+    config = ("--config", host.file())
+    expected = {
+        ("status", "--socket", tmp_path / "control.sock"): "kubectl logs --previous",
+        ("checkpoint", "import", "--apply", *config): "migration.enabled",
+        ("run", *config, UNUSABLE[0]): "migration.enabled",
+    }
+    for words, hint in expected.items():
+        _, output = pinfold(*words)
+        assert hint in output
+        assert "systemctl" not in output
+
+
+def test_gather_in_the_pod_prints_how_to_download_the_archive(agent, tmp_path):
+    status, output = pinfold("gather", "--config", agent.write_config(), "-o", tmp_path / "a.tar.gz")
+    assert status == 0
+    assert f"kubectl -n ns exec pinfold-x -c pinfold -- cat {tmp_path}/a.tar.gz > a.tar.gz" in output
+
+
+def test_host_services_in_the_pod_does_not_advise_or_attempt_to_write(agent):
+    agent.config["enforcement"] = {"cgroupRoot": str(ScriptedV2(agent.directory / "cgroup").root)}
+    config = ("--config", agent.write_config())
+    assert "--apply" not in pinfold("host-services", *config, "--directory", agent.directory / "systemd")[1]
+    status, output = pinfold("host-services", *config, "--apply", "--directory", agent.directory / "absent")
+    assert status == 2
+    assert "add them to the node's image" in output

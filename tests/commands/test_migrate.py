@@ -1,0 +1,180 @@
+"""`pinfold checkpoint migrate` on a directory tree with a kubelet's process, unit and files."""
+
+from __future__ import annotations
+
+import logging
+from itertools import count
+
+import pytest
+
+from agent.commands.migrate import Migration, NodeFacts
+from agent.commands.state_files import read_state
+from agent.config.schema import Config
+from agent.formats.kubelet_files.cpu_manager import CPUVersion, write_cpu_checkpoint
+from agent.formats.kubelet_files.handover import CPU_FILE, read_files
+from agent.kube.access import AccessError
+from agent.model.cpuset import CPUSet
+from agent.model.state import CPUState
+from agent.policy.migration import Policies, Step, decide_migration
+from tests.agents import Agent, launched, pod_text
+from tests.config.kubelet.layouts import Host, document
+
+CONFIG = "/var/lib/kubelet/config.yaml"
+HELD = CPUState(CPUSet.parse("0-1,4-7"), {"uid-db": {"main": CPUSet.parse("2-3")}})
+STATIC = {"cpuManagerPolicy": "static", "kubeReserved": {"cpu": "1"}}
+
+
+class Node(Host):
+    """A kubelet without a unit, as a container sees it, that has given CPUs 2-3 to a pod."""
+
+    def __init__(self, folder, kubelet=STATIC, *, pod_level_pods=False, **own):
+        super().__init__(folder)
+        self.config |= {**STATIC, "enforcement": {"backend": "none"}, **own}
+        self.facts = NodeFacts("1.34", pod_level_pods)
+        self.put(CONFIG, document(kubelet))
+        self.run("kubelet", "kubelet", "--config", CONFIG)
+        self.state.write_bytes(write_cpu_checkpoint("static", HELD, CPUVersion.V2))
+        minutes = count(step=600)
+        self.migration = Migration(Config.model_validate(self.config), self._facts, lambda: next(minutes))
+
+    def _facts(self):
+        if self.facts is None:
+            raise AccessError("the API server is down")
+        return self.facts
+
+    def restart(self, settings):
+        """Stop the kubelet, change its file, and start it once the migration has run."""
+        self.migration.poll()
+        self.stop()
+        self.put(CONFIG, document(settings))
+        is_ready, written = self.migration.poll(), self.state.read_bytes()
+        self.run("kubelet", "kubelet", "--config", CONFIG)
+        self.state.write_bytes(written)
+        return is_ready
+
+    @property
+    def policy(self):
+        return "static" if b'"static"' in self.state.read_bytes() else "none"
+
+
+@pytest.fixture
+def logged(caplog):
+    caplog.set_level(logging.INFO, "pinfold")
+    return lambda: "\n".join(f"{each.message} {each.facts.get('hint', '')}" for each in caplog.records)
+
+
+@pytest.mark.parametrize(
+    ("written", "configured", "step"),
+    [
+        ("cpu", "cpu", Step.WAIT),
+        ("", "", Step.WAIT),
+        ("cpu memory", "", Step.IMPORT),
+        ("memory", "", Step.IMPORT),
+        ("", "cpu memory", Step.EXPORT),
+        ("cpu", "cpu memory", Step.EXPORT),
+        ("cpu memory", "memory", Step.UNSUPPORTED),
+        ("", "cpu", Step.UNSUPPORTED),
+    ],
+)
+def test_only_a_change_to_no_policy_or_to_pinfolds_is_migrated(written, configured, step):
+    def policies(text):
+        return Policies("cpu" in text, "memory" in text)
+
+    assert decide_migration(policies(written), policies(configured), policies("cpu memory")) is step
+
+
+def test_allocations_survive_an_import_and_an_export_while_the_api_server_is_down(tmp_path, logged):
+    node = Node(tmp_path)
+    assert node.migration.poll()
+    node.facts = None
+    assert node.restart({})
+    assert (node.policy, read_state(tmp_path / "state").grants.cpu) == ("none", HELD)
+    assert node.restart(STATIC)
+    assert read_files({CPU_FILE: node.state.read_bytes()}).grants.cpu == HELD
+    assert "to roll back, restart the kubelet with {cpuManagerPolicy: static, kubeReserved: {cpu: '1'}}" in logged()
+
+
+def test_a_rollback_does_not_raise_a_reservation_that_rounds_up_to_pinfolds(tmp_path, logged):
+    half = {"kubeReserved": {"cpu": "500m"}}
+    node = Node(tmp_path, STATIC | half)
+    node.restart(half)
+    node.migration.poll()
+    assert "to roll back, restart the kubelet with {cpuManagerPolicy: static}" in logged()
+
+
+def test_a_restart_with_the_same_policy_changes_nothing(tmp_path):
+    node = Node(tmp_path)
+    assert node.restart(STATIC)
+    assert node.policy == "static"
+    assert not (tmp_path / "state").exists()
+
+
+def test_nothing_is_converted_while_the_kubelet_runs_with_an_edited_file(tmp_path, logged):
+    node = Node(tmp_path)
+    node.put(CONFIG, document({}))
+    node.migration.poll()
+    assert node.policy == "static"
+    assert "waiting for the restart" in logged()
+
+
+def test_a_unit_that_changed_wins_over_the_flags_of_the_last_process(tmp_path):
+    node = Node(tmp_path, {"kubeReserved": {"cpu": "1"}})
+    node.put("/proc/700/cmdline", "\0".join(["kubelet", "--config", CONFIG, "--cpu-manager-policy=static"]))
+    host = Host(tmp_path / "outside")  # a container reaches the unit only through /proc
+    host.unit("kubelet", f"/usr/bin/kubelet --config {CONFIG}")
+    host.put(CONFIG, document({}))
+    (node.root / "proc/1").mkdir()
+    for pid in (1, 700):
+        (node.root / f"proc/{pid}/root").symlink_to(host.root)
+    node.state = node.state.rename(host.root / "var/lib/kubelet/cpu_manager_state")
+    node.migration.poll()
+    node.stop()
+    node.migration.poll()
+    assert node.policy == "none"
+
+
+def test_an_unreadable_configuration_is_not_taken_for_policy_none(tmp_path, logged):
+    node = Node(tmp_path)
+    node.migration.poll()
+    node.stop()
+    (node.root / CONFIG[1:]).unlink()
+    assert not node.migration.poll()
+    assert node.policy == "static"
+    assert "the kubelet's settings were not found" in logged()
+
+
+def test_the_agent_is_stopped_and_its_state_replaced(tmp_path):
+    node = Node(tmp_path)
+    with launched(Agent(tmp_path, {"node": node.config["node"]})) as agent:
+        agent.manifest("other", pod_text("other", "1"))
+        agent.until_pod("other")
+        assert node.restart({})
+        assert agent.process.wait(30) == 0
+    assert read_state(tmp_path / "state").grants.cpu == HELD
+
+
+@pytest.mark.parametrize(
+    ("kubelet", "options", "missing"),
+    [
+        ({"reservedSystemCPUs": "0-1"}, {}, "{reservedSystemCPUs: 0-1}"),
+        ({"kubeReserved": {"cpu": "2"}}, {}, "{kubeReserved: {cpu: '2'}"),
+        ({"topologyManagerPolicy": "restricted"}, {}, "{topologyManagerPolicy: restricted}"),
+        ({}, {"pod_level_pods": True}, "{featureGates: {PodLevelResourceManagers: false}}"),
+        ({}, {"reservedSystemCPUs": "2"}, "do not fit pinfold's configuration"),
+    ],
+)
+def test_the_node_is_not_ready_while_pinfold_would_treat_it_differently(tmp_path, logged, kubelet, options, missing):
+    assert not Node(tmp_path, STATIC | kubelet, **options).migration.poll()
+    assert missing in logged()
+
+
+def test_reserved_cpus_that_pinfold_chooses_anyway_are_not_demanded(tmp_path):
+    assert Node(tmp_path, STATIC | {"reservedSystemCPUs": "0"}).migration.poll()
+
+
+def test_a_kubelet_with_other_policies_than_pinfolds_gets_no_files_and_the_log_names_them(tmp_path, logged):
+    node = Node(tmp_path)
+    node.restart({})
+    assert not node.restart(STATIC | {"memoryManagerPolicy": "Static"})
+    assert node.policy == "none"
+    assert "to roll back, cpuManagerPolicy: static and memoryManagerPolicy: None" in logged()

@@ -4,6 +4,8 @@ BUILDER ?= buildah
 WORKERS ?= 4
 BIN := .venv/bin
 PYTEST := $(BIN)/python -m pytest -q
+# By default the pinned version, which needs micromamba.
+HELM ?= $(shell $(BIN)/python -m tests.e2e.packages helm)/helm
 VERSION = $(shell $(PYTHON) -c 'import agent; print(agent.__version__)')
 DEBIAN := buildah busybox-static chromium chromium-driver containerd curl e2fsprogs iproute2 iptables mmdebstrap openssl \
 	procps prometheus qemu-system-x86 qemu-utils runc systemd-container
@@ -60,7 +62,8 @@ lock: venv ## Rewrite requirements.lock; UPGRADE=1 takes the newest versions
 	$(BIN)/pip install -q uv
 	$(BIN)/python -m release.lock $(if $(UPGRADE),--upgrade)
 
-generate: venv ## Regenerate gRPC code, the manual page, completions and image tags
+generate: venv ## Regenerate gRPC code, the manual page, completions, image tags and the manifests
 	$(BIN)/python -m agent.proto.generate
 	$(BIN)/python -m release.man_page
 	$(BIN)/python -m release.image_tags
+	$(BIN)/python -m release.chart $(HELM)

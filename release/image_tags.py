@@ -1,4 +1,4 @@
-"""`python -m release.image_tags` sets the image tags in examples/kubernetes to `agent.__version__`."""
+"""`python -m release.image_tags` sets the image tags in the manifests and guides to `agent.__version__`."""
 
 from __future__ import annotations
 
@@ -7,7 +7,8 @@ from pathlib import Path
 
 from agent import __version__
 
-EXAMPLES = Path(__file__).resolve().parents[1] / "examples" / "kubernetes"
+ROOT = Path(__file__).resolve().parents[1]
+EXAMPLES = ROOT / "examples" / "kubernetes"
 _TAG = re.compile(r"(/pinfold:|/pinfold, newTag: )\d[\w.-]*")
 
 
@@ -18,7 +19,7 @@ def retag(text: str, version: str = __version__) -> str:
 
 def files() -> list[Path]:
     """Return the files that may name the image."""
-    return sorted(path for path in EXAMPLES.rglob("*") if path.is_file())
+    return [*sorted(path for path in EXAMPLES.rglob("*") if path.is_file()), ROOT / "docs/migration.md"]
 
 
 if __name__ == "__main__":

@@ -60,6 +60,8 @@ def test_the_daemonset_mounts_what_its_configuration_names() -> None:
                 ("pods", "watch"),
                 ("pods", "patch"),
                 ("events", "create"),
+                ("nodes", "get"),
+                *(("noderesourcetopologies", verb) for verb in ("create", "patch", "get", "delete")),
             },
         ),
         ("rbac-apiserver.yaml", {("pods", "list"), ("pods", "watch")}),

@@ -5,6 +5,15 @@ resources:
   - own-node-policy.yaml
   - rbac.yaml
   - daemonset.yaml
-# An image from a registry of yours:
+# Copies the configuration into the pod template, so that applying a change starts a rollout.
+replacements:
+  - source: {kind: ConfigMap, name: pinfold, fieldPath: "data.[config.yaml]"}
+    targets:
+      - select: {kind: DaemonSet, name: pinfold}
+        fieldPaths: ["spec.template.metadata.annotations.[pinfold.dev/config]"]
+# To migrate nodes from or to the kubelet's static policies (docs/migration.md):
+#patches:
+#  - path: migration-patch.yaml
+# An image from your registry; set it in cleanup.yaml too:
 #images:
 #  - {name: localhost/pinfold, newName: registry.example/pinfold, newTag: 0.2.0}

@@ -1,3 +1,4 @@
+# Generated from charts/pinfold by `make generate`.
 # NodeResourceTopology as pinfold writes it, for clusters that do not have the definition yet. Where a scheduler plugin or node feature
 # discovery brings its own, use that one.
 apiVersion: apiextensions.k8s.io/v1
@@ -5,6 +6,7 @@ kind: CustomResourceDefinition
 metadata:
   name: noderesourcetopologies.topology.node.k8s.io
   annotations:
+    helm.sh/resource-policy: keep # other programs may use it
     api-approved.kubernetes.io: https://github.com/kubernetes/enhancements/pull/1870
 spec:
   group: topology.node.k8s.io

@@ -1,8 +1,10 @@
-# Limits the writes of pinfold's account to the agent's own node: two annotations of its pods, Events from it, and its
+# Generated from charts/pinfold by `make generate`.
+# Limits the writes of this account to the agent's own node: pinfold's annotations of its pods, Events from it, and its
 # NodeResourceTopology object. A pod's token names its node (Kubernetes 1.30 or later); any other token of the account writes nothing.
 apiVersion: admissionregistration.k8s.io/v1
 kind: ValidatingAdmissionPolicy
-metadata: {name: pinfold-own-node}
+metadata:
+  name: pinfold-own-node
 spec:
   matchConstraints:
     resourceRules:
@@ -33,10 +35,11 @@ spec:
           && object.metadata.?finalizers == oldObject.metadata.?finalizers
           && object.metadata.?ownerReferences == oldObject.metadata.?ownerReferences
           && [variables.before, variables.after].all(each, each.all(key,
-               key in ["pinfold.dev/not-pinned", "kai.scheduler/numa-placement-observed"]
+               key in ["pinfold.dev/not-pinned", "pinfold.dev/status", "kai.scheduler/numa-placement-observed"]
                  || variables.before[?key] == variables.after[?key])))
 ---
 apiVersion: admissionregistration.k8s.io/v1
 kind: ValidatingAdmissionPolicyBinding
-metadata: {name: pinfold-own-node}
+metadata:
+  name: pinfold-own-node
 spec: {policyName: pinfold-own-node, validationActions: [Deny]}

@@ -1,5 +1,6 @@
+# Generated from charts/pinfold by `make generate`.
 # Lets only the API server reach the accountant's webhook, if the cluster's network plugin enforces NetworkPolicies.
-# queues-install.sh replaces the CIDR with the API server's addresses. The other ports authenticate their callers.
+# Without Helm, queues-install.sh replaces the CIDR with the API server's addresses. The other ports authenticate their callers.
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata: {name: pinfold-queues, namespace: kube-system}
@@ -11,4 +12,4 @@ spec:
     - ports: [{port: webhook}]
       from:
         - podSelector: {matchLabels: {k8s-app: konnectivity-agent}} # hosted control planes call through these pods
-        - ipBlock: {cidr: 192.0.2.1/32}
+        - ipBlock: {cidr: "192.0.2.1/32"}

@@ -1,7 +1,9 @@
-# Calls the accountant for resizes that may grow a pod of KAI-Scheduler. queues-install.sh applies it with the CA in caBundle.
+# Generated from charts/pinfold by `make generate`.
+# Calls the accountant for resizes that may grow a pod of KAI-Scheduler. Without Helm, queues-install.sh adds the caBundle.
 apiVersion: admissionregistration.k8s.io/v1
 kind: ValidatingWebhookConfiguration
-metadata: {name: pinfold-queues}
+metadata:
+  name: pinfold-queues
 webhooks:
   - name: resize.queues.pinfold.dev
     admissionReviewVersions: [v1]

@@ -1,8 +1,52 @@
-# The queue accountant: resize admission, fair share and reclaim (docs/accountant.md). queues-install.sh creates its certificate
-# and applies this file. Every synced replica is Ready; the Lease holder decides, and the others forward to it.
+# Generated from charts/pinfold by `make generate`.
+# The queue accountant: resize admission, fair share and reclaim (docs/accountant.md). Without Helm, queues-install.sh creates
+# its certificate and applies this file. Every synced replica is Ready; the Lease holder decides, and the others forward to it.
 apiVersion: v1
 kind: ServiceAccount
 metadata: {name: pinfold-queues, namespace: kube-system}
+---
+apiVersion: policy/v1
+kind: PodDisruptionBudget
+metadata: {name: pinfold-queues, namespace: kube-system}
+spec:
+  maxUnavailable: 1
+  unhealthyPodEvictionPolicy: AlwaysAllow
+  selector: {matchLabels: {app.kubernetes.io/name: pinfold-queues}}
+---
+apiVersion: v1
+kind: ConfigMap
+metadata: {name: pinfold-queues, namespace: kube-system}
+data:
+  config.yaml: |
+    queues:
+      api:
+        address: 0.0.0.0
+        certificate: /tls/tls.crt
+        key: /tls/tls.key
+        port: 9558
+      apiserver: true
+      auth:
+        kubernetes: true
+        protectMetrics: false
+      failOpen: false
+      grpc:
+        address: 0.0.0.0
+        certificate: /tls/tls.crt
+        key: /tls/tls.key
+        port: 9559
+      lease:
+        forward:
+          caFile: /tls/ca.crt
+          tlsServerName: pinfold-queues.kube-system.svc
+          tokenFile: /token/token
+        name: pinfold-queues
+      ledger: true
+      stateDirectory: /var/lib/pinfold-queues
+      webhook:
+        certificate: /tls/tls.crt
+        key: /tls/tls.key
+        knownPodsOnly: true
+        port: 9443
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRole
@@ -18,6 +62,18 @@ rules:
   - {apiGroups: [queues.pinfold.dev], resources: [queues, reports, reviews], verbs: [get, create, delete]} # to forward
 ---
 apiVersion: rbac.authorization.k8s.io/v1
+kind: ClusterRole
+metadata: {name: pinfold-queues-agent}
+rules:
+  - {apiGroups: [queues.pinfold.dev], resources: [selfreports], verbs: [create]} # for the node in its pod's token
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: ClusterRole
+metadata: {name: pinfold-queues-reader} # bind it to those who may see all queues and jobs
+rules:
+  - {apiGroups: [queues.pinfold.dev], resources: [queues], verbs: [get]}
+---
+apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRoleBinding
 metadata: {name: pinfold-queues}
 roleRef: {apiGroup: rbac.authorization.k8s.io, kind: ClusterRole, name: pinfold-queues}
@@ -25,23 +81,11 @@ subjects:
   - {kind: ServiceAccount, name: pinfold-queues, namespace: kube-system}
 ---
 apiVersion: rbac.authorization.k8s.io/v1
-kind: ClusterRole
-metadata: {name: pinfold-queues-agent}
-rules:
-  - {apiGroups: [queues.pinfold.dev], resources: [selfreports], verbs: [create]} # for the node in its pod's token
----
-apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRoleBinding
 metadata: {name: pinfold-queues-agent}
 roleRef: {apiGroup: rbac.authorization.k8s.io, kind: ClusterRole, name: pinfold-queues-agent}
 subjects:
   - {kind: ServiceAccount, name: pinfold, namespace: kube-system}
----
-apiVersion: rbac.authorization.k8s.io/v1
-kind: ClusterRole
-metadata: {name: pinfold-queues-reader} # bind it to those who may see all queues and jobs
-rules:
-  - {apiGroups: [queues.pinfold.dev], resources: [queues], verbs: [get]}
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: Role
@@ -58,24 +102,6 @@ subjects:
   - {kind: ServiceAccount, name: pinfold-queues, namespace: kube-system}
 ---
 apiVersion: v1
-kind: ConfigMap
-metadata: {name: pinfold-queues, namespace: kube-system}
-data:
-  config.yaml: |
-    queues:
-      apiserver: true
-      stateDirectory: /var/lib/pinfold-queues
-      ledger: true
-      failOpen: false # growth that cannot be checked is rejected, and can be retried
-      lease:
-        name: pinfold-queues
-        forward: {tlsServerName: pinfold-queues.kube-system.svc, caFile: /tls/ca.crt, tokenFile: /token/token}
-      auth: {kubernetes: true, protectMetrics: false}
-      webhook: {port: 9443, certificate: /tls/tls.crt, key: /tls/tls.key, knownPodsOnly: true}
-      api: {address: 0.0.0.0, port: 9558, certificate: /tls/tls.crt, key: /tls/tls.key}
-      grpc: {address: 0.0.0.0, port: 9559, certificate: /tls/tls.crt, key: /tls/tls.key}
----
-apiVersion: v1
 kind: Service
 metadata: {name: pinfold-queues, namespace: kube-system}
 spec:
@@ -85,14 +111,6 @@ spec:
     - {name: api, port: 9558, targetPort: api}
     - {name: grpc, port: 9559, targetPort: grpc}
 ---
-apiVersion: policy/v1
-kind: PodDisruptionBudget
-metadata: {name: pinfold-queues, namespace: kube-system}
-spec:
-  maxUnavailable: 1
-  unhealthyPodEvictionPolicy: AlwaysAllow
-  selector: {matchLabels: {app.kubernetes.io/name: pinfold-queues}}
----
 apiVersion: apps/v1
 kind: Deployment
 metadata: {name: pinfold-queues, namespace: kube-system, labels: {app.kubernetes.io/name: pinfold-queues}}
@@ -101,7 +119,9 @@ spec:
   strategy: {type: RollingUpdate, rollingUpdate: {maxSurge: 1, maxUnavailable: 0}}
   selector: {matchLabels: {app.kubernetes.io/name: pinfold-queues}}
   template:
-    metadata: {labels: {app.kubernetes.io/name: pinfold-queues}}
+    metadata:
+      labels: {app.kubernetes.io/name: pinfold-queues}
+      annotations: {pinfold.dev/config-checksum: "7470a740e916c753014732aec2eb0190ac06d27d2069be74b246ae616feddaf5"}
     spec:
       serviceAccountName: pinfold-queues
       priorityClassName: system-cluster-critical
@@ -113,7 +133,8 @@ spec:
       securityContext: {runAsNonRoot: true, runAsUser: 65532, fsGroup: 65532, seccompProfile: {type: RuntimeDefault}}
       containers:
         - name: queues
-          image: localhost/pinfold:0.2.0 # README.md here says how to build it
+          image: localhost/pinfold:0.2.0
+          imagePullPolicy: IfNotPresent
           args: [queues, serve, --config, /etc/pinfold/config.yaml]
           env:
             - {name: POD_IP, valueFrom: {fieldRef: {fieldPath: status.podIP}}} # where other replicas reach this one
@@ -125,9 +146,12 @@ spec:
           startupProbe: {httpGet: {path: /livez, port: webhook, scheme: HTTPS}, periodSeconds: 2, failureThreshold: 150}
           readinessProbe: {httpGet: {path: /readyz, port: webhook, scheme: HTTPS}, periodSeconds: 2, timeoutSeconds: 2}
           livenessProbe: {httpGet: {path: /livez, port: webhook, scheme: HTTPS}, timeoutSeconds: 5, failureThreshold: 6}
-          resources: # docs/accountant.md has the values for larger clusters
-            requests: {cpu: 200m, memory: 256Mi}
-            limits: {memory: 1Gi}
+          resources:
+            limits:
+              memory: 1Gi
+            requests:
+              cpu: 200m
+              memory: 256Mi
           securityContext:
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true

@@ -1,6 +1,5 @@
-# What daemonset.yaml needs. RBAC cannot limit a rule to one node: this account can read all pods of the cluster, and
-# own-node-policy.yaml limits its writes. Kubelets older than 1.33 require nodes/proxy instead of the first rule, which also lets
-# the account run commands in every pod. Other options need rbac-reports.yaml or rbac-eviction.yaml.
+# Generated from charts/pinfold by `make generate`.
+# RBAC cannot limit a rule to one node: this account can read all pods, and the policy pinfold-own-node limits its writes.
 apiVersion: v1
 kind: ServiceAccount
 metadata: {name: pinfold, namespace: kube-system}
@@ -9,10 +8,12 @@ apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRole
 metadata: {name: pinfold}
 rules:
-  - {apiGroups: [""], resources: [nodes/pods, nodes/configz], verbs: [get]} # sources.kubelet: its pods and settings
+  - {apiGroups: [""], resources: [nodes], verbs: [get]} # the owner of the topology object; the kubelet's version
+  - {apiGroups: [""], resources: [nodes/pods, nodes/configz], verbs: [get]} # sources.kubelet
   - {apiGroups: [""], resources: [pods], verbs: [list, watch]} # sources.apiserver
-  - {apiGroups: [""], resources: [pods], verbs: [patch]} # reports.kubernetes.unplacedAnnotations
+  - {apiGroups: [""], resources: [pods], verbs: [list, patch]} # reports.kubernetes: annotations
   - {apiGroups: [""], resources: [events], verbs: [create]} # reports.kubernetes.events
+  - {apiGroups: [topology.node.k8s.io], resources: [noderesourcetopologies], verbs: [create, patch, get, delete]}
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRoleBinding

@@ -73,6 +73,9 @@ def _debian_mirror() -> str:
 
 
 kubernetes = Package("kubernetes", "conda-forge", ("kubernetes-server=1.34.3", "kubernetes-client=1.34.3"), "bin")
+helm = Package("helm", "conda-forge", ("kubernetes-helm=4.2.0",), "bin")
+# Debian's build has no Kubernetes service discovery.
+prometheus = Package("prometheus", "conda-forge", ("prometheus=2.34.0",), "bin")
 python = Package("python", "conda-forge", (f"python={IMAGE_PYTHON}",), "bin")
 etcd = Package("etcd", "trixie", ("etcd-server=3.5.16",))
 containerd = Package("containerd", "trixie", ("containerd=1.7.24",))  # Debian 12's has no NRI
@@ -85,7 +88,7 @@ def main(names: list[str]) -> None:
     for tool in ("micromamba", "apt-get"):
         if shutil.which(tool) is None:
             sys.exit(f"{tool} is not on PATH: see the prerequisites in CONTRIBUTING.md")
-    packages = {each.name: each for each in (kubernetes, python, etcd, containerd, runc, cni)}
+    packages = {each.name: each for each in (kubernetes, helm, prometheus, python, etcd, containerd, runc, cni)}
     for name in names or packages:
         print(packages[name].install())
 

@@ -1,0 +1,179 @@
+# Alert rules for Prometheus. Check with: promtool check rules docs/monitoring/alerts.yaml
+# They expect the target label `node` and the jobs pinfold and pinfold-queues, with or without a namespace (README.md).
+groups:
+  - name: pinfold
+    rules:
+      - alert: PinfoldDown
+        expr: up{job=~"(.+/)?pinfold"} == 0
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          summary: "pinfold on {{ or $labels.node $labels.instance }} cannot be scraped"
+          description: "Running pods stay pinned, but new pods are not pinned and drift is not repaired. Check the agent's pod or `systemctl status pinfold`."
+      - alert: PinfoldNotReady
+        expr: pinfold_ready == 0
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          summary: "pinfold on {{ or $labels.node $labels.instance }} is not ready"
+          description: "`kubectl pinfold nodes`, or `pinfold status` on the node, shows the failed check and what to do."
+      - alert: PinfoldStateWritesFail
+        expr: increase(pinfold_state_write_failures_total[10m]) > 0
+        labels: {severity: critical}
+        annotations:
+          summary: "pinfold on {{ or $labels.node $labels.instance }} cannot save its state"
+          description: "No allocation changes until the state directory is writable again. Check for a full or read-only disk."
+      - alert: PinfoldCPUsLeaked
+        expr: pinfold_leaked_cpus > 0
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $value }} CPUs of {{ or $labels.node $labels.instance }} are in no set"
+          description: "This is a bug: please report it with the archive that `pinfold gather` makes."
+      - alert: PinfoldMispinned
+        expr: pinfold_mispinned_cgroups > 0
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $value }} cgroups of {{ or $labels.node $labels.instance }} differ from their allocation"
+          description: "A container may run where it should not. `pinfold status` names the first one and why it could not be written."
+      - alert: PinfoldNotApplied
+        expr: pinfold_containers{enforcement="not_applied"} > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "The kernel does not enforce the allocations of {{ $value }} containers on {{ or $labels.node $labels.instance }}"
+          description: "Their tasks have other CPUs, memory nodes or quotas, or were not found. `pinfold status` gives the reasons."
+      - alert: PinfoldNRIDisconnected
+        expr: pinfold_nri_connected == 0 and pinfold_nri_enabled == 1
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "pinfold on {{ or $labels.node $labels.instance }} is not connected to the runtime's NRI socket"
+          description: "Containers start before they are pinned. Enable NRI in the container runtime, and check enforcement.nri.socket."
+      - alert: PinfoldStartedUnpinned
+        expr: pinfold_containers_started_unpinned > 0
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $value }} exclusive containers of {{ or $labels.node $labels.instance }} started before their cpuset was applied"
+          description: "They are pinned now, but may have counted the wrong CPUs. `pinfold status` names them; restart them."
+      - alert: PinfoldStartsMissed
+        expr: sum by (node, instance) (increase(pinfold_container_starts_total{outcome=~"unknown|late|failed"}[15m])) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "pinfold on {{ or $labels.node $labels.instance }} did not pin containers before their start"
+          description: "The agent's log has the reason. Check its pod source, its disk and its CPU request."
+      - alert: PinfoldDriftAgain
+        expr: sum by (node, instance, writer) (increase(pinfold_drift_repairs_total[1h])) > 3
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.writer }} keeps changing cgroups of {{ or $labels.node $labels.instance }}"
+          description: "Two programs manage the same cgroups. The status page lists the last repairs."
+      - alert: PinfoldIsolationGapLong
+        expr: histogram_quantile(0.99, sum by (node, instance, le) (rate(pinfold_isolation_gap_seconds_bucket[1h]))) > 0.25
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "exclusive CPUs of {{ or $labels.node $labels.instance }} are shared for {{ $value | humanizeDuration }} during changes"
+          description: "Writing cgroups takes long: look for a slow container runtime or a machine without free CPU time."
+      - alert: PinfoldPodsRefused
+        expr: pinfold_refused_pods > 0
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $value }} pods are refused on {{ or $labels.node $labels.instance }}"
+          description: "The status page and `pinfold explain POD` say why, who holds the NUMA node and what would fit."
+      - alert: PinfoldPodsBelowGrant
+        expr: pinfold_marked_pods{mark!="misaligned"} > 0
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $value }} pods of {{ or $labels.node $labels.instance }} are {{ $labels.mark }}"
+          description: "They run with less than they asked for or were granted; `pinfold status` says what they lack."
+      - alert: PinfoldResizeWaits
+        expr: pinfold_resizes{state=~"deferred|error"} > 0
+        for: 30m
+        labels: {severity: info}
+        annotations:
+          summary: "{{ $value }} resizes on {{ or $labels.node $labels.instance }} are {{ $labels.state }}"
+          description: "`pinfold status` has the shortfall of each: resource, NUMA node, amount."
+      - alert: PinfoldSourceSilent
+        expr: pinfold_source_readable == 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "pinfold on {{ or $labels.node $labels.instance }} cannot read {{ $labels.source }}"
+          description: "Until it recovers, the agent sees no new pods from this source and releases none of its pods."
+      - alert: PinfoldSourceStale
+        expr: pinfold_source_age_seconds > 300
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.source }} has not responded for {{ $value | humanizeDuration }} on {{ or $labels.node $labels.instance }}"
+          description: "The agent still uses its last response."
+      - alert: PinfoldReportsFail
+        expr: sum by (node, instance) (increase(pinfold_report_failures_total[15m])) > 0
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "occupancy reports of {{ or $labels.node $labels.instance }} do not arrive"
+          description: "Schedulers and queue accounting work with an older picture of this node; the agent's log has the reason."
+      - alert: PinfoldClientsLimited
+        expr: sum by (node, instance, client_group) (rate(pinfold_podresources_calls_total{code="RESOURCE_EXHAUSTED"}[5m])) > 1
+        for: 15m
+        labels: {severity: info}
+        annotations:
+          summary: "clients of group {{ $labels.client_group }} are rate-limited on {{ or $labels.node $labels.instance }}"
+          description: "Give a busy client a group of its own (podResources.clients) or raise qps and burst."
+      - alert: PinfoldNodeFull
+        expr: sum by (node, instance) (pinfold_numa_cpus{state="free"}) == 0
+        for: 30m
+        labels: {severity: info}
+        annotations:
+          summary: "no CPU of {{ or $labels.node $labels.instance }} is left for shared or exclusive use"
+          description: "Pods in the shared pool run on reserved CPUs only."
+  # Every synced replica exports the same queue series, so these rules take the maximum. Counters are per replica.
+  - name: pinfold-queues
+    rules:
+      - alert: PinfoldAccountantDown
+        expr: up{job=~"(.+/)?pinfold-queues"} == 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "the queue accountant on {{ or $labels.node $labels.instance }} cannot be scraped"
+          description: "Check its pod and its log. Resizes are not checked against queue limits if no replica is running."
+      - alert: PinfoldAccountantNoLeader
+        expr: sum by (job) (pinfold_queue_answers) == 0
+        for: 2m
+        labels: {severity: critical}
+        annotations:
+          summary: "no replica of the queue accountant holds the Lease"
+          description: "Resizes cannot reserve quota. Check that the replicas can reach the API server and update their Lease."
+      - alert: PinfoldAccountantOutOfSync
+        expr: max by (job) (pinfold_queue_in_sync) == 0
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "the queue accountant has no data about some nodes"
+          description: "Queue usage may be too low. `pinfold queues status` names the nodes; check reports.accountant of their agents."
+      - alert: PinfoldAccountantNodesStale
+        expr: max by (job) (pinfold_queue_nodes{state="stale"}) > 0
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $value }} nodes have stopped reporting to the queue accountant"
+          description: "Their last reports still count. `pinfold queues status` names the nodes; check their agents."
+      - alert: PinfoldResizeReviewsFail
+        expr: sum by (job, reason) (increase(pinfold_queue_resize_reviews_total{reason=~"UNREADY|STANDBY|LEDGER_WRITE|UNREADABLE"}[10m])) > 0
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "the queue accountant cannot check resizes: {{ $labels.reason }}"
+          description: "queues.failOpen decides whether they are admitted. The accountant's log has the cause."
+      - alert: PinfoldQueueOverBound
+        expr: max by (job, queue, resource, bound) (pinfold_queue_over_bound) > 0
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "queue {{ $labels.queue }} exceeds its {{ $labels.bound }} of {{ $labels.resource }}"
+          description: "Shrink or delete pods of the queue, or raise the bound. `pinfold queues status` shows the amounts."

@@ -1,0 +1,53 @@
+{{/* The policy for a ServiceAccount, given its `account` name, its `namespace`, and optional `annotations`. */}}
+{{- define "pinfold.ownNodePolicy" -}}
+# Limits the writes of this account to the agent's own node: pinfold's annotations of its pods, Events from it, and its
+# NodeResourceTopology object. A pod's token names its node (Kubernetes 1.30 or later); any other token of the account writes nothing.
+apiVersion: admissionregistration.k8s.io/v1
+kind: ValidatingAdmissionPolicy
+metadata:
+  name: {{ .account }}-own-node
+  {{- with .annotations }}
+  annotations: {{ toJson . }}
+  {{- end }}
+spec:
+  matchConstraints:
+    resourceRules:
+      - {apiGroups: [""], apiVersions: [v1], operations: [UPDATE], resources: [pods]}
+      - {apiGroups: [""], apiVersions: [v1], operations: [CREATE], resources: [events]}
+      - apiGroups: [topology.node.k8s.io]
+        apiVersions: ["*"]
+        operations: [CREATE, UPDATE, DELETE]
+        resources: [noderesourcetopologies]
+  matchConditions:
+    - {name: agent, expression: 'request.userInfo.username == "system:serviceaccount:{{ .namespace }}:{{ .account }}"'}
+  variables:
+    - {name: node, expression: 'request.userInfo.extra[?"authentication.kubernetes.io/node-name"][0].orValue("-")'}
+    - {name: resource, expression: request.resource.resource}
+    - name: target
+      expression: >
+        variables.resource == "pods" ? dyn(oldObject).spec.?nodeName.orValue("")
+          : variables.resource == "events" ? dyn(object).?source.?host.orValue("") : request.name
+    - {name: before, expression: 'oldObject.metadata.?annotations.orValue({})'}
+    - {name: after, expression: 'object.metadata.?annotations.orValue({})'}
+  validations:
+    - message: the agent may change objects of its own node only
+      expression: variables.node == variables.target
+    - message: the agent may change nothing of a pod but its own annotations
+      expression: >
+        variables.resource != "pods" || (dyn(object).spec == dyn(oldObject).spec
+          && object.metadata.?labels == oldObject.metadata.?labels
+          && object.metadata.?finalizers == oldObject.metadata.?finalizers
+          && object.metadata.?ownerReferences == oldObject.metadata.?ownerReferences
+          && [variables.before, variables.after].all(each, each.all(key,
+               key in ["pinfold.dev/not-pinned", "pinfold.dev/status", "kai.scheduler/numa-placement-observed"]
+                 || variables.before[?key] == variables.after[?key])))
+---
+apiVersion: admissionregistration.k8s.io/v1
+kind: ValidatingAdmissionPolicyBinding
+metadata:
+  name: {{ .account }}-own-node
+  {{- with .annotations }}
+  annotations: {{ toJson . }}
+  {{- end }}
+spec: {policyName: {{ .account }}-own-node, validationActions: [Deny]}
+{{- end }}

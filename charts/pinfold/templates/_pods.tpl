@@ -1,0 +1,73 @@
+{{/* The image of a container, given the root context. */}}
+{{- define "pinfold.image" -}}
+image: {{ .Values.image.repository }}:{{ .Values.image.tag | default .Chart.AppVersion }}
+imagePullPolicy: {{ .Values.image.pullPolicy }}
+{{- end }}
+
+{{/* The security context of a container that needs nothing from its node. */}}
+{{- define "pinfold.restricted" -}}
+securityContext:
+  runAsNonRoot: true
+  runAsUser: 65532
+  allowPrivilegeEscalation: false
+  readOnlyRootFilesystem: true
+  capabilities: {drop: [ALL]}
+  seccompProfile: {type: RuntimeDefault}
+{{- end }}
+
+{{/* The pod spec that the agent and the cleanup share, given the root context, a pool and a node selector. */}}
+{{- define "pinfold.nodePod" -}}
+{{- $root := index . 0 }}
+{{- $pool := index . 1 -}}
+hostNetwork: true # the kubelet's API on loopback, hotplug events, and a start before the network plugin
+hostPID: true # the tasks in cgroups, the kubelet's flags, and other programs that pin
+{{- with $root.Values.imagePullSecrets }}
+imagePullSecrets: {{- toYaml . | nindent 2 }}
+{{- end }}
+nodeSelector: {{- merge (dict) (index . 2 | default dict) (dict "kubernetes.io/os" "linux") | toYaml | nindent 2 }}
+{{- with $pool.nodes }}
+affinity:
+  nodeAffinity:
+    requiredDuringSchedulingIgnoredDuringExecution:
+      nodeSelectorTerms:
+        - matchExpressions: [{{ toJson . }}]
+{{- end }}
+{{- with $root.Values.tolerations }}
+tolerations: {{- toYaml . | nindent 2 }}
+{{- end }}
+{{- end }}
+
+{{/* The image and environment of a container on a node, given the root context. */}}
+{{- define "pinfold.nodeContainer" -}}
+{{ include "pinfold.image" . }}
+env:
+  - {name: NODE_NAME, valueFrom: {fieldRef: {fieldPath: spec.nodeName}}}
+  - {name: PINFOLD_POD, valueFrom: {fieldRef: {fieldPath: metadata.name}}}
+  - {name: PINFOLD_NAMESPACE, valueFrom: {fieldRef: {fieldPath: metadata.namespace}}}
+{{- end }}
+
+{{/* The node's directories, given a pool. Sockets are mounted by their directory, because a restart replaces them. */}}
+{{- define "pinfold.hostVolumes" -}}
+- {name: state, hostPath: {path: {{ .paths.state }}, type: DirectoryOrCreate}}
+- {name: run, hostPath: {path: /run/pinfold, type: DirectoryOrCreate}}
+- {name: cgroup, hostPath: {path: /sys/fs/cgroup}}
+- {name: containerd, hostPath: {path: {{ dir .paths.runtimeSocket }}, type: Directory}}
+- {name: kubelet, hostPath: {path: {{ .paths.kubeletRoot }}}}
+{{- end }}
+
+{{/* Their mounts, given a pool and whether the kubelet's directory is read-only. */}}
+{{- define "pinfold.hostMounts" -}}
+{{- $pool := first . -}}
+- {name: state, mountPath: {{ ($pool.config.state).directory | default "/var/lib/pinfold" }}}
+- {name: run, mountPath: /run/pinfold}
+- {name: cgroup, mountPath: /sys/fs/cgroup}
+- {name: containerd, mountPath: {{ dir $pool.paths.runtimeSocket }}}
+- {name: kubelet, mountPath: {{ $pool.paths.kubeletRoot }}, readOnly: {{ last . }}}
+{{- end }}
+
+{{/* A volume with the pod's annotation pinfold.dev/config as config.yaml. */}}
+{{- define "pinfold.revisionVolume" -}}
+- name: revision
+  downwardAPI:
+    items: [{path: config.yaml, fieldRef: {fieldPath: "metadata.annotations['pinfold.dev/config']"}}]
+{{- end }}

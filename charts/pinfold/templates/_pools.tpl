@@ -1,0 +1,81 @@
+{{/*
+The node pools with their complete settings, as a JSON list. The first one is for the nodes that belong to no named pool.
+Each has: name ("" for the first), suffix (of object names), nodes (a node selector requirement, if any), paths, resources, config.
+*/}}
+{{- define "pinfold.pools" -}}
+{{- $pools := list }}
+{{- $claimed := list }}
+{{- range $name, $pool := .Values.pools }}
+  {{- $values := $pool.labelValues | default (list $name) }}
+  {{- range $values }}
+    {{- if has . $claimed }}
+      {{- fail (printf "pools.%s: another pool also selects %s=%s; a node can belong to one pool only" $name $.Values.poolLabel .) }}
+    {{- end }}
+  {{- end }}
+  {{- $claimed = concat $claimed $values }}
+  {{- $nodes := dict "key" $.Values.poolLabel "operator" "In" "values" $values }}
+  {{- $pools = append $pools (merge (dict "name" $name "suffix" (printf "-pool-%s" $name) "nodes" $nodes) (omit $pool "labelValues")) }}
+{{- end }}
+{{- $rest := dict "name" "" "suffix" "" }}
+{{- if $claimed }}
+  {{- $_ := set $rest "nodes" (dict "key" .Values.poolLabel "operator" "NotIn" "values" $claimed) }}
+{{- end }}
+{{- $complete := list }}
+{{- range prepend $pools $rest }}
+  {{- $complete = append $complete (include "pinfold.pool" (list $ .) | fromJson) }}
+{{- end }}
+{{- toJson $complete }}
+{{- end }}
+
+{{/* One pool, given the root context and the pool's own settings. */}}
+{{- define "pinfold.pool" -}}
+{{- $root := first . }}
+{{- $pool := mergeOverwrite (deepCopy (pick $root.Values "config" "resources" "distribution" "paths")) (deepCopy (last .)) }}
+{{- $presets := $root.Files.Get "files/distributions.yaml" | fromYaml }}
+{{- $paths := merge (dict) (get $presets $pool.distribution) $presets.containerd }}
+{{- range $key, $path := $pool.paths }}
+  {{- if $path }}{{ $_ := set $paths $key $path }}{{ end }}
+{{- end }}
+{{- $derived := dict "sources" (dict "manifests" nil) "enforcement" (dict "runtimeEndpoint" $paths.runtimeSocket) }}
+{{- if ne $paths.kubeletRoot $presets.containerd.kubeletRoot }}
+  {{- $_ := set $derived "node" (dict "kubeletRoot" $paths.kubeletRoot) }}
+{{- end }}
+{{- if $root.Values.accountant.enabled }}
+  {{- $url := printf "https://%s:9558" (include "pinfold.accountantName" $root) }}
+  {{- $_ := set $derived "reports" (dict "accountant" (dict "url" $url "caFile" "/queues/ca.crt" "tokenFile" "/queues/token")) }}
+{{- end }}
+{{- $config := mergeOverwrite $derived $pool.config }}
+{{- if kindIs "map" $config.enforcement.nri }}
+  {{- $_ := set $config.enforcement "nri" (merge $config.enforcement.nri (dict "socket" $paths.nriSocket)) }}
+{{- end }}
+{{- /* Helm parses --set config.reservedSystemCPUs=0 as a number, and the agent requires a string. */}}
+{{- if not (kindIs "invalid" $config.reservedSystemCPUs) }}
+  {{- $_ := set $config "reservedSystemCPUs" (toString $config.reservedSystemCPUs) }}
+{{- end }}
+{{- range $reserved := list $config.kubeReserved $config.systemReserved }}
+  {{- range $resource, $amount := $reserved }}
+    {{- $_ := set $reserved $resource (toJson $amount | trimAll "\"") }}
+    {{- if kindIs "invalid" $amount }}{{ $_ := unset $reserved $resource }}{{ end }}
+  {{- end }}
+{{- end }}
+{{- $_ := set $pool "paths" $paths }}
+{{- $_ := set $pool "config" $config }}
+{{- toJson $pool }}
+{{- end }}
+
+{{/* The optional features that any pool uses, as a JSON object. They determine the permissions. */}}
+{{- define "pinfold.features" -}}
+{{- $used := dict }}
+{{- range include "pinfold.pools" . | fromJsonArray }}
+  {{- if kindIs "map" .config.sources.kubelet }}{{ $_ := set $used "kubelet" true }}{{ end }}
+  {{- if kindIs "map" .config.sources.apiserver }}{{ $_ := set $used "apiserver" true }}{{ end }}
+  {{- if kindIs "map" .config.enforcement.eviction }}{{ $_ := set $used "eviction" true }}{{ end }}
+  {{- $reports := (.config.reports).kubernetes }}
+  {{- if kindIs "map" $reports }}
+    {{- if dig "events" true $reports }}{{ $_ := set $used "events" true }}{{ end }}
+    {{- if dig "nodeResourceTopology" true $reports }}{{ $_ := set $used "topology" true }}{{ end }}
+    {{- if or (dig "placementAnnotations" true $reports) $reports.unplacedAnnotations }}{{ $_ := set $used "annotations" true }}{{ end }}
+  {{- end }}
+{{- end }}
+{{- toJson $used }}
+{{- end }}

@@ -1,0 +1,80 @@
+{{- if .Values.cleanup.enabled }}
+{{- $hook := dict "helm.sh/hook" "post-delete" "helm.sh/hook-delete-policy" "before-hook-creation,hook-succeeded,hook-failed" -}}
+# Returns all CPUs to all containers after pinfold was deleted, and removes its state and reports. A pod is ready once its
+# node is done. It changes nothing while a DaemonSet of agents exists.
+apiVersion: v1
+kind: ServiceAccount
+metadata:
+  name: pinfold-cleanup
+  namespace: {{ .Release.Namespace }}
+  annotations: {{ toJson $hook }}
+---
+{{ include "pinfold.ownNodePolicy" (dict "account" "pinfold-cleanup" "namespace" .Release.Namespace "annotations" $hook) }}
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: ClusterRole
+metadata:
+  name: pinfold-cleanup
+  annotations: {{ toJson $hook }}
+rules:
+  - {apiGroups: [apps], resources: [daemonsets], verbs: [list]}
+  - {apiGroups: [""], resources: [nodes/configz], verbs: [get]}
+  - {apiGroups: [""], resources: [pods], verbs: [list, patch]}
+  - {apiGroups: [topology.node.k8s.io], resources: [noderesourcetopologies], verbs: [get, delete]}
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: ClusterRoleBinding
+metadata:
+  name: pinfold-cleanup
+  annotations: {{ toJson $hook }}
+roleRef: {apiGroup: rbac.authorization.k8s.io, kind: ClusterRole, name: pinfold-cleanup}
+subjects:
+  - {kind: ServiceAccount, name: pinfold-cleanup, namespace: {{ .Release.Namespace }}}
+{{- range $pool := include "pinfold.pools" . | fromJsonArray }}
+{{- /* Only what locates the cgroups, so that a release with an invalid policy can still be removed. */}}
+{{- $config := pick $pool.config "cpuCFSQuota" "sources" }}
+{{- $_ := set $config "enforcement" (pick $pool.config.enforcement "backend" "containersOnly" "kubeletCgroupRoot" "runtimeEndpoint") }}
+{{- with ($pool.config.node).kubeletRoot }}{{ $_ := set $config "node" (dict "kubeletRoot" .) }}{{ end }}
+{{- with ($pool.config.state).directory }}{{ $_ := set $config "state" (dict "directory" .) }}{{ end }}
+---
+apiVersion: apps/v1
+kind: DaemonSet
+metadata:
+  name: pinfold-cleanup{{ $pool.suffix }}
+  namespace: {{ $.Release.Namespace }}
+  labels: {app.kubernetes.io/name: pinfold-cleanup}
+  annotations: {{ toJson (merge (dict "helm.sh/hook-weight" "1") $hook) }}
+spec:
+  selector:
+    matchLabels: {app.kubernetes.io/name: pinfold-cleanup, pinfold.dev/pool: {{ quote $pool.name }}}
+  template:
+    metadata:
+      labels: {app.kubernetes.io/name: pinfold-cleanup, pinfold.dev/pool: {{ quote $pool.name }}}
+      annotations:
+        pinfold.dev/tolerate-missing: "true"
+        pinfold.dev/config: |
+          {{- toYaml $config | nindent 10 }}
+    spec:
+      serviceAccountName: pinfold-cleanup
+      terminationGracePeriodSeconds: 1
+      {{- include "pinfold.nodePod" (list $ $pool (ternary dict $.Values.nodeSelector $.Values.cleanup.allNodes)) | nindent 6 }}
+      initContainers:
+        - name: release
+          args: [cleanup, node]
+          {{- include "pinfold.nodeContainer" $ | nindent 10 }}
+          securityContext: {{- toYaml $.Values.securityContext | nindent 12 }}
+          resources: {requests: {cpu: 50m, memory: 64Mi}, limits: {memory: 256Mi}}
+          terminationMessagePolicy: FallbackToLogsOnError
+          volumeMounts:
+            - {name: revision, mountPath: /etc/pinfold}
+            {{- include "pinfold.hostMounts" (list $pool true) | nindent 12 }}
+      containers:
+        - name: done
+          command: [sleep, infinity]
+          {{- include "pinfold.image" $ | nindent 10 }}
+          {{- include "pinfold.restricted" $ | nindent 10 }}
+      volumes:
+        {{- include "pinfold.revisionVolume" $ | nindent 8 }}
+        {{- include "pinfold.hostVolumes" $pool | nindent 8 }}
+{{- end }}
+{{- end }}

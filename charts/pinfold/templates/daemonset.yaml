@@ -1,0 +1,103 @@
+{{- range $pool := include "pinfold.pools" . | fromJsonArray }}
+{{- $health := printf "host: %s, port: %v" (($pool.config.http).address | default "127.0.0.1" | replace "0.0.0.0" "127.0.0.1" | quote) (($pool.config.http).port | default 9557) }}
+{{- if ($pool.config.http).certificate }}{{ $health = printf "%s, scheme: HTTPS" $health }}{{ end }}
+---
+apiVersion: v1
+kind: ConfigMap
+metadata: {name: pinfold{{ $pool.suffix }}, namespace: {{ $.Release.Namespace }}}
+data:
+  config.yaml: |
+    {{- toYaml $pool.config | nindent 4 }}
+---
+apiVersion: apps/v1
+kind: DaemonSet
+metadata:
+  name: pinfold{{ $pool.suffix }}
+  namespace: {{ $.Release.Namespace }}
+  labels: {app.kubernetes.io/name: pinfold}
+spec:
+  selector:
+    matchLabels:
+      app.kubernetes.io/name: pinfold
+      {{- with $pool.name }}
+      pinfold.dev/pool: {{ quote . }}
+      {{- end }}
+  minReadySeconds: {{ $.Values.rollout.minReadySeconds }}
+  updateStrategy: {type: RollingUpdate, rollingUpdate: {maxUnavailable: {{ toJson $.Values.rollout.maxUnavailable }}}}
+  template:
+    metadata:
+      labels:
+        app.kubernetes.io/name: pinfold
+        {{- with $pool.name }}
+        pinfold.dev/pool: {{ quote . }}
+        {{- end }}
+        {{- with $.Values.podLabels }}{{ toYaml . | nindent 8 }}{{ end }}
+      annotations:
+        kubectl.kubernetes.io/default-container: pinfold
+        pinfold.dev/tolerate-missing: "true" # for a runtime that requires pinfold (docs/starts.md)
+        # A copy of the ConfigMap, so that a change starts a rollout. An agent that the rollout has not reached uses it
+        # if it restarts while the ConfigMap is invalid.
+        pinfold.dev/config: {{ toYaml $pool.config | printf "%s\n" | quote }}
+        {{- with $.Values.podAnnotations }}{{ toYaml . | nindent 8 }}{{ end }}
+    spec:
+      serviceAccountName: pinfold
+      priorityClassName: {{ quote $.Values.priorityClassName }}
+      {{- include "pinfold.nodePod" (list $ $pool $.Values.nodeSelector) | nindent 6 }}
+      {{- if $.Values.accountant.enabled }}
+      dnsPolicy: ClusterFirstWithHostNet
+      {{- end }}
+      containers:
+        - name: pinfold
+          args: [run, --fallback-config, /etc/pinfold-revision/config.yaml]
+          {{- include "pinfold.nodeContainer" $ | nindent 10 }}
+          workingDir: /tmp
+          {{- with ($pool.config.metrics).port }}
+          ports:
+            - {name: metrics, containerPort: {{ . }}}
+          {{- end }}
+          securityContext: {{- toYaml $.Values.securityContext | nindent 12 }}
+          resources: {{- toYaml $pool.resources | nindent 12 }}
+          terminationMessagePolicy: FallbackToLogsOnError
+          startupProbe: {httpGet: { {{- $health }}, path: /livez}, periodSeconds: 2, failureThreshold: 150}
+          readinessProbe: {httpGet: { {{- $health }}, path: /readyz}, periodSeconds: 5}
+          livenessProbe: {httpGet: { {{- $health }}, path: /livez}, periodSeconds: 10, failureThreshold: 6}
+          volumeMounts:
+            - {name: config, mountPath: /etc/pinfold}
+            - {name: revision, mountPath: /etc/pinfold-revision}
+            - {name: tmp, mountPath: /tmp}
+            {{- if $.Values.accountant.enabled }}
+            - {name: queues, mountPath: /queues, readOnly: true}
+            {{- end }}
+            - {name: nri, mountPath: {{ dir $pool.paths.nriSocket }}}
+            {{- include "pinfold.hostMounts" (list $pool true) | nindent 12 }}
+        {{- if $.Values.migration.enabled }}
+        {{- $context := deepCopy $.Values.securityContext }}
+        {{- /* The kubelet's configuration and unit are read through /proc/1/root. */}}
+        {{- $_ := mergeOverwrite $context (dict "capabilities" (dict "add" (append (($context.capabilities).add | default list) "SYS_PTRACE"))) }}
+        - name: migration
+          args: [checkpoint, migrate, --ready-file, /tmp/ready]
+          {{- include "pinfold.nodeContainer" $ | nindent 10 }}
+          securityContext: {{- toYaml $context | nindent 12 }}
+          resources: {requests: {cpu: "0", memory: 64Mi}, limits: {memory: 256Mi}}
+          terminationMessagePolicy: FallbackToLogsOnError
+          readinessProbe: {exec: {command: [test, -e, /tmp/ready]}, periodSeconds: 5, timeoutSeconds: 5}
+          volumeMounts:
+            - {name: config, mountPath: /etc/pinfold}
+            - {name: tmp, mountPath: /tmp}
+            {{- include "pinfold.hostMounts" (list $pool false) | nindent 12 }}
+        {{- end }}
+      volumes:
+        - {name: config, configMap: {name: pinfold{{ $pool.suffix }}}}
+        {{- include "pinfold.revisionVolume" $ | nindent 8 }}
+        - {name: tmp, emptyDir: {}}
+        {{- if $.Values.accountant.enabled }}
+        - name: queues
+          projected:
+            sources:
+              - serviceAccountToken: {audience: pinfold-queues, path: token}
+              - {{ include "pinfold.accountantCAKind" $ }}: # optional, so that pinning never waits for a certificate
+                  {name: pinfold-queues-ca, items: [{key: ca.crt, path: ca.crt}], optional: true}
+        {{- end }}
+        - {name: nri, hostPath: {path: {{ dir $pool.paths.nriSocket }}, type: DirectoryOrCreate}} # empty if NRI is off
+        {{- include "pinfold.hostVolumes" $pool | nindent 8 }}
+{{- end }}

@@ -1,0 +1,71 @@
+{{- /* Not in crds/: Helm 4 applies those over a CRD that another program has installed. */}}
+{{- $existing := lookup "apiextensions.k8s.io/v1" "CustomResourceDefinition" "" "noderesourcetopologies.topology.node.k8s.io" }}
+{{- $annotations := dig "metadata" "annotations" dict $existing }}
+{{- $isOwn := and (eq (get $annotations "meta.helm.sh/release-name") .Release.Name) (eq (get $annotations "meta.helm.sh/release-namespace") .Release.Namespace) }}
+{{- if and .Values.crd.create (include "pinfold.features" . | fromJson).topology (or (not $existing) $isOwn) -}}
+# NodeResourceTopology as pinfold writes it, for clusters that do not have the definition yet. Where a scheduler plugin or node feature
+# discovery brings its own, use that one.
+apiVersion: apiextensions.k8s.io/v1
+kind: CustomResourceDefinition
+metadata:
+  name: noderesourcetopologies.topology.node.k8s.io
+  annotations:
+    helm.sh/resource-policy: keep # other programs may use it
+    api-approved.kubernetes.io: https://github.com/kubernetes/enhancements/pull/1870
+spec:
+  group: topology.node.k8s.io
+  scope: Cluster
+  names:
+    kind: NodeResourceTopology
+    listKind: NodeResourceTopologyList
+    plural: noderesourcetopologies
+    singular: noderesourcetopology
+    shortNames: [node-res-topo]
+  versions:
+    - name: v1alpha2
+      served: true
+      storage: true
+      schema:
+        openAPIV3Schema:
+          type: object
+          required: [zones]
+          properties:
+            apiVersion: {type: string}
+            kind: {type: string}
+            metadata: {type: object}
+            topologyPolicies: {type: array, items: {type: string}}
+            attributes: &attributes
+              type: array
+              items:
+                type: object
+                required: [name, value]
+                properties: {name: {type: string}, value: {type: string}}
+            zones:
+              type: array
+              items:
+                type: object
+                required: [name, type]
+                properties:
+                  name: {type: string}
+                  type: {type: string}
+                  parent: {type: string}
+                  costs:
+                    type: array
+                    items:
+                      type: object
+                      required: [name, value]
+                      properties: {name: {type: string}, value: {type: integer, format: int64}}
+                  attributes: *attributes
+                  resources:
+                    type: array
+                    items:
+                      type: object
+                      required: [name, capacity, allocatable, available]
+                      properties:
+                        name: {type: string}
+                        capacity: &quantity
+                          anyOf: [{type: integer}, {type: string}]
+                          x-kubernetes-int-or-string: true
+                        allocatable: *quantity
+                        available: *quantity
+{{- end }}

@@ -1,0 +1,1 @@
+{{ include "pinfold.ownNodePolicy" (dict "account" "pinfold" "namespace" .Release.Namespace) }}

@@ -1,0 +1,18 @@
+{{- if and .Values.accountant.enabled .Values.accountant.networkPolicy.enabled -}}
+# Lets only the API server reach the accountant's webhook, if the cluster's network plugin enforces NetworkPolicies.
+# Without Helm, queues-install.sh replaces the CIDR with the API server's addresses. The other ports authenticate their callers.
+apiVersion: networking.k8s.io/v1
+kind: NetworkPolicy
+metadata: {name: pinfold-queues, namespace: {{ .Release.Namespace }}}
+spec:
+  podSelector: {matchLabels: {app.kubernetes.io/name: pinfold-queues}}
+  policyTypes: [Ingress]
+  ingress:
+    - ports: [{port: api}, {port: grpc}]
+    - ports: [{port: webhook}]
+      from:
+        - podSelector: {matchLabels: {k8s-app: konnectivity-agent}} # hosted control planes call through these pods
+        {{- range include "pinfold.webhookCallers" . | fromJsonArray }}
+        - ipBlock: {cidr: {{ quote . }}}
+        {{- end }}
+{{- end }}

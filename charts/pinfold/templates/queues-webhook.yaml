@@ -1,0 +1,48 @@
+{{- if .Values.accountant.enabled -}}
+# Calls the accountant for resizes that may grow a pod of KAI-Scheduler. Without Helm, queues-install.sh adds the caBundle.
+apiVersion: admissionregistration.k8s.io/v1
+kind: ValidatingWebhookConfiguration
+metadata:
+  name: pinfold-queues
+  {{- if .Values.accountant.certManager.enabled }}
+  annotations: {cert-manager.io/inject-ca-from: {{ .Release.Namespace }}/pinfold-queues}
+  {{- end }}
+webhooks:
+  - name: resize.queues.pinfold.dev
+    admissionReviewVersions: [v1]
+    rules:
+      - apiGroups: [""]
+        apiVersions: [v1]
+        operations: [UPDATE]
+        resources: [pods/resize]
+        scope: Namespaced
+    clientConfig:
+      {{- if not .Values.accountant.certManager.enabled }}
+      caBundle: {{ get (include "pinfold.accountantTLS" . | fromJson) "ca.crt" }}
+      {{- end }}
+      service: {name: pinfold-queues, namespace: {{ .Release.Namespace }}, path: /validate-resize, port: 443}
+    matchConditions: # pods of other schedulers need not come here at all
+      - {name: scheduled-by-kai, expression: "object.spec.schedulerName == '{{ .Values.accountant.config.schedulerName | default "kai-scheduler" }}'"}
+      # Shrinks pass even if no replica answers. After an infeasible resize, a pod holds what was allocated, not its spec.
+      - name: may-grow
+        expression: >-
+          ['cpu', 'memory'].exists(r,
+            quantity(object.spec.?resources.?requests[?r].orValue('0')).isGreaterThan(
+              quantity(oldObject.spec.?resources.?requests[?r].orValue('0'))) ||
+            (object.spec.containers + object.spec.?initContainers.orValue([])).exists(new,
+              (oldObject.spec.containers + oldObject.spec.?initContainers.orValue([])).exists(old, old.name == new.name &&
+                quantity(new.?resources.?requests[?r].orValue('0')).isGreaterThan(
+                  quantity(old.?resources.?requests[?r].orValue('0'))))) ||
+            oldObject.status.?conditions.orValue([]).exists(c,
+              c.type == 'PodResizePending' && c.?reason.orValue('') == 'Infeasible') && (
+              has(object.spec.resources) ||
+              (object.spec.containers + object.spec.?initContainers.orValue([])).exists(new,
+                !(oldObject.status.?containerStatuses.orValue([]) + oldObject.status.?initContainerStatuses.orValue([])).exists(old,
+                  old.name == new.name &&
+                  !quantity(new.?resources.?requests[?r].orValue('0')).isGreaterThan(
+                    quantity(old.?allocatedResources[?r].orValue('0')))))))
+    failurePolicy: {{ .Values.accountant.failurePolicy }} # with Ignore, as in KAI-Scheduler, growth passes unchecked while no replica answers
+    matchPolicy: Equivalent
+    sideEffects: NoneOnDryRun # the ledger reserves, except in a dry run
+    timeoutSeconds: 5
+{{- end }}

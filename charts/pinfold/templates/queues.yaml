@@ -1,0 +1,144 @@
+{{- if .Values.accountant.enabled -}}
+# The queue accountant: resize admission, fair share and reclaim (docs/accountant.md). Without Helm, queues-install.sh creates
+# its certificate and applies this file. Every synced replica is Ready; the Lease holder decides, and the others forward to it.
+apiVersion: v1
+kind: ServiceAccount
+metadata: {name: pinfold-queues, namespace: {{ .Release.Namespace }}}
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: ClusterRole
+metadata: {name: pinfold-queues}
+rules:
+  - {apiGroups: [scheduling.run.ai], resources: [queues, podgroups], verbs: [list, watch]}
+  - {apiGroups: [kai.scheduler], resources: [schedulingshards, configs, topologies], verbs: [list, watch]}
+  - {apiGroups: [scheduling.k8s.io], resources: [priorityclasses], verbs: [list, watch]}
+  - {apiGroups: [""], resources: [nodes], verbs: [list, watch]}
+  - {apiGroups: [""], resources: [pods], verbs: [list, watch]}
+  - {apiGroups: [authentication.k8s.io], resources: [tokenreviews], verbs: [create]} # queues.auth.kubernetes
+  - {apiGroups: [authorization.k8s.io], resources: [subjectaccessreviews], verbs: [create]}
+  - {apiGroups: [queues.pinfold.dev], resources: [queues, reports, reviews], verbs: [get, create, delete]} # to forward
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: ClusterRoleBinding
+metadata: {name: pinfold-queues}
+roleRef: {apiGroup: rbac.authorization.k8s.io, kind: ClusterRole, name: pinfold-queues}
+subjects:
+  - {kind: ServiceAccount, name: pinfold-queues, namespace: {{ .Release.Namespace }}}
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: ClusterRole
+metadata: {name: pinfold-queues-agent}
+rules:
+  - {apiGroups: [queues.pinfold.dev], resources: [selfreports], verbs: [create]} # for the node in its pod's token
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: ClusterRoleBinding
+metadata: {name: pinfold-queues-agent}
+roleRef: {apiGroup: rbac.authorization.k8s.io, kind: ClusterRole, name: pinfold-queues-agent}
+subjects:
+  - {kind: ServiceAccount, name: pinfold, namespace: {{ .Release.Namespace }}}
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: ClusterRole
+metadata: {name: pinfold-queues-reader} # bind it to those who may see all queues and jobs
+rules:
+  - {apiGroups: [queues.pinfold.dev], resources: [queues], verbs: [get]}
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: Role
+metadata: {name: pinfold-queues, namespace: {{ .Release.Namespace }}}
+rules:
+  - {apiGroups: [coordination.k8s.io], resources: [leases], resourceNames: [pinfold-queues], verbs: [get, update]}
+  - {apiGroups: [coordination.k8s.io], resources: [leases], verbs: [create]} # cannot be limited to a name
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: RoleBinding
+metadata: {name: pinfold-queues, namespace: {{ .Release.Namespace }}}
+roleRef: {apiGroup: rbac.authorization.k8s.io, kind: Role, name: pinfold-queues}
+subjects:
+  - {kind: ServiceAccount, name: pinfold-queues, namespace: {{ .Release.Namespace }}}
+---
+apiVersion: v1
+kind: ConfigMap
+metadata: {name: pinfold-queues, namespace: {{ .Release.Namespace }}}
+data:
+  config.yaml: |
+    {{- include "pinfold.accountantConfig" . | nindent 4 }}
+---
+apiVersion: v1
+kind: Service
+metadata: {name: pinfold-queues, namespace: {{ .Release.Namespace }}}
+spec:
+  selector: {app.kubernetes.io/name: pinfold-queues}
+  ports:
+    - {name: webhook, port: 443, targetPort: webhook}
+    - {name: api, port: 9558, targetPort: api}
+    - {name: grpc, port: 9559, targetPort: grpc}
+---
+apiVersion: policy/v1
+kind: PodDisruptionBudget
+metadata: {name: pinfold-queues, namespace: {{ .Release.Namespace }}}
+spec:
+  maxUnavailable: 1
+  unhealthyPodEvictionPolicy: AlwaysAllow
+  selector: {matchLabels: {app.kubernetes.io/name: pinfold-queues}}
+---
+apiVersion: apps/v1
+kind: Deployment
+metadata: {name: pinfold-queues, namespace: {{ .Release.Namespace }}, labels: {app.kubernetes.io/name: pinfold-queues}}
+spec:
+  replicas: {{ .Values.accountant.replicas }}
+  strategy: {type: RollingUpdate, rollingUpdate: {maxSurge: 1, maxUnavailable: 0}}
+  selector: {matchLabels: {app.kubernetes.io/name: pinfold-queues}}
+  template:
+    metadata:
+      labels: {app.kubernetes.io/name: pinfold-queues}
+      annotations: {pinfold.dev/config-checksum: {{ include "pinfold.accountantConfig" . | sha256sum | quote }}}
+    spec:
+      serviceAccountName: pinfold-queues
+      priorityClassName: system-cluster-critical
+      {{- with .Values.imagePullSecrets }}
+      imagePullSecrets: {{ toJson . }}
+      {{- end }}
+      {{- with .Values.accountant.nodeSelector }}
+      nodeSelector: {{ toJson . }}
+      {{- end }}
+      {{- with .Values.accountant.tolerations }}
+      tolerations: {{ toJson . }}
+      {{- end }}
+      topologySpreadConstraints:
+        - maxSkew: 1
+          topologyKey: kubernetes.io/hostname
+          whenUnsatisfiable: ScheduleAnyway
+          labelSelector: {matchLabels: {app.kubernetes.io/name: pinfold-queues}}
+      securityContext: {runAsNonRoot: true, runAsUser: 65532, fsGroup: 65532, seccompProfile: {type: RuntimeDefault}}
+      containers:
+        - name: queues
+          {{- include "pinfold.image" . | nindent 10 }}
+          args: [queues, serve, --config, /etc/pinfold/config.yaml]
+          env:
+            - {name: POD_IP, valueFrom: {fieldRef: {fieldPath: status.podIP}}} # where other replicas reach this one
+          ports:
+            - {name: webhook, containerPort: 9443}
+            - {name: api, containerPort: 9558}
+            - {name: grpc, containerPort: 9559}
+          # Probes use the webhook's port, so they never wait behind reconnecting agents.
+          startupProbe: {httpGet: {path: /livez, port: webhook, scheme: HTTPS}, periodSeconds: 2, failureThreshold: 150}
+          readinessProbe: {httpGet: {path: /readyz, port: webhook, scheme: HTTPS}, periodSeconds: 2, timeoutSeconds: 2}
+          livenessProbe: {httpGet: {path: /livez, port: webhook, scheme: HTTPS}, timeoutSeconds: 5, failureThreshold: 6}
+          resources: {{- toYaml .Values.accountant.resources | nindent 12 }}
+          securityContext:
+            allowPrivilegeEscalation: false
+            readOnlyRootFilesystem: true
+            capabilities: {drop: [ALL]}
+          volumeMounts:
+            - {name: config, mountPath: /etc/pinfold, readOnly: true}
+            - {name: tls, mountPath: /tls, readOnly: true}
+            - {name: token, mountPath: /token, readOnly: true}
+            - {name: state, mountPath: /var/lib/pinfold-queues}
+      volumes:
+        - {name: config, configMap: {name: pinfold-queues}}
+        - {name: tls, secret: {secretName: pinfold-queues-tls}}
+        - {name: token, projected: {sources: [{serviceAccountToken: {audience: pinfold-queues, path: token}}]}}
+        - {name: state, emptyDir: {sizeLimit: 1Gi}} # a new holder gets the ledger from the previous one
+{{- end }}

@@ -1,0 +1,36 @@
+{{- $used := include "pinfold.features" . | fromJson -}}
+# RBAC cannot limit a rule to one node: this account can read all pods, and the policy pinfold-own-node limits its writes.
+apiVersion: v1
+kind: ServiceAccount
+metadata: {name: pinfold, namespace: {{ .Release.Namespace }}}
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: ClusterRole
+metadata: {name: pinfold}
+rules:
+  - {apiGroups: [""], resources: [nodes], verbs: [get]} # the owner of the topology object; the kubelet's version
+  {{- if $used.kubelet }}
+  - {apiGroups: [""], resources: [nodes/pods, nodes/configz], verbs: [get]} # sources.kubelet
+  {{- end }}
+  {{- if or $used.apiserver .Values.migration.enabled }}
+  - {apiGroups: [""], resources: [pods], verbs: [list, watch]} # sources.apiserver
+  {{- end }}
+  {{- if $used.annotations }}
+  - {apiGroups: [""], resources: [pods], verbs: [list, patch]} # reports.kubernetes: annotations
+  {{- end }}
+  {{- if $used.events }}
+  - {apiGroups: [""], resources: [events], verbs: [create]} # reports.kubernetes.events
+  {{- end }}
+  {{- if $used.topology }}
+  - {apiGroups: [topology.node.k8s.io], resources: [noderesourcetopologies], verbs: [create, patch, get, delete]}
+  {{- end }}
+  {{- if $used.eviction }}
+  - {apiGroups: [""], resources: [pods/eviction], verbs: [create]} # enforcement.eviction; cannot be limited to a node
+  {{- end }}
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: ClusterRoleBinding
+metadata: {name: pinfold}
+roleRef: {apiGroup: rbac.authorization.k8s.io, kind: ClusterRole, name: pinfold}
+subjects:
+  - {kind: ServiceAccount, name: pinfold, namespace: {{ .Release.Namespace }}}

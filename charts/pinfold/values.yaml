@@ -1,0 +1,165 @@
+# Objects have fixed names, so a cluster has one release. Helm merges maps with these defaults; set a key to null to remove it.
+
+image:
+  repository: localhost/pinfold
+  tag: "" # defaults to the chart's appVersion
+  pullPolicy: IfNotPresent
+imagePullSecrets: []
+
+# The nodes that pinfold manages. null selects all nodes.
+nodeSelector:
+  pinfold/enabled: "true"
+tolerations:
+  - operator: Exists
+
+# A preset for `paths`: containerd (kubeadm, kind, EKS, GKE, AKS), crio, k3s, rke2, k0s or microk8s.
+distribution: containerd
+# Paths on the node. An empty one comes from the preset.
+paths:
+  runtimeSocket: ""
+  nriSocket: ""
+  kubeletRoot: "" # the kubelet's --root-dir
+  state: "" # /var/lib/pinfold in every preset
+
+# The agent's configuration file; docs/configuration.md lists all keys. A change replaces the agents node by node.
+# The chart adds the paths above, and grants the permissions that these settings need.
+config:
+  cpuManagerPolicy: static
+  # How many CPUs are never allocated exclusively. To choose them, set reservedSystemCPUs, such as "0,64", in a pool.
+  kubeReserved:
+    cpu: "1"
+  topologyManagerPolicy: best-effort
+  sources:
+    kubelet: # static pods, and the kubelet's settings
+      url: https://127.0.0.1:10250
+      insecureSkipTLSVerify: true # kubelets sign their own certificate; allowed on loopback only
+      tokenFile: /var/run/secrets/kubernetes.io/serviceaccount/token
+    apiserver: {} # a watch, so that pods are decided before the kubelet starts them
+  enforcement:
+    nri: {} # containers start once their cpuset is applied
+    unplaced: wait # a pod without free CPUs does not start; `share` runs it in the shared pool
+    onKubeletPolicy: observe # change nothing while the kubelet's own managers are on
+  reports:
+    kubernetes: # for schedulers and `kubectl pinfold`
+      events: true
+      nodeResourceTopology: true
+      placementAnnotations: true
+      unplacedAnnotations: true
+  # Metrics and health, without authentication. Use "::" for IPv6, and port 0 to turn the listener off.
+  # The status page stays on the node's loopback.
+  metrics:
+    address: 0.0.0.0
+    port: 9560
+
+# The CPU request is the agent's weight in a busy shared pool, where every container start waits for it.
+resources:
+  requests:
+    cpu: 500m
+    memory: 96Mi
+  limits:
+    memory: 256Mi
+
+# Node pools. Each gets the DaemonSet pinfold-pool-NAME, on the selected nodes whose label `poolLabel` is NAME or one of
+# `labelValues`. A pool can override config, resources, distribution and paths. All other nodes use the values above.
+poolLabel: pinfold/pool
+pools: {}
+#  large:
+#    labelValues: [m7i.metal-48xl] # with poolLabel: node.kubernetes.io/instance-type
+#    config:
+#      reservedSystemCPUs: "0,96"
+#      topologyManagerPolicy: single-numa-node
+
+rollout:
+  maxUnavailable: 1 # also the number of nodes per pool that an invalid configuration reaches
+  minReadySeconds: 5
+
+# The NodeResourceTopology CRD is created unless the cluster has it, and is never deleted. Tools that use `helm template`,
+# such as Argo CD, cannot detect that: set this to false if another program manages the CRD.
+crd:
+  create: true
+
+priorityClassName: system-node-critical
+podLabels: {}
+podAnnotations: {}
+
+# Of the containers that write cgroups. docs/helm.md explains each privilege.
+securityContext:
+  runAsUser: 0
+  privileged: false
+  allowPrivilegeEscalation: false
+  readOnlyRootFilesystem: true
+  capabilities:
+    drop: [ALL]
+    add: [DAC_OVERRIDE] # the root directory of a cgroup hierarchy has mode 0555
+  seccompProfile:
+    type: RuntimeDefault
+  appArmorProfile:
+    type: Unconfined # the default profile denies reading the host's processes
+  seLinuxOptions:
+    type: spc_t # container_t cannot write cgroups or connect to the runtime
+
+# Adds a container that converts the state when the kubelet's managers are turned off or on: docs/migration.md.
+migration:
+  enabled: false
+
+# The queue accountant, its webhook and certificate, and reports from the agents. It needs KAI-Scheduler's CRDs.
+accountant:
+  enabled: false
+  replicas: 2
+  # The section `queues` of docs/configuration.md. The chart adds the ports, the Lease and the paths.
+  config:
+    apiserver: true
+    ledger: true
+    failOpen: false # growth that cannot be checked is rejected, and can be retried
+    auth:
+      kubernetes: true
+      protectMetrics: false
+    webhook:
+      knownPodsOnly: true
+  failurePolicy: Fail # with Ignore, growth passes unchecked while no replica answers
+  resources: # docs/accountant.md has the values for larger clusters
+    requests:
+      cpu: 200m
+      memory: 256Mi
+    limits:
+      memory: 1Gi
+  nodeSelector: {}
+  tolerations: []
+  # By default, Helm generates a certificate for ten years and keeps it across upgrades. Tools that use `helm template`,
+  # such as Argo CD, would replace it at every sync: use cert-manager there.
+  certManager:
+    enabled: false
+    issuerRef: {} # an issuer that fills in ca.crt; by default the chart creates a CA
+  # Only the API server may call the webhook.
+  networkPolicy:
+    enabled: true
+    # CIDRs. The default is the API server's addresses at the time of the upgrade; `helm template` cannot look them up.
+    webhookCallers: []
+
+monitoring:
+  podMonitor: # needs the Prometheus Operator
+    enabled: false
+    labels: {} # to match the Prometheus's podMonitorSelector
+    interval: 30s
+  prometheusRule: # the alerts; needs the Prometheus Operator
+    enabled: false
+    labels: {} # to match the Prometheus's ruleSelector
+  dashboard: # a ConfigMap for Grafana's dashboard sidecar
+    enabled: false
+    namespace: "" # defaults to the release's
+    labels:
+      grafana_dashboard: "1"
+
+# `helm uninstall` returns all CPUs to all containers, and removes pinfold's state and reports.
+cleanup:
+  enabled: true
+  allNodes: false # ignore nodeSelector, to include nodes that were selected earlier; they need the image
+  timeoutSeconds: 240 # keep it below Helm's --timeout
+  # Of the Job that waits for the nodes. It can run anywhere, and must avoid nodes that are down.
+  tolerations:
+    - {key: node-role.kubernetes.io/control-plane, operator: Exists}
+    - {key: node.kubernetes.io/unschedulable, operator: Exists}
+
+# `helm test` runs a pod with this many exclusive CPUs. With full-pcpus-only, use the number of CPUs per core.
+test:
+  cpus: 1

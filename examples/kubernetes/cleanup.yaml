@@ -1,0 +1,161 @@
+# Generated from charts/pinfold by `make generate`.
+# Returns all CPUs to all containers after pinfold was deleted, and removes its state and reports. A pod is ready once its
+# node is done. It changes nothing while a DaemonSet of agents exists.
+apiVersion: v1
+kind: ServiceAccount
+metadata:
+  name: pinfold-cleanup
+  namespace: kube-system
+---
+# Limits the writes of this account to the agent's own node: pinfold's annotations of its pods, Events from it, and its
+# NodeResourceTopology object. A pod's token names its node (Kubernetes 1.30 or later); any other token of the account writes nothing.
+apiVersion: admissionregistration.k8s.io/v1
+kind: ValidatingAdmissionPolicy
+metadata:
+  name: pinfold-cleanup-own-node
+spec:
+  matchConstraints:
+    resourceRules:
+      - {apiGroups: [""], apiVersions: [v1], operations: [UPDATE], resources: [pods]}
+      - {apiGroups: [""], apiVersions: [v1], operations: [CREATE], resources: [events]}
+      - apiGroups: [topology.node.k8s.io]
+        apiVersions: ["*"]
+        operations: [CREATE, UPDATE, DELETE]
+        resources: [noderesourcetopologies]
+  matchConditions:
+    - {name: agent, expression: 'request.userInfo.username == "system:serviceaccount:kube-system:pinfold-cleanup"'}
+  variables:
+    - {name: node, expression: 'request.userInfo.extra[?"authentication.kubernetes.io/node-name"][0].orValue("-")'}
+    - {name: resource, expression: request.resource.resource}
+    - name: target
+      expression: >
+        variables.resource == "pods" ? dyn(oldObject).spec.?nodeName.orValue("")
+          : variables.resource == "events" ? dyn(object).?source.?host.orValue("") : request.name
+    - {name: before, expression: 'oldObject.metadata.?annotations.orValue({})'}
+    - {name: after, expression: 'object.metadata.?annotations.orValue({})'}
+  validations:
+    - message: the agent may change objects of its own node only
+      expression: variables.node == variables.target
+    - message: the agent may change nothing of a pod but its own annotations
+      expression: >
+        variables.resource != "pods" || (dyn(object).spec == dyn(oldObject).spec
+          && object.metadata.?labels == oldObject.metadata.?labels
+          && object.metadata.?finalizers == oldObject.metadata.?finalizers
+          && object.metadata.?ownerReferences == oldObject.metadata.?ownerReferences
+          && [variables.before, variables.after].all(each, each.all(key,
+               key in ["pinfold.dev/not-pinned", "pinfold.dev/status", "kai.scheduler/numa-placement-observed"]
+                 || variables.before[?key] == variables.after[?key])))
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: ClusterRole
+metadata:
+  name: pinfold-cleanup
+rules:
+  - {apiGroups: [apps], resources: [daemonsets], verbs: [list]}
+  - {apiGroups: [""], resources: [nodes/configz], verbs: [get]}
+  - {apiGroups: [""], resources: [pods], verbs: [list, patch]}
+  - {apiGroups: [topology.node.k8s.io], resources: [noderesourcetopologies], verbs: [get, delete]}
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: ClusterRoleBinding
+metadata:
+  name: pinfold-cleanup
+roleRef: {apiGroup: rbac.authorization.k8s.io, kind: ClusterRole, name: pinfold-cleanup}
+subjects:
+  - {kind: ServiceAccount, name: pinfold-cleanup, namespace: kube-system}
+---
+apiVersion: apps/v1
+kind: DaemonSet
+metadata:
+  name: pinfold-cleanup
+  namespace: kube-system
+  labels: {app.kubernetes.io/name: pinfold-cleanup}
+spec:
+  selector:
+    matchLabels: {app.kubernetes.io/name: pinfold-cleanup, pinfold.dev/pool: ""}
+  template:
+    metadata:
+      labels: {app.kubernetes.io/name: pinfold-cleanup, pinfold.dev/pool: ""}
+      annotations:
+        pinfold.dev/tolerate-missing: "true"
+        pinfold.dev/config: |
+          enforcement:
+            runtimeEndpoint: /run/containerd/containerd.sock
+          sources:
+            apiserver: {}
+            kubelet:
+              insecureSkipTLSVerify: true
+              tokenFile: /var/run/secrets/kubernetes.io/serviceaccount/token
+              url: https://127.0.0.1:10250
+            manifests: null
+    spec:
+      serviceAccountName: pinfold-cleanup
+      terminationGracePeriodSeconds: 1
+      hostNetwork: true # the kubelet's API on loopback, hotplug events, and a start before the network plugin
+      hostPID: true # the tasks in cgroups, the kubelet's flags, and other programs that pin
+      nodeSelector:
+        kubernetes.io/os: linux
+        pinfold/enabled: "true"
+      tolerations:
+        - operator: Exists
+      initContainers:
+        - name: release
+          args: [cleanup, node]
+          image: localhost/pinfold:0.2.0
+          imagePullPolicy: IfNotPresent
+          env:
+            - {name: NODE_NAME, valueFrom: {fieldRef: {fieldPath: spec.nodeName}}}
+            - {name: PINFOLD_POD, valueFrom: {fieldRef: {fieldPath: metadata.name}}}
+            - {name: PINFOLD_NAMESPACE, valueFrom: {fieldRef: {fieldPath: metadata.namespace}}}
+          securityContext:
+            allowPrivilegeEscalation: false
+            appArmorProfile:
+              type: Unconfined
+            capabilities:
+              add:
+              - DAC_OVERRIDE
+              drop:
+              - ALL
+            privileged: false
+            readOnlyRootFilesystem: true
+            runAsUser: 0
+            seLinuxOptions:
+              type: spc_t
+            seccompProfile:
+              type: RuntimeDefault
+          resources: {requests: {cpu: 50m, memory: 64Mi}, limits: {memory: 256Mi}}
+          terminationMessagePolicy: FallbackToLogsOnError
+          volumeMounts:
+            - {name: revision, mountPath: /etc/pinfold}
+            - {name: state, mountPath: /var/lib/pinfold}
+            - {name: run, mountPath: /run/pinfold}
+            - {name: cgroup, mountPath: /sys/fs/cgroup}
+            - {name: containerd, mountPath: /run/containerd}
+            - {name: kubelet, mountPath: /var/lib/kubelet, readOnly: true}
+      containers:
+        - name: done
+          command: [sleep, infinity]
+          image: localhost/pinfold:0.2.0
+          imagePullPolicy: IfNotPresent
+          securityContext:
+            runAsNonRoot: true
+            runAsUser: 65532
+            allowPrivilegeEscalation: false
+            readOnlyRootFilesystem: true
+            capabilities: {drop: [ALL]}
+            seccompProfile: {type: RuntimeDefault}
+      volumes:
+        - name: revision
+          downwardAPI:
+            items: [{path: config.yaml, fieldRef: {fieldPath: "metadata.annotations['pinfold.dev/config']"}}]
+        - {name: state, hostPath: {path: /var/lib/pinfold, type: DirectoryOrCreate}}
+        - {name: run, hostPath: {path: /run/pinfold, type: DirectoryOrCreate}}
+        - {name: cgroup, hostPath: {path: /sys/fs/cgroup}}
+        - {name: containerd, hostPath: {path: /run/containerd, type: Directory}}
+        - {name: kubelet, hostPath: {path: /var/lib/kubelet}}
+---
+apiVersion: admissionregistration.k8s.io/v1
+kind: ValidatingAdmissionPolicyBinding
+metadata:
+  name: pinfold-cleanup-own-node
+spec: {policyName: pinfold-cleanup-own-node, validationActions: [Deny]}

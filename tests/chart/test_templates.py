@@ -1,0 +1,211 @@
+"""What Helm renders for different values."""
+
+from __future__ import annotations
+
+import base64
+import json
+import subprocess
+from pathlib import PurePosixPath
+from urllib.parse import urlsplit
+
+import pytest
+import yaml
+
+from agent.config.kubelet.distributions import DISTRIBUTIONS
+from agent.config.schema import Config
+from agent.daemon.rules import rules_here
+from release.chart import CHART, ROOT, WITH_ACCOUNTANT, render
+from tests.e2e import packages
+
+pytestmark = pytest.mark.real
+
+
+@pytest.fixture
+def rendered(tmp_path):
+    """Returns the objects for these values, by "Kind/name"."""
+
+    def objects(values, *flags):
+        (tmp_path / "values.json").write_text(json.dumps(values))
+        text = render(str(packages.helm() / "helm"), f"--values={tmp_path}/values.json", *flags)
+        return {f"{each['kind']}/{each['metadata']['name']}": each for each in yaml.safe_load_all(text) if each}
+
+    return objects
+
+
+def config(objects, name="pinfold"):
+    return Config.model_validate(yaml.safe_load(objects[f"ConfigMap/{name}"]["data"]["config.yaml"]))
+
+
+def pod(objects, name="pinfold"):
+    return objects[f"DaemonSet/{name}"]["spec"]["template"]
+
+
+def host_path(template, path):
+    """The node's path behind a path of the first container."""
+    spec = template["spec"]
+    volumes = {each["name"]: each.get("hostPath", {}).get("path") for each in spec["volumes"]}
+    for mount in (spec.get("initContainers") or spec["containers"])[0]["volumeMounts"]:
+        if PurePosixPath(path).is_relative_to(mount["mountPath"]):
+            return str(volumes[mount["name"]] / PurePosixPath(path).relative_to(mount["mountPath"]))
+    return None
+
+
+def granted(objects):
+    rules = objects["ClusterRole/pinfold"]["rules"]
+    return {f"{verb} {resource}" for rule in rules for resource in rule["resources"] for verb in rule["verbs"]}
+
+
+def test_helm_lint_passes():
+    command = [packages.helm() / "helm", "lint", "--strict", "--kube-version=1.34.0", CHART]
+    done = subprocess.run(command, capture_output=True, text=True, check=False)
+    assert done.returncode == 0, done.stdout + done.stderr
+
+
+def test_the_defaults_fit_every_captured_machine(rendered):
+    defaults = config(rendered({}))
+    machines = [path.parent for path in (ROOT / "fixtures/sysfs").glob("*/sys")]
+    assert len(machines) > 1
+    assert {len(rules_here(defaults, each).managers.cpu.reserved) for each in machines} == {1}
+    assert (defaults.enforcement.unplaced, defaults.reports.kubernetes.events) == ("wait", True)
+
+
+@pytest.mark.parametrize(
+    ("preset", "socket", "kubelet"),
+    [
+        ("crio", "/run/crio/crio.sock", "/var/lib/kubelet"),
+        ("k3s", None, "/var/lib/kubelet"),
+        ("rke2", None, "/var/lib/kubelet"),
+        ("k0s", None, "/var/lib/k0s/kubelet"),
+        ("microk8s", None, "/var/snap/microk8s/common/var/lib/kubelet"),
+    ],
+)
+def test_a_preset_configures_and_mounts_its_paths_for_the_agent_and_the_cleanup(rendered, preset, socket, kubelet):
+    socket = socket or next(each.runtime for each in DISTRIBUTIONS if each.name.lower() == preset)
+    objects = rendered({"distribution": preset})
+    for template in (pod(objects), pod(objects, "pinfold-cleanup")):
+        found = Config.model_validate(yaml.safe_load(template["metadata"]["annotations"]["pinfold.dev/config"]))
+        assert host_path(template, found.enforcement.runtimeEndpoint) == socket
+        assert host_path(template, found.node.kubeletRoot) == kubelet
+
+
+def test_every_node_belongs_to_one_pool_and_a_pool_changes_only_its_own_keys(rendered):
+    own = {"reservedSystemCPUs": "0,64", "enforcement": {"nri": None, "unplaced": "share"}}
+    own["reports"] = {"kubernetes": {"events": False}}
+    pools = {"large": {"labelValues": ["m.metal", "c.metal"], "config": own}, "edge": {"distribution": "k3s"}}
+    objects = rendered({"poolLabel": "type", "pools": pools})
+
+    def nodes(name):
+        affinity = pod(objects, name)["spec"]["affinity"]["nodeAffinity"]
+        (term,) = affinity["requiredDuringSchedulingIgnoredDuringExecution"]["nodeSelectorTerms"]
+        return [(each["key"], each["operator"], set(each["values"])) for each in term["matchExpressions"]]
+
+    for base in ("pinfold", "pinfold-cleanup"):
+        assert nodes(base) == [("type", "NotIn", {"m.metal", "c.metal", "edge"})]
+        assert nodes(f"{base}-pool-large") == [("type", "In", {"m.metal", "c.metal"})]
+        assert nodes(f"{base}-pool-edge") == [("type", "In", {"edge"})]
+    large = config(objects, "pinfold-pool-large")
+    assert (large.reservedSystemCPUs, large.cpuManagerPolicy) == ("0,64", "static")
+    assert (large.enforcement.nri, large.reports.kubernetes.events) == (None, False)
+    assert config(objects) == config(rendered({}))
+    assert config(objects, "pinfold-pool-edge").enforcement.runtimeEndpoint.startswith("/run/k3s/")
+
+
+def test_only_the_pool_whose_configuration_changes_is_rolled_out(rendered):
+    before, after = (
+        rendered({"pools": {"a": {"config": {"topologyManagerPolicy": name}}}}) for name in ("none", "restricted")
+    )
+    assert pod(before) == pod(after)
+    assert pod(before, "pinfold-pool-a") != pod(after, "pinfold-pool-a")
+
+
+def test_numbers_from_the_command_line_become_the_strings_that_the_agent_requires(rendered):
+    found = config(rendered({}, "--set=config.reservedSystemCPUs=0,config.kubeReserved.cpu=2"))
+    assert (found.reservedSystemCPUs, found.kubeReserved) == ("0", {"cpu": "2"})
+    found = config(rendered({"config": {"kubeReserved": {"cpu": 0.5, "memory": 1073741824}}}))
+    assert found.kubeReserved == {"cpu": "0.5", "memory": "1073741824"}
+
+
+def test_null_removes_a_default(rendered):
+    objects = rendered(
+        {"nodeSelector": None, "config": {"reports": None, "metrics": None, "sources": {"kubelet": None}}}
+    )
+    assert pod(objects)["spec"]["nodeSelector"] == {"kubernetes.io/os": "linux"}
+    assert "ports" not in pod(objects)["spec"]["containers"][0]
+    assert granted(objects) == {"get nodes", "list pods", "watch pods"}
+
+
+def test_eviction_is_permitted_only_if_a_pool_uses_it(rendered):
+    evicting = rendered({"pools": {"a": {"config": {"enforcement": {"eviction": {}}}}}})
+    assert granted(evicting) - granted(rendered({})) == {"create pods/eviction"}
+
+
+def test_an_invalid_policy_does_not_reach_the_cleanup(rendered):
+    wrong = rendered({"config": {"reservedSystemCPUs": "x", "enforcement": {"nri": None}}})
+    assert pod(wrong, "pinfold-cleanup") == pod(rendered({}), "pinfold-cleanup")
+
+
+def test_another_namespace_is_used_everywhere(rendered):
+    monitoring = {name: {"enabled": True} for name in ("podMonitor", "prometheusRule", "dashboard")}
+    objects = rendered({"monitoring": monitoring}, "--namespace=other", *WITH_ACCOUNTANT)
+    assert [name for name, each in objects.items() if "kube-system" in json.dumps(each)] == []
+    assert "system:serviceaccount:other:pinfold" in json.dumps(objects["ValidatingAdmissionPolicy/pinfold-own-node"])
+
+
+def test_the_monitoring_objects_have_the_documented_rules_and_dashboard(rendered):
+    objects = rendered({"monitoring": {"prometheusRule": {"enabled": True}, "dashboard": {"enabled": True}}})
+    folder = ROOT / "docs/monitoring"
+    assert objects["PrometheusRule/pinfold"]["spec"] == yaml.safe_load((folder / "alerts.yaml").read_text())
+    assert objects["ConfigMap/pinfold-dashboard"]["data"] == {"pinfold.json": (folder / "dashboard.json").read_text()}
+
+
+def test_the_webhook_and_the_agents_trust_the_ca_of_the_generated_certificate(rendered, tmp_path):
+    objects = rendered({}, *WITH_ACCOUNTANT)
+    secret = {
+        key: base64.b64decode(text).decode() for key, text in objects["Secret/pinfold-queues-tls"]["data"].items()
+    }
+    (webhook,) = objects["ValidatingWebhookConfiguration/pinfold-queues"]["webhooks"]
+    assert base64.b64decode(webhook["clientConfig"]["caBundle"]).decode() == secret["ca.crt"]
+    assert objects["ConfigMap/pinfold-queues-ca"]["data"] == {"ca.crt": secret["ca.crt"]}
+    (tmp_path / "ca.crt").write_text(secret["ca.crt"])
+    host = urlsplit(config(objects).reports.accountant.url).hostname
+    verify = ["openssl", "verify", "-CAfile", tmp_path / "ca.crt", "-verify_hostname", host]
+    assert subprocess.check_output(verify, input=secret["tls.crt"], text=True) == "stdin: OK\n"
+
+
+@pytest.mark.parametrize("issuer", [{}, {"kind": "ClusterIssuer", "name": "own"}])
+def test_with_cert_manager_each_mounted_secret_has_a_certificate_and_agents_never_get_the_servers(rendered, issuer):
+    objects = rendered({"accountant": {"certManager": {"enabled": True, "issuerRef": issuer}}}, *WITH_ACCOUNTANT)
+    issued = {each["spec"]["secretName"]: each for each in objects.values() if each["kind"] == "Certificate"}
+    server, (volume,) = (
+        issued["pinfold-queues-tls"],
+        (v for v in pod(objects)["spec"]["volumes"] if v["name"] == "queues"),
+    )
+    of_agents = issued[volume["projected"]["sources"][1]["secret"]["name"]]
+    assert of_agents["spec"]["issuerRef"] == server["spec"]["issuerRef"] == (issuer or {"name": "pinfold-queues"})
+    assert of_agents["spec"]["dnsNames"] != server["spec"]["dnsNames"] == ["pinfold-queues.kube-system.svc"]
+    assert ("Issuer/pinfold-queues" in objects) != bool(issuer)
+    webhook = objects["ValidatingWebhookConfiguration/pinfold-queues"]
+    assert webhook["metadata"]["annotations"] == {
+        "cert-manager.io/inject-ca-from": f"kube-system/{server['metadata']['name']}"
+    }
+    assert "caBundle" not in webhook["webhooks"][0]["clientConfig"]
+    assert "Secret/pinfold-queues-tls" not in objects
+
+
+@pytest.mark.parametrize(
+    ("values", "message"),
+    [
+        ({"nodeSelectr": {}}, "nodeSelectr"),
+        ({"distribution": "k4s"}, "distribution"),
+        ({"config": {"cpuManagerPolicy": "Static"}}, "cpuManagerPolicy"),
+        ({"pools": {"a": {"config": {"enforcement": {"unplace": "wait"}}}}}, "unplace"),
+        ({"pools": {"a": {}, "b": {"labelValues": ["a"]}}}, "one pool only"),
+        ({"accountant": {"enabled": True}}, "accountant.networkPolicy.webhookCallers"),
+        ({"rollout": {"maxUnavailable": 0}}, "maxUnavailable"),
+        ({"config": {"metrics": {"port": 0}}, "monitoring": {"podMonitor": {"enabled": True}}}, "config.metrics.port"),
+    ],
+)
+def test_a_wrong_value_is_rejected_by_name(rendered, values, message):
+    with pytest.raises(subprocess.CalledProcessError) as failed:
+        rendered(values)
+    assert message in failed.value.stderr

@@ -12,7 +12,6 @@ from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
-import yaml
 
 from agent.model.cpuset import CPUSet
 from tests.e2e import images, packages
@@ -21,6 +20,7 @@ from tests.waiting import wait_for_value, wait_until
 
 NODE = "node1"
 EXAMPLES = REPOSITORY / "examples/kubernetes"
+CHART = REPOSITORY / "charts/pinfold"
 TIMEOUT_SECONDS = 120
 POLLING = {"timeout": TIMEOUT_SECONDS, "interval": 0.5}  # each poll starts kubectl
 HOST_TOOLS = ("buildah", "mmdebstrap", "busybox", "curl", "ip", "iptables", "nsenter", "openssl", "pgrep", "unshare")
@@ -46,7 +46,7 @@ class Cluster:
         if missing := [tool for tool in HOST_TOOLS if shutil.which(tool) is None]:
             pytest.skip(f"not installed: {', '.join(missing)}; run `make packages`")
         containerd = os.environ.get("CONTAINERD_BIN") or packages.containerd()
-        programs = (packages.kubernetes(), packages.etcd(), containerd, packages.runc())
+        programs = (packages.kubernetes(), packages.helm(), packages.etcd(), containerd, packages.runc())
         self.directory = directory
         self._environment = {
             "PATH": os.pathsep.join([*map(str, programs), os.environ["PATH"]]),
@@ -85,6 +85,26 @@ class Cluster:
 
     def kubectl(self, *arguments, **options) -> str:
         return self.run("kubectl", *arguments, timeout=TIMEOUT_SECONDS, **options)
+
+    def helm(self, *arguments, **options) -> str:
+        return self.run("helm", "--namespace=kube-system", *arguments, timeout=TIMEOUT_SECONDS, **options)
+
+    def upgrade(self, values, *flags, **options) -> str:
+        """Install or upgrade the release with these values and no earlier ones."""
+        command = ("upgrade", "--install", "pinfold", CHART, "--reset-values", "--force-conflicts", "--values=-")
+        quick = {"rollout": {"minReadySeconds": 0}}
+        return self.helm(*command, *flags, stdin=json.dumps(quick | values), **options)
+
+    def agent_pod(self):
+        (found,) = self.get("pods", *AGENT)["items"]
+        return found
+
+    def kill_agent(self) -> None:
+        """Kill the agent's container, and wait until the kubelet has restarted it."""
+        (status,) = self.agent_pod()["status"]["containerStatuses"]
+        task = status["containerID"].removeprefix("containerd://")
+        self.run("ctr", "-n", "k8s.io", "tasks", "kill", "--signal=KILL", task)
+        self.wait(f"jsonpath={{.status.containerStatuses[0].restartCount}}={status['restartCount'] + 1}", "pod", *AGENT)
 
     def apply(self, *objects) -> None:
         self.kubectl("apply", "-f", "-", stdin=json.dumps({"apiVersion": "v1", "kind": "List", "items": objects}))
@@ -159,19 +179,13 @@ class Cluster:
     def configured(self, **enforcement) -> Iterator[None]:
         """Run the agent with these keys of `enforcement`."""
 
-        def restart_with(text):
-            with self.agent_down():
-                patch = json.dumps({"data": {"config.yaml": text}})
-                self.kubectl("-n", "kube-system", "patch", "configmap", "pinfold", "-p", patch)
-
-        shipped = self.get("-n", "kube-system", "configmap", "pinfold")["data"]["config.yaml"]
-        config = yaml.safe_load(shipped)
-        config["enforcement"] |= enforcement
         try:
-            restart_with(yaml.safe_dump(config))
+            self.upgrade({"config": {"enforcement": enforcement}})
+            self.wait_for_agent()
             yield
         finally:
-            restart_with(shipped)
+            self.upgrade({})
+            self.wait_for_agent()
 
     @contextmanager
     def with_lines(self, program: str, path: Path, lines: str) -> Iterator[None]:

@@ -20,25 +20,31 @@ class Guide:
     """outputs: what each command printed when it last ran."""
 
     def __init__(self, cluster: Cluster) -> None:
-        self._cluster, self._clone = cluster, cluster.directory / "clone"
+        self._cluster, self.clone = cluster, cluster.directory / "clone"
         self.outputs: dict[str, str] = {}
         generated = shutil.ignore_patterns(".git", ".venv*", ".*_cache", ".hypothesis", "__pycache__")
-        shutil.copytree(REPOSITORY, self._clone, symlinks=True, ignore=generated)
+        shutil.copytree(REPOSITORY, self.clone, symlinks=True, ignore=generated)
         cluster.run("buildah", "pull", f"docker-archive:{base_archive()}")
 
     def follow(self, heading: str) -> None:
         """Run each command of a section; all must succeed."""
-        for command in "\n".join(SECTIONS[heading]).replace(" NODE ", f" {NODE} ").splitlines():
+        for command in commands(SECTIONS[heading]):
             timeout = BUILD_SECONDS if command.startswith("buildah") else TIMEOUT_SECONDS
-            self.outputs[command] = self._cluster.run("bash", "-ec", command, cwd=self._clone, timeout=timeout)
+            self.outputs.pop(command, None)
+            self.outputs[command] = self._cluster.run("bash", "-ec", command, cwd=self.clone, timeout=timeout)
 
     def output(self, part: str) -> str:
-        """The output of the one command that contains `part`."""
-        (found,) = (output for command, output in self.outputs.items() if part in command)
-        return found
+        """The output of the last command that contains `part`."""
+        return [output for command, output in self.outputs.items() if part in command][-1]
 
 
-def snippet(page: Path, language: str) -> str:
-    """The page's only block in this language."""
-    (found,) = re.findall(rf"^```{language}\n(.*?)^```", page.read_text(), re.M | re.S)
+def commands(blocks: list[str]) -> list[str]:
+    """The commands of these blocks, for the test cluster's node."""
+    return re.sub(r"\bNODE\b", NODE, "\n".join(blocks).replace("\\\n", "")).splitlines()
+
+
+def snippet(page: Path, language: str, containing: str = "") -> str:
+    """The page's only block in this language that contains this text."""
+    blocks = re.findall(rf"^```{language}\n(.*?)^```", page.read_text(), re.M | re.S)
+    (found,) = (block for block in blocks if containing in block)
     return found

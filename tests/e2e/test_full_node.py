@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tests.e2e.cluster import EXAMPLES, POLLING
+from tests.e2e.cluster import POLLING
 from tests.e2e.workloads import ONE_CPU, assert_pinned, pod
 from tests.waiting import wait_for_value, wait_until
 
@@ -43,15 +43,15 @@ def wait_until_held(cluster, name):
     cluster.wait("jsonpath={.status.containerStatuses[0].state.waiting.reason}=CreateContainerError", f"pod/{name}")
 
 
-def test_by_default_it_runs_in_the_shared_pool_and_keeps_its_mark_when_it_has_finished(cluster, shared):
-    cluster.apply(pod("extra", ONE_MORE, "sleep 1", restartPolicy="Never"))
+def test_with_the_annotation_it_runs_in_the_shared_pool_and_keeps_its_mark_when_it_has_finished(cluster, shared):
+    cluster.apply(annotated(pod("extra", ONE_MORE, "sleep 1", restartPolicy="Never"), "share"))
     cluster.wait("jsonpath={.status.phase}=Succeeded", "pod/extra")
     assert cluster.first_cpus("extra") == shared
     assert_owner_is_warned(cluster, "extra")
 
 
-def test_with_the_annotation_it_waits_with_the_reason_and_starts_pinned(cluster, shared):
-    cluster.apply(annotated(pod("extra", ONE_MORE, restartPolicy="Never"), "wait"))
+def test_by_default_it_waits_with_the_reason_and_starts_pinned(cluster, shared):
+    cluster.apply(pod("extra", ONE_MORE, restartPolicy="Never"))
     wait_until_held(cluster, "extra")
     assert_owner_is_warned(cluster, "extra")
     described = cluster.kubectl("describe", "pod", "extra")
@@ -65,21 +65,17 @@ def test_with_the_annotation_it_waits_with_the_reason_and_starts_pinned(cluster,
 
 
 def test_a_node_that_waits_starts_critical_pods_and_evicts_a_held_one(cluster, shared):
-    cluster.kubectl("apply", "-f", EXAMPLES / "rbac-eviction.yaml")
-    try:
-        with cluster.configured(unplaced="wait", eviction={"afterSeconds": 10}, periodSeconds=2):
-            for manifest in (
-                pod("extra", ONE_MORE, priorityClassName="system-cluster-critical"),
-                annotated(pod("extra", ONE_MORE), "share"),
-            ):
-                cluster.start(manifest)
-                assert cluster.first_cpus("extra") == shared
-                cluster.kubectl("delete", "pod", "extra")
-            spec = {"template": {"spec": pod("", ONE_MORE, restartPolicy="Never")["spec"]}, "backoffLimit": 0}
-            cluster.apply({"apiVersion": "batch/v1", "kind": "Job", "metadata": {"name": "batch"}, "spec": spec})
-            listed = ("get", "pods", "--selector=job-name=batch", "-o", "jsonpath={.items[*].metadata.name}")
-            name = wait_until(lambda: cluster.kubectl(*listed), "the Job's pod", **POLLING)
-            wait_until_held(cluster, name)
-            cluster.wait("delete", f"pod/{name}")
-    finally:
-        cluster.kubectl("delete", "-f", EXAMPLES / "rbac-eviction.yaml")
+    with cluster.configured(eviction={"afterSeconds": 10}, periodSeconds=2):
+        for manifest in (
+            pod("extra", ONE_MORE, priorityClassName="system-cluster-critical"),
+            annotated(pod("extra", ONE_MORE), "share"),
+        ):
+            cluster.start(manifest)
+            assert cluster.first_cpus("extra") == shared
+            cluster.kubectl("delete", "pod", "extra")
+        spec = {"template": {"spec": pod("", ONE_MORE, restartPolicy="Never")["spec"]}, "backoffLimit": 0}
+        cluster.apply({"apiVersion": "batch/v1", "kind": "Job", "metadata": {"name": "batch"}, "spec": spec})
+        listed = ("get", "pods", "--selector=job-name=batch", "-o", "jsonpath={.items[*].metadata.name}")
+        name = wait_until(lambda: cluster.kubectl(*listed), "the Job's pod", **POLLING)
+        wait_until_held(cluster, name)
+        cluster.wait("delete", f"pod/{name}")

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import re
+from pathlib import Path
 
 import pytest
 
@@ -42,7 +43,7 @@ def test_the_guides_reservation_ends_the_warning_and_leaves_room_for_its_pod(clu
     assert warning in guide.output("pinfold doctor")
     assert warning in cluster.kubectl("logs", *AGENT, "--tail=-1")
     config = cluster.directory / "var/lib/kubelet/config.yaml"
-    with cluster.with_lines("kubelet", config, snippet(EXAMPLES / "README.md", "yaml")):
+    with cluster.with_lines("kubelet", config, snippet(EXAMPLES / "README.md", "yaml", "kubeReserved")):
         cluster.wait(f"jsonpath={{.status.allocatable.cpu}}={len(cluster.cpus) * 1000 - 500}m", "node", NODE)
         guide.follow("4. A pinned pod")
         assert_pinned(allowed_cpus(guide.output("kubectl logs")))
@@ -58,7 +59,9 @@ def test_the_service_account_has_the_documented_permissions_and_no_others(cluste
     expected = {
         "nodes/pods [] [] [get]",
         "nodes/configz [] [] [get]",
+        "nodes [] [] [get]",
         "pods [] [] [list watch patch]",
+        "noderesourcetopologies.topology.node.k8s.io [] [] [create patch get delete]",
         "events [] [] [create]",
     }
     assert permissions("pinfold") - permissions("default") == expected
@@ -81,8 +84,8 @@ def test_the_agents_token_writes_only_its_annotations_and_events_on_its_own_node
         f"Authorization: Bearer {token}",
     )
 
-    def denial(method, path, body, kind):
-        url = f"{server}/api/v1/namespaces/default/{path}?dryRun=All"
+    def denial(method, path, body, kind, base="api/v1/namespaces/default"):
+        url = f"{server}/{base}/{path}?dryRun=All&fieldManager=pinfold"
         response = json.loads(
             cluster.run(*curl, "-X", method, "-H", f"Content-Type: application/{kind}", "-d", json.dumps(body), url)
         )
@@ -95,10 +98,15 @@ def test_the_agents_token_writes_only_its_annotations_and_events_on_its_own_node
         body = {"metadata": {"name": "e"}, "involvedObject": {"namespace": "default"}, "source": {"host": host}}
         return denial("POST", "events", body, "json")
 
+    def topology(node):
+        version = "topology.node.k8s.io/v1alpha2"
+        body = {"apiVersion": version, "kind": "NodeResourceTopology", "metadata": {"name": node}, "zones": []}
+        return denial("PATCH", f"noderesourcetopologies/{node}", body, "apply-patch+yaml", f"apis/{version}")
+
     mark = {"metadata": {"annotations": {"pinfold.dev/not-pinned": "test"}}}
     try:
-        assert [patch("here", mark), event(NODE)] == ["", ""]
-        assert {patch("elsewhere", mark), event("node2")} == {"change objects of its own node only"}
+        assert [patch("here", mark), event(NODE), topology(NODE)] == ["", "", ""]
+        assert {patch("elsewhere", mark), event("node2"), topology("node2")} == {"change objects of its own node only"}
         others = (
             {"spec": {"activeDeadlineSeconds": 1}},
             *({"metadata": {key: {"a": "b"}}} for key in ("labels", "annotations")),
@@ -108,19 +116,25 @@ def test_the_agents_token_writes_only_its_annotations_and_events_on_its_own_node
         cluster.kubectl("delete", "pod", "elsewhere", "--force", "--ignore-not-found")
 
 
-def test_removal_returns_every_cpu_to_running_and_new_containers(cluster, guide, neighbour):
+def test_the_agent_is_not_privileged_and_has_one_capability(cluster):
+    status = cluster.in_agent("cat", "/proc/self/status")
+    assert re.findall(r"^(?:CapBnd|NoNewPrivs|Seccomp):\s*(\w+)", status, re.M) == ["0000000000000002", "1", "2"]
+
+
+def test_the_commands_that_hints_name_work_in_the_agents_pod(cluster, guide):
     guide.follow("4. A pinned pod")
-    assert cluster.affinity(neighbour) != cluster.cpus
-    try:
-        guide.follow("Remove it")
-        cluster.wait("delete", "pod", *AGENT)
-        assert cluster.affinity(neighbour) == cluster.cpus
-        cluster.start(pod("later", {"requests": {"cpu": "100m"}}))
-        assert cluster.first_cpus("later") == cluster.cpus
-    finally:
-        guide.follow("3. Deploy")
-        cluster.in_agent("pinfold", "pause", "--off")
+    download = cluster.in_agent("pinfold", "gather").partition("to download it: ")[2]
+    cluster.run("sh", "-ec", download)
+    assert "pinfold/status.json" in cluster.run("tar", "tzf", download.split()[-1])
+
+    hints = "\n".join(line for line in cluster.doctor().splitlines() if "->" in line)
+    assert "systemctl" not in hints
+    assert "`pinfold host-services`" in hints
+    assert "CPUAffinity=0" in cluster.in_agent("pinfold", "host-services")
+    for command in (["import"], ["export", "--kubelet-version=1.34"]):
+        assert "systemctl" not in cluster.in_agent("pinfold", "checkpoint", *command, "--apply", check=False)
 
 
 def test_no_section_of_the_guide_is_left_out():
-    assert list(SECTIONS) == [*INSTALLATION, "4. A pinned pod", "Remove it"]
+    tests = "".join(path.read_text() for path in Path(__file__).parent.glob("test_*.py"))
+    assert [heading for heading in SECTIONS if f'follow("{heading}")' not in tests] == list(INSTALLATION[:2])

@@ -16,10 +16,7 @@ def replace_agent(cluster):
 
 
 def kill_agent(cluster):
-    status = cluster.get("pods", *AGENT)["items"][0]["status"]["containerStatuses"][0]
-    task = status["containerID"].removeprefix("containerd://")
-    cluster.run("ctr", "-n", "k8s.io", "tasks", "kill", "--signal=KILL", task)
-    cluster.wait(f"jsonpath={{.status.containerStatuses[0].restartCount}}={status['restartCount'] + 1}", "pod", *AGENT)
+    cluster.kill_agent()
 
 
 def restart_kubelet(cluster):

@@ -6,7 +6,8 @@ from agent.model.cpuset import CPUSet
 
 ONE_CPU = {"limits": {"cpu": "1", "memory": "64Mi"}}
 IDLE = "trap exit TERM; sleep 3600 & wait"
-RESERVED_CPU = 0  # in daemonset.yaml
+WATCH = "trap exit TERM; while sleep 0.1; do grep Cpus_allowed_list /proc/self/status; done"
+RESERVED_CPU = 0  # the first one, since the chart reserves one
 
 
 def container(name="main", resources=None, then=IDLE, **fields):
@@ -17,6 +18,12 @@ def container(name="main", resources=None, then=IDLE, **fields):
 def pod(name, resources=None, then=IDLE, **spec):
     defaults = {"containers": [container("main", resources, then)], "dnsPolicy": "Default"}
     return {"apiVersion": "v1", "kind": "Pod", "metadata": {"name": name}, "spec": {**defaults, **spec}}
+
+
+def assert_never_moved(cluster, name: str, cpus: CPUSet, since: int = 0) -> None:
+    """Check a pod that runs WATCH: it was not restarted, and has had these CPUs at every sample from number `since` on."""
+    assert (cluster.affinity(cluster.pid(name)), cluster.restarts(name)) == (cpus, 0)
+    assert {CPUSet.parse(line.split()[1]) for line in cluster.kubectl("logs", name).splitlines()[since:]} == {cpus}
 
 
 def assert_pinned(cpus: CPUSet) -> CPUSet:

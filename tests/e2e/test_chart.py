@@ -1,0 +1,272 @@
+"""A release's life by the guide: test, change, a wrong value, uninstall and reinstall; and the same without Helm."""
+
+from __future__ import annotations
+
+import io
+import subprocess
+import tarfile
+
+import pytest
+import yaml
+
+from agent import __version__
+from tests.e2e.cluster import AGENT, CHART, EXAMPLES, NODE, POLLING
+from tests.e2e.workloads import ONE_CPU, WATCH, assert_never_moved, assert_pinned, pod
+from tests.systemd.cache import REPOSITORY
+from tests.waiting import wait_for_value, wait_until
+
+pytestmark = [pytest.mark.real, pytest.mark.timeout(1200)]  # the first test builds the image
+
+RELEASED = "cebf10e"  # the last commit of 0.1.0
+PLACEMENT = "kai.scheduler/numa-placement-observed"
+NO_SUCH_CPU = "0,4000"
+
+
+@pytest.fixture(autouse=True)
+def default_release(cluster):
+    """Leave the release as the other tests expect it."""
+    yield
+    cluster.kubectl("delete", "-f", EXAMPLES / "cleanup.yaml", "--ignore-not-found")
+    cluster.upgrade({}, "--take-ownership")
+    cluster.wait_for_agent()
+
+
+@pytest.fixture
+def db(cluster, neighbour):
+    """The CPU of the pinned pod `db`, which samples its affinity."""
+    cluster.start(pod("db", ONE_CPU, WATCH))
+    return assert_pinned(cluster.first_cpus("db"))
+
+
+def policy(cluster):
+    return cluster.in_agent("pinfold", "status").partition("topology policy ")[2].partition(",")[0]
+
+
+def wait_for_crash(cluster):
+    """Return the log of the agent's container once it has exited with an error."""
+    path = "jsonpath={.items[*].status.containerStatuses[0]['state', 'lastState'].terminated.message}"
+
+    def message():
+        text = cluster.kubectl("get", "pods", *AGENT, "-o", path)
+        return "pinfold: error" in text and text
+
+    return wait_until(message, "the agent's failure", **POLLING)
+
+
+def remove_agent(cluster):
+    """Uninstall without a cleanup."""
+    cluster.helm("uninstall", "pinfold", "--no-hooks")
+    cluster.wait("delete", "pod", *AGENT)
+
+
+def assert_released(cluster, neighbour):
+    assert cluster.affinity(neighbour) == cluster.affinity(cluster.pid("db")) == cluster.cpus
+    assert cluster.kubectl("exec", "db", "--", "cat", "/sys/fs/cgroup/cpu/cpu.cfs_quota_us") == "100000\n"
+    cluster.start(pod("later", {"requests": {"cpu": "100m"}}))
+    assert cluster.first_cpus("later") == cluster.cpus
+    assert cluster.get("noderesourcetopologies")["items"] == []
+    assert PLACEMENT not in cluster.get("pod", "db")["metadata"].get("annotations", {})
+
+
+def assert_pins_again(cluster, neighbour):
+    cluster.wait_for_agent()
+    pid = cluster.pid("db")
+    wait_until(lambda: cluster.affinity(pid) != cluster.cpus, "db to be pinned", **POLLING)
+    assert cluster.affinity(neighbour) == cluster.cpus - assert_pinned(cluster.affinity(pid))
+    cluster.kubectl("delete", "pod", "db")
+    cluster.start(pod("next", ONE_CPU))
+    assert_pinned(cluster.first_cpus("next"))
+
+
+def wait_for_reports(cluster):
+    wait_until(lambda: cluster.get("noderesourcetopologies")["items"], "the topology object", **POLLING)
+    wait_until(lambda: PLACEMENT in cluster.get("pod", "db")["metadata"].get("annotations", {}), PLACEMENT, **POLLING)
+
+
+def test_helm_test_passes_only_if_its_pod_is_pinned(cluster, guide):
+    guide.follow("Test the release")
+    assert "Succeeded" in guide.output("helm test")
+    cluster.upgrade({"config": {"cpuManagerPolicy": "none"}})
+    cluster.wait_for_agent()
+    try:
+        assert "Failed" in cluster.helm("test", "pinfold", check=False)
+        assert "not pinned" in cluster.kubectl("-n", "kube-system", "logs", "pinfold-test")
+    finally:
+        cluster.kubectl("-n", "kube-system", "delete", "pod", "pinfold-test", "--ignore-not-found")
+
+
+def test_a_changed_value_is_applied_and_a_wrong_one_stops_the_rollout(cluster, guide, neighbour, db):
+    guide.follow("Change a setting")
+    assert policy(cluster) == "restricted"
+
+    assert "cpuManagerPolcy" in cluster.upgrade({"config": {"cpuManagerPolcy": "none"}}, check=False)
+    cluster.upgrade({"config": {"reservedSystemCPUs": NO_SUCH_CPU}})
+    assert "4000" in wait_for_crash(cluster)
+    status = cluster.kubectl("-n", "kube-system", "rollout", "status", "daemonset/pinfold", "--timeout=1s", check=False)
+    assert "0 of 1 updated pods are available" in status
+    assert cluster.affinity(neighbour) == cluster.cpus - db
+
+    cluster.helm("rollback", "pinfold")
+    cluster.wait_for_agent()
+    assert policy(cluster) == "restricted"
+    assert_never_moved(cluster, "db", db)
+
+
+def test_an_agent_that_a_stopped_rollout_has_not_reached_survives_a_restart(cluster, neighbour):
+    wrong = f'{{"data": {{"config.yaml": "{{cpuManagerPolicy: static, reservedSystemCPUs: \'{NO_SUCH_CPU}\'}}"}}}}'
+    cluster.kubectl("-n", "kube-system", "patch", "configmap", "pinfold", "-p", wrong)
+    cluster.kubectl("annotate", "pod", *AGENT, "refresh=volumes")
+    wait_until(lambda: NO_SUCH_CPU in cluster.in_agent("cat", "/etc/pinfold/config.yaml"), "the ConfigMap", **POLLING)
+    try:
+        cluster.kill_agent()
+        cluster.wait_for_agent()
+        assert "starting with the fallback configuration" in cluster.kubectl("logs", *AGENT, "--tail=-1")
+        cluster.start(pod("db", ONE_CPU))
+        assert cluster.affinity(neighbour) == cluster.cpus - assert_pinned(cluster.first_cpus("db"))
+    finally:
+        cluster.upgrade({})
+        cluster.kubectl("delete", "pod", *AGENT)
+
+
+def test_a_node_that_joins_a_pool_gets_its_settings_and_keeps_its_pins(cluster, db):
+    cluster.upgrade({"pools": {"large": {"config": {"topologyManagerPolicy": "single-numa-node"}}}})
+    cluster.kubectl("label", "node", NODE, "pinfold/pool=large")
+    try:
+        cluster.wait("jsonpath={.status.numberReady}=1", "-n", "kube-system", "daemonset/pinfold-pool-large")
+        assert cluster.agent_pod()["metadata"]["labels"]["pinfold.dev/pool"] == "large"
+        assert policy(cluster) == "single-numa-node"
+        assert_never_moved(cluster, "db", db)
+    finally:
+        cluster.kubectl("label", "node", NODE, "pinfold/pool-")
+
+
+def test_uninstall_releases_the_node_and_a_later_install_pins_again(cluster, guide, neighbour, db):
+    wait_for_reports(cluster)
+    guide.follow("Remove it")
+    assert_released(cluster, neighbour)
+    kinds = (
+        "daemonsets,jobs,pods,configmaps,serviceaccounts,clusterroles,clusterrolebindings,validatingadmissionpolicies"
+    )
+
+    def leftovers():
+        return [name for name in cluster.kubectl("get", kinds, "-A", "-o", "name").split() if "pinfold" in name]
+
+    wait_for_value(leftovers, [], **POLLING)
+    guide.follow("3. Deploy")
+    assert_pins_again(cluster, neighbour)
+
+
+def test_uninstall_names_a_node_that_is_down_and_releases_the_others(cluster, neighbour, db):
+    labels = {"pinfold/enabled": "true", "kubernetes.io/os": "linux"}
+    cluster.upgrade({"cleanup": {"timeoutSeconds": 15}})
+    wait_for_reports(cluster)
+    cluster.apply({"apiVersion": "v1", "kind": "Node", "metadata": {"name": "node2", "labels": labels}})
+    try:
+        output = cluster.helm("uninstall", "pinfold", check=False)
+    finally:
+        cluster.kubectl("delete", "node", "node2")
+        cluster.kubectl("-n", "kube-system", "delete", "pods", "--field-selector=spec.nodeName=node2", "--force")
+    assert "not released: node2" in output
+    assert_released(cluster, neighbour)
+
+
+def test_a_crd_that_another_program_has_installed_is_used_and_left_alone(cluster):
+    crd = yaml.safe_load((EXAMPLES / "noderesourcetopology-crd.yaml").read_text())
+    name, versions = f"crd/{crd['metadata']['name']}", crd["spec"]["versions"]
+    versions.append({**versions[0], "name": "v1alpha1", "storage": False})
+    remove_agent(cluster)
+    cluster.kubectl("delete", name)
+    cluster.apply(crd)
+    try:
+        cluster.helm("install", "pinfold", CHART)
+        cluster.wait("create", f"noderesourcetopologies/{NODE}")
+        assert [each["name"] for each in cluster.get(name)["spec"]["versions"]] == ["v1alpha2", "v1alpha1"]
+    finally:
+        remove_agent(cluster)
+        cluster.kubectl("delete", name)
+
+
+def test_cleanup_manifest_changes_nothing_while_pinfold_is_installed(cluster, neighbour, db):
+    with cluster.agent_down():  # as during a rolling update
+        cluster.kubectl(
+            "apply", "-f", "-", stdin=(EXAMPLES / "cleanup.yaml").read_text().replace("pinfold/enabled", "other")
+        )
+        cluster.kubectl("label", "node", NODE, "other=true")
+        logs = ("-n", "kube-system", "logs", "daemonset/pinfold-cleanup", "-c", "release")
+        wait_until(lambda: "still installed" in cluster.kubectl(*logs, check=False), "the refusal", **POLLING)
+        cluster.kubectl("label", "node", NODE, "other-")
+        assert cluster.affinity(neighbour) == cluster.cpus - db
+    assert_never_moved(cluster, "db", db)
+
+
+@pytest.fixture(scope="module")
+def released(machine, guide):
+    """The directory with the manifests of 0.1.0; its image is imported."""
+    archive = subprocess.run(
+        ["git", "-C", REPOSITORY, "archive", RELEASED, "agent", "examples/kubernetes"], capture_output=True, check=False
+    )
+    if archive.returncode:
+        pytest.skip(f"the checkout lacks commit {RELEASED}")
+    directory = machine.directory / "released"
+    with tarfile.open(fileobj=io.BytesIO(archive.stdout)) as tar:
+        tar.extractall(directory)
+    (directory / "Containerfile").write_text(
+        f"FROM localhost/pinfold:{__version__}\nCOPY agent /released/agent\nENV PYTHONPATH=/released\n"
+        "RUN python3 -m compileall -q /released\n"
+    )
+    image = "localhost/pinfold:0.1.0"
+    machine.run("buildah", "build", "-t", image, directory)
+    machine.run("buildah", "push", image, f"docker-archive:{directory}/image.tar:{image}")
+    machine.run("ctr", "-n", "k8s.io", "images", "import", directory / "image.tar")
+    return directory / "examples/kubernetes"
+
+
+@pytest.fixture
+def old_db(cluster, released, neighbour):
+    """The CPU of the pod `db`, which the agent of 0.1.0 has pinned."""
+    remove_agent(cluster)
+    cluster.run("sh", "-c", "rm -r /var/lib/pinfold")
+    cluster.kubectl("apply", "-k", released)
+    cluster.wait_for_agent()
+    assert cluster.in_agent("pinfold", "--version").startswith("pinfold 0.1.0")
+    cluster.start(pod("db", ONE_CPU, f"until [ -e /tmp/pinned ]; do sleep 0.1; done; {WATCH}"))
+    pid = cluster.pid("db")
+    wait_until(lambda: cluster.affinity(pid) != cluster.cpus, "db to be pinned", **POLLING)
+    cluster.kubectl("exec", "db", "--", "touch", "/tmp/pinned")
+    return assert_pinned(cluster.affinity(pid))
+
+
+def assert_upgraded(cluster, neighbour, cpus):
+    cluster.wait_for_agent()
+    assert cluster.in_agent("pinfold", "--version").startswith(f"pinfold {__version__} ")
+    assert cluster.agent_pod()["spec"]["containers"][0]["securityContext"]["privileged"] is False
+    assert cluster.affinity(neighbour) == cluster.cpus - cpus
+    assert_never_moved(cluster, "db", cpus, since=1)
+
+
+def test_helm_adopts_the_released_manifests_without_moving_a_container(cluster, guide, neighbour, old_db):
+    guide.follow("Move from the manifests to Helm")
+    assert_upgraded(cluster, neighbour, old_db)
+    guide.follow("Change a setting")
+    assert policy(cluster) == "restricted"
+
+
+def test_without_helm_upgrade_change_removal_and_reinstallation_work(cluster, guide, neighbour, old_db):
+    guide.follow("Deploy without Helm")
+    assert_upgraded(cluster, neighbour, old_db)
+
+    manifest = guide.clone / "examples/kubernetes/daemonset.yaml"
+    shipped = manifest.read_text()
+    try:
+        manifest.write_text(shipped.replace("best-effort", "restricted"))
+        guide.follow("Deploy without Helm")
+        assert policy(cluster) == "restricted"
+    finally:
+        manifest.write_text(shipped)
+    assert_never_moved(cluster, "db", old_db, since=1)
+
+    wait_for_reports(cluster)
+    guide.follow("Remove it without Helm")
+    assert_released(cluster, neighbour)
+    guide.follow("Deploy without Helm")
+    assert_pins_again(cluster, neighbour)

@@ -1,0 +1,54 @@
+"""One value gives an accountant that enforces limits, gets the agents' reports, and can be scraped."""
+
+from __future__ import annotations
+
+import pytest
+
+from tests.e2e.cluster import NODE, POLLING
+from tests.e2e.prometheus import operator_crds, prometheus, scrape_config
+from tests.e2e.test_queues import GROUP, SYSTEM, definition, member, pod_group, queue
+from tests.waiting import wait_for_value, wait_until
+
+pytestmark = [pytest.mark.real, pytest.mark.timeout(1200)]  # the first test builds the image
+
+
+@pytest.fixture
+def worker(cluster):
+    """A pod with 200m in a queue that is limited to 500m."""
+    crds = [f"crd/{each}.{GROUP}" for each in ("queues", "podgroups")]
+    cluster.apply(definition("Queue", "v2", "Cluster"), definition("PodGroup", "v2alpha2", "Namespaced"))
+    cluster.wait("condition=Established", *crds)
+    cluster.apply(queue("team", 500), pod_group("job", "team"))
+    cluster.start(member("worker", "job", "200m"))
+    with operator_crds(cluster):
+        yield
+    cluster.wait("delete", "pod", *SYSTEM, "--selector=app.kubernetes.io/name=pinfold-queues")
+    cluster.kubectl(*SYSTEM, "delete", "lease/pinfold-queues", "--ignore-not-found")
+    cluster.kubectl("delete", *crds)
+
+
+def wait_for_rejection(cluster):
+    wait_until(lambda: "exceeds limit" in cluster.resize("worker", {"cpu": "600m"}, check=False), "a denial", **POLLING)
+
+
+def test_the_accountant_works_with_a_generated_certificate_that_an_upgrade_keeps(cluster, guide, worker):
+    guide.follow("Enable the accountant")
+    cluster.wait_for_agent()
+    wait_for_rejection(cluster)
+    wait_until(lambda: cluster.metric('pinfold_reports_total{target="accountant"}'), "a report", **POLLING)
+    secret = cluster.get(*SYSTEM, "secret/pinfold-queues-tls")["data"]
+    callers = cluster.get(*SYSTEM, "networkpolicy/pinfold-queues")["spec"]["ingress"][1]["from"]
+    assert {"ipBlock": {"cidr": f"{cluster.agent_pod()['status']['hostIP']}/32"}} in callers
+
+    guide.follow("Monitor it")
+    assert cluster.get(*SYSTEM, "secret/pinfold-queues-tls")["data"] == secret
+    wait_for_rejection(cluster)
+    assert cluster.resize("worker", {"cpu": "500m"}) == "pod/worker patched\n"
+    shares = ("exec", "worker", "--", "cat", "/sys/fs/cgroup/cpu/cpu.shares")
+    wait_for_value(lambda: cluster.kubectl(*shares), "512\n", **POLLING)
+
+    job = scrape_config(cluster, cluster.get(*SYSTEM, "podmonitor/pinfold-queues"))
+    with prometheus(cluster, job, {"groups": []}) as query:
+        labels = {"job": "pinfold-queues", "node": NODE}
+        wait_for_value(lambda: query("sum by (job, node) (up)"), [(labels, 2)], **POLLING)
+        wait_for_value(lambda: query("sum(pinfold_queue_answers)"), [({}, 1)], **POLLING)

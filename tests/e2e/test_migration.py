@@ -1,0 +1,133 @@
+"""docs/migration.md moves a node from the kubelet's static policy to pinfold and back."""
+
+from __future__ import annotations
+
+import pytest
+
+from tests.e2e.cluster import AGENT, NODE, POLLING
+from tests.e2e.guide import commands
+from tests.e2e.workloads import ONE_CPU, WATCH, assert_never_moved, assert_pinned, pod
+from tests.systemd.cache import REPOSITORY
+from tests.systemd.document import sections
+from tests.waiting import wait_until
+
+pytestmark = [pytest.mark.real, pytest.mark.timeout(1200)]  # the first test builds the image
+
+PAGE = sections(REPOSITORY / "docs/migration.md")
+STATIC = "cpuManagerPolicy: static\n"
+
+
+def start_kubelet(cluster):
+    """Start the kubelet until it stays up, as systemd's Restart=always does."""
+
+    def is_up():
+        if "up" not in cluster.run("sh", "-c", "kill -0 $(cat /run/kubelet.pid) && echo up", check=False).split():
+            cluster.node("start", "kubelet")
+        return "Cpus_allowed" in cluster.kubectl("logs", "web", check=False)
+
+    wait_until(is_up, "the kubelet", timeout=POLLING["timeout"], interval=2)
+
+
+def restart_without_state(cluster, config, text):
+    cluster.node("stop", "kubelet", check=False)
+    config.write_text(text)
+    cluster.run("rm", "-f", "/var/lib/kubelet/cpu_manager_state")
+    start_kubelet(cluster)
+
+
+@pytest.fixture
+def static_kubelet(cluster):
+    """A kubelet that has pinned the pod `db` before pinfold was installed. Returns its configuration file."""
+    config = cluster.directory / "var/lib/kubelet/config.yaml"
+    before = config.read_text()
+    cluster.helm("uninstall", "pinfold")
+    cluster.start(pod("web"))
+    try:
+        restart_without_state(cluster, config, before + "kubeReserved: {cpu: 500m}\n" + STATIC)
+        cluster.start(pod("db", ONE_CPU, WATCH))
+        cluster.wait_for_affinity(cluster.pid("web"), cluster.cpus - cluster.first_cpus("db"))
+        cluster.upgrade({})
+        cluster.kubectl("-n", "kube-system", "rollout", "status", "daemonset/pinfold")
+        yield config
+    finally:
+        cluster.helm("uninstall", "pinfold", "--no-hooks", check=False)
+        restart_without_state(cluster, config, before)
+        cluster.kubectl("uncordon", NODE)
+        cluster.kubectl("-n", "kube-system", "delete", "pods", "--field-selector=status.phase=Succeeded")
+        cluster.kubectl("delete", "pods", "--all", "--grace-period=1")
+        cluster.upgrade({})
+        cluster.wait_for_agent()
+
+
+def follow(cluster, guide, heading):
+    """Run a section's commands. The node has no systemd, so the caller restarts the kubelet."""
+    for command in commands(PAGE[heading]):
+        cluster.run("bash", "-ec", command.replace(" && systemctl restart kubelet", ""), cwd=guide.clone)
+
+
+def restart_kubelet(cluster, config, *, is_static):
+    wait_until(lambda: (STATIC in config.read_text()) == is_static, "the kubelet's new configuration", **POLLING)
+    cluster.node("stop", "kubelet")
+    start_kubelet(cluster)
+    cluster.kubectl("uncordon", NODE)
+
+
+def wait_for_log(cluster, text):
+    logs = ("logs", *AGENT, "-c", "migration", "--tail=-1")
+    wait_until(lambda: text in cluster.kubectl(*logs, check=False), text, **POLLING)
+
+
+def wait_until_observing(cluster):
+    wait_until(lambda: "pinfold only watches" in cluster.doctor() and cluster.metric("pinfold_ready"), "", **POLLING)
+
+
+def assert_isolated(cluster, cpus, probe):
+    cluster.start(pod(probe))
+    assert cluster.first_cpus(probe) == cluster.affinity(cluster.pid("web")) == cluster.cpus - cpus
+    assert_never_moved(cluster, "db", cpus)
+
+
+def test_a_node_is_migrated_and_rolled_back_without_moving_a_container(cluster, guide, static_kubelet):
+    cpus = assert_pinned(cluster.first_cpus("db"))
+    wait_until_observing(cluster)
+    assert cluster.agent_pod()["status"]["containerStatuses"][0]["restartCount"] == 0
+    assert "migration.enabled" in cluster.doctor()
+
+    follow(cluster, guide, "Enable migration")
+    wait_for_log(cluster, "ready to import")
+    restart_kubelet(cluster, static_kubelet, is_static=True)
+    assert '"static"' in cluster.run("cat", "/var/lib/kubelet/cpu_manager_state"), "a restart alone migrates nothing"
+
+    follow(cluster, guide, "Migrate a node")
+    restart_kubelet(cluster, static_kubelet, is_static=False)
+    wait_for_log(cluster, "imported")
+    cluster.wait_for_agent()
+    assert_isolated(cluster, cpus, "under-pinfold")
+    assert "\nok       containers" in cluster.doctor()
+
+    wait_for_log(
+        cluster, "to roll back, restart the kubelet with {cpuManagerPolicy: static, topologyManagerPolicy: best-effort}"
+    )
+    follow(cluster, guide, "Roll a node back")
+    restart_kubelet(cluster, static_kubelet, is_static=True)
+    wait_for_log(cluster, "exported")
+    wait_until_observing(cluster)
+    assert_isolated(cluster, cpus, "under-kubelet")
+
+    cluster.helm("uninstall", "pinfold")
+    assert_isolated(cluster, cpus, "without-pinfold")
+    cluster.kubectl("delete", "pod", "db")
+    cluster.start(pod("wide"))
+    cluster.wait_for_affinity(cluster.pid("wide"), cluster.cpus)
+
+
+def test_an_observer_takes_over_when_the_kubelet_restarts_without_its_policy_and_state(cluster, static_kubelet):
+    cpus = assert_pinned(cluster.first_cpus("db"))
+    wait_until_observing(cluster)
+    cluster.node("stop", "kubelet")
+    wait_until(lambda: cluster.metric('pinfold_source_readable{source="kubelet"}') == 0, "the outage", **POLLING)
+    static_kubelet.write_text(static_kubelet.read_text().replace(STATIC, ""))
+    cluster.run("rm", "/var/lib/kubelet/cpu_manager_state")
+    start_kubelet(cluster)
+    cluster.wait_for_agent()
+    assert_isolated(cluster, cpus, "under-pinfold")

@@ -233,7 +233,10 @@ def old_db(cluster, released, neighbour):
     pid = cluster.pid("db")
     wait_until(lambda: cluster.affinity(pid) != cluster.cpus, "db to be pinned", **POLLING)
     cluster.kubectl("exec", "db", "--", "touch", "/tmp/pinned")
-    return assert_pinned(cluster.affinity(pid))
+    yield assert_pinned(cluster.affinity(pid))
+    # Objects that kubectl has applied would conflict with the upgrades of later tests.
+    cluster.upgrade({}, "--take-ownership")
+    remove_agent(cluster)
 
 
 def assert_upgraded(cluster, neighbour, cpus):

@@ -1,4 +1,4 @@
-"""The accountant with 5,000 nodes, 150,000 pods and 1,000 queues, beside release 0.1.0. It takes about 25 minutes.
+"""The accountant with 5,000 nodes, 150,000 pods and 1,000 queues, beside release 0.1.0. It takes about 20 minutes.
 
 The API server and the agents are simulated on the same machine, so the latencies include waiting for a CPU. Each release is
 called by its own client: 0.1.0 with a client certificate, the checkout with a token for each node. Idle costs are part of every

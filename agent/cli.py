@@ -100,14 +100,21 @@ def cli() -> None:
 
 
 def main(args: list[str] | None = None) -> None:
-    """Entry point. Exit status: 0 fine, 1 the answer is no, 2 wrong use or bad input, 3 environment, 141 the reader of
-    the output went away."""
+    """Entry point of `pinfold`."""
+    run_command(cli, "pinfold", args)
+
+
+def run_command(command: click.Command, program: str, args: list[str] | None) -> None:
+    """Run a command, show its error, and exit.
+
+    Exit status: 0 fine, 1 the answer is no, 2 wrong use or bad input, 3 environment, 141 the reader of the output went away.
+    """
     stdout = sys.stdout
     if isinstance(stdout, io.TextIOWrapper):  # a name that the locale cannot print must not end a command
         stdout.reconfigure(errors="backslashreplace")
     try:
         colour = False if os.environ.get("NO_COLOR") or os.environ.get("TERM") == "dumb" else None
-        result = cli.main(args=args, prog_name="pinfold", standalone_mode=False, color=colour)
+        result = command.main(args=args, prog_name=program, standalone_mode=False, color=colour)
     except click.ClickException as error:
         error.show()
         sys.exit(2)

@@ -11,7 +11,7 @@ import pytest
 ROOT = Path(__file__).resolve().parents[1]
 AGENT = ROOT / "agent"
 
-PURE = ("model", "policy", "formats", "queues", "replay")
+PURE = ("model", "policy", "formats", "queues", "replay", "fleet")
 EDGES = ("node", "kube", "serve")
 BELOW = {
     "model": set(),
@@ -19,6 +19,8 @@ BELOW = {
     "formats": {"model", "policy", "proto"},
     "queues": {"model", "policy", "formats"},
     "replay": {"model", "policy", "formats", "queues"},
+    "fleet": {"model", "policy", "formats", "queues", "replay"},
+    "kubectl": {"model", "policy", "formats", "fleet", "commands", "cli", "version"},
     "node": {"model", "policy", "formats", "queues", "proto", "bounded_calls", "worker"},
     "kube": {"model", "policy", "formats", "queues", "proto", "worker"},
     "serve": {"model", "policy", "formats", "queues", "proto", "worker"},
@@ -29,6 +31,7 @@ BELOW = {
         "model",
         "policy",
         "formats",
+        "fleet",
         "node",
         "kube",
         "serve",

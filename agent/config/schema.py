@@ -472,6 +472,7 @@ class KubernetesReportsSection(Section):
     nodeResourceTopology: bool = True
     placementAnnotations: bool = True
     unplacedAnnotations: bool = False  # mark pods that lack their exclusive CPUs or memory, with the reason
+    status: bool = False  # publish what `kubectl pinfold` reads, as annotations of the topology object and of pods
     events: bool = True  # Events about pods that run with less than they asked for or held
     podsFingerprint: bool = True  # say in the topology object which pods it is about, for schedulers with a cache
     informerMode: Literal["Dedicated", "Shared"] = "Dedicated"  # of that cache; with Shared it counts Running pods only
@@ -480,6 +481,12 @@ class KubernetesReportsSection(Section):
     resyncSeconds: Annotated[float, Field(ge=0, le=86_400)] = (
         0.0  # between looks; 0: at the object each minute, else never
     )
+
+    @model_validator(mode="after")
+    def _status_needs_the_object(self) -> KubernetesReportsSection:
+        if self.status and not self.nodeResourceTopology:
+            raise ValueError("status is published in the NodeResourceTopology object: set nodeResourceTopology: true")
+        return self
 
 
 class AccountantReportsSection(ServerSource):

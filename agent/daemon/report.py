@@ -6,10 +6,12 @@ The loop calls it after the state is saved and enforced. `Publisher` assigns eac
 from __future__ import annotations
 
 import logging
+import os
 import time
 from collections import deque
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Protocol
@@ -19,19 +21,22 @@ from agent.daemon.source_settings import access, apiserver_access, node_name
 from agent.errors import AgentError
 from agent.formats.occupancy import OccupancyEncoder
 from agent.log import say
-from agent.model.occupancy import BoundPod, Occupancy
+from agent.model.occupancy import BoundPod, Occupancy, Pinning
 from agent.policy.occupancy import NodeIdentity, OccupancyMaker
 from agent.policy.reconcile.events import PodEvent
+from agent.serve.health import HealthChecks
 from agent.serve.node_view import NodeView
 from agent.serve.series import Counters
 
 if TYPE_CHECKING:
     from agent.accountant.server import QueueServer
+    from agent.fleet.publish import StatusMaker
     from agent.kube.accountant_client import AccountantClient
     from agent.kube.reports import ReportWriter
     from agent.node.state.report_spool import ReportSpool
 
 _log = logging.getLogger("pinfold")
+_KUBERNETES = "kubernetes"
 
 
 class ReportSink(Protocol):
@@ -126,6 +131,7 @@ class Reporter:
 
     clock: monotonic seconds.
     now: Unix seconds.
+    status_maker: adds the status annotations to the reports for the API server; None if they are disabled.
     """
 
     def __init__(
@@ -136,7 +142,10 @@ class Reporter:
         *,
         clock: Callable[[], float] = time.monotonic,
         now: Callable[[], float] = time.time,
+        status_maker: StatusMaker | None = None,
     ) -> None:
+        self._status_maker = status_maker
+        self._annotated: tuple[NodeView, Occupancy] | None = None
         self._maker = OccupancyMaker(origin)
         self._targets = targets
         self._now = now
@@ -154,9 +163,34 @@ class Reporter:
         previous = self.report
         if self.report is None or self.report.stamp != view.report_stamp:
             self.report = view.report(self._maker, self._now(), bound)
+        status_changed = self._annotate(view, self.report)
         for target in self._targets:
-            if self.report is not previous or self._statuses[target.name].failing:
-                self._deliver(target, self.report, since)
+            report, changed = self.report, self.report is not previous
+            if target.name == _KUBERNETES and self._annotated is not None:
+                report, changed = self._annotated[1], changed or status_changed
+            if changed or self._statuses[target.name].failing:
+                self._deliver(target, report, since)
+
+    def _annotate(self, view: NodeView, report: Occupancy) -> bool:
+        """Update the copy of the report that has the status annotations; return whether they changed."""
+        before = self._annotated
+        if self._status_maker is None or (before is not None and view.same_as(before[0])):
+            return False
+        from agent.fleet.publish import NodeCondition
+
+        condition = NodeCondition(
+            ready=view.ready,
+            paused=view.paused or view.pinning is Pinning.PAUSED,
+            released=view.released,
+            problems=view.problems,
+            verification=view.verification,
+            misaligned=view.misaligned,
+            late_starts=view.late_starts,
+            hugepages=view.hugepages,
+        )
+        status = self._status_maker.annotations(view.state, view.managers, condition, report.totals)
+        self._annotated = view, replace(report, status=status)
+        return before is None or before[1].status != status
 
     def _deliver(self, target: ReportSink, report: Occupancy, since: float) -> None:
         try:
@@ -190,15 +224,20 @@ def reporter(
         dropped = partial(counters.add, "pinfold_reports_dropped_total", target=SpoolSink.name)
         targets.append(SpoolSink(ReportSpool(Path(spool.directory), spool.keep, dropped=dropped)))
     targets += senders
-    return Reporter(origin(config), tuple(targets), counters)
+    status_maker = None
+    if config.reports.kubernetes is not None and config.reports.kubernetes.status:
+        from agent.fleet.publish import StatusMaker
+
+        status_maker = StatusMaker(in_pod="KUBERNETES_SERVICE_HOST" in os.environ)
+    return Reporter(origin(config), tuple(targets), counters, status_maker=status_maker)
 
 
-def senders_of(config: Config, counters: Counters) -> Sequence[RemoteSink]:
+def senders_of(config: Config, counters: Counters, health_checks: HealthChecks) -> Sequence[RemoteSink]:
     """Build the remote targets. Raises ConfigError if no API server is known."""
     found: list[RemoteSink] = []
     if (kubernetes := config.reports.kubernetes) is not None:
-        status = DeliveryStatus("kubernetes", counters)
-        found.append(RemoteSink(status, _report_writer(config, kubernetes, status)))
+        status = DeliveryStatus(_KUBERNETES, counters)
+        found.append(RemoteSink(status, _report_writer(config, kubernetes, status, health_checks)))
     if (accountant := config.reports.accountant) is not None:
         from agent.kube.accountant_client import AccountantClient
         from agent.kube.client import Server
@@ -236,7 +275,9 @@ def origin(config: Config) -> NodeIdentity:
     return NodeIdentity(node_name(config), config.reports.queueLabel)
 
 
-def _report_writer(config: Config, section: KubernetesReportsSection, status: DeliveryStatus) -> ReportWriter:
+def _report_writer(
+    config: Config, section: KubernetesReportsSection, status: DeliveryStatus, health_checks: HealthChecks
+) -> ReportWriter:
     """Build the Kubernetes report writer. Raises ConfigError if no API server is known."""
     from agent.kube.client import Server
     from agent.kube.report_parts import WriterOptions
@@ -246,6 +287,7 @@ def _report_writer(config: Config, section: KubernetesReportsSection, status: De
         topology=section.nodeResourceTopology,
         placement=section.placementAnnotations,
         unplaced=section.unplacedAnnotations,
+        status=section.status,
         pods_fingerprint=section.podsFingerprint,
         running_pods_only=section.informerMode == "Shared",
         sparse_numa_ids=section.sparseNUMAIds,
@@ -267,4 +309,5 @@ def _report_writer(config: Config, section: KubernetesReportsSection, status: De
         omitted=omitted,
         foreign=status.skipped,
         rewritten=rewritten,
+        stalled=lambda: [check.reason for check in health_checks.live().values() if not check.ok],
     )

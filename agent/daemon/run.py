@@ -102,7 +102,7 @@ def run(
 
             evictions = evictions_of(config, counters, announce, inbox.notify, stack)
         restarts = gate is not None and config.enforcement.restartUnpinned
-        senders = senders_of(config, counters)
+        senders = senders_of(config, counters, health_checks)
         inputs = Inputs(
             sources=sources,
             rules=rules,

@@ -100,8 +100,9 @@ def encode_node_resource_topology(
     if node_uid:
         owner = {"apiVersion": "v1", "kind": "Node", "name": report.node, "uid": node_uid}
         metadata["ownerReferences"] = [owner]
-    if settled:
-        metadata["annotations"] = {SETTLED: settled}
+    annotations = {**({SETTLED: settled} if settled else {}), **(report.status.node if report.status else {})}
+    if annotations:
+        metadata["annotations"] = annotations
     return {
         "apiVersion": API_VERSION,
         "kind": KIND,

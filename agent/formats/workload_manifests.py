@@ -69,12 +69,12 @@ def pods_of_workload(document: Mapping[str, object]) -> Iterator[dict[str, Any]]
         "labels": labels,
         "annotations": {**annotations, POD_GROUP_ANNOTATION: name},
     }
-    for number in range(min(_count(spec), _MOST_PODS)):
+    for number in range(min(replica_count(spec), _MOST_PODS)):
         pod = {"name": f"{name}-{number}", **about}
         yield {"apiVersion": "v1", "kind": "Pod", "metadata": pod, "spec": template.get("spec").value}
 
 
-def _count(spec: Field) -> int:
-    """How many pods run at one time."""
+def replica_count(spec: Field) -> int:
+    """Return how many pods of a workload run at one time. Raises FieldError."""
     wanted = [spec.get(key).integer() for key in ("replicas", "parallelism", "completions")]
     return min((each for each in wanted if each is not None), default=1)

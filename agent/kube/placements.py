@@ -1,4 +1,4 @@
-"""Writes an annotation of each pod: what it holds exclusively on which NUMA nodes, or why it is not pinned.
+"""Writes an annotation of each pod: what it holds exclusively on which NUMA nodes, why it is not pinned, or its status.
 
 By merge patches with the pod's UID, so that a new pod of the same name is never meant. Another writer of the annotation is named
 and left alone, unless `force` is set.
@@ -21,10 +21,12 @@ from agent.kube.client import Server, StatusError
 from agent.kube.newest_report import NewestReport
 from agent.kube.report_parts import MANAGER, MAX_ANSWER, MAX_LIST, ForeignWriterError, WriterOptions, encode_body
 from agent.model.derived import Derived
-from agent.model.occupancy import Occupancy, PodOccupancy
+from agent.model.occupancy import STATUS_ANNOTATION, Occupancy
+from agent.worker import backoff
 
 _FOREIGN_WINDOW_SECONDS = 600.0
 _TRIES = 5
+_DENIED = "denied request"  # by a ValidatingAdmissionPolicy, which responds with the same status as a wrong UID
 
 
 @dataclass(frozen=True, slots=True)
@@ -32,16 +34,22 @@ class Annotation:
     """One annotation that pinfold maintains."""
 
     key: str
-    value: Callable[[PodOccupancy], str | None]  # None: the pod has none
+    value: Callable[[Occupancy, str], str | None]  # of the pod with this UID; None: it has none
     outlives_pod: bool = False  # a finished pod keeps it
 
 
-PLACEMENT = Annotation(OBSERVED, lambda pod: encode_placement(pod.held))
-NOT_PINNED = Annotation("pinfold.dev/not-pinned", lambda pod: pod.unplaced or None, outlives_pod=True)
+PLACEMENT = Annotation(OBSERVED, lambda report, uid: encode_placement(report.pods[uid].held))
+NOT_PINNED = Annotation(
+    "pinfold.dev/not-pinned", lambda report, uid: report.pods[uid].unplaced or None, outlives_pod=True
+)
+STATUS = Annotation(STATUS_ANNOTATION, lambda report, uid: _statuses(report).get(uid))
 
 
 class PodAnnotations:
-    """One annotation of one node's pods, by UID. foreign: called with every pod whose annotation has another writer."""
+    """One annotation of one node's pods, by UID.
+
+    foreign: called with every pod whose annotation has another writer, and when an admission policy denies it.
+    """
 
     def __init__(
         self,
@@ -65,9 +73,15 @@ class PodAnnotations:
         self._absent: set[str] = set()  # the API server does not have these pods
         self._ours: set[str] = set()
         self._refused: dict[str, tuple[float, int]] = {}  # when to try again, and how often that was
+        self._denied: dict[str, str] = {}  # the message of the admission policy
         self._changed: dict[str, float] = {}  # when another writer changed the annotation last
         self._given_up: set[str] = set()  # left to that writer
         self._next_write = -inf
+
+    @property
+    def denial(self) -> str:
+        """Why an admission policy keeps some pod's annotation outdated; "" if none does."""
+        return next(iter(self._denied.values()), "")
 
     def again_at(self) -> float:
         """When there is something to do without a new report."""
@@ -84,7 +98,7 @@ class PodAnnotations:
 
     def write(self, report: Occupancy) -> None:
         """Bring the annotations up to this report. Raises AccessError."""
-        wanted = self._wanted.update(lambda uid: self._annotation.value(report.pods[uid]), report.pods)
+        wanted = self._wanted.update(lambda uid: self._annotation.value(report, uid), report.pods, _statuses(report))
         for uid, value in wanted.items():
             if value != self._values.get(uid) or uid in self._refused:
                 self._names.setdefault(uid, (report.pods[uid].namespace, report.pods[uid].name))
@@ -95,7 +109,7 @@ class PodAnnotations:
             self._forget(uid)
 
     def _forget(self, uid: str) -> None:
-        for known in (self._values, self._names, self._changed, self._refused):
+        for known in (self._values, self._names, self._changed, self._refused, self._denied):
             known.pop(uid, None)
         for uids in (self._absent, self._ours, self._given_up):
             uids.discard(uid)
@@ -128,6 +142,7 @@ class PodAnnotations:
     def _annotate(self, uid: str, wanted: str | None) -> None:
         if wanted == self._values.get(uid) or uid in self._absent or uid in self._given_up:
             self._refused.pop(uid, None)
+            self._denied.pop(uid, None)
             return
         at, tries = self._refused.get(uid, (-inf, 0))
         if self._clock() < at:
@@ -142,6 +157,9 @@ class PodAnnotations:
         except StatusError as error:
             if error.status not in (HTTPStatus.NOT_FOUND, HTTPStatus.CONFLICT, HTTPStatus.UNPROCESSABLE_ENTITY):
                 raise
+            if error.status == HTTPStatus.UNPROCESSABLE_ENTITY and _DENIED in str(error):
+                self._retry_denied(uid, error, tries)
+                return
             self._refused.pop(uid, None)
             if error.status == HTTPStatus.CONFLICT and tries < _TRIES:  # lost against other writers of the pod
                 self._refused[uid] = (self._clock() + 2.0**tries, tries + 1)
@@ -149,8 +167,21 @@ class PodAnnotations:
                 self._absent.add(uid)  # a manifest's pod, one that has ended, or another one of this name
             return
         self._refused.pop(uid, None)
+        self._denied.pop(uid, None)
         self._values[uid] = wanted
         self._ours.add(uid)
+
+    def _retry_denied(self, uid: str, error: StatusError, tries: int) -> None:
+        """Back off for this pod alone, and report the first denial of a series."""
+        if not self._denied:
+            error.hint = f"allow the annotation {self._annotation.key} in that policy"
+            self._foreign(error)
+        self._denied[uid] = str(error)
+        self._refused[uid] = (self._clock() + backoff(tries, longest_seconds=60.0, first_seconds=1.0), tries + 1)
+
+
+def _statuses(report: Occupancy) -> Mapping[str, str | None]:
+    return report.status.pods if report.status is not None else {}
 
 
 def _may_exist(report: Occupancy, namespace: str, name: str) -> bool:

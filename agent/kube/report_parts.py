@@ -19,6 +19,7 @@ class WriterOptions:
     topology: bool = True
     placement: bool = True
     unplaced: bool = False
+    status: bool = False  # a heartbeat, and the status annotations of the report
     pods_fingerprint: bool = False
     running_pods_only: bool = False  # in the fingerprint
     sparse_numa_ids: bool = False  # write the topology object although it harms some schedulers

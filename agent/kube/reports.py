@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import random
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from http import HTTPStatus
 from math import inf
@@ -18,7 +18,7 @@ from agent.errors import AgentError
 from agent.kube.access import AccessError
 from agent.kube.client import Server, StatusError
 from agent.kube.newest_report import NewestReport
-from agent.kube.placements import NOT_PINNED, PLACEMENT, PodAnnotations
+from agent.kube.placements import NOT_PINNED, PLACEMENT, STATUS, PodAnnotations
 from agent.kube.report_parts import WriterOptions
 from agent.kube.topology_object import TopologyObject
 from agent.model.occupancy import Occupancy
@@ -35,6 +35,7 @@ class _Part:
     content: TopologyObject | PodAnnotations
     check_at: float = -inf
     failures: int = 0  # consecutive
+    error: str = ""  # the last of them
     due: float = inf  # when there is something to do without a new report
 
 
@@ -44,6 +45,7 @@ class ReportWriter:
     omitted: called with the reason why no object is written for this machine. foreign: called, in place of `failed`, where
     another program owns what would be written; it is tried again later.
     rewritten: called when the object was changed, and written again.
+    stalled: returns why the agent no longer produces reports, for the heartbeat.
     """
 
     def __init__(
@@ -56,6 +58,7 @@ class ReportWriter:
         omitted: Callable[[AgentError], None] = lambda reason: None,
         foreign: Callable[[AgentError], None] | None = None,
         rewritten: Callable[[AgentError], None] = lambda what: None,
+        stalled: Callable[[], Iterable[str]] = tuple,
     ) -> None:
         self._server = server
         self._failed = failed
@@ -66,17 +69,34 @@ class ReportWriter:
         self._parts: list[_Part] = []
         if options.topology:
             parts = TopologyObject(
-                server, options, reports, clock, omitted=omitted, foreign=foreign, rewritten=rewritten
+                server,
+                options,
+                reports,
+                clock,
+                omitted=omitted,
+                foreign=foreign,
+                rewritten=rewritten,
+                outdated=self._outdated,
             )
             self._parts.append(_Part(parts))
         for annotation, enabled in ((PLACEMENT, options.placement), (NOT_PINNED, options.unplaced)):
             if enabled:
                 self._parts.append(_Part(PodAnnotations(annotation, server, options, reports, clock, foreign)))
+        self._stalled = stalled
+        self._pod_statuses = PodAnnotations(STATUS, server, options, reports, clock, foreign)
+        self._status_part = _Part(self._pod_statuses)
+        if options.status:
+            self._parts.append(self._status_part)
         self.worker = Worker("report-writer", self._run, self._wake)
 
     def show(self, report: Occupancy) -> None:
         """Replace the report that is to be delivered. Never waits."""
         self._reports.show(report)
+
+    def _outdated(self) -> tuple[str, ...]:
+        """Return why the published status may be outdated."""
+        error = self._status_part.error or self._pod_statuses.denial
+        return (*self._stalled(), *([f"cannot annotate pods: {error}"] if error else []))
 
     def _wake(self) -> None:
         """End all waits. What was not written stays unwritten."""
@@ -121,7 +141,7 @@ class ReportWriter:
             first, longest = _BACKOFF_SECONDS
             longest = _LASTING_SECONDS if lasting else longest
             part.due = self._clock() + backoff(part.failures, None, asked, longest, first)
-            part.failures += 1
+            part.failures, part.error = part.failures + 1, str(error)
             return False
-        part.failures, part.due = 0, part.check_at
+        part.failures, part.error, part.due = 0, "", part.check_at
         return True

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import json
 import re
+import time
 from collections.abc import Callable, Mapping
 from http import HTTPStatus
 from math import inf
@@ -15,6 +16,7 @@ from typing import Any
 from urllib.parse import quote
 
 from agent.errors import AgentError
+from agent.formats.heartbeat import HEARTBEAT, Heartbeat, encode_heartbeat
 from agent.formats.node_resource_topology import (
     API_VERSION,
     PLURAL,
@@ -51,7 +53,7 @@ class TopologyObject:
     """One object of one node. reports: where the newest state is, for a write that had to wait.
 
     omitted: called with the reason why none is written for this machine. foreign: called where another exporter owns it. mended:
-    called when it was written again.
+    called when it was written again. outdated: returns the problems for the heartbeat.
     """
 
     def __init__(
@@ -64,6 +66,8 @@ class TopologyObject:
         omitted: Callable[[AgentError], None],
         foreign: Callable[[AgentError], None],
         rewritten: Callable[[AgentError], None],
+        outdated: Callable[[], tuple[str, ...]] = tuple,
+        unix_clock: Callable[[], float] = time.time,
     ) -> None:
         self._server = server
         self._options = options
@@ -73,6 +77,10 @@ class TopologyObject:
         self._foreign = foreign
         self._rewritten = rewritten
         self.check_seconds = options.resync_seconds or _CHECK_SECONDS
+        if options.status:  # every check writes a heartbeat
+            self.check_seconds = min(self.check_seconds, _CHECK_SECONDS)
+        self._outdated = outdated
+        self._unix_clock = unix_clock
         self._written: Mapping[str, Any] | None = None
         self._told: Occupancy | None = None  # what was written last is of this report
         self._renewed = False
@@ -161,6 +169,10 @@ class TopologyObject:
         return True
 
     def _send(self, node: str, wanted: Mapping[str, Any], *, force: bool) -> None:
+        if self._options.status:
+            heartbeat = encode_heartbeat(Heartbeat(self._unix_clock(), self.check_seconds, self._outdated()))
+            annotations = {**wanted["metadata"].get("annotations", {}), HEARTBEAT: heartbeat}
+            wanted = {**wanted, "metadata": {**wanted["metadata"], "annotations": annotations}}
         query = {"fieldManager": MANAGER, "force": str(force).lower()}
         kind = "application/apply-patch+yaml"
         answer = self._server.send("PATCH", _path(node), encode_body(wanted), kind, query, limit=MAX_ANSWER)

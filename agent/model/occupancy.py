@@ -143,6 +143,17 @@ class BoundPod(NamedTuple):
     phase: str  # of its status: Pending, Running, Succeeded, Failed
 
 
+STATUS_ANNOTATION = "pinfold.dev/status"  # of a pod, and of a NodeResourceTopology object
+
+
+@dataclass(frozen=True, slots=True)
+class StatusAnnotations:
+    """What `kubectl pinfold` reads (`agent.fleet`)."""
+
+    node: Mapping[str, str]  # the annotations of the NodeResourceTopology object
+    pods: Mapping[str, str | None]  # UID -> value of STATUS_ANNOTATION
+
+
 @dataclass(frozen=True, slots=True)
 class Occupancy:
     """A node occupancy report. (epoch, generation) is greater whenever the content differs."""
@@ -160,6 +171,7 @@ class Occupancy:
     zones: tuple[Zone, ...]
     pods: Mapping[str, PodOccupancy]
     bound: tuple[BoundPod, ...] | None = None  # None where the maker of the report does not know them
+    status: StatusAnnotations | None = None  # only for the API server; it changes without a new generation
 
     @property
     def stamp(self) -> tuple[Epoch, int]:

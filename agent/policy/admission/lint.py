@@ -69,6 +69,19 @@ def lint_pod(pod: Pod, gates: FeatureGates, scope: TopologyScope | None = None) 
     return tuple(sorted(findings, key=lambda finding: _ORDER.index(finding.severity)))
 
 
+def why_shared(pod: Pod, gates: FeatureGates) -> str:
+    """Return why no node would give this pod exclusive CPUs under these gates; "" if it requests some."""
+    asked = exclusive_requests(pod, gates)
+    if asked.cpus or asked.pod_cpus:
+        return ""
+    if asked.qos is not QOSClass.GUARANTEED:
+        near_miss = None if pod_level_resources_set(pod) else next(_almost_guaranteed(pod), None)
+        return f"QoS class {asked.qos}" + (f": {near_miss.message}" if near_miss is not None else "")
+    if pod_level_resources_set(pod) and not gates.pod_level_resource_managers:
+        return "it has pod-level resources, and the feature gate PodLevelResourceManagers is off"
+    return "it requests no whole number of CPUs"
+
+
 def _refused(pod: Pod, gates: FeatureGates) -> Iterator[LintFinding]:
     for violation in validate_pod(pod, pod_level_resources=gates.pod_level_resources):
         rule = f"Invalid value: {violation.value}: {violation.rule}" if violation.value else violation.rule

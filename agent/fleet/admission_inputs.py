@@ -1,0 +1,115 @@
+"""Everything that an admission reads, as an annotation, so that `fit` decides exactly as the agent would.
+
+It contains what is free and nothing about single pods, so its size depends on the machine alone.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Mapping
+from dataclasses import dataclass
+from functools import lru_cache
+
+from agent.errors import AgentError
+from agent.fleet.status import SCHEMA, parse_annotation
+from agent.formats.decision_record import encode_config
+from agent.formats.fields import Field, FieldError, integer, mapping, numbered
+from agent.formats.json_text import JSONText, compact, encode_object
+from agent.formats.resource_lists import decode_resources, encode_resources
+from agent.formats.state import decode_grants, encode_grants
+from agent.model.cpuset import CPUSet
+from agent.model.machine import CPUTopology, Machine, RawCPU, discover
+from agent.model.pod import ResourceList
+from agent.model.state import CPUState, Grants, MemoryState
+from agent.policy.managers import Managers, start
+from agent.policy.memorymanager.hugepages import FreeHugepages, FreeHugepagesRule
+from agent.replay.node import decode_config
+
+ADMISSION = "pinfold.dev/admission"
+
+
+@dataclass(frozen=True, slots=True)
+class AdmissionInputs:
+    """One node, as far as a new pod is concerned."""
+
+    managers: Managers
+    free: Grants  # only the shared pool and the memory tables are used
+    requested: ResourceList  # by all pods together
+    pod_count: int
+    hugepages: FreeHugepages | None = None  # set if a lack of them rejects a pod
+
+
+def encode_admission_inputs(inputs: AdmissionInputs) -> str:
+    """Return the annotation's value."""
+    machine, free = inputs.managers.machine, inputs.free
+    return encode_object(
+        {
+            "schema": SCHEMA,
+            "topology": JSONText(_encode_topology(machine.topology)),
+            "numaMemory": {str(node): dict(amounts) for node, amounts in machine.numa_memory.items()},
+            "distances": {str(node): list(row) for node, row in machine.distances.items()},
+            "config": encode_config(inputs.managers.config),
+            "free": encode_grants(Grants(CPUState(free.cpu.default), MemoryState(free.memory.machine))),
+            "requested": encode_resources(inputs.requested),
+            "pods": inputs.pod_count,
+            "freeHugepages": inputs.hugepages
+            and {str(node): dict(sizes) for node, sizes in inputs.hugepages.free.items()},
+        }
+    )
+
+
+def decode_admission_inputs(text: str) -> AdmissionInputs:
+    """Read the annotation's value. Raises FieldError."""
+    root = parse_annotation(text)
+    try:
+        machine = Machine(
+            _decode_topology(compact(root["topology"].value)),
+            root["numaMemory"].decoded(_amounts_by_node),
+            root["distances"].decoded(lambda value, path: numbered(value, path, _row)),
+        )
+        managers = start(machine, decode_config(root["config"].mapping(lambda value, _: value)))
+    except FieldError:
+        raise
+    except (AgentError, LookupError, TypeError, ValueError, AttributeError) as error:
+        raise FieldError("", f"has an unusable machine or configuration: {error}") from error
+    hugepages = root.get("freeHugepages")
+    return AdmissionInputs(
+        managers,
+        decode_grants(root["free"]["cpu"].value, root["free"]["memory"].value),
+        decode_resources(root["requested"]),
+        root["pods"].count(),
+        FreeHugepages(FreeHugepagesRule.REFUSE, hugepages.decoded(_amounts_by_node)) if hugepages.present else None,
+    )
+
+
+@lru_cache(maxsize=1)
+def _encode_topology(topology: CPUTopology) -> str:
+    groups = {"sockets": topology.socket_masks, "numa": topology.numa_masks, "uncores": topology.uncore_masks}
+    return compact(
+        {
+            "cores": [str(CPUSet(mask)) for mask in topology.core_masks.values()],
+            **{name: {str(key): str(CPUSet(mask)) for key, mask in masks.items()} for name, masks in groups.items()},
+        }
+    )
+
+
+@lru_cache(maxsize=64)  # a cluster has many nodes, and few kinds of machines
+def _decode_topology(text: str) -> CPUTopology:
+    root = Field(json.loads(text), "topology")
+    socket, numa, uncore = (
+        {cpu: int(key) for key, cpus in root[name].entries() for cpu in CPUSet.parse(cpus.text())}
+        for name in ("sockets", "numa", "uncores")
+    )
+    return discover(
+        RawCPU(cpu, core, socket[cpu], numa[cpu], uncore[cpu])
+        for core, cpus in enumerate(root["cores"].elements())
+        for cpu in CPUSet.parse(cpus.text())
+    )
+
+
+def _amounts_by_node(value: object, path: str) -> Mapping[int, Mapping[str, int]]:
+    return numbered(value, path, lambda amounts, where: mapping(amounts, where, integer))
+
+
+def _row(value: object, path: str) -> tuple[int, ...]:
+    return tuple(each.count() for each in Field(value, path).elements())

@@ -1,0 +1,61 @@
+"""Approximate admission inputs for a node whose agent publishes only the zones of its NodeResourceTopology object.
+
+The zones have counts, not CPUs. So every CPU is taken for a core, every NUMA node for a socket, and policy options and feature
+gates for their defaults.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import replace
+from itertools import count, islice
+
+from agent.errors import BadInputError
+from agent.fleet.admission_inputs import AdmissionInputs
+from agent.model.cpuset import MAX_CPUS, CPUSet
+from agent.model.machine import Machine, RawCPU, discover
+from agent.model.occupancy import Amounts, NodePolicies
+from agent.model.pod import CPU, is_memory
+from agent.model.state import CPUState, Grants, MemoryState, MemoryTable, NUMANodeState
+from agent.policy.managers import ManagerConfig, start
+from agent.policy.memorymanager.static import MemoryManager
+
+_NO_CPUS = Amounts(0, 0, 0, 0)
+
+
+def estimated_inputs(policies: NodePolicies, zones: Mapping[int, Mapping[str, Amounts]]) -> AdmissionInputs:
+    """Return a node on which each NUMA node has what its zone has available. Raises BadInputError."""
+    counts = {node: resources.get(CPU, _NO_CPUS) for node, resources in zones.items()}
+    if not 0 < sum(abs(each.capacity) for each in counts.values()) <= MAX_CPUS:
+        raise BadInputError("its zones have no plausible number of CPUs")
+    ids, cpus, reserved, free = count(), list[RawCPU](), CPUSet(), CPUSet()
+    for node, amounts in counts.items():
+        own = list(islice(ids, max(amounts.capacity, 0)))
+        cpus += [RawCPU(cpu, cpu, node, node) for cpu in own]
+        free |= CPUSet.of(own[: amounts.free])
+        reserved |= CPUSet.of(own[amounts.allocatable :])
+    memory = {
+        node: {name: each for name, each in resources.items() if is_memory(name)} for node, resources in zones.items()
+    }
+    machine = Machine(
+        discover(cpus), {node: {name: each.capacity for name, each in own.items()} for node, own in memory.items()}, {}
+    )
+    config = ManagerConfig(
+        cpu_policy=policies.cpu,
+        reserved_cpus=reserved,
+        topology_policy=policies.topology,
+        topology_scope=policies.scope,
+        topology_options={"max-allowable-numa-nodes": str(max(len(zones), 8))},
+    )
+    managers, tables = start(machine, config), {}
+    if policies.memory == "Static":
+        managers = replace(managers, memory=MemoryManager(machine, {}))
+        tables = {node: _memory_state(node, own) for node, own in memory.items()}
+    return AdmissionInputs(managers, Grants(CPUState(free | reserved), MemoryState(tables)), {}, 0)
+
+
+def _memory_state(node: int, memory: Mapping[str, Amounts]) -> NUMANodeState:
+    tables = {
+        name: MemoryTable(each.capacity, 0, each.allocatable, each.held, each.free) for name, each in memory.items()
+    }
+    return NUMANodeState(int(any(each.held for each in memory.values())), 1 << node, tables)

@@ -1,0 +1,187 @@
+"""Which nodes can pin a workload now. The decision is the agent's own `admit_pod`, run on the inputs that the agent published.
+
+Before it come the scheduler's checks that need only the Node, and after it the kubelet's check of allocatable resources.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass, replace
+from enum import StrEnum
+from itertools import count, islice
+
+from agent.errors import BadInputError
+from agent.fleet.admission_inputs import ADMISSION, AdmissionInputs, decode_admission_inputs
+from agent.fleet.estimate import estimated_inputs
+from agent.fleet.nodes import ENABLE_STATUS, FleetNode, Health
+from agent.fleet.status import AgentMode
+from agent.fleet.workloads import Workload
+from agent.model.cpuset import CPUSet, node_mask
+from agent.model.pod import Container, Pod, ResourceRequirements, add
+from agent.model.queue import ClusterNode
+from agent.model.state import Epoch, State, nodes_of
+from agent.policy.admission.lint import why_shared
+from agent.policy.admission.node_fit import NodeCapacity, OutOfResource, check_node_fit
+from agent.policy.admission.pod import admit_pod
+from agent.policy.admission.result import AdmissionResult
+from agent.policy.managers import why_nothing_is_pinned
+from agent.policy.memorymanager.tables import charged_blocks
+from agent.policy.pods.requests import SizingOptions, pod_requests
+from agent.policy.reconcile.devices import asks_for_a_place
+from agent.queues.scheduler.node_fit import NodeFacts, NodeNeeds, why_not
+
+_EPOCH = Epoch(0, "0" * 16)  # a State needs one; no decision reads it
+
+
+class Fits(StrEnum):
+    """Whether a node can pin one pod, from best to worst."""
+
+    YES = "Yes"
+    UNKNOWN = "Unknown"
+    NO = "No"
+
+
+@dataclass(frozen=True, slots=True)
+class NodeFit:
+    """The result for one pod on one node."""
+
+    node: str
+    fits: Fits
+    reason: str = ""
+    estimate: tuple[str, ...] = ()  # why the result is only an estimate
+    eligible: bool = True  # the pod's node selector, affinity and tolerations allow the node
+    cpus: CPUSet | None = None  # None where the CPU ids are not known
+    numa_nodes: CPUSet | None = None  # of its CPUs and memory
+
+
+@dataclass(frozen=True, slots=True)
+class WorkloadFit:
+    """The result for one workload."""
+
+    workload: Workload
+    nodes: tuple[NodeFit, ...]  # those that fit first
+    wanted: int  # pods
+    placed: int  # of them, how many fit at the same time
+
+    @property
+    def fits(self) -> bool:
+        return self.placed >= max(self.wanted, 1)
+
+
+def fit_workload(workload: Workload, nodes: Sequence[tuple[ClusterNode, FleetNode]]) -> WorkloadFit:
+    """Check one pod on every node, then add more pods to the nodes that fit until all replicas are placed."""
+    attempts = [_attempts(workload, node, agent) for node, agent in nodes]
+    first = [next(each) for each in attempts]
+    placed = sum(each.fits is Fits.YES for each in first)
+    wanted = sum(each.eligible for each in first) if workload.replicas is None else workload.replicas
+    if workload.replicas is not None:
+        further = (result for each in attempts for result in each if result.fits is Fits.YES)
+        placed += sum(1 for _ in islice(further, max(wanted - placed, 0)))
+    ordered = sorted(first, key=lambda each: (list(Fits).index(each.fits), each.node))
+    return WorkloadFit(workload, tuple(ordered), wanted, min(placed, wanted))
+
+
+def _attempts(workload: Workload, node: ClusterNode, agent: FleetNode) -> Iterator[NodeFit]:
+    """Yield the result for one pod after another, up to the first that does not fit."""
+    if excluded := _why_excluded(workload.template, node):
+        yield NodeFit(node.name, Fits.NO, excluded, eligible=False)
+        return
+    if (unavailable := _unavailable(agent)) is not None:
+        yield unavailable
+        return
+    try:
+        inputs, estimate = _inputs(agent)
+    except BadInputError as error:
+        yield NodeFit(node.name, Fits.UNKNOWN, f"its published data cannot be read: {error}")
+        return
+    managers = inputs.managers
+    template = workload.pod(managers.gates)
+    if not asks_for_a_place(managers, template):
+        why = why_shared(template, managers.gates) or why_nothing_is_pinned(managers)
+        yield NodeFit(node.name, Fits.NO, f"it would not be pinned: {why}", estimate)
+        return
+    no_cpus = why_nothing_is_pinned(managers)
+    if no_cpus and not why_shared(template, managers.gates):
+        yield NodeFit(node.name, Fits.NO, no_cpus, estimate)
+        return
+    for number in count():
+        pod = replace(template, uid=f"replica-{number}")
+        verdict = admit_pod(managers, None, State(_EPOCH, grants=inputs.free), pod, inputs.hugepages)
+        if not verdict.admitted:
+            yield NodeFit(node.name, Fits.NO, f"{verdict.reason}: {verdict.message}", estimate)
+            return
+        if (lack := _lack(node, inputs, pod)) is not None:
+            yield NodeFit(node.name, Fits.NO, f"{lack.reason}: {lack}")
+            return
+        yield _placement(
+            node.name, inputs, pod, verdict, (*estimate, *_doubts(workload, pod, agent)), has_ids=not estimate
+        )
+        requested = add(inputs.requested, pod_requests(pod, SizingOptions()))
+        inputs = replace(inputs, free=verdict.grants, requested=requested, pod_count=inputs.pod_count + 1)
+
+
+def _why_excluded(pod: Pod, node: ClusterNode) -> str:
+    """Return why the scheduler would not consider the node. Cordons and node conditions count through their taints."""
+    if pod.node_name and pod.node_name != node.name:
+        return f"spec.nodeName is {pod.node_name}"
+    taints = tuple(each for each in node.taints if not pod.node_name or each.effect == "NoExecute")
+    needs = NodeNeeds(pod.node_affinity, pod.tolerations, extras=())
+    return why_not(tuple(pod.node_selector.items()), needs, NodeFacts(node.labels, taints), {})
+
+
+def _unavailable(agent: FleetNode) -> NodeFit | None:
+    """Return the result if the agent's health or mode alone decides it."""
+    status = agent.published.status
+    if agent.health in (Health.NO_AGENT, Health.DOWN, Health.NOT_READY):
+        return NodeFit(agent.name, Fits.NO, f"{agent.health}: {agent.reason}")
+    if not agent.is_current:
+        return NodeFit(agent.name, Fits.UNKNOWN, f"{agent.health}: {agent.reason}")
+    if status is not None and status.mode is not AgentMode.ENFORCING:
+        return NodeFit(agent.name, Fits.NO, f"{status.mode}: {status.not_enforced}")
+    return None
+
+
+def _inputs(agent: FleetNode) -> tuple[AdmissionInputs, tuple[str, ...]]:
+    """Return the admission inputs, and why they are approximate. Raises BadInputError."""
+    published = agent.published
+    if published.admission:
+        try:
+            return decode_admission_inputs(published.admission), ()
+        except BadInputError as error:
+            raise BadInputError(f"annotation {ADMISSION}: {error}") from error
+    assert published.policies is not None
+    why = f"the agent publishes only totals by NUMA node; {ENABLE_STATUS}"
+    return estimated_inputs(published.policies, published.zones), (why,)
+
+
+def _lack(node: ClusterNode, inputs: AdmissionInputs, pod: Pod) -> OutOfResource | None:
+    """Return the resource of which the Node has too little left. All other pods count as one."""
+    allocatable = dict(node.allocatable)
+    if (most := allocatable.pop("pods", None)) is not None and inputs.pod_count >= most.value():
+        return OutOfResource("pods", 1, inputs.pod_count, most.value())
+    others = Pod("others", "others", containers=(Container("all", resources=ResourceRequirements(inputs.requested)),))
+    try:
+        check_node_fit(NodeCapacity(allocatable, allocatable), [others], pod)
+    except OutOfResource as lack:
+        return lack
+    return None
+
+
+def _doubts(workload: Workload, pod: Pod, agent: FleetNode) -> Iterator[str]:
+    """Yield why a pod that is admitted here may still not be pinned."""
+    if workload.unevaluated:
+        yield f"not evaluated: {', '.join(workload.unevaluated)}"
+    if devices := sorted(name for name, amount in pod_requests(pod, SizingOptions()).items() if "/" in name and amount):
+        yield f"the NUMA nodes of {', '.join(devices)} are known only once the kubelet assigns them"
+    if agent.health is Health.DEGRADED:
+        yield f"the agent is {agent.health}: {agent.reason}"
+
+
+def _placement(
+    name: str, inputs: AdmissionInputs, pod: Pod, verdict: AdmissionResult, estimate: tuple[str, ...], *, has_ids: bool
+) -> NodeFit:
+    cpus = verdict.grants.cpu.held_by(pod.uid)
+    numa = node_mask(node for node, mask in inputs.managers.machine.topology.numa_masks.items() if mask & cpus.mask)
+    numa |= nodes_of(charged_blocks(verdict.grants.memory, pod.uid))
+    reason = "" if cpus else f"only its memory would be pinned: {why_shared(pod, inputs.managers.gates)}"
+    return NodeFit(name, Fits.YES, reason, estimate, cpus=cpus if has_ids else None, numa_nodes=CPUSet(numa))

@@ -1,0 +1,216 @@
+"""Joins a Node, its NodeResourceTopology object and its agent's pod into one view with the agent's health.
+
+An agent is healthy only on evidence: a recent heartbeat, a ready status and, if it runs in a pod, that pod.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass, field, replace
+from enum import StrEnum
+from functools import lru_cache
+
+from agent.errors import BadInputError
+from agent.fleet.admission_inputs import ADMISSION
+from agent.fleet.status import AgentMode, AgentStatus, PodState, decode_agent_status
+from agent.formats.fields import Field
+from agent.formats.heartbeat import HEARTBEAT, Heartbeat, decode_heartbeat
+from agent.formats.pods import JSONObject
+from agent.formats.table import format_age
+from agent.model.occupancy import STATUS_ANNOTATION, Amounts, NodePolicies
+from agent.model.quantity import Quantity
+
+_POLICY_ATTRIBUTES = ("cpuManagerPolicy", "memoryManagerPolicy", "topologyManagerPolicy", "topologyManagerScope")
+ENABLE_STATUS = "set reports.kubernetes.status: true"
+
+
+class Health(StrEnum):
+    """The health of a node's agent."""
+
+    READY = "Ready"
+    DEGRADED = "Degraded"  # ready, with a problem
+    NOT_READY = "NotReady"
+    STALE = "Stale"  # what it published may be outdated
+    DOWN = "Down"
+    UNKNOWN = "Unknown"
+    NO_AGENT = "NoAgent"
+
+
+@dataclass(frozen=True, slots=True)
+class Published:
+    """What one NodeResourceTopology object says."""
+
+    policies: NodePolicies | None = None
+    zones: Mapping[int, Mapping[str, Amounts]] = field(default_factory=dict)  # `free` is the zone's `available`
+    status: AgentStatus | None = None
+    heartbeat: Heartbeat | None = None
+    admission: str = ""  # the annotation, which only `fit` decodes
+    error: str = ""  # why the object cannot be used
+
+
+@dataclass(frozen=True, slots=True)
+class AgentPod:
+    """The pod of an agent."""
+
+    name: str  # with its namespace
+    node: str
+    not_running: str  # the reason; "" if it is running
+    ready: bool
+
+
+@dataclass(frozen=True, slots=True)
+class FleetNode:
+    """One node and its agent."""
+
+    name: str
+    health: Health
+    reason: str = ""
+    published: Published = field(default_factory=Published)
+    pod: AgentPod | None = None
+
+    @property
+    def is_current(self) -> bool:
+        """Whether there is evidence that the published data describes the node now."""
+        if self.health is Health.UNKNOWN:
+            return self.published.policies is not None and self.pod is not None
+        return self.health in (Health.READY, Health.DEGRADED, Health.NOT_READY) and self.published.status is not None
+
+    @property
+    def summary(self) -> str:
+        """The health, and the mode unless it is the usual one: "Ready,Paused"."""
+        status = self.published.status
+        unusual = self.is_current and status is not None and status.mode is not AgentMode.ENFORCING
+        return f"{self.health},{status.mode}" if unusual and status is not None else str(self.health)
+
+
+def name_of(document: JSONObject) -> str:
+    """Return an object's name. Raises FieldError."""
+    return Field(document)["metadata"]["name"].text()
+
+
+def decode_published(document: JSONObject) -> Published:
+    """Read a NodeResourceTopology object. One that cannot be read affects only its own node."""
+    root, place = Field(document), ""
+    try:
+        attributes = {each["name"].text(): each.get("value").text() for each in root.get("attributes").elements()}
+        if not all(name in attributes for name in _POLICY_ATTRIBUTES):
+            return Published(error="its NodeResourceTopology object was written by another exporter")
+        policies = NodePolicies(*(attributes[name] for name in _POLICY_ATTRIBUTES))
+        zones = dict(sorted(map(_zone, root.get("zones").elements())))
+        annotations = root["metadata"].get("annotations")
+        if not annotations.get(STATUS_ANNOTATION).present:
+            return Published(policies, zones)
+        place = f"annotation {STATUS_ANNOTATION}: "
+        status = decode_agent_status(annotations[STATUS_ANNOTATION].text())
+        place = f"annotation {HEARTBEAT}: "
+        heartbeat = decode_heartbeat(annotations[HEARTBEAT].text())
+        return Published(policies, zones, status, heartbeat, annotations.get(ADMISSION).text())
+    except BadInputError as error:
+        return Published(error=f"its NodeResourceTopology object cannot be read: {place}{error}")
+
+
+def _zone(zone: Field) -> tuple[int, Mapping[str, Amounts]]:
+    number = zone["name"].text().removeprefix("node-")
+    if not (number.isascii() and number.isdecimal() and len(number) <= 3):
+        raise zone["name"].error("must be node-<id>")
+    resources = {}
+    for each in zone.get("resources").elements():
+        capacity, allocatable, available = (
+            _amount(str(each[key].value)) for key in ("capacity", "allocatable", "available")
+        )
+        resources[each["name"].text()] = Amounts(capacity, allocatable, allocatable - available, available)
+    return int(number), resources
+
+
+@lru_cache(maxsize=4096)
+def _amount(text: str) -> int:
+    return Quantity.parse(text).value()
+
+
+def agent_pods(documents: Iterable[JSONObject]) -> Mapping[str, AgentPod]:
+    """Return the agent's pod by node; of several, as during an update, the one that works best. Raises FieldError."""
+    found: dict[str, AgentPod] = {}
+    for document in documents:
+        root = Field(document)
+        if root.get("status").get("phase").text() in ("Succeeded", "Failed"):
+            continue
+        pod = _agent_pod(root)
+        found[pod.node] = max(found.get(pod.node, pod), pod, key=lambda each: (not each.not_running, each.ready))
+    return found
+
+
+def _agent_pod(root: Field) -> AgentPod:
+    metadata, status = root["metadata"], root.get("status")
+    states = [each.get("state") for each in status.get("containerStatuses").elements()]
+    stopped = [
+        each.get("waiting").get("reason").text() or each.get("terminated").get("reason").text() or "not running"
+        for each in states
+        if not each.get("running").present
+    ]
+    not_running = stopped[0] if stopped else "" if states else "Pending"
+    if metadata.get("deletionTimestamp").present:
+        not_running = "Terminating"
+    ready = any(
+        each.get("type").value == "Ready" and each.get("status").value == "True"
+        for each in status.get("conditions").elements()
+    )
+    name = f"{metadata.get('namespace').text()}/{metadata['name'].text()}"
+    return AgentPod(name, root.get("spec").get("nodeName").text(), not_running, ready)
+
+
+@dataclass(frozen=True, slots=True)
+class Fleet:
+    """What all agents have published, by node."""
+
+    published: Mapping[str, Published]
+    pods: Mapping[str, AgentPod] | None  # None if they may not be listed
+    selector: str  # of those pods
+    now_seconds: float  # Unix time
+
+    def node(self, name: str) -> FleetNode:
+        """Return the view of one node, whether or not it has an agent."""
+        published, pod = self.published.get(name), (self.pods or {}).get(name)
+        node = FleetNode(name, Health.UNKNOWN, "", published or Published(), pod)
+        health, reason = self._health(node, has_object=published is not None)
+        return replace(node, health=health, reason=reason)
+
+    def _health(self, node: FleetNode, *, has_object: bool) -> tuple[Health, str]:
+        pod, status, heartbeat = node.pod, node.published.status, node.published.heartbeat
+        if pod is not None and pod.not_running:
+            return Health.DOWN, f"pod {pod.name} is {pod.not_running}"
+        if status is None or heartbeat is None:
+            return self._without_status(node, has_object=has_object)
+        if status.in_pod and pod is None and self.pods is not None:
+            return Health.DOWN, f"no pod with the label {self.selector} is on the node"
+        age = self.now_seconds - heartbeat.unix_seconds
+        if age > heartbeat.valid_seconds:
+            return (
+                Health.STALE,
+                f"last heartbeat {format_age(age)} ago: the agent is down or cannot reach the API server",
+            )
+        if -age > heartbeat.valid_seconds:
+            return Health.STALE, f"its heartbeat is {format_age(-age)} in the future; check the clocks"
+        if heartbeat.problems:
+            return Health.STALE, "; ".join(heartbeat.problems)
+        if not status.ready:
+            return Health.NOT_READY, "; ".join(status.problems)
+        if pod is not None and not pod.ready:  # the node may be unreachable, which the agent cannot report
+            return Health.STALE, f"pod {pod.name} is not ready"
+        problems = list(status.problems)
+        if count := status.pod_counts.get(PodState.NOT_APPLIED):
+            problems.append(f"the kernel does not enforce the allocation of {count} pod{'s' * (count > 1)}")
+        return Health.DEGRADED if problems else Health.READY, "; ".join(filter(None, [status.not_enforced, *problems]))
+
+    def _without_status(self, node: FleetNode, *, has_object: bool) -> tuple[Health, str]:
+        if node.pod is not None and not node.pod.ready:
+            return Health.NOT_READY, f"pod {node.pod.name} is not ready; see its log"
+        if has_object:
+            return Health.UNKNOWN, node.published.error or f"the agent publishes no status; {ENABLE_STATUS}"
+        if node.pod is not None:
+            return (
+                Health.UNKNOWN,
+                f"no NodeResourceTopology object; {ENABLE_STATUS}, or see the log of pod {node.pod.name}",
+            )
+        if self.pods is None:
+            return Health.UNKNOWN, "no NodeResourceTopology object, and the agents' pods cannot be listed"
+        return Health.NO_AGENT, "no agent pod and no NodeResourceTopology object"

@@ -1,0 +1,187 @@
+"""The results of `kubectl pinfold` as Kubernetes-style objects, and as table rows."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any
+
+from agent.fleet.fit import Fits, NodeFit, WorkloadFit
+from agent.fleet.nodes import FleetNode
+from agent.fleet.pods import FleetPod
+from agent.fleet.status import AgentMode, ContainerPinning, PodState, encode_pinning
+from agent.formats.safe_text import visible
+from agent.formats.table import format_age
+from agent.formats.topology_text import format_bytes
+from agent.model.pod import CPU, MEMORY, is_hugepages
+
+API_VERSION = "pinfold.dev/v1alpha1"
+NONE, UNKNOWN = "<none>", "<unknown>"
+_PROBLEM_STATES = (PodState.NOT_APPLIED, PodState.UNPLACED, PodState.NOT_PINNED, PodState.UNVERIFIED, PodState.DEGRADED)
+
+
+@dataclass(frozen=True, slots=True)
+class Result:
+    """One object of the output."""
+
+    name: str  # for `-o name`, as kubectl accepts it; "" to omit it there
+    value: Mapping[str, Any]
+    cells: Mapping[str, str]  # by column, in their order
+
+
+NODE_COLUMNS_WIDE = frozenset({"SCOPE", "FREE-HUGEPAGES", "PINNED", "UNPINNED", "VERSION", "HEARTBEAT"})
+POD_COLUMNS_WIDE = frozenset({"CONTAINERS"})
+
+
+def node_result(node: FleetNode, now_seconds: float) -> Result:
+    """Describe a node. The object keeps outdated amounts, marked by `current`; the table hides them."""
+    policies, status, heartbeat = node.published.policies, node.published.status, node.published.heartbeat
+    free = _free(node)
+    age = now_seconds - heartbeat.unix_seconds if heartbeat is not None else None
+    value = {
+        **_header("NodeStatus", node.name),
+        "health": str(node.health),
+        "reason": node.reason,
+        "current": node.is_current,
+        "mode": status and str(status.mode),
+        "version": status and status.version,
+        "heartbeatAgeSeconds": None if age is None else round(age),
+        "agentPod": node.pod and node.pod.name,
+        "policy": policies
+        and {
+            "cpuManagerPolicy": policies.cpu,
+            "memoryManagerPolicy": policies.memory,
+            "topologyManagerPolicy": policies.topology,
+            "topologyManagerScope": policies.scope,
+        },
+        "numaNodes": [{"id": number, "free": amounts} for number, amounts in free.items()],
+        "pods": status and dict(status.pod_counts),
+    }
+
+    def by_zone(resources: Iterable[str]) -> str:
+        if not node.is_current:
+            return UNKNOWN if policies is not None else NONE
+        wanted = list(resources)
+        return (
+            ",".join(
+                f"{number}:{_amount(name, own[name])}" for number, own in free.items() for name in wanted if name in own
+            )
+            or NONE
+        )
+
+    def pods(*states: PodState) -> str:
+        return str(sum(status.pod_counts.get(each, 0) for each in states)) if status and node.is_current else UNKNOWN
+
+    hugepages = sorted({name for own in free.values() for name, size in own.items() if is_hugepages(name) and size})
+    cells = {
+        "NAME": node.name,
+        "STATUS": node.summary,
+        "POLICY": f"{policies.cpu}/{policies.memory}/{policies.topology}" if policies else NONE,
+        "SCOPE": policies.scope if policies else NONE,
+        "FREE-CPUS": by_zone([CPU]),
+        "FREE-MEMORY": by_zone([MEMORY]),
+        "FREE-HUGEPAGES": by_zone(hugepages),
+        "PINNED": pods(PodState.PINNED),
+        "UNPINNED": pods(*_PROBLEM_STATES),
+        "VERSION": status.version if status else UNKNOWN,
+        "HEARTBEAT": NONE if age is None else format_age(age),
+        "REASON": node.reason,
+    }
+    return Result(f"node/{node.name}", value, cells)
+
+
+def _free(node: FleetNode) -> Mapping[int, Mapping[str, int]]:
+    """Return what one new pod can get exclusively, by NUMA node. A resource whose policy is none is absent."""
+    policies, status = node.published.policies, node.published.status
+    if policies is None or (status is not None and status.mode in (AgentMode.RELEASED, AgentMode.OBSERVING)):
+        return {number: {} for number in node.published.zones}
+
+    def is_managed(name: str) -> bool:
+        return (
+            policies.cpu != "none"
+            if name == CPU
+            else policies.memory != "None" and (name == MEMORY or is_hugepages(name))
+        )
+
+    return {
+        number: {name: each.free for name, each in resources.items() if is_managed(name)}
+        for number, resources in node.published.zones.items()
+    }
+
+
+def _amount(resource: str, amount: int) -> str:
+    if resource == CPU:
+        return str(amount)
+    size = format_bytes(amount).replace(" ", "").removesuffix("B")
+    return size if resource == MEMORY else f"{size}({resource.removeprefix('hugepages-')})"
+
+
+def pod_result(pod: FleetPod, *, with_namespace: bool) -> Result:
+    """Describe a pod."""
+    pinning = pod.pinning
+    absent = UNKNOWN if pinning.state is PodState.UNKNOWN else NONE
+    cells = {
+        **({"NAMESPACE": pod.namespace} if with_namespace else {}),
+        "NAME": pod.name,
+        "NODE": pod.node or NONE,
+        "STATUS": str(pinning.state),
+        "CPUS": str(pinning.cpus) or absent,
+        "NUMA": str(pinning.cpu_nodes) or absent,
+        "MEMORY-NUMA": str(pinning.memory_nodes) or absent,
+        "CONTAINERS": ";".join(map(_container, pinning.containers)) or absent,
+        "REASON": pinning.reason,
+    }
+    value = {**_header("PodStatus", pod.name, namespace=pod.namespace), "node": pod.node, **encode_pinning(pinning)}
+    return Result(f"pod/{pod.name}", value, cells)
+
+
+def _container(container: ContainerPinning) -> str:
+    return f"{container.name}={container.cpus or 'shared'}"
+
+
+def fit_result(workload: str, fit: NodeFit, *, with_workload: bool) -> Result:
+    """Describe one node for one workload. `-o name` lists only the nodes that fit."""
+    estimate = [f"estimate: {'; '.join(fit.estimate)}"] if fit.estimate else []
+    cells = {
+        **({"WORKLOAD": workload} if with_workload else {}),
+        "NODE": fit.node,
+        "FITS": str(fit.fits),
+        "BASIS": NONE if fit.fits is Fits.UNKNOWN else "estimate" if fit.estimate else "exact",
+        "CPUS": UNKNOWN if fit.fits is Fits.YES and fit.cpus is None else str(fit.cpus or NONE),
+        "NUMA": str(fit.numa_nodes or NONE),
+        "REASON": "; ".join(filter(None, [fit.reason, *estimate])),
+    }
+    value = {
+        **_header("NodeFit", fit.node),
+        "workload": workload,
+        "fits": str(fit.fits),
+        "exact": fit.fits is not Fits.UNKNOWN and not fit.estimate,
+        "reason": fit.reason,
+        "estimateReasons": list(fit.estimate),
+        "cpus": None if fit.cpus is None else str(fit.cpus),
+        "numaNodes": None if fit.numa_nodes is None else str(fit.numa_nodes),
+    }
+    return Result(f"node/{fit.node}" if fit.fits is Fits.YES else "", value, cells)
+
+
+def fit_summary(fit: WorkloadFit) -> str:
+    """Return one sentence about all replicas of a workload."""
+    fitting = [each for each in fit.nodes if each.fits is Fits.YES]
+    unknown = sum(each.fits is Fits.UNKNOWN for each in fit.nodes)
+    return (
+        f"{fit.workload.name}: {fit.placed} of {fit.wanted} pod{'s' * (fit.wanted != 1)} can be pinned now"
+        + (" (estimate)" if any(each.estimate for each in fit.nodes) else "")
+        + f"; {len(fitting)} of {len(fit.nodes)} nodes fit"
+        + (f", {unknown} unknown" if unknown else "")
+    )
+
+
+def _header(kind: str, name: str, **metadata: str) -> dict[str, Any]:
+    return {"apiVersion": API_VERSION, "kind": kind, "metadata": {"name": name, **metadata}}
+
+
+def aligned(rows: Sequence[Sequence[str]]) -> Iterable[str]:
+    """Return the lines of a table as kubectl prints it. Control characters are escaped."""
+    shown = [[visible(cell) for cell in row] for row in rows]
+    widths = [max(map(len, column)) for column in zip(*shown, strict=True)]
+    return ("   ".join(cell.ljust(width) for cell, width in zip(row, widths, strict=True)).rstrip() for row in shown)

@@ -1,0 +1,119 @@
+"""Whether a pod is pinned: its status annotation, which counts only while its node's agent is known to be current."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Callable
+from dataclasses import dataclass
+from functools import lru_cache
+
+from agent.errors import BadInputError
+from agent.fleet.nodes import FleetNode, Health
+from agent.fleet.status import AgentMode, PodPinning, PodState, decode_pod_status
+from agent.formats.fields import Field, FieldError
+from agent.formats.json_text import compact
+from agent.formats.node_pods import MIRROR
+from agent.formats.pods import JSONObject, decode_pod
+from agent.model.occupancy import STATUS_ANNOTATION
+from agent.model.pod import QOSClass
+from agent.policy.admission.lint import why_shared
+from agent.policy.feature_gates import FeatureGates
+from agent.policy.pods.qos import pod_qos
+
+_NOT_PINNED = "pinfold.dev/not-pinned"  # of `reports.kubernetes.unplacedAnnotations`
+_ANY_NODE = FeatureGates(pod_level_resource_managers=True)  # what is shared under these gates is shared everywhere
+
+
+@dataclass(frozen=True, slots=True)
+class FleetPod:
+    """One pod of the cluster."""
+
+    namespace: str
+    name: str
+    node: str  # "" if it is not scheduled
+    pinning: PodPinning
+
+
+def describe_pod(document: JSONObject, node_of: Callable[[str], FleetNode]) -> FleetPod:
+    """Return the view of a pod. Raises FieldError if it has no name."""
+    root = Field(document)
+    metadata, node = root["metadata"], root.get("spec").get("nodeName").text()
+    try:
+        pinning = _pinning(root, node_of(node) if node else None)
+    except BadInputError as error:
+        pinning = PodPinning(PodState.UNKNOWN, f"the pod cannot be read: {error}")
+    return FleetPod(metadata.get("namespace").text(), metadata["name"].text(), node, pinning)
+
+
+def _pinning(root: Field, node: FleetNode | None) -> PodPinning:
+    status = root.get("status")
+    if (phase := status.get("phase").text()) in ("Succeeded", "Failed"):
+        details = (phase, status.get("reason").text(), status.get("message").text())
+        return PodPinning(PodState.FINISHED, ": ".join(filter(None, details)))
+    if node is None:
+        why = (
+            each.get("message").text()
+            for each in status.get("conditions").elements()
+            if each.get("type").value == "PodScheduled"
+        )
+        return PodPinning(PodState.PENDING, ": ".join(filter(None, ("not scheduled", *why))))
+    reported, agent = _reported(root["metadata"], node), node.published.status
+    if reported is not None and node.is_current and agent is not None:
+        # the node's annotation is written before those of its pods
+        if agent.mode is AgentMode.RELEASED and (reported.cpus or reported.memory_nodes):
+            return PodPinning(PodState.NOT_PINNED, agent.not_enforced)
+        return reported
+    if (reported is None or reported.state is PodState.SHARED) and (shared := _why_shared(_sizes(root))):
+        return PodPinning(PodState.SHARED, shared)
+    if node.health is Health.NO_AGENT:
+        return PodPinning(PodState.UNKNOWN, f"node {node.name} has no agent")
+    if node.is_current and agent is not None:
+        return PodPinning(PodState.UNKNOWN, "the agent has not reported this pod yet")
+    return PodPinning(PodState.UNKNOWN, f"the agent is {node.health} ({node.reason}){_last_report(root, reported)}")
+
+
+def _reported(metadata: Field, node: FleetNode) -> PodPinning | None:
+    annotations, agent = metadata.get("annotations"), node.published.status
+    if mirrored := annotations.get(MIRROR).text():
+        return agent.static_pods.get(mirrored) if agent is not None else None
+    if not (text := annotations.get(STATUS_ANNOTATION).text()):
+        return None
+    try:
+        return decode_pod_status(text, metadata["uid"].text())
+    except FieldError as error:
+        raise FieldError(f"annotation {STATUS_ANNOTATION}", str(error)) from error
+
+
+def _last_report(root: Field, reported: PodPinning | None) -> str:
+    if reported is not None:
+        return f"; last report: {reported.state}" + (f" on CPUs {reported.cpus}" if reported.cpus else "")
+    unplaced = root["metadata"].get("annotations").get(_NOT_PINNED).text()
+    return f"; last report: {PodState.UNPLACED}: {unplaced}" if unplaced else ""
+
+
+def _sizes(root: Field) -> str:
+    """Return the parts of a pod that decide whether it is shared. Most pods have them in common with many others."""
+    spec = root["spec"]
+    containers = {
+        listed: [
+            {key: each.get(key).value for key in ("name", "resources", "restartPolicy")}
+            for each in spec.get(listed).elements()
+        ]
+        for listed in ("initContainers", "containers")
+    }
+    return compact(
+        {
+            "metadata": {"name": "pod"},
+            "spec": {**containers, "resources": spec.get("resources").value},
+            "status": {"qosClass": root.get("status").get("qosClass").value},
+        }
+    )
+
+
+@lru_cache(maxsize=4096)
+def _why_shared(sizes: str) -> str:
+    """Return why a pod gets nothing exclusive on any node; "" if that depends on the node."""
+    pod = decode_pod(json.loads(sizes))
+    if pod_qos(pod, pod_level_resources=True) is QOSClass.GUARANTEED:  # its memory may be pinned
+        return ""
+    return why_shared(pod, _ANY_NODE)

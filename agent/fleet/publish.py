@@ -1,0 +1,184 @@
+"""The agent's side: derives the status annotations of its node and its pods from the applied state."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, replace
+
+from agent import __version__
+from agent.fleet.admission_inputs import ADMISSION, AdmissionInputs, encode_admission_inputs
+from agent.fleet.status import (
+    AgentMode,
+    AgentStatus,
+    ContainerPinning,
+    PodPinning,
+    PodState,
+    encode_agent_status,
+    encode_pod_status,
+)
+from agent.model.cpuset import CPUSet, node_mask, union
+from agent.model.derived import Derived
+from agent.model.occupancy import STATUS_ANNOTATION, StatusAnnotations
+from agent.model.pod import Pod, QOSClass, ResourceList
+from agent.model.state import Grants, PodPhase, PodProblem, PodRecord, State, nodes_of
+from agent.policy.admission.eligibility import exclusive_requests
+from agent.policy.admission.explain import why_not_pinned
+from agent.policy.admission.lint import why_shared
+from agent.policy.admission.placements import placements
+from agent.policy.cgroups.late import late_message
+from agent.policy.cgroups.verification import Outcome, Verdict, Verification
+from agent.policy.grants import hold_back, holds
+from agent.policy.managers import Managers, why_nothing_is_pinned
+from agent.policy.memorymanager.hugepages import FreeHugepages
+from agent.policy.memorymanager.tables import charged_blocks
+from agent.policy.pods.qos import pod_qos
+from agent.policy.reconcile.beside_kubelet import admitted_by_kubelet, is_static
+
+# An object's annotations may have 256 KiB in all.
+_MAX_PROBLEMS = 10
+_MAX_TEXT = 1000
+
+
+@dataclass(frozen=True, slots=True)
+class NodeCondition:
+    """What the agent knows beside its state."""
+
+    ready: bool
+    paused: bool  # also while no decision can be saved
+    released: bool
+    problems: Sequence[str]
+    verification: Verification
+    misaligned: Mapping[str, PodProblem]  # by UID
+    late_starts: Mapping[str, tuple[str, ...]]  # by UID
+    hugepages: FreeHugepages | None = None
+
+    @property
+    def mode(self) -> AgentMode:
+        if self.verification.disabled:
+            return AgentMode.OBSERVING
+        return AgentMode.RELEASED if self.released else AgentMode.PAUSED if self.paused else AgentMode.ENFORCING
+
+    @property
+    def not_enforced(self) -> str:
+        return self.verification.not_enforced(paused=self.paused, released=self.released)
+
+
+class StatusMaker:
+    """Builds the annotations of one node, reusing the results for unchanged pods.
+
+    in_pod: the agent runs in a pod.
+    """
+
+    def __init__(self, *, in_pod: bool) -> None:
+        self._in_pod = in_pod
+        self._pinnings: Derived[str, PodPinning | None] = Derived()
+        self._texts: Derived[str, str | None] = Derived()
+
+    def annotations(
+        self, state: State, managers: Managers, node: NodeCondition, requested: ResourceList
+    ) -> StatusAnnotations:
+        """Return all annotations but the heartbeat. requested: by all pods together."""
+        pinnings = self._pinnings.update(
+            lambda uid: _published(state.pods[uid], state.grants, managers, node),
+            state.pods,
+            *state.grants.by_pod,
+            node.verification.by_pod,
+            node.misaligned,
+            node.late_starts,
+            context=(managers, node.not_enforced),
+        )
+        known = {uid: each for uid, each in pinnings.items() if each is not None}
+        static = {uid: each for uid, each in known.items() if is_static(state.pods[uid].pod)}
+        texts = self._texts.update(lambda uid: None if uid in static else encode_pod_status(uid, known[uid]), known)
+        status = AgentStatus(
+            version=__version__,
+            ready=node.ready,
+            mode=node.mode,
+            not_enforced=node.not_enforced[:_MAX_TEXT],
+            problems=tuple(each[:_MAX_TEXT] for each in node.problems[:_MAX_PROBLEMS]),
+            in_pod=self._in_pod,
+            pod_counts=dict(sorted(Counter(each.state for each in known.values()).items())),
+            static_pods=static,
+        )
+        free = hold_back(state.grants, state.pods.values())
+        inputs = AdmissionInputs(managers, free, requested, len(state.pods), node.hugepages)
+        return StatusAnnotations(
+            {STATUS_ANNOTATION: encode_agent_status(status), ADMISSION: encode_admission_inputs(inputs)}, texts
+        )
+
+
+def _published(record: PodRecord, grants: Grants, managers: Managers, node: NodeCondition) -> PodPinning | None:
+    """Return the status of a pod that needs one. Most pods need none: their QoS class already says that they are shared."""
+    if not admitted_by_kubelet(record.source) or record.phase is PodPhase.TERMINAL:
+        return None
+    pod, verdicts = record.pod, node.verification.by_pod.get(record.pod.uid, {})
+    guaranteed = pod_qos(pod, pod_level_resources=managers.gates.pod_level_resources) is QOSClass.GUARANTEED
+    if not (guaranteed or holds(grants, pod.uid) or _reasons(verdicts, Outcome.NOT_APPLIED)):
+        return None
+    pinning = _pinning(record, grants, managers, node)
+    return replace(pinning, reason=pinning.reason[:_MAX_TEXT])
+
+
+def _pinning(record: PodRecord, grants: Grants, managers: Managers, node: NodeCondition) -> PodPinning:
+    pod, verdicts = record.pod, node.verification.by_pod.get(record.pod.uid, {})
+    asked = exclusive_requests(pod, managers.gates)
+    wants_cpus, has_allocation = bool(asked.cpus or asked.pod_cpus), holds(grants, pod.uid)
+    if node.mode in (AgentMode.OBSERVING, AgentMode.RELEASED) and (wants_cpus or has_allocation):
+        return PodPinning(
+            PodState.NOT_PINNED if node.mode is AgentMode.RELEASED else PodState.UNKNOWN, node.not_enforced
+        )
+    if record.unplaced is not None:
+        return PodPinning(PodState.UNPLACED, record.unplaced.message)
+    allocation = _allocation(pod, grants, managers, verdicts)
+    if not_applied := _reasons(verdicts, Outcome.NOT_APPLIED):
+        return replace(allocation, state=PodState.NOT_APPLIED, reason=not_applied)
+    degraded = record.degraded.message if record.degraded is not None else ""
+    no_cpus = ""
+    if not allocation.cpus:
+        no_cpus = (
+            why_shared(pod, managers.gates)
+            or degraded
+            or why_nothing_is_pinned(managers)
+            or why_not_pinned(managers, grants, record)
+        )
+        if wants_cpus:
+            return replace(allocation, state=PodState.NOT_PINNED, reason=no_cpus)
+        if not has_allocation:
+            return PodPinning(PodState.SHARED, no_cpus)
+    if unknown := _reasons(verdicts, Outcome.UNKNOWN):
+        return replace(allocation, state=PodState.UNVERIFIED, reason=unknown)
+    if not any(each.enforcement and (each.cpus or each.memory_nodes) for each in allocation.containers):
+        return replace(allocation, state=PodState.PENDING, reason="no container with an allocation is running")
+    misaligned = node.misaligned.get(pod.uid)
+    notes = (
+        degraded,
+        no_cpus and f"only its memory is pinned: {no_cpus}",
+        late_message(node.late_starts.get(pod.uid, ())),
+        misaligned.message if misaligned is not None else "",
+    )
+    return replace(
+        allocation, state=PodState.DEGRADED if degraded else PodState.PINNED, reason="; ".join(filter(None, notes))
+    )
+
+
+def _allocation(pod: Pod, grants: Grants, managers: Managers, verdicts: Mapping[str, Verdict]) -> PodPinning:
+    containers = tuple(
+        ContainerPinning(
+            each.container,
+            each.assigned or CPUSet(),
+            CPUSet(each.mems or 0),
+            str(verdicts[each.container].outcome) if each.container in verdicts else "",
+        )
+        for each in placements(grants, pod, managers.gates)
+    )
+    cpus = grants.cpu.held_by(pod.uid)
+    cpu_nodes = node_mask(node for node, mask in managers.machine.topology.numa_masks.items() if mask & cpus.mask)
+    memory_nodes = union(
+        [CPUSet(nodes_of(charged_blocks(grants.memory, pod.uid))), *(each.memory_nodes for each in containers)]
+    )
+    return PodPinning(PodState.UNKNOWN, "", cpus, CPUSet(cpu_nodes), memory_nodes, containers)
+
+
+def _reasons(verdicts: Mapping[str, Verdict], outcome: Outcome) -> str:
+    return "; ".join(f"container {name}: {each.reason}" for name, each in verdicts.items() if each.outcome is outcome)

@@ -1,0 +1,46 @@
+"""The heartbeat annotation of a NodeResourceTopology object, which distinguishes a quiet agent from a dead one."""
+
+from __future__ import annotations
+
+import json
+from dataclasses import dataclass
+from datetime import UTC, datetime
+from math import ceil
+
+from agent.formats.fields import Field, FieldError
+from agent.formats.json_text import compact
+
+HEARTBEAT = "pinfold.dev/heartbeat"
+_GRACE_SECONDS = 30  # for retries, and for the difference between two clocks
+
+
+@dataclass(frozen=True, slots=True)
+class Heartbeat:
+    """The time of the last write."""
+
+    unix_seconds: float
+    period_seconds: float  # until the next write, at most
+    problems: tuple[str, ...] = ()  # why the other annotations may be outdated, although the agent is running
+
+    @property
+    def valid_seconds(self) -> float:
+        """The age at which two writes have been missed."""
+        return 2 * self.period_seconds + _GRACE_SECONDS
+
+
+def encode_heartbeat(heartbeat: Heartbeat) -> str:
+    """Return the annotation's value."""
+    time = datetime.fromtimestamp(heartbeat.unix_seconds, UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
+    return compact(
+        {"time": time, "periodSeconds": ceil(heartbeat.period_seconds), "problems": list(heartbeat.problems)}
+    )
+
+
+def decode_heartbeat(text: str) -> Heartbeat:
+    """Read the annotation's value. Raises FieldError."""
+    try:
+        root = Field(json.loads(text))
+        time = datetime.fromisoformat(root["time"].text()).timestamp()
+    except (ValueError, RecursionError) as error:
+        raise FieldError("", "is not JSON with an RFC 3339 time") from error
+    return Heartbeat(time, root["periodSeconds"].count(), tuple(each.text() for each in root["problems"].elements()))

@@ -1,0 +1,315 @@
+"""The commands of `kubectl pinfold`: nodes, pods and fit."""
+
+from __future__ import annotations
+
+import gc
+import sys
+import time
+from collections.abc import Callable, Iterable, Sequence
+from dataclasses import dataclass, field
+from functools import cache, cached_property
+from pathlib import Path
+from typing import Any, TypeVar
+
+import click
+
+from agent import __version__
+from agent.cli import run_command
+from agent.commands.pods import MAX_FILE_BYTES, files_option, read_files
+from agent.errors import AgentError
+from agent.fleet.fit import fit_workload
+from agent.fleet.nodes import Fleet, agent_pods, decode_published, name_of
+from agent.fleet.output import NODE_COLUMNS_WIDE, POD_COLUMNS_WIDE, fit_result, fit_summary, node_result, pod_result
+from agent.fleet.pods import describe_pod
+from agent.fleet.status import PodState
+from agent.fleet.workloads import WorkloadError, decode_workloads
+from agent.formats.queue_objects import decode_node
+from agent.formats.safe_text import visible
+from agent.kubectl.client import NODES, PODS, TOPOLOGIES, ForbiddenError, Kubectl
+from agent.kubectl.printer import FORMATS, Printer
+
+_F = TypeVar("_F", bound=Callable[..., Any])
+
+# The flags of `kubectl options` that are passed on: name -> (short name, help). Those without help are hidden.
+_KUBECTL_FLAGS = {
+    "kubeconfig": ("", "Path to the kubeconfig file [$KUBECONFIG, else ~/.kube/config]."),
+    "context": ("", "The kubeconfig context to use."),
+    "request-timeout": (
+        "",
+        "How long to wait for one response, such as 10s. Other flags of `kubectl options` work too.",
+    ),
+    "server": ("-s", ""),
+    "v": ("-v", ""),
+    **dict.fromkeys(
+        ("as", "as-group", "as-uid", "as-user-extra", "cluster", "user", "token", "username", "password"), ("", "")
+    ),
+    **dict.fromkeys(("certificate-authority", "client-certificate", "client-key", "tls-server-name"), ("", "")),
+    **dict.fromkeys(("cache-dir", "kuberc", "vmodule", "log-flush-frequency", "profile", "profile-output"), ("", "")),
+}
+_KUBECTL_SWITCHES = ("insecure-skip-tls-verify", "disable-compression", "match-server-version", "warnings-as-errors")
+
+
+class NotFoundError(AgentError):
+    """An object that was named does not exist."""
+
+    exit_status = 1
+    hint = "check the name, the namespace and the selectors"
+
+
+@dataclass
+class Session:
+    """The global flags, which may stand before or after the command, and the cluster that they select."""
+
+    flags: dict[str, list[str]] = field(default_factory=dict)  # for kubectl
+    namespace: str = ""
+    chunk_size: int = 2000  # each chunk starts kubectl, and possibly a credential plugin
+    agent_selector: str = "app.kubernetes.io/name=pinfold"
+
+    @cached_property
+    def kubectl(self) -> Kubectl:
+        return Kubectl(self.flags, self.chunk_size)
+
+    def fleet(self, node: str = "") -> Fleet:
+        """Read what the agents have published. node: only of this one."""
+        objects = self.kubectl.list(TOPOLOGIES, fields=node and f"metadata.name={node}")
+        published = {name_of(each): decode_published(each) for each in objects}
+        now = time.time()
+        try:
+            pods = agent_pods(
+                self.kubectl.list(PODS, labels=self.agent_selector, fields=node and f"spec.nodeName={node}")
+            )
+        except ForbiddenError:
+            _note(
+                "Warning: not allowed to list pods in all namespaces, so a stopped agent is noticed only by its heartbeat."
+            )
+            pods = None
+        return Fleet(published, pods, self.agent_selector, now)
+
+
+def _global_options(function: _F) -> _F:
+    def for_kubectl(name: str) -> Callable[[click.Context, click.Parameter, Any], None]:
+        def store(context: click.Context, _: click.Parameter, values: tuple[str, ...]) -> None:
+            if values:
+                context.ensure_object(Session).flags.setdefault(name, []).extend(values)
+
+        return store
+
+    def for_session(context: click.Context, parameter: click.Parameter, value: object) -> None:
+        if value is not None:
+            setattr(context.ensure_object(Session), parameter.name or "", value)
+
+    own: dict[str, Any] = {"expose_value": False, "callback": for_session}
+    options = [
+        click.option("-n", "--namespace", metavar="NAME", help="The namespace of `pods` [that of the context].", **own),
+        *(
+            click.option(
+                *filter(None, (short, f"--{name}")),
+                metavar="VALUE",
+                multiple=True,
+                expose_value=False,
+                callback=for_kubectl(name),
+                help=text,
+                hidden=not text,
+            )
+            for name, (short, text) in _KUBECTL_FLAGS.items()
+        ),
+        *(
+            click.option(f"--{name}", multiple=True, expose_value=False, callback=for_kubectl(name), hidden=True)
+            for name in _KUBECTL_SWITCHES
+        ),
+        click.option(
+            "--chunk-size",
+            type=click.IntRange(0),
+            help=f"Objects per request, 0 for all [{Session.chunk_size}].",
+            **own,
+        ),
+        click.option(
+            "--agent-selector", metavar="LABELS", help=f"Selects the agents' pods [{Session.agent_selector}].", **own
+        ),
+    ]
+    for option in reversed(options):
+        function = option(function)
+    return function
+
+
+def _output_options(function: _F) -> _F:
+    options = (
+        click.option("-o", "--output", default="", metavar="FORMAT", help=f"Output format: {FORMATS}."),
+        click.option("--no-headers", type=bool, default=False, metavar="", help="Omit the header of a table."),
+        click.option("--sort-by", default="", metavar="JSONPATH", help="Sort by a field of -o json."),
+    )
+    for option in reversed(options):
+        function = option(function)
+    return function
+
+
+def _selector_option(what: str) -> Callable[[_F], _F]:
+    return click.option("-l", "--selector", default="", metavar="LABELS", help=f"Label selector for {what}.")
+
+
+@click.group(context_settings={"help_option_names": ["-h", "--help"]})
+@click.version_option(__version__, message="kubectl-pinfold %(version)s")
+@_global_options
+@click.pass_context
+def cli(context: click.Context) -> None:
+    """Show pinfold's CPU and memory pinning across a cluster, from what its agents publish."""
+    context.ensure_object(Session)
+
+
+@cli.command()
+@click.argument("names", nargs=-1, metavar="[NAME]...")
+@_selector_option("nodes")
+@_output_options
+@_global_options
+@click.pass_obj
+def nodes(session: Session, names: tuple[str, ...], selector: str, output: str, no_headers: bool, sort_by: str) -> None:
+    """Show each node's agent health, policies, and free exclusive CPUs and memory by NUMA node.
+
+    POLICY is CPU/memory/topology manager. FREE-CPUS 0:6,1:8 means that one pod can get 6 CPUs on NUMA node 0, or 8 on node 1.
+
+    \b
+    Examples:
+      kubectl pinfold nodes
+      kubectl pinfold nodes -l pool=dpdk -o wide
+    """
+    printer, names = Printer(output, no_headers, sort_by), _bare(names, "node", "nodes", "no")
+    only = names[0] if len(names) == 1 else ""
+    found = [
+        name_of(each) for each in session.kubectl.list(NODES, labels=selector, fields=only and f"metadata.name={only}")
+    ]
+    _require(names, found, "nodes")
+    fleet = session.fleet(only)
+    results = [node_result(fleet.node(name), fleet.now_seconds) for name in names or found]
+    printer.print(results, wide_columns=NODE_COLUMNS_WIDE, single=bool(only))
+    if not results and printer.is_table:
+        _note("No resources found")
+
+
+@cli.command()
+@click.argument("names", nargs=-1, metavar="[NAME]...")
+@click.option("-A", "--all-namespaces", type=bool, default=False, metavar="", help="List the pods of all namespaces.")
+@_selector_option("pods")
+@click.option("--field-selector", default="", metavar="FIELDS", help="Field selector, such as spec.nodeName=worker-1.")
+@click.option(
+    "--status",
+    "states",
+    multiple=True,
+    metavar="STATUS",
+    type=click.Choice([str(each) for each in PodState], case_sensitive=False),
+    help=f"Only pods with this status; may be repeated: {', '.join(PodState)}.",
+)
+@_output_options
+@_global_options
+@click.pass_obj
+def pods(
+    session: Session,
+    names: tuple[str, ...],
+    all_namespaces: bool,
+    selector: str,
+    field_selector: str,
+    states: tuple[str, ...],
+    output: str,
+    no_headers: bool,
+    sort_by: str,
+) -> None:
+    """Show which pods are pinned where, and why the others are not.
+
+    Pinned means that the agent has checked the pod's running containers against the kernel.
+
+    \b
+    Examples:
+      kubectl pinfold pods
+      kubectl pinfold pods -A --status Unplaced --status NotApplied
+    """
+    printer, names = Printer(output, no_headers, sort_by), _bare(names, "pod", "pods", "po")
+    if names and all_namespaces:
+        raise click.UsageError("a pod cannot be retrieved by name across all namespaces")
+    namespace = "" if all_namespaces else session.namespace or session.kubectl.namespace
+    fields = ",".join(filter(None, [field_selector, f"metadata.name={names[0]}" if len(names) == 1 else ""]))
+    node_of = cache(session.fleet().node)
+    found = [
+        describe_pod(each, node_of)
+        for each in session.kubectl.list(PODS, namespace=namespace, labels=selector, fields=fields)
+    ]
+    _require(names, (each.name for each in found), "pods", f" in namespace {namespace}")
+    shown = [
+        each for each in found if (not names or each.name in names) and (not states or each.pinning.state in states)
+    ]
+    results = [pod_result(each, with_namespace=all_namespaces) for each in shown]
+    printer.print(results, wide_columns=POD_COLUMNS_WIDE, single=len(names) == len(results) == 1)
+    if not results and printer.is_table:
+        _note(f"No resources found in {namespace} namespace." if namespace else "No resources found")
+
+
+@cli.command()
+@files_option
+@_selector_option("nodes")
+@_output_options
+@_global_options
+@click.pass_obj
+def fit(session: Session, files: tuple[Path, ...], selector: str, output: str, no_headers: bool, sort_by: str) -> int:
+    """Show which nodes can pin a workload now, and why the others cannot.
+
+    FILE has Pods, Deployments, StatefulSets, DaemonSets, Jobs, CronJobs or other kinds with spec.template. Each is checked by
+    itself, and nothing is created or reserved. The exit status is 1 unless all replicas of each can be pinned.
+
+    \b
+    Examples:
+      kubectl pinfold fit -f deployment.yaml
+      kubectl get deployment web -o yaml | kubectl pinfold fit -f - -o name
+    """
+    printer = Printer(output, no_headers, sort_by)
+    if not files:
+        raise click.UsageError("give a manifest with -f FILE")
+    workloads = [each for name, data in read_files(files) for each in decode_workloads(data, name, MAX_FILE_BYTES)]
+    if not workloads:
+        hint = "give a Pod, or an object with a pod template such as a Deployment"
+        raise WorkloadError(f"{', '.join(map(str, files))}: no workload found", hint=hint)
+    listed = [decode_node(each) for each in session.kubectl.list(NODES, labels=selector)]
+    fleet = session.fleet()
+    candidates = [(node, fleet.node(node.name)) for node in listed]
+    fits = [fit_workload(workload, candidates) for workload in workloads]
+    printer.print(
+        [fit_result(each.workload.name, node, with_workload=len(fits) > 1) for each in fits for node in each.nodes]
+    )
+    for each in fits:
+        _note(fit_summary(each))
+    return 0 if all(each.fits for each in fits) else 1
+
+
+def _bare(names: Sequence[str], *kinds: str) -> tuple[str, ...]:
+    """Accept KIND/NAME, as `-o name` prints it."""
+    return tuple(name.partition("/")[2] if "/" in name and name.partition("/")[0] in kinds else name for name in names)
+
+
+def _require(names: Sequence[str], found: Iterable[str], kind: str, where: str = "") -> None:
+    if missing := sorted(set(names) - set(found)):
+        raise NotFoundError(f"{kind} {', '.join(missing)} not found{where}")
+
+
+def _note(text: str) -> None:
+    click.echo(visible(text), err=True)
+
+
+def _with_values(arguments: Sequence[str]) -> list[str]:
+    """Spell out boolean flags, which kubectl accepts both alone and as --flag=false, and split -o=json."""
+    switches = {f"--{name}" for name in (*_KUBECTL_SWITCHES, "no-headers", "all-namespaces")}
+    spelled: list[str] = []
+    for argument in arguments:
+        if argument == "-A" or argument in switches:
+            spelled += [argument, "true"]
+        elif argument[:1] == "-" and argument[2:3] == "=":
+            spelled += [argument[:2], argument[3:]]
+        else:
+            spelled.append(argument)
+    return spelled
+
+
+def main(args: Sequence[str] | None = None) -> None:
+    """Entry point of `kubectl-pinfold`."""
+    gc.disable()  # responses have millions of objects and no cycles; collecting them would double the time
+    run_command(cli, "kubectl pinfold", _with_values(sys.argv[1:] if args is None else args))
+
+
+if __name__ == "__main__":
+    main()

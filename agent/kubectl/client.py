@@ -1,0 +1,183 @@
+"""Reads from the API server by running kubectl, so that every kubeconfig, flag and credential plugin works as it does there.
+
+`kubectl get --raw` only copies the response. `kubectl get -o json` would decode and encode it, at many times the CPU time.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+import shutil
+import subprocess
+import tempfile
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from functools import cached_property
+from typing import Any
+from urllib.parse import quote, urlencode, urlsplit
+
+import click
+
+from agent.errors import AgentError, BadInputError
+from agent.formats.node_resource_topology import API_VERSION, PLURAL
+from agent.formats.safe_text import visible
+
+_STATUS = re.compile(r"Error from server \((\w+)\): (.*)", re.DOTALL)
+_ERROR_PREFIXES = ("error:", "Error", "Unable to connect", "The connection to the server")
+_KLOG_LINE = re.compile(r"[IWE]\d{4} \d\d:\d\d:\d\d")
+
+
+class KubectlError(AgentError):
+    """kubectl failed."""
+
+    hint = "check that `kubectl get nodes` works with the same flags"
+
+
+class ForbiddenError(KubectlError):
+    """The user lacks a permission."""
+
+
+class MissingDefinitionError(KubectlError):
+    """The cluster does not serve NodeResourceTopology objects."""
+
+    hint = "install it from the Helm chart, and set reports.kubernetes.status: true for the agents (docs/kubectl.md)"
+
+
+@dataclass(frozen=True, slots=True)
+class Resource:
+    """A kind of object that the plugin lists."""
+
+    name: str  # as RBAC errors spell it
+    group_path: str
+    plural: str
+
+
+NODES = Resource("nodes", "/api/v1", "nodes")
+PODS = Resource("pods", "/api/v1", "pods")
+TOPOLOGIES = Resource(f"{PLURAL}.{API_VERSION.partition('/')[0]}", f"/apis/{API_VERSION}", PLURAL)
+
+
+class Kubectl:
+    """One user's access to one cluster.
+
+    flags: kubectl's global flags by name, each with its values.
+    chunk_size: objects in one response; 0 for all.
+    """
+
+    def __init__(self, flags: Mapping[str, Sequence[str]], chunk_size: int) -> None:
+        self._flags = flags
+        self._chunk_size = chunk_size
+
+    @cached_property
+    def namespace(self) -> str:
+        """The namespace of the kubeconfig's context."""
+        return str(self._context.get("namespace") or "default")
+
+    def list(
+        self, resource: Resource, *, namespace: str = "", labels: str = "", fields: str = ""
+    ) -> Iterator[dict[str, Any]]:
+        """Yield the objects, holding one chunk at a time. namespace: "" for all. Raises AgentError."""
+        scope = f"/namespaces/{quote(namespace, safe='')}" if namespace else ""
+        path = f"{self._path_prefix}{resource.group_path}{scope}/{resource.plural}"
+        query = {"labelSelector": labels, "fieldSelector": fields, "limit": self._chunk_size, "continue": ""}
+        while True:
+            try:
+                page = _json(
+                    self._run("get", "--raw", f"{path}?{urlencode({key: each for key, each in query.items() if each})}")
+                )
+            except KubectlError as error:
+                raise _list_error(error, resource, namespace) from error
+            items = page.get("items")
+            if not isinstance(items, list):
+                raise KubectlError(f"cannot list {resource.name}: the response is not a list")
+            yield from items
+            query["continue"] = (page.get("metadata") or {}).get("continue")
+            if not query["continue"]:
+                return
+
+    @cached_property
+    def _kubeconfig(self) -> Mapping[str, Any]:
+        return _json(self._run("config", "view", "--output=json"))
+
+    @cached_property
+    def _context(self) -> Mapping[str, Any]:
+        return self._entry("context", self._flag("context") or self._kubeconfig.get("current-context"))
+
+    @cached_property
+    def _path_prefix(self) -> str:
+        """The path of the server's URL, as behind Rancher. `kubectl get --raw` would drop it."""
+        cluster = self._entry("cluster", self._flag("cluster") or self._context.get("cluster"))
+        server = self._flag("server") or cluster.get("server") or ""
+        return urlsplit(server if "://" in server else f"//{server}").path.rstrip("/")
+
+    def _entry(self, kind: str, name: object) -> Mapping[str, Any]:
+        return next((each[kind] for each in self._kubeconfig.get(f"{kind}s") or () if each["name"] == name), {})
+
+    def _flag(self, name: str) -> str:
+        return (self._flags.get(name) or [""])[-1]
+
+    def _run(self, *arguments: str) -> bytes:
+        flags = [f"--{name}={value}" for name, values in self._flags.items() for value in values]
+        return run_kubectl([*arguments, *flags], show_log=bool(self._flag("v")))
+
+
+def run_kubectl(arguments: Sequence[str], *, show_log: bool = False) -> bytes:
+    """Return kubectl's output. Raises KubectlError with its message.
+
+    Its standard error is passed on line by line, because a credential plugin may ask the user to log in.
+    show_log: pass on its log lines too.
+    """
+    program = shutil.which(os.environ.get("KUBECTL_PATH") or "kubectl")
+    if program is None:
+        raise KubectlError("kubectl was not found", hint="install kubectl, or add its directory to PATH")
+    with (
+        tempfile.TemporaryFile() as output,
+        subprocess.Popen(
+            [program, *arguments], stdout=output, stderr=subprocess.PIPE, text=True, errors="replace"
+        ) as process,
+    ):
+        assert process.stderr is not None
+        message = ""
+        for line in process.stderr:
+            if _KLOG_LINE.match(line):
+                if show_log:
+                    click.echo(visible(line.rstrip()), err=True)
+            elif message or line.startswith(_ERROR_PREFIXES):
+                message += line
+            else:
+                click.echo(visible(line.rstrip()), err=True)
+        if process.wait():
+            raise KubectlError(
+                message.strip().removeprefix("error: ") or f"kubectl exited with status {process.returncode}"
+            )
+        output.seek(0)
+        return output.read()
+
+
+def _json(data: bytes) -> dict[str, Any]:
+    try:
+        value = json.loads(data)
+    except (ValueError, RecursionError) as error:
+        raise KubectlError("the response is not JSON") from error
+    if not isinstance(value, dict):
+        raise KubectlError("the response is not a JSON object")
+    return value
+
+
+def _list_error(error: KubectlError, resource: Resource, namespace: str) -> AgentError:
+    status = _STATUS.match(str(error))
+    reason, message = status.groups() if status else ("", str(error))
+    text = f"cannot list {resource.name}: {message}"
+    if reason == "Forbidden":
+        where = f"in namespace {namespace}" if namespace else "at the cluster scope"
+        return ForbiddenError(
+            text, hint=f"ask for the verb list on {resource.name} {where}; docs/kubectl.md has a ClusterRole"
+        )
+    if reason == "NotFound" and resource is TOPOLOGIES:
+        return MissingDefinitionError(
+            f"the cluster has no CustomResourceDefinition {resource.name} in version v1alpha2"
+        )
+    if reason == "BadRequest":
+        return BadInputError(text, hint="check the selectors")
+    return KubectlError(text, hint=error.hint)

@@ -1,0 +1,129 @@
+"""Prints results in kubectl's output formats. kubectl itself evaluates JSONPath and Go templates, so their syntax is the same."""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+import tempfile
+from collections.abc import Collection, Mapping, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+import click
+
+from agent.errors import BadInputError
+from agent.fleet.output import API_VERSION, NONE, Result, aligned
+from agent.formats.safe_text import visible
+from agent.kubectl.client import KubectlError, run_kubectl
+
+_PLAIN = ("", "table", "wide", "json", "yaml", "name")
+_TEMPLATES = ("jsonpath", "jsonpath-as-json", "jsonpath-file", "go-template", "go-template-file")
+_COLUMNS = "custom-columns"
+FORMATS = ", ".join([*_PLAIN[1:], *(f"{name}=..." for name in (_COLUMNS, *_TEMPLATES))])
+_NUMBER = re.compile(r"-?\d+", re.ASCII)
+
+
+class OutputError(BadInputError):
+    """An output format or a template is wrong."""
+
+    hint = f"the formats are {FORMATS}; -o json shows the fields"
+
+
+@dataclass(frozen=True, slots=True)
+class Printer:
+    """The output flags of one command. Raises OutputError."""
+
+    output: str = ""
+    no_headers: bool = False
+    sort_by: str = ""
+
+    def __post_init__(self) -> None:
+        name, _, template = self.output.partition("=")
+        if self.output not in _PLAIN and not (name in (_COLUMNS, *_TEMPLATES) and template):
+            raise OutputError(f"unknown output format {self.output!r}")
+        if name == _COLUMNS and not all(all(each.partition(":")) for each in template.split(",")):
+            raise OutputError(f"{_COLUMNS}: expected HEADER:JSONPATH[,HEADER:JSONPATH...], not {template!r}")
+
+    @property
+    def is_table(self) -> bool:
+        return self.output in ("", "table", "wide") or self.output.startswith(_COLUMNS)
+
+    def print(self, results: Sequence[Result], *, wide_columns: Collection[str] = (), single: bool = False) -> None:
+        """Print to standard output. single: one object was requested by name, so it is not wrapped in a List."""
+        if self.sort_by:
+            keys = [
+                (0, int(key), "") if _NUMBER.fullmatch(key) else (1, 0, key)
+                for (key,) in _select(results, [self.sort_by])
+            ]
+            results = [results[index] for index in sorted(range(len(results)), key=keys.__getitem__)]
+        value = results[0].value if single else _list(results)
+        if self.is_table:
+            text = "".join(f"{line}\n" for line in aligned(self._rows(results, wide_columns)))
+        elif self.output == "name":
+            text = "".join(f"{visible(name)}\n" for name in dict.fromkeys(each.name for each in results) if name)
+        elif self.output == "json":
+            text = json.dumps(value, indent=4) + "\n"
+        elif self.output == "yaml":
+            import yaml
+
+            text = yaml.dump(value, Dumper=getattr(yaml, "CSafeDumper", yaml.SafeDumper), sort_keys=False)
+        else:
+            text = _render(value, self.output)
+        click.echo(text, nl=False)
+
+    def _rows(self, results: Sequence[Result], wide_columns: Collection[str]) -> Sequence[Sequence[str]]:
+        if not results:
+            return []
+        if self.output.startswith(_COLUMNS):
+            columns = [each.partition(":") for each in self.output.partition("=")[2].split(",")]
+            headers = [header for header, _, _ in columns]
+            rows = [[cell or NONE for cell in row] for row in _select(results, [path for _, _, path in columns])]
+        else:
+            headers = [name for name in results[0].cells if self.output == "wide" or name not in wide_columns]
+            rows = [[each.cells[name] for name in headers] for each in results]
+        return rows if self.no_headers else [headers, *rows]
+
+
+def _list(results: Sequence[Result]) -> Mapping[str, Any]:
+    return {"apiVersion": "v1", "kind": "List", "items": [each.value for each in results]}
+
+
+def _select(results: Sequence[Result], paths: Sequence[str]) -> list[list[str]]:
+    """Evaluate JSONPath expressions on each result. As in kubectl, their braces and the leading dot are optional."""
+    cells = '{"\\t"}'.join("{." + path.removeprefix("{").removesuffix("}").removeprefix(".") + "}" for path in paths)
+    text = _render(_list(results), f'jsonpath={{range .items[*]}}{cells}{{"\\n"}}{{end}}')
+    rows = [["" if cell in ("null", "<nil>") else cell for cell in line.split("\t")] for line in text.split("\n")[:-1]]
+    if len(rows) != len(results) or any(len(row) != len(paths) for row in rows):
+        raise OutputError(f"{', '.join(paths)}: expected one JSONPath expression for each column")
+    return rows
+
+
+def _render(value: Mapping[str, Any], output: str) -> str:
+    """Have kubectl print a value, by patching it onto an empty local object. Other commands would split a List into its items."""
+    with tempfile.TemporaryDirectory() as directory:
+        empty, patch = Path(directory, "empty.json"), Path(directory, "patch.json")
+        empty.write_text(json.dumps({"apiVersion": API_VERSION, "kind": "Output"}), encoding="ascii")
+        patch.write_text(json.dumps(_escaped(value)), encoding="ascii")
+        arguments = [
+            "patch",
+            "--local",
+            f"--kubeconfig={os.devnull}",
+            "--type=merge",
+            f"--filename={empty}",
+            f"--patch-file={patch}",
+        ]
+        try:
+            return run_kubectl([*arguments, f"--output={output}"]).decode(errors="replace")
+        except KubectlError as error:  # the rest of its message is the whole object
+            raise OutputError(f"-o {output.partition('=')[0]}: {str(error).splitlines()[0][:300]}") from error
+
+
+def _escaped(value: object) -> object:
+    """Escape the control characters of all strings, which a template would print as they are."""
+    if isinstance(value, Mapping):
+        return {visible(key): _escaped(each) for key, each in value.items()}
+    if isinstance(value, list):
+        return [_escaped(each) for each in value]
+    return visible(value) if isinstance(value, str) else value

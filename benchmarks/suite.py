@@ -33,6 +33,7 @@ BENCHMARKS = {
     "queue_cycle": "one cycle of the scheduler in a full cluster (CPU time)",
     "accountant": "the queue accountant as a process",
     "list_pods": "memory of an accountant that starts beside many pods",
+    "plugin": "CPU time of kubectl pinfold on 5,000 nodes",
 }
 CURVES = {
     "cpus": "CPUs, 16 to 1,024",

@@ -25,6 +25,7 @@ from agent.formats.safe_text import visible
 
 _STATUS = re.compile(r"Error from server \((\w+)\): (.*)", re.DOTALL)
 _ERROR_PREFIXES = ("error:", "Error", "Unable to connect", "The connection to the server")
+_KEEPS_SERVER_PATH = 34  # the first minor version of kubectl that does
 _KLOG_LINE = re.compile(r"[IWE]\d{4} \d\d:\d\d:\d\d")
 
 
@@ -106,10 +107,14 @@ class Kubectl:
 
     @cached_property
     def _path_prefix(self) -> str:
-        """The path of the server's URL, as behind Rancher. `kubectl get --raw` would drop it."""
+        """The path of the server's URL, as behind Rancher, if `kubectl get --raw` drops it (kubernetes/kubernetes#131165)."""
         cluster = self._entry("cluster", self._flag("cluster") or self._context.get("cluster"))
         server = self._flag("server") or cluster.get("server") or ""
-        return urlsplit(server if "://" in server else f"//{server}").path.rstrip("/")
+        if not (path := urlsplit(server if "://" in server else f"//{server}").path.rstrip("/")):
+            return ""
+        version = _json(self._run("version", "--client", "--output=json")).get("clientVersion") or {}
+        minor = re.match(r"\d+", version.get("minor") or "")
+        return path if minor is not None and int(minor[0]) < _KEEPS_SERVER_PATH else ""
 
     def _entry(self, kind: str, name: object) -> Mapping[str, Any]:
         return next((each[kind] for each in self._kubeconfig.get(f"{kind}s") or () if each["name"] == name), {})

@@ -1,0 +1,105 @@
+"""`reports.kubernetes.status`: heartbeats and status annotations reach the API server."""
+
+from __future__ import annotations
+
+import time
+from typing import Any
+
+import pytest
+from pydantic import ValidationError
+
+from agent.config.schema import Config
+from agent.fleet.nodes import Published, decode_published
+from agent.kube.access import Access
+from agent.kube.client import Server
+from agent.kube.report_parts import WriterOptions
+from agent.kube.reports import ReportWriter
+from agent.model.occupancy import STATUS_ANNOTATION
+from agent.policy.cgroups.verification import Verification
+from tests.fleet.agents import Worker, small
+from tests.kube.test_reports import Cluster, serving, writing
+from tests.nodes import named
+from tests.pods import app, guaranteed
+from tests.waiting import wait_until
+
+
+class Denying(Cluster):
+    """Has an admission policy that denies patches of the pods in `denied`."""
+
+    denied: tuple[str, ...] = ()
+
+    def _patch_pod(self, name: str, body: Any) -> tuple[int, Any]:
+        if name in self.denied:
+            return 422, {"message": "ValidatingAdmissionPolicy 'own-node' with binding 'own-node' denied request: no"}
+        return super()._patch_pod(name, body)
+
+
+def worker() -> Worker:
+    return Worker(
+        small(), named("db", guaranteed("2")), named("cache", guaranteed("1")), named("web", app()), name="worker-1"
+    )
+
+
+def published(cluster: Cluster) -> Published:
+    return decode_published(wait_until(lambda: cluster.topologies.get("worker-1")))
+
+
+def status(cluster: Cluster, pod: str) -> str:
+    return cluster.pods[pod]["annotations"].get(STATUS_ANNOTATION, "")
+
+
+def test_pod_annotation_follows_a_change_of_the_verdict_alone() -> None:
+    cluster, node = Cluster("db", "cache", "web"), worker()
+    with writing(cluster, status=True, placement=False) as running:
+        running.writer.show(node.reports[-1])
+        wait_until(lambda: '"Pinned"' in status(cluster, "db"))
+        node.show(verification=Verification())
+        running.writer.show(node.reports[-1])
+        wait_until(lambda: '"Pending"' in status(cluster, "db"))
+        assert status(cluster, "web") == ""
+
+
+def test_quiet_agent_renews_its_heartbeat_and_reports_a_stalled_loop() -> None:
+    cluster, stalled, errors = Cluster("db", "cache", "web"), [], []
+    with serving(cluster):
+        options = WriterOptions(status=True, resync_seconds=0.05, topology_interval_seconds=0.0)
+        writer = ReportWriter(
+            Server(Access(cluster.url)), options, errors.append, lambda: None, stalled=lambda: stalled
+        )
+        before = int(time.time())
+        writer.worker.start()
+        try:
+            writer.show(worker().reports[-1])
+            first = published(cluster).heartbeat
+            assert (first.unix_seconds >= before, first.problems) == (True, ())
+            wait_until(lambda: published(cluster).heartbeat.unix_seconds > first.unix_seconds)
+            stalled.append("reconcile loop stalled")
+            wait_until(lambda: published(cluster).heartbeat.problems == ("reconcile loop stalled",))
+        finally:
+            writer.worker.stop()
+    assert errors == []
+
+
+def test_heartbeat_is_written_every_minute_despite_a_longer_resync() -> None:
+    cluster = Cluster("db", "cache", "web")
+    with writing(cluster, status=True, resync_seconds=3600) as running:
+        running.writer.show(worker().reports[-1])
+        assert published(cluster).heartbeat.period_seconds == 60
+
+
+def test_denied_annotation_is_reported_and_retried_and_delays_no_other_pod() -> None:
+    cluster = Denying("db", "cache", "web")
+    cluster.denied = ("db",)
+    with writing(cluster, status=True, placement=False, resync_seconds=0.05) as running:
+        running.writer.show(worker().reports[-1])
+        wait_until(lambda: status(cluster, "cache"))
+        (problem,) = wait_until(lambda: published(cluster).heartbeat.problems)
+        assert problem.startswith("cannot annotate pods")
+        cluster.denied = ()
+        wait_until(lambda: status(cluster, "db") and not published(cluster).heartbeat.problems)
+        assert [error.hint for error in running.errors] == [f"allow the annotation {STATUS_ANNOTATION} in that policy"]
+
+
+def test_status_without_the_topology_object_is_rejected() -> None:
+    with pytest.raises(ValidationError, match="set nodeResourceTopology: true"):
+        Config.model_validate({"reports": {"kubernetes": {"status": True, "nodeResourceTopology": False}}})

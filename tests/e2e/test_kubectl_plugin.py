@@ -1,0 +1,158 @@
+"""`kubectl pinfold` agrees with the CPUs that containers really run on, also when the agent is paused, released or gone."""
+
+from __future__ import annotations
+
+import json
+import os
+import sys
+from pathlib import Path
+
+import pytest
+import yaml
+
+from agent.model.cpuset import CPUSet
+from tests.e2e.cluster import EXAMPLES, NODE, POLLING
+from tests.e2e.guide import snippet
+from tests.e2e.workloads import ONE_CPU, assert_pinned, pod
+from tests.systemd.cache import REPOSITORY
+from tests.waiting import wait_for_value, wait_until
+
+pytestmark = [pytest.mark.real, pytest.mark.timeout(1200)]  # the first test builds the image
+
+CONFIG_MAP = ("-n", "kube-system", "configmap", "pinfold")
+POLICY = ("validatingadmissionpolicy", "pinfold-own-node")
+
+
+@pytest.fixture(scope="module", autouse=True)
+def published_status(machine, guide):
+    """Enable what the plugin reads, as docs/kubectl.md says, unless the installed manifests do."""
+    shipped = machine.get(*CONFIG_MAP)["data"]["config.yaml"]
+    config = yaml.safe_load(shipped)
+    if config["reports"]["kubernetes"].get("status"):
+        yield
+        return
+
+    def restart_with(text):
+        with machine.agent_down():
+            machine.kubectl("patch", *CONFIG_MAP, "-p", json.dumps({"data": {"config.yaml": text}}))
+
+    machine.kubectl("apply", "-f", EXAMPLES / "noderesourcetopology-crd.yaml", "-f", EXAMPLES / "rbac-reports.yaml")
+    policy = json.dumps(machine.get(*POLICY)).replace(
+        'pinfold.dev/not-pinned\\"', 'pinfold.dev/not-pinned\\", \\"pinfold.dev/status\\"'
+    )
+    machine.kubectl("replace", "-f", "-", stdin=policy)
+    config["reports"]["kubernetes"] |= {"status": True, "nodeResourceTopology": True}
+    restart_with(yaml.safe_dump(config))
+    yield
+    restart_with(shipped)
+
+
+def plugin(cluster, *arguments, **options):
+    """Run the plugin through kubectl, and return its output and errors."""
+    path = f"PATH={Path(sys.executable).parent}{os.pathsep}$PATH"
+    return cluster.run("sh", "-c", f'{path} exec kubectl pinfold "$@"', "sh", *arguments, **{"check": False, **options})
+
+
+def listed(cluster, *arguments, **options):
+    return json.JSONDecoder().raw_decode(plugin(cluster, *arguments, "-o", "json", **options))[0]
+
+
+def pod_with_status(cluster, name, state):
+    wait_for_value(lambda: listed(cluster, "pods", name)["state"], state, **POLLING)
+    return listed(cluster, "pods", name)
+
+
+def wait_for_node(cluster, status):
+    wait_for_value(lambda: plugin(cluster, "nodes", "--no-headers").split()[:2], [NODE, status], **POLLING)
+
+
+def free_cpus(cluster):
+    return sum(each["free"]["cpu"] for each in listed(cluster, "nodes", NODE)["numaNodes"])
+
+
+def fit(cluster, manifest):
+    (result,) = listed(cluster, "fit", "-f", "-", stdin=json.dumps(manifest))["items"]
+    return result
+
+
+def test_fit_predicts_the_cpus_and_pods_shows_them(cluster, neighbour):
+    wait_for_node(cluster, "Ready")
+    wait_for_value(lambda: free_cpus(cluster), len(cluster.cpus) - 1, **POLLING)
+    predicted = fit(cluster, pod("pinned", ONE_CPU))
+    assert (predicted["fits"], predicted["exact"]) == ("Yes", True)
+
+    cluster.start(pod("pinned", ONE_CPU))
+    cpus = assert_pinned(cluster.first_cpus("pinned"))
+    assert CPUSet.parse(predicted["cpus"]) == cpus == cluster.affinity(cluster.pid("pinned"))
+    assert pod_with_status(cluster, "pinned", "Pinned")["cpus"] == str(cpus)
+    assert pod_with_status(cluster, "neighbour", "Shared")["reason"] == "QoS class BestEffort"
+    cluster.wait_for_affinity(neighbour, cluster.cpus - cpus)
+    assert free_cpus(cluster) == len(cluster.cpus) - 2
+    too_large = fit(cluster, pod("large", {"limits": {"cpu": str(len(cluster.cpus) - 1), "memory": "64Mi"}}))
+    assert (too_large["fits"], too_large["exact"]) == ("No", True)
+    assert "not enough cpus" in too_large["reason"]
+
+
+def test_paused_and_released_nodes_give_the_true_reason(cluster, neighbour):
+    try:
+        cluster.in_agent("pinfold", "pause")
+        wait_for_node(cluster, "Ready,Paused")
+        assert fit(cluster, pod("late", ONE_CPU))["reason"].startswith("Paused")
+        late = pod("late", ONE_CPU)
+        late["metadata"]["annotations"] = {"pinfold.dev/unplaced": "share"}
+        cluster.start(late)
+        assert cluster.first_cpus("late") == cluster.cpus
+        assert "paused" in pod_with_status(cluster, "late", "Unplaced")["reason"]
+
+        cluster.in_agent("pinfold", "pause", "--off")
+        pid = cluster.pid("late")
+        assert pod_with_status(cluster, "late", "Pinned")["cpus"] == str(assert_pinned(cluster.affinity(pid)))
+
+        cluster.in_agent("pinfold", "release", "--apply")
+        wait_for_node(cluster, "Ready,Released")
+        assert "released" in pod_with_status(cluster, "late", "NotPinned")["reason"]
+        assert cluster.affinity(pid) == cluster.cpus
+    finally:
+        cluster.in_agent("pinfold", "pause", "--off")
+
+
+def test_container_outside_its_cpuset_is_not_applied(cluster, neighbour):
+    cluster.start(pod("pinned", ONE_CPU))
+    pod_with_status(cluster, "pinned", "Pinned")
+    pid = cluster.pid("pinned")
+    own = next(line for line in cluster.run("cat", f"/proc/{pid}/cgroup").splitlines() if ":cpuset:" in line).split(
+        ":", 2
+    )[2]
+    move = 'for task in $(cat "$1/cgroup.procs"); do echo "$task" > "$2/cgroup.procs"; done'
+    cluster.run(
+        "sh", "-c", move, "sh", f"/sys/fs/cgroup/cpuset{own}", f"/sys/fs/cgroup/cpuset{Path(own).parent.parent}"
+    )
+    assert cluster.affinity(pid) == cluster.cpus
+    assert f"the CPUs are {cluster.cpus}" in pod_with_status(cluster, "pinned", "NotApplied")["reason"]
+    wait_for_node(cluster, "Degraded")
+
+
+def test_object_of_a_stopped_agent_does_not_look_healthy(cluster, neighbour):
+    cluster.start(pod("pinned", ONE_CPU))
+    pod_with_status(cluster, "pinned", "Pinned")
+    with cluster.agent_down():
+        assert cluster.get("noderesourcetopology", NODE)["zones"]
+        assert listed(cluster, "nodes", NODE)["health"] == "Down"
+        assert "last report: Pinned" in pod_with_status(cluster, "pinned", "Unknown")["reason"]
+        assert fit(cluster, pod("next", ONE_CPU))["reason"].startswith("Down")
+    wait_for_node(cluster, "Ready")
+    assert pod_with_status(cluster, "pinned", "Pinned")["cpus"] == str(cluster.affinity(cluster.pid("pinned")))
+
+
+def test_documented_role_is_needed_and_enough(cluster):
+    assert "ask for the verb list on nodes at the cluster scope" in plugin(cluster, "nodes", "--as=viewer")
+    cluster.kubectl("apply", "-f", "-", stdin=snippet(REPOSITORY / "docs/kubectl.md", "yaml"))
+    cluster.kubectl("create", "clusterrolebinding", "viewer", "--clusterrole=pinfold-view", "--user=viewer")
+    try:
+        wait_until(
+            lambda: plugin(cluster, "nodes", "--as=viewer", "-o", "name") == f"node/{NODE}\n", "the role", **POLLING
+        )
+        assert "kube-system" in plugin(cluster, "pods", "-A", "--as=viewer", check=True)
+        assert "check the selectors" in plugin(cluster, "pods", "-l", "a in", "--as=viewer")
+    finally:
+        cluster.kubectl("delete", "clusterrolebinding/viewer", "clusterrole/pinfold-view")

@@ -1,0 +1,131 @@
+"""Nodes beside a kubelet, without I/O: the agent's own decisions and reporter produce the objects that the plugin reads."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import Any
+
+from agent.daemon.report import Reporter
+from agent.fleet.nodes import Fleet, FleetNode, agent_pods, decode_published
+from agent.fleet.publish import StatusMaker
+from agent.formats.heartbeat import HEARTBEAT, Heartbeat, encode_heartbeat
+from agent.formats.node_resource_topology import encode_node_resource_topology
+from agent.formats.pods import encode_pod
+from agent.model.occupancy import STATUS_ANNOTATION, Occupancy, Pinning
+from agent.model.pod import Pod
+from agent.model.state import State
+from agent.policy.cgroups.verification import APPLIED, Verification
+from agent.policy.grants import fresh
+from agent.policy.managers import Managers
+from agent.policy.occupancy import NodeIdentity
+from agent.policy.reconcile.decide import decide
+from agent.policy.reconcile.observation import DesiredPod, Observation
+from agent.serve.node_view import NodeView
+from agent.serve.series import Counters
+from tests.nodes import node
+from tests.policy.cpu_machines import regular
+from tests.policy.resizing import capacity
+from tests.states import EPOCH
+
+NOW = 1_800_000_000.0
+SELECTOR = "app.kubernetes.io/name=pinfold"
+
+
+def small(**config: Any) -> Managers:
+    """CPUs 0-3 and 4-7 on two NUMA nodes with 64 GiB each; CPU 0 and 1 GiB are reserved."""
+    return node(regular(8, numa=2), **{"memory_policy": "Static", "topology_policy": "single-numa-node", **config})
+
+
+class Worker:
+    """One node. All its containers run, and the kernel confirms them, unless `show` is told otherwise."""
+
+    def __init__(self, managers: Managers | None = None, *pods: Pod, name: str = "n1", in_pod: bool = True) -> None:
+        self.name, self.managers = name, managers or small()
+        self.state = State(EPOCH, grants=fresh(self.managers))
+        self.pods: dict[str, Pod] = {}
+        self.reports: list[Occupancy] = []
+        self._capacity = capacity(f"cpu={self.managers.machine.topology.num_cpus - 1} memory=100Gi")
+        self._reporter = Reporter(
+            NodeIdentity(name), (_Sink(self.reports),), Counters(), status_maker=StatusMaker(in_pod=in_pod)
+        )
+        self.run(*pods)
+
+    def run(self, *pods: Pod) -> None:
+        """Bind more pods to the node."""
+        self.pods |= {pod.name: pod for pod in pods}
+        seen = Observation([DesiredPod(pod, source="apiserver") for pod in self.pods.values()])
+        state = decide(self.managers, self._capacity, self.state, seen, {}).state
+        self.state = replace(state, generation=self.state.generation + 1)
+        self.show()
+
+    def show(self, **view: Any) -> None:
+        """Report the state with these fields of the view."""
+        applied = {pod.uid: {each.name: APPLIED for each in pod.containers} for pod in self.pods.values()}
+        stamp = self.state.epoch, 10 * self.state.generation + list(Pinning).index(view.get("pinning", Pinning.ON))
+        view = {"verification": Verification(applied), "report_stamp": stamp, **view}
+        self._reporter.update(NodeView(self.state, self.managers, self._capacity, **view), (), 0.0)
+
+    def topology(self, heartbeat: Heartbeat | None = None, *, status: bool = True) -> dict[str, Any]:
+        """The NodeResourceTopology object. status: as with `reports.kubernetes.status`."""
+        if not status:
+            return encode_node_resource_topology(replace(self.reports[-1], status=None))
+        document = encode_node_resource_topology(self.reports[-1])
+        document["metadata"]["annotations"][HEARTBEAT] = encode_heartbeat(heartbeat or Heartbeat(NOW, 60))
+        return document
+
+    def pod(self, name: str) -> dict[str, Any]:
+        """A pod as the API server has it."""
+        document: dict[str, Any] = encode_pod(replace(self.pods[name], node_name=self.name))
+        status = self.reports[-1].status
+        assert status is not None
+        if text := status.pods.get(self.pods[name].uid):
+            document["metadata"]["annotations"] = {STATUS_ANNOTATION: text}
+        return document
+
+    def node(
+        self, labels: dict[str, str] | None = None, allocatable: dict[str, str] | None = None, **spec: Any
+    ) -> dict[str, Any]:
+        """The Node."""
+        amounts = {name: str(amount) for name, amount in self._capacity.allocatable.items()} | (allocatable or {})
+        return {
+            "metadata": {"name": self.name, "labels": labels or {}},
+            "spec": spec,
+            "status": {"allocatable": amounts},
+        }
+
+    def seen(self, topology: dict[str, Any] | None = None) -> FleetNode:
+        """The plugin's view of the node, with a healthy agent pod."""
+        return seen(topology or self.topology(), [agent_pod(self.name)], self.name)
+
+
+class _Sink:
+    name = "kubernetes"
+
+    def __init__(self, reports: list[Occupancy]) -> None:
+        self._reports = reports
+
+    def deliver(self, report: Occupancy, since: float) -> bool:
+        self._reports.append(report)
+        return True
+
+
+def agent_pod(
+    node_name: str = "n1", *, ready: bool = True, waiting: str = "", phase: str = "Running"
+) -> dict[str, Any]:
+    return {
+        "metadata": {"name": f"pinfold-{node_name}", "namespace": "kube-system", "labels": dict([SELECTOR.split("=")])},
+        "spec": {"nodeName": node_name, "containers": [{"name": "pinfold"}]},
+        "status": {
+            "phase": phase,
+            "conditions": [{"type": "Ready", "status": str(ready and not waiting)}],
+            "containerStatuses": [
+                {"name": "pinfold", "state": {"waiting": {"reason": waiting}} if waiting else {"running": {}}}
+            ],
+        },
+    }
+
+
+def seen(topology: dict[str, Any] | None, pods: list[dict[str, Any]] | None, name: str = "n1") -> FleetNode:
+    """The plugin's view of a node with this object and these agent pods; None if they may not be listed."""
+    published = {} if topology is None else {name: decode_published(topology)}
+    return Fleet(published, None if pods is None else agent_pods(pods), SELECTOR, NOW).node(name)

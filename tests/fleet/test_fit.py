@@ -1,0 +1,252 @@
+"""`fit` predicts the agent's decision, and says when it can only estimate."""
+
+from __future__ import annotations
+
+import json
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import pytest
+import yaml
+from hypothesis import given
+from hypothesis import strategies as st
+
+from agent.config.schema import Config
+from agent.daemon.rules import read_machine
+from agent.fleet.admission_inputs import ADMISSION, AdmissionInputs, decode_admission_inputs, encode_admission_inputs
+from agent.fleet.fit import NodeFit, WorkloadFit, fit_workload
+from agent.fleet.nodes import FleetNode
+from agent.fleet.workloads import Workload, WorkloadError, decode_workloads
+from agent.formats.heartbeat import Heartbeat
+from agent.formats.queue_objects import decode_node
+from agent.model.cpuset import CPUSet
+from agent.model.occupancy import Pinning
+from agent.node.machine.capture import open_sysroot
+from agent.policy.grants import fresh
+from agent.policy.managers import ManagerConfig, start
+from tests.agents import TWO_SOCKETS
+from tests.fleet.agents import NOW, Worker, seen, small
+from tests.nodes import named
+from tests.pods import app, guaranteed
+
+MACHINES = sorted(each for each in TWO_SOCKETS.parent.iterdir() if each.is_dir() or each.name.endswith(".tar.gz"))
+
+
+def spec(cpu: str = "2", limits: dict[str, str] | None = None, **fields: Any) -> dict[str, Any]:
+    resources = {"limits": {"cpu": cpu, "memory": "1Gi", **(limits or {})}}
+    return {"containers": [{"name": "app", "image": "x", "resources": resources}], **fields}
+
+
+def manifest(kind: str, pod_spec: dict[str, Any], **fields: Any) -> dict[str, Any]:
+    body = pod_spec if kind == "Pod" else {"template": {"spec": pod_spec}, **fields}
+    body = {"jobTemplate": {"spec": body}} if kind == "CronJob" else body
+    return {"apiVersion": "v1", "kind": kind, "metadata": {"name": "web"}, "spec": body}
+
+
+def workload(document: dict[str, Any]) -> Workload:
+    (found,) = decode_workloads(json.dumps(document).encode(), "web.yaml")
+    return found
+
+
+def fit(document: dict[str, Any], *workers: Worker) -> WorkloadFit:
+    return fit_workload(workload(document), [(decode_node(each.node()), each.seen()) for each in workers])
+
+
+def on(worker: Worker, pod_spec: dict[str, Any], agent: FleetNode | None = None, **node: Any) -> NodeFit:
+    nodes = [(decode_node(worker.node(**node)), agent or worker.seen())]
+    return fit_workload(workload(manifest("Pod", pod_spec)), nodes).nodes[0]
+
+
+@pytest.mark.parametrize("path", MACHINES, ids=lambda path: path.name)
+def test_published_inputs_restore_every_captured_machine(path: Path) -> None:
+    with open_sysroot(path) as root:
+        machine = read_machine(Config.model_validate({"node": {"root": str(root)}}))
+    managers = start(machine, ManagerConfig("static", reserved_cpu_millis=1000))
+    inputs = AdmissionInputs(managers, fresh(managers), {}, 0)
+    expected = replace(inputs, managers=replace(managers, machine=replace(machine, memory_bytes=None)))
+    assert decode_admission_inputs(encode_admission_inputs(inputs)) == expected
+
+
+SIZES = st.lists(st.tuples(st.integers(1, 9), st.sampled_from(["1Gi", "3Gi", "7Gi"])), min_size=1, max_size=2)
+
+
+@given(
+    st.sampled_from(["none", "best-effort", "restricted", "single-numa-node"]),
+    st.sampled_from(["container", "pod"]),
+    st.sampled_from([{}, {"full-pcpus-only": "true"}, {"strict-cpu-reservation": "true"}]),
+    st.sampled_from(["None", "Static"]),
+    st.lists(SIZES, min_size=1, max_size=6),
+)
+def test_exact_result_is_what_the_agent_then_decides(
+    policy: str, scope: str, options: Any, memory: str, pods: Any
+) -> None:
+    machine = read_machine(Config.model_validate({"node": {"root": str(TWO_SOCKETS)}}))
+    machine = replace(machine, numa_memory={node: {"memory": 8 << 30} for node in machine.numa_nodes})
+    config = ManagerConfig(
+        "static", options, CPUSet.parse("0"), None, memory, {0: {"memory": 1 << 30}}, None, policy, scope
+    )
+    worker = Worker(start(machine, config))
+    for number, sizes in enumerate(pods):
+        pod = named(
+            f"p{number}", *(guaranteed(str(cpus), size, f"c{index}") for index, (cpus, size) in enumerate(sizes))
+        )
+        nodes = [(decode_node(worker.node(allocatable={"cpu": "999", "memory": "1Ti"})), worker.seen())]
+        (predicted,) = fit_workload(Workload("pod/p", pod, 1), nodes).nodes
+        worker.run(pod)
+        unplaced = worker.state.pods[pod.uid].unplaced
+        assert not predicted.estimate
+        if unplaced is None:
+            assert (predicted.fits, predicted.cpus) == ("Yes", worker.state.grants.cpu.held_by(pod.uid))
+        else:
+            assert (predicted.fits, predicted.reason.partition(":")[0]) == ("No", unplaced.reason)
+
+
+def test_replicas_use_up_the_nodes() -> None:
+    workers = Worker(name="n1"), Worker(small(), named("db", guaranteed("4")), name="n2")
+    assert fit(manifest("Deployment", spec(), replicas=4), *workers).fits
+    result = fit(manifest("Deployment", spec(), replicas=5), *workers)
+    assert (result.fits, result.placed) == (False, 4)
+
+
+def test_daemon_set_needs_every_eligible_node() -> None:
+    free, full = Worker(name="n1"), Worker(small(), named("db", guaranteed("4")), name="n2")
+    assert not fit(manifest("DaemonSet", spec("4")), free, full).fits
+    assert fit(manifest("DaemonSet", spec("4", nodeName="n1")), free, full).fits
+    assert not fit(manifest("DaemonSet", spec("4", nodeName="absent")), free, full).fits
+
+
+TAINT = {"key": "dedicated", "value": "db", "effect": "NoSchedule"}
+ZONE_A = {"nodeSelectorTerms": [{"matchExpressions": [{"key": "zone", "operator": "In", "values": ["a"]}]}]}
+
+
+@pytest.mark.parametrize(
+    ("pod_spec", "node", "reason"),
+    [
+        (spec("5"), {}, "TopologyAffinityError"),
+        (spec(nodeSelector={"pool": "db"}), {}, "pool=db"),
+        (spec(nodeSelector={"pool": "db"}), {"labels": {"pool": "db"}}, ""),
+        (
+            spec(affinity={"nodeAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": ZONE_A}}),
+            {},
+            "node affinity",
+        ),
+        (spec(), {"taints": [TAINT]}, "taint dedicated=db"),
+        (spec(tolerations=[TAINT]), {"taints": [TAINT]}, ""),
+        (spec(), {"allocatable": {"cpu": "2"}}, "OutOfcpu"),
+        (spec(), {"allocatable": {"pods": "1"}}, "OutOfpods"),
+        (spec(limits={"example.com/nic": "1"}), {}, "OutOfexample.com/nic"),
+        ({"containers": [{"name": "app"}]}, {}, "would not be pinned: QoS class BestEffort"),
+    ],
+)
+def test_node_that_cannot_pin_has_its_reason(pod_spec: dict[str, Any], node: dict[str, Any], reason: str) -> None:
+    result = on(Worker(small(), named("busy", app("cpu=500m"))), pod_spec, **node)
+    assert (result.fits, result.estimate) == ("No" if reason else "Yes", ())
+    assert reason in result.reason
+
+
+def test_no_fit_without_a_working_agent_or_cpu_policy() -> None:
+    worker = Worker()
+    assert on(worker, spec(), seen(None, [])).fits == "No"
+    assert on(worker, spec(), seen(worker.topology(), [])).fits == "No"
+    assert on(worker, spec(), worker.seen(worker.topology(Heartbeat(NOW - 999, 60)))).fits == "Unknown"
+    assert on(worker, spec(), seen(worker.topology(status=False), [])).fits == "Unknown"
+    worker.show(paused=True, pinning=Pinning.PAUSED)
+    assert on(worker, spec()).reason.startswith("Paused")
+    assert on(Worker(small(cpu_policy="none")), spec()).reason.startswith("cpuManagerPolicy is none")
+
+
+@pytest.mark.parametrize(
+    "change", [{"topology": {"cores": ["0"]}}, {"config": {}}, {"config": {"cpu_policy": "new"}}, {"free": 1}]
+)
+def test_damaged_inputs_affect_only_their_node(change: dict[str, Any]) -> None:
+    worker = Worker()
+    topology = worker.topology()
+    annotations = topology["metadata"]["annotations"]
+    annotations[ADMISSION] = json.dumps(json.loads(annotations[ADMISSION]) | change)
+    result = on(worker, spec(), worker.seen(topology))
+    assert result.fits == "Unknown"
+    assert ADMISSION in result.reason
+
+
+@pytest.mark.parametrize(
+    ("pod_spec", "fits", "numa"),
+    [
+        (spec("1"), "Yes", "0"),
+        (spec("2"), "Yes", "1"),
+        (spec("5"), "No", "None"),
+        (spec("1", {"memory": "65Gi"}), "No", "None"),
+    ],
+)
+def test_zones_alone_give_an_estimate(pod_spec: dict[str, Any], fits: str, numa: str) -> None:
+    worker = Worker(small(), named("db", guaranteed("2")))
+    result = on(worker, pod_spec, worker.seen(worker.topology(status=False)))
+    assert (result.fits, result.cpus, str(result.numa_nodes)) == (fits, None, numa)
+    assert "reports.kubernetes.status" in result.estimate[0]
+
+
+@pytest.mark.parametrize(
+    ("pod_spec", "why"),
+    [
+        (spec(limits={"example.com/nic": "1"}), "NUMA nodes of example.com/nic"),
+        (spec(volumes=[{"name": "v", "persistentVolumeClaim": {"claimName": "c"}}]), "volumes"),
+        (spec(topologySpreadConstraints=[{"whenUnsatisfiable": "DoNotSchedule"}]), "topology spread"),
+        (spec(runtimeClassName="kata"), "runtime class"),
+    ],
+)
+def test_what_is_not_published_makes_an_estimate(pod_spec: dict[str, Any], why: str) -> None:
+    result = on(Worker(), pod_spec, allocatable={"example.com/nic": "2"})
+    assert result.fits == "Yes"
+    assert why in result.estimate[0]
+
+
+@pytest.mark.parametrize(
+    ("kind", "fields", "replicas"),
+    [
+        ("Pod", {}, 1),
+        ("Deployment", {"replicas": 3}, 3),
+        ("StatefulSet", {"replicas": 0}, 1),
+        ("ReplicationController", {}, 1),
+        ("Job", {"completions": 9}, 1),
+        ("Job", {"parallelism": 4, "completions": 9}, 4),
+        ("CronJob", {"parallelism": 2}, 2),
+        ("DaemonSet", {}, None),
+        ("Rollout", {"replicas": 2}, 2),
+    ],
+)
+def test_workload_kinds(kind: str, fields: dict[str, int], replicas: int | None) -> None:
+    found = workload(manifest(kind, spec(), **fields))
+    assert (found.name, found.replicas) == (f"{kind.lower()}/web", replicas)
+    assert (
+        on(Worker(), spec()).cpus
+        == fit(manifest(kind, spec(), **fields), Worker()).nodes[0].cpus
+        == CPUSet.parse("1-2")
+    )
+
+
+def test_lists_are_read_and_other_objects_skipped() -> None:
+    running = manifest("Pod", spec(nodeName="n9")) | {"metadata": {"name": "old", "uid": "u"}}
+    documents = [
+        {"kind": "Service", "spec": {"ports": []}},
+        None,
+        {"kind": "List", "items": [running, manifest("Job", spec())]},
+    ]
+    found = decode_workloads(yaml.safe_dump_all(documents).encode(), "all.yaml")
+    assert [(each.name, each.template.node_name) for each in found] == [("pod/old", ""), ("job/web", "")]
+
+
+@pytest.mark.parametrize(
+    ("text", "message"),
+    [
+        ("a: [", "web.yaml:"),
+        ("spec: {}", "kind: is missing"),
+        (json.dumps(manifest("Pod", {"containers": []})), "containers: is missing"),
+        (json.dumps(manifest("Deployment", spec("two"))), "web.yaml:1: deployment/web: "),
+        (json.dumps(manifest("Pod", spec("-1"))), "Invalid value"),
+        (json.dumps(manifest("Pod", spec())).replace("limits", "limit"), "no such field"),
+        (json.dumps({"kind": "PyTorchJob", "spec": {"Worker": {"template": {"spec": spec()}}}}), "not supported"),
+    ],
+)
+def test_bad_manifest_is_named(text: str, message: str) -> None:
+    with pytest.raises(WorkloadError, match=message):
+        decode_workloads(text.encode(), "web.yaml")

@@ -1,0 +1,119 @@
+"""An agent is healthy only on evidence, and free resources are shown only while they are current."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from agent.fleet.output import node_result
+from agent.formats.heartbeat import HEARTBEAT, Heartbeat
+from agent.model.occupancy import STATUS_ANNOTATION, Pinning
+from agent.policy.cgroups.verification import Outcome, Verdict, Verification
+from tests.fleet.agents import NOW, Worker, agent_pod, seen, small
+from tests.nodes import named
+from tests.pods import guaranteed
+
+
+def cells(worker: Worker, *columns: str) -> list[str]:
+    return [node_result(worker.seen(), NOW).cells[column] for column in columns]
+
+
+def test_shows_policies_and_what_is_free_by_numa_node() -> None:
+    worker = Worker(small(), named("db", guaranteed("2", "3Gi")))
+    assert cells(worker, "STATUS", "POLICY", "FREE-CPUS", "FREE-MEMORY", "PINNED", "REASON") == [
+        "Ready", "static/Static/single-numa-node", "0:1,1:4", "0:60Gi,1:64Gi", "1", ""
+    ]  # fmt: skip
+
+
+def test_resources_without_a_policy_are_not_shown_as_free() -> None:
+    assert cells(Worker(small(memory_policy="None")), "FREE-CPUS", "FREE-MEMORY") == ["0:3,1:4", "<none>"]
+    assert cells(Worker(small(cpu_policy="none")), "FREE-CPUS", "FREE-MEMORY") == ["<none>", "0:63Gi,1:64Gi"]
+
+
+@pytest.mark.parametrize(
+    ("view", "status", "free", "reason"),
+    [
+        ({"paused": True, "pinning": Pinning.PAUSED}, "Ready,Paused", "0:0,1:0", "pinfold pause --off"),
+        (
+            {"paused": True, "released": True, "pinning": Pinning.OFF},
+            "Ready,Released",
+            "<none>",
+            "no container is pinned",
+        ),
+        ({"verification": Verification(disabled="the kubelet pins")}, "Ready,Observing", "<none>", "the kubelet pins"),
+        ({"ready": False, "problems": ("state: disk full",)}, "NotReady", "0:1,1:4", "disk full"),
+        ({"problems": ("NRI: not connected",)}, "Degraded", "0:1,1:4", "NRI: not connected"),
+        (
+            {"verification": Verification({"db": {"app": Verdict(Outcome.NOT_APPLIED, "x")}})},
+            "Degraded",
+            "0:1,1:4",
+            "1 pod",
+        ),
+    ],
+)
+def test_mode_and_problems_are_shown(view: dict[str, Any], status: str, free: str, reason: str) -> None:
+    worker = Worker(small(), named("db", guaranteed("2")))
+    worker.show(**view)
+    assert cells(worker, "STATUS", "FREE-CPUS") == [status, free]
+    assert reason in worker.seen().reason
+
+
+@pytest.mark.parametrize(
+    ("heartbeat", "pods", "health", "reason"),
+    [
+        (Heartbeat(NOW - 151, 60), [agent_pod()], "Stale", "last heartbeat 2m ago"),
+        (Heartbeat(NOW - 151, 60), None, "Stale", "last heartbeat"),
+        (Heartbeat(NOW + 3600, 60), [agent_pod()], "Stale", "check the clocks"),
+        (Heartbeat(NOW, 60, ("reconcile loop stalled",)), [agent_pod()], "Stale", "stalled"),
+        (Heartbeat(NOW, 60), [agent_pod(ready=False)], "Stale", "kube-system/pinfold-n1 is not ready"),
+        (Heartbeat(NOW, 60), [agent_pod(waiting="CrashLoopBackOff")], "Down", "CrashLoopBackOff"),
+        (Heartbeat(NOW, 60), [], "Down", "no pod with the label"),
+        (Heartbeat(NOW, 60), [agent_pod("n2"), agent_pod(phase="Succeeded")], "Down", "no pod with the label"),
+    ],
+)
+def test_object_of_a_dead_agent_does_not_look_healthy(
+    heartbeat: Heartbeat, pods: Any, health: str, reason: str
+) -> None:
+    result = node_result(seen(Worker().topology(heartbeat), pods), NOW)
+    assert (result.cells["STATUS"], result.cells["FREE-CPUS"], result.value["current"]) == (health, "<unknown>", False)
+    assert reason in result.cells["REASON"]
+
+
+def test_recent_heartbeat_is_enough_without_a_pod_to_check() -> None:
+    assert seen(Worker(in_pod=False).topology(Heartbeat(NOW - 150, 60)), []).health == "Ready"
+    assert seen(Worker().topology(), None).health == "Ready"
+
+
+def test_running_pod_counts_during_an_update() -> None:
+    pods = [agent_pod(), agent_pod(waiting="ContainerCreating")]
+    assert {seen(Worker().topology(), each).health for each in (pods, pods[::-1])} == {"Ready"}
+
+
+def test_missing_data_is_never_healthy() -> None:
+    plain = Worker().topology(status=False)
+    assert seen(None, []).health == "NoAgent"
+    assert seen(None, [agent_pod(ready=False)]).health == "NotReady"
+    for topology, pods in ((None, None), (None, [agent_pod()]), (plain, []), (plain, [agent_pod()])):
+        assert seen(topology, pods).health == "Unknown"
+    assert "reports.kubernetes.status" in seen(plain, []).reason
+    assert "another exporter" in seen({**plain, "attributes": []}, []).reason
+
+
+@pytest.mark.parametrize(
+    ("key", "value", "reason"),
+    [
+        (STATUS_ANNOTATION, "{", "not JSON"),
+        (STATUS_ANNOTATION, "[]", "must be an object"),
+        (STATUS_ANNOTATION, '{"schema":2}', "upgrade the plugin"),
+        (HEARTBEAT, '{"time":"noon"}', "RFC 3339"),
+        (HEARTBEAT, None, "is missing"),
+    ],
+)
+def test_damaged_annotation_is_named(key: str, value: str | None, reason: str) -> None:
+    topology = Worker().topology()
+    topology["metadata"]["annotations"][key] = value
+    node = seen(topology, [agent_pod()])
+    assert (node.health, node.is_current) == ("Unknown", False)
+    assert key in node.reason
+    assert reason in node.reason

@@ -1,0 +1,155 @@
+"""A pod is Pinned only if the kernel confirms it and its agent is current; any other pod has its reason."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import Any
+
+import pytest
+
+from agent.fleet.nodes import FleetNode
+from agent.fleet.output import pod_result
+from agent.fleet.pods import describe_pod
+from agent.formats.heartbeat import Heartbeat
+from agent.formats.node_pods import MIRROR
+from agent.model.occupancy import STATUS_ANNOTATION, Pinning
+from agent.policy.cgroups.verification import APPLIED, Outcome, Verdict, Verification
+from tests.fleet.agents import NOW, Worker, seen, small
+from tests.nodes import PODS_ON, named
+from tests.pods import app, guaranteed, init, sized
+
+DB = named("db", guaranteed("4"))
+RELEASED = {"paused": True, "released": True, "pinning": Pinning.OFF}
+
+
+def row(document: dict[str, Any], node: FleetNode) -> dict[str, str]:
+    return dict(pod_result(describe_pod(document, lambda _: node), with_namespace=False).cells)
+
+
+def shown(worker: Worker, name: str) -> dict[str, str]:
+    return row(worker.pod(name), worker.seen())
+
+
+def test_pinned_pod_has_its_cpus_and_numa_nodes() -> None:
+    found = shown(Worker(small(), named("db", guaranteed("4"), guaranteed("100m", name="log"))), "db")
+    assert found == {
+        "NAME": "db", "NODE": "n1", "STATUS": "Pinned", "CPUS": "4-7", "NUMA": "1", "MEMORY-NUMA": "0-1",
+        "CONTAINERS": "app=4-7;log=shared", "REASON": "",
+    }  # fmt: skip
+
+
+def test_pod_level_allocation_is_pinned() -> None:
+    pod = named("db", guaranteed("1"), app(name="log"), resources=sized("cpu=4 memory=2Gi", "cpu=4 memory=2Gi"))
+    found = shown(Worker(small(feature_gates=PODS_ON, topology_scope="pod"), pod), "db")
+    assert (found["STATUS"], found["CPUS"], found["CONTAINERS"]) == ("Pinned", "4-7", "app=4;log=5-7")
+
+
+@pytest.mark.parametrize(
+    ("view", "status", "reason"),
+    [
+        (
+            {"verification": Verification({"db": {"app": Verdict(Outcome.NOT_APPLIED, "the CPUs are 0-7")}})},
+            "NotApplied",
+            "container app: the CPUs are 0-7",
+        ),
+        ({"verification": Verification({"db": {"app": Verdict(Outcome.UNKNOWN, "gVisor")}})}, "Unverified", "gVisor"),
+        ({"verification": Verification()}, "Pending", "no container"),
+        ({"verification": Verification(disabled="enforcement.backend is none")}, "Unknown", "backend is none"),
+        (RELEASED, "NotPinned", "released"),
+        ({"late_starts": {"db": ("app",)}}, "Pinned", "started before its cpuset was applied"),
+    ],
+)
+def test_status_follows_the_kernel_without_a_new_report_generation(
+    view: dict[str, Any], status: str, reason: str
+) -> None:
+    worker = Worker(small(), DB)
+    worker.show(**view)
+    assert shown(worker, "db")["STATUS"] == status
+    assert reason in shown(worker, "db")["REASON"]
+    worker.show()
+    assert shown(worker, "db")["STATUS"] == "Pinned"
+
+
+def test_unchanged_status_is_not_delivered_again() -> None:
+    worker = Worker(small(), DB)
+    worker.show()
+    worker.show(drift=("a repair",))
+    assert len(worker.reports) == 1
+
+
+def test_shared_init_container_does_not_confirm_the_pod() -> None:
+    sizes = "cpu=100m memory=1Gi"
+    worker = Worker(small(memory_policy="None"), named("db", init(sizes, sizes), guaranteed("2")))
+    worker.show(verification=Verification({"db": {"init": APPLIED}}))
+    assert shown(worker, "db")["STATUS"] == "Pending"
+
+
+@pytest.mark.parametrize(
+    ("config", "containers", "status", "reason"),
+    [
+        ({}, [guaranteed("4")], "Unplaced", "Topology locality"),
+        ({}, [app()], "Shared", "QoS class BestEffort"),
+        ({}, [guaranteed("2"), app(name="log")], "Shared", "QoS class Burstable: container log has no cpu limit"),
+        ({}, [guaranteed("1500m")], "Pinned", "only its memory is pinned: it requests no whole number of CPUs"),
+        ({"memory_policy": "None"}, [guaranteed("1500m")], "Shared", "no whole number"),
+        ({"cpu_policy": "none"}, [guaranteed("2")], "NotPinned", "cpuManagerPolicy is none"),
+    ],
+)
+def test_pod_without_exclusive_cpus_has_its_reason(
+    config: dict[str, str], containers: Any, status: str, reason: str
+) -> None:
+    found = shown(Worker(small(**config), DB, named("web", *containers)), "web")
+    assert (found["STATUS"], found["CPUS"]) == (status, "<none>")
+    assert reason in found["REASON"]
+
+
+def test_shared_pod_is_annotated_only_while_the_kernel_disagrees() -> None:
+    worker = Worker(small(), named("web", app()))
+    assert "annotations" not in worker.pod("web")["metadata"]
+    worker.show(verification=Verification({"web": {"app": Verdict(Outcome.NOT_APPLIED, "the CPUs are 0-7")}}))
+    assert shown(worker, "web")["STATUS"] == "NotApplied"
+
+
+def test_annotation_of_a_dead_agent_is_only_a_last_report() -> None:
+    worker = Worker(small(), DB)
+    for node in (worker.seen(worker.topology(Heartbeat(NOW - 999, 60))), seen(worker.topology(), [])):
+        found = row(worker.pod("db"), node)
+        assert (found["STATUS"], found["CPUS"]) == ("Unknown", "<unknown>")
+        assert found["REASON"].endswith("last report: Pinned on CPUs 4-7")
+    assert row(worker.pod("db"), seen(None, []))["REASON"] == "node n1 has no agent"
+
+
+def test_release_counts_before_the_pod_is_annotated_again() -> None:
+    worker = Worker(small(), DB)
+    before = worker.pod("db")
+    worker.show(**RELEASED)
+    assert row(before, worker.seen())["STATUS"] == "NotPinned"
+
+
+def test_missing_copied_or_damaged_annotation_is_unknown() -> None:
+    worker = Worker(small(), DB)
+    pod = worker.pod("db")
+    for change, reason in (
+        ({"annotations": {}}, "not reported"),
+        ({"uid": "a-copy"}, "not reported"),
+        ({"annotations": {STATUS_ANNOTATION: "pinned"}}, STATUS_ANNOTATION),
+    ):
+        found = row({**pod, "metadata": pod["metadata"] | change}, worker.seen())
+        assert found["STATUS"] == "Unknown"
+        assert reason in found["REASON"]
+
+
+def test_static_pod_is_found_by_its_mirror_annotation() -> None:
+    worker = Worker(small(), replace(DB, uid="hash", annotations={MIRROR: "hash"}))
+    mirror = worker.pod("db")
+    mirror["metadata"]["uid"] = "of-the-mirror"
+    assert STATUS_ANNOTATION not in mirror["metadata"]["annotations"]
+    assert row(mirror, worker.seen())["CPUS"] == "4-7"
+
+
+def test_finished_and_unscheduled_pods_are_not_pinned() -> None:
+    worker = Worker(small(), DB)
+    assert row({**worker.pod("db"), "status": {"phase": "Succeeded"}}, worker.seen())["STATUS"] == "Finished"
+    waiting = {"conditions": [{"type": "PodScheduled", "message": "0/1 nodes are available"}]}
+    found = row({"metadata": {"name": "db"}, "spec": {}, "status": waiting}, worker.seen())
+    assert (found["STATUS"], found["REASON"]) == ("Pending", "not scheduled: 0/1 nodes are available")

@@ -1,0 +1,166 @@
+"""`kubectl pinfold` with a real kubectl, against a small API server: flags, output formats and errors."""
+
+from __future__ import annotations
+
+import json
+import shutil
+import time
+from collections.abc import Iterator
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+import yaml
+
+from agent.formats.heartbeat import Heartbeat
+from tests.agents import pod_text
+from tests.e2e import packages
+from tests.fleet.agents import Worker, agent_pod, small
+from tests.kubectl.api_server import APIServer, User, user_of
+from tests.nodes import named
+from tests.pods import app, guaranteed
+
+pytestmark = pytest.mark.real
+
+
+@pytest.fixture
+def server() -> APIServer:
+    """n1 has a pinned pod, n2 a problem with control characters in its text, and n3 no agent."""
+    pods = (named("db", guaranteed("4")), replace(named("web", app()), namespace="team", labels={"tier": "front"}))
+    first, second, bare = Worker(small(), *pods), Worker(name="n2"), Worker(name="n3")
+    second.show(problems=("NRI: \x1b[2Jgone\nn9 Ready",))
+    return APIServer(
+        {
+            "nodes": [first.node({"pool": "db"}), second.node(), bare.node()],
+            "noderesourcetopologies": [each.topology(Heartbeat(time.time(), 60)) for each in (first, second)],
+            "pods": [first.pod("db"), first.pod("web"), agent_pod("n1"), agent_pod("n2")],
+        }
+    )
+
+
+@pytest.fixture
+def user(server: APIServer, tmp_path: Path) -> Iterator[User]:
+    with user_of(server, tmp_path, packages.kubernetes()) as found:
+        yield found
+
+
+def output(user: User, *arguments: str) -> str:
+    done = user.kubectl("pinfold", *arguments)
+    assert (done.returncode, done.stderr) == (0, "")
+    return done.stdout
+
+
+def test_nodes_table(user: User) -> None:
+    assert output(user, "nodes").splitlines() == [
+        "NAME   STATUS     POLICY                           FREE-CPUS   FREE-MEMORY     REASON",
+        "n1     Ready      static/Static/single-numa-node   0:3,1:0     0:63Gi,1:63Gi",
+        "n2     Degraded   static/Static/single-numa-node   0:3,1:4     0:63Gi,1:64Gi   NRI: \\u001b[2Jgone\\nn9 Ready",
+        (
+            "n3     NoAgent    <none>                           <none>      <none>          "
+            "no agent pod and no NodeResourceTopology object"
+        ),
+    ]
+
+
+@pytest.mark.parametrize(
+    ("arguments", "expected"),
+    [
+        ("nodes -o name", "node/n1 node/n2 node/n3"),
+        ("nodes -oname --chunk-size=1", "node/n1 node/n2 node/n3"),
+        ("nodes -o=name -l pool=db", "node/n1"),
+        ("nodes node/n3 n1 -o name", "node/n3 node/n1"),
+        ("nodes -o name --sort-by=.health", "node/n2 node/n3 node/n1"),
+        ("nodes n1 -o jsonpath={.numaNodes[*].free.cpu}", "3 0"),
+        ("nodes -o jsonpath={.items[?(@.health=='Ready')].metadata.name}", "n1"),
+        ("nodes n2 -o go-template={{.reason}}", "NRI: \\u001b[2Jgone\\nn9 Ready"),
+        ("nodes -o custom-columns=N:metadata.name,MODE:.mode", "N MODE n1 Enforcing n2 Enforcing n3 <none>"),
+        ("pods --no-headers", "db n1 Pinned 4-7 1 1"),
+        ("pods --no-headers=true -o wide", "db n1 Pinned 4-7 1 1 app=4-7"),
+        ("pods -n team -o name", "pod/web"),
+        ("-n team pods -o name", "pod/web"),
+        ("--context team pods -o name", "pod/web"),
+        ("pods -A -l tier=front --no-headers", "team web n1 Shared <none> <none> <none> QoS class BestEffort"),
+        ("pods -A --status pinned -o name", "pod/db"),
+        ("pods -A --field-selector spec.nodeName=n2 -o name", "pod/pinfold-n2"),
+        ("pods --all-namespaces=false -o name --request-timeout=30s --disable-compression", "pod/db"),
+    ],
+)
+def test_flags_and_formats(user: User, arguments: str, expected: str) -> None:
+    assert output(user, *arguments.split(" ")).split() == expected.split()
+
+
+def test_json_and_yaml_are_the_same_list(user: User) -> None:
+    listed = json.loads(output(user, "pods", "-A", "-o", "json"))
+    assert yaml.safe_load(output(user, "pods", "-A", "-o", "yaml")) == listed
+    assert (listed["kind"], listed["items"][0]["containers"][0]["enforcement"]) == ("List", "applied")
+    assert json.loads(output(user, "pods", "db", "-o", "json")) == listed["items"][0]
+
+
+def test_identity_flags_reach_the_server(user: User, server: APIServer) -> None:
+    output(user, "--token=other", "nodes", "--as", "dev", "--as-group=a", "--as-group=b")
+    for request in server.requests:
+        impersonated = sorted(value for name, value in request.headers if name.startswith("Impersonate"))
+        assert (request.token, impersonated) == ("other", ["a", "b", "dev"])
+    assert len(server.requests) == 3
+
+
+def test_server_url_with_a_path(server: APIServer, tmp_path: Path) -> None:
+    """kubectl before 1.34 needs help with it, so the machine's own kubectl is tried too."""
+    server.prefix = "/k8s/clusters/c-1"
+    for program in filter(None, (packages.kubernetes() / "kubectl", shutil.which("kubectl"))):
+        with user_of(server, tmp_path, Path(program).parent) as user:
+            assert output(user, "nodes", "n1", "-o", "name") == "node/n1\n"
+
+
+def test_fit_lists_nodes_and_exits_with_the_result(user: User) -> None:
+    done = user.kubectl("pinfold", "fit", "-f", "-", stdin=pod_text("big", "4"))
+    assert done.returncode == 0
+    assert [line.split()[:3] for line in done.stdout.splitlines()[1:]] == [
+        ["n2", "Yes", "estimate"],
+        ["n1", "No", "exact"],
+        ["n3", "No", "exact"],
+    ]
+    assert done.stderr == "pod/big: 1 of 1 pod can be pinned now (estimate); 1 of 3 nodes fit\n"
+    done = user.kubectl("pinfold", "fit", "-f", "-", "-o", "name", "-l", "pool=db", stdin=pod_text("big", "4"))
+    assert (done.returncode, done.stdout) == (1, "")
+
+
+@pytest.mark.parametrize(
+    ("arguments", "status", "message"),
+    [
+        ("nodes n9", 1, "nodes n9 not found"),
+        ("pods web", 1, "pods web not found in namespace default"),
+        ("pods -n empty", 0, "No resources found in empty namespace."),
+        ("nodes -o xml", 2, "unknown output format"),
+        ("nodes -o custom-columns=N", 2, "HEADER:JSONPATH"),
+        ("nodes -o jsonpath={.items[", 2, "-o jsonpath: "),
+        ("nodes --context absent", 3, "absent"),
+        ("nodes --request-timeout=soon", 3, "timeout"),
+        ("fit", 2, "-f FILE"),
+        ("fit -f absent.yaml", 2, "absent.yaml: No such file"),
+        ("fit -f -", 2, "no workload found"),
+    ],
+)
+def test_mistakes_are_explained(user: User, arguments: str, status: int, message: str) -> None:
+    done = user.kubectl("pinfold", *arguments.split())
+    assert (done.returncode, done.stdout) == (status, "")
+    assert message in done.stderr
+    assert "Traceback" not in done.stderr
+
+
+def test_missing_definition_is_an_error(user: User, server: APIServer) -> None:
+    del server.objects["noderesourcetopologies"]
+    done = user.kubectl("pinfold", "pods")
+    assert done.returncode == 3
+    assert "no CustomResourceDefinition noderesourcetopologies.topology.node.k8s.io" in done.stderr
+
+
+def test_missing_permission_is_an_error_unless_heartbeats_can_stand_in(user: User, server: APIServer) -> None:
+    server.forbidden = {"/api/v1/nodes", "/api/v1/pods"}
+    done = user.kubectl("pinfold", "nodes")
+    assert done.returncode == 3
+    assert 'User "dev" cannot list it' in done.stderr
+    assert "ask for the verb list on nodes at the cluster scope" in done.stderr
+    done = user.kubectl("pinfold", "pods")
+    assert (done.returncode, "Pinned" in done.stdout) == (0, True)
+    assert "noticed only by its heartbeat" in done.stderr

@@ -291,7 +291,7 @@ def _note(text: str) -> None:
     click.echo(visible(text), err=True)
 
 
-def _with_values(arguments: Sequence[str]) -> list[str]:
+def with_values(arguments: Sequence[str]) -> list[str]:
     """Spell out boolean flags, which kubectl accepts both alone and as --flag=false, and split -o=json."""
     switches = {f"--{name}" for name in (*_KUBECTL_SWITCHES, "no-headers", "all-namespaces")}
     spelled: list[str] = []
@@ -308,7 +308,7 @@ def _with_values(arguments: Sequence[str]) -> list[str]:
 def main(args: Sequence[str] | None = None) -> None:
     """Entry point of `kubectl-pinfold`."""
     gc.disable()  # responses have millions of objects and no cycles; collecting them would double the time
-    run_command(cli, "kubectl pinfold", _with_values(sys.argv[1:] if args is None else args))
+    run_command(cli, "kubectl pinfold", with_values(sys.argv[1:] if args is None else args))
 
 
 if __name__ == "__main__":

@@ -5,6 +5,7 @@
 
 from __future__ import annotations
 
+import codecs
 import json
 import os
 import re
@@ -130,7 +131,7 @@ class Kubectl:
 def run_kubectl(arguments: Sequence[str], *, show_log: bool = False) -> bytes:
     """Return kubectl's output. Raises KubectlError with its message.
 
-    Its standard error is passed on line by line, because a credential plugin may ask the user to log in.
+    Its standard error is passed on, because a credential plugin may ask the user to log in.
     show_log: pass on its log lines too.
     """
     program = shutil.which(os.environ.get("KUBECTL_PATH") or "kubectl")
@@ -138,26 +139,27 @@ def run_kubectl(arguments: Sequence[str], *, show_log: bool = False) -> bytes:
         raise KubectlError("kubectl was not found", hint="install kubectl, or add its directory to PATH")
     with (
         tempfile.TemporaryFile() as output,
-        subprocess.Popen(
-            [program, *arguments], stdout=output, stderr=subprocess.PIPE, text=True, errors="replace"
-        ) as process,
+        subprocess.Popen([program, *arguments], stdout=output, stderr=subprocess.PIPE) as process,
     ):
         assert process.stderr is not None
-        message = ""
-        for line in process.stderr:
-            if _KLOG_LINE.match(line):
-                if show_log:
-                    click.echo(visible(line.rstrip()), err=True)
-            elif message or line.startswith(_ERROR_PREFIXES):
-                message += line
-            else:
-                click.echo(visible(line.rstrip()), err=True)
+        message = _forward_notices(process.stderr.fileno(), show_log=show_log)
         if process.wait():
-            raise KubectlError(
-                message.strip().removeprefix("error: ") or f"kubectl exited with status {process.returncode}"
-            )
+            raise KubectlError(message.removeprefix("error: ") or f"kubectl exited with status {process.returncode}")
         output.seek(0)
         return output.read()
+
+
+def _forward_notices(descriptor: int, *, show_log: bool) -> str:
+    """Copy kubectl's standard error as it arrives, also a prompt without a newline. Return its error message instead."""
+    message, decoder = "", codecs.getincrementaldecoder("utf-8")("replace")
+    while data := os.read(descriptor, 1 << 16):
+        for line in decoder.decode(data).splitlines(keepends=True):
+            is_log = _KLOG_LINE.match(line) is not None
+            if not is_log and (message or line.startswith(_ERROR_PREFIXES)):
+                message += line
+            elif show_log or not is_log:
+                click.echo(visible(line, lines=True), err=True, nl=False)
+    return message.strip()
 
 
 def _json(data: bytes) -> dict[str, Any]:

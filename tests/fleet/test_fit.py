@@ -250,3 +250,11 @@ def test_lists_are_read_and_other_objects_skipped() -> None:
 def test_bad_manifest_is_named(text: str, message: str) -> None:
     with pytest.raises(WorkloadError, match=message):
         decode_workloads(text.encode(), "web.yaml")
+
+
+@pytest.mark.parametrize("policy", ["none", "best-effort", "restricted"])
+@pytest.mark.parametrize("memory", ["None", "Static"])
+def test_estimate_spans_numa_nodes_where_the_policy_allows_it(policy: str, memory: str) -> None:
+    worker = Worker(small(topology_policy=policy, memory_policy=memory))
+    estimated, exact = on(worker, spec("6"), worker.seen(worker.topology(status=False))), on(worker, spec("6"))
+    assert (estimated.fits, estimated.numa_nodes) == (exact.fits, exact.numa_nodes)

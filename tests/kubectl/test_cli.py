@@ -3,7 +3,10 @@
 from __future__ import annotations
 
 import json
+import os
+import select
 import shutil
+import subprocess
 import time
 from collections.abc import Iterator
 from dataclasses import replace
@@ -13,7 +16,7 @@ import pytest
 import yaml
 
 from agent.formats.heartbeat import Heartbeat
-from tests.agents import pod_text
+from tests.agents import PATIENCE_SECONDS, pod_text
 from tests.e2e import packages
 from tests.fleet.agents import Worker, agent_pod, small
 from tests.kubectl.api_server import APIServer, User, user_of
@@ -102,6 +105,25 @@ def test_identity_flags_reach_the_server(user: User, server: APIServer) -> None:
         impersonated = sorted(value for name, value in request.headers if name.startswith("Impersonate"))
         assert (request.token, impersonated) == ("other", ["a", "b", "dev"])
     assert len(server.requests) == 3
+
+
+def test_prompt_of_a_credential_plugin_is_shown(user: User, server: APIServer) -> None:
+    version = "client.authentication.k8s.io/v1"
+    credential = json.dumps({"apiVersion": version, "kind": "ExecCredential", "status": {"token": "%s"}})
+    script = f"printf 'Code: ' >&2; read code < $HOME/code; printf '{credential}' $code"
+    login = {"apiVersion": version, "command": "/bin/sh", "args": ["-c", script], "interactiveMode": "Never"}
+    home = Path(user.environment["HOME"])
+    (home / "login.yaml").write_text(json.dumps({"users": [{"name": "sso", "user": {"exec": login}}]}))
+    os.mkfifo(home / "code")
+    environment = user.environment | {"KUBECONFIG": f"{user.environment['KUBECONFIG']}:{home / 'login.yaml'}"}
+    command = ["kubectl", "pinfold", "nodes", "--user=sso"]
+    with subprocess.Popen(command, env=environment, stdout=subprocess.DEVNULL, stderr=subprocess.PIPE) as process:
+        for _ in server.objects:  # one request for each kind
+            shown = select.select([process.stderr], [], [], PATIENCE_SECONDS)[0]
+            (home / "code").write_text("1234\n")
+            assert shown
+            assert process.stderr.read(6) == b"Code: "
+    assert (process.returncode, {each.token for each in server.requests}) == (0, {"1234"})
 
 
 def test_server_url_with_a_path(server: APIServer, tmp_path: Path) -> None:

@@ -72,6 +72,7 @@ class StatusMaker:
 
     def __init__(self, *, in_pod: bool) -> None:
         self._in_pod = in_pod
+        self._verdicts: Mapping[str, Mapping[str, Verdict]] = {}
         self._pinnings: Derived[str, PodPinning | None] = Derived()
         self._texts: Derived[str, str | None] = Derived()
 
@@ -79,11 +80,15 @@ class StatusMaker:
         self, state: State, managers: Managers, node: NodeCondition, requested: ResourceList
     ) -> StatusAnnotations:
         """Return all annotations but the heartbeat. requested: by all pods together."""
+        before = self._verdicts  # every check creates new mappings, and Derived compares identities
+        self._verdicts = {
+            uid: before[uid] if before.get(uid) == own else own for uid, own in node.verification.by_pod.items()
+        }
         pinnings = self._pinnings.update(
             lambda uid: _published(state.pods[uid], state.grants, managers, node),
             state.pods,
             *state.grants.by_pod,
-            node.verification.by_pod,
+            self._verdicts,
             node.misaligned,
             node.late_starts,
             context=(managers, node.not_enforced),

@@ -34,6 +34,7 @@ BENCHMARKS = {
     "accountant": "the queue accountant as a process",
     "fleet": "the accountant with 5,000 nodes and 150,000 pods, beside release 0.1.0",
     "list_pods": "memory of an accountant that starts beside many pods",
+    "plugin": "CPU time of kubectl pinfold on 5,000 nodes",
 }
 CURVES = {
     "cpus": "CPUs, 16 to 1,024",

@@ -11,7 +11,7 @@ import pytest
 ROOT = Path(__file__).resolve().parents[1]
 AGENT = ROOT / "agent"
 
-PURE = ("model", "policy", "formats", "queues", "replay")
+PURE = ("model", "policy", "formats", "queues", "replay", "fleet")
 EDGES = ("node", "kube", "serve")
 BELOW = {
     "model": set(),
@@ -20,6 +20,8 @@ BELOW = {
     "queues": {"model", "policy", "formats"},
     "replay": {"model", "policy", "formats", "queues"},
     "node": {"model", "policy", "formats", "queues", "proto", "bounded_calls", "worker", "own_pod"},
+    "fleet": {"model", "policy", "formats", "queues", "replay"},
+    "kubectl": {"model", "policy", "formats", "fleet", "commands", "cli", "version"},
     "kube": {"model", "policy", "formats", "queues", "proto", "worker"},
     "serve": {"model", "policy", "formats", "queues", "proto", "worker", "own_pod"},
     "config": {"model", "formats"},
@@ -29,6 +31,7 @@ BELOW = {
         "model",
         "policy",
         "formats",
+        "fleet",
         "node",
         "kube",
         "serve",

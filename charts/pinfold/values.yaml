@@ -45,6 +45,7 @@ config:
       nodeResourceTopology: true
       placementAnnotations: true
       unplacedAnnotations: true
+      status: true # needs nodeResourceTopology
   # Metrics and health, without authentication. Use "::" for IPv6, and port 0 to turn the listener off.
   # The status page stays on the node's loopback.
   metrics:

@@ -21,6 +21,7 @@ data:
         events: true
         nodeResourceTopology: true
         placementAnnotations: true
+        status: true
         unplacedAnnotations: true
     sources:
       apiserver: {}

@@ -134,6 +134,12 @@ def test_null_removes_a_default(rendered):
     assert granted(objects) == {"get nodes", "list pods", "watch pods"}
 
 
+def test_the_status_for_the_plugin_is_published_unless_the_topology_object_is_off(rendered):
+    assert config(rendered({})).reports.kubernetes.status
+    without = rendered({"config": {"reports": {"kubernetes": {"nodeResourceTopology": False}}}})
+    assert not config(without).reports.kubernetes.status
+
+
 def test_eviction_is_permitted_only_if_a_pool_uses_it(rendered):
     evicting = rendered({"pools": {"a": {"config": {"enforcement": {"eviction": {}}}}}})
     assert granted(evicting) - granted(rendered({})) == {"create pods/eviction"}

@@ -65,7 +65,7 @@ def assert_released(cluster, neighbour):
     cluster.start(pod("later", {"requests": {"cpu": "100m"}}))
     assert cluster.first_cpus("later") == cluster.cpus
     assert cluster.get("noderesourcetopologies")["items"] == []
-    assert PLACEMENT not in cluster.get("pod", "db")["metadata"].get("annotations", {})
+    assert {PLACEMENT, "pinfold.dev/status"}.isdisjoint(cluster.get("pod", "db")["metadata"].get("annotations", {}))
 
 
 def assert_pins_again(cluster, neighbour):

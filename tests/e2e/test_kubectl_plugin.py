@@ -8,43 +8,15 @@ import sys
 from pathlib import Path
 
 import pytest
-import yaml
 
 from agent.model.cpuset import CPUSet
-from tests.e2e.cluster import EXAMPLES, NODE, POLLING
+from tests.e2e.cluster import NODE, POLLING
 from tests.e2e.guide import snippet
 from tests.e2e.workloads import ONE_CPU, assert_pinned, pod
 from tests.systemd.cache import REPOSITORY
 from tests.waiting import wait_for_value, wait_until
 
 pytestmark = [pytest.mark.real, pytest.mark.timeout(1200)]  # the first test builds the image
-
-CONFIG_MAP = ("-n", "kube-system", "configmap", "pinfold")
-POLICY = ("validatingadmissionpolicy", "pinfold-own-node")
-
-
-@pytest.fixture(scope="module", autouse=True)
-def published_status(machine, guide):
-    """Enable what the plugin reads, as docs/kubectl.md says, unless the installed manifests do."""
-    shipped = machine.get(*CONFIG_MAP)["data"]["config.yaml"]
-    config = yaml.safe_load(shipped)
-    if config["reports"]["kubernetes"].get("status"):
-        yield
-        return
-
-    def restart_with(text):
-        with machine.agent_down():
-            machine.kubectl("patch", *CONFIG_MAP, "-p", json.dumps({"data": {"config.yaml": text}}))
-
-    machine.kubectl("apply", "-f", EXAMPLES / "noderesourcetopology-crd.yaml", "-f", EXAMPLES / "rbac-reports.yaml")
-    policy = json.dumps(machine.get(*POLICY)).replace(
-        'pinfold.dev/not-pinned\\"', 'pinfold.dev/not-pinned\\", \\"pinfold.dev/status\\"'
-    )
-    machine.kubectl("replace", "-f", "-", stdin=policy)
-    config["reports"]["kubernetes"] |= {"status": True, "nodeResourceTopology": True}
-    restart_with(yaml.safe_dump(config))
-    yield
-    restart_with(shipped)
 
 
 def plugin(cluster, *arguments, **options):

@@ -48,6 +48,9 @@ Each has: name ("" for the first), suffix (of object names), nodes (a node selec
 {{- if kindIs "map" $config.enforcement.nri }}
   {{- $_ := set $config.enforcement "nri" (merge $config.enforcement.nri (dict "socket" $paths.nriSocket)) }}
 {{- end }}
+{{- with ($config.reports).kubernetes }}
+  {{- if not (dig "nodeResourceTopology" true .) }}{{ $_ := unset . "status" }}{{ end }}
+{{- end }}
 {{- /* Helm parses --set config.reservedSystemCPUs=0 as a number, and the agent requires a string. */}}
 {{- if not (kindIs "invalid" $config.reservedSystemCPUs) }}
   {{- $_ := set $config "reservedSystemCPUs" (toString $config.reservedSystemCPUs) }}
@@ -74,7 +77,7 @@ Each has: name ("" for the first), suffix (of object names), nodes (a node selec
   {{- if kindIs "map" $reports }}
     {{- if dig "events" true $reports }}{{ $_ := set $used "events" true }}{{ end }}
     {{- if dig "nodeResourceTopology" true $reports }}{{ $_ := set $used "topology" true }}{{ end }}
-    {{- if or (dig "placementAnnotations" true $reports) $reports.unplacedAnnotations }}{{ $_ := set $used "annotations" true }}{{ end }}
+    {{- if or (dig "placementAnnotations" true $reports) $reports.unplacedAnnotations $reports.status }}{{ $_ := set $used "annotations" true }}{{ end }}
   {{- end }}
 {{- end }}
 {{- toJson $used }}

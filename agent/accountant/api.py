@@ -111,7 +111,7 @@ class QueueAPI:
     async def _report(self, request: Request) -> Response:
         """Answer {"taken": "applied" | "old" | "gap"}; after a gap the node sends a full report.
 
-        A heartbeat is answered on the event loop, because handing it to a thread would double its cost.
+        A heartbeat is answered on the event loop, which saves waking a thread.
         """
         if len(request.body) <= _MAX_HEARTBEAT_BYTES:
             with suppress(ReportError, StandbyError):

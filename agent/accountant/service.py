@@ -1,6 +1,7 @@
 """The accountant that threads share: one lock, one clock, and what must be on disk before a resize is answered.
 
-The lock is held for a few milliseconds at most. Decoding, comparing, writing, fair shares and pages happen outside it.
+The lock is held briefly, except for the first list and a change of KAI's settings, which charge all pods.
+Decoding, comparing, writing, fair shares and pages happen outside it.
 """
 
 from __future__ import annotations

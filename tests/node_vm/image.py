@@ -1,4 +1,4 @@
-"""The virtual node's root disk: Debian with systemd, udev, runc, crun and a kernel, cached outside the repository.
+"""The virtual node's root disk: Debian with systemd, container engines, Redis and a kernel, cached outside the repository.
 
 A unit in it mounts the second disk, runs its `run.sh` and powers off, so the node needs no network. The disk is built without
 loop devices (mmdebstrap(1), mke2fs -d).
@@ -15,6 +15,12 @@ from tests.systemd.cache import OPTIONS, SUITE, kept, run
 PACKAGES = (
     *("systemd", "systemd-sysv", "udev", "dbus", "kmod", "linux-image-cloud-amd64", "initramfs-tools"),
     *("python3", "procps", "util-linux", "runc", "crun"),
+    *("irqbalance", "redis-server", "podman", "docker.io", "busybox-static"),
+)
+# A scenario enables the services that it needs.
+_DISABLED = (
+    "irqbalance redis-server containerd docker.service docker.socket "
+    "podman.service podman.socket podman-restart podman-auto-update.service"
 )
 DISK = "6G"
 _UNIT = """\
@@ -45,6 +51,8 @@ _SETUP = (
     _write("customize", "/etc/hostname", "node\n"),
     _write("customize", "/etc/resolv.conf", ""),
     '--customize-hook=chroot "$1" systemctl enable job.service',
+    f'--customize-hook=chroot "$1" systemctl disable {_DISABLED}',
+    '--customize-hook=rm -f "$1"/etc/cni/net.d/*',
     '--customize-hook=chroot "$1" systemctl mask timers.target getty.target e2scrub_reap.service',
 )
 

@@ -40,8 +40,10 @@ class Machine:
         run(["qemu-img", "create", "-q", "-f", "qcow2", *backing, str(self._root)])
         run(["mke2fs", "-q", "-t", "ext4", "-L", "job", "-d", str(job), str(self._job), JOB_DISK])
 
-    def boot(self) -> None:
-        """Let it run until it powers off. One of ten boots dies in qemu's MSI-X code, hence no vectors.
+    def boot(self, arguments: str = "") -> None:
+        """Run it until it powers off, with these additional kernel arguments.
+
+        One of ten boots dies in qemu's MSI-X code, hence no vectors.
 
         Raises EmulatorCrashError.
         """
@@ -59,7 +61,7 @@ class Machine:
             *("-smp", "8,sockets=2,cores=2,threads=2", *NUMA, *drives, "-nodefaults", "-no-user-config"),
             *("-display", "none", "-no-reboot", "-serial", f"file:{console}"),
             *("-kernel", str(self._image / "vmlinuz"), "-initrd", str(self._image / "initrd")),
-            *("-append", " ".join(KERNEL_ARGUMENTS)),
+            *("-append", " ".join((*KERNEL_ARGUMENTS, arguments))),
         ]
         console.write_text("")
         try:

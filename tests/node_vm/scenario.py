@@ -1,11 +1,11 @@
-"""Runs a guest script on a new virtual node, through one reboot."""
+"""Runs a guest script on a new virtual node, with at most one reboot."""
 
 from __future__ import annotations
 
 import json
 import shutil
 import warnings
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -17,11 +17,14 @@ from tests.node_vm.machine import EmulatorCrashError, Machine
 Seen = Mapping[str, Any]
 
 
-def run_scenario(script: str, pinfold_job: Path, directory: Path, files: Iterable[Path] = ()) -> Seen:
+def run_scenario(
+    script: str, pinfold_job: Path, directory: Path, files: Iterable[Path] = (), boots: Sequence[str] = ("", "")
+) -> Seen:
     """Return each step's result under its name, the guest's output under `logs`, and a failed step's traceback under `error`.
 
     script: a module of this package that calls `guest.run_steps`.
     files: copied to /job.
+    boots: the additional kernel arguments of the first boot, and of the second if there is one.
     """
     job = shutil.copytree(pinfold_job, directory / "job")
     (job / "out").mkdir()
@@ -29,18 +32,18 @@ def run_scenario(script: str, pinfold_job: Path, directory: Path, files: Iterabl
     for file in files:
         shutil.copy(file, job)
     try:
-        return _boot_twice(job, directory / "machine")
+        return _boot(job, directory / "machine", boots)
     except EmulatorCrashError as error:
         warnings.warn(f"the emulator crashed; retrying once: {error}", stacklevel=1)
-        return _boot_twice(job, directory / "retry")
+        return _boot(job, directory / "retry", boots)
 
 
-def _boot_twice(job: Path, directory: Path) -> Seen:
+def _boot(job: Path, directory: Path, boots: Sequence[str]) -> Seen:
     directory.mkdir()
     machine = Machine(base_image(), job, directory)
     seen: dict[str, Any] = {"logs": ""}
-    for boot in (1, 2):
-        machine.boot()
+    for boot, arguments in enumerate(boots, start=1):
+        machine.boot(arguments)
         out = machine.out()
         seen["logs"] += f"=== boot {boot} ===\n{(out / 'log').read_text(errors='replace')}"
         (directory / "logs").write_text(seen["logs"])

@@ -23,7 +23,10 @@ def pod(name, resources=None, then=IDLE, **spec):
 def assert_never_moved(cluster, name: str, cpus: CPUSet, since: int = 0) -> None:
     """Check a pod that runs WATCH: it was not restarted, and has had these CPUs at every sample from number `since` on."""
     assert (cluster.affinity(cluster.pid(name)), cluster.restarts(name)) == (cpus, 0)
-    assert {CPUSet.parse(line.split()[1]) for line in cluster.kubectl("logs", name).splitlines()[since:]} == {cpus}
+    samples = cluster.kubectl("logs", "--timestamps", name).splitlines()[since:]
+    moved = [line for line in samples if CPUSet.parse(line.split()[-1]) != cpus]
+    assert samples
+    assert not moved, f"{name} was not on CPUs {cpus}: {moved}"
 
 
 def assert_pinned(cpus: CPUSet) -> CPUSet:

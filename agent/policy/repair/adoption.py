@@ -3,7 +3,8 @@
 After a state was lost, or when the agent begins on a node with pods, cgroups know more than the state. What has ended
 is released; then what the cgroups prove is adopted; CPUs of running pods that no source names are held back; only then
 new pods are admitted. A set of CPUs is proven where the pod is entitled to exactly so many, none of them is reserved or
-granted, and no container of another pod may run on them.
+granted, and no container of another pod may run on them. A container that may use every CPU is the exception: it was started
+while nothing pinned, as the agent's own is after a kubelet's static policy was turned off, and disproves nothing.
 """
 
 from __future__ import annotations
@@ -139,7 +140,7 @@ def _hold_back(
         cpu = grants.cpu
         sets = {name: seen.cpus for name, seen in sorted(containers.items()) if seen.cpus}
         mine = union(sets.values())
-        others = union(seen.cpus for other, each in strangers.items() if other != uid for seen in each.values())
+        others = _confined(managers, (each for other, each in strangers.items() if other != uid))
         if not mine or mine & others or not mine <= (cpu.default & managers.cpu.allocatable) or mine == cpu.default:
             continue
         grants = Grants(CPUState(cpu.default - mine, {**cpu.entries, uid: sets}, cpu.pod_entries), grants.memory)
@@ -161,7 +162,7 @@ def adopt(
         if holds(grants, uid):
             continue
         asked = exclusive_requests(each.pod, managers.gates)
-        others = union(seen.cpus for other, pod in running.items() if other != uid for seen in pod.containers.values())
+        others = _confined(managers, (pod.containers for other, pod in running.items() if other != uid))
         pod_level = asked.pod_level and managers.effective_scope is TopologyScope.POD
         cpus, pod_cpus = _proven_cpus(managers.cpu, grants.cpu, asked, each, others, pod_level=pod_level)
         blocks, pod_blocks = _proven_memory(managers, asked, each, pod_level=pod_level)
@@ -174,6 +175,12 @@ def adopt(
             text = f"pod {each.pod.namespaced_name} asks for CPUs of its own, but its cgroups do not prove any"
             steps.append(RepairStep(RepairRule.NOT_PROVEN, True, text, (uid,)))
     return grants, tuple(steps)
+
+
+def _confined(managers: Managers, pods: Iterable[Mapping[str, EffectiveCpuset]]) -> CPUSet:
+    """Return the CPUs of the containers that are restricted to a part of the machine."""
+    every = managers.machine.topology.all
+    return union(seen.cpus for containers in pods for seen in containers.values() if not every <= seen.cpus)
 
 
 def _proven_cpus(

@@ -8,10 +8,12 @@ import pytest
 
 from agent.model.cpuset import CPUSet
 from agent.model.pod import Pod
-from agent.model.state import Grants, MemoryBlock
+from agent.model.state import Epoch, Grants, MemoryBlock, State
+from agent.policy.admission.node_fit import NodeCapacity
 from agent.policy.grants import fresh
 from agent.policy.managers import Managers
-from agent.policy.repair.adoption import EffectiveCpuset, RunningPod, adopt
+from agent.policy.reconcile.observation import Observation
+from agent.policy.repair.adoption import EffectiveCpuset, Running, RunningPod, adopt, recover
 from agent.policy.repair.plan import RepairRule
 from tests.policy.nodes import GIB, machine, managers, pod
 
@@ -56,6 +58,20 @@ def test_what_is_not_proven_stays_in_the_shared_pool_and_is_reported(mine: str, 
     found, steps = adopted(NOW, running(pod("a"), app=mine), running(pod("b", cpu="500m"), app=other))
     assert found == fresh(NOW)
     assert steps == [(RepairRule.NOT_PROVEN, "")]
+
+
+def test_a_container_that_started_while_nothing_pinned_disproves_nothing() -> None:
+    found, steps = adopted(NOW, running(pod("a"), app="5-6"), running(pod("agent", cpu="500m"), app="0-7"))
+    assert entries(found) == {"a": {"app": "5-6"}}
+    assert steps == [(RepairRule.ADOPTED, "5-6")]
+
+
+def test_while_no_source_responds_a_pinned_pod_keeps_its_cpus_beside_an_unconfined_container() -> None:
+    sets = {"a": "5-6", "web": "0-4,7", "agent": "0-7"}
+    seen = Running({uid: {"app": EffectiveCpuset(CPUSet.parse(text), 0b11)} for uid, text in sets.items()})
+    silent = Observation((), frozenset({"kubelet"}))
+    state, _ = recover(NOW, NodeCapacity({}, {}), State(Epoch(0, "0" * 16), grants=fresh(NOW)), silent, seen, {})
+    assert entries(state.grants) == {"a": {"app": "5-6"}}
 
 
 def test_a_pod_that_asks_for_no_cpus_of_its_own_is_not_mentioned() -> None:

@@ -122,7 +122,8 @@ def units(manager: Manager) -> Iterator[CheckResult]:
         return
     text = f"cgroups are written directly: {manager.text}"
     hint = (
-        "a daemon-reload may undo a write for some seconds; see that systemd answers, or set enforcement.systemd: none"
+        "a daemon-reload unpins containers until the agent repairs them; check that systemd responds and that a pod "
+        "mounts /run/systemd, or set enforcement.systemd: none"
     )
     yield CheckResult("systemd", Severity.WARNING if manager.odd else Severity.OK, text, hint if manager.odd else "")
 

@@ -130,6 +130,7 @@ spec:
             - {name: state, mountPath: /var/lib/pinfold}
             - {name: run, mountPath: /run/pinfold}
             - {name: cgroup, mountPath: /sys/fs/cgroup}
+            - {name: systemd, mountPath: /run/systemd, readOnly: true}
             - {name: containerd, mountPath: /run/containerd}
             - {name: kubelet, mountPath: /var/lib/kubelet, readOnly: true}
       containers:
@@ -151,6 +152,7 @@ spec:
         - {name: state, hostPath: {path: /var/lib/pinfold, type: DirectoryOrCreate}}
         - {name: run, hostPath: {path: /run/pinfold, type: DirectoryOrCreate}}
         - {name: cgroup, hostPath: {path: /sys/fs/cgroup}}
+        - {name: systemd, hostPath: {path: /run/systemd, type: DirectoryOrCreate}} # empty without systemd
         - {name: containerd, hostPath: {path: /run/containerd, type: Directory}}
         - {name: kubelet, hostPath: {path: /var/lib/kubelet}}
 ---

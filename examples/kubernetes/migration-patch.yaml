@@ -47,5 +47,6 @@ spec:
         - {name: state, mountPath: /var/lib/pinfold}
         - {name: run, mountPath: /run/pinfold}
         - {name: cgroup, mountPath: /sys/fs/cgroup}
+        - {name: systemd, mountPath: /run/systemd, readOnly: true}
         - {name: containerd, mountPath: /run/containerd}
         - {name: kubelet, mountPath: /var/lib/kubelet, readOnly: false}

@@ -18,7 +18,7 @@ pytestmark = [pytest.mark.real, pytest.mark.timeout(1200)]  # the first test bui
 
 
 def test_the_guide_ends_with_a_pod_that_is_pinned_from_its_first_instruction(cluster, guide, neighbour):
-    assert 'daemon set "pinfold" successfully rolled out' in guide.output("rollout status")
+    assert 'daemon set "pinfold" successfully rolled out' in guide.output("rollout status daemonset/pinfold")
     assert "\nok       nri" in guide.output("pinfold doctor")
     guide.follow("4. A pinned pod")
     cpus = assert_pinned(allowed_cpus(guide.output("kubectl logs")))

@@ -291,6 +291,47 @@ def verdicts() -> dict[str, str]:
     return {each["name"]: each["enforcement"] for pod in status()["pods"] for each in pod["containers"]}
 
 
+def agent_log() -> str:
+    return "".join(log.read_text() for log in Path("/var/log/pods").glob("kube-system_pinfold-*/pinfold/*.log"))
+
+
+def in_agent_pod(*command: str) -> dict[str, Any]:
+    ctr = (str(JOB / "ctr"), "--namespace=k8s.io")
+    selector = 'labels."io.kubernetes.container.name"==pinfold'
+    (container,) = sh(*ctr, "containers", "list", "--quiet", selector)["said"].split()
+    return sh(*ctr, "tasks", "exec", "--exec-id=test", container, *command)
+
+
+def daemonset() -> Any:
+    """Replace the unit by the chart's pod, start a pod under it, release the node from that pod, and restore the unit."""
+    seen = {"before": running()}
+    run("systemctl", "stop", "pinfold")
+    shutil.copy(JOB / "pinfold.json", MANIFESTS)
+    try:
+        until(lambda: "NRI is connected" in agent_log() and status()["ready"], "the agent's pod", interval=2)
+        agent = Path("/proc", sh("pgrep", "-f", "agent run")["said"].strip())
+        seen["taken over"] = running()
+        create_pod("new", new=guaranteed("2"))
+        until(lambda: set(verdicts().values()) == {"applied"}, "the verdicts", interval=1)
+        seen |= {"printed": printed()["new"], "running": running(), "agent": (agent / "status").read_text()}
+        seen["problems"] = status()["problems"]
+        run("kill", "-STOP", agent.name)
+        run("systemctl", "daemon-reload")
+        seen["daemon-reload"] = running()
+        run("kill", "-CONT", agent.name)
+        seen |= {"release": in_agent_pod("pinfold", "release", "--apply"), "released": running()}
+        change_mode("pause", {"on": False})
+        remove_pod("new")
+    finally:
+        print(agent_log())
+    (MANIFESTS / "pinfold.json").unlink()
+    until(lambda: not agent.exists(), "the end of the agent's pod")
+    connected = log_count("NRI is connected")
+    run("systemctl", "start", "pinfold")
+    until(lambda: status()["ready"] and log_count("NRI is connected") > connected, "the unit", interval=2)
+    return seen
+
+
 def crun() -> Any:
     """Run new pods with crun, then free CPUs for the shared one, and release the node."""
     config, connected = Path("/etc/containerd/config.toml"), log_count("NRI is connected")
@@ -347,4 +388,4 @@ def after_reboot() -> Any:
 
 
 if __name__ == "__main__":
-    run_steps([start, pods, restarts, delete, pod_pool, migration], [after_reboot, crun, broken_agent])
+    run_steps([start, pods, restarts, delete, pod_pool, migration], [after_reboot, daemonset, crun, broken_agent])

@@ -8,6 +8,7 @@ CPUs 0-3 are NUMA node 0, CPUs 4-7 node 1, and 0-1 are reserved. `inside_kubelet
     batch  BestEffort
     pool   a pod-level allocation of 2 CPUs; deleted at once
     late   placed while it runs; deleted at once
+    new    after the reboot, while the chart's pod replaces the unit: 2 exclusive CPUs; deleted at once
     crun   after the reboot, with crun: 1 exclusive CPU, and a container `beside` with a fraction of a CPU
 """
 
@@ -22,6 +23,7 @@ import pytest
 from agent.model.cpuset import CPUSet
 from tests.e2e import packages
 from tests.e2e.images import PAUSE, busybox_archive
+from tests.node_vm.daemonset import write_static_pod
 from tests.node_vm.inside_kubelet import IMAGE
 from tests.node_vm.scenario import Seen, run_scenario, step
 
@@ -40,6 +42,7 @@ def everything(pinfold_job: Path, tmp_path_factory: pytest.TempPathFactory) -> S
             packages.kubernetes() / "kubelet",
             *(packages.containerd() / name for name in ("containerd", "containerd-shim-runc-v2", "ctr")),
             busybox_archive(directory / "busybox.tar", IMAGE, PAUSE),
+            write_static_pod(directory / "pinfold.json"),
         ]
     except pytest.skip.Exception as missing:
         if os.environ.get("CI"):
@@ -110,6 +113,27 @@ def test_after_a_reboot_every_container_starts_on_the_cpus_that_it_had(everythin
     assert seen["printed"] == {name: placement(container) for name, container in before.items()}
     assert placement(seen["running"]["cache"]) == EXCLUSIVE["cache"]
     assert (seen["released"], seen["unpinned"]) == (0, 0)
+
+
+def test_unprivileged_pod_of_the_chart_takes_over_from_the_unit_and_pins(everything: Seen) -> None:
+    seen = step(everything, "daemonset")
+    assert "\nCapEff:\t0000000000000002\n" in seen["agent"]
+    assert seen["taken over"] == seen["before"]
+    assert seen["printed"] == placement(seen["running"]["new"]) == EXCLUSIVE["db"]
+    assert {seen["running"][name]["cpus"] for name in SHARED} == {SHARED_POOL}
+    assert f"\nCpus_allowed_list:\t{SHARED_POOL}\n" in seen["agent"]
+    assert seen["problems"] == []
+
+
+def test_cpusets_and_quotas_of_the_charts_pod_survive_a_daemon_reload(everything: Seen) -> None:
+    seen = step(everything, "daemonset")
+    assert seen["daemon-reload"] == seen["running"]
+
+
+def test_the_charts_pod_releases_the_node(everything: Seen) -> None:
+    seen = step(everything, "daemonset")
+    assert seen["release"]["code"] == 0
+    assert {(each["cpus"], each["mems"]) for each in seen["released"].values()} == {("0-7", "0-1")}
 
 
 def test_broken_agent_does_not_keep_the_kubelet_from_starting(everything: Seen) -> None:

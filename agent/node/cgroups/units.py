@@ -14,7 +14,7 @@ from pathlib import Path, PurePosixPath
 from agent.model.cpuset import CPUSet
 from agent.node.cgroups.errors import CgroupError, CgroupGoneError, NoControllerError
 from agent.node.cgroups.hierarchy import Hierarchy
-from agent.node.cgroups.systemd import SystemdBus, SystemdError
+from agent.node.cgroups.systemd import PRIVATE_SOCKET, SystemdBus, SystemdError
 from agent.policy.cgroups.settings import EVERY_SETTING, Observed, Settings, lacking
 from agent.policy.cgroups.systemd_units import NO_SETS, OLDEST_VERSION, properties_of, unit_of, whole_percents
 
@@ -131,6 +131,8 @@ class Manager:
 def find_manager(hierarchy: Hierarchy, mount: Path, bus: SystemdBus) -> Manager:
     """mount: `enforcement.cgroupRoot`. Nothing is changed, and nothing raised."""
     if not bus.listens():
+        if hierarchy.version == 2 and hierarchy.exists(PurePosixPath("init.scope")):  # a pod without /run/systemd
+            return Manager(None, f"systemd manages the cgroups, but /{PRIVATE_SOCKET} does not exist", odd=True)
         return Manager(None, "systemd does not run here")
     if hierarchy.version != 2 or hierarchy.directories(PurePosixPath()) != (mount,):
         return Manager(None, "cgroup v1 or hybrid, where systemd manages no cpusets")

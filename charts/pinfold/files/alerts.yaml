@@ -132,7 +132,8 @@ groups:
         annotations:
           summary: "no CPU of {{ or $labels.node $labels.instance }} is left for shared or exclusive use"
           description: "Pods in the shared pool run on reserved CPUs only."
-  # Every synced replica exports the same queue series, so these rules take the maximum. Counters are per replica.
+  # Only the Lease holder exports queue series; without a Lease all replicas do, so these rules take the maximum.
+  # Counters are per replica.
   - name: pinfold-queues
     rules:
       - alert: PinfoldAccountantDown
@@ -141,7 +142,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "the queue accountant on {{ or $labels.node $labels.instance }} cannot be scraped"
-          description: "Check its pod and its log. Resizes are not checked against queue limits if no replica is running."
+          description: "Check its pod and its log. If no replica is running, growth fails, or passes unchecked if the webhook's failurePolicy is Ignore."
       - alert: PinfoldAccountantNoLeader
         expr: sum by (job) (pinfold_queue_answers) == 0
         for: 2m

@@ -51,6 +51,7 @@ env:
 - {name: state, hostPath: {path: {{ .paths.state }}, type: DirectoryOrCreate}}
 - {name: run, hostPath: {path: /run/pinfold, type: DirectoryOrCreate}}
 - {name: cgroup, hostPath: {path: /sys/fs/cgroup}}
+- {name: systemd, hostPath: {path: /run/systemd, type: DirectoryOrCreate}} # empty without systemd
 - {name: containerd, hostPath: {path: {{ dir .paths.runtimeSocket }}, type: Directory}}
 - {name: kubelet, hostPath: {path: {{ .paths.kubeletRoot }}}}
 {{- end }}
@@ -61,6 +62,7 @@ env:
 - {name: state, mountPath: {{ ($pool.config.state).directory | default "/var/lib/pinfold" }}}
 - {name: run, mountPath: /run/pinfold}
 - {name: cgroup, mountPath: /sys/fs/cgroup}
+- {name: systemd, mountPath: /run/systemd, readOnly: true}
 - {name: containerd, mountPath: {{ dir $pool.paths.runtimeSocket }}}
 - {name: kubelet, mountPath: {{ $pool.paths.kubeletRoot }}, readOnly: {{ last . }}}
 {{- end }}

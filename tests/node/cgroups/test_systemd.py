@@ -147,6 +147,14 @@ def test_only_a_manager_that_can_keep_cpusets_is_used(
     assert text in found.text
 
 
+def test_cgroups_of_a_systemd_whose_socket_is_not_mounted_are_a_warning(manager: ScriptedManager) -> None:
+    kernel = ScriptedV2(manager.root / "cgroup")
+    hierarchy = detect(kernel.root, kernel)
+    hierarchy.create(PurePosixPath("init.scope"))
+    found = find_manager(hierarchy, kernel.root, SystemdBus(manager.root))
+    assert (found.odd, found.text) == (True, "systemd manages the cgroups, but /run/systemd/private does not exist")
+
+
 def test_without_systemd_or_a_unified_hierarchy_files_are_written(manager: ScriptedManager) -> None:
     kernel = ScriptedV2(manager.root / "cgroup")
     hierarchy = detect(kernel.root, kernel)

@@ -12,7 +12,14 @@ from pathlib import Path
 from typing import BinaryIO, TypeVar
 
 from agent.errors import BadInputError
-from agent.formats.documents import DocumentError, decode_text, read_yaml_objects, split_documents
+from agent.formats.documents import (
+    DocumentError,
+    InvisibleCharacterError,
+    check_json_keys,
+    decode_text,
+    read_yaml_objects,
+    split_documents,
+)
 from agent.formats.kubectl_yaml import is_kubectl_list, read_kubectl_list
 
 SUFFIXES = (".yaml", ".yml", ".json")
@@ -37,9 +44,12 @@ def read_objects(text: str, name: str) -> Iterator[object]:
     broken, known = "", False
     if text.lstrip()[:1] in ("{", "["):
         try:
+            check_json_keys(text)
             for value in _read_json(text):
                 yield value
                 known = True
+        except InvisibleCharacterError as error:
+            raise ObjectFileError(f"{name}:{error.line}: {error.why}") from error
         except (ValueError, RecursionError) as error:
             broken = str(error)  # YAML may begin with a brace too
             if known:
@@ -53,7 +63,7 @@ def read_objects(text: str, name: str) -> Iterator[object]:
         for first, part in split_documents(text):
             yield from read_yaml_objects(part, first)
     except DocumentError as error:
-        if broken:
+        if broken and not isinstance(error, InvisibleCharacterError):
             raise ObjectFileError(f"{name}: not JSON: {broken}; as YAML, line {error.line}: {error.why}") from error
         raise ObjectFileError(f"{name}:{error.line}: {error.why}") from error
 

@@ -29,7 +29,8 @@ from agent.model.quantity import ZERO
 from agent.node.machine.capture import open_sysroot
 from agent.node.machine.topology import read_topology
 from agent.policy.discovery import policy_machine
-from agent.policy.managers import start, why_nothing_is_pinned
+from agent.policy.managers import Managers, start, why_nothing_is_pinned
+from agent.policy.topologymanager.options import TopologyScope
 from agent.serve.control_client import ControlClient
 
 
@@ -159,6 +160,7 @@ def facts(loaded: LoadedConfig, directory: Path) -> Iterator[str]:
             origin = loaded.origin(f"featureGates.{POD_LEVEL_MANAGERS}")
             where = "pinfold's default" if origin == "default" else origin
             yield f"pod-level resource managers (KEP-5526): on ({where})"
+            yield _pod_level_scope(managers)
         else:
             yield "pod-level resource managers: off, pods with .spec.resources get nothing exclusive"
     for resource, amount in sorted(reserved(machine, loaded.config).items()):
@@ -169,6 +171,13 @@ def facts(loaded: LoadedConfig, directory: Path) -> Iterator[str]:
     if hugepages := sum(map(machine.hugepage_bytes, machine.numa_nodes)):
         allocatable = capacity.allocatable.get(MEMORY, ZERO).value()
         yield f"memory: {format_bytes(hugepages)} in hugepages, {format_bytes(allocatable)} allocatable"
+
+
+def _pod_level_scope(managers: Managers) -> str:
+    if managers.effective_scope is TopologyScope.POD:
+        return "pod-level allocation: on (topologyManagerScope: pod), a pod gets the CPUs of its spec.resources"
+    policy = "" if managers.aligned else " and a topologyManagerPolicy other than none"
+    return f"pod-level allocation: off, only containers get exclusive CPUs; it needs topologyManagerScope: pod{policy}"
 
 
 def _adjacent_siblings(topology: CPUTopology) -> Iterator[str]:

@@ -18,12 +18,11 @@ from agent.config.load import load
 from agent.config.schema import Config
 from agent.daemon.node_kubelet import load_on_node
 from agent.daemon.settings import feature_gates, free_hugepages_now, manager_config, node_capacity
-from agent.errors import BadInputError
-from agent.formats.documents import MAX_BYTES, decode_text
+from agent.errors import AgentError
+from agent.formats.documents import MAX_BYTES
 from agent.formats.explanation import explain_each
-from agent.formats.manifests import decode_manifests
 from agent.formats.pod_names import full_names
-from agent.formats.safe_text import visible
+from agent.formats.pod_templates import NoPodError, PodTemplate, Templates, decode_templates, describe_skipped
 from agent.formats.table import Tone, toned
 from agent.model.state import Epoch, State
 from agent.node.machine.capture import open_sysroot
@@ -35,16 +34,11 @@ from agent.policy.feature_gates import FeatureGates
 from agent.policy.grants import refit
 from agent.policy.managers import Managers, start
 from agent.policy.memorymanager.hugepages import FreeHugepages
-from agent.policy.reconcile.observation import DesiredPod
 from agent.policy.topologymanager.options import TopologyPolicyName, TopologyScope
-from agent.serve.control_client import ControlClient
+from agent.serve.control_client import AgentNotRunningError, ControlClient
 
-
-class NoPodError(BadInputError):
-    """A file without a pod, probably not the one that was meant."""
-
-    def __init__(self, file: str) -> None:
-        super().__init__(f"{file}: no pod in it", hint="give a file with a Pod of v1, or a List or PodList of them")
+_GOOD = ("admitted", "resize accepted")
+_WITHOUT_AGENT = "to check the file without an agent, add --offline or --lint"
 
 
 @dataclass(frozen=True, slots=True)
@@ -81,14 +75,16 @@ def command(
 ) -> int:
     """Say whether pods fit, one after the other, where they would run, and if not why.
 
-    POD is a manifest file, a directory of them, - for standard input, or the name of a pod that runs here or was refused. The
-    running agent answers; with --offline, --sysroot, --config, --set or --state the command itself does, for this or a
-    captured machine. Nothing is changed. Exit status 1 where a pod does not fit, with --lint where every machine would refuse it.
+    POD is a manifest file, a directory of them, - for standard input, or the name of a pod that runs here or was refused. A
+    file may have Pods, Deployments, StatefulSets, DaemonSets, Jobs and CronJobs; other kinds are skipped. The running agent
+    answers; with --offline, --sysroot, --config, --set or --state the command itself does, for this or a captured machine.
+    Nothing is changed. Exit status 1 if a pod or a resize does not fit, with --lint if every machine would refuse a pod.
 
     \b
     Examples:
       pinfold explain web.yaml
       pinfold explain default/web
+      helm template ./chart | pinfold explain -
       pinfold explain --lint web.yaml
       pinfold explain --sysroot fixtures/sysfs/two-socket-smt --set cpuManagerPolicy=static \\
           --set reservedSystemCPUs=0 web.yaml
@@ -98,11 +94,10 @@ def command(
     if lint:
         return lint_files(dict(_files(pods, files)), _config(config, flags), output)
     if offline or root is not None or config is not None or flags or state_path is not None:
-        answers = list(_offline(_files(pods, files), _node(root, config, flags, state_path)))
+        answers = _offline(dict(_files(pods, files)), _node(root, config, flags, state_path))
     else:
-        client = ControlClient(socket)
-        answers = [each for pod in pods for each in _asked(client, socket, pod, namespace)]
-        answers += [each for name, data in read_files(files) for each in _judged(client, socket, name, data)]
+        subjects = [*(Path(pod) if names_file(pod) else pod for pod in pods), *files]
+        answers = list(_online(socket, subjects, namespace))
     show(
         output, [answer["json"] for answer in answers], ("\n\n".join(_coloured(answer["text"]) for answer in answers),)
     )
@@ -112,10 +107,8 @@ def command(
 def _coloured(text: str) -> str:
     """An explanation with its verdict, the end of the first line, in colour."""
     first, end, rest = text.partition("\n")
-    for word, tone in (("admitted", Tone.GOOD), ("refused", Tone.BAD)):
-        if first.endswith(f", {word}"):
-            first = first.removesuffix(word) + toned(word, tone)
-    return first + end + rest
+    subject, comma, verdict = first.rpartition(", ")
+    return subject + comma + toned(verdict, Tone.GOOD if verdict in _GOOD else Tone.BAD) + end + rest
 
 
 def _files(pods: Iterable[str], files: Iterable[Path]) -> Iterator[tuple[str, bytes]]:
@@ -123,47 +116,53 @@ def _files(pods: Iterable[str], files: Iterable[Path]) -> Iterator[tuple[str, by
     return read_files([*map(Path, pods), *files])
 
 
-def _asked(client: ControlClient, socket: Path, pod: str, namespace: str | None) -> Iterable[Mapping[str, Any]]:
-    """The agent's answers about a file where there is one, else about the pod of this name."""
-    if names_file(pod):
-        for name, data in read_files([Path(pod)]):
-            yield from _judged(client, socket, name, data)
-        return
-    name = pod if namespace is None else full_names(pod, namespace)[0]
-    yield from client.call("explain", {"pod": name})["pods"]
+def _decode(files: Mapping[str, bytes], gates: FeatureGates | None = None) -> dict[str, Templates]:
+    """Read the files that have pods, and report the skipped objects in one line. Raises BadInputError."""
+    found = {name: decode_templates(data, name, gates=gates, max_bytes=MAX_FILE_BYTES) for name, data in files.items()}
+    skipped = [each for file in found.values() for each in file.skipped]
+    if files and not any(each.templates for each in found.values()):
+        raise NoPodError(", ".join(files), describe_skipped(skipped) if skipped else "")
+    if skipped:
+        click.echo(f"note: {describe_skipped(skipped)}", err=True)
+    return {name: each for name, each in found.items() if each.templates}
 
 
-def _judged(client: ControlClient, socket: Path, name: str, data: bytes) -> Sequence[Mapping[str, Any]]:
-    """The agent's answers about the pods of a file; of a large one this command's, which holds up no agent."""
-    _decoded(data, name)
+def _online(socket: Path, subjects: Sequence[Path | str], namespace: str | None) -> Iterator[Mapping[str, Any]]:
+    """Yield the agent's results for files and pod names, in their order."""
+    client = ControlClient(socket)
+    files = {each: dict(read_files([each])) for each in dict.fromkeys(subjects) if isinstance(each, Path)}
+    found = _decode({name: data for each in files.values() for name, data in each.items()})
+    for subject in subjects:
+        if isinstance(subject, Path):
+            for name in filter(found.__contains__, files[subject]):
+                yield from _ask(client, socket, name, found[name])
+        else:
+            name = subject if namespace is None else full_names(subject, namespace)[0]
+            yield from client.call("explain", {"pod": name})["pods"]
+
+
+def _ask(client: ControlClient, socket: Path, name: str, found: Templates) -> Sequence[Mapping[str, Any]]:
+    """Return the agent's results for a file. A large one is checked by this command, so that it does not stall the agent."""
+    data = found.text.encode()
     if len(data) > MAX_BYTES and (values := load(find_config(None)).config).control.socket == str(socket):
         directory = Path(values.state.directory)
         click.echo(f"note: {name} is large: judged by this command, with the state in {directory}", err=True)
-        return list(_offline([(name, data)], _node(None, find_config(None), (), directory)))
-    answers: Sequence[Mapping[str, Any]] = client.call(
-        "explain", {"file": name, "manifest": decode_text(data, MAX_FILE_BYTES)}
-    )["pods"]
-    if not answers:
-        raise NoPodError(name)
+        return _offline({name: data}, _node(None, find_config(None), (), directory))
+    try:
+        answers: Sequence[Mapping[str, Any]] = client.call("explain", {"file": name, "manifest": found.text})["pods"]
+    except AgentNotRunningError as error:
+        raise AgentNotRunningError(str(error), hint=f"{error.hint}; {_WITHOUT_AGENT}") from error
+    if len(answers) != len(found.templates):
+        raise AgentError(
+            f"{name}: the running agent is too old to check workloads", hint=f"restart it; {_WITHOUT_AGENT}"
+        )
     return answers
 
 
-def _offline(files: Iterable[tuple[str, bytes]], node: _Node) -> Iterator[Mapping[str, Any]]:
-    pods = (pod for name, data in files for pod in _decoded(data, name, node.managers.gates))
-    for answer in explain_each(node.managers, node.capacity, node.state, pods, node.hugepages):
-        yield {"text": answer.text, "json": answer.encoded}
-
-
-def _decoded(data: bytes, file: str, gates: FeatureGates | None = None) -> tuple[DesiredPod, ...]:
-    """The pods of a file. Other objects in it are named on standard error. Raises BadInputError."""
-    found = decode_manifests(data, file, gates=gates, max_bytes=MAX_FILE_BYTES)
-    if found.problems:
-        raise found.problems[0]
-    if not found.pods:
-        raise found.passed_over[0] if found.passed_over else NoPodError(file)
-    for each in found.passed_over:
-        click.echo(f"note: {visible(str(each))}", err=True)
-    return found.pods
+def _offline(files: Mapping[str, bytes], node: _Node) -> list[Mapping[str, Any]]:
+    templates = [each for found in _decode(files, node.managers.gates).values() for each in found.templates]
+    answers = explain_each(node.managers, node.capacity, node.state, templates, node.hugepages)
+    return [{"text": each.text, "json": each.encoded} for each in answers]
 
 
 def _config(path: Path | None, flags: tuple[str, ...]) -> Config:
@@ -181,7 +180,8 @@ def _node(root: Path | None, config_path: Path | None, flags: tuple[str, ...], s
     if state_path is not None:
         state = read_state(state_path)
     fitted = replace(state, grants=refit(managers, state.grants))
-    return _Node(managers, node_capacity(machine, config), fitted, hugepages)
+    capacity = replace(node_capacity(machine, config), has_kubelet=True)  # the file may be meant for any node
+    return _Node(managers, capacity, fitted, hugepages)
 
 
 def lint_files(files: Mapping[str, bytes], config: Config, output: str) -> int:
@@ -194,23 +194,23 @@ def lint_files(files: Mapping[str, bytes], config: Config, output: str) -> int:
     if config != Config():  # without a topology policy the scope has no effect
         aligned = config.topologyManagerPolicy != TopologyPolicyName.NONE
         scope = TopologyScope(config.topologyManagerScope) if aligned else TopologyScope.CONTAINER
-    pods = list(_pod_objects(files, gates, scope))
+    pods = [
+        (f"{Path(file)}:{each.desired.line}", each, _findings(each, gates, scope))
+        for file, found in _decode(files, gates).items()
+        for each in found.templates
+    ]
     show(output, [_encode(*pod) for pod in pods], ("\n\n".join("\n".join(_lines(*pod)) for pod in pods),))
     bad = any(finding.severity is LintSeverity.ERROR for _, _, findings in pods for finding in findings)
     return 1 if bad else 0
 
 
-def _pod_objects(
-    files: Mapping[str, bytes], gates: FeatureGates, scope: TopologyScope | None
-) -> Iterator[tuple[str, str, tuple[LintFinding, ...]]]:
-    for file, data in files.items():
-        for each in _decoded(data, file, gates):
-            findings = (*each.findings, *lint_pod(each.pod, gates, scope))
-            yield f"{Path(file)}:{each.line}", each.pod.namespaced_name, findings
+def _findings(template: PodTemplate, gates: FeatureGates, scope: TopologyScope | None) -> tuple[LintFinding, ...]:
+    return (*template.desired.findings, *template.locate(lint_pod(template.desired.pod, gates, scope)))
 
 
-def _lines(place: str, name: str, findings: tuple[LintFinding, ...]) -> Iterator[str]:
-    yield f"{place}: pod {name}: {'no mistakes found' if not findings else f'{len(findings)} found'}"
+def _lines(place: str, template: PodTemplate, findings: tuple[LintFinding, ...]) -> Iterator[str]:
+    name = f"{template.manifest.kind} {template.desired.pod.namespaced_name}"
+    yield f"{place}: {name}: {'no mistakes found' if not findings else f'{len(findings)} found'}"
     for finding in findings:
         tone = Tone.BAD if finding.severity is LintSeverity.ERROR else Tone.WARNING
         severity, colon, text = str(finding).partition(":")
@@ -218,10 +218,11 @@ def _lines(place: str, name: str, findings: tuple[LintFinding, ...]) -> Iterator
         yield f"    {finding.advice}"
 
 
-def _encode(place: str, name: str, findings: tuple[LintFinding, ...]) -> Mapping[str, Any]:
+def _encode(place: str, template: PodTemplate, findings: tuple[LintFinding, ...]) -> Mapping[str, Any]:
     return {
         "place": place,
-        "pod": name,
+        "kind": template.kind,
+        "pod": template.desired.pod.namespaced_name,
         "findings": [
             {
                 "rule": finding.rule,

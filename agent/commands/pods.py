@@ -62,8 +62,11 @@ def names_in_files(paths: Iterable[Path]) -> Iterator[str]:
     """The full names of the pods in these files. Raises BadInputError."""
     for name, data in read_files(paths):
         from agent.formats.manifests import decode_manifests
+        from agent.formats.pod_templates import NoPodError
 
         found = decode_manifests(data, name, max_bytes=MAX_FILE_BYTES)
         if found.problems:
             raise found.problems[0]
+        if not found.pods and not found.passed_over:
+            raise NoPodError(name, hint="give a file with Pods")
         yield from (each.pod.namespaced_name for each in found.pods)

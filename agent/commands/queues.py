@@ -10,6 +10,7 @@ from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import partial, wraps
+from itertools import chain
 from pathlib import Path
 from typing import Any, TypeVar
 
@@ -294,10 +295,17 @@ def _read(name: str) -> Iterator[QueueObjects]:
     """The objects of a file, a directory with all in it, or standard input. What is wrong in them is named with file and line."""
     if name == "-":
         text = read_text(sys.stdin.buffer, "standard input")
-        yield _placed(decode_objects(read_objects(text, "standard input")), "standard input", lambda: text)
+        yield _placed(_decode(read_objects(text, "standard input")), "standard input", lambda: text)
         return
-    for path, objects in ObjectFiles([Path(name)], deep=True).read_each(decode_objects):
+    for path, objects in ObjectFiles([Path(name)], deep=True).read_each(_decode):
         yield _placed(objects, str(path), partial(_text, path))
+
+
+def _decode(documents: Iterable[object]) -> QueueObjects | None:
+    """Decode the documents of one file; None if it is empty."""
+    remaining = (each for each in documents if each is not None)
+    first = next(remaining, None)
+    return None if first is None else decode_objects(chain([first], remaining))
 
 
 def _read_usage(path: Path, objects: QueueObjects) -> dict[str, ResourceQuantities]:
@@ -322,8 +330,10 @@ def _text(path: Path) -> str:
         return read_text(stream, str(path))
 
 
-def _placed(objects: QueueObjects, name: str, read: Callable[[], str]) -> QueueObjects:
+def _placed(objects: QueueObjects | None, name: str, read: Callable[[], str]) -> QueueObjects:
     """The same, with the place of everything that is wrong. read: gives the file's text, which messages alone need."""
+    if objects is None:
+        return replace(decode_objects([]), others=(f"{name} is empty; check the command that wrote it",))
     if not objects.problems and not objects.unknown_keys:
         return objects
     names = {each.name for each in objects.problems if isinstance(each, QueueObjectError)}

@@ -159,7 +159,7 @@ def _lines(status: Mapping[str, Any], output: str, *, whole: bool) -> Iterator[s
     elif whole:
         yield from render(status, time.time(), wide=output == "wide")
     elif status["pods"] or status["refused"]:
-        yield from pod_lines(status, time.time(), wide=output == "wide")
+        yield from pod_lines(status, time.time(), wide=output == "wide", all_reasons=True)
     else:
         yield "no such pods"
 
@@ -194,8 +194,13 @@ def _free(table: Mapping[str, Any]) -> str:
     return f"{format_bytes(table['free'])} of {format_bytes(table['allocatable'])}"
 
 
-def pod_lines(status: Mapping[str, Any], now: float | None = None, *, wide: bool = False) -> Iterator[str]:
-    """A line for each container, then what is to be said about pods."""
+def pod_lines(
+    status: Mapping[str, Any], now: float | None = None, *, wide: bool = False, all_reasons: bool = False
+) -> Iterator[str]:
+    """A line for each container, then what is to be said about pods.
+
+    all_reasons: say of every shared container why it is shared, as `wide` does.
+    """
     nodes = {node["node"]: CPUSet.parse(node["cpus"]) for node in status["numa"]}
     rows: list[dict[str, str | Cell]] = [row for pod in status["pods"] for row in _pod_rows(pod, nodes, now)]
     rows += [
@@ -209,12 +214,22 @@ def pod_lines(status: Mapping[str, Any], now: float | None = None, *, wide: bool
         for mark, word in {**POD_MARKS, "resizeMessage": f"resize {pod['resize']}"}.items():
             if pod.get(mark):
                 yield f"{_name(pod)} {toned(word, Tone.WARNING)}: {visible(pod[mark])}"
+        if pod.get("resizeHint"):
+            yield f"  hint: {visible(pod['resizeHint'])}"
+        for reason in _sharing_reasons(pod, every=wide or all_reasons):
+            yield f"{_name(pod)} shares CPUs: {visible(reason)}"
     for pod in status["refused"]:
         yield f"{visible(_name(pod))} {toned('refused', Tone.BAD)}: {visible(pod['reason'])}: {visible(pod['message'])}"
         if pod["hint"]:
             yield f"  hint: {visible(pod['hint'])}"
     if status["refused"]:
         yield "refused pods are tried again by themselves whenever something becomes free"
+
+
+def _sharing_reasons(pod: Mapping[str, Any], *, every: bool) -> list[str]:
+    """Return why a pod shares CPUs, except what one of its marks says. every: for each of its containers."""
+    reasons = dict.fromkeys(each.get("whyShared", "") for each in (pod["containers"] if every else [pod]))
+    return [each for each in reasons if each and each not in map(pod.get, POD_MARKS)]
 
 
 def _parts(pod: Mapping[str, Any]) -> Sequence[Mapping[str, Any]]:

@@ -15,8 +15,8 @@ from agent.daemon.enforcement import Enforcement
 from agent.daemon.state import StateManager
 from agent.errors import AgentError, BadInputError
 from agent.formats.explanation import Explanation, explain, explain_each
-from agent.formats.manifests import decode_manifests
 from agent.formats.pod_names import full_names, similar_pod
+from agent.formats.pod_templates import decode_templates
 from agent.formats.status import encode_status, encode_steps
 from agent.log import say
 from agent.model.cpuset import CPUSet
@@ -184,12 +184,10 @@ class ControlMethods:
             state, devices = state_manager.state, state_manager.devices
             return [explain(state_manager.managers, state_manager.node, state, pod, devices, enforcement=notes)]
         text = str(params["manifest"]).encode(errors="surrogatepass")  # lone surrogates are reported as invalid UTF-8
-        found = decode_manifests(text, str(params.get("file", "manifest")), gates=state_manager.managers.gates)
-        if found.problems:
-            raise found.problems[0]
+        found = decode_templates(text, str(params.get("file", "manifest")), gates=state_manager.managers.gates)
         hugepages = (
             state_manager.rules.options.free_hugepages()
-            if any(asks_for_hugepages(each.pod) for each in found.pods)
+            if any(asks_for_hugepages(each.desired.pod) for each in found.templates)
             else None
         )
         return list(
@@ -197,7 +195,7 @@ class ControlMethods:
                 state_manager.managers,
                 state_manager.node,
                 state_manager.state,
-                found.pods,
+                found.templates,
                 hugepages,
                 is_paused=self.state_manager.mode is not Mode.RUNNING,
             )

@@ -90,7 +90,7 @@ def node_capacity(machine: Machine, config: Config) -> NodeCapacity:
     for resource, amount in whole.items():
         rest = amount.number - kept[resource].number if resource in kept else amount.number
         left[resource] = Quantity(max(rest, Fraction(0)))
-    return NodeCapacity(whole, left)
+    return NodeCapacity(whole, left, has_kubelet=config.sources.of_kubelet)
 
 
 def feature_gates(config: Config) -> Mapping[str, bool]:

@@ -20,10 +20,11 @@ from agent.model.cpuset import CPUSet, node_mask
 from agent.model.pod import Container, Pod, ResourceRequirements, add
 from agent.model.queue import ClusterNode
 from agent.model.state import Epoch, State, nodes_of
-from agent.policy.admission.lint import why_shared
+from agent.policy.admission.eligibility import requests_in_scope
 from agent.policy.admission.node_fit import NodeCapacity, OutOfResource, check_node_fit
 from agent.policy.admission.pod import admit_pod
 from agent.policy.admission.result import AdmissionResult
+from agent.policy.admission.sharing import main_reason, why_shared
 from agent.policy.managers import why_nothing_is_pinned
 from agent.policy.memorymanager.tables import charged_blocks
 from agent.policy.pods.requests import SizingOptions, pod_requests
@@ -96,13 +97,10 @@ def _attempts(workload: Workload, node: ClusterNode, agent: FleetNode) -> Iterat
         return
     managers = inputs.managers
     template = workload.pod(managers.gates)
-    if not asks_for_a_place(managers, template):
-        why = why_shared(template, managers.gates) or why_nothing_is_pinned(managers)
+    asked = requests_in_scope(managers, template)
+    if not asks_for_a_place(managers, template) or ((asked.cpus or asked.pod_cpus) and why_nothing_is_pinned(managers)):
+        why = main_reason(template, why_shared(template, managers))
         yield NodeFit(node.name, Fits.NO, f"it would not be pinned: {why}", estimate)
-        return
-    no_cpus = why_nothing_is_pinned(managers)
-    if no_cpus and not why_shared(template, managers.gates):
-        yield NodeFit(node.name, Fits.NO, no_cpus, estimate)
         return
     for number in count():
         pod = replace(template, uid=f"replica-{number}")
@@ -183,5 +181,5 @@ def _placement(
     cpus = verdict.grants.cpu.held_by(pod.uid)
     numa = node_mask(node for node, mask in inputs.managers.machine.topology.numa_masks.items() if mask & cpus.mask)
     numa |= nodes_of(charged_blocks(verdict.grants.memory, pod.uid))
-    reason = "" if cpus else f"only its memory would be pinned: {why_shared(pod, inputs.managers.gates)}"
+    reason = "" if cpus else f"only its memory would be pinned: {main_reason(pod, why_shared(pod, inputs.managers))}"
     return NodeFit(name, Fits.YES, reason, estimate, cpus=cpus if has_ids else None, numa_nodes=CPUSet(numa))

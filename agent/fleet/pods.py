@@ -16,12 +16,10 @@ from agent.formats.node_pods import MIRROR
 from agent.formats.pods import JSONObject, decode_pod
 from agent.model.occupancy import STATUS_ANNOTATION
 from agent.model.pod import QOSClass
-from agent.policy.admission.lint import why_shared
-from agent.policy.feature_gates import FeatureGates
+from agent.policy.admission.sharing import main_reason, why_shared
 from agent.policy.pods.qos import pod_qos
 
 _NOT_PINNED = "pinfold.dev/not-pinned"  # of `reports.kubernetes.unplacedAnnotations`
-_ANY_NODE = FeatureGates(pod_level_resource_managers=True)  # what is shared under these gates is shared everywhere
 
 
 @dataclass(frozen=True, slots=True)
@@ -116,4 +114,4 @@ def _why_shared(sizes: str) -> str:
     pod = decode_pod(json.loads(sizes))
     if pod_qos(pod, pod_level_resources=True) is QOSClass.GUARANTEED:  # its memory may be pinned
         return ""
-    return why_shared(pod, _ANY_NODE)
+    return str(main_reason(pod, why_shared(pod)) or "")

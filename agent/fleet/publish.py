@@ -22,14 +22,13 @@ from agent.model.derived import Derived
 from agent.model.occupancy import STATUS_ANNOTATION, StatusAnnotations
 from agent.model.pod import Pod, QOSClass, ResourceList
 from agent.model.state import Grants, PodPhase, PodProblem, PodRecord, State, nodes_of
-from agent.policy.admission.eligibility import exclusive_requests
-from agent.policy.admission.explain import why_not_pinned
-from agent.policy.admission.lint import why_shared
+from agent.policy.admission.eligibility import requests_in_scope
 from agent.policy.admission.placements import placements
+from agent.policy.admission.sharing import main_reason, why_shared
 from agent.policy.cgroups.late import late_message
 from agent.policy.cgroups.verification import Outcome, Verdict, Verification
 from agent.policy.grants import hold_back, holds
-from agent.policy.managers import Managers, why_nothing_is_pinned
+from agent.policy.managers import Managers
 from agent.policy.memorymanager.hugepages import FreeHugepages
 from agent.policy.memorymanager.tables import charged_blocks
 from agent.policy.pods.qos import pod_qos
@@ -127,7 +126,7 @@ def _published(record: PodRecord, grants: Grants, managers: Managers, node: Node
 
 def _pinning(record: PodRecord, grants: Grants, managers: Managers, node: NodeCondition) -> PodPinning:
     pod, verdicts = record.pod, node.verification.by_pod.get(record.pod.uid, {})
-    asked = exclusive_requests(pod, managers.gates)
+    asked = requests_in_scope(managers, pod)
     wants_cpus, has_allocation = bool(asked.cpus or asked.pod_cpus), holds(grants, pod.uid)
     if node.mode in (AgentMode.OBSERVING, AgentMode.RELEASED) and (wants_cpus or has_allocation):
         return PodPinning(
@@ -141,12 +140,7 @@ def _pinning(record: PodRecord, grants: Grants, managers: Managers, node: NodeCo
     degraded = record.degraded.message if record.degraded is not None else ""
     no_cpus = ""
     if not allocation.cpus:
-        no_cpus = (
-            why_shared(pod, managers.gates)
-            or degraded
-            or why_nothing_is_pinned(managers)
-            or why_not_pinned(managers, grants, record)
-        )
+        no_cpus = str(main_reason(pod, why_shared(pod, managers, (record, grants))) or "")
         if wants_cpus:
             return replace(allocation, state=PodState.NOT_PINNED, reason=no_cpus)
         if not has_allocation:

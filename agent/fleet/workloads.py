@@ -1,23 +1,21 @@
-"""Reads the workloads of a manifest file: Pods, and every kind with a pod template in the usual place."""
+"""The workloads of a manifest file as the scheduler sees them: pod templates with their scheduling constraints."""
 
 from __future__ import annotations
 
-import json
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 from dataclasses import dataclass, replace
-from typing import Any
 
 from agent.errors import BadInputError
-from agent.formats.documents import MAX_BYTES, MAX_NODES, DocumentError, decode_text, read_value, split_documents
-from agent.formats.fields import Field, FieldError
-from agent.formats.manifests import apply_defaults, decode_manifests
+from agent.formats.documents import MAX_BYTES
+from agent.formats.fields import Field
+from agent.formats.manifests import apply_defaults
+from agent.formats.pod_templates import PodTemplate, decode_templates, describe_skipped
 from agent.formats.pods import decode_pod
 from agent.formats.queue_pods import QueuePods
 from agent.model.pod import Pod, Toleration
 from agent.policy.feature_gates import FeatureGates
 from agent.policy.pods.validation import require_valid
 
-_MAX_DEPTH = 12  # of a pod template below an object of an unknown kind
 # What the DaemonSet controller adds (pkg/controller/daemon/util, AddOrUpdateDaemonPodTolerations).
 _DAEMON_TOLERATIONS = tuple(
     Toleration(f"node.kubernetes.io/{name}", "Exists", effect="NoSchedule")
@@ -46,90 +44,29 @@ class Workload:
 
 
 def decode_workloads(data: bytes, source: str, max_bytes: int = MAX_BYTES) -> tuple[Workload, ...]:
-    """Read a YAML or JSON file, and skip objects without pods. source: its name, for messages. Raises WorkloadError."""
-    found: list[Workload] = []
+    """Read a YAML or JSON file, and skip objects without pods. source: its name, for messages. Raises BadInputError."""
+    found = decode_templates(data, source, max_bytes=max_bytes)
+    if unsupported := [each for each in found.skipped if each.has_pods]:
+        raise WorkloadError(f"{source}: {describe_skipped(unsupported)}", hint="give each of the templates as a Pod")
+    return tuple(_workload(each, source) for each in found.templates)
+
+
+def _workload(template: PodTemplate, source: str) -> Workload:
+    name, spec = f"{template.kind.lower()}/{template.desired.pod.name}", Field(template.manifest.value).get("spec")
+    document = {"metadata": {"name": template.desired.pod.name}, "spec": spec.value}
     try:
-        for first_line, text in split_documents(decode_text(data, max_bytes)):
-            document = read_value(text, first_line, MAX_NODES * max(1, max_bytes // MAX_BYTES))
-            try:
-                found += _workloads(Field(document.value))
-            except BadInputError as error:
-                raise WorkloadError(f"{source}:{document.lines.line}: {error}", hint=error.hint or None) from error
-    except DocumentError as error:
-        raise WorkloadError(f"{source}:{error.line}: {error.why}") from error
-    return tuple(found)
-
-
-def _workloads(root: Field) -> Iterator[Workload]:
-    if not root.present:
-        return
-    kind = root["kind"].text()
-    if kind.endswith("List") and "items" in root:
-        for item in root.get("items").elements():
-            yield from _workloads(item)
-        return
-    metadata = root.get("metadata")
-    name = f"{kind.lower()}/{metadata.get('name').text() or metadata.get('generateName').text()}"
-    owner = (
-        root.get("spec").get("jobTemplate").get("spec")
-        if kind == "CronJob"
-        else root
-        if kind == "PodTemplate"
-        else root.get("spec")
-    )
-    if kind == "Pod":
-        spec = root["spec"].mapping(lambda value, _: value)
-        if metadata.get("uid").present:  # a pod of the cluster: the question is where another one would fit
-            spec.pop("nodeName", None)
-        yield _workload(name, Field(spec, "spec"), 1)
-    elif _is_pod_spec(owner.value, "template", "spec"):
-        workload = _workload(name, owner["template"]["spec"], None if kind == "DaemonSet" else _replicas(kind, owner))
-        if owner.get("volumeClaimTemplates").value:
-            workload = replace(workload, unevaluated=tuple(dict.fromkeys((*workload.unevaluated, "volumes"))))
-        yield workload
-    elif _has_pod_spec(root.get("spec").value, _MAX_DEPTH):
-        raise WorkloadError(
-            f"{name}: the pod templates of this kind are not supported", hint="give each of its templates as a Pod"
-        )
-
-
-def _replicas(kind: str, spec: Field) -> int:
-    if kind in ("Job", "CronJob") and not spec.get("parallelism").present:
-        return 1
-    counts = (spec.get(key).integer() for key in ("replicas", "parallelism", "completions"))
-    # For a workload that is suspended or scaled to zero, the question is whether its first pod would fit.
-    return max(min((each for each in counts if each is not None), default=1), 1)
-
-
-def _is_pod_spec(value: object, *path: str) -> bool:
-    for key in (*path, "containers"):
-        value = value.get(key) if isinstance(value, Mapping) else None
-    return value is not None
-
-
-def _has_pod_spec(value: object, depth: int) -> bool:
-    parts = value.values() if isinstance(value, Mapping) else value if isinstance(value, list) else ()
-    return _is_pod_spec(value) or (depth > 0 and any(_has_pod_spec(each, depth - 1) for each in parts))
-
-
-def _workload(name: str, spec: Field, replicas: int | None) -> Workload:
-    document: dict[str, Any] = {"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "template"}, "spec": spec.value}
-    checked = decode_manifests(json.dumps(document).encode(), name)
-    try:
-        if checked.problems:
-            raise FieldError("", checked.problems[0].why, hint=checked.problems[0].hint)
-        if not checked.pods[0].pod.containers:
-            raise spec.get("containers").error("is missing")
-        require_valid(checked.pods[0].pod, pod_level_resources=True)
+        require_valid(template.desired.pod, pod_level_resources=True)
+        placed, unevaluated = QueuePods().read(document), [*_unevaluated(spec)]
     except BadInputError as error:
-        why = str(error).removeprefix("pod default/template: ")
-        raise WorkloadError(
-            f"{name}: {why}", hint=WorkloadError.hint if "document" in error.hint else error.hint
-        ) from error
-    placed = QueuePods().read(document)
-    tolerations = (*placed.tolerations, *(_DAEMON_TOLERATIONS if replicas is None else ()))
-    template = replace(decode_pod(document), node_affinity=placed.node_affinity, tolerations=tolerations)
-    return Workload(name, template, replicas, tuple(_unevaluated(spec)))
+        raise WorkloadError(f"{source}:{template.desired.line}: {name}: {error}", hint=error.hint or None) from error
+    tolerations = (*placed.tolerations, *(_DAEMON_TOLERATIONS if template.replicas is None else ()))
+    pod = replace(decode_pod(document), node_affinity=placed.node_affinity, tolerations=tolerations)
+    if template.desired.pod.uid:  # a pod of the cluster: the question is where another one would fit
+        pod = replace(pod, node_name="")
+    if template.has_claim_templates and "volumes" not in unevaluated:
+        unevaluated.append("volumes")
+    # For a workload that is scaled to zero, the question is whether its first pod would fit.
+    return Workload(name, pod, None if template.replicas is None else max(template.replicas, 1), tuple(unevaluated))
 
 
 def _unevaluated(spec: Field) -> Iterator[str]:

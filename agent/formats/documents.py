@@ -2,7 +2,8 @@
 
 A file is split first, so that a broken document does not take the others with it. Values mean what they mean to Kubernetes:
 YAML 1.1 as go-yaml reads it (sigs.k8s.io/yaml), where `yes` is a boolean, 010 is eight and a date is a string. Only plain
-data: no tags that construct objects. A key given twice is an error, as one of the two would be lost without a word.
+data: no tags that construct objects. A key given twice is an error, as one of the two would be lost without a word. So is an
+invisible character in a key or in indentation (`agent.formats.invisible`).
 """
 
 from __future__ import annotations
@@ -19,6 +20,7 @@ from typing import TypeAlias
 import yaml
 
 from agent.errors import BadInputError
+from agent.formats.invisible import code_point, first_invisible, invisible_in_json_key, invisible_indentation
 
 MAX_BYTES = 512 * 1024  # real pod files have a few KiB; reading this much takes about a second
 MAX_DEPTH = 60  # core/v1 needs about 15
@@ -51,6 +53,20 @@ class DocumentError(BadInputError):
         self.why = why
 
 
+class InvisibleCharacterError(DocumentError):
+    """An invisible character that changes the structure of a document."""
+
+    def __init__(self, line: int, character: str) -> None:
+        super().__init__(
+            line,
+            f"invisible character {code_point(character)} in a key or in indentation; retype the line with plain spaces",
+        )
+
+
+class DuplicateKeyError(DocumentError):
+    """A key that a YAML mapping has twice."""
+
+
 @dataclass(slots=True)
 class Lines:
     """Where a value and its members stand in the file."""
@@ -66,6 +82,13 @@ class Lines:
                 break
             found = found.members[bracketed or name]
         return found.line
+
+    def below(self, *keys: str) -> Lines:
+        """Return the lines of a nested member; if it is absent, those of an empty value in the nearest line."""
+        found = self
+        for key in keys:
+            found = found.members.get(key, Lines(found.line))
+        return found
 
 
 @dataclass(frozen=True, slots=True)
@@ -123,7 +146,8 @@ _UNITS = (("GiB", 30), ("MiB", 20), ("KiB", 10))
 def read_document(data: bytes, max_bytes: int = MAX_BYTES, most: int = MAX_NODES, *, as_go: bool = False) -> Document:
     """The one document of a file, None where the file is empty. Raises DocumentError.
 
-    as_go: as Go's readers do, take the first of several documents, and the last of keys that are given twice.
+    as_go: as Go's readers do, take the first of several documents, the last of keys that are given twice, and keys with
+    invisible characters.
     """
     found = list(islice(split_documents(decode_text(data, max_bytes)), 2))
     if not found:
@@ -132,9 +156,9 @@ def read_document(data: bytes, max_bytes: int = MAX_BYTES, most: int = MAX_NODES
         raise DocumentError(found[1][0], "a second document begins here, and one is expected")
     first_line, text = found[0]
     if not text.lstrip().startswith("{"):
-        return read_yaml(text, first_line, most, twice=as_go)
+        return read_yaml(text, first_line, most, twice=as_go, invisible=as_go)
     try:  # JSON is YAML, but for tabs between its values and some escapes; only YAML's reader knows places
-        return read_yaml(text.replace("\t", " "), first_line, most, twice=as_go)
+        return read_yaml(text.replace("\t", " "), first_line, most, twice=as_go, invisible=as_go)
     except DocumentError as error:
         try:
             return read_json(text, first_line, most)
@@ -142,15 +166,18 @@ def read_document(data: bytes, max_bytes: int = MAX_BYTES, most: int = MAX_NODES
             raise error from None
 
 
-def read_value(text: str, first_line: int = 1, most: int = MAX_NODES) -> Document:
-    """Read one document, in JSON where it begins like it, else in YAML. Raises DocumentError."""
+def read_value(text: str, first_line: int = 1, most: int = MAX_NODES, *, twice: bool = False) -> Document:
+    """Read one document, in JSON where it begins like it, else in YAML. Raises DocumentError.
+
+    twice: allow duplicate keys in YAML; the last one wins.
+    """
     if not text.lstrip().startswith(("{", "[")):
-        return read_yaml(text, first_line, most)
+        return read_yaml(text, first_line, most, twice=twice)
     try:  # JSON proper: some of its escapes mean nothing to YAML
         return read_json(text, first_line, most)
     except DocumentError as not_json:
         try:  # JSON's look, YAML's rules: {metadata: {name: web}}
-            return read_yaml(text, first_line, most)
+            return read_yaml(text, first_line, most, twice=twice)
         except DocumentError as not_yaml:
             raise (not_json if _QUOTED.match(text) else not_yaml) from None
 
@@ -213,13 +240,16 @@ _TEXT_TAGS = {"!", _TAG + "str"}
 _ALLOWED_TAGS = {_TAG + name for name in ("int", "float", "bool", "null", "map", "seq")} | _TEXT_TAGS
 
 
-def read_yaml(text: str, first_line: int = 1, most: int = MAX_NODES, *, twice: bool = False) -> Document:
-    """Read one YAML document of at most so many values. twice: a key may be, and the last one counts.
+def read_yaml(
+    text: str, first_line: int = 1, most: int = MAX_NODES, *, twice: bool = False, invisible: bool = False
+) -> Document:
+    """Read one YAML document of at most so many values. Raises DocumentError naming the line.
 
-    Raises DocumentError naming the line.
+    twice: allow duplicate keys; the last one wins.
+    invisible: allow invisible characters in keys and indentation.
     """
     builder = _Builder(first_line, most, twice=twice)
-    for _ in _built(text, builder):
+    for _ in _built(text, builder, invisible=invisible):
         pass
     return builder.document()
 
@@ -235,25 +265,65 @@ def read_yaml_objects(text: str, first_line: int = 1, most: int = MAX_NODES) -> 
     yield builder.document().value
 
 
-def _built(text: str, builder: _Builder) -> Iterator[Value]:
+def _built(text: str, builder: _Builder, *, invisible: bool = False) -> Iterator[Value]:
     """Give the parser's events to the builder, and out what it has set apart. Raises DocumentError."""
     first_line = builder.first_line
+    check = _InvisibleCheck(text, first_line) if not invisible and first_invisible(text) else None
     try:
         for event in yaml.parse(text, Loader=_LOADER):
+            if check is not None:
+                check.event(event, is_key=builder.expects_key)
             builder.take(event)
             if builder.ready:
                 yield from builder.ready
                 builder.ready.clear()
     except yaml.MarkedYAMLError as error:
         mark = error.problem_mark
+        if check is not None and mark is not None:
+            check.syntax_error(mark.line)
         line = first_line if mark is None else first_line + min(mark.line, _line_breaks(text.rstrip()))
         raise DocumentError(line, f"not YAML: {_cause(text, mark) or error.problem or 'broken'}") from error
     except yaml.YAMLError as error:
         raise DocumentError(first_line, f"not YAML: {str(error).splitlines()[0]}") from error
+    except InvisibleCharacterError:
+        raise
     except DocumentError as error:
         if "{{" in "".join(text.splitlines()[error.line - first_line : error.line - first_line + 1]):
             raise DocumentError(error.line, "{{ }} belongs to a template that is not filled in yet") from error
         raise
+
+
+class _InvisibleCheck:
+    """Raises InvisibleCharacterError for the first invisible character in a key or in indentation."""
+
+    def __init__(self, text: str, first_line: int) -> None:
+        self._lines = re.split(f"\r\n|[{_BREAKS}]", text)
+        self._first_line = first_line
+        self._parsed = 0  # the line in which the last scalar ended
+
+    def event(self, event: yaml.Event, *, is_key: bool) -> None:
+        """Check a scalar. Only one without quotes can have taken in the indentation of a line."""
+        if not isinstance(event, yaml.ScalarEvent) or event.start_mark is None or event.end_mark is None:
+            return
+        start, self._parsed = event.start_mark.line, event.end_mark.line
+        if not (character := first_invisible(event.value)):
+            return
+        if is_key:
+            self._reject(start, character)
+        for number in () if event.style else range(start, self._parsed + 1):
+            self._reject(number, invisible_indentation(self._lines[number], separator=number == start))
+
+    def syntax_error(self, line: int) -> None:
+        """Check the lines between the last scalar and a syntax error, which such a character has probably caused."""
+        for number, text in enumerate(self._lines[self._parsed : line + 1], self._parsed):
+            self._reject(number, first_invisible(_STRUCTURE.split(text, 1)[0]))
+
+    def _reject(self, number: int, character: str) -> None:
+        if character:
+            raise InvisibleCharacterError(self._first_line + number, character)
+
+
+_STRUCTURE = re.compile(r"""(?:^| )#|: +(?=[!-~])""")  # ends where a comment or a value begins
 
 
 def _cause(text: str, mark: yaml.Mark | None) -> str:
@@ -265,10 +335,9 @@ def _cause(text: str, mark: yaml.Mark | None) -> str:
         return "a tab; indent with spaces"
     if lines[-1].lstrip().startswith("```"):
         return "a line of three backquotes, which a chat or README puts around code"
-    for signs, what in (("\N{NO-BREAK SPACE}\N{NARROW NO-BREAK SPACE}", "no-break space"), ("“”„‘’‚", "curly quote")):
-        for number, line in enumerate(lines, 1):
-            if any(sign in line for sign in signs):
-                return f"a {what} in line {number} of the document; use a plain one"
+    for number, line in enumerate(lines, 1):
+        if any(sign in line for sign in "“”„‘’‚"):
+            return f"a curly quote in line {number} of the document; use a plain one"
     return "" if text[mark.index :].strip() else "it ends in the middle; the file may have been cut off"
 
 
@@ -315,6 +384,10 @@ class _Builder:
         self._anchors: dict[str, _Part] = {}
         self._roots: list[_Part] = []
 
+    @property
+    def expects_key(self) -> bool:
+        return bool(self._open) and self._open[-1].is_mapping and self._open[-1].key is None
+
     def document(self) -> Document:
         if len(self._roots) != 1:
             raise DocumentError(self.first_line, f"{len(self._roots)} documents where one is expected")
@@ -323,14 +396,13 @@ class _Builder:
     def take(self, event: yaml.Event) -> None:
         line = self.first_line if event.start_mark is None else self.first_line + event.start_mark.line
         if isinstance(event, yaml.ScalarEvent):
-            top = self._open[-1] if self._open else None
-            if top is not None and top.is_mapping and top.key is None:
-                _open_key(top, event, line, self._twice)
+            if self.expects_key:
+                _open_key(self._open[-1], event, line, self._twice)
             else:
                 self._attach(_Part(_scalar(event, line), Lines(line)), event.anchor, line)
         elif isinstance(event, yaml.CollectionStartEvent):
             _refuse_tag(event, line)
-            if self._open and self._open[-1].is_mapping and self._open[-1].key is None:
+            if self.expects_key:
                 raise DocumentError(line, "a key must be a string")
             if len(self._open) >= MAX_DEPTH:
                 raise DocumentError(line, f"nested more than {MAX_DEPTH} deep")
@@ -385,7 +457,7 @@ def _open_key(parent: _Open, event: yaml.ScalarEvent, line: int, twice: bool) ->
     if not twice and (key in parent.mapping or (parent.key_merges and parent.merged)):
         first = parent.lines.members.get(key)
         where = f", first in line {first.line}" if first is not None else ""
-        raise DocumentError(line, f"the key {key[:80]!r} is given twice{where}")
+        raise DuplicateKeyError(line, f"the key {key[:80]!r} is given twice{where}")
 
 
 def _finish(done: _Open, line: int) -> _Part:
@@ -423,13 +495,22 @@ def read_json(text: str, first_line: int = 1, most: int = MAX_NODES) -> Document
             text, object_pairs_hook=_members_once, parse_int=resolve, parse_float=resolve, parse_constant=str
         )
     except json.JSONDecodeError as error:
+        if character := first_invisible(text[error.pos : error.pos + 1]):
+            raise InvisibleCharacterError(first_line + error.lineno - 1, character) from error
         raise DocumentError(first_line + error.lineno - 1, f"not JSON: {error.msg}") from error
     except RecursionError as error:
         raise DocumentError(first_line, f"nested more than {MAX_DEPTH} deep") from error
     except _GivenTwiceError as error:
         raise DocumentError(first_line, f"the key {error.key[:80]!r} is given twice") from error
+    check_json_keys(text, first_line)
     _check_size(value, first_line, most)
     return Document(value, Lines(first_line))
+
+
+def check_json_keys(text: str, first_line: int = 1) -> None:
+    """Raise InvisibleCharacterError if a key of this JSON text has an invisible character."""
+    if (position := invisible_in_json_key(text)) is not None:
+        raise InvisibleCharacterError(first_line + text.count("\n", 0, position), text[position])
 
 
 class _GivenTwiceError(Exception):

@@ -6,33 +6,43 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Any
 
+from agent.formats.pod_templates import PodTemplate
+from agent.formats.safe_text import visible
 from agent.formats.table import cpu_names
 from agent.formats.topology_text import format_bytes
 from agent.model.cpuset import node_ids, union_of
+from agent.model.derived import without
 from agent.model.pod import Pod
 from agent.model.podresources import NO_DEVICES, NodeDevices, PodDevices
+from agent.model.quantity import Quantity
 from agent.model.state import Blocks, Grants, PodRecord, ResizeState, State
 from agent.policy.admission.advice import advised
 from agent.policy.admission.eligibility import exclusive_requests
-from agent.policy.admission.explain import Derivation, NUMAReport, aligned_nodes, derive, why_not_pinned
-from agent.policy.admission.lint import LintFinding, lint_pod
+from agent.policy.admission.explain import Derivation, NUMAReport, aligned_nodes, derive
+from agent.policy.admission.lint import NEEDS_POD_SCOPE, LintFinding, lint_pod
 from agent.policy.admission.node_fit import NodeCapacity, PodAmounts, in_words
 from agent.policy.admission.placements import placements, with_shared_pool
-from agent.policy.admission.pod import admit_pod
+from agent.policy.admission.pod import INVALID_POD, admit_pod
 from agent.policy.admission.result import AdmissionResult
+from agent.policy.admission.sharing import SharingCause, SharingReason, why_shared
 from agent.policy.feature_gates import FeatureGates
 from agent.policy.go_text import print_bytes
 from agent.policy.grants import holds, remove
 from agent.policy.managers import Managers
 from agent.policy.memorymanager.hugepages import FreeHugepages, FreeHugepagesRule, missing_hugepages
+from agent.policy.pods.requests import SizingOptions, pod_requests
 from agent.policy.reconcile.beside_kubelet import admitted_by_kubelet, paused
+from agent.policy.reconcile.edits import edit_mistakes
 from agent.policy.reconcile.observation import DesiredPod
+from agent.policy.reconcile.preview import ResizeOutcome, is_resize, preview_resize, resize_hint
+from agent.policy.resize.state import same_sizes
 from agent.policy.topologymanager.hints import CapacityHints, Hint, ResourceHints
 from agent.policy.topologymanager.options import TopologyScope
 from agent.policy.topologymanager.providers import enumerate_hints
 
 _LISTED_NODES = 4  # with more, the hints are described instead of listed
 _LISTED_PLACES = 6
+_UNLIMITED = Quantity.of(2**62)
 
 
 @dataclass(frozen=True, slots=True)
@@ -43,12 +53,13 @@ class Explanation:
     verdict: AdmissionResult
     text: str  # lines for people
     encoded: Mapping[str, Any]  # the same as JSON
+    record: PodRecord | None = None  # of the pod afterwards; None keeps the one that it has
 
     def after(self, state: State) -> State:
         """The state as if the pod had come, for the pods after it: nothing is saved."""
         if not self.verdict.admitted:
             return state
-        record = state.pods.get(self.pod.uid, PodRecord(self.pod))
+        record = self.record or state.pods.get(self.pod.uid, PodRecord(self.pod))
         return replace(state, grants=self.verdict.grants, pods={**state.pods, self.pod.uid: record})
 
 
@@ -69,38 +80,152 @@ def explain(
     devices: what is known of those that pods have. hugepages: what is really free; None if the configuration ignores them.
     is_paused: the agent gives nothing exclusive now. enforcement: notes for a pod that is here (`Verification.notes`).
     """
-    here = next((each for each in state.pods.values() if each.pod.namespaced_name == pod.namespaced_name), None)
-    if here is not None and _is_that(pod, here):
+    here = _running(state, pod)
+    if here is not None and (same_sizes(pod, here.pod) or same_sizes(pod, here.resize.desired or here.pod)):
         return _explain_here(managers, capacity, state, here, devices, enforcement)
-    notes: list[str] = []
-    if here is not None:
-        uid = here.pod.uid
-        left = {other: record for other, record in state.pods.items() if other != uid}
-        state = replace(state, grants=remove(managers, state.grants, uid), pods=left)
-        notes.append("a pod of this name runs here: this says whether the changed one fits in its place")
-    if not pod.uid:
-        pod = replace(pod, uid=f"explained-{pod.namespace}-{pod.name}")
+    node = _Node(managers, capacity, state, hugepages, is_paused)
+    return _explain_new(node, DesiredPod(pod, findings=tuple(findings)), here, devices=devices)
+
+
+def explain_each(
+    managers: Managers,
+    capacity: NodeCapacity,
+    state: State,
+    pods: Iterable[Pod | DesiredPod | PodTemplate],
+    hugepages: FreeHugepages | None = None,
+    *,
+    is_paused: bool = False,
+) -> Iterator[Explanation]:
+    """Decide on pods one after the other, each as if those before it that fit had come.
+
+    The manifest of a running pod is checked as the agent would apply it: as a resize, or as a replacement. Of a workload one
+    pod is checked. Helm hooks and idle workloads leave their room to the pods after them.
+    """
+    for each in pods:
+        node = _Node(managers, capacity, state, hugepages, is_paused)
+        if isinstance(each, Pod):
+            explanation = explain(managers, capacity, state, each, hugepages=hugepages, is_paused=is_paused)
+        elif isinstance(each, DesiredPod) or each.is_named_pod:
+            explanation = _explain_manifest(node, each if isinstance(each, DesiredPod) else each.desired)
+        else:
+            explanation = _explain_new(_without_devices(node, each.desired.pod), each.desired, template=each)
+        yield explanation
+        if not (isinstance(each, PodTemplate) and (each.hook or each.idle)):
+            state = explanation.after(state)
+
+
+@dataclass(frozen=True, slots=True)
+class _Node:
+    """The node on which a pod is checked."""
+
+    managers: Managers
+    capacity: NodeCapacity
+    state: State
+    hugepages: FreeHugepages | None
+    is_paused: bool
+    unchecked_devices: tuple[str, ...] = ()
+
+
+def _running(state: State, pod: Pod) -> PodRecord | None:
+    return next((each for each in state.pods.values() if each.pod.namespaced_name == pod.namespaced_name), None)
+
+
+def _without_devices(node: _Node, pod: Pod) -> _Node:
+    """Return the node with enough of the pod's extended resources, since only the kubelet knows what it has."""
+    allocatable = node.capacity.allocatable
+    requests = pod_requests(pod, SizingOptions())
+    devices = sorted(name for name, amount in requests.items() if "/" in name and amount and name not in allocatable)
+    capacity = replace(node.capacity, allocatable={**allocatable, **dict.fromkeys(devices, _UNLIMITED)})
+    return replace(node, capacity=capacity, unchecked_devices=tuple(devices))
+
+
+def _explain_manifest(node: _Node, wanted: DesiredPod) -> Explanation:
+    """Explain a Pod of a file, which may be an edit of a running pod."""
+    here = _running(node.state, wanted.pod)
+    if here is None or not is_resize(here, wanted):
+        return _explain_new(_without_devices(node, wanted.pod) if node.capacity.has_kubelet else node, wanted, here)
+    notes = _finding_notes(wanted.findings)
+    if same_sizes(here.pod, wanted.pod):
+        return _explain_here(node.managers, node.capacity, node.state, here, NO_DEVICES, notes)
+    managers = node.managers
+    preview = preview_resize(managers, node.capacity, node.state, here, wanted.pod, is_paused=node.is_paused)
+    accepted, record = preview.outcome is ResizeOutcome.ACCEPTED, preview.state.pods[here.pod.uid]
+    pod, grants = record.resize.desired or record.pod, preview.state.grants
+    rule = "a pod of this name runs here, so the edit is an in-place resize"
+    verdict = AdmissionResult(True, grants, exclusive_requests(pod, managers.gates), rule=rule)
+    derivation = _derive(managers, None, node.state, pod, verdict, None, None, PodAmounts())
+    derivation = replace(
+        derivation,
+        admitted=accepted,
+        reason=preview.reason,
+        message=preview.message,
+        hint=preview.hint,
+        shared=why_shared(record.pod, managers, (record, grants)) if accepted else {},
+    )
+    verdict = replace(verdict, admitted=accepted, reason=preview.reason, message=preview.message, hint=preview.hint)
+    found = _explanation(managers, verdict, derivation, [*notes, *_notes(managers, pod)], resize=preview.outcome)
+    return replace(found, record=record)
+
+
+def _explain_new(
+    node: _Node,
+    wanted: DesiredPod,
+    replaced: PodRecord | None = None,
+    *,
+    devices: NodeDevices = NO_DEVICES,
+    template: PodTemplate | None = None,
+) -> Explanation:
+    """Explain the admission of a pod. replaced: the running pod that it takes the place of."""
+    managers, capacity, state, hugepages, pod = node.managers, node.capacity, node.state, node.hugepages, wanted.pod
+    notes = [] if template is None else [*_template_notes(template)]
+    if replaced is not None:
+        uid = replaced.pod.uid
+        state = replace(state, grants=remove(managers, state.grants, uid), pods=without(state.pods, uid))
+        pod = replace(pod, uid=uid)
+        notes.append("a pod of this name runs here: it would be recreated, and this is the result for the new one")
+    if not pod.uid or template is not None:
+        pod = replace(pod, uid=f"explained-{len(state.pods)}-{pod.namespace}-{pod.name}")
     held_devices, amounts = devices.of(pod.uid), PodAmounts()
     verdict = admit_pod(managers, capacity, state, pod, hugepages, held_devices, amounts)
     verdict = advised(managers, capacity, state, pod, verdict, held_devices, amounts)
-    if is_paused:
+    if node.is_paused:
         verdict = _while_paused(verdict, pod)
-    derivation = _derive(managers, capacity, state, pod, verdict, hugepages, held_devices, amounts, is_paused=is_paused)
-    notes += [f"{each}: {each.advice}" for each in findings]  # of the manifest, which says more than the pod
-    notes += _notes(managers, pod)
+    derivation = _derive(
+        managers, capacity, state, pod, verdict, hugepages, held_devices, amounts, is_paused=node.is_paused
+    )
+    if replaced is not None and not admitted_by_kubelet(replaced.source) and (mistakes := edit_mistakes(wanted)):
+        rule = "a running pod is not replaced by a manifest with a misspelt field"
+        verdict = AdmissionResult(False, node.state.grants, verdict.claims, INVALID_POD, mistakes)
+        derivation = replace(derivation, admitted=False, reason=INVALID_POD, message=mistakes, rule=rule, merges=())
+    notes += _finding_notes(wanted.findings)
+    notes += _notes(managers, pod, template)
+    if node.unchecked_devices:
+        notes.append(
+            f"{', '.join(node.unchecked_devices)} is not checked: only a kubelet assigns devices, "
+            "and their NUMA nodes can change which CPUs the pod gets"
+        )
     if hugepages is not None and verdict.admitted and hugepages.rule is FreeHugepagesRule.WARN:
         notes += [f"too few free hugepages, {each}" for each in missing_hugepages(verdict.grants, pod, hugepages.free)]
-    return _explanation(managers, verdict, derivation, notes)
+    found = _explanation(managers, verdict, derivation, notes, template)
+    named = pod if template is None else replace(pod, name=f"{template.kind.lower()}/{pod.name}")  # no Pod's name
+    return replace(found, record=PodRecord(named, fingerprint=wanted.fingerprint))
+
+
+def _template_notes(template: PodTemplate) -> Iterator[str]:
+    if template.idle:
+        yield f"{template.idle}, so it creates no pod now; this is the result for its first one"
+    elif (template.replicas or 0) > 1:
+        yield f"this is one of its {template.replicas} pods; `kubectl pinfold fit` checks all of them in a cluster"
+    if template.hook:
+        yield f"it is a Helm hook ({template.hook}), so it is not counted against the pods after it"
+
+
+def _finding_notes(findings: Iterable[LintFinding]) -> list[str]:
+    return [f"{each}: {each.advice}" for each in findings]
 
 
 def _while_paused(verdict: AdmissionResult, pod: Pod) -> AdmissionResult:
     return paused(verdict) if verdict.admitted and holds(verdict.grants, pod.uid) else verdict
-
-
-def _is_that(pod: Pod, here: PodRecord) -> bool:
-    """Whether the pod asks for what the one that is here asks for, or has been asked to become."""
-    known = (here.pod, here.resize.desired or here.pod)
-    return any((pod.containers, pod.resources) == (each.containers, each.resources) for each in known)
 
 
 def _explain_here(
@@ -113,8 +238,7 @@ def _explain_here(
 ) -> Explanation:
     """A pod that is here has been admitted. Of an unplaced one the CPUs and the memory that it lacks are explained."""
     pod, mark = record.pod, record.unplaced
-    rule = why_not_pinned(managers, state.grants, record)
-    rule = rule or "the pod is here: it keeps what it holds, and its admission is not judged again"
+    rule = "the pod is here: it keeps what it holds, and its admission is not judged again"
     if managers.cpu is None:
         rule = "cpuManagerPolicy none: no container gets CPUs of its own"
     verdict = AdmissionResult(True, state.grants, exclusive_requests(pod, managers.gates), rule=rule)
@@ -123,6 +247,7 @@ def _explain_here(
     if mark is not None:
         why = admit_pod(managers, node, state, pod, devices=devices.of(pod.uid))
     derivation = _derive(managers, node, state, pod, why, None, devices.of(pod.uid), PodAmounts())
+    derivation = replace(derivation, shared=why_shared(pod, managers, (record, state.grants)))
     if mark is not None:
         verdict = replace(verdict, reason=mark.reason, message=mark.message)
         derivation = replace(derivation, admitted=True, reason=mark.reason, message=mark.message, hint="")
@@ -132,7 +257,7 @@ def _explain_here(
 def _resize_notes(record: PodRecord) -> Iterator[str]:
     resize = record.resize
     if resize.state is not ResizeState.NONE:
-        why = resize.message or resize.error
+        why = "; ".join(filter(None, (resize.message or resize.error, resize_hint(resize))))
         yield f"resize {resize.state}" + (f": {why}" if why else "")
 
 
@@ -162,9 +287,12 @@ def _derive(
     )
 
 
-def _notes(managers: Managers, pod: Pod) -> list[str]:
+def _notes(managers: Managers, pod: Pod, template: PodTemplate | None = None) -> list[str]:
     asked = exclusive_requests(pod, managers.gates)
-    notes = [str(finding) for finding in lint_pod(pod, managers.gates, managers.effective_scope)]
+    findings = [
+        each for each in lint_pod(pod, managers.gates, managers.effective_scope) if each.rule != NEEDS_POD_SCOPE
+    ]
+    notes = [str(each) for each in (findings if template is None else template.locate(findings))]
     if asked.pod_level and managers.config.topology_scope == TopologyScope.POD and not managers.aligned:
         notes.append(
             "topologyManagerScope: pod has no effect with topologyManagerPolicy: none: each container is placed alone"
@@ -180,38 +308,33 @@ def _notes(managers: Managers, pod: Pod) -> list[str]:
 
 
 def _explanation(
-    managers: Managers, verdict: AdmissionResult, derivation: Derivation, notes: Sequence[str]
-) -> Explanation:
-    grants = with_shared_pool(managers, verdict.grants)
-    lines = [*_render(derivation, grants, managers.gates), *(f"  note: {note}" for note in notes)]
-    encoded = {**_encode(derivation, grants, managers.gates), "notes": notes}
-    return Explanation(derivation.pod, verdict, "\n".join(lines), encoded)
-
-
-def explain_each(
     managers: Managers,
-    capacity: NodeCapacity,
-    state: State,
-    pods: Iterable[Pod | DesiredPod],
-    hugepages: FreeHugepages | None = None,
-    *,
-    is_paused: bool = False,
-) -> Iterator[Explanation]:
-    """Decide on pods one after the other, each as if those before it that fit had come."""
-    for each in pods:
-        pod, findings = (each.pod, each.findings) if isinstance(each, DesiredPod) else (each, ())
-        explanation = explain(
-            managers, capacity, state, pod, hugepages=hugepages, findings=findings, is_paused=is_paused
-        )
-        yield explanation
-        state = explanation.after(state)
+    verdict: AdmissionResult,
+    derivation: Derivation,
+    notes: Sequence[str],
+    template: PodTemplate | None = None,
+    resize: ResizeOutcome | None = None,
+) -> Explanation:
+    grants, kind = with_shared_pool(managers, verdict.grants), "Pod" if template is None else template.kind
+    outcome = "" if resize is None else f"resize {resize}"
+    lines = [*_render(derivation, grants, managers.gates, kind, outcome), *(f"  note: {note}" for note in notes)]
+    encoded = {
+        **_encode(derivation, grants, managers.gates, "" if template is None else template.manifest.prefix),
+        "kind": kind,
+        "replicas": 1 if template is None else template.replicas,
+        "resize": resize and str(resize),
+        "notes": notes,
+    }
+    return Explanation(derivation.pod, verdict, "\n".join(map(visible, lines)), encoded)
 
 
-def _render(derivation: Derivation, grants: Grants, gates: FeatureGates) -> Iterator[str]:
-    """Lines for people. grants: those after the verdict."""
-    pod = derivation.pod
+def _render(
+    derivation: Derivation, grants: Grants, gates: FeatureGates, kind: str = "Pod", outcome: str = ""
+) -> Iterator[str]:
+    """Lines for people. grants: those after the verdict. outcome: replaces "admitted" or "refused"."""
+    pod, outcome = derivation.pod, outcome or ("admitted" if derivation.admitted else "refused")
+    yield f"{kind.lower()} {pod.namespaced_name}  {derivation.exclusive_requests.qos}, {outcome}"
     if derivation.admitted:
-        yield f"pod {pod.namespaced_name}  {derivation.exclusive_requests.qos}, admitted"
         for placed in placements(grants, pod, gates):
             memory = "".join(
                 f"  {block.type} {_amount(block.type, block.size)} on {aligned_nodes(block.nodes)}"
@@ -220,8 +343,8 @@ def _render(derivation: Derivation, grants: Grants, gates: FeatureGates) -> Iter
             yield f"  {placed.container}  {cpu_names(placed.cpus)} ({placed.isolation.words}){memory}"
         if derivation.reason:
             yield f"  unplaced: {derivation.reason}: {derivation.message}"
+        yield from _sharing_lines(derivation.shared)
     else:
-        yield f"pod {pod.namespaced_name}  {derivation.exclusive_requests.qos}, refused"
         yield f"  {derivation.reason}: {derivation.message}"
     yield f"  rule: {derivation.rule}"
     for report in derivation.resources:
@@ -251,8 +374,27 @@ def _render(derivation: Derivation, grants: Grants, gates: FeatureGates) -> Iter
         yield f"  would fit without all of: {', '.join(derivation.all_in_the_way)}"
 
 
-def _encode(derivation: Derivation, grants: Grants, gates: FeatureGates) -> dict[str, Any]:
-    """The same as JSON. CPU sets in kernel form, memory in bytes."""
+def _sharing_lines(shared: Mapping[str, SharingReason]) -> Iterator[str]:
+    """Yield each reason once, with all the containers that it applies to."""
+    for reason in dict.fromkeys(shared.values()):
+        if reason.cause is not SharingCause.NO_ROOM:  # shown as `unplaced`
+            names = ", ".join(name for name, each in shared.items() if each == reason)
+            yield f"  no exclusive CPUs for {names}: {reason.message}"
+            if reason.advice:
+                yield f"    to change that: {reason.advice}"
+
+
+def _encode_sharing(reason: SharingReason, prefix: str) -> dict[str, Any]:
+    changes = [
+        {"field": prefix + each.field if each.field.startswith("spec.") else each.field, "value": each.value}
+        for each in reason.changes
+    ]
+    return {"cause": str(reason.cause), "message": reason.message, "advice": reason.advice, "changes": changes}
+
+
+def _encode(derivation: Derivation, grants: Grants, gates: FeatureGates, prefix: str = "") -> dict[str, Any]:
+    """The same as JSON. CPU sets in kernel form, memory in bytes. prefix: the path of the pod's template."""
+    shared = {name: _encode_sharing(reason, prefix) for name, reason in derivation.shared.items()}
     near = derivation.nearest
     return {
         "pod": derivation.pod.namespaced_name,
@@ -269,6 +411,7 @@ def _encode(derivation: Derivation, grants: Grants, gates: FeatureGates) -> dict
                 "cpus": str(placed.cpus),
                 "isolation": str(placed.isolation),
                 "memory": block_objects(placed.memory),
+                "whyShared": shared.get(placed.container),
             }
             for placed in (placements(grants, derivation.pod, gates) if derivation.admitted else ())
         ],
@@ -276,9 +419,7 @@ def _encode(derivation: Derivation, grants: Grants, gates: FeatureGates) -> dict
             {
                 "resource": report.resource,
                 "asked": report.asked,
-                "nodes": [
-                    {"numa": n.node, "capacity": n.capacity, "free": n.free, "held": dict(n.held)} for n in report.nodes
-                ],
+                "nodes": [_encode_node(each) for each in report.nodes],
             }
             for report in derivation.resources
         ],
@@ -302,6 +443,11 @@ def _encode(derivation: Derivation, grants: Grants, gates: FeatureGates) -> dict
     }
 
 
+def _encode_node(node: NUMAReport) -> dict[str, Any]:
+    group = {"group": list(node_ids(node.group)), "freeInGroup": node.free_in_group} if node.group else {}
+    return {"numa": node.node, "capacity": node.capacity, "free": node.free, "held": dict(node.held), **group}
+
+
 def _amount(resource: str, amount: int) -> str:
     return in_words("cpu", amount) if resource == "cpu" else format_bytes(amount)
 
@@ -313,8 +459,11 @@ def _exact(resource: str, amount: int) -> str:
 
 def _node(resource: str, node: NUMAReport) -> str:
     held = ", ".join(f"{owner} {_amount(resource, amount)}" for owner, amount in sorted(node.held.items()))
-    free, capacity = _amount(resource, node.free), _amount(resource, node.capacity)
-    return f"{free} free of {node.capacity if resource == 'cpu' else capacity}" + (f"; held by {held}" if held else "")
+    free, capacity = _amount(resource, node.free_in_group or node.free), _amount(resource, node.capacity)
+    group = f", only for memory that spans {aligned_nodes(node.group)}" if node.group else ""
+    return f"{free} free of {node.capacity if resource == 'cpu' else capacity}{group}" + (
+        f"; held by {held}" if held else ""
+    )
 
 
 def _hint(hint: Hint) -> str:

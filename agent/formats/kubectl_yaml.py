@@ -12,6 +12,7 @@ from collections.abc import Iterator
 from functools import lru_cache
 
 from agent.formats.documents import Value, read_yaml, resolve
+from agent.formats.invisible import invisible_in_json_key
 
 _NO_BEGINNING = frozenset("&*!|>%@`\"'{}[],#?:")  # of a plain scalar
 
@@ -42,12 +43,13 @@ def read_kubectl_list(text: str, first_line: int = 1) -> Iterator[Value]:
         else:
             unnamed.append(item)
         line, at = line + text.count("\n", at, end) + 1, end + 1
-    left = read_yaml(text[: start - len("items:\n")] + text[at:], first_line).value
+    skipped = "\n" * text.count("\n", start - 1, at)  # keeps the line numbers
+    left = read_yaml(text[: start - len("items:\n")] + skipped + text[at:], first_line).value
     yield {**left, "items": unnamed} if isinstance(left, dict) else left
 
 
 def _item(lines: list[str], first_line: int) -> Value:
-    if lines[0].startswith("- {") and not any(lines[1:]):
+    if lines[0].startswith("- {") and not any(lines[1:]) and invisible_in_json_key(lines[0]) is None:
         try:
             found: Value = json.loads(lines[0][2:])  # JSON is YAML too
         except (ValueError, RecursionError):
@@ -104,7 +106,13 @@ def _open(text: str, lines: list[str], at: int, indent: int) -> tuple[Value, int
 
 @lru_cache(10_000)
 def _key(text: str) -> str:
-    if not text or text[0] in _NO_BEGINNING or " " in text or text == "<<" or not text.isprintable():
+    if (
+        not text
+        or text[0] in _NO_BEGINNING
+        or " " in text
+        or text == "<<"
+        or not (text.isascii() and text.isprintable())
+    ):
         raise _OtherYamlError
     return text
 

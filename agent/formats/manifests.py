@@ -25,6 +25,7 @@ from agent.formats.documents import (
 )
 from agent.formats.pod_fields import is_mistake_in_resources, unknown_fields
 from agent.formats.pods import PodError, decode_pod, describe
+from agent.formats.safe_text import visible
 from agent.model.pod import (
     CPU,
     MEMORY,
@@ -94,7 +95,7 @@ def decode_manifests(
             (others if isinstance(found, OtherKindError) else problems).append(found)
             continue
         try:
-            each = _pod(found, source, gates or FeatureGates(pod_level_resources=pod_level_resources))
+            each = decode_manifest_pod(found, source, gates or FeatureGates(pod_level_resources=pod_level_resources))
             name = each.pod.namespaced_name
             if name in names:
                 raise ManifestError(source, each.line, f"pod {name} is in line {names[name]} of this file already")
@@ -111,14 +112,22 @@ def decode_manifests(
 
 
 @dataclass(frozen=True, slots=True)
-class _Object:
-    """A pod's object, from a document of its own or from a list."""
+class PodManifest:
+    """A pod's object, from a document of its own, from a list, or made from a workload's template."""
 
     value: Mapping[str, Value]
     lines: Lines
+    kind: str = "pod"  # as messages name its owner
+    prefix: str = ""  # the path of a template in its owner, such as "spec.template."
+
+    def error(self, source: str, path: str, why: str, hint: str) -> ManifestError:
+        """Return an error about a field of the pod, with its line and its path in the file."""
+        prefix = "" if path in ("metadata.name", "metadata.namespace") else self.prefix
+        text = f"{self.kind} {describe(self.value)}: {visible(prefix + path)}: {why}"
+        return ManifestError(source, self.lines.find(path), text, hint=hint)
 
 
-def _objects(data: bytes, source: str, max_bytes: int) -> Iterator[_Object | ManifestError]:
+def _objects(data: bytes, source: str, max_bytes: int) -> Iterator[PodManifest | ManifestError]:
     try:
         text = decode_text(data, max_bytes)
     except DocumentError as error:
@@ -134,21 +143,21 @@ def _objects(data: bytes, source: str, max_bytes: int) -> Iterator[_Object | Man
             yield from _pods_of(document, source)
 
 
-def _pods_of(document: Document, source: str) -> Iterator[_Object | ManifestError]:
+def _pods_of(document: Document, source: str) -> Iterator[PodManifest | ManifestError]:
     value, lines = document.value, document.lines
     if value is None:
         return
     if not isinstance(value, Mapping):
         yield ManifestError(source, lines.line, "a document must be an object with apiVersion, kind, metadata and spec")
-    elif why := _refusal(value, (*_LISTS, "Pod")):
+    elif why := wrong_kind(value, (*_LISTS, "Pod")):
         yield _refused(value, source, lines.line, why)
     elif value["kind"] == "Pod":
-        yield _Object(value, lines)
+        yield PodManifest(value, lines)
     else:
         yield from _pods_of_list(value, lines, source)
 
 
-def _pods_of_list(value: Mapping[str, Value], lines: Lines, source: str) -> Iterator[_Object | ManifestError]:
+def _pods_of_list(value: Mapping[str, Value], lines: Lines, source: str) -> Iterator[PodManifest | ManifestError]:
     items = value.get("items")
     if items is not None and not isinstance(items, list):
         yield ManifestError(source, lines.find("items"), "items must be a list")
@@ -158,20 +167,14 @@ def _pods_of_list(value: Mapping[str, Value], lines: Lines, source: str) -> Iter
         if not isinstance(item, Mapping):
             yield ManifestError(source, lines.find(path), f"{path} must be an object")
         # the items of a PodList need not say what they are
-        elif value["kind"] == "List" and (why := _refusal(item, ("Pod",))):
+        elif value["kind"] == "List" and (why := wrong_kind(item, ("Pod",))):
             yield _refused(item, source, lines.find(path), f"{path}: {why}")
         else:
-            yield _Object(item, _members_of(lines, "items", str(index)))
+            yield PodManifest(item, lines.below("items", str(index)))
 
 
 def _differs(key: str, right: str) -> bool:
     return key != right and key.lower() == right.lower()
-
-
-def _members_of(lines: Lines, *keys: str) -> Lines:
-    for key in keys:
-        lines = lines.members.get(key, Lines(lines.line))
-    return lines
 
 
 def _refused(value: Mapping[str, Value], source: str, line: int, why: str) -> ManifestError:
@@ -183,7 +186,7 @@ def _refused(value: Mapping[str, Value], source: str, line: int, why: str) -> Ma
     return OtherKindError(source, line, why, hint=hint if isinstance(spec, Mapping) and "template" in spec else None)
 
 
-def _refusal(value: Mapping[str, Value], kinds: tuple[str, ...]) -> str:
+def wrong_kind(value: Mapping[str, Value], kinds: tuple[str, ...]) -> str:
     """Why an object is none of these core/v1 kinds; "" where it is one."""
     kind, version = value.get("kind"), value.get("apiVersion")
     if kind is None or version is None:
@@ -196,25 +199,25 @@ def _refusal(value: Mapping[str, Value], kinds: tuple[str, ...]) -> str:
     return ""
 
 
-def _pod(found: _Object, source: str, gates: FeatureGates) -> DesiredPod:
+def decode_manifest_pod(found: PodManifest, source: str, gates: FeatureGates) -> DesiredPod:
+    """Return the pod with its defaults, fingerprint and unknown fields. Raises ManifestError."""
     _check_requirements(found, source)
     try:
         pod = decode_pod(found.value)
     except PodError as error:
-        raise ManifestError(source, found.lines.find(error.path), str(error), hint=error.hint) from error
+        raise found.error(source, error.path, error.why, error.hint) from error
     defaulted = apply_defaults(pod, gates=gates)
     findings = unknown_fields(found.value)
     return DesiredPod(defaulted, fingerprint=fingerprint(found.value), line=found.lines.line, findings=findings)
 
 
-def _check_requirements(found: _Object, source: str) -> None:
+def _check_requirements(found: PodManifest, source: str) -> None:
     """Refuse a misspelt field in `resources`: passed over, it would silently cost a pod its CPUs."""
     for path, resources in _requirements(found.value.get("spec")):
         for key in resources:
             if key not in _REQUIREMENTS and is_mistake_in_resources(key):
-                why = f"pod {describe(found.value)}: {path}.{key[:80]}: there is no such field"
                 hint = f"the fields of resources are {', '.join(_REQUIREMENTS)}"
-                raise ManifestError(source, found.lines.find(f"{path}.{key}"), why, hint=hint)
+                raise found.error(source, f"{path}.{key[:80]}", "there is no such field", hint)
 
 
 def _requirements(spec: Value) -> Iterator[tuple[str, Mapping[str, Value]]]:

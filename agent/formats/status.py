@@ -8,20 +8,23 @@ from typing import Any
 from agent.formats.explanation import block_objects
 from agent.model.cpuset import CPUSet, NodeMask, node_ids
 from agent.model.isolation import Isolation
-from agent.model.state import Blocks, PodProblem, PodRecord, State
-from agent.policy.admission.explain import asked_amounts, why_not_pinned
+from agent.model.state import Blocks, PodPhase, PodProblem, PodRecord, State
+from agent.policy.admission.explain import asked_amounts
 from agent.policy.admission.placements import placements, with_shared_pool
+from agent.policy.admission.sharing import SharingCause, SharingReason, looks_exclusive, main_reason, why_shared
 from agent.policy.cgroups.late import late_message
 from agent.policy.cgroups.verification import Outcome, Verdict, Verification
 from agent.policy.managers import Managers
 from agent.policy.memorymanager.tables import charged_blocks
 from agent.policy.pods.qos import pod_qos
 from agent.policy.reconcile.observation import Refused
+from agent.policy.reconcile.preview import resize_hint
 from agent.policy.repair.plan import RepairPlan
 from agent.policy.resize.state import conditions
 
 _NONE: Mapping[str, PodProblem] = {}
 _UNVERIFIED = Verification()
+_SHOWN_ELSEWHERE = (SharingCause.CPU_POLICY, SharingCause.ALL_RESERVED, SharingCause.NO_ROOM)
 
 
 def encode_status(
@@ -101,6 +104,7 @@ def _pod(
 ) -> dict[str, Any]:
     pod = record.pod
     pod_cpus = state.grants.cpu.pod_entries.get(pod.uid)
+    shared = why_shared(pod, managers, (record, state.grants))
     return {
         "uid": pod.uid,
         "namespace": pod.namespace,
@@ -112,6 +116,7 @@ def _pod(
         "memory": block_objects(state.grants.memory.pod_entries.get(pod.uid, ())),
         "resize": str(record.resize.state),
         "resizeMessage": record.resize.message or record.resize.error,
+        "resizeHint": resize_hint(record.resize),
         "conditions": [
             {"type": each.type, "status": each.status, "reason": each.reason, "message": each.message}
             for each in conditions(record.resize)
@@ -120,17 +125,34 @@ def _pod(
         "degraded": record.degraded.message if record.degraded else "",
         "misaligned": misaligned.message if misaligned else "",
         "startedUnpinned": late_message(late),
-        "notPinned": why_not_pinned(managers, state.grants, record),
+        **_sharing(record, {} if state.grants.cpu.held_by(pod.uid) else shared),
         "containers": [
             {
                 "name": placed.container,
                 "isolation": str(placed.isolation),
                 "cpus": str(placed.cpus),
                 "memory": block_objects(placed.memory),
+                "whyShared": str(shared.get(placed.container, "")),
             }
             for placed in placements(with_shared_pool(managers, state.grants), pod, managers.gates)
         ],
     }
+
+
+def _sharing(record: PodRecord, reasons: Mapping[str, SharingReason]) -> dict[str, str]:
+    """Return the reason of a pod that holds no CPUs, if it seems to expect some and the status has it nowhere else.
+
+    `notPinned` marks the pod, because a new one would be pinned. `whyShared` is advice about a healthy pod.
+    """
+    pod, fields = record.pod, {"notPinned": "", "whyShared": ""}
+    if record.phase is PodPhase.TERMINAL or (reason := main_reason(pod, reasons)) is None:
+        return fields
+    if earlier := [each for each in reasons.values() if each.cause is SharingCause.ADMITTED_EARLIER]:
+        return {**fields, "notPinned": str(earlier[0])}
+    resources = [*(each.resources for each in pod.containers), *([pod.resources] if pod.resources else [])]
+    if reason.cause in _SHOWN_ELSEWHERE or not any(map(looks_exclusive, resources)):
+        return fields
+    return {**fields, "whyShared": str(reason)}
 
 
 def _verified(pod: Mapping[str, Any], record: PodRecord, verification: Verification) -> dict[str, Any]:

@@ -8,11 +8,12 @@ Source: Kubernetes pkg/apis/batch/v1/defaults.go and the workload controllers.
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from typing import Any
 
 from agent.formats.fields import Field
+from agent.formats.pod_templates import has_pod_spec, pod_count, template_owner, workload_name
 from agent.model.pod import Pod
 from agent.model.queue import POD_GROUP_ANNOTATION, QUEUE_LABEL
 
@@ -28,7 +29,6 @@ _KINDS = {
     ("apps/v1", "ReplicaSet"),
     ("v1", "ReplicationController"),
 }
-_TEMPLATE_DEPTH = 8  # a RayJob has its pods seven levels below spec
 _MAX_TEXT = 4096
 _MAX_ENTRIES = 5000
 _MIN_MEMBER = re.compile(r"\+?[0-9]{1,9}")
@@ -76,31 +76,17 @@ def _is_new(document: Mapping[str, object]) -> bool:
 
 def has_unknown_pods(document: Mapping[str, object]) -> bool:
     """Return whether the document is a new workload of an unsupported kind, such as a PyTorchJob."""
-    if not _is_new(document):
-        return False
-    level = [document.get("spec")]
-    for _ in range(_TEMPLATE_DEPTH):
-        if any(isinstance(each, Mapping) and isinstance(each.get("containers"), list) for each in level):
-            return True
-        level = [part for each in level for part in _parts(each)]
-    return False
-
-
-def _parts(value: object) -> Iterable[object]:
-    return value.values() if isinstance(value, Mapping) else value if isinstance(value, list) else ()
+    return _is_new(document) and has_pod_spec(document.get("spec"))
 
 
 def decode_workload(document: Mapping[str, object]) -> Workload:
     """Return the workload without its pods, which `pods_of_workload` yields. Raises FieldError."""
     root = Field(document)
-    kind, metadata, owner = root.get("kind").text(), root.get("metadata"), _owner(root)
+    kind, metadata, owner = root.get("kind").text(), root.get("metadata"), template_owner(root)
     annotations = owner.get("metadata").get("annotations")
     if (least := annotations.get(MIN_MEMBER_ANNOTATION)).present and min_member(least.text(_MAX_TEXT)) is None:
         raise least.error("must be an integer of 0 or more", hint='write the minimum number of pods, such as "2"')
-    name = metadata.get("name").text(_MAX_TEXT) or metadata.get("generateName").text(_MAX_TEXT).rstrip("-.")
-    if not name:
-        raise metadata.get("name").error("required", hint="set metadata.name or metadata.generateName")
-    count, idle = _count(root)
+    name, (count, idle) = workload_name(root), pod_count(root)
     return Workload(
         kind,
         root.get("apiVersion").text().rpartition("/")[0],
@@ -111,7 +97,7 @@ def decode_workload(document: Mapping[str, object]) -> Workload:
         idle=idle,
         generated=not metadata.get("name").value,
         sequential=kind == "StatefulSet" and root.get("spec").get("podManagementPolicy").text() != "Parallel",
-        truncated=count > MAX_PODS,
+        truncated=count > MAX_PODS and not idle,
     )
 
 
@@ -126,7 +112,7 @@ def pods_of_workload(document: Mapping[str, object]) -> Iterator[dict[str, Any]]
     if workload.kind == "Pod":
         yield {**document, "metadata": {**dict(_members(root.get("metadata"))), "name": workload.name}}
         return
-    template = _owner(root).get("spec")["template"]
+    template = template_owner(root).get("spec")["template"]
     labels, annotations = (_texts(template.get("metadata").get(key), limit=None) for key in ("labels", "annotations"))
     if QUEUE_LABEL in workload.labels:
         labels[QUEUE_LABEL] = workload.labels[QUEUE_LABEL]
@@ -140,13 +126,9 @@ def pods_of_workload(document: Mapping[str, object]) -> Iterator[dict[str, Any]]
         volumes = [each.value for each in template["spec"].get("volumes").elements(_MAX_ENTRIES)]
         spec["volumes"] = volumes + [{"name": name, "persistentVolumeClaim": {"claimName": name}} for name in names]
     about = {"namespace": workload.namespace, "labels": labels, "annotations": annotations}
-    for number in range(min(_count(root)[0], MAX_PODS)):
+    for number in range(0 if workload.idle else min(pod_count(root)[0], MAX_PODS)):
         metadata = {"name": f"{workload.name}-{number}", **about}
         yield {"apiVersion": "v1", "kind": "Pod", "metadata": metadata, "spec": spec}
-
-
-def _owner(root: Field) -> Field:
-    return root.get("spec").get("jobTemplate") if root.get("kind").value == "CronJob" else root
 
 
 def _members(field: Field) -> Iterator[tuple[str, object]]:
@@ -155,24 +137,3 @@ def _members(field: Field) -> Iterator[tuple[str, object]]:
 
 def _texts(field: Field, prefix: str = "", limit: int | None = _MAX_TEXT) -> dict[str, str]:
     return {key: each.text(limit) for key, each in field.entries(_MAX_ENTRIES) if key.startswith(prefix)}
-
-
-def _count(root: Field) -> tuple[int, str]:
-    """Return how many pods run at the same time, and the reason if there are none."""
-    kind, spec = root.get("kind").value, _owner(root).get("spec")
-    is_job = kind in ("Job", "CronJob")
-    wanted = spec.get("parallelism" if is_job else "replicas")
-    bounds = [(_non_negative(wanted) if wanted.present else 1, wanted.path)]
-    if is_job and (completions := spec.get("completions")).present:
-        bounds.append((_non_negative(completions), completions.path))
-    for switch in (root.get("spec").get("suspend"), spec.get("suspend")) if is_job else (spec.get("paused"),):
-        if switch.boolean():
-            return 0, f"{switch.path} is true"
-    count, path = min(bounds)
-    return count, "" if count else f"{path} is 0"
-
-
-def _non_negative(field: Field) -> int:
-    if (number := field.integer() or 0) < 0:
-        raise field.error("must not be negative")
-    return number

@@ -12,6 +12,7 @@ import yaml
 from agent.cli import main
 from agent.formats.documents import MAX_BYTES
 from agent.formats.state import encode
+from tests.agents import pod_text
 from tests.node.machine.sysfs_machines import FIXTURES
 from tests.states import small_state
 
@@ -84,7 +85,8 @@ def test_a_state_may_be_larger_than_a_pod_file(capsys: pytest.CaptureFixture[str
     """Both were once read up to the bound of pod files."""
     state = tmp_path / "pinfold_state"
     state.write_bytes(encode(small_state(pods=1, note="x" * MAX_BYTES)))
-    question = (*STATIC, "--state", str(tmp_path), manifest(tmp_path / "web.yaml", "4"))
+    (tmp_path / "web.yaml").write_text(pod_text("web", "4"))
+    question = (*STATIC, "--state", str(tmp_path), str(tmp_path / "web.yaml"))
     status, _ = run(capsys, *question)
     assert status == 0
     state.write_bytes(state.read_bytes()[:MAX_BYTES])

@@ -57,7 +57,7 @@ def test_fit_predicts_the_cpus_and_pods_shows_them(cluster, neighbour):
     cpus = assert_pinned(cluster.first_cpus("pinned"))
     assert CPUSet.parse(predicted["cpus"]) == cpus == cluster.affinity(cluster.pid("pinned"))
     assert pod_with_status(cluster, "pinned", "Pinned")["cpus"] == str(cpus)
-    assert pod_with_status(cluster, "neighbour", "Shared")["reason"] == "QoS class BestEffort"
+    assert pod_with_status(cluster, "neighbour", "Shared")["reason"].startswith("QoS class BestEffort")
     cluster.wait_for_affinity(neighbour, cluster.cpus - cpus)
     assert free_cpus(cluster) == len(cluster.cpus) - 2
     too_large = fit(cluster, pod("large", {"limits": {"cpu": str(len(cluster.cpus) - 1), "memory": "64Mi"}}))

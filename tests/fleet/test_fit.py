@@ -14,10 +14,11 @@ from hypothesis import strategies as st
 
 from agent.config.schema import Config
 from agent.daemon.rules import read_machine
+from agent.errors import BadInputError
 from agent.fleet.admission_inputs import ADMISSION, AdmissionInputs, decode_admission_inputs, encode_admission_inputs
 from agent.fleet.fit import NodeFit, WorkloadFit, fit_workload
 from agent.fleet.nodes import FleetNode
-from agent.fleet.workloads import Workload, WorkloadError, decode_workloads
+from agent.fleet.workloads import Workload, decode_workloads
 from agent.formats.heartbeat import Heartbeat
 from agent.formats.queue_objects import decode_node
 from agent.model.cpuset import CPUSet
@@ -153,7 +154,9 @@ def test_no_fit_without_a_working_agent_or_cpu_policy() -> None:
     assert on(worker, spec(), seen(worker.topology(status=False), [])).fits == "Unknown"
     worker.show(paused=True, pinning=Pinning.PAUSED)
     assert on(worker, spec()).reason.startswith("Paused")
-    assert on(Worker(small(cpu_policy="none")), spec()).reason.startswith("cpuManagerPolicy is none")
+    assert on(Worker(small(cpu_policy="none")), spec()).reason.startswith(
+        "it would not be pinned: cpuManagerPolicy is none"
+    )
 
 
 @pytest.mark.parametrize(
@@ -239,16 +242,16 @@ def test_lists_are_read_and_other_objects_skipped() -> None:
     ("text", "message"),
     [
         ("a: [", "web.yaml:"),
-        ("spec: {}", "kind: is missing"),
-        (json.dumps(manifest("Pod", {"containers": []})), "containers: is missing"),
-        (json.dumps(manifest("Deployment", spec("two"))), "web.yaml:1: deployment/web: "),
+        ("spec: {}", "apiVersion and kind are required"),
+        (json.dumps(manifest("Pod", {"containers": []})), "containers: Required value"),
+        (json.dumps(manifest("Deployment", spec("two"))), "web.yaml:1: deployment default/web: spec.template.spec"),
         (json.dumps(manifest("Pod", spec("-1"))), "Invalid value"),
         (json.dumps(manifest("Pod", spec())).replace("limits", "limit"), "no such field"),
         (json.dumps({"kind": "PyTorchJob", "spec": {"Worker": {"template": {"spec": spec()}}}}), "not supported"),
     ],
 )
 def test_bad_manifest_is_named(text: str, message: str) -> None:
-    with pytest.raises(WorkloadError, match=message):
+    with pytest.raises(BadInputError, match=message):
         decode_workloads(text.encode(), "web.yaml")
 
 

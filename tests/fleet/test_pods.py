@@ -89,9 +89,14 @@ def test_shared_init_container_does_not_confirm_the_pod() -> None:
     [
         ({}, [guaranteed("4")], "Unplaced", "Topology locality"),
         ({}, [app()], "Shared", "QoS class BestEffort"),
-        ({}, [guaranteed("2"), app(name="log")], "Shared", "QoS class Burstable: container log has no cpu limit"),
-        ({}, [guaranteed("1500m")], "Pinned", "only its memory is pinned: it requests no whole number of CPUs"),
-        ({"memory_policy": "None"}, [guaranteed("1500m")], "Shared", "no whole number"),
+        (
+            {},
+            [guaranteed("2"), app(name="log")],
+            "Shared",
+            "QoS class Burstable: container log has no cpu or memory limit",
+        ),
+        ({}, [guaranteed("1500m")], "Pinned", "only its memory is pinned: container app requests 1500m cpu"),
+        ({"memory_policy": "None"}, [guaranteed("1500m")], "Shared", "not a whole number"),
         ({"cpu_policy": "none"}, [guaranteed("2")], "NotPinned", "cpuManagerPolicy is none"),
     ],
 )

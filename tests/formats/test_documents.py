@@ -265,7 +265,7 @@ def test_a_file_means_the_same_however_a_program_saved_it(data: bytes) -> None:
         pytest.param(b"a: {b: 1,", 1, "the file may have been cut off", id="half a file"),
         pytest.param(b"a: 1\n\0\0\0\0\0\0", 2, "NUL characters", id="the rest of a crash"),
         pytest.param("a:\n  b: “c: d”\n".encode(), 2, "a curly quote in line 2", id="a word processor"),
-        pytest.param("a:\n\u00a0 b: 1\n c: 2".encode(), 3, "a no-break space in line 2", id="a chat program"),
+        pytest.param("a:\n\u00a0 b: 1\n c: 2".encode(), 2, "invisible character U+00A0", id="a chat program"),
         pytest.param(b"a:\n\tb: 1\n", 2, "a tab; indent with spaces", id="a tab"),
         pytest.param(b"```yaml\na: 1\n```\n", 1, "three backquotes", id="a code fence"),
         pytest.param(b"a: 1\n---\nb: 2\n", 2, "a second document", id="two documents"),

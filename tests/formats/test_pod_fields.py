@@ -100,7 +100,7 @@ def test_other_objects_of_a_file_are_passed_over_with_a_way_out() -> None:
     [
         ("kind: Pod\n\tspec: 1\n", "a tab; indent with spaces"),
         ("```yaml\nkind: Pod\n```\n", "a line of three backquotes"),
-        ("kind: Pod\nspec:\N{NO-BREAK SPACE}x\nmetadata: {name: a}\n", "a no-break space in line 2"),
+        ("kind: Pod\nspec:\N{NO-BREAK SPACE}x\nmetadata: {name: a}\n", "a.yaml:2: invisible character U+00A0"),
         ("apiversion: v1\nkind: Pod\n", "did you mean apiVersion?"),
     ],
 )

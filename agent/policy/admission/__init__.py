@@ -35,5 +35,6 @@ With 2 CPUs in `.spec.resources`, `app` takes both, `log` has none, and the pod 
     EmptyPodSharedPoolError: pod rejected, sum of exclusive container cpu requests equals pod budget
 
 The other files: result.py has the answer, placements.py says how each container runs under it, explain.py puts a
-decision into numbers, lint.py finds mistakes in a pod file without any machine.
+decision into numbers, sharing.py says why a container has no exclusive CPUs, lint.py finds mistakes in a pod file
+without any machine.
 """

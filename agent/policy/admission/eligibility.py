@@ -3,14 +3,16 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from agent.model.pod import Container, Pod, QOSClass
 from agent.policy.cpumanager.static import exclusive_cpus
 from agent.policy.feature_gates import FeatureGates
+from agent.policy.managers import Managers
 from agent.policy.memorymanager.static import Request, container_request
 from agent.policy.pods.qos import container_equivalent_guaranteed, pod_qos
 from agent.policy.pods.requests import pod_level_resources_set
+from agent.policy.topologymanager.options import TopologyScope
 
 
 @dataclass(frozen=True, slots=True)
@@ -43,3 +45,14 @@ def exclusive_requests(pod: Pod, gates: FeatureGates) -> ExclusiveRequests:
         return ExclusiveRequests(qos, cpus, memory)
     whole = Container(pod.name, resources=pod.resources)  # the pod's own amounts follow the container's rules
     return ExclusiveRequests(qos, cpus, memory, True, exclusive_cpus(whole), container_request(whole))
+
+
+def requests_in_scope(managers: Managers, pod: Pod) -> ExclusiveRequests:
+    """Return the part of `exclusive_requests` that the node's topology scope allocates.
+
+    Scope container makes no pod-level allocation. In scope pod, containers get CPUs only out of the pod's.
+    """
+    asked = exclusive_requests(pod, managers.gates)
+    if managers.effective_scope is not TopologyScope.POD:
+        return replace(asked, pod_cpus=0, pod_memory=None)
+    return replace(asked, cpus={}) if asked.pod_level and not asked.pod_cpus else asked

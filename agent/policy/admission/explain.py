@@ -11,10 +11,10 @@ from dataclasses import dataclass, field, replace
 from agent.model.cpuset import CPUSet, NodeMask, node_ids
 from agent.model.pod import Container, Pod, most_at_once, page_bytes
 from agent.model.quantity import Quantity
-from agent.model.state import Grants, PodPhase, PodRecord
-from agent.policy.admission.eligibility import ExclusiveRequests, exclusive_requests
-from agent.policy.admission.node_fit import in_words
+from agent.model.state import Grants, PodRecord
+from agent.policy.admission.eligibility import ExclusiveRequests, exclusive_requests, requests_in_scope
 from agent.policy.admission.result import AdmissionResult, MergeStep
+from agent.policy.admission.sharing import SharingReason, why_shared
 from agent.policy.available import available
 from agent.policy.cpumanager.static import CPUManager, numa_nodes_of
 from agent.policy.grants import holds, remove
@@ -36,6 +36,9 @@ class NUMAReport:
     capacity: int
     free: int  # what one pod can get there now
     held: Mapping[str, int]  # owner -> amount
+    # If the node's memory is grouped with that of others: all of these nodes, and what is free on this one for a pod on them.
+    group: NodeMask = 0
+    free_in_group: int = 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -81,6 +84,7 @@ class Derivation:
     cpu_nodes: Mapping[str, NodeMask] = field(
         default_factory=dict
     )  # container, "" for the pod -> where its own CPUs are
+    shared: Mapping[str, SharingReason] = field(default_factory=dict)  # container -> why it has no exclusive CPUs
 
 
 def derive(
@@ -114,6 +118,7 @@ def derive(
         verdict.exact,
         rule=verdict.rule or _admitted_rule(managers, grants, pod, verdict),
         cpu_nodes=_cpu_nodes_of(managers, pod, verdict),
+        shared=why_shared(pod, managers),
     )
     if verdict.admitted:
         return derivation
@@ -144,7 +149,7 @@ def _admitted_rule(managers: Managers, grants: Grants, pod: Pod, verdict: Admiss
     if managers.cpu is None:
         return "cpuManagerPolicy none: no container gets CPUs of its own"
     if not holds(verdict.grants, pod.uid):
-        return "it asks for no CPUs of its own, and shares those that no pod holds"
+        return "no container qualifies for exclusive CPUs, so the pod runs in the shared pool"
     if not managers.aligned:
         return "topologyManagerPolicy none asks for no alignment; what was asked for is free"
     if all(step.merged.best.preferred for step in verdict.merges):
@@ -152,19 +157,9 @@ def _admitted_rule(managers: Managers, grants: Grants, pod: Pod, verdict: Admiss
     return f"topologyManagerPolicy {policy} found no preferred place and takes the best of the others"
 
 
-def why_not_pinned(managers: Managers, grants: Grants, record: PodRecord) -> str:
-    """Why a pod that is here has no CPUs of its own although it asks for some; "" where it has them, or a mark says more."""
-    asked = exclusive_requests(record.pod, managers.gates)
-    count = asked.pod_cpus or most_at_once((each.kind, asked.cpus.get(each.name, 0)) for each in record.pod.containers)
-    marked = record.unplaced is not None or record.degraded is not None or record.phase is PodPhase.TERMINAL
-    if managers.cpu is None or not count or marked or grants.cpu.held_by(record.pod.uid):
-        return ""
-    return f"it asks for {in_words('cpu', count)} of its own and came while cpuManagerPolicy was none: delete it and add it again"
-
-
 def asked_amounts(managers: Managers, pod: Pod) -> Mapping[str, int]:
     """What the pod asks of the resource managers in force: the most it holds at one time, CPUs or bytes by resource."""
-    asked = exclusive_requests(pod, managers.gates)
+    asked = requests_in_scope(managers, pod)
     amounts: dict[str, int] = {}
     if managers.cpu is not None:
         counts = [(c.kind, asked.cpus.get(c.name, 0)) for c in pod.containers]
@@ -217,7 +212,8 @@ def _memory_nodes(
             size = sum(block.size for block in blocks if block.type == resource and block.nodes >> node & 1)
             if size:
                 held[owners.get(uid, uid)] = size
-        yield NUMAReport(node, table.allocatable, room[node][resource], held)
+        group = (state.cells, table.free) if state.cells.bit_count() > 1 else (0, 0)
+        yield NUMAReport(node, table.allocatable, room[node][resource], held, *group)
 
 
 def aligned_nodes(mask: NodeMask | None) -> str:

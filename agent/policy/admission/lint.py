@@ -44,6 +44,7 @@ class LintFinding:
         return f"{self.severity}: {self.path}: {self.message} [{self.rule}]"
 
 
+NEEDS_POD_SCOPE = "needs-pod-scope"
 # how people write the names of resources, in small letters; the right names themselves are no mistake to begin with
 _RESOURCES = {"cpu": CPU, "cpus": CPU, "cores": CPU, "mem": MEMORY, "memory": MEMORY, "ram": MEMORY}
 _MANY_CPUS = 1024  # above the largest machines in use: the "m" of millicores is missing
@@ -69,24 +70,12 @@ def lint_pod(pod: Pod, gates: FeatureGates, scope: TopologyScope | None = None) 
     return tuple(sorted(findings, key=lambda finding: _ORDER.index(finding.severity)))
 
 
-def why_shared(pod: Pod, gates: FeatureGates) -> str:
-    """Return why no node would give this pod exclusive CPUs under these gates; "" if it requests some."""
-    asked = exclusive_requests(pod, gates)
-    if asked.cpus or asked.pod_cpus:
-        return ""
-    if asked.qos is not QOSClass.GUARANTEED:
-        near_miss = None if pod_level_resources_set(pod) else next(_almost_guaranteed(pod), None)
-        return f"QoS class {asked.qos}" + (f": {near_miss.message}" if near_miss is not None else "")
-    if pod_level_resources_set(pod) and not gates.pod_level_resource_managers:
-        return "it has pod-level resources, and the feature gate PodLevelResourceManagers is off"
-    return "it requests no whole number of CPUs"
-
-
 def _refused(pod: Pod, gates: FeatureGates) -> Iterator[LintFinding]:
     for violation in validate_pod(pod, pod_level_resources=gates.pod_level_resources):
         rule = f"Invalid value: {violation.value}: {violation.rule}" if violation.value else violation.rule
-        meant = _RESOURCES.get(violation.path.rpartition("[")[2].rstrip("]").lower())
-        advice = f"did you mean {meant}?" if meant else "correct the field; an API server refuses it too"
+        written = violation.path.rpartition("[")[2].rstrip("]")
+        meant = _RESOURCES.get(written.lower(), written)
+        advice = f"did you mean {meant}?" if meant != written else "correct the field; an API server refuses it too"
         yield LintFinding("invalid", LintSeverity.ERROR, violation.path, rule, advice)
 
 
@@ -221,9 +210,21 @@ def _lint_pod_level(pod: Pod, gates: FeatureGates, scope: TopologyScope | None) 
     if not gates.pod_level_resource_managers:
         return list(_managers_off(asked))
     findings = list(_half_exclusive(pod))
+    if scope is not TopologyScope.POD and asked.pod_cpus and not asked.cpus:
+        findings.append(_needs_pod_scope(scope))
     if scope is not TopologyScope.CONTAINER:
         findings += _pod_level_allocation(pod, asked, "" if scope else "with topology manager scope pod, ")
     return findings
+
+
+def _needs_pod_scope(scope: TopologyScope | None) -> LintFinding:
+    return LintFinding(
+        NEEDS_POD_SCOPE,
+        LintSeverity.NOTE if scope is None else LintSeverity.WARNING,
+        f"spec.resources.requests[{CPU}]",
+        "the pod gets these CPUs only with topologyManagerScope: pod; otherwise it runs in the node's shared pool",
+        "set topologyManagerScope: pod and a topologyManagerPolicy other than none on the node",
+    )
 
 
 def _empty_object(pod: Pod) -> Iterator[LintFinding]:

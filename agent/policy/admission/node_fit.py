@@ -7,7 +7,7 @@ earlier.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 from agent.model.pod import Pod, is_memory
 from agent.model.quantity import ZERO, Quantity
@@ -27,6 +27,7 @@ class NodeCapacity:
 
     capacity: Mapping[str, Quantity]  # everything
     allocatable: Mapping[str, Quantity]  # what pods may have of it
+    has_kubelet: bool = field(default=False, kw_only=True)  # a kubelet assigns the devices, which are not listed here
 
 
 class OutOfResource(Refusal):

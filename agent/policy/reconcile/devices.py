@@ -13,7 +13,7 @@ from agent.model.machine import Machine
 from agent.model.pod import Container, ContainerKind, Pod
 from agent.model.podresources import DeviceNodes, NodeDevices
 from agent.model.state import Grants, PodProblem, PodRecord, State, nodes_of
-from agent.policy.admission.eligibility import exclusive_requests
+from agent.policy.admission.eligibility import requests_in_scope
 from agent.policy.managers import Managers
 
 DEVICES_AWAITED = "DevicesAwaited"  # of an unplaced pod: the kubelet has not told its devices yet
@@ -56,7 +56,7 @@ def is_awaiting(mark: PodProblem | None) -> bool:
 
 def asks_for_a_place(managers: Managers, pod: Pod) -> bool:
     """Whether this pod requests exclusive CPUs or memory of its own."""
-    asked = exclusive_requests(pod, managers.gates)
+    asked = requests_in_scope(managers, pod)
     cpus = managers.cpu is not None and bool(asked.cpus or asked.pod_cpus)
     return cpus or (managers.memory is not None and bool(asked.memory or asked.pod_memory))
 

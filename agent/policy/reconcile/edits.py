@@ -40,10 +40,9 @@ def keep_running(
         ):
             kept.append(each)
             continue
-        if mistakes := [found for found in each.findings if found.severity is LintSeverity.ERROR]:
+        if mistakes := edit_mistakes(each):
             kept.append(_as_it_was(each, record))
-            told = "; ".join(f"{mistake.path}: {mistake.advice}" for mistake in mistakes)
-            refused.append(_told(name, told))
+            refused.append(_told(name, mistakes))
             continue
         uid = record.pod.uid
         others = {other: held for other, held in state.pods.items() if other != uid}
@@ -57,6 +56,11 @@ def keep_running(
         kept.append(_as_it_was(each, record))
         refused.append(_told(name, result.message + (f" ({result.hint})" if result.hint else "")))
     return kept, tuple(refused)
+
+
+def edit_mistakes(edited: DesiredPod) -> str:
+    """Return the misspelt fields for which a manifest does not replace a running pod; "" if it has none."""
+    return "; ".join(f"{each.path}: {each.advice}" for each in edited.findings if each.severity is LintSeverity.ERROR)
 
 
 def _as_it_was(edited: DesiredPod, record: PodRecord) -> DesiredPod:

@@ -184,8 +184,8 @@ def test_a_pod_that_came_before_the_cpu_policy_is_described_as_it_runs() -> None
     pod = named("db", guaranteed("2"))
     text = told(node(regular(8)), [pod], [], pod)
     assert "  app  CPUs 0-7 (shared)" in text
-    assert "it asks for 2 CPUs of its own and came while cpuManagerPolicy was none: delete it and add it again" in text
-    assert "came while" not in told(node(regular(8)), [pod], [pod], pod)
+    assert "admitted under an earlier configuration of the node\n    to change that: recreate the pod" in text
+    assert "recreate" not in told(node(regular(8)), [pod], [pod], pod)
 
 
 def test_an_edited_manifest_is_judged_in_the_place_of_the_pod_that_runs() -> None:

@@ -1,0 +1,279 @@
+"""Reads the pods that a manifest file would create: Pods, and the pod templates of Deployments, Jobs and other workloads.
+
+`pinfold explain` and `kubectl pinfold fit` read files with `decode_templates`. The manifests directory takes only Pods
+(`agent.formats.manifests`). Source: Kubernetes pkg/apis/batch/v1/defaults.go and the workload controllers.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, replace
+from typing import Any
+
+from agent.errors import BadInputError
+from agent.formats.documents import (
+    MAX_BYTES,
+    MAX_NODES,
+    DocumentError,
+    DuplicateKeyError,
+    Lines,
+    Value,
+    decode_text,
+    read_value,
+    split_documents,
+)
+from agent.formats.fields import Field, FieldError
+from agent.formats.manifests import MAX_PODS, ManifestError, PodManifest, decode_manifest_pod, wrong_kind
+from agent.formats.pods import MAX_TEXT, describe
+from agent.formats.safe_text import visible
+from agent.policy.admission.lint import LintFinding, LintSeverity
+from agent.policy.feature_gates import FeatureGates
+from agent.policy.reconcile.observation import DesiredPod
+
+_BUILT_IN = ("Deployment", "StatefulSet", "DaemonSet", "ReplicaSet", "ReplicationController", "Job", "CronJob")
+_HELM_HOOK = "helm.sh/hook"
+_MAX_DEPTH = 12  # of a pod spec below `spec`; a RayJob has its pods at seven
+_HINT = "correct the manifest"
+
+
+class NoPodError(BadInputError):
+    """Input without a pod, probably not the one that was meant."""
+
+    hint = "give a Pod, or a Deployment, StatefulSet, DaemonSet, Job or CronJob"
+
+    def __init__(self, source: str, why: str = "", *, hint: str | None = None) -> None:
+        super().__init__(f"{source}: no pod in it" + (f": {why}" if why else ""), hint=hint)
+
+
+@dataclass(frozen=True, slots=True)
+class PodTemplate:
+    """Identical pods of one object."""
+
+    kind: str
+    desired: DesiredPod  # one of the pods, named as the object
+    manifest: PodManifest  # the same as written
+    replicas: int | None = 1  # pods that run at the same time; None for a DaemonSet
+    idle: str = ""  # why none is created now
+    hook: str = ""  # the events of a Helm hook
+    is_named_pod: bool = False  # a Pod that updates a running pod of its name
+    has_claim_templates: bool = False
+
+    def locate(self, findings: Iterable[LintFinding]) -> list[LintFinding]:
+        """Return findings about the pod with the paths that the fields have in the object."""
+        return [replace(each, path=self.manifest.prefix + each.path) for each in findings]
+
+
+@dataclass(frozen=True, slots=True)
+class SkippedObject:
+    """An object from which no pod is read."""
+
+    kind: str
+    name: str
+    has_pods: bool  # it contains pod specs in a layout that only its controller knows
+
+
+@dataclass(frozen=True, slots=True)
+class Templates:
+    """The content of one file."""
+
+    templates: tuple[PodTemplate, ...]
+    skipped: tuple[SkippedObject, ...]
+    text: str  # only the documents with pods, at their original lines: a chart's CRDs can be megabytes
+
+
+def decode_templates(
+    data: bytes, source: str, *, gates: FeatureGates | None = None, max_bytes: int = MAX_BYTES
+) -> Templates:
+    """Read a YAML or JSON file. Raises ManifestError for the first mistake, and NoPodError if the file is empty.
+
+    source: the file's name, for messages.
+    gates: decide the pods' defaults.
+    """
+    reader = _Reader(source, gates or FeatureGates(), MAX_NODES * max(1, max_bytes // MAX_BYTES))
+    kept, line, is_empty = list[str](), 1, True
+    try:
+        for first_line, text in split_documents(decode_text(data, max_bytes)):
+            before, is_empty = len(reader.templates), False
+            reader.read_document(text, first_line)
+            if len(reader.templates) > before:
+                kept.append("\n" * (first_line - line) + ("---" if kept else "") + text)
+                line = first_line + len(text.splitlines())
+    except DocumentError as error:
+        raise ManifestError(source, error.line, error.why, hint=_HINT) from error
+    if is_empty:
+        raise NoPodError(source, "it is empty", hint="check the command that wrote it")
+    return Templates(tuple(reader.templates), tuple(reader.skipped), "".join(kept))
+
+
+def describe_skipped(skipped: Sequence[SkippedObject]) -> str:
+    """Return one line that counts the skipped objects by kind, and names those that contain pod templates."""
+    counts = Counter(each.kind for each in skipped)
+    line = f"skipped {', '.join(f'{count} {kind}' for kind, count in sorted(counts.items()))}"
+    if unread := [f"{each.kind} {each.name}" for each in skipped if each.has_pods]:
+        line += f"; the pod templates of {', '.join(unread)} are not supported"
+    return visible(line)
+
+
+class _Reader:
+    """Collects the templates of one file."""
+
+    def __init__(self, source: str, gates: FeatureGates, max_values: int) -> None:
+        self.templates: list[PodTemplate] = []
+        self.skipped: list[SkippedObject] = []
+        self._source = source
+        self._gates = gates
+        self._max_values = max_values
+        self._pod_lines: dict[str, int] = {}
+
+    def read_document(self, text: str, first_line: int) -> None:
+        """Read one document. A duplicate key is an error only in a Pod, which the manifests directory would reject."""
+        duplicate = None
+        try:
+            document = read_value(text, first_line, self._max_values)
+        except DuplicateKeyError as error:
+            document, duplicate = read_value(text, first_line, self._max_values, twice=True), error
+        for each in self._objects(document.value, document.lines):
+            if duplicate is not None and each.is_named_pod:
+                raise duplicate
+            self._add(each if duplicate is None else _with_duplicate(each, duplicate))
+
+    def _add(self, template: PodTemplate) -> None:
+        name, line = template.desired.pod.namespaced_name, template.desired.line
+        if template.is_named_pod:
+            if name in self._pod_lines:
+                raise self._error(line, f"pod {name} is in line {self._pod_lines[name]} of this file already")
+            self._pod_lines[name] = line
+        if len(self.templates) == MAX_PODS:
+            raise self._error(line, f"pod {name} is one more than the {MAX_PODS} pods a file may have")
+        self.templates.append(template)
+
+    def _objects(self, value: Value, lines: Lines) -> Iterator[PodTemplate]:
+        if value is None:
+            return
+        if not isinstance(value, Mapping):
+            raise self._error(lines.line, "a document must be an object with apiVersion, kind, metadata and spec")
+        kind = str(value.get("kind") or "")
+        may_be_pod = kind.lower() == "pod" or (not kind and any(key.lower() in ("spec", "items") for key in value))
+        if may_be_pod and (why := wrong_kind(value, ("Pod",))):
+            raise self._error(lines.line, why)
+        if kind.endswith("List") and "items" in value:
+            yield from self._items(value, lines)
+        elif (template := self._supported(value, lines)) is not None:
+            yield template
+        else:
+            self.skipped.append(
+                SkippedObject(kind or "without a kind", describe(value), has_pod_spec(value.get("spec")))
+            )
+
+    def _items(self, value: Mapping[str, Value], lines: Lines) -> Iterator[PodTemplate]:
+        items, kind = value["items"], str(value["kind"]).removesuffix("List")
+        if items is not None and not isinstance(items, list):
+            raise self._error(lines.find("items"), "items must be a list")
+        for index, item in enumerate(items or ()):
+            if kind and isinstance(item, Mapping):  # the items of a typed list have no kind of their own
+                item = {"apiVersion": value.get("apiVersion"), "kind": kind, **item}
+            yield from self._objects(item, lines.below("items", str(index)))
+
+    def _supported(self, value: Mapping[str, Value], lines: Lines) -> PodTemplate | None:
+        """Return the object's template; None for a custom resource without a complete one in the usual place."""
+        is_custom = "." in str(value.get("apiVersion")) or value.get("kind") not in ("Pod", "PodTemplate", *_BUILT_IN)
+        if is_custom and not has_pod_spec(value.get("spec")):
+            return None
+        try:
+            return self._template(value, lines)
+        except FieldError as error:
+            if is_custom:
+                return None
+            why = f"{str(value['kind']).lower()} {describe(value)}: {error}"
+            raise ManifestError(self._source, lines.find(error.path), why, hint=error.hint) from error
+        except ManifestError:
+            if is_custom:
+                return None
+            raise
+
+    def _template(self, value: Mapping[str, Value], lines: Lines) -> PodTemplate:
+        root = Field(value)
+        kind, metadata = root["kind"].text(), root.get("metadata")
+        hook = metadata.get("annotations").get(_HELM_HOOK).text()
+        if kind == "Pod":
+            is_named = bool(metadata.get("name").value)
+            named = value if is_named else {**value, "metadata": {**_members(metadata), "name": workload_name(root)}}
+            manifest = PodManifest(named, lines)
+            desired = decode_manifest_pod(manifest, self._source, self._gates)
+            return PodTemplate(kind, desired, manifest, hook=hook, is_named_pod=is_named and not hook)
+        template = (root if kind == "PodTemplate" else template_owner(root)["spec"])["template"]
+        about = {"name": workload_name(root), "namespace": metadata.get("namespace").value, "uid": None}
+        pod = {**_members(template), "metadata": {**_members(template.get("metadata")), **about}}
+        manifest = PodManifest(pod, lines.below(*template.path.split(".")), visible(kind.lower()), f"{template.path}.")
+        desired = decode_manifest_pod(manifest, self._source, self._gates)
+        if not desired.pod.containers:
+            raise template.get("spec").get("containers").error("is missing")
+        replicas, idle = (None, "") if kind == "DaemonSet" else pod_count(root)
+        claims = bool(root.get("spec").get("volumeClaimTemplates").value)
+        found = PodTemplate(kind, desired, manifest, replicas, idle, hook, has_claim_templates=claims)
+        return replace(found, desired=replace(desired, line=lines.line, findings=tuple(found.locate(desired.findings))))
+
+    def _error(self, line: int, why: str) -> ManifestError:
+        return ManifestError(self._source, line, visible(why), hint=_HINT)
+
+
+def _with_duplicate(template: PodTemplate, duplicate: DuplicateKeyError) -> PodTemplate:
+    message = f"{duplicate.why}; the last value is used, as Helm does"
+    finding = LintFinding(
+        "duplicate-key", LintSeverity.WARNING, f"line {duplicate.line}", message, "remove one of them"
+    )
+    return replace(template, desired=replace(template.desired, findings=(*template.desired.findings, finding)))
+
+
+def _members(field: Field) -> dict[str, Any]:
+    return field.mapping(lambda value, _: value)
+
+
+def workload_name(root: Field) -> str:
+    """Return an object's name, or the prefix of its generated name. Raises FieldError."""
+    metadata = root.get("metadata")
+    name = metadata.get("name").text(MAX_TEXT) or metadata.get("generateName").text(MAX_TEXT).rstrip("-.")
+    if not name:
+        raise metadata.get("name").error("required", hint="set metadata.name or metadata.generateName")
+    return name
+
+
+def template_owner(root: Field) -> Field:
+    """Return the object that has `spec.template`: the workload itself, or the Job of a CronJob."""
+    return root.get("spec").get("jobTemplate") if root.get("kind").value == "CronJob" else root
+
+
+def pod_count(root: Field) -> tuple[int, str]:
+    """Return how many pods of a workload run at the same time, and why it creates none now, if so. Raises FieldError."""
+    kind, spec = root.get("kind").value, template_owner(root).get("spec")
+    is_job = kind in ("Job", "CronJob")
+    wanted = spec.get("parallelism" if is_job else "replicas")
+    bounds = [(_non_negative(wanted) if wanted.present else 1, wanted.path)]
+    if is_job and (completions := spec.get("completions")).present:
+        bounds.append((_non_negative(completions), completions.path))
+    count, path = min(bounds)
+    for switch in (root.get("spec").get("suspend"), spec.get("suspend")) if is_job else (spec.get("paused"),):
+        if switch.boolean():
+            return count, f"{switch.path} is true"
+    return count, "" if count else f"{path} is 0"
+
+
+def _non_negative(field: Field) -> int:
+    if (number := field.integer() or 0) < 0:
+        raise field.error("must not be negative")
+    return number
+
+
+def has_pod_spec(value: object) -> bool:
+    """Return whether a value contains something that looks like a pod spec."""
+    level = [value]
+    for _ in range(_MAX_DEPTH):
+        if any(isinstance(each, Mapping) and isinstance(each.get("containers"), list) for each in level):
+            return True
+        level = [part for each in level for part in _parts(each)]
+    return False
+
+
+def _parts(value: object) -> Iterable[object]:
+    return value.values() if isinstance(value, Mapping) else value if isinstance(value, list) else ()

@@ -1,0 +1,88 @@
+"""What the agent would do with the edited manifest of a running pod. It runs `decide` on a copy of the state."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, replace
+from enum import StrEnum
+
+from agent.model.pod import Pod
+from agent.model.state import Grants, PodRecord, Resize, ResizeState, State
+from agent.policy.admission.node_fit import NodeCapacity
+from agent.policy.managers import Managers
+from agent.policy.pods.charge import occupied
+from agent.policy.reconcile.beside_kubelet import PAUSED, PAUSED_HINT, PAUSED_MESSAGE, admitted_by_kubelet
+from agent.policy.reconcile.decide import decide
+from agent.policy.reconcile.desired import goes_on
+from agent.policy.reconcile.observation import DesiredPod, Observation, Scope
+from agent.policy.resize.decide import decide_resize
+from agent.policy.resize.state import answered, edited
+
+_NEED_EXCLUSIVE_RESIZE = ("guaranteed_pod_cpu_manager_static_policy", "guaranteed_pod_memory_manager_static_policy")
+
+
+class ResizeOutcome(StrEnum):
+    """The result of a resize. The values are part of `explain -o json`."""
+
+    ACCEPTED = "accepted"
+    DEFERRED = "deferred"
+    INFEASIBLE = "infeasible"
+    DEGRADED = "degraded"  # a kubelet accepts it, but the pod's CPUs or memory cannot follow
+
+
+@dataclass(frozen=True, slots=True)
+class ResizePreview:
+    """The result of a resize, and the state after it."""
+
+    outcome: ResizeOutcome
+    state: State
+    reason: str = ""
+    message: str = ""
+    hint: str = ""
+
+
+def is_resize(record: PodRecord, wanted: DesiredPod) -> bool:
+    """Return whether a manifest keeps the running pod of its name, rather than replacing it."""
+    if admitted_by_kubelet(record.source):  # there is no manifest to compare with
+        return _containers(record.pod) == _containers(wanted.pod)
+    return goes_on(record, wanted)
+
+
+def _containers(pod: Pod) -> list[tuple[str, str]]:
+    return [(each.name, each.kind) for each in pod.containers]
+
+
+def preview_resize(
+    managers: Managers, node: NodeCapacity, state: State, record: PodRecord, pod: Pod, *, is_paused: bool = False
+) -> ResizePreview:
+    """Return the result of resizing the pod of `record` to the sizes of `pod`. Queue limits are not checked."""
+    uid = record.pod.uid
+    desired = replace(record.pod, containers=pod.containers, resources=pod.resources)
+    if admitted_by_kubelet(record.source):
+        kubelet = replace(managers, cpu=None, memory=None)  # its resource managers are off beside pinfold
+        verdict = decide_resize(kubelet, node, Grants(), map(occupied, state.pods.values()), record, desired)
+        if verdict.state is not ResizeState.IN_PROGRESS:
+            waiting = answered(edited(record, desired, 0.0), verdict)
+            return _not_accepted(replace(state, pods={**state.pods, uid: waiting}), waiting.resize)
+    wanted = [DesiredPod(desired, record.source, record.fingerprint)]
+    seen = Observation(wanted, paused=is_paused, scope=Scope(managers, state, wanted, wanted, [uid]))
+    after = decide(managers, node, state, seen, {}, retry=True).state
+    resized = after.pods[uid]
+    if resized.resize.desired is not None:
+        return _not_accepted(after, resized.resize)
+    if (mark := resized.unplaced or resized.degraded) is not None:
+        return ResizePreview(ResizeOutcome.DEGRADED, after, mark.reason, mark.message)
+    return ResizePreview(ResizeOutcome.ACCEPTED, after)
+
+
+def _not_accepted(state: State, resize: Resize) -> ResizePreview:
+    if resize.state is ResizeState.PENDING:
+        return ResizePreview(ResizeOutcome.DEFERRED, state, PAUSED, PAUSED_MESSAGE, PAUSED_HINT)
+    outcome = ResizeOutcome.DEFERRED if resize.state is ResizeState.DEFERRED else ResizeOutcome.INFEASIBLE
+    return ResizePreview(outcome, state, resize.reason, resize.message, resize_hint(resize))
+
+
+def resize_hint(resize: Resize) -> str:
+    """Return the setting that would allow an infeasible resize; "" if there is none."""
+    if resize.reason in _NEED_EXCLUSIVE_RESIZE:
+        return "set resize.exclusive: true in the node's configuration, or recreate the pod"
+    return ""

@@ -42,6 +42,7 @@ class Target:
     strict_pod_quota: bool = False
     cfs_quota: bool = True  # see `CgroupOptions`
     lift_quotas: bool = True
+    allocatable_cpu_millis: int | None = None  # determines the weight of pinfold's parent cgroup; None leaves it alone
 
     def same_as(self, other: Target | None) -> bool:
         """Compare in constant time: an unchanged state or machine is the same object."""
@@ -51,6 +52,7 @@ class Target:
             and self.machine is other.machine
             and (self.released, self.strict_pod_quota) == (other.released, other.strict_pod_quota)
             and (self.cfs_quota, self.lift_quotas) == (other.cfs_quota, other.lift_quotas)
+            and self.allocatable_cpu_millis == other.allocatable_cpu_millis
         )
 
     def options(self, owned: frozenset[str] = frozenset()) -> CgroupOptions:
@@ -114,6 +116,7 @@ class Enforcement:
     _opened_for: Machine | None = None
     _intents: tuple[Target, Intents] | None = None
     _pinned: frozenset[str] = frozenset()  # ids of the kubelet's containers that the last `apply` knew
+    _weight_problems: tuple[str, ...] = ()
 
     def __post_init__(self) -> None:
         if self.tasks is None and self.hierarchy is not None:
@@ -165,6 +168,7 @@ class Enforcement:
         if self._opened_for is not None and self._opened_for is not target.machine:
             self.open()
         self._opened_for = target.machine
+        self._set_weight(target)
         known = frozenset(self.kubelet.listed) if self.kubelet is not None else frozenset()
         seen, tasks = self._observe(target)
         self._pinned = known
@@ -271,7 +275,17 @@ class Enforcement:
         self.exec_cgroups.open()
         groups = self.exec_cgroups.prepare(key, intents.of(PodCgroup(key.pod)).settings, wanted, process)
         self.exec_cgroups.label(key.pod, target.state.pods[key.pod].pod.namespaced_name)
+        self._set_weight(target)  # systemd creates the parent slice with the first pod
         return wanted, groups
+
+    def _set_weight(self, target: Target) -> None:
+        """Set the weight of pinfold's parent cgroup. A failure is only a problem: a delegated parent is read-only."""
+        self._weight_problems = ()
+        if self.exec_cgroups is not None and target.allocatable_cpu_millis is not None:
+            try:
+                self.exec_cgroups.set_weight(target.allocatable_cpu_millis)
+            except CgroupError as error:
+                self._weight_problems = (f"cannot set the CPU weight of the pods' parent cgroup: {error}",)
 
     def running(self, uid: str) -> tuple[str, ...]:
         """Return the names of a pod's containers that have tasks; none with backend `none`."""
@@ -307,7 +321,8 @@ class Enforcement:
         """Return why grants are not applied or may be overwritten, one sentence each."""
         observing = (f"only observing, no pod is pinned: {self.observe_reason}",) if self.observe_reason else ()
         conflict = (found,) if (found := self.conflicting_manager()) else ()
-        return (*observing, *conflict, *(self.units.problems() if self.units is not None else ()))
+        units = self.units.problems() if self.units is not None else ()
+        return (*observing, *conflict, *units, *self._weight_problems)
 
     def list_instances(self, instances: Instances) -> None:
         """Set the running containers, by container id."""

@@ -86,6 +86,7 @@ class Snapshot:
             strict_pod_quota=self.rules.options.strict_pod_quota,
             cfs_quota=self.rules.options.cfs_quota,
             lift_quotas=self.rules.managers.gates.disable_cpu_quota_with_exclusive_cpus,
+            allocatable_cpu_millis=self.rules.node.allocatable["cpu"].milli_value(),
         )
 
 

@@ -122,6 +122,27 @@ def test_reload_applies_the_pod_quota(node):
     assert node.read("../cpu.max") == "100000 100000"
 
 
+def test_parent_has_the_weight_of_the_allocatable_cpus(node):
+    weight = node.kernel.root / "pinfold/cpu.weight"
+    assert node.kernel.read(weight) == "274"  # 7 CPUs
+    node.hotplug(7)
+    assert node.kernel.read(weight) == "235"
+    node.sighup(reservedSystemCPUs="0,2")
+    assert node.kernel.read(weight) == "196"
+    node.sighup(reservedSystemCPUs="0,2-6")
+    assert node.kernel.read(weight) == "100"  # the kubelet's 39 would be below the default
+
+
+def test_parent_weight_that_cannot_be_written_is_a_problem_until_it_is_repaired(node):
+    weight = node.kernel.root / "pinfold/cpu.weight"
+    node.kernel.write(weight, "1")
+    node.kernel.fail["cpu.weight"] = errno.EACCES
+    for expected in (("1", 1), ("274", 0)):
+        node.call("look")
+        assert (node.kernel.read(weight), len(node.enforcement.problems())) == expected
+        assert node.views.read()[1].ready
+
+
 def test_narrow_parent_fails_readiness_and_is_widened_after_hotplug(node):
     node.kernel.end(PID)
     node.delete("db")

@@ -21,7 +21,7 @@ from agent.node.cgroups.systemd import SystemdBus, SystemdSilentError, UnitExist
 from agent.node.cgroups.units import UnitWriter
 from agent.node.machine.processes import Process
 from agent.policy.cgroups.names import CgroupKey, CgroupNameError, ContainerCgroup, PodCgroup, exec_cgroup
-from agent.policy.cgroups.settings import Settings
+from agent.policy.cgroups.settings import Settings, parent_shares, shares_differ
 from agent.policy.cgroups.systemd_units import (
     container_of_scope,
     container_scope,
@@ -49,7 +49,7 @@ class ExecUnits:
     def __init__(self, hierarchy: Hierarchy, bus: SystemdBus, writer: UnitWriter) -> None:
         self._hierarchy = hierarchy
         self._bus = bus
-        self._writer = writer
+        self.writer = writer
 
     def prepare(self, group: PurePosixPath, pod: Settings, container: Settings, process: Process | None) -> None:
         """Have the scope `group` in its slice, with these settings in force, around `process` unless it holds others already.
@@ -65,10 +65,10 @@ class ExecUnits:
             self._bus.start_slice(inside.name, "Pod of pinfold exec", properties_of(pod))
             self._until(lambda: self._hierarchy.exists(inside), inside.name)
         if pod:
-            self._writer.write(inside, pod)
+            self.writer.write(inside, pod)
         self._until(lambda: self._started(group, container, process), group.name)
         if container:
-            self._writer.write(group, container)
+            self.writer.write(group, container)
 
     def end(self, group: PurePosixPath) -> None:
         """Have systemd forget the slice of a pod in which nothing runs. A scope ends by itself. Raises SystemdError."""
@@ -124,6 +124,15 @@ class ExecCgroups:
         if self._units is None or self._hierarchy.exists(self._parent):
             self._hierarchy.create(self._parent)
             self._hierarchy.inherit(self._parent)
+
+    def set_weight(self, allocatable_millis: int) -> None:
+        """Give the parent the CPU weight of the node's allocatable CPUs, if it has another. Raises CgroupError."""
+        wanted = Settings(shares=parent_shares(allocatable_millis, self._hierarchy.version))
+        for parent in (self._parent, self._slice):
+            if parent is not None and self._hierarchy.exists(parent):
+                writer = self._hierarchy if self._units is None else self._units.writer
+                if shares_differ(writer.observe(parent, wanted), wanted.shares):
+                    writer.write(parent, wanted)
 
     def too_narrow(self, cpus: CPUSet) -> CgroupError | None:
         """Why containers cannot get all of these CPUs: their parent has fewer. None where it has them, or is not there."""

@@ -14,6 +14,7 @@ NO_LIMIT = -1  # a quota or memory bound that is not there: -1 in v1 files, "max
 CFS_PERIOD_US = 100_000
 MIN_QUOTA_US = 1_000  # the kernel refuses less
 MIN_SHARES, MAX_SHARES = 2, 262_144
+_DEFAULT_SHARES = {1: 1024, 2: 2598}  # by cgroup version; 2598 converts to the default weight, 100
 
 
 def shares_of(cpu_millis: int) -> int:
@@ -24,6 +25,15 @@ def shares_of(cpu_millis: int) -> int:
 def weight_of(shares: int) -> int:
     """`cpu.weight` (v2, 1 to 10000) of a `cpu.shares` value, as the kubelet computes it for pods. runc's own is not linear."""
     return 1 + (shares - MIN_SHARES) * 9999 // (MAX_SHARES - MIN_SHARES)
+
+
+def parent_shares(allocatable_millis: int, cgroup_version: int) -> int:
+    """Return the shares of the cgroup above all pods: those of the allocatable CPUs, as the kubelet gives `kubepods`.
+
+    They are never below the kernel's default, as the kubelet's are on cgroup v2 with fewer than three CPUs.
+    Source: kubelet cm/node_container_manager_linux.go (getCgroupConfig).
+    """
+    return max(shares_of(allocatable_millis), _DEFAULT_SHARES[cgroup_version])
 
 
 def quota_of(cpu_millis: int) -> int:

@@ -73,6 +73,8 @@ class Corner:
         for name, file in (("AllowedCPUs", "cpuset.cpus"), ("AllowedMemoryNodes", "cpuset.mems")):
             if name in said and name not in self.lost:
                 self.kernel.write(self.kernel.root / group / file, str(CPUSet(int.from_bytes(said[name][1], "little"))))
+        if "CPUWeight" in said:
+            self.kernel.write(self.kernel.root / group / "cpu.weight", str(said["CPUWeight"][1]))
         if "CPUQuotaPerSecUSec" in said:
             self.kernel.write(self.kernel.root / group / "cpu.max", f"{said['CPUQuotaPerSecUSec'][1] // 10} 100000")
 
@@ -205,6 +207,14 @@ def process() -> Iterator[Process]:
 
 def scope(corner: Corner) -> PurePosixPath:
     return PurePosixPath(r"pinfold.slice/pinfold-podu\x2d1.slice/pinfold-u-1.main.scope")
+
+
+def test_weight_of_the_parent_slice_is_set_once_as_a_unit_property(corner: Corner, process: Process) -> None:
+    corner.exec.prepare(MAIN, Settings(), NARROW, process)
+    corner.manager.calls.clear()
+    for _ in range(2):
+        corner.exec.set_weight(6000)
+    assert corner.manager.calls == [("SetUnitProperties", ("pinfold.slice", True, [("CPUWeight", ("t", 235))]))]
 
 
 def test_exec_starts_a_scope_in_its_pods_slice_around_the_process(corner: Corner, process: Process) -> None:

@@ -93,6 +93,7 @@ def _config() -> tuple[Schema, dict[str, Schema]]:
     keys["reservedSystemCPUs"] = {"type": ["string", "integer"]}
     amounts = {"type": "object", "additionalProperties": {"type": ["string", "number", "null"]}}
     keys |= {"kubeReserved": amounts, "systemReserved": amounts}
+    sections["EnforcementSection"]["properties"]["hostIsolation"]["anyOf"].append(_FLAG)
     return config, sections
 
 

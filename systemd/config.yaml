@@ -41,6 +41,8 @@ enforcement:
   nri: {}
   # Beside a kubelet: a pod for which no CPUs are free waits, instead of starting in the shared pool.
   #unplaced: wait
+  # Keep host services, interrupts and workqueues off exclusive CPUs: docs/isolation.md.
+  #hostIsolation: true
 
 # Metrics and health, on loopback. port 0: none.
 http:

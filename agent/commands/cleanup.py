@@ -8,7 +8,7 @@ from pathlib import Path
 
 import click
 
-from agent.commands.hand_back import release_cgroups
+from agent.commands.hand_back import release_node
 from agent.commands.handover import HANDED_BACK
 from agent.commands.options import config_options, parse_flags
 from agent.commands.release import render_changes
@@ -73,7 +73,7 @@ def clean_node(config: Path | None, flags: tuple[str, ...]) -> int:
         state = State(Epoch(0, "0" * 16))
         with suppress(BadInputError):  # the cgroups' names are enough
             state = read_state(directory)
-        result = release_cgroups(values, state, apply=True)
+        result = release_node(values, state, apply=True)
         for line in render_changes(result):
             click.echo(line)
         if result["failed"]:

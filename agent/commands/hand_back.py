@@ -18,6 +18,7 @@ from agent.config.schema import Config
 from agent.daemon.backends import assemble, systemd
 from agent.daemon.control import encode_pin
 from agent.daemon.enforcement import Target
+from agent.daemon.host_isolation import restore_host
 from agent.daemon.kubelet_policy import kubelet_policy
 from agent.daemon.node_kubelet import kubelet_cgroup_root, kubelet_defaults, node_kubelet
 from agent.daemon.rules import read_machine
@@ -64,8 +65,14 @@ def widen(writer: Groups, groups: Iterable[PurePosixPath], online: CPUSet) -> No
             continue
 
 
+def release_node(config: Config, state: State, *, apply: bool) -> Mapping[str, Any]:
+    """Restore the host and release the cgroups; return the response of `release`. Raises CgroupError."""
+    host = restore_host(config, apply=apply)
+    return host.added_to(release_cgroups(config, state, apply=apply))
+
+
 def release_cgroups(config: Config, state: State, *, apply: bool) -> Mapping[str, Any]:
-    """Give every container all CPUs and memory nodes and the quota of its limits; return the response of `release`.
+    """Give every container all CPUs and memory nodes and the quota of its limits; return the writes and failures.
 
     The cpusets of systemd units are reset. If the kubelet's managers are active, only QoS and pod cgroups are widened.
     Raises CgroupError.

@@ -218,7 +218,13 @@ def _is_of_policy_none(path: Path) -> bool:
 def _hand_back_cgroups(config: Config, state: State, kubelet: Kubelet, *, apply_: bool) -> None:
     # These ask systemd and the runtime, which no other checkpoint command needs.
     from agent.commands.hand_back import hand_back_cgroups, keep_quotas_lifted
+    from agent.daemon.host_isolation import restore_host
 
+    host = restore_host(config, apply=apply_)
+    for change in host.changes:
+        click.echo(f"{'restored' if apply_ else 'to restore'}: {visible(change['setting'])}: cpus {change['cpus']}")
+    for setting, why in host.failed.items():
+        click.echo(f"warning: not restored: {visible(setting)}: {visible(why)}")
     groups = hand_back_cgroups(config, state, read_machine(config).topology.all, apply=apply_)
     for group in groups:
         click.echo(f"{'widened' if apply_ else 'to widen'}: {visible(str(group))}")

@@ -45,7 +45,7 @@ def command(mode: str, output: str, socket: Path, config: Path | None, flags: tu
 def _without_agent(config: Path | None, flags: tuple[str, ...], *, apply: bool) -> Mapping[str, Any]:
     """The same by this process. What a lost or damaged state cannot say, the cgroups' names do."""
     # here, for a running agent needs none of it
-    from agent.commands.hand_back import release_cgroups
+    from agent.commands.hand_back import release_node
     from agent.commands.state_files import read_state
     from agent.config.load import load
     from agent.model.state import Epoch, State
@@ -58,16 +58,16 @@ def _without_agent(config: Path | None, flags: tuple[str, ...], *, apply: bool) 
     with suppress(BadInputError):
         state = read_state(directory)
     if not apply or not directory.is_dir():
-        return release_cgroups(values, state, apply=apply)
+        return release_node(values, state, apply=apply)
     with StateStore(directory):  # held, so that no agent starts meanwhile
         ModeFile(directory / "mode").set(Mode.RELEASED)
-        return release_cgroups(values, state, apply=True)
+        return release_node(values, state, apply=True)
 
 
 def render(answer: Mapping[str, Any]) -> Iterator[str]:
     """The answer as lines for people."""
     yield from render_changes(answer)
-    count = len(answer["changes"])
+    count = len(answer["changes"]) + len(answer.get("host", ()))
     if answer["applied"]:
         yield f"released: {count} writes; the agent gives nothing exclusive until `pinfold pause --off`"
     else:
@@ -75,10 +75,12 @@ def render(answer: Mapping[str, Any]) -> Iterator[str]:
 
 
 def render_changes(answer: Mapping[str, Any]) -> Iterator[str]:
-    """Yield a line for each cgroup that is written, and for each that could not be."""
+    """Yield a line for each cgroup and host setting that is written, and for each that could not be."""
     for change in answer["changes"]:
         settings = "  ".join(f"{name} {value}" for name, value in change["settings"].items())
         of = f" of {change['pod']}" if change["pod"] else ""
         yield f"{visible(change['cgroup'])}{of}: {settings}"
+    for change in answer.get("host", ()):
+        yield f"{visible(change['setting'])}: cpus {change['cpus']}"
     for cgroup, why in answer["failed"].items():
         yield f"FAILED {visible(cgroup)}: {visible(why)}"

@@ -141,6 +141,8 @@ def render(status: Mapping[str, Any], now: float | None = None, *, wide: bool = 
     if count := status.get("enforcement", {}).get("not applied"):
         containers = f"{count} running container{'s' * (count != 1)}"
         yield f"{toned('not applied', Tone.BAD)}: the kernel does not enforce the allocation of {containers}"
+    if isolation := status.get("hostIsolation"):
+        yield _host_isolation(isolation)
     for problem in status["problems"]:
         yield f"{toned('problem', Tone.WARNING)}  {visible(problem)}"
     yield ""
@@ -167,6 +169,17 @@ def _lines(status: Mapping[str, Any], output: str, *, whole: bool) -> Iterator[s
 def _agent(agent: Mapping[str, Any], now: float) -> str:
     page = f", status page {agent['page']}" if agent["page"] else ""
     return f"agent  PID {agent['pid']}, for {format_age(now - agent['startedSeconds'])}{page}"
+
+
+def _host_isolation(isolation: Mapping[str, Any]) -> str:
+    parts = []
+    for name, part in isolation["parts"].items():
+        state = toned(part["state"], Tone.GOOD if part["state"] == "isolated" else Tone.WARNING)
+        first, more = ", ".join(part["exempt"][:2]), len(part["exempt"]) - 2
+        exempt = f" except {visible(first)}" + (f" and {more} more" if more > 0 else "") if first else ""
+        parts.append(f"{name} {state}{exempt}")
+    cpus = cpu_names(CPUSet.parse(isolation["cpus"])) if isolation["cpus"] else "no exclusive CPUs"
+    return f"host isolation ({cpus}): {'; '.join(parts)}"
 
 
 def _numa(nodes: Sequence[Mapping[str, Any]], *, wide: bool) -> Iterator[str]:

@@ -442,6 +442,14 @@ class NRISection(Section):
     required: bool = False  # the runtime requires this plugin: exclusive CPUs also go into the container's spec
 
 
+class HostIsolationSection(Section):
+    """What is kept off the CPUs that are exclusive at the moment."""
+
+    services: bool = True  # every cgroup that holds no pods; needs cgroup v2
+    interrupts: bool = True  # movable IRQs, the default of new ones, and irqbalance
+    workqueues: bool = True  # the kernel's unbound workqueues
+
+
 class BackendTraits(NamedTuple):
     """What a value of `enforcement.backend` implies. Code checks these and never the name."""
 
@@ -483,6 +491,15 @@ class EnforcementSection(Section):
     nri: NRISection | None = None  # None: containers do not wait for their CPUs
     unplaced: Literal["share", "wait"] = "share"  # whether a pod without free CPUs starts in the shared pool
     restartUnpinned: bool = False  # restart, once, an exclusive container that started before its cpuset was applied
+    hostIsolation: HostIsolationSection | None = None  # None: the host may use exclusive CPUs
+
+    @field_validator("hostIsolation", mode="before")
+    @classmethod
+    def _switch(cls, value: object) -> object:
+        """Accept true for {} and false for null."""
+        if isinstance(value, bool):
+            return {} if value else None
+        return value
 
     @model_validator(mode="after")
     def _needs(self) -> EnforcementSection:

@@ -12,6 +12,7 @@ from typing import Any, Protocol
 
 from agent.daemon.desired import Desired
 from agent.daemon.enforcement import Enforcement
+from agent.daemon.host_isolation import HostIsolation, Restored
 from agent.daemon.state import StateManager
 from agent.errors import AgentError, BadInputError
 from agent.formats.explanation import Explanation, explain, explain_each
@@ -63,6 +64,7 @@ class ControlMethods:
     late_starts: Callable[[], Mapping[str, tuple[str, ...]]] = dict  # by pod UID, containers that started unpinned
     verification: Callable[[], Verification] = Verification
     stop: Callable[[], None] = lambda: None  # as SIGTERM does
+    host: HostIsolation | None = None
     started_seconds: float = field(default_factory=time.time)
 
     def call(self, method: str, params: Mapping[str, Any]) -> Mapping[str, Any]:
@@ -114,6 +116,8 @@ class ControlMethods:
             late_starts=self.late_starts(),
             verification=self.verification(),
         )
+        if self.host is not None and (isolation := self.host.status()) is not None:
+            status = {**status, "hostIsolation": isolation}
         return {**status, "agent": agent}
 
     def _reload(self) -> None:
@@ -142,13 +146,16 @@ class ControlMethods:
         """Return the cgroup writes of a release. With `apply`, they are made once the mode is saved."""
         pins = self.enforcement.plan(replace(self.state_manager.snapshot.target, released=True))
         changes = [encode_pin(pin, self.state_manager.state.pods) for pin in pins]
+        host = self.host.plan_release() if self.host is not None else Restored([], {})
         if not apply:
-            return {"applied": False, "changes": changes, "failed": {}}
+            return host.added_to({"applied": False, "changes": changes, "failed": {}})
         self.desired.release()
         self._apply_mode("released: every container may use every CPU", writes=len(pins))
         failed = self.enforcement.apply(self.state_manager.snapshot.target).faults
         shown = {str(key): str(error) for key, error in failed.items()}
-        return {"applied": True, "changes": changes, "failed": shown}
+        if self.host is not None:
+            shown |= self.host.release_failures()
+        return host.added_to({"applied": True, "changes": changes, "failed": shown})
 
     def _repair(self, directory: str, *, apply: bool) -> Mapping[str, Any]:
         """Plan or apply a repair. `steps` is None if this agent uses another state directory."""
@@ -228,6 +235,8 @@ class ControlMethods:
         wanted, groups = self.enforcement.prepare(
             self.state_manager.snapshot.target, ContainerCgroup(pod.uid, container), process
         )
+        if self.host is not None and state.grants.cpu.held_by(pod.uid):
+            self.host.wait()
         say(_log, logging.INFO, "exec", pod=pod.namespaced_name, container=container, cpus=wanted.cpus)
         return ExecGrant(
             pod.uid,

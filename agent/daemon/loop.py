@@ -19,6 +19,7 @@ from agent.daemon.desired import Desired, RulesSource
 from agent.daemon.enforcement import Enforcement
 from agent.daemon.events import EventRecorder
 from agent.daemon.first_state import running_containers
+from agent.daemon.host_isolation import HostIsolation
 from agent.daemon.inbox import Changed, ControlRequest, Inbox
 from agent.daemon.late_starts import LateStartWatch
 from agent.daemon.observe import DeviceWatch, Observer, PodSources
@@ -76,6 +77,7 @@ class Outputs:
     decision_log: DecisionLog | None = None
     announce: Callable[[PodEvent], None] = lambda event: None  # writes a Kubernetes Event
     evictions: Evictions | None = None
+    host: HostIsolation | None = None
     restart: Callable[[ContainerCgroup], None] | None = None  # stops a container that started unpinned
     recreate_sockets: Callable[[], str] = lambda: ""  # those whose file was removed; returns the error, if any
     page: str = ""  # the URL of the status page
@@ -112,7 +114,7 @@ class Daemon:
             started=lambda: gate.instances if gate is not None else {},
             refuse_growth=inputs.refuse_growth,
         )
-        self._starts = PendingStarts(state_manager, enforcement)
+        self._starts = PendingStarts(state_manager, enforcement, outputs.host)
         self._late = late = LateStartWatch(
             state_manager, gate, inputs.sources.find, problems, calls, outputs.announce, outputs.restart
         )
@@ -128,6 +130,7 @@ class Daemon:
             late_starts=late.by_pod,
             verification=lambda: verifier.verification,
             stop=inbox.stop,
+            host=outputs.host,
         )
         self._recovered = False  # whether the containers that ran before the agent started have been adopted
         self._mispinned = 0  # cgroups that differed from the state after the last enforcement
@@ -306,6 +309,8 @@ class Daemon:
 
     def _enforce(self, *, resync: bool) -> None:
         target = self._state_manager.snapshot.target
+        if self._outputs.host is not None:
+            self._outputs.host.update(self._state_manager.snapshot)
         if not resync and not self._enforcement.needs_apply(target):
             return
         with self._reporting_errors("enforcement"):
@@ -356,4 +361,5 @@ class Daemon:
     def _problem_texts(self) -> tuple[str, ...]:
         """Return the problems that do not affect readiness, one sentence each."""
         gate = (self._gate.problem,) if self._gate is not None and self._gate.problem else ()
-        return (*self._observer.problems(), *self._enforcement.problems(), *gate)
+        host = self._outputs.host.problems() if self._outputs.host is not None else ()
+        return (*self._observer.problems(), *self._enforcement.problems(), *host, *gate)

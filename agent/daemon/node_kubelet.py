@@ -78,8 +78,12 @@ def kubelet_cgroup_root(config: Config) -> str:
     """Return the kubelet's `cgroupRoot`: as configured, or else from its files and flags."""
     if (configured := config.enforcement.kubeletCgroupRoot).strip("/"):
         return configured
-    settings = locate_kubelet(config).settings
-    return str(settings.node.get("cgroupRoot") or "/") if settings is not None else "/"
+    return cgroup_root_of(locate_kubelet(config))
+
+
+def cgroup_root_of(kubelet: Kubelet) -> str:
+    """Return the `cgroupRoot` in a kubelet's files and flags; "/" if they are unknown."""
+    return str(kubelet.settings.node.get("cgroupRoot") or "/") if kubelet.settings is not None else "/"
 
 
 class KubeletWatch:

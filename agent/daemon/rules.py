@@ -17,6 +17,7 @@ from agent.model.quantity import Quantity
 from agent.node.machine.capture import open_sysroot
 from agent.node.machine.topology import read_topology
 from agent.policy.discovery import policy_machine
+from agent.policy.host_isolation import Part
 from agent.policy.managers import policy_in_force, start
 
 _log = logging.getLogger("pinfold")
@@ -26,7 +27,7 @@ _log = logging.getLogger("pinfold")
 _RELOADABLE_KEYS = {
     "node": ("root", "minSharedCPUs", "maxPods", "podsPerCore", "freeHugepages"),
     "state": ("memoryTolerance", "confirmNewCPUs"),
-    "enforcement": ("periodSeconds", "podQuota"),
+    "enforcement": ("periodSeconds", "podQuota", "hostIsolation"),
     "sources": ("manifests",),
     "reports": (),
     "podResources": (),
@@ -124,13 +125,14 @@ def rules_of(machine: Machine, config: Config) -> NodeRules:
 
 
 def _loop_options(config: Config) -> LoopOptions:
-    manifests = config.sources.manifests
+    manifests, isolation = config.sources.manifests, config.enforcement.hostIsolation
     return LoopOptions(
         manifests=Path(manifests.path) if manifests is not None else None,
         poll_seconds=manifests.periodSeconds if manifests is not None else 3600.0,
         resync_seconds=config.enforcement.periodSeconds,
         strict_pod_quota=config.enforcement.podQuota == "strict",
         cfs_quota=config.cpuCFSQuota,
+        host_isolation=frozenset(part for part in Part if isolation is not None and getattr(isolation, part)),
         free_hugepages=partial(free_hugepages_now, config),
         reported_hugepages=partial(refusing_hugepages, config),
     )

@@ -12,23 +12,31 @@ import signal
 from collections.abc import Callable
 from contextlib import ExitStack
 from functools import partial
-from pathlib import Path
+from pathlib import Path, PurePosixPath
 from typing import TYPE_CHECKING, Any
 
 from agent.bounded_calls import BoundedCalls
 from agent.config.kubelet.locate import Kubelet
 from agent.config.load import LoadedConfig, load
 from agent.config.schema import Config
-from agent.daemon.backends import Backend, observe_only
+from agent.daemon.backends import Backend, group_path, observe_only
 from agent.daemon.descriptors import agent_listeners, reserve_descriptors
 from agent.daemon.enforcement import Enforcement
 from agent.daemon.first_state import resume
+from agent.daemon.host_isolation import HostIsolation, isolator_of
 from agent.daemon.inbox import Changed, Inbox
 from agent.daemon.kubelet_policy import has_stopped_pinning
 from agent.daemon.kubelet_reservation import reservation_problem
 from agent.daemon.late_starts import restarter
 from agent.daemon.loop import Daemon, Inputs, Outputs
-from agent.daemon.node_kubelet import KubeletWatch, follows_kubelet, kubelet_defaults, node_kubelet, with_kubelet
+from agent.daemon.node_kubelet import (
+    KubeletWatch,
+    cgroup_root_of,
+    follows_kubelet,
+    kubelet_defaults,
+    node_kubelet,
+    with_kubelet,
+)
 from agent.daemon.observe import DeviceWatch, PodSources
 from agent.daemon.preflight import config_warnings, gated, prepare
 from agent.daemon.publish import Publisher
@@ -46,6 +54,7 @@ from agent.node.state.decision_log import DecisionLog
 from agent.node.state.kubelet_files import KubeletFiles
 from agent.node.state.store import StateStore
 from agent.own_pod import own_pod
+from agent.policy.host_isolation import workload_cgroups
 from agent.policy.managers import why_nothing_is_pinned
 from agent.policy.podresources import Shape
 from agent.serve.health import Check, HealthChecks
@@ -138,6 +147,7 @@ def run(
             decision_log=_decision_log(config),
             announce=announce,
             evictions=evictions,
+            host=_host_isolation(config, enforcement, watch, stack) if state_manager.frozen is None else None,
             restart=restarter(config.enforcement.runtimeEndpoint, stack) if restarts else None,
             recreate_sockets=serving.recreate_sockets,
             page=page_address(config),
@@ -177,6 +187,18 @@ def _observe_only(backend: Backend, health_checks: HealthChecks) -> Enforcement:
         health_checks.set("kubelet", Check(True, f"only observing: {conflicts}"))
         say(_log, logging.WARNING, "only observing", why=conflicts)
     return observe_only(conflicts)
+
+
+def _host_isolation(config: Config, enforcement: Enforcement, watch: KubeletWatch, stack: ExitStack) -> HostIsolation:
+    """Build host isolation even if it is disabled: a reload may enable it, and an earlier agent's changes are restored."""
+
+    def workloads() -> frozenset[PurePosixPath]:
+        roots = (config.enforcement.kubeletCgroupRoot, cgroup_root_of(watch.kubelet))
+        return workload_cgroups(group_path(config.enforcement.parent), roots)
+
+    host = HostIsolation(isolator_of(config), workloads, enforces=enforcement.hierarchy is not None)
+    stack.callback(host.stop)
+    return host
 
 
 def _queue_server(config: Config, loop: ServingLoop, stack: ExitStack) -> QueueServer | None:

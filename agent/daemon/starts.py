@@ -9,6 +9,7 @@ from dataclasses import dataclass, field, replace
 from enum import StrEnum
 
 from agent.daemon.enforcement import Enforcement
+from agent.daemon.host_isolation import HostIsolation
 from agent.daemon.state import Snapshot, StateManager
 from agent.log import say
 from agent.model.state import State
@@ -64,9 +65,12 @@ class StartRequest:
 class PendingStarts:
     """The containers that wait until their pod is decided. Only the loop calls it."""
 
-    def __init__(self, state_manager: StateManager, enforcement: Enforcement) -> None:
+    def __init__(
+        self, state_manager: StateManager, enforcement: Enforcement, host: HostIsolation | None = None
+    ) -> None:
         self._state_manager = state_manager
         self._enforcement = enforcement
+        self._host = host
         self._waiting: list[StartRequest] = []
 
     def add(self, request: StartRequest) -> None:
@@ -89,6 +93,10 @@ class PendingStarts:
                     self._pinned(request)
             return False
         outcome = self._pinned(request)
+        if self._host is not None and outcome is StartOutcome.PINNED:
+            self._host.wait(
+                (request.due - time.monotonic()) / 2
+            )  # the rest is for the response, and for other containers
         if request.pin and outcome is StartOutcome.PINNED and time.monotonic() < request.due:
             self._enforcement.pinned_in_time(request.container)
         if request.response.set_running_or_notify_cancel():

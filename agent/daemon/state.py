@@ -20,6 +20,7 @@ from agent.node.state.files import FileOps
 from agent.node.state.mode import Mode, ModeFile
 from agent.node.state.store import NewerStateFileError, StateStore, StateWriteError
 from agent.policy.admission.node_fit import NodeCapacity, PodAmounts
+from agent.policy.host_isolation import Part
 from agent.policy.managers import Managers
 from agent.policy.memorymanager.hugepages import FreeHugepages
 from agent.policy.occupancy import bound_pods
@@ -43,6 +44,7 @@ class LoopOptions:
     resync_seconds: float = 3600.0  # between two checks of all cgroups
     strict_pod_quota: bool = False
     cfs_quota: bool = True
+    host_isolation: frozenset[Part] = frozenset()
     free_hugepages: Callable[[], FreeHugepages | None] = lambda: None  # reads the kernel's counts; None if ignored
     reported_hugepages: Callable[[], FreeHugepages | None] = lambda: None  # the same, if too few reject a pod
 

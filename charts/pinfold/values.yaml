@@ -39,6 +39,9 @@ config:
     nri: {} # containers start once their cpuset is applied
     unplaced: wait # a pod without free CPUs does not start; `share` runs it in the shared pool
     onKubeletPolicy: observe # change nothing while the kubelet's own managers are on
+    # true keeps host services, interrupts and workqueues off exclusive CPUs, and mounts the node's files for that.
+    # false restores the node, and keeps the mounts: docs/isolation.md.
+    # hostIsolation: true
   reports:
     kubernetes: # for schedulers and `kubectl pinfold`
       events: true

@@ -53,6 +53,11 @@ env:
 - {name: cgroup, hostPath: {path: /sys/fs/cgroup}}
 - {name: containerd, hostPath: {path: {{ dir .paths.runtimeSocket }}, type: Directory}}
 - {name: kubelet, hostPath: {path: {{ .paths.kubeletRoot }}}}
+{{- if .mountsHost }}
+- {name: host-irq, hostPath: {path: /proc/irq, type: Directory}}
+- {name: host-workqueue, hostPath: {path: /sys/devices/virtual/workqueue, type: Directory}}
+- {name: host-run, hostPath: {path: /run, type: Directory}} # irqbalance replaces its directory when it restarts
+{{- end }}
 {{- end }}
 
 {{/* Their mounts, given a pool and whether the kubelet's directory is read-only. */}}
@@ -63,6 +68,11 @@ env:
 - {name: cgroup, mountPath: /sys/fs/cgroup}
 - {name: containerd, mountPath: {{ dir $pool.paths.runtimeSocket }}}
 - {name: kubelet, mountPath: {{ $pool.paths.kubeletRoot }}, readOnly: {{ last . }}}
+{{- if $pool.mountsHost }}
+- {name: host-irq, mountPath: /run/pinfold-host/proc/irq}
+- {name: host-workqueue, mountPath: /run/pinfold-host/sys/devices/virtual/workqueue}
+- {name: host-run, mountPath: /run/pinfold-host/run, readOnly: true}
+{{- end }}
 {{- end }}
 
 {{/* A volume with the pod's annotation pinfold.dev/config as config.yaml. */}}

@@ -1,6 +1,7 @@
 {{/*
 The node pools with their complete settings, as a JSON list. The first one is for the nodes that belong to no named pool.
-Each has: name ("" for the first), suffix (of object names), nodes (a node selector requirement, if any), paths, resources, config.
+Each has: name ("" for the first), suffix (of object names), nodes (a node selector requirement, if any), paths, resources, config,
+and mountsHost (whether its pods mount the files of host isolation).
 */}}
 {{- define "pinfold.pools" -}}
 {{- $pools := list }}
@@ -61,6 +62,12 @@ Each has: name ("" for the first), suffix (of object names), nodes (a node selec
     {{- if kindIs "invalid" $amount }}{{ $_ := unset $reserved $resource }}{{ end }}
   {{- end }}
 {{- end }}
+{{- /* An agent needs the mounts to restore its node too: after `false`, and for one revision after the key was removed. */}}
+{{- $isolation := $config.enforcement.hostIsolation }}
+{{- $installed := lookup "v1" "ConfigMap" $root.Release.Namespace (printf "pinfold%s" $pool.suffix) }}
+{{- $before := (dig "data" "config.yaml" "" $installed | fromYaml).enforcement | default dict }}
+{{- $wasOn := or (kindIs "map" $before.hostIsolation) (eq (toJson $before.hostIsolation) "true") }}
+{{- $_ := set $pool "mountsHost" (or $wasOn (not (kindIs "invalid" $isolation))) }}
 {{- $_ := set $pool "paths" $paths }}
 {{- $_ := set $pool "config" $config }}
 {{- toJson $pool }}

@@ -1,0 +1,233 @@
+"""Runs host isolation (`enforcement.hostIsolation`) in its own thread, so that a slow write never blocks the loop."""
+
+from __future__ import annotations
+
+import logging
+import threading
+import time
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import suppress
+from dataclasses import dataclass
+from math import inf
+from pathlib import Path, PurePosixPath
+from typing import Any
+
+from agent.config.schema import Config
+from agent.daemon.rules import boot_id
+from agent.daemon.state import Snapshot
+from agent.errors import AgentError
+from agent.log import say
+from agent.model.cpuset import CPUSet
+from agent.node.host.irqbalance import IrqbalanceBusyError
+from agent.node.host.isolator import IRQBALANCE, RECORD, Isolator, Result
+from agent.node.host.settings import HostSettingError, HostSettings
+from agent.node.state.host_record import HostRecordFile
+from agent.node.state.mode import Mode
+from agent.policy.host_isolation import Goal, Part
+from agent.worker import Worker
+
+_log = logging.getLogger("pinfold")
+_WAIT_SECONDS = 2.0  # how long after a change of the goal a container may still be delayed for it
+_POLL_SECONDS = 1.0  # for what systemd resets at a daemon-reload, new top-level cgroups, and a new irqbalance
+_RESYNC_SECONDS = 20.0  # for everything else; reading 1,000 IRQs is too slow for every second
+_STALLED_SECONDS = 10.0
+_RELEASE_SECONDS = 5.0  # the loop is blocked meanwhile
+_IRQBALANCE_SECONDS = 25.0  # more than two of its rounds
+
+
+def isolator_of(config: Config) -> Isolator:
+    """Return the isolator of this node, without reading or changing a setting."""
+    settings = HostSettings(Path(config.node.root), Path(config.enforcement.cgroupRoot))
+    return Isolator(settings, HostRecordFile(Path(config.state.directory), boot_id(config)))
+
+
+def restore_host(config: Config, *, apply: bool) -> Restored:
+    """Restore the host's settings while no agent runs. This does not depend on `enforcement.hostIsolation`."""
+    isolator = isolator_of(config)
+    if not isolator.file.exists():
+        return Restored([], {})
+    result, error = isolator.apply(Goal(), dry_run=not apply), None
+    deadline = time.monotonic() + _IRQBALANCE_SECONDS
+    while apply and isinstance(error := isolator.update_bans(Goal()), IrqbalanceBusyError):
+        if time.monotonic() >= deadline:
+            break
+        time.sleep(_POLL_SECONDS)
+    return Restored(_changes(result), _failures(result, error))
+
+
+@dataclass(frozen=True, slots=True)
+class Restored:
+    """The host's part of a release. changes: a setting and its original CPUs each. failed: the reasons by setting."""
+
+    changes: list[dict[str, str]]
+    failed: dict[str, str]
+
+    def added_to(self, response: Mapping[str, Any]) -> Mapping[str, Any]:
+        """Return the response of `release` with this part."""
+        host = {"host": self.changes} if self.changes else {}
+        return {**response, **host, "failed": {**response["failed"], **self.failed}}
+
+
+@dataclass(frozen=True, slots=True)
+class _Report:
+    goal: Goal
+    result: Result
+    ban_error: AgentError | None = None
+
+
+class HostIsolation:
+    """Keeps the host at the goal of the last snapshot. Only the loop calls it; the thread starts when there is work.
+
+    workloads: returns the cgroups that must never be restricted.
+    enforces: False if the agent only observes; then the host is only restored.
+    """
+
+    def __init__(
+        self, isolator: Isolator, workloads: Callable[[], frozenset[PurePosixPath]], *, enforces: bool = True
+    ) -> None:
+        self._isolator = isolator
+        self._workloads = workloads
+        self._enforces = enforces
+        self._worker = Worker("host-isolation", self._work, self._wake)
+        self._changed = threading.Condition()
+        self._goal = Goal()
+        self._requested = self._completed = 0  # counts of the passes that the loop asked for
+        self._behind_since = inf  # when the oldest request that is not completed was made
+        self._busy_since = inf  # when the pass in progress began
+        self._report = _Report(Goal(), Result())
+        if isolator.file.exists():
+            self._requested = 1
+
+    def update(self, snapshot: Snapshot) -> None:
+        """Set the goal, without waiting for it."""
+        parts, goal = snapshot.rules.options.host_isolation, Goal()
+        if parts and self._enforces and snapshot.mode is not Mode.RELEASED:
+            nodes = {node: CPUSet(mask) for node, mask in snapshot.rules.managers.machine.topology.numa_masks.items()}
+            goal = Goal(parts, snapshot.state.grants.cpu.held, nodes, self._workloads())
+        if goal != self._goal or (self._requested and self._worker.ident is None):
+            self._request(goal)
+
+    def wait(self, seconds: float = inf) -> None:
+        """Wait for the goal on behalf of a starting container. A pass that hangs delays containers only once."""
+        with self._changed:
+            if self._completed != self._requested and self._worker.ident is not None:
+                left = min(seconds, self._behind_since + _WAIT_SECONDS - time.monotonic())
+                self._changed.wait_for(lambda: self._completed == self._requested, max(left, 0.0))
+
+    def plan_release(self) -> Restored:
+        """Return what a release would restore, according to the saved record."""
+        result = Isolator(self._isolator.settings, self._isolator.file).apply(Goal(), dry_run=True)
+        return Restored(_changes(result), {})
+
+    def release_failures(self) -> dict[str, str]:
+        """Wait for the restore that the release has requested, or retry it; return what is not restored."""
+        if self._worker.ident is None:
+            return {}
+        self._request(self._goal)
+        with self._changed:
+            if not self._changed.wait_for(lambda: self._completed == self._requested, _RELEASE_SECONDS):
+                return {"host isolation": "timed out while restoring the host; the agent continues with it"}
+            return _failures(self._report.result, self._report.ban_error)
+
+    def status(self) -> Mapping[str, Any] | None:
+        """Return the state of each enabled part, as last read from the kernel; None if none is enabled."""
+        if not self._goal.parts:
+            return None
+        report, parts = self._report, dict[str, Any]()
+        is_current = report.goal == self._goal and not self._is_stalled() and not self._worker.problem
+        for part in (each for each in Part if each in self._goal.parts):
+            if not is_current or (found := report.result.parts.get(part)) is None:
+                parts[part] = {"state": "pending", "isolated": 0, "exempt": [], "failed": {}}
+                continue
+            parts[part] = {
+                "state": "not isolated" if found.failed else "isolated",
+                "isolated": len(found.isolated),
+                "exempt": [str(each) for each in found.exempt],
+                "failed": {subject: str(error) for subject, error in found.failed.items()},
+            }
+        return {"cpus": str(self._goal.exclusive), "parts": parts}
+
+    def problems(self) -> tuple[str, ...]:
+        """Return what is not isolated or not restored, one sentence for each part."""
+        stalled = ("host isolation: a write to the host or to the state directory hangs",) if self._is_stalled() else ()
+        return (*stalled, *_problems(self._report))
+
+    def stop(self) -> None:
+        """Stop the thread. The host stays isolated, as containers stay pinned."""
+        self._worker.stop()
+        if not self._worker.is_alive():
+            self._isolator.irqbalance.close()
+
+    def _is_stalled(self) -> bool:
+        return time.monotonic() - self._busy_since > _STALLED_SECONDS
+
+    def _request(self, goal: Goal) -> None:
+        with self._changed:
+            self._goal, self._requested = goal, self._requested + 1
+            self._behind_since = min(self._behind_since, time.monotonic())
+            self._changed.notify_all()
+        if self._worker.ident is None:
+            self._worker.start()
+
+    def _wake(self) -> None:
+        with self._changed:
+            self._changed.notify_all()
+
+    def _work(self) -> None:
+        stopping, resync, cgroups = self._worker.stopping, -inf, self._cgroup_values(Result())
+        while not stopping.is_set():
+            with self._changed:
+                goal, request, result = self._goal, self._requested, self._report.result
+            self._busy_since = time.monotonic()
+            if request != self._completed or self._busy_since >= resync or cgroups != self._cgroup_values(result):
+                result = self._isolator.apply(goal)
+                resync, cgroups = time.monotonic() + _RESYNC_SECONDS, self._cgroup_values(result)
+                self._log_writes(goal, result)
+            report = _Report(goal, result, self._isolator.update_bans(goal))
+            for problem in set(_problems(report)) - set(_problems(self._report)):
+                say(_log, logging.WARNING, "host isolation is incomplete", problem=problem)
+            is_idle = not goal.parts and not self._isolator.file.exists()
+            with self._changed:
+                self._report, self._completed, self._busy_since = report, request, inf
+                self._changed.notify_all()
+                if self._completed == self._requested and not stopping.is_set():
+                    self._behind_since = inf
+                    self._changed.wait(None if is_idle else _POLL_SECONDS)
+
+    def _cgroup_values(self, result: Result) -> Mapping[str, str]:
+        if (services := result.parts.get(Part.SERVICES)) is not None:
+            with suppress(HostSettingError):  # the next pass reports it
+                return self._isolator.settings.cgroup_values([each.key[1] for each in services.isolated])
+        return {}
+
+    def _log_writes(self, goal: Goal, result: Result) -> None:
+        if not result.written:
+            return
+        event = "host isolation repaired" if goal == self._report.goal else "host isolated"
+        first = ", ".join(str(each.setting) for each in result.written[:3])
+        event = event if goal.exclusive else "host restored"
+        say(_log, logging.INFO, event, exclusive=str(goal.exclusive), writes=len(result.written), first=first)
+
+
+def _problems(report: _Report) -> Iterator[str]:
+    for part, found in report.result.parts.items():
+        if found.failed:
+            subject, error = next(iter(found.failed.items()))
+            where = "" if subject in (part, RECORD) else f"{subject}: "
+            more = f", and {len(found.failed) - 1} more" if len(found.failed) > 1 else ""
+            state = "isolated" if part in report.goal.parts else "restored"
+            yield f"host isolation: {part} are not {state}: {where}{error}{more} ({error.hint})"
+    for other in (report.result.record_error, report.ban_error):
+        if other is not None and not isinstance(other, IrqbalanceBusyError):
+            yield f"host isolation: {other} ({other.hint})"
+
+
+def _changes(result: Result) -> list[dict[str, str]]:
+    return [{"setting": str(each.setting), "cpus": str(each.cpus or each.setting.inherited)} for each in result.written]
+
+
+def _failures(result: Result, ban_error: AgentError | None) -> dict[str, str]:
+    errors: dict[str, AgentError | None] = {RECORD: result.record_error, IRQBALANCE: ban_error}
+    for found in result.parts.values():
+        errors |= found.failed
+    return {subject: f"{error} ({error.hint})" for subject, error in errors.items() if error is not None}

@@ -1,0 +1,103 @@
+"""A client of irqbalance's control socket, which takes one request per connection (irqbalance.c, sock_handle).
+
+A ban replaces the one that irqbalance was configured with, takes effect at its next round, and is lost when it restarts.
+After a ban, irqbalance may not accept connections for a whole round, so nothing here waits for it.
+"""
+
+from __future__ import annotations
+
+import re
+import socket
+from contextlib import suppress
+from pathlib import Path
+
+from agent.model.cpuset import CPUListError, CPUSet
+from agent.node.host.settings import HostSettingError, mounts_hint
+from agent.node.machine.sysfs import parse_mask
+
+_SOCKET = re.compile(r"irqbalance(\d{1,9})\.sock", re.ASCII)
+_BANNED = re.compile(rb"BANNED ([0-9a-f,]+)")
+_MAX_REQUEST_BYTES = 499  # it reads 500 bytes and ignores the rest
+_RESPONSE_SECONDS = 0.1
+
+
+class IrqbalanceBusyError(HostSettingError):
+    """irqbalance does not accept requests at the moment."""
+
+    hint = "it does so again after its current round, by default within 10 s"
+
+
+class Irqbalance:
+    """The irqbalance processes of one machine. directory: the host's /run/irqbalance. proc: /proc."""
+
+    def __init__(self, directory: Path, proc: Path) -> None:
+        self._directory = directory
+        self._proc = proc
+        # A query stays open until it is answered: closing it would raise SIGPIPE in irqbalance.
+        self._queries: dict[int, socket.socket] = {}
+
+    def pids(self) -> list[int]:
+        """Return the running processes that have a socket."""
+        names = []
+        with suppress(OSError):  # the directory exists only while irqbalance runs
+            names = [path.name for path in self._directory.iterdir()]
+        return [int(found[1]) for found in map(_SOCKET.fullmatch, names) if found and self.is_running(int(found[1]))]
+
+    def is_running(self, pid: int) -> bool:
+        """Return whether this process is an irqbalance."""
+        try:
+            return (self._proc / str(pid) / "comm").read_bytes().strip() == b"irqbalance"
+        except OSError:
+            return False
+
+    def banned(self, pid: int) -> CPUSet:
+        """Return the CPUs that it does not use. Raises HostSettingError."""
+        peer = self._queries.pop(pid, None) or self._send(pid, "setup")
+        peer.settimeout(_RESPONSE_SECONDS)
+        response = b""
+        try:
+            while part := peer.recv(1 << 16):
+                response += part
+        except TimeoutError as error:
+            self._queries[pid] = peer
+            raise self._busy(pid) from error
+        except OSError as error:
+            peer.close()
+            raise HostSettingError(f"{self._path(pid)}: {error.strerror}") from error
+        peer.close()
+        with suppress(CPUListError):
+            if found := _BANNED.search(response):
+                return parse_mask(found[1].decode())
+        raise HostSettingError(f"{self._path(pid)}: unexpected response {response[:80]!r}")
+
+    def ban(self, pid: int, cpus: CPUSet) -> None:
+        """Replace the banned CPUs; an empty set returns to its own configuration. Raises HostSettingError."""
+        request = f"settings cpus {cpus or 'NULL'}"
+        if len(request) > _MAX_REQUEST_BYTES:
+            hint = "stop irqbalance, or the agent has to move IRQs back after each of its rounds"
+            raise HostSettingError(f"the list of {len(cpus)} banned CPUs is too long for irqbalance", hint=hint)
+        self._send(pid, request).close()
+
+    def close(self) -> None:
+        """Abandon unanswered queries."""
+        while self._queries:
+            self._queries.popitem()[1].close()
+
+    def _send(self, pid: int, request: str) -> socket.socket:
+        peer = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM | socket.SOCK_NONBLOCK)
+        try:
+            peer.connect(str(self._path(pid)))
+            peer.sendall(request.encode())
+        except OSError as error:
+            peer.close()
+            if isinstance(error, BlockingIOError):
+                raise self._busy(pid) from error
+            hint = mounts_hint() if isinstance(error, FileNotFoundError) else None
+            raise HostSettingError(f"{self._path(pid)}: {error.strerror or error}", hint=hint) from error
+        return peer
+
+    def _path(self, pid: int) -> Path:
+        return self._directory / f"irqbalance{pid}.sock"
+
+    def _busy(self, pid: int) -> IrqbalanceBusyError:
+        return IrqbalanceBusyError(f"{self._path(pid)}: irqbalance is busy")

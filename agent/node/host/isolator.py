@@ -1,0 +1,172 @@
+"""One pass of host isolation: read the settings, save the record, write, and read back. Restoring is a pass with no goal."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field, replace
+
+from agent.errors import AgentError
+from agent.model.cpuset import CPUSet
+from agent.node.host.irqbalance import Irqbalance
+from agent.node.host.settings import HostSettingError, HostSettings, UnmovableError
+from agent.node.state.host_record import DamagedHostRecordError, HostRecordError, HostRecordFile
+from agent.policy.host_isolation import Goal, Key, Part, Record, Setting, Write, plan_writes
+
+IRQBALANCE, RECORD = "irqbalance", "record"  # subjects of failures, besides settings and parts
+
+
+@dataclass(slots=True)
+class PartResult:
+    """The settings of one part, as read after the writes."""
+
+    isolated: list[Setting] = field(default_factory=list)  # they have no exclusive CPU
+    exempt: list[Setting] = field(default_factory=list)  # they have one, but are unmovable or belong to pods
+    failed: dict[str, AgentError] = field(default_factory=dict)  # by subject
+
+
+@dataclass(frozen=True, slots=True)
+class Result:
+    """The outcome of one pass."""
+
+    parts: Mapping[Part, PartResult] = field(default_factory=dict)  # those that are isolated or had to be restored
+    written: Sequence[Write] = ()
+    record_error: HostRecordError | None = None
+
+
+class Isolator:
+    """Brings the host to a goal. It is not thread-safe, and the caller must hold the state directory's lock."""
+
+    def __init__(self, settings: HostSettings, file: HostRecordFile) -> None:
+        self.settings = settings
+        self.file = file
+        self.irqbalance = Irqbalance(settings.host_path("run") / "irqbalance", settings.root / "proc")
+        self._record: Record | None = None  # as saved; None until it is loaded
+        self._damage: DamagedHostRecordError | None = None
+        self._unmovable: set[tuple[Key, tuple[str, ...]]] = set()
+        self._sent: dict[int, CPUSet] = {}  # the last ban, by irqbalance's PID
+
+    def apply(self, goal: Goal, *, dry_run: bool = False) -> Result:
+        """Write the settings that differ from the goal. Failures are part of the result."""
+        try:
+            record = self._load()
+        except HostRecordError as error:
+            return Result({part: PartResult(failed={RECORD: error}) for part in goal.parts}, record_error=error)
+        parts, settings, unknown = self._read(record, goal)
+        boot_isolated = self.settings.boot_isolated()
+        planned, writes = plan_writes(record, list(settings.values()), goal, boot_isolated, unknown)
+        if dry_run:
+            return Result(parts, writes, self._damage)
+        unsaved = self._save(planned)
+        written = []
+        for write in writes:
+            try:
+                if unsaved is not None and not write.restores:
+                    raise unsaved
+                if self._write(write, settings):
+                    written.append(write)
+            except AgentError as error:
+                parts[write.setting.key[0]].failed[str(write.setting)] = error
+        if writes and unsaved is None:  # forget the replaced values, which an administrator may set later
+            current = [each for each in settings.values() if not self._is_unmovable(each)]
+            unsaved = self._save(plan_writes(planned, current, goal, boot_isolated, unknown)[0])
+        for setting in settings.values():
+            if setting.key[0] in goal.parts:
+                self._classify(setting, goal, parts[setting.key[0]])
+        return Result(parts, written, unsaved or self._damage)
+
+    def update_bans(self, goal: Goal) -> AgentError | None:
+        """Ban the exclusive CPUs in irqbalance, in addition to those that it bans itself. Return the error, if any."""
+        exclusive = goal.exclusive if Part.INTERRUPTS in goal.parts else CPUSet()
+        try:
+            for pid in {*self._load().bans, *(self.irqbalance.pids() if exclusive else ())}:
+                self._update_ban(pid, exclusive)
+        except AgentError as error:
+            return error
+        return None
+
+    def _update_ban(self, pid: int, exclusive: CPUSet) -> None:
+        """Its own ban is read only once: until its next round, irqbalance still reports earlier bans of pinfold's."""
+        record, is_running = self._load(), self.irqbalance.is_running(pid)
+        if is_running and pid not in record.bans:
+            record = replace(record, bans={**record.bans, pid: self.irqbalance.banned(pid)})
+            if error := self._save(record):
+                raise error
+        if is_running and self._sent.get(pid) != (wanted := record.bans[pid] | exclusive):
+            self.irqbalance.ban(pid, wanted)
+            self._sent[pid] = wanted
+        if not (is_running and exclusive):
+            self._sent.pop(pid, None)
+            if error := self._save(replace(record, bans={k: v for k, v in record.bans.items() if k != pid})):
+                raise error
+
+    def _load(self) -> Record:
+        if self._record is None:
+            try:
+                self._record = self.file.load()
+            except DamagedHostRecordError as error:
+                self._record, self._damage = Record(), error
+        return self._record
+
+    def _save(self, record: Record) -> HostRecordError | None:
+        """Save the record if it differs from the file, which may also have been deleted, or be from another boot."""
+        if record != self._record or self.file.exists() != (record != Record()):
+            try:
+                self.file.save(record)
+            except HostRecordError as error:
+                return error
+            self._record = record
+        return None
+
+    def _read(self, record: Record, goal: Goal) -> tuple[dict[Part, PartResult], dict[Key, Setting], list[Key]]:
+        """Return a result with the errors for each relevant part, the settings, and the keys that could not be read."""
+        parts: dict[Part, PartResult] = {}
+        settings: dict[Key, Setting] = {}
+        unknown: list[Key] = []
+        for part in Part:
+            saved = [name for each, name in record.saved if each is part]
+            if part not in goal.parts and not saved:
+                continue
+            reading = self.settings.read(part, goal.workloads, saved)
+            parts[part] = PartResult()
+            for key, error in reading.errors.items():
+                known = (*saved, *(record.irqs if part is Part.INTERRUPTS else ()))
+                unknown += [(part, name) for name in known] if key is None else [key]
+                if key is None or part in goal.parts or key in record.saved:
+                    parts[part].failed[str(part if key is None else Setting(key, CPUSet(), CPUSet()))] = error
+            for each in reading.settings:
+                if not self._is_unmovable(each):
+                    settings[each.key] = each
+                elif part in goal.parts:
+                    self._classify(each, goal, parts[part])
+        return parts, settings, unknown
+
+    def _write(self, write: Write, settings: dict[Key, Setting]) -> bool:
+        """Write one setting and read it back into `settings`; return whether it changed. Raises HostSettingError."""
+        setting = write.setting
+        try:
+            self.settings.write(setting, write.cpus)
+        except UnmovableError:
+            self._unmovable.add((setting.key, setting.handlers))
+            return False
+        if (after := self.settings.read_one(setting.key)) is None:
+            del settings[setting.key]
+            return False
+        settings[setting.key] = replace(after, exempt=setting.exempt)
+        if after.cpus == setting.cpus:
+            raise HostSettingError(f"the kernel accepted {str(write.cpus)!r}, but kept {str(after.cpus)!r}")
+        return True
+
+    def _is_unmovable(self, setting: Setting) -> bool:
+        return (setting.key, setting.handlers) in self._unmovable
+
+    def _classify(self, setting: Setting, goal: Goal, result: PartResult) -> None:
+        if not (shared := setting.effective & goal.exclusive):
+            result.isolated.append(setting)
+        elif self._is_unmovable(setting):
+            if setting.handlers:  # otherwise it never fires
+                result.exempt.append(setting)
+        elif setting.exempt:
+            result.exempt.append(setting)
+        elif str(setting) not in result.failed:
+            hint = "allow it other CPUs too, or add its CPUs to reservedSystemCPUs"
+            result.failed[str(setting)] = HostSettingError(f"it may only use exclusive CPUs ({shared})", hint=hint)

@@ -1,0 +1,239 @@
+"""Reads and writes the CPUs of the host's cgroups, IRQs and unbound workqueues.
+
+Cgroups are written directly and not through `AllowedCPUs=`. A run-time property would replace an administrator's own value
+or be merged with it, and its drop-in could not be removed again without a daemon-reload.
+"""
+
+from __future__ import annotations
+
+import errno
+import os
+from collections.abc import Callable, Collection, Iterator
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass, field, replace
+from pathlib import Path, PurePosixPath
+
+from agent.errors import AgentError
+from agent.model.cpuset import CPUListError, CPUSet
+from agent.node.cgroups.files import CgroupFiles, KernelFiles
+from agent.node.machine.sysfs import parse_mask
+from agent.own_pod import advice
+from agent.policy.host_isolation import DEFAULT_IRQ, Key, Part, Setting, contains_any, is_workload
+
+# The unit and the chart mount the host's directories here, because the usual paths are read-only for the agent.
+HOST_MOUNTS = "run/pinfold-host"
+_IRQS, _WORKQUEUES = "proc/irq", "sys/devices/virtual/workqueue"
+_SEARCH_DEPTH = 6  # for the cgroups of pods
+_GONE = (errno.ENOENT, errno.ENODEV)
+
+
+class HostSettingError(AgentError):
+    """A setting of the host cannot be read or written."""
+
+    hint = "fix the error; a running agent retries automatically"
+
+
+class UnmovableError(HostSettingError):
+    """The kernel manages the affinity of this IRQ itself."""
+
+
+class HostFiles(KernelFiles):
+    """The real system calls. A write truncates, so that it also works on a captured tree."""
+
+    def write(self, path: str, text: str) -> None:
+        fd = os.open(path, os.O_WRONLY | os.O_TRUNC | os.O_CLOEXEC | os.O_NOFOLLOW)
+        try:
+            os.write(fd, text.encode("ascii"))
+        finally:
+            os.close(fd)
+
+
+@dataclass(slots=True)
+class Reading:
+    """The settings of one part. errors: by key, or under None if the part cannot be read at all."""
+
+    settings: list[Setting] = field(default_factory=list)
+    errors: dict[Key | None, HostSettingError] = field(default_factory=dict)
+
+
+class HostSettings:
+    """The settings of one machine. root: the directory with proc/, sys/ and run/. cgroups: the cgroup mount."""
+
+    def __init__(self, root: Path, cgroups: Path, files: CgroupFiles | None = None) -> None:
+        self.root = root
+        self._cgroups = cgroups
+        self._files = files or HostFiles()
+        self._irqs, self._workqueues = self.host_path(_IRQS), self.host_path(_WORKQUEUES)
+
+    def host_path(self, name: str) -> Path:
+        """Return where this process sees a directory of the host. Outside the unit, its mount points are empty."""
+        mounted = self.root / HOST_MOUNTS / name
+        with suppress(OSError):
+            if any(mounted.iterdir()):
+                return mounted
+        return self.root / name
+
+    def boot_isolated(self) -> CPUSet:
+        """Return the CPUs of `isolcpus=`."""
+        with suppress(HostSettingError):  # the kernel was built without CPU isolation
+            return self._cpus(self.root / "sys/devices/system/cpu/isolated")
+        return CPUSet()
+
+    def read(self, part: Part, workloads: Collection[PurePosixPath], saved: Collection[str]) -> Reading:
+        """Read all settings of a part. saved: cgroups to include even if they hold pods by now."""
+        reading = Reading()
+        try:
+            for name, exempt in self._names(part, workloads, saved).items():
+                try:
+                    if (setting := self.read_one((part, name))) is not None:
+                        reading.settings.append(replace(setting, exempt=True) if exempt else setting)
+                except HostSettingError as error:
+                    reading.errors[part, name] = error
+        except HostSettingError as error:
+            reading.errors[None] = error
+        return reading
+
+    def read_one(self, key: Key) -> Setting | None:
+        """Read one setting; None if its cgroup or IRQ no longer exists. Raises HostSettingError."""
+        part, name = key
+        path = self._path(key)
+        if part is Part.WORKQUEUES or key == (Part.INTERRUPTS, DEFAULT_IRQ):
+            cpus = self._cpus(path, parse_mask)
+            return Setting(key, cpus, cpus)
+        try:
+            return self._cgroup(key, path) if part is Part.SERVICES else self._irq(key, path)
+        except HostSettingError as error:
+            if not path.parent.is_dir():
+                return None
+            if part is Part.SERVICES and not path.exists():
+                hint = "enable it in cgroup.subtree_control of the parent, as Delegate= in pinfold.service does"
+                raise HostSettingError(f"cgroup {name}: the cpuset controller is not enabled", hint=hint) from error
+            raise
+
+    def write(self, setting: Setting, cpus: CPUSet) -> None:
+        """Write one setting, unless it no longer exists. Raises HostSettingError."""
+        part, name = setting.key
+        path, is_irq = self._path(setting.key), part is Part.INTERRUPTS and name != DEFAULT_IRQ
+        try:
+            self._files.write(str(path), f"{cpus if is_irq or part is Part.SERVICES else _mask_text(cpus)}\n")
+        except OSError as error:
+            if error.errno == errno.ENOSPC and not cpus:  # a cgroup with tasks cannot return to an empty cpuset
+                self.write(setting, self._unpartitioned())
+            elif is_irq and error.errno in (errno.EPERM, errno.EIO):  # older kernels return EIO
+                raise UnmovableError(f"{path}: {error.strerror}") from error
+            elif error.errno not in _GONE:
+                raise _explained(path, error) from error
+
+    def cgroup_values(self, names: Collection[str]) -> dict[str, str]:
+        """Return the raw cpusets of these cgroups and the top-level ones, as a cheap check for changes."""
+        values = {}
+        for name in {*names, *self._children(PurePosixPath())}:
+            with suppress(OSError):
+                values[name] = self._files.read(f"{self._cgroups}/{name}/cpuset.cpus")
+        return values
+
+    def _path(self, key: Key) -> Path:
+        part, name = key
+        if part is Part.SERVICES:
+            return self._cgroups / name / "cpuset.cpus"
+        if part is Part.WORKQUEUES:
+            return self._workqueues / "cpumask"
+        return self._irqs / ("default_smp_affinity" if name == DEFAULT_IRQ else f"{name}/smp_affinity_list")
+
+    def _names(self, part: Part, workloads: Collection[PurePosixPath], saved: Collection[str]) -> dict[str, bool]:
+        """Return the names of a part's settings, and for each whether it is exempt."""
+        if part is Part.WORKQUEUES:
+            return {"": False}
+        if part is Part.INTERRUPTS:
+            with _reading(self._irqs):
+                numbers = [name for name in self._files.children(str(self._irqs)) if name.isdecimal()]
+            return dict.fromkeys((DEFAULT_IRQ, *sorted(numbers, key=int)), False)
+        if not (self._cgroups / "cpuset.cpus.effective").exists():
+            raise HostSettingError(
+                f"{self._cgroups} is not a cgroup v2 hierarchy with the cpuset controller",
+                hint="on cgroup v1, use `pinfold host-services` and set enforcement.hostIsolation.services: false",
+            )
+        top = PurePosixPath()
+        found = {*workloads, *self._find_workloads(top, workloads)}
+        return dict.fromkeys(saved, True) | dict(self._host_cgroups(top, found))
+
+    def _find_workloads(self, parent: PurePosixPath, known: Collection[PurePosixPath]) -> Iterator[PurePosixPath]:
+        for name in self._children(parent):
+            if is_workload(group := parent / name, known):
+                yield group
+            elif len(group.parts) < _SEARCH_DEPTH:
+                yield from self._find_workloads(group, known)
+
+    def _host_cgroups(self, parent: PurePosixPath, workloads: Collection[PurePosixPath]) -> Iterator[tuple[str, bool]]:
+        """Yield the topmost cgroups without pods, and as exempt the services and scopes with pods, which own their subtree."""
+        for name in self._children(parent):
+            if (group := parent / name) in workloads:
+                continue
+            holds_pods = contains_any(group, workloads)
+            if holds_pods and group.suffix not in (".service", ".scope"):
+                yield from self._host_cgroups(group, workloads)
+            else:
+                yield str(group), holds_pods
+
+    def _children(self, group: PurePosixPath) -> list[str]:
+        path = self._cgroups / group
+        try:
+            return self._files.children(str(path))
+        except OSError as error:
+            if error.errno in _GONE:
+                return []
+            raise _explained(path, error) from error
+
+    def _cgroup(self, key: Key, path: Path) -> Setting:
+        is_partition = False
+        with suppress(OSError):
+            is_partition = self._files.read(f"{path}.partition") != "member"
+        effective, inherited = (self._cpus(each / "cpuset.cpus.effective") for each in path.parents[:2])
+        return Setting(key, self._cpus(path), effective, inherited, exempt=is_partition)
+
+    def _irq(self, key: Key, path: Path) -> Setting:
+        cpus, local = self._cpus(path), CPUSet()
+        with _reading(path.parent):
+            handlers = tuple(self._files.children(str(path.parent)))
+        with suppress(OSError, ValueError, HostSettingError):  # a kernel without NUMA
+            if (node := int(self._files.read(f"{path.parent}/node"))) >= 0:
+                local = self._cpus(self.root / f"sys/devices/system/node/node{node}/cpulist")
+        is_passed_through = any(name.startswith("vfio") for name in handlers)
+        return Setting(key, cpus, cpus, handlers=handlers, local=local, exempt=is_passed_through)
+
+    def _unpartitioned(self) -> CPUSet:
+        """Return all CPUs, including offline ones. Naming a CPU of a cpuset partition would invalidate the partition."""
+        possible, online = (self._cpus(self.root / "sys/devices/system/cpu" / name) for name in ("possible", "online"))
+        return (possible - online) | self._cpus(self._cgroups / "cpuset.cpus.effective")
+
+    def _cpus(self, path: Path, parse: Callable[[str], CPUSet] = CPUSet.parse) -> CPUSet:
+        with _reading(path):
+            return parse(self._files.read(str(path)))
+
+
+@contextmanager
+def _reading(path: Path) -> Iterator[None]:
+    try:
+        yield
+    except OSError as error:
+        raise _explained(path, error) from error
+    except CPUListError as error:
+        raise HostSettingError(f"{path}: {error}") from error
+
+
+def _explained(path: Path, error: OSError) -> HostSettingError:
+    return HostSettingError(f"{path}: {error.strerror}", hint=mounts_hint() if error.errno == errno.EROFS else None)
+
+
+def mounts_hint() -> str:
+    """Return what to do if this process cannot reach the host's files."""
+    return advice(
+        on_host="install the current pinfold.service, which has BindPaths= for these files, and restart it",
+        in_pod="set the chart's config.enforcement.hostIsolation to true or false, which mounts these files, or reboot",
+    )
+
+
+def _mask_text(cpus: CPUSet) -> str:
+    """Format the kernel's mask: 32-bit words, the most significant first. It rejects words beyond the machine's CPUs."""
+    shifts = reversed(range(0, cpus.mask.bit_length(), 32))
+    return ",".join(f"{cpus.mask >> shift & 0xFFFFFFFF:08x}" for shift in shifts).lstrip("0")

@@ -1,0 +1,93 @@
+"""The file with the original values of the host's settings, from which host isolation is undone."""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path, PurePosixPath
+from typing import Any
+
+from agent.errors import AgentError
+from agent.model.cpuset import CPUSet
+from agent.node.state.files import FileOps, read_up_to, replace_file, sync_directory
+from agent.policy.host_isolation import Key, Part, Record, Saved
+
+NAME = "host_isolation"
+_SCHEMA = 1
+_MAX_BYTES = 64 << 20
+
+
+class HostRecordError(AgentError):
+    """The record cannot be read or saved."""
+
+    hint = "check the state directory's permissions and free space; no host setting is restricted meanwhile"
+
+
+class DamagedHostRecordError(HostRecordError):
+    """The original values are lost."""
+
+    hint = "the host may keep fewer CPUs than it had, which does not harm pods, until the next reboot"
+
+
+class HostRecordFile:
+    """The file in the state `directory`. It exists only while there is something to restore."""
+
+    def __init__(self, directory: Path, boot_id: str, files: FileOps | None = None) -> None:
+        self.path = directory / NAME
+        self._boot_id = boot_id
+        self._files = files or FileOps()
+
+    def exists(self) -> bool:
+        return self._files.exists(self.path)
+
+    def load(self) -> Record:
+        """Return the record; an empty one if the file is missing or from another boot. Raises HostRecordError."""
+        try:
+            found = json.loads(read_up_to(self._files, self.path, _MAX_BYTES))
+            is_current, schema = found["bootId"] == self._boot_id, found["schema"]
+            if not is_current or schema == _SCHEMA:
+                return _decode(found) if is_current else Record()
+        except FileNotFoundError:
+            return Record()
+        except OSError as error:
+            raise HostRecordError(f"{self.path}: {error.strerror}") from error
+        except (AgentError, ValueError, LookupError, TypeError, AttributeError, RecursionError) as error:
+            raise DamagedHostRecordError(f"{self.path} is damaged, so the original values are lost") from error
+        hint = "use the pinfold version that wrote it, or reboot"
+        raise HostRecordError(f"{self.path}: has schema {schema!r:.20}, expected {_SCHEMA}", hint=hint)
+
+    def save(self, record: Record) -> None:
+        """Save the record durably. Raises HostRecordError; the file then has the old or the new record."""
+        try:
+            if record != Record():
+                replace_file(self._files, self.path, json.dumps(self._encode(record)).encode())
+            elif self.exists():
+                self._files.unlink(self.path)
+            sync_directory(self._files, self.path.parent)
+        except OSError as error:
+            raise HostRecordError(f"{self.path}: {error.strerror}") from error
+
+    def _encode(self, record: Record) -> dict[str, Any]:
+        saved = [
+            {"part": part, "name": name, "original": str(each.original), "written": sorted(map(str, each.written))}
+            for (part, name), each in record.saved.items()
+        ]
+        bans = {pid: str(cpus) for pid, cpus in record.bans.items()}
+        return {"schema": _SCHEMA, "bootId": self._boot_id, "saved": saved, "irqs": record.irqs, "bans": bans}
+
+
+def _decode(found: Any) -> Record:
+    return Record(
+        {
+            _key(each): Saved(CPUSet.parse(each["original"]), frozenset(map(CPUSet.parse, each["written"])))
+            for each in found["saved"]
+        },
+        {name: tuple(map(str, handlers)) for name, handlers in found["irqs"].items()},
+        {int(pid): CPUSet.parse(cpus) for pid, cpus in found["bans"].items()},
+    )
+
+
+def _key(entry: Any) -> Key:
+    path = PurePosixPath(entry["name"])
+    if path.is_absolute() or ".." in path.parts:
+        raise ValueError("the name leaves its directory")
+    return Part(entry["part"]), entry["name"]

@@ -1,0 +1,181 @@
+"""Decides which CPUs the host's services, interrupts and workqueues may use while some CPUs are exclusive.
+
+Every value is derived from the exclusive CPUs and the setting's original value, never from the previous write, so a missed
+or repeated step cannot accumulate. A value that pinfold did not write becomes the new original.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Collection, Iterable, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, field
+from enum import StrEnum
+from itertools import product
+from pathlib import PurePosixPath
+
+from agent.model.cpuset import CPUSet, union
+from agent.policy.cgroups.names import CgroupNameError, Driver, Kubepods
+from agent.policy.cgroups.systemd_units import exec_slice
+
+DEFAULT_IRQ = "default"
+# A runtime whose cgroup driver differs from the kubelet's puts containers outside kubepods, with "kubepods" in their names.
+# With cgroupsPerQOS: false there is no kubepods at all.
+_POD_CGROUP = re.compile(r"kubepods|^k8s\.io$|^(cri-containerd|crio)-[0-9a-f]{64}")
+
+
+class Part(StrEnum):
+    """What can be kept off exclusive CPUs. The values are the keys of `enforcement.hostIsolation`."""
+
+    SERVICES = "services"
+    INTERRUPTS = "interrupts"
+    WORKQUEUES = "workqueues"
+
+
+Key = tuple[Part, str]  # with a cgroup's path, an IRQ's number, DEFAULT_IRQ, or "" for the workqueue mask
+_DEFAULT_IRQ_KEY: Key = (Part.INTERRUPTS, DEFAULT_IRQ)
+
+
+@dataclass(frozen=True, slots=True)
+class Goal:
+    """What to isolate. The default isolates nothing, which restores every setting."""
+
+    parts: frozenset[Part] = frozenset()
+    exclusive: CPUSet = field(default_factory=CPUSet)
+    nodes: Mapping[int, CPUSet] = field(default_factory=dict)  # the online CPUs of each NUMA node
+    workloads: frozenset[PurePosixPath] = frozenset()  # see `workload_cgroups`
+
+
+@dataclass(frozen=True, slots=True)
+class Setting:
+    """One set of CPUs of the host, as the kernel has it."""
+
+    key: Key
+    cpus: CPUSet  # empty for a cgroup that follows its parent
+    effective: CPUSet
+    inherited: CPUSet = field(default_factory=CPUSet)  # what an empty `cpus` stands for
+    handlers: tuple[str, ...] = ()  # of an IRQ; they identify it, since numbers are reused
+    local: CPUSet = field(default_factory=CPUSet)  # the CPUs of the NUMA node of an IRQ's device, if it has one
+    exempt: bool = False  # it belongs to pods, so it is only ever restored
+
+    def __str__(self) -> str:
+        part, name = self.key
+        if part is Part.SERVICES:
+            return f"cgroup {name}"
+        if part is Part.WORKQUEUES:
+            return "unbound workqueues"
+        if name == DEFAULT_IRQ:
+            return "default IRQ affinity"
+        return f"IRQ {name} ({', '.join(self.handlers)})" if self.handlers else f"IRQ {name}"
+
+
+@dataclass(frozen=True, slots=True)
+class Saved:
+    """The original value of a setting, and the values of pinfold's that it may have now."""
+
+    original: CPUSet
+    written: frozenset[CPUSet]
+
+
+@dataclass(frozen=True, slots=True)
+class Record:
+    """Everything that is needed to restore the host. It is valid for one boot."""
+
+    saved: Mapping[Key, Saved] = field(default_factory=dict)
+    # the handlers of all IRQs by number, while any interrupt setting is saved; an IRQ that is missing here is new
+    irqs: Mapping[str, tuple[str, ...]] = field(default_factory=dict)
+    bans: Mapping[int, CPUSet] = field(default_factory=dict)  # by irqbalance's PID, the CPUs that it banned itself
+
+
+@dataclass(frozen=True, slots=True)
+class Write:
+    """A new value for a setting. restores: it is the original value, so it needs no record."""
+
+    setting: Setting
+    cpus: CPUSet
+    restores: bool
+
+
+def plan_writes(
+    record: Record,
+    settings: Sequence[Setting],
+    goal: Goal,
+    boot_isolated: CPUSet,
+    unknown: Collection[Key] = (),
+) -> tuple[Record, tuple[Write, ...]]:
+    """Return the record to save first, and the writes. After any subset of the writes, that record restores the host.
+
+    boot_isolated: the CPUs of `isolcpus=`.
+    unknown: saved settings that could not be read. Their entries are kept; other missing settings no longer exist.
+    """
+    saved = {key: record.saved[key] for key in unknown if key in record.saved}
+    irqs = {name: record.irqs[name] for part, name in unknown if part is Part.INTERRUPTS and name in record.irqs}
+    writes = []
+    for setting in settings:
+        part, name = setting.key
+        original = wanted = _original(record, setting)
+        if part in goal.parts and not setting.exempt:
+            wanted = _off_exclusive(setting, original, goal, boot_isolated)
+        if written := frozenset({setting.cpus, wanted} - {original}):
+            saved[setting.key] = Saved(original, written)
+        if wanted != setting.cpus:
+            writes.append(Write(setting, wanted, restores=wanted == original))
+        if part is Part.INTERRUPTS:
+            irqs[name] = setting.handlers or record.irqs.get(name, ())
+    has_interrupts = any(part is Part.INTERRUPTS for part, _ in saved)
+    return Record(saved, irqs if has_interrupts else {}, record.bans), tuple(writes)
+
+
+def _original(record: Record, setting: Setting) -> CPUSet:
+    """Return the value that the setting would have without pinfold."""
+    if setting.key[0] is Part.INTERRUPTS and _is_new_irq(record, setting):
+        # The kernel gave it pinfold's default, limited to the NUMA node of its device (kernel/irq/manage.c).
+        default = record.saved.get(_DEFAULT_IRQ_KEY)
+        if default is not None and setting.cpus in default.written:
+            return default.original
+        if default is not None and any(setting.cpus == each & setting.local for each in default.written):
+            return default.original & setting.local or default.original
+        return setting.cpus
+    entry = record.saved.get(setting.key)
+    return entry.original if entry is not None and setting.cpus in entry.written else setting.cpus
+
+
+def _is_new_irq(record: Record, setting: Setting) -> bool:
+    """An IRQ has no handler while its device is closed, and a shared one gains and loses handlers."""
+    before = record.irqs.get(setting.key[1])
+    return before is None or bool(before and setting.handlers and set(before).isdisjoint(setting.handlers))
+
+
+def _off_exclusive(setting: Setting, original: CPUSet, goal: Goal, boot_isolated: CPUSet) -> CPUSet:
+    """Return the original value without the exclusive CPUs; unchanged if no other CPU may be used."""
+    allowed = original or setting.inherited
+    if not allowed & goal.exclusive:
+        return original
+    free = union(goal.nodes.values()) - goal.exclusive
+    rest = free - boot_isolated
+    if setting.key[0] is Part.SERVICES:  # an administrator's AllowedCPUs= is a limit, and is never exceeded
+        return allowed & rest or allowed & free or original
+    # An x86 CPU has about 200 interrupt vectors, so IRQs are never all moved to the same few CPUs.
+    near = union(cpus for cpus in goal.nodes.values() if cpus & allowed)
+    return allowed & rest or near & rest or rest or free or original
+
+
+def workload_cgroups(parent: PurePosixPath, kubelet_roots: Iterable[str] = ()) -> frozenset[PurePosixPath]:
+    """Return the cgroups that hold pinfold's own containers and a kubelet's pods, with either driver, existing or not."""
+    found = {parent}
+    with suppress(CgroupNameError):  # a name that a driver cannot use has no cgroup of that driver
+        found.add(exec_slice(parent))
+    for root, driver in product(kubelet_roots, Driver):
+        with suppress(CgroupNameError):
+            found.add(Kubepods.below(driver, root).path)
+    return frozenset(found)
+
+
+def is_workload(group: PurePosixPath, workloads: Collection[PurePosixPath]) -> bool:
+    """Return whether everything in this cgroup belongs to pods."""
+    return group in workloads or _POD_CGROUP.search(group.name) is not None
+
+
+def contains_any(group: PurePosixPath, workloads: Iterable[PurePosixPath]) -> bool:
+    """Return whether restricting this cgroup would restrict one of `workloads`."""
+    return any(each.is_relative_to(group) for each in workloads)

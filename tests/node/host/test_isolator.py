@@ -1,0 +1,371 @@
+"""Isolating and restoring a host on a file tree."""
+
+from __future__ import annotations
+
+import errno
+import itertools
+import json
+import shutil
+from dataclasses import replace
+
+import pytest
+
+from agent.model.cpuset import CPUSet
+from agent.node.host.irqbalance import IrqbalanceBusyError
+from agent.node.host.settings import HOST_MOUNTS
+from agent.node.state.host_record import NAME, DamagedHostRecordError
+from agent.policy.host_isolation import Goal, Part
+from tests.faults import nothing
+from tests.node.host.scripted_host import ScriptedHost, ScriptedIrqbalance, goal
+from tests.waiting import wait_until
+
+
+@pytest.fixture
+def host(tmp_path_factory):
+    return ScriptedHost(tmp_path_factory.mktemp("h"))  # short, for the path of a socket
+
+
+def failures(result):
+    return {subject: str(error) for part in result.parts.values() for subject, error in part.failed.items()}
+
+
+def changed(before, after):
+    return {name: cpus for name, cpus in after.items() if before.get(name) != cpus}
+
+
+def test_each_setting_loses_only_the_exclusive_cpus(host):
+    before, result = host.values(), host.isolator().apply(goal("2-3"))
+    rest = dict.fromkeys(("system.slice", "24", "default", "workqueues"), "0-1,4-7")
+    assert changed(before, host.values()) == {**rest, "user.slice": "1,4", "25": "0-1"}
+    assert failures(result) == {}
+    assert list(map(str, result.parts[Part.INTERRUPTS].exempt)) == ["IRQ 30 (nvme0q1)"]
+
+
+def test_cpus_that_are_no_longer_exclusive_return_to_the_host(host):
+    isolator = host.isolator()
+    isolator.apply(goal("2-3"))
+    isolator.apply(goal("4"))
+    assert [host.values()[name] for name in ("system.slice", "user.slice", "25")] == ["0-3,5-7", "1-3", "2"]
+
+
+def test_a_pass_with_nothing_to_change_writes_nothing(host):
+    isolator, operations = host.isolator(), []
+    isolator.apply(goal("2-3"))
+    host.strike = lambda name, number: operations.append(name)
+    isolator.apply(goal("2-3"))
+    assert operations == []
+
+
+def test_a_part_that_is_turned_off_is_restored(host):
+    before, isolator = host.values(), host.isolator()
+    isolator.apply(goal("2-3"))
+    isolator.apply(goal("2-3", Part.WORKQUEUES))
+    assert changed(before, host.values()) == {"workqueues": "0-1,4-7"}
+
+
+def test_an_empty_cpuset_is_restored_as_empty_unless_the_cgroup_has_tasks(host):
+    host.cgroup("machine.slice")
+    host.isolator().apply(goal("2"))
+    host.isolator().apply(Goal())
+    assert [host.read(f"{host.cgroups}/{name}.slice/cpuset.cpus") for name in ("machine", "system")] == ["", "0-7"]
+
+
+class Killed(BaseException):
+    """Stands for SIGKILL: no handler of the code under test catches it."""
+
+
+def killer(point):
+    count = itertools.count()
+
+    def strike(name, number):
+        if next(count) >= point:
+            raise Killed
+
+    return strike
+
+
+@pytest.mark.parametrize(
+    "restarted", [pytest.param(False, id="release"), pytest.param(True, id="restart first", marks=pytest.mark.long)]
+)
+def test_a_kill_at_any_write_loses_no_original_value(host, restarted):
+    host.put("sys/fs/cgroup/system.slice/cpuset.cpus", "0-7")  # as every round leaves it
+    before = host.values()
+    for point in itertools.count():
+        host.strike, isolator = killer(point), host.isolator()
+        try:
+            for each in (goal("2-3"), goal("3-5"), Goal()):
+                isolator.apply(each)
+        except Killed:
+            host.strike = nothing
+        else:
+            break
+        if restarted:
+            host.isolator().apply(goal("1"))
+            assert [host.values()[name] for name in ("system.slice", "user.slice", "25")] == ["0,2-7", "2-4", "2"]
+        assert failures(host.isolator().apply(Goal())) == {}
+        assert (host.values(), (host.state / NAME).exists()) == (before, False), point
+    assert point > 60
+
+
+def test_a_value_that_someone_else_sets_becomes_the_original(host):
+    isolator = host.isolator()
+    isolator.apply(goal("2"))
+    isolator.apply(goal("3"))
+    host.cgroup("system.slice", "0-5")
+    host.irq(24, "eth0", "0-1,3-7")  # what pinfold wrote first
+    isolator.apply(goal("3"))
+    assert host.values()["system.slice"] == "0-2,4-5"
+    host.cgroup("user.slice", "6")
+    host.isolator().apply(Goal())
+    assert [host.values()[name] for name in ("system.slice", "user.slice", "24")] == ["0-5", "6", "0-1,3-7"]
+
+
+def test_a_cgroup_that_is_allowed_only_exclusive_cpus_is_reported_and_not_widened(host):
+    result = host.isolator().apply(goal("1-4"))
+    assert host.values()["user.slice"] == "1-4"
+    assert failures(result) == {"cgroup user.slice": "it may only use exclusive CPUs (1-4)"}
+
+
+def test_the_host_is_not_moved_onto_cpus_of_isolcpus(host):
+    host.put("sys/devices/system/cpu/isolated", "0,6-7")
+    host.isolator().apply(goal("1-3"))
+    assert [host.values()[name] for name in ("system.slice", "25", "26")] == ["4-5", "4-5", "0"]
+
+
+CONTAINER = "ab" * 32
+
+
+@pytest.mark.parametrize(
+    ("pods", "kubelet_root", "restricted"),
+    [
+        ("kubepods/burstable", "/", {"system.slice", "kubelet.slice"}),
+        ("pinfold/uid", "/", {"system.slice", "kubelet.slice"}),
+        ("k8s.io/container", "/", {"system.slice", "kubelet.slice"}),
+        ("kubelet.slice/kubelet-kubepods.slice", "/", {"system.slice", "kubelet.slice/kubelet.service"}),
+        ("kubelet.slice/kubelet.service", "/kubelet", {"system.slice", "kubelet.slice/kubelet.service"}),
+        ("system.slice/k3s.service/kubepods", "/", {"system.slice/cron.service", "kubelet.slice"}),
+        (f"system.slice/cri-containerd-{CONTAINER}.scope", "/", {"system.slice/cron.service", "kubelet.slice"}),
+        (
+            f"system.slice/containerd.service/kubepods-pod1.slice:cri-containerd:{CONTAINER}",
+            "/",
+            {"system.slice/cron.service", "kubelet.slice"},
+        ),
+    ],
+)
+def test_no_cgroup_that_holds_pods_is_restricted(host, pods, kubelet_root, restricted):
+    for name in ("system.slice/cron.service", "kubelet.slice/kubelet.service", pods):
+        host.cgroup(name)
+    before = host.values()
+    host.isolator().apply(goal("7", Part.SERVICES, kubelet_root=kubelet_root))
+    assert changed(before, host.values()).keys() == restricted
+
+
+def test_a_restricted_cgroup_is_restored_when_pods_appear_in_it(host):
+    isolator = host.isolator()
+    isolator.apply(goal("2"))
+    host.cgroup("system.slice/k3s.service/kubepods")
+    result = isolator.apply(goal("2"))
+    assert host.values()["system.slice"] == "0-7"
+    assert "cgroup system.slice/k3s.service" in map(str, result.parts[Part.SERVICES].exempt)
+
+
+def test_a_partition_and_the_irqs_of_passed_through_devices_are_left_alone(host):
+    host.cgroup("realtime", "2,6")
+    host.put("sys/fs/cgroup/realtime/cpuset.cpus.partition", "root")
+    host.irq(40, "vfio-msix[0](0000:3b:00.1)", "2")
+    host.isolator().apply(goal("2"))
+    assert (host.values()["realtime"], host.values()["40"]) == ("2,6", "2")
+
+
+def test_an_irq_that_inherited_the_restricted_default_gets_the_original_default(host):
+    host.irq(27, "old", "0-1,4-7")
+    host.isolator().apply(goal("2-3"))
+    host.irq(41, "new", "0-1,4-7")
+    host.irq(42, "local", "0-1", node=0)
+    host.irq(25, "reused", "0-1")  # the value that pinfold gave to the previous owner of this number
+    host.isolator().apply(Goal())
+    assert [host.values()[name] for name in ("27", "41", "42", "25")] == ["0-1,4-7", "0-7", "0-3", "0-1"]
+
+
+def test_an_irq_is_restored_although_its_device_was_closed(host):
+    isolator = host.isolator()
+    isolator.apply(goal("2"))
+    host.irq(25, "", host.values()["25"])
+    isolator.apply(goal("2"))
+    host.irq(25, "eth1", host.values()["25"])
+    isolator.apply(Goal())
+    assert host.values()["25"] == "2"
+
+
+def test_settings_that_have_disappeared_are_forgotten(host):
+    host.isolator().apply(goal("2"))
+    shutil.rmtree(host.cgroups / "user.slice")
+    shutil.rmtree(host.root / "proc/irq/25")
+    assert failures(host.isolator().apply(Goal())) == {}
+    assert not (host.state / NAME).exists()
+
+
+def test_a_failed_write_is_reported_and_stops_no_other(host):
+    isolator = host.isolator()
+    host.fail["irq/24/smp_affinity_list"] = errno.ENOSPC
+    assert failures(isolator.apply(goal("2"))).keys() == {"IRQ 24 (eth0)"}
+    assert host.values()["workqueues"] == "0-1,3-7"
+    del host.fail["irq/24/smp_affinity_list"]
+    assert failures(isolator.apply(goal("2"))) == {}
+    assert host.values()["24"] == "0-1,3-7"
+
+
+@pytest.mark.parametrize("fault", ["read-only", "hidden", "unreadable"])
+def test_what_cannot_be_restored_now_stays_in_the_record(host, fault):
+    before, irqs = host.values(), host.root / "proc/irq"
+    host.isolator().apply(goal("2"))
+    if fault == "read-only":
+        host.fail["24/smp_affinity_list"] = errno.EROFS
+    elif fault == "hidden":
+        irqs.rename(host.root / "hidden")
+    else:
+        host.irq(24, "eth0", "junk")
+    assert failures(host.isolator().apply(Goal()))
+    host.fail.pop("24/smp_affinity_list", None)
+    if fault == "hidden":
+        (host.root / "hidden").rename(irqs)
+    host.irq(24, "eth0", "0-1,3-7")
+    host.isolator().apply(Goal())
+    assert host.values() == before
+
+
+def test_nothing_is_restricted_while_the_record_cannot_be_saved(host):
+    def full(name, number):
+        if name == "write":
+            raise OSError(errno.ENOSPC, "No space left on device")
+
+    before, isolator = host.values(), host.isolator()
+    host.strike = full
+    assert "No space left" in failures(isolator.apply(goal("2")))["cgroup system.slice"]
+    assert host.values() == before
+    host.strike = nothing
+    isolator.apply(goal("2"))
+    host.strike = full
+    isolator.apply(Goal())
+    assert host.values() == before
+
+
+def test_the_record_of_another_boot_is_dropped(host):
+    host.isolator().apply(goal("2"))
+    host.put("proc/sys/kernel/random/boot_id", "second")
+    assert host.isolator().apply(Goal()).written == []
+    assert not (host.state / NAME).exists()
+
+
+def test_a_deleted_record_is_saved_again(host):
+    before, isolator = host.values(), host.isolator()
+    isolator.apply(goal("2"))
+    (host.state / NAME).unlink()
+    isolator.apply(goal("2"))
+    host.isolator().apply(Goal())
+    assert host.values() == before
+
+
+@pytest.mark.parametrize("damage", [lambda text: text[:40], lambda text: text.replace("user.slice", "../x")])
+def test_a_damaged_record_is_reported_and_the_host_stays_restricted(host, damage):
+    host.isolator().apply(goal("2"))
+    (host.state / NAME).write_text(damage((host.state / NAME).read_text()))
+    result = host.isolator().apply(Goal())
+    assert isinstance(result.record_error, DamagedHostRecordError)
+    assert host.values()["system.slice"] == "0-1,3-7"
+
+
+def test_the_record_of_a_newer_version_is_kept(host):
+    text = json.dumps({"schema": 2, "bootId": "first"})
+    (host.state / NAME).write_text(text)
+    assert "has schema 2" in failures(host.isolator().apply(goal("2")))["record"]
+    assert ((host.state / NAME).read_text(), host.writes) == (text, [])
+
+
+def test_on_cgroup_v1_services_are_reported_and_the_other_parts_work(host):
+    (host.cgroups / "cpuset.cpus.effective").unlink()
+    result = host.isolator().apply(goal("2"))
+    assert failures(result).keys() == {"services"}
+    assert "cgroup v1" in result.parts[Part.SERVICES].failed["services"].hint
+    assert (host.values()["system.slice"], host.values()["24"]) == ("0-7", "0-1,3-7")
+
+
+def test_the_mounts_of_the_unit_are_used_only_if_they_have_content(host):
+    (host.root / HOST_MOUNTS / "proc/irq").mkdir(parents=True)
+    host.put(f"{HOST_MOUNTS}/sys/devices/virtual/workqueue/cpumask", "ff")
+    host.isolator().apply(goal("2"))
+    assert host.read(f"{host.root}/{HOST_MOUNTS}/sys/devices/virtual/workqueue/cpumask") == "fb"
+    assert (host.values()["workqueues"], host.values()["24"]) == ("0-7", "0-1,3-7")
+
+
+def test_masks_of_large_machines_are_written_in_words_of_32_bits(host):
+    host.put("proc/irq/default_smp_affinity", "ff,ffffffff,ffffffff")
+    host.isolator().apply(replace(goal("1,32-59"), nodes={0: CPUSet.parse("0-71")}))
+    assert host.read(f"{host.root}/proc/irq/default_smp_affinity") == "ff,f0000000,fffffffd"
+
+
+def bans(isolator, wanted, balancer, count):
+    wait_until(lambda: isolator.update_bans(wanted) is None and len(balancer.bans) >= count, "the ban")
+    return balancer.bans
+
+
+@pytest.mark.parametrize(("own", "expected"), [("00", ["2", "3", "3", "NULL"]), ("80", ["2,7", "3,7", "3,7", "7"])])
+def test_irqbalance_keeps_its_own_ban_across_changes_and_restarts_of_the_agent(host, own, expected):
+    with ScriptedIrqbalance(host, 50, own).running() as balancer:
+        isolator = host.isolator()
+        bans(isolator, goal("2"), balancer, 1)
+        bans(isolator, goal("2"), balancer, 1)
+        bans(isolator, goal("3"), balancer, 2)
+        bans(host.isolator(), goal("3"), balancer, 3)
+        assert bans(host.isolator(), Goal(), balancer, 4) == expected
+    assert (balancer.queries, (host.state / NAME).exists()) == (1, False)
+
+
+def test_a_restarted_irqbalance_gets_the_ban_again(host):
+    isolator = host.isolator()
+    for pid in (50, 51):
+        with ScriptedIrqbalance(host, pid).running() as balancer:
+            assert bans(isolator, goal("2"), balancer, 1) == ["2"]
+    assert isolator.update_bans(goal("2")) is None
+    assert not (host.state / NAME).exists()
+
+
+def test_a_busy_irqbalance_is_asked_once_and_gets_the_ban_later(host):
+    isolator = host.isolator()
+    with ScriptedIrqbalance(host, 50).running() as balancer:
+        balancer.accepting.clear()
+        for _ in range(2):
+            assert isinstance(isolator.update_bans(goal("2")), IrqbalanceBusyError)
+        balancer.accepting.set()
+        assert (bans(isolator, goal("2"), balancer, 1), balancer.queries) == (["2"], 1)
+
+
+def test_a_ban_that_irqbalance_would_truncate_is_not_sent(host):
+    isolator, every_other = host.isolator(), ",".join(map(str, range(0, 400, 2)))
+    with ScriptedIrqbalance(host, 50).running() as balancer:
+        wait_until(lambda: "too long" in str(isolator.update_bans(goal(every_other))), "the error")
+    assert balancer.bans == []
+
+
+def test_a_kill_at_any_write_of_a_ban_leaves_no_ban_after_the_release(host):
+    with ScriptedIrqbalance(host, 50, "80").running() as balancer:
+        for point in itertools.count():
+            host.strike, isolator = killer(point), host.isolator()
+            try:
+                for each in (goal("2"), Goal()):
+                    bans(isolator, each, balancer, 0)
+            except Killed:
+                host.strike = nothing
+            else:
+                break
+            bans(last := host.isolator(), Goal(), balancer, 0)
+            wait_until(lambda last=last: own_ban(last), "an answer, which follows all earlier requests")
+            assert balancer.bans[-1:] in ([], ["7"]), point
+    assert point > 8
+
+
+def own_ban(isolator):
+    try:
+        return isolator.irqbalance.banned(50)
+    except IrqbalanceBusyError:
+        return None

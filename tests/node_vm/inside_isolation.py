@@ -1,0 +1,240 @@
+"""Guest steps for `test_isolation.py`: `enforcement.hostIsolation` under the shipped unit."""
+
+from __future__ import annotations
+
+import json
+import os
+import socket
+import subprocess
+import sys
+import time
+from pathlib import Path
+from typing import Any
+
+from tests.node_vm.guest import CGROUP, install_unit, properties, run_steps, sh, status, until
+from tests.node_vm.inside import manifest, pod, scope_of
+
+CONFIG = 'cpuManagerPolicy: static\nreservedSystemCPUs: "0-1"\n'
+KEY = Path("/etc/pinfold/config.d/isolation.yaml")
+RECORD = Path("/var/lib/pinfold/host_isolation")
+WORKQUEUES = Path("/sys/devices/virtual/workqueue/cpumask")
+BUSY = ("sh", "-c", "while :; do :; done")
+MEASURE_SECONDS = 8.0
+# Isolates CPUs 2 and 3 with the agent's code and the real kernel, and is killed right after the write with this number.
+KILLED = """
+import os, signal, sys
+from pathlib import Path, PurePosixPath
+from agent.model.cpuset import CPUSet
+from agent.node.host.isolator import Isolator
+from agent.node.host.settings import HostFiles, HostSettings
+from agent.node.state.host_record import HostRecordFile
+from agent.policy.host_isolation import Goal, Part
+
+class Files(HostFiles):
+    left = int(sys.argv[1])
+    def write(self, path, text):
+        super().write(path, text)
+        self.left -= 1
+        if not self.left:
+            os.kill(os.getpid(), signal.SIGKILL)
+
+boot = Path("/proc/sys/kernel/random/boot_id").read_text().strip()
+settings = HostSettings(Path("/"), Path("/sys/fs/cgroup"), Files())
+isolator = Isolator(settings, HostRecordFile(Path("/var/lib/pinfold"), boot))
+for exclusive in ("2-3", "3-5"):
+    nodes = {0: CPUSet.parse("0-3"), 1: CPUSet.parse("4-7")}
+    isolator.apply(Goal(frozenset(Part), CPUSet.parse(exclusive), nodes, frozenset({PurePosixPath("pinfold.slice")})))
+"""
+
+
+def host() -> dict[str, str]:
+    """Every value of the host that isolation may change, as a CPU list."""
+    from agent.node.machine.sysfs import parse_mask
+
+    groups = [CGROUP / name for name in ("init.scope", "system.slice", "admin.slice", "pinfold.slice")]
+    found = {group.name: (group / "cpuset.cpus.effective").read_text().strip() for group in groups if group.exists()}
+    for irq in Path("/proc/irq").glob("[0-9]*"):
+        found[f"IRQ {irq.name}"] = (irq / "smp_affinity_list").read_text().strip()
+    masks = {"default": Path("/proc/irq/default_smp_affinity"), "workqueues": WORKQUEUES}
+    return found | {name: str(parse_mask(path.read_text())) for name, path in masks.items()}
+
+
+def call(method: str, **params: Any) -> Any:
+    from agent.serve.control_client import ControlClient
+
+    return ControlClient(Path("/run/pinfold/control.sock"), timeout_seconds=60.0).call(method, params)
+
+
+def settled() -> Any:
+    def isolation() -> Any:
+        found = status()["hostIsolation"]
+        return all(part["state"] != "pending" for part in found["parts"].values()) and found
+
+    return until(isolation, "a completed pass")
+
+
+def set_key(*, on: bool) -> None:
+    KEY.write_text("enforcement: {hostIsolation: true}\n" if on else "{}\n")
+    call("reload")
+    if on:
+        settled()
+    else:
+        until(lambda: not RECORD.exists(), "the restore")
+
+
+def irq_of(handler: str) -> str:
+    return f"IRQ {next(Path('/proc/irq').glob(f'*/{handler}')).parent.name}"
+
+
+def set_affinity(irq: str, cpus: str) -> None:
+    Path("/proc/irq", irq.removeprefix("IRQ "), "smp_affinity_list").write_text(cpus)
+
+
+def owner() -> dict[str, float]:
+    """The busy owner's share of its CPU and its PSI `full`, in per cent."""
+    group = scope_of("db", "main")
+
+    def counters() -> tuple[float, int, int]:
+        usage = int((group / "cpu.stat").read_text().split()[1])
+        return time.monotonic() * 1e6, usage, int((group / "cpu.pressure").read_text().rpartition("total=")[2])
+
+    before = counters()
+    time.sleep(MEASURE_SECONDS)
+    wall, usage, full = (after - first for first, after in zip(before, counters(), strict=True))
+    return {"share": round(100 * usage / wall, 2), "full": round(100 * full / wall, 2)}
+
+
+def start() -> Any:
+    install_unit(CONFIG)
+    Path("/etc/systemd/system/admin.slice").write_text("[Slice]\nAllowedCPUs=1-4\n")
+    manifest("db", {}, {"main": {"limits": {"cpu": "1", "memory": "64Mi"}}})
+    sh("systemctl", "daemon-reload")
+    sh("systemd-run", "--slice=admin.slice", "sleep", "100000")
+    done = sh("systemctl", "start", "pinfold")
+    cpu = until(lambda: pod("db"), "the pod")["containers"][0]["cpus"]
+    set_affinity(irq_of("virtio1"), cpu)
+    sh("systemctl", "start", "pinfold.slice")
+    return {**done, "cpu": cpu, "disk": irq_of("virtio1"), "host": host()}
+
+
+def busy_service() -> Any:
+    cpu = pod("db")["containers"][0]["cpus"]
+    sh("systemd-run", "--unit=busy", "pinfold", "exec", "db", "main", "--", *BUSY)
+    procs = scope_of("db", "main") / "cgroup.procs"
+    until(
+        lambda: any(Path("/proc", pid, "comm").read_text() == "sh\n" for pid in procs.read_text().split()), "the owner"
+    )
+    sh("systemd-run", "--unit=noise", f"--property=CPUAffinity={cpu}", *BUSY)
+    without = owner()
+    set_key(on=True)
+    seen = {"without": without, "with": owner(), "host": host(), "status": status()}
+    seen["noise"] = sorted(os.sched_getaffinity(int(properties("noise", "MainPID")["MainPID"])))
+    sh("systemctl", "stop", "noise", procs.parent.name)
+    return {**seen, "text": sh("pinfold", "status")["said"]}
+
+
+def first_instruction() -> Any:
+    """The request follows the admission at once, as a start through NRI does."""
+    from agent.node.machine.processes import Process
+    from agent.serve.control_client import PREPARE, ExecRequest
+
+    process = Process.of(subprocess.Popen(["sleep", "100000"]).pid)
+    manifest("cache", {}, {"main": {"limits": {"cpu": "2", "memory": "64Mi"}}})
+    call("look")
+    grant = call(PREPARE, **ExecRequest("cache", "main", process.pid, process.started).encode())
+    return {"cpus": grant["cpus"], "host": host()}
+
+
+def daemon_reload() -> Any:
+    before = host()
+    sh("systemctl", "daemon-reload")
+    at_once = host()
+    until(lambda: host() == before, "the values as before")
+    return {"before": before, "at once": at_once, "admin": properties("admin.slice", "AllowedCPUs")["AllowedCPUs"]}
+
+
+def new_irq() -> Any:
+    before, loaded = host(), sh("modprobe", "virtio_rng")
+    irq = irq_of("virtio2")
+    return {**loaded, "irq": irq, "is new": irq not in before, "cpus": host()[irq]}
+
+
+def key_removed() -> Any:
+    set_key(on=False)
+    return {"host": host(), "status": status()}
+
+
+def moved_irq() -> Any:
+    """A driver may ignore the default affinity."""
+    set_key(on=True)
+    irq, began = irq_of("virtio2"), time.monotonic()
+    set_affinity(irq, "0-7")
+    until(lambda: host()[irq] != "0-7", "the correction", interval=1.0)
+    return {"seconds": round(time.monotonic() - began, 1), "cpus": host()[irq]}
+
+
+def release() -> Any:
+    planned, done = call("release", apply=False), call("release", apply=True)
+    seen = {"planned": planned, "done": done, "host": host(), "record": RECORD.exists()}
+    call("pause", on=False)
+    settled()
+    return {**seen, "resumed": host()}
+
+
+def key_removed_after_kill() -> Any:
+    KEY.write_text("{}\n")
+    pid = properties("pinfold", "MainPID")["MainPID"]
+    sh("systemctl", "kill", "--signal=KILL", "--kill-whom=main", "pinfold")
+    killed = host()
+    until(lambda: str(status()["agent"]["pid"]) != pid and not RECORD.exists(), "the next agent's restore")
+    return {"killed": killed, "host": host()}
+
+
+def banned() -> str:
+    from agent.node.machine.sysfs import parse_mask
+
+    with socket.socket(socket.AF_UNIX) as peer:
+        peer.connect(str(next(Path("/run/irqbalance").glob("*.sock"))))
+        peer.sendall(b"setup")
+        return str(parse_mask(peer.recv(4096).decode().rpartition(" ")[2]))
+
+
+def irqbalance() -> Any:
+    """Its first process has a short interval, to save time. The second has the default of 10 s."""
+    options = Path("/etc/default/irqbalance")
+    options.write_text("IRQBALANCE_BANNED_CPULIST=7\nIRQBALANCE_ARGS=--interval=2\n")
+    sh("systemctl", "start", "irqbalance")
+    set_key(on=True)
+    seen = {"first": until(lambda: (found := banned()) != "7" and found, "the ban", interval=1.0)}
+    set_key(on=False)
+    seen["restored"] = until(lambda: (found := banned()) != seen["first"] and found, "no ban", interval=1.0)
+    set_key(on=True)
+    options.write_text("IRQBALANCE_BANNED_CPULIST=7\n")
+    sh("systemctl", "restart", "irqbalance")
+    began = time.monotonic()
+    seen["second"] = until(lambda: (found := banned()) != "7" and found, "the ban", interval=1.0)
+    seen |= {"seconds": round(time.monotonic() - began, 1), "host": host(), "problems": status()["problems"]}
+    sh("systemctl", "stop", "irqbalance")
+    set_key(on=False)
+    return seen
+
+
+def killed_at_writes() -> Any:
+    sh("systemctl", "stop", "pinfold")
+    seen: dict[str, Any] = {"before": host(), "runs": []}
+    for write in (2, 9, 30):
+        killed = sh("env", "PYTHONPATH=/opt/pinfold/site", sys.executable, "-c", KILLED, str(write))
+        changed, done = host(), sh("pinfold", "release", "--apply", "-o", "json")
+        seen["runs"].append({"killed": killed, "changed": changed, "code": done["code"], "host": host()})
+        seen["response"] = json.loads(done["said"])
+    return {**seen, "record": RECORD.exists()}
+
+
+if __name__ == "__main__":
+    run_steps(
+        (
+            *(start, busy_service, first_instruction, daemon_reload, new_irq, key_removed, moved_irq, release),
+            *(key_removed_after_kill, irqbalance, killed_at_writes),
+        ),
+        (),
+    )

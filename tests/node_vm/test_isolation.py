@@ -1,0 +1,127 @@
+"""`enforcement.hostIsolation` on a real kernel with cgroup v2, under the shipped unit. `inside_isolation.py` has the steps."""
+
+from __future__ import annotations
+
+import signal
+from pathlib import Path
+
+import pytest
+
+from agent.model.cpuset import CPUSet
+from tests.node_vm.scenario import Seen, run_scenario, step
+
+pytestmark = [pytest.mark.long, pytest.mark.timeout(3600)]
+
+# The timer and the cascade of the legacy interrupt controller cannot be moved.
+NOT_ISOLATED = {"pinfold.slice", "IRQ 0", "IRQ 2"}
+
+
+@pytest.fixture(scope="module")
+def everything(pinfold_job: Path, tmp_path_factory: pytest.TempPathFactory) -> Seen:
+    return run_scenario("inside_isolation", pinfold_job, tmp_path_factory.mktemp("isolation"), boots=("",))
+
+
+@pytest.fixture
+def exclusive(everything: Seen) -> CPUSet:
+    """The CPUs of both pods."""
+    return CPUSet.parse(step(everything, "start")["cpu"]) | CPUSet.parse(step(everything, "first_instruction")["cpus"])
+
+
+@pytest.fixture
+def original(everything: Seen) -> Seen:
+    """The host before isolation, and the IRQ that appeared later, with the original default."""
+    before = step(everything, "start")["host"]
+    return {**before, step(everything, "new_irq")["irq"]: before["default"]}
+
+
+def using(host: Seen, cpus: CPUSet) -> set[str]:
+    return {name for name, allowed in host.items() if CPUSet.parse(allowed) & cpus} - NOT_ISOLATED
+
+
+def test_a_busy_service_takes_nothing_from_a_busy_owner(everything: Seen) -> None:
+    seen = step(everything, "busy_service")
+    assert seen["without"]["share"] < 95
+    assert seen["without"]["full"] > 5
+    assert seen["with"]["share"] >= 99
+    assert seen["with"]["full"] < 1
+    assert int(step(everything, "start")["cpu"]) not in seen["noise"]
+
+
+def test_the_host_loses_only_the_exclusive_cpu_and_pods_lose_nothing(everything: Seen) -> None:
+    start, host = step(everything, "start"), step(everything, "busy_service")["host"]
+    cpu = CPUSet.parse(start["cpu"])
+    assert using(host, cpu) == set()
+    for name in ("system.slice", "init.scope", "admin.slice", "default", "workqueues"):
+        assert CPUSet.parse(host[name]) == CPUSet.parse(start["host"][name]) - cpu
+    assert host["pinfold.slice"] == "0-7"
+
+
+def test_an_irq_of_only_the_exclusive_cpu_stays_on_its_numa_node(everything: Seen) -> None:
+    start = step(everything, "start")
+    cpu = CPUSet.parse(start["cpu"])
+    node = next(each for each in map(CPUSet.parse, ("0-3", "4-7")) if cpu <= each)
+    assert step(everything, "busy_service")["host"][start["disk"]] == str(node - cpu)
+
+
+def test_the_status_names_what_is_isolated_and_what_cannot_be(everything: Seen) -> None:
+    seen = step(everything, "busy_service")
+    assert seen["status"]["problems"] == []
+    assert "services isolated; interrupts isolated except IRQ 0 (timer); workqueues isolated" in seen["text"]
+
+
+def test_the_host_has_left_the_cpus_before_a_container_may_start(everything: Seen, exclusive: CPUSet) -> None:
+    assert len(exclusive) == 3
+    assert using(step(everything, "first_instruction")["host"], exclusive) == set()
+
+
+def test_isolation_outlasts_a_daemon_reload_and_leaves_allowed_cpus_unchanged(everything: Seen) -> None:
+    seen = step(everything, "daemon_reload")
+    assert seen["at once"]["system.slice"] == seen["before"]["system.slice"]
+    assert seen["admin"] == "1-4"
+
+
+def test_a_new_irq_avoids_exclusive_cpus_even_if_its_driver_moves_it(everything: Seen, exclusive: CPUSet) -> None:
+    new, moved = step(everything, "new_irq"), step(everything, "moved_irq")
+    assert new["is new"]
+    assert new["cpus"] == moved["cpus"] == str(CPUSet.parse("0-7") - exclusive)
+    assert moved["seconds"] < 60
+
+
+def test_removing_the_key_restores_every_value(everything: Seen, original: Seen) -> None:
+    seen = step(everything, "key_removed")
+    assert seen["host"] == original
+    assert "hostIsolation" not in seen["status"]
+
+
+def test_release_restores_every_value_and_resuming_isolates_again(
+    everything: Seen, original: Seen, exclusive: CPUSet
+) -> None:
+    seen = step(everything, "release")
+    assert (seen["host"], seen["done"]["failed"], seen["record"]) == (original, {}, False)
+    assert {"setting": "cgroup admin.slice", "cpus": "1-4"} in seen["planned"]["host"]
+    assert using(seen["resumed"], exclusive) == set()
+
+
+def test_an_agent_without_the_key_restores_what_a_killed_one_left(
+    everything: Seen, original: Seen, exclusive: CPUSet
+) -> None:
+    seen = step(everything, "key_removed_after_kill")
+    assert using(seen["killed"], exclusive) == set()
+    assert seen["host"] == original
+
+
+def test_irqbalance_keeps_its_own_ban_and_gets_ours_again_after_a_restart(everything: Seen, exclusive: CPUSet) -> None:
+    seen = step(everything, "irqbalance")
+    assert seen["first"] == seen["second"] == str(exclusive | CPUSet.parse("7"))
+    assert seen["restored"] == "7"
+    assert seen["seconds"] < 60
+    assert (using(seen["host"], exclusive), seen["problems"]) == (set(), [])
+
+
+def test_release_without_an_agent_restores_every_value_after_sigkill_at_a_write(everything: Seen) -> None:
+    seen = step(everything, "killed_at_writes")
+    for run in seen["runs"]:
+        assert run["killed"]["code"] == -signal.SIGKILL, run["killed"]
+        assert run["changed"] != seen["before"]
+        assert (run["code"], run["host"]) == (0, seen["before"])
+    assert not seen["record"]

@@ -17,6 +17,7 @@ from agent.formats.documents import (
     InvisibleCharacterError,
     check_json_keys,
     decode_text,
+    invisible_json_error,
     read_yaml_objects,
     split_documents,
 )
@@ -51,6 +52,8 @@ def read_objects(text: str, name: str) -> Iterator[object]:
         except InvisibleCharacterError as error:
             raise ObjectFileError(f"{name}:{error.line}: {error.why}") from error
         except (ValueError, RecursionError) as error:
+            if isinstance(error, json.JSONDecodeError) and (cause := invisible_json_error(error)) is not None:
+                raise ObjectFileError(f"{name}:{cause.line}: {cause.why}") from error
             broken = str(error)  # YAML may begin with a brace too
             if known:
                 raise ObjectFileError(f"{name}: not JSON: {broken}", hint="the file may have been cut off") from error

@@ -20,7 +20,13 @@ from typing import TypeAlias
 import yaml
 
 from agent.errors import BadInputError
-from agent.formats.invisible import code_point, first_invisible, invisible_in_json_key, invisible_indentation
+from agent.formats.invisible import (
+    code_point,
+    first_invisible,
+    invisible_before_value,
+    invisible_in_json_key,
+    invisible_indentation,
+)
 
 MAX_BYTES = 512 * 1024  # real pod files have a few KiB; reading this much takes about a second
 MAX_DEPTH = 60  # core/v1 needs about 15
@@ -175,6 +181,8 @@ def read_value(text: str, first_line: int = 1, most: int = MAX_NODES, *, twice: 
         return read_yaml(text, first_line, most, twice=twice)
     try:  # JSON proper: some of its escapes mean nothing to YAML
         return read_json(text, first_line, most)
+    except InvisibleCharacterError:
+        raise
     except DocumentError as not_json:
         try:  # JSON's look, YAML's rules: {metadata: {name: web}}
             return read_yaml(text, first_line, most, twice=twice)
@@ -299,31 +307,36 @@ class _InvisibleCheck:
     def __init__(self, text: str, first_line: int) -> None:
         self._lines = re.split(f"\r\n|[{_BREAKS}]", text)
         self._first_line = first_line
-        self._parsed = 0  # the line in which the last scalar ended
+        self._parsed = 0  # the lines before this one cannot have caused a syntax error
+        for number, line in enumerate(self._lines):
+            if line.startswith("\ufeff"):  # libyaml drops it, but counts it as indentation
+                self._reject(number, line[0])
 
     def event(self, event: yaml.Event, *, is_key: bool) -> None:
         """Check a scalar. Only one without quotes can have taken in the indentation of a line."""
         if not isinstance(event, yaml.ScalarEvent) or event.start_mark is None or event.end_mark is None:
             return
-        start, self._parsed = event.start_mark.line, event.end_mark.line
+        start, end = event.start_mark.line, event.end_mark.line
+        self._parsed = end if event.style else start
         if not (character := first_invisible(event.value)):
             return
         if is_key:
             self._reject(start, character)
-        for number in () if event.style else range(start, self._parsed + 1):
+        if event.style:
+            return
+        if end > start and all(map(first_invisible, self._lines[start][event.start_mark.column :].rstrip(" "))):
+            self._reject(start, character)  # after `key: `, it turns the block below into text
+        for number in range(start, end + 1):
             self._reject(number, invisible_indentation(self._lines[number], separator=number == start))
 
     def syntax_error(self, line: int) -> None:
         """Check the lines between the last scalar and a syntax error, which such a character has probably caused."""
         for number, text in enumerate(self._lines[self._parsed : line + 1], self._parsed):
-            self._reject(number, first_invisible(_STRUCTURE.split(text, 1)[0]))
+            self._reject(number, invisible_before_value(text))
 
     def _reject(self, number: int, character: str) -> None:
         if character:
             raise InvisibleCharacterError(self._first_line + number, character)
-
-
-_STRUCTURE = re.compile(r"""(?:^| )#|: +(?=[!-~])""")  # ends where a comment or a value begins
 
 
 def _cause(text: str, mark: yaml.Mark | None) -> str:
@@ -495,8 +508,8 @@ def read_json(text: str, first_line: int = 1, most: int = MAX_NODES) -> Document
             text, object_pairs_hook=_members_once, parse_int=resolve, parse_float=resolve, parse_constant=str
         )
     except json.JSONDecodeError as error:
-        if character := first_invisible(text[error.pos : error.pos + 1]):
-            raise InvisibleCharacterError(first_line + error.lineno - 1, character) from error
+        if (invisible := invisible_json_error(error, first_line)) is not None:
+            raise invisible from error
         raise DocumentError(first_line + error.lineno - 1, f"not JSON: {error.msg}") from error
     except RecursionError as error:
         raise DocumentError(first_line, f"nested more than {MAX_DEPTH} deep") from error
@@ -505,6 +518,12 @@ def read_json(text: str, first_line: int = 1, most: int = MAX_NODES) -> Document
     check_json_keys(text, first_line)
     _check_size(value, first_line, most)
     return Document(value, Lines(first_line))
+
+
+def invisible_json_error(error: json.JSONDecodeError, first_line: int = 1) -> InvisibleCharacterError | None:
+    """Return the cause of a JSON syntax error if it is an invisible character."""
+    character = first_invisible(error.doc[error.pos : error.pos + 1])
+    return InvisibleCharacterError(first_line + error.lineno - 1, character) if character else None
 
 
 def check_json_keys(text: str, first_line: int = 1) -> None:

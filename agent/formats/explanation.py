@@ -317,7 +317,10 @@ def _explanation(
 ) -> Explanation:
     grants, kind = with_shared_pool(managers, verdict.grants), "Pod" if template is None else template.kind
     outcome = "" if resize is None else f"resize {resize}"
-    lines = [*_render(derivation, grants, managers.gates, kind, outcome), *(f"  note: {note}" for note in notes)]
+    lines = [
+        *_render(derivation, grants, managers.gates, kind, outcome),
+        *(f"  note: {note.removeprefix('note: ')}" for note in notes),
+    ]
     encoded = {
         **_encode(derivation, grants, managers.gates, "" if template is None else template.manifest.prefix),
         "kind": kind,
@@ -348,7 +351,10 @@ def _render(
         yield f"  {derivation.reason}: {derivation.message}"
     yield f"  rule: {derivation.rule}"
     for report in derivation.resources:
-        yield f"  {report.resource}: asks for {_amount(report.resource, report.asked)}"
+        asked = (
+            f"asks for {_amount(report.resource, report.asked)}" if report.asked else "nothing exclusive to allocate"
+        )
+        yield f"  {report.resource}: {asked}"
         for node in [each for each in report.nodes if each.capacity or each.held] or report.nodes:
             yield f"    NUMA {node.node}: {_node(report.resource, node)}"
     for step in derivation.merges:
@@ -376,12 +382,14 @@ def _render(
 
 def _sharing_lines(shared: Mapping[str, SharingReason]) -> Iterator[str]:
     """Yield each reason once, with all the containers that it applies to."""
-    for reason in dict.fromkeys(shared.values()):
+    containers: dict[tuple[str, str], list[str]] = {}
+    for name, reason in shared.items():
         if reason.cause is not SharingCause.NO_ROOM:  # shown as `unplaced`
-            names = ", ".join(name for name, each in shared.items() if each == reason)
-            yield f"  no exclusive CPUs for {names}: {reason.message}"
-            if reason.advice:
-                yield f"    to change that: {reason.advice}"
+            containers.setdefault((reason.message, reason.advice), []).append(name)
+    for (message, advice), names in containers.items():
+        yield f"  no exclusive CPUs for {', '.join(names)}: {message}"
+        if advice:
+            yield f"    to change that: {advice}"
 
 
 def _encode_sharing(reason: SharingReason, prefix: str) -> dict[str, Any]:

@@ -17,6 +17,7 @@ _CLASS = (
 _ANYWHERE = re.compile(f"({_CLASS})")
 _INDENTATION = re.compile(rf"[ \t]*({_CLASS})")
 _SEPARATOR = re.compile(rf"[ \t]*(?:-|[\w./-]+:)?({_CLASS})")
+_BEFORE_VALUE = re.compile(rf"""[ \t]*(?:- *)?(?:[\w./"'-]+: *)?({_CLASS})""")
 _REST_OF_STRING = re.compile(rf'({_CLASS})(?:[^"\\\n]|\\.)*+"?(\s*:)?')
 
 
@@ -31,6 +32,11 @@ def invisible_indentation(line: str, *, separator: bool = False) -> str:
     separator: also one in place of the space after the line's first `-` or `key:`.
     """
     return _character((_SEPARATOR if separator else _INDENTATION).match(line))
+
+
+def invisible_before_value(line: str) -> str:
+    """Return an invisible character in the indentation, or after `-` or `key:`. It may also be the start of a value."""
+    return _character(_BEFORE_VALUE.match(line))
 
 
 def invisible_in_json_key(text: str) -> int | None:

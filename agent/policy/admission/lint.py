@@ -145,7 +145,7 @@ def _almost_guaranteed(pod: Pod) -> Iterator[LintFinding]:
             )
             if not limit:
                 where, why = f"limits[{name}]", f"{_called(container)} has no {name} limit"
-                advice = f"set it to the request{f', {request}' if request else ''}"
+                advice = f"set it to the request, {request}" if request else "set a limit; the request defaults to it"
             elif request != limit:
                 where, why = (
                     f"requests[{name}]",

@@ -10,7 +10,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from enum import StrEnum
 
-from agent.model.pod import CPU, MEMORY, Container, ContainerKind, Pod, QOSClass, ResourceRequirements
+from agent.model.pod import CPU, MEMORY, Container, ContainerKind, Pod, QOSClass, ResourceRequirements, aggregate
 from agent.model.quantity import ZERO, Quantity
 from agent.model.state import Grants, PodRecord
 from agent.policy.admission.eligibility import exclusive_requests
@@ -131,11 +131,11 @@ def _not_guaranteed(pod: Pod, container: Container, qos: QOSClass, gates: Featur
         return SharingReason(cause, f"{head}: status.qosClass was set when the pod was created", _RECREATE)
     if gates.pod_level_resources and pod.resources is not None:
         if pod_level_resources_set(pod):
-            return _equalize(cause, head, pod, None)
+            return _equalize(cause, head + ": {name} {facts}", pod, None)
         message = f"{head}: spec.resources is empty, and hides the containers' resources"
         return SharingReason(cause, message, "remove spec.resources", (Change("spec.resources", ""),))
     obstacle = next(each for each in (container, *pod.containers) if not container_equivalent_guaranteed(each))
-    return _equalize(cause, head, pod, obstacle)
+    return _equalize(cause, head + ": {name} {facts}", pod, obstacle)
 
 
 def _in_pod_level_pod(pod: Pod, container: Container, managers: Managers | None) -> SharingReason | None:
@@ -147,25 +147,25 @@ def _in_pod_level_pod(pod: Pod, container: Container, managers: Managers | None)
     if container.name in asked.cpus:
         return None
     if managers is not None and not pod_scope and asked.pod_cpus and not looks_exclusive(container.resources):
-        return _container_scope(managers, asked.pod_cpus)
+        return _container_scope(managers)
     if container_equivalent_guaranteed(container):
         reason = _fractional(pod, container)
     else:
-        head = "it shares the pod's CPUs" if pod_scope else "its own resources decide"
-        reason = _equalize(SharingCause.CONTAINER_RESOURCES, head, pod, container)
+        message = "a container that {facts} runs in the " + ("pod's" if pod_scope else "node's") + " shared pool"
+        reason = _equalize(SharingCause.CONTAINER_RESOURCES, message, pod, container)
     return replace(reason, advice=f"{reason.advice}, and leave room for the other containers in spec.resources")
 
 
-def _container_scope(managers: Managers, pod_cpus: int) -> SharingReason:
-    changes, needs = [], "topologyManagerScope: pod"
-    if managers.config.topology_scope != TopologyScope.POD:
+def _container_scope(managers: Managers) -> SharingReason:
+    changes, obstacle = [], "topologyManagerScope: container"
+    if managers.config.topology_scope == TopologyScope.POD:
+        obstacle = "topologyManagerPolicy: none, which ignores topologyManagerScope"
+    else:
         changes.append(Change("topologyManagerScope", str(TopologyScope.POD)))
     if not managers.aligned:
         changes.append(Change("topologyManagerPolicy", "best-effort"))
-        needs += " and a topologyManagerPolicy other than none"
-    amount = f"{pod_cpus} CPU{'s' * (pod_cpus != 1)}"
     return _setting(
-        SharingCause.TOPOLOGY_SCOPE, f"the pod gets the {amount} of spec.resources only with {needs}", *changes
+        SharingCause.TOPOLOGY_SCOPE, f"the CPUs of spec.resources are not allocated with {obstacle}", *changes
     )
 
 
@@ -181,8 +181,12 @@ def _fractional(pod: Pod, container: Container | None) -> SharingReason:
     )
 
 
-def _equalize(cause: SharingCause, head: str, pod: Pod, container: Container | None) -> SharingReason:
-    """Return the reason for requests that differ from their limits. container: None for the pod's own."""
+def _equalize(cause: SharingCause, message: str, pod: Pod, container: Container | None) -> SharingReason:
+    """Return the reason for requests that differ from their limits.
+
+    message: a format with the fields `name`, of what has the resources, and `facts`.
+    container: None for the pod's own resources.
+    """
     name, path, resources = _holder(pod, container)
     facts, steps, changes = list[str](), list[str](), list[Change]()
     unlimited = [each for each in (CPU, MEMORY) if not resources.limits.get(each)]
@@ -194,15 +198,20 @@ def _equalize(cause: SharingCause, head: str, pod: Pod, container: Container | N
             continue
         if limit:
             facts.append(f"requests {request} {resource} with a limit of {limit}")
-        # a pod's limit may not be below that of one of its containers
-        inner = [each.resources.limits.get(resource, ZERO) for each in pod.containers] if container is None else []
-        value = str(amount) if (amount := max([limit, request, *inner])) else None
+        amount = max(limit, request, _least_for_pod(pod, resource) if container is None else ZERO)
+        value = str(amount) if amount else None
         steps.append(f"{resource} request and limit to {value or 'the same amount'}")
         changes += [Change(f"{path}.{listed}[{resource}]", value) for listed in ("requests", "limits")]
     advice = f"set its {' and its '.join(steps)}"
     if changes[2:] and not any(each.value for each in changes):
-        advice = "give it cpu and memory limits, with equal requests"
-    return SharingReason(cause, f"{head}: {name} {' and '.join(facts)}", advice, tuple(changes))
+        advice = "give it cpu and memory limits with equal requests"
+    return SharingReason(cause, message.format(name=name, facts=" and ".join(facts)), advice, tuple(changes))
+
+
+def _least_for_pod(pod: Pod, resource: str) -> Quantity:
+    """Return the smallest pod-level amount that covers the containers' requests and each of their limits."""
+    requests = aggregate((each.kind, each.resources.requests) for each in pod.containers)
+    return max([requests.get(resource, ZERO), *(each.resources.limits.get(resource, ZERO) for each in pod.containers)])
 
 
 def _holder(pod: Pod, container: Container | None) -> tuple[str, str, ResourceRequirements]:

@@ -1,0 +1,136 @@
+"""The pods of a manifest file: every workload kind, and what else a rendered chart contains."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+import yaml
+
+from agent.formats.manifests import ManifestError
+from agent.formats.pod_templates import NoPodError, Templates, decode_templates, describe_skipped
+
+SPEC = {"containers": [{"name": "main", "resources": {"limits": {"cpu": 2, "memory": "1Gi"}}}]}
+
+
+def workload(kind: str, metadata: dict[str, Any] | None = None, pod: object = SPEC, **fields: Any) -> dict[str, Any]:
+    spec: Any = pod if kind == "Pod" else {"template": {"metadata": None, "spec": pod}, **fields}
+    version = {"Pod": "v1", "Job": "batch/v1", "CronJob": "batch/v1", "Rollout": "argoproj.io/v1alpha1"}
+    return {
+        "apiVersion": version.get(kind, "apps/v1"),
+        "kind": kind,
+        "metadata": metadata or {"name": "web"},
+        "spec": {"jobTemplate": {"spec": spec}} if kind == "CronJob" else spec,
+    }
+
+
+def read(*documents: object) -> Templates:
+    return decode_templates(yaml.safe_dump_all(documents).encode(), "all.yaml")
+
+
+@pytest.mark.parametrize(
+    ("kind", "fields", "replicas", "idle"),
+    [
+        ("Pod", {}, 1, ""),
+        ("Deployment", {"replicas": 3}, 3, ""),
+        ("Deployment", {"replicas": None}, 1, ""),
+        ("Deployment", {"replicas": 0}, 0, "spec.replicas is 0"),
+        ("StatefulSet", {"replicas": 2}, 2, ""),
+        ("DaemonSet", {}, None, ""),
+        ("Job", {"completions": 9}, 1, ""),
+        ("Job", {"parallelism": 4, "completions": 2, "suspend": True}, 2, "spec.suspend is true"),
+        ("CronJob", {"parallelism": 4}, 4, ""),
+        ("Rollout", {"replicas": 5}, 5, ""),
+    ],
+)
+def test_each_kind_yields_its_pod_and_count(kind: str, fields: dict[str, Any], replicas: int | None, idle: str) -> None:
+    (found,) = read(workload(kind, **fields)).templates
+    assert (found.kind, found.replicas, found.idle, found.is_named_pod) == (kind, replicas, idle, kind == "Pod")
+    assert found.desired.pod.namespaced_name == "default/web"
+    assert str(found.desired.pod.containers[0].resources.requests["cpu"]) == "2"
+
+
+def test_lists_generated_names_and_hooks_are_read() -> None:
+    item = {key: value for key, value in workload("Deployment").items() if key in ("metadata", "spec")}
+    hook = workload("Pod", {"name": "test", "annotations": {"helm.sh/hook": "test"}})
+    found = read(
+        None,
+        {"apiVersion": "v1", "kind": "List", "items": None},
+        {"apiVersion": "v1", "kind": "List", "items": [None, workload("Job", {"generateName": "migrate-"})]},
+        {"apiVersion": "apps/v1", "kind": "DeploymentList", "items": [item]},
+        workload("Pod", {"generateName": "once-", "namespace": None}),
+        hook,
+        hook,
+    )
+    assert [(each.kind, each.desired.pod.name, each.hook) for each in found.templates] == [
+        ("Job", "migrate", ""), ("Deployment", "web", ""), ("Pod", "once", ""), *[("Pod", "test", "test")] * 2,
+    ]  # fmt: skip
+    assert not any(each.is_named_pod for each in found.templates)
+
+
+def test_other_objects_are_counted_in_one_line() -> None:
+    schema = {"versions": [{"schema": {"properties": {"containers": {"type": "array"}}}}]}
+    found = read(
+        *[{"apiVersion": "v1", "kind": "Service", "spec": None}] * 2,
+        {"apiVersion": "apiextensions.k8s.io/v1", "kind": "CustomResourceDefinition", "spec": schema},
+        {
+            "apiVersion": "batch.volcano.sh/v1alpha1",
+            "kind": "Job",
+            "metadata": {"name": "a"},
+            "spec": {"tasks": [SPEC]},
+        },
+        {"Pulled": "registry.example/chart:1"},
+    )
+    assert not found.templates
+    assert describe_skipped(found.skipped) == (
+        "skipped 1 CustomResourceDefinition, 1 Job, 2 Service, 1 without a kind; "
+        "the pod templates of Job default/a are not supported"
+    )
+
+
+def test_text_keeps_only_the_documents_with_pods_at_their_lines() -> None:
+    other = {"apiVersion": "v1", "kind": "ConfigMap", "data": {"file": "secret\n" * 9}}
+    found = read(other, workload("Job"), workload("Pod"), other, workload("CronJob"), other)
+    again = decode_templates(found.text.encode(), "all.yaml")
+    assert "secret" not in found.text
+    assert again.templates == found.templates
+    assert [each.desired.line for each in again.templates] == [each.desired.line for each in found.templates]
+
+
+def test_duplicate_key_is_a_warning_in_a_workload_and_an_error_in_a_pod() -> None:
+    def with_duplicate(kind: str) -> bytes:
+        return yaml.safe_dump(workload(kind)).replace("  name: web\n", "  name: old\n  name: web\n").encode()
+
+    (found,) = decode_templates(with_duplicate("Deployment"), "all.yaml").templates
+    assert found.desired.pod.name == "web"
+    assert [(each.rule, each.path) for each in found.desired.findings] == [("duplicate-key", "line 5")]
+    with pytest.raises(ManifestError, match=r"all\.yaml:5: the key 'name' is given twice"):
+        decode_templates(with_duplicate("Pod"), "all.yaml")
+
+
+@pytest.mark.parametrize(
+    ("document", "message"),
+    [
+        (
+            workload("CronJob", pod={"containers": [{"name": "a", "resources": {"limits": {"cpu": "two"}}}]}),
+            "all.yaml:15: cronjob default/web: spec.jobTemplate.spec.template.spec.containers[0].resources.limits[cpu]",
+        ),
+        (workload("Deployment", replicas="3"), "all.yaml:6: deployment default/web: spec.replicas: must be an integer"),
+        (workload("Deployment", pod=None), "spec.template.spec.containers: is missing"),
+        (workload("Deployment", {"name": "Web"}), "Web: metadata.name: 'Web' is not a valid name"),
+        (workload("Deployment") | {"spec": None}, "spec: is missing"),
+        (workload("Deployment") | {"kind": None}, "apiVersion and kind are required"),
+        (workload("Pod") | {"kind": "pod"}, "only Pod of v1"),
+        (["a"], "a document must be an object"),
+    ],
+)
+def test_mistake_is_named_with_its_line_and_path(document: object, message: str) -> None:
+    with pytest.raises(ManifestError) as raised:
+        read(document)
+    assert message in str(raised.value)
+
+
+@pytest.mark.parametrize("text", ["", "\n", "---\n# Source: chart/templates/off.yaml\n---\n"])
+def test_empty_file_is_named(text: str) -> None:
+    with pytest.raises(NoPodError, match=r"all\.yaml: no pod in it: it is empty"):
+        decode_templates(text.encode(), "all.yaml")

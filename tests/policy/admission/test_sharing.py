@@ -1,0 +1,178 @@
+"""The reason why a container has no exclusive CPUs is true: the change that it names removes it."""
+
+from __future__ import annotations
+
+import json
+import re
+from dataclasses import replace
+from typing import Any
+
+import pytest
+from hypothesis import assume, given, settings
+from hypothesis import strategies as st
+
+from agent.config.schema import Config
+from agent.daemon.settings import manager_config
+from agent.formats.manifests import decode_manifests
+from agent.model.isolation import Isolation
+from agent.model.pod import ContainerKind, Pod, PodStatus
+from agent.model.state import Epoch, Grants, PodProblem, PodRecord, State
+from agent.policy.admission.placements import placements
+from agent.policy.admission.pod import admit_pod
+from agent.policy.admission.result import AdmissionResult
+from agent.policy.admission.sharing import Change, SharingCause, main_reason, why_shared
+from agent.policy.grants import fresh
+from agent.policy.managers import Managers, start
+from tests.nodes import PODS_ON, machine, named, node
+from tests.pods import app, guaranteed, init, sidecar, sized
+from tests.policy.cpu_machines import regular
+
+MACHINE = machine(regular(64))
+STATIC = node(regular(8), feature_gates=PODS_ON, topology_policy="best-effort")
+POD_SCOPE = node(regular(8), feature_gates=PODS_ON, topology_policy="best-effort", topology_scope="pod")
+FOUR = sized("cpu=4 memory=4Gi", "cpu=4 memory=4Gi")
+Json = dict[str, Any]
+
+
+@st.composite
+def requirements(draw: st.DrawFn, cpus: tuple[str, ...], memory: tuple[str, ...]) -> Json:
+    """Valid requests and limits. The amounts are given in ascending order."""
+    found: Json = {}
+    for name, amounts in (("cpu", cpus), ("memory", memory)):
+        limit = draw(st.sampled_from(amounts))
+        shapes = [{"limits": limit}] * 4 + [{}, {"requests": limit}, {"requests": amounts[0], "limits": limit}]
+        for listed, amount in draw(st.sampled_from(shapes)).items():
+            found.setdefault(listed, {})[name] = amount
+    return found
+
+
+@st.composite
+def specs(draw: st.DrawFn) -> Json:
+    own = st.just(None) | requirements(("500m", "1", "1500m", "2"), ("1Gi", "2Gi"))
+    apps = [{"name": f"app-{n}", "resources": draw(own) or {}} for n in range(draw(st.integers(1, 2)))]
+    policies = draw(st.lists(st.sampled_from([None, "Always"]), max_size=2))
+    inits = [
+        {"name": f"init-{n}", "restartPolicy": each, "resources": draw(own) or {}} for n, each in enumerate(policies)
+    ]
+    spec: Json = {"initContainers": inits, "containers": apps}
+    if draw(st.booleans()):
+        spec["resources"] = draw(requirements(("9", "9500m", "10"), ("9Gi", "10Gi")))
+    return spec
+
+
+configs = st.fixed_dictionaries(
+    {
+        "cpuManagerPolicy": st.sampled_from(["static", "static", "static", "none"]),
+        "reservedSystemCPUs": st.sampled_from(["0", "0", "0", "0-63", ""]),
+        "topologyManagerPolicy": st.sampled_from(["none", "best-effort", "restricted"]),
+        "topologyManagerScope": st.sampled_from(["container", "pod"]),
+        "kubeletVersion": st.sampled_from(["1.36", "1.37"]),
+        "featureGates": st.sampled_from(
+            [{}, {}, {"PodLevelResourceManagers": False}, {"PodLevelResources": False}]
+        ).map(dict),
+    }
+).filter(lambda config: config["reservedSystemCPUs"] or config["cpuManagerPolicy"] == "none")
+
+
+def admission(config: Json, spec: Json) -> tuple[Managers, Pod, AdmissionResult]:
+    """Admit the pod on an empty node, from the files that a user would write."""
+    managers = start(MACHINE, manager_config(MACHINE, Config.model_validate(config)))
+    manifest = {"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "web", "uid": "web"}, "spec": spec}
+    (wanted,) = decode_manifests(json.dumps(manifest).encode(), "web.json", gates=managers.gates).pods
+    return (
+        managers,
+        wanted.pod,
+        admit_pod(managers, None, State(Epoch(0, "0" * 16), grants=fresh(managers)), wanted.pod),
+    )
+
+
+def isolation(managers: Managers, pod: Pod, grants: Grants) -> dict[str, Isolation]:
+    return {each.container: each.isolation for each in placements(grants, pod, managers.gates)}
+
+
+def apply(change: Change, config: Json, spec: Json) -> None:
+    keys = [int(each) if each.isdigit() else each for each in re.findall(r"\w+", change.field)]
+    target: Any = {"spec": spec} if keys[0] == "spec" else config
+    for key in keys[:-1]:
+        target = target[key] if isinstance(key, int) else target.setdefault(key, {})
+    if change.value == "":
+        del target[keys[-1]]
+    elif change.value is None:
+        target[keys[-1]] = "1" if keys[-1] == "cpu" else "1Gi"
+    else:
+        target[keys[-1]] = True if change.value == "true" else change.value
+
+
+def leave_room(spec: Json) -> None:
+    spec["resources"] = {"limits": {"cpu": "12", "memory": "12Gi"}, "requests": {"cpu": "12", "memory": "12Gi"}}
+
+
+@settings(max_examples=max(300, settings().max_examples))
+@given(configs, specs(), st.data())
+def test_following_the_reasons_gets_a_container_exclusive_cpus(config: Json, spec: Json, data: st.DataObject) -> None:
+    name = data.draw(st.sampled_from([each["name"] for each in spec["initContainers"] + spec["containers"]]))
+    managers, pod, verdict = admission(config, spec)
+    assume(verdict.admitted or verdict.reason != "InvalidPod")
+    followed: list[object] = []
+    while True:
+        reasons = why_shared(pod, managers)
+        if verdict.admitted:
+            found = isolation(managers, pod, verdict.grants)
+            assert set(reasons) == {each for each in found if found[each] is not Isolation.CONTAINER}
+        else:  # a rejection has its own reason and hint
+            assert verdict.reason != "InvalidPod", verdict.message
+        if name not in reasons:
+            break
+        reason = reasons[name]
+        assert reason.changes
+        assert reason.changes not in followed
+        followed.append(reason.changes)
+        for change in reason.changes:
+            assert not change.value or change.value in reason.advice
+            apply(change, config, spec)
+        if "leave room" in reason.advice:
+            leave_room(spec)
+        managers, pod, verdict = admission(config, spec)
+    assert verdict.admitted or verdict.reason in (
+        "EmptyPodSharedPoolError",
+        "TopologyAffinityError",
+        "UnexpectedAdmissionError",
+    )
+
+
+@given(configs, configs, specs())
+def test_recreating_is_advised_exactly_if_a_new_pod_would_get_more(before: Json, now: Json, spec: Json) -> None:
+    now |= {key: before[key] for key in ("kubeletVersion", "featureGates")}  # these change the pod's defaults
+    _, pod, old = admission(before, spec)
+    managers, _, new = admission(now, spec)
+    assume(old.admitted and new.admitted)
+    has, would_get = isolation(managers, pod, old.grants), isolation(managers, pod, new.grants)
+    reasons, order = why_shared(pod, managers, (PodRecord(pod), old.grants)), list(Isolation)
+    for name in (each.name for each in pod.containers if each.kind is not ContainerKind.INIT):
+        assert (name in reasons) == (has[name] is not Isolation.CONTAINER)
+        gains = order.index(would_get[name]) > order.index(has[name])
+        assert gains == (name in reasons and reasons[name].cause is SharingCause.ADMITTED_EARLIER)
+
+
+@pytest.mark.parametrize(
+    ("managers", "pod", "text"),
+    [
+        (STATIC, named("a", app("cpu=1 memory=1Gi", "cpu=2 memory=1Gi")), "QoS class Burstable: container app requests 1 cpu"),
+        (STATIC, named("a", sidecar(name="log"), guaranteed("2")), "sidecar log has no cpu or memory limit"),
+        (STATIC, named("a", init("cpu=1", "cpu=1"), guaranteed("2")), "init container init has no memory limit"),
+        (STATIC, named("a", guaranteed("1500m")), "not a whole number; set its cpu request and limit to 2"),
+        (STATIC, named("a", app(), resources=FOUR), "set topologyManagerScope: pod in"),
+        (POD_SCOPE, named("a", app(), resources=FOUR), "runs in the pod's shared pool"),
+        (node(regular(8)), named("a", app(), resources=FOUR), "set featureGates.PodLevelResourceManagers: true"),
+        (node(regular(8), "", cpu_policy="none"), named("a", guaranteed("2")), "static and reservedSystemCPUs: 0"),
+        (STATIC, replace(named("a", guaranteed("2")), status=PodStatus(qos_class="Burstable")), "status.qosClass"),
+    ],
+)  # fmt: skip
+def test_reason_names_the_field_or_setting(managers: Managers, pod: Pod, text: str) -> None:
+    assert text in str(main_reason(pod, why_shared(pod, managers)))
+
+
+def test_unplaced_pod_has_the_reason_of_its_admission() -> None:
+    pod = named("a", guaranteed("2"))
+    record = PodRecord(pod, unplaced=PodProblem("UnexpectedAdmissionError", "not enough cpus"))
+    assert str(why_shared(pod, STATIC, (record, fresh(STATIC)))["app"]) == "not enough cpus"

@@ -1,0 +1,94 @@
+"""`explain` predicts what the agent does with the edited manifest of a running pod."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from agent.formats.explanation import Explanation, explain_each
+from agent.model.pod import Pod
+from agent.model.quantity import Quantity
+from agent.model.state import Epoch, ResizeState, State
+from agent.policy.admission.lint import LintFinding, LintSeverity
+from agent.policy.admission.node_fit import NodeCapacity
+from agent.policy.grants import fresh
+from agent.policy.managers import Managers
+from agent.policy.reconcile.decide import decide
+from agent.policy.reconcile.observation import DesiredPod, Observation
+from tests.nodes import named, node
+from tests.pods import app, guaranteed
+from tests.policy.cpu_machines import regular
+
+AMOUNTS = {"cpu": Quantity.of(7), "memory": Quantity.parse("16Gi")}
+CAPACITY = NodeCapacity(AMOUNTS, AMOUNTS)
+EXCLUSIVE = {"InPlacePodVerticalScalingExclusiveCPUs": True, "InPlacePodVerticalScalingExclusiveMemory": True}
+
+
+def reconciled(managers: Managers, state: State | None, *wanted: DesiredPod, paused: bool = False) -> State:
+    state = state or State(Epoch(0, "0" * 16), grants=fresh(managers))
+    return decide(managers, CAPACITY, state, Observation(wanted, paused=paused), {}).state
+
+
+def explained(managers: Managers, state: State, wanted: DesiredPod, *, paused: bool = False) -> Explanation:
+    wanted = replace(wanted, pod=replace(wanted.pod, uid=""), source="manifests")  # as a file has it
+    (found,) = explain_each(managers, CAPACITY, state, [wanted], is_paused=paused)
+    return found
+
+
+def manifest(pod: Pod, fingerprint: str = "same") -> DesiredPod:
+    return DesiredPod(pod, fingerprint=fingerprint)
+
+
+def containers(*cpus: str) -> st.SearchStrategy[Pod]:
+    sizes = st.tuples(st.sampled_from(cpus), st.sampled_from(["1Gi", "2Gi"]))
+    burstable = sizes.map(lambda each: app(f"cpu={each[0]} memory={each[1]}"))
+    return (sizes.map(lambda each: guaranteed(*each)) | burstable).map(lambda each: named("web", each))
+
+
+@given(
+    containers("1", "1500m", "2"), containers("1", "1500m", "3", "5", "9"), st.booleans(), st.booleans(), st.booleans()
+)
+def test_verdict_and_cpus_are_those_of_the_agent(
+    old: Pod, new: Pod, exclusive: bool, memory: bool, paused: bool
+) -> None:
+    managers = node(
+        regular(8), feature_gates=EXCLUSIVE if exclusive else {}, memory_policy="Static" if memory else "None"
+    )
+    other = manifest(named("other", guaranteed("3")))
+    state = reconciled(managers, None, manifest(old), other)
+    found = explained(managers, state, manifest(new), paused=paused).encoded
+    after = reconciled(managers, state, manifest(new), other, paused=paused)
+    resize = after.pods["web"].resize
+    outcomes = {ResizeState.NONE: None, ResizeState.IN_PROGRESS: "accepted", ResizeState.PENDING: "deferred"}
+    assert found["resize"] == outcomes.get(resize.state, str(resize.state))
+    assert found["admitted"] == (resize.desired is None)
+    assert resize.message in found["message"]
+    if found["admitted"]:
+        assert found["containers"][0]["cpus"] == str(after.grants.cpu.held_by("web") or after.grants.cpu.default)
+
+
+@pytest.mark.parametrize(
+    ("cpus", "outcome"), [("3", "accepted"), ("5", "deferred"), ("9", "infeasible"), ("1500m", "degraded")]
+)
+def test_beside_a_kubelet_its_checks_come_first_and_the_cpus_follow(cpus: str, outcome: str) -> None:
+    managers = node(regular(8))
+    pods = (named("web", guaranteed("2")), named("other", guaranteed("3")))
+    state = reconciled(managers, None, *(DesiredPod(each, "kubelet") for each in pods))
+    found = explained(managers, state, manifest(named("web", guaranteed(cpus)))).encoded
+    assert (found["resize"], found["admitted"]) == (outcome, outcome == "accepted")
+    assert [each["cpus"] for each in found["containers"]] == (["1-2,6"] if outcome == "accepted" else [])
+
+
+def test_any_other_edit_recreates_the_pod_unless_it_has_a_misspelt_field() -> None:
+    managers = node(regular(8))
+    state = reconciled(managers, None, manifest(named("web", guaranteed("2"))))
+    edit = manifest(named("web", guaranteed("7")), "another image")
+    found = explained(managers, state, edit)
+    assert (found.encoded["admitted"], found.encoded["resize"]) == (True, None)
+    assert "it would be recreated" in found.text
+    typo = LintFinding("unknown-field", LintSeverity.ERROR, "spec.volume", "", "did you mean volumes?")
+    found = explained(managers, state, replace(edit, findings=(typo,)))
+    assert (found.encoded["admitted"], found.encoded["message"]) == (False, "spec.volume: did you mean volumes?")

@@ -17,6 +17,9 @@ reservedSystemCPUs: "0"
 # CPUs, and with memoryManagerPolicy Static memory, of a container from the same NUMA node where that is possible.
 topologyManagerPolicy: best-effort
 
+# A Guaranteed pod gets the CPUs of its spec.resources as a whole, for its containers to divide (docs/pod-level.md).
+#topologyManagerScope: pod
+
 # NUMA memory for Guaranteed pods. The amounts of reservedMemory must add up to systemReserved + kubeReserved + evictionHard;
 # `pinfold config check` prints the sums.
 #memoryManagerPolicy: Static

@@ -1,0 +1,175 @@
+"""`pinfold explain` for rendered charts, devices and edits, offline and with a running agent."""
+
+from __future__ import annotations
+
+import io
+import json
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+import yaml
+
+from agent.cli import main
+from agent.formats.documents import MAX_BYTES
+from tests.agents import Agent, pod_text, running
+from tests.commands.test_explain import STATIC
+from tests.formats.test_pod_templates import SPEC, workload
+
+Run = Callable[..., tuple[object, str, str]]
+SERVICE = {"apiVersion": "v1", "kind": "Service", "metadata": {"name": "web"}}
+WITH_INIT = {**SPEC, "initContainers": [{"name": "load"}]}
+
+
+def sized(**limits: object) -> dict[str, Any]:
+    return {"containers": [{"name": "main", "resources": {"limits": {"memory": "1Gi", **limits}}}]}
+
+
+def chart(*documents: object) -> str:
+    return yaml.safe_dump_all(documents)
+
+
+@pytest.fixture
+def run(capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch) -> Run:
+    def call(*words: object, stdin: str = "") -> tuple[object, str, str]:
+        monkeypatch.setattr("sys.stdin", io.TextIOWrapper(io.BytesIO(stdin.encode())))
+        with pytest.raises(SystemExit) as ended:
+            main(list(map(str, words)))
+        return ended.value.code, *capsys.readouterr()
+
+    return call
+
+
+@pytest.fixture(scope="module")
+def agent(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Agent]:
+    with running(tmp_path_factory.mktemp("workloads")) as agent:
+        agent.manifest("web", pod_text("web", "2"))
+        agent.until_pod("web")
+        yield agent
+
+
+def socket(agent: Agent) -> tuple[str, Path]:
+    return "--socket", agent.directory / "control.sock"
+
+
+def test_chart_is_checked_and_other_kinds_get_one_line(run: Run) -> None:
+    text = chart(SERVICE, workload("Deployment", pod=WITH_INIT, replicas=3), SERVICE, workload("CronJob"))
+    status, out, err = run("explain", *STATIC, "-", stdin=text)
+    assert (status, err) == (0, "note: skipped 2 Service\n")
+    assert [line for line in out.splitlines() if line[:1].strip()] == [
+        "deployment default/web  Burstable, admitted",
+        "cronjob default/web  Guaranteed, admitted",
+    ]
+    assert (
+        "no exclusive CPUs for load, main: QoS class Burstable: init container load has no cpu or memory limit" in out
+    )
+    assert "one of its 3 pods" in out
+    first = json.loads(run("explain", *STATIC, "-o", "json", "-", stdin=text)[1])[0]
+    change = first["containers"][1]["whyShared"]["changes"][0]
+    assert change == {"field": "spec.template.spec.initContainers[0].resources.requests[cpu]", "value": None}
+    assert "warning: spec.template.spec.initContainers[0]" in run("explain", "--lint", "-", stdin=text)[1]
+
+
+def test_hooks_and_idle_workloads_leave_their_room(run: Run) -> None:
+    hook = {"name": "migrate", "annotations": {"helm.sh/hook": "pre-install"}}
+    large = sized(cpu=16)
+    documents = (workload("Job", hook, large), workload("Deployment", pod=large, replicas=0))
+    text = chart(*documents, *[workload("DaemonSet", pod=large)] * 2)
+    status, out, _ = run("explain", *STATIC, "-o", "json", "-", stdin=text)
+    assert (status, [each["admitted"] for each in json.loads(out)]) == (1, [True, True, True, False])
+    assert json.loads(out)[3]["podsInTheWay"] == ["default/daemonset/web"]
+
+
+def test_directory_may_have_files_without_pods_but_no_empty_one(run: Run, tmp_path: Path) -> None:
+    (tmp_path / "service.yaml").write_text(chart(SERVICE))
+    status, _, err = run("explain", "--lint", tmp_path)
+    assert (status, "service.yaml: no pod in it: skipped 1 Service" in err) == (2, True)
+    (tmp_path / "web.yaml").write_text(chart(workload("Deployment")))
+    assert run("explain", "--lint", tmp_path)[0] == 0
+    (tmp_path / "export.yaml").write_text("")
+    status, _, err = run("explain", "--lint", tmp_path)
+    assert (status, "export.yaml: no pod in it: it is empty" in err) == (2, True)
+
+
+def test_other_commands_name_an_empty_file(run: Run, agent: Agent, tmp_path: Path) -> None:
+    (empty := tmp_path / "export.yaml").write_text("")
+    assert f"{empty}: no pod in it" in run("status", *socket(agent), "-f", empty)[2]
+    queues = Path(__file__).resolve().parents[2] / "examples/queues/cluster.yaml"
+    assert f"note: {empty} is empty" in run("queues", "status", queues, empty)[2]
+
+
+@pytest.mark.parametrize("kind", ["Pod", "Deployment"])
+@pytest.mark.parametrize(("cpus", "status"), [(2, 0), (99, 1)])
+def test_device_gets_a_note_and_the_cpus_are_checked(run: Run, kind: str, cpus: int, status: int) -> None:
+    found, out, _ = run(
+        "explain", *STATIC, "-", stdin=chart(workload(kind, pod=sized(cpu=cpus, **{"nvidia.com/gpu": 1})))
+    )
+    assert found == status
+    assert "note: nvidia.com/gpu is not checked" in out
+
+
+def test_agent_without_a_kubelet_rejects_only_a_pod_for_its_device(run: Run, agent: Agent) -> None:
+    text = chart(*(workload(kind, {"name": "a"}, sized(cpu=2, **{"nvidia.com/gpu": 1})) for kind in ("Pod", "Job")))
+    out = run("explain", *socket(agent), "-o", "json", "-", stdin=text)[1]
+    assert [each["reason"] for each in json.loads(out)] == ["OutOfnvidia.com/gpu", ""]
+
+
+def test_agent_checks_a_large_chart_and_takes_no_workload_for_a_running_pod(run: Run, agent: Agent) -> None:
+    large = {"apiVersion": "v1", "kind": "ConfigMap", "data": {"file": "x" * MAX_BYTES}}
+    status, out, err = run("explain", *socket(agent), "-o", "json", "-", stdin=chart(large, workload("Deployment")))
+    (found,) = json.loads(out)
+    assert (status, err, found["resize"]) == (0, "note: skipped 1 ConfigMap\n", None)
+    assert found["containers"][0]["cpus"] not in ("", agent.cpus()["web"])
+
+
+def test_edit_gets_the_verdict_that_the_agent_then_gives(run: Run, agent: Agent) -> None:
+    agent.manifest("db", pod_text("db", "2"))
+    agent.until_pod("db")
+    status, out, _ = run("explain", *socket(agent), "-", stdin=pod_text("db", "4"))
+    assert (status, out.splitlines()[0]) == (1, "pod default/db  Guaranteed, resize infeasible")
+    agent.manifest("db", pod_text("db", "4"))
+    pod = agent.until(lambda found: found["pods"][-1]["resize"] == "infeasible")["pods"][-1]
+    assert pod["resizeMessage"] in out
+    for each in (out, run("explain", *socket(agent), "db")[1], run("status", *socket(agent))[1]):
+        assert "set resize.exclusive: true" in each
+    assert run("explain", *socket(agent), "-", stdin=pod_text("db", "4"))[0] == 1
+
+
+def test_status_gives_every_reason_only_for_a_named_pod(run: Run, agent: Agent) -> None:
+    agent.manifest("shared", pod_text("idle") + "---\n" + pod_text("almost", "1500m"))
+    agent.until_pod("almost")
+    out = run("status", *socket(agent))[1]
+    assert "default/almost shares CPUs: container main requests 1500m cpu" in out
+    assert "default/idle shares" not in out
+    assert "default/idle shares CPUs: QoS class BestEffort" in run("status", *socket(agent), "idle")[1]
+
+
+def test_missing_agent_suggests_the_offline_mode(run: Run, tmp_path: Path) -> None:
+    status, _, err = run("explain", "--socket", tmp_path / "none.sock", "-", stdin=pod_text("web"))
+    assert (status, "add --offline or --lint" in err) == (3, True)
+
+
+def test_memory_of_grouped_numa_nodes_is_not_shown_as_exhausted(run: Run) -> None:
+    memory = ("memoryManagerPolicy=Static", "reservedMemory=[{numaNode: 0, limits: {memory: 100Mi}}]")
+    settings = [word for each in (*memory, "topologyManagerPolicy=best-effort") for word in ("--set", each)]
+    text = pod_text("wide", "2", memory="70Gi") + "---\n" + pod_text("next", "2")
+    status, out, _ = run("explain", *STATIC, *settings, "-", stdin=text)
+    assert status == 0
+    assert "NUMA 1: 43.6 GiB free of 57.0 GiB, only for memory that spans NUMA 0,1" in out
+
+
+@pytest.mark.long
+def test_pod_keeps_its_cpus_while_its_manifest_has_an_invisible_character(tmp_path: Path) -> None:
+    with running(tmp_path) as agent:
+        agent.manifest("web", pod_text("web", "2"))
+        (before,) = agent.until_pod("web")["pods"]
+        agent.manifest("web", pod_text("web", "2").replace(" limits:", " \u00a0limits:"))
+        for restart in (False, True):  # after a restart, the agent has never read a valid form of the file
+            if restart:
+                agent.stop()
+                agent.start()
+            status = agent.until(lambda found: any("invisible character U+00A0" in each for each in found["problems"]))
+            assert [(pod["uid"], pod["containers"]) for pod in status["pods"]] == [
+                (before["uid"], before["containers"])
+            ]

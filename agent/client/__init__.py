@@ -12,6 +12,7 @@ Messages are those of `agent.proto.node_v1_pb2`; the proto file beside it docume
 
 from __future__ import annotations
 
+import logging
 import os
 import time
 from collections.abc import Iterator
@@ -26,8 +27,10 @@ from agent.proto import node_v1_pb2 as v1
 from agent.proto.node_v1_pb2_grpc import NodeStub
 
 NODE_SOCKET = "/run/pinfold/node.sock"
+_log = logging.getLogger("pinfold.client")
 _RECEIVE_BYTES = 64 * 1024 * 1024
 _RETRY_SECONDS = (0.1, 0.5, 1.0, 2.0, 5.0)
+_QUIET_RETRIES = 2  # a stream that ends is usually resumed at once
 _PASSING = (
     grpc.StatusCode.UNAVAILABLE,
     grpc.StatusCode.ABORTED,
@@ -76,7 +79,7 @@ def connect(socket: str | os.PathLike[str] = NODE_SOCKET) -> Connection:
 def watch(node: Connection, *, patience_seconds: float = float("inf")) -> Iterator[NodeNow]:
     """What the node holds, now and after every change. Connects again and resumes where a stream ended.
 
-    patience_seconds: how long the agent may be away before grpc.RpcError is raised.
+    patience_seconds: how long the agent may be away before grpc.RpcError is raised. Each outage is logged once as a warning.
     """
     now: NodeNow | None = None
     failures, away_since = 0, time.monotonic()
@@ -92,6 +95,8 @@ def watch(node: Connection, *, patience_seconds: float = float("inf")) -> Iterat
         except grpc.RpcError as error:
             if error.code() not in _PASSING or time.monotonic() - away_since > patience_seconds:
                 raise
+            if failures == (0 if now is None else _QUIET_RETRIES):
+                _log.warning("pinfold does not answer, still retrying: %s", error.details())
         time.sleep(_RETRY_SECONDS[min(failures, len(_RETRY_SECONDS) - 1)])
         failures += 1
 

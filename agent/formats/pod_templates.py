@@ -154,8 +154,7 @@ class _Reader:
         if not isinstance(value, Mapping):
             raise self._error(lines.line, "a document must be an object with apiVersion, kind, metadata and spec")
         kind = str(value.get("kind") or "")
-        may_be_pod = kind.lower() == "pod" or (not kind and any(key.lower() in ("spec", "items") for key in value))
-        if may_be_pod and (why := wrong_kind(value, ("Pod",))):
+        if _is_meant_as_pod(value, kind) and (why := wrong_kind(value, ("Pod",))):
             raise self._error(lines.line, why)
         if kind.endswith("List") and "items" in value:
             yield from self._items(value, lines)
@@ -216,6 +215,16 @@ class _Reader:
 
     def _error(self, line: int, why: str) -> ManifestError:
         return ManifestError(self._source, line, visible(why), hint=_HINT)
+
+
+def _is_meant_as_pod(value: Mapping[str, Value], kind: str) -> bool:
+    """Return whether an object may be a Pod with a missing or misspelt kind, which must not be skipped."""
+    if not kind:
+        return any(key.lower() in ("spec", "items") for key in value)
+    spec = value.get("spec")
+    return kind.lower() == "pod" or (
+        value.get("apiVersion") == "v1" and isinstance(spec, Mapping) and "containers" in spec
+    )
 
 
 def _with_duplicate(template: PodTemplate, duplicate: DuplicateKeyError) -> PodTemplate:

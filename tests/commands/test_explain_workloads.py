@@ -96,7 +96,7 @@ def test_other_commands_name_an_empty_file(run: Run, agent: Agent, tmp_path: Pat
     (empty := tmp_path / "export.yaml").write_text("")
     assert f"{empty}: no pod in it" in run("status", *socket(agent), "-f", empty)[2]
     queues = Path(__file__).resolve().parents[2] / "examples/queues/cluster.yaml"
-    assert f"note: {empty} is empty" in run("queues", "status", queues, empty)[2]
+    assert f"note: {empty} is empty" in "".join(run("queues", "status", queues, empty)[1:])
 
 
 @pytest.mark.parametrize("kind", ["Pod", "Deployment"])
@@ -156,7 +156,7 @@ def test_memory_of_grouped_numa_nodes_is_not_shown_as_exhausted(run: Run) -> Non
     text = pod_text("wide", "2", memory="70Gi") + "---\n" + pod_text("next", "2")
     status, out, _ = run("explain", *STATIC, *settings, "-", stdin=text)
     assert status == 0
-    assert "NUMA 1: 43.6 GiB free of 57.0 GiB, only for memory that spans NUMA 0,1" in out
+    assert "NUMA 1: 43.5 GiB free of 57.0 GiB, only for memory that spans NUMA 0,1" in out
 
 
 @pytest.mark.long

@@ -6,6 +6,10 @@ import subprocess
 import sys
 from pathlib import Path
 
+import grpc
+import pytest
+
+from agent.client import connect, watch
 from tests.agents import PATIENCE_SECONDS, pod_text, running
 from tests.docs.pages import ROOT, fenced
 
@@ -21,3 +25,10 @@ def test_the_program_shown_prints_what_the_agent_holds(tmp_path: Path) -> None:
         )
     assert done.returncode == 0, done.stderr
     assert done.stdout.rstrip().endswith("['a']")
+
+
+def test_watch_names_a_socket_that_does_not_answer(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+    with connect(tmp_path / "node.sock") as node, pytest.raises(grpc.RpcError):
+        next(watch(node, patience_seconds=1))
+    (message,) = caplog.messages
+    assert str(tmp_path / "node.sock") in message

@@ -121,6 +121,7 @@ def test_duplicate_key_is_a_warning_in_a_workload_and_an_error_in_a_pod() -> Non
         (workload("Deployment") | {"spec": None}, "spec: is missing"),
         (workload("Deployment") | {"kind": None}, "apiVersion and kind are required"),
         (workload("Pod") | {"kind": "pod"}, "only Pod of v1"),
+        (workload("Pod") | {"kind": "Pdo"}, "only Pod of v1"),
         (["a"], "a document must be an object"),
     ],
 )

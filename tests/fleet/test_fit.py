@@ -227,6 +227,15 @@ def test_workload_kinds(kind: str, fields: dict[str, int], replicas: int | None)
     )
 
 
+def test_pod_level_resources_fit_only_a_node_with_pod_scope() -> None:
+    pod = {"containers": [{"name": "app"}], "resources": {"limits": {"cpu": "2", "memory": "1Gi"}}}
+    gates = {"PodLevelResourceManagers": True}
+    found = on(Worker(small(feature_gates=gates)), pod)
+    assert found.fits == "No"
+    assert "set topologyManagerScope: pod" in found.reason
+    assert on(Worker(small(feature_gates=gates, topology_scope="pod")), pod).fits == "Yes"
+
+
 def test_lists_are_read_and_other_objects_skipped() -> None:
     running = manifest("Pod", spec(nodeName="n9")) | {"metadata": {"name": "old", "uid": "u"}}
     documents = [

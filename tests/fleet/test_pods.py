@@ -38,6 +38,13 @@ def test_pinned_pod_has_its_cpus_and_numa_nodes() -> None:
     }  # fmt: skip
 
 
+def test_pod_level_resources_in_container_scope_are_shared_and_name_the_scope() -> None:
+    pod = named("db", app(), resources=sized("cpu=4 memory=2Gi", "cpu=4 memory=2Gi"))
+    found = shown(Worker(small(feature_gates=PODS_ON), pod), "db")
+    assert found["STATUS"] == "Shared"
+    assert "set topologyManagerScope: pod" in found["REASON"]
+
+
 def test_pod_level_allocation_is_pinned() -> None:
     pod = named("db", guaranteed("1"), app(name="log"), resources=sized("cpu=4 memory=2Gi", "cpu=4 memory=2Gi"))
     found = shown(Worker(small(feature_gates=PODS_ON, topology_scope="pod"), pod), "db")

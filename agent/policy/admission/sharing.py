@@ -6,14 +6,27 @@ change the container has exclusive CPUs, or there is a next reason. Whether the 
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, replace
 from enum import StrEnum
 
-from agent.model.pod import CPU, MEMORY, Container, ContainerKind, Pod, QOSClass, ResourceRequirements, aggregate
+from agent.model.isolation import Isolation
+from agent.model.pod import (
+    CPU,
+    MEMORY,
+    Container,
+    ContainerKind,
+    Pod,
+    QOSClass,
+    ResourceList,
+    ResourceRequirements,
+    aggregate,
+    maximum,
+)
 from agent.model.quantity import ZERO, Quantity
 from agent.model.state import Grants, PodRecord
 from agent.policy.admission.eligibility import exclusive_requests
+from agent.policy.admission.placements import placements
 from agent.policy.cpumanager.static import exclusive_cpus
 from agent.policy.feature_gates import FeatureGates
 from agent.policy.managers import Managers, why_nothing_is_pinned
@@ -61,6 +74,16 @@ class SharingReason:
         return f"{self.message}; {self.advice}" if self.advice else self.message
 
 
+@dataclass(frozen=True, slots=True)
+class _Holder:
+    """The `resources` field of a container or of the pod."""
+
+    name: str  # for messages
+    path: str
+    resources: ResourceRequirements
+    least: ResourceList  # the smallest amounts that are valid
+
+
 def why_shared(
     pod: Pod, managers: Managers | None = None, running: tuple[PodRecord, Grants] | None = None
 ) -> dict[str, SharingReason]:
@@ -70,10 +93,8 @@ def why_shared(
     managers: the node's; None for only the reasons that are in the pod.
     running: the pod's record and the node's grants, if it is admitted already. What it holds then counts.
     """
-    reasons = {each.name: _reason(pod, each, managers) for each in pod.containers}
-    if running is not None and managers is not None:
-        reasons = {each.name: _while_running(each, reasons[each.name], managers, *running) for each in pod.containers}
-    return {name: reason for name, reason in reasons.items() if reason is not None}
+    reasons = _for_new_pod(pod, managers)
+    return reasons if running is None or managers is None else dict(_while_running(reasons, managers, *running))
 
 
 def main_reason(pod: Pod, reasons: Mapping[str, SharingReason]) -> SharingReason | None:
@@ -88,20 +109,24 @@ def looks_exclusive(resources: ResourceRequirements) -> bool:
     return _cpu(resources).number >= 1 and _cpu(resources) == resources.limits.get(CPU)
 
 
-def _reason(pod: Pod, container: Container, managers: Managers | None) -> SharingReason | None:
-    if managers is not None and (reason := _of_node(managers)) is not None:
-        return reason
+def _for_new_pod(pod: Pod, managers: Managers | None) -> dict[str, SharingReason]:
     gates = _ANY_NODE if managers is None else managers.gates
     pod_level = pod_level_resources_set(pod)
+    if managers is not None and (reason := _of_node(managers)) is not None:
+        return _for_all(pod, reason)
     if pod_level and not gates.pod_level_resources:
-        return _gates_off("PodLevelResources", "PodLevelResourceManagers")
+        return _for_all(pod, _gates_off("PodLevelResources", "PodLevelResourceManagers"))
     if (qos := pod_qos(pod, pod_level_resources=gates.pod_level_resources)) is not QOSClass.GUARANTEED:
-        return _not_guaranteed(pod, container, qos, gates)
-    if not pod_level or pod.resources is None:
-        return None if exclusive_cpus(container) else _fractional(pod, container)
+        return _not_guaranteed(pod, qos, gates)
+    if not pod_level:
+        return {each.name: _fractional(holder) for each, holder in _containers(pod) if not exclusive_cpus(each)}
     if not gates.pod_level_resource_managers:
-        return _gates_off("PodLevelResourceManagers")
-    return _in_pod_level_pod(pod, container, managers)
+        return _for_all(pod, _gates_off("PodLevelResourceManagers"))
+    return dict(_in_pod_level_pod(pod, managers))
+
+
+def _for_all(pod: Pod, reason: SharingReason) -> dict[str, SharingReason]:
+    return {each.name: reason for each in pod.containers}
 
 
 def _of_node(managers: Managers) -> SharingReason | None:
@@ -121,39 +146,53 @@ def _gates_off(*names: str) -> SharingReason:
 
 
 def _setting(cause: SharingCause, message: str, *changes: Change) -> SharingReason:
-    settings = " and ".join(f"{each.field}: {each.value}" for each in changes)
+    settings = " and ".join(map(_as_yaml, changes))
     return SharingReason(cause, message, f"set {settings} in the node's configuration" if changes else "", changes)
 
 
-def _not_guaranteed(pod: Pod, container: Container, qos: QOSClass, gates: FeatureGates) -> SharingReason:
-    cause, head = SharingCause.QOS_CLASS, f"QoS class {qos}"
+def _as_yaml(change: Change) -> str:
+    """Return a setting as it is written in the configuration file."""
+    section, dot, key = change.field.rpartition(".")
+    setting = f'{key}: "{change.value}"' if str(change.value).isdigit() else f"{key}: {change.value}"
+    return f"{section}: {{{setting}}}" if dot else setting
+
+
+def _not_guaranteed(pod: Pod, qos: QOSClass, gates: FeatureGates) -> dict[str, SharingReason]:
+    """Return for each container its own mistake, or else that of the first container that has one."""
+    cause, head = SharingCause.QOS_CLASS, f"QoS class {qos}: "
     if qos_class(pod, pod_level_resources=gates.pod_level_resources) is QOSClass.GUARANTEED:
-        return SharingReason(cause, f"{head}: status.qosClass was set when the pod was created", _RECREATE)
+        return _for_all(pod, SharingReason(cause, head + "status.qosClass was set when the pod was created", _RECREATE))
+    if gates.pod_level_resources and pod_level_resources_set(pod):
+        return _for_all(pod, _equalize(cause, head + "{name} {facts}", _pod_level(pod)))
     if gates.pod_level_resources and pod.resources is not None:
-        if pod_level_resources_set(pod):
-            return _equalize(cause, head + ": {name} {facts}", pod, None)
-        message = f"{head}: spec.resources is empty, and hides the containers' resources"
-        return SharingReason(cause, message, "remove spec.resources", (Change("spec.resources", ""),))
-    obstacle = next(each for each in (container, *pod.containers) if not container_equivalent_guaranteed(each))
-    return _equalize(cause, head + ": {name} {facts}", pod, obstacle)
+        message = head + "spec.resources is empty, and hides the containers' resources"
+        return _for_all(pod, SharingReason(cause, message, "remove spec.resources", (Change("spec.resources", ""),)))
+    own = {
+        each.name: _equalize(cause, head + "{name} {facts}", holder)
+        for each, holder in _containers(pod)
+        if not container_equivalent_guaranteed(each)
+    }
+    return {each.name: own.get(each.name) or next(iter(own.values())) for each in pod.containers}
 
 
-def _in_pod_level_pod(pod: Pod, container: Container, managers: Managers | None) -> SharingReason | None:
-    """Return the reason in a Guaranteed pod with pod-level resources (KEP-5526)."""
+def _in_pod_level_pod(pod: Pod, managers: Managers | None) -> Iterator[tuple[str, SharingReason]]:
+    """Yield the reasons in a Guaranteed pod with pod-level resources (KEP-5526)."""
     asked = exclusive_requests(pod, _ANY_NODE)
     pod_scope = managers is not None and managers.effective_scope is TopologyScope.POD
     if pod_scope and not asked.pod_cpus:
-        return _fractional(pod, None)
-    if container.name in asked.cpus:
-        return None
-    if managers is not None and not pod_scope and asked.pod_cpus and not looks_exclusive(container.resources):
-        return _container_scope(managers)
-    if container_equivalent_guaranteed(container):
-        reason = _fractional(pod, container)
-    else:
-        message = "a container that {facts} runs in the " + ("pod's" if pod_scope else "node's") + " shared pool"
-        reason = _equalize(SharingCause.CONTAINER_RESOURCES, message, pod, container)
-    return replace(reason, advice=f"{reason.advice}, and leave room for the other containers in spec.resources")
+        yield from _for_all(pod, _fractional(_pod_level(pod))).items()
+        return
+    unequal = "a container that {facts} runs in the " + ("pod's" if pod_scope else "node's") + " shared pool"
+    for container, holder in _containers(pod):
+        if container.name in asked.cpus:
+            continue
+        if managers is not None and not pod_scope and asked.pod_cpus and not looks_exclusive(container.resources):
+            yield container.name, _container_scope(managers)
+            continue
+        is_equal = container_equivalent_guaranteed(container)
+        reason = _fractional(holder) if is_equal else _equalize(SharingCause.CONTAINER_RESOURCES, unequal, holder)
+        advice = f"{reason.advice}, and leave room for the other containers in spec.resources"
+        yield container.name, replace(reason, advice=advice)
 
 
 def _container_scope(managers: Managers) -> SharingReason:
@@ -169,9 +208,8 @@ def _container_scope(managers: Managers) -> SharingReason:
     )
 
 
-def _fractional(pod: Pod, container: Container | None) -> SharingReason:
-    """Return the reason for a CPU request that is no whole number. container: None for the pod's own."""
-    name, path, resources = _holder(pod, container)
+def _fractional(holder: _Holder) -> SharingReason:
+    name, path, resources = holder.name, holder.path, holder.resources
     whole = str(max(_cpu(resources).value(), 1))
     return SharingReason(
         SharingCause.FRACTIONAL_CPU,
@@ -181,13 +219,12 @@ def _fractional(pod: Pod, container: Container | None) -> SharingReason:
     )
 
 
-def _equalize(cause: SharingCause, message: str, pod: Pod, container: Container | None) -> SharingReason:
+def _equalize(cause: SharingCause, message: str, holder: _Holder) -> SharingReason:
     """Return the reason for requests that differ from their limits.
 
-    message: a format with the fields `name`, of what has the resources, and `facts`.
-    container: None for the pod's own resources.
+    message: a format with the fields `name`, of the holder, and `facts`.
     """
-    name, path, resources = _holder(pod, container)
+    name, path, resources = holder.name, holder.path, holder.resources
     facts, steps, changes = list[str](), list[str](), list[Change]()
     unlimited = [each for each in (CPU, MEMORY) if not resources.limits.get(each)]
     if unlimited:
@@ -198,7 +235,7 @@ def _equalize(cause: SharingCause, message: str, pod: Pod, container: Container 
             continue
         if limit:
             facts.append(f"requests {request} {resource} with a limit of {limit}")
-        amount = max(limit, request, _least_for_pod(pod, resource) if container is None else ZERO)
+        amount = max(limit, request, holder.least.get(resource, ZERO))
         value = str(amount) if amount else None
         steps.append(f"{resource} request and limit to {value or 'the same amount'}")
         changes += [Change(f"{path}.{listed}[{resource}]", value) for listed in ("requests", "limits")]
@@ -208,18 +245,16 @@ def _equalize(cause: SharingCause, message: str, pod: Pod, container: Container 
     return SharingReason(cause, message.format(name=name, facts=" and ".join(facts)), advice, tuple(changes))
 
 
-def _least_for_pod(pod: Pod, resource: str) -> Quantity:
-    """Return the smallest pod-level amount that covers the containers' requests and each of their limits."""
+def _containers(pod: Pod) -> Iterator[tuple[Container, _Holder]]:
+    for path, each in pod.spec_paths():
+        yield each, _Holder(f"{_KINDS[each.kind]} {each.name}", f"{path}.resources", each.resources, {})
+
+
+def _pod_level(pod: Pod) -> _Holder:
+    """Return `spec.resources`, which must cover the sum of the containers' requests and each of their limits."""
     requests = aggregate((each.kind, each.resources.requests) for each in pod.containers)
-    return max([requests.get(resource, ZERO), *(each.resources.limits.get(resource, ZERO) for each in pod.containers)])
-
-
-def _holder(pod: Pod, container: Container | None) -> tuple[str, str, ResourceRequirements]:
-    """Return the name for messages, the path and the value of a `resources` field."""
-    if container is None:
-        return "spec.resources", "spec.resources", pod.resources or ResourceRequirements()
-    path = next(path for path, each in pod.spec_paths() if each is container)
-    return f"{_KINDS[container.kind]} {container.name}", f"{path}.resources", container.resources
+    least = maximum(requests, *(each.resources.limits for each in pod.containers))
+    return _Holder("spec.resources", "spec.resources", pod.resources or ResourceRequirements(), least)
 
 
 def _cpu(resources: ResourceRequirements) -> Quantity:
@@ -227,20 +262,25 @@ def _cpu(resources: ResourceRequirements) -> Quantity:
 
 
 def _while_running(
-    container: Container, reason: SharingReason | None, managers: Managers, record: PodRecord, grants: Grants
-) -> SharingReason | None:
-    """Correct a reason by what the pod holds, which may stem from another configuration. Only a new pod gets more."""
-    uid, asked = record.pod.uid, exclusive_requests(record.pod, managers.gates)
-    in_pool = uid in grants.cpu.pod_entries
-    if container.name in grants.cpu.entries.get(uid, {}) and (not in_pool or container.name in asked.cpus):
-        return None
-    lacks_pool = asked.pod_cpus and managers.effective_scope is TopologyScope.POD and not in_pool
-    if reason is not None and (not lacks_pool or why_nothing_is_pinned(managers)):
-        recreate = f"{reason.advice}, then {_RECREATE}" if reason.changes else reason.advice
-        return replace(reason, advice=recreate)
-    if (mark := record.unplaced or record.degraded) is not None:
-        return SharingReason(SharingCause.NO_ROOM, mark.message)
-    if container.kind is ContainerKind.INIT:  # it returns its CPUs when it has finished
-        return None
-    message = "the pod was admitted under an earlier configuration of the node"
-    return SharingReason(SharingCause.ADMITTED_EARLIER, message, _RECREATE)
+    reasons: Mapping[str, SharingReason], managers: Managers, record: PodRecord, grants: Grants
+) -> Iterator[tuple[str, SharingReason]]:
+    """Correct the reasons by what the pod holds, which may stem from another configuration. Only a new pod gets more."""
+    pod, mark = record.pod, record.unplaced or record.degraded
+    placed = {each.container: each.isolation for each in placements(grants, pod, managers.gates)}
+    lacks_pool = (
+        managers.effective_scope is TopologyScope.POD
+        and pod.uid not in grants.cpu.pod_entries
+        and exclusive_requests(pod, managers.gates).pod_cpus
+        and not why_nothing_is_pinned(managers)
+    )
+    for container in pod.containers:
+        name, reason = container.name, reasons.get(container.name)
+        if placed[name] is Isolation.CONTAINER:
+            continue
+        if reason is not None and not lacks_pool:
+            yield name, replace(reason, advice=f"{reason.advice}, then {_RECREATE}") if reason.changes else reason
+        elif mark is not None:
+            yield name, SharingReason(SharingCause.NO_ROOM, mark.message)
+        elif container.kind is not ContainerKind.INIT:  # which may have finished
+            message = "the pod was admitted under an earlier configuration of the node"
+            yield name, SharingReason(SharingCause.ADMITTED_EARLIER, message, _RECREATE)

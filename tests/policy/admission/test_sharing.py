@@ -8,6 +8,7 @@ from dataclasses import replace
 from typing import Any
 
 import pytest
+import yaml
 from hypothesis import assume, given, settings
 from hypothesis import strategies as st
 
@@ -90,17 +91,22 @@ def isolation(managers: Managers, pod: Pod, grants: Grants) -> dict[str, Isolati
     return {each.container: each.isolation for each in placements(grants, pod, managers.gates)}
 
 
-def apply(change: Change, config: Json, spec: Json) -> None:
+def edit_pod(change: Change, spec: Json) -> None:
     keys = [int(each) if each.isdigit() else each for each in re.findall(r"\w+", change.field)]
-    target: Any = {"spec": spec} if keys[0] == "spec" else config
+    target: Any = {"spec": spec}
     for key in keys[:-1]:
         target = target[key] if isinstance(key, int) else target.setdefault(key, {})
     if change.value == "":
         del target[keys[-1]]
-    elif change.value is None:
-        target[keys[-1]] = "1" if keys[-1] == "cpu" else "1Gi"
     else:
-        target[keys[-1]] = True if change.value == "true" else change.value
+        target[keys[-1]] = change.value or ("1" if keys[-1] == "cpu" else "1Gi")
+
+
+def edit_config(settings_text: str, config: Json) -> None:
+    """Paste the settings of an advice into the configuration."""
+    for each in settings_text.split(" and "):
+        ((key, value),) = yaml.safe_load(each).items()
+        config[key] = {**config[key], **value} if isinstance(value, dict) else value
 
 
 def leave_room(spec: Json) -> None:
@@ -127,9 +133,12 @@ def test_following_the_reasons_gets_a_container_exclusive_cpus(config: Json, spe
         assert reason.changes
         assert reason.changes not in followed
         followed.append(reason.changes)
-        for change in reason.changes:
-            assert not change.value or change.value in reason.advice
-            apply(change, config, spec)
+        assert all(each.value in reason.advice for each in reason.changes if each.value)
+        if found_settings := re.fullmatch("set (.+) in the node's configuration", reason.advice):
+            edit_config(found_settings[1], config)
+        else:
+            for change in reason.changes:
+                edit_pod(change, spec)
         if "leave room" in reason.advice:
             leave_room(spec)
         managers, pod, verdict = admission(config, spec)
@@ -163,8 +172,8 @@ def test_recreating_is_advised_exactly_if_a_new_pod_would_get_more(before: Json,
         (STATIC, named("a", guaranteed("1500m")), "not a whole number; set its cpu request and limit to 2"),
         (STATIC, named("a", app(), resources=FOUR), "set topologyManagerScope: pod in"),
         (POD_SCOPE, named("a", app(), resources=FOUR), "runs in the pod's shared pool"),
-        (node(regular(8)), named("a", app(), resources=FOUR), "set featureGates.PodLevelResourceManagers: true"),
-        (node(regular(8), "", cpu_policy="none"), named("a", guaranteed("2")), "static and reservedSystemCPUs: 0"),
+        (node(regular(8)), named("a", app(), resources=FOUR), "set featureGates: {PodLevelResourceManagers: true}"),
+        (node(regular(8), "", cpu_policy="none"), named("a", guaranteed("2")), 'static and reservedSystemCPUs: "0"'),
         (STATIC, replace(named("a", guaranteed("2")), status=PodStatus(qos_class="Burstable")), "status.qosClass"),
     ],
 )  # fmt: skip

@@ -24,7 +24,7 @@ from agent.policy.admission.result import AdmissionResult
 from agent.policy.admission.sharing import Change, SharingCause, main_reason, why_shared
 from agent.policy.grants import fresh
 from agent.policy.managers import Managers, start
-from tests.nodes import PODS_ON, machine, named, node
+from tests.nodes import PODS_ON, admitted, machine, named, node
 from tests.pods import app, guaranteed, init, sidecar, sized
 from tests.policy.cpu_machines import regular
 
@@ -179,6 +179,12 @@ def test_recreating_is_advised_exactly_if_a_new_pod_would_get_more(before: Json,
 )  # fmt: skip
 def test_reason_names_the_field_or_setting(managers: Managers, pod: Pod, text: str) -> None:
     assert text in str(main_reason(pod, why_shared(pod, managers)))
+
+
+def test_pod_from_before_a_change_of_scope_is_to_be_recreated() -> None:
+    pod = named("a", app(), resources=FOUR)
+    reason = why_shared(pod, POD_SCOPE, (PodRecord(pod), admitted(STATIC, pod)))["app"]
+    assert (reason.cause, reason.advice) == (SharingCause.ADMITTED_EARLIER, "recreate the pod")
 
 
 def test_unplaced_pod_has_the_reason_of_its_admission() -> None:

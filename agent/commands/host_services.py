@@ -24,6 +24,7 @@ from agent.node.host_services import HOST_UNITS, MARK, FileChange, Verb, drop_in
 from agent.node.machine.topology import read_topology
 from agent.own_pod import advice, own_pod
 from agent.policy.discovery import policy_machine
+from agent.policy.host_isolation import workload_cgroups
 from agent.policy.managers import start
 from agent.serve.control_client import ControlClient
 
@@ -149,12 +150,12 @@ def render(changes: Sequence[FileChange], after: Sequence[str], *, done: bool) -
 
 def _refuse_containers_inside(config: Config) -> None:
     """Refuse a configuration whose containers are inside one of the units: they would be kept on the reserved CPUs too."""
-    groups = {
-        "enforcement.parent": group_path(config.enforcement.parent),
-        "enforcement.kubeletCgroupRoot": PurePosixPath(kubelet_cgroup_root(config).lstrip("/")),
-    }
-    for key, group in groups.items():
-        if unit := host_unit_of(group):
+    parent, root = group_path(config.enforcement.parent), kubelet_cgroup_root(config)
+    for key, group, workloads in (
+        ("enforcement.parent", parent, workload_cgroups(parent)),
+        ("enforcement.kubeletCgroupRoot", root.lstrip("/"), workload_cgroups(parent, [root])),
+    ):
+        if unit := max(map(host_unit_of, workloads)):
             raise ConfigError(
                 f"{key}: {group} is inside {unit}, whose CPUs would be narrowed with its containers",
                 hint="use a cgroup outside of it, such as `pinfold` or `/`",

@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 import threading
 import time
+from collections import deque
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
@@ -31,6 +32,7 @@ _WAIT_SECONDS = 2.0  # how long after a change of the goal a container may still
 _POLL_SECONDS = 1.0  # for what systemd resets at a daemon-reload, new top-level cgroups, and a new irqbalance
 _RESYNC_SECONDS = 20.0  # for everything else; reading 1,000 IRQs is too slow for every second
 _STALLED_SECONDS = 10.0
+_CONTESTED_SECONDS = 120.0  # IRQs that are moved back twice within this time have another writer
 _RELEASE_SECONDS = 5.0  # the loop is blocked meanwhile
 _IRQBALANCE_SECONDS = 25.0  # more than two of its rounds
 
@@ -73,6 +75,7 @@ class _Report:
     goal: Goal
     result: Result
     ban_error: AgentError | None = None
+    is_contested: bool = False  # IRQs keep returning to exclusive CPUs, and no irqbalance can be told
 
 
 class HostIsolation:
@@ -95,8 +98,8 @@ class HostIsolation:
         self._behind_since = inf  # when the oldest request that is not completed was made
         self._busy_since = inf  # when the pass in progress began
         self._report = _Report(Goal(), Result())
-        if isolator.file.exists():
-            self._requested = 1
+        self._irq_repairs = deque([-inf, -inf], maxlen=2)  # when IRQs were last moved although the goal was unchanged
+        self._has_leftovers = isolator.file.exists()  # of an earlier agent
 
     def update(self, snapshot: Snapshot) -> None:
         """Set the goal, without waiting for it."""
@@ -104,13 +107,13 @@ class HostIsolation:
         if parts and self._enforces and snapshot.mode is not Mode.RELEASED:
             nodes = {node: CPUSet(mask) for node, mask in snapshot.rules.managers.machine.topology.numa_masks.items()}
             goal = Goal(parts, snapshot.state.grants.cpu.held, nodes, self._workloads())
-        if goal != self._goal or (self._requested and self._worker.ident is None):
+        if goal != self._goal or (self._has_leftovers and self._worker.ident is None):
             self._request(goal)
 
     def wait(self, seconds: float = inf) -> None:
         """Wait for the goal on behalf of a starting container. A pass that hangs delays containers only once."""
         with self._changed:
-            if self._completed != self._requested and self._worker.ident is not None:
+            if self._completed != self._requested:
                 left = min(seconds, self._behind_since + _WAIT_SECONDS - time.monotonic())
                 self._changed.wait_for(lambda: self._completed == self._requested, max(left, 0.0))
 
@@ -181,9 +184,11 @@ class HostIsolation:
             self._busy_since = time.monotonic()
             if request != self._completed or self._busy_since >= resync or cgroups != self._cgroup_values(result):
                 result = self._isolator.apply(goal)
-                resync, cgroups = time.monotonic() + _RESYNC_SECONDS, self._cgroup_values(result)
-                self._log_writes(goal, result)
-            report = _Report(goal, result, self._isolator.update_bans(goal))
+                # whoever caused a write may still be at work, as systemd is during a daemon-reload
+                resync = time.monotonic() + (_POLL_SECONDS if result.written else _RESYNC_SECONDS)
+                cgroups = self._cgroup_values(result)
+                self._note_writes(goal, result)
+            report = _Report(goal, result, self._isolator.update_bans(goal), self._is_contested(goal))
             for problem in set(_problems(report)) - set(_problems(self._report)):
                 say(_log, logging.WARNING, "host isolation is incomplete", problem=problem)
             is_idle = not goal.parts and not self._isolator.file.exists()
@@ -200,12 +205,19 @@ class HostIsolation:
                 return self._isolator.settings.cgroup_values([each.key[1] for each in services.isolated])
         return {}
 
-    def _log_writes(self, goal: Goal, result: Result) -> None:
+    def _is_contested(self, goal: Goal) -> bool:
+        is_recent = time.monotonic() - self._irq_repairs[0] < _CONTESTED_SECONDS
+        return is_recent and Part.INTERRUPTS in goal.parts and not self._isolator.irqbalance.pids()
+
+    def _note_writes(self, goal: Goal, result: Result) -> None:
         if not result.written:
             return
-        event = "host isolation repaired" if goal == self._report.goal else "host isolated"
+        event = "host isolated" if goal.exclusive else "host restored"
+        if goal.exclusive and goal == self._report.goal:
+            event = "host isolation repaired"
+            if any(each.setting.key[0] is Part.INTERRUPTS for each in result.written):
+                self._irq_repairs.append(time.monotonic())
         first = ", ".join(str(each.setting) for each in result.written[:3])
-        event = event if goal.exclusive else "host restored"
         say(_log, logging.INFO, event, exclusive=str(goal.exclusive), writes=len(result.written), first=first)
 
 
@@ -220,6 +232,9 @@ def _problems(report: _Report) -> Iterator[str]:
     for other in (report.result.record_error, report.ban_error):
         if other is not None and not isinstance(other, IrqbalanceBusyError):
             yield f"host isolation: {other} ({other.hint})"
+    if report.is_contested:
+        hint = "stop it, such as an irqbalance without a socket, or set enforcement.hostIsolation.interrupts: false"
+        yield f"host isolation: another program keeps moving IRQs onto exclusive CPUs ({hint})"
 
 
 def _changes(result: Result) -> list[dict[str, str]]:

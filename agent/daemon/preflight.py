@@ -22,6 +22,7 @@ from agent.daemon.source_settings import access, apiserver_access
 from agent.daemon.source_settings import sources as pod_sources
 from agent.errors import AgentError
 from agent.model.versions import NEWEST_MINOR, is_at_least, newer_options
+from agent.node.host.settings import services_unsupported
 from agent.node.state.store import check_directory
 from agent.policy.cpumanager.options import ALIGN_BY_SOCKET
 from agent.policy.feature_gates import known_gates
@@ -74,6 +75,7 @@ def config_warnings(loaded: LoadedConfig) -> Iterator[str]:
     """
     yield from loaded.warnings
     yield from _version_warnings(loaded)
+    yield from _host_isolation_warnings(loaded)
     ours = known_gates()
     paths = (path for path in (loaded.config.kubeletConfig, loaded.config.kubeletConfigDir) if path is not None)
     theirs = tuple(f"{path.rstrip('/')}{end}" for path in paths for end in ":/")
@@ -89,6 +91,16 @@ def config_warnings(loaded: LoadedConfig) -> Iterator[str]:
     if loaded.config.topologyManagerScope == "pod" and loaded.config.topologyManagerPolicy == "none":
         key = "topologyManagerScope"
         yield f"{loaded.origin(key)}: {key}: pod has no effect with topologyManagerPolicy: none"
+
+
+def _host_isolation_warnings(loaded: LoadedConfig) -> Iterator[str]:
+    section, key = loaded.config.enforcement, "enforcement.hostIsolation"
+    if section.hostIsolation is None:
+        return
+    if not section.traits.enforces:
+        yield f"{key} has no effect with enforcement.backend: none"
+    elif section.hostIsolation.services and (error := services_unsupported(Path(section.cgroupRoot))) is not None:
+        yield f"{key} cannot isolate services: {error}; {error.hint}"
 
 
 def _version_warnings(loaded: LoadedConfig) -> Iterator[str]:

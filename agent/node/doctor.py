@@ -238,7 +238,9 @@ def strangers(mount: Path, groups: Iterable[PurePosixPath], exclusive: CPUSet, o
         f"systemctl set-property --runtime system.slice AllowedCPUs={others}, and user.slice and init.scope likewise",
         in_pod="`pinfold host-services` prints systemd drop-ins that confine them; add those to the node's image",
     )
-    yield CheckResult("strangers", Severity.WARNING, text, hint)
+    yield CheckResult(
+        "strangers", Severity.WARNING, text, f"set enforcement.hostIsolation: true (cgroup v2), or: {hint}"
+    )
 
 
 def clock(root: Path, now_seconds: float, written: Iterable[Path]) -> Iterator[CheckResult]:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import base64
 import json
+import shutil
 import subprocess
 from pathlib import PurePosixPath
 from urllib.parse import urlsplit
@@ -14,8 +15,10 @@ import yaml
 from agent.config.kubelet.distributions import DISTRIBUTIONS
 from agent.config.schema import Config
 from agent.daemon.rules import rules_here
+from agent.node.host.settings import HOST_MOUNTS
 from release.chart import CHART, ROOT, WITH_ACCOUNTANT, render
 from tests.e2e import packages
+from tests.kube.servers import served
 
 pytestmark = pytest.mark.real
 
@@ -215,3 +218,62 @@ def test_a_wrong_value_is_rejected_by_name(rendered, values, message):
     with pytest.raises(subprocess.CalledProcessError) as failed:
         rendered(values)
     assert message in failed.value.stderr
+
+
+HOST_FILES = ("/proc/irq/1", "/sys/devices/virtual/workqueue/cpumask", "/run/irqbalance")
+
+
+def mounts_host(objects, name):
+    found = [host_path(pod(objects, name), f"/{HOST_MOUNTS}{path}") for path in HOST_FILES]
+    assert found in (list(HOST_FILES), [None] * len(HOST_FILES))
+    return all(found)
+
+
+@pytest.mark.parametrize("value", [True, {}, {"interrupts": False}, False], ids=str)
+def test_only_pools_that_set_host_isolation_mount_the_hosts_files(rendered, value):
+    objects = rendered({"pools": {"quiet": {"config": {"enforcement": {"hostIsolation": value}}}}})
+    assert [mounts_host(objects, name) for name in ("pinfold", "pinfold-cleanup")] == [False, False]
+    assert [mounts_host(objects, f"{name}-pool-quiet") for name in ("pinfold", "pinfold-cleanup")] == [True, True]
+    assert (config(objects, "pinfold-pool-quiet").enforcement.hostIsolation is None) == (value is False)
+    plain, quiet = (pod(objects, name)["spec"]["containers"][0] for name in ("pinfold", "pinfold-pool-quiet"))
+    assert quiet["securityContext"] == plain["securityContext"]
+
+
+@pytest.mark.parametrize("value", [True, {"services": True}], ids=str)
+def test_a_pool_can_turn_host_isolation_off(rendered, value):
+    pools = {"plain": {"config": {"enforcement": {"hostIsolation": False}}}}
+    objects = rendered({"config": {"enforcement": {"hostIsolation": value}}, "pools": pools})
+    assert config(objects).enforcement.hostIsolation is not None
+    assert config(objects, "pinfold-pool-plain").enforcement.hostIsolation is None
+
+
+@pytest.mark.parametrize(("installed", "expected"), [("true", True), ("{}", True), ("false", False), ("null", False)])
+def test_the_mounts_stay_for_one_revision_after_host_isolation_was_removed(tmp_path, installed, expected):
+    """The copy of the chart renders no object, so that the API server need not know their kinds."""
+    chart = shutil.copytree(CHART, tmp_path / "chart", ignore=shutil.ignore_patterns("templates"))
+    (chart / "templates").mkdir()
+    shutil.copy(CHART / "templates/_pools.tpl", chart / "templates")
+    (chart / "templates/pools.yaml").write_text('# {{ include "pinfold.pools" . }}')
+    kind = {"name": "configmaps", "kind": "ConfigMap", "namespaced": True, "verbs": ["get"]}
+    data = {"config.yaml": f"enforcement: {{hostIsolation: {installed}}}"}
+    cluster = {
+        "/version": {"major": "1", "minor": "34", "gitVersion": "v1.34.0"},
+        "/api": {"kind": "APIVersions", "versions": ["v1"]},
+        "/apis": {"kind": "APIGroupList", "groups": []},
+        "/api/v1": {"kind": "APIResourceList", "groupVersion": "v1", "resources": [kind]},
+        "/api/v1/namespaces/ns/configmaps/pinfold": {"apiVersion": "v1", "kind": "ConfigMap", "data": data},
+    }
+    with served(
+        lambda asked, to: to.json(cluster.get(asked.path, {}), 200 if asked.path in cluster else 404)
+    ) as server:
+        clusters, contexts = (
+            [{"name": "a", "cluster": {"server": server.url}}],
+            [{"name": "a", "context": {"cluster": "a"}}],
+        )
+        (tmp_path / "config").write_text(
+            json.dumps({"clusters": clusters, "contexts": contexts, "current-context": "a"})
+        )
+        flags = ["--namespace=ns", "--dry-run=server", f"--kubeconfig={tmp_path}/config"]
+        command = [packages.helm() / "helm", "template", chart, *flags]
+        done = subprocess.run(command, env={"HOME": str(tmp_path)}, capture_output=True, text=True, check=False)
+    assert f'"mountsHost":{json.dumps(expected)}' in done.stdout, done.stderr

@@ -16,6 +16,8 @@ from agent.formats.state import decode, encode
 from agent.model.cpuset import CPUSet
 from agent.model.state import CPUState, FirstGrant, State
 from agent.node.state.store import StateStore
+from agent.policy.host_isolation import Part
+from tests.node.host.scripted_host import ScriptedHost, goal
 from tests.node.machine.sysfs_machines import FIXTURES
 from tests.shared import SHARED
 from tests.states import small_state
@@ -181,6 +183,21 @@ def test_the_way_back_leaves_whole_cores_out_where_the_kubelet_would_end_a_runni
     run(capsys, "import", "--apply", *options)
     out = run(capsys, "export", "--kubelet-version", "1.36", "--apply", *options)[1]
     assert ("would end db" in out, "full-pcpus-only: 'true'" in out) == (ends, not ends)
+
+
+def test_the_way_back_restores_an_isolated_host(tmp_path, capsys):
+    options, host = hand_over(tmp_path), ScriptedHost(tmp_path / "host")
+    run(capsys, "import", "--apply", *options)
+    for name in ("proc/irq", "proc/sys", "sys/devices/virtual"):
+        (tmp_path / "node" / name).parent.mkdir(parents=True, exist_ok=True)
+        (tmp_path / "node" / name).symlink_to(host.root / name)
+    before, host.state = host.values(), tmp_path / "state"
+    host.isolator().apply(goal("2", Part.INTERRUPTS, Part.WORKQUEUES))
+    export = ("export", "--kubelet-version", "1.36", *options)
+    assert "to restore: IRQ 25 (eth1): cpus 2" in run(capsys, *export, "--plan")[1]
+    assert host.values() != before
+    run(capsys, *export, "--apply")
+    assert host.values() == before
 
 
 def test_a_second_take_over_follows_the_kubelet_and_loses_no_setting_of_the_first(tmp_path, capsys):

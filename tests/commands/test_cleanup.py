@@ -6,8 +6,10 @@ import pytest
 
 from agent.cli import main
 from agent.formats.state import encode
+from agent.policy.host_isolation import Part
 from tests.agents import TWO_SOCKETS
 from tests.kube.servers import served
+from tests.node.host.scripted_host import ScriptedHost, goal
 from tests.states import small_state
 
 DAEMONSETS, PODS = "/apis/apps/v1/daemonsets", "/api/v1/pods"
@@ -76,6 +78,20 @@ def test_the_state_the_mode_and_only_pinfolds_reports_are_removed(cleanup, state
         ("PATCH", "/api/v1/namespaces/ns/pods/ours", {"metadata": {"annotations": {PLACEMENT: None}}}),
     ]
     assert {path.name for path in state.iterdir()} - {"pinfold_state.pid"} == {"report_epoch"}
+
+
+def test_an_isolated_host_is_restored_and_the_state_is_kept_until_that_has_worked(cleanup, state, tmp_path):
+    host = ScriptedHost(tmp_path)
+    before, mask = host.values(), tmp_path / "sys/devices/virtual/workqueue/cpumask"
+    host.isolator().apply(goal("2", Part.INTERRUPTS, Part.WORKQUEUES))
+    words = ({DAEMONSETS: [], PODS: []}, "node", "--set", f"node.root={tmp_path}")
+    mask.rename(tmp_path / "hidden")
+    status, output, _ = cleanup(*words)
+    assert (status, (state / "pinfold_state").exists()) == (1, True)
+    assert "FAILED unbound workqueues" in output
+    (tmp_path / "hidden").rename(mask)
+    assert cleanup(*words)[0] == 0
+    assert (host.values(), (state / "host_isolation").exists()) == (before, False)
 
 
 @pytest.mark.parametrize("topology", [{}, {TOPOLOGY: named("n1", manager="exporter")}], ids=["no CRD", "foreign"])

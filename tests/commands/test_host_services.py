@@ -177,6 +177,11 @@ def test_containers_inside_a_host_unit_are_not_narrowed_with_it(host: Host, key:
     assert not host.files()
 
 
+def test_a_kubelet_root_that_the_systemd_driver_makes_a_host_unit_is_rejected(host: Host) -> None:
+    host.values["enforcement"]["kubeletCgroupRoot"] = "/system"
+    assert "is inside system.slice" in str(host.run("--apply").exception)
+
+
 def test_shared_adds_the_pool_that_the_running_agent_shares_now(host: Host, tmp_path: Path) -> None:
     with running(tmp_path / "agent", node={"root": str(TWO_SOCKETS)}, reservedSystemCPUs="0,16") as agent:
         agent.manifest("db", pod_text("db", "4"))

@@ -2,13 +2,12 @@
 
 from __future__ import annotations
 
-import json
 import os
+import signal
 import socket
 import subprocess
-import sys
 import time
-from pathlib import Path
+from pathlib import Path, PurePosixPath
 from typing import Any
 
 from tests.node_vm.guest import CGROUP, install_unit, properties, run_steps, sh, status, until
@@ -19,32 +18,7 @@ KEY = Path("/etc/pinfold/config.d/isolation.yaml")
 RECORD = Path("/var/lib/pinfold/host_isolation")
 WORKQUEUES = Path("/sys/devices/virtual/workqueue/cpumask")
 BUSY = ("sh", "-c", "while :; do :; done")
-MEASURE_SECONDS = 8.0
-# Isolates CPUs 2 and 3 with the agent's code and the real kernel, and is killed right after the write with this number.
-KILLED = """
-import os, signal, sys
-from pathlib import Path, PurePosixPath
-from agent.model.cpuset import CPUSet
-from agent.node.host.isolator import Isolator
-from agent.node.host.settings import HostFiles, HostSettings
-from agent.node.state.host_record import HostRecordFile
-from agent.policy.host_isolation import Goal, Part
-
-class Files(HostFiles):
-    left = int(sys.argv[1])
-    def write(self, path, text):
-        super().write(path, text)
-        self.left -= 1
-        if not self.left:
-            os.kill(os.getpid(), signal.SIGKILL)
-
-boot = Path("/proc/sys/kernel/random/boot_id").read_text().strip()
-settings = HostSettings(Path("/"), Path("/sys/fs/cgroup"), Files())
-isolator = Isolator(settings, HostRecordFile(Path("/var/lib/pinfold"), boot))
-for exclusive in ("2-3", "3-5"):
-    nodes = {0: CPUSet.parse("0-3"), 1: CPUSet.parse("4-7")}
-    isolator.apply(Goal(frozenset(Part), CPUSet.parse(exclusive), nodes, frozenset({PurePosixPath("pinfold.slice")})))
-"""
+MEASURE_SECONDS = 5.0
 
 
 def host() -> dict[str, str]:
@@ -106,6 +80,7 @@ def owner() -> dict[str, float]:
 
 def start() -> Any:
     install_unit(CONFIG)
+    Path("/sys/bus/pci/devices/0000:00:03.0/remove").write_text("1")  # the random number generator, for `new_irq`
     Path("/etc/systemd/system/admin.slice").write_text("[Slice]\nAllowedCPUs=1-4\n")
     manifest("db", {}, {"main": {"limits": {"cpu": "1", "memory": "64Mi"}}})
     sh("systemctl", "daemon-reload")
@@ -154,9 +129,11 @@ def daemon_reload() -> Any:
 
 
 def new_irq() -> Any:
-    before, loaded = host(), sh("modprobe", "virtio_rng")
-    irq = irq_of("virtio2")
-    return {**loaded, "irq": irq, "is new": irq not in before, "cpus": host()[irq]}
+    before = host()
+    Path("/sys/bus/pci/rescan").write_text("1")
+    sh("modprobe", "virtio_rng")
+    irq = until(lambda: irq_of("virtio2"), "its IRQ")
+    return {"irq": irq, "is new": irq not in before, "cpus": host()[irq]}
 
 
 def key_removed() -> Any:
@@ -219,14 +196,45 @@ def irqbalance() -> Any:
     return seen
 
 
+def isolate_until(write: int) -> int:
+    """Isolate twice in a child process, which is killed right after this write to the kernel; return its exit status."""
+    from agent.model.cpuset import CPUSet
+    from agent.node.host.isolator import Isolator
+    from agent.node.host.settings import HostFiles, HostSettings
+    from agent.node.state.host_record import HostRecordFile
+    from agent.policy.host_isolation import Goal, Part, workload_cgroups
+
+    class Files(HostFiles):
+        left = write
+
+        def write(self, path: str, text: str) -> None:
+            super().write(path, text)
+            self.left -= 1
+            if not self.left:
+                os.kill(os.getpid(), signal.SIGKILL)
+
+    if (pid := os.fork()) == 0:
+        try:
+            file = HostRecordFile(RECORD.parent, Path("/proc/sys/kernel/random/boot_id").read_text().strip())
+            isolator = Isolator(HostSettings(Path("/"), CGROUP, Files()), file)
+            nodes, pods = {0: CPUSet.parse("0-3"), 1: CPUSet.parse("4-7")}, workload_cgroups(PurePosixPath("pinfold"))
+            for exclusive in ("2-3", "3-5"):
+                isolator.apply(Goal(frozenset(Part), CPUSet.parse(exclusive), nodes, pods))
+        finally:
+            os._exit(0)
+    return os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1])
+
+
 def killed_at_writes() -> Any:
+    """The command runs in this process, because starting Python is slow here."""
+    from agent.commands.release import command
+
     sh("systemctl", "stop", "pinfold")
     seen: dict[str, Any] = {"before": host(), "runs": []}
-    for write in (2, 9, 30):
-        killed = sh("env", "PYTHONPATH=/opt/pinfold/site", sys.executable, "-c", KILLED, str(write))
-        changed, done = host(), sh("pinfold", "release", "--apply", "-o", "json")
-        seen["runs"].append({"killed": killed, "changed": changed, "code": done["code"], "host": host()})
-        seen["response"] = json.loads(done["said"])
+    for write in (1, 12, 20, 32, 40):
+        killed, changed = isolate_until(write), host()
+        code = command.main(["--apply"], standalone_mode=False)
+        seen["runs"].append({"killed": killed, "changed": changed, "code": code, "host": host()})
     return {**seen, "record": RECORD.exists()}
 
 

@@ -59,7 +59,7 @@ class Machine:
         command = [
             *("qemu-system-x86_64", *EMULATION, "-machine", "q35", "-cpu", CPU, "-m", "2048"),
             *("-smp", "8,sockets=2,cores=2,threads=2", *NUMA, *drives, "-nodefaults", "-no-user-config"),
-            *("-device", "virtio-rng-pci,vectors=0"),  # it gets an IRQ when a scenario loads its driver
+            *("-device", "virtio-rng-pci,vectors=0"),  # a device with an IRQ that a scenario may remove and add
             *("-display", "none", "-no-reboot", "-serial", f"file:{console}"),
             *("-kernel", str(self._image / "vmlinuz"), "-initrd", str(self._image / "initrd")),
             *("-append", " ".join((*KERNEL_ARGUMENTS, arguments))),

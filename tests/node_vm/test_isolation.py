@@ -121,7 +121,7 @@ def test_irqbalance_keeps_its_own_ban_and_gets_ours_again_after_a_restart(everyt
 def test_release_without_an_agent_restores_every_value_after_sigkill_at_a_write(everything: Seen) -> None:
     seen = step(everything, "killed_at_writes")
     for run in seen["runs"]:
-        assert run["killed"]["code"] == -signal.SIGKILL, run["killed"]
+        assert run["killed"] == -signal.SIGKILL
         assert run["changed"] != seen["before"]
         assert (run["code"], run["host"]) == (0, seen["before"])
     assert not seen["record"]

@@ -148,11 +148,8 @@ class HostSettings:
             with _reading(self._irqs):
                 numbers = [name for name in self._files.children(str(self._irqs)) if name.isdecimal()]
             return dict.fromkeys((DEFAULT_IRQ, *sorted(numbers, key=int)), False)
-        if not (self._cgroups / "cpuset.cpus.effective").exists():
-            raise HostSettingError(
-                f"{self._cgroups} is not a cgroup v2 hierarchy with the cpuset controller",
-                hint="on cgroup v1, use `pinfold host-services` and set enforcement.hostIsolation.services: false",
-            )
+        if (error := services_unsupported(self._cgroups)) is not None:
+            raise error
         top = PurePosixPath()
         found = {*workloads, *self._find_workloads(top, workloads)}
         return dict.fromkeys(saved, True) | dict(self._host_cgroups(top, found))
@@ -209,6 +206,16 @@ class HostSettings:
     def _cpus(self, path: Path, parse: Callable[[str], CPUSet] = CPUSet.parse) -> CPUSet:
         with _reading(path):
             return parse(self._files.read(str(path)))
+
+
+def services_unsupported(cgroups: Path) -> HostSettingError | None:
+    """Return why services cannot be isolated below this cgroup mount. With cgroup v1 they have no cpuset of their own."""
+    if (cgroups / "cpuset.cpus.effective").exists():
+        return None
+    return HostSettingError(
+        f"{cgroups} is not a cgroup v2 hierarchy with the cpuset controller",
+        hint="on cgroup v1, use `pinfold host-services` and set enforcement.hostIsolation.services: false",
+    )
 
 
 @contextmanager

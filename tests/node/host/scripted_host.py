@@ -61,7 +61,9 @@ class ScriptedHost(HostFiles):
     def put(self, name: str, text: str) -> None:
         path = self.root / name
         path.parent.mkdir(parents=True, exist_ok=True)
-        path.write_text(f"{text}\n")
+        new = self.root / f"new-{threading.get_ident()}"  # so that the agent's thread never reads half a value
+        new.write_text(f"{text}\n")
+        new.rename(path)
 
     def cgroup(self, name: str, cpus: str = "") -> None:
         for group in reversed(PurePosixPath(name).parents[:-1]):

@@ -1,0 +1,214 @@
+"""Host isolation in the running loop, and the commands that restore the host without an agent."""
+
+from __future__ import annotations
+
+import errno
+import threading
+import time
+from pathlib import PurePosixPath
+
+import click
+import pytest
+from click.testing import CliRunner
+
+from agent.commands import release
+from agent.commands.status import render
+from agent.config.load import load
+from agent.config.schema import Config
+from agent.daemon import host_isolation
+from agent.daemon.host_isolation import HostIsolation
+from agent.daemon.preflight import config_warnings
+from agent.daemon.starts import StartOutcome, StartRequest
+from agent.node.state.host_record import NAME
+from agent.policy.cgroups.names import ContainerCgroup
+from agent.policy.host_isolation import workload_cgroups
+from tests.daemon.simulation import Simulation
+from tests.faults import nothing
+from tests.node.host.scripted_host import ScriptedHost
+from tests.waiting import wait_until
+
+WITHOUT_1 = "0,2-7"
+
+
+class Node(Simulation):
+    def __init__(self, folder):
+        super().__init__(folder)
+        self.host, self.enforces = ScriptedHost(folder / "root"), True
+        self.original = self.host.values()
+        self.configure(enforcement={"hostIsolation": True})
+
+    def start(self):
+        workloads = workload_cgroups(PurePosixPath("pinfold"))
+        self.outputs["host"] = HostIsolation(self.host.isolator(), lambda: workloads, enforces=self.enforces)
+        super().start()
+
+    def kill(self, **how):
+        self.outputs["host"].stop()
+        super().kill(**how)
+
+    def until(self, done):
+        return wait_until(lambda: done(status := self.call("status")) and status, lambda: str(self.call("status")))
+
+    def settled(self):
+        return self.until(lambda status: "pending" not in states(status).values())
+
+    def until_restored(self):
+        wait_until(lambda: not (self.host.state / NAME).exists(), "the restore")
+        assert self.host.values() == self.original
+
+    def start_container(self, name, seconds):
+        request = StartRequest(ContainerCgroup(name, "app", "1"), name, time.monotonic() + seconds, pin=False)
+        self.inbox.submit(request)
+        while not request.response.done():
+            self.daemon.run_once()
+        return request.response.result()
+
+
+def states(status):
+    return {name: part["state"] for name, part in status["hostIsolation"]["parts"].items()}
+
+
+@pytest.fixture
+def node(tmp_path):
+    """Its pod `db` has CPU 1."""
+    node = Node(tmp_path)
+    node.start()
+    node.apply("db")
+    node.settled()
+    yield node
+    node.kill()
+
+
+@pytest.mark.parametrize(("value", "is_on"), [(True, True), ({}, True), (False, False), (None, False)])
+def test_the_key_is_a_switch_or_a_section(value, is_on):
+    section = Config.model_validate({"enforcement": {"hostIsolation": value}}).enforcement.hostIsolation
+    assert (section is not None and section.services and section.interrupts and section.workqueues) == is_on
+
+
+def test_the_host_follows_the_pods(node):
+    assert node.host.values()["system.slice"] == WITHOUT_1
+    node.apply("cache", cpu="2")
+    status = node.settled()
+    assert (node.host.values()["system.slice"], status["hostIsolation"]["cpus"]) == ("0,4-7", "1-3")
+    expected = (
+        "host isolation (CPUs 1-3): services isolated; interrupts isolated except IRQ 30 (nvme0q1); workqueues isolated"
+    )
+    assert expected in map(click.unstyle, render(status))
+    node.delete("db")
+    node.delete("cache")
+    node.until_restored()
+
+
+@pytest.mark.parametrize("how", ["reload", "restart", "observe"])
+def test_the_host_is_restored_when_the_agent_no_longer_isolates(node, how):
+    node.enforces = how != "observe"
+    node.configure(enforcement={"hostIsolation": how == "observe"})
+    node.call("reload") if how == "reload" else node.restart()
+    node.until_restored()
+    assert "hostIsolation" not in node.call("status")
+
+
+def test_a_restart_and_a_pause_change_nothing(node):
+    writes = len(node.host.writes)
+    node.restart()
+    node.call("pause", on=True)
+    node.settled()
+    assert len(node.host.writes) == writes
+
+
+def test_release_responds_once_the_host_is_restored_and_names_what_failed(node):
+    planned = node.call("release", apply=False)
+    assert {"setting": "cgroup user.slice", "cpus": "1-4"} in planned["host"]
+    assert node.host.values()["user.slice"] == "2-4"
+    node.host.fail["cpumask"] = errno.EROFS
+    assert node.call("release", apply=True)["failed"].keys() == {"unbound workqueues"}
+    assert "workqueues are not restored" in node.call("status")["problems"][0]
+    del node.host.fail["cpumask"]
+    assert node.call("release", apply=True)["failed"] == {}
+    assert node.host.values() == node.original
+
+
+def test_a_failed_write_is_a_problem_but_the_agent_stays_ready_and_the_pod_starts(node):
+    node.host.fail["default_smp_affinity"] = errno.EROFS
+    node.apply("cache", cpu="2")
+    assert node.start_container("cache", 60) is StartOutcome.PINNED
+    status = node.settled()
+    assert states(status) == {"services": "isolated", "interrupts": "not isolated", "workqueues": "isolated"}
+    (problem,) = status["problems"]
+    assert "default IRQ affinity" in problem
+    assert "BindPaths=" in problem
+    assert status["ready"]
+
+
+def test_a_container_waits_for_the_host(node, monkeypatch):
+    monkeypatch.setattr(host_isolation, "_WAIT_SECONDS", 60.0)
+    node.host.strike = lambda name, number: time.sleep(0.02) if name == "setting" else None
+    node.apply("cache", cpu="2")
+    assert node.start_container("cache", 120) is StartOutcome.PINNED
+    assert node.host.values()["workqueues"] == "0,4-7"
+
+
+def test_a_write_that_hangs_stops_neither_a_container_nor_the_loop(node, monkeypatch):
+    monkeypatch.setattr(host_isolation, "_STALLED_SECONDS", 0.0)
+    unblocked = threading.Event()
+    node.host.strike = lambda name, number: unblocked.wait()
+    try:
+        node.apply("cache", cpu="2")
+        assert node.start_container("cache", 0.2) is StartOutcome.PINNED
+        node.apply("third")
+        status = node.until(lambda status: status["problems"])
+        assert (set(states(status).values()), status["ready"]) == ({"pending"}, True)
+        assert "hangs" in status["problems"][0]
+    finally:
+        node.host.strike = nothing
+        unblocked.set()
+    assert node.settled()["hostIsolation"]["cpus"] == "1-4"
+
+
+def test_a_cgroup_that_is_reset_or_new_is_restricted_without_an_iteration_of_the_loop(node, monkeypatch):
+    monkeypatch.setattr(host_isolation, "_RESYNC_SECONDS", 3600.0)
+    monkeypatch.setattr(host_isolation, "_POLL_SECONDS", 0.01)
+    for name, cpus, expected in (("user.slice", "1-4", "2-4"), ("machine.slice", "", WITHOUT_1)):
+        node.restart()  # its first pass has nothing to write, so it schedules no second one
+        node.settled()
+        node.host.cgroup(name, cpus)
+        wait_until(lambda name=name, expected=expected: node.host.values()[name] == expected, name)
+
+
+def test_irqs_that_keep_returning_are_corrected_and_reported(node, monkeypatch):
+    monkeypatch.setattr(host_isolation, "_RESYNC_SECONDS", 0.0)
+    monkeypatch.setattr(host_isolation, "_POLL_SECONDS", 0.01)
+    for _ in range(2):
+        node.host.put("proc/irq/24/smp_affinity_list", "1")
+        wait_until(lambda: node.host.values()["24"] == "0,2-3", "the correction")
+    assert "another program" in node.until(lambda status: status["problems"])["problems"][0]
+
+
+def test_release_restores_the_host_without_an_agent_and_without_the_key(tmp_path):
+    node = Node(tmp_path)
+    node.start()
+    node.apply("db")
+    node.settled()
+    node.kill()
+    enforcement = {"hostIsolation": None, "backend": "none", "cgroupRoot": str(node.host.cgroups)}
+    node.configure(enforcement=enforcement, state={"directory": str(node.host.state)})
+    words = ["--config", str(tmp_path / "config.yaml"), "--socket", str(tmp_path / "none.sock")]
+    assert "IRQ 24 (eth0): cpus 0-7" in CliRunner().invoke(release.command, words).output
+    assert node.host.values()["24"] == WITHOUT_1
+    assert CliRunner().invoke(release.command, [*words, "--apply"], standalone_mode=False).return_value == 0
+    assert node.host.read(f"{node.host.cgroups}/user.slice/cpuset.cpus") == "1-4"
+    assert (node.host.values()["24"], (node.host.state / NAME).exists()) == ("0-7", False)
+
+
+@pytest.mark.parametrize(
+    ("keys", "expected"),
+    [
+        ("hostIsolation: true", "cgroup v1"),
+        ("hostIsolation: {}, backend: none", "no effect"),
+        ("hostIsolation: {services: false}", ""),
+    ],
+)
+def test_a_configuration_that_cannot_isolate_gets_a_warning(tmp_path, keys, expected):
+    (tmp_path / "config.yaml").write_text(f"enforcement: {{cgroupRoot: {tmp_path}, {keys}}}")
+    warnings = list(config_warnings(load(tmp_path / "config.yaml")))
+    assert [expected in each for each in warnings] == [True] * bool(expected)

@@ -194,7 +194,9 @@ def _host_isolation(config: Config, enforcement: Enforcement, watch: KubeletWatc
 
     def workloads() -> frozenset[PurePosixPath]:
         roots = (config.enforcement.kubeletCgroupRoot, cgroup_root_of(watch.kubelet))
-        return workload_cgroups(group_path(config.enforcement.parent), roots)
+        found = enforcement.kubelet.top if enforcement.kubelet is not None else None
+        expected = workload_cgroups(group_path(config.enforcement.parent), roots)
+        return expected if found is None else expected | {found.path}
 
     host = HostIsolation(isolator_of(config), workloads, enforces=enforcement.hierarchy is not None)
     stack.callback(host.stop)

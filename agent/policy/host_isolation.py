@@ -59,14 +59,17 @@ class Setting:
     exempt: bool = False  # it belongs to pods, so it is only ever restored
 
     def __str__(self) -> str:
-        part, name = self.key
-        if part is Part.SERVICES:
-            return f"cgroup {name}"
-        if part is Part.WORKQUEUES:
-            return "unbound workqueues"
-        if name == DEFAULT_IRQ:
-            return "default IRQ affinity"
-        return f"IRQ {name} ({', '.join(self.handlers)})" if self.handlers else f"IRQ {name}"
+        return describe(self.key) + (f" ({', '.join(self.handlers)})" if self.handlers else "")
+
+
+def describe(key: Key) -> str:
+    """Return the name of a setting in messages."""
+    part, name = key
+    if part is Part.SERVICES:
+        return f"cgroup {name}"
+    if part is Part.WORKQUEUES:
+        return "unbound workqueues"
+    return "default IRQ affinity" if name == DEFAULT_IRQ else f"IRQ {name}"
 
 
 @dataclass(frozen=True, slots=True)

@@ -117,7 +117,7 @@ def first_instruction() -> Any:
     manifest("cache", {}, {"main": {"limits": {"cpu": "2", "memory": "64Mi"}}})
     call("look")
     grant = call(PREPARE, **ExecRequest("cache", "main", process.pid, process.started).encode())
-    return {"cpus": grant["cpus"], "host": host()}
+    return {"cpus": grant["cpus"], "host": host(), "affinity": sorted(os.sched_getaffinity(process.pid))}
 
 
 def daemon_reload() -> Any:

@@ -70,8 +70,10 @@ def test_the_status_names_what_is_isolated_and_what_cannot_be(everything: Seen) 
 
 
 def test_the_host_has_left_the_cpus_before_a_container_may_start(everything: Seen, exclusive: CPUSet) -> None:
+    seen = step(everything, "first_instruction")
     assert len(exclusive) == 3
-    assert using(step(everything, "first_instruction")["host"], exclusive) == set()
+    assert using(seen["host"], exclusive) == set()
+    assert str(CPUSet.of(seen["affinity"])) == seen["cpus"]
 
 
 def test_isolation_outlasts_a_daemon_reload_and_leaves_allowed_cpus_unchanged(everything: Seen) -> None:

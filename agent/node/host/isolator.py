@@ -8,9 +8,9 @@ from dataclasses import dataclass, field, replace
 from agent.errors import AgentError
 from agent.model.cpuset import CPUSet
 from agent.node.host.irqbalance import Irqbalance
-from agent.node.host.settings import HostSettingError, HostSettings, UnmovableError
+from agent.node.host.settings import HostSettingError, HostSettings, NoCpusetError, UnmovableError
 from agent.node.state.host_record import DamagedHostRecordError, HostRecordError, HostRecordFile
-from agent.policy.host_isolation import Goal, Key, Part, Record, Setting, Write, plan_writes
+from agent.policy.host_isolation import Goal, Key, Part, Record, Setting, Write, describe, plan_writes
 
 IRQBALANCE, RECORD = "irqbalance", "record"  # subjects of failures, besides settings and parts
 
@@ -128,11 +128,14 @@ class Isolator:
                 continue
             reading = self.settings.read(part, goal.workloads, saved)
             parts[part] = PartResult()
-            for key, error in reading.errors.items():
-                known = (*saved, *(record.irqs if part is Part.INTERRUPTS else ()))
-                unknown += [(part, name) for name in known] if key is None else [key]
-                if key is None or part in goal.parts or key in record.saved:
-                    parts[part].failed[str(part if key is None else Setting(key, CPUSet(), CPUSet()))] = error
+            if reading.error is not None:
+                parts[part].failed[part] = reading.error
+                unknown += [(part, name) for name in (*saved, *(record.irqs if part is Part.INTERRUPTS else ()))]
+            for key, error in reading.unreadable.items():
+                if may_be_restricted := not isinstance(error, NoCpusetError):
+                    unknown.append(key)
+                if part in goal.parts or (may_be_restricted and key in record.saved):
+                    parts[part].failed[describe(key)] = error
             for each in reading.settings:
                 if not self._is_unmovable(each):
                     settings[each.key] = each

@@ -37,6 +37,12 @@ class UnmovableError(HostSettingError):
     """The kernel manages the affinity of this IRQ itself."""
 
 
+class NoCpusetError(HostSettingError):
+    """A cgroup has no cpuset, so it can neither be restricted nor still be restricted."""
+
+    hint = "enable it in cgroup.subtree_control of the parent, as Delegate= in pinfold.service does"
+
+
 class HostFiles(KernelFiles):
     """The real system calls. A write truncates, so that it also works on a captured tree."""
 
@@ -50,10 +56,11 @@ class HostFiles(KernelFiles):
 
 @dataclass(slots=True)
 class Reading:
-    """The settings of one part. errors: by key, or under None if the part cannot be read at all."""
+    """The settings of one part."""
 
     settings: list[Setting] = field(default_factory=list)
-    errors: dict[Key | None, HostSettingError] = field(default_factory=dict)
+    unreadable: dict[Key, HostSettingError] = field(default_factory=dict)
+    error: HostSettingError | None = None  # the settings cannot even be listed
 
 
 class HostSettings:
@@ -88,15 +95,14 @@ class HostSettings:
                     if (setting := self.read_one((part, name))) is not None:
                         reading.settings.append(replace(setting, exempt=True) if exempt else setting)
                 except HostSettingError as error:
-                    reading.errors[part, name] = error
+                    reading.unreadable[part, name] = error
         except HostSettingError as error:
-            reading.errors[None] = error
+            reading.error = error
         return reading
 
     def read_one(self, key: Key) -> Setting | None:
         """Read one setting; None if its cgroup or IRQ no longer exists. Raises HostSettingError."""
-        part, name = key
-        path = self._path(key)
+        part, path = key[0], self._path(key)
         if part is Part.WORKQUEUES or key == (Part.INTERRUPTS, DEFAULT_IRQ):
             cpus = self._cpus(path, parse_mask)
             return Setting(key, cpus, cpus)
@@ -106,8 +112,7 @@ class HostSettings:
             if not path.parent.is_dir():
                 return None
             if part is Part.SERVICES and not path.exists():
-                hint = "enable it in cgroup.subtree_control of the parent, as Delegate= in pinfold.service does"
-                raise HostSettingError(f"cgroup {name}: the cpuset controller is not enabled", hint=hint) from error
+                raise NoCpusetError("the cpuset controller is not enabled") from error
             raise
 
     def write(self, setting: Setting, cpus: CPUSet) -> None:

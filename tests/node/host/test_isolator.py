@@ -205,6 +205,15 @@ def test_settings_that_have_disappeared_are_forgotten(host):
     assert not (host.state / NAME).exists()
 
 
+def test_a_cgroup_without_the_cpuset_controller_is_not_isolated_and_needs_no_restoring(host):
+    host.isolator().apply(goal("2"))
+    for name in ("system.slice", "user.slice"):
+        (host.cgroups / name / "cpuset.cpus").unlink()
+    assert failures(host.isolator().apply(Goal())) == {}
+    assert not (host.state / NAME).exists()
+    assert "not enabled" in failures(host.isolator().apply(goal("2")))["cgroup system.slice"]
+
+
 def test_a_failed_write_is_reported_and_stops_no_other(host):
     isolator = host.isolator()
     host.fail["irq/24/smp_affinity_list"] = errno.ENOSPC

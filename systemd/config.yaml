@@ -17,6 +17,9 @@ reservedSystemCPUs: "0"
 # CPUs, and with memoryManagerPolicy Static memory, of a container from the same NUMA node where that is possible.
 topologyManagerPolicy: best-effort
 
+# A Guaranteed pod gets the CPUs of its spec.resources as a whole, for its containers to divide (docs/pod-level.md).
+#topologyManagerScope: pod
+
 # NUMA memory for Guaranteed pods. The amounts of reservedMemory must add up to systemReserved + kubeReserved + evictionHard;
 # `pinfold config check` prints the sums.
 #memoryManagerPolicy: Static
@@ -41,6 +44,8 @@ enforcement:
   nri: {}
   # Beside a kubelet: a pod for which no CPUs are free waits, instead of starting in the shared pool.
   #unplaced: wait
+  # Keep host services, interrupts and workqueues off exclusive CPUs: docs/isolation.md.
+  #hostIsolation: true
 
 # Metrics and health, on loopback. port 0: none.
 http:

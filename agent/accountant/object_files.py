@@ -12,7 +12,15 @@ from pathlib import Path
 from typing import BinaryIO, TypeVar
 
 from agent.errors import BadInputError
-from agent.formats.documents import DocumentError, decode_text, read_yaml_objects, split_documents
+from agent.formats.documents import (
+    DocumentError,
+    InvisibleCharacterError,
+    check_json_keys,
+    decode_text,
+    invisible_json_error,
+    read_yaml_objects,
+    split_documents,
+)
 from agent.formats.kubectl_yaml import is_kubectl_list, read_kubectl_list
 
 SUFFIXES = (".yaml", ".yml", ".json")
@@ -37,10 +45,15 @@ def read_objects(text: str, name: str) -> Iterator[object]:
     broken, known = "", False
     if text.lstrip()[:1] in ("{", "["):
         try:
+            check_json_keys(text)
             for value in _read_json(text):
                 yield value
                 known = True
+        except InvisibleCharacterError as error:
+            raise ObjectFileError(f"{name}:{error.line}: {error.why}") from error
         except (ValueError, RecursionError) as error:
+            if isinstance(error, json.JSONDecodeError) and (cause := invisible_json_error(error)) is not None:
+                raise ObjectFileError(f"{name}:{cause.line}: {cause.why}") from error
             broken = str(error)  # YAML may begin with a brace too
             if known:
                 raise ObjectFileError(f"{name}: not JSON: {broken}", hint="the file may have been cut off") from error
@@ -53,7 +66,7 @@ def read_objects(text: str, name: str) -> Iterator[object]:
         for first, part in split_documents(text):
             yield from read_yaml_objects(part, first)
     except DocumentError as error:
-        if broken:
+        if broken and not isinstance(error, InvisibleCharacterError):
             raise ObjectFileError(f"{name}: not JSON: {broken}; as YAML, line {error.line}: {error.why}") from error
         raise ObjectFileError(f"{name}:{error.line}: {error.why}") from error
 

@@ -38,6 +38,13 @@ def test_pinned_pod_has_its_cpus_and_numa_nodes() -> None:
     }  # fmt: skip
 
 
+def test_pod_level_resources_in_container_scope_are_shared_and_name_the_scope() -> None:
+    pod = named("db", app(), resources=sized("cpu=4 memory=2Gi", "cpu=4 memory=2Gi"))
+    found = shown(Worker(small(feature_gates=PODS_ON), pod), "db")
+    assert found["STATUS"] == "Shared"
+    assert "set topologyManagerScope: pod" in found["REASON"]
+
+
 def test_pod_level_allocation_is_pinned() -> None:
     pod = named("db", guaranteed("1"), app(name="log"), resources=sized("cpu=4 memory=2Gi", "cpu=4 memory=2Gi"))
     found = shown(Worker(small(feature_gates=PODS_ON, topology_scope="pod"), pod), "db")
@@ -89,9 +96,14 @@ def test_shared_init_container_does_not_confirm_the_pod() -> None:
     [
         ({}, [guaranteed("4")], "Unplaced", "Topology locality"),
         ({}, [app()], "Shared", "QoS class BestEffort"),
-        ({}, [guaranteed("2"), app(name="log")], "Shared", "QoS class Burstable: container log has no cpu limit"),
-        ({}, [guaranteed("1500m")], "Pinned", "only its memory is pinned: it requests no whole number of CPUs"),
-        ({"memory_policy": "None"}, [guaranteed("1500m")], "Shared", "no whole number"),
+        (
+            {},
+            [guaranteed("2"), app(name="log")],
+            "Shared",
+            "QoS class Burstable: container log has no cpu or memory limit",
+        ),
+        ({}, [guaranteed("1500m")], "Pinned", "only its memory is pinned: container app requests 1500m cpu"),
+        ({"memory_policy": "None"}, [guaranteed("1500m")], "Shared", "not a whole number"),
         ({"cpu_policy": "none"}, [guaranteed("2")], "NotPinned", "cpuManagerPolicy is none"),
     ],
 )

@@ -1,0 +1,286 @@
+"""Why a container has no exclusive CPUs, and which field or setting to change.
+
+`explain`, `status` and the kubectl plugin all report the result of `why_shared`. Each reason is the first obstacle: after its
+change the container has exclusive CPUs, or there is a next reason. Whether the CPUs are free is a matter of admission.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass, replace
+from enum import StrEnum
+
+from agent.model.isolation import Isolation
+from agent.model.pod import (
+    CPU,
+    MEMORY,
+    Container,
+    ContainerKind,
+    Pod,
+    QOSClass,
+    ResourceList,
+    ResourceRequirements,
+    aggregate,
+    maximum,
+)
+from agent.model.quantity import ZERO, Quantity
+from agent.model.state import Grants, PodRecord
+from agent.policy.admission.eligibility import exclusive_requests
+from agent.policy.admission.placements import placements
+from agent.policy.cpumanager.static import exclusive_cpus
+from agent.policy.feature_gates import FeatureGates
+from agent.policy.managers import Managers, why_nothing_is_pinned
+from agent.policy.pods.qos import container_equivalent_guaranteed, pod_qos, qos_class
+from agent.policy.pods.requests import pod_level_resources_set
+from agent.policy.topologymanager.options import TopologyScope
+
+_ANY_NODE = FeatureGates(pod_level_resource_managers=True)  # a pod that shares under these gates shares everywhere
+_RECREATE = "recreate the pod"
+_KINDS = {ContainerKind.INIT: "init container", ContainerKind.SIDECAR: "sidecar", ContainerKind.APP: "container"}
+
+
+class SharingCause(StrEnum):
+    """The kind of obstacle. The values are part of `explain -o json`."""
+
+    CPU_POLICY = "cpu-policy"
+    ALL_RESERVED = "all-reserved"
+    FEATURE_GATE = "feature-gate"
+    QOS_CLASS = "qos-class"
+    FRACTIONAL_CPU = "fractional-cpu"
+    TOPOLOGY_SCOPE = "topology-scope"
+    CONTAINER_RESOURCES = "container-resources"  # in a pod with pod-level resources
+    NO_ROOM = "no-room"
+    ADMITTED_EARLIER = "admitted-earlier"
+
+
+@dataclass(frozen=True, slots=True)
+class Change:
+    """One field of a pod, or one configuration key, and its new value."""
+
+    field: str  # "spec.containers[0].resources.limits[cpu]", "topologyManagerScope"
+    value: str | None  # None: the user has to choose an amount. "": remove the field
+
+
+@dataclass(frozen=True, slots=True)
+class SharingReason:
+    """Why a container runs in a shared pool."""
+
+    cause: SharingCause
+    message: str
+    advice: str = ""  # `changes` in words; "" if nothing can be changed
+    changes: tuple[Change, ...] = ()
+
+    def __str__(self) -> str:
+        return f"{self.message}; {self.advice}" if self.advice else self.message
+
+
+@dataclass(frozen=True, slots=True)
+class _Holder:
+    """The `resources` field of a container or of the pod."""
+
+    name: str  # for messages
+    path: str
+    resources: ResourceRequirements
+    least: ResourceList  # the smallest amounts that are valid
+
+
+def why_shared(
+    pod: Pod, managers: Managers | None = None, running: tuple[PodRecord, Grants] | None = None
+) -> dict[str, SharingReason]:
+    """Return the reason for every container without exclusive CPUs, by name.
+
+    pod: with its defaults.
+    managers: the node's; None for only the reasons that are in the pod.
+    running: the pod's record and the node's grants, if it is admitted already. What it holds then counts.
+    """
+    reasons = _for_new_pod(pod, managers)
+    return reasons if running is None or managers is None else dict(_while_running(reasons, managers, *running))
+
+
+def main_reason(pod: Pod, reasons: Mapping[str, SharingReason]) -> SharingReason | None:
+    """Return the reason of the container that is most likely meant to be pinned: the app that requests most CPU."""
+    shared = [each for each in pod.containers if each.name in reasons]
+    main = max(shared, key=lambda each: (each.kind is ContainerKind.APP, _cpu(each.resources).number), default=None)
+    return None if main is None else reasons[main.name]
+
+
+def looks_exclusive(resources: ResourceRequirements) -> bool:
+    """Return whether resources look as if they were meant to get exclusive CPUs: request and limit are 1 CPU or more."""
+    return _cpu(resources).number >= 1 and _cpu(resources) == resources.limits.get(CPU)
+
+
+def _for_new_pod(pod: Pod, managers: Managers | None) -> dict[str, SharingReason]:
+    gates = _ANY_NODE if managers is None else managers.gates
+    pod_level = pod_level_resources_set(pod)
+    if managers is not None and (reason := _of_node(managers)) is not None:
+        return _for_all(pod, reason)
+    if pod_level and not gates.pod_level_resources:
+        return _for_all(pod, _gates_off("PodLevelResources", "PodLevelResourceManagers"))
+    if (qos := pod_qos(pod, pod_level_resources=gates.pod_level_resources)) is not QOSClass.GUARANTEED:
+        return _not_guaranteed(pod, qos, gates)
+    if not pod_level:
+        return {each.name: _fractional(holder) for each, holder in _containers(pod) if not exclusive_cpus(each)}
+    if not gates.pod_level_resource_managers:
+        return _for_all(pod, _gates_off("PodLevelResourceManagers"))
+    return dict(_in_pod_level_pod(pod, managers))
+
+
+def _for_all(pod: Pod, reason: SharingReason) -> dict[str, SharingReason]:
+    return {each.name: reason for each in pod.containers}
+
+
+def _of_node(managers: Managers) -> SharingReason | None:
+    if not (message := why_nothing_is_pinned(managers)):
+        return None
+    config, cpus = managers.config, managers.machine.topology.all
+    reserve = Change("reservedSystemCPUs", str(min(cpus)))
+    if managers.cpu is not None:
+        return _setting(SharingCause.ALL_RESERVED, message, *([reserve] if len(cpus) > 1 else []))
+    missing = [] if config.reserved_cpus or config.reserved_cpu_millis else [reserve]
+    return _setting(SharingCause.CPU_POLICY, message, Change("cpuManagerPolicy", "static"), *missing)
+
+
+def _gates_off(*names: str) -> SharingReason:
+    message = f"the pod has pod-level resources, and the feature gate {names[0]} is off"
+    return _setting(SharingCause.FEATURE_GATE, message, *(Change(f"featureGates.{name}", "true") for name in names))
+
+
+def _setting(cause: SharingCause, message: str, *changes: Change) -> SharingReason:
+    settings = " and ".join(map(_as_yaml, changes))
+    return SharingReason(cause, message, f"set {settings} in the node's configuration" if changes else "", changes)
+
+
+def _as_yaml(change: Change) -> str:
+    """Return a setting as it is written in the configuration file."""
+    section, dot, key = change.field.rpartition(".")
+    setting = f'{key}: "{change.value}"' if str(change.value).isdigit() else f"{key}: {change.value}"
+    return f"{section}: {{{setting}}}" if dot else setting
+
+
+def _not_guaranteed(pod: Pod, qos: QOSClass, gates: FeatureGates) -> dict[str, SharingReason]:
+    """Return for each container its own mistake, or else that of the first container that has one."""
+    cause, head = SharingCause.QOS_CLASS, f"QoS class {qos}: "
+    if qos_class(pod, pod_level_resources=gates.pod_level_resources) is QOSClass.GUARANTEED:
+        return _for_all(pod, SharingReason(cause, head + "status.qosClass was set when the pod was created", _RECREATE))
+    if gates.pod_level_resources and pod_level_resources_set(pod):
+        return _for_all(pod, _equalize(cause, head + "{name} {facts}", _pod_level(pod)))
+    if gates.pod_level_resources and pod.resources is not None:
+        message = head + "spec.resources is empty, and hides the containers' resources"
+        return _for_all(pod, SharingReason(cause, message, "remove spec.resources", (Change("spec.resources", ""),)))
+    own = {
+        each.name: _equalize(cause, head + "{name} {facts}", holder)
+        for each, holder in _containers(pod)
+        if not container_equivalent_guaranteed(each)
+    }
+    return {each.name: own.get(each.name) or next(iter(own.values())) for each in pod.containers}
+
+
+def _in_pod_level_pod(pod: Pod, managers: Managers | None) -> Iterator[tuple[str, SharingReason]]:
+    """Yield the reasons in a Guaranteed pod with pod-level resources (KEP-5526)."""
+    asked = exclusive_requests(pod, _ANY_NODE)
+    pod_scope = managers is not None and managers.effective_scope is TopologyScope.POD
+    if pod_scope and not asked.pod_cpus:
+        yield from _for_all(pod, _fractional(_pod_level(pod))).items()
+        return
+    unequal = "a container that {facts} runs in the " + ("pod's" if pod_scope else "node's") + " shared pool"
+    for container, holder in _containers(pod):
+        if container.name in asked.cpus:
+            continue
+        if managers is not None and not pod_scope and asked.pod_cpus and not looks_exclusive(container.resources):
+            yield container.name, _container_scope(managers)
+            continue
+        is_equal = container_equivalent_guaranteed(container)
+        reason = _fractional(holder) if is_equal else _equalize(SharingCause.CONTAINER_RESOURCES, unequal, holder)
+        advice = f"{reason.advice}, and leave room for the other containers in spec.resources"
+        yield container.name, replace(reason, advice=advice)
+
+
+def _container_scope(managers: Managers) -> SharingReason:
+    changes, obstacle = [], "topologyManagerScope: container"
+    if managers.config.topology_scope == TopologyScope.POD:
+        obstacle = "topologyManagerPolicy: none, which ignores topologyManagerScope"
+    else:
+        changes.append(Change("topologyManagerScope", str(TopologyScope.POD)))
+    if not managers.aligned:
+        changes.append(Change("topologyManagerPolicy", "best-effort"))
+    return _setting(
+        SharingCause.TOPOLOGY_SCOPE, f"the CPUs of spec.resources are not allocated with {obstacle}", *changes
+    )
+
+
+def _fractional(holder: _Holder) -> SharingReason:
+    name, path, resources = holder.name, holder.path, holder.resources
+    whole = str(max(_cpu(resources).value(), 1))
+    return SharingReason(
+        SharingCause.FRACTIONAL_CPU,
+        f"{name} requests {_cpu(resources)} cpu, which is not a whole number",
+        f"set its cpu request and limit to {whole}",
+        tuple(Change(f"{path}.{listed}[{CPU}]", whole) for listed in ("requests", "limits")),
+    )
+
+
+def _equalize(cause: SharingCause, message: str, holder: _Holder) -> SharingReason:
+    """Return the reason for requests that differ from their limits.
+
+    message: a format with the fields `name`, of the holder, and `facts`.
+    """
+    name, path, resources = holder.name, holder.path, holder.resources
+    facts, steps, changes = list[str](), list[str](), list[Change]()
+    unlimited = [each for each in (CPU, MEMORY) if not resources.limits.get(each)]
+    if unlimited:
+        facts.append(f"has no {' or '.join(unlimited)} limit")
+    for resource in (CPU, MEMORY):
+        request, limit = resources.requests.get(resource, ZERO), resources.limits.get(resource, ZERO)
+        if limit and request == limit:
+            continue
+        if limit:
+            facts.append(f"requests {request} {resource} with a limit of {limit}")
+        amount = max(limit, request, holder.least.get(resource, ZERO))
+        value = str(amount) if amount else None
+        steps.append(f"{resource} request and limit to {value or 'the same amount'}")
+        changes += [Change(f"{path}.{listed}[{resource}]", value) for listed in ("requests", "limits")]
+    advice = f"set its {' and its '.join(steps)}"
+    if changes[2:] and not any(each.value for each in changes):
+        advice = "give it cpu and memory limits with equal requests"
+    return SharingReason(cause, message.format(name=name, facts=" and ".join(facts)), advice, tuple(changes))
+
+
+def _containers(pod: Pod) -> Iterator[tuple[Container, _Holder]]:
+    for path, each in pod.spec_paths():
+        yield each, _Holder(f"{_KINDS[each.kind]} {each.name}", f"{path}.resources", each.resources, {})
+
+
+def _pod_level(pod: Pod) -> _Holder:
+    """Return `spec.resources`, which must cover the sum of the containers' requests and each of their limits."""
+    requests = aggregate((each.kind, each.resources.requests) for each in pod.containers)
+    least = maximum(requests, *(each.resources.limits for each in pod.containers))
+    return _Holder("spec.resources", "spec.resources", pod.resources or ResourceRequirements(), least)
+
+
+def _cpu(resources: ResourceRequirements) -> Quantity:
+    return resources.requests.get(CPU, ZERO)
+
+
+def _while_running(
+    reasons: Mapping[str, SharingReason], managers: Managers, record: PodRecord, grants: Grants
+) -> Iterator[tuple[str, SharingReason]]:
+    """Correct the reasons by what the pod holds, which may stem from another configuration. Only a new pod gets more."""
+    pod, mark = record.pod, record.unplaced or record.degraded
+    placed = {each.container: each.isolation for each in placements(grants, pod, managers.gates)}
+    lacks_pool = (
+        managers.effective_scope is TopologyScope.POD
+        and pod.uid not in grants.cpu.pod_entries
+        and exclusive_requests(pod, managers.gates).pod_cpus
+        and not why_nothing_is_pinned(managers)
+    )
+    for container in pod.containers:
+        name, reason = container.name, reasons.get(container.name)
+        if placed[name] is Isolation.CONTAINER:
+            continue
+        if reason is not None and not lacks_pool:
+            yield name, replace(reason, advice=f"{reason.advice}, then {_RECREATE}") if reason.changes else reason
+        elif mark is not None:
+            yield name, SharingReason(SharingCause.NO_ROOM, mark.message)
+        elif container.kind is not ContainerKind.INIT:  # which may have finished
+            message = "the pod was admitted under an earlier configuration of the node"
+            yield name, SharingReason(SharingCause.ADMITTED_EARLIER, message, _RECREATE)

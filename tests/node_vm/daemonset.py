@@ -19,11 +19,12 @@ PROGRAM_MOUNTS = {"/usr": "/usr", "/lib": "/usr/lib", "/lib64": "/usr/lib64", "/
 
 
 def write_static_pod(path: Path) -> Path:
-    """Write the pod, with the unit's configuration, to `path`."""
+    """Write the pod, with the unit's configuration and host isolation, to `path`."""
     config = yaml.safe_load(CONFIG) | {"reports": None, "kubeReserved": None, "metrics": {"address": "127.0.0.1"}}
     config["sources"]["apiserver"] = None
     config["sources"]["kubelet"] |= {"insecureSkipTLSVerify": None, "tokenFile": None}
     del config["sources"]["manifests"]
+    config["enforcement"]["hostIsolation"] = True
     values = path.with_suffix(".values")
     values.write_text(json.dumps({"config": config}))
     objects = yaml.safe_load_all(render(str(packages.helm() / "helm"), f"--values={values}"))

@@ -302,6 +302,15 @@ def in_agent_pod(*command: str) -> dict[str, Any]:
     return sh(*ctr, "tasks", "exec", "--exec-id=test", container, *command)
 
 
+def host_cpus() -> dict[str, Any]:
+    """Where the kernel lets a service, the serial port's interrupt and unbound workqueues run."""
+    return {
+        "services": (CGROUP / "system.slice/cpuset.cpus.effective").read_text().strip(),
+        "interrupt": Path("/proc/irq/4/smp_affinity_list").read_text().strip(),
+        "workqueues": Path("/sys/devices/virtual/workqueue/cpumask").read_text().strip(),
+    }
+
+
 def daemonset() -> Any:
     """Replace the unit by the chart's pod, start a pod under it, release the node from that pod, and restore the unit."""
     seen = {"before": running()}
@@ -314,12 +323,13 @@ def daemonset() -> Any:
         create_pod("new", new=guaranteed("2"))
         until(lambda: set(verdicts().values()) == {"applied"}, "the verdicts", interval=1)
         seen |= {"printed": printed()["new"], "running": running(), "agent": (agent / "status").read_text()}
-        seen["problems"] = status()["problems"]
+        seen |= {"problems": status()["problems"], "isolated host": host_cpus()}
         run("kill", "-STOP", agent.name)
         run("systemctl", "daemon-reload")
         seen["daemon-reload"] = running()
         run("kill", "-CONT", agent.name)
         seen |= {"release": in_agent_pod("pinfold", "release", "--apply"), "released": running()}
+        seen["released host"] = host_cpus()
         change_mode("pause", {"on": False})
         remove_pod("new")
     finally:

@@ -131,3 +131,4 @@ def test_an_observer_takes_over_when_the_kubelet_restarts_without_its_policy_and
     start_kubelet(cluster)
     cluster.wait_for_agent()
     assert_isolated(cluster, cpus, "under-pinfold")
+    assert '"adopted"' in cluster.kubectl("logs", *AGENT, "--tail=-1")

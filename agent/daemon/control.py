@@ -154,7 +154,7 @@ class ControlMethods:
         failed = self.enforcement.apply(self.state_manager.snapshot.target).faults
         shown = {str(key): str(error) for key, error in failed.items()}
         if self.host is not None:
-            shown |= self.host.release_failures()
+            shown |= self.host.release()
         return host.added_to({"applied": True, "changes": changes, "failed": shown})
 
     def _repair(self, directory: str, *, apply: bool) -> Mapping[str, Any]:

@@ -95,7 +95,7 @@ class HostIsolation:
         self._changed = threading.Condition()
         self._goal = Goal()
         self._requested = self._completed = 0  # counts of the passes that the loop asked for
-        self._behind_since = inf  # when the oldest request that is not completed was made
+        self._behind_since = inf  # since when a request has been waiting without any pass being completed
         self._busy_since = inf  # when the pass in progress began
         self._report = _Report(Goal(), Result())
         self._irq_repairs = deque([-inf, -inf], maxlen=2)  # when IRQs were last moved although the goal was unchanged
@@ -122,11 +122,11 @@ class HostIsolation:
         result = Isolator(self._isolator.settings, self._isolator.file).apply(Goal(), dry_run=True)
         return Restored(_changes(result), {})
 
-    def release_failures(self) -> dict[str, str]:
-        """Wait for the restore that the release has requested, or retry it; return what is not restored."""
-        if self._worker.ident is None:
+    def release(self) -> dict[str, str]:
+        """Restore the host of a released node now, and return the reason for each setting that is not restored."""
+        if self._worker.ident is None and not self._has_leftovers:
             return {}
-        self._request(self._goal)
+        self._request(Goal())
         with self._changed:
             if not self._changed.wait_for(lambda: self._completed == self._requested, _RELEASE_SECONDS):
                 return {"host isolation": "timed out while restoring the host; the agent continues with it"}
@@ -194,9 +194,9 @@ class HostIsolation:
             is_idle = not goal.parts and not self._isolator.file.exists()
             with self._changed:
                 self._report, self._completed, self._busy_since = report, request, inf
+                self._behind_since = inf if request == self._requested else time.monotonic()
                 self._changed.notify_all()
-                if self._completed == self._requested and not stopping.is_set():
-                    self._behind_since = inf
+                if request == self._requested and not stopping.is_set():
                     self._changed.wait(None if is_idle else _POLL_SECONDS)
 
     def _cgroup_values(self, result: Result) -> Mapping[str, str]:
@@ -223,10 +223,10 @@ class HostIsolation:
 
 def _problems(report: _Report) -> Iterator[str]:
     for part, found in report.result.parts.items():
-        if found.failed:
-            subject, error = next(iter(found.failed.items()))
-            where = "" if subject in (part, RECORD) else f"{subject}: "
-            more = f", and {len(found.failed) - 1} more" if len(found.failed) > 1 else ""
+        if failed := [each for each in found.failed.items() if each[1] is not report.result.record_error]:
+            subject, error = failed[0]
+            where = "" if subject == part else f"{subject}: "
+            more = f", and {len(failed) - 1} more" if len(failed) > 1 else ""
             state = "isolated" if part in report.goal.parts else "restored"
             yield f"host isolation: {part} are not {state}: {where}{error}{more} ({error.hint})"
     for other in (report.result.record_error, report.ban_error):

@@ -140,6 +140,18 @@ def test_a_failed_write_is_a_problem_but_the_agent_stays_ready_and_the_pod_start
     assert status["ready"]
 
 
+def test_a_record_that_cannot_be_saved_is_one_problem_and_nothing_is_called_isolated(node):
+    def full(name, number):
+        if name == "write":
+            raise OSError(errno.ENOSPC, "No space left on device")
+
+    node.host.strike = full
+    node.apply("cache", cpu="2")
+    status = node.settled()
+    assert set(states(status).values()) == {"not isolated"}
+    assert ["No space left" in each for each in status["problems"]] == [True]
+
+
 def test_a_container_waits_for_the_host(node, monkeypatch):
     monkeypatch.setattr(host_isolation, "_WAIT_SECONDS", 60.0)
     node.host.strike = lambda name, number: time.sleep(0.02) if name == "setting" else None

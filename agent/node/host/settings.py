@@ -104,8 +104,9 @@ class HostSettings:
         """Read one setting; None if its cgroup or IRQ no longer exists. Raises HostSettingError."""
         part, path = key[0], self._path(key)
         if part is Part.WORKQUEUES or key == (Part.INTERRUPTS, DEFAULT_IRQ):
-            cpus = self._cpus(path, parse_mask)
-            return Setting(key, cpus, cpus)
+            # Since Linux 6.8, the workqueues' `cpumask` lacks the CPUs of isolated partitions, whatever was written.
+            requested, effective = path.with_name("cpumask_requested"), self._cpus(path, parse_mask)
+            return Setting(key, self._cpus(requested, parse_mask) if requested.exists() else effective, effective)
         try:
             return self._cgroup(key, path) if part is Part.SERVICES else self._irq(key, path)
         except HostSettingError as error:

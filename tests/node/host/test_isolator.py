@@ -307,6 +307,14 @@ def test_the_mounts_of_the_unit_are_used_only_if_they_have_content(host):
     assert (host.values()["workqueues"], host.values()["24"]) == ("0-7", "0-1,3-7")
 
 
+def test_the_workqueue_mask_is_restored_although_an_isolated_partition_has_changed_what_it_shows(host):
+    host.isolator().apply(goal("2"))
+    host.put("sys/devices/virtual/workqueue/cpumask_requested", "fb")
+    host.put("sys/devices/virtual/workqueue/cpumask", "7b")
+    host.isolator().apply(Goal())
+    assert host.values()["workqueues"] == "0-7"
+
+
 def test_masks_of_large_machines_are_written_in_words_of_32_bits(host):
     host.put("proc/irq/default_smp_affinity", "ff,ffffffff,ffffffff")
     host.isolator().apply(replace(goal("1,32-59"), nodes={0: CPUSet.parse("0-71")}))

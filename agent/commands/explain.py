@@ -9,6 +9,7 @@ from typing import Any
 
 import click
 
+from agent.commands.explain_interference import with_interference
 from agent.commands.found_agent import find_config
 from agent.commands.options import config_options, namespace_option, parse_flags, socket_option
 from agent.commands.output import output_option, show
@@ -138,7 +139,7 @@ def _online(socket: Path, subjects: Sequence[Path | str], namespace: str | None)
                 yield from _ask(client, socket, name, found[name])
         else:
             name = subject if namespace is None else full_names(subject, namespace)[0]
-            yield from client.call("explain", {"pod": name})["pods"]
+            yield from (with_interference(client, each) for each in client.call("explain", {"pod": name})["pods"])
 
 
 def _ask(client: ControlClient, socket: Path, name: str, found: Templates) -> Sequence[Mapping[str, Any]]:

@@ -13,6 +13,7 @@ from agent.commands.options import namespace_option, socket_option
 from agent.commands.output import output_option, show
 from agent.commands.pods import files_option, names_in_files
 from agent.errors import BadInputError
+from agent.formats.interference import MEASURES, is_disturbed, percent, summary
 from agent.formats.pod_names import full_names, similar_pod
 from agent.formats.safe_text import visible
 from agent.formats.table import POD_MARKS, Cell, Tone, cpu_names, format_age, table_lines, toned
@@ -22,10 +23,13 @@ from agent.model.isolation import Isolation
 from agent.serve.control_client import ControlClient
 
 WATCH_SECONDS = 1.0
-_HEADS = ("POD", "CONTAINER", "QOS", "CPUS", "KIND", "NUMA", "MEMORY", "KERNEL", "STATUS", "AGE", "UID")
-_SPARSE = ("MEMORY", "KERNEL", "AGE")  # columns that are left out where they are empty
+_MEASURED = ("INTERFERENCE", "LOST", "OTHERS", "STEAL")
+_HEADS = ("POD", "CONTAINER", "QOS", "CPUS", "KIND", "NUMA", "MEMORY", "KERNEL", "STATUS", "AGE", "UID", *_MEASURED)
+_SPARSE = ("MEMORY", "KERNEL", "AGE", *_MEASURED)  # columns that are left out where they are empty
+_WIDE = ("UID", "LOST", "OTHERS", "STEAL")
 _OWN_COLUMN = ("notApplied", "unverified")  # marks that KERNEL shows for each container
 _OUTCOME_TONES = {"applied": Tone.GOOD, "not applied": Tone.BAD}
+_LEVEL_TONES = {"quiet": Tone.GOOD, "disturbed": Tone.BAD}
 
 
 class NoSuchPodError(BadInputError):
@@ -56,7 +60,8 @@ def command(
     """Show the CPUs and memory of every pod, what is free, and which pods were refused and why.
 
     POD is NAME, pod/NAME or NAMESPACE/NAME; without it every pod is shown. The column KERNEL says whether the tasks of a
-    running container really have its CPUs, memory nodes and quota: applied, not applied or unknown.
+    running container really have its CPUs, memory nodes and quota: applied, not applied or unknown. INTERFERENCE says
+    whether other tasks took time on its exclusive CPUs during the last minute; -o wide has all three measures.
     Exit status 1 if the agent is not ready.
 
     \b
@@ -72,16 +77,26 @@ def command(
     shown: Mapping[str, Any] | None = None
     while True:
         status = client.call("status", {})
-        if status != shown:
+        if (current := _without_shares(status)) != shown:
             chosen = selected(status, names, namespace, exclusive=exclusive, refused=refused)
             if shown is not None:
                 click.echo()
             whole = not (names or namespace or exclusive or refused)
             show(output, chosen, _lines(chosen, output, whole=whole))
-            shown = status
+            shown = current
         if not watch:
             return 0 if status["ready"] else 1
         time.sleep(WATCH_SECONDS)
+
+
+def _without_shares(status: Mapping[str, Any]) -> Mapping[str, Any]:
+    """Reduce each reading of interference to its level, since the shares change with every sample."""
+
+    def reduced(part: Mapping[str, Any]) -> Mapping[str, Any]:
+        return {**part, "interference": (part.get("interference") or {}).get("level")}
+
+    pods = [{**reduced(pod), "containers": list(map(reduced, pod["containers"]))} for pod in status["pods"]]
+    return {**status, "pods": pods}
 
 
 def selected(
@@ -221,7 +236,7 @@ def pod_lines(
         for pod in status["refused"]
     ]
     heads = [head for head in _HEADS if any(row.get(head) for row in rows) or head not in _SPARSE]
-    heads = [head for head in heads if wide or head != "UID"]
+    heads = [head for head in heads if wide or head not in _WIDE]
     yield from table_lines(heads, [[row.get(head, "") for head in heads] for row in rows])
     for pod in status["pods"]:
         for mark, word in {**POD_MARKS, "resizeMessage": f"resize {pod['resize']}"}.items():
@@ -231,6 +246,9 @@ def pod_lines(
             yield f"  hint: {visible(pod['resizeHint'])}"
         for reason in _sharing_reasons(pod, every=wide or all_reasons):
             yield f"{_name(pod)} shares CPUs: {visible(reason)}"
+        if is_disturbed(pod):
+            name = visible(_name(pod))
+            yield f"{name} {toned('disturbed', Tone.WARNING)}: `pinfold explain {name}` names the cause"
     for pod in status["refused"]:
         yield f"{visible(_name(pod))} {toned('refused', Tone.BAD)}: {visible(pod['reason'])}: {visible(pod['message'])}"
         if pod["hint"]:
@@ -248,6 +266,7 @@ def _sharing_reasons(pod: Mapping[str, Any], *, every: bool) -> list[str]:
 def _parts(pod: Mapping[str, Any]) -> Sequence[Mapping[str, Any]]:
     """What of a pod has a line: the pod itself where it holds something as one, then its containers."""
     whole = {"name": "", "cpus": pod["cpus"] or "", "isolation": "", "memory": pod["memory"]}
+    whole["interference"] = pod.get("interference")
     return [*([whole] if pod["cpus"] or pod["memory"] else []), *pod["containers"]]
 
 
@@ -272,7 +291,15 @@ def _pod_rows(
             "STATUS": Cell(marked, Tone.WARNING) if marked else pod["phase"],
             "AGE": format_age(now - since) if since and now is not None else "",
             "UID": pod["uid"],
+            **_interference_cells(part.get("interference")),
         }
+
+
+def _interference_cells(reading: Mapping[str, Any] | None) -> Mapping[str, str | Cell]:
+    if reading is None:
+        return {}
+    level = Cell(summary(reading), _LEVEL_TONES.get(reading["level"], Tone.WARNING))
+    return {"INTERFERENCE": level, **{name.upper(): percent(reading[name]) for name in MEASURES}}
 
 
 def amount(block: Mapping[str, Any]) -> str:

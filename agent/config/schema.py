@@ -330,6 +330,7 @@ class MetricsSection(Section):
 
     address: Annotated[str, Field(min_length=1)] = "127.0.0.1"
     port: Annotated[int, Field(ge=0, le=65535)] = 0
+    podNames: bool = False  # name pods in the metrics that are served beyond loopback too
 
 
 class ControlSection(Section):

@@ -13,6 +13,7 @@ from typing import Any, Protocol
 from agent.daemon.desired import Desired
 from agent.daemon.enforcement import Enforcement
 from agent.daemon.host_isolation import HostIsolation, Restored
+from agent.daemon.interference import InterferenceMeter
 from agent.daemon.state import StateManager
 from agent.errors import AgentError, BadInputError
 from agent.formats.explanation import Explanation, explain, explain_each
@@ -60,6 +61,7 @@ class ControlMethods:
     health_checks: HealthChecks
     problems: Callable[[], Sequence[str]]  # those that do not affect readiness, one sentence each
     reconcile: Reconcile
+    meter: InterferenceMeter
     page: str = ""  # the address of the status page, "" for none
     late_starts: Callable[[], Mapping[str, tuple[str, ...]]] = dict  # by pod UID, containers that started unpinned
     verification: Callable[[], Verification] = Verification
@@ -74,6 +76,8 @@ class ControlMethods:
                 return self._status()
             case "explain":
                 return {"pods": [{"text": each.text, "json": each.encoded} for each in self._explain(params)]}
+            case "interference":
+                return self.meter.site(self.state_manager.snapshot.target, self.verification(), str(params.get("pod")))
             case "reload":
                 self._reload()
                 return {}
@@ -115,6 +119,7 @@ class ControlMethods:
             misaligned=self.state_manager.misaligned,
             late_starts=self.late_starts(),
             verification=self.verification(),
+            interference=self.meter.interference,
         )
         if self.host is not None and (isolation := self.host.status()) is not None:
             status = {**status, "hostIsolation": isolation}

@@ -111,6 +111,8 @@ class Enforcement:
     # for each running container, as of the last `apply`; none if that failed
     verdicts: Mapping[ContainerCgroup, Verdict] = field(default_factory=dict)
     running_containers: Collection[ContainerCgroup] = ()  # of the kubelet's pods, according to their status
+    # the cgroups and tasks as the last `apply` found them, before its writes
+    located: tuple[CgroupsNow, Mapping[ContainerCgroup, Tasks]] = field(default_factory=lambda: (CgroupsNow(), {}))
     _steady: _Steady | None = None
     _applied: Target | None = None  # by the last `apply`
     _opened_for: Machine | None = None
@@ -170,7 +172,7 @@ class Enforcement:
         self._opened_for = target.machine
         self._set_weight(target)
         known = frozenset(self.kubelet.listed) if self.kubelet is not None else frozenset()
-        seen, tasks = self._observe(target)
+        seen, tasks = self.located = self._observe(target)
         self._pinned = known
         if last is not None and target.same_as(last.target) and (seen, tasks) == (last.seen, last.tasks):
             self.enforcer.settle(last.settings)

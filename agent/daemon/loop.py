@@ -21,6 +21,7 @@ from agent.daemon.events import EventRecorder
 from agent.daemon.first_state import running_containers
 from agent.daemon.host_isolation import HostIsolation
 from agent.daemon.inbox import Changed, ControlRequest, Inbox
+from agent.daemon.interference import InterferenceMeter
 from agent.daemon.late_starts import LateStartWatch
 from agent.daemon.observe import DeviceWatch, Observer, PodSources
 from agent.daemon.problems import Problems
@@ -37,6 +38,7 @@ from agent.node.service_manager import ServiceManager
 from agent.node.state.decision_log import DecisionLog
 from agent.node.state.kubelet_files import KubeletFiles
 from agent.node.state.store import NAME, NewerStateFileError, StateWriteError, needs_saving, storage_problem
+from agent.policy.cgroups.interference import Interference
 from agent.policy.cgroups.names import ContainerCgroup
 from agent.policy.reconcile.events import PodEvent
 from agent.policy.reconcile.observation import Decision
@@ -60,6 +62,7 @@ class Inputs:
     rules: RulesSource | None = None
     devices: DeviceWatch | None = None
     gate: StartGate | None = None
+    meter: InterferenceMeter | None = None  # by default, for the machine at /
     # given (current, desired) pods: why their queues reject the growth, by "namespace/name"
     refuse_growth: Callable[[Sequence[tuple[Pod, Pod]]], Mapping[str, str]] | None = None
     unix_clock: Callable[[], float] = time.time
@@ -84,7 +87,7 @@ class Outputs:
 
 
 class Daemon:
-    """The reconcile loop of one agent. Other threads may use only `inbox`, `health_checks` and `source_health`."""
+    """The reconcile loop. Other threads may use only `inbox`, `health_checks`, `source_health` and `interference`."""
 
     def __init__(
         self, inbox: Inbox, state_manager: StateManager, enforcement: Enforcement, inputs: Inputs, outputs: Outputs
@@ -119,6 +122,7 @@ class Daemon:
             state_manager, gate, inputs.sources.find, problems, calls, outputs.announce, outputs.restart
         )
         self._verifier = verifier = Verifier(enforcement)
+        self._meter = inputs.meter or InterferenceMeter(enforcement)
         self._methods = ControlMethods(
             state_manager,
             self._desired,
@@ -126,6 +130,7 @@ class Daemon:
             health_checks,
             self._problem_texts,
             self._iterate,
+            self._meter,
             outputs.page,
             late_starts=late.by_pod,
             verification=lambda: verifier.verification,
@@ -139,6 +144,10 @@ class Daemon:
     def source_health(self) -> Mapping[str, SourceHealth]:
         """Return the health of every pod source by name."""
         return self._observer.health()
+
+    def interference(self) -> Interference:
+        """Return the latest measurements of interference."""
+        return self._meter.interference
 
     def prepare(self) -> Answers:
         """Run the first iteration, before any client is served; return the PodResources responses."""
@@ -237,7 +246,7 @@ class Daemon:
             # before adoption, a failed decision leaves a state that would unpin running containers
             if self._recovered or decisions is not None:
                 self._enforce(resync=resync)
-            self._report_containers()
+            self._report_containers(resync=resync)
             self._publish()
             if decisions is not None:
                 self._observer.end_iteration(decided=bool(decisions))
@@ -322,11 +331,12 @@ class Daemon:
             self._recorder.record_enforcement(done, narrow, self._enforcement.problems())
             self._recorder.log_decisions(self._state_manager.settle(done.actuation))
 
-    def _report_containers(self) -> None:
+    def _report_containers(self, *, resync: bool) -> None:
         with self._reporting_errors():
             self._verifier.update(self._state_manager.snapshot, self._observer.unreachable)
             self._recorder.announce_marks(self._gate.created if self._gate is not None else frozenset())
             self._late.update(self._enforcement.found_unpinned, complete=self._recovered)
+            self._meter.update(self._state_manager.snapshot.target, sample=resync)
 
     def _publish(self) -> None:
         self._problems.update_status()

@@ -25,6 +25,7 @@ from agent.daemon.enforcement import Enforcement
 from agent.daemon.first_state import resume
 from agent.daemon.host_isolation import HostIsolation, isolator_of
 from agent.daemon.inbox import Changed, Inbox
+from agent.daemon.interference import InterferenceMeter
 from agent.daemon.kubelet_policy import has_stopped_pinning
 from agent.daemon.kubelet_reservation import reservation_problem
 from agent.daemon.late_starts import restarter
@@ -127,6 +128,7 @@ def run(
             rules=rules,
             devices=_device_watch(config, state_manager, serving),
             gate=gate,
+            meter=InterferenceMeter(enforcement, Path(config.node.root), Path(config.enforcement.cgroupRoot)),
             refuse_growth=queues.service.refuse_growth if queues is not None else None,
         )
         outputs = Outputs(

@@ -89,11 +89,16 @@ class Serving:
             stack.callback(self.devices.stop)
         service = self._node_service(stack)
         # Metrics and the status page are loaded at their first request: containers may be waiting for the agent's start.
-        metrics = _lazy(("/metrics",), partial(self._metrics_routes, daemon, service))
+
+        def metrics(*, is_private: bool) -> Mapping[str, Route]:
+            pod_names = is_private or self._config.metrics.podNames
+            return _lazy(("/metrics",), partial(self._metrics_routes, daemon, service, pod_names=pod_names))
+
         if listening.http is not None:
-            self._http(metrics, listening.http, stack)
+            # with TLS it may listen on any address, and /metrics needs no client certificate
+            self._http(daemon, metrics(is_private=not self._config.http.certificate), listening.http, stack)
         if listening.metrics is not None:
-            self._public_http(metrics, listening.metrics, stack)
+            self._public_http(metrics(is_private=False), listening.metrics, stack)
         stack.enter_context(self._control)
         self._listening = LocalServers([self.resources, self._control, *([service] if service is not None else [])])
 
@@ -108,13 +113,14 @@ class Serving:
         stack.callback(service.stop)
         return service
 
-    def _http(self, metrics: Mapping[str, Route], listening: socket.socket, stack: ExitStack) -> None:
+    def _http(self, daemon: Daemon, metrics: Mapping[str, Route], listening: socket.socket, stack: ExitStack) -> None:
         """Serve probes, metrics and the status page."""
         from agent.serve.http import HTTPServer
         from agent.serve.routes import health_routes
 
         config, health_checks = self._config, self._health_checks
-        routes = {**health_routes(health_checks), **metrics, **_lazy(("/", "/live", "/explain"), self._page_routes)}
+        page = _lazy(("/", "/live", "/explain"), partial(self._page_routes, daemon))
+        routes = {**health_routes(health_checks), **metrics, **page}
         tls = http_tls(config)
         if tls is not None:
             health_checks.watch("http-certificate", lambda: Check(True, tls.problem))
@@ -141,7 +147,7 @@ class Serving:
         http.start()
         stack.callback(http.stop)
 
-    def _metrics_routes(self, daemon: Daemon, service: NodeService | None) -> Mapping[str, Route]:
+    def _metrics_routes(self, daemon: Daemon, service: NodeService | None, *, pod_names: bool) -> Mapping[str, Route]:
         from prometheus_client import CollectorRegistry, ProcessCollector
 
         from agent.serve.metrics import NodeCollector, metrics_route
@@ -149,13 +155,16 @@ class Serving:
         registry = CollectorRegistry()
         ProcessCollector(registry=registry)
         observed, names = partial(self._observed, daemon, service), self._config.http.kubeletMetrics
-        registry.register(NodeCollector(observed, self._counters, self.resources.calls, kubelet_names=names))
+        registry.register(
+            NodeCollector(observed, self._counters, self.resources.calls, kubelet_names=names, pod_names=pod_names)
+        )
         return {"/metrics": metrics_route(registry)}
 
-    def _page_routes(self) -> Mapping[str, Route]:
+    def _page_routes(self, daemon: Daemon) -> Mapping[str, Route]:
         from agent.serve.status_page import StatusPage
 
-        return StatusPage(self.views, node_name(self._config), _machine_facts(self._config, self._snapshot)).routes()
+        machine = _machine_facts(self._config, self._snapshot)
+        return StatusPage(self.views, node_name(self._config), machine, daemon.interference).routes()
 
     def _observed(self, daemon: Daemon, service: NodeService | None) -> GaugedNode:
         """Return the current inputs of the gauges."""
@@ -177,6 +186,7 @@ class Serving:
             verification=view.verification,
             paused=view.paused,
             released=view.released,
+            interference=daemon.interference(),
         )
 
     def _source_health(self, daemon: Daemon) -> Mapping[str, SourceHealth]:

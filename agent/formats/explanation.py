@@ -30,6 +30,7 @@ from agent.policy.go_text import print_bytes
 from agent.policy.grants import holds, remove
 from agent.policy.managers import Managers
 from agent.policy.memorymanager.hugepages import FreeHugepages, FreeHugepagesRule, missing_hugepages
+from agent.policy.pods.foreign_annotations import ignored_annotations
 from agent.policy.pods.requests import SizingOptions, pod_requests
 from agent.policy.reconcile.beside_kubelet import admitted_by_kubelet, paused
 from agent.policy.reconcile.edits import edit_mistakes
@@ -293,6 +294,7 @@ def _notes(managers: Managers, pod: Pod, template: PodTemplate | None = None) ->
         each for each in lint_pod(pod, managers.gates, managers.effective_scope) if each.rule != NEEDS_POD_SCOPE
     ]
     notes = [str(each) for each in (findings if template is None else template.locate(findings))]
+    notes += ignored_annotations(pod)
     if asked.pod_level and managers.config.topology_scope == TopologyScope.POD and not managers.aligned:
         notes.append(
             "topologyManagerScope: pod has no effect with topologyManagerPolicy: none: each container is placed alone"

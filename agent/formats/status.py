@@ -6,12 +6,14 @@ from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
 from agent.formats.explanation import block_objects
+from agent.formats.interference import encode_reading
 from agent.model.cpuset import CPUSet, NodeMask, node_ids
 from agent.model.isolation import Isolation
 from agent.model.state import Blocks, PodPhase, PodProblem, PodRecord, State
 from agent.policy.admission.explain import asked_amounts
 from agent.policy.admission.placements import placements, with_shared_pool
 from agent.policy.admission.sharing import SharingCause, SharingReason, looks_exclusive, main_reason, why_shared
+from agent.policy.cgroups.interference import WHOLE_POD, Interference, Reading
 from agent.policy.cgroups.late import late_message
 from agent.policy.cgroups.verification import Outcome, Verdict, Verification
 from agent.policy.managers import Managers
@@ -25,6 +27,7 @@ from agent.policy.resize.state import conditions
 _NONE: Mapping[str, PodProblem] = {}
 _UNVERIFIED = Verification()
 _SHOWN_ELSEWHERE = (SharingCause.CPU_POLICY, SharingCause.ALL_RESERVED, SharingCause.NO_ROOM)
+_UNMEASURED = Interference()
 
 
 def encode_status(
@@ -40,6 +43,7 @@ def encode_status(
     misaligned: Mapping[str, PodProblem] = _NONE,
     late_starts: Mapping[str, tuple[str, ...]] | None = None,
     verification: Verification = _UNVERIFIED,
+    interference: Interference = _UNMEASURED,
 ) -> dict[str, Any]:
     """The whole status. Lists of CPUs are in kernel form, sizes in bytes. problems: one sentence each. pods: those too.
 
@@ -49,7 +53,10 @@ def encode_status(
     """
     late = late_starts or {}
     shown = [
-        _verified(_pod(record, state, managers, misaligned.get(uid), late.get(uid, ())), record, verification)
+        _measured(
+            _verified(_pod(record, state, managers, misaligned.get(uid), late.get(uid, ())), record, verification),
+            {} if released else interference.of_pod(record.pod, state.grants.cpu, verification),
+        )
         for uid, record in (state.pods.items() if pods else ())
     ]
     counts = verification.counts(state)
@@ -176,6 +183,15 @@ def _verified(pod: Mapping[str, Any], record: PodRecord, verification: Verificat
         "unverified": "" if verification.disabled else mark(Outcome.UNKNOWN),
         "containers": [{**each, **fields(verdicts.get(each["name"]))} for each in pod["containers"]],
     }
+
+
+def _measured(pod: Mapping[str, Any], readings: Mapping[str, Reading]) -> dict[str, Any]:
+    """Add the readings to an encoded pod. What does not run on exclusive CPUs has none."""
+
+    def field(name: str) -> dict[str, Any]:
+        return {"interference": encode_reading(readings[name]) if name in readings else None}
+
+    return {**pod, **field(WHOLE_POD), "containers": [{**each, **field(each["name"])} for each in pod["containers"]]}
 
 
 def _unpinned(pod: Mapping[str, Any], online: CPUSet) -> dict[str, Any]:

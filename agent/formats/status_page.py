@@ -10,13 +10,14 @@ from __future__ import annotations
 import base64
 import hashlib
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import dataclass
-from typing import Any
+from dataclasses import dataclass, replace
+from typing import Any, Literal
 
 from agent.formats.cpu_owners import RESERVED, SHARED
 from agent.formats.html_text import query_value, safe
+from agent.formats.interference import details, is_disturbed, readings_of, summary
 from agent.formats.status_page_style import SCRIPT, STYLE
-from agent.formats.table import POD_MARKS
+from agent.formats.table import POD_MARKS, cpu_names
 from agent.formats.topology_svg import OWNER_LOOKS, CPUOwner, render_svg
 from agent.formats.topology_text import format_bytes
 from agent.model.cpuset import CPUSet
@@ -98,6 +99,7 @@ def render_body(content: PageContent) -> str:
         _summary(status),
         _problems(status["problems"]),
         _not_applied(status["pods"]),
+        _disturbed(status["pods"]),
         _refusals(status),
         _resizes(status["pods"]),
         _machine(content),
@@ -127,6 +129,8 @@ def _summary(status: Mapping[str, Any]) -> str:
     items = "".join(f"<li>{safe(name)}: <b>{safe(value)}</b></li>" for name, value in facts.items())
     if count := status["enforcement"]["not applied"]:
         state += f' <span class="pill bad">not applied: {count}</span>'
+    if count := sum(map(is_disturbed, status["pods"])):
+        state += f' <span class="pill bad">disturbed: {count}</span>'
     if status["notEnforced"]:
         state += f'<p class="wrap"><b>Not enforced:</b> {safe(status["notEnforced"])}</p>'
     return f'<section aria-label="Summary">{state}<ul class="facts">{items}</ul></section>'
@@ -147,6 +151,22 @@ def _not_applied(pods: Sequence[Mapping[str, Any]]) -> str:
         if pod["notApplied"]
     )
     return items and f'<section class="trouble"><h2>Allocations that the kernel does not enforce</h2>{items}</section>'
+
+
+def _disturbed(pods: Sequence[Mapping[str, Any]]) -> str:
+    items = ""
+    for pod in filter(is_disturbed, pods):
+        lines = "".join(
+            f'<p class="wrap">{safe("the whole pod" if part is pod else "container " + part["name"])} '
+            f"on {cpu_names(CPUSet.parse(part['cpus']))}: {safe(details(reading))}</p>"
+            for part, reading in readings_of(pod)
+            if reading["excess"]
+        )
+        command = f"<p>On the node, <code>pinfold explain {safe(_pod_name(pod))}</code> names the cause.</p>"
+        items += (
+            f'<div class="refusal" {_found_by(pod)}><h3 class="wrap">{safe(_pod_name(pod))}</h3>{lines}{command}</div>'
+        )
+    return items and f'<section class="trouble"><h2>Interference on exclusive CPUs</h2>{items}</section>'
 
 
 def _refusals(status: Mapping[str, Any]) -> str:
@@ -220,22 +240,36 @@ def _drift(lines: Sequence[str]) -> str:
 
 
 _LEGEND_PODS = 24  # more are found in the table
+_LEVEL_MARKS: Mapping[str, Literal["alarm", "doubt"]] = {"disturbed": "alarm", "unknown": "doubt"}
+_MARK_LEGEND = {"alarm": "red corner: disturbed by other tasks", "doubt": "grey corner: interference is unknown"}
 
 
 def _machine(content: PageContent) -> str:
     """The picture with its colours explained; nothing where it is not known."""
     if content.topology is None:
         return ""
-    picture = render_svg(content.topology, content.owners, legend=False)
+    owners = _with_interference(content)
+    picture = render_svg(content.topology, owners, legend=False)
     return (
-        f'<section><h2>The machine</h2>{_legend(content)}<div class="machine" tabindex="0" role="group" '
+        f'<section><h2>The machine</h2>{_legend(content, owners)}<div class="machine" tabindex="0" role="group" '
         f'aria-label="CPUs by owner; scrolls sideways">{picture}</div>'
         '<p class="soft">Point at a pod, a container or a CPU to see what belongs together; click to keep it, Esc to let go.'
         "</p></section>"
     )
 
 
-def _legend(content: PageContent) -> str:
+def _with_interference(content: PageContent) -> Mapping[int, CPUOwner]:
+    """Add each reading to its CPUs. A container's reading replaces that of its pod."""
+    owners = dict(content.owners)
+    for part, reading in (each for pod in content.status["pods"] for each in readings_of(pod)):
+        for cpu in CPUSet.parse(part["cpus"]):
+            if cpu in owners:
+                note = f"interference: {details(reading) if reading['excess'] else reading['level']}"
+                owners[cpu] = replace(owners[cpu], mark=_LEVEL_MARKS.get(reading["level"], ""), note=note)
+    return owners
+
+
+def _legend(content: PageContent, marked: Mapping[int, CPUOwner]) -> str:
     cpus: dict[CPUOwner, int] = {}
     for cpu, owner in content.owners.items():
         cpus[owner] = cpus.get(owner, 0) | 1 << cpu
@@ -251,6 +285,8 @@ def _legend(content: PageContent) -> str:
         items.append(f'<li class="soft">and {len(holders) - _LEGEND_PODS} more pods, see below{repeat}</li>')
     if any(owner.pooled for owner in cpus):
         items.append(f"<li>{_swatch('owner-0 pooled')}pale with a dashed edge: shared within one pod</li>")
+    marks = {owner.mark for owner in marked.values()}
+    items += [f"<li>{_swatch(mark)}{text}</li>" for mark, text in _MARK_LEGEND.items() if mark in marks]
     return f'<ul class="legend" aria-label="Colours">{"".join(items)}</ul>'
 
 
@@ -319,7 +355,7 @@ def _span(numa: Sequence[int]) -> str:
     return f" on nodes {','.join(map(str, numa))} together" if len(numa) > 1 else ""
 
 
-_OUTCOME_CLASSES = {"applied": "good", "not applied": "bad"}
+_OUTCOME_CLASSES = {"applied": "good", "not applied": "bad", "quiet": "good", "disturbed": "bad"}
 _ISOLATION = {"host": "shared with the node", "pod": "shared within the pod", "container": "its own"}
 
 
@@ -340,6 +376,7 @@ def _found_by(pod: Mapping[str, Any], *words: str) -> str:
     """The attributes by which the script finds what belongs to a pod: its name, and the words that it can be found by."""
     containers = [container["name"] for container in pod.get("containers", ())]
     marks = [word for mark, word in POD_MARKS.items() if pod.get(mark)]
+    marks += ["disturbed"] if containers and is_disturbed(pod) else []
     text = " ".join([_pod_name(pod), *containers, pod["qos"], pod.get("phase", ""), *marks, *words])
     return f'data-pod="{safe(_pod_name(pod))}" data-words="{safe(text.lower())}"'
 
@@ -360,7 +397,7 @@ def _pod_rows(pod: Mapping[str, Any], colour: str) -> Iterator[str]:
             f"{name} pod",
             "the whole pod",
             pod_cpus,
-            safe("the pod's own") if pod_cpus else "",
+            safe("the pod's own") + _interference_pill(pod) if pod_cpus else "",
             pod["memory"],
         )
         head = "<td></td>"
@@ -369,11 +406,21 @@ def _pod_rows(pod: Mapping[str, Any], colour: str) -> Iterator[str]:
         how = safe(_ISOLATION.get(container["isolation"], ""))
         if outcome := container["enforcement"]:
             how += f' <span class="pill {_OUTCOME_CLASSES.get(outcome, "warn")}">{safe(outcome)}</span>'
+        how += _interference_pill(container)
         more = "" if head.startswith("<th") else ' class="more"'
         yield _row(
             found_by + more, head, f"{name} {container['name']}", container["name"], cpus, how, container["memory"]
         )
         head = "<td></td>"
+
+
+def _interference_pill(part: Mapping[str, Any]) -> str:
+    if not (reading := part.get("interference")):
+        return ""
+    level = reading["level"]
+    text = "interference unknown" if level == "unknown" else summary(reading)
+    title = f' title="{safe(reading["reason"])}"' if reading["reason"] else ""
+    return f' <span class="pill {_OUTCOME_CLASSES.get(level, "warn")}"{title}>{safe(text)}</span>'
 
 
 def _row(

@@ -11,6 +11,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from html import escape
 from math import ceil, sqrt
+from typing import Literal
 
 from agent.formats.topology_text import Block, node_facts, topology_blocks
 from agent.model.cpuset import CPUSet
@@ -46,6 +47,8 @@ _FILLS = {
     "owner-7": ("#e0b0a0", "#8c5440"),
     "shared": ("#dfe6ee", "#3d4854"),
     "reserved": ("#b0b8c2", "#6b747e"),
+    "alarm": ("#d1121b", "#ff5c5c"),
+    "doubt": ("#5f6b78", "#c3ceda"),
     "ink": ("#1b232c", "#e8edf2"),
     "fact": ("#5f6b78", "#9aa7b4"),
 }
@@ -66,6 +69,8 @@ class CPUOwner:
     label: str  # shown in the tooltip and the legend
     css_class: str  # owner-0 to owner-31, shared, reserved or a class of the surrounding page
     pooled: bool = False  # several containers of one pod share it; drawn paler, with a dashed edge
+    mark: Literal["", "alarm", "doubt"] = ""  # the class of a triangle in the square's corner
+    note: str = ""  # a line for the tooltip
 
     def __post_init__(self) -> None:
         if not _CLASS.fullmatch(self.css_class):
@@ -99,7 +104,9 @@ def owner_fills(*scopes: str) -> str:
     """Style rules that give a surrounding page's swatches the picture's colours. scopes: selectors they stand below."""
 
     def rules(scheme: int) -> str:
-        names = [name for name in _FILLS if name.startswith("owner-") or name in ("shared", "reserved")]
+        names = [
+            name for name in _FILLS if name.startswith("owner-") or name in ("shared", "reserved", "alarm", "doubt")
+        ]
         return f"{_fills(names, scopes, scheme)}{_edges(scopes, scheme)}"
 
     return f"{rules(0)}@media (prefers-color-scheme:dark){{{rules(1)}}}"
@@ -200,6 +207,10 @@ def _core(core: PlacedCore, cpus: Mapping[int, CPU], owners: Mapping[int, CPUOwn
             f'height="{core.cell - 1}" rx="2"><title>{escape(_cpu_tooltip(cpus[cpu], owner))}</title></rect>'
             f'<text class="ink number" x="{x + core.cell / 2}" y="{y + core.cell / 2}" dy=".35em">{cpu}</text>'
         )
+        if owner and owner.mark:
+            side = core.cell * 0.42
+            corner = f"M{x + core.cell - 0.5} {y + 0.5}v{side:.1f}l-{side:.1f}-{side:.1f}z"
+            yield f'<path class="{owner.mark}" d="{corner}" pointer-events="none"/>'
     yield "</g>"
 
 
@@ -209,7 +220,7 @@ def _cpu_tooltip(cpu: CPU, owner: CPUOwner | None) -> str:
     if cpu.capacity is not None:
         lines.append(f"capacity {cpu.capacity}")
     if owner:
-        lines.append(owner.label)
+        lines += filter(None, (owner.note, owner.label))
     return "\n".join(lines)
 
 

@@ -22,6 +22,7 @@ from agent.model.cpuset import CPUSet, union
 from agent.model.machine import Machine
 from agent.model.pod import ContainerKind
 from agent.model.state import PodPhase, ResizeState, State
+from agent.policy.cgroups.interference import WHOLE_POD, Amounts, Interference, Level, Reading
 from agent.policy.cgroups.verification import Outcome, Verification
 from agent.serve.health import SourceHealth
 from agent.serve.podresources import CallKind
@@ -51,6 +52,7 @@ class GaugedNode:
     verification: Verification = field(default_factory=Verification)
     paused: bool = False  # also while released
     released: bool = False
+    interference: Interference = field(default_factory=Interference)
 
 
 def _kubelet_gauges(observed: GaugedNode) -> Iterator[Metric]:
@@ -168,6 +170,40 @@ def _own_gauges(observed: GaugedNode) -> Iterator[Metric]:
     )
 
 
+_INTERFERENCE_HELP = {
+    "lost": "Time in which the owner of exclusive CPUs was runnable while other tasks ran there.",
+    "others": "CPU time that other tasks and interrupts used on exclusive CPUs.",
+    "steal": "CPU time that the hypervisor took from exclusive CPUs.",
+}
+
+
+def _interference(observed: GaugedNode, *, pod_names: bool) -> Iterator[Metric]:
+    """The series of each running owner of exclusive CPUs. A measure that is unknown has no series."""
+    state = observed.state
+    owners: dict[tuple[tuple[str, str], ...], Reading] = {}  # by labels, which must be unique
+    for pod in () if observed.released else (record.pod for record in state.pods.values()):
+        for name, reading in observed.interference.of_pod(pod, state.grants.cpu, observed.verification).items():
+            labels = {"cpus": str(reading.cpus), "level": "pod" if name == WHOLE_POD else "container"}
+            if pod_names:  # Prometheus uses `namespace`, `pod` and `container` for the agent's own pod
+                labels |= {"pod_namespace": pod.namespace, "pod_name": pod.name, "container_name": name}
+            owners[tuple(labels.items())] = reading
+    for index, measure in enumerate(Amounts._fields):
+        totals = [(dict(key), total) for key, each in owners.items() if (total := each.totals[index]) is not None]
+        yield counter(f"pinfold_interference_{measure}_seconds_total", _INTERFERENCE_HELP[measure], totals)
+    levels = {key: each.level for key, each in owners.items()}
+    yield gauge(
+        "pinfold_interference_disturbed",
+        "Whether the owner of exclusive CPUs was disturbed during the last minute; absent if that is unknown.",
+        [(dict(key), int(each is Level.DISTURBED)) for key, each in levels.items() if each is not Level.UNKNOWN],
+    )
+    counts = Counter(levels.values())
+    yield gauge(
+        "pinfold_interference_owners",
+        "Running containers and pods with exclusive CPUs, by their interference during the last minute.",
+        [({"state": str(each)}, counts[each]) for each in Level],
+    )
+
+
 def _sources(sources: Mapping[str, SourceHealth]) -> Iterator[Metric]:
     readable = [({"source": name}, int(each.readable)) for name, each in sources.items()]
     ages = [({"source": name}, each.age_seconds) for name, each in sources.items() if each.age_seconds is not None]
@@ -214,7 +250,7 @@ class NodeCollector(Collector):
     """Register in a prometheus_client.CollectorRegistry.
 
     observe: called at every scrape, from another thread. calls: of the PodResources server. kubelet_names: include the series
-    with the kubelet's names.
+    with the kubelet's names. pod_names: label the series of interference with the names of pods.
     """
 
     def __init__(
@@ -224,15 +260,18 @@ class NodeCollector(Collector):
         calls: Callable[[], Mapping[CallKind, int]],
         *,
         kubelet_names: bool,
+        pod_names: bool = False,
     ) -> None:
         self._observe = observe
         self._counters = counters
         self._calls = calls
         self._kubelet_names = kubelet_names
+        self._pod_names = pod_names
 
     def collect(self) -> Iterator[Metric]:
         observed, calls = self._observe(), self._calls()
         yield from _own_gauges(observed)
+        yield from _interference(observed, pod_names=self._pod_names)
         yield _calls(calls)
         yield from (family for family in tallied(self._counters) if family.name.startswith("pinfold_"))
         if self._kubelet_names:

@@ -14,6 +14,7 @@ from agent.model.pod import Pod
 from agent.model.podresources import NO_DEVICES, NodeDevices
 from agent.model.state import Epoch, PodProblem, State
 from agent.policy.admission.node_fit import NodeCapacity
+from agent.policy.cgroups.interference import Interference
 from agent.policy.cgroups.verification import Verification
 from agent.policy.managers import Managers
 from agent.policy.memorymanager.hugepages import FreeHugepages
@@ -45,7 +46,7 @@ class NodeView:
     late_starts: Mapping[str, tuple[str, ...]] = field(default_factory=dict)  # by UID: containers that started unpinned
     verification: Verification = field(default_factory=Verification)
 
-    def status(self, *, pods: bool = True) -> dict[str, Any]:
+    def status(self, *, pods: bool = True, interference: Interference | None = None) -> dict[str, Any]:
         """The view as `pinfold status -o json` has it. pods: those too."""
         status = encode_status(
             self.state,
@@ -59,6 +60,7 @@ class NodeView:
             misaligned=self.misaligned,
             late_starts=self.late_starts,
             verification=self.verification,
+            interference=interference or Interference(),
         )
         return {**status, "drift": list(self.drift)}
 

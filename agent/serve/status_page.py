@@ -9,6 +9,7 @@ from collections.abc import Callable, Mapping
 from agent.formats.cpu_owners import cpu_owners, pod_colours
 from agent.formats.status_page import HEADERS, PageContent, render_body, render_explanation, render_page
 from agent.model.topology import Topology
+from agent.policy.cgroups.interference import Interference
 from agent.serve.node_view import NodeSnapshots, NodeView, find_pod
 from agent.serve.routes import Request, Response, Route
 
@@ -17,16 +18,24 @@ _PATIENCE_SECONDS = 5.0
 
 
 class StatusPage:
-    """One node's page. name: of the node, for people. machine: called when the page is made."""
+    """One node's page. name: of the node, for people. machine, interference: called when the page is made."""
 
-    def __init__(self, snapshots: NodeSnapshots, name: str, machine: Callable[[], Topology]) -> None:
+    def __init__(
+        self,
+        snapshots: NodeSnapshots,
+        name: str,
+        machine: Callable[[], Topology],
+        interference: Callable[[], Interference] = Interference,
+    ) -> None:
         self._snapshots = snapshots
         self._name = name
         self._machine = machine
+        self._interference = interference
         # a page that outlives this process must not take our third view for the old one's
         self._run = secrets.token_hex(6)
         self._lock = threading.Lock()
-        self._rendered = (0, "")
+        self._rendered = (0, "")  # counts the different bodies
+        self._inputs: tuple[int, Interference] | None = None  # of that body
         self._explaining = threading.Lock()  # costs as much as a decision or many: one at a time
 
     def routes(self) -> Mapping[str, Route]:
@@ -38,9 +47,9 @@ class StatusPage:
         return Response(render_page(self._name, body, self._tag(number)), HTML, headers=HEADERS)
 
     def _live(self, request: Request) -> Response:
-        if request.query.get("seen") == self._tag(self._snapshots.read()[0]):
-            return Response("", HTML, status=204)
         number, body = self._body()
+        if request.query.get("seen") == self._tag(number):
+            return Response("", HTML, status=204)
         return Response(body, HTML, headers={**HEADERS, "X-Pinfold-Tag": self._tag(number)})
 
     def _explain(self, request: Request) -> Response:
@@ -64,11 +73,13 @@ class StatusPage:
     def _body(self) -> tuple[int, str]:
         with self._lock:
             number, view = self._snapshots.read()
-            if self._rendered[0] != number:
-                self._rendered = (number, _render(view, self._machine()))
+            if (inputs := (number, self._interference())) != self._inputs:
+                body, self._inputs = _render(view, self._machine(), inputs[1]), inputs
+                if body != self._rendered[1]:
+                    self._rendered = (self._rendered[0] + 1, body)
             return self._rendered
 
 
-def _render(view: NodeView, machine: Topology) -> str:
+def _render(view: NodeView, machine: Topology, interference: Interference) -> str:
     owners = cpu_owners(view.state, view.managers)
-    return render_body(PageContent(view.status(), machine, owners, pod_colours(view.state)))
+    return render_body(PageContent(view.status(interference=interference), machine, owners, pod_colours(view.state)))

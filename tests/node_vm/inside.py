@@ -37,7 +37,9 @@ def allocations() -> list[Any]:
     """The pods of the status, without the results of checking their containers."""
     pods = status()["pods"]
     for container in (each for found in pods for each in found["containers"]):
-        del container["enforcement"], container["enforcementReason"]
+        del container["enforcement"], container["enforcementReason"], container["interference"]
+    for found in pods:
+        del found["interference"]
     return pods
 
 

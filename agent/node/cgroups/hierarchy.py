@@ -26,10 +26,13 @@ class Hierarchy(Protocol):
 
     @property
     def controllers(self) -> frozenset[str]:
-        """Which of cpuset, cpu and memory can be used."""
+        """Which of cpuset, cpu and memory, and on v1 cpuacct, can be used."""
 
     def directories(self, group: PurePosixPath) -> tuple[Path, ...]:
         """The directories whose cgroup.procs a process has to join: one on v2, one for each controller on v1."""
+
+    def directory(self, controller: str, group: PurePosixPath) -> str | None:
+        """Return the directory that has this controller's files for the group; None if v1 has not mounted it."""
 
     def exists(self, group: PurePosixPath) -> bool: ...
 
@@ -70,7 +73,12 @@ class Hierarchy(Protocol):
         """Remove the group with the empty groups below it. Raises CgroupBusyError while tasks are inside. Gone is fine."""
 
 
-_V1_MARKS = {"cpuset": "cpuset.cpus", "cpu": "cpu.shares", "memory": "memory.limit_in_bytes"}
+_V1_MARKS = {
+    "cpuset": "cpuset.cpus",
+    "cpu": "cpu.shares",
+    "memory": "memory.limit_in_bytes",
+    "cpuacct": "cpuacct.usage",
+}
 
 
 def detect(

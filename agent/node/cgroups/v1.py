@@ -27,7 +27,7 @@ _NO_MEMORY_LIMIT = 1 << 62  # unlimited reads as 2^63 rounded down to a page; no
 
 
 class CgroupV1:
-    """mounts: controller (cpuset, and where there: cpu, memory) -> its mount point."""
+    """mounts: controller (cpuset, and where there: cpu, memory, cpuacct) -> its mount point."""
 
     version = 1
 
@@ -41,7 +41,10 @@ class CgroupV1:
         return frozenset(self._mounts)
 
     def directories(self, group: PurePosixPath) -> tuple[Path, ...]:
-        return tuple(Path(directory(mount, group)) for mount in self._mounts.values())
+        return tuple(Path(directory(mount, group)) for mount in dict.fromkeys(self._mounts.values()))
+
+    def directory(self, controller: str, group: PurePosixPath) -> str | None:
+        return self._dir(controller, group) if controller in self._mounts else None
 
     def exists(self, group: PurePosixPath) -> bool:
         return Path(self._dir("cpuset", group)).is_dir()

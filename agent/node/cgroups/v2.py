@@ -51,6 +51,9 @@ class CgroupV2:
     def directories(self, group: PurePosixPath) -> tuple[Path, ...]:
         return (Path(self._dir(group)),)
 
+    def directory(self, controller: str, group: PurePosixPath) -> str | None:
+        return self._dir(group)
+
     def exists(self, group: PurePosixPath) -> bool:
         return Path(self._dir(group)).is_dir()
 

@@ -1,0 +1,138 @@
+"""The part of `pinfold explain POD` that names what disturbs the pod's exclusive CPUs.
+
+It reads every thread of the machine twice, so it runs in the command's process and not in the agent's loop.
+"""
+
+from __future__ import annotations
+
+import os
+import time
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
+from dataclasses import asdict
+from pathlib import Path, PurePosixPath
+from typing import Any
+
+from agent.errors import AgentError, BadInputError
+from agent.formats.interference import finding_lines
+from agent.model.cpuset import CPUSet, union
+from agent.node.cgroups.hierarchy import Hierarchy, detect
+from agent.node.cgroups.usage import read_memory_by_node, read_times
+from agent.node.machine.activity import is_virtual, read_cgroup, read_cpu_times, read_interrupts, read_threads
+from agent.policy.cgroups.causes import Activity, Scene, Victim, busy_threads, find_causes
+from agent.policy.cgroups.interference import Sample, Subject, Track, advance, sum_times
+from agent.serve.control_client import ControlClient
+
+_SAMPLE_SECONDS = 1.0
+
+Encoded = Mapping[str, Any]
+
+
+def with_interference(client: ControlClient, answer: Encoded) -> Encoded:
+    """Add the interference of a pod that runs here to the agent's explanation of it."""
+    try:
+        site = client.call("interference", {"pod": answer["json"]["pod"]})
+    except BadInputError:  # an agent of an earlier version
+        return answer
+    findings = investigate(site)
+    lines = [answer["text"], *(line for each in findings for line in finding_lines(each))]
+    return {**answer, "text": "\n".join(lines), "json": {**answer["json"], "interference": findings}}
+
+
+def investigate(site: Encoded, wait: Callable[[float], None] = time.sleep) -> list[Encoded]:
+    """Return each owner's reading with its causes; `causes` is None if they were not searched for.
+
+    site: the result of `InterferenceMeter.site`.
+    """
+    subjects = {
+        each["container"]: Subject(CPUSet.parse(each["cpus"]), PurePosixPath(each["cgroup"]))
+        for each in site["owners"]
+        if "cgroup" in each
+    }
+    found: Mapping[str, Encoded] = {}
+    try:
+        found = _search(site, subjects, wait) if subjects else {}
+    except AgentError as error:
+        found = {name: {"notChecked": [f"causes, because the cgroups cannot be read: {error}"]} for name in subjects}
+    return [
+        {
+            "container": each["container"],
+            "cpus": each["cpus"],
+            **each["reading"],
+            "causes": None,
+            "notChecked": [],
+            **found.get(each["container"], {}),
+        }
+        for each in site["owners"]
+    ]
+
+
+def _search(site: Encoded, subjects: Mapping[str, Subject], wait: Callable[[float], None]) -> Mapping[str, Encoded]:
+    """Take two snapshots, and return the causes for each subject. Raises CgroupError."""
+    root, hierarchy = Path(site["root"]), detect(Path(site["cgroupRoot"]))
+    owners = {each["container"]: each for each in site["owners"] if each["container"] in subjects}
+    tracks = {name: Track(subject) for name, subject in subjects.items()}
+    pids = {name: set(hierarchy.processes(subject.group)) for name, subject in subjects.items()}
+    virtual = is_virtual(root)
+
+    def snapshot() -> Activity:
+        now, times = time.monotonic(), read_cpu_times(root, virtual=virtual)
+        for name, subject in subjects.items():
+            if (own := read_times(hierarchy, subject.group)) is not None:
+                tracks[name] = advance(tracks[name], Sample(now, own, sum_times(times, subject.cpus)))
+        threads = {tid: each for tid, each in read_threads(root).items() if each.pid != os.getpid()}
+        return Activity(now, times, threads, read_interrupts(root))
+
+    siblings = {name: CPUSet.parse(each["siblings"]) for name, each in owners.items()}
+    with _avoiding(union(each.cpus for each in subjects.values()), union(siblings.values())):
+        before = snapshot()
+        wait(_SAMPLE_SECONDS)
+        after = snapshot()
+    cgroups = {pid: read_cgroup(root, pid) for pid in {thread.pid for thread, _, _ in busy_threads(before, after)}}
+    scene = Scene(before, after, dict(_containers(hierarchy, site["containers"])), cgroups, hierarchy.version)
+    found = {}
+    for name, subject in subjects.items():
+        memory = read_memory_by_node(hierarchy, subject.group)
+        victim = Victim(
+            subject.cpus,
+            pids[name].union(hierarchy.processes(subject.group)),
+            siblings[name],
+            list(CPUSet.parse(owners[name]["nodes"])),
+            memory or {},
+            tracks[name].reading().shares.others,
+        )
+        causes = [asdict(each) for each in find_causes(scene, victim)]
+        found[name] = {"causes": causes, "notChecked": _gaps(root, after, has_memory=memory is not None)}
+    return found
+
+
+@contextmanager
+def _avoiding(cpus: CPUSet, siblings: CPUSet) -> Iterator[None]:
+    """Keep this process off the CPUs that it examines, as far as it has others."""
+    allowed = CPUSet.of(os.sched_getaffinity(0))
+    os.sched_setaffinity(0, allowed - cpus - siblings or allowed - cpus or allowed)
+    try:
+        yield
+    finally:
+        os.sched_setaffinity(0, allowed)
+
+
+def _containers(hierarchy: Hierarchy, names: Mapping[str, str]) -> Iterator[tuple[int, str]]:
+    """Yield the processes of all containers. /proc/PID/cgroup would be relative to this process's cgroup namespace."""
+    for group, name in names.items():
+        with suppress(AgentError):  # it has exited
+            yield from ((pid, name) for pid in hierarchy.processes(PurePosixPath(group)))
+
+
+def _gaps(root: Path, activity: Activity, *, has_memory: bool) -> Sequence[str]:
+    """Return what could not be read."""
+    gaps = []
+    if not any(each.is_kernel for each in activity.threads.values()):
+        gaps.append(f"other processes, because {root / 'proc'} hides them; run as root in the host's PID namespace")
+    if not activity.times:
+        gaps.append(f"SMT siblings and steal time, because {root / 'proc/stat'} cannot be read")
+    if not activity.interrupts:
+        gaps.append(f"interrupts, because {root / 'sys/kernel/irq'} cannot be read")
+    if not has_memory:
+        gaps.append("remote memory, because memory.numa_stat of its cgroup cannot be read")
+    return gaps

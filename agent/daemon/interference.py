@@ -1,0 +1,116 @@
+"""Samples the counters of every running owner of exclusive CPUs, once per period.
+
+The result is not part of the published view, so a sample causes no report, Event or API write, and never affects readiness.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Mapping
+from functools import cached_property
+from pathlib import Path
+from typing import Any
+
+from agent.daemon.enforcement import Enforcement, Target
+from agent.formats.interference import encode_reading
+from agent.model.cpuset import CPUSet, union
+from agent.node.cgroups.usage import read_times
+from agent.node.machine.activity import is_virtual, read_cpu_times
+from agent.policy.cgroups.interference import (
+    Interference,
+    Sample,
+    Subject,
+    Track,
+    advance,
+    find_subjects,
+    sum_times,
+)
+from agent.policy.cgroups.names import ContainerCgroup
+from agent.policy.cgroups.verification import Verification
+
+_MIN_INTERVAL_SECONDS = 2.0  # /proc/stat counts in hundredths of a second
+
+
+class InterferenceMeter:
+    """Measures interference. Only the loop calls it; any thread may read `interference`, which is replaced whole.
+
+    root: the directory with proc/ and sys/.
+    cgroup_root: where the cgroups are mounted.
+    """
+
+    def __init__(
+        self,
+        enforcement: Enforcement,
+        root: Path = Path("/"),
+        cgroup_root: Path = Path("/sys/fs/cgroup"),
+        clock: Callable[[], float] = time.monotonic,
+    ) -> None:
+        self._enforcement = enforcement
+        self._root = root
+        self._cgroup_root = cgroup_root
+        self._clock = clock
+        self._verdicts: object = None  # for which the owners were determined
+        self._sampled_at = -_MIN_INTERVAL_SECONDS
+        self.interference = Interference()
+
+    def update(self, target: Target, *, sample: bool) -> None:
+        """Follow the last enforcement, and take a sample if one is requested and due."""
+        if self._enforcement.verdicts is not self._verdicts:
+            self._verdicts = self._enforcement.verdicts
+            self._follow(target)
+        if sample and self._clock() - self._sampled_at >= _MIN_INTERVAL_SECONDS:
+            self._sample()
+
+    def _follow(self, target: Target) -> None:
+        seen, tasks = self._enforcement.located
+        online, before = target.machine.topology.all, self.interference.tracks
+        subjects = find_subjects(target.state, online, seen.paths, seen.groups, tasks, self._enforcement.verdicts)
+
+        def continued(track: Track | str | None, subject: Subject | str) -> Track | str:
+            if isinstance(subject, str):
+                return subject
+            if isinstance(track, Track) and (track.subject.cpus, track.subject.group) == (subject.cpus, subject.group):
+                return track._replace(subject=subject)
+            return Track(subject)
+
+        self.interference = Interference({key: continued(before.get(key), each) for key, each in subjects.items()})
+
+    def _sample(self) -> None:
+        hierarchy, tracks = self._enforcement.hierarchy, dict(self.interference.tracks)
+        if hierarchy is None or not tracks:
+            return
+        self._sampled_at, times = self._clock(), read_cpu_times(self._root, virtual=self._is_virtual)
+        for owner, track in tracks.items():
+            if isinstance(track, Track):
+                subject = track.subject
+                if (own := read_times(hierarchy, subject.group, subject.limited)) is None:
+                    tracks[owner] = Track(subject, reason="its cgroup is gone")
+                else:
+                    tracks[owner] = advance(track, Sample(self._sampled_at, own, sum_times(times, subject.cpus)))
+        self.interference = Interference(tracks)
+
+    @cached_property
+    def _is_virtual(self) -> bool:
+        return is_virtual(self._root)
+
+    def site(self, target: Target, verification: Verification, name: str) -> Mapping[str, Any]:
+        """Return what `pinfold explain` needs to search for causes in its own process. name: "namespace/name" of a pod."""
+        state, topology = target.state, target.machine.topology
+        pod = next((each.pod for each in state.pods.values() if each.pod.namespaced_name == name), None)
+        owners = []
+        if pod is not None and not target.released:
+            for container, reading in self.interference.of_pod(pod, state.grants.cpu, verification).items():
+                cpus = reading.cpus
+                owner = {"container": container, "cpus": str(cpus), "reading": encode_reading(reading)}
+                if isinstance(track := self.interference.tracks.get((pod.uid, container)), Track):
+                    cores = union(CPUSet(mask) for mask in topology.core_masks.values() if mask & cpus.mask)
+                    nodes = CPUSet.of(node for node, mask in topology.numa_masks.items() if mask & cpus.mask)
+                    owner |= {"cgroup": str(track.subject.group), "siblings": str(cores - cpus), "nodes": str(nodes)}
+                owners.append(owner)
+        containers = {
+            str(group): f"{state.pods[key.pod].pod.namespaced_name}/{key.container}"
+            for key, group in self._enforcement.located[0].paths.items()
+            if owners and isinstance(key, ContainerCgroup) and key.pod in state.pods
+        }
+        paths = {"root": str(self._root.absolute()), "cgroupRoot": str(self._cgroup_root.absolute())}
+        return {**paths, "owners": owners, "containers": containers}

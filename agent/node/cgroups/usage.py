@@ -1,0 +1,64 @@
+"""Reads what the tasks of a cgroup have used: CPU time, CPU pressure, throttling, and memory by NUMA node.
+
+A counter that is missing or cannot be read is None.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+from collections.abc import Iterable, Mapping
+from pathlib import PurePosixPath
+
+from agent.node.cgroups.files import KernelFiles
+from agent.node.cgroups.hierarchy import Hierarchy
+from agent.policy.cgroups.interference import CgroupTimes
+
+_FILES = KernelFiles()
+_NANOSECONDS = re.compile(r"\A(\d{1,20})\Z")
+_USAGE = re.compile(r"^usage_usec (\d{1,20})$", re.MULTILINE)
+_THROTTLED = re.compile(r"^nr_throttled (\d{1,20})$", re.MULTILINE)
+_FULL = re.compile(r"^full .* total=(\d{1,20})$", re.MULTILINE)
+_ANONYMOUS = re.compile(r"^(?:anon|hierarchical_anon=\d+)((?: N\d{1,4}=\d{1,20})+)$", re.MULTILINE)
+
+
+def read_times(hierarchy: Hierarchy, group: PurePosixPath, limited: Iterable[PurePosixPath] = ()) -> CgroupTimes | None:
+    """Return the CPU counters of a cgroup; None if it does not exist.
+
+    limited: other cgroups whose throttled periods are added.
+    """
+    directory = hierarchy.directory("cpuset", group)
+    try:
+        inode = os.stat(directory or "").st_ino  # noqa: PTH116 - pathlib would cost more than the system call
+    except OSError:
+        return None
+    if hierarchy.version == 1:
+        usage = _number(_NANOSECONDS, _read(hierarchy.directory("cpuacct", group), "cpuacct.usage"))
+        return CgroupTimes(inode, usage / 1e9 if usage else None)  # 0: its tasks have not joined this cgroup
+    stat = _read(directory, "cpu.stat")
+    usage, full = _number(_USAGE, stat), _number(_FULL, _read(directory, "cpu.pressure"))
+    stats = [stat, *(_read(hierarchy.directory("cpu", each), "cpu.stat") for each in limited)]
+    # without the cpu controller the line is missing, and nothing is throttled
+    throttled = sum([_number(_THROTTLED, each) or 0 for each in stats]) if all(stats) else None
+    return CgroupTimes(inode, None if usage is None else usage / 1e6, None if full is None else full / 1e6, throttled)
+
+
+def read_memory_by_node(hierarchy: Hierarchy, group: PurePosixPath) -> Mapping[int, int] | None:
+    """Return the bytes of anonymous memory on each NUMA node. Page cache is left out, since other cgroups share it."""
+    found = _ANONYMOUS.search(_read(hierarchy.directory("memory", group), "memory.numa_stat"))
+    if found is None:
+        return None
+    unit = os.sysconf("SC_PAGE_SIZE") if hierarchy.version == 1 else 1
+    return {int(node): int(size) * unit for node, size in re.findall(r"N(\d+)=(\d+)", found[1])}
+
+
+def _read(directory: str | None, name: str) -> str:
+    try:
+        return _FILES.read(f"{directory}/{name}") if directory else ""
+    except OSError:  # EOPNOTSUPP from cpu.pressure if PSI is disabled
+        return ""
+
+
+def _number(pattern: re.Pattern[str], text: str) -> int | None:
+    found = pattern.search(text)
+    return int(found[1]) if found else None

@@ -1,0 +1,264 @@
+"""Names what disturbs exclusive CPUs, and the remedy, from two snapshots of the machine.
+
+This is a sample. A thread counts for the CPU on which each snapshot found it, and one that ran only in between is missed.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Collection, Iterator, Mapping
+from dataclasses import dataclass, field
+from enum import StrEnum
+
+from agent.model.cpuset import CPUSet
+from agent.policy.cgroups.interference import CPUTimes
+
+_MIN_CPU_SHARE = 0.02  # of one CPU; the kernel counts a thread's time in hundredths of a second
+_MIN_UNNAMED_SHARE = 0.15  # of each CPU
+_MIN_SIBLING_SHARE = 0.10
+_MIN_INTERRUPTS_PER_SECOND = 10.0
+_MIN_REMOTE_SHARE, _MIN_REMOTE_BYTES = 0.10, 1 << 20
+_MAX_LISTED = 5  # causes of one kind
+
+_ISOLATE = "enable enforcement.hostIsolation"
+
+
+class Kind(StrEnum):
+    """The kinds of causes."""
+
+    UNIT = "unit"
+    CONTAINER = "container"
+    PROCESS = "process"
+    KERNEL_THREAD = "kernel thread"
+    UNNAMED = "unnamed"
+    INTERRUPT = "interrupt"
+    SIBLING = "sibling"
+    REMOTE_MEMORY = "remote memory"
+    OWN_THREADS = "own threads"
+    STEAL = "steal"
+
+
+@dataclass(frozen=True, slots=True)
+class Thread:
+    """One thread. cpu: where it ran last. cpu_seconds: since its start."""
+
+    pid: int
+    name: str
+    cpu: int
+    cpu_seconds: float
+    is_runnable: bool = False
+    is_kernel: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class Interrupt:
+    """One IRQ. counts: by CPU, since the boot. movable: None if the kernel does not say."""
+
+    devices: str
+    counts: Mapping[int, int]
+    movable: bool | None
+
+
+@dataclass(frozen=True, slots=True)
+class Activity:
+    """The machine at one moment."""
+
+    seconds: float  # monotonic
+    times: Mapping[int, CPUTimes] = field(default_factory=dict)
+    threads: Mapping[int, Thread] = field(default_factory=dict)
+    interrupts: Mapping[int, Interrupt] = field(default_factory=dict)
+
+
+@dataclass(frozen=True, slots=True)
+class Scene:
+    """Two snapshots, and what is known about the processes that ran between them."""
+
+    before: Activity
+    after: Activity
+    containers: Mapping[int, str] = field(default_factory=dict)  # PID -> "namespace/pod/container"
+    cgroups: Mapping[int, str] = field(default_factory=dict)  # PID -> its cgroup in systemd's hierarchy
+    cgroup_version: int = 2
+
+    @property
+    def seconds(self) -> float:
+        return self.after.seconds - self.before.seconds
+
+
+@dataclass(frozen=True, slots=True)
+class Victim:
+    """The owner of exclusive CPUs."""
+
+    cpus: CPUSet
+    pids: Collection[int]
+    siblings: CPUSet = field(default_factory=CPUSet)  # the other SMT threads of its cores
+    nodes: Collection[int] = ()  # the NUMA nodes of its CPUs
+    memory: Mapping[int, int] = field(default_factory=dict)  # bytes by NUMA node
+    others_share: float | None = None  # between the snapshots
+
+
+@dataclass(frozen=True, slots=True)
+class Cause:
+    """One finding. name: the unit, container, thread, IRQ, CPU or NUMA nodes, if any."""
+
+    kind: Kind
+    name: str
+    message: str
+    remedy: str
+
+
+def busy_threads(before: Activity, after: Activity) -> Iterator[tuple[Thread, tuple[int, ...], float]]:
+    """Yield each thread that ran between the snapshots, the CPUs on which they found it, and its CPU seconds."""
+    for tid, thread in after.threads.items():
+        earlier = before.threads.get(tid)
+        if (used := thread.cpu_seconds - (earlier.cpu_seconds if earlier else 0.0)) > 0:
+            # a thread that slept at the first snapshot may have been on that CPU long ago
+            yield thread, (earlier.cpu, thread.cpu) if earlier and earlier.is_runnable else (thread.cpu,), used
+
+
+def find_causes(scene: Scene, victim: Victim) -> tuple[Cause, ...]:
+    """Return the causes, those that take the owner's CPU time first."""
+    return (
+        *_tasks(scene, victim),
+        *_interrupts(scene, victim),
+        *_steal(scene, victim),
+        *_siblings(scene, victim),
+        *_remote_memory(victim),
+        *_own_threads(scene, victim),
+    )
+
+
+def _users(scene: Scene, cpus: CPUSet, own: Collection[int]) -> list[tuple[Kind, str, float, CPUSet, str]]:
+    """Return who else ran on these CPUs, busiest first: kind, name, share of one CPU, where, and its busiest thread."""
+    shares: dict[tuple[Kind, str], dict[Thread, float]] = {}
+    places: dict[tuple[Kind, str], CPUSet] = {}
+    for thread, seen_on, used in busy_threads(scene.before, scene.after):
+        if thread.pid not in own and (hits := [cpu for cpu in seen_on if cpu in cpus]):
+            key = _identify(scene, thread)
+            of_user = shares.setdefault(key, {})
+            of_user[thread] = of_user.get(thread, 0.0) + used / scene.seconds * len(hits) / len(seen_on)
+            places[key] = places.get(key, CPUSet()) | CPUSet.of(hits)
+    found = []
+    for key, threads in shares.items():
+        top = max(threads, key=threads.__getitem__)
+        found.append((*key, min(sum(threads.values()), len(places[key])), places[key], f"{top.name}, PID {top.pid}"))
+    return sorted(found, key=lambda each: -each[2])
+
+
+def _identify(scene: Scene, thread: Thread) -> tuple[Kind, str]:
+    if thread.is_kernel:
+        return Kind.KERNEL_THREAD, thread.name
+    if thread.pid in scene.containers:
+        return Kind.CONTAINER, scene.containers[thread.pid]
+    parts = scene.cgroups.get(thread.pid, "").split("/")
+    unit = next((each for each in reversed(parts) if each.endswith((".service", ".scope"))), None)
+    return (Kind.UNIT, unit) if unit else (Kind.PROCESS, thread.name)
+
+
+def _tasks(scene: Scene, victim: Victim) -> Iterator[Cause]:
+    users = _users(scene, victim.cpus, victim.pids)
+    for kind, name, share, cpus, thread in users[:_MAX_LISTED]:
+        if share >= _MIN_CPU_SHARE:
+            message = f"{kind} {name} ({thread}) used {share:.0%} of a CPU on {_cpus(cpus)}"
+            yield Cause(kind, name, message, _task_remedy(kind, name, scene.cgroup_version))
+    unnamed = (victim.others_share or 0.0) - sum(each[2] for each in users) / len(victim.cpus)
+    if unnamed >= _MIN_UNNAMED_SHARE:
+        message = (
+            f"interrupt handlers, or tasks that exited, moved or are not visible, used {unnamed:.0%} of its CPU time"
+        )
+        yield Cause(Kind.UNNAMED, "", message, f"repeat the command, or trace with `perf top -C {victim.cpus}`")
+
+
+def _task_remedy(kind: Kind, name: str, cgroup_version: int) -> str:
+    if kind is Kind.CONTAINER:
+        return "that container's cpuset should exclude these CPUs; check the KERNEL column of `pinfold status`"
+    if kind is Kind.KERNEL_THREAD:
+        if name.startswith("kworker/u"):
+            return f"{_ISOLATE}, which moves unbound workqueues"
+        if name.startswith(("ksoftirqd/", "irq/")):
+            return f"it handles interrupts; {_ISOLATE}, which moves those that are movable"
+        return "pinfold does not move kernel threads; see the boot options nohz_full and rcu_nocbs"
+    if kind is Kind.PROCESS:
+        return "it is in no systemd unit; restrict it to the reserved CPUs with taskset"
+    if cgroup_version == 1:
+        return (
+            "set CPUAffinity= of the unit to the reserved CPUs; enforcement.hostIsolation moves units only on cgroup v2"
+        )
+    return f"{_ISOLATE}, which keeps host services off exclusive CPUs"
+
+
+def _interrupts(scene: Scene, victim: Victim) -> Iterator[Cause]:
+    fired: dict[int, dict[int, int]] = {}
+    for number, now in scene.after.interrupts.items():
+        if (earlier := scene.before.interrupts.get(number)) is not None:
+            counts = {cpu: now.counts.get(cpu, 0) - earlier.counts.get(cpu, 0) for cpu in victim.cpus}
+            fired[number] = {cpu: count for cpu, count in counts.items() if count > 0}
+    for number, count in Counter({number: sum(each.values()) for number, each in fired.items()}).most_common(
+        _MAX_LISTED
+    ):
+        if (rate := count / scene.seconds) >= _MIN_INTERRUPTS_PER_SECOND:
+            irq = scene.after.interrupts[number]
+            movable, remedy = {
+                True: ("it is movable", f"{_ISOLATE}, which moves it off exclusive CPUs"),
+                False: (
+                    "it is not movable",
+                    "the kernel manages it; a device queue fires on the CPUs that submit its I/O",
+                ),
+                None: ("the kernel does not say whether it is movable", f"{_ISOLATE}, which moves it if it is movable"),
+            }[irq.movable]
+            what = f"IRQ {number} ({irq.devices or 'no device'})"
+            message = f"{what} fired {rate:.0f} times a second on {_cpus(CPUSet.of(fired[number]))}; {movable}"
+            yield Cause(Kind.INTERRUPT, what, message, remedy)
+
+
+def _shares(scene: Scene, cpu: int) -> tuple[float, float]:
+    """Return the busy and the stolen share of a CPU between the snapshots; zeros if it is not listed."""
+    before, after = scene.before.times.get(cpu), scene.after.times.get(cpu)
+    if before is None or after is None:
+        return 0.0, 0.0
+    steal = ((after.steal or 0.0) - (before.steal or 0.0)) / scene.seconds
+    return min(1 - (after.idle - before.idle) / scene.seconds - steal, 1.0), steal
+
+
+def _steal(scene: Scene, victim: Victim) -> Iterator[Cause]:
+    share = sum(_shares(scene, cpu)[1] for cpu in victim.cpus) / len(victim.cpus)
+    if share >= _MIN_CPU_SHARE:
+        remedy = "use an instance type with dedicated CPUs, or pin the virtual CPUs on the hypervisor"
+        yield Cause(Kind.STEAL, "", f"the hypervisor took {share:.0%} of its CPU time", remedy)
+
+
+def _siblings(scene: Scene, victim: Victim) -> Iterator[Cause]:
+    remedy = "request whole cores, and set full-pcpus-only in cpuManagerPolicyOptions"
+    for cpu in victim.siblings:
+        if (share := _shares(scene, cpu)[0]) >= _MIN_SIBLING_SHARE:
+            users = [each for each in _users(scene, CPUSet.of([cpu]), victim.pids) if each[2] >= _MIN_CPU_SHARE]
+            who = f", mostly with {users[0][0]} {users[0][1]}" if users else ""
+            message = f"CPU {cpu}, an SMT sibling of its CPUs, was {share:.0%} busy{who}"
+            yield Cause(Kind.SIBLING, str(cpu), message, remedy)
+
+
+def _remote_memory(victim: Victim) -> Iterator[Cause]:
+    remote = {node: size for node, size in victim.memory.items() if size and node not in victim.nodes}
+    size, total = sum(remote.values()), sum(victim.memory.values())
+    if victim.nodes and size >= max(_MIN_REMOTE_BYTES, _MIN_REMOTE_SHARE * total):
+        nodes = str(CPUSet.of(remote))
+        message = (
+            f"{size / total:.0%} of its anonymous memory ({size >> 20} MiB) is on NUMA node {nodes}, "
+            f"but its CPUs are on node {CPUSet.of(victim.nodes)}"
+        )
+        remedy = "set memoryManagerPolicy: Static and topologyManagerPolicy: single-numa-node, then recreate the pod"
+        yield Cause(Kind.REMOTE_MEMORY, nodes, message, remedy)
+
+
+def _own_threads(scene: Scene, victim: Victim) -> Iterator[Cause]:
+    earlier = scene.before.threads
+    busy = sum(
+        thread.pid in victim.pids and thread.is_runnable and tid in earlier and earlier[tid].is_runnable
+        for tid, thread in scene.after.threads.items()
+    )
+    if busy > (count := len(victim.cpus)):
+        message = f"{busy} of its own threads compete for {count} CPU{'s' * (count != 1)}; this is not interference"
+        yield Cause(Kind.OWN_THREADS, "", message, f"request more CPUs, or run at most {count} busy at a time")
+
+
+def _cpus(cpus: CPUSet) -> str:
+    return f"CPU{'s' * (len(cpus) != 1)} {cpus}"

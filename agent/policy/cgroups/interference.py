@@ -1,0 +1,264 @@
+"""Derives from the kernel's counters how much other tasks disturb the owner of exclusive CPUs.
+
+lost: time in which the owner was runnable and none of its tasks ran (`full` of the cgroup's `cpu.pressure`, psi.rst).
+others: time in which its CPUs were not idle and did not run its tasks (`/proc/stat` minus the cgroup's usage).
+steal: time in which the hypervisor ran something else.
+
+A value that the kernel cannot provide is None, never 0.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass, field, replace
+from enum import StrEnum
+from pathlib import PurePosixPath
+from typing import NamedTuple, TypeAlias
+
+from agent.model.cpuset import CPUSet
+from agent.model.pod import Pod
+from agent.model.state import CPUState, State
+from agent.policy.cgroups.intents import has_slice
+from agent.policy.cgroups.names import CgroupKey, ContainerCgroup, PodCgroup
+from agent.policy.cgroups.settings import NO_LIMIT, Observed
+from agent.policy.cgroups.tasks import Tasks
+from agent.policy.cgroups.verification import Outcome, Verdict, Verification
+
+WINDOW_SECONDS = 60.0
+WHOLE_POD = ""  # in place of a container's name: all CPUs of a pod-level allocation
+
+# Waking up from idle counts as lost time and as time of others, so smaller shares prove nothing.
+_LOST_SHARE, _OTHERS_SHARE, _STEAL_SHARE = 0.05, 0.10, 0.05
+# `full` is a mean over the owner's busy CPUs, which would hide one contended CPU among many.
+_LOST_CPUS, _MIN_LOST_SHARE = 0.25, 0.01
+_MAX_LAG_SECONDS = 1.0  # with nohz_full, the usage of a running task is updated once a second
+
+NOT_MEASURED = "it has not been measured yet"
+_NO_PSI = "the kernel has no CPU pressure for its cgroup, which needs cgroup v2, Linux 5.13 and PSI"
+_THROTTLED = "a CFS quota throttled it, and the kernel counts that as lost time too"
+_NO_USAGE = "the CPU usage of its cgroup cannot be read; cgroup v1 needs the cpuacct controller"
+_NO_CPU_TIMES = "/proc/stat cannot be read, or lacks one of its CPUs"
+_NO_STEAL = "the hypervisor has never reported steal time"
+_RESET = "its counters were reset"
+
+Owner: TypeAlias = tuple[str, str]  # pod UID, and container name or WHOLE_POD
+
+
+class Level(StrEnum):
+    """The summary of a reading."""
+
+    QUIET = "quiet"
+    DISTURBED = "disturbed"
+    UNKNOWN = "unknown"
+
+
+class Amounts(NamedTuple):
+    """The three measures, in seconds or as shares. `others` and `steal` are summed over the CPUs before they become shares."""
+
+    lost: float | None = None
+    others: float | None = None
+    steal: float | None = None
+
+
+class CPUTimes(NamedTuple):
+    """The seconds of one CPU since the boot. `idle` includes iowait."""
+
+    idle: float
+    steal: float | None
+
+
+class CgroupTimes(NamedTuple):
+    """The counters of a cgroup, which include the cgroups below it."""
+
+    inode: int  # changes when the cgroup is recreated under the same name
+    usage_seconds: float | None = None
+    full_seconds: float | None = None
+    throttled_periods: int | None = 0  # of every quota that applies to some of its tasks
+
+
+class Sample(NamedTuple):
+    """The counters of one owner at one moment. `cpus` is the sum over its CPUs."""
+
+    seconds: float  # monotonic
+    cgroup: CgroupTimes
+    cpus: CPUTimes | None
+
+
+@dataclass(frozen=True, slots=True)
+class Subject:
+    """What is measured for one owner."""
+
+    cpus: CPUSet
+    group: PurePosixPath
+    limited: tuple[PurePosixPath, ...] = ()  # other cgroups whose quota can throttle its tasks
+
+
+@dataclass(frozen=True, slots=True)
+class Reading:
+    """The interference of one owner. `reason` says why a measure is None."""
+
+    cpus: CPUSet = field(default_factory=CPUSet)
+    shares: Amounts = field(default_factory=Amounts)  # from 0 to 1, over the last `seconds`
+    totals: Amounts = field(default_factory=Amounts)  # seconds since the measurement began
+    seconds: float = 0.0
+    reason: str = ""
+
+    @property
+    def excess(self) -> str:
+        """The name of the first measure that reaches its threshold; "" if none does."""
+        lost = max(min(_LOST_SHARE, _LOST_CPUS / max(len(self.cpus), 1)), _MIN_LOST_SHARE)
+        rows = zip(Amounts._fields, self.shares, (lost, _OTHERS_SHARE, _STEAL_SHARE), strict=True)
+        return next((name for name, share, threshold in rows if share is not None and share >= threshold), "")
+
+    @property
+    def level(self) -> Level:
+        """Time can only be lost to others, so `others` alone can show that the CPUs are quiet."""
+        if self.excess:
+            return Level.DISTURBED
+        return Level.UNKNOWN if self.shares.others is None else Level.QUIET
+
+
+class Track(NamedTuple):
+    """The history of one owner since its cgroup or its CPUs last changed."""
+
+    subject: Subject
+    last: Sample | None = None
+    intervals: tuple[tuple[float, Amounts], ...] = ()  # length and seconds of each one in the window, oldest first
+    totals: tuple[float, float, float] = (0.0, 0.0, 0.0)
+    lag_seconds: float = 0.0  # usage that exceeded the busy time; the next interval makes up for it
+    reason: str = NOT_MEASURED
+
+    def reading(self) -> Reading:
+        """Summarize the window. A measure that is unknown in the newest interval is unknown."""
+        cpus = self.subject.cpus
+        if not self.intervals:
+            return Reading(cpus, reason=self.reason)
+
+        def share(index: int, divisor: int) -> float:
+            known = [(length, value) for length, each in self.intervals if (value := each[index]) is not None]
+            return min(sum(value for _, value in known) / sum(length for length, _ in known) / divisor, 1.0)
+
+        is_known = [each is not None for each in self.intervals[-1][1]]
+        shares = (
+            share(index, each) if is_known[index] else None for index, each in enumerate((1, len(cpus), len(cpus)))
+        )
+        totals = (total if known else None for total, known in zip(self.totals, is_known, strict=True))
+        seconds = sum(length for length, _ in self.intervals)
+        return Reading(cpus, Amounts(*shares), Amounts(*totals), seconds, self.reason)
+
+
+def sum_times(times: Mapping[int, CPUTimes], cpus: CPUSet) -> CPUTimes | None:
+    """Return the sum over these CPUs; None if one is missing, as offline CPUs are."""
+    idle, steal, has_steal = 0.0, 0.0, True
+    for cpu in cpus:
+        if (each := times.get(cpu)) is None:
+            return None
+        idle, steal, has_steal = idle + each.idle, steal + (each.steal or 0.0), has_steal and each.steal is not None
+    return CPUTimes(idle, steal if has_steal else None)
+
+
+def advance(track: Track, sample: Sample) -> Track:
+    """Add the interval that ends with `sample`. After a reset of the counters, the history starts again."""
+    last = track.last
+    if last is None:
+        return Track(track.subject, sample)
+    length = sample.seconds - last.seconds
+    usage = _increase(last.cgroup.usage_seconds, sample.cgroup.usage_seconds)
+    lost = _increase(last.cgroup.full_seconds, sample.cgroup.full_seconds)
+    idle = steal = others = None
+    if last.cpus is not None and sample.cpus is not None:
+        idle, steal = sample.cpus.idle - last.cpus.idle, _increase(last.cpus.steal, sample.cpus.steal)
+    if length <= 0 or sample.cgroup.inode != last.cgroup.inode or min(usage or 0, lost or 0, idle or 0, steal or 0) < 0:
+        return Track(track.subject, sample, reason=_RESET)
+    reasons, lag, count = [], 0.0, len(track.subject.cpus)
+    if lost is None:
+        reasons.append(_NO_PSI)
+    elif _increase(last.cgroup.throttled_periods, sample.cgroup.throttled_periods) != 0:
+        lost = None
+        reasons.append(_THROTTLED)
+    if usage is None:
+        reasons.append(_NO_USAGE)
+    if idle is None or steal is None:
+        reasons.append(_NO_CPU_TIMES if idle is None else _NO_STEAL)
+    if usage is not None and idle is not None:
+        # The counters are not read at one instant. Dropping negative results would add their errors up.
+        rest = length * count - idle - (steal or 0.0) - usage - track.lag_seconds
+        others, lag = max(rest, 0.0), min(max(-rest, 0.0), _MAX_LAG_SECONDS * count, length * count / 10)
+        if lost is not None:  # a quota that the workload has set in a cgroup of its own also raises `full`
+            lost = min(lost, others + (steal or 0.0))
+    totals = (track.totals[0] + (lost or 0.0), track.totals[1] + (others or 0.0), track.totals[2] + (steal or 0.0))
+    intervals = (*track.intervals, (length, Amounts(lost, others, steal)))
+    while sum([each[0] for each in intervals[1:]]) >= WINDOW_SECONDS:
+        intervals = intervals[1:]
+    return Track(track.subject, sample, intervals, totals, lag, "; ".join(reasons))
+
+
+def _increase(before: float | None, after: float | None) -> float | None:
+    return None if before is None or after is None else after - before
+
+
+def exclusive_cpus(cpu: CPUState, pod: Pod) -> Iterator[tuple[str, CPUSet]]:
+    """Yield the owners of a pod's exclusive CPUs by name: the pod if it has a pod-level allocation, and its containers."""
+    if pod_cpus := cpu.pod_entries.get(pod.uid):
+        yield WHOLE_POD, pod_cpus
+    if entries := cpu.entries.get(pod.uid):
+        yield from ((each.name, entries[each.name]) for each in pod.containers if has_slice(cpu, pod, each))
+
+
+def find_subjects(
+    state: State,
+    online: CPUSet,
+    paths: Mapping[CgroupKey, PurePosixPath],
+    observed: Mapping[CgroupKey, Observed],
+    tasks: Mapping[ContainerCgroup, Tasks],
+    verdicts: Mapping[ContainerCgroup, Verdict],
+) -> Mapping[Owner, Subject | str]:
+    """Return what to measure for each running owner, or why it cannot be measured.
+
+    observed: the cgroups before the last writes.
+    """
+    cpu = state.grants.cpu
+    running: dict[str, list[ContainerCgroup]] = {}
+    for key in verdicts:
+        if key.pod in cpu.entries and key.pod in state.pods:
+            running.setdefault(key.pod, []).append(key)
+
+    def subject(name: str, cpus: CPUSet, pod: PodCgroup, members: list[ContainerCgroup]) -> Subject | str:
+        if not cpus:
+            return "its CPUs are offline"
+        if any(verdicts[each].outcome is Outcome.NOT_APPLIED for each in members):
+            return "its allocation is not applied"
+        if name != WHOLE_POD and len(members) > 1:
+            return "two instances of it are running"
+        groups: list[CgroupKey] = [*members, *(replace(each, inner=True) for each in members)]
+        own = next((each for each in ([pod] if name == WHOLE_POD else groups) if each in observed), None)
+        if own is None or not all(each in tasks and tasks[each].is_managed for each in members):
+            return "no cgroup with its tasks was found"
+        if not observed[own].effective <= cpus or (name != WHOLE_POD and observed[own].effective != cpus):
+            return "its cpuset has just changed"
+        others = (each for each in (pod, *groups) if each != own and each in observed)
+        limited = tuple(paths[each] for each in others if observed[each].quota_us not in (None, NO_LIMIT))
+        return Subject(cpus, paths[own], limited)
+
+    return {
+        (uid, name): subject(name, cpus & online, PodCgroup(uid), members)
+        for uid, keys in running.items()
+        for name, cpus in exclusive_cpus(cpu, state.pods[uid].pod)
+        if (members := [each for each in keys if name in (WHOLE_POD, each.container)])
+    }
+
+
+@dataclass(frozen=True, slots=True)
+class Interference:
+    """The measurements of a node. tracks: for each owner its history, or why it is not measured."""
+
+    tracks: Mapping[Owner, Track | str] = field(default_factory=dict)
+
+    def of_pod(self, pod: Pod, cpu: CPUState, verification: Verification) -> Mapping[str, Reading]:
+        """Return a reading for every running owner of the pod's exclusive CPUs, by name."""
+        running, readings = verification.of_pod(pod), {}
+        for name, cpus in exclusive_cpus(cpu, pod) if running else ():
+            if name == WHOLE_POD or name in running:
+                track = self.tracks.get((pod.uid, name), verification.disabled or NOT_MEASURED)
+                readings[name] = Reading(cpus, reason=track) if isinstance(track, str) else track.reading()
+        return readings

@@ -1,0 +1,26 @@
+"""Pod annotations by which other programs tune exclusive CPUs, and on which pinfold does not act.
+
+Source: CRI-O's high_performance_hooks_linux.go, and the manual of nri-plugins.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from agent.model.pod import Pod
+
+_CRI_O, _NRI_PLUGINS = "CRI-O's high-performance hooks", "the resource policies of nri-plugins"
+_OWNERS = {
+    "cpu-shared.crio.io": _CRI_O,
+    "cpu-freq-governor.crio.io": _CRI_O,
+    "cpu-c-states.crio.io": _CRI_O,
+    "hide-hyperthreads.resource-policy.nri.io": _NRI_PLUGINS,
+    "irq-affinity.resource-policy.nri.io": _NRI_PLUGINS,
+}
+
+
+def ignored_annotations(pod: Pod) -> Iterator[str]:
+    """Yield a note for each such annotation. Its key may end with "/" and a container or scope."""
+    for key in sorted(pod.annotations):
+        if owner := _OWNERS.get(key.partition("/")[0]):
+            yield f"pinfold does not act on the annotation {key}, which is for {owner}"

@@ -1,0 +1,179 @@
+"""Guest steps for `test_interference.py`: own threads, then a service, a sibling, an IRQ and remote memory beside a pod."""
+
+from __future__ import annotations
+
+import json
+import mmap
+import os
+import subprocess
+import threading
+import time
+import urllib.request
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Any
+
+from tests.node_vm.guest import CGROUP, install_unit, run_steps, sh, status, until
+from tests.node_vm.inside import manifest, pod
+
+CONFIG = """\
+cpuManagerPolicy: static
+reservedSystemCPUs: "0-1"
+topologyManagerPolicy: best-effort
+topologyManagerScope: pod
+kubeletVersion: "1.37"
+enforcement: {periodSeconds: 2}
+"""
+SPIN = "while :; do :; done"
+# set_mempolicy(MPOL_BIND, node 1)
+REMOTE = (
+    "import ctypes, time; assert ctypes.CDLL(None).syscall(238, 2, ctypes.byref(ctypes.c_ulong(2)), 8) == 0; "
+    "held = b'x' * (24 << 20); open('/run/remote', 'w').close(); time.sleep(1000)"
+)
+EXPLAIN = ("/usr/local/bin/pinfold", "explain", "db")
+# what the DaemonSet's pod has: the host's PIDs, one capability, a cgroup namespace, and a masked /proc/interrupts
+LIKE_A_POD = (
+    *(
+        "systemd-run",
+        "--quiet",
+        "--pipe",
+        "--wait",
+        "-pInaccessiblePaths=/proc/interrupts",
+        "-pProtectKernelTunables=yes",
+    ),
+    *("unshare", "--cgroup", "setpriv", "--bounding-set=-all,+dac_override", "--no-new-privs"),
+)
+# the agent's socket is for root, so the user gets the agent's response and takes the sample itself
+AS_A_USER = (
+    *("systemd-run", "--quiet", "--pipe", "--wait", "-pUser=nobody", "-pProtectProc=invisible"),
+    *("-pEnvironment=PYTHONPATH=/opt/pinfold/site", "python3", "-c"),
+    "import json; from agent.commands.explain_interference import investigate; "
+    "print(json.dumps(investigate(json.load(open('/run/site.json')))))",
+)
+
+
+def run_in(name: str, container: str, script: str) -> None:
+    inside = f"cat /proc/self/cgroup > /run/{name}-{container}; {script}"
+    sh("systemd-run", f"--unit={name}-{container}", "pinfold", "exec", name, container, "--", "sh", "-c", inside)
+
+
+def cgroup_of_db() -> Path:
+    return CGROUP / Path("/run/db-main").read_text().strip().removeprefix("0::/")
+
+
+def spawn_in_db(*command: str) -> subprocess.Popen[bytes]:
+    return subprocess.Popen(["sh", "-c", f"echo 0 > '{cgroup_of_db()}/cgroup.procs' && exec \"$@\"", "sh", *command])
+
+
+def container() -> Any:
+    return pod("db")["containers"][0]
+
+
+def metrics() -> list[str]:
+    with urllib.request.urlopen("http://127.0.0.1:9557/metrics", timeout=60) as response:
+        return [line for line in response.read().decode().splitlines() if line.startswith("pinfold_interference")]
+
+
+def full_seconds() -> float:
+    return int((cgroup_of_db() / "cpu.pressure").read_text().rpartition("total=")[2]) / 1e6
+
+
+@contextmanager
+def service(name: str, cpu: int) -> Iterator[None]:
+    sh("systemd-run", f"--unit={name}", f"-pCPUAffinity={cpu}", "-pCPUWeight=10000", "sh", "-c", SPIN)
+    try:
+        yield
+    finally:
+        sh("systemctl", "stop", name)
+
+
+@contextmanager
+def disk_interrupts(cpu: int) -> Iterator[int]:
+    """Read the root disk continuously, with its IRQ routed to this CPU."""
+    device = Path("/sys/block/vda/device").resolve()
+    irq, done = int((device.parent / "irq").read_text()), threading.Event()
+
+    def read() -> None:
+        disk, buffer = os.open("/dev/vda", os.O_RDONLY | os.O_DIRECT), mmap.mmap(-1, 4096)
+        while not done.wait(0.002):
+            os.preadv(disk, [buffer], 0)
+
+    affinity = Path(f"/proc/irq/{irq}/smp_affinity_list")
+    affinity.write_text(str(cpu))
+    threading.Thread(target=read, daemon=True).start()
+    try:
+        yield irq
+    finally:
+        done.set()
+        affinity.write_text("0")
+
+
+def start() -> Any:
+    os.sched_setaffinity(0, {0, 1})
+    install_unit(CONFIG)
+    manifest("db", {}, {"main": {"limits": {"cpu": "1", "memory": "128Mi"}}})
+    sizes = {"cpu": "4", "memory": "256Mi"}
+    manifest(
+        "team", {"requests": sizes, "limits": sizes}, {"own": {"limits": {"cpu": "2", "memory": "64Mi"}}, "rest": {}}
+    )
+    for unit in ("system.slice", "init.scope"):  # the test decides what runs on exclusive CPUs
+        sh("systemctl", "set-property", "--runtime", unit, "AllowedCPUs=0-3")
+    started = sh("systemctl", "start", "pinfold", seconds=300)
+    before = until(lambda: len((now := status())["pods"]) == 2 and now, "two pods")
+    run_in("db", "main", "exec sleep 1000")
+    run_in("team", "own", "exec sleep 1000")
+    until(lambda: Path("/run/db-main").read_text() and Path("/run/team-own").read_text(), "two containers")
+    return {**started, "before": before["pods"]}
+
+
+SPINNERS: list[subprocess.Popen[bytes]] = []
+
+
+def own_threads() -> Any:
+    SPINNERS.extend(spawn_in_db("sh", "-c", SPIN) for _ in range(2))
+    until(lambda: container()["interference"]["windowSeconds"] >= 8, "a window of 8 s", interval=1.0)
+    seen = {"db": container(), "team": pod("team"), "metrics": metrics()}
+    seen["explain"] = json.loads(sh(*EXPLAIN, "-o", "json")["said"])
+    SPINNERS.pop().kill()
+    return seen
+
+
+def busy_service() -> Any:
+    from agent.serve.control_client import ControlClient
+
+    client = ControlClient(Path("/run/pinfold/control.sock"), timeout_seconds=60.0)
+    generation, began, full = status()["generation"], time.monotonic(), full_seconds()
+    with service("noisy", int(container()["cpus"])):
+        until(lambda: container()["interference"]["level"] == "disturbed", "a disturbed container", interval=1.0)
+        seen = {"seconds": time.monotonic() - began, "db": container(), "text": sh("pinfold", "status", "-o", "wide")}
+        seen["explain"] = sh(*EXPLAIN)
+        seen["in a pod"] = sh(*LIKE_A_POD, *EXPLAIN, "-o", "json")
+        Path("/run/site.json").write_text(json.dumps(client.call("interference", {"pod": "default/db"})))
+        seen["as a user"] = sh(*AS_A_USER)
+    time.sleep(2.0)
+    client.call("look", {})
+    now = status()
+    return {
+        **seen,
+        "metrics": metrics(),
+        "kernel": full_seconds() - full,
+        "ready": now["ready"],
+        "generations": [generation, now["generation"]],
+    }
+
+
+def other_causes() -> Any:
+    SPINNERS.pop().kill()
+    cpu = int(container()["cpus"])
+    memory = spawn_in_db("python3", "-S", "-c", REMOTE)
+    until(Path("/run/remote").exists, "memory on node 1")
+    with service("neighbour", cpu ^ 1), disk_interrupts(cpu) as irq:
+        said = sh(*EXPLAIN, "-o", "json")["said"]
+    memory.kill()
+    siblings = Path(f"/sys/devices/system/cpu/cpu{cpu}/topology/thread_siblings_list").read_text().strip()
+    return {"cpu": cpu, "siblings": siblings, "irq": irq, "explain": json.loads(said)}
+
+
+if __name__ == "__main__":
+    run_steps([start, own_threads, busy_service, other_causes], [])

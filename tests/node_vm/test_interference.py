@@ -1,0 +1,112 @@
+"""Interference on cgroup v2 with PSI: what the agent measures, and what `pinfold explain` names.
+
+The emulator's times mean nothing, but its kernel accounts for them as on any machine.
+"""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+
+import pytest
+
+from agent.model.cpuset import CPUSet
+from tests.node_vm.scenario import Seen, run_scenario, step
+
+pytestmark = [pytest.mark.long, pytest.mark.timeout(1800)]
+
+
+@pytest.fixture(scope="module")
+def everything(pinfold_job: Path, tmp_path_factory: pytest.TempPathFactory) -> Seen:
+    return run_scenario("inside_interference", pinfold_job, tmp_path_factory.mktemp("interference"), boots=("",))
+
+
+def causes(explained: list[Seen]) -> dict[tuple[str, str], Seen]:
+    (finding,) = explained[0]["interference"]
+    assert finding["notChecked"] == []
+    return {(each["kind"], each["name"]): each for each in finding["causes"]}
+
+
+def metric(seen: Seen, name: str) -> float:
+    (line,) = (each for each in seen["metrics"] if each.startswith(f"pinfold_interference_{name}{{") and '"db"' in each)
+    return float(line.split()[-1])
+
+
+def test_a_container_that_does_not_run_has_no_reading(everything: Seen) -> None:
+    pods = step(everything, "start")["before"]
+    assert {part["interference"] for pod in pods for part in (pod, *pod["containers"])} == {None}
+
+
+def test_two_own_threads_on_one_cpu_are_not_interference(everything: Seen) -> None:
+    seen = step(everything, "own_threads")
+    assert seen["db"]["interference"]["level"] == "quiet"
+    assert seen["db"]["interference"]["lost"] < 0.05
+    assert metric(seen, "disturbed") == 0
+    assert ("own threads", "") in causes(seen["explain"])
+
+
+def test_a_pod_level_allocation_and_its_slice_are_measured(everything: Seen) -> None:
+    team = step(everything, "own_threads")["team"]
+    own, rest = team["containers"]
+    assert (team["interference"]["level"], own["interference"]["level"]) == ("quiet", "quiet")
+    assert rest["interference"] is None
+
+
+def test_steal_is_unknown_under_a_hypervisor_that_does_not_report_it(everything: Seen) -> None:
+    seen = step(everything, "own_threads")
+    assert seen["db"]["interference"]["steal"] is None
+    assert not [line for line in seen["metrics"] if "steal" in line]
+
+
+def test_a_busy_service_shows_within_a_minute(everything: Seen) -> None:
+    seen = step(everything, "busy_service")
+    assert seen["seconds"] < 60
+    assert seen["db"]["interference"]["excess"] == "lost"
+    assert metric(seen, "disturbed") == 1
+    assert "default/db disturbed" in seen["text"]["said"]
+
+
+def test_the_lost_time_agrees_with_the_kernel(everything: Seen) -> None:
+    before, after = step(everything, "own_threads"), step(everything, "busy_service")
+    for name in ("lost_seconds_total", "others_seconds_total"):
+        assert metric(after, name) - metric(before, name) == pytest.approx(after["kernel"], rel=0.25)
+
+
+def test_a_disturbed_pod_changes_neither_readiness_nor_the_state(everything: Seen) -> None:
+    seen = step(everything, "busy_service")
+    assert (seen["ready"], seen["text"]["code"], len(set(seen["generations"]))) == (True, 0, 1)
+
+
+def test_explain_names_the_service_and_the_remedy(everything: Seen) -> None:
+    explained = step(everything, "busy_service")["explain"]
+    assert explained["code"] == 0
+    assert "cause: unit noisy.service (sh, PID " in explained["said"]
+    assert "remedy: enable enforcement.hostIsolation" in explained["said"]
+
+
+def test_explain_names_the_service_with_the_privileges_of_the_daemonset(everything: Seen) -> None:
+    assert ("unit", "noisy.service") in causes(json.loads(step(everything, "busy_service")["in a pod"]["said"]))
+
+
+def test_a_user_who_cannot_see_other_processes_is_told_so(everything: Seen) -> None:
+    (finding,) = json.loads(step(everything, "busy_service")["as a user"]["said"])
+    assert "unnamed" in [each["kind"] for each in finding["causes"]]
+    assert [each.partition(",")[0] for each in finding["notChecked"]] == ["other processes"]
+
+
+def test_explain_names_a_busy_sibling(everything: Seen) -> None:
+    seen = step(everything, "other_causes")
+    sibling = CPUSet.parse(seen["siblings"]) - CPUSet.of([seen["cpu"]])
+    assert "unit neighbour.service" in causes(seen["explain"])["sibling", str(sibling)]["message"]
+
+
+def test_explain_names_an_interrupt_and_its_device(everything: Seen) -> None:
+    seen = step(everything, "other_causes")
+    (found,) = (each for (kind, _), each in causes(seen["explain"]).items() if kind == "interrupt")
+    assert found["name"].startswith(f"IRQ {seen['irq']} (")
+    assert "virtio" in found["name"]
+    assert found["message"].endswith("it is movable")
+
+
+def test_explain_names_remote_memory(everything: Seen) -> None:
+    assert ("remote memory", "1") in causes(step(everything, "other_causes")["explain"])

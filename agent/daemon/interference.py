@@ -29,6 +29,8 @@ from agent.policy.cgroups.names import ContainerCgroup
 from agent.policy.cgroups.verification import Verification
 
 _MIN_INTERVAL_SECONDS = 2.0  # /proc/stat counts in hundredths of a second
+# With many owners, the default period of 10 s is skipped every other time, which halves the cost.
+_INTERVAL_SECONDS_PER_OWNER, _MAX_INTERVAL_SECONDS = 0.25, 15.0
 
 
 class InterferenceMeter:
@@ -58,7 +60,8 @@ class InterferenceMeter:
         if self._enforcement.verdicts is not self._verdicts:
             self._verdicts = self._enforcement.verdicts
             self._follow(target)
-        if sample and self._clock() - self._sampled_at >= _MIN_INTERVAL_SECONDS:
+        interval = min(len(self.interference.tracks) * _INTERVAL_SECONDS_PER_OWNER, _MAX_INTERVAL_SECONDS)
+        if sample and self._clock() - self._sampled_at >= max(interval, _MIN_INTERVAL_SECONDS):
             self._sample()
 
     def _follow(self, target: Target) -> None:

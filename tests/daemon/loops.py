@@ -19,16 +19,23 @@ from agent.serve.series import Counters
 
 @contextmanager
 def looping(
-    state_manager: StateManager, enforcement: Enforcement, *sources, inbox=None, gate=None, **outputs
+    state_manager: StateManager,
+    enforcement: Enforcement,
+    *sources,
+    inbox=None,
+    gate=None,
+    meter=None,
+    views=None,
+    **outputs,
 ) -> Iterator[Daemon]:
     """A daemon whose periodic enforcement never comes."""
     health_checks = HealthChecks()
-    publisher = Publisher(state_manager, health_checks, NodeSnapshots(), lambda answers: None)
+    publisher = Publisher(state_manager, health_checks, views or NodeSnapshots(), lambda answers: None)
     daemon = Daemon(
         inbox or Inbox(),
         state_manager,
         enforcement,
-        Inputs(sources=PodSources(sources, health_checks), gate=gate),
+        Inputs(sources=PodSources(sources, health_checks), gate=gate, meter=meter),
         Outputs(publisher=publisher, health_checks=health_checks, counters=Counters(), **outputs),
     )
     daemon.prepare()

@@ -19,6 +19,7 @@ from agent.accountant.metrics import QUEUE_SERIES, QueueMetrics
 from agent.serve.series import Counters
 from tests.accountant.clusters import report, service
 from tests.agents import PATIENCE_SECONDS, pod_text, running
+from tests.daemon.metered_node import metered
 from tests.serve.browser import free_port
 
 FOLDER = Path(__file__).resolve().parents[2] / "docs" / "monitoring"
@@ -56,10 +57,18 @@ def accountant() -> str:
 
 
 @pytest.fixture(scope="module")
-def labels(served: str, accountant: str) -> dict[str, set[str]]:
+def measured(tmp_path_factory: pytest.TempPathFactory) -> str:
+    """/metrics of an agent that has measured interference, which needs cgroups."""
+    with metered(tmp_path_factory.mktemp("metered")) as node:
+        node.elapse(own=5.0, others=5.0, full=5.0)
+        return node.metrics()
+
+
+@pytest.fixture(scope="module")
+def labels(served: str, accountant: str, measured: str) -> dict[str, set[str]]:
     """Series -> its labels."""
     found: dict[str, set[str]] = {}
-    for family in text_string_to_metric_families(served + accountant):
+    for family in text_string_to_metric_families(served + accountant + measured):
         for sample in family.samples:
             found.setdefault(sample.name, set()).update(sample.labels)
     return found
@@ -152,9 +161,11 @@ def assert_accepted(*arguments: str | Path) -> None:
 
 
 @pytest.mark.real
-def test_promtool_accepts_rules_and_our_names(served: str) -> None:
+def test_promtool_accepts_rules_and_our_names(served: str, measured: str) -> None:
     assert_accepted("check", "rules", FOLDER / "alerts.yaml")
-    complaints = promtool("check", "metrics", text=served).stderr.splitlines()
+    complaints = [
+        line for text in (served, measured) for line in promtool("check", "metrics", text=text).stderr.splitlines()
+    ]
     assert [line for line in complaints if line.startswith(("pinfold_", "process_"))] == []
 
 
@@ -178,6 +189,7 @@ QUEUES = {"job": "pinfold-queues"}
 FIRST, SECOND = ({**QUEUES, "instance": f"10.0.1.{number}:9558", "node": f"n{number}"} for number in (1, 2))
 OVER = {"queue": "team", "resource": "cpu", "bound": "limit"}
 UNNAMED = {"job": "pinfold", "instance": "127.0.0.1:9557"}
+OWNER = {**AGENT, "cpus": "2-3", "level": "container"}
 ZERO, ONE, RISING = "0x40", "1x40", "0+1x40"
 
 
@@ -204,6 +216,11 @@ ZERO, ONE, RISING = "0x40", "1x40", "0+1x40"
             [("pinfold_container_starts_total", {**AGENT, "outcome": "late"}, RISING)],
             {"instance": AGENT["instance"], "node": "n1"},
         ),
+        ("PinfoldInterference", [("pinfold_interference_disturbed", OWNER, ONE)], OWNER),
+        ("PinfoldInterference", [("pinfold_interference_disturbed", OWNER, "1 1 0 " * 11)], OWNER),
+        ("PinfoldInterference", [("pinfold_interference_disturbed", OWNER, ZERO)], None),
+        ("PinfoldInterference", [("pinfold_interference_disturbed", OWNER, "0x27 1x3")], None),
+        ("PinfoldInterference", [("pinfold_interference_disturbed", OWNER, "1x28 stale")], None),
         ("PinfoldAccountantDown", [("up", AGENT, ZERO), ("up", FIRST, ZERO), ("up", SECOND, ONE)], FIRST),
         ("PinfoldAccountantNoLeader", [("pinfold_queue_answers", each, ZERO) for each in (FIRST, SECOND)], QUEUES),
         (

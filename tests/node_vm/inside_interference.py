@@ -48,8 +48,10 @@ LIKE_A_POD = (
 AS_A_USER = (
     *("systemd-run", "--quiet", "--pipe", "--wait", "-pUser=nobody", "-pProtectProc=invisible"),
     *("-pEnvironment=PYTHONPATH=/opt/pinfold/site", "python3", "-c"),
-    "import json; from agent.commands.explain_interference import investigate; "
-    "print(json.dumps(investigate(json.load(open('/run/site.json')))))",
+    (
+        "import json; from agent.commands.explain_interference import investigate; "
+        "print(json.dumps(investigate(json.load(open('/run/site.json')))))"
+    ),
 )
 
 

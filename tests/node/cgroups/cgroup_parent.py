@@ -33,6 +33,7 @@ def real_parent(controllers: frozenset[str]) -> Iterator[tuple[Hierarchy, PurePo
         yield hierarchy, parent
     finally:
         remove_with_tasks(hierarchy, parent)
+        detect(ROOT).remove(parent)  # an agent creates its groups for every controller
 
 
 def remove_with_tasks(hierarchy: Hierarchy, group: PurePosixPath) -> None:

@@ -1,0 +1,207 @@
+"""`pinfold explain POD` names the causes of interference, from the files of a made-up /proc and /sys."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import time
+from pathlib import Path
+
+import pytest
+
+from agent.commands.explain_interference import investigate
+from agent.formats.interference import encode_reading, finding_lines
+from agent.model.pod import Pod
+from agent.node.machine.activity import is_virtual, read_cpu_times
+from agent.policy.cgroups.interference import Reading
+from agent.policy.pods.foreign_annotations import ignored_annotations
+
+OWN, OTHER, HOST = (os.getpid() + each for each in (1, 2, 3))  # the command ignores its own process
+KTHREAD = 0x00200000
+
+
+class Host:
+    """A machine whose CPU 2 is exclusive. Threads and counters that `search` is given advance between the snapshots."""
+
+    def __init__(self, root: Path) -> None:
+        self.root = root
+        self.put("cgroup/cgroup.controllers", "cpuset cpu memory")
+        self.put("cgroup/db/cgroup.procs", "")
+        self.put("cgroup/db/inner/cgroup.procs", str(OWN))
+        self.put("cgroup/db/memory.numa_stat", "anon N0=8388608 N1=0\nfile N0=0 N1=99999999")
+        self.put("cgroup/web/cgroup.procs", str(OTHER))
+        self.put("sys/devices/system/cpu/possible", "0-3")
+        self.thread(2, "kthreadd", 0, flags=KTHREAD)
+        self.idle(dict.fromkeys(range(4), 0))
+        self.irq(1, "i8042", 0, chip="IO-APIC")
+
+    def put(self, name, text):
+        (self.root / name).parent.mkdir(parents=True, exist_ok=True)
+        (self.root / name).write_text(f"{text}\n")
+
+    def thread(self, pid, name, cpu, ticks=0, *, tid=None, flags=0, state="R", cgroup="0::/"):
+        fields = [state, *["0"] * 49]
+        fields[6], fields[11], fields[36] = str(flags), str(ticks), str(cpu)
+        self.put(f"proc/{pid}/task/{tid or pid}/stat", f"{tid or pid} ({name}) {' '.join(fields)}")
+        self.put(f"proc/{pid}/cgroup", cgroup)
+
+    def idle(self, ticks, steal=0):
+        self.put("proc/stat", "\n".join(f"cpu{cpu} 0 0 0 {each} 0 0 0 {steal} 0 0" for cpu, each in ticks.items()))
+
+    def irq(self, number, devices, count, *, chip="PCI-MSIX", mode=0o644):
+        for name, text in (("per_cpu_count", f"7,0,{count},0"), ("actions", devices), ("chip_name", chip)):
+            self.put(f"sys/kernel/irq/{number}/{name}", text)
+        if not (affinity := self.root / f"proc/irq/{number}/smp_affinity_list").exists():
+            self.put(affinity, "0-3")
+            affinity.chmod(mode)
+
+    def search(self, change=lambda: None):
+        def wait(seconds):
+            time.sleep(0.01)
+            self.idle(dict.fromkeys(range(4), 10_000))
+            change()
+
+        owner = {"container": "main", "cpus": "2", "cgroup": "db", "siblings": "3", "nodes": "0"}
+        site = {
+            "root": str(self.root),
+            "cgroupRoot": str(self.root / "cgroup"),
+            "owners": [{**owner, "reading": encode_reading(Reading(reason="why"))}],
+            "containers": {"db": "default/db/main", "web": "default/web/app", "gone": "default/old/app"},
+        }
+        (finding,) = investigate(site, wait)
+        return finding
+
+    def causes(self, change=lambda: None):
+        return {(each["kind"], each["name"]): each for each in self.search(change)["causes"]}
+
+
+@pytest.fixture
+def host(tmp_path):
+    return Host(tmp_path)
+
+
+def test_a_quiet_machine_has_no_cause(host):
+    allowed = os.sched_getaffinity(0)
+    host.thread(HOST, "sleeper", 2, 500, state="S")
+    assert list(finding_lines(host.search(lambda: host.thread(OTHER, "elsewhere", 0, 100)))) == [
+        "  interference of container main on CPU 2: unknown: why",
+        "    no cause was found in a sample of one second",
+    ]
+    assert os.sched_getaffinity(0) == allowed
+
+
+@pytest.mark.parametrize(
+    ("pid", "name", "thread", "cause", "remedy"),
+    [
+        (HOST, "tar", {"cgroup": "0::/system.slice/backup.service/a"}, ("unit", "backup.service"), "hostIsolation"),
+        (
+            HOST,
+            "tar",
+            {"cgroup": "0::/../../../system.slice/backup.service"},
+            ("unit", "backup.service"),
+            "hostIsolation",
+        ),
+        (
+            HOST,
+            "vi",
+            {"cgroup": "1:name=systemd:/user.slice/session-1.scope\n0::/"},
+            ("unit", "session-1.scope"),
+            "host",
+        ),
+        (HOST, "a) b (c", {}, ("process", "a) b (c"), "taskset"),
+        (OTHER, "nginx", {"cgroup": "0::/crio-1.scope"}, ("container", "default/web/app"), "KERNEL"),
+        (HOST, "kworker/u16:1", {"flags": KTHREAD}, ("kernel thread", "kworker/u16:1"), "workqueues"),
+        (HOST, "kswapd0", {"flags": KTHREAD}, ("kernel thread", "kswapd0"), "does not move"),
+    ],
+)
+def test_names_who_ran_on_the_cpu(host, pid, name, thread, cause, remedy):
+    host.thread(pid, name, 2, 10, **thread)
+    found = host.causes(lambda: host.thread(pid, name, 2, 60, **thread))
+    assert list(found) == [cause]
+    assert remedy in found[cause]["remedy"]
+
+
+def test_a_threads_name_cannot_control_the_terminal(host):
+    lines = finding_lines(host.search(lambda: host.thread(HOST, "\x1b[2J\nx", 2, 60)))
+    assert "cause: process \\u001b[2J\\nx " in "".join(lines)
+
+
+def test_own_threads_in_a_child_cgroup_are_not_blamed_but_counted(host):
+    def run(ticks):
+        for tid in (OWN, OWN + 10):
+            host.thread(OWN, "db", 2, ticks, tid=tid)
+
+    run(0)
+    assert list(host.causes(lambda: run(50))) == [("own threads", "")]
+
+
+@pytest.mark.parametrize(
+    ("irq", "other_mode", "movable"),
+    [
+        ({"mode": 0o444}, 0o644, "it is not movable"),
+        ({}, 0o444, "it is movable"),
+        ({"chip": "IO-APIC"}, 0o644, "it is movable"),
+        ({}, 0o644, "the kernel does not say whether it is movable"),
+    ],
+)
+def test_names_an_interrupt_and_whether_it_is_movable(host, irq, other_mode, movable):
+    host.irq(40, "eth0-rx-2", 5, **irq)
+    host.irq(41, "nvme0q1", 5, mode=other_mode)
+    (cause,) = host.causes(lambda: host.irq(40, "eth0-rx-2", 5000, **irq)).values()
+    assert cause["name"] == "IRQ 40 (eth0-rx-2)"
+    assert cause["message"].endswith(f"on CPU 2; {movable}")
+
+
+def test_names_a_busy_sibling_and_its_user(host):
+    def change():
+        host.idle({2: 10_000, 3: 0})
+        host.thread(OTHER, "nginx", 3, 100)
+
+    message = host.causes(change)["sibling", "3"]["message"]
+    assert message == "CPU 3, an SMT sibling of its CPUs, was 100% busy, mostly with container default/web/app"
+
+
+def test_names_steal(host):
+    assert list(host.causes(lambda: host.idle({2: 10_000}, steal=50))) == [("steal", "")]
+
+
+def test_names_remote_memory(host):
+    host.put("cgroup/db/memory.numa_stat", f"anon N0={10 << 20} N1={30 << 20}")
+    message = host.causes()["remote memory", "1"]["message"]
+    assert message == "75% of its anonymous memory (30 MiB) is on NUMA node 1, but its CPUs are on node 0"
+
+
+def test_says_what_could_not_be_read(host):
+    for name in ("proc/2", "sys/kernel"):
+        shutil.rmtree(host.root / name)
+    (host.root / "cgroup/db/memory.numa_stat").unlink()
+    gaps = host.search((host.root / "proc/stat").unlink)["notChecked"]
+    wanted = ["other processes", "SMT siblings and steal time", "interrupts", "remote memory"]
+    assert [each.partition(",")[0] for each in gaps] == wanted
+
+
+def test_unreadable_cgroups_are_not_the_absence_of_causes(host):
+    shutil.rmtree(host.root / "cgroup/db")
+    finding = host.search()
+    assert finding["causes"] is None
+    assert "the cgroups cannot be read" in finding["notChecked"][0]
+
+
+@pytest.mark.parametrize(
+    ("flags", "ticks", "steal"), [("sse", 0, 0.0), ("hypervisor", 0, None), ("hypervisor", 100, 1.0)]
+)
+def test_steal_is_unknown_if_a_hypervisor_has_never_reported_any(host, flags, ticks, steal):
+    host.put("proc/cpuinfo", f"processor\t: 0\nflags\t\t: fpu {flags} lm")
+    host.idle({0: 5}, steal=ticks)
+    assert read_cpu_times(host.root, virtual=is_virtual(host.root))[0].steal == steal
+
+
+def test_annotations_of_other_programs_get_a_note():
+    keys = (
+        "cpu-freq-governor.crio.io",
+        "cpu-shared.crio.io/main",
+        "hide-hyperthreads.resource-policy.nri.io/container.main",
+        "irq-affinity.resource-policy.nri.io",
+    )
+    pod = Pod("uid", "db", annotations=dict.fromkeys((*keys, "cpu-quota.crio.io", "team"), "enable"))
+    assert [note.split()[7].rstrip(",") for note in ignored_annotations(pod)] == list(keys)

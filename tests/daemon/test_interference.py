@@ -1,0 +1,218 @@
+"""What the agent measures on exclusive CPUs, and how the status, the metrics and the page show it."""
+
+from __future__ import annotations
+
+import shutil
+
+import click
+import pytest
+
+from agent.commands.status import render
+from agent.model.cpuset import CPUSet
+from agent.node.machine.topology import read_topology
+from agent.policy.cgroups.settings import Settings
+from agent.serve.routes import Request
+from agent.serve.status_page import StatusPage
+from tests.agents import TWO_SOCKETS, pod_text, running
+from tests.daemon.metered_node import MeteredNode, metered
+from tests.policy.nodes import managers
+from tests.state_managers import T8
+
+LABELS = '{cpus="1-2",level="container",pod_namespace="default",pod_name="db",container_name="main"}'
+UNKNOWN = ("unknown", None, None, None)
+
+
+@pytest.fixture
+def node(tmp_path):
+    with metered(tmp_path) as node:
+        yield node
+
+
+def series(node, **options):
+    lines = (line.rsplit(" ", 1) for line in node.metrics(**options).splitlines() if line.startswith("pinfold_interf"))
+    return {name.removeprefix("pinfold_interference_"): float(value) for name, value in lines}
+
+
+def text(node, **options):
+    return click.unstyle("\n".join(render(node.call("status"), **options)))
+
+
+def test_one_sample_is_unknown_and_has_no_series(node):
+    assert node.shares() == UNKNOWN
+    assert series(node) == {'owners{state="quiet"}': 0, 'owners{state="disturbed"}': 0, 'owners{state="unknown"}': 1}
+
+
+def test_own_threads_that_wait_for_each_other_are_not_interference(node):
+    node.elapse(own=20.0)  # `some` of cpu.pressure is 100 %
+    assert node.shares() == ("quiet", 0.0, 0.0, 0.0)
+
+
+def test_a_shared_container_has_no_reading(node):
+    node.elapse()
+    assert (node.pod("web")["interference"], node.pod("web")["containers"][0]["interference"]) == (None, None)
+
+
+def test_lost_time_others_and_steal_are_shown(node):
+    node.elapse(own=14.0, others=5.6, full=2.5, steal=0.4)
+    assert node.shares() == ("disturbed", 0.25, 0.28, 0.02)
+    found = series(node)
+    totals = [found[f"{name}_seconds_total{LABELS}"] for name in ("lost", "others", "steal")]
+    assert totals == pytest.approx([2.5, 5.6, 0.4])
+    assert found[f"disturbed{LABELS}"] == found['owners{state="disturbed"}'] == 1
+    assert "  lost 25%\n" in text(node)
+    assert "default/db disturbed: `pinfold explain default/db` names the cause" in text(node)
+    assert ["25%", "28%", "2%"] in [line.split()[-3:] for line in text(node, wide=True).splitlines()]
+
+
+@pytest.mark.parametrize(("seconds", "shown"), [({"others": 4.0}, "others 20%"), ({"steal": 2.0}, "steal 10%")])
+def test_an_idle_owner_is_disturbed_too(node, seconds, shown):
+    node.elapse(**seconds)
+    assert shown in text(node)
+
+
+def test_metrics_can_omit_the_names_of_pods(node):
+    node.elapse()
+    assert 'disturbed{cpus="1-2",level="container"}' in series(node, pod_names=False)
+    assert "db" not in "".join(series(node, pod_names=False))
+
+
+def test_a_disturbance_is_forgotten_after_a_minute_but_stays_in_the_counter(node):
+    node.elapse(own=10.0, others=10.0, full=5.0)
+    levels = []
+    for _ in range(6):
+        node.elapse(own=20.0)
+        levels.append(node.reading()["level"])
+    assert levels == ["disturbed"] * 5 + ["quiet"]
+    assert series(node)[f"lost_seconds_total{LABELS}"] == pytest.approx(5.0)
+
+
+def test_samples_publish_no_view_and_do_not_affect_readiness(node):
+    before = node.views.read()
+    for others in (2.0, 10.0, 6.0):
+        node.elapse(own=10.0, others=others, full=others / 2)
+    assert node.views.read() == before
+    status = node.call("status")
+    assert (node.reading()["level"], status["ready"], status["problems"]) == ("disturbed", True, [])
+
+
+def test_without_psi_only_the_lost_time_is_unknown(node):
+    node.has_psi = False
+    node.elapse(own=10.0, others=10.0)
+    assert node.shares() == ("disturbed", None, 0.5, 0.0)
+    assert "PSI" in node.reading()["reason"]
+    assert f"lost_seconds_total{LABELS}" not in series(node)
+
+
+def test_throttling_is_not_lost_time(node):
+    node.elapse(own=10.0, full=5.0, throttled=50)
+    assert node.shares() == ("quiet", None, 0.0, 0.0)
+    assert "throttled" in node.reading()["reason"]
+
+
+def test_throttling_by_the_pods_quota_is_not_lost_time(tmp_path):
+    with metered(tmp_path, strict_pod_quota=True) as node:
+        node.elapse(own=10.0, others=1.0, full=5.0, pod_throttled=50)
+        assert node.shares() == ("quiet", None, 0.05, 0.0)
+
+
+def test_no_time_is_lost_on_cpus_that_nobody_else_used(node):
+    node.elapse(own=10.0, full=5.0)  # the workload has set a quota on a cgroup of its own
+    assert node.shares() == ("quiet", 0.0, 0.0, 0.0)
+
+
+@pytest.mark.parametrize("name", ["proc/stat", "cpu.stat"])
+def test_a_missing_file_is_unknown(node, name):
+    node.elapse()
+    (node.folder / name if name == "proc/stat" else node.kernel.root / node.group / name).unlink()
+    node.now += 10
+    node.call("look")
+    assert (node.reading()["level"], node.reading()["others"]) == ("unknown", None)
+    assert node.call("status")["ready"]
+
+
+def test_a_cpu_that_has_gone_offline_is_not_taken_for_busy(node):
+    node.online.remove(2)
+    node.elapse()
+    assert (node.reading()["level"], node.reading()["others"]) == ("unknown", None)
+
+
+def test_counters_that_go_back_restart_the_measurement(node):
+    node.elapse(own=10.0, others=10.0, full=5.0)
+    node.counters["own"] = node.counters["full"] = 0
+    node.elapse(own=1.0)
+    assert node.shares() == UNKNOWN
+    node.elapse(own=1.0)
+    assert node.shares() == ("quiet", 0.0, 0.0, 0.0)
+
+
+def test_a_cgroup_that_is_recreated_under_its_name_restarts_the_measurement(node):
+    node.elapse(own=8.0)
+    directory = node.kernel.root / node.group
+    shutil.copytree(directory.rename(node.folder / "old"), directory)
+    node.counters["own"] = 0
+    node.elapse(own=20.0)  # 12 s more than its predecessor, which would leave 8 s to others
+    assert node.shares() == UNKNOWN
+
+
+def test_a_changed_cpuset_restarts_the_measurement(node):
+    node.elapse(own=20.0)
+    node.hierarchy.write(node.group, Settings(CPUSet.parse("0-7")))
+    node.elapse(own=20.0)
+    assert (node.shares(), node.reading()["reason"]) == (UNKNOWN, "its cpuset has just changed")
+    node.elapse(own=20.0)
+    node.elapse(own=20.0)
+    assert node.shares() == ("quiet", 0.0, 0.0, 0.0)
+
+
+def test_another_pods_arrival_does_not_restart_the_measurement(node):
+    node.elapse()
+    node.run_pod("cache", main="1")
+    node.elapse()
+    assert node.reading()["windowSeconds"] == 20
+
+
+def test_a_released_node_has_no_readings(node):
+    node.elapse()
+    node.call("release", apply=True)
+    assert node.reading() is None
+    assert set(series(node).values()) == {0}
+    assert node.call("interference", pod="default/db")["owners"] == []
+
+
+def test_a_pod_level_allocation_is_measured_as_a_whole_and_by_slice(tmp_path):
+    node = MeteredNode(tmp_path)
+    node.pods.pop("web")
+    spec = node.pods["db"]["spec"]
+    for part, cpu in ((spec, "2"), (spec["containers"][0], "1")):
+        part["resources"] = {key: {"cpu": cpu, "memory": "64Mi"} for key in ("requests", "limits")}
+    with metered(tmp_path, node, managers(T8, scope="pod", topology_policy="best-effort")):
+        node.elapse(own=10.0, others=10.0, full=5.0)
+        pod = node.pod()
+        assert (pod["cpus"], pod["interference"]["others"]) == ("1-2", 0.5)
+        assert (pod["containers"][0]["cpus"], pod["containers"][0]["interference"]["others"]) == ("1", 0.0)
+        assert series(node, pod_names=False)['disturbed{cpus="1-2",level="pod"}'] == 1
+
+
+def test_the_page_marks_disturbed_cpus_and_changes_only_with_what_it_shows(node):
+    live = StatusPage(node.views, "n1", lambda: read_topology(TWO_SOCKETS), node.daemon.interference).routes()["/live"]
+
+    def poll(seen=""):
+        return live(Request("/live", {"seen": seen}))
+
+    assert poll().body.count('<path class="doubt"') == 2
+    node.elapse(own=20.0)
+    quiet = poll()
+    assert "<path class=" not in quiet.body
+    node.elapse(own=19.9, others=0.1)
+    assert poll(quiet.headers["X-Pinfold-Tag"]).status == 204
+    node.elapse(own=5.0, others=15.0, full=7.5)
+    disturbed = poll(quiet.headers["X-Pinfold-Tag"]).body
+    assert disturbed.count('<path class="alarm"') == 2
+    assert "container main on CPUs 1-2: disturbed in the last 30 s: lost 25%, others 25%, steal 0%" in disturbed
+
+
+def test_backend_none_is_unknown(tmp_path):
+    with running(tmp_path) as agent:
+        agent.manifest("db", pod_text("db", "2"))
+        reading = agent.until_pod("db")["pods"][0]["containers"][0]["interference"]
+    assert (reading["level"], reading["lost"], reading["reason"]) == ("unknown", None, "enforcement.backend is none")

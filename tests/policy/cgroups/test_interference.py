@@ -1,0 +1,72 @@
+"""The arithmetic of interference: noisy counters, thresholds, and laws for any input."""
+
+from __future__ import annotations
+
+from functools import reduce
+from pathlib import PurePosixPath
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from agent.model.cpuset import CPUSet
+from agent.policy.cgroups.interference import Amounts, CgroupTimes, CPUTimes, Reading, Sample, Subject, Track, advance
+
+START = Track(Subject(CPUSet.parse("2"), PurePosixPath("db")))
+
+
+def busy_cpu(*usages: float) -> Track:
+    """Sample a CPU that is never idle every ten seconds, with these totals of the owner."""
+    samples = (Sample(10.0 * turn, CgroupTimes(1, usage), CPUTimes(0.0, 0.0)) for turn, usage in enumerate(usages))
+    return reduce(advance, samples, START)
+
+
+def test_usage_that_lags_does_not_add_up_to_time_of_others():
+    track = busy_cpu(*(10.0 * turn - 0.9 * (turn % 2) for turn in range(101)))  # nohz_full
+    assert track.reading().totals.others == pytest.approx(0.9)
+
+
+def test_usage_above_the_busy_time_hides_at_most_a_second_of_a_later_disturbance():
+    track = busy_cpu(*(11.0 * turn for turn in range(101)), 1105.0)
+    assert track.reading().totals.others == pytest.approx(4.0)
+
+
+@pytest.mark.parametrize(
+    ("cpus", "shares", "level", "excess"),
+    [
+        ("2", Amounts(0.028, 0.078, 0.0), "quiet", ""),
+        ("2", Amounts(0.5, 0.5, 0.0), "disturbed", "lost"),
+        pytest.param("0-15", Amounts(0.5 / 16, 0.5 / 16, 0.0), "disturbed", "lost", id="one of 16 CPUs is contended"),
+        ("0-127", Amounts(0.005, 0.01, 0.0), "quiet", ""),
+        ("2", Amounts(None, 0.2, None), "disturbed", "others"),
+        ("2", Amounts(None, None, 0.0), "unknown", ""),
+        ("2", Amounts(None, None, 0.2), "disturbed", "steal"),
+    ],
+)
+def test_level(cpus, shares, level, excess):
+    reading = Reading(CPUSet.parse(cpus), shares)
+    assert (reading.level, reading.excess) == (level, excess)
+
+
+_SECONDS = st.integers(0, 5000).map(lambda each: each / 100)
+_KNOWN = st.none() | _SECONDS
+
+
+@given(
+    st.lists(
+        st.builds(
+            Sample,
+            _SECONDS,
+            st.builds(CgroupTimes, st.just(1), _KNOWN, _KNOWN, st.none() | st.integers(0, 1)),
+            st.none() | st.builds(CPUTimes, _SECONDS, _KNOWN),
+        )
+    )
+)
+def test_any_counters_give_shares_from_0_to_1_and_a_reason_for_each_unknown(samples):
+    track = START
+    for sample in samples:
+        track = advance(track, sample)
+        reading = track.reading()
+        assert all(0 <= each <= 1 for each in reading.shares if each is not None)
+        assert [each is None for each in reading.shares] == [each is None for each in reading.totals]
+        assert bool(reading.reason) == (None in reading.shares)

@@ -42,7 +42,7 @@ def with_interference(client: ControlClient, answer: Encoded) -> Encoded:
 def investigate(site: Encoded, wait: Callable[[float], None] = time.sleep) -> list[Encoded]:
     """Return each owner's reading with its causes; `causes` is None if they were not searched for.
 
-    site: the result of `InterferenceMeter.site`.
+    site: the agent's response to the request `interference`.
     """
     subjects = {
         each["container"]: Subject(CPUSet.parse(each["cpus"]), PurePosixPath(each["cgroup"]))
@@ -89,7 +89,8 @@ def _search(site: Encoded, subjects: Mapping[str, Subject], wait: Callable[[floa
         wait(_SAMPLE_SECONDS)
         after = snapshot()
     cgroups = {pid: read_cgroup(root, pid) for pid in {thread.pid for thread, _, _ in busy_threads(before, after)}}
-    scene = Scene(before, after, dict(_containers(hierarchy, site["containers"])), cgroups, hierarchy.version)
+    containers = dict(_containers(hierarchy, site["containers"]))
+    scene = Scene(before, after, containers, cgroups, hierarchy.version, site["isolated"])
     found = {}
     for name, subject in subjects.items():
         memory = read_memory_by_node(hierarchy, subject.group)

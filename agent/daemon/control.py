@@ -77,7 +77,7 @@ class ControlMethods:
             case "explain":
                 return {"pods": [{"text": each.text, "json": each.encoded} for each in self._explain(params)]}
             case "interference":
-                return self.meter.site(self.state_manager.snapshot.target, self.verification(), str(params.get("pod")))
+                return self._interference(str(params.get("pod")))
             case "reload":
                 self._reload()
                 return {}
@@ -212,6 +212,11 @@ class ControlMethods:
                 is_paused=self.state_manager.mode is not Mode.RUNNING,
             )
         )
+
+    def _interference(self, name: str) -> Mapping[str, Any]:
+        site = self.meter.site(self.state_manager.snapshot.target, self.verification(), name)
+        isolation = self.host.status() if self.host is not None else None
+        return {**site, "isolated": list(isolation["parts"]) if isolation else []}
 
     def _known(self, name: str) -> Pod:
         refused = [self.state_manager.refused[each] for each in full_names(name) if each in self.state_manager.refused]

@@ -24,7 +24,7 @@ class Host:
     """A machine whose CPU 2 is exclusive. Threads and counters that `search` is given advance between the snapshots."""
 
     def __init__(self, root: Path) -> None:
-        self.root = root
+        self.root, self.isolated = root, []
         self.put("cgroup/cgroup.controllers", "cpuset cpu memory")
         self.put("cgroup/db/cgroup.procs", "")
         self.put("cgroup/db/inner/cgroup.procs", str(OWN))
@@ -65,6 +65,7 @@ class Host:
         site = {
             "root": str(self.root),
             "cgroupRoot": str(self.root / "cgroup"),
+            "isolated": self.isolated,
             "owners": [{**owner, "reading": encode_reading(Reading(reason="why"))}],
             "containers": {"db": "default/db/main", "web": "default/web/app", "gone": "default/old/app"},
         }
@@ -119,6 +120,12 @@ def test_names_who_ran_on_the_cpu(host, pid, name, thread, cause, remedy):
     found = host.causes(lambda: host.thread(pid, name, 2, 60, **thread))
     assert list(found) == [cause]
     assert remedy in found[cause]["remedy"]
+
+
+def test_does_not_advise_to_enable_host_isolation_twice(host):
+    host.isolated = ["services"]
+    (cause,) = host.causes(lambda: host.thread(HOST, "tar", 2, 60, cgroup="0::/backup.service")).values()
+    assert cause["remedy"].startswith("enforcement.hostIsolation is enabled")
 
 
 def test_a_threads_name_cannot_control_the_terminal(host):

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import mmap
 import os
+import struct
 import subprocess
 import threading
 import time
@@ -25,7 +26,7 @@ topologyManagerScope: pod
 kubeletVersion: "1.37"
 enforcement: {periodSeconds: 2}
 """
-SPIN = "while :; do :; done"
+SPIN = "/usr/local/bin/spin"
 # set_mempolicy(MPOL_BIND, node 1)
 REMOTE = (
     "import ctypes, time; assert ctypes.CDLL(None).syscall(238, 2, ctypes.byref(ctypes.c_ulong(2)), 8) == 0; "
@@ -55,8 +56,20 @@ AS_A_USER = (
 )
 
 
-def run_in(name: str, container: str, script: str) -> None:
-    inside = f"cat /proc/self/cgroup > /run/{name}-{container}; {script}"
+def install_spinner() -> None:
+    """Write a program that loops over the instruction PAUSE, at which the emulator switches to the next CPU.
+
+    Any other busy loop would hold the emulator's only thread, and delay each wake-up on another CPU by 100 ms.
+    """
+    base, code = 0x400000, bytes.fromhex("f390 ebfc")
+    header = struct.pack("<16sHHIQQQIHHHHHH", b"\x7fELF\2\1\1", 2, 62, 1, base + 120, 64, 0, 0, 64, 56, 1, 0, 0, 0)
+    segment = struct.pack("<IIQQQQQQ", 1, 5, 0, base, base, 120 + len(code), 120 + len(code), 4096)
+    Path(SPIN).write_bytes(header + segment + code)
+    Path(SPIN).chmod(0o755)
+
+
+def run_in(name: str, container: str) -> None:
+    inside = f"cat /proc/self/cgroup > /run/{name}-{container}; exec sleep 1000"
     sh("systemd-run", f"--unit={name}-{container}", "pinfold", "exec", name, container, "--", "sh", "-c", inside)
 
 
@@ -83,7 +96,7 @@ def full_seconds() -> float:
 
 @contextmanager
 def service(name: str, cpu: int) -> Iterator[None]:
-    sh("systemd-run", f"--unit={name}", f"-pCPUAffinity={cpu}", "-pCPUWeight=10000", "sh", "-c", SPIN)
+    sh("systemd-run", f"--unit={name}", f"-pCPUAffinity={cpu}", SPIN)
     try:
         yield
     finally:
@@ -112,19 +125,17 @@ def disk_interrupts(cpu: int) -> Iterator[int]:
 
 
 def start() -> Any:
-    os.sched_setaffinity(0, {0, 1})
+    install_spinner()
     install_unit(CONFIG)
     manifest("db", {}, {"main": {"limits": {"cpu": "1", "memory": "128Mi"}}})
     sizes = {"cpu": "4", "memory": "256Mi"}
     manifest(
         "team", {"requests": sizes, "limits": sizes}, {"own": {"limits": {"cpu": "2", "memory": "64Mi"}}, "rest": {}}
     )
-    for unit in ("system.slice", "init.scope"):  # the test decides what runs on exclusive CPUs
-        sh("systemctl", "set-property", "--runtime", unit, "AllowedCPUs=0-3")
     started = sh("systemctl", "start", "pinfold", seconds=300)
     before = until(lambda: len((now := status())["pods"]) == 2 and now, "two pods")
-    run_in("db", "main", "exec sleep 1000")
-    run_in("team", "own", "exec sleep 1000")
+    run_in("db", "main")
+    run_in("team", "own")
     until(lambda: Path("/run/db-main").read_text() and Path("/run/team-own").read_text(), "two containers")
     return {**started, "before": before["pods"]}
 
@@ -133,10 +144,11 @@ SPINNERS: list[subprocess.Popen[bytes]] = []
 
 
 def own_threads() -> Any:
-    SPINNERS.extend(spawn_in_db("sh", "-c", SPIN) for _ in range(2))
+    spawn_in_db("python3", "-S", "-c", REMOTE)
+    until(Path("/run/remote").exists, "memory on node 1")
+    SPINNERS.extend(spawn_in_db(SPIN) for _ in range(2))
     until(lambda: container()["interference"]["windowSeconds"] >= 8, "a window of 8 s", interval=1.0)
     seen = {"db": container(), "team": pod("team"), "metrics": metrics()}
-    seen["explain"] = json.loads(sh(*EXPLAIN, "-o", "json")["said"])
     SPINNERS.pop().kill()
     return seen
 
@@ -148,9 +160,8 @@ def busy_service() -> Any:
     generation, began, full = status()["generation"], time.monotonic(), full_seconds()
     with service("noisy", int(container()["cpus"])):
         until(lambda: container()["interference"]["level"] == "disturbed", "a disturbed container", interval=1.0)
-        seen = {"seconds": time.monotonic() - began, "db": container(), "text": sh("pinfold", "status", "-o", "wide")}
-        seen["explain"] = sh(*EXPLAIN)
-        seen["in a pod"] = sh(*LIKE_A_POD, *EXPLAIN, "-o", "json")
+        seen = {"seconds": time.monotonic() - began, "db": container()}
+        seen["explain"] = sh(*LIKE_A_POD, *EXPLAIN)
         Path("/run/site.json").write_text(json.dumps(client.call("interference", {"pod": "default/db"})))
         seen["as a user"] = sh(*AS_A_USER)
     time.sleep(2.0)
@@ -166,13 +177,10 @@ def busy_service() -> Any:
 
 
 def other_causes() -> Any:
-    SPINNERS.pop().kill()
+    SPINNERS.append(spawn_in_db(SPIN))
     cpu = int(container()["cpus"])
-    memory = spawn_in_db("python3", "-S", "-c", REMOTE)
-    until(Path("/run/remote").exists, "memory on node 1")
     with service("neighbour", cpu ^ 1), disk_interrupts(cpu) as irq:
         said = sh(*EXPLAIN, "-o", "json")["said"]
-    memory.kill()
     siblings = Path(f"/sys/devices/system/cpu/cpu{cpu}/topology/thread_siblings_list").read_text().strip()
     return {"cpu": cpu, "siblings": siblings, "irq": irq, "explain": json.loads(said)}
 

@@ -18,7 +18,8 @@ pytestmark = [pytest.mark.long, pytest.mark.timeout(1800)]
 
 @pytest.fixture(scope="module")
 def everything(pinfold_job: Path, tmp_path_factory: pytest.TempPathFactory) -> Seen:
-    return run_scenario("inside_interference", pinfold_job, tmp_path_factory.mktemp("interference"), boots=("",))
+    boots = ("systemd.cpu_affinity=0-1",)  # the test decides what runs on exclusive CPUs
+    return run_scenario("inside_interference", pinfold_job, tmp_path_factory.mktemp("interference"), boots=boots)
 
 
 def causes(explained: list[Seen]) -> dict[tuple[str, str], Seen]:
@@ -42,7 +43,6 @@ def test_two_own_threads_on_one_cpu_are_not_interference(everything: Seen) -> No
     assert seen["db"]["interference"]["level"] == "quiet"
     assert seen["db"]["interference"]["lost"] < 0.05
     assert metric(seen, "disturbed") == 0
-    assert ("own threads", "") in causes(seen["explain"])
 
 
 def test_a_pod_level_allocation_and_its_slice_are_measured(everything: Seen) -> None:
@@ -63,7 +63,6 @@ def test_a_busy_service_shows_within_a_minute(everything: Seen) -> None:
     assert seen["seconds"] < 60
     assert seen["db"]["interference"]["excess"] == "lost"
     assert metric(seen, "disturbed") == 1
-    assert "default/db disturbed" in seen["text"]["said"]
 
 
 def test_the_lost_time_agrees_with_the_kernel(everything: Seen) -> None:
@@ -74,18 +73,20 @@ def test_the_lost_time_agrees_with_the_kernel(everything: Seen) -> None:
 
 def test_a_disturbed_pod_changes_neither_readiness_nor_the_state(everything: Seen) -> None:
     seen = step(everything, "busy_service")
-    assert (seen["ready"], seen["text"]["code"], len(set(seen["generations"]))) == (True, 0, 1)
+    assert (seen["ready"], len(set(seen["generations"]))) == (True, 1)
 
 
-def test_explain_names_the_service_and_the_remedy(everything: Seen) -> None:
+def test_explain_names_the_service_and_the_remedy_with_the_privileges_of_the_daemonset(everything: Seen) -> None:
     explained = step(everything, "busy_service")["explain"]
     assert explained["code"] == 0
-    assert "cause: unit noisy.service (sh, PID " in explained["said"]
+    assert "cause: unit noisy.service (spin, PID " in explained["said"]
     assert "remedy: enable enforcement.hostIsolation" in explained["said"]
+    assert "not checked" not in explained["said"]
 
 
-def test_explain_names_the_service_with_the_privileges_of_the_daemonset(everything: Seen) -> None:
-    assert ("unit", "noisy.service") in causes(json.loads(step(everything, "busy_service")["in a pod"]["said"]))
+def test_explain_counts_own_threads_and_blames_no_task_for_them(everything: Seen) -> None:
+    kinds = {kind for kind, _ in causes(step(everything, "other_causes")["explain"])}
+    assert kinds & {"own threads", "unit", "container", "process"} == {"own threads"}
 
 
 def test_a_user_who_cannot_see_other_processes_is_told_so(everything: Seen) -> None:

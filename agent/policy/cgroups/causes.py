@@ -12,6 +12,7 @@ from enum import StrEnum
 
 from agent.model.cpuset import CPUSet
 from agent.policy.cgroups.interference import CPUTimes
+from agent.policy.host_isolation import Part
 
 _MIN_CPU_SHARE = 0.02  # of one CPU; the kernel counts a thread's time in hundredths of a second
 _MIN_UNNAMED_SHARE = 0.15  # of each CPU
@@ -19,8 +20,7 @@ _MIN_SIBLING_SHARE = 0.10
 _MIN_INTERRUPTS_PER_SECOND = 10.0
 _MIN_REMOTE_SHARE, _MIN_REMOTE_BYTES = 0.10, 1 << 20
 _MAX_LISTED = 5  # causes of one kind
-
-_ISOLATE = "enable enforcement.hostIsolation"
+_MOVABLE = {True: "it is movable", False: "it is not movable", None: "the kernel does not say whether it is movable"}
 
 
 class Kind(StrEnum):
@@ -78,6 +78,7 @@ class Scene:
     containers: Mapping[int, str] = field(default_factory=dict)  # PID -> "namespace/pod/container"
     cgroups: Mapping[int, str] = field(default_factory=dict)  # PID -> its cgroup in systemd's hierarchy
     cgroup_version: int = 2
+    isolated: Collection[str] = ()  # the enabled parts of enforcement.hostIsolation
 
     @property
     def seconds(self) -> float:
@@ -159,7 +160,7 @@ def _tasks(scene: Scene, victim: Victim) -> Iterator[Cause]:
     for kind, name, share, cpus, thread in users[:_MAX_LISTED]:
         if share >= _MIN_CPU_SHARE:
             message = f"{kind} {name} ({thread}) used {share:.0%} of a CPU on {_cpus(cpus)}"
-            yield Cause(kind, name, message, _task_remedy(kind, name, scene.cgroup_version))
+            yield Cause(kind, name, message, _task_remedy(scene, kind, name))
     unnamed = (victim.others_share or 0.0) - sum(each[2] for each in users) / len(victim.cpus)
     if unnamed >= _MIN_UNNAMED_SHARE:
         message = (
@@ -168,22 +169,28 @@ def _tasks(scene: Scene, victim: Victim) -> Iterator[Cause]:
         yield Cause(Kind.UNNAMED, "", message, f"repeat the command, or trace with `perf top -C {victim.cpus}`")
 
 
-def _task_remedy(kind: Kind, name: str, cgroup_version: int) -> str:
+def _isolate(scene: Scene, part: Part, what: str) -> str:
+    if part in scene.isolated:
+        return f"enforcement.hostIsolation is enabled; `pinfold status -o json` lists the {part} that it has not moved"
+    return f"enable enforcement.hostIsolation, which keeps {what} off exclusive CPUs"
+
+
+def _task_remedy(scene: Scene, kind: Kind, name: str) -> str:
     if kind is Kind.CONTAINER:
         return "that container's cpuset should exclude these CPUs; check the KERNEL column of `pinfold status`"
     if kind is Kind.KERNEL_THREAD:
         if name.startswith("kworker/u"):
-            return f"{_ISOLATE}, which moves unbound workqueues"
+            return _isolate(scene, Part.WORKQUEUES, "unbound workqueues")
         if name.startswith(("ksoftirqd/", "irq/")):
-            return f"it handles interrupts; {_ISOLATE}, which moves those that are movable"
+            return _isolate(scene, Part.INTERRUPTS, "movable interrupts")
         return "pinfold does not move kernel threads; see the boot options nohz_full and rcu_nocbs"
     if kind is Kind.PROCESS:
         return "it is in no systemd unit; restrict it to the reserved CPUs with taskset"
-    if cgroup_version == 1:
+    if scene.cgroup_version == 1:
         return (
             "set CPUAffinity= of the unit to the reserved CPUs; enforcement.hostIsolation moves units only on cgroup v2"
         )
-    return f"{_ISOLATE}, which keeps host services off exclusive CPUs"
+    return _isolate(scene, Part.SERVICES, "host services")
 
 
 def _interrupts(scene: Scene, victim: Victim) -> Iterator[Cause]:
@@ -197,14 +204,11 @@ def _interrupts(scene: Scene, victim: Victim) -> Iterator[Cause]:
     ):
         if (rate := count / scene.seconds) >= _MIN_INTERRUPTS_PER_SECOND:
             irq = scene.after.interrupts[number]
-            movable, remedy = {
-                True: ("it is movable", f"{_ISOLATE}, which moves it off exclusive CPUs"),
-                False: (
-                    "it is not movable",
-                    "the kernel manages it; a device queue fires on the CPUs that submit its I/O",
-                ),
-                None: ("the kernel does not say whether it is movable", f"{_ISOLATE}, which moves it if it is movable"),
-            }[irq.movable]
+            movable, remedy = _MOVABLE[irq.movable], _isolate(scene, Part.INTERRUPTS, "movable interrupts")
+            if irq.movable is False:
+                remedy = (
+                    "the kernel manages it, and a device's queue fires on the CPUs that submit I/O; submit it elsewhere"
+                )
             what = f"IRQ {number} ({irq.devices or 'no device'})"
             message = f"{what} fired {rate:.0f} times a second on {_cpus(CPUSet.of(fired[number]))}; {movable}"
             yield Cause(Kind.INTERRUPT, what, message, remedy)

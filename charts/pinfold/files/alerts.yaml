@@ -44,6 +44,14 @@ groups:
         annotations:
           summary: "The kernel does not enforce the allocations of {{ $value }} containers on {{ or $labels.node $labels.instance }}"
           description: "Their tasks have other CPUs, memory nodes or quotas, or were not found. `pinfold status` gives the reasons."
+      - alert: PinfoldInterference
+        # disturbed for most of the last 10 minutes, and still measured
+        expr: avg_over_time(pinfold_interference_disturbed[10m]) > 0.5 and pinfold_interference_disturbed
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "The exclusive CPUs {{ $labels.cpus }} of {{ or $labels.node $labels.instance }} are disturbed"
+          description: "Other tasks, interrupts or the hypervisor take their time. On the node, `pinfold status` shows the pod, and `pinfold explain POD` names the cause and the remedy."
       - alert: PinfoldNRIDisconnected
         expr: pinfold_nri_connected == 0 and pinfold_nri_enabled == 1
         for: 5m

@@ -44,33 +44,25 @@ def investigate(site: Encoded, wait: Callable[[float], None] = time.sleep) -> li
 
     site: the agent's response to the request `interference`.
     """
-    subjects = {
-        each["container"]: Subject(CPUSet.parse(each["cpus"]), PurePosixPath(each["cgroup"]))
-        for each in site["owners"]
-        if "cgroup" in each
-    }
+    owners = {each["reading"]["container"]: each for each in site["owners"]}
+    measured = {name: each for name, each in owners.items() if "cgroup" in each}
     found: Mapping[str, Encoded] = {}
     try:
-        found = _search(site, subjects, wait) if subjects else {}
+        found = _search(site, measured, wait) if measured else {}
     except AgentError as error:
-        found = {name: {"notChecked": [f"causes, because the cgroups cannot be read: {error}"]} for name in subjects}
+        found = {name: {"notChecked": [f"causes, because the cgroups cannot be read: {error}"]} for name in measured}
     return [
-        {
-            "container": each["container"],
-            "cpus": each["cpus"],
-            **each["reading"],
-            "causes": None,
-            "notChecked": [],
-            **found.get(each["container"], {}),
-        }
-        for each in site["owners"]
+        {**each["reading"], "causes": None, "notChecked": [], **found.get(name, {})} for name, each in owners.items()
     ]
 
 
-def _search(site: Encoded, subjects: Mapping[str, Subject], wait: Callable[[float], None]) -> Mapping[str, Encoded]:
-    """Take two snapshots, and return the causes for each subject. Raises CgroupError."""
+def _search(site: Encoded, owners: Mapping[str, Encoded], wait: Callable[[float], None]) -> Mapping[str, Encoded]:
+    """Take two snapshots, and return the causes for each owner. Raises CgroupError."""
     root, hierarchy = Path(site["root"]), detect(Path(site["cgroupRoot"]))
-    owners = {each["container"]: each for each in site["owners"] if each["container"] in subjects}
+    subjects = {
+        name: Subject(CPUSet.parse(each["reading"]["cpus"]), PurePosixPath(each["cgroup"]))
+        for name, each in owners.items()
+    }
     tracks = {name: Track(subject) for name, subject in subjects.items()}
     pids = {name: set(hierarchy.processes(subject.group)) for name, subject in subjects.items()}
     virtual = is_virtual(root)

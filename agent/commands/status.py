@@ -13,7 +13,7 @@ from agent.commands.options import namespace_option, socket_option
 from agent.commands.output import output_option, show
 from agent.commands.pods import files_option, names_in_files
 from agent.errors import BadInputError
-from agent.formats.interference import MEASURES, is_disturbed, percent, summary
+from agent.formats.interference import MEASURES, is_disturbed, percent, summary, with_readings
 from agent.formats.pod_names import full_names, similar_pod
 from agent.formats.safe_text import visible
 from agent.formats.table import POD_MARKS, Cell, Tone, cpu_names, format_age, table_lines, toned
@@ -91,12 +91,7 @@ def command(
 
 def _without_shares(status: Mapping[str, Any]) -> Mapping[str, Any]:
     """Reduce each reading of interference to its level, since the shares change with every sample."""
-
-    def reduced(part: Mapping[str, Any]) -> Mapping[str, Any]:
-        return {**part, "interference": (part.get("interference") or {}).get("level")}
-
-    pods = [{**reduced(pod), "containers": list(map(reduced, pod["containers"]))} for pod in status["pods"]]
-    return {**status, "pods": pods}
+    return {**status, "interference": [each["level"] for each in status.get("interference", ())]}
 
 
 def selected(
@@ -117,9 +112,12 @@ def selected(
         here, turned_away = ([pod for pod in pods if pod["namespace"] == namespace] for pods in (here, turned_away))
     if exclusive:
         here = [pod for pod in here if pod["cpus"] or any(each["isolation"] != "host" for each in pod["containers"])]
+    here = [] if refused and not exclusive else here
+    uids = {pod["uid"] for pod in here}
     return {
         **status,
-        "pods": [] if refused and not exclusive else here,
+        "pods": here,
+        "interference": [each for each in status.get("interference", ()) if each["uid"] in uids],
         "refused": [] if exclusive and not refused else turned_away,
     }
 
@@ -229,6 +227,7 @@ def pod_lines(
 
     all_reasons: say of every shared container why it is shared, as `wide` does.
     """
+    status = with_readings(status)
     nodes = {node["node"]: CPUSet.parse(node["cpus"]) for node in status["numa"]}
     rows: list[dict[str, str | Cell]] = [row for pod in status["pods"] for row in _pod_rows(pod, nodes, now)]
     rows += [
@@ -266,7 +265,6 @@ def _sharing_reasons(pod: Mapping[str, Any], *, every: bool) -> list[str]:
 def _parts(pod: Mapping[str, Any]) -> Sequence[Mapping[str, Any]]:
     """What of a pod has a line: the pod itself where it holds something as one, then its containers."""
     whole = {"name": "", "cpus": pod["cpus"] or "", "isolation": "", "memory": pod["memory"]}
-    whole["interference"] = pod.get("interference")
     return [*([whole] if pod["cpus"] or pod["memory"] else []), *pod["containers"]]
 
 
@@ -291,7 +289,7 @@ def _pod_rows(
             "STATUS": Cell(marked, Tone.WARNING) if marked else pod["phase"],
             "AGE": format_age(now - since) if since and now is not None else "",
             "UID": pod["uid"],
-            **_interference_cells(part.get("interference")),
+            **_interference_cells(pod["readings"].get(part["name"])),
         }
 
 

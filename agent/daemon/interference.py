@@ -99,12 +99,11 @@ class InterferenceMeter:
     def site(self, target: Target, verification: Verification, name: str) -> Mapping[str, Any]:
         """Return what `pinfold explain` needs to search for causes in its own process. name: "namespace/name" of a pod."""
         state, topology = target.state, target.machine.topology
-        pod = next((each.pod for each in state.pods.values() if each.pod.namespaced_name == name), None)
         owners = []
-        if pod is not None and not target.released:
-            for container, reading in self.interference.of_pod(pod, state.grants.cpu, verification).items():
+        for pod, container, reading in self.interference.readings(state, verification):
+            if pod.namespaced_name == name and not target.released:
                 cpus = reading.cpus
-                owner = {"container": container, "cpus": str(cpus), "reading": encode_reading(reading)}
+                owner: dict[str, Any] = {"reading": encode_reading(container, reading)}
                 if isinstance(track := self.interference.tracks.get((pod.uid, container)), Track):
                     cores = union(CPUSet(mask) for mask in topology.core_masks.values() if mask & cpus.mask)
                     nodes = CPUSet.of(node for node, mask in topology.numa_masks.items() if mask & cpus.mask)

@@ -8,15 +8,17 @@ from typing import Any
 from agent.formats.safe_text import visible
 from agent.formats.table import cpu_names
 from agent.model.cpuset import CPUSet
-from agent.policy.cgroups.interference import Amounts, Level, Reading
+from agent.policy.cgroups.interference import WHOLE_POD, Amounts, Level, Reading
 
 MEASURES = Amounts._fields
 
 
-def encode_reading(reading: Reading) -> dict[str, Any]:
+def encode_reading(container: str, reading: Reading) -> dict[str, Any]:
     """Encode a reading. Shares are from 0 to 1, or null if unknown; `excess` names the one that makes it `disturbed`."""
     shares = {name: None if share is None else round(share, 4) for name, share in reading.shares._asdict().items()}
     return {
+        "container": container,
+        "cpus": str(reading.cpus),
         "level": str(reading.level),
         "excess": reading.excess,
         **shares,
@@ -36,6 +38,12 @@ def summary(reading: Mapping[str, Any]) -> str:
     return f"{excess} {percent(reading[excess])}" if excess else str(reading["level"])
 
 
+def describe_owner(reading: Mapping[str, Any]) -> str:
+    """Say whose an encoded reading is, such as "container main on CPUs 2-3"."""
+    who = "the whole pod" if reading["container"] == WHOLE_POD else f"container {reading['container']}"
+    return f"{who} on {cpu_names(CPUSet.parse(reading['cpus']))}"
+
+
 def details(reading: Mapping[str, Any]) -> str:
     """Describe all measures of an encoded reading, and why some are unknown."""
     if all(reading[name] is None for name in MEASURES):
@@ -45,20 +53,22 @@ def details(reading: Mapping[str, Any]) -> str:
     return f"{reading['level']} in the last {reading['windowSeconds']:.0f} s: {shares}{why}"
 
 
-def readings_of(pod: Mapping[str, Any]) -> Iterator[tuple[Mapping[str, Any], Mapping[str, Any]]]:
-    """Yield the parts of an encoded pod that have a reading, with it: the pod itself first, then its containers."""
-    return ((part, part["interference"]) for part in (pod, *pod["containers"]) if part.get("interference"))
+def with_readings(status: Mapping[str, Any]) -> Mapping[str, Any]:
+    """Give each pod of a status the field `readings`: its entries of `interference` by container, its own one first."""
+    by_pod: dict[str, dict[str, Mapping[str, Any]]] = {}
+    for each in status.get("interference", ()):  # an agent of an earlier version has none
+        by_pod.setdefault(each["uid"], {})[each["container"]] = each
+    return {**status, "pods": [{**pod, "readings": by_pod.get(pod["uid"], {})} for pod in status["pods"]]}
 
 
 def is_disturbed(pod: Mapping[str, Any]) -> bool:
-    """Return whether an encoded pod or one of its containers is disturbed."""
-    return any(reading["level"] == Level.DISTURBED for _, reading in readings_of(pod))
+    """Return whether a pod of `with_readings` or one of its containers is disturbed."""
+    return any(reading["level"] == Level.DISTURBED for reading in pod.get("readings", {}).values())
 
 
 def finding_lines(finding: Mapping[str, Any]) -> Iterator[str]:
     """Render one entry of the list `interference` of `pinfold explain -o json`."""
-    who = f"container {finding['container']}" if finding["container"] else "the whole pod"
-    lines = [f"  interference of {who} on {cpu_names(CPUSet.parse(finding['cpus']))}: {details(finding)}"]
+    lines = [f"  interference of {describe_owner(finding)}: {details(finding)}"]
     for cause in finding["causes"] or ():
         lines += [f"    cause: {cause['message']}", f"      remedy: {cause['remedy']}"]
     if finding["causes"] == []:

@@ -188,7 +188,12 @@ class Redaction:
         ]
         problems = [REDACTED] * len(status["problems"])
         drift = [self.text(line) for line in status.get("drift", ())]
-        return {**status, "pods": pods, "refused": refused, "numa": numa, "problems": problems, "drift": drift}
+        readings = [
+            {**self._named(each), "container": each["container"] and self.name(each["container"], "c")}
+            for each in status.get("interference", ())
+        ]
+        lists = {"pods": pods, "refused": refused, "numa": numa, "problems": problems, "drift": drift}
+        return {**status, **lists, "interference": readings}
 
     def _status_pod(self, pod: Mapping[str, Any]) -> Mapping[str, Any]:
         containers = [

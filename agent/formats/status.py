@@ -13,7 +13,7 @@ from agent.model.state import Blocks, PodPhase, PodProblem, PodRecord, State
 from agent.policy.admission.explain import asked_amounts
 from agent.policy.admission.placements import placements, with_shared_pool
 from agent.policy.admission.sharing import SharingCause, SharingReason, looks_exclusive, main_reason, why_shared
-from agent.policy.cgroups.interference import WHOLE_POD, Interference, Reading
+from agent.policy.cgroups.interference import Interference
 from agent.policy.cgroups.late import late_message
 from agent.policy.cgroups.verification import Outcome, Verdict, Verification
 from agent.policy.managers import Managers
@@ -26,8 +26,8 @@ from agent.policy.resize.state import conditions
 
 _NONE: Mapping[str, PodProblem] = {}
 _UNVERIFIED = Verification()
-_SHOWN_ELSEWHERE = (SharingCause.CPU_POLICY, SharingCause.ALL_RESERVED, SharingCause.NO_ROOM)
 _UNMEASURED = Interference()
+_SHOWN_ELSEWHERE = (SharingCause.CPU_POLICY, SharingCause.ALL_RESERVED, SharingCause.NO_ROOM)
 
 
 def encode_status(
@@ -53,10 +53,7 @@ def encode_status(
     """
     late = late_starts or {}
     shown = [
-        _measured(
-            _verified(_pod(record, state, managers, misaligned.get(uid), late.get(uid, ())), record, verification),
-            {} if released else interference.of_pod(record.pod, state.grants.cpu, verification),
-        )
+        _verified(_pod(record, state, managers, misaligned.get(uid), late.get(uid, ())), record, verification)
         for uid, record in (state.pods.items() if pods else ())
     ]
     counts = verification.counts(state)
@@ -90,6 +87,11 @@ def encode_status(
         },
         "numa": _encode_numa(state, managers),
         "pods": [_unpinned(pod, managers.machine.topology.all) for pod in shown] if released else shown,
+        # apart from `pods`, which clients compare to detect changes
+        "interference": [
+            {"uid": pod.uid, "namespace": pod.namespace, "name": pod.name, **encode_reading(container, reading)}
+            for pod, container, reading in (interference.readings(state, verification) if pods and not released else ())
+        ],
         "refused": [
             {
                 "uid": each.pod.uid,
@@ -183,15 +185,6 @@ def _verified(pod: Mapping[str, Any], record: PodRecord, verification: Verificat
         "unverified": "" if verification.disabled else mark(Outcome.UNKNOWN),
         "containers": [{**each, **fields(verdicts.get(each["name"]))} for each in pod["containers"]],
     }
-
-
-def _measured(pod: Mapping[str, Any], readings: Mapping[str, Reading]) -> dict[str, Any]:
-    """Add the readings to an encoded pod. What does not run on exclusive CPUs has none."""
-
-    def field(name: str) -> dict[str, Any]:
-        return {"interference": encode_reading(readings[name]) if name in readings else None}
-
-    return {**pod, **field(WHOLE_POD), "containers": [{**each, **field(each["name"])} for each in pod["containers"]]}
 
 
 def _unpinned(pod: Mapping[str, Any], online: CPUSet) -> dict[str, Any]:

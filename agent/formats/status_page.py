@@ -15,13 +15,14 @@ from typing import Any, Literal
 
 from agent.formats.cpu_owners import RESERVED, SHARED
 from agent.formats.html_text import query_value, safe
-from agent.formats.interference import details, is_disturbed, readings_of, summary
+from agent.formats.interference import describe_owner, details, is_disturbed, summary, with_readings
 from agent.formats.status_page_style import SCRIPT, STYLE
-from agent.formats.table import POD_MARKS, cpu_names
+from agent.formats.table import POD_MARKS
 from agent.formats.topology_svg import OWNER_LOOKS, CPUOwner, render_svg
 from agent.formats.topology_text import format_bytes
 from agent.model.cpuset import CPUSet
 from agent.model.topology import Topology
+from agent.policy.cgroups.interference import WHOLE_POD
 
 _DRAWING = (
     '<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 16 16"><rect width="16" height="16" rx="3" fill="#0b61c4"/>'
@@ -94,7 +95,8 @@ _LONGEST = 600  # characters of one sentence; the reasoning has it whole
 
 def render_body(content: PageContent) -> str:
     """The inside of the page's <main>."""
-    status = content.status
+    status = with_readings(content.status)
+    content = replace(content, status=status)
     parts = [
         _summary(status),
         _problems(status["problems"]),
@@ -157,9 +159,8 @@ def _disturbed(pods: Sequence[Mapping[str, Any]]) -> str:
     items = ""
     for pod in filter(is_disturbed, pods):
         lines = "".join(
-            f'<p class="wrap">{safe("the whole pod" if part is pod else "container " + part["name"])} '
-            f"on {cpu_names(CPUSet.parse(part['cpus']))}: {safe(details(reading))}</p>"
-            for part, reading in readings_of(pod)
+            f'<p class="wrap">{safe(describe_owner(reading))}: {safe(details(reading))}</p>'
+            for reading in pod["readings"].values()
             if reading["excess"]
         )
         command = f"<p>On the node, <code>pinfold explain {safe(_pod_name(pod))}</code> names the cause.</p>"
@@ -241,7 +242,7 @@ def _drift(lines: Sequence[str]) -> str:
 
 _LEGEND_PODS = 24  # more are found in the table
 _LEVEL_MARKS: Mapping[str, Literal["alarm", "doubt"]] = {"disturbed": "alarm", "unknown": "doubt"}
-_MARK_LEGEND = {"alarm": "red corner: disturbed by other tasks", "doubt": "grey corner: interference is unknown"}
+_MARK_LEGEND = {"alarm": "red corner: disturbed", "doubt": "grey corner: interference is unknown"}
 
 
 def _machine(content: PageContent) -> str:
@@ -261,8 +262,8 @@ def _machine(content: PageContent) -> str:
 def _with_interference(content: PageContent) -> Mapping[int, CPUOwner]:
     """Add each reading to its CPUs. A container's reading replaces that of its pod."""
     owners = dict(content.owners)
-    for part, reading in (each for pod in content.status["pods"] for each in readings_of(pod)):
-        for cpu in CPUSet.parse(part["cpus"]):
+    for reading in content.status.get("interference", ()):
+        for cpu in CPUSet.parse(reading["cpus"]):
             if cpu in owners:
                 note = f"interference: {details(reading) if reading['excess'] else reading['level']}"
                 owners[cpu] = replace(owners[cpu], mark=_LEVEL_MARKS.get(reading["level"], ""), note=note)
@@ -376,7 +377,7 @@ def _found_by(pod: Mapping[str, Any], *words: str) -> str:
     """The attributes by which the script finds what belongs to a pod: its name, and the words that it can be found by."""
     containers = [container["name"] for container in pod.get("containers", ())]
     marks = [word for mark, word in POD_MARKS.items() if pod.get(mark)]
-    marks += ["disturbed"] if containers and is_disturbed(pod) else []
+    marks += ["disturbed"] if is_disturbed(pod) else []
     text = " ".join([_pod_name(pod), *containers, pod["qos"], pod.get("phase", ""), *marks, *words])
     return f'data-pod="{safe(_pod_name(pod))}" data-words="{safe(text.lower())}"'
 
@@ -397,7 +398,7 @@ def _pod_rows(pod: Mapping[str, Any], colour: str) -> Iterator[str]:
             f"{name} pod",
             "the whole pod",
             pod_cpus,
-            safe("the pod's own") + _interference_pill(pod) if pod_cpus else "",
+            safe("the pod's own") + _interference_pill(pod, WHOLE_POD) if pod_cpus else "",
             pod["memory"],
         )
         head = "<td></td>"
@@ -406,7 +407,7 @@ def _pod_rows(pod: Mapping[str, Any], colour: str) -> Iterator[str]:
         how = safe(_ISOLATION.get(container["isolation"], ""))
         if outcome := container["enforcement"]:
             how += f' <span class="pill {_OUTCOME_CLASSES.get(outcome, "warn")}">{safe(outcome)}</span>'
-        how += _interference_pill(container)
+        how += _interference_pill(pod, container["name"])
         more = "" if head.startswith("<th") else ' class="more"'
         yield _row(
             found_by + more, head, f"{name} {container['name']}", container["name"], cpus, how, container["memory"]
@@ -414,8 +415,8 @@ def _pod_rows(pod: Mapping[str, Any], colour: str) -> Iterator[str]:
         head = "<td></td>"
 
 
-def _interference_pill(part: Mapping[str, Any]) -> str:
-    if not (reading := part.get("interference")):
+def _interference_pill(pod: Mapping[str, Any], name: str) -> str:
+    if not (reading := pod["readings"].get(name)):
         return ""
     level = reading["level"]
     text = "interference unknown" if level == "unknown" else summary(reading)

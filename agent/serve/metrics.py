@@ -179,10 +179,9 @@ _INTERFERENCE_HELP = {
 
 def _interference(observed: GaugedNode, *, pod_names: bool) -> Iterator[Metric]:
     """The series of each running owner of exclusive CPUs. A measure that is unknown has no series."""
-    state = observed.state
     owners: dict[tuple[tuple[str, str], ...], Reading] = {}  # by labels, which must be unique
-    for pod in () if observed.released else (record.pod for record in state.pods.values()):
-        for name, reading in observed.interference.of_pod(pod, state.grants.cpu, observed.verification).items():
+    if not observed.released:
+        for pod, name, reading in observed.interference.readings(observed.state, observed.verification):
             labels = {"cpus": str(reading.cpus), "level": "pod" if name == WHOLE_POD else "container"}
             if pod_names:  # Prometheus uses `namespace`, `pod` and `container` for the agent's own pod
                 labels |= {"pod_namespace": pod.namespace, "pod_name": pod.name, "container_name": name}

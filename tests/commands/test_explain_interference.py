@@ -11,6 +11,7 @@ import pytest
 
 from agent.commands.explain_interference import investigate
 from agent.formats.interference import encode_reading, finding_lines
+from agent.model.cpuset import CPUSet
 from agent.model.pod import Pod
 from agent.node.machine.activity import is_virtual, read_cpu_times
 from agent.policy.cgroups.interference import Reading
@@ -61,12 +62,12 @@ class Host:
             self.idle(dict.fromkeys(range(4), 10_000))
             change()
 
-        owner = {"container": "main", "cpus": "2", "cgroup": "db", "siblings": "3", "nodes": "0"}
+        owner = {"cgroup": "db", "siblings": "3", "nodes": "0"}
         site = {
             "root": str(self.root),
             "cgroupRoot": str(self.root / "cgroup"),
             "isolated": self.isolated,
-            "owners": [{**owner, "reading": encode_reading(Reading(reason="why"))}],
+            "owners": [{**owner, "reading": encode_reading("main", Reading(CPUSet.parse("2"), reason="why"))}],
             "containers": {"db": "default/db/main", "web": "default/web/app", "gone": "default/old/app"},
         }
         (finding,) = investigate(site, wait)

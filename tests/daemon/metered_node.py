@@ -52,11 +52,11 @@ class MeteredNode(Node):
     def call(self, method, **params):
         return self.daemon.inbox.call(method, params)
 
-    def pod(self, name="db"):
-        return next(each for each in self.call("status")["pods"] if each["name"] == name)
+    def readings(self):
+        return {(each["name"], each["container"]): each for each in self.call("status")["interference"]}
 
     def reading(self):
-        return self.pod()["containers"][0]["interference"]
+        return self.readings()["db", "main"]
 
     def shares(self):
         reading = self.reading()

@@ -7,7 +7,8 @@ import shutil
 import click
 import pytest
 
-from agent.commands.status import render
+from agent.commands.status import render, selected
+from agent.formats.redaction import Redaction
 from agent.model.cpuset import CPUSet
 from agent.node.machine.topology import read_topology
 from agent.policy.cgroups.settings import Settings
@@ -49,7 +50,13 @@ def test_own_threads_that_wait_for_each_other_are_not_interference(node):
 
 def test_a_shared_container_has_no_reading(node):
     node.elapse()
-    assert (node.pod("web")["interference"], node.pod("web")["containers"][0]["interference"]) == (None, None)
+    assert list(node.readings()) == [("db", "main")]
+    assert selected(node.call("status"), ["web"])["interference"] == []
+
+
+def test_a_redacted_status_names_no_pod(node):
+    (reading,) = Redaction(b"salt").status(node.call("status"))["interference"]
+    assert not {"db", "main"} & set(reading.values())
 
 
 def test_lost_time_others_and_steal_are_shown(node):
@@ -87,11 +94,12 @@ def test_a_disturbance_is_forgotten_after_a_minute_but_stays_in_the_counter(node
 
 
 def test_samples_publish_no_view_and_do_not_affect_readiness(node):
-    before = node.views.read()
+    before, pods = node.views.read(), node.call("status")["pods"]
     for others in (2.0, 10.0, 6.0):
         node.elapse(own=10.0, others=others, full=others / 2)
     assert node.views.read() == before
     status = node.call("status")
+    assert status["pods"] == pods
     assert (node.reading()["level"], status["ready"], status["problems"]) == ("disturbed", True, [])
 
 
@@ -174,7 +182,7 @@ def test_another_pods_arrival_does_not_restart_the_measurement(node):
 def test_a_released_node_has_no_readings(node):
     node.elapse()
     node.call("release", apply=True)
-    assert node.reading() is None
+    assert node.readings() == {}
     assert set(series(node).values()) == {0}
     assert node.call("interference", pod="default/db")["owners"] == []
 
@@ -187,9 +195,8 @@ def test_a_pod_level_allocation_is_measured_as_a_whole_and_by_slice(tmp_path):
         part["resources"] = {key: {"cpu": cpu, "memory": "64Mi"} for key in ("requests", "limits")}
     with metered(tmp_path, node, managers(T8, scope="pod", topology_policy="best-effort")):
         node.elapse(own=10.0, others=10.0, full=5.0)
-        pod = node.pod()
-        assert (pod["cpus"], pod["interference"]["others"]) == ("1-2", 0.5)
-        assert (pod["containers"][0]["cpus"], pod["containers"][0]["interference"]["others"]) == ("1", 0.0)
+        found = {key: (each["cpus"], each["others"]) for key, each in node.readings().items()}
+        assert found == {("db", ""): ("1-2", 0.5), ("db", "main"): ("1", 0.0)}
         assert series(node, pod_names=False)['disturbed{cpus="1-2",level="pod"}'] == 1
 
 
@@ -214,5 +221,5 @@ def test_the_page_marks_disturbed_cpus_and_changes_only_with_what_it_shows(node)
 def test_backend_none_is_unknown(tmp_path):
     with running(tmp_path) as agent:
         agent.manifest("db", pod_text("db", "2"))
-        reading = agent.until_pod("db")["pods"][0]["containers"][0]["interference"]
+        (reading,) = agent.until_pod("db")["interference"]
     assert (reading["level"], reading["lost"], reading["reason"]) == ("unknown", None, "enforcement.backend is none")

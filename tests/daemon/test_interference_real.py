@@ -40,16 +40,14 @@ def test_a_busy_host_process_is_measured_and_named(tmp_path: Path) -> None:
             with command, subprocess.Popen(["nice", "-n", "-10", "sh", "-c", "while :; do :; done"]) as noise:
                 try:
                     os.sched_setaffinity(noise.pid, {int(cpu)})
-                    status = agent.until(
-                        lambda now: ((now["pods"][0]["containers"][0]["interference"] or {}).get("others") or 0) > 0.5
-                    )
+                    status = agent.until(lambda now: any(each["excess"] == "others" for each in now["interference"]))
                     explain = ["-m", "agent", "explain", "db", "-o", "json", "--socket", str(tmp_path / "control.sock")]
                     (explained,) = json.loads(subprocess.check_output([sys.executable, *explain]))
                     private, public = scrape("http"), scrape("metrics")
                 finally:
                     noise.kill()
                     command.terminate()
-    reading = status["pods"][0]["containers"][0]["interference"]
+    (reading,) = status["interference"]
     assert (reading["level"], status["ready"]) == ("disturbed", True)
     assert hierarchy.version == 2 or reading["lost"] is None
     (finding,) = explained["interference"]

@@ -37,9 +37,7 @@ def allocations() -> list[Any]:
     """The pods of the status, without the results of checking their containers."""
     pods = status()["pods"]
     for container in (each for found in pods for each in found["containers"]):
-        del container["enforcement"], container["enforcementReason"], container["interference"]
-    for found in pods:
-        del found["interference"]
+        del container["enforcement"], container["enforcementReason"]
     return pods
 
 

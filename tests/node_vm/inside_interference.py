@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import Any
 
 from tests.node_vm.guest import CGROUP, install_unit, run_steps, sh, status, until
-from tests.node_vm.inside import manifest, pod
+from tests.node_vm.inside import manifest
 
 CONFIG = """\
 cpuManagerPolicy: static
@@ -81,8 +81,8 @@ def spawn_in_db(*command: str) -> subprocess.Popen[bytes]:
     return subprocess.Popen(["sh", "-c", f"echo 0 > '{cgroup_of_db()}/cgroup.procs' && exec \"$@\"", "sh", *command])
 
 
-def container() -> Any:
-    return pod("db")["containers"][0]
+def reading() -> Any:
+    return next(each for each in status()["interference"] if each["name"] == "db")
 
 
 def metrics() -> list[str]:
@@ -137,7 +137,7 @@ def start() -> Any:
     run_in("db", "main")
     run_in("team", "own")
     until(lambda: Path("/run/db-main").read_text() and Path("/run/team-own").read_text(), "two containers")
-    return {**started, "before": before["pods"]}
+    return {**started, "before": before["interference"]}
 
 
 SPINNERS: list[subprocess.Popen[bytes]] = []
@@ -147,8 +147,8 @@ def own_threads() -> Any:
     spawn_in_db("python3", "-S", "-c", REMOTE)
     until(Path("/run/remote").exists, "memory on node 1")
     SPINNERS.extend(spawn_in_db(SPIN) for _ in range(2))
-    until(lambda: container()["interference"]["windowSeconds"] >= 8, "a window of 8 s", interval=1.0)
-    seen = {"db": container(), "team": pod("team"), "metrics": metrics()}
+    until(lambda: reading()["windowSeconds"] >= 8, "a window of 8 s", interval=1.0)
+    seen = {"db": reading(), "all": status()["interference"], "metrics": metrics()}
     SPINNERS.pop().kill()
     return seen
 
@@ -158,9 +158,9 @@ def busy_service() -> Any:
 
     client = ControlClient(Path("/run/pinfold/control.sock"), timeout_seconds=60.0)
     generation, began, full = status()["generation"], time.monotonic(), full_seconds()
-    with service("noisy", int(container()["cpus"])):
-        until(lambda: container()["interference"]["level"] == "disturbed", "a disturbed container", interval=1.0)
-        seen = {"seconds": time.monotonic() - began, "db": container()}
+    with service("noisy", int(reading()["cpus"])):
+        until(lambda: reading()["level"] == "disturbed", "a disturbed container", interval=1.0)
+        seen = {"seconds": time.monotonic() - began, "db": reading()}
         seen["explain"] = sh(*LIKE_A_POD, *EXPLAIN)
         Path("/run/site.json").write_text(json.dumps(client.call("interference", {"pod": "default/db"})))
         seen["as a user"] = sh(*AS_A_USER)
@@ -178,7 +178,7 @@ def busy_service() -> Any:
 
 def other_causes() -> Any:
     SPINNERS.append(spawn_in_db(SPIN))
-    cpu = int(container()["cpus"])
+    cpu = int(reading()["cpus"])
     with service("neighbour", cpu ^ 1), disk_interrupts(cpu) as irq:
         said = sh(*EXPLAIN, "-o", "json")["said"]
     siblings = Path(f"/sys/devices/system/cpu/cpu{cpu}/topology/thread_siblings_list").read_text().strip()

@@ -34,34 +34,32 @@ def metric(seen: Seen, name: str) -> float:
 
 
 def test_a_container_that_does_not_run_has_no_reading(everything: Seen) -> None:
-    pods = step(everything, "start")["before"]
-    assert {part["interference"] for pod in pods for part in (pod, *pod["containers"])} == {None}
+    assert step(everything, "start")["before"] == []
 
 
 def test_two_own_threads_on_one_cpu_are_not_interference(everything: Seen) -> None:
     seen = step(everything, "own_threads")
-    assert seen["db"]["interference"]["level"] == "quiet"
-    assert seen["db"]["interference"]["lost"] < 0.05
+    assert seen["db"]["level"] == "quiet"
+    assert seen["db"]["lost"] < 0.05
     assert metric(seen, "disturbed") == 0
 
 
 def test_a_pod_level_allocation_and_its_slice_are_measured(everything: Seen) -> None:
-    team = step(everything, "own_threads")["team"]
-    own, rest = team["containers"]
-    assert (team["interference"]["level"], own["interference"]["level"]) == ("quiet", "quiet")
-    assert rest["interference"] is None
+    team = [each for each in step(everything, "own_threads")["all"] if each["name"] == "team"]
+    found = [(each["container"], len(CPUSet.parse(each["cpus"])), each["level"]) for each in team]
+    assert found == [("", 4, "quiet"), ("own", 2, "quiet")]
 
 
 def test_steal_is_unknown_under_a_hypervisor_that_does_not_report_it(everything: Seen) -> None:
     seen = step(everything, "own_threads")
-    assert seen["db"]["interference"]["steal"] is None
+    assert seen["db"]["steal"] is None
     assert not [line for line in seen["metrics"] if "steal" in line]
 
 
 def test_a_busy_service_shows_within_a_minute(everything: Seen) -> None:
     seen = step(everything, "busy_service")
     assert seen["seconds"] < 60
-    assert seen["db"]["interference"]["excess"] == "lost"
+    assert seen["db"]["excess"] == "lost"
     assert metric(seen, "disturbed") == 1
 
 

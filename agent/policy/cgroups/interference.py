@@ -254,11 +254,11 @@ class Interference:
 
     tracks: Mapping[Owner, Track | str] = field(default_factory=dict)
 
-    def of_pod(self, pod: Pod, cpu: CPUState, verification: Verification) -> Mapping[str, Reading]:
-        """Return a reading for every running owner of the pod's exclusive CPUs, by name."""
-        running, readings = verification.of_pod(pod), {}
-        for name, cpus in exclusive_cpus(cpu, pod) if running else ():
-            if name == WHOLE_POD or name in running:
-                track = self.tracks.get((pod.uid, name), verification.disabled or NOT_MEASURED)
-                readings[name] = Reading(cpus, reason=track) if isinstance(track, str) else track.reading()
-        return readings
+    def readings(self, state: State, verification: Verification) -> Iterator[tuple[Pod, str, Reading]]:
+        """Yield the pod, the name and the reading of every running owner of exclusive CPUs."""
+        for pod in (record.pod for record in state.pods.values()):
+            running = verification.of_pod(pod)
+            for name, cpus in exclusive_cpus(state.grants.cpu, pod) if running else ():
+                if name == WHOLE_POD or name in running:
+                    track = self.tracks.get((pod.uid, name), verification.disabled or NOT_MEASURED)
+                    yield pod, name, Reading(cpus, reason=track) if isinstance(track, str) else track.reading()

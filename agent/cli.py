@@ -19,6 +19,8 @@ COMMANDS: Mapping[str, tuple[str, str]] = {
     "demo": ("agent.commands.demo", "Show pinfold at work on this machine, for half a minute."),
     "status": ("agent.commands.status", "Show the CPUs and memory of every pod."),
     "explain": ("agent.commands.explain", "Say whether a pod fits, where it would run, and if not why."),
+    "pin": ("agent.commands.pin:pin", "Give a systemd service or a container exclusive CPUs."),
+    "unpin": ("agent.commands.pin:unpin", "Undo `pinfold pin`."),
     "exec": ("agent.commands.exec", "Run a command on the CPUs and memory of a container."),
     "pause": ("agent.commands.pause", "Give no new exclusive CPUs or memory."),
     "release": ("agent.commands.release", "Undo all CPU pinning before you remove the agent."),

@@ -15,6 +15,7 @@ from agent.commands.options import socket_option
 from agent.errors import AgentError
 from agent.node.exec_process import Ended, run_in_cgroups
 from agent.node.machine.processes import Process
+from agent.policy.pods.host_workloads import container_engine
 from agent.serve.control_client import (
     FINISHED,
     PREPARE,
@@ -40,7 +41,8 @@ def command(pod: str, container: str, cmd: tuple[str, ...], socket: Path, verbos
     """Run CMD as a container of a manifest pod: on its CPUs and memory nodes, within its limits.
 
     POD is a name, or NAMESPACE/NAME. Exit code and signals are those of the command. It keeps running when the agent stops or
-    restarts. An init container has finished when its command exits with 0.
+    restarts, and ends with all its descendants when this process is terminated or killed. An init container has finished when
+    its command exits with 0. For systemd services and Podman or Docker containers, use `pinfold pin`.
 
     \b
     Examples:
@@ -50,6 +52,9 @@ def command(pod: str, container: str, cmd: tuple[str, ...], socket: Path, verbos
     argv = cmd[1:] if cmd[0] == "--" else cmd  # click leaves it in, because our options end at POD
     if not argv:
         raise click.UsageError("no command given after --")
+    if engine := container_engine(argv):
+        click.echo(f"pinfold: warning: only the {engine} client is pinned, not its container", err=True)
+        click.echo("         hint:  use `pinfold pin --container NAME`, and the option that it prints", err=True)
     client = ControlClient(socket)
     granted: list[ExecGrant] = []
 

@@ -27,10 +27,12 @@ from agent.node.cgroups.exec import ExecCgroups, ExecUnits
 from agent.node.cgroups.files import BoundedFiles, KernelFiles
 from agent.node.cgroups.hierarchy import Hierarchy, detect
 from agent.node.cgroups.kubepods import KubeletCgroups
+from agent.node.cgroups.slices import WorkloadSlices
 from agent.node.cgroups.systemd import SystemdBus
 from agent.node.cgroups.units import Manager, UnitWriter, find_manager
 from agent.policy.cgroups.names import CgroupKey, ContainerCgroup
 from agent.policy.cgroups.settings import Settings
+from agent.policy.cgroups.systemd_units import exec_slice
 
 if TYPE_CHECKING:
     from agent.node.cgroups.runtime import CRIClient
@@ -97,9 +99,12 @@ def assemble(
     manager = systemd(section, hierarchy)
     units, exec_units = _units(manager, hierarchy, files)
     cgroups = ExecCgroups(hierarchy, parent, exec_units)
+    slices = WorkloadSlices(hierarchy, exec_slice(parent), manager.bus) if hierarchy.version == 2 else None
 
     def find() -> Mapping[CgroupKey, PurePosixPath]:
-        return {**cgroups.find(), **(kubelet.find() if kubelet is not None else {})}
+        return {
+            key: group for each in (cgroups, slices, kubelet) if each is not None for key, group in each.find().items()
+        }
 
     hold = units.hold if units is not None else None
     if runtime is not None and kubelet is not None and hierarchy.version == 1:
@@ -110,6 +115,7 @@ def assemble(
     enforcement = Enforcement(
         enforcer=enforcer,
         exec_cgroups=cgroups,
+        slices=slices,
         hierarchy=hierarchy,
         kubelet=kubelet,
         kubelet_root=section.kubeletCgroupRoot,

@@ -13,6 +13,7 @@ from typing import Any, Protocol
 from agent.daemon.desired import Desired
 from agent.daemon.enforcement import Enforcement
 from agent.daemon.host_isolation import HostIsolation, Restored
+from agent.daemon.host_workloads import confirm, manifest_directory, require_slices
 from agent.daemon.interference import InterferenceMeter
 from agent.daemon.state import StateManager
 from agent.errors import AgentError, BadInputError
@@ -32,6 +33,7 @@ from agent.policy.cgroups.names import ContainerCgroup, QOSCgroup
 from agent.policy.cgroups.pins import Pin
 from agent.policy.cgroups.verification import Verification
 from agent.policy.memorymanager.hugepages import asks_for_hugepages
+from agent.policy.pods.host_workloads import is_host_workload
 from agent.serve.control import ControlRequestError
 from agent.serve.control_client import FINISHED, PREPARE, ExecFinished, ExecGrant, ExecRequest
 from agent.serve.health import HealthChecks
@@ -73,6 +75,7 @@ class ControlMethods:
         """Handle one request. An AgentError is passed to the client unchanged."""
         match method:
             case "status":
+                self._verify_host_workloads()
                 return self._status()
             case "explain":
                 return {"pods": [{"text": each.text, "json": each.encoded} for each in self._explain(params)]}
@@ -95,6 +98,13 @@ class ControlMethods:
                 return {}
             case "look":
                 self.reconcile(resync=True)
+                return {}
+            case "manifests":
+                return {"directory": str(manifest_directory(self.state_manager.rules.options.manifests))}
+            case "pin-slice":
+                return {"slice": require_slices(self.enforcement).group(str(params.get("uid", ""))).name}
+            case "pin-confirm":
+                self._confirm_pin(str(params.get("manifest", "")))
                 return {}
             case _ if method == PREPARE:
                 return self._prepare(ExecRequest.decode(params)).encode()
@@ -222,6 +232,23 @@ class ControlMethods:
         refused = [self.state_manager.refused[each] for each in full_names(name) if each in self.state_manager.refused]
         return refused[0].pod if refused else self._find(name).pod
 
+    # --- pin ---
+
+    def _verify_host_workloads(self) -> None:
+        """Check the pods of `pinfold pin` now: systemd restarts them without notifying the agent."""
+        if any(map(is_host_workload, self.state_manager.state.pods)):
+            self.enforcement.invalidate()
+            self.reconcile()
+
+    def _confirm_pin(self, manifest: str) -> None:
+        """Apply a manifest that `pinfold pin` has just written. Raises AgentError if it does not take effect."""
+        self.reconcile(resync=True)
+        found = decode_manifests(manifest.encode(errors="surrogatepass"), "manifest")
+        if found.problems:
+            raise found.problems[0]
+        for each in found.pods:
+            confirm(each.pod, self.state_manager, self.enforcement, [*self.health_checks.problems(), *self.problems()])
+
     # --- exec ---
 
     def _prepare(self, request: ExecRequest) -> ExecGrant:
@@ -236,6 +263,11 @@ class ControlMethods:
                 hint="set enforcement.backend to cgroup and restart the agent",
             )
         pod = self._find(name).pod
+        if self.enforcement.slices is not None and is_host_workload(pod.uid):
+            raise BadInputError(
+                f"pod {pod.namespaced_name} belongs to `pinfold pin`",
+                hint=f"use `systemd-run --scope --slice={self.enforcement.slices.group(pod.uid).name} COMMAND`",
+            )
         found = next((each for each in pod.containers if each.name == container), None)
         if found is None:
             known = ", ".join(each.name for each in pod.containers)

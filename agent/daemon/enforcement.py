@@ -10,12 +10,13 @@ from pathlib import Path
 from agent.errors import AgentError
 from agent.model.cpuset import CPUSet, node_mask
 from agent.model.machine import Machine
-from agent.model.state import State
+from agent.model.state import PodRecord, State
 from agent.node.cgroups.enforcer import CgroupsNow, Enforcer
 from agent.node.cgroups.errors import CgroupError, CgroupGoneError
 from agent.node.cgroups.exec import ExecCgroups
 from agent.node.cgroups.hierarchy import Hierarchy
 from agent.node.cgroups.kubepods import Instances, KubeletCgroups, pod_processes
+from agent.node.cgroups.slices import WorkloadSlices
 from agent.node.cgroups.tasks import TaskFinder
 from agent.node.cgroups.units import UnitWriter
 from agent.node.machine.processes import Process
@@ -27,6 +28,7 @@ from agent.policy.cgroups.pins import HeldBack, Pin, PinPlan, hold_back, limits_
 from agent.policy.cgroups.settings import Observed, Settings
 from agent.policy.cgroups.tasks import Place, Tasks, adjusted
 from agent.policy.cgroups.verification import Verdict, on_released_node, verify
+from agent.policy.pods.host_workloads import CONTAINER, is_host_workload
 from agent.policy.reconcile.beside_kubelet import admitted_by_kubelet
 from agent.policy.resize.state import Actuation, in_progress
 
@@ -99,6 +101,7 @@ class Enforcement:
 
     enforcer: Enforcer
     exec_cgroups: ExecCgroups | None = None  # only with backend `cgroup`
+    slices: WorkloadSlices | None = None  # those of `pinfold pin`; only with backend `cgroup` on cgroup v2
     hierarchy: Hierarchy | None = None  # None with backend `none`
     tasks: TaskFinder | None = None  # by default, searches `hierarchy`
     kubelet: KubeletCgroups | None = None  # the cgroups of a kubelet's pods, if a source lists such pods
@@ -144,7 +147,7 @@ class Enforcement:
         key = replace(key, instance=container_id)
         with self.kubelet.only(key.pod):
             seen = self.enforcer.observe(key.pod)
-            tasks = self._locate(seen, (key,) if key in seen.groups else ())
+            tasks = self._locate(seen, {}, (key,) if key in seen.groups else ())
             self._note_unpinned(target, seen.groups, tasks)
             intents = adjusted(self._intents_of(target), seen.groups, tasks)
             if (plan := pins_of(intents, seen.groups)).pins:
@@ -172,6 +175,7 @@ class Enforcement:
         self._opened_for = target.machine
         self._set_weight(target)
         known = frozenset(self.kubelet.listed) if self.kubelet is not None else frozenset()
+        unstarted = self.slices.start(target.state.pods, self._intents_of(target)) if self.slices is not None else {}
         seen, tasks = self.located = self._observe(target)
         self._pinned = known
         if last is not None and target.same_as(last.target) and (seen, tasks) == (last.seen, last.tasks):
@@ -180,7 +184,7 @@ class Enforcement:
         else:
             done = self._write(target, seen, tasks)
         self._applied = target
-        return replace(done, faults={**done.faults, **self._sweep(target.state)})
+        return replace(done, faults={**unstarted, **done.faults, **self._sweep(target.state)})
 
     def _write(self, target: Target, seen: CgroupsNow, tasks: Mapping[ContainerCgroup, Tasks]) -> Enforced:
         """Plan, write and verify."""
@@ -213,10 +217,13 @@ class Enforcement:
             self.kubelet.pods = [uid for uid, record in pods.items() if admitted_by_kubelet(record.source)]
         intents = self._intents_of(target)
         seen = self.enforcer.observe(wanted=lambda key: intents.of(key).settings)
-        return seen, self._locate(seen, [key for key in self.running_containers if key.pod in pods])
+        return seen, self._locate(seen, pods, [key for key in self.running_containers if key.pod in pods])
 
-    def _locate(self, seen: CgroupsNow, running: Collection[ContainerCgroup]) -> Mapping[ContainerCgroup, Tasks]:
-        return self.tasks.locate(seen.paths, running) if self.tasks is not None else {}
+    def _locate(
+        self, seen: CgroupsNow, pods: Mapping[str, PodRecord], running: Collection[ContainerCgroup]
+    ) -> Mapping[ContainerCgroup, Tasks]:
+        found = self.tasks.locate(seen.paths, running) if self.tasks is not None else {}
+        return found if self.slices is None else {**found, **self.slices.locate(pods)}
 
     def _verify(
         self,
@@ -231,8 +238,8 @@ class Enforcement:
         if written:
             groups = {key: each for key, each in groups.items() if key not in written}
             groups |= self.enforcer.read(written).groups
-            if any(each.place is not Place.OWN for each in tasks.values()):
-                tasks = self._locate(seen, tasks.keys())
+            if any(each.place is not Place.OWN or each.problem for each in tasks.values()):
+                tasks = self._locate(seen, target.state.pods, [key for key in tasks if not is_host_workload(key.pod)])
         errors = {key: str(error) for key, error in faults.items()}
         verdicts = {
             key: verify(key, each, intents, groups, errors)
@@ -293,6 +300,8 @@ class Enforcement:
         """Return the names of a pod's containers that have tasks; none with backend `none`."""
         if self.exec_cgroups is None:
             return ()
+        if self.slices is not None and self.slices.is_running(uid):
+            return (CONTAINER,)
         try:
             return self.exec_cgroups.running(uid)
         except CgroupNameError:
@@ -342,7 +351,7 @@ class Enforcement:
 
     def _sweep(self, state: State) -> Mapping[CgroupKey, AgentError]:
         """Remove the empty cgroups of pods that hold nothing any more."""
-        faults: dict[CgroupKey, AgentError] = {}
+        faults: dict[CgroupKey, AgentError] = dict(self.slices.sweep(state.pods) if self.slices is not None else {})
         if self.exec_cgroups is None:
             return faults
         for key in self.exec_cgroups.find():

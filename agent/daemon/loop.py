@@ -20,6 +20,7 @@ from agent.daemon.enforcement import Enforcement
 from agent.daemon.events import EventRecorder
 from agent.daemon.first_state import running_containers
 from agent.daemon.host_isolation import HostIsolation
+from agent.daemon.host_workloads import newly_running
 from agent.daemon.inbox import Changed, ControlRequest, Inbox
 from agent.daemon.interference import InterferenceMeter
 from agent.daemon.late_starts import LateStartWatch
@@ -40,6 +41,7 @@ from agent.node.state.kubelet_files import KubeletFiles
 from agent.node.state.store import NAME, NewerStateFileError, StateWriteError, needs_saving, storage_problem
 from agent.policy.cgroups.interference import Interference
 from agent.policy.cgroups.names import ContainerCgroup
+from agent.policy.pods.host_workloads import CONTAINER
 from agent.policy.reconcile.events import PodEvent
 from agent.policy.reconcile.observation import Decision
 from agent.serve.health import Check, HealthChecks, SourceHealth, check_workers
@@ -330,6 +332,8 @@ class Daemon:
             self._mispinned = len(done.faults) + len(done.starved)
             self._recorder.record_enforcement(done, narrow, self._enforcement.problems())
             self._recorder.log_decisions(self._state_manager.settle(done.actuation))
+            for uid in newly_running(target.state, self._enforcement):
+                self._state_manager.started(uid, CONTAINER)
 
     def _report_containers(self, *, resync: bool) -> None:
         with self._reporting_errors():

@@ -1,22 +1,28 @@
-"""Runs a command inside cgroups: a child joins them and becomes the command; the parent stays outside, forwards signals, waits.
+"""Runs a command inside cgroups, and makes sure that it does not outlive the process that its supervisor stops.
 
-The child is there before its cgroups are, because a scope of systemd's begins around a process: it waits until the parent says
-where to go, and ends if the parent does.
+There are three processes. The caller stays where its supervisor started it, forwards signals, and waits, because the agent
+needs an init container's exit code. Its child, the guard, joins the cgroups; it exists before they do, because a systemd scope
+starts around a process. The guard's child is the command.
 
-The parent form serves every container, because the agent needs an init container's exit code; it costs one idle process. If
-the parent is killed the command goes on, and its exit code is lost.
+The guard is outside the caller's cgroup and process group, so it survives a SIGKILL to either, and then kills the command and
+all its descendants. As a subreaper it finds them even if they have detached, and spares other commands in the same container.
 """
 
 from __future__ import annotations
 
+import ctypes
 import errno
 import os
 import signal
 import sys
+import time
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import NoReturn
+
+import psutil
 
 from agent.errors import AgentError
 from agent.model.cpuset import MAX_CPUS
@@ -26,6 +32,11 @@ from agent.node.cgroups.errors import Action, explain
 _FORWARDED = frozenset({signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGQUIT, signal.SIGUSR1, signal.SIGUSR2})
 _WAITED = _FORWARDED | {signal.SIGCHLD}
 _RESTORED = (signal.SIGPIPE, signal.SIGXFSZ)  # Python ignores these two, and ignoring survives exec
+_TERMINATING = frozenset({signal.SIGINT, signal.SIGTERM, signal.SIGQUIT})
+_CALLER_DIED = signal.SIGRTMIN
+_PR_SET_PDEATHSIG, _PR_SET_NAME, _PR_SET_CHILD_SUBREAPER = 1, 15, 36  # prctl(2)
+_GRACE_SECONDS = 10.0  # between SIGTERM and SIGKILL for the descendants of a terminated command, as in `docker stop`
+_POLL_SECONDS = 0.05
 
 
 class CommandNotStartedError(AgentError):
@@ -47,7 +58,7 @@ class Ended:
 def run_in_cgroups(prepare: Callable[[int], Sequence[Path]], command: Sequence[str]) -> Ended:
     """Run `command` in cgroups and wait for its end.
 
-    prepare: given the process that will become the command, has the cgroups ready and gives their directories (one on v2, one
+    prepare: given the process that will start the command, has the cgroups ready and gives their directories (one on v2, one
     for each controller on v1); what it raises, ends this. The command's affinity starts as the cgroup's CPUs, whatever the
     caller's own was. Raises CgroupError where a cgroup cannot be joined, CommandNotStartedError where the command cannot be
     executed; then nothing has run.
@@ -60,19 +71,22 @@ def run_in_cgroups(prepare: Callable[[int], Sequence[Path]], command: Sequence[s
     try:
         where, going = os.pipe2(os.O_CLOEXEC)
         reading, writing = os.pipe2(os.O_CLOEXEC)
-        pid = os.fork()
+        caller, pid = os.getpid(), os.fork()
         if pid == 0:
             os.close(going)  # or it would not notice the end of its parent
-            _become(where, command, before, writing)
+            _guard(caller, where, command, before, writing)
         os.close(where)
         os.close(writing)
-        with os.fdopen(reading, "rb") as failure:
+        with os.fdopen(reading, "rb") as results:
             directories = _told(prepare, pid, going, before)
-            told = failure.read()  # ends when exec closes the pipe
-        if told:
-            os.waitpid(pid, 0)
-            raise _failure(told.decode(), directories, command)
-        return _wait(pid)
+            status = _wait(pid)
+            match results.readline().decode().split():
+                case ["failed", step, number]:
+                    raise _failure(int(step), int(number), directories, command)
+                case ["ended", reported]:
+                    status = int(reported)
+        code = os.waitstatus_to_exitcode(status)
+        return Ended(code) if code >= 0 else Ended(None, -code)
     finally:
         signal.pthread_sigmask(signal.SIG_SETMASK, before)
 
@@ -95,8 +109,11 @@ def _told(
     return directories
 
 
-def _become(where: int, command: Sequence[str], mask: set[int | signal.Signals], failure: int) -> NoReturn:
-    """In the child: join, then exec. A failure goes to the parent as "<index of the directory, or -1> <errno>"."""
+def _guard(caller: int, where: int, command: Sequence[str], mask: set[int | signal.Signals], results: int) -> NoReturn:
+    """In the guard: join the cgroups, run the command, and write the result to `results`.
+
+    The result is "ended <wait status>", or "failed <index of the directory, or -1 for the command> <errno>".
+    """
     joining = 0
     try:
         with os.fdopen(where, "rb") as told:
@@ -110,18 +127,88 @@ def _become(where: int, command: Sequence[str], mask: set[int | signal.Signals],
         joining = -1
         # An affinity set by taskset or the like is inherited and would keep the command off CPUs of its grant.
         os.sched_setaffinity(0, range(MAX_CPUS))
-        for number in _RESTORED:
-            signal.signal(number, signal.SIG_DFL)
-        signal.pthread_sigmask(signal.SIG_SETMASK, mask)
-        os.execvp(command[0], list(command))
+        signal.pthread_sigmask(signal.SIG_BLOCK, {_CALLER_DIED})
+        _prctl(_PR_SET_PDEATHSIG, _CALLER_DIED)
+        _prctl(_PR_SET_CHILD_SUBREAPER, 1)
+        _prctl(_PR_SET_NAME, b"exec-guard")  # so that `killall -9 pinfold` leaves it to clean up
+        if (pid := os.fork()) == 0:
+            _become(command, mask)
+        os.setsid()
+        with suppress(OSError):  # its inherited memory must not make it the OOM killer's choice in the container
+            Path("/proc/self/oom_score_adj").write_text("-1000")
+        os.write(results, f"ended {_supervise(caller, pid)}\n".encode())
     except OSError as error:
-        os.write(failure, f"{joining} {error.errno}".encode())
+        os.write(results, f"failed {joining} {error.errno}\n".encode())
     finally:
         os._exit(127)
 
 
-def _failure(told: str, directories: Sequence[Path], command: Sequence[str]) -> AgentError:
-    joining, number = (int(part) for part in told.split())
+def _become(command: Sequence[str], mask: set[int | signal.Signals]) -> NoReturn:
+    """Replace this process with the command. Raises OSError."""
+    _prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)  # in case the guard is killed too
+    for number in _RESTORED:
+        signal.signal(number, signal.SIG_DFL)
+    signal.pthread_sigmask(signal.SIG_SETMASK, mask)
+    os.execvp(command[0], list(command))
+
+
+def _supervise(caller: int, pid: int) -> int:
+    """Forward signals to the command until it exits or the caller dies, and return its wait status.
+
+    A command that exits on its own may leave a daemon behind. One that was terminated takes its descendants with it.
+    """
+    is_terminated = False
+    while os.getppid() == caller:
+        ended, status = os.waitpid(-1, os.WNOHANG)
+        if ended == pid:
+            if is_terminated or os.WIFSIGNALED(status):
+                _terminate_descendants(caller)
+            return status
+        if not ended and (number := signal.sigwait({*_WAITED, _CALLER_DIED})) in _FORWARDED:
+            is_terminated |= number in _TERMINATING
+            os.kill(pid, number)
+    _kill_descendants()
+    return signal.SIGKILL
+
+
+def _terminate_descendants(caller: int) -> None:
+    _signal_descendants(signal.SIGTERM)
+    deadline = time.monotonic() + _GRACE_SECONDS
+    while _has_children() and os.getppid() == caller and time.monotonic() < deadline:
+        signal.sigtimedwait({signal.SIGCHLD}, _POLL_SECONDS)
+    _kill_descendants()
+
+
+def _kill_descendants() -> None:
+    while _has_children():  # again and again, since they may fork meanwhile
+        _signal_descendants(signal.SIGKILL)
+        signal.sigtimedwait({signal.SIGCHLD}, _POLL_SECONDS)
+
+
+def _signal_descendants(number: int) -> None:
+    for process in psutil.Process().children(recursive=True):
+        with suppress(psutil.Error):
+            process.send_signal(number)
+
+
+def _has_children() -> bool:
+    """Reap the children that have exited, and return whether any are left."""
+    try:
+        while os.waitpid(-1, os.WNOHANG)[0]:
+            pass
+    except ChildProcessError:
+        return False
+    return True
+
+
+def _prctl(option: int, value: int | bytes) -> None:
+    """Call prctl(2), which the standard library does not offer. Raises OSError."""
+    argument = value if isinstance(value, bytes) else ctypes.c_ulong(value)
+    if ctypes.CDLL(None, use_errno=True).prctl(option, argument, *[ctypes.c_ulong(0)] * 3) != 0:
+        raise OSError(ctypes.get_errno(), "prctl failed")
+
+
+def _failure(joining: int, number: int, directories: Sequence[Path], command: Sequence[str]) -> AgentError:
     if joining < 0:
         return CommandNotStartedError(command[0], number)
     directory = directories[joining]
@@ -129,12 +216,12 @@ def _failure(told: str, directories: Sequence[Path], command: Sequence[str]) -> 
     return explain(version, Action.ATTACH, directory, OSError(number, os.strerror(number)))
 
 
-def _wait(pid: int) -> Ended:
+def _wait(pid: int) -> int:
+    """Forward signals to the guard until it exits, and return its wait status."""
     while True:
         ended, status = os.waitpid(pid, os.WNOHANG)
         if ended:
-            code = os.waitstatus_to_exitcode(status)
-            return Ended(code) if code >= 0 else Ended(None, -code)
+            return status
         info = signal.sigwaitinfo(_WAITED)
         # From the keyboard (si_code > 0: the kernel) the command has had it too, being in the same process group.
         if info.si_signo != signal.SIGCHLD and info.si_code <= 0:

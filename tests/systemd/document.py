@@ -5,8 +5,8 @@ from __future__ import annotations
 from pathlib import Path
 
 
-def sections(path: Path) -> dict[str, list[str]]:
-    """Heading of level two -> its blocks, each as it would be pasted into a shell."""
+def sections(path: Path, language: str = "sh") -> dict[str, list[str]]:
+    """Heading of level two -> its blocks, each as it would be pasted into a shell. Blocks marked `text` are output."""
     found: dict[str, list[str]] = {}
     block: list[str] | None = None
     heading = ""
@@ -17,7 +17,7 @@ def sections(path: Path) -> dict[str, list[str]]:
                 block = None
             else:
                 block.append(line)
-        elif line == "```sh":
+        elif line == f"```{language}":
             block = []
         elif line.startswith("## "):
             heading = line.removeprefix("## ")

@@ -8,8 +8,7 @@ holds tasks, whether the agent does or not. Names are checked before they become
 from __future__ import annotations
 
 import contextlib
-import time
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from pathlib import Path, PurePosixPath
 
 from agent.errors import BadInputError
@@ -17,7 +16,7 @@ from agent.model.cpuset import CPUSet
 from agent.node.cgroups.errors import CgroupBusyError, CgroupError, CgroupGoneError, OutsideParentError
 from agent.node.cgroups.files import read_label, write_label
 from agent.node.cgroups.hierarchy import Hierarchy
-from agent.node.cgroups.systemd import SystemdBus, SystemdSilentError, UnitExistsError
+from agent.node.cgroups.systemd import SystemdBus, UnitExistsError, wait_for_unit
 from agent.node.cgroups.units import UnitWriter
 from agent.node.machine.processes import Process
 from agent.policy.cgroups.names import CgroupKey, CgroupNameError, ContainerCgroup, PodCgroup, exec_cgroup
@@ -37,10 +36,6 @@ from agent.policy.cgroups.systemd_units import (
 # A scope is delegated, belongs to no service, and starts around the process that will become the command, with the
 # grant in force:
 # it outlives every stop and restart of the agent. It ends by itself with its last process.
-
-
-START_SECONDS = 10.0  # for a unit to be there: the jobs that systemd has in hand come first
-_PAUSE_SECONDS = 0.005
 
 
 class ExecUnits:
@@ -63,10 +58,10 @@ class ExecUnits:
         inside = group.parent
         if not self._hierarchy.exists(inside):
             self._bus.start_slice(inside.name, "Pod of pinfold exec", properties_of(pod))
-            self._until(lambda: self._hierarchy.exists(inside), inside.name)
+            wait_for_unit(lambda: self._hierarchy.exists(inside), inside.name)
         if pod:
             self.writer.write(inside, pod)
-        self._until(lambda: self._started(group, container, process), group.name)
+        wait_for_unit(lambda: self._started(group, container, process), group.name)
         if container:
             self.writer.write(group, container)
 
@@ -84,7 +79,7 @@ class ExecUnits:
             )
         except UnitExistsError:
             return False  # the one before has just ended, or is just starting: systemd needs a moment
-        self._until(lambda: self._inside(group), group.name)
+        wait_for_unit(lambda: self._inside(group), group.name)
         return True
 
     def _inside(self, group: PurePosixPath) -> tuple[int, ...]:
@@ -92,13 +87,6 @@ class ExecUnits:
             return self._hierarchy.processes(group)
         except CgroupGoneError:
             return ()
-
-    def _until(self, done: Callable[[], object], unit: str) -> None:
-        end = time.monotonic() + START_SECONDS
-        while not done():
-            if time.monotonic() > end:
-                raise SystemdSilentError(unit, f"it was asked for, and is not there after {START_SECONDS:g} s")
-            time.sleep(_PAUSE_SECONDS)
 
 
 PARENT = PurePosixPath("pinfold")

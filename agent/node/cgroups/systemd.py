@@ -1,4 +1,4 @@
-"""A client of the service manager: unit properties, transient slices and scopes (org.freedesktop.systemd1(5)).
+"""A client of the service manager: unit properties, slices and scopes (org.freedesktop.systemd1(5)).
 
 Every call has a connection of its own: systemd sends its signals to every client of its private socket, asked or not,
 and cuts off a client that does not read them. A manager that does not answer is left alone for a while, because the agent's loop
@@ -21,11 +21,14 @@ from jeepney.auth import BEGIN, AuthenticationError, Authenticator
 
 from agent.node.cgroups.errors import CgroupError
 from agent.policy.cgroups.systemd_units import Property
+from agent.policy.pods.host_workloads import uid_of_workload_slice
 
 PRIVATE_SOCKET = "run/systemd/private"  # root's, there from the first moment on and without a D-Bus daemon
 SYSTEM_BUS = "run/dbus/system_bus_socket"
 TIMEOUT_SECONDS = 5.0
 QUIET_SECONDS = 30.0  # no call for so long after one that was not answered
+START_SECONDS = 10.0  # for a unit to start: systemd runs its queued jobs first
+_PAUSE_SECONDS = 0.005
 MAX_ANSWER = 1 << 20  # bytes read for one call, signals in between included
 
 _NAME, _PATH = "org.freedesktop.systemd1", "/org/freedesktop/systemd1"
@@ -100,8 +103,8 @@ class SystemdBus:
         return self._property("ControlGroup").rstrip("/")
 
     def set_properties(self, unit: str, properties: Sequence[Property]) -> None:
-        """In force at once, and until the next boot or the unit's end. Raises SystemdError."""
-        body = (unit, True, list(properties))
+        """Apply properties until the next boot; those of a slice of `pinfold pin` persist. Raises SystemdError."""
+        body = (unit, not uid_of_workload_slice(unit), list(properties))
         self._call(unit, _MANAGER, "SetUnitProperties", "sba(sv)", body)
 
     def start_slice(self, unit: str, description: str, properties: Iterable[Property]) -> None:
@@ -122,6 +125,28 @@ class SystemdBus:
         ]
         self._start(unit, [*what, *properties])
 
+    def unit_property(self, unit: str, interface: str, name: str) -> Any:
+        """Return a property of a unit, which systemd loads if necessary. Raises SystemdError.
+
+        interface: "Unit", or the unit's type such as "Service".
+        """
+        label = re.sub(r"^[0-9]|[^A-Za-z0-9]", lambda found: f"_{ord(found[0]):02x}", unit)  # sd_bus_path_encode(3)
+        body = (f"{_NAME}.{interface}", name)
+        (_, value), *_ = self._call(unit, _PROPERTIES, "Get", "ss", body, f"{_PATH}/unit/{label}")
+        return value
+
+    def start(self, unit: str) -> None:
+        """Request the start of a unit, unless that conflicts with a queued job such as a shutdown. Raises SystemdError."""
+        self._call(unit, _MANAGER, "StartUnit", "ss", (unit, "fail"))
+
+    def revert(self, unit: str) -> None:
+        """Remove the drop-ins of a unit, including its persistent properties. Raises SystemdError."""
+        self._call(unit, _MANAGER, "RevertUnitFiles", "as", ([unit],))
+
+    def reload(self) -> None:
+        """Reload all unit files, as `systemctl daemon-reload` does, and wait for that. Raises SystemdError."""
+        self._call("the manager", _MANAGER, "Reload", "", ())
+
     def stop(self, unit: str) -> None:
         """Ask for the end of a unit and of everything in it. Raises SystemdError."""
         self._call(unit, _MANAGER, "StopUnit", "ss", (unit, "replace"))
@@ -134,11 +159,13 @@ class SystemdBus:
         (_, value), *_ = self._call("the manager", _PROPERTIES, "Get", "ss", (_MANAGER, name))
         return str(value)
 
-    def _call(self, subject: str, interface: str, member: str, signature: str, body: tuple[Any, ...]) -> Any:
+    def _call(
+        self, subject: str, interface: str, member: str, signature: str, body: tuple[Any, ...], path: str = _PATH
+    ) -> Any:
         now = self._clock()
         if self._quiet is not None and now < self._quiet[0]:
             raise SystemdSilentError(subject, f"systemd is not asked to {member} yet: {self._quiet[1]}")
-        address = DBusAddress(_PATH, bus_name=_NAME, interface=interface)
+        address = DBusAddress(path, bus_name=_NAME, interface=interface)
         try:
             reply = self._exchange(new_method_call(address, member, signature, body), now + self._timeout)
         except (OSError, AuthenticationError) as error:
@@ -206,6 +233,15 @@ class SystemdBus:
             raise TimeoutError
         peer.settimeout(left)
         return peer
+
+
+def wait_for_unit(is_started: Callable[[], object], unit: str) -> None:
+    """Wait for the result of a start request. Raises SystemdSilentError after START_SECONDS."""
+    end = time.monotonic() + START_SECONDS
+    while not is_started():
+        if time.monotonic() > end:
+            raise SystemdSilentError(unit, f"it was asked for, and is not there after {START_SECONDS:g} s")
+        time.sleep(_PAUSE_SECONDS)
 
 
 def _next(parser: Parser) -> Message | None:

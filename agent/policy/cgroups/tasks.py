@@ -37,6 +37,7 @@ class Tasks:
     path: str = ""
     seen: Observed | None = None  # None if it has no cpuset of its own
     error: str = ""  # with UNREADABLE
+    problem: str = ""  # why they are not pinned, whatever the container's cgroup has
 
     @property
     def is_managed(self) -> bool:

@@ -5,6 +5,7 @@ Only cgroups that hold the tasks count as evidence. A container whose tasks are 
 
 from __future__ import annotations
 
+import shlex
 from collections import Counter
 from collections.abc import Collection, Iterator, Mapping
 from dataclasses import dataclass, field
@@ -105,6 +106,8 @@ def verify(
     wanted = intents.of(key)
     if wanted.settings.cpus is None and intents.exclusive:
         return Verdict(Outcome.NOT_APPLIED, "the shared pool is empty, so it keeps its previous CPUs")
+    if tasks.problem:
+        return Verdict(Outcome.NOT_APPLIED, tasks.problem)
     if tasks.is_managed:
         return _verify_managed(key, tasks, intents, observed, errors)
     if tasks.place is Place.UNREADABLE:
@@ -149,6 +152,41 @@ def _restrictions(container: Observed, child: Observed) -> str:
     mems = container.mems if child.mems and container.mems else None
     same = Settings(container.effective, mems, container.quota_us if has_quota else None)
     return "; ".join(_differences(Intent(same), child))
+
+
+def restricted_in_slice(unit: str, own: Observed, child: Observed | None, affinity: CPUSet) -> str:
+    """Describe why a unit in a slice of `pinfold pin` does not get the slice's allocation; "" if it does.
+
+    own, child: the cgroups of the slice and of the unit; None if the unit has no cpuset.
+    affinity: the CPUs that any of the unit's threads may use; empty if they have exited.
+    """
+    if child is not None and (narrower := _restrictions(own, child)):
+        settings = "AllowedCPUs=, AllowedMemoryNodes= and CPUQuota= (for a container, --cpuset-* and --cpus)"
+        return f"{unit} has its own limits: {narrower}; remove {settings}, then restart it"
+    if affinity and affinity != own.effective:
+        remedy = "remove CPUAffinity= from the unit and from system.conf, or the program's own affinity setting"
+        return f"the threads of {unit} may use CPUs {affinity}, not {own.effective}; {remedy}, then restart it"
+    return ""
+
+
+def outside_slice(service: str, path: str, configured: str, wanted: str, kill_mode: str) -> str:
+    """Describe a service that runs outside its slice, and the remedy.
+
+    path: the service's cgroup; "" if its processes have left it.
+    configured, wanted: the service's `Slice=`, and the pod's slice.
+    kill_mode: its `KillMode=`. systemd reuses the old cgroup as long as any process is left in it.
+    """
+    if configured != wanted:
+        remedy = f"see `systemctl cat {shlex.quote(service)}`, remove any other Slice=, and run `pinfold pin` again"
+        return f"{service} has Slice={configured}, not {wanted}; {remedy}"
+    if not path:
+        return f"the main process of {service} has left the unit's cgroup; remove PAMName=, or whatever else moves it"
+    leftovers = (
+        ""
+        if kill_mode in ("control-group", "mixed")
+        else f"; with KillMode={kill_mode}, its other processes must exit too"
+    )
+    return f"{service} still runs in /{path}; run `systemctl restart {shlex.quote(service)}`{leftovers}"
 
 
 def _verify_unmanaged(tasks: Tasks, wanted: Intent, *, has_pod: bool) -> Verdict:

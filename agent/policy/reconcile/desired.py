@@ -7,6 +7,7 @@ from dataclasses import dataclass, replace
 
 from agent.model.pod import Pod
 from agent.model.state import PodPhase, PodRecord, State
+from agent.policy.pods.host_workloads import is_host_workload
 from agent.policy.reconcile.beside_kubelet import admitted_by_kubelet
 from agent.policy.reconcile.observation import DesiredPod
 
@@ -90,6 +91,8 @@ def goes_on(record: PodRecord, wanted: DesiredPod | None) -> bool:
         return False
     if admitted_by_kubelet(wanted.source):
         return True
+    if is_host_workload(record.pod.uid):  # its slice may never be empty, so a successor would wait forever
+        return record.pod.namespaced_name == wanted.pod.namespaced_name
     if record.phase is PodPhase.TERMINATING:
         return False
     return record.fingerprint in ("", wanted.fingerprint)  # "": imported, or written before fingerprints were kept

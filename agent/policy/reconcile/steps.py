@@ -21,6 +21,7 @@ from agent.policy.grants import free_again, hold_back, holds, init_containers_en
 from agent.policy.managers import Managers
 from agent.policy.memorymanager.hugepages import HUGEPAGES_IN_USE, FreeHugepagesRule, missing_hugepages
 from agent.policy.pods.charge import occupied
+from agent.policy.pods.host_workloads import is_host_workload
 from agent.policy.reconcile import resize_events
 from agent.policy.reconcile.beside_kubelet import (
     RESIZE_SHORT,
@@ -131,7 +132,7 @@ def follow_known(run: Reconciliation, wanted: Sequence[DesiredPod]) -> None:
             if admitted_by_kubelet(each.source):
                 _follow_sizes(run, record, each)
             else:
-                _follow_resources(run, record, each.pod)
+                _follow_resources(run, _follow_host_workload(run, record, each), each.pod)
         else:
             _end(run, record, listed=each is not None)
 
@@ -166,6 +167,18 @@ def _follow_life(run: Reconciliation, record: PodRecord, wanted: DesiredPod) -> 
         _started(run, record.pod, wanted.running)
     if after.phase is PodPhase.TERMINATING and record.phase is not PodPhase.TERMINATING:
         run.say(DecisionKind.TERMINATING, record.pod, message="keeps what it holds until its containers have stopped")
+    return after
+
+
+def _follow_host_workload(run: Reconciliation, record: PodRecord, wanted: DesiredPod) -> PodRecord:
+    """Return the record of a pod of `pinfold pin` with its current service. Pinning it again cancels its termination."""
+    if not is_host_workload(record.pod.uid):
+        return record
+    phase = PodPhase.RUNNING if record.phase is PodPhase.TERMINATING else record.phase
+    pod = replace(record.pod, annotations=wanted.pod.annotations)
+    after = replace(record, pod=pod, phase=phase, fingerprint=wanted.fingerprint)
+    if after != record:
+        run.put(after)
     return after
 
 
@@ -302,6 +315,8 @@ def _try_resize(run: Reconciliation, record: PodRecord, trigger: str) -> bool:
     after = answered(record, verdict)
     if verdict.state is ResizeState.IN_PROGRESS:
         run.hold_resized(verdict.grants, free, record.pod.uid)
+        if is_host_workload(record.pod.uid):  # it may shrink below its first allocation
+            after = replace(after, first=after.first.within(run.state.grants, record.pod.uid))
         run.put(after)
         run.say(DecisionKind.RESIZE_STARTED, after.pod, trigger, resize_events.started(after.pod, resize.generation))
         return True

@@ -2,7 +2,7 @@
 
 Answers: allocated (`ResizeState.IN_PROGRESS` until it is in force), Deferred (not now), Infeasible (never here). With
 the gates InPlacePodVerticalScalingExclusiveCPUs and ...ExclusiveMemory (`resize.exclusive: true`) pinned pods are
-resized by the rule of `agent.policy.resize.pinned`.
+resized by the rule of `agent.policy.resize.pinned`. The pods of `pinfold pin` need no gate, and may shrink freely.
 Source: kubelet allocation/allocation_manager.go (sortPendingResizes too) and pod_resizes_admit_handler.go of 1.36.
 """
 
@@ -18,6 +18,7 @@ from agent.model.state import Affinity, Grants, PodRecord, ResizeState, Shortfal
 from agent.policy.admission.node_fit import NodeCapacity, OutOfResource, PodAmounts, amount, check_node_fit, in_words
 from agent.policy.grants import holds
 from agent.policy.managers import Managers
+from agent.policy.pods.host_workloads import is_host_workload
 from agent.policy.pods.qos import pod_qos
 from agent.policy.pods.requests import SizingOptions, pod_requests
 from agent.policy.pods.validation import resize_violations
@@ -64,7 +65,9 @@ def decide_resize(
     refusal: PinnedResizeRefusal | None = None
     if holds(grants, desired.uid) or _is_guaranteed(managers, allocated):
         try:
-            pinned = resize_pinned(managers, grants, record.first, allocated, desired)
+            pinned = resize_pinned(
+                managers, grants, record.first, allocated, desired, keep_first=not is_host_workload(desired.uid)
+            )
         except PinnedResizeRefusal as error:
             refusal = error
     if refusal is not None and refusal.never:
@@ -96,7 +99,7 @@ def _never(managers: Managers, node: NodeCapacity, grants: Grants, allocated: Po
     if desired.resources != allocated.resources and not gates.in_place_pod_level_resources_vertical_scaling:
         text = "InPlacePodLevelResourcesVerticalScaling is disabled"
         return ResizeResult(_NEVER, grants, "plr_feature_gate_off", text)
-    if _is_guaranteed(managers, allocated):
+    if _is_guaranteed(managers, allocated) and not is_host_workload(desired.uid):
         off = not gates.in_place_pod_vertical_scaling_exclusive_cpus
         if off and managers.cpu is not None and _changes(grants, allocated, desired, "cpu"):
             text = 'Resize is infeasible for Guaranteed Pods alongside CPU Manager policy "static"'

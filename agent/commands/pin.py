@@ -1,0 +1,253 @@
+"""`pinfold pin` and `pinfold unpin`: write and remove the manifest of a service or container, and the service's drop-in."""
+
+from __future__ import annotations
+
+import shlex
+from collections.abc import Iterator, Mapping
+from contextlib import ExitStack, suppress
+from dataclasses import dataclass
+from pathlib import Path, PurePosixPath
+from typing import Any
+
+import click
+import yaml
+
+from agent.commands.found_agent import find_config
+from agent.commands.options import socket_option
+from agent.errors import AgentError, BadInputError
+from agent.formats.manifests import decode_manifests
+from agent.formats.safe_text import visible
+from agent.formats.table import cpu_names
+from agent.model.cpuset import CPUSet
+from agent.model.pod import CPU, MEMORY, Pod
+from agent.model.quantity import Quantity, QuantityError
+from agent.node import host_services, services
+from agent.node.cgroups.systemd import SystemdBus
+from agent.policy.pods.host_workloads import CONTAINER, UNIT_ANNOTATION, pod_name, pod_uid, service_of
+from agent.serve.control_client import AgentNotRunningError, ControlClient
+
+MARK = "# Written by `pinfold pin`; `pinfold unpin` removes it."
+UNIT_DIRECTORY = Path("/etc/systemd/system")
+_SYSTEMD_TIMEOUT_SECONDS = 90.0  # a daemon-reload of a busy machine
+_MIN_MEMORY_BYTES = 6 << 20  # Docker's minimum; less is usually a missing suffix
+
+
+@dataclass(frozen=True, slots=True)
+class Host:
+    """The agent, systemd, and the directory of the administrator's units."""
+
+    agent: ControlClient
+    systemd: SystemdBus
+    units: Path = UNIT_DIRECTORY
+
+
+def _quantity(context: click.Context, option: click.Parameter, text: str | None) -> Quantity | None:
+    if text is None:
+        return None
+    try:
+        amount = Quantity.parse(text)
+    except QuantityError as error:
+        raise click.BadParameter(str(error)) from error
+    if option.name == MEMORY and amount.value() < _MIN_MEMORY_BYTES:
+        raise click.BadParameter(f"{text} is less than 6Mi; use a suffix, as in 512Mi or 4Gi")
+    if amount.number <= 0:
+        raise click.BadParameter(f"{text} is not positive")
+    return amount
+
+
+_container_option = click.option(
+    "--container", is_flag=True, help="NAME stands for a Podman or Docker container instead of a service."
+)
+
+
+@click.command()
+@click.argument("name")
+@click.option("--cpu", metavar="COUNT", callback=_quantity, help="CPUs; a whole number gets exclusive CPUs.")
+@click.option("--memory", metavar="SIZE", callback=_quantity, help="Memory limit, such as 512Mi or 4Gi.")
+@_container_option
+@socket_option
+def pin(name: str, cpu: Quantity | None, memory: Quantity | None, container: bool, socket: Path) -> int:
+    """Give the systemd service NAME exclusive CPUs, from its next start and after every reboot.
+
+    With --container, allocate them for a Podman or Docker container, and print the option to start it with. To resize a
+    running workload, run the command again; an omitted size stays as it is. Exit status 1 if the request does not fit.
+    After an error, nothing has changed. Requires root, cgroup v2 and systemd.
+
+    \b
+    Examples:
+      pinfold pin redis-server.service --cpu 2 --memory 4Gi && systemctl restart redis-server
+      pinfold pin redis-server.service --cpu 4
+      pinfold pin --container web --cpu 2 --memory 1Gi
+    """
+    sizes = {resource: amount for resource, amount in ((CPU, cpu), (MEMORY, memory)) if amount is not None}
+    for line in pin_workload(_host(socket), name, sizes, container=container):
+        click.echo(visible(line))
+    return 0
+
+
+@click.command()
+@click.argument("name")
+@_container_option
+@socket_option
+def unpin(name: str, container: bool, socket: Path) -> int:
+    """Undo `pinfold pin`. A running workload keeps its CPUs until you stop or restart it.
+
+    \b
+    Examples:
+      pinfold unpin redis-server.service && systemctl restart redis-server
+      pinfold unpin --container web
+    """
+    for line in unpin_workload(_host(socket), name, container=container):
+        click.echo(visible(line))
+    return 0
+
+
+def _host(socket: Path) -> Host:
+    return Host(ControlClient(socket), SystemdBus(timeout_seconds=_SYSTEMD_TIMEOUT_SECONDS))
+
+
+def pin_workload(host: Host, name: str, sizes: Mapping[str, Quantity], *, container: bool) -> list[str]:
+    """Pin or resize a workload, and return the lines to print. Raises AgentError after restoring the files."""
+    host.agent.call("pin-slice", {})  # on an unsupported node, that is the first error
+    service = "" if container else services.resolve(host.systemd, services.service_name(name))
+    pod = pod_name(service or name)
+    unit = str(host.agent.call("pin-slice", {"uid": pod_uid(pod)})["slice"])
+    if service:
+        services.check_pinnable(host.systemd, service, unit)
+    path = _manifest_path(host, pod)
+    before = _pinned_pod(path, service)
+    text = _manifest(pod, service, {**(before.containers[0].resources.limits if before else {}), **sizes})
+    if _status(host, pod) is None:
+        _check_admission(host, pod, text)
+    with ExitStack() as undo:
+        undo.callback(_reconcile, host)
+        _replace(path, text, undo)
+        host.agent.call("pin-confirm", {"manifest": text})
+        if service:  # only now: the service must not start in a slice that has no CPUs yet
+            _join(host, service, unit, undo)
+        status = _status(host, pod)
+        if status is None:
+            raise AgentError(f"{path} was removed while the command ran", hint="repeat the command")
+        undo.pop_all()
+    return list(_pinned_lines(service or f"container {name}", service, unit, status))
+
+
+def unpin_workload(host: Host, name: str, *, container: bool) -> list[str]:
+    """Unpin a workload, with or without a running agent, and return the lines to print. Raises AgentError."""
+    service = "" if container else services.service_name(name)
+    if service and host.systemd.listens():
+        service = services.resolve(host.systemd, service)
+    pod, subject = pod_name(service or name), service or f"container {name}"
+    path, drop_in = _manifest_path(host, pod), host.units / services.drop_in_path(service)
+    has_drop_in = bool(service) and drop_in.exists()
+    if _pinned_pod(path, service) is None and not has_drop_in:
+        raise BadInputError(f"{subject} is not pinned", hint="see `pinfold status`; a container needs --container")
+    if service:  # first: the service must not start in the slice once its CPUs are released
+        _write(drop_in, None)
+        if host.systemd.listens():
+            host.systemd.reload()
+    _write(path, None)
+    with suppress(AgentNotRunningError):
+        host.agent.call("look", {})
+        if _status(host, pod) is None:
+            return [f"{subject} is unpinned, and its CPUs are released"]
+    step = f"run `systemctl restart {shlex.quote(service)}`" if service else "recreate it without --cgroup-parent"
+    return [f"{subject} is unpinned, but keeps its CPUs while it runs", f"To release them, {step}"]
+
+
+def _manifest_path(host: Host, pod: str) -> Path:
+    try:
+        directory = host.agent.call("manifests", {})["directory"]
+    except AgentNotRunningError:
+        from agent.config.load import load  # slow to import
+
+        if (source := load(find_config(None)).config.sources.manifests) is None:
+            raise
+        directory = source.path
+    return Path(directory, f"pin-{pod}.yaml")
+
+
+def _pinned_pod(path: Path, service: str) -> Pod | None:
+    """Return the pod of an earlier `pinfold pin`. Raises BadInputError if it belongs to another workload."""
+    pods = decode_manifests(path.read_bytes(), str(path)).pods if path.exists() else ()
+    if pods and (owner := service_of(pods[0].pod)) != service:
+        hint = "choose another name for the container, or check the use of --container"
+        raise BadInputError(f"{path} belongs to {owner or 'a container'}", hint=hint)
+    return pods[0].pod if pods else None
+
+
+def _manifest(pod: str, service: str, sizes: Mapping[str, Quantity]) -> str:
+    if missing := [f"--{resource}" for resource in (CPU, MEMORY) if resource not in sizes]:
+        raise BadInputError(f"missing {' and '.join(missing)}", hint="the first `pinfold pin` needs both sizes")
+    annotations = {"annotations": {UNIT_ANNOTATION: service}} if service else {}
+    limits = {resource: str(amount) for resource, amount in sizes.items()}
+    manifest = {
+        "apiVersion": "v1",
+        "kind": "Pod",
+        "metadata": {"name": pod, "uid": pod_uid(pod), **annotations},
+        "spec": {"containers": [{"name": CONTAINER, "image": "none", "resources": {"limits": limits}}]},
+    }
+    return f"{MARK}\n{yaml.safe_dump(manifest, sort_keys=False)}"
+
+
+def _status(host: Host, pod: str) -> Mapping[str, Any] | None:
+    """Return the status of the pod if it is admitted. Raises BadInputError if another pod has its name."""
+    status = host.agent.call("status", {})
+    for each in (*status["pods"], *status["refused"]):
+        if (each["namespace"], each["name"]) == ("default", pod) and each["uid"] != pod_uid(pod):
+            raise BadInputError(f"another pod is named default/{pod}", hint="remove or rename its manifest first")
+    return next((each for each in status["pods"] if each["uid"] == pod_uid(pod)), None)
+
+
+def _check_admission(host: Host, pod: str, manifest: str) -> None:
+    result = host.agent.call("explain", {"manifest": manifest})["pods"][0]["json"]
+    if not result["admitted"]:
+        error = AgentError(f"pod default/{pod} does not fit: {result['message']}", hint=result["hint"])
+        error.exit_status = 1
+        raise error
+
+
+def _join(host: Host, service: str, unit: str, undo: ExitStack) -> None:
+    """Make the service start in the slice `unit`. Raises ServiceError if another drop-in overrides ours."""
+    path, text = host.units / services.drop_in_path(service), f"{MARK}\n[Service]\nSlice={unit}\n"
+    if services.slice_of(host.systemd, service) == unit and path.exists():
+        return
+    undo.callback(host.systemd.reload)
+    _replace(path, text, undo)
+    host.systemd.reload()
+    if (actual := services.slice_of(host.systemd, service)) != unit:
+        hint = f"find it with `systemctl cat {shlex.quote(service)}`, and remove that line"
+        raise services.ServiceError(f"{service}: a drop-in after {path.name} sets Slice={actual}", hint=hint)
+
+
+def _replace(path: Path, text: str, undo: ExitStack) -> None:
+    before = path.read_text(errors="replace") if path.exists() else None
+    _write(path, text)
+    undo.callback(_write, path, before)
+
+
+def _write(path: Path, text: str | None) -> None:
+    """Write or remove a file durably. Raises DropInError, also for a file that does not begin with MARK."""
+    name = PurePosixPath(path.name)
+    host_services.apply(host_services.plan(path.parent, {} if text is None else {name: text}, [name], MARK))
+
+
+def _reconcile(host: Host) -> None:
+    with suppress(AgentError):  # the error that caused the rollback is the one to show
+        host.agent.call("look", {})
+
+
+def _pinned_lines(subject: str, service: str, unit: str, status: Mapping[str, Any]) -> Iterator[str]:
+    container = status["containers"][0]
+    kind = "shared" if container["isolation"] == "host" else "exclusive"
+    yield f"{subject}: {kind} {cpu_names(CPUSet.parse(container['cpus']))} (pod default/{status['name']})"
+    if status["notPinned"]:
+        yield f"No exclusive CPUs: {status['notPinned']}"
+    if container["enforcement"] == "applied":
+        yield "It runs on them now"
+    elif container["enforcement"]:
+        yield f"Not applied yet: {container['enforcementReason']}"
+    elif service:
+        yield f"It has no running process; to start it, run `systemctl restart {shlex.quote(service)}`"
+    else:
+        yield f"Start it with --cgroup-parent={unit}"

@@ -1,0 +1,77 @@
+"""The agent's side of `pinfold pin`: where the manifest belongs, and whether its allocation has taken effect."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from pathlib import Path
+
+from agent.daemon.enforcement import Enforcement
+from agent.daemon.state import StateManager
+from agent.errors import AgentError
+from agent.model.pod import Pod
+from agent.model.state import PodPhase, ResizeState, State
+from agent.node.cgroups.slices import WorkloadSlices
+from agent.policy.cgroups.names import ContainerCgroup
+from agent.policy.pods.host_workloads import CONTAINER, is_host_workload
+from agent.policy.resize.state import same_sizes
+
+
+class PinRejectedError(AgentError):
+    """The node has no room for the request."""
+
+    exit_status = 1
+    hint = "request less, or see `pinfold status` for what is free"
+
+
+def manifest_directory(configured: Path | None) -> Path:
+    """Return the absolute path of the manifests. Raises AgentError if that source is not configured."""
+    if configured is None:
+        raise AgentError("the agent reads no manifests", hint="set sources.manifests.path and reload the agent")
+    return configured.absolute()
+
+
+def require_slices(enforcement: Enforcement) -> WorkloadSlices:
+    """Return the slices. Raises AgentError if this node cannot have any."""
+    if enforcement.hierarchy is None:
+        why = enforcement.observe_reason or "enforcement.backend is none"
+        raise AgentError(f"the agent pins nothing: {why}", hint="run it as root, with enforcement.backend: cgroup")
+    if enforcement.hierarchy.version == 1:
+        raise AgentError(
+            "services and containers cannot be pinned on cgroup v1, where systemd manages no cpusets",
+            hint="boot with systemd.unified_cgroup_hierarchy=1, or run the program with `pinfold exec`",
+        )
+    if enforcement.slices is None or not enforcement.slices.can_start:
+        raise AgentError(
+            "services and containers can only be pinned if the agent writes cgroups through systemd 244 or later",
+            hint="see the agent's log line `cgroups are written directly`, or run the program with `pinfold exec`",
+        )
+    return enforcement.slices
+
+
+def newly_running(state: State, enforcement: Enforcement) -> list[str]:
+    """Return the UIDs of the pods whose slice has processes for the first time. Raises CgroupError."""
+    waiting = (uid for uid in filter(is_host_workload, state.pods) if state.pods[uid].phase is PodPhase.ADMITTED)
+    return [uid for uid in waiting if enforcement.running(uid)]
+
+
+def confirm(pod: Pod, state_manager: StateManager, enforcement: Enforcement, problems: Sequence[str]) -> None:
+    """Check that the pod is admitted with these sizes, and that its slice has them. Raises AgentError.
+
+    problems: the agent's own, which explain a manifest that has no effect.
+    """
+    name, record = pod.namespaced_name, state_manager.state.pods.get(pod.uid)
+    if (refused := state_manager.refused.get(name)) is not None:
+        raise PinRejectedError(f"pod {name} was rejected: {refused.message}", hint=refused.hint or None)
+    if record is not None and (why := record.resize.error or record.resize.message):
+        hint = "request other sizes, or run `pinfold unpin`, restart the workload and pin it again"
+        is_final = record.resize.state is ResizeState.INFEASIBLE
+        raise PinRejectedError(f"pod {name} cannot be resized: {why}", hint=hint if is_final else None)
+    key, target = ContainerCgroup(pod.uid, CONTAINER), state_manager.snapshot.target
+    slices = require_slices(enforcement)
+    if record is None or not same_sizes(record.pod, pod):
+        failure = f"the agent has not applied the manifest of pod {name}"
+    elif key not in slices.find() or any(pin.key == key for pin in enforcement.plan(target)):
+        failure = f"{slices.group(pod.uid).name} does not have the allocation of pod {name}"
+    else:
+        return
+    raise AgentError("; ".join((failure, *problems)), hint="see `pinfold status`; a paused node allocates nothing")

@@ -1,0 +1,194 @@
+"""The slices of `pinfold pin`: one for each pod, which a service joins with `Slice=` and a container with `--cgroup-parent`.
+
+The slice is the cgroup of the pod's only container, so no process is moved. Its properties are persistent: at boot systemd
+applies the last allocation before anything starts in it, with or without the agent. An ordering dependency on the agent
+would delay the service if the agent hangs, and would form a cycle with the services that the agent itself waits for.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Collection, Iterable, Iterator, Mapping
+from contextlib import suppress
+from functools import partial
+from pathlib import Path, PurePosixPath
+
+from agent.model.cpuset import CPUSet
+from agent.model.state import PodPhase, PodRecord
+from agent.node.cgroups.errors import CgroupError, CgroupGoneError, NoControllerError
+from agent.node.cgroups.hierarchy import Hierarchy
+from agent.node.cgroups.systemd import SystemdBus, wait_for_unit
+from agent.policy.cgroups.intents import Intents
+from agent.policy.cgroups.names import CgroupKey, ContainerCgroup
+from agent.policy.cgroups.settings import Observed
+from agent.policy.cgroups.systemd_units import NO_SETS, properties_of
+from agent.policy.cgroups.tasks import Place, Tasks
+from agent.policy.cgroups.verification import outside_slice, restricted_in_slice
+from agent.policy.pods.host_workloads import (
+    CONTAINER,
+    is_host_workload,
+    service_of,
+    uid_of_workload_slice,
+    workload_slice,
+)
+
+PERSISTENT_PROPERTIES = Path("/etc/systemd/system.control")
+
+
+class WorkloadSlices:
+    """Starts, inspects and removes the slices.
+
+    root: the slice that contains them.
+    bus: None if systemd cannot be used. Existing slices are then still found, so that their CPUs are not given away.
+    properties: the directory in which systemd saves persistent properties.
+    """
+
+    def __init__(
+        self,
+        hierarchy: Hierarchy,
+        root: PurePosixPath,
+        bus: SystemdBus | None,
+        properties: Path = PERSISTENT_PROPERTIES,
+    ) -> None:
+        self._hierarchy = hierarchy
+        self._root = root
+        self._bus = bus
+        self._properties = properties
+
+    @property
+    def can_start(self) -> bool:
+        """Whether new slices can be created."""
+        return self._bus is not None
+
+    def group(self, uid: str) -> PurePosixPath:
+        """Return a pod's slice."""
+        return workload_slice(self._root, uid)
+
+    def find(self) -> Mapping[CgroupKey, PurePosixPath]:
+        """Return the active slices, including those of pods that the state does not know."""
+        return {ContainerCgroup(uid, CONTAINER): self.group(uid) for uid in self._uids(self._children(self._root))}
+
+    def is_running(self, uid: str) -> bool:
+        """Return whether the pod has a slice with processes. Raises CgroupError."""
+        return is_host_workload(uid) and bool(self._processes(self.group(uid)))
+
+    def start(self, uids: Collection[str], intents: Intents) -> Mapping[CgroupKey, CgroupError]:
+        """Start the missing slices of these pods with their settings, and return the failures.
+
+        The slice of a stopped service is active too, so that its persistent properties follow the allocation.
+        """
+        faults: dict[CgroupKey, CgroupError] = {}
+        for uid in filter(is_host_workload, uids):
+            key, group = ContainerCgroup(uid, CONTAINER), self.group(uid)
+            if self._bus is not None and not self._hierarchy.exists(group):
+                try:
+                    self._bus.set_properties(group.name, properties_of(intents.of(key).settings))
+                    self._bus.start(group.name)
+                    wait_for_unit(partial(self._hierarchy.exists, group), group.name)
+                except CgroupError as error:
+                    faults[key] = error
+        return faults
+
+    def sweep(self, uids: Collection[str]) -> Mapping[CgroupKey, CgroupError]:
+        """Remove the unused slices of all pods but these, with their persistent properties, and return the failures."""
+        faults: dict[CgroupKey, CgroupError] = {}
+        saved = (each.stem for each in self._properties.glob("*.slice.d"))  # left over if the machine was rebooted
+        for uid in {*self._uids(self._children(self._root)), *self._uids(saved)}.difference(uids):
+            try:
+                self._remove(self.group(uid))
+            except CgroupError as error:
+                faults[ContainerCgroup(uid, CONTAINER)] = error
+        return faults
+
+    def locate(self, records: Mapping[str, PodRecord]) -> Mapping[ContainerCgroup, Tasks]:
+        """Return the tasks of the workloads that run, inside their slices or not."""
+        found: dict[ContainerCgroup, Tasks] = {}
+        for uid in filter(is_host_workload, records):
+            key, record = ContainerCgroup(uid, CONTAINER), records[uid]
+            service = "" if record.phase is PodPhase.TERMINATING else service_of(record.pod)
+            try:
+                with suppress(CgroupGoneError):
+                    if tasks := self._tasks(self.group(uid), service):
+                        found[key] = tasks
+            except CgroupError as error:
+                found[key] = Tasks(Place.UNREADABLE, error=str(error))
+        return found
+
+    def _remove(self, group: PurePosixPath) -> None:
+        if self._bus is None or self._processes(group):
+            return
+        is_active = self._hierarchy.exists(group)
+        if is_active and self._bus.unit_property(group.name, "Unit", "RequiredBy"):
+            return  # stopping the slice would stop a service that is just restarting in it
+        self._bus.set_properties(group.name, NO_SETS)
+        self._bus.revert(group.name)
+        if is_active:
+            self._bus.stop(group.name)
+
+    def _tasks(self, group: PurePosixPath, service: str) -> Tasks | None:
+        members = [name for name in self._children(group) if self._processes(group / name)]
+        # systemd puts "_" before a name that could be mistaken for a file of the cgroup
+        if (
+            service
+            and not {service, f"_{service}"}.intersection(members)
+            and (outside := self._outside(group, service))
+        ):
+            return outside
+        if not members:
+            return None
+        if (own := self._observe(group)) is None:
+            return Tasks(Place.OWN)  # verification reports that the slice has no cpuset
+        for name in members:
+            member = group / name
+            affinity = _affinity(self._processes(member), own.effective)
+            if problem := restricted_in_slice(name, own, self._observe(member), affinity):
+                return Tasks(Place.OWN, problem=problem)
+        return Tasks(Place.OWN)
+
+    def _outside(self, group: PurePosixPath, service: str) -> Tasks | None:
+        """Return the tasks of a service that has none in its slice; None if it does not run."""
+        if self._bus is None:
+            return Tasks(Place.UNREADABLE, error=f"{service} is not in {group.name}, and systemd cannot be queried")
+        path = self._bus.unit_property(service, "Service", "ControlGroup").lstrip("/")
+        if not path:
+            return None
+        has_tasks, is_inside = bool(self._processes(PurePosixPath(path))), PurePosixPath(path).parent == group
+        if has_tasks and is_inside:
+            return Tasks(Place.OWN)  # it has just started
+        if not has_tasks and not self._bus.unit_property(service, "Service", "MainPID"):
+            return None
+        configured, kill_mode = (self._bus.unit_property(service, "Service", name) for name in ("Slice", "KillMode"))
+        problem = outside_slice(service, path if has_tasks else "", configured, group.name, kill_mode)
+        return Tasks(Place.ELSEWHERE, path, problem=problem)
+
+    def _uids(self, units: Iterable[str]) -> Iterator[str]:
+        return (uid for unit in units if (uid := uid_of_workload_slice(unit)) and self.group(uid).name == unit)
+
+    def _observe(self, group: PurePosixPath) -> Observed | None:
+        """Return None if the cgroup has no cpuset of its own."""
+        with suppress(NoControllerError):
+            return self._hierarchy.observe(group)
+        return None
+
+    def _processes(self, group: PurePosixPath) -> tuple[int, ...]:
+        with suppress(CgroupGoneError):
+            return self._hierarchy.processes(group)
+        return ()
+
+    def _children(self, group: PurePosixPath) -> list[str]:
+        with suppress(CgroupGoneError):
+            return self._hierarchy.children(group)
+        return []
+
+
+def _affinity(pids: Iterable[int], enough: CPUSet) -> CPUSet:
+    """Return the CPUs that any thread of these processes may use, stopping at `enough`; none if all have exited."""
+    found = CPUSet()
+    for pid in pids:
+        with suppress(FileNotFoundError, ProcessLookupError):
+            for thread in Path(f"/proc/{pid}/task").iterdir():
+                with suppress(ProcessLookupError):
+                    found |= CPUSet.of(os.sched_getaffinity(int(thread.name)))
+                if enough <= found:
+                    return found
+    return found

@@ -1,0 +1,80 @@
+"""The services that `pinfold pin` accepts, and the drop-in that places one in its slice."""
+
+from __future__ import annotations
+
+import re
+import shlex
+from pathlib import PurePosixPath
+
+from agent.errors import BadInputError
+from agent.node.cgroups.systemd import SystemdBus
+from agent.policy.pods.host_workloads import container_engine
+
+_NAME = re.compile(r"[A-Za-z0-9:_.\\-]+(?:@[A-Za-z0-9:_.@\\-]*)?\.service", re.ASCII)  # systemd.unit(5)
+_MAX_NAME = 255
+_OTHER_TYPES = (".socket", ".timer", ".target", ".slice", ".scope", ".mount", ".automount", ".path", ".swap", ".device")
+_OWN_PLACEMENT = ("CPUAffinity", "AllowedCPUs", "AllowedMemoryNodes", "NUMAMask")
+_DROP_IN = "zz-pinfold.conf"  # drop-ins apply in lexical order, and `systemctl edit` writes override.conf
+
+
+class ServiceError(BadInputError):
+    """A unit that cannot be pinned."""
+
+
+def service_name(text: str) -> str:
+    """Return the full name of a service; as with systemctl, ".service" is optional. Raises ServiceError."""
+    if text.endswith(_OTHER_TYPES):
+        raise ServiceError(f"{text} is not a service", hint="name the .service unit that runs the program")
+    name = text if text.endswith(".service") else f"{text}.service"
+    if len(name) > _MAX_NAME or not _NAME.fullmatch(name):
+        hint = "copy the name from `systemctl list-units --all`, and quote it if it contains a backslash"
+        raise ServiceError(f"{text[:_MAX_NAME]!r} is not a valid unit name", hint=hint)
+    if name.partition("@")[2] == ".service":
+        raise ServiceError(f"{name} is a template", hint=f"name one instance, such as {name.replace('@', '@main')}")
+    return name
+
+
+def resolve(bus: SystemdBus, name: str) -> str:
+    """Return the primary name of a service, which may be given by an alias. Raises SystemdError."""
+    return str(bus.unit_property(name, "Unit", "Id"))
+
+
+def check_pinnable(bus: SystemdBus, service: str, wanted_slice: str) -> None:
+    """Reject a service that does not exist, or whose own settings conflict with its slice. Raises ServiceError."""
+    quoted = shlex.quote(service)
+    if (state := bus.unit_property(service, "Unit", "LoadState")) == "not-found":
+        hint = "see `systemctl list-unit-files --type=service`; for a Podman or Docker container, add --container"
+        raise ServiceError(f"unit {service} not found", hint=hint)
+    if state != "loaded":
+        raise ServiceError(f"unit {service} is not loaded: {state}", hint=f"see `systemctl status {quoted}`")
+    if bus.unit_property(service, "Unit", "Transient"):
+        hint = "run `pinfold pin --container NAME`, and pass the slice that it prints to `systemd-run --slice`"
+        raise ServiceError(f"{service} is a transient unit", hint=hint)
+    for setting in _OWN_PLACEMENT:
+        if any(bus.unit_property(service, "Service", setting)):
+            hint = f"reset it: add an empty `{setting}=` under [Service] with `systemctl edit {quoted}`"
+            raise ServiceError(f"{service} sets {setting}=, which conflicts with pinning", hint=hint)
+    if (own := slice_of(bus, service)) not in ("system.slice", _template_slice(service), wanted_slice):
+        hint = f"if it may leave that slice, add `Slice=system.slice` under [Service] with `systemctl edit {quoted}`"
+        raise ServiceError(f"{service} sets Slice={own}, whose limits it would lose", hint=hint)
+    for _, arguments, *_ in bus.unit_property(service, "Service", "ExecStart"):
+        if engine := container_engine(arguments):
+            hint = "run `pinfold pin --container NAME`, and add the option that it prints to the unit's command"
+            raise ServiceError(f"{service} runs {engine}, whose containers run outside the service", hint=hint)
+
+
+def slice_of(bus: SystemdBus, service: str) -> str:
+    """Return the slice in which the service will start next. Raises SystemdError."""
+    return str(bus.unit_property(service, "Service", "Slice"))
+
+
+def drop_in_path(service: str) -> PurePosixPath:
+    """Return the path of the service's drop-in, relative to /etc/systemd/system."""
+    return PurePosixPath(f"{service}.d", _DROP_IN)
+
+
+def _template_slice(service: str) -> str:
+    """Return the default slice of a template's instance (systemd.service(5), "Default Dependencies")."""
+    prefix, is_instance, _ = service.partition("@")
+    escaped = re.sub(r"^\.|[\\-]", lambda found: f"\\x{ord(found[0]):02x}", prefix)
+    return f"system-{escaped}.slice" if is_instance else ""

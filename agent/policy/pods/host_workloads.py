@@ -1,0 +1,72 @@
+"""The pods of `pinfold pin`: a systemd service, or Podman and Docker containers, that run in a slice of their own.
+
+Such a pod has the UID `pin.NAME` and one container. The UID determines the slice's name, so the name is the same after a
+reboot, a resize or a lost state. No kubelet runs these pods, and pinfold cannot restart them, so every edit is a resize.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import re
+from collections.abc import Sequence
+from pathlib import PurePosixPath
+
+from agent.model.pod import Pod
+
+CONTAINER = "main"
+UNIT_ANNOTATION = "pinfold.dev/unit"  # the service that should run in the slice; absent for containers
+
+_NAME = r"[a-z0-9](?:[a-z0-9-]{0,61}[a-z0-9])?"  # an RFC 1123 label
+_UID = re.compile(rf"pin\.{_NAME}", re.ASCII)
+_ENGINES = frozenset({"podman", "docker", "nerdctl", "ctr", "podman-remote", "podman-compose", "docker-compose"})
+_LAUNCHERS = frozenset({"sh", "bash", "dash", "env", "sudo", "nice", "nohup", "setsid", "timeout"})
+_STARTING = frozenset({"run", "start", "restart", "create", "exec", "up", "play"})
+_SAME_CGROUP = re.compile(r"--cgroups[= ](?:disabled|split)\b")  # podman-run(1)
+
+
+def is_host_workload(uid: str) -> bool:
+    """Return whether this is the UID of a pod of `pinfold pin`."""
+    return _UID.fullmatch(uid) is not None
+
+
+def pod_name(name: str) -> str:
+    """Return the pod name for a service or container. A name that has to be changed gets a hash, to keep it unique."""
+    stem = name.removesuffix(".service")
+    if re.fullmatch(_NAME, stem, re.ASCII):
+        return stem
+    words = "-".join(re.findall(r"[a-z0-9]+", stem.replace(r"\x2d", "-").lower()))[:54]
+    digest = hashlib.sha256(stem.encode(errors="surrogatepass")).hexdigest()[:8]
+    return f"{words}-{digest}".lstrip("-")
+
+
+def pod_uid(name: str) -> str:
+    """Return the UID of the pod with this `pod_name`."""
+    return f"pin.{name}"
+
+
+def service_of(pod: Pod) -> str:
+    """Return the service that should run in the pod's slice; "" for containers."""
+    return pod.annotations.get(UNIT_ANNOTATION, "")
+
+
+def workload_slice(root: PurePosixPath, uid: str) -> PurePosixPath:
+    """Return the pod's slice below `root`. In a slice's name, '-' would separate it from its parent."""
+    return root / f"{root.stem}-{uid.replace('-', '_')}.slice"
+
+
+def uid_of_workload_slice(unit: str) -> str:
+    """Return the UID of the pod that owns this slice; "" for any other unit."""
+    uid = unit.removesuffix(".slice").rpartition("-")[2].replace("_", "-")
+    return uid if unit.endswith(".slice") and is_host_workload(uid) else ""
+
+
+def container_engine(command: Sequence[str]) -> str:
+    """Return the engine whose client this command is, if it starts a container outside its own cgroup; otherwise ""."""
+    text = " ".join(command)
+    words = [PurePosixPath(word).name for word in text.split()]
+    if not words or _SAME_CGROUP.search(text):
+        return ""
+    for index, word in enumerate(words if words[0] in _LAUNCHERS else words[:1]):
+        if word in _ENGINES and _STARTING.intersection(words[index:]):
+            return word
+    return ""

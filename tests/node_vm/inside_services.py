@@ -1,0 +1,208 @@
+"""Guest steps for `test_services.py`: docs/standalone.md with Redis, Podman and Docker, then a reboot without an agent."""
+
+from __future__ import annotations
+
+import json
+import os
+import shutil
+from pathlib import Path
+from typing import Any
+
+from tests.node_vm.guest import CGROUP, JOB, install_unit, properties, run_steps, sh, status, until
+
+UNITS = Path("/etc/systemd/system")
+CONFIG = Path("/etc/pinfold/config.yaml")
+REDIS = "redis-server.service"
+WORKER = r"worker@a\x2db.service"
+ALIAS = r"labourer@a\x2db.service"
+# A forking daemon that starts before the agent can. Its first process logs its CPUs.
+WORKER_UNIT = """\
+[Unit]
+Before=pinfold.service
+[Service]
+Type=forking
+User=nobody
+IPAddressDeny=any
+ExecStart=/bin/sh -c 'grep Cpus_allowed_list /proc/self/status; sleep 7777 & sleep 7777 &'
+[Install]
+WantedBy=multi-user.target
+"""
+
+
+def guide(heading: str) -> dict[str, Any]:
+    """Run the commands of a section as an administrator pastes them."""
+    blocks = json.loads((JOB / "guide.json").read_text())[heading]
+    return sh("bash", "-euo", "pipefail", "-c", "\n".join(("cd /root", *blocks)))
+
+
+def process(pid: int | str) -> dict[str, str]:
+    lines = Path(f"/proc/{pid}/status").read_text().splitlines()
+    fields = {name: value.strip() for name, _, value in (line.partition(":") for line in lines)}
+    wanted = ("Pid", "Uid", "Cpus_allowed_list", "CapBnd", "NoNewPrivs", "Seccomp")
+    return {name: fields[name] for name in wanted} | {"cgroup": Path(f"/proc/{pid}/cgroup").read_text().strip()}
+
+
+def service(unit: str) -> dict[str, str]:
+    """Return what the kernel reports about the first process of a service."""
+    facts = properties(unit, "ControlGroup", "ActiveState")
+    group = CGROUP / facts["ControlGroup"].lstrip("/")
+    return facts | process((group / "cgroup.procs").read_text().split()[0])
+
+
+def pods() -> dict[str, Any]:
+    return {pod["name"].partition("-")[0]: pod["containers"][0] | {"phase": pod["phase"]} for pod in status()["pods"]}
+
+
+def files() -> dict[str, str]:
+    """Return everything that pinning writes."""
+    found = [*Path("/etc/pinfold/manifests").iterdir(), *UNITS.glob("*/zz-pinfold.conf")]
+    found += Path("/etc/systemd/system.control").glob("pinfold-*/*")
+    return {str(path): path.read_text() for path in found}
+
+
+def journal(unit: str) -> str:
+    sh("journalctl", "--sync")
+    return str(sh("journalctl", "--boot", f"--unit={unit}", "--output=cat")["said"])
+
+
+def sleepers(seconds: str) -> list[str]:
+    return str(sh("pgrep", "--full", f"^sleep {seconds}$")["said"]).split()
+
+
+def install() -> Any:
+    install_unit((JOB / "systemd/config.yaml").read_text())
+    (UNITS / "worker@.service").write_text(WORKER_UNIT)
+    (UNITS / "labourer@.service").symlink_to("worker@.service")
+    (UNITS / "own.service").write_text("[Service]\nCPUAffinity=0\nExecStart=/bin/sleep 1\n")
+    root = Path("/srv/busybox/bin")
+    root.mkdir(parents=True)
+    shutil.copy("/bin/busybox", root)
+    (root / "grep").symlink_to("busybox")
+    sh("tar", "-C", str(root.parent), "-cf", "/srv/busybox.tar", ".")
+    Path("/etc/docker").mkdir(exist_ok=True)
+    Path("/etc/docker/daemon.json").write_text('{"iptables": false, "bridge": "none"}')
+    return sh("systemctl", "enable", "--now", "pinfold", REDIS, WORKER) | {"redis": service(REDIS)}
+
+
+def pin_service() -> Any:
+    ran = guide("Pin a service")
+    return ran | {
+        "redis": service(REDIS),
+        "memory": (CGROUP / "pinfold.slice/pinfold-pin.redis_server.slice/memory.max").read_text().strip(),
+        "journal": journal(REDIS),
+        "podresources": sh("pinfold", "podresources", "list"),
+    }
+
+
+def resize() -> Any:
+    return guide("Resize it") | {"redis": service(REDIS)}
+
+
+def rejections() -> Any:
+    before = files()
+    ran = {
+        "unknown": sh("pinfold", "pin", "nosuch", "--cpu", "1", "--memory", "64Mi"),
+        "affinity": sh("pinfold", "pin", "own", "--cpu", "1", "--memory", "64Mi"),
+        "too large": sh("pinfold", "pin", REDIS, "--cpu", "8"),
+    }
+    return {"ran": ran, "before": before, "after": files(), "redis": service(REDIS)}
+
+
+def podman() -> Any:
+    sh("podman", "import", "/srv/busybox.tar", "busybox")
+    return guide("Pin a Podman container")
+
+
+def template() -> Any:
+    ran = sh("pinfold", "pin", ALIAS, "--cpu", "2", "--memory", "64Mi")
+    before = {"kernel": service(WORKER), "pod": pods()["worker"]}
+    sh("systemctl", "restart", WORKER)
+    return ran | {"before": before, "kernel": service(WORKER), "pod": pods()["worker"], "sleepers": sleepers("7777")}
+
+
+def own_affinity() -> Any:
+    """Confine the service further, first by its threads' affinity and then by its own cpuset."""
+    pids = [int(pid) for pid in sleepers("7777")]
+    cpus = os.sched_getaffinity(pids[0])
+    for pid in pids:
+        os.sched_setaffinity(pid, {min(cpus)})
+    by_affinity = pods()["worker"]
+    for pid in pids:
+        os.sched_setaffinity(pid, cpus)
+    sh("systemctl", "set-property", "--runtime", WORKER, f"AllowedCPUs={min(cpus)}")
+    by_cpuset = pods()["worker"]
+    sh("systemctl", "set-property", "--runtime", WORKER, "AllowedCPUs=")
+    return {"affinity": by_affinity, "cpuset": by_cpuset}
+
+
+def shrink_while_stopped() -> Any:
+    """Change the allocation of a stopped service, and break the agent for the next boot."""
+    sh("systemctl", "stop", WORKER)
+    left = sleepers("7777")
+    ran = sh("pinfold", "pin", WORKER, "--cpu", "1")
+    CONFIG.write_text(f"{CONFIG.read_text()}noSuchKey: 1\n")
+    return ran | {"left": left, "pods": pods()}
+
+
+def boot_without_agent() -> Any:
+    return {
+        "agent": properties("pinfold", "ActiveState")["ActiveState"],
+        "redis": service(REDIS),
+        "worker": journal(WORKER),
+    }
+
+
+def agent_returns() -> Any:
+    shutil.copy(JOB / "systemd/config.yaml", CONFIG)
+
+    sh("systemctl", "start", "pinfold", "docker")
+    return {"pods": pods(), "redis": service(REDIS), "host": process(os.getpid())}
+
+
+def docker() -> Any:
+    sh("docker", "import", "/srv/busybox.tar", "busybox")
+    return guide("Pin a Docker container")
+
+
+def release() -> Any:
+    ran = sh("pinfold", "release", "--apply")
+    released = {"redis": service(REDIS), "files": files()}
+    sh("pinfold", "pause", "--off")
+    return ran | {"released": released, "redis": service(REDIS)}
+
+
+def unpin_running() -> Any:
+    before = service(WORKER)
+    ran = sh("pinfold", "unpin", WORKER)
+    return ran | {"before": before, "kernel": service(WORKER), "pod": pods()["worker"]}
+
+
+def unpin() -> Any:
+    ran = guide("Unpin")
+    sh("systemctl", "stop", WORKER)
+    until(lambda: not pods() and not list(CGROUP.glob("pinfold.slice/*.slice")), "the slices to be removed", 1.0)
+    return ran | {"redis": service(REDIS), "files": files()}
+
+
+def command() -> Any:
+    return {"Write a pod": guide("Write a pod"), "Run a command in it": guide("Run a command in it")}
+
+
+def supervised_command() -> Any:
+    """Stop one unit that runs `pinfold exec`, and kill every process of another."""
+    script = "setsid sleep {0} & sleep {0}; true"
+    for unit in ("8881", "8882"):
+        sh("systemd-run", f"--unit=w{unit}", "pinfold", "exec", "batch", "main", "--", "sh", "-c", script.format(unit))
+    until(lambda: len(sleepers("888.")) == 4, "the commands to start", 1.0)
+    sh("systemctl", "stop", "w8881")
+    after_stop = {"stopped": sleepers("8881"), "other": sleepers("8882")}
+    sh("systemctl", "kill", "--signal=KILL", "w8882")
+    until(lambda: not sleepers("8882"), "the killed command to end", 1.0)
+    return after_stop | {"killed": sleepers("8882")}
+
+
+if __name__ == "__main__":
+    run_steps(
+        (install, pin_service, resize, rejections, podman, template, own_affinity, shrink_while_stopped),
+        (boot_without_agent, agent_returns, docker, release, unpin_running, unpin, command, supervised_command),
+    )

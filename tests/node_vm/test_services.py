@@ -1,0 +1,133 @@
+"""`pinfold pin` with real systemd, Redis, Podman and Docker: docs/standalone.md is run as written, and the kernel is checked."""
+
+from __future__ import annotations
+
+import json
+import re
+from pathlib import Path
+
+import pytest
+
+from agent.model.cpuset import CPUSet
+from tests.node_vm.scenario import Seen, run_scenario, step
+from tests.systemd.cache import REPOSITORY
+from tests.systemd.document import sections
+
+pytestmark = [pytest.mark.long, pytest.mark.timeout(3600)]
+
+GUIDE = REPOSITORY / "docs/standalone.md"
+CPUS = "Cpus_allowed_list"
+NO_APPARMOR = "apparmor=0"  # Docker would need apparmor_parser, which the image lacks
+
+
+@pytest.fixture(scope="module")
+def everything(pinfold_job: Path, tmp_path_factory: pytest.TempPathFactory) -> Seen:
+    directory = tmp_path_factory.mktemp("services")
+    guide = directory / "guide.json"
+    guide.write_text(json.dumps(sections(GUIDE)))
+    return run_scenario("inside_services", pinfold_job, directory, [guide], boots=(NO_APPARMOR, NO_APPARMOR))
+
+
+def lines(text: str) -> list[str]:
+    """Return the lines without ages and alignment."""
+    return [" ".join(re.sub(r" \d+[sm]$", "", line).split()) for line in text.splitlines()]
+
+
+@pytest.mark.parametrize("heading", sections(GUIDE))
+def test_the_guide_prints_what_it_shows(everything: Seen, heading: str) -> None:
+    steps = {
+        "Pin a service": "pin_service",
+        "Resize it": "resize",
+        "Pin a Podman container": "podman",
+        "Pin a Docker container": "docker",
+        "Unpin": "unpin",
+    }
+    ran = step(everything, steps[heading]) if heading in steps else step(everything, "command")[heading]
+    assert ran["code"] == 0, ran["said"]
+    shown = lines("\n".join(sections(GUIDE, "text").get(heading, ())))
+    assert lines(ran["said"])[: len(shown)] == shown
+
+
+def test_a_pinned_service_keeps_its_user_sandbox_readiness_and_journal(everything: Seen) -> None:
+    before, seen = step(everything, "install")["redis"], step(everything, "pin_service")
+    same = ("Uid", "CapBnd", "NoNewPrivs", "Seccomp", "ActiveState")
+    assert [seen["redis"][name] for name in same] == [before[name] for name in same]
+    assert (before[CPUS], seen["redis"][CPUS], int(seen["memory"])) == ("0-7", "2-3", 256 << 20)
+    assert seen["redis"]["cgroup"].endswith("/pinfold-pin.redis_server.slice/redis-server.service")
+
+
+def test_a_pinned_service_is_listed_in_podresources(everything: Seen) -> None:
+    assert re.search(r"redis-server.*2-3", step(everything, "pin_service")["podresources"]["said"], re.DOTALL)
+
+
+def test_a_resize_moves_the_running_process(everything: Seen) -> None:
+    before, after = step(everything, "pin_service")["redis"], step(everything, "resize")["redis"]
+    assert (after["Pid"], after[CPUS]) == (before["Pid"], "1-3")
+
+
+def test_a_rejected_request_changes_nothing(everything: Seen) -> None:
+    seen = step(everything, "rejections")
+    assert {name: ran["code"] for name, ran in seen["ran"].items()} == {"unknown": 2, "affinity": 2, "too large": 1}
+    assert "unit nosuch.service not found" in seen["ran"]["unknown"]["said"]
+    assert "sets CPUAffinity=" in seen["ran"]["affinity"]["said"]
+    assert (seen["after"], seen["redis"]) == (seen["before"], step(everything, "resize")["redis"])
+
+
+def test_a_service_is_not_applied_until_it_is_restarted(everything: Seen) -> None:
+    before = step(everything, "template")["before"]
+    assert (before["kernel"][CPUS], before["pod"]["enforcement"]) == ("0-7", "not applied")
+    assert r"systemctl restart 'worker@a\x2db.service'" in before["pod"]["enforcementReason"]
+
+
+def test_a_forking_instance_is_pinned_by_its_alias(everything: Seen) -> None:
+    seen = step(everything, "template")
+    assert (seen["kernel"][CPUS], seen["pod"]["enforcement"]) == (seen["pod"]["cpus"], "applied")
+    assert (len(CPUSet.parse(seen["pod"]["cpus"])), len(seen["sleepers"])) == (2, 2)
+    assert step(everything, "shrink_while_stopped")["left"] == []
+
+
+@pytest.mark.parametrize(("how", "setting"), [("affinity", "CPUAffinity="), ("cpuset", "AllowedCPUs=")])
+def test_a_service_that_restricts_itself_is_not_applied(everything: Seen, how: str, setting: str) -> None:
+    pod = step(everything, "own_affinity")[how]
+    assert pod["enforcement"] == "not applied"
+    assert setting in pod["enforcementReason"]
+
+
+def test_services_boot_on_their_latest_cpus_without_the_agent(everything: Seen) -> None:
+    allocated, seen = step(everything, "shrink_while_stopped")["pods"], step(everything, "boot_without_agent")
+    assert (seen["agent"], seen["redis"][CPUS]) == ("failed", "1-3")
+    assert len(CPUSet.parse(allocated["worker"]["cpus"])) == 1
+    assert re.findall(rf"{CPUS}:\s+(\S+)", seen["worker"]) == [allocated["worker"]["cpus"]]
+
+
+def test_the_agent_finds_the_services_where_they_started(everything: Seen) -> None:
+    seen = step(everything, "agent_returns")
+    assert seen["redis"] == step(everything, "boot_without_agent")["redis"]
+    assert {name: pod["enforcement"] for name, pod in seen["pods"].items()} == {
+        "redis": "applied",
+        "worker": "applied",
+        "web": None,
+    }
+
+
+def test_release_also_lifts_the_saved_cpusets(everything: Seen) -> None:
+    seen = step(everything, "release")
+    saved = [text.split()[-1] for path, text in seen["released"]["files"].items() if "AllowedCPUs" in path]
+    assert (seen["released"]["redis"][CPUS], saved) == ("0-7", ["AllowedCPUs=0-7"] * 3)
+    assert seen["redis"][CPUS] == "1-3"
+
+
+def test_an_unpinned_service_keeps_running_and_keeps_its_cpus(everything: Seen) -> None:
+    seen = step(everything, "unpin_running")
+    assert seen["kernel"] == seen["before"]
+    assert (seen["pod"]["phase"], seen["pod"]["cpus"]) == ("terminating", seen["kernel"][CPUS])
+
+
+def test_unpinning_leaves_no_file_behind(everything: Seen) -> None:
+    seen = step(everything, "unpin")
+    assert (seen["files"], seen["redis"]["cgroup"]) == ({}, "0::/system.slice/redis-server.service")
+
+
+def test_a_command_ends_with_the_unit_that_runs_it(everything: Seen) -> None:
+    seen = step(everything, "supervised_command")
+    assert (seen["stopped"], len(seen["other"]), seen["killed"]) == ([], 2, [])

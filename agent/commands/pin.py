@@ -77,7 +77,7 @@ def pin(name: str, cpu: Quantity | None, memory: Quantity | None, container: boo
     Examples:
       pinfold pin redis-server.service --cpu 2 --memory 4Gi && systemctl restart redis-server
       pinfold pin redis-server.service --cpu 4
-      pinfold pin --container web --cpu 2 --memory 1Gi
+      pinfold pin --container shop --cpu 2 --memory 1Gi
     """
     sizes = {resource: amount for resource, amount in ((CPU, cpu), (MEMORY, memory)) if amount is not None}
     for line in pin_workload(_host(socket), name, sizes, container=container):
@@ -95,7 +95,7 @@ def unpin(name: str, container: bool, socket: Path) -> int:
     \b
     Examples:
       pinfold unpin redis-server.service && systemctl restart redis-server
-      pinfold unpin --container web
+      pinfold unpin --container shop
     """
     for line in unpin_workload(_host(socket), name, container=container):
         click.echo(visible(line))
@@ -229,7 +229,8 @@ def _replace(path: Path, text: str, undo: ExitStack) -> None:
 def _write(path: Path, text: str | None) -> None:
     """Write or remove a file durably. Raises DropInError, also for a file that does not begin with MARK."""
     name = PurePosixPath(path.name)
-    host_services.apply(host_services.plan(path.parent, {} if text is None else {name: text}, [name], MARK))
+    changes = host_services.plan(path.parent, {} if text is None else {name: text}, [name], MARK)
+    host_services.apply(changes, prune=path.suffix == ".conf")  # the directory of manifests must stay
 
 
 def _reconcile(host: Host) -> None:

@@ -107,13 +107,16 @@ def plan(
     return tuple(changes)
 
 
-def apply(changes: Iterable[FileChange], files: FileOps | None = None) -> None:
-    """Make the changes, durable when it returns; one that was cut off can be done again. Raises DropInError."""
+def apply(changes: Iterable[FileChange], files: FileOps | None = None, *, prune: bool = True) -> None:
+    """Make the changes, durable when it returns; one that was cut off can be done again. Raises DropInError.
+
+    prune: also remove a directory that has become empty.
+    """
     files = files or FileOps()
     for change in changes:
         try:
             if change.verb is Verb.REMOVE:
-                _remove(change.path, files)
+                _remove(change.path, files, prune=prune)
             elif change.verb is not Verb.KEEP:
                 _write(change.path, change.content, files)
         except OSError as error:
@@ -138,8 +141,9 @@ def _write(path: Path, content: str, files: FileOps) -> None:
     sync_directory(files, path.parent)
 
 
-def _remove(path: Path, files: FileOps) -> None:
+def _remove(path: Path, files: FileOps, *, prune: bool) -> None:
     files.unlink(path)
     sync_directory(files, path.parent)
-    with contextlib.suppress(OSError):  # other drop-ins are in it
-        path.parent.rmdir()
+    if prune:
+        with contextlib.suppress(OSError):  # other drop-ins are in it
+            path.parent.rmdir()

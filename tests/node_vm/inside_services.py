@@ -90,7 +90,7 @@ def pin_service() -> Any:
         "redis": service(REDIS),
         "memory": (CGROUP / "pinfold.slice/pinfold-pin.redis_server.slice/memory.max").read_text().strip(),
         "journal": journal(REDIS),
-        "podresources": sh("pinfold", "podresources", "list"),
+        "podresources": sh("pinfold", "podresources", "check"),
     }
 
 
@@ -192,7 +192,7 @@ def supervised_command() -> Any:
     """Stop one unit that runs `pinfold exec`, and kill every process of another."""
     script = "setsid sleep {0} & sleep {0}; true"
     for unit in ("8881", "8882"):
-        sh("systemd-run", f"--unit=w{unit}", "pinfold", "exec", "batch", "main", "--", "sh", "-c", script.format(unit))
+        sh("systemd-run", f"--unit=w{unit}", "pinfold", "exec", "web", "main", "--", "sh", "-c", script.format(unit))
     until(lambda: len(sleepers("888.")) == 4, "the commands to start", 1.0)
     sh("systemctl", "stop", "w8881")
     after_stop = {"stopped": sleepers("8881"), "other": sleepers("8882")}

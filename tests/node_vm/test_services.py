@@ -106,7 +106,7 @@ def test_the_agent_finds_the_services_where_they_started(everything: Seen) -> No
     assert {name: pod["enforcement"] for name, pod in seen["pods"].items()} == {
         "redis": "applied",
         "worker": "applied",
-        "web": None,
+        "shop": None,
     }
 
 

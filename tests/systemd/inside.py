@@ -88,7 +88,7 @@ def pods() -> dict[str, str]:
 
 
 def follow(sections: dict[str, list[str]], heading: str, between: Callable[[], Any] = bool) -> list[Seen]:
-    """Run the commands of a section of docs/install.md, block by block, as an admin pastes them."""
+    """Run the commands of a section of the guides, block by block, as an admin pastes them."""
     ran = []
     for block in sections[heading]:
         done = run("bash", "-euo", "pipefail", "-c", block, cwd=HOME)
@@ -170,7 +170,7 @@ def journal_of_this() -> Iterator[list[Seen]]:
 
 
 class Steps:
-    """sections: of docs/install.md. parent: the cgroup for everything that is made here."""
+    """sections: of docs/install.md and docs/standalone.md. parent: the cgroup for everything that is made here."""
 
     def __init__(self, sections: dict[str, list[str]], parent: str) -> None:
         self.sections = sections
@@ -237,11 +237,11 @@ class Steps:
         }
 
     def first_pod(self) -> Seen:
-        ran = follow(self.sections, "The first pod", lambda: until("the pod", lambda: "web" in pods()))
+        ran = follow(self.sections, "Write a pod", lambda: until("the pod", lambda: "web" in pods()))
         return {"ran": ran, "pods": pods()}
 
     def exec(self) -> Seen:
-        return {"ran": follow(self.sections, "Running a command in it")}
+        return {"ran": follow(self.sections, "Run a command in it")}
 
     def units(self) -> Seen:
         """units.py, in the program that was installed."""

@@ -51,6 +51,13 @@ OPEN = {
 }
 
 
+def followed_sections() -> dict[str, list[str]]:
+    """Return the installation, and the sections of the standalone guide that do not need cgroup v2."""
+    standalone = sections(REPOSITORY / "docs" / "standalone.md")
+    pod = {heading: standalone[heading] for heading in ("Write a pod", "Run a command in it")}
+    return sections(REPOSITORY / "docs" / "install.md") | pod
+
+
 @pytest.fixture(scope="module")
 def everything(tmp_path_factory: pytest.TempPathFactory) -> Seen:
     """What was seen, by step."""
@@ -65,7 +72,7 @@ def everything(tmp_path_factory: pytest.TempPathFactory) -> Seen:
     for name in ("inside.py", "units.py", "../waiting.py"):
         shutil.copy(Path(__file__).parent / name, job)
     group = f"pinfold-systemd-{os.getpid()}"
-    told = {"parent": group, "sections": sections(REPOSITORY / "docs" / "install.md")}
+    told = {"parent": group, "sections": followed_sections()}
     (job / "install.json").write_text(json.dumps(told))
     boot(root, job, out, {"/wheels": wheels, "/dist": dist}, group)
     seen: Seen = json.loads((out / "seen.json").read_text())
@@ -112,7 +119,7 @@ def test_every_command_of_the_installation_document_works(everything: Seen, name
 
 
 def test_every_section_with_commands_is_followed(everything: Seen) -> None:
-    told = sections(REPOSITORY / "docs" / "install.md")
+    told = followed_sections()
     ran = [each["commands"] for seen in everything.values() for each in seen.get("ran", ())]
     assert sorted(ran) == sorted(block for blocks in told.values() for block in blocks)
 

@@ -50,6 +50,7 @@ class ScriptedManager:
     garbage: bytes = b""
     calls: list[tuple[str, tuple[Any, ...]]] = field(default_factory=list)
     connections: int = 0
+    path: str = ""  # the object of the last call
 
     @contextmanager
     def listening(self, name: str = "run/systemd/private") -> Iterator[None]:
@@ -99,6 +100,7 @@ class ScriptedManager:
 
     def _answer(self, peer: socket.socket, message: Message) -> None:
         member = message.header.fields[HeaderFields.member]
+        self.path = message.header.fields[HeaderFields.path]
         self.calls.append((member, message.body))
         if self.hang_up:
             return

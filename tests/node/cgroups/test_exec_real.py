@@ -277,18 +277,47 @@ def test_without_an_agent_nothing_runs(node: Node) -> None:
     assert "no agent answers" in ran.stderr
 
 
-def test_the_command_outlives_the_agent_and_the_client(node: Node) -> None:
+def test_the_command_outlives_the_agent(node: Node) -> None:
     with node.running("sh", "-c", "echo up; exec sleep 600") as client:
-        (pid,) = node.groups.processes(DB)
+        pids = node.groups.processes(DB)
         node.stop()
-        client.kill()
-        client.wait()
-        assert node.groups.processes(DB) == (pid,)
-        assert affinity(pid) == node.cpus
         node.start()
-        assert node.groups.alive(DB)
-        os.kill(pid, signal.SIGTERM)
-        wait_until(lambda: not node.groups.alive(DB))
+        assert node.groups.processes(DB) == pids
+        assert {affinity(pid) for pid in pids} == {node.cpus}
+        assert client.poll() is None
+
+
+@pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGKILL])
+def test_the_command_and_its_descendants_end_with_the_client(node: Node, number: signal.Signals) -> None:
+    with node.running("sh", "-c", "echo up; exec sleep 600") as other:
+        bystanders = node.groups.processes(DB)
+        with node.running("sh", "-c", "(setsid sleep 600 &); sleep 600 & echo up; wait") as client:
+            client.send_signal(number)
+            assert client.wait(SECONDS) == -number
+            wait_until(lambda: node.groups.processes(DB) == bystanders)
+            assert other.poll() is None
+
+
+def test_a_sigkill_to_the_process_group_also_ends_detached_descendants(node: Node) -> None:
+    argv = node.argv("sh", "-c", "setsid sh -c 'echo up; exec sleep 600'; true")
+    with subprocess.Popen(argv, stdout=subprocess.PIPE, start_new_session=True) as client:
+        assert client.stdout is not None
+        assert client.stdout.readline() == b"up\n"
+        os.killpg(client.pid, signal.SIGKILL)
+    wait_until(lambda: not node.groups.alive(DB))
+
+
+def test_a_command_that_exits_on_its_own_may_leave_a_daemon(node: Node) -> None:
+    with node.running("sh", "-c", "sleep 600 & echo up") as client:
+        assert client.wait(SECONDS) == 0
+        assert len(node.groups.processes(DB)) == 1
+
+
+def test_the_client_of_a_container_engine_runs_with_a_warning(node: Node, tmp_path: Path) -> None:
+    (tmp_path / "podman").symlink_to("/bin/sh")
+    ran = node.run(str(tmp_path / "podman"), "-c", "exit 7", "run")
+    assert ran.returncode == 7
+    assert "warning: only the podman client is pinned" in ran.stderr
 
 
 def test_an_agent_that_comes_back_learns_of_the_end_of_an_init_container(node: Node) -> None:

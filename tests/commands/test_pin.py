@@ -1,0 +1,350 @@
+"""`pinfold pin` and `unpin` with the real loop and control socket, on a scripted systemd and cgroup v2 kernel."""
+
+from __future__ import annotations
+
+import os
+import re
+import shutil
+import time
+from contextlib import contextmanager
+from dataclasses import replace
+from pathlib import PurePosixPath
+
+import pytest
+from click.testing import CliRunner
+
+from agent.commands.pin import Host, pin, pin_workload, unpin_workload
+from agent.daemon.backends import observe_only
+from agent.daemon.enforcement import Enforcement
+from agent.daemon.state import LoopOptions
+from agent.errors import AgentError
+from agent.model.cpuset import CPUSet
+from agent.model.quantity import Quantity
+from agent.node.cgroups.enforcer import CgroupEnforcer
+from agent.node.cgroups.exec import ExecCgroups
+from agent.node.cgroups.hierarchy import detect
+from agent.node.cgroups.slices import WorkloadSlices
+from agent.node.cgroups.systemd import SystemdBus
+from agent.node.cgroups.units import UnitWriter
+from agent.serve.control import ControlServer
+from agent.serve.control_client import ControlClient
+from tests.daemon.loops import looping
+from tests.node.cgroups.scripted_cgroup2 import ScriptedV2
+from tests.node.cgroups.scripted_manager import ScriptedManager
+from tests.state_managers import rules, started
+
+ROOT = PurePosixPath("pinfold.slice")
+SLICE = "pinfold-pin.db.slice"
+PID = 1 << 23  # above every pid_max, so it has no threads to inspect
+UNSET = dict.fromkeys(("CPUAffinity", "AllowedCPUs", "AllowedMemoryNodes", "NUMAMask"), b"")
+SERVICE = {
+    **UNSET,
+    **{"LoadState": "loaded", "Transient": False, "ExecStart": [], "KillMode": "control-group"},
+    **{"Slice": "system.slice", "ControlGroup": "", "MainPID": 0},
+}
+SIGNATURES = {str: "s", bool: "b", int: "u", bytes: "ay"}
+
+
+class Node:
+    """A machine with db.service and 8 CPUs, of which CPU 0 is reserved."""
+
+    def __init__(self, folder):
+        self.folder, self.kernel = folder, ScriptedV2(folder / "cgroup")
+        self.hierarchy = detect(self.kernel.root, self.kernel)
+        self.manager, self.bus = ScriptedManager(folder, act=self.act), SystemdBus(folder)
+        self.saved, self.manifests = folder / "system.control", folder / "manifests"
+        self.manifests.mkdir()
+        self.host = Host(ControlClient(folder / "control.sock"), self.bus, folder / "system")
+        self.db, self.overriding_slice = dict(SERVICE), ""
+
+    def act(self, member, body):
+        match member:
+            case "Get":
+                value = self.property(re.sub("_(..)", lambda m: chr(int(m[1], 16)), self.manager.path), body[1])
+                kind = SIGNATURES.get(type(value), "a(sas)" if body[1] == "ExecStart" else "as")
+                return "v", ((kind, value),)
+            case "Reload":
+                drop_ins = [each.read_text().rpartition("=")[2].strip() for each in self.host.units.glob("db.*/*")]
+                self.db["Slice"] = self.overriding_slice or next(iter(drop_ins), "system.slice")
+            case "SetUnitProperties" if body[0] != ROOT.name:
+                if not body[1] and (cpus := dict(body[2]).get("AllowedCPUs")):
+                    (self.saved / f"{body[0]}.d").mkdir(parents=True, exist_ok=True)
+                    (self.saved / f"{body[0]}.d/cpus").write_text(str(CPUSet(int.from_bytes(cpus[1], "little"))))
+                if self.hierarchy.exists(ROOT / body[0]):
+                    self.realize(body[0])
+            case "StartUnit":
+                self.realize(body[0])
+            case "StopUnit":
+                self.hierarchy.remove(ROOT / body[0])
+            case "RevertUnitFiles":
+                shutil.rmtree(self.saved / f"{body[0][0]}.d")
+        return "", ()
+
+    def property(self, path, name):
+        unit = path.rpartition("/")[2].replace("alias", "db")
+        if name == "RequiredBy":
+            return ["db.service"] if self.db["Slice"] == unit else []
+        return {"Id": unit, **(self.db if unit == "db.service" else {"LoadState": "not-found"})}[name]
+
+    def realize(self, unit):
+        self.hierarchy.create(ROOT / unit)
+        if (saved := self.saved / f"{unit}.d/cpus").exists():
+            self.kernel.write(self.kernel.root / ROOT / unit / "cpuset.cpus", saved.read_text())
+
+    def restart(self, pid=PID):
+        self.stop()
+        group = PurePosixPath(self.db["Slice"], "db.service")
+        if self.db["Slice"] == SLICE:
+            self.realize(SLICE)
+            group = ROOT / group
+        self.hierarchy.create(group)
+        self.kernel.run(group, pid)
+        self.db.update(ControlGroup=f"/{group}", MainPID=pid)
+
+    def stop(self):
+        self.kernel.end(self.db["MainPID"])
+        self.db.update(ControlGroup="", MainPID=0)
+
+    def reboot(self):
+        self.stop()
+        self.hierarchy.remove(ROOT)
+
+    def enforcement(self):
+        slices, units = WorkloadSlices(self.hierarchy, ROOT, self.bus, self.saved), UnitWriter(self.hierarchy, self.bus)
+        enforcer = CgroupEnforcer(units, slices.find, time.monotonic, hold=units.hold)
+        cgroups = ExecCgroups(self.hierarchy)
+        return Enforcement(enforcer=enforcer, exec_cgroups=cgroups, slices=slices, hierarchy=self.hierarchy)
+
+    @contextmanager
+    def agent(self, enforcement=None):
+        with (
+            started(self.folder / "state", rules(options=LoopOptions(manifests=self.manifests))) as state_manager,
+            looping(state_manager, enforcement or self.enforcement()) as daemon,
+            ControlServer(self.folder / "control.sock", daemon.inbox.call),
+        ):
+            yield
+
+    def pin(self, name="db", *, container=False, **sizes):
+        amounts = {resource: Quantity.parse(text) for resource, text in sizes.items()}
+        return pin_workload(self.host, name, amounts, container=container)
+
+    def unpin(self, name="db", *, container=False):
+        return unpin_workload(self.host, name, container=container)
+
+    def pods(self):
+        pods = self.host.agent.call("status", {})["pods"]
+        return {pod["name"]: {**pod["containers"][0], "phase": pod["phase"]} for pod in pods}
+
+    def cpus(self):
+        """Return the CPUs of the service's process, according to the kernel."""
+        return str(self.hierarchy.observe(PurePosixPath(self.db["ControlGroup"][1:])).effective)
+
+    def files(self):
+        found = (path for folder in (self.manifests, self.host.units, self.saved) for path in folder.rglob("*"))
+        return {path: path.read_text() for path in found if path.is_file()}
+
+
+@pytest.fixture
+def machine(tmp_path):
+    made = Node(tmp_path)
+    with made.manager.listening():
+        yield made
+
+
+@pytest.fixture
+def node(machine):
+    with machine.agent():
+        yield machine
+
+
+@pytest.fixture
+def pinned(node):
+    node.pin(cpu="2", memory="1Gi")
+    node.restart()
+    return node
+
+
+def test_a_running_service_is_applied_only_after_its_restart(node):
+    node.restart()
+    first, second = node.pin("alias", cpu="2", memory="1Gi")
+    assert first == "db.service: exclusive CPUs 1-2 (pod default/db)"
+    assert second.endswith("still runs in /system.slice/db.service; run `systemctl restart db.service`")
+    assert (node.cpus(), node.pods()["db"]["enforcement"]) == ("0-7", "not applied")
+    node.restart()
+    assert (node.cpus(), node.pods()["db"]["enforcement"], node.pods()["db"]["phase"]) == ("1-2", "applied", "running")
+
+
+def test_a_stopped_service_has_no_verdict(pinned):
+    pinned.stop()
+    assert pinned.pods()["db"]["enforcement"] is None
+
+
+def test_a_container_gets_a_slice_and_no_drop_in(node):
+    lines = node.pin("shop", container=True, cpu="1", memory="1Gi")
+    assert lines[1] == "Start it with --cgroup-parent=pinfold-pin.shop.slice"
+    assert str(node.hierarchy.observe(ROOT / "pinfold-pin.shop.slice").effective) == "1"
+    assert node.unpin("shop", container=True) == ["container shop is unpinned, and its CPUs are released"]
+    assert (node.files(), node.hierarchy.children(ROOT)) == ({}, [])
+
+
+def test_a_fraction_is_reported_as_shared(node):
+    assert node.pin(cpu="500m", memory="1Gi")[0].startswith("db.service: shared CPUs 0-7")
+
+
+@pytest.mark.parametrize("count", [1, 4])
+def test_pinning_again_resizes_without_a_feature_gate(pinned, count):
+    assert pinned.pin(cpu=str(count))[1] == "It runs on them now"
+    assert len(CPUSet.parse(pinned.cpus())) == count
+    assert (pinned.saved / f"{SLICE}.d/cpus").read_text() == pinned.cpus()
+    assert "memory: 1Gi" in (pinned.manifests / "pin-db.yaml").read_text()
+
+
+@pytest.mark.parametrize(
+    ("name", "container", "cpu", "status", "message"),
+    [
+        ("nosuch", False, "1", 2, "unit nosuch.service not found"),
+        ("db.socket", False, "1", 2, "is not a service"),
+        ("db@", False, "1", 2, "is a template"),
+        ("../db", False, "1", 2, "not a valid unit name"),
+        ("db", True, "1", 2, "belongs to db.service"),
+        ("shop", True, "6", 1, "does not fit"),
+        ("db", False, "8", 1, "cannot be resized"),
+        ("db", False, "1500m", 1, "cannot be resized"),
+    ],
+)
+def test_a_rejected_request_changes_nothing(pinned, name, container, cpu, status, message):
+    before = pinned.pods(), pinned.files()
+    with pytest.raises(AgentError, match=message) as caught:
+        pinned.pin(name, container=container, cpu=cpu, memory="1Gi")
+    assert (caught.value.exit_status, bool(caught.value.hint)) == (status, True)
+    assert (pinned.pods()["db"]["cpus"], pinned.files(), pinned.cpus()) == (before[0]["db"]["cpus"], before[1], "1-2")
+    assert [pod["resize"] for pod in pinned.host.agent.call("status", {})["pods"]] == ["none"]
+
+
+@pytest.mark.parametrize(
+    ("settings", "message"),
+    [
+        *(({name: b"\x01"}, f"sets {name}=") for name in UNSET),
+        ({"Slice": "databases.slice"}, "sets Slice=databases.slice"),
+        ({"LoadState": "masked"}, "masked"),
+        ({"Transient": True}, "transient"),
+        ({"ExecStart": [("/bin/podman", ["podman", "run", "db"])]}, "runs podman"),
+    ],
+)
+def test_a_unit_with_conflicting_settings_is_rejected(node, settings, message):
+    node.db.update(settings)
+    with pytest.raises(AgentError, match=message):
+        node.pin(cpu="1", memory="1Gi")
+    assert (node.pods(), node.files()) == ({}, {})
+
+
+def test_a_later_drop_in_rolls_the_pin_back(node):
+    node.overriding_slice = "system.slice"
+    with pytest.raises(AgentError, match=r"a drop-in after zz-pinfold\.conf sets Slice=system\.slice"):
+        node.pin(cpu="1", memory="1Gi")
+    assert (node.pods(), node.files()) == ({}, {})
+
+
+def test_files_and_pods_of_others_are_left_alone(node):
+    other = "{apiVersion: v1, kind: Pod, metadata: {name: db}, spec: {containers: [{name: a, image: b}]}}"
+    (node.manifests / "mine.yaml").write_text(other)
+    (node.manifests / "pin-shop.yaml").write_text("# mine")
+    node.host.agent.call("look", {})
+    before = node.files()
+    for name, message in (("db", "another pod is named default/db"), ("shop", "not written by pinfold")):
+        with pytest.raises(AgentError, match=message):
+            node.pin(name, container=True, cpu="1", memory="1Gi")
+    assert node.files() == before
+
+
+def test_a_paused_node_rejects_a_resize(pinned):
+    pinned.host.agent.call("pause", {"on": True})
+    with pytest.raises(AgentError, match="has not applied the manifest"):
+        pinned.pin(cpu="3")
+    assert "cpu: '2'" in (pinned.manifests / "pin-db.yaml").read_text()
+
+
+def test_a_slice_that_was_overridden_later_is_named(pinned):
+    pinned.db["Slice"] = "other.slice"
+    pinned.restart()
+    assert "has Slice=other.slice" in pinned.pods()["db"]["enforcementReason"]
+
+
+def test_a_main_process_that_left_its_unit_is_not_applied(pinned):
+    pinned.kernel.end(PID)
+    assert "has left the unit's cgroup" in pinned.pods()["db"]["enforcementReason"]
+
+
+def test_a_narrower_cpuset_of_the_unit_is_not_applied(pinned):
+    pinned.kernel.write(pinned.kernel.root / ROOT / SLICE / "db.service/cpuset.cpus", "2")
+    assert "the CPUs are 2, not 1-2; remove AllowedCPUs=" in pinned.pods()["db"]["enforcementReason"]
+
+
+def test_threads_with_another_affinity_are_not_applied(pinned):
+    if os.sched_getaffinity(0) == {1, 2}:
+        pytest.skip("the test process has exactly the allocated CPUs")
+    pinned.restart(os.getpid())
+    assert "remove CPUAffinity=" in pinned.pods()["db"]["enforcementReason"]
+
+
+def test_an_unpinned_service_keeps_its_cpus_until_it_restarts(pinned):
+    assert "keeps its CPUs" in pinned.unpin()[0]
+    assert (pinned.cpus(), pinned.pods()["db"]["phase"]) == ("1-2", "terminating")
+    with pytest.raises(AgentError, match="does not fit"):
+        pinned.pin("shop", container=True, cpu="6", memory="1Gi")
+    pinned.restart()
+    pinned.host.agent.call("look", {})
+    assert (pinned.cpus(), pinned.pods(), pinned.files(), pinned.hierarchy.children(ROOT)) == ("0-7", {}, {}, [])
+    with pytest.raises(AgentError, match=r"db\.service is not pinned"):
+        pinned.unpin()
+
+
+def test_pinning_again_cancels_the_unpin(pinned):
+    pinned.unpin()
+    assert pinned.pin(cpu="3", memory="1Gi")[1] == "It runs on them now"
+    assert (pinned.cpus(), pinned.pods()["db"]["phase"]) == ("1-3", "running")
+
+
+def test_a_slice_that_a_service_requires_is_not_stopped_and_loses_its_exclusive_cpus(pinned):
+    pinned.stop()
+    (pinned.manifests / "pin-db.yaml").unlink()
+    pinned.host.agent.call("look", {})
+    assert "StopUnit" not in [member for member, _ in pinned.manager.calls]
+    pinned.restart()
+    assert (pinned.pods(), pinned.cpus()) == ({}, "0-7")
+
+
+def test_a_service_boots_on_its_cpus_and_keeps_them_although_the_state_is_lost(machine):
+    with machine.agent():
+        machine.pin("shop", container=True, cpu="1", memory="1Gi")
+        machine.pin(cpu="2", memory="1Gi")
+    machine.reboot()
+    machine.restart()
+    assert machine.cpus() == "2-3"
+    shutil.rmtree(machine.folder / "state")
+    with machine.agent():
+        assert (machine.cpus(), machine.pods()["db"]["enforcement"]) == ("2-3", "applied")
+
+
+def test_saved_cpus_are_removed_if_the_machine_reboots_after_an_unpin(machine):
+    with machine.agent():
+        machine.pin(cpu="2", memory="1Gi")
+        machine.restart()
+        machine.unpin()
+    machine.reboot()
+    with machine.agent():
+        assert (machine.pods(), machine.files()) == ({}, {})
+
+
+def test_a_node_without_systemd_or_enforcement_is_rejected(machine):
+    without_systemd = replace(machine.enforcement(), slices=WorkloadSlices(machine.hierarchy, ROOT, None))
+    for enforcement, message in ((without_systemd, "through systemd"), (observe_only(), "backend is none")):
+        with machine.agent(enforcement), pytest.raises(AgentError, match=message):
+            machine.pin(cpu="1", memory="1Gi")
+    assert machine.files() == {}
+
+
+@pytest.mark.parametrize("option", ["--cpu=0", "--cpu=-1", "--cpu=two", "--memory=512", "--memory=4m", "--memory=4GB"])
+def test_an_invalid_size_is_a_usage_error(tmp_path, option):
+    result = CliRunner().invoke(pin, ["db", option, f"--socket={tmp_path}/none"])
+    assert (result.exit_code, option.partition("=")[0] in result.output) == (2, True)

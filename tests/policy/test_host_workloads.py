@@ -1,0 +1,56 @@
+"""Names of the pods of `pinfold pin`, and the detection of container engines."""
+
+from __future__ import annotations
+
+import shlex
+from pathlib import PurePosixPath
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from agent.policy.cgroups.systemd_units import pod_slice, unit_of
+from agent.policy.pods.host_workloads import (
+    container_engine,
+    pod_name,
+    pod_uid,
+    uid_of_workload_slice,
+    workload_slice,
+)
+
+ROOT = PurePosixPath("pinfold.slice")
+
+
+@given(st.text(max_size=300) | st.text("ab-_@.\\", max_size=80))
+def test_every_name_has_a_valid_slice_that_identifies_its_pod(name: str) -> None:
+    uid = pod_uid(pod_name(name))
+    group = workload_slice(ROOT, uid)
+    assert (unit_of(group), group.name.count("-")) == (group.name, 1)
+    assert uid_of_workload_slice(group.name) == uid
+
+
+def test_similar_units_get_different_pods() -> None:
+    stems = ("a-b", "a_b", "a@b", "A-b", "a.b", r"a\x2db", "a" * 100 + "1", "a" * 100 + "2")
+    assert len({pod_name(f"{stem}.service") for stem in stems}) == len(stems)
+
+
+def test_other_units_belong_to_no_pinned_pod() -> None:
+    others = ("pinfold.slice", "pinfold-admins.slice", "pinfold-pin.a.scope", pod_slice(ROOT, "x-pin.a").name)
+    assert [uid_of_workload_slice(unit) for unit in others] == [""] * len(others)
+
+
+@pytest.mark.parametrize(
+    ("command", "engine"),
+    [
+        ("/usr/bin/podman run --rm busybox", "podman"),
+        ("docker compose up", "docker"),
+        ("sh -c 'exec docker start -a web'", "docker"),
+        ("podman run --cgroups=split busybox", ""),
+        ("podman run --cgroups disabled busybox", ""),
+        ("podman system service", ""),
+        ("grep docker run", ""),
+        ("''", ""),
+    ],
+)
+def test_only_a_client_that_starts_a_container_elsewhere_counts(command: str, engine: str) -> None:
+    assert container_engine(shlex.split(command)) == engine

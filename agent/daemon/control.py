@@ -18,6 +18,7 @@ from agent.daemon.interference import InterferenceMeter
 from agent.daemon.state import StateManager
 from agent.errors import AgentError, BadInputError
 from agent.formats.explanation import Explanation, explain, explain_each
+from agent.formats.manifests import decode_manifests
 from agent.formats.pod_names import full_names, similar_pod
 from agent.formats.pod_templates import decode_templates
 from agent.formats.status import encode_status, encode_steps

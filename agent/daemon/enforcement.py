@@ -173,9 +173,9 @@ class Enforcement:
         if self._opened_for is not None and self._opened_for is not target.machine:
             self.open()
         self._opened_for = target.machine
-        self._set_weight(target)
         known = frozenset(self.kubelet.listed) if self.kubelet is not None else frozenset()
         unstarted = self.slices.start(target.state.pods, self._intents_of(target)) if self.slices is not None else {}
+        self._set_weight(target)
         seen, tasks = self.located = self._observe(target)
         self._pinned = known
         if last is not None and target.same_as(last.target) and (seen, tasks) == (last.seen, last.tasks):

@@ -39,8 +39,13 @@ PID = 1 << 23  # above every pid_max, so it has no threads to inspect
 UNSET = dict.fromkeys(("CPUAffinity", "AllowedCPUs", "AllowedMemoryNodes", "NUMAMask"), b"")
 SERVICE = {
     **UNSET,
-    **{"LoadState": "loaded", "Transient": False, "ExecStart": [], "KillMode": "control-group"},
-    **{"Slice": "system.slice", "ControlGroup": "", "MainPID": 0},
+    "LoadState": "loaded",
+    "Transient": False,
+    "ExecStart": [],
+    "KillMode": "control-group",
+    "Slice": "system.slice",
+    "ControlGroup": "",
+    "MainPID": 0,
 }
 SIGNATURES = {str: "s", bool: "b", int: "u", bytes: "ay"}
 

@@ -24,7 +24,7 @@ from agent.model.quantity import Quantity, QuantityError
 from agent.node import host_services, services
 from agent.node.cgroups.systemd import SystemdBus
 from agent.policy.pods.host_workloads import CONTAINER, UNIT_ANNOTATION, pod_name, pod_uid, service_of
-from agent.serve.control_client import AgentNotRunningError, ControlClient
+from agent.serve.control_client import AgentNotRunningError, ControlClient, PinRejectedError
 
 MARK = "# Written by `pinfold pin`; `pinfold unpin` removes it."
 UNIT_DIRECTORY = Path("/etc/systemd/system")
@@ -125,6 +125,7 @@ def pin_workload(host: Host, name: str, sizes: Mapping[str, Quantity], *, contai
         host.agent.call("pin-confirm", {"manifest": text})
         if service:  # only now: the service must not start in a slice that has no CPUs yet
             _join(host, service, unit, undo)
+            host.agent.call("pin-confirm", {"manifest": text})
         status = _status(host, pod)
         if status is None:
             raise AgentError(f"{path} was removed while the command ran", hint="repeat the command")
@@ -202,9 +203,7 @@ def _status(host: Host, pod: str) -> Mapping[str, Any] | None:
 def _check_admission(host: Host, pod: str, manifest: str) -> None:
     result = host.agent.call("explain", {"manifest": manifest})["pods"][0]["json"]
     if not result["admitted"]:
-        error = AgentError(f"pod default/{pod} does not fit: {result['message']}", hint=result["hint"])
-        error.exit_status = 1
-        raise error
+        raise PinRejectedError(f"pod default/{pod} does not fit: {result['message']}", hint=result["hint"] or None)
 
 
 def _join(host: Host, service: str, unit: str, undo: ExitStack) -> None:

@@ -243,6 +243,7 @@ class ControlMethods:
 
     def _confirm_pin(self, manifest: str) -> None:
         """Apply a manifest that `pinfold pin` has just written. Raises AgentError if it does not take effect."""
+        require_slices(self.enforcement).retry_now()
         self.reconcile(resync=True)
         found = decode_manifests(manifest.encode(errors="surrogatepass"), "manifest")
         if found.problems:

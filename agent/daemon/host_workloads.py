@@ -14,13 +14,7 @@ from agent.node.cgroups.slices import WorkloadSlices
 from agent.policy.cgroups.names import ContainerCgroup
 from agent.policy.pods.host_workloads import CONTAINER, is_host_workload
 from agent.policy.resize.state import same_sizes
-
-
-class PinRejectedError(AgentError):
-    """The node has no room for the request."""
-
-    exit_status = 1
-    hint = "request less, or see `pinfold status` for what is free"
+from agent.serve.control_client import PinRejectedError
 
 
 def manifest_directory(configured: Path | None) -> Path:

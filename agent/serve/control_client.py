@@ -35,6 +35,13 @@ class ControlSocketError(AgentError):
     """The control socket cannot be used, or its answer cannot be read."""
 
 
+class PinRejectedError(AgentError):
+    """The node has no room for a request of `pinfold pin`."""
+
+    exit_status = 1
+    hint = "request less, or see `pinfold status` for what is free"
+
+
 class RemoteError(AgentError):
     """The agent's own error, as it would have been shown there. kind: its type's name."""
 

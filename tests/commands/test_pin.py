@@ -26,12 +26,13 @@ from agent.node.cgroups.hierarchy import detect
 from agent.node.cgroups.slices import WorkloadSlices
 from agent.node.cgroups.systemd import SystemdBus
 from agent.node.cgroups.units import UnitWriter
+from agent.policy.managers import ManagerConfig, start
 from agent.serve.control import ControlServer
 from agent.serve.control_client import ControlClient
 from tests.daemon.loops import looping
 from tests.node.cgroups.scripted_cgroup2 import ScriptedV2
 from tests.node.cgroups.scripted_manager import ScriptedManager
-from tests.state_managers import rules, started
+from tests.state_managers import T8, rules, started
 
 ROOT = PurePosixPath("pinfold.slice")
 SLICE = "pinfold-pin.db.slice"
@@ -121,9 +122,11 @@ class Node:
         return Enforcement(enforcer=enforcer, exec_cgroups=cgroups, slices=slices, hierarchy=self.hierarchy)
 
     @contextmanager
-    def agent(self, enforcement=None):
+    def agent(self, enforcement=None, managers=None):
         with (
-            started(self.folder / "state", rules(options=LoopOptions(manifests=self.manifests))) as state_manager,
+            started(
+                self.folder / "state", rules(managers, options=LoopOptions(manifests=self.manifests))
+            ) as state_manager,
             looping(state_manager, enforcement or self.enforcement()) as daemon,
             ControlServer(self.folder / "control.sock", daemon.inbox.call),
         ):
@@ -339,6 +342,16 @@ def test_saved_cpus_are_removed_if_the_machine_reboots_after_an_unpin(machine):
     machine.reboot()
     with machine.agent():
         assert (machine.pods(), machine.files()) == ({}, {})
+
+
+def test_saved_cpus_are_cleared_once_the_cpu_policy_is_none(machine):
+    with machine.agent():
+        machine.pin(cpu="2", memory="1Gi")
+    machine.reboot()
+    shutil.rmtree(machine.folder / "state")
+    with machine.agent(managers=start(T8, ManagerConfig())):
+        machine.restart()
+        assert machine.cpus() == "0-7"
 
 
 def test_a_node_without_systemd_or_enforcement_is_rejected(machine):

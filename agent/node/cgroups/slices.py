@@ -21,7 +21,7 @@ from agent.node.cgroups.systemd import SystemdBus, wait_for_unit
 from agent.policy.cgroups.intents import Intents
 from agent.policy.cgroups.names import CgroupKey, ContainerCgroup
 from agent.policy.cgroups.settings import Observed
-from agent.policy.cgroups.systemd_units import NO_SETS, properties_of
+from agent.policy.cgroups.systemd_units import NO_SETS, Property, properties_of, unset_sets
 from agent.policy.cgroups.tasks import Place, Tasks
 from agent.policy.cgroups.verification import outside_slice, restricted_in_slice
 from agent.policy.pods.host_workloads import (
@@ -54,11 +54,17 @@ class WorkloadSlices:
         self._root = root
         self._bus = bus
         self._properties = properties
+        self._unset: dict[str, tuple[Property, ...]] = {}  # by UID: the sets that were last cleared
 
     @property
     def can_start(self) -> bool:
         """Whether new slices can be created."""
         return self._bus is not None
+
+    def retry_now(self) -> None:
+        """Call systemd again even if it has just timed out, as it may during a daemon-reload."""
+        if self._bus is not None:
+            self._bus.retry_now()
 
     def group(self, uid: str) -> PurePosixPath:
         """Return a pod's slice."""
@@ -78,15 +84,23 @@ class WorkloadSlices:
         The slice of a stopped service is active too, so that its persistent properties follow the allocation.
         """
         faults: dict[CgroupKey, CgroupError] = {}
+        cleared, self._unset = self._unset, {}
         for uid in filter(is_host_workload, uids):
+            if self._bus is None:
+                break
             key, group = ContainerCgroup(uid, CONTAINER), self.group(uid)
-            if self._bus is not None and not self._hierarchy.exists(group):
-                try:
-                    self._bus.set_properties(group.name, properties_of(intents.of(key).settings))
+            settings = intents.of(key).settings
+            unset = unset_sets(settings, keep_cpus=bool(intents.exclusive))
+            try:
+                if unset and unset != cleared.get(uid):  # a set of an earlier policy would otherwise persist forever
+                    self._bus.set_properties(group.name, unset)
+                self._unset[uid] = unset
+                if not self._hierarchy.exists(group):
+                    self._bus.set_properties(group.name, properties_of(settings))
                     self._bus.start(group.name)
                     wait_for_unit(partial(self._hierarchy.exists, group), group.name)
-                except CgroupError as error:
-                    faults[key] = error
+            except CgroupError as error:
+                faults[key] = error
         return faults
 
     def sweep(self, uids: Collection[str]) -> Mapping[CgroupKey, CgroupError]:

@@ -93,6 +93,10 @@ class SystemdBus:
         """Whether there is a socket to ask at."""
         return any(path.is_socket() for path in self._sockets)
 
+    def retry_now(self) -> None:
+        """End the pause after a timeout, for a request that an administrator waits for."""
+        self._quiet = None
+
     def version(self) -> int:
         """252 for "252 (252.30-1~deb12u2)"; 0 where it says no number. Raises SystemdError."""
         found = re.match(r"\d+", self._property("Version"))

@@ -55,6 +55,12 @@ def properties_of(settings: Settings) -> tuple[Property, ...]:
     return tuple(found)
 
 
+def unset_sets(settings: Settings, *, keep_cpus: bool) -> tuple[Property, ...]:
+    """Return the properties that clear the sets which these settings lack. keep_cpus: never clear the CPUs."""
+    lacks = {"AllowedMemoryNodes": settings.mems is None, "AllowedCPUs": settings.cpus is None and not keep_cpus}
+    return tuple(each for each in NO_SETS if lacks[each[0]])
+
+
 def whole_percents(settings: Settings) -> Settings:
     """What of these settings a property can say as it is: all but a quota that is no whole percent."""
     exact = settings.quota_us in (None, NO_LIMIT) or (settings.quota_us or 0) % _PERCENT_US == 0

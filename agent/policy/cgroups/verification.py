@@ -8,7 +8,7 @@ from __future__ import annotations
 import shlex
 from collections import Counter
 from collections.abc import Collection, Iterator, Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from enum import StrEnum
 
 from agent.model.cpuset import CPUSet
@@ -160,9 +160,9 @@ def restricted_in_slice(unit: str, own: Observed, child: Observed | None, affini
     own, child: the cgroups of the slice and of the unit; None if the unit has no cpuset.
     affinity: the CPUs that any of the unit's threads may use; empty if they have exited.
     """
-    if child is not None and (narrower := _restrictions(own, child)):
-        settings = "AllowedCPUs=, AllowedMemoryNodes= and CPUQuota= (for a container, --cpuset-* and --cpus)"
-        return f"{unit} has its own limits: {narrower}; remove {settings}, then restart it"
+    if child is not None and (narrower := _restrictions(own, replace(child, quota_us=None))):
+        settings = "AllowedCPUs= and AllowedMemoryNodes= (for a container, --cpuset-cpus and --cpuset-mems)"
+        return f"{unit} has its own cpuset: {narrower}; remove {settings}, then restart it"
     if affinity and affinity != own.effective:
         remedy = "remove CPUAffinity= from the unit and from system.conf, or the program's own affinity setting"
         return f"the threads of {unit} may use CPUs {affinity}, not {own.effective}; {remedy}, then restart it"

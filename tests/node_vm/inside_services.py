@@ -12,10 +12,12 @@ from tests.node_vm.guest import CGROUP, JOB, install_unit, properties, run_steps
 
 UNITS = Path("/etc/systemd/system")
 CONFIG = Path("/etc/pinfold/config.yaml")
+REPORTS = Path("/var/lib/pinfold/reports")
+MORE_CONFIG = f"reports: {{spool: {{directory: {REPORTS}}}}}\n"
 REDIS = "redis-server.service"
 WORKER = r"worker@a\x2db.service"
 ALIAS = r"labourer@a\x2db.service"
-# A forking daemon that starts before the agent can. Its first process logs its CPUs.
+# A forking daemon that starts before the agent can. It logs its first CPUs, and tries to send to loopback.
 WORKER_UNIT = """\
 [Unit]
 Before=pinfold.service
@@ -23,7 +25,8 @@ Before=pinfold.service
 Type=forking
 User=nobody
 IPAddressDeny=any
-ExecStart=/bin/sh -c 'grep Cpus_allowed_list /proc/self/status; sleep 7777 & sleep 7777 &'
+ExecStartPre=/bin/grep Cpus_allowed_list /proc/self/status
+ExecStart=/bin/bash -c 'echo > /dev/udp/127.0.0.1/9 || echo network denied; sleep 7777 & sleep 7777 &'
 [Install]
 WantedBy=multi-user.target
 """
@@ -89,7 +92,6 @@ def pin_service() -> Any:
     return ran | {
         "redis": service(REDIS),
         "memory": (CGROUP / "pinfold.slice/pinfold-pin.redis_server.slice/memory.max").read_text().strip(),
-        "journal": journal(REDIS),
         "podresources": sh("pinfold", "podresources", "check"),
     }
 
@@ -155,8 +157,10 @@ def boot_without_agent() -> Any:
 def agent_returns() -> Any:
     shutil.copy(JOB / "systemd/config.yaml", CONFIG)
 
+    (CONFIG.parent / "config.d/test.yaml").write_text(MORE_CONFIG)
     sh("systemctl", "start", "pinfold", "docker")
-    return {"pods": pods(), "redis": service(REDIS), "host": process(os.getpid())}
+    report = until(lambda: max(REPORTS.glob("*.json")), "a report").read_text()
+    return {"pods": pods(), "redis": service(REDIS), "host": process(os.getpid()), "report": report}
 
 
 def docker() -> Any:
@@ -179,7 +183,7 @@ def unpin_running() -> Any:
 
 def unpin() -> Any:
     ran = guide("Unpin")
-    sh("systemctl", "stop", WORKER)
+    sh("systemctl", "kill", WORKER)
     until(lambda: not pods() and not list(CGROUP.glob("pinfold.slice/*.slice")), "the slices to be removed", 1.0)
     return ran | {"redis": service(REDIS), "files": files()}
 

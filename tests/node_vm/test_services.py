@@ -48,7 +48,7 @@ def test_the_guide_prints_what_it_shows(everything: Seen, heading: str) -> None:
     assert lines(ran["said"])[: len(shown)] == shown
 
 
-def test_a_pinned_service_keeps_its_user_sandbox_readiness_and_journal(everything: Seen) -> None:
+def test_a_pinned_service_keeps_its_user_sandbox_and_readiness(everything: Seen) -> None:
     before, seen = step(everything, "install")["redis"], step(everything, "pin_service")
     same = ("Uid", "CapBnd", "NoNewPrivs", "Seccomp", "ActiveState")
     assert [seen["redis"][name] for name in same] == [before[name] for name in same]
@@ -56,7 +56,8 @@ def test_a_pinned_service_keeps_its_user_sandbox_readiness_and_journal(everythin
     assert seen["redis"]["cgroup"].endswith("/pinfold-pin.redis_server.slice/redis-server.service")
 
 
-def test_a_pinned_service_is_listed_in_podresources(everything: Seen) -> None:
+def test_a_pinned_service_is_listed_in_podresources_and_reports(everything: Seen) -> None:
+    assert "pin.redis-server" in step(everything, "agent_returns")["report"]
     assert re.search(r"redis-server.*2-3", step(everything, "pin_service")["podresources"]["said"], re.DOTALL)
 
 
@@ -98,6 +99,10 @@ def test_services_boot_on_their_latest_cpus_without_the_agent(everything: Seen) 
     assert (seen["agent"], seen["redis"][CPUS]) == ("failed", "1-3")
     assert len(CPUSet.parse(allocated["worker"]["cpus"])) == 1
     assert re.findall(rf"{CPUS}:\s+(\S+)", seen["worker"]) == [allocated["worker"]["cpus"]]
+
+
+def test_a_pinned_service_keeps_its_journal_and_its_firewall(everything: Seen) -> None:
+    assert "network denied" in step(everything, "boot_without_agent")["worker"]
 
 
 def test_the_agent_finds_the_services_where_they_started(everything: Seen) -> None:

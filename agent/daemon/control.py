@@ -245,6 +245,7 @@ class ControlMethods:
         """Apply a manifest that `pinfold pin` has just written. Raises AgentError if it does not take effect."""
         require_slices(self.enforcement).retry_now()
         self.reconcile(resync=True)
+        self._verify_host_workloads()  # a write may have enabled a controller whose values could not be read before
         found = decode_manifests(manifest.encode(errors="surrogatepass"), "manifest")
         if found.problems:
             raise found.problems[0]

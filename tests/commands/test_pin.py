@@ -61,7 +61,7 @@ class Node:
         self.saved, self.manifests = folder / "system.control", folder / "manifests"
         self.manifests.mkdir()
         self.host = Host(ControlClient(folder / "control.sock"), self.bus, folder / "system")
-        self.db, self.overriding_slice = dict(SERVICE), ""
+        self.db, self.overriding_slice, self.active = dict(SERVICE), "", set()
 
     def act(self, member, body):
         match member:
@@ -76,18 +76,21 @@ class Node:
                 if not body[1] and (cpus := dict(body[2]).get("AllowedCPUs")):
                     (self.saved / f"{body[0]}.d").mkdir(parents=True, exist_ok=True)
                     (self.saved / f"{body[0]}.d/cpus").write_text(str(CPUSet(int.from_bytes(cpus[1], "little"))))
-                if self.hierarchy.exists(ROOT / body[0]):
-                    self.realize(body[0])
+                self.realize(body[0])  # even if the slice is not active
             case "StartUnit":
                 self.realize(body[0])
-            case "StopUnit":
+                self.active.add(body[0])
+            case "StopUnit" if body[0] in self.active:
+                self.active.remove(body[0])
                 self.hierarchy.remove(ROOT / body[0])
             case "RevertUnitFiles":
-                shutil.rmtree(self.saved / f"{body[0][0]}.d")
+                shutil.rmtree(self.saved / f"{body[0][0]}.d", ignore_errors=True)
         return "", ()
 
     def property(self, path, name):
         unit = path.rpartition("/")[2].replace("alias", "db")
+        if name == "ActiveState":
+            return "active" if unit in self.active else "inactive"
         if name == "RequiredBy":
             return ["db.service"] if self.db["Slice"] == unit else []
         return {"Id": unit, **(self.db if unit == "db.service" else {"LoadState": "not-found"})}[name]
@@ -101,7 +104,7 @@ class Node:
         self.stop()
         group = PurePosixPath(self.db["Slice"], "db.service")
         if self.db["Slice"] == SLICE:
-            self.realize(SLICE)
+            self.act("StartUnit", (SLICE,))
             group = ROOT / group
         self.hierarchy.create(group)
         self.kernel.run(group, pid)
@@ -114,6 +117,7 @@ class Node:
     def reboot(self):
         self.stop()
         self.hierarchy.remove(ROOT)
+        self.active.clear()
 
     def enforcement(self):
         slices, units = WorkloadSlices(self.hierarchy, ROOT, self.bus, self.saved), UnitWriter(self.hierarchy, self.bus)
@@ -191,6 +195,7 @@ def test_a_container_gets_a_slice_and_no_drop_in(node):
     lines = node.pin("shop", container=True, cpu="1", memory="1Gi")
     assert lines[1] == "Start it with --cgroup-parent=pinfold-pin.shop.slice"
     assert str(node.hierarchy.observe(ROOT / "pinfold-pin.shop.slice").effective) == "1"
+    assert node.active == {"pinfold-pin.shop.slice"}
     assert node.unpin("shop", container=True) == ["container shop is unpinned, and its CPUs are released"]
     assert (node.files(), node.hierarchy.children(ROOT)) == ({}, [])
 

@@ -13,7 +13,7 @@ from tests.node_vm.guest import CGROUP, JOB, install_unit, properties, run_steps
 UNITS = Path("/etc/systemd/system")
 CONFIG = Path("/etc/pinfold/config.yaml")
 REPORTS = Path("/var/lib/pinfold/reports")
-MORE_CONFIG = f"reports: {{spool: {{directory: {REPORTS}}}}}\n"
+MORE_CONFIG = f"enforcement: {{hostIsolation: true}}\nreports: {{spool: {{directory: {REPORTS}}}}}\n"
 REDIS = "redis-server.service"
 WORKER = r"worker@a\x2db.service"
 ALIAS = r"labourer@a\x2db.service"

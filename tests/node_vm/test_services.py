@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from agent.model.cpuset import CPUSet
+from agent.model.cpuset import CPUSet, union
 from tests.node_vm.scenario import Seen, run_scenario, step
 from tests.systemd.cache import REPOSITORY
 from tests.systemd.document import sections
@@ -113,6 +113,13 @@ def test_the_agent_finds_the_services_where_they_started(everything: Seen) -> No
         "worker": "applied",
         "shop": None,
     }
+
+
+def test_host_isolation_moves_other_services_off_the_pinned_cpus(everything: Seen) -> None:
+    seen = step(everything, "agent_returns")
+    pinned = union(CPUSet.parse(pod["cpus"]) for pod in seen["pods"].values())
+    assert (seen["redis"][CPUS], seen["host"]["cgroup"]) == ("1-3", "0::/system.slice/job.service")
+    assert CPUSet.parse(seen["host"][CPUS]) == CPUSet.parse("0-7") - pinned
 
 
 def test_release_also_lifts_the_saved_cpusets(everything: Seen) -> None:

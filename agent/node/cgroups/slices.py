@@ -21,7 +21,7 @@ from agent.node.cgroups.systemd import SystemdBus, wait_for_unit
 from agent.policy.cgroups.intents import Intents
 from agent.policy.cgroups.names import CgroupKey, ContainerCgroup
 from agent.policy.cgroups.settings import Observed
-from agent.policy.cgroups.systemd_units import NO_SETS, Property, properties_of, unset_sets
+from agent.policy.cgroups.systemd_units import Property, properties_of, unset_sets
 from agent.policy.cgroups.tasks import Place, Tasks
 from agent.policy.cgroups.verification import outside_slice, restricted_in_slice
 from agent.policy.pods.host_workloads import (
@@ -54,7 +54,7 @@ class WorkloadSlices:
         self._root = root
         self._bus = bus
         self._properties = properties
-        self._unset: dict[str, tuple[Property, ...]] = {}  # by UID: the sets that were last cleared
+        self._started: dict[str, tuple[Property, ...]] = {}  # by UID: the sets that were cleared at its start
 
     @property
     def can_start(self) -> bool:
@@ -84,21 +84,21 @@ class WorkloadSlices:
         The slice of a stopped service is active too, so that its persistent properties follow the allocation.
         """
         faults: dict[CgroupKey, CgroupError] = {}
-        cleared, self._unset = self._unset, {}
+        known, self._started = self._started, {}
         for uid in filter(is_host_workload, uids):
-            if self._bus is None:
-                break
             key, group = ContainerCgroup(uid, CONTAINER), self.group(uid)
             settings = intents.of(key).settings
-            unset = unset_sets(settings, keep_cpus=bool(intents.exclusive))
+            unset = unset_sets(
+                settings, keep_cpus=bool(intents.exclusive)
+            )  # or a set of an earlier policy would persist
+            is_new = not self._hierarchy.exists(group)
             try:
-                if unset and unset != cleared.get(uid):  # a set of an earlier policy would otherwise persist forever
-                    self._bus.set_properties(group.name, unset)
-                self._unset[uid] = unset
-                if not self._hierarchy.exists(group):
-                    self._bus.set_properties(group.name, properties_of(settings))
+                # A cgroup does not prove that its slice is active: setting a property creates it too.
+                if self._bus is not None and (is_new or known.get(uid) != unset):
+                    self._bus.set_properties(group.name, (*unset, *(properties_of(settings) if is_new else ())))
                     self._bus.start(group.name)
                     wait_for_unit(partial(self._hierarchy.exists, group), group.name)
+                self._started[uid] = unset
             except CgroupError as error:
                 faults[key] = error
         return faults
@@ -131,13 +131,14 @@ class WorkloadSlices:
     def _remove(self, group: PurePosixPath) -> None:
         if self._bus is None or self._processes(group):
             return
-        is_active = self._hierarchy.exists(group)
+        is_active = self._bus.unit_property(group.name, "Unit", "ActiveState") == "active"
         if is_active and self._bus.unit_property(group.name, "Unit", "RequiredBy"):
             return  # stopping the slice would stop a service that is just restarting in it
-        self._bus.set_properties(group.name, NO_SETS)
         self._bus.revert(group.name)
         if is_active:
             self._bus.stop(group.name)
+        elif self._hierarchy.exists(group):
+            self._hierarchy.remove(group)
 
     def _tasks(self, group: PurePosixPath, service: str) -> Tasks | None:
         members = [name for name in self._children(group) if self._processes(group / name)]

@@ -28,9 +28,10 @@ def everything(pinfold_job: Path, tmp_path_factory: pytest.TempPathFactory) -> S
     return run_scenario("inside_services", pinfold_job, directory, [guide], boots=(NO_APPARMOR, NO_APPARMOR))
 
 
-def lines(text: str) -> list[str]:
-    """Return the lines without ages and alignment."""
-    return [" ".join(re.sub(r" \d+[sm]$", "", line).split()) for line in text.splitlines()]
+def missing_words(shown: str, printed: str) -> list[str]:
+    """Return the words that are not printed in the order shown, except ages. Engines may print warnings in between."""
+    remaining = iter(printed.split())
+    return [word for word in shown.split() if not re.fullmatch(r"\d+s", word) and word not in remaining]
 
 
 @pytest.mark.parametrize("heading", sections(GUIDE))
@@ -44,8 +45,8 @@ def test_the_guide_prints_what_it_shows(everything: Seen, heading: str) -> None:
     }
     ran = step(everything, steps[heading]) if heading in steps else step(everything, "command")[heading]
     assert ran["code"] == 0, ran["said"]
-    shown = lines("\n".join(sections(GUIDE, "text").get(heading, ())))
-    assert lines(ran["said"])[: len(shown)] == shown
+    assert missing_words("\n".join(sections(GUIDE, "text").get(heading, ())), ran["said"]) == [], ran["said"]
+    assert "not applied" not in ran["said"]
 
 
 def test_a_pinned_service_keeps_its_user_sandbox_and_readiness(everything: Seen) -> None:

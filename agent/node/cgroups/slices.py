@@ -71,7 +71,7 @@ class WorkloadSlices:
         return workload_slice(self._root, uid)
 
     def find(self) -> Mapping[CgroupKey, PurePosixPath]:
-        """Return the active slices, including those of pods that the state does not know."""
+        """Return the slices that have a cgroup, including those of pods that the state does not know."""
         return {ContainerCgroup(uid, CONTAINER): self.group(uid) for uid in self._uids(self._children(self._root))}
 
     def is_running(self, uid: str) -> bool:
@@ -88,9 +88,8 @@ class WorkloadSlices:
         for uid in filter(is_host_workload, uids):
             key, group = ContainerCgroup(uid, CONTAINER), self.group(uid)
             settings = intents.of(key).settings
-            unset = unset_sets(
-                settings, keep_cpus=bool(intents.exclusive)
-            )  # or a set of an earlier policy would persist
+            # A set of an earlier policy would otherwise persist forever.
+            unset = unset_sets(settings, keep_cpus=bool(intents.exclusive))
             is_new = not self._hierarchy.exists(group)
             try:
                 # A cgroup does not prove that its slice is active: setting a property creates it too.

@@ -13,9 +13,12 @@ from typing import Any, Protocol
 from agent.daemon.desired import Desired
 from agent.daemon.enforcement import Enforcement
 from agent.daemon.host_isolation import HostIsolation, Restored
+from agent.daemon.host_workloads import confirm, manifest_directory, require_slices
+from agent.daemon.interference import InterferenceMeter
 from agent.daemon.state import StateManager
 from agent.errors import AgentError, BadInputError
 from agent.formats.explanation import Explanation, explain, explain_each
+from agent.formats.manifests import decode_manifests
 from agent.formats.pod_names import full_names, similar_pod
 from agent.formats.pod_templates import decode_templates
 from agent.formats.status import encode_status, encode_steps
@@ -31,6 +34,7 @@ from agent.policy.cgroups.names import ContainerCgroup, QOSCgroup
 from agent.policy.cgroups.pins import Pin
 from agent.policy.cgroups.verification import Verification
 from agent.policy.memorymanager.hugepages import asks_for_hugepages
+from agent.policy.pods.host_workloads import is_host_workload
 from agent.serve.control import ControlRequestError
 from agent.serve.control_client import FINISHED, PREPARE, ExecFinished, ExecGrant, ExecRequest
 from agent.serve.health import HealthChecks
@@ -60,6 +64,7 @@ class ControlMethods:
     health_checks: HealthChecks
     problems: Callable[[], Sequence[str]]  # those that do not affect readiness, one sentence each
     reconcile: Reconcile
+    meter: InterferenceMeter
     page: str = ""  # the address of the status page, "" for none
     late_starts: Callable[[], Mapping[str, tuple[str, ...]]] = dict  # by pod UID, containers that started unpinned
     verification: Callable[[], Verification] = Verification
@@ -71,9 +76,12 @@ class ControlMethods:
         """Handle one request. An AgentError is passed to the client unchanged."""
         match method:
             case "status":
+                self._verify_host_workloads()
                 return self._status()
             case "explain":
                 return {"pods": [{"text": each.text, "json": each.encoded} for each in self._explain(params)]}
+            case "interference":
+                return self._interference(str(params.get("pod")))
             case "reload":
                 self._reload()
                 return {}
@@ -91,6 +99,13 @@ class ControlMethods:
                 return {}
             case "look":
                 self.reconcile(resync=True)
+                return {}
+            case "manifests":
+                return {"directory": str(manifest_directory(self.state_manager.rules.options.manifests))}
+            case "pin-slice":
+                return {"slice": require_slices(self.enforcement).group(str(params.get("uid", ""))).name}
+            case "pin-confirm":
+                self._confirm_pin(str(params.get("manifest", "")))
                 return {}
             case _ if method == PREPARE:
                 return self._prepare(ExecRequest.decode(params)).encode()
@@ -115,6 +130,7 @@ class ControlMethods:
             misaligned=self.state_manager.misaligned,
             late_starts=self.late_starts(),
             verification=self.verification(),
+            interference=self.meter.interference,
         )
         if self.host is not None and (isolation := self.host.status()) is not None:
             status = {**status, "hostIsolation": isolation}
@@ -154,7 +170,7 @@ class ControlMethods:
         failed = self.enforcement.apply(self.state_manager.snapshot.target).faults
         shown = {str(key): str(error) for key, error in failed.items()}
         if self.host is not None:
-            shown |= self.host.release_failures()
+            shown |= self.host.release()
         return host.added_to({"applied": True, "changes": changes, "failed": shown})
 
     def _repair(self, directory: str, *, apply: bool) -> Mapping[str, Any]:
@@ -208,9 +224,33 @@ class ControlMethods:
             )
         )
 
+    def _interference(self, name: str) -> Mapping[str, Any]:
+        site = self.meter.site(self.state_manager.snapshot.target, self.verification(), name)
+        isolation = self.host.status() if self.host is not None else None
+        return {**site, "isolated": list(isolation["parts"]) if isolation else []}
+
     def _known(self, name: str) -> Pod:
         refused = [self.state_manager.refused[each] for each in full_names(name) if each in self.state_manager.refused]
         return refused[0].pod if refused else self._find(name).pod
+
+    # --- pin ---
+
+    def _verify_host_workloads(self) -> None:
+        """Check the pods of `pinfold pin` now: systemd restarts them without notifying the agent."""
+        if any(map(is_host_workload, self.state_manager.state.pods)):
+            self.enforcement.invalidate()
+            self.reconcile()
+
+    def _confirm_pin(self, manifest: str) -> None:
+        """Apply a manifest that `pinfold pin` has just written. Raises AgentError if it does not take effect."""
+        require_slices(self.enforcement).retry_now()
+        self.reconcile(resync=True)
+        self._verify_host_workloads()  # a write may have enabled a controller whose values could not be read before
+        found = decode_manifests(manifest.encode(errors="surrogatepass"), "manifest")
+        if found.problems:
+            raise found.problems[0]
+        for each in found.pods:
+            confirm(each.pod, self.state_manager, self.enforcement, [*self.health_checks.problems(), *self.problems()])
 
     # --- exec ---
 
@@ -226,6 +266,11 @@ class ControlMethods:
                 hint="set enforcement.backend to cgroup and restart the agent",
             )
         pod = self._find(name).pod
+        if self.enforcement.slices is not None and is_host_workload(pod.uid):
+            raise BadInputError(
+                f"pod {pod.namespaced_name} belongs to `pinfold pin`",
+                hint=f"use `systemd-run --scope --slice={self.enforcement.slices.group(pod.uid).name} COMMAND`",
+            )
         found = next((each for each in pod.containers if each.name == container), None)
         if found is None:
             known = ", ".join(each.name for each in pod.containers)

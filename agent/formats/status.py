@@ -6,12 +6,14 @@ from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
 from agent.formats.explanation import block_objects
+from agent.formats.interference import encode_reading
 from agent.model.cpuset import CPUSet, NodeMask, node_ids
 from agent.model.isolation import Isolation
 from agent.model.state import Blocks, PodPhase, PodProblem, PodRecord, State
 from agent.policy.admission.explain import asked_amounts
 from agent.policy.admission.placements import placements, with_shared_pool
 from agent.policy.admission.sharing import SharingCause, SharingReason, looks_exclusive, main_reason, why_shared
+from agent.policy.cgroups.interference import Interference
 from agent.policy.cgroups.late import late_message
 from agent.policy.cgroups.verification import Outcome, Verdict, Verification
 from agent.policy.managers import Managers
@@ -24,6 +26,7 @@ from agent.policy.resize.state import conditions
 
 _NONE: Mapping[str, PodProblem] = {}
 _UNVERIFIED = Verification()
+_UNMEASURED = Interference()
 _SHOWN_ELSEWHERE = (SharingCause.CPU_POLICY, SharingCause.ALL_RESERVED, SharingCause.NO_ROOM)
 
 
@@ -40,6 +43,7 @@ def encode_status(
     misaligned: Mapping[str, PodProblem] = _NONE,
     late_starts: Mapping[str, tuple[str, ...]] | None = None,
     verification: Verification = _UNVERIFIED,
+    interference: Interference = _UNMEASURED,
 ) -> dict[str, Any]:
     """The whole status. Lists of CPUs are in kernel form, sizes in bytes. problems: one sentence each. pods: those too.
 
@@ -83,6 +87,11 @@ def encode_status(
         },
         "numa": _encode_numa(state, managers),
         "pods": [_unpinned(pod, managers.machine.topology.all) for pod in shown] if released else shown,
+        # apart from `pods`, which clients compare to detect changes
+        "interference": [
+            {"uid": pod.uid, "namespace": pod.namespace, "name": pod.name, **encode_reading(container, reading)}
+            for pod, container, reading in (interference.readings(state, verification) if pods and not released else ())
+        ],
         "refused": [
             {
                 "uid": each.pod.uid,

@@ -63,10 +63,10 @@ def show(done: Run) -> None:
     elif done.rows:
         click.echo(text_table(done.rows))
     for curve in done.curves:
-        click.echo(f"{curve.title}, by {curve.size}")
+        click.echo(f"{curve.title}, by {curve.size}" + (f"\n{curve.note}" if curve.note else ""))
         for series in curve.series:
             points = "  ".join(f"{x:g}: {amount(y, curve.unit)}" for x, y in series.points)
-            slope = "" if series.slope is None else f"n^{series.slope:.2f}"
+            slope = "" if series.slope is None or curve.note else f"n^{series.slope:.2f}"
             click.echo(f"  {series.name:36}{slope:8}{points}")
 
 

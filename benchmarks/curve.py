@@ -39,19 +39,27 @@ class Curve:
     size: str
     unit: str
     series: tuple[Series, ...]
+    note: str = ""  # how it was measured; set if it shows a distribution, so that slopes mean nothing
 
     def encode(self) -> dict[str, Any]:
         series = [
             {"name": each.name, "points": [list(point) for point in each.points], "slope": each.slope}
             for each in self.series
         ]
-        return {"name": self.name, "title": self.title, "size": self.size, "unit": self.unit, "series": series}
+        return {
+            "name": self.name,
+            "title": self.title,
+            "size": self.size,
+            "unit": self.unit,
+            "series": series,
+            "note": self.note,
+        }
 
     @classmethod
     def decode(cls, fields: Mapping[str, Any]) -> Self:
         """The curve that `encode` made this of."""
         series = tuple(Series(each["name"], tuple((x, y) for x, y in each["points"])) for each in fields["series"])
-        return cls(fields["name"], fields["title"], fields["size"], fields["unit"], series)
+        return cls(fields["name"], fields["title"], fields["size"], fields["unit"], series, fields.get("note", ""))
 
 
 def fitted_slope(points: Sequence[tuple[float, float]]) -> float | None:

@@ -42,8 +42,8 @@ def render(curve: Curve, caption: str) -> str:
     up = _Scale(decades[0], decades[-1], HEIGHT - BOTTOM, TOP)
     body = [
         *_frame(curve, sizes, decades, across, up),
-        *_linear(sizes, decades, across, up),
-        *_lines(curve.series, across, up),
+        *(() if curve.note else _linear(sizes, decades, across, up)),
+        *_lines(curve.series, across, up, with_slopes=not curve.note),
         _text(LEFT, HEIGHT - 8, caption, "note"),
     ]
     box = f'viewBox="0 0 {WIDTH} {HEIGHT}" role="img" aria-label="{escape(curve.title)}"'
@@ -81,7 +81,7 @@ def _linear(sizes: Sequence[float], decades: Sequence[float], across: _Scale, up
         yield f'<path class="linear" d="M{across(sizes[0])} {up(start)}L{across(stop)} {up(rise)}"/>'
 
 
-def _lines(series: Sequence[Series], across: _Scale, up: _Scale) -> Iterator[str]:
+def _lines(series: Sequence[Series], across: _Scale, up: _Scale, *, with_slopes: bool) -> Iterator[str]:
     ends = [(up(line.points[-1][1]), place) for place, line in enumerate(series)]
     heights = _apart([height for height, _ in sorted(ends)])
     names = {place: height for (_, place), height in zip(sorted(ends), heights, strict=True)}
@@ -92,7 +92,7 @@ def _lines(series: Sequence[Series], across: _Scale, up: _Scale) -> Iterator[str
         yield from (_mark(mark, x, y, color) for x, y in dots)
         left, height = WIDTH - RIGHT + 14, names[place]
         yield f'<path stroke="{color}" d="M{dots[-1][0] + 5} {dots[-1][1]}L{left} {height}"/>'
-        yield _text(left + 4, height + 4, f"{line.name}{_slope(line)}", color=color)
+        yield _text(left + 4, height + 4, line.name + (_slope(line) if with_slopes else ""), color=color)
 
 
 def _slope(line: Series) -> str:

@@ -41,14 +41,12 @@ def save(runs: Iterable[Run], directory: Path = DIRECTORY) -> None:
     path.with_suffix(".md").write_text(document(known), encoding="utf-8")
     for run in known.values():
         for curve in run.curves:
-            (directory / f"{curve.name}.svg").write_text(render(curve, caption(run)), encoding="utf-8")
+            (directory / f"{curve.name}.svg").write_text(render(curve, caption(run, curve)), encoding="utf-8")
 
 
-def caption(run: Run) -> str:
-    return (
-        f"{run.before.time}, {run.before.cpus} CPUs, load {run.before.load} to {run.after.load}; n^: fitted to the upper half; "
-        "dotted: linear"
-    )
+def caption(run: Run, curve: Curve) -> str:
+    note = curve.note or "n^: fitted to the upper half; dotted: linear"
+    return f"{run.before.time}, {run.before.cpus} CPUs, load {run.before.load} to {run.after.load}; {note}"
 
 
 def document(runs: Mapping[str, Run]) -> str:

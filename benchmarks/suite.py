@@ -15,6 +15,7 @@ from benchmarks.problems import CannotRunError, WrongResultError
 from benchmarks.row import Row
 
 BENCHMARKS = {
+    "latency": "tail latency of a probe beside noisy pods and noisy host processes (root)",
     "take_cpus": "picking CPUs",
     "hints": "NUMA hints and their merge",
     "admission": "admission of a pod, state write included",

@@ -13,6 +13,7 @@ from benchmarks import record
 from benchmarks.__main__ import main
 from benchmarks.curve import Curve, Series, fitted_slope
 from benchmarks.figure import QUICK, Figure, repeated
+from benchmarks.latency_probe import serve
 from benchmarks.plot import render
 from benchmarks.row import Recorded, Reference, Row, Target
 from benchmarks.suite import BENCHMARKS, CURVES, Run, run
@@ -25,7 +26,7 @@ ROW = Row(
     recorded=Recorded(0.5, "a program in Go"),
     target=Target("p50 < 1 ms", "p50", 1.0),
 )
-NEED_ROOT = ("enforce", "gate", "gate_busy", "idle_cgroups", "startup")
+NEED_ROOT = ("enforce", "gate", "gate_busy", "idle_cgroups", "latency", "startup")
 CURVE = Curve("c", "A curve", "pods", "ms", (Series("a<b", ((10.0, 1.0), (100.0, 10.0), (1000.0, 100.0))),))
 
 
@@ -133,3 +134,12 @@ def test_a_figure_counts_every_call() -> None:
     calls = iter(range(100))
     assert repeated(lambda: next(calls), 0.0, least=7).count == 7
     assert next(calls) == 7
+
+
+def test_the_probe_charges_a_stall_to_every_request_that_it_delays() -> None:
+    now, costs = [0.0], iter([3.5, 0.0, 0.0, 0.0, 0.0])
+
+    def advance(seconds: float) -> None:
+        now[0] += seconds
+
+    assert serve([1, 2, 3, 4, 5], lambda: advance(next(costs)), lambda: now[0], advance) == [3500, 2500, 1500, 500, 0]

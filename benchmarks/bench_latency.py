@@ -1,0 +1,160 @@
+"""What pinning does for tail latency: a probe beside noisy pods and noisy host processes, under a real agent. Needs root.
+
+Everything runs below a private cgroup. The host's slices, IRQs and workqueues are never changed: in the last scenario the
+benchmark confines its own host processes, as `enforcement.hostIsolation` confines the host's services.
+"""
+
+from __future__ import annotations
+
+import json
+import subprocess
+import sys
+import tempfile
+import time
+from collections.abc import Iterator, Sequence
+from contextlib import ExitStack
+from dataclasses import dataclass
+from pathlib import Path, PurePosixPath
+
+import pytest
+
+from agent.model.cpuset import CPUSet
+from agent.node.cgroups.hierarchy import Hierarchy
+from agent.node.machine.processes import Process
+from agent.policy.cgroups.settings import Settings
+from agent.serve.control_client import PREPARE, ExecGrant, ExecRequest
+from benchmarks import latency_probe
+from benchmarks.curve import Curve, Series
+from benchmarks.figure import Figure, Scale
+from benchmarks.problems import CannotRunError, WrongResultError
+from benchmarks.row import Row, Target
+from tests.agents import Agent, pod_text, running
+from tests.node.cgroups.cgroup_parent import join, need_cpus, real_parent
+
+
+@dataclass(frozen=True, slots=True)
+class Scenario:
+    """The conditions under which the probe runs."""
+
+    name: str
+    is_pinned: bool = True
+    is_noisy: bool = True
+    confines_host: bool = False
+
+
+IDLE = Scenario("idle machine", is_noisy=False)
+CONFINED = Scenario("pinned, host confined", confines_host=True)
+SCENARIOS = (IDLE, Scenario("shared", is_pinned=False), Scenario("pinned"), CONFINED)
+NOISY_PODS = ("noise-1", "noise-2")
+TARGET = Target("at most 1.5 times idle", "most", 1.5)
+_ONE_IN = (2, 4, 10, 30, 100, 300, 1000)  # the points of the plot: one request in so many is slower
+_SPIN = ("sh", "-c", "while :; do :; done")
+
+
+def rows(scale: Scale) -> Iterator[Row | Curve]:
+    try:
+        rounds, version = _measure(scale.pick(5, 1), scale.pick(5.0, 0.1), settle_seconds=scale.pick(0.5, 0.0))
+    except pytest.skip.Exception as reason:
+        raise CannotRunError(str(reason)) from reason
+    pooled = {scenario: sorted(value for each in found for value in each) for scenario, found in rounds.items()}
+    for scenario, latencies in pooled.items():
+        yield Row(scenario.name, Figure.of(latencies))
+    for scenario, latencies in pooled.items():
+        yield Row(f"{scenario.name}: p99.9", Figure.of([_tail(latencies, 1000)]))
+    for scenario, found in rounds.items():
+        yield Row(f"{scenario.name}: p99 of single rounds", Figure.of(Figure.of(each).p99 for each in found))
+    ratio = _tail(pooled[CONFINED], 100) / _tail(pooled[IDLE], 100)
+    yield Row(f"{CONFINED.name} by the benchmark itself: p99 over idle", Figure.of([ratio]), "", target=TARGET)
+    yield Curve(
+        "latency",
+        "Request latency beside noisy pods and noisy host processes",
+        "one request in so many is slower: 2 is p50, 100 is p99, 1,000 is p99.9",
+        "ms",
+        tuple(Series(each.name, tuple((n, _tail(pooled[each], n)) for n in _ONE_IN)) for each in SCENARIOS),
+        note=f"cgroup v{version}; host confined: the benchmark confines its own noise processes",
+    )
+
+
+def _tail(ordered: Sequence[float], one_in: int) -> float:
+    """Return the latency that one request in so many exceeds."""
+    return ordered[len(ordered) * (one_in - 1) // one_in]
+
+
+def _measure(count: int, seconds: float, settle_seconds: float) -> tuple[dict[Scenario, list[list[float]]], int]:
+    """Return the latencies of each scenario by round, and the cgroup version. Each round begins with another scenario."""
+    rounds: dict[Scenario, list[list[float]]] = {each: [] for each in SCENARIOS}
+    with ExitStack() as stack:
+        folder = Path(stack.enter_context(tempfile.TemporaryDirectory()))
+        hierarchy, parent = stack.enter_context(real_parent(frozenset({"cpuset", "cpu", "memory"})))
+        cpus = need_cpus(2, hierarchy)
+        config = {
+            "node": {"root": "/", "kubeletRoot": str(folder / "kubelet")},
+            "reservedSystemCPUs": "",
+            "systemReserved": {"cpu": "100m"},  # on two CPUs this leaves 900m for the noisy pods
+            "enforcement": {"backend": "cgroup", "parent": f"{parent}/pinfold", "systemd": "none"},
+            "sources": {"manifests": {"path": str(folder / "manifests")}},
+        }
+        node = _Node(stack.enter_context(running(folder, **config)), hierarchy, parent / "host", cpus)
+        hierarchy.create(node.host)
+        for name in NOISY_PODS:
+            node.add_pod(name, _burstable(name, "450m"))
+        for number in range(count):
+            first = number % len(SCENARIOS)
+            for scenario in (*SCENARIOS[first:], *SCENARIOS[:first]):
+                rounds[scenario].append(node.probe(scenario, seconds, settle_seconds, seed=number))
+    return rounds, hierarchy.version
+
+
+def _burstable(name: str, cpu: str) -> str:
+    """Return the manifest of a pod with a CPU request and no limit, so that it is never throttled."""
+    container = {"name": "main", "image": "example", "resources": {"requests": {"cpu": cpu}}}
+    pod = {"apiVersion": "v1", "kind": "Pod", "metadata": {"name": name}, "spec": {"containers": [container]}}
+    return json.dumps(pod)
+
+
+@dataclass(frozen=True, slots=True)
+class _Node:
+    """An agent, and beside its pods the cgroup `host`, which has the default weight as system.slice does."""
+
+    agent: Agent
+    hierarchy: Hierarchy
+    host: PurePosixPath
+    cpus: CPUSet
+
+    def probe(self, scenario: Scenario, seconds: float, settle_seconds: float, seed: int) -> list[float]:
+        """Run the probe once, and return its latencies. Raises WrongResultError if it ran on the wrong CPUs."""
+        self.add_pod("probe", pod_text("probe", "1") if scenario.is_pinned else _burstable("probe", "1"))
+        own = CPUSet.parse(self.agent.cpus().get("probe", ""))
+        with ExitStack() as stack:
+            probe = _spawn(stack, sys.executable, latency_probe.__file__, str(seconds), str(seed))
+            self._enter("probe", probe.pid)
+            self.hierarchy.write(self.host, Settings(cpus=self.cpus - own if scenario.confines_host else self.cpus))
+            for _ in self.cpus if scenario.is_noisy else ():
+                join(self.hierarchy, self.host, _spawn(stack, *_SPIN).pid)
+                for name in NOISY_PODS:
+                    self._enter(name, _spawn(stack, *_SPIN).pid)
+            time.sleep(settle_seconds)
+            result = json.loads(probe.communicate()[0])
+        if CPUSet.of(result["cpus"]) != (own or self.cpus) or len(own) != scenario.is_pinned:
+            raise WrongResultError(f"{scenario.name}: the probe ran on CPUs {result['cpus']} and held {own or 'none'}")
+        self.agent.remove("probe")
+        self.agent.until(lambda status: len(status["pods"]) == len(NOISY_PODS))
+        latencies: list[float] = result["latencies"]
+        return latencies
+
+    def add_pod(self, name: str, manifest: str) -> None:
+        self.agent.manifest(name, manifest)
+        self.agent.until_pod(name)
+
+    def _enter(self, pod: str, pid: int) -> None:
+        """Move a process into the pod's container, as `pinfold exec` does."""
+        request = ExecRequest(pod, "main", pid, Process.of(pid).started)
+        for directory in ExecGrant.decode(self.agent.control.call(PREPARE, request.encode())).cgroups:
+            (directory / "cgroup.procs").write_text(str(pid))
+
+
+def _spawn(stack: ExitStack, *command: str) -> subprocess.Popen[bytes]:
+    """Start a process that is killed when the stack closes."""
+    process = stack.enter_context(subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE))
+    stack.callback(process.kill)
+    return process

@@ -29,7 +29,7 @@ from agent.model.quantity import ZERO
 from agent.node.machine.capture import open_sysroot
 from agent.node.machine.topology import read_topology
 from agent.policy.discovery import policy_machine
-from agent.policy.managers import Managers, start, why_nothing_is_pinned
+from agent.policy.managers import Managers, isolcpus_warning, start, why_nothing_is_pinned
 from agent.policy.topologymanager.options import TopologyScope
 from agent.serve.control_client import ControlClient
 
@@ -98,7 +98,8 @@ def check(config: Path | None, flags: tuple[str, ...], root: Path | None) -> int
         click.echo(f"error: {fault}" + (f"\n hint: {fault.hint}" if fault.hint else ""), err=True)
     if found:
         raise found[0]
-    click.echo("\n".join(lines))
+    for line in lines:
+        click.echo(line, err=line.startswith("warning: "))
     return 0
 
 
@@ -151,9 +152,13 @@ def facts(loaded: LoadedConfig, directory: Path) -> Iterator[str]:
     yield "the agent starts with this configuration"
     if why := why_nothing_is_pinned(managers):
         yield why
+    if warning := isolcpus_warning(managers):
+        yield f"warning: {warning}"
     if managers.cpu is not None:
         exclusive = managers.cpu.allocatable or "none"
         yield f"CPUs: online {machine.topology.all}, reserved {managers.cpu.reserved}, exclusive {exclusive}"
+        if managers.isolated:
+            yield f"isolated CPUs, only for exclusive use: {managers.isolated}; shared pool: {managers.cpu.managed}"
         if managers.cpu.options.distribute_across_cores and not managers.cpu.options.spread_by_topology:
             yield from _adjacent_siblings(machine.topology)
         if managers.gates.pod_level_resource_managers:

@@ -38,7 +38,7 @@ from agent.node.state.store import NAME, holding_pid
 from agent.own_pod import MIGRATE, advice
 from agent.policy.cgroups.systemd_units import exec_slice
 from agent.policy.discovery import policy_machine
-from agent.policy.managers import start
+from agent.policy.managers import isolcpus_warning, start
 from agent.serve.control_client import ControlClient
 
 _TONES = {Severity.OK: Tone.GOOD, Severity.WARNING: Tone.WARNING, Severity.FAILURE: Tone.BAD}
@@ -176,11 +176,13 @@ def _machine(config: Config, root: Path, kubelet: Kubelet) -> Iterator[CheckResu
             check_numa_ids(machine.numa_nodes)
         except SparseNUMAIdsError as reason:
             yield CheckResult("reports", Severity.WARNING, str(reason), reason.hint)
+    if warning := isolcpus_warning(managers):
+        yield CheckResult("reserved", Severity.WARNING, warning, "see docs/isolcpus.md")
     if managers.cpu is None:
         text = "cpuManagerPolicy is none: nothing is pinned"
         yield CheckResult("reserved", Severity.WARNING, text, "set cpuManagerPolicy: static and reservedSystemCPUs")
         return
-    yield from doctor_checks.reserved_cpus(machine.topology, managers.cpu.reserved, doctor_checks.isolated_cpus(root))
+    yield from doctor_checks.reserved_cpus(machine.topology, managers.cpu.reserved)
     if config.enforcement.traits.enforces and (problem := reservation_problem(config, managers, kubelet)) is not None:
         yield CheckResult("reserved", Severity.WARNING, str(problem), problem.hint)
 

@@ -29,6 +29,7 @@ from agent.formats.kubelet_files.handover import (
     ended_by_whole_cores,
     export,
     forms_for,
+    sharing_isolated,
 )
 from agent.formats.safe_text import visible
 from agent.model.state import State
@@ -102,7 +103,7 @@ def export_command(
     if mode == "apply":
         require_stopped(values, kubelet)
     forms = forms_for(kubelet_version, pod_level_managers=pod_level_managers)
-    made = export(state, forms)
+    made = export(sharing_isolated(state), forms)
     for text in made.lost:
         click.echo(f"lost: {text}")
     if forms.pod_entries and (state.grants.cpu.pod_entries or state.grants.memory.pod_entries):
@@ -140,7 +141,7 @@ def hand_back(config: Config, kubelet: Kubelet, version: str) -> None:
     own = Path(config.state.directory)
     state, theirs = read_state(own), kubelet.settings.values if kubelet.settings is not None else {}
     has_gate = kubelet_has_pod_level_managers(theirs.get("featureGates") or {}, version)
-    made = export(state, forms_for(version, pod_level_managers=has_gate))
+    made = export(sharing_isolated(state), forms_for(version, pod_level_managers=has_gate))
     if made.refused:
         raise BadInputError(
             f"kubelet {version} would not start: {'; '.join(made.refused)}",
@@ -178,7 +179,7 @@ def _list_files(prefix: str, files: Mapping[str, bytes]) -> None:
 
 def _harmless(config: Config, state: State) -> Config:
     """The settings for the kubelet: pinfold's, without `full-pcpus-only` where that would end running pods."""
-    if not (ended := list(ended_by_whole_cores(state, read_machine(config).topology))):
+    if not (ended := list(ended_by_whole_cores(sharing_isolated(state), read_machine(config).topology))):
         return config
     click.echo(
         f"warning: a kubelet that starts with {FULL_PCPUS_ONLY} judges running pods as new ones, and would end "

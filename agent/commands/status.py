@@ -142,7 +142,8 @@ def render(status: Mapping[str, Any], now: float | None = None, *, wide: bool = 
         yield _agent(status["agent"], now)
     cpus = status["cpus"]
     names = {key: cpu_names(CPUSet.parse(cpus[key])) for key in ("online", "reserved", "shared")}
-    yield f"{names['online']} online, {names['reserved']} reserved, {names['shared']} shared"
+    isolated = f", {cpu_names(CPUSet.parse(cpus['isolated']))} isolated" if cpus.get("isolated") else ""
+    yield f"{names['online']} online, {names['reserved']} reserved, {names['shared']} shared{isolated}"
     if policy["cpuManagerPolicy"] == "none":
         yield toned("no container gets CPUs of its own", Tone.WARNING) + ": cpuManagerPolicy is none"
     elif cpus["online"] == cpus["reserved"]:
@@ -199,6 +200,7 @@ def _numa(nodes: Sequence[Mapping[str, Any]], *, wide: bool) -> Iterator[str]:
     """The room on every NUMA node. A column for memory, where the memory manager gives it away; wide: also for hugepages."""
     kinds = dict.fromkeys(table["type"] for node in nodes for table in node["memory"] if table["allocatable"])
     kinds = {kind: None for kind in kinds if wide or kind == "memory"}
+    isolated = ("FREE ISOLATED",) if any(node.get("freeIsolated") for node in nodes) else ()
     rows = []
     for node in nodes:
         free = {table["type"]: _free(table) for table in node["memory"] if table["allocatable"]}
@@ -210,10 +212,13 @@ def _numa(nodes: Sequence[Mapping[str, Any]], *, wide: bool) -> Iterator[str]:
                 node["reserved"],
                 f"{held} CPU{'s' if held != 1 else ''}",
                 node["shared"],
+                *(node["freeIsolated"] for _ in isolated),
                 *(free.get(kind, "") for kind in kinds),
             )
         )
-    yield from table_lines(("NUMA", "CPUS", "RESERVED", "HELD", "FREE", *(f"FREE {k.upper()}" for k in kinds)), rows)
+    yield from table_lines(
+        ("NUMA", "CPUS", "RESERVED", "HELD", "FREE", *isolated, *(f"FREE {k.upper()}" for k in kinds)), rows
+    )
 
 
 def _free(table: Mapping[str, Any]) -> str:

@@ -354,13 +354,16 @@ class NodeSection(Section):
     root: PathText = "/"  # the directory with sys/ and proc/, another one to try out a captured machine
     name: str = ""  # of its Node object, "" for $NODE_NAME, else the host name
     kubeletRoot: str = "/var/lib/kubelet"  # the kubelet's --root-dir; discovered unless set
-    # what exclusive grants must leave shared; default 1 with strict-cpu-reservation, else 0
+    # what exclusive grants must leave shared; default 1 if no reserved CPU is in the shared pool, else 0
     minSharedCPUs: Annotated[int, Field(ge=0)] | None = None
     maxPods: Annotated[int, Field(ge=1)] = 110  # this and podsPerCore default to the kubelet's
     podsPerCore: Annotated[int, Field(ge=0)] = 0  # a further limit, per logical CPU; 0: none
     # what becomes of a pod whose NUMA nodes have fewer hugepages free than it is given, because something else took
     # them
     freeHugepages: Literal["ignore", "warn", "refuse"] = "warn"
+    # CPUs of the boot option isolcpus=: `ignore` treats them like all others, as the kubelet does; `exclusive` keeps
+    # them out of the shared pool and never mixes them with ordinary CPUs in a container
+    isolatedCPUs: Literal["ignore", "exclusive"] = "ignore"
 
 
 class ManifestsSource(Section):

@@ -41,6 +41,7 @@ from agent.node.state.kubelet_files import KubeletFiles
 from agent.node.state.store import NAME, NewerStateFileError, StateWriteError, needs_saving, storage_problem
 from agent.policy.cgroups.interference import Interference
 from agent.policy.cgroups.names import ContainerCgroup
+from agent.policy.managers import isolcpus_warning
 from agent.policy.pods.host_workloads import CONTAINER
 from agent.policy.reconcile.events import PodEvent
 from agent.policy.reconcile.observation import Decision
@@ -376,4 +377,5 @@ class Daemon:
         """Return the problems that do not affect readiness, one sentence each."""
         gate = (self._gate.problem,) if self._gate is not None and self._gate.problem else ()
         host = self._outputs.host.problems() if self._outputs.host is not None else ()
-        return (*self._observer.problems(), *self._enforcement.problems(), *host, *gate)
+        isolcpus = filter(None, [isolcpus_warning(self._state_manager.managers)])
+        return (*self._observer.problems(), *self._enforcement.problems(), *host, *gate, *isolcpus)

@@ -186,11 +186,11 @@ class KubeletMirror:
         files, state = self._files, self._state_manager.state
         if files is None or (self._last is not None and not self._last[1].result.done()):
             return
-        from agent.formats.kubelet_files.handover import NEWEST, export  # slow to import, and rarely enabled
+        from agent.formats.kubelet_files.handover import NEWEST, export, sharing_isolated  # slow, and rarely enabled
 
         try:
             if self._last is None or self._last[0] is not state:
-                contents = export(state, NEWEST).files
+                contents = export(sharing_isolated(state), NEWEST).files
                 self._last = state, self._calls.begin("kubelet files", lambda: files.write(contents))
             if problem := self._calls.wait(self._last[1]):
                 self._last = None

@@ -25,7 +25,7 @@ _log = logging.getLogger("pinfold")
 # The sections that are read at start, each with the keys that a reload still applies. All other keys are reloadable. The rules
 # are built from these keys only, so a key is either applied or reported as needing a restart.
 _RELOADABLE_KEYS = {
-    "node": ("root", "minSharedCPUs", "maxPods", "podsPerCore", "freeHugepages"),
+    "node": ("root", "minSharedCPUs", "maxPods", "podsPerCore", "freeHugepages", "isolatedCPUs"),
     "state": ("memoryTolerance", "confirmNewCPUs"),
     "enforcement": ("periodSeconds", "podQuota", "hostIsolation"),
     "sources": ("manifests",),

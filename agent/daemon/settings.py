@@ -139,6 +139,7 @@ def manager_config(machine: Machine, config: Config) -> ManagerConfig:
         feature_gates=feature_gates(config),
         kubelet_version=config.kubeletVersion,
         min_shared_cpus=config.node.minSharedCPUs,
+        isolated_cpus=machine.isolated if config.node.isolatedCPUs == "exclusive" else CPUSet(),
     )
 
 

@@ -33,7 +33,7 @@ class AdmissionInputs:
     """One node, as far as a new pod is concerned."""
 
     managers: Managers
-    free: Grants  # only the shared pool and the memory tables are used
+    free: Grants  # only the shared pool, the isolated CPUs in use and the memory tables are used
     requested: ResourceList  # by all pods together
     pod_count: int
     hugepages: FreeHugepages | None = None  # set if a lack of them rejects a pod
@@ -42,6 +42,8 @@ class AdmissionInputs:
 def encode_admission_inputs(inputs: AdmissionInputs) -> str:
     """Return the annotation's value."""
     machine, free = inputs.managers.machine, inputs.free
+    isolated = inputs.managers.config.isolated_cpus
+    taken = {"isolated": held} if isolated and (held := free.cpu.held & isolated) else {}  # as if one pod held them
     return encode_object(
         {
             "schema": SCHEMA,
@@ -49,7 +51,9 @@ def encode_admission_inputs(inputs: AdmissionInputs) -> str:
             "numaMemory": {str(node): dict(amounts) for node, amounts in machine.numa_memory.items()},
             "distances": {str(node): list(row) for node, row in machine.distances.items()},
             "config": encode_config(inputs.managers.config),
-            "free": encode_grants(Grants(CPUState(free.cpu.default), MemoryState(free.memory.machine))),
+            "free": encode_grants(
+                Grants(CPUState(free.cpu.default, pod_entries=taken), MemoryState(free.memory.machine))
+            ),
             "requested": encode_resources(inputs.requested),
             "pods": inputs.pod_count,
             "freeHugepages": inputs.hugepages

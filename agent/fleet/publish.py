@@ -27,6 +27,7 @@ from agent.policy.admission.placements import placements
 from agent.policy.admission.sharing import main_reason, why_shared
 from agent.policy.cgroups.late import late_message
 from agent.policy.cgroups.verification import Outcome, Verdict, Verification
+from agent.policy.cpumanager.isolated import unbalanced_message
 from agent.policy.grants import hold_back, holds
 from agent.policy.managers import Managers
 from agent.policy.memorymanager.hugepages import FreeHugepages
@@ -153,6 +154,7 @@ def _pinning(record: PodRecord, grants: Grants, managers: Managers, node: NodeCo
     notes = (
         degraded,
         no_cpus and f"only its memory is pinned: {no_cpus}",
+        unbalanced_message(managers.cpu, grants.cpu, pod),
         late_message(node.late_starts.get(pod.uid, ())),
         misaligned.message if misaligned is not None else "",
     )

@@ -14,6 +14,7 @@ from agent.policy.managers import Managers
 
 RESERVED = CPUOwner("reserved for the system", "reserved")
 SHARED = CPUOwner("shared by all containers without CPUs of their own", "shared")
+ISOLATED = CPUOwner("isolated: free, and only for exclusive use", "reserved")
 
 
 def pod_colours(state: State) -> Mapping[str, str]:
@@ -35,7 +36,8 @@ def pod_colours(state: State) -> Mapping[str, str]:
 def cpu_owners(state: State, managers: Managers) -> Mapping[int, CPUOwner]:
     """CPU -> who has it; a CPU of a running init container that an app container takes over is the app container's."""
     reserved = managers.cpu.reserved if managers.cpu is not None else state.policy.reserved_cpus
-    owners = dict.fromkeys(state.grants.cpu.default, SHARED) | dict.fromkeys(reserved, RESERVED)
+    owners = dict.fromkeys(managers.isolated, ISOLATED) | dict.fromkeys(state.grants.cpu.default, SHARED)
+    owners |= dict.fromkeys(reserved, RESERVED)
     colours = pod_colours(state)
     for uid, colour in colours.items():
         pod = state.pods[uid].pod

@@ -171,6 +171,7 @@ def encode_config(config: ManagerConfig) -> dict[str, Any]:
         "feature_gates": dict(config.feature_gates),
         "kubelet_version": config.kubelet_version,
         "min_shared_cpus": config.min_shared_cpus,
+        **({"isolated_cpus": str(config.isolated_cpus)} if config.isolated_cpus else {}),
     }
 
 

@@ -25,6 +25,7 @@ from agent.policy.admission.placements import placements, with_shared_pool
 from agent.policy.admission.pod import INVALID_POD, admit_pod
 from agent.policy.admission.result import AdmissionResult
 from agent.policy.admission.sharing import SharingCause, SharingReason, why_shared
+from agent.policy.cpumanager.isolated import unbalanced_message
 from agent.policy.feature_gates import FeatureGates
 from agent.policy.go_text import print_bytes
 from agent.policy.grants import holds, remove
@@ -319,6 +320,8 @@ def _explanation(
 ) -> Explanation:
     grants, kind = with_shared_pool(managers, verdict.grants), "Pod" if template is None else template.kind
     outcome = "" if resize is None else f"resize {resize}"
+    if unbalanced := unbalanced_message(managers.cpu, grants.cpu, derivation.pod):
+        notes = [*notes, unbalanced]
     lines = [
         *_render(derivation, grants, managers.gates, kind, outcome),
         *(f"  note: {note.removeprefix('note: ')}" for note in notes),

@@ -1,7 +1,8 @@
 """Replaces the names of people's workloads in what goes into a support archive.
 
 Every name of a pod, namespace or container becomes a pseudonym: the same one everywhere in one archive, another one in the
-next, so that decisions can still be replayed and no name can be looked up. Labels and annotations are left out.
+next, so that decisions can still be replayed and no name can be looked up. Labels and annotations are left out,
+except for requests for isolated CPUs.
 """
 
 from __future__ import annotations
@@ -13,8 +14,9 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any
 
-from agent.model.pod import Container, ContainerStatus, Pod
+from agent.model.pod import PREFER_ISOLATED, Container, ContainerStatus, Pod
 from agent.model.state import FirstGrant, Grants, PodRecord, State
+from agent.policy.cpumanager.isolated import asks_for_isolated
 
 REDACTED = "(redacted)"
 _TOKEN = re.compile(r"[A-Za-z0-9](?:[-A-Za-z0-9._]*[A-Za-z0-9])?", re.ASCII)
@@ -94,12 +96,20 @@ class Redaction:
             containers=tuple(self._container(container) for container in pod.containers),
             ephemeral_containers=tuple(self.name(name, "c") for name in pod.ephemeral_containers),
             labels={},
-            annotations={},
+            annotations=self._isolation_requests(pod),
             node_name=self.name(pod.node_name, "node"),
             status=replace(
                 pod.status, container_statuses=statuses, conditions=(), message=self.text(pod.status.message)
             ),
         )
+
+    def _isolation_requests(self, pod: Pod) -> dict[str, str]:
+        """Return annotations that request isolated CPUs for the same containers, under their pseudonyms."""
+        return {
+            f"{PREFER_ISOLATED}/container.{self.name(each.name, 'c')}": str(wish).lower()
+            for each in pod.containers
+            if (wish := asks_for_isolated(pod, each.name)) is not None
+        }
 
     def _container(self, container: Container) -> Container:
         return replace(container, name=self.name(container.name, "c"))
@@ -228,4 +238,6 @@ def _without_paths(entry: Mapping[str, Any]) -> dict[str, str]:
     return {key: REDACTED for key in ("notApplied", "unverified", "enforcementReason") if entry.get(key)}
 
 
-_SENTENCES = frozenset({"message", "hint", "resizeMessage", "unplaced", "degraded", "misaligned", "startedUnpinned"})
+_SENTENCES = frozenset(
+    {"message", "hint", "resizeMessage", "unplaced", "degraded", "misaligned", "startedUnpinned", "unbalanced"}
+)

@@ -7,7 +7,7 @@ from typing import Any
 
 from agent.formats.explanation import block_objects
 from agent.formats.interference import encode_reading
-from agent.model.cpuset import CPUSet, NodeMask, node_ids
+from agent.model.cpuset import CPUSet, NodeMask, node_ids, union
 from agent.model.isolation import Isolation
 from agent.model.state import Blocks, PodPhase, PodProblem, PodRecord, State
 from agent.policy.admission.explain import asked_amounts
@@ -16,6 +16,7 @@ from agent.policy.admission.sharing import SharingCause, SharingReason, looks_ex
 from agent.policy.cgroups.interference import Interference
 from agent.policy.cgroups.late import late_message
 from agent.policy.cgroups.verification import Outcome, Verdict, Verification
+from agent.policy.cpumanager.isolated import unbalanced_message
 from agent.policy.managers import Managers
 from agent.policy.memorymanager.tables import charged_blocks
 from agent.policy.pods.qos import pod_qos
@@ -77,6 +78,7 @@ def encode_status(
             "online": str(managers.machine.topology.all),
             "reserved": str(reserved),
             "shared": str(with_shared_pool(managers, state.grants).cpu.default),
+            "isolated": str(managers.isolated),
         },
         "memory": {
             str(node): {
@@ -133,6 +135,7 @@ def _pod(
         "unplaced": record.unplaced.message if record.unplaced else "",
         "degraded": record.degraded.message if record.degraded else "",
         "misaligned": misaligned.message if misaligned else "",
+        "unbalanced": unbalanced_message(managers.cpu, state.grants.cpu, pod),
         "startedUnpinned": late_message(late),
         **_sharing(record, {} if state.grants.cpu.held_by(pod.uid) else shared),
         "containers": [
@@ -211,12 +214,14 @@ def _encode_numa(state: State, managers: Managers) -> list[dict[str, Any]]:
     cpus = [(name, held) for uid, name in names.items() if (held := state.grants.cpu.held_by(uid))]
     blocks = [(name, own) for uid, name in names.items() if (own := charged_blocks(state.grants.memory, uid))]
     masks = managers.machine.topology.numa_masks
+    free_isolated = managers.isolated - reserved - union(held for _, held in cpus)
     return [
         {
             "node": node,
             "cpus": str(CPUSet(masks.get(node, 0))),
             "reserved": str(reserved & CPUSet(masks.get(node, 0))),
             "shared": str((state.grants.cpu.default - reserved) & CPUSet(masks.get(node, 0))),
+            "freeIsolated": str(free_isolated & CPUSet(masks.get(node, 0))),
             "held": [
                 {"pod": name, "cpus": str(mine)} for name, held in cpus if (mine := held & CPUSet(masks.get(node, 0)))
             ],

@@ -207,7 +207,7 @@ def _asked_and_free(asked: Mapping[str, int], nodes: Sequence[Mapping[str, Any]]
 
 def _free(node: Mapping[str, Any], resource: str) -> int:
     if resource == "cpu":
-        return len(CPUSet.parse(node["shared"]))
+        return len(CPUSet.parse(node["shared"]) | CPUSet.parse(node["freeIsolated"]))
     return sum(table["free"] for table in node["memory"] if table["type"] == resource)
 
 

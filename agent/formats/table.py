@@ -21,6 +21,7 @@ POD_MARKS = {
     "degraded": "degraded",
     "misaligned": "misaligned",
     "startedUnpinned": "started unpinned",
+    "unbalanced": "not load-balanced",
     "notPinned": "not pinned",
     "unverified": "unverified",
 }

@@ -164,6 +164,7 @@ class Machine:
     # NUMA id -> row of the distance file, one column per online node in ascending id order
     distances: Mapping[int, tuple[int, ...]]
     memory_bytes: int | None = None  # of the whole machine, where it may be less than the sum of the NUMA nodes
+    isolated: CPUSet = field(default_factory=CPUSet)  # by the boot option `isolcpus=`; may include offline CPUs
 
     @cached_property
     def numa_nodes(self) -> tuple[int, ...]:

@@ -14,6 +14,10 @@ from agent.model.quantity import Quantity, QuantityError
 
 ResourceList = Mapping[str, Quantity]  # resource name ("cpu", "memory", "hugepages-2Mi", ...) -> amount
 
+# The annotations by which a pod requests isolated CPUs; both may continue with "/" and a container.
+PREFER_ISOLATED = "prefer-isolated-cpus.resource-policy.nri.io"
+LOAD_BALANCING = "cpu-load-balancing.crio.io"
+
 
 class QOSClass(StrEnum):
     """Kubernetes' quality-of-service classes (core/v1 PodQOSClass)."""
@@ -193,12 +197,18 @@ class Pod:
             indexes[listed] += 1
 
     @property
+    def placement_annotations(self) -> dict[str, str]:
+        """The annotations that influence which CPUs the pod gets."""
+        keys = (PREFER_ISOLATED, LOAD_BALANCING)
+        return {key: text for key, text in self.annotations.items() if key.partition("/")[0] in keys}
+
+    @property
     def as_asked(self) -> Pod:
         """The pod without anything that has no influence on its place: labels, times, its node, most of its status."""
         return replace(
             self,
             labels={},
-            annotations={},
+            annotations=self.placement_annotations,
             status=PodStatus(qos_class=self.status.qos_class),
             ephemeral_containers=(),
             node_name="",

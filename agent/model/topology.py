@@ -24,6 +24,7 @@ class CPULists:
     possible: CPUSet | None = None
     present: CPUSet | None = None
     offline_file: CPUSet | None = None  # what `cpu/offline` says, which may run far beyond `possible` (8-1023)
+    isolated: CPUSet | None = None  # removed from load balancing by `isolcpus=`; may include offline CPUs
 
     @property
     def offline(self) -> CPUSet:

@@ -192,28 +192,15 @@ def containers(status: Mapping[str, Any]) -> Iterator[CheckResult]:
     yield from found or [CheckResult("containers", Severity.OK, text)]
 
 
-def reserved_cpus(topology: CPUTopology, reserved: CPUSet, isolated: CPUSet) -> Iterator[CheckResult]:
-    """Whether the reserved CPUs are a sensible choice on this machine. isolated: what the kernel keeps out of balancing."""
+def reserved_cpus(topology: CPUTopology, reserved: CPUSet) -> Iterator[CheckResult]:
+    """Whether the reserved CPUs are a sensible choice on this machine."""
     cores = (CPUSet(mask) for mask in topology.core_masks.values())
     halves = union(core for core in cores if core & reserved) - reserved
     if halves:
         text = f"CPUs {reserved} are reserved, their siblings {halves} are not: system tasks slow down who runs there"
         yield CheckResult("reserved", Severity.WARNING, text, f"reserve whole cores: {reserved | halves}")
-    if isolated - reserved:
-        text = f"isolcpus={isolated}: the scheduler does not balance shared containers on {isolated - reserved}"
-        yield CheckResult(
-            "reserved", Severity.WARNING, text, "boot without isolcpus: pinfold's cpusets keep others away"
-        )
     if reserved and not halves:
         yield CheckResult("reserved", Severity.OK, f"CPUs {reserved}")
-
-
-def isolated_cpus(root: Path) -> CPUSet:
-    """The CPUs of isolcpus=, in whatever form the command line has them, as the kernel has understood it."""
-    try:
-        return CPUSet.parse(_text(root / "sys/devices/system/cpu/isolated"))
-    except AgentError:
-        return CPUSet()
 
 
 def strangers(mount: Path, groups: Iterable[PurePosixPath], exclusive: CPUSet, others: CPUSet) -> Iterator[CheckResult]:

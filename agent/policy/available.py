@@ -1,7 +1,8 @@
 """What one pod can get on each NUMA node now, by the rules of admission: for schedulers and for `explain`.
 
-That is less than what is free: a CPU of a half-used core is of no use under full-pcpus-only, some CPUs must stay shared, a NUMA
-node that serves a group has no memory for a pod of its own, and a paused agent gives nothing.
+That is less than what is free: a CPU of a half-used core is of no use under full-pcpus-only, some CPUs must stay shared, isolated
+CPUs are not mixed with ordinary ones, a NUMA node that serves a group has no memory for a pod of its own, and a paused agent
+gives nothing.
 """
 
 from __future__ import annotations
@@ -32,10 +33,14 @@ def available(
     """
     found: dict[int, dict[str, int]] = {node: {} for node in managers.machine.numa_nodes}
     if managers.cpu is not None:
-        for node in managers.cpu.topology.numa_masks:
-            found[node]["cpu"] = (
-                0 if paused else _cpus(managers.cpu, managers.min_shared_cpus, grants.cpu.default, node)
-            )
+        manager = managers.cpu
+        pools = [(grants.cpu.default, managers.min_shared_cpus)]
+        if manager.isolated:
+            ordinary, isolated = manager.kinds
+            stay = managers.min_shared_cpus - len(grants.cpu.default - ordinary)
+            pools = [(grants.cpu.default & ordinary, stay), (manager.free(grants.cpu) & isolated, 0)]
+        for node in manager.topology.numa_masks:
+            found[node]["cpu"] = 0 if paused else max(_cpus(manager, stay, free, node) for free, stay in pools)
     if managers.memory is not None:
         for node, state in hold_back(grants, pods).memory.machine.items():
             alone = state.cells.bit_count() == 1 and not paused

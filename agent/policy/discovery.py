@@ -32,6 +32,7 @@ def policy_machine(topology: Topology) -> Machine:
         numa_memory=_numa_memory(topology),
         distances=_distances(topology),
         memory_bytes=topology.memory_bytes,
+        isolated=topology.lists.isolated or CPUSet(),
     )
 
 

@@ -75,9 +75,21 @@ def init_containers_ended(managers: Managers, grants: Grants, pod: Pod, name: st
 
 
 def _without_extra_cpus(managers: Managers, cpu: CPUState, pod: Pod, init: Set[str]) -> CPUState:
-    entries, manager = cpu.entries.get(pod.uid, {}), managers.cpu
+    manager = managers.cpu
     if manager is None or pod.uid in cpu.pod_entries:
         return cpu
+    entries = cpu.entries.get(pod.uid, {})
+    ordinary = {name: cpus for name, cpus in entries.items() if not cpus & manager.isolated}
+    isolated = {name: cpus for name, cpus in entries.items() if name not in ordinary}
+    if not all(cpus <= manager.isolated for cpus in isolated.values()):  # granted before the kinds were kept apart
+        return _release_extra_cpus(manager, cpu, pod, init, entries)
+    return _release_extra_cpus(manager, _release_extra_cpus(manager, cpu, pod, init, ordinary), pod, init, isolated)
+
+
+def _release_extra_cpus(
+    manager: CPUManager, cpu: CPUState, pod: Pod, init: Set[str], entries: Mapping[str, CPUSet]
+) -> CPUState:
+    """Release what these containers hold beyond their need at one time. They have CPUs of one kind."""
     held = union(entries.values())
     others = union(cpus for name, cpus in entries.items() if name not in init)
     counted = most_at_once((each.kind, len(entries.get(each.name, ()))) for each in pod.containers)
@@ -85,7 +97,7 @@ def _without_extra_cpus(managers: Managers, cpu: CPUState, pod: Pod, init: Set[s
     if extra <= 0:
         return cpu
     kept = held - take_cpus(manager.topology, held - others, extra, manager.pick)
-    again = {name: _within(cpus, kept) if name in init else cpus for name, cpus in entries.items()}
+    again = {**cpu.entries[pod.uid], **{name: _within(cpus, kept) for name, cpus in entries.items() if name in init}}
     return CPUState(cpu.default | ((held - kept) & manager.managed), {**cpu.entries, pod.uid: again}, cpu.pod_entries)
 
 

@@ -54,9 +54,9 @@ class ManagerConfig:
     topology_options: Mapping[str, str] = field(default_factory=dict)
     feature_gates: Mapping[str, bool] = field(default_factory=dict)
     kubelet_version: str = "1.36"
-    min_shared_cpus: int | None = (
-        None  # CPUs that exclusive grants leave shared; None: 1 with strict reservation, else 0
-    )
+    # CPUs that exclusive grants leave shared; None: 1 if no reserved CPU is in the shared pool, else 0
+    min_shared_cpus: int | None = None
+    isolated_cpus: CPUSet = field(default_factory=CPUSet)  # of `isolcpus=` with `node.isolatedCPUs: exclusive`
 
 
 @dataclass(frozen=True, slots=True)
@@ -70,6 +70,11 @@ class Managers:
     memory: MemoryManager | None  # None with the policy `None`
     min_shared_cpus: int = 0
     config: ManagerConfig = field(default_factory=ManagerConfig)  # what they were started with
+
+    @property
+    def isolated(self) -> CPUSet:
+        """The online CPUs that are kept out of the shared pool because they are isolated."""
+        return CPUSet() if self.cpu is None else self.cpu.isolated & self.cpu.topology.all
 
     @property
     def aligned(self) -> bool:
@@ -94,7 +99,7 @@ def start(machine: Machine, config: ManagerConfig) -> Managers:
     if config.min_shared_cpus is not None:
         min_shared = config.min_shared_cpus
     else:
-        min_shared = 1 if cpu is not None and cpu.options.strict_reservation else 0
+        min_shared = 1 if cpu is not None and not cpu.reserved & cpu.managed else 0
     return Managers(machine, gates, topology, cpu, memory, min_shared, config)
 
 
@@ -138,7 +143,7 @@ def _cpu(machine: Machine, config: ManagerConfig, gates: FeatureGates) -> CPUMan
         options = StaticOptions.parse(config.cpu_options, gates)
         options = replace(options, spread_by_topology=is_at_least(config.kubelet_version, 38))
         _check_align_by_socket(machine, config, options)
-        return cpu_static.reserve(machine.topology, options, config.reserved_cpus, count)
+        return cpu_static.reserve(machine.topology, options, config.reserved_cpus, count, config.isolated_cpus)
     except (CPUOptionError, CPUReservationError) as error:
         raise StartError(stage, f"new static policy error: {error}", hint=error.hint) from error
 
@@ -206,3 +211,24 @@ def why_nothing_is_pinned(managers: Managers) -> str:
     if not managers.cpu.allocatable:
         return f"all {len(managers.machine.topology.all)} CPUs are reserved: no container gets CPUs of its own"
     return ""
+
+
+def isolcpus_warning(managers: Managers) -> str:
+    """Return what is wrong with how the node uses the CPUs of `isolcpus=`, and the remedy; "" if nothing is."""
+    isolated, cpu = managers.machine.isolated & managers.machine.topology.all, managers.cpu
+    if cpu is not None and cpu.isolated:
+        if not (both := cpu.reserved & isolated):
+            return ""
+        return (
+            f"reserved CPUs {both} are isolated (isolcpus=), so with node.isolatedCPUs: exclusive neither shared nor "
+            "exclusive containers use them; reserve CPUs that are not isolated"
+        )
+    if cpu is not None:
+        isolated &= cpu.managed
+    if not isolated:
+        return ""
+    policy = "" if cpu is not None else "cpuManagerPolicy: static with "
+    return (
+        f"CPUs {isolated} are isolated (isolcpus=) but used like all others, so a container's threads may all run on "
+        f"one CPU; set {policy}node.isolatedCPUs: exclusive"
+    )

@@ -30,6 +30,7 @@ def decode_config(config: JSONObject) -> ManagerConfig:
         feature_gates=gates,
         kubelet_version=config.get("kubelet_version") or "1.36",
         min_shared_cpus=config.get("min_shared_cpus"),
+        isolated_cpus=CPUSet.parse(config.get("isolated_cpus") or ""),
     )
 
 

@@ -164,7 +164,7 @@ def _own_gauges(observed: GaugedNode) -> Iterator[Metric]:
         [({}, _idle_pod_cpus(state))],
     )
     leaked = observed.machine.topology.all - grants.cpu.default - held - state.policy.reserved_cpus
-    leaks = len(leaked) if state.policy.cpu_policy == "static" else 0
+    leaks = len(leaked - observed.machine.isolated) if state.policy.cpu_policy == "static" else 0
     yield gauge(
         "pinfold_leaked_cpus", "CPUs that are in no set of the state; always 0 unless there is a bug.", [({}, leaks)]
     )

@@ -6,6 +6,7 @@ import json
 import shutil
 from pathlib import Path
 
+import pytest
 import yaml
 from click.testing import CliRunner
 
@@ -100,3 +101,21 @@ def test_every_other_program_that_pins_is_named(tmp_path: Path) -> None:
     assert "koordlet runs (process 8)" in lines[1]
     assert "pinfold runs (process 9): it is a second pinfold" in lines[2]
     assert result.return_value == 1
+
+
+@pytest.mark.parametrize(
+    ("isolated", "key", "warning"),
+    [
+        ("4-7", "ignore", "set node.isolatedCPUs: exclusive"),
+        ("0,4-7", "exclusive", "reserve CPUs that are not isolated"),
+        ("4-7", "exclusive", ""),
+        ("", "ignore", ""),
+    ],
+)
+def test_isolcpus(tmp_path: Path, isolated: str, key: str, warning: str) -> None:
+    root = shutil.copytree(TWO_SOCKETS, tmp_path / "root", symlinks=True)
+    (root / "sys/devices/system/cpu/isolated").write_text(f"{isolated}\n")
+    node = {"root": str(root), "isolatedCPUs": key}
+    flags = config(tmp_path, node=node, cpuManagerPolicy="static", reservedSystemCPUs="0,16")
+    output = CliRunner().invoke(command, flags, standalone_mode=False).output
+    assert warning in output if warning else "node.isolatedCPUs" not in output

@@ -91,15 +91,9 @@ def test_services_that_work_against_pins(tmp_path: Path, name: str, level: Sever
     assert levels(doctor.services(tmp_path)) == [level]
 
 
-@pytest.mark.parametrize(
-    ("reserved", "isolated", "expected"),
-    [("0,4", None, [OK]), ("0", "", [WARNING]), ("0,4", "2-3", [WARNING, OK]), ("0,4", "0,4", [OK])],
-)
-def test_reserved_cpus(tmp_path: Path, reserved: str, isolated: str | None, expected: list[Severity]) -> None:
-    if isolated is not None:
-        put(tmp_path, "sys/devices/system/cpu/isolated", f"{isolated}\n")
-    topology, kept = regular(8, smt=2), doctor.isolated_cpus(tmp_path)
-    found = list(doctor.reserved_cpus(topology, CPUSet.parse(reserved), kept))
+@pytest.mark.parametrize(("reserved", "expected"), [("0,4", [OK]), ("0", [WARNING])])
+def test_reserved_cpus(reserved: str, expected: list[Severity]) -> None:
+    found = list(doctor.reserved_cpus(regular(8, smt=2), CPUSet.parse(reserved)))
     assert levels(found) == expected
     if reserved == "0":
         assert found[0].hint == "reserve whole cores: 0,4"

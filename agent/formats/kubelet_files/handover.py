@@ -119,6 +119,20 @@ def export(state: State, forms: Forms) -> Export:
     return Export(files, tuple(_lost(state, forms)), tuple(_refused(state, cpu)))
 
 
+def sharing_isolated(state: State) -> State:
+    """Return the state with the free CPUs of `isolcpus=` in the shared pool: a kubelet rejects a file that omits them.
+
+    They are the CPUs that a saved state has neither in the pool nor with a pod.
+    """
+    cpu, policy = state.grants.cpu, state.policy
+    if policy.cpu_policy != "static":
+        return state
+    strict = parse_bool(policy.cpu_options.get(STRICT_RESERVATION, "false"))
+    shareable = policy.online - policy.reserved_cpus if strict else policy.online
+    cpu = replace(cpu, default=cpu.default | (shareable - cpu.held))
+    return replace(state, grants=replace(state.grants, cpu=cpu))
+
+
 def _without_pod_level_cpus(cpu: CPUState) -> CPUState:
     """Pod-level CPUs that no container holds go back to the shared pool, or the kubelet would miss them."""
     kept = union(cpus for sets in cpu.entries.values() for cpus in sets.values())

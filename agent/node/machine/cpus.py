@@ -67,6 +67,7 @@ def read_cpu_lists(sysfs: Sysfs) -> CPULists:
         possible=sysfs.cpu_list(f"{CPU_DIR}/possible"),
         present=sysfs.cpu_list(f"{CPU_DIR}/present"),
         offline_file=offline_file,
+        isolated=sysfs.cpu_list(f"{CPU_DIR}/isolated"),
     )
 
 

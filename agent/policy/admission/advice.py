@@ -36,7 +36,7 @@ def advised(
 ) -> AdmissionResult:
     """The refusal with a hint that can be followed: how many CPUs would be given now, and whether waiting can help at all.
 
-    Costs at most seven admissions. amounts: kept while many pods are checked.
+    Costs at most seven admissions, or nine with isolated CPUs. amounts: kept while many pods are checked.
     """
     if refused.admitted or not _OF_ROOM.search(refused.hint):
         return refused
@@ -95,10 +95,12 @@ def _fewer_cpus(
     if managers.cpu is None or len(asked.cpus) != 1 or asked.pod_cpus:
         return 0
     ((name, count),) = asked.cpus.items()
-    free = state.grants.cpu.default - managers.cpu.reserved
-    widest = max((free.mask & mask).bit_count() for mask in managers.machine.topology.numa_masks.values())
-    step = managers.cpu.step
-    for most in dict.fromkeys((len(free) // step * step, widest // step * step)):
+    step, sizes = managers.cpu.step, set[int]()
+    for kind in managers.cpu.kinds:
+        free = (managers.cpu.free(state.grants.cpu) - managers.cpu.reserved) & kind
+        widest = max((free.mask & mask).bit_count() for mask in managers.machine.topology.numa_masks.values())
+        sizes |= {len(free) // step * step, widest // step * step}
+    for most in sorted(sizes, reverse=True):
         fewer = _with_cpus(pod, name, most)
         if 0 < most < count and admit_pod(managers, node, state, fewer, devices=devices, amounts=amounts).admitted:
             return most

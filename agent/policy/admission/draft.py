@@ -8,8 +8,8 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 
-from agent.model.cpuset import CPUSet, NodeMask
-from agent.model.pod import Pod
+from agent.model.cpuset import CPUSet, NodeMask, union
+from agent.model.pod import Pod, most_at_once
 from agent.model.state import Blocks, CPUState, Grants, MemoryState, NUMANodeState
 from agent.policy.admission.misalignment import Situation, anchors, misalignment
 from agent.policy.admission.result import MergeStep
@@ -29,7 +29,7 @@ class AdmissionDraft:
 
     managers: Managers
     pod: Pod
-    shared: CPUSet  # the shared pool that is left
+    shared: CPUSet  # what is left of the shared pool and of the free isolated CPUs
     machine: Mapping[int, NUMANodeState]  # the memory that is left
     cpus: dict[str, CPUSet] = field(default_factory=dict)  # by container
     memory: dict[str, Blocks] = field(default_factory=dict)  # by container
@@ -40,15 +40,36 @@ class AdmissionDraft:
     memory_reuse: Mapping[NodeMask, Mapping[str, int]] = field(default_factory=dict)
     affinities: dict[str, Hint] = field(default_factory=dict)
     merges: list[MergeStep] = field(default_factory=list)
+    # container, "" for the pod-level allocation -> the ordinary or the isolated CPUs; empty if any CPU will do
+    kinds: Mapping[str, CPUSet] = field(default_factory=dict)
 
-    def cpu_provider(self, count: int) -> ProviderHints:
-        """Where `count` exclusive CPUs could come from now; None where none are asked or given."""
+    @property
+    def pool(self) -> CPUSet:
+        """What is left of the shared pool."""
+        return self.shared - self.managers.isolated
+
+    def of_kind(self, cpus: CPUSet, container: str) -> CPUSet:
+        """Return those of the CPUs that the container may get. container: "" for the whole pod."""
+        return cpus & self.kinds[container] if container in self.kinds else cpus
+
+    def cpu_provider(self, count: int, container: str = "", counts: Mapping[str, int] | None = None) -> ProviderHints:
+        """Where `count` exclusive CPUs could come from now; None where none are asked or given.
+
+        counts: by container, if `count` is the total of the pod's containers.
+        """
         manager = self.managers.cpu
         if manager is None or count == 0:
             return None
-        free, options = self.shared - manager.reserved, manager.options
-        hints = cpu_hints(manager.topology, free, self.cpu_reuse, count, align_by_socket=options.align_by_socket)
-        return {"cpu": hints}
+        parts = [(self.kinds[container], count)] if container in self.kinds else []
+        if counts is not None:
+            parts = [(kind, self._most_of_kind(kind, counts)) for kind in dict.fromkeys(self.kinds.values())]
+        free, reusable = self.shared - manager.reserved, self.of_kind(self.cpu_reuse, container)
+        by_socket = manager.options.align_by_socket
+        return {"cpu": cpu_hints(manager.topology, free, reusable, count, align_by_socket=by_socket, parts=parts)}
+
+    def _most_of_kind(self, kind: CPUSet, counts: Mapping[str, int]) -> int:
+        containers = (each for each in self.pod.containers if self.kinds.get(each.name) == kind)
+        return most_at_once((each.kind, counts[each.name]) for each in containers)
 
     def memory_provider(self, request: Mapping[str, int] | None) -> ProviderHints:
         """Where this memory (resource -> bytes) could come from now; None where none is asked or placed."""
@@ -67,22 +88,26 @@ class AdmissionDraft:
         self.merges.append(MergeStep(container, tuple(providers), merged))
         if not merged.admit:
             reserved = managers.cpu.reserved if managers.cpu is not None else CPUSet()
-            tied = anchors(self.pod.containers, self.cpus, self.cpu_reuse)
-            now = Situation(asked, self.shared - reserved, self.cpu_reuse, self.machine, tied)
+            free, reusable = self.shared - reserved, self.of_kind(self.cpu_reuse, container)
+            if self.kinds:
+                free &= self.kinds.get(container) or union(self.kinds.values())
+            now = Situation(asked, free, reusable, self.machine, anchors(self.pod.containers, self.cpus, reusable))
             why = misalignment(managers, merged, now)
             raise TopologyAffinityError(f"{message}{why.note}", hint=why.hint, rule=why.rule)
         return merged.best
 
-    def pick_cpus(self, count: int, affinity: Hint, *, devices: bool) -> CPUSet:
+    def pick_cpus(self, count: int, affinity: Hint, *, devices: bool, container: str = "") -> CPUSet:
         """Choose CPUs without taking them yet. devices: some that are fixed to NUMA nodes had a say in the affinity.
 
-        Raises AllocationError.
+        Raises AllocationError, SMTAlignmentError.
         """
         assert self.managers.cpu is not None
+        free, reusable = self.of_kind(self.shared, container), self.of_kind(self.cpu_reuse, container)
+        cpu_static.check_physical_cpus(self.managers.cpu, free, count)
         forced = affinity.affinity.bit_count() if affinity.affinity and devices else 0
         try:
             return cpu_static.allocate(
-                self.managers.cpu, self.shared, count, affinity.affinity, self.cpu_reuse, min_numa_nodes=forced
+                self.managers.cpu, free, count, affinity.affinity, reusable, min_numa_nodes=forced
             )
         except NotEnoughCPUs as error:
             raise AllocationError(str(error), hint=error.hint) from error
@@ -92,7 +117,7 @@ class AdmissionDraft:
         cpu, memory, uid = grants.cpu, grants.memory, self.pod.uid
         return Grants(
             CPUState(
-                self.shared,
+                self.pool,
                 {**cpu.entries, uid: self.cpus} if self.cpus else cpu.entries,
                 {**cpu.pod_entries, uid: self.pod_cpus} if self.pod_cpus else cpu.pod_entries,
             ),

@@ -9,6 +9,7 @@ Source: kubelet cm/topologymanager scope_container.go, scope_pod.go, scope_none.
 from __future__ import annotations
 
 from dataclasses import replace
+from itertools import islice
 
 from agent.model.cpuset import CPUSet
 from agent.model.pod import Container, Pod, most_at_once
@@ -20,6 +21,7 @@ from agent.policy.admission.node_fit import NodeCapacity, OutOfResource, PodAmou
 from agent.policy.admission.pod_level import admit_pod_level
 from agent.policy.admission.result import AdmissionResult
 from agent.policy.cpumanager import static as cpu_static
+from agent.policy.cpumanager.isolated import POD, choices, describe_kinds, uniform_choices
 from agent.policy.grants import free_again, hold_back, holds, remove
 from agent.policy.managers import Managers
 from agent.policy.memorymanager import static as memory_static
@@ -34,6 +36,7 @@ from agent.policy.topologymanager.options import TopologyScope
 
 UNALIGNED = Hint(None, False)  # topology policy `none` stores no hint; the kubelet then reads a zero one
 NO_LOCALITY = "Resources cannot be allocated with Topology locality"
+_MAX_CHOICES = 32  # combinations of ordinary and isolated CPUs that are tried: all, for up to five containers
 _NAMED = 3  # ending pods in a hint
 INVALID_POD = "InvalidPod"  # what an API server would have refused
 
@@ -115,7 +118,26 @@ def admit(managers: Managers, grants: Grants, pod: Pod, devices: DeviceHints = N
     asked = exclusive_requests(pod, managers.gates)
     if holds(grants, pod.uid):
         return AdmissionResult(True, grants, asked)
-    draft = AdmissionDraft(managers, pod, grants.cpu.default, grants.memory.machine)
+    manager = managers.cpu
+    is_pod_level = asked.pod_level and managers.effective_scope is TopologyScope.POD
+    counts = asked.cpus if not is_pod_level else {POD: asked.pod_cpus} if asked.pod_cpus else {}
+    if manager is None or not manager.isolated or not counts:
+        return _attempt(
+            AdmissionDraft(managers, pod, grants.cpu.default, grants.memory.machine), grants, asked, devices
+        )
+    free, results = manager.free(grants.cpu), []
+    preferred = list(islice(choices(manager, pod, counts, free, managers.min_shared_cpus), _MAX_CHOICES))
+    for kinds in (*preferred, *(each for each in uniform_choices(manager, pod, counts) if each not in preferred)):
+        draft = AdmissionDraft(managers, pod, free, grants.memory.machine, kinds=kinds)
+        results.append(_attempt(draft, grants, asked, devices))
+        if results[-1].admitted:
+            return results[-1]
+    return replace(results[0], message=results[0].message + describe_kinds(manager, free))
+
+
+def _attempt(draft: AdmissionDraft, grants: Grants, asked: ExclusiveRequests, devices: DeviceHints) -> AdmissionResult:
+    """Admit the pod with the kinds of CPUs that the draft prescribes."""
+    managers, pod = draft.managers, draft.pod
     try:
         if asked.pod_level and managers.effective_scope is TopologyScope.POD:
             admit_pod_level(draft, asked, devices)
@@ -123,7 +145,7 @@ def admit(managers: Managers, grants: Grants, pod: Pod, devices: DeviceHints = N
             _admit_pod(draft, asked, devices)
         else:
             _admit_containers(draft, asked, devices)
-        check_minimum_shared_pool(managers, grants.cpu.default, draft.shared, pod)
+        check_minimum_shared_pool(managers, grants.cpu.default, draft.pool, pod)
     except Refusal as refusal:
         return AdmissionResult.refused(grants, asked, refusal, tuple(draft.merges))
     return AdmissionResult(True, draft.commit(grants), asked, affinities=draft.affinities, merges=tuple(draft.merges))
@@ -140,7 +162,7 @@ def _admit_containers(draft: AdmissionDraft, asked: ExclusiveRequests, devices: 
             count, request = asked.cpus.get(container.name, 0), asked.memory.get(container.name)
             providers = [
                 devices.containers.get(container.name),
-                draft.cpu_provider(count),
+                draft.cpu_provider(count, container.name),
                 draft.memory_provider(request),
             ]
             affinity = draft.merge(container.name, providers, {"cpu": count, **(request or {})}, message)
@@ -153,7 +175,7 @@ def _admit_pod(draft: AdmissionDraft, asked: ExclusiveRequests, devices: DeviceH
     pod = draft.pod
     total = most_at_once((c.kind, asked.cpus.get(c.name, 0)) for c in pod.containers)
     request = memory_static.pod_request(pod) if asked.memory else None
-    providers = [devices.pod, draft.cpu_provider(total), draft.memory_provider(request)]
+    providers = [devices.pod, draft.cpu_provider(total, counts=asked.cpus), draft.memory_provider(request)]
     affinity = draft.merge("", providers, {"cpu": total, **(request or {})}, NO_LOCALITY)
     for container in pod.containers:
         draft.affinities[container.name] = affinity
@@ -167,8 +189,9 @@ def _allocate(
     managers = draft.managers
     count = asked.cpus.get(container.name)
     if managers.cpu is not None and count:
-        cpu_static.check_physical_cpus(managers.cpu, draft.shared, count)
-        cpus = draft.pick_cpus(count, affinity, devices=bool(devices.containers.get(container.name)))
+        cpus = draft.pick_cpus(
+            count, affinity, devices=bool(devices.containers.get(container.name)), container=container.name
+        )
         draft.cpus[container.name] = cpus
         draft.shared -= cpus
         draft.cpu_reuse = cpu_static.reusable_after(container.kind, draft.cpu_reuse, cpus)

@@ -15,7 +15,6 @@ from agent.model.pod import Container, ContainerKind, Pod
 from agent.model.state import Blocks
 from agent.policy.admission.draft import AdmissionDraft
 from agent.policy.admission.eligibility import ExclusiveRequests
-from agent.policy.cpumanager import static as cpu_static
 from agent.policy.cpumanager.assignment import NotEnoughCPUs, take_cpus
 from agent.policy.cpumanager.static import CPUManager
 from agent.policy.memorymanager.placement import allocate_memory
@@ -40,7 +39,6 @@ def admit_pod_level(draft: AdmissionDraft, asked: ExclusiveRequests, devices: De
     draft.affinities = {container.name: affinity for container in pod.containers}
     if managers.cpu is not None and asked.pod_cpus:
         check_shared_pool("cpu", pod.containers, asked.cpus, asked.pod_cpus)
-        cpu_static.check_physical_cpus(managers.cpu, draft.shared, asked.pod_cpus)
         draft.pod_cpus = draft.pick_cpus(asked.pod_cpus, affinity, devices=bool(devices.pod))
         try:
             draft.cpus = slice_cpus(managers.cpu, pod, asked.cpus, draft.pod_cpus)

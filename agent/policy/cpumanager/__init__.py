@@ -6,6 +6,7 @@ Every CPU is in one of these pools:
 | --- | --- |
 | reserved | the system, and shared containers unless `strict-cpu-reservation` is on; never given exclusively |
 | exclusive | one container, or one pod with pod-level resources, until the pod ends |
+| isolated | nobody until they are granted; only with `node.isolatedCPUs: exclusive` |
 | shared | every other container; an exclusive grant takes its CPUs from here |
 
 A grant takes these steps:
@@ -14,6 +15,7 @@ A grant takes these steps:
 | --- | --- |
 | how many: the whole number of CPUs that a container of a Guaranteed pod requests | static.py, `exclusive_cpus` |
 | `full-pcpus-only`: can so many be whole cores | static.py, `check_physical_cpus` |
+| ordinary or isolated CPUs | isolated.py |
 | which NUMA nodes come first | ../topologymanager |
 | the free CPUs of these nodes, then others | static.py, `allocate` |
 | which of them | assignment.py, `take_cpus`; balance.py for `distribute-cpus-across-numa` |

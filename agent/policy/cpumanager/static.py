@@ -7,15 +7,18 @@ Source: kubelet cm/cpumanager/policy_static.go; KEP-3570.
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 from agent.errors import BadInputError
 from agent.model.cpuset import CPUSet, NodeMask, node_ids, node_mask
 from agent.model.machine import CPUTopology
 from agent.model.pod import Container, ContainerKind
+from agent.model.state import CPUState
 from agent.policy.cpumanager.assignment import PickOptions, take_cpus
 from agent.policy.cpumanager.options import StaticOptions
 from agent.policy.refusal import SMTAlignmentError
+
+_NO_CPUS = CPUSet()
 
 
 class CPUReservationError(BadInputError):
@@ -32,6 +35,26 @@ class CPUManager:
     options: StaticOptions
     reserved: CPUSet  # never given exclusively
     reserved_physical: CPUSet  # the reserved CPUs and their SMT siblings
+    isolated: CPUSet = field(default_factory=CPUSet)  # never shared, see isolated.py; may include offline CPUs
+
+    def free(self, cpu: CPUState) -> CPUSet:
+        """Return the shared pool, plus the isolated CPUs that can be granted and that no pod holds."""
+        return cpu.default | ((self.isolated & self.allocatable) - cpu.held) if self.isolated else cpu.default
+
+    @property
+    def kinds(self) -> tuple[CPUSet, ...]:
+        """The sets within one of which a container's CPUs lie: all CPUs, or the ordinary and the isolated ones.
+
+        With full-pcpus-only a core whose threads are of both kinds is in neither.
+        """
+        online = self.topology.all
+        if not self.isolated:
+            return (online,)
+        return self.usable(online - self.isolated), self.usable(online & self.isolated)
+
+    def kind_of(self, held: CPUSet) -> CPUSet:
+        """Return the kind within which these CPUs grow: the ordinary one unless all of them are isolated."""
+        return self.kinds[-1 if held and held <= self.isolated else 0]
 
     def usable(self, free: CPUSet) -> CPUSet:
         """Those of the free CPUs that can be given exclusively: with full-pcpus-only the CPUs of whole free cores."""
@@ -62,8 +85,8 @@ class CPUManager:
 
     @property
     def managed(self) -> CPUSet:
-        """Every CPU that is either shared or given: with strict reservation the reserved ones are neither."""
-        return self.allocatable if self.options.strict_reservation else self.topology.all
+        """Every CPU that is shared unless a pod holds it: no isolated one, and with strict reservation no reserved one."""
+        return (self.allocatable if self.options.strict_reservation else self.topology.all) - self.isolated
 
     @property
     def uneven_cores(self) -> bool:
@@ -82,14 +105,19 @@ def pick_options(topology: CPUTopology, options: StaticOptions) -> PickOptions:
     )
 
 
-def reserve(topology: CPUTopology, options: StaticOptions, explicit: CPUSet, count: int) -> CPUManager:
+def reserve(
+    topology: CPUTopology, options: StaticOptions, explicit: CPUSet, count: int, isolated: CPUSet = _NO_CPUS
+) -> CPUManager:
     """The static policy with its reserved CPUs: the explicit set, or `count` CPUs picked as for a container.
 
-    Raises CPUReservationError where the set's size is not `count` or a CPU does not exist on this machine.
+    isolated: CPUs that are never shared. They are picked last.
+    Raises CPUReservationError if the set's size is not `count`, a CPU does not exist, or all CPUs to share are isolated.
     """
     reserved = explicit
     if not reserved and count <= topology.num_cpus:
-        reserved = take_cpus(topology, topology.all, count, pick_options(topology, options))
+        ordinary, pick = topology.all - isolated, pick_options(topology, options)
+        reserved = take_cpus(topology, ordinary, min(count, len(ordinary)), pick)
+        reserved |= take_cpus(topology, topology.all - reserved, count - len(reserved), pick)
     if len(reserved) != count:
         raise CPUReservationError(
             f"[cpumanager] unable to reserve the required amount of CPUs (size of {reserved} did not equal {count})"
@@ -102,7 +130,13 @@ def reserve(topology: CPUTopology, options: StaticOptions, explicit: CPUSet, cou
                 f"[cpumanager] unable to build the reserved physical CPUs from the reserved set: unknown CPU ID: {cpu}"
             )
         physical |= topology.core_masks[info.core]
-    return CPUManager(topology, options, reserved, CPUSet(physical))
+    manager = CPUManager(topology, options, reserved, CPUSet(physical), isolated)
+    if isolated & topology.all and not manager.managed:
+        raise CPUReservationError(
+            f"no CPU is left for the shared pool: CPUs {isolated} are isolated, and {reserved} are strictly reserved",
+            hint="turn off strict-cpu-reservation, isolate fewer CPUs, or set node.isolatedCPUs: ignore",
+        )
+    return manager
 
 
 def exclusive_cpus(container: Container) -> int:

@@ -141,7 +141,8 @@ def _hold_back(
         sets = {name: seen.cpus for name, seen in sorted(containers.items()) if seen.cpus}
         mine = union(sets.values())
         others = _confined(managers, (each for other, each in strangers.items() if other != uid))
-        if not mine or mine & others or not mine <= (cpu.default & managers.cpu.allocatable) or mine == cpu.default:
+        free = managers.cpu.free(cpu) & managers.cpu.allocatable
+        if not mine or mine & others or not mine <= free or mine == cpu.default:
             continue
         grants = Grants(CPUState(cpu.default - mine, {**cpu.entries, uid: sets}, cpu.pod_entries), grants.memory)
         text = f"a pod that no source names runs on CPUs {mine} of its own: they are held until it is gone"
@@ -195,7 +196,7 @@ def _proven_cpus(
     """Sets by container, and the pod-level allocation."""
     if manager is None:
         return {}, CPUSet()
-    free = (cpu.default & manager.allocatable) - others
+    free = (manager.free(cpu) & manager.allocatable) - others
     seen = {name: observed.cpus for name, observed in running.containers.items()}
     if pod_level:
         whole = union(seen.values())

@@ -25,7 +25,7 @@ def plan_repair(managers: Managers, grants: Grants, records: Mapping[str, PodRec
     Grants that fit give no steps, and `safe` and `whole` equal to them.
     """
     holders = Holders.of(grants, records)
-    cpus = repair_cpus(managers.cpu, grants.cpu, change, holders, managers.min_shared_cpus)
+    cpus = repair_cpus(managers.cpu, grants.cpu, change, holders, managers.min_shared_cpus, managers.machine.isolated)
     memory = repair_memory(managers.memory, grants.memory, change, holders)
     unknown = tuple(
         RepairStep(

@@ -1,4 +1,4 @@
-"""The CPU part of a repair: every CPU is in the shared pool, with one pod, or reserved; in one of these and no other.
+"""The CPU part of a repair: every CPU is in the shared pool, with one pod, reserved, or isolated and free; in one of these only.
 
 The shared pool follows from the rest: all managed CPUs that no pod holds. What remains to be decided is which changes
 of it, and of what pods hold, may happen by themselves.
@@ -29,14 +29,24 @@ class CPURepair:
 
 
 def repair_cpus(
-    manager: CPUManager | None, cpu: CPUState, change: Change, holders: Holders, min_shared_cpus: int
+    manager: CPUManager | None,
+    cpu: CPUState,
+    change: Change,
+    holders: Holders,
+    min_shared_cpus: int,
+    isolated: CPUSet | None = None,
 ) -> CPURepair:
-    """manager: the static policy as it is now, None with policy none. min_shared_cpus: what replacements must leave shared."""
+    """Plan the repair of the CPUs.
+
+    manager: the static policy as it is now, None with policy none.
+    min_shared_cpus: what replacements must leave shared.
+    isolated: the machine's CPUs of `isolcpus=`, whether or not the manager keeps them apart.
+    """
     held = {uid: cpu.held_by(uid) for uid in holders.order if cpu.held_by(uid)}
     if manager is None:
         return _policy_off(cpu, change, holders, held)
     steps = _policy_on(manager, cpu, change, held)
-    steps += _pool_steps(manager, cpu, change, holders, held)
+    steps += _pool_steps(manager, cpu, change, holders, held, isolated or CPUSet())
     lost, marks, lost_steps = _losses(manager, holders, held)
     steps += lost_steps
     pool = manager.managed - union(held.values())
@@ -91,7 +101,7 @@ def _policy_on(manager: CPUManager, cpu: CPUState, change: Change, held: Mapping
 
 
 def _pool_steps(
-    manager: CPUManager, cpu: CPUState, change: Change, holders: Holders, held: Mapping[str, CPUSet]
+    manager: CPUManager, cpu: CPUState, change: Change, holders: Holders, held: Mapping[str, CPUSet], isolated: CPUSet
 ) -> list[RepairStep]:
     """Every difference between the shared pool as written and as it must be; each has one reason."""
     online, taken = manager.topology.all, union(held.values())
@@ -112,20 +122,25 @@ def _pool_steps(
             RepairStep(RepairRule.CPUS_GONE, True, f"CPUs {gone} are offline: out of the shared pool", cpus=gone)
         )
     leaving = (cpu.default & online) - taken - manager.managed
-    if leaving:
-        text = f"CPUs {leaving} are strictly reserved: out of the shared pool"
-        steps.append(RepairStep(RepairRule.RESERVATION_CHANGED, True, text, cpus=leaving))
+    for rule, cpus, why in (
+        (RepairRule.RESERVATION_CHANGED, leaving - manager.isolated, "strictly reserved"),
+        (RepairRule.ISOLATION_CHANGED, leaving & manager.isolated, "isolated"),
+    ):
+        if cpus:
+            steps.append(RepairStep(rule, True, f"CPUs {cpus} are {why}: out of the shared pool", cpus=cpus))
     fresh_start = (not cpu.default and not taken) or (change.was is not None and change.was.cpu_policy == "none")
     joining = CPUSet() if fresh_start else manager.managed - taken - cpu.default
-    for rule, cpus, text in _joining(joining, cpu.default | taken, change):
+    for rule, cpus, text in _joining(joining, cpu.default | taken, change, isolated):
         if cpus:
             safe = not (rule is RepairRule.CPUS_ADDED and change.confirm_added)
             steps.append(RepairStep(rule, safe, f"CPUs {cpus} {text}", cpus=cpus))
     return steps
 
 
-def _joining(joining: CPUSet, written: CPUSet, change: Change) -> list[tuple[RepairRule, CPUSet, str]]:
-    """Why CPUs join the shared pool: no longer reserved, new, or lost between two writes of the file."""
+def _joining(
+    joining: CPUSet, written: CPUSet, change: Change, isolated: CPUSet
+) -> list[tuple[RepairRule, CPUSet, str]]:
+    """Why CPUs join the shared pool: no longer reserved or kept apart, new, or lost between two writes of the file."""
     was = change.was
     unreserved = joining & was.reserved_cpus if was is not None and change.was_strict else CPUSet()
     # a kubelet's file does not say what was online: what lies beyond the highest CPU in it is new
@@ -133,7 +148,8 @@ def _joining(joining: CPUSet, written: CPUSet, change: Change) -> list[tuple[Rep
     rest = joining - unreserved
     return [
         (RepairRule.RESERVATION_CHANGED, unreserved, "are not strictly reserved any more: into the shared pool"),
-        (RepairRule.ORPHANS_RETURN, rest & known, "had no owner: back to the shared pool"),
+        (RepairRule.ISOLATION_CHANGED, rest & known & isolated, "are no longer kept apart: into the shared pool"),
+        (RepairRule.ORPHANS_RETURN, (rest & known) - isolated, "had no owner: back to the shared pool"),
         (RepairRule.CPUS_ADDED, rest - known, "are new: into the shared pool"),
     ]
 
@@ -179,21 +195,41 @@ def _replace(
     """Other CPUs for the lost ones, from the same NUMA nodes where possible, as many as the shared pool can spare."""
     state, marks = safe, {}
     for uid, cpus in lost.items():
-        spare = max(min(len(cpus), len(state.default - manager.reserved), len(state.default) - min_shared_cpus), 0)
-        gained = _pick(manager, state.default, spare, numa_nodes_of(manager.topology, state.held_by(uid)))
-        swap = dict(zip(cpus, [*gained, *[None] * len(cpus)], strict=False))
+        swap = _replacements(manager, state, state.held_by(uid), cpus, min_shared_cpus)
         state = _swap(state, uid, swap)
         others = union(state.held_by(other) for other in holders.order)
         state = replace(state, default=manager.managed - others)
-        missing = len(cpus) - len(gained)
+        missing = sum(new is None for new in swap.values())
         if missing:
             text = f"pod {holders.name(uid)} holds {missing} CPUs fewer than it was granted: no others are free"
             marks[uid] = PodProblem("CPUsMissing", text)
     return state, marks
 
 
-def _pick(manager: CPUManager, shared: CPUSet, count: int, nodes: NodeMask | None) -> CPUSet:
-    if not count:
+def _replacements(
+    manager: CPUManager, state: CPUState, held: CPUSet, lost: CPUSet, min_shared_cpus: int
+) -> dict[int, int | None]:
+    """Return a CPU of the same kind for each lost one, or None. A pod that loses all its CPUs of a kind may get the other."""
+    swap: dict[int, int | None] = {}
+    free, nodes = manager.free(state), numa_nodes_of(manager.topology, held)
+    for part in filter(None, (lost - manager.isolated, lost & manager.isolated)):
+        own = manager.kind_of(part)
+        is_whole = part in (held - manager.isolated, held & manager.isolated)
+        kinds = dict.fromkeys((own, *manager.kinds) if is_whole else (own,))
+        gained = max((_pick(manager, free, kind, len(part), nodes, min_shared_cpus) for kind in kinds), key=len)
+        free -= gained
+        swap |= zip(part, [*gained, *[None] * len(part)], strict=False)
+    return swap
+
+
+def _pick(
+    manager: CPUManager, free: CPUSet, kind: CPUSet, most: int, nodes: NodeMask | None, min_shared_cpus: int
+) -> CPUSet:
+    shared = free & kind
+    count = min(most, len(shared - manager.reserved))
+    if not kind <= manager.isolated:
+        count = min(count, len(free - manager.isolated) - min_shared_cpus)
+    if count <= 0:
         return CPUSet()
     try:
         return allocate(manager, shared, count, nodes, CPUSet())

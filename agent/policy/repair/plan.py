@@ -23,6 +23,7 @@ class RepairRule(StrEnum):
     TWO_OWNERS = "two-owners"
     RESERVATION_CHANGED = "reservation-changed"
     RESERVED_HELD = "reserved-held"  # a CPU that is reserved now is with a pod
+    ISOLATION_CHANGED = "isolation-changed"  # isolated CPUs leave or join the shared pool
     SHARED_POOL_EMPTY = "shared-pool-empty"
     OPTIONS_CHANGED = "options-changed"
     POLICY_CHANGED = "policy-changed"

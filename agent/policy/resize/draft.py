@@ -12,6 +12,7 @@ from agent.model.state import Blocks, FirstGrant, Grants, NUMANodeState, nodes_o
 from agent.policy.admission.eligibility import ExclusiveRequests
 from agent.policy.admission.pod import NO_LOCALITY, UNALIGNED
 from agent.policy.cpumanager.growth import grow, shrink
+from agent.policy.cpumanager.isolated import needs_by_kind
 from agent.policy.cpumanager.static import check_physical_cpus
 from agent.policy.managers import Managers
 from agent.policy.memorymanager import static as memory_static
@@ -30,7 +31,7 @@ class ResizeDraft:
     pod: Pod
     asked: ExclusiveRequests  # the pod's exclusive requests at the new size
     floor: FirstGrant  # what the pod can never lose
-    shared: CPUSet
+    shared: CPUSet  # the shared pool and the free isolated CPUs
     machine: Mapping[int, NUMANodeState]
     cpus: dict[str, CPUSet]
     memory: dict[str, Blocks]
@@ -46,13 +47,18 @@ class ResizeDraft:
             pod,
             asked,
             floor,
-            grants.cpu.default,
+            grants.cpu.default if managers.cpu is None else managers.cpu.free(grants.cpu),
             grants.memory.machine,
             dict(grants.cpu.entries.get(uid, {})),
             dict(grants.memory.entries.get(uid, {})),
             grants.cpu.pod_entries.get(uid),
             grants.memory.pod_entries.get(uid),
         )
+
+    @property
+    def pool(self) -> CPUSet:
+        """The shared pool as it is now."""
+        return self.shared - self.managers.isolated
 
     @property
     def idle(self) -> CPUSet:
@@ -73,15 +79,15 @@ class ResizeDraft:
         return shrink(self.managers.cpu, held, first, total)
 
     def give_back(self, cpus: CPUSet) -> None:
-        """Return CPUs to the shared pool that no container of the pod holds."""
+        """Free those of the CPUs that no container of the pod holds."""
         assert self.managers.cpu is not None
         kept = union([*self.cpus.values(), self.pod_cpus or CPUSet()])
-        self.shared |= (cpus - kept) & self.managers.cpu.managed
+        self.shared |= (cpus - kept) & (self.managers.cpu.managed | self.managers.cpu.allocatable)
 
     def grown(self, held: CPUSet, total: int, affinity: Hint) -> CPUSet:
-        """A larger set out of the shared pool and the pod's idle CPUs. Raises NotEnoughCPUs, SMTAlignmentError."""
+        """A larger set of the same kind, out of free and the pod's idle CPUs. Raises NotEnoughCPUs, SMTAlignmentError."""
         assert self.managers.cpu is not None
-        free = self.shared | self.idle
+        free = (self.shared | self.idle) & self.managers.cpu.kind_of(held)
         check_physical_cpus(self.managers.cpu, free, total - len(held))
         result = grow(self.managers.cpu, free, held, total - len(held), affinity.affinity)
         self.shared -= result
@@ -103,14 +109,27 @@ class ResizeDraft:
             raise TopologyAffinityError(NO_LOCALITY)
         return merged.best
 
-    def cpu_provider(self, held: CPUSet, total: int) -> ProviderHints:
-        """Where `total` CPUs can be that contain those held; for a set that stays, where it is."""
+    def cpu_provider(self, held: CPUSet, total: int, *, of_containers: bool = False) -> ProviderHints:
+        """Where `total` CPUs can be that contain those held; for a set that stays, where it is.
+
+        of_containers: these are the CPUs of all containers, each of which grows within its own kind.
+        """
         manager = self.managers.cpu
         if manager is None or not held:
             return None
         free = (self.shared | self.idle) - manager.reserved - held if total > len(held) else CPUSet()
-        hints = cpu_hints(manager.topology, free, held, total, align_by_socket=manager.options.align_by_socket)
-        return {"cpu": hints}
+        parts = []
+        if manager.isolated:
+            sets = self._container_sets() if of_containers else [(ContainerKind.APP, held, total)]
+            parts = [(kind, max(count, len(held & kind))) for kind, count in needs_by_kind(manager, sets)]
+            if any(count > len(held & kind) for kind, count in parts):
+                free = (self.shared | self.idle) - manager.reserved - held
+        by_socket = manager.options.align_by_socket
+        return {"cpu": cpu_hints(manager.topology, free, held, total, align_by_socket=by_socket, parts=parts)}
+
+    def _container_sets(self) -> list[tuple[ContainerKind, CPUSet, int]]:
+        containers = (each for each in self.pod.containers if each.name in self.cpus)
+        return [(each.kind, self.cpus[each.name], self.asked.cpus.get(each.name, 0)) for each in containers]
 
     def memory_provider(
         self, blocks: Sequence[Blocks], wanted: Mapping[str, int], *, grows: bool, nodes: NodeMask

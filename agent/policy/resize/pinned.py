@@ -16,6 +16,7 @@ from agent.model.state import Blocks, CPUState, FirstGrant, Grants, MemoryState,
 from agent.policy.admission.eligibility import ExclusiveRequests, exclusive_requests
 from agent.policy.admission.pod import check_minimum_shared_pool
 from agent.policy.cpumanager.assignment import NotEnoughCPUs
+from agent.policy.cpumanager.isolated import describe_kinds
 from agent.policy.cpumanager.static import CPUManager
 from agent.policy.grants import fresh
 from agent.policy.managers import Managers
@@ -66,11 +67,16 @@ def resize_pinned(
     try:
         return _attempt(managers, grants, floor, asked, new)
     except (Refusal, NotEnoughCPUs) as refusal:
+        note = ""
+        if managers.cpu is not None and managers.cpu.isolated and (asked.cpus or asked.pod_cpus):
+            note = describe_kinds(managers.cpu, managers.cpu.free(grants.cpu))
         try:
             _attempt(managers, alone(managers, grants, new.uid), floor, asked, new)
         except (Refusal, NotEnoughCPUs) as never:
-            raise PinnedResizeRefusal(str(never), never=True, detail=_detail(never), hint=never.hint) from never
-        raise PinnedResizeRefusal(str(refusal), never=False, detail=_detail(refusal), hint=refusal.hint) from refusal
+            raise PinnedResizeRefusal(f"{never}{note}", never=True, detail=_detail(never), hint=never.hint) from never
+        raise PinnedResizeRefusal(
+            f"{refusal}{note}", never=False, detail=_detail(refusal), hint=refusal.hint
+        ) from refusal
 
 
 def _detail(refusal: Refusal | NotEnoughCPUs) -> str:
@@ -217,13 +223,13 @@ def _attempt(managers: Managers, grants: Grants, floor: FirstGrant, asked: Exclu
     else:
         _resize_containers(draft)
         resize_init_containers(draft, lambda container: _init_affinity(draft, container))
-    check_minimum_shared_pool(managers, grants.cpu.default, draft.shared, pod)
+    check_minimum_shared_pool(managers, grants.cpu.default, draft.pool, pod)
     return PinnedResize(_commit(grants, draft), draft.affinities)
 
 
 def _commit(grants: Grants, draft: ResizeDraft) -> Grants:
     uid = draft.pod.uid
-    cpu = replace(grants.cpu, default=draft.shared)
+    cpu = replace(grants.cpu, default=draft.pool)
     memory = replace(grants.memory, machine=draft.machine)
     if draft.cpus:
         cpu = replace(cpu, entries={**cpu.entries, uid: draft.cpus})
@@ -328,7 +334,7 @@ def _pod_affinity(draft: ResizeDraft) -> Hint:
     total = most_at_once((each.kind, asked.cpus.get(each.name, 0)) for each in pod.containers)
     blocks = list(draft.memory.values())
     return draft.merged(
-        draft.cpu_provider(held, max(total, len(held))),
+        draft.cpu_provider(held, max(total, len(held)), of_containers=True),
         draft.memory_provider(
             blocks,
             pod_request(pod) if blocks else {},

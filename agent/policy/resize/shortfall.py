@@ -37,10 +37,19 @@ def _cpu_lacks(managers: Managers, grants: Grants, pod: Pod, asked: ExclusiveReq
     manager = managers.cpu
     if manager is None:
         return
-    free = manager.usable(grants.cpu.default - manager.reserved)
-    growths = [(held, total) for held, total in _cpu_units(managers, grants, pod, asked) if held and total > len(held)]
+    for kind in dict.fromkeys(manager.kinds):
+        free = manager.usable((manager.free(grants.cpu) - manager.reserved) & kind)
+        units = _cpu_units(managers, grants, pod, asked, kind)
+        spare = len(free) if kind <= manager.isolated else max(len(grants.cpu.default) - managers.min_shared_cpus, 0)
+        yield from _lacks_of_kind(managers, manager, units, free, spare)
+
+
+def _lacks_of_kind(
+    managers: Managers, manager: CPUManager, units: list[tuple[CPUSet, int]], free: CPUSet, spare: int
+) -> Iterator[Shortfall]:
+    """Yield what sets of one kind lack. spare: the most CPUs that they may take."""
+    growths = [(held, total) for held, total in units if held and total > len(held)]
     more = sum(total - len(held) for held, total in growths)
-    spare = max(len(grants.cpu.default) - managers.min_shared_cpus, 0)
     anywhere = more - min(len(free), spare)
     if anywhere > 0:
         yield Shortfall("cpu", 1000 * anywhere)
@@ -53,13 +62,20 @@ def _cpu_lacks(managers: Managers, grants: Grants, pod: Pod, asked: ExclusiveReq
                 yield Shortfall("cpu", 1000 * lack, nodes)
 
 
-def _cpu_units(managers: Managers, grants: Grants, pod: Pod, asked: ExclusiveRequests) -> list[tuple[CPUSet, int]]:
-    """What is aligned as one: the pod-level allocation, the pod's total, or each container. (CPUs held, CPUs asked)."""
-    entries = grants.cpu.entries.get(pod.uid, {})
-    if pod.uid in grants.cpu.pod_entries:
-        return [(grants.cpu.pod_entries[pod.uid], asked.pod_cpus)]
+def _cpu_units(
+    managers: Managers, grants: Grants, pod: Pod, asked: ExclusiveRequests, kind: CPUSet
+) -> list[tuple[CPUSet, int]]:
+    """What is aligned as one: the pod-level allocation, the pod's total, or each container. (CPUs held, CPUs asked).
+
+    kind: only sets that grow within this kind of CPUs count.
+    """
+    assert managers.cpu is not None
+    kind_of = managers.cpu.kind_of
+    if (pod_cpus := grants.cpu.pod_entries.get(pod.uid)) is not None:
+        return [(pod_cpus, asked.pod_cpus)] if kind_of(pod_cpus) == kind else []
+    entries = {name: cpus for name, cpus in grants.cpu.entries.get(pod.uid, {}).items() if kind_of(cpus) == kind}
     if managers.effective_scope is TopologyScope.POD:
-        counts = [(each.kind, asked.cpus.get(each.name, 0)) for each in pod.containers]
+        counts = [(each.kind, asked.cpus.get(each.name, 0)) for each in pod.containers if each.name in entries]
         return [(union(entries.values()), most_at_once(counts))]
     return [
         (entries.get(each.name, CPUSet()), asked.cpus.get(each.name, 0))

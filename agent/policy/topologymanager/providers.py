@@ -5,7 +5,7 @@ Source: kubelet cm/cpumanager/policy_static.go and cm/memorymanager/policy_stati
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
 
 from agent.errors import BadInputError
@@ -31,18 +31,27 @@ class TooManyHintsError(BadInputError):
 
 
 def cpu_hints(
-    topology: CPUTopology, available: CPUSet, reusable: CPUSet, n: int, *, align_by_socket: bool
+    topology: CPUTopology,
+    available: CPUSet,
+    reusable: CPUSet,
+    n: int,
+    *,
+    align_by_socket: bool,
+    parts: Sequence[tuple[CPUSet, int]] = (),
 ) -> ResourceHints:
     """Where `n` exclusive CPUs can come from. An empty tuple: nowhere.
 
     available: free CPUs that may be given. reusable: CPUs of the pod's finished init containers; every mask has to contain
     all their nodes. Preferred is the smallest number of nodes that could ever do, with all their CPUs free.
+    parts: disjoint sets of CPUs, each with the number that must come from it; by default any CPU will do.
     """
     nodes = topology.numa_masks
-    free = {
-        node: (available.mask & cpus).bit_count() + (reusable.mask & cpus).bit_count() for node, cpus in nodes.items()
-    }
-    smallest = _fewest({node: cpus.bit_count() for node, cpus in nodes.items()}, n)
+
+    def by_node(*sets: CPUSet) -> dict[int, int]:
+        return {node: sum((each.mask & cpus).bit_count() for each in sets) for node, cpus in nodes.items()}
+
+    parts = [(part, count) for part, count in parts if count] or [(topology.all, n)]
+    smallest = max(_fewest(by_node(part), count) for part, count in (*parts, (topology.all, n)))
     sockets: dict[int, int] = {}
     socket_count = 0
     per_socket = len(nodes) // len(topology.socket_masks) if topology.socket_masks else 0
@@ -54,7 +63,7 @@ def cpu_hints(
         socket_count = -(-smallest // per_socket)
     hints = CapacityHints(
         nodes=node_mask(nodes),
-        needs=(Requirement(free, n),),
+        needs=tuple(Requirement(by_node(available & part, reusable & part), count) for part, count in parts),
         preferred_size=smallest,
         required=node_mask(node for node, cpus in nodes.items() if cpus & reusable.mask),
         sockets=sockets,

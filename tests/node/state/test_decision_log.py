@@ -6,9 +6,12 @@ from dataclasses import replace
 
 import pytest
 
+from agent.model.cpuset import CPUSet
+from agent.model.pod import PREFER_ISOLATED
 from agent.model.state import State
 from agent.node.state.decision_log import CURRENT, PREVIOUS, DecisionLog
 from agent.policy.grants import fresh
+from agent.policy.managers import start
 from agent.policy.reconcile.decide import decide as decide_pods
 from agent.policy.reconcile.observation import DesiredPod, Observation, Plan
 from tests.policy.nodes import pod
@@ -54,20 +57,27 @@ def test_a_full_file_makes_room(tmp_path):
     assert (kinds(tmp_path / PREVIOUS), kinds(tmp_path / CURRENT)) == (["topology", "admission"],) * 2
 
 
-def logged(directory, *listings, restart_at=None):
+def logged(directory, *listings, restart_at=None, node=NODE):
     """The records after reconciling each of these lists of pods; they must replay as they were decided."""
-    log, plan = DecisionLog(directory, 1 << 20), Plan(State(EPOCH, grants=fresh(NODE)))
+    log, plan = DecisionLog(directory, 1 << 20), Plan(State(EPOCH, grants=fresh(node)))
     for number, wanted in enumerate(listings):
         log = DecisionLog(directory, 1 << 20) if number == restart_at else log
-        before, plan = plan.state, decide_pods(NODE, ROOM, plan.state, Observation(wanted), plan.refused)
+        before, plan = plan.state, decide_pods(node, ROOM, plan.state, Observation(wanted), plan.refused)
         if plan.decisions:
-            log.record(before, plan.state, plan.decisions, NODE, ROOM)
+            log.record(before, plan.state, plan.decisions, node, ROOM)
     records = [json.loads(line) for line in (directory / CURRENT).read_text().splitlines()]
     assert differences(records) == []
     return records
 
 
 A, B, C = (DesiredPod(pod(name, cpu="1"), "kubelet") for name in "abc")
+
+
+def test_decisions_about_isolated_cpus_replay_with_their_annotations(tmp_path):
+    node = start(NODE.machine, replace(NODE.config, isolated_cpus=CPUSet.parse("4-7")))
+    asking = DesiredPod(replace(pod("asking", cpu="2"), annotations={PREFER_ISOLATED: "true"}), "kubelet")
+    records = logged(tmp_path, [A], [A, asking], restart_at=1, node=node)
+    assert records[-1]["want"]["ops"][0]["pod"]["containers"][0]["assigned_cpus"] == "5-6"
 
 
 def test_phase_change_does_not_repeat_the_whole_state(tmp_path):

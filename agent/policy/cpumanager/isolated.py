@@ -1,0 +1,149 @@
+"""CPUs of the boot option `isolcpus=` with `node.isolatedCPUs: exclusive`: which containers get them.
+
+The kernel does not balance threads across isolated CPUs, so they are never in the shared pool, and a container gets either
+isolated or ordinary CPUs. These are the two *kinds*; `CPUManager.kinds` has their CPUs. The order of preference is that of
+nri-plugins' topology-aware policy.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass
+
+from agent.model.cpuset import CPUSet
+from agent.model.pod import LOAD_BALANCING, PREFER_ISOLATED, ContainerKind, Pod, most_at_once
+from agent.model.state import CPUState
+from agent.policy.cpumanager.static import CPUManager
+
+POD = ""  # in place of a container's name: the pod-level allocation
+_BOOLEANS = {"true": True, "false": False}
+
+
+@dataclass(frozen=True, slots=True)
+class _Request:
+    """One set of exclusive CPUs that a pod needs."""
+
+    name: str
+    count: int
+    is_lasting: bool  # False for an init container, whose CPUs later containers can reuse
+    kinds: tuple[CPUSet, ...]  # those that it accepts, the preferred one first
+
+
+def asks_for_isolated(pod: Pod, container: str) -> bool | None:
+    """Return whether the annotations request or decline isolated CPUs; None if they do neither.
+
+    The most specific annotation of nri-plugins wins, then CRI-O's. Other values are ignored.
+    """
+    annotations = pod.annotations
+    for key in (f"{PREFER_ISOLATED}/container.{container}", f"{PREFER_ISOLATED}/pod", PREFER_ISOLATED):
+        if (wish := _BOOLEANS.get(annotations.get(key, "").lower())) is not None:
+            return wish
+    balancing = annotations.get(f"{LOAD_BALANCING}/{container}", annotations.get(LOAD_BALANCING))
+    return True if balancing == "disable" else None
+
+
+def choices(
+    manager: CPUManager, pod: Pod, counts: Mapping[str, int], free: CPUSet, min_shared: int
+) -> Iterator[dict[str, CPUSet]]:
+    """Yield a kind for each container, the preferred combinations first. At least one is yielded.
+
+    Combinations that need more CPUs than are free are skipped. If all do, each container gets the kind with more free CPUs,
+    so that the rejection reports the larger number.
+
+    counts: exclusive CPUs by container, or by `POD`.
+    free: see `CPUManager.free`.
+    min_shared: the number of CPUs that must stay in the shared pool.
+    """
+    ordinary, isolated = manager.kinds
+    requests = _requests(manager, pod, counts)
+    room = {kind: len(manager.usable((free - manager.reserved) & kind)) for kind in (ordinary, isolated)}
+    spare = {**room, ordinary: min(room[ordinary], len(free - manager.isolated) - min_shared)}
+    dead_ends: set[tuple[int, int]] = set()
+
+    def fitting(index: int, left: Mapping[CPUSet, int]) -> Iterator[dict[str, CPUSet]]:
+        if index == len(requests):
+            yield {}
+        elif (index, left[isolated]) not in dead_ends:
+            request, found = requests[index], False
+            for kind in (kind for kind in request.kinds if request.count <= left[kind]):
+                for rest in fitting(index + 1, {**left, kind: left[kind] - request.count * request.is_lasting}):
+                    found = True
+                    yield {request.name: kind, **rest}
+            if not found:
+                dead_ends.add((index, left[isolated]))
+
+    yield from fitting(0, spare)
+    if (0, spare[isolated]) in dead_ends:
+        yield {each.name: max(each.kinds, key=room.__getitem__) for each in requests}
+
+
+def uniform_choices(manager: CPUManager, pod: Pod, counts: Mapping[str, int]) -> Iterator[dict[str, CPUSet]]:
+    """Yield the combinations that give one kind to every container that accepts it, ordinary CPUs first."""
+    requests = _requests(manager, pod, counts)
+    for kind in manager.kinds:
+        yield {each.name: kind if kind in each.kinds else each.kinds[0] for each in requests}
+
+
+def _requests(manager: CPUManager, pod: Pod, counts: Mapping[str, int]) -> list[_Request]:
+    """Return the pod's requests in the order of allocation.
+
+    An init container with one CPU prefers an isolated one only if a later container does, which can then reuse it.
+    """
+    ordinary, isolated = manager.kinds
+
+    def kinds(wish: bool | None, by_default: bool) -> tuple[CPUSet, ...]:
+        if wish is False:
+            return (ordinary,)
+        return (isolated, ordinary) if wish or by_default else (ordinary, isolated)
+
+    if POD in counts:
+        wishes = {asks_for_isolated(pod, each.name) for each in pod.containers} - {None}
+        return [_Request(POD, counts[POD], True, kinds(all(wishes) if wishes else None, counts[POD] == 1))]
+    requests: list[_Request] = []
+    for container in reversed(pod.containers):
+        if count := counts.get(container.name):
+            is_lasting = container.kind is not ContainerKind.INIT
+            by_default = count == 1 and (is_lasting or any(each.kinds[0] == isolated for each in requests))
+            accepted = kinds(asks_for_isolated(pod, container.name), by_default)
+            requests.insert(0, _Request(container.name, count, is_lasting, accepted))
+    return requests
+
+
+def needs_by_kind(
+    manager: CPUManager, sets: Iterable[tuple[ContainerKind, CPUSet, int]]
+) -> Sequence[tuple[CPUSet, int]]:
+    """Return each kind with the number of its CPUs that growing sets need at one time.
+
+    sets: for each container, in the order of the spec, its CPUs and the number that it needs. It grows within its kind.
+    """
+    sets = list(sets)
+
+    def part(kind: CPUSet, held: CPUSet, total: int) -> int:
+        return len(held & kind) + (total - len(held) if manager.kind_of(held) == kind else 0)
+
+    return [
+        (kind, most_at_once((life, part(kind, held, total)) for life, held, total in sets)) for kind in manager.kinds
+    ]
+
+
+def describe_kinds(manager: CPUManager, free: CPUSet) -> str:
+    """Return the end of a rejection's message: the free CPUs of each kind."""
+    ordinary, isolated = (len((free - manager.reserved) & kind) for kind in manager.kinds)
+    return (
+        "; a container gets either ordinary or isolated CPUs (node.isolatedCPUs: exclusive), "
+        f"and {ordinary} ordinary and {isolated} isolated CPUs are free"
+    )
+
+
+def unbalanced_message(manager: CPUManager | None, cpu: CPUState, pod: Pod) -> str:
+    """Describe the pod's containers whose threads the kernel does not spread over their CPUs; "" if there are none."""
+    if manager is None or not manager.isolated:
+        return ""
+    texts = []
+    for name, cpus in cpu.entries.get(pod.uid, {}).items():
+        isolated = cpus & manager.isolated
+        if isolated and isolated != cpus:
+            texts.append(f"container {name} mixes isolated CPUs {isolated} with ordinary ones, so recreate the pod")
+        elif len(isolated) > 1:
+            texts.append(f"container {name} has isolated CPUs {isolated}, so it must pin its threads itself")
+    return f"the kernel does not balance threads across isolated CPUs: {'; '.join(texts)}" if texts else ""

@@ -1,0 +1,68 @@
+"""The real loop on a machine that is booted with `isolcpus=4-7`."""
+
+from __future__ import annotations
+
+import pytest
+
+from agent.commands.config import facts
+from agent.commands.status import render
+from agent.config.load import load
+from agent.formats.kubelet_files.handover import NEWEST, export, sharing_isolated
+from tests.daemon.simulation import Simulation
+
+EXCLUSIVE = {"isolatedCPUs": "exclusive"}
+
+
+@pytest.fixture
+def node(tmp_path):
+    node = Simulation(tmp_path)
+    (tmp_path / "root/sys/devices/system/cpu/isolated").write_text("4-7\n")
+    node.start()
+    yield node
+    node.kill()
+
+
+def status(node):
+    return node.views.read()[1].status()
+
+
+def test_status_and_config_check_warn_until_the_key_is_set(node):
+    def warnings():
+        lines = (*facts(load(node.folder / "config.yaml"), node.folder / "root"), *status(node)["problems"])
+        return [line for line in lines if "set node.isolatedCPUs: exclusive" in line]
+
+    assert (len(warnings()), status(node)["ready"]) == (2, True)
+    node.sighup(node=EXCLUSIVE)
+    assert warnings() == []
+
+
+def test_reload_keeps_a_mixed_allocation_and_marks_it(node):
+    node.apply("db", "5")
+    node.apply("web", "")
+    before = node.granted()
+    node.sighup(node=EXCLUSIVE)
+    node.run_containers()
+    assert (node.granted(), status(node)["ready"]) == (before, True)
+    assert any("not load-balanced" in line and "recreate the pod" in line for line in render(status(node)))
+    node.delete("db")
+    node.run_containers()
+    assert node.cgroup_cpus("web") == "0-3"
+    node.assert_restart_agrees()
+    node.sighup(node={"isolatedCPUs": "ignore"})
+    assert node.cgroup_cpus("web") == "0-7"
+
+
+def test_isolated_cpu_that_comes_back_online_is_not_shared(node):
+    node.sighup(node=EXCLUSIVE)
+    for free in ("4-6", "4-7"):
+        node.hotplug(7)
+        found = status(node)
+        assert (found["cpus"]["shared"], found["cpus"]["isolated"], found["ready"]) == ("0-3", free, True)
+
+
+def test_kubelet_accepts_the_exported_state(node):
+    node.sighup(node=EXCLUSIVE)
+    node.apply("db")
+    exported = export(sharing_isolated(node.state), NEWEST)
+    assert (node.granted(), exported.refused) == ({"db": "4"}, ())
+    assert b"0-3,5-7" in exported.files["cpu_manager_state"]

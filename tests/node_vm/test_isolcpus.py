@@ -1,0 +1,36 @@
+"""`node.isolatedCPUs` and the weight of pinfold's slice on a real kernel; the steps are in `inside_isolcpus.py`."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from tests.node_vm.scenario import Seen, run_scenario, step
+
+pytestmark = [pytest.mark.long, pytest.mark.timeout(1200)]
+
+
+@pytest.fixture(scope="module")
+def everything(pinfold_job: Path, tmp_path_factory: pytest.TempPathFactory) -> Seen:
+    return run_scenario("inside_isolcpus", pinfold_job, tmp_path_factory.mktemp("isolcpus"), boots=["isolcpus=4-7"])
+
+
+def test_isolated_cpus_are_shared_by_default_and_status_names_the_key(everything: Seen) -> None:
+    seen = step(everything, "ignored")
+    assert seen["affinities"] == {"web": list(range(8))}
+    assert seen["status"]["ready"]
+    assert any("node.isolatedCPUs" in problem for problem in seen["status"]["problems"])
+
+
+def test_isolated_cpus_go_to_exclusive_containers_only(everything: Seen) -> None:
+    seen = step(everything, "exclusive")
+    assert seen["affinities"] == {"web": [0, 1, 2, 3], "one": [4], "three": [5, 6, 7]}
+    assert (seen["status"]["ready"], seen["status"]["problems"]) == (True, [])
+    assert [pod["name"] for pod in seen["status"]["pods"] if pod["unbalanced"]] == ["three"]
+
+
+def test_slice_has_the_weight_of_the_allocatable_cpus(everything: Seen) -> None:
+    assert step(everything, "ignored")["weight"] == 235  # 6 CPUs
+    assert step(everything, "offline")["weight"] == 196
+    assert step(everything, "daemon_reload") == {"weight": 196, "CPUWeight": "196"}

@@ -144,6 +144,7 @@ def key_removed() -> Any:
 def moved_irq() -> Any:
     """A driver may ignore the default affinity."""
     set_key(on=True)
+    time.sleep(3.0)  # past the second check that follows a change, so that only the periodic one can notice it
     irq, began = irq_of("virtio2"), time.monotonic()
     set_affinity(irq, "0-7")
     until(lambda: host()[irq] != "0-7", "the correction", interval=1.0)
@@ -196,8 +197,8 @@ def irqbalance() -> Any:
     return seen
 
 
-def isolate_until(write: int) -> int:
-    """Isolate twice in a child process, which is killed right after this write to the kernel; return its exit status."""
+def isolate_until(writes: int) -> int:
+    """Isolate twice in a child process, which is killed right after so many writes to the kernel; return its exit status."""
     from agent.model.cpuset import CPUSet
     from agent.node.host.isolator import Isolator
     from agent.node.host.settings import HostFiles, HostSettings
@@ -205,7 +206,7 @@ def isolate_until(write: int) -> int:
     from agent.policy.host_isolation import Goal, Part, workload_cgroups
 
     class Files(HostFiles):
-        left = write
+        left = writes
 
         def write(self, path: str, text: str) -> None:
             super().write(path, text)

@@ -66,7 +66,7 @@ def test_an_irq_of_only_the_exclusive_cpu_stays_on_its_numa_node(everything: See
 def test_the_status_names_what_is_isolated_and_what_cannot_be(everything: Seen) -> None:
     seen = step(everything, "busy_service")
     assert seen["status"]["problems"] == []
-    assert "services isolated; interrupts isolated except IRQ 0 (timer); workqueues isolated" in seen["text"]
+    assert "services isolated; interrupts isolated except IRQ 0, IRQ 2; workqueues isolated" in seen["text"]
 
 
 def test_the_host_has_left_the_cpus_before_a_container_may_start(everything: Seen, exclusive: CPUSet) -> None:

@@ -165,10 +165,7 @@ class Isolator:
     def _classify(self, setting: Setting, goal: Goal, result: PartResult) -> None:
         if not (shared := setting.effective & goal.exclusive):
             result.isolated.append(setting)
-        elif self._is_unmovable(setting):
-            if setting.handlers:  # otherwise it never fires
-                result.exempt.append(setting)
-        elif setting.exempt:
+        elif setting.exempt or self._is_unmovable(setting):
             result.exempt.append(setting)
         elif str(setting) not in result.failed:
             hint = "allow it other CPUs too, or add its CPUs to reservedSystemCPUs"

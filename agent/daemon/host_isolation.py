@@ -105,8 +105,9 @@ class HostIsolation:
         """Set the goal, without waiting for it."""
         parts, goal = snapshot.rules.options.host_isolation, Goal()
         if parts and self._enforces and snapshot.mode is not Mode.RELEASED:
-            nodes = {node: CPUSet(mask) for node, mask in snapshot.rules.managers.machine.topology.numa_masks.items()}
-            goal = Goal(parts, snapshot.state.grants.cpu.held, nodes, self._workloads())
+            machine = snapshot.rules.managers.machine
+            nodes = {node: CPUSet(mask) for node, mask in machine.topology.numa_masks.items()}
+            goal = Goal(parts, snapshot.state.grants.cpu.held, nodes, self._workloads(), machine.isolated)
         if goal != self._goal or (self._has_leftovers and self._worker.ident is None):
             self._request(goal)
 

@@ -44,6 +44,7 @@ class Goal:
     exclusive: CPUSet = field(default_factory=CPUSet)
     nodes: Mapping[int, CPUSet] = field(default_factory=dict)  # the online CPUs of each NUMA node
     workloads: frozenset[PurePosixPath] = frozenset()  # see `workload_cgroups`
+    boot_isolated: CPUSet = field(default_factory=CPUSet)  # by `isolcpus=`; the host is not moved there
 
 
 @dataclass(frozen=True, slots=True)
@@ -100,15 +101,10 @@ class Write:
 
 
 def plan_writes(
-    record: Record,
-    settings: Sequence[Setting],
-    goal: Goal,
-    boot_isolated: CPUSet,
-    unknown: Collection[Key] = (),
+    record: Record, settings: Sequence[Setting], goal: Goal, unknown: Collection[Key] = ()
 ) -> tuple[Record, tuple[Write, ...]]:
     """Return the record to save first, and the writes. After any subset of the writes, that record restores the host.
 
-    boot_isolated: the CPUs of `isolcpus=`.
     unknown: saved settings that could not be read. Their entries are kept; other missing settings no longer exist.
     """
     saved = {key: record.saved[key] for key in unknown if key in record.saved}
@@ -118,7 +114,7 @@ def plan_writes(
         part, name = setting.key
         original = wanted = _original(record, setting)
         if part in goal.parts and not setting.exempt:
-            wanted = _off_exclusive(setting, original, goal, boot_isolated)
+            wanted = _off_exclusive(setting, original, goal)
         if written := frozenset({setting.cpus, wanted} - {original}):
             saved[setting.key] = Saved(original, written)
         if wanted != setting.cpus:
@@ -149,13 +145,13 @@ def _is_new_irq(record: Record, setting: Setting) -> bool:
     return before is None or bool(before and setting.handlers and set(before).isdisjoint(setting.handlers))
 
 
-def _off_exclusive(setting: Setting, original: CPUSet, goal: Goal, boot_isolated: CPUSet) -> CPUSet:
+def _off_exclusive(setting: Setting, original: CPUSet, goal: Goal) -> CPUSet:
     """Return the original value without the exclusive CPUs; unchanged if no other CPU may be used."""
     allowed = original or setting.inherited
     if not allowed & goal.exclusive:
         return original
     free = union(goal.nodes.values()) - goal.exclusive
-    rest = free - boot_isolated
+    rest = free - goal.boot_isolated
     if setting.key[0] is Part.SERVICES:  # an administrator's AllowedCPUs= is a limit, and is never exceeded
         return allowed & rest or allowed & free or original
     # An x86 CPU has about 200 interrupt vectors, so IRQs are never all moved to the same few CPUs.

@@ -99,6 +99,13 @@ def test_the_host_follows_the_pods(node):
     node.until_restored()
 
 
+def test_the_host_does_not_get_the_cpus_of_isolcpus(node):
+    node.host.put("sys/devices/system/cpu/isolated", "6-7")
+    node.restart()
+    node.settled()
+    assert node.host.values()["system.slice"] == "0,2-5"
+
+
 @pytest.mark.parametrize("how", ["reload", "restart", "observe"])
 def test_the_host_is_restored_when_the_agent_no_longer_isolates(node, how):
     node.enforces = how != "observe"

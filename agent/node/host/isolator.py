@@ -52,8 +52,7 @@ class Isolator:
         except HostRecordError as error:
             return Result({part: PartResult(failed={RECORD: error}) for part in goal.parts}, record_error=error)
         parts, settings, unknown = self._read(record, goal)
-        boot_isolated = self.settings.boot_isolated()
-        planned, writes = plan_writes(record, list(settings.values()), goal, boot_isolated, unknown)
+        planned, writes = plan_writes(record, list(settings.values()), goal, unknown)
         if dry_run:
             return Result(parts, writes, self._damage)
         unsaved = self._save(planned)
@@ -68,7 +67,7 @@ class Isolator:
                 parts[write.setting.key[0]].failed[str(write.setting)] = error
         if writes and unsaved is None:  # forget the replaced values, which an administrator may set later
             current = [each for each in settings.values() if not self._is_unmovable(each)]
-            unsaved = self._save(plan_writes(planned, current, goal, boot_isolated, unknown)[0])
+            unsaved = self._save(plan_writes(planned, current, goal, unknown)[0])
         for setting in settings.values():
             if setting.key[0] in goal.parts:
                 self._classify(setting, goal, parts[setting.key[0]])

@@ -80,12 +80,6 @@ class HostSettings:
                 return mounted
         return self.root / name
 
-    def boot_isolated(self) -> CPUSet:
-        """Return the CPUs of `isolcpus=`."""
-        with suppress(HostSettingError):  # the kernel was built without CPU isolation
-            return self._cpus(self.root / "sys/devices/system/cpu/isolated")
-        return CPUSet()
-
     def read(self, part: Part, workloads: Collection[PurePosixPath], saved: Collection[str]) -> Reading:
         """Read all settings of a part. saved: cgroups to include even if they hold pods by now."""
         reading = Reading()

@@ -127,8 +127,7 @@ def test_a_cgroup_that_is_allowed_only_exclusive_cpus_is_reported_and_not_widene
 
 
 def test_the_host_is_not_moved_onto_cpus_of_isolcpus(host):
-    host.put("sys/devices/system/cpu/isolated", "0,6-7")
-    host.isolator().apply(goal("1-3"))
+    host.isolator().apply(replace(goal("1-3"), boot_isolated=CPUSet.parse("0,6-7")))
     assert [host.values()[name] for name in ("system.slice", "25", "26")] == ["4-5", "4-5", "0"]
 
 

@@ -113,6 +113,7 @@ def test_a_quiet_machine_has_no_cause(host):
         (HOST, "a) b (c", {}, ("process", "a) b (c"), "taskset"),
         (OTHER, "nginx", {"cgroup": "0::/crio-1.scope"}, ("container", "default/web/app"), "KERNEL"),
         (HOST, "kworker/u16:1", {"flags": KTHREAD}, ("kernel thread", "kworker/u16:1"), "workqueues"),
+        (HOST, "pause", {"cgroup": "0::/kubepods.slice/crio-2.scope"}, ("container", "crio-2.scope"), "KERNEL"),
         (HOST, "kswapd0", {"flags": KTHREAD}, ("kernel thread", "kswapd0"), "does not move"),
     ],
 )

@@ -152,6 +152,8 @@ def _identify(scene: Scene, thread: Thread) -> tuple[Kind, str]:
         return Kind.CONTAINER, scene.containers[thread.pid]
     parts = scene.cgroups.get(thread.pid, "").split("/")
     unit = next((each for each in reversed(parts) if each.endswith((".service", ".scope"))), None)
+    if any(each.startswith("kubepods") for each in parts):  # a pause container, or one that no source lists
+        return Kind.CONTAINER, unit or parts[-1]
     return (Kind.UNIT, unit) if unit else (Kind.PROCESS, thread.name)
 
 

@@ -82,8 +82,12 @@ def _measure(count: int, exclusive: int, seconds: float, settle_seconds: float) 
         agents[0].until(lambda status: status["enforcement"]["applied"] == containers)
         time.sleep(settle_seconds)
         shares = _cpu_percent(agents, seconds)
-        if (found := agents[0].status()["enforcement"])["applied"] != containers:
-            raise WrongResultError(f"of {containers} containers: {found}")
+        status = agents[0].status()
+        if status["enforcement"]["applied"] != containers:
+            raise WrongResultError(f"of {containers} containers: {status['enforcement']}")
+        measured = sum(each["others"] is not None for each in status["interference"])
+        if settle_seconds and measured != exclusive:  # a quick run ends before the second sample
+            raise WrongResultError(f"the interference of {measured} of {exclusive} exclusive containers is known")
     return shares
 
 

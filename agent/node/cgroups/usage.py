@@ -33,8 +33,11 @@ def read_times(hierarchy: Hierarchy, group: PurePosixPath, limited: Iterable[Pur
     except OSError:
         return None
     if hierarchy.version == 1:
-        usage = _number(_NANOSECONDS, _read(hierarchy.directory("cpuacct", group), "cpuacct.usage"))
-        return CgroupTimes(inode, usage / 1e9 if usage else None)  # 0: its tasks have not joined this cgroup
+        accounts = hierarchy.directory("cpuacct", group)
+        usage = _number(_NANOSECONDS, _read(accounts, "cpuacct.usage"))
+        if usage is None or not (usage or _read(accounts, "cgroup.procs")):  # its tasks have not joined this controller
+            return CgroupTimes(inode)
+        return CgroupTimes(inode, usage / 1e9)
     stat = _read(directory, "cpu.stat")
     usage, full = _number(_USAGE, stat), _number(_FULL, _read(directory, "cpu.pressure"))
     stats = [stat, *(_read(hierarchy.directory("cpu", each), "cpu.stat") for each in limited)]

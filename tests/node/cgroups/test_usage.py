@@ -1,0 +1,48 @@
+"""The counters of cgroup v1, from plain files."""
+
+from __future__ import annotations
+
+import os
+from pathlib import PurePosixPath
+
+import pytest
+
+from agent.node.cgroups.hierarchy import detect
+from agent.node.cgroups.usage import read_memory_by_node, read_times
+
+GROUP = PurePosixPath("db")
+
+
+def hierarchy_with(root, files):
+    marks = ("cpuset/cpuset.cpus", "cpuset/db/cpuset.cpus", "cpu,cpuacct/cpu.shares", "cpu,cpuacct/cpuacct.usage")
+    for name, text in {**dict.fromkeys((*marks, "memory/memory.limit_in_bytes"), "0"), **files}.items():
+        (root / name).parent.mkdir(parents=True, exist_ok=True)
+        (root / name).write_text(f"{text}\n")
+    return detect(root)
+
+
+@pytest.mark.parametrize(
+    ("files", "seconds"),
+    [
+        ({"cpuacct.usage": "1500000000"}, 1.5),
+        pytest.param({"cpuacct.usage": "0", "cgroup.procs": "12"}, 0.0, id="its task has not run yet"),
+        pytest.param({"cpuacct.usage": "0", "cgroup.procs": ""}, None, id="its tasks are not in this controller"),
+        ({"cpuacct.usage": "junk"}, None),
+        ({}, None),
+    ],
+)
+def test_usage_comes_from_cpuacct_and_pressure_is_unknown(tmp_path, files, seconds):
+    hierarchy = hierarchy_with(tmp_path, {f"cpu,cpuacct/db/{name}": text for name, text in files.items()})
+    times = read_times(hierarchy, GROUP)
+    assert (times.usage_seconds, times.full_seconds) == (seconds, None)
+
+
+def test_controllers_on_one_mount_are_joined_once(tmp_path):
+    directories = hierarchy_with(tmp_path, {}).directories(GROUP)
+    assert [each.parent.name for each in directories] == ["cpuset", "cpu,cpuacct", "memory"]
+
+
+def test_memory_is_counted_in_pages_and_includes_child_cgroups(tmp_path):
+    text = "total=9 N0=9 N1=0\nanon=1 N0=1 N1=0\nhierarchical_anon=5 N0=2 N1=3"
+    hierarchy, page = hierarchy_with(tmp_path, {"memory/db/memory.numa_stat": text}), os.sysconf("SC_PAGE_SIZE")
+    assert read_memory_by_node(hierarchy, GROUP) == {0: 2 * page, 1: 3 * page}

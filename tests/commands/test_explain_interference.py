@@ -17,7 +17,7 @@ from agent.node.machine.activity import is_virtual, read_cpu_times
 from agent.policy.cgroups.interference import Reading
 from agent.policy.pods.foreign_annotations import ignored_annotations
 
-OWN, OTHER, HOST = (os.getpid() + each for each in (1, 2, 3))  # the command ignores its own process
+OWN, OTHER, HOST = 5_000_001, 5_000_002, 5_000_003  # above any real PID, since the command ignores its own
 KTHREAD = 0x00200000
 
 

@@ -313,7 +313,7 @@ def host_cpus() -> dict[str, Any]:
 
 def daemonset() -> Any:
     """Replace the unit by the chart's pod, start a pod under it, release the node from that pod, and restore the unit."""
-    seen = {"before": running()}
+    seen = {"before": running(), "host before": host_cpus()}
     run("systemctl", "stop", "pinfold")
     shutil.copy(JOB / "pinfold.json", MANIFESTS)
     try:

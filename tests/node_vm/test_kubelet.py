@@ -138,8 +138,9 @@ def test_the_charts_pod_releases_the_node(everything: Seen) -> None:
 
 def test_the_charts_pod_isolates_the_host_and_restores_it(everything: Seen) -> None:
     seen = step(everything, "daemonset")
-    assert seen["isolated host"] == {"services": SHARED_POOL, "interrupt": SHARED_POOL, "workqueues": "c3"}
-    assert seen["released host"] == {"services": "0-7", "interrupt": "0-7", "workqueues": "ff"}
+    interrupt = CPUSet.parse(seen["host before"]["interrupt"]) & CPUSet.parse(SHARED_POOL)
+    assert seen["isolated host"] == {"services": SHARED_POOL, "interrupt": str(interrupt), "workqueues": "c3"}
+    assert seen["released host"] == seen["host before"]
 
 
 def test_broken_agent_does_not_keep_the_kubelet_from_starting(everything: Seen) -> None:

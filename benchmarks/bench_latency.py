@@ -7,6 +7,7 @@ benchmark confines its own host processes, as `enforcement.hostIsolation` confin
 from __future__ import annotations
 
 import json
+import os
 import subprocess
 import sys
 import tempfile
@@ -24,6 +25,7 @@ from agent.node.machine.processes import Process
 from agent.policy.cgroups.settings import Settings
 from agent.serve.control_client import PREPARE, ExecGrant, ExecRequest
 from benchmarks import latency_probe
+from benchmarks.big_node import process_id
 from benchmarks.curve import Curve, Series
 from benchmarks.figure import Figure, Scale
 from benchmarks.problems import CannotRunError, WrongResultError
@@ -96,6 +98,7 @@ def _measure(count: int, seconds: float, settle_seconds: float) -> tuple[dict[Sc
         }
         node = _Node(stack.enter_context(running(folder, **config)), hierarchy, parent / "host", cpus)
         hierarchy.create(node.host)
+        join(hierarchy, node.host, process_id(node.agent))
         for name in NOISY_PODS:
             node.add_pod(name, _burstable(name, "450m"))
         for number in range(count):
@@ -114,7 +117,7 @@ def _burstable(name: str, cpu: str) -> str:
 
 @dataclass(frozen=True, slots=True)
 class _Node:
-    """An agent, and beside its pods the cgroup `host`, which has the default weight as system.slice does."""
+    """An agent, and beside its pods the cgroup `host`, which like system.slice has the default weight and holds the agent."""
 
     agent: Agent
     hierarchy: Hierarchy
@@ -122,28 +125,34 @@ class _Node:
     cpus: CPUSet
 
     def probe(self, scenario: Scenario, seconds: float, settle_seconds: float, seed: int) -> list[float]:
-        """Run the probe once, and return its latencies. Raises WrongResultError if it ran on the wrong CPUs."""
+        """Run the probe once, and return its latencies. Raises WrongResultError if a process has the wrong CPUs."""
         self.add_pod("probe", pod_text("probe", "1") if scenario.is_pinned else _burstable("probe", "1"))
         own = CPUSet.parse(self.agent.cpus().get("probe", ""))
+        host_cpus = self.cpus - own if scenario.confines_host else self.cpus
         with ExitStack() as stack:
             probe = _spawn(stack, sys.executable, latency_probe.__file__, str(seconds), str(seed))
             self._enter("probe", probe.pid)
-            self.hierarchy.write(self.host, Settings(cpus=self.cpus - own if scenario.confines_host else self.cpus))
+            self.hierarchy.write(self.host, Settings(cpus=host_cpus))
+            expected = {probe.pid: own or self.cpus}
             for _ in self.cpus if scenario.is_noisy else ():
-                join(self.hierarchy, self.host, _spawn(stack, *_SPIN).pid)
+                join(self.hierarchy, self.host, pid := _spawn(stack, *_SPIN).pid)
+                expected[pid] = host_cpus
                 for name in NOISY_PODS:
-                    self._enter(name, _spawn(stack, *_SPIN).pid)
+                    self._enter(name, pid := _spawn(stack, *_SPIN).pid)
+                    expected[pid] = self.cpus - own
             time.sleep(settle_seconds)
-            result = json.loads(probe.communicate()[0])
-        if CPUSet.of(result["cpus"]) != (own or self.cpus) or len(own) != scenario.is_pinned:
-            raise WrongResultError(f"{scenario.name}: the probe ran on CPUs {result['cpus']} and held {own or 'none'}")
+            actual = {pid: CPUSet.of(os.sched_getaffinity(pid)) for pid in expected}
+            if actual != expected or len(own) != scenario.is_pinned:
+                raise WrongResultError(f"{scenario.name}: the probe holds CPUs {own or 'none'}; CPUs by PID: {actual}")
+            latencies: list[float] = json.loads(probe.communicate()[0])
         self.agent.remove("probe")
+        self.agent.control.call("look", {})
         self.agent.until(lambda status: len(status["pods"]) == len(NOISY_PODS))
-        latencies: list[float] = result["latencies"]
         return latencies
 
     def add_pod(self, name: str, manifest: str) -> None:
         self.agent.manifest(name, manifest)
+        self.agent.control.call("look", {})  # without waiting for the next poll
         self.agent.until_pod(name)
 
     def _enter(self, pod: str, pid: int) -> None:

@@ -1,7 +1,7 @@
 """An open-loop latency probe: `python latency_probe.py SECONDS SEED`. It starts when its standard input is closed.
 
 Requests are due at random times that do not depend on earlier responses, and none is skipped. Each latency counts from the
-time at which the request was due, so a stall shows in every request that it delays. Prints the latencies and its CPUs as JSON.
+time at which the request was due, so a stall shows in every request that it delays. Prints the latencies as JSON.
 """
 
 from __future__ import annotations
@@ -9,7 +9,6 @@ from __future__ import annotations
 import gc
 import hashlib
 import json
-import os
 import random
 import sys
 import time
@@ -41,8 +40,7 @@ def main(seconds: float, seed: int) -> None:
     due = list(accumulate(arrivals.expovariate(RATE) for _ in range(round(seconds * RATE))))
     gc.disable()
     sys.stdin.read()
-    latencies = serve(due, lambda: hashlib.sha256(_PAYLOAD))
-    json.dump({"latencies": latencies, "cpus": sorted(os.sched_getaffinity(0))}, sys.stdout)
+    json.dump(serve(due, lambda: hashlib.sha256(_PAYLOAD)), sys.stdout)
 
 
 if __name__ == "__main__":

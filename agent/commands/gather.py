@@ -55,8 +55,9 @@ def command(
 ) -> int:
     """Put the machine, the configuration, the state and the last decisions into one archive.
 
-    Pseudonyms replace the names of pods, namespaces and containers; labels and annotations are left out. `pinfold replay
-    --check` and `pinfold topology --sysroot` read the archive. Works with and without a running agent.
+    Pseudonyms replace the names of pods, namespaces and containers; labels and annotations are left out, except for
+    requests for isolated CPUs. `pinfold replay --check` and `pinfold topology --sysroot` read the archive. Works with and
+    without a running agent.
 
     \b
     Examples:

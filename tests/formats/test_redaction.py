@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from dataclasses import replace
 from typing import Any
 
 import pytest
@@ -10,7 +11,7 @@ from hypothesis import given
 
 from agent.formats.redaction import REDACTED, Redaction
 from agent.formats.state import decode, encode
-from agent.model.pod import ContainerStatus, Pod, PodCondition, PodStatus
+from agent.model.pod import LOAD_BALANCING, PREFER_ISOLATED, ContainerStatus, Pod, PodCondition, PodStatus
 from agent.model.state import Affinity, PodProblem, PodRecord, Resize, State
 from tests.pods import guaranteed
 from tests.states import EPOCH, states
@@ -176,3 +177,8 @@ def test_devices_in_a_record_stay_those_of_their_containers() -> None:
     (admit,) = hidden["input"]["ops"]
     (container,) = admit["pod"]["spec"]["containers"]
     assert admit["devices"] == {**devices, "containers": {container["name"]: held}}
+
+
+def test_request_for_isolated_cpus_follows_the_pseudonym_of_its_container() -> None:
+    pod = Redaction(b"key").pod(replace(secret_pod(), annotations={f"{LOAD_BALANCING}/auditor": "disable"}))
+    assert pod.annotations == {f"{PREFER_ISOLATED}/container.{pod.containers[0].name}": "true"}

@@ -338,3 +338,10 @@ def test_a_caller_without_open_streams_gets_the_commands_status_all_the_same(nod
     for closed in ("<&-", ">&-", "2>&-", "<&- >&- 2>&-"):
         argv = ["sh", "-c", f'exec "$@" {closed}', "sh", *node.argv("sh", "-c", "exit 3")]
         assert subprocess.run(argv, timeout=SECONDS, check=False).returncode == 3, closed
+
+
+def test_parent_gets_the_weight_of_the_allocatable_cpus() -> None:
+    with real_parent(frozenset({"cpuset", "cpu"})) as (hierarchy, parent):
+        ExecCgroups(hierarchy, parent).set_weight(6000)
+        seen = hierarchy.observe(parent)
+    assert (seen.shares, seen.weight) == ((6144, None) if hierarchy.version == 1 else (None, 235))

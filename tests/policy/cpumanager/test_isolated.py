@@ -13,14 +13,16 @@ from agent.fleet.admission_inputs import AdmissionInputs, decode_admission_input
 from agent.model.cpuset import CPUSet
 from agent.model.machine import RawCPU, discover
 from agent.model.pod import LOAD_BALANCING, PREFER_ISOLATED, ContainerKind, Pod
-from agent.model.state import Grants, ResizeState, Shortfall
+from agent.model.state import FirstGrant, Grants, ResizeState, Shortfall
 from agent.policy.admission.pod import admit
 from agent.policy.available import available
 from agent.policy.cpumanager.isolated import unbalanced_message
 from agent.policy.grants import fresh, init_containers_ended
 from agent.policy.managers import Managers, StartError, policy_in_force, start
+from agent.policy.repair.adoption import EffectiveCpuset, RunningPod, adopt
 from agent.policy.repair.apply import plan_repair
 from agent.policy.repair.plan import Change
+from agent.policy.resize.pinned import resize_pinned
 from tests.nodes import admitted, cpus_of, named, node, outcome
 from tests.pods import guaranteed, sized
 from tests.policy.cpu_machines import regular
@@ -132,6 +134,25 @@ def test_resize_stays_within_the_kind_and_marks_the_container() -> None:
     assert "container app has isolated CPUs 4-5" in unbalanced_message(host.managers.cpu, host.state.grants.cpu, small)
     host.want(sizes(small, cpu(5)))
     assert host.record("p").resize.state is ResizeState.INFEASIBLE
+
+
+@pytest.mark.parametrize("scope", ["container", "pod"])
+def test_resize_does_not_count_ordinary_cpus_of_the_numa_node(scope: str) -> None:
+    host = resizable(isolating("3-7", numa=2, topology_policy="single-numa-node", topology_scope=scope))
+    host.want(pod(app=1))
+    host.want(pod(app=2))
+    assert (host.cpus("p"), host.record("p").resize.reason) == ("3", "TopologyAffinityError")
+
+
+def test_growing_init_container_reuses_cpus_of_its_own_kind_only() -> None:
+    managers, old = isolating(), pod(init=2, app=1)
+    resized = resize_pinned(managers, admitted(managers, old), FirstGrant(), old, pod(init=3, app=1))
+    assert cpus_of(resized.grants) == "p/init=1-3 p/app=4 shared=0"
+
+
+def test_isolated_cpus_are_adopted_after_the_state_is_lost() -> None:
+    managers, running = isolating(), RunningPod(pod(a=1), {"a": EffectiveCpuset(CPUSet.parse("6"), 1)})
+    assert cpus_of(adopt(managers, fresh(managers), {"p": running})[0]) == "p/a=6 shared=0-3"
 
 
 def repaired(before: Managers, after: Managers, grants: Grants):

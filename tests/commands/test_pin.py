@@ -9,6 +9,7 @@ import time
 from contextlib import contextmanager
 from dataclasses import replace
 from pathlib import PurePosixPath
+from types import SimpleNamespace
 
 import pytest
 from click.testing import CliRunner
@@ -20,7 +21,7 @@ from agent.daemon.state import LoopOptions
 from agent.errors import AgentError
 from agent.model.cpuset import CPUSet
 from agent.model.quantity import Quantity
-from agent.node.cgroups.enforcer import CgroupEnforcer
+from agent.node.cgroups.enforcer import CgroupEnforcer, ObserveOnly
 from agent.node.cgroups.exec import ExecCgroups
 from agent.node.cgroups.hierarchy import detect
 from agent.node.cgroups.slices import WorkloadSlices
@@ -359,9 +360,11 @@ def test_saved_cpus_are_cleared_once_the_cpu_policy_is_none(machine):
         assert machine.cpus() == "0-7"
 
 
-def test_a_node_without_systemd_or_enforcement_is_rejected(machine):
+def test_an_unsupported_node_is_rejected(machine):
     without_systemd = replace(machine.enforcement(), slices=WorkloadSlices(machine.hierarchy, ROOT, None))
-    for enforcement, message in ((without_systemd, "through systemd"), (observe_only(), "backend is none")):
+    v1 = Enforcement(enforcer=ObserveOnly(), hierarchy=SimpleNamespace(version=1))
+    cases = ((without_systemd, "through systemd"), (observe_only(), "backend is none"), (v1, "cgroup v1"))
+    for enforcement, message in cases:
         with machine.agent(enforcement), pytest.raises(AgentError, match=message):
             machine.pin(cpu="1", memory="1Gi")
     assert machine.files() == {}

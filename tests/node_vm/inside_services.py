@@ -188,6 +188,17 @@ def unpin() -> Any:
     return ran | {"redis": service(REDIS), "files": files()}
 
 
+def release_without_agent() -> Any:
+    """Pin Redis again, restart it while the agent is stopped, and release the node."""
+    sh("pinfold", "pin", REDIS, "--cpu", "2", "--memory", "256Mi")
+    allocated = pods()["redis"]["cpus"]
+    sh("systemctl", "stop", "pinfold")
+    sh("systemctl", "restart", REDIS)
+    before = service(REDIS)
+    ran = sh("pinfold", "release", "--apply")
+    return ran | {"allocated": allocated, "before": before, "redis": service(REDIS), "files": files()}
+
+
 def command() -> Any:
     return {"Write a pod": guide("Write a pod"), "Run a command in it": guide("Run a command in it")}
 
@@ -208,5 +219,15 @@ def supervised_command() -> Any:
 if __name__ == "__main__":
     run_steps(
         (install, pin_service, resize, rejections, podman, template, own_affinity, shrink_while_stopped),
-        (boot_without_agent, agent_returns, docker, release, unpin_running, unpin, command, supervised_command),
+        (
+            boot_without_agent,
+            agent_returns,
+            docker,
+            release,
+            unpin_running,
+            unpin,
+            command,
+            supervised_command,
+            release_without_agent,
+        ),
     )

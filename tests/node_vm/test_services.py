@@ -29,9 +29,9 @@ def everything(pinfold_job: Path, tmp_path_factory: pytest.TempPathFactory) -> S
 
 
 def missing_words(shown: str, printed: str) -> list[str]:
-    """Return the words that are not printed in the order shown, except ages. Engines may print warnings in between."""
+    """Return the words that are not printed in the order shown, except ages and early measurements."""
     remaining = iter(printed.split())
-    return [word for word in shown.split() if not re.fullmatch(r"\d+s", word) and word not in remaining]
+    return [word for word in shown.split() if not re.fullmatch(r"\d+s|unknown", word) and word not in remaining]
 
 
 @pytest.mark.parametrize("heading", sections(GUIDE))
@@ -128,6 +128,13 @@ def test_release_also_lifts_the_saved_cpusets(everything: Seen) -> None:
     saved = [text.split()[-1] for path, text in seen["released"]["files"].items() if "AllowedCPUs" in path]
     assert (seen["released"]["redis"][CPUS], saved) == ("0-7", ["AllowedCPUs=0-7"] * 3)
     assert seen["redis"][CPUS] == "1-3"
+
+
+def test_a_service_restarts_pinned_and_can_be_released_while_the_agent_is_stopped(everything: Seen) -> None:
+    seen = step(everything, "release_without_agent")
+    assert (seen["code"], seen["before"][CPUS]) == (0, seen["allocated"]), seen["said"]
+    assert (seen["redis"]["Pid"], seen["redis"][CPUS]) == (seen["before"]["Pid"], "0-7")
+    assert [text.split()[-1] for path, text in seen["files"].items() if "AllowedCPUs" in path] == ["AllowedCPUs="]
 
 
 def test_an_unpinned_service_keeps_running_and_keeps_its_cpus(everything: Seen) -> None:

@@ -159,6 +159,7 @@ def test_no_log_call_formats_values_into_its_event() -> None:
     calls = [
         (path.name, node)
         for path in (Path(__file__).parents[1] / "agent").rglob("*.py")
+        if path.parent.name != "client"  # a library: it logs through its caller's handlers, which show only the message
         if "getLogger" in (source := path.read_text())
         for node in ast.walk(ast.parse(source))
         if isinstance(node, ast.Call) and isinstance(node.func, ast.Attribute)

@@ -58,8 +58,8 @@ def confirm(pod: Pod, state_manager: StateManager, enforcement: Enforcement, pro
         raise PinRejectedError(f"pod {name} was rejected: {refused.message}", hint=refused.hint or None)
     if record is not None and (why := record.resize.error or record.resize.message):
         hint = "request other sizes, or run `pinfold unpin`, restart the workload and pin it again"
-        is_final = record.resize.state is ResizeState.INFEASIBLE
-        raise PinRejectedError(f"pod {name} cannot be resized: {why}", hint=hint if is_final else None)
+        lacks_room = record.resize.state is ResizeState.DEFERRED
+        raise PinRejectedError(f"pod {name} cannot be resized: {why}", hint=None if lacks_room else hint)
     key, target = ContainerCgroup(pod.uid, CONTAINER), state_manager.snapshot.target
     slices = require_slices(enforcement)
     if record is None or not same_sizes(record.pod, pod):

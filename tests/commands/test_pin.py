@@ -271,6 +271,15 @@ def test_files_and_pods_of_others_are_left_alone(node):
     assert node.files() == before
 
 
+def test_a_memory_limit_below_the_usage_is_rejected(pinned):
+    group = pinned.kernel.root / ROOT / SLICE
+    (group / "memory.current").write_text(str(512 << 20))
+    with pytest.raises(AgentError, match="below current usage"):
+        pinned.pin(memory="64Mi")
+    assert (int((group / "memory.max").read_text()), pinned.cpus()) == (1 << 30, "1-2")
+    assert [pod["resize"] for pod in pinned.host.agent.call("status", {})["pods"]] == ["none"]
+
+
 def test_a_paused_node_rejects_a_resize(pinned):
     pinned.host.agent.call("pause", {"on": True})
     with pytest.raises(AgentError, match="has not applied the manifest"):

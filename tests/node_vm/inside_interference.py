@@ -32,7 +32,6 @@ REMOTE = (
     "import ctypes, time; assert ctypes.CDLL(None).syscall(238, 2, ctypes.byref(ctypes.c_ulong(2)), 8) == 0; "
     "held = b'x' * (24 << 20); open('/run/remote', 'w').close(); time.sleep(1000)"
 )
-EXPLAIN = ("/usr/local/bin/pinfold", "explain", "db")
 # what the DaemonSet's pod has: the host's PIDs, one capability, a cgroup namespace, and a masked /proc/interrupts
 LIKE_A_POD = (
     *(
@@ -96,7 +95,8 @@ def full_seconds() -> float:
 
 @contextmanager
 def service(name: str, cpu: int) -> Iterator[None]:
-    sh("systemd-run", f"--unit={name}", f"-pCPUAffinity={cpu}", SPIN)
+    """Run a busy service that weighs about as much as all pods together."""
+    sh("systemd-run", f"--unit={name}", "--slice=-.slice", "-pCPUWeight=250", f"-pCPUAffinity={cpu}", SPIN)
     try:
         yield
     finally:
@@ -140,50 +140,39 @@ def start() -> Any:
     return {**started, "before": before["interference"]}
 
 
-SPINNERS: list[subprocess.Popen[bytes]] = []
-
-
 def own_threads() -> Any:
     spawn_in_db("python3", "-S", "-c", REMOTE)
     until(Path("/run/remote").exists, "memory on node 1")
-    SPINNERS.extend(spawn_in_db(SPIN) for _ in range(2))
+    for _ in range(2):
+        spawn_in_db(SPIN)
     until(lambda: reading()["windowSeconds"] >= 8, "a window of 8 s", interval=1.0)
-    seen = {"db": reading(), "all": status()["interference"], "metrics": metrics()}
-    SPINNERS.pop().kill()
-    return seen
+    return {"db": reading(), "all": status()["interference"], "metrics": metrics(), "kernel": full_seconds()}
 
 
 def busy_service() -> Any:
     from agent.serve.control_client import ControlClient
 
     client = ControlClient(Path("/run/pinfold/control.sock"), timeout_seconds=60.0)
-    generation, began, full = status()["generation"], time.monotonic(), full_seconds()
-    with service("noisy", int(reading()["cpus"])):
+    generation, cpu, began = status()["generation"], int(reading()["cpus"]), time.monotonic()
+    with service("noisy", cpu):
         until(lambda: reading()["level"] == "disturbed", "a disturbed container", interval=1.0)
-        seen = {"seconds": time.monotonic() - began, "db": reading()}
-        seen["explain"] = sh(*LIKE_A_POD, *EXPLAIN)
+        seen = {"seconds": time.monotonic() - began, "db": reading(), "cpu": cpu}
         Path("/run/site.json").write_text(json.dumps(client.call("interference", {"pod": "default/db"})))
         seen["as a user"] = sh(*AS_A_USER)
-    time.sleep(2.0)
+        with service("neighbour", cpu ^ 1), disk_interrupts(cpu) as seen["irq"]:
+            seen["explain"] = sh(*LIKE_A_POD, "/usr/local/bin/pinfold", "explain", "db", "-o", "json")
+    time.sleep(2.0)  # the shortest interval between two samples
     client.call("look", {})
     now = status()
     return {
         **seen,
         "metrics": metrics(),
-        "kernel": full_seconds() - full,
+        "kernel": full_seconds(),
         "ready": now["ready"],
         "generations": [generation, now["generation"]],
+        "siblings": Path(f"/sys/devices/system/cpu/cpu{cpu}/topology/thread_siblings_list").read_text(),
     }
 
 
-def other_causes() -> Any:
-    SPINNERS.append(spawn_in_db(SPIN))
-    cpu = int(reading()["cpus"])
-    with service("neighbour", cpu ^ 1), disk_interrupts(cpu) as irq:
-        said = sh(*EXPLAIN, "-o", "json")["said"]
-    siblings = Path(f"/sys/devices/system/cpu/cpu{cpu}/topology/thread_siblings_list").read_text().strip()
-    return {"cpu": cpu, "siblings": siblings, "irq": irq, "explain": json.loads(said)}
-
-
 if __name__ == "__main__":
-    run_steps([start, own_threads, busy_service, other_causes], [])
+    run_steps([start, own_threads, busy_service], [])

@@ -22,8 +22,11 @@ def everything(pinfold_job: Path, tmp_path_factory: pytest.TempPathFactory) -> S
     return run_scenario("inside_interference", pinfold_job, tmp_path_factory.mktemp("interference"), boots=boots)
 
 
-def causes(explained: list[Seen]) -> dict[tuple[str, str], Seen]:
-    (finding,) = explained[0]["interference"]
+def causes(everything: Seen) -> dict[tuple[str, str], Seen]:
+    """Return what `pinfold explain` found with the privileges of the DaemonSet's pod, by kind and name."""
+    explained = step(everything, "busy_service")["explain"]
+    assert explained["code"] == 0, explained["said"]
+    (finding,) = json.loads(explained["said"])[0]["interference"]
     assert finding["notChecked"] == []
     return {(each["kind"], each["name"]): each for each in finding["causes"]}
 
@@ -66,7 +69,7 @@ def test_a_busy_service_shows_within_a_minute(everything: Seen) -> None:
 def test_the_lost_time_agrees_with_the_kernel(everything: Seen) -> None:
     before, after = step(everything, "own_threads"), step(everything, "busy_service")
     for name in ("lost_seconds_total", "others_seconds_total"):
-        assert metric(after, name) - metric(before, name) == pytest.approx(after["kernel"], rel=0.25)
+        assert metric(after, name) - metric(before, name) == pytest.approx(after["kernel"] - before["kernel"], rel=0.25)
 
 
 def test_a_disturbed_pod_changes_neither_readiness_nor_the_state(everything: Seen) -> None:
@@ -74,38 +77,33 @@ def test_a_disturbed_pod_changes_neither_readiness_nor_the_state(everything: See
     assert (seen["ready"], len(set(seen["generations"]))) == (True, 1)
 
 
-def test_explain_names_the_service_and_the_remedy_with_the_privileges_of_the_daemonset(everything: Seen) -> None:
-    explained = step(everything, "busy_service")["explain"]
-    assert explained["code"] == 0
-    assert "cause: unit noisy.service (spin, PID " in explained["said"]
-    assert "remedy: enable enforcement.hostIsolation" in explained["said"]
-    assert "not checked" not in explained["said"]
+def test_explain_names_the_service_and_no_other_task(everything: Seen) -> None:
+    found = causes(everything)
+    assert [key for key in found if key[0] in ("unit", "container", "process")] == [("unit", "noisy.service")]
+    assert found["unit", "noisy.service"]["remedy"].startswith("enable enforcement.hostIsolation")
 
 
-def test_explain_counts_own_threads_and_blames_no_task_for_them(everything: Seen) -> None:
-    kinds = {kind for kind, _ in causes(step(everything, "other_causes")["explain"])}
-    assert kinds & {"own threads", "unit", "container", "process"} == {"own threads"}
+def test_explain_counts_own_threads(everything: Seen) -> None:
+    assert causes(everything)["own threads", ""]["message"].startswith("2 of its own threads compete for 1 CPU")
+
+
+def test_explain_names_a_busy_sibling(everything: Seen) -> None:
+    seen = step(everything, "busy_service")
+    sibling = CPUSet.parse(seen["siblings"]) - CPUSet.of([seen["cpu"]])
+    assert "unit neighbour.service" in causes(everything)["sibling", str(sibling)]["message"]
+
+
+def test_explain_names_an_interrupt_and_its_device(everything: Seen) -> None:
+    (found,) = (each for (kind, _), each in causes(everything).items() if kind == "interrupt")
+    assert found["name"].startswith(f"IRQ {step(everything, 'busy_service')['irq']} (virtio")
+    assert found["message"].endswith("it is movable")
+
+
+def test_explain_names_remote_memory(everything: Seen) -> None:
+    assert ("remote memory", "1") in causes(everything)
 
 
 def test_a_user_who_cannot_see_other_processes_is_told_so(everything: Seen) -> None:
     (finding,) = json.loads(step(everything, "busy_service")["as a user"]["said"])
     assert "unnamed" in [each["kind"] for each in finding["causes"]]
     assert [each.partition(",")[0] for each in finding["notChecked"]] == ["other processes"]
-
-
-def test_explain_names_a_busy_sibling(everything: Seen) -> None:
-    seen = step(everything, "other_causes")
-    sibling = CPUSet.parse(seen["siblings"]) - CPUSet.of([seen["cpu"]])
-    assert "unit neighbour.service" in causes(seen["explain"])["sibling", str(sibling)]["message"]
-
-
-def test_explain_names_an_interrupt_and_its_device(everything: Seen) -> None:
-    seen = step(everything, "other_causes")
-    (found,) = (each for (kind, _), each in causes(seen["explain"]).items() if kind == "interrupt")
-    assert found["name"].startswith(f"IRQ {seen['irq']} (")
-    assert "virtio" in found["name"]
-    assert found["message"].endswith("it is movable")
-
-
-def test_explain_names_remote_memory(everything: Seen) -> None:
-    assert ("remote memory", "1") in causes(step(everything, "other_causes")["explain"])

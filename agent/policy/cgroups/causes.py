@@ -15,7 +15,7 @@ from agent.policy.cgroups.interference import CPUTimes
 from agent.policy.host_isolation import Part
 
 _MIN_CPU_SHARE = 0.02  # of one CPU; the kernel counts a thread's time in hundredths of a second
-_MIN_UNNAMED_SHARE = 0.15  # of each CPU
+_MIN_UNNAMED_SHARE = 0.10  # of each CPU
 _MIN_SIBLING_SHARE = 0.10
 _MIN_INTERRUPTS_PER_SECOND = 10.0
 _MIN_REMOTE_SHARE, _MIN_REMOTE_BYTES = 0.10, 1 << 20

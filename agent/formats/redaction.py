@@ -203,12 +203,12 @@ class Redaction:
             for each in status.get("interference", ())
         ]
         lists = {"pods": pods, "refused": refused, "numa": numa, "problems": problems, "drift": drift}
-        return {**status, **lists, "interference": readings}
+        isolation = {"hostIsolation": _counted(status["hostIsolation"])} if status.get("hostIsolation") else {}
+        return {**status, **lists, **isolation, "interference": readings}
 
     def _status_pod(self, pod: Mapping[str, Any]) -> Mapping[str, Any]:
-        containers = [
-            {**each, **_without_paths(each), "name": self.name(each["name"], "c")} for each in pod["containers"]
-        ]
+        named = [{**each, "name": self.name(each["name"], "c")} for each in pod["containers"]]
+        containers = [{**each, **self._sentences(each), **_without_paths(each)} for each in named]
         return {**self._named(pod), **self._sentences(pod), **_without_paths(pod), "containers": containers}
 
     def _named(self, pod: Mapping[str, Any]) -> dict[str, Any]:
@@ -216,8 +216,11 @@ class Redaction:
         return {**pod, **uid, "namespace": self.name(pod["namespace"], "ns"), "name": self.name(pod["name"], "pod")}
 
     def _sentences(self, pod: Mapping[str, Any]) -> dict[str, Any]:
+        """Return the redacted messages of an entry. Any text with a space counts, so that a new field cannot leak a name."""
         said: dict[str, Any] = {
-            key: self.text(value) for key, value in pod.items() if key in _SENTENCES and isinstance(value, str)
+            key: self.text(value)
+            for key, value in pod.items()
+            if isinstance(value, str) and (key == "message" or " " in value)
         }
         if "conditions" in pod:
             said["conditions"] = [{**each, "message": self.text(each["message"])} for each in pod["conditions"]]
@@ -238,6 +241,10 @@ def _without_paths(entry: Mapping[str, Any]) -> dict[str, str]:
     return {key: REDACTED for key in ("notApplied", "unverified", "enforcementReason") if entry.get(key)}
 
 
-_SENTENCES = frozenset(
-    {"message", "hint", "resizeMessage", "unplaced", "degraded", "misaligned", "startedUnpinned", "unbalanced"}
-)
+def _counted(isolation: Mapping[str, Any]) -> Mapping[str, Any]:
+    """Return the state of host isolation without the names of services."""
+    parts = {
+        name: {**part, **{key: [REDACTED] * len(part[key]) for key in ("exempt", "failed")}}
+        for name, part in isolation["parts"].items()
+    }
+    return {**isolation, "parts": parts}

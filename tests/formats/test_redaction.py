@@ -111,7 +111,9 @@ def status() -> dict[str, Any]:
             {
                 **named,
                 "uid": "payroll-7",
-                "containers": [{"name": "auditor", "cpus": "1-2"}],
+                "containers": [{"name": "auditor", "cpus": "1-2", "whyShared": "container auditor has no cpu limit"}],
+                "whyShared": "container auditor has no cpu limit",
+                "resizeHint": "recreate payroll",
                 "unplaced": "auditor waits",
                 "degraded": None,
                 "conditions": [{"type": "T", "message": "payroll is refused"}],
@@ -119,6 +121,9 @@ def status() -> dict[str, Any]:
         ],
         "refused": [{**named, "reason": "R", "message": "treasury/payroll", "hint": "end payroll"}],
         "numa": [{"node": 0, "held": held, "memory": [{"type": "memory", "held": held}]}],
+        "hostIsolation": {
+            "parts": {"services": {"exempt": ["cgroup payroll.service"], "failed": {"cgroup hush.slice": "denied"}}}
+        },
         "problems": ["/etc/pods/payroll.yaml: hush"],
         "drift": ["container auditor: 1 instead of 1-2"],
     }

@@ -104,6 +104,7 @@ while read key value; do
 done < /proc/self/status
 read quota period < /sys/fs/cgroup/cpu.max
 read boot < /proc/sys/kernel/random/boot_id
+[ "$CONTAINER" != new ] || { read mask < /proc/irq/default_smp_affinity; echo "$boot host interrupts=$mask"; }
 echo "$boot $CONTAINER cpus=$cpus mems=$mems quota=$quota"
 [ "$CONTAINER" != late ] || taskset -c 7 dd if=/dev/zero bs=300M count=1 | { head -c 1; echo filled; sleep 100000; }
 exec sleep 100000
@@ -176,14 +177,16 @@ def log_count(text: str) -> int:
 
 
 def raise_timeouts() -> None:
-    """Emulated CPUs can miss two fixed timeouts. Only these constants differ from the wheel.
+    """Emulated CPUs can miss three fixed timeouts. Only these constants differ from the wheel.
 
     containerd 1.7 does not report its plugin_request_timeout, so pinfold assumes 2 s and holds a container for 1 s at most;
-    tests/e2e covers that deadline. And systemd can take longer than 5 s for a call while a pod starts.
+    tests/e2e covers that deadline. While a pod starts, a call to systemd can take longer than 5 s, and host isolation
+    longer than 2 s.
     """
     for name, constant, value in (
         ("formats/nri", "_DEFAULT_TIMEOUT_MS", 60_000),
         ("node/cgroups/systemd", "TIMEOUT_SECONDS", 60),
+        ("daemon/host_isolation", "_WAIT_SECONDS", 60),
     ):
         module = Path(f"/opt/pinfold/site/agent/{name}.py")
         text, count = re.subn(rf"(?m)^{constant} = \S+", f"{constant} = {value}", module.read_text())
@@ -323,7 +326,12 @@ def daemonset() -> Any:
         create_pod("new", new=guaranteed("2"))
         until(lambda: set(verdicts().values()) == {"applied"}, "the verdicts", interval=1)
         seen |= {"printed": printed()["new"], "running": running(), "agent": (agent / "status").read_text()}
-        seen |= {"problems": status()["problems"], "isolated host": host_cpus()}
+        seen |= {"problems": status()["problems"], "host at the start": printed()["host"], "isolated host": host_cpus()}
+        seen["interference"] = until(
+            lambda: [each for each in status()["interference"] if each["name"] == "new-node" and each["windowSeconds"]],
+            "a measurement",
+            interval=2,
+        )
         run("kill", "-STOP", agent.name)
         run("systemctl", "daemon-reload")
         seen["daemon-reload"] = running()

@@ -140,7 +140,14 @@ def test_the_charts_pod_isolates_the_host_and_restores_it(everything: Seen) -> N
     seen = step(everything, "daemonset")
     interrupt = CPUSet.parse(seen["host before"]["interrupt"]) & CPUSet.parse(SHARED_POOL)
     assert seen["isolated host"] == {"services": SHARED_POOL, "interrupt": str(interrupt), "workqueues": "c3"}
+    assert seen["host at the start"] == {"interrupts": "c3"}
     assert seen["released host"] == seen["host before"]
+
+
+def test_the_charts_pod_measures_interference(everything: Seen) -> None:
+    reading = step(everything, "daemonset")["interference"][0]
+    assert reading["cpus"] == "2-3"
+    assert None not in (reading["lost"], reading["others"])
 
 
 def test_broken_agent_does_not_keep_the_kubelet_from_starting(everything: Seen) -> None:

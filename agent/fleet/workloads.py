@@ -53,7 +53,8 @@ def decode_workloads(data: bytes, source: str, max_bytes: int = MAX_BYTES) -> tu
 
 def _workload(template: PodTemplate, source: str) -> Workload:
     name, spec = f"{template.kind.lower()}/{template.desired.pod.name}", Field(template.manifest.value).get("spec")
-    document = {"metadata": {"name": template.desired.pod.name}, "spec": spec.value}
+    metadata = {"name": template.desired.pod.name, "annotations": template.desired.pod.placement_annotations}
+    document = {"metadata": metadata, "spec": spec.value}
     try:
         require_valid(template.desired.pod, pod_level_resources=True)
         placed, unevaluated = QueuePods().read(document), [*_unevaluated(spec)]

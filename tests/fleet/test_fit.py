@@ -270,3 +270,10 @@ def test_estimate_spans_numa_nodes_where_the_policy_allows_it(policy: str, memor
     worker = Worker(small(topology_policy=policy, memory_policy=memory))
     estimated, exact = on(worker, spec("6"), worker.seen(worker.topology(status=False))), on(worker, spec("6"))
     assert (estimated.fits, estimated.numa_nodes) == (exact.fits, exact.numa_nodes)
+
+
+def test_a_template_that_requests_isolated_cpus_gets_them() -> None:
+    worker, deployment = Worker(small(isolated_cpus=CPUSet.parse("6-7"))), manifest("Deployment", spec("2"))
+    assert not fit(deployment, worker).nodes[0].cpus & CPUSet.parse("6-7")
+    deployment["spec"]["template"]["metadata"] = {"annotations": {"cpu-load-balancing.crio.io": "disable"}}
+    assert fit(deployment, worker).nodes[0].cpus == CPUSet.parse("6-7")

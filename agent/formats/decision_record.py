@@ -2,7 +2,7 @@
 
 A record holds what the agent decided in one turn of its loop. The first one of a file has the whole state before it
 (`before`); each later one follows the one above it (`follows`), so that a record grows with the decision and not with the
-node. Of a pod only names, kinds, resources and the QoS class are kept: nothing else decides.
+node. Of a pod only names, kinds, resources, the QoS class and requests for isolated CPUs are kept: nothing else decides.
 """
 
 from __future__ import annotations

@@ -14,6 +14,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any
 
+from agent.formats.pods import decode_pod
 from agent.model.pod import PREFER_ISOLATED, Container, ContainerStatus, Pod
 from agent.model.state import FirstGrant, Grants, PodRecord, State
 from agent.policy.cpumanager.isolated import asks_for_isolated
@@ -163,7 +164,8 @@ class Redaction:
                 spec[listed] = [{**each, "name": self.name(each["name"], "c")} for each in spec[listed]]
         names = {"name": self.name(meta["name"], "pod"), "namespace": self.name(meta.get("namespace", ""), "ns")}
         status = {"status": {"qosClass": qos}} if (qos := pod.get("status", {}).get("qosClass")) else {}
-        return {"metadata": {**names, "uid": self.uid(meta.get("uid", ""))}, "spec": spec, **status}
+        requests = {"annotations": self._isolation_requests(decode_pod(pod))} if meta.get("annotations") else {}
+        return {"metadata": {**names, **requests, "uid": self.uid(meta.get("uid", ""))}, "spec": spec, **status}
 
     def _grants_json(self, grants: Mapping[str, Any]) -> Mapping[str, Any]:
         return {

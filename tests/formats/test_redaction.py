@@ -187,3 +187,12 @@ def test_devices_in_a_record_stay_those_of_their_containers() -> None:
 def test_request_for_isolated_cpus_follows_the_pseudonym_of_its_container() -> None:
     pod = Redaction(b"key").pod(replace(secret_pod(), annotations={f"{LOAD_BALANCING}/auditor": "disable"}))
     assert pod.annotations == {f"{PREFER_ISOLATED}/container.{pod.containers[0].name}": "true"}
+
+
+def test_request_for_isolated_cpus_is_kept_in_a_record() -> None:
+    metadata = {"name": "payroll", "annotations": {f"{LOAD_BALANCING}/auditor": "disable"}}
+    op = {"op": "admit", "pod": {"metadata": metadata, "spec": {"containers": [{"name": "auditor"}]}}}
+    hidden = redaction().record({"kind": "admission", "input": {"ops": [op]}, "want": {"ops": [{"admitted": True}]}})
+    pod = hidden["input"]["ops"][0]["pod"]
+    name = pod["spec"]["containers"][0]["name"]
+    assert pod["metadata"]["annotations"] == {f"{PREFER_ISOLATED}/container.{name}": "true"}

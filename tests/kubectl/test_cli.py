@@ -82,7 +82,13 @@ def test_nodes_table(user: User) -> None:
         ("pods -n team -o name", "pod/web"),
         ("-n team pods -o name", "pod/web"),
         ("--context team pods -o name", "pod/web"),
-        ("pods -A -l tier=front --no-headers", "team web n1 Shared <none> <none> <none> QoS class BestEffort"),
+        (
+            "pods -A -l tier=front --no-headers",
+            (
+                "team web n1 Shared <none> <none> <none> QoS class BestEffort: container app has no cpu or memory limit; "
+                "give it cpu and memory limits with equal requests"
+            ),
+        ),
         ("pods -A --status pinned -o name", "pod/db"),
         ("pods -A --field-selector spec.nodeName=n2 -o name", "pod/pinfold-n2"),
         ("pods --all-namespaces=false -o name --request-timeout=30s --disable-compression", "pod/db"),
@@ -160,7 +166,7 @@ def test_fit_lists_nodes_and_exits_with_the_result(user: User) -> None:
         ("nodes --request-timeout=soon", 3, "timeout"),
         ("fit", 2, "-f FILE"),
         ("fit -f absent.yaml", 2, "absent.yaml: No such file"),
-        ("fit -f -", 2, "no workload found"),
+        ("fit -f -", 2, "standard input: no pod in it: it is empty"),
     ],
 )
 def test_mistakes_are_explained(user: User, arguments: str, status: int, message: str) -> None:

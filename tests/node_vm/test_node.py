@@ -94,7 +94,7 @@ def test_a_container_of_exec_is_a_delegated_scope_in_the_slice_of_its_pod(everyt
     assert unit["ControlGroup"].endswith(".main.scope")
     assert (unit["ActiveState"], unit["Delegate"], unit["MemoryMax"]) == ("active", "yes", str(64 << 20))
     assert cpus(unit["AllowedCPUs"].replace(" ", ",")) == cpus(own["cpuset.cpus"])
-    assert len(seen["pids"]) == 1, "the command, and nothing beside it"
+    assert len(seen["pids"]) == 2, "the command and its guard"
 
 
 def test_commands_can_follow_each_other_in_a_container_and_leave_no_unit(everything: Seen) -> None:

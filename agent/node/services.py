@@ -50,6 +50,9 @@ def check_pinnable(bus: SystemdBus, service: str, wanted_slice: str) -> None:
     if bus.unit_property(service, "Unit", "Transient"):
         hint = "run `pinfold pin --container NAME`, and pass the slice that it prints to `systemd-run --slice`"
         raise ServiceError(f"{service} is a transient unit", hint=hint)
+    parts = sorted(each for each in bus.unit_property(service, "Unit", "ConsistsOf") if each.endswith(".service"))
+    if parts and bus.unit_property(service, "Service", "Type") == "oneshot":
+        raise ServiceError(f"{service} only groups other services", hint=f"pin these instead: {', '.join(parts)}")
     for setting in _OWN_PLACEMENT:
         if any(bus.unit_property(service, "Service", setting)):
             hint = f"reset it: add an empty `{setting}=` under [Service] with `systemctl edit {quoted}`"

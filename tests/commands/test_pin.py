@@ -43,6 +43,8 @@ SERVICE = {
     **UNSET,
     "LoadState": "loaded",
     "Transient": False,
+    "Type": "simple",
+    "ConsistsOf": ["exporter.service"],
     "ExecStart": [],
     "KillMode": "control-group",
     "Slice": "system.slice",
@@ -242,6 +244,7 @@ def test_a_rejected_request_changes_nothing(pinned, name, container, cpu, status
         ({"Slice": "databases.slice"}, "sets Slice=databases.slice"),
         ({"LoadState": "masked"}, "masked"),
         ({"Transient": True}, "transient"),
+        ({"Type": "oneshot"}, "only groups other services"),
         ({"ExecStart": [("/bin/podman", ["podman", "run", "db"])]}, "runs podman"),
     ],
 )

@@ -17,5 +17,7 @@ def advice(*, on_host: str, in_pod: str) -> str:
     return on_host if own_pod() is None else in_pod
 
 
-MIGRATE = "set the chart's migration.enabled, then change the kubelet's policies and restart it (docs/migration.md)"
+MIGRATE = (
+    "set the chart's migration.enabled, then change the kubelet's policies and restart it (docs/guides/migration.md)"
+)
 SEE_AGENT_LOG = "the kubelet restarts the agent; `kubectl logs --previous` for this pod shows why it stopped"

@@ -19,7 +19,7 @@ def retag(text: str, version: str = __version__) -> str:
 
 def files() -> list[Path]:
     """Return the files that may name the image."""
-    return [*sorted(path for path in EXAMPLES.rglob("*") if path.is_file()), ROOT / "docs/migration.md"]
+    return [*sorted(path for path in EXAMPLES.rglob("*") if path.is_file()), ROOT / "docs/guides/migration.md"]
 
 
 if __name__ == "__main__":

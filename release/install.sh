@@ -1,5 +1,5 @@
 #!/bin/sh
-# Installs or upgrades pinfold from this bundle, with no network; docs/install.md by hand does the same.
+# Installs or upgrades pinfold from this bundle, with no network; docs/guides/install.md by hand does the same.
 set -eu
 cd "$(dirname "$0")"
 

@@ -1,6 +1,6 @@
 # /etc/pinfold/config.yaml: an example to start from. `pinfold config check` says what it means on this machine,
 # `pinfold config show` prints every value with its origin, `systemctl reload pinfold` applies a change.
-# Files in config.d/ beside this one are read after it and win. All keys and defaults: docs/configuration.md. A line that begins
+# Files in config.d/ beside this one are read after it and win. All keys and defaults: docs/reference/configuration.md. A line that begins
 # with # and no blank is a setting to uncomment.
 
 # static: a Guaranteed pod whose container asks for whole CPUs gets them for itself. none: all CPUs are shared.
@@ -17,7 +17,7 @@ reservedSystemCPUs: "0"
 # CPUs, and with memoryManagerPolicy Static memory, of a container from the same NUMA node where that is possible.
 topologyManagerPolicy: best-effort
 
-# A Guaranteed pod gets the CPUs of its spec.resources as a whole, for its containers to divide (docs/pod-level.md).
+# A Guaranteed pod gets the CPUs of its spec.resources as a whole, for its containers to divide (docs/concepts/pod-level.md).
 #topologyManagerScope: pod
 
 # NUMA memory for Guaranteed pods. The amounts of reservedMemory must add up to systemReserved + kubeReserved + evictionHard;
@@ -44,7 +44,7 @@ enforcement:
   nri: {}
   # Beside a kubelet: a pod for which no CPUs are free waits, instead of starting in the shared pool.
   #unplaced: wait
-  # Keep host services, interrupts and workqueues off exclusive CPUs: docs/isolation.md.
+  # Keep host services, interrupts and workqueues off exclusive CPUs: docs/guides/host-isolation.md.
   #hostIsolation: true
 
 # Metrics and health, on loopback. port 0: none.

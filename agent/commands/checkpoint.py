@@ -141,7 +141,7 @@ def _pair(directory: Path) -> tuple[str, ...]:
 def repair_command(
     plan_only: bool, apply_: bool, root: Path | None, output: str, config: Path | None, flags: tuple[str, ...]
 ) -> int:
-    """Compare the state with this machine and configuration, pod by pod, by the rules of docs/state.md.
+    """Compare the state with this machine and configuration, pod by pod, by the rules of docs/concepts/state.md.
 
     The agent makes safe steps by itself. --apply makes all steps: in the running agent, or in the file where no agent runs on
     this state directory. With --set, --plan shows what another configuration would mean for the pods. Exit status 1 where

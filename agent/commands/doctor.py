@@ -177,7 +177,7 @@ def _machine(config: Config, root: Path, kubelet: Kubelet) -> Iterator[CheckResu
         except SparseNUMAIdsError as reason:
             yield CheckResult("reports", Severity.WARNING, str(reason), reason.hint)
     if warning := isolcpus_warning(managers):
-        yield CheckResult("reserved", Severity.WARNING, warning, "see docs/isolcpus.md")
+        yield CheckResult("reserved", Severity.WARNING, warning, "see docs/concepts/isolcpus.md")
     if managers.cpu is None:
         text = "cpuManagerPolicy is none: nothing is pinned"
         yield CheckResult("reserved", Severity.WARNING, text, "set cpuManagerPolicy: static and reservedSystemCPUs")

@@ -147,7 +147,7 @@ def take_over_warnings(loaded: LoadedConfig, kubelet: Kubelet, adopted: Mapping[
     if not config.sources.of_kubelet:
         yield (
             "no source names this kubelet, so pinfold will not learn which of its pods come and go: "
-            "set sources.pods, sources.kubelet or sources.apiserver (docs/kubelet.md)"
+            "set sources.pods, sources.kubelet or sources.apiserver (docs/concepts/kubelet.md)"
         )
 
 

@@ -183,7 +183,7 @@ def _policies(kubelet: Kubelet) -> tuple[Policies, Policies]:
     if kubelet.start is None or kubelet.settings is None:
         raise MigrationError(
             f"the kubelet's settings were not found: {kubelet.problem or 'it has neither a process nor a unit'}",
-            hint="drain the node and change the kubelet's policies instead (docs/migration.md)",
+            hint="drain the node and change the kubelet's policies instead (docs/guides/migration.md)",
         )
     active, configured = kubelet_policy(kubelet).active, kubelet.settings.values
     if kubelet.runs and not any(active.values()):

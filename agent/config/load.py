@@ -161,7 +161,7 @@ def _meant(error: ValidationError) -> str | None:
         section, _, name = dotted.rpartition(".")
         return f"write {section}: and below it, indented, {name}:"
     meant = [found for key in unknown if (found := _nearest(key))]
-    return f"did you mean {', '.join(meant)}? docs/configuration.md has every key" if meant else None
+    return f"did you mean {', '.join(meant)}? docs/reference/configuration.md has every key" if meant else None
 
 
 def _dotted(fault: ErrorDetails) -> str:

@@ -2,7 +2,7 @@
 
 First what all sections are made of, then the accountant (`queues`), then the local servers (PodResources, node service, HTTP,
 control), then the node's own sections, and `Config` last. Loading, origins and line numbers are `agent.config.load`; what the
-values mean on a machine is `agent.daemon.settings`. docs/configuration.md describes every key.
+values mean on a machine is `agent.daemon.settings`. docs/reference/configuration.md describes every key.
 """
 
 from __future__ import annotations
@@ -161,7 +161,7 @@ class QueuesLeaseSection(Section):
 
 
 class QueuesSection(Section):
-    """Queue accounting, of `pinfold queues serve` or, with enabled, inside the agent for its own node (docs/accountant.md)."""
+    """Queue accounting, of `pinfold queues serve` or, with enabled, inside the agent for its own node (docs/concepts/accountant.md)."""
 
     enabled: bool = False
     objects: list[str] = []  # files and directories of KAI objects

@@ -16,7 +16,7 @@ MAX_VALUES = 10_000  # a whole KubeletConfiguration has some hundred
 class ConfigError(BadInputError):
     """The configuration cannot be used."""
 
-    hint = "see docs/configuration.md, which has every key and its values"
+    hint = "see docs/reference/configuration.md, which has every key and its values"
 
 
 def read_yaml(path: Path, *, as_kubelet: bool = False) -> tuple[dict[str, Any], dict[str, int]]:

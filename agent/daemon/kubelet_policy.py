@@ -54,7 +54,7 @@ class KubeletConflictError(AgentError):
     """The kubelet of this node pins CPUs or memory too."""
 
     hint = advice(
-        on_host="take the node over (pinfold checkpoint import --plan; docs/kubelet.md) and set the kubelet's policies to "
+        on_host="take the node over (pinfold checkpoint import --plan; docs/concepts/kubelet.md) and set the kubelet's policies to "
         "none/None in its file, drop-ins and flags, or let pinfold only observe: enforcement.onKubeletPolicy: observe",
         in_pod=f"restart this pod with enforcement.onKubeletPolicy: observe; to take the node over, {MIGRATE}",
     )

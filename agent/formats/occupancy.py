@@ -1,4 +1,4 @@
-"""What pods occupy, for schedulers and accountants (docs/reports.md): node reports as JSON, and each pod's annotation.
+"""What pods occupy, for schedulers and accountants (docs/concepts/reports.md): node reports as JSON, and each pod's annotation.
 
 An accountant reads the same bytes (`agent.queues.accounting.node_report`, which skips what queues do not need). Lists of CPUs
 are in kernel form, resource lists are Kubernetes' own, amounts of zones plain numbers: CPUs and bytes.

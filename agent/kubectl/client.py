@@ -43,7 +43,7 @@ class ForbiddenError(KubectlError):
 class MissingDefinitionError(KubectlError):
     """The cluster does not serve NodeResourceTopology objects."""
 
-    hint = "install it from the Helm chart, and set reports.kubernetes.status: true for the agents (docs/kubectl.md)"
+    hint = "install it from the Helm chart, and set reports.kubernetes.status: true for the agents (docs/reference/kubectl.md)"
 
 
 @dataclass(frozen=True, slots=True)
@@ -179,7 +179,7 @@ def _list_error(error: KubectlError, resource: Resource, namespace: str) -> Agen
     if reason == "Forbidden":
         where = f"in namespace {namespace}" if namespace else "at the cluster scope"
         return ForbiddenError(
-            text, hint=f"ask for the verb list on {resource.name} {where}; docs/kubectl.md has a ClusterRole"
+            text, hint=f"ask for the verb list on {resource.name} {where}; docs/reference/kubectl.md has a ClusterRole"
         )
     if reason == "NotFound" and resource is TOPOLOGIES:
         return MissingDefinitionError(

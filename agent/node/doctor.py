@@ -185,7 +185,7 @@ def containers(status: Mapping[str, Any]) -> Iterator[CheckResult]:
         texts += [f"{len(pods) - _LISTED_PODS} more pods are {POD_MARKS[mark]}"] * (len(pods) > _LISTED_PODS)
         found += [CheckResult("containers", level, text) for text in texts[:-1]]
         found += [
-            CheckResult("containers", level, text, "see `pinfold status`, and docs/enforcement.md")
+            CheckResult("containers", level, text, "see `pinfold status`, and docs/concepts/enforcement.md")
             for text in texts[-1:]
         ]
     text = f"the kernel enforces the allocations of all running containers ({status['enforcement']['applied']})"

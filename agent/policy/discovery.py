@@ -1,7 +1,7 @@
 """From the kernel's facts to the machine that the policies work on: which ids name sockets, cores and uncore caches.
 
 The kubelet gets these from cAdvisor (utils/sysinfo, info/v1 MachineInfo) and cm/cpumanager/topology. Ids of cAdvisor that are
-right are kept, as picking order follows them. The differences, with reasons, are in docs/differences.md: cores by sibling lists,
+right are kept, as picking order follows them. The differences, with reasons, are in docs/reference/differences.md: cores by sibling lists,
 not by (package, core_id); uncore caches by the CPUs that share them, with or without cache ids and also if an L3 covers its NUMA
 node; packages that the kernel gives no usable id.
 """

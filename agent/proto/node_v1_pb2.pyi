@@ -895,7 +895,7 @@ class GetOccupancyResponse(_message.Message):
     POSITION_FIELD_NUMBER: _builtins.int
     REPORT_JSON_FIELD_NUMBER: _builtins.int
     report_json: _builtins.str
-    """a full report, docs/reports.md"""
+    """a full report, docs/concepts/reports.md"""
     @_builtins.property
     def position(self) -> Global___Position: ...
     def __init__(
@@ -969,7 +969,7 @@ class OccupancyEvent(_message.Message):
     REPORT_JSON_FIELD_NUMBER: _builtins.int
     kind: Global___OccupancyEvent.Kind.ValueType
     report_json: _builtins.str
-    """docs/reports.md; with CHANGE the pods that are new or different, and `gone`"""
+    """docs/concepts/reports.md; with CHANGE the pods that are new or different, and `gone`"""
     @_builtins.property
     def position(self) -> Global___Position: ...
     @_builtins.property

@@ -3,7 +3,7 @@
 isort:skip_file
 The query API of pinfold's queue accountant: what each queue holds, what is due to it, and what would happen if. It changes nothing.
 
-The same answers as over HTTP (docs/accountant.md): the JSON of those is the JSON form of these messages, and in it every field has
+The same answers as over HTTP (docs/concepts/accountant.md): the JSON of those is the JSON form of these messages, and in it every field has
 the name that KAI's objects have for it. Versioning as for pinfold.node.v1: within v1 fields are only added; unknown ones are to be
 ignored.
 

@@ -4,7 +4,7 @@ Only keys of `want` count, except in maps whose keys are data. Messages and erro
 blocks are sets. For what grants hold, null, absent and empty are the same. Floats count to 1e-9, integers exactly.
 
 An answer is unsafe where two pods hold one CPU, or a pod that has ended holds something. `KNOWN` lists the deliberate
-differences from the recorded decisions; each has its reason, and its text in docs/differences.md under the same name.
+differences from the recorded decisions; each has its reason, and its text in docs/reference/differences.md under the same name.
 """
 
 from __future__ import annotations
@@ -126,7 +126,7 @@ def _violation(state: Mapping[str, Any], owned: Mapping[str, CPUSet], running: s
 class KnownDifference:
     """A deliberate difference from recorded decisions."""
 
-    name: str  # as in docs/differences.md
+    name: str  # as in docs/reference/differences.md
     reason: str
     kinds: frozenset[str]  # of records
     applies: Callable[[JSONObject, JSONObject], bool]  # (record, our output): whether it explains the mismatch

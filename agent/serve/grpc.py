@@ -1,6 +1,6 @@
 """Bounds for the clients of one gRPC server, all together: connections, calls, bytes that wait to be read.
 
-Measured: a call takes some 15 KiB from its first byte until its answer is read, a connection 17 KiB. docs/served.md has the sums.
+Measured: a call takes some 15 KiB from its first byte until its answer is read, a connection 17 KiB. docs/reference/grpc.md has the sums.
 """
 
 from __future__ import annotations

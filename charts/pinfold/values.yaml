@@ -21,7 +21,7 @@ paths:
   kubeletRoot: "" # the kubelet's --root-dir
   state: "" # /var/lib/pinfold in every preset
 
-# The agent's configuration file; docs/configuration.md lists all keys. A change replaces the agents node by node.
+# The agent's configuration file; docs/reference/configuration.md lists all keys. A change replaces the agents node by node.
 # The chart adds the paths above, and grants the permissions that these settings need.
 config:
   cpuManagerPolicy: static
@@ -40,7 +40,7 @@ config:
     unplaced: wait # a pod without free CPUs does not start; `share` runs it in the shared pool
     onKubeletPolicy: observe # change nothing while the kubelet's own managers are on
     # true keeps host services, interrupts and workqueues off exclusive CPUs, and mounts the node's files for that.
-    # false restores the node, and keeps the mounts: docs/isolation.md.
+    # false restores the node, and keeps the mounts: docs/guides/host-isolation.md.
     # hostIsolation: true
   reports:
     kubernetes: # for schedulers and `kubectl pinfold`
@@ -86,7 +86,7 @@ priorityClassName: system-node-critical
 podLabels: {}
 podAnnotations: {}
 
-# Of the containers that write cgroups. docs/helm.md explains each privilege.
+# Of the containers that write cgroups. docs/reference/helm.md explains each privilege.
 securityContext:
   runAsUser: 0
   privileged: false
@@ -102,7 +102,7 @@ securityContext:
   seLinuxOptions:
     type: spc_t # container_t cannot write cgroups or connect to the runtime
 
-# Adds a container that converts the state when the kubelet's managers are turned off or on: docs/migration.md.
+# Adds a container that converts the state when the kubelet's managers are turned off or on: docs/guides/migration.md.
 migration:
   enabled: false
 
@@ -110,7 +110,7 @@ migration:
 accountant:
   enabled: false
   replicas: 2
-  # The section `queues` of docs/configuration.md. The chart adds the ports, the Lease and the paths.
+  # The section `queues` of docs/reference/configuration.md. The chart adds the ports, the Lease and the paths.
   config:
     apiserver: true
     ledger: true
@@ -121,7 +121,7 @@ accountant:
     webhook:
       knownPodsOnly: true
   failurePolicy: Fail # with Ignore, growth passes unchecked while no replica answers
-  resources: # docs/accountant.md has the values for larger clusters
+  resources: # docs/concepts/accountant.md has the values for larger clusters
     requests:
       cpu: 200m
       memory: 256Mi

@@ -50,7 +50,7 @@ spec:
         app.kubernetes.io/name: pinfold
       annotations:
         kubectl.kubernetes.io/default-container: pinfold
-        pinfold.dev/tolerate-missing: "true" # for a runtime that requires pinfold (docs/starts.md)
+        pinfold.dev/tolerate-missing: "true" # for a runtime that requires pinfold (docs/concepts/guarantees.md)
         # A copy of the ConfigMap, so that a change starts a rollout. An agent that the rollout has not reached uses it
         # if it restarts while the ConfigMap is invalid.
         pinfold.dev/config: "" # filled in by kustomization.yaml

@@ -1,4 +1,4 @@
-"""A state over another machine or configuration than it was made for: the table of docs/state.md, from start to start.
+"""A state over another machine or configuration than it was made for: the table of docs/concepts/state.md, from start to start.
 
 What each rule finds: tests/policy/test_repair_*.py. Here: what the agent makes of it. Safe steps are made by themselves, nothing
 running is touched, the rest waits over restarts, and goes when it is applied or when the pods concerned have ended.

@@ -1,4 +1,4 @@
-"""The program that docs/served.md shows for reading the node service, run against an agent."""
+"""The program that docs/reference/grpc.md shows for reading the node service, run against an agent."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from tests.docs.pages import ROOT, fenced
 
 
 def test_the_program_shown_prints_what_the_agent_holds(tmp_path: Path) -> None:
-    (program,) = fenced(ROOT / "docs/served.md", "python")
+    (program,) = fenced(ROOT / "docs/reference/grpc.md", "python")
     with running(tmp_path) as agent:
         agent.manifest("a", pod_text("a", "2"))
         agent.until_pod("a")

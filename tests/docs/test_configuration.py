@@ -1,4 +1,4 @@
-"""docs/configuration.md has every key of the schema, and no other; configurations that pages show can be loaded."""
+"""docs/reference/configuration.md has every key of the schema, and no other; configurations that pages show can be loaded."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from agent.config.load import load
 from agent.config.schema import Config, Section
 from tests.docs.pages import PAGES, ROOT, fenced, name
 
-TABLES = (ROOT / "docs/configuration.md").read_text(encoding="utf-8")
+TABLES = (ROOT / "docs/reference/configuration.md").read_text(encoding="utf-8")
 _KEY = re.compile(r"`(\.?[A-Za-z]+(?:\.[A-Za-z]+)*)`")
 
 

@@ -1,4 +1,4 @@
-"""docs/differences.md, the tests that hold each difference and the table that `replay --check` counts by agree."""
+"""docs/reference/differences.md, the tests that hold each difference and the table that `replay --check` counts by agree."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ import pytest
 from agent.replay.check import KNOWN
 
 ROOT = Path(__file__).resolve().parents[2]
-TEXT = (ROOT / "docs/differences.md").read_text(encoding="utf-8")
+TEXT = (ROOT / "docs/reference/differences.md").read_text(encoding="utf-8")
 ROWS = re.findall(r"^\| `([a-z0-9-]+)`( \(\*counted\*\))? \|(.*)\|$", TEXT, re.MULTILINE)
 HELD = [line.split() for line in Path(__file__).with_name("differences.txt").read_text(encoding="utf-8").splitlines()]
 

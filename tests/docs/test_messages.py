@@ -1,4 +1,4 @@
-"""docs/troubleshooting.md explains messages that the program really gives; docs/architecture.md names files that are there."""
+"""docs/guides/troubleshooting.md explains messages that the program really gives; docs/architecture.md names files that are there."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ _OF_OTHERS = {  # words that reach our messages from outside: gRPC's status code
 
 def fragments() -> Iterator[str]:
     """The fixed parts of the messages in the tables' first columns."""
-    for line in (ROOT / "docs/troubleshooting.md").read_text(encoding="utf-8").splitlines():
+    for line in (ROOT / "docs/guides/troubleshooting.md").read_text(encoding="utf-8").splitlines():
         if line.startswith("| `"):
             for message in re.findall(r"`([^`]+)`", line.split(" | ")[0]):
                 yield from (part for part in _FILLED.split(message) if part.strip(' :,"'))

@@ -1,4 +1,4 @@
-"""docs/pod-level.md shows what its commands print for examples/pod-level, and the agent allocates the same."""
+"""docs/concepts/pod-level.md shows what its commands print for examples/pod-level, and the agent allocates the same."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from agent.cli import main
 from tests.agents import TWO_SOCKETS, running
 from tests.docs.pages import ROOT, fenced
 
-PAGE, EXAMPLES = ROOT / "docs/pod-level.md", ROOT / "examples/pod-level"
+PAGE, EXAMPLES = ROOT / "docs/concepts/pod-level.md", ROOT / "examples/pod-level"
 SCOPES = dict(zip(("pod", "container"), zip(fenced(PAGE, "sh"), fenced(PAGE, "text")[1:], strict=True), strict=True))
 
 

@@ -78,7 +78,7 @@ def test_opt_in_restart_is_graceful_happens_once_and_spares_a_pod_that_would_not
 @pytest.mark.exhaustive
 @pytest.mark.skipif("CONTAINERD_BIN" not in os.environ, reason="needs containerd 2.2 or later in CONTAINERD_BIN")
 def test_runtime_that_requires_pinfold_starts_no_container_without_it(cluster):
-    lines = snippet(REPOSITORY / "docs/starts.md", "toml")
+    lines = snippet(REPOSITORY / "docs/concepts/guarantees.md", "toml")
     with (
         cluster.configured(nri={"required": True}),
         cluster.with_lines("containerd", cluster.directory / "containerd.toml", lines),

@@ -1,4 +1,4 @@
-"""examples/kubernetes/README.md works command by command."""
+"""docs/guides/kubernetes.md works command by command."""
 
 from __future__ import annotations
 

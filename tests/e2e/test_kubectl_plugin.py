@@ -118,7 +118,7 @@ def test_object_of_a_stopped_agent_does_not_look_healthy(cluster, neighbour):
 
 def test_documented_role_is_needed_and_enough(cluster):
     assert "ask for the verb list on nodes at the cluster scope" in plugin(cluster, "nodes", "--as=viewer")
-    cluster.kubectl("apply", "-f", "-", stdin=snippet(REPOSITORY / "docs/kubectl.md", "yaml"))
+    cluster.kubectl("apply", "-f", "-", stdin=snippet(REPOSITORY / "docs/reference/kubectl.md", "yaml"))
     cluster.kubectl("create", "clusterrolebinding", "viewer", "--clusterrole=pinfold-view", "--user=viewer")
     try:
         wait_until(

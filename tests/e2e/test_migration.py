@@ -1,4 +1,4 @@
-"""docs/migration.md moves a node from the kubelet's static policy to pinfold and back."""
+"""docs/guides/migration.md moves a node from the kubelet's static policy to pinfold and back."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from tests.waiting import wait_until
 
 pytestmark = [pytest.mark.real, pytest.mark.timeout(1200)]  # the first test builds the image
 
-PAGE = sections(REPOSITORY / "docs/migration.md")
+PAGE = sections(REPOSITORY / "docs/guides/migration.md")
 STATIC = "cpuManagerPolicy: static\n"
 
 

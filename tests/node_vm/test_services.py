@@ -1,4 +1,4 @@
-"""`pinfold pin` with real systemd, Redis, Podman and Docker: docs/standalone.md is run as written, and the kernel is checked."""
+"""`pinfold pin` with real systemd, Redis, Podman and Docker: docs/guides/standalone.md is run as written, and the kernel is checked."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from tests.systemd.document import sections
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(3600)]
 
-GUIDE = REPOSITORY / "docs/standalone.md"
+GUIDE = REPOSITORY / "docs/guides/standalone.md"
 CPUS = "Cpus_allowed_list"
 NO_APPARMOR = "apparmor=0"  # Docker would need apparmor_parser, which the image lacks
 

@@ -30,7 +30,7 @@ DIFFERENT = [
     "topology-33",
     "topology-35",
     "fractions-12",
-]  # docs/queues.md says where
+]  # docs/concepts/queue-rules.md says where
 
 
 def test_a_cycle_starts_moves_and_evicts_the_pods_that_kai_did():

@@ -11,7 +11,7 @@ from tests.replay.recorded import differences, lines
 from tests.replay.selection import select, sources
 from tests.shared import CONFORMANCE, SELECTED, records
 
-# `known` counts the deliberate differences of docs/differences.md.
+# `known` counts the deliberate differences of docs/reference/differences.md.
 KUBELET = {
     "admission": Tally(ok=106),
     "admission_irregular": Tally(ok=26),

@@ -23,7 +23,7 @@ from release.bundle import PLATFORMS, download, requirements
 
 REPOSITORY = Path(__file__).resolve().parents[2]
 BUILD_SECONDS = 900.0  # on a busy machine with a slow mirror
-SUITE = "bookworm"  # systemd 252, Python 3.11: the oldest that docs/install.md promises
+SUITE = "bookworm"  # systemd 252, Python 3.11: the oldest that docs/guides/install.md promises
 PYTHON = "3.11"
 PACKAGES = ("systemd", "systemd-sysv", "python3", "python3-venv", "curl")
 OPTIONS = (

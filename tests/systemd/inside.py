@@ -1,4 +1,4 @@
-"""Runs as root inside the booted container: follows docs/install.md word by word, then treats the service as systemd and
+"""Runs as root inside the booted container: follows docs/guides/install.md word by word, then treats the service as systemd and
 admins do, and writes down what it saw. Judging is left to test_service.py. Standard library only: this is not our Python.
 
 Reads /job/install.json: {"parent": cgroup name, "sections": {heading: [block of commands, ...]}}. Writes /out/seen.json.
@@ -170,7 +170,7 @@ def journal_of_this() -> Iterator[list[Seen]]:
 
 
 class Steps:
-    """sections: of docs/install.md and docs/standalone.md. parent: the cgroup for everything that is made here."""
+    """sections: of docs/guides/install.md and docs/guides/standalone.md. parent: the cgroup for everything that is made here."""
 
     def __init__(self, sections: dict[str, list[str]], parent: str) -> None:
         self.sections = sections

@@ -1,4 +1,4 @@
-"""The unit under a real systemd 252: installed as docs/install.md says, booted in a container, watched from inside.
+"""The unit under a real systemd 252: installed as docs/guides/install.md says, booted in a container, watched from inside.
 
 One boot for all: `inside.py` does everything in there and writes down what it saw, each test here judges one part of that.
 What a container cannot show: cgroup v2 and what Delegate= does there. Here the v1 controllers are the host's, shown read-only by

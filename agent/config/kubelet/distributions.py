@@ -1,4 +1,4 @@
-"""Where each distribution keeps its kubelet. `source` names what each row was checked against; docs/distributions.md has more."""
+"""Where each distribution keeps its kubelet. `source` names what each row was checked against; docs/reference/distributions.md has more."""
 
 from __future__ import annotations
 

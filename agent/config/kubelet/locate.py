@@ -19,7 +19,7 @@ _STATE_FILE = "cpu_manager_state"  # every kubelet writes it, whatever its polic
 _CRI_O = ("/run/crio/crio.sock", "/var/run/crio/crio.sock")
 SETTINGS_HINT = (
     "let the account of sources.kubelet get nodes/configz, or name the kubelet's file with kubeletConfig "
-    "and its --root-dir with node.kubeletRoot (docs/distributions.md)"
+    "and its --root-dir with node.kubeletRoot (docs/reference/distributions.md)"
 )
 
 

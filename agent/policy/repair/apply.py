@@ -2,7 +2,7 @@
 
 `plan_repair` compares and changes nothing. A step is safe where it disturbs no running pod: those are made at once. The
 others wait for an operator (`pinfold checkpoint repair --apply`); meanwhile every pod keeps what it holds and is marked
-degraded. Where something was exchanged, the first-admission sets follow it. The rules, one by one: docs/state.md.
+degraded. Where something was exchanged, the first-admission sets follow it. The rules, one by one: docs/concepts/state.md.
 Containers that the state does not know: agent.policy.repair.adoption.
 """
 

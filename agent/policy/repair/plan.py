@@ -1,4 +1,4 @@
-"""The values of a repair: rules, steps, and the plan made of them. docs/state.md says what each rule does."""
+"""The values of a repair: rules, steps, and the plan made of them. docs/concepts/state.md says what each rule does."""
 
 from __future__ import annotations
 

@@ -114,7 +114,7 @@ def _never(managers: Managers, node: NodeCapacity, grants: Grants, allocated: Po
 def _changes(grants: Grants, allocated: Pod, desired: Pod, resource: str) -> bool:
     """Whether the request of a resizable container changes, or that of a pod with a pod-level allocation.
 
-    The kubelet looks at containers only and would leave the allocation of a resized pod as it is (docs/differences.md).
+    The kubelet looks at containers only and would leave the allocation of a resized pod as it is (docs/reference/differences.md).
     """
     before = {container.name: container.resources.requests.get(resource) for container in allocated.containers}
     if any(

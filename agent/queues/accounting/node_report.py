@@ -121,7 +121,7 @@ def _reported(pod: PodOccupancy) -> ReportedPod:
 class ReportError(BadInputError):
     """A report that cannot be read."""
 
-    hint = "docs/reports.md describes the form of node reports"
+    hint = "docs/concepts/reports.md describes the form of node reports"
 
 
 def decode_report(body: bytes) -> NodeReport:

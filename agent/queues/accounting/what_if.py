@@ -31,7 +31,7 @@ FindPod = Callable[[str], Pod | None]  # by "namespace/name"
 class QuestionError(BadInputError):
     """A question that cannot be understood."""
 
-    hint = "docs/accountant.md lists the questions"
+    hint = "docs/concepts/accountant.md lists the questions"
 
 
 @dataclass(frozen=True, slots=True)

@@ -2,7 +2,7 @@
 
 Source: KAI-Scheduler plugins/proportion/resource_division. Upstream iterates over hash maps; here siblings always go in
 the order of their names, so the answer is the same every time (upstream's differ only in the last bits of float sums,
-see `docs/queues.md`).
+see `docs/concepts/queue-rules.md`).
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """Queue order: which of two queues is served first. The first criterion that tells them apart decides.
 
 Source: KAI-Scheduler plugins/proportion/queue_order. The first criterion, queue priority within quota, belongs to in-quota
-reclaim by priority (docs/queues.md).
+reclaim by priority (docs/concepts/queue-rules.md).
 """
 
 from __future__ import annotations

@@ -5,7 +5,7 @@ queue up to the root, and their quota too for work that cannot be preempted. CPU
 bytes.
 
 Source: KAI-Scheduler v0.18 admission check for pods/resize, and its design of in-place pod resize; where the two differ, the
-code (docs/queues.md). Growth of pod-level requests is pinfold's addition.
+code (docs/concepts/queue-rules.md). Growth of pod-level requests is pinfold's addition.
 """
 
 from __future__ import annotations

@@ -1,5 +1,5 @@
 {{- if .Values.accountant.enabled -}}
-# The queue accountant: resize admission, fair share and reclaim (docs/accountant.md). Without Helm, queues-install.sh creates
+# The queue accountant: resize admission, fair share and reclaim (docs/concepts/accountant.md). Without Helm, queues-install.sh creates
 # its certificate and applies this file. Every synced replica is Ready; the Lease holder decides, and the others forward to it.
 apiVersion: v1
 kind: ServiceAccount

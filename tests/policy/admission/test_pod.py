@@ -552,7 +552,7 @@ def test_a_refused_pod_with_resources_of_its_own_says_that_its_containers_are_al
 
 @pytest.mark.parametrize("policy", ["none", "best-effort", "restricted", "single-numa-node"])
 def test_a_container_without_anything_exclusive_never_makes_its_pod_fail(policy: str) -> None:
-    """The kubelet 1.36 refuses such pods once any NUMA node holds a single-node block (docs/differences.md)."""
+    """The kubelet 1.36 refuses such pods once any NUMA node holds a single-node block (docs/reference/differences.md)."""
     managers = node(T8N2, memory_policy="Static", **scoped("container", policy))
     grants = admitted(managers, named("first", guaranteed("1")))
     verdict = admit(managers, grants, pod_level("4", guaranteed("1", name="main"), app(name="side")))

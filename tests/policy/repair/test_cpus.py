@@ -1,4 +1,4 @@
-"""CPUs over a restart: in two places, in none, added, gone, reserved, policies changed. docs/state.md in tests."""
+"""CPUs over a restart: in two places, in none, added, gone, reserved, policies changed. docs/concepts/state.md in tests."""
 
 from __future__ import annotations
 

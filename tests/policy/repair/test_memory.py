@@ -1,4 +1,4 @@
-"""Memory over a restart: drift, resize, nodes that come and go, tables that do not add up. docs/state.md in tests."""
+"""Memory over a restart: drift, resize, nodes that come and go, tables that do not add up. docs/concepts/state.md in tests."""
 
 from __future__ import annotations
 

@@ -18,13 +18,14 @@ from typing import Any, Final, Generic, TypeVar
 
 _T = TypeVar("_T")
 _WAIT_SECONDS = 2.0
-_WAIT_BESIDE_SECONDS = 0.2  # for another call while one hangs: what hangs together must not be waited for one by one
-_FIRST_POLL_SECONDS, _POLL_SECONDS = 0.05, 0.002  # for an effect: alone, and while another call hangs
+# shorter timeout while another call is blocked: calls that block together must not each take the full timeout
+_SHORT_WAIT_SECONDS = 0.2
+_FIRST_POLL_SECONDS, _POLL_SECONDS = 0.05, 0.002  # polling for an effect: normally, and while another call is blocked
 _MOST = 16
 
 
 class Call(Generic[_T]):
-    """One call in progress."""
+    """A call that runs in a background thread."""
 
     def __init__(self, name: str, make: Callable[[], _T]) -> None:
         self.name = name
@@ -35,12 +36,12 @@ class Call(Generic[_T]):
 
     @property
     def seconds(self) -> float:
-        """Since it began."""
+        """The time since the call started."""
         return time.monotonic() - self.began
 
 
 class BoundedCalls:
-    """A bounded number of calls; thread-safe.
+    """Runs a limited number of calls in background threads, each with a timeout. Thread-safe.
 
     ended: called from another thread when a call that timed out completes.
     """
@@ -49,12 +50,12 @@ class BoundedCalls:
         self.ended: Final = ended
         self._wait = wait_seconds
         self._lock = threading.Lock()
-        self._idle: SimpleQueue[Callable[[], bool]] | None = None  # to the thread that waits for work
-        self._calls: dict[str, Call[Any]] = {}  # under way
+        self._idle: SimpleQueue[Callable[[], bool]] | None = None  # the work queue of the idle thread
+        self._calls: dict[str, Call[Any]] = {}  # in progress
 
     @property
     def late(self) -> int:
-        """How many calls hang."""
+        """The number of calls that have timed out and are still blocked."""
         with self._lock:
             return sum(call.late for call in self._calls.values())
 
@@ -64,34 +65,40 @@ class BoundedCalls:
             return list(self._calls)
 
     def run(self, name: str, make: Callable[[], _T]) -> _T:
-        """Return the result of `make`. Raises TimeoutError, an OSError, if it or an earlier call of this name hangs."""
+        """Run `make` and return its result.
+
+        Raises TimeoutError (an OSError) if this call, or an earlier one with the same name, is blocked.
+        """
         return self.wait(self.begin(name, make))
 
     def begin(self, name: str, make: Callable[[], _T]) -> Call[_T]:
-        """Begin a call, to be followed by `wait`. Raises TimeoutError while one of this name is under way, or too many."""
+        """Start a call; collect its result with `wait`.
+
+        Raises TimeoutError if a call with this name is still in progress, or if too many calls are.
+        """
         call = Call(name, make)
         with self._lock:
             if name in self._calls:
                 raise _timeout()
             if len(self._calls) >= _MOST:
-                raise TimeoutError(errno.ETIMEDOUT, f"not tried while {_MOST} others are blocked")
+                raise TimeoutError(errno.ETIMEDOUT, f"not attempted: {_MOST} other calls are blocked")
             self._calls[name] = call
             work, self._idle = self._idle, None
         if work is None:
             work = SimpleQueue()
             try:
-                threading.Thread(target=_work, args=(work,), name="calls", daemon=True).start()
-            except RuntimeError:  # no memory, or too many processes: better made here than not at all
-                self._make(call, None)
+                threading.Thread(target=_run_queued_calls, args=(work,), name="calls", daemon=True).start()
+            except RuntimeError:  # out of memory or processes: run the call in this thread instead
+                self._execute(call, None)
                 return call
-        work.put(partial(self._make, call, work))
+        work.put(partial(self._execute, call, work))
         return call
 
     def wait(self, call: Call[_T]) -> _T:
-        """As `run`; may be called again for a call that was late."""
+        """Return the result of a call, or raise TimeoutError. May be called again after a timeout."""
         try:
             # raises only if there is no result yet
-            call.result.exception(min(_WAIT_BESIDE_SECONDS, self._wait) if self.late else self._wait)
+            call.result.exception(min(_SHORT_WAIT_SECONDS, self._wait) if self.late else self._wait)
         except TimeoutError as error:
             with self._lock:
                 call.late = self._calls.get(call.name) is call
@@ -100,7 +107,7 @@ class BoundedCalls:
         return call.result.result()
 
     def wait_for_effect(self, call: Call[None], has_effect: Callable[[], bool]) -> None:
-        """As `wait`, but return as soon as `has_effect`. The call then continues like one that timed out."""
+        """Wait until the call completes or `has_effect` returns true. In the second case it continues in the background."""
         end, step = time.monotonic() + self._wait, _POLL_SECONDS if self.late else _FIRST_POLL_SECONDS
         while not futures.wait([call.result], min(step, self._wait)).done:
             effective = has_effect()
@@ -118,11 +125,14 @@ class BoundedCalls:
         if self._idle is not None:
             self._idle.put(lambda: False)
 
-    def _make(self, call: Call[Any], work: SimpleQueue[Callable[[], bool]] | None) -> bool:
-        """Whether this thread waits for more work. It does so before the caller knows: the next call comes at once."""
+    def _execute(self, call: Call[Any], work: SimpleQueue[Callable[[], bool]] | None) -> bool:
+        """Run the call and return whether this thread should wait for more work.
+
+        The thread is marked idle before the result is set, so that the caller's next call can reuse it.
+        """
         try:
             outcome, error = call.make(), None
-        except Exception as raised:  # noqa: BLE001 - the caller gets it
+        except Exception as raised:  # noqa: BLE001 - re-raised in the caller
             outcome, error = None, raised
         with self._lock:
             del self._calls[call.name]
@@ -138,8 +148,8 @@ class BoundedCalls:
         return stays
 
 
-def _work(work: SimpleQueue[Callable[[], bool]]) -> None:
-    """While it waits, the thread holds nothing of its owner, so both can end."""
+def _run_queued_calls(work: SimpleQueue[Callable[[], bool]]) -> None:
+    """Run queued calls. An idle thread has no reference to its owner, so the owner can be garbage-collected."""
     while work.get()():
         pass
 

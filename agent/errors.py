@@ -2,10 +2,10 @@
 
 
 class AgentError(Exception):
-    """An operator can act on this: `str(error)` says what happened and where, `hint` what to do next."""
+    """An error that an operator can act on. `str(error)` describes what happened and where, and `hint` what to do."""
 
     hint: str = ""
-    exit_status: int = 3  # the environment; 1 is kept for "the answer is no", 2 for wrong use or bad input
+    exit_status: int = 3  # 3: environment error; 1 is for a negative result, and 2 for a usage or input error
 
     def __init__(self, message: str, *, hint: str | None = None) -> None:
         super().__init__(message)
@@ -14,6 +14,6 @@ class AgentError(Exception):
 
 
 class BadInputError(AgentError):
-    """A file, flag or record that pinfold was given is wrong."""
+    """An input file, flag or record is invalid."""
 
     exit_status = 2

@@ -1,6 +1,6 @@
-"""Logging of the daemon: for people on a terminal, with priorities for the journal, as JSON lines elsewhere.
+"""The daemon's logging: plain text on a terminal, text with priorities for the journal, and JSON lines otherwise.
 
-A line is an event and key=value facts, one per decision that a person would ask about.
+Each line is an event name followed by key=value fields. One line is logged for each significant decision.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ _PRIORITIES = {logging.DEBUG: 7, logging.INFO: 6, logging.WARNING: 4, logging.ER
 
 
 def say(logger: logging.Logger, level: int, event: str, **facts: object) -> None:
-    """One line: what happened, and its facts. Facts that are None or empty are left out."""
+    """Log an event with structured fields. Fields that are None or empty are omitted."""
     kept = {key: value for key, value in facts.items() if value not in (None, "")}
     logger.log(level, event, extra={"facts": kept})
 
@@ -42,7 +42,7 @@ def _value(value: object) -> str:
 
 
 class PlainFormatter(logging.Formatter):
-    """`event key=value ...`, for people; with a journal priority in front where the journal reads."""
+    """Formats a record as `event key=value ...`, prefixed with its priority if the output is the journal."""
 
     def __init__(self, *, journal: bool) -> None:
         super().__init__()
@@ -64,7 +64,7 @@ class PlainFormatter(logging.Formatter):
 
 
 class JSONFormatter(logging.Formatter):
-    """One JSON object per line: time, level, event, then the facts."""
+    """Formats a record as one line of JSON: time, level, event, and the structured fields."""
 
     def format(self, record: logging.LogRecord) -> str:
         line: dict[str, object] = {
@@ -79,9 +79,10 @@ class JSONFormatter(logging.Formatter):
 
 
 def goes_to_journal(stream: TextIO) -> bool:
-    """Whether the journal reads this stream: JOURNAL_STREAM names it by device and inode (systemd.exec(5)).
+    """Return whether the stream is connected to the journal.
 
-    A shell that was started by a service has the variable too, but not the stream.
+    JOURNAL_STREAM identifies that stream by device and inode (systemd.exec(5)). The variable alone is not enough,
+    because a shell started by a service inherits it.
     """
     try:
         facts = os.fstat(stream.fileno())
@@ -90,26 +91,27 @@ def goes_to_journal(stream: TextIO) -> bool:
     return os.environ.get("JOURNAL_STREAM") == f"{facts.st_dev}:{facts.st_ino}"
 
 
-def _is_news(record: logging.LogRecord) -> bool:
-    """False for what gRPC's server says, traceback and all, of every client that goes before its answer could be written.
+def _is_worth_logging(record: logging.LogRecord) -> bool:
+    """Return False for the traceback that gRPC logs whenever a client disconnects before the response is sent.
 
-    grpcio, _cygrpc/aio/server.pyx.pxi, _handle_exceptions. By name: most commands never load grpc.
+    See _handle_exceptions in grpcio's _cygrpc/aio/server.pyx.pxi. The exception is matched by name, because most
+    commands never import grpc.
     """
     kind = record.exc_info[0] if record.exc_info else None
     return kind is None or kind.__name__ != "ExecuteBatchError"
 
 
-class UnhurriedHandler(logging.Handler):
-    """Writes lines in a thread of its own, so that a reader that has stopped holds up nothing else.
+class NonBlockingHandler(logging.Handler):
+    """A log handler that writes from a background thread, so that a stalled reader never blocks the agent.
 
-    Lines wait in a bounded queue. What finds no room is dropped, counted, and reported once the reader reads again; so is what
-    a full disk refuses.
+    Lines are buffered in a bounded queue. Lines that overflow it or cannot be written (full disk) are dropped, and
+    their number is logged once writing resumes.
     """
 
     def __init__(self, descriptor: int, room: int = 10_000, last_seconds: float = 0.5) -> None:
         super().__init__()
         self._descriptor = descriptor
-        self._last_seconds = last_seconds  # for the reader to take what is left when the program ends
+        self._last_seconds = last_seconds  # how long `flush` waits for the reader at exit
         self._lines: queue.Queue[bytes] = queue.Queue(room)
         self._dropped = 0
         self._written = threading.Condition()
@@ -119,10 +121,10 @@ class UnhurriedHandler(logging.Handler):
     def emit(self, record: logging.LogRecord) -> None:
         if self._dropped and not self._lines.full():
             dropped, self._dropped = self._dropped, 0
-            self._put(self._missing(_DROPPED, dropped))
+            self._put(self._loss_warning(_DROPPED, dropped))
         self._put(self._line(record))
 
-    def _missing(self, why: str, lines: int) -> bytes:
+    def _loss_warning(self, why: str, lines: int) -> bytes:
         facts = {"facts": {"lines": lines}}
         return self._line(
             logging.makeLogRecord({"levelno": logging.WARNING, "levelname": "WARNING", "msg": why, **facts})
@@ -144,17 +146,17 @@ class UnhurriedHandler(logging.Handler):
         lost, begun = 0, b""
         while True:
             line = self._lines.get()
-            if lost:  # what was begun is ended first, so that this one stands alone
-                line = begun + self._missing(_LOST, lost) + line
-            left = self._written_but_for(line)
-            if left:  # the reader has gone, or the disk is full
+            if lost:  # terminate a partly written line first, so that the warning starts on a new line
+                line = begun + self._loss_warning(_LOST, lost) + line
+            left = self._write_line(line)
+            if left:  # the reader has closed the stream, or the disk is full
                 lost, begun = lost + 1, b"\n" if begun or len(left) < len(line) else b""
             else:
                 lost, begun = 0, b""
             self._done()
 
-    def _written_but_for(self, line: bytes) -> bytes:
-        """Write a line; what could not be written of it."""
+    def _write_line(self, line: bytes) -> bytes:
+        """Write a line and return the part that could not be written."""
         while line:
             try:
                 line = line[os.write(self._descriptor, line) :]
@@ -170,14 +172,14 @@ class UnhurriedHandler(logging.Handler):
             self._written.notify_all()
 
     def flush(self) -> None:
-        """Wait until all is written, for as long as the end of the program may take."""
+        """Wait until all queued lines are written, for at most `last_seconds`."""
         with self._written:
             self._written.wait_for(lambda: not self._waiting, self._last_seconds)
 
 
 def set_up(stream: TextIO = sys.stderr, *, verbose: bool = False) -> None:
-    """Log to `stream` in the form its reader wants."""
-    handler = UnhurriedHandler(stream.fileno())
+    """Log to `stream`, in the format that suits it: journal, terminal or JSON."""
+    handler = NonBlockingHandler(stream.fileno())
     if goes_to_journal(stream):
         handler.setFormatter(PlainFormatter(journal=True))
     elif stream.isatty():
@@ -185,5 +187,5 @@ def set_up(stream: TextIO = sys.stderr, *, verbose: bool = False) -> None:
     else:
         handler.setFormatter(JSONFormatter())
     if not verbose:
-        handler.addFilter(_is_news)
+        handler.addFilter(_is_worth_logging)
     logging.basicConfig(handlers=[handler], level=logging.DEBUG if verbose else logging.INFO, force=True)

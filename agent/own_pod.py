@@ -1,4 +1,4 @@
-"""Whether this process runs in one of the chart's pods. Hints differ there: it has no systemd, and its root is read-only."""
+"""Detects whether this process runs in one of the chart's pods, which have no systemd and need different hints."""
 
 from __future__ import annotations
 
@@ -13,11 +13,11 @@ def own_pod(environment: Mapping[str, str] = os.environ) -> tuple[str, str] | No
 
 
 def advice(*, on_host: str, in_pod: str) -> str:
-    """Return the text that can be followed where this process runs."""
+    """Return `in_pod` if this process runs in one of the chart's pods, and `on_host` otherwise."""
     return on_host if own_pod() is None else in_pod
 
 
 MIGRATE = (
-    "set the chart's migration.enabled, then change the kubelet's policies and restart it (docs/guides/migration.md)"
+    "set the chart's migration.enabled, then change the kubelet's policies and restart it; see `pinfold docs migration`"
 )
 SEE_AGENT_LOG = "the kubelet restarts the agent; `kubectl logs --previous` for this pod shows why it stopped"

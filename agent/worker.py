@@ -13,7 +13,7 @@ STOP_SECONDS = 2.0
 FIRST_WAIT_SECONDS = 0.5
 LONGEST_WAIT_SECONDS = 60.0
 STEADY_SECONDS = 1.0  # a server that has responded for this long counts as healthy
-_EAGER_PAUSE_SECONDS = 0.2  # the part of a backoff that no `refresh` shortens
+_EAGER_PAUSE_SECONDS = 0.2  # the minimum backoff, which `refresh` does not shorten
 RECOVERY_SECONDS = 10.0  # a restarted worker that has run for this long counts as healthy
 
 _log = logging.getLogger("pinfold")
@@ -55,7 +55,7 @@ class Worker(threading.Thread):
             return
 
     def record_crash(self, error: Exception, retry_seconds: float) -> None:
-        """Report an unexpected error. `work` calls this for a step that it retries by itself."""
+        """Report an unexpected error. `work` calls this for a step that it retries itself."""
         text = f"{type(error).__name__}: {error}"
         self._crash = text, time.monotonic() + retry_seconds + RECOVERY_SECONDS
         facts = {"worker": self.name, "error": text, "retry_seconds": f"{retry_seconds:.1f}"}
@@ -81,7 +81,7 @@ class Follower:
 
     work: returns the seconds until its next call.
     failed: receives every error.
-    eager: `refresh` also ends a backoff. For a server on this node, which no other node's agent calls.
+    eager: let `refresh` interrupt a backoff. Use this for a local server, which no other node's agent calls.
     """
 
     def __init__(
@@ -111,7 +111,7 @@ class Follower:
         self._healthy_since = min(self._healthy_since, time.monotonic())
 
     def refresh(self) -> None:
-        """Call `work` now, or as soon as it has returned. A backoff is ended only if `eager`."""
+        """Call `work` now, or as soon as it has returned. A backoff is interrupted only if `eager`."""
         self._due.set()
 
     def _interrupt(self) -> None:
@@ -125,7 +125,7 @@ class Follower:
             self._healthy_since, pause = inf, 0.0
             try:
                 wait, failures = self._work(), 0
-            except Exception as error:  # noqa: BLE001 - a defect must not end the thread unnoticed: `failed` shows it
+            except Exception as error:  # noqa: BLE001 - a bug must not stop the thread unnoticed; `failed` reports it
                 if stopping.is_set():
                     return
                 self._failed(error)
@@ -163,7 +163,7 @@ def backoff(
     """Return the seconds to wait: exponential, with jitter so that the nodes of a cluster do not retry together.
 
     failures: the consecutive failures before this one.
-    retry_after: the minimum that the server asked for.
+    retry_after: the minimum delay that the server requested.
     """
     longest = min((first_seconds or FIRST_WAIT_SECONDS) * (1 << min(failures, 10)), longest_seconds)
     return max(longest * (rng or random).uniform(0.5, 1.0), retry_after or 0.0)

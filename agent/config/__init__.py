@@ -1,4 +1,4 @@
-"""The configuration: its keys (schema), and how files, --set and defaults become one (load).
+"""The agent's configuration: `schema` defines the keys, and `load` merges files, --set flags and defaults.
 
-What it means on a machine: agent/daemon/settings.py.
+agent/daemon/settings.py resolves a configuration against a machine's topology.
 """

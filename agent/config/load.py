@@ -1,6 +1,7 @@
-"""Reading the configuration: defaults < kubeletConfig < file < drop-ins < flags, each value with its origin.
+"""Loads the configuration and records the origin of each value.
 
-Unknown keys and wrong types are refused by name, file and line. One frozen object comes out, built once.
+Precedence: defaults < kubeletConfig < file < drop-ins < flags. Unknown keys and invalid types are rejected with
+the key, file and line. The result is immutable.
 """
 
 from __future__ import annotations
@@ -29,9 +30,10 @@ DEFAULT_PATH = Path("/etc/pinfold/config.yaml")
 
 @dataclass(frozen=True, slots=True)
 class LoadedConfig:
-    """The configuration and where each value came from: dotted key -> "FILE:LINE", "flag" or "default".
+    """The configuration, with the origin of each value.
 
-    own: the keys that pinfold's files and flags set, not a kubelet's.
+    origins: dotted key -> "FILE:LINE", "flag" or "default".
+    own: the top-level keys set by pinfold's own files and flags, as opposed to the kubelet config.
     """
 
     config: Config
@@ -40,7 +42,7 @@ class LoadedConfig:
     own: frozenset[str] = frozenset()
 
     def origin(self, key: str) -> str:
-        """Where this key's value came from; a section's default where nothing set it."""
+        """Return the origin of the key's value or of its nearest parent key; "default" if neither was set."""
         while key:
             if key in self.origins:
                 return self.origins[key]
@@ -49,10 +51,13 @@ class LoadedConfig:
 
 
 def load(path: Path | None = None, flags: Mapping[str, Any] | None = None) -> LoadedConfig:
-    """Read the configuration.
+    """Load the configuration.
 
-    path: the file; None = /etc/pinfold/config.yaml where it exists. Drop-ins are `config.d/*.yaml` beside it, in name order.
-    flags: dotted key -> value, stronger than any file. Raises ConfigError.
+    path: the main file; by default /etc/pinfold/config.yaml, if it exists. The drop-ins `config.d/*.yaml` next to it
+        are applied in lexical order.
+    flags: dotted key -> value; these override all files.
+
+    Raises ConfigError if a file is unreadable or a value is invalid.
     """
     values: dict[str, Any] = {}
     origins: dict[str, str] = {}
@@ -60,10 +65,11 @@ def load(path: Path | None = None, flags: Mapping[str, Any] | None = None) -> Lo
     for file in _files(path):
         document, lines = read_yaml(file)
         if not document:
-            warnings.append(f"{file}: is empty, so all its settings have their defaults")
+            warnings.append(f"{file}: file is empty, so the defaults apply")
         if document.get("kind") == "KubeletConfiguration":
-            raise ConfigError(f"{file}: is a kubelet's configuration", hint=f"name it with kubeletConfig: {file}")
-        origins = {key: where for key, where in origins.items() if not _replaced(key, document)}
+            hint = f"set kubeletConfig: {file} in pinfold's configuration"
+            raise ConfigError(f"{file}: this is a kubelet config, not a pinfold configuration", hint=hint)
+        origins = {key: where for key, where in origins.items() if not _is_overridden(key, document)}
         origins |= {key: f"{file}:{line}" for key, line in lines.items()}
         values = _overlay(values, document)
     given = {**values, **(flags or {})}
@@ -74,7 +80,7 @@ def load(path: Path | None = None, flags: Mapping[str, Any] | None = None) -> Lo
     if kubelet_file is not None or kubelet_directory is not None:
         start = kubelet_start(*_kubelet_paths(values, flags or {}))
         below = read_kubelet_config(kubelet_file, kubelet_directory, start)
-        values, origins = {**below.values, **values}, {**_of_keys(below.origins, below.values), **origins}
+        values, origins = {**below.values, **values}, {**_origins_for(below.origins, below.values), **origins}
         warnings += below.warnings
     for key, value in (flags or {}).items():
         _set(values, key, value)
@@ -82,15 +88,15 @@ def load(path: Path | None = None, flags: Mapping[str, Any] | None = None) -> Lo
     try:
         return LoadedConfig(Config.model_validate(values), origins, tuple(warnings), own)
     except ValidationError as error:
-        raise ConfigError(_explain(error, origins), hint=_meant(error)) from error
+        raise ConfigError(_format_errors(error, origins), hint=_spelling_hint(error)) from error
 
 
-def _of_keys(origins: Mapping[str, str], values: Mapping[str, Any]) -> dict[str, str]:
+def _origins_for(origins: Mapping[str, str], values: Mapping[str, Any]) -> dict[str, str]:
     return {key: where for key, where in origins.items() if key.partition(".")[0] in values}
 
 
 def _kubelet_paths(values: Mapping[str, Any], flags: Mapping[str, Any]) -> tuple[Path, Path]:
-    """`node.root`, and the kubelet's directory there, before the values are checked."""
+    """Return `node.root` and the kubelet's root directory under it, from values that are not yet validated."""
     section = values.get("node")
     node = {name: section.get(name) if isinstance(section, Mapping) else None for name in ("root", "kubeletRoot")}
     root, own = (flags.get(f"node.{name}", text) or "" for name, text in node.items())
@@ -110,10 +116,10 @@ def _files(path: Path | None) -> Iterator[Path]:
         raise ConfigError(f"{error.filename}: {error.strerror}", hint="check the path and its permissions") from error
 
 
-def _replaced(key: str, document: Mapping[str, Any]) -> bool:
-    """Whether this document gives another value to the key, or to the map or list that it is part of."""
+def _is_overridden(key: str, document: Mapping[str, Any]) -> bool:
+    """Return whether the document overrides the key, or the map or list that contains it."""
     found: Any = document
-    for step in _whole_value(key):
+    for step in _enclosing_value_path(key):
         if not isinstance(found, Mapping):
             return True
         if step not in found:
@@ -128,88 +134,90 @@ def _set(values: dict[str, Any], key: str, value: Any) -> None:
         if values.get(step) is None:
             values[step] = {}
         if not isinstance(values[step], dict):
-            raise ConfigError(f"flag: {key}: {'.'.join(steps[:number])} holds no keys (given: {_shown(values[step])})")
+            raise ConfigError(
+                f"flag: {key}: {'.'.join(steps[:number])} is not a mapping (given: {_short_repr(values[step])})"
+            )
         values[step] = values = dict(values[step])
     values[steps[-1]] = value
 
 
-def _explain(error: ValidationError, origins: Mapping[str, str]) -> str:
-    """Every fault with its key and line, the first one first."""
+def _format_errors(error: ValidationError, origins: Mapping[str, str]) -> str:
+    """Format the validation errors, one per line, each with its origin and key."""
     faults = []
     for fault in error.errors(include_url=False):
         key = _dotted(fault)
-        what = _WHAT.get(fault["type"], fault["msg"].removeprefix("Input "))
+        what = _MESSAGES.get(fault["type"], fault["msg"].removeprefix("Input "))
         if isinstance(cause := (fault.get("ctx") or {}).get("error"), ValueError):
             what = str(cause)
-        if not key:  # of several sections together; what is said begins with the key then
+        if not key:  # an error across sections has no location; its message starts with the key
             key, _, what = what.partition(": ")
         where = LoadedConfig(Config(), origins).origin(key)
-        # a section whose keys contradict each other is in the file, and too long to be repeated
+        # do not repeat a whole section whose keys conflict: it is too long
         given = (
             ""
-            if isinstance(fault["input"], Mapping) or fault["type"] in _SAYS_ALL
-            else f" (given: {_written(fault['input'], where)})"
+            if isinstance(fault["input"], Mapping) or fault["type"] in _ERRORS_WITHOUT_VALUE
+            else f" (given: {_as_written(fault['input'], where)})"
         )
         faults.append(f"{where}: {key}: {what}{given}")
     return "\n".join(faults)
 
 
-def _meant(error: ValidationError) -> str | None:
-    """What to do about unknown keys that are nearly known."""
+def _spelling_hint(error: ValidationError) -> str | None:
+    """Return a hint for unknown keys that resemble valid ones; None if there are none."""
     unknown = [_dotted(fault) for fault in error.errors(include_url=False) if fault["type"] == "extra_forbidden"]
-    if dotted := next((key for key in unknown if "." in key and _nearest(key) == key), ""):
+    if dotted := next((key for key in unknown if "." in key and _closest_key(key) == key), ""):
         section, _, name = dotted.rpartition(".")
-        return f"write {section}: and below it, indented, {name}:"
-    meant = [found for key in unknown if (found := _nearest(key))]
-    return f"did you mean {', '.join(meant)}? docs/reference/configuration.md has every key" if meant else None
+        return f"use nested YAML keys: write `{section}:`, then `{name}:` indented on the next line"
+    meant = [found for key in unknown if (found := _closest_key(key))]
+    return f"did you mean {', '.join(meant)}? see `pinfold docs configuration` for all keys" if meant else None
 
 
 def _dotted(fault: ErrorDetails) -> str:
     return ".".join(str(part) for part in fault["loc"])
 
 
-_SAYS_ALL = ("extra_forbidden", "missing")
-_WHAT = {
+_ERRORS_WITHOUT_VALUE = ("extra_forbidden", "missing")
+_MESSAGES = {
     "extra_forbidden": "unknown key",
-    "string_type": "expected text; write it in quotes",
-    "int_type": "expected a whole number, without quotes",
+    "string_type": "expected a string; put the value in quotes",
+    "int_type": "expected an integer, without quotes",
     "float_type": "expected a number, without quotes",
     "bool_type": "expected true or false, without quotes",
     "list_type": "expected a list",
-    "model_type": "expected keys and values below it",
-    "dict_type": "expected keys and values below it",
+    "model_type": "expected a mapping (KEY: VALUE)",
+    "dict_type": "expected a mapping (KEY: VALUE)",
 }
 
 
-def _written(value: object, where: str) -> str:
-    """A value as its file has it: 0660 is 432 by the time it is read."""
+def _as_written(value: object, where: str) -> str:
+    """Return a value as it is spelled in its file, for example 0660 instead of the parsed 432."""
     file, _, line = where.rpartition(":")
     if isinstance(value, int) and not isinstance(value, bool) and file:
         with suppress(OSError, ValueError, IndexError):
             words = re.findall(r"\b0o?[0-7]+\b", Path(file).read_text(encoding="utf-8").splitlines()[int(line) - 1])
-            return next((word for word in words if int(word.removeprefix("0o"), 8) == value), _shown(value))
-    return _shown(value)
+            return next((word for word in words if int(word.removeprefix("0o"), 8) == value), _short_repr(value))
+    return _short_repr(value)
 
 
-def _shown(value: object) -> str:
+def _short_repr(value: object) -> str:
     text = repr(value)
     return text if len(text) <= 80 else text[:77] + "..."
 
 
 def locate(key: str) -> tuple[tuple[str, ...], bool]:
-    """The steps to a key's value, and whether it holds text.
+    """Split a dotted key into its path, and return the path and whether the value is a string.
 
-    Keys of free maps may have dots: `evictionHard.memory.available` is two steps. An unknown key is split at every dot.
+    Map keys may contain dots: `evictionHard.memory.available` has two components. An unknown key is split at every dot.
     """
     steps: list[str] = []
     parts = key.split(".")
     schema: Any = Config
     while parts:
         if _is_section(schema) and parts[0] in schema.model_fields:
-            schema = _plain(schema.model_fields[parts[0]].annotation)
+            schema = _base_type(schema.model_fields[parts[0]].annotation)
             steps.append(parts.pop(0))
         elif get_origin(schema) is dict:
-            schema = _plain(get_args(schema)[1])
+            schema = _base_type(get_args(schema)[1])
             taken = 1 if _is_section(schema) else len(parts)
             steps.append(".".join(parts[:taken]))
             del parts[:taken]
@@ -218,26 +226,26 @@ def locate(key: str) -> tuple[tuple[str, ...], bool]:
     return tuple(steps), _is_text(schema)
 
 
-def _whole_value(key: str) -> tuple[str, ...]:
-    """The steps to the value that a file replaces whole and this key is part of: `systemReserved` of `systemReserved.cpu`."""
+def _enclosing_value_path(key: str) -> tuple[str, ...]:
+    """Return the path of the enclosing value that a file replaces as a whole: `systemReserved` for `systemReserved.cpu`."""
     steps: list[str] = []
     schema: Any = Config
     for step in key.split("."):
         steps.append(step)
         field = schema.model_fields.get(step)
-        schema = _plain(field.annotation) if field is not None else None
+        schema = _base_type(field.annotation) if field is not None else None
         if not _is_section(schema):
             break
     return tuple(steps)
 
 
-def _nearest(key: str) -> str:
-    """The key that an unknown one was probably meant to be, of the same section; "" where none is like it."""
+def _closest_key(key: str) -> str:
+    """Return the most similar valid key in the same section; "" if none is similar."""
     *sections, name = key.split(".")
     schema: Any = Config
     for step in sections:
         field = schema.model_fields.get(step)
-        schema = _plain(field.annotation) if field is not None else None
+        schema = _base_type(field.annotation) if field is not None else None
         if not _is_section(schema):
             return ""
     known = {each.lower(): each for each in schema.model_fields}
@@ -246,11 +254,11 @@ def _nearest(key: str) -> str:
 
 
 def _overlay(below: Mapping[str, Any], above: Mapping[str, Any], schema: Any = Config) -> dict[str, Any]:
-    """One file over another: sections key by key, everything else whole (a map such as systemReserved is one value)."""
+    """Merge `above` into `below`. Sections are merged by key; other values, including maps, are replaced."""
     result = dict(below)
     for key, value in above.items():
         field = schema.model_fields.get(key)
-        inner = _plain(field.annotation) if field is not None else None
+        inner = _base_type(field.annotation) if field is not None else None
         here = result.get(key)
         if _is_section(inner) and isinstance(value, Mapping) and isinstance(here, Mapping):
             result[key] = _overlay(here, value, inner)
@@ -259,13 +267,13 @@ def _overlay(below: Mapping[str, Any], above: Mapping[str, Any], schema: Any = C
     return result
 
 
-def _plain(annotation: Any) -> Any:
-    """The type itself, without `| None` and without its constraints."""
+def _base_type(annotation: Any) -> Any:
+    """Return the underlying type of an annotation, without `| None` and constraints."""
     if get_origin(annotation) is Annotated:
-        return _plain(get_args(annotation)[0])
+        return _base_type(get_args(annotation)[0])
     if get_origin(annotation) in (Union, UnionType):
         kinds = [each for each in get_args(annotation) if each is not NoneType]
-        return _plain(kinds[0]) if len(kinds) == 1 else annotation
+        return _base_type(kinds[0]) if len(kinds) == 1 else annotation
     return annotation
 
 

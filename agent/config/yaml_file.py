@@ -1,4 +1,4 @@
-"""Reads one YAML file of keys and values, with the line of every key."""
+"""Reads a YAML mapping from a file, with the line number of every key."""
 
 from __future__ import annotations
 
@@ -10,20 +10,22 @@ from agent.errors import BadInputError
 from agent.formats.documents import DocumentError, Lines, read_document
 
 MAX_BYTES = 1024 * 1024
-MAX_VALUES = 10_000  # a whole KubeletConfiguration has some hundred
+MAX_VALUES = 10_000  # a complete KubeletConfiguration has a few hundred
 
 
 class ConfigError(BadInputError):
-    """The configuration cannot be used."""
+    """The configuration is invalid or unreadable."""
 
-    hint = "see docs/reference/configuration.md, which has every key and its values"
+    hint = "see `pinfold docs configuration` for all keys and their values"
 
 
 def read_yaml(path: Path, *, as_kubelet: bool = False) -> tuple[dict[str, Any], dict[str, int]]:
-    """One YAML mapping and the line of every key in it (dotted). Raises ConfigError naming file and line.
+    """Return the YAML mapping in a file, and the line number of each dotted key.
 
-    as_kubelet: take what a kubelet takes as well: of keys that are given twice the last one, of several documents the first one,
-    and JSON that is indented with tabs.
+    as_kubelet: be as lenient as the kubelet: the last duplicate key wins, only the first document is read, and JSON
+        may be indented with tabs.
+
+    Raises ConfigError with the file name and line.
     """
     try:
         with path.open("rb") as stream:
@@ -39,7 +41,7 @@ def read_yaml(path: Path, *, as_kubelet: bool = False) -> tuple[dict[str, Any], 
         return {}, {}
     if not isinstance(value, dict):
         raise ConfigError(
-            f"{path}: expected keys and values (KEY: VALUE), found {'a list' if isinstance(value, list) else 'text'}"
+            f"{path}: expected a mapping (KEY: VALUE), found {'a list' if isinstance(value, list) else 'a scalar'}"
         )
     return value, dict(_lines(document.lines, ""))
 

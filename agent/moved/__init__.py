@@ -1,9 +1,11 @@
-"""Earlier names of what programs import keep working: each finds what it names today, and warns with the new name.
+"""Deprecated import names: each resolves to its current name and emits a DeprecationWarning.
 
-`agent/__init__.py` asks `find_spec` here for the modules that another program imports. An earlier module gets a stand-in, which
-fetches each name from where it is now: nothing is loaded twice. pinfold's own commands never load this file.
+`agent/__init__.py` calls `find_spec` for the modules that another program imports. A moved module is replaced by a
+stub that forwards each name to its current location, so nothing is loaded twice. pinfold's own commands never load
+this file.
 
-When you move or rename such a name, add the earlier one to a table. tests/test_moved.py tries all of tests/earlier_names.txt.
+When you move or rename a released name, add the old one to a table below. tests/test_moved.py checks every name in
+tests/earlier_names.txt.
 """
 
 from __future__ import annotations
@@ -19,7 +21,7 @@ from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
 from types import FunctionType, ModuleType
 from typing import Any
 
-# earlier module: where its names are
+# old module -> current module
 MODULES: Mapping[str, str] = {
     "agent.client.node": "agent.client",
     "agent.formats.allocated_pods": "agent.formats.kubelet_files.allocated_pods",
@@ -233,7 +235,7 @@ MODULES: Mapping[str, str] = {
     "agent.replay.resize_admission": "agent.replay.queues",
 }
 
-# names that changed too: earlier name: what it is
+# renamed objects: old name -> current name
 NAMES: Mapping[str, str] = {
     "agent.formats.checkpoint.Verdict": "agent.formats.kubelet_files.checksum.ChecksumResult",
     "agent.formats.checkpoint_view.View": "agent.formats.kubelet_files.show.CheckpointView",
@@ -366,7 +368,7 @@ NAMES: Mapping[str, str] = {
     "agent.replay.resize_admission.replay": "agent.replay.queues.resize_admission",
 }
 
-# class or function of today: earlier names of its members, fields and parameters
+# current class or function -> the old and new names of its members, fields and parameters
 INSIDE: Mapping[str, Mapping[str, str]] = {
     "agent.formats.fields.FieldError": {"problem": "why"},
     "agent.formats.kubelet_files.handover.Forms": {"bubbles": "pod_entries"},
@@ -390,31 +392,31 @@ INSIDE: Mapping[str, Mapping[str, str]] = {
     "agent.queues.rules.tree.ancestry": {"shares": "queues"},
 }
 
-# classes that take keyword arguments only, and took them by their places before
+# classes whose arguments are now keyword-only, but used to be positional
 BY_PLACE = ("agent.model.occupancy.PodOccupancy",)
 
 
 def find_spec(name: str, path: Sequence[str] | None) -> ModuleSpec | None:
-    """How to load a module that has earlier names, or that is one; None for every other."""
+    """Return the spec of a moved module, or of a current one with deprecated names; None for any other module."""
     if name not in MODULES and name not in _CHANGED:
         return None
     spec = PathFinder.find_spec(name, path)
     if spec is None:
-        return ModuleSpec(name, _StandIn())
+        return ModuleSpec(name, _StubLoader())
     if isinstance(spec.loader, SourceFileLoader):
         spec.loader = _WithEarlierNames(spec.name, spec.loader.path)
     return spec
 
 
-class _StandIn(Loader):
-    """Loads an earlier module: nothing but a way to its names."""
+class _StubLoader(Loader):
+    """The loader of a moved module. It creates a stub that forwards to the current names."""
 
     def exec_module(self, module: ModuleType) -> None:
         _add_earlier_names(module)
 
 
 class _WithEarlierNames(SourceFileLoader):
-    """Loads a module of today that some programs know by other names."""
+    """The loader of a current module that also has deprecated names."""
 
     def exec_module(self, module: ModuleType) -> None:
         super().exec_module(module)
@@ -422,7 +424,7 @@ class _WithEarlierNames(SourceFileLoader):
 
 
 def _add_earlier_names(module: ModuleType) -> None:
-    vars(module)["__getattr__"] = functools.partial(_fetch, module.__name__)
+    vars(module)["__getattr__"] = functools.partial(_resolve_earlier_name, module.__name__)
     for place, names in INSIDE.items():
         home, _, name = place.rpartition(".")
         if home == module.__name__:
@@ -437,11 +439,11 @@ def _add_earlier_names(module: ModuleType) -> None:
     for place in BY_PLACE:
         home, _, name = place.rpartition(".")
         if home == module.__name__:
-            getattr(module, name).__init__ = _with_places(getattr(module, name).__init__)
+            getattr(module, name).__init__ = _with_positional_arguments(getattr(module, name).__init__)
 
 
-def _fetch(module: str, name: str) -> Any:
-    """What `module.name` is today."""
+def _resolve_earlier_name(module: str, name: str) -> Any:
+    """Resolve the deprecated `module.name` to the current object, with a warning."""
     earlier = f"{module}.{name}"
     now = NAMES.get(earlier) or (f"{MODULES[module]}.{name}" if module in MODULES else "")
     home, _, new_name = now.rpartition(".")
@@ -452,7 +454,10 @@ def _fetch(module: str, name: str) -> Any:
 
 
 class _Alias:
-    """A member of a class by its earlier name. now: a member of today, or a function of earlier.py with its dots."""
+    """A descriptor for the deprecated name of a class member.
+
+    now: the current member's name, or the dotted path of a function in earlier.py.
+    """
 
     def __init__(self, earlier: str, now: str) -> None:
         self._earlier, self._now = earlier, now
@@ -475,8 +480,8 @@ def _with_earlier_parameters(function: Callable[..., Any], names: Mapping[str, s
     return call
 
 
-def _with_places(function: Callable[..., Any]) -> Callable[..., Any]:
-    """A function that takes its keyword arguments by their places too."""
+def _with_positional_arguments(function: Callable[..., Any]) -> Callable[..., Any]:
+    """Wrap a function so that it also accepts its keyword-only arguments by position."""
     signature = inspect.signature(function)
     parameters = [each.replace(kind=each.POSITIONAL_OR_KEYWORD) for each in signature.parameters.values()]
     placed = signature.replace(parameters=parameters)
@@ -492,6 +497,6 @@ def _with_places(function: Callable[..., Any]) -> Callable[..., Any]:
     return call
 
 
-_CHANGED = {place.rpartition(".")[0] for place in (*NAMES, *INSIDE, *BY_PLACE)}  # modules of today among them
-for _name in (_CHANGED | MODULES.keys()) & set(sys.modules):  # loaded before, by pinfold's own modules
+_CHANGED = {place.rpartition(".")[0] for place in (*NAMES, *INSIDE, *BY_PLACE)}  # includes current modules
+for _name in (_CHANGED | MODULES.keys()) & set(sys.modules):  # already imported by pinfold's own modules
     _add_earlier_names(sys.modules[_name])

@@ -1,4 +1,4 @@
-"""What programs written against earlier names may call, and pinfold itself does not need. Only agent/moved loads this file."""
+"""Deprecated functions and classes that pinfold itself no longer uses. Only agent/moved loads this file."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ REPLAY_MODULES: Mapping[str, str] = {kind: f"agent.replay.{kind}" for kind in ru
 
 
 class Hold(NamedTuple):
-    """Growth that is held for one pod of a queue. Amounts below 0 give back what was held."""
+    """The quota reserved for one pod's resize in a queue. Negative amounts release a reservation."""
 
     queue: str
     preemptible: bool
@@ -53,7 +53,7 @@ reservation_hold = property(_hold)
 
 def reserved_plus(self: Reserved, holds: Iterable[Hold]) -> Reserved:
     def reservations(holds: Iterable[Hold]) -> list[Reservation]:
-        nothing = CPUMemory(0, 0)  # amounts below 0 count as nothing
+        nothing = CPUMemory(0, 0)  # negative amounts count as zero
         return [Reservation("", each.queue, each.preemptible, CPUMemory(*each[2:]), nothing, 0.0) for each in holds]
 
     holds = list(holds)
@@ -69,7 +69,7 @@ def checked_queues(name: str, directory: Directory) -> list[Queue]:
 
 
 class Fields:
-    """The members of an object of a file of ours, each taken by its name."""
+    """Typed access by name to the fields of a JSON object in one of pinfold's files."""
 
     def __init__(self, value: object, path: str) -> None:
         self._field = Field(value, path)
@@ -119,7 +119,7 @@ class Fields:
 
 
 class ManifestPod(DesiredPod):
-    """A pod of a manifest file, made by its line and fingerprint."""
+    """A pod from a manifest file, with its line number and fingerprint."""
 
     def __init__(self, pod: Pod, line: int, fingerprint: str) -> None:
         super().__init__(pod, fingerprint=fingerprint, line=line)
@@ -133,12 +133,12 @@ def after_resize(record: PodRecord) -> PodRecord:
 
 
 def cluster_total(nodes: Iterable[ClusterNode]) -> ResourceQuantities:
-    """What the nodes can allocate together, ready or not."""
+    """Return the total allocatable resources of the nodes, including nodes that are not ready."""
     return summed(quantities_of(node.allocatable) for node in nodes)
 
 
 def cluster_allocatable(allocatable: Mapping[str, ResourceQuantities]) -> ResourceQuantities:
-    """What all nodes have to give together, in the order of their names."""
+    """Return the total allocatable resources of all nodes, summed in name order."""
     return summed(allocatable[name] for name in sorted(allocatable))
 
 
@@ -173,12 +173,16 @@ def pick_distributed(
 def jobs_of(
     pods: Iterable[Pod], directory: Directory, options: ChargeOptions, profile: Profile = Profile.V0_18
 ) -> list[Job]:
-    """The jobs of these pods that wait or run, in the order of their names. Pods that have ended are left out."""
+    """Return the jobs of the pending and running pods, sorted by name. Terminated pods are skipped."""
     return jobs_of_members(members_of(pods, directory, options), directory, options, profile)
 
 
 def jobs_from(members: Mapping[str, list[PodCharge]], min_members: Mapping[str, int]) -> list[Job]:
-    """The jobs of charges alone. members: by job, its pods in the order of their names; min_members: 1 where absent."""
+    """Build jobs from pod charges.
+
+    members: the pods of each job, sorted by name.
+    min_members: the minimum size of each job; 1 by default.
+    """
     found = []
     for name, charges in sorted(members.items()):
         pods = [_job_pod(Member(charge, WHOLE), None) for charge in charges]
@@ -195,7 +199,10 @@ def propose(
     free: ResourceQuantities,
     options: QueueOptions,
 ) -> ReclaimProposal:
-    """Victims for a waiting job in a cluster that counts as one node. free: what no queue holds now."""
+    """Propose victims for a pending job, treating the cluster as a single node.
+
+    free: the resources that are not allocated to any queue.
+    """
     works = [Work(each) for each in jobs if each.name != job.name]
     order = victim_order(works, shares, total, options)
     found = search_reclaim(Work(job), order, shares, Room.whole(free, options.profile.tolerance), options)

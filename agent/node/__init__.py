@@ -1,1 +1,1 @@
-"""Edge: this machine. sysfs, state directory, cgroups, runtime, service manager."""
+"""Access to the local node: sysfs, the state directory, cgroups, the container runtime and systemd."""

@@ -1,6 +1,6 @@
-"""Preflight of a node: what pinfold needs from it, and what would work against it. Nothing is changed.
+"""Preflight checks of a node: pinfold's requirements, and software that conflicts with it. Nothing is modified.
 
-Every check takes its inputs and gives findings; the command that puts them together is `agent.commands.doctor`.
+Each check yields `CheckResult`s. `agent.commands.doctor` runs them and prints the results.
 """
 
 from __future__ import annotations
@@ -28,16 +28,19 @@ from agent.own_pod import advice
 
 
 class Severity(StrEnum):
-    """How bad a finding is."""
+    """The severity of a check result."""
 
     OK = "ok"
-    WARNING = "warning"  # it works, and could be better
-    FAILURE = "failure"  # the agent would not start, or could not hold what it promises
+    WARNING = "warning"  # pinfold works, but the setup can be improved
+    FAILURE = "failure"  # the agent would not start, or could not enforce its allocations
 
 
 @dataclass(frozen=True, slots=True)
 class CheckResult:
-    """The result of one check. hint: what to do if it is not ok."""
+    """The result of one check.
+
+    hint: how to fix a warning or failure.
+    """
 
     check: str
     level: Severity
@@ -45,34 +48,34 @@ class CheckResult:
     hint: str = ""
 
 
-_OLDEST, _GOOD = (4, 18), (5, 4)  # kernels: what is tested (v1), and where cpuset on cgroup v2 is complete
-# a state file has some MiB at most, and is written beside the old one
+_OLDEST, _GOOD = (4, 18), (5, 4)  # the oldest tested kernel (v1), and the first with complete cgroup v2 cpusets
+# a state file is at most a few MiB, and is written next to the old one
 MIN_FREE_BYTES, GOOD_FREE_BYTES = 8 << 20, 64 << 20
 _LISTED_PODS = 5
 _UNIT = "pinfold.service"
 _UNIT_DIRECTORIES = tuple(f"{prefix}/systemd/system" for prefix in ("etc", "usr/local/lib", "usr/lib", "lib"))
-_EARLIEST_SECONDS = 1_735_689_600  # 2025-01-01: an earlier clock was never set
-_SERVICES = {  # process name -> what it does to pins, and what to do about it
+_EARLIEST_SECONDS = 1_735_689_600  # 2025-01-01: an earlier time means that the clock was never set
+_SERVICES = {  # process name -> severity, how it interferes with pinning, and a hint
     "irqbalance": (
         Severity.WARNING,
         "moves interrupts onto exclusive CPUs",
-        "keep it off them: IRQBALANCE_BANNED_CPULIST in its configuration, or stop it",
+        "add the exclusive CPUs to IRQBALANCE_BANNED_CPULIST in its configuration, or stop it",
     ),
     "numad": (
         Severity.FAILURE,
-        "rewrites cpusets and moves memory by itself",
-        advice(on_host="systemctl disable --now numad", in_pod="disable the service numad in the node's image"),
+        "rewrites cpusets and migrates memory",
+        advice(on_host="systemctl disable --now numad", in_pod="disable the numad service in the node's image"),
     ),
     "tuned": (
         Severity.WARNING,
-        "profiles such as cpu-partitioning move processes and IRQs",
-        "use a profile without CPU isolation, or give it only the reserved CPUs",
+        "moves processes and IRQs under profiles such as cpu-partitioning",
+        "use a profile without CPU isolation, or restrict it to the reserved CPUs",
     ),
 }
 
 
 def kernel(root: Path) -> Iterator[CheckResult]:
-    """The running kernel's version."""
+    """Check the version of the running kernel."""
     text = _text(root / "proc/sys/kernel/osrelease")
     match = re.match(r"(\d+)\.(\d+)", text)
     if match is None:
@@ -83,14 +86,14 @@ def kernel(root: Path) -> Iterator[CheckResult]:
         yield CheckResult("kernel", Severity.FAILURE, f"{text} is too old", f"use {_OLDEST[0]}.{_OLDEST[1]} or later")
     elif version < _GOOD:
         yield CheckResult(
-            "kernel", Severity.WARNING, f"{text}: cpusets on cgroup v2 are incomplete", "use 5.4 or later"
+            "kernel", Severity.WARNING, f"{text}: cgroup v2 cpuset support is incomplete", "use 5.4 or later"
         )
     else:
         yield CheckResult("kernel", Severity.OK, text)
 
 
 def cgroups(mount: Path, parent: PurePosixPath) -> Iterator[CheckResult]:
-    """The hierarchy, its controllers, and whether groups can be made in it."""
+    """Check the cgroup hierarchy, its controllers, and the permission to create cgroups."""
     try:
         hierarchy = detect(mount)
     except AgentError as error:
@@ -101,28 +104,28 @@ def cgroups(mount: Path, parent: PurePosixPath) -> Iterator[CheckResult]:
         "cgroup", Severity.OK, f"version {hierarchy.version}, controllers {', '.join(sorted(hierarchy.controllers))}"
     )
     if missing:
-        text = f"without the controllers {', '.join(missing)}"
+        text = f"missing controllers: {', '.join(missing)}"
         yield CheckResult(
-            "cgroup", Severity.WARNING, text, "their bounds are not enforced; enable them, or boot with them enabled"
+            "cgroup", Severity.WARNING, text, "their limits are not enforced; enable them, or boot with them enabled"
         )
     where = parent if hierarchy.exists(parent) else PurePosixPath()
     for directory in hierarchy.directories(where):
         if not os.access(directory, os.W_OK):
-            hint = "run as root with /sys/fs/cgroup writable; under systemd with Delegate=yes"
-            yield CheckResult("delegation", Severity.FAILURE, f"{directory}: cannot be written", hint)
+            hint = "run as root with /sys/fs/cgroup writable; under systemd, set Delegate=yes"
+            yield CheckResult("delegation", Severity.FAILURE, f"{directory}: not writable", hint)
             return
-    yield CheckResult("delegation", Severity.OK, f"{mount / where}: groups can be made")
+    yield CheckResult("delegation", Severity.OK, f"{mount / where}: cgroups can be created")
 
 
 def units(manager: Manager) -> Iterator[CheckResult]:
-    """Whether systemd keeps what is set. manager: what was found of it."""
+    """Check whether cgroup settings are stored in systemd, so that they survive a daemon-reload."""
     if manager.bus is not None:
-        text = f"{manager.text} keeps the settings of its slices and scopes; pinfold exec makes scopes"
+        text = f"{manager.text} stores the settings of its slices and scopes; pinfold exec creates scopes"
         yield CheckResult("systemd", Severity.OK, text)
         return
     text = f"cgroups are written directly: {manager.text}"
     hint = (
-        "a daemon-reload unpins containers until the agent repairs them; check that systemd responds and that a pod "
+        "a daemon-reload unpins containers until the agent repairs them; check that systemd responds and that the agent's pod "
         "mounts /run/systemd, or set enforcement.systemd: none"
     )
     yield CheckResult("systemd", Severity.WARNING if manager.odd else Severity.OK, text, hint if manager.odd else "")
@@ -143,9 +146,12 @@ def unit_enabled(root: Path) -> Iterator[CheckResult]:
 
 
 def runtime(endpoint: str, found: str) -> Iterator[CheckResult]:
-    """The container runtime's socket. found: the one that was discovered, if any."""
+    """Check the container runtime's socket.
+
+    found: the socket that was detected automatically, if any.
+    """
     if not endpoint:
-        text = f"not configured; here is {found}" if found else "not configured, and none was found"
+        text = f"not configured; detected {found}" if found else "not configured, and none was found"
         yield CheckResult("runtime", Severity.OK, text)
         return
     client = CRIClient(endpoint, timeout_seconds=3.0)
@@ -158,7 +164,10 @@ def runtime(endpoint: str, found: str) -> Iterator[CheckResult]:
 
 
 def services(root: Path, own: Collection[int] = ()) -> Iterator[CheckResult]:
-    """Processes that are known to work against pins. own: those of the agent that this check is about."""
+    """Check for processes that are known to interfere with CPU pinning.
+
+    own: the PIDs of the agent that is being checked.
+    """
     seen = {_text(path) for path in (root / "proc").glob("[0-9]*/comm")}
     here = [name for name in _SERVICES if name in seen]
     others = list(other_managers(root / "proc", own))
@@ -166,14 +175,17 @@ def services(root: Path, own: Collection[int] = ()) -> Iterator[CheckResult]:
         yield CheckResult("services", Severity.WARNING, str(other), other.hint)
     for name in here:
         level, what, hint = _SERVICES[name]
-        yield CheckResult("services", level, f"{name} runs: it {what}", hint)
+        yield CheckResult("services", level, f"{name} is running: it {what}", hint)
     if not here and not others:
-        text = f"none of {', '.join((*_SERVICES, *PINNING_PROGRAMS))} runs, and no second pinfold"
+        text = f"no conflicting process ({', '.join((*_SERVICES, *PINNING_PROGRAMS))} or a second pinfold)"
         yield CheckResult("services", Severity.OK, text)
 
 
 def containers(status: Mapping[str, Any]) -> Iterator[CheckResult]:
-    """Whether the kernel enforces the allocations of the running containers. status: the running agent's."""
+    """Check that the kernel enforces the allocations of the running containers.
+
+    status: the status of the running agent.
+    """
     if "enforcement" not in status:
         text = "not checked: the running agent is an earlier version"
         yield CheckResult("containers", Severity.WARNING, text, "restart the agent")
@@ -182,10 +194,11 @@ def containers(status: Mapping[str, Any]) -> Iterator[CheckResult]:
     for mark, level in (("notApplied", Severity.FAILURE), ("unverified", Severity.WARNING)):
         pods = [pod for pod in status["pods"] if pod[mark]]
         texts = [f"{pod['namespace']}/{pod['name']} {POD_MARKS[mark]}: {pod[mark]}" for pod in pods[:_LISTED_PODS]]
-        texts += [f"{len(pods) - _LISTED_PODS} more pods are {POD_MARKS[mark]}"] * (len(pods) > _LISTED_PODS)
+        if (more := len(pods) - _LISTED_PODS) > 0:
+            texts.append(f"{more} more {'pod is' if more == 1 else 'pods are'} {POD_MARKS[mark]}")
         found += [CheckResult("containers", level, text) for text in texts[:-1]]
         found += [
-            CheckResult("containers", level, text, "see `pinfold status`, and docs/concepts/enforcement.md")
+            CheckResult("containers", level, text, "run `pinfold status`, and see `pinfold docs enforcement`")
             for text in texts[-1:]
         ]
     text = f"the kernel enforces the allocations of all running containers ({status['enforcement']['applied']})"
@@ -193,19 +206,24 @@ def containers(status: Mapping[str, Any]) -> Iterator[CheckResult]:
 
 
 def reserved_cpus(topology: CPUTopology, reserved: CPUSet) -> Iterator[CheckResult]:
-    """Whether the reserved CPUs are a sensible choice on this machine."""
+    """Check that the reserved CPUs are whole physical cores."""
     cores = (CPUSet(mask) for mask in topology.core_masks.values())
     halves = union(core for core in cores if core & reserved) - reserved
     if halves:
-        text = f"CPUs {reserved} are reserved, their siblings {halves} are not: system tasks slow down who runs there"
+        text = (
+            f"CPUs {reserved} are reserved, but their SMT siblings {halves} are not: system tasks slow down pods there"
+        )
         yield CheckResult("reserved", Severity.WARNING, text, f"reserve whole cores: {reserved | halves}")
     if reserved and not halves:
         yield CheckResult("reserved", Severity.OK, f"CPUs {reserved}")
 
 
 def strangers(mount: Path, groups: Iterable[PurePosixPath], exclusive: CPUSet, others: CPUSet) -> Iterator[CheckResult]:
-    """Processes that may run on exclusive CPUs although they belong to no container. groups: where containers'
-    processes are. others: the CPUs that every process may use."""
+    """Check for host processes that are allowed to run on exclusive CPUs.
+
+    groups: the cgroups that contain the containers' processes.
+    others: the non-exclusive CPUs, which any process may use.
+    """
     if not exclusive:
         return
     try:
@@ -213,30 +231,37 @@ def strangers(mount: Path, groups: Iterable[PurePosixPath], exclusive: CPUSet, o
         owners = {pid for group in groups if hierarchy.exists(group) for pid in hierarchy.processes(group)}
         found = [process.info["name"] for process in foreign_processes(exclusive, owners)]
     except (AgentError, OSError) as error:
-        yield CheckResult("strangers", Severity.WARNING, f"processes cannot be read: {error}", "run as root")
+        yield CheckResult("strangers", Severity.WARNING, f"cannot list processes: {error}", "run as root")
         return
     if not found:
-        yield CheckResult("strangers", Severity.OK, f"no other process may run on the exclusive CPUs {exclusive}")
+        yield CheckResult("strangers", Severity.OK, f"no host process can run on the exclusive CPUs {exclusive}")
         return
     names = Counter(found)
     shown = ", ".join(name for name, _ in names.most_common(6)) + (", ..." if len(names) > 6 else "")
-    text = f"{len(found)} processes of the host may run on the exclusive CPUs {exclusive}: {shown}"
+    subject = "1 host process" if len(found) == 1 else f"{len(found)} host processes"
+    text = f"{subject} can run on the exclusive CPUs {exclusive}: {shown}"
     hint = advice(
-        on_host="`pinfold host-services --apply` keeps them on the reserved CPUs; on cgroup v2 and until the next boot: "
-        f"systemctl set-property --runtime system.slice AllowedCPUs={others}, and user.slice and init.scope likewise",
+        on_host="`pinfold host-services --apply` confines them to the reserved CPUs; as a temporary fix on cgroup v2, run "
+        f"`systemctl set-property --runtime system.slice AllowedCPUs={others}`, and the same for user.slice and init.scope",
         in_pod="`pinfold host-services` prints systemd drop-ins that confine them; add those to the node's image",
     )
     yield CheckResult(
-        "strangers", Severity.WARNING, text, f"set enforcement.hostIsolation: true (cgroup v2), or: {hint}"
+        "strangers",
+        Severity.WARNING,
+        text,
+        f"set enforcement.hostIsolation: true (cgroup v2 only); alternatively, {hint}",
     )
 
 
 def clock(root: Path, now_seconds: float, written: Iterable[Path]) -> Iterator[CheckResult]:
-    """The clock: set, steady, and not behind what was written before. written: files of the state."""
+    """Check that the clock is set, has not gone backwards, and uses a fast clock source.
+
+    written: the state files, whose modification times must not be in the future.
+    """
     source = _text(root / "sys/devices/system/clocksource/clocksource0/current_clocksource")
     if now_seconds < _EARLIEST_SECONDS:
         yield CheckResult(
-            "clock", Severity.FAILURE, "was never set", "set it, or start a time service before the agent"
+            "clock", Severity.FAILURE, "the system clock is not set", "set it, or start a time service before the agent"
         )
         return
     for path in written:
@@ -245,13 +270,13 @@ def clock(root: Path, now_seconds: float, written: Iterable[Path]) -> Iterator[C
         except OSError:
             continue
         if ahead > 60:
-            text = f"{path} was written {ahead:.0f} s from now: the clock ran backwards"
+            text = f"{path} was modified {ahead:.0f} s in the future: the clock went backwards"
             yield CheckResult(
-                "clock", Severity.WARNING, text, "see the time service; a new epoch still orders after the old one"
+                "clock", Severity.WARNING, text, "check the time service; new epochs still sort after old ones"
             )
     if source in ("acpi_pm", "jiffies", "hpet"):
-        text = f"clock source {source} is slow: every pinned workload that reads the time pays for it"
-        yield CheckResult("clock", Severity.WARNING, text, "see the kernel's log for why tsc is not used")
+        text = f"clock source {source} is slow, which adds latency to workloads that read the time"
+        yield CheckResult("clock", Severity.WARNING, text, "check the kernel log to see why tsc is not used")
         return
     yield CheckResult("clock", Severity.OK, f"clock source {source or 'unknown'}")
 
@@ -264,17 +289,22 @@ def _is_reachable(path: Path) -> bool:
 
 
 def directories(paths: Mapping[str, Path]) -> Iterator[CheckResult]:
-    """What the agent writes: permissions and free space. paths: configuration key -> directory."""
+    """Check the permissions and free space of the directories that the agent writes to.
+
+    paths: configuration key -> directory.
+    """
     for key, path in paths.items():
         there = next(each for each in (path, *path.parents) if _is_reachable(each))
         if not os.access(there, os.W_OK | os.X_OK):
-            hint = "run as root, or make it the agent's own"
-            yield CheckResult("directories", Severity.FAILURE, f"{key}: {there} cannot be written", hint)
+            hint = "run as root, or make the agent's user the owner of the directory"
+            yield CheckResult("directories", Severity.FAILURE, f"{key}: {there} is not writable", hint)
             continue
         free = shutil.disk_usage(there).free
         if free < GOOD_FREE_BYTES:
             level = Severity.FAILURE if free < MIN_FREE_BYTES else Severity.WARNING
-            yield CheckResult("directories", level, f"{key}: {free >> 20} MiB are free on {there}", "make room there")
+            yield CheckResult(
+                "directories", level, f"{key}: only {free >> 20} MiB free on {there}", "free up disk space"
+            )
         else:
             yield CheckResult("directories", Severity.OK, f"{key}: {there}")
 

@@ -1,11 +1,12 @@
-"""Runs a command inside cgroups, and makes sure that it does not outlive the process that its supervisor stops.
+"""Runs a command inside cgroups, and ensures that it does not outlive the process that its supervisor stops.
 
-There are three processes. The caller stays where its supervisor started it, forwards signals, and waits, because the agent
-needs an init container's exit code. Its child, the guard, joins the cgroups; it exists before they do, because a systemd scope
-starts around a process. The guard's child is the command.
+There are three processes. The caller stays in its original cgroup, forwards signals, and waits, because the agent
+needs an init container's exit code. Its child, the guard, joins the cgroups. The guard is forked before they are
+created, because a systemd scope needs a first process. The guard's child is the command.
 
-The guard is outside the caller's cgroup and process group, so it survives a SIGKILL to either, and then kills the command and
-all its descendants. As a subreaper it finds them even if they have detached, and spares other commands in the same container.
+The guard is outside the caller's cgroup and process group, so it survives a SIGKILL to either, and then kills the
+command and all its descendants. As a subreaper it finds them even if they have detached, and spares other commands in
+the same container.
 """
 
 from __future__ import annotations
@@ -28,7 +29,8 @@ from agent.errors import AgentError
 from agent.model.cpuset import MAX_CPUS
 from agent.node.cgroups.errors import Action, explain
 
-# What people and service managers send to end, reload or poke a command. Stop signals keep their effect on both processes.
+# The signals that users and service managers send to terminate, reload or notify a command. Stop signals keep their
+# default effect on both processes.
 _FORWARDED = frozenset({signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGQUIT, signal.SIGUSR1, signal.SIGUSR2})
 _WAITED = _FORWARDED | {signal.SIGCHLD}
 _RESTORED = (signal.SIGPIPE, signal.SIGXFSZ)  # Python ignores these two, and ignoring survives exec
@@ -40,45 +42,48 @@ _POLL_SECONDS = 0.05
 
 
 class CommandNotStartedError(AgentError):
-    """The command cannot be executed; exit status as a shell's: 127 not found, 126 not executable."""
+    """The command cannot be executed. As in a shell, the exit status is 127 (not found) or 126 (not executable)."""
 
     def __init__(self, command: str, number: int) -> None:
-        super().__init__(f"{command}: {os.strerror(number)}", hint="give a command that exists and is executable")
+        super().__init__(f"{command}: {os.strerror(number)}", hint="specify a command that exists and is executable")
         self.exit_status = 127 if number in (errno.ENOENT, errno.ENOTDIR) else 126
 
 
 @dataclass(frozen=True, slots=True)
 class Ended:
-    """How a command ended: exit_code, or the signal that killed it; the other is None."""
+    """The exit code of a command, or the signal that killed it. The other field is None."""
 
     exit_code: int | None
     signal: int | None = None
 
 
 def run_in_cgroups(prepare: Callable[[int], Sequence[Path]], command: Sequence[str]) -> Ended:
-    """Run `command` in cgroups and wait for its end.
+    """Run `command` in cgroups and wait for it to exit.
 
-    prepare: given the process that will start the command, has the cgroups ready and gives their directories (one on v2, one
-    for each controller on v1); what it raises, ends this. The command's affinity starts as the cgroup's CPUs, whatever the
-    caller's own was. Raises CgroupError where a cgroup cannot be joined, CommandNotStartedError where the command cannot be
-    executed; then nothing has run.
+    The command's CPU affinity is reset to the cgroup's CPUs, regardless of the caller's affinity.
+
+    prepare: called with the PID that will start the command. It creates the cgroups and returns their directories (one
+        on v2, one per controller on v1). Its exceptions are propagated.
+
+    Raises CgroupError if a cgroup cannot be joined, and CommandNotStartedError if the command cannot be executed. In both
+    cases the command has not run.
     """
     for stream in (sys.stdout, sys.stderr):
         if stream is not None:  # the caller has closed it
             stream.flush()
-    signal.signal(signal.SIGCHLD, signal.SIG_DFL)  # ignored by some callers, and then there is nothing to wait for
+    signal.signal(signal.SIGCHLD, signal.SIG_DFL)  # some callers ignore SIGCHLD, which would make waitpid fail
     before = signal.pthread_sigmask(signal.SIG_BLOCK, _WAITED)
     try:
         where, going = os.pipe2(os.O_CLOEXEC)
         reading, writing = os.pipe2(os.O_CLOEXEC)
         caller, pid = os.getpid(), os.fork()
         if pid == 0:
-            os.close(going)  # or it would not notice the end of its parent
+            os.close(going)  # otherwise the guard would not notice that its parent has exited
             _guard(caller, where, command, before, writing)
         os.close(where)
         os.close(writing)
         with os.fdopen(reading, "rb") as results:
-            directories = _told(prepare, pid, going, before)
+            directories = _prepare_and_send(prepare, pid, going, before)
             status = _wait(pid)
             match results.readline().decode().split():
                 case ["failed", step, number]:
@@ -91,10 +96,10 @@ def run_in_cgroups(prepare: Callable[[int], Sequence[Path]], command: Sequence[s
         signal.pthread_sigmask(signal.SIG_SETMASK, before)
 
 
-def _told(
+def _prepare_and_send(
     prepare: Callable[[int], Sequence[Path]], pid: int, going: int, mask: set[int | signal.Signals]
 ) -> Sequence[Path]:
-    """Tell the waiting child where to go. A signal while the cgroups are being made ends both."""
+    """Prepare the cgroups and send their directories to the waiting guard. A signal meanwhile terminates both processes."""
     try:
         with os.fdopen(going, "wb") as go:
             signal.pthread_sigmask(signal.SIG_SETMASK, mask)
@@ -119,20 +124,20 @@ def _guard(caller: int, where: int, command: Sequence[str], mask: set[int | sign
         with os.fdopen(where, "rb") as told:
             directories = told.read()
         if not directories:
-            os._exit(127)  # refused, or the parent is gone
-        for joining, directory in enumerate(directories.split(b"\0")):  # noqa: B007 - read below, where one fails
+            os._exit(127)  # the request was rejected, or the parent has exited
+        for joining, directory in enumerate(directories.split(b"\0")):  # noqa: B007 - used in the error report below
             fd = os.open(directory + b"/cgroup.procs", os.O_WRONLY | os.O_CLOEXEC)
             os.write(fd, b"0")  # 0 is the writer itself
             os.close(fd)
         joining = -1
-        # An affinity set by taskset or the like is inherited and would keep the command off CPUs of its grant.
+        # An inherited affinity, for example from taskset, would keep the command off some of its allocated CPUs.
         os.sched_setaffinity(0, range(MAX_CPUS))
         signal.pthread_sigmask(signal.SIG_BLOCK, {_CALLER_DIED})
         _prctl(_PR_SET_PDEATHSIG, _CALLER_DIED)
         _prctl(_PR_SET_CHILD_SUBREAPER, 1)
         _prctl(_PR_SET_NAME, b"exec-guard")  # so that `killall -9 pinfold` leaves it to clean up
         if (pid := os.fork()) == 0:
-            _become(command, mask)
+            _exec_command(command, mask)
         os.setsid()
         with suppress(OSError):  # its inherited memory must not make it the OOM killer's choice in the container
             Path("/proc/self/oom_score_adj").write_text("-1000")
@@ -143,7 +148,7 @@ def _guard(caller: int, where: int, command: Sequence[str], mask: set[int | sign
         os._exit(127)
 
 
-def _become(command: Sequence[str], mask: set[int | signal.Signals]) -> NoReturn:
+def _exec_command(command: Sequence[str], mask: set[int | signal.Signals]) -> NoReturn:
     """Replace this process with the command. Raises OSError."""
     _prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)  # in case the guard is killed too
     for number in _RESTORED:
@@ -180,7 +185,7 @@ def _terminate_descendants(caller: int) -> None:
 
 
 def _kill_descendants() -> None:
-    while _has_children():  # again and again, since they may fork meanwhile
+    while _has_children():  # repeat, since they may fork meanwhile
         _signal_descendants(signal.SIGKILL)
         signal.sigtimedwait({signal.SIGCHLD}, _POLL_SECONDS)
 
@@ -223,6 +228,6 @@ def _wait(pid: int) -> int:
         if ended:
             return status
         info = signal.sigwaitinfo(_WAITED)
-        # From the keyboard (si_code > 0: the kernel) the command has had it too, being in the same process group.
+        # A keyboard signal (si_code > 0) has also reached the command, which is in the same process group.
         if info.si_signo != signal.SIGCHLD and info.si_code <= 0:
             os.kill(pid, info.si_signo)

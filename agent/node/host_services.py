@@ -1,9 +1,11 @@
-"""systemd drop-ins that keep host services off exclusive CPUs: which files, and what they say.
+"""Generates and installs the systemd drop-ins that keep host services off exclusive CPUs.
 
-cgroup v2: `AllowedCPUs=` of the units that hold everything that is not a container (systemd.resource-control(5)); kubepods and
-pinfold's own cgroups are beside them, not below. cgroup v1: systemd has no such property there, so the services get an affinity
-from PID 1 (`CPUAffinity=`, systemd-system.conf(5)). Children inherit it, and since Linux 6.2 a cpuset only narrows it: container
-runtimes get every CPU back, or their containers would stay on the reserved ones.
+On cgroup v2, they set `AllowedCPUs=` on the units that contain all non-container processes
+(systemd.resource-control(5)). kubepods and pinfold's own cgroups are siblings of these units, not children.
+
+On cgroup v1, systemd has no such property, so services inherit an affinity from PID 1 (`CPUAffinity=`,
+systemd-system.conf(5)). Since Linux 6.2, a cpuset can only narrow an inherited affinity. Container runtimes are
+therefore reset to all CPUs; otherwise their containers would stay on the reserved ones.
 """
 
 from __future__ import annotations
@@ -31,27 +33,31 @@ _EVERY_CPU = f"0-{MAX_CPUS - 1}"
 
 
 def drop_ins(cpus: CPUSet, version: int) -> Mapping[PurePosixPath, str]:
-    """Path below /etc/systemd -> content. cpus: for host services, not empty. version: of the cgroup hierarchy with cpuset."""
+    """Return the content of each drop-in, by path relative to /etc/systemd.
+
+    cpus: the CPUs for host services; must not be empty.
+    version: the version of the cgroup hierarchy that has the cpuset controller.
+    """
     if not cpus:
         raise ValueError("no CPUs for host services")
     if version == 2:
-        return {_of_unit(unit): _text(part, "AllowedCPUs", str(cpus)) for unit, part in HOST_UNITS.items()}
+        return {_unit_drop_in_path(unit): _text(part, "AllowedCPUs", str(cpus)) for unit, part in HOST_UNITS.items()}
     manager = {PurePosixPath("system.conf.d", FILE_NAME): _text("Manager", "CPUAffinity", str(cpus))}
-    return manager | {_of_unit(unit): _text("Service", "CPUAffinity", _EVERY_CPU) for unit in _RUNTIMES}
+    return manager | {_unit_drop_in_path(unit): _text("Service", "CPUAffinity", _EVERY_CPU) for unit in _RUNTIMES}
 
 
 def every_path() -> tuple[PurePosixPath, ...]:
-    """Every file that `drop_ins` may name, below /etc/systemd."""
+    """Return every path that `drop_ins` can return, relative to /etc/systemd."""
     one = CPUSet.of([0])
     return tuple(sorted({*drop_ins(one, 1), *drop_ins(one, 2)}))
 
 
 def host_unit_of(group: PurePosixPath) -> str:
-    """The host unit that a cgroup is in, "" where it is in none: its tasks would be narrowed too."""
+    """Return the host unit that contains the cgroup, and whose drop-in would restrict it too; "" if there is none."""
     return group.parts[0] if group.parts and group.parts[0] in HOST_UNITS else ""
 
 
-def _of_unit(unit: str) -> PurePosixPath:
+def _unit_drop_in_path(unit: str) -> PurePosixPath:
     return PurePosixPath("system", f"{unit}.d", FILE_NAME)
 
 
@@ -59,7 +65,7 @@ def _text(section: str, key: str, value: str) -> str:
     return f"{MARK}\n[{section}]\n{key}={value}\n"
 
 
-# Only files that begin with our own mark are replaced or removed: a file of the same name without it is not ours.
+# Only files that start with pinfold's marker comment are replaced or removed.
 
 
 _MAX_BYTES = 64 * 1024
@@ -72,17 +78,20 @@ class DropInError(AgentError):
 
 
 class Verb(StrEnum):
-    """What becomes of one file."""
+    """The action to take on a drop-in file."""
 
     WRITE = "write"
     REPLACE = "replace"
     REMOVE = "remove"
-    KEEP = "keep"  # it says what it shall
+    KEEP = "keep"  # the content is already correct
 
 
 @dataclass(frozen=True, slots=True)
 class FileChange:
-    """One file. content: what it shall say; "" where it is removed."""
+    """A planned change to one drop-in file.
+
+    content: the desired content; "" if the file is removed.
+    """
 
     path: Path
     verb: Verb
@@ -92,7 +101,13 @@ class FileChange:
 def plan(
     directory: Path, wanted: Mapping[PurePosixPath, str], every_path: Iterable[PurePosixPath], mark: str
 ) -> tuple[FileChange, ...]:
-    """What has to change so that of `every_path` exactly `wanted` is there. directory: /etc/systemd. Raises DropInError."""
+    """Return the changes that install the `wanted` files and remove the other files of `every_path`.
+
+    directory: /etc/systemd.
+    mark: the first line of files that pinfold may replace or remove.
+
+    Raises DropInError.
+    """
     changes: list[FileChange] = []
     for name in sorted({*every_path, *wanted}):
         path = directory / name
@@ -108,9 +123,11 @@ def plan(
 
 
 def apply(changes: Iterable[FileChange], files: FileOps | None = None, *, prune: bool = True) -> None:
-    """Make the changes, durable when it returns; one that was cut off can be done again. Raises DropInError.
+    """Apply the changes durably. An interrupted call can be repeated.
 
-    prune: also remove a directory that has become empty.
+    prune: also remove directories that become empty.
+
+    Raises DropInError.
     """
     files = files or FileOps()
     for change in changes:
@@ -129,9 +146,9 @@ def _read(path: Path, mark: str) -> str | None:
     except FileNotFoundError:
         return None
     except OSError as error:
-        raise DropInError(f"{path}: {error.strerror}", hint="expected a plain file, or none") from error
+        raise DropInError(f"{path}: {error.strerror}", hint="the path must be a regular file or not exist") from error
     if not text.startswith(mark):
-        raise DropInError(f"{path}: not written by pinfold", hint="move it away, or give it another name, first")
+        raise DropInError(f"{path}: not written by pinfold", hint="move or rename the file first")
     return text
 
 

@@ -1,7 +1,7 @@
-"""The socket of a container runtime with NRI: a thread that registers there and passes on what the runtime tells of containers.
+"""An NRI client: a thread that registers with the container runtime and forwards its container events.
 
-It only speaks the protocol, and comes back after every loss of the connection. The runtime sends one call at a time and waits for
-the answer; while it waits no other container of the node starts.
+It implements only the protocol, and reconnects whenever the connection is lost. The runtime sends one request at a
+time and waits for the response. While it waits, no other container on the node starts.
 """
 
 from __future__ import annotations
@@ -22,33 +22,31 @@ from agent.formats.nri import ContainerEvent, Event, MessageKind, MuxConnection,
 from agent.policy.cgroups.settings import Settings
 from agent.worker import Worker, backoff
 
-PLUGIN_NAME, PLUGIN_INDEX = "pinfold", "90"  # of several plugins the last word is best ours
+PLUGIN_NAME, PLUGIN_INDEX = "pinfold", "90"  # a high index, so that pinfold runs after other plugins
 _CHUNK = 256 << 10  # bytes
-_ANSWER_SECONDS = (
-    15.0  # for a registration, which waits for other plugins, and for the rest of a message that has begun
-)
+_TIMEOUT_SECONDS = 15.0  # for a registration, which waits for other plugins, and for the rest of a partial message
 _FIRST_WAIT_SECONDS, _LONGEST_WAIT_SECONDS = 0.1, 5.0
-_ABSENT_WAIT_SECONDS = 0.5  # while no runtime listens: k3s starts its first pods a second or two after its runtime
-_STEADY_SECONDS = 10.0  # a connection that has held for so long is taken up again at once
-_SWITCHES = (
-    "switch NRI on in the runtime and restart it: containerd 1.7 has `disable = false` in "
-    '[plugins."io.containerd.nri.v1.nri"], CRI-O `enable_nri = true` in [crio.nri]'
+_ABSENT_WAIT_SECONDS = 0.5  # while the runtime is down: k3s starts its first pods a second or two after its runtime
+_STEADY_SECONDS = 10.0  # after a connection has lasted this long, reconnect without backoff
+_ENABLE_NRI_HINT = (
+    "enable NRI in the runtime and restart it: for containerd 1.7, set `disable = false` in "
+    '[plugins."io.containerd.nri.v1.nri"]; for CRI-O, set `enable_nri = true` in [crio.nri]'
 )
 _log = logging.getLogger("pinfold")
 
 
 class RuntimeAbsentError(NRIError):
-    """No runtime listens at the socket."""
+    """No runtime is listening on the NRI socket."""
 
 
 class Subscriber(Protocol):
-    """Takes what the runtime tells. All calls come from the client's thread, one after another."""
+    """A receiver of the runtime's NRI events. Its methods are called sequentially from the client's thread."""
 
     def connected(self, runtime: Runtime) -> Collection[Event]:
-        """A runtime has taken the plugin; which events it shall send."""
+        """Handle a successful registration, and return the events to subscribe to."""
 
     def listed(self, containers: Sequence[NRIContainer]) -> None:
-        """The containers that exist already. Events follow."""
+        """Handle the initial list of existing containers, which precedes all events."""
 
     def handle(self, event: ContainerEvent) -> Settings | None:
         """Handle one event while the runtime waits. Return the settings for a creation or an update, if any.
@@ -57,25 +55,25 @@ class Subscriber(Protocol):
         """
 
     def disconnected(self, error: NRIError) -> None:
-        """There is no connection. Called after every attempt."""
+        """Handle a lost connection or a failed connection attempt."""
 
 
 class NRIClient:
-    """path: the runtime's NRI socket."""
+    """A reconnecting client of the runtime's NRI socket at `path`."""
 
     def __init__(self, path: Path, subscriber: Subscriber) -> None:
         self._path = path
         self._subscriber = subscriber
         self._socket: socket.socket | None = None
-        self._worker = Worker("nri", self._run, lambda: _shut(self._socket))
+        self._worker = Worker("nri", self._run, lambda: _shut_down(self._socket))
 
     @property
     def running(self) -> bool:
-        """Whether the thread has not ended."""
+        """Whether the client's thread is running."""
         return self._worker.is_alive()
 
     def start(self) -> None:
-        """Begin to connect."""
+        """Start connecting in the background."""
         self._worker.start()
 
     def stop(self) -> None:
@@ -87,10 +85,10 @@ class NRIClient:
         while not self._worker.stopping.wait(wait):
             began = time.monotonic()
             try:
-                self._follow()
+                self._connect_and_serve()
             except NRIError as error:
                 problem = error
-            except Exception as error:  # noqa: BLE001 - a defect here must not end the connection for good
+            except Exception as error:  # noqa: BLE001 - a bug must not prevent reconnection
                 _log.error("the connection to NRI failed", exc_info=error)
                 problem = NRIError(
                     f"internal error: {type(error).__name__}", hint="please report this with the agent's log"
@@ -105,17 +103,17 @@ class NRIClient:
                 wait = backoff(failures, longest_seconds=longest, first_seconds=_FIRST_WAIT_SECONDS)
                 failures += 1
 
-    def _follow(self) -> None:
-        """Connect and answer until the connection ends, which is an error too. Raises NRIError."""
+    def _connect_and_serve(self) -> None:
+        """Connect and serve requests until the connection closes. Always raises NRIError."""
         with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM | socket.SOCK_CLOEXEC) as connection:
             self._socket = connection
-            connection.settimeout(_ANSWER_SECONDS)
+            connection.settimeout(_TIMEOUT_SECONDS)
             try:
                 connection.connect(str(self._path))
                 connection.sendall(nri.register_call(PLUGIN_NAME, PLUGIN_INDEX))
                 self._serve(connection)
             except TimeoutError as error:
-                raise NRIError(f"{self._path}: no answer within {_ANSWER_SECONDS:g} s") from error
+                raise NRIError(f"{self._path}: timed out after {_TIMEOUT_SECONDS:g} s") from error
             except OSError as error:
                 raise _unreachable(self._path, error) from error
             finally:
@@ -127,12 +125,18 @@ class NRIClient:
             for message in reader.feed(data):
                 if reply := session.reply(message):
                     connection.sendall(reply)
-            connection.settimeout(_ANSWER_SECONDS if reader.amid_message or not session.listed else None)
-        raise NRIError(f"{self._path}: the runtime has closed the connection", hint="its log says why, if it runs")
+            connection.settimeout(_TIMEOUT_SECONDS if reader.amid_message or not session.listed else None)
+        raise NRIError(
+            f"{self._path}: the runtime has closed the connection",
+            hint="check that the runtime is running, and see its log",
+        )
 
 
 class _Session:
-    """One connection's calls and their answers. listed: the runtime has listed its containers, so events follow."""
+    """The state of one NRI connection.
+
+    listed: whether the runtime has sent its initial container list.
+    """
 
     def __init__(self, subscriber: Subscriber) -> None:
         self._subscriber = subscriber
@@ -140,12 +144,12 @@ class _Session:
         self.listed = False
 
     def reply(self, message: nri.WireMessage) -> bytes:
-        """What to send back, b"" for nothing. Raises NRIError."""
+        """Return the response to a message; b"" if it needs none. Raises NRIError."""
         if message.connection is MuxConnection.PLUGIN_CALLS and message.kind is MessageKind.ANSWER:
-            nri.check_answer(message)  # of the registration: we call nothing else
+            nri.check_answer(message)  # the response to the registration, the plugin's only request
             return b""
         if message.connection is not MuxConnection.RUNTIME_CALLS or message.kind is not MessageKind.REQUEST:
-            raise NRIError(f"an unexpected {message.kind.name.lower()} on connection {message.connection}")
+            raise NRIError(f"unexpected {message.kind.name.lower()} on connection {message.connection}")
         call = nri.read_call(message)
         if call.method == "Configure":
             events = self._subscriber.connected(nri.read_configure(call.payload))
@@ -164,12 +168,12 @@ class _Session:
                 else nri.unknown_method(call)
             )
         try:
-            return nri.answer(call, self._handled(event))
+            return nri.answer(call, self._handle_event(event))
         except nri.CreationRejectedError as error:
             return nri.rejection(call, error)
 
-    def _handled(self, event: ContainerEvent) -> Message | None:
-        """A defect here must not keep a container from starting."""
+    def _handle_event(self, event: ContainerEvent) -> Message | None:
+        """Pass an event to the subscriber and return the response. A bug is logged and does not block the container's start."""
         try:
             settings = self._subscriber.handle(event)
         except nri.CreationRejectedError:
@@ -185,9 +189,9 @@ class _Session:
 
 
 def check_socket(path: Path) -> NRIError | None:
-    """Why no runtime can be reached there; None where one listens. Nothing is sent."""
+    """Try to connect to the NRI socket, and return the error or None. Nothing is sent."""
     with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM | socket.SOCK_CLOEXEC) as connection:
-        connection.settimeout(_ANSWER_SECONDS)
+        connection.settimeout(_TIMEOUT_SECONDS)
         try:
             connection.connect(str(path))
         except OSError as error:
@@ -198,16 +202,16 @@ def check_socket(path: Path) -> NRIError | None:
 def _unreachable(path: Path, error: OSError) -> NRIError:
     match error.errno:
         case errno.ENOENT:
-            return RuntimeAbsentError(f"{path}: there is no such socket", hint=_SWITCHES)
+            return RuntimeAbsentError(f"{path}: socket not found", hint=_ENABLE_NRI_HINT)
         case errno.ECONNREFUSED:
-            return RuntimeAbsentError(f"{path}: no runtime listens there", hint="check that the container runtime runs")
+            return RuntimeAbsentError(f"{path}: connection refused", hint="check that the container runtime is running")
         case errno.EACCES | errno.EPERM:
-            return NRIError(f"{path}: not permitted", hint="run the agent as root: the socket is root's alone")
+            return NRIError(f"{path}: not permitted", hint="run the agent as root: only root can access the socket")
         case _:
             return NRIError(f"{path}: {error.strerror or error}")
 
 
-def _shut(connection: socket.socket | None) -> None:
+def _shut_down(connection: socket.socket | None) -> None:
     if connection is not None:
         with contextlib.suppress(OSError):  # closed meanwhile, or not connected yet
             connection.shutdown(socket.SHUT_RDWR)

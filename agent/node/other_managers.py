@@ -1,5 +1,7 @@
-"""Other programs that give CPUs to the containers of this node: two of them undo each other's work. The kubelet has a page of its
-own, `agent.daemon.kubelet_policy`."""
+"""Detects other programs that pin this node's containers, and would conflict with pinfold.
+
+The kubelet's own managers are handled in `agent.daemon.kubelet_policy`.
+"""
 
 from __future__ import annotations
 
@@ -10,7 +12,11 @@ from pathlib import Path
 
 @dataclass(frozen=True, slots=True)
 class OtherManager:
-    """A running program. what: what it does. hint: what to do about it."""
+    """A running program that conflicts with pinfold.
+
+    what: a description of the conflict.
+    hint: how to resolve it.
+    """
 
     name: str
     pid: int
@@ -18,45 +24,50 @@ class OtherManager:
     hint: str
 
     def __str__(self) -> str:
-        return f"{self.name} runs (process {self.pid}): it {self.what}"
+        return f"{self.name} is running (process {self.pid}): it {self.what}"
 
 
-_ONE_OF_TWO = "run one of the two"
-# by the name of the process, which the kernel cuts after 15 characters
+_RUN_ONLY_ONE_HINT = "run either this program or pinfold, not both"
+# by process name, which the kernel truncates to 15 characters
 PINNING_PROGRAMS = {
     "koordlet": (
-        "gives the same CPUs to pods, as the kubelet's policy is none",
-        "turn off CPUSetAllocator of its runtime hooks, or run one of the two",
+        "allocates the same CPUs to pods, because the kubelet's CPU Manager policy is none",
+        "disable its CPUSetAllocator runtime hook, or run either koordlet or pinfold",
     ),
     "nri-resource-po": (
-        "gives the same CPUs to containers",
-        _ONE_OF_TWO,
+        "allocates the same CPUs to containers",
+        _RUN_ONLY_ONE_HINT,
     ),  # nri-resource-policy-balloons and its relatives
     "dracpu": (  # dra-driver-cpu
         "pins the containers that have a CPU claim, and pinfold moves them back to the shared pool",
-        _ONE_OF_TWO,
+        _RUN_ONLY_ONE_HINT,
     ),
-    "cri-resmgr": ("gives the same CPUs to containers", _ONE_OF_TWO),
+    "cri-resmgr": ("allocates the same CPUs to containers", _RUN_ONLY_ONE_HINT),
 }
-_SECOND = (
+_SECOND_AGENT = (
     "is a second pinfold, and both write the cgroups of this node",
-    "stop one of the two: a service and a DaemonSet pod, for example",
+    "stop one of them; for example, do not run both the systemd service and the DaemonSet",
 )
 
 
 def other_managers(proc: Path, own: Collection[int] = ()) -> Iterator[OtherManager]:
-    """own: processes of this node's pinfold. Those in other PID namespaces are other nodes', as those of kind are."""
+    """Yield the running programs that conflict with pinfold.
+
+    Agents in other PID namespaces belong to other nodes, as with kind, and are ignored.
+
+    own: the PIDs of this node's own agent.
+    """
     here = _namespace(proc / "self")
     for process in sorted(proc.glob("[0-9]*"), key=lambda path: int(path.name)):
         name, pid = _text(process / "comm").strip(), int(process.name)
         if name in PINNING_PROGRAMS:
             yield OtherManager(name, pid, *PINNING_PROGRAMS[name])
         elif pid not in own and _is_agent(_text(process / "cmdline").split("\0")) and _namespace(process) in ("", here):
-            yield OtherManager("pinfold", pid, *_SECOND)
+            yield OtherManager("pinfold", pid, *_SECOND_AGENT)
 
 
 def _is_agent(words: Sequence[str]) -> bool:
-    """Whether a command line is that of `pinfold run`, also as `python -m agent run`, with a backend that writes."""
+    """Return whether a command line is `pinfold run` or `python -m agent run`, with a backend that writes cgroups."""
     names = [word.rpartition("/")[2] for word in words[:4]]
     if names[0].startswith("python"):
         names = names[2:] if names[1:2] == ["-m"] and names[2:3] == ["agent"] else names[1:]

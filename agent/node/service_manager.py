@@ -1,4 +1,4 @@
-"""Talking to systemd: readiness, reload, status, watchdog (sd_notify(3), protocol of the NOTIFY_SOCKET datagram socket)."""
+"""Sends readiness, reload, status and watchdog notifications to systemd through NOTIFY_SOCKET (sd_notify(3))."""
 
 from __future__ import annotations
 
@@ -8,13 +8,15 @@ import time
 from collections.abc import Mapping
 from dataclasses import dataclass
 
-_PATIENCE_SECONDS = 0.2  # where systemd does not read what it is told
+_SEND_TIMEOUT_SECONDS = 0.2  # in case systemd does not read the socket
 
 
 @dataclass(frozen=True, slots=True)
 class ServiceManager:
-    """address: NOTIFY_SOCKET, "" without a service manager. watchdog_seconds: the longest silence that systemd allows,
-    None if it does not watch.
+    """The sd_notify connection to systemd.
+
+    address: NOTIFY_SOCKET; "" without a service manager.
+    watchdog_seconds: the watchdog timeout; None if the watchdog is disabled.
     """
 
     address: str = ""
@@ -22,7 +24,7 @@ class ServiceManager:
 
     @classmethod
     def of(cls, environment: Mapping[str, str], pid: int) -> ServiceManager:
-        """What the environment says. A watchdog meant for another process is not ours."""
+        """Create an instance from the environment variables. A watchdog meant for another PID is ignored."""
         watchdog = None
         if environment.get("WATCHDOG_USEC", "").isdecimal() and environment.get("WATCHDOG_PID", str(pid)) == str(pid):
             watchdog = int(environment["WATCHDOG_USEC"]) / 1_000_000
@@ -32,7 +34,7 @@ class ServiceManager:
         self._send(f"READY=1\nSTATUS={_line(status)}")
 
     def reloading(self) -> None:
-        """Type=notify-reload wants the time, to tell this reload from an earlier one."""
+        """Report a reload. Type=notify-reload requires a timestamp to distinguish it from earlier reloads."""
         self._send(f"RELOADING=1\nMONOTONIC_USEC={time.monotonic_ns() // 1000}")
 
     def stopping(self) -> None:
@@ -42,7 +44,7 @@ class ServiceManager:
         self._send(f"STATUS={_line(status)}")
 
     def alive(self) -> None:
-        """Feed the watchdog."""
+        """Send a watchdog keep-alive."""
         if self.watchdog_seconds is not None:
             self._send("WATCHDOG=1")
 
@@ -51,16 +53,16 @@ class ServiceManager:
             return
         address = "\0" + self.address[1:] if self.address.startswith("@") else self.address
         with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM | socket.SOCK_CLOEXEC) as out:
-            out.settimeout(_PATIENCE_SECONDS)
+            out.settimeout(_SEND_TIMEOUT_SECONDS)
             try:
                 out.connect(address)
                 out.sendall(message.encode())
             except OSError:
-                return  # the service manager is away; it asks again when it is back, and the agent must go on
+                return  # systemd is unreachable; the agent must keep running without it
 
 
 def from_environment() -> ServiceManager:
-    """The service manager that started this process."""
+    """Return the service manager that started this process."""
     return ServiceManager.of(os.environ, os.getpid())
 
 

@@ -1,4 +1,4 @@
-"""The services that `pinfold pin` accepts, and the drop-in that places one in its slice."""
+"""Validates the services that `pinfold pin` accepts, and locates the drop-in that moves one into its slice."""
 
 from __future__ import annotations
 
@@ -24,13 +24,13 @@ class ServiceError(BadInputError):
 def service_name(text: str) -> str:
     """Return the full name of a service; as with systemctl, ".service" is optional. Raises ServiceError."""
     if text.endswith(_OTHER_TYPES):
-        raise ServiceError(f"{text} is not a service", hint="name the .service unit that runs the program")
+        raise ServiceError(f"{text} is not a service", hint="specify the .service unit that runs the program")
     name = text if text.endswith(".service") else f"{text}.service"
     if len(name) > _MAX_NAME or not _NAME.fullmatch(name):
         hint = "copy the name from `systemctl list-units --all`, and quote it if it contains a backslash"
         raise ServiceError(f"{text[:_MAX_NAME]!r} is not a valid unit name", hint=hint)
     if name.partition("@")[2] == ".service":
-        raise ServiceError(f"{name} is a template", hint=f"name one instance, such as {name.replace('@', '@main')}")
+        raise ServiceError(f"{name} is a template", hint=f"specify an instance, such as {name.replace('@', '@main')}")
     return name
 
 

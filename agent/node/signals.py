@@ -1,4 +1,4 @@
-"""Acts on signals at once, also on one that comes just before the main thread begins to wait."""
+"""Handles signals without delay, including one that arrives just before the main thread blocks."""
 
 from __future__ import annotations
 
@@ -9,22 +9,26 @@ from collections.abc import Callable, Mapping
 
 
 def act_on(actions: Mapping[signal.Signals, Callable[[], None]]) -> None:
-    """Call the action of a signal when it comes, in a thread of its own. Called once, by the main thread.
+    """Run each signal's action in a dedicated thread when the signal arrives. Call this once, from the main thread.
 
-    Python runs a signal's handler when the main thread is back from its wait. A signal that comes just before the wait, or that
-    the kernel gives to another thread, does not end the wait: `signal.set_wakeup_fd` reports it all the same.
+    Python runs a signal handler only when the main thread returns from a blocking call. A signal that arrives just before
+    that call, or is delivered to another thread, does not interrupt it, but `signal.set_wakeup_fd` still reports it.
     """
-    ours, pythons = socket.socketpair()
-    pythons.setblocking(False)
+    read_end, write_end = socket.socketpair()
+    write_end.setblocking(False)
     for number in actions:
         signal.signal(number, lambda *_: None)
-    signal.set_wakeup_fd(pythons.fileno(), warn_on_full_buffer=False)
-    threading.Thread(target=_follow, args=(ours, pythons, dict(actions)), name="signals", daemon=True).start()
+    signal.set_wakeup_fd(write_end.fileno(), warn_on_full_buffer=False)
+    threading.Thread(
+        target=_dispatch_signals, args=(read_end, write_end, dict(actions)), name="signals", daemon=True
+    ).start()
 
 
-def _follow(ours: socket.socket, _pythons: socket.socket, actions: Mapping[int, Callable[[], None]]) -> None:
-    """Both ends live as long as this thread."""
-    while numbers := ours.recv(64):
+def _dispatch_signals(
+    read_end: socket.socket, _write_end: socket.socket, actions: Mapping[int, Callable[[], None]]
+) -> None:
+    """Run the action of each signal received. The unused argument keeps the wakeup socket's write end open."""
+    while numbers := read_end.recv(64):
         for number in numbers:
             if number in actions:
                 actions[number]()

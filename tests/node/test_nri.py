@@ -167,7 +167,7 @@ def test_a_refused_registration_has_the_runtimes_words(runtime: FakeRuntime, rec
 
 
 def test_a_silent_runtime_is_given_up(runtime: FakeRuntime, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(client, "_ANSWER_SECONDS", 0.2)
+    monkeypatch.setattr(client, "_TIMEOUT_SECONDS", 0.2)
     recorder = Recorder()
     plugin = NRIClient(tmp_path / "nri.sock", recorder)
     plugin.start()
@@ -180,7 +180,7 @@ def test_a_message_without_an_end_is_given_up(
     runtime: FakeRuntime, recorder: Recorder, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     runtime.shake_hands()
-    monkeypatch.setattr(client, "_ANSWER_SECONDS", 0.2)
+    monkeypatch.setattr(client, "_TIMEOUT_SECONDS", 0.2)
     runtime.send_bytes(bytes(2))
     assert runtime.plugin_has_gone()
     recorder.next_of("listed")

@@ -1,1 +1,1 @@
-"""This node's kubelet. `locate` is the entry point; a new distribution is a row in `distributions`."""
+"""Discovery of this node's kubelet. `locate` is the entry point; to add a distribution, add a row in `distributions`."""

@@ -1,4 +1,7 @@
-"""Where each distribution keeps its kubelet. `source` names what each row was checked against; docs/reference/distributions.md has more."""
+"""The kubelet's default paths and systemd units in each Kubernetes distribution.
+
+`source` names the upstream code that each row was checked against. See also docs/reference/distributions.md.
+"""
 
 from __future__ import annotations
 
@@ -11,7 +14,7 @@ _RANCHER_CONTAINERD = "/run/k3s/containerd/containerd.sock"
 
 
 class Launcher(Enum):
-    """What gives the kubelet its flags."""
+    """The mechanism that passes command-line flags to the kubelet."""
 
     DIRECT = auto()  # its own command line
     RANCHER = auto()  # k3s or RKE2: `kubelet-arg` in their configuration and command line
@@ -26,11 +29,11 @@ class Distribution:
     name: str
     source: str
     launcher: Launcher = Launcher.DIRECT
-    processes: tuple[str, ...] = ()  # programs with a kubelet inside, by `comm`
+    processes: tuple[str, ...] = ()  # process names (`comm`) of programs that embed a kubelet
     units: tuple[str, ...] = ("kubelet.service",)  # glob patterns
     config: str = ""  # the kubelet's --config
     generated: bool = False  # that file is rewritten at each start, so it does not predict the next one
-    data: str = ""  # the launcher's own directory
+    data: str = ""  # the distribution's data directory
     runtime: str = _CONTAINERD
 
 

@@ -1,4 +1,7 @@
-"""A kubelet's command line as keys of its KubeletConfiguration (cmd/kubelet/app/options, and spf13/pflag for the forms)."""
+"""Translates the kubelet's command-line flags into KubeletConfiguration keys.
+
+Sources: cmd/kubelet/app/options, and spf13/pflag for the flag syntax.
+"""
 
 from __future__ import annotations
 
@@ -9,9 +12,12 @@ from typing import Any
 
 @dataclass(frozen=True, slots=True)
 class KubeletFlags:
-    """config, config_dir, root_dir: paths as they were given, "" without. values: keys of KubeletConfiguration.
+    """The parsed command line of a kubelet.
 
-    flags: which flag set each of these. malformed: flags that a kubelet refuses, one sentence each.
+    config, config_dir, root_dir: the paths as specified; "" if the flag is absent.
+    values: the KubeletConfiguration keys that the flags set.
+    flags: the flag that set each of these keys.
+    malformed: one message for each flag that the kubelet would reject.
     """
 
     config: str = ""
@@ -23,7 +29,10 @@ class KubeletFlags:
 
 
 def parse_kubelet_flags(arguments: Sequence[str]) -> KubeletFlags:
-    """arguments: without the program's name. Of a flag that is given several times the last one counts, maps and lists add up."""
+    """Parse the kubelet's arguments, excluding the program name.
+
+    If a flag is repeated, the last value wins, except that maps and lists are merged.
+    """
     paths: dict[str, str] = {}
     values: dict[str, Any] = {}
     flags: dict[str, str] = {}
@@ -51,7 +60,10 @@ def parse_kubelet_flags(arguments: Sequence[str]) -> KubeletFlags:
 
 
 def _pairs(arguments: Sequence[str]) -> Iterator[tuple[str, str]]:
-    """Every flag that matters here: --name=value or --name value, with `_` for `-` where somebody likes that."""
+    """Yield the name and value of each relevant flag.
+
+    Both `--name=value` and `--name value` are accepted, and `_` may replace `-` in a name.
+    """
     left = iter(arguments)
     for argument in left:
         if argument == "--":
@@ -60,7 +72,7 @@ def _pairs(arguments: Sequence[str]) -> Iterator[tuple[str, str]]:
             continue
         name, given, text = argument[2:].partition("=")
         name = name.replace("_", "-")
-        if name in _KEYS and _KEYS[name][1] is _boolean:  # a following word is never its value
+        if name in _KEYS and _KEYS[name][1] is _boolean:  # a boolean flag never consumes the next argument
             yield name, text if given else "true"
         elif name in _PATHS or name in _KEYS:
             yield name, text if given else next(left, "")
@@ -78,7 +90,7 @@ def _thresholds(text: str) -> dict[str, str]:
 
 
 def _one_pair(text: str) -> dict[str, str]:
-    """The options of the CPU manager come one by one: their values may have commas."""
+    """Parse a single name=value pair. CPU Manager options use one flag each, because their values may contain commas."""
     name, found, value = text.partition("=")
     if not found:
         raise ValueError("expected name=value")
@@ -99,7 +111,7 @@ def _gates(text: str) -> dict[str, bool]:
 
 
 def _reserved_memory(text: str) -> list[dict[str, Any]] | None:
-    """`0:memory=1Gi,hugepages-2Mi=4Mi;1:memory=1Gi`; an empty text leaves the files' value."""
+    """Parse a value such as `0:memory=1Gi,hugepages-2Mi=4Mi;1:memory=1Gi`. Return None (no override) if it is empty."""
     if not text:
         return None
     found = []

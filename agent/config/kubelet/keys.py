@@ -1,4 +1,4 @@
-"""The top-level keys of KubeletConfiguration (kubelet.config.k8s.io/v1beta1, Kubernetes 1.37), by what pinfold does with them."""
+"""The top-level keys of KubeletConfiguration (kubelet.config.k8s.io/v1beta1, Kubernetes 1.37), grouped by use."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ MANAGER_KEYS = (
 RESERVATION_KEYS = ("systemReserved", "kubeReserved", "evictionHard")
 KUBELET_KEYS = (*MANAGER_KEYS, *RESERVATION_KEYS, "featureGates")
 
-# Facts about the node that the kubelet keeps deciding beside pinfold.
+# Node settings that the kubelet still owns when pinfold runs.
 NODE_KEYS = (
     "cpuCFSQuota",
     "cpuCFSQuotaPeriod",
@@ -28,8 +28,9 @@ NODE_KEYS = (
     "address",
 )
 
-# These change neither a cgroup file that pinfold writes nor allocatable CPUs, memory or pods. The exceptions need no value:
-# cgroupDriver shows in the cgroups' names, and mergeDefaultEvictionSettings is applied to evictionHard.
+# These keys affect neither the cgroup files that pinfold writes nor allocatable CPUs, memory or pods. There are two
+# exceptions, whose values are not needed: cgroupDriver is detected from the cgroup names, and
+# mergeDefaultEvictionSettings is applied to evictionHard.
 _OTHER_KEYS = """
 enableServer staticPodPath podLogsDir syncFrequency fileCheckFrequency httpCheckFrequency staticPodURL
 staticPodURLHeader port readOnlyPort tlsCertFile tlsPrivateKeyFile tlsCipherSuites tlsCurvePreferences tlsMinVersion

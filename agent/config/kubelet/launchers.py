@@ -1,4 +1,4 @@
-"""The command line that k3s, RKE2, k0s or MicroK8s gives its kubelet, reconstructed from the distribution's own files."""
+"""Reconstructs the kubelet's command line from the configuration files of k3s, RKE2, k0s or MicroK8s."""
 
 from __future__ import annotations
 
@@ -12,14 +12,17 @@ from agent.config.kubelet.distributions import Distribution, Launcher
 from agent.config.kubelet.units import reachable, read_text
 from agent.config.yaml_file import ConfigError, read_yaml
 
-# k3s copies what `config` and `config-dir` name into its own drop-in directory, under these names
+# k3s copies the paths in `config` and `config-dir` into its own drop-in directory under these names
 _RANCHER_COPIES = {"config": "10-cli-config.conf", "config-dir": "20-cli-config-dir"}
 _KUBELET_ARG = "kubelet-arg"
 
 
 @dataclass(frozen=True, slots=True)
 class Launch:
-    """A kubelet's arguments. `originals` maps drop-ins that are copied at each start to the paths that they come from."""
+    """The arguments with which a distribution starts its kubelet.
+
+    originals: the source path of each drop-in that the distribution copies at every start, by drop-in name.
+    """
 
     arguments: tuple[str, ...]
     originals: Mapping[str, str] = field(default_factory=dict)
@@ -46,7 +49,7 @@ def launch_of(
     assert_never(distribution.launcher)
 
 
-def _values(command: Sequence[str], *names: str) -> list[str]:
+def _flag_values(command: Sequence[str], *names: str) -> list[str]:
     """Return the values of a flag, written as `NAME=VALUE` or `NAME VALUE`."""
     found, words = [], iter(command)
     for word in words:
@@ -56,31 +59,34 @@ def _values(command: Sequence[str], *names: str) -> list[str]:
     return found
 
 
-def _last(command: Sequence[str], *names: str) -> str:
-    return next(reversed(_values(command, *names)), "")
+def _last_flag_value(command: Sequence[str], *names: str) -> str:
+    return next(reversed(_flag_values(command, *names)), "")
 
 
-def _below(root: Path, path: str) -> Path:
+def _host_path(root: Path, path: str) -> Path:
     return root / path.lstrip("/")
 
 
 def _rancher(distribution: Distribution, root: Path, command: Sequence[str], environment: Mapping[str, str]) -> Launch:
     program = PurePosixPath(distribution.data).name
-    file = environment.get(f"{program.upper()}_CONFIG_FILE") or next(iter(_values(command, "--config", "-c")), "")
+    file = environment.get(f"{program.upper()}_CONFIG_FILE") or next(iter(_flag_values(command, "--config", "-c")), "")
     if "://" in file:
         raise ConfigError(f"{distribution.name} reads its configuration from a URL")
-    settings = _rancher_settings(_below(root, file or f"/etc/rancher/{program}/config.yaml"), required=bool(file))
-    data = _last(command, "--data-dir", "-d") or next(reversed(settings.get("data-dir", ())), distribution.data)
+    settings = _rancher_settings(_host_path(root, file or f"/etc/rancher/{program}/config.yaml"), required=bool(file))
+    data = _last_flag_value(command, "--data-dir", "-d") or next(
+        reversed(settings.get("data-dir", ())), distribution.data
+    )
     given = [
-        each.removeprefix("--") for each in (*settings.get(_KUBELET_ARG, ()), *_values(command, f"--{_KUBELET_ARG}"))
+        each.removeprefix("--")
+        for each in (*settings.get(_KUBELET_ARG, ()), *_flag_values(command, f"--{_KUBELET_ARG}"))
     ]
     pairs = [
         (name.rstrip("+-"), text if found else "true") for name, found, text in (each.partition("=") for each in given)
     ]
     endpoint = "container-runtime-endpoint"
-    pairs[:0] = [(endpoint, each) for each in (*settings.get(endpoint, ()), *_values(command, f"--{endpoint}"))]
+    pairs[:0] = [(endpoint, each) for each in (*settings.get(endpoint, ()), *_flag_values(command, f"--{endpoint}"))]
     drop_ins = f"{data}/agent/etc/kubelet.conf.d"
-    if not reachable(_below(root, drop_ins)):  # older releases pass everything as flags
+    if not reachable(_host_path(root, drop_ins)):  # older releases pass everything as flags
         return Launch(tuple(f"--{name}={text}" for name, text in pairs))
     flags = (f"--{name}={text}" for name, text in pairs if name not in _RANCHER_COPIES)
     originals = {_RANCHER_COPIES[name]: text for name, text in pairs if name in _RANCHER_COPIES}
@@ -101,7 +107,7 @@ def _rancher_settings(file: Path, *, required: bool) -> Mapping[str, list[str]]:
 
 
 def _rancher_files(file: Path, *, required: bool) -> Iterator[Path]:
-    """A file that is merely hidden from this process must not count as missing."""
+    """Yield the configuration file and its drop-ins. Raises ConfigError if they are inaccessible rather than missing."""
     try:
         names = {each.name for each in file.parent.iterdir()}
         drop_ins = sorted(file.with_name(f"{file.name}.d").iterdir()) if f"{file.name}.d" in names else []
@@ -118,23 +124,25 @@ def _k0s(distribution: Distribution, root: Path, command: Sequence[str]) -> Laun
     has_worker = any(word.removesuffix("=true") in ("worker", "--enable-worker", "--single") for word in command)
     if not has_worker:
         return None
-    data = _last(command, "--data-dir") or distribution.data
+    data = _last_flag_value(command, "--data-dir") or distribution.data
     files = (distribution.config, f"{data}/kubelet-config.yaml")  # the second one before 1.32
-    config = next((each for each in files if reachable(_below(root, each))), files[0])
-    own = (f"--root-dir={_last(command, '--kubelet-root-dir') or f'{data}/kubelet'}", f"--config={config}")
-    return Launch((*own, *_last(command, "--kubelet-extra-args").split()))
+    config = next((each for each in files if reachable(_host_path(root, each))), files[0])
+    own = (f"--root-dir={_last_flag_value(command, '--kubelet-root-dir') or f'{data}/kubelet'}", f"--config={config}")
+    return Launch((*own, *_last_flag_value(command, "--kubelet-extra-args").split()))
 
 
 def _kubelite(distribution: Distribution, root: Path, command: Sequence[str]) -> Launch:
-    """kubelite drops all quotes, splits at spaces, and then expands the snap's variables."""
+    """Parse the arguments file as kubelite does: remove quotes, split at spaces, then expand the snap's variables."""
     variables = {
         "SNAP": "/snap/microk8s/current",
         "SNAP_DATA": f"{distribution.data}/current",
         "SNAP_COMMON": f"{distribution.data}/common",
     }
-    file = _below(root, _last(command, "--kubelet-args-file") or f"{variables['SNAP_DATA']}/args/kubelet")
+    file = _host_path(
+        root, _last_flag_value(command, "--kubelet-args-file") or f"{variables['SNAP_DATA']}/args/kubelet"
+    )
     if not (text := read_text(file)):
-        raise ConfigError(f"{file}: is missing, empty or unreadable")
+        raise ConfigError(f"{file}: file is missing, empty or unreadable")
     lines = (line for line in map(str.strip, text.splitlines()) if not line.startswith("#"))
     words = re.sub("['\"]", "", " ".join(lines)).split()
     return Launch(tuple(re.sub(r"\$\{?(\w+)\}?", lambda found: variables.get(found[1], ""), word) for word in words))

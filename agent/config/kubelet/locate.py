@@ -1,6 +1,6 @@
-"""Locates this node's kubelet: its process or unit, its root directory, its effective settings and its runtime's socket.
+"""Locates this node's kubelet: its process or unit, root directory, effective settings and runtime socket.
 
-Settings that were not found are never taken for defaults: they are None, and `Kubelet.problem` says why.
+Settings that were not found are never replaced by defaults: they are None, and `Kubelet.problem` has the reason.
 """
 
 from __future__ import annotations
@@ -18,14 +18,14 @@ from agent.config.yaml_file import ConfigError
 _STATE_FILE = "cpu_manager_state"  # every kubelet writes it, whatever its policy
 _CRI_O = ("/run/crio/crio.sock", "/var/run/crio/crio.sock")
 SETTINGS_HINT = (
-    "let the account of sources.kubelet get nodes/configz, or name the kubelet's file with kubeletConfig "
-    "and its --root-dir with node.kubeletRoot (docs/reference/distributions.md)"
+    "allow the account of sources.kubelet to get nodes/configz, or set kubeletConfig to the kubelet's config file "
+    "and node.kubeletRoot to its --root-dir; see `pinfold docs distributions`"
 )
 
 
 @dataclass(frozen=True, slots=True)
 class Kubelet:
-    """What is known about this node's kubelet."""
+    """The discovered process, paths and settings of this node's kubelet."""
 
     directory: Path  # its root directory, as this process sees it
     start: KubeletStart | None = None  # None if neither a process nor a unit was found
@@ -33,26 +33,26 @@ class Kubelet:
     on_disk: KubeletConfig | None = None  # from its files and flags; may lack flags, see `KubeletStart.gap`
     live: KubeletConfig | None = None  # from /configz
     problem: str = ""  # why its settings cannot be found on disk
-    socket: str = ""  # a runtime's socket that exists at a usual path
+    socket: str = ""  # a container runtime socket found at a well-known path
 
     @property
     def runs(self) -> bool:
-        """Whether it is running."""
+        """Whether the kubelet is running."""
         return self.live is not None or (self.start is not None and self.start.runs)
 
     @property
     def is_present(self) -> bool:
-        """Whether there is any sign of a kubelet."""
+        """Whether a kubelet's process, unit, settings or state file was found."""
         return self.start is not None or self.settings is not None or reachable(self.directory / _STATE_FILE)
 
     @property
     def settings(self) -> KubeletConfig | None:
-        """Its effective settings; None if they were not found."""
+        """The kubelet's effective settings; None if they were not found."""
         return self.live or (None if self.problem else self.on_disk)
 
     @property
     def runtime(self) -> str:
-        """The runtime's socket that it is configured with, or else its distribution's; "" if unknown."""
+        """The kubelet's container runtime socket, or else the distribution's default; "" if unknown."""
         found = self.live or self.on_disk
         configured = str(found.node.get("containerRuntimeEndpoint", "")) if found is not None else ""
         distribution = self.start.distribution if self.start is not None else None
@@ -72,30 +72,30 @@ class Kubelet:
 def locate_kubelet(
     config: Config, configz: bytes = b"", *, stopped: bool = False, earlier: KubeletStart | None = None
 ) -> Kubelet:
-    """Return what can be found out about the kubelet. Raises nothing.
+    """Discover this node's kubelet. Never raises; errors are reported in `Kubelet.problem`.
 
-    configz: its response to GET /configz, which is preferred to its files.
-    stopped: ignore its process, and so return what can be found after it has been stopped.
-    earlier: how it ran before. In a container, only this leads to the files and the unit of a kubelet that is down.
+    configz: the kubelet's response to GET /configz, which takes precedence over its files.
+    stopped: ignore the kubelet's process, and use only what remains after it has been stopped.
+    earlier: a previous result. Inside a container, this is the only way to find the files and unit of a stopped kubelet.
     """
     root = Path(config.node.root)
     configured = root / config.node.kubeletRoot.lstrip("/")
     start = (installed_kubelet if stopped else kubelet_start)(root, configured)
     if start is None and earlier is not None:
         start = installed_kubelet(earlier.root, configured) or replace(earlier, runs=False)
-    directory = _directory(configured, start, is_explicit="kubeletRoot" in config.node.model_fields_set)
+    directory = _root_directory(configured, start, is_explicit="kubeletRoot" in config.node.model_fields_set)
     file, drop_ins = _config_paths(config, directory, start)
-    problem = _gap(start) if start is not None and not config.has_kubelet_config else ""
+    problem = _incomplete_reason(start) if start is not None and not config.has_kubelet_config else ""
     try:
         on_disk = read_kubelet_config(file, drop_ins, start)
     except ConfigError as error:
         on_disk = None
-        problem = str(error) if start is not None else f"no process or systemd unit of a kubelet was found, and {error}"
-    return Kubelet(directory, start, file, on_disk, decode_configz(configz), problem, _socket(root, start))
+        problem = str(error) if start is not None else f"no kubelet process or systemd unit was found, and {error}"
+    return Kubelet(directory, start, file, on_disk, decode_configz(configz), problem, _find_runtime_socket(root, start))
 
 
-def _gap(start: KubeletStart) -> str:
-    """Return why the files and flags that can be read may not be all; "" if they are."""
+def _incomplete_reason(start: KubeletStart) -> str:
+    """Return why the kubelet's flags or drop-ins may be incomplete, or "" if they are complete."""
     if start.gap or start.flags is None:
         return start.gap or f"the command line of {start.origin} cannot be read"
     if start.flags.config_dir and not reachable(drop_ins := start.path(start.flags.config_dir)):
@@ -103,7 +103,7 @@ def _gap(start: KubeletStart) -> str:
     return ""
 
 
-def _directory(configured: Path, start: KubeletStart | None, *, is_explicit: bool) -> Path:
+def _root_directory(configured: Path, start: KubeletStart | None, *, is_explicit: bool) -> Path:
     """Return the kubelet's --root-dir, unless `configured` is a mount of it or was chosen by the admin."""
     if start is None or start.flags is None:
         return configured
@@ -132,7 +132,7 @@ def _config_paths(config: Config, directory: Path, start: KubeletStart | None) -
     return (None if flags is not None else usual), None
 
 
-def _socket(root: Path, start: KubeletStart | None) -> str:
+def _find_runtime_socket(root: Path, start: KubeletStart | None) -> str:
     own = () if start is None or start.distribution is None else (start.distribution.runtime,)
     paths = dict.fromkeys((*own, *(each.runtime for each in DISTRIBUTIONS), *_CRI_O))
     return next((path for path in paths if reachable(root / path.lstrip("/"))), "")

@@ -1,4 +1,4 @@
-"""A kubelet's configuration as the kubelet merges it: --config file < --config-dir < flags (cmd/kubelet/app/server.go)."""
+"""Merges the kubelet config as the kubelet does: --config file < --config-dir < flags (cmd/kubelet/app/server.go)."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from agent.errors import AgentError
 from agent.model.cpuset import CPUSet
 from agent.model.quantity import Quantity
 
-# what the kubelet adds where its file has no evictionHard, or mergeDefaultEvictionSettings: true
+# The kubelet's defaults, used if its file has no evictionHard or sets mergeDefaultEvictionSettings: true
 DEFAULT_EVICTION_HARD = {
     "memory.available": "100Mi",
     "nodefs.available": "10%",
@@ -27,11 +27,11 @@ DEFAULT_EVICTION_HARD = {
     "imagefs.available": "15%",
     "imagefs.inodesFree": "5%",
 }
-FLAG = "the kubelet's "  # begins the origin of a value that comes from a flag
+FLAG = "the kubelet's "  # prefix of the origin of a value that comes from a flag
 CONFIGZ = f"{FLAG}/configz"
-_LOOKALIKES = {  # a key of another kind of file -> what to do with that file
-    "kubeletconfig": "this is a response of /configz: extract the settings with `jq .kubeletconfig`",
-    "kubelet-arg": "this is a configuration of k3s or RKE2, which pinfold finds by itself: remove kubeletConfig",
+_WRONG_FILE_HINTS = {  # a key that identifies another kind of file -> the hint for that file
+    "kubeletconfig": "this is a /configz response: extract the settings with `jq .kubeletconfig`",
+    "kubelet-arg": "this is a k3s or RKE2 configuration, which pinfold detects automatically: remove kubeletConfig",
 }
 _Merged = tuple[dict[str, Any], dict[str, str]]  # a configuration, and the origin of each dotted key
 
@@ -53,16 +53,22 @@ def decode_configz(body: bytes) -> KubeletConfig | None:
     except (ValueError, TypeError, LookupError, RecursionError):
         return None
     return (
-        _selected(document, dict.fromkeys(document, CONFIGZ), []) if isinstance(document, dict) and document else None
+        _select_used_keys(document, dict.fromkeys(document, CONFIGZ), [])
+        if isinstance(document, dict) and document
+        else None
     )
 
 
 def read_kubelet_config(file: Path | None, directory: Path | None, start: KubeletStart | None = None) -> KubeletConfig:
-    """What a kubelet makes of its --config file, its --config-dir and its flags. Raises ConfigError.
+    """Merge the kubelet's --config file, --config-dir and flags.
 
-    start: how it is started; None where only the files count. A directory in place of the file is the --config-dir of a
-    kubelet without a file. The file gets the default eviction thresholds before the drop-ins lie over it, a kubelet without a
-    file gets none.
+    The default eviction thresholds are added to the file before the drop-ins are applied. Without a file there are none.
+
+    file: the --config file. A directory is treated as the --config-dir of a kubelet without a file.
+    directory: the --config-dir; by default the one in the flags of `start`.
+    start: the kubelet's command line; None to read only the files.
+
+    Raises ConfigError if a file is unreadable or invalid.
     """
     if file is not None and directory is None and reachable(file) and file.is_dir():
         file, directory = None, file
@@ -73,12 +79,12 @@ def read_kubelet_config(file: Path | None, directory: Path | None, start: Kubele
     warnings = list(_misspelt_keys(document, origins, file or directory))
     if start is not None and start.flags is not None:
         document, origins = _with_flags(document, origins, start.flags, start.origin)
-        warnings += [f"{start.origin}: {each}: the kubelet does not start with it" for each in start.flags.malformed]
-    return _selected(document, origins, warnings)
+        warnings += [f"{start.origin}: {each}: the kubelet rejects this flag" for each in start.flags.malformed]
+    return _select_used_keys(document, origins, warnings)
 
 
 def _config_dir(start: KubeletStart | None) -> Path | None:
-    """The directory that --config-dir names, if it exists."""
+    """Return the kubelet's --config-dir, if it exists."""
     if start is None or start.flags is None or not start.flags.config_dir:
         return None
     named = start.path(start.flags.config_dir)
@@ -90,7 +96,7 @@ def _originals(start: KubeletStart | None) -> Mapping[str, Path]:
 
 
 def _read_base(file: Path | None) -> _Merged:
-    """The --config file with the default eviction thresholds."""
+    """Read the --config file and add the default eviction thresholds."""
     if file is None:
         return {"evictionHard": {}}, {}
     document, lines = _read_file(file)
@@ -104,7 +110,7 @@ def _read_base(file: Path | None) -> _Merged:
 
 def _with_drop_in(document: Mapping[str, Any], origins: Mapping[str, str], drop_in: Path) -> _Merged:
     patch, lines = _read_file(drop_in)
-    kept = _without(origins, [key for key, value in patch.items() if not isinstance(value, dict)])
+    kept = _drop_nested_origins(origins, [key for key, value in patch.items() if not isinstance(value, dict)])
     return _merge_patch(document, patch), kept | {key: f"{drop_in}:{line}" for key, line in lines.items()}
 
 
@@ -116,26 +122,26 @@ def _misspelt_keys(document: Mapping[str, Any], origins: Mapping[str, str], sour
 
 
 def _with_flags(document: Mapping[str, Any], origins: Mapping[str, str], flags: KubeletFlags, source: str) -> _Merged:
-    """A flag replaces a whole map, except for feature gates."""
+    """Apply the command-line flags. A flag replaces a whole map, except for feature gates, which are merged."""
     gates = flags.values.get("featureGates", {})
-    merged = _without(origins, [key for key in flags.values if key != "featureGates"])
+    merged = _drop_nested_origins(origins, [key for key in flags.values if key != "featureGates"])
     merged |= {key: f"{FLAG}{flag} ({source})" for key, flag in flags.flags.items() if key != "featureGates"}
     merged |= {f"featureGates.{name}": f"{FLAG}--feature-gates ({source})" for name in gates}
     return {**document, **flags.values, "featureGates": {**(document.get("featureGates") or {}), **gates}}, merged
 
 
-def _selected(document: Mapping[str, Any], origins: Mapping[str, str], warnings: list[str]) -> KubeletConfig:
-    """The part of a merged configuration that pinfold reads."""
+def _select_used_keys(document: Mapping[str, Any], origins: Mapping[str, str], warnings: list[str]) -> KubeletConfig:
+    """Return the keys of a merged kubelet config that pinfold uses."""
     below = {key: document[key] for key in KUBELET_KEYS if document.get(key) is not None}
     if "reservedMemory" in below:
-        below["reservedMemory"] = _quantities(below["reservedMemory"])
+        below["reservedMemory"] = _stringify_amounts(below["reservedMemory"])
     node = {key: document[key] for key in NODE_KEYS if document.get(key) is not None}
     known = {key: where for key, where in origins.items() if key.split(".")[0] in (*below, *node)}
     return KubeletConfig(below, known, tuple(warnings), node)
 
 
-def _quantities(reservations: Any) -> Any:
-    """reservedMemory with its amounts as text: it is the only key in which a kubelet takes plain numbers for amounts too."""
+def _stringify_amounts(reservations: Any) -> Any:
+    """Convert the amounts in reservedMemory to strings. It is the only key whose amounts may be plain numbers."""
     if not isinstance(reservations, list):
         return reservations
     return [
@@ -146,8 +152,8 @@ def _quantities(reservations: Any) -> Any:
     ]
 
 
-def _without(origins: Mapping[str, str], replaced: list[str]) -> dict[str, str]:
-    """Without those of keys that got another value as a whole."""
+def _drop_nested_origins(origins: Mapping[str, str], replaced: list[str]) -> dict[str, str]:
+    """Return `origins` without the entries nested under the replaced keys."""
     inside = tuple(f"{key}." for key in replaced)
     return {key: where for key, where in origins.items() if not key.startswith(inside)}
 
@@ -156,20 +162,22 @@ def _read_file(path: Path) -> tuple[dict[str, Any], dict[str, int]]:
     document, lines = read_yaml(path, as_kubelet=True)
     if not document:
         raise ConfigError(
-            f"{path}: is empty", hint="a kubelet refuses an empty file too; name the one that it runs with"
+            f"{path}: file is empty", hint="the kubelet also rejects an empty file; specify its --config file"
         )
     if document.get("kind", "KubeletConfiguration") != "KubeletConfiguration":
         raise ConfigError(f"{path}: kind is {document.get('kind')!r}, expected KubeletConfiguration")
     if "kind" not in document and not document.keys() & ALL_KEYS:
-        hint = next((text for key, text in _LOOKALIKES.items() if key in document), "name the kubelet's --config file")
-        raise ConfigError(f"{path}: is not a KubeletConfiguration: it has none of its keys", hint=hint)
+        hint = next(
+            (text for key, text in _WRONG_FILE_HINTS.items() if key in document), "specify the kubelet's --config file"
+        )
+        raise ConfigError(f"{path}: not a KubeletConfiguration: no known keys found", hint=hint)
     return document, lines
 
 
 def _drop_ins(directory: Path, originals: Mapping[str, Path] | None = None) -> Iterator[Path]:
-    """Every *.conf file in the directory and below, in the order of their names, as the kubelet walks them.
+    """Yield every *.conf file under the directory, recursively and in lexical order, as the kubelet does.
 
-    originals: by name, what the entries are copies of.
+    originals: the source paths to read instead of the copied entries, by entry name.
     """
     try:
         entries = {entry.name: entry for entry in directory.iterdir()} | dict(originals or {})
@@ -183,7 +191,7 @@ def _drop_ins(directory: Path, originals: Mapping[str, Path] | None = None) -> I
 
 
 def _merge_patch(below: Mapping[str, Any], patch: Mapping[str, Any]) -> dict[str, Any]:
-    """JSON Merge Patch (RFC 7386): maps key by key, everything else whole, null removes."""
+    """Apply a JSON Merge Patch (RFC 7386): maps are merged, other values are replaced, and null removes a key."""
     merged = dict(below)
     for key, value in patch.items():
         if value is None:
@@ -197,9 +205,9 @@ def _merge_patch(below: Mapping[str, Any], patch: Mapping[str, Any]) -> dict[str
 
 
 def reserved_by_kubelet(settings: Mapping[str, Any]) -> int | None:
-    """Return the number of whole CPUs that a KubeletConfiguration keeps from pods; None if it is invalid.
+    """Return the number of whole CPUs that a KubeletConfiguration reserves; None if it is invalid.
 
-    A fraction counts as a whole CPU: no pod that requests whole CPUs fits into the rest.
+    A fraction is rounded up, because the remainder of that CPU cannot be allocated exclusively.
     """
     try:
         if listed := settings.get("reservedSystemCPUs"):

@@ -1,4 +1,4 @@
-"""How the kubelet of this node is started: by its process or, while it does not run, by its distribution's systemd unit."""
+"""Finds the kubelet's command line: from its process or, if it is not running, from its systemd unit."""
 
 from __future__ import annotations
 
@@ -16,17 +16,17 @@ from agent.config.kubelet.units import find_units, is_enabled, reachable, read_t
 from agent.config.yaml_file import ConfigError
 
 _KUBELET = "kubelet"
-_HOSTS = {name: each for each in DISTRIBUTIONS for name in each.processes}
+_EMBEDDING_PROCESSES = {name: each for each in DISTRIBUTIONS for name in each.processes}
 _NESTED_PID_NAMESPACE = re.compile(r"^NSpid:\s+\d+(\s+\d+)?", re.M)
 
 
 @dataclass(frozen=True, slots=True)
 class KubeletStart:
-    """How one kubelet is started."""
+    """The command line of a kubelet, and where it was found."""
 
     origin: str  # the process or the unit
-    root: Path  # where its absolute paths begin
-    cwd: Path  # where its relative paths begin
+    root: Path  # base directory for its absolute paths
+    cwd: Path  # base directory for its relative paths
     runs: bool
     flags: KubeletFlags | None = None  # None if none are known
     gap: str = ""  # why some flags may be missing
@@ -35,21 +35,21 @@ class KubeletStart:
 
     @property
     def complete(self) -> bool:
-        """Whether all its flags are known."""
+        """Whether all of the kubelet's flags are known."""
         return self.flags is not None and not self.gap
 
     @property
     def root_dir(self) -> str:
-        """Its --root-dir."""
+        """The kubelet's --root-dir."""
         return (self.flags.root_dir if self.flags is not None else "") or DEFAULT_ROOT
 
     def path(self, text: str) -> Path:
-        """A path of its command line as this process sees it."""
+        """Translate a path from the kubelet's command line into one that this process can open."""
         return self.root / text.lstrip("/") if text.startswith("/") else self.cwd / text
 
 
 def kubelet_start(root: Path, directory: Path) -> KubeletStart | None:
-    """Return this node's kubelet; None if none runs and no unit starts one.
+    """Return this node's kubelet; None if there is neither a kubelet process nor a unit that starts one.
 
     root: the directory with proc/ and etc/.
     directory: where the kubelet's root directory is expected. Of several kubelets, the one that uses it is preferred.
@@ -60,12 +60,12 @@ def kubelet_start(root: Path, directory: Path) -> KubeletStart | None:
 def running_kubelet(proc: Path, directory: Path) -> KubeletStart | None:
     """Return the kubelet that uses this directory, or else the host's own, whatever its --root-dir.
 
-    Kubelets of other nodes may run on the same machine in PID namespaces of their own, as those of kind do.
+    Kubelets of other nodes may run on the same machine in separate PID namespaces, as with kind.
     """
     of_host = None
     for process, name in _kubelet_processes(proc):
-        start, is_nested = _of_process(process, name), _is_nested(process)
-        uses_it = _same(process / "root" / start.root_dir.lstrip("/"), directory)
+        start, is_nested = _start_from_process(process, name), _is_nested(process)
+        uses_it = _is_same_file(process / "root" / start.root_dir.lstrip("/"), directory)
         if uses_it:
             return start
         if of_host is None and (is_nested is False or (is_nested is None and uses_it is None)):
@@ -75,10 +75,13 @@ def running_kubelet(proc: Path, directory: Path) -> KubeletStart | None:
 
 def installed_kubelet(root: Path, directory: Path) -> KubeletStart | None:
     """Return the kubelet that a unit starts: the one that uses this directory, preferring enabled units."""
-    found = [start for distribution in _with_units() for start in _of_units(distribution, root)]
+    found = [start for distribution in _distributions_by_unit() for start in _starts_from_units(distribution, root)]
     return min(
         found,
-        key=lambda start: (not is_enabled(root, start.origin), not _same(start.path(start.root_dir), directory)),
+        key=lambda start: (
+            not is_enabled(root, start.origin),
+            not _is_same_file(start.path(start.root_dir), directory),
+        ),
         default=None,
     )
 
@@ -88,7 +91,7 @@ def _kubelet_processes(proc: Path) -> Iterator[tuple[Path, str]]:
     with suppress(OSError):
         names = sorted(filter(str.isdecimal, os.listdir(proc)), key=int)  # noqa: PTH208 - thousands of entries
     for process in (proc / name for name in names):
-        if (name := read_text(process / "comm").strip()) == _KUBELET or name in _HOSTS:
+        if (name := read_text(process / "comm").strip()) == _KUBELET or name in _EMBEDDING_PROCESSES:
             yield process, name
 
 
@@ -101,7 +104,7 @@ def _is_nested(process: Path) -> bool | None:
     return None
 
 
-def _same(one: Path, other: Path) -> bool | None:
+def _is_same_file(one: Path, other: Path) -> bool | None:
     """Return whether two paths name the same file; None if one of them cannot be reached."""
     try:
         return one.samefile(other)
@@ -109,43 +112,45 @@ def _same(one: Path, other: Path) -> bool | None:
         return None
 
 
-def _of_process(process: Path, name: str) -> KubeletStart:
+def _start_from_process(process: Path, name: str) -> KubeletStart:
     proc, command = process.parent, read_text(process / "cmdline").split("\0")
     # These links need CAP_SYS_PTRACE, which pinfold's unit lacks. Unlike them, the alternatives outlive the process.
     root, cwd = (each if reachable(each) else proc.parent for each in (process / "root", process / "cwd"))
-    root = next((each for each in (proc.parent, proc / "1/root") if _same(each, root)), root)
+    root = next((each for each in (proc.parent, proc / "1/root") if _is_same_file(each, root)), root)
     start = KubeletStart(f"process {process.name}", root, cwd, True)
     if name == _KUBELET:
         flags = parse_kubelet_flags(command[1:]) if any(command) else None
         return replace(start, flags=flags, distribution=_distribution_of(flags) if flags is not None else None)
-    distribution = _HOSTS[name]
+    distribution = _EMBEDDING_PROCESSES[name]
     if distribution.launcher is Launcher.RANCHER:  # k3s overwrites its command line, to hide the token
-        units = sorted(_of_units(distribution, root), key=lambda each: not is_enabled(root, each.origin))
+        units = sorted(_starts_from_units(distribution, root), key=lambda each: not is_enabled(root, each.origin))
         if units:
             return replace(units[0], origin=f"{start.origin}, {units[0].origin}", runs=True)
-        start = replace(start, gap=f"{distribution.name} hides its command line, and has no systemd unit here")
-    return _launched(start, distribution, command, {}) or start
+        start = replace(start, gap=f"{distribution.name} hides its command line, and no systemd unit was found")
+    return _with_launcher_flags(start, distribution, command, {}) or start
 
 
-def _with_units() -> Iterator[Distribution]:
-    """All distributions that start the kubelet directly have the same unit."""
+def _distributions_by_unit() -> Iterator[Distribution]:
+    """Yield one distribution for each distinct set of units. Those that start the kubelet directly share one unit."""
     yield from {each.units: each for each in DISTRIBUTIONS}.values()
 
 
-def _of_units(distribution: Distribution, root: Path) -> Iterator[KubeletStart]:
+def _starts_from_units(distribution: Distribution, root: Path) -> Iterator[KubeletStart]:
     for unit in (unit for pattern in distribution.units for unit in find_units(root, pattern)):
         start = KubeletStart(unit.name, root, root, False)
         if distribution.launcher is not Launcher.DIRECT:
             program = distribution.data.rpartition("/")[2]
             if any(program in word.rpartition("/")[2] for word in unit.command):
-                yield from filter(None, [_launched(start, distribution, unit.command, unit.environment)])
-        elif (found := _launched(start, distribution, unit.command, {})) is not None and found.flags is not None:
+                yield from filter(None, [_with_launcher_flags(start, distribution, unit.command, unit.environment)])
+        elif (
+            found := _with_launcher_flags(start, distribution, unit.command, {})
+        ) is not None and found.flags is not None:
             yield replace(found, distribution=_distribution_of(found.flags))
         elif unit.command:
             yield replace(start, gap=f"{unit.name} starts the kubelet through {unit.command[0]}")
 
 
-def _launched(
+def _with_launcher_flags(
     start: KubeletStart, distribution: Distribution, command: Sequence[str], environment: Mapping[str, str]
 ) -> KubeletStart | None:
     try:

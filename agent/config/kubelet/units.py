@@ -1,4 +1,4 @@
-"""Reads systemd's unit files, as far as a kubelet's unit needs them (systemd.service(5), systemd.exec(5))."""
+"""A minimal parser of systemd unit files, sufficient for a kubelet's unit (systemd.service(5), systemd.exec(5))."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 MAX_BYTES = 1 << 20
-_UNIT_FOLDERS = (
+_UNIT_DIRECTORIES = (
     "etc/systemd/system",
     "run/systemd/system",
     "usr/local/lib/systemd/system",
@@ -22,7 +22,7 @@ _UNIT_FOLDERS = (
 
 @dataclass(frozen=True, slots=True)
 class Unit:
-    """A service: the words of its ExecStart= with the variables filled in, and its environment."""
+    """A systemd service: its ExecStart= command with variables expanded, and its environment."""
 
     name: str
     command: tuple[str, ...]
@@ -30,14 +30,14 @@ class Unit:
 
 
 def reachable(path: Path) -> bool:
-    """Whether a path exists and this process may go there. `Path.exists` raises where it may not."""
+    """Return whether a path exists and is accessible. Unlike `Path.exists`, this never raises PermissionError."""
     return os.path.exists(path)  # noqa: PTH110
 
 
 def find_units(root: Path, pattern: str) -> Iterator[Unit]:
-    """Yield the services whose name matches a glob pattern, by name."""
+    """Yield the services whose names match a glob pattern, sorted by name."""
     names: set[str] = set()
-    for folder in _UNIT_FOLDERS:
+    for folder in _UNIT_DIRECTORIES:
         with suppress(OSError):
             names.update(path.name for path in (root / folder).glob(pattern))
     yield from filter(None, (read_unit(root, name) for name in sorted(names)))
@@ -45,13 +45,13 @@ def find_units(root: Path, pattern: str) -> Iterator[Unit]:
 
 def is_enabled(root: Path, unit: str) -> bool:
     """Return whether a target wants or requires the unit."""
-    links = (root / folder for folder in _UNIT_FOLDERS)
+    links = (root / folder for folder in _UNIT_DIRECTORIES)
     wanted = (each for path in links for kind in ("wants", "requires") for each in path.glob(f"*.{kind}"))
     return any(os.path.lexists(directory / unit) for directory in wanted)
 
 
 def read_unit(root: Path, unit: str) -> Unit | None:
-    """Return what a service runs; None if it does not exist or is masked."""
+    """Return a service's command and environment; None if it does not exist or is masked."""
     commands: list[str] = []
     plain: dict[str, str] = {}
     files: list[str] = []
@@ -69,13 +69,13 @@ def read_unit(root: Path, unit: str) -> Unit | None:
         variables |= _assignments(
             _environment(read_text(root / name.replace("%N", unit.removesuffix(".service")).lstrip("-/")))
         )
-    words = [part for word in _words(commands[0]) for part in _filled(word, variables)]
+    words = [part for word in _words(commands[0]) for part in _expand_variables(word, variables)]
     return Unit(unit, tuple(re.sub(r"\\+x20", " ", word) for word in words), variables)
 
 
 def _unit_files(root: Path, unit: str) -> Iterator[Path]:
-    """The unit's file and its drop-ins, in the order in which they count."""
-    folders = [root / folder for folder in _UNIT_FOLDERS]
+    """Yield the unit file and its drop-ins, in the order in which systemd applies them."""
+    folders = [root / folder for folder in _UNIT_DIRECTORIES]
     main = next((path for folder in folders if reachable(path := folder / unit)), None)
     if main is None:
         return
@@ -98,7 +98,7 @@ def _settings(text: str) -> Iterator[tuple[str, str]]:
 
 
 def _lines(text: str) -> Iterator[str]:
-    """Whole lines: comments are left out, and a backslash at the end continues on the next."""
+    """Yield the logical lines: skip comments, and join lines that end with a backslash."""
     kept = (line for line in text.splitlines() if not line.lstrip().startswith(("#", ";")))
     for line in re.sub(r"\\(\n|$)", " ", "\n".join(kept)).splitlines():
         if line.strip():
@@ -119,19 +119,19 @@ def _assignments(words: Iterator[str] | Sequence[str]) -> Mapping[str, str]:
 def _words(text: str) -> list[str]:
     try:
         return shlex.split(text.replace(r"\x20", r"\\x20"))  # keeps systemd's escape of a space
-    except ValueError:  # a quote without its other half, with which systemd does not start the unit either
+    except ValueError:  # an unbalanced quote; systemd would not start the unit either
         return []
 
 
-def _filled(word: str, variables: Mapping[str, str]) -> list[str]:
-    """$NAME alone becomes as many words as its value has, ${NAME} a part of this one."""
+def _expand_variables(word: str, variables: Mapping[str, str]) -> list[str]:
+    """Expand variables as systemd does: a bare $NAME is split into words, and ${NAME} is substituted in place."""
     if alone := re.fullmatch(r"\$(\w+)", word):
         return _words(variables.get(alone[1], ""))
     return [re.sub(r"\$\{(\w+)\}", lambda found: variables.get(found[1], ""), word)]
 
 
 def read_text(path: Path) -> str:
-    """Return the start of a file; "" if it cannot be read."""
+    """Return up to MAX_BYTES of a file; "" if it cannot be read."""
     try:
         with path.open("rb") as stream:
             return stream.read(MAX_BYTES).decode(errors="replace")

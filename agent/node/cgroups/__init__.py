@@ -1,6 +1,8 @@
-"""Cgroups of this machine: found, written, read back.
+"""Finds, writes and reads back the node's cgroups.
 
-A new enforcement backend: a writer like `runtime.RuntimeWriter` (its methods: `enforcer.Groups`), a branch in
-agent/daemon/backends.py, and its name in agent/config/schema.py. A new runtime layout: `kubepods` finds the cgroups to write,
-`tasks` those that hold a container's tasks. `slices` has the cgroups of `pinfold pin`, and `exec` those of `pinfold exec`.
+To add an enforcement backend, write a class like `runtime.RuntimeWriter` that implements `enforcer.Groups`, add a
+branch in agent/daemon/backends.py, and add its name in agent/config/schema.py.
+
+To support a new runtime's layout, see `kubepods`, which finds the cgroups to write, and `tasks`, which finds those
+that contain a container's tasks. `slices` manages the cgroups of `pinfold pin`, and `exec` those of `pinfold exec`.
 """

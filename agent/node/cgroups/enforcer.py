@@ -1,7 +1,7 @@
-"""Reads the cgroups, notices drift, applies planned writes, and measures the isolation gap.
+"""Reads the cgroups, detects drift, applies planned writes, and measures the isolation gap.
 
-What to write is decided in `agent.policy.cgroups.pins`; this edge writes in the order given and never remembers
-instead of reading.
+`agent.policy.cgroups.pins` decides what to write. This module writes in the given order, and always reads the
+actual values from the kernel instead of caching them.
 """
 
 from __future__ import annotations
@@ -22,16 +22,18 @@ Find = Callable[[], Mapping[CgroupKey, PurePosixPath]]
 Wanted = Callable[[CgroupKey], Settings]
 
 
-def _everything(key: CgroupKey) -> Settings:
+def _all_settings(key: CgroupKey) -> Settings:
     return EVERY_SETTING
 
 
 @dataclass(frozen=True, slots=True)
 class CgroupsNow:
-    """groups: what every cgroup says now. drift: what another program changed since we wrote it.
+    """A snapshot of the cgroups' actual settings.
 
-    unreadable: cgroups that are there and could not be read, with the reason.
-    paths: where each cgroup is.
+    groups: the current settings of each cgroup.
+    drift: the settings that another program has changed since pinfold wrote them.
+    unreadable: the cgroups that exist but could not be read, with the error.
+    paths: the path of each cgroup.
     """
 
     groups: Mapping[CgroupKey, Observed] = field(default_factory=dict)
@@ -42,9 +44,13 @@ class CgroupsNow:
 
 @dataclass(frozen=True, slots=True)
 class Applied:
-    """written: how many writes are in effect. gone: cgroups that had ended meanwhile. failed: the others, with the reason.
+    """The result of applying a plan.
 
-    seconds: from the first write to the last. gap_seconds: the isolation gap of this change.
+    written: the number of successful writes.
+    gone: the cgroups that were removed in the meantime.
+    failed: the cgroups that could not be written, with the error.
+    seconds: the time from the first write to the last.
+    gap_seconds: the isolation gap of this change.
     """
 
     written: int = 0
@@ -55,28 +61,31 @@ class Applied:
 
 
 class Enforcer(Protocol):
-    """A backend of `enforcement.backend`. Neither method raises for a single cgroup: that is in the answer."""
+    """An enforcement backend (`enforcement.backend`). Errors of individual cgroups are returned, not raised."""
 
     @property
     def name(self) -> str: ...
 
-    def observe(self, pod: str | None = None, wanted: Wanted = _everything) -> CgroupsNow:
-        """Read every cgroup that containers run in, or those of one pod. Raises CgroupError if the hierarchy cannot be read.
+    def observe(self, pod: str | None = None, wanted: Wanted = _all_settings) -> CgroupsNow:
+        """Read the cgroups of all containers, or those of one pod.
 
-        wanted: the settings that a cgroup should have. Others are not read, which saves most of an idle agent's CPU time.
+        wanted: returns the desired settings of a cgroup. Other settings are not read, which saves most of an idle
+            agent's CPU time.
+
+        Raises CgroupError if the hierarchy cannot be read.
         """
 
-    def read(self, keys: Iterable[CgroupKey], wanted: Wanted = _everything) -> CgroupsNow:
-        """Read these of the cgroups observed last again."""
+    def read(self, keys: Iterable[CgroupKey], wanted: Wanted = _all_settings) -> CgroupsNow:
+        """Re-read some of the cgroups that the last `observe` found."""
 
     def apply(self, plan: PinPlan) -> Applied:
-        """Write what the plan says, in its order; a failed write does not stop the rest."""
+        """Apply the plan's writes in order. A failed write does not stop the others."""
 
     def memory_usage(self, keys: Iterable[CgroupKey]) -> Mapping[CgroupKey, int]:
-        """Bytes in use by these of the cgroups observed last; without those that are gone or cannot say."""
+        """Return the memory usage of these cgroups in bytes, omitting those that were removed or do not report it."""
 
     def settle(self, settings: Mapping[CgroupKey, Settings]) -> None:
-        """These cgroups were found as they should be: a later change of them is drift, whichever program wrote them first."""
+        """Record that these cgroups have their desired settings, so that any later change counts as drift."""
 
 
 class ObserveOnly:
@@ -84,10 +93,10 @@ class ObserveOnly:
 
     name = "none"
 
-    def observe(self, pod: str | None = None, wanted: Wanted = _everything) -> CgroupsNow:
+    def observe(self, pod: str | None = None, wanted: Wanted = _all_settings) -> CgroupsNow:
         return CgroupsNow()
 
-    def read(self, keys: Iterable[CgroupKey], wanted: Wanted = _everything) -> CgroupsNow:
+    def read(self, keys: Iterable[CgroupKey], wanted: Wanted = _all_settings) -> CgroupsNow:
         return CgroupsNow()
 
     def apply(self, plan: PinPlan) -> Applied:
@@ -101,7 +110,7 @@ class ObserveOnly:
 
 
 class Groups(Protocol):
-    """What is needed of a hierarchy here; `agent.node.cgroups.runtime` has it too, with the runtime as the one who writes."""
+    """The cgroup operations that the enforcer needs. `runtime.RuntimeWriter` implements them through the CRI."""
 
     def observe(self, group: PurePosixPath, only: Settings = EVERY_SETTING) -> Observed: ...
 
@@ -111,9 +120,11 @@ class Groups(Protocol):
 
 
 class CgroupEnforcer:
-    """Backends `cgroup` and `cri`. find: the groups to hold, found anew for every observation. clock: seconds, monotonic.
+    """The enforcement backends `cgroup` and `cri`.
 
-    hold: takes the groups that already have their settings, if anything needs them.
+    find: returns the cgroups to enforce; called for every observation.
+    clock: returns monotonic seconds.
+    hold: if set, is called with the cgroups that already have their desired settings.
     """
 
     def __init__(
@@ -125,20 +136,20 @@ class CgroupEnforcer:
         hold: Callable[[Mapping[PurePosixPath, Settings]], None] | None = None,
     ) -> None:
         self.name = name
-        self._hold = hold
+        self._on_settled = hold
         self._hierarchy = hierarchy
         self._find = find
         self._clock = clock
         self._groups: Mapping[CgroupKey, PurePosixPath] = {}
         self._written: dict[CgroupKey, Settings] = {}
 
-    def observe(self, pod: str | None = None, wanted: Wanted = _everything) -> CgroupsNow:
+    def observe(self, pod: str | None = None, wanted: Wanted = _all_settings) -> CgroupsNow:
         found = self._find()
         groups = found
         if pod is not None:  # `find` may have skipped the others
-            found = {key: group for key, group in found.items() if _is_of(key, pod)}
-            groups = {key: group for key, group in self._groups.items() if not _is_of(key, pod)} | found
-        # A restarted container has another group under the same key: what was written went to the one before.
+            found = {key: group for key, group in found.items() if _belongs_to_pod(key, pod)}
+            groups = {key: group for key, group in self._groups.items() if not _belongs_to_pod(key, pod)} | found
+        # A restarted container has a new cgroup under the same key; earlier writes went to the old one.
         for key in [
             key for key, group in self._groups.items() if (now := groups.get(key)) is not group and now != group
         ]:
@@ -146,7 +157,7 @@ class CgroupEnforcer:
         self._groups = groups
         return self._read(found, wanted)
 
-    def read(self, keys: Iterable[CgroupKey], wanted: Wanted = _everything) -> CgroupsNow:
+    def read(self, keys: Iterable[CgroupKey], wanted: Wanted = _all_settings) -> CgroupsNow:
         return self._read({key: self._groups[key] for key in keys if key in self._groups}, wanted)
 
     def _read(self, found: Mapping[CgroupKey, PurePosixPath], wanted: Wanted) -> CgroupsNow:
@@ -182,7 +193,7 @@ class CgroupEnforcer:
             except CgroupError as error:
                 failed[pin.key] = error
                 if isinstance(error, CgroupLateError | PartitionError):
-                    self._written.pop(pin.key, None)  # what it says next may be this write, not drift
+                    self._written.pop(pin.key, None)  # the write may still take effect, which is not drift
                 timeline.append((pin, None))
                 continue
             if group is None:
@@ -190,7 +201,7 @@ class CgroupEnforcer:
                 continue
             last = self._clock()
             timeline.append((pin, last))
-            # Only to tell drift from a change of intent; what is right is decided from the kernel's files alone.
+            # Used only to distinguish drift from a new intent. Writes are planned from the kernel's files alone.
             self._written[pin.key] = self._written.get(pin.key, Settings()).overlaid(pin.settings)
         written = sum(time is not None for _, time in timeline)
         return Applied(written, tuple(gone), failed, last - started, isolation_gap(plan.exclusive, timeline, started))
@@ -202,16 +213,16 @@ class CgroupEnforcer:
             try:
                 usage = self._hierarchy.memory_usage(group) if group is not None else None
             except CgroupError:
-                continue  # gone, or its next write will say what is wrong
+                continue  # the cgroup was removed, or its next write will report the error
             if usage is not None:
                 used[key] = usage
         return used
 
     def settle(self, settings: Mapping[CgroupKey, Settings]) -> None:
         self._written.update(settings)
-        if self._hold is not None:
-            self._hold({self._groups[key]: each for key, each in settings.items() if key in self._groups})
+        if self._on_settled is not None:
+            self._on_settled({self._groups[key]: each for key, each in settings.items() if key in self._groups})
 
 
-def _is_of(key: CgroupKey, uid: str) -> bool:
+def _belongs_to_pod(key: CgroupKey, uid: str) -> bool:
     return not isinstance(key, QOSCgroup) and key.pod == uid

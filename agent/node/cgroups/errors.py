@@ -1,7 +1,7 @@
-"""What the kernel's refusals of cgroup operations mean, and what to do about each.
+"""Translates the kernel's cgroup errors into typed exceptions with hints.
 
-One errno has several meanings, by operation and by cgroup version; the tables were made against kernel 6.18 (v1) and 6.1 (v2).
-Sources: cgroup-v1/cpusets.rst and cgroup-v2.rst of the kernel's documentation; kernel/cgroup/cpuset.c.
+The meaning of an errno depends on the operation and the cgroup version. The tables were checked against Linux 6.18
+(v1) and 6.1 (v2). Sources: the kernel's cgroup-v1/cpusets.rst, cgroup-v2.rst and kernel/cgroup/cpuset.c.
 """
 
 from __future__ import annotations
@@ -15,14 +15,14 @@ from agent.errors import AgentError
 
 
 class Action(StrEnum):
-    """What was tried."""
+    """The cgroup operation that was attempted, as worded in error messages."""
 
     READ = "read"
     CPUS = "set the CPUs of"
     MEMS = "set the memory nodes of"
     QUOTA = "set the CPU quota of"
     SHARES = "set the CPU weight of"
-    MEMORY = "set the memory bound of"
+    MEMORY = "set the memory limit of"
     ATTACH = "move a process into"
     CREATE = "create"
     REMOVE = "remove"
@@ -30,12 +30,13 @@ class Action(StrEnum):
 
 
 class CgroupError(AgentError):
-    """The kernel refused a cgroup operation, or took it without effect.
+    """The kernel rejected a cgroup operation, or accepted it without effect.
 
-    path: the file or directory concerned. errno: the kernel's number, 0 where a write was accepted and is not in effect.
+    path: the affected file or directory.
+    errno: the kernel's error number; 0 if a write was accepted but is not in effect.
     """
 
-    hint = "see the kernel's log (dmesg); the agent tries again in the next period"
+    hint = "check the kernel log (dmesg); the agent retries in the next reconcile period"
 
     def __init__(self, path: Path | str, message: str, *, number: int = 0, hint: str | None = None) -> None:
         super().__init__(f"{path}: {message}", hint=hint)
@@ -44,114 +45,119 @@ class CgroupError(AgentError):
 
 
 class CgroupGoneError(CgroupError):
-    """The cgroup was removed meanwhile: its container or pod has ended."""
+    """The cgroup no longer exists, because its container or pod has terminated."""
 
-    hint = "nothing to do: the container has ended"
+    hint = "no action is needed: the container has terminated"
 
 
 class OutsideParentError(CgroupError):
-    """The set is wider than the parent cgroup allows."""
+    """The cpuset is not a subset of the parent cgroup's."""
 
-    hint = "widen the parent cgroup first, or give the agent a parent cgroup (enforcement.parent) that has these CPUs"
+    hint = "add these CPUs to the parent cgroup, or set enforcement.parent to a cgroup that has them"
 
 
 class CgroupBusyError(CgroupError):
-    """Something inside stands in the way: a child that is wider, a task, a cgroup."""
+    """The operation is blocked by the cgroup's tasks, by a child cgroup, or by a child's larger cpuset."""
 
 
 class EmptySetError(CgroupError):
-    """A cpuset without CPUs or memory nodes cannot hold tasks."""
+    """A cpuset without CPUs or memory nodes cannot contain tasks."""
 
-    hint = "set cpuset.cpus and cpuset.mems before tasks come, and never empty them while tasks are inside"
+    hint = "set cpuset.cpus and cpuset.mems before adding tasks, and do not clear them while the cgroup has tasks"
 
 
 class OutOfRangeError(CgroupError):
-    """A number beyond what the machine or the kernel has."""
+    """A value is outside the range that the machine or the kernel supports."""
 
 
-class RefusedSettingError(CgroupError):
-    """A value that this kernel does not take."""
+class InvalidSettingError(CgroupError):
+    """The kernel rejected a value as invalid."""
 
 
 class CgroupPermissionError(CgroupError):
-    """Not allowed to write here."""
+    """The agent is not permitted to write to the cgroup."""
 
-    hint = "run the agent as root with the cgroup file system writable; in a container mount /sys/fs/cgroup read-write"
+    hint = "run the agent as root with a writable cgroup file system; in a container, mount /sys/fs/cgroup read-write"
 
 
 class NoControllerError(CgroupError):
-    """The controller's files are not there: it is not mounted (v1), or not enabled in the parent (v2)."""
+    """A cgroup controller is not mounted (v1), or not enabled in the parent (v2)."""
 
     hint = "enable the controller in cgroup.subtree_control of every parent (systemd: Delegate=yes), or boot with it enabled"
 
 
 class CgroupLimitError(CgroupError):
-    """No more cgroups can be made here."""
+    """The limit on the number or depth of cgroups has been reached."""
 
     hint = "raise cgroup.max.descendants and cgroup.max.depth of the parents, or remove cgroups that are no longer used"
 
 
 class CgroupLateError(CgroupError):
-    """The kernel has not answered yet; the write may still take effect."""
+    """A cgroup write timed out, but may still take effect."""
 
-    hint = (
-        "wait: moving or reclaiming memory takes its time; if it stays so see the kernel's log (dmesg) for hung tasks"
-    )
+    hint = "migrating or reclaiming memory can be slow; if this persists, check the kernel log (dmesg) for hung tasks"
 
 
 class NotEffectiveError(CgroupError):
-    """cgroup v2 accepted a set that its tasks do not get: they run on other CPUs now."""
+    """cgroup v2 accepted a cpuset, but the effective cpuset of its tasks is different."""
 
-    hint = (
-        "the parent cgroup must have these CPUs and they must be online: compare cpuset.cpus.effective of the parents"
-    )
+    hint = "check that these CPUs are online and listed in cpuset.cpus.effective of every parent cgroup"
 
 
 class PartitionError(NotEffectiveError):
-    """Another program's cpuset partition overrides the cpuset. That is no fault of the agent."""
+    """A cpuset partition created by another program overrides the cpuset."""
 
     hint = "recreate the pod, or remove the partition; CRI-O creates one for the annotation cpu-load-balancing.crio.io"
 
 
 class RuntimeCallError(CgroupError):
-    """The container runtime, which should write the cgroup, cannot be asked, or refused."""
+    """The container runtime is unreachable, or rejected a request."""
 
-    hint = "see that the container runtime runs and that enforcement.runtimeEndpoint is its socket"
+    hint = "check that the container runtime is running and that enforcement.runtimeEndpoint is its socket"
 
 
 _Meaning = tuple[type[CgroupError], str, str | None]
 
-# (version or 0 for both, action or None for any, errno) -> (error, what it means, hint where the class's own is too general)
+# (cgroup version or 0 for both, action or None for any, errno) -> (error class, message, hint or None for the class's
+# hint)
 _MEANINGS: dict[tuple[int, Action | None, int], _Meaning] = {
-    (0, None, errno.ENOENT): (CgroupGoneError, "the cgroup is gone", None),
-    (0, None, errno.ENODEV): (CgroupGoneError, "the cgroup is gone", None),
+    (0, None, errno.ENOENT): (CgroupGoneError, "the cgroup no longer exists", None),
+    (0, None, errno.ENODEV): (CgroupGoneError, "the cgroup no longer exists", None),
     (0, None, errno.EPERM): (CgroupPermissionError, "not permitted", None),
     (0, None, errno.EACCES): (CgroupPermissionError, "not permitted", None),
     (0, None, errno.EROFS): (CgroupPermissionError, "the cgroup file system is mounted read-only", None),
-    (0, None, errno.ETIMEDOUT): (CgroupLateError, "the kernel has not answered yet", None),
-    (1, Action.CPUS, errno.EACCES): (OutsideParentError, "wider than the parent cgroup", None),
-    (1, Action.MEMS, errno.EACCES): (OutsideParentError, "wider than the parent cgroup", None),
-    (1, Action.CPUS, errno.EBUSY): (CgroupBusyError, "a cgroup inside is wider", "shrink the cgroups inside first"),
-    (1, Action.MEMS, errno.EBUSY): (CgroupBusyError, "a cgroup inside is wider", "shrink the cgroups inside first"),
+    (0, None, errno.ETIMEDOUT): (CgroupLateError, "timed out waiting for the kernel", None),
+    (1, Action.CPUS, errno.EACCES): (OutsideParentError, "not a subset of the parent cgroup's cpuset", None),
+    (1, Action.MEMS, errno.EACCES): (OutsideParentError, "not a subset of the parent cgroup's cpuset", None),
+    (1, Action.CPUS, errno.EBUSY): (
+        CgroupBusyError,
+        "a child cgroup has a larger cpuset",
+        "shrink the child cgroups first",
+    ),
+    (1, Action.MEMS, errno.EBUSY): (
+        CgroupBusyError,
+        "a child cgroup has a larger cpuset",
+        "shrink the child cgroups first",
+    ),
     (1, Action.MEMORY, errno.EBUSY): (
         CgroupBusyError,
-        "more memory is in use than the new bound and it cannot be reclaimed",
+        "memory usage exceeds the new limit and cannot be reclaimed",
         "raise the container's memory limit, or wait until it uses less",
     ),
     (0, Action.REMOVE, errno.EBUSY): (
         CgroupBusyError,
-        "tasks or cgroups are still inside",
-        "end what runs inside first",
+        "it still contains tasks or child cgroups",
+        "stop its processes first",
     ),
     (2, Action.ATTACH, errno.EBUSY): (
         CgroupBusyError,
-        "it has controllers enabled for cgroups inside, so it cannot hold processes itself",
-        "move the process into a cgroup below that has none of its own inside",
+        "it has controllers enabled for its children, so it cannot contain processes",
+        "move the process into a leaf cgroup instead",
     ),
     (2, Action.CONTROL, errno.EBUSY): (
         CgroupBusyError,
-        "processes are inside, and cgroup v2 wants them in leaves",
-        "give the agent a parent cgroup without processes (enforcement.parent; systemd: a delegated slice)",
+        "it contains processes, which cgroup v2 allows only in leaf cgroups",
+        "set enforcement.parent to a cgroup without processes (under systemd, a delegated slice)",
     ),
     (2, Action.ATTACH, errno.EOPNOTSUPP): (
         CgroupBusyError,
@@ -159,61 +165,69 @@ _MEANINGS: dict[tuple[int, Action | None, int], _Meaning] = {
         "use a cgroup whose cgroup.type is domain",
     ),
     (0, Action.ATTACH, errno.ENOSPC): (EmptySetError, "it has no CPUs or no memory nodes yet", None),
-    (0, Action.CPUS, errno.ENOSPC): (EmptySetError, "tasks are inside, so it cannot be without CPUs", None),
-    (0, Action.MEMS, errno.ENOSPC): (EmptySetError, "tasks are inside, so it cannot be without memory nodes", None),
-    (0, Action.CREATE, errno.ENOSPC): (CgroupLimitError, "no more cgroups can be made", None),
-    (0, Action.CREATE, errno.EAGAIN): (CgroupLimitError, "no more cgroups can be made", None),
+    (0, Action.CPUS, errno.ENOSPC): (EmptySetError, "a cgroup with tasks must have at least one CPU", None),
+    (0, Action.MEMS, errno.ENOSPC): (EmptySetError, "a cgroup with tasks must have at least one memory node", None),
+    (0, Action.CREATE, errno.ENOSPC): (CgroupLimitError, "the cgroup limit has been reached", None),
+    (0, Action.CREATE, errno.EAGAIN): (CgroupLimitError, "the cgroup limit has been reached", None),
     (0, Action.CPUS, errno.ERANGE): (
         OutOfRangeError,
-        "a CPU that this machine cannot have",
-        "compare with /sys/devices/system/cpu/possible; the state may be of another machine (pinfold checkpoint verify)",
+        "a CPU does not exist on this machine",
+        "compare with /sys/devices/system/cpu/possible; the state may come from another machine (pinfold checkpoint verify)",
     ),
     (0, Action.MEMS, errno.ERANGE): (
         OutOfRangeError,
-        "a memory node that this machine cannot have",
+        "a memory node does not exist on this machine",
         "compare with /sys/devices/system/node/possible",
     ),
-    (0, Action.SHARES, errno.ERANGE): (OutOfRangeError, "outside what the kernel takes", "cpu.weight is 1 to 10000"),
+    (0, Action.SHARES, errno.ERANGE): (
+        OutOfRangeError,
+        "the value is out of range",
+        "cpu.weight must be between 1 and 10000",
+    ),
     (0, Action.CPUS, errno.EINVAL): (
-        RefusedSettingError,
-        "no CPU of the set is usable here",
-        "compare with /sys/devices/system/cpu/online; offline CPUs cannot be given on cgroup v1",
+        InvalidSettingError,
+        "none of these CPUs is usable",
+        "compare with /sys/devices/system/cpu/online; cgroup v1 rejects offline CPUs",
     ),
     (0, Action.MEMS, errno.EINVAL): (
-        RefusedSettingError,
-        "a memory node that is not online",
+        InvalidSettingError,
+        "a memory node is offline",
         "compare with /sys/devices/system/node/has_memory",
     ),
     (1, Action.QUOTA, errno.EINVAL): (
-        RefusedSettingError,
-        "below 1000 µs, or more than the parent cgroup has",
-        "raise or lift cpu.cfs_quota_us of the parent first",
+        InvalidSettingError,
+        "the quota is below 1000 µs or exceeds the parent cgroup's",
+        "raise or remove the parent's cpu.cfs_quota_us first",
     ),
     (2, Action.QUOTA, errno.EINVAL): (
-        RefusedSettingError,
-        "below 1000 µs or not a quota",
+        InvalidSettingError,
+        "the quota is below 1000 µs or malformed",
         "set a CPU limit of 10m or more",
     ),
-    (2, Action.CONTROL, errno.EINVAL): (NoControllerError, "a controller that this cgroup does not have", None),
-    (2, Action.CONTROL, errno.ENOENT): (NoControllerError, "a controller that is not free for this hierarchy", None),
-    (0, None, errno.EINVAL): (RefusedSettingError, "this kernel does not take that value", None),
+    (2, Action.CONTROL, errno.EINVAL): (NoControllerError, "a controller is not available in this cgroup", None),
+    (2, Action.CONTROL, errno.ENOENT): (NoControllerError, "a controller is not available in this hierarchy", None),
+    (0, None, errno.EINVAL): (InvalidSettingError, "the kernel rejected the value", None),
 }
 
 
-def make_all(writes: Iterable[Callable[[], None]]) -> None:
-    """Make every one of these writes, whatever becomes of the others. Raises the first refusal."""
-    refused: list[CgroupError] = []
+def run_all_writes(writes: Iterable[Callable[[], None]]) -> None:
+    """Run every write, even if some fail, and then raise the first CgroupError."""
+    failures: list[CgroupError] = []
     for write in writes:
         try:
             write()
         except CgroupError as error:
-            refused.append(error)
-    if refused:
-        raise refused[0]
+            failures.append(error)
+    if failures:
+        raise failures[0]
 
 
 def explain(version: int, action: Action, path: Path | str, error: OSError, value: str = "") -> CgroupError:
-    """The typed error of a refused operation. version: of the hierarchy. value: what was to be written."""
+    """Convert an OSError into the matching CgroupError.
+
+    version: the cgroup version.
+    value: the value that was being written.
+    """
     number = error.errno or 0
     for key in ((version, action, number), (0, action, number), (version, None, number), (0, None, number)):
         if key in _MEANINGS:

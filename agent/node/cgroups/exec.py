@@ -1,8 +1,11 @@
-"""The cgroups of `pinfold exec`: <parent>/<pod UID>/<container>, made with the grant in force before any process is inside.
+"""The cgroups of `pinfold exec`: <parent>/<pod UID>/<container>.
 
-Where systemd manages the cgroups they are a slice for each pod and a scope for each container, in <parent>.slice. A pod stays
-where it began, so both kinds are searched whatever is configured now. A container of a manifest pod runs as long as its cgroup
-holds tasks, whether the agent does or not. Names are checked before they become part of a path.
+The allocation is applied before any process joins. If systemd manages the cgroups, each pod is a slice in
+<parent>.slice and each container is a scope. A pod never moves between the two layouts, so both are searched
+regardless of the current configuration.
+
+A container of a manifest pod counts as running while its cgroup has tasks, even if the agent is down. Names are
+validated before they are used in a path.
 """
 
 from __future__ import annotations
@@ -30,16 +33,16 @@ from agent.policy.cgroups.systemd_units import (
     uid_of_slice,
 )
 
-# --- The units of `pinfold exec` where systemd manages the cgroups: a slice for each pod, a scope in it for each
-# container.
-#
-# A scope is delegated, belongs to no service, and starts around the process that will become the command, with the
-# grant in force:
-# it outlives every stop and restart of the agent. It ends by itself with its last process.
+# The scopes are delegated and belong to no service, so they survive a stop or restart of the agent. A scope starts with
+# the allocation applied and contains the process that will run the command. It stops when its last process exits.
 
 
 class ExecUnits:
-    """hierarchy: where the units' cgroups are. writer: keeps their settings as properties."""
+    """The systemd units of `pinfold exec`: a slice for each pod, and a scope in it for each container.
+
+    hierarchy: the hierarchy that contains the units' cgroups.
+    writer: stores their settings as unit properties.
+    """
 
     def __init__(self, hierarchy: Hierarchy, bus: SystemdBus, writer: UnitWriter) -> None:
         self._hierarchy = hierarchy
@@ -47,13 +50,15 @@ class ExecUnits:
         self.writer = writer
 
     def prepare(self, group: PurePosixPath, pod: Settings, container: Settings, process: Process | None) -> None:
-        """Have the scope `group` in its slice, with these settings in force, around `process` unless it holds others already.
+        """Ensure that the scope `group` and its slice exist and have these settings.
 
-        Raises CgroupError, TaskError for a process that is not there, BadInputError without one.
+        process: the scope's first process, unless the scope is already running.
+
+        Raises CgroupError, TaskError if the process has exited, and BadInputError if `process` is None.
         """
         if process is None:
-            hint = "agent and command are of different versions: install one of them again"
-            raise BadInputError("under systemd the command's process must be named", hint=hint)
+            hint = "the agent and the pinfold command have different versions; install the same version of both"
+            raise BadInputError("the request has no process ID, which systemd requires", hint=hint)
         process.require()
         inside = group.parent
         if not self._hierarchy.exists(inside):
@@ -61,28 +66,28 @@ class ExecUnits:
             wait_for_unit(lambda: self._hierarchy.exists(inside), inside.name)
         if pod:
             self.writer.write(inside, pod)
-        wait_for_unit(lambda: self._started(group, container, process), group.name)
+        wait_for_unit(lambda: self._ensure_scope(group, container, process), group.name)
         if container:
             self.writer.write(group, container)
 
     def end(self, group: PurePosixPath) -> None:
-        """Have systemd forget the slice of a pod in which nothing runs. A scope ends by itself. Raises SystemdError."""
+        """Stop the slice of a pod that has no processes. Its scopes stop automatically. Raises SystemdError."""
         self._bus.stop(group.name)
 
-    def _started(self, group: PurePosixPath, container: Settings, process: Process) -> bool:
-        """Whether the scope is there and holds a process; asks for it where it is not."""
-        if self._inside(group):
+    def _ensure_scope(self, group: PurePosixPath, container: Settings, process: Process) -> bool:
+        """Start the scope if necessary, and return whether it contains a process."""
+        if self._processes_in(group):
             return True
         try:
             self._bus.start_scope(
                 group.name, group.parent.name, process.pid, "Container of pinfold exec", properties_of(container)
             )
         except UnitExistsError:
-            return False  # the one before has just ended, or is just starting: systemd needs a moment
-        wait_for_unit(lambda: self._inside(group), group.name)
+            return False  # the previous scope is still stopping or starting; the caller retries
+        wait_for_unit(lambda: self._processes_in(group), group.name)
         return True
 
-    def _inside(self, group: PurePosixPath) -> tuple[int, ...]:
+    def _processes_in(self, group: PurePosixPath) -> tuple[int, ...]:
         try:
             return self._hierarchy.processes(group)
         except CgroupGoneError:
@@ -93,9 +98,10 @@ PARENT = PurePosixPath("pinfold")
 
 
 class ExecCgroups:
-    """parent: the group under which pods get theirs, relative to the hierarchy; the agent's own alone.
+    """Creates, finds and removes the cgroups of `pinfold exec`.
 
-    units: makes slices and scopes; None where pods get plain cgroups.
+    parent: the parent of the pod cgroups, relative to the hierarchy root. Only the agent may use it.
+    units: creates slices and scopes; None to create plain cgroups.
     """
 
     def __init__(self, hierarchy: Hierarchy, parent: PurePosixPath = PARENT, units: ExecUnits | None = None) -> None:
@@ -104,17 +110,21 @@ class ExecCgroups:
         self._units = units
         # systemd manages no cpusets on v1, so there are no slices
         self._slice = exec_slice(parent) if hierarchy.version == 2 else None
-        # plain groups as `find` saw them last: joining a path takes longer than finding it, and a cache would keep ended pods
+        # The plain cgroups of the last `find`. Joining a path is slower than a lookup, and an LRU cache would retain
+        # terminated pods.
         self._known: Mapping[CgroupKey, PurePosixPath] = {}
 
     def open(self) -> None:
-        """Make the parent, or bring it up to what its own parent has now: at start and after hotplug. Raises CgroupError."""
+        """Create the parent cgroup, or refresh the cpuset that it inherits. Called at start and after hotplug.
+
+        Raises CgroupError.
+        """
         if self._units is None or self._hierarchy.exists(self._parent):
             self._hierarchy.create(self._parent)
             self._hierarchy.inherit(self._parent)
 
     def set_weight(self, allocatable_millis: int) -> None:
-        """Give the parent the CPU weight of the node's allocatable CPUs, if it has another. Raises CgroupError."""
+        """Set the parent's CPU weight to match the node's allocatable CPUs. Raises CgroupError."""
         wanted = Settings(shares=parent_shares(allocatable_millis, self._hierarchy.version))
         for parent in (self._parent, self._slice):
             if parent is not None and self._hierarchy.exists(parent):
@@ -123,7 +133,7 @@ class ExecCgroups:
                     writer.write(parent, wanted)
 
     def too_narrow(self, cpus: CPUSet) -> CgroupError | None:
-        """Why containers cannot get all of these CPUs: their parent has fewer. None where it has them, or is not there."""
+        """Return an error if the parent cgroup lacks some of these CPUs; None if it has them all or does not exist."""
         parent = self._parent if self._units is None or self._slice is None else self._slice
         try:
             has, _ = self._hierarchy.bounds(parent)
@@ -131,16 +141,18 @@ class ExecCgroups:
             return None
         if cpus <= has or cpus <= has | self._hierarchy.partitioned():
             return None
-        what = f"containers here can get CPUs {has} only, not {cpus - has}"
+        what = f"this cgroup limits its containers to CPUs {has}, which excludes {cpus - has}"
         return OutsideParentError(self._hierarchy.directories(parent)[0], what)
 
     def prepare(
         self, key: ContainerCgroup, pod: Settings, container: Settings, process: Process | None = None
     ) -> tuple[Path, ...]:
-        """The directories whose cgroup.procs a process of the container must be written to, the grant in force already.
+        """Create a container's cgroup with its settings, and return the directories whose cgroup.procs a process must join.
 
-        pod, container: what the two groups shall say (`agent.policy.cgroups.intents`). process: the one that asks; under
-        systemd the scope starts around it. Raises CgroupError, CgroupNameError, TaskError.
+        pod, container: the settings of the two cgroups (`agent.policy.cgroups.intents`).
+        process: the requesting process. Under systemd, it becomes the scope's first process.
+
+        Raises CgroupError, CgroupNameError or TaskError.
         """
         group = self.group(key)
         if self._units is not None and self._is_unit(group):
@@ -155,32 +167,32 @@ class ExecCgroups:
         return self._hierarchy.directories(group)
 
     def label(self, uid: str, text: str) -> None:
-        """Note on the pod's group whose it is, for the case that the state is lost."""
+        """Label the pod's cgroup, so that the pod can be identified if the state is lost."""
         write_label(self._hierarchy.directories(self._pod_group(uid)), text)
 
     def labelled(self, uid: str) -> str:
-        """What was noted on the pod's group; "" where nothing was."""
+        """Return the label of the pod's cgroup; "" if it has none."""
         return read_label(self._hierarchy.directories(self._pod_group(uid)))
 
     def group(self, key: ContainerCgroup) -> PurePosixPath:
-        """The container's group. Raises CgroupNameError for a UID or name that cannot be part of a path."""
+        """Return the container's cgroup. Raises CgroupNameError if its UID or name is not a valid path component."""
         if self._slice is not None and self._is_unit(self._pod_group(key.pod)):
             return container_scope(self._slice, key.pod, key.container)
-        return self._plain(key)
+        return self._plain_cgroup(key)
 
     def processes(self, key: ContainerCgroup) -> tuple[int, ...]:
-        """The processes of the container, ascending; none where it has no group."""
+        """Return the container's PIDs in ascending order; empty if it has no cgroup."""
         try:
             return self._hierarchy.processes(self.group(key))
         except CgroupGoneError:
             return ()
 
     def alive(self, key: ContainerCgroup) -> bool:
-        """Whether the container runs."""
+        """Return whether the container has any processes."""
         return bool(self.processes(key))
 
     def find(self) -> Mapping[CgroupKey, PurePosixPath]:
-        """Every group there is, also of pods that the state does not know. Directories with other names are not ours."""
+        """Return all pod and container cgroups, including those of pods missing from the state. Other names are ignored."""
         found: dict[CgroupKey, PurePosixPath] = {}
         if self._slice is not None:
             for name in self._names(self._slice):
@@ -189,17 +201,17 @@ class ExecCgroups:
         plain: dict[CgroupKey, PurePosixPath] = {}
         for uid in self._names(self._parent):
             with contextlib.suppress(CgroupNameError):
-                plain.update(self._containers(uid, self._plain(PodCgroup(uid))))
+                plain.update(self._containers(uid, self._plain_cgroup(PodCgroup(uid))))
         self._known = plain
         return found | plain
 
     def running(self, uid: str) -> tuple[str, ...]:
-        """The containers of a pod that hold tasks, by name."""
+        """Return the names of the pod's containers that have processes."""
         keys = (key for key in self._containers(uid, self._pod_group(uid)) if isinstance(key, ContainerCgroup))
         return tuple(key.container for key in keys if self.processes(key))
 
     def remove(self, key: ContainerCgroup | PodCgroup) -> bool:
-        """Remove the group with what is below it, if no task is inside; says whether it is gone."""
+        """Remove the cgroup and its children unless they have tasks, and return whether it is gone."""
         group = self.group(key) if isinstance(key, ContainerCgroup) else self._pod_group(key.pod)
         try:
             if self._units is None or not self._is_unit(group):
@@ -215,18 +227,18 @@ class ExecCgroups:
         return not self._hierarchy.exists(group)
 
     def _pod_group(self, uid: str) -> PurePosixPath:
-        """Where a pod is, or will be: it stays where it began."""
-        plain = self._plain(PodCgroup(uid))
+        """Return the pod's existing cgroup, or else the path at which it would be created."""
+        plain = self._plain_cgroup(PodCgroup(uid))
         if self._slice is None or (self._units is not None and self._hierarchy.exists(plain)):
             return plain
-        with contextlib.suppress(CgroupNameError):  # too long for a unit's name, so it never was one
+        with contextlib.suppress(CgroupNameError):  # too long for a unit name, so no such unit exists
             unit = pod_slice(self._slice, uid)
             if self._units is not None or self._hierarchy.exists(unit):
                 return unit
         return plain
 
-    def _plain(self, key: ContainerCgroup | PodCgroup) -> PurePosixPath:
-        """Where a pod or container is that is no unit. Raises CgroupNameError."""
+    def _plain_cgroup(self, key: ContainerCgroup | PodCgroup) -> PurePosixPath:
+        """Return the path of a pod or container cgroup that is not a systemd unit. Raises CgroupNameError."""
         container = key.container if isinstance(key, ContainerCgroup) else None
         return self._known.get(key) or exec_cgroup(self._parent, key.pod, container)
 
@@ -234,7 +246,7 @@ class ExecCgroups:
         return self._slice is not None and group.is_relative_to(self._slice)
 
     def _containers(self, uid: str, pod: PurePosixPath) -> dict[CgroupKey, PurePosixPath]:
-        """The groups of one pod that is at `pod`; none where there is nothing."""
+        """Return the pod cgroup `pod` and the container cgroups in it."""
         found: dict[CgroupKey, PurePosixPath] = {PodCgroup(uid): pod}
         for name in self._names(pod):
             with contextlib.suppress(CgroupNameError):
@@ -243,7 +255,7 @@ class ExecCgroups:
                     found[ContainerCgroup(uid, name)] = container_scope(self._slice, uid, name)
                 else:
                     key = ContainerCgroup(uid, name)
-                    found[key] = self._plain(key)
+                    found[key] = self._plain_cgroup(key)
         return found
 
     def _names(self, group: PurePosixPath) -> list[str]:

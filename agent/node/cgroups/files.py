@@ -1,6 +1,6 @@
-"""The few system calls that a cgroup hierarchy is made of, so that a test can answer them as a scripted kernel would.
+"""The system calls for cgroup files, behind an interface that tests replace with a scripted kernel.
 
-Plain os calls on text paths: reading a hundred containers takes a thousand of them, and pathlib would cost more than the kernel.
+Paths are plain strings: reading 100 containers takes about 1,000 calls, and pathlib would cost more than the kernel.
 """
 
 from __future__ import annotations
@@ -23,20 +23,20 @@ _CPUS, _MEMS = "/cpuset.cpus", "/cpuset.mems"
 
 
 class CgroupFiles(Protocol):
-    """Every method raises OSError with the kernel's errno."""
+    """File operations on a cgroup file system. Every method raises OSError with the kernel's errno."""
 
     def read(self, path: str) -> str:
-        """The whole text without the newline at its end."""
+        """Return the file's content without the trailing newline."""
 
     def write(self, path: str, text: str) -> None:
-        """One write(2): the kernel takes a setting in one piece or not at all."""
+        """Write the text with a single write(2), because the kernel parses each write as one complete value."""
 
     def mkdir(self, path: str) -> None: ...
 
     def rmdir(self, path: str) -> None: ...
 
     def children(self, path: str) -> list[str]:
-        """The names of the cgroups directly below, sorted."""
+        """Return the sorted names of the direct child cgroups."""
 
 
 class KernelFiles:
@@ -50,7 +50,7 @@ class KernelFiles:
             while size < MAX_FILE_BYTES and (part := os.read(fd, 1 << 16)):
                 parts.append(part)
                 size += len(part)
-                if len(part) < _HALF_A_PAGE:  # the kernel fills a page before it stops short: that was the end
+                if len(part) < _HALF_A_PAGE:  # the kernel fills a page at a time, so a short read means end of file
                     break
         finally:
             os.close(fd)
@@ -75,13 +75,13 @@ class KernelFiles:
 
 
 class BoundedFiles:
-    """What changes a cgroup may take long, or hang: the kernel moves memory, reclaims some, or waits for another program's write.
+    """Cgroup file operations with a timeout on writes.
 
-    The caller waits for a bounded time. A write that is late still takes effect; until then its file takes no other. Raises
-    TimeoutError meanwhile.
+    A write can block while the kernel migrates or reclaims memory, or waits for another program's write. A write that
+    times out raises TimeoutError but still takes effect. Until it completes, so does every new write to the same file.
 
-    A write to `cpuset.mems` takes effect at once but returns only when the pages have migrated, and until then so does every
-    other write to a cpuset (kernel/cgroup/cpuset.c, cpuset_write_resmask). The caller waits for the effect only.
+    A write to `cpuset.mems` takes effect at once but returns only when the pages have migrated, and it blocks the return
+    of all other cpuset writes (cpuset_write_resmask in kernel/cgroup/cpuset.c). The caller waits only for the effect.
     """
 
     def __init__(self, calls: BoundedCalls, files: CgroupFiles) -> None:
@@ -97,17 +97,17 @@ class BoundedFiles:
     def write(self, path: str, text: str) -> None:
         call = self._calls.begin(path, partial(self._files.write, path, text))
         if path.endswith(_MEMS) or (path.endswith(_CPUS) and self.is_migrating()):
-            self._calls.wait_for_effect(call, partial(self._shows, path, text))
+            self._calls.wait_for_effect(call, partial(self._is_in_effect, path, text))
         else:
             self._calls.wait(call)
 
-    def _shows(self, path: str, text: str) -> bool:
-        """Raises OSError."""
+    def _is_in_effect(self, path: str, text: str) -> bool:
+        """Return whether the file's configured and effective values both equal `text`. Raises OSError."""
         if self.read(path) != text:
             return False
         try:
             return self.read(f"{path}.effective") == text
-        except FileNotFoundError:  # cgroup v1, where what is configured is effective
+        except FileNotFoundError:  # cgroup v1, where the configured value is the effective one
             return True
 
     def mkdir(self, path: str) -> None:
@@ -123,27 +123,27 @@ def parse_ids(text: str) -> CPUSet:
     return CPUSet.parse(text)
 
 
-MAX_DEPTH = 32  # groups inside a container's own; a workload cannot make us walk for ever
+MAX_DEPTH = 32  # limits the walk of the nested cgroups that a workload can create
 
 
 def directory(mount: str, group: PurePosixPath) -> str:
-    """The group's directory. Raises CgroupNameError for an absolute path or one with "..".
+    """Return the cgroup's directory under the mount point.
 
-    Joining an absolute path to a mount point would replace the mount point.
+    Raises CgroupNameError if the path is absolute or contains "..", since it would escape the mount point.
     """
-    text = str(group)  # kept in the path, unlike its parts; a cache of the results would outlive the groups
+    text = str(group)  # pathlib caches str(), unlike `parts`; a cache here would outlive the cgroups
     if text.startswith("/") or (".." in text and ".." in group.parts):
         raise CgroupNameError(f"{text[:200]!r} is not a path inside the cgroup hierarchy")
     return mount if text == "." else f"{mount}/{text}"
 
 
 def levels(group: PurePosixPath) -> list[PurePosixPath]:
-    """The group and the groups around it, from the hierarchy's root inwards."""
+    """Return the cgroup's ancestors, starting at the hierarchy root, followed by the cgroup itself."""
     return [*reversed(group.parents), group]
 
 
 def subgroups(path: str, files: CgroupFiles) -> list[str]:
-    """The directory itself and every cgroup below it, parents first. One that goes away meanwhile has none below it."""
+    """Return the directory and all its descendant cgroups, parents first. A cgroup removed meanwhile has no children."""
     found = [path]
     level = [path]
     for _ in range(MAX_DEPTH):
@@ -161,23 +161,23 @@ def _children(path: str, files: CgroupFiles) -> list[str]:
         return []
 
 
-# A cgroup's own note of whose it is: an extended attribute, which lives exactly as long as the cgroup does. With it a pod is
-# known again by its name after the state was lost. Kernels before 5.7 have no user attributes on cgroups and go without.
+# A pod's cgroup is labelled with an extended attribute, which lasts exactly as long as the cgroup. The label identifies
+# the pod by name if the state is lost. Kernels before 5.7 do not support user attributes on cgroups.
 
 
 _POD = "user.pinfold.pod"
 
 
 def write_label(directories: Iterable[Path], text: str) -> None:
-    """Note `text` on a group, which has one directory on cgroup v2 and one per controller on v1."""
+    """Label a cgroup. It has one directory on cgroup v2, and one per controller on v1."""
     for directory in directories:
-        with contextlib.suppress(OSError):  # a kernel or file system without them: a log line then names the group only
+        with contextlib.suppress(OSError):  # no extended attributes: log lines then show the cgroup instead of the pod
             os.setxattr(directory, _POD, text.encode())
 
 
 def read_label(directories: Iterable[Path]) -> str:
-    """What was noted on a group; "" where nothing was."""
+    """Return a cgroup's label; "" if it has none."""
     for directory in directories:
-        with contextlib.suppress(OSError, UnicodeDecodeError):  # none there, or not ours
+        with contextlib.suppress(OSError, UnicodeDecodeError):  # no label, or not one of pinfold's
             return os.getxattr(directory, _POD).decode()
     return ""

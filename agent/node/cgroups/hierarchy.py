@@ -1,6 +1,6 @@
-"""The cgroup hierarchy of this machine behind one interface, whichever version it is: unified v2, v1, or hybrid.
+"""One interface to the cgroup hierarchy, whether it is v2, v1 or hybrid.
 
-A group is named by its path relative to the hierarchy, never absolute; names come checked from `agent.policy.cgroups.names`.
+A cgroup is identified by its path relative to the hierarchy root. `agent.policy.cgroups.names` validates the names.
 """
 
 from __future__ import annotations
@@ -19,17 +19,17 @@ from agent.policy.cgroups.settings import EVERY_SETTING, Observed, Settings
 
 
 class Hierarchy(Protocol):
-    """Typed reads and writes. Everything raises a CgroupError; CgroupGoneError where the group does not exist."""
+    """Typed reads and writes of cgroups. Methods raise CgroupError, or CgroupGoneError if the cgroup does not exist."""
 
     @property
     def version(self) -> int: ...
 
     @property
     def controllers(self) -> frozenset[str]:
-        """Which of cpuset, cpu and memory, and on v1 cpuacct, can be used."""
+        """The available controllers among cpuset, cpu, memory and (on v1) cpuacct."""
 
     def directories(self, group: PurePosixPath) -> tuple[Path, ...]:
-        """The directories whose cgroup.procs a process has to join: one on v2, one for each controller on v1."""
+        """Return the directories whose cgroup.procs a process must join: one on v2, and one per controller on v1."""
 
     def directory(self, controller: str, group: PurePosixPath) -> str | None:
         """Return the directory that has this controller's files for the group; None if v1 has not mounted it."""
@@ -37,43 +37,43 @@ class Hierarchy(Protocol):
     def exists(self, group: PurePosixPath) -> bool: ...
 
     def children(self, group: PurePosixPath) -> list[str]:
-        """The names of the groups directly below, sorted."""
+        """Return the sorted names of the direct child cgroups."""
 
     def observe(self, group: PurePosixPath, only: Settings = EVERY_SETTING) -> Observed:
         """Read the group's CPUs, and those of its other settings that are set in `only`."""
 
     def memory_usage(self, group: PurePosixPath) -> int | None:
-        """Bytes in use by the group and those below it, page cache included. None: no memory controller here."""
+        """Return the cgroup's memory usage in bytes, including page cache; None without the memory controller."""
 
     def bounds(self, group: PurePosixPath) -> tuple[CPUSet, int]:
-        """The CPUs and memory nodes (as a mask) that tasks of the group can have at most, as the kernel sees it now."""
+        """Return the cgroup's effective CPUs and memory nodes (as a mask)."""
 
     def write(self, group: PurePosixPath, settings: Settings) -> None:
-        """Tell the group these settings and make sure that they are in effect.
+        """Write the settings and verify that they are in effect.
 
-        Every setting is tried; the first refusal is raised after the last. An empty set is refused before the kernel sees it.
+        Every setting is attempted, and the first error is raised at the end. An empty set is rejected without a write.
         """
 
     def create(self, group: PurePosixPath) -> None:
-        """Make the group and its parents, ready to hold tasks: with the parent's CPUs and memory nodes. Existing is fine."""
+        """Create the cgroup and any missing ancestors, each with the CPUs and memory nodes of its parent."""
 
     def inherit(self, group: PurePosixPath) -> None:
-        """Give the group all CPUs and memory nodes of its parent, after hotplug for one."""
+        """Reset the cgroup's CPUs and memory nodes to those of its parent, for example after hotplug."""
 
     def processes(self, group: PurePosixPath) -> tuple[int, ...]:
-        """The processes in the group and in groups below it, ascending."""
+        """Return the PIDs in the cgroup and its descendants, in ascending order."""
 
     def has_own_tasks(self, group: PurePosixPath) -> bool:
-        """Return whether the group itself holds a task. cgroup v1 shows only those of the caller's PID namespace."""
+        """Return whether the cgroup itself has a task. cgroup v1 shows only tasks in the caller's PID namespace."""
 
     def partitioned(self) -> CPUSet:
         """Return the CPUs in cpuset partitions, which tasks outside the partitions cannot use."""
 
     def remove(self, group: PurePosixPath) -> None:
-        """Remove the group with the empty groups below it. Raises CgroupBusyError while tasks are inside. Gone is fine."""
+        """Remove the cgroup and its descendants, if it exists. Raises CgroupBusyError if they have tasks."""
 
 
-_V1_MARKS = {
+_V1_PROBE_FILES = {
     "cpuset": "cpuset.cpus",
     "cpu": "cpu.shares",
     "memory": "memory.limit_in_bytes",
@@ -82,11 +82,13 @@ _V1_MARKS = {
 
 
 def detect(
-    root: Path, files: CgroupFiles | None = None, *, controllers: frozenset[str] = frozenset(_V1_MARKS)
+    root: Path, files: CgroupFiles | None = None, *, controllers: frozenset[str] = frozenset(_V1_PROBE_FILES)
 ) -> Hierarchy:
-    """The hierarchy under `root`, /sys/fs/cgroup on a machine, that has the cpuset controller.
+    """Return the hierarchy under `root` (normally /sys/fs/cgroup) that has the cpuset controller.
 
-    controllers: the ones to use where they are there. Raises NoControllerError where cpuset is in no hierarchy.
+    controllers: the controllers to use, if available.
+
+    Raises NoControllerError if no hierarchy has the cpuset controller.
     """
     files = files or KernelFiles()
     for unified in (root, root / "unified"):
@@ -95,7 +97,7 @@ def detect(
             return CgroupV2(unified, controllers & available, files)
     mounts = {name: path for name, path in _v1_mounts(root, files).items() if name in controllers}
     if "cpuset" not in mounts:
-        raise NoControllerError(root, "no cgroup hierarchy here has the cpuset controller")
+        raise NoControllerError(root, "no cgroup hierarchy has the cpuset controller")
     return CgroupV1(mounts, files)
 
 
@@ -107,7 +109,7 @@ def _v2_controllers(unified: Path, files: CgroupFiles) -> frozenset[str]:
 
 
 def _v1_mounts(root: Path, files: CgroupFiles) -> Mapping[str, Path]:
-    """Controller -> mount point. Several controllers on one mount have a directory "cpu,cpuacct"."""
+    """Return the mount point of each controller. Controllers may share a directory, such as "cpu,cpuacct"."""
     try:
         names = files.children(str(root))
     except OSError as error:
@@ -115,7 +117,7 @@ def _v1_mounts(root: Path, files: CgroupFiles) -> Mapping[str, Path]:
     mounts: dict[str, Path] = {}
     for name in names:
         for controller in name.split(","):
-            if controller in _V1_MARKS and _readable(root / name / _V1_MARKS[controller], files):
+            if controller in _V1_PROBE_FILES and _readable(root / name / _V1_PROBE_FILES[controller], files):
                 mounts[controller] = root / name
     return mounts
 

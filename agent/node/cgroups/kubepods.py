@@ -1,6 +1,6 @@
-"""Finds the cgroups that a kubelet and its runtime made, by the names of both drivers, containerd and CRI-O.
+"""Finds the cgroups created by the kubelet and its runtime, for both cgroup drivers and for containerd and CRI-O.
 
-A cgroup's name says a pod's UID and a container's id; which container has that id the runtime or the pod's status says.
+A cgroup's name contains the pod UID and container ID. The runtime or the pod's status maps that ID to a container.
 """
 
 from __future__ import annotations
@@ -59,7 +59,7 @@ def outside_kubepods(hierarchy: Hierarchy) -> Iterator[PurePosixPath]:
     for _ in range(_SEARCH_DEPTH):
         parents, level = level, []
         for parent in parents:
-            with contextlib.suppress(CgroupError):  # gone, or another user's
+            with contextlib.suppress(CgroupError):  # removed, or owned by another user
                 level += [parent / name for name in hierarchy.children(parent)]
         yield from level
         level = [group for group in level if not is_kubepods(group.name)]
@@ -87,10 +87,10 @@ class KubepodsScan:
         self._listed: dict[PurePosixPath, tuple[list[str], _Children]] = {}
 
     def all(self, ids: Mapping[str, ContainerCgroup]) -> Mapping[CgroupKey, PurePosixPath]:
-        """Return every QoS and pod cgroup, and the container cgroups whose id is in `ids` (id -> container).
+        """Return every QoS and pod cgroup, and the container cgroups whose ID is in `ids` (ID -> container).
 
-        Both instances of a container that restarts are found, each with its id as `instance`. Containers of unknown ids are
-        left out: the pause container, and ones that the runtime does not list yet.
+        Both instances of a restarting container are returned, each with its ID as `instance`. Unknown IDs are skipped: the
+        pause container, and containers that the runtime does not list yet.
         """
         found: dict[CgroupKey, PurePosixPath] = {}
         by_pod: dict[str, set[str]] = {}
@@ -118,9 +118,10 @@ class KubepodsScan:
     def _known_containers(
         self, pod: PurePosixPath, own: set[str], ids: Mapping[str, ContainerCgroup]
     ) -> Mapping[CgroupKey, PurePosixPath]:
-        """A container's cgroup never moves, and reading it shows whether it still exists.
+        """Return a pod's container cgroups, reusing the previous pass if possible.
 
-        A result is reused only once two passes agree: crun creates its inner cgroup a moment after the scope.
+        Reuse is safe because a container's cgroup never moves, and reading it shows whether it still exists. A result is
+        reused only once two passes agree, because crun creates its inner cgroup shortly after the scope.
         """
         settled, found = self._found_before.get(pod, (None, None))
         if found is None or settled != own or self._complete:
@@ -159,7 +160,7 @@ def find_kubepods(
 def pod_processes(
     hierarchy: Hierarchy, uid: str, cgroup_root: str = "/", last: Kubepods | None = None
 ) -> tuple[int, ...]:
-    """The processes of a kubelet's pod, those of the pause container included. Raises CgroupError."""
+    """Return the PIDs of a kubelet-managed pod, including the pause container's. Raises CgroupError."""
     top = locate_kubepods(hierarchy, cgroup_root, (uid,), last)
     if top is not None and (group := _pod_group(hierarchy, top, uid)) is not None:
         with contextlib.suppress(CgroupGoneError):
@@ -174,7 +175,10 @@ def _pod_group(hierarchy: Hierarchy, top: Kubepods, uid: str) -> PurePosixPath |
 
 
 def has_crun_subgroup(hierarchy: Hierarchy, scope: PurePosixPath) -> bool:
-    """Return whether crun runs this container. A child of the same name beside others or beside tasks is the workload's."""
+    """Return whether the scope has crun's inner cgroup.
+
+    If the scope also has tasks or other children, a child with that name was created by the workload instead.
+    """
     with contextlib.suppress(CgroupGoneError):
         return (
             scope.name.endswith(".scope")
@@ -189,22 +193,26 @@ def _names(hierarchy: Hierarchy, group: PurePosixPath) -> list[str]:
     try:
         return hierarchy.children(group)
     except CgroupGoneError:
-        return []  # a pod that went away meanwhile
+        return []  # the pod was removed in the meantime
 
 
 Instances = Mapping[str, ContainerCgroup]
-_YOUNG_SECONDS = 60.0  # a runtime may make a container's cgroup some time before it lists the container (CRI-O does)
-_AGAIN_SECONDS = 600.0  # what has exited and left its cgroup behind is known for no longer
+_UNKNOWN_CONTAINER_SECONDS = (
+    60.0  # a runtime such as CRI-O may create a container's cgroup some time before it lists the container
+)
+_REFRESH_SECONDS = 600.0  # the maximum age of the runtime's list, which may still contain exited containers
 
 
 class KubeletCgroups:
-    """The cgroups of a kubelet's pods, for as long as a pod source or the runtime says whose containers they are.
+    """The cgroups of the kubelet's pods, mapped to containers by the pod statuses or the runtime.
 
-    cgroup_root: the kubelet's `cgroupRoot`. ask: container id -> container as the runtime says; None where it is not asked.
-    listed: the same as the pods' statuses say, set by the loop before every turn. clock: seconds, monotonic.
+    The runtime is queried only while there are containers that no pod source lists, because each call wakes gRPC's
+    threads dozens of times. Pause containers are never listed, so an unknown ID triggers queries only for a limited time.
 
-    The runtime is asked only while there are containers that no pod source lists; pause containers stay so, and are not asked
-    about for long. A call every ten seconds costs gRPC's threads some dozens of wake-ups each time.
+    cgroup_root: the kubelet's `cgroupRoot`.
+    ask: queries the runtime for container ID -> container; None to never query it.
+    clock: returns monotonic seconds.
+    listed: container ID -> container, from the pod statuses. The reconcile loop sets it before each iteration.
     """
 
     def __init__(
@@ -216,35 +224,37 @@ class KubeletCgroups:
     ) -> None:
         self._hierarchy = hierarchy
         self._root = cgroup_root
-        self._ask = ask
+        self._query_runtime = ask
         self._clock = clock
         self._only: str | None = None
         self._scan: KubepodsScan | None = None
-        self._answered: Instances = {}
-        self._answered_at = -math.inf
-        self._strangers: Mapping[str, float] = {}  # id -> when the runtime was first asked about it, and answered
+        self._from_runtime: Instances = {}
+        self._queried_at = -math.inf
+        self._unknown_since: Mapping[
+            str, float
+        ] = {}  # unknown container ID -> time of the first successful query for it
         self.listed: Instances = {}
         self.pods: Collection[str] = ()  # the UIDs of the kubelet's pods, set by the loop
         self.top: Kubepods | None = None  # as of the last `find`
 
     def find(self) -> Mapping[CgroupKey, PurePosixPath]:
-        """QoS, pod and known container cgroups. Raises CgroupError where the hierarchy cannot be read."""
-        # every time: a kubelet may start later, or with another driver or root
+        """Return the QoS, pod and known container cgroups. Raises CgroupError if the hierarchy cannot be read."""
+        # located every time: the kubelet may start later, or restart with another driver or root
         uids = self.pods if self._only is None else (self._only,)
         top = self.top = locate_kubepods(self._hierarchy, self._root, uids, self.top)
         if top is None:
             return {}
         if self._only is not None:
             return KubepodsScan(self._hierarchy, top).pod(self._only, self._known())
-        scan = self._scan = KubepodsScan(self._hierarchy, top, self._scan, complete=self._ask is not None)
+        scan = self._scan = KubepodsScan(self._hierarchy, top, self._scan, complete=self._query_runtime is not None)
         found = scan.all(self._known())
-        if self._ask is None or not self._to_ask(scan):
+        if self._query_runtime is None or not self._should_query_runtime(scan):
             return found
         try:
-            self._answered, self._answered_at = self._ask(), self._clock()
+            self._from_runtime, self._queried_at = self._query_runtime(), self._clock()
         except RuntimeCallError:
-            # one that restarts has the same containers afterwards; what it said before holds until it answers again
-            self._strangers = {}
+            # a runtime keeps its containers across a restart, so its last response stays valid
+            self._unknown_since = {}
             return found
         return scan.all(self._known())
 
@@ -258,12 +268,12 @@ class KubeletCgroups:
             self._only = None
 
     def _known(self) -> Instances:
-        return {**self.listed, **self._answered}
+        return {**self.listed, **self._from_runtime}
 
-    def _to_ask(self, scan: KubepodsScan) -> bool:
-        """Whether there is a container that the runtime has not been asked about for long enough, or its answer is old."""
+    def _should_query_runtime(self, scan: KubepodsScan) -> bool:
+        """Return whether to query the runtime: an unknown container appeared recently, or the last response is stale."""
         now = self._clock()
-        strangers = scan.container_ids() - self._known().keys()
-        self._strangers = {each: self._strangers.get(each, now) for each in strangers}
-        young = any(now - since < _YOUNG_SECONDS for since in self._strangers.values())
-        return young or now - self._answered_at >= _AGAIN_SECONDS
+        unknown = scan.container_ids() - self._known().keys()
+        self._unknown_since = {each: self._unknown_since.get(each, now) for each in unknown}
+        young = any(now - since < _UNKNOWN_CONTAINER_SECONDS for since in self._unknown_since.values())
+        return young or now - self._queried_at >= _REFRESH_SECONDS

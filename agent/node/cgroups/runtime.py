@@ -1,7 +1,7 @@
-"""The container runtime's socket (CRI, runtime.v1): whose containers run, and cpusets through the runtime instead of past it.
+"""A CRI (runtime.v1) client that lists containers and writes their cpusets through the container runtime.
 
-What a runtime answers is not taken for the truth: an update of an exited container says OK, a failed one may be half applied, and
-its status then still shows the old values. So every kind of setting is sent alone, and the cgroup is read back.
+The runtime's responses are not trusted: updating an exited container succeeds, and a failed update may be partly
+applied while the status still shows the old values. Each setting is therefore sent separately and read back.
 """
 
 from __future__ import annotations
@@ -36,16 +36,19 @@ POD_UID = "io.kubernetes.pod.uid"  # the kubelet's labels (pkg/kubelet/types/lab
 CONTAINER_NAME = "io.kubernetes.container.name"
 _GRACE_PERIOD = "io.kubernetes.pod.terminationGracePeriod"  # the kubelet's annotation of a container, in seconds
 _DEFAULT_GRACE_SECONDS = 30
-MAX_ANSWER = 16 << 20  # bytes, as the kubelet's own client
+MAX_ANSWER = 16 << 20  # bytes; the same limit as the kubelet's client
 Request = TypeVar("Request")
-Answer = TypeVar("Answer")
+Response = TypeVar("Answer")
 _ALIVE = (cri.CONTAINER_CREATED, cri.CONTAINER_RUNNING)
 
 
 class CRIClient:
-    """endpoint: a socket's path, with or without unix:// in front. Calls take `timeout_seconds` at most; who asks waits for less.
+    """A client of the container runtime's CRI socket.
 
-    While one has no answer, no other is made: the agent's loop would wait for each.
+    While one call is blocked, no other is started, because the reconcile loop would wait for each.
+
+    endpoint: the socket path, with or without the unix:// prefix.
+    timeout_seconds: the gRPC deadline. The caller stops waiting earlier, after the timeout of `calls`.
     """
 
     def __init__(self, endpoint: str, timeout_seconds: float = 10.0, calls: BoundedCalls | None = None) -> None:
@@ -56,7 +59,7 @@ class CRIClient:
             f"unix://{self._path}",
             options=[
                 ("grpc.max_receive_message_length", MAX_ANSWER),
-                ("grpc.max_reconnect_backoff_ms", 2000),  # a runtime is back seconds after its restart
+                ("grpc.max_reconnect_backoff_ms", 2000),  # a runtime restarts within seconds
                 ("grpc.enable_http_proxy", 0),
                 ("grpc.http2.bdp_probe", 0),  # a local socket has no delay to measure
             ],
@@ -67,14 +70,15 @@ class CRIClient:
         self._channel.close()
 
     def version(self) -> str:
-        """ "containerd 1.6.20". Raises RuntimeCallError."""
-        answer = self._call(self._stub.Version, cri.VersionRequest(version="v1"))
-        return f"{answer.runtime_name} {answer.runtime_version}"
+        """Return the runtime's name and version, such as "containerd 1.6.20". Raises RuntimeCallError."""
+        response = self._call(self._stub.Version, cri.VersionRequest(version="v1"))
+        return f"{response.runtime_name} {response.runtime_version}"
 
     def instances(self) -> Mapping[str, ContainerCgroup]:
-        """The containers that are created or run, by id, as the kubelet has labelled them. Raises RuntimeCallError.
+        """Return the created and running containers by ID, identified by the kubelet's labels.
 
-        Sandboxes are listed after the containers, so that one whose sandbox came in between is not missed.
+        Sandboxes are listed after the containers, so that a sandbox created between the two calls is not missed.
+        Raises RuntimeCallError.
         """
         containers = self._call(self._stub.ListContainers, cri.ListContainersRequest()).containers
         sandboxes = self._call(self._stub.ListPodSandbox, cri.ListPodSandboxRequest()).items
@@ -88,17 +92,17 @@ class CRIClient:
         return found
 
     def remembered_cpus(self, container_id: str) -> CPUSet:
-        """The CPUs that the runtime was told last for this container; none where nothing was said. Raises as `update`."""
-        answer = self._call(self._stub.ContainerStatus, cri.ContainerStatusRequest(container_id=container_id))
-        return CPUSet.parse(answer.status.resources.linux.cpuset_cpus)
+        """Return the cpuset that the runtime has stored for the container; empty if none. Raises the same errors as `update`."""
+        response = self._call(self._stub.ContainerStatus, cri.ContainerStatusRequest(container_id=container_id))
+        return CPUSet.parse(response.status.resources.linux.cpuset_cpus)
 
     def update(self, container_id: str, resources: cri.LinuxContainerResources) -> None:
-        """Tell one container. Raises CgroupGoneError for one that is not there, RuntimeCallError for all else."""
+        """Update a container's resources. Raises CgroupGoneError if it does not exist, and RuntimeCallError otherwise."""
         request = cri.UpdateContainerResourcesRequest(container_id=container_id, linux=resources)
         self._call(self._stub.UpdateContainerResources, request)
 
     def stop(self, container_id: str) -> None:
-        """Send a container its stop signal, and kill it after its pod's grace period. Blocks meanwhile. Raises as `update`."""
+        """Stop a container, killing it after its pod's grace period, and wait. Raises the same errors as `update`."""
         status = self._call(self._stub.ContainerStatus, cri.ContainerStatusRequest(container_id=container_id)).status
         text = status.annotations.get(_GRACE_PERIOD, "")
         grace = int(text) if text.isascii() and text.isdecimal() else _DEFAULT_GRACE_SECONDS
@@ -106,7 +110,7 @@ class CRIClient:
         with self._translating_errors():
             self._stub.StopContainer(request, timeout=grace + self._timeout)
 
-    def _call(self, method: grpc.UnaryUnaryMultiCallable[Request, Answer], request: Request) -> Answer:
+    def _call(self, method: grpc.UnaryUnaryMultiCallable[Request, Response], request: Request) -> Response:
         with self._translating_errors():
             return self._calls.run(self._path, partial(method, request, timeout=self._timeout))
 
@@ -115,22 +119,24 @@ class CRIClient:
         try:
             yield
         except TimeoutError as error:
-            raise RuntimeCallError(self._path, "the runtime has not answered yet") from error
+            raise RuntimeCallError(self._path, "timed out waiting for the runtime") from error
         except grpc.RpcError as error:
             code, text = error.code(), (error.details() or "")[:500]
             if code is grpc.StatusCode.NOT_FOUND:
                 raise CgroupGoneError(self._path, f"the runtime has no such container: {text}") from error
-            refused = code is grpc.StatusCode.UNKNOWN  # the runtime works, and runc or the kernel said no
-            hint = "see the runtime's log; the agent tries again in the next period" if refused else None
+            rejected = code is grpc.StatusCode.UNKNOWN  # the runtime is up, but runc or the kernel rejected the request
+            hint = "check the runtime's log; the agent retries in the next reconcile period" if rejected else None
             raise RuntimeCallError(self._path, f"{code.name}: {text}", hint=hint) from error
 
 
 class RuntimeWriter:
-    """Backend `cri`: the runtime writes the cgroups of containers. It has no call for those around them, of pods and QoS classes:
-    these are written past it, so that a container starts outside exclusive CPUs before the runtime writes it.
+    """The enforcement backend `cri`, which writes container cgroups through the runtime.
 
-    around: writes these; the hierarchy itself where it is None.
-    is_migrating: whether a write to `cpuset.mems` is in progress. The runtime would have systemd wait for it.
+    The CRI has no call for pod and QoS cgroups. These are written directly, so that a new container stays off
+    exclusive CPUs until its own cgroup is written.
+
+    around: the writer for pod and QoS cgroups; `hierarchy` by default.
+    is_migrating: returns whether a `cpuset.mems` write is in progress. A runtime call would then block systemd.
     """
 
     def __init__(
@@ -146,21 +152,23 @@ class RuntimeWriter:
         self._is_migrating = is_migrating
 
     def observe(self, group: PurePosixPath, only: Settings = EVERY_SETTING) -> Observed:
-        """What the container's cgroup says, whatever the runtime believes."""
+        """Read the container's actual settings from its cgroup, not from the runtime."""
         return self._hierarchy.observe(group, only)
 
     def memory_usage(self, group: PurePosixPath) -> int | None:
         return self._hierarchy.memory_usage(group)
 
     def write(self, group: PurePosixPath, settings: Settings) -> None:
-        """Tell the runtime, one kind of setting at a time, and see that the cgroup says so. The first refusal is raised after the
-        last call. Raises ValueError for an empty set: a runtime takes it for "no change"."""
+        """Send each setting to the runtime separately, then verify that the cgroup has it.
+
+        Raises the first CgroupError after all calls, and ValueError for an empty set, which means "no change" in the CRI.
+        """
         parsed = parse_cgroup(group)
         if parsed is None:
-            raise RuntimeCallError(str(group), "is not a cgroup of the kubelet's: the runtime cannot write it")
+            raise RuntimeCallError(str(group), "not a kubelet-managed cgroup, so the runtime cannot write it")
         # crun applies an update to its inner cgroup, but not every version does so to the scope around it
         if not parsed.container_id or has_crun_subgroup(self._hierarchy, group):
-            self._write_around(group, settings)
+            self._write_directly(group, settings)
             return
         if settings.mems is not None:
             with suppress(CgroupError):  # the mount may be read-only; the runtime then moves the pages
@@ -170,94 +178,98 @@ class RuntimeWriter:
             return
         self._update(group, parsed.container_id, settings)
         try:
-            self._require(group, settings)
-        except NotEffectiveError:  # containerd gives a container that it is starting the settings of before
+            self._verify(group, settings)
+        except NotEffectiveError:  # containerd applies the previous settings to a container that it is still starting
             self._update(group, parsed.container_id, settings)
-            self._require(group, settings)
+            self._verify(group, settings)
 
     def _update(self, group: PurePosixPath, container_id: str, settings: Settings) -> None:
-        """One call for each kind of setting. Raises the first refusal after the last call."""
-        refused: list[CgroupError] = []
-        for resources in _one_at_a_time(settings):
+        """Send one update per setting, and raise the first error after all calls."""
+        failures: list[CgroupError] = []
+        for resources in _one_message_per_setting(settings):
             try:
                 self._client.update(container_id, resources)
             except CgroupError as error:
-                refused.append(error)
-        if refused:
-            # CRI-O answers UNKNOWN for a container that has ended, containerd "cannot update a stopped container"
+                failures.append(error)
+        if failures:
+            # for an exited container, CRI-O returns UNKNOWN and containerd "cannot update a stopped container"
             if not self._hierarchy.exists(group) or not self._hierarchy.processes(group):
-                raise CgroupGoneError(str(group), f"the container has ended: {refused[0]}")
-            raise refused[0]
+                raise CgroupGoneError(str(group), f"the container has exited: {failures[0]}")
+            raise failures[0]
 
-    def _write_around(self, group: PurePosixPath, settings: Settings) -> None:
+    def _write_directly(self, group: PurePosixPath, settings: Settings) -> None:
         try:
             self._around.write(group, settings)
         except CgroupPermissionError as error:
             raise CgroupPermissionError(
                 str(group),
-                f"the agent may not write {error.path}, and the runtime has no call for it: containers start on every CPU",
+                f"cannot write {error.path}, and the CRI has no call for it, so containers start on all CPUs",
                 number=error.errno,
-                hint="mount /sys/fs/cgroup read-write, or set enforcement.containersOnly: true to put up with that",
+                hint="mount /sys/fs/cgroup read-write, or set enforcement.containersOnly: true to accept this",
             ) from error
 
-    def _require(self, group: PurePosixPath, settings: Settings) -> None:
+    def _verify(self, group: PurePosixPath, settings: Settings) -> None:
         seen = self._hierarchy.observe(group)
         if settings.cpus is not None and not seen.has_cpus(settings.cpus):
             found = f"{seen.effective} (configured: {str(seen.cpus)!r})"
             if seen.effective and seen.effective <= self._hierarchy.partitioned():
-                raise PartitionError(str(group), f"is in a cpuset partition, so its tasks keep CPUs {found}")
-            raise NotEffectiveError(str(group), f"the runtime took CPUs {settings.cpus}, its tasks have {found}")
+                raise PartitionError(str(group), f"the cgroup is in a cpuset partition, so its tasks keep CPUs {found}")
+            raise NotEffectiveError(
+                str(group), f"the runtime accepted CPUs {settings.cpus}, but the container has {found}"
+            )
         if settings.mems is not None and seen.mems != settings.mems:
             found = f"{CPUSet(seen.mems)}"
             raise NotEffectiveError(
-                str(group), f"the runtime took memory nodes {CPUSet(settings.mems)}, it has {found!r}"
+                str(group),
+                f"the runtime accepted memory nodes {CPUSet(settings.mems)}, but the container has {found!r}",
             )
 
 
 class RememberedSets:
-    """Keeps a runtime from putting old CPUs in force on cgroup v1, where it is not the one who writes (backend `cgroup`).
+    """Keeps the cpusets stored in the runtime up to date, for backend `cgroup` on cgroup v1.
 
-    A kubelet with the static policy has told it the CPUs of every container, and backend `cri` did. It sends them again with
-    every update, so with every resize by the kubelet. Where the pod's cgroup lacks one of them now, the kernel refuses all.
+    The runtime stores the CPUs that a kubelet with the static policy, or backend `cri`, set for each container. It
+    reapplies them with every update, including every resize by the kubelet. If the pod's cgroup no longer has one of
+    those CPUs, the kernel rejects the whole update.
     """
 
     def __init__(self, client: CRIClient) -> None:
         self._client = client
-        self._told: dict[str, CPUSet] = {}
+        self._stored: dict[str, CPUSet] = {}
 
     def hold(self, settings: Mapping[PurePosixPath, Settings]) -> None:
-        """settings: of the cgroups as they are. A runtime that does not answer is asked again the next time."""
-        told: dict[str, CPUSet] = {}
+        """Update the stored cpusets that are not within the cgroups' current `settings`. Failures are retried next time."""
+        stored: dict[str, CPUSet] = {}
         for group, each in settings.items():
             parsed = parse_cgroup(group)
             if parsed is None or not parsed.container_id or not each.cpus:
                 continue
             with suppress(CgroupError):
-                told[parsed.container_id] = self._agree(parsed.container_id, each.cpus)
-        self._told = told
+                stored[parsed.container_id] = self._sync_stored_cpus(parsed.container_id, each.cpus)
+        self._stored = stored
 
     def replace(self, container_id: str, cpus: CPUSet) -> None:
-        """Have it remember these CPUs, if it remembers any. Raises CgroupError."""
+        """Replace the container's stored cpuset with `cpus`, if it has one. Raises CgroupError."""
         if self._client.remembered_cpus(container_id) not in (CPUSet(), cpus):
-            self._client.update(container_id, cri.LinuxContainerResources(cpuset_cpus=_not_empty(cpus)))
+            self._client.update(container_id, cri.LinuxContainerResources(cpuset_cpus=_format_nonempty(cpus)))
 
-    def _agree(self, container_id: str, cpus: CPUSet) -> CPUSet:
-        known = self._told.get(container_id)
+    def _sync_stored_cpus(self, container_id: str, cpus: CPUSet) -> CPUSet:
+        known = self._stored.get(container_id)
         if known is None:
             known = self._client.remembered_cpus(container_id)
         if known <= cpus:
             return known
-        self._client.update(container_id, cri.LinuxContainerResources(cpuset_cpus=_not_empty(cpus)))
+        self._client.update(container_id, cri.LinuxContainerResources(cpuset_cpus=_format_nonempty(cpus)))
         return cpus
 
 
-def _one_at_a_time(settings: Settings) -> list[cri.LinuxContainerResources]:
-    """Messages that each change one thing: of several in one message, some may be done and others not."""
+def _one_message_per_setting(settings: Settings) -> list[cri.LinuxContainerResources]:
+    """Return one CRI message per setting, because a message with several settings may be applied only in part."""
     calls: list[cri.LinuxContainerResources] = []
     if settings.mems is not None:
-        calls.append(cri.LinuxContainerResources(cpuset_mems=_not_empty(CPUSet(settings.mems))))
+        calls.append(cri.LinuxContainerResources(cpuset_mems=_format_nonempty(CPUSet(settings.mems))))
     if settings.cpus is not None:
-        calls.append(cri.LinuxContainerResources(cpuset_cpus=_not_empty(settings.cpus)))
+        calls.append(cri.LinuxContainerResources(cpuset_cpus=_format_nonempty(settings.cpus)))
     if settings.quota_us is not None:
         calls.append(cri.LinuxContainerResources(cpu_quota=settings.quota_us, cpu_period=CFS_PERIOD_US))
     if settings.shares is not None:
@@ -267,7 +279,7 @@ def _one_at_a_time(settings: Settings) -> list[cri.LinuxContainerResources]:
     return calls
 
 
-def _not_empty(ids: CPUSet) -> str:
+def _format_nonempty(ids: CPUSet) -> str:
     if not ids:
-        raise ValueError("an empty set is never sent: a runtime takes it for no change")
+        raise ValueError("cannot send an empty set: the runtime would treat it as no change")
     return str(ids)

@@ -39,7 +39,7 @@ class WorkloadSlices:
     """Starts, inspects and removes the slices.
 
     root: the slice that contains them.
-    bus: None if systemd cannot be used. Existing slices are then still found, so that their CPUs are not given away.
+    bus: None if systemd cannot be used. Existing slices are then still found, so that their CPUs are not reallocated.
     properties: the directory in which systemd saves persistent properties.
     """
 
@@ -88,7 +88,7 @@ class WorkloadSlices:
         for uid in filter(is_host_workload, uids):
             key, group = ContainerCgroup(uid, CONTAINER), self.group(uid)
             settings = intents.of(key).settings
-            # A set of an earlier policy would otherwise persist forever.
+            # A cpuset from an earlier policy would otherwise persist forever.
             unset = unset_sets(settings, keep_cpus=bool(intents.exclusive))
             is_new = not self._hierarchy.exists(group)
             try:
@@ -114,7 +114,7 @@ class WorkloadSlices:
         return faults
 
     def locate(self, records: Mapping[str, PodRecord]) -> Mapping[ContainerCgroup, Tasks]:
-        """Return the tasks of the workloads that run, inside their slices or not."""
+        """Return the tasks of the running workloads, whether or not they are in their slices."""
         found: dict[ContainerCgroup, Tasks] = {}
         for uid in filter(is_host_workload, records):
             key, record = ContainerCgroup(uid, CONTAINER), records[uid]
@@ -145,7 +145,7 @@ class WorkloadSlices:
         if (
             service
             and not {service, f"_{service}"}.intersection(members)
-            and (outside := self._outside(group, service))
+            and (outside := self._tasks_outside_slice(group, service))
         ):
             return outside
         if not members:
@@ -159,8 +159,8 @@ class WorkloadSlices:
                 return Tasks(Place.OWN, problem=problem)
         return Tasks(Place.OWN)
 
-    def _outside(self, group: PurePosixPath, service: str) -> Tasks | None:
-        """Return the tasks of a service that has none in its slice; None if it does not run."""
+    def _tasks_outside_slice(self, group: PurePosixPath, service: str) -> Tasks | None:
+        """Return the tasks of a service that has none in its slice; None if it is not running."""
         if self._bus is None:
             return Tasks(Place.UNREADABLE, error=f"{service} is not in {group.name}, and systemd cannot be queried")
         path = self._bus.unit_property(service, "Service", "ControlGroup").lstrip("/")
@@ -179,7 +179,7 @@ class WorkloadSlices:
         return (uid for unit in units if (uid := uid_of_workload_slice(unit)) and self.group(uid).name == unit)
 
     def _observe(self, group: PurePosixPath) -> Observed | None:
-        """Return None if the cgroup has no cpuset of its own."""
+        """Read a cgroup's settings; None if it has no cpuset of its own."""
         with suppress(NoControllerError):
             return self._hierarchy.observe(group)
         return None

@@ -1,8 +1,8 @@
-"""A client of the service manager: unit properties, slices and scopes (org.freedesktop.systemd1(5)).
+"""A D-Bus client of systemd for unit properties, slices and scopes (org.freedesktop.systemd1(5)).
 
-Every call has a connection of its own: systemd sends its signals to every client of its private socket, asked or not,
-and cuts off a client that does not read them. A manager that does not answer is left alone for a while, because the agent's loop
-waits for it.
+Each call uses a new connection, because systemd sends signals to every client of its private socket and disconnects
+clients that do not read them. After a timeout, calls are suspended for a while so that they do not block the
+reconcile loop.
 """
 
 from __future__ import annotations
@@ -23,44 +23,44 @@ from agent.node.cgroups.errors import CgroupError
 from agent.policy.cgroups.systemd_units import Property
 from agent.policy.pods.host_workloads import uid_of_workload_slice
 
-PRIVATE_SOCKET = "run/systemd/private"  # root's, there from the first moment on and without a D-Bus daemon
+PRIVATE_SOCKET = "run/systemd/private"  # root only; available from early boot, and needs no D-Bus daemon
 SYSTEM_BUS = "run/dbus/system_bus_socket"
 TIMEOUT_SECONDS = 5.0
-QUIET_SECONDS = 30.0  # no call for so long after one that was not answered
+BACKOFF_SECONDS = 30.0  # calls are suspended for this long after a connection error or timeout
 START_SECONDS = 10.0  # for a unit to start: systemd runs its queued jobs first
 _PAUSE_SECONDS = 0.005
-MAX_ANSWER = 1 << 20  # bytes read for one call, signals in between included
+MAX_ANSWER = 1 << 20  # bytes read for one call, including interleaved signals
 
 _NAME, _PATH = "org.freedesktop.systemd1", "/org/freedesktop/systemd1"
 _MANAGER, _PROPERTIES = f"{_NAME}.Manager", "org.freedesktop.DBus.Properties"
 
 
 class SystemdError(CgroupError):
-    """The service manager did not do what it was asked."""
+    """A request to systemd failed."""
 
-    hint = "see `systemctl status` of the unit and the journal; enforcement.systemd: none does without"
+    hint = "check the unit's `systemctl status` and the journal, or set enforcement.systemd: none to write cgroups directly"
 
 
-class SystemdSilentError(SystemdError):
-    """No answer within the time there is, or no program listens."""
+class SystemdUnreachableError(SystemdError):
+    """systemd timed out or is not listening."""
 
-    hint = "see that systemd answers: `systemctl is-system-running`; enforcement.systemd: none does without"
+    hint = "check `systemctl is-system-running`, or set enforcement.systemd: none to write cgroups directly"
 
 
 class NoSuchUnitError(SystemdError):
-    """systemd knows no unit of this name: the cgroup was made by another program, or has ended."""
+    """systemd has no such unit: it has stopped, or another program created the cgroup."""
 
-    hint = "nothing to do where its container has ended; else see who made the cgroup"
+    hint = "no action is needed if the container has exited; otherwise check which program created the cgroup"
 
 
 class UnitExistsError(SystemdError):
-    """A unit of this name is there already."""
+    """A unit with this name already exists."""
 
-    hint = "end it with `systemctl stop` if nothing of value runs in it"
+    hint = "stop the unit with `systemctl stop` if its processes are no longer needed"
 
 
-class SystemdRefusedError(SystemdError):
-    """Not permitted to this process."""
+class SystemdPermissionError(SystemdError):
+    """systemd denied this process access."""
 
     hint = "run the agent as root"
 
@@ -68,15 +68,19 @@ class SystemdRefusedError(SystemdError):
 _KINDS: dict[str, type[SystemdError]] = {
     f"{_NAME}.NoSuchUnit": NoSuchUnitError,
     f"{_NAME}.UnitExists": UnitExistsError,
-    "org.freedesktop.DBus.Error.AccessDenied": SystemdRefusedError,
-    "org.freedesktop.DBus.Error.InteractiveAuthorizationRequired": SystemdRefusedError,
-    "org.freedesktop.DBus.Error.NoReply": SystemdSilentError,
-    "org.freedesktop.DBus.Error.ServiceUnknown": SystemdSilentError,
+    "org.freedesktop.DBus.Error.AccessDenied": SystemdPermissionError,
+    "org.freedesktop.DBus.Error.InteractiveAuthorizationRequired": SystemdPermissionError,
+    "org.freedesktop.DBus.Error.NoReply": SystemdUnreachableError,
+    "org.freedesktop.DBus.Error.ServiceUnknown": SystemdUnreachableError,
 }
 
 
 class SystemdBus:
-    """root: of the file system that has the manager's sockets. clock: seconds, monotonic."""
+    """A client of the systemd manager.
+
+    root: the root of the file system that contains systemd's sockets.
+    clock: returns monotonic seconds.
+    """
 
     def __init__(
         self,
@@ -87,23 +91,23 @@ class SystemdBus:
         self._sockets = tuple(root / name for name in (PRIVATE_SOCKET, SYSTEM_BUS))
         self._timeout = timeout_seconds
         self._clock = clock
-        self._quiet: tuple[float, str] | None = None
+        self._backoff: tuple[float, str] | None = None
 
     def listens(self) -> bool:
-        """Whether there is a socket to ask at."""
+        """Return whether systemd's private socket or the system bus socket exists."""
         return any(path.is_socket() for path in self._sockets)
 
     def retry_now(self) -> None:
         """End the pause after a timeout, for a request that an administrator waits for."""
-        self._quiet = None
+        self._backoff = None
 
     def version(self) -> int:
-        """252 for "252 (252.30-1~deb12u2)"; 0 where it says no number. Raises SystemdError."""
+        """Return the major version, such as 252 for "252.30-1~deb12u2"; 0 if unknown. Raises SystemdError."""
         found = re.match(r"\d+", self._property("Version"))
         return int(found[0]) if found else 0
 
     def control_group(self) -> str:
-        """Where in the cgroup hierarchy its units begin: "" for the top. Raises SystemdError."""
+        """Return the cgroup under which systemd creates its units; "" for the root. Raises SystemdError."""
         return self._property("ControlGroup").rstrip("/")
 
     def set_properties(self, unit: str, properties: Sequence[Property]) -> None:
@@ -112,11 +116,11 @@ class SystemdBus:
         self._call(unit, _MANAGER, "SetUnitProperties", "sba(sv)", body)
 
     def start_slice(self, unit: str, description: str, properties: Iterable[Property]) -> None:
-        """Ask for a transient slice with these properties; its cgroup is there a moment later. Raises SystemdError."""
+        """Request a transient slice with these properties. Its cgroup is created asynchronously. Raises SystemdError."""
         self._start(unit, [("Description", ("s", description)), *properties])
 
     def start_scope(self, unit: str, inside: str, pid: int, description: str, properties: Iterable[Property]) -> None:
-        """Ask for a transient scope around a process, delegated: the process is in it a moment later, the properties in force.
+        """Request a transient, delegated scope with these properties. systemd moves the process into it asynchronously.
 
         Raises SystemdError.
         """
@@ -124,7 +128,7 @@ class SystemdBus:
             ("Description", ("s", description)),
             ("Slice", ("s", inside)),
             ("Delegate", ("b", True)),
-            ("CollectMode", ("s", "inactive-or-failed")),  # its name is free again as soon as it has ended, however
+            ("CollectMode", ("s", "inactive-or-failed")),  # frees the name as soon as the scope stops, even on failure
             ("PIDs", ("au", [pid])),
         ]
         self._start(unit, [*what, *properties])
@@ -152,14 +156,14 @@ class SystemdBus:
         self._call("the manager", _MANAGER, "Reload", "", ())
 
     def stop(self, unit: str) -> None:
-        """Ask for the end of a unit and of everything in it. Raises SystemdError."""
+        """Request that a unit and all its processes be stopped. Raises SystemdError."""
         self._call(unit, _MANAGER, "StopUnit", "ss", (unit, "replace"))
 
     def _start(self, unit: str, properties: Sequence[Any]) -> None:
         self._call(unit, _MANAGER, "StartTransientUnit", "ssa(sv)a(sa(sv))", (unit, "fail", properties, []))
 
     def _property(self, name: str) -> str:
-        """One of the manager's own."""
+        """Return a property of the systemd manager."""
         (_, value), *_ = self._call("the manager", _PROPERTIES, "Get", "ss", (_MANAGER, name))
         return str(value)
 
@@ -167,71 +171,75 @@ class SystemdBus:
         self, subject: str, interface: str, member: str, signature: str, body: tuple[Any, ...], path: str = _PATH
     ) -> Any:
         now = self._clock()
-        if self._quiet is not None and now < self._quiet[0]:
-            raise SystemdSilentError(subject, f"systemd is not asked to {member} yet: {self._quiet[1]}")
+        if self._backoff is not None and now < self._backoff[0]:
+            raise SystemdUnreachableError(
+                subject, f"systemd call {member} skipped after a recent failure: {self._backoff[1]}"
+            )
         address = DBusAddress(path, bus_name=_NAME, interface=interface)
         try:
             reply = self._exchange(new_method_call(address, member, signature, body), now + self._timeout)
         except (OSError, AuthenticationError) as error:
-            why = f"no answer within {self._timeout:g} s" if isinstance(error, TimeoutError) else str(error)
-            self._quiet = self._clock() + QUIET_SECONDS, why
-            raise SystemdSilentError(subject, f"systemd did not {member}: {why}") from error
-        self._quiet = None
+            why = f"timed out after {self._timeout:g} s" if isinstance(error, TimeoutError) else str(error)
+            self._backoff = self._clock() + BACKOFF_SECONDS, why
+            raise SystemdUnreachableError(subject, f"systemd call {member} failed: {why}") from error
+        self._backoff = None
         if reply.header.message_type is MessageType.error:
             name = str(reply.header.fields.get(HeaderFields.error_name, ""))
             text = str(reply.body[0])[:500] if reply.body else name
-            raise _KINDS.get(name, SystemdError)(subject, f"systemd refused to {member}: {text}")
+            raise _KINDS.get(name, SystemdError)(subject, f"systemd rejected {member}: {text}")
         return reply.body
 
     def _exchange(self, message: Message, deadline: float) -> Message:
-        """Send one call, and give the answer to it. Raises OSError, AuthenticationError."""
+        """Send one method call and return its reply. Raises OSError or AuthenticationError."""
         private, bus = self._sockets
         with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM | socket.SOCK_CLOEXEC) as peer:
             at_the_manager = private.is_socket() and os.access(private, os.W_OK)
-            self._bounded(peer, deadline).connect(os.fspath(private if at_the_manager else bus))
+            self._with_deadline(peer, deadline).connect(os.fspath(private if at_the_manager else bus))
             parser = Parser()
             parser.add_data(self._authenticate(peer, deadline))
-            if not at_the_manager:  # a D-Bus daemon wants to be greeted first
+            if not at_the_manager:  # a D-Bus daemon requires Hello first
                 greeting = DBusAddress("/org/freedesktop/DBus", "org.freedesktop.DBus", "org.freedesktop.DBus")
-                self._answer(peer, parser, new_method_call(greeting, "Hello"), 1, deadline)
-            return self._answer(peer, parser, message, 2, deadline)
+                self._send_and_receive(peer, parser, new_method_call(greeting, "Hello"), 1, deadline)
+            return self._send_and_receive(peer, parser, message, 2, deadline)
 
     def _authenticate(self, peer: socket.socket, deadline: float) -> bytes:
-        """What came after the dialogue: the manager's first signals may be right behind it.
+        """Authenticate, and return any bytes received after the handshake, such as systemd's first signals.
 
-        BEGIN goes with the first line, as in sd-bus: systemd's side forgets a message that it reads together with BEGIN.
+        BEGIN is sent with the first line, as in sd-bus, because systemd drops a message that it reads together with BEGIN.
         """
         dialogue = Authenticator()
-        self._bounded(peer, deadline).sendall(b"".join((dialogue.data_to_send() or b"", BEGIN)))
+        self._with_deadline(peer, deadline).sendall(b"".join((dialogue.data_to_send() or b"", BEGIN)))
         left = b""
         while not dialogue.authenticated:
-            left += self._received(peer, deadline)
+            left += self._receive(peer, deadline)
             while not dialogue.authenticated and b"\r\n" in left:
                 line, _, left = left.partition(b"\r\n")
                 dialogue.feed(line + b"\r\n")
             if len(left) > MAX_ANSWER:
-                raise ConnectionError(f"no line among {len(left)} bytes")
+                raise ConnectionError(f"no authentication reply in the first {len(left)} bytes")
         return left
 
-    def _answer(self, peer: socket.socket, parser: Parser, message: Message, serial: int, deadline: float) -> Message:
-        self._bounded(peer, deadline).sendall(message.serialise(serial=serial))
+    def _send_and_receive(
+        self, peer: socket.socket, parser: Parser, message: Message, serial: int, deadline: float
+    ) -> Message:
+        self._with_deadline(peer, deadline).sendall(message.serialise(serial=serial))
         read = 0
         while read < MAX_ANSWER:
-            while (found := _next(parser)) is not None:
+            while (found := _next_message(parser)) is not None:
                 if found.header.fields.get(HeaderFields.reply_serial) == serial:
                     return found
-            data = self._received(peer, deadline)
+            data = self._receive(peer, deadline)
             read += len(data)
             parser.add_data(data)
-        raise ConnectionError(f"no answer among {MAX_ANSWER} bytes")
+        raise ConnectionError(f"no reply in the first {MAX_ANSWER} bytes")
 
-    def _received(self, peer: socket.socket, deadline: float) -> bytes:
-        data = self._bounded(peer, deadline).recv(1 << 16)
+    def _receive(self, peer: socket.socket, deadline: float) -> bytes:
+        data = self._with_deadline(peer, deadline).recv(1 << 16)
         if not data:
             raise ConnectionResetError("the connection was closed")
         return data
 
-    def _bounded(self, peer: socket.socket, deadline: float) -> socket.socket:
+    def _with_deadline(self, peer: socket.socket, deadline: float) -> socket.socket:
         left = deadline - self._clock()
         if left <= 0:
             raise TimeoutError
@@ -240,17 +248,18 @@ class SystemdBus:
 
 
 def wait_for_unit(is_started: Callable[[], object], unit: str) -> None:
-    """Wait for the result of a start request. Raises SystemdSilentError after START_SECONDS."""
+    """Wait for the result of a start request. Raises SystemdUnreachableError after START_SECONDS."""
     end = time.monotonic() + START_SECONDS
     while not is_started():
         if time.monotonic() > end:
-            raise SystemdSilentError(unit, f"it was asked for, and is not there after {START_SECONDS:g} s")
+            raise SystemdUnreachableError(unit, f"timed out after {START_SECONDS:g} s waiting for the unit to start")
         time.sleep(_PAUSE_SECONDS)
 
 
-def _next(parser: Parser) -> Message | None:
-    """The next whole message, if there is one. Raises ConnectionError for bytes that are none."""
+def _next_message(parser: Parser) -> Message | None:
+    """Return the next complete message, if any. Raises ConnectionError if the data is not valid D-Bus."""
     try:
         return parser.get_next_message()
-    except (LookupError, ValueError, TypeError, struct.error) as error:  # what the library makes of them
-        raise ConnectionError(f"the answer is no D-Bus: {error!r}") from error
+    # the errors that jeepney raises for invalid data
+    except (LookupError, ValueError, TypeError, struct.error) as error:
+        raise ConnectionError(f"invalid D-Bus reply: {error!r}") from error

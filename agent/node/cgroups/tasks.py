@@ -1,4 +1,4 @@
-"""Finds the cgroup that holds the tasks of each running container, wherever its runtime has put them."""
+"""Finds the cgroup that contains the tasks of each running container, wherever its runtime has put them."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ class TaskFinder:
             container = replace(key, inner=False) if key.inner else key
             if not key.inner or container not in groups:
                 try:
-                    if tasks := self._inside(key, group, groups):
+                    if tasks := self._tasks_inside(key, group, groups):
                         found[container] = tasks
                 except CgroupError as error:
                     found[container] = Tasks(Place.UNREADABLE, error=str(error))
@@ -53,12 +53,12 @@ class TaskFinder:
         known = frozenset(groups.values()) if missing else frozenset()
         for key in missing:
             try:
-                found[key] = self._outside(key, groups.get(PodCgroup(key.pod)), known)
+                found[key] = self._tasks_outside(key, groups.get(PodCgroup(key.pod)), known)
             except CgroupError as error:
                 found[key] = Tasks(Place.UNREADABLE, error=str(error))
         return found
 
-    def _inside(
+    def _tasks_inside(
         self, key: ContainerCgroup, group: PurePosixPath, groups: Mapping[CgroupKey, PurePosixPath]
     ) -> Tasks | None:
         with suppress(CgroupGoneError):
@@ -79,7 +79,7 @@ class TaskFinder:
             if _MONITOR not in group.name:
                 self._elsewhere.update((each, group) for each in new if each in group.name)
 
-    def _outside(self, key: ContainerCgroup, pod: PurePosixPath | None, known: frozenset[PurePosixPath]) -> Tasks:
+    def _tasks_outside(self, key: ContainerCgroup, pod: PurePosixPath | None, known: frozenset[PurePosixPath]) -> Tasks:
         with suppress(CgroupGoneError):
             if (group := self._elsewhere.get(key.instance)) is not None and self._hierarchy.processes(group):
                 return Tasks(Place.ELSEWHERE, str(group), self._observe(group))
@@ -106,7 +106,7 @@ class TaskFinder:
         return Tasks(Place.SANDBOX, ", ".join(_LONG_ID.sub(r"\1...", group.name) for group in holders), merged)
 
     def _observe(self, group: PurePosixPath) -> Observed | None:
-        """Return None if the cpuset controller is not enabled there, so that the parent's settings apply."""
+        """Read a cgroup's settings; None if its cpuset controller is disabled, so that the parent's settings apply."""
         try:
             return self._hierarchy.observe(group)
         except NoControllerError:

@@ -1,7 +1,7 @@
-"""Writes cgroups that are systemd's through unit properties, so that they outlive a daemon-reload, and all others directly.
+"""Writes systemd's cgroups through unit properties, so that the settings survive a daemon-reload, and others directly.
 
-What systemd answers is not taken for the truth: the cgroup is read back, and what it does not say is written to its files. Then
-the setting is in force but not kept, and the agent reports that for as long as it is so.
+The cgroup is read back after each call, and any missing setting is written directly to its file. Such a setting is in
+effect but would not survive a daemon-reload, which the agent reports until it is resolved.
 """
 
 from __future__ import annotations
@@ -22,18 +22,18 @@ from agent.policy.cgroups.systemd_units import NO_SETS, OLDEST_VERSION, properti
 class UnitWriter:
     """Writes cgroups through systemd, but never lets it migrate pages: PID 1 would hang until they have moved.
 
-    hierarchy: the cgroup v2 whose slices and scopes are the units of the manager behind `bus`.
-    is_migrating: whether a write to `cpuset.mems` is in progress. Meanwhile files are written, and `hold` sets the properties
-    afterwards.
+    hierarchy: the cgroup v2 hierarchy that contains the slices and scopes of the manager behind `bus`.
+    is_migrating: returns whether a `cpuset.mems` write is in progress. During that time the files are written
+        directly, and `hold` sets the properties afterwards.
     """
 
     def __init__(self, hierarchy: Hierarchy, bus: SystemdBus, is_migrating: Callable[[], bool] = lambda: False) -> None:
         self._hierarchy = hierarchy
         self._bus = bus
         self._is_migrating = is_migrating
-        self._told: dict[PurePosixPath, Settings] = {}
+        self._properties: dict[PurePosixPath, Settings] = {}
         self._fresh: set[PurePosixPath] = set()  # written since the last `hold`
-        self._not_kept: dict[PurePosixPath, SystemdError] = {}
+        self._not_persisted: dict[PurePosixPath, SystemdError] = {}
 
     def observe(self, group: PurePosixPath, only: Settings = EVERY_SETTING) -> Observed:
         try:
@@ -48,80 +48,91 @@ class UnitWriter:
         return self._hierarchy.memory_usage(group)
 
     def write(self, group: PurePosixPath, settings: Settings) -> None:
-        """Put these settings in force. Raises CgroupError where not even the files take them, ValueError for an empty set."""
+        """Apply the settings. Raises CgroupError if the direct write fails too, and ValueError for an empty set."""
         unit = unit_of(group)
         if unit is not None and settings.mems is not None:
             with suppress(CgroupError):  # the write below reports it, unless systemd only had to enable the controller
                 self._hierarchy.write(group, Settings(mems=settings.mems))
         if self._is_migrating():
-            self._told.pop(group, None)
+            self._properties.pop(group, None)
             settings = lacking(self.observe(group), settings)
         elif unit is not None:
-            self._tell(group, unit, settings)
+            self._set_properties(group, unit, settings)
             seen = self._hierarchy.observe(group)
             left = lacking(seen, settings)
-            # what is configured and not in effect is for the parent or an offline CPU to answer
+            # a value that is configured but not effective is caused by the parent or an offline CPU, not by systemd
             lost = lacking(replace(seen, effective=seen.cpus), whole_percents(settings))
             if not left:
                 return
-            if lost and group not in self._not_kept:
-                said = " ".join(name for name, _ in properties_of(lost))
-                self._not_kept[group] = SystemdError(unit, f"systemd took {said}, and the cgroup does not say so")
+            if lost and group not in self._not_persisted:
+                names = " ".join(name for name, _ in properties_of(lost))
+                self._not_persisted[group] = SystemdError(
+                    unit, f"systemd accepted {names}, but the cgroup has a different value"
+                )
             settings = left
         self._hierarchy.write(group, settings)
 
     def hold(self, settings: Mapping[PurePosixPath, Settings]) -> None:
-        """Set the unit properties of cgroups that have these settings already, once for each, until it has worked."""
+        """Store the current settings of these cgroups as unit properties, unless an earlier call has already succeeded."""
         for group, exact in settings.items():
             unit, wanted = unit_of(group), whole_percents(exact)
-            told = self._told.get(group, Settings())
-            if unit is not None and told.overlaid(wanted) != told and not self._is_migrating():
-                self._tell(group, unit, wanted)
+            stored = self._properties.get(group, Settings())
+            if unit is not None and stored.overlaid(wanted) != stored and not self._is_migrating():
+                self._set_properties(group, unit, wanted)
         here = settings.keys() | self._fresh
         self._fresh.clear()
-        self._told = {group: told for group, told in self._told.items() if group in here}
-        self._not_kept = {group: error for group, error in self._not_kept.items() if group in here}
+        self._properties = {group: stored for group, stored in self._properties.items() if group in here}
+        self._not_persisted = {group: error for group, error in self._not_persisted.items() if group in here}
 
     def forget(self, cpus: CPUSet, earlier: Iterable[PurePosixPath] = ()) -> None:
-        """Take the sets of CPUs and memory nodes off all units that were told any, so that none of ours is left in systemd.
+        """Clear the CPU and memory node properties of every unit on which pinfold has set them.
 
-        cpus: what their cgroups must have then, whatever systemd makes of an empty set. earlier: cgroups whose units an
-        earlier process may have told some. Raises CgroupError.
+        cpus: the CPUs that the cgroups must have afterwards, however systemd interprets an empty set.
+        earlier: cgroups whose properties a previous agent process may have set.
+
+        Raises CgroupError.
         """
-        for group in dict.fromkeys((*earlier, *self._told)):
+        for group in dict.fromkeys((*earlier, *self._properties)):
             unit = unit_of(group)
             if unit is None:
                 continue
-            with suppress(SystemdError):  # it has ended, or is not systemd's: nothing is kept then
+            with suppress(SystemdError):  # the unit has stopped or never existed, so it has no properties
                 self._bus.set_properties(unit, NO_SETS)
             with suppress(CgroupGoneError):
                 if not cpus <= self._hierarchy.observe(group).effective:
                     self._hierarchy.write(group, Settings(cpus=cpus))
-        self._told = {}
+        self._properties = {}
 
     def problems(self) -> tuple[str, ...]:
-        """What a daemon-reload would undo until the agent checks again, one sentence for all."""
-        if not self._not_kept:
+        """Return one message about the direct writes that a daemon-reload would temporarily revert, if there are any."""
+        if not self._not_persisted:
             return ()
-        error = next(iter(self._not_kept.values()))
-        text = f"{len(self._not_kept)} cgroups are written past systemd, a daemon-reload undoes that for a moment"
+        error = next(iter(self._not_persisted.values()))
+        count = len(self._not_persisted)
+        subject = "1 cgroup was" if count == 1 else f"{count} cgroups were"
+        text = f"{subject} written directly, bypassing systemd, so a daemon-reload briefly reverts the settings"
         return (f"{text}: {error} ({error.hint})",)
 
-    def _tell(self, group: PurePosixPath, unit: str, settings: Settings) -> None:
+    def _set_properties(self, group: PurePosixPath, unit: str, settings: Settings) -> None:
         self._fresh.add(group)
         try:
             self._bus.set_properties(unit, properties_of(settings))
         except SystemdError as error:
-            self._told.pop(group, None)
-            self._not_kept[group] = error
+            self._properties.pop(group, None)
+            self._not_persisted[group] = error
         else:
-            self._told[group] = self._told.get(group, Settings()).overlaid(settings)
-            self._not_kept.pop(group, None)
+            self._properties[group] = self._properties.get(group, Settings()).overlaid(settings)
+            self._not_persisted.pop(group, None)
 
 
 @dataclass(frozen=True, slots=True)
 class Manager:
-    """bus: None where cgroups are written directly. text: what was found, for people. odd: it should have worked."""
+    """The result of detecting systemd.
+
+    bus: the systemd client; None if cgroups are written directly.
+    text: a description of the result, for logs and `pinfold doctor`.
+    odd: systemd manages the cgroups but cannot be used, which deserves a warning.
+    """
 
     bus: SystemdBus | None
     text: str
@@ -129,19 +140,24 @@ class Manager:
 
 
 def find_manager(hierarchy: Hierarchy, mount: Path, bus: SystemdBus) -> Manager:
-    """mount: `enforcement.cgroupRoot`. Nothing is changed, and nothing raised."""
+    """Detect whether cgroups can be written through systemd. Changes nothing and never raises.
+
+    mount: `enforcement.cgroupRoot`.
+    """
     if not bus.listens():
         if hierarchy.version == 2 and hierarchy.exists(PurePosixPath("init.scope")):  # a pod without /run/systemd
             return Manager(None, f"systemd manages the cgroups, but /{PRIVATE_SOCKET} does not exist", odd=True)
-        return Manager(None, "systemd does not run here")
+        return Manager(None, "systemd is not running")
     if hierarchy.version != 2 or hierarchy.directories(PurePosixPath()) != (mount,):
-        return Manager(None, "cgroup v1 or hybrid, where systemd manages no cpusets")
+        return Manager(None, "systemd does not manage cpusets on cgroup v1 or hybrid")
     try:
         version, top = bus.version(), bus.control_group()
     except SystemdError as error:
         return Manager(None, str(error), odd=True)
     if version < OLDEST_VERSION:
-        return Manager(None, f"systemd {version} has no AllowedCPUs yet, {OLDEST_VERSION} has", odd=True)
+        return Manager(
+            None, f"systemd {version} does not support AllowedCPUs, which requires {OLDEST_VERSION}", odd=True
+        )
     if top:
-        return Manager(None, f"systemd's own cgroup is {top}, not the top of {mount}", odd=True)
+        return Manager(None, f"systemd's own cgroup is {top}, not the root of {mount}", odd=True)
     return Manager(bus, f"systemd {version}")

@@ -1,4 +1,4 @@
-"""Reads what the tasks of a cgroup have used: CPU time, CPU pressure, throttling, and memory by NUMA node.
+"""Reads a cgroup's usage counters: CPU time, CPU pressure, throttling, and memory by NUMA node.
 
 A counter that is missing or cannot be read is None.
 """
@@ -47,7 +47,7 @@ def read_times(hierarchy: Hierarchy, group: PurePosixPath, limited: Iterable[Pur
 
 
 def read_memory_by_node(hierarchy: Hierarchy, group: PurePosixPath) -> Mapping[int, int] | None:
-    """Return the bytes of anonymous memory on each NUMA node. Page cache is left out, since other cgroups share it."""
+    """Return the bytes of anonymous memory on each NUMA node. Page cache is excluded, since other cgroups share it."""
     found = _ANONYMOUS.search(_read(hierarchy.directory("memory", group), "memory.numa_stat"))
     if found is None:
         return None

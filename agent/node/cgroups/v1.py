@@ -1,7 +1,7 @@
-"""cgroup v1: one hierarchy for each controller, all with the same group names (kernel: cgroup-v1/cpusets.rst).
+"""cgroup v1: one hierarchy per controller, all with the same cgroup names (kernel: cgroup-v1/cpusets.rst).
 
-What is special: a child must lie inside its parent, for CPU sets and quotas alike; a new cpuset has no CPUs and no memory nodes
-and takes no task; the kernel takes an offlined CPU out of every cpuset for good. An accepted write is in effect.
+Differences from v2: a child's cpuset and quota must fit within its parent's. A new cpuset is empty and accepts no
+tasks. An offlined CPU is removed from every cpuset permanently. An accepted write is always in effect.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from agent.node.cgroups.errors import (
     CgroupPermissionError,
     OutsideParentError,
     explain,
-    make_all,
+    run_all_writes,
 )
 from agent.node.cgroups.files import CgroupFiles, directory, levels, parse_ids, subgroups
 from agent.policy.cgroups.settings import CFS_PERIOD_US, EVERY_SETTING, NO_LIMIT, Observed, Settings
@@ -27,12 +27,15 @@ _NO_MEMORY_LIMIT = 1 << 62  # unlimited reads as 2^63 rounded down to a page; no
 
 
 class CgroupV1:
-    """mounts: controller (cpuset, and where there: cpu, memory, cpuacct) -> its mount point."""
+    """A cgroup v1 hierarchy.
+
+    mounts: the mount point of each controller: cpuset and, if available, cpu, memory and cpuacct.
+    """
 
     version = 1
 
     def __init__(self, mounts: Mapping[str, Path], files: CgroupFiles) -> None:
-        # cpuset first: it is the one that may refuse a task
+        # cpuset comes first, because it is the only controller that may reject a task
         self._mounts = {name: str(path) for name, path in {"cpuset": mounts["cpuset"], **mounts}.items()}
         self._files = files
 
@@ -77,7 +80,7 @@ class CgroupV1:
         )
 
     def write(self, group: PurePosixPath, settings: Settings) -> None:
-        make_all(self._writes(group, settings))
+        run_all_writes(self._writes(group, settings))
 
     def _writes(self, group: PurePosixPath, wanted: Settings) -> list[Callable[[], None]]:
         writes: list[Callable[[], None]] = []
@@ -101,7 +104,7 @@ class CgroupV1:
     def create(self, group: PurePosixPath) -> None:
         for controller, mount in self._mounts.items():
             for level in levels(group)[1:]:
-                made = self._make(directory(mount, level))
+                made = self._mkdir(directory(mount, level))
                 if controller == "cpuset" and (made or not self._read("cpuset", level, "cpuset.cpus")):
                     self.inherit(level)
 
@@ -139,7 +142,7 @@ class CgroupV1:
     def _dir(self, controller: str, group: PurePosixPath) -> str:
         return directory(self._mounts[controller], group)
 
-    def _make(self, path: str) -> bool:
+    def _mkdir(self, path: str) -> bool:
         try:
             self._files.mkdir(path)
         except FileExistsError:
@@ -166,28 +169,28 @@ class CgroupV1:
 
     def _write_set(self, group: PurePosixPath, name: str, wanted: CPUSet, action: Action) -> None:
         if not wanted:
-            raise ValueError(f"{group}/{name}: an empty set is never written")
+            raise ValueError(f"{group}/{name}: cannot write an empty set")
         try:
             self._write("cpuset", group, name, str(wanted), action)
         except CgroupBusyError:
-            self._shrink_inside(group, name, wanted, action)
+            self._shrink_descendants(group, name, wanted, action)
             self._write("cpuset", group, name, str(wanted), action)
         except OutsideParentError as error:
-            raise self._outside(group, name, wanted, error) from error
+            raise self._explain_eacces(group, name, wanted, error) from error
 
-    def _outside(self, group: PurePosixPath, name: str, wanted: CPUSet, error: CgroupError) -> CgroupError:
-        """EACCES says "wider than the parent" and "you may not write here" with one number: the parent's set decides."""
+    def _explain_eacces(self, group: PurePosixPath, name: str, wanted: CPUSet, error: CgroupError) -> CgroupError:
+        """Return the error for EACCES, which means either "not a subset of the parent's cpuset" or "permission denied"."""
         parent = CPUSet.parse(self._read("cpuset", group.parent, name))
         path = f"{self._dir('cpuset', group)}/{name}"
         if wanted <= parent:
             return CgroupPermissionError(
                 path, f"cannot write {str(wanted)!r}: not permitted (EACCES)", number=error.errno
             )
-        why = f"the parent cgroup has {str(parent)!r} only"
+        why = f"the parent cgroup has only {str(parent)!r}"
         return OutsideParentError(path, f"cannot write {str(wanted)!r}: {why} (EACCES)", number=error.errno)
 
-    def _shrink_inside(self, group: PurePosixPath, name: str, wanted: CPUSet, action: Action) -> None:
-        """Make every group inside fit, deepest first: no pin reaches a pause container or a workload's own cgroups."""
+    def _shrink_descendants(self, group: PurePosixPath, name: str, wanted: CPUSet, action: Action) -> None:
+        """Shrink all descendants to fit `wanted`, deepest first. Plans do not cover pause containers or nested cgroups."""
         for path in reversed(subgroups(self._dir("cpuset", group), self._files)[1:]):
             try:
                 held = CPUSet.parse(self._files.read(f"{path}/{name}"))
@@ -207,7 +210,8 @@ class CgroupV1:
 
     def _write_quota(self, group: PurePosixPath, quota: int) -> None:
         if quota != NO_LIMIT and self._number("cpu", group, "cpu.cfs_period_us") != CFS_PERIOD_US:
-            self._write("cpu", group, "cpu.cfs_quota_us", str(NO_LIMIT), Action.QUOTA)  # a period alone may be refused
+            # the kernel may reject a new period under the old quota
+            self._write("cpu", group, "cpu.cfs_quota_us", str(NO_LIMIT), Action.QUOTA)
             self._write("cpu", group, "cpu.cfs_period_us", str(CFS_PERIOD_US), Action.QUOTA)
         self._write("cpu", group, "cpu.cfs_quota_us", str(quota), Action.QUOTA)
 
@@ -216,7 +220,7 @@ class CgroupV1:
         return NO_LIMIT if limit is not None and limit >= _NO_MEMORY_LIMIT else limit
 
     def _number(self, controller: str, group: PurePosixPath, name: str) -> int | None:
-        """None where the controller is not mounted, or the group is not in its hierarchy, or it is the root."""
+        """Read an integer; None if the controller is not mounted, or the cgroup is missing from its hierarchy or is the root."""
         if controller not in self._mounts:
             return None
         try:

@@ -1,9 +1,11 @@
 """cgroup v2, the unified hierarchy (kernel: cgroup-v2.rst).
 
-What is special: an accepted CPU set proves nothing. CPUs that the parent does not have, or that are offline, are kept in
-cpuset.cpus while the tasks run on all of the parent's; so every set is read back from the `.effective` file. Controllers have to
-be enabled in every parent, and processes live in leaves only. The CPUs of a cpuset partition, which other programs create,
-are missing from the `.effective` file of every cgroup outside it, its ancestors included.
+An accepted cpuset is not necessarily in effect. If its CPUs are offline or missing from the parent, cpuset.cpus keeps
+them while the tasks run on all of the parent's CPUs. Every set is therefore read back from the `.effective` file.
+
+Controllers must be enabled in every ancestor, and only leaf cgroups can have processes. The CPUs of a cpuset
+partition, which other programs create, are missing from the `.effective` file of every cgroup outside it, including
+its ancestors.
 """
 
 from __future__ import annotations
@@ -23,7 +25,7 @@ from agent.node.cgroups.errors import (
     NotEffectiveError,
     PartitionError,
     explain,
-    make_all,
+    run_all_writes,
 )
 from agent.node.cgroups.files import MAX_DEPTH, CgroupFiles, directory, levels, parse_ids, subgroups
 from agent.policy.cgroups.settings import CFS_PERIOD_US, EVERY_SETTING, NO_LIMIT, Observed, Settings, weight_of
@@ -33,7 +35,11 @@ _NO_CPUS = CPUSet()
 
 
 class CgroupV2:
-    """root: where cgroup2 is mounted. controllers: the ones to enable and use."""
+    """A cgroup v2 hierarchy.
+
+    root: the cgroup2 mount point.
+    controllers: the controllers to enable and use.
+    """
 
     version = 2
 
@@ -65,11 +71,11 @@ class CgroupV2:
             raise explain(2, Action.READ, path, error) from error
 
     def observe(self, group: PurePosixPath, only: Settings = EVERY_SETTING) -> Observed:
-        cpus = parse_ids(self._optional(group, "cpuset.cpus") or "")
+        cpus = parse_ids(self._read_optional(group, "cpuset.cpus") or "")
         effective = parse_ids(self._read(group, "cpuset.cpus.effective"))
-        mems = None if only.mems is None else self._optional(group, "cpuset.mems")
-        weight = None if only.shares is None else self._optional(group, "cpu.weight")
-        memory = None if only.memory_bytes is None else self._optional(group, "memory.max")
+        mems = None if only.mems is None else self._read_optional(group, "cpuset.mems")
+        weight = None if only.shares is None else self._read_optional(group, "cpu.weight")
+        memory = None if only.memory_bytes is None else self._read_optional(group, "memory.max")
         if group == self._own:
             cpus = effective
             mems = None if mems is None else self._read(group, "cpuset.mems.effective")
@@ -77,7 +83,7 @@ class CgroupV2:
             cpus=cpus,
             effective=effective,
             mems=parse_ids(mems).mask if mems else 0,
-            quota_us=None if only.quota_us is None else _quota_of(self._optional(group, "cpu.max")),
+            quota_us=None if only.quota_us is None else _quota_of(self._read_optional(group, "cpu.max")),
             weight=int(weight) if weight else None,
             memory_bytes=None if memory is None else NO_LIMIT if memory == _MAX else int(memory),
             effective_mems=parse_ids(self._read(group, "cpuset.mems.effective")).mask if mems else None,
@@ -96,18 +102,21 @@ class CgroupV2:
         return self._partitions[1]
 
     def _partitions_below(self, parent: PurePosixPath) -> Iterator[tuple[PurePosixPath, CPUSet]]:
-        """Every ancestor of a partition is one too, or, since Linux 6.7, has `cpuset.cpus.exclusive`."""
+        """Yield the partitions under `parent`, with their CPUs.
+
+        Every ancestor of a partition is a partition too or, since Linux 6.7, has `cpuset.cpus.exclusive`.
+        """
         for name in self.children(parent) if len(parent.parts) < MAX_DEPTH else ():
             group = parent / name
             with suppress(CgroupGoneError):
-                is_partition = self._optional(group, "cpuset.cpus.partition") in ("root", "isolated")
+                is_partition = self._read_optional(group, "cpuset.cpus.partition") in ("root", "isolated")
                 if is_partition:
                     yield group, CPUSet.parse(self._read(group, "cpuset.cpus.effective"))
-                if is_partition or self._optional(group, "cpuset.cpus.exclusive"):
+                if is_partition or self._read_optional(group, "cpuset.cpus.exclusive"):
                     yield from self._partitions_below(group)
 
     def memory_usage(self, group: PurePosixPath) -> int | None:
-        usage = self._optional(group, "memory.current")
+        usage = self._read_optional(group, "memory.current")
         return None if usage is None else int(usage)
 
     def bounds(self, group: PurePosixPath) -> tuple[CPUSet, NodeMask]:
@@ -117,7 +126,7 @@ class CgroupV2:
         )
 
     def write(self, group: PurePosixPath, settings: Settings) -> None:
-        make_all(self._writes(group, settings))
+        run_all_writes(self._writes(group, settings))
 
     def _writes(self, group: PurePosixPath, wanted: Settings) -> list[Callable[[], None]]:
         writes: list[Callable[[], None]] = []
@@ -142,14 +151,14 @@ class CgroupV2:
     def create(self, group: PurePosixPath) -> None:
         for level in levels(group):
             if level.parts:
-                self._make(self._dir(level))
+                self._mkdir(self._dir(level))
             if level != group:
                 self._enable(level)
 
     def inherit(self, group: PurePosixPath) -> None:
         for name, action in (("cpuset.cpus", Action.CPUS), ("cpuset.mems", Action.MEMS)):
             if self._read(group, name):
-                self._write(group, name, "\n", action)  # the empty set is v2's word for "the parent's"
+                self._write(group, name, "\n", action)  # on v2, an empty set means "inherit from the parent"
 
     def processes(self, group: PurePosixPath) -> tuple[int, ...]:
         found: set[int] = set()
@@ -158,7 +167,7 @@ class CgroupV2:
                 found.update(int(line) for line in self._files.read(f"{path}/cgroup.procs").split())
             except OSError as error:
                 failed = explain(2, Action.READ, path, error)
-                # EOPNOTSUPP: a threaded group; its processes show in the group above
+                # EOPNOTSUPP: a threaded cgroup; its processes are listed in the parent
                 if error.errno == errno.EOPNOTSUPP or (
                     isinstance(failed, CgroupGoneError) and path != self._dir(group)
                 ):
@@ -170,7 +179,7 @@ class CgroupV2:
         try:
             return bool(self._read(group, "cgroup.procs"))
         except CgroupError as error:
-            if error.errno == errno.EOPNOTSUPP:  # a threaded group, as Kata's sandbox
+            if error.errno == errno.EOPNOTSUPP:  # a threaded cgroup, such as Kata's sandbox
                 return bool(self._read(group, "cgroup.threads"))
             raise
 
@@ -186,7 +195,7 @@ class CgroupV2:
     def _dir(self, group: PurePosixPath) -> str:
         return directory(self._root, group)
 
-    def _make(self, path: str) -> None:
+    def _mkdir(self, path: str) -> None:
         try:
             self._files.mkdir(path)
         except FileExistsError:
@@ -195,7 +204,7 @@ class CgroupV2:
             raise explain(2, Action.CREATE, path, error) from error
 
     def _enable(self, group: PurePosixPath) -> None:
-        """Let the groups below have our controllers."""
+        """Enable the controllers for the cgroup's children."""
         missing = self._controllers - set(self._read(group, "cgroup.subtree_control").split())
         if missing:
             text = " ".join(f"+{controller}" for controller in sorted(missing))
@@ -206,26 +215,26 @@ class CgroupV2:
         try:
             return self._files.read(path)
         except OSError as error:
-            raise self._explained(Action.READ, path, error) from error
+            raise self._to_cgroup_error(Action.READ, path, error) from error
 
-    def _optional(self, group: PurePosixPath, name: str) -> str | None:
-        """None where this group has no such file: the root, or a controller that is not enabled for it."""
+    def _read_optional(self, group: PurePosixPath, name: str) -> str | None:
+        """Read a cgroup file; None if it is missing, as in the root cgroup or for a disabled controller."""
         path = f"{self._dir(group)}/{name}"
         try:
             return self._files.read(path)
         except OSError as error:
             if error.errno == errno.ENOENT:
                 return None
-            raise self._explained(Action.READ, path, error) from error
+            raise self._to_cgroup_error(Action.READ, path, error) from error
 
     def _write(self, group: PurePosixPath, name: str, value: str, action: Action) -> None:
         path = f"{self._dir(group)}/{name}"
         try:
             self._files.write(path, value)
         except OSError as error:
-            raise self._explained(action, path, error, value) from error
+            raise self._to_cgroup_error(action, path, error, value) from error
 
-    def _explained(self, action: Action, path: str, error: OSError, value: str = "") -> CgroupError:
+    def _to_cgroup_error(self, action: Action, path: str, error: OSError, value: str = "") -> CgroupError:
         file = Path(path)
         if error.errno == errno.ENOENT and file.parent.is_dir() and not file.exists():
             controller = file.name.partition(".")[0]
@@ -236,7 +245,7 @@ class CgroupV2:
 
     def _write_set(self, group: PurePosixPath, name: str, wanted: CPUSet, action: Action) -> None:
         if not wanted:
-            raise ValueError(f"{group}/{name}: an empty set is never written")
+            raise ValueError(f"{group}/{name}: cannot write an empty set")
         try:
             self._write(group, name, str(wanted), action)
         except CgroupError as error:
@@ -251,7 +260,7 @@ class CgroupV2:
             return
         path, accepted = (
             f"{self._dir(group)}/{name}",
-            f"{str(wanted)!r} was accepted, but its tasks get {str(effective)!r}",
+            f"{str(wanted)!r} was accepted, but the effective set is {str(effective)!r}",
         )
         if action is Action.CPUS:
             if effective == wanted - self.partitioned():
@@ -265,7 +274,7 @@ class CgroupV2:
 
 
 def _quota_of(text: str | None) -> int | None:
-    """cpu.max ("max 100000", "50000 100000") in microseconds per CFS_PERIOD_US."""
+    """Convert cpu.max ("max 100000" or "50000 100000") to microseconds per CFS_PERIOD_US."""
     if text is None:
         return None
     quota, _, period = text.partition(" ")

@@ -1,1 +1,1 @@
-"""Keeps the host off exclusive CPUs: the kernel's settings, irqbalance, and one pass that brings both to the goal."""
+"""Host isolation: keeps system services, IRQs and kernel workqueues off exclusive CPUs."""

@@ -24,16 +24,20 @@ _RESPONSE_SECONDS = 0.1
 class IrqbalanceBusyError(HostSettingError):
     """irqbalance does not accept requests at the moment."""
 
-    hint = "it does so again after its current round, by default within 10 s"
+    hint = "irqbalance accepts requests again after its current round, by default within 10 s"
 
 
 class Irqbalance:
-    """The irqbalance processes of one machine. directory: the host's /run/irqbalance. proc: /proc."""
+    """A client of the irqbalance processes of one machine.
+
+    directory: the host's /run/irqbalance.
+    proc: the host's /proc.
+    """
 
     def __init__(self, directory: Path, proc: Path) -> None:
         self._directory = directory
         self._proc = proc
-        # A query stays open until it is answered: closing it would raise SIGPIPE in irqbalance.
+        # A query stays open until the response arrives: closing it would raise SIGPIPE in irqbalance.
         self._queries: dict[int, socket.socket] = {}
 
     def pids(self) -> list[int]:
@@ -51,7 +55,7 @@ class Irqbalance:
             return False
 
     def banned(self, pid: int) -> CPUSet:
-        """Return the CPUs that it does not use. Raises HostSettingError."""
+        """Return the CPUs that are banned in this irqbalance process. Raises HostSettingError."""
         peer = self._queries.pop(pid, None) or self._send(pid, "setup")
         peer.settimeout(_RESPONSE_SECONDS)
         response = b""
@@ -71,15 +75,15 @@ class Irqbalance:
         raise HostSettingError(f"{self._path(pid)}: unexpected response {response[:80]!r}")
 
     def ban(self, pid: int, cpus: CPUSet) -> None:
-        """Replace the banned CPUs; an empty set returns to its own configuration. Raises HostSettingError."""
+        """Replace the banned CPUs. An empty set restores irqbalance's own configuration. Raises HostSettingError."""
         request = f"settings cpus {cpus or 'NULL'}"
         if len(request) > _MAX_REQUEST_BYTES:
-            hint = "stop irqbalance, or the agent has to move IRQs back after each of its rounds"
+            hint = "stop irqbalance; otherwise the agent has to move IRQs back after each of its rounds"
             raise HostSettingError(f"the list of {len(cpus)} banned CPUs is too long for irqbalance", hint=hint)
         self._send(pid, request).close()
 
     def close(self) -> None:
-        """Abandon unanswered queries."""
+        """Close the connections of pending queries."""
         while self._queries:
             self._queries.popitem()[1].close()
 

@@ -1,4 +1,7 @@
-"""One pass of host isolation: read the settings, save the record, write, and read back. Restoring is a pass with no goal."""
+"""One pass of host isolation: read the settings, save their original values, write, and read back.
+
+A pass with an empty goal restores the original values.
+"""
 
 from __future__ import annotations
 
@@ -17,16 +20,17 @@ IRQBALANCE, RECORD = "irqbalance", "record"  # subjects of failures, besides set
 
 @dataclass(slots=True)
 class PartResult:
-    """The settings of one part, as read after the writes."""
+    """The state of one part of the host (services, IRQs or workqueues) after the writes."""
 
-    isolated: list[Setting] = field(default_factory=list)  # they have no exclusive CPU
-    exempt: list[Setting] = field(default_factory=list)  # they have one, but are unmovable or belong to pods
+    isolated: list[Setting] = field(default_factory=list)  # these exclude all exclusive CPUs
+    # these include exclusive CPUs, but are unmovable or belong to pods
+    exempt: list[Setting] = field(default_factory=list)
     failed: dict[str, AgentError] = field(default_factory=dict)  # by subject
 
 
 @dataclass(frozen=True, slots=True)
 class Result:
-    """The outcome of one pass."""
+    """The outcome of one host isolation pass."""
 
     parts: Mapping[Part, PartResult] = field(default_factory=dict)  # those that are isolated or had to be restored
     written: Sequence[Write] = ()
@@ -34,7 +38,7 @@ class Result:
 
 
 class Isolator:
-    """Brings the host to a goal. It is not thread-safe, and the caller must hold the state directory's lock."""
+    """Applies a host isolation goal. Not thread-safe; the caller must hold the state directory's lock."""
 
     def __init__(self, settings: HostSettings, file: HostRecordFile) -> None:
         self.settings = settings
@@ -84,7 +88,10 @@ class Isolator:
         return None
 
     def _update_ban(self, pid: int, exclusive: CPUSet) -> None:
-        """Its own ban is read only once: until its next round, irqbalance still reports earlier bans of pinfold's."""
+        """Update the ban of one irqbalance process.
+
+        Its original ban is read only once, because irqbalance reports pinfold's previous ban until its next round.
+        """
         record, is_running = self._load(), self.irqbalance.is_running(pid)
         if is_running and pid not in record.bans:
             record = replace(record, bans={**record.bans, pid: self.irqbalance.banned(pid)})
@@ -167,5 +174,5 @@ class Isolator:
         elif setting.exempt or self._is_unmovable(setting):
             result.exempt.append(setting)
         elif str(setting) not in result.failed:
-            hint = "allow it other CPUs too, or add its CPUs to reservedSystemCPUs"
-            result.failed[str(setting)] = HostSettingError(f"it may only use exclusive CPUs ({shared})", hint=hint)
+            hint = "allow it to use other CPUs too, or add its CPUs to reservedSystemCPUs"
+            result.failed[str(setting)] = HostSettingError(f"it is restricted to exclusive CPUs ({shared})", hint=hint)

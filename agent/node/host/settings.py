@@ -28,7 +28,7 @@ _GONE = (errno.ENOENT, errno.ENODEV)
 
 
 class HostSettingError(AgentError):
-    """A setting of the host cannot be read or written."""
+    """A CPU setting of a host cgroup, IRQ or workqueue cannot be read or written."""
 
     hint = "fix the error; a running agent retries automatically"
 
@@ -38,7 +38,7 @@ class UnmovableError(HostSettingError):
 
 
 class NoCpusetError(HostSettingError):
-    """A cgroup has no cpuset, so it can neither be restricted nor still be restricted."""
+    """A cgroup has no cpuset controller, so there is nothing to restrict or restore."""
 
     hint = "enable it in cgroup.subtree_control of the parent, as Delegate= in pinfold.service does"
 
@@ -56,7 +56,7 @@ class HostFiles(KernelFiles):
 
 @dataclass(slots=True)
 class Reading:
-    """The settings of one part."""
+    """The current settings of one part of the host (services, IRQs or workqueues)."""
 
     settings: list[Setting] = field(default_factory=list)
     unreadable: dict[Key, HostSettingError] = field(default_factory=dict)
@@ -64,7 +64,11 @@ class Reading:
 
 
 class HostSettings:
-    """The settings of one machine. root: the directory with proc/, sys/ and run/. cgroups: the cgroup mount."""
+    """Reads and writes the CPU settings of the host.
+
+    root: the directory that contains proc/, sys/ and run/.
+    cgroups: the cgroup mount point.
+    """
 
     def __init__(self, root: Path, cgroups: Path, files: CgroupFiles | None = None) -> None:
         self.root = root
@@ -73,7 +77,7 @@ class HostSettings:
         self._irqs, self._workqueues = self.host_path(_IRQS), self.host_path(_WORKQUEUES)
 
     def host_path(self, name: str) -> Path:
-        """Return where this process sees a directory of the host. Outside the unit, its mount points are empty."""
+        """Return the path of a host directory: its bind mount if that is populated, otherwise the usual path."""
         mounted = self.root / HOST_MOUNTS / name
         with suppress(OSError):
             if any(mounted.iterdir()):
@@ -81,7 +85,10 @@ class HostSettings:
         return self.root / name
 
     def read(self, part: Part, workloads: Collection[PurePosixPath], saved: Collection[str]) -> Reading:
-        """Read all settings of a part. saved: cgroups to include even if they hold pods by now."""
+        """Read all settings of a part.
+
+        saved: cgroups to include even if they now contain pods.
+        """
         reading = Reading()
         try:
             for name, exempt in self._names(part, workloads, saved).items():
@@ -122,7 +129,7 @@ class HostSettings:
             elif is_irq and error.errno in (errno.EPERM, errno.EIO):  # older kernels return EIO
                 raise UnmovableError(f"{path}: {error.strerror}") from error
             elif error.errno not in _GONE:
-                raise _explained(path, error) from error
+                raise _to_setting_error(path, error) from error
 
     def cgroup_values(self, names: Collection[str]) -> dict[str, str]:
         """Return the raw cpusets of these cgroups and the top-level ones, as a cheap check for changes."""
@@ -162,7 +169,10 @@ class HostSettings:
                 yield from self._find_workloads(group, known)
 
     def _host_cgroups(self, parent: PurePosixPath, workloads: Collection[PurePosixPath]) -> Iterator[tuple[str, bool]]:
-        """Yield the topmost cgroups without pods, and as exempt the services and scopes with pods, which own their subtree."""
+        """Yield the name of each host cgroup and whether it is exempt.
+
+        These are the topmost cgroups without pods. A service or scope that contains pods owns its subtree, and is exempt.
+        """
         for name in self._children(parent):
             if (group := parent / name) in workloads:
                 continue
@@ -179,7 +189,7 @@ class HostSettings:
         except OSError as error:
             if error.errno in _GONE:
                 return []
-            raise _explained(path, error) from error
+            raise _to_setting_error(path, error) from error
 
     def _cgroup(self, key: Key, path: Path) -> Setting:
         is_partition = False
@@ -223,17 +233,17 @@ def _reading(path: Path) -> Iterator[None]:
     try:
         yield
     except OSError as error:
-        raise _explained(path, error) from error
+        raise _to_setting_error(path, error) from error
     except CPUListError as error:
         raise HostSettingError(f"{path}: {error}") from error
 
 
-def _explained(path: Path, error: OSError) -> HostSettingError:
+def _to_setting_error(path: Path, error: OSError) -> HostSettingError:
     return HostSettingError(f"{path}: {error.strerror}", hint=mounts_hint() if error.errno == errno.EROFS else None)
 
 
 def mounts_hint() -> str:
-    """Return what to do if this process cannot reach the host's files."""
+    """Return the hint for host files that this process cannot access."""
     return advice(
         on_host="install the current pinfold.service, which has BindPaths= for these files, and restart it",
         in_pod="set the chart's config.enforcement.hostIsolation to true or false, which mounts these files, or reboot",

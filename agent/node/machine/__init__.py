@@ -1,1 +1,1 @@
-"""What this machine is: sysfs and proc below any root."""
+"""Reads the machine's topology and activity from sysfs and procfs under any root directory."""

@@ -1,4 +1,4 @@
-"""Reads what runs on the CPUs: idle and steal time, threads, and interrupts. Nothing here needs privileges."""
+"""Reads CPU activity: idle and steal time, threads, and interrupts. No privileges are needed."""
 
 from __future__ import annotations
 
@@ -85,13 +85,13 @@ def read_interrupts(root: Path) -> Mapping[int, Interrupt]:
         possible = list(CPUSet.parse((root / "sys/devices/system/cpu/possible").read_text()))
     except OSError:
         return {}
-    folder, found = root / "sys/kernel/irq", {}
-    writable = {number: _has_writable_affinity(root, number) for number in _numbers(folder)}
+    irqs, found = root / "sys/kernel/irq", {}
+    writable = {number: _has_writable_affinity(root, number) for number in _numbers(irqs)}
     marks_fixed = False in writable.values()  # older kernels give managed interrupts a writable file too
     for number, is_writable in writable.items():
         with suppress(OSError, ValueError):  # it has been freed
             counts, devices, chip = (
-                (folder / f"{number}/{name}").read_text(errors="replace").strip()
+                (irqs / f"{number}/{name}").read_text(errors="replace").strip()
                 for name in ("per_cpu_count", "actions", "chip_name")
             )
             is_legacy = "IO-APIC" in chip and number != 0  # only MSI vectors are managed; 0 is the timer

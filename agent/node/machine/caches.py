@@ -1,7 +1,7 @@
-"""The last-level cache of every CPU: /sys/devices/system/cpu/cpuN/cache/indexN.
+"""Reads the last-level (uncore) cache of every CPU from /sys/devices/system/cpu/cpuN/cache/indexN.
 
-Caches are told apart by the CPUs that share them: the `id` file is absent on many machines (every arm64 kernel up to 6.12, x86
-before 4.10) and unique only per level; the index order is not the level order.
+Caches are identified by the CPUs that share them, because the `id` file is unique only per level and is missing on
+many machines (arm64 up to Linux 6.12, x86 before 4.10). The index order does not match the level order.
 """
 
 from __future__ import annotations
@@ -31,10 +31,10 @@ class _Index:
 
 
 def read_llc(sysfs: Sysfs, online: CPUSet, packages: Iterable[CPUSet]) -> tuple[Cache, ...]:
-    """The last-level caches, ordered by lowest CPU.
+    """Return the last-level caches, ordered by lowest CPU.
 
-    A cache counts where the CPUs that share it are stated and agree; else the next level inwards is asked. CPUs that show no
-    usable cache at all form what is left of their package, with `level` None.
+    A cache is used if its CPUs report consistent sharing; otherwise the next lower level is tried. The CPUs of a package
+    that have no usable cache form one group with `level` None.
     """
     shown = {cpu: _caches(sysfs, cpu) for cpu in online}
     levels = sorted({level for caches in shown.values() for level in caches}, reverse=True)
@@ -47,13 +47,13 @@ def read_llc(sysfs: Sysfs, online: CPUSet, packages: Iterable[CPUSet]) -> tuple[
             found += [_cache(sysfs, group, indexes) for group in groups]
             rest = left
     if found and rest:
-        sysfs.notes.add("no usable cache although other CPUs have one; their package stands for it", rest)
+        sysfs.notes.add("no usable cache although other CPUs have one; using their socket instead", rest)
     found += [Cache(min(group), group) for group in refine([rest], key_of(packages))]
     return tuple(sorted(found, key=lambda cache: cache.key))
 
 
 def _caches(sysfs: Sysfs, cpu: int) -> dict[int, _Index]:
-    """Level -> the Data or Unified cache of this CPU."""
+    """Return the CPU's Data or Unified cache at each level."""
     directory = f"{CPU_DIR}/cpu{cpu}/cache"
     caches: dict[int, _Index] = {}
     for index in sysfs.numbered(directory, "index"):
@@ -61,7 +61,7 @@ def _caches(sysfs: Sysfs, cpu: int) -> dict[int, _Index]:
         if level is None or level < 1:
             continue
         kind = sysfs.read(f"{directory}/index{index}/type")
-        # No type: an outer cache is unified on every machine seen; at level 1 it might hold instructions.
+        # Without a type, assume that an outer cache is unified. A level 1 cache might be an instruction cache.
         if kind in ("Data", "Unified") or (not kind and level > 1):
             caches[level] = _Index(f"{directory}/index{index}", level, kind or None)
     return caches
@@ -70,13 +70,13 @@ def _caches(sysfs: Sysfs, cpu: int) -> dict[int, _Index]:
 def _sharing(
     sysfs: Sysfs, name: str, indexes: Mapping[int, _Index], rest: CPUSet, online: CPUSet
 ) -> tuple[tuple[CPUSet, ...], CPUSet]:
-    """The groups that the file `name` of these caches describes, and the CPUs left without one."""
+    """Return the CPU groups described by the file `name` of these caches, and the CPUs that are in no group."""
     sets = {cpu: sysfs.cpu_set(f"{index.directory}/{name}") for cpu, index in indexes.items()}
     claims = {cpu: cpus & online for cpu, cpus in sets.items() if cpus is not None}
     groups, left = partition(claims, rest)
-    if refused := left & CPUSet.of(claims):
-        level = indexes[min(refused)].level
-        sysfs.notes.add(f"{name} of the level {level} cache contradicts itself and was not believed", refused)
+    if inconsistent := left & CPUSet.of(claims):
+        level = indexes[min(inconsistent)].level
+        sysfs.notes.add(f"{name} of the level {level} cache is inconsistent and was ignored", inconsistent)
     return groups, left
 
 
@@ -98,6 +98,6 @@ def _size_kib(sysfs: Sysfs, name: str) -> int | None:
         return None
     match = _SIZE.fullmatch(text)
     if match is None:
-        sysfs.doubt(name, "is not a cache size")
+        sysfs.note_invalid(name, "is not a cache size")
         return None
     return int(match[1]) * _KIB[match[2]]

@@ -1,7 +1,7 @@
-"""A captured machine as an archive: the files that matter are unpacked into a directory that lives as long as it is needed.
+"""Captures a machine's topology files, and unpacks a captured archive into a temporary directory.
 
-Nothing but regular files and directories is ever made, all of them below that directory: no link can lead out of it. Of links
-only the names matter to the reader (`node0/cpu3`), so they become empty files.
+Only regular files and directories are created, so no link can escape that directory. Symbolic links become empty
+files, because the topology reader needs only their names (`node0/cpu3`).
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ from agent.node.machine.sysfs import MAX_FILE_BYTES
 MAX_MEMBERS = 200_000
 MAX_UNPACKED_BYTES = 512 << 20
 
-# What the reader reads, below at most one directory; captures and support archives hold much else.
+# The files that the topology reader uses, under at most one top-level directory. All other members are skipped.
 WANTED = re.compile(
     r"(?P<top>(?:\./)?(?:[^/]+/)?)"
     r"(?P<name>sys/devices/system/(?:cpu|node)/[^/]+"
@@ -40,13 +40,13 @@ WANTED = re.compile(
 
 
 class ArchiveError(BadInputError):
-    """A --sysroot that is no usable archive of a machine."""
+    """The --sysroot is not a valid archive of a machine."""
 
-    hint = "give a directory, or a .tar, .tar.gz, .tar.bz2 or .tar.xz whose members are sys/... and proc/..."
+    hint = "specify a directory, or a .tar, .tar.gz, .tar.bz2 or .tar.xz archive that contains sys/ and proc/"
 
 
-class _Bounded:
-    """A stream that refuses to hand out more than MAX_UNPACKED_BYTES: a small file can hold endless zeros."""
+class _SizeLimitedStream:
+    """A stream that fails after MAX_UNPACKED_BYTES, as a guard against decompression bombs."""
 
     def __init__(self, stream: IO[bytes], path: Path) -> None:
         self._stream = stream
@@ -63,9 +63,9 @@ class _Bounded:
 
 @contextmanager
 def open_sysroot(path: Path) -> Iterator[Path]:
-    """The root directory of a machine: `path` itself, or a directory with what the archive `path` holds of one.
+    """Yield a machine's root directory: `path` itself, or a temporary directory into which the archive is unpacked.
 
-    An unpacked tree is removed at the end. Raises ArchiveError where the archive is damaged, too large or holds several machines.
+    Raises ArchiveError if the archive is corrupt, is too large, or contains several machines.
     """
     if path.is_dir():
         yield path
@@ -88,22 +88,22 @@ def _unpack(path: Path, directory: Path) -> None:
             if match is None:
                 continue
             if ".." in match["name"].split("/"):
-                raise ArchiveError(f"{path}: member {member.name!r} leads out of the archive")
+                raise ArchiveError(f"{path}: member {member.name!r} points outside the archive")
             if top is None:
                 top = match["top"]
             if match["top"] != top:
-                raise ArchiveError(f"{path}: holds several machines, below {top!r} and {match['top']!r}")
-            _make(tar, member, directory / match["name"], path)
+                raise ArchiveError(f"{path}: contains several machines, under {top!r} and {match['top']!r}")
+            _extract_member(tar, member, directory / match["name"], path)
 
 
-def _make(tar: tarfile.TarFile, member: tarfile.TarInfo, target: Path, path: Path) -> None:
+def _extract_member(tar: tarfile.TarFile, member: tarfile.TarInfo, target: Path, path: Path) -> None:
     if member.isdir():
         target.mkdir(parents=True, exist_ok=True)
         return
     content = b""
     if member.isfile():
         if member.size > MAX_FILE_BYTES:
-            raise ArchiveError(f"{path}: member {member.name!r} has {member.size} bytes, which no file of sysfs has")
+            raise ArchiveError(f"{path}: member {member.name!r} has {member.size} bytes, too many for a sysfs file")
         file = tar.extractfile(member)
         content = file.read() if file is not None else b""
     elif member.islnk():
@@ -113,7 +113,7 @@ def _make(tar: tarfile.TarFile, member: tarfile.TarInfo, target: Path, path: Pat
 
 
 def _open_tar(stream: IO[bytes], path: Path) -> tarfile.TarFile:
-    return tarfile.open(fileobj=cast("IO[bytes]", _Bounded(stream, path)), mode="r|")
+    return tarfile.open(fileobj=cast("IO[bytes]", _SizeLimitedStream(stream, path)), mode="r|")
 
 
 def _decompressed(path: Path) -> IO[bytes]:
@@ -128,22 +128,22 @@ def _decompressed(path: Path) -> IO[bytes]:
     return path.open("rb")
 
 
-_BELOW = ("sys/devices/system/cpu", "sys/devices/system/node", "sys/kernel/mm/hugepages", "sys/devices")
+_SEARCH_ROOTS = ("sys/devices/system/cpu", "sys/devices/system/node", "sys/kernel/mm/hugepages", "sys/devices")
 # directories that can lead to a wanted file; the rest of sysfs is large
-_ENTERED = re.compile(
+_SEARCHED_DIRECTORIES = re.compile(
     r"cpu\d+|cpu_\w+|topology|cache|index\d+|node\d+|hugepages(?:-\w+)?|access\d+|initiators", re.ASCII
 )
 
 
 def capture(root: Path) -> Iterator[tuple[str, bytes]]:
-    """Name relative to the root, and content, of every wanted file below `root`; of a link that matters its name alone.
+    """Yield the relative path and content of each topology file under `root`. A symbolic link has empty content.
 
-    What cannot be read is left out, as a reader without permission would not see it either.
+    Unreadable files are skipped.
     """
     seen: set[str] = set()
-    for top in _BELOW:
+    for top in _SEARCH_ROOTS:
         for directory, names, files in os.walk(root / top):
-            names[:] = sorted(name for name in names if _ENTERED.fullmatch(name))
+            names[:] = sorted(name for name in names if _SEARCHED_DIRECTORIES.fullmatch(name))
             links = [name for name in names if Path(directory, name).is_symlink()]
             for name in sorted((*files, *links)):
                 path = Path(directory, name)

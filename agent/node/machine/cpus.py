@@ -1,8 +1,10 @@
-"""Which CPUs run, and which of them are one package, core, die or cluster: /sys/devices/system/cpu/cpuN/topology.
+"""Reads the online CPUs and groups them into packages, cores, dies and clusters (/sys/devices/system/cpu/cpuN/topology).
 
-The numbers alone are not enough: `core_id` repeats between packages and even within one; `physical_package_id` can be absent,
--1 or given per NUMA node. So cores follow their sibling sets, and packages the id unless there is proof against it.
-Source: Documentation/admin-guide/cputopology.rst and ABI/testing/sysfs-devices-system-cpu of the kernel.
+The IDs alone are not enough: `core_id` repeats across packages and even within one, and `physical_package_id` can be
+missing, -1 or assigned per NUMA node. Cores therefore follow the sibling sets, and packages follow the ID unless the
+sibling sets contradict it.
+
+Sources: the kernel's Documentation/admin-guide/cputopology.rst and ABI/testing/sysfs-devices-system-cpu.
 """
 
 from __future__ import annotations
@@ -18,7 +20,8 @@ from agent.node.machine.sysfs import Sysfs, SysfsError
 
 CPU_DIR = "sys/devices/system/cpu"
 
-# The names of one set, lists before masks (dumps with edited masks have intact lists), newer names before older ones.
+# The file names for each set in order of preference: lists before masks (dumps with edited masks have intact lists),
+# and newer names before older ones.
 CORE_SETS = ("core_cpus_list", "thread_siblings_list", "core_cpus", "thread_siblings")
 PACKAGE_SETS = ("package_cpus_list", "core_siblings_list", "package_cpus", "core_siblings")
 DIE_SETS = ("die_cpus_list", "die_cpus")
@@ -26,8 +29,11 @@ CLUSTER_SETS = ("cluster_cpus_list", "cluster_cpus")
 
 
 @dataclass(frozen=True, slots=True)
-class Stated:
-    """What the kernel states about one online CPU; None: no such file. names: the entries of its topology directory."""
+class TopologyIds:
+    """The topology IDs that the kernel reports for one online CPU; None if a file is missing.
+
+    names: the entries of the CPU's topology directory.
+    """
 
     names: frozenset[str]
     package_id: int | None = None
@@ -40,13 +46,13 @@ class Stated:
 
 
 def read_cpu_lists(sysfs: Sysfs) -> CPULists:
-    """Which CPUs exist and which run.
+    """Read which CPUs exist and which are online.
 
-    Raises SysfsError where the tree shows no CPU at all, and where `cpu/online` is visibly cut short.
+    Raises SysfsError if no CPU is online, or if `cpu/online` is truncated.
     """
     numbers = sysfs.numbered(CPU_DIR, "cpu")
     if numbers and numbers[-1] >= MAX_CPUS:
-        raise SysfsError(f"{sysfs.root}/{CPU_DIR}/cpu{numbers[-1]}: no kernel has {MAX_CPUS} CPUs or more")
+        raise SysfsError(f"{sysfs.root}/{CPU_DIR}/cpu{numbers[-1]}: CPU numbers must be less than {MAX_CPUS}")
     directories = CPUSet.of(numbers)
     offline_file = sysfs.cpu_list(f"{CPU_DIR}/offline")
     online = sysfs.cpu_list(f"{CPU_DIR}/online")
@@ -54,12 +60,12 @@ def read_cpu_lists(sysfs: Sysfs) -> CPULists:
         _check_online_list(sysfs, online, directories)
     else:
         if online is not None and directories:
-            sysfs.notes.add(f"{CPU_DIR}/online is empty, so the files of each CPU were asked")
+            sysfs.notes.add(f"{CPU_DIR}/online is empty; using the per-CPU files instead")
         online = _online_by_directory(sysfs, directories) - (offline_file or CPUSet())
     if not online:
         raise SysfsError(
-            f"{sysfs.root}/{CPU_DIR}: shows no online CPU, so this is no sysfs of a machine",
-            hint="give --sysroot (for an agent: node.root) the directory (or archive) that holds sys/ and proc/",
+            f"{sysfs.root}/{CPU_DIR}: no online CPU found; this is not a valid sysfs tree",
+            hint="set --sysroot (node.root for the agent) to the directory or archive that contains sys/ and proc/",
         )
     return CPULists(
         online=online,
@@ -74,37 +80,39 @@ def read_cpu_lists(sysfs: Sysfs) -> CPULists:
 def _check_online_list(sysfs: Sysfs, online: CPUSet, directories: CPUSet) -> None:
     name = f"{CPU_DIR}/online"
     if missing := online - directories:
-        sysfs.notes.add(f"{name} lists CPUs without a directory; taken as online", missing)
+        sysfs.notes.add(f"{name} lists CPUs without a directory; treated as online", missing)
     running = CPUSet.of(cpu for cpu in directories - online if sysfs.read(f"{CPU_DIR}/cpu{cpu}/online") == "1")
     if running and name in sysfs.unterminated:
         raise SysfsError(
-            f"{sysfs.root}/{name}: cut short: it ends after {online}, but cpu{min(running)}/online says 1",
+            f"{sysfs.root}/{name}: truncated: it ends after {online}, but cpu{min(running)}/online is 1",
             hint="capture the tree again",
         )
     if running:
-        sysfs.notes.add(f"{name} leaves out CPUs whose own file says 1; taken as offline", running)
+        sysfs.notes.add(f"{name} omits CPUs whose own online file is 1; treated as offline", running)
 
 
 def _online_by_directory(sysfs: Sysfs, directories: CPUSet) -> CPUSet:
-    """Kernels before 2.6.29 and some snapshot tools have no `cpu/online`: each CPU's own files must do.
+    """Return the online CPUs from the per-CPU files, for kernels before 2.6.29 and snapshots without `cpu/online`.
 
-    A CPU that cannot be unplugged has no `online` file; one that was never started has no topology directory.
+    A CPU that cannot be unplugged has no `online` file, and one that was never started has no topology directory.
     """
-    said = {cpu: sysfs.number(f"{CPU_DIR}/cpu{cpu}/online") for cpu in directories}
-    started = CPUSet.of(cpu for cpu in directories if said[cpu] is None and sysfs.names(f"{CPU_DIR}/cpu{cpu}/topology"))
-    silent = CPUSet.of(cpu for cpu in directories if said[cpu] is None)
-    return CPUSet.of(cpu for cpu in directories if said[cpu]) | (started or silent)
+    flags = {cpu: sysfs.number(f"{CPU_DIR}/cpu{cpu}/online") for cpu in directories}
+    started = CPUSet.of(
+        cpu for cpu in directories if flags[cpu] is None and sysfs.names(f"{CPU_DIR}/cpu{cpu}/topology")
+    )
+    without_file = CPUSet.of(cpu for cpu in directories if flags[cpu] is None)
+    return CPUSet.of(cpu for cpu in directories if flags[cpu]) | (started or without_file)
 
 
-def read_stated(sysfs: Sysfs, cpu: int) -> Stated:
-    """The numbers of one CPU's topology directory."""
+def read_topology_ids(sysfs: Sysfs, cpu: int) -> TopologyIds:
+    """Read the IDs in one CPU's topology directory."""
     directory = f"{CPU_DIR}/cpu{cpu}/topology"
     names = sysfs.names(directory)
 
     def number(name: str) -> int | None:
         return sysfs.number(f"{directory}/{name}") if name in names else None
 
-    return Stated(
+    return TopologyIds(
         names=names,
         package_id=number("physical_package_id"),
         core_id=number("core_id"),
@@ -117,12 +125,12 @@ def read_stated(sysfs: Sysfs, cpu: int) -> Stated:
 
 
 def read_groups(
-    sysfs: Sysfs, stated: Mapping[int, Stated], names: tuple[str, ...]
+    sysfs: Sysfs, stated: Mapping[int, TopologyIds], names: tuple[str, ...]
 ) -> tuple[tuple[CPUSet, ...], CPUSet]:
-    """The groups that the files `names` of the topology directories describe, and the CPUs left without one.
+    """Return the CPU groups described by the topology files `names`, and the CPUs that are in no group.
 
-    A set counts where it holds its own CPU and all its members agree (offline CPUs apart); the next name is asked for the
-    CPUs that are left.
+    A set is accepted if it contains its own CPU and all its online members report the same set. The next file name is
+    tried for the remaining CPUs.
     """
     online = CPUSet.of(stated)
     rest = online
@@ -134,14 +142,14 @@ def read_groups(
         sets = {cpu: sysfs.cpu_set(f"{CPU_DIR}/cpu{cpu}/topology/{name}") for cpu in asked}
         found, left = partition({cpu: cpus & online for cpu, cpus in sets.items() if cpus is not None}, rest)
         groups += found
-        if refused := left & CPUSet.of(asked):
-            sysfs.notes.add(f"topology/{name} contradicts itself and was not believed", refused)
+        if inconsistent := left & CPUSet.of(asked):
+            sysfs.notes.add(f"topology/{name} is inconsistent and was ignored", inconsistent)
         rest = left
     return tuple(sorted(groups, key=min)), rest
 
 
-def read_hybrid(sysfs: Sysfs, stated: Mapping[int, Stated]) -> Hybrid | None:
-    """Kinds of cores: differing capacities (arm64) or the PMU groups of x86 hybrids; None where all CPUs are alike."""
+def read_hybrid(sysfs: Sysfs, stated: Mapping[int, TopologyIds]) -> Hybrid | None:
+    """Detect hybrid cores from CPU capacities (arm64) or PMU groups (x86); None if all CPUs are the same."""
     capacities = sorted({facts.capacity for facts in stated.values() if facts.capacity is not None})
     groups = tuple(
         (name, cpus)
@@ -154,12 +162,12 @@ def read_hybrid(sysfs: Sysfs, stated: Mapping[int, Stated]) -> Hybrid | None:
 
 
 Groups = tuple[CPUSet, ...]
-_NO_ID = {None, -1, 0xFFFF, 0xFFFFFFFF}  # the kernel's "none", also as 16 and 32 unsigned bits show it
+_NO_ID = {None, -1, 0xFFFF, 0xFFFFFFFF}  # the kernel's "no ID" value, also as an unsigned 16-bit and 32-bit number
 
 
 @dataclass(frozen=True, slots=True)
 class CPUGroups:
-    """The partitions of the online CPUs; None where the kernel does not describe such a level."""
+    """The online CPUs grouped at each topology level; None if the kernel does not report that level."""
 
     packages: Groups
     cores: Groups
@@ -167,23 +175,29 @@ class CPUGroups:
     clusters: Groups | None
 
 
-def read_cpu_groups(sysfs: Sysfs, stated: Mapping[int, Stated], nodes: Sequence[CPUSet]) -> CPUGroups:
-    """The packages, cores, dies and clusters. nodes: the CPUs of each NUMA node."""
+def read_cpu_groups(sysfs: Sysfs, stated: Mapping[int, TopologyIds], nodes: Sequence[CPUSet]) -> CPUGroups:
+    """Return the packages, cores, dies and clusters.
+
+    nodes: the CPUs of each NUMA node.
+    """
     packages = _packages(sysfs, stated, nodes)
     cores = _cores(sysfs, stated, packages)
     return CPUGroups(packages, cores, _dies(sysfs, stated, packages), _clusters(sysfs, stated, cores))
 
 
-def _stated_package(facts: Stated) -> tuple[int | None, int | None, int] | None:
-    """What names the package: on s390 ids repeat below books and drawers. None: nothing stated, or no id."""
+def _package_key(facts: TopologyIds) -> tuple[int | None, int | None, int] | None:
+    """Return the (drawer, book, package) IDs that identify a CPU's package; None if it has no package ID.
+
+    On s390, package IDs repeat across books and drawers.
+    """
     if facts.package_id is None or facts.package_id in _NO_ID:
         return None
     return (facts.drawer_id, facts.book_id, facts.package_id)
 
 
-def _packages(sysfs: Sysfs, stated: Mapping[int, Stated], nodes: Sequence[CPUSet]) -> Groups:
+def _packages(sysfs: Sysfs, stated: Mapping[int, TopologyIds], nodes: Sequence[CPUSet]) -> Groups:
     online = CPUSet.of(stated)
-    names = {cpu: name for cpu, facts in stated.items() if (name := _stated_package(facts)) is not None}
+    names = {cpu: name for cpu, facts in stated.items() if (name := _package_key(facts)) is not None}
     by_id = refine([CPUSet.of(names)], names) if names else ()
     by_siblings, unknown = read_groups(sysfs, stated, PACKAGE_SETS)
     if not names:
@@ -191,22 +205,23 @@ def _packages(sysfs: Sysfs, stated: Mapping[int, Stated], nodes: Sequence[CPUSet
     groups: list[CPUSet] = []
     for group in by_id:
         parts = [part for part in by_siblings if part <= group]
-        if _id_is_of_the_node(group, parts, nodes, stated):
+        if _is_per_node_package_id(group, parts, nodes, stated):
             sysfs.notes.add(
-                "physical_package_id repeats for several packages of a NUMA node; core_siblings believed", group
+                "physical_package_id is the same for several sockets of a NUMA node; using core_siblings instead", group
             )
             groups += parts
         else:
             groups.append(group)
-    return _with_unnamed(sysfs, groups, online - CPUSet.of(names), by_siblings)
+    return _assign_cpus_without_id(sysfs, groups, online - CPUSet.of(names), by_siblings)
 
 
-def _id_is_of_the_node(
-    group: CPUSet, parts: Sequence[CPUSet], nodes: Sequence[CPUSet], stated: Mapping[int, Stated]
+def _is_per_node_package_id(
+    group: CPUSet, parts: Sequence[CPUSet], nodes: Sequence[CPUSet], stated: Mapping[int, TopologyIds]
 ) -> bool:
-    """Some ia64 kernels state one package id per NUMA node: the sibling sets split it, and core ids repeat across them.
+    """Return whether a package ID actually identifies a NUMA node, as on some ia64 kernels.
 
-    Where the sibling sets follow the NUMA node instead of the package (seen with several nodes per package), the id is right.
+    In that case the sibling sets split the group, and core IDs repeat across the parts. If the sibling sets follow NUMA
+    nodes instead (seen with several nodes per package), the ID is correct.
     """
     if len(parts) < 2 or union(parts) != group or len(nodes) < 2 or group not in nodes:
         return False
@@ -214,11 +229,11 @@ def _id_is_of_the_node(
     return any(first & second for first, second in pairwise(core_ids))
 
 
-def _with_unnamed(sysfs: Sysfs, groups: list[CPUSet], unnamed: CPUSet, by_siblings: Groups) -> Groups:
-    """Place CPUs without a package id among packages that have one: with their siblings, else with the only package."""
+def _assign_cpus_without_id(sysfs: Sysfs, groups: list[CPUSet], unnamed: CPUSet, by_siblings: Groups) -> Groups:
+    """Assign the CPUs without a package ID to their siblings' package, or else to the only package."""
     if not unnamed:
         return _sorted(groups)
-    sysfs.notes.add("no physical_package_id although other CPUs have one; placed by core_siblings", unnamed)
+    sysfs.notes.add("no physical_package_id although other CPUs have one; using core_siblings instead", unnamed)
     for siblings in by_siblings:
         part = siblings & unnamed
         hosts = [index for index, group in enumerate(groups) if group & siblings]
@@ -234,10 +249,10 @@ def _with_unnamed(sysfs: Sysfs, groups: list[CPUSet], unnamed: CPUSet, by_siblin
     return _sorted(groups)
 
 
-def _cores(sysfs: Sysfs, stated: Mapping[int, Stated], packages: Groups) -> Groups:
-    """Cores by sibling sets; without any, CPUs of one package with one core id are taken for siblings.
+def _cores(sysfs: Sysfs, stated: Mapping[int, TopologyIds], packages: Groups) -> Groups:
+    """Group the CPUs into cores by their sibling sets, or else by package and core ID.
 
-    That errs to the safe side: two cores treated as one are never split between containers.
+    The fallback is conservative: two cores that are treated as one are never split between containers.
     """
     cores, rest = read_groups(sysfs, stated, CORE_SETS)
     if not rest:
@@ -249,14 +264,14 @@ def _cores(sysfs: Sysfs, stated: Mapping[int, Stated], packages: Groups) -> Grou
         keys[cpu] = f"cpu{cpu}" if core_id in _NO_ID else (package[cpu], core_id)
     guessed = refine([rest], keys)
     if any(len(core) > 1 for core in guessed):
-        sysfs.notes.add("no usable sibling list; CPUs with equal package and core_id taken as one core", rest)
+        sysfs.notes.add("no usable sibling list; CPUs with equal package and core_id are treated as one core", rest)
     else:
-        sysfs.notes.add("no usable sibling list; each CPU taken as a core of its own", rest)
+        sysfs.notes.add("no usable sibling list; each CPU is treated as a separate core", rest)
     return _sorted([*cores, *guessed])
 
 
-def _dies(sysfs: Sysfs, stated: Mapping[int, Stated], packages: Groups) -> Groups | None:
-    """Dies by package and die id (ids repeat between packages); where there is no id, by the die's CPU list."""
+def _dies(sysfs: Sysfs, stated: Mapping[int, TopologyIds], packages: Groups) -> Groups | None:
+    """Group the CPUs into dies by package and die ID (IDs repeat across packages), or else by the die's CPU list."""
     ids = {cpu: facts.die_id for cpu, facts in stated.items()}
     if all(die_id is None for die_id in ids.values()):
         return None
@@ -266,8 +281,8 @@ def _dies(sysfs: Sysfs, stated: Mapping[int, Stated], packages: Groups) -> Group
     return _sorted([*dies, *refine([rest], key_of(packages))]) if dies else None
 
 
-def _clusters(sysfs: Sysfs, stated: Mapping[int, Stated], cores: Groups) -> Groups | None:
-    """Clusters by their CPU lists (ids restart in each package); None where they only repeat the cores."""
+def _clusters(sysfs: Sysfs, stated: Mapping[int, TopologyIds], cores: Groups) -> Groups | None:
+    """Group the CPUs into clusters by their CPU lists (IDs repeat across packages); None if these equal the cores."""
     clusters, rest = read_groups(sysfs, stated, CLUSTER_SETS)
     if not clusters or rest or clusters == cores:
         return None

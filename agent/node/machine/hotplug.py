@@ -1,7 +1,6 @@
-"""CPUs, memory and NUMA nodes that come and go: the kernel's own events (netlink), many of them reported as one.
+"""Watches the kernel's CPU, memory and NUMA node hotplug events (netlink uevents), and coalesces bursts.
 
-Source: the kernel's uevents of the subsystems cpu, memory and node; they come without udevd too. What has changed is read from
-sysfs afterwards: an event only says that it is time to read it.
+The events do not depend on udevd. An event is only a trigger: the new topology is read from sysfs afterwards.
 """
 
 from __future__ import annotations
@@ -20,34 +19,36 @@ from agent.errors import AgentError
 from agent.worker import Worker
 
 SUBSYSTEMS = ("cpu", "memory", "node")
-SETTLED_SECONDS = 0.2  # a memory card or a core comes as a burst of events
+DEBOUNCE_SECONDS = 0.2  # hotplugging a memory module or a core causes a burst of events
 LONGEST_SECONDS = 2.0
 
 
 class HotplugError(AgentError):
-    """The kernel's events cannot be heard."""
+    """The agent cannot subscribe to the kernel's hotplug events."""
 
-    hint = "the agent still reads the machine at start and on reload (pinfold config reload)"
+    hint = "the agent still reads the topology at start and on reload (pinfold config reload)"
 
 
 class Events(Protocol):
-    """Where events come from."""
+    """A source of hotplug events."""
 
     def next(self, timeout_seconds: float | None) -> str | None:
-        """The next event in words ("offline cpu1"), None where there was none in that time, or `wake` was called.
+        """Return a description of the next event, such as "offline cpu1"; None after a timeout or `wake`.
 
-        timeout_seconds: None for no end. Raises OSError for lost events.
+        timeout_seconds: None to wait indefinitely.
+
+        Raises OSError if events were lost.
         """
 
     def wake(self) -> None:
-        """Have `next` return from now on. From any thread."""
+        """Make the current and all later calls of `next` return immediately. Thread-safe."""
 
     def close(self) -> None:
-        """The last call."""
+        """Release the resources of the event source."""
 
 
 class KernelEvents:
-    """The events of this machine. Raises HotplugError."""
+    """The kernel's hotplug events. Raises HotplugError if they are unavailable."""
 
     def __init__(self) -> None:
         try:
@@ -56,7 +57,7 @@ class KernelEvents:
                 self._monitor.filter_by(subsystem)
             self._monitor.start()
         except (OSError, ImportError) as error:
-            raise HotplugError(f"no kernel events here: {error}") from error
+            raise HotplugError(f"cannot subscribe to kernel events: {error}") from error
         self._woken = os.eventfd(0)
         self._socket = socket.socket(fileno=os.dup(self._monitor.fileno()))
         self._poll = select.poll()
@@ -67,7 +68,7 @@ class KernelEvents:
         ready = self._poll.poll(None if timeout_seconds is None else math.ceil(timeout_seconds * 1000))
         if not ready or any(found == self._woken for found, _ in ready):
             return None
-        # an overflow is an error of the socket until it is taken; pyudev refuses to read before that
+        # an overflow sets a socket error, and pyudev cannot read until it is cleared
         if error := self._socket.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR):
             raise OSError(error, os.strerror(error))
         device = self._monitor.poll(0)
@@ -82,7 +83,7 @@ class KernelEvents:
 
 
 class Hotplug:
-    """A thread that calls `changed` with what happened, once for a burst of events."""
+    """A thread that calls `changed` once for each burst of hotplug events, with a summary of them."""
 
     def __init__(self, events: Events, changed: Callable[[str], None]) -> None:
         self._events = events
@@ -107,17 +108,17 @@ class Hotplug:
                 continue
             seen = [first]
             end = time.monotonic() + LONGEST_SECONDS
-            while time.monotonic() < end and (event := self._next(SETTLED_SECONDS)) is not None:
+            while time.monotonic() < end and (event := self._next(DEBOUNCE_SECONDS)) is not None:
                 seen.append(event)
-            self._changed(_in_words(seen))
+            self._changed(_summarize(seen))
 
     def _next(self, timeout_seconds: float | None) -> str | None:
         try:
             return self._events.next(timeout_seconds)
-        except OSError:  # ENOBUFS: more came than the socket holds
+        except OSError:  # ENOBUFS: the socket's buffer overflowed
             return "events were lost"
 
 
-def _in_words(events: list[str]) -> str:
+def _summarize(events: list[str]) -> str:
     shown = list(dict.fromkeys(events))
     return ", ".join(shown[:8]) + (f" and {len(shown) - 8} more" if len(shown) > 8 else "")

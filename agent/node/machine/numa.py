@@ -1,6 +1,6 @@
-"""NUMA nodes with their CPUs, memory, huge pages and distances: /sys/devices/system/node, or the machine as one node.
+"""Reads the NUMA nodes with their CPUs, memory, huge pages and distances from /sys/devices/system/node.
 
-Source: ABI/stable/sysfs-devices-node, ABI/testing/sysfs-kernel-mm-hugepages and numaperf.rst (access classes) of the kernel.
+Sources: the kernel's ABI/stable/sysfs-devices-node, ABI/testing/sysfs-kernel-mm-hugepages and numaperf.rst.
 """
 
 from __future__ import annotations
@@ -20,10 +20,10 @@ _STATES = ("possible", "online", "has_cpu", "has_memory", "has_normal_memory", "
 
 
 def read_numa(sysfs: Sysfs, online: CPUSet) -> tuple[NUMANode, ...]:
-    """Every NUMA node, ascending by id.
+    """Return all NUMA nodes, sorted by ID.
 
-    A kernel without NUMA has no node directories: one node 0 of kind FALLBACK with all online CPUs, the machine's memory and
-    the distance 10.
+    For a kernel without NUMA support, return a single node 0 of kind FALLBACK with all online CPUs, all memory, and
+    distance 10.
     """
     ids = [node for node in sysfs.numbered(NODE_DIR, "node") if node < MAX_NODES]
     if not ids:
@@ -32,31 +32,32 @@ def read_numa(sysfs: Sysfs, online: CPUSet) -> tuple[NUMANode, ...]:
         return (NUMANode(0, NodeKind.FALLBACK, online, memory, (10,), pages, online),)
     nodes = [_node(sysfs, node, online) for node in ids]
     if not any(node.cpus for node in nodes):
-        sysfs.notes.add(f"no NUMA node lists an online CPU; node {ids[0]} taken to have them all")
+        sysfs.notes.add(f"no NUMA node lists an online CPU; assigning all CPUs to node {ids[0]}")
         nodes[0] = replace(nodes[0], cpus=online, local_cpus=online, kind=_kind(online, nodes[0].memory_bytes))
     for node in nodes:
         if node.distances is not None and len(node.distances) != len(nodes):
-            sysfs.notes.add(f"{NODE_DIR}/node{node.id}/distance has not one column per node")
+            sysfs.notes.add(f"{NODE_DIR}/node{node.id}/distance does not have one column per node")
     return tuple(replace(node, local_cpus=_local_cpus(sysfs, node, nodes)) for node in nodes)
 
 
 def read_memory(sysfs: Sysfs, nodes: Sequence[NUMANode]) -> int | None:
-    """MemTotal of /proc/meminfo, from which a kubelet takes its capacity.
+    """Return MemTotal of /proc/meminfo, which the kubelet uses as the memory capacity.
 
-    In a system container (LXC with lxcfs) it is the container's, while the NUMA nodes show the host's: that gets a note.
+    In a system container (LXC with lxcfs), this is the container's memory while the NUMA nodes show the host's. A note
+    is added in that case.
     """
     total = _memory_bytes(sysfs, "proc/meminfo")
     on_nodes = sum(node.memory_bytes or 0 for node in nodes)
     if total is not None and is_container_share(total, on_nodes):
         sysfs.notes.add(
-            f"/proc/meminfo has {total >> 20} MiB, the NUMA nodes have {on_nodes >> 20} MiB: the smaller amount counts, as in "
-            "a system container"
+            f"/proc/meminfo has {total >> 20} MiB, but the NUMA nodes have {on_nodes >> 20} MiB, as in a system container; "
+            "using the smaller amount"
         )
     return total
 
 
 def read_hugepages(sysfs: Sysfs) -> dict[int, tuple[HugePages, ...]]:
-    """The hugepages of every NUMA node as they are now, and nothing else: few files, to be read at every admission that asks."""
+    """Return the current huge pages of each NUMA node. This is cheap enough for every admission that requests them."""
     ids = [node for node in sysfs.numbered(NODE_DIR, "node") if node < MAX_NODES]
     if not ids:
         return {0: _hugepages(sysfs, "sys/kernel/mm/hugepages")}
@@ -64,7 +65,7 @@ def read_hugepages(sysfs: Sysfs) -> dict[int, tuple[HugePages, ...]]:
 
 
 def node_of_cpus(sysfs: Sysfs, nodes: Sequence[NUMANode], online: CPUSet) -> dict[int, int]:
-    """CPU -> its NUMA node: the lowest one that lists it. CPUs that no node lists are absent."""
+    """Map each CPU to the lowest NUMA node that lists it. CPUs that no node lists are omitted."""
     found: dict[int, int] = {}
     several = CPUSet()
     for node in nodes:
@@ -79,7 +80,7 @@ def node_of_cpus(sysfs: Sysfs, nodes: Sequence[NUMANode], online: CPUSet) -> dic
 
 
 def read_node_states(sysfs: Sysfs) -> tuple[tuple[str, NodeMask], ...] | None:
-    """Which nodes are online, have memory and so on; only what the tree has files for. None without node directories."""
+    """Return the node mask of each available state file (online, has_memory, ...); None without node directories."""
     if not sysfs.numbered(NODE_DIR, "node"):
         return None
     states = ((name, sysfs.cpu_list(f"{NODE_DIR}/{name}")) for name in _STATES)
@@ -103,7 +104,7 @@ def _node(sysfs: Sysfs, node: int, online: CPUSet) -> NUMANode:
 
 
 def _listed_cpus(sysfs: Sysfs, directory: str) -> CPUSet:
-    """`cpulist` is authoritative; old kernels have only `cpumap`. The cpuN links may list offline CPUs."""
+    """Return a NUMA node's CPUs from `cpulist`, else `cpumap` (old kernels), else the cpuN links (may include offline CPUs)."""
     for name in ("cpulist", "cpumap"):
         if (listed := sysfs.cpu_set(f"{directory}/{name}")) is not None:
             return listed
@@ -127,7 +128,7 @@ def _memory_bytes(sysfs: Sysfs, name: str) -> int | None:
         return None
     match = _MEM_TOTAL.search(text)
     if match is None:
-        sysfs.doubt(name, "has no MemTotal line; the memory is not known")
+        sysfs.note_invalid(name, "has no MemTotal line; the memory size is unknown")
         return None
     return int(match[1]) * 1024
 
@@ -137,13 +138,13 @@ def _distances(sysfs: Sysfs, name: str) -> tuple[int, ...] | None:
     if not text:
         return None
     if not re.fullmatch(r"\d{1,9}( +\d{1,9})*", text, re.ASCII):
-        sysfs.doubt(name, "is not a row of distances")
+        sysfs.note_invalid(name, "is not a row of distances")
         return None
     return tuple(int(column) for column in text.split())
 
 
 def _hugepages(sysfs: Sysfs, directory: str) -> tuple[HugePages, ...]:
-    """Every page size that has a directory, ascending; the sizes differ between architectures."""
+    """Return the huge page counts for each page size, in ascending order. The sizes depend on the architecture."""
     sizes = sorted(int(match[1]) for name in sysfs.names(directory) if (match := _HUGEPAGES.fullmatch(name)))
     return tuple(
         HugePages(
@@ -157,7 +158,7 @@ def _hugepages(sysfs: Sysfs, directory: str) -> tuple[HugePages, ...]:
 
 
 def _local_cpus(sysfs: Sysfs, node: NUMANode, nodes: Sequence[NUMANode]) -> CPUSet:
-    """The CPUs nearest to a node without CPUs: what the firmware names as initiators, else those at the least distance."""
+    """Return the CPUs closest to a NUMA node: its own, else the firmware's initiators, else those at the least distance."""
     if node.cpus:
         return node.cpus
     near: list[NUMANode] = []

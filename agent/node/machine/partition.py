@@ -1,4 +1,4 @@
-"""Makes groups on which all members agree out of the sets that CPUs claim to share with others. Does no I/O."""
+"""Derives consistent CPU groups from the sibling sets that individual CPUs report. Does no I/O."""
 
 from __future__ import annotations
 
@@ -8,23 +8,24 @@ from agent.model.cpuset import CPUSet
 
 
 def partition(claims: Mapping[int, CPUSet], cpus: CPUSet) -> tuple[tuple[CPUSet, ...], CPUSet]:
-    """Disjoint groups within `cpus` ordered by lowest CPU, and the CPUs without a group.
+    """Return disjoint groups within `cpus`, ordered by lowest CPU, and the CPUs that are in no group.
 
-    claims: CPU -> the set it says it belongs to; a CPU that is not in its own set counts as silent, as if it had none.
-    A set is believed if it lies within `cpus` and all members that are not silent claim exactly this set. Then, of what is
-    left, a set is believed that more than half of its members claim: one altered mask does not tear a group apart.
-    Kernels and edited dumps do contradict themselves, and a group that is not symmetric is no group.
+    Kernels and edited dumps can report inconsistent sets. A set within `cpus` is accepted if all its members that report
+    a set report exactly this one. Of the remaining sets, one is accepted if more than half of its members report it, so
+    that one corrupt mask does not split a group.
+
+    claims: CPU -> the set that it reports. A set that lacks its own CPU is ignored.
     """
     claimants: dict[int, int] = {}
     for cpu, claim in claims.items():
         if cpu in claim:
             claimants[claim.mask] = claimants.get(claim.mask, 0) | 1 << cpu
-    speaking = 0
+    reporting = 0
     for mask in claimants.values():
-        speaking |= mask
+        reporting |= mask
     rest = cpus.mask
     groups: list[CPUSet] = []
-    for agreed in (lambda mask: mask & speaking == claimants[mask], lambda mask: _most(claimants[mask], mask)):
+    for agreed in (lambda mask: mask & reporting == claimants[mask], lambda mask: _is_majority(claimants[mask], mask)):
         for mask in sorted(claimants, key=lambda mask: mask & -mask):
             if not mask & ~rest and agreed(mask):
                 groups.append(CPUSet(mask))
@@ -32,17 +33,17 @@ def partition(claims: Mapping[int, CPUSet], cpus: CPUSet) -> tuple[tuple[CPUSet,
     return tuple(sorted(groups, key=min)), CPUSet(rest)
 
 
-def _most(some: int, mask: int) -> bool:
+def _is_majority(some: int, mask: int) -> bool:
     return 2 * some.bit_count() > mask.bit_count()
 
 
 def key_of(groups: Iterable[CPUSet]) -> dict[int, int]:
-    """CPU -> key of its group, the lowest CPU in it."""
+    """Map each CPU to the lowest CPU of its group."""
     return {cpu: lowest for group in groups for lowest in (min(group),) for cpu in group}
 
 
 def refine(groups: Iterable[CPUSet], keys: Mapping[int, object]) -> tuple[CPUSet, ...]:
-    """Groups split by a second key: CPUs of one group stay together where their keys are equal. Ordered by lowest CPU."""
+    """Split each group into the subsets of CPUs with equal keys, ordered by lowest CPU."""
     masks: dict[tuple[int, object], int] = {}
     for index, group in enumerate(groups):
         for cpu in group:

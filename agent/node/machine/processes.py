@@ -1,4 +1,4 @@
-"""Which processes may run where, and which process a request comes from."""
+"""Reads the CPU affinity of processes, and identifies the process behind a request."""
 
 from __future__ import annotations
 
@@ -17,16 +17,16 @@ _STARTED = 22 - 3  # field of /proc/PID/stat, counted from the one after the nam
 
 
 class TaskError(AgentError):
-    """A process whose state cannot be read."""
+    """The state of a process cannot be read."""
 
-    hint = "it may have ended; try again"
+    hint = "the process may have exited; try again"
 
 
 @dataclass(frozen=True, slots=True)
 class Process:
-    """One process and no later one of its number, nor one that has this number in another PID namespace.
+    """A process, identified by PID and start time so that a reused PID or one from another namespace does not match.
 
-    started: ticks after the boot.
+    started: the start time, in clock ticks since boot.
     """
 
     pid: int
@@ -34,7 +34,7 @@ class Process:
 
     @classmethod
     def of(cls, pid: int, proc: Path = Path("/proc")) -> Process:
-        """The process that has this number now. Raises TaskError."""
+        """Return the process that currently has this PID. Raises TaskError."""
         try:
             stat = (proc / str(pid) / "stat").read_text(encoding="utf-8", errors="replace")
             return cls(pid, int(stat.rpartition(")")[2].split()[_STARTED]))
@@ -42,14 +42,14 @@ class Process:
             raise TaskError(f"process {pid} cannot be read: {error}") from error
 
     def require(self, proc: Path = Path("/proc")) -> None:
-        """Raises TaskError where this process is not, or no longer, here."""
+        """Raise TaskError unless this process is still running in the PID namespace of `proc`."""
         if Process.of(self.pid, proc) != self:
             hint = "run the command on the node itself, outside containers"
-            raise TaskError(f"process {self.pid} here is another than the one that asks", hint=hint)
+            raise TaskError(f"PID {self.pid} on this node is not the process that sent the request", hint=hint)
 
 
 def affinity(pid: int) -> CPUSet:
-    """The CPUs that a process may run on now. Raises TaskError."""
+    """Return the current CPU affinity of a process. Raises TaskError."""
     try:
         return CPUSet.of(psutil.Process(pid).cpu_affinity())
     except psutil.Error as error:
@@ -57,13 +57,15 @@ def affinity(pid: int) -> CPUSet:
 
 
 def foreign_processes(exclusive: CPUSet, owners: Collection[int]) -> Iterator[psutil.Process]:
-    """The processes that may run on exclusive CPUs without owning them.
+    """Yield the non-container processes whose affinity includes an exclusive CPU.
 
-    owners: the processes of containers. Kernel threads are left out: most are bound to their CPU and cannot be moved.
+    Kernel threads are skipped, because most are bound to their CPU and cannot be moved.
+
+    owners: the PIDs of the containers' processes.
     """
     for process in psutil.process_iter(["name", "ppid"]):
         if process.pid in owners or _KTHREADD in (process.pid, process.info["ppid"]):
             continue
-        with contextlib.suppress(TaskError):  # it has ended meanwhile
+        with contextlib.suppress(TaskError):  # the process has exited
             if affinity(process.pid) & exclusive:
                 yield process

@@ -1,7 +1,6 @@
-"""Access to one sysfs tree: bounded reads of small files, parsed, with a note for every file that cannot be believed.
+"""Reads and parses the small files of a sysfs tree, with a size limit, and adds a note for every invalid file.
 
-What the files mean is in `cpus`, `caches` and `numa`; nothing else in the program opens /sys or /proc for the
-machine's topology.
+`cpus`, `caches` and `numa` interpret the files. No other code reads the topology from /sys or /proc.
 """
 
 from __future__ import annotations
@@ -23,30 +22,30 @@ _CPU_IN_PATH = re.compile(r"\bcpu(\d+)\b", re.ASCII)
 
 
 class SysfsError(AgentError):
-    """A file that exists but cannot be read, or a tree that describes no machine. Names the full path."""
+    """A sysfs file is unreadable, or the tree does not describe a machine. The message contains the full path."""
 
-    hint = "run with the right to read this file, or give --sysroot the directory that holds sys/ and proc/"
+    hint = "run as a user who can read this file, or set --sysroot to the directory that contains sys/ and proc/"
 
 
 class Notes:
-    """Odd facts found while reading, in order, one line per kind of fact with the CPUs it concerns."""
+    """The anomalies found while reading sysfs: one line for each kind, with the affected CPUs."""
 
     def __init__(self) -> None:
         self._cpus: dict[str, int] = {}
 
     def add(self, text: str, cpus: CPUSet | None = None) -> None:
-        """Keep a note; the same text for other CPUs makes one line with all of them."""
+        """Add a note. Notes with the same text are merged into one line that lists all their CPUs."""
         self._cpus[text] = self._cpus.get(text, 0) | (cpus or CPUSet()).mask
 
     def lines(self) -> tuple[str, ...]:
-        """The notes, without repetition."""
+        """Return the notes in the order in which they were first added."""
         return tuple(f"{text}: CPUs {CPUSet(mask)}" if mask else text for text, mask in self._cpus.items())
 
 
 def parse_mask(text: str) -> CPUSet:
-    """Read the kernel's hexadecimal mask format: 32-bit words, the most significant first ("0,0000000f" is CPUs 0-3).
+    """Parse the kernel's hexadecimal mask format: 32-bit words, most significant first ("0,0000000f" is CPUs 0-3).
 
-    The empty string is the empty set. Raises CPUListError for anything else, bits of MAX_CPUS and more included.
+    An empty string is the empty set. Raises CPUListError if the text is invalid or sets a bit of MAX_CPUS or higher.
     """
     mask = 0
     words = text.strip().split(",") if text.strip() else []
@@ -62,11 +61,12 @@ def parse_mask(text: str) -> CPUSet:
 
 
 class Sysfs:
-    """Reads a tree: `root` is / on a host, fixtures/sysfs/<machine> in a test. Names are relative to it, e.g. "sys/...".
+    """A reader of one sysfs tree. File names are relative to `root`, for example "sys/devices/...".
 
-    An absent file is None: what its absence means is the caller's to decide. Content that cannot be parsed is None too, with
-    a note. A file that exists but cannot be read (permission, I/O error) raises SysfsError with its full path, as guessing
-    would describe a different machine.
+    Methods return None for a missing file. They also return None, and add a note, if the content cannot be parsed.
+    They raise SysfsError for an unreadable file (permissions, I/O error), because a guess could yield the wrong topology.
+
+    root: / on a host, or fixtures/sysfs/<machine> in a test.
     """
 
     def __init__(self, root: Path) -> None:
@@ -74,12 +74,12 @@ class Sysfs:
         self.notes = Notes()
         self.unterminated: set[str] = set()  # names of the files read so far that do not end with a newline
         self._base = str(root)
-        self._lists: dict[str, CPUSet | CPUListError] = {}  # the same text is read once per CPU of a group
+        self._lists: dict[str, CPUSet | CPUListError] = {}  # parse cache: all CPUs of a group have the same text
 
     def read(self, name: str) -> str | None:
-        """The content without NULs and blanks around it; None where there is no such file."""
+        """Return a file's content, stripped of surrounding NULs and whitespace; None if the file is missing."""
         path = f"{self._base}/{name}"
-        try:  # O_NONBLOCK: a FIFO in a captured tree must not hang us
+        try:  # O_NONBLOCK: a FIFO in a captured tree must not block the read
             descriptor = os.open(path, os.O_RDONLY | os.O_CLOEXEC | os.O_NONBLOCK)
             try:
                 data = _read_all(descriptor)
@@ -90,16 +90,16 @@ class Sysfs:
                 return None
             raise SysfsError(f"{path}: {error.strerror}") from error
         if len(data) > MAX_FILE_BYTES:
-            raise SysfsError(f"{path}: longer than {MAX_FILE_BYTES} bytes, so not a file of sysfs or procfs")
-        # Kernels have written a NUL behind the newline (5.15 arm64, 2.6.3x x86), but never left the newline out.
+            raise SysfsError(f"{path}: longer than {MAX_FILE_BYTES} bytes, too long for a sysfs or procfs file")
+        # Some kernels write a NUL after the newline (5.15 arm64, 2.6.3x x86), but none omits the newline.
         text = data.strip(b"\0 \n\t").decode("latin-1")
         if text and b"\n" not in data[-2:]:
             self.unterminated.add(name)
-            self.doubt(name, "does not end with a newline: cut short, or written by hand")
+            self.note_invalid(name, "does not end with a newline: truncated or edited manually")
         return text
 
     def names(self, directory: str) -> frozenset[str]:
-        """The entries of a directory; empty where there is no such directory."""
+        """Return the entries of a directory; empty if it does not exist."""
         path = f"{self._base}/{directory}"
         try:
             return frozenset(os.listdir(path))  # noqa: PTH208 - twice as fast as Path here, and called per CPU
@@ -109,34 +109,34 @@ class Sysfs:
             raise SysfsError(f"{path}: {error.strerror}") from error
 
     def numbered(self, directory: str, prefix: str) -> tuple[int, ...]:
-        """The n of the entries `<prefix>n` of a directory, ascending: listings give cpu1, cpu10, cpu2, cpufreq."""
+        """Return the numbers n of a directory's entries named `<prefix>n`, in numeric order."""
         rests = (name[len(prefix) :] for name in self.names(directory) if name.startswith(prefix))
         return tuple(sorted({int(rest) for rest in rests if rest.isascii() and rest.isdigit() and len(rest) < 10}))
 
     def number(self, name: str) -> int | None:
-        """A decimal number; None with a note where the file holds something else."""
+        """Read a decimal number; None if the file is missing, empty or invalid."""
         text = self.read(name)
         if not text:
             return None
         if not _NUMBER.fullmatch(text):
-            self.doubt(name, "is not a number")
+            self.note_invalid(name, "is not a number")
             return None
         return int(text)
 
     def cpu_list(self, name: str) -> CPUSet | None:
-        """A set in the kernel's list format; an empty file is the empty set."""
+        """Read a CPU set in the kernel's list format. An empty file is the empty set."""
         return self._set(name, CPUSet.parse)
 
     def cpu_mask(self, name: str) -> CPUSet | None:
-        """A set in the kernel's mask format; an empty file is the empty set."""
+        """Read a CPU set in the kernel's mask format. An empty file is the empty set."""
         return self._set(name, parse_mask)
 
     def cpu_set(self, name: str) -> CPUSet | None:
-        """A set in the format that the file's name tells: lists are called `...list`, anything else is a mask."""
+        """Read a CPU set: in list format if the file name ends with "list", otherwise in mask format."""
         return self.cpu_list(name) if name.endswith("list") else self.cpu_mask(name)
 
-    def doubt(self, name: str, what: str) -> None:
-        """Note that a file cannot be believed, together with the same fault of other CPUs."""
+    def note_invalid(self, name: str, what: str) -> None:
+        """Add a note about an invalid file, merged with the same note for other CPUs."""
         match = _CPU_IN_PATH.search(name)
         if match and int(match[1]) < MAX_CPUS:
             self.notes.add(f"{_CPU_IN_PATH.sub('cpuN', name, count=1)} {what}", CPUSet.of([int(match[1])]))
@@ -156,14 +156,14 @@ class Sysfs:
                 found = error
             self._lists[key] = found
         if isinstance(found, CPUListError):
-            self.doubt(name, f"is not a CPU set ({text[:40]!r})")
+            self.note_invalid(name, f"is not a CPU set ({text[:40]!r})")
             return None
         return found
 
 
 def _read_all(descriptor: int) -> bytes:
     data = chunk = os.read(descriptor, 1 << 16)
-    # The kernel hands out sysfs files a page at a time, so less than the smallest page is the end: one read for nearly all.
+    # The kernel returns sysfs files a page at a time, so a shorter read means end of file. Most files take one read.
     while len(chunk) >= 4096 and len(data) <= MAX_FILE_BYTES:
         chunk = os.read(descriptor, 1 << 16)
         data += chunk

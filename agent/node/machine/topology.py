@@ -1,4 +1,4 @@
-"""Read a machine: from a root directory (/ or a captured tree) to the immutable Topology."""
+"""Reads an immutable Topology from a root directory: / or a captured tree."""
 
 from __future__ import annotations
 
@@ -10,11 +10,11 @@ from agent.node.machine.caches import read_llc
 from agent.node.machine.cpus import (
     CPU_DIR,
     CPUGroups,
-    Stated,
+    TopologyIds,
     read_cpu_groups,
     read_cpu_lists,
     read_hybrid,
-    read_stated,
+    read_topology_ids,
 )
 from agent.node.machine.numa import NODE_DIR, node_of_cpus, read_memory, read_node_states, read_numa
 from agent.node.machine.partition import key_of
@@ -24,11 +24,12 @@ HOTPLUG_RETRIES = 5
 
 
 def read_topology(root: Path) -> Topology:
-    """The machine below `root`, which holds sys/ and proc/.
+    """Read the topology of the machine under `root`, which contains sys/ and proc/.
 
-    CPUs and nodes can come and go while hundreds of files are read: if the online lists changed meanwhile, all is read again.
-    Raises SysfsError, with the path, where the tree shows no CPU, where a file cannot be read for another reason than
-    absence, and where the machine keeps changing. Everything else is repaired by the stated rule and noted in `notes`.
+    The read is repeated if CPUs or NUMA nodes go online or offline during it.
+
+    Raises SysfsError if the tree has no CPU, a file exists but is unreadable, or the topology keeps changing. Other
+    anomalies are worked around and listed in `notes`.
     """
     notes: tuple[str, ...] = ()
     for _ in range(HOTPLUG_RETRIES):
@@ -39,7 +40,7 @@ def read_topology(root: Path) -> Topology:
             return topology
         notes = topology.notes
     raise SysfsError(
-        f"{root}/{CPU_DIR}/online: changed during each of {HOTPLUG_RETRIES} attempts to read the machine",
+        f"{root}/{CPU_DIR}/online: changed during each of {HOTPLUG_RETRIES} attempts to read the topology",
         hint="wait until CPU hotplug has settled and try again",
     )
 
@@ -51,7 +52,7 @@ def _online_files(root: Path) -> tuple[str | None, str | None]:
 
 def _read(sysfs: Sysfs) -> Topology:
     lists = read_cpu_lists(sysfs)
-    stated = {cpu: read_stated(sysfs, cpu) for cpu in lists.online}
+    stated = {cpu: read_topology_ids(sysfs, cpu) for cpu in lists.online}
     numa = read_numa(sysfs, lists.online)
     groups = read_cpu_groups(sysfs, stated, [node.cpus for node in numa if node.cpus])
     llc = read_llc(sysfs, lists.online, groups.packages)
@@ -75,7 +76,7 @@ def _read(sysfs: Sysfs) -> Topology:
 
 
 def _cpus(
-    stated: Mapping[int, Stated], groups: CPUGroups, llc: tuple[Cache, ...], node_of: Mapping[int, int]
+    stated: Mapping[int, TopologyIds], groups: CPUGroups, llc: tuple[Cache, ...], node_of: Mapping[int, int]
 ) -> tuple[CPU, ...]:
     package, core = key_of(groups.packages), key_of(groups.cores)
     die, cluster = key_of(groups.dies or ()), key_of(groups.clusters or ())
@@ -102,10 +103,10 @@ def _cpus(
 
 
 def _note_spanning_caches(sysfs: Sysfs, llc: tuple[Cache, ...], groups: CPUGroups) -> None:
-    """A device tree without cache nodes makes the kernel assume that all CPUs share the last level."""
+    """Add a note for each last-level cache that spans packages, as the kernel reports if the device tree has no cache nodes."""
     package = key_of(groups.packages)
     for cache in llc:
         if len({package[cpu] for cpu in cache.cpus}) > 1:
             sysfs.notes.add(
-                "last-level cache said to be shared by several packages; not used for placement", cache.cpus
+                "last-level cache is reported as shared by several sockets; not used for placement", cache.cpus
             )

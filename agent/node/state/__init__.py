@@ -1,1 +1,1 @@
-"""Files that outlive the agent."""
+"""The files that persist across restarts of the agent."""

@@ -1,6 +1,6 @@
-"""The daemon's last decisions in the state directory, for `pinfold gather` and `pinfold replay`: two files that take turns.
+"""The log of the daemon's recent decisions, for `pinfold gather` and `pinfold replay`: two rotating files.
 
-They are for people who look for a fault. A write that fails is reported and changes nothing else; nothing reads them back.
+The log is only for troubleshooting, and the daemon never reads it. A failed write is reported and has no other effect.
 """
 
 from __future__ import annotations
@@ -29,42 +29,42 @@ from agent.policy.reconcile.observation import Decision
 CURRENT = "decisions.jsonl"
 PREVIOUS = "decisions.previous.jsonl"
 _TAIL_BYTES = 4 << 20  # no record is longer
-_MODE = 0o600  # pods' names are not for every user
+_MODE = 0o600  # pod names must not be world-readable
 
 
 class DecisionLog:
-    """Writes to `directory`. max_bytes: of both files together. Each can be replayed alone.
+    """The writer of the decision log. After a restart it appends to the same file.
 
-    A restart goes on in the same file.
-
-    problem: why the last write failed; "" while all is well.
+    max_bytes: the combined size limit of both files. Each file can be replayed on its own.
+    problem: the error of the last write; "" if it succeeded.
     """
 
     def __init__(self, directory: Path, max_bytes: int) -> None:
         self._directory = directory
         self._max_file = max_bytes // 2
         self._machine: tuple[Machine, str] | None = None  # written to the current file
-        self._last: tuple[State, Managers, NodeCapacity, str] | None = None  # what the next record may follow
+        # the last record, which the next may refer to
+        self._last: tuple[State, Managers, NodeCapacity, str] | None = None
         self._snapshots = SnapshotEncoder()
         self._written = 0
-        self._known = False  # whether `_written` is true of the file: not after a start or a failed write
+        self._known = False  # whether `_written` matches the file; false after a start or a failed write
         self.problem = ""
 
     def record(
         self, before: State, after: State, decisions: Sequence[Decision], managers: Managers, node: NodeCapacity
     ) -> None:
-        """Enter one turn: decisions led from `before` to `after`."""
+        """Log the decisions of one iteration, which changed the state from `before` to `after`."""
         if not can_follow(decisions):
             self._last = None
             return
         ident = f"{after.epoch}/{after.generation}"
-        if after is before:  # refusals leave no trace in the state
+        if after is before:  # rejections do not change the state's generation
             ident += f"/{self._written}"
         try:
             if not self._known:
                 self._resume()
             if self._written >= self._max_file:
-                self._turn()
+                self._rotate()
             lines = self._lines(ident, before, after, decisions, managers, node)
             if lines:
                 self._append(lines)
@@ -105,7 +105,7 @@ class DecisionLog:
         return ident if same and not replay_differences(state, before) else ""
 
     def _resume(self) -> None:
-        """Go on after the last whole line; the next record repeats the machine and the state, for there is nothing to follow."""
+        """Truncate the file after its last complete line. The next record repeats the topology and the state."""
         path = self._directory / CURRENT
         self._written, self._machine, self._last = 0, None, None
         with contextlib.suppress(FileNotFoundError), path.open("r+b") as stream:
@@ -116,7 +116,7 @@ class DecisionLog:
             stream.truncate(self._written)
         self._known = True
 
-    def _turn(self) -> None:
+    def _rotate(self) -> None:
         current = self._directory / CURRENT
         if current.exists():
             current.replace(self._directory / PREVIOUS)

@@ -1,6 +1,4 @@
-"""File operations that keep their promise over a power cut, and the system calls that they are made of: one method each, so that
-a test can fail or kill at any of them.
-"""
+"""Crash-safe file operations. Each system call is a separate method, so that a test can inject a failure or a kill."""
 
 from __future__ import annotations
 
@@ -10,7 +8,7 @@ from pathlib import Path
 
 
 class FileOps:
-    """The real operations. Every method raises OSError as the system call does."""
+    """The real system calls. Every method raises OSError on failure."""
 
     def open(self, path: Path, flags: int, mode: int = 0o600) -> int:
         return os.open(path, flags | os.O_CLOEXEC, mode)
@@ -41,7 +39,7 @@ class FileOps:
 
 
 def write_all(files: FileOps, fd: int, data: bytes) -> None:
-    """Write everything: write(2) may take only a part, on a disk that is nearly full for one."""
+    """Write all of `data`, retrying after short writes, which occur for example on a nearly full disk."""
     rest = memoryview(data)
     while rest:
         rest = rest[files.write(fd, rest) :]
@@ -74,7 +72,7 @@ def replace_file(
 
 
 def sync_directory(files: FileOps, directory: Path) -> None:
-    """Put the names in a directory on the disk: what was made, renamed or removed in it. Raises OSError."""
+    """Fsync a directory, so that created, renamed and removed entries are durable. Raises OSError."""
     fd = files.open(directory, os.O_RDONLY | os.O_DIRECTORY)
     try:
         files.fsync(fd)
@@ -83,7 +81,7 @@ def sync_directory(files: FileOps, directory: Path) -> None:
 
 
 def read_up_to(files: FileOps, path: Path, limit: int) -> bytes:
-    """The first `limit` bytes of a file. Raises OSError, ELOOP for a symbolic link."""
+    """Return the first `limit` bytes of a file. Raises OSError, with ELOOP for a symbolic link."""
     fd = files.open(path, os.O_RDONLY | os.O_NOFOLLOW)
     try:
         parts: list[bytes] = []

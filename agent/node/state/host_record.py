@@ -1,4 +1,4 @@
-"""The file with the original values of the host's settings, from which host isolation is undone."""
+"""The file that stores the host's original CPU settings, so that host isolation can be undone."""
 
 from __future__ import annotations
 
@@ -17,19 +17,19 @@ _MAX_BYTES = 64 << 20
 
 
 class HostRecordError(AgentError):
-    """The record cannot be read or saved."""
+    """The host isolation record cannot be read or saved."""
 
     hint = "check the state directory's permissions and free space; no host setting is restricted meanwhile"
 
 
 class DamagedHostRecordError(HostRecordError):
-    """The original values are lost."""
+    """The host isolation record is corrupt, so the original settings are lost."""
 
-    hint = "the host may keep fewer CPUs than it had, which does not harm pods, until the next reboot"
+    hint = "the host may stay restricted to fewer CPUs until the next reboot; pods are not affected"
 
 
 class HostRecordFile:
-    """The file in the state `directory`. It exists only while there is something to restore."""
+    """The host isolation record in the state directory. It exists only while there are settings to restore."""
 
     def __init__(self, directory: Path, boot_id: str, files: FileOps | None = None) -> None:
         self.path = directory / NAME
@@ -89,5 +89,5 @@ def _decode(found: Any) -> Record:
 def _key(entry: Any) -> Key:
     path = PurePosixPath(entry["name"])
     if path.is_absolute() or ".." in path.parts:
-        raise ValueError("the name leaves its directory")
+        raise ValueError("the name points outside its directory")
     return Part(entry["part"]), entry["name"]

@@ -1,4 +1,7 @@
-"""The kubelet's state files beside ours (`state.kubeletFiles`), for exporters that watch them: never read, never the truth."""
+"""Writes copies of the state in the kubelet's checkpoint formats (`state.kubeletFiles`), for exporters that watch them.
+
+The agent never reads these files.
+"""
 
 from __future__ import annotations
 
@@ -9,9 +12,9 @@ from agent.node.state.files import FileOps, replace_file
 
 
 class KubeletFiles:
-    """Files in one directory, each replaced whole by a rename and only where its content differs.
+    """The kubelet-format state files in one directory. Each is replaced atomically, and only if its content changes.
 
-    They are not flushed to the disk: after a power cut the next decision or start writes them again.
+    They are not fsynced: after a power failure, the next decision or restart rewrites them.
     """
 
     def __init__(self, directory: Path, files: FileOps | None = None) -> None:
@@ -20,7 +23,7 @@ class KubeletFiles:
         self._written: dict[str, bytes] = {}
 
     def write(self, contents: Mapping[str, bytes]) -> str:
-        """Bring them up to date; why one could not be written, "" where all were. The next call tries again."""
+        """Update the files, and return the first error or "". A failed write is retried on the next call."""
         for name, data in contents.items():
             if self._written.get(name) == data:
                 continue

@@ -18,13 +18,13 @@ _MAX_BYTES = 4 << 20
 
 
 class LateStartsError(AgentError):
-    """The file is unreadable or damaged."""
+    """The `late_starts` file is unreadable or damaged."""
 
     hint = "containers that started unpinned before now are no longer reported or restarted; restart them if needed"
 
 
 class LateStartsFile:
-    """The file in the state `directory`."""
+    """The `late_starts` file in the state directory."""
 
     def __init__(self, directory: Path, files: FileOps, boot_id: str) -> None:
         self.path = directory / "late_starts"
@@ -32,7 +32,7 @@ class LateStartsFile:
         self._boot_id = boot_id
 
     def load(self) -> LateStarts:
-        """Return the content; nothing if the file is missing or from another boot. Raises LateStartsError."""
+        """Return the recorded containers; empty if the file is missing or from another boot. Raises LateStartsError."""
         try:
             found = json.loads(read_up_to(self._files, self.path, _MAX_BYTES))
             if found["bootId"] != self._boot_id:
@@ -50,10 +50,10 @@ class LateStartsFile:
         except OSError as error:
             raise LateStartsError(f"{self.path}: {error.strerror}") from error
         except (ValueError, LookupError, TypeError, RecursionError) as error:
-            raise LateStartsError(f"{self.path}: is damaged") from error
+            raise LateStartsError(f"{self.path}: file is damaged") from error
 
     def save(self, late: LateStarts) -> None:
-        """Raises OSError."""
+        """Replace the file atomically. Raises OSError."""
         content = {
             "schema": _SCHEMA,
             "bootId": self._boot_id,

@@ -10,11 +10,11 @@ from agent.node.state.files import FileOps, read_up_to, replace_file, sync_direc
 
 
 class Mode(StrEnum):
-    """How far the agent acts."""
+    """The agent's operating mode."""
 
     RUNNING = "running"
-    PAUSED = "paused"  # nothing exclusive is given; what is held is held to
-    RELEASED = "released"  # paused, and every cgroup is as wide as without the agent
+    PAUSED = "paused"  # no new exclusive allocations; existing ones are still enforced
+    RELEASED = "released"  # paused, and the agent's cpuset restrictions are removed
 
 
 class ModeFileError(AgentError):
@@ -24,7 +24,7 @@ class ModeFileError(AgentError):
 
 
 class ModeFile:
-    """A one-word file beside the state; absent in mode `running`."""
+    """The file in the state directory that contains the mode. It does not exist in mode `running`."""
 
     def __init__(self, path: Path, files: FileOps | None = None) -> None:
         self.path = path

@@ -1,8 +1,7 @@
-"""Reports as files in a directory: a reader acknowledges one by removing it.
+"""A spool directory of occupancy reports. A reader acknowledges a report by removing its file.
 
-Every file is a whole report under a name that sorts as the states of the node do, written in one step and fsynced. A reader that
-missed some goes on from the newest. The number of files is bounded: if no reader takes them the oldest go first, because a
-later report says all that an earlier one said.
+Each file is a complete report, written atomically and fsynced, and the names sort chronologically. If the number of
+files exceeds the limit, the oldest are deleted, because each report supersedes the earlier ones.
 """
 
 from __future__ import annotations
@@ -20,13 +19,18 @@ _PARTIAL = ".partial"
 
 
 class ReportSpoolError(AgentError):
-    """A report cannot be put into the spool. The next one is tried all the same."""
+    """A report cannot be written to the spool directory. Later reports are still attempted."""
 
-    hint = "see that reports.spool.directory exists, can be written and has room"
+    hint = "check that reports.spool.directory exists, is writable and has free space"
 
 
 class ReportSpool:
-    """directory: made where it is missing. keep: how many files may wait. dropped: takes how many went unread."""
+    """The writer of the report spool.
+
+    directory: created if it is missing.
+    keep: the maximum number of unread files.
+    dropped: called with the number of unread reports that were deleted.
+    """
 
     def __init__(
         self,
@@ -42,10 +46,11 @@ class ReportSpool:
         self._calls = BoundedCalls()
 
     def put(self, name: str, report: bytes) -> Path:
-        """Add a report; one of this name that is there already is the same one.
+        """Write a report durably and return its path. An existing file with the same name is the same report, and is kept.
 
-        name: sorts like the node's states. Durable on return. Raises ReportSpoolError; then nothing of it is there, or its disk
-        has not answered yet.
+        name: must sort chronologically.
+
+        Raises ReportSpoolError if the write fails, leaving no partial file, or times out.
         """
         try:
             return self._calls.run("put", lambda: self._put(name, report))
@@ -58,13 +63,13 @@ class ReportSpool:
             self.directory.mkdir(mode=0o750, parents=True, exist_ok=True)
             if not self._files.exists(path):
                 self._write(path, report)
-            self._bound()
+            self._drop_oldest()
         except OSError as error:
             raise ReportSpoolError(f"{self.directory}: {error.strerror or error}") from error
         return path
 
     def waiting(self) -> list[Path]:
-        """The reports that no reader has taken yet, oldest first."""
+        """Return the unread reports, oldest first."""
         try:
             return sorted(self.directory.glob(f"*{_SUFFIX}"))
         except OSError:
@@ -74,11 +79,11 @@ class ReportSpool:
         replace_file(self._files, path, report, 0o640, temporary=path.with_suffix(_PARTIAL))
         sync_directory(self._files, self.directory)
 
-    def _bound(self) -> None:
+    def _drop_oldest(self) -> None:
         waiting = self.waiting()
         unread = waiting[: max(len(waiting) - self._keep, 0)]
         for path in unread:
-            with contextlib.suppress(FileNotFoundError):  # taken just now
+            with contextlib.suppress(FileNotFoundError):  # a reader has just removed it
                 self._files.unlink(path)
         if unread:
             self._dropped(len(unread))

@@ -1,14 +1,14 @@
-"""Where `pinfold_state` lives: locked, loaded with a fallback, saved in one transaction. What the bytes say: agent.formats.state.
+"""Locks, loads and atomically saves `pinfold_state`. agent.formats.state defines its format.
 
 Files in the state directory:
-    pinfold_state                         the truth
-    pinfold_state.previous                the generation before, a hard link to the old file
-    pinfold_state.damaged-<time>[-<n>]    files that could not be trusted, for people; never deleted
-    pinfold_state.pid                     who holds the directory
-    .pinfold_state.new                    a save under way, or the rest of one that was cut off
+    pinfold_state                         the current state
+    pinfold_state.previous                the previous generation (a hard link), used as a fallback
+    pinfold_state.damaged-<time>[-<n>]    corrupt files, preserved for troubleshooting; never deleted
+    pinfold_state.pid                     the PID of the lock holder
+    .pinfold_state.new                    a save in progress, or the remains of an interrupted one
 
-Saving: write the new file beside, fsync it, make the old one `previous`, rename, fsync the directory. Until the rename the
-old state is in place, from then on the new one; a kill between any two calls leaves one of the two.
+A save writes and fsyncs the new file, links the old one as `previous`, renames the new one, and fsyncs the directory.
+A crash between any two system calls leaves either the old state or the new one.
 """
 
 from __future__ import annotations
@@ -37,29 +37,29 @@ from agent.formats.state import (
 from agent.model.state import State
 from agent.node.state.files import FileOps, read_up_to, write_all
 
-_LITTLE_ROOM_BYTES = 8 << 20
+_LOW_SPACE_BYTES = 8 << 20
 _ADVICE = {
-    errno.ENOSPC: "free some space on this file system; the agent tries again by itself",
-    errno.EDQUOT: "raise the disk quota; the agent tries again by itself",
-    errno.EROFS: "the file system is mounted read-only: see dmesg for the reason, then mount it read-write again",
-    errno.ETIMEDOUT: "the disk does not answer: see dmesg; the decision counts as soon as it is written",
-    errno.EIO: "the disk reports errors: see dmesg; the agent tries again by itself",
+    errno.ENOSPC: "free up space on this file system; the agent retries automatically",
+    errno.EDQUOT: "raise the disk quota; the agent retries automatically",
+    errno.EROFS: "the file system is mounted read-only: check dmesg for the cause, then remount it read-write",
+    errno.ETIMEDOUT: "the disk is not responding: check dmesg; the decision takes effect once it is written",
+    errno.EIO: "the disk reports errors: check dmesg; the agent retries automatically",
     errno.EACCES: "give the agent's user write permission on the state directory",
     errno.EPERM: "give the agent's user write permission on the state directory",
-    errno.ENOENT: "create the state directory again; the agent then writes its state into it by itself",
-    errno.ENOTDIR: "state.directory must name a directory",
+    errno.ENOENT: "recreate the state directory; the agent then saves its state there automatically",
+    errno.ENOTDIR: "state.directory must be a directory",
 }
 
 
 def _advice(error: OSError) -> str:
-    return _ADVICE.get(error.errno or 0, "mend what the system reports; the agent tries again by itself")
+    return _ADVICE.get(error.errno or 0, "fix the error above; the agent retries automatically")
 
 
 class StateWriteError(AgentError):
-    """The state could not be made durable: what was to be saved has not happened.
+    """The state could not be saved durably, so the change did not take effect.
 
-    path, errno: where and how it failed. undone: False only where the disk failed the way back too, so that the next start may
-    find the refused state in place.
+    path, errno: the file and the error number.
+    undone: False only if the rollback failed too. The next start may then find the new state on disk.
     """
 
     def __init__(self, path: Path, doing: str, error: OSError) -> None:
@@ -71,7 +71,7 @@ class StateWriteError(AgentError):
 
 
 class StateReadError(AgentError):
-    """The state file is there, but the system does not let us read it."""
+    """The state file exists but cannot be read."""
 
     def __init__(self, path: Path, error: OSError) -> None:
         super().__init__(f"{path}: cannot read: {error.strerror}", hint=_advice(error))
@@ -80,16 +80,19 @@ class StateReadError(AgentError):
 
 
 class StateLockedError(AgentError):
-    """Another agent holds the state directory."""
+    """Another agent has locked the state directory."""
 
     def __init__(self, directory: Path, pid: int | None) -> None:
-        super().__init__(f"{directory}: held by another pinfold{f', pid {pid}' if pid else ''}")
+        super().__init__(f"{directory}: locked by another pinfold{f', pid {pid}' if pid else ''}")
         self.pid = pid
         self.hint = "stop the other agent, or give this one its own state.directory"
 
 
 class NewerStateFileError(AgentError):
-    """A newer pinfold wrote the state file; it stays untouched. `state`: what can be read of it, or None."""
+    """The state file was written by a newer version of pinfold, and is left unchanged.
+
+    state: the part that this version can read, or None.
+    """
 
     def __init__(self, path: Path, newer: NewerStateError) -> None:
         super().__init__(f"{path}: {newer}", hint=newer.hint)
@@ -100,7 +103,7 @@ class NewerStateFileError(AgentError):
 
 @contextlib.contextmanager
 def step(path: Path, doing: str) -> Iterator[None]:
-    """One step of making a state durable, in words: an OSError becomes a StateWriteError that names it."""
+    """Convert an OSError in the block into a StateWriteError. `doing` describes the step in the error message."""
     try:
         yield
     except OSError as error:
@@ -113,17 +116,20 @@ _NO_HARD_LINKS = frozenset({errno.EPERM, errno.EOPNOTSUPP, errno.ENOSYS, errno.E
 
 
 class LoadedFrom(StrEnum):
-    """Which file a loaded state came from."""
+    """The source of a loaded state."""
 
     CURRENT = "current"
-    PREVIOUS = "previous"  # a fallback: begin a new epoch
-    LOST = "lost"  # files were there, none could be trusted: begin a new epoch, ask the cgroups
+    PREVIOUS = "previous"  # fallback; starts a new epoch
+    LOST = "lost"  # all files were corrupt: start a new epoch and recover from the cgroups
     FRESH = "fresh"  # no file: the first start in this directory
 
 
 @dataclass(frozen=True, slots=True)
-class SetAside:
-    """A file that could not be trusted. kept_as: where it is now; its own path where it could not be moved yet."""
+class DamagedFile:
+    """A corrupt state file that was moved aside.
+
+    kept_as: its new path, or the original path if it could not be moved yet.
+    """
 
     path: Path
     kept_as: Path
@@ -132,15 +138,18 @@ class SetAside:
 
 @dataclass(frozen=True, slots=True)
 class LoadedState:
-    """The answer of `StateStore.load`. state: None for LOST and FRESH."""
+    """The result of `StateStore.load`.
+
+    state: None if the origin is LOST or FRESH.
+    """
 
     state: State | None
     origin: LoadedFrom
-    set_aside: tuple[SetAside, ...] = ()
+    set_aside: tuple[DamagedFile, ...] = ()
 
 
 def check_directory(directory: Path) -> None:
-    """Whether the directory is there or can be made, as far as that shows without making it. Raises StateWriteError."""
+    """Raise StateWriteError if the path, or its nearest existing ancestor, is not a directory. Creates nothing."""
     there = next(each for each in (directory, *directory.parents) if os.path.lexists(each))
     if not there.is_dir():
         raise StateWriteError(
@@ -149,43 +158,44 @@ def check_directory(directory: Path) -> None:
 
 
 def storage_problem(directory: Path) -> str:
-    """Why the next state could probably not be saved here; "" if nothing speaks against it. Writes nothing."""
+    """Return why the next save in this directory is likely to fail, or "". Writes nothing."""
     try:
-        free, files = _free(directory)
+        free, files = _free_space(directory)
     except OSError as error:
         return f"{directory}: {error.strerror}"
     if not os.access(directory, os.W_OK):
-        return f"{directory}: cannot be written"
+        return f"{directory}: not writable"
     if not files:
-        return f"{directory}: no inode is free, so no file can be made"
-    return f"{directory}: {free >> 10} KiB are free" if free < _LITTLE_ROOM_BYTES else ""
+        return f"{directory}: no free inodes"
+    return f"{directory}: only {free >> 10} KiB free" if free < _LOW_SPACE_BYTES else ""
 
 
-def _free(directory: Path) -> tuple[int, int]:
-    """Bytes and files that there is room for. Some file systems have no number of files: it counts as one. Raises OSError."""
+def _free_space(directory: Path) -> tuple[int, int]:
+    """Return the free bytes and inodes. A file system without an inode limit counts as having one free. Raises OSError."""
     found = os.statvfs(directory)
     return found.f_bavail * found.f_frsize, found.f_favail if found.f_files else 1
 
 
 def needs_saving(path: Path) -> bool:
-    """Whether a state that was saved at `path` is not there any more, or nothing could be saved there now: only a write tells."""
+    """Return whether to save the state again: its file is missing, or its directory appears unwritable or full."""
     try:
-        return not path.exists() or not os.access(path.parent, os.W_OK) or not all(_free(path.parent))
+        return not path.exists() or not os.access(path.parent, os.W_OK) or not all(_free_space(path.parent))
     except OSError:
         return True
 
 
 class StateStore:
-    """The state directory, held by this process for as long as the store is open.
+    """The state directory, which this process keeps locked while the store is open.
 
-    One thread at a time. Files are reached through `files`; everything else is the real thing.
+    Not thread-safe. State files are accessed through `files`, which tests can replace.
     """
 
     def __init__(self, directory: Path, files: FileOps | None = None, *, read_only: bool = False) -> None:
-        """Take hold of the directory, which is made (0700) where it is absent.
+        """Lock the directory, creating it with mode 0700 if it is missing.
 
-        read_only: `save` does nothing.
-        Raises StateLockedError where another process has it and StateWriteError where it cannot be had.
+        read_only: make `save` a no-op.
+
+        Raises StateLockedError if another process has the lock, and StateWriteError if the directory cannot be opened.
         """
         self._directory = directory
         self._files = files or FileOps()
@@ -193,13 +203,13 @@ class StateStore:
         self._encoder = StateEncoder()
         self._newer: NewerStateFileError | None = None
         self._loaded = False
-        self._damaged: dict[Path, datetime] = {}  # still in place, since moving them failed: file -> when it was found
+        self._damaged: dict[Path, datetime] = {}  # corrupt files that could not be moved yet -> when they were found
         self._lock: int | None = None
         self._saving = False
         check_directory(directory)
         try:
             directory.mkdir(mode=0o700, parents=True, exist_ok=True)
-            self._lock = self._hold()
+            self._lock = self._acquire_lock()
         except OSError as error:
             raise StateWriteError(directory, "open the state directory", error) from error
 
@@ -212,11 +222,11 @@ class StateStore:
         self.close()
 
     def close(self) -> None:
-        """Let go of the directory. While another thread's `save` hangs, it stays held until the process ends."""
+        """Unlock the directory. If another thread is blocked in `save`, it stays locked until the process exits."""
         if not self._saving:
-            self._let_go()
+            self._unlock()
 
-    def _let_go(self) -> None:
+    def _unlock(self) -> None:
         if self._lock is not None:
             os.close(self._lock)
             self._lock = None
@@ -228,20 +238,20 @@ class StateStore:
 
     @property
     def path(self) -> Path:
-        """The state file."""
+        """The path of the state file."""
         return self._directory / NAME
 
     @property
     def previous_path(self) -> Path:
-        """The generation before."""
+        """The path of the previous generation of the state file."""
         return self._directory / f"{NAME}.previous"
 
     def load(self, now: datetime) -> LoadedState:
-        """The newest state that can be trusted. Files that cannot are moved aside under the time `now`.
+        """Return the newest valid state. Corrupt files are renamed, with `now` as their timestamp.
 
-        Raises NewerStateFileError, after which `save` refuses too, and StateReadError where permission is lacking.
+        Raises NewerStateFileError, which later calls of `save` raise too, and StateReadError if access is denied.
         """
-        aside: list[SetAside] = []
+        aside: list[DamagedFile] = []
         for path, origin in ((self.path, LoadedFrom.CURRENT), (self.previous_path, LoadedFrom.PREVIOUS)):
             try:
                 state = decode(read_up_to(self._files, path, MAX_BYTES + 1))
@@ -263,9 +273,9 @@ class StateStore:
         return LoadedState(None, LoadedFrom.LOST if aside else LoadedFrom.FRESH, tuple(aside))
 
     def save(self, state: State) -> None:
-        """Make this state the truth, durably, or raise and leave the one before in place.
+        """Save the state atomically and durably. On failure, the previous state stays in place.
 
-        Raises StateWriteError (the caller rolls back; the next save is a new try) and what `load` raised for a newer file.
+        Raises StateWriteError, after which the caller rolls back and may retry, or the NewerStateFileError from `load`.
         """
         if self._newer is not None:
             raise self._newer.with_traceback(None)
@@ -283,22 +293,22 @@ class StateStore:
         with step(self._directory, "open the state directory"):
             directory = self._files.open(self._directory, os.O_RDONLY | os.O_DIRECTORY)
         try:
-            self._hold_again(directory)
+            self._relock_if_recreated(directory)
             self._write_new(data)
             self._replace(directory)
         except StateWriteError:
             with contextlib.suppress(OSError):
-                self._files.unlink(self._new_path)  # half a file takes room on a disk that may be full
+                self._files.unlink(self._new_path)  # a partial file wastes space on a disk that may be full
             raise
         finally:
-            with contextlib.suppress(OSError):  # nothing was written through this one
+            with contextlib.suppress(OSError):  # nothing was written through this descriptor
                 self._files.close(directory)
 
     @property
     def _new_path(self) -> Path:
         return self._directory / f".{NAME}.new"
 
-    def _hold(self) -> int:
+    def _acquire_lock(self) -> int:
         fd = os.open(self._directory, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
         pid_file = self._directory / f"{NAME}.pid"
         try:
@@ -306,24 +316,24 @@ class StateStore:
         except BlockingIOError as error:
             os.close(fd)
             raise StateLockedError(self._directory, _read_pid(pid_file)) from error
-        with contextlib.suppress(OSError):  # the lock is what counts; a read-only directory can be held too
+        with contextlib.suppress(OSError):  # the PID file is optional; a read-only directory can still be locked
             pid_file.write_text(f"{os.getpid()}\n", encoding="ascii")
         return fd
 
-    def _hold_again(self, directory: int) -> None:
-        """Where the directory was deleted and made again, hold the new one."""
+    def _relock_if_recreated(self, directory: int) -> None:
+        """Lock the directory again if it was deleted and recreated."""
         if self._lock is not None and os.path.samestat(os.fstat(self._lock), os.fstat(directory)):
             return
-        self._let_go()
+        self._unlock()
         with step(self._directory, "lock the state directory"):
-            self._lock = self._hold()
+            self._lock = self._acquire_lock()
 
-    def _set_aside(self, path: Path, why: str, now: datetime) -> SetAside:
+    def _set_aside(self, path: Path, why: str, now: datetime) -> DamagedFile:
         try:
-            return SetAside(path, self._move_aside(path, now), why)
+            return DamagedFile(path, self._move_aside(path, now), why)
         except OSError:
             self._damaged[path] = now  # a read-only disk: `save` moves it before it would become `previous`
-            return SetAside(path, path, why)
+            return DamagedFile(path, path, why)
 
     def _move_aside(self, path: Path, now: datetime) -> Path:
         stem = f"{NAME}.damaged-{now.astimezone(UTC):%Y%m%dT%H%M%SZ}"
@@ -339,7 +349,7 @@ class StateStore:
         new = self._new_path
         with step(new, "write the new state"):
             with contextlib.suppress(FileNotFoundError):
-                self._files.unlink(new)  # what a save that was cut off has left; it may be anything
+                self._files.unlink(new)  # left over from an interrupted save; may be any kind of file
             fd = self._files.open(new, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_NOFOLLOW)
             try:
                 write_all(self._files, fd, data)
@@ -364,10 +374,10 @@ class StateStore:
             raise
 
     def _keep_previous(self) -> bool:
-        """Give the current file its second name; False where there is no current file.
+        """Hard-link the current file as `previous`. Return False if there is no current file.
 
-        The current file stays in place at every moment, except on file systems without hard links, where `previous` is
-        valid meanwhile. If a save failed after this step, both names are one file already: rename(2) then does nothing.
+        The current file always stays in place, except on file systems without hard links, where it is renamed to `previous`.
+        If an earlier save failed after this step, both names already refer to one file, and rename(2) does nothing.
         """
         link = self._directory / f".{NAME}.previous"
         with contextlib.suppress(FileNotFoundError):
@@ -384,7 +394,7 @@ class StateStore:
         return True
 
     def _undo(self, had_current: bool) -> bool:
-        """After a failed rename or flush: the old state in its place again, as the caller's memory has it."""
+        """Restore the old state file after a failed rename or fsync, and return whether that succeeded."""
         try:
             if had_current:
                 self._files.rename(self.previous_path, self.path)
@@ -396,7 +406,7 @@ class StateStore:
 
 
 def holding_pid(directory: Path) -> int | None:
-    """The agent that has or had this state directory, as it wrote it down."""
+    """Return the PID of the agent that last locked this state directory; None if unknown."""
     return _read_pid(directory / f"{NAME}.pid")
 
 

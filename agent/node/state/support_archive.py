@@ -1,6 +1,6 @@
-"""A support archive: a gzipped tar of bounded size with a table of contents, made by `pinfold gather`, read by `replay`.
+"""The support archive: a size-limited .tar.gz that `pinfold gather` writes and `pinfold replay` reads.
 
-Layout 1: everything below `pinfold/`; contents.json first. Members that do not fit are left out and named there.
+In layout 1, all members are under `pinfold/`. The first is contents.json, which also lists the omitted members.
 """
 
 from __future__ import annotations
@@ -22,30 +22,30 @@ LAYOUT = 1
 TOP = "pinfold"
 CONTENTS = "contents.json"
 DECISIONS = "decisions.jsonl"
-MAX_DECISIONS_BYTES = 1 << 30  # more is no ring of decisions
+MAX_DECISIONS_BYTES = 1 << 30  # far larger than any decision log
 
 
 class SupportArchiveError(BadInputError):
-    """Not an archive of `pinfold gather`, or damaged."""
+    """The file is corrupt, or was not written by `pinfold gather`."""
 
-    hint = "give the .tar.gz that `pinfold gather` has written"
+    hint = "specify a .tar.gz file written by `pinfold gather`"
 
 
 class ArchiveExistsError(AgentError):
-    """There is a file already."""
+    """The output file already exists."""
 
-    hint = "remove it, or name another one with --output"
+    hint = "remove it, or specify another file with --output"
     exit_status = 2
 
 
 class ArchiveWriteError(AgentError):
     """The archive cannot be written."""
 
-    hint = "check the directory's permissions and free space, or name another file with --output"
+    hint = "check the directory's permissions and free space, or specify another file with --output"
 
 
 class SupportArchive:
-    """Collects members in memory up to `max_bytes`, then `write`s them all."""
+    """Collects archive members in memory, up to `max_bytes`, until `write` is called."""
 
     def __init__(self, max_bytes: int) -> None:
         self._left = max_bytes
@@ -54,19 +54,19 @@ class SupportArchive:
 
     @property
     def room(self) -> int:
-        """Bytes that still fit."""
+        """The remaining capacity in bytes."""
         return self._left
 
     def add(self, name: str, content: bytes) -> None:
-        """Take a member in, or note that it does not fit."""
+        """Add a member, or record it as omitted if it exceeds the size limit."""
         if len(content) > self._left:
-            self.left_out[name] = f"{len(content)} bytes do not fit any more"
+            self.left_out[name] = f"{len(content)} bytes would exceed the archive's size limit"
             return
         self._left -= len(content)
         self._members[name] = content
 
     def write(self, path: Path, about: Mapping[str, object], now_seconds: int) -> Mapping[str, object]:
-        """Make the file, readable by its owner alone; what its table of contents says. Raises AgentError."""
+        """Write the archive with mode 0600, and return its table of contents. Raises AgentError."""
         files = {
             name: {"bytes": len(content), "sha256": hashlib.sha256(content).hexdigest()}
             for name, content in self._members.items()
@@ -75,7 +75,7 @@ class SupportArchive:
         try:
             descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
         except FileExistsError as error:
-            raise ArchiveExistsError(f"{path}: exists already") from error
+            raise ArchiveExistsError(f"{path}: already exists") from error
         except OSError as error:
             raise ArchiveWriteError(f"{path}: {error.strerror}") from error
         table = json.dumps(contents, indent=1).encode()
@@ -93,7 +93,7 @@ class SupportArchive:
 
 
 def is_support_archive(path: Path) -> bool:
-    """Whether the file is a gzipped tar that begins as ours do."""
+    """Return whether the file starts like an archive of `pinfold gather`."""
     try:
         with gzip.open(path) as stream:
             return stream.read(len(TOP) + 1 + len(CONTENTS)) == f"{TOP}/{CONTENTS}".encode()
@@ -102,7 +102,7 @@ def is_support_archive(path: Path) -> bool:
 
 
 def open_decisions(path: Path) -> IO[bytes]:
-    """The recorded decisions in an archive. Raises SupportArchiveError."""
+    """Return the decision log in a support archive. Raises SupportArchiveError."""
     wanted = f"{TOP}/{DECISIONS}"
     try:
         with tarfile.open(path, mode="r|gz") as tar:
@@ -111,4 +111,6 @@ def open_decisions(path: Path) -> IO[bytes]:
                     return io.BytesIO(cast(IO[bytes], tar.extractfile(member)).read())
     except (tarfile.TarError, OSError, EOFError) as error:
         raise SupportArchiveError(f"{path}: {error}") from error
-    raise SupportArchiveError(f"{path}: holds no decisions", hint="the agent that it is from has recorded none")
+    raise SupportArchiveError(
+        f"{path}: contains no decisions", hint="the agent had not recorded any when the archive was created"
+    )

@@ -13,8 +13,8 @@ from agent.node.cgroups.systemd import (
     NoSuchUnitError,
     SystemdBus,
     SystemdError,
-    SystemdRefusedError,
-    SystemdSilentError,
+    SystemdPermissionError,
+    SystemdUnreachableError,
     UnitExistsError,
 )
 from agent.node.cgroups.units import find_manager
@@ -72,8 +72,8 @@ def test_without_its_private_socket_the_system_bus_is_asked_after_a_greeting(man
     [
         ("org.freedesktop.systemd1.NoSuchUnit", NoSuchUnitError),
         ("org.freedesktop.systemd1.UnitExists", UnitExistsError),
-        ("org.freedesktop.DBus.Error.AccessDenied", SystemdRefusedError),
-        ("org.freedesktop.DBus.Error.ServiceUnknown", SystemdSilentError),
+        ("org.freedesktop.DBus.Error.AccessDenied", SystemdPermissionError),
+        ("org.freedesktop.DBus.Error.ServiceUnknown", SystemdUnreachableError),
         ("org.freedesktop.DBus.Error.InvalidArgs", SystemdError),
     ],
 )
@@ -93,10 +93,12 @@ def test_a_manager_that_does_not_answer_is_left_alone_for_a_while(manager: Scrip
     bus = SystemdBus(manager.root, timeout_seconds=0.2, clock=lambda: now[0])
     manager.mute = True
     with manager.listening():
-        with pytest.raises(SystemdSilentError, match=r"kubepods-burstable.slice: systemd did not StopUnit: no answer"):
+        with pytest.raises(
+            SystemdUnreachableError, match=r"kubepods-burstable.slice: systemd did not StopUnit: no answer"
+        ):
             bus.stop(SLICE)
         manager.mute = False
-        with pytest.raises(SystemdSilentError, match=r"is not asked to StopUnit yet: no answer within 0.2 s"):
+        with pytest.raises(SystemdUnreachableError, match=r"is not asked to StopUnit yet: no answer within 0.2 s"):
             bus.stop(SLICE)
         assert len(manager.calls) == 1
         now[0] += 31
@@ -111,10 +113,10 @@ def test_whatever_goes_wrong_with_the_connection_is_an_error_of_the_unit(manager
     manager.noise = 20_000 if fault == "endless noise" else 0
     bus = SystemdBus(manager.root, timeout_seconds=10.0)
     if fault == "nobody":
-        with pytest.raises(SystemdSilentError, match=SLICE):
+        with pytest.raises(SystemdUnreachableError, match=SLICE):
             bus.stop(SLICE)
         return
-    with manager.listening(), pytest.raises(SystemdSilentError, match=SLICE):
+    with manager.listening(), pytest.raises(SystemdUnreachableError, match=SLICE):
         bus.stop(SLICE)
 
 

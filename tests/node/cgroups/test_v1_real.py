@@ -14,9 +14,9 @@ from agent.node.cgroups.errors import (
     CgroupError,
     CgroupGoneError,
     EmptySetError,
+    InvalidSettingError,
     OutOfRangeError,
     OutsideParentError,
-    RefusedSettingError,
 )
 from agent.node.cgroups.hierarchy import Hierarchy
 from agent.node.exec_process import run_in_cgroups
@@ -104,8 +104,8 @@ def test_a_task_before_cpus_are_set_is_refused(corner: tuple[Hierarchy, PurePosi
     ("settings", "error", "number", "hint"),
     [
         pytest.param(Settings(cpus=CPUSet.of([8000])), OutOfRangeError, errno.ERANGE, "possible", id="impossible CPU"),
-        pytest.param(Settings(mems=1 << 60), RefusedSettingError, errno.EINVAL, "has_memory", id="absent memory node"),
-        pytest.param(Settings(quota_us=500), RefusedSettingError, errno.EINVAL, "parent", id="quota below 1 ms"),
+        pytest.param(Settings(mems=1 << 60), InvalidSettingError, errno.EINVAL, "has_memory", id="absent memory node"),
+        pytest.param(Settings(quota_us=500), InvalidSettingError, errno.EINVAL, "parent", id="quota below 1 ms"),
     ],
 )
 def test_a_value_that_the_kernel_refuses_is_explained(
@@ -180,7 +180,7 @@ def test_one_refused_setting_does_not_keep_back_the_others(corner: tuple[Hierarc
     hierarchy, parent = corner
     cpus = need_cpus(1, hierarchy)
     one = CPUSet.of(list(cpus)[:1])
-    with pytest.raises(RefusedSettingError):
+    with pytest.raises(InvalidSettingError):
         hierarchy.write(parent, Settings(mems=1 << 60, cpus=one, shares=77))
     seen = hierarchy.observe(parent)
     assert (seen.cpus, seen.shares) == (one, 77)

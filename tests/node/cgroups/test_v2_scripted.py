@@ -15,10 +15,10 @@ from agent.node.cgroups.errors import (
     CgroupGoneError,
     CgroupLimitError,
     CgroupPermissionError,
+    InvalidSettingError,
     NoControllerError,
     NotEffectiveError,
     OutOfRangeError,
-    RefusedSettingError,
     explain,
 )
 from agent.node.cgroups.hierarchy import Hierarchy, detect
@@ -114,8 +114,8 @@ def test_after_hotplug_a_group_takes_its_parents_again(kernel: ScriptedV2, hiera
     ("settings", "error", "number"),
     [
         pytest.param(Settings(cpus=cpus("0-63")), OutOfRangeError, errno.ERANGE, id="impossible CPU"),
-        pytest.param(Settings(mems=0b100), RefusedSettingError, errno.EINVAL, id="absent memory node"),
-        pytest.param(Settings(quota_us=999), RefusedSettingError, errno.EINVAL, id="quota below 1 ms"),
+        pytest.param(Settings(mems=0b100), InvalidSettingError, errno.EINVAL, id="absent memory node"),
+        pytest.param(Settings(quota_us=999), InvalidSettingError, errno.EINVAL, id="quota below 1 ms"),
     ],
 )
 def test_a_value_that_the_kernel_refuses_is_explained(
@@ -201,7 +201,7 @@ def test_too_many_groups_are_a_limit_to_raise(kernel: ScriptedV2, hierarchy: Hie
 
 
 def test_one_refused_setting_does_not_keep_back_the_others(hierarchy: Hierarchy) -> None:
-    with pytest.raises(RefusedSettingError):
+    with pytest.raises(InvalidSettingError):
         hierarchy.write(GROUP, Settings(cpus("1"), 0b100, 20_000))
     seen = hierarchy.observe(GROUP)
     assert (str(seen.cpus), seen.quota_us) == ("1", 20_000)

@@ -137,7 +137,7 @@ def test_notes_of_one_kind_make_one_line() -> None:
 def test_a_fault_of_many_cpus_makes_one_note(tmp_path: Path) -> None:
     sysfs = Sysfs(tmp_path)
     for cpu in range(4):
-        sysfs.doubt(f"sys/cpu{cpu}/topology/core_id", "is not a number")
+        sysfs.note_invalid(f"sys/cpu{cpu}/topology/core_id", "is not a number")
     assert sysfs.notes.lines() == ("sys/cpuN/topology/core_id is not a number: CPUs 0-3",)
 
 

@@ -443,7 +443,7 @@ def test_a_thousand_saves_killed_at_random_moments(tmp_path: Path) -> None:
 def test_a_disk_without_room_is_named_before_anything_is_saved(tmp_path, monkeypatch):
     assert storage_problem(tmp_path) == ""
     assert "No such file" in storage_problem(tmp_path / "gone")
-    monkeypatch.setattr("agent.node.state.store._LITTLE_ROOM_BYTES", 1 << 62)
+    monkeypatch.setattr("agent.node.state.store._LOW_SPACE_BYTES", 1 << 62)
     assert "KiB are free" in storage_problem(tmp_path)
 
 

@@ -1,5 +1,5 @@
-"""The queue server: it takes the nodes' reports and the cluster's objects, and answers reviews of resizes.
+"""The queue accountant's server, which receives node reports and cluster objects and reviews pod resizes.
 
-`server` starts everything, `service` is the accountant that the threads share, `webhook`, `api`, `grpc` and `metrics` answer.
-docs/architecture.md lists the threads and the order of the locks.
+`server` starts all components, and `service` holds the state that the threads share. `webhook`, `api`, `grpc` and
+`metrics` handle requests. docs/architecture.md lists the threads and the lock order.
 """

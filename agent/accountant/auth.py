@@ -1,4 +1,7 @@
-"""Authenticates and authorizes the callers of the accountant's network ports. Rules: `agent.queues.accounting.permissions`."""
+"""Authentication and authorization for the accountant's network ports.
+
+The rules are in `agent.queues.accounting.permissions`.
+"""
 
 from __future__ import annotations
 
@@ -15,7 +18,7 @@ from agent.queues.accounting.permissions import ACTIONS, NODE_PREFIX, Permission
 from agent.serve.routes import Request, Response
 
 PROBES = ("/livez", "/readyz", "/healthz")
-_NEEDED = {  # by path; every other one needs READ
+_REQUIRED_PERMISSIONS = {  # by path; all other paths require READ
     "/metrics": Permission.METRICS,
     "/v1/reports": Permission.REPORT_ANY_NODE,
     "/v1/release": Permission.RELEASE,
@@ -25,7 +28,10 @@ _NEEDED = {  # by path; every other one needs READ
 
 
 class CallerError(AgentError):
-    """The caller is rejected. status: 401, 403, or 503 if the API server could not be asked."""
+    """The caller failed authentication or authorization.
+
+    status: 401, 403, or 503 if the API server is unreachable.
+    """
 
     def __init__(self, status: HTTPStatus, text: str, hint: str) -> None:
         super().__init__(text, hint=hint)
@@ -33,39 +39,52 @@ class CallerError(AgentError):
 
 
 class Authorizer:
-    """section: None for a configuration without `auth`. reviews: None unless `auth.kubernetes` is set."""
+    """The authenticator and authorizer of API requests.
+
+    section: the `auth` configuration, or None if it is absent.
+    reviews: the TokenReview and SubjectAccessReview client, or None unless `auth.kubernetes` is set.
+    """
 
     def __init__(self, section: QueuesAuthSection | None, reviews: AccessReviews | None) -> None:
         self._section = section
         self._reviews = reviews
 
     async def guard(self, request: Request) -> Request | Response:
-        """For an HTTPServer. In the returned request, `peer` names the only node for which the caller may report, if any."""
+        """Authorize an HTTP request, and return either the request or an error response.
+
+        In the returned request, `peer` names the only node that the caller may report for, if there is such a limit.
+        """
         protected = self._section is not None and self._section.protectMetrics
         if request.path in PROBES or (request.path == "/metrics" and not protected):
             return request
         try:
-            node = await self.check(request, _NEEDED.get(request.path, Permission.READ))
+            node = await self.check(request, _REQUIRED_PERMISSIONS.get(request.path, Permission.READ))
         except CallerError as error:
             challenge = {"WWW-Authenticate": "Bearer"} if error.status is HTTPStatus.UNAUTHORIZED else {}
             return replace(error_response(str(error), error.status, error.hint), headers=challenge)
         return replace(request, peer=node and f"{NODE_PREFIX}{node}")
 
     async def check(self, request: Request, permission: Permission) -> str:
-        """Return the node to which a caller's reports are limited, else an empty string. Raises CallerError."""
+        """Check that the caller has a permission.
+
+        Returns the only node that the caller may report for, or "" if there is no such limit. Raises CallerError if the
+        caller is rejected.
+        """
         try:
             user = await self._authenticate(request, permission)
-            if await self._has(user, permission):
+            if await self._has_permission(user, permission):
                 return ""
             if permission is Permission.REPORT_ANY_NODE and (node := node_of(user)):
                 permission = Permission.REPORT_OWN_NODE
-                if await self._has(user, permission):
+                if await self._has_permission(user, permission):
                     return node
         except CallerError:
             raise
         except AgentError as error:
-            text = "the accountant cannot check credentials at the API server"
-            raise CallerError(HTTPStatus.SERVICE_UNAVAILABLE, text, "try again; its log has the reason") from error
+            text = "the accountant cannot verify credentials with the API server"
+            raise CallerError(
+                HTTPStatus.SERVICE_UNAVAILABLE, text, "try again; see the accountant's log for the cause"
+            ) from error
         rbac = f", or allow `{ACTIONS[permission]}` in a ClusterRole" if self._reviews is not None else ""
         text = f"user {user.name!r} does not have the permission {permission}"
         raise CallerError(HTTPStatus.FORBIDDEN, text, f"grant it in queues.auth.users{rbac}")
@@ -87,9 +106,9 @@ class Authorizer:
         hint = f"send a token from `kubectl create token SERVICEACCOUNT --audience={audience}`"
         raise CallerError(HTTPStatus.UNAUTHORIZED, text, hint)
 
-    async def _has(self, user: User, permission: Permission) -> bool:
+    async def _has_permission(self, user: User, permission: Permission) -> bool:
         if is_granted(user, permission, None if self._section is None else self._section.users):
             return True
         if user.name.startswith(NODE_PREFIX) and permission is Permission.REPORT_ANY_NODE:
-            return False  # not worth a review for each node
+            return False  # avoid one SubjectAccessReview per node
         return self._reviews is not None and await self._reviews.allows(user, ACTIONS[permission])

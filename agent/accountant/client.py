@@ -1,4 +1,4 @@
-"""A client of the accountant's API, for the command line: over http, https or a unix socket."""
+"""The command line's client for the accountant's API, over HTTP, HTTPS or a unix socket."""
 
 from __future__ import annotations
 
@@ -19,62 +19,62 @@ _MAX_BYTES = 256 * 1024 * 1024
 
 
 class QueueServerError(AgentError):
-    """The accountant cannot be asked, or does not answer as it should."""
+    """The accountant is unreachable or returned an unexpected response."""
 
-    hint = "is `pinfold queues serve` running there? look at its log and at queues.api or queues.socket"
+    hint = "check that `pinfold queues serve` is running at that address; see its log, and queues.api or queues.socket"
 
 
 class QueueQuestionError(AgentError):
-    """The accountant answers that the question is wrong."""
+    """The accountant rejected the request with a 4xx status."""
 
     exit_status = 2
 
 
 @dataclass(frozen=True, slots=True)
 class ServerAddress:
-    """Where an accountant answers."""
+    """The address of an accountant, and the credentials to connect with."""
 
     target: str  # an http(s) URL, or the path of a unix socket
     # ca, certificate, key: PEM files for https
     ca: Path | None = None
     certificate: Path | None = None
     key: Path | None = None
-    token_file: Path | None = None  # holds a bearer token
+    token_file: Path | None = None  # contains a bearer token
 
 
 class QueueClient:
-    """Asks one server; every question is a connection of its own."""
+    """A client for one accountant. Each request opens a new connection."""
 
     def __init__(self, address: ServerAddress) -> None:
         self._address = address
 
     def get(self, path: str, **query: str) -> str:
-        """The answer's text. Raises QueueServerError, QueueQuestionError."""
-        return self._ask("GET", f"{path}?{urlencode(query)}" if query else path, None)
+        """Send a GET request and return the response body. Raises QueueServerError or QueueQuestionError."""
+        return self._request("GET", f"{path}?{urlencode(query)}" if query else path, None)
 
     def post(self, path: str, document: object, **query: str) -> str:
-        """As `get`, with a JSON body."""
-        return self._ask("POST", f"{path}?{urlencode(query)}" if query else path, json.dumps(document).encode())
+        """Send a POST request with a JSON body and return the response body. Raises the same errors as `get`."""
+        return self._request("POST", f"{path}?{urlencode(query)}" if query else path, json.dumps(document).encode())
 
-    def _ask(self, method: str, target: str, body: bytes | None) -> str:
+    def _request(self, method: str, target: str, body: bytes | None) -> str:
         headers = {**({"Content-Type": "application/json"} if body else {}), **self._authorization()}
         try:
             connection = self._connect()
             try:
                 connection.request(method, target, body, headers)
-                answer = connection.getresponse()
-                text = answer.read(_MAX_BYTES).decode("utf-8", errors="replace")
+                response = connection.getresponse()
+                text = response.read(_MAX_BYTES).decode("utf-8", errors="replace")
             finally:
                 connection.close()
         except (OSError, http.client.HTTPException, ValueError) as error:
             raise QueueServerError(f"{self._address.target}: {error}") from error
-        if answer.status == 200:
+        if response.status == 200:
             return text
-        told = _told(text)
-        if 400 <= answer.status < 500:
-            raise QueueQuestionError(f"{self._address.target}: {told['error']}", hint=str(told.get("hint", "")))
-        hint = str(told.get("hint", "")) or None  # it has answered, so it runs there
-        raise QueueServerError(f"{self._address.target}: {answer.status} {told['error']}", hint=hint)
+        details = _decode_error(text)
+        if 400 <= response.status < 500:
+            raise QueueQuestionError(f"{self._address.target}: {details['error']}", hint=str(details.get("hint", "")))
+        hint = str(details.get("hint", "")) or None  # the default hint is for a server that is not running
+        raise QueueServerError(f"{self._address.target}: {response.status} {details['error']}", hint=hint)
 
     def _authorization(self) -> dict[str, str]:
         address = self._address
@@ -95,7 +95,7 @@ class QueueClient:
                 context.load_cert_chain(address.certificate, address.key)
             return http.client.HTTPSConnection(url.hostname, url.port or 443, timeout=_TIMEOUT_SECONDS, context=context)
         if url.scheme:
-            raise ValueError("give http://HOST:PORT, https://HOST:PORT or the path of a socket")
+            raise ValueError("expected http://HOST:PORT, https://HOST:PORT or the path of a unix socket")
         return _UnixConnection(address.target)
 
 
@@ -110,7 +110,7 @@ class _UnixConnection(http.client.HTTPConnection):
         self.sock.connect(self._path)
 
 
-def _told(text: str) -> dict[str, Any]:
+def _decode_error(text: str) -> dict[str, Any]:
     try:
         document = json.loads(text)
     except ValueError:

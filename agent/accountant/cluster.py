@@ -1,4 +1,4 @@
-"""The objects of a live cluster at one moment, read once through a kubeconfig."""
+"""A one-time read of a live cluster's queue objects through a kubeconfig."""
 
 from __future__ import annotations
 
@@ -15,9 +15,10 @@ from agent.kube.objects import decode_json, metadata_text
 
 
 def read_cluster(kubeconfig: Path) -> QueueObjects:
-    """Every kind of object that queues need. Raises AccessError where there are no queues to be had.
+    """List every kind of object that queue accounting needs.
 
-    An owner of a queue may often not read everything. What is missing is named then.
+    Queue owners often lack permission to list some kinds; those kinds are reported in the result.
+    Raises AccessError if the Queues cannot be listed.
     """
     access = read_kubeconfig(kubeconfig)
     return joined([_read(access, kind) for kind in KINDS])
@@ -31,12 +32,12 @@ def _read(access: Access, kind: WatchedKind) -> QueueObjects:
             return QueueObjects()
         if error.status != HTTPStatus.FORBIDDEN or kind.name == "Queue":
             raise
-        text = f"{kind.name}: this account may not list them, so the answer does without"
+        text = f"{kind.name}: this account is not allowed to list them, so they are omitted from the result"
         return QueueObjects(others=(text,)) if kind.optional else QueueObjects(gaps=(text,))
 
 
 def _pages(access: Access, kind: WatchedKind) -> Iterator[object]:
-    """All objects of a kind, as Lists."""
+    """Yield all objects of a kind, as one List document per page."""
     server, more = Server(access), ""
     while True:
         query = {"limit": str(LIST_BOUNDS.page), **({"continue": more} if more else {})}

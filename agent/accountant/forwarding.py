@@ -1,7 +1,7 @@
-"""Sends a standby's requests to the Lease holder, whose address is part of its identity in the Lease.
+"""Forwarding of requests from a standby replica to the leader, whose address is part of its Lease identity.
 
-The standby has authorized the caller, and calls the holder's `api` port with its own credentials. A request is forwarded at most
-once: a replica that does not answer rejects a forwarded one with 421.
+The standby authorizes the caller, then calls the leader's `api` port with its own credentials. A request is
+forwarded at most once: a replica that is not the leader rejects a forwarded request with 421.
 """
 
 from __future__ import annotations
@@ -28,31 +28,33 @@ log = logging.getLogger("pinfold")
 
 REVIEW_PATH = "/v1/replica/review"
 LEDGER_PATH = "/v1/replica/ledger"
-WAIT_SECONDS = 2.0  # for a holder to appear, and then for its response to a review
+WAIT_SECONDS = 2.0  # timeout for a leader to appear, and again for its response to a review
 _RETRY_SECONDS = 0.05
 _MAX_BYTES = 256 * 1024 * 1024
-_NOT_AN_ANSWER = (HTTPStatus.MISDIRECTED_REQUEST, HTTPStatus.UNAUTHORIZED, HTTPStatus.FORBIDDEN)
+_FORWARDING_FAILURES = (HTTPStatus.MISDIRECTED_REQUEST, HTTPStatus.UNAUTHORIZED, HTTPStatus.FORBIDDEN)
 
 # Forwards a request, given a deadline and a timeout; see `Forwarder.forward`.
 Forward = Callable[[Request, float, float], Response | None]
 
 
 class Forwarder:
-    """Thread-safe; each thread keeps its own connection.
+    """A thread-safe client that forwards requests to the leader. Each thread has its own connection.
 
-    access: the credentials and the CA; its URL is replaced.
+    access: the credentials and the CA; the URL is replaced with the leader's.
     """
 
     def __init__(self, access: Access, lease: LeaseCandidate) -> None:
         self._access = replace(access, proxy="", headers=(("Via", VIA),))
         self._lease = lease
         self._local = threading.local()
-        self.problem = ""  # why the holder did not answer the last request
+        self.problem = ""  # why the last forwarded request failed
 
     def forward(self, request: Request, standby: Standby, deadline: float, timeout_seconds: float) -> Response | None:
-        """Return the holder's response; None if this replica answers itself. Raises StandbyError if none does.
+        """Forward a request and return the leader's response, or None if this replica is the leader.
 
-        deadline: until when to wait for a holder, by `time.monotonic`.
+        deadline: how long to wait for a leader, as a `time.monotonic` value.
+
+        Raises StandbyError if no leader is available by the deadline.
         """
         while why := standby():
             if holder := self._lease.holder():
@@ -60,9 +62,9 @@ class Forwarder:
                     reply = self._exchange(holder, request, timeout_seconds)
                 except AgentError as error:
                     why = f"{why}, which cannot be reached"
-                    self._report(str(error))
+                    self._set_problem(str(error))
                 else:
-                    self._report("")
+                    self._set_problem("")
                     headers = {name: reply.headers[name] for name in PAGE_HEADERS if name in reply.headers}
                     return Response(reply.body, reply.headers.get("Content-Type", ""), reply.status, headers)
             self._lease.refresh()
@@ -73,10 +75,10 @@ class Forwarder:
         return None
 
     def fetch_ledger(self, identity: str) -> Handover:
-        """Return the ledger of a former holder. Raises AgentError."""
+        """Fetch the ledger from a previous leader. Raises AgentError on failure."""
         reply = self._exchange(identity, Request(LEDGER_PATH), WAIT_SECONDS)
         if reply.status != HTTPStatus.OK:
-            raise _unexpected(identity, reply)
+            raise _unexpected_reply_error(identity, reply)
         return decode_handover(reply.body)
 
     def _exchange(self, identity: str, request: Request, timeout_seconds: float) -> Reply:
@@ -90,15 +92,15 @@ class Forwarder:
         server: Server = self._local.server
         method = "POST" if request.method == "POST" else "GET"
         reply = server.exchange(method, request.path, request.query, request.body, limit=_MAX_BYTES)
-        if reply.status in _NOT_AN_ANSWER:
-            raise _unexpected(identity, reply)
+        if reply.status in _FORWARDING_FAILURES:
+            raise _unexpected_reply_error(identity, reply)
         return reply
 
-    def _report(self, problem: str) -> None:
+    def _set_problem(self, problem: str) -> None:
         if problem and not self.problem:
             say(log, logging.WARNING, "forwarding to the lease holder failed", error=problem)
         self.problem = problem
 
 
-def _unexpected(identity: str, reply: Reply) -> AccessError:
+def _unexpected_reply_error(identity: str, reply: Reply) -> AccessError:
     return AccessError(f"replica {identity}: HTTP {reply.status}: {reply.body[:300].decode(errors='replace').strip()}")

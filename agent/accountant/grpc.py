@@ -1,8 +1,8 @@
-"""The accountant's query API over gRPC, `pinfold.queues.v1.Queues`, with health and reflection. It changes nothing.
+"""The accountant's read-only gRPC API, `pinfold.queues.v1.Queues`, with health checking and reflection.
 
-The JSON form of the messages is the JSON of HTTP, in both directions, so the two cannot differ. `message_of` makes the same
-messages as `google.protobuf.json_format.ParseDict`, in a seventh of its time for the list of queues: it finds out once for each
-type what becomes of a field, and the constructor checks the values.
+The JSON form of each request and response is the JSON of the HTTP API, so the two APIs cannot diverge.
+`message_of` builds the same messages as `google.protobuf.json_format.ParseDict`, seven times faster for the queue
+list: it caches the field conversions of each type and lets the constructor validate the values.
 """
 
 from __future__ import annotations
@@ -45,14 +45,14 @@ from agent.serve.tls import GRPCCertificates
 M = TypeVar("M", bound=Message)
 _Convert = Callable[[Any], Any]
 
-_WELL_KNOWN = "google.protobuf."  # whose JSON form is one of their own
+_WELL_KNOWN = "google.protobuf."  # these types have a special JSON form
 SERVICE = v1.DESCRIPTOR.services_by_name["Queues"].full_name
-MAX_UNDER_WAY = 16  # questions
-# Connections to a replica that does not answer end after a while, and the next one may reach the replica that does.
-_CONNECTIONS = (("grpc.max_connection_age_ms", 60_000), ("grpc.max_connection_age_grace_ms", 60_000))
-_THREADS = 4  # of its own: questions that take long must not hold up probes and scrapes
+MAX_UNDER_WAY = 16  # concurrent requests
+# Limit the connection age, so that a client connected to a standby eventually reconnects and may reach the leader.
+_CONNECTION_OPTIONS = (("grpc.max_connection_age_ms", 60_000), ("grpc.max_connection_age_grace_ms", 60_000))
+_THREADS = 4  # a dedicated pool, so that slow requests do not delay probes and scrapes
 _STOP_SECONDS = 1.0
-UNREAD_BYTES = 16 * 1024 * 1024  # kept twice: every answer is made for its call
+UNREAD_BYTES = 16 * 1024 * 1024  # held in memory twice, because each response is built for its own call
 BOUNDS = ServerBounds(connections=QUEUE_GRPC, streams=16, request_bytes=MAX_BYTES, calls=4 * MAX_UNDER_WAY)
 _CODES: dict[type[AgentError], grpc.StatusCode] = {
     StandbyError: grpc.StatusCode.UNAVAILABLE,
@@ -80,15 +80,17 @@ _HTTP = {
     "Simulate": ("POST", "/v1/simulate"),
 }
 Context = grpc.aio.ServicerContext[bytes, bytes]
-Ask = Callable[[Any], Answer]  # by the request as its JSON form
+Handler = Callable[[Any], Answer]  # takes the request in its JSON form
 
 
 def message_of(document: Mapping[str, Any], kind: type[M]) -> M:
-    """The message with this JSON form: fields by their JSON names, integers as numbers, null for what is absent.
+    """Build a protobuf message from its JSON form.
 
-    Raises KeyError, TypeError, ValueError or ParseError where it is not such a document.
+    document: fields by JSON name, with integers as numbers and null for absent fields.
+
+    Raises KeyError, TypeError, ValueError or ParseError if the document does not match the message type.
     """
-    descriptor: Descriptor = kind.DESCRIPTOR  # type: ignore[assignment] # the stubs also name the C class, which is one
+    descriptor: Descriptor = kind.DESCRIPTOR  # type: ignore[assignment] # the stubs also allow the equivalent C class
     return kind(**_arguments(document, descriptor))
 
 
@@ -103,7 +105,7 @@ def _arguments(document: Mapping[str, Any], descriptor: Descriptor) -> dict[str,
 
 @cache
 def _fields(descriptor: Descriptor) -> Mapping[str, tuple[str, _Convert | None]]:
-    """By JSON name: the field's name, and what its values must go through before the constructor takes them."""
+    """Map each JSON name to the field name and the conversion to apply before calling the constructor."""
     return {field.json_name: (field.name, _conversion(field)) for field in descriptor.fields}
 
 
@@ -116,15 +118,15 @@ def _conversion(field: FieldDescriptor) -> _Convert | None:
         if values is None:
             return None
         return lambda value: {key: _message(each, values) for key, each in value.items()}
-    if _is_plain(kind):
-        return None  # the constructor takes such documents by itself
+    if _has_only_scalars(kind):
+        return None  # the constructor accepts such dictionaries directly
     if field.is_repeated:
         return lambda value: [_message(each, kind) for each in value]
     return lambda value: _message(value, kind)
 
 
-def _is_plain(descriptor: Descriptor) -> bool:
-    """Whether nothing but scalars is in it, under the names that JSON has for them too."""
+def _has_only_scalars(descriptor: Descriptor) -> bool:
+    """Return whether a message has only scalar fields whose JSON names equal their field names."""
     own = not descriptor.full_name.startswith(_WELL_KNOWN)
     return own and all(each.message_type is None and each.json_name == each.name for each in descriptor.fields)
 
@@ -137,11 +139,13 @@ def _message(value: Any, descriptor: Descriptor) -> Message:
 
 
 class QueueService:
-    """Serves between `start` and `stop`, on a socket, on an address, or on both.
+    """The gRPC server, which listens on a unix socket, a TCP port or both between `start` and `stop`.
 
-    access: of the unix socket, None for none. port: of the address; 0: none, unless there is no socket: then a free one, which
-    `port` tells. tls: needed beyond loopback, with a CA of clients or with `authorizer`, which checks the callers of the port.
-    forward: how a standby reaches the Lease holder's HTTP API.
+    access: the path and permissions of the unix socket, or None for no socket.
+    port: the TCP port. 0 disables TCP if there is a socket; otherwise a free port is chosen and stored in `port`.
+    tls: required for a non-loopback address, together with a client CA or `authorizer`.
+    authorizer: checks the callers of the TCP port.
+    forward: forwards a standby's requests to the leader's HTTP API.
     """
 
     def __init__(
@@ -165,37 +169,37 @@ class QueueService:
         self._tls = tls
         self._health = health.aio.HealthServicer()  # type: ignore[attr-defined] # missing in the stubs
         self._server: grpc.aio.Server | None = None
-        self._under_way = 0
+        self._in_flight = 0
         self._unread = Unread(UNREAD_BYTES)
         self._threads = ThreadPoolExecutor(_THREADS, "questions")
 
     @property
     def is_lost(self) -> bool:
-        """Whether the file of its unix socket was removed; `stop` and `start` make it again."""
+        """Whether the unix socket file was removed. Calling `stop` and `start` recreates it."""
         return self._file is not None and self._file.is_lost
 
     def start(self) -> None:
-        """Begin to answer. Raises SocketInUseError, SocketPathError, HTTPAddressError, CertificateError."""
+        """Start the server. Raises SocketInUseError, SocketPathError, HTTPAddressError or CertificateError."""
         self._threads = ThreadPoolExecutor(_THREADS, "questions")
         self._loop.run(self._start())
 
     def stop(self) -> None:
-        """Remove the socket and close; a question under way is cut off after a second."""
+        """Remove the socket and stop the server. Requests in flight are canceled after one second."""
         self._loop.run(self._stop())
 
     def show(self, *, ready: bool) -> None:
-        """What the health service says from now on."""
+        """Set the status that the gRPC health service reports."""
         serving = health_pb2.HealthCheckResponse
         status = serving.SERVING if ready else serving.NOT_SERVING
-        self._loop.run(self._set(status))
+        self._loop.run(self._set_health(status))
 
-    async def _set(self, status: health_pb2.HealthCheckResponse.ServingStatus) -> None:
+    async def _set_health(self, status: health_pb2.HealthCheckResponse.ServingStatus) -> None:
         for name in ("", SERVICE):
             await self._health.set(name, status)
 
     async def _start(self) -> None:
-        await self._set(health_pb2.HealthCheckResponse.NOT_SERVING)
-        server = bounded_server(BOUNDS, self._loop.budget, _CONNECTIONS)
+        await self._set_health(health_pb2.HealthCheckResponse.NOT_SERVING)
+        server = bounded_server(BOUNDS, self._loop.budget, _CONNECTION_OPTIONS)
         server.add_generic_rpc_handlers((self._handlers(),))
         health_pb2_grpc.add_HealthServicer_to_server(self._health, server)
         names = (SERVICE, health_pb2.DESCRIPTOR.services_by_name["Health"].full_name, reflection.SERVICE_NAME)
@@ -218,7 +222,7 @@ class QueueService:
             self._tls is None or not (self._tls.asks_for_certificates or self._authorizer)
         ):
             raise HTTPAddressError(
-                f"queues.grpc: {self.address} is not a loopback address", hint="give certificate, key and clientCA"
+                f"queues.grpc: {self.address} is not a loopback address", hint="set certificate, key and clientCA"
             )
         target = f"[{self.address}]:{self.port}" if ":" in self.address else f"{self.address}:{self.port}"
         try:
@@ -227,7 +231,7 @@ class QueueService:
             else:
                 self.port = server.add_secure_port(target, self._tls.credentials())
         except RuntimeError as error:
-            hint = "stop what listens there, or set queues.grpc.port to another one"
+            hint = "stop the process that uses the port, or change queues.grpc.port"
             raise HTTPAddressError(f"{self.address} port {self.port}: cannot listen", hint=hint) from error
 
     async def _stop(self) -> None:
@@ -239,48 +243,50 @@ class QueueService:
         self._threads.shutdown(wait=False, cancel_futures=True)
 
     def _handlers(self) -> grpc.GenericRpcHandler[bytes, bytes]:
-        asked = self._questions
-        methods: dict[str, tuple[type[Message], type[Message], Ask]] = {
+        queries = self._questions
+        methods: dict[str, tuple[type[Message], type[Message], Handler]] = {
             "ListQueues": (
                 v1.ListQueuesRequest,
                 v1.ListQueuesResponse,
-                lambda question: asked.queues(_shard(question)),
+                lambda question: queries.queues(_shard(question)),
             ),
             "GetQueue": (
                 v1.GetQueueRequest,
                 v1.GetQueueResponse,
-                lambda question: asked.queue(question.get("name", ""), _shard(question)),
+                lambda question: queries.queue(question.get("name", ""), _shard(question)),
             ),
             "GetFairShares": (
                 v1.GetFairSharesRequest,
                 v1.GetFairSharesResponse,
-                lambda question: asked.fair_shares(_shard(question)),
+                lambda question: queries.fair_shares(_shard(question)),
             ),
             "ListReservations": (
                 v1.ListReservationsRequest,
                 v1.ListReservationsResponse,
-                lambda _: asked.reservations(),
+                lambda _: queries.reservations(),
             ),
-            "ListNodes": (v1.ListNodesRequest, v1.ListNodesResponse, lambda _: asked.nodes()),
-            "CheckResize": (v1.CheckResizeRequest, v1.CheckResizeResponse, asked.check_resize),
-            "Reclaim": (v1.ReclaimRequest, v1.ReclaimResponse, asked.reclaim),
-            "Simulate": (v1.SimulateRequest, v1.SimulateResponse, asked.simulate),
+            "ListNodes": (v1.ListNodesRequest, v1.ListNodesResponse, lambda _: queries.nodes()),
+            "CheckResize": (v1.CheckResizeRequest, v1.CheckResizeResponse, queries.check_resize),
+            "Reclaim": (v1.ReclaimRequest, v1.ReclaimResponse, queries.reclaim),
+            "Simulate": (v1.SimulateRequest, v1.SimulateResponse, queries.simulate),
         }
         handlers = {
-            name: grpc.unary_unary_rpc_method_handler(self._method(request, response, partial(self._ask, name, ask)))
-            for name, (request, response, ask) in methods.items()
+            name: grpc.unary_unary_rpc_method_handler(
+                self._method(request, response, partial(self._dispatch, name, handler))
+            )
+            for name, (request, response, handler) in methods.items()
         }
         return grpc.method_handlers_generic_handler(SERVICE, handlers)
 
-    def _ask(self, name: str, ask: Ask, question: Mapping[str, Any]) -> Answer:
-        """Answer here, or with the holder's response to the same question over HTTP."""
+    def _dispatch(self, name: str, handler: Handler, question: Mapping[str, Any]) -> Answer:
+        """Handle a request locally on the leader, or forward it to the leader over HTTP on a standby."""
         if self._forward is None:
-            return ask(question)
+            return handler(question)
         method, path = _HTTP[name]
         query, body = (question, b"") if method == "GET" else ({}, json.dumps(question).encode())
         response = self._forward(Request(path, query, method, body), time.monotonic() + WAIT_SECONDS, QUERY_SECONDS)
         if response is None:
-            return ask(question)
+            return handler(question)
         if response.content_type != JSON:
             raise StandbyError(f"the lease holder responded with HTTP {response.status}", hint="try again")
         document = json.loads(response.body)
@@ -299,17 +305,17 @@ class QueueService:
             await context.abort(_CALLER_CODES[error.status], f"{error} ({error.hint})")
 
     def _method(
-        self, request: type[Message], response: type[Message], ask: Ask
+        self, request: type[Message], response: type[Message], handler: Handler
     ) -> Callable[[bytes, Context], Awaitable[bytes]]:
-        # Without serializers the methods get the message bytes as they are: what is no message must not fill the log.
+        # Without serializers, the methods receive raw bytes, so malformed messages do not fill the log.
         async def method(data: bytes, context: Context) -> bytes:
             await self._authorize(context)
-            if self._under_way >= MAX_UNDER_WAY:
-                await context.abort(grpc.StatusCode.RESOURCE_EXHAUSTED, "too much is asked at once; try again")
-            self._under_way += 1
+            if self._in_flight >= MAX_UNDER_WAY:
+                await context.abort(grpc.StatusCode.RESOURCE_EXHAUSTED, "too many concurrent requests; try again")
+            self._in_flight += 1
             try:
                 here = asyncio.get_running_loop()
-                answer = await here.run_in_executor(self._threads, _answer, data, request, response, ask)
+                answer = await here.run_in_executor(self._threads, _handle, data, request, response, handler)
             except DecodeError as error:
                 await context.abort(grpc.StatusCode.INVALID_ARGUMENT, f"not a {request.DESCRIPTOR.name}: {error}")
             except AgentError as error:
@@ -317,9 +323,9 @@ class QueueService:
                 text = f"{error} ({error.hint})" if error.hint else str(error)
                 await context.abort(code or grpc.StatusCode.INVALID_ARGUMENT, text)
             finally:
-                self._under_way -= 1
+                self._in_flight -= 1
             if not self._unread.take(len(answer), context):
-                del answer  # the error's traceback would keep it until the client is gone
+                del answer  # otherwise the traceback references it until the client disconnects
                 await context.abort(grpc.StatusCode.RESOURCE_EXHAUSTED, TOO_MANY_UNREAD)
             return answer
 
@@ -330,7 +336,7 @@ def _shard(question: Mapping[str, Any]) -> str:
     return str(question.get("shard", ""))
 
 
-def _answer(data: bytes, request: type[Message], response: type[Message], ask: Ask) -> bytes:
-    """Raises DecodeError, AgentError."""
+def _handle(data: bytes, request: type[Message], response: type[Message], handler: Handler) -> bytes:
+    """Decode a request, run its handler and encode the response. Raises DecodeError or AgentError."""
     question = MessageToDict(request.FromString(data))
-    return message_of(ask(question).encoded(), response).SerializeToString()
+    return message_of(handler(question).encoded(), response).SerializeToString()

@@ -1,6 +1,7 @@
-"""Lists and watches one kind of object at the API server, in a thread and on a connection of its own.
+"""The list and watch of one kind of object, with a dedicated thread and API server connection.
 
-An object that cannot be decoded keeps its last readable form. While the server is unreachable, the last known objects stay.
+If an update cannot be decoded, the object's last valid version is retained. While the API server is unreachable,
+the last known objects stay in use.
 """
 
 from __future__ import annotations
@@ -34,21 +35,21 @@ from agent.worker import Follower
 
 log = logging.getLogger("pinfold")
 
-# a page takes ten times its bytes while it is read, and every kind is listed at one time
+# Decoding a page takes ten times its size in memory, and all kinds are listed concurrently.
 LIST_BOUNDS = ListBounds(page=100, page_bytes=128 << 20, pages=10_000)
 _NOT_LISTED = "not listed yet"
-_LONGEST_WAIT = 10.0  # seconds after failures: growth is judged by what is known here
+_MAX_BACKOFF_SECONDS = 10.0  # maximum backoff; short because resizes are checked against these objects
 
 
 @dataclass(frozen=True, slots=True)
 class WatchedKind:
-    """One kind of object."""
+    """A kind of Kubernetes object that the accountant watches."""
 
     name: str
-    # api_version, name: elements of a list do not carry them
+    # api_version, name: needed because list items omit them
     api_version: str
-    path: str  # of its list
-    optional: bool = False  # a cluster may do without it
+    path: str  # the URL path of the collection
+    optional: bool = False  # the kind may be missing from the cluster
 
 
 POD = WatchedKind("Pod", "v1", "/api/v1/pods")
@@ -71,9 +72,9 @@ _Decoded = QueueObjects | Pod | PodGroup  # the numerous kinds have no wrapper, 
 
 
 class KindWatch:
-    """The objects of one kind by UID, kept current by the thread `worker`.
+    """A cache of the objects of one kind by UID, updated by the `worker` thread.
 
-    labels: the keys of the labels to keep on pods and pod groups.
+    labels: the label keys to retain on pods and pod groups.
     notify: called after each change.
     """
 
@@ -88,67 +89,71 @@ class KindWatch:
         self._labels = labels
         self._notify = notify
         self._pods = WatchedPods(labels)
-        self._joined = (-1, QueueObjects())  # with the number of changes that it includes
+        self._joined = (-1, QueueObjects())  # cached result of `objects`, with its change count
         self.last_event = 0  # the resourceVersion of the last event; 0 if there was none or it is not a number
         self.problem = _NOT_LISTED
         server = Server(access)
         self._where = f"{access.url.rstrip('/')}{kind.path}"
         self._source = ListWatch(
-            server, self._where, kind.path, self._items, LIST_BOUNDS, self._replace, self._change, self._heard
+            server, self._where, kind.path, self._items, LIST_BOUNDS, self._replace, self._change, self._on_success
         )
         self._lock = threading.Lock()
         self._objects: dict[str, _Decoded] = {}
-        self._told: set[str] = set()  # UIDs that are new, different or gone since `drain`
-        self._broken: set[str] = set()  # UIDs of objects with problems
+        self._dirty: set[str] = set()  # UIDs added, changed or deleted since the last `drain`
+        self._invalid: set[str] = set()  # UIDs of invalid objects
         self._changes = 0
         self._listed = False
         self._follower = Follower(
-            f"watch {kind.name}", self._source.follow, self._failed, server.abort, longest_seconds=_LONGEST_WAIT
+            f"watch {kind.name}",
+            self._source.follow,
+            self._on_failure,
+            server.abort,
+            longest_seconds=_MAX_BACKOFF_SECONDS,
         )
         self.worker = self._follower.worker
 
     def now(self) -> tuple[bool, int]:
-        """Whether everything was listed once, and how many changes there were."""
+        """Return whether the initial list is complete, and the number of changes so far."""
         with self._lock:
             return self._listed, self._changes
 
     def silent_seconds(self) -> float:
-        """For how long these objects may have changed without notice."""
+        """Return the seconds since the cache was last known to be in sync with the API server."""
         return self._source.silent_seconds()
 
     def version(self) -> int:
         """Return the resourceVersion up to which all changes are known; 0 if there is none or it is not a number."""
-        return max(self.last_event, _number(self._source.version))
+        return max(self.last_event, _parse_resource_version(self._source.version))
 
     def objects(self) -> QueueObjects:
         """Return all objects; for pods, only the problems. The result is the same object until something changes."""
         with self._lock:
             if (changes := self._changes) == self._joined[0]:
                 return self._joined[1]
-            parts = [self._objects[uid] for uid in self._broken] if self.kind is POD else [*self._objects.values()]
+            parts = [self._objects[uid] for uid in self._invalid] if self.kind is POD else [*self._objects.values()]
         groups = QueueObjects(pod_groups=tuple([each for each in parts if isinstance(each, PodGroup)]))
         self._joined = changes, joined([groups, *[each for each in parts if isinstance(each, QueueObjects)]])
         return self._joined[1]
 
     def uids(self) -> Sequence[str]:
-        """Those of all of them, and of those that are gone since `drain`."""
+        """Return the UIDs of all cached objects, and of those deleted since the last `drain`."""
         with self._lock:
-            return (*self._objects, *self._told)
+            return (*self._objects, *self._dirty)
 
     def drain(self) -> dict[str, Pod | None]:
         """Return the pods that were added, changed or deleted (None) since the last call, by UID."""
         with self._lock:
-            told, self._told = self._told, set()
-            return {uid: pod if isinstance(pod := self._objects.get(uid), Pod) else None for uid in told}
+            dirty, self._dirty = self._dirty, set()
+            return {uid: pod if isinstance(pod := self._objects.get(uid), Pod) else None for uid in dirty}
 
     def put_back(self, uids: Iterable[str]) -> None:
-        """`drain` is to give these again."""
+        """Requeue these UIDs, so that the next `drain` returns them again."""
         with self._lock:
-            self._told.update(uids)
+            self._dirty.update(uids)
 
-    def _failed(self, error: Exception) -> None:
+    def _on_failure(self, error: Exception) -> None:
         if self.kind.optional:
-            self._listed = True  # there are none, as far as is known: nothing else waits for it
+            self._listed = True  # treat the list as empty, so that nothing waits for it
             if isinstance(error, StatusError) and error.status == HTTPStatus.NOT_FOUND:
                 self.problem = ""
                 return
@@ -158,15 +163,15 @@ class KindWatch:
             log.error("watch failed", exc_info=defect, extra={"facts": facts})
         self.problem = str(error) or type(error).__name__
 
-    def _heard(self) -> None:
+    def _on_success(self) -> None:
         self._follower.answered()
         if self.problem not in ("", _NOT_LISTED):
             say(log, logging.INFO, "watch recovered", kind=self.kind.name)
         self.problem = ""
 
     def _replace(self, items: Iterator[object]) -> None:
-        """These are all objects. Those that are as they were take no more memory."""
-        found = dict(self._decoded(item) for item in items)
+        """Replace the cache with a full list. Unchanged objects are reused to save memory."""
+        found = dict(self._decode_or_cached(item) for item in items)
         with self._lock:
             for uid in self._objects.keys() - found.keys():
                 self._put(uid, None)
@@ -177,25 +182,25 @@ class KindWatch:
         self._notify()
 
     def _items(self, page: Mapping[str, object]) -> list[object]:
-        """null is an empty list, as Go writes it."""
+        """Return the items of a list page. Go encodes an empty list as null."""
         items = page.get("items")
         if page.get("kind") != f"{self.kind.name}List" or not isinstance(items, list | None):
             raise AccessError(f"{self._where}: not a {self.kind.name}List")
         return items or []
 
     def _change(self, kind: str, obj: Mapping[str, object]) -> None:
-        uid, decoded = self._decoded(obj)
+        uid, decoded = self._decode_or_cached(obj)
         with self._lock:
             changed = self._put(uid, None if kind == "DELETED" else decoded)
             self._changes += changed
-            self.last_event = _number(metadata_text(obj, "resourceVersion"))
+            self.last_event = _parse_resource_version(metadata_text(obj, "resourceVersion"))
         if changed:
             self._notify()
 
-    def _decoded(self, item: object) -> tuple[str, _Decoded]:
-        """Return an object with its UID. One that cannot be read keeps the form it had."""
+    def _decode_or_cached(self, item: object) -> tuple[str, _Decoded]:
+        """Decode an object and return it with its UID. If it is invalid, return its cached version."""
         uid = uid_of(item)
-        before = self._objects.get(uid)  # which only this thread changes
+        before = self._objects.get(uid)  # no lock needed: only this thread writes
         decoded = self._decode(item)
         return uid, before if before is not None and (_has_problems(decoded) or decoded == before) else decoded
 
@@ -223,19 +228,22 @@ class KindWatch:
         return decoded
 
     def _put(self, uid: str, decoded: _Decoded | None) -> bool:
-        """Keep an object, or forget it (None). Whether that makes a difference: most events change nothing for queues."""
+        """Store an object, or delete it if `decoded` is None.
+
+        Returns whether the cache changed. Most events change nothing that queue accounting uses.
+        """
         if decoded == self._objects.get(uid):
             return False
         if self.kind is POD:
-            self._told.add(uid)
+            self._dirty.add(uid)
         if decoded is None:
             del self._objects[uid]
         else:
             self._objects[uid] = decoded
         if _has_problems(decoded):
-            self._broken.add(uid)
+            self._invalid.add(uid)
         else:
-            self._broken.discard(uid)
+            self._invalid.discard(uid)
         return True
 
 
@@ -243,5 +251,5 @@ def _has_problems(decoded: _Decoded | None) -> bool:
     return isinstance(decoded, QueueObjects) and bool(decoded.problems)
 
 
-def _number(version: str) -> int:
+def _parse_resource_version(version: str) -> int:
     return int(version) if version.isdecimal() else 0

@@ -1,6 +1,7 @@
-"""Leader election with a Lease: which replica of the accountant answers. Rules: `agent.queues.accounting.election`.
+"""Leader election among accountant replicas, using a Lease. The rules are in `agent.queues.accounting.election`.
 
-Time alone decides whether this process holds the Lease. A hold ends even while the thread waits for a server.
+Whether this process holds the Lease depends only on the clock, so leadership expires even while the thread is
+blocked on the API server.
 """
 
 from __future__ import annotations
@@ -31,31 +32,29 @@ from agent.worker import Worker
 
 log = logging.getLogger("pinfold")
 
-_CONFLICT = 409  # another process has written or created it meanwhile
-_REFRESH_SECONDS = 0.1  # the least time between two reads
-_GIVE_BACK_SECONDS = (
-    1.0  # for an answer of the API server when the process ends; a Lease that is not given back runs out
-)
+_CONFLICT = 409  # another process updated or created the Lease first
+_REFRESH_SECONDS = 0.1  # the minimum interval between two reads
+_RELEASE_TIMEOUT_SECONDS = 1.0  # at shutdown; a Lease that is not released expires
 
 
 def boot_seconds() -> float:
-    """Seconds since the machine started, those asleep included: a hold must not outlive a suspended machine's sleep."""
+    """Return the seconds since boot, including suspended time, so that leadership expires during a suspend."""
     return time.clock_gettime(time.CLOCK_BOOTTIME)
 
 
 @dataclass(frozen=True, slots=True)
 class LeaseName:
-    """Which Lease."""
+    """The namespace and name of a Lease."""
 
     namespace: str
     name: str
 
     @property
     def path(self) -> str:
-        return f"{self.folder}/{self.name}"
+        return f"{self.collection_path}/{self.name}"
 
     @property
-    def folder(self) -> str:
+    def collection_path(self) -> str:
         return f"/apis/{API}/namespaces/{self.namespace}/leases"
 
     def __str__(self) -> str:
@@ -63,7 +62,7 @@ class LeaseName:
 
 
 class LeaseCandidate:
-    """Takes part in the election between `start` and `stop`."""
+    """A candidate in the leader election, active between `start` and `stop`."""
 
     def __init__(
         self,
@@ -72,7 +71,7 @@ class LeaseCandidate:
         options: ElectionOptions,
         clock: Callable[[], float] = boot_seconds,
     ) -> None:
-        # a read and a write must fit into one hold, or a slow server would end every hold
+        # One read and one write must fit into the renew deadline, or a slow API server would make every renewal fail.
         self._access = replace(access, timeout_seconds=min(access.timeout_seconds, options.renew_seconds / 3))
         self._server = Server(self._access)
         self.name = name
@@ -81,9 +80,9 @@ class LeaseCandidate:
         self._clock = clock
         self._standing = Standing()
         self._problem = ""
-        self._held = False  # as it was said last
+        self._held = False  # the last logged state
         self._announced_term = 0
-        self._began: Callable[[], None] = lambda: None
+        self._on_term_start: Callable[[], None] = lambda: None
         self._eligible: Callable[[], bool] = lambda: True
         self._last_held: LeaseRecord | None = None
         self.predecessor: str | None = None  # of the current term; see `election.predecessor`
@@ -92,16 +91,16 @@ class LeaseCandidate:
 
     @property
     def options(self) -> ElectionOptions:
-        """This candidate's identity and times."""
+        """This candidate's identity and election timing."""
         return self._options
 
     def start(self, began: Callable[[], None] = lambda: None, eligible: Callable[[], bool] = lambda: True) -> None:
         """Start leader election.
 
-        began: called from the election's thread when a term has begun.
-        eligible: while it returns False, the candidate releases the Lease and only follows who holds it.
+        began: called from the election thread at the start of each term.
+        eligible: while it returns False, the candidate releases the Lease and only observes the leader.
         """
-        self._began, self._eligible = began, eligible
+        self._on_term_start, self._eligible = began, eligible
         self._worker.start()
 
     def refresh(self) -> None:
@@ -118,54 +117,54 @@ class LeaseCandidate:
         return "" if found is None or found.holder == self.identity else found.holder
 
     def stop(self) -> None:
-        """Give the Lease back, so that another takes it at once. By now nothing may be answered any more."""
+        """Release the Lease so that another replica can acquire it immediately. Stop serving requests first."""
         self._worker.stop()
         if not self._standing.term:
             return
         self._standing = replace(self._standing, held_until=-inf)
         try:
-            access = replace(self._access, timeout_seconds=min(self._access.timeout_seconds, _GIVE_BACK_SECONDS))
+            access = replace(self._access, timeout_seconds=min(self._access.timeout_seconds, _RELEASE_TIMEOUT_SECONDS))
             self._release(server := Server(access), self._read_lease(server))
         except AgentError as error:
             say(log, logging.WARNING, "lease not released", lease=self.name, error=error, hint="it will expire")
 
     def _release(self, server: Server, document: dict[str, object] | None) -> None:
-        """Stop answering, then release the Lease if this candidate has it. Raises AgentError."""
+        """Give up leadership, then release the Lease if this candidate holds it. Raises AgentError on failure."""
         self._standing, self._held = replace(self._standing, held_until=-inf), False
         if (record := release(self._standing, self._options, time.time())) is not None:
-            self._see(self._send(server, record, document))
+            self._observe(self._send(server, record, document))
             say(log, logging.INFO, "lease released", lease=self.name)
 
     def term(self) -> int:
-        """The number of the term that runs now; 0 while this process does not hold the Lease."""
+        """Return the number of the current term, or 0 if this process does not hold the Lease."""
         standing = self._standing
         return standing.term if standing.holds(self._clock()) else 0
 
     def reason(self) -> str:
-        """Why it does not hold the Lease; "" where it does."""
+        """Return why this process does not hold the Lease, or "" if it does."""
         standing, now = self._standing, self._clock()
         if standing.holds(now):
             return ""
-        trouble = f"; {self._problem}" if self._problem else ""
+        error_suffix = f"; {self._problem}" if self._problem else ""
         found = standing.seen
         if standing.seen_since is None:
-            return f"lease {self.name} has not been read yet{trouble}"
+            return f"lease {self.name} has not been read yet{error_suffix}"
         if found is None:
-            return f"lease {self.name} does not exist yet{trouble}"
+            return f"lease {self.name} does not exist yet{error_suffix}"
         if found.holder == self._options.identity:
-            return f"lease {self.name} was not renewed within {self._options.renew_seconds:g} s{trouble}"
+            return f"lease {self.name} was not renewed within {self._options.renew_seconds:g} s{error_suffix}"
         if not found.holder:
             wait = remaining(standing, self._options, now)
-            return f"lease {self.name} is without a holder yet, it may be taken in {wait:.0f} s{trouble}"
+            return f"lease {self.name} has no holder and can be acquired in {wait:.0f} s{error_suffix}"
         since = now - standing.seen_since
-        return f"lease {self.name} is held by {found.holder}, last renewed {since:.0f} s ago{trouble}"
+        return f"lease {self.name} is held by {found.holder}, last renewed {since:.0f} s ago{error_suffix}"
 
     def _run(self) -> None:
         stopping = self._worker.stopping
         while not stopping.is_set():
-            asked = 0.0  # seconds that the server asks to wait
+            retry_after = 0.0  # the server's Retry-After, in seconds
             try:
-                self._round()
+                self._try_acquire_or_renew()
                 self._problem = ""
             except AgentError as error:
                 if stopping.is_set():
@@ -173,21 +172,21 @@ class LeaseCandidate:
                 if str(error) != self._problem:
                     say(log, logging.WARNING, "lease update failed", lease=self.name, error=error)
                 self._problem = str(error)
-                asked = getattr(error, "retry_after", None) or 0.0
-            self._tell()
-            pause = self._pause()
-            least = max(min(pause, _REFRESH_SECONDS), asked)
+                retry_after = getattr(error, "retry_after", None) or 0.0
+            self._log_if_lost()
+            pause = self._next_delay()
+            least = max(min(pause, _REFRESH_SECONDS), retry_after)
             if not stopping.wait(least):
                 self._due.wait(pause - least)
             self._due.clear()
 
-    def _pause(self) -> float:
-        """Read the Lease again when it runs out, if that is before the usual time."""
+    def _next_delay(self) -> float:
+        """Return the delay until the next read: the retry period, or less if the Lease expires sooner."""
         wait = remaining(self._standing, self._options, self._clock())
         return min(self._options.retry_seconds, wait) if wait > 0 else self._options.retry_seconds
 
-    def _round(self) -> None:
-        """Read the Lease, and write it where the rules allow it. Raises AgentError."""
+    def _try_acquire_or_renew(self) -> None:
+        """Read the Lease, then acquire or renew it if the election rules allow. Raises AgentError on failure."""
         document = self._read_lease(self._server)
         if not self._eligible():
             self._release(self._server, document)
@@ -201,7 +200,7 @@ class LeaseCandidate:
             made = self._send(self._server, record, document)
         except StatusError as error:
             if error.status == _CONFLICT:
-                return  # the next reading shows who was faster
+                return  # the next read shows which candidate won
             raise
         if claimed is None or claimed.holder != self.identity:
             self.predecessor = None if claimed is None else predecessor(self._last_held, claimed)
@@ -209,35 +208,35 @@ class LeaseCandidate:
         if self._standing.term != self._announced_term:
             say(log, logging.INFO, "lease acquired", lease=self.name, holder=self.identity)
             self._held = True
-            self._began()
+            self._on_term_start()
             self.predecessor = None
             self._announced_term = self._standing.term  # last, so that a restarted worker repeats `began`
 
     def _read_lease(self, server: Server) -> dict[str, object] | None:
-        """Read the Lease; the whole object, None where there is none."""
+        """Read the Lease and return the full object, or None if it does not exist."""
         try:
             record, document = decode_lease(server.get(self.name.path, limit=MAX_BYTES))
         except StatusError as error:
             if error.status != 404:
                 raise
-            self._see(None)
+            self._observe(None)
             return None
-        self._see(record)
+        self._observe(record)
         return document
 
-    def _see(self, record: LeaseRecord | None) -> None:
+    def _observe(self, record: LeaseRecord | None) -> None:
         self._standing = next_standing(self._standing, record, self._options, self._clock())
         if record is not None and record.holder:
             self._last_held = record
 
     def _send(self, server: Server, record: LeaseRecord, document: dict[str, object] | None) -> LeaseRecord:
-        """The record as it is now, with its version. Raises AgentError."""
+        """Create or update the Lease, and return the stored record with its version. Raises AgentError on failure."""
         body = encode_lease(record, self.name.namespace, self.name.name, document)
-        method, path = ("POST", self.name.folder) if document is None else ("PUT", self.name.path)
+        method, path = ("POST", self.name.collection_path) if document is None else ("PUT", self.name.path)
         return decode_lease(server.send(method, path, body, "application/json", limit=MAX_BYTES))[0]
 
-    def _tell(self) -> None:
-        """Say once that a hold has ended."""
+    def _log_if_lost(self) -> None:
+        """Log the loss of leadership once."""
         if self._held and not self._standing.holds(self._clock()):
             self._held = False
             say(log, logging.WARNING, "lease lost", reason=self.reason())

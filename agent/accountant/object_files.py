@@ -1,4 +1,4 @@
-"""Kubernetes objects in YAML or JSON files and directories. Files are read again when they have changed."""
+"""A reader for Kubernetes objects in YAML or JSON files and directories, with change detection."""
 
 from __future__ import annotations
 
@@ -25,21 +25,23 @@ from agent.formats.kubectl_yaml import is_kubectl_list, read_kubectl_list
 
 SUFFIXES = (".yaml", ".yml", ".json")
 MAX_FILE_BYTES = 2 << 30  # the pods of the largest clusters, 150,000, are 1.2 GB as JSON
-MAX_FILES = 10_000  # of a directory
+MAX_FILES = 10_000  # per directory
 
 _Signature = tuple[int, int, int, int]
 _Taken = TypeVar("_Taken")
 
 
 class ObjectFileError(BadInputError):
-    """A file that cannot be read, or is neither YAML nor JSON: names file and line."""
+    """A file is unreadable, or is neither YAML nor JSON. The message names the file and line."""
 
 
 def read_objects(text: str, name: str) -> Iterator[object]:
-    """The objects of a text: JSON, one text or several after each other, where it begins like it; else YAML.
+    """Yield the objects in a JSON or YAML text.
 
-    Those of a List come one by one, so that a whole cluster needs the memory of its text and of one object. Raises
-    ObjectFileError, perhaps after the first objects.
+    Text that starts with a brace or bracket is tried as a sequence of JSON values first. The items of a List are
+    yielded one at a time, so a whole cluster needs only the memory for its text and one object.
+
+    Raises ObjectFileError, possibly after some objects were yielded.
     """
     text = _LOGS.sub(lambda found: "\n" * found[0].count("\n"), text) if _LOG_BEGINS in text else text
     broken, known = "", False
@@ -56,7 +58,7 @@ def read_objects(text: str, name: str) -> Iterator[object]:
                 raise ObjectFileError(f"{name}:{cause.line}: {cause.why}") from error
             broken = str(error)  # YAML may begin with a brace too
             if known:
-                raise ObjectFileError(f"{name}: not JSON: {broken}", hint="the file may have been cut off") from error
+                raise ObjectFileError(f"{name}: not JSON: {broken}", hint="the file may be truncated") from error
         else:
             return
     try:
@@ -77,7 +79,7 @@ _LOGS = re.compile(r"^==== START logs for .*?^==== END logs for [^\n]*$", re.DOT
 
 
 def _read_json(text: str) -> Iterator[object]:
-    """All JSON values of a text, as `kubectl -o json` or `jq .items[]` write them. Raises ValueError."""
+    """Yield all JSON values in a text, as `kubectl -o json` or `jq .items[]` write them. Raises ValueError."""
     decoder, position = json.JSONDecoder(), 0
     while (found := _CONTENT.search(text, position)) is not None:
         if text[found.start()] == "{":
@@ -88,22 +90,22 @@ def _read_json(text: str) -> Iterator[object]:
 
 
 def _read_object(decoder: json.JSONDecoder, text: str, position: int) -> Generator[object, None, int]:
-    """A JSON object, after the elements of its `items` that say what they are; returns where it ends."""
+    """Yield the `items` of a JSON object that have a `kind`, then the object itself. Return its end offset."""
     members: dict[str, object] = {}
-    mark, position = _mark(text, position + 1)
+    mark, position = _next_token(text, position + 1)
     while mark != "}":
         key, position = decoder.raw_decode(text, position - 1)
-        colon, position = _mark(text, position)
+        colon, position = _next_token(text, position)
         if mark != '"' or colon != ":":
             raise json.JSONDecodeError("Expecting a key and ':'", text, position - 1)
-        begins, position = _mark(text, position)
+        begins, position = _next_token(text, position)
         if key == "items" and begins == "[":
             members[key], position = yield from _read_items(decoder, text, position)
         else:
             members[key], position = decoder.raw_decode(text, position - 1)
-        mark, position = _mark(text, position)
+        mark, position = _next_token(text, position)
         if mark == ",":
-            mark, position = _mark(text, position)
+            mark, position = _next_token(text, position)
         elif mark != "}":
             raise json.JSONDecodeError("Expecting ',' delimiter", text, position - 1)
     yield members
@@ -113,39 +115,39 @@ def _read_object(decoder: json.JSONDecoder, text: str, position: int) -> Generat
 def _read_items(
     decoder: json.JSONDecoder, text: str, position: int
 ) -> Generator[object, None, tuple[list[object], int]]:
-    """The elements of a list: those with a kind are given out, the others returned, with the place where the list ends."""
+    """Yield the list elements that have a `kind`. Return the other elements and the end offset of the list."""
     others: list[object] = []
-    mark, position = _mark(text, position)
+    mark, position = _next_token(text, position)
     while mark != "]":
         value, position = decoder.raw_decode(text, position - 1)
         if isinstance(value, dict) and "kind" in value:
             yield value
         else:
             others.append(value)
-        mark, position = _mark(text, position)
+        mark, position = _next_token(text, position)
         if mark == ",":
-            mark, position = _mark(text, position)
+            mark, position = _next_token(text, position)
         elif mark != "]":
             raise json.JSONDecodeError("Expecting ',' delimiter", text, position - 1)
     return others, position
 
 
-def _mark(text: str, position: int) -> tuple[str, int]:
-    """The next character that is no blank, and the position behind it."""
+def _next_token(text: str, position: int) -> tuple[str, int]:
+    """Return the next non-whitespace character and the offset after it."""
     found = _CONTENT.search(text, position)
     if found is None:
-        raise json.JSONDecodeError("Expecting more", text, len(text))
+        raise json.JSONDecodeError("Unexpected end of input", text, len(text))
     return found[0], found.end()
 
 
-_CONTENT = re.compile(r"[^ \t\r\n\x1e]")  # the last one stands between JSON texts (RFC 7464)
+_CONTENT = re.compile(r"[^ \t\r\n\x1e]")  # \x1e separates JSON texts (RFC 7464)
 
 
 class Places:
-    """The lines where a text has objects of these names, and keys in them.
+    """An index of the lines on which named objects and their keys appear in a text.
 
-    Only for messages: it looks for the names, and is right for objects as kubectl and people write them. The text is gone
-    through once, however many objects have something wrong.
+    It is a name search for error messages only, accurate for kubectl output and typical handwritten manifests. The
+    text is scanned once, regardless of the number of invalid objects.
     """
 
     def __init__(self, text: str, names: Container[str]) -> None:
@@ -158,7 +160,7 @@ class Places:
         self._lines_before = list(accumulate(blocks, initial=0))
 
     def line(self, kind: str, name: str, key: str = "") -> int | None:
-        """The line of an object, or of the key in it; None where it is not found."""
+        """Return the line number of an object, or of `key` within it, or None if it is not found."""
         first: int | None = None
         for position in self._named.get(name, ()):
             before = _KINDS.findall(self._text, max(0, position - _NEAR), position)
@@ -168,7 +170,7 @@ class Places:
                 break
         if first is not None and key:
             keys = re.compile(rf"""\b{re.escape(key)}["']?\s*:""")
-            if key in ("apiVersion", "kind"):  # which stand before the name
+            if key in ("apiVersion", "kind"):  # these keys precede the name
                 places = [each.start() for each in keys.finditer(self._text, max(0, first - _NEAR), first)]
             else:
                 places = [each.start() for each in islice(keys.finditer(self._text, first), 1)]
@@ -182,18 +184,18 @@ class Places:
 
 _NAMED = re.compile(r"""\bname["']?\s*:\s*["']?([^"'\s,}]+)["']?\s*(?=[,}\r\n#]|$)""", re.MULTILINE)
 _KINDS = re.compile(r"""\bkind["']?\s*:\s*["']?(\w+)""")
-_BLOCK = 1 << 16  # characters whose line ends are counted together
-_NEAR = 20_000  # characters between an object's kind and its name, with annotations in between
+_BLOCK = 1 << 16  # characters per block of the line index
+_NEAR = 20_000  # maximum characters between an object's kind and its name, allowing for annotations
 
 
 def read_text(stream: BinaryIO, name: str) -> str:
-    """The text of an open file. Raises ObjectFileError."""
+    """Read and decode an open file. Raises ObjectFileError if it is too large or not valid text."""
     data = bytearray()
     while len(data) <= MAX_FILE_BYTES and (part := stream.read(_PART_BYTES)):
         data += part
     if len(data) > MAX_FILE_BYTES:
-        hint = "give the objects in several files, one for each namespace, say"
-        raise ObjectFileError(f"{name}: has more than {MAX_FILE_BYTES >> 30} GiB", hint=hint)
+        hint = "split the objects into several files, for example one per namespace"
+        raise ObjectFileError(f"{name}: is larger than {MAX_FILE_BYTES >> 30} GiB", hint=hint)
     try:
         return decode_text(data, MAX_FILE_BYTES)
     except DocumentError as error:
@@ -205,104 +207,108 @@ _PART_BYTES = 1 << 20
 
 @dataclass(slots=True)
 class ObjectFiles:
-    """Files, and directories whose files are taken (hidden ones and other suffixes are passed over).
+    """A set of object files and directories. In directories, hidden files and unknown suffixes are skipped.
 
-    deep: also those of the directories inside of them.
+    deep: also read subdirectories.
     """
 
     paths: Sequence[Path]
     deep: bool = False
     _signatures: dict[Path, _Signature] = field(default_factory=dict)
-    _looked: dict[Path, _Signature] = field(default_factory=dict)
-    _held: set[Path] = field(default_factory=set)  # files that had documents at the last reading
-    _failed: bool = False  # the last reading did
+    _last_polled: dict[Path, _Signature] = field(default_factory=dict)
+    _non_empty: set[Path] = field(default_factory=set)  # files that had documents at the last read
+    _failed: bool = False  # whether the last read failed
 
     def changed(self) -> bool:
-        """Whether `read` would find something else than the last time.
+        """Return whether the files changed since the last `read`.
 
-        A file that is written in place may be read half: it counts once two readings find it unchanged. One that was renamed into
-        its place is whole.
+        A file that is written in place may be incomplete, so it counts as changed only once two consecutive polls find
+        the same signature. A file that was renamed into place counts immediately.
         """
         try:
-            found = self._sign()
+            found = self._stat_files()
         except ObjectFileError:
             return True
-        looked, self._looked = self._looked, found
+        last_polled, self._last_polled = self._last_polled, found
         if found == self._signatures:
             return self._failed
         if not self._signatures:
             return True
-        return all(each == looked.get(path) or self._is_new_file(path, each) for path, each in found.items())
+        return all(
+            each == last_polled.get(path) or self._is_unchanged_or_replaced(path, each) for path, each in found.items()
+        )
 
-    def _is_new_file(self, path: Path, signature: _Signature) -> bool:
-        """Whether another file is in the place of one that was read, or the one that was read still is."""
+    def _is_unchanged_or_replaced(self, path: Path, signature: _Signature) -> bool:
+        """Return whether a previously read file is unchanged or was replaced atomically."""
         read = self._signatures.get(path)
         return read is not None and (read == signature or read[0] != signature[0])
 
     def read(self) -> list[object]:
-        """The documents of all files. Raises ObjectFileError for the first that cannot be read; then nothing is taken.
+        """Return the documents of all files.
 
-        So it does for a file that had documents and is empty now: its writer has only begun, or had no room.
+        Raises ObjectFileError, and records nothing as read, if a file is unreadable. A file that had documents and is now
+        empty also raises it, because its writer may have just truncated it or run out of space.
         """
         return [document for _, documents in self.read_each(list) for document in documents]
 
     def read_each(self, take: Callable[[Iterable[object]], _Taken]) -> Sequence[tuple[Path, _Taken]]:
-        """As `read`, by file: what `take` makes of its objects, which it gets one by one."""
+        """Read the files as `read` does, and return each path with the result of `take` for its objects."""
         self._failed = True
-        signatures = self._sign()
+        signatures = self._stat_files()
         found: list[tuple[Path, _Taken]] = []
-        held: set[Path] = set()
+        non_empty: set[Path] = set()
         for path in signatures:
             try:
                 with path.open("rb") as stream:
                     text = read_text(stream, str(path))
             except OSError as error:
-                raise _unreadable(path, error) from error
+                raise _unreadable_error(path, error) from error
             objects = (each for each in read_objects(text, str(path)) if each is not None)
             first = list(islice(objects, 1))
             taken = take(chain(first, objects))
             if first:
-                held.add(path)
-            elif path in self._held:
-                hint = 'if there are to be none, write {"kind": "List", "items": []}, or remove the file from its directory'
-                raise ObjectFileError(f"{path}: is empty, and had objects before", hint=hint)
+                non_empty.add(path)
+            elif path in self._non_empty:
+                hint = 'to remove all its objects, write {"kind": "List", "items": []}, or delete the file from its directory'
+                raise ObjectFileError(f"{path}: is empty, but previously contained objects", hint=hint)
             found.append((path, taken))
-        self._signatures, self._held, self._failed = signatures, held, False
+        self._signatures, self._non_empty, self._failed = signatures, non_empty, False
         return found
 
-    def _sign(self) -> dict[Path, _Signature]:
+    def _stat_files(self) -> dict[Path, _Signature]:
         found: dict[Path, _Signature] = {}
         for path in self._files():
             try:
                 facts = path.stat()
             except OSError as error:
-                raise _unreadable(path, error) from error
-            if stat.S_ISREG(facts.st_mode) or path in self.paths:  # elsewhere a FIFO or a device would block
+                raise _unreadable_error(path, error) from error
+            # skip FIFOs and devices in directories: they would block
+            if stat.S_ISREG(facts.st_mode) or path in self.paths:
                 found[path] = (facts.st_ino, facts.st_size, facts.st_mtime_ns, facts.st_ctime_ns)
         return found
 
     def _files(self) -> Iterator[Path]:
         for path in self.paths:
             try:
-                yield from self._inside(path) if path.is_dir() else (path,)
+                yield from self._files_in(path) if path.is_dir() else (path,)
             except OSError as error:
-                raise _unreadable(path, error) from error
+                raise _unreadable_error(path, error) from error
 
-    def _inside(self, directory: Path) -> Iterator[Path]:
+    def _files_in(self, directory: Path) -> Iterator[Path]:
         try:
             inside = [each for each in sorted(directory.iterdir()) if not each.name.startswith(".")]
         except OSError as error:
-            raise _unreadable(directory, error) from error
+            raise _unreadable_error(directory, error) from error
         files = [each for each in inside if each.suffix in SUFFIXES and not each.is_dir()]
         if len(files) > MAX_FILES:
-            hint = "put several objects into one file"
-            raise ObjectFileError(f"{directory}: has {len(files)} files, at most {MAX_FILES} are read", hint=hint)
+            hint = "combine several objects into one file"
+            raise ObjectFileError(f"{directory}: has {len(files)} files; the limit is {MAX_FILES}", hint=hint)
         yield from files
         if self.deep:
             for each in inside:
                 if each.is_dir() and not each.is_symlink():
-                    yield from self._inside(each)
+                    yield from self._files_in(each)
 
 
-def _unreadable(path: Path, error: OSError) -> ObjectFileError:
+def _unreadable_error(path: Path, error: OSError) -> ObjectFileError:
     return ObjectFileError(f"{path}: {error.strerror}", hint="check the path and its permissions")

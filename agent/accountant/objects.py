@@ -1,4 +1,4 @@
-"""Brings queue objects to the accountant, from files and from the API server."""
+"""The intake of queue objects from files and from the API server."""
 
 from __future__ import annotations
 
@@ -30,7 +30,10 @@ _log = logging.getLogger("pinfold")
 
 
 class ClusterObjects:
-    """All kinds together. pods: whether pods are followed too."""
+    """The watches of all object kinds at the API server.
+
+    pods: whether to watch pods as well.
+    """
 
     def __init__(self, access: Access, *, pods: bool = True, queue_label: str = QUEUE_LABEL) -> None:
         self._access = access
@@ -39,7 +42,8 @@ class ClusterObjects:
         self.pod_events = threading.Event()  # set when a pod changes
         self._pods = self._watch(POD) if pods else None
         self._seen: list[int] = []
-        self._read: tuple[list[QueueObjects], QueueObjects] = ([], QueueObjects())  # the parts, and all of them joined
+        # the per-kind objects and their union
+        self._read: tuple[list[QueueObjects], QueueObjects] = ([], QueueObjects())
 
     def _watch(self, kind: WatchedKind) -> KindWatch:
         return KindWatch(self._access, kind, self._labels, self.pod_events.set if kind is POD else lambda: None)
@@ -49,21 +53,21 @@ class ClusterObjects:
         return self._watches if self._pods is None else [*self._watches, self._pods]
 
     def start(self) -> None:
-        """Begin to follow every kind."""
+        """Start watching every kind."""
         for watch in self._all:
             watch.worker.start()
 
     def stop(self) -> None:
-        """End all threads."""
+        """Stop all watch threads."""
         for watch in self._all:
             watch.worker.stop()
 
     def problems(self) -> Mapping[str, str]:
-        """Kinds that cannot be followed now, and why."""
+        """Return the error of each kind whose watch is currently failing."""
         return {watch.kind.name: watch.problem for watch in self._all if watch.problem}
 
     def silent_seconds(self) -> float:
-        """For how long some kind may have changed without notice."""
+        """Return the seconds since the most stale required kind was last known to be in sync."""
         return max(watch.silent_seconds() for watch in self._all if not watch.kind.optional)
 
     def is_listed(self) -> bool:
@@ -71,12 +75,12 @@ class ClusterObjects:
         return all(watch.now()[0] for watch in self._all)
 
     def changed(self) -> bool:
-        """Whether `read` and `pods` would find something else than the last time."""
+        """Return whether any object changed since the last `read`."""
         found = [watch.now() for watch in self._all]
         return all(listed for listed, _ in found) and [changes for _, changes in found] != self._seen
 
     def read(self) -> QueueObjects | None:
-        """Everything but pods as it is now, and the problems with pods; None while some kind has not been listed."""
+        """Return the current objects other than pods, plus errors for invalid pods; None until every kind is listed."""
         found = [watch.now() for watch in self._all]
         if not all(listed for listed, _ in found):
             return None
@@ -93,14 +97,16 @@ class ClusterObjects:
         return objects
 
     def _keep_labels(self, more: Set[str]) -> None:
-        """KAI's settings name other labels now. Pods and pod groups were kept without them, so they are listed anew."""
+        """Relist pods and pod groups after KAI's settings name label keys that the caches had dropped."""
         self._labels |= more
         self._seen = []
-        self._watches = [self._anew(watch) if watch.kind.name == "PodGroup" else watch for watch in self._watches]
+        self._watches = [
+            self._restart_watch(watch) if watch.kind.name == "PodGroup" else watch for watch in self._watches
+        ]
         if self._pods is not None:
-            self._pods = self._anew(self._pods)
+            self._pods = self._restart_watch(self._pods)
 
-    def _anew(self, watch: KindWatch) -> KindWatch:
+    def _restart_watch(self, watch: KindWatch) -> KindWatch:
         watch.worker.stop()
         found = self._watch(watch.kind)
         found.put_back(watch.uids())
@@ -108,7 +114,7 @@ class ClusterObjects:
         return found
 
     def pods(self) -> PodChanges | None:
-        """Pods that are new, different or gone since the last time, of thousands; None where pods are not followed."""
+        """Return the pods added, changed or deleted since the last call, or None if pods are not watched."""
         return None if self._pods is None else self._pods.drain()
 
     def last_pod_event(self) -> int:
@@ -120,20 +126,24 @@ class ClusterObjects:
         return 0 if self._pods is None else self._pods.version()
 
     def put_back(self, changes: PodChanges) -> None:
-        """What `pods` gave could not be taken: `pods` gives them again, as they are by then."""
+        """Requeue pod changes that could not be applied, so that `pods` returns their latest state again."""
         if self._pods is not None:
             self._pods.put_back(changes)
         self._seen = []
 
 
 def _labels_of(objects: QueueObjects) -> set[str]:
-    """Keys of labels that KAI's settings name."""
+    """Return the label keys that KAI's settings refer to."""
     settings = (objects.settings, *(shard.settings for shard in objects.shards))
     return {str(each[key]) for each in settings for key in ("queueLabelKey", "nodePoolLabelKey") if key in each}
 
 
 class QueueIntake:
-    """files: and directories of objects. cluster: objects of an API server besides, which is started and stopped elsewhere."""
+    """The poller that applies object changes from files and the API server to the accountant.
+
+    files: the files and directories that contain objects.
+    cluster: the API server watches, if any; the caller starts and stops them.
+    """
 
     def __init__(
         self,
@@ -146,43 +156,45 @@ class QueueIntake:
         self._cluster = cluster
         self._service = service
         self._health_checks = health_checks
-        # None: there are some, and they could not be read yet
+        # None means that there are files, but they have not been read successfully yet.
         self._from_files = None if self._files.changed() else QueueObjects()
-        self._said = ""
-        self._refused: frozenset[str] = frozenset()  # as logged
+        self._file_error = ""
+        self._logged_problems: frozenset[str] = frozenset()  # the rejections already logged
         self.pods_version = 0  # the resourceVersion up to which pod events were applied
         self._polling = threading.Lock()
-        self._taken: tuple[QueueObjects, QueueObjects] | None = (
-            None  # the objects of files and cluster that were applied
-        )
+        # the objects last applied from the files and from the cluster
+        self._applied: tuple[QueueObjects, QueueObjects] | None = None
         health_checks.set("objects", Check(False, "not read yet"))
         if cluster is not None:
-            health_checks.watch("apiserver", lambda: _reachable(cluster, service))
+            health_checks.watch("apiserver", lambda: _check_api_server(cluster, service))
 
     def poll(self) -> None:
-        """Take what is new in files and cluster. Nothing before the files were read once: their queues would be missing."""
+        """Apply changes from the files and the cluster.
+
+        Nothing is applied until the files have been read once, because their queues would be missing.
+        """
         with self._polling:
             silent = None if self._cluster is None else self._cluster.silent_seconds()
             version = 0 if self._cluster is None else self._cluster.pods_version()
-            self._take_changes()
+            self._apply_changes()
             if self._cluster is not None and self._cluster.is_listed():
                 self.pods_version = version
             if silent is not None and self._service.has_objects:
                 self._service.mark_objects_seen(silent)
 
     def poll_pods(self) -> None:
-        """Apply changed pods at once. Other objects wait for `poll`, because their changes cost more."""
+        """Apply pod changes immediately. Changes to other objects are more expensive and wait for `poll`."""
         with self._polling:
-            if self._cluster is not None and self._taken is not None and self._cluster.is_listed():
+            if self._cluster is not None and self._applied is not None and self._cluster.is_listed():
                 version = self._cluster.pods_version()
-                self._take(None)
+                self._apply(None)
                 self.pods_version = version
 
     def last_pod_event(self) -> int:
         """Return the resourceVersion of the last pod event that was received; 0 if there was none."""
         return 0 if self._cluster is None else self._cluster.last_pod_event()
 
-    def _take_changes(self) -> None:
+    def _apply_changes(self) -> None:
         changed = self._read_files()
         if (objects := self._from_files) is None:
             return
@@ -190,27 +202,32 @@ class QueueIntake:
             changed = changed or self._cluster.changed()
             if (of_cluster := self._cluster.read() if changed else None) is None:
                 return
-            if self._taken is not None and self._taken[0] is objects and self._taken[1] is of_cluster:
-                self._take(None)
+            if self._applied is not None and self._applied[0] is objects and self._applied[1] is of_cluster:
+                self._apply(None)
                 return
             parts = objects, of_cluster
-            self._take(objects := joined(parts))
-            self._taken = parts
+            self._apply(objects := joined(parts))
+            self._applied = parts
         elif changed:
-            self._take(objects)
+            self._apply(objects)
         else:
             return
-        problems = "; ".join([*filter(None, [self._said]), *map(str, objects.problems[:5])])
+        problems = "; ".join([*filter(None, [self._file_error]), *map(str, objects.problems[:5])])
         self._health_checks.set("objects", Check(True, problems))
         level = logging.INFO if self._cluster is None else logging.DEBUG
         say(_log, level, "queue objects read", queues=len(objects.queues), pod_groups=len(objects.pod_groups))
-        refused = frozenset(map(str, objects.problems))
-        for problem in sorted(refused - self._refused):  # objects are read at every change of any of them
+        rejected = frozenset(map(str, objects.problems))
+        for problem in sorted(
+            rejected - self._logged_problems
+        ):  # log only new problems: all objects are reread on every change
             say(_log, logging.WARNING, "queue object refused", problem=problem)
-        self._refused = refused
+        self._logged_problems = rejected
 
     def _read_files(self) -> bool:
-        """Whether files were read that have changed. Broken ones leave what was read before in force, and are named."""
+        """Reread the files if they changed, and return whether that succeeded.
+
+        If a file is invalid, the error is reported and the previously read objects stay in effect.
+        """
         if not self._files.changed():
             return False
         try:
@@ -222,16 +239,16 @@ class QueueIntake:
             )
         except AgentError as error:
             read_before = self._from_files is not None
-            said = f"{error}; what was read before stays in force" if read_before else str(error)
-            self._health_checks.set("objects", Check(read_before, said))
-            if said != self._said:
+            message = f"{error}; the previously read objects stay in effect" if read_before else str(error)
+            self._health_checks.set("objects", Check(read_before, message))
+            if message != self._file_error:
                 say(_log, logging.ERROR, "queue objects not read", error=error, hint=error.hint)
-            self._said = said
+            self._file_error = message
             return False
-        self._said = ""
+        self._file_error = ""
         return True
 
-    def _take(self, objects: QueueObjects | None) -> None:
+    def _apply(self, objects: QueueObjects | None) -> None:
         """Apply the changed pods, and the other objects unless they are unchanged (None)."""
         pods = None if self._cluster is None else self._cluster.pods()
         try:
@@ -242,9 +259,9 @@ class QueueIntake:
             raise
 
 
-def _reachable(cluster: ClusterObjects, service: AccountantService) -> Check:
-    """What was known stays when the server cannot be reached. After a while it is too old to answer by."""
+def _check_api_server(cluster: ClusterObjects, service: AccountantService) -> Check:
+    """Return the health check for the API server connection, which fails once the cached objects are stale."""
     problems = "; ".join(f"{kind}: {problem}" for kind, problem in cluster.problems().items())
     if service.has_objects and cluster.silent_seconds() > service.options.silent_seconds:
-        return Check(False, f"not in sync for {cluster.silent_seconds():.0f} s: {problems or 'no answer'}")
+        return Check(False, f"not in sync for {cluster.silent_seconds():.0f} s: {problems or 'no response'}")
     return Check(True, problems)

@@ -1,6 +1,6 @@
-"""The questions that an accountant answers. HTTP and gRPC encode the same answers.
+"""The accountant's query handlers, shared by the HTTP and gRPC APIs.
 
-Each answer is of one moment. Where several replicas run, only the one that holds the Lease answers.
+Each result is computed from one consistent snapshot. With several replicas, only the leader handles queries.
 """
 
 from __future__ import annotations
@@ -48,68 +48,71 @@ from agent.queues.scheduler.jobs import job_named
 from agent.queues.scheduler.shards import shard_of_job, shard_with
 from agent.queues.scheduler.simulation import simulate
 
-Standby = Callable[[], str]  # why another replica answers, or none yet; "" where this one does
+Standby = Callable[[], str]  # returns why this replica is a standby, or "" if it is the leader
 
 
-PATIENCE_SECONDS = 5.0  # for a search to end before another begins
+PATIENCE_SECONDS = 5.0  # how long a reclaim search or simulation waits for the previous one
 
 
 class StandbyError(AgentError):
-    """This replica does not answer."""
+    """This replica is not the leader and cannot handle the request."""
 
-    hint = "ask the Service, or the replica that holds the lease"
+    hint = "send the request to the Service, or to the replica that holds the lease"
 
 
 class NotInSyncError(AgentError):
-    """Nothing is known yet that an answer could be about."""
+    """The accountant has not loaded the queue objects yet."""
 
-    hint = "try again in a moment; /readyz?verbose says what is waited for"
+    hint = "try again in a moment; /readyz?verbose shows which checks are pending"
 
 
 class UnknownNameError(BadInputError):
-    """What is asked about does not exist."""
+    """The requested queue or job does not exist."""
 
 
 class BusyError(AgentError):
-    """Too much is asked at once."""
+    """The accountant has too many concurrent requests."""
 
     hint = "try again"
 
 
 @dataclass(frozen=True, slots=True)
 class Answer:
-    """An answer in two forms, each made when it is needed."""
+    """A query result that is rendered lazily as JSON or text."""
 
-    encoded: Callable[[], dict[str, Any]]  # the answer as JSON has it
-    lines: Callable[[], Iterable[str]] | None = None  # the same for people, None where there is no such form
+    encoded: Callable[[], dict[str, Any]]  # renders the JSON document
+    lines: Callable[[], Iterable[str]] | None = None  # renders the text; None if there is no text form
 
 
-def _about(
+def _shard_result(
     view: AccountantView, encoded: Callable[[], dict[str, Any]], lines: Callable[[], Iterable[str]] | None = None
 ) -> Answer:
-    """An answer that says which shard it is about."""
-    told = None if lines is None else lambda: (*part_lines(view.part), *lines())
-    return Answer(lambda: {**encode_part(view.part), **encoded()}, told)
+    """Return a result that also identifies the shard it applies to."""
+    shard_lines = None if lines is None else lambda: (*part_lines(view.part), *lines())
+    return Answer(lambda: {**encode_part(view.part), **encoded()}, shard_lines)
 
 
 class QueueQuestions:
-    """standby: asked before every answer. Questions are decoded JSON documents, as `agent.queues.accounting.what_if` reads them.
+    """The handlers of the accountant's queries.
 
-    Every method raises StandbyError and NotInSyncError, and those with questions QuestionError too.
+    standby: called before each query to check that this replica is the leader.
+
+    Requests are decoded JSON documents in the format of `agent.queues.accounting.what_if`. Every method can raise
+    StandbyError and NotInSyncError; methods that take a request can also raise QuestionError.
     """
 
     def __init__(self, service: AccountantService, standby: Standby = lambda: "") -> None:
         self._service = service
         self._standby = standby
-        self._searching = threading.Lock()  # a search can take long: one at a time
+        self._searching = threading.Lock()  # searches can be slow, so only one runs at a time
 
     def answers(self) -> None:
-        """Raises StandbyError where this replica does not."""
+        """Raise StandbyError unless this replica is the leader."""
         if why := self._standby():
-            raise StandbyError(f"this replica does not answer: {why}")
+            raise StandbyError(f"this replica is not the leader: {why}")
 
     def view(self, shard: str = "") -> AccountantView:
-        """Everything at this moment, as the scheduler of one shard sees it. Raises ShardError."""
+        """Return a snapshot of the cluster as one shard's scheduler sees it. Raises ShardError for an unknown shard."""
         self.answers()
         view = self._service.view(shard)
         if not view.capture.has_objects:
@@ -117,18 +120,18 @@ class QueueQuestions:
         return view
 
     def queues(self, shard: str = "") -> Answer:
-        """Every queue."""
+        """Return the status of all queues."""
         view = self.view(shard)
-        return _about(view, lambda: encode_view(view), lambda: accountant_lines(view))
+        return _shard_result(view, lambda: encode_view(view), lambda: accountant_lines(view))
 
     def queue(self, name: str, shard: str = "") -> Answer:
-        """One queue with its path to the root. Raises UnknownNameError."""
+        """Return one queue with its path to the root. Raises UnknownNameError if it does not exist."""
         view = self.view(shard or self._shard_of_queue(name))
         if name not in view.tree.queues:
             raise UnknownNameError(
-                f"no such queue: {name or '(none)'}", hint="ask for all of them: /v1/queues, ListQueues"
+                f"no such queue: {name or '(none)'}", hint="list the queues with /v1/queues or ListQueues"
             )
-        return _about(
+        return _shard_result(
             view,
             lambda: encode_queue(view, name, self._service.jobs(view.part, name)),
             lambda: fair_share_lines(view.tree, view.shares, view.fair, name),
@@ -140,25 +143,25 @@ class QueueQuestions:
         return "" if queue is None else shard_with(whole, queue.labels)
 
     def fair_shares(self, shard: str = "") -> Answer:
-        """Fair shares alone."""
+        """Return the fair shares of all queues."""
         view = self.view(shard)
-        return _about(view, lambda: encode_fair_shares(view))
+        return _shard_result(view, lambda: encode_fair_shares(view))
 
     def reservations(self) -> Answer:
-        """Growth that was admitted and that no report shows yet."""
+        """Return the reservations for admitted resizes that no node has reported yet."""
         view = self.view()
         return Answer(lambda: encode_reservations(view))
 
     def nodes(self) -> Answer:
-        """Which nodes are accounted for; also before anything else is known."""
+        """Return the nodes that are accounted for. This works before the objects are loaded."""
         self.answers()
         view = self._service.view()
         return Answer(lambda: encode_nodes(view))
 
     def check_resize(self, question: object) -> Answer:
-        """May this pod be resized. Reserves nothing."""
+        """Check whether a pod resize would be admitted, without reserving quota."""
         self.view()
-        old, new = decode_resize_question(question, self._find)
+        old, new = decode_resize_question(question, self._find_pod)
         verdict = self._service.resize(old, new, reserve=False)
         warning = None if verdict.unready is None else verdict.unready.value
 
@@ -169,14 +172,14 @@ class QueueQuestions:
 
         return Answer(lambda: {**encode_resize(verdict.answer), "unready": warning}, lines)
 
-    def _find(self, name: str) -> Pod | None:
+    def _find_pod(self, name: str) -> Pod | None:
         namespace, _, pod = name.rpartition("/")
         return self._service.pod(namespace or "default", pod)
 
     def reclaim(self, document: object) -> Answer:
-        """Who would be reclaimed for a job. Raises UnknownNameError, BusyError."""
+        """Return the victims that would be evicted for a job. Raises UnknownNameError or BusyError."""
         shard, name = shard_asked(document), job_asked(document)
-        with self._one_search():
+        with self._search_lock():
             view = self.view(shard)
             if name and not shard and (own := self._shard_of_job(view, name)) != view.part.name:
                 view = self.view(own)
@@ -184,24 +187,24 @@ class QueueQuestions:
             jobs = self._service.jobs(view.part)
             job = question.made or job_named(jobs, question.job)
             if job is None:
-                raise UnknownNameError(f"no pod of {question.job} waits or runs")
+                raise UnknownNameError(f"{question.job} has no pending or running pods")
             if question.made is not None:
                 if job.queue not in view.tree.queues:
                     raise UnknownNameError(f"queue {job.queue} does not exist")
                 jobs = [*jobs, job]
             room = room_of(view, jobs)
             found = ask(job.name, view.tree, jobs, view.shares, view.total, room, question.options, view.capture.taken)
-        return _about(view, lambda: encode_answer(found), lambda: answer_lines(found))
+        return _shard_result(view, lambda: encode_answer(found), lambda: answer_lines(found))
 
     def simulate(self, document: object) -> Answer:
-        """The scheduler's decisions run on, from what runs and waits now. Raises BusyError."""
-        with self._one_search():
+        """Simulate scheduling cycles, starting from the running and pending jobs. Raises BusyError."""
+        with self._search_lock():
             view = self.view(shard_asked(document))
             rounds, options = decode_simulation_question(document, view.capture.options)
             jobs = self._service.jobs(view.part)
             outcome = simulate(view.tree, jobs, view.total, options, rounds, room_of(view, jobs), view.capture.taken)
         counts = Counter(back.kind.value for event in outcome.events for back in event.take_backs)
-        return _about(
+        return _shard_result(
             view, lambda: encode_outcome(outcome, counts), lambda: simulation_lines(view.tree, outcome, counts)
         )
 
@@ -211,9 +214,9 @@ class QueueQuestions:
         return shard_of_job(replace(view.part.whole, pods=() if found is None else (found,)), name) or view.part.name
 
     @contextmanager
-    def _one_search(self) -> Iterator[None]:
+    def _search_lock(self) -> Iterator[None]:
         if not self._searching.acquire(timeout=PATIENCE_SECONDS):
-            raise BusyError("too many such questions at once")
+            raise BusyError("too many concurrent reclaim or simulate requests")
         try:
             yield
         finally:

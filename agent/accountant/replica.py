@@ -1,8 +1,9 @@
-"""One replica among several: whether it answers, and how it takes over the ledger from the previous Lease holder.
+"""The leadership state of one accountant replica, and the ledger handover between leaders.
 
-Growth that one holder admitted must count at the next. After a crash, the Lease expires late enough for the API server to have
-stored it. After a release, the successor fetches the ledger and waits for the pod events that its predecessor had seen; if it
-cannot, it waits as long as after a crash. Without forwarding, the predecessor delays the release instead.
+Resizes that one leader admitted must be counted by the next. After a crash, the Lease expires late enough for the
+API server to have stored them. After a release, the successor fetches the ledger and waits for the pod events that
+its predecessor had seen; if it cannot, it waits as long as after a crash. Without forwarding, the predecessor
+delays the release instead.
 """
 
 from __future__ import annotations
@@ -24,14 +25,14 @@ from agent.serve.health import Check
 
 log = logging.getLogger("pinfold")
 
-LINGER_SECONDS = 1.0  # for the last admitted growth to reach the next holder's watch
+LINGER_SECONDS = 1.0  # time for the last admitted resize to reach the next leader's watch
 
 
 @dataclass(frozen=True, slots=True)
 class Forwarding:
-    """What a replica needs if standbys forward to the holder.
+    """The dependencies of a replica when standbys forward requests to the leader.
 
-    fetch: returns the ledger of the replica with this identity, or raises AgentError.
+    fetch: returns the ledger of the replica with the given identity, or raises AgentError.
     """
 
     intake: QueueIntake
@@ -39,7 +40,11 @@ class Forwarding:
 
 
 class Replica:
-    """lease: None if there are no other replicas. linger_seconds: between the last answer and the release of the Lease."""
+    """One accountant replica, which is either the leader or a standby.
+
+    lease: the election candidate, or None if there are no other replicas.
+    linger_seconds: the delay between the last response and the release of the Lease.
+    """
 
     def __init__(
         self,
@@ -52,9 +57,9 @@ class Replica:
         self._lease = lease
         self._linger_seconds = linger_seconds
         self._forwarding = forwarding
-        self._term = 0  # the last one that was taken over
+        self._term = 0  # the last term whose takeover completed
         self._taking_over = False
-        self._wait = (0.0, 0)  # it answers after this time, or once it has applied this pod event
+        self._wait = (0.0, 0)  # serve after this time, or once this pod event is applied
         self._draining = False
 
     def start(self) -> None:
@@ -69,28 +74,31 @@ class Replica:
             self._lease.refresh()
 
     def stop(self) -> None:
-        """Release the Lease; the servers have stopped by now."""
+        """Release the Lease. Stop the servers first."""
         if self._lease is not None:
             if self._lease.term():
                 time.sleep(self._linger_seconds)
             self._lease.stop()
 
     def standby(self) -> str:
-        """Return why this replica does not answer; empty if it does. Check again after a decision, which may take long."""
+        """Return why this replica is a standby, or "" if it is the leader.
+
+        Call it again after a decision, because leadership can expire in the meantime.
+        """
         if self._lease is None:
             return ""
         if self._lease.term() not in (0, self._term):
-            return "it has just got the lease, and rebuilds the reservation ledger"
+            return "it has just acquired the lease and is rebuilding the reservation ledger"
         if why := self._lease.reason():
             return why
         return (
-            "it has just got the lease, and waits for resizes that the previous holder admitted"
-            if self._waits()
+            "it has just acquired the lease and is waiting for resizes that the previous holder admitted"
+            if self._is_catching_up()
             else ""
         )
 
     def check(self) -> Check:
-        """For readiness."""
+        """Return the readiness check for the Lease."""
         if self._draining:
             return Check(False, "terminating")
         if why := self.standby():
@@ -98,27 +106,29 @@ class Replica:
         return Check(True, "" if self._lease is None else f"lease {self._lease.name} is held")
 
     def handover(self) -> Handover:
-        """Return what the next holder needs. Raises StandbyError unless this replica has completed a term and ended it."""
+        """Return the ledger and the last pod event for the next leader.
+
+        Raises StandbyError unless this replica completed a takeover and has since released the Lease.
+        """
         if self._lease is None or self._forwarding is None or self._lease.term():
             raise StandbyError("this replica has not released the lease")
         reservations = self._service.complete_reservations()
-        if not self._term or self._taking_over or self._waits() or reservations is None:
+        if not self._term or self._taking_over or self._is_catching_up() or reservations is None:
             raise StandbyError("the ledger of this replica may be incomplete")
-        return Handover(
-            reservations, self._forwarding.intake.last_pod_event()
-        )  # the event last: it may have ended some
+        # Read the last pod event after the reservations: it may have released some of them.
+        return Handover(reservations, self._forwarding.intake.last_pod_event())
 
     def _is_eligible(self) -> bool:
-        """A ready standby takes over from a holder that cannot check growth."""
+        """Return whether this replica may lead. With forwarding, a leader that cannot check resizes steps down."""
         return self._forwarding is None or (not self._draining and self._service.can_answer())
 
-    def _waits(self) -> bool:
+    def _is_catching_up(self) -> bool:
         until, event = self._wait
         caught_up = event and self._forwarding is not None and self._forwarding.intake.pods_version >= event
         return not caught_up and time.monotonic() < until
 
     def _take_over(self) -> None:
-        """A term has begun. Reserve the growth that others admitted before anything is answered in it."""
+        """Start a term by reserving the resizes that earlier leaders admitted, before serving any request."""
         if self._lease is None or not (term := self._lease.term()):
             return
         self._taking_over = True

@@ -1,6 +1,6 @@
-"""Starts the queue accountant from its configuration: servers, and one thread that watches objects and time.
+"""Startup of the queue accountant: its servers, and one thread that polls objects and runs periodic work.
 
-`pinfold queues serve` runs it alone. The agent runs it beside its own loop and gives it its reports.
+`pinfold queues serve` runs it as a separate process. The agent can also embed it and pass it reports directly.
 """
 
 from __future__ import annotations
@@ -60,7 +60,7 @@ _API_LIMITS = Limits(head_bytes=16384, connections=QUEUE_API, idle_seconds=300.0
 
 
 def accountant_options(section: QueuesSection) -> AccountantOptions:
-    """What the rules need of the configuration."""
+    """Convert the `queues` configuration section to accountant options."""
     return AccountantOptions(
         QueueOptions(
             section.kValue,
@@ -88,7 +88,7 @@ def accountant_options(section: QueuesSection) -> AccountantOptions:
 
 
 def total_of(section: QueuesSection) -> ResourceQuantities | None:
-    """What there is to divide; None: what the nodes have. Raises ConfigError."""
+    """Return the configured total capacity, or None to sum the nodes. Raises ConfigError if it is invalid."""
     try:
         return parse_total(section.total) if section.total else None
     except (ValueError, QuantityError) as error:
@@ -96,10 +96,16 @@ def total_of(section: QueuesSection) -> ResourceQuantities | None:
 
 
 class QueueServer:
-    """Use as a context manager: serves in between. Raises AgentError where something cannot be had.
+    """The accountant with all its servers, as a context manager.
 
-    clock: Unix seconds. cluster: objects of an API server, besides those of files. lease: where several replicas share the work
-    of one. ticked: told every few seconds how many pods are kept. reviews: for `auth.kubernetes`. forwarder: for `lease.forward`.
+    clock: returns Unix seconds.
+    cluster: the API server watches, used in addition to the object files.
+    lease: the election candidate, if there are several replicas.
+    ticked: called every few seconds with the number of tracked pods.
+    reviews: the access review client for `auth.kubernetes`.
+    forwarder: the forwarding client for `lease.forward`.
+
+    Entering raises AgentError if a component cannot be started.
     """
 
     def __init__(
@@ -130,7 +136,7 @@ class QueueServer:
         self._authorizer = Authorizer(section.auth, reviews)
         self._stack = ExitStack()
         self._servers: list[HTTPServer | QueueService] = []
-        self._local = ""  # the node of the agent that this is part of
+        self._local_node = ""  # the node name, if the accountant is embedded in an agent
 
     def __enter__(self) -> Self:
         try:
@@ -157,7 +163,7 @@ class QueueServer:
             self._cluster.start()
             self._stack.callback(self._cluster.stop)
         intake.poll()
-        self._show_nodes()
+        self._update_node_check()
         self.health_checks.watch("workers", check_workers)
         self.health_checks.watch("store", lambda: Check(not self.service.store_problem, self.service.store_problem))
         if (reviews := self._reviews) is not None:
@@ -171,7 +177,10 @@ class QueueServer:
         self._stack.callback(self._worker.stop, math.inf)
 
     def drain(self) -> None:
-        """Before the end, if standbys forward: hand over the Lease, and keep serving while the Service removes this replica."""
+        """Before shutdown, release the Lease and continue forwarding until the Service removes this replica.
+
+        Does nothing unless `lease.forward` is set.
+        """
         if (lease := self._section.lease) is not None and lease.forward is not None:
             self._replica.drain()
             for server in filter(None, (self.webhook, self.api)):
@@ -183,7 +192,7 @@ class QueueServer:
         forwarding = None if forwarder is None else Forwarding(intake, forwarder.fetch_ledger)
         self._replica = replica = Replica(self.service, self._lease, forwarding=forwarding)
         replica.start()
-        self._stack.callback(replica.stop)  # once nothing listens any more
+        self._stack.callback(replica.stop)  # runs after all listeners have stopped
         if self._lease is not None:
             self.health_checks.watch("lease", replica.check)
         if forwarder is None:
@@ -200,9 +209,8 @@ class QueueServer:
         self._serve_webhook(section.webhook, health, forward)
         metrics = QueueMetrics(self.service, self.counters, standby, section.metricsNamespace).answer
         routes: dict[str, Route] = {**api.routes(), **health, "/metrics": PooledRoute(metrics, api.reads)}
-        loop = self._stack.enter_context(
-            ServingLoop(self._loop.budget)
-        )  # thousands of nodes must not delay the webhook
+        # A separate event loop, so that reports from thousands of nodes do not delay the webhook.
+        loop = self._stack.enter_context(ServingLoop(self._loop.budget))
         self._serve_api(loop, section.api, routes, api)
         if section.socket:
             access = SocketAccess(Path(section.socket), int(section.socketMode, 8), section.socketGroup or None)
@@ -211,7 +219,7 @@ class QueueServer:
         self._serve_grpc(section.grpc, questions, forward)
 
     def _reviewer(self, holder: HolderReviews | None = None) -> LoopPosting:
-        """Return a handler of reviews, for one event loop."""
+        """Return an admission review handler for use on a single event loop."""
         return ResizeWebhook(
             self.service,
             self.counters,
@@ -253,7 +261,7 @@ class QueueServer:
                 limits, guard = replace(limits, connections=QUEUE_REPORTS), self._authorizer.guard
             elif section.address not in ("127.0.0.1", "::1"):
                 raise ConfigError(
-                    "queues.api: beyond loopback clients must authenticate: set clientCA or auth.kubernetes"
+                    "queues.api: a non-loopback address requires client authentication: set clientCA or auth.kubernetes"
                 )
         if self._forwarder is not None:
             posts[REVIEW_PATH] = self._reviewer()
@@ -274,7 +282,7 @@ class QueueServer:
         authorizer = None if self._section.auth is None else self._authorizer
         self.grpc = QueueService(self._loop, questions, access, section.address, section.port, tls, authorizer, forward)
         self._listen(self.grpc)
-        self._show_health()
+        self._update_grpc_health()
 
     def _listen(self, server: HTTPServer | QueueService) -> None:
         server.start()
@@ -282,8 +290,8 @@ class QueueServer:
         self._servers.append(server)
 
     def take_local(self, report: NodeReport) -> None:
-        """A full report of the node that this runs on, whose agent is never silent while it runs."""
-        self._local = report.node
+        """Apply a full report from the embedding agent. Its node never becomes stale while the agent is running."""
+        self._local_node = report.node
         self.service.take_report(report)
 
     def _watch(self, intake: QueueIntake) -> None:
@@ -293,43 +301,43 @@ class QueueServer:
         while not self._worker.stopping.wait(min(_BATCH_SECONDS, period) if self._due.is_set() else 0):
             if self._due.wait(polled + period - time.monotonic()) and time.monotonic() < polled + period:
                 self._due.clear()
-                self._guarded(intake.poll_pods)
+                self._run_step(intake.poll_pods)
                 continue
             polled = time.monotonic()
-            self._guarded(intake.poll)
-            self._guarded(self._show_nodes)
-            self._guarded(self._show_health)
+            self._run_step(intake.poll)
+            self._run_step(self._update_node_check)
+            self._run_step(self._update_grpc_health)
             if time.monotonic() >= due:
-                self._guarded(self._tick)
-                self._guarded(lambda: self._show_sockets(sockets.recreate_missing()))
+                self._run_step(self._tick)
+                self._run_step(lambda: self._update_socket_check(sockets.recreate_missing()))
                 due = time.monotonic() + TICK_SECONDS
 
-    def _show_sockets(self, problem: str) -> None:
+    def _update_socket_check(self, problem: str) -> None:
         self.health_checks.set("sockets", Check(not problem, problem))
 
-    def _show_health(self) -> None:
-        """gRPC's health service does not ask: it must be set."""
+    def _update_grpc_health(self) -> None:
+        """Push the readiness to the gRPC health service, which does not poll."""
         if self.grpc is not None:
             self.grpc.show(ready=self.health_checks.is_ready())
 
     def _tick(self) -> None:
-        if self._local:
-            self.service.mark_alive(self._local)
+        if self._local_node:
+            self.service.mark_alive(self._local_node)
         pods = self.service.tick()
         if self._ticked is not None:
             self._ticked(pods)
 
-    def _guarded(self, step: Callable[[], None]) -> None:
+    def _run_step(self, step: Callable[[], None]) -> None:
         try:
             step()
         except Exception as error:  # noqa: BLE001 - a bug in one step must not stop the others
             _log.error("queue accounting: a step failed; it is tried again")
             self._worker.record_crash(error, TICK_SECONDS)
 
-    def _show_nodes(self) -> None:
+    def _update_node_check(self) -> None:
         """Missing nodes do not affect readiness: the webhook has its own rule for them."""
         counted, stale, missing = self.service.node_counts()
-        self.health_checks.set("nodes", Check(True, f"{counted} counted, {stale} of them silent, {missing} missing"))
+        self.health_checks.set("nodes", Check(True, f"{counted} counted, {stale} of them stale, {missing} missing"))
 
 
 def _path(text: str) -> Path | None:
@@ -337,7 +345,7 @@ def _path(text: str) -> Path | None:
 
 
 class LocalQueues:
-    """A report is taken in this process, so it is delivered when `deliver` returns."""
+    """The report sink for an accountant embedded in the agent. Delivery is synchronous."""
 
     name = "queues"
 

@@ -1,7 +1,7 @@
-"""The accountant that threads share: one lock, one clock, and what must be on disk before a resize is answered.
+"""The thread-safe wrapper of the accountant, which adds locking, a clock and persistence.
 
-The lock is held briefly, except for the first list and a change of KAI's settings, which charge all pods.
-Decoding, comparing, writing, fair shares and pages happen outside it.
+The lock is held briefly, except for the initial list and a change of KAI's settings, which recompute the charges
+of all pods. Decoding, comparing, disk writes, fair shares and page rendering happen outside the lock.
 """
 
 from __future__ import annotations
@@ -35,22 +35,24 @@ from agent.queues.scheduler.shards import Part
 log = logging.getLogger(__name__)
 
 Clock = Callable[[], float]
-_STEP = 50  # pods or pod groups that are applied under one hold of the lock
+_BATCH_SIZE = 50  # pods or pod groups applied per lock acquisition
 _YIELD_SECONDS = 0.0001  # Python's locks are not fair: without a pause the next step would overtake a waiting review
 
 
 @dataclass(frozen=True, slots=True)
 class ReviewResult:
-    """What was decided about a resize."""
+    """The result of a resize review."""
 
     answer: ResizeAnswer
-    unready: Unready | None  # why the answer may be another one once more is known
+    unready: Unready | None  # set if the result is based on incomplete state
 
 
 class AccountantService:
-    """clock: Unix seconds, since reservations outlive a restart. store: None keeps nothing.
+    """The accountant state that all server threads share.
 
-    total: what there is to divide, instead of what the nodes have.
+    clock: returns Unix seconds, because reservations outlive a restart.
+    store: persists reservations and node reports; None disables persistence.
+    total: the total cluster capacity, overriding the sum of the nodes.
     """
 
     def __init__(
@@ -64,36 +66,36 @@ class AccountantService:
         self._store = store
         self._total = total
         self._lock = threading.Lock()
-        self._taking = threading.Lock()  # objects are read one after another
+        self._objects_lock = threading.Lock()  # serializes object updates
         self._accountant = Accountant(options, clock())
-        self._keeping = threading.Lock()
-        self._calls = BoundedCalls(SLOW_SECONDS)  # a disk that hangs must not take the threads that answer
+        self._save_lock = threading.Lock()
+        self._calls = BoundedCalls(SLOW_SECONDS)  # a hung disk must not block the request threads
         self._changes = 0
-        self._viewing = threading.Lock()
-        self._views: dict[str | None, tuple[int, AccountantView]] = {}  # by the shard that was asked for
+        self._view_lock = threading.Lock()
+        self._views: dict[str | None, tuple[int, AccountantView]] = {}  # by requested shard
         self._journal: LedgerJournal | None = None
-        self._report_problem = ""  # why a node's report could not be kept
+        self._report_problem = ""  # why the last node report could not be saved
         self._unsaved: dict[str, None] = {}  # nodes whose file is outdated, least recently tried first
         if store is not None:
             self._resume(store)
 
     @property
     def options(self) -> AccountantOptions:
-        """What it was started with."""
+        """The options that the accountant was started with."""
         return self._accountant.options
 
     @property
     def store_problem(self) -> str:
-        """Why something cannot be stored; "" while all is well."""
+        """The current storage error, or "" if there is none."""
         return (self._journal.problem if self._journal is not None else "") or self._report_problem
 
     @property
     def has_objects(self) -> bool:
-        """Whether queues and pod groups were read ever."""
+        """Whether queues and pod groups have been loaded at least once."""
         return self._accountant.has_objects
 
     def close(self) -> None:
-        """Write what is still to be written. Nothing is reserved any more after it."""
+        """Flush the journal and stop its writer. No reservations can be made afterwards."""
         if self._journal is not None:
             self._journal.stop()
 
@@ -108,14 +110,14 @@ class AccountantService:
                 self._accountant.ledger_watch.begin_empty()
             self._journal = LedgerJournal(store)
             self._journal.start()
-        for report in store.load_reports():  # which may end a reservation
+        for report in store.load_reports():  # a report may release a reservation
             self._accountant.resume(report, now)
 
     def take_over(self) -> bool:
-        """Another replica has answered until now, and this one does from here on: a Lease has come to it.
+        """Rebuild the ledger after this replica has become the leader.
 
-        Whatever the API server's pods ask for beyond what reports show is reserved anew. False: those pods are not known, and
-        growth cannot be judged until they are or every reservation has ended.
+        Any requests in the API server's pods that exceed the reported allocations are reserved again. Returns False if the
+        pods are not known; upsizes then cannot be checked until they are, or until every reservation has expired.
         """
         with self._lock:
             done = self._accountant.rebuild_ledger(self._clock())
@@ -145,41 +147,48 @@ class AccountantService:
             return is_known(self._accountant, pod)
 
     def take_objects(self, objects: QueueObjects | None, pods: PodChanges | None = None) -> None:
-        """Apply the current objects, None if they are unchanged. pods: the changes of an API server's pods."""
-        with self._taking:
-            known = self._accountant.known  # which only this method sets
+        """Apply changes to objects and pods.
+
+        objects: all current objects, or None if they are unchanged.
+        pods: the pod changes from the API server.
+        """
+        with self._objects_lock:
+            known = self._accountant.known  # only this method modifies it
             changes = compare(known, known.objects if objects is None else objects)
-            # The first list is one step: a part of it would pass for the whole cluster.
-            for step, some in in_steps(changes, pods, _STEP) if self.has_objects else [(changes, pods)]:
+            # Apply the initial list in one step, or a part of it would be mistaken for the whole cluster.
+            for step, some in in_steps(changes, pods, _BATCH_SIZE) if self.has_objects else [(changes, pods)]:
                 with self._lock:
                     gone = self._accountant.take_objects(step, self._clock(), some)
                     self._changed()
                 for node in gone:
-                    self._keep_node(node)
+                    self._save_node(node)
                 time.sleep(_YIELD_SECONDS)
 
     def mark_objects_seen(self, silent_seconds: float) -> None:
-        """The API server's objects were known so many seconds ago; what was known then has been taken."""
+        """Record that the applied objects were in sync with the API server `silent_seconds` ago."""
         with self._lock:
             self._accountant.objects_seen = self._clock() - silent_seconds
 
     def take_report(self, report: NodeReport) -> Taken:
-        """A node's report. An accepted report is on disk before the answer."""
+        """Apply a node report. An accepted report is saved to disk before this returns."""
         with self._lock:
             was_stale = self._accountant.accounting.is_stale(report.node)
             taken = self._accountant.take_report(report, self._clock())
             if was_stale or taken is Taken.APPLIED:
                 self._changed()
         if taken is Taken.APPLIED:
-            self._keep_node(report.node)
+            self._save_node(report.node)
         return taken
 
     def heartbeat_seconds(self) -> float:
-        """Return the heartbeat interval to ask of agents. Never blocks."""
+        """Return the heartbeat interval that agents should use. Never blocks."""
         return self._accountant.heartbeat_seconds()
 
     def take_heartbeat(self, report: NodeReport) -> bool:
-        """Accept a report that only repeats a live node's last one. Never blocks; after False, call `take_report`."""
+        """Record a heartbeat if the report repeats a live node's last one.
+
+        Never blocks. If it returns False, call `take_report` instead.
+        """
         if not self._lock.acquire(blocking=False):
             return False
         try:
@@ -192,24 +201,24 @@ class AccountantService:
             self._lock.release()
 
     def mark_alive(self, node: str) -> None:
-        """The node lives, though it has nothing new to say."""
+        """Record a heartbeat from the node."""
         with self._lock:
             self._accountant.mark_alive(node, self._clock())
 
     def release(self, node: str) -> bool:
-        """The node is gone for good. False where it is not known."""
+        """Stop accounting for a permanently removed node. Return False if the node is unknown."""
         with self._lock:
             known = self._accountant.release(node, self._clock())
             self._changed()
-        self._keep_node(node)
+        self._save_node(node)
         return known
 
-    def _keep_node(self, node: str) -> bool:
+    def _save_node(self, node: str) -> bool:
         """Save the node's current report, or remove it. Return whether that succeeded; `tick` retries if not."""
-        with self._keeping:  # serialized, or an older report could overwrite a newer one
+        with self._save_lock:  # serialized, or an older report could overwrite a newer one
             with self._lock:
                 whole = self._accountant.report_of(node)
-            self._keep(lambda store: store.forget(node) if whole is None else store.save_report(whole))
+            self._write_store(lambda store: store.forget(node) if whole is None else store.save_report(whole))
             self._unsaved.pop(node, None)
             if self._report_problem:
                 self._unsaved[node] = None
@@ -222,26 +231,28 @@ class AccountantService:
             return len(accounting.nodes()), len(accounting.stale()), len(self._accountant.missing_nodes())
 
     def tick(self) -> int:
-        """To be called every few seconds; says how many pods are kept."""
+        """Run periodic expiry and persistence, and return the number of tracked pods. Call it every few seconds."""
         with self._lock:
             gone = self._accountant.tick(self._clock())
             self._changed()
             done = self._journal.write_ledger(self._accountant.ledger.reservations) if self._journal else None
             pods = len(self._accountant.groups)
         if done is not None:
-            with suppress(StoreError, TimeoutError):  # which the journal reports
+            with suppress(StoreError, TimeoutError):  # the journal reports these errors
                 done.result(SLOW_SECONDS)
         for node in gone:
-            self._keep_node(node)
+            self._save_node(node)
         for node in self._unsaved.copy():
-            if not self._keep_node(node):
+            if not self._save_node(node):
                 break
         return pods
 
     def begin_resize(self, old: Pod, new: Pod, *, reserve: bool = True) -> tuple[ReviewResult, Future[None] | None]:
-        """May the pod be resized; and, with a ledger, what to wait for before the answer: the growth is reserved, not yet
-        durably, and is written once `commit` is called. Where that fails, with StoreError, the reservation is taken back and the
-        resize must be refused. Resizes that are written together share what they wait for.
+        """Decide a resize, and return the result with a future for its ledger write, if there is one.
+
+        The increase is reserved in memory at once and written after `commit`; wait for the future before responding. If it
+        fails with StoreError, the reservation is rolled back and the resize must be rejected. Resizes that are written
+        together share one future.
         """
         with self._lock:
             accountant = self._accountant
@@ -255,19 +266,21 @@ class AccountantService:
             uid = uid_of(old)
             reservation = ledger.reservations.get(uid)
             if self._journal is None or reservation is None or reservation is before.reservations.get(uid):
-                return verdict, None  # some that have ended, which `tick` writes
+                return verdict, None  # only expired reservations changed; `tick` writes those
             done = self._journal.write({uid: reservation}, wake=False)
         kept, written = before.reservations.get(uid), reservation
-        done.add_done_callback(lambda future: self._written(future, uid, written, kept))
+        done.add_done_callback(lambda future: self._on_write_done(future, uid, written, kept))
         return verdict, done
 
     def commit(self) -> None:
-        """Let what resizes have reserved so far be written."""
+        """Start writing the reservations made so far."""
         if self._journal is not None:
             self._journal.wake()
 
-    def _written(self, done: Future[None], uid: str, reservation: Reservation, before: Reservation | None) -> None:
-        """Where it was not, the growth was not admitted after all. What was decided meanwhile counted it in: too careful only."""
+    def _on_write_done(
+        self, done: Future[None], uid: str, reservation: Reservation, before: Reservation | None
+    ) -> None:
+        """Roll back a reservation whose write failed. Decisions that counted it in the meantime were only conservative."""
         if done.exception() is None:
             return
         with self._lock:
@@ -277,7 +290,7 @@ class AccountantService:
                 self._changed()
 
     def resize(self, old: Pod, new: Pod, *, reserve: bool = True) -> ReviewResult:
-        """`begin_resize`, and wait until the reservation is on disk. Raises StoreError."""
+        """Decide a resize and wait until its reservation is on disk. Raises StoreError if the write fails."""
         verdict, done = self.begin_resize(old, new, reserve=reserve)
         if done is not None:
             self.commit()
@@ -285,13 +298,18 @@ class AccountantService:
         return verdict
 
     def refuse_growth(self, resizes: Iterable[tuple[Pod, Pod]]) -> Mapping[str, str]:
-        """Which pods of the agent's own manifests may not grow, and why, by "namespace/name"."""
+        """Check upsizes of the agent's manifest pods, and return the rejection messages by "namespace/name"."""
         with self._lock:
             return refuse_growth(self._accountant, resizes, self._clock())
 
     def view(self, shard: str | None = "") -> AccountantView:
-        """Everything at this moment, as the scheduler of one shard sees it; None: the cluster as one. Raises ShardError."""
-        with self._viewing:  # one computes, the others wait and share
+        """Return a snapshot of the cluster as one shard's scheduler sees it.
+
+        shard: the shard name, or None for the whole cluster.
+
+        Raises ShardError if the shard is unknown.
+        """
+        with self._view_lock:  # one computes, the others wait and share
             number, before = self._views.get(shard, (-1, None))
             with self._lock:
                 if before is not None and number == self._changes:
@@ -302,28 +320,28 @@ class AccountantService:
         return view
 
     def views(self) -> tuple[AccountantView, ...]:
-        """The whole cluster, and where it has several shards also each of them."""
+        """Return the view of the whole cluster, followed by one per shard if there are several."""
         first = self.view()
         if first.part.shard is None or (not first.part.others and len(first.shares) == len(first.part.whole.queues)):
             return (first,)
         return (self.view(None), first, *(self.view(name) for name in first.part.others))
 
     def jobs(self, part: Part | None = None, queue: str | None = None) -> list[Job]:
-        """Return the pod groups with what they hold and wait for: all, or those of one shard or one queue."""
+        """Return the jobs with their running and pending pods, optionally limited to one shard or queue."""
         with self._lock:
             taken = captured_jobs(self._accountant, queue)
         return jobs_of_capture(taken, part)
 
     def pod(self, namespace: str, name: str) -> Pod | None:
-        """A pod of the objects; None where only reports have it."""
+        """Return a pod from the files or the API server, or None if it is unknown or appears only in node reports."""
         with self._lock:
             return self._accountant.observed.named(namespace, name)
 
     def _changed(self) -> None:
         self._changes += 1
 
-    def _keep(self, write: Callable[[AccountantStore], None]) -> None:
-        """Write what a lost write of would only cost a full report."""
+    def _write_store(self, write: Callable[[AccountantStore], None]) -> None:
+        """Write a node's report file and record any error. A lost write only costs the node one full report."""
         store, problem = self._store, ""
         if store is None:
             return
@@ -332,7 +350,7 @@ class AccountantService:
         except StoreError as error:
             problem = str(error)
         except TimeoutError:
-            problem = f"{store.directory}: the disk has not answered yet"
+            problem = f"{store.directory}: timed out waiting for the disk"
         if problem and problem != self._report_problem:
             say(log, logging.ERROR, "node report not saved", error=problem)
         elif self._report_problem and not problem:
@@ -344,6 +362,6 @@ def steady_clock(
     wall: Callable[[], float] = time.time,
     elapsed: Callable[[], float] = lambda: time.clock_gettime(time.CLOCK_BOOTTIME),
 ) -> Callable[[], float]:
-    """A clock in Unix seconds, set by `wall` now and driven by `elapsed` from here on; the time a machine sleeps counts."""
+    """Return a monotonic clock in Unix seconds that starts at `wall` and advances with `elapsed`, even in suspend."""
     began = wall() - elapsed()
     return lambda: began + elapsed()

@@ -1,9 +1,9 @@
-"""What an accountant keeps on disk: its reservations, and the last report of every node.
+"""The accountant's state directory, which stores the reservations and the last report of every node.
 
-`ledger.jsonl` is a journal: a line for each reservation or its end, on disk before the resize is answered. One thread writes it.
-All that is entered while it writes is its next write, so a hundred racing resizes cost a handful of fsyncs. `nodes/` has a file
-for each node. It is replaced as a whole without fsync, since a lost one costs its node one full report. One process at a time
-uses the directory.
+`ledger.jsonl` is a journal with one line for each reservation made or released, synced before the resize is
+admitted. A single thread writes it and batches the entries queued during the previous write, so a hundred
+concurrent resizes cost a handful of fsyncs. `nodes/` has one file per node, replaced without fsync because a lost
+file only costs its node one full report. The directory is locked by one process at a time.
 """
 
 from __future__ import annotations
@@ -34,23 +34,25 @@ from agent.worker import Worker
 log = logging.getLogger(__name__)
 
 _MAX_JOURNAL = 64 * 1024 * 1024
-_TOLD = 3  # damaged lines that are named
-_AGAIN_SECONDS = 5.0  # after a write that failed
-SLOW_SECONDS = 5.0  # for a write to end; then reviews that wait for it are refused: an API server waits for 10 seconds
-_MIN_LINES = 1000  # a journal shorter than this is never written anew
-Entries = Mapping[str, Reservation | None]  # by pod UID; None: it has ended
+_MAX_LOGGED_DAMAGE = 3  # damaged lines listed in the log
+_RETRY_SECONDS = 5.0  # delay after a failed write
+SLOW_SECONDS = 5.0  # write timeout, after which waiting reviews are rejected; the API server waits 10 seconds
+_MIN_LINES = 1000  # a shorter journal is never compacted
+Entries = Mapping[str, Reservation | None]  # by pod UID; None releases the reservation
 
 
 class StoreError(AgentError):
-    """The accountant's directory cannot be used."""
+    """The accountant's state directory cannot be used."""
 
-    def __init__(self, path: Path, error: OSError | str, hint: str = "make the directory writable, with room") -> None:
+    def __init__(
+        self, path: Path, error: OSError | str, hint: str = "check that the directory is writable and has free space"
+    ) -> None:
         why = error if isinstance(error, str) else error.strerror
         super().__init__(f"{path}: {why}", hint=hint)
 
 
 class Kept(StrEnum):
-    """What was found of a journal. DAMAGED: other than by a last line that a crash has cut short."""
+    """The condition of the journal at startup. A last line truncated by a crash does not count as DAMAGED."""
 
     WHOLE = "whole"
     DAMAGED = "damaged"
@@ -59,7 +61,7 @@ class Kept(StrEnum):
 
 
 class AccountantStore:
-    """One directory. Use as a context manager; raises StoreError where another process has it."""
+    """The state directory, as a context manager. Entering raises StoreError if another process has locked it."""
 
     def __init__(self, directory: Path) -> None:
         self.directory = directory
@@ -69,15 +71,15 @@ class AccountantStore:
         self._lock = -1
         self._descriptor = -1
         self._lines = 0
-        self._most_lines = _MIN_LINES  # the journal is written anew beyond them
+        self._compact_threshold = _MIN_LINES  # the journal is compacted above this length
         self._written: dict[str, Reservation] = {}
 
     def __enter__(self) -> Self:
-        self._hold()
+        self._acquire_lock()
         return self
 
-    def _hold(self) -> None:
-        """Make the directory and take its lock. Raises StoreError."""
+    def _acquire_lock(self) -> None:
+        """Create and lock the directory. Raises StoreError on failure."""
         lock = -1
         try:
             self._nodes.mkdir(mode=0o750, parents=True, exist_ok=True)
@@ -87,8 +89,8 @@ class AccountantStore:
             if lock >= 0:
                 os.close(lock)
             if isinstance(error, BlockingIOError):
-                hint = "with the reservation ledger one accountant answers; give each its own directory only without it"
-                raise StoreError(self.directory, "another accountant has this directory", hint) from error
+                hint = "run only one accountant when the reservation ledger is enabled; without it, use one directory per accountant"
+                raise StoreError(self.directory, "the directory is in use by another accountant", hint) from error
             raise StoreError(self.directory, error) from error
         if self._lock >= 0:
             os.close(self._lock)
@@ -102,7 +104,7 @@ class AccountantStore:
                 os.close(descriptor)
 
     def load_ledger(self) -> tuple[Ledger, Kept]:
-        """The reservations, and whether they are all. Raises StoreError where the journal cannot be read or written."""
+        """Load the ledger and return it with the journal's condition. Raises StoreError on an I/O error."""
         found, damage, kept = dict[str, Reservation](), list[str](), Kept.NONE
         try:
             if self._journal.exists():
@@ -111,24 +113,24 @@ class AccountantStore:
                 content = read_journal(data[:_MAX_JOURNAL])
                 found, damage = dict(content.found), list(content.damage)
                 if len(data) > _MAX_JOURNAL:
-                    damage.append(f"there is more than {_MAX_JOURNAL} bytes")
+                    damage.append(f"the file is larger than {_MAX_JOURNAL} bytes")
                 kept = Kept.NEWER if content.newer_schema else Kept.DAMAGED if damage else Kept.WHOLE
-                if content.torn and not damage:  # the write that a crash cut short was never confirmed
+                if content.torn and not damage:  # a write truncated by a crash was never acknowledged
                     say(log, logging.WARNING, "truncated last ledger line ignored", file=self._journal)
             if kept is Kept.NEWER:
-                aside = self._journal.rename(self._aside(kept))
+                aside = self._journal.rename(self._backup_path(kept))
                 facts = {"schema": content.newer_schema, "supported": SCHEMA, "kept_as": aside}
-                hint = "its reservations are unknown, so growth is not checked until they have ended; see failOpen"
+                hint = "its reservations are unknown, so upsizes are not checked until they have expired; see failOpen"
                 say(log, logging.ERROR, "ledger written by a newer version", file=self._journal, **facts, hint=hint)
             elif damage:
-                aside = self._journal.rename(self._aside(kept))
-                more = f", and {len(damage) - _TOLD} more" if len(damage) > _TOLD else ""
+                aside = self._journal.rename(self._backup_path(kept))
+                more = f", and {len(damage) - _MAX_LOGGED_DAMAGE} more" if len(damage) > _MAX_LOGGED_DAMAGE else ""
                 say(
                     log,
                     logging.ERROR,
                     "ledger damaged",
                     file=self._journal,
-                    error="; ".join(damage[:_TOLD]) + more,
+                    error="; ".join(damage[:_MAX_LOGGED_DAMAGE]) + more,
                     kept_as=aside,
                 )
             self._written = dict(found)
@@ -142,32 +144,32 @@ class AccountantStore:
         times = [-inf]
         for kept in (Kept.DAMAGED, Kept.NEWER):
             with contextlib.suppress(FileNotFoundError):
-                times.append(self._aside(kept).stat().st_ctime)  # which the rename has set
+                times.append(self._backup_path(kept).stat().st_ctime)  # set by the rename
         return max(0.0, time.time() - max(times))
 
-    def _aside(self, kept: Kept) -> Path:
+    def _backup_path(self, kept: Kept) -> Path:
         return self._journal.with_name(f"ledger.jsonl.{kept}")
 
     @property
     def reservations(self) -> Mapping[str, Reservation]:
-        """What is on disk."""
+        """The reservations that are on disk."""
         return self._written
 
     def save(self, changed: Mapping[str, Reservation | None]) -> None:
-        """Make reservations, or the end of some, durable together. Raises StoreError; then none of them is on disk."""
+        """Append and sync a batch of reservation changes. Raises StoreError, in which case none of them is saved."""
         if not changed:
             return
-        self.mend()
+        self.repair()
         try:
             text = b"".join(encode_line(uid, each) for uid, each in changed.items())
             before = os.fstat(self._descriptor).st_size
             try:
                 if os.write(self._descriptor, text) != len(text):
-                    raise StoreError(self._journal, "cut short: the disk is full")
+                    raise StoreError(self._journal, "short write: the disk is full")
                 os.fdatasync(self._descriptor)
             except (OSError, StoreError):
                 with contextlib.suppress(OSError):
-                    os.ftruncate(self._descriptor, before)  # or the next line would be glued to half of this one
+                    os.ftruncate(self._descriptor, before)  # otherwise the next line would follow a partial one
                 raise
         except OSError as error:
             raise StoreError(self._journal, error) from error
@@ -177,31 +179,31 @@ class AccountantStore:
                 self._written.pop(uid, None)
             else:
                 self._written[uid] = each
-        if self._lines > self._most_lines:
-            self._shorten()
+        if self._lines > self._compact_threshold:
+            self._compact()
 
-    def mend(self) -> None:
-        """Write the journal anew if its file was removed or replaced. Raises StoreError if the directory cannot be used."""
+    def repair(self) -> None:
+        """Rewrite the journal if its file was removed or replaced. Raises StoreError if the directory is unusable."""
         if not _is_open(self._lock_path, self._lock):
-            self._hold()
+            self._acquire_lock()
         if _is_open(self._journal, self._descriptor):
             return
         self.rewrite()
         say(log, logging.ERROR, "ledger removed or replaced while in use, and rewritten", file=self._journal)
 
     def rewrite(self) -> None:
-        """Write the journal anew. Raises StoreError; then the one before stays in use."""
+        """Rewrite the journal. Raises StoreError, in which case the previous file stays in use."""
         try:
             self._rewrite()
         except OSError as error:
             raise StoreError(self._journal, error) from error
 
-    def _shorten(self) -> None:
-        """Write the journal anew. It need not be shorter: where that fails it is tried again after some more lines."""
+    def _compact(self) -> None:
+        """Compact the journal. A failure is logged, and compaction is retried after more lines are written."""
         try:
             self._rewrite()
         except OSError as error:
-            self._most_lines = self._lines + _MIN_LINES
+            self._compact_threshold = self._lines + _MIN_LINES
             say(log, logging.WARNING, "ledger not compacted", file=self._journal, error=error.strerror)
 
     def _rewrite(self) -> None:
@@ -221,10 +223,10 @@ class AccountantStore:
         if self._descriptor >= 0:
             os.close(self._descriptor)
         self._descriptor, self._lines = descriptor, len(self._written)
-        self._most_lines = _MIN_LINES + 4 * self._lines
+        self._compact_threshold = _MIN_LINES + 4 * self._lines
 
     def save_report(self, report: NodeReport) -> None:
-        """Keep a node's full report. Raises StoreError."""
+        """Save a node's full report. Raises StoreError on failure."""
         path = self._path(report.node)
         new = path.with_suffix(".new")
         try:
@@ -235,14 +237,14 @@ class AccountantStore:
             raise StoreError(path, error) from error
 
     def forget(self, node: str) -> None:
-        """The node is gone. Raises StoreError."""
+        """Delete a node's saved report. Raises StoreError on failure."""
         try:
             self._path(node).unlink(missing_ok=True)
         except OSError as error:
             raise StoreError(self._path(node), error) from error
 
     def load_reports(self) -> Iterator[NodeReport]:
-        """Every node's report that can be read; the others are logged, their nodes will send full ones."""
+        """Yield the saved node reports. Unreadable ones are logged and skipped; their nodes resend a full report."""
         for path in sorted(self._nodes.glob("*.json")):
             try:
                 yield decode_report(path.read_bytes())
@@ -250,7 +252,7 @@ class AccountantStore:
                 say(log, logging.WARNING, "saved node report ignored", file=path, error=error)
 
     def _path(self, node: str) -> Path:
-        """A node's name never becomes a path."""
+        """Return the path of a node's report. The name is hashed so that it is never interpreted as a path."""
         return self._nodes / f"{hashlib.sha256(node.encode()).hexdigest()[:32]}.json"
 
 
@@ -261,7 +263,7 @@ def _discard(partial: Path) -> None:
 
 
 def _is_open(path: Path, descriptor: int) -> bool:
-    """Whether the descriptor is of the file that has this path now."""
+    """Return whether the descriptor refers to the file that is currently at this path."""
     try:
         return descriptor >= 0 and os.path.samestat(path.stat(), os.fstat(descriptor))
     except OSError:
@@ -278,122 +280,124 @@ def _sync_directory(directory: Path) -> None:
 
 @dataclass(frozen=True, slots=True)
 class _Batch:
-    """What goes to the disk together, and the future of those who wait for it."""
+    """A batch of journal entries that are written together, and the future that their callers wait for."""
 
     entries: dict[str, Reservation | None] = field(default_factory=dict)
     done: Future[None] = field(default_factory=Future)
 
 
 class LedgerJournal:
-    """The only writer of a store's journal between `start` and `stop`.
+    """The single writer of a store's journal, active between `start` and `stop`.
 
-    problem: why nothing can be written now, "" while all is well. It is logged when it begins and when it ends. The journal tries
-    again by itself, since reviews may have gone to another replica meanwhile.
+    Write errors are logged when they start and when they clear. The writer retries automatically, because reviews may
+    have moved to another replica in the meantime and would not trigger a write.
     """
 
     def __init__(self, store: AccountantStore) -> None:
         self._store = store
-        self._guard = threading.RLock()  # `write_ledger` writes
-        self._batch: _Batch | None = None  # the next one
-        self._wanted = threading.Event()
-        # what is on disk once all that is entered is written
-        self._kept: dict[str, Reservation] = dict(store.reservations)
+        self._guard = threading.RLock()  # reentrant because `write_ledger` calls `write`
+        self._batch: _Batch | None = None  # the next batch to write
+        self._wakeup = threading.Event()
+        # the contents of the journal once all queued entries are written
+        self._expected: dict[str, Reservation] = dict(store.reservations)
         self._stopping = False
         self._problem = ""
         self._writing_since: float | None = None
-        self._worker = Worker("ledger", self._run, self._wanted.set)
+        self._worker = Worker("ledger", self._run, self._wakeup.set)
 
     @property
     def problem(self) -> str:
-        """As above; also of a write that has not ended."""
+        """The current write error or timeout, or "" if there is none."""
         since = self._writing_since
         slow = since is not None and time.monotonic() - since > SLOW_SECONDS
-        return self._problem or (f"{self._store.directory}: the disk has not answered yet" if slow else "")
+        return self._problem or (f"{self._store.directory}: timed out waiting for the disk" if slow else "")
 
     def start(self) -> None:
-        """Begin to write."""
+        """Start the writer thread."""
         self._worker.start()
 
     def stop(self) -> None:
-        """Write what is entered and end. A disk that hangs is not waited for without end."""
+        """Flush the queued entries and stop the writer, waiting at most SLOW_SECONDS for a hung disk."""
         with self._guard:
             self._stopping = True
         self._worker.stop(SLOW_SECONDS)
 
     def write(self, entries: Entries, *, wake: bool = True) -> Future[None]:
-        """Done once the entries are on disk; fails with StoreError where they are not. Later entries of a pod win.
+        """Queue entries, and return a future that completes when they are on disk or fails with StoreError.
 
-        Those of one write share one future. wake: False leaves the writer asleep until `wake`, as more may come.
+        A later entry for a pod replaces an earlier one. All entries of a batch share one future.
+
+        wake: False defers the write until `wake` is called, so that more entries can join the batch.
         """
         with self._guard:
             if self._stopping:
-                refused: Future[None] = Future()
-                refused.set_exception(StoreError(self._store.directory, "the accountant is ending"))
-                return refused
+                failed: Future[None] = Future()
+                failed.set_exception(StoreError(self._store.directory, "the accountant is shutting down"))
+                return failed
             for uid, each in entries.items():
                 if each is None:
-                    self._kept.pop(uid, None)
+                    self._expected.pop(uid, None)
                 else:
-                    self._kept[uid] = each
+                    self._expected[uid] = each
             if (batch := self._batch) is None:
                 batch = self._batch = _Batch()
-                batch.done.set_running_or_notify_cancel()  # who waits may be gone, and cannot take the write back
+                batch.done.set_running_or_notify_cancel()  # a caller that disconnects must not cancel the write
             batch.entries.update(entries)
         if wake:
             self.wake()
         return batch.done
 
     def wake(self) -> None:
-        """Let everything be written that was entered so far."""
-        self._wanted.set()
+        """Start writing all queued entries."""
+        self._wakeup.set()
 
     def write_ledger(self, reservations: Mapping[str, Reservation]) -> Future[None] | None:
-        """Whatever is different from this ledger; None where nothing is."""
+        """Queue the differences between these reservations and the journal. Return None if there are none."""
         with self._guard:
             changed: dict[str, Reservation | None] = {
-                uid: each for uid, each in reservations.items() if self._kept.get(uid) is not each
+                uid: each for uid, each in reservations.items() if self._expected.get(uid) is not each
             }
-            changed.update(dict.fromkeys(self._kept.keys() - reservations.keys()))
+            changed.update(dict.fromkeys(self._expected.keys() - reservations.keys()))
             return self.write(changed) if changed else None
 
     def _run(self) -> None:
-        while (batch := self._next()) is not None:
+        while (batch := self._next_batch()) is not None:
             self._writing_since = time.monotonic()
             try:
                 self._store.save(batch.entries)
             except Exception as error:  # noqa: BLE001 - reviews wait for the result, whatever failed
                 with self._guard:
-                    self._kept = dict(self._store.reservations)  # the next whole ledger brings what is missing
-                self._report(str(error))
+                    self._expected = dict(self._store.reservations)  # the next `write_ledger` adds the lost entries
+                self._set_problem(str(error))
                 batch.done.set_exception(error)
             else:
-                self._report("")
+                self._set_problem("")
                 batch.done.set_result(None)
             self._writing_since = None
 
-    def _report(self, problem: str) -> None:
+    def _set_problem(self, problem: str) -> None:
         if problem and not self._problem:
             say(log, logging.ERROR, "reservations cannot be stored, so no pod may grow", error=problem)
         elif self._problem and not problem:
             log.info("reservations are stored again")
         self._problem = problem
 
-    def _try_again(self) -> None:
-        """While nothing can be written: whether a whole new journal can."""
+    def _try_recover(self) -> None:
+        """Try to recover from a write error by rewriting the journal."""
         with contextlib.suppress(StoreError):
-            self._store.mend()
+            self._store.repair()
             self._store.rewrite()
-            self._report("")
+            self._set_problem("")
 
-    def _next(self) -> _Batch | None:
-        """Everything that is entered, once it is wanted; None at the end."""
+    def _next_batch(self) -> _Batch | None:
+        """Wait for a wakeup and return the next batch, or None at shutdown."""
         while True:
-            if not self._wanted.wait(_AGAIN_SECONDS if self._problem else None):
-                self._try_again()
+            if not self._wakeup.wait(_RETRY_SECONDS if self._problem else None):
+                self._try_recover()
                 continue
             with self._guard:
                 if not self._stopping:
-                    self._wanted.clear()
+                    self._wakeup.clear()
                 if (batch := self._batch) is not None or self._stopping:
                     self._batch = None
                     return batch

@@ -1,7 +1,7 @@
-"""The validating webhook for `pods/resize`: AdmissionReview in, the accountant's answer out.
+"""The validating admission webhook for `pods/resize`.
 
-A review is decided on the event loop: it takes about a millisecond, and in one thread no two resizes race. It waits only for
-its reservation to reach the disk. Reviews that come together share that write.
+Reviews are decided on the event loop: each takes about a millisecond, and a single thread prevents races between
+resizes. A review waits only for its reservation to reach the disk, and concurrent reviews share that write.
 """
 
 from __future__ import annotations
@@ -44,20 +44,21 @@ JSON = "application/json"
 _FORWARDING_THREADS = 16
 _NO_HOLDER = "the leading replica of the queue accountant is unavailable"
 
-# what depends on charges and reservations, of which only the replica that answers knows enough
-JUDGED = frozenset({ResizeReason.FITS, ResizeReason.REJECTED, ResizeReason.LEDGER_FULL})
+# Results that depend on charges and reservations, which only the leader knows in full.
+LEADER_ONLY_REASONS = frozenset({ResizeReason.FITS, ResizeReason.REJECTED, ResizeReason.LEDGER_FULL})
 
-# An API server keeps a connection of its own for every review under way, and idle ones for 90 seconds (Go's transport): it
-# should be the one that closes them. A body that is cut off is answered before the API server gives up.
+# The API server opens one connection per concurrent review and closes idle ones after 90 seconds (Go's transport), so
+# the idle timeout here is longer. The body timeout is short enough to respond before the API server gives up.
 WEBHOOK_LIMITS = Limits(connections=WEBHOOK, idle_seconds=120.0, body_seconds=3.0, large_bodies=16)
 
 
 class ResizeWebhook:
-    """fail_open: what cannot be judged yet, or read, is admitted with a warning, as KAI does; False rejects growth then.
+    """The handler of AdmissionReview requests for pod resizes.
 
-    standby: why another replica is to be asked, "" where this one is. One that is not to be asked judges no growth.
-    ask_holder: how a standby forwards a review; returns None if this replica has become the holder, or raises StandbyError.
-    known_pods_only: do not check or reserve growth for a pod that the API server's watch does not have.
+    fail_open: if a resize cannot be checked or decoded, admit it with a warning, as KAI does; False rejects it.
+    standby: returns why this replica is a standby, or "" if it is the leader. A standby does not check upsizes.
+    ask_holder: forwards a review to the leader; returns None if this replica has become the leader, or raises StandbyError.
+    known_pods_only: do not check or reserve an upsize for a pod that the API server watch has not seen.
     """
 
     def __init__(
@@ -76,14 +77,14 @@ class ResizeWebhook:
         self._counters = counters
         self._fail_open = fail_open
         self._standby = standby
-        self._commits = _Commits(service.commit)
+        self._commits = _CommitWaiter(service.commit)
 
     def posting(self) -> LoopPosting:
-        """For an HTTPServer, under PATH."""
+        """Return the POST handler to register under PATH."""
         return LoopPosting(self.answer, MAX_BYTES)
 
     async def answer(self, request: Request) -> Response:
-        """One review. A body that is none gets 400: without its uid there is nothing to answer to."""
+        """Handle one AdmissionReview. An undecodable body gets HTTP 400, because a response needs the review's UID."""
         begin = time.perf_counter()
         try:
             review = decode_review(request.body)
@@ -97,15 +98,15 @@ class ResizeWebhook:
             try:
                 if (forwarded := await self._ask_holder(request)) is not None:
                     return forwarded  # the holder has counted and logged it
-            except StandbyError:  # the log and /readyz have the details, which name replicas and their addresses
+            except StandbyError:  # the details name replicas and addresses, so only the log and /readyz show them
                 answer = self._unavailable(f"{review.namespace}/{review.name}", _NO_HOLDER)
             else:
                 answer, reason = await self._decide(review)
         self._count("admitted" if answer.allowed else "rejected", reason)
-        self._tell(review, answer, reason)
+        self._log_rejection(review, answer, reason)
         body = encode_answer(review.uid, answer, review.version)
         self._counters.observe(REVIEW_SECONDS, time.perf_counter() - begin)
-        # the next review may reach a replica that can judge
+        # close the connection, so that the next review may reach a replica that can check it
         last = reason in (STANDBY, UNREADY) or (self._ask_holder is None and bool(self._standby()))
         return Response(body, JSON, last=last)
 
@@ -115,10 +116,10 @@ class ResizeWebhook:
         try:
             old, new = reviewed_pods(review)
         except ReviewedPodError as error:
-            return self._unjudged(f"{review.namespace}/{review.name}", str(error), 400, "BadRequest"), UNREADABLE
+            return self._unchecked(f"{review.namespace}/{review.name}", str(error), 400, "BadRequest"), UNREADABLE
         if not old.status.phase:
             text = "the review is not complete: oldObject has no status.phase"
-            return self._unjudged(old.namespaced_name, text, 400, "BadRequest"), UNREADABLE
+            return self._unchecked(old.namespaced_name, text, 400, "BadRequest"), UNREADABLE
         why = self._standby()
         unknown = self._known_pods_only and not self._service.is_known(old)
         try:
@@ -127,37 +128,37 @@ class ResizeWebhook:
                 async with asyncio.timeout(SLOW_SECONDS):
                     await self._commits.wait(durable)
         except (StoreError, TimeoutError):
-            # Without its reservation this growth could be given away a second time: open or not, it must wait.
+            # Reject even with failOpen: without a reservation, the same quota could be admitted twice.
             text = (
                 f"resize rejected: pod {old.namespaced_name}: the reservation ledger cannot be written; try again later"
             )
             return AdmissionAnswer(False, text, 500, "InternalError"), LEDGER_WRITE
-        why = why or self._standby()  # asked again: the disk may have taken its time
+        why = why or self._standby()  # check again: leadership may have expired during the write
         # the holder may know a pod group that a standby has not seen yet
         no_group = verdict.answer.reason is ResizeReason.POD_GROUP_NOT_FOUND and bool(verdict.answer.delta)
-        if why and (verdict.answer.reason in JUDGED or (no_group and self._ask_holder is not None)):
+        if why and (verdict.answer.reason in LEADER_ONLY_REASONS or (no_group and self._ask_holder is not None)):
             return self._unavailable(old.namespaced_name, why), STANDBY
-        if unknown and (verdict.answer.reason in JUDGED or no_group):
+        if unknown and (verdict.answer.reason in LEADER_ONLY_REASONS or no_group):
             return self._unavailable(old.namespaced_name, Unready.POD_UNKNOWN.value), UNREADY
         if verdict.answer.allowed and verdict.unready is not None:
             return self._unavailable(old.namespaced_name, verdict.unready.value), UNREADY
-        return _answer(verdict), verdict.answer.reason.name
+        return _admission_response(verdict), verdict.answer.reason.name
 
     def _unavailable(self, pod: str, why: str) -> AdmissionAnswer:
-        return replace(self._unjudged(pod, why, 503, "ServiceUnavailable"), retry_seconds=1)
+        return replace(self._unchecked(pod, why, 503, "ServiceUnavailable"), retry_seconds=1)
 
-    def _unjudged(self, pod: str, why: str, code: int, reason: str) -> AdmissionAnswer:
+    def _unchecked(self, pod: str, why: str, code: int, reason: str) -> AdmissionAnswer:
         if self._fail_open:
-            return AdmissionAnswer(True, warnings=[f"pinfold: admitted without a check of its queues: {why}"])
+            return AdmissionAnswer(True, warnings=[f"pinfold: admitted without a queue quota check: {why}"])
         return AdmissionAnswer(
-            False, f"resize rejected: pod {pod}: cannot be judged: {why}; try again later", code, reason
+            False, f"resize rejected: pod {pod}: cannot be checked: {why}; try again later", code, reason
         )
 
     def _count(self, answer: str, reason: str) -> None:
         self._counters.add(REVIEWS, answer=answer, reason=reason)
 
-    def _tell(self, review: AdmissionRequest, answer: AdmissionAnswer, reason: str) -> None:
-        """Log rejections: people ask about them, and admissions would fill a log. The journal reports its own trouble once."""
+    def _log_rejection(self, review: AdmissionRequest, answer: AdmissionAnswer, reason: str) -> None:
+        """Log a rejected resize. Admissions would fill the log, and the journal logs its own write errors."""
         if not answer.allowed and reason != LEDGER_WRITE:
             say(
                 log,
@@ -169,8 +170,11 @@ class ResizeWebhook:
             )
 
 
-class _Commits:
-    """Waits on the event loop for writes that several reviews share. begin: lets what is entered so far be written."""
+class _CommitWaiter:
+    """A helper that waits on the event loop for ledger writes that several reviews share.
+
+    begin: starts writing the queued entries.
+    """
 
     def __init__(self, begin: Callable[[], None]) -> None:
         self._begin = begin
@@ -178,14 +182,14 @@ class _Commits:
         self._waiting: asyncio.Future[None] | None = None
 
     async def wait(self, done: Future[None]) -> None:
-        """Wait until it is done; raises what has failed. The write begins after all that the loop has at hand now."""
+        """Wait for a write and raise its error, if any. The write starts after the loop's ready callbacks have run."""
         if self._waiting is None or self._done is not done:
             self._done, self._waiting = done, asyncio.wrap_future(done)
             asyncio.get_running_loop().call_soon(self._begin)
-        await asyncio.shield(self._waiting)  # a client that leaves takes nothing from the others
+        await asyncio.shield(self._waiting)  # one client's disconnect must not cancel the others
 
 
-def _answer(verdict: ReviewResult) -> AdmissionAnswer:
+def _admission_response(verdict: ReviewResult) -> AdmissionAnswer:
     found = verdict.answer
     audit = {"reason": found.reason.name}
     if found.group is not None:
@@ -194,14 +198,14 @@ def _answer(verdict: ReviewResult) -> AdmissionAnswer:
 
 
 class HolderReviews:
-    """A standby's way to the holder for reviews, in threads of its own so that no query delays one."""
+    """A forwarder of reviews from a standby to the leader, with dedicated threads so that queries cannot delay it."""
 
     def __init__(self, forward: Forward) -> None:
         self._forward = forward
         self.threads = ThreadPoolExecutor(_FORWARDING_THREADS, "forward-reviews")
 
     async def ask(self, request: Request) -> Response | None:
-        """See `ResizeWebhook`."""
+        """Forward a review, and return the leader's response or None if this replica has become the leader."""
         arguments = replace(request, path=REVIEW_PATH), time.monotonic() + WAIT_SECONDS, WAIT_SECONDS
         try:
             async with asyncio.timeout(2 * WAIT_SECONDS):  # below the shipped webhook's timeoutSeconds

@@ -1,4 +1,4 @@
-"""`pinfold queues`: queue accounting on files, or the answers of an accountant (`--server`)."""
+"""The `pinfold queues` commands, which evaluate object files locally or query an accountant (`--server`)."""
 
 from __future__ import annotations
 
@@ -64,39 +64,73 @@ from agent.queues.scheduler.snapshot import Snapshot, take_snapshot
 _F = TypeVar("_F", bound=Callable[..., Any])
 _RULES = (
     click.argument("files", nargs=-1, metavar="[FILE...]"),
-    click.option("-f", "--filename", "more", multiple=True, metavar="FILE", help="As FILE, as kubectl has it."),
     click.option(
-        "--kubeconfig", type=click.Path(path_type=Path), metavar="FILE", help="Read the cluster of this kubeconfig."
+        "-f", "--filename", "more", multiple=True, metavar="FILE", help="Read objects from FILE, as with kubectl -f."
     ),
-    click.option("--shard", default="", metavar="NAME", help="The SchedulingShard to look at [default]."),
-    click.option("--total", help="What there is to divide, such as cpu=64,memory=512Gi,gpu=8 [sum of the nodes]."),
-    click.option("--profile", type=click.Choice([each.value for each in Profile]), default="0.18", help="KAI release."),
+    click.option(
+        "--kubeconfig",
+        type=click.Path(path_type=Path),
+        metavar="FILE",
+        help="Read objects from the cluster in this kubeconfig.",
+    ),
+    click.option(
+        "--shard", default="", metavar="NAME", help="SchedulingShard to evaluate; the default shard if omitted."
+    ),
+    click.option(
+        "--total", help="Total cluster capacity, such as cpu=64,memory=512Gi,gpu=8. Defaults to the sum of the nodes."
+    ),
+    click.option(
+        "--profile",
+        type=click.Choice([each.value for each in Profile]),
+        default="0.18",
+        help="KAI-Scheduler release whose rules to apply.",
+    ),
     click.option("--k-value", type=float, default=1.0, help="Weight of past usage in fair shares; needs --usage."),
     click.option(
-        "--usage", type=click.Path(path_type=Path), metavar="FILE", help="Past usage by queue: a QueueUsage document."
+        "--usage",
+        type=click.Path(path_type=Path),
+        metavar="FILE",
+        help="File with past usage by queue (a QueueUsage document).",
     ),
     click.option(
-        "--quota-by-priority", is_flag=True, help="Grant quotas in priority order if they exceed the capacity."
+        "--quota-by-priority",
+        is_flag=True,
+        help="Assign deserved quotas in priority order if they exceed the capacity.",
     ),
     output_option(),
 )
 _RECLAIM = (
-    click.option("--in-quota-priority", is_flag=True, help="KAI's queuePriorityInQuotaReclaim."),
-    click.option("--saturation-multiplier", type=float, default=1.0, help="KAI's relcaimerSaturationMultiplier."),
-    click.option("--forbid-take-back", is_flag=True, help="Refuse what victims could undo at once."),
+    click.option(
+        "--in-quota-priority",
+        is_flag=True,
+        help="Let higher-priority queues reclaim from queues that are within their quota (KAI's queuePriorityInQuotaReclaim).",
+    ),
+    click.option(
+        "--saturation-multiplier",
+        type=float,
+        default=1.0,
+        help="Factor applied to the reclaiming queue's saturation; higher values reclaim less (KAI's relcaimerSaturationMultiplier).",
+    ),
+    click.option(
+        "--forbid-take-back",
+        is_flag=True,
+        help="Reject a reclaim if its victims could immediately reclaim the resources back.",
+    ),
 )
 
 
 def server_options(function: _F) -> _F:
-    """`--server` and its certificates; `asked_server` reads them."""
+    """Add `--server` and its credential options to a command. `asked_server` parses them."""
     file = click.Path(path_type=Path)
     decorated: Any = function
     for option in (
         click.option("--token-file", type=file, help="File with a bearer token for an https server."),
-        click.option("--client-key", type=file, help="Key of the client's certificate, PEM."),
-        click.option("--client-cert", type=file, help="Certificate to show to an https server, PEM."),
-        click.option("--server-ca", type=file, help="CA of an https server, PEM [the system's]."),
-        click.option("--server", metavar="URL|SOCKET", help="Ask an accountant instead of reading files."),
+        click.option("--client-key", type=file, help="Private key of the client certificate (PEM)."),
+        click.option("--client-cert", type=file, help="Client certificate for an https server (PEM)."),
+        click.option(
+            "--server-ca", type=file, help="CA certificate of an https server (PEM). Defaults to the system CAs."
+        ),
+        click.option("--server", metavar="URL|SOCKET", help="Query a running accountant instead of reading files."),
     ):
         decorated = option(decorated)
     found: _F = decorated
@@ -104,58 +138,63 @@ def server_options(function: _F) -> _F:
 
 
 def asked_server(values: Mapping[str, Any]) -> tuple[ServerAddress | None, dict[str, Any]]:
-    """Which server a command line asks, None for files, and the other parameters."""
+    """Return the address given with `--server`, or None without it, and the remaining command parameters."""
     left = dict(values)
     server, *files = (left.pop(name) for name in ("server", "server_ca", "client_cert", "client_key", "token_file"))
     return None if server is None else ServerAddress(server, *files), left
 
 
 def show_answer(text: str, output: str) -> dict[str, Any]:
-    """Print an answer that was asked for with output=both, as text or JSON, and return its JSON. Raises QueueServerError."""
+    """Print a response requested with output=both as text or JSON, and return its JSON document.
+
+    Raises QueueServerError if the response is malformed.
+    """
     try:
         document = json.loads(text)
         answer, shown = document["answer"], document["text"]
     except (ValueError, KeyError, TypeError) as error:
-        raise QueueServerError("the server does not speak as an accountant of this version does") from error
+        raise QueueServerError("unexpected response: the server is not an accountant of this version") from error
     click.echo(shown if output == "text" else structured(output, answer), nl=output != "text")
     return answer if isinstance(answer, dict) else {}
 
 
 @dataclass(frozen=True, slots=True)
 class Subject:
-    """What a queue command is about, and how it shows its answer."""
+    """The inputs, options and output format that all queue commands share."""
 
     files: tuple[str, ...]  # "-" is standard input
-    total: ResourceQuantities | None  # what there is to divide, None for what the nodes have
+    total: ResourceQuantities | None  # total cluster capacity; None to sum the nodes
     options: QueueOptions
     output: str  # "text" or "json"
-    client: QueueClient | None  # of the accountant that is to be asked instead, None for files
-    given: frozenset[str] = frozenset()  # options of the command line, which KAI's own settings leave alone
-    shard: str = ""  # the SchedulingShard that is asked for
-    kubeconfig: Path | None = None  # of the cluster whose objects are read too
+    client: QueueClient | None  # set with --server; None when reading files
+    given: frozenset[str] = frozenset()  # options set on the command line, which override KAI's settings
+    shard: str = ""  # the requested SchedulingShard
+    kubeconfig: Path | None = None  # also read objects from this cluster
     usage: Path | None = None  # a QueueUsage file; its entries override those in `files`
 
     def objects(self) -> QueueObjects:
-        """Everything in the files and the cluster."""
+        """Read all objects from the files and the cluster."""
         parts = [part for name in self.files for part in _read(name)]
         if self.kubeconfig is not None:
             parts.append(importlib.import_module("agent.accountant.cluster").read_cluster(self.kubeconfig))
         elif not self.files:
-            raise click.UsageError("give files with the objects, --kubeconfig or --server")
+            raise click.UsageError("specify object files, --kubeconfig or --server")
         objects = joined(parts)
         if self.usage is None:
             return objects
         return replace(objects, usage={**objects.usage, **_read_usage(self.usage, objects)})
 
     def read(self, job: str = "") -> QueueFiles:
-        """The moment that the objects show, and the options that hold for it. job: its shard is shown where none is asked for.
+        """Read the objects, and return their snapshot with the effective options.
 
-        Raises BadInputError where nothing in them matters to queues.
+        job: if no shard was requested, use this job's shard.
+
+        Raises BadInputError if the input has no queue-related objects.
         """
         objects = self.objects()
         if not any((objects.queues, objects.pods, objects.pod_groups, objects.nodes, objects.problems)):
             hint = (
-                "give the output of kubectl get queues.scheduling.run.ai,podgroups.scheduling.run.ai,priorityclasses,pods,nodes,"
+                "pass the output of kubectl get queues.scheduling.run.ai,podgroups.scheduling.run.ai,priorityclasses,pods,nodes,"
                 "schedulingshards,configs.kai.scheduler,topologies.kai.scheduler -A -o json"
             )
             others = "".join(f"; {each}" for each in (*objects.others, *objects.gaps))
@@ -166,7 +205,7 @@ class Subject:
         return QueueFiles(objects, take_snapshot(narrowed(objects, part), options, self.total, part), options)
 
     def flags(self) -> dict[str, object]:
-        """The switches of the command line, as an accountant takes them with a question."""
+        """Return the command-line options that are sent to an accountant with a request."""
         flags = {
             "queuePriorityInQuotaReclaim": self.options.queue_priority_in_quota_reclaim,
             "forbidTakeBack": self.options.forbid_take_back,
@@ -175,7 +214,10 @@ class Subject:
         return {name: given for name, given in flags.items() if given}
 
     def show(self, part: Part, encoded: Callable[[], object], lines: Callable[[], Iterable[str]]) -> None:
-        """Print an answer in the form that is asked for. part: the shard that it is about."""
+        """Print a result in the requested output format.
+
+        part: the shard that the result applies to.
+        """
         if self.output == "text":
             show(self.output, None, map(visible, (*part_lines(part), *lines())))
             return
@@ -183,40 +225,41 @@ class Subject:
         show(self.output, {**encode_part(part), **document} if isinstance(document, dict) else document, ())
 
     def show_answer(self, text: str) -> dict[str, Any]:
-        """Print an accountant's answer in that form, and return it as an object."""
+        """Print an accountant's response in the requested output format, and return its JSON document."""
         return show_answer(text, self.output)
 
 
 @dataclass(frozen=True, slots=True)
 class QueueFiles:
-    """What the files of a command say."""
+    """The objects that a command read, with their snapshot and the effective options."""
 
     objects: QueueObjects
     snapshot: Snapshot
     options: QueueOptions
 
     def status(self, status: int) -> int:
-        """The exit status of an answer: 2 where it rests on less than the files have."""
+        """Return `status`, or 2 if part of the input was ignored."""
         return 2 if self.snapshot.problems or self.objects.unknown_keys or self.objects.gaps else status
 
 
 def warn(snapshot: Snapshot) -> None:
-    """Name what was refused, and what is missing."""
+    """Print the rejected objects and the notes about missing ones to standard error."""
     for problem in snapshot.problems:
-        click.echo(visible(f"refused: {problem}"), err=True)
+        click.echo(visible(f"rejected: {problem}"), err=True)
     for remark in snapshot.remarks:
         click.echo(visible(f"note: {remark}"), err=True)
 
 
 def subject_options(*, reclaim: bool = False, only_files: tuple[str, ...] = ("files",)) -> Callable[[_F], _F]:
-    """The options of every queue command, as the parameter `subject`. reclaim: also those of the reclaim rules.
+    """Add the options that all queue commands share, and pass them to the command as `subject`.
 
-    only_files: parameters of the command, beside the shared ones, that mean nothing to an accountant: wrong use with --server.
+    reclaim: also add the options of the reclaim rules.
+    only_files: additional parameters of the command that are a usage error with --server.
     """
     if "files" in only_files:
         only_files = (*only_files, "more")
-    refused = (*only_files, "kubeconfig", "total", "profile", "k_value", "saturation_multiplier")
-    refused += ("usage", "quota_by_priority")
+    local_only = (*only_files, "kubeconfig", "total", "profile", "k_value", "saturation_multiplier")
+    local_only += ("usage", "quota_by_priority")
 
     def decorate(function: _F) -> _F:
         @wraps(function)
@@ -239,7 +282,7 @@ def subject_options(*, reclaim: bool = False, only_files: tuple[str, ...] = ("fi
         ) -> Any:
             address, values = asked_server(values)
             if address is not None:
-                _refuse_given(refused)
+                _reject_with_server(local_only)
             rules = Profile.parse(profile)
             options = QueueOptions(
                 k_value,
@@ -252,7 +295,9 @@ def subject_options(*, reclaim: bool = False, only_files: tuple[str, ...] = ("fi
             )
             client = None if address is None else QueueClient(address)
             given = frozenset(_SETTABLE[name] for name in _SETTABLE if _is_given(name))
-            subject = Subject((*files, *more), _total(total), options, output, client, given, shard, kubeconfig, usage)
+            subject = Subject(
+                (*files, *more), _parse_total(total), options, output, client, given, shard, kubeconfig, usage
+            )
             return function(*args, subject=subject, **values)
 
         decorated: Any = server_options(with_subject)
@@ -264,7 +309,7 @@ def subject_options(*, reclaim: bool = False, only_files: tuple[str, ...] = ("fi
     return decorate
 
 
-_SETTABLE = {  # by parameter, the field of QueueOptions
+_SETTABLE = {  # parameter name -> QueueOptions field
     "k_value": "k_value",
     "saturation_multiplier": "saturation_multiplier",
     "in_quota_priority": "queue_priority_in_quota_reclaim",
@@ -275,16 +320,18 @@ def _is_given(name: str) -> bool:
     return click.get_current_context().get_parameter_source(name) is ParameterSource.COMMANDLINE
 
 
-def _refuse_given(names: Iterable[str]) -> None:
+def _reject_with_server(names: Iterable[str]) -> None:
     context = click.get_current_context()
     for parameter in context.command.params:
         if parameter.name in names and _is_given(str(parameter.name)):
-            told = parameter.opts[0] if isinstance(parameter, click.Option) else "FILE"
-            raise click.UsageError(f"{told} means nothing with --server: an accountant has its own")
+            label = parameter.opts[0] if isinstance(parameter, click.Option) else "FILE"
+            raise click.UsageError(
+                f"{label} cannot be used with --server: the accountant uses its own objects and settings"
+            )
 
 
-def _total(text: str | None) -> ResourceQuantities | None:
-    """`cpu=64,memory=512Gi,gpu=8` in the scheduler's units."""
+def _parse_total(text: str | None) -> ResourceQuantities | None:
+    """Parse a value such as `cpu=64,memory=512Gi,gpu=8` into the scheduler's units."""
     try:
         return None if text is None else parse_total(text)
     except ValueError as error:
@@ -292,13 +339,13 @@ def _total(text: str | None) -> ResourceQuantities | None:
 
 
 def _read(name: str) -> Iterator[QueueObjects]:
-    """The objects of a file, a directory with all in it, or standard input. What is wrong in them is named with file and line."""
+    """Yield the objects in a file, a directory tree or standard input, with the file and line of each error."""
     if name == "-":
         text = read_text(sys.stdin.buffer, "standard input")
-        yield _placed(_decode(read_objects(text, "standard input")), "standard input", lambda: text)
+        yield _with_locations(_decode(read_objects(text, "standard input")), "standard input", lambda: text)
         return
     for path, objects in ObjectFiles([Path(name)], deep=True).read_each(_decode):
-        yield _placed(objects, str(path), partial(_text, path))
+        yield _with_locations(objects, str(path), partial(_text, path))
 
 
 def _decode(documents: Iterable[object]) -> QueueObjects | None:
@@ -317,8 +364,8 @@ def _read_usage(path: Path, objects: QueueObjects) -> dict[str, ResourceQuantiti
         usage = {name: each for document in documents for name, each in decode_usage(document).items()}
     except FieldError as error:
         raise ObjectFileError(f"{path}: {error}", hint=error.hint) from error
-    refused = (each.name for each in objects.problems if isinstance(each, QueueObjectError) and each.kind == "Queue")
-    if unknown := usage.keys() - {*(queue.name for queue in objects.queues), *refused}:
+    rejected = (each.name for each in objects.problems if isinstance(each, QueueObjectError) and each.kind == "Queue")
+    if unknown := usage.keys() - {*(queue.name for queue in objects.queues), *rejected}:
         raise ObjectFileError(
             f"{path}: queue {visible(min(unknown))} does not exist", hint="correct the name, or remove the entry"
         )
@@ -330,8 +377,11 @@ def _text(path: Path) -> str:
         return read_text(stream, str(path))
 
 
-def _placed(objects: QueueObjects | None, name: str, read: Callable[[], str]) -> QueueObjects:
-    """The same, with the place of everything that is wrong. read: gives the file's text, which messages alone need."""
+def _with_locations(objects: QueueObjects | None, name: str, read: Callable[[], str]) -> QueueObjects:
+    """Return the objects with the file and line added to each error.
+
+    read: returns the text of the file; called only if there are errors.
+    """
     if objects is None:
         return replace(decode_objects([]), others=(f"{name} is empty; check the command that wrote it",))
     if not objects.problems and not objects.unknown_keys:
@@ -354,7 +404,7 @@ def _placed(objects: QueueObjects | None, name: str, read: Callable[[], str]) ->
 
 
 class _Group(click.Group):
-    """Loads `serve` only where it is called: it brings the servers with it."""
+    """A command group that imports `serve` lazily, because it loads all the servers."""
 
     def list_commands(self, ctx: click.Context) -> list[str]:
         return ["serve", *super().list_commands(ctx)]
@@ -368,25 +418,26 @@ class _Group(click.Group):
 
 @click.group(cls=_Group)
 def command() -> None:
-    """Queue accounting: who holds what, may a pod grow, who would be reclaimed.
+    """Show queue quotas and fair shares, check resizes, and predict reclaim.
 
-    FILE is YAML or JSON with KAI Queues and PodGroups, PriorityClasses, Pods and Nodes, as `kubectl get -o yaml` writes them; -
-    is standard input. KAI's SchedulingShard and Config in it set the options that are not given. Exit status 2: something in it
-    was not understood. --server asks an accountant (`pinfold queues serve`) instead.
+    FILE contains KAI-Scheduler Queues and PodGroups, PriorityClasses, Pods and Nodes in YAML or JSON, as written by
+    `kubectl get -o yaml`. Use - for standard input. KAI's SchedulingShard and Config objects provide defaults for the
+    options. The exit status is 2 if part of the input is invalid. With --server, the commands query a running
+    accountant (`pinfold queues serve`) instead. See `pinfold docs queues`.
 
     \b
     Example:
-      pinfold queues status examples/queues/cluster.yaml
+      pinfold queues status cluster.yaml
     """
 
 
 @command.command()
 @subject_options(only_files=("files", "order", "in_quota_priority"))
-@click.option("--queue", "name", help="Show instead how the fair share of this queue came about.")
-@click.option("--order", is_flag=True, help="Show instead which queue is served before which, and why.")
+@click.option("--queue", "name", help="Show how the fair share of this queue is derived.")
+@click.option("--order", is_flag=True, help="Show the order in which queues are scheduled, and why.")
 @_RECLAIM[0]
 def status(subject: Subject, name: str | None, order: bool) -> int:
-    """Show every queue: allocated, quota, fair share, limit.
+    """Show the allocation, quota, fair share and limit of every queue.
 
     \b
     Examples:
@@ -408,7 +459,7 @@ def status(subject: Subject, name: str | None, order: bool) -> int:
     if name is not None:
         if name not in snapshot.tree.queues:
             raise BadInputError(
-                f"queue {name} is not in the files, or was refused", hint="omit --queue to list all queues"
+                f"queue {name} is not in the files, or was rejected", hint="omit --queue to list all queues"
             )
         steps = snapshot.fair.derivation(snapshot.tree, name)
         subject.show(
@@ -428,22 +479,27 @@ def status(subject: Subject, name: str | None, order: bool) -> int:
 
 @command.command("check-resize")
 @subject_options(only_files=("strict", "scheduler_name"))
-@click.option(
-    "--pod", "name", required=True, metavar="[NAMESPACE/]NAME", help="The pod to be resized, one of the files."
-)
+@click.option("--pod", "name", required=True, metavar="[NAMESPACE/]NAME", help="Pod to resize.")
 @click.option(
     "--set",
     "sizes",
     multiple=True,
     metavar="CONTAINER.RESOURCE=AMOUNT",
-    help="A new request; without CONTAINER pod-level.",
+    help="New request for a container. Omit CONTAINER for a pod-level request.",
 )
-@click.option("--strict", is_flag=True, help="KAI's blockUpsizeOnBoundedQueues.")
-@click.option("--scheduler-name", default=SCHEDULER_NAME, help="Pods of other schedulers are not checked.")
+@click.option(
+    "--strict", is_flag=True, help="Reject every upsize in a bounded queue (KAI's blockUpsizeOnBoundedQueues)."
+)
+@click.option(
+    "--scheduler-name",
+    default=SCHEDULER_NAME,
+    help="Name of the KAI scheduler. Pods of other schedulers are not checked.",
+)
 def check_resize(subject: Subject, name: str, sizes: tuple[str, ...], strict: bool, scheduler_name: str) -> int:
-    """Say whether a pod may grow in place, and if not which queue stands in the way. Exit status 1 if not.
+    """Check whether a pod's queues allow an in-place resize.
 
-    What a queue holds is the sum of the given pods; with no pod of any queue but the one to resize, what Queue.status says.
+    If they do not, show the queue that rejects it and exit with status 1. A queue's allocation is the sum of its pods
+    in the input. If the input has only the pod to resize, the allocation is read from Queue.status.
 
     \b
     Examples:
@@ -451,7 +507,7 @@ def check_resize(subject: Subject, name: str, sizes: tuple[str, ...], strict: bo
       kubectl get pod web -n prod -o json | pinfold queues check-resize - --pod prod/web --set main.cpu=4 --server http://127.0.0.1:9558
     """
     if subject.client is not None:
-        wanted = _sizes(sizes)
+        wanted = _parse_sizes(sizes)
         question: dict[str, object] = {"pod": _with_namespace(name), "set": wanted}
         if subject.files:
             before = _find_pod(subject.objects().pods, name)
@@ -462,7 +518,7 @@ def check_resize(subject: Subject, name: str, sizes: tuple[str, ...], strict: bo
     objects = completed(objects, part_of(objects), subject.options.profile, time.time())
     old = _find_pod(objects.pods, name)
     alone = len(objects.pods) == 1
-    part = Part(settings=part_of(objects, subject.shard).settings)  # the resize check looks at the queues of all shards
+    part = Part(settings=part_of(objects, subject.shard).settings)  # the resize check uses the queues of all shards
     options = subject.options.with_settings(part.settings, subject.given)
     snapshot = take_snapshot(replace(objects, pods=()) if alone else objects, options, subject.total, part)
     charges: Mapping[str, QueueCharge] | None = None
@@ -475,7 +531,7 @@ def check_resize(subject: Subject, name: str, sizes: tuple[str, ...], strict: bo
     resize = ResizeOptions(scheduler_name, objects.settings.get("validateQuota") is not False, strict)
     preemptible = False if old.namespaced_name in snapshot.protected else None
     answer = decide_resize(
-        old, resized(old, _sizes(sizes)), snapshot.directory, resize, charges, preemptible=preemptible
+        old, resized(old, _parse_sizes(sizes)), snapshot.directory, resize, charges, preemptible=preemptible
     )
     warn(snapshot)
     subject.show(Part(), lambda: encode_resize(answer), lambda: resize_lines(answer))
@@ -489,10 +545,12 @@ def check_resize(subject: Subject, name: str, sizes: tuple[str, ...], strict: bo
     "name",
     required=True,
     metavar="[NAMESPACE/]PODGROUP",
-    help="The pod group, its workload or one of its pods.",
+    help="Name of the pod group, its workload or one of its pods.",
 )
 def reclaim(subject: Subject, name: str) -> int:
-    """Say whether the scheduler's next cycle starts a job, what it takes for it, and if not why. Exit status 1 if not.
+    """Show whether a job is scheduled in the next cycle, and which pods are evicted for it.
+
+    If the job is not scheduled, show the reason and exit with status 1.
 
     \b
     Examples:
@@ -522,9 +580,11 @@ def reclaim(subject: Subject, name: str) -> int:
 
 @command.command("simulate")
 @subject_options(reclaim=True)
-@click.option("--rounds", type=click.IntRange(1, 10_000), default=100, help="Stop after so many.")
+@click.option("--rounds", type=click.IntRange(1, 10_000), default=100, help="Maximum number of scheduling cycles.")
 def simulate_command(subject: Subject, rounds: int) -> int:
-    """Run the scheduler's cycles until nothing moves. Exit status 1 if they go round in circles.
+    """Simulate scheduling cycles until the allocations are stable.
+
+    The exit status is 1 if jobs evict each other in an endless loop.
 
     \b
     Examples:
@@ -557,7 +617,7 @@ def _find_pod(pods: Sequence[Pod], name: str) -> Pod:
     found = next((pod for pod in pods if pod.namespaced_name == wanted), None)
     if found is None:
         raise BadInputError(
-            f"pod {wanted} is not in the files", hint="give the pod's object, with its status, in a file"
+            f"pod {wanted} is not in the files", hint="include the Pod object, with its status, in a file"
         )
     return found
 
@@ -568,12 +628,14 @@ def _find_job(reading: QueueFiles, name: str) -> Job:
     if found is not None:
         return found
     if part.shard is not None and (shard := shard_of_job(reading.objects, wanted)) not in ("", part.name):
-        raise BadInputError(f"{wanted} belongs to shard {shard}, not to {part.name}", hint=f"--shard {shard}")
-    raise BadInputError(f"no pod of {wanted} waits or runs", hint="name a pod group, its workload or one of its pods")
+        raise BadInputError(f"{wanted} belongs to shard {shard}, not to {part.name}", hint=f"use --shard {shard}")
+    raise BadInputError(
+        f"{wanted} has no pending or running pods", hint="name a pod group, its workload or one of its pods"
+    )
 
 
-def _sizes(texts: Sequence[str]) -> dict[str, str]:
-    """CONTAINER.RESOURCE=AMOUNT by target."""
+def _parse_sizes(texts: Sequence[str]) -> dict[str, str]:
+    """Parse CONTAINER.RESOURCE=AMOUNT arguments into amounts by CONTAINER.RESOURCE."""
     pairs = [text.partition("=") for text in texts]
     for text, (target, equals, _) in zip(texts, pairs, strict=True):
         if not equals or target.rpartition(".")[2] not in ("cpu", "memory"):

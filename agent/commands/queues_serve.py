@@ -1,4 +1,4 @@
-"""`pinfold queues serve`: the accountant as a process of its own."""
+"""The `pinfold queues serve` command, which runs the accountant as a separate process."""
 
 from __future__ import annotations
 
@@ -33,18 +33,20 @@ from agent.serve.loop import ServingLoop
 
 _log = logging.getLogger("pinfold")
 
-# A scrape or a page computes for some milliseconds in a thread of its own; Python's default of 5 ms would let it hold up a review
-# by that much every time.
+# Scrapes and page renders compute for several milliseconds in another thread. With Python's default switch interval of
+# 5 ms, they could delay a review by that much at every switch.
 SWITCH_SECONDS = 0.0002
 
 
 @click.command()
 @config_options
-@click.option("-v", "--verbose", is_flag=True, help="Log more.")
+@click.option("-v", "--verbose", is_flag=True, help="Enable debug logging.")
 def command(config: Path | None, flags: tuple[str, ...], verbose: bool) -> int:
-    """Serve resize admission, the query API, metrics and the queue page, from objects in files and from node reports.
+    """Run the queue accountant.
 
-    Everything is set in the section `queues` of the configuration. SIGTERM ends it.
+    The accountant serves the resize admission webhook, the query API, metrics and the queue page. It reads objects from
+    files or the API server, and receives node reports. All settings are in the `queues` section of the configuration.
+    Send SIGTERM to stop it. See `pinfold docs accountant`.
 
     \b
     Examples:
@@ -53,7 +55,7 @@ def command(config: Path | None, flags: tuple[str, ...], verbose: bool) -> int:
     """
     set_up(verbose=verbose)
     serve(load(config, parse_flags(flags)).config)
-    gc.freeze()  # the interpreter would look through everything once more before it ends
+    gc.freeze()  # skip the interpreter's final garbage collection at exit
     return 0
 
 
@@ -65,7 +67,7 @@ def serve(config: Config) -> None:
         cluster = ClusterObjects(apiserver_access(config), pods=section.apiserverPods, queue_label=section.queueLabel)
     sys.setswitchinterval(SWITCH_SECONDS)
     stopped, service = threading.Event(), from_environment()
-    act_on({signal.SIGTERM: stopped.set, signal.SIGINT: stopped.set, signal.SIGHUP: _say_restart})
+    act_on({signal.SIGTERM: stopped.set, signal.SIGINT: stopped.set, signal.SIGHUP: _log_sighup})
     ticked = LongLived().collect
     reviews = AccessReviews(apiserver_access(config)) if section.accepts_tokens else None
     candidate = lease(config)
@@ -89,30 +91,31 @@ def serve(config: Config) -> None:
         service.ready("queue accounting")
         wait = service.watchdog_seconds / 3 if service.watchdog_seconds is not None else None
         while not stopped.wait(wait):
-            loop.call(service.alive)  # from where reviews are answered: one that hangs is ended
+            loop.call(service.alive)  # ping from the review loop, so that systemd restarts the process if it hangs
         service.stopping()
         server.drain()
     say(_log, logging.INFO, "queue accounting stopped")
 
 
-def _say_restart() -> None:
-    """By default the signal would end the process, and systemd would take that for a wanted end."""
+def _log_sighup() -> None:
+    """Log that SIGHUP is ignored. By default it would terminate the process, which systemd treats as a clean exit."""
     say(_log, logging.WARNING, "SIGHUP changes nothing here: restart it to apply a new configuration")
 
 
 def _grpc_address(socket: str, service: QueueService) -> str:
-    """Where the gRPC service listens: on its socket, on an address, or on both."""
+    """Return the gRPC service's socket path and TCP address, for logging."""
     address = f"{service.address}:{service.port}" if service.port else ""
     return ", ".join(filter(None, (socket, address)))
 
 
 def lease(config: Config) -> LeaseCandidate | None:
-    """The Lease of `queues.lease`, for which this process stands under a name of its own. Raises ConfigError."""
+    """Return the election candidate for `queues.lease`, or None if it is not set. Raises ConfigError."""
     section = config.queues.lease
     if section is None:
         return None
     name = LeaseName(section.namespace or own_namespace(), section.name)
-    identity = f"{os.uname().nodename}_{uuid4()}"  # a restarted container is another process: it waits as the others do
+    # unique per process: a restarted container must wait like any other candidate
+    identity = f"{os.uname().nodename}_{uuid4()}"
     if section.forward is not None:
         identity = identity_of(identity, _own_address(section.forward.address, config.queues.api.port))
     options = ElectionOptions(identity, section.durationSeconds, section.renewDeadlineSeconds, section.retrySeconds)
@@ -128,7 +131,7 @@ def _own_address(configured: str, port: int) -> str:
 
 
 def forwarder(section: QueuesSection, candidate: LeaseCandidate) -> Forwarder | None:
-    """Return the way to the Lease holder, if `lease.forward` is set. Raises ConfigError for a missing file."""
+    """Return the forwarder to the leader, or None unless `lease.forward` is set. Raises ConfigError for a missing file."""
     if section.lease is None or (forward := section.lease.forward) is None:
         return None
     values = forward.model_dump(exclude={"address", "drainSeconds"})

@@ -4,9 +4,9 @@ Each subpackage imports only those listed before it:
 
 | package      | subject                                                                        |
 | ------------ | ------------------------------------------------------------------------------ |
-| `rules`      | the queue tree, what a pod costs, fair share, reclaim, resize admission        |
+| `rules`      | the queue tree, pod charges, fair share, reclaim, resize admission             |
 | `scheduler`  | a simulation of the scheduler: which job starts next, and which pods it evicts |
-| `accounting` | what queues hold in a running cluster, and the ledger of reserved growth       |
+| `accounting` | queue allocations in a running cluster, and the ledger of resize reservations  |
 | `output`     | results as JSON, text and HTML                                                 |
 
 Example: a team has a limit of 10 cores, and its only pod uses 4. The pod may grow to 8 cores, but not to 12.

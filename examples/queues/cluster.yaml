@@ -1,4 +1,4 @@
-# A small cluster: two departments, three teams, one node with 8 GPUs.
+# A small cluster: one department (research), two teams (vision and language), one node with 8 GPUs.
 #   pinfold queues status examples/queues/cluster.yaml
 #   pinfold queues check-resize examples/queues/cluster.yaml --pod vision/serve --set main.cpu=12
 #   pinfold queues reclaim examples/queues/cluster.yaml --job vision/urgent --in-quota-priority

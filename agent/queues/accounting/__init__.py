@@ -1,7 +1,7 @@
-"""The accountant's state: what every queue holds in a running cluster, and the growth reserved on top of that.
+"""The accountant's state: each queue's allocation in a running cluster, and the reservations for pending resizes.
 
-`accountant` is the entry point. `cluster` keeps the API server's pods and the agents' `node_report`s, and `sources`
-charges each pod once from the two. `ledger` reserves admitted growth, `ledger_watch` ends reservations, and
-`ledger_file` is their stored form. `resize_check` decides a resize, and `view` is a snapshot for queries. `election`
-decides which replica answers, and `permissions` who may call it.
+`accountant` is the entry point. `cluster` stores the API server's pods and the agents' reports (`node_report`), and
+`sources` charges each pod once from these two sources. `ledger` reserves admitted growth, `ledger_watch` releases
+reservations, and `ledger_file` is their on-disk format. `resize_check` decides a resize, and `view` is a snapshot
+for queries. `election` chooses the leader among replicas, and `permissions` defines who may call it.
 """

@@ -1,6 +1,6 @@
-"""The queue accountant: what it knows of objects, node reports and reservations.
+"""The queue accountant's in-memory state: cluster objects, node reports and reservations.
 
-One value that changes in place, without clock, lock or I/O. Time is an argument, and threads that share the value lock it.
+The state is mutable and has no clock, lock or I/O. Callers pass in the time, and must lock it if threads share it.
 `view` and `resize_check` read it.
 """
 
@@ -36,26 +36,26 @@ from agent.queues.rules.resize_admission import (
 from agent.queues.rules.workloads import Directory, GroupKey, kept_once, pod_group_of
 from agent.queues.scheduler.jobs import Member, core_names
 
-_HEARTBEATS_PER_SECOND = 100  # of all nodes together
+_HEARTBEATS_PER_SECOND = 100  # target rate for all nodes together
 
 
 @dataclass(frozen=True, slots=True)
 class AccountantOptions:
-    """What the accountant goes by."""
+    """The settings of the accountant."""
 
     queues: QueueOptions = field(default_factory=QueueOptions)
     resize: ResizeOptions = field(default_factory=ResizeOptions)
-    ledger: LedgerOptions | None = None  # None keeps no reservations
+    ledger: LedgerOptions | None = None  # None disables reservations
     queue_label: str = QUEUE_LABEL
-    silent_seconds: float = 120.0  # a node that sends nothing for so long is stale
-    # how long after the start unknown nodes are waited for, where there are no Node objects
+    silent_seconds: float = 120.0  # a node that sends nothing for this long is stale
+    # how long after startup to wait for unknown nodes, if there are no Node objects
     settle_seconds: float = 30.0
-    patience_seconds: float = 60.0  # how long two sources may disagree before the larger counts
-    fixed: frozenset[str] = frozenset()  # settings of KAI's objects that count for nothing, since they are set here
+    patience_seconds: float = 60.0  # how long two sources may disagree before the larger value is used
+    fixed: frozenset[str] = frozenset()  # KAI settings that the local configuration overrides
     untrusted_reports: bool = False  # nodes report over the network, so their reports are limited to their capacity
 
     def with_settings(self, settings: Mapping[str, object]) -> AccountantOptions:
-        """With what KAI's Config says about charges and resizes, by its names."""
+        """Return these options with the charge and resize settings of KAI's Config applied, unless they are `fixed`."""
         found = {key: value for key, value in settings.items() if key not in self.fixed}
         resize = replace(
             self.resize,
@@ -70,7 +70,10 @@ class AccountantOptions:
 
 
 class Accountant:
-    """started: when it began, on the caller's clock."""
+    """The accounting state of all queues in a cluster.
+
+    started: the start time, on the caller's clock.
+    """
 
     def __init__(self, options: AccountantOptions, started: float) -> None:
         self.options = options
@@ -81,34 +84,34 @@ class Accountant:
             self.known.tree, patience_seconds=options.patience_seconds, untrusted_reports=options.untrusted_reports
         )
         self.status_watch = StatusWatch(patience_seconds=options.patience_seconds)
-        self.groups: dict[str, str] = {}  # pod UID -> the job it is part of, "namespace/name"
+        self.groups: dict[str, str] = {}  # pod UID -> its job, as "namespace/name"
         self.observed = ObservedPods()
         self.ledger_watch = LedgerWatch(options.ledger, self.accounting, self.observed)
         self.reports = ReportedNodes()
-        # of semi-preemptible groups, the pods that are not preemptible, "namespace/name"
+        # the non-preemptible pods of each semi-preemptible group, as "namespace/name"
         self.cores: dict[GroupKey, frozenset[str]] = {}
-        self._roll = NodeRegistry()
+        self._registry = NodeRegistry()
         self.node_labels: Mapping[str, Mapping[str, str]] = {}
         self.pods_known = False  # whether the API server's pods are known
-        self.pods_followed = False  # and new ones are told, not read with other objects
-        # when the API server's objects were known last, on the caller's clock; None where no API server is followed
+        self.pods_followed = False  # whether they are watched, rather than read with the other objects
+        # when the objects were last in sync with the API server, on the caller's clock; None without an API server
         self.objects_seen: float | None = None
         self._started = started
 
     @property
     def directory(self) -> Directory:
-        """The objects that pods are resolved with."""
+        """The objects used to resolve a pod's pod group, queue and priority."""
         return self.known.directory
 
     @property
     def charging(self) -> ChargeOptions:
-        """What charges depend on beside the objects."""
+        """The settings that pod charges depend on, in addition to the objects."""
         options = self.options
-        return ChargeOptions(self._roll.device_memory, options.queue_label, options.resize.scheduler_name)
+        return ChargeOptions(self._registry.device_memory, options.queue_label, options.resize.scheduler_name)
 
     @property
     def ledger(self) -> Ledger:
-        """Growth that was admitted and that no report shows yet. Set: what a resize has made of it."""
+        """The reservations for admitted resizes that no node has reported yet."""
         return self.ledger_watch.ledger
 
     @ledger.setter
@@ -118,45 +121,47 @@ class Accountant:
     def take_objects(
         self, changes: QueueObjects | ObjectChanges, now: float, pods: PodChanges | None = None
     ) -> Collection[str]:
-        """Queues, pod groups, priority classes, nodes and pods, all of them as they are now. The nodes that are gone by it.
+        """Apply the current queues, pod groups, priority classes, nodes and pods. Return the deleted nodes.
 
-        changes: the objects, or what `compare` with `known` has found. pods: what is new of an API server's pods, besides those
-        of the objects; None where none is asked.
+        changes: all objects, or the result of comparing them with `known`.
+        pods: changes to the API server's pods, in addition to the pods in `changes`; None if pods are not watched.
         """
         if isinstance(changes, QueueObjects):
             changes = compare(self.known, changes)
         before, self.known, self.has_objects = self.known, changes.known, True
         if changes.known.objects.settings != before.objects.settings:
             self.options = self._configured.with_settings(changes.known.objects.settings)
-            changes = replace(changes, groups=None)  # other pods may belong to the scheduler, and to other queues
+            changes = replace(changes, groups=None)  # new settings can change any pod's scheduler and queue
         if self.known.tree is not before.tree:
             self.accounting.move_to(self.known.tree)
         for key in list(self.cores) if changes.groups is None else changes.groups & self.cores.keys():
-            del self.cores[key]  # `_settle_cores` finds them anew
-        refitted = self._roll.list_all(before.objects.nodes, self.known.objects.nodes) if changes.nodes else set()
+            del self.cores[key]  # `_settle_cores` recomputes them
+        gpu_changed = (
+            self._registry.list_all(before.objects.nodes, self.known.objects.nodes) if changes.nodes else set()
+        )
         if changes.nodes:
             self.node_labels = {node.name: node.labels for node in self.known.objects.nodes}
             self._set_capacities(before.objects.nodes, now)
-        self._recharge(changes.groups, refitted, now)
+        self._recharge(changes.groups, gpu_changed, now)
         knew_pods, self.pods_known = self.pods_known, self.pods_known or pods is not None or bool(changes.pods)
         if pods is not None and not self.pods_followed:
             self.pods_followed = True
             self.accounting.watch_pods(now)
-        news = {**changes.pods, **(pods or {})}
-        touched = self._groups_of(news)
-        self._observe(news, changes.groups, refitted, now)
-        self._settle_cores(changes.groups, touched | self._groups_of(news), now)
+        changed_pods = {**changes.pods, **(pods or {})}
+        touched = self._groups_of(changed_pods)
+        self._observe(changed_pods, changes.groups, gpu_changed, now)
+        self._settle_cores(changes.groups, touched | self._groups_of(changed_pods), now)
         if changes.groups is None or changes.groups:
             self.ledger_watch.follow(self.ledger.reservations)
         gone: Collection[str] = ()
         if changes.nodes:
-            gone = {node.name for node in before.objects.nodes} - self._roll.listed.keys()
+            gone = {node.name for node in before.objects.nodes} - self._registry.listed.keys()
             for node in gone:
                 self.release(node, now)
         if self.pods_known and (changes.nodes or not knew_pods):
-            for node in self._roll.listed.keys() - self.accounting.observed():
-                self.accounting.observe(node, {}, now)  # a listed node without any pods has none
-            self._roll.look_again()
+            for node in self._registry.listed.keys() - self.accounting.observed():
+                self.accounting.observe(node, {}, now)  # a listed node with no known pods is empty, not missing
+            self._registry.look_again()
         if self.ledger_watch.waits_for_pods and self.pods_known:
             self.rebuild_ledger(now)
         return gone
@@ -170,7 +175,10 @@ class Accountant:
             self.accounting.set_capacity(name, None, now)
 
     def _recharge(self, groups: Collection[GroupKey] | None, nodes: Collection[str], now: float) -> None:
-        """Reported pods whose pod group, or the priorities or the GPUs behind it, are others now. groups: None is all."""
+        """Recompute the charges of reported pods after their pod group, its priority or their node's GPUs changed.
+
+        groups: the changed pod groups, or None for all.
+        """
         concerned = self.reports.everything() if groups is None else self.reports.concerned(groups)
         concerned |= {node: set(report.pods) for node in nodes if (report := self.reports.get(node)) is not None}
         for node, uids in concerned.items():
@@ -179,20 +187,23 @@ class Accountant:
                 self.accounting.restate(node, pods, now)
 
     def _charge(self, node: str, uid: str, pod: ReportedPod) -> PodCharge:
-        if self._is_others(uid):
+        if self._has_other_scheduler(uid):
             pod = pod._replace(queue="")
-        charge = charge_of_reported(pod, self.directory, self._roll.device_memory.get(node))
+        charge = charge_of_reported(pod, self.directory, self._registry.device_memory.get(node))
         return with_core(charge, self.cores.get((pod.namespace, pod.pod_group)))
 
-    def _is_others(self, uid: str) -> bool:
-        """Whether another scheduler has placed the pod, which only the API server's pod says: no queue pays for its label."""
+    def _has_other_scheduler(self, uid: str) -> bool:
+        """Return whether the API server shows that another scheduler owns the pod. Its queue label is then ignored."""
         pod = self.observed.pods.get(uid)
         return pod is not None and pod.scheduler_name not in ("", self.options.resize.scheduler_name)
 
     def _observe(
         self, changes: PodChanges, groups: Collection[GroupKey] | None, nodes: Collection[str], now: float
     ) -> None:
-        """The API server's pods that have changed, or whose charge may have. groups: None is all of them."""
+        """Recompute the charges of the API server's pods that changed or belong to the given groups or nodes.
+
+        groups: the changed pod groups, or None for all.
+        """
         observed = self.observed
         left = {uid: place for uid in changes if (place := observed.place(uid)) is not None}
         observed.take(changes)
@@ -206,7 +217,7 @@ class Accountant:
             if place is not None:
                 self.accounting.observe_pod(place, uid, charge, now)
                 report = self.reports.get(place)
-                if report is not None and uid in report.pods and uid in changes and self._is_others(uid):
+                if report is not None and uid in report.pods and uid in changes and self._has_other_scheduler(uid):
                     self.accounting.restate(place, {uid: self._charge(place, uid, report.pods[uid])}, now)
             if charge is not None:
                 group = pod_group_of(observed.pods[uid], self.directory)
@@ -217,16 +228,17 @@ class Accountant:
         self.ledger_watch.catch_up(changes, now)
 
     def _groups_of(self, uids: Iterable[str]) -> set[GroupKey]:
-        """The pod groups that these pods are charged for, where pods of one group may differ."""
+        """Return the pod groups of these pods, if the profile supports semi-preemptible groups."""
         if self.options.queues.profile is not Profile.MAIN:
             return set()
         found = (self.groups[uid].partition("/") for uid in uids if uid in self.groups)
         return {(namespace, name) for namespace, _, name in found}
 
     def _settle_cores(self, groups: Collection[GroupKey] | None, more: Collection[GroupKey], now: float) -> None:
-        """Which pods of semi-preemptible groups are not preemptible, after these groups or pods of theirs have changed.
+        """Recompute the non-preemptible pods of semi-preemptible groups.
 
-        groups: None is all.
+        groups: the changed pod groups, or None for all.
+        more: additional groups whose pods changed.
         """
         if self.options.queues.profile is not Profile.MAIN:
             return
@@ -258,11 +270,11 @@ class Accountant:
 
     def _drop_if_empty(self, node: str, now: float) -> None:
         """Forget a node that has neither an object nor reports once its last pod is gone."""
-        if node not in self._roll.listed and node not in self.reports and not self.accounting.observed_of(node):
+        if node not in self._registry.listed and node not in self.reports and not self.accounting.observed_of(node):
             self.accounting.release(node, now)
 
     def take_report(self, report: NodeReport, now: float) -> Taken:
-        """A node's report; see `Accounting`. GAP: the node must send a full one."""
+        """Apply a node report; see `Accounting`. If the result is GAP, the node must send a full report."""
         was_stale = self.accounting.is_stale(report.node)
         charges = {uid: self._charge(report.node, uid, pod) for uid, pod in report.pods.items()}
         if report.base is None:
@@ -270,7 +282,7 @@ class Accountant:
         else:
             taken = self.accounting.take_changes(report.node, report.base, report.stamp, charges, report.gone, now)
         if taken is not Taken.GAP:
-            self._roll.mark_alive(report.node, now)
+            self._registry.mark_alive(report.node, now)
             if was_stale:
                 self._settle_node(report.node)
         if taken is Taken.APPLIED:
@@ -290,13 +302,13 @@ class Accountant:
             self.ledger_watch.settle(self.observed.of_node(node))
 
     def _merge(self, report: NodeReport) -> Collection[str]:
-        """Keep what the node says altogether; the pods that may have changed."""
+        """Merge a report into the node's full report, and return the UIDs of the pods that may have changed."""
         before, gone = self.reports.merge(report)
         whole = self.reports.get(report.node)
         if whole is not None and (before is None or before.allocatable != whole.allocatable):
-            self._roll.report(report.node, whole.allocatable)
+            self._registry.report(report.node, whole.allocatable)
         if before is None:
-            self._roll.remember(report.node)
+            self._registry.remember(report.node)
         for uid, pod in report.pods.items():
             if not self.pods_followed:
                 self.groups[uid] = kept_once(f"{pod.namespace}/{pod.pod_group or pod.name}")
@@ -306,58 +318,58 @@ class Accountant:
         return report.pods.keys() | gone
 
     def rebuild_ledger(self, now: float) -> bool:
-        """Reserve what another replica may have admitted: all that the API server's pods request beyond what is charged.
+        """Reserve any growth that another replica may have admitted: all pod requests that exceed the current charges.
 
-        To be called when no ledger was found, or when another replica has answered so far. What has been reserved here stays.
-        False: the API server's pods are not known yet; it is done as soon as they are, and until then, or until every reservation
-        that may exist has ended, growth cannot be judged.
+        Call it when no ledger was found, or when another replica was the leader. Existing reservations are retained, and
+        growth that appears in the API server's pods shortly afterwards is reserved too.
 
-        For some time after it, growth that the API server's pods show late is reserved too.
+        Returns False if the API server's pods are not known yet. The rebuild then runs as soon as they are. Resizes cannot
+        be checked until then, or until every reservation that might exist has expired.
         """
         return self.ledger_watch.rebuild(now, pods_known=self.pods_known)
 
     def resume(self, report: NodeReport, now: float) -> None:
-        """A report kept from before a restart: it counts, and is stale until the node sends another."""
+        """Restore a report saved before a restart. It is charged, but the node is stale until it reports again."""
         if self.take_report(report, now) is Taken.APPLIED:
-            self._roll.mark_stale(report.node)
+            self._registry.mark_stale(report.node)
             self.accounting.silent(report.node, now)
 
     def heartbeat_seconds(self) -> float:
-        """Return the heartbeat interval to ask of agents: long in a large cluster, but with three before a node is stale."""
+        """Return the heartbeat interval for agents: longer in a large cluster, but at most a third of the stale timeout."""
         return min(self.reports.count() / _HEARTBEATS_PER_SECOND, self.options.silent_seconds / 3)
 
     def mark_alive(self, node: str, now: float) -> None:
-        """The node lives, though it has nothing new to say."""
+        """Record a heartbeat from the node."""
         if node in self.reports:
-            self._roll.mark_alive(node, now)
+            self._registry.mark_alive(node, now)
             self.accounting.heard(node)
 
     def release(self, node: str, now: float) -> bool:
-        """The node is gone for good: what it has reported counts no more. False where it is not known.
+        """Remove the charges reported by a permanently removed node. Return False if the node is unknown.
 
-        Pods that the API server still has there count as it says, as they would after a restart.
+        Pods that the API server still lists on the node are charged from their specs, as they would be after a restart.
         """
         known = node in self.accounting.nodes()
         uids = self.accounting.pods_of(node) if self.ledger.reservations else []
         self.accounting.release(node, now)
         charges, left = self.observed.charges, self.observed.of_node(node)
-        if self.pods_known and (left or node in self._roll.listed):
+        if self.pods_known and (left or node in self._registry.listed):
             self.accounting.observe(node, {uid: charges[uid] for uid in left if uid in charges}, now)
         self.reports.remove(node)
-        known |= self._roll.strike(node)
+        known |= self._registry.strike(node)
         self.ledger_watch.settle(uids)
         return known
 
     def tick(self, now: float) -> Collection[str]:
-        """Let time pass: nodes fall silent, reservations end, the larger of two lasting views counts.
+        """Advance time: mark stale nodes, expire reservations and resolve lasting disagreements between sources.
 
-        The silent nodes that are released by it: where Node objects are known, those without one.
+        Returns the stale nodes that were released because they have no Node object, if Node objects are known.
         """
-        for node, heard in self._roll.silent(now, self.options.silent_seconds):
+        for node, heard in self._registry.silent(now, self.options.silent_seconds):
             if not self.accounting.is_stale(node):
                 self.accounting.silent(node, heard)
                 self._settle_node(node)
-        gone = self._roll.deleted(self.accounting.stale())
+        gone = self._registry.deleted(self.accounting.stale())
         for node in gone:
             self.release(node, now)
         self.accounting.tick(now)
@@ -366,23 +378,23 @@ class Accountant:
         return gone
 
     def report_of(self, node: str) -> NodeReport | None:
-        """What all reports of a node say together, as one full report."""
+        """Return the node's reports merged into one full report, or None if it has not reported."""
         return self.reports.get(node)
 
     def allocatable(self) -> Mapping[str, ResourceQuantities]:
-        """What each node has to give: as its object says, else as it reports."""
-        return self._roll.allocatable()
+        """Return each node's allocatable resources, from its Node object or else from its report."""
+        return self._registry.allocatable()
 
     def missing_nodes(self) -> frozenset[str]:
-        """Nodes that exist, or existed before the restart, and of which nothing is known."""
-        return self._roll.missing(self.accounting.nodes)
+        """Return the nodes that exist, or existed before the restart, but have no accounting data."""
+        return self._registry.missing(self.accounting.nodes)
 
     def is_outdated(self, now: float) -> bool:
-        """Whether the API server was away for so long that queues and pods may have changed."""
+        """Return whether the API server has been unreachable for so long that queues and pods may have changed."""
         return self.objects_seen is not None and now - self.objects_seen > self.options.silent_seconds
 
     def is_complete(self, now: float) -> bool:
-        """Whether every node of the cluster is accounted for, by knowledge that is not too old."""
+        """Return whether every node of the cluster is accounted for and the objects are up to date."""
         if not self.has_objects or self.missing_nodes() or not self.accounting.has_nodes() or self.is_outdated(now):
             return False
-        return bool(self._roll.listed) or now - self._started >= self.options.settle_seconds
+        return bool(self._registry.listed) or now - self._started >= self.options.settle_seconds

@@ -1,7 +1,7 @@
-"""The pods and nodes of the cluster, each source by itself: the API server's pods, the node reports, the Node objects.
+"""Separate stores for the API server's pods, the node reports and the Node objects.
 
-A pod's charge follows from its pod group, from priorities and from the memory of its node's GPUs. When one of these changes,
-an index finds the pods that are to be charged anew.
+A pod's charge depends on its pod group, on priorities and on the memory of its node's GPUs. When one of these
+changes, an index finds the pods whose charges must be recomputed.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from agent.queues.rules.workloads import Directory, GroupKey
 
 
 class ObservedPods:
-    """Pods by UID with their charges. A pod without a charge costs nothing: it has ended."""
+    """The API server's pods and their charges, by UID. Terminated pods have no charge."""
 
     def __init__(self) -> None:
         self.pods: dict[str, Pod] = {}
@@ -29,7 +29,7 @@ class ObservedPods:
         self._names: dict[tuple[str, str], str] = {}
 
     def take(self, changes: PodChanges) -> None:
-        """Keep the pods; `charge` is to be asked next for each of them."""
+        """Apply pod changes. Call `charge` for each changed pod afterwards."""
         for uid, pod in changes.items():
             if (old := self.pods.pop(uid, None)) is not None:
                 self._forget(uid, old)
@@ -50,21 +50,21 @@ class ObservedPods:
             discard(self._of_group, (pod.namespace, group), uid)
 
     def named(self, namespace: str, name: str) -> Pod | None:
-        """The pod of this name, the newest of them."""
+        """Return the newest pod with this namespace and name, or None."""
         uid = self._names.get((namespace, name))
         return None if uid is None else self.pods[uid]
 
     def place(self, uid: str) -> str | None:
-        """The node of a pod, UNPLACED where it has none yet; None where there is no such pod."""
+        """Return a pod's node name, UNPLACED if it is not scheduled, or None if the pod is unknown."""
         pod = self.pods.get(uid)
         return None if pod is None else pod.node_name or UNPLACED
 
     def of_node(self, node: str) -> Collection[str]:
-        """The pods of a node."""
+        """Return the UIDs of the pods on a node."""
         return self._of_node.get(node, ())
 
     def concerned(self, groups: Collection[GroupKey], nodes: Collection[str]) -> set[str]:
-        """The pods of these pod groups and nodes."""
+        """Return the UIDs of the pods that belong to any of these pod groups or nodes."""
         found = {uid for key in groups for uid in self._of_group.get(key, ())}
         return found.union(*(self.of_node(node) for node in nodes))
 
@@ -75,9 +75,9 @@ class ObservedPods:
         options: ChargeOptions,
         cores: Mapping[GroupKey, frozenset[str]] | None = None,
     ) -> PodCharge | None:
-        """Charge one of the pods anew; None where it is gone or costs nothing.
+        """Recompute and return a pod's charge, or None if the pod is deleted or terminated.
 
-        cores: of semi-preemptible groups, the pods that are not preemptible.
+        cores: the non-preemptible pods of each semi-preemptible group.
         """
         pod = self.pods.get(uid)
         found = None if pod is None else pod_charge(pod, directory, options)
@@ -91,14 +91,14 @@ class ObservedPods:
 
 
 class ReportedNodes:
-    """One full report a node, however many differences it came in. The cost of a change is the pods of its node."""
+    """The full report of each node, merged from its incremental reports. An update is linear in the node's pods."""
 
     def __init__(self) -> None:
         self._reports: dict[str, NodeReport] = {}
         self._of_group: dict[GroupKey, dict[str, int]] = {}  # pod group -> node -> number of pods
 
     def get(self, node: str) -> NodeReport | None:
-        """What all reports of a node say together, as one full report."""
+        """Return the node's reports merged into one full report, or None if it has not reported."""
         return self._reports.get(node)
 
     def count(self) -> int:
@@ -109,7 +109,7 @@ class ReportedNodes:
         return node in self._reports
 
     def merge(self, report: NodeReport) -> tuple[NodeReport | None, set[str]]:
-        """Take in a report that was accepted. The node's report before, and the UIDs of pods that are gone by it."""
+        """Merge an accepted report. Return the node's previous full report and the UIDs of the removed pods."""
         before = self._reports.get(report.node)
         old: Mapping[str, ReportedPod] = {} if before is None else before.pods
         pods = dict(report.pods) if report.base is None or before is None else {**old, **report.pods}
@@ -123,13 +123,13 @@ class ReportedNodes:
         return before, gone
 
     def remove(self, node: str) -> None:
-        """The node is gone."""
+        """Remove a node's report."""
         report = self._reports.pop(node, None)
         if report is not None:
             self._index(node, report.pods.values(), known=False)
 
     def concerned(self, groups: Collection[GroupKey]) -> dict[str, set[str]]:
-        """The pods of these pod groups: UIDs by node."""
+        """Return the UIDs of the pods in these pod groups, by node."""
         found: dict[str, set[str]] = {}
         for key in groups:
             for node in self._of_group.get(key, ()):
@@ -138,7 +138,7 @@ class ReportedNodes:
         return found
 
     def everything(self) -> dict[str, set[str]]:
-        """All pods: UIDs by node."""
+        """Return the UIDs of all reported pods, by node."""
         return {node: set(report.pods) for node, report in self._reports.items()}
 
     def _index(self, node: str, pods: Iterable[ReportedPod], *, known: bool) -> None:
@@ -155,21 +155,22 @@ class ReportedNodes:
 
 
 class NodeRegistry:
-    """Nodes by name. Time is an argument.
+    """The known nodes with their allocatable resources and heartbeat times. Callers pass in the time.
 
-    listed: what the nodes with a Node object have to give. device_memory: of one GPU, in MiB, of those that say so.
+    listed: the allocatable resources of the nodes that have a Node object.
+    device_memory: the memory of one GPU in MiB, for the nodes that publish it.
     """
 
     def __init__(self) -> None:
         self.listed: Mapping[str, ResourceQuantities] = {}
         self.device_memory: Mapping[str, int] = {}
-        self._reported: dict[str, ResourceQuantities] = {}  # what nodes have to give by their reports
-        self._remembered: set[str] = set()  # nodes that have reported, be it before a restart
-        self._heard: dict[str, float] = {}
-        self._missing: frozenset[str] | None = None  # None: to be found out anew
+        self._reported: dict[str, ResourceQuantities] = {}  # allocatable resources from node reports
+        self._remembered: set[str] = set()  # nodes that have reported, possibly before a restart
+        self._last_heartbeat: dict[str, float] = {}
+        self._missing: frozenset[str] | None = None  # cache; None means that it must be recomputed
 
     def list_all(self, before: Sequence[ClusterNode], nodes: Sequence[ClusterNode]) -> set[str]:
-        """The Node objects as they are now, and as they were. The nodes whose GPUs have another memory now."""
+        """Replace the Node objects `before` with `nodes`. Return the nodes whose GPU memory size changed."""
         old, listed, had = {node.name: node for node in before}, self.listed, self.device_memory
         self.listed = {
             node.name: ZERO
@@ -186,49 +187,55 @@ class NodeRegistry:
         }
 
     def report(self, node: str, allocatable: ResourceList) -> None:
-        """A report says what the node has to give."""
+        """Record the allocatable resources that a node reported."""
         self._reported[node] = quantities_of(allocatable)
 
     def remember(self, node: str) -> None:
-        """The node has reported for the first time."""
+        """Record that the node has reported for the first time."""
         self._remembered.add(node)
         self._missing = None
 
     def mark_alive(self, node: str, now: float) -> None:
-        """The node sent something at this moment."""
-        self._heard[node] = now
+        """Record a heartbeat from the node."""
+        self._last_heartbeat[node] = now
 
     def mark_stale(self, node: str) -> None:
-        """What is known of the node is from before the start; it has sent nothing since."""
-        del self._heard[node]
+        """Mark a node as stale because its report was restored at startup and it has sent nothing since."""
+        del self._last_heartbeat[node]
 
     def silent(self, now: float, seconds: float) -> Iterator[tuple[str, float]]:
-        """The nodes that have said nothing for longer than that, and when they did last."""
-        return ((node, heard) for node, heard in self._heard.items() if now - heard > seconds)
+        """Yield each node that has sent nothing for more than `seconds`, with the time of its last message."""
+        return ((node, heard) for node, heard in self._last_heartbeat.items() if now - heard > seconds)
 
     def strike(self, node: str) -> bool:
-        """The node is gone for good, but for its object where it has one. False where it has never reported."""
+        """Forget a node's reports and heartbeats, but not its Node object. Return False if it never reported."""
         remembered = node in self._remembered
         self._reported.pop(node, None)
-        self._heard.pop(node, None)
+        self._last_heartbeat.pop(node, None)
         self._remembered.discard(node)
         self._missing = None
         return remembered
 
     def deleted(self, stale: Collection[str]) -> list[str]:
-        """The stale nodes without an object: deleted while the accountant was down, or reported once more since."""
+        """Return the stale nodes that have no Node object.
+
+        They were deleted while the accountant was down, or sent one more report after their deletion.
+        """
         return [node for node in stale if node not in self.listed] if self.listed else []
 
     def allocatable(self) -> Mapping[str, ResourceQuantities]:
-        """What each node has to give: as its object says, else as it reports."""
+        """Return each node's allocatable resources, from its Node object or else from its report."""
         return {**self._reported, **self.listed}
 
     def look_again(self) -> None:
-        """Other nodes are accounted for now, so the missing ones have to be found anew."""
+        """Invalidate the cached set of missing nodes."""
         self._missing = None
 
     def missing(self, accounted: Callable[[], Collection[str]]) -> frozenset[str]:
-        """Nodes that exist, or existed before the restart, and are not among those accounted for, which is asked when needed."""
+        """Return the nodes that exist, or existed before the restart, but are not accounted for.
+
+        accounted: returns the accounted nodes; called only if the cached result is invalid.
+        """
         if self._missing is None:
             self._missing = frozenset((self.listed.keys() | self._remembered).difference(accounted()))
         return self._missing

@@ -1,15 +1,15 @@
-"""Which of several accountants answers: the rules of an election by a Lease. These are pure functions of what was read and when.
+"""The rules of Lease-based leader election among accountant replicas, as pure functions.
 
-The rules are those of client-go's leader election, with four differences. With them two accountants never hold the Lease at one
-time, as long as no clock runs faster than another by lease_seconds / renew_seconds (half as fast again, as configured):
+The rules are those of client-go, with four differences. They ensure that two accountants never hold the Lease at
+the same time, provided that no clock runs faster than another by lease_seconds / renew_seconds (1.5 by default):
 
-* A holder holds for `renew_seconds` from the moment at which it *sent* its last successful write, whatever its thread does
-  meanwhile.
-* Another one takes a Lease that did not change, by its own clock, for as long as the Lease says. Times in the Lease come from
-  another machine's clock, so they are never compared with anything.
-* Every write changes the Lease, even with a clock that stands still. A Lease that does not change is taken.
-* A missing Lease may have been deleted under its holder. So it is first created without a holder, and taken when it did not
-  change for as long as it says. The holder of the deleted Lease takes it at once.
+* Leadership lasts for `renew_seconds` from the moment the leader *sent* its last successful write, even if its
+  thread is blocked.
+* Another candidate acquires the Lease once it has been unchanged for the Lease's duration, by that candidate's own
+  clock. The timestamps in the Lease come from another machine's clock, so they are never compared.
+* Every write changes the Lease, even if the clock has not advanced, because an unchanged Lease can be acquired.
+* A missing Lease may have been deleted while it had a holder. It is therefore created without a holder, and
+  acquired only after it has been unchanged for its duration. The previous holder reacquires it immediately.
 
 Source: client-go tools/leaderelection; coordination.k8s.io/v1.
 """
@@ -26,34 +26,37 @@ RELEASED_SECONDS = 1  # leaseDurationSeconds of a Lease without a holder, as cli
 
 @dataclass(frozen=True, slots=True)
 class ElectionOptions:
-    """One candidate's name and times."""
+    """The identity and election timing of one candidate."""
 
-    identity: str  # of this process and no other
-    lease_seconds: int = 15  # for how long others leave it alone
-    renew_seconds: float = 10.0  # for how long it holds after a successful write, less than lease_seconds
-    retry_seconds: float = 2.0  # between two looks
+    identity: str  # unique to this process
+    lease_seconds: int = 15  # how long other candidates wait before they take over
+    renew_seconds: float = 10.0  # how long leadership lasts after a successful write; less than lease_seconds
+    retry_seconds: float = 2.0  # interval between reads of the Lease
 
 
 @dataclass(frozen=True, slots=True)
 class Standing:
-    """What one candidate knows."""
+    """One candidate's view of the election."""
 
-    seen: LeaseRecord | None = None  # the Lease, None where there is none
-    # since when it has been like that, on the candidate's clock; None before the first look
+    seen: LeaseRecord | None = None  # the last Lease read; None if it does not exist
+    # when the Lease last changed, on the candidate's clock; None before the first read
     seen_since: float | None = None
-    held_until: float = -inf  # when its own hold ends
-    term: int = 0  # how often a hold began
+    held_until: float = -inf  # when this candidate's leadership expires
+    term: int = 0  # how many times this candidate became the leader
 
     def holds(self, now: float) -> bool:
-        """Whether it may answer now."""
+        """Return whether this candidate is the leader at time `now`."""
         return now < self.held_until
 
 
 def next_standing(standing: Standing, found: LeaseRecord | None, options: ElectionOptions, now: float) -> Standing:
-    """The Lease was read, None: it does not exist. now: when the answer was there.
+    """Return the candidate's state after it has read the Lease.
 
-    Another holder ends the own hold at once, and so does a Lease given back, which others take at once; not one that only
-    lacks a holder.
+    found: the Lease, or None if it does not exist.
+    now: when the response arrived.
+
+    Leadership is lost immediately if the Lease has another holder or was released, because others can acquire a
+    released Lease at once. It is not lost if the Lease merely has no holder.
     """
     lost = found is not None and (found.holder not in ("", options.identity) or given_back(found))
     return replace(
@@ -65,7 +68,7 @@ def next_standing(standing: Standing, found: LeaseRecord | None, options: Electi
 
 
 def remaining(standing: Standing, options: ElectionOptions, now: float) -> float:
-    """Seconds until it may be claimed, or made if it does not exist; 0: now."""
+    """Return the seconds until the candidate may acquire or create the Lease; 0 means now."""
     if standing.seen_since is None:
         return inf
     found = standing.seen
@@ -79,7 +82,10 @@ def remaining(standing: Standing, options: ElectionOptions, now: float) -> float
 
 
 def claim(standing: Standing, options: ElectionOptions, now: float, wall: float) -> LeaseRecord | None:
-    """What to write, in the place of the version that was seen; None while another may hold it. wall: Unix time, for people."""
+    """Return the record that acquires or renews the Lease, or None while another candidate may hold it.
+
+    wall: the Unix time, used only for the informational timestamps.
+    """
     if remaining(standing, options, now) > 0:
         return None
     found = standing.seen
@@ -94,8 +100,12 @@ def claim(standing: Standing, options: ElectionOptions, now: float, wall: float)
 
 
 def written(standing: Standing, record: LeaseRecord, options: ElectionOptions, sent: float, now: float) -> Standing:
-    """The claim was written. record: as it is now, with its version. sent: when the write was begun. A hold that begins anew,
-    or after a gap however short, is a new term. One without a holder begins none.
+    """Return the candidate's state after a successful write of the Lease.
+
+    record: the stored record, with its version.
+    sent: when the write was sent.
+
+    Acquiring the Lease, or renewing it after any gap, starts a new term. A record without a holder does not.
     """
     if record.holder != options.identity:
         return replace(standing, seen=record, seen_since=now)
@@ -105,12 +115,15 @@ def written(standing: Standing, record: LeaseRecord, options: ElectionOptions, s
 
 
 def given_back(found: LeaseRecord) -> bool:
-    """Whether its holder has ended in order. One that never had a holder, or whose holder was edited away, is waited for."""
+    """Return whether the last holder released the Lease cleanly.
+
+    A Lease that never had a holder, or whose holder was removed by an edit, must expire instead.
+    """
     return not found.holder and bool(found.acquired) and found.duration_seconds <= RELEASED_SECONDS
 
 
 def release(standing: Standing, options: ElectionOptions, wall: float) -> LeaseRecord | None:
-    """What to write at an orderly end, once nothing is answered any more; None where there is nothing to give back."""
+    """Return the record that releases the Lease at shutdown, or None if this candidate is not the holder."""
     found = standing.seen
     if found is None or found.holder != options.identity:
         return None
@@ -119,7 +132,10 @@ def release(standing: Standing, options: ElectionOptions, wall: float) -> LeaseR
 
 
 def identity_of(name: str, address: str) -> str:
-    """Return a candidate's identity. address: HOST:PORT at which other replicas reach it; empty if they do not."""
+    """Return a candidate's identity.
+
+    address: the HOST:PORT at which other replicas reach it, or "" if they do not.
+    """
     return f"{name}@{address}" if address else name
 
 
@@ -129,9 +145,10 @@ def address_of(identity: str) -> str:
 
 
 def predecessor(held: LeaseRecord | None, claimed: LeaseRecord) -> str | None:
-    """Return who had the Lease before a claim: None if it expired, an identity if it was released, empty if that is unknown.
+    """Return the previous holder's identity if it released the Lease, "" if that is unknown, or None if it expired.
 
-    held: the last record with a holder that the candidate has seen. claimed: the record that its claim replaced.
+    held: the last record with a holder that the candidate has seen.
+    claimed: the record that the candidate's claim replaced.
     """
     if not given_back(claimed):
         return None

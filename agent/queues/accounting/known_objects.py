@@ -1,6 +1,6 @@
-"""The queue objects that were read last, and what a new reading changes.
+"""The last known queue objects, and the changes between two versions of them.
 
-Comparing takes time, so it is apart from applying the changes, which resizes wait for.
+Comparing is slow, so it is separate from applying the changes, which blocks resize reviews.
 """
 
 from __future__ import annotations
@@ -15,11 +15,11 @@ from agent.model.queue import PodGroup
 from agent.queues.rules.tree import QueueProblem, QueueTree, build
 from agent.queues.rules.workloads import Directory, GroupKey, changed_groups, uid_of
 
-PodChanges: TypeAlias = Mapping[str, Pod | None]  # by UID: pods that are new or different; None: gone
+PodChanges: TypeAlias = Mapping[str, Pod | None]  # added or changed pods by UID; None means deleted
 
 
 def pod_changes(before: Iterable[Pod], after: Iterable[Pod]) -> dict[str, Pod | None]:
-    """What turns one collection of pods into another. Of several pods of one UID the last counts."""
+    """Return the changes that turn one collection of pods into another. For a duplicate UID, the last pod wins."""
     old, new = ({uid_of(pod): pod for pod in pods} for pods in (before, after))
     changes: dict[str, Pod | None] = dict.fromkeys(old.keys() - new.keys())
     for uid, pod in new.items():
@@ -31,31 +31,31 @@ def pod_changes(before: Iterable[Pod], after: Iterable[Pod]) -> dict[str, Pod | 
 
 @dataclass(frozen=True, slots=True)
 class KnownObjects:
-    """What was read, and the tree and the directory that follow."""
+    """The last known objects, with the queue tree and directory built from them."""
 
     objects: QueueObjects
     tree: QueueTree
     directory: Directory
-    refused: tuple[QueueProblem, ...] = ()  # queues that are not in them
+    refused: tuple[QueueProblem, ...] = ()  # invalid queues, which the tree and directory omit
 
     @classmethod
     def none(cls) -> KnownObjects:
-        """Before anything was read."""
+        """Return the empty state from before any objects are read."""
         return cls(QueueObjects(), build(())[0], Directory())
 
 
 @dataclass(frozen=True, slots=True)
 class ObjectChanges:
-    """What a reading changes."""
+    """The differences between two versions of the queue objects."""
 
-    known: KnownObjects  # what is known now
-    groups: set[GroupKey] | None  # pod groups whose pods may be charged differently now; None is all of them
-    pods: PodChanges  # of those that the objects list
-    nodes: bool  # whether nodes have come, gone or changed
+    known: KnownObjects  # the new version
+    groups: set[GroupKey] | None  # pod groups whose pod charges may have changed; None means all
+    pods: PodChanges  # changes to the pods that are listed in the objects
+    nodes: bool  # whether any node was added, deleted or changed
 
 
 def compare(before: KnownObjects, objects: QueueObjects) -> ObjectChanges:
-    """What `objects`, all there is now, changes. Parts that are equal stay the same values."""
+    """Compare the complete current objects with the known ones. Unchanged parts keep their identity."""
     had = before.objects
     if objects is had:
         return ObjectChanges(before, set(), {}, nodes=False)
@@ -68,7 +68,7 @@ def compare(before: KnownObjects, objects: QueueObjects) -> ObjectChanges:
     ):
         directory = Directory.of(tree.queues.values(), (), objects.priority_classes, objects.topologies)
         directory = replace(directory, pod_groups=_by_name(objects.pod_groups, before))
-        if tree is before.tree:  # what is summed up by queue goes by this mapping
+        if tree is before.tree:  # cached per-queue sums are keyed by the identity of this mapping
             directory = replace(directory, queues=before.directory.queues)
     return ObjectChanges(
         KnownObjects(objects, tree, directory, refused),

@@ -1,15 +1,16 @@
-"""The reservation ledger: growth that was admitted and that no report shows yet. So two resizes cannot use one headroom.
+"""The reservation ledger, which prevents concurrent resizes from claiming the same quota.
 
-A reservation says up to which size a pod may grow. It holds the difference to the size at which the pod was last seen. So it
-shrinks as reports show the growth, and ends when all of it is there, when the pod is gone, or at its time.
+A reservation records the size to which a pod was allowed to grow, and reserves the difference from the pod's last
+observed size. It shrinks as node reports show the growth, and is released when the growth is complete, the pod is
+deleted or the reservation expires.
 
-An admitted growth may never come: another webhook or a ResourceQuota refuses it, the node cannot grant it, or it is taken back.
-The API server's pod says so. Once that pod has the reservation's generation, its own sizes count instead of those admitted. When
-it does not get that generation in the time that an API server takes for a request, the growth was refused.
+An admitted resize may never happen: another webhook or a ResourceQuota rejects it, the node cannot fit it, or the
+user reverts it. The API server's pod shows this. Once that pod reaches the reservation's generation, its sizes
+replace the admitted ones. If it does not reach that generation within the API server's request timeout, the resize
+was rejected.
 
-What reservations hold is summed up for each queue and its ancestors, and kept up to date with every change.
-
-Nothing here reads a clock or changes in place: every function returns the next ledger.
+Reserved amounts are summed for each queue and its ancestors, and updated with every change. All functions are pure:
+they read no clock and return a new ledger.
 """
 
 from __future__ import annotations
@@ -22,6 +23,7 @@ from agent.model.pod import Pod
 from agent.model.queue import PodGroup, Queue
 from agent.policy.pods.requests import RESIZE_PENDING
 from agent.queues.rules.charge import occupies
+from agent.queues.rules.quantities import format_count
 from agent.queues.rules.resize_admission import (
     NOTHING,
     CPUMemory,
@@ -35,43 +37,43 @@ from agent.queues.rules.resize_admission import (
 from agent.queues.rules.tree import ancestry
 from agent.queues.rules.workloads import Directory, is_preemptible, pod_group_of, uid_of
 
-MAX_RESERVATIONS = 4096  # pods whose resize is under way at one time; beyond it no further growth is admitted
-# an API server takes at most 34 s for a request (k8s.io/apiserver endpoints/handlers), and its watchers learn of it at once
+MAX_RESERVATIONS = 4096  # pods with a resize in progress; beyond this, further growth is rejected
+# An API server request takes at most 34 s (k8s.io/apiserver endpoints/handlers), and watchers are notified at once.
 STORE_SECONDS = 35.0
-SHOW_SECONDS = 5.0  # until every pod that it has is known here
-REPORT_SECONDS = 60.0  # until nodes have reported it
+SHOW_SECONDS = 5.0  # time for an existing pod to appear in the accountant's watch
+REPORT_SECONDS = 60.0  # time for a node to report a resize
 
 
 @dataclass(frozen=True, slots=True)
 class Reservation:
-    """The growth of one pod."""
+    """The reservation for one pod's admitted growth."""
 
     pod: str  # "namespace/name"
     queue: str
     preemptible: bool
-    target: CPUMemory  # the size it may reach, 0 where the resource does not grow
-    seen: CPUMemory  # its size as charged now
-    expires: float  # when it ends by time, on the caller's clock
-    generation: int = 0  # of the pod's spec with this growth; 0 where the API server does not count generations
-    # the pod was charged for another size than it had: what its node reports next may still be from before this growth
+    target: CPUMemory  # the admitted size; 0 for a resource that does not grow
+    seen: CPUMemory  # the size that the pod is currently charged for
+    expires: float  # the expiry time, on the caller's clock
+    generation: int = 0  # the pod's generation with this resize; 0 if the API server does not track generations
+    # The pod's charge differed from its size at admission, so its node's next report may still predate this resize.
     behind: bool = False
 
     @property
     def held(self) -> CPUMemory:
-        """What is still to come."""
+        """The amount that is still reserved: the target minus the observed size."""
         return _minus(self.target, self.seen)
 
 
 @dataclass(frozen=True, slots=True)
 class Reserved:
-    """What reservations hold in each queue."""
+    """The reserved amounts of each queue."""
 
-    queues: Mapping[str, Queue]  # the tree that is summed up in, by name
-    # by queue, descendants included: of all work, and of work that cannot be preempted; only queues that exist
+    queues: Mapping[str, Queue]  # the queue tree that the sums are based on, by name
+    # by existing queue, including descendants: the total, and the non-preemptible part
     amounts: Mapping[str, tuple[CPUMemory, CPUMemory]] = field(default_factory=dict)
 
     def changed(self, ended: Iterable[Reservation], begun: Iterable[Reservation]) -> Reserved:
-        """Without the ended reservations, and with those that begin."""
+        """Return the sums with the `ended` reservations subtracted and the `begun` ones added."""
         amounts = dict(self.amounts)
         for sign, reservations in ((-1, ended), (1, begun)):
             for each in reservations:
@@ -84,7 +86,10 @@ class Reserved:
     def added_to(
         self, charges: Mapping[str, QueueCharge], wanted: Collection[str] | None = None
     ) -> dict[str, QueueCharge]:
-        """The charges with what is reserved. wanted: the only queues that matter; None: all."""
+        """Return the charges with the reserved amounts filled in.
+
+        wanted: the queues to fill in, or None for all.
+        """
         result = dict(charges)
         for name in self.amounts.keys() if wanted is None else self.amounts.keys() & wanted:
             work, fixed = self.amounts[name]
@@ -98,24 +103,24 @@ class Ledger:
     """Reservations by pod UID, at most one for each pod."""
 
     reservations: Mapping[str, Reservation] = field(default_factory=dict)
-    none_ends_before: float = field(default=0.0, compare=False, repr=False)  # a time; no reservation ends before it
-    # what they hold by queue, in the tree that was asked for last; None: to be found out
+    none_ends_before: float = field(default=0.0, compare=False, repr=False)  # a lower bound on all expiry times
+    # cached sums for the most recently used queue tree; None until computed
     sums: Reserved | None = field(default=None, compare=False, repr=False)
 
     def coming(self) -> Mapping[str, Reservation]:
-        """The reservations that hold something."""
+        """Return the reservations that still reserve a nonzero amount."""
         return {uid: each for uid, each in self.reservations.items() if each.held != NOTHING}
 
     def reserved(self, directory: Directory) -> Reserved:
-        """What the reservations hold in every queue of these, descendants included."""
+        """Return the reserved amounts of every queue in the directory, including descendants."""
         sums = self.sums
         if sums is None or sums.queues is not directory.queues:
             sums = Reserved(directory.queues).changed((), self.reservations.values())
-            object.__setattr__(self, "sums", sums)  # follows from the rest, so the value stays the same
+            object.__setattr__(self, "sums", sums)  # only a cache, so the value of the ledger is unchanged
         return sums
 
     def changed(self, changes: Mapping[str, Reservation | None]) -> Ledger:
-        """With other reservations for these pods; None: without one."""
+        """Return a ledger with these pods' reservations replaced. None removes a reservation."""
         reservations = {uid: each for uid, each in self.reservations.items() if uid not in changes}
         ended = [self.reservations[uid] for uid in changes if uid in self.reservations]
         begun = {uid: each for uid, each in changes.items() if each is not None}
@@ -126,10 +131,10 @@ class Ledger:
 
 @dataclass(frozen=True, slots=True)
 class LedgerOptions:
-    """Bounds of the ledger."""
+    """The limits of the reservation ledger."""
 
-    ttl_seconds: float = 600.0  # how long a growth may take to show
-    capacity: int = MAX_RESERVATIONS  # how many reservations are kept
+    ttl_seconds: float = 600.0  # how long a reservation lasts if the growth is not reported
+    capacity: int = MAX_RESERVATIONS  # the maximum number of reservations
 
 
 def admit(
@@ -143,10 +148,12 @@ def admit(
     seen: CPUMemory,
     now: float,
 ) -> tuple[ResizeAnswer, Ledger]:
-    """Decide a resize with everything reserved counted in, and reserve its growth where it is admitted.
+    """Decide a resize with existing reservations counted, and reserve its growth if it is admitted.
 
-    charges: by queue, without reservations. seen: what the pod is charged for in them. With a full ledger, growth that
-    would need a reservation is rejected.
+    charges: the charges by queue, excluding reservations.
+    seen: the pod's own part of those charges.
+
+    If the ledger is full, growth that needs a new reservation is rejected.
     """
     ledger = expire(ledger, now)
     delta = growth(old, new, pod_level=options.pod_level)
@@ -154,7 +161,7 @@ def admit(
     uid, reservation = uid_of(old), _reservation(ledger, old, new, directory, more, seen, now + limits.ttl_seconds)
     reserved = dict(charges)
     if reservation is not None:
-        # The check adds the growth itself: of this pod's own reservation only what goes beyond that counts here.
+        # The check adds the growth itself, so count only the part of this pod's reservation that exceeds it.
         before = ledger.reservations.get(uid)
         rest = replace(reservation, target=_minus(reservation.target, more))
         path = {queue.name for queue in ancestry(directory.queues, reservation.queue)}
@@ -163,15 +170,16 @@ def admit(
     if answer.reason is not ResizeReason.FITS or answer.group is None or reservation is None or more == NOTHING:
         return answer, ledger
     if uid not in ledger.reservations and len(ledger.reservations) >= limits.capacity:
-        return _full(answer, old, answer.group, limits.capacity), ledger
+        return _ledger_full_rejection(answer, old, answer.group, limits.capacity), ledger
     return answer, ledger.changed({uid: reservation})
 
 
 def _reservation(
     ledger: Ledger, old: Pod, new: Pod, directory: Directory, more: CPUMemory, seen: CPUMemory, expires: float
 ) -> Reservation | None:
-    """The pod's reservation if this growth is admitted: up to what it occupies plus the growth, or what was let grow
-    before.
+    """Return the pod's reservation if this growth is admitted.
+
+    The target is the pod's current size plus the growth, or an earlier admitted target if that is larger.
     """
     if (group := pod_group_of(old, directory)) is None:
         return None
@@ -187,10 +195,10 @@ def _reservation(
     return Reservation(old.namespaced_name, group.queue, preemptible, target, seen, expires, generation, behind)
 
 
-def _full(answer: ResizeAnswer, pod: Pod, group: PodGroup, capacity: int) -> ResizeAnswer:
+def _ledger_full_rejection(answer: ResizeAnswer, pod: Pod, group: PodGroup, capacity: int) -> ResizeAnswer:
     message = (
-        f"resize rejected: pod {pod.namespaced_name} (PodGroup {group.name}), queue {group.queue}: {capacity} admitted resizes "
-        "are under way, the reservation ledger is full; try again when some of them have finished"
+        f"resize rejected: pod {pod.namespaced_name} (PodGroup {group.name}), queue {group.queue}: the reservation ledger is "
+        f"full, with {format_count(capacity, 'admitted resize')} in progress; try again when some resizes have finished"
     )
     return replace(answer, allowed=False, reason=ResizeReason.LEDGER_FULL, message=message)
 
@@ -202,10 +210,12 @@ def settle(
     decided: Mapping[str, CPUMemory] | None = None,
     kept: Collection[str] = (),
 ) -> Ledger:
-    """Take in what pods are charged for (`occupied`, by UID), and pods that are gone. Ends every reservation that is used up.
+    """Update reservations from the pods' current charges, and release those that are complete or whose pod is deleted.
 
-    decided: sizes of the API server's pods whose growth was decided; they replace what was admitted. kept: pods that may be
-    charged for a size from before their growth, so that an equal one does not end their reservations.
+    occupied: the charged size by pod UID.
+    gone: the UIDs of deleted pods.
+    decided: the sizes of pods whose resize the API server has stored; they replace the admitted targets.
+    kept: pods whose charge may predate the resize, so that a matching size does not release their reservation.
     """
     concerned = ledger.reservations.keys() & (occupied.keys() | set(gone))
     if not concerned:
@@ -220,9 +230,9 @@ def settle(
 
 
 def decided_size(reservation: Reservation, pod: Pod) -> CPUMemory | None:
-    """What the API server's pod may come to occupy; None while it says nothing of the growth: it has an earlier generation.
+    """Return the size that the API server's pod may reach, or None if its generation predates the reservation.
 
-    "Infeasible" about an earlier generation says nothing about what the spec asks for now.
+    An Infeasible condition for an earlier generation is ignored, because it does not apply to the current spec.
     """
     if not reservation.generation or pod.generation < reservation.generation:
         return None
@@ -233,9 +243,9 @@ def decided_size(reservation: Reservation, pod: Pod) -> CPUMemory | None:
 
 
 def end_unstored(ledger: Ledger, generations: Mapping[str, int], seen: float, limits: LedgerOptions) -> Ledger:
-    """End reservations whose growth the API server has not stored in time or has shown for long, or whose pod does not exist.
+    """Release reservations whose resize was not stored in time or completed long ago, or whose pod does not exist.
 
-    generations: by UID, of the pods that existed at the time `seen`.
+    generations: the generation by UID of each pod that existed at time `seen`.
     """
 
     def is_void(uid: str, each: Reservation) -> bool:
@@ -251,7 +261,7 @@ def end_unstored(ledger: Ledger, generations: Mapping[str, int], seen: float, li
 
 
 def expire(ledger: Ledger, now: float) -> Ledger:
-    """End every reservation whose time has come."""
+    """Return the ledger without its expired reservations."""
     if now < ledger.none_ends_before:
         return ledger
     left = ledger.changed({uid: None for uid, each in ledger.reservations.items() if each.expires <= now})
@@ -259,7 +269,10 @@ def expire(ledger: Ledger, now: float) -> Ledger:
 
 
 def follow(ledger: Ledger, charged: Mapping[str, tuple[str, bool]]) -> Ledger:
-    """Growth goes where its pod goes. charged: by UID, the queue that a pod is charged to now, and whether it is preemptible."""
+    """Update reservations to match their pods' current queue and preemptibility.
+
+    charged: the queue and preemptibility by pod UID.
+    """
     changes: dict[str, Reservation | None] = {}
     for uid, (queue, preemptible) in charged.items():
         held = ledger.reservations[uid]
@@ -269,12 +282,12 @@ def follow(ledger: Ledger, charged: Mapping[str, tuple[str, bool]]) -> Ledger:
 
 
 def rebuild(ledger: Ledger, wanted: Mapping[str, Reservation]) -> Ledger:
-    """The ledger with reservations that it may lack, conservatively: every pod whose API object asks for more than it is
-    charged for.
+    """Conservatively add a reservation for every pod whose API object requests more than it is charged for.
 
-    wanted: by pod UID, `target` what the API server's pod would occupy, `seen` what it is charged for. Of a pod that has
-    a reservation the larger target and the later end count. None is left out, however many there are: what is under way
-    is held, and no more is admitted until there is room in the ledger.
+    wanted: by pod UID; `target` is the size of the API server's pod, and `seen` is its charge.
+
+    For a pod that already has a reservation, the larger target and the later expiry win. The ledger's capacity is
+    ignored: all resizes in progress are reserved, and no more are admitted until the ledger has space.
     """
     changes: dict[str, Reservation | None] = {}
     for uid, new in wanted.items():
@@ -287,7 +300,7 @@ def rebuild(ledger: Ledger, wanted: Mapping[str, Reservation]) -> Ledger:
 
 
 def with_reserved(charges: Mapping[str, QueueCharge], ledger: Ledger, directory: Directory) -> dict[str, QueueCharge]:
-    """The charges with what is reserved below each queue."""
+    """Return the charges with the reserved amounts of each queue and its descendants filled in."""
     return ledger.reserved(directory).added_to(charges)
 
 
@@ -296,5 +309,5 @@ def _plus(a: CPUMemory, b: CPUMemory) -> CPUMemory:
 
 
 def _minus(a: CPUMemory, b: CPUMemory) -> CPUMemory:
-    """a - b, not below 0."""
+    """Return a - b, clamped at 0."""
     return CPUMemory(max(0, a.cpu_millis - b.cpu_millis), max(0, a.memory_bytes - b.memory_bytes))

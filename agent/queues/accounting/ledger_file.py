@@ -1,16 +1,15 @@
-"""The reservation ledger's journal <-> reservations, so that the ledger survives a restart of the accountant.
+"""The journal format that preserves the reservation ledger across restarts of the accountant.
 
     <CRC-32 of the rest, 8 hex digits> {"schema":3,"lines":N}                     the first line; N others were written with it
-    <CRC-32 of the rest, 8 hex digits> {"uid":"...","reservation":{...}|null}     null: it has ended; a pod's last line counts
+    <CRC-32 of the rest, 8 hex digits> {"uid":"...","reservation":{...}|null}     null: released; a pod's last line wins
 
 A reservation is {"pod", "queue", "preemptible", "target", "seen", "expires", "generation", "behind"}; target and seen are
-{"cpu_millis", "memory_bytes"}, expires is in Unix seconds. generation is missing where it is not known, behind where it is
+{"cpu_millis", "memory_bytes"}, expires is in Unix seconds. generation is omitted if it is unknown, and behind if it is
 false.
 
-The checksum keeps a changed bit from passing for a reservation. A crash cuts the journal short; it then reads as the ledger was
-before the missing lines.
+The checksum detects corrupted lines. A journal that a crash truncated is read as the ledger from before the missing lines.
 
-Any change of the fields raises the schema number. Earlier schemas stay readable: 1 has neither the first line nor checksums,
+Any change of the fields increments the schema number. Earlier schemas stay readable: 1 has neither the first line nor checksums,
 and 2 exists with and without "generation" and "behind".
 """
 
@@ -29,11 +28,11 @@ from agent.queues.rules.resize_admission import CPUMemory
 _RESERVATION = {"pod", "queue", "preemptible", "target", "seen", "expires", "generation", "behind"}
 SCHEMA = 3
 _MAX_LINE = 16 * 1024
-_CHECKSUM = 9  # bytes: the digits and a blank
+_CHECKSUM = 9  # bytes: eight hex digits and a space
 
 
 def encode_reservation(reservation: Reservation) -> dict[str, object]:
-    """The JSON object that `decode_reservation` reads back."""
+    """Encode a reservation as the JSON object that `decode_reservation` reads."""
     return {
         "pod": reservation.pod,
         "queue": reservation.queue,
@@ -47,7 +46,7 @@ def encode_reservation(reservation: Reservation) -> dict[str, object]:
 
 
 def decode_reservation(value: object, path: str) -> Reservation:
-    """Raises FieldError naming the field."""
+    """Decode a reservation. Raises FieldError, which names the invalid field."""
     fields = Field(value, path)
     fields.only(_RESERVATION)
     return Reservation(
@@ -68,43 +67,43 @@ def _amounts(fields: Field) -> CPUMemory:
 
 
 class _DamageError(AgentError):
-    """Why a line cannot be what was written."""
+    """A journal line is corrupted."""
 
 
 @dataclass(frozen=True, slots=True)
 class JournalContent:
-    """What a journal says, as far as it can be read."""
+    """The readable contents of a journal, and the damage found in it."""
 
-    found: Mapping[str, Reservation]  # by pod UID, what the lines that can be read say
-    damage: tuple[str, ...]  # what is wrong, by line
-    torn: bool  # the last one is cut short
-    newer_schema: int = 0  # the schema of a journal that a later version wrote; nothing of it is read
+    found: Mapping[str, Reservation]  # reservations from the readable lines, by pod UID
+    damage: tuple[str, ...]  # one error per damaged line
+    torn: bool  # the last line is truncated
+    newer_schema: int = 0  # set if a later version wrote the journal; nothing is read from it
 
 
 def encode_head(lines: int) -> bytes:
-    """The first line of a journal that begins with so many others."""
-    return _checked({"schema": SCHEMA, "lines": lines})
+    """Encode the header of a journal that is written with `lines` initial entries."""
+    return _with_checksum({"schema": SCHEMA, "lines": lines})
 
 
 def encode_line(uid: str, reservation: Reservation | None) -> bytes:
-    """A pod's reservation, or its end."""
-    return _checked({"uid": uid, "reservation": None if reservation is None else encode_reservation(reservation)})
+    """Encode a journal line that sets a pod's reservation, or releases it if `reservation` is None."""
+    return _with_checksum({"uid": uid, "reservation": None if reservation is None else encode_reservation(reservation)})
 
 
-def _checked(value: Mapping[str, object]) -> bytes:
+def _with_checksum(value: Mapping[str, object]) -> bytes:
     text = json.dumps(value, separators=(",", ":")).encode()
     return b"%08x %s\n" % (zlib.crc32(text), text)
 
 
 def read_journal(data: bytes) -> JournalContent:
-    """Everything that can be read, and whether that is all that was written."""
+    """Parse a journal, and return its readable reservations with any damage found."""
     found, damage = dict[str, Reservation](), list[str]()
     checked = not data.startswith(b"{")
     *lines, last = data.split(b"\n")
-    if checked and _is_whole(last):  # nothing but its end is missing
+    if checked and _has_valid_checksum(last):  # only the final newline is missing
         lines.append(last)
         last = b""
-    promised = 0
+    expected = 0
     for number, line in enumerate(lines, 1):
         try:
             text = _text(line, checked=checked)
@@ -113,32 +112,32 @@ def read_journal(data: bytes) -> JournalContent:
                 if (schema := head["schema"].count()) > SCHEMA:
                     return JournalContent({}, (), False, schema)
                 if schema < 2:
-                    raise _DamageError(f"schema {schema} has no such line")
-                promised = head["lines"].count()
+                    raise _DamageError(f"schema {schema} has no header line")
+                expected = head["lines"].count()
             else:
                 _apply(text, found)
         except (_DamageError, FieldError, ValueError, RecursionError) as error:
             damage.append(f"line {number}: {error}")
-    if checked and _is_whole(last[:-1]):
-        damage.append(f"line {len(lines) + 1}: has another end than was written")
-    elif len(lines) < 1 + promised:
-        damage.append(f"line {len(lines) + 1}: is missing or cut short")
+    if checked and _has_valid_checksum(last[:-1]):
+        damage.append(f"line {len(lines) + 1}: has a corrupted line ending")
+    elif len(lines) < 1 + expected:
+        damage.append(f"line {len(lines) + 1}: is missing or truncated")
     return JournalContent(found, tuple(damage), bool(last))
 
 
 def _text(line: bytes, *, checked: bool) -> bytes:
-    """The JSON of a line."""
+    """Verify a line's length and checksum, and return its JSON text."""
     if len(line) > _MAX_LINE:
         raise _DamageError(f"is longer than {_MAX_LINE} bytes")
     if not checked:
         return line
     text = line[_CHECKSUM:]
     if line[:_CHECKSUM] != b"%08x " % zlib.crc32(text):
-        raise _DamageError("its checksum is that of something else")
+        raise _DamageError("checksum mismatch")
     return text
 
 
-def _is_whole(line: bytes) -> bool:
+def _has_valid_checksum(line: bytes) -> bool:
     try:
         _text(line, checked=True)
     except _DamageError:
@@ -160,14 +159,14 @@ def _apply(text: bytes, found: dict[str, Reservation]) -> None:
 
 @dataclass(frozen=True, slots=True)
 class Handover:
-    """What a former Lease holder passes to its successor."""
+    """The state that a previous leader passes to its successor."""
 
     reservations: Mapping[str, Reservation]
     pod_event: int  # the resourceVersion of the last pod event that it received; 0 if there was none
 
 
 class HandoverError(AgentError):
-    """A handover cannot be read."""
+    """A ledger handover cannot be decoded."""
 
 
 def encode_handover(handover: Handover) -> bytes:
@@ -177,7 +176,7 @@ def encode_handover(handover: Handover) -> bytes:
 
 
 def decode_handover(data: bytes) -> Handover:
-    """Raises HandoverError."""
+    """Decode the output of `encode_handover`. Raises HandoverError if it is damaged or too new."""
     event, _, journal = data.partition(b"\n")
     content = read_journal(journal)
     if content.newer_schema:

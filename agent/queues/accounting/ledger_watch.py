@@ -1,6 +1,6 @@
-"""Keeps an accountant's ledger in step with what pods are charged for: reservations move and end, and a lost ledger is rebuilt.
+"""Synchronization of the ledger with pod charges: moving and releasing reservations, and rebuilding a lost ledger.
 
-`agent.queues.accounting.ledger` is the ledger itself, and reserves the growth of one resize.
+The ledger itself, and the reservation of a single resize, are in `agent.queues.accounting.ledger`.
 """
 
 from __future__ import annotations
@@ -25,27 +25,32 @@ from agent.queues.accounting.ledger import (
 from agent.queues.accounting.sources import Accounting
 from agent.queues.rules.resize_admission import NOTHING, CPUMemory
 
-# longer than an API server takes from a webhook's answer to the stored pod (its own time-out is 34 s)
+# longer than an API server takes to store a pod after the webhook responds (its request timeout is 34 s)
 CATCH_UP_SECONDS = 60.0
 
 
 class LedgerWatch:
-    """limits: None keeps no reservations. accounting: what pods are charged for; observed: what the API server's pods ask for."""
+    """The owner of the ledger, which updates it as pod charges change.
+
+    limits: the ledger's limits; None disables reservations.
+    accounting: the current pod charges.
+    observed: the API server's pods.
+    """
 
     def __init__(self, limits: LedgerOptions | None, accounting: Accounting, observed: ObservedPods) -> None:
         self.ledger = Ledger()
-        # a ledger that was not found is wanted, and the API server's pods are not known yet
+        # a rebuild is pending because the API server's pods are not known yet
         self.waits_for_pods = False
         self._limits = limits
         self._accounting = accounting
         self._observed = observed
-        self._lost_until = 0.0  # reservations may be missing until all that could be have ended
+        self._lost_until = 0.0  # until this time, lost reservations may still be unexpired
         self.unreadable_at = -inf  # when a stored ledger was found damaged or too new
         self._rebuilt = False
         self._catching_up_until = 0.0
 
     def is_lost(self, now: float) -> bool:
-        """Whether there may be reservations that the ledger lacks."""
+        """Return whether the ledger may be missing reservations."""
         if self._limits is None:
             return False
         # Watched pods show admitted growth once the API server has stored it. Pods from files may never show it.
@@ -53,7 +58,7 @@ class LedgerWatch:
         return now < max(self._lost_until, self.unreadable_at + wait)
 
     def inherit(self, reservations: Mapping[str, Reservation], now: float) -> None:
-        """Add the reservations of another replica. They start again now, because its clock may differ."""
+        """Add the reservations of another replica. Their expiry is reset, because its clock may differ."""
         if self._limits is None:
             return
         merged = {}
@@ -69,7 +74,7 @@ class LedgerWatch:
         self.settle([uid for uid in merged if uid in self._observed.pods])  # the watch may not have the others yet
 
     def settle(self, uids: Iterable[str]) -> None:
-        """End reservations whose growth is seen, or whose pods are gone: neither reported nor known to the API server."""
+        """Release reservations whose growth is charged, or whose pod is neither reported nor at the API server."""
         concerned = [uid for uid in uids if uid in self.ledger.reservations] if self.ledger.reservations else []
         if concerned:
             charges = {uid: self._accounting.charge_of(uid) for uid in concerned}
@@ -79,32 +84,35 @@ class LedgerWatch:
                 if each is not None or uid in self._observed.charges
             }
             gone = [uid for uid in concerned if uid not in occupied]
-            decided = self._decided(concerned)
-            kept = [uid for uid in concerned if self._may_be_older(uid, decided)]
+            decided = self._decided_sizes(concerned)
+            kept = [uid for uid in concerned if self._may_predate_resize(uid, decided)]
             self.ledger = settle(self.ledger, occupied, gone, decided, kept)
             self.follow(concerned)
 
-    def _decided(self, uids: Iterable[str]) -> dict[str, CPUMemory]:
-        """What the API server's pods may come to occupy of which it says by itself what became of their growth."""
+    def _decided_sizes(self, uids: Iterable[str]) -> dict[str, CPUMemory]:
+        """Return the size that each pod may reach, for pods whose API object already shows the outcome of the resize."""
         pods, charges, reservations = self._observed.pods, self._observed.charges, self.ledger.reservations
         sizes = {uid: decided_size(reservations[uid], pods[uid]) for uid in uids if uid in charges}
         return {uid: size for uid, size in sizes.items() if size is not None}
 
-    def _may_be_older(self, uid: str, decided: Collection[str]) -> bool:
-        """Whether a pod's charge may be from before its growth, where the API server's pod can tell."""
+    def _may_predate_resize(self, uid: str, decided: Collection[str]) -> bool:
+        """Return whether the API server's pod indicates that the pod's charge may predate its resize."""
         reservation = self.ledger.reservations[uid]
         if not reservation.generation or uid not in self._observed.charges:
             return False
         return uid not in decided or (reservation.behind and self._accounting.is_reported(uid))
 
     def follow(self, uids: Iterable[str]) -> None:
-        """Move reservations of pods that are charged to another queue now, or are preemptible now or not any more."""
+        """Update the reservations of pods whose queue or preemptibility has changed."""
         charges = {uid: self._accounting.charge_of(uid) for uid in uids if uid in self.ledger.reservations}
         charged = {uid: (each.queue, each.preemptible) for uid, each in charges.items() if each is not None}
         self.ledger = follow(self.ledger, charged)
 
     def expire(self, now: float, pods_seen: float | None = None) -> None:
-        """End reservations whose time has come. pods_seen: when the API server's pods were known last; None: they are not."""
+        """Release expired reservations, and those whose resize the API server never stored.
+
+        pods_seen: when the pods were last in sync with the API server, or None if they are not watched.
+        """
         self.ledger = expire(self.ledger, now)
         if pods_seen is not None and self._limits is not None:
             pods, reservations = self._observed.pods, self.ledger.reservations
@@ -117,11 +125,11 @@ class LedgerWatch:
             self.ledger = end_unstored(self.ledger, found | reported, pods_seen, self._limits)
 
     def begin_empty(self) -> None:
-        """A first start: nothing was ever reserved, so without pods to ask there is no reason to wait for any."""
+        """Record a first start. Nothing was ever reserved, so there are no lost reservations to wait for."""
         self._lost_until = 0.0
 
     def rebuild(self, now: float, *, pods_known: bool) -> bool:
-        """Reserve all that pods of the API server ask for beyond what is charged; see `Accountant.rebuild_ledger`."""
+        """Reserve the API server's pod requests that exceed their charges; see `Accountant.rebuild_ledger`."""
         limits = self._limits
         if limits is None:
             return True
@@ -136,25 +144,28 @@ class LedgerWatch:
         return True
 
     def catch_up(self, uids: Collection[str], now: float, *, first: bool = False) -> None:
-        """After a rebuild: pods may ask for more than was known then. first: these are of a node's first report, however late."""
+        """After a rebuild, reserve growth of these pods that was not visible at the time.
+
+        first: the pods are from a node's first report, which is handled however late it arrives.
+        """
         if now < self._catching_up_until or (first and self._rebuilt):
             self._reserve_unseen(uids, now)
 
     def _reserve_unseen(self, uids: Iterable[str], now: float) -> None:
-        """Reserve what these pods of the API server occupy by their spec beyond what they are charged for."""
+        """Reserve the amounts by which these pods' API objects exceed their charges."""
         if self._limits is None or self._accounting.watched:  # watched pods are charged in full
             return
         found: dict[str, Reservation] = {}
         for uid in uids:
-            asked, charged = self._observed.charges.get(uid), self._accounting.charge_of(uid)
-            if asked is None or asked == charged:
+            requested, charged = self._observed.charges.get(uid), self._accounting.charge_of(uid)
+            if requested is None or requested == charged:
                 continue
             seen = NOTHING if charged is None else charged.allocated.cpu_memory()
             found[uid] = Reservation(
-                asked.pod,
-                asked.queue,
-                asked.preemptible,
-                asked.allocated.cpu_memory(),
+                requested.pod,
+                requested.queue,
+                requested.preemptible,
+                requested.allocated.cpu_memory(),
                 seen,
                 now + self._limits.ttl_seconds,
                 self._observed.pods[uid].generation,

@@ -1,18 +1,18 @@
-"""A node's occupancy report as far as queues need it, what each of its pods costs, and the report's JSON form.
+"""The queue-related part of a node's occupancy report, the charges of its pods, and its JSON format.
 
-A node's agent knows what its pods occupy. It only guesses their queue from labels. So queue and preemptibility come from the
-pod group where that is known here, else from the report.
+A node's agent knows the sizes of its pods, but can only infer their queue from labels. The queue and preemptibility therefore
+come from the pod group if the accountant knows it, and otherwise from the report.
 
-An agent posts reports to an accountant, which keeps the last one of each node over a restart:
+An agent posts reports to an accountant, which persists the last one of each node across restarts:
 
     {"schema": 1, "node", "bootId", "epoch", "generation", "base": {"epoch", "generation"}, "allocatable": {...},
      "pods": {"<uid>": {"namespace", "name", "queue", "podGroup", "preemptible", "effective": {...}, "requested": {...},
                         "gpus", "requestedGpus"}},
      "gone": ["<uid>"]}
 
-Without `base` the report is full. Resource lists are Kubernetes' own. A pod that occupies nothing yet has an empty
-`effective`. `gpus` and `requestedGpus` count devices, also parts of them, and replace those in the resources (annotations can
-ask for parts of a GPU). `preemptible` is missing where the node cannot tell. A pod of `phase` "terminal" costs nothing. Other
+Without `base` the report is full. Resource lists use the Kubernetes format. A pod with no allocation yet has an empty
+`effective`. `gpus` and `requestedGpus` count whole or fractional devices and override the GPUs in the resource lists (annotations
+can request fractions). `preemptible` is omitted if it is unknown. A pod whose `phase` is "terminal" is not charged. Other
 keys that an agent writes (`agent.formats.occupancy`) are ignored.
 """
 
@@ -38,46 +38,47 @@ from agent.queues.rules.workloads import Directory, is_preemptible, kept_once
 
 SCHEMA = 1
 MAX_BYTES = 8 * 1024 * 1024
-MAX_PODS = 5000  # of one node; Kubernetes supports 110, people run some hundreds
-_MAX_COUNT = 10**18  # annotations of pods can say as much; one that does must not cost its node the report
+MAX_PODS = 5000  # per node; Kubernetes supports 110, and some clusters run several hundred
+_MAX_COUNT = 10**18  # pod annotations can be this large; such a pod must not invalidate the whole report
 _MAX_NAME = 253
 _UID = re.compile(r"[A-Za-z0-9]([-A-Za-z0-9_.]{0,126}[A-Za-z0-9])?")
 _NODE = re.compile(r"[a-z0-9]([-a-z0-9.]{0,251}[a-z0-9])?")
 
 
 class ReportedPod(NamedTuple):
-    """One pod of a report."""
+    """One pod in a node report."""
 
     namespace: str
     name: str
-    queue: str  # of its label
+    queue: str  # from the pod's queue label
     pod_group: str
-    preemptible: bool | None  # None where the node cannot tell
-    allocated: QueueAmounts  # what it occupies, the largest of desired, allocated and actual
-    requested: QueueAmounts  # what its spec asks for
-    # GPUs by memory; they are in neither of the two, since only the node's object says what share of a device that is
+    preemptible: bool | None  # None if the node cannot determine it
+    allocated: QueueAmounts  # the largest of the desired, allocated and actual resources
+    requested: QueueAmounts  # the requests in the pod's spec
+    # GPUs requested by memory size. They are excluded from the amounts above, because converting them to a fraction of
+    # a device needs the Node object.
     gpu_memory: GPUMemory | None = None
 
 
 @dataclass(frozen=True, slots=True)
 class NodeReport:
-    """A full report of a node, or what has changed since an earlier one."""
+    """A node's full report, or an incremental report relative to an earlier one."""
 
     node: str
     stamp: Stamp  # epoch and generation
-    base: Stamp | None = None  # the stamp that this is the difference to; None: it is a full report
-    # by UID; all of them, or those that are new or different since `base`
+    base: Stamp | None = None  # the report that this one is relative to; None for a full report
+    # by UID: all pods, or the pods added or changed since `base`
     pods: Mapping[str, ReportedPod] = field(default_factory=dict)
-    gone: tuple[str, ...] = ()  # UIDs that ended since `base`
-    # what the node has to give; empty in a difference that does not change it
+    gone: tuple[str, ...] = ()  # UIDs of the pods that terminated since `base`
+    # the node's allocatable resources; empty in an incremental report if unchanged
     allocatable: ResourceList = field(default_factory=dict)
     boot_id: str = ""
 
 
 def charge_of_reported(pod: ReportedPod, directory: Directory, device_memory_mib: int | None = None) -> PodCharge:
-    """What a reported pod costs its queue. Where preemptibility is not known it is preemptible, as in KAI.
+    """Return the charge of a reported pod. A pod of unknown preemptibility is preemptible, as in KAI.
 
-    device_memory_mib: memory of one GPU of the node.
+    device_memory_mib: the memory of one of the node's GPUs.
     """
     group = directory.pod_groups.get((pod.namespace, pod.pod_group)) if pod.pod_group else None
     if group is not None:
@@ -89,13 +90,13 @@ def charge_of_reported(pod: ReportedPod, directory: Directory, device_memory_mib
         more = pod.gpu_memory.hundredths(device_memory_mib) * GPU_HUNDREDTH
         allocated = allocated._replace(gpu=allocated.gpu + more)
         requested = requested._replace(gpu=requested.gpu + more)
-    if allocated != NO_AMOUNTS:  # a resize may never come: fair shares go by what the pod occupies
+    if allocated != NO_AMOUNTS:  # a resize may never complete, so fair shares use the allocated size
         requested = allocated
     return PodCharge(f"{pod.namespace}/{pod.name}", queue, preemptible, allocated, requested)
 
 
 def report_of_occupancy(occupancy: Occupancy) -> NodeReport:
-    """What queues need of an agent's full report. Pods whose containers have all ended for good cost nothing."""
+    """Extract the queue-related data from an agent's full report. Pods in a terminal phase are omitted."""
     return NodeReport(
         occupancy.node,
         occupancy.stamp,
@@ -119,15 +120,15 @@ def _reported(pod: PodOccupancy) -> ReportedPod:
 
 
 class ReportError(BadInputError):
-    """A report that cannot be read."""
+    """A node report cannot be decoded."""
 
-    hint = "docs/concepts/reports.md describes the form of node reports"
+    hint = "see `pinfold docs reports` for the format of node reports"
 
 
 def decode_report(body: bytes) -> NodeReport:
-    """Raises ReportError naming the field."""
+    """Decode a node report from JSON. Raises ReportError, which names the invalid field."""
     if len(body) > MAX_BYTES:
-        raise ReportError(f"report: {len(body)} bytes, at most {MAX_BYTES} are read")
+        raise ReportError(f"report: {len(body)} bytes exceed the limit of {MAX_BYTES}")
     try:
         return _report(Field(json.loads(body)))
     except (ValueError, RecursionError) as error:
@@ -138,10 +139,10 @@ def decode_report(body: bytes) -> NodeReport:
 
 def _report(root: Field) -> NodeReport:
     if (schema := root.get("schema").integer()) != SCHEMA:
-        raise root.get("schema").error(f"{schema} is not read here, only {SCHEMA}")
+        raise root.get("schema").error(f"{schema} is not supported, only {SCHEMA}")
     node = root.get("node")
     if not _NODE.fullmatch(name := node.text(_MAX_NAME)):
-        raise node.error(f"{name[:80]!r} is not the name of a node")
+        raise node.error(f"{name[:80]!r} is not a valid node name")
     base = root.get("base")
     pods = {_uid(uid, pod): pod for uid, pod in root.get("pods").entries(MAX_PODS)}
     ended = [uid for uid, pod in pods.items() if pod.get("phase").text(_MAX_NAME) == PodPhase.TERMINAL]
@@ -170,18 +171,18 @@ def _stamp(root: Field) -> Stamp:
 
 def _uid(uid: str, field: Field) -> str:
     if not _UID.fullmatch(uid):
-        raise field.error(f"{uid[:80]!r} is not the UID of a pod")
+        raise field.error(f"{uid[:80]!r} is not a valid pod UID")
     return uid
 
 
 def _pod(pod: Field) -> ReportedPod:
     namespace, name = pod.get("namespace").text(_MAX_NAME), pod.get("name").text(_MAX_NAME)
     if not namespace or not name:
-        raise pod.error("needs namespace and name")
+        raise pod.error("must have a namespace and a name")
     allocated = _amounts(_resources_of(pod.get("effective")), _gpus(pod.get("gpus")))
     requested = _amounts(_resources_of(pod.get("requested")), _gpus(pod.get("requestedGpus")))
     return ReportedPod(
-        kept_once(namespace),  # texts that thousands of pods share
+        kept_once(namespace),  # intern strings that thousands of pods share
         name,
         kept_once(pod.get("queue").text(_MAX_NAME)),
         kept_once(pod.get("podGroup").text(_MAX_NAME)),
@@ -193,11 +194,11 @@ def _pod(pod: Field) -> ReportedPod:
 
 
 def _resources_of(field: Field) -> ResourceList:
-    """What a pod holds. A negative amount would make room for others."""
+    """Decode a pod's resources. Negative amounts are rejected, because they would free quota for other pods."""
     resources = decode_resources(field)
     for name, amount in resources.items():
         if amount.number.numerator < 0:
-            raise field.get(name).error("is less than 0")
+            raise field.get(name).error("must not be negative")
     return resources
 
 
@@ -206,7 +207,7 @@ def _gpu_memory(field: Field) -> GPUMemory | None:
         return None
     devices, mebibytes = (field.get(name).value for name in GPUMemory._fields)
     if not (_is_count(devices) and _is_count(mebibytes)):
-        raise field.error("needs a number of devices and of mebibytes")
+        raise field.error("must have a positive number of devices and of mebibytes")
     return GPUMemory(devices, mebibytes)
 
 
@@ -229,10 +230,15 @@ def _amounts(resources: ResourceList, gpus: float | None) -> QueueAmounts:
 
 
 def encode_report(report: NodeReport) -> bytes:
-    """What `decode_report` reads back to an equal report."""
-    document: dict[str, object] = {"schema": SCHEMA, "node": report.node, "bootId": report.boot_id, **_of(report.stamp)}
+    """Encode a report as JSON that `decode_report` decodes to an equal report."""
+    document: dict[str, object] = {
+        "schema": SCHEMA,
+        "node": report.node,
+        "bootId": report.boot_id,
+        **_encode_stamp(report.stamp),
+    }
     if report.base is not None:
-        document["base"] = _of(report.base)
+        document["base"] = _encode_stamp(report.base)
     document |= {
         "allocatable": {name: str(amount) for name, amount in report.allocatable.items()},
         "pods": {uid: _encode_pod(pod) for uid, pod in report.pods.items()},
@@ -241,7 +247,7 @@ def encode_report(report: NodeReport) -> bytes:
     return json.dumps(document, separators=(",", ":")).encode()
 
 
-def _of(stamp: Stamp) -> dict[str, object]:
+def _encode_stamp(stamp: Stamp) -> dict[str, object]:
     return {"epoch": str(stamp[0]), "generation": stamp[1]}
 
 

@@ -1,4 +1,4 @@
-"""What a caller of the accountant may do, and the RBAC rule that grants it."""
+"""The permissions of the accountant's API, and the RBAC rules that grant them."""
 
 from __future__ import annotations
 
@@ -7,14 +7,14 @@ from enum import StrEnum
 
 from agent.formats.access_review import Action, User
 
-NODE_PREFIX = "system:node:"  # of a kubelet's user name
+NODE_PREFIX = "system:node:"  # prefix of a kubelet's user name
 API_GROUP = "queues.pinfold.dev"  # exists only in RBAC rules
 _SERVICE_ACCOUNT_PREFIX = "system:serviceaccount:"
-_NODE_NAME = "authentication.kubernetes.io/node-name"  # in the token of a pod
+_NODE_NAME = "authentication.kubernetes.io/node-name"  # a key in the user info of a pod's token
 
 
 class Permission(StrEnum):
-    """The values are those of `queues.auth.users`."""
+    """A permission of the accountant's API, as named in `queues.auth.users`."""
 
     READ = "read"
     METRICS = "metrics"
@@ -43,10 +43,12 @@ def node_of(user: User) -> str:
 
 
 def is_granted(user: User, permission: Permission, users: Mapping[str, Collection[str]] | None) -> bool:
-    """Return whether a permission holds without RBAC.
+    """Return whether a user has a permission without consulting RBAC.
 
-    users: the configured permissions by user name. None, for a configuration without `auth`, lets a node read and everyone
-    else do everything. A kubelet's identity may always report for its own node.
+    users: the configured permissions by user name. If it is None, because `auth` is not configured, nodes may read
+        and all other users may do everything.
+
+    A kubelet's identity may always report for its own node.
     """
     is_node = user.name.startswith(NODE_PREFIX)
     if is_node and permission is Permission.REPORT_OWN_NODE:

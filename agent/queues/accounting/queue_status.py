@@ -1,7 +1,6 @@
-"""`Queue.status`, which KAI's controller writes from the API server's pods, beside the accountant's own sums.
+"""Comparison of the accountant's own sums with `Queue.status`, which KAI's controller computes from the pods.
 
-The status counts where a node has neither report nor pods here. Where it stays larger than the accountant's sum for long, the
-larger counts.
+The larger of the two is used while some node is not accounted for, or when they have differed for too long.
 """
 
 from __future__ import annotations
@@ -15,14 +14,14 @@ from agent.queues.rules.resize_admission import CPUMemory, QueueCharge, status_c
 
 
 class StatusWatch:
-    """Remembers since when each queue's status differs from our sums. Time is an argument."""
+    """A tracker of how long each queue's status has differed from the accountant's sums. Callers pass in the time."""
 
     def __init__(self, *, patience_seconds: float = 60.0) -> None:
-        self._patience = patience_seconds
+        self._grace_seconds = patience_seconds
         self._since: dict[str, float] = {}
 
     def update(self, totals: Totals, now: float) -> None:
-        """Compare every queue of the tree."""
+        """Compare the status of every queue in the tree with its sums."""
         self._since = {
             name: self._since.get(name, now)
             for name, queue in totals.tree.queues.items()
@@ -30,14 +29,17 @@ class StatusWatch:
         }
 
     def differing(self) -> Mapping[str, float]:
-        """Queues whose status differs, and since when."""
+        """Return the queues whose status differs from the sums, each with the time when the difference began."""
         return dict(self._since)
 
     def charge(self, queue: Queue, totals: QueueTotals, *, complete: bool, now: float) -> QueueCharge:
-        """What the resize check is to count. complete: every node of the cluster is accounted for."""
+        """Return the charge that the resize check uses for a queue.
+
+        complete: whether every node of the cluster is accounted for.
+        """
         ours = accounted_charge(totals)
         since = self._since.get(queue.name)
-        if complete and (since is None or now - since < self._patience):
+        if complete and (since is None or now - since < self._grace_seconds):
             return ours
         theirs = status_charge(queue)
         return QueueCharge(
@@ -47,12 +49,12 @@ class StatusWatch:
 
 
 def accounted_charge(totals: QueueTotals) -> QueueCharge:
-    """Our own sums in the units of the resize check."""
+    """Convert the accountant's sums to the units of the resize check."""
     return QueueCharge(totals.allocated.cpu_memory(), totals.allocated_non_preemptible.cpu_memory())
 
 
 def share_charge(share: QueueShare) -> QueueCharge:
-    """A share of a snapshot in the units of the resize check."""
+    """Convert a queue's allocation in a snapshot to the units of the resize check."""
 
     def whole(amounts: ResourceQuantities) -> CPUMemory:
         return CPUMemory(ceil(amounts.cpu), ceil(amounts.memory))

@@ -1,4 +1,4 @@
-"""Checks a resize against an accountant's charges and ledger, and says when it knows too little to do so."""
+"""The resize check against an accountant's charges and ledger, including whether its state is complete enough."""
 
 from __future__ import annotations
 
@@ -34,33 +34,36 @@ from agent.queues.rules.workloads import Directory, pod_group_of, queue_of, uid_
 
 
 class Unready(StrEnum):
-    """Why a resize cannot be judged yet."""
+    """The reason why a resize cannot be checked yet."""
 
     NO_OBJECTS = "queues and pod groups have not been read yet"
-    LEDGER_LOST = "reservations of admitted resizes may have been lost, they are waited for"
-    OUTDATED = "the API server does not answer the accountant, so what it knows of queues and pods is too old"
+    LEDGER_LOST = "reservations of admitted resizes may have been lost; waiting for them to expire"
+    OUTDATED = "the accountant cannot reach the API server, so its queues and pods are out of date"
     POD_UNKNOWN = "the accountant has not seen this pod at the API server"
-    NODES_MISSING = "not every node has reported yet, and Queue.status does not say what the queues hold"
+    NODES_MISSING = "not every node has reported yet, and Queue.status does not contain the queues' allocations"
 
 
 def decide(
     accountant: Accountant, old: Pod, new: Pod, now: float, *, reserve: bool = True
 ) -> tuple[ResizeAnswer, Unready | None, Ledger]:
-    """Whether a pod may be resized, why that cannot be judged yet, and the ledger that must be on disk before the answer.
+    """Decide a resize without modifying the accountant.
 
-    With an Unready the answer is the best that can be said. reserve: False only asks. Changes nothing.
+    reserve: False returns the ledger unchanged, for a dry run.
+
+    Returns the result, the reason if it is based on incomplete state, and the ledger that must be saved before
+    responding.
     """
-    reserve = reserve and not _is_outrun(accountant, old, new)
+    reserve = reserve and not _is_superseded(accountant, old, new)
     old = _as_reported(accountant, old)
     group = pod_group_of(old, accountant.directory)
     queue = "" if group is None else group.queue
     path = [each.name for each in accountant.accounting.totals.tree.path(queue)]
-    charges, options = _charges(accountant, path, now, _given_up(accountant, old)), accountant.options
+    charges, options = _charges(accountant, path, now, _freed_by_downsize(accountant, old)), accountant.options
     directory = accountant.directory if group is None else _with_own_preemptibility(accountant, group, old)
     if options.ledger is None:
         answer, ledger = decide_resize(old, new, directory, options.resize, charges), accountant.ledger
     else:
-        args = (directory, options.resize, options.ledger, charges, _seen(accountant, old), now)
+        args = (directory, options.resize, options.ledger, charges, _charged_size(accountant, old), now)
         answer, ledger = admit(accountant.ledger, old, new, *args)
     unready = _unready(accountant, queue, now) if _depends_on_charges(accountant, answer) else None
     return answer, unready, ledger if reserve else accountant.ledger
@@ -76,7 +79,7 @@ def is_known(accountant: Accountant, pod: Pod) -> bool:
 
 
 def _with_own_preemptibility(accountant: Accountant, group: PodGroup, pod: Pod) -> Directory:
-    """The directory for a resize of this pod. In a semi-preemptible group pods differ."""
+    """Return a directory in which a semi-preemptible group has the preemptibility of this particular pod."""
     key, directory = (group.namespace, group.name), accountant.directory
     if (core := accountant.cores.get(key)) is None:
         return directory
@@ -85,8 +88,9 @@ def _with_own_preemptibility(accountant: Accountant, group: PodGroup, pod: Pod) 
 
 
 def _as_reported(accountant: Accountant, old: Pod) -> Pod:
-    """The pod without the sizes in its status where its node has reported less since: a shrink is done, and what it has freed may
-    be given away already.
+    """Return the pod without the sizes in its status if its node has since reported a smaller size.
+
+    In that case a downsize has completed, and the freed quota may already be in use.
     """
     uid = uid_of(old)
     charge, reservation = accountant.accounting.charge_of(uid), accountant.ledger.reservations.get(uid)
@@ -101,16 +105,18 @@ def _as_reported(accountant: Accountant, old: Pod) -> Pod:
     return replace(old, status=status)
 
 
-def _is_outrun(accountant: Accountant, old: Pod, new: Pod) -> bool:
-    """Whether another change of the pod was stored first. The API server then cannot store this one, and asks again."""
+def _is_superseded(accountant: Accountant, old: Pod, new: Pod) -> bool:
+    """Return whether a concurrent update of the pod was stored first. The API server then retries this one."""
     stored = accountant.observed.pods.get(uid_of(old))
     return stored is not None and old.generation < new.generation <= stored.generation
 
 
 def refuse_growth(accountant: Accountant, resizes: Iterable[tuple[Pod, Pod]], now: float) -> dict[str, str]:
-    """Which pods of the agent's own manifests may not grow, and why, by "namespace/name". Each pair is a pod before and after.
+    """Check resizes of the agent's manifest pods, and return the rejection messages by "namespace/name".
 
-    No API server has admitted these resizes. Their pods belong to the queue that their label names, whatever their scheduler.
+    resizes: pairs of the old and the new pod.
+
+    No API server has admitted these resizes. Each pod belongs to the queue in its label, regardless of its scheduler.
     """
     refused, ledger, options = dict[str, str](), Ledger(), accountant.options
     for before, after in resizes:
@@ -140,8 +146,8 @@ def refuse_growth(accountant: Accountant, resizes: Iterable[tuple[Pod, Pod]], no
     return refused
 
 
-def _given_up(accountant: Accountant, old: Pod) -> PodCharge | None:
-    """What a pod is charged for and does not hold any more: a shrink that no report shows yet. Growth goes there first."""
+def _freed_by_downsize(accountant: Accountant, old: Pod) -> PodCharge | None:
+    """Return the part of a pod's charge that an unreported downsize has freed. Growth uses this part first."""
     charge = accountant.accounting.charge_of(uid_of(old))
     if charge is None:
         return None
@@ -153,7 +159,10 @@ def _given_up(accountant: Accountant, old: Pod) -> PodCharge | None:
 def _charges(
     accountant: Accountant, names: Iterable[str], now: float, without: PodCharge | None = None
 ) -> dict[str, QueueCharge]:
-    """What the resize check counts for these queues, reservations apart. without: a charge that does not count."""
+    """Return the charges of these queues for the resize check, excluding reservations.
+
+    without: a charge to subtract.
+    """
     complete, totals, watch = accountant.is_complete(now), accountant.accounting.totals, accountant.status_watch
     less = set() if without is None else {queue.name for queue in totals.tree.path(without.queue)}
     return {
@@ -169,7 +178,7 @@ def _charges(
 
 
 def _unready(accountant: Accountant, queue: str, now: float) -> Unready | None:
-    """Why growth in this queue cannot be judged yet; None where it can."""
+    """Return why growth in this queue cannot be checked yet, or None if it can."""
     if not accountant.has_objects:
         return Unready.NO_OBJECTS
     if accountant.ledger_watch.is_lost(now):
@@ -183,13 +192,13 @@ def _unready(accountant: Accountant, queue: str, now: float) -> Unready | None:
 
 
 def _depends_on_charges(accountant: Accountant, answer: ResizeAnswer) -> bool:
-    """Whether the answer could be another one if more were known. A rejection stands: charges only grow with knowledge."""
+    """Return whether more complete data could change the result. Rejections are final: more data only adds charges."""
     if not accountant.has_objects:
         return answer.reason is ResizeReason.POD_GROUP_NOT_FOUND and bool(answer.delta)
     return answer.reason is ResizeReason.FITS
 
 
-def _seen(accountant: Accountant, old: Pod) -> CPUMemory:
-    """What the pod is charged for; where only the queue's status counts it, what it occupies."""
+def _charged_size(accountant: Accountant, old: Pod) -> CPUMemory:
+    """Return the pod's charged size, or its own size if only the queue's status accounts for it."""
     charge = accountant.accounting.charge_of(uid_of(old))
     return occupies(old) if charge is None else charge.allocated.cpu_memory()

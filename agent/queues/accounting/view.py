@@ -1,6 +1,7 @@
-"""What the accountant knows at one moment: shares, fair shares, bounds that are exceeded, nodes, reservations and jobs.
+"""Snapshots of the accountant for queries: allocations, fair shares, exceeded bounds, nodes, reservations and jobs.
 
-`capture` copies what changes. It is quick, since resizes wait for it. `view_of` computes the rest from that copy.
+`capture` copies the mutable state, and is fast because resize reviews wait for it. `view_of` computes the rest from
+that copy.
 """
 
 from __future__ import annotations
@@ -33,43 +34,46 @@ from agent.queues.scheduler.snapshot import Snapshot, free_room, status_shares, 
 
 @dataclass(frozen=True, slots=True)
 class Capture:
-    """A copy of what changes."""
+    """A copy of the accountant's mutable state."""
 
-    taken: float  # when, on the accountant's clock
+    taken: float  # the capture time, on the accountant's clock
     totals: Totals
     stale: Totals
     directory: Directory
     ledger: Ledger
-    # those accounted for, with the stamp of the last report, None where only the API server tells
+    # the accounted nodes with the stamp of their last report; None if only the API server's pods are known
     nodes: Mapping[str, Stamp | None]
-    stale_since: Mapping[str, float]  # of silent nodes
-    missing: frozenset[str]  # nodes of which nothing is known
+    stale_since: Mapping[str, float]  # by stale node
+    missing: frozenset[str]  # nodes with no accounting data
 
     complete: bool
     has_objects: bool
     allocatable: Mapping[str, ResourceQuantities]
 
-    disagreements: Mapping[str, Mapping[str, float]]  # by node and pod UID, since when
+    disagreements: Mapping[str, Mapping[str, float]]  # the start time, by node and pod UID
     status_differs: Mapping[str, float]
     problems: tuple[AgentError | QueueProblem, ...]
     options: QueueOptions
-    outdated_since: float | None = None  # when the API server was known last, where that is too long ago
-    labels: Mapping[str, Mapping[str, str]] = field(default_factory=dict)  # of nodes
-    unpaid: Mapping[str, QueueAmounts] = field(default_factory=dict)  # by node, what pods hold that no queue pays for
-    objects: QueueObjects = field(default_factory=QueueObjects)  # as read last, for shards and settings
-    fixed: frozenset[str] = frozenset()  # settings of KAI's objects that count for nothing
+    outdated_since: float | None = None  # the last sync with the API server, if that was too long ago
+    labels: Mapping[str, Mapping[str, str]] = field(default_factory=dict)  # by node
+    unpaid: Mapping[str, QueueAmounts] = field(default_factory=dict)  # by node, the resources of pods without a queue
+    objects: QueueObjects = field(default_factory=QueueObjects)  # the last objects read, for shards and settings
+    fixed: frozenset[str] = frozenset()  # KAI settings that the local configuration overrides
 
     def part(self, shard: str | None = "") -> Part:
-        """The shard of this name; "": the one that is shown where none is asked for; None: the whole cluster.
+        """Return the named shard: the default one for "", or the whole cluster for None.
 
-        Raises ShardError.
+        Raises ShardError if the shard does not exist.
         """
         whole = Part(settings=self.objects.settings, whole=self.objects)
         found = whole if shard is None else part_of(self.objects, shard)
         return replace(found, settings={key: each for key, each in found.settings.items() if key not in self.fixed})
 
     def within(self, part: Part, before: AccountantView | None = None) -> Capture:
-        """What the scheduler of one shard sees of it, with its settings. before: an earlier view, of any shard."""
+        """Return this capture narrowed to one shard, with that shard's settings.
+
+        before: an earlier view of any shard, whose queue tree is reused if possible.
+        """
         options = part.options(self.options)
         if part.shard is None:
             return replace(self, options=options)
@@ -98,25 +102,25 @@ def _only(found: Mapping[str, _T], names: Set[str]) -> Mapping[str, _T]:
 
 @dataclass(frozen=True, slots=True)
 class AccountantView:
-    """What a capture means."""
+    """A capture with the fair shares, exceeded bounds and reservations computed from it."""
 
     capture: Capture
     tree: QueueTree
-    total: ResourceQuantities  # what there is to divide
+    total: ResourceQuantities  # the total capacity that the queues share
     shares: Mapping[str, QueueShare]
     fair: FairShares
-    from_status: bool  # nothing but `Queue.status` is known
+    from_status: bool  # the allocations come only from `Queue.status`
     violations: tuple[BoundViolation, ...]
     unknown: Mapping[str, QueueTotals]
-    reserved: Mapping[str, CPUMemory]  # admitted growth by queue that no report shows yet
-    stale: Mapping[str, QueueTotals]  # by queue, the part of `shares` from silent nodes
-    total_is_set: bool = False  # by the configuration
-    part: Part = field(default_factory=Part)  # the shard that it shows
+    reserved: Mapping[str, CPUMemory]  # admitted growth that no node has reported yet, by queue
+    stale: Mapping[str, QueueTotals]  # by queue, the part of `shares` from stale nodes
+    total_is_set: bool = False  # `total` comes from the configuration
+    part: Part = field(default_factory=Part)  # the shard that this view shows
     whole_tree: QueueTree | None = None  # the queues of all shards
 
     @property
     def snapshot(self) -> Snapshot:
-        """The same moment in the form in which commands read it from files."""
+        """This view as a Snapshot, the form that the commands build from files."""
         taken = self.capture
         problems = taken.problems
         return Snapshot(
@@ -141,7 +145,7 @@ class AccountantView:
 
 
 def capture(accountant: Accountant, now: float) -> Capture:
-    """Copy what may change. The accountant must not change meanwhile."""
+    """Copy the accountant's mutable state. The accountant must not change during the call."""
     accounting, known = accountant.accounting, accountant.known
     silent = accounting.stale()
     return Capture(
@@ -174,12 +178,14 @@ def view_of(
     before: AccountantView | None = None,
     shard: str | None = "",
 ) -> AccountantView:
-    """Everything that follows. total: what there is to divide, instead of what the nodes have.
+    """Compute the fair shares, exceeded bounds and reservations from a capture.
 
-    shard: the SchedulingShard that is shown, as `Capture.part` has it. Raises ShardError.
+    total: the total cluster capacity, overriding the sum of the nodes.
+    before: an earlier view of the same accountant and total. It does not affect the result: unchanged queues are
+        reused as the same objects, so the cost is proportional to the change.
+    shard: the SchedulingShard to show; see `Capture.part`.
 
-    before: an earlier view of the same accountant and total. The answer is the same with it; what has not changed since is
-    taken over, so that the cost is that of the change, and a queue as it was is the very same value.
+    Raises ShardError if the shard does not exist.
     """
     part = taken.part(shard)
     whole_tree, taken = taken.totals.tree, taken.within(part, before)
@@ -200,15 +206,15 @@ def view_of(
     ):
         amounts = before.total
     else:
-        amounts = _divisible(taken)
+        amounts = _shared_capacity(taken)
     if before is None:
         shares = status_shares(tree) if from_status else taken.totals.shares()
         fair = divide_cluster(tree, shares, amounts, taken.options)
         known: Mapping[str, QueueShare] = {}
     else:
         changed = taken.totals.changed_since(before.capture.totals)
-        anew = taken.totals.shares(changed)
-        shares = {**before.shares, **anew}
+        recomputed = taken.totals.shares(changed)
+        shares = {**before.shares, **recomputed}
         fair = divide_cluster(tree, shares, amounts, taken.options, before=before.fair, changed=changed)
         known = before.shares
     full = {name: _with_fair_share(each, fair.shares[name]) for name, each in shares.items()}
@@ -244,7 +250,7 @@ def _violations(
     passed: Iterable[BoundViolation],
     options: QueueOptions,
 ) -> Iterator[BoundViolation]:
-    """Those of `shares`; `passed` are those of `known`, and still are where a share is the same one."""
+    """Yield the exceeded bounds of `shares`, reusing the results in `passed` for shares that are unchanged from `known`."""
     found: dict[str, list[BoundViolation]] = {}
     for each in passed:
         found.setdefault(each.queue, []).append(each)
@@ -255,10 +261,10 @@ def _violations(
             yield from violations_of(share, options.profile)
 
 
-def _divisible(taken: Capture) -> ResourceQuantities:
-    """What queues divide: what ready nodes have, less what pods hold there that no queue pays for.
+def _shared_capacity(taken: Capture) -> ResourceQuantities:
+    """Return the capacity that the queues share: that of the ready nodes, minus pods that belong to no queue.
 
-    Nodes in the order of their names, so that float sums are the same everywhere.
+    Nodes are added in name order, so that the float sums are reproducible.
     """
     nodes = taken.allocatable
     total = summed(nodes[name] for name in sorted(nodes))
@@ -270,20 +276,20 @@ def _divisible(taken: Capture) -> ResourceQuantities:
 
 @dataclass(frozen=True, slots=True)
 class CapturedJobs:
-    """What the jobs follow from."""
+    """A copy of the state that jobs are built from."""
 
     counted: Mapping[str, tuple[str, PodCharge]]  # node and charge by pod UID
     groups: Mapping[str, str]  # the job by pod UID
     pod_groups: Mapping[tuple[str, str], PodGroup]
     priority_classes: Mapping[str, PriorityClass] = field(default_factory=dict)
-    pods: Mapping[str, Pod] = field(default_factory=dict)  # those that the API server has, by UID
+    pods: Mapping[str, Pod] = field(default_factory=dict)  # the API server's pods, by UID
     charging: ChargeOptions = field(default_factory=lambda: ChargeOptions({}))
     profile: Profile = Profile.V0_18
     topologies: Mapping[str, Topology] = field(default_factory=dict)
 
 
 def captured_jobs(accountant: Accountant, queue: str | None = None) -> CapturedJobs:
-    """Copy what `jobs_of_capture` needs, for all queues or one. The accountant must not change meanwhile."""
+    """Copy the input of `jobs_of_capture`, for all queues or one. The accountant must not change during the call."""
     groups, pods, pod_groups = accountant.groups, accountant.observed.pods, accountant.directory.pod_groups
     if queue is None:
         counted, groups, pods = accountant.accounting.counted(), groups.copy(), pods.copy()
@@ -306,7 +312,10 @@ def captured_jobs(accountant: Accountant, queue: str | None = None) -> CapturedJ
 
 
 def jobs_of_capture(taken: CapturedJobs, part: Part | None = None) -> list[Job]:
-    """The jobs of the captured pods. part: those that the scheduler of one shard sees."""
+    """Build the jobs of the captured pods.
+
+    part: return only the jobs of this shard.
+    """
     members: dict[str, list[Member]] = {}
     for uid, (node, charge) in taken.counted.items():
         members.setdefault(taken.groups.get(uid, charge.pod), []).append(Member(charge, node, taken.pods.get(uid)))
@@ -314,7 +323,7 @@ def jobs_of_capture(taken: CapturedJobs, part: Part | None = None) -> list[Job]:
         pod_groups=taken.pod_groups, priority_classes=taken.priority_classes, topologies=taken.topologies
     )
     charging = taken.charging
-    if part is not None and "schedulerName" in part.settings:  # a shard's scheduler may have a name of its own
+    if part is not None and "schedulerName" in part.settings:  # each shard's scheduler can have a different name
         charging = replace(charging, scheduler_name=part.scheduler_name)
     jobs = jobs_of_members(members, directory, charging, taken.profile)
     if part is None or part.shard is None:
@@ -330,11 +339,11 @@ def jobs_of_capture(taken: CapturedJobs, part: Part | None = None) -> list[Job]:
 
 
 def room_of(view: AccountantView, jobs: Iterable[Job]) -> Room:
-    """What the nodes have free beside these jobs. Where the total is configured, the cluster counts as one node."""
+    """Return the nodes' free resources with these jobs running. With a configured total, the cluster is one node."""
     taken, tolerance = view.capture, view.capture.options.profile.tolerance
     if view.total_is_set or not taken.allocatable:
         return Room.whole(unallocated(view.shares, view.total), tolerance)
     facts = {node.name: NodeFacts.of(node) for node in taken.objects.nodes}
-    for name in taken.allocatable.keys() - facts.keys():  # reports alone tell of them
+    for name in taken.allocatable.keys() - facts.keys():  # nodes known only from their reports
         facts[name] = NodeFacts()
     return free_room(taken.allocatable, taken.labels, jobs, tolerance, facts)

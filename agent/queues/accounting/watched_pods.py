@@ -1,4 +1,4 @@
-"""Decodes the pods of a watch into the compact form that the accountant keeps. Pods of one template share their parts."""
+"""Decoding of watched pods into the accountant's compact form. Pods of one template share their objects."""
 
 from __future__ import annotations
 
@@ -16,7 +16,10 @@ _MAX_READS = 100_000  # bounds the caches that grow with the number of pods, suc
 
 
 class WatchedPods:
-    """For one thread. labels: the keys of the labels to keep besides KAI's own."""
+    """A caching decoder for watched pods. It is not thread-safe.
+
+    labels: the label keys to retain in addition to KAI's own.
+    """
 
     def __init__(self, labels: Collection[str]) -> None:
         self._labels = labels
@@ -26,7 +29,7 @@ class WatchedPods:
         self._reader = QueuePods()
         self._reads = 0
         self._shared: dict[int, Any] = {}
-        # By the id of a template's containers: a pod that keeps this id in use, and its slim form.
+        # By the id of a template's containers: a pod that prevents the id from being reused, and its compact form.
         self._templates: dict[int, tuple[Pod, Pod]] = {}
 
     def read(self, document: Mapping[str, Any]) -> Pod:
@@ -34,7 +37,7 @@ class WatchedPods:
         if len(self._templates) >= _MAX_TEMPLATES or self._reads >= _MAX_READS:
             self._clear()
         self._reads += 1
-        with suppress(AttributeError, KeyError, TypeError):  # not a pod: the reader says what is wrong
+        with suppress(AttributeError, KeyError, TypeError):  # malformed pod: the reader reports the error
             document = self._reduced(document)
         pod = self._reader.read(document)
         if (known := self._templates.get(id(pod.containers))) is None or known[0].status is not pod.status:
@@ -54,12 +57,12 @@ class WatchedPods:
         )
 
     def _reduced(self, document: Mapping[str, Any]) -> Mapping[str, Any]:
-        """Remove what queues ignore and what differs among the pods of one template."""
+        """Remove the fields that queue accounting ignores and that differ among the pods of one template."""
         metadata, spec = document["metadata"], document["spec"]
         labels = queue_labels(metadata.get("labels") or {}, self._labels)
         annotations = queue_annotations(metadata.get("annotations") or {})
         if spec.get("nodeName") and "affinity" in spec and _is_daemon(metadata):
-            spec = {**spec, "affinity": None}  # it names the pod's node
+            spec = {**spec, "affinity": None}  # a DaemonSet pod's affinity names its node
         return {**document, "metadata": {**metadata, "labels": labels, "annotations": annotations}, "spec": spec}
 
 

@@ -1,6 +1,6 @@
-"""Questions to an accountant as decoded JSON: may this pod be resized, what would be reclaimed for this job.
+"""Decoding of the accountant's what-if requests: resize checks, reclaim predictions and simulations.
 
-gRPC has messages with the same JSON form.
+The gRPC messages have the same JSON form.
 """
 
 from __future__ import annotations
@@ -29,24 +29,24 @@ FindPod = Callable[[str], Pod | None]  # by "namespace/name"
 
 
 class QuestionError(BadInputError):
-    """A question that cannot be understood."""
+    """A what-if request is invalid."""
 
-    hint = "docs/concepts/accountant.md lists the questions"
+    hint = "see `pinfold docs http` for the request formats"
 
 
 @dataclass(frozen=True, slots=True)
 class ReclaimQuestion:
-    """The job that a question is about, and the options that hold for it."""
+    """A decoded reclaim request: the job and the effective options."""
 
-    job: str  # the name of a known one, or None and `made` is one made up for the question
+    job: str  # the name of an existing job, or of the hypothetical job in `made`
     made: Job | None
     options: QueueOptions
 
 
 def parse_question(body: bytes) -> object:
-    """The document that the JSON text of a question is. Raises QuestionError."""
+    """Parse the JSON body of a request. Raises QuestionError if it is too large or not JSON."""
     if len(body) > MAX_BYTES:
-        raise QuestionError(f"{len(body)} bytes, at most {MAX_BYTES} are read")
+        raise QuestionError(f"{len(body)} bytes exceed the limit of {MAX_BYTES}")
     try:
         return json.loads(body)
     except (ValueError, RecursionError) as error:
@@ -54,9 +54,10 @@ def parse_question(body: bytes) -> object:
 
 
 def decode_resize_question(document: object, find: FindPod) -> tuple[Pod, Pod]:
-    """{"oldPod": Pod, "newPod": Pod}, or {"pod": "namespace/name", "set": {"CONTAINER.cpu": "4"}} of a known pod.
+    """Decode a resize request into the old and the new pod.
 
-    Raises QuestionError.
+    The request is {"oldPod": Pod, "newPod": Pod}, or {"pod": "namespace/name", "set": {"CONTAINER.cpu": "4"}} for a
+    known pod. Raises QuestionError if it is invalid.
     """
     try:
         root = Field(document)
@@ -64,7 +65,7 @@ def decode_resize_question(document: object, find: FindPod) -> tuple[Pod, Pod]:
             return _pod(root.get("oldPod")), _pod(root.get("newPod"))
         named = root.get("pod")
         if (old := find(named.text(_MAX_NAME))) is None:
-            raise named.error("no such pod is known; give oldPod and newPod")
+            raise named.error("pod not found; send oldPod and newPod instead")
         sizes = {target: amount.text(_MAX_NAME) for target, amount in root.get("set").entries(_MAX_SIZES)}
         return old, resized(old, sizes)
     except FieldError as error:
@@ -72,9 +73,11 @@ def decode_resize_question(document: object, find: FindPod) -> tuple[Pod, Pod]:
 
 
 def resized(pod: Pod, sizes: Mapping[str, str]) -> Pod:
-    """The pod with other requests. sizes: by "CONTAINER.cpu" or "CONTAINER.memory", without CONTAINER pod-level.
+    """Return the pod with new resource requests.
 
-    Raises AgentError.
+    sizes: amounts by "CONTAINER.cpu" or "CONTAINER.memory"; without CONTAINER, a pod-level request.
+
+    Raises AgentError for an unknown container or resource, or an invalid amount.
     """
     for target, amount in sizes.items():
         container, _, resource = target.rpartition(".")
@@ -103,7 +106,7 @@ def _with_request(pod: Pod, container: str, resource: str, amount: Quantity) -> 
 
 
 def shard_asked(document: object) -> str:
-    """The SchedulingShard that a question names, "" for none. Raises QuestionError."""
+    """Return the SchedulingShard that a request names, or "". Raises QuestionError if the field is invalid."""
     try:
         return Field(document).get("shard").text(_MAX_NAME)
     except FieldError as error:
@@ -111,7 +114,7 @@ def shard_asked(document: object) -> str:
 
 
 def job_asked(document: object) -> str:
-    """The known job that a question names, "" for none. Raises QuestionError."""
+    """Return the job that a request names, or "". Raises QuestionError if the field is invalid."""
     try:
         return Field(document).get("job").text(_MAX_NAME)
     except FieldError as error:
@@ -119,10 +122,12 @@ def job_asked(document: object) -> str:
 
 
 def decode_reclaim_question(document: object, options: QueueOptions) -> ReclaimQuestion:
-    """{"job": "namespace/podgroup"} or {"queue", "preemptible", "resources": {"cpu": millicores, ...}}.
+    """Decode a reclaim request for an existing or a hypothetical job.
 
-    With "queuePriorityInQuotaReclaim" or "forbidTakeBack" (booleans) instead of what the accountant is set to.
-    Raises QuestionError.
+    The request is {"job": "namespace/podgroup"} or {"queue", "preemptible", "resources": {"cpu": millicores, ...}}. The
+    booleans "queuePriorityInQuotaReclaim" and "forbidTakeBack" override the accountant's settings.
+
+    Raises QuestionError if the request is invalid.
     """
     try:
         root = Field(document)
@@ -131,7 +136,7 @@ def decode_reclaim_question(document: object, options: QueueOptions) -> ReclaimQ
             return ReclaimQuestion(name, None, options)
         queue = root.get("queue")
         if not queue.text(_MAX_NAME):
-            raise queue.error("required, or job")
+            raise queue.error("is required unless job is set")
         preemptible = root.get("preemptible").boolean()
         amounts = ResourceQuantities(*(_number(root.get("resources").get(each)) for each in RESOURCES))
         job = Job("what-if", queue.text(_MAX_NAME), preemptible is not False, amounts)
@@ -141,7 +146,10 @@ def decode_reclaim_question(document: object, options: QueueOptions) -> ReclaimQ
 
 
 def decode_simulation_question(document: object, options: QueueOptions) -> tuple[int, QueueOptions]:
-    """{"rounds": 100}, with the same flags as a reclaim question. Raises QuestionError."""
+    """Decode a simulation request such as {"rounds": 100} into the number of rounds and the options.
+
+    It accepts the same flags as a reclaim request. Raises QuestionError if the request is invalid.
+    """
     try:
         root = Field(document)
         rounds = root.get("rounds").integer()
@@ -175,5 +183,5 @@ def _number(field: Field) -> float:
     if value is None:
         return 0.0
     if isinstance(value, bool) or not isinstance(value, int | float) or not 0 <= value < MAX_AMOUNT:
-        raise field.error("must be a number of 0 or more: millicores, bytes, devices")
+        raise field.error("must be a number of 0 or more, in millicores, bytes or devices")
     return float(value)

@@ -1,4 +1,4 @@
-"""Answers about queues as JSON, for `-o json` and the query API. Names are those of KAI's objects where it has them.
+"""Queue results as JSON, for `-o json` and the query API. Field names follow KAI's objects where possible.
 
 Amounts are in the scheduler's units (millicores, bytes, devices); -1 is unlimited.
 """
@@ -30,17 +30,17 @@ from agent.queues.scheduler.turns import Work
 
 
 def number(amount: float) -> float:
-    """A whole amount without a fraction."""
+    """Return an amount as an int if it is a whole number."""
     return int(amount) if amount.is_integer() else amount
 
 
 def quantities(amounts: ResourceQuantities) -> dict[str, float]:
-    """By resource name."""
+    """Encode amounts as a JSON object keyed by resource name."""
     return {resource.value: number(amount) for resource, amount in zip(RESOURCES, amounts, strict=True)}
 
 
 def encode_step(step: QueueStep) -> dict[str, Any]:
-    """One step of a derivation."""
+    """Encode one step of a derivation."""
     return {
         "rule": step.rule.name,
         "says": str(step.rule),
@@ -53,7 +53,7 @@ def encode_step(step: QueueStep) -> dict[str, Any]:
 
 
 def _encode_share(share: QueueShare) -> dict[str, Any]:
-    """One queue with everything that is charged to it and due to it."""
+    """Encode a queue with its allocation, quota, limit and fair share."""
     queue = share.queue
     return {
         "name": queue.name,
@@ -71,7 +71,7 @@ def _encode_share(share: QueueShare) -> dict[str, Any]:
 
 
 def _encode_violation(violation: BoundViolation) -> dict[str, Any]:
-    """A bound that is passed."""
+    """Encode a limit or quota that a queue exceeds."""
     return {
         "queue": violation.queue,
         "resource": violation.resource.value,
@@ -82,12 +82,12 @@ def _encode_violation(violation: BoundViolation) -> dict[str, Any]:
 
 
 def encode_part(part: Part) -> dict[str, Any]:
-    """Which shard an answer is about; "" where the cluster has none."""
+    """Encode the shard that a result applies to; its name is "" if the cluster has no shards."""
     return {"shard": part.name, "otherShards": list(part.others)}
 
 
 def encode_snapshot(snapshot: Snapshot, found: list[BoundViolation]) -> dict[str, Any]:
-    """`pinfold queues status`."""
+    """Encode the result of `pinfold queues status`."""
     return {
         "total": quantities(snapshot.total),
         "fromStatus": snapshot.from_status,
@@ -103,7 +103,7 @@ def encode_snapshot(snapshot: Snapshot, found: list[BoundViolation]) -> dict[str
 
 
 def encode_resize(answer: ResizeAnswer) -> dict[str, Any]:
-    """`pinfold queues check-resize`."""
+    """Encode the result of `pinfold queues check-resize`."""
     rejection = answer.rejection
     return {
         "allowed": answer.allowed,
@@ -136,7 +136,7 @@ def encode_resize(answer: ResizeAnswer) -> dict[str, Any]:
 
 
 def encode_order(found: Iterable[Precedence]) -> list[dict[str, Any]]:
-    """`pinfold queues status --order`."""
+    """Encode the result of `pinfold queues status --order`."""
     return [
         {
             "parentQueue": each.parent,
@@ -150,7 +150,7 @@ def encode_order(found: Iterable[Precedence]) -> list[dict[str, Any]]:
 
 
 def encode_answer(answer: JobAnswer) -> dict[str, Any]:
-    """`pinfold queues reclaim`."""
+    """Encode the result of `pinfold queues reclaim`."""
     job, event = answer.job, answer.event
     request = summed(pod.amounts for pod in Work(job).next_pods())
     document: dict[str, Any] = {
@@ -187,7 +187,7 @@ def _encode_victim(piece: VictimPiece) -> dict[str, Any]:
 
 
 def encode_proposal(job: str, proposal: ReclaimProposal) -> dict[str, Any]:
-    """What reclaim could do for a job."""
+    """Encode the proposed reclaim for a job: candidate queues, victims and the rules applied."""
     decision = proposal.decision
     return {
         "job": job,
@@ -207,7 +207,7 @@ def encode_proposal(job: str, proposal: ReclaimProposal) -> dict[str, Any]:
 
 
 def _encode_take_back(found: TakeBack) -> dict[str, Any]:
-    """A way in which victims could undo a reclaim."""
+    """Encode one way in which victims could immediately reverse a reclaim."""
     return {
         "kind": found.kind.value,
         "queue": found.queue,
@@ -218,7 +218,7 @@ def _encode_take_back(found: TakeBack) -> dict[str, Any]:
 
 
 def _encode_event(event: SimulatedEvent) -> dict[str, Any]:
-    """A job that starts in a simulation."""
+    """Encode a simulation event, such as the start of a job."""
     return {
         "round": event.round,
         "kind": event.kind.value,
@@ -233,7 +233,7 @@ def _encode_event(event: SimulatedEvent) -> dict[str, Any]:
 
 
 def encode_outcome(outcome: SimulationOutcome, take_backs: Mapping[str, int]) -> dict[str, Any]:
-    """`pinfold queues simulate`."""
+    """Encode the result of `pinfold queues simulate`."""
     return {
         "rounds": outcome.rounds,
         "looped": outcome.looped,
@@ -247,12 +247,12 @@ def encode_outcome(outcome: SimulationOutcome, take_backs: Mapping[str, int]) ->
 
 
 def moment(seconds: float) -> str:
-    """Unix time as RFC 3339."""
+    """Format a Unix time as RFC 3339."""
     return datetime.fromtimestamp(seconds, UTC).isoformat(timespec="milliseconds").replace("+00:00", "Z")
 
 
 def encode_view(view: AccountantView) -> dict[str, Any]:
-    """Everything that `pinfold queues status` shows, and how far it can be trusted."""
+    """Encode an accountant's queue status, with its missing and stale nodes."""
     document = encode_snapshot(view.snapshot, list(view.violations))
     for share in document["queues"]:
         share |= _of_queue(view, share["name"])
@@ -279,7 +279,7 @@ def _cpu_memory(amounts: CPUMemory) -> dict[str, int]:
 
 
 def encode_queue(view: AccountantView, name: str, jobs: Iterable[Job]) -> dict[str, Any]:
-    """One queue: itself, its ancestors up to the root, its children, how its fair share came about, and its jobs."""
+    """Encode one queue with its ancestors, children, fair share derivation, reservations and jobs."""
     path = [each.name for each in view.tree.path(name)]
     return {
         "time": moment(view.capture.taken),
@@ -298,7 +298,7 @@ def encode_queue(view: AccountantView, name: str, jobs: Iterable[Job]) -> dict[s
 
 
 def _encode_job(job: Job) -> dict[str, Any]:
-    """A pod group, or a pod without one."""
+    """Encode a job, which is a pod group or a pod without one."""
     return {
         "name": job.name,
         "queue": job.queue,
@@ -309,7 +309,7 @@ def _encode_job(job: Job) -> dict[str, Any]:
 
 
 def encode_fair_shares(view: AccountantView) -> dict[str, Any]:
-    """Fair shares alone, by queue."""
+    """Encode the fair share of every queue."""
     return {
         "time": moment(view.capture.taken),
         "total": quantities(view.total),
@@ -318,7 +318,7 @@ def encode_fair_shares(view: AccountantView) -> dict[str, Any]:
 
 
 def encode_reservations(view: AccountantView) -> dict[str, Any]:
-    """Growth that was admitted and that no report shows yet."""
+    """Encode the reservations for admitted resizes that no node has reported yet."""
     return {
         "time": moment(view.capture.taken),
         "reservations": [encode_reservation(uid, each) for uid, each in view.capture.ledger.coming().items()],
@@ -327,7 +327,7 @@ def encode_reservations(view: AccountantView) -> dict[str, Any]:
 
 
 def encode_reservation(uid: str, reservation: Reservation) -> dict[str, Any]:
-    """One of them. held: what is still to come."""
+    """Encode one reservation. The key `held` is the amount that is still reserved."""
     return {
         "uid": uid,
         "pod": reservation.pod,
@@ -340,7 +340,7 @@ def encode_reservation(uid: str, reservation: Reservation) -> dict[str, Any]:
 
 
 def encode_nodes(view: AccountantView) -> dict[str, Any]:
-    """Which nodes are accounted for, and how."""
+    """Encode the accounted nodes with the source of their data, and the missing nodes."""
     taken = view.capture
     return {
         "time": moment(taken.taken),

@@ -1,7 +1,7 @@
-"""The queue tree as an HTML page: for each queue and resource one bar with allocated, reserved, quota, fair share and limit.
+"""The queue tree as an HTML page, with a bar per queue and resource for allocated, reserved, quota, fair share and limit.
 
-The server renders it. It has no script and loads nothing from elsewhere. Names and texts from objects are escaped. It is light
-or dark as the reader's system is.
+The page is rendered on the server, has no scripts and loads no external resources. Text from objects is escaped.
+The light or dark theme follows the browser's preference.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from agent.formats.html_text import safe
 from agent.model.queue import RESOURCES, UNLIMITED, QueueShare, ResourceName
 from agent.queues.accounting.view import AccountantView
 from agent.queues.output.text import remark_lines, time_of_day
-from agent.queues.rules.quantities import format_amount
+from agent.queues.rules.quantities import format_amount, format_count
 from agent.queues.rules.resize_admission import NOTHING, CPUMemory
 
 STYLE = """
@@ -73,16 +73,16 @@ HEADERS: Mapping[str, str] = {
     "X-Frame-Options": "DENY",
 }
 REFRESH_SECONDS = 15
-_OPEN_DEPTH = 2  # levels that are unfolded at first
-_MOST_LISTED = 50
-_UNITS = (", cores", "", ", devices")  # in the head of the column, so that they need not stand in every cell
+_OPEN_DEPTH = 2  # levels that are expanded initially
+_MAX_LISTED = 50
+_UNITS = (", cores", "", ", devices")  # shown in the column header instead of in every cell
 _UNIT_WORDS = re.compile(r" (cores?|GPUs?)$")
 
 
 def render_page(view: AccountantView) -> str:
-    """The whole document."""
+    """Render the complete HTML document."""
     shard = f"?shard={safe(view.part.name)}" if view.part.others else ""
-    parts = [_summary(view), _troubles(view), _queues(view), _reservations(view)]
+    parts = [_summary(view), _problems(view), _queues(view), _reservations(view)]
     moment = datetime.fromtimestamp(view.capture.taken, UTC).strftime("%Y-%m-%d %H:%M:%S UTC")
     return (
         '<!doctype html>\n<html lang="en"><head><meta charset="utf-8">'
@@ -90,8 +90,8 @@ def render_page(view: AccountantView) -> str:
         f'<meta http-equiv="refresh" content="{REFRESH_SECONDS}"><title>Queues · pinfold</title><style>{STYLE}</style></head>'
         f'<body><header><h1>Queues <span>pinfold</span></h1><span class="soft">as of {moment}</span></header>'
         f"<main>{''.join(parts)}</main>"
-        f'<footer>Also here: <a href="v1/queues{shard}">JSON</a> · <a href="metrics">metrics</a> · '
-        '<a href="readyz?verbose">health</a>. This page only shows; it changes nothing.</footer></body></html>\n'
+        f'<footer>See also: <a href="v1/queues{shard}">JSON</a> · <a href="metrics">metrics</a> · '
+        '<a href="readyz?verbose">health</a>. This page is read-only.</footer></body></html>\n'
     )
 
 
@@ -102,23 +102,27 @@ def _summary(view: AccountantView) -> str:
     if taken.complete:
         pills.append('<span class="pill good">every node accounted for</span>')
     elif taken.outdated_since is not None:
-        pills.append('<span class="pill bad">not in sync: the API server does not answer</span>')
+        pills.append('<span class="pill bad">not in sync: the API server is unreachable</span>')
     elif taken.missing:
-        pills.append(f'<span class="pill bad">{len(taken.missing)} nodes have not reported</span>')
+        pills.append(
+            f'<span class="pill bad">{format_count(len(taken.missing), "node has", "nodes have")} not reported</span>'
+        )
     elif view.from_status:
-        pills.append('<span class="pill warn">no node reports: charges as Queue.status says</span>')
+        pills.append('<span class="pill warn">no node reports: allocations are from Queue.status</span>')
     else:
         pills.append('<span class="pill warn">waiting for nodes</span>')
     if stale:
-        pills.append(f'<span class="pill warn">{stale} silent nodes, their charge is kept</span>')
+        pills.append(f'<span class="pill warn">{format_count(stale, "stale node")}, still charged</span>')
     if view.violations:
-        pills.append(f'<span class="pill bad">{len(view.violations)} bounds exceeded</span>')
+        pills.append(
+            f'<span class="pill bad">{format_count(len(view.violations), "limit or quota", "limits or quotas")} exceeded</span>'
+        )
     total = ", ".join(
         f"{resource} <b>{safe(format_amount(resource, amount))}</b>"
         for resource, amount in zip(RESOURCES, view.total, strict=True)
     )
     facts = [
-        f"To divide: {total}",
+        f"Total capacity: {total}",
         f"Queues: <b>{len(view.shares)}</b>",
         f"Nodes: <b>{len(taken.nodes)}</b>",
         f"Reservations: <b>{len(taken.ledger.coming())}</b>",
@@ -130,27 +134,27 @@ def _summary(view: AccountantView) -> str:
     return f'<section aria-label="Summary">{" ".join(pills)}<ul class="facts">{items}</ul></section>'
 
 
-def _troubles(view: AccountantView) -> str:
+def _problems(view: AccountantView) -> str:
     lines = list(remark_lines(view))
     if not lines:
         return ""
-    more = len(lines) - _MOST_LISTED
-    items = "".join(f"<li>{safe(line)}</li>" for line in lines[:_MOST_LISTED])
+    more = len(lines) - _MAX_LISTED
+    items = "".join(f"<li>{safe(line)}</li>" for line in lines[:_MAX_LISTED])
     items += f"<li>and {more} more: see JSON</li>" if more > 0 else ""
-    return f'<section class="trouble"><h2>Not as it should be</h2><ul>{items}</ul></section>'
+    return f'<section class="trouble"><h2>Problems</h2><ul>{items}</ul></section>'
 
 
 def _queues(view: AccountantView) -> str:
     if not view.shares:
-        return "<section><h2>Queues</h2><p>There are none.</p></section>"
+        return "<section><h2>Queues</h2><p>No queues found.</p></section>"
     shown = [
         position for position in range(len(RESOURCES)) if any(_used(each, position) for each in view.shares.values())
     ]
     shown = shown or [0]
     head = "".join(f"<span>{RESOURCES[position]}{_UNITS[position]}</span>" for position in shown)
     legend = (
-        '<ul class="legend"><li><i class="key held"></i>allocated</li><li><i class="key fixed"></i>of it not preemptible</li>'
-        '<li><i class="key reserved"></i>reserved by admitted resizes</li><li><i class="key over"></i>beyond a bound</li>'
+        '<ul class="legend"><li><i class="key held"></i>allocated</li><li><i class="key fixed"></i>non-preemptible</li>'
+        '<li><i class="key reserved"></i>reserved by admitted resizes</li><li><i class="key over"></i>over limit or quota</li>'
         '<li><i class="key quota"></i>quota</li><li><i class="key fair"></i>fair share</li>'
         '<li><i class="key limit"></i>limit</li></ul>'
     )
@@ -168,7 +172,7 @@ def _used(share: QueueShare, position: int) -> bool:
 
 
 def _branches(view: AccountantView, shown: list[int]) -> Iterator[str]:
-    """Rows; those with children can be folded. A stack instead of recursion, since a tree may be deep."""
+    """Yield the collapsible rows of the queue tree. Uses a stack instead of recursion, because a tree can be deep."""
     tree = view.tree
     stack: list[tuple[str, int] | None] = [(name, 0) for name in reversed(tree.children.get("", ()))]
     while stack:
@@ -191,7 +195,7 @@ def _row(view: AccountantView, name: str, depth: int, shown: list[int]) -> str:
     title = safe(name)
     if share.queue.display_name and share.queue.display_name != name:
         title = f'{safe(share.queue.display_name)} <span class="soft">{title}</span>'
-    mark = '<span class="pill warn">stale part</span>' if name in view.stale else ""
+    mark = '<span class="pill warn">partly stale</span>' if name in view.stale else ""
     priority = f'<span class="soft">{share.queue.priority}</span>'
     label = f'<span class="name" style="--depth:{min(depth, 12)}">{title} {priority}{mark}</span>'
     reserved = view.reserved.get(name, NOTHING)
@@ -207,7 +211,7 @@ def _cell(view: AccountantView, share: QueueShare, position: int, reserved: CPUM
     if limit == UNLIMITED and full < view.total[position]:
         full = min(view.total[position], full * 1.25)
     over = any(each.queue == queue.name and each.resource is resource for each in view.violations)
-    says = _says(resource, held, quota, fair, limit)
+    says = _caption(resource, held, quota, fair, limit)
     bar = '<span class="bar none"></span>'
     if full > 0:
         bar = _bar(full, held, fixed, coming, quota, fair, limit, over=over, says=says)
@@ -240,12 +244,12 @@ def _bar(
     return f'<span class="bar" role="img" aria-label="{says}">{"".join(parts)}</span>'
 
 
-def _says(resource: ResourceName, held: float, quota: float, fair: float, limit: float) -> str:
+def _caption(resource: ResourceName, held: float, quota: float, fair: float, limit: float) -> str:
     allocated, deserved, share, most = (
         "∞" if amount == UNLIMITED else safe(_UNIT_WORDS.sub("", format_amount(resource, amount)))
         for amount in (held, quota, fair, limit)
     )
-    return f"{allocated} · quota {deserved} · fair {share} · limit {most}"
+    return f"{allocated} · quota {deserved} · fair share {share} · limit {most}"
 
 
 def _reservations(view: AccountantView) -> str:
@@ -256,9 +260,9 @@ def _reservations(view: AccountantView) -> str:
         f"<tr><td>{safe(each.pod)}</td><td>{safe(each.queue)}</td>"
         f"<td>{safe(format_amount(ResourceName.CPU, each.held.cpu_millis))}</td>"
         f"<td>{safe(format_amount(ResourceName.MEMORY, each.held.memory_bytes))}</td><td>{time_of_day(each.expires)}</td></tr>"
-        for each in sorted(reservations.values(), key=lambda each: each.expires)[:_MOST_LISTED]
+        for each in sorted(reservations.values(), key=lambda each: each.expires)[:_MAX_LISTED]
     )
     return (
-        f"<section><h2>Growth admitted and not seen yet ({len(reservations)})</h2><table><thead><tr><th>pod</th><th>queue</th>"
-        f"<th>cpu</th><th>memory</th><th>ends at</th></tr></thead><tbody>{rows}</tbody></table></section>"
+        f"<section><h2>Pending resize reservations ({len(reservations)})</h2><table><thead><tr><th>pod</th><th>queue</th>"
+        f"<th>cpu</th><th>memory</th><th>expires at</th></tr></thead><tbody>{rows}</tbody></table></section>"
     )

@@ -1,4 +1,4 @@
-"""Answers about queues as text for a terminal: the queue tree, and the reasons line by line."""
+"""Queue results as terminal text: the queue tree, and the reasons for a decision line by line."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from agent.queues.accounting.view import AccountantView
 from agent.queues.rules.capacity import BoundViolation
 from agent.queues.rules.derivation import QueueRule, QueueStep
 from agent.queues.rules.fair_share import FairShares
-from agent.queues.rules.quantities import format_amount, summed
+from agent.queues.rules.quantities import format_amount, format_count, summed
 from agent.queues.rules.resize_admission import NOTHING, CPUMemory, ResizeAnswer
 from agent.queues.rules.tree import QueueTree
 from agent.queues.scheduler.cycle import EventKind, JobAnswer, SimulatedEvent
@@ -22,68 +22,75 @@ from agent.queues.scheduler.simulation import SimulationOutcome
 from agent.queues.scheduler.snapshot import Snapshot
 from agent.queues.scheduler.turns import Work
 
-_BAR = 20  # cells of a bar
-_MOST_CANDIDATES = 10  # queues that are shown in the answer to a reclaim
+_BAR = 20  # width of a bar, in characters
+_MAX_CANDIDATES = 10  # candidate queues shown in a reclaim result
 _HEAD = ("QUEUE", "PRIORITY", "RESOURCE", "")
 _AMOUNTS = ("ALLOCATED", "NON-PREEMPTIBLE", "REQUESTED", "QUOTA", "FAIR SHARE", "LIMIT")
 
 
 def part_lines(part: Part) -> Iterator[str]:
-    """Which shard an answer is about."""
+    """Yield a line that names the shard of a result, if the cluster has shards."""
     if part.shard is not None:
-        others = f"; there are also {', '.join(part.others)} (--shard)" if part.others else ""
+        others = f"; other shards: {', '.join(part.others)} (select one with --shard)" if part.others else ""
         yield f"shard {part.name}{others}"
 
 
 def status_lines(snapshot: Snapshot, found: Iterable[BoundViolation]) -> Iterator[str]:
-    """The queue tree, then what needs attention."""
+    """Yield the queue tree, followed by any problems."""
     yield from overview_lines(snapshot)
     yield from trouble_lines(snapshot, found)
 
 
 def overview_lines(snapshot: Snapshot, reserved: Mapping[str, CPUMemory] | None = None) -> Iterator[str]:
-    """What there is to divide, and the queue tree. reserved: by queue, by an accountant's admitted resizes."""
+    """Yield the total capacity, a legend and the queue tree.
+
+    reserved: the amounts reserved for admitted resizes, by queue.
+    """
     total = ", ".join(
         f"{resource} {format_amount(resource, amount)}"
         for resource, amount in zip(RESOURCES, snapshot.total, strict=True)
     )
-    yield f"to divide: {total}" + ("; charges as Queue.status says, no pods given" if snapshot.from_status else "")
-    yield "bars: # allocated, | fair share; NON-PREEMPTIBLE: what of the allocated cannot be preempted" + (
-        "; RESERVED: growth of admitted resizes that no report shows yet" if reserved else ""
+    yield f"total capacity: {total}" + (
+        "; allocations are from Queue.status because the input has no pods" if snapshot.from_status else ""
+    )
+    yield "bars: # allocated, | fair share; NON-PREEMPTIBLE: the part of ALLOCATED that cannot be preempted" + (
+        "; RESERVED: admitted resizes that no node has reported yet" if reserved else ""
     )
     yield ""
     yield from tree_lines(snapshot.tree, snapshot.shares, reserved)
 
 
 def trouble_lines(snapshot: Snapshot, found: Iterable[BoundViolation]) -> Iterator[str]:
-    """What is not as it should be."""
+    """Yield the exceeded bounds, uncharged pods, rejected objects and notes."""
     for violation in found:
         yield f"over: {violation}"
     for name, totals in snapshot.unknown.items():
         foreign = snapshot.part.shard is not None and any(each.name == name for each in snapshot.part.whole.queues)
-        where = f"queue {name}, which {'is of another shard' if foreign else 'does not exist'}" if name else "no queue"
-        yield f"uncharged: {totals.pods} {'pod' if totals.pods == 1 else 'pods'} of {where}"
+        where = (
+            f"queue {name}, which {'belongs to another shard' if foreign else 'does not exist'}" if name else "no queue"
+        )
+        yield f"uncharged: {format_count(totals.pods, 'pod')} in {where}"
     for problem in snapshot.problems:
-        yield f"refused: {problem}"
+        yield f"rejected: {problem}"
     for remark in snapshot.remarks:
         yield f"note: {remark}"
 
 
 def order_lines(found: Iterable[Precedence]) -> Iterator[str]:
-    """Which queue is served before which, and by which criterion."""
+    """Yield the scheduling order of sibling queues, with the deciding criterion for each pair."""
     found = list(found)
     if not found:
-        yield "no two queues with waiting jobs have the same parent"
+        yield "no order to show: no two sibling queues have pending jobs"
     for each in found:
-        of = f"below {each.parent}" if each.parent else "of the cluster"
+        of = f"under {each.parent}" if each.parent else "top level"
         order = each.order
         yield f"{of}: {each.first} before {each.second} by {order.rule} ({order.left:g}, {order.right:g})"
 
 
 def fair_share_lines(tree: QueueTree, shares: QueueShares, fair: FairShares, name: str) -> Iterator[str]:
-    """How the fair share of a queue came about: its path from the top, what each phase gave, and what was asked for."""
+    """Yield the derivation of the fair share of a queue and its ancestors, from the root down."""
     for queue in reversed(tree.path(name)):
-        share, divided = shares[queue.name], f"that {queue.parent} divides" if queue.parent else "of the cluster"
+        share, divided = shares[queue.name], f"in {queue.parent}" if queue.parent else "in the cluster"
         for position, (resource, steps) in enumerate(zip(RESOURCES, fair.phases(tree, queue.name), strict=True)):
 
             def amount(number: float, of: ResourceName = resource) -> str:
@@ -99,18 +106,21 @@ def fair_share_lines(tree: QueueTree, shares: QueueShares, fair: FairShares, nam
                 f" = quota {quota} + over-quota {over_quota} + left-over {left_over}"
                 f" (requested {amount(share.request[position])}, quota {amount(queue.deserved[position])},"
                 f" limit {amount(queue.limit[position])}, over-quota weight {queue.over_quota_weight[position]:g}{usage})"
-                + ("; quotas exceed the capacity, and are granted by priority" if reduced else "")
+                + ("; quotas exceed the capacity and are assigned by priority" if reduced else "")
             )
 
 
 def tree_lines(tree: QueueTree, shares: QueueShares, reserved: Mapping[str, CPUMemory] | None = None) -> Iterator[str]:
-    """A line for each queue and resource that is used, asked for or bounded. A column for what is reserved, where anything is."""
+    """Yield a table with a row for each queue and resource that is allocated, requested or bounded.
+
+    The RESERVED column appears only if something is reserved.
+    """
     amounts = (*_AMOUNTS[:2], "RESERVED", *_AMOUNTS[2:]) if reserved else _AMOUNTS
     rows: list[tuple[str, ...]] = [(*_HEAD, *amounts)]
     for name, depth in _by_branch(tree, "", 0):
         share, first = shares[name], True
         for position, resource in enumerate(RESOURCES):
-            if not _matters(share, position):
+            if not _is_shown(share, position):
                 continue
             label = ("  " * depth + name, str(share.queue.priority)) if first else ("", "")
             cells = _cells(share, resource, position)
@@ -126,7 +136,7 @@ def tree_lines(tree: QueueTree, shares: QueueShares, reserved: Mapping[str, CPUM
 
 
 def _by_branch(tree: QueueTree, parent: str, depth: int) -> Iterator[tuple[str, int]]:
-    """Every queue under its parent. A stack instead of recursion, since a tree may be deep."""
+    """Yield each queue with its depth, depth first. Uses a stack instead of recursion, because a tree can be deep."""
     stack = [(name, depth) for name in reversed(tree.children.get(parent, ()))]
     while stack:
         name, level = stack.pop()
@@ -134,7 +144,7 @@ def _by_branch(tree: QueueTree, parent: str, depth: int) -> Iterator[tuple[str, 
         stack += [(child, level + 1) for child in reversed(tree.children.get(name, ()))]
 
 
-def _matters(share: QueueShare, position: int) -> bool:
+def _is_shown(share: QueueShare, position: int) -> bool:
     if share.allocated[position] > 0 or share.request[position] > 0 or share.fair_share[position] > 0:
         return True
     return share.queue.deserved[position] > 0 or share.queue.limit[position] > 0
@@ -153,12 +163,12 @@ def _cells(share: QueueShare, resource: ResourceName, position: int) -> tuple[st
 
 
 def _reserved(amounts: CPUMemory, resource: ResourceName, position: int) -> str:
-    """Resizes change CPU and memory alone."""
+    """Format a reserved amount. GPUs are blank, because only CPU and memory can be resized."""
     return format_amount(resource, amounts[position]) if position < len(amounts) else ""
 
 
 def _bar(share: QueueShare, position: int) -> str:
-    """Allocated against whatever is largest of what may be held."""
+    """Draw the allocation as a bar scaled to the largest of allocation, fair share, quota and limit."""
     held, fair = share.allocated[position], share.fair_share[position]
     bounds = [amount for amount in (share.queue.deserved[position], share.queue.limit[position]) if amount != UNLIMITED]
     full = max(held, fair, *bounds, 0.0)
@@ -172,45 +182,44 @@ def _bar(share: QueueShare, position: int) -> str:
 
 
 def resize_lines(answer: ResizeAnswer) -> Iterator[str]:
-    """The answer to a resize, and every bound compared."""
+    """Yield the result of a resize check, and every limit and quota that was compared."""
     yield ("admitted: " if answer.allowed else "") + answer.message
     if answer.delta:
         yield "  growth: " + ", ".join(f"{name} {amount}" for name, amount in sorted(answer.delta.items()))
     if answer.group is not None:
-        kind = "preemptible" if answer.preemptible else "not preemptible"
+        kind = "preemptible" if answer.preemptible else "non-preemptible"
         yield f"  pod group {answer.group.name}, queue {answer.group.queue or '(none)'}, {kind}"
     yield from _steps(answer.steps)
 
 
 _DECISIONS = {
     EventKind.ALLOCATED: "it fits without victims",
-    EventKind.CONSOLIDATED: "it fits when running pods move to other nodes",
+    EventKind.CONSOLIDATED: "it fits if running pods move to other nodes",
     EventKind.RECLAIMED: "reclaim",
-    EventKind.PREEMPTED: "preempt pods of lower priority in its queue",
+    EventKind.PREEMPTED: "preempt lower-priority pods in its queue",
 }
 
 
 def answer_lines(answer: JobAnswer) -> Iterator[str]:
-    """What the scheduler does with a job in its next cycle, and why."""
+    """Yield the scheduler's decision for a job in the next cycle, with the reasons."""
     job, event = answer.job, answer.event
     pods = Work(job).next_pods()
     asked = amounts_text(summed(pod.amounts for pod in pods)) or "nothing"
     own = [each.constraint for each in answer.ignored if job.name in each.jobs]
     if Constraint.RESOURCE_CLAIMS in own:
         asked += " besides its resource claims"
-    wants = (
-        f"asks for {asked}, for {len(pods)} of {len(job.waiting)} waiting pods" if pods else "has no pod that may start"
-    )
+    waiting = format_count(len(job.waiting), "pending pod")
+    wants = f"requests {asked}, for {len(pods)} of {waiting}" if pods else "has no pod that can be scheduled"
     yield f"{job.name} in queue {job.queue or '(none)'} {wants}" if job.pods else f"{job.name} has no pods"
     for kind, why in answer.refused.items():
-        if event is None or kind is not event.kind:  # else it is about the pods after these
+        if event is None or kind is not event.kind:  # otherwise the reason applies to the job's remaining pods
             yield f"not {kind}: {why}"
     if answer.proposal is not None:
         yield from reclaim_lines(job.name, answer.proposal)
     yield from _victim_lines(answer.victims, {} if event is None else event.moves)
     yield from (f"not checked: {each}" for each in answer.ignored)
     if event is None:
-        yield f"decision: no: {answer.reason}"
+        yield f"decision: not scheduled: {answer.reason}"
         return
     nodes = ", ".join(dict.fromkeys(filter(None, event.nodes)))
     late = f"; {answer.reason}" if answer.reason else ""
@@ -219,7 +228,10 @@ def answer_lines(answer: JobAnswer) -> Iterator[str]:
 
 
 def _victim_lines(pieces: Iterable[VictimPiece], moves: Mapping[str, str]) -> Iterator[str]:
-    """A line for each job that loses pods, and for each whose pods move. moves: by pod, its new node."""
+    """Yield one line for each job whose pods are evicted or moved.
+
+    moves: the new node of each moved pod.
+    """
     given: dict[tuple[str, str, str], list[JobPod]] = {}
     for piece in pieces:
         for pod in piece.pods:
@@ -235,40 +247,42 @@ def _victim_lines(pieces: Iterable[VictimPiece], moves: Mapping[str, str]) -> It
 
 
 def reclaim_lines(job: str, proposal: ReclaimProposal) -> Iterator[str]:
-    """What reclaim asks for a job, rule by rule, with the numbers."""
-    yield f"may {job} reclaim at all: " + ("yes" if proposal.decision.gate.allowed else "no")
+    """Yield each reclaim rule that was checked for a job, with its values."""
+    yield f"{job} is eligible to reclaim: " + ("yes" if proposal.decision.gate.allowed else "no")
     yield from _steps(proposal.decision.gate.steps)
-    gives = {name: _gives(proposal, name) for name in proposal.candidates}
-    for name in sorted(gives, key=lambda each: not gives[each])[:_MOST_CANDIDATES]:
+    gives = {name: _is_reclaimable(proposal, name) for name in proposal.candidates}
+    for name in sorted(gives, key=lambda each: not gives[each])[:_MAX_CANDIDATES]:
         refusal, steps = proposal.refusals.get(name), proposal.candidates[name].steps
-        yield f"queue {name}: " + ("could give" if gives[name] else "gives nothing")
+        yield f"queue {name}: " + ("reclaimable" if gives[name] else "not reclaimable")
         yield from _steps(steps if refusal is None else (*steps, refusal))
-    if (more := len(gives) - _MOST_CANDIDATES) > 0:
-        yield f"and {more} more queues, which -o json has"
+    if (more := len(gives) - _MAX_CANDIDATES) > 0:
+        yield f"and {format_count(more, 'more queue')}; use -o json to list all"
     yield from _steps(proposal.decision.steps[len(proposal.decision.gate.steps) :])
     for back in proposal.decision.take_backs:
-        yield f"warning: queue {back.queue} could take back at once ({back.kind}, by {', '.join(dict.fromkeys(back.by))})"
+        yield f"warning: queue {back.queue} could immediately reclaim the resources back ({back.kind}, by {', '.join(dict.fromkeys(back.by))})"
 
 
-def _gives(proposal: ReclaimProposal, queue: str) -> bool:
-    """Whether a queue could lose something to the job."""
+def _is_reclaimable(proposal: ReclaimProposal, queue: str) -> bool:
+    """Return whether the job can reclaim anything from a queue."""
     taken = any(piece.job.queue == queue for piece in proposal.pieces)
     return proposal.candidates[queue].allowed and (queue not in proposal.refusals or taken)
 
 
 def simulation_lines(tree: QueueTree, outcome: SimulationOutcome, take_backs: Mapping[str, int]) -> Iterator[str]:
-    """Every event, how it ended, and the tree at the end."""
+    """Yield the events of a simulation, its outcome and the final queue tree."""
     for event in outcome.events:
         yield _event(event)
-    yield f"{outcome.rounds} rounds: " + ("it goes round in circles" if outcome.looped else "nothing moves any more")
+    yield f"{format_count(outcome.rounds, 'round')}: " + (
+        "jobs evict each other in a loop" if outcome.looped else "no further changes"
+    )
     if outcome.shortened:
         yield SHORTENED
     yield from (f"not checked: {each}" for each in outcome.ignored)
     for kind, count in take_backs.items():
-        yield f"could be taken back at once: {count} x {kind}"
+        yield f"could be reclaimed back immediately: {count} x {kind}"
     waiting = [job for job in outcome.jobs if job.waiting and job.queue]
     if waiting:
-        yield f"still waiting: {', '.join(job.name for job in waiting)}"
+        yield f"still pending: {', '.join(job.name for job in waiting)}"
         for job in waiting:
             if why := outcome.reasons.get(job.name):
                 yield f"  {job.name}: {why}"
@@ -284,42 +298,42 @@ def _event(event: SimulatedEvent) -> str:
         case EventKind.ALLOCATED:
             return text
         case EventKind.EVICTED:
-            return f"round {event.round}: {event.job} is evicted (queue {event.queue}): too few of its pods run"
+            return f"round {event.round}: {event.job} is evicted (queue {event.queue}): too few of its pods are running"
         case EventKind.CONSOLIDATED:
             return f"{text}, pods of {victims} move for it"
         case EventKind.RECLAIMED:
-            return f"{text}, taken from {victims} by {', '.join(event.strategies)}"
+            return f"{text}, reclaiming from {victims} by {', '.join(event.strategies)}"
         case EventKind.PREEMPTED:
-            return f"{text}, taken from {victims} of lower priority"
+            return f"{text}, preempting lower-priority {victims}"
 
 
 def _steps(steps: Iterable[QueueStep]) -> Iterator[str]:
-    """One line for each; rules are asked again with every victim, often with the same numbers."""
+    """Yield one line per distinct step. Rules are rechecked for every victim, often with the same values."""
     yield from dict.fromkeys(f"  {step}" for step in steps)
 
 
 def accountant_lines(view: AccountantView) -> Iterator[str]:
-    """The queue tree as it is shown of files too, then what needs attention."""
+    """Yield an accountant's queue tree in the same format as for files, followed by any problems."""
     yield from overview_lines(view.snapshot, view.reserved)
     yield from remark_lines(view)
     if not view.capture.complete and view.capture.outdated_since is None:
-        yield "incomplete: not every node is accounted for, so resizes count what Queue.status says too"
+        yield "incomplete: not every node is accounted for, so resize checks also use Queue.status"
 
 
 def remark_lines(view: AccountantView) -> Iterator[str]:
-    """What is not as it should be, of queues, objects and nodes."""
+    """Yield the problems with queues, objects and nodes."""
     taken = view.capture
     yield from trouble_lines(view.snapshot, view.violations)
     if taken.outdated_since is not None:
-        yield f"not in sync: the API server does not answer since {time_of_day(taken.outdated_since)}"
+        yield f"not in sync: the API server has been unreachable since {time_of_day(taken.outdated_since)}"
     for node in sorted(taken.missing):
         yield f"missing: node {node} has not reported"
     for node, since in sorted(taken.stale_since.items()):
-        yield f"silent: node {node} since {time_of_day(since)}, its charge is kept"
+        yield f"stale: node {node} has not reported since {time_of_day(since)}; it is still charged"
     for queue, since in taken.status_differs.items():
-        yield f"disagreement: Queue.status of {queue} differs since {time_of_day(since)}"
+        yield f"disagreement: Queue.status of {queue} has differed from the accountant's sums since {time_of_day(since)}"
 
 
 def time_of_day(moment: float) -> str:
-    """Unix time as people read it today."""
+    """Format a Unix time as HH:MM:SS UTC."""
     return datetime.fromtimestamp(moment, UTC).strftime("%H:%M:%S UTC")

@@ -1,6 +1,6 @@
-"""Bounds of a queue: which it exceeds, and whether it may start a job without exceeding a limit or a quota.
+"""Queue limits and quotas: which ones a queue exceeds, and whether it can start a job without exceeding one.
 
-The quota binds work that cannot be preempted. Source: KAI-Scheduler plugins/proportion/capacity_policy.
+The quota applies only to non-preemptible workloads. Source: KAI-Scheduler plugins/proportion/capacity_policy.
 """
 
 from __future__ import annotations
@@ -23,17 +23,19 @@ NON_PREEMPTIBLE_OVER_QUOTA = "NonPreemptibleOverQuota"
 
 @dataclass(frozen=True, slots=True)
 class Task:
-    """What one pod of a job asks for."""
+    """The resource requests of one pod of a job."""
 
     resources: ResourceQuantities
-    gpu_memory_mib: float = 0.0  # per device, in place of a GPU count, on `gpu_devices` devices
+    gpu_memory_mib: float = 0.0  # per device, on `gpu_devices` devices; replaces a GPU count
     gpu_devices: int = 0
 
 
 @dataclass(frozen=True, slots=True)
 class CapacityAnswer:
-    """Whether the job may be allocated. reason, queue and resource name the first check that failed; steps hold every
-    check made.
+    """The result of checking a job against limits and quotas.
+
+    steps: every check that was made.
+    reason: the kind of the first check that failed.
     """
 
     schedulable: bool
@@ -42,12 +44,12 @@ class CapacityAnswer:
 
     @property
     def failed(self) -> QueueStep | None:
-        """The check that said no."""
+        """The check that failed, or None."""
         return None if self.schedulable else self.steps[-1]
 
     @property
     def message(self) -> str:
-        """The refusal in a sentence; empty where there is none."""
+        """The rejection message, or "" if the job is schedulable."""
         if (step := self.failed) is None or step.resource is None:
             return ""
         amounts = dict(step.amounts)
@@ -64,7 +66,7 @@ class CapacityAnswer:
 
 
 def explained(answer: CapacityAnswer) -> str:
-    """The refusal and what would change it; empty where there is none."""
+    """Return the rejection message with the change that would allow the job, or "" if it is schedulable."""
     step = answer.failed
     if step is None or step.resource is None:
         return ""
@@ -74,14 +76,19 @@ def explained(answer: CapacityAnswer) -> str:
     if answer.reason == OVER_LIMIT:
         if dict(step.values).get("limit") == NOT_SET:
             return answer.message
-        frees = f"starts when {less} less are in use there, or " if amounts["requested"] <= amounts["bound"] else ""
+        frees = (
+            f"can start when the queue's allocation drops by {less}, or "
+            if amounts["requested"] <= amounts["bound"]
+            else ""
+        )
         return f"{answer.message}; it {frees}needs a limit of {more}"
     return f"{answer.message}, or set a quota of {more}"
 
 
 def requested_by(tasks: Iterable[Task], node_gpu_memory_mib: float | None) -> ResourceQuantities:
-    """The sum over a job's tasks. GPU memory counts as devices x memory / the memory of a GPU; as 0 where that is not
-    known.
+    """Return the total requests of a job's tasks.
+
+    GPU memory counts as devices x memory / the memory of one GPU, or as 0 if that is unknown.
     """
     total = ResourceQuantities()
     for task in tasks:
@@ -96,10 +103,9 @@ def requested_by(tasks: Iterable[Task], node_gpu_memory_mib: float | None) -> Re
 def job_over_capacity(
     shares: QueueShares, queue: str, requested: ResourceQuantities, *, preemptible: bool, options: QueueOptions
 ) -> CapacityAnswer:
-    """The limit on the job's queue and every ancestor; where that passes everywhere and the job is not preemptible, the
-    quota.
+    """Check a job against the limits of its queue and ancestors, then against their quotas if it is non-preemptible.
 
-    So a limit passed at the root is reported before a quota passed at the leaf. An unknown queue passes.
+    An exceeded limit at the root is therefore reported before an exceeded quota at the leaf. An unknown queue passes.
     """
     limit = _over_limit(ancestry(shares, queue), requested, options)
     if not limit.schedulable or preemptible:
@@ -111,7 +117,7 @@ def job_over_capacity(
 def non_preemptible_over_quota(
     shares: QueueShares, queue: str, requested: ResourceQuantities, *, preemptible: bool, options: QueueOptions
 ) -> CapacityAnswer:
-    """The quota for non-preemptible work on the job's queue and every ancestor. Preemptible work passes."""
+    """Check a non-preemptible job against the quotas of its queue and ancestors. A preemptible job always passes."""
     if preemptible:
         return CapacityAnswer(True, ())
     path = ancestry(shares, queue)
@@ -131,7 +137,7 @@ def _check(
     requested: ResourceQuantities,
     tolerance: float,
 ) -> CapacityAnswer:
-    """Every resource that is asked for and bounded, leaf to root, until one fails. A sum of -1 is just a number here."""
+    """Check each requested and bounded resource from leaf to root until one fails. A sum of -1 is not special here."""
     steps = []
     for share, allocated, bounds in checks:
         for resource, held, more, bound in zip(RESOURCES, allocated, requested, bounds, strict=True):
@@ -150,7 +156,7 @@ def _check(
 
 @dataclass(frozen=True, slots=True)
 class BoundViolation:
-    """A queue holds more of a resource than a bound allows, in the resource's unit."""
+    """A limit or quota that a queue exceeds. Amounts are in the resource's unit."""
 
     queue: str
     resource: ResourceName
@@ -165,12 +171,12 @@ class BoundViolation:
 
 
 def violations(shares: QueueShares, profile: Profile) -> Iterator[BoundViolation]:
-    """Every bound that is passed now, in the order of `shares`. Queues without `spec.resources` have none."""
+    """Yield every exceeded limit and quota, in the order of `shares`. Queues without `spec.resources` have none."""
     return (each for share in shares.values() for each in violations_of(share, profile))
 
 
 def violations_of(share: QueueShare, profile: Profile) -> Iterator[BoundViolation]:
-    """The bounds that one queue passes."""
+    """Yield the limits and quotas that one queue exceeds."""
     queue = share.queue
     if not queue.has_resources:
         return

@@ -1,7 +1,7 @@
-"""What a pod costs its queue, and the sums for every queue.
+"""Pod charges, and their sums for every queue.
 
-Amounts are exact integers in billionths (of a CPU, a byte, a GPU), finer than any Kubernetes quantity, so sums never drift.
-Only the rules use floats in the scheduler's units. A change costs as much as the tree is deep.
+Amounts are exact integers in billionths of a CPU, byte or GPU, finer than any Kubernetes quantity, so sums never
+drift. Only the rules use floats in the scheduler's units. An update is linear in the depth of the tree.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ NANO = 10**9
 _MILLI = 10**6  # billionths in a thousandth
 GPU_HUNDREDTH = NANO // 100
 
-# pods that KAI itself makes, for GPUs that are shared and for autoscalers
+# namespaces of the pods that KAI creates for shared GPUs and for autoscalers
 UTILITY_NAMESPACES = ("kai-resource-reservation/", "kai-scale-adjust/")
 
 _SPEC = SizingOptions()
@@ -43,15 +43,15 @@ class QueueAmounts(NamedTuple):
 
     @classmethod
     def of(cls, resources: ResourceList, gpu_hundredths: int = 0) -> QueueAmounts:
-        """CPU and memory of a resource list, exact; GPUs as counted."""
+        """Build amounts from the exact CPU and memory of a resource list and a GPU count in hundredths."""
         return _interned(_nanos(resources.get(CPU)), _nanos(resources.get(MEMORY)), gpu_hundredths * GPU_HUNDREDTH)
 
     def quantities(self) -> ResourceQuantities:
-        """In the scheduler's units: millicores, bytes, devices."""
+        """Convert to the scheduler's units: millicores, bytes and devices."""
         return ResourceQuantities(self.cpu / _MILLI, self.memory / NANO, self.gpu / NANO)
 
     def cpu_memory(self) -> CPUMemory:
-        """In the resize check's units, rounded up: whole millicores and bytes."""
+        """Convert to the resize check's units, whole millicores and bytes, rounding up."""
         return CPUMemory(-(-self.cpu // _MILLI), -(-self.memory // NANO))
 
 
@@ -60,23 +60,24 @@ _interned = lru_cache(4096)(QueueAmounts)  # thousands of pods have the same siz
 
 
 def _nanos(amount: Quantity | None) -> int:
-    """In billionths, of which a quantity is always a whole number. Fractions multiply ten times slower."""
+    """Convert a quantity to billionths, which is always exact. Integer arithmetic is ten times faster than Fraction."""
     return 0 if amount is None else amount.number.numerator * NANO // amount.number.denominator
 
 
 class PodCharge(NamedTuple):
-    """What one pod costs."""
+    """The resources that one pod is charged to its queue for."""
 
-    pod: str  # "namespace/name", for people
-    queue: str  # "": no queue pays for it
+    pod: str  # "namespace/name", for display
+    queue: str  # "" if the pod belongs to no queue
     preemptible: bool
-    allocated: QueueAmounts  # what it occupies, nothing while it is pending
-    requested: QueueAmounts  # the same once it runs; while it is pending, what its spec requests
+    allocated: QueueAmounts  # zero while the pod is pending
+    requested: QueueAmounts  # the spec's requests while pending; equal to `allocated` once running
 
 
 def larger(a: PodCharge, b: PodCharge) -> PodCharge:
-    """Two sources' views of one pod as one: the larger amounts, `a`'s queue unless it has none, non-preemptible if
-    either is.
+    """Merge two sources' charges for one pod.
+
+    The result has the larger amounts and `a`'s queue unless that is empty. It is non-preemptible if either charge is.
     """
     return PodCharge(
         a.pod,
@@ -88,13 +89,16 @@ def larger(a: PodCharge, b: PodCharge) -> PodCharge:
 
 
 def with_core(charge: PodCharge, core: Collection[str] | None) -> PodCharge:
-    """The charge of a pod whose group has these pods that are not preemptible; None: all of its pods are alike."""
+    """Return the charge with its preemptibility set from its semi-preemptible group.
+
+    core: the group's non-preemptible pods, or None if the group is not semi-preemptible.
+    """
     return charge if core is None else charge._replace(preemptible=charge.pod not in core)
 
 
 @dataclass(frozen=True, slots=True)
 class ChargeOptions:
-    """What the charge of a pod depends on beside its objects."""
+    """The settings that a pod's charge depends on, in addition to the objects."""
 
     device_memory_mib: Mapping[str, int]  # memory of one GPU, by node name
     queue_label: str = QUEUE_LABEL  # KAI's configurable queue label
@@ -102,32 +106,31 @@ class ChargeOptions:
 
     @property
     def smallest_device_mib(self) -> int | None:
-        """By which KAI measures the GPU memory that a waiting pod requests."""
+        """The smallest GPU memory size, which KAI uses to convert a pending pod's GPU memory request to devices."""
         return min(self.device_memory_mib.values(), default=None)
 
     @property
     def largest_device_mib(self) -> int | None:
-        """By which KAI measures it when it compares with limits and quotas."""
+        """The largest GPU memory size, which KAI uses to compare a GPU memory request with limits and quotas."""
         return max(self.device_memory_mib.values(), default=None)
 
 
 def amounts_held(pod: Pod) -> QueueAmounts:
-    """CPU and memory that a running pod of the API server is charged for."""
+    """Return the CPU and memory that a running pod from the API server is charged for."""
     return QueueAmounts.of(pod_requests(pod, _EFFECTIVE))
 
 
 def occupies(pod: Pod) -> CPUMemory:
-    """The same in the units of the resize check."""
+    """Return a running pod's charged CPU and memory in whole millicores and bytes."""
     return amounts_held(pod).cpu_memory()
 
 
 def pod_charge(pod: Pod, directory: Directory, options: ChargeOptions) -> PodCharge | None:
-    """What a pod of the API server costs; None where it costs nothing any more (or not yet): any phase but Pending and
-    Running.
+    """Return the charge of a pod from the API server, or None unless its phase is Pending or Running.
 
-    Occupied is what the pod holds during a resize too (the largest of desired, allocated and actual), pod-level
-    requests and overhead included. A pod with a scheduling gate requests nothing yet. A pod without a pod group is
-    preemptible unless it says otherwise, as where preemptibility cannot be resolved.
+    The allocated amount is the largest of the desired, allocated and actual resources, including pod-level requests and
+    overhead. A pod with a scheduling gate requests nothing yet. A pod without a pod group is preemptible unless it
+    specifies otherwise, as is any pod whose preemptibility cannot be resolved.
     """
     if pod.status.phase not in ("Pending", "Running"):
         return None
@@ -135,15 +138,15 @@ def pod_charge(pod: Pod, directory: Directory, options: ChargeOptions) -> PodCha
 
 
 class PodCharges:
-    """`pod_charge` of many pods. Pods of one template share their parts (`agent.formats.queue_pods`), and so their amounts."""
+    """A cache for `pod_charge`. Pods of one template share their objects (`agent.formats.queue_pods`) and amounts."""
 
     def __init__(self, directory: Directory, options: ChargeOptions) -> None:
         self._directory, self._options = directory, options
         self._amounts: dict[tuple[object, ...], tuple[QueueAmounts, QueueAmounts]] = {}
-        self._pods: list[Pod] = []  # whose parts are known by their ids, which would be given anew otherwise
+        self._pods: list[Pod] = []  # references that prevent the ids in the cache keys from being reused
 
     def of(self, pod: Pod) -> PodCharge | None:
-        """What the pod costs."""
+        """Return the pod's charge, or None unless its phase is Pending or Running."""
         if pod.status.phase not in ("Pending", "Running"):
             return None
         gpus = tuple(pod.annotations.get(key) for key in (FRACTION, MEMORY_MIB, DEVICES))
@@ -156,7 +159,7 @@ class PodCharges:
 
 
 def _amounts(pod: Pod, options: ChargeOptions) -> tuple[QueueAmounts, QueueAmounts]:
-    """What a pod occupies and requests."""
+    """Return a pod's allocated and requested amounts."""
     if is_allocated(pod):
         requests = pod_requests(pod, _EFFECTIVE)
         device_memory = options.device_memory_mib.get(pod.node_name)
@@ -178,7 +181,10 @@ def _charge(
 
 
 def waiting_amounts(pod: Pod, device_mib: int | None) -> QueueAmounts:
-    """What a pod without a node requests. device_mib: the memory of a GPU, for a request of GPU memory; None: not known."""
+    """Return the requests of an unscheduled pod.
+
+    device_mib: the memory of one GPU, used to convert a GPU memory request; None if it is unknown.
+    """
     requests = pod_requests(pod, _SPEC)
     gpus = gpu_request(pod, requests)
     amounts = QueueAmounts.of(requests, gpus.hundredths(None))
@@ -189,15 +195,15 @@ def waiting_amounts(pod: Pod, device_mib: int | None) -> QueueAmounts:
 
 @dataclass(frozen=True, slots=True)
 class QueueTotals:
-    """What a queue is charged for, descendants included."""
+    """The total charges of a queue, including its descendants."""
 
     allocated: QueueAmounts = NO_AMOUNTS
     allocated_non_preemptible: QueueAmounts = NO_AMOUNTS
     requested: QueueAmounts = NO_AMOUNTS
-    pods: int = 0  # how many cost it something
+    pods: int = 0  # the number of charged pods
 
     def without(self, part: PodCharge) -> QueueTotals:
-        """The sums without a part of what some pod is charged for."""
+        """Return the totals with part of one pod's allocation subtracted."""
         fixed = NO_AMOUNTS if part.preemptible else part.allocated
         return replace(
             self,
@@ -207,28 +213,28 @@ class QueueTotals:
 
 
 class Totals:
-    """Running sums. Queues that are not in the tree are summed under their own name, so that nothing gets lost unseen."""
+    """Running sums of charges by queue. Unknown queues are summed under their own name, so no charge is lost."""
 
     def __init__(self, tree: QueueTree) -> None:
         self._tree = tree
-        # three resources of allocated, non-preemptible and requested, and the number of pods
-        self._own: dict[str, Sequence[int]] = {}  # what stands directly in each queue
+        # Each sum has CPU, memory and GPU for allocated, non-preemptible and requested, then the number of pods.
+        self._own: dict[str, Sequence[int]] = {}  # the pods directly in each queue
         self._sums: dict[str, Sequence[int]] = {}
         self._paths: dict[str, tuple[str, ...]] = {}
 
     @property
     def tree(self) -> QueueTree:
-        """The tree that is summed up over."""
+        """The queue tree that the sums are based on."""
         return self._tree
 
     def copy(self) -> Totals:
-        """The sums as they are now, for a reader that takes its time."""
+        """Return a copy of the current sums that can be read without the lock."""
         copied = Totals(self._tree)
         copied._own, copied._sums = dict(self._own), dict(self._sums)  # sums are replaced, never edited in place
         return copied
 
     def within(self, tree: QueueTree) -> Totals:
-        """Those of a part of the tree that has all queues above each of its own. Nothing is summed up anew."""
+        """Return the sums for a subset of the tree, without recomputing them. It must include the ancestors of its queues."""
         others = self._tree.queues.keys() - tree.queues.keys()
         part = Totals(tree)
         part._own = {name: own for name, own in self._own.items() if name not in others}
@@ -236,10 +242,10 @@ class Totals:
         return part
 
     def move_to(self, tree: QueueTree) -> None:
-        """Another tree: where queues have come, gone or moved, everything is summed up again from what stands in each."""
+        """Switch to a new tree, and recompute the sums if queues were added, removed or reparented."""
         before, self._tree = self._tree, tree
         if before.children == tree.children:
-            return  # other limits, another status
+            return  # only limits or status changed
         self._paths, self._sums = {}, {}
         for name, own in self._own.items():
             for above in self._path(name):
@@ -250,23 +256,23 @@ class Totals:
         self._change(charge, 1)
 
     def remove(self, charge: PodCharge) -> None:
-        """Take away what was added before."""
+        """Remove a charge that was added earlier."""
         self._change(charge, -1)
 
     def of(self, queue: str) -> QueueTotals:
-        """The sums of one queue; zero where nothing is charged to it."""
+        """Return the totals of one queue, which are zero if nothing is charged to it."""
         return _frozen(self._sums.get(queue))
 
     def charged(self) -> Iterable[str]:
-        """The queues of the tree that anything is charged to, descendants included."""
+        """Return the queues that have a charge, directly or through descendants."""
         return self._sums.keys() & self._tree.queues.keys()
 
     def unknown(self) -> Mapping[str, QueueTotals]:
-        """Queues that pods name but the tree does not have; "" are pods that name none."""
+        """Return the totals of queues that pods name but that are not in the tree. The key "" is for pods without a queue."""
         return {name: _frozen(own) for name, own in self._own.items() if name not in self._tree.queues}
 
     def changed_since(self, before: Totals) -> set[str]:
-        """The queues of the tree that are other ones, or hold or ask for something else, than in this earlier copy."""
+        """Return the queues whose object or sums changed since an earlier copy."""
         now, then = self._sums, before._sums
         changed = {name for name, sums in now.items() if then.get(name) is not sums} | (then.keys() - now.keys())
         queues, had = self._tree.queues, before._tree.queues
@@ -275,7 +281,10 @@ class Totals:
         return changed & queues.keys()
 
     def shares(self, names: Iterable[str] | None = None) -> dict[str, QueueShare]:
-        """Queues of the tree with their sums, as the rules read them; fair shares are still 0. names: None is all of them."""
+        """Return the queues with their sums as QueueShares, with fair shares of 0.
+
+        names: the queues to return, or None for all.
+        """
         shares, queues = {}, self._tree.queues
         for name in queues if names is None else names:
             queue = queues[name]
@@ -311,7 +320,7 @@ def _add(sums: dict[str, Sequence[int]], name: str, amounts: Sequence[int]) -> N
     if total[-1]:
         sums[name] = total
     elif held is not None:
-        del sums[name]  # no pods left: amounts are exact, so nothing else is left either
+        del sums[name]  # no pods are left, and the amounts are exact, so they are zero too
 
 
 def _frozen(sums: Sequence[int] | None) -> QueueTotals:
@@ -321,12 +330,12 @@ def _frozen(sums: Sequence[int] | None) -> QueueTotals:
 
 
 def quantities_of(resources: ResourceList) -> ResourceQuantities:
-    """A resource list in the scheduler's units; GPUs of any vendor and MIG slices, fractions as they are."""
+    """Convert a resource list to the scheduler's units. GPUs include all vendors and MIG slices, and are not rounded."""
     return QueueAmounts.of(resources).quantities()._replace(gpu=resource_gpus(resources))
 
 
 def capacity_of(allocatable: ResourceList) -> QueueAmounts | None:
-    """Return the most that a node's pods can hold; None for a Node object that lists no CPU or memory."""
+    """Return the maximum total charge of a node's pods, or None if the Node object lists no CPU or memory."""
     if CPU not in allocatable or MEMORY not in allocatable:
         return None
     return QueueAmounts.of(allocatable, ceil(resource_gpus(allocatable) * 100))
@@ -335,7 +344,10 @@ def capacity_of(allocatable: ResourceList) -> QueueAmounts | None:
 def charge_shares(
     shares: MutableMapping[str, QueueShare], queue: str, amounts: ResourceQuantities, fixed: ResourceQuantities = ZERO
 ) -> None:
-    """Charge a queue and its ancestors; negative amounts take away. fixed: the part of work that cannot be preempted."""
+    """Add amounts to the allocation of a queue and its ancestors; negative amounts subtract.
+
+    fixed: the non-preemptible part of the amounts.
+    """
     for share in ancestry(shares, queue):
         shares[share.queue.name] = replace(
             share,

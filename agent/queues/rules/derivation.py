@@ -1,4 +1,4 @@
-"""The reasons for an answer: one step for each rule that was applied, with queue, resource and numbers."""
+"""The derivation of a decision: one step for each rule that was applied, with its queue, resource and values."""
 
 from __future__ import annotations
 
@@ -8,9 +8,11 @@ from enum import StrEnum
 from agent.model.queue import ResourceName
 from agent.queues.rules.quantities import format_amount
 
+_DISPLAY_LABELS = {"held": "allocated", "way": "kind"}  # by JSON key
+
 
 class QueueRule(StrEnum):
-    """The rules, by the words a derivation shows. The text says what must hold for the rule to be in favour."""
+    """A queue rule. Its value is the displayed text, which states the condition for the rule to pass."""
 
     CAN_RECLAIM_FAIR_SHARE = "allocated + request fits the fair share"
     CAN_RECLAIM_QUOTA = "non-preemptible allocated + request fits the quota"
@@ -19,13 +21,13 @@ class QueueRule(StrEnum):
     GUARANTEE_QUOTA = "guarantee deserved quota: the reclaimer's side stays in quota, the victim's is over quota"
     IN_QUOTA_PRIORITY = "in-quota queue priority: the reclaimer's side stays in quota and has the higher priority"
     QUOTA_CANDIDATE = "the victim's side is over quota in a requested resource, or under it in none"
-    SATURATION = "the reclaimer's side is not more saturated than a sibling that loses"
+    SATURATION = "the reclaimer's side is not more saturated than a victim's sibling queue"
     NON_PREEMPTIBLE_QUOTA = "non-preemptible allocated + request fits the quota on every level"
-    NO_TAKE_BACK = "no victim could take back at once"
+    NO_TAKE_BACK = "no victim could immediately reclaim the resources back"
     LIMIT = "allocated + request fits the limit"
     QUOTA = "non-preemptible allocated + request fits the quota"
-    STRICT_LIMIT = "strict mode: no growth where the queue has a limit"
-    STRICT_QUOTA = "strict mode: no non-preemptible growth where the queue has a quota"
+    STRICT_LIMIT = "strict mode: no growth if the queue has a limit"
+    STRICT_QUOTA = "strict mode: no non-preemptible growth if the queue has a quota"
     RESERVED_LIMIT = "allocated + reserved + request fits the limit"
     RESERVED_QUOTA = "non-preemptible allocated + reserved + request fits the quota"
     DESERVED = "deserved first: quota, at most what is requested and allowed"
@@ -36,19 +38,21 @@ class QueueRule(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class QueueStep:
-    """One rule applied to one queue (and, where it has one, one resource)."""
+    """The result of applying one rule to one queue, and optionally to one resource."""
 
     rule: QueueRule
     queue: str
-    holds: bool  # the rule is in favour
+    holds: bool  # whether the rule passed
     resource: ResourceName | None = None
     amounts: tuple[tuple[str, float], ...] = ()  # labelled amounts in the resource's unit
     values: tuple[tuple[str, float | str], ...] = ()  # labelled plain numbers or names
 
+    def details(self) -> list[str]:
+        """Return the step's amounts and values as labelled text."""
+        amounts = [(label, format_amount(self.resource, amount)) for label, amount in self.amounts if self.resource]
+        return [f"{_DISPLAY_LABELS.get(label, label)} {value}" for label, value in (*amounts, *self.values)]
+
     def __str__(self) -> str:
-        parts = []
-        if self.resource is not None:
-            parts += [f"{label} {format_amount(self.resource, amount)}" for label, amount in self.amounts]
-        parts += [f"{label} {value}" for label, value in self.values]
+        parts = self.details()
         subject = f"queue {self.queue}" + (f", {self.resource}" if self.resource is not None else "")
         return f"{'yes' if self.holds else 'no '}  {subject}: {self.rule}" + (f" ({', '.join(parts)})" if parts else "")

@@ -1,8 +1,8 @@
-"""Fair share: what every queue is due of the cluster's CPU, memory and GPU, level by level of the hierarchy.
+"""The division of the cluster's CPU, memory and GPUs into fair shares, level by level through the queue hierarchy.
 
-Source: KAI-Scheduler plugins/proportion/resource_division. Upstream iterates over hash maps; here siblings always go in
-the order of their names, so the answer is the same every time (upstream's differ only in the last bits of float sums,
-see `docs/concepts/queue-rules.md`).
+Source: KAI-Scheduler plugins/proportion/resource_division. Upstream iterates over hash maps. Here siblings are
+processed in name order, so results are deterministic; upstream's differ only in the last bits of float sums (see
+`docs/concepts/queue-rules.md`).
 """
 
 from __future__ import annotations
@@ -22,15 +22,15 @@ from agent.queues.rules.tree import QueueTree
 
 @dataclass(frozen=True, slots=True)
 class Division:
-    """One resource divided among siblings, in the order of `names`."""
+    """The division of one resource among sibling queues, in the order of `names`."""
 
     resource: ResourceName
-    amount: float  # what there was to divide
+    amount: float  # the total to divide
     names: tuple[str, ...]
-    deserved: Sequence[float]  # what the first phase gave
-    left_over: Mapping[int, float]  # what the last phase gave, by position
-    fair_share: Sequence[float]  # everything
-    unassigned: float  # what is left; negative where quotas alone exceed the amount
+    deserved: Sequence[float]  # the result of the deserved quota phase
+    left_over: Mapping[int, float]  # the result of the left-over phase, by position
+    fair_share: Sequence[float]  # the sum of all three phases
+    unassigned: float  # the remainder; negative if the quotas alone exceed the amount
     reduced: Collection[int] = ()  # positions that got less than their quota under `quota_by_priority`
     usage: Sequence[float] = ()  # past usage, as a fraction of the cluster's capacity
 
@@ -43,14 +43,12 @@ class FairShares:
     divisions: Mapping[str, tuple[Division, Division, Division]]
 
     def derivation(self, tree: QueueTree, name: str) -> tuple[QueueStep, ...]:
-        """How the fair share of one queue came about: the divisions on its path, from the top, and the three phases of
-        each.
-        """
+        """Return the steps that derive a queue's fair share: the three phases of each division from the root down."""
         path = reversed(tree.path(name))
         return tuple(step for queue in path for phases in self.phases(tree, queue.name) for step in phases)
 
     def phases(self, tree: QueueTree, name: str) -> tuple[tuple[QueueStep, QueueStep, QueueStep], ...]:
-        """What the three phases gave the queue itself (deserved, over-quota, left-over), for each resource."""
+        """Return the queue's deserved, over-quota and left-over steps for each resource."""
         return tuple(_steps(division, name) for division in self.divisions[tree.queues[name].parent])
 
 
@@ -63,15 +61,16 @@ def divide_cluster(
     before: FairShares | None = None,
     changed: Collection[str] = (),
 ) -> FairShares:
-    """The fair share of every queue of the tree.
+    """Compute the fair share of every queue in the tree.
 
-    The total is divided among the top-level queues, then each queue's fair share among its children. Of `shares` the
-    request (allocated and pending, children included) and the usage are read; each resource is divided independently.
-    `options.past_usage`, if any, replaces the usage in `shares`. Unless `options.quota_by_priority` is set, quotas are
-    never scaled down: the fair shares of siblings may add up to more than there is.
+    The total is divided among the top-level queues, then each queue's fair share among its children. Each resource is
+    divided independently. Unless `options.quota_by_priority` is set, quotas are never scaled down, so the fair shares
+    of siblings can add up to more than the total.
 
-    before: an earlier division with the same options, of a tree with the same children. `changed` are the queues that have
-    another share than then; siblings that divide what they did then, none of them changed, keep what they got.
+    shares: each queue's request (allocated plus pending, including children) and usage. `options.past_usage`, if
+        set, replaces the usage.
+    before: an earlier result for the same options and tree structure. Unchanged sibling groups are reused from it.
+    changed: the queues whose entry in `shares` changed since `before`.
     """
     result = {} if before is None else dict(before.shares)
     divisions = {} if before is None else dict(before.divisions)
@@ -110,7 +109,7 @@ def _usage_with_parents(tree: QueueTree, given: Mapping[str, ResourceQuantities]
 def _parents_to_divide(
     tree: QueueTree, total: ResourceQuantities, before: FairShares | None, changed: Collection[str]
 ) -> set[str]:
-    """Whose children get something else than before, before any fair share has changed."""
+    """Return the parents whose division must be recomputed because a child or the total changed."""
     if before is None:
         return {""}
     due = {tree.queues[name].parent for name in changed}
@@ -121,7 +120,7 @@ def _parents_to_divide(
 
 
 def _levels(group: Sequence[QueueShare]) -> list[list[int]]:
-    """Positions of the queues of each priority, highest priority first."""
+    """Group the positions of the queues by priority, highest priority first."""
     by_priority: dict[int, list[int]] = {}
     for position, share in enumerate(group):
         by_priority.setdefault(share.queue.priority, []).append(position)
@@ -155,7 +154,7 @@ def _divide(
     usage = [share.usage[index] for share in group]
     if remainder > 0:
         weights = [share.queue.over_quota_weight[index] for share in group]
-        owed: list[dict[int, float]] = []  # by level: position -> the fraction of a unit that rounding down held back
+        owed: list[dict[int, float]] = []  # by level: position -> the fraction of a unit lost to rounding down
         for level in levels:
             remainder, fractions = _over_quota(remainder, level, most, weights, usage, fair, options.k_value)
             if options.profile is Profile.MAIN:
@@ -170,9 +169,9 @@ def _divide(
 
 
 def _grant_by_priority(amount: float, due: Sequence[float], levels: Sequence[Sequence[int]]) -> list[float]:
-    """Grant deserved quotas that exceed `amount`, highest priority first.
+    """Assign deserved quotas in priority order when their sum exceeds `amount`.
 
-    Queues of the level at which the amount runs out share the rest in proportion to what they are due.
+    Queues at the priority level where the amount runs out share the rest in proportion to their deserved quotas.
     Source: KAI-Scheduler's design of priority-based in-quota reclaim, section 2. Its code does not implement this.
     """
     granted, remainder = [0.0] * len(due), max(amount, 0.0)
@@ -193,8 +192,9 @@ def _over_quota(
     fair: list[float],
     k_value: float,
 ) -> tuple[float, dict[int, float]]:
-    """Rounds over the unsatisfied queues of one priority level; adds to `fair`. Returns what is left, and the held-back
-    fractions.
+    """Distribute the remainder by over-quota weight among the unsatisfied queues of one priority level.
+
+    Adds to `fair` in place. Returns the new remainder and the fractions lost to rounding down.
     """
     fractions: dict[int, float] = {}
     unsatisfied = [position for position in level if most[position] > fair[position]]
@@ -204,18 +204,21 @@ def _over_quota(
         total_weight = reduce(add, [weights[position] for position in unsatisfied])
         if total_weight == 0:
             break
-        wishes = [
-            wish if (wish := (n := weights[position] / total_weight) + k_value * (n - usage[position])) > 0 else 0.0
+        adjusted_weights = [
+            adjusted
+            if (adjusted := (n := weights[position] / total_weight) + k_value * (n - usage[position])) > 0
+            else 0.0
             for position in unsatisfied
         ]
-        total_wish = reduce(add, wishes)  # not sum(): it compensates since Python 3.12, upstream does not
-        if total_wish == 0:
+        # not sum(): since Python 3.12 it compensates for rounding, and upstream does not
+        total_adjusted = reduce(add, adjusted_weights)
+        if total_adjusted == 0:
             break
         pool = remainder
-        for position, wish in zip(unsatisfied, wishes, strict=True):
+        for position, adjusted in zip(unsatisfied, adjusted_weights, strict=True):
             if weights[position] == 0:
                 continue
-            portion = pool * (wish / total_wish)
+            portion = pool * (adjusted / total_adjusted)
             wanted = most[position] - fair[position]
             if wanted <= portion:
                 fractions.pop(position, None)
@@ -240,8 +243,9 @@ def _left_over(
     fair: list[float],
     left_over: dict[int, float],
 ) -> float:
-    """A unit, or what is left of one, to each queue with a held-back fraction: largest first, then the older queue,
-    then by name.
+    """Assign up to one unit to each queue that lost a fraction to rounding, and return the new remainder.
+
+    The order is by largest fraction, then by oldest queue, then by name.
     """
     if remainder <= 0 or not fractions:
         return remainder

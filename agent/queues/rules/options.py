@@ -13,19 +13,19 @@ from agent.model.queue import ResourceQuantities
 
 
 class Profile(StrEnum):
-    """The upstream release whose answers are given: v0.18.0, or main of October 2026."""
+    """The KAI-Scheduler release whose behaviour is reproduced: v0.18.0, or main of October 2026."""
 
     V0_18 = "0.18"
     MAIN = "main"
 
     @property
     def tolerance(self) -> float:
-        """How far an amount may be above a bound and still fit: main forgives float noise ("0.1 + 0.2 GPU, quota 0.3")."""
+        """The amount by which a value may exceed a bound. Main tolerates float error, as in 0.1 + 0.2 GPUs with quota 0.3."""
         return 1e-9 if self is Profile.MAIN else 0.0
 
     @classmethod
     def parse(cls, text: str) -> Self:
-        """Raises BadInputError for anything but the two names."""
+        """Parse a profile name. Raises BadInputError unless it is "0.18" or "main"."""
         try:
             return cls(text)
         except ValueError:
@@ -36,24 +36,26 @@ class Profile(StrEnum):
 class QueueOptions:
     """Settings of KAI's scheduler and its plugins, and pinfold's own."""
 
-    k_value: float = 1.0  # how strongly historical usage counts against a queue; negative is 0
-    saturation_multiplier: float = 1.0  # upstream's `relcaimerSaturationMultiplier`; below 1 is 1
+    k_value: float = 1.0  # how strongly past usage counts against a queue; a negative value is treated as 0
+    saturation_multiplier: float = 1.0  # upstream's `relcaimerSaturationMultiplier`; a value below 1 is treated as 1
     queue_priority_in_quota_reclaim: bool = False  # in-quota reclaim by queue priority
     profile: Profile = Profile.V0_18  # the upstream release
-    forbid_take_back: bool = False  # ours, off as upstream: refuse a reclaim whose victims could take back at once
-    steady_fair_share_reclaim: bool = False  # reclaim by shares that do not depend on what queues ask for now
-    deferred_resize_preemption: bool = False  # take others' pods where a resize is deferred
-    most_moved: int = 16  # jobs of which one consolidation moves pods; 0: no consolidation; -1: no bound
-    staleness_seconds: float = 60.0  # how long a gang may run with too few pods; negative: for ever
-    preempt_min_runtime: float = 0.0  # seconds, where no queue says it
+    forbid_take_back: bool = False  # pinfold extension: reject a reclaim that its victims could immediately reverse
+    steady_fair_share_reclaim: bool = False  # reclaim by shares that do not depend on the queues' current requests
+    deferred_resize_preemption: bool = False  # evict other pods to make room for a deferred resize
+    most_moved: int = 16  # the maximum number of jobs that one consolidation moves; 0 disables it, -1 is unlimited
+    staleness_seconds: float = 60.0  # how long a gang may run with too few pods; negative is unlimited
+    preempt_min_runtime: float = 0.0  # seconds; the default if no queue sets it
     reclaim_min_runtime: float = 0.0
-    reclaim_resolve: str = "lca"  # whose minimum runtime counts in a reclaim: below the common ancestor, or "queue"
-    actions: tuple[str, ...] = ACTIONS  # of a cycle, in their order
-    spread: tuple[str, ...] = ()  # "gpu", "cpu": pods with GPUs, and pods without, go to the emptiest node
-    consolidating_reclaim: bool = True  # a victim that finds another node is no loss to its queue
-    scheduling_signatures: bool = True  # an action passes over jobs that are no smaller than one that failed
-    search_effort: int = 20_000  # ours: victims that are looked at before searches are shortened; some seconds
-    quota_by_priority: bool = False  # ours: quotas that exceed the capacity are granted in priority order
+    # which minimum runtime applies in a reclaim: "lca" (below the common ancestor) or "queue"
+    reclaim_resolve: str = "lca"
+    actions: tuple[str, ...] = ACTIONS  # the actions of a scheduling cycle, in order
+    spread: tuple[str, ...] = ()  # "gpu" spreads pods with GPUs across nodes; "cpu" spreads pods without
+    consolidating_reclaim: bool = True  # a victim that moves to another node does not count as reclaimed
+    scheduling_signatures: bool = True  # an action skips jobs that are no smaller than one that already failed
+    # pinfold extension: victims to examine before searches are shortened; takes a few seconds
+    search_effort: int = 20_000
+    quota_by_priority: bool = False  # pinfold extension: assign quotas in priority order if they exceed the capacity
     # by queue name, as a fraction of the cluster's capacity
     past_usage: Mapping[str, ResourceQuantities] = field(default_factory=dict, hash=False)
     k_value_given: bool = field(default=False, compare=False)  # set explicitly, so the user expects an effect
@@ -64,7 +66,10 @@ class QueueOptions:
         object.__setattr__(self, "saturation_multiplier", max(1.0, self.saturation_multiplier))
 
     def with_settings(self, settings: Mapping[str, object], given: Collection[str] = ()) -> QueueOptions:
-        """With what KAI's own objects set, except for options that were given. Both by their names here."""
+        """Return these options with the settings from KAI's objects applied.
+
+        given: the names of the options that the settings do not override.
+        """
         found: dict[str, Any] = {}
         for name, (key, kind) in _SETTINGS.items():
             value = None if self.profile is Profile.V0_18 and key in LATER_SETTINGS else settings.get(key)
@@ -73,7 +78,7 @@ class QueueOptions:
         return replace(self, **found, k_value_given=self.k_value_given or "k_value" in found)
 
 
-_SETTINGS: Mapping[str, tuple[str, Any]] = {  # by option, the name in KAI's objects
+_SETTINGS: Mapping[str, tuple[str, Any]] = {  # option name -> its name and type in KAI's objects
     "k_value": ("kValue", int | float),
     "saturation_multiplier": ("relcaimerSaturationMultiplier", int | float),
     "queue_priority_in_quota_reclaim": ("queuePriorityInQuotaReclaim", bool),
@@ -91,4 +96,4 @@ _SETTINGS: Mapping[str, tuple[str, Any]] = {  # by option, the name in KAI's obj
 }
 
 READ_SETTINGS = frozenset(key for key, _ in _SETTINGS.values())  # the names in KAI's objects
-LATER_SETTINGS = frozenset({"steadyFairShareReclaim", "deferred-resize-preemption"})  # that 0.18 does not know
+LATER_SETTINGS = frozenset({"steadyFairShareReclaim", "deferred-resize-preemption"})  # not supported by 0.18

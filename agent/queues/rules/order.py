@@ -1,7 +1,7 @@
-"""Queue order: which of two queues is served first. The first criterion that tells them apart decides.
+"""The scheduling order of queues. The first criterion on which two queues differ decides.
 
-Source: KAI-Scheduler plugins/proportion/queue_order. The first criterion, queue priority within quota, belongs to in-quota
-reclaim by priority (docs/concepts/queue-rules.md).
+Source: KAI-Scheduler plugins/proportion/queue_order. The first criterion, queue priority within quota, belongs to
+in-quota reclaim by priority (docs/concepts/queue-rules.md).
 """
 
 from __future__ import annotations
@@ -16,11 +16,11 @@ from agent.model.queue import UNLIMITED, ZERO, QueueShare, ResourceQuantities
 from agent.queues.rules.options import QueueOptions
 from agent.queues.rules.quantities import allocatable_share, fits, minus, over_fair_share, plus
 
-_NO_SHARE_FACTOR = 1000.0  # upstream: use of a resource with no allocatable share weighs a thousandfold
+_NO_SHARE_FACTOR = 1000.0  # as upstream: usage of a resource with no allocatable share is multiplied by this
 
 
 class OrderRule(StrEnum):
-    """The rules in the order in which they are asked."""
+    """The criteria that order queues, in the order in which they are checked."""
 
     IN_QUOTA_PRIORITY = "inQuotaPriority"
     UNDER_FAIR_SHARE = "underFairShare"
@@ -35,8 +35,10 @@ class OrderRule(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class Contender:
-    """A queue, the job it would run next (nothing asked where there is none), and what was already taken from it as
-    victims.
+    """A queue that competes to be scheduled next.
+
+    job: the request of its next job, or zero if it has none.
+    victims: the resources of the victims already taken from it.
     """
 
     share: QueueShare
@@ -46,7 +48,7 @@ class Contender:
 
 @dataclass(frozen=True, slots=True)
 class Order:
-    """left_first, and the rule that decided with the value it had on either side (smaller goes first)."""
+    """The result of comparing two queues: the deciding rule and its value for each. The smaller value goes first."""
 
     left_first: bool
     rule: OrderRule
@@ -59,7 +61,7 @@ class Order:
         )
 
 
-_BY_QUEUE = (  # the rules that give each queue a value of its own; the smaller one goes first
+_BY_QUEUE = (  # the rules that compute one value per queue; the smaller value goes first
     OrderRule.UNDER_FAIR_SHARE,
     OrderRule.UNDER_QUOTA_WITH_JOB,
     OrderRule.PRIORITY,
@@ -70,17 +72,20 @@ _BY_QUEUE = (  # the rules that give each queue a value of its own; the smaller 
 
 
 class Standing(NamedTuple):
-    """What the rules ask of one contender, worked out once for all comparisons."""
+    """The sort key of one queue, computed once for all comparisons."""
 
-    values: tuple[float, ...]  # by _BY_QUEUE
-    share: ResourceQuantities  # allocatable
+    values: tuple[float, ...]  # in the order of _BY_QUEUE
+    share: ResourceQuantities  # the allocatable share
     created: int
     name: str
-    enters: bool | None = None  # whether its job may reclaim by steady shares; None: not asked
+    enters: bool | None = None  # whether its job may reclaim by steady fair shares; None if not checked
 
 
 def standing(contender: Contender, total: ResourceQuantities, options: QueueOptions) -> Standing:
-    """total: the cluster, in place of an unlimited share."""
+    """Compute the sort key of a queue.
+
+    total: the cluster capacity, used in place of an unlimited share.
+    """
     share, queue = contender.share, contender.share.queue
     held, due = plus(share.allocated, contender.job), allocatable_share(share)
     over_quota = not fits(held, queue.deserved, options.profile.tolerance)
@@ -93,10 +98,12 @@ def standing(contender: Contender, total: ResourceQuantities, options: QueueOpti
 
 
 def compare(left: Contender, right: Contender, total: ResourceQuantities, options: QueueOptions) -> Order:
-    """Which of two queues goes first. total: the cluster, in place of an unlimited share.
+    """Return which of two queues is scheduled first, and by which rule.
 
-    Not antisymmetric: with everything equal the right one goes first both ways, as upstream; `in_order` breaks such
-    ties by name.
+    total: the cluster capacity, used in place of an unlimited share.
+
+    The comparison is not antisymmetric: as upstream, the right queue wins a complete tie. `in_order` breaks such ties
+    by name.
     """
     return _compare(standing(left, total, options), standing(right, total, options), options)
 
@@ -115,7 +122,7 @@ def _compare(left: Standing, right: Standing, options: QueueOptions) -> Order:
 
 
 def _differ_in_quota(left: Standing, right: Standing) -> bool:
-    """Whether both stay within their quota with their jobs, and have other priorities."""
+    """Return whether both queues stay within quota with their jobs and have different priorities."""
     return not left.values[1] and not right.values[1] and left.values[2] != right.values[2]
 
 
@@ -124,7 +131,7 @@ def _decided(rule: OrderRule, left: float, right: float) -> Order:
 
 
 def _dominant_share(held: ResourceQuantities, share: ResourceQuantities, total: ResourceQuantities) -> float:
-    """The largest of held / share over the resources, never below 0."""
+    """Return the largest ratio of allocation to share across the resources, and at least 0."""
     dominant = 0.0
     for amount, due, whole in zip(held, share, total, strict=True):
         basis = whole if due == UNLIMITED else due
@@ -135,7 +142,7 @@ def _dominant_share(held: ResourceQuantities, share: ResourceQuantities, total: 
 
 
 def comes_first(left: Standing, right: Standing, options: QueueOptions) -> bool:
-    """Whether the left queue is served first. Where `compare` has only equal creation times left, the name decides."""
+    """Return whether the left queue is scheduled first. A complete tie is broken by name."""
     if left.enters is not None and right.enters is not None and left.enters != right.enters:
         return left.enters
     if not options.queue_priority_in_quota_reclaim or not _differ_in_quota(left, right):
@@ -150,7 +157,7 @@ def comes_first(left: Standing, right: Standing, options: QueueOptions) -> bool:
 
 
 def in_order(contenders: Iterable[Contender], total: ResourceQuantities, options: QueueOptions) -> list[Contender]:
-    """Contenders, first to be served first."""
+    """Return the queues sorted in scheduling order."""
     standings = [(standing(each, total, options), each) for each in contenders]
 
     def difference(left: tuple[Standing, Contender], right: tuple[Standing, Contender]) -> int:

@@ -16,7 +16,10 @@ _DECIMAL = (("GB", 10**9), ("MB", 10**6))
 
 
 def parse_total(text: str) -> ResourceQuantities:
-    """`cpu=64,memory=512Gi,gpu=8`, Kubernetes' amounts, in the scheduler's units. Raises ValueError, QuantityError."""
+    """Parse Kubernetes quantities such as `cpu=64,memory=512Gi,gpu=8` into the scheduler's units.
+
+    Raises ValueError or QuantityError if the text is invalid.
+    """
     amounts: dict[str, float] = {}
     for part in text.split(","):
         name, equals, amount = part.strip().partition("=")
@@ -27,24 +30,24 @@ def parse_total(text: str) -> ResourceQuantities:
 
 
 def plus(a: ResourceQuantities, b: ResourceQuantities) -> ResourceQuantities:
-    """a + b, resource by resource."""
+    """Return a + b for each resource."""
     return ResourceQuantities(a[0] + b[0], a[1] + b[1], a[2] + b[2])
 
 
 def summed(amounts: Iterable[ResourceQuantities]) -> ResourceQuantities:
-    """All of them together, added up in this order: sums of floats depend on it in the last digit."""
+    """Return the sum of the amounts, added in the given order because float addition is not associative."""
     return reduce(plus, amounts, ZERO)
 
 
 def minus(a: ResourceQuantities, b: ResourceQuantities) -> ResourceQuantities:
-    """a - b, resource by resource."""
+    """Return a - b for each resource."""
     return ResourceQuantities(a[0] - b[0], a[1] - b[1], a[2] - b[2])
 
 
 def exceeds(amount: float, bound: float, tolerance: float) -> bool:
-    """Whether `amount` is larger than `bound`. -1 on either side is larger than every number and equal to itself.
+    """Return whether `amount` is larger than `bound`. -1 (unlimited) is larger than every number and equal to itself.
 
-    An amount that is -1 by subtraction is read as unlimited too, as upstream does.
+    As upstream, an amount that becomes -1 through subtraction is also treated as unlimited.
     """
     if bound == UNLIMITED:
         return False
@@ -56,7 +59,7 @@ def exceeds(amount: float, bound: float, tolerance: float) -> bool:
 def first_excess(
     amounts: ResourceQuantities, bounds: ResourceQuantities, tolerance: float
 ) -> tuple[ResourceName, float, float] | None:
-    """The first resource in which `amounts` does not fit `bounds`, with both numbers; None where all of it fits."""
+    """Return the first resource that exceeds its bound, with the amount and the bound, or None if all fit."""
     for name, amount, bound in zip(RESOURCES, amounts, bounds, strict=True):
         if exceeds(amount, bound, tolerance):
             return name, amount, bound
@@ -64,7 +67,7 @@ def first_excess(
 
 
 def fits(amounts: ResourceQuantities, bounds: ResourceQuantities, tolerance: float) -> bool:
-    """Whether every amount fits its bound. All three resources count, also those that the job does not request."""
+    """Return whether every amount fits its bound. All three resources are checked, even if the job does not request them."""
     return not (
         exceeds(amounts[0], bounds[0], tolerance)
         or exceeds(amounts[1], bounds[1], tolerance)
@@ -73,14 +76,12 @@ def fits(amounts: ResourceQuantities, bounds: ResourceQuantities, tolerance: flo
 
 
 def requestable(request: float, limit: float) -> float:
-    """What of a request the limit lets through."""
+    """Return the request, capped at the limit."""
     return request if limit == UNLIMITED or request < limit else limit
 
 
 def allocatable(deserved: float, limit: float, fair_share: float) -> float:
-    """What a queue may hold of one resource before it counts as over its share: fair share, at least the quota, at most
-    the limit.
-    """
+    """Return a queue's allocatable share of one resource: its fair share, at least its quota and at most its limit."""
     if deserved == UNLIMITED:
         return limit
     share = deserved if deserved > fair_share else fair_share
@@ -88,19 +89,19 @@ def allocatable(deserved: float, limit: float, fair_share: float) -> float:
 
 
 def allocatable_share(share: QueueShare) -> ResourceQuantities:
-    """`allocatable` of all three resources."""
+    """Return a queue's allocatable share of all three resources."""
     return ResourceQuantities(*map(allocatable, share.queue.deserved, share.queue.limit, share.fair_share))
 
 
 def over_fair_share(share: QueueShare) -> bool:
-    """Whether a queue holds more than its fair share of every resource. Plain numbers: -1 is just small here."""
+    """Return whether a queue's allocation exceeds its fair share in every resource. -1 is not special here."""
     return all(fair < held for fair, held in zip(share.fair_share, share.allocated, strict=True))
 
 
 def format_amount(resource: ResourceName, amount: float) -> str:
-    """An amount for people, exact: "1 core", "2.5 cores", "1536 Mi", "0.30000000000000004 GPUs"; -1 is "unlimited".
+    """Format an amount exactly, as in "1 core", "2.5 cores", "1536 Mi" or "unlimited" for -1.
 
-    Nothing is rounded: an amount that fails against a bound must not print like the bound.
+    Nothing is rounded ("0.30000000000000004 GPUs"), so that an amount that exceeds a bound never looks equal to it.
     """
     if amount == UNLIMITED:
         return "unlimited"
@@ -116,11 +117,19 @@ def format_amount(resource: ResourceName, amount: float) -> str:
     for unit, size in _BINARY + _DECIMAL:
         if whole and whole % size == 0:
             return f"{whole // size} {unit}"
-    return f"{whole} bytes"
+    return format_count(whole, "byte")
+
+
+def format_count(count: int, singular: str, plural: str = "") -> str:
+    """Format a count with its noun, as in "1 node" or "2 nodes".
+
+    plural: the plural form, if it is not the singular followed by "s".
+    """
+    return f"{count} {singular if count == 1 else plural or f'{singular}s'}"
 
 
 def format_together(resource: ResourceName, amounts: Iterable[float]) -> list[str]:
-    """Amounts that are compared in one sentence, as `format_amount` has them, memory in one unit."""
+    """Format amounts that appear in one sentence as `format_amount` does, but with a common unit for memory."""
     found = list(amounts)
     if resource is not ResourceName.MEMORY or any(each != int(each) or each < 0 for each in found):
         return [format_amount(resource, each) for each in found]
@@ -132,6 +141,6 @@ def format_together(resource: ResourceName, amounts: Iterable[float]) -> list[st
 
 
 def _thousandths(number: int) -> str:
-    """A number of thousandths, as ones. A float would round from the seventh digit on."""
+    """Format a number of thousandths as an exact decimal. A float would be rounded from the seventh digit."""
     whole, rest = divmod(abs(number), 1000)
     return f"{'-' if number < 0 else ''}{whole}{f'.{rest:03}'.rstrip('0') if rest else ''}"

@@ -1,9 +1,9 @@
-"""Reclaim: may a pending job (the reclaimer) take the resources of running pods of other queues (the victims)?
+"""The reclaim rules: whether a pending job (the reclaimer) may evict running pods of other queues (the victims).
 
-There are three questions, as in KAI-Scheduler: may the reclaimer reclaim at all (`can_reclaim`), may a victim's queue give
-anything (`keeps_victim`), is a scenario valid as a whole (`reclaimable`). A reclaim needs three yeses. Two queues are compared
-by their ancestors just below the lowest common one. Victims are taken in the order given; KAI walks a hash map in one place, so
-its answer can depend on that order.
+As in KAI-Scheduler, three checks must pass: the reclaimer is eligible (`can_reclaim`), the victim's queue is a
+candidate (`keeps_victim`), and the scenario is valid as a whole (`reclaimable`). Two queues are compared through
+their ancestors just below the lowest common ancestor. Victims are evicted in the given order; KAI iterates over a
+hash map in one place, so its result can depend on that order.
 
 Source: KAI-Scheduler plugins/proportion/reclaimable, and its design of in-quota reclaim by queue priority.
 """
@@ -26,12 +26,12 @@ from agent.queues.rules.tree import ancestry
 
 
 class Strategy(StrEnum):
-    """Why a victim may be taken."""
+    """The reclaim strategy that allows a victim to be evicted."""
 
     MAINTAIN_FAIR_SHARE = "MaintainFairShare"
     GUARANTEE_DESERVED_QUOTA = "GuaranteeDeservedQuota"
     IN_QUOTA_QUEUE_PRIORITY = "InQuotaQueuePriority"
-    STEADY_FAIR_SHARE = "SteadyFairShare"  # a way of its own: agent.queues.scheduler.steady_shares
+    STEADY_FAIR_SHARE = "SteadyFairShare"  # implemented separately, in agent.queues.scheduler.steady_shares
 
 
 @dataclass(frozen=True, slots=True)
@@ -43,44 +43,43 @@ class QueueLevel:
 
 
 class AllowedVictim(NamedTuple):
-    """A victim that a strategy allows to take."""
+    """A victim that a reclaim strategy allows to be evicted."""
 
     queue: str
     strategy: Strategy
     level: QueueLevel
-    remaining: ResourceQuantities  # what the victim's side held just before
+    remaining: ResourceQuantities  # the allocation of the victim's side just before this eviction
 
 
 @dataclass(frozen=True, slots=True)
 class ReclaimResult:
-    """An answer with its reasons."""
+    """The result of a reclaim check, with the steps that led to it."""
 
     allowed: bool
     steps: tuple[QueueStep, ...]
-    # the victims of a scenario that some strategy allows, in order, up to a refusal
+    # the victims of a scenario that a strategy allows, in order, up to the first rejected one
     taken: tuple[AllowedVictim, ...] = ()
 
     @property
     def refusal(self) -> QueueStep | None:
-        """The step that said no."""
+        """The step that rejected the reclaim, or None."""
         return None if self.allowed else self.steps[-1]
 
     def by_strategy(self, queue: str) -> tuple[Strategy, ...]:
-        """The strategies that allow the victims of one queue, in order."""
+        """Return the strategies that allow the victims of one queue, in order."""
         return tuple(taken.strategy for taken in self.taken if taken.queue == queue)
 
 
 def level_queues(shares: QueueShares, reclaimer_queue: str, victim_queue: str) -> QueueLevel | None:
-    """The pair to compare: walk both paths from the root and stop where they part.
+    """Return the pair of queues at which the two paths from the root diverge, or None for an unknown queue.
 
-    Where one path ends first the last pair counts, so a queue and its ancestor give the same queue twice. None for an
-    unknown queue.
+    If one path ends first, the last pair is used, so a queue and its ancestor yield the same queue twice.
     """
     return _deepest_level(ancestry(shares, reclaimer_queue), ancestry(shares, victim_queue))
 
 
 def _deepest_level(reclaimer_path: Sequence[QueueShare], victim_path: Sequence[QueueShare]) -> QueueLevel | None:
-    """`level_queues` on paths from leaf to root."""
+    """Return the result of `level_queues` for two paths that run from leaf to root."""
     ours = theirs = None
     for ours, theirs in zip(reversed(reclaimer_path), reversed(victim_path), strict=False):
         if ours is not theirs:
@@ -89,7 +88,7 @@ def _deepest_level(reclaimer_path: Sequence[QueueShare], victim_path: Sequence[Q
 
 
 def explain(taken: AllowedVictim, options: QueueOptions) -> QueueStep:
-    """The numbers behind a strategy's yes."""
+    """Return the step that shows why a strategy allowed a victim."""
     theirs = taken.level.victim_side
     match taken.strategy:
         case Strategy.MAINTAIN_FAIR_SHARE | Strategy.STEADY_FAIR_SHARE:
@@ -105,15 +104,15 @@ def explain(taken: AllowedVictim, options: QueueOptions) -> QueueStep:
 def _fit_step(
     rule: QueueRule, share: QueueShare, held: ResourceQuantities, bounds: ResourceQuantities, options: QueueOptions
 ) -> QueueStep:
-    """Holds where everything fits; names the first resource that does not."""
-    return _bound_step(rule, share, held, bounds, options, holds_within=True, said="would be")
+    """Return a step that passes if every resource fits its bound, and otherwise names the first that does not."""
+    return _bound_step(rule, share, held, bounds, options, holds_within=True, label="would be")
 
 
 def _over_step(
     rule: QueueRule, share: QueueShare, held: ResourceQuantities, bounds: ResourceQuantities, options: QueueOptions
 ) -> QueueStep:
-    """Holds where something does not fit, and names it."""
-    return _bound_step(rule, share, held, bounds, options, holds_within=False, said="held")
+    """Return a step that passes if some resource exceeds its bound, and names that resource."""
+    return _bound_step(rule, share, held, bounds, options, holds_within=False, label="held")
 
 
 def _bound_step(
@@ -124,13 +123,13 @@ def _bound_step(
     options: QueueOptions,
     *,
     holds_within: bool,
-    said: str,
+    label: str,
 ) -> QueueStep:
     excess = first_excess(held, bounds, options.profile.tolerance)
     if excess is None:
         return QueueStep(rule, share.queue.name, holds_within)
     resource, amount, bound = excess
-    return QueueStep(rule, share.queue.name, not holds_within, resource, ((said, amount), ("bound", bound)))
+    return QueueStep(rule, share.queue.name, not holds_within, resource, ((label, amount), ("bound", bound)))
 
 
 def _priority_step(level: QueueLevel, *, holds: bool) -> QueueStep:
@@ -144,7 +143,7 @@ def _priority_step(level: QueueLevel, *, holds: bool) -> QueueStep:
 
 @dataclass(frozen=True, slots=True)
 class Reclaimer:
-    """A pending job: its queue, what it asks for, and whether it may itself be preempted later."""
+    """A pending job that tries to reclaim: its queue, its request, and whether it is preemptible itself."""
 
     queue: str
     resources: ResourceQuantities
@@ -153,14 +152,14 @@ class Reclaimer:
 
 @dataclass(frozen=True, slots=True)
 class Victims:
-    """Preemptible pods of one queue, in the order they would go: one amount per gang core or elastic pod."""
+    """Preemptible pods of one queue in eviction order, with one amount per gang core or elastic pod."""
 
     queue: str
     resources: tuple[ResourceQuantities, ...]
 
 
 class ReclaimScenario:
-    """One scenario while it is examined: what every touched queue still holds, and which resources it gave."""
+    """A reclaim scenario under validation: each affected queue's remaining allocation and reclaimed resources."""
 
     def __init__(self, shares: QueueShares, reclaimer: Reclaimer, options: QueueOptions) -> None:
         self.taken: list[AllowedVictim] = []
@@ -170,16 +169,17 @@ class ReclaimScenario:
         self._tolerance = options.profile.tolerance
         self._path = ancestry(shares, reclaimer.queue)
         self._remaining: dict[str, ResourceQuantities] = {}
-        self._involved: dict[str, int] = {}  # by touched queue, bit n is resource n
+        self._involved: dict[str, int] = {}  # by affected queue; bit n is resource n
         self._under_quota: dict[str, QueueStep] = {}
 
     def take(self, group: Victims) -> QueueStep | None:
-        """Take the victims of one queue; the step that refuses one of them, or None."""
+        """Evict the victims of one queue. Return the step that rejects one of them, or None."""
         path = ancestry(self._shares, group.queue)
         level = _deepest_level(self._path, path)
         if level is None:
             raise BadInputError(
-                f"victims in queue {group.queue!r}, which does not exist", hint="name a queue of the snapshot"
+                f"victims in queue {group.queue!r}, which does not exist",
+                hint="use a queue that exists in the snapshot",
             )
         remaining, involved = self._remaining, self._involved
         side = level.victim_side.queue.name
@@ -203,7 +203,7 @@ class ReclaimScenario:
         return None
 
     def add(self, group: Victims) -> QueueStep | None:
-        """Take more victims if the scenario stays valid; else the step that refuses them, and nothing has changed."""
+        """Add victims if the scenario stays valid. Otherwise change nothing and return the step that rejects them."""
         remaining, involved, taken = dict(self._remaining), dict(self._involved), len(self.taken)
         refusal = self.take(group) or self.out_of_bounds()
         if refusal is not None:
@@ -212,7 +212,7 @@ class ReclaimScenario:
         return refusal
 
     def _quota_strategy(self, level: QueueLevel, held: ResourceQuantities) -> Strategy | QueueStep:
-        """The strategy of those that need the reclaimer to stay in quota; or the step that explains why none applies."""
+        """Return the applicable strategy that requires the reclaimer to stay in quota, or the step that rules them out."""
         theirs = level.victim_side
         under_quota = self._reclaimer_under_quota(level.reclaimer_side)
         if not under_quota.holds:
@@ -234,7 +234,7 @@ class ReclaimScenario:
         return self._under_quota[name]
 
     def out_of_bounds(self) -> QueueStep | None:
-        """The step that forbids the reclaimer what it would then hold, level by level upwards; or None."""
+        """Check saturation and non-preemptible quota from the reclaimer's queue up. Return the failing step, or None."""
         request = self._reclaimer.resources
         wanted = _mask(request)
         losers: dict[str, list[QueueShare]] = {}
@@ -265,7 +265,7 @@ class ReclaimScenario:
         left = self._remaining[sibling.queue.name]
         for position in bits(involved):
             our_share, their_share = ours.fair_share[position], sibling.fair_share[position]
-            if their_share <= 0:  # nothing, or unlimited: upstream never fails such a comparison
+            if their_share <= 0:  # zero or unlimited: upstream never fails this comparison
                 continue
             our_saturation = _saturation(held[position], our_share)
             their_saturation = left[position] / their_share
@@ -287,7 +287,7 @@ class ReclaimScenario:
 
 
 def _mask(amounts: ResourceQuantities) -> int:
-    """The resources with an amount above 0; bit n is resource n."""
+    """Return a bit mask of the resources with a positive amount; bit n is resource n."""
     return (amounts[0] > 0) | (amounts[1] > 0) << 1 | (amounts[2] > 0) << 2
 
 
@@ -298,10 +298,12 @@ def _saturation(held: float, fair_share: float) -> float:
 
 
 def can_reclaim(shares: QueueShares, reclaimer: Reclaimer, options: QueueOptions) -> ReclaimResult:
-    """Whether the reclaimer may reclaim at all: with its request its own queue stays within its fair share and, for a
-    non-preemptible job, within its quota. Ancestors are not looked at. The in-quota flag changes nothing here.
+    """Check whether a job is eligible to reclaim.
+
+    With the job's request added, its own queue must stay within its fair share and, for a non-preemptible job, within
+    its quota. Ancestors are not checked, and the in-quota priority option has no effect here.
     """
-    share = _known(shares, reclaimer.queue)
+    share = _reclaimer_share(shares, reclaimer.queue)
     steps = [
         _fit_step(
             QueueRule.CAN_RECLAIM_FAIR_SHARE,
@@ -318,7 +320,7 @@ def can_reclaim(shares: QueueShares, reclaimer: Reclaimer, options: QueueOptions
 
 
 def keeps_victim(shares: QueueShares, reclaimer: Reclaimer, victim_queue: str, options: QueueOptions) -> ReclaimResult:
-    """The victim filter: whether pods of this queue are worth considering. Unknown queues are kept, as upstream."""
+    """Check whether a queue's pods pass the victim filter. Unknown queues pass, as upstream."""
     level = level_queues(shares, reclaimer.queue, victim_queue)
     if level is None:
         return ReclaimResult(True, ())
@@ -336,8 +338,9 @@ def keeps_victim(shares: QueueShares, reclaimer: Reclaimer, victim_queue: str, o
 
 
 def _quota_candidate(victim: QueueShare, wanted: ResourceQuantities) -> QueueStep:
-    """Over quota in a requested resource with a finite quota; or at least not under it in any of them. Exact in every
-    profile.
+    """Check whether a queue is over a finite quota in some requested resource, or under quota in none of them.
+
+    The comparison has no tolerance in any profile.
     """
     under: QueueStep | None = None
     for resource, more, held, quota in zip(RESOURCES, wanted, victim.allocated, victim.queue.deserved, strict=True):
@@ -359,20 +362,22 @@ def _quota_candidate(victim: QueueShare, wanted: ResourceQuantities) -> QueueSte
 def reclaimable(
     shares: QueueShares, reclaimer: Reclaimer, victims: Iterable[Victims], options: QueueOptions
 ) -> ReclaimResult:
-    """Whether the reclaimer may take exactly these victims.
+    """Check whether the reclaimer may evict exactly these victims.
 
-    For every victim in order: some strategy must allow it with what its side still holds before it goes. Then, from the
-    reclaimer's queue up: no level may become more saturated than a sibling that loses (times the multiplier), and
-    non-preemptible work must stay within quota. One refusal refuses the whole scenario.
+    Each victim, in order, must be allowed by a strategy given the remaining allocation of its side. Then, from the
+    reclaimer's queue up, no level may become more saturated (times the multiplier) than a sibling that loses resources,
+    and non-preemptible workloads must stay within quota. One failure rejects the whole scenario.
     """
-    _known(shares, reclaimer.queue)
+    _reclaimer_share(shares, reclaimer.queue)
     scenario = ReclaimScenario(shares, reclaimer, options)
     refusal = next((step for group in victims if (step := scenario.take(group)) is not None), None)
     refusal = refusal or scenario.out_of_bounds()
     return ReclaimResult(refusal is None, () if refusal is None else (refusal,), tuple(scenario.taken))
 
 
-def _known(shares: QueueShares, name: str) -> QueueShare:
+def _reclaimer_share(shares: QueueShares, name: str) -> QueueShare:
     if (share := shares.get(name)) is None:
-        raise BadInputError(f"the reclaimer's queue {name!r} does not exist", hint="name a queue of the snapshot")
+        raise BadInputError(
+            f"the reclaimer's queue {name!r} does not exist", hint="use a queue that exists in the snapshot"
+        )
     return share

@@ -1,8 +1,9 @@
-"""The whole reclaim decision for one job: the three questions, and whether a victim could take its resources back at once.
+"""The complete reclaim decision for one job: the three reclaim checks, and the detection of take-backs.
 
-The in-quota design argues that reclaim by queue priority never loops. That holds for every victim that only the new strategy
-releases, as long as the reclaimer's limit is not below its quota. The other cases are found by trying: after the reclaim each
-victim, and all victims of a queue together, become reclaimers against the job that took their place.
+A take-back is a reclaim that its victims could immediately reverse. KAI's in-quota design argues that reclaim by
+queue priority never loops. That is true for victims that only the in-quota strategy allows, provided that the
+reclaimer's limit is not below its quota. The other cases are found by trial: after the reclaim, each victim, and
+then all victims of a queue together, try to reclaim from the job that replaced them.
 """
 
 from __future__ import annotations
@@ -30,30 +31,28 @@ from agent.queues.rules.tree import ancestry
 
 
 class TakeBackKind(StrEnum):
-    """The ways, by name. Only LIMIT_BELOW_QUOTA gives back a victim that the in-quota strategy alone has released."""
+    """The cause of a take-back. Only LIMIT_BELOW_QUOTA affects victims that the in-quota strategy alone allowed."""
 
-    MIXED_STRATEGIES = "mixed-strategies"  # an old strategy released this victim in a scenario with in-quota victims
-    PRIORITY_BOUNCE = "priority-bounce"  # old strategies dropped a queue of higher priority below its quota
-    WITHOUT_PRIORITY = "without-priority"  # old strategies both ways, such as between departments of fair share 0
+    MIXED_STRATEGIES = "mixed-strategies"  # another strategy allowed this victim in a scenario with in-quota victims
+    PRIORITY_BOUNCE = "priority-bounce"  # other strategies pushed a higher-priority queue below its quota
+    WITHOUT_PRIORITY = "without-priority"  # other strategies apply both ways, as between departments with fair share 0
     LIMIT_BELOW_QUOTA = "limit-below-quota"  # the reclaimer's allocatable share is capped below its quota
 
 
 @dataclass(frozen=True, slots=True)
 class TakeBack:
-    """Victims of `queue` that could take `resources` back."""
+    """Victims in `queue` that could immediately reclaim `resources` back from the reclaimer."""
 
     kind: TakeBackKind
     queue: str
     resources: ResourceQuantities
-    # released_by, by: the strategies of the reclaim and of the way back
+    # released_by: the strategies of the original reclaim; by: those of the reverse reclaim
     released_by: tuple[Strategy, ...]
     by: tuple[Strategy, ...]
 
 
 def after_reclaim(shares: QueueShares, reclaimer: Reclaimer, victims: Sequence[Victims]) -> dict[str, QueueShare]:
-    """The shares once the victims are pending and the reclaimer runs. Requests, and so fair shares, are the same as
-    before.
-    """
+    """Return the shares after the victims are evicted and the reclaimer starts. Requests and fair shares do not change."""
     after = dict(shares)
     for group in victims:
         for resources in group.resources:
@@ -66,10 +65,11 @@ def after_reclaim(shares: QueueShares, reclaimer: Reclaimer, victims: Sequence[V
 def take_backs(
     shares: QueueShares, reclaimer: Reclaimer, victims: Sequence[Victims], verdict: ReclaimResult, options: QueueOptions
 ) -> Iterator[TakeBack]:
-    """Every way in which victims of an accepted scenario could take back from the reclaimer at once.
+    """Yield every way in which the victims of an accepted scenario could immediately reclaim from the reclaimer.
 
-    verdict: the answer of `reclaimable` to this scenario. A non-preemptible reclaimer cannot be a victim, so there is
-    none.
+    verdict: the result of `reclaimable` for this scenario.
+
+    A non-preemptible reclaimer cannot become a victim, so it has no take-backs.
     """
     if not reclaimer.preemptible:
         return
@@ -97,7 +97,7 @@ def take_backs(
 def _attempts(
     group: Victims, released: tuple[Strategy, ...]
 ) -> Iterator[tuple[ResourceQuantities, tuple[Strategy, ...]]]:
-    """Each victim alone, then all of the queue together."""
+    """Yield the reverse reclaims to try: each victim alone, then all victims of the queue together."""
     for resources, strategy in zip(group.resources, released, strict=True):
         yield resources, (strategy,)
     if len(group.resources) > 1:
@@ -114,20 +114,20 @@ def _kind(released: tuple[Strategy, ...], by: tuple[Strategy, ...], *, mixed: bo
 
 @dataclass(frozen=True, slots=True)
 class ReclaimDecision:
-    """Whether the reclaimer gets exactly these victims."""
+    """The decision on whether the reclaimer may evict exactly these victims."""
 
     allowed: bool
-    steps: tuple[QueueStep, ...]  # every rule asked, the last one decided
+    steps: tuple[QueueStep, ...]  # every rule that was checked; the last one decided
     gate: ReclaimResult
     filtered: Mapping[str, ReclaimResult]
-    scenario: ReclaimResult | None = None  # None where gate or filter said no
-    take_backs: tuple[TakeBack, ...] = ()  # filled where the option forbids them, or for information
+    scenario: ReclaimResult | None = None  # None if the eligibility check or the victim filter failed
+    take_backs: tuple[TakeBack, ...] = ()  # informational unless `forbid_take_back` is set
 
 
 def filter_victims(
     shares: QueueShares, reclaimer: Reclaimer, queues: Iterable[str], options: QueueOptions
 ) -> dict[str, ReclaimResult]:
-    """The victim filter for each of these queues: who could be reclaimed, and why not the others."""
+    """Return the result of the victim filter for each of these queues."""
     return {queue: keeps_victim(shares, reclaimer, queue, options) for queue in queues}
 
 
@@ -138,10 +138,11 @@ def decide_reclaim(
     options: QueueOptions,
     whole: Reclaimer | None = None,
 ) -> ReclaimDecision:
-    """Gate, then filter, then validation; all must say yes. With `forbid_take_back` a scenario that a victim could undo
-    at once is refused too.
+    """Decide a reclaim. The eligibility check, the victim filter and the scenario validation must all pass.
 
-    whole: the job of which the reclaimer is the first pods; the filter asks for it.
+    With `forbid_take_back`, a scenario that a victim could immediately reverse is also rejected.
+
+    whole: the entire job, if `reclaimer` covers only its first pods; the victim filter uses it.
     """
     gate = can_reclaim(shares, reclaimer, options)
     filtered = filter_victims(shares, whole or reclaimer, (group.queue for group in victims), options)

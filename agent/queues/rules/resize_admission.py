@@ -1,11 +1,11 @@
-"""May a running pod grow in place? This is the check behind the `pods/resize` webhook.
+"""The queue check for in-place pod resizes, used by the `pods/resize` webhook.
 
-Growth is what the new spec requests beyond what the pod occupies. It must fit the limit of every queue from the pod group's
-queue up to the root, and their quota too for work that cannot be preempted. CPU counts in whole millicores, memory in whole
-bytes.
+Growth is the amount by which the new spec's requests exceed the pod's current size. It must fit the limit of every
+queue from the pod group's queue up to the root and, for non-preemptible workloads, their quotas too. CPU is counted
+in whole millicores, and memory in whole bytes.
 
-Source: KAI-Scheduler v0.18 admission check for pods/resize, and its design of in-place pod resize; where the two differ, the
-code (docs/concepts/queue-rules.md). Growth of pod-level requests is pinfold's addition.
+Source: KAI-Scheduler v0.18 admission check for pods/resize, and its design of in-place pod resize. Where the two
+differ, this module follows the code (docs/concepts/queue-rules.md). Checking pod-level requests is a pinfold extension.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ class CPUMemory(NamedTuple):
 
     @classmethod
     def of(cls, amounts: Mapping[str, Quantity]) -> CPUMemory:
-        """Both rounded up to whole units; absent is 0."""
+        """Build from a resource list, rounding up to whole units. A missing resource is 0."""
         return cls(amounts.get(CPU, ZERO).milli_value(), amounts.get(MEMORY, ZERO).value())
 
 
@@ -44,8 +44,9 @@ NOTHING = CPUMemory()
 
 
 def is_allocated(pod: Pod) -> bool:
-    """Whether queues are charged for the pod: running, or pending and scheduled (its first PodScheduled condition is
-    True).
+    """Return whether queues are charged for the pod: it is running, or pending with PodScheduled set to True.
+
+    Only the first PodScheduled condition is read.
     """
     if pod.status.phase == "Pending":
         return next((each.status == "True" for each in pod.status.conditions if each.type == "PodScheduled"), False)
@@ -53,12 +54,14 @@ def is_allocated(pod: Pod) -> bool:
 
 
 def growth(old: Pod, new: Pod, *, pod_level: bool) -> dict[str, Quantity]:
-    """What a resize adds to the pod's occupancy, resources that grow only.
+    """Return the amount that a resize adds to the pod, for each resource that grows.
 
-    Per resource whose sum in the spec changes: the new sum less what the pod occupies now (the largest of spec, allocated
-    and actual). So moving requests between containers and changing limits is free, and the step back from an infeasible
-    size is not. pod_level: the sum is what the pod as a whole requests, so containers may grow inside a pod-level request.
-    Without it, only containers count.
+    For each resource whose total request changes, this is the new total minus the pod's current size (the largest of
+    desired, allocated and actual). Moving requests between containers and changing limits therefore add nothing, but
+    stepping back from an infeasible size can.
+
+    pod_level: use the request of the whole pod, so that containers can grow within a pod-level request. If False,
+        only container requests count.
     """
     requests = pod_requests if pod_level else aggregate_container_requests
     before, after, occupied = requests(old, _SPEC), requests(new, _SPEC), requests(old, _EFFECTIVE)
@@ -67,7 +70,7 @@ def growth(old: Pod, new: Pod, *, pod_level: bool) -> dict[str, Quantity]:
 
 
 class BoundKind(StrEnum):
-    """Which bound of a queue: its limit, or its deserved quota."""
+    """The kind of bound on a queue: its limit or its deserved quota."""
 
     LIMIT = "limit"
     QUOTA = "quota"
@@ -75,17 +78,17 @@ class BoundKind(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class QueueCharge:
-    """What a queue is charged for now."""
+    """A queue's current allocated and reserved amounts, as the resize check uses them."""
 
     allocated: CPUMemory = NOTHING
     allocated_non_preemptible: CPUMemory = NOTHING
-    # reserved, reserved_non_preemptible: admitted growth that no report shows yet
+    # reserved, reserved_non_preemptible: admitted growth that no node has reported yet
     reserved: CPUMemory = NOTHING
     reserved_non_preemptible: CPUMemory = NOTHING
 
 
 def status_charge(queue: Queue) -> QueueCharge:
-    """What `Queue.status` says; a missing entry counts as 0."""
+    """Return the charge in `Queue.status`. A missing entry counts as 0."""
     return QueueCharge(CPUMemory.of(queue.status.allocated), CPUMemory.of(queue.status.allocated_non_preemptible))
 
 
@@ -94,7 +97,7 @@ def _charge(queue: Queue, charges: Mapping[str, QueueCharge] | None) -> QueueCha
 
 
 class _Bound(NamedTuple):
-    """One comparison: what would be held against what may be."""
+    """One limit or quota of a queue, with the allocated and reserved amounts that count against it."""
 
     kind: BoundKind
     resource: ResourceName
@@ -104,7 +107,7 @@ class _Bound(NamedTuple):
 
 
 def _bounds(queue: Queue, charge: QueueCharge, *, preemptible: bool) -> list[_Bound]:
-    """The bounds of one queue in the order in which they are checked; negative ones are unlimited and left out."""
+    """Return a queue's limits and quotas in the order in which they are checked, skipping unlimited (negative) ones."""
     kinds = [(BoundKind.LIMIT, charge.allocated, charge.reserved, queue.limit)]
     if not preemptible:
         quota = (charge.allocated_non_preemptible, charge.reserved_non_preemptible, queue.deserved)
@@ -112,7 +115,7 @@ def _bounds(queue: Queue, charge: QueueCharge, *, preemptible: bool) -> list[_Bo
     bounds = []
     for kind, allocated, reserved, bound in kinds:
         bounds.append(_Bound(kind, ResourceName.CPU, allocated.cpu_millis, reserved.cpu_millis, bound.cpu))
-        # Megabytes as a float times 1e6, the fraction of a byte cut off, as upstream.
+        # As upstream: megabytes as a float times 1e6, truncated to whole bytes.
         memory = float(int(bound.memory))
         bounds.append(_Bound(kind, ResourceName.MEMORY, allocated.memory_bytes, reserved.memory_bytes, memory))
     return [each for each in bounds if each.bound >= 0]
@@ -126,9 +129,10 @@ def _checks(
     preemptible: bool,
     strict: bool,
 ) -> Iterator[tuple[QueueStep, _Bound]]:
-    """Every comparison, leaf to root, with the bound it is about. The caller stops at the first that does not hold.
+    """Yield every check from leaf to root, with its bound. The caller stops at the first failure.
 
-    charges: by queue; None takes what every `Queue.status` says. strict: growth fails wherever there is a bound at all.
+    charges: the charges by queue; None uses each `Queue.status`.
+    strict: reject growth whenever a bound exists.
     """
     more = dict(zip((ResourceName.CPU, ResourceName.MEMORY), CPUMemory.of(delta), strict=True))
     for queue in path:
@@ -161,7 +165,7 @@ def _step(rule: QueueRule, queue: Queue, bound: _Bound, delta: int, *, holds: bo
 
 
 def _room(path: list[Queue], failed: QueueStep, charges: Mapping[str, QueueCharge] | None, *, preemptible: bool) -> int:
-    """The growth of the failed step's resource that every queue of the path would take."""
+    """Return the largest growth of the failed step's resource that would fit every queue on the path."""
     if failed.rule in (QueueRule.STRICT_LIMIT, QueueRule.STRICT_QUOTA):
         return 0
     bounds = [each for queue in path for each in _bounds(queue, _charge(queue, charges), preemptible=preemptible)]
@@ -171,30 +175,30 @@ def _room(path: list[Queue], failed: QueueStep, charges: Mapping[str, QueueCharg
 
 @dataclass(frozen=True, slots=True)
 class ResizeOptions:
-    """KAI's `spec.admission.inPlacePodResize` and scheduler name, and one of ours."""
+    """KAI's `spec.admission.inPlacePodResize` settings and scheduler name, plus pinfold's `pod_level`."""
 
     scheduler_name: str = SCHEDULER_NAME
     validate_quota: bool = True
     block_upsize_on_bounded_queues: bool = False  # strict mode
-    pod_level: bool = True  # growth of pod-level requests counts too, which upstream overlooks
+    pod_level: bool = True  # also check growth of pod-level requests, which upstream ignores
 
 
 class ResizeReason(StrEnum):
-    """Why a resize was admitted or rejected: the first that applies."""
+    """The reason why a resize was admitted or rejected. The first one that applies is used."""
 
     NOT_MANAGED = "the pod is not scheduled by KAI"
     VALIDATION_OFF = "validateQuota is off"
     NOT_ALLOCATED = "the pod is not allocated to a node yet"
-    NO_POD_GROUP = "the pod names no pod group"
+    NO_POD_GROUP = "the pod has no pod group"
     POD_GROUP_NOT_FOUND = "the pod group does not exist"
-    NO_GROWTH = "nothing grows beyond what the pod occupies"
-    FITS = "the growth fits every queue of the path"
+    NO_GROWTH = "no request grows beyond the pod's current size"
+    FITS = "the growth fits the pod's queue and all its ancestors"
     REJECTED = "the growth does not fit"
     LEDGER_FULL = "the reservation ledger is full"
 
 
 class AdmissionMode(StrEnum):
-    """How a bound forbids: because the growth does not fit it, or because it exists."""
+    """The reason that a bound rejects growth: the growth does not fit (CAPACITY), or the bound exists (STRICT)."""
 
     CAPACITY = "capacity"
     STRICT = "strict"
@@ -202,7 +206,7 @@ class AdmissionMode(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class Rejection:
-    """The first bound that the growth passes. Amounts in millicores or bytes; reserved is part of none of the others."""
+    """The first bound that a resize would exceed. Amounts are in millicores or bytes; `allocated` excludes `reserved`."""
 
     queue: str
     resource: ResourceName
@@ -212,28 +216,28 @@ class Rejection:
     reserved: int
     delta: int
     bound: float
-    room: int  # the growth of this resource that would fit every queue of the path; 0 in strict mode
+    room: int  # the growth of this resource that would fit every queue on the path; 0 in strict mode
 
     @property
     def allocated_kind(self) -> str:
-        """The field of the queue's status that was compared."""
+        """The name of the `Queue.status` field that was compared."""
         return "Allocated" if self.bound_kind is BoundKind.LIMIT else "AllocatedNonPreemptible"
 
 
 @dataclass(frozen=True, slots=True)
 class ResizeAnswer:
-    """The answer, what it is based on, and a text for the person who asked."""
+    """The result of a resize check, with its inputs and a message for the user."""
 
     allowed: bool
     reason: ResizeReason
     message: str
-    # growth of every resource that grows, exact. charge: its CPU and memory in whole units.
+    # the exact growth of each resource that grows
     delta: Mapping[str, Quantity]
     pod_allocated: bool
-    preemptible: bool | None = None  # None where the pod group was not found
+    preemptible: bool | None = None  # None if the pod group was not found
     group: PodGroup | None = None
     rejection: Rejection | None = None
-    steps: tuple[QueueStep, ...] = field(default=())  # every bound compared, in order
+    steps: tuple[QueueStep, ...] = field(default=())  # every bound that was compared, in order
 
     @property
     def charge(self) -> CPUMemory:
@@ -251,12 +255,15 @@ def decide_resize(
     *,
     preemptible: bool | None = None,
 ) -> ResizeAnswer:
-    """Whether `old` may become `new`. charges: by queue; None takes what every `Queue.status` says. delta: `growth`, if
-    known. preemptible: the pod, where its group does not tell: pods of a semi-preemptible group differ.
+    """Decide whether the pod's queues allow a resize from `old` to `new`.
 
-    Walks up from the pod group's queue; a queue that does not exist ends the walk, one without `spec.resources` is
-    skipped. On each queue: strict mode, then limits, then quotas for non-preemptible work; CPU before memory. A
-    negative bound is unlimited.
+    charges: the charges by queue; None uses each `Queue.status`.
+    delta: the result of `growth`, if already computed.
+    preemptible: overrides the group's preemptibility, for a pod in a semi-preemptible group.
+
+    The check walks up from the pod group's queue. It stops at a queue that does not exist and skips queues without
+    `spec.resources`. For each queue it checks strict mode, then limits, then quotas for non-preemptible workloads, with
+    CPU before memory. A negative bound is unlimited.
     """
     delta = growth(old, new, pod_level=options.pod_level) if delta is None else delta
     allocated = is_allocated(old)
@@ -291,7 +298,7 @@ def _admitted_early(
     *,
     allocated: bool,
 ) -> ResizeReason | None:
-    """The reason to admit without looking at queues, in upstream's order."""
+    """Return the reason to admit a resize without checking queues, in upstream's order, or None."""
     if new.scheduler_name != options.scheduler_name:
         return ResizeReason.NOT_MANAGED
     if not options.validate_quota:
@@ -318,7 +325,7 @@ def _rejection(step: QueueStep, bound: _Bound, room: int) -> Rejection:
 
 
 def _message(pod: Pod, group: PodGroup, rejection: Rejection) -> str:
-    """The refusal, with everything that a user or an administrator needs to act on it."""
+    """Return the rejection message, with the values that a user or an administrator needs to act on it."""
 
     amounts = (rejection.allocated, rejection.reserved, rejection.delta, rejection.bound, rejection.room)
     allocated, reserved, delta, most, room = format_together(rejection.resource, amounts)
@@ -331,7 +338,7 @@ def _message(pod: Pod, group: PodGroup, rejection: Rejection) -> str:
     bound = f"{rejection.bound_kind} {most}"
     if rejection.mode is AdmissionMode.STRICT:
         return (
-            f"{subject}: no growth by resize where the queue has a {bound} (blockUpsizeOnBoundedQueues); "
+            f"{subject}: growth is blocked because the queue has a {bound} (blockUpsizeOnBoundedQueues); "
             f"{held}, growth {delta}"
         )
     return f"{subject}: {held} + growth {delta} exceeds {bound}; {room if rejection.room else 'nothing'} more would fit"

@@ -1,4 +1,4 @@
-"""The queue tree. Queues that cannot be part of it are refused by name, and their descendants with them, as in KAI-Scheduler."""
+"""The queue tree. As in KAI-Scheduler, invalid queues are rejected together with their descendants."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from agent.model.queue import MAX_AMOUNT, RESOURCES, UNLIMITED, Queue
 
 
 class QueueRefusal(StrEnum):
-    """Why a queue is not part of the tree."""
+    """The reason why a queue is excluded from the tree."""
 
     DUPLICATE = "duplicate"
     NAMELESS = "nameless"
@@ -24,7 +24,7 @@ class QueueRefusal(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class QueueProblem:
-    """A queue that was refused, why, and what to do about it."""
+    """A rejected queue, with the reason and a hint on how to fix it."""
 
     queue: str
     refusal: QueueRefusal
@@ -37,19 +37,21 @@ class QueueProblem:
 
 @dataclass(frozen=True, slots=True)
 class QueueTree:
-    """Queues by name, in the order parents before children; `children` of "" are the top-level queues. Siblings are
-    sorted by name.
+    """The hierarchy of valid queues.
+
+    queues: the queues by name, parents before children.
+    children: the sorted child names by parent; the key "" has the top-level queues.
     """
 
     queues: Mapping[str, Queue]
     children: Mapping[str, tuple[str, ...]]
 
     def path(self, name: str) -> tuple[Queue, ...]:
-        """The queue and its ancestors, leaf to root; empty for an unknown name."""
+        """Return the queue and its ancestors from leaf to root, or nothing for an unknown name."""
         return tuple(ancestry(self.queues, name))
 
     def is_leaf(self, name: str) -> bool:
-        """Whether the queue has no children."""
+        """Return whether the queue has no children."""
         return not self.children.get(name)
 
 
@@ -62,7 +64,10 @@ _Q = TypeVar("_Q", bound=_WithParent)
 
 
 def ancestry(queues: Mapping[str, _Q], name: str) -> list[_Q]:
-    """A queue (or its share) and its ancestors, leaf to root; empty for an unknown name. A missing parent or a cycle ends it."""
+    """Return a queue or share and its ancestors from leaf to root, stopping at a missing parent or a cycle.
+
+    The result is empty for an unknown name.
+    """
     path: dict[str, _Q] = {}
     while name not in path and (queue := queues.get(name)) is not None:
         path[name] = queue
@@ -71,21 +76,26 @@ def ancestry(queues: Mapping[str, _Q], name: str) -> list[_Q]:
 
 
 def build(queues: Iterable[Queue], unreadable: Collection[str] = ()) -> tuple[QueueTree, tuple[QueueProblem, ...]]:
-    """The tree of these queues, and those refused, in the order given. unreadable: names of others that could not be read.
+    """Build the queue tree, and return it with the rejected queues in input order.
 
-    Of several queues of one name the first stays. Refused: a name given twice or empty, a number that is not one, a
-    cycle (every queue on it), a parent that does not exist, and the descendants of all these.
+    unreadable: the names of further queues that could not be decoded.
+
+    For a duplicate name, the first queue wins. A queue is rejected if it has an empty name, an invalid number or a
+    missing parent, is part of a cycle, or descends from a rejected queue.
     """
     accepted: dict[str, Queue] = {}
     problems: list[QueueProblem] = []
     bad_numbers: dict[str, str] = {}
     for queue in queues:
         if not queue.name:
-            problems.append(_problem(queue, QueueRefusal.NAMELESS, "a queue without a name", "set metadata.name"))
+            problems.append(_problem(queue, QueueRefusal.NAMELESS, "has no name", "set metadata.name"))
         elif queue.name in accepted:
             problems.append(
                 _problem(
-                    queue, QueueRefusal.DUPLICATE, "given more than once, the first one counts", "remove one of them"
+                    queue,
+                    QueueRefusal.DUPLICATE,
+                    "is defined more than once; the first definition is used",
+                    "remove one of them",
                 )
             )
         else:
@@ -95,7 +105,7 @@ def build(queues: Iterable[Queue], unreadable: Collection[str] = ()) -> tuple[Qu
     refused = dict.fromkeys(bad_numbers, QueueRefusal.NUMBER)
     rooted: set[str] = set()
     for name in accepted:
-        _settle(name, accepted, refused, rooted)
+        _classify_ancestry(name, accepted, refused, rooted)
     for name, queue in accepted.items():
         if name in refused:
             why = QueueRefusal.REFUSED_PARENT if queue.parent in unreadable else refused[name]
@@ -103,8 +113,10 @@ def build(queues: Iterable[Queue], unreadable: Collection[str] = ()) -> tuple[Qu
     return _ordered({name: queue for name, queue in accepted.items() if name not in refused}), tuple(problems)
 
 
-def _settle(name: str, queues: Mapping[str, Queue], refused: dict[str, QueueRefusal], rooted: set[str]) -> None:
-    """Follow the parents of one queue: every queue on the way has a root, or is refused."""
+def _classify_ancestry(
+    name: str, queues: Mapping[str, Queue], refused: dict[str, QueueRefusal], rooted: set[str]
+) -> None:
+    """Follow a queue's parents, and mark every queue on the way as rooted or rejected."""
     walked: dict[str, int] = {}
     while name and name not in rooted and name not in refused and name in queues and name not in walked:
         walked[name] = len(walked)
@@ -130,7 +142,7 @@ def _bad_number(queue: Queue) -> str | None:
     ):
         for resource, amount in zip(RESOURCES, amounts, strict=True):
             if not math.isfinite(amount) or abs(amount) >= MAX_AMOUNT:
-                return f"{resource} {kind} {amount} is not a usable number"
+                return f"{resource} {kind} {amount} is not a valid number"
             if amount < 0 and kind == "overQuotaWeight":
                 return f"{resource} overQuotaWeight {amount:g} is negative"
     return None
@@ -144,21 +156,21 @@ def _explain(queue: Queue, refusal: QueueRefusal, reason: str) -> QueueProblem:
     match refusal:
         case QueueRefusal.NUMBER:
             return _problem(
-                queue, refusal, reason, f"write a finite number, {UNLIMITED:g} for unlimited quota or limit"
+                queue, refusal, reason, f"use a finite number, or {UNLIMITED:g} for an unlimited quota or limit"
             )
         case QueueRefusal.CYCLE:
             return _problem(
                 queue,
                 refusal,
                 f"is its own ancestor through parent {queue.parent}",
-                "give one queue of the cycle another parent",
+                "change parentQueue on one of the queues in the cycle",
             )
         case QueueRefusal.MISSING_PARENT:
             return _problem(
                 queue, refusal, f"parent {queue.parent} does not exist", "create the parent or correct parentQueue"
             )
         case _:
-            return _problem(queue, refusal, f"parent {queue.parent} was refused", "correct the parent first")
+            return _problem(queue, refusal, f"parent {queue.parent} was rejected", "correct the parent first")
 
 
 def _ordered(queues: Mapping[str, Queue]) -> QueueTree:
@@ -172,7 +184,7 @@ def _ordered(queues: Mapping[str, Queue]) -> QueueTree:
 
 
 def _walk(children: Mapping[str, Iterable[str]]) -> Iterator[str]:
-    """All names, parents before children."""
+    """Yield all queue names, parents before children."""
     level = list(children.get("", ()))
     while level:
         yield from level

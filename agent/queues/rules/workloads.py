@@ -1,4 +1,4 @@
-"""From a pod to its pod group, its queue and its preemptibility, as KAI-Scheduler resolves them."""
+"""Resolution of a pod's pod group, queue and preemptibility, as in KAI-Scheduler."""
 
 from __future__ import annotations
 
@@ -22,21 +22,25 @@ from agent.policy.pods.requests import RESIZE_PENDING, container_requests
 
 SCHEDULER_NAME = "kai-scheduler"
 
-DEFAULT_PRIORITY = 50  # where neither the named class nor a global default exists
+DEFAULT_PRIORITY = 50  # used if neither the named class nor a global default exists
 GroupKey: TypeAlias = tuple[str, str]  # namespace and name of a pod group
 
 
 @dataclass(frozen=True, slots=True)
 class Directory:
-    """The objects that resolving needs. queues by name, refused ones not in it; pod_groups by (namespace, name)."""
+    """An index of the objects needed to resolve a pod's queue and priority.
+
+    queues: the valid queues by name.
+    pod_groups: the pod groups by (namespace, name).
+    """
 
     queues: Mapping[str, Queue] = field(default_factory=dict)
     pod_groups: Mapping[tuple[str, str], PodGroup] = field(default_factory=dict)
     priority_classes: Mapping[str, PriorityClass] = field(default_factory=dict)
-    topologies: Mapping[str, Topology] = field(default_factory=dict)  # empty where they are not given
+    topologies: Mapping[str, Topology] = field(default_factory=dict)  # empty if the input has none
 
     def levels(self, topology: str, level: str) -> tuple[str, ...]:
-        """The node labels of a topology down to a level, which may be named by its alias; none where no level is asked for."""
+        """Return a topology's node labels down to `level`, which may be an alias. An empty level returns none."""
         if not level:
             return ()
         known = self.topologies.get(topology)
@@ -45,7 +49,7 @@ class Directory:
         return (level,) if asked is None else tuple(names[: asked + 1])
 
     def lost_topologies(self, group: PodGroup) -> list[str]:
-        """Topologies that a pod group names and that do not exist, as far as any are given."""
+        """Return the topologies that a pod group names but that do not exist. Empty if the input has no topologies."""
         named = [group.topology, *(each.topology for each in group.subgroups)]
         return [name for name in named if name and self.topologies and name not in self.topologies]
 
@@ -57,7 +61,7 @@ class Directory:
         priority_classes: Iterable[PriorityClass] = (),
         topologies: Iterable[Topology] = (),
     ) -> Directory:
-        """A directory of these objects. Where several have one name, the first counts."""
+        """Build a directory from these objects. For a duplicate name, the first object wins."""
         directory: tuple[dict[str, Queue], dict[tuple[str, str], PodGroup], dict[str, PriorityClass]] = ({}, {}, {})
         for queue in queues:
             directory[0].setdefault(queue.name, queue)
@@ -76,16 +80,18 @@ _ANNOTATIONS = (POD_GROUP_ANNOTATION, "gpu-fraction", "gpu-memory", "gpu-fractio
 
 @lru_cache(20_000)
 def kept_once(text: str) -> str:
-    """The text, as the same value each time: of names that thousands of pods share."""
+    """Intern a string, such as a name that thousands of pods share."""
     return text
 
 
 def slim(pod: Pod, shared: dict[int, Any], *kept_labels: str) -> Pod:
-    """The pod without what queues do not need. Of 50,000 pods the rest would be most of the memory.
+    """Return a compact copy of a pod with only the fields that queues need.
 
-    Sizes are requests alone, and a status that shows what the spec asks for is left out: the spec says it.
-    kept_labels: keys of labels that are kept beside KAI's own.
-    shared: parts of pods by hash, of which equal ones are kept once. Pods of one template have most parts in common.
+    With 50,000 pods, the other fields would take most of the memory. Limits are dropped, and so is any container status
+    that matches the spec.
+
+    shared: a cache by hash that deduplicates equal parts; pods of one template have most parts in common.
+    kept_labels: the label keys to retain in addition to KAI's own.
     """
 
     def share(value: _T, key: object) -> _T:
@@ -103,9 +109,9 @@ def slim(pod: Pod, shared: dict[int, Any], *kept_labels: str) -> Pod:
 
     spec = {each.name: each for each in pod.containers}
     statuses = tuple(
-        ContainerStatus(each.name, each.allocated_resources, _requests_alone(each.resources), listed=each.listed)
+        ContainerStatus(each.name, each.allocated_resources, _requests_only(each.resources), listed=each.listed)
         for each in pod.status.container_statuses
-        if each.resources is not None and not _is_in_step(each, spec.get(each.name))
+        if each.resources is not None and not _matches_spec(each, spec.get(each.name))
     )
     conditions = tuple(
         replace(each, message="") for each in pod.status.conditions if each.type in ("PodScheduled", RESIZE_PENDING)
@@ -154,12 +160,12 @@ def queue_annotations(annotations: Mapping[str, _T]) -> dict[str, _T]:
     return {key: annotations[key] for key in _ANNOTATIONS if key in annotations}
 
 
-def _requests_alone(resources: ResourceRequirements) -> ResourceRequirements:
+def _requests_only(resources: ResourceRequirements) -> ResourceRequirements:
     return ResourceRequirements(resources.requests, _NO_RESOURCES)
 
 
-def _is_in_step(status: ContainerStatus, container: Container | None) -> bool:
-    """Whether a container is given exactly what its spec asks for, so that the spec alone says what it holds."""
+def _matches_spec(status: ContainerStatus, container: Container | None) -> bool:
+    """Return whether a container's status matches its requests, so that the spec alone determines its size."""
     return (
         container is not None and container_requests(container, status, infeasible=True) == container.resources.requests
     )
@@ -181,7 +187,7 @@ def changed_groups(before: Directory, after: Directory) -> set[GroupKey]:
 
 
 def pod_group_of(pod: Pod, directory: Directory) -> PodGroup | None:
-    """The pod group that the pod's annotation names in its namespace; None where it names none or there is none."""
+    """Return the pod group that the pod's annotation names, or None if there is no annotation or no such group."""
     name = pod.annotations.get(POD_GROUP_ANNOTATION, "")
     return directory.pod_groups.get((pod.namespace, name)) if name else None
 
@@ -189,9 +195,9 @@ def pod_group_of(pod: Pod, directory: Directory) -> PodGroup | None:
 def queue_of(
     pod: Pod, group: PodGroup | None, queue_label: str = QUEUE_LABEL, scheduler_name: str = SCHEDULER_NAME
 ) -> str:
-    """The queue of a pod: its pod group's, else the one its label names, else "" (no queue pays for it).
+    """Return a pod's queue: that of its pod group, else that of its label, else "" for no queue.
 
-    KAI makes groups for its own pods alone. So no queue pays for another scheduler's pod, whatever its label says.
+    KAI creates groups only for its own pods, so another scheduler's pod has no queue, regardless of its label.
     """
     if group is not None and group.queue:
         return group.queue
@@ -199,7 +205,7 @@ def queue_of(
 
 
 def priority_of(class_name: str, directory: Directory) -> int:
-    """The value of the named PriorityClass; where there is none, of the global default; else 50."""
+    """Return the value of the named PriorityClass, else that of the global default, else 50."""
     if (named := directory.priority_classes.get(class_name)) is not None:
         return named.value
     default = next((each for each in directory.priority_classes.values() if each.global_default), None)
@@ -207,12 +213,12 @@ def priority_of(class_name: str, directory: Directory) -> int:
 
 
 def is_preemptible(group: PodGroup, directory: Directory) -> bool:
-    """What the pod group says itself; otherwise priorities below 100 are preemptible."""
+    """Return whether a pod group is preemptible: its explicit setting, or else whether its priority is below 100."""
     if group.preemptibility in (Preemptibility.PREEMPTIBLE, Preemptibility.NON_PREEMPTIBLE):
         return group.preemptibility is Preemptibility.PREEMPTIBLE
     return priority_of(group.priority_class, directory) < NON_PREEMPTIBLE_PRIORITY
 
 
 def uid_of(pod: Pod) -> str:
-    """A file may leave it out."""
+    """Return the pod's UID, or "namespace/name" if its manifest has none."""
     return pod.uid or pod.namespaced_name

@@ -25,7 +25,7 @@ from agent.queues.scheduler.shards import Part
 
 __all__ = ["DEFAULT_QUEUE", "completed", "idle_job"]
 
-_OTHER_SCHEDULER = "default-scheduler"  # what the API server assigns to a pod that names none
+_OTHER_SCHEDULER = "default-scheduler"  # the API server's default for a pod without schedulerName
 _KAI_CLASSES = {DEFAULT_CLASS: 50, "build-preemptible": 75, "build": 100, "inference": 125}
 _BUILT_IN_CLASS = "system-cluster-critical"  # in every cluster, so a list that has it is a full export
 
@@ -55,18 +55,22 @@ def completed(objects: QueueObjects, part: Part, profile: Profile = Profile.V0_1
     groups = (*objects.pod_groups, *grouping.groups)
     used = {group.priority_class for group in groups}
 
-    notes = [] if queues else ["no Queue is given: add `queues.scheduling.run.ai` to kubectl get"]
+    notes = [] if queues else ["the input has no Queue: add `queues.scheduling.run.ai` to kubectl get"]
     notes += grouping.notes()
     gaps = list(grouping.gaps())
     if no_defaults and grouping.groups:
         gaps.append(no_defaults)
     if own := (used & assumed.keys()) - {DEFAULT_CLASS}:
-        notes.append(f"PriorityClass {_some(own)} not given: taken as KAI-Scheduler installs it")
+        notes.append(
+            f"PriorityClass {_abbreviated(own)} not in the input: assuming the value that KAI-Scheduler installs"
+        )
     advice = "" if exported else "; add `priorityclasses` to kubectl get"
     if unknown := used - existing - {"", DEFAULT_CLASS}:
-        gaps.append(f"PriorityClass {_some(unknown)} not given: its groups count as preemptible{advice}")
+        gaps.append(
+            f"PriorityClass {_abbreviated(unknown)} not in the input: its pod groups are treated as preemptible{advice}"
+        )
     if unknown := grouping.requested_classes - existing - used - {""}:
-        text = f"PriorityClass {_some(unknown)} not given: its workloads get the default class of their kind{advice}"
+        text = f"PriorityClass {_abbreviated(unknown)} not in the input: its workloads use the default class of their kind{advice}"
         (notes if exported else gaps).append(text)
     added = {**{name: value for name, value in assumed.items() if name in used}, **carried}
     return replace(
@@ -81,13 +85,13 @@ def completed(objects: QueueObjects, part: Part, profile: Profile = Profile.V0_1
 
 
 def idle_job(objects: QueueObjects, name: str) -> Job | None:
-    """Return a job without pods for the workload "namespace/name" if its manifest creates none, as a suspended Job."""
+    """Return an empty job for the workload "namespace/name" if its manifest creates no pods, such as a suspended Job."""
     found = next((each for each in objects.workloads if each.idle and f"{each.namespace}/{each.name}" == name), None)
     return None if found is None else Job(name, "", True, hindrance=f"the {found.kind} creates no pods: {found.idle}")
 
 
 class _Grouping:
-    """Assigns the pods of one collection to pod groups. Read the attributes after `pods` is exhausted."""
+    """The assignment of a collection's pods to pod groups. Read the attributes after `pods` is exhausted."""
 
     def __init__(self, objects: QueueObjects, grouper: PodGrouper, now: float) -> None:
         self.groups: list[PodGroup] = []
@@ -103,10 +107,10 @@ class _Grouping:
         self._serial = count(1)
         times = (*(group.created for group in objects.pod_groups), *map(_created, self._listed))
         latest = max(times, default=0) if planned or not all(map(_group_name, self._listed)) else 0
-        self._newest = latest + 1 if latest else 0  # a manifest is younger than everything in the cluster
+        self._newest = latest + 1 if latest else 0  # manifests count as newer than every object in the cluster
         self._remarks: list[str] = []
-        self._reported: list[PodGroup] = []  # not those of bare pods, of which an export can have thousands
-        self._external: set[str] = set()  # groups that users manage and that are missing
+        self._reported: list[PodGroup] = []  # excludes groups of bare pods; an export can have thousands
+        self._external: set[str] = set()  # missing groups that users create themselves
 
     def pods(self) -> Iterator[Pod]:
         """Yield every pod, annotated with its group."""
@@ -121,17 +125,17 @@ class _Grouping:
         yield from planned
 
     def notes(self) -> Iterator[str]:
-        """Report what was assumed."""
+        """Yield notes about the assumptions that were made."""
         if made := [f"{each.namespace}/{each.name}" for each in self._reported if each.queue]:
-            yield f"PodGroup {_some(made)} not given: made from its pods, as KAI-Scheduler does"
+            yield f"PodGroup {_abbreviated(made)} not in the input: derived from its pods, as KAI-Scheduler does"
         yield from dict.fromkeys(self._remarks)
 
     def gaps(self) -> Iterator[str]:
-        """Report the input that is missing."""
+        """Yield messages about missing input."""
         if lost := [f"{each.namespace}/{each.name}" for each in self._reported if not each.queue]:
-            yield f"PodGroup {_some(lost)} not given, and its pods name no queue: no queue is charged for them"
+            yield f"PodGroup {_abbreviated(lost)} not in the input, and its pods name no queue: no queue is charged for them"
         if missing := self._external - {f"{namespace}/{name}" for namespace, name in self._known}:
-            yield f"PodGroup {_some(missing)} not given, and its pods have {SKIP_GROUPER_ANNOTATION}: add the PodGroup"
+            yield f"PodGroup {_abbreviated(missing)} not in the input, and its pods have {SKIP_GROUPER_ANNOTATION}: add the PodGroup"
 
     def _of_workload(self, workload: Workload) -> Iterator[Pod]:
         subject, name = f"{workload.kind} {visible(workload.namespace)}/{visible(workload.name)}", ""
@@ -150,7 +154,7 @@ class _Grouping:
                 yield _in_group(pod, name)
 
     def _without_owner(self, pod: Pod) -> Pod:
-        """Return a pod whose owner is unknown or does not decide its group, and add the group if it is missing."""
+        """Assign a group to a pod whose owner is unknown or does not determine it, and create the group if it is missing."""
         name = _group_name(pod)
         if _is_external(pod) and not pod.node_name:
             if name:
@@ -195,7 +199,7 @@ class _Grouping:
         return f"pg-{name}-00000000-0000-0000-0000-{next(self._serial):012x}"
 
     def _with_free_name(self, pod: Pod) -> Pod:
-        """Return a planned pod under a name that no other pod has."""
+        """Return a manifest's pod, renamed if another pod already has its name."""
         while pod.namespaced_name in self._pod_names:
             pod = replace(pod, name=f"{pod.name}-{next(self._serial)}")
         self._pod_names.add(pod.namespaced_name)
@@ -230,14 +234,14 @@ def _kind_defaults(objects: QueueObjects, part: Part) -> tuple[Mapping[str, Kind
         return {}, ""
     subject = f"ConfigMap {visible(name)}, which has KAI's default priority classes,"
     if name not in objects.kind_defaults:
-        return {}, f"{subject} is not given: add it"
+        return {}, f"{subject} is not in the input: add it"
     try:
         return decode_kind_defaults(objects.kind_defaults[name]), ""
     except FieldError as error:
         return {}, f"{subject} is ignored: {error}"
 
 
-def _some(names: Iterable[str]) -> str:
+def _abbreviated(names: Iterable[str]) -> str:
     ordered = sorted(names)
     more = f" and {len(ordered) - 3} more" if len(ordered) > 3 else ""
     return f"{', '.join(ordered[:3])}{more}"

@@ -1,11 +1,12 @@
-"""One cycle of the scheduler, in KAI-Scheduler's order of decisions.
+"""One scheduling cycle, with decisions made in the same order as in KAI-Scheduler.
 
-1. Which jobs it looks at: `hindrance`.
-2. Whose turn it is: `agent.queues.scheduler.turns`. A job that cannot start is put aside until the next action.
-3. Which pods come next: all that the minimum lacks, else one. Limits, quota, fair share and room are asked for these alone.
-4. What each action may do: start pods in free room; move running pods to make room (consolidate); take pods of other queues
-   (reclaim); take pods of lower priority in the same queue (preempt). The last three serve each job once, and find
-   their victims in `agent.queues.scheduler.victims`. Evicted pods wait again from the next cycle on.
+1. Select the jobs that can be considered (`hindrance`).
+2. Pick the next job (`agent.queues.scheduler.turns`). A job that cannot start is skipped until the next action.
+3. Pick its next pods: those needed to reach its minimum, or else one pod. Limits, quota, fair share and node
+   capacity are checked for these pods only.
+4. Run the action: place pods on free capacity (allocate), move running pods (consolidate), evict pods of other
+   queues (reclaim), or evict lower-priority pods in the same queue (preempt). The last three try each job once and
+   find victims through `agent.queues.scheduler.victims`. Evicted pods are pending again from the next cycle.
 
 Source: KAI-Scheduler pkg/scheduler/actions.
 """
@@ -56,16 +57,16 @@ from agent.queues.scheduler.victims import Failures, Finding, VictimSearch
 
 
 class EventKind(StrEnum):
-    """How a job came to run."""
+    """The scheduler action that started or evicted a job."""
 
     ALLOCATED = "allocated"
     CONSOLIDATED = "consolidated"
     RECLAIMED = "reclaimed"
     PREEMPTED = "preempted"
-    EVICTED = "evicted"  # it does not start, it is stopped: its gang ran with too few pods
+    EVICTED = "evicted"  # the job was stopped because its gang ran with too few pods
 
 
-_TAKES = {
+_EVICTING_ACTIONS = {
     "consolidation": EventKind.CONSOLIDATED,
     "reclaim": EventKind.RECLAIMED,
     "preempt": EventKind.PREEMPTED,
@@ -74,47 +75,48 @@ _TAKES = {
 
 @dataclass(frozen=True, slots=True)
 class SimulatedEvent:
-    """A job that starts to run, or to run with more pods."""
+    """A scheduling decision in a simulation: a job starts, gains pods or is evicted."""
 
     round: int
     kind: EventKind
     job: str
     queue: str
-    victims: tuple[str, ...] = ()  # the jobs that gave pieces for it, or whose pods moved
+    victims: tuple[str, ...] = ()  # the jobs whose pods were evicted or moved for it
     strategies: tuple[Strategy, ...] = ()
-    take_backs: tuple[TakeBack, ...] = ()  # how they could undo it at once
+    take_backs: tuple[TakeBack, ...] = ()  # the ways in which the victims could immediately reverse it
     pods: tuple[str, ...] = ()
-    nodes: tuple[str, ...] = ()  # one for each pod; "" where nodes are not known
-    moves: Mapping[str, str] = field(default_factory=dict)  # pods of the victims that find another place, and its node
+    nodes: tuple[str, ...] = ()  # one per pod; "" if the nodes are not known
+    moves: Mapping[str, str] = field(default_factory=dict)  # the new node of each victim pod that moved
 
 
 @dataclass(slots=True)
 class Attempts:
-    """What the actions of a cycle found out about a job that they did not start."""
+    """The reasons that the actions of one cycle recorded for a job."""
 
     refused: dict[EventKind, str] = field(default_factory=dict)
     proposal: ReclaimProposal | None = None
-    note: str = ""  # what to say about how it started
-    surprise: str = ""  # why it does not start although victims would make room
+    note: str = ""  # a remark on how the job started
+    surprise: str = ""  # why the job does not start although victims would free enough resources
 
 
 @dataclass(frozen=True, slots=True)
 class JobAnswer:
-    """What the scheduler's next cycle does with a job."""
+    """The scheduler's decision for one job in the next cycle."""
 
     job: Job
-    event: SimulatedEvent | None  # None: it does not start
-    reason: str = ""  # why it does not start, or not at once
-    refused: Mapping[EventKind, str] = field(default_factory=dict)  # why an action does not start it
-    proposal: ReclaimProposal | None = None  # None: reclaim was not asked
+    event: SimulatedEvent | None  # None if the job does not start
+    reason: str = ""  # why the job does not start, or not immediately
+    refused: Mapping[EventKind, str] = field(default_factory=dict)  # why each action did not start the job
+    proposal: ReclaimProposal | None = None  # None if reclaim was not attempted
     victims: tuple[VictimPiece, ...] = ()
     ignored: tuple[IgnoredConstraint, ...] = ()  # constraints that were not checked
 
 
 class Cycle:
-    """The cluster while the scheduler decides. Changes in place.
+    """The mutable state of the cluster during scheduling cycles.
 
-    now: Unix time, for jobs that wait before they take from others. explained: the job to say everything about.
+    now: the Unix time, for preemption delays.
+    explained: the name of the job for which detailed reasons are recorded.
     """
 
     def __init__(
@@ -132,16 +134,16 @@ class Cycle:
         self.works = {job.name: Work(job) for job in jobs}
         self.shares = dict(shares)
         self.attempts: dict[str, Attempts] = {}
-        self.victims: dict[str, tuple[VictimPiece, ...]] = {}  # by the job that took them last
+        self.victims: dict[str, tuple[VictimPiece, ...]] = {}  # by the job that most recently evicted them
         self._tree, self._total, self._options, self._now = tree, total, options, now
         self._room = room.without(pod for work in self.works.values() for pod in work.job.pods if pod.leaving)
         self._idle = self._room.idle = room.copy()
         self._room.spread = options.spread
-        self.shortened = False  # a search for victims was shorter than KAI's
+        self.shortened = False  # a search for victims was less thorough than KAI's
         self._effort = options.search_effort
         self._uncharge_leaving()
-        self._able = {name for name, work in self.works.items() if not hindrance(work.job, tree)}
-        self._pending = {name: work for name, work in self.works.items() if work.waiting and name in self._able}
+        self._schedulable = {name for name, work in self.works.items() if not hindrance(work.job, tree)}
+        self._pending = {name: work for name, work in self.works.items() if work.waiting and name in self._schedulable}
         self._of_queue: dict[str, list[Work]] = {}
         for work in self.works.values():
             self._of_queue.setdefault(work.job.queue, []).append(work)
@@ -150,31 +152,31 @@ class Cycle:
             for work in self.works.values()
             if options.deferred_resize_preemption and any(pod.deferred for pod in work.held)
         ]
-        self._moved: dict[str, Work] = {}  # jobs that have started or stopped something
+        self._moved: dict[str, Work] = {}  # jobs whose pods have started or stopped
         self._steady: SteadyShares | None = None
         if options.steady_fair_share_reclaim:
             self._steady = SteadyShares(tree, self.shares, total, options)
-        self._order: Turns | None = None  # of all victims
-        self._waiting: Turns | None = None  # the order that an action goes through now
-        self._open: set[str] = set()  # jobs that still have their turn in it
+        self._order: Turns | None = None  # the eviction order of all victims
+        self._waiting: Turns | None = None  # the job order of the current action
+        self._open: set[str] = set()  # jobs that the current action has not tried yet
 
     def run(self, number: int = 1) -> Iterator[SimulatedEvent]:
-        """All actions, one after the other."""
+        """Run all configured actions in order, and yield their events."""
         self.attempts = {}
         if number > 1:
-            self._settle()
+            self._advance()
         for action in self._options.actions:
             if action == "allocate":
                 yield from self._allocate(number)
             elif action == "stalegangeviction":
                 yield from self.evict_stale(number)
-            elif (kind := _TAKES.get(action)) is not None:
-                yield from self._take(number, kind)
+            elif (kind := _EVICTING_ACTIONS.get(action)) is not None:
+                yield from self._run_evicting_action(number, kind)
                 if kind is not EventKind.CONSOLIDATED:
-                    yield from self._grow(number, kind)
+                    yield from self._evict_for_resizes(number, kind)
 
-    def _settle(self) -> None:
-        """Between two cycles: pods have left, those that waited for their room run, and evicted ones are made anew."""
+    def _advance(self) -> None:
+        """Prepare the next cycle: terminating pods are gone, pods waiting for them run, and evicted pods are pending."""
         self._room.idle = self._waiting = None
         self._idle = self._room.idle = self._room.copy()
         for work in list(self._moved.values()):
@@ -183,29 +185,32 @@ class Cycle:
                 self._reorder(work)
 
     def has_room(self, work: Work) -> bool:
-        """Whether the next pods of a job could start now."""
+        """Return whether the next pods of a job could start now."""
         return bool(work.next_pods()) and Trial(work, self.shares, self._room, self._options).nodes() is not None
 
     def evict_stale(self, number: int, *, later: bool = False) -> Iterator[SimulatedEvent]:
-        """Stop gangs that have run with too few pods for too long. later: as if that time were over."""
+        """Evict gangs that have run with too few pods for longer than the grace period.
+
+        later: act as if the grace period had already passed.
+        """
         for work in list(self.works.values()):
             job, held = work.job, tuple(work.held)
             if not held or (job.gang.least <= 1 and not job.gang.parts) or is_met(job.gang, held):
                 continue
-            patience = self._options.staleness_seconds if job.stale_seconds is None else job.stale_seconds
-            over = job.stale_since is not None and self._now >= job.stale_since + patience
-            if patience < 0 or not (later or over):
+            grace = self._options.staleness_seconds if job.stale_seconds is None else job.stale_seconds
+            over = job.stale_since is not None and self._now >= job.stale_since + grace
+            if grace < 0 or not (later or over):
                 continue
             piece = VictimPiece(job, summed(pod.amounts for pod in held), held)
-            self._stop([piece])
+            self._evict([piece])
             yield SimulatedEvent(number, EventKind.EVICTED, job.name, job.queue, pods=tuple(pod.name for pod in held))
 
     def jobs(self) -> Iterator[Job]:
-        """The jobs as they are now."""
+        """Yield the jobs in their current state."""
         return (work.now() if name in self._moved else work.job for name, work in self.works.items())
 
     def state(self) -> frozenset[object]:
-        """What has moved since the beginning. The same again means that everything is as it was."""
+        """Return a fingerprint of the placement changes since the start. Equal fingerprints mean equal states."""
 
         def places(pods: Iterable[JobPod]) -> tuple[object, ...]:
             return tuple(sorted((*pod.amounts, pod.node or "") for pod in pods))
@@ -214,7 +219,7 @@ class Cycle:
         return frozenset((name, now) for name, now, before in found if now != before)
 
     def _turns(self, kind: EventKind) -> Turns:
-        """The jobs that an action looks at."""
+        """Return the jobs that an action considers, in scheduling order."""
         works = [
             work
             for work in self._pending.values()
@@ -230,16 +235,16 @@ class Cycle:
         turns, started = self._turns(EventKind.ALLOCATED), dict[str, list[tuple[str, str]]]()
         self._waiting = None
         while (work := turns.next()) is not None:
-            if (refusal := self._start_in_free_room(work, started)) is not None:
-                self._refuse(work, EventKind.ALLOCATED, refusal)
+            if (refusal := self._start_on_free_capacity(work, started)) is not None:
+                self._record_failure(work, EventKind.ALLOCATED, refusal)
             turns.done(work if refusal is None and work.next_pods() else None)
         for name, pods in started.items():
             names, nodes = zip(*pods, strict=True)
             queue = self.works[name].job.queue
             yield SimulatedEvent(number, EventKind.ALLOCATED, name, queue, pods=names, nodes=nodes)
 
-    def _start_in_free_room(self, work: Work, started: dict[str, list[tuple[str, str]]]) -> str | None:
-        """Start the next pods of a job; the reason where they cannot start."""
+    def _start_on_free_capacity(self, work: Work, started: dict[str, list[tuple[str, str]]]) -> str | None:
+        """Start the next pods of a job on free capacity. Return the reason if they cannot start, or None."""
         pods, job = work.next_pods(), work.job
         bounded = summed(pod.bounded or pod.amounts for pod in pods)
         capacity = job_over_capacity(
@@ -256,7 +261,7 @@ class Cycle:
         return None
 
     def _uncharge_leaving(self) -> None:
-        """No queue pays for pods that are being deleted, and no fair share grows by them."""
+        """Remove terminating pods from their queues' allocations and requests, and recompute the fair shares."""
         leaving = [work.job for work in self.works.values() if any(pod.leaving for pod in work.job.pods)]
         for job in leaving:
             asked, held, fixed = (
@@ -270,7 +275,7 @@ class Cycle:
             self.shares = {name: replace(share, fair_share=fair[name]) for name, share in self.shares.items()}
 
     def _bind(self, pods: Sequence[JobPod]) -> bool:
-        """Take idle room for all of the pods; for none where one of them must wait for others to leave."""
+        """Allocate idle capacity to all pods and return True, or to none if any must wait for a terminating pod."""
         for count, pod in enumerate(pods):
             if not self._idle.fits(pod, pod.node or ""):
                 for bound in pods[:count]:
@@ -279,14 +284,14 @@ class Cycle:
             self._idle.take(pod, pod.node or "")
         return True
 
-    def _take(self, number: int, kind: EventKind) -> Iterator[SimulatedEvent]:
-        """Each waiting job once, with what it may take from others."""
+    def _run_evicting_action(self, number: int, kind: EventKind) -> Iterator[SimulatedEvent]:
+        """Run a consolidation, reclaim or preempt action, trying each pending job once."""
         turns = self._waiting = self._turns(kind)
         search = VictimSearch(self._session(), self._now, self._effort)
         failures = Failures(by_queue=kind is not EventKind.CONSOLIDATED)
         while (work := turns.next()) is not None:
             self._open.discard(work.job.name)
-            event = self._serve(work, kind, search, failures, number) if work.next_pods() else None
+            event = self._try_job(work, kind, search, failures, number) if work.next_pods() else None
             if event is None and kind is EventKind.RECLAIMED and work.next_pods():
                 event = self._reclaim_steadily(work, number)
             turns.done()
@@ -301,10 +306,10 @@ class Cycle:
                 waiting.setdefault(share.queue.name, []).append(work)
         return Session(self.works, waiting, self.shares, self._total, self._room, self._options)
 
-    def _serve(
+    def _try_job(
         self, work: Work, kind: EventKind, search: VictimSearch, failures: Failures, number: int
     ) -> SimulatedEvent | None:
-        """The turn of one job in an action that takes from others."""
+        """Search for victims for one job, and apply the result if there is one."""
         reclaimer = Reclaimer(work.job.queue, summed(pod.amounts for pod in work.next_pods()), work.preemptible)
         precedent = failures.precedent(work) if self._options.scheduling_signatures else ""
         barred = kind is EventKind.RECLAIMED and not can_reclaim(self.shares, reclaimer, self._options).allowed
@@ -315,7 +320,7 @@ class Cycle:
         elif kind is EventKind.RECLAIMED:
             found = search.reclaim(work, reclaimer, self._victims())
         else:
-            found = search.preempt(work, self._lower(work))
+            found = search.preempt(work, self._lower_priority_jobs(work))
         self.shortened |= found.shortened
         if work.job.name == self._explained:
             self._explain(work, kind, found, precedent)
@@ -330,7 +335,7 @@ class Cycle:
         return replace(event, strategies=strategies, take_backs=found.proposal.decision.take_backs)
 
     def _explain(self, work: Work, kind: EventKind, found: Finding, precedent: str) -> None:
-        """Keep the reasons behind what a search found."""
+        """Record the reasons for the result of a victim search."""
         attempts, shares, options = self.attempts.setdefault(work.job.name, Attempts()), self.shares, self._options
         if kind is EventKind.RECLAIMED:
             proposal = found.proposal or search_reclaim(work, self._victims(), shares, self._room, options, self._now)
@@ -338,7 +343,7 @@ class Cycle:
             attempts.proposal = replace(proposal, candidates=every)
             why = "" if proposal.possible else why_no_reclaim(attempts.proposal)
         elif kind is EventKind.PREEMPTED:
-            why = why_no_preemption(work, self._lower(work), shares, self._room, options, self._now)
+            why = why_no_preemption(work, self._lower_priority_jobs(work), shares, self._room, options, self._now)
         else:
             return
         if found.outcome is None:
@@ -358,13 +363,13 @@ class Cycle:
         event = self._commit(work, Outcome(trial.taken, pods), number, EventKind.RECLAIMED)
         return replace(event, strategies=(Strategy.STEADY_FAIR_SHARE,))
 
-    def _grow(self, number: int, kind: EventKind) -> Iterator[SimulatedEvent]:
-        """Make room for pods whose resize is deferred."""
+    def _evict_for_resizes(self, number: int, kind: EventKind) -> Iterator[SimulatedEvent]:
+        """Evict pods to make room for deferred resizes."""
         for work in sorted(self._growing, key=Work.rank):
             if not is_met(work.job.gang, work.held) or work.job.delayed_until > self._now:
                 continue
             for pod in growing(work, self._room):
-                order = self._victims() if kind is EventKind.RECLAIMED else self._lower(work)
+                order = self._victims() if kind is EventKind.RECLAIMED else self._lower_priority_jobs(work)
                 pieces = make_room_for(
                     pod,
                     work,
@@ -378,7 +383,7 @@ class Cycle:
                 if pieces is not None:
                     self.victims[work.job.name] = tuple(pieces)
                     self.attempts.setdefault(work.job.name, Attempts()).note = f"pod {pod.name} grows there"
-                    self._stop(pieces)
+                    self._evict(pieces)
                     victims = tuple(dict.fromkeys(piece.job.name for piece in pieces))
                     name, queue = work.job.name, work.job.queue
                     yield SimulatedEvent(number, kind, name, queue, victims, pods=(pod.name,), nodes=(pod.node or "",))
@@ -388,21 +393,21 @@ class Cycle:
             self._order = victim_order(self.works.values(), self.shares, self._total, self._options)
         return self._order
 
-    def _lower(self, work: Work) -> Turns:
-        """The jobs of lower priority in the job's own queue that can give something."""
+    def _lower_priority_jobs(self, work: Work) -> Turns:
+        """Return the preemptible jobs of lower priority in the job's own queue, in eviction order."""
         lower = (each for each in self._of_queue[work.job.queue] if each.job.priority < work.job.priority)
         return victim_order(lower, self.shares, self._total, self._options)
 
     def _commit(self, work: Work, outcome: Outcome, number: int, kind: EventKind) -> SimulatedEvent:
-        """The victims stop or move, and the job gets their room."""
+        """Evict or move the victims, and start the job on the freed capacity."""
         job, pieces = work.job, outcome.displaced()
         self.victims[job.name] = tuple(pieces)
-        self._stop(pieces)
+        self._evict(pieces)
         for owner, pods in (*((self.works[name], [pod]) for name, pod in outcome.placed), (work, outcome.started)):
             for pod in pods:
                 self._room.take(pod, pod.node or "")
             self._start(owner, pods, at_once=False)
-        if not outcome.evicted():  # without any victim, those of an earlier job left enough room
+        if not outcome.evicted():  # no eviction was needed: pods moved, or an earlier job's victims freed enough
             kind = EventKind.CONSOLIDATED if pieces else EventKind.ALLOCATED
         return SimulatedEvent(
             number,
@@ -415,8 +420,8 @@ class Cycle:
             moves={pod.name: pod.node or "" for _, pod in outcome.placed},
         )
 
-    def _stop(self, pieces: Sequence[VictimPiece]) -> None:
-        """Running pods stop."""
+    def _evict(self, pieces: Sequence[VictimPiece]) -> None:
+        """Evict the victims' pods and release their resources."""
         for piece in pieces:
             victim, gone = self.works[piece.job.name], {pod.name for pod in piece.pods}
             fixed = summed(pod.amounts for pod in victim.job.core(victim.held) if pod.name in gone)
@@ -428,14 +433,18 @@ class Cycle:
             self._reorder(victim)
 
     def _start(self, work: Work, pods: Sequence[JobPod], *, at_once: bool) -> None:
-        """Pods get their nodes, where room has been taken. at_once: no pod is still leaving that room."""
+        """Start pods on the nodes where their resources are already allocated.
+
+        at_once: False if the pods must wait for terminating pods to exit.
+        """
         names = {pod.name for pod in pods}
-        if names == {pod.name for pod in work.waiting[: len(pods)]}:  # the usual case, which must not cost all its pods
+        # fast path for the usual case, which must not scan all pods
+        if names == {pod.name for pod in work.waiting[: len(pods)]}:
             del work.waiting[: len(pods)]
         else:
             work.waiting = [pod for pod in work.waiting if pod.name not in names]
         work.held.extend(pods)
-        if any(pod.name in names for pod in work.evicted):  # a pod that moves keeps its place in the job
+        if any(pod.name in names for pod in work.evicted):  # a moved pod keeps its position in the job
             places = {pod.name: place for place, pod in enumerate(work.job.pods)}
             work.held.sort(key=lambda pod: places[pod.name])
             work.evicted = tuple(pod for pod in work.evicted if pod.name not in names)
@@ -447,9 +456,9 @@ class Cycle:
         self._reorder(work)
 
     def _reorder(self, work: Work) -> None:
-        """A job has other pods now, so it and its queues have other places in the orders. Each job has one turn in an action."""
+        """Update the job and victim orders after a job's pods changed. An action still tries each job only once."""
         self._moved[work.job.name] = work
-        if work.waiting and work.job.name in self._able:
+        if work.waiting and work.job.name in self._schedulable:
             self._pending[work.job.name] = work
         else:
             self._pending.pop(work.job.name, None)
@@ -458,7 +467,7 @@ class Cycle:
         if self._waiting is not None:
             self._waiting.changed(work, belongs=work.job.name in self._open)
 
-    def _refuse(self, work: Work, kind: EventKind, why: str) -> None:
+    def _record_failure(self, work: Work, kind: EventKind, why: str) -> None:
         self.attempts.setdefault(work.job.name, Attempts()).refused[kind] = why
 
 
@@ -472,15 +481,15 @@ def ask(
     options: QueueOptions,
     now: float = 0.0,
 ) -> JobAnswer:
-    """What the next cycle does with one of the jobs, and why. The same cycle as that of a simulation."""
+    """Run one scheduling cycle, as a simulation does, and return the decision for the named job with its reasons."""
     jobs = tuple(jobs)
     cycle = Cycle(tree, jobs, shares, total, room, options, now, name)
-    answer = _answer(name, cycle, tree, shares, total, options, now)
+    answer = _decide_job(name, cycle, tree, shares, total, options, now)
     displaced = {piece.job.name for pieces in cycle.victims.values() for piece in pieces}
     return replace(answer, ignored=ignored_constraints(jobs, room, options, displaced, name))
 
 
-def _answer(
+def _decide_job(
     name: str,
     cycle: Cycle,
     tree: QueueTree,
@@ -496,7 +505,7 @@ def _answer(
     if why := hindrance(job, tree) or ("" if pods or (waits and options.deferred_resize_preemption) else job.idle):
         if waits is not None and not pods:
             why += (
-                f"; the resize of pod {waits.name} is deferred, for which KAI takes nothing from others "
+                f"; the resize of pod {waits.name} is deferred, and KAI evicts no pods for it "
                 "unless the scheduler has --deferred-resize-preemption"
             )
         return JobAnswer(job, None, why)
@@ -508,31 +517,37 @@ def _answer(
             reason, victims = attempts.note, cycle.victims.get(name, ())
             if work.promised and not victims:
                 late = ", ".join(dict.fromkeys(pod.node or "nodes" for pod in work.held if pod.name in work.promised))
-                reason = f"it starts when the pods that are being deleted on {late} are gone"
-            return JobAnswer(job, event, _hedged(reason, cycle), attempts.refused, attempts.proposal, victims)
+                reason = f"it starts when the terminating pods on {late} have exited"
+            return JobAnswer(
+                job, event, _with_search_caveat(reason, cycle), attempts.refused, attempts.proposal, victims
+            )
         before.append(event)
     attempts = cycle.attempts.get(name, Attempts())
     refused = attempts.refused
     if not pods:
-        return JobAnswer(job, None, f"no pods that may be taken on its node make room for {waits and waits.name}")
-    lacks = refused.get(EventKind.ALLOCATED, "the scheduler's action allocate is off")
+        return JobAnswer(
+            job, None, f"the evictable pods on its node do not free enough resources for {waits and waits.name}"
+        )
+    lacks = refused.get(EventKind.ALLOCATED, "the scheduler's allocate action is disabled")
     takers = [event.job for event in before if event.victims]
     if takers and cycle.has_room(work):
-        reason = f"{lacks}; the victims of {takers[-1]} leave enough room, so it can start in a later cycle"
+        reason = f"{lacks}; the victims of {takers[-1]} free enough resources, so it can start in a later cycle"
     elif at_first and before:
         first = ", ".join(event.job for event in before[:3])
-        reason = f"jobs that come first take the room: {first}" + (" and others" if len(before) > 3 else "")
+        reason = f"jobs that are scheduled first use the free capacity: {first}" + (
+            " and others" if len(before) > 3 else ""
+        )
         reason += f"; {why_first(cycle.works[before[0].job].job, job, shares, total, options)}"
     elif job.delayed_until > now:
-        reason = f"{lacks}; it takes nothing from others for {job.delayed_until - now:.0f} s more"
+        reason = f"{lacks}; its preemption delay expires in {job.delayed_until - now:.0f} s"
     elif attempts.surprise:
         reason = f"{lacks}; {attempts.surprise}"
     elif attempts.proposal is None or is_bounded(attempts.proposal):
         reason = lacks
     else:
         reason = f"{lacks}; {refused[EventKind.RECLAIMED]}"
-    return JobAnswer(job, None, _hedged(reason, cycle), refused, attempts.proposal)
+    return JobAnswer(job, None, _with_search_caveat(reason, cycle), refused, attempts.proposal)
 
 
-def _hedged(reason: str, cycle: Cycle) -> str:
+def _with_search_caveat(reason: str, cycle: Cycle) -> str:
     return "; ".join(filter(None, (reason, SHORTENED if cycle.shortened else "")))

@@ -1,8 +1,8 @@
-"""Preemption for deferred resizes: a running pod may not grow before others on its node have gone.
+"""Preemption for deferred resizes, where a running pod cannot grow until other pods leave its node.
 
-The node is charged what the pod wants already, so what it lacks is a negative free amount. Victims are looked for on that node
-alone, until it has enough CPU and memory again. The growth was compared with limits and quotas when it was admitted, so here
-it counts as nothing. Off in KAI-Scheduler unless the scheduler has the flag `--deferred-resize-preemption`.
+The node is already charged for the pod's desired size, so a shortage appears as a negative free amount. Victims are
+selected on that node only, until it has enough CPU and memory. The growth was checked against limits and quotas at
+admission, so it counts as zero here. KAI-Scheduler does this only with the flag `--deferred-resize-preemption`.
 Source: KAI-Scheduler docs/in-place-resize.
 """
 
@@ -20,13 +20,13 @@ from agent.queues.scheduler.turns import Turns, Work
 
 
 def growing(work: Work, room: Room) -> Iterator[JobPod]:
-    """The pods of a job whose resize waits for room on their nodes, by name."""
+    """Yield a job's pods whose resize is deferred for lack of node capacity, sorted by name."""
     for pod in sorted(work.held):
-        if pod.deferred and pod.node is not None and _lacks(room.free.get(pod.node, ZERO)):
+        if pod.deferred and pod.node is not None and _is_overcommitted(room.free.get(pod.node, ZERO)):
             yield pod
 
 
-def _lacks(free: ResourceQuantities) -> bool:
+def _is_overcommitted(free: ResourceQuantities) -> bool:
     return free.cpu < 0 or free.memory < 0
 
 
@@ -41,9 +41,10 @@ def make_room_for(
     *,
     reclaims: bool,
 ) -> list[VictimPiece] | None:
-    """Victims on the pod's node; None where they do not make enough room.
+    """Select victims on the pod's node, or return None if they do not free enough resources.
 
-    reclaims: they are of other queues, by the usual rules, and `order` has them; else it has those of lower priority in its own.
+    reclaims: whether `order` has jobs of other queues, to which the reclaim rules apply, rather than lower-priority
+        jobs of the same queue.
     """
     node = pod.node or ""
     free, taken, queue = room.free.get(node, ZERO), list[VictimPiece](), work.job.queue
@@ -52,7 +53,7 @@ def make_room_for(
         return None
     givers, scenario = Givers(shares, reclaimer, options), ReclaimScenario(shares, reclaimer, options)
     turns = order.fork(givers.may_give if reclaims else None, queue)
-    while _lacks(free):
+    while _is_overcommitted(free):
         victim = turns.next(lambda each: each is not work and each.is_on(node))
         if victim is None:
             return None

@@ -1,7 +1,8 @@
-"""Topology constraints: the sets of nodes in which the pods of a gang may start, in the order in which they are tried.
+"""Topology constraints: the sets of nodes on which a gang may start, in the order in which they are tried.
 
-A domain is the nodes that have the same labels down to a level. Domains of the preferred level come first, then those of each
-wider one up to the required level. Within a level the fullest comes first. Source: KAI-Scheduler plugins/topology.
+A domain is a set of nodes with the same labels down to a level. Domains of the preferred level come first, then
+those of each wider level up to the required one. Within a level, the fullest domain comes first.
+Source: KAI-Scheduler plugins/topology.
 """
 
 from __future__ import annotations
@@ -15,8 +16,8 @@ from agent.queues.scheduler.room import WHOLE, Among, JobPod, Room
 
 _Domain: TypeAlias = Sequence[str]
 
-_LACKING = 1000.0  # upstream: how full a domain is that has nothing of a resource
-_RANKS = 10  # upstream: in so many steps nodes are ranked by their domain
+_LACKING = 1000.0  # as upstream: the fullness of a domain that has none of a requested resource
+_RANKS = 10  # as upstream: the number of ranks that nodes are assigned by domain
 
 
 def domains(
@@ -27,7 +28,11 @@ def domains(
     among: Among | None,
     beside: Collection[str],
 ) -> Iterator[Among]:
-    """Where the pods may go. required, preferred: node labels down to that level. beside: nodes on which the gang runs."""
+    """Yield the candidate node sets for the pods, most preferred first.
+
+    required, preferred: the node labels down to the required and the preferred level.
+    beside: the nodes on which the gang is already running.
+    """
     if WHOLE in room.free:
         yield {WHOLE: 0}
         return
@@ -50,7 +55,7 @@ def domains(
 
 
 def _divide(room: Room, outer: _Domain, label: str, wanted: ResourceQuantities) -> list[_Domain]:
-    """The domains of the next level, the fullest first. A node without the label is in none."""
+    """Split a domain by the next level's label, fullest first. Nodes without the label are excluded."""
     inner: dict[str, list[str]] = {}
     for node in outer:
         if value := room.labels.get(node, {}).get(label):

@@ -1,8 +1,9 @@
-"""Gangs: which pods of a job start together, which go together, and which are never taken.
+"""Gangs: which pods of a job start together, which are evicted together, and which are never evicted.
 
-A job may have subgroups, in several levels. Pods belong to the lowest ones. Such a leaf needs a number of pods, every part above
-it a number of parts. The job starts with what all of these minimums lack. After that it grows by one pod, or by what one more
-part needs. Of a semi-preemptible job the pods of these minimums are its core, which is not preemptible.
+A job may have nested subgroups, and pods belong to the leaves. A leaf needs a minimum number of pods, and every
+other level a minimum number of subgroups. The job starts with the pods needed to reach all these minimums. It then
+grows by one pod, or by the pods that one more subgroup needs. In a semi-preemptible job, the pods within the
+minimums form its non-preemptible core.
 Source: KAI-Scheduler pkg/scheduler/api/podgroup_info (allocation_info.go, eviction_info.go), plugins/subgrouporder.
 """
 
@@ -19,24 +20,24 @@ from agent.queues.scheduler.room import Among, JobPod, Room
 
 @dataclass(frozen=True, slots=True)
 class Gang:
-    """A job, or a part of it."""
+    """The gang scheduling constraints of a job or of one of its subgroups."""
 
-    name: str  # "" is the job
-    least: int  # pods that it needs, or parts where it has some
+    name: str  # the subgroup name, or "" for the whole job
+    least: int  # the minimum number of pods, or of subgroups if it has any
     parts: tuple[Gang, ...] = ()
-    core: int = 0  # so many of its pods or parts are not preemptible, where the job is semi-preemptible
-    topology: tuple[str, ...] = ()  # node labels of which all of its pods need the same values, the widest first
-    preferred: tuple[str, ...] = ()  # the same, as far as there is room
+    core: int = 0  # the number of non-preemptible pods or subgroups, if the job is semi-preemptible
+    topology: tuple[str, ...] = ()  # node labels whose values all its pods must share, widest level first
+    preferred: tuple[str, ...] = ()  # node labels whose values its pods should share, if capacity allows
 
     def leaves(self) -> Iterator[Gang]:
-        """The parts that have pods."""
+        """Yield the leaf subgroups, which contain the pods."""
         if not self.parts:
             yield self
         for part in self.parts:
             yield from part.leaves()
 
     def all_parts(self) -> Iterator[Gang]:
-        """The gang and everything in it."""
+        """Yield this gang and all its nested subgroups."""
         yield self
         for part in self.parts:
             yield from part.all_parts()
@@ -46,7 +47,7 @@ Levels: TypeAlias = Callable[[str, str], tuple[str, ...]]  # the node labels dow
 
 
 def gang_of(group: PodGroup, levels: Levels = lambda _, level: (level,) if level else ()) -> Gang:
-    """The gang of a pod group."""
+    """Build the gang of a pod group."""
     topology = levels(group.topology, group.topology_level), levels(group.topology, group.preferred_level)
     if not group.subgroups:
         return _with_core("", group.min_member, (), group.min_non_preemptible, topology)
@@ -75,28 +76,28 @@ def _with_core(
 
 
 def is_met(gang: Gang, pods: Sequence[JobPod]) -> bool:
-    """Whether these pods are enough for the gang's minimum."""
+    """Return whether these pods satisfy the gang's minimum."""
     if not gang.parts:
         return len(pods) >= gang.least
-    return sum(is_met(part, _of(part, pods)) for part in gang.parts) >= gang.least
+    return sum(is_met(part, _pods_of(part, pods)) for part in gang.parts) >= gang.least
 
 
 def beyond_minimum(gang: Gang, pods: Sequence[JobPod]) -> int:
-    """-1 where a leaf lacks its minimum, 0 where all have just that, 1 where one has more."""
-    more = [len(_of(leaf, pods)) - leaf.least for leaf in gang.leaves()]
+    """Return -1 if a leaf is below its minimum, 0 if all leaves are exactly at it, and otherwise 1."""
+    more = [len(_pods_of(leaf, pods)) - leaf.least for leaf in gang.leaves()]
     return -1 if min(more) < 0 else int(max(more) > 0)
 
 
 def next_to_start(gang: Gang, held: Sequence[JobPod], waiting: Sequence[JobPod]) -> Sequence[JobPod]:
-    """The waiting pods that start next. Empty where none waits, or too few for the minimum."""
+    """Return the pending pods that start next, or nothing if too few are pending to reach the minimum."""
     if not gang.parts:
         wanted = max(gang.least - len(held), 1)
         return waiting[:wanted] if len(waiting) >= wanted else ()
-    parts = [(part, _of(part, held), _of(part, waiting)) for part in _in_order(gang, held)]
+    parts = [(part, _pods_of(part, held), _pods_of(part, waiting)) for part in _in_order(gang, held)]
     missing = gang.least - sum(is_met(part, runs) for part, runs, _ in parts)
     if missing <= 0:
         return next((found for part in parts if (found := next_to_start(*part))), ())
-    # As many parts as the minimum has, however many of others have theirs already.
+    # Start up to the minimum number of subgroups, even if other subgroups are already satisfied.
     lacking = [
         found for part, runs, waits in parts if not is_met(part, runs) and (found := next_to_start(part, runs, waits))
     ]
@@ -104,15 +105,15 @@ def next_to_start(gang: Gang, held: Sequence[JobPod], waiting: Sequence[JobPod])
 
 
 def next_to_go(gang: Gang, held: Sequence[JobPod]) -> tuple[JobPod, ...]:
-    """The running pods that are taken next: one beyond a minimum, else a part beyond one, else all of them."""
+    """Return the next pods to evict: a pod above a minimum, else a subgroup above a minimum, else all pods."""
     return next_surplus(gang, held) or tuple(held)
 
 
 def next_surplus(gang: Gang, held: Sequence[JobPod]) -> tuple[JobPod, ...]:
-    """The same without all of them: empty where there is nothing beyond the minimum."""
+    """Return the next pod or subgroup to evict without going below the minimum, or nothing if there is no surplus."""
     if not gang.parts:
         return (held[-1],) if len(held) > gang.least else ()
-    parts = [(part, _of(part, held)) for part in reversed(_in_order(gang, held))]
+    parts = [(part, _pods_of(part, held)) for part in reversed(_in_order(gang, held))]
     for part, pods in parts:
         if found := next_surplus(part, pods):
             return found
@@ -122,27 +123,29 @@ def next_surplus(gang: Gang, held: Sequence[JobPod]) -> tuple[JobPod, ...]:
 
 
 def next_elastic(gang: Gang, held: Sequence[JobPod]) -> tuple[JobPod, ...]:
-    """The same of a semi-preemptible job: what is beyond its core; empty where nothing is."""
-    return next_surplus(_firm(gang), held)
+    """Return the next pods to evict from a semi-preemptible job, or nothing if only its core is running."""
+    return next_surplus(_core_gang(gang), held)
 
 
 def core_of(gang: Gang, held: Sequence[JobPod]) -> Sequence[JobPod]:
-    """The running pods of a semi-preemptible job that are not preemptible.
+    """Return the non-preemptible running pods of a semi-preemptible job.
 
-    Parts that have their minimum come first, then by name, so that the core does not move.
+    Subgroups that meet their minimum come first, then by name, so that the core is stable.
     """
     if not gang.parts:
         return held[: gang.core]
-    parts = sorted(((part, _of(part, held)) for part in gang.parts), key=lambda each: (not is_met(*each), each[0].name))
+    parts = sorted(
+        ((part, _pods_of(part, held)) for part in gang.parts), key=lambda each: (not is_met(*each), each[0].name)
+    )
     return [pod for part, pods in parts[: gang.core] for pod in core_of(part, pods)]
 
 
 def place(
     gang: Gang, room: Room, pods: Sequence[JobPod], held: Sequence[JobPod], among: Among | None = None
 ) -> tuple[str, ...] | None:
-    """Take room for all of the pods, and say where; None, and nothing is taken, where that cannot be.
+    """Allocate node capacity to all of the pods and return their nodes, or allocate nothing and return None.
 
-    held: the pods of the gang that run, beside which topology constraints put the others.
+    held: the gang's running pods; topology constraints place the new pods next to them.
     """
     if not (gang.topology or gang.preferred or gang.parts):
         return room.place(pods, among)
@@ -153,7 +156,7 @@ def place(
 def _place(
     gang: Gang, room: Room, pods: Sequence[JobPod], held: Sequence[JobPod], among: Among | None
 ) -> dict[str, str] | None:
-    """By pod, its node."""
+    """Place the pods of a gang recursively, and return the node by pod name, or None on failure."""
     if not pods:
         return {}
     beside = [pod.node for pod in held if pod.node is not None]
@@ -165,7 +168,7 @@ def _place(
             continue
         found: dict[str, str] = {}
         for part in _in_order(gang, held):
-            inside = _place(part, room, _of(part, pods), _of(part, held), nodes)
+            inside = _place(part, room, _pods_of(part, pods), _pods_of(part, held), nodes)
             if inside is None:
                 for pod in pods:
                     if pod.name in found:
@@ -177,25 +180,25 @@ def _place(
     return None
 
 
-def _firm(gang: Gang) -> Gang:
-    """With the core as the minimum."""
-    return replace(gang, least=gang.core, parts=tuple(map(_firm, gang.parts)))
+def _core_gang(gang: Gang) -> Gang:
+    """Return the gang with its non-preemptible core as its minimum."""
+    return replace(gang, least=gang.core, parts=tuple(map(_core_gang, gang.parts)))
 
 
 def _in_order(gang: Gang, held: Sequence[JobPod]) -> list[Gang]:
-    """The parts of a gang, first to be served first: those that lack their minimum, then those that have least beyond it."""
+    """Return the subgroups in scheduling order: first those below their minimum, then those least above it."""
 
     def rank(part: Gang) -> tuple[bool, bool, float, str]:
-        pods = _of(part, held)
-        has = sum(is_met(each, _of(each, pods)) for each in part.parts) if part.parts else len(pods)
+        pods = _pods_of(part, held)
+        has = sum(is_met(each, _pods_of(each, pods)) for each in part.parts) if part.parts else len(pods)
         met = has >= part.least
         return met, met and not part.least, has / (part.least or 1) if met else 0.0, part.name
 
     return sorted(gang.parts, key=rank)
 
 
-def _of(part: Gang, pods: Sequence[JobPod]) -> Sequence[JobPod]:
-    """The pods of a part."""
+def _pods_of(part: Gang, pods: Sequence[JobPod]) -> Sequence[JobPod]:
+    """Return the pods that belong to a subgroup."""
     if not part.name:
         return pods
     names = {leaf.name for leaf in part.leaves()}

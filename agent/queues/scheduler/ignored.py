@@ -10,7 +10,7 @@ from agent.queues.rules.options import QueueOptions
 from agent.queues.scheduler.jobs import Job
 from agent.queues.scheduler.room import WHOLE, Room
 
-# Of a running pod that stays, only these affect other pods: claims use quota, and anti-affinity bars its neighbours.
+# For a pod that stays running, only these affect other pods: claims use quota, and anti-affinity excludes neighbours.
 _WHILE_RUNNING = frozenset({Constraint.RESOURCE_CLAIMS, Constraint.POD_ANTI_AFFINITY})
 _EFFECTS = {
     Constraint.RESOURCE_CLAIMS: "their devices count neither against queues nor against nodes",

@@ -1,7 +1,7 @@
-"""Jobs as the scheduler sees them: pods in the order in which they start, and the pieces in which they are taken.
+"""Jobs as the scheduler sees them: their pods in start order, and the units in which they are evicted.
 
-A job starts with the pods that its minimum lacks, all of them or none. After that it grows pod by pod, and shrinks in the reverse
-order. Source: KAI-Scheduler pkg/scheduler/api/podgroup_info.
+A job starts with the pods needed to reach its minimum, all or none. It then grows pod by pod, and shrinks in the
+reverse order. Source: KAI-Scheduler pkg/scheduler/api/podgroup_info.
 """
 
 from __future__ import annotations
@@ -18,18 +18,18 @@ from agent.policy.pods.kai import FRACTION, MEMORY_MIB, PRIORITY_CLASS_LABEL, gp
 from agent.policy.pods.requests import resize_deferred
 from agent.queues.rules.charge import NO_AMOUNTS, ChargeOptions, PodCharge, PodCharges, waiting_amounts
 from agent.queues.rules.options import Profile
-from agent.queues.rules.quantities import summed
+from agent.queues.rules.quantities import format_count, summed
 from agent.queues.rules.workloads import DEFAULT_PRIORITY, Directory, pod_group_of, priority_of
 from agent.queues.scheduler.gang import Gang, core_of, gang_of, is_met
 from agent.queues.scheduler.node_fit import needs_of
 from agent.queues.scheduler.room import WHOLE, JobPod
 
-NO_GANG = Gang("", -1)  # where a job is made without one
+NO_GANG = Gang("", -1)  # the placeholder for a job that is created without a gang
 _SINGLE = Gang("", 1, core=1)
-_IDLE = "none of its pods waits"
-_SUBGROUP = "kai.scheduler/subgroup-name"  # label of a pod
-_TASK_PRIORITY = "kai.scheduler/task-priority"  # label of a pod: the highest starts first
-_GPU_GROUP = "runai-gpu-group"  # label of a pod: a GPU that it has a part of; `runai-gpu-group/ID` for each of several
+_IDLE = "it has no pending pods"
+_SUBGROUP = "kai.scheduler/subgroup-name"  # pod label
+_TASK_PRIORITY = "kai.scheduler/task-priority"  # pod label; the highest priority starts first
+_GPU_GROUP = "runai-gpu-group"  # pod label that names its shared GPU; `runai-gpu-group/ID` if there are several
 _LEADERS = {  # labels of the pods that start first
     "training.kubeflow.org/job-role": ("master", "launcher"),
     "ray.io/node-type": ("head",),
@@ -38,28 +38,27 @@ _LEADERS = {  # labels of the pods that start first
 
 @dataclass(frozen=True, slots=True)
 class Job:
-    """A pod group, or a pod without one. Without `pods`, they are made of `pending` and `running`."""
+    """A pod group, or a pod without one. If `pods` is omitted, it is derived from `pending` and `running`."""
 
     name: str  # "namespace/name"
     queue: str
     preemptible: bool
-    pending: ResourceQuantities = ZERO  # what its waiting pods request together
-    # The pieces in which it would be taken, first to go first: every pod beyond the minimum alone, then the rest as one.
+    pending: ResourceQuantities = ZERO  # the total request of its pending pods
+    # The units of eviction, in eviction order: each pod above the minimum alone, then the remaining pods together.
     running: tuple[ResourceQuantities, ...] = ()
-    pods: tuple[JobPod, ...] = ()  # that run or wait, in the order in which they start
+    pods: tuple[JobPod, ...] = ()  # the running and pending pods, in start order
     min_member: int = 1
     priority: int = DEFAULT_PRIORITY
     created: int = 0  # seconds since the epoch
-    hindrance: str = ""  # why the scheduler does not look at it, as far as the job itself says
-    idle: str = _IDLE  # what to say where that is so
-    delayed_until: float = 0.0  # Unix time before which it takes nothing from other jobs
+    hindrance: str = ""  # why the scheduler ignores the job, judging by the job alone
+    idle: str = _IDLE  # the reason to report if it has no pods to start
+    delayed_until: float = 0.0  # the Unix time before which it may not evict other jobs
     started: float | None = None  # Unix time of its last start
-    gang: Gang = NO_GANG  # its minimums; where not given, `min_member` pods
-    semi_preemptible: bool = False  # its core is not preemptible, the rest is
-    stale_since: float | None = None  # Unix time since which fewer pods run than it needs
-    stale_seconds: float | None = (
-        None  # how long that may be so before it is evicted; negative: for ever; None: as usual
-    )
+    gang: Gang = NO_GANG  # its minimums; defaults to `min_member` pods
+    semi_preemptible: bool = False  # its core is non-preemptible, and its other pods are preemptible
+    stale_since: float | None = None  # the Unix time since which it has run below its minimum
+    # the grace period before a gang below its minimum is evicted; negative is unlimited, None uses the default
+    stale_seconds: float | None = None
 
     def __post_init__(self) -> None:
         if self.gang is NO_GANG:
@@ -70,24 +69,24 @@ class Job:
             object.__setattr__(self, "pods", (*held, *waits))
 
     def with_pods(self, pods: Iterable[JobPod]) -> Job:
-        """The job with its pods as they are then."""
+        """Return a copy of the job with these pods, and with `pending` and `running` recomputed."""
         every = tuple(pods)
         return replace(self, pods=every, pending=_pending(every), running=_running(every, self.min_member))
 
     @property
     def held(self) -> tuple[JobPod, ...]:
-        """The pods that run."""
+        """The running pods."""
         return tuple(pod for pod in self.pods if pod.node is not None)
 
     def core(self, held: Sequence[JobPod]) -> Sequence[JobPod]:
-        """Those of the running pods that are not preemptible."""
+        """Return the non-preemptible pods among these running pods."""
         if self.semi_preemptible:
             return core_of(self.gang, held)
         return () if self.preemptible else held
 
     @property
     def fixed(self) -> ResourceQuantities:
-        """What its pods hold that are not preemptible."""
+        """The resources allocated to the job's non-preemptible pods."""
         return (
             ZERO
             if self.preemptible and not self.semi_preemptible
@@ -96,7 +95,7 @@ class Job:
 
     @property
     def waiting(self) -> tuple[JobPod, ...]:
-        """The pods that wait."""
+        """The pending pods."""
         return tuple(pod for pod in self.pods if pod.node is None)
 
 
@@ -110,20 +109,23 @@ def _running(pods: Sequence[JobPod], core: int) -> tuple[ResourceQuantities, ...
 
 
 def pieces_of(pods: Sequence[JobPod], core: int) -> list[tuple[JobPod, ...]]:
-    """The pieces in which pods are taken, first to go first. core: so many of the first pods go together."""
+    """Split running pods into units of eviction, in eviction order.
+
+    core: the number of leading pods that are evicted together.
+    """
     return [*((pod,) for pod in reversed(pods[core:])), *([tuple(pods[:core])] if pods[:core] else [])]
 
 
 class Member(NamedTuple):
-    """A pod of a job, as far as it is known."""
+    """A pod of a job, with its charge and node."""
 
     charge: PodCharge
-    node: str  # "" where it has none
-    pod: Pod | None = None  # None where only a node's report has it
+    node: str  # "" if the pod is not scheduled
+    pod: Pod | None = None  # None if the pod is known only from a node report
 
 
 def members_of(pods: Iterable[Pod], directory: Directory, options: ChargeOptions) -> dict[str, list[Member]]:
-    """The pods that wait or run, by the name of their job."""
+    """Group the pending and running pods by job name."""
     members: dict[str, list[Member]] = {}
     charges = PodCharges(directory, options)
     for pod in pods:
@@ -141,7 +143,11 @@ def jobs_of_members(
     profile: Profile,
     succeeded: Collection[str] = (),
 ) -> list[Job]:
-    """The jobs of these pods. members: by job. succeeded: jobs of which a pod has ended well."""
+    """Build jobs from their pods.
+
+    members: the pods by job name.
+    succeeded: the names of the jobs that have a succeeded pod.
+    """
     groups = {f"{group.namespace}/{group.name}": group for group in directory.pod_groups.values()}
     return [
         _job(name, found, groups.get(name), directory, options, profile, succeeded=name in succeeded)
@@ -150,7 +156,7 @@ def jobs_of_members(
 
 
 def core_names(group: PodGroup, members: list[Member], directory: Directory, options: ChargeOptions) -> frozenset[str]:
-    """The pods of a semi-preemptible group that run and are not preemptible, "namespace/name"."""
+    """Return the non-preemptible running pods of a semi-preemptible group, as "namespace/name"."""
     if not members:
         return frozenset()
     job = _job(f"{group.namespace}/{group.name}", members, group, directory, options, Profile.MAIN)
@@ -171,10 +177,10 @@ def _job(
         members.sort(key=_start_order)
     first = members[0].charge
     gated = [each.pod for each in members if each.pod is not None and _is_gated(each)]
-    largest = options.largest_device_mib if any(_by_memory(each) for each in members) else None
+    largest = options.largest_device_mib if any(_requests_gpu_memory(each) for each in members) else None
     pods = tuple(_job_pod(each, largest) for each in members if not _is_gated(each))
     gates = ", ".join(dict.fromkeys(gate for pod in gated for gate in pod.scheduling_gates))
-    idle = f"its waiting pods have the scheduling gate {gates}, which must be removed first" if gated else _IDLE
+    idle = f"its pending pods have the scheduling gate {gates}, which must be removed first" if gated else _IDLE
     gang = _SINGLE if group is None else gang_of(group, directory.levels)
     least = gang.least if not gang.parts else sum(leaf.least for leaf in gang.leaves())
     why = _hindrance(pods, gang, members, len(gated), gates, group, directory, options)
@@ -203,8 +209,8 @@ def _job(
     )
 
 
-def _by_memory(member: Member) -> bool:
-    """Whether a pod asks for GPU memory."""
+def _requests_gpu_memory(member: Member) -> bool:
+    """Return whether a pod requests GPUs by memory size."""
     return member.pod is not None and MEMORY_MIB in member.pod.annotations
 
 
@@ -222,12 +228,12 @@ def _hindrance(
     directory: Directory,
     options: ChargeOptions,
 ) -> str:
-    """Why the scheduler does not look at the job at all; "" where it does."""
+    """Return why the scheduler ignores the job, or "" if it does not."""
     ours = "", options.scheduler_name
     for each in members:
         pod = each.pod
         if pod is not None and pod.scheduler_name not in ours and each.charge.allocated == NO_AMOUNTS:
-            named = f"pod {each.charge.pod} names the scheduler {pod.scheduler_name}, not {options.scheduler_name}"
+            named = f"pod {each.charge.pod} uses the scheduler {pod.scheduler_name}, not {options.scheduler_name}"
             return f"{named}: set spec.schedulerName"
         if (
             pod is not None
@@ -239,18 +245,20 @@ def _hindrance(
     living = [pod for pod in pods if not pod.leaving]
     if not is_met(gang, living):
         if gated and not living:
-            return f"its waiting pods have the scheduling gate {gates}, which must be removed first"
+            return f"its pending pods have the scheduling gate {gates}, which must be removed first"
         if gang.parts:
             found = (leaf for leaf in gang.leaves() if sum(leaf.name == pod.part for pod in living) < leaf.least)
-            return f"its subgroups lack pods: {', '.join(f'{leaf.name} ({leaf.least})' for leaf in found)}"
+            return (
+                f"these subgroups are below their minimum: {', '.join(f'{leaf.name} ({leaf.least})' for leaf in found)}"
+            )
         more = f" and {gated} with the scheduling gate {gates}" if gated else ""
-        told = "pod runs or waits" if len(living) == 1 else "pods run or wait"
+        found_pods = format_count(len(living), "pod is", "pods are")
         return (
-            f"{len(living)} {told}{more}, and minMember is {gang.least}: {gang.least - len(living)} more must be made, "
-            "or minMember be smaller; pods that have ended do not count"
+            f"{found_pods} running or pending{more}, but minMember is {gang.least}: create {gang.least - len(living)} more "
+            "or lower minMember; terminated pods do not count"
         )
     if group is not None and (lost := directory.lost_topologies(group)):
-        return f"topology {lost[0]} does not exist, which its pod group asks for"
+        return f"its pod group uses topology {lost[0]}, which does not exist"
     if group is not None and group.backed_off:
         return f"the scheduler failed to place it in node pool {group.backed_off}, and schedulingBackoff is 1"
     return ""
@@ -262,7 +270,7 @@ def _job_pod(member: Member, largest_device_mib: int | None) -> JobPod:
     if pod is None:
         return JobPod(charge.pod, charge.requested.quantities(), member.node if runs else None)
     bounded = None
-    if not runs and _by_memory(member):
+    if not runs and _requests_gpu_memory(member):
         bounded = waiting_amounts(pod, largest_device_mib).quantities()
     return JobPod(
         charge.pod,
@@ -280,7 +288,7 @@ def _job_pod(member: Member, largest_device_mib: int | None) -> JobPod:
 
 
 def _shared_gpus(pod: Pod) -> tuple[int, tuple[str, ...]]:
-    """Of how many GPUs a pod wants a part, and those that it has; 0 for whole GPUs."""
+    """Return the number of GPUs that a pod requests fractions of (0 for whole GPUs), and those assigned to it."""
     if FRACTION not in pod.annotations and MEMORY_MIB not in pod.annotations:
         return 0, ()
     asked = gpu_request(pod, {})
@@ -290,7 +298,7 @@ def _shared_gpus(pod: Pod) -> tuple[int, tuple[str, ...]]:
 
 
 def _start_order(member: Member) -> tuple[object, ...]:
-    """Leaders, then by the label for it, then the older one, then by name. Running pods come first: they have started."""
+    """Return the sort key for start order: running pods, then leaders, then by task priority, age and name."""
     pod, waits = member.pod, member.charge.allocated == NO_AMOUNTS
     if pod is None:
         return waits, True, 2, 0, "", member.charge.pod
@@ -313,12 +321,12 @@ def _priority(members: Sequence[Member], group: PodGroup | None, directory: Dire
     )
 
 
-_MADE = re.compile(r"pg-(.+)-[0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12}")
+_GENERATED_NAME = re.compile(r"pg-(.+)-[0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12}")
 
 
 def workload_of(group: str) -> str:
-    """The name of the workload for which KAI has made a pod group: pg-NAME-UID; else the group's own."""
-    made = _MADE.fullmatch(group)
+    """Return NAME for a KAI-generated pod group name pg-NAME-UID, and any other name unchanged."""
+    made = _GENERATED_NAME.fullmatch(group)
     return group if made is None else made[1]
 
 
@@ -328,9 +336,9 @@ def first_pod_of(workload: str) -> str:
 
 
 def job_named(jobs: Iterable[Job], name: str) -> Job | None:
-    """The job that people mean by "namespace/name": its own name, that of its workload, or that of one of its pods.
+    """Return the job with this "namespace/name" as its own name, its workload's name or the name of one of its pods.
 
-    None where there is none, or several.
+    Returns None if there is no match or the name is ambiguous.
     """
     of_workload: list[Job] = []
     of_pod: list[Job] = []
@@ -351,7 +359,7 @@ def job_named(jobs: Iterable[Job], name: str) -> Job | None:
 
 
 def by_queue(jobs: Iterable[Job]) -> Mapping[str, list[Job]]:
-    """Jobs by queue, in their order."""
+    """Group jobs by queue, preserving their order."""
     found: dict[str, list[Job]] = {}
     for job in jobs:
         found.setdefault(job.queue, []).append(job)

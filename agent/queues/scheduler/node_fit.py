@@ -1,4 +1,4 @@
-"""Which nodes a pod may go to at all: labels, affinity, taints, GPU memory, and whatever else a node has a number of.
+"""Node predicates: labels, affinity, taints, GPU memory and other countable resources.
 
 Source: KAI-Scheduler pkg/scheduler/k8s_internal/predicates, api/node_info.
 """
@@ -14,33 +14,33 @@ from agent.model.queue import ClusterNode
 from agent.policy.pods.kai import MEMORY_MIB, is_gpu
 from agent.policy.pods.requests import SizingOptions, pod_requests
 
-PODS = "pods"  # how many pods a node runs at most
-_BARRING = ("NoSchedule", "NoExecute")
+PODS = "pods"  # the resource name for a node's maximum number of pods
+_BLOCKING_EFFECTS = ("NoSchedule", "NoExecute")
 
 
 @dataclass(frozen=True, slots=True)
 class NodeNeeds:
-    """What a pod asks of its node, beside CPU, memory and GPUs."""
+    """A pod's requirements for its node, other than CPU, memory and GPUs."""
 
-    affinity: tuple[tuple[NodeRequirement, ...], ...] = ()  # one of these must hold as a whole
+    affinity: tuple[tuple[NodeRequirement, ...], ...] = ()  # node selector terms; at least one must match
     tolerations: tuple[Toleration, ...] = ()
     extras: tuple[tuple[str, float], ...] = ((PODS, 1.0),)  # other resources
-    gpu_memory: bool = False  # it asks for GPU memory, so the node must say how much its GPUs have
+    gpu_memory: bool = False  # the pod requests GPU memory, so the node must publish its GPU memory size
 
 
 @dataclass(frozen=True, slots=True)
 class NodeFacts:
-    """What a node says of itself, beside CPU, memory and GPUs."""
+    """A node's scheduling properties, other than CPU, memory and GPUs."""
 
     labels: Mapping[str, str] = field(default_factory=dict)
     taints: tuple[Taint, ...] = ()
-    not_ready: str = ""  # why no pod is placed there
-    gpu_memory: bool = True  # it says how much memory its GPUs have
-    extras: Mapping[str, float] = field(default_factory=dict)  # other resources that it has
+    not_ready: str = ""  # why the node is unschedulable, if it is
+    gpu_memory: bool = True  # the node publishes its GPU memory size
+    extras: Mapping[str, float] = field(default_factory=dict)  # other allocatable resources
 
     @classmethod
     def of(cls, node: ClusterNode) -> NodeFacts:
-        """The facts of a Node object."""
+        """Extract the scheduling properties of a Node object."""
         extras = {name: float(amount.number) for name, amount in node.allocatable.items() if _is_extra(name)}
         return cls(node.labels, node.taints, node.not_ready, node.gpu_memory_mib is not None, extras)
 
@@ -49,7 +49,7 @@ NO_NEEDS = NodeNeeds()
 
 
 def needs_of(pod: Pod) -> NodeNeeds:
-    """What a pod asks of its node."""
+    """Return a pod's requirements for its node."""
     extras: list[tuple[str, float]] = []
     if any(_is_extra(name) for each in pod.containers for name in each.resources.requests):
         requests = pod_requests(pod, SizingOptions())
@@ -60,7 +60,7 @@ def needs_of(pod: Pod) -> NodeNeeds:
     return _needs(pod.node_affinity, pod.tolerations, ((PODS, 1.0), *extras), memory)
 
 
-_needs = lru_cache(10_000)(NodeNeeds)  # equal ones are one
+_needs = lru_cache(10_000)(NodeNeeds)  # interns equal values
 
 
 def _is_extra(name: str) -> bool:
@@ -68,26 +68,31 @@ def _is_extra(name: str) -> bool:
 
 
 def why_not(selector: tuple[tuple[str, str], ...], needs: NodeNeeds, node: NodeFacts, free: Mapping[str, float]) -> str:
-    """What forbids a node to a pod; "" where nothing does. free: of the node's other resources."""
+    """Return why a pod cannot run on a node, or "" if it can.
+
+    free: the node's free amounts of resources other than CPU, memory and GPUs.
+    """
     if node.not_ready:
         return node.not_ready
     for key, value in selector:
         if node.labels.get(key) != value:
-            return f"it lacks the label {key}={value}"
-    if needs.affinity and not any(all(_holds(each, node.labels) for each in term) for term in needs.affinity):
+            return f"it does not have the label {key}={value}"
+    if needs.affinity and not any(all(_matches(each, node.labels) for each in term) for term in needs.affinity):
         wanted = needs.affinity[0][0]
-        return (
-            f"its labels do not fit the pod's node affinity ({wanted.key} {wanted.operator} {', '.join(wanted.values)})"
-        )
+        return f"its labels do not match the pod's node affinity ({wanted.key} {wanted.operator} {', '.join(wanted.values)})"
     for taint in node.taints:
-        if taint.effect in _BARRING and not any(_tolerates(each, taint) for each in needs.tolerations):
+        if taint.effect in _BLOCKING_EFFECTS and not any(_tolerates(each, taint) for each in needs.tolerations):
             return f"the pod does not tolerate its taint {taint.key}{f'={taint.value}' if taint.value else ''}"
     for name, amount in needs.extras:
         missing = amount - free.get(name, 0.0)
         if missing > 0 and (name in free or name != PODS):
-            return "it runs as many pods as it may" if name == PODS else f"it lacks {name} {missing:g}"
+            return (
+                "it has reached its pod limit"
+                if name == PODS
+                else f"it has insufficient {name} ({missing:g} more needed)"
+            )
     if needs.gpu_memory and not node.gpu_memory:
-        return "it does not say how much memory its GPUs have (label nvidia.com/gpu.memory)"
+        return "it does not publish its GPU memory size (label nvidia.com/gpu.memory)"
     return ""
 
 
@@ -99,7 +104,7 @@ def _tolerates(toleration: Toleration, taint: Taint) -> bool:
     return (toleration.key, toleration.value) == (taint.key, taint.value)
 
 
-def _holds(wanted: NodeRequirement, labels: Mapping[str, str]) -> bool:
+def _matches(wanted: NodeRequirement, labels: Mapping[str, str]) -> bool:
     value = labels.get(wanted.key)
     match wanted.operator:
         case "In":

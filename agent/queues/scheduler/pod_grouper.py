@@ -18,7 +18,7 @@ from agent.policy.pods.kai import PREEMPTIBILITY_LABEL, PRIORITY_CLASS_LABEL
 from agent.queues.rules.options import Profile
 from agent.queues.scheduler.shards import Part
 
-DEFAULT_QUEUE = "default-queue"  # of pods that name none
+DEFAULT_QUEUE = "default-queue"  # for pods that name no queue
 DEFAULT_CLASS = "train"
 _DEPLOYMENT_CLASS = "inference"
 _PROJECT_LABEL = "project"
@@ -32,17 +32,17 @@ _PREEMPTIBILITIES = {each.value: each for each in Preemptibility}
 
 @dataclass(frozen=True, slots=True)
 class PodGrouper:
-    """What the pod grouper knows about the cluster."""
+    """A model of KAI's pod grouper, with the cluster settings that it depends on."""
 
     part: Part  # KAI's settings
     queues: Collection[str]
-    priority_classes: Collection[str]  # names of those that exist
+    priority_classes: Collection[str]  # the names of the existing classes
     global_default: str = ""  # the class that the API server assigns to new pods that name none
     defaults: Mapping[str, KindDefaults] = field(default_factory=dict)  # by "Kind.group" or "Kind"
     profile: Profile = Profile.V0_18
 
     def group(self, name: str, owner: Workload, pod: Pod, created: int, delay_start: float) -> PodGroup:
-        """Return the pod group. A pod without an owner is its own.
+        """Return the pod group for a pod and its owner. A pod without an owner is its own owner.
 
         created: seconds since the epoch; orders jobs of equal priority.
         delay_start: the Unix time from which a preemption delay counts.
@@ -67,7 +67,7 @@ class PodGrouper:
         )
 
     def groups_each_pod(self, owner: Workload) -> bool:
-        """Return whether every pod of the workload gets a group of its own."""
+        """Return whether every pod of the workload is put in a separate pod group."""
         return owner.kind == "Deployment" and self.part.settings.get("gangScheduleDeployment") is False
 
     def queue(self, owner: Workload, pod: Pod) -> str:
@@ -85,7 +85,7 @@ class PodGrouper:
         return pod.priority_class_name or (self.global_default if pod.priority is None else "")
 
     def ineffective(self, owner: Workload, pod: Pod) -> Iterator[str]:
-        """Report annotations that KAI ignores, although the author probably relies on them."""
+        """Yield warnings about annotations that KAI ignores, although their author probably relies on them."""
         for key in (MIN_MEMBER_ANNOTATION, _TOPOLOGY, _REQUIRED_LEVEL, _PREFERRED_LEVEL):
             if key in pod.annotations and key not in owner.annotations:
                 yield f"{key} has no effect in the pod template: set it in the workload's own metadata"

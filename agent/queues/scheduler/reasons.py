@@ -1,4 +1,4 @@
-"""Why a job does not start, and who comes before it, in words: the first condition or bound that decides, with its numbers."""
+"""Explanations of why a job does not start or is scheduled after another: the deciding condition and its values."""
 
 from __future__ import annotations
 
@@ -27,18 +27,18 @@ SHORTENED = "the search for victims was shortened in this large cluster, so the 
 
 @dataclass(frozen=True, slots=True)
 class Precedence:
-    """Two queues below one parent, of which the first is served before the second."""
+    """Two sibling queues, of which `first` is scheduled before `second`."""
 
-    parent: str  # "" is the cluster
+    parent: str  # "" for top-level queues
     first: str
     second: str
-    order: Order  # the criterion that decided, with its values for the two
+    order: Order  # the deciding criterion, with its value for each queue
 
 
 def queue_order(
     tree: QueueTree, jobs: Iterable[Job], shares: QueueShares, total: ResourceQuantities, options: QueueOptions
 ) -> list[Precedence]:
-    """The order in which queues with waiting jobs are served, with the criterion between each two that follow one another."""
+    """Return the scheduling order of the queues with pending jobs, with the deciding criterion for each adjacent pair."""
     ranked: dict[str, Work] = {}
     for work in map(Work, jobs):
         queue = work.job.queue
@@ -65,11 +65,11 @@ def queue_order(
 
 
 def why_first(first: Job, job: Job, shares: QueueShares, total: ResourceQuantities, options: QueueOptions) -> str:
-    """The criterion by which one job has its turn before another."""
+    """Describe the criterion by which the job `first` is scheduled before `job`."""
     if first.queue == job.queue:
         if first.priority != job.priority:
-            return f"{first.name} has priority {first.priority}, {job.name} {job.priority}"
-        return f"{first.name} is older, or lacks its minimum, or comes first by name"
+            return f"{first.name} has priority {first.priority}, and {job.name} has {job.priority}"
+        return f"{first.name} is older, is below its minimum, or sorts first by name"
     level = level_queues(shares, job.queue, first.queue)
     if level is None:
         return ""
@@ -79,90 +79,101 @@ def why_first(first: Job, job: Job, shares: QueueShares, total: ResourceQuantiti
         for side, each in ((theirs, first), (ours, job))
     )
     order = compare(left, right, total, options)
-    return f"queue {theirs.queue.name} is served before {ours.queue.name} by {order.rule} ({order.left:g}, {order.right:g})"
+    return f"queue {theirs.queue.name} is scheduled before {ours.queue.name} by {order.rule} ({order.left:g}, {order.right:g})"
 
 
 def is_bounded(proposal: ReclaimProposal) -> bool:
-    """Whether a limit or a quota stops the job, whatever others give."""
+    """Return whether a limit or a quota blocks the job regardless of any victims."""
     return proposal.capacity is not None and not proposal.capacity.schedulable
 
 
 def hindrance(job: Job, tree: QueueTree) -> str:
-    """Why the scheduler does not look at a job; "" where it does."""
+    """Return why the scheduler ignores a job, or "" if it does not."""
     if job.hindrance:
         return job.hindrance
     if job.queue not in tree.queues:
         if not job.queue:
-            return "it names no queue"
+            return "it has no queue"
         similar = get_close_matches(job.queue, tree.queues, 1)
-        return f"queue {job.queue} does not exist, or was refused" + (
+        return f"queue {job.queue} does not exist, or was rejected" + (
             f"; did you mean {similar[0]}?" if similar else ""
         )
     if not tree.is_leaf(job.queue):
         below = tree.children[job.queue][0]
-        return f"queue {job.queue} has queues below it, such as {below}; jobs start in queues without any"
+        return f"queue {job.queue} has child queues, such as {below}; jobs can run only in leaf queues"
     return ""
 
 
 def no_room(pods: Sequence[JobPod], room: Room) -> str:
-    """What is missing where pods have no place."""
+    """Describe why the pods do not fit on the nodes."""
     placed, rest = room.first_without_place(pods)
     pod = pods[placed]
-    before = f"{placed} of the {len(pods)} pods that must start together have room; for the next one " if placed else ""
+    before = (
+        f"the nodes can fit {placed} of the {len(pods)} pods that must start together; for the next one "
+        if placed
+        else ""
+    )
     if "" in room.free:
         return f"the cluster lacks at least {amounts_text(rest.shortage(pods))}"
-    nodes = list(islice(rest.free, _MOST_NODES))
+    nodes = list(islice(rest.free, _MAX_NODES_COUNTED))
     barred = Counter(filter(None, (rest.why_not(pod, node) for node in nodes)))
     others = len(nodes) - barred.total()
     if barred and not others:
-        return before + _said(barred, len(nodes))
-    lacking, also = amounts_text(rest.shortage(pods[placed:])), f"; {_said(barred, len(nodes))}" if barred else ""
+        return before + _describe_ineligible(barred, len(nodes))
+    lacking, also = (
+        amounts_text(rest.shortage(pods[placed:])),
+        f"; {_describe_ineligible(barred, len(nodes))}" if barred else "",
+    )
     if lacking:
         return f"{before}{'every node' if not barred else 'every other node'} lacks at least {lacking}{also}"
     if rest.has_only_parts(pod):
         wanted = (
-            f"a part of {format_amount(ResourceName.GPU, pod.amounts.gpu / pod.shares)}"
+            f"a fraction of {format_amount(ResourceName.GPU, pod.amounts.gpu / pod.shares)}"
             if pod.shares
             else "a whole GPU"
         )
-        return f"{before}the free GPUs are parts of devices that pods share, and it needs {wanted}{also}"
-    return f"no topology domain has room for all of its pods{also}"
+        return f"{before}the free GPU capacity is in fractions of shared devices, and it needs {wanted}{also}"
+    return f"no topology domain can fit all of its pods{also}"
 
 
-_MOST_NODES = 500  # of which a refusal is counted up
+_MAX_NODES_COUNTED = 500  # the maximum number of nodes whose rejection reasons are counted
 
 
-def _said(barred: Counter[str], nodes: int) -> str:
-    """Why nodes are out of the question, the most frequent reason first."""
-    told = []
+def _describe_ineligible(barred: Counter[str], nodes: int) -> str:
+    """Describe why nodes are ineligible, most frequent reason first."""
+    parts = []
     for why, count in barred.most_common(3):
-        which = "no node will do" if count == nodes else f"{count} of {nodes} nodes will not do"
-        told.append(f"{which}: {why}")
-    return "; ".join(told)
+        which = (
+            "no node is eligible"
+            if count == nodes
+            else f"{count} of {nodes} nodes {'is' if count == 1 else 'are'} ineligible"
+        )
+        parts.append(f"{which}: {why}")
+    return "; ".join(parts)
 
 
 def why_no_reclaim(proposal: ReclaimProposal) -> str:
-    """The condition that decided against a reclaim, with its numbers."""
+    """Describe the condition that prevents a reclaim, with its values."""
     if not proposal.decision.gate.allowed:
-        return f"it may not reclaim: {_step(proposal.decision.gate.steps[-1])}"
+        return f"it is not eligible to reclaim: {_describe_failure(proposal.decision.gate.steps[-1])}"
     if proposal.nodes is not None:
-        return _step(proposal.decision.steps[-1])
+        return _describe_failure(proposal.decision.steps[-1])
     if proposal.capacity is not None and not proposal.capacity.schedulable:
         return explained(proposal.capacity)
     if proposal.refusals:
-        return "; ".join(map(_step, list(proposal.refusals.values())[:3]))
+        return "; ".join(map(_describe_failure, list(proposal.refusals.values())[:3]))
     refused = [each.steps[-1] for each in proposal.candidates.values() if not each.allowed and each.steps]
     if refused:
-        return "; ".join(map(_step, refused[:3]))
+        return "; ".join(map(_describe_failure, refused[:3]))
     if not proposal.candidates:
         return "no other queue has preemptible pods"
-    return f"the other queues' preemptible pods are not enough: {amounts_text(proposal.lacking)} more are missing"
+    return f"the other queues' preemptible pods are not enough: it still lacks {amounts_text(proposal.lacking)}"
 
 
 def why_no_preemption(
     work: Work, lower: Turns, shares: QueueShares, room: Room, options: QueueOptions, now: float
 ) -> str:
-    """Why the pods of lower priority in a job's own queue do not help it; "" where they would."""
+    """Return why preempting lower-priority pods in a job's own queue does not help it, or "" if it would."""
     trial, queue, protected = Trial(work, shares, room, options), work.job.queue, ""
     while (victim := lower.next()) is not None:
         whole = may_stop(victim.job, queue, shares, now, options)
@@ -171,48 +182,52 @@ def why_no_preemption(
             trial.take(VictimPiece.of(victim.job, pods))
         lower.done(victim.without(pods) if pods else None)
     if not trial.taken:
-        return protected or f"no preemptible pod of lower priority runs in queue {queue}"
+        return protected or f"queue {queue} has no running preemptible pods of lower priority"
     if not (capacity := trial.capacity()).schedulable:
-        return f"even without them {capacity.message}"
-    return "" if trial.nodes() is not None else protected or "they do not make enough room"
+        return f"even after preempting the lower-priority pods, {capacity.message}"
+    return "" if trial.nodes() is not None else protected or "the lower-priority pods do not free enough resources"
 
 
 def why_no_scenario(found: Finding, precedent: str) -> str:
-    """Why the scheduler takes nothing for a job although victims would make room. precedent: a like job that failed before."""
+    """Describe why the scheduler evicts nothing for a job although victims would free enough resources.
+
+    precedent: a similar job for which the search already failed.
+    """
     if precedent:
-        return f"the scheduler passes it over, since it found no victims for {precedent}, and this job is no smaller"
+        return f"the scheduler skips it, because it found no victims for {precedent}, and this job is no smaller"
     if found.refusal is not None:
-        return f"with the victims that the scheduler picks, {_step(found.refusal)}"
+        return f"with the victims that the scheduler picks, {_describe_failure(found.refusal)}"
     if found.ahead:
-        return f"{found.ahead} could make room, but then has its turn first and takes that room again"
-    return "no choice of victims that the scheduler tries makes room"
+        return (
+            f"evicting {found.ahead} would free enough resources, but that job is scheduled first and takes them again"
+        )
+    return "no set of victims that the scheduler tries frees enough resources"
 
 
-_NOT = {
-    QueueRule.GUARANTEE_QUOTA: "holds nothing above its quota, which is protected",
-    QueueRule.MAINTAIN_FAIR_SHARE: "holds nothing above its fair share",
+_FAILURE_TEXTS = {
+    QueueRule.GUARANTEE_QUOTA: "is within its deserved quota",
+    QueueRule.MAINTAIN_FAIR_SHARE: "is within its fair share",
     QueueRule.QUOTA_CANDIDATE: "is below its quota",
-    QueueRule.IN_QUOTA_PRIORITY: "has no higher priority than the queue that would lose",
+    QueueRule.IN_QUOTA_PRIORITY: "does not have a higher priority than the victim's queue",
     QueueRule.CAN_RECLAIM_FAIR_SHARE: "would be above its fair share",
-    QueueRule.CAN_RECLAIM_QUOTA: "would have pods that are not preemptible above its quota",
-    QueueRule.NON_PREEMPTIBLE_QUOTA: "would have pods that are not preemptible above its quota",
+    QueueRule.CAN_RECLAIM_QUOTA: "would have non-preemptible pods above its quota",
+    QueueRule.NON_PREEMPTIBLE_QUOTA: "would have non-preemptible pods above its quota",
     QueueRule.UNDER_QUOTA: "would be above its quota",
-    QueueRule.SATURATION: "would be more saturated than a queue that loses",
-    QueueRule.NO_TAKE_BACK: "could take its resources back at once",
+    QueueRule.SATURATION: "would be more saturated than a victim's queue",
+    QueueRule.NO_TAKE_BACK: "could immediately reclaim its resources back",
 }
 
 
-def _step(step: QueueStep) -> str:
-    """A rule that was not met, as a sentence."""
-    numbers = [f"{label} {format_amount(step.resource, amount)}" for label, amount in step.amounts if step.resource]
-    numbers += [f"{label} {value}" for label, value in step.values]
-    of = f" of {step.resource}" if step.resource is not None else ""
-    return f"queue {step.queue} {_NOT.get(step.rule, str(step.rule))}{of}" + (
+def _describe_failure(step: QueueStep) -> str:
+    """Describe a failed rule in one sentence."""
+    numbers = step.details()
+    of = f" for {step.resource}" if step.resource is not None else ""
+    return f"queue {step.queue} {_FAILURE_TEXTS.get(step.rule, str(step.rule))}{of}" + (
         f" ({', '.join(numbers)})" if numbers else ""
     )
 
 
 def amounts_text(amounts: ResourceQuantities) -> str:
-    """Amounts by resource in words; resources of which there is none are left out."""
+    """Format the nonzero amounts as a comma-separated list."""
     given = [(name, amount) for name, amount in zip(RESOURCES, amounts, strict=True) if amount]
     return ", ".join(f"{name} {format_amount(name, amount)}" for name, amount in given)

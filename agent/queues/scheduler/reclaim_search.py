@@ -1,7 +1,7 @@
-"""What the rules of reclaim let other queues give to a waiting job, and what it would still lack: the reasons behind a "no".
+"""A greedy search that explains a failed reclaim: which victims the rules allow, and what the job would still lack.
 
-Victims go one after the other, from the end of the scheduler's order, until the job fits: limits on every level hold without
-them, and nodes have room. Those that turn out not to be needed stay. Which victims the scheduler picks: `solver`.
+Victims are added in reverse scheduling order until the job fits both the limits on every level and the nodes.
+Victims that turn out to be unnecessary are then restored. The scheduler's actual choice of victims is in `solver`.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ from agent.queues.scheduler.turns import Turns, Work
 
 @dataclass(frozen=True, slots=True)
 class VictimPiece:
-    """A piece of a running job: an elastic pod, or the core of a gang."""
+    """A unit of eviction from a running job: an elastic pod, or the core of a gang."""
 
     job: Job
     resources: ResourceQuantities
@@ -34,49 +34,50 @@ class VictimPiece:
 
     @classmethod
     def of(cls, job: Job, pods: tuple[JobPod, ...]) -> VictimPiece:
-        """These pods of a job."""
+        """Build a unit of eviction from these pods of a job."""
         return cls(job, summed(pod.amounts for pod in pods), pods)
 
 
 @dataclass(frozen=True, slots=True)
 class ReclaimProposal:
-    """What reclaim could do for a job."""
+    """A proposed reclaim for a job, with its victims and the decision on them."""
 
     reclaimer: Reclaimer
-    candidates: Mapping[str, ReclaimResult]  # the filter's answer for every queue that was asked
-    pieces: tuple[VictimPiece, ...]  # the victims proposed, in order
-    lacking: ResourceQuantities  # what would still be missing after all of them (0 where it is enough)
-    decision: ReclaimDecision  # on exactly these victims
-    nodes: tuple[str, ...] | None = None  # where the pods go, one for each; None: the job does not fit
-    capacity: CapacityAnswer | None = None  # the limits and quotas on its queues, without the victims
-    refusals: Mapping[str, QueueStep] = field(default_factory=dict)  # why a queue gives no more
+    candidates: Mapping[str, ReclaimResult]  # the victim filter's result for every queue that was checked
+    pieces: tuple[VictimPiece, ...]  # the proposed victims, in order
+    lacking: ResourceQuantities  # the remaining shortage after all evictions; 0 if they suffice
+    decision: ReclaimDecision  # the decision on exactly these victims
+    nodes: tuple[str, ...] | None = None  # the node of each pod; None if the job does not fit
+    capacity: CapacityAnswer | None = None  # the limit and quota check after evicting the victims
+    refusals: Mapping[str, QueueStep] = field(default_factory=dict)  # why no more can be reclaimed from a queue
 
     @property
     def possible(self) -> bool:
-        """Whether the job would start."""
+        """Whether the reclaim would start the job."""
         return self.decision.allowed and self.nodes is not None
 
 
 class Trial:
-    """The cluster without some victims, to see whether a job fits."""
+    """A scratch copy of the cluster with some victims removed, used to test whether a job fits."""
 
     def __init__(self, work: Work, shares: QueueShares, room: Room, options: QueueOptions) -> None:
         self.pods = work.next_pods()
         self.request = summed(pod.amounts for pod in self.pods)
         self.taken: list[VictimPiece] = []
-        self._is_bounded: bool | None = None  # whether a limit or a quota stops the job now; None: to be found out
+        self._is_bounded: bool | None = None  # cached: whether a limit or a quota blocks the job
         self._bounded = summed(pod.bounded or pod.amounts for pod in self.pods)
         self._work, self._options = work, options
         self._all_shares, self._room = shares, room.copy()
-        self._shares = {share.queue.name: share for share in ancestry(shares, work.job.queue)}  # all that bound the job
+        # the job's queue and ancestors
+        self._shares = {share.queue.name: share for share in ancestry(shares, work.job.queue)}
 
     def capacity(self) -> CapacityAnswer:
-        """Whether the limits and quotas of the job's queues let it start."""
+        """Check the job against the limits and quotas of its queues."""
         queue, preemptible = self._work.job.queue, self._work.preemptible
         return job_over_capacity(self._shares, queue, self._bounded, preemptible=preemptible, options=self._options)
 
     def nodes(self) -> tuple[str, ...] | None:
-        """Where the job's pods would go; None where they do not fit, or a bound forbids them."""
+        """Return the nodes for the job's pods, or None if they do not fit or exceed a limit or quota."""
         if not self.capacity().schedulable:
             return None
         placed = place(self._work.job.gang, self._room, self.pods, self._work.held)
@@ -85,26 +86,26 @@ class Trial:
         return placed
 
     def lacking(self) -> ResourceQuantities:
-        """What is missing on the node that lacks least."""
+        """Return the job's shortage on the node that comes closest to fitting it."""
         return self._room.shortage(self.pods)
 
     def may_help(self, pods: Iterable[JobPod]) -> bool:
-        """Whether the job could need what one of these pods holds: it lacks that on the pod's node, or a bound stops it."""
+        """Return whether evicting any of these pods could help: it frees a scarce resource, or a bound blocks the job."""
         if self._is_bounded is None:
             self._is_bounded = not self.capacity().schedulable
         return self._is_bounded or any(self._room.lacks(self.request, pod) for pod in pods)
 
     def could_use(self, victim: Work) -> bool:
-        """The same of all pods of a job."""
+        """Return whether evicting any running pod of the victim could help the job."""
         return self.may_help(victim.held)
 
     def take(self, piece: VictimPiece) -> None:
-        """Without this victim too."""
+        """Remove a victim from the trial cluster."""
         self.taken.append(piece)
         self._move(piece, -1)
 
     def spare(self) -> None:
-        """Put back the victims that the job does not need, the most important first; a gang before what is beyond it."""
+        """Restore the victims that the job does not need, most important first and a gang's core before its elastic pods."""
         needed: set[str] = set()
         kept: list[VictimPiece] = []
         for piece in reversed(self.taken):
@@ -131,10 +132,11 @@ class Trial:
 
 
 def may_stop(victim: Job, reclaimer_queue: str, shares: QueueShares, now: float, options: QueueOptions) -> bool:
-    """Whether a running job has run for its minimum runtime. Before that, others take only what it has beyond its minimum.
+    """Return whether a job has run for its minimum runtime. Until then, only its pods above the minimum can be evicted.
 
-    In the job's own queue the nearest value counts, from the queue up to the root. For other queues the search begins below the
-    lowest common ancestor, so a team's value protects it from its siblings. Source: KAI-Scheduler plugin minruntime.
+    For preemption, the nearest setting from the job's queue up to the root applies. For reclaim, the search starts
+    below the lowest common ancestor, so a team's setting protects it from its siblings.
+    Source: KAI-Scheduler plugin minruntime.
     """
     if victim.started is None:
         return True
@@ -152,12 +154,12 @@ def may_stop(victim: Job, reclaimer_queue: str, shares: QueueShares, now: float,
 
 
 def victim_order(works: Iterable[Work], shares: QueueShares, total: ResourceQuantities, options: QueueOptions) -> Turns:
-    """The running jobs that can give something, first to go first."""
+    """Return the running jobs that have evictable pods, in eviction order."""
     return Turns(filter(can_give, works), shares, total, options, last_first=True)
 
 
 def can_give(work: Work) -> bool:
-    """Whether something of a job can be taken."""
+    """Return whether a job has evictable pods."""
     if work.job.semi_preemptible:
         return bool(work.next_piece())
     return work.job.preemptible and bool(work.held)
@@ -171,9 +173,9 @@ def search_reclaim(
     options: QueueOptions,
     now: float = inf,
 ) -> ReclaimProposal:
-    """Victims of other queues for a waiting job. A queue whose next piece no strategy allows gives no more.
+    """Select victims in other queues for a pending job. A queue is dropped once no strategy allows its next victim.
 
-    order: that of all victims.
+    order: the eviction order of all victims.
     """
     trial = Trial(work, shares, room, options)
     reclaimer = Reclaimer(work.job.queue, trial.request, work.preemptible)
@@ -198,7 +200,7 @@ def search_reclaim(
             nodes = trial.nodes()
             turns.done(victim.without(pods), piece.resources)
         if nodes is not None:
-            _spare(trial, shares, reclaimer, options)
+            _drop_unneeded_victims(trial, shares, reclaimer, options)
             nodes = trial.nodes()
     decision = decide_reclaim(shares, reclaimer, grouped(trial.taken), options)
     lacking = ZERO if nodes is not None else trial.lacking()
@@ -208,21 +210,24 @@ def search_reclaim(
 
 
 class Givers:
-    """Which queues may give something to a reclaimer. All queues below a sibling of its own or of one above have one answer."""
+    """A cache of the victim filter for one reclaimer.
+
+    All descendants of a sibling of the reclaimer's queue, or of a sibling of one of its ancestors, share one result.
+    """
 
     def __init__(self, shares: QueueShares, reclaimer: Reclaimer, options: QueueOptions) -> None:
         self.asked: dict[str, ReclaimResult] = {}
-        self.refusals: dict[str, QueueStep] = {}  # why a queue gives no more
+        self.refusals: dict[str, QueueStep] = {}  # why no more can be reclaimed from a queue
         self._shares, self._reclaimer, self._options = shares, reclaimer, options
         self._path = {share.queue.name for share in ancestry(shares, reclaimer.queue)}
 
     def includes(self, queue: str) -> bool:
-        """Whether a queue and all above it may give."""
+        """Return whether a queue and all its ancestors pass the victim filter."""
         path = ancestry(self._shares, queue)
         return bool(path) and all(self.may_give(share.queue.name) for share in reversed(path))
 
     def may_give(self, queue: str) -> bool:
-        """Ask for a queue, parents before children."""
+        """Return whether a queue passes the victim filter. Call it for parents before children."""
         if queue in self._path:
             return queue != self._reclaimer.queue
         parent = self._shares[queue].parent
@@ -236,13 +241,13 @@ class Givers:
 def candidates(
     works: Iterable[Work], shares: QueueShares, reclaimer: Reclaimer, options: QueueOptions
 ) -> dict[str, ReclaimResult]:
-    """The filter's answer for every queue with victims, in the order of `works`."""
+    """Return the victim filter's result for every queue with evictable pods, in the order of `works`."""
     queues = dict.fromkeys(each.job.queue for each in works if can_give(each) and each.job.queue in shares)
     return {name: keeps_victim(shares, reclaimer, name, options) for name in queues if name != reclaimer.queue}
 
 
-def _spare(trial: Trial, shares: QueueShares, reclaimer: Reclaimer, options: QueueOptions) -> None:
-    """Fewer victims, if the scenario is still valid with them."""
+def _drop_unneeded_victims(trial: Trial, shares: QueueShares, reclaimer: Reclaimer, options: QueueOptions) -> None:
+    """Drop unnecessary victims from the trial if the scenario is still valid without them."""
     before = trial.taken
     trial.spare()
     if len(trial.taken) < len(before) and not decide_reclaim(shares, reclaimer, grouped(trial.taken), options).allowed:
@@ -253,7 +258,7 @@ def _spare(trial: Trial, shares: QueueShares, reclaimer: Reclaimer, options: Que
 
 
 def grouped(pieces: Sequence[VictimPiece]) -> list[Victims]:
-    """The pieces by queue, queues in the order of their first piece."""
+    """Group victims by queue, in the order of each queue's first victim."""
     groups: dict[str, list[ResourceQuantities]] = {}
     for piece in pieces:
         groups.setdefault(piece.job.queue, []).append(piece.resources)

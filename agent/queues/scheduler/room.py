@@ -1,8 +1,8 @@
-"""Free room on the nodes, and where pods would go. A pod needs one node that has all of its request and the labels it asks for.
+"""Free node capacity and pod placement. A pod needs one node that fits its whole request and matches its selector.
 
-Of the nodes that have room a pod prefers, in this order: its topology domain, a GPU that is shared already, room that is idle now
-to room that others are leaving, for a pod without GPUs a node without any, the fullest node (the emptiest where pods are spread),
-the first by name. Where no nodes are known, the whole cluster counts as one.
+Among the nodes that fit, a pod prefers, in order: its topology domain, a GPU that is already shared, idle capacity
+over capacity that terminating pods still use, a node without GPUs if it requests none, the fullest node (the
+emptiest with the spread strategy), and the first by name. If no nodes are known, the cluster is treated as one node.
 Source: KAI-Scheduler plugins gpusharingorder, nodeavailability, resourcetype, nodeplacement.
 """
 
@@ -21,36 +21,36 @@ from agent.queues.scheduler import shared_gpus
 from agent.queues.scheduler.node_fit import NO_NEEDS, NodeFacts, NodeNeeds, why_not
 from agent.queues.scheduler.shared_gpus import Parts
 
-WHOLE = ""  # the name of the one node that a cluster without known nodes counts as
+WHOLE = ""  # the name of the single virtual node of a cluster whose nodes are not known
 
-Among: TypeAlias = Mapping[str, int]  # the only nodes that count, with their ranks: the lowest is preferred
-_Size: TypeAlias = tuple[object, ...]  # a request, and what it asks of a node
+Among: TypeAlias = Mapping[str, int]  # the candidate nodes with their ranks; the lowest rank is preferred
+_Size: TypeAlias = tuple[object, ...]  # a cache key: a pod's request and its node requirements
 _NO_FACTS = NodeFacts()
 
 
 class JobPod(NamedTuple):
-    """A pod of a job that runs or waits."""
+    """A running or pending pod of a job."""
 
     name: str
-    amounts: ResourceQuantities  # what it occupies, or what it requests while it waits
-    node: str | None = None  # None while it waits
+    amounts: ResourceQuantities  # its allocation, or its request while it is pending
+    node: str | None = None  # None while the pod is pending
     selector: tuple[tuple[str, str], ...] = ()  # labels that its node must have
-    leaving: bool = False  # it is being deleted
-    bounded: ResourceQuantities | None = None  # what limits and quotas count, where that differs from `amounts`
+    leaving: bool = False  # the pod is terminating
+    bounded: ResourceQuantities | None = None  # the amounts checked against limits and quotas, if not `amounts`
     part: str = ""  # the subgroup that it belongs to
-    deferred: bool = False  # it runs, and its growth waits for room on its node
-    shares: int = 0  # GPUs that it wants equal parts of; 0: it wants whole ones
-    devices: tuple[str, ...] = ()  # those that it has parts of, as far as it says so
-    needs: NodeNeeds = NO_NEEDS  # what else it asks of its node
+    deferred: bool = False  # the pod is running, and its resize is deferred for lack of node capacity
+    shares: int = 0  # the number of GPUs that it requests equal fractions of; 0 for whole GPUs
+    devices: tuple[str, ...] = ()  # the shared GPUs assigned to it, if known
+    needs: NodeNeeds = NO_NEEDS  # its other node requirements
     unchecked: tuple[str, ...] = ()  # constraints that placement ignores
 
     def unplaced(self) -> JobPod:
-        """The pod as one that waits."""
+        """Return a pending copy of the pod, without a node or devices."""
         return self._replace(node=None, devices=())
 
 
 class Room:
-    """What each node has free. Changes in place; `copy` it to try something."""
+    """The free capacity of each node. It is mutable; use `copy` for trial placements."""
 
     def __init__(
         self,
@@ -59,10 +59,13 @@ class Room:
         tolerance: float = 0.0,
         facts: Mapping[str, NodeFacts] | None = None,
     ) -> None:
-        """facts: what else nodes say of themselves. Where they are not known, labels alone count."""
+        """Initialize from the free resources by node.
+
+        facts: the nodes' scheduling properties. Without them, only labels are checked.
+        """
         self.free = dict(free)
-        self.idle: Room | None = None  # the part of it that no pod is still leaving; None: all of it
-        self.spread: Collection[str] = ()  # "gpu", "cpu": pods with GPUs, and pods without, go to the emptiest node
+        self.idle: Room | None = None  # the capacity that no terminating pod still uses; None means all of it
+        self.spread: Collection[str] = ()  # "gpu" spreads pods with GPUs across nodes; "cpu" spreads pods without
         self._capacity = dict(free)
         self._facts = {name: NodeFacts(each) for name, each in (labels or {}).items()} if facts is None else facts
         self._extras: dict[str, Mapping[str, float]] = {name: each.extras for name, each in self._facts.items()}
@@ -70,22 +73,23 @@ class Room:
         self._by_gpus = sorted((free.gpu, node) for node, free in self.free.items())
         self._by_cpus = sorted(map(self._cpu_place, self.free))
         self._tolerance = tolerance
-        # For requests that no node had room for, how many entries of `_grown` there were then: only later ones matter.
+        # For each request that fit no node, the length of `_grown` at that time. Only nodes added later need a recheck.
         self._too_large: dict[_Size, int] = {}
-        self._lacked: dict[_Size, tuple[int, ResourceQuantities]] = {}  # what such a request lacked at least, likewise
-        self._grown: list[str] = []  # nodes that got something back, in that order
-        self._free_in_all: ResourceQuantities | None = None  # None: to be summed up
-        self._parts: dict[str, Parts] = {}  # by node, its GPUs that pods share
-        self._has_parts: dict[tuple[str, str], tuple[str, ...]] = {}  # by node and pod, the GPUs that it has parts of
+        # the smallest shortage of such a request, cached likewise
+        self._lacked: dict[_Size, tuple[int, ResourceQuantities]] = {}
+        self._grown: list[str] = []  # nodes on which resources were released, in order
+        self._free_in_all: ResourceQuantities | None = None  # cached sum; None until computed
+        self._parts: dict[str, Parts] = {}  # the shared GPUs of each node
+        self._has_parts: dict[tuple[str, str], tuple[str, ...]] = {}  # the shared GPUs that a pod uses, by node and pod
 
     @classmethod
     def whole(cls, free: ResourceQuantities, tolerance: float = 0.0) -> Room:
-        """The cluster as one node."""
+        """Return the capacity of a cluster that is treated as a single node."""
         return cls({WHOLE: free}, tolerance=tolerance)
 
     def copy(self) -> Room:
-        """The same room, to try something."""
-        self.free_in_all()  # once, for all copies
+        """Return an independent copy for trial placements."""
+        self.free_in_all()  # compute the sum once for all copies
         copied = copy(self)
         copied.free, copied._by_gpus, copied._by_cpus = dict(self.free), list(self._by_gpus), list(self._by_cpus)
         copied._extras = dict(self._extras)
@@ -94,7 +98,7 @@ class Room:
         return copied
 
     def without(self, pods: Iterable[JobPod]) -> Room:
-        """The room when these pods have left."""
+        """Return a copy in which the resources of these pods are released."""
         left = self.copy()
         for pod in pods:
             left.give_back(pod)
@@ -102,15 +106,15 @@ class Room:
         return left
 
     def home(self, node: str) -> str:
-        """What a node is called here."""
+        """Return a node's key in `free`: its name, or WHOLE if the cluster is treated as a single node."""
         return WHOLE if WHOLE in self.free else node
 
     def located(self, pod: JobPod, node: str) -> JobPod:
-        """A pod that occupies a part of the node, with that node and the GPUs that it shares there."""
+        """Return a placed pod with its node and its shared GPUs filled in."""
         return pod._replace(node=self.home(node), devices=self._has_parts.get((node, pod.name), ()))
 
     def take(self, pod: JobPod, node: str) -> None:
-        """The pod occupies a part of the node."""
+        """Allocate the pod's resources on the node."""
         if (node := self.home(node)) in self.free:
             self._set(node, minus(self.free[node], pod.amounts))
             self._use_extras(node, pod, -1.0)
@@ -120,7 +124,7 @@ class Room:
                 self._parts[node], self._has_parts[node, pod.name] = found
 
     def give_back(self, pod: JobPod) -> None:
-        """The pod has left its node."""
+        """Release the pod's resources on its node."""
         if pod.node is not None and self.home(pod.node) in self.free:
             self._grow(self.home(pod.node), pod.amounts)
             self._use_extras(pod.node, pod, 1.0)
@@ -149,7 +153,7 @@ class Room:
         insort(self._by_cpus, self._cpu_place(node))
 
     def fits(self, pod: JobPod, node: str) -> bool:
-        """Whether the node has room for the pod, and the labels that it needs."""
+        """Return whether the node has enough free resources for the pod and meets its requirements."""
         if (free := self.free.get(node)) is None:
             return False
         for want, more in zip(pod.amounts, free, strict=True):
@@ -160,7 +164,7 @@ class Room:
         return not self.why_not(pod, node)
 
     def why_not(self, pod: JobPod, node: str) -> str:
-        """What forbids the node to the pod, however much is free there; "" where nothing does."""
+        """Return which node predicate excludes the pod from the node, or "" if none does."""
         if node == WHOLE:
             return ""
         return why_not(pod.selector, pod.needs, self._facts.get(node, _NO_FACTS), self._extras.get(node, {}))
@@ -170,13 +174,13 @@ class Room:
         return node == WHOLE or shared_gpus.fits(pod.amounts.gpu, pod.shares, free, parts)
 
     def has_only_parts(self, pod: JobPod) -> bool:
-        """Whether a node has the GPUs that a pod wants, but not on as few devices."""
+        """Return whether some node has enough free GPU capacity for the pod, but fragmented across shared devices."""
         return any(
             free.gpu >= pod.amounts.gpu > 0 and not self._has_devices(pod, node) for node, free in self.free.items()
         )
 
     def lacks(self, wanted: ResourceQuantities, pod: JobPod) -> bool:
-        """Whether the pod's node has less of something than is wanted, which the pod holds."""
+        """Return whether the pod uses a resource of which its node has less free than `wanted`."""
         if pod.node is None or (free := self.free.get(self.home(pod.node))) is None:
             return False
         held = pod.amounts
@@ -187,11 +191,11 @@ class Room:
         )
 
     def with_free_gpus(self) -> list[str]:
-        """The nodes that have a GPU free, or a part of one."""
+        """Return the nodes that have a whole or fractional GPU free."""
         return [node for _, node in self._by_gpus[bisect_left(self._by_gpus, (shared_gpus.NOISE, "")) :]]
 
     def node_for(self, pod: JobPod, among: Among | None = None) -> str | None:
-        """The node that the pod would go to; None where none has room."""
+        """Return the node that the pod would be placed on, or None if it fits none."""
         if among is not None:
             ranked = [(rank, self._preference(pod, node)) for node, rank in among.items() if self.fits(pod, node)]
             return min(ranked)[1][-1] if ranked else None
@@ -205,7 +209,7 @@ class Room:
         return next((node for node in nodes if self.idle.fits(pod, node)), first)
 
     def _fitting(self, pod: JobPod) -> Iterator[str]:
-        """The nodes that have room for a pod, in the order in which they are packed."""
+        """Yield the nodes that fit a pod, in bin-packing order."""
         size, found = (pod.amounts, pod.selector, pod.shares, pod.needs), False
         grown = None if (known := self._too_large.get(size)) is None else set(self._grown[known:])
         if pod.amounts.gpu > 0:
@@ -223,7 +227,7 @@ class Room:
             self._too_large[size] = len(self._grown)
 
     def _preference(self, pod: JobPod, node: str) -> tuple[bool, bool, bool, float, str]:
-        """The smallest is preferred."""
+        """Return the sort key of a node for a pod; the smallest key is preferred."""
         free, capacity, parts = self.free[node], self._capacity[node], self._parts.get(node, {})
         if pod.amounts.gpu:
             resource, left, of = "gpu", round(shared_gpus.unshared(free.gpu, parts), 6), capacity.gpu
@@ -236,7 +240,7 @@ class Room:
         return not joins, waits, wastes_gpus, fullness, node
 
     def may_hold(self, pods: Sequence[JobPod]) -> bool:
-        """Whether the pods could have room: False is certain, True only for equal pods that ask nothing more of nodes."""
+        """Return whether the pods might fit. False is definite; True is definite only for identical, unconstrained pods."""
         if not self.has_in_all(pods):
             return False
         for pod, count in Counter(pod._replace(name="", part="") for pod in pods).items():
@@ -250,7 +254,7 @@ class Room:
         return True
 
     def place(self, pods: Sequence[JobPod], among: Among | None = None) -> tuple[str, ...] | None:
-        """Take room for all of the pods, and say where; None, and nothing is taken, where one of them has none."""
+        """Allocate capacity to all of the pods and return their nodes, or allocate nothing and return None."""
         placed: list[str] = []
         for pod in pods:
             if (node := self.node_for(pod, among)) is None:
@@ -262,17 +266,20 @@ class Room:
         return tuple(placed)
 
     def free_in_all(self) -> ResourceQuantities:
-        """What the nodes have free together."""
+        """Return the total free resources of all nodes."""
         if self._free_in_all is None:
             self._free_in_all = summed(map(_positive, self.free.values()))
         return self._free_in_all
 
     def has_in_all(self, pods: Sequence[JobPod]) -> bool:
-        """Whether the nodes together have as much free as the pods need, wherever it is."""
+        """Return whether the total free resources of all nodes cover the pods' requests, ignoring fragmentation."""
         return max(minus(summed(pod.amounts for pod in pods), self.free_in_all())) <= shared_gpus.NOISE
 
     def first_without_place(self, pods: Sequence[JobPod]) -> tuple[int, Room]:
-        """The position of the first pod that has no place beside those before it, the last one if all have, and the room then."""
+        """Place pods in order, and return the index of the first that does not fit with the capacity left at that point.
+
+        If all pods fit, the index is that of the last pod.
+        """
         tried = self
         for position, pod in enumerate(pods[:-1]):
             if (node := tried.node_for(pod)) is None:
@@ -282,7 +289,10 @@ class Room:
         return len(pods) - 1, tried
 
     def shortage(self, pods: Sequence[JobPod]) -> ResourceQuantities:
-        """What the first pod without a place lacks on the node that lacks least; of the whole cluster, what all of them lack."""
+        """Return the shortage of the first pod that does not fit, on the node that comes closest.
+
+        If the cluster is treated as a single node, return the shortage of all the pods.
+        """
         if WHOLE in self.free:
             return _missing(summed(pod.amounts for pod in pods), self.free[WHOLE])
         position, tried = self.first_without_place(pods)
@@ -299,11 +309,11 @@ class Room:
 
 
 def _positive(free: ResourceQuantities) -> ResourceQuantities:
-    """What a node has free. One that holds more than it has counts as full."""
+    """Clamp a node's free resources at 0, so that an overcommitted node counts as full."""
     return ResourceQuantities(max(0.0, free[0]), max(0.0, free[1]), max(0.0, free[2]))
 
 
 def _missing(wanted: ResourceQuantities, free: ResourceQuantities) -> ResourceQuantities:
-    """What is wanted beyond what is free; a resource that is not requested never lacks."""
+    """Return the amount by which each requested resource exceeds the free amount."""
     gaps = (max(0.0, want - more) if want > 0 else 0.0 for want, more in zip(wanted, free, strict=True))
-    return ResourceQuantities(*(round(gap, 9) or gap for gap in gaps))  # without the noise of floats
+    return ResourceQuantities(*(round(gap, 9) or gap for gap in gaps))  # round away float error

@@ -1,7 +1,8 @@
-"""One scenario: some victims leave their nodes, then they and the waiting job are placed anew, each in its turn.
+"""The simulation of one scenario: remove some victims, then place them and the pending job in scheduling order.
 
-A victim that gets its old place stays, one that gets another place moves, and the others are evicted. A victim whose turn comes
-before the job's can take the room again; then the scenario fails. Source: KAI-Scheduler pkg/scheduler/actions/common/action.go.
+A victim that is placed on its old node stays, one that is placed elsewhere moves, and the rest are evicted. A victim
+that is scheduled before the job can take the freed resources again, and then the scenario fails.
+Source: KAI-Scheduler pkg/scheduler/actions/common/action.go.
 """
 
 from __future__ import annotations
@@ -22,15 +23,15 @@ from agent.queues.scheduler.reclaim_search import VictimPiece
 from agent.queues.scheduler.room import JobPod, Room
 from agent.queues.scheduler.turns import Turns, Work
 
-_MOST_BYSTANDERS = 16  # other waiting jobs below one queue that count for the order in a scenario
+_MAX_OTHER_JOBS = 16  # other pending jobs affect a scenario's order only if their queue has at most this many
 
 
 @dataclass(frozen=True, slots=True)
 class Session:
-    """The cluster as an action sees it. A scenario changes nothing of it."""
+    """The cluster state that an action works with. Scenarios do not modify it."""
 
     works: Mapping[str, Work]
-    waiting: Mapping[str, Sequence[Work]]  # by queue, the jobs in and below it that waited when the action began
+    waiting: Mapping[str, Sequence[Work]]  # by queue, including descendants: the jobs pending when the action began
     shares: dict[str, QueueShare]
     total: ResourceQuantities
     room: Room
@@ -38,7 +39,7 @@ class Session:
 
 
 class Placement(NamedTuple):
-    """A pod that goes to a node."""
+    """The placement of a job's pod on a node."""
 
     job: str
     pod: JobPod  # with its new node
@@ -46,20 +47,20 @@ class Placement(NamedTuple):
 
 @dataclass(slots=True)
 class Outcome:
-    """What comes of a scenario."""
+    """The result of simulating one scenario."""
 
     victims: Sequence[VictimPiece]
-    started: Sequence[JobPod] = ()  # the job's pods with their nodes; empty: the scenario fails
-    placed: list[Placement] = field(default_factory=list)  # pods of the victims' jobs that go to a new place
-    stayed: set[str] = field(default_factory=set)  # pods that got their old place
-    ahead: list[str] = field(default_factory=list)  # victims that were placed before the job had its turn
+    started: Sequence[JobPod] = ()  # the job's pods with their nodes; empty if the scenario fails
+    placed: list[Placement] = field(default_factory=list)  # pods of the victims' jobs that have a new placement
+    stayed: set[str] = field(default_factory=set)  # pods that kept their old placement
+    ahead: list[str] = field(default_factory=list)  # victims that were placed before the job
 
     def displaced(self) -> list[VictimPiece]:
-        """The victims that move or are evicted."""
+        """Return the victims that are moved or evicted."""
         return list(_without(self.victims, self.stayed))
 
     def evicted(self) -> list[VictimPiece]:
-        """The victims that found no place."""
+        """Return the victims that could not be placed again."""
         return list(_without(self.victims, self.stayed | {each.pod.name for each in self.placed}))
 
 
@@ -70,7 +71,7 @@ def _without(pieces: Iterable[VictimPiece], names: set[str]) -> Iterator[VictimP
 
 
 def play(session: Session, work: Work, victims: Sequence[VictimPiece]) -> Outcome:
-    """Try the scenario in which these victims make room for the next pods of a job."""
+    """Simulate the scenario in which these victims are removed for the next pods of a job."""
     outcome, room = Outcome(victims), session.room.copy()
     before = {pod.name: room.located(pod, pod.node or "") for piece in victims for pod in piece.pods}
     for pod in before.values():
@@ -82,12 +83,13 @@ def play(session: Session, work: Work, victims: Sequence[VictimPiece]) -> Outcom
     players = {name: each.unplaced(before) for name, each in players.items()} | {work.job.name: work}
     for piece in victims:
         charge_shares(shares, piece.job.queue, minus(ZERO, piece.resources))
-    order = Turns((_bystanders(session, players) | players).values(), shares, session.total, session.options)
+    order = Turns((_other_pending_jobs(session, players) | players).values(), shares, session.total, session.options)
     only_gpus = all(pod.amounts.gpu for pod in work.job.pods)
     while players and (turn := order.next()) is not None:
         if players.pop(turn.job.name, None) is not None:
             among = None
-            if only_gpus and not all(pod.amounts.gpu for pod in turn.next_pods()):  # the job's nodes are everyone's
+            # victims can use only the job's candidate nodes
+            if only_gpus and not all(pod.amounts.gpu for pod in turn.next_pods()):
                 among = dict.fromkeys((*session.room.with_free_gpus(), *(pod.node or "" for pod in before.values())), 0)
             pods = _place(turn, shares, room, among, session.options)
             if turn is work:
@@ -95,7 +97,7 @@ def play(session: Session, work: Work, victims: Sequence[VictimPiece]) -> Outcom
                 if not pods:
                     break
             else:
-                _note(outcome, turn.job.name, pods, before)
+                _record_placement(outcome, turn.job.name, pods, before)
         order.done()
     return outcome
 
@@ -103,7 +105,7 @@ def play(session: Session, work: Work, victims: Sequence[VictimPiece]) -> Outcom
 def _place(
     work: Work, shares: ChainMap[str, QueueShare], room: Room, among: Mapping[str, int] | None, options: QueueOptions
 ) -> list[JobPod]:
-    """The next pods of a job with their nodes, charged to its queues; none where room or a bound forbids them."""
+    """Place a job's next pods and charge its queues. Return the placed pods, or none if they do not fit."""
     pods, job = work.next_pods(), work.job
     bounded = summed(pod.bounded or pod.amounts for pod in pods)
     if not job_over_capacity(shares, job.queue, bounded, preemptible=work.preemptible, options=options).schedulable:
@@ -114,7 +116,7 @@ def _place(
     return [room.located(pod, node) for pod, node in zip(pods, nodes, strict=True)]
 
 
-def _note(outcome: Outcome, job: str, pods: Sequence[JobPod], before: Mapping[str, JobPod]) -> None:
+def _record_placement(outcome: Outcome, job: str, pods: Sequence[JobPod], before: Mapping[str, JobPod]) -> None:
     if pods and not outcome.started:
         outcome.ahead.append(job)
     for pod in pods:
@@ -124,8 +126,11 @@ def _note(outcome: Outcome, job: str, pods: Sequence[JobPod], before: Mapping[st
             outcome.placed.append(Placement(job, pod))
 
 
-def _bystanders(session: Session, players: Mapping[str, Work]) -> dict[str, Work]:
-    """Other waiting jobs beside the players. They get no place, but a queue's turn depends on the size of its next job."""
+def _other_pending_jobs(session: Session, players: Mapping[str, Work]) -> dict[str, Work]:
+    """Return the other pending jobs in the affected queues.
+
+    They are not placed, but the order of a queue depends on the size of its next job.
+    """
     queues = {share.queue.name for each in players.values() for share in ancestry(session.shares, each.job.queue)}
     groups = (session.waiting.get(queue, ()) for queue in sorted(queues))
-    return {each.job.name: each for group in groups if len(group) <= _MOST_BYSTANDERS for each in group if each.waiting}
+    return {each.job.name: each for group in groups if len(group) <= _MAX_OTHER_JOBS for each in group if each.waiting}

@@ -1,7 +1,7 @@
-"""One shard of a cluster: the nodes, queues and jobs that one of KAI-Scheduler's schedulers sees, and its settings.
+"""Scheduling shards: the nodes, queues, jobs and settings of one KAI-Scheduler instance.
 
-A SchedulingShard names a value of the partition label. A scheduler without one sees what has no such label, and nothing else.
-Source: KAI-Scheduler pkg/scheduler/conf, pkg/operator/operands/scheduler.
+A SchedulingShard selects objects by the value of the partition label. A shard without a value selects only objects
+that do not have the label. Source: KAI-Scheduler pkg/scheduler/conf, pkg/operator/operands/scheduler.
 """
 
 from __future__ import annotations
@@ -19,9 +19,9 @@ from agent.queues.rules.options import LATER_SETTINGS, READ_SETTINGS, Profile, Q
 from agent.queues.rules.workloads import SCHEDULER_NAME
 from agent.queues.scheduler.jobs import Job, first_pod_of, workload_of
 
-DEFAULT_SHARD = "default"  # the one that KAI-Scheduler makes itself
+DEFAULT_SHARD = "default"  # the shard that KAI-Scheduler creates automatically
 _WORKERS = "node-role.kubernetes.io/"
-_HERE = {  # settings that this module, charges and the resize check go by
+_APPLIED_SETTINGS = {  # settings that this module, the charges and the resize check apply
     "schedulerName",
     "queueLabelKey",
     "nodePoolLabelKey",
@@ -34,7 +34,7 @@ _HERE = {  # settings that this module, charges and the resize check go by
     "cpu-worker-node-label-key",
     "gpu-worker-node-label-key",
 }
-_USUAL: Mapping[str, object] = {  # what KAI-Scheduler does anyway
+_KAI_DEFAULTS: Mapping[str, object] = {  # KAI-Scheduler's defaults
     "full-hierarchy-fairness": True,
     "deferred-resize-preemption": False,
     "steadyFairShareReclaim": False,
@@ -47,32 +47,33 @@ _USUAL: Mapping[str, object] = {  # what KAI-Scheduler does anyway
 
 
 class ShardError(BadInputError):
-    """A shard that does not exist."""
+    """The requested shard does not exist."""
 
 
 @dataclass(frozen=True, slots=True)
 class Part:
-    """What one scheduler sees. Without a SchedulingShard that is everything."""
+    """The part of the cluster that one scheduler manages: a SchedulingShard, or everything if there are no shards."""
 
     shard: Shard | None = None
     others: tuple[str, ...] = ()  # names of the other shards
-    settings: Mapping[str, object] = field(default_factory=dict)  # by KAI's names: the Config's, then the shard's
+    # the Config's settings overlaid with the shard's, by KAI's names
+    settings: Mapping[str, object] = field(default_factory=dict)
     whole: QueueObjects = field(default_factory=QueueObjects, repr=False, compare=False)  # the objects of all shards
     label: str = NODE_POOL_LABEL  # the partition label
 
     @property
     def name(self) -> str:
-        """The shard's name, "" for everything."""
+        """The shard's name, or "" for the whole cluster."""
         return "" if self.shard is None else self.shard.name
 
     @property
     def queue_label(self) -> str:
-        """The label of a pod that names its queue."""
+        """The key of the pod label that names the queue."""
         return str(self.settings.get("queueLabelKey", QUEUE_LABEL))
 
     @property
     def scheduler_name(self) -> str:
-        """What pods name that are the scheduler's."""
+        """The `schedulerName` of this scheduler's pods."""
         return str(self.settings.get("schedulerName", SCHEDULER_NAME))
 
     def options(self, base: QueueOptions, given: Collection[str] = ()) -> QueueOptions:
@@ -88,12 +89,12 @@ class Part:
 
     def _changed_settings(self) -> Iterator[str]:
         """Yield the settings that differ from KAI's defaults and that only `QueueOptions` could apply."""
-        for key in sorted(self.settings.keys() - _HERE):
-            if self.settings[key] != _USUAL.get(key) and not (key == "usageDBConfig" and self.whole.usage):
+        for key in sorted(self.settings.keys() - _APPLIED_SETTINGS):
+            if self.settings[key] != _KAI_DEFAULTS.get(key) and not (key == "usageDBConfig" and self.whole.usage):
                 yield key
 
     def usage_remarks(self, options: QueueOptions) -> Iterator[str]:
-        """Report a k-value without past usage, and past usage of queues that do not exist."""
+        """Yield notes about a k-value without past usage, and about past usage of queues that do not exist."""
         if options.k_value_given and options.k_value and not options.past_usage:
             yield (
                 f"the k-value {options.k_value:g} has no effect without past usage: "
@@ -103,14 +104,14 @@ class Part:
             yield f"QueueUsage: queue {visible(name)} does not exist, so its entry is ignored"
 
     def has(self, labels: Mapping[str, str]) -> bool:
-        """Whether an object with these labels belongs to it."""
+        """Return whether an object with these labels belongs to this shard."""
         if self.shard is None:
             return True
         value = labels.get(self.label)
         return value == self.shard.partition if self.shard.partition else value is None
 
     def has_node(self, labels: Mapping[str, str]) -> bool:
-        """Whether its scheduler places pods on a node with these labels."""
+        """Return whether this shard's scheduler places pods on a node with these labels."""
         if not self.has(labels):
             return False
         if self.settings.get("restrict-node-scheduling") is not True:
@@ -122,38 +123,41 @@ class Part:
         return any(key in labels for key in keys)
 
     def remarks(self, profile: Profile = Profile.MAIN) -> Iterator[str]:
-        """Settings that nothing here goes by although they could change an answer; nodes and queues that no scheduler sees."""
+        """Yield notes about ignored settings that could change a result, and about nodes and queues in no shard."""
         if self.shard is not None:
             shards = [part_of(self.whole, name) for name in (self.name, *self.others)]
             for kind, objects in (("node", self.whole.nodes), ("queue", self.whole.queues)):
                 lost = [each.name for each in objects if not any(part.has(each.labels) for part in shards)]
                 if lost:
                     more = f" and {len(lost) - 3} more" if len(lost) > 3 else ""
-                    yield f"no SchedulingShard takes {kind} {', '.join(lost[:3])}{more}: see the label {self.label}"
+                    yield f"no SchedulingShard selects {kind} {', '.join(lost[:3])}{more}: see the label {self.label}"
         owner = f"SchedulingShard {self.name}" if self.name else "Config"
         for key in self._changed_settings():
             if key not in READ_SETTINGS:
-                yield f"{owner} sets {key}, which this answer does not go by"
+                yield f"{owner} sets {key}, which this result does not take into account"
             elif profile is Profile.V0_18 and key in LATER_SETTINGS:
-                yield f"{owner} sets {key}, which KAI-Scheduler {profile} does not know: choose the profile {Profile.MAIN}"
+                yield f"{owner} sets {key}, which KAI-Scheduler {profile} does not support: use the profile {Profile.MAIN}"
 
 
 def part_of(objects: QueueObjects, name: str = "") -> Part:
-    """The part of the shard of this name; "": the shard `default`, or the only one. Raises ShardError."""
+    """Return the named shard. An empty name selects the shard `default`, or else the first one.
+
+    Raises ShardError if the shard does not exist.
+    """
     shards = {shard.name: shard for shard in objects.shards}
     if not shards and not name:
         return Part(settings=objects.settings, whole=objects)
     wanted = name or (DEFAULT_SHARD if DEFAULT_SHARD in shards else next(iter(shards)))
     if wanted not in shards:
-        known = f"there are {', '.join(sorted(shards))}" if shards else "add schedulingshards to kubectl get"
-        raise ShardError(f"no SchedulingShard {wanted}", hint=known)
+        known = f"available shards: {', '.join(sorted(shards))}" if shards else "add schedulingshards to kubectl get"
+        raise ShardError(f"SchedulingShard {wanted} not found", hint=known)
     shard = shards[wanted]
     others, settings = tuple(sorted(shards.keys() - {wanted})), {**objects.settings, **shard.settings}
     return Part(shard, others, settings, objects, str(settings.get("nodePoolLabelKey", NODE_POOL_LABEL)))
 
 
 def placed(jobs: Iterable[Job], part: Part) -> Iterator[Job]:
-    """The jobs; one whose queue belongs to another shard says so, since its scheduler never looks at it."""
+    """Yield the jobs, marking as unschedulable those whose queue belongs to another shard."""
     foreign = {each.name: each for each in part.whole.queues if not part.has(each.labels)}
     for job in jobs:
         if (queue := foreign.get(job.queue)) is None:
@@ -167,13 +171,16 @@ def placed(jobs: Iterable[Job], part: Part) -> Iterator[Job]:
 
 
 def shard_with(objects: QueueObjects, labels: Mapping[str, str]) -> str:
-    """The shard of what has these labels, "" where there is none."""
+    """Return the name of the shard that selects these labels, or "" if there is none."""
     parts = (part_of(objects, each.name) for each in objects.shards)
     return next((part.name for part in parts if part.has(labels)), "")
 
 
 def shard_of_job(objects: QueueObjects, job: str) -> str:
-    """The shard that a job, "namespace/name", belongs to; "" where nothing says it. Raises ShardError where there is none."""
+    """Return the shard of the job "namespace/name", or "" if the job is unknown or there are no shards.
+
+    Raises ShardError if no shard selects the job.
+    """
     if not objects.shards:
         return ""
     pod = next((each for each in objects.pods if each.namespaced_name == job), None)
@@ -189,9 +196,9 @@ def shard_of_job(objects: QueueObjects, job: str) -> str:
     labels = group.labels if group is not None else pod.labels if pod is not None else {}
     if not (shard := shard_with(objects, labels)):
         label = part_of(objects).label
-        told = f"the label {label}={labels[label]}" if label in labels else f"no label {label}"
+        described = f"the label {label}={labels[label]}" if label in labels else f"no label {label}"
         raise ShardError(
-            f"no scheduler looks at {job}: it has {told}, and no SchedulingShard takes such jobs",
+            f"no scheduler handles {job}: it has {described}, and no SchedulingShard selects such jobs",
             hint="correct the label, or add a SchedulingShard with that partitionLabelValue",
         )
     return shard
@@ -202,7 +209,7 @@ def _names(group: PodGroup) -> tuple[str, str]:
 
 
 def narrowed(objects: QueueObjects, part: Part) -> QueueObjects:
-    """The objects that its scheduler sees."""
+    """Return only the objects that belong to a shard."""
     if part.shard is None:
         return objects
     groups = tuple(group for group in objects.pod_groups if part.has(group.labels))
@@ -222,7 +229,7 @@ def narrowed(objects: QueueObjects, part: Part) -> QueueObjects:
 def _pods(
     pods: Collection[Pod], part: Part, foreign: Collection[tuple[str, str]], nodes: Collection[str]
 ) -> Iterator[Pod]:
-    """The pods of its jobs. One of another shard that runs on its nodes takes room there, and is of no queue."""
+    """Yield the shard's pods, plus other shards' pods on its nodes, which use capacity but belong to no queue."""
     for pod in pods:
         group = pod.annotations.get(POD_GROUP_ANNOTATION)
         elsewhere = (pod.namespace, group) in foreign if group else not part.has(pod.labels)

@@ -1,6 +1,6 @@
-"""GPUs of a node that pods share. A part of one is no help to a pod that wants a whole one, or a larger part.
+"""Fractional GPUs on a node. A free fraction cannot satisfy a request for a whole GPU or a larger fraction.
 
-Parts are packed: a pod goes to the shared device with the least room that is enough, else to an idle one.
+Fractions are bin-packed: a pod uses the shared device with the least sufficient free capacity, or else an idle one.
 Source: KAI-Scheduler pkg/scheduler/gpu_sharing, plugins/gpupack.
 """
 
@@ -10,18 +10,25 @@ from collections.abc import Mapping, Sequence
 from math import floor
 from typing import TypeAlias
 
-Parts: TypeAlias = Mapping[str, float]  # by shared device, how much of it is used
+Parts: TypeAlias = Mapping[str, float]  # the used fraction of each shared device
 
-NOISE = 1e-6  # sums of hundredths are not exact
+NOISE = 1e-6  # tolerance, because float sums of hundredths are not exact
 
 
 def unshared(free: float, parts: Parts) -> float:
-    """The GPUs of a node of which no part is used. free: GPUs in all."""
+    """Return the number of a node's GPUs that are completely idle.
+
+    free: the node's total free GPUs, including fractions.
+    """
     return free - sum(1 - used for used in parts.values())
 
 
 def fits(gpus: float, devices: int, free: float, parts: Parts) -> bool:
-    """Whether a node has the GPUs. devices: that the pod wants equal parts of; 0: whole ones. free: GPUs in all."""
+    """Return whether a node can satisfy a GPU request.
+
+    devices: the number of GPUs that the pod requests equal fractions of; 0 for whole GPUs.
+    free: the node's total free GPUs, including fractions.
+    """
     idle = unshared(free, parts)
     if not devices:
         return gpus <= idle + NOISE
@@ -30,7 +37,10 @@ def fits(gpus: float, devices: int, free: float, parts: Parts) -> bool:
 
 
 def take(gpus: float, devices: int, parts: Parts, known: Sequence[str]) -> tuple[Parts, tuple[str, ...]]:
-    """Use parts of devices, and say which. known: those that the pod has already, as far as it says so."""
+    """Allocate GPU fractions, and return the new usage and the chosen devices.
+
+    known: the devices already assigned to the pod, if any.
+    """
     part, left = gpus / devices, dict(parts)
     free = sorted((1 - used, device) for device, used in parts.items() if part <= 1 - used + NOISE)
     chosen = [*known, *(device for _, device in free if device not in known)][:devices]
@@ -45,7 +55,7 @@ def take(gpus: float, devices: int, parts: Parts, known: Sequence[str]) -> tuple
 
 
 def give_back(gpus: float, parts: Parts, devices: Sequence[str]) -> Parts:
-    """Use them no more. A device that has nothing left on it is idle again."""
+    """Release GPU fractions and return the new usage. A device with no remaining users becomes idle."""
     left = dict(parts)
     for device in devices:
         left[device] = left.get(device, 0.0) - gpus / len(devices)

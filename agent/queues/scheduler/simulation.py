@@ -1,4 +1,4 @@
-"""What would happen: cycles of the scheduler over a snapshot, until nothing moves or a state comes back."""
+"""The simulation of scheduling cycles on a snapshot, until nothing changes or a state repeats."""
 
 from __future__ import annotations
 
@@ -20,15 +20,15 @@ from agent.queues.scheduler.snapshot import unallocated
 
 @dataclass(frozen=True, slots=True)
 class SimulationOutcome:
-    """What happened in a simulation, and where it ended."""
+    """The events and the final state of a simulation."""
 
     events: tuple[SimulatedEvent, ...]  # in order
-    jobs: tuple[Job, ...]  # as they stand at the end
+    jobs: tuple[Job, ...]  # in their final state
     shares: QueueShares
-    looped: bool  # a state came back, so it would go on for ever
+    looped: bool  # a state repeated, so the simulation would never finish
     rounds: int
-    reasons: Mapping[str, str] = field(default_factory=dict)  # why jobs wait at the end
-    shortened: bool = False  # a search for victims was shorter than KAI's
+    reasons: Mapping[str, str] = field(default_factory=dict)  # why each job is still pending
+    shortened: bool = False  # a search for victims was less thorough than KAI's
     ignored: tuple[IgnoredConstraint, ...] = ()  # constraints that were not checked
 
 
@@ -41,7 +41,11 @@ def simulate(
     room: Room | None = None,
     now: float = 0.0,
 ) -> SimulationOutcome:
-    """Cycles until nothing moves. room: what nodes have free; None: the cluster counts as one node. now: Unix time."""
+    """Run scheduling cycles until nothing changes, a state repeats or `max_rounds` is reached.
+
+    room: the nodes' free capacity; None treats the cluster as a single node.
+    now: the Unix time.
+    """
     jobs = tuple(jobs)
     shares = charged(tree, jobs, total, options)
     free = Room.whole(unallocated(shares, total), options.profile.tolerance) if room is None else room
@@ -58,7 +62,7 @@ def simulate(
         before = len(events)
         events.extend(cycle.run(number))
         if len(events) == before:
-            events.extend(cycle.evict_stale(number, later=True))  # time passes
+            events.extend(cycle.evict_stale(number, later=True))  # skip ahead past the grace period
         if len(events) == before:
             break
     found = tuple(cycle.jobs())
@@ -75,7 +79,7 @@ def simulate(
 
 
 def charged(tree: QueueTree, jobs: Iterable[Job], total: ResourceQuantities, options: QueueOptions) -> QueueShares:
-    """The shares of every queue with these jobs, fair shares divided."""
+    """Return every queue's share with these jobs charged and the fair shares computed."""
     sums = {name: [0.0] * 9 for name in tree.queues}  # allocated, not preemptible, requested
     paths: dict[str, list[list[float]]] = {}
     for job in jobs:

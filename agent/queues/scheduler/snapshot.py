@@ -1,4 +1,4 @@
-"""One moment of a cluster from its objects: queue tree, charges, fair shares and jobs."""
+"""A snapshot of a cluster built from its objects: the queue tree, charges, fair shares and jobs."""
 
 from __future__ import annotations
 
@@ -31,27 +31,26 @@ from agent.queues.scheduler.shards import Part, placed
 
 @dataclass(frozen=True, slots=True)
 class Snapshot:
-    """What every question about the cluster starts from."""
+    """The state of a cluster at one moment, which is the input of every queue query."""
 
     tree: QueueTree
     directory: Directory
-    total: ResourceQuantities  # what there is to divide
+    total: ResourceQuantities  # the total capacity that the queues share
     shares: QueueShares
     fair: FairShares
     jobs: tuple[Job, ...]
-    unknown: Mapping[str, QueueTotals]  # charges of queues that the tree does not have, by the name pods give
-    problems: tuple[AgentError | QueueProblem, ...]  # refused objects and queues
-    from_status: bool  # there were no pods, so the charges are what the queues' status says
-    room: Room = field(default_factory=lambda: Room.whole(ZERO))  # what the nodes have free
-    remarks: tuple[str, ...] = ()  # what is missing in the objects, or is probably a mistake
-    protected: frozenset[str] = (
-        frozenset()
-    )  # pods of semi-preemptible groups that are not preemptible, "namespace/name"
-    part: Part = field(default_factory=Part)  # the shard that it shows
+    unknown: Mapping[str, QueueTotals]  # charges of queues that pods name but that are not in the tree
+    problems: tuple[AgentError | QueueProblem, ...]  # rejected objects and queues
+    from_status: bool  # there were no pods, so the charges come from `Queue.status`
+    room: Room = field(default_factory=lambda: Room.whole(ZERO))  # the nodes' free capacity
+    remarks: tuple[str, ...] = ()  # notes about missing input and likely mistakes
+    # the non-preemptible pods of semi-preemptible groups, as "namespace/name"
+    protected: frozenset[str] = frozenset()
+    part: Part = field(default_factory=Part)  # the shard that this snapshot shows
 
 
 def unallocated(shares: QueueShares, total: ResourceQuantities) -> ResourceQuantities:
-    """What no queue holds now. A root queue's charge is that of all below it."""
+    """Return the capacity that is not allocated to any queue. A root queue's allocation includes its descendants."""
     for share in shares.values():
         if not share.queue.parent:
             total = minus(total, share.allocated)
@@ -61,9 +60,10 @@ def unallocated(shares: QueueShares, total: ResourceQuantities) -> ResourceQuant
 def take_snapshot(
     objects: QueueObjects, options: QueueOptions, total: ResourceQuantities | None = None, part: Part | None = None
 ) -> Snapshot:
-    """Charge every pod, divide the cluster. total: what there is to divide, on one node; None: what the nodes have.
+    """Build a snapshot by charging every pod and computing the fair shares.
 
-    part: the shard that is shown, of which the objects are; None: the cluster is one.
+    total: the total capacity, treated as a single node; None uses the nodes.
+    part: the shard that the objects belong to; None for the whole cluster.
     """
     part = part or Part()
     unreadable = {each.name for each in objects.problems if isinstance(each, QueueObjectError) and each.kind == "Queue"}
@@ -124,7 +124,11 @@ def free_room(
     tolerance: float,
     facts: Mapping[str, NodeFacts] | None = None,
 ) -> Room:
-    """What the nodes have free. nodes: what each has for pods, nothing where it is not ready. facts: the rest."""
+    """Return the nodes' free capacity with these jobs running.
+
+    nodes: the allocatable resources by node; zero for a node that is not ready.
+    facts: the nodes' scheduling properties.
+    """
     room = Room(nodes, labels, tolerance, facts)
     for job in jobs:
         for pod in () if job.name.startswith(UTILITY_NAMESPACES) else job.held:
@@ -133,7 +137,7 @@ def free_room(
 
 
 def divisible(nodes: Mapping[str, ResourceQuantities], jobs: Iterable[Job]) -> ResourceQuantities:
-    """What queues divide: what ready nodes have, less what pods hold there that no queue pays for."""
+    """Return the capacity that the queues share: that of the ready nodes, minus pods that belong to no queue."""
     total = summed(nodes[name] for name in sorted(nodes))
     for job in jobs:
         if job.queue or job.name.startswith(UTILITY_NAMESPACES):
@@ -145,7 +149,7 @@ def divisible(nodes: Mapping[str, ResourceQuantities], jobs: Iterable[Job]) -> R
 
 
 def _remarks(objects: QueueObjects, tree: QueueTree) -> Iterator[str]:
-    """What an answer from these objects lacks, and bounds that contradict each other."""
+    """Yield notes about missing input and about contradictory limits and quotas."""
     yield from map(str, objects.unknown_keys)
     yield from objects.others
     yield from objects.gaps
@@ -156,7 +160,7 @@ def _remarks(objects: QueueObjects, tree: QueueTree) -> Iterator[str]:
 
 
 def tree_remarks(tree: QueueTree) -> Iterator[str]:
-    """Bounds that were not written, or contradict each other."""
+    """Yield notes about unset limits, and about quotas that exceed the parent's limit."""
     for queue in tree.queues.values():
         if queue.unset_limits:
             names = ", ".join(sorted(queue.unset_limits))
@@ -173,7 +177,7 @@ def tree_remarks(tree: QueueTree) -> Iterator[str]:
 
 
 def status_shares(tree: QueueTree) -> dict[str, QueueShare]:
-    """Every queue with what its status says."""
+    """Return every queue's share from the amounts in its `Queue.status`."""
     return {
         name: QueueShare(
             queue,

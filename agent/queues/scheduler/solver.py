@@ -1,8 +1,8 @@
-"""The search for a scenario in which a waiting job starts. Consolidation, reclaim and preemption all use it.
+"""The search for a scenario in which a pending job starts, used by consolidation, reclaim and preemption.
 
-Candidates join one after the other, from the end of the scheduler's order. A first pass tries the candidates of one node at a
-time, a second one those of more and more nodes. A gang is solved for 1, 2, 4, ... of its pods, and each step keeps the victims of
-the step before. The first scenario that works and that the action allows counts.
+Candidate victims are added in reverse scheduling order. The first pass tries the candidates of one node at a time,
+and the second those of an increasing number of nodes. A gang is solved for 1, 2, 4, ... of its pods, and each step
+retains the victims of the previous one. The first scenario that works and that the action allows is used.
 
 Source: KAI-Scheduler pkg/scheduler/actions/common/solvers, plugins/nodelocalgreedy, plugins/multinodegang.
 """
@@ -25,27 +25,28 @@ _Pass: TypeAlias = Callable[[Room, Sequence[JobPod], Iterator[VictimPiece]], Ite
 
 
 class Solver:
-    """One search.
+    """The victim search for one job.
 
-    allows: whether the action accepts an outcome. patience: so many scenarios are tried for one step; KAI has a time limit.
+    allows: returns whether the action accepts an outcome.
+    max_scenarios: the number of scenarios to try per step; KAI uses a time limit instead.
     """
 
     def __init__(
-        self, session: Session, candidates: Iterator[VictimPiece], allows: Callable[[Outcome], bool], patience: int
+        self, session: Session, candidates: Iterator[VictimPiece], allows: Callable[[Outcome], bool], max_scenarios: int
     ) -> None:
-        self.effort = 0  # victims in all scenarios that were tried
-        self.gave_up = False  # a step ended with scenarios left
-        self.ahead = ""  # a victim that took the room again before the job had its turn
-        self._session, self._allows, self._patience = session, allows, patience
-        self._candidates = tee(candidates, 1)[0]  # each copy of it begins at the first
+        self.effort = 0  # the total number of victims in all scenarios tried
+        self.gave_up = False  # a step stopped before it had tried all scenarios
+        self.ahead = ""  # a victim that was scheduled before the job and took the resources again
+        self._session, self._allows, self._max_scenarios = session, allows, max_scenarios
+        self._candidates = tee(candidates, 1)[0]  # each copy of this iterator starts at the first candidate
         self._known: dict[tuple[int, frozenset[str]], Outcome | None] = {}
 
     def solve(self, work: Work) -> Outcome | None:
-        """How the job's next pods start; None where no scenario was found."""
-        return self._grow(work, _node_by_node) or self._grow(work, _several_nodes)
+        """Return an outcome in which the job's next pods start, or None if no scenario was found."""
+        return self._solve_incrementally(work, _node_by_node) or self._solve_incrementally(work, _several_nodes)
 
-    def _grow(self, work: Work, scenarios: _Pass) -> Outcome | None:
-        """Double the number of pods while that works, halve the gap after a failure, and end with all of them."""
+    def _solve_incrementally(self, work: Work, scenarios: _Pass) -> Outcome | None:
+        """Solve for a doubling number of pods, bisect after a failure, and finish with all pods."""
         every = len(work.next_pods())
         solved, failed, kept = 0, every + 1, list[VictimPiece]()
         while failed - solved > 1:
@@ -64,7 +65,7 @@ class Solver:
             _vacate(room, piece)
         candidates = (each for each in copy(self._candidates) if gone.isdisjoint(pod.name for pod in each.pods))
         for tried, more in enumerate(chain([[]], scenarios(room, pods, candidates))):
-            if tried > self._patience:
+            if tried > self._max_scenarios:
                 self.gave_up = True
                 break
             if (victims := kept + more) and (outcome := self._try(work, victims)) is not None:
@@ -92,12 +93,12 @@ def _nodes(room: Room, pods: Sequence[JobPod]) -> list[str]:
 
 
 def _node_by_node(room: Room, pods: Sequence[JobPod], candidates: Iterator[VictimPiece]) -> Iterator[_Victims]:
-    """For each node of the newest candidate's job: all that has joined of the jobs that have a candidate there."""
-    has_room = room.may_hold(pods)  # then a limit stops the job, or nothing does
+    """Yield single-node scenarios: for each node of the newest candidate's job, the candidates of all jobs there."""
+    has_room = room.may_hold(pods)  # if so, only a limit can block the job
     sizes = {pod._replace(name="") for pod in pods}
     joined: dict[str, VictimPiece] = {}  # by job
     jobs_on: dict[str, dict[str, None]] = {}
-    useful: set[str] = set()  # nodes that have room for one of the pods without their candidates
+    useful: set[str] = set()  # nodes that fit one of the pods once their candidates are removed
     for piece in candidates:
         job = piece.job
         joined[job.name] = VictimPiece.of(job, joined[job.name].pods + piece.pods) if job.name in joined else piece
@@ -118,11 +119,15 @@ def _node_by_node(room: Room, pods: Sequence[JobPod], candidates: Iterator[Victi
 
 
 def _several_nodes(room: Room, pods: Sequence[JobPod], candidates: Iterator[VictimPiece]) -> Iterator[_Victims]:
-    """After each candidate: those of as many nodes as have the GPUs, the smallest nodes first; then of 1, 2, 4, ... more."""
+    """Yield multi-node scenarios after each new candidate.
+
+    The first uses the fewest nodes that provide the GPUs, smallest nodes first. Later ones add 1, 2, 4, ... more nodes.
+    """
     smallest = min(pod.amounts.gpu for pod in pods)
-    lacking = sum(pod.amounts.gpu for pod in pods) - room.free_in_all().gpu  # on nodes without a candidate
+    # GPUs needed beyond those free on nodes without a candidate
+    lacking = sum(pod.amounts.gpu for pod in pods) - room.free_in_all().gpu
     joined: _Victims = []
-    on_node: dict[str, list[int]] = {}  # places in `joined`
+    on_node: dict[str, list[int]] = {}  # indexes into `joined`
 
     def gpus(node: str) -> float:
         return max(0.0, room.free.get(node, ZERO).gpu)
@@ -143,7 +148,7 @@ def _several_nodes(room: Room, pods: Sequence[JobPod], candidates: Iterator[Vict
 
 
 def _widening(first: int, last: int) -> Iterator[int]:
-    """From first to last in steps of 1, 2, 4, ..."""
+    """Yield numbers from `first` to `last` in steps of 1, 2, 4, ..."""
     count, step = first, 1
     while count < last:
         yield count

@@ -1,8 +1,9 @@
-"""Steady fair share reclaim: what queues would be due if all that may borrow asked for everything.
+"""Steady fair share reclaim, which uses the fair shares that would result if every borrowing queue requested all GPUs.
 
-The usual fair share follows what queues ask for now. While free GPUs are left that a job cannot use, no queue is above its share
-and nothing can be reclaimed. Steady shares do not depend on that. Off in KAI-Scheduler unless a shard sets
-`steadyFairShareReclaim`. GPUs alone are compared. Source: KAI-Scheduler docs/developer/designs/steady-fair-share-reclaim.md.
+The normal fair share follows the queues' current requests. While there are free GPUs that a job cannot use, no queue
+is above its share and nothing can be reclaimed. Steady shares do not have this problem. Only GPUs are compared.
+KAI-Scheduler does this only if a shard sets `steadyFairShareReclaim`.
+Source: KAI-Scheduler docs/developer/designs/steady-fair-share-reclaim.md.
 """
 
 from __future__ import annotations
@@ -22,7 +23,7 @@ from agent.queues.scheduler.turns import Turns, Work
 
 
 class SteadyShares:
-    """GPUs that each queue is due, and that it keeps."""
+    """Each queue's steady fair share of GPUs (`due`), and the number of GPUs protected from reclaim (`keeps`)."""
 
     def __init__(self, tree: QueueTree, shares: QueueShares, total: ResourceQuantities, options: QueueOptions) -> None:
         asked = dict(shares)
@@ -34,14 +35,14 @@ class SteadyShares:
                     asked[above.queue.name] = replace(above, request=request)
         fair = divide_cluster(tree, asked, total, options).shares
         self.due = {name: fair[name].gpu for name in shares}
-        self.keeps = {name: _keeps(share, self.due[name]) for name, share in shares.items()}
+        self.keeps = {name: _protected_gpus(share, self.due[name]) for name, share in shares.items()}
 
     def may_enter(self, share: QueueShare, job: ResourceQuantities) -> bool:
-        """Whether a job of the queue may reclaim by these shares at all."""
+        """Return whether a job in this queue is eligible to reclaim by steady fair shares."""
         return job.gpu > 0 and share.allocated.gpu < self.keeps[share.queue.name]
 
     def is_balanced(self, level: QueueLevel, held: float, left: float, options: QueueOptions) -> bool:
-        """Whether the reclaimer's side may hold so much, with so much left to the victim's side."""
+        """Return whether the saturation rule allows `held` GPUs on the reclaimer's side and `left` on the victim's side."""
         ours, theirs = level.reclaimer_side.queue.name, level.victim_side.queue.name
         if held <= self.keeps[ours]:
             return True
@@ -49,14 +50,14 @@ class SteadyShares:
         return due > 0 and (others <= 0 or held / due * options.saturation_multiplier < left / others)
 
 
-def _keeps(share: QueueShare, due: float) -> float:
+def _protected_gpus(share: QueueShare, due: float) -> float:
     quota, limit = share.queue.deserved.gpu, share.queue.limit.gpu
     kept = inf if quota == UNLIMITED else max(quota, due)
     return kept if limit == UNLIMITED else min(kept, limit)
 
 
 class _Floor:
-    """What queues still hold, none of which may fall below what it keeps."""
+    """The queues' remaining GPU allocations during a search, none of which may drop below its protected amount."""
 
     def __init__(self, steady: SteadyShares, shares: QueueShares, reclaimer: str, request: ResourceQuantities) -> None:
         self.left = {name: share.allocated.gpu for name, share in shares.items()}
@@ -64,7 +65,10 @@ class _Floor:
         self._reclaimer, self._path = reclaimer, {share.queue.name for share in ancestry(shares, reclaimer)}
 
     def may_give(self, queue: str) -> bool:
-        """Whether a queue has more than it keeps, and the reclaimer's side beside it less. Parents are asked before children."""
+        """Return whether a queue is above its protected amount while the reclaimer's side is below its own.
+
+        Call it for parents before children.
+        """
         if queue in self._path:
             return queue != self._reclaimer
         level = level_queues(self._shares, self._reclaimer, queue)
@@ -72,7 +76,7 @@ class _Floor:
         return enters and self.left[queue] > self._steady.keeps[queue]
 
     def take(self, piece: VictimPiece) -> bool:
-        """Take a piece, unless one of its queues would fall below what it keeps."""
+        """Evict a victim and return True, unless one of its queues would drop below its protected amount."""
         sides = [
             each.queue.name for each in ancestry(self._shares, piece.job.queue) if each.queue.name not in self._path
         ]
@@ -87,9 +91,9 @@ class _Floor:
 def search_steady(
     work: Work, order: Turns, shares: QueueShares, room: Room, options: QueueOptions, now: float, steady: SteadyShares
 ) -> Trial | None:
-    """Victims of queues that hold more than they keep; None where the job does not fit with them.
+    """Select victims from queues above their protected amount. Return None if the job still does not fit.
 
-    A job whose next piece is larger than its queue's surplus is passed over, and smaller ones are asked.
+    A job whose next unit of eviction exceeds its queue's surplus is skipped in favour of smaller ones.
     """
     trial, queue = Trial(work, shares, room, options), work.job.queue
     if not steady.may_enter(shares[queue], trial.request):
@@ -123,5 +127,5 @@ def search_steady(
 
 
 def told(steady: SteadyShares, queue: str) -> str:
-    """By what a job took GPUs."""
+    """Return the note that explains a reclaim by steady fair shares."""
     return f"by steady fair shares, of which queue {queue} has {format_amount(ResourceName.GPU, steady.due[queue])}"

@@ -1,8 +1,8 @@
-"""Whose turn it is: from the root down the queue that is served first, and in it the job that comes first.
+"""The scheduling order of jobs: descend from the root into the first queue at each level, then take its first job.
 
-A job comes before others by its priority, then if it lacks its minimum, before one that has just that, before one that has more,
-then by age, then by name. Victims are taken from the end of the same order. Source: KAI-Scheduler
-pkg/scheduler/actions/utils/job_order_by_queue.go.
+Within a queue, jobs are ordered by priority, then by whether they are below, at or above their minimum, then by
+age, then by name. Victims are selected in the reverse order.
+Source: KAI-Scheduler pkg/scheduler/actions/utils/job_order_by_queue.go.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from agent.queues.scheduler.room import JobPod
 
 
 class Work:
-    """A job while the scheduler decides about it. Changes in place. Pods that are being deleted belong to it no more."""
+    """The mutable state of a job during scheduling. Terminating pods are excluded."""
 
     __slots__ = ("_first", "evicted", "held", "job", "promised", "waiting")
 
@@ -30,30 +30,30 @@ class Work:
         self.job = job
         self.held = [pod for pod in job.pods if pod.node is not None and not pod.leaving]
         self.waiting = [pod for pod in job.pods if pod.node is None and not pod.leaving]
-        self.evicted: tuple[JobPod, ...] = ()  # in this cycle; they wait from the next one on
-        self.promised: tuple[str, ...] = ()  # pods of `held` that start once others have left their room
+        self.evicted: tuple[JobPod, ...] = ()  # evicted in this cycle; pending again from the next one
+        self.promised: tuple[str, ...] = ()  # pods in `held` that start once terminating pods have exited
         self._first: Sequence[JobPod] = ()
 
     def first(self, count: int) -> Work:
-        """The job as if only so many of its next pods had to start."""
+        """Return a copy of the job in which only the first `count` of its next pods must start."""
         part = copy(self)
         part._first = self.next_pods()[:count]
         return part
 
     def unplaced(self, names: Container[str]) -> Work:
-        """The job as if these running pods waited."""
+        """Return a copy of the job in which these running pods are pending."""
         other = copy(self)
         other.held = [pod for pod in self.held if pod.name not in names]
         other.waiting = [*(pod.unplaced() for pod in self.held if pod.name in names), *self.waiting]
         return other
 
     def allocated(self) -> ResourceQuantities:
-        """What its pods hold that have started."""
+        """Return the resources of the job's pods that have actually started."""
         promised = set(self.promised)
         return summed(pod.amounts for pod in self.held if pod.name not in promised)
 
     def next_pods(self) -> Sequence[JobPod]:
-        """The pods that start next: all that the minimum lacks, else one. Empty where none waits, or too few are there."""
+        """Return the pods that start next: those needed to reach the minimum, or else one. Empty if too few are pending."""
         if self._first:
             return self._first
         gang = self.job.gang
@@ -70,9 +70,9 @@ class Work:
         return not {pod.name for pod in pods} & {pod.name for pod in self.job.core([*self.held, *pods])}
 
     def next_piece(self, *, whole: bool = True) -> tuple[JobPod, ...]:
-        """What is taken of it next: a pod beyond the minimum, else all that is left. Empty where nothing can be taken.
+        """Return the next pods to evict: one pod above the minimum, or else all the rest. Empty if none are evictable.
 
-        whole: False leaves the minimum alone.
+        whole: False protects the pods within the minimum.
         """
         if self.job.semi_preemptible:
             return next_elastic(self.job.gang, self.held)
@@ -81,11 +81,11 @@ class Work:
         return next_to_go(self.job.gang, self.held) if whole else next_surplus(self.job.gang, self.held)
 
     def is_on(self, node: str) -> bool:
-        """Whether one of its pods runs there."""
+        """Return whether any of the job's pods is running on the node."""
         return any(pod.node == node for pod in self.held)
 
     def next_piece_on(self, node: str, *, whole: bool = True) -> tuple[JobPod, ...]:
-        """What is taken of it next to make room on a node: a pod there beyond the minimum, else as `next_piece`."""
+        """Return the next pods to evict to free resources on a node: a surplus pod on it, or else as `next_piece`."""
         if not self.next_piece(whole=False):
             return self.next_piece(whole=whole)
         there = next((pod for pod in reversed(self.held) if pod.node == node), None)
@@ -93,19 +93,19 @@ class Work:
         return () if there is None or there in core else (there,)
 
     def without(self, pods: Iterable[JobPod]) -> Work | None:
-        """What is left of a victim when these pods are gone; None where nothing runs any more."""
+        """Return a copy of the job without these running pods, or None if no running pods remain."""
         left, gone = copy(self), {pod.name for pod in pods}
         left.held = [pod for pod in self.held if pod.name not in gone]
         return left if left.held else None
 
     def now(self) -> Job:
-        """The job as it is now."""
+        """Return the job in its current state."""
         return self.job.with_pods(
             (*self.held, *(pod for pod in self.job.pods if pod.leaving), *self.evicted, *self.waiting)
         )
 
     def rank(self) -> tuple[int, int, int, str]:
-        """The smallest comes first in its queue."""
+        """Return the job's sort key within its queue; the smallest key is scheduled first."""
         job = self.job
         return -job.priority, beyond_minimum(job.gang, self.held), job.created, job.name
 
@@ -131,10 +131,10 @@ class _QueueTurn:
 
 
 class Turns:
-    """Gives one job after the other. last_first: the order of victims.
+    """A priority queue of jobs in scheduling order, or in eviction order if `last_first` is set.
 
-    Heaps, in which an entry counts while its version is the newest of its queue or job. So a change costs what lies on the way to
-    the root, and a `fork` copies the heaps that it touches.
+    It uses heaps with lazy deletion: an entry is valid only while it has the newest version of its queue or job. An
+    update therefore touches only the path to the root, and a `fork` copies only the heaps that it uses.
     """
 
     def __init__(
@@ -147,17 +147,20 @@ class Turns:
         last_first: bool = False,
         enters: Callable[[QueueShare, ResourceQuantities], bool] | None = None,
     ) -> None:
-        """enters: whether a job may reclaim by steady shares, which puts its queue before others."""
+        """Build the order of these jobs.
+
+        enters: returns whether a job may reclaim by steady fair shares, which moves its queue ahead of others.
+        """
         self._shares, self._total, self._options, self._last_first = shares, total, options, last_first
         self._enters = enters
         self._base: Turns | None = None
         self._jobs: dict[str, list[_JobTurn]] = {}  # by queue
         self._queues: dict[str, list[_QueueTurn]] = {}  # by parent
-        self._versions: dict[tuple[str, str], int] = {}  # of queues and jobs
-        self._taken: dict[str, ResourceQuantities] = {}  # by queue, what its victims so far held
+        self._versions: dict[tuple[str, str], int] = {}  # by queue and by job
+        self._taken: dict[str, ResourceQuantities] = {}  # the resources of the victims so far, by queue
         self._counts: Callable[[str], bool] | None = None
-        self._outdated = 0  # about how many entries of queues count no more
-        self._path: list[str] = []  # to the queue of the job that was given last, leaf to root
+        self._outdated = 0  # the approximate number of outdated queue entries
+        self._path: list[str] = []  # the queues of the most recently returned job, from leaf to root
         for work in works:
             if work.job.queue in shares:
                 self._jobs.setdefault(work.job.queue, []).append(_JobTurn(work, 0, last_first=last_first))
@@ -171,39 +174,39 @@ class Turns:
         heapify(self._queues.get("", []))
 
     def fork(self, counts: Callable[[str], bool] | None = None, beside: str = "") -> Turns:
-        """The same order, to try something.
+        """Return a copy-on-write copy of this order, for a trial.
 
-        counts: whether a queue has turns. One that has none loses its place, with all queues below it. beside: a queue of whose
-        ancestors only some children count.
+        counts: returns whether to include a queue. An excluded queue is dropped with all its descendants.
+        beside: a queue whose ancestors are reordered, because only some of their children are included.
         """
         fork = Turns((), self._shares, self._total, self._options, last_first=self._last_first)
         fork._base, fork._counts = self, counts or self._counts
         if self._base is None and self._outdated > len(self._versions) / 4:
             self._clean()
-        fork._compare([share.queue.name for share in ancestry(self._shares, beside)])
+        fork._reposition([share.queue.name for share in ancestry(self._shares, beside)])
         return fork
 
     def _clean(self) -> None:
-        """Drop the entries that count no more, which each fork would have to pass over."""
+        """Drop the outdated queue entries, which every fork would otherwise have to skip."""
         self._outdated = 0
         for turns in self._queues.values():
             turns[:] = [each for each in turns if each.version == self._version("queue", each.name)]
             heapify(turns)
 
     def precedes(self, left: Standing, right: Standing) -> bool:
-        """Whether the left queue has its turn first."""
+        """Return whether the left queue comes first in this order."""
         if self._last_first:
             left, right = right, left
         return comes_first(left, right, self._options)
 
     def next(self, useful: Callable[[Work], bool] | None = None) -> Work | None:
-        """The job whose turn it is; None at the end. `done` is to be called before the next one.
+        """Remove and return the next job, or None at the end. Call `done` before calling this again.
 
-        useful: whether a job has a turn.
+        useful: jobs for which it returns False are skipped.
         """
         while True:
             parent, self._path = "", []
-            while (turns := self._queues_of(parent)) and self._current(turns):
+            while (turns := self._queues_of(parent)) and self._has_valid_entry(turns):
                 parent = heappop(turns).name
                 self._path.insert(0, parent)
             if not self._path:
@@ -214,37 +217,44 @@ class Turns:
                 jobs = self._jobs_of(parent)
             if jobs:
                 work = heappop(jobs).work
-                self._renew("job", work.job.name)  # entries of it that are older count no more
+                self._bump_version("job", work.job.name)  # invalidates the job's older entries
                 return work
             self.done()
 
     def done(self, again: Work | None = None, taken: ResourceQuantities | None = None) -> None:
-        """The job has had its turn. again: it comes back into the order. taken: of a victim, what was taken."""
+        """Finish the current job and reorder its queues.
+
+        again: the job to put back into the order.
+        taken: the resources evicted from the job, if it was a victim.
+        """
         if taken is not None:
             self._taken[self._path[0]] = plus(self._taken.get(self._path[0], ZERO), taken)
         if again is not None:
             self._put(again)
-        self._compare(self._path)
+        self._reposition(self._path)
 
     def changed(self, work: Work, *, belongs: bool) -> None:
-        """A job and the shares of its queues are others now. belongs: it has a place in this order."""
+        """Reorder after a job and the shares of its queues have changed.
+
+        belongs: whether the job remains in this order.
+        """
         if work.job.queue in self._shares:
-            self._renew("job", work.job.name)
+            self._bump_version("job", work.job.name)
             if belongs:
                 self._put(work)
-            self._compare([share.queue.name for share in ancestry(self._shares, work.job.queue)])
+            self._reposition([share.queue.name for share in ancestry(self._shares, work.job.queue)])
 
     def _put(self, work: Work) -> None:
         version = self._version("job", work.job.name)
         jobs = self._jobs_of(work.job.queue)
         heappush(jobs, _JobTurn(work, version, last_first=self._last_first))
 
-    def _compare(self, path: Sequence[str]) -> None:
-        """Give the queues of a path the places that they have now. path: leaf to root."""
+    def _reposition(self, path: Sequence[str]) -> None:
+        """Reinsert the queues on a leaf-to-root path at their current positions."""
         for name in path:
-            version = self._renew("queue", name)
+            version = self._bump_version("queue", name)
             self._outdated += 1
-            if self._jobs_of(name) or self._current(self._queues_of(name)):
+            if self._jobs_of(name) or self._has_valid_entry(self._queues_of(name)):
                 turn = _QueueTurn(name, self._standing(name), version, self)
                 heappush(self._queues_of(self._shares[name].parent), turn)
 
@@ -254,12 +264,12 @@ class Turns:
             return 0 if self._base is None else self._base._version(kind, name)
         return found
 
-    def _renew(self, kind: str, name: str) -> int:
+    def _bump_version(self, kind: str, name: str) -> int:
         version = self._versions[kind, name] = self._version(kind, name) + 1
         return version
 
     def _jobs_of(self, queue: str) -> list[_JobTurn]:
-        """The jobs of a queue, the first of which is a current one."""
+        """Return the job heap of a queue, after dropping outdated entries from its top."""
         jobs = self._jobs.get(queue)
         if jobs is None:
             jobs = self._jobs[queue] = [] if self._base is None else list(self._base._jobs_of(queue))
@@ -273,8 +283,8 @@ class Turns:
             turns = self._queues[parent] = [] if self._base is None else list(self._base._queues_of(parent))
         return turns
 
-    def _current(self, turns: list[_QueueTurn]) -> bool:
-        """Whether a queue has a turn; entries that count no more are dropped."""
+    def _has_valid_entry(self, turns: list[_QueueTurn]) -> bool:
+        """Drop outdated and excluded entries from the top of a queue heap, and return whether any entry remains."""
         while turns and (
             turns[0].version != self._version("queue", turns[0].name)
             or (self._counts is not None and not self._counts(turns[0].name))
@@ -285,10 +295,10 @@ class Turns:
     def _standing(self, name: str) -> Standing:
         share, leaf = self._shares[name], name
         while not self._jobs_of(leaf):
-            if not self._current(below := self._queues_of(leaf)):
+            if not self._has_valid_entry(below := self._queues_of(leaf)):
                 return standing(Contender(share), self._total, self._options)
             leaf = below[0].name
-        if self._last_first:  # a queue stands as it would without its next victim
+        if self._last_first:  # rank a queue as if its next victim were already evicted
             victims = self._taken.get(leaf, ZERO), self._jobs_of(leaf)[0].work.allocated()
             return standing(Contender(share, ZERO, victims), self._total, self._options)
         job = summed(pod.amounts for pod in self._jobs_of(leaf)[0].work.next_pods())

@@ -1,7 +1,8 @@
-"""What consolidation, reclaim and preemption may take: the candidates of each, and which scenarios it allows.
+"""Victim selection for consolidation, reclaim and preemption: each action's candidates and allowed scenarios.
 
-KAI-Scheduler ends its searches after some minutes. Here effort is counted instead, so the same cluster gets the same answer. Once
-it is used up, candidates join node by node, and searches end early. Their scenarios obey the same rules, but KAI may pick others.
+KAI-Scheduler stops its searches after some minutes. This module counts effort instead, so results are
+deterministic. Once the effort budget is exhausted, candidates are added node by node and searches stop early. Their
+scenarios obey the same rules, but KAI may pick different ones.
 
 Source: KAI-Scheduler pkg/scheduler/actions (consolidation, reclaim, preempt), plugins/proportion.
 """
@@ -25,29 +26,33 @@ from agent.queues.scheduler.scenario import Outcome, Session
 from agent.queues.scheduler.solver import Solver
 from agent.queues.scheduler.turns import Turns, Work
 
-_PATIENCE, _HASTY_PATIENCE = 100, 8  # scenarios for one step of a search
-_HASTY_NODES = 30  # whose candidates a hasty search looks at, for each pod of the job
+_MAX_SCENARIOS, _MAX_SCENARIOS_SHORTENED = 100, 8  # per search step
+_MAX_NODES_SHORTENED = 30  # nodes whose candidates a shortened search examines, per pod of the job
 
 
 class Finding(NamedTuple):
-    """What a search found."""
+    """The result of a victim search."""
 
-    outcome: Outcome | None = None  # None: the job does not start
-    ahead: str = ""  # a victim that took the room again before the job had its turn
+    outcome: Outcome | None = None  # None if the job does not start
+    ahead: str = ""  # a victim that was scheduled before the job and took the resources again
     shortened: bool = False  # KAI would have searched further
-    proposal: ReclaimProposal | None = None  # of a reclaim that works
-    refusal: QueueStep | None = None  # the rule of reclaim that refused the last scenario in which the job had room
+    proposal: ReclaimProposal | None = None  # set for a successful reclaim
+    refusal: QueueStep | None = None  # the reclaim rule that rejected the last scenario in which the job fit
 
 
 class VictimSearch:
-    """The searches of one action. now: Unix time. effort: what is left for thorough searches."""
+    """The victim searches of one scheduler action.
+
+    now: the Unix time.
+    effort: the remaining budget for full searches.
+    """
 
     def __init__(self, session: Session, now: float, effort: int) -> None:
         self.effort = effort
         self._session, self._now = session, now
 
     def consolidate(self, work: Work, order: Callable[[], Turns]) -> Finding:
-        """Running pods of any queue move, and each of them finds another place."""
+        """Search for running pods in any queue that can all move to other nodes so that the job fits."""
         session, pods = self._session, work.next_pods()
         room, options = session.room, session.options
         if not options.most_moved or WHOLE in room.free or not room.has_in_all(pods):
@@ -57,8 +62,8 @@ class VictimSearch:
             session.shares, work.job.queue, bounded, preemptible=True, options=options
         ).schedulable:
             return Finding()
-        # Of more jobs than this KAI looks at a random choice in each cycle. Those that have room elsewhere succeed in the end.
-        chooses = 0 < options.most_moved < len(self._givers) - can_give(work) - 1
+        # With more jobs than this, KAI tries a random subset in each cycle. Jobs that fit elsewhere eventually succeed.
+        chooses = 0 < options.most_moved < len(self._evictable_jobs) - can_give(work) - 1
 
         def piece_of(victim: Work) -> tuple[JobPod, ...]:
             piece = victim.next_piece() if victim.job is not work.job else ()
@@ -73,7 +78,7 @@ class VictimSearch:
         return self._search(work, turns, piece_of, allows)
 
     def reclaim(self, work: Work, reclaimer: Reclaimer, order: Turns) -> Finding:
-        """Pods of other queues go, as far as the rules of reclaim allow. A pod that finds another place is no loss."""
+        """Search for victims in other queues that the reclaim rules allow. A pod that moves does not count as reclaimed."""
         shares, options = self._session.shares, self._session.options
         givers = Givers(shares, reclaimer, options)
         refusals: list[QueueStep] = []
@@ -99,7 +104,7 @@ class VictimSearch:
         return found._replace(proposal=proposal)
 
     def preempt(self, work: Work, lower: Turns) -> Finding:
-        """Pods of lower priority in the job's own queue go."""
+        """Search for lower-priority victims in the job's own queue."""
 
         def piece_of(victim: Work) -> tuple[JobPod, ...]:
             is_lower = victim.job.queue == work.job.queue and victim.job.priority < work.job.priority
@@ -122,17 +127,17 @@ class VictimSearch:
         if not self._emptied.may_hold(pods):
             return Finding()
         if self.effort > 0:
-            solver = Solver(self._session, self._in_order(order.fork(), piece_of), allows, _PATIENCE)
+            solver = Solver(self._session, self._in_order(order.fork(), piece_of), allows, _MAX_SCENARIOS)
             outcome = solver.solve(work)
             shortened = solver.gave_up or self.effort <= 0
             self.effort -= solver.effort
             if outcome is not None or not shortened:
                 return Finding(outcome, solver.ahead, shortened)
-        solver = Solver(self._session, self._by_node(order, piece_of, pods), allows, _HASTY_PATIENCE)
+        solver = Solver(self._session, self._by_node(order, piece_of, pods), allows, _MAX_SCENARIOS_SHORTENED)
         return Finding(solver.solve(work), solver.ahead, shortened=solver.effort > 0 or order.next() is not None)
 
     def _in_order(self, order: Turns, piece_of: Callable[[Work], tuple[JobPod, ...]]) -> Iterator[VictimPiece]:
-        """The candidates as KAI takes them."""
+        """Yield the candidate victims in the order that KAI uses."""
         while self.effort > 0 and (victim := order.next()) is not None:
             self.effort -= 1
             pods = piece_of(victim)
@@ -143,8 +148,8 @@ class VictimSearch:
     def _by_node(
         self, order: Turns, piece_of: Callable[[Work], tuple[JobPod, ...]], pods: Sequence[JobPod]
     ) -> Iterator[VictimPiece]:
-        """Each candidate, and with it the others of its nodes. Nodes that could never hold one of the pods are left out."""
-        room, seen, left = self._session.room, set[str](), _HASTY_NODES * len(pods)
+        """Yield each candidate victim together with the others on its nodes. Nodes that can never fit a pod are skipped."""
+        room, seen, left = self._session.room, set[str](), _MAX_NODES_SHORTENED * len(pods)
         sizes, has_room = {pod._replace(name="") for pod in pods}, room.may_hold(pods)
 
         def nodes_of(victim: Work) -> list[str]:
@@ -162,26 +167,26 @@ class VictimSearch:
                     rest = rest.without(piece)
 
     @cached_property
-    def _givers(self) -> list[Work]:
+    def _evictable_jobs(self) -> list[Work]:
         return [each for each in self._session.works.values() if can_give(each)]
 
     @cached_property
     def _on_node(self) -> dict[str, list[Work]]:
-        """The jobs that can give something, the least important first."""
+        """The jobs with evictable pods on each node, least important first."""
         found: dict[str, list[Work]] = {}
-        for work in sorted(self._givers, key=Work.rank, reverse=True):
+        for work in sorted(self._evictable_jobs, key=Work.rank, reverse=True):
             for node in {self._session.room.home(pod.node or "") for pod in work.held}:
                 found.setdefault(node, []).append(work)
         return found
 
     @cached_property
     def _emptied(self) -> Room:
-        """The room without all preemptible pods. No scenario starts a job that lacks room even there."""
-        return self._session.room.without(pod for work in self._givers for pod in work.held)
+        """The free capacity with all preemptible pods removed. A job that does not fit here fits in no scenario."""
+        return self._session.room.without(pod for work in self._evictable_jobs for pod in work.held)
 
 
 def _losses(victims: Iterable[VictimPiece], lost: Iterable[VictimPiece]) -> list[VictimPiece]:
-    """The lost pods as the rules of reclaim count them: of each job as many as its minimum together, the others before, alone."""
+    """Group the evicted pods as the reclaim rules count them: a job's surplus pods one by one, then its minimum as one."""
     names = {pod.name for piece in lost for pod in piece.pods}
     of_job: dict[str, list[VictimPiece]] = {}
     for piece in victims:
@@ -203,26 +208,26 @@ def _losses(victims: Iterable[VictimPiece], lost: Iterable[VictimPiece]) -> list
 
 
 class Failures:
-    """The smallest job of each shape for which an action found nothing. KAI passes over later jobs that are no smaller."""
+    """The smallest job of each scheduling signature for which an action failed. KAI skips later jobs that are no smaller."""
 
     def __init__(self, *, by_queue: bool) -> None:
         self._by_queue = by_queue
         self._smallest: dict[object, Work] = {}
 
     def precedent(self, work: Work) -> str:
-        """The job because of which this one is passed over; "" where it is not."""
-        failed = self._smallest.get(self._shape(work))
+        """Return the name of the failed job that causes this one to be skipped, or "" if it is not skipped."""
+        failed = self._smallest.get(self._signature(work))
         if failed is None or any(ours != theirs and _within(ours, theirs) for ours, theirs in _sizes(work, failed)):
             return ""
         return failed.job.name
 
     def add(self, work: Work) -> None:
-        """The action found nothing for a job."""
-        failed = self._smallest.setdefault(self._shape(work), work)
+        """Record that the action found no victims for a job."""
+        failed = self._smallest.setdefault(self._signature(work), work)
         if all(_within(ours, theirs) for ours, theirs in _sizes(work, failed)):
-            self._smallest[self._shape(work)] = work
+            self._smallest[self._signature(work)] = work
 
-    def _shape(self, work: Work) -> object:
+    def _signature(self, work: Work) -> object:
         job = work.job
         pods = Counter((pod.part, pod.selector, pod.needs) for pod in work.waiting)
         levels = tuple((part.topology, part.preferred) for part in job.gang.all_parts())

@@ -1,1 +1,1 @@
-"""Bytes and objects of the outside to values of `agent.model` and back. Pure: no I/O."""
+"""Encoders and decoders between external formats and the values of `agent.model`. Pure functions, no I/O."""

@@ -1,4 +1,4 @@
-"""TokenReviews (authentication.k8s.io/v1) and SubjectAccessReviews (authorization.k8s.io/v1) as JSON."""
+"""JSON encoding of TokenReviews (authentication.k8s.io/v1) and SubjectAccessReviews (authorization.k8s.io/v1)."""
 
 from __future__ import annotations
 
@@ -13,12 +13,12 @@ from agent.formats.fields import Field, FieldError
 TOKEN_REVIEWS = "/apis/authentication.k8s.io/v1/tokenreviews"
 ACCESS_REVIEWS = "/apis/authorization.k8s.io/v1/subjectaccessreviews"
 MAX_BYTES = 256 * 1024
-_OF_ONE_TOKEN = "authentication.kubernetes.io/"  # extras that identify a token, its pod or its node
+_TOKEN_EXTRAS_PREFIX = "authentication.kubernetes.io/"  # extras that identify a token, its pod or its node
 _MAX_TEXT = 4096
 
 
 class AccessReviewError(AgentError):
-    """The response is not a review."""
+    """The API server's response is not a valid TokenReview or SubjectAccessReview."""
 
     hint = "check that sources.apiserver names a Kubernetes API server"
 
@@ -34,13 +34,13 @@ class User:
 
     @property
     def account(self) -> User:
-        """The user without what differs among the pods of one ServiceAccount, so that one review serves them all."""
-        return replace(self, extra=tuple(each for each in self.extra if not each[0].startswith(_OF_ONE_TOKEN)))
+        """The user without token-specific extras, so that all pods of a ServiceAccount share one access review."""
+        return replace(self, extra=tuple(each for each in self.extra if not each[0].startswith(_TOKEN_EXTRAS_PREFIX)))
 
 
 @dataclass(frozen=True, slots=True)
 class Action:
-    """What an RBAC rule allows: a verb on a resource of an API group, or on a URL path."""
+    """An action that RBAC authorizes: a verb on a resource of an API group, or on a URL path."""
 
     verb: str
     group: str = ""
@@ -52,28 +52,36 @@ class Action:
 
 
 def encode_token_review(token: str, audience: str) -> bytes:
-    """audience: empty for that of the API server."""
+    """Encode a TokenReview request.
+
+    audience: the expected audience; empty for the API server's own.
+    """
     spec = {"token": token, **({"audiences": [audience]} if audience else {})}
     return json.dumps({"apiVersion": "authentication.k8s.io/v1", "kind": "TokenReview", "spec": spec}).encode()
 
 
 def decode_token_review(data: bytes, audience: str) -> User | None:
-    """Return the token's user; None if the token is invalid or for another audience. Raises AccessReviewError."""
+    """Return the token's user, or None if the token is invalid or for another audience.
+
+    Raises AccessReviewError if the response is malformed.
+    """
     try:
-        status = _status(data, "TokenReview")
-        # An authenticator that does not know audiences accepts any, and lists none.
-        if not status.get("authenticated").boolean() or (audience and audience not in _texts(status.get("audiences"))):
+        status = _decode_status(data, "TokenReview")
+        # An authenticator without audience support accepts any audience and returns none.
+        if not status.get("authenticated").boolean() or (
+            audience and audience not in _string_list(status.get("audiences"))
+        ):
             return None
         user = status.get("user")
-        extra = tuple(sorted((key, _texts(values)) for key, values in user.get("extra").entries(_MAX_TEXT)))
+        extra = tuple(sorted((key, _string_list(values)) for key, values in user.get("extra").entries(_MAX_TEXT)))
         name = user.get("username").text(_MAX_TEXT)
-        return User(name, _texts(user.get("groups")), user.get("uid").text(_MAX_TEXT), extra) if name else None
+        return User(name, _string_list(user.get("groups")), user.get("uid").text(_MAX_TEXT), extra) if name else None
     except FieldError as error:
         raise AccessReviewError(f"TokenReview: {error}") from error
 
 
 def encode_access_review(user: User, action: Action) -> bytes:
-    """Return the review that asks whether the user may perform the action in the whole cluster."""
+    """Encode a SubjectAccessReview that checks whether the user may perform the action cluster-wide."""
     attributes = (
         {"nonResourceAttributes": {"verb": action.verb, "path": action.path}}
         if action.path
@@ -86,7 +94,7 @@ def encode_access_review(user: User, action: Action) -> bytes:
 def decode_access_review(data: bytes) -> bool:
     """Return whether the action is allowed. Raises AccessReviewError."""
     try:
-        return bool(_status(data, "SubjectAccessReview").get("allowed").boolean())
+        return bool(_decode_status(data, "SubjectAccessReview").get("allowed").boolean())
     except FieldError as error:
         raise AccessReviewError(f"SubjectAccessReview: {error}") from error
 
@@ -99,15 +107,15 @@ def token_expiry(token: str) -> float:
         return inf
 
 
-def _status(data: bytes, kind: str) -> Field:
+def _decode_status(data: bytes, kind: str) -> Field:
     try:
         root = Field(json.loads(data))
     except (ValueError, RecursionError) as error:
-        raise AccessReviewError(f"{kind}: not JSON: {str(error)[:200]}") from error
+        raise AccessReviewError(f"{kind}: invalid JSON: {str(error)[:200]}") from error
     if root.get("kind").text(_MAX_TEXT) != kind:
         raise root.get("kind").error(f"must be {kind}")
     return root.get("status")
 
 
-def _texts(field: Field) -> tuple[str, ...]:
+def _string_list(field: Field) -> tuple[str, ...]:
     return tuple(each.text(_MAX_TEXT) for each in field.elements(_MAX_TEXT))

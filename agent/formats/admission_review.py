@@ -1,7 +1,8 @@
-"""AdmissionReview (admission.k8s.io/v1): the request of an API server -> a value, a decision -> the answer's bytes.
+"""Decodes AdmissionReview requests (admission.k8s.io/v1) and encodes the responses.
 
-Only what a validating webhook for pods needs is kept. Any program that reaches the port can send bytes: size and depth are
-bounded, every type is checked. Source: k8s.io/api/admission/v1/types.go; recorded requests of kube-apiserver 1.36.
+Only the fields that a validating webhook for pods needs are decoded. Any program that can reach the port can send
+a request, so size and depth are limited and every type is checked.
+Source: k8s.io/api/admission/v1/types.go; recorded requests of kube-apiserver 1.36.
 """
 
 from __future__ import annotations
@@ -16,9 +17,9 @@ from agent.formats.pods import decode_pod
 from agent.model.pod import Pod
 
 API_VERSION = "admission.k8s.io/v1"
-VERSIONS = (API_VERSION, "admission.k8s.io/v1beta1")  # which differ in nothing that is used here
-MAX_BYTES = 4 * 1024 * 1024  # old and new object; etcd keeps no object above 1.5 MiB
-MAX_WARNING = 250  # characters; the API server cuts at 256
+VERSIONS = (API_VERSION, "admission.k8s.io/v1beta1")  # the fields used here are the same in both
+MAX_BYTES = 4 * 1024 * 1024  # holds the old and the new object; etcd limits an object to 1.5 MiB
+MAX_WARNING = 250  # characters; the API server truncates warnings at 256
 
 _KIND = "AdmissionReview"
 _POD_VERSION = "v1"
@@ -26,74 +27,74 @@ _MAX_NAME = 320
 
 
 class ReviewError(BadInputError):
-    """Not an AdmissionReview that can be answered: there is no uid to answer with."""
+    """The request is not a valid AdmissionReview, so there is no UID to put in a response."""
 
     hint = "this endpoint is for a ValidatingWebhookConfiguration with admissionReviewVersions [v1]"
 
 
 class ReviewedPodError(BadInputError):
-    """A review of something that is not a pod we can read."""
+    """The AdmissionReview does not contain a valid old and new version of one pod."""
 
 
 @dataclass(frozen=True, slots=True)
 class AdmissionRequest:
-    """A question of the API server."""
+    """An admission request from the API server."""
 
     uid: str
     operation: str  # CREATE, UPDATE, ...
-    resource: str  # "pods", with its group before a slash where it has one
+    resource: str  # "pods"; prefixed with "GROUP/" outside the core API group
     sub_resource: str  # "resize" for an in-place resize
     namespace: str
     name: str
     dry_run: bool
-    # old, new: the objects as decoded JSON, None where absent
+    # old, new: the objects as decoded JSON, or None if absent
     old: Mapping[str, object] | None
     new: Mapping[str, object] | None
-    version: str = API_VERSION  # in which the answer is expected
+    version: str = API_VERSION  # the API version that the response must use
 
     @property
     def is_pod_resize(self) -> bool:
-        """Whether this is the one kind of request that a resize check is about."""
+        """Whether the request is an in-place pod resize, the only kind that the webhook checks."""
         return (self.operation, self.resource, self.sub_resource) == ("UPDATE", "pods", "resize")
 
 
 @dataclass(frozen=True, slots=True)
 class AdmissionAnswer:
-    """Whether the API server may go on."""
+    """The webhook's response to an admission request."""
 
     allowed: bool
-    # message, code, reason: the Status that a client sees where it is not allowed
+    # message, code, reason: the Status that the client receives if the request is denied
     message: str = ""
     code: int = 403
     reason: str = "Forbidden"
     warnings: Sequence[str] = ()  # shown by kubectl
     audit: Mapping[str, str] = field(default_factory=dict)  # annotations of the API server's audit log
-    retry_seconds: int = 0  # becomes Retry-After, on which client-go repeats the request by itself
+    retry_seconds: int = 0  # sent as Retry-After, which makes client-go retry automatically
 
 
 def decode_review(body: bytes) -> AdmissionRequest:
-    """Read a request. Raises ReviewError."""
+    """Decode an AdmissionReview request. Raises ReviewError if it is invalid."""
     if len(body) > MAX_BYTES:
-        raise ReviewError(f"AdmissionReview: {len(body)} bytes, at most {MAX_BYTES} are read")
+        raise ReviewError(f"AdmissionReview: {len(body)} bytes exceed the limit of {MAX_BYTES}")
     try:
-        root = Field(json.loads(body, parse_constant=_no_constant))
+        root = Field(json.loads(body, parse_constant=_reject_constant))
         version = root.get("apiVersion").text(_MAX_NAME)
         if version not in VERSIONS or (not root.get("request").present and version != API_VERSION):
             raise root.get("apiVersion").error(f"must be {API_VERSION}, not {version[:80]!r}")
         if (kind := root.get("kind").text(_MAX_NAME)) != _KIND:
             raise root.get("kind").error(f"must be {_KIND}, not {kind[:80]!r}")
-        return _request(root.get("request"), version)
+        return _decode_request(root.get("request"), version)
     except (ValueError, RecursionError) as error:
-        raise ReviewError(f"AdmissionReview: not JSON: {str(error)[:200]}") from error
+        raise ReviewError(f"AdmissionReview: invalid JSON: {str(error)[:200]}") from error
     except FieldError as error:
         raise ReviewError(f"AdmissionReview: {error}") from error
 
 
-def _no_constant(text: str) -> object:
-    raise ValueError(f"{text} is no JSON number")
+def _reject_constant(text: str) -> object:
+    raise ValueError(f"{text} is not a valid JSON number")
 
 
-def _request(request: Field, version: str) -> AdmissionRequest:
+def _decode_request(request: Field, version: str) -> AdmissionRequest:
     uid = request.get("uid")
     if not (uid_text := uid.text(_MAX_NAME)):
         raise uid.error("required")
@@ -107,13 +108,13 @@ def _request(request: Field, version: str) -> AdmissionRequest:
         namespace=request.get("namespace").text(_MAX_NAME),
         name=request.get("name").text(_MAX_NAME),
         dry_run=bool(request.get("dryRun").boolean()),
-        old=_object(request.get("oldObject")),
-        new=_object(request.get("object")),
+        old=_optional_object(request.get("oldObject")),
+        new=_optional_object(request.get("object")),
         version=version,
     )
 
 
-def _object(field: Field) -> Mapping[str, object] | None:
+def _optional_object(field: Field) -> Mapping[str, object] | None:
     if not field.present:
         return None
     if not isinstance(field.value, dict):
@@ -122,38 +123,43 @@ def _object(field: Field) -> Mapping[str, object] | None:
 
 
 def reviewed_pods(request: AdmissionRequest) -> tuple[Pod, Pod]:
-    """The pod before and after. Raises ReviewedPodError: one is absent or cannot be read, or they are two different pods."""
+    """Return the pod before and after the update.
+
+    Raises ReviewedPodError if either is missing or invalid, or if they are different pods.
+    """
     if request.old is None or request.new is None:
-        raise ReviewedPodError("the review lacks object or oldObject")
+        raise ReviewedPodError("the review is missing object or oldObject")
     try:
         old = decode_pod(request.old)
-        new = decode_pod(request.new, (request.old, old))  # a resize leaves the status alone
+        new = decode_pod(request.new, (request.old, old))  # a resize does not change the status
     except AgentError as error:
         raise ReviewedPodError(str(error), hint=error.hint) from error
     if (old.namespace, old.name, old.uid) != (new.namespace, new.name, new.uid):
-        raise ReviewedPodError(f"object and oldObject are two pods: {new.namespaced_name} and {old.namespaced_name}")
-    if why := _missing(request, old, new):
-        raise ReviewedPodError(f"the review is not complete: {why}")
+        raise ReviewedPodError(
+            f"object and oldObject are different pods: {new.namespaced_name} and {old.namespaced_name}"
+        )
+    if why := _incomplete_reason(request, old, new):
+        raise ReviewedPodError(f"incomplete review: {why}")
     return old, new
 
 
-def _missing(request: AdmissionRequest, old: Pod, new: Pod) -> str:
-    """What shows that this is not all of two pods, of which a resize changes the sizes alone; "" where nothing does."""
+def _incomplete_reason(request: AdmissionRequest, old: Pod, new: Pod) -> str:
+    """Return why the review is not a complete pod resize, or "" if it is one."""
     for name, document in (("oldObject", request.old), ("object", request.new)):
         version = (document or {}).get("apiVersion", _POD_VERSION)
         if version != _POD_VERSION:
-            return f"{name} is a Pod of {str(version)[:80]!r}, only {_POD_VERSION} is read"
+            return f"{name} has apiVersion {str(version)[:80]!r}; only {_POD_VERSION} is supported"
     if not old.containers:
         return "oldObject has no containers"
     if [(each.name, each.kind) for each in old.containers] != [(each.name, each.kind) for each in new.containers]:
-        return "object and oldObject have other containers"
+        return "object and oldObject have different containers"
     if old.scheduler_name != new.scheduler_name:
-        return "object and oldObject have other schedulers"
+        return "object and oldObject have different schedulers"
     return ""
 
 
 def encode_answer(uid: str, answer: AdmissionAnswer, version: str = API_VERSION) -> bytes:
-    """The AdmissionReview that answers the request `uid`."""
+    """Encode the AdmissionReview response to the request with this `uid`."""
     response: dict[str, object] = {"uid": uid, "allowed": answer.allowed}
     if not answer.allowed:
         response["status"] = {
@@ -164,12 +170,12 @@ def encode_answer(uid: str, answer: AdmissionAnswer, version: str = API_VERSION)
             **({"details": {"retryAfterSeconds": answer.retry_seconds}} if answer.retry_seconds else {}),
         }
     if answer.warnings:
-        response["warnings"] = [_warning(each) for each in answer.warnings]
+        response["warnings"] = [_truncate_warning(each) for each in answer.warnings]
     if answer.audit:
         response["auditAnnotations"] = dict(answer.audit)
     review = {"apiVersion": version, "kind": _KIND, "response": response}
     return json.dumps(review, separators=(",", ":")).encode()
 
 
-def _warning(text: str) -> str:
+def _truncate_warning(text: str) -> str:
     return text if len(text) <= MAX_WARNING else text[: MAX_WARNING - 2] + " …"

@@ -1,4 +1,4 @@
-"""The owner of every CPU, for the picture of the machine: reserved, shared, one container, or the shared pool of one pod."""
+"""Maps each CPU to its owner for the topology diagram: reserved, shared pool, a container, or a pod shared pool."""
 
 from __future__ import annotations
 
@@ -13,13 +13,16 @@ from agent.policy.admission.placements import placements
 from agent.policy.managers import Managers
 
 RESERVED = CPUOwner("reserved for the system", "reserved")
-SHARED = CPUOwner("shared by all containers without CPUs of their own", "shared")
-ISOLATED = CPUOwner("isolated: free, and only for exclusive use", "reserved")
+SHARED = CPUOwner("shared pool", "shared")
+ISOLATED = CPUOwner("isolated: free, for exclusive allocation only", "reserved")
 
 
 def pod_colours(state: State) -> Mapping[str, str]:
-    """UID -> class owner-N of every pod that holds CPUs, of which 32 look different. A pod keeps its hue as well as others allow:
-    it goes by its UID. Where all hues are taken the next edge begins, with all of them free again."""
+    """Return the CSS class `owner-N` by UID for every pod with exclusive CPUs. There are 32 distinct styles.
+
+    The hue is derived from the UID, so a pod keeps it unless another pod has taken it. Once all hues are in use, they
+    are reused with the next border style.
+    """
     colours: dict[str, str] = {}
     free: list[int] = []
     for uid in state.pods:
@@ -34,7 +37,7 @@ def pod_colours(state: State) -> Mapping[str, str]:
 
 
 def cpu_owners(state: State, managers: Managers) -> Mapping[int, CPUOwner]:
-    """CPU -> who has it; a CPU of a running init container that an app container takes over is the app container's."""
+    """Return the owner of each CPU. An init container's CPU that an app container reuses belongs to the app container."""
     reserved = managers.cpu.reserved if managers.cpu is not None else state.policy.reserved_cpus
     owners = dict.fromkeys(managers.isolated, ISOLATED) | dict.fromkeys(state.grants.cpu.default, SHARED)
     owners |= dict.fromkeys(reserved, RESERVED)
@@ -44,12 +47,11 @@ def cpu_owners(state: State, managers: Managers) -> Mapping[int, CPUOwner]:
         name = pod.namespaced_name
         own: dict[int, CPUOwner] = {}
         if pod_cpus := state.grants.cpu.pod_entries.get(uid, CPUSet()):
-            own = dict.fromkeys(
-                pod_cpus, CPUOwner(f"{name}: shared by containers of this pod only", colour, pooled=True)
-            )
+            own = dict.fromkeys(pod_cpus, CPUOwner(f"{name}: pod shared pool", colour, pooled=True))
         init = {container.name for container in pod.containers if container.kind is ContainerKind.INIT}
         placed = [each for each in placements(state.grants, pod, managers.gates) if each.assigned is not None]
-        for each in sorted(placed, key=lambda each: each.container not in init):  # init first, so that apps win
+        # init containers first, so that app containers overwrite them
+        for each in sorted(placed, key=lambda each: each.container not in init):
             if each.isolation is Isolation.CONTAINER:
                 own |= dict.fromkeys(each.cpus, CPUOwner(f"{name}: exclusive, container {each.container}", colour))
         owners |= own

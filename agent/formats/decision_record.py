@@ -1,8 +1,9 @@
-"""Decisions of the daemon as `pinfold replay` reads them: records of the kinds `topology` and `admission`.
+"""Encodes the daemon's decisions as `topology` and `admission` records for `pinfold replay`.
 
-A record holds what the agent decided in one turn of its loop. The first one of a file has the whole state before it
-(`before`); each later one follows the one above it (`follows`), so that a record grows with the decision and not with the
-node. Of a pod only names, kinds, resources, the QoS class and requests for isolated CPUs are kept: nothing else decides.
+A record contains the decisions of one iteration of the reconcile loop. The first record of a file includes the full
+preceding state (`before`). Each later one refers to the previous record (`follows`), so its size depends on the
+decision and not on the node. Only the pod fields that affect a decision are recorded: names, container kinds,
+resources, the QoS class and requests for isolated CPUs.
 """
 
 from __future__ import annotations
@@ -33,8 +34,8 @@ from agent.policy.reconcile.devices import DEVICES_AWAITED
 from agent.policy.reconcile.observation import Decision, DecisionKind
 from agent.policy.reconcile.steps import DUPLICATE_UID, WAITING
 
-# what changes no grants, or is replayed as an op; after anything else the next record begins anew
-_FOLLOWED = frozenset(
+# Decisions that change no grants or can be replayed as an op. After any other, the next record includes the full state.
+_REPLAYABLE_KINDS = frozenset(
     {
         DecisionKind.ADMITTED,
         DecisionKind.REFUSED,
@@ -45,49 +46,51 @@ _FOLLOWED = frozenset(
         DecisionKind.UNPLACED,
     }
 )
-_JUDGED = frozenset({DecisionKind.ADMITTED, DecisionKind.REFUSED, DecisionKind.PLACED, DecisionKind.UNPLACED})
-# refusals that come from outside a decision's input
-_OUTSIDE = frozenset({HUGEPAGES_IN_USE, PAUSED, DUPLICATE_UID, WAITING})
+_ADMISSION_KINDS = frozenset({DecisionKind.ADMITTED, DecisionKind.REFUSED, DecisionKind.PLACED, DecisionKind.UNPLACED})
+# rejections whose cause is not part of the recorded input
+_EXTERNAL_REASONS = frozenset({HUGEPAGES_IN_USE, PAUSED, DUPLICATE_UID, WAITING})
 
 
 def can_follow(decisions: Sequence[Decision]) -> bool:
-    """Whether a record of these decisions has everything that happened to the pods and their grants."""
+    """Return whether a record of these decisions captures every change to the pods and their grants."""
     return all(
-        each.event in _FOLLOWED
+        each.event in _REPLAYABLE_KINDS
         and each.reason != DEVICES_AWAITED
-        and not (each.event is DecisionKind.UNPLACED and each.reason in _OUTSIDE)
+        and not (each.event is DecisionKind.UNPLACED and each.reason in _EXTERNAL_REASONS)
         for each in decisions
     )
 
 
 def replay_differences(one: State, other: State) -> set[str]:
-    """Return the UIDs of the pods that a record shows differently in the two states. A pod's phase is not shown."""
+    """Return the UIDs of the pods whose recorded fields differ between the two states. The phase is not recorded."""
 
-    def shown(state: State, uid: str) -> object:
+    def recorded_fields(state: State, uid: str) -> object:
         record = state.pods.get(uid)
         return record and charged(record).as_asked, [held.get(uid) for held in state.grants.by_pod]
 
     pairs = zip((one.pods, *one.grants.by_pod), (other.pods, *other.grants.by_pod), strict=True)
     changed = {uid for pair in pairs for uid in changed_keys(*pair)}
-    return {uid for uid in changed if shown(one, uid) != shown(other, uid)}
+    return {uid for uid in changed if recorded_fields(one, uid) != recorded_fields(other, uid)}
 
 
 def is_complete(before: State, after: State, decisions: Sequence[Decision]) -> bool:
-    """Whether these decisions account for every pod that differs between the two states."""
-    replayed = {each.pod.uid for each in decisions if each.event in _JUDGED or each.event is DecisionKind.RELEASED}
+    """Return whether these decisions account for every pod that differs between the two states."""
+    replayed = {
+        each.pod.uid for each in decisions if each.event in _ADMISSION_KINDS or each.event is DecisionKind.RELEASED
+    }
     return replay_differences(before, after) <= replayed
 
 
 class SnapshotEncoder:
-    """Encodes records that begin with a whole state, reusing the text of pods that are unchanged since the previous one."""
+    """An encoder for records that include a full state. It caches the JSON text of unchanged pods."""
 
     def __init__(self) -> None:
         self._grants = GrantsEncoder()
         self._pods: Derived[str, str] = Derived()
 
     def encode(self, record: Mapping[str, Any], before: State) -> str:
-        """Encode a record that follows another one, with `before` in place of that reference."""
-        pods = self._pods.update(lambda uid: compact(_pod(charged(before.pods[uid]))), before.pods)
+        """Encode a record, replacing its `follows` reference with the full state `before`."""
+        pods = self._pods.update(lambda uid: compact(_encode_recorded_pod(charged(before.pods[uid]))), before.pods)
         state = {
             "grants": encode_object(self._grants.encode(before.grants)),
             "pods": JSONText(f"[{','.join(pods.values())}]"),
@@ -97,7 +100,7 @@ class SnapshotEncoder:
 
 
 def topology_record(machine: Machine) -> dict[str, Any]:
-    """The machine; its id is a digest of what it is."""
+    """Return the `topology` record of a machine. Its ID is a digest of the content."""
     content = {
         "cpus": [
             {"id": cpu.id, "core": cpu.core, "socket": cpu.socket, "numa": cpu.numa, "uncore": cpu.uncore}
@@ -119,9 +122,10 @@ def decision_record(
     after: State,
     decisions: Sequence[Decision],
 ) -> dict[str, Any] | None:
-    """The decisions of one turn as a record of kind `admission`; None where none of them can be replayed.
+    """Return the decisions of one loop iteration as an `admission` record, or None if none can be replayed.
 
-    before: the state, or the id of the record that this one follows. after: the state in force since.
+    before: the preceding state, or the ID of the previous record.
+    after: the state after the decisions.
     """
     ops: list[dict[str, Any]] = []
     outcomes: list[dict[str, Any]] = []
@@ -129,24 +133,34 @@ def decision_record(
         if decision.event is DecisionKind.RELEASED:
             ops.append({"op": "remove", "uid": decision.pod.uid})
             outcomes.append({})
-        elif decision.event in _JUDGED and decision.reason not in _OUTSIDE:
-            ops.append(_admit(decision, after))
-            outcomes.append(_outcome(decision, after.grants))
+        elif decision.event in _ADMISSION_KINDS and decision.reason not in _EXTERNAL_REASONS:
+            ops.append(_admit_op(decision, after))
+            outcomes.append(_encode_outcome(decision, after.grants))
     if not ops:
         return None
-    start: dict[str, Any] = {"follows": before} if isinstance(before, str) else {"before": _state(before)}
+    start: dict[str, Any] = {"follows": before} if isinstance(before, str) else {"before": _encode_state(before)}
     return {
         "kind": "admission",
         "id": ident,
-        "input": {"topology": machine, "config": encode_config(config), "node": _node(node), **start, "ops": ops},
+        "input": {
+            "topology": machine,
+            "config": encode_config(config),
+            "node": _encode_capacity(node),
+            **start,
+            "ops": ops,
+        },
         "want": {"init": {}, "ops": outcomes},
     }
 
 
-def _admit(decision: Decision, after: State) -> dict[str, Any]:
-    """The op. second: a kubelet has admitted the pod. placed: it is here already, unplaced. devices: where some are known."""
+def _admit_op(decision: Decision, after: State) -> dict[str, Any]:
+    """Return the `admit` op for a decision.
+
+    It has `second` if a kubelet has already admitted the pod, `placed` if the pod was already running unplaced, and
+    `devices` if any are known.
+    """
     record = after.pods.get(decision.pod.uid)
-    op: dict[str, Any] = {"op": "admit", "pod": _pod(decision.pod)}
+    op: dict[str, Any] = {"op": "admit", "pod": _encode_recorded_pod(decision.pod)}
     op["second"] = record is not None and admitted_by_kubelet(record.source)
     if decision.event in (DecisionKind.PLACED, DecisionKind.UNPLACED):
         op["placed"] = True
@@ -156,7 +170,7 @@ def _admit(decision: Decision, after: State) -> dict[str, Any]:
 
 
 def encode_config(config: ManagerConfig) -> dict[str, Any]:
-    """`input.config`, as `agent.replay.node` reads it."""
+    """Encode the `input.config` of a record, which `agent.replay.node` decodes."""
     return {
         "cpu_policy": config.cpu_policy,
         "cpu_options": dict(config.cpu_options),
@@ -175,21 +189,24 @@ def encode_config(config: ManagerConfig) -> dict[str, Any]:
     }
 
 
-def _node(node: NodeCapacity) -> dict[str, Any]:
+def _encode_capacity(node: NodeCapacity) -> dict[str, Any]:
     return {"capacity": encode_resources(node.capacity), "allocatable": encode_resources(node.allocatable)}
 
 
-def _state(state: State) -> dict[str, Any]:
-    return {"grants": encode_grants(state.grants), "pods": [_pod(charged(record)) for record in state.pods.values()]}
+def _encode_state(state: State) -> dict[str, Any]:
+    return {
+        "grants": encode_grants(state.grants),
+        "pods": [_encode_recorded_pod(charged(record)) for record in state.pods.values()],
+    }
 
 
-def _pod(pod: Pod) -> dict[str, object]:
+def _encode_recorded_pod(pod: Pod) -> dict[str, object]:
     return encode_pod(pod.as_asked)
 
 
-def _outcome(decision: Decision, grants: Grants) -> dict[str, Any]:
+def _encode_outcome(decision: Decision, grants: Grants) -> dict[str, Any]:
     if decision.event in (DecisionKind.REFUSED, DecisionKind.UNPLACED):
-        # a record has the sizes that pods are charged for, but not the resizes behind them
+        # A record has the pods' effective requests but not their pending resizes, so drop that part of the message.
         message = decision.message.partition(HELD_BY)[0] if decision.reason.startswith("OutOf") else decision.message
         return {"admitted": False, "reason": decision.reason, "message": message}
     uid = decision.pod.uid
@@ -212,36 +229,39 @@ def _outcome(decision: Decision, grants: Grants) -> dict[str, Any]:
 
 
 def encode_devices(devices: PodDevices) -> dict[str, Any]:
-    """The NUMA nodes of a pod's devices: `{"containers": {NAME: {RESOURCE: [[NODE, ...], ...]}}, "allocatable": ...}`.
+    """Encode the NUMA nodes of a pod's devices.
 
-    A device without NUMA nodes is `[]`.
+    The form is `{"containers": {NAME: {RESOURCE: [[NODE, ...], ...]}}, "allocatable": ...}`. A device without NUMA
+    affinity is `[]`.
     """
     return {
-        "containers": {name: _encode(held) for name, held in devices.containers.items()},
-        "allocatable": _encode(devices.allocatable),
+        "containers": {name: _encode_device_nodes(held) for name, held in devices.containers.items()},
+        "allocatable": _encode_device_nodes(devices.allocatable),
     }
 
 
 def decode_devices(value: object, path: str) -> PodDevices:
-    """The reverse. Raises FieldError."""
+    """Decode the output of `encode_devices`. Raises FieldError if it is invalid."""
     devices = Field(value, path)
-    return PodDevices(devices["containers"].mapping(_decode), devices["allocatable"].mapping(_masks))
+    return PodDevices(
+        devices["containers"].mapping(_decode_device_nodes), devices["allocatable"].mapping(_decode_node_masks)
+    )
 
 
-def _encode(devices: DeviceNodes) -> dict[str, list[list[int]]]:
+def _encode_device_nodes(devices: DeviceNodes) -> dict[str, list[list[int]]]:
     return {resource: [list(node_ids(mask)) for mask in masks] for resource, masks in devices.items()}
 
 
-def _decode(value: object, path: str) -> Mapping[str, tuple[NodeMask, ...]]:
-    return mapping(value, path, _masks)
+def _decode_device_nodes(value: object, path: str) -> Mapping[str, tuple[NodeMask, ...]]:
+    return mapping(value, path, _decode_node_masks)
 
 
-def _masks(value: object, path: str) -> tuple[NodeMask, ...]:
-    return tuple(map(_nodes, Field(value, path).elements()))
+def _decode_node_masks(value: object, path: str) -> tuple[NodeMask, ...]:
+    return tuple(map(_decode_node_mask, Field(value, path).elements()))
 
 
-def _nodes(device: Field) -> NodeMask:
+def _decode_node_mask(device: Field) -> NodeMask:
     nodes = [each.count() for each in device.elements()]
     if max(nodes, default=0) >= MAX_NODES:
-        raise device.error(f"a NUMA node above {MAX_NODES - 1}")
+        raise device.error(f"NUMA node IDs must not exceed {MAX_NODES - 1}")
     return node_mask(nodes)

@@ -1,4 +1,7 @@
-"""`pinfold explain`: whether a pod fits and why, as text and as JSON, offline and from the running agent alike."""
+"""Builds the output of `pinfold explain`, as text and JSON: whether a pod is admitted, and why.
+
+The offline command and the running agent both use it.
+"""
 
 from __future__ import annotations
 
@@ -42,23 +45,23 @@ from agent.policy.topologymanager.hints import CapacityHints, Hint, ResourceHint
 from agent.policy.topologymanager.options import TopologyScope
 from agent.policy.topologymanager.providers import enumerate_hints
 
-_LISTED_NODES = 4  # with more, the hints are described instead of listed
-_LISTED_PLACES = 6
+_LISTED_NODES = 4  # with more NUMA nodes, hints are summarized instead of listed
+_LISTED_HINTS = 6
 _UNLIMITED = Quantity.of(2**62)
 
 
 @dataclass(frozen=True, slots=True)
 class Explanation:
-    """One pod: whether it fits, and why."""
+    """The admission result for one pod, with its explanation."""
 
     pod: Pod
     verdict: AdmissionResult
-    text: str  # lines for people
-    encoded: Mapping[str, Any]  # the same as JSON
-    record: PodRecord | None = None  # of the pod afterwards; None keeps the one that it has
+    text: str  # human-readable lines
+    encoded: Mapping[str, Any]  # the output of `-o json`
+    record: PodRecord | None = None  # the pod's new record; None keeps its current one
 
     def after(self, state: State) -> State:
-        """The state as if the pod had come, for the pods after it: nothing is saved."""
+        """Return the state with this pod admitted, for explaining the next pod. Nothing is saved."""
         if not self.verdict.admitted:
             return state
         record = self.record or state.pods.get(self.pod.uid, PodRecord(self.pod))
@@ -77,14 +80,18 @@ def explain(
     is_paused: bool = False,
     enforcement: Iterable[str] = (),
 ) -> Explanation:
-    """Judge `pod` on the node as it is, and say why. A pod that is here already is shown as it runs.
+    """Run admission for `pod` on the current node state and explain the result.
 
-    devices: what is known of those that pods have. hugepages: what is really free; None if the configuration ignores them.
-    is_paused: the agent gives nothing exclusive now. enforcement: notes for a pod that is here (`Verification.notes`).
+    A pod that is already admitted is shown with its current allocation.
+
+    devices: the known devices of the node's pods.
+    hugepages: the hugepages that are actually free; None if the configuration ignores them.
+    is_paused: the agent is paused and makes no new exclusive allocations.
+    enforcement: notes for a pod that is already admitted (`Verification.notes`).
     """
-    here = _running(state, pod)
+    here = _find_running(state, pod)
     if here is not None and (same_sizes(pod, here.pod) or same_sizes(pod, here.resize.desired or here.pod)):
-        return _explain_here(managers, capacity, state, here, devices, enforcement)
+        return _explain_admitted(managers, capacity, state, here, devices, enforcement)
     node = _Node(managers, capacity, state, hugepages, is_paused)
     return _explain_new(node, DesiredPod(pod, findings=tuple(findings)), here, devices=devices)
 
@@ -98,10 +105,10 @@ def explain_each(
     *,
     is_paused: bool = False,
 ) -> Iterator[Explanation]:
-    """Decide on pods one after the other, each as if those before it that fit had come.
+    """Explain pods in order, counting each admitted pod against the ones after it.
 
-    The manifest of a running pod is checked as the agent would apply it: as a resize, or as a replacement. Of a workload one
-    pod is checked. Helm hooks and idle workloads leave their room to the pods after them.
+    The manifest of a running pod is checked as the agent would apply it: as a resize or as a replacement. For a
+    workload, one pod is checked. Helm hooks and idle workloads are not counted against later pods.
     """
     for each in pods:
         node = _Node(managers, capacity, state, hugepages, is_paused)
@@ -110,7 +117,7 @@ def explain_each(
         elif isinstance(each, DesiredPod) or each.is_named_pod:
             explanation = _explain_manifest(node, each if isinstance(each, DesiredPod) else each.desired)
         else:
-            explanation = _explain_new(_without_devices(node, each.desired.pod), each.desired, template=each)
+            explanation = _explain_new(_with_unlimited_devices(node, each.desired.pod), each.desired, template=each)
         yield explanation
         if not (isinstance(each, PodTemplate) and (each.hook or each.idle)):
             state = explanation.after(state)
@@ -128,12 +135,12 @@ class _Node:
     unchecked_devices: tuple[str, ...] = ()
 
 
-def _running(state: State, pod: Pod) -> PodRecord | None:
+def _find_running(state: State, pod: Pod) -> PodRecord | None:
     return next((each for each in state.pods.values() if each.pod.namespaced_name == pod.namespaced_name), None)
 
 
-def _without_devices(node: _Node, pod: Pod) -> _Node:
-    """Return the node with enough of the pod's extended resources, since only the kubelet knows what it has."""
+def _with_unlimited_devices(node: _Node, pod: Pod) -> _Node:
+    """Return the node with an unlimited amount of the pod's extended resources, which only the kubelet can check."""
     allocatable = node.capacity.allocatable
     requests = pod_requests(pod, SizingOptions())
     devices = sorted(name for name, amount in requests.items() if "/" in name and amount and name not in allocatable)
@@ -142,18 +149,20 @@ def _without_devices(node: _Node, pod: Pod) -> _Node:
 
 
 def _explain_manifest(node: _Node, wanted: DesiredPod) -> Explanation:
-    """Explain a Pod of a file, which may be an edit of a running pod."""
-    here = _running(node.state, wanted.pod)
+    """Explain a Pod from a file, which may be an edit of a running pod."""
+    here = _find_running(node.state, wanted.pod)
     if here is None or not is_resize(here, wanted):
-        return _explain_new(_without_devices(node, wanted.pod) if node.capacity.has_kubelet else node, wanted, here)
+        return _explain_new(
+            _with_unlimited_devices(node, wanted.pod) if node.capacity.has_kubelet else node, wanted, here
+        )
     notes = _finding_notes(wanted.findings)
     if same_sizes(here.pod, wanted.pod):
-        return _explain_here(node.managers, node.capacity, node.state, here, NO_DEVICES, notes)
+        return _explain_admitted(node.managers, node.capacity, node.state, here, NO_DEVICES, notes)
     managers = node.managers
     preview = preview_resize(managers, node.capacity, node.state, here, wanted.pod, is_paused=node.is_paused)
     accepted, record = preview.outcome is ResizeOutcome.ACCEPTED, preview.state.pods[here.pod.uid]
     pod, grants = record.resize.desired or record.pod, preview.state.grants
-    rule = "a pod of this name runs here, so the edit is an in-place resize"
+    rule = "a pod with this name is running, so the edit is an in-place resize"
     verdict = AdmissionResult(True, grants, exclusive_requests(pod, managers.gates), rule=rule)
     derivation = _derive(managers, None, node.state, pod, verdict, None, None, PodAmounts())
     derivation = replace(
@@ -165,7 +174,9 @@ def _explain_manifest(node: _Node, wanted: DesiredPod) -> Explanation:
         shared=why_shared(record.pod, managers, (record, grants)) if accepted else {},
     )
     verdict = replace(verdict, admitted=accepted, reason=preview.reason, message=preview.message, hint=preview.hint)
-    found = _explanation(managers, verdict, derivation, [*notes, *_notes(managers, pod)], resize=preview.outcome)
+    found = _build_explanation(
+        managers, verdict, derivation, [*notes, *_pod_notes(managers, pod)], resize=preview.outcome
+    )
     return replace(found, record=record)
 
 
@@ -177,21 +188,24 @@ def _explain_new(
     devices: NodeDevices = NO_DEVICES,
     template: PodTemplate | None = None,
 ) -> Explanation:
-    """Explain the admission of a pod. replaced: the running pod that it takes the place of."""
+    """Explain the admission of a new pod.
+
+    replaced: the running pod that the new one replaces.
+    """
     managers, capacity, state, hugepages, pod = node.managers, node.capacity, node.state, node.hugepages, wanted.pod
     notes = [] if template is None else [*_template_notes(template)]
     if replaced is not None:
         uid = replaced.pod.uid
         state = replace(state, grants=remove(managers, state.grants, uid), pods=without(state.pods, uid))
         pod = replace(pod, uid=uid)
-        notes.append("a pod of this name runs here: it would be recreated, and this is the result for the new one")
+        notes.append("a pod with this name is running and would be recreated; this is the result for the new pod")
     if not pod.uid or template is not None:
         pod = replace(pod, uid=f"explained-{len(state.pods)}-{pod.namespace}-{pod.name}")
     held_devices, amounts = devices.of(pod.uid), PodAmounts()
     verdict = admit_pod(managers, capacity, state, pod, hugepages, held_devices, amounts)
     verdict = advised(managers, capacity, state, pod, verdict, held_devices, amounts)
     if node.is_paused:
-        verdict = _while_paused(verdict, pod)
+        verdict = _reject_if_exclusive(verdict, pod)
     derivation = _derive(
         managers, capacity, state, pod, verdict, hugepages, held_devices, amounts, is_paused=node.is_paused
     )
@@ -200,22 +214,23 @@ def _explain_new(
         verdict = AdmissionResult(False, node.state.grants, verdict.claims, INVALID_POD, mistakes)
         derivation = replace(derivation, admitted=False, reason=INVALID_POD, message=mistakes, rule=rule, merges=())
     notes += _finding_notes(wanted.findings)
-    notes += _notes(managers, pod, template)
+    notes += _pod_notes(managers, pod, template)
     if node.unchecked_devices:
         notes.append(
             f"{', '.join(node.unchecked_devices)} is not checked: only a kubelet assigns devices, "
-            "and their NUMA nodes can change which CPUs the pod gets"
+            "and their NUMA nodes can change which CPUs the pod is allocated"
         )
     if hugepages is not None and verdict.admitted and hugepages.rule is FreeHugepagesRule.WARN:
         notes += [f"too few free hugepages, {each}" for each in missing_hugepages(verdict.grants, pod, hugepages.free)]
-    found = _explanation(managers, verdict, derivation, notes, template)
-    named = pod if template is None else replace(pod, name=f"{template.kind.lower()}/{pod.name}")  # no Pod's name
+    found = _build_explanation(managers, verdict, derivation, notes, template)
+    # cannot clash with a Pod's name
+    named = pod if template is None else replace(pod, name=f"{template.kind.lower()}/{pod.name}")
     return replace(found, record=PodRecord(named, fingerprint=wanted.fingerprint))
 
 
 def _template_notes(template: PodTemplate) -> Iterator[str]:
     if template.idle:
-        yield f"{template.idle}, so it creates no pod now; this is the result for its first one"
+        yield f"{template.idle}, so it creates no pods now; this is the result for its first pod"
     elif (template.replicas or 0) > 1:
         yield f"this is one of its {template.replicas} pods; `kubectl pinfold fit` checks all of them in a cluster"
     if template.hook:
@@ -226,11 +241,11 @@ def _finding_notes(findings: Iterable[LintFinding]) -> list[str]:
     return [f"{each}: {each.advice}" for each in findings]
 
 
-def _while_paused(verdict: AdmissionResult, pod: Pod) -> AdmissionResult:
+def _reject_if_exclusive(verdict: AdmissionResult, pod: Pod) -> AdmissionResult:
     return paused(verdict) if verdict.admitted and holds(verdict.grants, pod.uid) else verdict
 
 
-def _explain_here(
+def _explain_admitted(
     managers: Managers,
     capacity: NodeCapacity,
     state: State,
@@ -238,11 +253,11 @@ def _explain_here(
     devices: NodeDevices,
     enforcement: Iterable[str],
 ) -> Explanation:
-    """A pod that is here has been admitted. Of an unplaced one the CPUs and the memory that it lacks are explained."""
+    """Explain a pod that is already admitted. For an unplaced pod, explain why its CPUs or memory do not fit."""
     pod, mark = record.pod, record.unplaced
-    rule = "the pod is here: it keeps what it holds, and its admission is not judged again"
+    rule = "already admitted; its allocation is unchanged"
     if managers.cpu is None:
-        rule = "cpuManagerPolicy none: no container gets CPUs of its own"
+        rule = "cpuManagerPolicy none: no container is allocated exclusive CPUs"
     verdict = AdmissionResult(True, state.grants, exclusive_requests(pod, managers.gates), rule=rule)
     why = verdict
     node = None if admitted_by_kubelet(record.source) else capacity
@@ -253,7 +268,9 @@ def _explain_here(
     if mark is not None:
         verdict = replace(verdict, reason=mark.reason, message=mark.message)
         derivation = replace(derivation, admitted=True, reason=mark.reason, message=mark.message, hint="")
-    return _explanation(managers, verdict, derivation, [*enforcement, *_resize_notes(record), *_notes(managers, pod)])
+    return _build_explanation(
+        managers, verdict, derivation, [*enforcement, *_resize_notes(record), *_pod_notes(managers, pod)]
+    )
 
 
 def _resize_notes(record: PodRecord) -> Iterator[str]:
@@ -277,19 +294,19 @@ def _derive(
 ) -> Derivation:
     owners = {uid: record.pod.namespaced_name for uid, record in state.pods.items()}
 
-    def try_with(grants: Grants, changed: Pod) -> AdmissionResult:
-        """A pod that holds nothing in these grants and did before has been taken away to try: node fit must not count it."""
+    def try_admission(grants: Grants, changed: Pod) -> AdmissionResult:
+        """Run admission on trial grants. Pods whose grants were removed for the trial are not counted for node fit."""
         here = {uid: record for uid, record in state.pods.items() if holds(grants, uid) or not holds(state.grants, uid)}
         here_now = replace(state, grants=grants, pods=here)
         found = admit_pod(managers, capacity, here_now, changed, hugepages, devices, amounts)
-        return _while_paused(found, changed) if is_paused else found
+        return _reject_if_exclusive(found, changed) if is_paused else found
 
     return derive(
-        managers, state.grants, pod, verdict, owners, try_with, state.pods.values(), hugepages, is_paused=is_paused
+        managers, state.grants, pod, verdict, owners, try_admission, state.pods.values(), hugepages, is_paused=is_paused
     )
 
 
-def _notes(managers: Managers, pod: Pod, template: PodTemplate | None = None) -> list[str]:
+def _pod_notes(managers: Managers, pod: Pod, template: PodTemplate | None = None) -> list[str]:
     asked = exclusive_requests(pod, managers.gates)
     findings = [
         each for each in lint_pod(pod, managers.gates, managers.effective_scope) if each.rule != NEEDS_POD_SCOPE
@@ -298,19 +315,19 @@ def _notes(managers: Managers, pod: Pod, template: PodTemplate | None = None) ->
     notes += ignored_annotations(pod)
     if asked.pod_level and managers.config.topology_scope == TopologyScope.POD and not managers.aligned:
         notes.append(
-            "topologyManagerScope: pod has no effect with topologyManagerPolicy: none: each container is placed alone"
+            "topologyManagerScope: pod has no effect with topologyManagerPolicy: none: containers are allocated individually"
         )
     manager = managers.cpu
     if manager is not None and managers.effective_scope is TopologyScope.POD:
         loose = [name for name, cpus in asked.cpus.items() if asked.pod_level and not manager.allows(cpus)]
         if loose:
             notes.append(
-                f"{', '.join(loose)} shares a core inside the pod: full-pcpus-only holds for the pod as a whole"
+                f"{', '.join(loose)} shares a core within the pod: full-pcpus-only applies to the pod as a whole"
             )
     return notes
 
 
-def _explanation(
+def _build_explanation(
     managers: Managers,
     verdict: AdmissionResult,
     derivation: Derivation,
@@ -339,13 +356,17 @@ def _explanation(
 def _render(
     derivation: Derivation, grants: Grants, gates: FeatureGates, kind: str = "Pod", outcome: str = ""
 ) -> Iterator[str]:
-    """Lines for people. grants: those after the verdict. outcome: replaces "admitted" or "refused"."""
-    pod, outcome = derivation.pod, outcome or ("admitted" if derivation.admitted else "refused")
+    """Yield the lines of the text output.
+
+    grants: the grants after the decision.
+    outcome: shown instead of "admitted" or "rejected".
+    """
+    pod, outcome = derivation.pod, outcome or ("admitted" if derivation.admitted else "rejected")
     yield f"{kind.lower()} {pod.namespaced_name}  {derivation.exclusive_requests.qos}, {outcome}"
     if derivation.admitted:
         for placed in placements(grants, pod, gates):
             memory = "".join(
-                f"  {block.type} {_amount(block.type, block.size)} on {aligned_nodes(block.nodes)}"
+                f"  {block.type} {_format_amount(block.type, block.size)} on {aligned_nodes(block.nodes)}"
                 for block in placed.memory
             )
             yield f"  {placed.container}  {cpu_names(placed.cpus)} ({placed.isolation.words}){memory}"
@@ -356,28 +377,25 @@ def _render(
         yield f"  {derivation.reason}: {derivation.message}"
     yield f"  rule: {derivation.rule}"
     for report in derivation.resources:
-        asked = (
-            f"asks for {_amount(report.resource, report.asked)}" if report.asked else "nothing exclusive to allocate"
-        )
-        yield f"  {report.resource}: {asked}"
+        yield f"  {report.resource}: {_describe_request(report.resource, report.asked)}"
         for node in [each for each in report.nodes if each.capacity or each.held] or report.nodes:
-            yield f"    NUMA {node.node}: {_node(report.resource, node)}"
+            yield f"    NUMA {node.node}: {_describe_numa_node(report.resource, node)}"
     for step in derivation.merges:
         best, there = step.merged.best, derivation.cpu_nodes.get(step.container, 0)
         elsewhere = best.affinity is not None and there & ~best.affinity
         note = f"; its CPUs are on {aligned_nodes(there)}" if elsewhere else ""
-        yield f"  alignment of {step.container or 'the pod'}: {_hint(best)}{note}"
-        for said in step.merged.considered:
-            if said.resource:
-                yield f"    {said.resource}: {_said(said.hints)}"
+        yield f"  alignment of {step.container or 'the pod'}: {_describe_hint(best)}{note}"
+        for considered in step.merged.considered:
+            if considered.resource:
+                yield f"    {considered.resource} hints: {_describe_hints(considered.hints)}"
     if not derivation.exact:
-        yield "  the search ran out of its work budget: the answer is safe, but may not be the best one"
+        yield "  the hint search reached its work limit: the result is valid, but may not be optimal"
     if derivation.hint:
         yield f"  hint: {derivation.hint}"
     if derivation.nearest is not None:
         near = derivation.nearest
         who = f"container {near.container}" if near.container else "the pod"
-        fits, asked = _exact(near.resource, near.fits), _exact(near.resource, near.asked)
+        fits, asked = _manifest_amount(near.resource, near.fits), _manifest_amount(near.resource, near.asked)
         yield f"  would fit: {near.resource} {fits} instead of {asked} for {who}"
     if derivation.pods_in_the_way:
         yield f"  would fit without any one of: {', '.join(derivation.pods_in_the_way)}"
@@ -394,7 +412,7 @@ def _sharing_lines(shared: Mapping[str, SharingReason]) -> Iterator[str]:
     for (message, advice), names in containers.items():
         yield f"  no exclusive CPUs for {', '.join(names)}: {message}"
         if advice:
-            yield f"    to change that: {advice}"
+            yield f"    to fix: {advice}"
 
 
 def _encode_sharing(reason: SharingReason, prefix: str) -> dict[str, Any]:
@@ -406,7 +424,10 @@ def _encode_sharing(reason: SharingReason, prefix: str) -> dict[str, Any]:
 
 
 def _encode(derivation: Derivation, grants: Grants, gates: FeatureGates, prefix: str = "") -> dict[str, Any]:
-    """The same as JSON. CPU sets in kernel form, memory in bytes. prefix: the path of the pod's template."""
+    """Return the JSON output, with CPU sets in kernel list format and memory in bytes.
+
+    prefix: the field path of the pod's template in its workload.
+    """
     shared = {name: _encode_sharing(reason, prefix) for name, reason in derivation.shared.items()}
     near = derivation.nearest
     return {
@@ -461,55 +482,70 @@ def _encode_node(node: NUMAReport) -> dict[str, Any]:
     return {"numa": node.node, "capacity": node.capacity, "free": node.free, "held": dict(node.held), **group}
 
 
-def _amount(resource: str, amount: int) -> str:
+def _format_amount(resource: str, amount: int) -> str:
     return in_words("cpu", amount) if resource == "cpu" else format_bytes(amount)
 
 
-def _exact(resource: str, amount: int) -> str:
-    """An amount as a manifest has it."""
+def _manifest_amount(resource: str, amount: int) -> str:
+    """Format an amount as it would be written in a manifest."""
     return str(amount) if resource == "cpu" else print_bytes(amount)
 
 
-def _node(resource: str, node: NUMAReport) -> str:
-    held = ", ".join(f"{owner} {_amount(resource, amount)}" for owner, amount in sorted(node.held.items()))
-    free, capacity = _amount(resource, node.free_in_group or node.free), _amount(resource, node.capacity)
-    group = f", only for memory that spans {aligned_nodes(node.group)}" if node.group else ""
-    return f"{free} free of {node.capacity if resource == 'cpu' else capacity}{group}" + (
-        f"; held by {held}" if held else ""
-    )
+def _describe_request(resource: str, amount: int) -> str:
+    if not amount:
+        return "nothing exclusive to allocate"
+    if resource == "cpu":
+        return f"requests {amount} exclusive CPU{'' if amount == 1 else 's'}"
+    return f"requests {format_bytes(amount)}"
 
 
-def _hint(hint: Hint) -> str:
+def _describe_numa_node(resource: str, node: NUMAReport) -> str:
+    """Describe the free and allocated amounts of one resource on a NUMA node. Reserved amounts are not counted."""
+    free = node.free_in_group or node.free
+    if resource == "cpu":
+        text = f"{free} of {node.capacity} assignable CPU{'' if node.capacity == 1 else 's'} free"
+    else:
+        text = f"{format_bytes(free)} of {format_bytes(node.capacity)} free"
+    if node.group:
+        text += f", only for memory that spans {aligned_nodes(node.group)}"
+    owners = ", ".join(f"{owner} ({_format_amount(resource, amount)})" for owner, amount in sorted(node.held.items()))
+    return f"{text}; allocated to {owners}" if owners else text
+
+
+def _describe_hint(hint: Hint) -> str:
     return f"{aligned_nodes(hint.affinity)}{'' if hint.preferred else ', not preferred'}"
 
 
-def _said(hints: ResourceHints) -> str:
-    """One resource's hints in a phrase: where it could go, and how wide that must be."""
+def _describe_hints(hints: ResourceHints) -> str:
+    """Describe the topology hints of one resource, preferred hints first."""
     if hints is None:
         return "any NUMA node"
     if isinstance(hints, CapacityHints):
         if (hints.nodes | union_of(hints.others)).bit_count() > _LISTED_NODES:
-            return f"{_rule(hints)}{_others(hints)}" if hints.is_open() or hints.others else "nowhere"
+            return (
+                f"{_describe_capacity_hints(hints)}{_describe_extra_hints(hints)}"
+                if hints.is_open() or hints.others
+                else "none"
+            )
         hints = enumerate_hints(hints)
-    if not hints:
-        return "nowhere"
-    preferred = [aligned_nodes(hint.affinity) for hint in hints if hint.preferred]
-    others = [aligned_nodes(hint.affinity) for hint in hints if not hint.preferred]
-    return f"preferred on {_either(preferred)}; possible on {_either(others)}"
+    preferred = [f"{aligned_nodes(hint.affinity)} (preferred)" for hint in hints if hint.preferred]
+    others = [f"{aligned_nodes(hint.affinity)} (not preferred)" for hint in hints if not hint.preferred]
+    return ", ".join(map(_join_hints, filter(None, (preferred, others)))) or "none"
 
 
-def _rule(hints: CapacityHints) -> str:
-    here = f"containing {aligned_nodes(hints.required)}, " if hints.required else ""
-    return f"within {aligned_nodes(hints.nodes)}, {here}preferred on {hints.preferred_size} node(s)"
+def _describe_capacity_hints(hints: CapacityHints) -> str:
+    required = f" including {aligned_nodes(hints.required)}" if hints.required else ""
+    size = f"{hints.preferred_size} node{'' if hints.preferred_size == 1 else 's'}"
+    return f"subsets of {aligned_nodes(hints.nodes)}{required} (preferred size: {size})"
 
 
-def _others(hints: CapacityHints) -> str:
-    return f", or on {_either([aligned_nodes(mask) for mask in hints.others])}" if hints.others else ""
+def _describe_extra_hints(hints: CapacityHints) -> str:
+    return f", {_join_hints([aligned_nodes(mask) for mask in hints.others])}" if hints.others else ""
 
 
-def _either(places: Sequence[str]) -> str:
-    listed = " or ".join(place.removeprefix("NUMA ") for place in places[:_LISTED_PLACES])
-    return f"NUMA {listed}{' or others' if len(places) > _LISTED_PLACES else ''}" if places else "none"
+def _join_hints(hints: Sequence[str]) -> str:
+    omitted = len(hints) - _LISTED_HINTS
+    return ", ".join(hints[:_LISTED_HINTS]) + (f" and {omitted} more" if omitted > 0 else "")
 
 
 def _encode_hint(hint: Hint) -> Mapping[str, Any]:
@@ -518,7 +554,7 @@ def _encode_hint(hint: Hint) -> Mapping[str, Any]:
 
 
 def _encode_hints(hints: ResourceHints) -> Any:
-    """Explicit hints as a list; a family by its rule, since listing it is exponential in the NUMA nodes."""
+    """Encode hints as a list, or `CapacityHints` by their constraints, because listing those takes exponential space."""
     if hints is None:
         return None
     if isinstance(hints, CapacityHints):
@@ -532,5 +568,5 @@ def _encode_hints(hints: ResourceHints) -> Any:
 
 
 def block_objects(blocks: Blocks) -> list[dict[str, Any]]:
-    """Memory blocks as status, explanations and recorded decisions have them: sizes in bytes, NUMA ids as a list."""
+    """Encode memory blocks for the status, explanations and decision records: sizes in bytes, NUMA IDs as a list."""
     return [{"type": block.type, "size": block.size, "numa": list(node_ids(block.nodes))} for block in blocks]

@@ -1,8 +1,8 @@
-"""The one reader of decoded JSON and YAML: a value of the wrong type is an error that names the field by its path.
+"""Typed access to decoded JSON and YAML. A value of the wrong type raises an error that includes the field's path.
 
-`get(name)` follows Kubernetes: an absent field and a null one are the same, and unknown fields are passed over. Files
-of our own are stricter: `[name]` must be there, and `only` refuses unknown fields. Paths are written as Kubernetes
-writes them: spec.containers[0].resources.requests[cpu].
+`get(name)` follows Kubernetes: an absent field equals a null one, and unknown fields are ignored. pinfold's own
+files are stricter: `[name]` requires the field, and `only` rejects unknown fields. Paths use the Kubernetes
+notation: spec.containers[0].resources.requests[cpu].
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from agent.formats.safe_text import visible
 
 T = TypeVar("T")
 
-_KINDS = (
+_TYPE_NAMES = (
     (bool, "a boolean"),
     (str, "a string"),
     (int, "an integer"),
@@ -27,7 +27,11 @@ _KINDS = (
 
 
 class FieldError(BadInputError):
-    """A field of a document is wrong: `path` names it, `why` says what is the matter."""
+    """An invalid field in a document.
+
+    path: the path of the field.
+    why: the reason why it is invalid.
+    """
 
     hint = "correct that field"
 
@@ -37,46 +41,50 @@ class FieldError(BadInputError):
         self.why = why
 
 
-@dataclass(slots=True)  # not frozen: a pod takes a hundred of them, and a frozen one costs three times as much to make
+# not frozen: a pod needs about a hundred instances, and frozen ones take three times as long to create
+@dataclass(slots=True)
 class Field:
-    """A value in a document and the path that leads to it."""
+    """A value in a document, with its field path."""
 
     value: object
     path: str = ""
 
     def error(self, why: str, *, hint: str | None = None) -> FieldError:
-        """An error about this field."""
+        """Return a FieldError for this field."""
         return FieldError(self.path, why, hint=hint)
 
     @property
     def present(self) -> bool:
-        """Whether the document has this field, null not counted."""
+        """Whether the field is set and not null."""
         return self.value is not None
 
     def get(self, key: str) -> Field:
-        """The member `key` of an object. An absent object has only absent members."""
+        """Return the member `key` of an object. All members of an absent object are absent."""
         value = self._object().get(key)
         return Field(value, f"{self.path}.{key}" if self.path else key)
 
     def __getitem__(self, key: str) -> Field:
-        """The member `key`. Raises FieldError where it is absent or null."""
+        """Return the member `key`. Raises FieldError if it is absent or null."""
         member = self.get(key)
         if member.value is None:
             raise member.error("is missing")
         return member
 
     def __contains__(self, key: str) -> bool:
-        """Whether an object has the member `key`, null counted."""
+        """Return whether the object has the member `key`, even if it is null."""
         return key in self._object()
 
     def only(self, known: Set[str]) -> None:
-        """Refuse members beyond these."""
+        """Raise FieldError if the object has a member that is not in `known`."""
         for name in self._object():
             if name not in known:
                 raise self.get(name).error("is not a field of this schema")
 
     def entries(self, limit: int | None = None) -> Iterator[tuple[str, Field]]:
-        """The entries of an object whose keys are data, such as labels; at most `limit`."""
+        """Yield the key and value of each entry in a map, such as labels.
+
+        Raises FieldError if there are more than `limit` entries.
+        """
         members = self._object()
         if limit is not None and len(members) > limit:
             raise self.error(f"has {len(members)} entries, at most {limit} are allowed")
@@ -86,7 +94,10 @@ class Field:
             yield key, Field(value, f"{self.path}[{key[:80]}]")
 
     def elements(self, limit: int | None = None) -> Iterator[Field]:
-        """The elements of a list, an absent one has none; at most `limit`."""
+        """Yield the elements of a list. An absent list has none.
+
+        Raises FieldError if there are more than `limit` elements.
+        """
         if self.value is None:
             return
         if not isinstance(self.value, list | tuple):
@@ -97,7 +108,7 @@ class Field:
             yield Field(value, f"{self.path}[{index}]")
 
     def text(self, limit: int | None = None) -> str:
-        """A string of at most `limit` characters, "" where absent."""
+        """Return the value as a string of at most `limit` characters, or "" if it is absent."""
         if self.value is None:
             return ""
         if not isinstance(self.value, str):
@@ -108,7 +119,7 @@ class Field:
         return self.value
 
     def integer(self) -> int | None:
-        """An integer of at most 32 bits, None where absent."""
+        """Return the value as a 32-bit integer, or None if it is absent."""
         if self.value is None:
             return None
         if isinstance(self.value, bool) or not isinstance(self.value, int):
@@ -118,29 +129,29 @@ class Field:
         return self.value
 
     def count(self, low: int = 0) -> int:
-        """An integer of at least `low`, however large; it must be there."""
+        """Return the value as a required integer of at least `low`, with no upper limit."""
         if isinstance(self.value, bool) or not isinstance(self.value, int) or self.value < low:
             raise self.error(f"must be an integer of {low} or more")
         return self.value
 
     def number(self) -> float:
-        """An integer or a fraction; it must be there."""
+        """Return a required integer or floating-point value as a float."""
         if isinstance(self.value, bool) or not isinstance(self.value, int | float):
             raise self._wrong_type("a number")
         return float(self.value)
 
     def boolean(self) -> bool | None:
-        """A boolean, None where absent."""
+        """Return the value as a boolean, or None if it is absent."""
         if self.value is not None and not isinstance(self.value, bool):
             raise self._wrong_type("a boolean")
         return self.value
 
     def mapping(self, decode: Callable[[object, str], T]) -> dict[str, T]:
-        """An object whose keys are data, each value decoded by a function of (value, path)."""
+        """Return the value as a dict, calling `decode(value, path)` on each entry."""
         return {key: decode(each.value, each.path) for key, each in self.entries()}
 
     def decoded(self, decode: Callable[[object, str], T]) -> T:
-        """The value decoded by a function of (value, path)."""
+        """Return the result of `decode(value, path)` for this field."""
         return decode(self.value, self.path)
 
     def _object(self) -> Mapping[str, object]:
@@ -151,33 +162,33 @@ class Field:
         return self.value
 
     def _wrong_type(self, wanted: str, hint: str | None = None) -> FieldError:
-        found = next((name for kind, name in _KINDS if isinstance(self.value, kind)), type(self.value).__name__)
+        found = next((name for kind, name in _TYPE_NAMES if isinstance(self.value, kind)), type(self.value).__name__)
         return self.error(f"must be {wanted}, not {found if self.present else 'null'}", hint=hint)
 
 
 def text(value: object, path: str) -> str:
-    """A string that must be there. Raises FieldError."""
+    """Return a required string value. Raises FieldError if it is null or has another type."""
     if value is None:
         raise FieldError(path, "must be a string, not null")
     return Field(value, path).text()
 
 
 def integer(value: object, path: str, low: int = 0) -> int:
-    """An integer of at least `low`. Raises FieldError."""
+    """Return a required integer value of at least `low`. Raises FieldError otherwise."""
     return Field(value, path).count(low)
 
 
 def mapping(value: object, path: str, decode: Callable[[object, str], T]) -> dict[str, T]:
-    """An object whose keys are data; it must be there. Raises FieldError."""
+    """Return a required map, calling `decode(value, path)` on each entry. Raises FieldError if it is invalid."""
     if value is None:
         raise FieldError(path, "must be an object, not null")
     return Field(value, path).mapping(decode)
 
 
 def numbered(value: object, path: str, decode: Callable[[object, str], T]) -> dict[int, T]:
-    """An object whose keys are the decimal numbers of NUMA nodes. Raises FieldError."""
+    """Return a map whose keys are decimal NUMA node IDs. Raises FieldError if it is invalid."""
     found = mapping(value, path, decode)
     for key in found:
         if not (key.isascii() and key.isdigit() and len(key) <= 6 and str(int(key)) == key):
-            raise FieldError(f"{path}[{key}]", "the key must be the number of a NUMA node")
+            raise FieldError(f"{path}[{key}]", "the key must be a NUMA node ID")
     return {int(key): item for key, item in found.items()}

@@ -1,4 +1,4 @@
-"""Durations as Go writes them ("1h30m"), which Kubernetes' and KAI-Scheduler's objects have as text."""
+"""Parses Go duration strings ("1h30m"), as used in Kubernetes and KAI-Scheduler objects."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ _DURATION = re.compile(r"([0-9]+(?:\.[0-9]*)?|\.[0-9]+)(ns|us|µs|ms|s|m|h|d|w)"
 
 
 def duration(text: str) -> float | None:
-    """Seconds; None where it is no duration, or a negative one."""
+    """Parse a duration into seconds. Return None if it is invalid or negative."""
     parts = _DURATION.findall(text[:64])
     if text == "0":
         return 0.0

@@ -1,4 +1,4 @@
-"""The heartbeat annotation of a NodeResourceTopology object, which distinguishes a quiet agent from a dead one."""
+"""The heartbeat annotation of a NodeResourceTopology object, which distinguishes an idle agent from a dead one."""
 
 from __future__ import annotations
 
@@ -11,25 +11,25 @@ from agent.formats.fields import Field, FieldError
 from agent.formats.json_text import compact
 
 HEARTBEAT = "pinfold.dev/heartbeat"
-_GRACE_SECONDS = 30  # for retries, and for the difference between two clocks
+_GRACE_SECONDS = 30  # allows for retries and clock skew
 
 
 @dataclass(frozen=True, slots=True)
 class Heartbeat:
-    """The time of the last write."""
+    """The time at which the agent last updated the object."""
 
     unix_seconds: float
-    period_seconds: float  # until the next write, at most
+    period_seconds: float  # the maximum time until the next update
     problems: tuple[str, ...] = ()  # why the other annotations may be outdated, although the agent is running
 
     @property
     def valid_seconds(self) -> float:
-        """The age at which two writes have been missed."""
+        """The age in seconds at which two updates have been missed."""
         return 2 * self.period_seconds + _GRACE_SECONDS
 
 
 def encode_heartbeat(heartbeat: Heartbeat) -> str:
-    """Return the annotation's value."""
+    """Encode the value of the heartbeat annotation."""
     time = datetime.fromtimestamp(heartbeat.unix_seconds, UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
     return compact(
         {"time": time, "periodSeconds": ceil(heartbeat.period_seconds), "problems": list(heartbeat.problems)}
@@ -37,7 +37,7 @@ def encode_heartbeat(heartbeat: Heartbeat) -> str:
 
 
 def decode_heartbeat(text: str) -> Heartbeat:
-    """Read the annotation's value. Raises FieldError."""
+    """Decode the value of the heartbeat annotation. Raises FieldError if it is invalid."""
     try:
         root = Field(json.loads(text))
         time = datetime.fromisoformat(root["time"].text()).timestamp()

@@ -1,4 +1,4 @@
-"""Text that may come from a pod, made safe to stand in HTML and in URLs."""
+"""Escapes untrusted text, such as pod names, for HTML and URLs."""
 
 from __future__ import annotations
 
@@ -10,10 +10,10 @@ _UNRESERVED = frozenset(b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz01
 
 
 def safe(text: str, *, lines: bool = False) -> str:
-    """Text that is safe inside an HTML element or a quoted attribute: everything that means something there is escaped."""
+    """Escape text for use in an HTML element or a quoted attribute."""
     return escape(visible(text, lines=lines), quote=True)
 
 
 def query_value(text: str) -> str:
-    """The text as a value in a URL's query (RFC 3986, unreserved characters stay)."""
+    """Percent-encode text as a URL query value. Unreserved characters (RFC 3986) are not encoded."""
     return "".join(chr(byte) if byte in _UNRESERVED else f"%{byte:02X}" for byte in text.encode(errors="replace"))

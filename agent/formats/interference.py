@@ -1,4 +1,4 @@
-"""Interference as JSON and as text, for `pinfold status`, the status page and `pinfold explain`."""
+"""Formats interference readings as JSON and text for `pinfold status`, the status page and `pinfold explain`."""
 
 from __future__ import annotations
 
@@ -14,7 +14,10 @@ MEASURES = Amounts._fields
 
 
 def encode_reading(container: str, reading: Reading) -> dict[str, Any]:
-    """Encode a reading. Shares are from 0 to 1, or null if unknown; `excess` names the one that makes it `disturbed`."""
+    """Encode an interference reading as JSON.
+
+    Shares range from 0 to 1, or are null if unknown. `excess` names the share that makes the level `disturbed`.
+    """
     shares = {name: None if share is None else round(share, 4) for name, share in reading.shares._asdict().items()}
     return {
         "container": container,
@@ -33,13 +36,13 @@ def percent(share: float | None) -> str:
 
 
 def summary(reading: Mapping[str, Any]) -> str:
-    """Summarize an encoded reading: "quiet", "unknown", or its excess, such as "lost 17%"."""
+    """Summarize an encoded reading: "quiet", "unknown", or the share that exceeds its threshold, such as "lost 17%"."""
     excess = reading["excess"]
     return f"{excess} {percent(reading[excess])}" if excess else str(reading["level"])
 
 
 def describe_owner(reading: Mapping[str, Any]) -> str:
-    """Say whose an encoded reading is, such as "container main on CPUs 2-3"."""
+    """Describe the container or pod that an encoded reading is for, such as "container main on CPUs 2-3"."""
     who = "the whole pod" if reading["container"] == WHOLE_POD else f"container {reading['container']}"
     return f"{who} on {cpu_names(CPUSet.parse(reading['cpus']))}"
 
@@ -54,24 +57,24 @@ def details(reading: Mapping[str, Any]) -> str:
 
 
 def with_readings(status: Mapping[str, Any]) -> Mapping[str, Any]:
-    """Give each pod of a status the field `readings`: its entries of `interference` by container, its own one first."""
+    """Return the status with a `readings` field in each pod: its `interference` entries by container, pod-level first."""
     by_pod: dict[str, dict[str, Mapping[str, Any]]] = {}
-    for each in status.get("interference", ()):  # an agent of an earlier version has none
+    for each in status.get("interference", ()):  # absent in the status of older agents
         by_pod.setdefault(each["uid"], {})[each["container"]] = each
     return {**status, "pods": [{**pod, "readings": by_pod.get(pod["uid"], {})} for pod in status["pods"]]}
 
 
 def is_disturbed(pod: Mapping[str, Any]) -> bool:
-    """Return whether a pod of `with_readings` or one of its containers is disturbed."""
+    """Return whether a pod from `with_readings`, or one of its containers, is disturbed."""
     return any(reading["level"] == Level.DISTURBED for reading in pod.get("readings", {}).values())
 
 
 def finding_lines(finding: Mapping[str, Any]) -> Iterator[str]:
-    """Render one entry of the list `interference` of `pinfold explain -o json`."""
-    lines = [f"  interference of {describe_owner(finding)}: {details(finding)}"]
+    """Render one entry of the `interference` list of `pinfold explain -o json` as text lines."""
+    lines = [f"  interference for {describe_owner(finding)}: {details(finding)}"]
     for cause in finding["causes"] or ():
         lines += [f"    cause: {cause['message']}", f"      remedy: {cause['remedy']}"]
     if finding["causes"] == []:
-        lines.append("    no cause was found in a sample of one second")
+        lines.append("    no cause found in a one-second sample")
     lines += [f"    not checked: {each}" for each in finding["notChecked"]]
     return map(visible, lines)

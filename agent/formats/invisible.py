@@ -1,7 +1,7 @@
-"""Finds invisible characters in the structure of YAML and JSON, as text pasted from a web page or a chat has them.
+"""Finds invisible characters in the structure of YAML and JSON. Text pasted from a web page or chat often has them.
 
-YAML reads them as letters. A no-break space before `limits:` therefore makes another key, at another depth, and no parser
-reports it. Inside values, comments and block scalars they are ordinary text.
+YAML treats them as letters. A no-break space before `limits:` therefore creates a different key at a different
+depth, and no parser reports it. Inside values, comments and block scalars they are ordinary text.
 """
 
 from __future__ import annotations
@@ -10,33 +10,33 @@ import re
 import unicodedata
 
 # The space separators (Zs) other than U+0020, the braille blank, and Unicode's Default_Ignorable_Code_Point.
-_CLASS = (
+_INVISIBLE_CLASS = (
     r"[\u00a0\u00ad\u034f\u061c\u115f\u1160\u1680\u17b4\u17b5\u180b-\u180f\u2000-\u200f\u202a-\u202f\u205f-\u206f\u2800"
     r"\u3000\u3164\ufe00-\ufe0f\ufeff\uffa0\U0001d173-\U0001d17a\U000e0000-\U000e0fff]"
 )
-_ANYWHERE = re.compile(f"({_CLASS})")
-_INDENTATION = re.compile(rf"[ \t]*({_CLASS})")
-_SEPARATOR = re.compile(rf"[ \t]*(?:-|[\w./-]+:)?({_CLASS})")
-_BEFORE_VALUE = re.compile(rf"""[ \t]*(?:- *)?(?:[\w./"'-]+: *)?({_CLASS})""")
-_REST_OF_STRING = re.compile(rf'({_CLASS})(?:[^"\\\n]|\\.)*+"?(\s*:)?')
+_INVISIBLE = re.compile(f"({_INVISIBLE_CLASS})")
+_INDENTATION = re.compile(rf"[ \t]*({_INVISIBLE_CLASS})")
+_SEPARATOR = re.compile(rf"[ \t]*(?:-|[\w./-]+:)?({_INVISIBLE_CLASS})")
+_BEFORE_VALUE = re.compile(rf"""[ \t]*(?:- *)?(?:[\w./"'-]+: *)?({_INVISIBLE_CLASS})""")
+_REST_OF_STRING = re.compile(rf'({_INVISIBLE_CLASS})(?:[^"\\\n]|\\.)*+"?(\s*:)?')
 
 
 def first_invisible(text: str) -> str:
     """Return the first invisible character of a text; "" if it has none."""
-    return "" if text.isascii() else _character(_ANYWHERE.search(text))
+    return "" if text.isascii() else _matched_character(_INVISIBLE.search(text))
 
 
 def invisible_indentation(line: str, *, separator: bool = False) -> str:
-    """Return the invisible character that a line is indented with; "" if there is none.
+    """Return the invisible character in a line's indentation, or "" if there is none.
 
-    separator: also one in place of the space after the line's first `-` or `key:`.
+    separator: also find one that replaces the space after the line's first `-` or `key:`.
     """
-    return _character((_SEPARATOR if separator else _INDENTATION).match(line))
+    return _matched_character((_SEPARATOR if separator else _INDENTATION).match(line))
 
 
 def invisible_before_value(line: str) -> str:
-    """Return an invisible character in the indentation, or after `-` or `key:`. It may also be the start of a value."""
-    return _character(_BEFORE_VALUE.match(line))
+    """Return an invisible character in the indentation, or after `-` or `key:`, where it may also start a value."""
+    return _matched_character(_BEFORE_VALUE.match(line))
 
 
 def invisible_in_json_key(text: str) -> int | None:
@@ -46,9 +46,9 @@ def invisible_in_json_key(text: str) -> int | None:
 
 
 def code_point(character: str) -> str:
-    """Return a character's number and name: "U+00A0 (no-break space)"."""
+    """Format a character's code point and name: "U+00A0 (no-break space)"."""
     return f"U+{ord(character):04X} ({unicodedata.name(character, 'unassigned').lower()})"
 
 
-def _character(match: re.Match[str] | None) -> str:
+def _matched_character(match: re.Match[str] | None) -> str:
     return "" if match is None else match[1]

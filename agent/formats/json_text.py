@@ -1,4 +1,4 @@
-"""Compact JSON assembled from parts, so that encoders can reuse the text of what has not changed."""
+"""Assembles compact JSON from pre-encoded parts, so that encoders can cache the text of unchanged values."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ compact = json.JSONEncoder(separators=(",", ":")).encode
 
 
 class JSONText(str):
-    """A value that is already encoded."""
+    """A string that contains already encoded JSON."""
 
     __slots__ = ()
 
@@ -20,7 +20,7 @@ def member(name: str, value: object) -> str:
 
 
 def join_members(members: Iterable[str]) -> JSONText:
-    """Return the object of these encoded members."""
+    """Join encoded members into a JSON object."""
     return JSONText(f"{{{','.join(members)}}}")
 
 

@@ -1,7 +1,7 @@
-"""KAI-Scheduler's own settings as JSON -> values: SchedulingShard and Config of kai.scheduler/v1.
+"""Decodes KAI-Scheduler's settings: the SchedulingShard and Config objects of kai.scheduler/v1.
 
-Each setting that an object makes stands under its name there; what is left out has KAI's default. The scheduler reads most values
-as text, and takes its default for one that it cannot read, which `remarks` name.
+Settings are returned under KAI's names, and omitted ones have KAI's defaults. The scheduler parses most values from
+strings and falls back to its default if one is invalid. Such values are reported in `remarks`.
 """
 
 from __future__ import annotations
@@ -18,20 +18,20 @@ from agent.formats.safe_text import visible
 
 KAI_API = "kai.scheduler/v1"
 TOPOLOGY_API = "kai.scheduler/v1alpha1"
-NODE_POOL_LABEL = "kai.scheduler/node-pool"  # the default of upstream's configurable key
-DEFAULTS_CONFIG_MAP = "defaultPrioritiesConfigMap"  # the setting that names it, as "namespace/name"
-SINGLETON = "kai-config"  # the one Config that counts
+NODE_POOL_LABEL = "kai.scheduler/node-pool"  # upstream's default; the key is configurable
+DEFAULTS_CONFIG_MAP = "defaultPrioritiesConfigMap"  # a setting whose value is "namespace/name"
+SINGLETON = "kai-config"  # the name of the only Config that KAI uses
 
 _MAX_TEXT = 4096
 _MAX_ENTRIES = 5000
 _TRUE, _FALSE = ("1", "t", "T", "TRUE", "true", "True"), ("0", "f", "F", "FALSE", "false", "False")
 
-ACTIONS = ("allocate", "consolidation", "reclaim", "preempt", "stalegangeviction")  # in the order in which they run
+ACTIONS = ("allocate", "consolidation", "reclaim", "preempt", "stalegangeviction")  # in execution order
 
 
 @dataclass(frozen=True, slots=True)
 class KindDefaults:
-    """What the pod grouper assigns to workloads of one kind that specify nothing themselves."""
+    """The pod grouper's defaults for workloads of one kind."""
 
     priority_class: str = ""
     preemptibility: str = ""
@@ -39,19 +39,19 @@ class KindDefaults:
 
 @dataclass(frozen=True, slots=True)
 class Shard:
-    """A part of the cluster that a scheduler of its own divides."""
+    """A SchedulingShard: a partition of the cluster with its own scheduler."""
 
     name: str
-    partition: str = ""  # of the label of its nodes, queues and pod groups; "": those that have no such label
-    settings: Mapping[str, object] = field(default_factory=dict)  # that it makes, by KAI's names
-    remarks: tuple[tuple[str, str], ...] = ()  # keys that mean nothing or cannot be read, and what to say about each
+    partition: str = ""  # the node pool label value of its nodes, queues and pod groups; "" selects unlabelled ones
+    settings: Mapping[str, object] = field(default_factory=dict)  # explicit settings, by KAI's names
+    remarks: tuple[tuple[str, str], ...] = ()  # (key, warning) for each unknown key or invalid value
 
 
-def _boolean(text: str) -> bool | None:
+def _parse_boolean(text: str) -> bool | None:
     return True if text in _TRUE else False if text in _FALSE else None
 
 
-def _number(text: str) -> float | None:
+def _parse_number(text: str) -> float | None:
     try:
         found = float(text)
     except ValueError:
@@ -59,36 +59,36 @@ def _number(text: str) -> float | None:
     return found if math.isfinite(found) else None
 
 
-def _method(text: str) -> str | None:
+def _parse_resolve_method(text: str) -> str | None:
     return text if text in ("lca", "queue") else None
 
 
-_Read = Callable[[str], object]  # None where it is no such value
-_ARGUMENTS: Mapping[str, Mapping[str, _Read]] = {  # of plugins, as far as they matter to queues
+_Parser = Callable[[str], object]  # returns None for an invalid value
+_ARGUMENTS: Mapping[str, Mapping[str, _Parser]] = {  # the plugin arguments that affect queues
     "proportion": {
-        "kValue": _number,
-        "relcaimerSaturationMultiplier": _number,
-        "queuePriorityInQuotaReclaim": _boolean,
-        "steadyFairShareReclaim": _boolean,
+        "kValue": _parse_number,
+        "relcaimerSaturationMultiplier": _parse_number,
+        "queuePriorityInQuotaReclaim": _parse_boolean,
+        "steadyFairShareReclaim": _parse_boolean,
     },
     "minruntime": {
         "defaultPreemptMinRuntime": duration,
         "defaultReclaimMinRuntime": duration,
-        "reclaimResolveMethod": _method,
+        "reclaimResolveMethod": _parse_resolve_method,
     },
 }
-_FLAGS: Mapping[str, tuple[str, _Read]] = {  # of the scheduler, with the names under which they are kept
+_FLAGS: Mapping[str, tuple[str, _Parser]] = {  # scheduler flag -> (setting name, parser)
     "scheduler-name": ("schedulerName", str),
     "queue-label-key": ("queueLabelKey", str),
     "nodepool-label-key": ("nodePoolLabelKey", str),
-    "restrict-node-scheduling": ("restrict-node-scheduling", _boolean),
+    "restrict-node-scheduling": ("restrict-node-scheduling", _parse_boolean),
     "cpu-worker-node-label-key": ("cpu-worker-node-label-key", str),
     "gpu-worker-node-label-key": ("gpu-worker-node-label-key", str),
-    "full-hierarchy-fairness": ("full-hierarchy-fairness", _boolean),
-    "allow-consolidating-reclaim": ("allow-consolidating-reclaim", _boolean),
-    "use-scheduling-signatures": ("use-scheduling-signatures", _boolean),
-    "deferred-resize-preemption": ("deferred-resize-preemption", _boolean),
-    "max-consolidation-preemptees": ("max-consolidation-preemptees", _number),
+    "full-hierarchy-fairness": ("full-hierarchy-fairness", _parse_boolean),
+    "allow-consolidating-reclaim": ("allow-consolidating-reclaim", _parse_boolean),
+    "use-scheduling-signatures": ("use-scheduling-signatures", _parse_boolean),
+    "deferred-resize-preemption": ("deferred-resize-preemption", _parse_boolean),
+    "max-consolidation-preemptees": ("max-consolidation-preemptees", _parse_number),
     "default-staleness-grace-period": ("default-staleness-grace-period", duration),
 }
 _SHARD_KEYS = (
@@ -108,21 +108,24 @@ _SHARD_KEYS = (
 
 
 def decode_shard(name: str, spec: Field) -> Shard:
-    """Raises FieldError for a wrong type. Arguments of a plugin replace what the shard's own fields say about it."""
+    """Decode the spec of a SchedulingShard. A plugin's arguments override the corresponding shard fields.
+
+    Raises FieldError if a field has the wrong type.
+    """
     remarks: list[tuple[str, str]] = []
     arguments = dict(_plugin_arguments(spec))
     settings: dict[str, object] = {}
     for plugin, known in _ARGUMENTS.items():
-        settings |= _read(f"argument of the plugin {plugin}", arguments[plugin], known, remarks)
-    flags = {key: _text(each) for key, each in spec.get("args").entries(_MAX_ENTRIES)}
+        settings |= _parse_settings(f"argument of the plugin {plugin}", arguments[plugin], known, remarks)
+    flags = {key: _as_string(each) for key, each in spec.get("args").entries(_MAX_ENTRIES)}
     readers = {key: reader for key, (_, reader) in _FLAGS.items()}
-    found = _read("flag", {key: text for key, text in flags.items() if key in _FLAGS}, readers, remarks)
+    found = _parse_settings("flag", {key: text for key, text in flags.items() if key in _FLAGS}, readers, remarks)
     settings |= {_FLAGS[key][0]: value for key, value in found.items()}
-    if (actions := _actions(spec)) != ACTIONS:
+    if (actions := _enabled_actions(spec)) != ACTIONS:
         settings["actions"] = actions
-    if spread := _spread(spec):
+    if spread := _spread_resources(spec):
         settings["placementStrategy"] = spread
-    if off := frozenset(key for key, each in spec.get("plugins").entries(_MAX_ENTRIES) if _is_off(each)):
+    if off := frozenset(key for key, each in spec.get("plugins").entries(_MAX_ENTRIES) if _is_disabled(each)):
         settings["plugins"] = off
     if spec.get("plugins").get("numa").get("enabled").boolean():
         settings["plugins.numa"] = True
@@ -131,7 +134,9 @@ def decode_shard(name: str, spec: Field) -> Shard:
     if spec.get("queueDepthPerAction").present:
         settings["queueDepthPerAction"] = True
     remarks += [
-        (key, _unknown("key", key, _SHARD_KEYS)) for key, _ in spec.entries(_MAX_ENTRIES) if key not in _SHARD_KEYS
+        (key, _unknown_key_message("key", key, _SHARD_KEYS))
+        for key, _ in spec.entries(_MAX_ENTRIES)
+        if key not in _SHARD_KEYS
     ]
     partition = flags.get("partition-label-value", spec.get("partitionLabelValue").text(_MAX_TEXT))
     return Shard(name, partition, settings, tuple((key, f"SchedulingShard {name}: {text}") for key, text in remarks))
@@ -149,48 +154,48 @@ def _plugin_arguments(spec: Field) -> Iterator[tuple[str, dict[str, str]]]:
     for plugin, fields in own.items():
         given = spec.get("plugins").get(plugin).get("arguments")
         entries: Iterable[tuple[str, Field]] = given.entries(_MAX_ENTRIES) if given.present else fields.items()
-        yield plugin, {key: _text(each) for key, each in entries if each.present}
+        yield plugin, {key: _as_string(each) for key, each in entries if each.present}
 
 
-def _read(
-    what: str, texts: Mapping[str, str], known: Mapping[str, _Read], remarks: list[tuple[str, str]]
+def _parse_settings(
+    what: str, texts: Mapping[str, str], known: Mapping[str, _Parser], remarks: list[tuple[str, str]]
 ) -> dict[str, object]:
     found: dict[str, object] = {}
     for key, text in texts.items():
         if key not in known:
-            remarks.append((key, _unknown(what, key, known)))
+            remarks.append((key, _unknown_key_message(what, key, known)))
         elif (value := known[key](text)) is None:
-            remarks.append((key, f"{key}: {visible(text)[:60]!r} cannot be read, so KAI-Scheduler takes its default"))
+            remarks.append((key, f"{key}: {visible(text)[:60]!r} is invalid, so KAI-Scheduler uses its default"))
         else:
             found[key] = value
     return found
 
 
-def _unknown(what: str, key: str, known: Iterable[str]) -> str:
+def _unknown_key_message(what: str, key: str, known: Iterable[str]) -> str:
     similar = get_close_matches(key, list(known), 1)
-    return f"{visible(key)[:80]} is no known {what}" + (f"; did you mean {similar[0]}?" if similar else "")
+    return f"{visible(key)[:80]} is not a known {what}" + (f"; did you mean {similar[0]}?" if similar else "")
 
 
-def _text(field: Field) -> str:
-    """Values are text in KAI's schema; people write them plain too."""
+def _as_string(field: Field) -> str:
+    """Return a setting as a string. KAI's schema requires strings, but users also write unquoted values."""
     if isinstance(field.value, bool):
         return "true" if field.value else "false"
     return f"{field.value:g}" if isinstance(field.value, int | float) else field.text(_MAX_TEXT)
 
 
-def _is_off(entry: Field) -> bool:
+def _is_disabled(entry: Field) -> bool:
     return entry.get("enabled").boolean() is False
 
 
-def _spread(spec: Field) -> tuple[str, ...]:
-    """The resources by which pods are spread over nodes instead of packed."""
+def _spread_resources(spec: Field) -> tuple[str, ...]:
+    """Return the resources whose placement strategy is `spread` rather than bin packing."""
     return tuple(name for name in ("cpu", "gpu") if spec.get("placementStrategy").get(name).text(_MAX_TEXT) == "spread")
 
 
-def _actions(spec: Field) -> Sequence[str]:
-    """In the order in which the scheduler runs them. Placement that spreads pods leaves consolidation out."""
+def _enabled_actions(spec: Field) -> Sequence[str]:
+    """Return the enabled actions in execution order. The `spread` strategy disables consolidation by default."""
     priorities = {name: 100 * (len(ACTIONS) - number) for number, name in enumerate(ACTIONS)}
-    off = {"consolidation"} if _spread(spec) else set[str]()
+    off = {"consolidation"} if _spread_resources(spec) else set[str]()
     for name, entry in spec.get("actions").entries(_MAX_ENTRIES):
         if (enabled := entry.get("enabled").boolean()) is not None:
             (off.discard if enabled else off.add)(name)
@@ -200,7 +205,7 @@ def _actions(spec: Field) -> Sequence[str]:
 
 
 def decode_config(spec: Field) -> Mapping[str, object]:
-    """The settings of a Config that matter to queues. Raises FieldError for a wrong type."""
+    """Decode the settings of a KAI Config that affect queues. Raises FieldError if a field has the wrong type."""
     whole, resize = spec.get("global"), spec.get("admission").get("inPlacePodResize")
     found: dict[str, object] = {
         key: whole.get(key).text(_MAX_TEXT) or None for key in ("schedulerName", "queueLabelKey", "nodePoolLabelKey")

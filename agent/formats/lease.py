@@ -1,6 +1,6 @@
-"""Leases of coordination.k8s.io/v1: JSON <-> what an election needs of them.
+"""Decodes and encodes Leases (coordination.k8s.io/v1) for leader election.
 
-What an election does not know of (labels, annotations, owners) stays as it was.
+Fields that leader election does not use, such as labels, annotations and owners, are preserved.
 """
 
 from __future__ import annotations
@@ -19,25 +19,25 @@ _MAX_TEXT = 4096
 
 @dataclass(frozen=True, slots=True)
 class LeaseRecord:
-    """What an election reads and writes of a Lease."""
+    """The fields of a Lease that leader election reads and writes."""
 
-    holder: str  # holderIdentity, "" where no replica holds it
-    duration_seconds: int  # 0 where the object does not say it
-    # acquired, renewed: RFC 3339 texts by the holder's clock, for people
+    holder: str  # holderIdentity; "" if no replica holds the Lease
+    duration_seconds: int  # 0 if not set
+    # acquired, renewed: RFC 3339 times by the holder's clock; informational only
     acquired: str
     renewed: str
     transitions: int  # how often the holder changed
-    version: str = ""  # resourceVersion, "" before it is written
+    version: str = ""  # resourceVersion; "" before the Lease is created
 
 
 class LeaseError(BadInputError):
     """The document is not a Lease."""
 
-    hint = "see the object: kubectl get lease -o yaml; delete it if another program wrote it"
+    hint = "inspect it with `kubectl get lease -o yaml`, and delete it if another program wrote it"
 
 
 def decode_lease(data: bytes) -> tuple[LeaseRecord, dict[str, object]]:
-    """The record, and the whole object for `encode_lease`. Raises LeaseError."""
+    """Return the Lease's record, and the whole object to pass to `encode_lease`. Raises LeaseError if it is invalid."""
     try:
         document = json.loads(data)
         root = Field(document)
@@ -53,7 +53,7 @@ def decode_lease(data: bytes) -> tuple[LeaseRecord, dict[str, object]]:
             root.get("metadata").get("resourceVersion").text(_MAX_TEXT),
         )
     except (ValueError, RecursionError) as error:
-        raise LeaseError(f"not JSON: {str(error)[:200]}") from error
+        raise LeaseError(f"invalid JSON: {str(error)[:200]}") from error
     except FieldError as error:
         raise LeaseError(str(error)) from error
     if not record.version:
@@ -62,7 +62,10 @@ def decode_lease(data: bytes) -> tuple[LeaseRecord, dict[str, object]]:
 
 
 def encode_lease(record: LeaseRecord, namespace: str, name: str, before: dict[str, object] | None = None) -> bytes:
-    """The object to create, or to put in the place of `before`: with a version, the API server refuses to write over another."""
+    """Encode a new Lease, or an update of `before`.
+
+    If the record has a resourceVersion, the API server rejects the update after a concurrent write.
+    """
     found = before or {"apiVersion": API, "kind": "Lease"}
     metadata, spec = found.get("metadata"), found.get("spec")
     version = {"resourceVersion": record.version} if record.version else {}
@@ -88,13 +91,14 @@ def encode_lease(record: LeaseRecord, namespace: str, name: str, before: dict[st
 
 
 def micro_time(seconds: float, unlike: str = "") -> str:
-    """Unix time as Kubernetes' MicroTime, never the text `unlike`: a write that changes nothing gets no new version, and so
-    would not be seen by others.
+    """Format a Unix time as a Kubernetes MicroTime that differs from `unlike`.
+
+    An update that changes nothing gets no new resourceVersion, so other replicas would not notice it.
     """
     moment = datetime.fromtimestamp(seconds, UTC)
-    text = _text(moment)
-    return text if text != unlike else _text(moment + timedelta(microseconds=1))
+    text = _format_micro_time(moment)
+    return text if text != unlike else _format_micro_time(moment + timedelta(microseconds=1))
 
 
-def _text(moment: datetime) -> str:
+def _format_micro_time(moment: datetime) -> str:
     return moment.isoformat(timespec="microseconds").replace("+00:00", "Z")

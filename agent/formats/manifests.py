@@ -1,6 +1,7 @@
-"""A file of static pods -> pods: YAML or JSON, several documents, lists. One broken document does not lose the others.
+"""Decodes static pod manifests: YAML or JSON, with multiple documents and Lists.
 
-Pods get the defaults that an API server would fill in, and a fingerprint, which tells a resize from any other edit.
+An invalid document does not affect the others. Each pod gets the defaults that an API server would apply, and a
+fingerprint that distinguishes a resize from other edits.
 """
 
 from __future__ import annotations
@@ -40,7 +41,7 @@ from agent.model.quantity import Quantity
 from agent.policy.feature_gates import FeatureGates
 from agent.policy.reconcile.observation import DesiredPod
 
-MAX_PODS = 1000  # of one file; a node runs a few hundred at most
+MAX_PODS = 1000  # per file; a node runs a few hundred at most
 
 _RESIZABLE = (CPU, MEMORY)
 _LISTS = ("List", "PodList")
@@ -48,9 +49,9 @@ _REQUIREMENTS = ("requests", "limits", "claims")  # the fields of core/v1 Resour
 
 
 class ManifestError(BadInputError):
-    """A document, or a pod in it, that cannot be used. `source` and `line` say where it is."""
+    """An invalid document or pod in a manifest file. `source` and `line` give its location."""
 
-    hint = "correct that document; the other pods of the file are not affected"
+    hint = "correct that document; the other pods in the file are not affected"
 
     def __init__(self, source: str, line: int, why: str, *, hint: str | None = None) -> None:
         super().__init__(f"{source}:{line}: {why}", hint=hint)
@@ -60,18 +61,18 @@ class ManifestError(BadInputError):
 
 
 class OtherKindError(ManifestError):
-    """An object that is no pod."""
+    """An object in a manifest file that is not a Pod."""
 
-    hint = "it has no effect here; the pods of the file are not affected"
+    hint = "the object is ignored; the pods in the file are not affected"
 
 
 @dataclass(frozen=True, slots=True)
 class Manifests:
-    """What a file holds: the pods that can be used, and what is wrong with the rest."""
+    """The valid pods in a manifest file, and the errors for everything else in it."""
 
     pods: tuple[DesiredPod, ...]
     problems: tuple[ManifestError, ...]
-    passed_over: tuple[ManifestError, ...] = ()  # objects of other kinds, which a file for kubectl may hold too
+    passed_over: tuple[ManifestError, ...] = ()  # ignored objects of other kinds, common in files for kubectl
 
 
 def decode_manifests(
@@ -82,15 +83,16 @@ def decode_manifests(
     max_bytes: int = MAX_BYTES,
     gates: FeatureGates | None = None,
 ) -> Manifests:
-    """Read a file of pods. source: its name, for messages. pod_level_resources, gates: see `apply_defaults`.
+    """Decode a manifest file. Errors are returned in `problems`, not raised.
 
-    Nothing is raised: whatever cannot be used is among the problems.
+    source: the file name, for messages.
+    pod_level_resources, gates: see `apply_defaults`.
     """
     pods: list[DesiredPod] = []
     problems: list[ManifestError] = []
     names: dict[str, int] = {}
     others: list[ManifestError] = []
-    for found in _objects(data, source, max_bytes):
+    for found in _pod_manifests(data, source, max_bytes):
         if isinstance(found, ManifestError):
             (others if isinstance(found, OtherKindError) else problems).append(found)
             continue
@@ -98,11 +100,11 @@ def decode_manifests(
             each = decode_manifest_pod(found, source, gates or FeatureGates(pod_level_resources=pod_level_resources))
             name = each.pod.namespaced_name
             if name in names:
-                raise ManifestError(source, each.line, f"pod {name} is in line {names[name]} of this file already")
-            if len(pods) == MAX_PODS:
                 raise ManifestError(
-                    source, each.line, f"pod {name} is one more than the {MAX_PODS} pods a file may have"
+                    source, each.line, f"pod {name} is already defined in line {names[name]} of this file"
                 )
+            if len(pods) == MAX_PODS:
+                raise ManifestError(source, each.line, f"pod {name} exceeds the limit of {MAX_PODS} pods per file")
         except ManifestError as error:
             problems.append(error)
         else:
@@ -113,11 +115,11 @@ def decode_manifests(
 
 @dataclass(frozen=True, slots=True)
 class PodManifest:
-    """A pod's object, from a document of its own, from a list, or made from a workload's template."""
+    """An undecoded Pod object from a document, a List or a workload's pod template."""
 
     value: Mapping[str, Value]
     lines: Lines
-    kind: str = "pod"  # as messages name its owner
+    kind: str = "pod"  # the kind of the owning object, for messages
     prefix: str = ""  # the path of a template in its owner, such as "spec.template."
 
     def error(self, source: str, path: str, why: str, hint: str) -> ManifestError:
@@ -127,7 +129,7 @@ class PodManifest:
         return ManifestError(source, self.lines.find(path), text, hint=hint)
 
 
-def _objects(data: bytes, source: str, max_bytes: int) -> Iterator[PodManifest | ManifestError]:
+def _pod_manifests(data: bytes, source: str, max_bytes: int) -> Iterator[PodManifest | ManifestError]:
     try:
         text = decode_text(data, max_bytes)
     except DocumentError as error:
@@ -140,17 +142,17 @@ def _objects(data: bytes, source: str, max_bytes: int) -> Iterator[PodManifest |
         except DocumentError as error:
             yield ManifestError(source, error.line, error.why)
         else:
-            yield from _pods_of(document, source)
+            yield from _pods_of_document(document, source)
 
 
-def _pods_of(document: Document, source: str) -> Iterator[PodManifest | ManifestError]:
+def _pods_of_document(document: Document, source: str) -> Iterator[PodManifest | ManifestError]:
     value, lines = document.value, document.lines
     if value is None:
         return
     if not isinstance(value, Mapping):
         yield ManifestError(source, lines.line, "a document must be an object with apiVersion, kind, metadata and spec")
     elif why := wrong_kind(value, (*_LISTS, "Pod")):
-        yield _refused(value, source, lines.line, why)
+        yield _wrong_kind_error(value, source, lines.line, why)
     elif value["kind"] == "Pod":
         yield PodManifest(value, lines)
     else:
@@ -166,36 +168,39 @@ def _pods_of_list(value: Mapping[str, Value], lines: Lines, source: str) -> Iter
         path = f"items[{index}]"
         if not isinstance(item, Mapping):
             yield ManifestError(source, lines.find(path), f"{path} must be an object")
-        # the items of a PodList need not say what they are
+        # the items of a PodList may omit apiVersion and kind
         elif value["kind"] == "List" and (why := wrong_kind(item, ("Pod",))):
-            yield _refused(item, source, lines.find(path), f"{path}: {why}")
+            yield _wrong_kind_error(item, source, lines.find(path), f"{path}: {why}")
         else:
             yield PodManifest(item, lines.below("items", str(index)))
 
 
-def _differs(key: str, right: str) -> bool:
+def _differs_only_in_case(key: str, right: str) -> bool:
     return key != right and key.lower() == right.lower()
 
 
-def _refused(value: Mapping[str, Value], source: str, line: int, why: str) -> ManifestError:
+def _wrong_kind_error(value: Mapping[str, Value], source: str, line: int, why: str) -> ManifestError:
     kind = value.get("kind")
     if not isinstance(kind, str) or "apiVersion" not in value or kind.lower() in ("pod", *map(str.lower, _LISTS)):
         return ManifestError(source, line, why)
     spec = value.get("spec")
-    hint = "pinfold runs single pods: make a Pod of its spec.template"
+    hint = "pinfold accepts only Pods here: create a Pod from its spec.template"
     return OtherKindError(source, line, why, hint=hint if isinstance(spec, Mapping) and "template" in spec else None)
 
 
 def wrong_kind(value: Mapping[str, Value], kinds: tuple[str, ...]) -> str:
-    """Why an object is none of these core/v1 kinds; "" where it is one."""
+    """Return an error message if the object is not one of these core/v1 kinds, otherwise ""."""
     kind, version = value.get("kind"), value.get("apiVersion")
     if kind is None or version is None:
         near = [
-            f"{key}: did you mean {right}?" for key in value for right in ("apiVersion", "kind") if _differs(key, right)
+            f"{key}: did you mean {right}?"
+            for key in value
+            for right in ("apiVersion", "kind")
+            if _differs_only_in_case(key, right)
         ]
         return "; ".join([f"{describe(value)}: apiVersion and kind are required", *near])
     if kind not in kinds or version != "v1":
-        return f"{str(kind)[:80]} of {str(version)[:80]} ({describe(value)}) is not read here, only {', '.join(kinds)} of v1"
+        return f"{str(kind)[:80]} of {str(version)[:80]} ({describe(value)}) is not supported; expected v1 {', '.join(kinds)}"
     return ""
 
 
@@ -212,15 +217,15 @@ def decode_manifest_pod(found: PodManifest, source: str, gates: FeatureGates) ->
 
 
 def _check_requirements(found: PodManifest, source: str) -> None:
-    """Refuse a misspelt field in `resources`: passed over, it would silently cost a pod its CPUs."""
-    for path, resources in _requirements(found.value.get("spec")):
+    """Reject a misspelt field in `resources`. If it were ignored, the pod would silently lose its exclusive CPUs."""
+    for path, resources in _resources_fields(found.value.get("spec")):
         for key in resources:
             if key not in _REQUIREMENTS and is_mistake_in_resources(key):
                 hint = f"the fields of resources are {', '.join(_REQUIREMENTS)}"
-                raise found.error(source, f"{path}.{key[:80]}", "there is no such field", hint)
+                raise found.error(source, f"{path}.{key[:80]}", "unknown field", hint)
 
 
-def _requirements(spec: Value) -> Iterator[tuple[str, Mapping[str, Value]]]:
+def _resources_fields(spec: Value) -> Iterator[tuple[str, Mapping[str, Value]]]:
     if not isinstance(spec, Mapping):
         return
     holders: list[tuple[str, Value]] = [("spec", spec)]
@@ -234,18 +239,18 @@ def _requirements(spec: Value) -> Iterator[tuple[str, Mapping[str, Value]]]:
 
 
 def fingerprint(manifest: Mapping[str, Value]) -> str:
-    """SHA-256 of a pod manifest without its status and without what in-place resize can change: cpu and memory.
+    """Return the SHA-256 of a pod manifest, excluding its status and its resizable cpu and memory amounts.
 
-    Two manifests of one pod with the same fingerprint differ by a resize at most; otherwise the pod has to end for the edit.
-    The order of keys, comments and the spelling of the file do not matter.
+    Two manifests of a pod with the same fingerprint differ at most by a resize. Any other edit recreates the pod.
+    Key order, comments and formatting do not affect the result.
     """
     kept = {key: value for key, value in manifest.items() if key != "status"}
     if isinstance(spec := kept.get("spec"), Mapping):
-        kept["spec"] = _spec(spec)
+        kept["spec"] = _spec_without_sizes(spec)
     return hashlib.sha256(json.dumps(kept, sort_keys=True, separators=(",", ":")).encode()).hexdigest()
 
 
-def _spec(spec: Mapping[str, Value]) -> Mapping[str, Value]:
+def _spec_without_sizes(spec: Mapping[str, Value]) -> Mapping[str, Value]:
     kept = _without_sizes(spec)
     for listed in ("initContainers", "containers"):
         if isinstance(containers := kept.get(listed), list):
@@ -254,7 +259,7 @@ def _spec(spec: Mapping[str, Value]) -> Mapping[str, Value]:
 
 
 def _without_sizes(holder: Mapping[str, Value]) -> dict[str, Value]:
-    """A container or pod spec without the sizes in its `resources`; what is left empty is as good as absent."""
+    """Return a container or pod spec without its cpu and memory amounts. Fields that become empty are removed."""
     kept = dict(holder)
     resources = kept.pop("resources", None)
     if not isinstance(resources, Mapping):
@@ -269,21 +274,24 @@ def _without_sizes(holder: Mapping[str, Value]) -> dict[str, Value]:
 
 
 def apply_defaults(pod: Pod, *, pod_level_resources: bool = True, gates: FeatureGates | None = None) -> Pod:
-    """The pod with its defaults. gates: by default those of 1.36, with PodLevelResources set to `pod_level_resources`.
+    """Return the pod with the API server's defaults applied. The function is idempotent.
 
-    Source: kubernetes 1.36 pkg/apis/core/v1/defaults.go (SetDefaults_Pod, SetDefaults_ResourceList); pod-level: KEP-2837.
+    Amounts are rounded up to thousandths. A container's missing request defaults to its limit. At pod level, in order:
+    1. A missing hugepages limit defaults to the sum of the containers' limits.
+    2. If any limit is set, a missing cpu or memory request defaults to the sum of the containers' requests.
+    3. A request that is still missing defaults to the limit.
 
-    Amounts finer than a thousandth are rounded up. In a container a limit without a request is the request too. At pod level, in
-    this order: a hugepages limit is the sum of the containers'; with any limit set, a missing request of cpu or memory is
-    the sum of the containers' requests; a request that is then still missing equals the limit. Twice is the same as once.
+    Since 1.37, requests are defaulted even without a limit. If all containers have a limit, a missing pod-level limit
+    defaults to the larger of the request and the containers' limits. An empty `resources` counts as absent.
 
-    Since 1.37 (pkg/api/pod/util.go, DefaultPodLevelResources) requests are filled in without a limit too, and a missing
-    pod-level limit becomes the larger of the request and the containers' limits, if all have one. An empty
-    `resources` counts as absent.
+    gates: defaults to those of 1.36, with PodLevelResources set to `pod_level_resources`.
+
+    Source: Kubernetes 1.36 pkg/apis/core/v1/defaults.go (SetDefaults_Pod, SetDefaults_ResourceList); KEP-2837;
+    Kubernetes 1.37 pkg/api/pod/util.go (DefaultPodLevelResources).
     """
     gates = gates or FeatureGates(pod_level_resources=pod_level_resources)
     containers = tuple(
-        replace(container, resources=_requests_from_limits(_rounded(container.resources)))
+        replace(container, resources=_requests_from_limits(_round_requirements(container.resources)))
         for container in pod.containers
     )
     pod = replace(
@@ -295,19 +303,19 @@ def apply_defaults(pod: Pod, *, pod_level_resources: bool = True, gates: Feature
     )
     if pod.resources is None:
         return pod
-    resources = _rounded(pod.resources)
+    resources = _round_requirements(pod.resources)
     if not gates.pod_level_resources:
         return replace(pod, resources=resources)
     if not (resources.requests or resources.limits):
         return replace(pod, resources=None if gates.pod_level_resources_fix_qos_class else resources)
-    return replace(pod, resources=_pod_level(pod, resources, as_1_37=gates.pod_level_resources_fix_defaulting))
+    return replace(pod, resources=_default_pod_level(pod, resources, as_1_37=gates.pod_level_resources_fix_defaulting))
 
 
 def _requests_from_limits(resources: ResourceRequirements) -> ResourceRequirements:
     return ResourceRequirements({**resources.limits, **resources.requests}, resources.limits)
 
 
-def _pod_level(pod: Pod, resources: ResourceRequirements, *, as_1_37: bool) -> ResourceRequirements:
+def _default_pod_level(pod: Pod, resources: ResourceRequirements, *, as_1_37: bool) -> ResourceRequirements:
     requests, limits = dict(resources.requests), dict(resources.limits)
     of_containers = aggregate((each.kind, each.resources.limits) for each in pod.containers)
     for name, amount in of_containers.items():
@@ -330,7 +338,7 @@ def _pod_level(pod: Pod, resources: ResourceRequirements, *, as_1_37: bool) -> R
     return ResourceRequirements(requests, limits)
 
 
-def _rounded(resources: ResourceRequirements) -> ResourceRequirements:
+def _round_requirements(resources: ResourceRequirements) -> ResourceRequirements:
     return ResourceRequirements(_round_up(resources.requests), _round_up(resources.limits))
 
 

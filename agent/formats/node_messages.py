@@ -1,4 +1,4 @@
-"""What the node holds as messages of the node service (agent/proto/node_v1.proto)."""
+"""Encodes the node's state as messages of the node gRPC service (agent/proto/node_v1.proto)."""
 
 from __future__ import annotations
 
@@ -22,12 +22,15 @@ _ISOLATION = {
 
 
 def position_message(state: State) -> v1.Position:
-    """The state's place in the line of states."""
+    """Return the Position message with the state's epoch and generation."""
     return v1.Position(epoch=str(state.epoch), generation=state.generation)
 
 
 def node_message(status: Mapping[str, Any], name: str, boot_id: str, version: str) -> v1.NodeState:
-    """Everything but the pods. status: `agent.formats.status`'."""
+    """Return the NodeState message, without pods.
+
+    status: the output of `agent.formats.status.encode_status`.
+    """
     policy = status["policy"]
     return v1.NodeState(
         name=name,
@@ -45,7 +48,7 @@ def node_message(status: Mapping[str, Any], name: str, boot_id: str, version: st
         online_cpus=status["cpus"]["online"],
         reserved_cpus=status["cpus"]["reserved"],
         shared_cpus=status["cpus"]["shared"],
-        numa=[_numa(node) for node in status["numa"]],
+        numa=[_numa_message(node) for node in status["numa"]],
         refused=[
             v1.Refusal(**{key: each[key] for key in ("uid", "namespace", "name", "reason", "message", "hint", "asked")})
             for each in status["refused"]
@@ -55,7 +58,7 @@ def node_message(status: Mapping[str, Any], name: str, boot_id: str, version: st
     )
 
 
-def _numa(node: Mapping[str, Any]) -> v1.NUMANode:
+def _numa_message(node: Mapping[str, Any]) -> v1.NUMANode:
     return v1.NUMANode(
         node=node["node"],
         cpus=node["cpus"],
@@ -81,15 +84,15 @@ def pod_message(
     misaligned: PodProblem | None = None,
     verdicts: Mapping[str, Verdict] | None = None,
 ) -> v1.Pod:
-    """One pod with its containers; the same as long as its record, its entries in the grants and the other arguments are."""
+    """Return the Pod message for one pod. It depends only on the pod's own grants and the other arguments."""
     pod, affinities = record.pod, record.affinities
     containers = [
         v1.Container(
             name=placed.container,
             isolation=_ISOLATION[placed.isolation],
             cpus="" if placed.isolation is Isolation.HOST else str(placed.cpus),
-            memory=_blocks(placed.memory),
-            hint=_hint(affinities.get(placed.container)),
+            memory=_block_messages(placed.memory),
+            hint=_hint_message(affinities.get(placed.container)),
         )
         for placed in placements(grants, pod, gates)
     ]
@@ -103,27 +106,31 @@ def pod_message(
         qos=str(pod_qos(pod, pod_level_resources=gates.pod_level_resources)),
         phase=str(record.phase),
         cpus=str(grants.cpu.pod_entries.get(pod.uid, "")),
-        memory=_blocks(grants.memory.pod_entries.get(pod.uid, ())),
+        memory=_block_messages(grants.memory.pod_entries.get(pod.uid, ())),
         resize=str(record.resize.state),
         resize_message=record.resize.message,
         unplaced=record.unplaced.message if record.unplaced else "",
         degraded=record.degraded.message if record.degraded else "",
         misaligned=misaligned.message if misaligned else "",
         containers=containers,
-        hint=_hint(affinities.get("")),
+        hint=_hint_message(affinities.get("")),
     )
 
 
-def _blocks(blocks: Blocks) -> list[v1.MemoryBlock]:
+def _block_messages(blocks: Blocks) -> list[v1.MemoryBlock]:
     return [v1.MemoryBlock(type=block.type, size=block.size, numa=node_ids(block.nodes)) for block in blocks]
 
 
-def _hint(affinity: Affinity | None) -> v1.Hint | None:
+def _hint_message(affinity: Affinity | None) -> v1.Hint | None:
     return None if affinity is None else v1.Hint(numa=node_ids(affinity.nodes or 0), preferred=affinity.preferred)
 
 
 def explanation_message(text: str, encoded: Mapping[str, Any], json_text: str) -> v1.Explanation:
-    """encoded: `agent.formats.explanation`'s; json_text: the same as text."""
+    """Return the Explanation message.
+
+    encoded: the JSON object from `agent.formats.explanation`.
+    json_text: `encoded`, serialized.
+    """
     near = encoded["nearest"]
     return v1.Explanation(
         pod=encoded["pod"],

@@ -1,7 +1,8 @@
-"""Pods of this node as a kubelet or an API server shows them -> what decisions need: sizes, container ids, life.
+"""Decodes this node's pods from a kubelet or API server: their resources, container IDs and lifecycle state.
 
-Beside a kubelet a pod is admitted already, and has three sizes (KEP-1287): the spec is the desired one, `allocatedResources` the
-one that the kubelet has accepted, `resources` of the status the one in force. The conditions say how far a resize is.
+On a Kubernetes node, a pod is already admitted and has three sets of resources (KEP-1287). The spec has the desired
+ones, `allocatedResources` has those that the kubelet accepted, and the status's `resources` has the actual ones.
+The pod's conditions report the progress of a resize.
 """
 
 from __future__ import annotations
@@ -31,9 +32,9 @@ from agent.model.state import Resize, ResizeState
 from agent.policy.pods.read_back import limit_reads_as, request_reads_as
 from agent.policy.pods.requests import RESIZE_PENDING
 
-MIRROR = "kubernetes.io/config.mirror"  # on an API server's copy of a static pod: the UID that the kubelet knows it by
+MIRROR = "kubernetes.io/config.mirror"  # on a mirror pod: the kubelet's UID for the static pod
 _CONFIG_HASH = re.compile(r"[0-9a-f]{32}", re.ASCII)
-_LAST_APPLIED = "kubectl.kubernetes.io/last-applied-configuration"  # the whole manifest again; no decision reads it
+_LAST_APPLIED = "kubectl.kubernetes.io/last-applied-configuration"  # a copy of the manifest; unused
 _MAX_KIND = 63
 _RESIZE_IN_PROGRESS = "PodResizeInProgress"
 _PENDING_STATES = {"Deferred": ResizeState.DEFERRED, "Infeasible": ResizeState.INFEASIBLE}
@@ -42,25 +43,26 @@ _CONTAINER_ID = re.compile(r"[a-z0-9+.-]+://([0-9a-f]{64})", re.ASCII)
 
 @dataclass(frozen=True, slots=True)
 class NodePod:
-    """A pod of this node."""
+    """A pod that is bound to this node."""
 
-    pod: Pod  # with its allocated sizes; of its status only the QoS class
+    pod: Pod  # with its allocated resources; its status has only the QoS class
     terminal: bool = False  # phase Succeeded or Failed
-    # the last container, in the order in which they start, that runs by its status; "" where none does
+    # the last running container in start order, according to the status; "" if none is running
     running: str = ""
     instances: Mapping[str, str] = field(default_factory=dict)  # container id -> name
-    controller: str = ""  # kind of the owner that manages it, "" for none
-    # desired and actual sizes, where they differ from the allocated ones
+    controller: str = ""  # the kind of its controlling owner; "" if it has none
+    # the desired and actual resources, if they differ from the allocated ones
     resize: Resize = field(default_factory=Resize)
-    phase: str = ""  # of its status
-    # containers ("" for the pod level) whose status has no sizes while a resize waits: `pod` has their desired sizes
+    phase: str = ""  # status.phase
+    # Containers ("" for the pod level) whose status has no allocated resources while a resize is pending. `pod` has
+    # their desired resources.
     unconfirmed: tuple[str, ...] = ()
-    restartable: tuple[str, ...] = ()  # containers that the kubelet starts again whatever their exit code
-    running_containers: tuple[tuple[str, str], ...] = ()  # by its status: name, and id if it has a known form
+    restartable: tuple[str, ...] = ()  # containers that the kubelet restarts regardless of their exit code
+    running_containers: tuple[tuple[str, str], ...] = ()  # (name, ID); the ID is "" if its format is unknown
 
 
 def decode_node_pod(obj: JSONObject) -> NodePod:
-    """Read a core/v1 Pod with its status. Raises PodError."""
+    """Decode a core/v1 Pod with its status. Raises PodError if it is invalid."""
     pod = decode_pod(obj)
     mirrored = pod.annotations.get(MIRROR, "")
     uid = mirrored if _CONFIG_HASH.fullmatch(mirrored) else pod.uid
@@ -72,19 +74,21 @@ def decode_node_pod(obj: JSONObject) -> NodePod:
         terminal=pod.terminal,
         running=next((each.name for each in reversed(pod.containers) if each.name in running), ""),
         instances={found: each.name for each in statuses if (found := container_id(each.container_id))},
-        controller=_controller(obj),
-        resize=_resize(pod, allocated),
+        controller=_controller_kind(obj),
+        resize=_decode_resize(pod, allocated),
         phase=pod.status.phase,
-        unconfirmed=_without_sizes(pod) if _condition(pod, RESIZE_PENDING) or _is_unobserved(obj, pod) else (),
-        restartable=_restartable(obj, pod),
+        unconfirmed=_unconfirmed_containers(pod)
+        if _active_condition(pod, RESIZE_PENDING) or _is_unobserved(obj, pod)
+        else (),
+        restartable=_restartable_containers(obj, pod),
         running_containers=tuple(
             (each.name, container_id(each.container_id)) for each in statuses if each.name in running
         ),
     )
 
 
-def _restartable(obj: JSONObject, pod: Pod) -> tuple[str, ...]:
-    """Sidecars, and app containers whose own restart policy (KEP-5307), or else the pod's, is Always."""
+def _restartable_containers(obj: JSONObject, pod: Pod) -> tuple[str, ...]:
+    """Return the sidecars, and the app containers whose restart policy (KEP-5307, or else the pod's) is Always."""
     spec = obj.get("spec")
     listed = spec.get("containers") if isinstance(spec, dict) else None
     own = {
@@ -101,21 +105,21 @@ def _restartable(obj: JSONObject, pod: Pod) -> tuple[str, ...]:
 
 
 def _is_unobserved(obj: JSONObject, pod: Pod) -> bool:
-    """Whether the status describes an earlier spec: the kubelet has not answered the last edit yet."""
+    """Return whether the status describes an earlier spec, because the kubelet has not processed the last edit yet."""
     status = obj.get("status")
     observed = status.get("observedGeneration") if isinstance(status, dict) else None
     return isinstance(observed, int) and 0 < observed < pod.generation
 
 
-def _without_sizes(pod: Pod) -> tuple[str, ...]:
-    """The containers without `allocatedResources`, such as those not created yet; "" for the pod level."""
-    reported = {name for name, status in _statuses(pod).items() if status.allocated_resources is not None}
+def _unconfirmed_containers(pod: Pod) -> tuple[str, ...]:
+    """Return the containers without `allocatedResources`, such as those not created yet. "" is the pod level."""
+    reported = {name for name, status in _statuses_by_name(pod).items() if status.allocated_resources is not None}
     names = tuple(each.name for each in pod.containers if each.name not in reported)
     return (*names, "") if pod.resources is not None and pod.status.allocated_resources is None else names
 
 
-def _controller(obj: JSONObject) -> str:
-    """The kind of the one owner with `controller: true` (metav1.GetControllerOf)."""
+def _controller_kind(obj: JSONObject) -> str:
+    """Return the kind of the owner with `controller: true` (metav1.GetControllerOf), or ""."""
     metadata = obj.get("metadata")
     owners = metadata.get("ownerReferences") if isinstance(metadata, dict) else None
     for owner in owners if isinstance(owners, list) else ():
@@ -126,18 +130,18 @@ def _controller(obj: JSONObject) -> str:
 
 
 def container_id(text: str) -> str:
-    """The runtime's id in a status' "containerd://ID"; "" where it has none yet or is something else."""
+    """Return the ID from a container status's "containerd://ID", or "" if it is unset or has another format."""
     match = _CONTAINER_ID.fullmatch(text)
     return match[1] if match else ""
 
 
 def _accepted(pod: Pod) -> Pod:
-    """The pod with its allocated sizes (KEP-1287), as far as its status tells them, and with its QoS class.
+    """Return the pod with the allocated resources from its status (KEP-1287), and with its QoS class.
 
-    A resource whose allocated request differs from the spec's waits for its resize: then the limit in force counts. Otherwise
-    the spec's sizes are the allocated ones.
+    If an allocated request differs from the spec, a resize is pending and the actual limit is used. Otherwise the
+    spec's resources are the allocated ones.
     """
-    statuses = _statuses(pod)
+    statuses = _statuses_by_name(pod)
     containers = tuple(_accepted_container(pod, each, statuses.get(each.name)) for each in pod.containers)
     return replace(
         pod,
@@ -148,25 +152,27 @@ def _accepted(pod: Pod) -> Pod:
     )
 
 
-def _statuses(pod: Pod) -> Mapping[str, ContainerStatus]:
+def _statuses_by_name(pod: Pod) -> Mapping[str, ContainerStatus]:
     return {each.name: each for each in pod.status.container_statuses if each.listed is not StatusList.EPHEMERAL}
 
 
-def _condition(pod: Pod, kind: str) -> PodCondition | None:
+def _active_condition(pod: Pod, kind: str) -> PodCondition | None:
     return next((each for each in pod.status.conditions if each.type == kind and each.status != "False"), None)
 
 
 def _accepted_container(pod: Pod, container: Container, status: ContainerStatus | None) -> Container:
     if status is None or status.allocated_resources is None:
         return container
-    if _has_finished(container, status) and _condition(pod, RESIZE_PENDING) is None:
+    if _has_finished(container, status) and _active_condition(pod, RESIZE_PENDING) is None:
         return container
     limits = status.resources.limits if status.resources is not None else None
-    return replace(container, resources=_allocated(pod, container.resources, status.allocated_resources, limits, {}))
+    return replace(
+        container, resources=_allocated_resources(pod, container.resources, status.allocated_resources, limits, {})
+    )
 
 
 def _has_finished(container: Container, status: ContainerStatus) -> bool:
-    """The kubelet stops updating the status of a finished init container once the runtime has removed it."""
+    """Return whether this is a completed init container, whose status the kubelet stops updating once it is removed."""
     return container.kind is ContainerKind.INIT and status.state is ContainerState.TERMINATED
 
 
@@ -174,27 +180,29 @@ def _accepted_pod_level(pod: Pod) -> ResourceRequirements | None:
     if pod.resources is None or pod.status.allocated_resources is None:
         return pod.resources
     limits = pod.status.resources.limits if pod.status.resources is not None else None
-    return _allocated(pod, pod.resources, _without_overhead(pod, pod.status.allocated_resources), limits, pod.overhead)
+    return _allocated_resources(
+        pod, pod.resources, _without_overhead(pod, pod.status.allocated_resources), limits, pod.overhead
+    )
 
 
 def _without_overhead(pod: Pod, allocated: ResourceList) -> ResourceList:
-    """The pod-level `allocatedResources` without `.spec.overhead`, which the kubelet adds (kubelet_pods.go)."""
+    """Return the pod-level `allocatedResources` without `.spec.overhead`, which the kubelet adds (kubelet_pods.go)."""
     return {
         name: amount - pod.overhead[name] if name in pod.overhead and amount >= pod.overhead[name] else amount
         for name, amount in allocated.items()
     }
 
 
-def _allocated(
+def _allocated_resources(
     pod: Pod, spec: ResourceRequirements, allocated: ResourceList, reported: ResourceList | None, overhead: ResourceList
 ) -> ResourceRequirements:
-    """The allocated sizes of a container or of the pod level. A status has no allocated limits, so these are inferred.
+    """Return the allocated resources of a container or pod. A status has no allocated limits, so these are inferred.
 
     reported: the actual limits; None if the status has none.
-    overhead: what the actual limits may include.
+    overhead: the pod overhead that the actual limits may include.
     """
-    pending = _condition(pod, RESIZE_PENDING) is not None
-    addable = (CPU, MEMORY) if pending else ()  # if the status lacks one of these, the waiting resize adds it
+    pending = _active_condition(pod, RESIZE_PENDING) is not None
+    addable = (CPU, MEMORY) if pending else ()  # if the status lacks one of these, the pending resize adds it
     waiting = {name for name, amount in spec.requests.items() if allocated.get(name, amount) != amount}
     if not waiting and not pending:
         return spec
@@ -207,9 +215,9 @@ def _allocated(
         return ResourceRequirements(requests, requests)
     if reported is None:
         return ResourceRequirements(requests, spec.limits)
-    if pending and (not waiting or _condition(pod, _RESIZE_IN_PROGRESS) is None):
+    if pending and (not waiting or _active_condition(pod, _RESIZE_IN_PROGRESS) is None):
         waiting = set(spec.limits)
-    actual = _reported(spec.limits, reported, limit_reads_as, overhead)
+    actual = _reported_amounts(spec.limits, reported, limit_reads_as, overhead)
     limits = {
         name: max(actual[name], requests.get(name, ZERO)) if name in waiting else amount
         for name, amount in spec.limits.items()
@@ -218,13 +226,15 @@ def _allocated(
     return ResourceRequirements(requests, limits)
 
 
-def _resize(pod: Pod, allocated: Pod) -> Resize:
-    """The sizes beside the allocated ones, and how far the resize is, as the kubelet's status says."""
-    pending, progress = _condition(pod, RESIZE_PENDING), _condition(pod, _RESIZE_IN_PROGRESS)
+def _decode_resize(pod: Pod, allocated: Pod) -> Resize:
+    """Return the pod's resize state with its desired and actual resources, according to the kubelet's status."""
+    pending, progress = _active_condition(pod, RESIZE_PENDING), _active_condition(pod, _RESIZE_IN_PROGRESS)
     desired = replace(allocated, containers=pod.containers, resources=pod.resources)
-    actual = _actual(pod, allocated)
-    waits = _sizes(desired) != _sizes(allocated) or (pending is not None and bool(_without_sizes(pod)))
-    moves = progress is not None or _sizes(actual) != _sizes(allocated)
+    actual = _actual_pod(pod, allocated)
+    waits = _all_resources(desired) != _all_resources(allocated) or (
+        pending is not None and bool(_unconfirmed_containers(pod))
+    )
+    moves = progress is not None or _all_resources(actual) != _all_resources(allocated)
     error = progress.message if progress is not None and progress.reason == "Error" else ""
     state = ResizeState.NONE
     if waits:
@@ -240,17 +250,18 @@ def _resize(pod: Pod, allocated: Pod) -> Resize:
     )
 
 
-def _sizes(pod: Pod) -> object:
+def _all_resources(pod: Pod) -> object:
     return [(container.name, container.resources) for container in pod.containers], pod.resources
 
 
-def _actual(pod: Pod, allocated: Pod) -> Pod:
-    """The pod with the sizes that the runtime reports; where it reports none, the allocated ones."""
-    statuses = _statuses(pod)
+def _actual_pod(pod: Pod, allocated: Pod) -> Pod:
+    """Return the pod with the actual resources that the runtime reports, or the allocated ones if it reports none."""
+    statuses = _statuses_by_name(pod)
     containers = tuple(_actual_container(each, statuses.get(each.name)) for each in allocated.containers)
     own, reported = allocated.resources, pod.status.resources
-    # These values come from the pod's cgroup, which pinfold writes too: without the condition they are no sign of a resize.
-    if own is not None and reported is not None and _condition(pod, _RESIZE_IN_PROGRESS) is not None:
+    # These values come from the pod's cgroup, which pinfold also writes, so they indicate a resize only if the
+    # condition is set.
+    if own is not None and reported is not None and _active_condition(pod, _RESIZE_IN_PROGRESS) is not None:
         own = _actual_sizes(own, ResourceRequirements(reported.requests, reported.limits or {}), pod.overhead)
     return replace(allocated, containers=containers, resources=own)
 
@@ -265,18 +276,18 @@ def _actual_sizes(
     allocated: ResourceRequirements, reported: ResourceRequirements, overhead: ResourceList
 ) -> ResourceRequirements:
     return ResourceRequirements(
-        _reported(allocated.requests, reported.requests, request_reads_as, overhead),
-        _reported(allocated.limits, reported.limits, limit_reads_as, overhead),
+        _reported_amounts(allocated.requests, reported.requests, request_reads_as, overhead),
+        _reported_amounts(allocated.limits, reported.limits, limit_reads_as, overhead),
     )
 
 
-def _reported(
+def _reported_amounts(
     expected: ResourceList,
     reported: ResourceList,
     reads_as: Callable[[str, Quantity, Quantity], bool],
     overhead: ResourceList,
 ) -> dict[str, Quantity]:
-    """The reported amounts without overhead; the expected ones where the only difference is rounding."""
+    """Return the reported amounts without overhead. An amount that differs only by rounding becomes the expected one."""
     found = dict(expected)
     for name, amount in expected.items():
         seen, extra = reported.get(name, amount), overhead.get(name, ZERO)

@@ -1,10 +1,10 @@
-"""The NodeResourceTopology object of a node (topology.node.k8s.io/v1alpha2): NUMA zones with what they have and what is left.
+"""Encodes a node's NodeResourceTopology object (topology.node.k8s.io/v1alpha2).
 
-Conventions of the field: a zone per NUMA node called `node-<id>`, type `Node`; costs are the ACPI distances; allocatable is
-capacity without what is reserved there, available is allocatable without what is held exclusively.
+By convention, each NUMA node is a zone named `node-<id>` of type `Node`, and costs are the ACPI distances.
+Allocatable is capacity minus reserved resources. Available is allocatable minus exclusive allocations.
 
-Its pods fingerprint is `pfp0v001` and a hash over the names of pods. A scheduler compares it with the pods it knows of: only
-an object about the same pods may replace what it has reserved.
+The pod fingerprint is `pfp0v001` followed by a hash of the pod names. A scheduler replaces its cached reservations
+with the object only if the fingerprint matches the pods that it knows.
 """
 
 from __future__ import annotations
@@ -28,12 +28,12 @@ PREFIX = "pfp0v001"
 ATTRIBUTE = "nodeTopologyPodsFingerprint"
 METHOD_ATTRIBUTE = "nodeTopologyPodsFingerprintMethod"
 SETTLED = "pinfold/settled"
-_LISTED_IDS = 64
-_MOST_SETS_OF = 16  # NUMA nodes: a second for each pod
-_ASSUMED_ZONES = 8  # by schedulers where nothing is stated; scores of a machine with more would fall below 0
+_SCHEDULER_MAX_NUMA_ID = 64
+_MAX_SCORED_NUMA_NODES = 16  # above this many NUMA nodes, scoring takes about a second per pod
+_ASSUMED_ZONES = 8  # the schedulers' default; with more NUMA nodes, scores would become negative
 
-# what `topologyPolicies`, deprecated and still read as a fallback, calls a policy in a scope
-_DEPRECATED: Mapping[str, Mapping[str, str]] = {
+# policy -> scope -> value of `topologyPolicies`, which is deprecated but still read as a fallback
+_DEPRECATED_POLICY_NAMES: Mapping[str, Mapping[str, str]] = {
     "none": {"container": "None", "pod": "None"},
     "best-effort": {"container": "BestEffortContainerLevel", "pod": "BestEffortPodLevel"},
     "restricted": {"container": "RestrictedContainerLevel", "pod": "RestrictedPodLevel"},
@@ -42,40 +42,47 @@ _DEPRECATED: Mapping[str, Mapping[str, str]] = {
 
 
 class SparseNUMAIdsError(AgentError):
-    """This machine's object would end schedulers."""
+    """Publishing this machine's NodeResourceTopology object would crash schedulers."""
 
-    hint = "schedulers then pass this node without looking at its zones; reports.kubernetes.sparseNUMAIds writes it all the same"
+    hint = (
+        "without the object, schedulers skip NUMA filtering for this node; "
+        "set reports.kubernetes.sparseNUMAIds to publish it anyway"
+    )
 
 
 class ManyNUMANodesError(SparseNUMAIdsError):
-    """A scheduler would try all sets of this machine's NUMA nodes."""
+    """The machine has so many NUMA nodes that a scheduler would stall trying every combination."""
 
 
 def check_schedulers(report: Occupancy) -> None:
-    """Raises SparseNUMAIdsError for an object that would harm a scheduler with the plugin NodeResourceTopologyMatch.
+    """Raise SparseNUMAIdsError if the object would crash or stall a scheduler's NodeResourceTopologyMatch plugin.
 
-    With scoringStrategy LeastNUMANodes it tries all 2^n sets of NUMA nodes for a pod that finds no room (least_numa.go). With the
-    policy single-numa-node it passes over such a node before.
+    With scoringStrategy LeastNUMANodes, the plugin tries all 2^n sets of NUMA nodes for a pod that does not fit
+    (least_numa.go). With the single-numa-node policy, it filters the node out before scoring.
     """
     check_numa_ids(zone.node for zone in report.zones)
-    if len(report.zones) > _MOST_SETS_OF and report.policies.topology != "single-numa-node":
+    if len(report.zones) > _MAX_SCORED_NUMA_NODES and report.policies.topology != "single-numa-node":
         raise ManyNUMANodesError(
-            f"{len(report.zones)} NUMA nodes hold up schedulers with scoringStrategy LeastNUMANodes"
+            f"{len(report.zones)} NUMA nodes would stall schedulers that use scoringStrategy LeastNUMANodes"
         )
 
 
 def check_numa_ids(nodes: Iterable[int]) -> None:
-    """Raises SparseNUMAIdsError for NUMA ids that would end a scheduler with the plugin NodeResourceTopologyMatch.
+    """Raise SparseNUMAIdsError if these NUMA IDs would crash a scheduler's NodeResourceTopologyMatch plugin.
 
-    The plugin passes over ids above 64, and takes each of the others as an index into the list of them (score.go), and into a
-    list of 64 (pluginhelpers.go).
+    The plugin ignores IDs above 64. It uses each other ID as an index into its list of NUMA nodes (score.go) and into
+    a list of length 64 (pluginhelpers.go).
     """
-    known = sorted(node for node in nodes if node <= _LISTED_IDS)
-    if known and known[-1] == _LISTED_IDS:
-        raise SparseNUMAIdsError(f"the NUMA id {_LISTED_IDS} ends schedulers with NodeResourceTopologyMatch")
+    known = sorted(node for node in nodes if node <= _SCHEDULER_MAX_NUMA_ID)
+    if known and known[-1] == _SCHEDULER_MAX_NUMA_ID:
+        raise SparseNUMAIdsError(
+            f"NUMA ID {_SCHEDULER_MAX_NUMA_ID} would crash schedulers that use NodeResourceTopologyMatch"
+        )
     if known and known[-1] >= len(known):
         ids = ", ".join(map(str, known))
-        raise SparseNUMAIdsError(f"the NUMA ids {ids} have gaps, which ends schedulers with NodeResourceTopologyMatch")
+        raise SparseNUMAIdsError(
+            f"NUMA IDs {ids} have gaps, which would crash schedulers that use NodeResourceTopologyMatch"
+        )
 
 
 def encode_node_resource_topology(
@@ -88,13 +95,14 @@ def encode_node_resource_topology(
     renewed: bool = False,
     fingerprints: Fingerprints | None = None,
 ) -> dict[str, Any]:
-    """The object as an API server takes it. node_uid: of the Node object that shall own it; "" for no owner.
+    """Return the NodeResourceTopology object to send to the API server.
 
-    pods_fingerprint: also say which pods it is about, for schedulers that reserve beyond what they see here.
-    running_pods_only: such a scheduler counts only pods that are Running (informerMode: Shared).
-    settled: the value of an annotation that means nothing. A change of it makes schedulers try waiting pods again.
-    renewed: another value than before has a scheduler with a cache read the object again: `offers_less`, `is_emptied`.
-    fingerprints: kept between calls, so that only new pods are hashed.
+    node_uid: the UID of the owning Node; "" for no owner.
+    pods_fingerprint: include the pod fingerprint, which schedulers with a reservation cache require.
+    running_pods_only: fingerprint only Running pods, for schedulers with informerMode: Shared.
+    settled: an opaque annotation value; changing it makes schedulers retry pending pods.
+    renewed: toggling it makes a caching scheduler reread the object; see `offers_less` and `is_emptied`.
+    fingerprints: a cache shared between calls, so that only new pods are hashed.
     """
     metadata: dict[str, Any] = {"name": report.node}
     if node_uid:
@@ -107,19 +115,24 @@ def encode_node_resource_topology(
         "apiVersion": API_VERSION,
         "kind": KIND,
         "metadata": metadata,
-        "topologyPolicies": [_DEPRECATED[report.policies.topology][report.policies.scope]],
+        "topologyPolicies": [_DEPRECATED_POLICY_NAMES[report.policies.topology][report.policies.scope]],
         "attributes": [
             *_attributes(report.policies, max(len(report.zones), _ASSUMED_ZONES) + renewed),
-            *(_fingerprint(report, running_pods_only, fingerprints or Fingerprints()) if pods_fingerprint else ()),
+            *(
+                _fingerprint_attributes(report, running_pods_only, fingerprints or Fingerprints())
+                if pods_fingerprint
+                else ()
+            ),
         ],
-        "zones": [_zone(zone) for zone in _with_shared_memory(report)],
+        "zones": [_encode_zone(zone) for zone in _with_shared_memory(report)],
     }
 
 
 def offers_less(before: Occupancy, after: Occupancy) -> bool:
-    """Whether a NUMA node has less for a pod than before although no other pods are here: after a pause, or a resize.
+    """Return whether a NUMA node's available resources shrank while the set of pods stayed the same.
 
-    A scheduler with a cache reads an object again where pods did not fit, or where its attributes have changed (attr_watch.go).
+    This happens after a pause or a resize. A caching scheduler rereads an object only if pods did not fit on the node
+    or its attributes changed (attr_watch.go).
     """
 
     def amounts(report: Occupancy) -> dict[tuple[int, str], int]:
@@ -136,13 +149,14 @@ def offers_less(before: Occupancy, after: Occupancy) -> bool:
 
 
 def is_emptied(before: Occupancy, after: Occupancy, *, running_pods_only: bool) -> bool:
-    """Whether a pod has gone, and none is left that a scheduler counts.
+    """Return whether a pod was removed and no pod that the scheduler counts remains.
 
-    Its cache compares no fingerprint of such a node (overreserve.go), so the node stays full there until an attribute changes.
+    The scheduler's cache does not compare the fingerprint of such a node (overreserve.go), so it considers the node
+    full until an attribute changes.
     """
-    if any(_counted(after, running_pods_only)):
+    if any(_counted_pods(after, running_pods_only)):
         return False
-    return any(_counted(before, running_pods_only)) or bool(before.pods.keys() - after.pods.keys())
+    return any(_counted_pods(before, running_pods_only)) or bool(before.pods.keys() - after.pods.keys())
 
 
 def _attributes(policies: NodePolicies, most_nodes: int) -> list[dict[str, str]]:
@@ -156,13 +170,16 @@ def _attributes(policies: NodePolicies, most_nodes: int) -> list[dict[str, str]]
     return [{"name": name, "value": value} for name, value in named.items()]
 
 
-def _fingerprint(report: Occupancy, running_only: bool, fingerprints: Fingerprints) -> list[dict[str, str]]:
-    value = fingerprints.of(_counted(report, running_only))
+def _fingerprint_attributes(report: Occupancy, running_only: bool, fingerprints: Fingerprints) -> list[dict[str, str]]:
+    value = fingerprints.of(_counted_pods(report, running_only))
     return [{"name": ATTRIBUTE, "value": value}, {"name": METHOD_ATTRIBUTE, "value": "all"}]
 
 
-def _counted(report: Occupancy, running_only: bool) -> Iterable[tuple[str, str]]:
-    """A scheduler counts all pods that are bound and not Pending, finished ones too (podprovider.go, IsPodRelevantDedicated)."""
+def _counted_pods(report: Occupancy, running_only: bool) -> Iterable[tuple[str, str]]:
+    """Return the pods that a scheduler counts: bound and not Pending, including completed ones.
+
+    Source: podprovider.go, IsPodRelevantDedicated.
+    """
     if report.bound is None:
         return ((pod.namespace, pod.name) for pod in report.pods.values())
     if running_only:
@@ -171,10 +188,10 @@ def _counted(report: Occupancy, running_only: bool) -> Iterable[tuple[str, str]]
 
 
 def _with_shared_memory(report: Occupancy) -> Iterable[Zone]:
-    """The zones. With memoryManagerPolicy None a pod can have memory of every node, so each zone shows that of the machine.
+    """Return the zones. With memoryManagerPolicy None, each zone reports the memory of the whole machine.
 
-    A scheduler with NodeResourceTopologyMatch would never place a pod that is larger than its zone, and refuses every Guaranteed
-    pod where zones have no memory at all (filter.go).
+    A pod can then use memory from any NUMA node. Otherwise NodeResourceTopologyMatch would never schedule a pod that is
+    larger than one zone, and it rejects every Guaranteed pod if zones report no memory (filter.go).
     """
     if report.policies.memory != "None":
         return report.zones
@@ -183,28 +200,28 @@ def _with_shared_memory(report: Occupancy) -> Iterable[Zone]:
         for kind, amounts in zone.resources.items():
             if kind != "cpu":
                 kinds.setdefault(kind, []).append(amounts)
-    whole = {kind: _sum(amounts) for kind, amounts in sorted(kinds.items())}
+    whole = {kind: _sum_amounts(amounts) for kind, amounts in sorted(kinds.items())}
     return [replace(zone, resources={**zone.resources, **whole}) for zone in report.zones]
 
 
-def _sum(zones: Sequence[Amounts]) -> Amounts:
+def _sum_amounts(zones: Sequence[Amounts]) -> Amounts:
     free = sum(zone.free if zone.available is None else zone.available for zone in zones)
     return Amounts(sum(zone.capacity for zone in zones), sum(zone.allocatable for zone in zones), 0, free)
 
 
-def _zone(zone: Zone) -> dict[str, Any]:
+def _encode_zone(zone: Zone) -> dict[str, Any]:
     return {
         "name": zone_name(zone.node),
         "type": "Node",
         "costs": [{"name": zone_name(node), "value": distance} for node, distance in zone.distances.items()],
         "resources": [
-            {"name": name, **_amounts(amounts)} for name, amounts in {**zone.resources, **zone.devices}.items()
+            {"name": name, **_encode_amounts(amounts)} for name, amounts in {**zone.resources, **zone.devices}.items()
         ],
     }
 
 
-def _amounts(amounts: Amounts) -> dict[str, str]:
-    """Never negative, and never more allocatable than capacity, also while a node holds more than it has left."""
+def _encode_amounts(amounts: Amounts) -> dict[str, str]:
+    """Encode a zone's amounts. None is negative and allocatable never exceeds capacity, even if overcommitted."""
     return {
         "capacity": str(Quantity.of(max(amounts.capacity, amounts.allocatable))),
         "allocatable": str(Quantity.of(amounts.allocatable)),
@@ -228,16 +245,16 @@ _P1, _P2, _P3, _P4, _P5 = (
 
 
 def fingerprint(pods: Iterable[tuple[str, str]]) -> str:
-    """The fingerprint of these (namespace, name) pairs, in any order.
+    """Return the pod fingerprint of these (namespace, name) pairs. Their order does not matter.
 
-    Each pod is hashed as its name, seeded with the hash of its namespace; the hashes, sorted, are hashed in order. Source:
-    k8stopologyawareschedwg/podfingerprint.
+    Each pod's name is hashed with the hash of its namespace as the seed. The sorted hashes are then hashed together.
+    Source: k8stopologyawareschedwg/podfingerprint.
     """
     return Fingerprints().of(pods)
 
 
 class Fingerprints:
-    """Computes `fingerprint` repeatedly, hashing only the pods that the previous call did not have."""
+    """A cache for `fingerprint` that hashes only the pods added since the previous call."""
 
     def __init__(self) -> None:
         self._hashes: Derived[tuple[str, str], int] = Derived()
@@ -256,7 +273,7 @@ class Fingerprints:
 
 
 def xxh64(data: bytes, seed: int = 0) -> int:
-    """XXH64 as an unsigned 64-bit number (xxHash fast digest algorithm, version 0.1.1)."""
+    """Return the XXH64 hash as an unsigned 64-bit integer (xxHash specification 0.1.1)."""
     position, length = 0, len(data)
     if length >= 32:
         lanes = [(seed + _P1 + _P2) & _MASK, (seed + _P2) & _MASK, seed & _MASK, (seed - _P1) & _MASK]
@@ -268,14 +285,14 @@ def xxh64(data: bytes, seed: int = 0) -> int:
             digest = ((digest ^ _round(0, lane)) * _P1 + _P4) & _MASK
     else:
         digest = (seed + _P5) & _MASK
-    return _avalanche(_tail((digest + length) & _MASK, data[position:]))
+    return _avalanche(_hash_tail((digest + length) & _MASK, data[position:]))
 
 
 def _round(lane: int, word: int) -> int:
     return _rotate((lane + word * _P2) & _MASK, 31) * _P1 & _MASK
 
 
-def _tail(digest: int, rest: bytes) -> int:
+def _hash_tail(digest: int, rest: bytes) -> int:
     while len(rest) >= 8:
         digest ^= _round(0, int.from_bytes(rest[:8], "little"))
         digest = (_rotate(digest, 27) * _P1 + _P4) & _MASK

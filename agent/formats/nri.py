@@ -1,8 +1,8 @@
-"""NRI on the wire: bytes of a runtime's socket -> its calls, and answers -> bytes.
+"""The NRI wire protocol: decodes a container runtime's calls and encodes the plugin's responses.
 
-One socket carries two connections: on one the runtime calls the plugin, on the other the plugin calls the runtime. Frames cut
-both into pieces, and ttrpc's messages lie in them. Only the fields that pinfold needs are read: environment and arguments of
-containers, which may hold secrets, never leave the bytes that came.
+One socket multiplexes two connections, one for calls in each direction. Both are split into frames that carry ttrpc
+messages. Only the fields that pinfold needs are decoded. Container environments and arguments, which may contain
+secrets, are discarded.
 Sources: containerd/nri (pkg/net/multiplex, pkg/api) and containerd/ttrpc (PROTOCOL.md).
 """
 
@@ -26,25 +26,25 @@ from agent.policy.cgroups.settings import CFS_PERIOD_US, Settings
 from agent.proto import nri_v1alpha1_pb2 as nri
 from agent.proto import ttrpc_pb2 as ttrpc
 
-MAX_MESSAGE = 64 << 20  # bytes; containerd 1.7 lists a whole node in one message, annotations included
-_FIRST_FRAME = 4096  # a runtime refuses a message whose beginning lies in a longer frame
+MAX_MESSAGE = 64 << 20  # bytes; containerd 1.7 lists all containers and their annotations in one message
+_FIRST_FRAME = 4096  # runtimes reject a message whose first frame is longer
 _FRAME = struct.Struct(">II")  # connection, length
 _HEADER = struct.Struct(">IIBB")  # ttrpc: length, stream, kind, flags
 _OK, _UNKNOWN, _UNIMPLEMENTED = 0, 2, 12  # gRPC's status codes
 _RUNTIME_SERVICE = "nri.pkg.api.v1alpha1.Runtime"
-_MAX_TEXT = 300  # characters of a runtime's text that are shown
-_DEFAULT_TIMEOUT_MS = 2000  # containerd 1.7 does not tell its time limit
-_RESTART_COUNT = "io.kubernetes.container.restartCount"  # the kubelet's annotation of a container
-_CONTAINER_CREATED = 1  # of ContainerState
+_MAX_TEXT = 300  # characters; longer strings from the runtime are truncated
+_DEFAULT_TIMEOUT_MS = 2000  # containerd 1.7 does not report its request timeout
+_RESTART_COUNT = "io.kubernetes.container.restartCount"  # a container annotation set by the kubelet
+_CONTAINER_CREATED = 1  # a value of NRI's ContainerState
 _FIRST_VALIDATING = {"containerd": (2, 2), "cri-o": (1, 34)}  # the releases with NRI 0.10
 VALIDATE = "ValidateContainerAdjustment"  # an empty response approves the creation
 AnyMessage = TypeVar("AnyMessage", bound=Message)
 
 
 class NRIError(BadInputError):
-    """What came through the socket is not NRI, or the runtime refused."""
+    """The data on the socket is not valid NRI, or the runtime rejected a call."""
 
-    hint = "see that enforcement.nri.socket is the NRI socket of containerd or CRI-O, and read the runtime's log"
+    hint = "check that enforcement.nri.socket is the NRI socket of containerd or CRI-O, and check the runtime's log"
 
 
 class CreationRejectedError(AgentError):
@@ -52,14 +52,14 @@ class CreationRejectedError(AgentError):
 
 
 class MuxConnection(enum.IntEnum):
-    """The logical connections, by who calls there."""
+    """The two logical connections on an NRI socket, named after the caller."""
 
     RUNTIME_CALLS = 1
     PLUGIN_CALLS = 2
 
 
 class MessageKind(enum.IntEnum):
-    """Kinds of ttrpc messages that NRI uses."""
+    """The ttrpc message types that NRI uses."""
 
     REQUEST = 1
     ANSWER = 2
@@ -67,7 +67,7 @@ class MessageKind(enum.IntEnum):
 
 @dataclass(frozen=True, slots=True)
 class WireMessage:
-    """One ttrpc message. stream: pairs an answer with its request."""
+    """One ttrpc message. `stream` matches a response to its request."""
 
     connection: MuxConnection
     stream: int
@@ -76,22 +76,27 @@ class WireMessage:
 
 
 class MessageReader:
-    """Puts messages together from the bytes of one socket, wherever these are cut. It keeps one message for each connection at
-    most, and never more than has come."""
+    """A reader that reassembles ttrpc messages from arbitrary chunks of socket data.
+
+    It buffers at most one message per connection, and allocates memory only for bytes that it has received.
+    """
 
     def __init__(self) -> None:
-        self._header = bytearray()  # of a frame, as long as it is not whole
+        self._header = bytearray()  # the partially received frame header
         self._connection = MuxConnection.RUNTIME_CALLS
         self._frame_left = 0
         self._streams = {each: bytearray() for each in MuxConnection}
 
     @property
     def amid_message(self) -> bool:
-        """Whether a message has begun whose end has not come."""
+        """Whether a message has been partially received."""
         return bool(self._header or self._frame_left or any(self._streams.values()))
 
     def feed(self, data: bytes) -> Iterable[WireMessage]:
-        """The messages that these bytes complete. Raises NRIError; then nothing that follows can be read."""
+        """Consume socket data and yield the messages that it completes.
+
+        Raises NRIError if the data is invalid. The rest of the stream is then unusable.
+        """
         rest = memoryview(data)
         while rest:
             if not self._frame_left:
@@ -105,22 +110,22 @@ class MessageReader:
             rest = rest[len(piece) :]
             self._frame_left -= len(piece)
             self._streams[self._connection] += piece
-            yield from self._whole(self._connection)
+            yield from self._complete_messages(self._connection)
 
     def _begin_frame(self) -> None:
         number, length = _FRAME.unpack(self._header)
         self._header.clear()
         if number not in tuple(MuxConnection):
-            raise NRIError(f"a frame of connection {number}, where NRI has 1 and 2")
+            raise NRIError(f"invalid NRI connection ID {number} in a frame; expected 1 or 2")
         _check_length("frame", length)
         self._connection, self._frame_left = MuxConnection(number), length
 
-    def _whole(self, connection: MuxConnection) -> Iterable[WireMessage]:
+    def _complete_messages(self, connection: MuxConnection) -> Iterable[WireMessage]:
         buffer = self._streams[connection]
         while len(buffer) >= _HEADER.size:
             length, stream, kind, _ = _HEADER.unpack_from(buffer)
             if kind not in tuple(MessageKind):
-                raise NRIError(f"a message of kind {kind}, where NRI has 1 and 2")
+                raise NRIError(f"invalid ttrpc message type {kind}; expected 1 or 2")
             _check_length("message", length)
             end = _HEADER.size + length
             if len(buffer) < end:
@@ -133,22 +138,22 @@ class MessageReader:
 
 def _check_length(what: str, length: int) -> None:
     if length > MAX_MESSAGE + _HEADER.size:
-        raise NRIError(f"a {what} of {length} bytes, at most {MAX_MESSAGE} are read")
+        raise NRIError(f"a {what} of {length} bytes exceeds the limit of {MAX_MESSAGE}")
 
 
 def encode_message(message: WireMessage) -> bytes:
-    """The frames of one message: its first 4096 bytes, then the rest."""
+    """Encode a message as frames: one for the first 4096 bytes, and one for the rest."""
     whole = _HEADER.pack(len(message.data), message.stream, message.kind, 0) + message.data
     first, rest = whole[:_FIRST_FRAME], whole[_FIRST_FRAME:]
     return b"".join(_FRAME.pack(message.connection, len(piece)) + piece for piece in (first, rest) if piece)
 
 
-# --- calls and answers ---
+# --- calls and responses ---
 
 
 @dataclass(frozen=True, slots=True)
 class Call:
-    """A call of the runtime's."""
+    """A call from the runtime to the plugin."""
 
     stream: int
     method: str
@@ -156,20 +161,23 @@ class Call:
 
 
 def read_call(message: WireMessage) -> Call:
-    """What the runtime calls. Raises NRIError."""
-    request = _parsed(ttrpc.Request(), message.data)
+    """Decode a call from the runtime. Raises NRIError if it is malformed."""
+    request = _parse_protobuf(ttrpc.Request(), message.data)
     return Call(message.stream, request.method, request.payload)
 
 
 def check_answer(message: WireMessage) -> None:
-    """Raises NRIError where the runtime refused our call, in its words."""
-    status = _parsed(ttrpc.Response(), message.data).status
+    """Raise NRIError, with the runtime's message, if the response reports an error."""
+    status = _parse_protobuf(ttrpc.Response(), message.data).status
     if status.code != _OK:
-        raise NRIError(f"the runtime refused: {status.message[:_MAX_TEXT]} (code {status.code})")
+        raise NRIError(f"the runtime rejected the request: {status.message[:_MAX_TEXT]} (code {status.code})")
 
 
 def register_call(name: str, index: str, stream: int = 1) -> bytes:
-    """The first call to a runtime. index: two digits; plugins are called in their order."""
+    """Encode the RegisterPlugin call, the first one sent to a runtime.
+
+    index: two digits that determine the order in which plugins are called.
+    """
     payload = nri.RegisterPluginRequest(plugin_name=name, plugin_idx=index).SerializeToString()
     request = ttrpc.Request(service=_RUNTIME_SERVICE, method="RegisterPlugin", payload=payload)
     return encode_message(
@@ -178,32 +186,32 @@ def register_call(name: str, index: str, stream: int = 1) -> bytes:
 
 
 def answer(call: Call, reply: Message | None = None) -> bytes:
-    """The answer to a call; an empty message where there is nothing to say."""
+    """Encode a successful response to a call. The payload is empty if `reply` is None."""
     response = ttrpc.Response(payload=reply.SerializeToString() if reply is not None else b"")
-    return _answer(call, response)
+    return _encode_response(call, response)
 
 
 def unknown_method(call: Call) -> bytes:
-    """The answer to a call that we do not have; NRI 0.12 then tells the same by `StateChange`."""
-    text = f"method {call.method[:64]} is not served"
-    return _answer(call, ttrpc.Response(status=ttrpc.Status(code=_UNIMPLEMENTED, message=text)))
+    """Encode the response to an unimplemented method. NRI 0.12 then falls back to `StateChange`."""
+    text = f"method {call.method[:64]} is not implemented"
+    return _encode_response(call, ttrpc.Response(status=ttrpc.Status(code=_UNIMPLEMENTED, message=text)))
 
 
 def rejection(call: Call, error: CreationRejectedError) -> bytes:
     """Return the response that fails a CreateContainer call."""
-    return _answer(call, ttrpc.Response(status=ttrpc.Status(code=_UNKNOWN, message=str(error))))
+    return _encode_response(call, ttrpc.Response(status=ttrpc.Status(code=_UNKNOWN, message=str(error))))
 
 
-def _answer(call: Call, response: ttrpc.Response) -> bytes:
+def _encode_response(call: Call, response: ttrpc.Response) -> bytes:
     data = response.SerializeToString()
     return encode_message(WireMessage(MuxConnection.RUNTIME_CALLS, call.stream, MessageKind.ANSWER, data))
 
 
-# --- what the calls say ---
+# --- call payloads ---
 
 
 class Event(enum.IntEnum):
-    """What a runtime tells of pods and containers, as far as pinfold asks for it."""
+    """The NRI pod and container events that pinfold subscribes to."""
 
     RUN_POD_SANDBOX = 1
     STOP_POD_SANDBOX = 2
@@ -214,12 +222,15 @@ class Event(enum.IntEnum):
     UPDATE_CONTAINER = 8
     STOP_CONTAINER = 10
     REMOVE_CONTAINER = 11
-    VALIDATE_CONTAINER_ADJUSTMENT = 14  # a runtime that does not know it closes the connection
+    VALIDATE_CONTAINER_ADJUSTMENT = 14  # subscribing on a runtime without it closes the connection
 
 
 @dataclass(frozen=True, slots=True)
 class Runtime:
-    """What a runtime says of itself. request_seconds: how long it waits for an answer before it closes the connection."""
+    """The container runtime's identity, from its Configure call.
+
+    request_seconds: how long the runtime waits for a response before it closes the connection.
+    """
 
     name: str
     version: str
@@ -231,12 +242,12 @@ class Runtime:
 
     @property
     def wants_cpusets_at_creation(self) -> bool:
-        """CRI-O's hooks for fast pods read the CPUs in a container's specification, and never its cgroup."""
+        """Whether cpusets must be set at creation: CRI-O's high-performance hooks read the spec, not the cgroup."""
         return self.name.lower().startswith("cri-o")
 
     @property
     def validates(self) -> bool:
-        """Whether it can require plugins, and fails a creation if a validating plugin hangs or has exited."""
+        """Whether the runtime can require plugins, and fails container creation if a validating plugin hangs or exits."""
         version = re.match(r"v?(\d{1,4})\.(\d{1,4})", self.version)
         first = _FIRST_VALIDATING.get(self.name.lower())
         known = version is not None and first is not None and (int(version[1]), int(version[2])) >= first
@@ -245,11 +256,13 @@ class Runtime:
 
 @dataclass(frozen=True, slots=True)
 class NRIContainer:
-    """A container as the runtime knows it. id: the runtime's own. qos: by its pod's cgroup; None where that is not a kubelet's.
+    """A container as reported by the runtime.
 
-    cpu_millis: the CPU request, 0 for none.
+    id: the runtime's container ID.
+    qos: derived from the pod's cgroup; None if the kubelet does not manage that cgroup.
+    cpu_millis: the CPU request; 0 if there is none.
     is_restart: an earlier instance has run in this pod.
-    is_created: it exists and has not been started.
+    is_created: the container exists but has not been started.
     """
 
     id: str
@@ -264,8 +277,11 @@ class NRIContainer:
 
 @dataclass(frozen=True, slots=True)
 class ContainerEvent:
-    """qos: of the pod, as a container has it. container: None for a pod's own event, and for a container that no kubelet can have
-    made, by its name or its pod's UID."""
+    """A pod or container event from the runtime.
+
+    qos: the pod's QoS class, as in `NRIContainer`.
+    container: None for a pod event, and if the container name or pod UID is not one that a kubelet would use.
+    """
 
     event: Event
     pod_uid: str
@@ -274,8 +290,8 @@ class ContainerEvent:
 
 
 def read_configure(payload: bytes) -> Runtime:
-    """Raises NRIError."""
-    request = _parsed(nri.ConfigureRequest(), payload)
+    """Decode the runtime's Configure call. Raises NRIError if it is malformed."""
+    request = _parse_protobuf(nri.ConfigureRequest(), payload)
     timeout = request.request_timeout if request.request_timeout > 0 else _DEFAULT_TIMEOUT_MS
     name, version, nri_version = (
         text[:64] for text in (request.runtime_name, request.runtime_version, request.NRI_version)
@@ -284,36 +300,42 @@ def read_configure(payload: bytes) -> Runtime:
 
 
 def subscription(events: Iterable[Event]) -> nri.ConfigureResponse:
-    """Asks for these events. Raises ValueError for none: a runtime takes that for all of them."""
+    """Return the Configure response that subscribes to these events.
+
+    Raises ValueError if there are none, because a runtime treats an empty mask as all events.
+    """
     mask = sum(1 << (event - 1) for event in set(events))
     if not mask:
-        raise ValueError("a subscription without events means all of them")
+        raise ValueError("an empty subscription would subscribe to all events")
     return nri.ConfigureResponse(events=mask)
 
 
 class ContainerList:
-    """The containers that are created or run, as a runtime lists them after a plugin has registered, in one piece or several."""
+    """The created and running containers that the runtime lists, in one or more chunks, after a plugin registers."""
 
     def __init__(self) -> None:
         self._listed = nri.SynchronizeRequest()
 
     def add(self, payload: bytes) -> bool:
-        """Take one piece; whether more of them follow. Raises NRIError."""
-        piece = _parsed(nri.SynchronizeRequest(), payload)
+        """Add one chunk of the list, and return whether more follow. Raises NRIError if it is invalid."""
+        piece = _parse_protobuf(nri.SynchronizeRequest(), payload)
         self._listed.MergeFrom(piece)
         if self._listed.ByteSize() > MAX_MESSAGE:
-            raise NRIError(f"a list of containers of more than {MAX_MESSAGE} bytes")
+            raise NRIError(f"the container list exceeds the limit of {MAX_MESSAGE} bytes")
         return piece.more
 
     def containers(self) -> tuple[NRIContainer, ...]:
-        """Those of pods that a kubelet can have made."""
+        """Return the containers of kubelet-managed pods."""
         pods = {pod.id: pod for pod in self._listed.pods}
-        found = (_container(pods.get(each.pod_sandbox_id), each) for each in self._listed.containers)
+        found = (_decode_container(pods.get(each.pod_sandbox_id), each) for each in self._listed.containers)
         return tuple(each for each in found if each is not None)
 
 
 def listed(*, more: bool) -> nri.SynchronizeResponse:
-    """Takes note of one piece of the list; more: as the runtime had it."""
+    """Return the response that acknowledges one chunk of the container list.
+
+    more: the value of `more` in the runtime's request.
+    """
     return nri.SynchronizeResponse(more=more)
 
 
@@ -327,34 +349,35 @@ _REQUESTS: Mapping[str, tuple[Event, type[_ContainerRequest]]] = {
     "UpdateContainer": (Event.UPDATE_CONTAINER, nri.UpdateContainerRequest),
     "StopContainer": (Event.STOP_CONTAINER, nri.StopContainerRequest),
     "RemoveContainer": (Event.REMOVE_CONTAINER, nri.StopContainerRequest),
-    "RunPodSandbox": (Event.RUN_POD_SANDBOX, nri.StopContainerRequest),  # this and the next two have the pod alone
+    "RunPodSandbox": (Event.RUN_POD_SANDBOX, nri.StopContainerRequest),  # pod events have no container
     "StopPodSandbox": (Event.STOP_POD_SANDBOX, nri.StopContainerRequest),
     "RemovePodSandbox": (Event.REMOVE_POD_SANDBOX, nri.StopContainerRequest),
 }
 
 
 def read_event(call: Call) -> ContainerEvent | None:
-    """What a call tells of a container; None for one that tells nothing we asked for. Raises NRIError.
+    """Decode the event in a call. Return None if it is not one that pinfold subscribes to.
 
-    Until NRI 0.11 a start comes as `StateChange`, from 0.12 on as a call of its own.
+    Up to NRI 0.11, a container start arrives as `StateChange`. Since 0.12 it has its own method.
+    Raises NRIError if the payload is malformed.
     """
     if call.method == "StateChange":
-        change = _parsed(nri.StateChangeEvent(), call.payload)
+        change = _parse_protobuf(nri.StateChangeEvent(), call.payload)
         if change.event not in tuple(Event):
             return None
-        return _event(Event(change.event), change.pod, change.container)
+        return _decode_event(Event(change.event), change.pod, change.container)
     if call.method not in _REQUESTS:
         return None
     event, kind = _REQUESTS[call.method]
-    request = _parsed(kind(), call.payload)
-    return _event(event, request.pod, request.container)
+    request = _parse_protobuf(kind(), call.payload)
+    return _decode_event(event, request.pod, request.container)
 
 
-def _event(event: Event, pod: nri.PodSandbox, container: nri.Container) -> ContainerEvent:
-    return ContainerEvent(event, pod.uid[:_MAX_TEXT], _pod_qos(pod), _container(pod, container))
+def _decode_event(event: Event, pod: nri.PodSandbox, container: nri.Container) -> ContainerEvent:
+    return ContainerEvent(event, pod.uid[:_MAX_TEXT], _pod_qos(pod), _decode_container(pod, container))
 
 
-def _container(pod: nri.PodSandbox | None, container: nri.Container) -> NRIContainer | None:
+def _decode_container(pod: nri.PodSandbox | None, container: nri.Container) -> NRIContainer | None:
     if pod is None or not 0 < len(container.id) <= 128:
         return None
     try:
@@ -362,7 +385,7 @@ def _container(pod: nri.PodSandbox | None, container: nri.Container) -> NRIConta
     except CgroupNameError:
         return None
     shares = container.linux.resources.cpu.shares.value
-    # the kubelet rounds shares down, so the request is the smallest that gives them; 2 shares are the least there is
+    # The kubelet rounds shares down, so take the smallest request that yields them. The minimum is 2 shares.
     millis = -(-shares * 1000 // 1024) if shares > 2 else 0
     shown = f"{pod.namespace[:63]}/{pod.name[:253]}"
     is_restart, is_created = (
@@ -378,7 +401,7 @@ def _pod_qos(pod: nri.PodSandbox) -> QOSClass | None:
 
 
 def _pod_cgroup(parent: str) -> PurePosixPath:
-    """A pod's cgroup; with systemd's driver the runtime names the innermost slice alone."""
+    """Return the path of a pod's cgroup. With the systemd driver, the runtime reports only the innermost slice."""
     if "/" in parent or not parent.endswith(".slice"):
         return PurePosixPath(parent)
     try:
@@ -387,39 +410,39 @@ def _pod_cgroup(parent: str) -> PurePosixPath:
         return PurePosixPath(parent)
 
 
-# --- what a container is given ---
+# --- container adjustments ---
 
 
 def created(settings: Settings) -> nri.CreateContainerResponse:
-    """Has the runtime create the container with these CPUs, memory nodes and quota."""
+    """Return the response that creates the container with these CPUs, memory nodes and CFS quota."""
     response = nri.CreateContainerResponse()
     if settings:
-        response.adjust.linux.resources.CopyFrom(_resources(settings))
+        response.adjust.linux.resources.CopyFrom(_linux_resources(settings))
     return response
 
 
 def updated(container_id: str, settings: Settings) -> nri.UpdateContainerResponse:
-    """Has the runtime keep these CPUs and memory nodes in a change of the container's resources; the rest of it stays."""
+    """Return the response that preserves these CPUs and memory nodes during an update of the container's resources."""
     response = nri.UpdateContainerResponse()
     if settings:
         update = response.update.add(container_id=container_id)
-        update.linux.resources.CopyFrom(_resources(settings))
+        update.linux.resources.CopyFrom(_linux_resources(settings))
     return response
 
 
-def _resources(settings: Settings) -> nri.LinuxResources:
-    """What is not set, and an empty set, means "no change" to a runtime."""
+def _linux_resources(settings: Settings) -> nri.LinuxResources:
+    """Encode the settings. A runtime treats an unset field or an empty set as unchanged."""
     cpu = nri.LinuxCPU(cpus=str(settings.cpus or ""), mems=str(CPUSet(settings.mems or 0)))
     if settings.quota_us is not None:
         cpu.quota.value, cpu.period.value = settings.quota_us, CFS_PERIOD_US
     return nri.LinuxResources(cpu=cpu)
 
 
-def _parsed(message: AnyMessage, data: bytes) -> AnyMessage:
-    """Raises NRIError. What came is never part of its text."""
+def _parse_protobuf(message: AnyMessage, data: bytes) -> AnyMessage:
+    """Parse a protobuf message. Raises NRIError, whose text never includes the received data."""
     try:
         message.ParseFromString(data)
     except DecodeError as error:
-        raise NRIError(f"{len(data)} bytes are no {message.DESCRIPTOR.name}") from error
+        raise NRIError(f"{len(data)} bytes are not a valid {message.DESCRIPTOR.name}") from error
     message.DiscardUnknownFields()
     return message

@@ -1,9 +1,10 @@
-"""What pods occupy, for schedulers and accountants (docs/concepts/reports.md): node reports as JSON, and each pod's annotation.
+"""Encodes the node occupancy report and the pod placement annotation for schedulers and accountants.
 
-An accountant reads the same bytes (`agent.queues.accounting.node_report`, which skips what queues do not need). Lists of CPUs
-are in kernel form, resource lists are Kubernetes' own, amounts of zones plain numbers: CPUs and bytes.
+See docs/concepts/reports.md. The accountant decodes reports in `agent.queues.accounting.node_report`. CPU lists use
+the kernel's format, resource lists use Kubernetes quantities, and zone amounts are plain numbers of CPUs or bytes.
 
-To add a field to the report: `agent/model/occupancy.py` has it, `agent/policy/occupancy.py` fills it, this file writes it.
+To add a field to the report, declare it in `agent/model/occupancy.py`, set it in `agent/policy/occupancy.py`, and
+encode it here.
 """
 
 from __future__ import annotations
@@ -30,42 +31,42 @@ from agent.model.quantity import Quantity
 from agent.model.state import Shortfall
 
 SCHEMA = 1
-OBSERVED = "kai.scheduler/numa-placement-observed"  # the annotation of `encode_placement`
+OBSERVED = "kai.scheduler/numa-placement-observed"  # the annotation whose value `encode_placement` returns
 
 
 def zone_name(node: int) -> str:
-    """A NUMA node as NodeResourceTopology and the placement annotation call it."""
+    """Return the zone name of a NUMA node, as used in NodeResourceTopology and the placement annotation."""
     return f"node-{node}"
 
 
 class OccupancyEncoder:
-    """Writes full reports of one node. Keeps the text of every pod, since most do not change from one to the next."""
+    """An encoder for one node's full reports. It caches each pod's JSON text, because most pods do not change."""
 
     def __init__(self) -> None:
         self._texts: Derived[str, str] = Derived()
 
     def encode(self, report: Occupancy) -> str:
-        """The full report on one line."""
+        """Encode the full report as one line of JSON."""
         texts = self._texts.update(lambda uid: member(uid, encode_pod(report.pods[uid])), report.pods)
         pods = ",".join(texts.values())
-        return f'{compact(_head(report))[:-1]},"pods":{{{pods}}},"gone":[]}}'
+        return f'{compact(_encode_node_fields(report))[:-1]},"pods":{{{pods}}},"gone":[]}}'
 
 
 def encode_occupancy(report: Occupancy) -> str:
-    """One full report, on one line."""
+    """Encode a full occupancy report as one line of JSON."""
     return OccupancyEncoder().encode(report)
 
 
 def encode_changes(base: Occupancy, report: Occupancy) -> str:
-    """What is different since `base`, an earlier report of the same node: to be applied to that one only."""
+    """Encode the changes since `base`, an earlier report of the same node. The result applies only to that report."""
     uids = [uid for uid in changed_keys(base.pods, report.pods) if base.pods.get(uid) != report.pods.get(uid)]
     changed = {uid: encode_pod(report.pods[uid]) for uid in uids if uid in report.pods}
     gone = [uid for uid in uids if uid not in report.pods]
     stamp = {"base": {"epoch": str(base.epoch), "generation": base.generation}}
-    return compact({**_head(report), **stamp, "pods": changed, "gone": gone})
+    return compact({**_encode_node_fields(report), **stamp, "pods": changed, "gone": gone})
 
 
-def _head(report: Occupancy) -> dict[str, Any]:
+def _encode_node_fields(report: Occupancy) -> dict[str, Any]:
     return {
         "schema": SCHEMA,
         "node": report.node,
@@ -79,19 +80,19 @@ def _head(report: Occupancy) -> dict[str, Any]:
             "topologyManagerPolicy": report.policies.topology,
             "topologyManagerScope": report.policies.scope,
         },
-        "capacity": _resources(report.capacity),
-        "allocatable": _resources(report.allocatable),
-        "reserved": _resources(report.reserved),
-        "totals": _resources(report.totals),
-        "zones": [_zone(zone) for zone in report.zones],
+        "capacity": _encode_resources(report.capacity),
+        "allocatable": _encode_resources(report.allocatable),
+        "reserved": _encode_resources(report.reserved),
+        "totals": _encode_resources(report.totals),
+        "zones": [_encode_zone(zone) for zone in report.zones],
     }
 
 
-def _resources(resources: ResourceList) -> dict[str, str]:
+def _encode_resources(resources: ResourceList) -> dict[str, str]:
     return {name: str(amount) for name, amount in sorted(resources.items())}
 
 
-def _zone(zone: Zone) -> dict[str, Any]:
+def _encode_zone(zone: Zone) -> dict[str, Any]:
     return {
         "name": zone_name(zone.node),
         "cpus": str(zone.cpus),
@@ -114,7 +115,7 @@ def _zone_amounts(amounts: Amounts) -> dict[str, int]:
 
 
 def encode_pod(pod: PodOccupancy) -> dict[str, Any]:
-    """One pod's entry."""
+    """Encode one pod's entry in the occupancy report."""
     return {
         "namespace": pod.namespace,
         "name": pod.name,
@@ -124,35 +125,35 @@ def encode_pod(pod: PodOccupancy) -> dict[str, Any]:
         "queue": pod.queue,
         "podGroup": pod.pod_group,
         **({} if pod.preemptible is None else {"preemptible": pod.preemptible}),
-        **_terms(pod.terms),
-        **_gpus(pod),
-        "resize": _resize(pod.resize),
-        "held": _held(pod.held),
+        **_encode_requests(pod.terms),
+        **_encode_gpus(pod),
+        "resize": _encode_resize(pod.resize),
+        "held": _encode_allocations(pod.held),
         **{name: text for name, text in (("unplaced", pod.unplaced), ("degraded", pod.degraded)) if text},
-        "containers": [_container(container) for container in pod.containers],
+        "containers": [_encode_container(container) for container in pod.containers],
     }
 
 
-def _container(container: ContainerOccupancy) -> dict[str, Any]:
+def _encode_container(container: ContainerOccupancy) -> dict[str, Any]:
     return {
         "name": container.name,
         "kind": str(container.kind),
-        **_terms(container.terms),
-        "held": _held(container.held),
+        **_encode_requests(container.terms),
+        "held": _encode_allocations(container.held),
     }
 
 
-def _terms(terms: Terms) -> dict[str, Any]:
+def _encode_requests(terms: Terms) -> dict[str, Any]:
     return {
-        "requested": _resources(terms.desired),
-        "allocated": _resources(terms.allocated),
-        "actual": _resources(terms.actual),
-        "effective": _resources(terms.effective),
+        "requested": _encode_resources(terms.desired),
+        "allocated": _encode_resources(terms.allocated),
+        "actual": _encode_resources(terms.actual),
+        "effective": _encode_resources(terms.effective),
     }
 
 
-def _gpus(pod: PodOccupancy) -> dict[str, Any]:
-    """Devices as KAI counts them, for pods that have any."""
+def _encode_gpus(pod: PodOccupancy) -> dict[str, Any]:
+    """Encode a pod's GPUs as KAI-Scheduler counts them. The result is empty for a pod without GPUs."""
     found: dict[str, Any] = {}
     if pod.gpu_hundredths or pod.requested_gpu_hundredths or pod.gpu_memory is not None:
         found = {"gpus": pod.gpu_hundredths / 100, "requestedGpus": pod.requested_gpu_hundredths / 100}
@@ -161,15 +162,15 @@ def _gpus(pod: PodOccupancy) -> dict[str, Any]:
     return found
 
 
-def _resize(resize: ResizeReport) -> dict[str, Any]:
+def _encode_resize(resize: ResizeReport) -> dict[str, Any]:
     return {
         "state": str(resize.state),
         **{name: text for name, text in (("reason", resize.reason), ("message", resize.message)) if text},
-        **({"shortfall": [_shortfall(lack) for lack in resize.shortfall]} if resize.shortfall else {}),
+        **({"shortfall": [_encode_shortfall(lack) for lack in resize.shortfall]} if resize.shortfall else {}),
     }
 
 
-def _shortfall(lack: Shortfall) -> Mapping[str, Any]:
+def _encode_shortfall(lack: Shortfall) -> Mapping[str, Any]:
     unit = {"milliCpus": lack.amount} if lack.resource == "cpu" else {"amount": lack.amount}
     return {"resource": lack.resource, **unit, "zones": _zone_names(lack.nodes)}
 
@@ -178,7 +179,7 @@ def _zone_names(nodes: NodeMask) -> list[str]:
     return [zone_name(node) for node in node_ids(nodes)]
 
 
-def _held(held: Holdings) -> dict[str, Any]:
+def _encode_allocations(held: Holdings) -> dict[str, Any]:
     return {
         zone_name(node): {"cpus": str(each.cpus), "memory": dict(sorted(each.memory.items()))}
         for node, each in held.items()
@@ -186,10 +187,10 @@ def _held(held: Holdings) -> dict[str, Any]:
 
 
 def encode_placement(held: Holdings) -> str | None:
-    """The annotation `kai.scheduler/numa-placement-observed` of a pod that holds this; None where it must not have one.
+    """Return the value of the `kai.scheduler/numa-placement-observed` annotation, or None if the pod needs none.
 
-    As KAI-Scheduler's exporter writes it, since string equality decides whether that one would write again: a compact JSON
-    array of zones in the order of their names, amounts with sorted keys and canonical decimal quantities.
+    The format matches KAI-Scheduler's exporter, which rewrites the annotation unless the strings are equal: a compact
+    JSON array of zones sorted by name, with sorted keys and canonical decimal quantities.
     """
     zones = []
     for name, node in sorted((zone_name(node), node) for node in held):

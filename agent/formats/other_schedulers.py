@@ -1,4 +1,4 @@
-"""Queues and pod groups of other schedulers, which people have beside KAI-Scheduler's."""
+"""Recognizes the queues and pod groups of schedulers other than KAI-Scheduler."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from collections.abc import Mapping
 
 from agent.formats.fields import Field
 
-_GROUPS = {  # by API group
+_SCHEDULER_BY_API_GROUP = {  # by API group
     "scheduling.volcano.sh": "Volcano",
     "batch.volcano.sh": "Volcano",
     "kueue.x-k8s.io": "Kueue",
@@ -16,7 +16,7 @@ _GROUPS = {  # by API group
     "quota.koordinator.sh": "Koordinator",
     "scheduling.k8s.io": "kube-scheduler",
 }
-_KINDS = {  # that say who may have what, or what waits together
+_KINDS = {  # kinds that define quotas or gangs
     "Application",
     "ClusterQueue",
     "Cohort",
@@ -33,11 +33,11 @@ _KINDS = {  # that say who may have what, or what waits together
 
 
 def scheduler_of(document: Mapping[str, object]) -> str:
-    """Whose queue, pod group or job an object is; "" where it is none of another scheduler."""
+    """Return the name of the other scheduler that a queue, pod group or job belongs to, or "" if there is none."""
     group = str(document.get("apiVersion", "")).partition("/")[0]
     kind = document.get("kind")
-    if kind in _KINDS and group in _GROUPS:
-        return _GROUPS[group]
+    if kind in _KINDS and group in _SCHEDULER_BY_API_GROUP:
+        return _SCHEDULER_BY_API_GROUP[group]
     if kind == "ConfigMap" and isinstance(document.get("data"), dict) and "queues.yaml" in Field(document).get("data"):
-        return "YuniKorn"  # which keeps its queues there
+        return "YuniKorn"  # YuniKorn stores its queues in a ConfigMap
     return ""

@@ -1,6 +1,6 @@
-"""Finds keys of a pod manifest that Kubernetes does not have: `resource`, or `limits` beside `resources`.
+"""Finds unknown fields in a pod manifest, such as `resource`, or `limits` outside `resources`.
 
-`kubectl apply` refuses them. A reader that passes them over runs the pod without what they were meant to say.
+`kubectl apply` rejects such fields. If they were silently ignored, the pod would run without the intended settings.
 """
 
 from __future__ import annotations
@@ -14,17 +14,17 @@ from agent.model.versions import NEWEST_MINOR
 from agent.policy.admission.lint import LintFinding, LintSeverity
 
 
-def _words(text: str) -> frozenset[str]:
+def _field_set(text: str) -> frozenset[str]:
     return frozenset(text.split())
 
 
 # the fields of core/v1 Pod, as of Kubernetes 1.37
-_POD = _words("apiVersion kind metadata spec status")
-_METADATA = _words(
+_POD = _field_set("apiVersion kind metadata spec status")
+_METADATA = _field_set(
     "name generateName namespace selfLink uid resourceVersion generation creationTimestamp deletionTimestamp "
     "deletionGracePeriodSeconds labels annotations ownerReferences finalizers managedFields"
 )
-_SPEC = _words(
+_SPEC = _field_set(
     "volumes initContainers containers ephemeralContainers restartPolicy terminationGracePeriodSeconds dnsPolicy "
     "activeDeadlineSeconds nodeSelector serviceAccountName serviceAccount automountServiceAccountToken nodeName "
     "hostNetwork hostPID hostIPC shareProcessNamespace securityContext imagePullSecrets hostname subdomain affinity "
@@ -32,91 +32,98 @@ _SPEC = _words(
     "enableServiceLinks preemptionPolicy overhead topologySpreadConstraints setHostnameAsFQDN os hostUsers "
     "schedulingGates resourceClaims resources hostnameOverride workloadRef schedulingGroup"
 )
-_CONTAINER = _words(
+_CONTAINER = _field_set(
     "name image command args workingDir ports envFrom env resources resizePolicy restartPolicy restartPolicyRules "
     "volumeMounts volumeDevices livenessProbe readinessProbe startupProbe lifecycle terminationMessagePath "
     "terminationMessagePolicy imagePullPolicy securityContext stdin stdinOnce tty targetContainerName"
 )
-_OF_RESOURCES = ("requests", "limits", "claims")
-_LISTS = ("initContainers", "containers", "ephemeralContainers")
-_ALIKE = 0.75
+_RESOURCES_FIELDS = ("requests", "limits", "claims")
+_CONTAINER_LISTS = ("initContainers", "containers", "ephemeralContainers")
+_SIMILARITY_CUTOFF = 0.75
 _TYPO_CHARACTERS = 3
 
 
 def unknown_fields(manifest: Mapping[str, Any]) -> tuple[LintFinding, ...]:
-    """Every key of the pod, its metadata, spec and containers that is misspelt or probably at a wrong place.
+    """Return a finding for each unknown field in the pod, its metadata, its spec and its containers.
 
-    Any other unknown key may be a field of a later Kubernetes, and is only a warning.
+    A misspelt or misplaced field is an error. Any other may belong to a newer Kubernetes version and is a warning.
     """
     spec = manifest.get("spec")
-    found = [*_of(manifest, "", _POD), *_of(manifest.get("metadata"), "metadata", _METADATA), *_of(spec, "spec", _SPEC)]
-    for listed in _LISTS:
+    found = [
+        *_check_fields(manifest, "", _POD),
+        *_check_fields(manifest.get("metadata"), "metadata", _METADATA),
+        *_check_fields(spec, "spec", _SPEC),
+    ]
+    for listed in _CONTAINER_LISTS:
         containers = spec.get(listed) if isinstance(spec, Mapping) else None
         for index, container in enumerate(containers if isinstance(containers, list) else ()):
-            found += _of(container, f"spec.{listed}[{index}]", _CONTAINER)
-            found += _of_resources(container, f"spec.{listed}[{index}]")
-    return (*found, *_of_resources(spec, "spec"), *_of_the_whole_pod(spec), *_claims(spec))
+            found += _check_fields(container, f"spec.{listed}[{index}]", _CONTAINER)
+            found += _check_resources_fields(container, f"spec.{listed}[{index}]")
+    return (
+        *found,
+        *_check_resources_fields(spec, "spec"),
+        *_check_pod_level_resources(spec),
+        *_check_resource_claims(spec),
+    )
 
 
 def is_mistake_in_resources(key: str) -> bool:
     """Return whether an unknown key of `resources` is a typo or misplaced, rather than a field of a later Kubernetes."""
     is_resource = key in ("cpu", "memory", "ephemeral-storage") or "/" in key or key.startswith("hugepages-")
-    return is_resource or bool(_advice(key, frozenset(_OF_RESOURCES)))
+    return is_resource or bool(_suggest_fix(key, frozenset(_RESOURCES_FIELDS)))
 
 
-def _of_resources(holder: object, path: str) -> Iterator[LintFinding]:
+def _check_resources_fields(holder: object, path: str) -> Iterator[LintFinding]:
     resources = holder.get("resources") if isinstance(holder, Mapping) else None
-    return _of(resources, f"{path}.resources", frozenset(_OF_RESOURCES))
+    return _check_fields(resources, f"{path}.resources", frozenset(_RESOURCES_FIELDS))
 
 
-def _claims(spec: object) -> Iterator[LintFinding]:
+def _check_resource_claims(spec: object) -> Iterator[LintFinding]:
     if isinstance(spec, Mapping) and spec.get("resourceClaims"):
-        message = (
-            "resource claims (DRA) are not counted, so neither their devices nor their CPUs are part of this answer"
-        )
-        advice = "request CPUs with resources.limits.cpu; pinfold cannot run beside dra-driver-cpu"
+        message = "resource claims (DRA) are ignored, so this result includes neither their devices nor their CPUs"
+        advice = "request CPUs with resources.limits.cpu; pinfold cannot run alongside dra-driver-cpu"
         yield LintFinding("resource-claims", LintSeverity.NOTE, "spec.resourceClaims", message, advice)
 
 
-def _of_the_whole_pod(spec: object) -> Iterator[LintFinding]:
-    """`resources` of a pod whose only container has none: probably indented one level too few."""
+def _check_pod_level_resources(spec: object) -> Iterator[LintFinding]:
+    """Yield a note if a pod has pod-level `resources` but its only container has none: likely an indentation error."""
     containers = spec.get("containers") if isinstance(spec, Mapping) else None
     if not isinstance(spec, Mapping) or not spec.get("resources") or not isinstance(containers, list):
         return
     if len(containers) == 1 and isinstance(containers[0], Mapping) and not containers[0].get("resources"):
-        message = "these are the pod's own; its container has none, and gets no CPUs for itself"
-        advice = "indent resources below the container if they are meant for it"
+        message = "these are pod-level resources; the container has none, so it gets no exclusive CPUs"
+        advice = "indent resources under the container if they are meant for it"
         yield LintFinding("resources-of-the-pod", LintSeverity.NOTE, "spec.resources", message, advice)
 
 
-def _of(holder: object, path: str, known: frozenset[str]) -> Iterator[LintFinding]:
+def _check_fields(holder: object, path: str, known: frozenset[str]) -> Iterator[LintFinding]:
     for key in holder if isinstance(holder, Mapping) else ():
         if key in known:
             continue
         place = visible(f"{path}.{str(key)[:80]}" if path else str(key)[:80])
-        if advice := _advice(str(key), known):
-            message = "there is no such field; Kubernetes refuses it, here it has no effect"
+        if advice := _suggest_fix(str(key), known):
+            message = "unknown field; Kubernetes rejects it and pinfold ignores it"
             yield LintFinding("unknown-field", LintSeverity.ERROR, place, message, advice)
         else:
-            message = f"Kubernetes 1.{NEWEST_MINOR} has no such field, and it has no effect here"
-            advice = "remove it, unless it is a field of a later version"
+            message = f"Kubernetes 1.{NEWEST_MINOR} has no such field; pinfold ignores it"
+            advice = "remove it, unless it belongs to a newer Kubernetes version"
             yield LintFinding("newer-field", LintSeverity.WARNING, place, message, advice)
 
 
-def _advice(key: str, known: frozenset[str]) -> str:
-    """What was probably meant; "" where that cannot be told."""
-    if key in _OF_RESOURCES and "resources" in known:
-        return f"indent {key} below resources"
+def _suggest_fix(key: str, known: frozenset[str]) -> str:
+    """Return a suggested fix for an unknown key, or "" if there is no likely one."""
+    if key in _RESOURCES_FIELDS and "resources" in known:
+        return f"indent {key} under resources"
     places = (("a container", _CONTAINER), ("spec", _SPEC), ("metadata", _METADATA))
     place = next((name for name, fields in places if key in fields), "")
     lower = {each.lower(): each for each in known}
-    near = difflib.get_close_matches(key.lower(), lower, n=1, cutoff=_ALIKE)
+    near = difflib.get_close_matches(key.lower(), lower, n=1, cutoff=_SIMILARITY_CUTOFF)
     if not place and near and _is_typo(key.lower(), near[0]):
         return f"did you mean {lower[near[0]]}?"
     return f"{key} is a field of {place}: check the indentation" if place else ""
 
 
 def _is_typo(key: str, field: str) -> bool:
-    """Long names of different fields can be very similar, so count the characters that differ."""
+    """Return whether few characters differ. A similarity ratio is not enough, because long field names can be alike."""
     same = sum(block.size for block in difflib.SequenceMatcher(None, key, field).get_matching_blocks())
     return max(len(key), len(field)) - same <= _TYPO_CHARACTERS

@@ -1,7 +1,6 @@
-"""core/v1 Pods as protobuf messages -> the same JSON objects that a server would send, so that `agent.formats.pods` reads both.
+"""Converts protobuf core/v1 Pods to the equivalent JSON objects, so that `agent.formats.pods` can decode both.
 
-Only the shape is changed here: what a field means, and whether it is right, is said there. Source of the JSON forms: the Quantity
-and Time of apimachinery.
+Only the representation changes here; validation happens there. The JSON forms follow apimachinery's Quantity and Time.
 """
 
 from __future__ import annotations
@@ -17,48 +16,51 @@ from agent.proto.core_v1_pb2 import EphemeralContainer, Pod
 from agent.proto.meta_v1_pb2 import Time
 from agent.proto.quantity_pb2 import Quantity
 
-_EPOCH = datetime(1970, 1, 1)  # noqa: DTZ001 - without a zone, so that the text can end with Go's "Z"
+_EPOCH = datetime(1970, 1, 1)  # noqa: DTZ001 - naive, so that Go's "Z" suffix can be appended
 
 
 class PodMessageError(BadInputError):
-    """Bytes that are not a core/v1 Pod message."""
+    """The data is not a valid protobuf core/v1 Pod."""
 
-    hint = "see that the server and pinfold are of releases that know each other"
+    hint = "check that this pinfold version supports the server's Kubernetes version"
 
 
 def decode_pod_message(data: bytes) -> JSONObject:
-    """A serialized core/v1 Pod as the JSON object of the same pod, of the fields that decisions need. Raises PodMessageError."""
+    """Decode a protobuf core/v1 Pod into a JSON object with the fields that pinfold uses.
+
+    Raises PodMessageError if the data is invalid.
+    """
     pod = Pod()
     try:
         pod.ParseFromString(data)
-        return _members(pod)
+        return _message_to_dict(pod)
     except (DecodeError, OverflowError) as error:
         raise PodMessageError(f"{len(data)} bytes are not a core/v1 Pod: {str(error)[:200]}") from error
 
 
-def _members(message: Message) -> dict[str, object]:
-    """An absent field has no member, as in JSON; zeros that JSON would write are read as absent ones are."""
-    return {field.name: _plain(value) for field, value in message.ListFields()}
+def _message_to_dict(message: Message) -> dict[str, object]:
+    """Convert a message to a dict of its set fields. Omitting zero values is safe: they decode like absent ones."""
+    return {field.name: _to_json_value(value) for field, value in message.ListFields()}
 
 
-def _plain(value: object) -> object:
+def _to_json_value(value: object) -> object:
     match value:
         case Quantity():
             return value.string
         case Time():
-            return _time(value.seconds)
+            return _format_time(value.seconds)
         case EphemeralContainer():
-            return _members(value.ephemeralContainerCommon)
+            return _message_to_dict(value.ephemeralContainerCommon)
         case Message():
-            return _members(value)
+            return _message_to_dict(value)
         case bool() | int() | str():
             return value
         case Mapping():
-            return {key: _plain(each) for key, each in value.items()}
+            return {key: _to_json_value(each) for key, each in value.items()}
         case _:
-            return [_plain(each) for each in value]  # type: ignore[attr-defined] # a repeated field: there is no other kind
+            return [_to_json_value(each) for each in value]  # type: ignore[attr-defined] # only repeated fields remain
 
 
-def _time(seconds: int) -> str:
-    """RFC 3339 in UTC, whole seconds, as Go writes it; a zero time is none."""
+def _format_time(seconds: int) -> str:
+    """Format a Unix time like Go: RFC 3339 in UTC, in whole seconds. Zero becomes ""."""
     return f"{(_EPOCH + timedelta(seconds=seconds)).isoformat()}Z" if seconds else ""

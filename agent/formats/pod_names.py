@@ -1,16 +1,19 @@
-"""How people name pods: NAME, pod/NAME, NAMESPACE/NAME. And which one a misspelt name was meant to be."""
+"""Resolves pod names on the command line (NAME, pod/NAME, NAMESPACE/NAME) and suggests corrections for typos."""
 
 from __future__ import annotations
 
 import difflib
 from collections.abc import Iterable, Sequence
 
-_ALIKE = 0.5  # names are short: bd for db
-KINDS = ("pod", "pods", "po")  # what kubectl takes before a pod's name
+_SIMILARITY_CUTOFF = 0.5  # low, because names are short: "bd" should match "db"
+KINDS = ("pod", "pods", "po")  # the prefixes that kubectl accepts before a pod name
 
 
 def full_names(name: str, namespace: str | None = None) -> Sequence[str]:
-    """What a pod's name can mean, as "NAMESPACE/NAME", the likeliest first: `pod/db` may be a pod of the namespace `pod`."""
+    """Return each "NAMESPACE/NAME" that a pod argument can mean, most likely first.
+
+    `pod/db` is ambiguous, because `pod` may be a namespace.
+    """
     first, _, rest = name.partition("/")
     if not rest:
         return (f"{namespace or 'default'}/{first}",)
@@ -23,10 +26,10 @@ def full_names(name: str, namespace: str | None = None) -> Sequence[str]:
 
 
 def similar_pod(name: str, known: Iterable[str]) -> str:
-    """A hint that names the pod that was probably meant; "" where none is like it. Both as "NAMESPACE/NAME"."""
+    """Return a "did you mean" hint with the most similar known pod, or "". Names have the form "NAMESPACE/NAME"."""
     namespace, _, own = name.partition("/")
-    # the same name elsewhere, then a name like it, where the same namespace comes first
+    # prefer the same name in another namespace, then a similar name, starting with the same namespace
     pods = sorted(known, key=lambda each: each.partition("/")[0] != namespace)
     by_name = {each.partition("/")[2]: each for each in reversed(pods)}
-    near = [own] if own in by_name else difflib.get_close_matches(own, by_name, 1, _ALIKE)
+    near = [own] if own in by_name else difflib.get_close_matches(own, by_name, 1, _SIMILARITY_CUTOFF)
     return f"did you mean {by_name[near[0]]}?" if near else ""

@@ -33,40 +33,40 @@ from agent.policy.reconcile.observation import DesiredPod
 
 _BUILT_IN = ("Deployment", "StatefulSet", "DaemonSet", "ReplicaSet", "ReplicationController", "Job", "CronJob")
 _HELM_HOOK = "helm.sh/hook"
-_MAX_DEPTH = 12  # of a pod spec below `spec`; a RayJob has its pods at seven
+_MAX_DEPTH = 12  # how deep below `spec` to search for a pod spec; a RayJob needs seven levels
 _HINT = "correct the manifest"
 
 
 class NoPodError(BadInputError):
-    """Input without a pod, probably not the one that was meant."""
+    """The input contains no pod, so it is probably the wrong file."""
 
-    hint = "give a Pod, or a Deployment, StatefulSet, DaemonSet, Job or CronJob"
+    hint = "provide a Pod, Deployment, StatefulSet, DaemonSet, Job or CronJob"
 
     def __init__(self, source: str, why: str = "", *, hint: str | None = None) -> None:
-        super().__init__(f"{source}: no pod in it" + (f": {why}" if why else ""), hint=hint)
+        super().__init__(f"{source}: no pod found" + (f": {why}" if why else ""), hint=hint)
 
 
 @dataclass(frozen=True, slots=True)
 class PodTemplate:
-    """Identical pods of one object."""
+    """A Pod, or the pod template of a workload with its replica count."""
 
     kind: str
-    desired: DesiredPod  # one of the pods, named as the object
-    manifest: PodManifest  # the same as written
+    desired: DesiredPod  # one of the pods, named after the object
+    manifest: PodManifest  # the pod as written in the file
     replicas: int | None = 1  # pods that run at the same time; None for a DaemonSet
-    idle: str = ""  # why none is created now
+    idle: str = ""  # why the workload creates no pods now
     hook: str = ""  # the events of a Helm hook
-    is_named_pod: bool = False  # a Pod that updates a running pod of its name
+    is_named_pod: bool = False  # a Pod that would update a running pod with the same name
     has_claim_templates: bool = False
 
     def locate(self, findings: Iterable[LintFinding]) -> list[LintFinding]:
-        """Return findings about the pod with the paths that the fields have in the object."""
+        """Return the findings with their field paths relative to the owning object."""
         return [replace(each, path=self.manifest.prefix + each.path) for each in findings]
 
 
 @dataclass(frozen=True, slots=True)
 class SkippedObject:
-    """An object from which no pod is read."""
+    """An object in a manifest file that yields no pods."""
 
     kind: str
     name: str
@@ -75,7 +75,7 @@ class SkippedObject:
 
 @dataclass(frozen=True, slots=True)
 class Templates:
-    """The content of one file."""
+    """The pod templates and skipped objects of one file."""
 
     templates: tuple[PodTemplate, ...]
     skipped: tuple[SkippedObject, ...]
@@ -85,10 +85,12 @@ class Templates:
 def decode_templates(
     data: bytes, source: str, *, gates: FeatureGates | None = None, max_bytes: int = MAX_BYTES
 ) -> Templates:
-    """Read a YAML or JSON file. Raises ManifestError for the first mistake, and NoPodError if the file is empty.
+    """Decode the Pods and workloads in a YAML or JSON file.
 
-    source: the file's name, for messages.
-    gates: decide the pods' defaults.
+    source: the file name, for messages.
+    gates: the feature gates that determine pod defaults.
+
+    Raises ManifestError for the first error, and NoPodError if the file is empty.
     """
     reader = _Reader(source, gates or FeatureGates(), MAX_NODES * max(1, max_bytes // MAX_BYTES))
     kept, line, is_empty = list[str](), 1, True
@@ -102,7 +104,7 @@ def decode_templates(
     except DocumentError as error:
         raise ManifestError(source, error.line, error.why, hint=_HINT) from error
     if is_empty:
-        raise NoPodError(source, "it is empty", hint="check the command that wrote it")
+        raise NoPodError(source, "the input is empty", hint="check the command that wrote it")
     return Templates(tuple(reader.templates), tuple(reader.skipped), "".join(kept))
 
 
@@ -116,7 +118,7 @@ def describe_skipped(skipped: Sequence[SkippedObject]) -> str:
 
 
 class _Reader:
-    """Collects the templates of one file."""
+    """A collector for the pod templates of one file."""
 
     def __init__(self, source: str, gates: FeatureGates, max_values: int) -> None:
         self.templates: list[PodTemplate] = []
@@ -133,7 +135,7 @@ class _Reader:
             document = read_value(text, first_line, self._max_values)
         except DuplicateKeyError as error:
             document, duplicate = read_value(text, first_line, self._max_values, twice=True), error
-        for each in self._objects(document.value, document.lines):
+        for each in self._templates_in(document.value, document.lines):
             if duplicate is not None and each.is_named_pod:
                 raise duplicate
             self._add(each if duplicate is None else _with_duplicate(each, duplicate))
@@ -142,13 +144,13 @@ class _Reader:
         name, line = template.desired.pod.namespaced_name, template.desired.line
         if template.is_named_pod:
             if name in self._pod_lines:
-                raise self._error(line, f"pod {name} is in line {self._pod_lines[name]} of this file already")
+                raise self._error(line, f"pod {name} is already defined in line {self._pod_lines[name]} of this file")
             self._pod_lines[name] = line
         if len(self.templates) == MAX_PODS:
-            raise self._error(line, f"pod {name} is one more than the {MAX_PODS} pods a file may have")
+            raise self._error(line, f"pod {name} exceeds the limit of {MAX_PODS} pods per file")
         self.templates.append(template)
 
-    def _objects(self, value: Value, lines: Lines) -> Iterator[PodTemplate]:
+    def _templates_in(self, value: Value, lines: Lines) -> Iterator[PodTemplate]:
         if value is None:
             return
         if not isinstance(value, Mapping):
@@ -157,25 +159,25 @@ class _Reader:
         if _is_meant_as_pod(value, kind) and (why := wrong_kind(value, ("Pod",))):
             raise self._error(lines.line, why)
         if kind.endswith("List") and "items" in value:
-            yield from self._items(value, lines)
-        elif (template := self._supported(value, lines)) is not None:
+            yield from self._templates_in_list(value, lines)
+        elif (template := self._template_if_supported(value, lines)) is not None:
             yield template
         else:
             self.skipped.append(
                 SkippedObject(kind or "without a kind", describe(value), has_pod_spec(value.get("spec")))
             )
 
-    def _items(self, value: Mapping[str, Value], lines: Lines) -> Iterator[PodTemplate]:
+    def _templates_in_list(self, value: Mapping[str, Value], lines: Lines) -> Iterator[PodTemplate]:
         items, kind = value["items"], str(value["kind"]).removesuffix("List")
         if items is not None and not isinstance(items, list):
             raise self._error(lines.find("items"), "items must be a list")
         for index, item in enumerate(items or ()):
             if kind and isinstance(item, Mapping):  # the items of a typed list have no kind of their own
                 item = {"apiVersion": value.get("apiVersion"), "kind": kind, **item}
-            yield from self._objects(item, lines.below("items", str(index)))
+            yield from self._templates_in(item, lines.below("items", str(index)))
 
-    def _supported(self, value: Mapping[str, Value], lines: Lines) -> PodTemplate | None:
-        """Return the object's template; None for a custom resource without a complete one in the usual place."""
+    def _template_if_supported(self, value: Mapping[str, Value], lines: Lines) -> PodTemplate | None:
+        """Return the object's pod template, or None for a custom resource without a valid one at `spec.template`."""
         is_custom = "." in str(value.get("apiVersion")) or value.get("kind") not in ("Pod", "PodTemplate", *_BUILT_IN)
         if is_custom and not has_pod_spec(value.get("spec")):
             return None
@@ -197,13 +199,13 @@ class _Reader:
         hook = metadata.get("annotations").get(_HELM_HOOK).text()
         if kind == "Pod":
             is_named = bool(metadata.get("name").value)
-            named = value if is_named else {**value, "metadata": {**_members(metadata), "name": workload_name(root)}}
+            named = value if is_named else {**value, "metadata": {**_as_dict(metadata), "name": workload_name(root)}}
             manifest = PodManifest(named, lines)
             desired = decode_manifest_pod(manifest, self._source, self._gates)
             return PodTemplate(kind, desired, manifest, hook=hook, is_named_pod=is_named and not hook)
         template = (root if kind == "PodTemplate" else template_owner(root)["spec"])["template"]
         about = {"name": workload_name(root), "namespace": metadata.get("namespace").value, "uid": None}
-        pod = {**_members(template), "metadata": {**_members(template.get("metadata")), **about}}
+        pod = {**_as_dict(template), "metadata": {**_as_dict(template.get("metadata")), **about}}
         manifest = PodManifest(pod, lines.below(*template.path.split(".")), visible(kind.lower()), f"{template.path}.")
         desired = decode_manifest_pod(manifest, self._source, self._gates)
         if not desired.pod.containers:
@@ -235,7 +237,7 @@ def _with_duplicate(template: PodTemplate, duplicate: DuplicateKeyError) -> PodT
     return replace(template, desired=replace(template.desired, findings=(*template.desired.findings, finding)))
 
 
-def _members(field: Field) -> dict[str, Any]:
+def _as_dict(field: Field) -> dict[str, Any]:
     return field.mapping(lambda value, _: value)
 
 
@@ -254,7 +256,7 @@ def template_owner(root: Field) -> Field:
 
 
 def pod_count(root: Field) -> tuple[int, str]:
-    """Return how many pods of a workload run at the same time, and why it creates none now, if so. Raises FieldError."""
+    """Return the number of a workload's concurrent pods, and the reason if it creates none now. Raises FieldError."""
     kind, spec = root.get("kind").value, template_owner(root).get("spec")
     is_job = kind in ("Job", "CronJob")
     wanted = spec.get("parallelism" if is_job else "replicas")
@@ -280,9 +282,9 @@ def has_pod_spec(value: object) -> bool:
     for _ in range(_MAX_DEPTH):
         if any(isinstance(each, Mapping) and isinstance(each.get("containers"), list) for each in level):
             return True
-        level = [part for each in level for part in _parts(each)]
+        level = [part for each in level for part in _children(each)]
     return False
 
 
-def _parts(value: object) -> Iterable[object]:
+def _children(value: object) -> Iterable[object]:
     return value.values() if isinstance(value, Mapping) else value if isinstance(value, list) else ()

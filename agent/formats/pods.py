@@ -1,7 +1,7 @@
-"""core/v1 Pods as JSON objects <-> `Pod`: what decisions need is kept, the rest is passed over.
+"""Converts between core/v1 Pod JSON objects and `Pod`, ignoring fields that pinfold does not use.
 
-Decoding takes a pod as it is written; defaults of static pods are `agent.formats.manifests`, what an API server refuses about
-resources is `agent.policy.pods.validation`. Names are checked here since they become parts of paths and cgroup names.
+Decoding applies no defaults; see `agent.formats.manifests`. Resources are validated in
+`agent.policy.pods.validation`. Names are validated here, because they become part of file paths and cgroup names.
 """
 
 from __future__ import annotations
@@ -34,19 +34,24 @@ from agent.model.pod import (
 
 JSONObject: TypeAlias = Mapping[str, object]
 
-MAX_CONTAINERS = 500  # far above what a node runs, far below what hurts
-MAX_METADATA = 5000  # labels or annotations; the API server's bound is 256 KiB of annotations in all
+MAX_CONTAINERS = 500  # far more than real pods have, but still cheap to process
+MAX_METADATA = 5000  # labels or annotations; the API server limits annotations to 256 KiB in total
 MAX_ANNOTATION = 256 * 1024
-MAX_TEXT = 4096  # any other text: reasons, messages, ids
+MAX_TEXT = 4096  # any other string: reasons, messages, IDs
 
 _LABEL = re.compile(r"[a-z0-9]([-a-z0-9]{0,61}[a-z0-9])?")
 _SUBDOMAIN = re.compile(rf"{_LABEL.pattern}(\.{_LABEL.pattern})*")
 _UID = re.compile(r"[A-Za-z0-9]([-A-Za-z0-9_.]{0,126}[A-Za-z0-9])?")
-_NAME_HINT = "lower case letters, digits and '-', beginning and ending with a letter or digit (RFC 1123)"
+_NAME_HINT = "lower case letters, digits and '-', starting and ending with a letter or digit (RFC 1123)"
 
 
 class PodError(BadInputError):
-    """A pod that cannot be read. `pod`: its "namespace/name" as far as known. `path`: the field. `why`: what is wrong."""
+    """A pod that cannot be decoded.
+
+    pod: its "namespace/name", if known.
+    path: the path of the invalid field.
+    why: the reason why the field is invalid.
+    """
 
     def __init__(self, pod: str, error: FieldError) -> None:
         super().__init__(f"pod {pod}: {error}", hint=error.hint)
@@ -56,23 +61,23 @@ class PodError(BadInputError):
 
 
 def decode_pod(obj: JSONObject, before: tuple[JSONObject, Pod] | None = None) -> Pod:
-    """Read a core/v1 Pod, without defaulting. Only the namespace gets one: "default".
+    """Decode a core/v1 Pod. The only default applied is the namespace, "default".
 
-    before: an earlier form of the pod, and what was read of it: a status that is the same is not read again.
+    before: an earlier version of the object and its decoded Pod, whose status is reused if unchanged.
 
-    Raises PodError naming the field: a wrong type, a bad name or quantity, two containers of one name, absurd sizes.
+    Raises PodError for a wrong type, an invalid name or quantity, a duplicate container name, or an oversized field.
     """
     status = None
     if before is not None and obj.get("status") == before[0].get("status"):
         status = before[1].status
     try:
-        return _pod(Field(obj), status)
+        return _decode_pod(Field(obj), status)
     except FieldError as error:
         raise PodError(describe(obj), error) from error
 
 
 def describe(obj: object) -> str:
-    """ "namespace/name" of something that should be a pod, as far as they are there, for error messages."""
+    """Return the "namespace/name" of a possibly invalid pod object, for error messages."""
     metadata = obj.get("metadata") if isinstance(obj, Mapping) else None
     name = metadata.get("name") if isinstance(metadata, Mapping) else None
     namespace = metadata.get("namespace") if isinstance(metadata, Mapping) else None
@@ -81,25 +86,28 @@ def describe(obj: object) -> str:
     return visible(f"{namespace if isinstance(namespace, str) and namespace else 'default'}/{name}"[:320])
 
 
-def _pod(root: Field, status: PodStatus | None) -> Pod:
-    """status: where it is known already."""
+def _decode_pod(root: Field, status: PodStatus | None) -> Pod:
+    """Decode a pod.
+
+    status: the already decoded status, if available.
+    """
     kind = root.get("kind").text(MAX_TEXT)
     if kind not in ("", "Pod"):
         raise root.get("kind").error(f"must be Pod, not {kind}")
     metadata, spec = root.get("metadata"), root.get("spec")
     return Pod(
-        uid=_uid(metadata.get("uid")),
-        name=_subdomain(metadata.get("name")),
-        namespace=_label(metadata.get("namespace")) if metadata.get("namespace").value else "default",
-        containers=_containers(spec),
+        uid=_validated_uid(metadata.get("uid")),
+        name=_dns_subdomain(metadata.get("name")),
+        namespace=_dns_label(metadata.get("namespace")) if metadata.get("namespace").value else "default",
+        containers=_decode_containers(spec),
         resources=decode_requirements(spec.get("resources")) if spec.get("resources").present else None,
         overhead=decode_resources(spec.get("overhead")),
         priority=spec.get("priority").integer(),
-        labels=_texts(metadata.get("labels"), MAX_TEXT),
-        annotations=_texts(metadata.get("annotations"), MAX_ANNOTATION),
-        status=_status(root.get("status")) if status is None else status,
+        labels=_string_map(metadata.get("labels"), MAX_TEXT),
+        annotations=_string_map(metadata.get("annotations"), MAX_ANNOTATION),
+        status=_decode_status(root.get("status")) if status is None else status,
         ephemeral_containers=tuple(
-            _label(each.get("name")) for each in spec.get("ephemeralContainers").elements(MAX_CONTAINERS)
+            _dns_label(each.get("name")) for each in spec.get("ephemeralContainers").elements(MAX_CONTAINERS)
         ),
         priority_class_name=spec.get("priorityClassName").text(MAX_TEXT),
         node_name=spec.get("nodeName").text(MAX_TEXT),
@@ -107,22 +115,22 @@ def _pod(root: Field, status: PodStatus | None) -> Pod:
         restart_policy=spec.get("restartPolicy").text(MAX_TEXT),
         creation_timestamp=metadata.get("creationTimestamp").text(MAX_TEXT),
         deletion_timestamp=metadata.get("deletionTimestamp").text(MAX_TEXT),
-        generation=_generation(metadata.get("generation")),
+        generation=_decode_generation(metadata.get("generation")),
         scheduling_gates=tuple(
             each.get("name").text(MAX_TEXT) for each in spec.get("schedulingGates").elements(MAX_METADATA)
         ),
-        node_selector=_texts(spec.get("nodeSelector"), MAX_TEXT),
+        node_selector=_string_map(spec.get("nodeSelector"), MAX_TEXT),
     )
 
 
-def _containers(spec: Field) -> tuple[Container, ...]:
+def _decode_containers(spec: Field) -> tuple[Container, ...]:
     containers: list[Container] = []
     names: set[str] = set()
     for list_name in ("initContainers", "containers", "ephemeralContainers"):
         for each in spec.get(list_name).elements(MAX_CONTAINERS):
-            name = _label(each.get("name"))
+            name = _dns_label(each.get("name"))
             if name in names:
-                raise each.get("name").error(f"{name} is the name of another container of this pod too")
+                raise each.get("name").error(f"duplicate container name {name}")
             names.add(name)
             if list_name != "ephemeralContainers":
                 kind = _init_kind(each) if list_name == "initContainers" else ContainerKind.APP
@@ -131,11 +139,11 @@ def _containers(spec: Field) -> tuple[Container, ...]:
 
 
 def _init_kind(container: Field) -> ContainerKind:
-    # Any other policy makes it an ordinary one, unknown words included: the kubelet compares with Always only.
+    # The kubelet compares only with Always, so any other value, even an unknown one, means a regular init container.
     return ContainerKind.SIDECAR if container.get("restartPolicy").text(MAX_TEXT) == "Always" else ContainerKind.INIT
 
 
-def _status(status: Field) -> PodStatus:
+def _decode_status(status: Field) -> PodStatus:
     if not status.present:
         return PodStatus()
     return PodStatus(
@@ -147,7 +155,7 @@ def _status(status: Field) -> PodStatus:
                 status=each.get("status").text(MAX_ANNOTATION),
                 reason=each.get("reason").text(MAX_ANNOTATION),
                 message=each.get("message").text(MAX_ANNOTATION),
-                observed_generation=_generation(each.get("observedGeneration")),
+                observed_generation=_decode_generation(each.get("observedGeneration")),
             )
             for each in status.get("conditions").elements(MAX_METADATA)
         ),
@@ -162,9 +170,9 @@ def _status(status: Field) -> PodStatus:
 def _container_statuses(status: Field) -> Iterator[ContainerStatus]:
     for listed in StatusList:
         for each in status.get(listed).elements(MAX_CONTAINERS):
-            state = _state(each.get("state"))
+            state = _decode_container_state(each.get("state"))
             yield ContainerStatus(
-                name=_label(each.get("name")),
+                name=_dns_label(each.get("name")),
                 allocated_resources=decode_optional(each.get("allocatedResources")),
                 resources=decode_requirements(each.get("resources")) if each.get("resources").present else None,
                 state=state,
@@ -177,7 +185,7 @@ def _container_statuses(status: Field) -> Iterator[ContainerStatus]:
             )
 
 
-def _state(field: Field) -> ContainerState:
+def _decode_container_state(field: Field) -> ContainerState:
     for state in (ContainerState.TERMINATED, ContainerState.RUNNING, ContainerState.WAITING):
         if field.get(state).present:
             return state
@@ -190,25 +198,25 @@ def _status_resources(field: Field) -> PodStatusResources | None:
     return PodStatusResources(decode_resources(field.get("requests")), decode_optional(field.get("limits")))
 
 
-def _generation(field: Field) -> int:
-    """0 where absent."""
+def _decode_generation(field: Field) -> int:
+    """Decode a generation number, or return 0 if it is absent."""
     return field.count() if field.present else 0
 
 
-def _texts(field: Field, limit: int) -> Mapping[str, str]:
+def _string_map(field: Field, limit: int) -> Mapping[str, str]:
     return {key: each.text(limit) for key, each in field.entries(MAX_METADATA)}
 
 
-def _label(field: Field) -> str:
-    return _name(field, _LABEL, 63)
+def _dns_label(field: Field) -> str:
+    return _validated_name(field, _LABEL, 63)
 
 
-def _subdomain(field: Field) -> str:
-    return _name(field, _SUBDOMAIN, 253)
+def _dns_subdomain(field: Field) -> str:
+    return _validated_name(field, _SUBDOMAIN, 253)
 
 
 def has_plain_names(uid: str, name: str, namespace: str) -> bool:
-    """Whether `decode_pod` takes these names of a pod."""
+    """Return whether `decode_pod` accepts this UID, name and namespace."""
     return (
         len(name) <= 253
         and len(namespace) <= 63
@@ -218,17 +226,17 @@ def has_plain_names(uid: str, name: str, namespace: str) -> bool:
     )
 
 
-def _name(field: Field, pattern: re.Pattern[str], limit: int) -> str:
+def _validated_name(field: Field, pattern: re.Pattern[str], limit: int) -> str:
     text = field.text(MAX_TEXT)
     if not text:
         raise field.error("required")
     if len(text) > limit or not pattern.fullmatch(text):
-        dots = ", with '.' between such parts" if pattern is _SUBDOMAIN else ""
+        dots = ", optionally in several parts separated by '.'" if pattern is _SUBDOMAIN else ""
         raise field.error(f"{text[:80]!r} is not a valid name", hint=f"at most {limit} characters: {_NAME_HINT}{dots}")
     return text
 
 
-def _uid(field: Field) -> str:
+def _validated_uid(field: Field) -> str:
     text = field.text(MAX_TEXT)
     if text and not _UID.fullmatch(text):
         raise field.error(f"{text[:80]!r} is not a valid uid", hint="at most 128 letters, digits, '-', '_' and '.'")
@@ -236,7 +244,7 @@ def _uid(field: Field) -> str:
 
 
 def encode_pod(pod: Pod) -> dict[str, object]:
-    """The core/v1 object that `decode_pod` reads back to an equal pod. Absent and empty fields are left out."""
+    """Encode a pod as a core/v1 object that `decode_pod` decodes to an equal pod. Empty fields are omitted."""
     status = _encode_status(pod.status)
     return {
         "metadata": _without_empty(

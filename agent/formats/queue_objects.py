@@ -1,7 +1,7 @@
-"""KAI-Scheduler's objects as JSON -> values: Queue (scheduling.run.ai/v2), PodGroup (v2alpha2), and PriorityClass.
+"""Decodes KAI-Scheduler's Queue (scheduling.run.ai/v2) and PodGroup (v2alpha2), and PriorityClass, Pod and Node.
 
-Units change here: a Queue's memory is written in megabytes (10^6 bytes) and kept in bytes; a negative one is unlimited.
-An omitted number is 0, which is a hard bound. Status amounts are ordinary Kubernetes quantities.
+A Queue's memory is written in megabytes (10^6 bytes) and converted to bytes; a negative amount means unlimited.
+An omitted number is 0, which is a hard limit. Status amounts are ordinary Kubernetes quantities.
 """
 
 from __future__ import annotations
@@ -52,11 +52,11 @@ from agent.model.queue import (
 QUEUE_API = "scheduling.run.ai/v2"
 POD_GROUP_API = "scheduling.run.ai/v2alpha2"
 PRIORITY_CLASS_API = "scheduling.k8s.io/v1"
-GPU_MEMORY_LABEL = "nvidia.com/gpu.memory"  # MiB of one GPU of the node
+GPU_MEMORY_LABEL = "nvidia.com/gpu.memory"  # the memory of each of the node's GPUs, in MiB
 MEGABYTE = 1_000_000  # the unit of a Queue's memory numbers
 
 _MAX_TEXT = 4096
-_MAX_DEPTH = 20  # Lists inside of Lists
+_MAX_DEPTH = 20  # of nested Lists
 _MAX_LABELS = 5000
 _MAX_SUBGROUPS = 10_000
 _PRESSURES = ("MemoryPressure", "DiskPressure", "PIDPressure", "NetworkUnavailable")
@@ -71,26 +71,26 @@ _GROUP_ANNOTATIONS = (_DELAY, _LAST_EVICTION, _LAST_START, _STALE, _STALE_SECOND
 
 
 class QueueObjectError(BadInputError):
-    """An object that cannot be read: names its kind, its name and the field."""
+    """An object that cannot be decoded. The message includes its kind, its name and the invalid field."""
 
     def __init__(self, kind: str, name: str, error: FieldError, place: str = "") -> None:
-        where = f"{place}: " if place else ""  # file and line, where they are known
+        where = f"{place}: " if place else ""  # file and line, if known
         subject = kind if kind == USAGE_KIND and not name else f"{kind} {name or 'without a name'}"
         super().__init__(f"{where}{visible(subject)}: {error}", hint=error.hint)
         self.error = error
         self.kind = kind
         self.name = name
-        self.key = re.split(r"[.\[\]]+", error.path.rstrip("]"))[-1]  # of the wrong field
+        self.key = re.split(r"[.\[\]]+", error.path.rstrip("]"))[-1]  # the name of the invalid field
 
 
 @dataclass(frozen=True, slots=True)
 class UnknownKey:
-    """A key of an object that means nothing, and is probably misspelt."""
+    """An unknown key in an object, probably a typo."""
 
     kind: str
-    name: str  # of the object
+    name: str  # the object's name
     key: str
-    text: str  # what to say about it
+    text: str  # the warning to show
 
     def __str__(self) -> str:
         return self.text
@@ -98,52 +98,54 @@ class UnknownKey:
 
 @dataclass(frozen=True, slots=True)
 class QueueObjects:
-    """What a collection of objects held for queues."""
+    """The queue-related objects decoded from a set of documents."""
 
     queues: tuple[Queue, ...] = ()
     pod_groups: tuple[PodGroup, ...] = ()
     priority_classes: tuple[PriorityClass, ...] = ()
     pods: tuple[Pod, ...] = ()
     nodes: tuple[ClusterNode, ...] = ()
-    problems: tuple[AgentError, ...] = ()  # the refused ones
-    unknown_keys: tuple[UnknownKey, ...] = ()  # of objects that are read without them
-    others: tuple[str, ...] = ()  # queues of other schedulers, and whatever else is worth a word
-    settings: Mapping[str, object] = field(default_factory=dict)  # of KAI's Config, by KAI's names
+    problems: tuple[AgentError, ...] = ()  # one error per invalid object
+    unknown_keys: tuple[UnknownKey, ...] = ()  # ignored keys of otherwise valid objects
+    others: tuple[str, ...] = ()  # notes about ignored objects, such as other schedulers' queues
+    settings: Mapping[str, object] = field(default_factory=dict)  # from KAI's Config, by KAI's names
     shards: tuple[Shard, ...] = ()  # KAI's SchedulingShards
     topologies: tuple[Topology, ...] = ()
-    gaps: tuple[str, ...] = ()  # what an answer needs and is not there
-    usage: Mapping[str, ResourceQuantities] = field(default_factory=dict)  # of QueueUsage documents, by queue name
+    gaps: tuple[str, ...] = ()  # missing input that makes results incomplete
+    usage: Mapping[str, ResourceQuantities] = field(default_factory=dict)  # from QueueUsage, by queue name
     workloads: tuple[Workload, ...] = ()  # manifests; their pods are in `pods` too
     kind_defaults: Mapping[str, str] = field(default_factory=dict)  # `data.types` of ConfigMaps, by "namespace/name"
 
 
 def decode_objects(documents: Iterable[object]) -> QueueObjects:
-    """Read every Queue, PodGroup, PriorityClass, Pod and Node, also inside Lists, and KAI's own settings. A workload that no
-    cluster has seen yet counts as its pods.
+    """Decode every Queue, PodGroup, PriorityClass, Pod, Node and KAI setting, including those inside Lists.
 
-    One bad object never stops the others. Kinds that have nothing to do with queues are ignored.
+    A workload that has not been applied to a cluster is expanded into its pods. An invalid object does not affect the
+    others. Kinds that are unrelated to queues are ignored.
     """
     collector = _Collector()
-    for item in _objects(documents):
+    for item in _flatten_lists(documents):
         try:
-            collector.add(_checked(item))
+            collector.add(_require_object(item))
         except AgentError as error:
             collector.problems.append(error)
     return collector.result()
 
 
-def _checked(item: object) -> Mapping[str, object]:
-    """The item as a Kubernetes object. Raises BadInputError if it is none."""
+def _require_object(item: object) -> Mapping[str, object]:
+    """Return the item if it is a Kubernetes object. Raises BadInputError otherwise."""
     if not isinstance(item, Mapping):
-        raise _NoObjectError(item)
+        raise _NotAnObjectError(item)
     for key in ("apiVersion", "kind"):
         if not isinstance(value := item.get(key), str | None):
-            raise QueueObjectError("object", _told_name(item), FieldError(key, f"must be text, not {value!r:.40}"))
+            raise QueueObjectError(
+                "object", _display_name(item), FieldError(key, f"must be a string, not {value!r:.40}")
+            )
     return item
 
 
 class _Collector:
-    """Sorts the objects of one collection by kind."""
+    """A collector that decodes objects and groups them by kind."""
 
     def __init__(self) -> None:
         self.problems: list[AgentError] = []
@@ -155,34 +157,36 @@ class _Collector:
         self._notes: list[str] = []
         self._workloads: list[Workload] = []
         self._kind_defaults: dict[str, str] = {}
-        self._usage: dict[str, ResourceQuantities] = {}
+        self._usage_by_queue: dict[str, ResourceQuantities] = {}
         self._reader = QueuePods()
 
     def add(self, item: Mapping[str, object]) -> None:
         """Decode one object. Raises AgentError."""
-        if item.get("kind") == "Config" and _is_kais(item):
-            self._configs[_told_name(item)] = _settings(item)
+        if item.get("kind") == "Config" and _has_kai_api_version(item):
+            self._configs[_display_name(item)] = _decode_settings(item)
         elif item.get("kind") == USAGE_KIND:
-            self._usage |= _usage(item)
+            self._usage_by_queue |= _usage_by_queue(item)
         elif is_workload_manifest(item):
-            self._workloads.append(_workload(item, self._reader))
+            self._workloads.append(_expand_workload(item, self._reader))
         elif (item.get("apiVersion"), item.get("kind")) == ("v1", "ConfigMap"):
             self._kind_defaults |= _kind_defaults(item)
         elif (value := _decode(item, self._reader)) is not None:
             self._found.append(value)
             self._unknown_keys.extend(_ignored_keys(item, value))
         elif scheduler := scheduler_of(item):
-            self._others.setdefault((str(item.get("kind")), scheduler), []).append(_told_name(item))
+            self._others.setdefault((str(item.get("kind")), scheduler), []).append(_display_name(item))
         elif item.get("apiVersion") == "v1" and item.get("kind") in ("LimitRange", "ResourceQuota"):
-            self._notes.append(f"{item['kind']} {visible(_told_name(item))} is not applied to manifests")
+            self._notes.append(f"{item['kind']} {visible(_display_name(item))} is not applied to manifests")
         elif has_unknown_pods(item):
-            kind, name = visible(str(item.get("kind"))), visible(_told_name(item))
-            self._gaps.append(f"{kind} {name}: its pods are known once a cluster has made them; add them")
+            kind, name = visible(str(item.get("kind"))), visible(_display_name(item))
+            self._gaps.append(
+                f"{kind} {name}: its pods are unknown until a cluster creates them; add them to the input"
+            )
         else:
-            _refuse_misspelt(item)
+            _reject_misspelt_kind(item)
 
     def result(self) -> QueueObjects:
-        listed = self._all(Pod)
+        listed = self._of_kind(Pod)
         workloads = tuple(each for each in self._workloads if not any(map(each.may_own, listed)))
         truncated = (
             f"{each.kind} {visible(each.name)}: only its first {MAX_PODS} pods are counted"
@@ -190,24 +194,24 @@ class _Collector:
             if each.truncated
         )
         return QueueObjects(
-            queues=self._all(Queue),
-            pod_groups=self._all(PodGroup),
-            priority_classes=self._all(PriorityClass),
+            queues=self._of_kind(Queue),
+            pod_groups=self._of_kind(PodGroup),
+            priority_classes=self._of_kind(PriorityClass),
             pods=(*listed, *(pod for each in workloads for pod in each.pods)),
-            nodes=self._all(ClusterNode),
+            nodes=self._of_kind(ClusterNode),
             problems=tuple(self.problems),
             unknown_keys=tuple(self._unknown_keys),
-            others=(*(_not_read(*key, names) for key, names in self._others.items()), *self._notes),
+            others=(*(_other_scheduler_note(*key, names) for key, names in self._others.items()), *self._notes),
             settings=self._configs.get(SINGLETON) or next(iter(self._configs.values()), {}),
-            shards=self._all(Shard),
+            shards=self._of_kind(Shard),
             gaps=(*self._gaps, *truncated),
-            topologies=self._all(Topology),
-            usage=self._usage,
+            topologies=self._of_kind(Topology),
+            usage=self._usage_by_queue,
             workloads=workloads,
             kind_defaults=self._kind_defaults,
         )
 
-    def _all(self, kind: type[T]) -> tuple[T, ...]:
+    def _of_kind(self, kind: type[T]) -> tuple[T, ...]:
         return tuple(each for each in self._found if isinstance(each, kind))
 
 
@@ -215,14 +219,14 @@ def _ignored_keys(item: Mapping[str, object], value: object) -> Iterable[Unknown
     if isinstance(value, Queue):
         return _unknown_keys(item, value.name)
     if isinstance(value, PodGroup):
-        return _doubtful(item, value)
+        return _pod_group_warnings(item, value)
     if isinstance(value, Shard):
         return (UnknownKey("SchedulingShard", value.name, *each) for each in value.remarks)
     return ()
 
 
 def joined(parts: Sequence[QueueObjects]) -> QueueObjects:
-    """Several collections as one."""
+    """Merge several sets of decoded objects into one."""
     return QueueObjects(
         tuple(each for part in parts for each in part.queues),
         tuple(each for part in parts for each in part.pod_groups),
@@ -243,7 +247,7 @@ def joined(parts: Sequence[QueueObjects]) -> QueueObjects:
 
 
 def from_file(objects: QueueObjects, name: str) -> QueueObjects:
-    """Return the objects with the file's name in the message of each refused object."""
+    """Return the objects with the file name added to the message of each error."""
     problems = (
         QueueObjectError(each.kind, each.name, each.error, name) if isinstance(each, QueueObjectError) else each
         for each in objects.problems
@@ -251,12 +255,12 @@ def from_file(objects: QueueObjects, name: str) -> QueueObjects:
     return replace(objects, problems=tuple(problems))
 
 
-def _workload(document: Mapping[str, object], reader: QueuePods) -> Workload:
+def _expand_workload(document: Mapping[str, object], reader: QueuePods) -> Workload:
     """Decode a manifest, with the pods that its controller would create."""
     try:
         return replace(decode_workload(document), pods=tuple(map(reader.read, pods_of_workload(document))))
     except FieldError as error:
-        raise QueueObjectError(str(document.get("kind")), _told_name(document), error) from error
+        raise QueueObjectError(str(document.get("kind")), _display_name(document), error) from error
 
 
 def _kind_defaults(config_map: Mapping[str, object]) -> dict[str, str]:
@@ -264,24 +268,24 @@ def _kind_defaults(config_map: Mapping[str, object]) -> dict[str, str]:
     data, metadata = config_map.get("data"), config_map.get("metadata")
     if not (isinstance(data, Mapping) and isinstance(metadata, Mapping) and isinstance(data.get("types"), str)):
         return {}
-    return {f"{metadata.get('namespace') or 'default'}/{_told_name(config_map)}": data["types"]}
+    return {f"{metadata.get('namespace') or 'default'}/{_display_name(config_map)}": data["types"]}
 
 
-class _NoObjectError(BadInputError):
-    """What stands where an object is expected."""
+class _NotAnObjectError(BadInputError):
+    """The input contains a value that is not a Kubernetes object."""
 
-    hint = "give what kubectl get -o yaml or -o json writes"
+    hint = "provide the output of kubectl get -o yaml or -o json"
 
     def __init__(self, value: object) -> None:
-        super().__init__(f"{visible(str(value))[:80]!r} is no Kubernetes object")
+        super().__init__(f"{visible(str(value))[:80]!r} is not a Kubernetes object")
 
 
-def _not_read(kind: str, scheduler: str, names: Sequence[str]) -> str:
-    """Says that queues or pod groups of another scheduler are left out."""
+def _other_scheduler_note(kind: str, scheduler: str, names: Sequence[str]) -> str:
+    """Return the note that another scheduler's queues or pod groups are ignored."""
     if len(names) == 1:
-        return f"{kind} {visible(names[0])} is one of {scheduler}, and is not read"
+        return f"{kind} {visible(names[0])} belongs to {scheduler} and is ignored"
     more = f" and {len(names) - 3} more" if len(names) > 3 else ""
-    return f"{kind} {', '.join(map(visible, names[:3]))}{more} are those of {scheduler}, and are not read"
+    return f"{kind} {', '.join(map(visible, names[:3]))}{more} belong to {scheduler} and are ignored"
 
 
 _KINDS = {
@@ -295,8 +299,8 @@ _KINDS = {
 }
 
 
-def _refuse_misspelt(document: Mapping[str, object]) -> None:
-    """Raises QueueObjectError for an object that is meant for queues and is written wrongly."""
+def _reject_misspelt_kind(document: Mapping[str, object]) -> None:
+    """Raise QueueObjectError if the object looks like a supported one with a misspelt kind or apiVersion."""
     kind, version = str(document.get("kind") or ""), str(document.get("apiVersion") or "")
     plain, spec = normalize("NFKC", kind).strip(), document.get("spec")
     right = {each.lower(): each for each in _KINDS}.get(plain.lower().removesuffix("s"))
@@ -304,43 +308,45 @@ def _refuse_misspelt(document: Mapping[str, object]) -> None:
     if right is None and (group in {each.partition("/")[0] for each in _KINDS.values()} or not version):
         right = next(iter(get_close_matches(plain, _KINDS, 1, 0.8)), None)
     if not kind and ("spec" in document or "metadata" in document):
-        raise QueueObjectError("object", _told_name(document), FieldError("kind", "is missing"))
+        raise QueueObjectError("object", _display_name(document), FieldError("kind", "is missing"))
     if right is None and version == "v1" and isinstance(spec, Mapping) and isinstance(spec.get("containers"), list):
         right = "Pod"
     if right is None:
         return
     if right != kind:
-        error = FieldError("kind", f"{kind} is not read, {right} is", hint=f"write {right}")
-        raise QueueObjectError(kind, _told_name(document), error)
+        error = FieldError("kind", f"{kind} is not supported; did you mean {right}?", hint=f"write {right}")
+        raise QueueObjectError(kind, _display_name(document), error)
     if group in (_KINDS[right].partition("/")[0], ""):
-        error = FieldError("apiVersion", f"{version or 'nothing'} is not read", hint=f"write {_KINDS[right]}")
-        raise QueueObjectError(kind, _told_name(document), error)
+        error = FieldError(
+            "apiVersion", f"{version} is not supported" if version else "is missing", hint=f"write {_KINDS[right]}"
+        )
+        raise QueueObjectError(kind, _display_name(document), error)
 
 
-def _is_kais(document: Mapping[str, object]) -> bool:
+def _has_kai_api_version(document: Mapping[str, object]) -> bool:
     return str(document.get("apiVersion", "")).startswith("kai.scheduler/")
 
 
-def _settings(document: Mapping[str, object]) -> Mapping[str, object]:
+def _decode_settings(document: Mapping[str, object]) -> Mapping[str, object]:
     try:
         return decode_config(Field(document).get("spec"))
     except FieldError as error:
-        raise QueueObjectError("Config", _told_name(document), error) from error
+        raise QueueObjectError("Config", _display_name(document), error) from error
 
 
-def _usage(document: Mapping[str, object]) -> Mapping[str, ResourceQuantities]:
+def _usage_by_queue(document: Mapping[str, object]) -> Mapping[str, ResourceQuantities]:
     try:
         return decode_usage(document)
     except FieldError as error:
-        raise QueueObjectError(USAGE_KIND, _told_name(document), error) from error
+        raise QueueObjectError(USAGE_KIND, _display_name(document), error) from error
 
 
-def _shard(document: Mapping[str, object]) -> Shard:
+def _decode_shard_object(document: Mapping[str, object]) -> Shard:
     try:
         root = Field(document)
-        return decode_shard(_name(root), root.get("spec"))
+        return decode_shard(_validated_name(root), root.get("spec"))
     except FieldError as error:
-        raise QueueObjectError("SchedulingShard", _told_name(document), error) from error
+        raise QueueObjectError("SchedulingShard", _display_name(document), error) from error
 
 
 _QUEUE_KEYS = frozenset(
@@ -350,7 +356,7 @@ _RESOURCE_KEYS = frozenset({"quota", "limit", "overQuotaWeight"})
 
 
 def _unknown_keys(document: Mapping[str, object], name: str) -> Iterator[UnknownKey]:
-    """Keys of a queue that mean nothing, which are probably misspelt."""
+    """Yield the unknown keys of a Queue, which are probably typos."""
     spec = document.get("spec")
     if not isinstance(spec, Mapping):
         return
@@ -364,7 +370,7 @@ def _unknown_keys(document: Mapping[str, object], name: str) -> Iterator[Unknown
             if key not in keys:
                 similar = get_close_matches(str(key), keys, 1)
                 meant = f"; did you mean {similar[0]}?" if similar else ""
-                text = f"Queue {name}: {path}.{visible(str(key))[:80]} is no key of a queue{meant}"
+                text = f"Queue {name}: {path}.{visible(str(key))[:80]} is not a Queue field{meant}"
                 yield UnknownKey("Queue", name, str(key), text)
 
 
@@ -385,34 +391,32 @@ _GROUP_KEYS = (
 
 
 @lru_cache(maxsize=1000)  # thousands of groups may have the same keys
-def _meant(key: str) -> str:
+def _closest_group_key(key: str) -> str:
     return next(iter(get_close_matches(key, _GROUP_KEYS, 1, 0.8)), "")
 
 
-def _doubtful(document: Mapping[str, object], group: PodGroup) -> Iterator[UnknownKey]:
-    """Keys of a pod group that look like known ones, and a preemptibility that is none. Others may be newer than this."""
+def _pod_group_warnings(document: Mapping[str, object], group: PodGroup) -> Iterator[UnknownKey]:
+    """Yield a PodGroup's misspelt keys and an unknown `preemptibility`. Other unknown keys may be newer fields."""
     spec = document.get("spec")
     for key in spec if isinstance(spec, Mapping) else ():
         similar = [] if key in _GROUP_KEYS else get_close_matches(str(key), _GROUP_KEYS, 1, 0.8)
         if similar:
             text = (
-                f"PodGroup {group.name}: spec.{visible(str(key))} is no key of a pod group; did you mean {similar[0]}?"
+                f"PodGroup {group.name}: spec.{visible(str(key))} is not a PodGroup field; did you mean {similar[0]}?"
             )
             yield UnknownKey("PodGroup", group.name, str(key), text)
     said = Field(spec).get("preemptibility").text(_MAX_TEXT)
     if said and group.preemptibility is Preemptibility.UNSET:
-        text = (
-            f"PodGroup {group.name}: preemptibility {visible(said)[:40]!r} is not known, so the priority class decides"
-        )
+        text = f"PodGroup {group.name}: preemptibility {visible(said)[:40]!r} is unknown, so the priority class determines it"
         yield UnknownKey("PodGroup", group.name, "preemptibility", text)
 
 
-def _objects(documents: Iterable[object]) -> Iterator[object]:
-    """The objects of documents, also those inside of Lists, in their order."""
+def _flatten_lists(documents: Iterable[object]) -> Iterator[object]:
+    """Yield the objects in the documents in order, flattening Lists."""
     open_: list[Iterator[object]] = [iter(documents)]
     while open_:
         for document in open_[-1]:
-            inside = _items(document)
+            inside = _list_items(document)
             if inside is None:
                 yield document
             elif len(open_) <= _MAX_DEPTH:
@@ -422,8 +426,11 @@ def _objects(documents: Iterable[object]) -> Iterator[object]:
             open_.pop()
 
 
-def _items(document: object) -> Iterator[object] | None:
-    """The elements of a List; None where it is none. Elements of a typed one ("QueueList") may carry no kind of their own."""
+def _list_items(document: object) -> Iterator[object] | None:
+    """Return the items of a List, or None if the document is not a List.
+
+    The items of a typed list, such as QueueList, inherit its kind and apiVersion.
+    """
     if document is None:
         return iter(())
     if isinstance(document, list):
@@ -454,27 +461,27 @@ def _decode(
         case ("v1", "Node"):
             return decode_node(document)
         case (str(version), "Topology") if version.startswith(("kai.scheduler/", "kueue.x-k8s.io/")):
-            return _topology(document)
+            return _decode_topology(document)
         case (str(version), "SchedulingShard") if version.startswith("kai.scheduler/"):
-            return _shard(document)
+            return _decode_shard_object(document)
         case _:
             return None
 
 
 def decode_queue(document: Mapping[str, object]) -> Queue:
-    """Raises QueueObjectError naming the queue and the field: a wrong type, a number that is none, another version."""
+    """Decode a Queue. Raises QueueObjectError for a wrong type, an invalid number or an unsupported version."""
     try:
-        root = _root(document, QUEUE_API)
+        root = _versioned_root(document, QUEUE_API)
         spec, resources = root.get("spec"), root.get("spec").get("resources")
         priority = spec.get("priority").integer()
         return Queue(
-            name=_name(root),
+            name=_validated_name(root),
             parent=visible(spec.get("parentQueue").text(_MAX_TEXT)),
             priority=DEFAULT_QUEUE_PRIORITY if priority is None else priority,
-            created=_created(root.get("metadata").get("creationTimestamp")),
-            deserved=_amounts(resources, "quota"),
-            limit=_amounts(resources, "limit"),
-            over_quota_weight=_weights(resources),
+            created=_creation_time(root.get("metadata").get("creationTimestamp")),
+            deserved=_decode_amounts(resources, "quota"),
+            limit=_decode_amounts(resources, "limit"),
+            over_quota_weight=_decode_weights(resources),
             has_resources=resources.present,
             display_name=visible(spec.get("displayName").text(_MAX_TEXT)),
             status=_queue_status(root.get("status")),
@@ -484,32 +491,36 @@ def decode_queue(document: Mapping[str, object]) -> Queue:
             labels=_labels(root),
         )
     except FieldError as error:
-        raise QueueObjectError("Queue", _told_name(document), error) from error
+        raise QueueObjectError("Queue", _display_name(document), error) from error
 
 
 def decode_pod_group(document: Mapping[str, object]) -> PodGroup:
-    """Raises QueueObjectError. An unknown `preemptibility` leaves the answer to the priority, as upstream."""
+    """Decode a PodGroup. As upstream, an unknown `preemptibility` is treated as unset.
+
+    Raises QueueObjectError if the object is invalid.
+    """
     try:
-        root = _root(document, POD_GROUP_API)
+        root = _versioned_root(document, POD_GROUP_API)
         spec = root.get("spec")
         metadata, preemptibility = root.get("metadata"), spec.get("preemptibility").text(_MAX_TEXT)
         known = preemptibility in [each.value for each in Preemptibility]
         annotations = {
-            key: each.text(_MAX_TEXT) for key, each in _entries(metadata.get("annotations"), _GROUP_ANNOTATIONS)
+            key: each.text(_MAX_TEXT)
+            for key, each in _selected_entries(metadata.get("annotations"), _GROUP_ANNOTATIONS)
         }
-        created, least = _created(metadata.get("creationTimestamp")), spec.get("minMember").integer()
-        subgroups = tuple(map(_subgroup, spec.get("subGroups").elements(_MAX_SUBGROUPS)))
-        patience = annotations.get(_STALE_SECONDS, "") or spec.get("stalenessGracePeriod").text(_MAX_TEXT)
+        created, least = _creation_time(metadata.get("creationTimestamp")), spec.get("minMember").integer()
+        subgroups = tuple(map(_decode_subgroup, spec.get("subGroups").elements(_MAX_SUBGROUPS)))
+        grace_period = annotations.get(_STALE_SECONDS, "") or spec.get("stalenessGracePeriod").text(_MAX_TEXT)
         delay = duration(annotations.get(_DELAY, "") or spec.get("preemptionDelay").text(_MAX_TEXT)) or 0.0
         return PodGroup(
             namespace=metadata.get("namespace").text(_MAX_TEXT) or "default",
-            name=_name(root),
+            name=_validated_name(root),
             queue=spec.get("queue").text(_MAX_TEXT),
             priority_class=spec.get("priorityClassName").text(_MAX_TEXT),
             preemptibility=Preemptibility(preemptibility) if known else Preemptibility.UNSET,
             min_member=least if least is not None and least >= 0 else 0 if subgroups else 1,
             created=created,
-            backed_off=_backed_off(root),
+            backed_off=_backoff_node_pool(root),
             delayed_until=max(created, unix_time(annotations.get(_LAST_EVICTION, "")) or 0.0) + delay
             if delay > 0
             else 0.0,
@@ -521,24 +532,24 @@ def decode_pod_group(document: Mapping[str, object]) -> PodGroup:
             min_subgroups=spec.get("minSubGroup").integer(),
             min_non_preemptible=spec.get("minNonPreemptible").integer(),
             stale_since=unix_time(annotations.get(_STALE, "")),
-            stale_seconds=-1.0 if patience.startswith("-") else duration(patience),
+            stale_seconds=-1.0 if grace_period.startswith("-") else duration(grace_period),
             labels=_labels(root),
         )
     except FieldError as error:
-        raise QueueObjectError("PodGroup", _told_name(document), error) from error
+        raise QueueObjectError("PodGroup", _display_name(document), error) from error
 
 
-def _topology(document: Mapping[str, object]) -> Topology:
+def _decode_topology(document: Mapping[str, object]) -> Topology:
     try:
         root = Field(document)
         levels = root.get("spec").get("levels").elements(_MAX_LABELS)
         names = ((each.get("nodeLabel").text(_MAX_TEXT), each.get("alias").text(_MAX_TEXT)) for each in levels)
-        return Topology(_name(root), tuple(names))
+        return Topology(_validated_name(root), tuple(names))
     except FieldError as error:
-        raise QueueObjectError("Topology", _told_name(document), error) from error
+        raise QueueObjectError("Topology", _display_name(document), error) from error
 
 
-def _subgroup(field: Field) -> Subgroup:
+def _decode_subgroup(field: Field) -> Subgroup:
     return Subgroup(
         field.get("name").text(_MAX_TEXT),
         field.get("parent").text(_MAX_TEXT),
@@ -551,8 +562,8 @@ def _subgroup(field: Field) -> Subgroup:
     )
 
 
-def _backed_off(root: Field) -> str:
-    """The node pool of the last failure, where the group asks to be left alone after one."""
+def _backoff_node_pool(root: Field) -> str:
+    """Return the node pool of the last scheduling failure if the group sets `schedulingBackoff`, otherwise ""."""
     if root.get("spec").get("schedulingBackoff").integer() != 1:
         return ""
     failures = root.get("status").get("schedulingConditions").elements(_MAX_SUBGROUPS)
@@ -561,8 +572,8 @@ def _backed_off(root: Field) -> str:
     return max(numbered)[1] or "default" if numbered else ""
 
 
-def _entries(field: Field, keys: Iterable[str]) -> Iterator[tuple[str, Field]]:
-    """The entries with these keys. Annotations of a group can be long and many."""
+def _selected_entries(field: Field, keys: Iterable[str]) -> Iterator[tuple[str, Field]]:
+    """Yield only the entries with these keys, because a PodGroup can have many long annotations."""
     return ((key, each) for key in keys if (each := field.get(key)).present)
 
 
@@ -576,25 +587,28 @@ def unix_time(text: str) -> float | None:
 
 
 def decode_priority_class(document: Mapping[str, object]) -> PriorityClass:
-    """Raises QueueObjectError."""
+    """Decode a PriorityClass. Raises QueueObjectError if it is invalid."""
     try:
         root = Field(document)
         value = root.get("value").integer()
         if value is None:
             raise root.get("value").error("required")
-        return PriorityClass(_name(root), value, bool(root.get("globalDefault").boolean()))
+        return PriorityClass(_validated_name(root), value, bool(root.get("globalDefault").boolean()))
     except FieldError as error:
-        raise QueueObjectError("PriorityClass", _told_name(document), error) from error
+        raise QueueObjectError("PriorityClass", _display_name(document), error) from error
 
 
 def decode_node(document: Mapping[str, object]) -> ClusterNode:
-    """Raises QueueObjectError. The GPU memory label counts where it is a number, as upstream."""
+    """Decode a Node. As upstream, the GPU memory label is ignored unless it is a number.
+
+    Raises QueueObjectError if the object is invalid.
+    """
     try:
         root = Field(document)
         labels = root.get("metadata").get("labels")
         memory = labels.get(GPU_MEMORY_LABEL).value
         return ClusterNode(
-            _name(root),
+            _validated_name(root),
             decode_resources(root.get("status").get("allocatable")),
             int(memory)
             if isinstance(memory, str) and memory.isascii() and memory.isdigit() and len(memory) < 10
@@ -607,11 +621,11 @@ def decode_node(document: Mapping[str, object]) -> ClusterNode:
             ),
         )
     except FieldError as error:
-        raise QueueObjectError("Node", _told_name(document), error) from error
+        raise QueueObjectError("Node", _display_name(document), error) from error
 
 
 def _why_not_ready(node: Field) -> str:
-    """As KAI-Scheduler's check of node conditions: conditions that are missing are fine."""
+    """Return why the node is unschedulable, or "". As in KAI-Scheduler, a missing condition counts as healthy."""
     if node.get("spec").get("unschedulable").boolean():
         return "it is cordoned"
     for each in node.get("status").get("conditions").elements(_MAX_LABELS):
@@ -623,18 +637,18 @@ def _why_not_ready(node: Field) -> str:
     return ""
 
 
-def _root(document: Mapping[str, object], api_version: str) -> Field:
+def _versioned_root(document: Mapping[str, object], api_version: str) -> Field:
     root = Field(document)
     if (found := root.get("apiVersion").text(_MAX_TEXT)) not in ("", api_version):
-        raise root.get("apiVersion").error(f"{found} is not read", hint=f"write {api_version}")
+        raise root.get("apiVersion").error(f"{found} is not supported", hint=f"write {api_version}")
     return root
 
 
-def _name(root: Field) -> str:
+def _validated_name(root: Field) -> str:
     field = root.get("metadata").get("name")
     if not (name := field.text(_MAX_TEXT)):
         raise field.error("required")
-    if visible(name) != name:  # it would steer terminals, and no file or metric could hold half a character
+    if visible(name) != name:  # control characters affect terminals, and lone surrogates cannot be encoded
         raise field.error("has control characters", hint="lower case letters, digits, '-' and '.'")
     return name
 
@@ -643,47 +657,49 @@ def _labels(root: Field) -> Mapping[str, str]:
     return {key: each.text(_MAX_TEXT) for key, each in root.get("metadata").get("labels").entries(_MAX_LABELS)}
 
 
-def _told_name(document: object) -> str:
+def _display_name(document: object) -> str:
     metadata = document.get("metadata") if isinstance(document, Mapping) else None
     name = metadata.get("name") or metadata.get("generateName") if isinstance(metadata, Mapping) else None
     return name[:253] if isinstance(name, str) else ""
 
 
-def _amounts(resources: Field, kind: str) -> ResourceQuantities:
-    """Quota or limit of the three resources, in the scheduler's units."""
-    cpu, memory, gpu = (_number(resources.get(resource).get(kind)) for resource in RESOURCES)
+def _decode_amounts(resources: Field, kind: str) -> ResourceQuantities:
+    """Decode the quota or the limit of CPU, memory and GPU, in the scheduler's units."""
+    cpu, memory, gpu = (_decode_number(resources.get(resource).get(kind)) for resource in RESOURCES)
     return ResourceQuantities(cpu, max(UNLIMITED, memory * MEGABYTE), gpu)
 
 
-def _weights(resources: Field) -> ResourceQuantities:
+def _decode_weights(resources: Field) -> ResourceQuantities:
     amounts = []
     for resource in RESOURCES:
         field = resources.get(resource).get("overQuotaWeight")
-        if (weight := _number(field)) < 0:
+        if (weight := _decode_number(field)) < 0:
             raise field.error(f"{weight:g} is negative", hint="write 0 or more")
         amounts.append(weight)
     return ResourceQuantities(*amounts)
 
 
-def _number(field: Field) -> float:
+def _decode_number(field: Field) -> float:
     value = field.value
     if value is None:
         return 0.0
     if isinstance(value, bool) or not isinstance(value, int | float):
         raise field.error(f"must be a number, not {value!r:.60}", hint="write a plain number, -1 for unlimited")
     if not math.isfinite(value) or abs(value) >= MAX_AMOUNT:
-        raise field.error(f"{value!r:.60} is not a usable number", hint="write a finite number, -1 for unlimited")
+        raise field.error(f"{value!r:.60} is out of range", hint="write a finite number, -1 for unlimited")
     return float(value)
 
 
-def _created(field: Field) -> int:
-    """Seconds since the epoch; 0 where absent."""
+def _creation_time(field: Field) -> int:
+    """Parse a creation timestamp into Unix seconds, or return 0 if it is absent."""
     if not (text := field.text(_MAX_TEXT)):
         return 0
     try:
         moment = datetime.fromisoformat(text)
     except ValueError:
-        raise field.error(f"{text[:60]!r} is not a time", hint="RFC 3339: 2026-08-01T12:00:00Z") from None
+        raise field.error(
+            f"{text[:60]!r} is not a valid time", hint="use RFC 3339, such as 2026-08-01T12:00:00Z"
+        ) from None
     return int((moment if moment.tzinfo else moment.replace(tzinfo=UTC)).timestamp())
 
 

@@ -1,6 +1,6 @@
-"""Pods as far as queues need them, read from what kubectl writes of a whole cluster.
+"""Decodes the pod fields that queues use from a kubectl export of a whole cluster.
 
-Tens of thousands of pods come from few templates. What the pods of one template have in common is read once.
+Tens of thousands of pods come from a few templates, so the fields that they share are decoded only once.
 """
 
 from __future__ import annotations
@@ -16,8 +16,8 @@ from agent.formats.pod_constraints import unchecked_constraints
 from agent.formats.pods import MAX_ANNOTATION, PodError, decode_pod, has_plain_names
 from agent.model.pod import NodeRequirement, Pod, PodCondition, Toleration
 
-_OWN = ("uid", "name", "namespace", "creationTimestamp", "deletionTimestamp")
-_PLACE = ("tolerations", "affinity")
+_PER_POD_METADATA = ("uid", "name", "namespace", "creationTimestamp", "deletionTimestamp")
+_PLACEMENT_FIELDS = ("tolerations", "affinity")
 _SPEC = ("resources", "overhead", "priority", "priorityClassName", "schedulerName", "schedulingGates", "nodeSelector")
 _CONTAINER = ("name", "resources", "restartPolicy")
 _STATUS = ("phase", "allocatedResources", "resources")
@@ -28,29 +28,32 @@ _ANNOTATIONS = ("pod-group-name", "gpu-fraction", "gpu-memory", "gpu-fraction-nu
 
 
 class QueuePods:
-    """Reads pods, and keeps what many of them have in common."""
+    """A pod decoder that caches the fields that many pods share."""
 
     def __init__(self) -> None:
         self._templates: dict[bytes, Pod] = {}
-        self._texts: dict[tuple[tuple[str, str], ...], Mapping[str, str]] = {}
+        self._interned_maps: dict[tuple[tuple[str, str], ...], Mapping[str, str]] = {}
 
     def read(self, document: Mapping[str, object]) -> Pod:
-        """The pod with what an API server fills in, without what queues do not ask for. Raises PodError."""
+        """Decode the fields of a pod that queues use, with API server defaults applied. Raises PodError."""
         try:
-            found = self._read(document)
+            found = self._read_cached(document)
         except (TypeError, ValueError, AttributeError, PodError):
-            found = None  # what is wrong is said of the whole pod
+            found = None  # fall back to the full decoder, which reports the error
         if found is not None:
             return found
-        pod = _with_place(as_stored(decode_pod(document)), document)
+        pod = _with_placement_rules(as_stored(decode_pod(document)), document)
         return replace(pod, unchecked_constraints=unchecked_constraints(document))
 
-    def _read(self, document: Mapping[str, object]) -> Pod | None:
-        """None for a pod that is not as an API server writes it. So may be an error of another kind than PodError."""
+    def _read_cached(self, document: Mapping[str, object]) -> Pod | None:
+        """Decode a pod on the fast path.
+
+        If the pod is not in the form that an API server writes, return None or raise a built-in exception.
+        """
         metadata, spec, status = (document.get(key) for key in ("metadata", "spec", "status"))
         if type(metadata) is not dict or type(spec) is not dict or type(status) is not dict:
             return None
-        texts = [metadata.get(key) or "" for key in _OWN] + [spec.get("nodeName") or ""]
+        texts = [metadata.get(key) or "" for key in _PER_POD_METADATA] + [spec.get("nodeName") or ""]
         if not all(type(each) is str for each in texts):
             return None
         generation = metadata.get("generation") or 0
@@ -59,10 +62,10 @@ class QueuePods:
         uid, name, namespace, made, ends, node = texts
         if not has_plain_names(uid, name, namespace):
             return None
-        common: Any = _common(spec, status, placed=node != "")
-        key = marshal.dumps(common, 2)  # the second version writes equal values alike
+        common: Any = _template_fields(spec, status, placed=node != "")
+        key = marshal.dumps(common, 2)  # marshal version 2 encodes equal values identically
         if (template := self._templates.get(key)) is None:
-            template = self._templates[key] = _with_place(as_stored(decode_pod(common)), common)
+            template = self._templates[key] = _with_placement_rules(as_stored(decode_pod(common)), common)
         labels, annotations = metadata.get("labels") or {}, metadata.get("annotations") or {}
         kept = {
             key: text for key, text in annotations.items() if key in _ANNOTATIONS or key.startswith("kai.scheduler/")
@@ -75,8 +78,8 @@ class QueuePods:
             template.resources,
             template.overhead,
             template.priority,
-            self._shared(labels),
-            self._shared(kept),
+            self._intern(labels),
+            self._intern(kept),
             template.status,
             priority_class_name=template.priority_class_name,
             node_name=node,
@@ -91,36 +94,39 @@ class QueuePods:
             unchecked_constraints=unchecked_constraints(document),
         )
 
-    def _shared(self, texts: Mapping[str, str]) -> Mapping[str, str]:
-        """These labels or annotations. Raises TypeError where they are no texts, ValueError where one is absurdly long."""
+    def _intern(self, texts: Mapping[str, str]) -> Mapping[str, str]:
+        """Return a shared copy of these labels or annotations.
+
+        Raises TypeError if a key or value is not a string, and ValueError if a value is too long.
+        """
         pairs = tuple(texts.items())
-        if (found := self._texts.get(pairs)) is None:
+        if (found := self._interned_maps.get(pairs)) is None:
             if not all(type(key) is str and type(text) is str for key, text in pairs):
                 raise TypeError
             if any(len(text) > MAX_ANNOTATION for _, text in pairs):
                 raise ValueError
-            found = self._texts[pairs] = dict(pairs)
+            found = self._interned_maps[pairs] = dict(pairs)
         return found
 
 
-def _common(spec: Mapping[str, object], status: Mapping[str, object], *, placed: bool) -> Mapping[str, object]:
-    """A pod with what its template says, and the parts of its status that many pods have."""
-    wanted = {key: spec[key] for key in (*_SPEC, *_PLACE) if key in spec}
+def _template_fields(spec: Mapping[str, object], status: Mapping[str, object], *, placed: bool) -> Mapping[str, object]:
+    """Return a Pod object with only the template fields and the status fields that many pods share."""
+    wanted = {key: spec[key] for key in (*_SPEC, *_PLACEMENT_FIELDS) if key in spec}
     for listed in ("initContainers", "containers"):
-        wanted[listed] = _members(spec.get(listed), _CONTAINER)
+        wanted[listed] = _select_keys(spec.get(listed), _CONTAINER)
     if placed:
         wanted["nodeName"] = "node"
     sizes = {key: status[key] for key in _STATUS if key in status}
-    conditions = _members(status.get("conditions"), ("type", "status", "reason", "observedGeneration"))
+    conditions = _select_keys(status.get("conditions"), ("type", "status", "reason", "observedGeneration"))
     sizes["conditions"] = [each for each in conditions if each.get("type") in _CONDITIONS]
     for listed in ("containerStatuses", "initContainerStatuses"):
-        statuses = _members(status.get(listed), _CONTAINER_STATUS)
+        statuses = _select_keys(status.get(listed), _CONTAINER_STATUS)
         sizes[listed] = [each for each in statuses if "resources" in each or "allocatedResources" in each]
     return {"metadata": {"name": "pod"}, "spec": wanted, "status": sizes}
 
 
-def _with_place(pod: Pod, document: Mapping[str, object]) -> Pod:
-    """The pod with what it says about its node. What cannot be read there counts as absent: the API server refuses it."""
+def _with_placement_rules(pod: Pod, document: Mapping[str, object]) -> Pod:
+    """Return the pod with its tolerations and node affinity. Invalid ones are ignored: the API server rejects them."""
     spec = Field(document).get("spec")
     try:
         tolerations = tuple(
@@ -146,7 +152,7 @@ def _with_place(pod: Pod, document: Mapping[str, object]) -> Pod:
     return replace(pod, tolerations=tolerations, node_affinity=found) if tolerations or found else pod
 
 
-def _members(items: object, keys: Iterable[str]) -> list[dict[str, object]]:
+def _select_keys(items: object, keys: Iterable[str]) -> list[dict[str, object]]:
     if items is None:
         return []
     if type(items) is not list:
@@ -155,13 +161,13 @@ def _members(items: object, keys: Iterable[str]) -> list[dict[str, object]]:
 
 
 def as_stored(pod: Pod) -> Pod:
-    """The pod with what an API server fills in. One that comes from there has it already."""
+    """Return the pod with the defaults that an API server applies. An exported pod already has them."""
     stored = pod
     if not pod.status.phase:
         stored = replace(stored, status=replace(pod.status, phase="Pending"))
     if pod.node_name and not any(each.type == _SCHEDULED for each in pod.status.conditions):
         status = replace(stored.status, conditions=(*pod.status.conditions, PodCondition(_SCHEDULED, "True")))
-        stored = replace(stored, status=status)  # the scheduler takes it as bound
+        stored = replace(stored, status=status)  # so that the scheduler treats it as bound
     parts = [each.resources for each in pod.containers] + ([pod.resources] if pod.resources is not None else [])
     if any(part.limits.keys() - part.requests.keys() for part in parts):
         stored = replace(apply_defaults(stored, pod_level_resources=True), scheduler_name=pod.scheduler_name)

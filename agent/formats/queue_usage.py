@@ -38,19 +38,19 @@ def decode_usage(document: object) -> Mapping[str, ResourceQuantities]:
         queues = list(root["queues"].entries())
     except FieldError as error:
         raise FieldError(error.path, error.why, hint=USAGE_HINT) from error
-    return {name: _fractions(each) for name, each in queues}
+    return {name: _decode_fractions(each) for name, each in queues}
 
 
-def _fractions(queue: Field) -> ResourceQuantities:
+def _decode_fractions(queue: Field) -> ResourceQuantities:
     if not isinstance(queue.value, dict):
         raise queue.error("must be an object", hint="write one fraction per resource: {gpu: 0.25}")
     for name, each in queue.entries():
         if name not in RESOURCES:
-            raise each.error("is not a resource of queues", hint="write cpu, memory or gpu")
-    return ResourceQuantities(*(_fraction(queue.get(resource)) for resource in RESOURCES))
+            raise each.error("is not a queue resource", hint="write cpu, memory or gpu")
+    return ResourceQuantities(*(_decode_fraction(queue.get(resource)) for resource in RESOURCES))
 
 
-def _fraction(field: Field) -> float:
+def _decode_fraction(field: Field) -> float:
     value = field.value if field.present else 0
     if isinstance(value, bool) or not isinstance(value, int | float) or not 0 <= value <= 1:
         raise field.error(f"must be a number from 0 to 1, not {value!r:.40}", hint=_FRACTION_HINT)

@@ -1,8 +1,8 @@
-"""Replaces the names of people's workloads in what goes into a support archive.
+"""Redacts workload names from the content of a support bundle.
 
-Every name of a pod, namespace or container becomes a pseudonym: the same one everywhere in one archive, another one in the
-next, so that decisions can still be replayed and no name can be looked up. Labels and annotations are left out,
-except for requests for isolated CPUs.
+Each pod, namespace and container name becomes a pseudonym that is consistent within one bundle and differs between
+bundles. Decisions can therefore still be replayed, but names cannot be recovered. Labels and annotations are
+removed, except for requests for isolated CPUs.
 """
 
 from __future__ import annotations
@@ -22,51 +22,54 @@ from agent.policy.cpumanager.isolated import asks_for_isolated
 REDACTED = "(redacted)"
 _TOKEN = re.compile(r"[A-Za-z0-9](?:[-A-Za-z0-9._]*[A-Za-z0-9])?", re.ASCII)
 _UUID = re.compile(r"[0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12}", re.ASCII)
-# Words of messages that a pod may be called as well: replaced in fields, not in sentences.
-_WORDS = frozenset(
+# Common words in messages that could also be a pod's name. They are redacted in fields, but not in messages.
+_COMMON_WORDS = frozenset(
     {"cpu", "memory", "pods", "pod", "numa", "node", "default", "request", "requests", "limits", "container"}
 )
-# Keys of the configuration whose values may say where something is.
-_PLACES = frozenset({"url", "server", "host", "address", "name"})
+# Configuration keys whose values may reveal a host or address.
+_ADDRESS_KEYS = frozenset({"url", "server", "host", "address", "name"})
 
 
 @dataclass(slots=True)
 class Redaction:
-    """One archive's pseudonyms. Fields come before sentences, which know the names by then."""
+    """The pseudonyms of one support bundle. Redact fields before messages, so that their names are already known."""
 
-    key: bytes  # random, and kept nowhere
+    key: bytes  # random, and never saved
     _known: dict[str, str] = field(default_factory=dict)
 
     def name(self, text: str, kind: str) -> str:
-        """The pseudonym of a name. kind: what it is the name of."""
+        """Return the pseudonym of a name.
+
+        kind: the type of the named object, used as the pseudonym's prefix.
+        """
         if not text:
             return ""
         digest = hmac.new(self.key, f"{kind}/{text}".encode(errors="surrogatepass"), hashlib.sha256).hexdigest()[:10]
         return self._known.setdefault(text, f"{kind}-{digest}")
 
     def uid(self, text: str) -> str:
-        """A uid as it is where it is random; one that people chose gets a pseudonym."""
+        """Return a UUID unchanged, and a pseudonym for any other UID, which a user may have chosen."""
         return text if not text or _UUID.fullmatch(text) else self.name(text, "uid")
 
     def full_name(self, text: str) -> str:
-        """ "namespace/name"."""
+        """Return the pseudonym of a "namespace/name"."""
         namespace, _, name = text.partition("/")
         return f"{self.name(namespace, 'ns')}/{self.name(name, 'pod')}"
 
     def text(self, text: str) -> str:
-        """A sentence with the known names in it replaced."""
-        return _TOKEN.sub(lambda match: self._token(match[0]), text)
+        """Return a message with all known names replaced by their pseudonyms."""
+        return _TOKEN.sub(lambda match: self._redact_token(match[0]), text)
 
-    def _token(self, token: str) -> str:
-        return token if token in _WORDS else self._known.get(token, token)
+    def _redact_token(self, token: str) -> str:
+        return token if token in _COMMON_WORDS else self._known.get(token, token)
 
     def state(self, state: State) -> State:
-        """The state under pseudonyms."""
-        pods = {self.uid(uid): self._record(record) for uid, record in state.pods.items()}
+        """Return the state with all names replaced by pseudonyms."""
+        pods = {self.uid(uid): self._redact_pod_record(record) for uid, record in state.pods.items()}
         uids = {self.full_name(name): self.uid(uid) for name, uid in state.manifest_uids.items()}
-        return replace(state, pods=pods, grants=self._grants(state.grants), manifest_uids=uids)
+        return replace(state, pods=pods, grants=self._redact_grants(state.grants), manifest_uids=uids)
 
-    def _record(self, record: PodRecord) -> PodRecord:
+    def _redact_pod_record(self, record: PodRecord) -> PodRecord:
         resize, first = record.resize, record.first
         return replace(
             record,
@@ -87,14 +90,14 @@ class Redaction:
         )
 
     def pod(self, pod: Pod) -> Pod:
-        """A pod with its names replaced and without what no decision needs."""
-        statuses = tuple(self._status(status) for status in pod.status.container_statuses)
+        """Return the pod with pseudonyms, and without its labels, conditions and most annotations."""
+        statuses = tuple(self._redact_container_status(status) for status in pod.status.container_statuses)
         return replace(
             pod,
             uid=self.uid(pod.uid),
             name=self.name(pod.name, "pod"),
             namespace=self.name(pod.namespace, "ns"),
-            containers=tuple(self._container(container) for container in pod.containers),
+            containers=tuple(self._redact_container(container) for container in pod.containers),
             ephemeral_containers=tuple(self.name(name, "c") for name in pod.ephemeral_containers),
             labels={},
             annotations=self._isolation_requests(pod),
@@ -112,13 +115,13 @@ class Redaction:
             if (wish := asks_for_isolated(pod, each.name)) is not None
         }
 
-    def _container(self, container: Container) -> Container:
+    def _redact_container(self, container: Container) -> Container:
         return replace(container, name=self.name(container.name, "c"))
 
-    def _status(self, status: ContainerStatus) -> ContainerStatus:
+    def _redact_container_status(self, status: ContainerStatus) -> ContainerStatus:
         return replace(status, name=self.name(status.name, "c"))
 
-    def _grants(self, grants: Grants) -> Grants:
+    def _redact_grants(self, grants: Grants) -> Grants:
         cpu, memory = grants.cpu, grants.memory
         return Grants(
             replace(
@@ -137,19 +140,23 @@ class Redaction:
         return {self.name(name, "c"): value for name, value in values.items()}
 
     def record(self, record: Mapping[str, Any]) -> Mapping[str, Any]:
-        """A record of `agent.formats.decision_record`."""
+        """Redact a decision record (`agent.formats.decision_record`)."""
         if record.get("kind") != "admission":
             return record
         asked, want = record["input"], record["want"]
-        changed = {**asked, "ops": [self._op(op) for op in asked["ops"]]}
+        changed = {**asked, "ops": [self._redact_op(op) for op in asked["ops"]]}
         if "before" in asked:
             changed["before"] = {
                 "grants": self._grants_json(asked["before"]["grants"]),
                 "pods": [self._pod_json(pod) for pod in asked["before"]["pods"]],
             }
-        return {**record, "input": changed, "want": {**want, "ops": [self._outcome(each) for each in want["ops"]]}}
+        return {
+            **record,
+            "input": changed,
+            "want": {**want, "ops": [self._redact_outcome(each) for each in want["ops"]]},
+        }
 
-    def _op(self, op: Mapping[str, Any]) -> Mapping[str, Any]:
+    def _redact_op(self, op: Mapping[str, Any]) -> Mapping[str, Any]:
         if "pod" in op:
             changed = {**op, "pod": self._pod_json(op["pod"])}
             if "devices" in op:
@@ -177,7 +184,7 @@ class Redaction:
             for resource, held in grants.items()
         }
 
-    def _outcome(self, outcome: Mapping[str, Any]) -> Mapping[str, Any]:
+    def _redact_outcome(self, outcome: Mapping[str, Any]) -> Mapping[str, Any]:
         changed = dict(outcome)
         if "message" in changed:
             changed["message"] = self.text(changed["message"])
@@ -187,37 +194,44 @@ class Redaction:
         return changed
 
     def status(self, status: Mapping[str, Any]) -> Mapping[str, Any]:
-        """What `pinfold status -o json` says. Problems name files, and are only counted."""
+        """Redact the output of `pinfold status -o json`. Problems contain file names, so only their count is preserved."""
         pods = [self._status_pod(pod) for pod in status["pods"]]
-        refused = [{**self._named(each), **self._sentences(each)} for each in status["refused"]]
+        refused = [{**self._redact_identity(each), **self._redact_messages(each)} for each in status["refused"]]
         numa = [
             {
                 **node,
-                "held": self._held(node["held"]),
-                "memory": [{**table, "held": self._held(table["held"])} for table in node["memory"]],
+                "held": self._redact_allocations(node["held"]),
+                "memory": [{**table, "held": self._redact_allocations(table["held"])} for table in node["memory"]],
             }
             for node in status["numa"]
         ]
         problems = [REDACTED] * len(status["problems"])
         drift = [self.text(line) for line in status.get("drift", ())]
         readings = [
-            {**self._named(each), "container": each["container"] and self.name(each["container"], "c")}
+            {**self._redact_identity(each), "container": each["container"] and self.name(each["container"], "c")}
             for each in status.get("interference", ())
         ]
         lists = {"pods": pods, "refused": refused, "numa": numa, "problems": problems, "drift": drift}
-        isolation = {"hostIsolation": _counted(status["hostIsolation"])} if status.get("hostIsolation") else {}
+        isolation = (
+            {"hostIsolation": _redact_host_isolation(status["hostIsolation"])} if status.get("hostIsolation") else {}
+        )
         return {**status, **lists, **isolation, "interference": readings}
 
     def _status_pod(self, pod: Mapping[str, Any]) -> Mapping[str, Any]:
         named = [{**each, "name": self.name(each["name"], "c")} for each in pod["containers"]]
-        containers = [{**each, **self._sentences(each), **_without_paths(each)} for each in named]
-        return {**self._named(pod), **self._sentences(pod), **_without_paths(pod), "containers": containers}
+        containers = [{**each, **self._redact_messages(each), **_without_paths(each)} for each in named]
+        return {
+            **self._redact_identity(pod),
+            **self._redact_messages(pod),
+            **_without_paths(pod),
+            "containers": containers,
+        }
 
-    def _named(self, pod: Mapping[str, Any]) -> dict[str, Any]:
+    def _redact_identity(self, pod: Mapping[str, Any]) -> dict[str, Any]:
         uid = {"uid": self.uid(pod["uid"])} if "uid" in pod else {}
         return {**pod, **uid, "namespace": self.name(pod["namespace"], "ns"), "name": self.name(pod["name"], "pod")}
 
-    def _sentences(self, pod: Mapping[str, Any]) -> dict[str, Any]:
+    def _redact_messages(self, pod: Mapping[str, Any]) -> dict[str, Any]:
         """Return the redacted messages of an entry. Any text with a space counts, so that a new field cannot leak a name."""
         said: dict[str, Any] = {
             key: self.text(value)
@@ -228,23 +242,23 @@ class Redaction:
             said["conditions"] = [{**each, "message": self.text(each["message"])} for each in pod["conditions"]]
         return said
 
-    def _held(self, held: Sequence[Mapping[str, Any]]) -> list[Mapping[str, Any]]:
+    def _redact_allocations(self, held: Sequence[Mapping[str, Any]]) -> list[Mapping[str, Any]]:
         return [{**each, "pod": self.full_name(each["pod"])} for each in held]
 
     def config(self, value: Any, key: str = "") -> Any:
-        """The configuration without where its servers are. It holds no secrets: those are in files that it only names."""
+        """Return the configuration without server addresses. It contains no secrets, only the paths of files that do."""
         if isinstance(value, Mapping):
             return {name: self.config(each, name) for name, each in value.items()}
-        return REDACTED if key in _PLACES and value and isinstance(value, str) else value
+        return REDACTED if key in _ADDRESS_KEYS and value and isinstance(value, str) else value
 
 
 def _without_paths(entry: Mapping[str, Any]) -> dict[str, str]:
-    """The reasons of verdicts name cgroups, which may contain the names of containers."""
+    """Redact the enforcement reasons of an entry. They contain cgroup paths, which may include container names."""
     return {key: REDACTED for key in ("notApplied", "unverified", "enforcementReason") if entry.get(key)}
 
 
-def _counted(isolation: Mapping[str, Any]) -> Mapping[str, Any]:
-    """Return the state of host isolation without the names of services."""
+def _redact_host_isolation(isolation: Mapping[str, Any]) -> Mapping[str, Any]:
+    """Return the host isolation status without service names."""
     parts = {
         name: {**part, **{key: [REDACTED] * len(part[key]) for key in ("exempt", "failed")}}
         for name, part in isolation["parts"].items()

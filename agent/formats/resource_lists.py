@@ -1,4 +1,4 @@
-"""core/v1 ResourceList and ResourceRequirements as JSON objects <-> values: of pods, of their statuses, of nodes and reports."""
+"""Decodes and encodes core/v1 ResourceList and ResourceRequirements for pods, nodes and reports."""
 
 from __future__ import annotations
 
@@ -13,12 +13,12 @@ _RESOURCE = re.compile(r"([A-Za-z0-9][-A-Za-z0-9.]{0,252}/)?[A-Za-z0-9]([-A-Za-z
 
 
 def decode_requirements(field: Field) -> ResourceRequirements:
-    """Read core/v1 ResourceRequirements; claims (DRA) are passed over."""
+    """Decode core/v1 ResourceRequirements, ignoring DRA claims."""
     return ResourceRequirements(decode_resources(field.get("requests")), decode_resources(field.get("limits")))
 
 
 def decode_resources(field: Field) -> ResourceList:
-    """Read a core/v1 ResourceList. Raises FieldError naming the entry."""
+    """Decode a core/v1 ResourceList. Raises FieldError for an invalid entry."""
     resources: dict[str, Quantity] = {}
     for name, amount in field.entries(MAX_RESOURCES):
         if not _RESOURCE.fullmatch(name):
@@ -33,16 +33,16 @@ def decode_resources(field: Field) -> ResourceList:
 
 
 def decode_optional(field: Field) -> ResourceList | None:
-    """A list that may be absent, which means something else than an empty one: None then."""
+    """Decode an optional ResourceList. Return None if it is absent, which differs from an empty list."""
     return decode_resources(field) if field.present else None
 
 
 def encode_resources(resources: ResourceList) -> dict[str, str]:
-    """A core/v1 ResourceList, amounts in canonical form."""
+    """Encode a core/v1 ResourceList with canonical quantities."""
     return {name: str(amount) for name, amount in resources.items()}
 
 
 def encode_requirements(resources: ResourceRequirements) -> dict[str, object]:
-    """Core/v1 ResourceRequirements, without a list that is empty."""
+    """Encode core/v1 ResourceRequirements, omitting empty requests or limits."""
     lists = {"requests": encode_resources(resources.requests), "limits": encode_resources(resources.limits)}
     return {name: amounts for name, amounts in lists.items() if amounts}

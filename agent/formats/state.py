@@ -1,13 +1,15 @@
-"""The state file `pinfold_state`: a `State` <-> two lines of JSON. The first is the header, the second the payload.
+"""Encodes and decodes the state file `pinfold_state`: two lines of JSON, a header and a payload.
 
     {"schema":3,"bytes":<length of the payload>,"sha256":"<of the payload, as stored>"}
     {"schema":3,"epoch":...,"generation":...,...}
 
-The header keeps this form in every schema to come, so that any program can tell a torn file from a newer one. The
-schema number stands in both lines: a flipped digit in the header is damage, not a newer file. Any change of the
-payload's fields is a new schema with a migration from the one before it. A field that the schema does not have was
-written by hand, and the file is refused. checkpoints/pinfold_state/ has a file of every schema.
-Sizes are bytes, sets are in kernel list format, times are Unix seconds; checkpoints/FORMATS.md lists the fields.
+The header format is the same in every schema, so any version can distinguish a torn write from a newer file. The
+schema number is in both lines, so a corrupted digit in the header is detected as damage. Any change to the
+payload's fields requires a new schema and a migration from the previous one. An unknown field means that the file
+was edited by hand, and the file is rejected.
+
+Sizes are in bytes, sets use the kernel's list format, and times are Unix seconds. checkpoints/FORMATS.md lists the
+fields, and checkpoints/pinfold_state/ has a sample of every schema.
 """
 
 from __future__ import annotations
@@ -52,53 +54,61 @@ E = TypeVar("E", PodPhase, ResizeState)
 T = TypeVar("T")
 
 SCHEMA = 3
-MAX_BYTES = 64 << 20  # 1,000 pods with every field set are below 8 MiB
+MAX_BYTES = 64 << 20  # 1,000 pods with every field set need less than 8 MiB
 _HEADER = re.compile(rb'\{"schema":([1-9]\d{0,8}),"bytes":(\d{1,9}),"sha256":"([0-9a-f]{64})"\}', re.ASCII)
 
 
 class DamagedStateError(AgentError):
-    """The bytes are not what was written: torn, tampered with, or no state file at all."""
+    """The state file is truncated, modified, or not a state file at all."""
 
-    hint = "the agent moves it aside and goes on with the previous generation; nothing is deleted"
+    hint = "the agent renames the file and continues with the previous generation; nothing is deleted"
 
 
 class UnreadableStateError(AgentError):
-    """The bytes are intact, but they say something this schema does not allow."""
+    """The state file's checksum matches, but its content is invalid for its schema."""
 
-    hint = "the agent moves it aside and goes on with the previous generation; nothing is deleted"
+    hint = "the agent renames the file and continues with the previous generation; nothing is deleted"
 
 
 class NewerStateError(AgentError):
-    """A newer program wrote this file. `state`: what this program can read of it, None where it cannot."""
+    """A newer pinfold version wrote the state file.
 
-    hint = "install the pinfold that wrote it, or go back: pinfold checkpoint export with that version, import with this one"
+    state: the part that this version can decode, or None.
+    """
+
+    hint = (
+        "install the pinfold version that wrote it; to downgrade, run `pinfold checkpoint export` with that version "
+        "and `pinfold checkpoint import` with this one"
+    )
 
     def __init__(self, schema: int, state: State | None) -> None:
-        super().__init__(f"written in schema {schema}, this program knows schema {SCHEMA}")
+        super().__init__(f"the file has schema {schema}, but this version supports only up to schema {SCHEMA}")
         self.schema = schema
         self.state = state
 
 
 class GrantsEncoder:
-    """Encodes grants, reusing the text of every pod whose grant is unchanged since the previous call."""
+    """An encoder for grants that caches the JSON text of each unchanged pod."""
 
     def __init__(self) -> None:
         self._cpus: Derived[str, str] = Derived()
         self._memory: Derived[str, str] = Derived()
 
     def encode(self, grants: Grants) -> dict[str, JSONText]:
-        """Return the members of `encode_grants` as text."""
+        """Return the same members as `encode_grants`, as JSON text."""
         cpu, memory = grants.cpu, grants.memory
         entries = {
             "cpu": self._cpus.update(lambda uid: member(uid, encode_sets(cpu.entries[uid])), cpu.entries),
-            "memory": self._memory.update(lambda uid: member(uid, _encode_held(memory.entries[uid])), memory.entries),
+            "memory": self._memory.update(
+                lambda uid: member(uid, _encode_container_blocks(memory.entries[uid])), memory.entries
+            ),
         }
         rest = encode_grants(Grants(replace(cpu, entries={}), replace(memory, entries={})))
         return {name: encode_object(rest[name] | {"entries": join_members(entries[name].values())}) for name in rest}
 
 
 class StateEncoder:
-    """Encodes states, reusing the text of every record and grant that is unchanged since the previous call."""
+    """An encoder for state files that caches the JSON text of each unchanged pod record and grant."""
 
     def __init__(self) -> None:
         self._records: Derived[str, bytes] = Derived()
@@ -106,20 +116,26 @@ class StateEncoder:
         self._grants = GrantsEncoder()
 
     def encode(self, state: State) -> bytes:
-        """The whole file."""
+        """Encode the complete state file."""
         pods = state.pods
         texts = self._records.update(lambda uid: f",{compact(encode_record(uid, pods[uid]))}".encode("ascii"), pods)
         first, *others = texts.values() or [b""]
         # hashed in parts, so that a large state is copied only once
-        payload = (self._head(state)[:-1].encode("ascii"), b',"pods":[', first.removeprefix(b","), *others, b"]}")
+        payload = (
+            self._encode_without_pods(state)[:-1].encode("ascii"),
+            b',"pods":[',
+            first.removeprefix(b","),
+            *others,
+            b"]}",
+        )
         digest = hashlib.sha256()
         for part in payload:
             digest.update(part)
         header = compact({"schema": SCHEMA, "bytes": sum(map(len, payload)), "sha256": digest.hexdigest()})
         return b"".join((header.encode("ascii"), b"\n", *payload, b"\n"))
 
-    def _head(self, state: State) -> str:
-        """The payload without `pods`."""
+    def _encode_without_pods(self, state: State) -> str:
+        """Encode the payload without `pods`."""
         uids = self._uids.update(lambda name: member(name, state.manifest_uids[name]), state.manifest_uids)
         head = {
             "schema": SCHEMA,
@@ -134,14 +150,14 @@ class StateEncoder:
 
 
 def encode(state: State) -> bytes:
-    """The whole file of a state."""
+    """Encode a state as a complete state file."""
     return StateEncoder().encode(state)
 
 
 def decode(data: bytes) -> State:
-    """The state in a file.
+    """Decode a state file, migrating it from an older schema if necessary.
 
-    Raises DamagedStateError, UnreadableStateError (naming the field) and NewerStateError.
+    Raises DamagedStateError, UnreadableStateError (with the invalid field) or NewerStateError.
     """
     schema, payload = _verify(data)
     if schema > SCHEMA:
@@ -151,44 +167,50 @@ def decode(data: bytes) -> State:
             _MIGRATIONS[older](payload)
         return _decode_state(payload, strict=True)
     except BadInputError as error:
-        raise UnreadableStateError(f"intact, but not of schema {schema}: {error}") from error
+        raise UnreadableStateError(
+            f"checksum matches, but the content is invalid for schema {schema}: {error}"
+        ) from error
 
 
 def _verify(data: bytes) -> tuple[int, Any]:
-    """The schema and the parsed payload of an intact file; an empty payload for a newer one that is not."""
+    """Verify the checksum, and return the schema and parsed payload. A damaged newer file has an empty payload."""
     if len(data) > MAX_BYTES:
         raise DamagedStateError(f"larger than {MAX_BYTES >> 20} MiB")
     line, _, rest = data.partition(b"\n")
     header = _HEADER.fullmatch(line)
     if header is None:
-        raise DamagedStateError("does not begin with the header of a state file")
+        raise DamagedStateError("missing state file header")
     schema, length, digest = int(header[1]), int(header[2]), header[3].decode()
     payload, end = rest[:length], rest[length:]
     intact = len(payload) == length and end == b"\n" and hashlib.sha256(payload).hexdigest() == digest
     if not intact and schema > SCHEMA:
-        return schema, {}  # whatever is wrong with it, it is not ours to judge or to move
+        return schema, {}  # this version must not declare a newer file damaged, or rename it
     if not intact:
         whole = len(payload) == length and end == b"\n"
-        why = "the payload does not match the header's SHA-256" if whole else "cut off, or longer than the header says"
+        why = (
+            "the payload does not match the header's SHA-256"
+            if whole
+            else "the payload is truncated, or longer than the header specifies"
+        )
         raise DamagedStateError(why)
     try:
         parsed = json.loads(payload)
     except (ValueError, RecursionError) as error:
-        raise UnreadableStateError(f"intact, but not JSON: {error}") from error
+        raise UnreadableStateError(f"checksum matches, but the payload is invalid JSON: {error}") from error
     if isinstance(parsed, dict) and parsed.get("schema") != schema:
-        raise DamagedStateError(f"header says schema {schema}, payload {parsed.get('schema')}")
+        raise DamagedStateError(f"the header has schema {schema}, but the payload has {parsed.get('schema')}")
     return schema, parsed
 
 
-def _from_1_to_2(payload: object) -> None:
-    """Schema 2 knows from which text of its manifest a pod came; "" is followed as a source without manifests is."""
+def _migrate_1_to_2(payload: object) -> None:
+    """Migrate to schema 2, which adds each pod's manifest fingerprint. "" is treated like a source without manifests."""
     for pod in Field(payload)["pods"].elements():
         if isinstance(pod.value, dict):
             pod.value.setdefault("fingerprint", "")
 
 
-def _from_2_to_3(payload: object) -> None:
-    """Schema 3 knows what is in force beside what is allocated; a resize of schema 2 had never begun."""
+def _migrate_2_to_3(payload: object) -> None:
+    """Migrate to schema 3, which adds actual resources to a resize. No schema 2 resize had started."""
     for pod in Field(payload)["pods"].elements():
         if isinstance(pod.value, dict) and isinstance(resize := pod.value.get("resize"), dict):
             resize.setdefault("error", "")
@@ -196,12 +218,14 @@ def _from_2_to_3(payload: object) -> None:
             resize.setdefault("shortfall", [])
 
 
-_MIGRATIONS: Mapping[int, Callable[[object], None]] = {1: _from_1_to_2, 2: _from_2_to_3}
+_MIGRATIONS: Mapping[int, Callable[[object], None]] = {1: _migrate_1_to_2, 2: _migrate_2_to_3}
 
 
 def _readable_part(payload: object) -> State | None:
-    """What this program understands of a newer payload: unknown fields of the state, its policy and its pods are left out,
-    anything else that is unknown gives None."""
+    """Decode as much of a newer payload as possible.
+
+    Unknown fields of the state, its policy and its pods are ignored. Return None if anything else is unknown.
+    """
     try:
         return _decode_state(payload, strict=False)
     except BadInputError:
@@ -236,7 +260,7 @@ def _decode_state(payload: object, *, strict: bool) -> State:
     for record in top["pods"].elements():
         uid = record["uid"].text()
         if uid in pods:
-            raise record["uid"].error(f"{uid} is there twice")
+            raise record["uid"].error(f"duplicate UID {uid}")
         pods[uid] = decode_record(record, strict=strict)
     return State(
         epoch=Epoch.parse(top["epoch"].text()),
@@ -275,7 +299,7 @@ _FIRST, _RESIZE, _SHORTFALL, _AFFINITY, _PROBLEM = (
 
 
 def encode_record(uid: str, record: PodRecord) -> dict[str, Any]:
-    """The record as an element of the state's `pods`; what is not set is left out."""
+    """Encode a pod record as an element of the state's `pods`. Unset fields are omitted."""
     resize, first = record.resize, record.first
     encoded: dict[str, Any] = {
         "uid": uid,
@@ -286,7 +310,7 @@ def encode_record(uid: str, record: PodRecord) -> dict[str, Any]:
         "pod": encode_pod(record.pod),
         "first": {
             "cpus": encode_sets(first.cpus),
-            "memory": _encode_held(first.memory),
+            "memory": _encode_container_blocks(first.memory),
         },
     }
     if first.pod_cpus is not None:
@@ -327,33 +351,38 @@ def _encode_affinity(hint: Affinity) -> dict[str, Any]:
 
 
 def decode_record(fields: Field, *, strict: bool) -> PodRecord:
-    """What `encode_record` wrote. strict: refuse unknown fields. Raises BadInputError naming the field."""
+    """Decode the output of `encode_record`.
+
+    strict: reject unknown fields.
+
+    Raises BadInputError for an invalid field.
+    """
     if strict:
         fields.only(_RECORD)
     return PodRecord(
         pod=_decode_pod(fields["pod"]),
-        phase=_member(PodPhase, fields["phase"]),
+        phase=_decode_enum(PodPhase, fields["phase"]),
         admitted_seconds=fields["admitted_seconds"].number(),
         source=fields["source"].text(),
         fingerprint=fields["fingerprint"].text(),
-        first=_decode_first(fields["first"]),
-        resize=_optional(fields, "resize", _decode_resize) or Resize(),
+        first=_decode_first_grant(fields["first"]),
+        resize=_decode_optional(fields, "resize", _decode_resize) or Resize(),
         affinities={name: _decode_affinity(each) for name, each in fields.get("affinities").entries()},
-        unplaced=_optional(fields, "unplaced", _decode_problem),
-        degraded=_optional(fields, "degraded", _decode_problem),
+        unplaced=_decode_optional(fields, "unplaced", _decode_problem),
+        degraded=_decode_optional(fields, "degraded", _decode_problem),
     )
 
 
-def _optional(fields: Field, name: str, decode: Callable[[Field], T]) -> T | None:
-    """A member that is left out where there is nothing to say."""
+def _decode_optional(fields: Field, name: str, decode: Callable[[Field], T]) -> T | None:
+    """Decode an optional member, or return None if it is absent."""
     return decode(fields[name]) if name in fields else None
 
 
-def _member(kind: type[E], field: Field) -> E:
+def _decode_enum(kind: type[E], field: Field) -> E:
     try:
         return kind(field.text())
     except ValueError:
-        raise field.error(f"{field.value!r} is none of {', '.join(kind)}") from None
+        raise field.error(f"{field.value!r} is not one of {', '.join(kind)}") from None
 
 
 def _decode_pod(field: Field) -> Pod:
@@ -362,25 +391,25 @@ def _decode_pod(field: Field) -> Pod:
     return decode_pod(field.value)
 
 
-def _decode_first(first: Field) -> FirstGrant:
+def _decode_first_grant(first: Field) -> FirstGrant:
     first.only(_FIRST)
     return FirstGrant(
         cpus=first["cpus"].mapping(decode_set),
         memory=first["memory"].mapping(decode_blocks),
-        pod_cpus=_optional(first, "pod_cpus", lambda field: field.decoded(decode_set)),
-        pod_memory=_optional(first, "pod_memory", lambda field: field.decoded(decode_blocks)),
+        pod_cpus=_decode_optional(first, "pod_cpus", lambda field: field.decoded(decode_set)),
+        pod_memory=_decode_optional(first, "pod_memory", lambda field: field.decoded(decode_blocks)),
     )
 
 
 def _decode_resize(resize: Field) -> Resize:
     resize.only(_RESIZE)
     return Resize(
-        state=_member(ResizeState, resize["state"]),
+        state=_decode_enum(ResizeState, resize["state"]),
         reason=resize["reason"].text(),
         message=resize["message"].text(),
-        desired=_optional(resize, "desired", _decode_pod),
+        desired=_decode_optional(resize, "desired", _decode_pod),
         since_seconds=resize["since_seconds"].number(),
-        actual=_optional(resize, "actual", _decode_pod),
+        actual=_decode_optional(resize, "actual", _decode_pod),
         error=resize["error"].text(),
         generation=resize["generation"].count(),
         shortfall=tuple(map(_decode_shortfall, resize["shortfall"].elements())),
@@ -413,17 +442,17 @@ _MEMORY = frozenset({"machine", "entries", "pod_entries"})
 
 
 def encode_sets(sets: Mapping[str, CPUSet]) -> dict[str, str]:
-    """container -> set as text."""
+    """Encode CPU sets in kernel list format, keeping their keys."""
     return {name: str(cpus) for name, cpus in sets.items()}
 
 
 def encode_blocks(blocks: Blocks) -> list[dict[str, Any]]:
-    """Blocks in their order."""
+    """Encode memory blocks, preserving their order."""
     return [{"type": block.type, "size": block.size, "nodes": format_list(block.nodes)} for block in blocks]
 
 
 def encode_grants(grants: Grants) -> dict[str, Any]:
-    """The fields `cpu` and `memory` of the state file."""
+    """Encode the `cpu` and `memory` fields of the state file."""
     cpu, memory = grants.cpu, grants.memory
     return {
         "cpu": {
@@ -433,13 +462,13 @@ def encode_grants(grants: Grants) -> dict[str, Any]:
         },
         "memory": {
             "machine": {str(node): _encode_node(state) for node, state in memory.machine.items()},
-            "entries": {uid: _encode_held(held) for uid, held in memory.entries.items()},
+            "entries": {uid: _encode_container_blocks(held) for uid, held in memory.entries.items()},
             "pod_entries": {uid: encode_blocks(blocks) for uid, blocks in memory.pod_entries.items()},
         },
     }
 
 
-def _encode_held(held: Mapping[str, Blocks]) -> dict[str, Any]:
+def _encode_container_blocks(held: Mapping[str, Blocks]) -> dict[str, Any]:
     return {name: encode_blocks(blocks) for name, blocks in held.items()}
 
 
@@ -461,7 +490,7 @@ def _encode_node(state: NUMANodeState) -> dict[str, Any]:
 
 
 def decode_set(value: object, path: str) -> CPUSet:
-    """A CPU set in kernel list format. Raises FieldError."""
+    """Decode a CPU set in kernel list format. Raises FieldError if it is invalid."""
     try:
         return CPUSet.parse(text(value, path))
     except CPUListError as error:
@@ -469,17 +498,17 @@ def decode_set(value: object, path: str) -> CPUSet:
 
 
 def decode_nodes(value: object, path: str) -> NodeMask:
-    """A set of NUMA nodes in kernel list format. Raises FieldError."""
+    """Decode a set of NUMA nodes in kernel list format. Raises FieldError if it is invalid."""
     return decode_set(value, path).mask
 
 
 def decode_sets(value: object, path: str) -> dict[str, CPUSet]:
-    """container -> set. Raises FieldError."""
+    """Decode a map from container name to CPU set. Raises FieldError if it is invalid."""
     return mapping(value, path, decode_set)
 
 
 def decode_blocks(value: object, path: str) -> Blocks:
-    """A list of blocks. Raises FieldError."""
+    """Decode a list of memory blocks. Raises FieldError if it is invalid."""
     if value is None:
         raise FieldError(path, "must be a list, not null")
     return tuple(_decode_block(each) for each in Field(value, path).elements())
@@ -491,7 +520,7 @@ def _decode_block(block: Field) -> MemoryBlock:
 
 
 def decode_grants(cpu: object, memory: object) -> Grants:
-    """What `encode_grants` wrote. Raises FieldError, naming the field."""
+    """Decode the output of `encode_grants`. Raises FieldError for an invalid field."""
     cpus, mem = Field(cpu, "cpu"), Field(memory, "memory")
     cpus.only(_CPU)
     mem.only(_MEMORY)

@@ -1,4 +1,4 @@
-"""What `pinfold status` and `pinfold checkpoint repair` show, as JSON: the state in force, problems, repair steps."""
+"""Builds the JSON output of `pinfold status` and `pinfold checkpoint repair`."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ from agent.policy.reconcile.preview import resize_hint
 from agent.policy.repair.plan import RepairPlan
 from agent.policy.resize.state import conditions
 
-_NONE: Mapping[str, PodProblem] = {}
+_NO_PROBLEMS: Mapping[str, PodProblem] = {}
 _UNVERIFIED = Verification()
 _UNMEASURED = Interference()
 _SHOWN_ELSEWHERE = (SharingCause.CPU_POLICY, SharingCause.ALL_RESERVED, SharingCause.NO_ROOM)
@@ -41,20 +41,24 @@ def encode_status(
     paused: bool = False,
     released: bool = False,
     pods: bool = True,
-    misaligned: Mapping[str, PodProblem] = _NONE,
+    misaligned: Mapping[str, PodProblem] = _NO_PROBLEMS,
     late_starts: Mapping[str, tuple[str, ...]] | None = None,
     verification: Verification = _UNVERIFIED,
     interference: Interference = _UNMEASURED,
 ) -> dict[str, Any]:
-    """The whole status. Lists of CPUs are in kernel form, sizes in bytes. problems: one sentence each. pods: those too.
+    """Return the node's status, with CPU lists in kernel list format and sizes in bytes.
 
-    misaligned: UID -> why the pod's devices are far from its CPUs.
+    problems: one sentence per problem.
+    released: show pods as unpinned; `numa` still lists their retained allocations.
+    pods: include the list of pods.
+    misaligned: UID -> why the pod's devices are not aligned with its CPUs.
     late_starts: UID -> the containers that started before their cpuset was applied.
-    released: pods are shown as unpinned; `numa` still lists the grants that are kept for them.
     """
     late = late_starts or {}
     shown = [
-        _verified(_pod(record, state, managers, misaligned.get(uid), late.get(uid, ())), record, verification)
+        _with_enforcement(
+            _encode_pod(record, state, managers, misaligned.get(uid), late.get(uid, ())), record, verification
+        )
         for uid, record in (state.pods.items() if pods else ())
     ]
     counts = verification.counts(state)
@@ -88,8 +92,8 @@ def encode_status(
             for node, numa in state.grants.memory.machine.items()
         },
         "numa": _encode_numa(state, managers),
-        "pods": [_unpinned(pod, managers.machine.topology.all) for pod in shown] if released else shown,
-        # apart from `pods`, which clients compare to detect changes
+        "pods": [_as_unpinned(pod, managers.machine.topology.all) for pod in shown] if released else shown,
+        # separate from `pods`, which clients compare to detect changes
         "interference": [
             {"uid": pod.uid, "namespace": pod.namespace, "name": pod.name, **encode_reading(container, reading)}
             for pod, container, reading in (interference.readings(state, verification) if pods and not released else ())
@@ -110,7 +114,7 @@ def encode_status(
     }
 
 
-def _pod(
+def _encode_pod(
     record: PodRecord, state: State, managers: Managers, misaligned: PodProblem | None, late: tuple[str, ...]
 ) -> dict[str, Any]:
     pod = record.pod
@@ -137,7 +141,7 @@ def _pod(
         "misaligned": misaligned.message if misaligned else "",
         "unbalanced": unbalanced_message(managers.cpu, state.grants.cpu, pod),
         "startedUnpinned": late_message(late),
-        **_sharing(record, {} if state.grants.cpu.held_by(pod.uid) else shared),
+        **_sharing_fields(record, {} if state.grants.cpu.held_by(pod.uid) else shared),
         "containers": [
             {
                 "name": placed.container,
@@ -151,10 +155,11 @@ def _pod(
     }
 
 
-def _sharing(record: PodRecord, reasons: Mapping[str, SharingReason]) -> dict[str, str]:
-    """Return the reason of a pod that holds no CPUs, if it seems to expect some and the status has it nowhere else.
+def _sharing_fields(record: PodRecord, reasons: Mapping[str, SharingReason]) -> dict[str, str]:
+    """Return the status fields that explain why a pod that appears to expect exclusive CPUs has none.
 
-    `notPinned` marks the pod, because a new one would be pinned. `whyShared` is advice about a healthy pod.
+    `notPinned` is a problem: the pod would be pinned if it were recreated. `whyShared` is advice for a healthy pod.
+    Reasons that appear elsewhere in the status are omitted.
     """
     pod, fields = record.pod, {"notPinned": "", "whyShared": ""}
     if record.phase is PodPhase.TERMINAL or (reason := main_reason(pod, reasons)) is None:
@@ -167,8 +172,8 @@ def _sharing(record: PodRecord, reasons: Mapping[str, SharingReason]) -> dict[st
     return {**fields, "whyShared": str(reason)}
 
 
-def _verified(pod: Mapping[str, Any], record: PodRecord, verification: Verification) -> dict[str, Any]:
-    """Add the verdicts to an encoded pod. The pod's marks also cover ephemeral containers, which have no entry."""
+def _with_enforcement(pod: Mapping[str, Any], record: PodRecord, verification: Verification) -> dict[str, Any]:
+    """Add enforcement results to an encoded pod. Pod-level fields also cover ephemeral containers, which are not listed."""
     verdicts = verification.of_pod(record.pod)
 
     def mark(outcome: Outcome) -> str:
@@ -190,7 +195,7 @@ def _verified(pod: Mapping[str, Any], record: PodRecord, verification: Verificat
     }
 
 
-def _unpinned(pod: Mapping[str, Any], online: CPUSet) -> dict[str, Any]:
+def _as_unpinned(pod: Mapping[str, Any], online: CPUSet) -> dict[str, Any]:
     """Return an encoded pod as it runs on a released node."""
     anywhere = {"isolation": str(Isolation.HOST), "cpus": str(online), "memory": []}
     return {
@@ -203,10 +208,10 @@ def _unpinned(pod: Mapping[str, Any], online: CPUSet) -> dict[str, Any]:
 
 
 def _encode_numa(state: State, managers: Managers) -> list[dict[str, Any]]:
-    """Who holds what on every NUMA node, those with memory only included. CPU lists in kernel form, sizes in bytes.
+    """Encode the allocations on each NUMA node, including memory-only nodes.
 
-    held: what pods have for themselves, in the order of their admission. A block of memory that spans nodes is shown whole on
-    each of them, with all its nodes: its split is not what is decided.
+    `held` lists exclusive allocations in admission order. A memory block that spans NUMA nodes is listed in full on
+    each of them, because the policy does not decide how it is split. CPU lists use the kernel's format, sizes are bytes.
     """
     reserved = managers.cpu.reserved if managers.cpu is not None else state.policy.reserved_cpus
     names = {uid: record.pod.namespaced_name for uid, record in state.pods.items()}
@@ -225,13 +230,13 @@ def _encode_numa(state: State, managers: Managers) -> list[dict[str, Any]]:
             "held": [
                 {"pod": name, "cpus": str(mine)} for name, held in cpus if (mine := held & CPUSet(masks.get(node, 0)))
             ],
-            "memory": _memory(state, node, blocks),
+            "memory": _encode_numa_memory(state, node, blocks),
         }
         for node in managers.machine.numa_nodes
     ]
 
 
-def _memory(state: State, node: int, blocks: Sequence[tuple[str, Blocks]]) -> list[dict[str, Any]]:
+def _encode_numa_memory(state: State, node: int, blocks: Sequence[tuple[str, Blocks]]) -> list[dict[str, Any]]:
     tables = state.grants.memory.machine.get(node)
     held: dict[str, dict[tuple[str, NodeMask], int]] = {}  # resource -> (pod, nodes of the block) -> bytes
     for name, own in blocks:
@@ -254,7 +259,7 @@ def _memory(state: State, node: int, blocks: Sequence[tuple[str, Blocks]]) -> li
 
 
 def encode_steps(plan: RepairPlan) -> list[dict[str, Any]]:
-    """The stable form of `-o json`, one object per step. pods: UIDs. cpus: a list in kernel form."""
+    """Encode repair steps for `-o json`. The format is stable: `pods` has UIDs, and `cpus` is a kernel CPU list."""
     return [
         {"rule": str(step.rule), "safe": step.safe, "text": step.text, "pods": list(step.pods), "cpus": str(step.cpus)}
         for step in plan.steps
@@ -262,7 +267,7 @@ def encode_steps(plan: RepairPlan) -> list[dict[str, Any]]:
 
 
 def render_steps(steps: Sequence[Mapping[str, Any]], *, applied: bool = False) -> Iterator[str]:
-    """One line per step of `encode_steps`; "nothing to repair" where there is none."""
+    """Yield one line per step from `encode_steps`, or "nothing to repair" if there are none."""
     for step in steps:
         done = "done " if applied else "safe " if step["safe"] else "waits"
         yield f"{done} {step['rule']}: {step['text']}"

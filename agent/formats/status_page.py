@@ -1,8 +1,8 @@
-"""The status page as one HTML document, made from what `pinfold status -o json` shows.
+"""Renders the node's web status page from the output of `pinfold status -o json`.
 
-In the order in which people ask: what is wrong, which pods were refused and why, where everything is, who holds which
-NUMA node, every pod. The script replaces the content when something has changed; without a script the page loads itself
-again every ten seconds. Elements that have CPUs carry them in `data-cpus`, which the script highlights.
+Sections are ordered by urgency: problems, rejected pods, CPU topology, allocations by NUMA node, and all pods. A
+script replaces the content when it changes. Without JavaScript, the page reloads every ten seconds. Elements list
+their CPUs in `data-cpus`, which the script uses for highlighting.
 """
 
 from __future__ import annotations
@@ -24,14 +24,14 @@ from agent.model.cpuset import CPUSet
 from agent.model.topology import Topology
 from agent.policy.cgroups.interference import WHOLE_POD
 
-_DRAWING = (
+_ICON_SVG = (
     '<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 16 16"><rect width="16" height="16" rx="3" fill="#0b61c4"/>'
     '<path d="M4 4h3v3H4zM9 4h3v3H9zM4 9h3v3H4z" fill="#fff"/></svg>'
 )
-_ICON = f"data:image/svg+xml;base64,{base64.b64encode(_DRAWING.encode()).decode()}"
+_ICON = f"data:image/svg+xml;base64,{base64.b64encode(_ICON_SVG.encode()).decode()}"
 _SCRIPT_HASH = base64.b64encode(hashlib.sha256(SCRIPT.encode()).digest()).decode()
 
-# Only our own script runs, and the page connects to the agent alone. Pod-controlled text is escaped all the same.
+# Only the page's own script may run, and it may connect only to the agent. Pod-controlled text is escaped as well.
 HEADERS = {
     "Content-Security-Policy": (
         f"default-src 'none'; script-src 'sha256-{_SCRIPT_HASH}'; style-src 'unsafe-inline'; img-src data:; "
@@ -44,75 +44,82 @@ HEADERS = {
 
 @dataclass(frozen=True, slots=True)
 class PageContent:
-    """What the page is made from."""
+    """The data that the status page is rendered from."""
 
     status: Mapping[str, Any]  # as `agent.formats.status` encodes it
-    topology: Topology | None  # None draws no picture
+    topology: Topology | None  # None omits the topology diagram
     owners: Mapping[int, CPUOwner]
-    colours: Mapping[str, str]  # pod UID -> class of its CPUs
+    colours: Mapping[str, str]  # pod UID -> CSS class of its CPUs
 
 
-# outside of the content, which changes; the script shows it, since nothing can be found without
-_FIND = (
-    '<search id="find" hidden><input type="search" placeholder="Find a pod" aria-label="Find a pod by any of its words" '
+# The search box is outside the replaced content. It stays hidden until the script runs, because it needs JavaScript.
+_SEARCH_BOX = (
+    '<search id="find" hidden><input type="search" placeholder="Find a pod" aria-label="Filter pods by name, container or status" '
     'autocomplete="off" spellcheck="false"> <output></output></search>'
 )
 
 
 def render_page(node: str, body: str, tag: str) -> str:
-    """The live page. body: `render_body`'s; tag: names this content, so that the script asks for a newer one."""
+    """Render the complete status page.
+
+    body: the output of `render_body`.
+    tag: identifies this version of the content, so that the script can poll for a newer one.
+    """
     refresh = '<noscript><meta http-equiv="refresh" content="10"></noscript>'
     main = f'<main id="content" data-tag="{safe(tag)}">{body}</main>'
-    return _document(
-        node, refresh, _FIND + '<span id="link" role="status">as of now</span>', main, f"<script>{SCRIPT}</script>"
+    return _render_document(
+        node, refresh, _SEARCH_BOX + '<span id="link" role="status">snapshot</span>', main, f"<script>{SCRIPT}</script>"
     )
 
 
 def render_explanation(node: str, pod: str, text: str) -> str:
-    """The page that says why a pod is where it is, or why it is not here. text: `pinfold explain`'s."""
+    """Render the page that explains a pod's allocation or rejection.
+
+    text: the output of `pinfold explain`.
+    """
     main = (
-        f'<main id="content"><section><h2>Why: <span class="wrap">{safe(pod)}</span></h2>'
-        f'<pre>{safe(text, lines=True)}</pre></section><p><a href="./">Back to the node</a></p></main>'
+        f'<main id="content"><section><h2>Admission of <span class="wrap">{safe(pod)}</span></h2>'
+        f'<pre>{safe(text, lines=True)}</pre></section><p><a href="./">Back to node status</a></p></main>'
     )
-    return _document(node, "", "", main, "")
+    return _render_document(node, "", "", main, "")
 
 
-def _document(node: str, head: str, link: str, main: str, script: str) -> str:
+def _render_document(node: str, head: str, link: str, main: str, script: str) -> str:
     return (
         '<!doctype html>\n<html lang="en"><head><meta charset="utf-8">'
         '<meta name="viewport" content="width=device-width,initial-scale=1">'
         f'<title>{safe(node)} · pinfold</title><link rel="icon" href="{_ICON}">{head}<style>{STYLE}</style></head><body>'
-        '<a class="skip" href="#content">Skip to the content</a>'
+        '<a class="skip" href="#content">Skip to content</a>'
         f"<header><h1>{safe(node)} <span>pinfold</span></h1>{link}</header>{main}"
-        '<footer>Also here: <a href="metrics">metrics</a> · <a href="readyz?verbose">health</a>. '
-        f"This page only shows; it changes nothing.</footer>{script}</body></html>\n"
+        '<footer>See also: <a href="metrics">metrics</a> · <a href="readyz?verbose">health</a>. '
+        f"This page is read-only.</footer>{script}</body></html>\n"
     )
 
 
 _LISTED_NODES = 8
-_LONGEST = 600  # characters of one sentence; the reasoning has it whole
+_MAX_MESSAGE_LENGTH = 600  # characters; the explanation page has the full message
 
 
 def render_body(content: PageContent) -> str:
-    """The inside of the page's <main>."""
+    """Render the content of the page's <main> element."""
     status = with_readings(content.status)
     content = replace(content, status=status)
     parts = [
-        _summary(status),
-        _problems(status["problems"]),
-        _not_applied(status["pods"]),
-        _disturbed(status["pods"]),
-        _refusals(status),
-        _resizes(status["pods"]),
+        _render_summary(status),
+        _render_problems(status["problems"]),
+        _render_not_applied(status["pods"]),
+        _render_interference(status["pods"]),
+        _render_rejections(status),
+        _render_resizes(status["pods"]),
         _machine(content),
         _nodes(content),
         _pods(content),
-        _drift(status.get("drift", ())),
+        _render_drift(status.get("drift", ())),
     ]
     return "".join(parts)
 
 
-def _summary(status: Mapping[str, Any]) -> str:
+def _render_summary(status: Mapping[str, Any]) -> str:
     state = '<span class="pill good">ready</span>' if status["ready"] else '<span class="pill bad">not ready</span>'
     if status.get("released"):
         state += ' <span class="pill warn">released: no container is pinned</span>'
@@ -121,8 +128,8 @@ def _summary(status: Mapping[str, Any]) -> str:
     cpus, policy = status["cpus"], status["policy"]
     held = sum(len(CPUSet.parse(each["cpus"])) for node in status["numa"] for each in node["held"])
     facts = {
-        "CPUs": f"{len(CPUSet.parse(cpus['online']))} online, {held} held by pods",
-        "Pods": f"{len(status['pods'])} here, {len(status['refused'])} refused",
+        "CPUs": f"{len(CPUSet.parse(cpus['online']))} online, {held} exclusive",
+        "Pods": f"{len(status['pods'])} admitted, {len(status['refused'])} rejected",
         "CPU policy": policy["cpuManagerPolicy"],
         "Memory policy": policy["memoryManagerPolicy"],
         "Topology policy": f"{policy['topologyManagerPolicy']}, scope {policy['topologyManagerScope']}",
@@ -138,24 +145,24 @@ def _summary(status: Mapping[str, Any]) -> str:
     return f'<section aria-label="Summary">{state}<ul class="facts">{items}</ul></section>'
 
 
-def _problems(problems: Sequence[str]) -> str:
+def _render_problems(problems: Sequence[str]) -> str:
     if not problems:
         return ""
     items = "".join(f'<li class="wrap">{safe(problem)}</li>' for problem in problems)
-    return f'<section class="trouble"><h2>Not as it should be</h2><ul>{items}</ul></section>'
+    return f'<section class="trouble"><h2>Problems</h2><ul>{items}</ul></section>'
 
 
-def _not_applied(pods: Sequence[Mapping[str, Any]]) -> str:
+def _render_not_applied(pods: Sequence[Mapping[str, Any]]) -> str:
     items = "".join(
-        f'<div class="refusal" {_found_by(pod)}><h3 class="wrap">{safe(_pod_name(pod))}</h3>'
+        f'<div class="refusal" {_search_attributes(pod)}><h3 class="wrap">{safe(_pod_name(pod))}</h3>'
         f'<p class="wrap">{safe(pod["notApplied"])}</p></div>'
         for pod in pods
         if pod["notApplied"]
     )
-    return items and f'<section class="trouble"><h2>Allocations that the kernel does not enforce</h2>{items}</section>'
+    return items and f'<section class="trouble"><h2>Allocations not applied</h2>{items}</section>'
 
 
-def _disturbed(pods: Sequence[Mapping[str, Any]]) -> str:
+def _render_interference(pods: Sequence[Mapping[str, Any]]) -> str:
     items = ""
     for pod in filter(is_disturbed, pods):
         lines = "".join(
@@ -163,104 +170,104 @@ def _disturbed(pods: Sequence[Mapping[str, Any]]) -> str:
             for reading in pod["readings"].values()
             if reading["excess"]
         )
-        command = f"<p>On the node, <code>pinfold explain {safe(_pod_name(pod))}</code> names the cause.</p>"
-        items += (
-            f'<div class="refusal" {_found_by(pod)}><h3 class="wrap">{safe(_pod_name(pod))}</h3>{lines}{command}</div>'
-        )
+        command = f"<p>Run <code>pinfold explain {safe(_pod_name(pod))}</code> on the node to find the cause.</p>"
+        items += f'<div class="refusal" {_search_attributes(pod)}><h3 class="wrap">{safe(_pod_name(pod))}</h3>{lines}{command}</div>'
     return items and f'<section class="trouble"><h2>Interference on exclusive CPUs</h2>{items}</section>'
 
 
-def _refusals(status: Mapping[str, Any]) -> str:
+def _render_rejections(status: Mapping[str, Any]) -> str:
     refused = status["refused"]
     if not refused:
         return ""
-    items = "".join(_refusal(each, status["numa"]) for each in refused)
-    again = '<p class="soft">They are tried again by themselves whenever something becomes free.</p>'
-    return f'<section class="trouble"><h2>Refused pods ({len(refused)})</h2>{items}{again}</section>'
+    items = "".join(_render_rejection(each, status["numa"]) for each in refused)
+    again = '<p class="soft">Rejected pods are retried automatically when resources are released.</p>'
+    return f'<section class="trouble"><h2>Rejected pods ({len(refused)})</h2>{items}{again}</section>'
 
 
-def _refusal(each: Mapping[str, Any], nodes: Sequence[Mapping[str, Any]]) -> str:
-    lines = [each["message"], *_asked_and_free(each["asked"], nodes)]
-    hint = f'<p class="wrap"><b>What helps:</b> {safe(_short(each["hint"]))}</p>' if each["hint"] else ""
-    paragraphs = "".join(f'<p class="wrap">{safe(_short(line))}</p>' for line in lines)
+def _render_rejection(each: Mapping[str, Any], nodes: Sequence[Mapping[str, Any]]) -> str:
+    lines = [each["message"], *_requested_and_free(each["asked"], nodes)]
+    hint = f'<p class="wrap"><b>Hint:</b> {safe(_truncate(each["hint"]))}</p>' if each["hint"] else ""
+    paragraphs = "".join(f'<p class="wrap">{safe(_truncate(line))}</p>' for line in lines)
     return (
-        f'<div class="refusal" {_found_by(each, "refused")}><h3 class="wrap">{safe(_pod_name(each))} '
+        f'<div class="refusal" {_search_attributes(each, "rejected")}><h3 class="wrap">{safe(_pod_name(each))} '
         f'<span class="pill bad">{safe(each["reason"])}</span></h3>'
-        f"{paragraphs}{hint}<p>{_why_link(each, 'Show the whole reasoning')}</p></div>"
+        f"{paragraphs}{hint}<p>{_why_link(each, 'Show the full explanation')}</p></div>"
     )
 
 
-def _asked_and_free(asked: Mapping[str, int], nodes: Sequence[Mapping[str, Any]]) -> Iterator[str]:
-    """What the pod asks for itself beside what every NUMA node has free now: most refusals explain themselves by that."""
+def _requested_and_free(asked: Mapping[str, int], nodes: Sequence[Mapping[str, Any]]) -> Iterator[str]:
+    """Yield the pod's exclusive requests next to the free amounts per NUMA node. This explains most rejections."""
     for resource, amount in asked.items():
         if not amount:
             continue
-        free = {node["node"]: _free(node, resource) for node in nodes}
-        every = ", ".join(f"NUMA {node}: {_amount(resource, count)}" for node, count in free.items())
+        free = {node["node"]: _free_amount(node, resource) for node in nodes}
+        every = ", ".join(f"NUMA {node}: {_format_amount(resource, count)}" for node, count in free.items())
         if len(free) > _LISTED_NODES:
             most = max(free, key=lambda node: free[node])
-            every = f"{_amount(resource, sum(free.values()))} on {len(free)} NUMA nodes, most on {most}: "
-            every += _amount(resource, free[most])
-        name = "exclusive CPUs" if resource == "cpu" else resource
-        yield f"Asks for {_amount(resource, amount)} {name}; free now: {every}."
+            every = (
+                f"{_format_amount(resource, sum(free.values()))} on {len(free)} NUMA nodes; the most on NUMA {most}: "
+            )
+            every += _format_amount(resource, free[most])
+        name = f"exclusive CPU{'' if amount == 1 else 's'}" if resource == "cpu" else f"of {resource}"
+        yield f"Requests {_format_amount(resource, amount)} {name}; free now: {every}."
 
 
-def _free(node: Mapping[str, Any], resource: str) -> int:
+def _free_amount(node: Mapping[str, Any], resource: str) -> int:
     if resource == "cpu":
         return len(CPUSet.parse(node["shared"]) | CPUSet.parse(node["freeIsolated"]))
     return sum(table["free"] for table in node["memory"] if table["type"] == resource)
 
 
-def _amount(resource: str, amount: int) -> str:
+def _format_amount(resource: str, amount: int) -> str:
     return str(amount) if resource == "cpu" else format_bytes(amount)
 
 
-def _short(text: str) -> str:
-    return text if len(text) <= _LONGEST else text[:_LONGEST] + " …"
+def _truncate(text: str) -> str:
+    return text if len(text) <= _MAX_MESSAGE_LENGTH else text[:_MAX_MESSAGE_LENGTH] + " …"
 
 
-def _resizes(pods: Sequence[Mapping[str, Any]]) -> str:
-    """Only where a resize is on its way."""
+def _render_resizes(pods: Sequence[Mapping[str, Any]]) -> str:
+    """Render the section on pending and in-progress resizes, or "" if there are none."""
     waiting = [pod for pod in pods if pod["resize"] != "none"]
     if not waiting:
         return ""
     items = "".join(
-        f'<div class="refusal" {_found_by(pod)}><h3 class="wrap">{safe(_pod_name(pod))} '
+        f'<div class="refusal" {_search_attributes(pod)}><h3 class="wrap">{safe(_pod_name(pod))} '
         f'<span class="pill warn">{safe(pod["resize"])}</span></h3>'
         f'<p class="wrap">{safe(pod["resizeMessage"])}</p></div>'
         for pod in waiting
     )
-    return f"<section><h2>Resizes under way ({len(waiting)})</h2>{items}</section>"
+    return f"<section><h2>Active resizes ({len(waiting)})</h2>{items}</section>"
 
 
-def _drift(lines: Sequence[str]) -> str:
+def _render_drift(lines: Sequence[str]) -> str:
     if not lines:
         return ""
     items = "".join(f'<li class="wrap">{safe(line)}</li>' for line in reversed(lines))
-    return f"<section><h2>Repaired drift, last first</h2><ul>{items}</ul></section>"
+    return f"<section><h2>Repaired drift, newest first</h2><ul>{items}</ul></section>"
 
 
-_LEGEND_PODS = 24  # more are found in the table
+_LEGEND_PODS = 24  # the remaining pods are listed only in the table
 _LEVEL_MARKS: Mapping[str, Literal["alarm", "doubt"]] = {"disturbed": "alarm", "unknown": "doubt"}
-_MARK_LEGEND = {"alarm": "red corner: disturbed", "doubt": "grey corner: interference is unknown"}
+_MARK_LEGEND = {"alarm": "red corner: interference detected", "doubt": "grey corner: interference unknown"}
 
 
 def _machine(content: PageContent) -> str:
-    """The picture with its colours explained; nothing where it is not known."""
+    """Render the topology diagram with its legend, or "" if the topology is unknown."""
     if content.topology is None:
         return ""
     owners = _with_interference(content)
     picture = render_svg(content.topology, owners, legend=False)
     return (
-        f'<section><h2>The machine</h2>{_legend(content, owners)}<div class="machine" tabindex="0" role="group" '
-        f'aria-label="CPUs by owner; scrolls sideways">{picture}</div>'
-        '<p class="soft">Point at a pod, a container or a CPU to see what belongs together; click to keep it, Esc to let go.'
+        f'<section><h2>CPU topology</h2>{_render_legend(content, owners)}<div class="machine" tabindex="0" role="group" '
+        f'aria-label="CPUs by owner; scrolls horizontally">{picture}</div>'
+        '<p class="soft">Hover over a pod, container or CPU to highlight its allocation. Click to select it; press Esc to clear.'
         "</p></section>"
     )
 
 
 def _with_interference(content: PageContent) -> Mapping[int, CPUOwner]:
-    """Add each reading to its CPUs. A container's reading replaces that of its pod."""
+    """Return the CPU owners with interference readings added. A container's reading overrides its pod's."""
     owners = dict(content.owners)
     for reading in content.status.get("interference", ()):
         for cpu in CPUSet.parse(reading["cpus"]):
@@ -270,7 +277,7 @@ def _with_interference(content: PageContent) -> Mapping[int, CPUOwner]:
     return owners
 
 
-def _legend(content: PageContent, marked: Mapping[int, CPUOwner]) -> str:
+def _render_legend(content: PageContent, marked: Mapping[int, CPUOwner]) -> str:
     cpus: dict[CPUOwner, int] = {}
     for cpu, owner in content.owners.items():
         cpus[owner] = cpus.get(owner, 0) | 1 << cpu
@@ -282,10 +289,10 @@ def _legend(content: PageContent, marked: Mapping[int, CPUOwner]) -> str:
         _legend_item(content.colours[pod["uid"]], _pod_name(pod), _pod_cpus(pod)) for pod in holders[:_LEGEND_PODS]
     ]
     if len(holders) > _LEGEND_PODS:
-        repeat = "; looks repeat" if len(holders) > OWNER_LOOKS else ""
-        items.append(f'<li class="soft">and {len(holders) - _LEGEND_PODS} more pods, see below{repeat}</li>')
+        repeat = "; colours repeat" if len(holders) > OWNER_LOOKS else ""
+        items.append(f'<li class="soft">and {len(holders) - _LEGEND_PODS} more in the table below{repeat}</li>')
     if any(owner.pooled for owner in cpus):
-        items.append(f"<li>{_swatch('owner-0 pooled')}pale with a dashed edge: shared within one pod</li>")
+        items.append(f"<li>{_swatch('owner-0 pooled')}pale with a dashed border: pod shared pool</li>")
     marks = {owner.mark for owner in marked.values()}
     items += [f"<li>{_swatch(mark)}{text}</li>" for mark, text in _MARK_LEGEND.items() if mark in marks]
     return f'<ul class="legend" aria-label="Colours">{"".join(items)}</ul>'
@@ -296,13 +303,13 @@ def _legend_item(classes: str, text: str, cpus: CPUSet) -> str:
 
 
 def _nodes(content: PageContent) -> str:
-    """One card for every NUMA node: its CPUs and memory by holder."""
+    """Render one card per NUMA node, with its CPU and memory allocations by pod."""
     colours = {_pod_name(pod): content.colours.get(pod["uid"], "") for pod in content.status["pods"]}
-    cards = "".join(_node(node, colours) for node in content.status["numa"])
-    return f'<section><h2>Who holds which NUMA node</h2><div class="nodes">{cards}</div></section>'
+    cards = "".join(_render_numa_card(node, colours) for node in content.status["numa"])
+    return f'<section><h2>Allocations by NUMA node</h2><div class="nodes">{cards}</div></section>'
 
 
-def _node(node: Mapping[str, Any], colours: Mapping[str, str]) -> str:
+def _render_numa_card(node: Mapping[str, Any], colours: Mapping[str, str]) -> str:
     every, reserved, shared = (CPUSet.parse(node[key]) for key in ("cpus", "reserved", "shared"))
     held = [(each["pod"], CPUSet.parse(each["cpus"])) for each in node["held"]]
     number = node["node"]
@@ -311,26 +318,30 @@ def _node(node: Mapping[str, Any], colours: Mapping[str, str]) -> str:
         bars = [(colours.get(pod, ""), len(cpus)) for pod, cpus in held]
         bars += [("shared", len(shared)), ("reserved", len(reserved))]
         parts.append(
-            f'<div class="soft">{len(every)} CPUs <span class="cpus">{_listed(every)}</span></div>{_bar(bars)}<ul>'
+            f'<div class="soft">{len(every)} CPU{"" if len(every) == 1 else "s"} <span class="cpus">{_listed(every)}</span></div>{_render_bar(bars)}<ul>'
         )
         for pod, cpus in held:
-            parts.append(_line(f"node {number} {pod}", _swatch(colours.get(pod, "")) + " " + safe(pod), cpus))
-        parts.append(_line(f"node {number} shared", f"{_swatch('shared')} free, shared", shared))
-        parts.append(_line(f"node {number} reserved", f"{_swatch('reserved')} reserved", reserved) if reserved else "")
+            parts.append(
+                _render_cpu_item(f"node {number} {pod}", _swatch(colours.get(pod, "")) + " " + safe(pod), cpus)
+            )
+        parts.append(_render_cpu_item(f"node {number} shared", f"{_swatch('shared')} shared pool (free)", shared))
+        parts.append(
+            _render_cpu_item(f"node {number} reserved", f"{_swatch('reserved')} reserved", reserved) if reserved else ""
+        )
         parts.append("</ul>")
     else:
         parts.append('<div class="soft">no CPUs</div>')
-    parts += [_memory(table) for table in node["memory"] if table["allocatable"]]
+    parts += [_render_memory(table) for table in node["memory"] if table["allocatable"]]
     return "".join([*parts, "</div>"])
 
 
-def _line(key: str, what: str, cpus: CPUSet) -> str:
+def _render_cpu_item(key: str, what: str, cpus: CPUSet) -> str:
     shown = f'<span class="cpus">{_listed(cpus)}</span>' if cpus else '<span class="soft">none</span>'
     return f'<li {_holder(key, cpus)}><span class="wrap">{what}</span><span>{shown}</span></li>'
 
 
-def _bar(parts: Sequence[tuple[str, int]]) -> str:
-    """A bar whose parts are as wide as their amounts."""
+def _render_bar(parts: Sequence[tuple[str, int]]) -> str:
+    """Render a stacked bar whose segment widths are proportional to their amounts."""
     total = sum(amount for _, amount in parts) or 1
     x, rects = 0.0, []
     for classes, amount in parts:
@@ -340,41 +351,41 @@ def _bar(parts: Sequence[tuple[str, int]]) -> str:
     return f'<svg class="bar" viewBox="0 0 100 12" preserveAspectRatio="none" aria-hidden="true">{"".join(rects)}</svg>'
 
 
-def _memory(table: Mapping[str, Any]) -> str:
+def _render_memory(table: Mapping[str, Any]) -> str:
     taken = table["allocatable"] - table["free"]
     lines = "".join(
-        f'<li><span class="wrap">{safe(each["pod"])}</span><span>{format_bytes(each["size"])}{_span(each["numa"])}</span></li>'
+        f'<li><span class="wrap">{safe(each["pod"])}</span><span>{format_bytes(each["size"])}{_numa_span_suffix(each["numa"])}</span></li>'
         for each in table["held"]
     )
     return (
-        f'<div class="soft">{safe(table["type"])}: {format_bytes(table["free"])} free of {format_bytes(table["allocatable"])}'
-        f"</div>{_bar([('taken', taken), ('rest', table['free'])])}<ul>{lines}</ul>"
+        f'<div class="soft">{safe(table["type"])}: {format_bytes(table["free"])} of {format_bytes(table["allocatable"])} free'
+        f"</div>{_render_bar([('taken', taken), ('rest', table['free'])])}<ul>{lines}</ul>"
     )
 
 
-def _span(numa: Sequence[int]) -> str:
-    return f" on nodes {','.join(map(str, numa))} together" if len(numa) > 1 else ""
+def _numa_span_suffix(numa: Sequence[int]) -> str:
+    return f" across NUMA {','.join(map(str, numa))}" if len(numa) > 1 else ""
 
 
 _OUTCOME_CLASSES = {"applied": "good", "not applied": "bad", "quiet": "good", "disturbed": "bad"}
-_ISOLATION = {"host": "shared with the node", "pod": "shared within the pod", "container": "its own"}
+_ISOLATION = {"host": "shared pool", "pod": "pod shared pool", "container": "exclusive"}
 
 
 def _pods(content: PageContent) -> str:
-    """The table of pods, a row for each of their containers."""
+    """Render the pod table, with one row per container."""
     pods = content.status["pods"]
     if not pods:
-        return '<section><h2>Pods</h2><p class="soft">No pod is here.</p></section>'
+        return '<section><h2>Pods</h2><p class="soft">No pods are admitted.</p></section>'
     rows = "".join(row for pod in pods for row in _pod_rows(pod, content.colours.get(pod["uid"], "")))
-    heads = "".join(f'<th scope="col">{name}</th>' for name in ("Pod", "Container", "CPUs", "These are", "Memory"))
+    heads = "".join(f'<th scope="col">{name}</th>' for name in ("Pod", "Container", "CPUs", "Allocation", "Memory"))
     return (
-        f'<section><h2>Pods ({len(pods)})</h2><div class="scroll"><table class="pods"><caption>In the order of their '
+        f'<section><h2>Pods ({len(pods)})</h2><div class="scroll"><table class="pods"><caption>In order of '
         f"admission.</caption><thead><tr>{heads}</tr></thead><tbody>{rows}</tbody></table></div></section>"
     )
 
 
-def _found_by(pod: Mapping[str, Any], *words: str) -> str:
-    """The attributes by which the script finds what belongs to a pod: its name, and the words that it can be found by."""
+def _search_attributes(pod: Mapping[str, Any], *words: str) -> str:
+    """Return the HTML attributes that the search script filters by: the pod's name and its keywords."""
     containers = [container["name"] for container in pod.get("containers", ())]
     marks = [word for mark, word in POD_MARKS.items() if pod.get(mark)]
     marks += ["disturbed"] if is_disturbed(pod) else []
@@ -383,22 +394,22 @@ def _found_by(pod: Mapping[str, Any], *words: str) -> str:
 
 
 def _pod_rows(pod: Mapping[str, Any], colour: str) -> Iterator[str]:
-    name, found_by = _pod_name(pod), _found_by(pod)
+    name, found_by = _pod_name(pod), _search_attributes(pod)
     mark_of_colour = f"{_swatch(colour)} " if colour else ""
     head = f'<th scope="row">{mark_of_colour}{safe(name)}<br><span class="soft">{safe(pod["qos"])}, {safe(pod["phase"])}</span>'
     for mark, word in POD_MARKS.items():
-        if pod[mark] and mark != "notApplied":  # that has a section of its own
+        if pod[mark] and mark != "notApplied":  # shown in its own section
             head += f'<br><span class="pill warn">{word}</span> <span class="wrap">{safe(pod[mark])}</span>'
-    head += f"<br>{_why_link(pod, 'Why here?')}</th>"
+    head += f"<br>{_why_link(pod, 'Explain')}</th>"
     if pod["cpus"] or pod["memory"]:
         pod_cpus = CPUSet.parse(pod["cpus"] or "")
-        yield _row(
+        yield _render_row(
             found_by,
             head,
             f"{name} pod",
             "the whole pod",
             pod_cpus,
-            safe("the pod's own") + _interference_pill(pod, WHOLE_POD) if pod_cpus else "",
+            "pod-level" + _interference_pill(pod, WHOLE_POD) if pod_cpus else "",
             pod["memory"],
         )
         head = "<td></td>"
@@ -409,7 +420,7 @@ def _pod_rows(pod: Mapping[str, Any], colour: str) -> Iterator[str]:
             how += f' <span class="pill {_OUTCOME_CLASSES.get(outcome, "warn")}">{safe(outcome)}</span>'
         how += _interference_pill(pod, container["name"])
         more = "" if head.startswith("<th") else ' class="more"'
-        yield _row(
+        yield _render_row(
             found_by + more, head, f"{name} {container['name']}", container["name"], cpus, how, container["memory"]
         )
         head = "<td></td>"
@@ -424,23 +435,23 @@ def _interference_pill(pod: Mapping[str, Any], name: str) -> str:
     return f' <span class="pill {_OUTCOME_CLASSES.get(level, "warn")}"{title}>{safe(text)}</span>'
 
 
-def _row(
+def _render_row(
     attributes: str, head: str, key: str, what: str, cpus: CPUSet, how: str, memory: Sequence[Mapping[str, Any]]
 ) -> str:
-    """`attributes`, `head` and `how` are HTML."""
+    """Render one row of the pod table. `attributes`, `head` and `how` must already be escaped HTML."""
     blocks = "<br>".join(
-        f"{safe(block['type'])} {format_bytes(block['size'])} on {','.join(map(str, block['numa']))}"
+        f"{safe(block['type'])} {format_bytes(block['size'])} on NUMA {','.join(map(str, block['numa']))}"
         for block in memory
     )
     return (
         f'<tr {attributes} {_holder(f"row {key}", cpus)}>{head}<td data-name="Container">{safe(what)}</td>'
-        f'<td data-name="CPUs" class="cpus">{_listed(cpus) or "-"}</td><td data-name="These are">{how}</td>'
+        f'<td data-name="CPUs" class="cpus">{_listed(cpus) or "-"}</td><td data-name="Allocation">{how}</td>'
         f'<td data-name="Memory">{blocks}</td></tr>'
     )
 
 
 def _swatch(classes: str) -> str:
-    """A little square in the colours of these classes."""
+    """Render a small square in the colours of these CSS classes."""
     return (
         '<svg class="swatch" viewBox="0 0 13 13" aria-hidden="true">'
         f'<rect class="{safe(classes)}" x=".5" y=".5" width="12" height="12" rx="2"/></svg>'
@@ -448,27 +459,27 @@ def _swatch(classes: str) -> str:
 
 
 def _holder(key: str, cpus: CPUSet) -> str:
-    """The attributes that let the script highlight CPUs, by pointer and by keyboard."""
+    """Return the HTML attributes that let the script highlight these CPUs on hover or keyboard focus."""
     return f'data-cpus="{cpus}" data-key="{safe(key)}" tabindex="0"' if cpus else ""
 
 
 def _listed(cpus: CPUSet) -> str:
-    """A CPU list that breaks between ranges only."""
+    """Format a CPU list as HTML that wraps only between ranges."""
     return str(cpus).replace(",", ",<wbr>")
 
 
 def _pod_name(pod: Mapping[str, Any]) -> str:
-    """namespace/name."""
+    """Return the pod's "namespace/name"."""
     return f"{pod['namespace']}/{pod['name']}"
 
 
 def _why_link(pod: Mapping[str, Any], text: str) -> str:
-    """A link to the whole reasoning about a pod."""
+    """Render a link to the pod's explanation page."""
     return f'<a href="explain?{safe("pod=" + query_value(_pod_name(pod)))}">{text}</a>'
 
 
 def _pod_cpus(pod: Mapping[str, Any]) -> CPUSet:
-    """The CPUs that a pod and its containers have for themselves."""
+    """Return the CPUs that are allocated exclusively to a pod or its containers."""
     if pod["cpus"]:
         return CPUSet.parse(pod["cpus"])
     mask = 0

@@ -1,6 +1,6 @@
-"""The status page's style sheet and script, as they stand in it: no build step, nothing from elsewhere.
+"""The inline style sheet and script of the status page. There is no build step and no external asset.
 
-Colours of CPUs are the picture's own (`agent.formats.topology_svg`), so that a legend can never say something else.
+CPU colours come from the topology diagram (`agent.formats.topology_svg`), so the legend always matches it.
 """
 
 from __future__ import annotations
@@ -70,7 +70,7 @@ footer{padding-bottom:26px;font-size:13px;color:var(--soft)}
 @media print{#link,.skip{display:none}section{break-inside:avoid}}
 """
 
-# .machine .paper outweighs the picture's own rule, which stands later in the page
+# `.machine .paper` is more specific than the diagram's own rule, which comes later in the page
 STYLE = _LAYOUT.strip().replace("\n", "") + owner_fills(".swatch", ".bar")
 
 SCRIPT = """
@@ -139,7 +139,7 @@ SCRIPT = """
     find.hidden = all.size === 0 && !words.length;
     return words.length && left.size === 1 ? main.querySelector('[data-pod][data-cpus]:not([hidden])') : null;
   };
-  const typed = () => {  // the CPUs of the one pod that is left light up
+  const typed = () => {  // highlight the CPUs if exactly one pod matches
     pinned = filter()?.dataset.key ?? null;
     pinnedCpu = null;
     rest();
@@ -160,20 +160,20 @@ SCRIPT = """
     rest();
     if (focus !== undefined) keyed(focus)?.focus({preventScroll: true});
   };
-  const look = async () => {
+  const poll = async () => {
     try {
-      const answer = await fetch('live?seen=' + encodeURIComponent(tag), {cache: 'no-store', signal: AbortSignal.timeout(8000)});
-      if (answer.status === 200) put(await answer.text(), answer.headers.get('X-Pinfold-Tag'));
-      else if (answer.status !== 204) throw new Error(answer.status);
+      const response = await fetch('live?seen=' + encodeURIComponent(tag), {cache: 'no-store', signal: AbortSignal.timeout(8000)});
+      if (response.status === 200) put(await response.text(), response.headers.get('X-Pinfold-Tag'));
+      else if (response.status !== 204) throw new Error(response.status);
       link.textContent = 'live';
       link.className = '';
     } catch (error) {
-      if (!link.className) link.textContent = 'no answer from the agent since ' + new Date().toLocaleTimeString();
+      if (!link.className) link.textContent = 'agent unreachable since ' + new Date().toLocaleTimeString();
       link.className = 'lost';
     }
-    setTimeout(look, document.hidden ? 10000 : 2000);
+    setTimeout(poll, document.hidden ? 10000 : 2000);
   };
   filter();
-  setTimeout(look, 1000);
+  setTimeout(poll, 1000);
 })();
 """.strip()

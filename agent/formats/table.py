@@ -1,7 +1,7 @@
-"""Tables for people, as kubectl prints them: a header, a line for each row, columns as wide as their longest cell.
+"""Formats tables like kubectl: a header, one line per row, and columns as wide as their longest cell.
 
-Colours are terminal codes in the lines; `click.echo` leaves them out where no terminal reads. What a cell says is shown,
-never obeyed.
+Colours are ANSI escape codes, which `click.echo` strips if the output is not a terminal. Control characters in cells
+are escaped.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from agent.formats.safe_text import visible
 from agent.model.cpuset import CPUSet
 
 NOTHING = "-"  # an empty cell would shift the columns for awk and cut
-# what is wrong with a pod that runs: the key in its status -> the word for people
+# the problems that a running pod can have: status key -> displayed label
 POD_MARKS = {
     "notApplied": "not applied",
     "unplaced": "unplaced",
@@ -28,7 +28,7 @@ POD_MARKS = {
 
 
 class Tone(StrEnum):
-    """What a text means for its reader; the values are the SGR codes of ECMA-48."""
+    """The colour or emphasis of a text. The values are ECMA-48 SGR codes."""
 
     PLAIN = ""
     GOOD = "32"
@@ -39,21 +39,21 @@ class Tone(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class Cell:
-    """A text with its tone; a plain one may be a `str`."""
+    """A table cell with a colour. A plain cell can be a `str` instead."""
 
     text: str
     tone: Tone = Tone.PLAIN
 
 
 def toned(text: str, tone: Tone) -> str:
-    """The text in the colour of its tone."""
+    """Wrap the text in the ANSI escape codes of its tone."""
     return f"\x1b[{tone}m{text}\x1b[0m" if tone else text
 
 
 def table_lines(heads: Sequence[str], rows: Sequence[Sequence[str | Cell]]) -> Iterator[str]:
-    """The header and the rows. An empty cell is shown as "-"."""
+    """Yield the header line and one line per row. An empty cell is shown as "-"."""
     cells = [[Cell(head, Tone.STRONG) for head in heads]]
-    cells += [[_shown(cell) for cell in row] for row in rows]
+    cells += [[_escaped_cell(cell) for cell in row] for row in rows]
     widths = [max(len(row[column].text) for row in cells) for column in range(len(heads))]
     for row in cells:
         padded = (
@@ -63,18 +63,18 @@ def table_lines(heads: Sequence[str], rows: Sequence[Sequence[str | Cell]]) -> I
         yield "  ".join(padded).rstrip()
 
 
-def _shown(cell: str | Cell) -> Cell:
+def _escaped_cell(cell: str | Cell) -> Cell:
     text, tone = (cell.text, cell.tone) if isinstance(cell, Cell) else (cell, Tone.PLAIN)
     return Cell(visible(text) or NOTHING, tone)
 
 
 def cpu_names(cpus: CPUSet) -> str:
-    """CPUs by their numbers, which "1 CPU" is not: "CPU 1", "CPUs 0-3", "no CPU"."""
+    """Format a set of CPU IDs: "CPU 1", "CPUs 0-3" or "no CPU"."""
     return f"CPU{'s' if len(cpus) > 1 else ''} {cpus}" if cpus else "no CPU"
 
 
 def format_age(seconds: float) -> str:
-    """How long ago, as kubectl writes it: "45s", "12m", "3h", "5d"."""
+    """Format an age like kubectl: "45s", "12m", "3h", "5d"."""
     for unit, length, most in (("s", 1, 120), ("m", 60, 120), ("h", 3600, 48)):
         if seconds < length * most:
             return f"{max(int(seconds // length), 0)}{unit}"

@@ -1,8 +1,9 @@
-"""A machine as JSON: the output of `pinfold topology -o json`, with one row per CPU, group and NUMA node.
+"""Builds the output of `pinfold topology -o json`, with one row per CPU, CPU group and NUMA node.
 
-CPU lists are in kernel syntax ("0-3,8") and groups hold online CPUs only. A `*_key` is the lowest online CPU of the group, so it
-is unique over the machine; the names without `_key` are the kernel's own numbers, -1 included. null: the machine does not say.
-`format` counts up when a field changes its meaning; new fields may come without notice.
+CPU lists use the kernel's format ("0-3,8"), and groups contain only online CPUs. A `*_key` is the lowest online CPU
+of its group, so it is unique on the machine. Fields without `_key` are the kernel's own IDs, including -1. null means
+that the kernel does not report the value. `format` is incremented when a field changes meaning; new fields may be
+added at any time.
 """
 
 from __future__ import annotations
@@ -19,55 +20,55 @@ FORMAT = 1
 
 
 def topology_object(topology: Topology) -> dict[str, JSON]:
-    """The machine as the object that `render_json` writes."""
+    """Return the topology as the JSON object that `render_json` serializes."""
     return {
         "format": FORMAT,
-        "cpus": _lists(topology),
-        "counts": _counts(topology),
-        "llc": _llc(topology),
+        "cpus": _encode_cpu_lists(topology),
+        "counts": _encode_counts(topology),
+        "llc": _encode_llc(topology),
         "packages": [{"key": row.key, "id": row.id, "cpus": str(row.cpus)} for row in topology.packages],
         "cores": [str(core) for core in topology.cores],
-        "numa": [_node(node) for node in topology.numa],
+        "numa": [_encode_numa_node(node) for node in topology.numa],
         "cpu": _cpu_rows(topology),
         "node_states": {name: format_list(nodes) for name, nodes in topology.node_states or ()},
-        "hybrid": _hybrid(topology.hybrid),
+        "hybrid": _encode_hybrid(topology.hybrid),
         "notes": list(topology.notes),
     }
 
 
 def render_json(topology: Topology) -> str:
-    """`topology_object` as text, one line per row so that people can read it and diffs stay small."""
-    return f"{_block(topology_object(topology), depth=0)}\n"
+    """Serialize `topology_object` with one line per row, so that it is readable and diffs stay small."""
+    return f"{_serialize(topology_object(topology), depth=0)}\n"
 
 
-def _block(value: JSON, depth: int) -> str:
-    """Objects and lists of objects are broken into lines down to the rows; whatever lies below stays on one line."""
+def _serialize(value: JSON, depth: int) -> str:
+    """Serialize a value, with line breaks down to the level of rows. Anything deeper stays on one line."""
     inner = " " * (depth + 1)
     if isinstance(value, dict) and value and depth < 2:
-        lines = [f"{inner}{json.dumps(name)}: {_block(item, depth + 1)}" for name, item in value.items()]
+        lines = [f"{inner}{json.dumps(name)}: {_serialize(item, depth + 1)}" for name, item in value.items()]
         return "{\n" + ",\n".join(lines) + f"\n{' ' * depth}}}"
     if isinstance(value, list) and any(isinstance(item, dict) for item in value):
         return "[\n" + ",\n".join(f"{inner}{json.dumps(item)}" for item in value) + f"\n{' ' * depth}]"
     return json.dumps(value)
 
 
-def _lists(topology: Topology) -> dict[str, JSON]:
+def _encode_cpu_lists(topology: Topology) -> dict[str, JSON]:
     lists = topology.lists
     return {
-        "possible": _text(lists.possible),
-        "present": _text(lists.present),
+        "possible": _optional_cpu_list(lists.possible),
+        "present": _optional_cpu_list(lists.present),
         "online": str(lists.online),
         "offline": str(lists.offline),
-        "offline_file": _text(lists.offline_file),
+        "offline_file": _optional_cpu_list(lists.offline_file),
         "directories": str(lists.directories),
     }
 
 
-def _text(cpus: CPUSet | None) -> str | None:
+def _optional_cpu_list(cpus: CPUSet | None) -> str | None:
     return None if cpus is None else str(cpus)
 
 
-def _counts(topology: Topology) -> dict[str, JSON]:
+def _encode_counts(topology: Topology) -> dict[str, JSON]:
     threads = topology.threads_per_core
     return {
         "online_cpus": len(topology.cpus),
@@ -84,23 +85,23 @@ def _counts(topology: Topology) -> dict[str, JSON]:
     }
 
 
-def _llc(topology: Topology) -> dict[str, JSON]:
+def _encode_llc(topology: Topology) -> dict[str, JSON]:
     return {
         "level": _one_or_all(sorted({cache.level for cache in topology.llc if cache.level is not None})),
         "type": _one_or_all(sorted({cache.type for cache in topology.llc if cache.type is not None})),
         "fallback": topology.llc_is_package,
-        "groups": [_cache(cache) for cache in topology.llc],
+        "groups": [_encode_cache(cache) for cache in topology.llc],
     }
 
 
 def _one_or_all(values: Sequence[JSON]) -> JSON:
-    """null, the only value, or the list of the values where CPUs differ."""
+    """Return None for no values, the value itself for one, and a list for several."""
     if len(values) < 2:
         return values[0] if values else None
     return list(values)
 
 
-def _cache(cache: Cache) -> dict[str, JSON]:
+def _encode_cache(cache: Cache) -> dict[str, JSON]:
     return {
         "key": cache.key,
         "cpus": str(cache.cpus),
@@ -110,7 +111,7 @@ def _cache(cache: Cache) -> dict[str, JSON]:
     }
 
 
-def _node(node: NUMANode) -> dict[str, JSON]:
+def _encode_numa_node(node: NUMANode) -> dict[str, JSON]:
     pages: dict[str, JSON] = {
         f"{size.size_kib}kB": {"nr": size.nr, "free": size.free, "surplus": size.surplus} for size in node.hugepages
     }
@@ -127,10 +128,10 @@ def _node(node: NUMANode) -> dict[str, JSON]:
 
 def _cpu_rows(topology: Topology) -> list[JSON]:
     siblings = {cpu: str(core) for core in topology.cores for cpu in core}
-    return [_cpu(cpu, siblings[cpu.id]) for cpu in topology.cpus]
+    return [_encode_cpu(cpu, siblings[cpu.id]) for cpu in topology.cpus]
 
 
-def _cpu(cpu: CPU, siblings: str) -> dict[str, JSON]:
+def _encode_cpu(cpu: CPU, siblings: str) -> dict[str, JSON]:
     return {
         "cpu": cpu.id,
         "package": cpu.package_id,
@@ -150,11 +151,11 @@ def _cpu(cpu: CPU, siblings: str) -> dict[str, JSON]:
     }
 
 
-def _hybrid(hybrid: Hybrid | None) -> dict[str, JSON] | None:
+def _encode_hybrid(hybrid: Hybrid | None) -> dict[str, JSON] | None:
     if hybrid is None:
         return None
-    return {"capacities": list(hybrid.capacities), "pmu_groups": _groups(hybrid.pmu_groups)}
+    return {"capacities": list(hybrid.capacities), "pmu_groups": _encode_groups(hybrid.pmu_groups)}
 
 
-def _groups(groups: Iterable[tuple[str, CPUSet]]) -> dict[str, JSON]:
+def _encode_groups(groups: Iterable[tuple[str, CPUSet]]) -> dict[str, JSON]:
     return {name: str(cpus) for name, cpus in groups}

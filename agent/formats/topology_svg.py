@@ -1,7 +1,7 @@
-"""A machine as a picture: sockets, NUMA nodes, caches, cores and CPUs, each CPU coloured by its owner.
+"""Renders the CPU topology as an SVG diagram: sockets, NUMA nodes, caches, cores, and CPUs coloured by owner.
 
-Used by `pinfold topology -o svg` and by the status page. No script, no external asset; all text is escaped. Colours follow
-the reader's light or dark preference. Every CPU square carries `data-cpu`, its classes and a tooltip.
+`pinfold topology -o svg` and the status page use it. It has no script or external asset, and all text is escaped.
+Colours follow the viewer's light or dark theme. Each CPU square has `data-cpu`, its CSS classes and a tooltip.
 """
 
 from __future__ import annotations
@@ -13,22 +13,22 @@ from html import escape
 from math import ceil, sqrt
 from typing import Literal
 
-from agent.formats.topology_text import Block, node_facts, topology_blocks
+from agent.formats.topology_text import Block, count_of, node_facts, topology_blocks
 from agent.model.cpuset import CPUSet
 from agent.model.topology import CPU, NUMANode, Topology
 
-MAX_WIDTH = 1180  # of the whole picture: what a page shows beside a scroll bar
+MAX_WIDTH = 1180  # pixels; fits on the status page next to a scroll bar
 GAP = 6
 PADDING = 8
 HEADER = 18
-CHARACTER = 6.9  # width of one character of the headings' 11 px font, in the widest usual face
-_CELL_SIZES = ((32, 30), (96, 24), (192, 19))  # up to so many CPUs, the side of one CPU's square
+CHARACTER = 6.9  # character width of the 11 px heading font, in the widest common typeface
+_CELL_SIZES = ((32, 30), (96, 24), (192, 19))  # (maximum CPU count, side of a CPU square)
 _SMALLEST_CELL = 16  # three digits are still readable
 _CLASS = re.compile(r"[a-z][a-z0-9-]*", re.ASCII)
 _MARGIN = 12
 _LINE = 18
 
-# Class -> fill, light and dark. Owners differ in hue and are readable under black or white digits.
+# CSS class -> (light fill, dark fill). Owners differ in hue, and black or white digits are readable on each.
 _FILLS = {
     "paper": ("#ffffff", "#14181d"),
     "socket": ("#f1f4f8", "#1c2229"),
@@ -54,21 +54,21 @@ _FILLS = {
 }
 _FRAMES = ("#a9b5c1", "#4a5663")
 HUES = 8  # owner-0 to owner-7
-# The next eight have the same hues with another edge, and so on: that is seen without colours too. A pooled one is dashed.
-_EDGES = ("", "stroke-width:1.5", "stroke-width:3", "stroke-width:2;stroke-dasharray:1 2")
-OWNER_LOOKS = HUES * len(_EDGES)  # give the n-th owner class owner-(n mod 32)
+# Each further group of eight owners reuses the hues with another border, which is visible without colour too.
+_BORDERS = ("", "stroke-width:1.5", "stroke-width:3", "stroke-width:2;stroke-dasharray:1 2")
+OWNER_LOOKS = HUES * len(_BORDERS)  # the n-th owner gets the class owner-(n mod 32)
 
 
 @dataclass(frozen=True, slots=True)
 class CPUOwner:
-    """Who has a CPU.
+    """The owner of a CPU, with its label and style in the diagram.
 
-    Raises ValueError for a class that is not a plain lower-case name.
+    Raises ValueError if `css_class` is not a plain lower-case name.
     """
 
     label: str  # shown in the tooltip and the legend
     css_class: str  # owner-0 to owner-31, shared, reserved or a class of the surrounding page
-    pooled: bool = False  # several containers of one pod share it; drawn paler, with a dashed edge
+    pooled: bool = False  # in a pod shared pool; drawn paler, with a dashed border
     mark: Literal["", "alarm", "doubt"] = ""  # the class of a triangle in the square's corner
     note: str = ""  # a line for the tooltip
 
@@ -78,14 +78,15 @@ class CPUOwner:
 
     @property
     def classes(self) -> str:
-        """The classes of its squares and swatches."""
+        """The CSS classes of this owner's squares and swatches."""
         return f"{self.css_class} pooled" if self.pooled else self.css_class
 
 
 def render_svg(topology: Topology, owners: Mapping[int, CPUOwner] | None = None, *, legend: bool = True) -> str:
-    """The picture as one <svg> element. owners: CPU -> its owner; CPUs without one are drawn neutral.
+    """Render the topology as one <svg> element.
 
-    legend: explain the owners below; a page that does so itself needs none.
+    owners: CPU -> its owner; CPUs without an owner get a neutral colour.
+    legend: list the owners below the diagram.
     """
     owners = owners or {}
     placed, width, height = place(topology_blocks(topology), cell_size(len(topology.cpus)))
@@ -93,42 +94,45 @@ def render_svg(topology: Topology, owners: Mapping[int, CPUOwner] | None = None,
     width = max(width, *(_footer_width(line) for line in footer), 260)
     total_height = height + 2 * _MARGIN + (GAP + len(footer) * _LINE if footer else 0)
     cpus = {cpu.id: cpu for cpu in topology.cpus}
-    parts = [_head(topology, f"{width + 2 * _MARGIN:.0f}", f"{total_height:.0f}")]
-    parts += [line for block in placed for line in _block(block, cpus, owners)]
+    parts = [_svg_header(topology, f"{width + 2 * _MARGIN:.0f}", f"{total_height:.0f}")]
+    parts += [line for block in placed for line in _render_block(block, cpus, owners)]
     parts += [_footer_line(line, height + GAP + (index + 1) * _LINE) for index, line in enumerate(footer)]
     parts.append("</g></svg>")
     return "\n".join(parts) + "\n"
 
 
 def owner_fills(*scopes: str) -> str:
-    """Style rules that give a surrounding page's swatches the picture's colours. scopes: selectors they stand below."""
+    """Return the CSS rules that give a page's swatches the diagram's colours.
+
+    scopes: the CSS selectors under which the rules apply.
+    """
 
     def rules(scheme: int) -> str:
         names = [
             name for name in _FILLS if name.startswith("owner-") or name in ("shared", "reserved", "alarm", "doubt")
         ]
-        return f"{_fills(names, scopes, scheme)}{_edges(scopes, scheme)}"
+        return f"{_fill_rules(names, scopes, scheme)}{_border_rules(scopes, scheme)}"
 
     return f"{rules(0)}@media (prefers-color-scheme:dark){{{rules(1)}}}"
 
 
-def _fills(names: Iterable[str], scopes: Sequence[str], scheme: int) -> str:
-    return "".join(f"{_selector(scopes, _alike(name))}{{fill:{_FILLS[name][scheme]}}}" for name in names)
+def _fill_rules(names: Iterable[str], scopes: Sequence[str], scheme: int) -> str:
+    return "".join(f"{_selector(scopes, _classes_with_fill(name))}{{fill:{_FILLS[name][scheme]}}}" for name in names)
 
 
-def _edges(scopes: Sequence[str], scheme: int) -> str:
+def _border_rules(scopes: Sequence[str], scheme: int) -> str:
     ink = f"stroke:{_FILLS['ink'][scheme]}"
     rules = [
         f"{_selector(scopes, [f'owner-{number}' for number in range(turn * HUES, (turn + 1) * HUES)])}"
         f"{{{ink};vector-effect:non-scaling-stroke;{edge}}}"
-        for turn, edge in enumerate(_EDGES)
+        for turn, edge in enumerate(_BORDERS)
         if edge
     ]
     return f"{''.join(rules)}{_selector(scopes, ['pooled'])}{{fill-opacity:.55;{ink};stroke-dasharray:3 2}}"
 
 
-def _alike(name: str) -> list[str]:
-    """The classes that have the fill of this name."""
+def _classes_with_fill(name: str) -> list[str]:
+    """Return the CSS classes that share the fill colour of this class."""
     if not name.startswith("owner-"):
         return [name]
     return [f"owner-{number}" for number in range(int(name.removeprefix("owner-")), OWNER_LOOKS, HUES)]
@@ -138,38 +142,38 @@ def _selector(scopes: Iterable[str], names: Iterable[str]) -> str:
     return ",".join(f"{scope} .{name}" for scope in scopes for name in names)
 
 
-def _head(topology: Topology, width: str, height: str) -> str:
+def _svg_header(topology: Topology, width: str, height: str) -> str:
     title = (
-        f"Machine with {len(topology.packages)} sockets, {len(topology.numa)} NUMA nodes, "
-        f"{len(topology.cores)} cores and {len(topology.cpus)} CPUs"
+        f"Machine with {count_of(len(topology.packages), 'socket')}, {count_of(len(topology.numa), 'NUMA node')}, "
+        f"{count_of(len(topology.cores), 'core')} and {count_of(len(topology.cpus), 'CPU')}"
     )
     return (
         '<svg xmlns="http://www.w3.org/2000/svg" class="pinfold-machine" role="img" '
         f'width="{width}" height="{height}" viewBox="0 0 {width} {height}">'
-        f"<title>{escape(title)}</title>{_style(cell_size(len(topology.cpus)))}"
+        f"<title>{escape(title)}</title>{_style_element(cell_size(len(topology.cpus)))}"
         f'<rect class="paper" width="100%" height="100%"/><g transform="translate({_MARGIN} {_MARGIN})">'
     )
 
 
-def _style(cell: int) -> str:
-    """Plain properties, no variables: also viewers outside browsers show them."""
+def _style_element(cell: int) -> str:
+    """Return the diagram's <style> element. It avoids CSS variables, which some SVG viewers do not support."""
     digits = max(7.0, min(11.0, cell * 0.45))
     return (
         "<style>.pinfold-machine{max-width:100%;height:auto;font-size:11px;"
         "font-family:system-ui,-apple-system,'Segoe UI',Roboto,'DejaVu Sans',sans-serif}"
         ".pinfold-machine .name{font-weight:600}"
         f".pinfold-machine .number{{font-size:{digits:.1f}px;text-anchor:middle;pointer-events:none}}"
-        f"{_colours(0)}@media (prefers-color-scheme:dark){{{_colours(1)}}}</style>"
+        f"{_colour_rules(0)}@media (prefers-color-scheme:dark){{{_colour_rules(1)}}}</style>"
     )
 
 
-def _colours(scheme: int) -> str:
+def _colour_rules(scheme: int) -> str:
     scope = (".pinfold-machine",)
     frames = _selector(scope, ("socket", "die", "node"))
-    return f"{_fills(_FILLS, scope, scheme)}{frames}{{stroke:{_FRAMES[scheme]}}}{_edges(scope, scheme)}"
+    return f"{_fill_rules(_FILLS, scope, scheme)}{frames}{{stroke:{_FRAMES[scheme]}}}{_border_rules(scope, scheme)}"
 
 
-def _block(placed: PlacedBlock, cpus: Mapping[int, CPU], owners: Mapping[int, CPUOwner]) -> Iterator[str]:
+def _render_block(placed: PlacedBlock, cpus: Mapping[int, CPU], owners: Mapping[int, CPUOwner]) -> Iterator[str]:
     block = placed.block
     name, fact = _header(block)
     yield f'<g transform="translate({placed.x:.1f} {placed.y:.1f})">'
@@ -180,19 +184,19 @@ def _block(placed: PlacedBlock, cpus: Mapping[int, CPU], owners: Mapping[int, CP
         f'<tspan class="fact">{escape(fact)}</tspan></text>'
     )
     for inner in placed.inner:
-        yield from _block(inner, cpus, owners)
+        yield from _render_block(inner, cpus, owners)
     for core in placed.cores:
-        yield from _core(core, cpus, owners)
+        yield from _render_core(core, cpus, owners)
     yield "</g>"
 
 
 def _block_tooltip(block: Block) -> str:
     return "\n".join(
-        [block.name, f"CPUs {block.cpus}", *block.facts, *([] if block.whole else ["continues elsewhere"])]
+        [block.name, f"CPUs {block.cpus}", *block.facts, *([] if block.whole else ["also has CPUs in other groups"])]
     )
 
 
-def _core(core: PlacedCore, cpus: Mapping[int, CPU], owners: Mapping[int, CPUOwner]) -> Iterator[str]:
+def _render_core(core: PlacedCore, cpus: Mapping[int, CPU], owners: Mapping[int, CPUOwner]) -> Iterator[str]:
     yield (
         f'<g transform="translate({core.x:.1f} {core.y:.1f})">'
         f'<rect class="core" width="{core.width:.1f}" height="{core.height:.1f}" rx="3"/>'
@@ -225,7 +229,7 @@ def _cpu_tooltip(cpu: CPU, owner: CPUOwner | None) -> str:
 
 
 def _footer(topology: Topology) -> list[tuple[str, str]]:
-    """(class of a colour swatch or "", text) for what has no CPU square: memory-only nodes and offline CPUs."""
+    """Return (swatch class or "", text) lines for NUMA nodes without CPUs and for offline CPUs."""
     lines = [("", _node_line(node)) for node in topology.numa if not node.cpus]
     if topology.lists.offline:
         lines.append(("", f"CPUs {topology.lists.offline}: offline"))
@@ -238,7 +242,7 @@ def _node_line(node: NUMANode) -> str:
 
 
 def _legend(owners: Mapping[int, CPUOwner]) -> list[tuple[str, str]]:
-    """One line per owner, in the order of the first CPU."""
+    """Return one legend line per owner, ordered by lowest CPU."""
     counts: dict[CPUOwner, int] = {}
     for cpu in sorted(owners):
         counts[owners[cpu]] = counts.get(owners[cpu], 0) + 1
@@ -255,12 +259,12 @@ def _footer_line(line: tuple[str, str], y: float) -> str:
     return f'{swatch}<text class="fact" x="{18 if css_class else 0}" y="{y:.1f}">{escape(text)}</text>'
 
 
-# Layout: sizes and places in pixels, relative to the surrounding block.
+# Layout: sizes and positions are in pixels, relative to the enclosing block.
 
 
 @dataclass(frozen=True, slots=True)
 class PlacedCore:
-    """A core: its CPUs in rows of `columns` squares of side `cell`."""
+    """The position of a core, whose CPUs are drawn as rows of `columns` squares of side `cell`."""
 
     x: float
     y: float
@@ -279,7 +283,7 @@ class PlacedCore:
 
 @dataclass(frozen=True, slots=True)
 class PlacedBlock:
-    """A block with what it holds, each placed relative to this block's corner."""
+    """The position and size of a block. Its children are positioned relative to its top left corner."""
 
     x: float
     y: float
@@ -291,19 +295,19 @@ class PlacedBlock:
 
 
 def cell_size(cpus: int) -> int:
-    """The side of one CPU's square on a machine of so many CPUs."""
+    """Return the side length of a CPU square for a machine with this many CPUs."""
     return next((size for limit, size in _CELL_SIZES if cpus <= limit), _SMALLEST_CELL)
 
 
 def place(blocks: Sequence[Block], cell: int) -> tuple[tuple[PlacedBlock, ...], float, float]:
-    """The outermost blocks placed side by side and in rows, with the width and height they need together."""
-    return _flow([_placed_block(block, cell, MAX_WIDTH - 2 * PADDING) for block in blocks], MAX_WIDTH)
+    """Lay out the outermost blocks in a grid. Return them with the total width and height."""
+    return _layout_grid([_placed_block(block, cell, MAX_WIDTH - 2 * PADDING) for block in blocks], MAX_WIDTH)
 
 
 def _header(block: Block) -> tuple[str, str]:
-    """The two parts of a block's heading: its name, and its first fact."""
+    """Return a block's heading: its name and its first detail."""
     fact = block.facts[0] if block.facts else ""
-    return block.name, fact if block.whole else f"{fact} (part)".strip()
+    return block.name, fact if block.whole else f"{fact} (partial)".strip()
 
 
 def _placed_block(block: Block, cell: int, max_width: float) -> PlacedBlock:
@@ -311,9 +315,9 @@ def _placed_block(block: Block, cell: int, max_width: float) -> PlacedBlock:
     cores: tuple[PlacedCore, ...] = ()
     if block.inner:
         children = [_placed_block(child, cell, max_width - 2 * PADDING) for child in block.inner]
-        inner, width, height = _flow(children, max_width - 2 * PADDING)
+        inner, width, height = _layout_grid(children, max_width - 2 * PADDING)
     else:
-        cores, width, height = _cores(block.cores, cell)
+        cores, width, height = _layout_cores(block.cores, cell)
     heading = len(" ".join(_header(block))) * CHARACTER
     return PlacedBlock(
         x=0,
@@ -326,8 +330,8 @@ def _placed_block(block: Block, cell: int, max_width: float) -> PlacedBlock:
     )
 
 
-def _flow(children: Sequence[PlacedBlock], max_width: float) -> tuple[tuple[PlacedBlock, ...], float, float]:
-    """A grid with as many columns as fit, every child as wide as its column and as high as its row."""
+def _layout_grid(children: Sequence[PlacedBlock], max_width: float) -> tuple[tuple[PlacedBlock, ...], float, float]:
+    """Lay out blocks in a grid with as many columns as fit, stretching each block to fill its cell."""
     widest = max((child.width for child in children), default=0)
     fitting = max(1, int((max_width + GAP) // (widest + GAP)))
     rows = max(1, ceil(len(children) / fitting))
@@ -346,13 +350,13 @@ def _flow(children: Sequence[PlacedBlock], max_width: float) -> tuple[tuple[Plac
     return tuple(placed), sum(widths) + GAP * (columns - 1), max(0.0, y - GAP)
 
 
-def _cores(cores: Sequence[CPUSet], cell: int) -> tuple[tuple[PlacedCore, ...], float, float]:
-    """A grid of cores about twice as wide as high. Sibling CPUs sit side by side, in two rows from four on."""
+def _layout_cores(cores: Sequence[CPUSet], cell: int) -> tuple[tuple[PlacedCore, ...], float, float]:
+    """Lay out cores in a grid about twice as wide as high. Four or more SMT siblings take two rows."""
     threads = max((len(core) for core in cores), default=1)
     columns = threads if threads < 4 else ceil(threads / 2)
     width = columns * cell + 4
     height = ceil(threads / columns) * cell + 4
-    per_row = _per_row(len(cores), sqrt(len(cores) * 2 * height / width))
+    per_row = _cores_per_row(len(cores), sqrt(len(cores) * 2 * height / width))
     placed = tuple(
         PlacedCore((index % per_row) * (width + 3), (index // per_row) * (height + 3), core, columns, cell)
         for index, core in enumerate(cores)
@@ -361,7 +365,7 @@ def _cores(cores: Sequence[CPUSet], cell: int) -> tuple[tuple[PlacedCore, ...], 
     return placed, per_row * (width + 3) - 3, rows * (height + 3) - 3
 
 
-def _per_row(count: int, ideal: float) -> int:
-    """How many cores to draw in a row: the number, at or somewhat above the ideal one, that leaves the fewest places empty."""
+def _cores_per_row(count: int, ideal: float) -> int:
+    """Return the number of cores per row, at or somewhat above `ideal`, that leaves the fewest empty cells."""
     least = max(1, round(ideal))
     return min(range(least, max(least + 1, ceil(ideal * 1.7) + 1)), key=lambda per_row: (-count % per_row, per_row))

@@ -1,7 +1,7 @@
-"""A machine as a readable tree, the output of `pinfold topology`, and the nested blocks that the picture is made of too.
+"""Renders the text tree of `pinfold topology`, and builds the nested blocks that the SVG diagram also uses.
 
-Sockets, NUMA nodes and caches do not nest by nature (one NUMA node over two sockets, one L3 over two nodes), so the coarser
-one goes outside, and a block that its surroundings cut says so.
+Sockets, NUMA nodes and caches do not always nest: a NUMA node can span two sockets, and an L3 cache two NUMA nodes.
+The coarser level goes outside, and a block that spans several parents is marked as partial.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from agent.model.topology import Cache, NUMANode, Topology
 
 
 class TreeLevel(StrEnum):
-    """What a block stands for; the values are also the CSS classes of the picture."""
+    """The topology level of a block. The values are also the CSS classes in the diagram."""
 
     SOCKET = "socket"
     DIE = "die"
@@ -26,13 +26,13 @@ class TreeLevel(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class Block:
-    """One group."""
+    """A socket, die, NUMA node or cache in the topology tree."""
 
     level: TreeLevel
     name: str
-    facts: tuple[str, ...]  # what is worth saying about it beside the name
+    facts: tuple[str, ...]  # details shown next to the name
     cpus: CPUSet  # its online CPUs within the surrounding block
-    whole: bool  # False where it has more elsewhere
+    whole: bool  # False if it also has CPUs outside the parent block
     inner: tuple[Block, ...]
     cores: tuple[CPUSet, ...]  # the cores of `cpus`, only in innermost blocks
 
@@ -48,65 +48,65 @@ _Layer = tuple[TreeLevel, Sequence[_Group]]
 
 
 def topology_blocks(topology: Topology) -> tuple[Block, ...]:
-    """The outermost blocks, in order of their lowest CPU. Together they hold every online CPU once."""
-    layers: list[_Layer] = [(TreeLevel.SOCKET, _sockets(topology)), (TreeLevel.NUMA_NODE, _nodes(topology))]
-    if topology.dies is not None and _differs(topology.dies, topology):
+    """Return the outermost blocks, ordered by lowest CPU. Together they contain every online CPU exactly once."""
+    layers: list[_Layer] = [(TreeLevel.SOCKET, _socket_groups(topology)), (TreeLevel.NUMA_NODE, _numa_groups(topology))]
+    if topology.dies is not None and _is_distinct_level(topology.dies, topology):
         layers.append((TreeLevel.DIE, [_Group(f"die {index}", (), cpus) for index, cpus in enumerate(topology.dies)]))
-    if _caches_matter(topology):
+    if _should_show_caches(topology):
         layers.append(
             (TreeLevel.CACHE, [_Group(_cache_name(cache), _cache_facts(cache), cache.cpus) for cache in topology.llc])
         )
     layers.sort(key=lambda layer: (len(layer[1]), list(TreeLevel).index(layer[0])))
-    return _nest(topology.lists.online, layers, topology.cores)
+    return _nest_blocks(topology.lists.online, layers, topology.cores)
 
 
-def _caches_matter(topology: Topology) -> bool:
-    """Whether caches are worth a layer: shared by more than a core, and not the kernel's guess that all packages share one."""
+def _should_show_caches(topology: Topology) -> bool:
+    """Return whether to show caches: some span several cores, and none spans sockets, which would be a kernel guess."""
     package = {cpu.id: cpu.package for cpu in topology.cpus}
     if any(len({package[cpu] for cpu in cache.cpus}) > 1 for cache in topology.llc):
         return False
     return any(cache.level is not None and cache.cpus not in topology.cores for cache in topology.llc)
 
 
-def _differs(groups: Sequence[CPUSet], topology: Topology) -> bool:
-    """Whether a level says something that packages and cores do not."""
+def _is_distinct_level(groups: Sequence[CPUSet], topology: Topology) -> bool:
+    """Return whether these groups differ from both the sockets and the cores."""
     return tuple(groups) not in (tuple(package.cpus for package in topology.packages), topology.cores)
 
 
-def _nest(cpus: CPUSet, layers: Sequence[_Layer], cores: Sequence[CPUSet]) -> tuple[Block, ...]:
+def _nest_blocks(cpus: CPUSet, layers: Sequence[_Layer], cores: Sequence[CPUSet]) -> tuple[Block, ...]:
     if not layers:
         return ()
     (level, groups), rest = layers[0], layers[1:]
     blocks = []
     for group in groups:
         if part := group.cpus & cpus:
-            inner = _nest(part, rest, cores)
+            inner = _nest_blocks(part, rest, cores)
             own = () if inner else tuple(shared for core in cores if (shared := core & part))
             blocks.append(Block(level, group.name, group.facts, part, group.cpus <= cpus, inner, own))
     return tuple(blocks)
 
 
-def _sockets(topology: Topology) -> list[_Group]:
-    """Named by the kernel's id where that tells sockets apart, as the policies do, else by the lowest CPU."""
+def _socket_groups(topology: Topology) -> list[_Group]:
+    """Return the sockets, named by kernel ID if the IDs are unique (as in the policies), otherwise by lowest CPU."""
     ids = [package.id for package in topology.packages]
     unique = len(set(ids)) == len(ids) and all(package_id is not None and package_id >= 0 for package_id in ids)
     return [_Group(f"socket {row.id if unique else row.key}", (), row.cpus) for row in topology.packages]
 
 
-def _nodes(topology: Topology) -> list[_Group]:
-    """By each CPU's one node, so that a CPU listed by several nodes is shown once."""
+def _numa_groups(topology: Topology) -> list[_Group]:
+    """Return the NUMA nodes as groups. A CPU that several nodes list appears in only one."""
     groups = []
     for node in topology.numa:
         cpus = CPUSet.of(cpu.id for cpu in topology.cpus if cpu.node == node.id)
         if cpus:
             groups.append(_Group(f"NUMA node {node.id}", node_facts(node), cpus))
-    if homeless := CPUSet.of(cpu.id for cpu in topology.cpus if cpu.node is None):
-        groups.append(_Group("no NUMA node", (), homeless))
+    if without_node := CPUSet.of(cpu.id for cpu in topology.cpus if cpu.node is None):
+        groups.append(_Group("no NUMA node", (), without_node))
     return sorted(groups, key=lambda group: min(group.cpus))
 
 
 def node_facts(node: NUMANode) -> tuple[str, ...]:
-    """Memory and huge pages of a node in words."""
+    """Describe the memory and huge pages of a NUMA node."""
     if node.memory_bytes is None:
         memory = "memory unknown"
     else:
@@ -121,17 +121,17 @@ def node_facts(node: NUMANode) -> tuple[str, ...]:
 
 
 def _cache_name(cache: Cache) -> str:
-    """ "L3", or what stands for a cache where sysfs shows none."""
-    return "no cache shown" if cache.level is None else f"L{cache.level}"
+    """Return a cache's name, such as "L3", or a placeholder if sysfs reports no cache."""
+    return "no cache reported" if cache.level is None else f"L{cache.level}"
 
 
 def _cache_facts(cache: Cache) -> tuple[str, ...]:
-    """The size, where it is known."""
+    """Return the formatted cache size, if it is known."""
     return () if cache.size_kib is None else (format_bytes(cache.size_kib * 1024),)
 
 
 def format_bytes(count: int) -> str:
-    """A size for people: "62.8 GiB", "2 MiB"."""
+    """Format a byte count for display: "62.8 GiB", "2 MiB"."""
     amount, unit = float(count), "B"
     for larger in ("KiB", "MiB", "GiB", "TiB", "PiB"):
         if amount < 1024:
@@ -141,28 +141,28 @@ def format_bytes(count: int) -> str:
 
 
 WIDTH = 100
-_CPUS_WIDTH = 28  # longer CPU lists push the facts aside on their own line only
+_CPUS_WIDTH = 28  # a longer CPU list shifts only the details on its own line
 
 
 def render_text(topology: Topology) -> str:
-    """Summary, tree, nodes without CPUs, distances, notes; ends with a newline."""
+    """Render the summary, the tree, NUMA nodes without CPUs, distances and notes, with a final newline."""
     sections = (
-        _summary(topology),
-        _tree(topology_blocks(topology)),
+        _summary_lines(topology),
+        _tree_lines(topology_blocks(topology)),
         _nodes_without_cpus(topology),
-        _distances(topology),
-        _notes(topology),
+        _distance_lines(topology),
+        _note_lines(topology),
     )
     return "\n\n".join("\n".join(lines) for lines in sections if lines) + "\n"
 
 
-def _summary(topology: Topology) -> list[str]:
+def _summary_lines(topology: Topology) -> list[str]:
     threads = topology.threads_per_core
     parts = [
-        _count(len(topology.packages), "socket"),
-        _count(len(topology.numa), "NUMA node"),
-        _count(len(topology.cores), "core"),
-        _count(len(topology.cpus), "CPU"),
+        count_of(len(topology.packages), "socket"),
+        count_of(len(topology.numa), "NUMA node"),
+        count_of(len(topology.cores), "core"),
+        count_of(len(topology.cpus), "CPU"),
         f"{' or '.join(map(str, threads))} CPU{'s' if threads[-1] > 1 else ''} per core",
         _cache_summary(topology),
     ]
@@ -182,37 +182,38 @@ def _summary(topology: Topology) -> list[str]:
 def _cache_summary(topology: Topology) -> str:
     levels = sorted({cache.level for cache in topology.llc if cache.level is not None})
     if not levels:
-        return "no cache shown"
-    return f"last-level cache {'/'.join(f'L{level}' for level in levels)} in {_count(len(topology.llc), 'group')}"
+        return "no cache reported"
+    return f"last-level cache {'/'.join(f'L{level}' for level in levels)} in {count_of(len(topology.llc), 'group')}"
 
 
-def _count(number: int, noun: str) -> str:
+def count_of(number: int, noun: str) -> str:
+    """Format a count with its noun, such as "1 socket" or "2 sockets"."""
     return f"{number} {noun}" if number == 1 else f"{number} {noun}s"
 
 
-def _tree(blocks: Sequence[Block]) -> list[str]:
-    rows = [row for block in blocks for row in _rows(block, depth=0)]
+def _tree_lines(blocks: Sequence[Block]) -> list[str]:
+    rows = [row for block in blocks for row in _block_rows(block, depth=0)]
     name_width = max(len(row[0]) for row in rows if row[1])
     cpus_width = min(_CPUS_WIDTH, max(len(row[1]) for row in rows))
     return [f"{name:<{name_width}}  {cpus:<{cpus_width}}  {facts}".rstrip() for name, cpus, facts in rows]
 
 
-def _rows(block: Block, depth: int) -> Iterator[tuple[str, str, str]]:
-    """Name, CPUs and facts of a block and of all within; the lines of cores have only the first."""
+def _block_rows(block: Block, depth: int) -> Iterator[tuple[str, str, str]]:
+    """Yield the name, CPUs and details of a block and its descendants. Lines that list cores use only the first column."""
     indent = "  " * depth
-    facts = [*block.facts, *([] if block.whole else ["in part"])]
+    facts = [*block.facts, *([] if block.whole else ["partial"])]
     yield indent + block.name, f"CPUs {block.cpus}", ", ".join(facts)
     for inner in block.inner:
-        yield from _rows(inner, depth + 1)
+        yield from _block_rows(inner, depth + 1)
     if block.cores:
-        for line in _cores(block.cores, indent + "  "):
+        for line in _core_lines(block.cores, indent + "  "):
             yield line, "", ""
 
 
-def _cores(cores: Sequence[CPUSet], indent: str) -> Iterator[str]:
-    """The sibling lists; where every core has one CPU, how many cores and a plain CPU list say the same."""
+def _core_lines(cores: Sequence[CPUSet], indent: str) -> Iterator[str]:
+    """Yield the SMT sibling lists, or the core count and a CPU list if every core has one CPU."""
     if all(len(core) == 1 for core in cores):
-        first = f"{indent}{_count(len(cores), 'core')}  "
+        first = f"{indent}{count_of(len(cores), 'core')}  "
         words = str(CPUSet.of(min(core) for core in cores)).replace(",", ", ")
     else:
         first = f"{indent}{'core' if len(cores) == 1 else 'cores'}  "
@@ -233,8 +234,8 @@ def _nodes_without_cpus(topology: Topology) -> list[str]:
     return lines
 
 
-def _distances(topology: Topology) -> list[str]:
-    """The distance table; left out for a single node, where it says nothing."""
+def _distance_lines(topology: Topology) -> list[str]:
+    """Return the NUMA distance table, or no lines for a machine with a single NUMA node."""
     rows = [(node.id, node.distances) for node in topology.numa if node.distances is not None]
     if len(topology.numa) < 2 or not rows:
         return []
@@ -245,7 +246,7 @@ def _distances(topology: Topology) -> list[str]:
     return lines
 
 
-def _notes(topology: Topology) -> list[str]:
+def _note_lines(topology: Topology) -> list[str]:
     return [
         line
         for note in topology.notes

@@ -17,7 +17,7 @@ from agent.formats.pod_templates import has_pod_spec, pod_count, template_owner,
 from agent.model.pod import Pod
 from agent.model.queue import POD_GROUP_ANNOTATION, QUEUE_LABEL
 
-MIN_MEMBER_ANNOTATION = "kai.scheduler/batch-min-member"  # of the workload, not of its pod template
+MIN_MEMBER_ANNOTATION = "kai.scheduler/batch-min-member"  # set on the workload, not on its pod template
 SKIP_GROUPER_ANNOTATION = "kai.scheduler/skip-podgrouper"  # "true": the user manages the PodGroup
 MAX_PODS = 10_000  # per workload
 
@@ -38,7 +38,7 @@ _POD_SUFFIX = re.compile(r"[0-9]+|(?:[0-9a-z]+-)?[bcdfghjklmnpqrstvwxz2456789]{5
 
 @dataclass(frozen=True, slots=True)
 class Workload:
-    """The owner of pods, as far as KAI's pod grouper reads it. For a CronJob that is the Job of its next run."""
+    """A workload, with the fields that KAI's pod grouper reads. For a CronJob, this is the Job of its next run."""
 
     kind: str
     api_group: str  # "" is the core group
@@ -53,7 +53,7 @@ class Workload:
     truncated: bool = False  # it has more than MAX_PODS pods
 
     def may_own(self, pod: Pod) -> bool:
-        """Return whether a listed pod looks like one of this workload. Names decide, because an export may lack UIDs."""
+        """Return whether a pod appears to belong to this workload. Names are compared, because an export may lack UIDs."""
         if self.generated or pod.namespace != self.namespace or not pod.name.startswith(f"{self.name}-"):
             return False
         suffix = pod.name.removeprefix(f"{self.name}-")
@@ -92,8 +92,8 @@ def decode_workload(document: Mapping[str, object]) -> Workload:
         root.get("apiVersion").text().rpartition("/")[0],
         metadata.get("namespace").text(_MAX_TEXT) or "default",
         name,
-        _texts(owner.get("metadata").get("labels")),
-        _texts(annotations, "kai.scheduler/"),
+        _string_map(owner.get("metadata").get("labels")),
+        _string_map(annotations, "kai.scheduler/"),
         idle=idle,
         generated=not metadata.get("name").value,
         sequential=kind == "StatefulSet" and root.get("spec").get("podManagementPolicy").text() != "Parallel",
@@ -113,7 +113,9 @@ def pods_of_workload(document: Mapping[str, object]) -> Iterator[dict[str, Any]]
         yield {**document, "metadata": {**dict(_members(root.get("metadata"))), "name": workload.name}}
         return
     template = template_owner(root).get("spec")["template"]
-    labels, annotations = (_texts(template.get("metadata").get(key), limit=None) for key in ("labels", "annotations"))
+    labels, annotations = (
+        _string_map(template.get("metadata").get(key), limit=None) for key in ("labels", "annotations")
+    )
     if QUEUE_LABEL in workload.labels:
         labels[QUEUE_LABEL] = workload.labels[QUEUE_LABEL]
     if workload.annotations.get(SKIP_GROUPER_ANNOTATION) == "true":
@@ -135,5 +137,5 @@ def _members(field: Field) -> Iterator[tuple[str, object]]:
     return ((key, each.value) for key, each in field.entries())
 
 
-def _texts(field: Field, prefix: str = "", limit: int | None = _MAX_TEXT) -> dict[str, str]:
+def _string_map(field: Field, prefix: str = "", limit: int | None = _MAX_TEXT) -> dict[str, str]:
     return {key: each.text(limit) for key, each in field.entries(_MAX_ENTRIES) if key.startswith(prefix)}

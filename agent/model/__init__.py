@@ -1,1 +1,1 @@
-"""What things are: immutable values without I/O. Imports nothing from the other rooms."""
+"""The data model: immutable values without I/O. It depends on no other pinfold package."""

@@ -1,4 +1,4 @@
-"""Sets of CPUs and of NUMA nodes as bitmasks: bit n is CPU or node n. As text in the kernel's list format (cpuset(7))."""
+"""Sets of CPUs and NUMA nodes as bitmasks, where bit n is CPU or node n. Text uses the list format of cpuset(7)."""
 
 from __future__ import annotations
 
@@ -9,23 +9,25 @@ from typing import Self, TypeAlias
 
 from agent.errors import BadInputError
 
-MAX_CPUS = 8192  # ceiling of CONFIG_NR_CPUS on x86_64; bounds what a damaged file can make us allocate
-_PART = re.compile(r"(\d{1,18})(?:-(\d{1,18}))?", re.ASCII)  # int() refuses thousands of digits in its own way
-_SHOWN = 200  # characters of a text in messages
+MAX_CPUS = 8192  # the maximum CONFIG_NR_CPUS on x86_64; limits the memory that a damaged file can consume
+_RANGE = re.compile(r"(\d{1,18})(?:-(\d{1,18}))?", re.ASCII)  # limited, because int() raises on thousands of digits
+_MAX_QUOTED_LENGTH = 200  # characters of the input quoted in error messages
 
 
 class CPUListError(BadInputError):
-    """A text that is not a CPU list."""
+    """A string that is not a valid CPU list."""
 
-    hint = "write CPU lists as the kernel does, ascending: 0-3,8"
+    hint = "use the kernel's list format with ascending ranges, such as 0-3,8"
 
     def __init__(self, text: str, part: str) -> None:
-        text, part = (each if len(each) <= _SHOWN else f"{each[:_SHOWN]}..." for each in (text, part))
+        text, part = (
+            each if len(each) <= _MAX_QUOTED_LENGTH else f"{each[:_MAX_QUOTED_LENGTH]}..." for each in (text, part)
+        )
         super().__init__(f"invalid CPU list {text!r}: {part!r} is not a CPU id below {MAX_CPUS} or an ascending range")
 
 
 def bits(mask: int) -> Iterator[int]:
-    """The set bits of a mask, ascending. `mask` is not negative."""
+    """Yield the positions of the set bits of a non-negative mask, in ascending order."""
     while mask:
         low = mask & -mask
         yield low.bit_length() - 1
@@ -33,7 +35,7 @@ def bits(mask: int) -> Iterator[int]:
 
 
 def format_list(mask: int) -> str:
-    """A bitmask in the kernel's list format: 0b100001111 is "0-3,8"."""
+    """Format a bitmask in the kernel's list format: 0b100001111 is "0-3,8"."""
     runs: list[str] = []
     while mask:
         start = (mask & -mask).bit_length() - 1
@@ -46,19 +48,19 @@ def format_list(mask: int) -> str:
 
 @dataclass(frozen=True, slots=True)
 class CPUSet:
-    """An immutable set of logical CPU ids, kept as a bitmask: bit n is CPU n."""
+    """An immutable set of logical CPU IDs, stored as a bitmask: bit n is CPU n."""
 
     mask: int = 0
 
     @classmethod
     def parse(cls, text: str) -> Self:
-        """Read the kernel's list format, "0-3,8". The empty string is the empty set.
+        """Parse the kernel's list format, such as "0-3,8". The empty string is the empty set.
 
-        Raises CPUListError for anything else, ids of MAX_CPUS and more included.
+        Raises CPUListError if the text is invalid or has an ID of MAX_CPUS or more.
         """
         mask = 0
         for part in text.strip().split(",") if text.strip() else ():
-            match = _PART.fullmatch(part)
+            match = _RANGE.fullmatch(part)
             low, high = (int(match[1]), int(match[2] or match[1])) if match else (1, 0)
             if not low <= high < MAX_CPUS:
                 raise CPUListError(text, part)
@@ -67,7 +69,7 @@ class CPUSet:
 
     @classmethod
     def of(cls, cpus: Iterable[int]) -> Self:
-        """The set of these CPU ids."""
+        """Return the set of these CPU IDs."""
         mask = 0
         for cpu in cpus:
             mask |= 1 << cpu
@@ -102,7 +104,7 @@ class CPUSet:
 
 
 def union(sets: Iterable[CPUSet]) -> CPUSet:
-    """The union of any number of sets."""
+    """Return the union of any number of CPU sets."""
     mask = 0
     for cpus in sets:
         mask |= cpus.mask
@@ -111,12 +113,12 @@ def union(sets: Iterable[CPUSet]) -> CPUSet:
 
 NodeMask: TypeAlias = int
 
-# the kernel's largest MAX_NUMNODES (CONFIG_NODES_SHIFT of 10); bounds what a damaged file makes us allocate
+# the kernel's largest MAX_NUMNODES (CONFIG_NODES_SHIFT of 10); limits the memory that a damaged file can consume
 MAX_NODES = 1024
 
 
 def node_mask(nodes: Iterable[int]) -> NodeMask:
-    """The mask of these node ids."""
+    """Return the bitmask of these NUMA node IDs."""
     mask = 0
     for node in nodes:
         mask |= 1 << node
@@ -124,7 +126,7 @@ def node_mask(nodes: Iterable[int]) -> NodeMask:
 
 
 def union_of(masks: Iterable[NodeMask]) -> NodeMask:
-    """The nodes in any of these masks."""
+    """Return the union of these NUMA node masks."""
     nodes = 0
     for mask in masks:
         nodes |= mask
@@ -132,5 +134,5 @@ def union_of(masks: Iterable[NodeMask]) -> NodeMask:
 
 
 def node_ids(mask: NodeMask) -> tuple[int, ...]:
-    """The node ids in a mask, ascending."""
+    """Return the NUMA node IDs in a mask, in ascending order."""
     return tuple(bits(mask))

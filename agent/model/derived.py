@@ -1,8 +1,8 @@
 """Per-pod results that are recomputed only if their inputs change.
 
-Values are immutable, and a decision copies only what it changes. An entry that is the same object as before therefore has the
-same content. Comparing identities finds what changed between any two states, however many lie between them, so no code has to
-report its changes and none can forget to.
+Values are immutable, and a decision copies only what it changes. An entry that is the same object as before
+therefore has the same content. Comparing identities finds the changes between any two states, so no code has to
+track its own changes.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ def changed_keys(before: Mapping[K, object], after: Mapping[K, object]) -> list[
     """Return the keys that were added, removed, or map to another object."""
     if before is after:
         return []
-    # this runs over all pods a dozen times per event, so the loop is left to C
+    # this runs over all pods a dozen times per event, so use itertools to keep the loop in C
     changed = list(compress(after, map(is_not, map(before.get, after, repeat(_ABSENT)), after.values())))
     if len(before) + sum(key not in before for key in changed) > len(after):
         changed += filterfalse(after.__contains__, before)
@@ -47,7 +47,7 @@ def changed_span(before: Sequence[object], after: Sequence[object]) -> tuple[sli
 
 
 class Derived(Generic[K, V]):
-    """A memoized `{key: compute(key) for key in keys}`. It holds the inputs and results of the last call only."""
+    """A memoized `{key: compute(key) for key in keys}`. It caches only the inputs and results of the last call."""
 
     def __init__(self) -> None:
         self._inputs: tuple[Mapping[K, object], ...] = ()

@@ -1,4 +1,4 @@
-"""How far a container's CPUs are set apart (KEP-5526)."""
+"""The isolation level of a container's CPUs (KEP-5526)."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from enum import StrEnum
 
 
 class Isolation(StrEnum):
-    """What a container's CPUs are set apart from: nothing, the rest of the node, or every other container."""
+    """The pool that a container's CPUs come from: the node's shared pool, the pod shared pool, or exclusive CPUs."""
 
     HOST = "host"
     POD = "pod"
@@ -14,5 +14,5 @@ class Isolation(StrEnum):
 
     @property
     def words(self) -> str:
-        """For people, in every text of the commands."""
-        return {"host": "shared", "pod": "shared in the pod", "container": "exclusive"}[self]
+        """The label for this isolation level in command output."""
+        return {"host": "shared", "pod": "pod shared pool", "container": "exclusive"}[self]

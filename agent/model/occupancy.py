@@ -1,4 +1,4 @@
-"""What a node's pods occupy, as one report for schedulers and accountants. Values only."""
+"""The data model of the node occupancy report, which tells schedulers and accountants what a node's pods use."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from agent.model.state import Epoch, PodPhase, ResizeState, Shortfall
 
 @dataclass(frozen=True, slots=True)
 class Terms:
-    """Requests of a pod or container: as its source wants them, as admitted here, as in force, and what it counts for."""
+    """The desired, allocated, actual and effective requests of a pod or container."""
 
     desired: ResourceList = field(default_factory=dict)
     allocated: ResourceList = field(default_factory=dict)
@@ -24,49 +24,52 @@ class Terms:
 
 @dataclass(frozen=True, slots=True)
 class Held:
-    """What is held exclusively in one NUMA zone."""
+    """The CPUs and memory that are allocated exclusively in one NUMA zone."""
 
     cpus: CPUSet = field(default_factory=CPUSet)
     memory: Mapping[str, int] = field(default_factory=dict)  # resource type -> bytes
 
 
-Holdings = Mapping[int, Held]  # NUMA node -> what is held there; nodes without anything are absent
+Holdings = Mapping[int, Held]  # NUMA node -> allocation; nodes without one are omitted
 
 
 @dataclass(frozen=True, slots=True)
 class ContainerOccupancy:
-    """One container."""
+    """One container's entry in the occupancy report."""
 
     name: str
     kind: ContainerKind
     terms: Terms
-    held: Holdings  # for itself alone, its slice of the pod-level CPUs included
+    held: Holdings  # its exclusive allocation, including an exclusive slice of the pod-level CPUs
 
 
 @dataclass(frozen=True, slots=True)
 class ResizeReport:
-    """How far the pod's resize is."""
+    """The state of a pod's resize in the occupancy report."""
 
     state: ResizeState = ResizeState.NONE
-    reason: str = ""  # a word
+    reason: str = ""  # a one-word reason
     message: str = ""
-    shortfall: tuple[Shortfall, ...] = ()  # what a deferred or infeasible one lacks
+    shortfall: tuple[Shortfall, ...] = ()  # the resources that a deferred or infeasible resize lacks
 
 
 class GPUMemory(NamedTuple):
-    """GPUs that are asked for by their memory: so many MiB of each of so many devices."""
+    """A GPU request by memory: `mebibytes` on each of `devices` GPUs."""
 
     devices: int
     mebibytes: int
 
     def hundredths(self, device_memory_mib: int | None) -> int:
-        """In hundredths of a device, rounded up for each. device_memory_mib: of one GPU of the node; 0 where it is not known."""
+        """Return the request in hundredths of a GPU, rounded up per device.
+
+        device_memory_mib: the memory of one of the node's GPUs. If it is unknown, the result is 0.
+        """
         return self.devices * -(-self.mebibytes * 100 // device_memory_mib) if device_memory_mib else 0
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class PodOccupancy:
-    """One pod."""
+    """One pod's entry in the occupancy report."""
 
     uid: str
     namespace: str
@@ -76,50 +79,48 @@ class PodOccupancy:
     priority: int | None
     queue: str
     pod_group: str
-    preemptible: bool | None  # None where the node cannot tell
+    preemptible: bool | None  # None if the node cannot determine it
     terms: Terms
     resize: ResizeReport
-    held: Holdings  # the pod-level allocation, or what its containers hold together
+    held: Holdings  # the pod-level allocation, or else the sum of the containers' allocations
     containers: tuple[ContainerOccupancy, ...]
-    # unplaced, degraded: the messages, "" where the pod is neither
+    # unplaced, degraded: the message of that problem, or "" if the pod does not have it
     unplaced: str = ""
     degraded: str = ""
-    # gpu_hundredths, requested_gpu_hundredths: GPUs as KAI counts them, of the effective and the desired terms
+    # gpu_hundredths, requested_gpu_hundredths: the effective and the desired GPUs, as KAI counts them
     gpu_hundredths: int = 0
     requested_gpu_hundredths: int = 0
-    gpu_memory: GPUMemory | None = None  # what is asked for by memory, in neither of them
+    gpu_memory: GPUMemory | None = None  # GPUs requested by memory; not included in the two counts above
 
 
 @dataclass(frozen=True, slots=True)
 class Amounts:
-    """One resource of one NUMA zone, CPUs or bytes."""
+    """The amounts of one resource in one NUMA zone, in CPUs or bytes."""
 
     capacity: int
     allocatable: int
-    held: int  # exclusively
-    free: int  # of what is allocatable
-    available: int | None = None  # what one pod can get there now; None: all that is free
+    held: int  # allocated exclusively
+    free: int  # the unallocated part of `allocatable`
+    available: int | None = None  # the most that one pod can be allocated now; None means `free`
 
 
 @dataclass(frozen=True, slots=True)
 class Zone:
-    """One NUMA node."""
+    """One NUMA node in the occupancy report."""
 
     node: int
     resources: Mapping[str, Amounts]  # "cpu" and the memory types
-    # cpus, reserved, exclusive: the ids behind the CPU amounts
+    # cpus, reserved, exclusive: the IDs of all, reserved and exclusively allocated CPUs
     cpus: CPUSet
     reserved: CPUSet
     exclusive: CPUSet
-    distances: Mapping[int, int]  # other NUMA node -> ACPI distance, itself included
-    devices: Mapping[str, Amounts] = field(
-        default_factory=dict
-    )  # how many of each resource of a device plugin are near it
+    distances: Mapping[int, int]  # NUMA node -> ACPI distance, including this node
+    devices: Mapping[str, Amounts] = field(default_factory=dict)  # local device counts by device plugin resource
 
 
 @dataclass(frozen=True, slots=True)
 class NodePolicies:
-    """The resource managers in force, in the kubelet's spelling."""
+    """The node's resource manager policies, spelled as in the kubelet config."""
 
     cpu: str
     memory: str
@@ -128,27 +129,27 @@ class NodePolicies:
 
 
 class Pinning(Enum):
-    """Whether a new pod can get CPUs or NUMA memory of its own."""
+    """Whether a new pod can be allocated exclusive CPUs or NUMA-local memory."""
 
     ON = "on"
-    PAUSED = "paused"  # not now
-    OFF = "off"  # pinfold pins nothing here: it was released, or only observes
+    PAUSED = "paused"  # temporarily disabled
+    OFF = "off"  # the node was released, or pinfold only observes
 
 
 class BoundPod(NamedTuple):
-    """A pod that an API server has bound to this node, whether it holds anything or not."""
+    """A pod that the API server has bound to this node, with or without an exclusive allocation."""
 
     namespace: str
     name: str
-    phase: str  # of its status: Pending, Running, Succeeded, Failed
+    phase: str  # status.phase: Pending, Running, Succeeded or Failed
 
 
-STATUS_ANNOTATION = "pinfold.dev/status"  # of a pod, and of a NodeResourceTopology object
+STATUS_ANNOTATION = "pinfold.dev/status"  # set on pods and on NodeResourceTopology objects
 
 
 @dataclass(frozen=True, slots=True)
 class StatusAnnotations:
-    """What `kubectl pinfold` reads (`agent.fleet`)."""
+    """The status annotations that `kubectl pinfold` reads (`agent.fleet`)."""
 
     node: Mapping[str, str]  # the annotations of the NodeResourceTopology object
     pods: Mapping[str, str | None]  # UID -> value of STATUS_ANNOTATION
@@ -156,24 +157,24 @@ class StatusAnnotations:
 
 @dataclass(frozen=True, slots=True)
 class Occupancy:
-    """A node occupancy report. (epoch, generation) is greater whenever the content differs."""
+    """A node occupancy report. (epoch, generation) increases whenever the content changes."""
 
     node: str
     boot_id: str
     epoch: Epoch
     generation: int
-    time_seconds: float  # Unix time at which it was made
+    time_seconds: float  # the Unix time at which the report was created
     policies: NodePolicies
     capacity: ResourceList
     allocatable: ResourceList
     reserved: ResourceList
-    totals: ResourceList  # the effective requests of all pods together
+    totals: ResourceList  # the sum of all pods' effective requests
     zones: tuple[Zone, ...]
     pods: Mapping[str, PodOccupancy]
-    bound: tuple[BoundPod, ...] | None = None  # None where the maker of the report does not know them
+    bound: tuple[BoundPod, ...] | None = None  # None if the bound pods are unknown
     status: StatusAnnotations | None = None  # only for the API server; it changes without a new generation
 
     @property
     def stamp(self) -> tuple[Epoch, int]:
-        """What orders reports of one node."""
+        """The (epoch, generation) pair that orders the reports of one node."""
         return self.epoch, self.generation

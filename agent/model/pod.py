@@ -1,7 +1,7 @@
-"""A pod as the node sees it: containers, resources, QoS inputs, the parts of its status that decisions need.
+"""The pod model: containers, resources, QoS inputs, and the status fields that pinfold uses.
 
-Resource lists add up by the rules of KEP-753. A resource that a list does not name is absent, which is not zero: sums and
-maxima name what any of the lists names.
+Resource lists are aggregated by the rules of KEP-753. A resource that is absent from a list differs from zero. Sums
+and maxima include every resource that is in any of the lists.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from agent.model.quantity import Quantity, QuantityError
 
 ResourceList = Mapping[str, Quantity]  # resource name ("cpu", "memory", "hugepages-2Mi", ...) -> amount
 
-# The annotations by which a pod requests isolated CPUs; both may continue with "/" and a container.
+# The annotations by which a pod requests isolated CPUs. Both accept a "/" suffix that selects a container.
 PREFER_ISOLATED = "prefer-isolated-cpus.resource-policy.nri.io"
 LOAD_BALANCING = "cpu-load-balancing.crio.io"
 
@@ -28,7 +28,7 @@ class QOSClass(StrEnum):
 
 
 class ContainerKind(StrEnum):
-    """How long a container runs: to completion before the rest, beside the rest, or as the rest.
+    """The kind of a container: init, sidecar or app.
 
     SIDECAR is a restartable init container: an init container with restartPolicy Always (KEP-753).
     """
@@ -39,7 +39,7 @@ class ContainerKind(StrEnum):
 
 
 class ContainerState(StrEnum):
-    """The member of core/v1 ContainerState that is set; UNKNOWN where none is, which Kubernetes reads as waiting."""
+    """The member of core/v1 ContainerState that is set. UNKNOWN means none, which Kubernetes treats as waiting."""
 
     UNKNOWN = ""
     WAITING = "waiting"
@@ -48,7 +48,7 @@ class ContainerState(StrEnum):
 
 
 class StatusList(StrEnum):
-    """The list of a pod's status that a container's status stands in."""
+    """The list in a pod's status that contains a container's status."""
 
     APP = "containerStatuses"
     INIT = "initContainerStatuses"
@@ -57,7 +57,7 @@ class StatusList(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class ResourceRequirements:
-    """core/v1 ResourceRequirements. As written: `agent.formats.manifests` makes a limit without a request the request too."""
+    """core/v1 ResourceRequirements, without defaults. `agent.formats.manifests` defaults requests to limits."""
 
     requests: ResourceList = field(default_factory=dict)
     limits: ResourceList = field(default_factory=dict)
@@ -74,7 +74,7 @@ class Container:
 
 @dataclass(frozen=True, slots=True)
 class ContainerStatus:
-    """What a container's status says of its size and its life. None: the status does not carry the field."""
+    """The resources and lifecycle state in a container's status. None means that the field is not set."""
 
     name: str
     allocated_resources: ResourceList | None = None
@@ -83,25 +83,25 @@ class ContainerStatus:
     started: bool | None = None
     ready: bool = False
     restart_count: int = 0
-    container_id: str = ""  # as in the status, with the runtime in front ("containerd://...")
+    container_id: str = ""  # with the runtime prefix ("containerd://...")
     exit_code: int | None = None  # of a terminated container
     listed: StatusList = StatusList.APP
 
 
 @dataclass(frozen=True, slots=True)
 class PodCondition:
-    """A core/v1 PodCondition, as far as resize needs it."""
+    """The fields of a core/v1 PodCondition that resize uses."""
 
     type: str
     status: str = ""
     reason: str = ""
     message: str = ""
-    observed_generation: int = 0  # of the pod's spec that the condition is about; 0 where it does not say
+    observed_generation: int = 0  # the spec generation that the condition refers to; 0 if not set
 
 
 @dataclass(frozen=True, slots=True)
 class PodStatusResources:
-    """`.status.resources` of a pod. limits None: not reported, which is not the same as none (see `policy.pod_resources`)."""
+    """The `.status.resources` of a pod. `limits` is None if it is not reported, which differs from having no limits."""
 
     requests: ResourceList = field(default_factory=dict)
     limits: ResourceList | None = None
@@ -114,18 +114,18 @@ class PodStatus:
     phase: str = ""
     qos_class: str = ""
     conditions: tuple[PodCondition, ...] = ()
-    # app containers first, then init and ephemeral ones, each group in the status' order
+    # app containers first, then init and ephemeral containers, each group in status order
     container_statuses: tuple[ContainerStatus, ...] = ()
     allocated_resources: ResourceList | None = None
     resources: PodStatusResources | None = None
-    # reason, message: of the pod as a whole, set where it was refused or evicted
+    # reason, message: set if the pod was rejected or evicted
     reason: str = ""
     message: str = ""
 
 
 @dataclass(frozen=True, slots=True)
 class NodeRequirement:
-    """A node label that a pod's node affinity asks for: In, NotIn, Exists, DoesNotExist, Gt or Lt these values."""
+    """A node affinity requirement on one label. The operator is In, NotIn, Exists, DoesNotExist, Gt or Lt."""
 
     key: str
     operator: str
@@ -134,7 +134,7 @@ class NodeRequirement:
 
 @dataclass(frozen=True, slots=True)
 class Taint:
-    """What keeps pods from a node that do not tolerate it."""
+    """A node taint, which repels pods that do not tolerate it."""
 
     key: str
     value: str = ""
@@ -143,31 +143,30 @@ class Taint:
 
 @dataclass(frozen=True, slots=True)
 class Toleration:
-    """Taints that a pod puts up with. An empty key or effect is any."""
+    """A pod's toleration of taints. An empty key or effect matches all."""
 
     key: str = ""
-    operator: str = ""  # Equal where empty
+    operator: str = ""  # empty means Equal
     value: str = ""
     effect: str = ""
 
 
 @dataclass(frozen=True, slots=True)
 class Pod:
-    """A pod."""
+    """The fields of a core/v1 Pod that pinfold uses."""
 
-    uid: str  # "" where a manifest gives none (the agent then gives one)
+    uid: str  # "" if the manifest has none; the agent then generates one
     name: str
     namespace: str = "default"
     containers: tuple[Container, ...] = ()  # init and restartable init containers first, each group in spec order
-    # pod-level resources (`.spec.resources`, KEP-2837); None where the spec has no such object, which is not the same
-    # as an empty one
+    # Pod-level resources (`.spec.resources`, KEP-2837). None if the field is absent, which differs from an empty one.
     resources: ResourceRequirements | None = None
     overhead: ResourceList = field(default_factory=dict)  # `.spec.overhead`
     priority: int | None = None
     labels: Mapping[str, str] = field(default_factory=dict)
     annotations: Mapping[str, str] = field(default_factory=dict)
     status: PodStatus = field(default_factory=PodStatus)
-    # names only, they have no resources. Timestamps: RFC 3339 as given, "" where absent.
+    # Ephemeral containers have no resources, so only their names are stored. Timestamps are RFC 3339, or "" if absent.
     ephemeral_containers: tuple[str, ...] = ()
     priority_class_name: str = ""
     node_name: str = ""
@@ -175,21 +174,21 @@ class Pod:
     restart_policy: str = ""
     creation_timestamp: str = ""
     deletion_timestamp: str = ""
-    generation: int = 0  # of the spec, as the API server counts; 0 where it does not
-    scheduling_gates: tuple[str, ...] = ()  # names; a pod with one is not scheduled
+    generation: int = 0  # metadata.generation; 0 if not set
+    scheduling_gates: tuple[str, ...] = ()  # gate names; a pod with any gate is not scheduled
     node_selector: Mapping[str, str] = field(default_factory=dict)
-    # Of pods that queues know (`agent.formats.queue_pods`), else empty. One term of the affinity must hold as a whole.
+    # Set only by `agent.formats.queue_pods`. A node must match all requirements of at least one affinity term.
     node_affinity: tuple[tuple[NodeRequirement, ...], ...] = ()
     tolerations: tuple[Toleration, ...] = ()
     unchecked_constraints: tuple[str, ...] = ()  # values of `agent.model.queue.Constraint`
 
     @property
     def namespaced_name(self) -> str:
-        """ "namespace/name", as Kubernetes prints it (types.NamespacedName)."""
+        """The pod's "namespace/name", as Kubernetes prints it (types.NamespacedName)."""
         return f"{self.namespace}/{self.name}"
 
     def spec_paths(self) -> Iterator[tuple[str, Container]]:
-        """The containers, each with its field path: "spec.initContainers[0]"."""
+        """Yield each container with its field path, such as "spec.initContainers[0]"."""
         indexes = {"initContainers": 0, "containers": 0}
         for container in self.containers:
             listed = "containers" if container.kind is ContainerKind.APP else "initContainers"
@@ -198,13 +197,13 @@ class Pod:
 
     @property
     def placement_annotations(self) -> dict[str, str]:
-        """The annotations that influence which CPUs the pod gets."""
+        """The annotations that affect which CPUs the pod is allocated."""
         keys = (PREFER_ISOLATED, LOAD_BALANCING)
         return {key: text for key, text in self.annotations.items() if key.partition("/")[0] in keys}
 
     @property
     def as_asked(self) -> Pod:
-        """The pod without anything that has no influence on its place: labels, times, its node, most of its status."""
+        """The pod without the fields that do not affect allocation: labels, timestamps, node name and most of the status."""
         return replace(
             self,
             labels={},
@@ -225,12 +224,12 @@ class Pod:
 
     @property
     def terminating(self) -> bool:
-        """Asked to stop. Its containers may still run, so it keeps what it holds."""
+        """Whether the pod is being deleted. Its containers may still be running, so it keeps its allocation."""
         return bool(self.deletion_timestamp)
 
     @property
     def terminal(self) -> bool:
-        """Phase Succeeded or Failed: it will not run (again)."""
+        """Whether the pod's phase is Succeeded or Failed, so that it will not run again."""
         return self.status.phase in ("Succeeded", "Failed")
 
 
@@ -240,12 +239,12 @@ HUGEPAGES_PREFIX = "hugepages-"
 
 
 def is_hugepages(name: str) -> bool:
-    """Whether a resource is huge pages of some size: "hugepages-2Mi"."""
+    """Return whether a resource is huge pages of any size, such as "hugepages-2Mi"."""
     return name.startswith(HUGEPAGES_PREFIX)
 
 
 def page_bytes(name: str) -> int:
-    """The size of one page of a hugepages resource: 2 MiB for "hugepages-2Mi"; 0 for any other resource."""
+    """Return the page size in bytes of a hugepages resource such as "hugepages-2Mi", or 0 for any other resource."""
     try:
         return Quantity.parse(name.removeprefix(HUGEPAGES_PREFIX)).value() if is_hugepages(name) else 0
     except QuantityError:
@@ -253,17 +252,17 @@ def page_bytes(name: str) -> int:
 
 
 def is_memory(name: str) -> bool:
-    """Whether a resource is memory of some kind, which the memory manager places: memory itself, or huge pages."""
+    """Return whether the memory manager allocates this resource: memory or huge pages."""
     return name == MEMORY or is_hugepages(name)
 
 
 def is_pod_level_resource(name: str) -> bool:
-    """Whether `.spec.resources` can hold this resource: cpu, memory, hugepages (KEP-2837)."""
+    """Return whether `.spec.resources` supports this resource: cpu, memory or hugepages (KEP-2837)."""
     return name == CPU or is_memory(name)
 
 
 def add(*lists: ResourceList) -> dict[str, Quantity]:
-    """The sum per resource."""
+    """Return the sum of the resource lists, per resource."""
     total: dict[str, Quantity] = {}
     for each in lists:
         for name, amount in each.items():
@@ -272,7 +271,7 @@ def add(*lists: ResourceList) -> dict[str, Quantity]:
 
 
 def maximum(*lists: ResourceList) -> dict[str, Quantity]:
-    """The largest amount per resource."""
+    """Return the maximum of the resource lists, per resource."""
     largest: dict[str, Quantity] = {}
     for each in lists:
         for name, amount in each.items():
@@ -282,10 +281,12 @@ def maximum(*lists: ResourceList) -> dict[str, Quantity]:
 
 
 def aggregate(containers: Iterable[tuple[ContainerKind, ResourceList]]) -> dict[str, Quantity]:
-    """What a pod's containers need at the busiest moment of its life. `containers`: init ones in the order they start.
+    """Return the peak resources that a pod's containers need at any one time.
 
-    Either everything that stays (apps and sidecars) runs together, or an init container runs beside the sidecars before it.
+    Either all app containers and sidecars run together, or an init container runs with the sidecars started before it.
     Source: KEP-753, "Resources calculation for scheduling and pod admission".
+
+    containers: the kind and resources of each container, with init containers in start order.
     """
     parts = list(containers)
     apps = add(*(resources for kind, resources in parts if kind is ContainerKind.APP))
@@ -299,12 +300,12 @@ def aggregate(containers: Iterable[tuple[ContainerKind, ResourceList]]) -> dict[
             starting = maximum(starting, add(resources, sidecars))
     if not starting:
         return apps
-    # Apps before sidecars, as upstream adds them: where suffixes differ the first one decides how a sum is spelt.
+    # Add apps before sidecars, as upstream does: the first operand determines the suffix format of the sum.
     return maximum(add(apps, sidecars), starting)
 
 
 def most_at_once(amounts: Iterable[tuple[ContainerKind, int]]) -> int:
-    """The most of one amount that containers of these kinds hold at one time, in the order in which they start."""
+    """Return the peak amount of one resource that these containers, given in start order, use at any one time."""
     most = sidecars = apps = 0
     for kind, amount in amounts:
         match kind:

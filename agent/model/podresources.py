@@ -1,6 +1,6 @@
-"""PodResources as values: per pod and container the exclusive CPUs, the memory blocks, and the devices of a kubelet.
+"""The data model of the PodResources API: the exclusive CPUs, memory blocks and devices of each pod and container.
 
-Made by `agent.policy.podresources`, written as message bytes by `agent.formats.podresources`.
+`agent.policy.podresources` builds these values, and `agent.formats.podresources` serializes them.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from agent.model.cpuset import CPUSet, NodeMask
 from agent.model.pod import ContainerKind
 from agent.model.state import Blocks
 
-# resource -> the NUMA nodes of each device, ascending; 0 where its plugin named none
+# resource -> the NUMA node mask of each device, ascending; 0 if its plugin reports no topology
 DeviceNodes: TypeAlias = Mapping[str, tuple[NodeMask, ...]]
 
 
@@ -22,21 +22,21 @@ class PodDevices:
     """The devices of one pod."""
 
     containers: Mapping[str, DeviceNodes] = field(default_factory=dict)  # name -> its devices
-    allocatable: DeviceNodes = field(default_factory=dict)  # all devices of the node, given or not
+    allocatable: DeviceNodes = field(default_factory=dict)  # all devices on the node, allocated or not
 
 
 @dataclass(frozen=True, slots=True)
 class NodeDevices:
-    """What is known of the devices on this node."""
+    """The devices on this node, as last reported by the kubelet."""
 
-    pods: Mapping[str, Mapping[str, DeviceNodes]] = field(default_factory=dict)  # by UID, those that have some
-    allocatable: DeviceNodes | None = None  # all devices, given or not; None where they are not known
-    answering: bool = False  # whether the kubelet answers; while it does not, no pod waits for it
-    wait_seconds: float = 0.0  # how long a pod that asks for devices waits to be placed until they are known
-    asked: frozenset[str] | None = None  # the pods (UID) that were here when the kubelet answered; None for all of them
+    pods: Mapping[str, Mapping[str, DeviceNodes]] = field(default_factory=dict)  # by UID; only pods with devices
+    allocatable: DeviceNodes | None = None  # all devices, allocated or not; None if unknown
+    answering: bool = False  # whether the kubelet is reachable; if not, pods do not wait for their devices
+    wait_seconds: float = 0.0  # how long allocation waits for a pod's devices to be reported
+    asked: frozenset[str] | None = None  # UIDs of the pods that existed when the kubelet responded; None for all
 
     def of(self, uid: str) -> PodDevices | None:
-        """The devices of a pod; None where it has none, or they are not known yet."""
+        """Return a pod's devices, or None if it has none or they are not known yet."""
         containers = self.pods.get(uid)
         return None if containers is None else PodDevices(containers, self.allocatable or {})
 
@@ -46,10 +46,10 @@ NO_DEVICES = NodeDevices()
 
 @dataclass(frozen=True, slots=True)
 class Passed:
-    """The devices of a container as another PodResources server lists them, as message bytes."""
+    """A container's devices, passed through from another PodResources server as serialized protobuf."""
 
-    v1: bytes = b""  # the fields devices and dynamic_resources of a v1 ContainerResources
-    v1alpha1: bytes = b""  # devices of that version's
+    v1: bytes = b""  # the `devices` and `dynamic_resources` fields of a v1 ContainerResources
+    v1alpha1: bytes = b""  # the `devices` field of a v1alpha1 ContainerResources
 
 
 NOTHING_PASSED = Passed()
@@ -57,25 +57,29 @@ NOTHING_PASSED = Passed()
 
 @dataclass(frozen=True, slots=True)
 class PassedDevices:
-    """One answer of that server."""
+    """The devices in one response from another PodResources server."""
 
-    # (namespace, name) -> container -> what it has
+    # (namespace, name) -> container -> its devices
     pods: Mapping[tuple[str, str], Mapping[str, Passed]] = field(default_factory=dict)
-    allocatable: bytes = b""  # the field devices of a v1 AllocatableResourcesResponse
-    # of the pods that were here when it was asked: its answer has no uids, and a later pod of the same name has other
-    # devices
+    allocatable: bytes = b""  # the `devices` field of a v1 AllocatableResourcesResponse
+    # The pods that existed at the time of the request. The response has no UIDs, and a later pod with the same name has
+    # different devices.
     uids: frozenset[str] = frozenset()
-    nodes: Mapping[tuple[str, str], Mapping[str, DeviceNodes]] = field(default_factory=dict)  # as pods, of devices only
-    allocatable_nodes: DeviceNodes = field(default_factory=dict)  # of all devices of the node
+    # NUMA nodes, keyed like `pods`
+    nodes: Mapping[tuple[str, str], Mapping[str, DeviceNodes]] = field(default_factory=dict)
+    allocatable_nodes: DeviceNodes = field(default_factory=dict)  # the NUMA nodes of all devices on the node
 
     def of(self, uid: str, namespace: str, name: str) -> Mapping[str, Passed]:
-        """Container -> what this pod's containers have; nothing where the answer cannot be about this pod."""
+        """Return a pod's devices by container. The result is empty if the response predates the pod."""
         return self.pods.get((namespace, name), {}) if uid in self.uids else {}
 
 
 @dataclass(frozen=True, slots=True)
 class ContainerView:
-    """One running container: a sidecar or an app. Nothing exclusive is the empty set, no memory manager is no block."""
+    """A sidecar or app container in a PodResources response.
+
+    `cpus` is empty without exclusive CPUs, and `memory` is empty without the memory manager.
+    """
 
     name: str
     kind: ContainerKind = ContainerKind.APP
@@ -86,24 +90,24 @@ class ContainerView:
 
 @dataclass(frozen=True, slots=True)
 class PodView:
-    """One active pod."""
+    """An active pod in a PodResources response."""
 
     name: str
     namespace: str
     containers: tuple[ContainerView, ...] = ()  # sidecars first, then apps, each group in spec order
-    # cpus, memory: the pod-level allocation, which overlaps with what its containers hold: a reader takes one or the
-    # other. Empty in the 1.36 shape and where the pod has none.
+    # cpus, memory: the pod-level allocation. It overlaps the containers' allocations, so clients must not add them up.
+    # Empty in the 1.36 response format, and if the pod has no pod-level allocation.
     cpus: CPUSet = field(default_factory=CPUSet)
     memory: Blocks = ()
 
 
 @dataclass(frozen=True, slots=True)
 class PodResourcesView:
-    """Everything that PodResources answers from."""
+    """The data from which all PodResources responses are built."""
 
     pods: tuple[PodView, ...] = ()
-    # online minus reserved, held or not; empty with CPU policy `none`
+    # online minus reserved CPUs, allocated or not; empty with CPU policy `none`
     allocatable_cpus: CPUSet = field(default_factory=CPUSet)
     allocatable_memory: Blocks = ()  # one block per NUMA node and type with a non-zero amount
     allocatable_devices: bytes = b""  # passed through, as message bytes
-    ended: tuple[PodView, ...] = ()  # those that have succeeded or failed: v1alpha1 lists them, v1 does not
+    ended: tuple[PodView, ...] = ()  # succeeded or failed pods, which v1alpha1 lists and v1 does not

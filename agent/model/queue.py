@@ -1,7 +1,7 @@
-"""Queues as KAI-Scheduler knows them: quota, limit and weight, what is charged to them, and their pod groups.
+"""The data model of KAI-Scheduler queues: quotas, limits, weights, allocations and pod groups.
 
-Amounts are in the scheduler's units: CPU in millicores, memory in bytes, GPU in devices (fractions allowed), all floats
-as upstream. Objects as written (memory in megabytes) are `agent.formats.queue_objects`; rules are `agent.queues`.
+Amounts are floats in the scheduler's units, as upstream: CPU in millicores, memory in bytes, and GPUs in devices
+(fractions allowed). `agent.formats.queue_objects` decodes the objects, and `agent.queues` has the rules.
 """
 
 from __future__ import annotations
@@ -13,12 +13,12 @@ from typing import NamedTuple
 
 from agent.model.pod import ResourceList, Taint
 
-UNLIMITED = -1.0  # in `deserved` and `limit`; exactly this number, other negative ones are numbers
+UNLIMITED = -1.0  # for `deserved` and `limit`; other negative values have no special meaning
 
-MAX_AMOUNT = 2.0**63  # what a Kubernetes quantity can hold; from there on a number in a queue is a mistake
+MAX_AMOUNT = 2.0**63  # the limit of a Kubernetes quantity; queue amounts must be below it
 DEFAULT_QUEUE_PRIORITY = 100
-QUEUE_LABEL = "kai.scheduler/queue"  # of a pod; the default of upstream's configurable key
-POD_GROUP_ANNOTATION = "pod-group-name"  # of a pod
+QUEUE_LABEL = "kai.scheduler/queue"  # a pod label; upstream's default, the key is configurable
+POD_GROUP_ANNOTATION = "pod-group-name"  # a pod annotation
 
 
 class ResourceName(StrEnum):
@@ -29,7 +29,7 @@ class ResourceName(StrEnum):
     GPU = "gpu"
 
 
-RESOURCES = tuple(ResourceName)  # iterating over an Enum class is slow; this is asked for all the time
+RESOURCES = tuple(ResourceName)  # cached, because iterating over an Enum class is slow
 
 
 class ResourceQuantities(NamedTuple):
@@ -54,43 +54,41 @@ class QueueStatus:
 
 @dataclass(frozen=True, slots=True)
 class Queue:
-    """A queue."""
+    """A KAI-Scheduler Queue."""
 
     name: str
-    parent: str = ""  # "" at the top
+    parent: str = ""  # "" for a top-level queue
     priority: int = DEFAULT_QUEUE_PRIORITY  # higher is more important
     created: int = 0  # seconds since the epoch
     deserved: ResourceQuantities = ZERO  # the quota
     limit: ResourceQuantities = ZERO
     over_quota_weight: ResourceQuantities = ZERO
-    # False where the object has no `spec.resources`; such a queue has quota and limit 0 for the scheduler, but the
-    # resize check skips it
+    # False if the object has no `spec.resources`. The scheduler then uses a quota and limit of 0, but the resize check
+    # skips the queue.
     has_resources: bool = True
     display_name: str = ""
     status: QueueStatus = field(default_factory=QueueStatus)
-    # seconds that a job runs at least, before jobs of its own queue or of others take its resources; None: as the parent
+    # the minimum seconds that a job runs before it can be preempted or reclaimed; None inherits from the parent
     preempt_min_runtime: float | None = None
     reclaim_min_runtime: float | None = None
-    unset_limits: frozenset[ResourceName] = (
-        frozenset()
-    )  # resources whose limit the object does not set, which counts as 0
+    unset_limits: frozenset[ResourceName] = frozenset()  # resources whose limit is omitted, and therefore 0
     labels: Mapping[str, str] = field(default_factory=dict)
 
 
 @dataclass(frozen=True, slots=True)
 class QueueShare:
-    """A queue with what is charged to it and what it is due (upstream's QueueAttributes). Descendants are included."""
+    """A queue with its allocation, request and fair share, including descendants (upstream's QueueAttributes)."""
 
     queue: Queue
     allocated: ResourceQuantities = ZERO
     allocated_non_preemptible: ResourceQuantities = ZERO
-    request: ResourceQuantities = ZERO  # allocated and pending together
+    request: ResourceQuantities = ZERO  # allocated plus pending
     usage: ResourceQuantities = ZERO  # historical use as a fraction of the cluster's capacity
     fair_share: ResourceQuantities = ZERO
 
     @property
     def parent(self) -> str:
-        """The queue's parent, "" at the top."""
+        """The name of the parent queue, or "" for a top-level queue."""
         return self.queue.parent
 
 
@@ -98,7 +96,7 @@ QueueShares = Mapping[str, QueueShare]  # by queue name
 
 
 class Preemptibility(StrEnum):
-    """`PodGroup.spec.preemptibility`; UNSET leaves it to the priority."""
+    """The value of `PodGroup.spec.preemptibility`. With UNSET, the priority determines preemptibility."""
 
     PREEMPTIBLE = "preemptible"
     NON_PREEMPTIBLE = "non-preemptible"
@@ -125,21 +123,21 @@ class Constraint(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class Subgroup:
-    """A part of a pod group. Pods belong to those that have no part below them."""
+    """A subgroup of a pod group. Pods belong only to leaf subgroups."""
 
     name: str
-    parent: str = ""  # "" is the group itself
-    min_member: int | None = None  # pods that it needs; None: as the scheduler takes it
-    min_subgroups: int | None = None  # parts that it needs; None: all
-    min_non_preemptible: int | None = None  # pods or parts that are not preemptible where the group is semi-preemptible
-    topology: str = ""  # its topology; "": the group's
-    topology_level: str = ""  # the level of it in which all of its pods need one domain: a node label, or its alias
-    preferred_level: str = ""  # the same, as far as there is room
+    parent: str = ""  # "" for a top-level subgroup
+    min_member: int | None = None  # the minimum number of pods; None uses the scheduler's default
+    min_subgroups: int | None = None  # the minimum number of child subgroups; None means all
+    min_non_preemptible: int | None = None  # the non-preemptible pods or subgroups of a semi-preemptible group
+    topology: str = ""  # the Topology name; "" inherits from the pod group
+    topology_level: str = ""  # the required level (node label or alias): all pods must share one domain
+    preferred_level: str = ""  # the preferred level, used if the pods fit
 
 
 @dataclass(frozen=True, slots=True)
 class Topology:
-    """Levels in which nodes are near each other, the widest first: a node label, and another name for it ("": none)."""
+    """A KAI Topology: its levels from widest to narrowest, each a node label and an alias ("" if none)."""
 
     name: str
     levels: tuple[tuple[str, str], ...] = ()
@@ -151,30 +149,29 @@ class PodGroup:
 
     namespace: str
     name: str
-    queue: str = ""  # "" where the object names none
+    queue: str = ""  # "" if not set
     priority_class: str = ""
     preemptibility: Preemptibility = Preemptibility.UNSET
-    min_member: int = 1  # 0: no gang
+    min_member: int = 1  # 0 disables gang scheduling
     created: int = 0  # seconds since the epoch
-    backed_off: str = ""  # the node pool where the scheduler tries it no more until its pods change
-    delayed_until: float = 0.0  # Unix time before which it takes nothing from other jobs
+    backed_off: str = ""  # the node pool in which scheduling is not retried until the pods change
+    delayed_until: float = 0.0  # the Unix time before which it may not evict other jobs
     started: float | None = None  # Unix time of its last start
     topology: str = ""
-    topology_level: str = ""  # as of a subgroup
+    topology_level: str = ""  # see `Subgroup`
     subgroups: tuple[Subgroup, ...] = ()
-    min_subgroups: int | None = None  # parts that it needs; None: all
-    min_non_preemptible: int | None = (
-        None  # pods or parts that are never taken of a semi-preemptible one; None: the minimum
-    )
-    stale_since: float | None = None  # Unix time since which fewer pods run than it needs
-    stale_seconds: float | None = None  # how long that may be so before it is evicted; negative: for ever
+    min_subgroups: int | None = None  # the minimum number of subgroups; None means all
+    # the non-preemptible pods or subgroups of a semi-preemptible group; None means the group's minimum
+    min_non_preemptible: int | None = None
+    stale_since: float | None = None  # the Unix time since which fewer than the minimum pods are running
+    stale_seconds: float | None = None  # the grace period before a stale group is evicted; negative means never
     labels: Mapping[str, str] = field(default_factory=dict)
-    preferred_level: str = ""  # as of a subgroup
+    preferred_level: str = ""  # see `Subgroup`
 
 
 @dataclass(frozen=True, slots=True)
 class PriorityClass:
-    """scheduling.k8s.io/v1 PriorityClass, as far as preemptibility needs it."""
+    """The fields of a scheduling.k8s.io/v1 PriorityClass that determine preemptibility."""
 
     name: str
     value: int
@@ -183,11 +180,11 @@ class PriorityClass:
 
 @dataclass(frozen=True, slots=True)
 class ClusterNode:
-    """A node as far as queues need it: what it has to divide, and the memory of each of its GPUs (None: unknown)."""
+    """The fields of a Node that queues use. `gpu_memory_mib` is the memory of each GPU, or None if unknown."""
 
     name: str
     allocatable: ResourceList = field(default_factory=dict)
     gpu_memory_mib: int | None = None
-    not_ready: str = ""  # why no pod is placed there, and queues do not divide it
+    not_ready: str = ""  # why the node is unschedulable and excluded from cluster capacity
     labels: Mapping[str, str] = field(default_factory=dict)
     taints: tuple[Taint, ...] = ()

@@ -1,7 +1,7 @@
-"""What the node has given away: the value that every decision reads and returns, and that the state file holds.
+"""The node's allocation state: the input and output of every decision, and the content of the state file.
 
-`Grants` is what the resource managers hold (CPUs as in the kubelet's `cpu_manager_state`, memory as in its
-`memory_manager_state`); `State` is all that a restart needs. `agent.formats` writes both.
+`Grants` has the resource managers' allocations, as in the kubelet's `cpu_manager_state` and `memory_manager_state`.
+`State` adds everything else that must survive a restart. `agent.formats` encodes both.
 """
 
 from __future__ import annotations
@@ -20,9 +20,9 @@ from agent.model.pod import Pod
 
 @dataclass(frozen=True, slots=True)
 class CPUState:
-    """What the CPU manager has given away, and what is left.
+    """The CPU manager's state: the shared pool and the exclusive allocations.
 
-    A container in a pod's shared pool has that pool in `entries`, as in the kubelet's file (KEP-5526).
+    For a container in a pod shared pool, `entries` has that pool, as in the kubelet's checkpoint (KEP-5526).
     """
 
     default: CPUSet = field(default_factory=CPUSet)  # the shared pool (`defaultCpuSet`)
@@ -31,18 +31,21 @@ class CPUState:
 
     @property
     def held(self) -> CPUSet:
-        """Every CPU that any pod holds, for a container or at pod level."""
+        """All CPUs that are allocated to any pod, at container or pod level."""
         granted = (cpus for entries in self.entries.values() for cpus in entries.values())
         return union((*granted, *self.pod_entries.values()))
 
     def held_by(self, uid: str) -> CPUSet:
-        """Every CPU that this pod holds, for its containers or at pod level."""
+        """Return all CPUs that are allocated to this pod, at container or pod level."""
         return union((*self.entries.get(uid, {}).values(), self.pod_entries.get(uid, CPUSet())))
 
 
 @dataclass(frozen=True, slots=True)
 class MemoryTable:
-    """One resource type of one NUMA node, bytes: total - system_reserved - hugepages = allocatable = reserved + free."""
+    """The accounting of one memory type on one NUMA node, in bytes.
+
+    total - system_reserved - hugepages = allocatable = reserved + free
+    """
 
     total: int
     system_reserved: int
@@ -55,14 +58,14 @@ class MemoryTable:
 class NUMANodeState:
     """One NUMA node of the memory manager's machine state."""
 
-    assignments: int  # blocks placed here, zero-sized ones included
-    cells: NodeMask  # the group this node belongs to, itself included; one bit where it stands alone
+    assignments: int  # the number of blocks on this node, including zero-sized ones
+    cells: NodeMask  # the NUMA group of this node, including itself; a single bit if it is ungrouped
     memory: Mapping[str, MemoryTable]  # resource type -> table
 
 
 @dataclass(frozen=True, slots=True)
 class MemoryBlock:
-    """A promise of memory to a container or pod: `size` bytes of resource `type` from the NUMA nodes of `nodes` together."""
+    """A memory allocation of a container or pod: `size` bytes of resource `type` across the NUMA nodes in `nodes`."""
 
     type: str
     size: int
@@ -73,13 +76,13 @@ Blocks = tuple[MemoryBlock, ...]
 
 
 def nodes_of(blocks: Blocks) -> NodeMask:
-    """The NUMA nodes of any of these blocks."""
+    """Return the mask of all NUMA nodes that these memory blocks use."""
     return union_of(block.nodes for block in blocks)
 
 
 @dataclass(frozen=True, slots=True)
 class MemoryState:
-    """What the memory manager has given away, and what is left."""
+    """The memory manager's state: the per-NUMA-node memory tables and the allocated blocks."""
 
     # NUMA id -> its tables (empty with memory policy None)
     machine: Mapping[int, NUMANodeState] = field(default_factory=dict)
@@ -89,53 +92,54 @@ class MemoryState:
 
 @dataclass(frozen=True, slots=True)
 class Grants:
-    """Everything the resource managers hold: the whole input and output of a decision."""
+    """The CPU and memory allocations of all pods: the input and output of an admission decision."""
 
     cpu: CPUState = field(default_factory=CPUState)
     memory: MemoryState = field(default_factory=MemoryState)
 
     @property
     def by_pod(self) -> tuple[Mapping[str, object], ...]:
-        """Every mapping from pod UID to something that the pod holds."""
+        """The four mappings from pod UID to an allocation: CPUs and memory, at container and pod level."""
         return self.cpu.entries, self.cpu.pod_entries, self.memory.entries, self.memory.pod_entries
 
     @property
     def holders(self) -> tuple[str, ...]:
-        """The UIDs of the pods that hold anything, each once."""
+        """The distinct UIDs of the pods that have an allocation."""
         return tuple(dict.fromkeys(chain(*self.by_pod)))
 
 
 class EpochError(BadInputError):
-    """A text that is not an epoch."""
+    """A string that is not a valid epoch."""
 
     hint = "an epoch is 12 hex digits, a dash and 16 hex digits, as the agent prints it"
 
 
-_LAST_EPOCH = (1 << 48) - 1  # what twelve hex digits hold
+_LAST_EPOCH = (1 << 48) - 1  # the largest value of 12 hex digits
 _EPOCH = re.compile(r"([0-9a-f]{12})-([0-9a-f]{16})", re.ASCII)
 
 
 @dataclass(frozen=True, slots=True, order=True)
 class Epoch:
-    """An unbroken line of generations. A new one begins whenever the line may be broken: first start, any fallback.
+    """The ID of an unbroken sequence of state generations. The first start and any fallback begin a new epoch.
 
-    Epochs are ordered, and so are their texts: a reader that keeps the greatest (epoch, generation) never runs backwards.
+    Epochs and their strings are ordered, so a client that tracks the greatest (epoch, generation) never goes backwards.
     """
 
-    number: int  # greater than that of every epoch before
-    nonce: str  # random, so that two beginnings from one old file differ
+    number: int  # greater than that of every earlier epoch
+    nonce: str  # random, so that two epochs started from the same old file differ
 
     @classmethod
     def after(cls, previous: Epoch | None, *, now_millis: int, nonce: str) -> Self:
-        """A new epoch. now_millis: Unix time in milliseconds, which orders it after one that cannot be read any more.
+        """Return a new epoch that sorts after `previous`.
 
+        now_millis: Unix time in milliseconds, which also orders it after an epoch that can no longer be read.
         nonce: 16 random hex digits.
         """
         return cls(min(max(now_millis, previous.number + 1 if previous else 0), _LAST_EPOCH), nonce)
 
     @classmethod
     def parse(cls, text: str) -> Self:
-        """Read what `str` writes. Raises EpochError for anything else."""
+        """Parse the string form of an epoch. Raises EpochError if it is invalid."""
         match = _EPOCH.fullmatch(text)
         if match is None:
             raise EpochError(f"invalid epoch {text!r}")
@@ -146,16 +150,16 @@ class Epoch:
 
 
 class PodPhase(StrEnum):
-    """Where a pod stands between admission and the release of its grant. A pod that is gone has no record."""
+    """A pod's lifecycle phase, from admission until its allocation is released. A deleted pod has no record."""
 
-    ADMITTED = "admitted"  # granted, no container seen yet
+    ADMITTED = "admitted"  # allocated, but no container has been seen yet
     RUNNING = "running"
-    TERMINATING = "terminating"  # asked to stop; keeps everything
-    TERMINAL = "terminal"  # every container has ended for good; still known to its source
+    TERMINATING = "terminating"  # being deleted; keeps its allocation
+    TERMINAL = "terminal"  # all containers have exited permanently, but the source still lists the pod
 
 
 class ResizeState(StrEnum):
-    """How far an in-place resize has come (KEP-1287). DEFERRED and INFEASIBLE are the reasons of PodResizePending."""
+    """The state of an in-place resize (KEP-1287). DEFERRED and INFEASIBLE are the reasons of PodResizePending."""
 
     NONE = "none"
     PENDING = "pending"
@@ -167,30 +171,31 @@ class ResizeState(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class Shortfall:
-    """What a resize lacks."""
+    """The amount of a resource that is missing for a resize."""
 
     resource: str
-    amount: int  # thousandths of a CPU for cpu, else bytes
-    nodes: NodeMask = 0  # the NUMA nodes where it would have to be free; 0 where any would do
+    amount: int  # millicores for cpu, otherwise bytes
+    nodes: NodeMask = 0  # the NUMA nodes on which it must be free; 0 means any
 
 
 @dataclass(frozen=True, slots=True)
 class Resize:
-    """The resize terms of a pod beside its allocated ones: desired and actual.
+    """A pod's resize state, with the desired and actual resources that differ from the allocated ones.
 
-    Up to two resizes are on their way: one that waits (state PENDING, DEFERRED or INFEASIBLE) and one that is allocated
-    and not in force yet.
+    Two resizes can be active at once: a pending one (PENDING, DEFERRED or INFEASIBLE), and one that is allocated but not
+    yet applied.
     """
 
-    state: ResizeState = ResizeState.NONE  # of the former where there is one, else of the latter
-    # reason, message, shortfall: why it waits; `reason` is a word for events and metrics (`OutOfcpu`)
+    state: ResizeState = ResizeState.NONE  # of the pending resize if there is one, otherwise of the allocated one
+    # reason, message, shortfall: why the resize is pending; `reason` is one word for Events and metrics (`OutOfcpu`)
     reason: str = ""
     message: str = ""
-    desired: Pod | None = None  # the pod as its source wants it, None where that is what is allocated
-    since_seconds: float = 0.0  # Unix time at which the wait began; retries go by it
-    actual: Pod | None = None  # the pod with the most that may be in force, None where that is what is allocated
-    error: str = ""  # why putting it in force does not succeed
-    generation: int = 1  # of the pod's spec, as an API server counts: 1 at admission, one more for every edit
+    desired: Pod | None = None  # the pod with its desired resources; None if they equal the allocated ones
+    since_seconds: float = 0.0  # the Unix time since which it is pending; determines the retry order
+    # the pod with the largest resources that may be applied; None if equal to the allocated ones
+    actual: Pod | None = None
+    error: str = ""  # why applying the resize fails
+    generation: int = 1  # the spec generation, counted like an API server: 1 at admission, incremented by each edit
     shortfall: tuple[Shortfall, ...] = ()
 
 
@@ -204,35 +209,35 @@ class Affinity:
 
 @dataclass(frozen=True, slots=True)
 class PodProblem:
-    """Something that is not as it should be, for people: `reason` in CamelCase, `message` a sentence."""
+    """A problem with a pod, as shown to users: a CamelCase `reason` and a one-sentence `message`."""
 
     reason: str
     message: str
 
 
-def _smaller(first: CPUSet, now: CPUSet) -> CPUSet:
+def _retained_cpus(first: CPUSet, now: CPUSet) -> CPUSet:
     return first if first <= now else now
 
 
-def _fewer_bytes(first: Blocks, now: Blocks) -> Blocks:
+def _retained_blocks(first: Blocks, now: Blocks) -> Blocks:
     sizes = {block.type: block.size for block in now}
     return first if all(sizes.get(block.type, 0) >= block.size for block in first) else now
 
 
 @dataclass(frozen=True, slots=True)
 class FirstGrant:
-    """What a pod got at its first admission (the "original" sets of KEP-5554): a resize never takes these away."""
+    """A pod's allocation at its first admission (the "original" sets of KEP-5554). A resize never releases it."""
 
     # cpus, memory: by container
     cpus: Mapping[str, CPUSet] = field(default_factory=dict)
     memory: Mapping[str, Blocks] = field(default_factory=dict)
-    # pod_cpus, pod_memory: at pod level, None where it has nothing there
+    # pod_cpus, pod_memory: the pod-level allocation, or None if there is none
     pod_cpus: CPUSet | None = None
     pod_memory: Blocks | None = None
 
     @classmethod
     def of(cls, grants: Grants, uid: str) -> Self:
-        """What this pod holds now, as its first-admission set."""
+        """Return the pod's current allocation as its original allocation."""
         return cls(
             grants.cpu.entries.get(uid, {}),
             grants.memory.entries.get(uid, {}),
@@ -241,40 +246,40 @@ class FirstGrant:
         )
 
     def within(self, grants: Grants, uid: str) -> FirstGrant:
-        """This set where the pod still holds all of it; what the pod holds in place of sets that have become smaller."""
+        """Return this original allocation, with each set that the pod no longer fully has replaced by its current one."""
         now = FirstGrant.of(grants, uid)
         return FirstGrant(
-            {name: _smaller(cpus, now.cpus.get(name, CPUSet())) for name, cpus in self.cpus.items()},
-            {name: _fewer_bytes(blocks, now.memory.get(name, ())) for name, blocks in self.memory.items()},
-            None if self.pod_cpus is None else _smaller(self.pod_cpus, now.pod_cpus or CPUSet()),
-            None if self.pod_memory is None else _fewer_bytes(self.pod_memory, now.pod_memory or ()),
+            {name: _retained_cpus(cpus, now.cpus.get(name, CPUSet())) for name, cpus in self.cpus.items()},
+            {name: _retained_blocks(blocks, now.memory.get(name, ())) for name, blocks in self.memory.items()},
+            None if self.pod_cpus is None else _retained_cpus(self.pod_cpus, now.pod_cpus or CPUSet()),
+            None if self.pod_memory is None else _retained_blocks(self.pod_memory, now.pod_memory or ()),
         )
 
 
 @dataclass(frozen=True, slots=True)
 class PodRecord:
-    """One pod that holds a place on this node."""
+    """The state that the agent persists for one admitted pod."""
 
-    pod: Pod  # as admitted, that is with its allocated resources
+    pod: Pod  # with its allocated resources
     phase: PodPhase = PodPhase.ADMITTED
     admitted_seconds: float = 0.0  # Unix time of the first admission
-    source: str = ""  # the name of the source that must say when the pod is gone
-    fingerprint: str = ""  # of its manifest apart from cpu and memory, "" for other sources
+    source: str = ""  # the name of the pod source that reports when the pod is deleted
+    fingerprint: str = ""  # the manifest's hash, excluding cpu and memory; "" for other sources
     first: FirstGrant = field(default_factory=FirstGrant)
     resize: Resize = field(default_factory=Resize)
-    # container name -> stored hint; the empty name is the pod's own (scope pod)
+    # container name -> stored topology hint; the key "" has the pod's hint in pod scope
     affinities: Mapping[str, Affinity] = field(default_factory=dict)
-    unplaced: PodProblem | None = None  # it runs in the shared pool although it asked for more
-    degraded: PodProblem | None = None  # it holds less than it was granted
+    unplaced: PodProblem | None = None  # set if it requested an exclusive allocation but runs in the shared pool
+    degraded: PodProblem | None = None  # set if it has less than it was allocated
 
 
 @dataclass(frozen=True, slots=True)
 class PolicyInForce:
-    """The configuration under which the grants were made; a change of it is a change of the state's meaning."""
+    """The configuration under which the allocations were made. The state is valid only for this configuration."""
 
     cpu_policy: str = "none"
     cpu_options: Mapping[str, str] = field(default_factory=dict)
-    # the CPUs that existed then, which tells an added CPU from a lost one
+    # the CPUs that were online at the time, used to detect added and removed CPUs
     online: CPUSet = field(default_factory=CPUSet)
     reserved_cpus: CPUSet = field(default_factory=CPUSet)
     memory_policy: str = "None"
@@ -286,19 +291,19 @@ class PolicyInForce:
 
 @dataclass(frozen=True, slots=True)
 class State:
-    """Everything that a restart needs: the content of `pinfold_state`."""
+    """The state that survives a restart: the content of `pinfold_state`."""
 
     epoch: Epoch
-    generation: int = 0  # one more for every saved decision; (epoch, generation) orders all states of a node
-    boot_id: str = ""  # the kernel's random id of the boot under which it was written
+    generation: int = 0  # incremented for each saved decision; (epoch, generation) orders all states of a node
+    boot_id: str = ""  # the kernel's boot ID when the state was written
     policy: PolicyInForce = field(default_factory=PolicyInForce)
     grants: Grants = field(default_factory=Grants)
-    # by UID, in the order of their admission, which is the order of re-admission
+    # by UID, in admission order, which is also the order of re-admission
     pods: Mapping[str, PodRecord] = field(default_factory=dict)
-    # "namespace/name" -> the UID made up for that manifest
+    # "namespace/name" -> the UID generated for that manifest
     manifest_uids: Mapping[str, str] = field(default_factory=dict)
 
     @property
     def stamp(self) -> tuple[Epoch, int]:
-        """What orders states: a reader never goes back to a smaller one."""
+        """The (epoch, generation) pair that orders states. It never decreases."""
         return self.epoch, self.generation

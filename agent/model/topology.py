@@ -1,10 +1,10 @@
-"""A machine as the kernel describes it: the plain facts of sysfs as one immutable value.
+"""The hardware topology as the kernel reports it in sysfs, as one immutable value.
 
-How the facts are read is `agent.node`; what the policies make of them is `agent.policy.discovery`. Words are the
-kernel's (Documentation/admin-guide/cputopology.rst, ABI/testing/sysfs-devices-system-cpu, ABI/stable/sysfs-devices-node):
-a package is what the policies call a socket.
+`agent.node` reads it, and `agent.policy.discovery` converts it for the policies. Terms are the kernel's, so a socket
+is called a package (Documentation/admin-guide/cputopology.rst, ABI/testing/sysfs-devices-system-cpu,
+ABI/stable/sysfs-devices-node).
 
-The three partitions package, NUMA node and last-level cache do not nest in each other; only cores nest in all of them.
+Packages, NUMA nodes and last-level caches do not necessarily nest in each other. Only cores nest in all of them.
 """
 
 from __future__ import annotations
@@ -17,18 +17,18 @@ from agent.model.cpuset import CPUSet, NodeMask
 
 @dataclass(frozen=True, slots=True)
 class CPULists:
-    """Which logical CPUs exist in which sense. None: the tree has no such file."""
+    """The kernel's lists of online, possible, present and isolated CPUs. None means that sysfs has no such file."""
 
     online: CPUSet
-    directories: CPUSet  # the `cpuN` that exist; an offline CPU may have one, and a possible CPU need not
+    directories: CPUSet  # CPUs with a `cpuN` directory; an offline CPU may have one, and a possible CPU may not
     possible: CPUSet | None = None
     present: CPUSet | None = None
-    offline_file: CPUSet | None = None  # what `cpu/offline` says, which may run far beyond `possible` (8-1023)
+    offline_file: CPUSet | None = None  # the content of `cpu/offline`, which may extend far beyond `possible` (8-1023)
     isolated: CPUSet | None = None  # removed from load balancing by `isolcpus=`; may include offline CPUs
 
     @property
     def offline(self) -> CPUSet:
-        """CPUs that have a directory and do not run."""
+        """The CPUs that have a sysfs directory but are not online."""
         return self.directories - self.online
 
 
@@ -36,16 +36,16 @@ class CPULists:
 class CPU:
     """One online logical CPU.
 
-    `*_id` are the numbers that the kernel states: they repeat between packages, and -1 or 65535 mean none; None means
-    the kernel states nothing. `package`, `core`, `die`, `cluster` and `llc` are the resolved groups: the lowest online
-    CPU of the group, so unique over the machine (None: the machine has no such level).
+    The `*_id` fields are the kernel's IDs. They repeat across packages, -1 and 65535 mean none, and None means not
+    reported. `package`, `core`, `die`, `cluster` and `llc` identify each group by its lowest online CPU, so they are
+    unique on the machine. They are None if the machine has no such level.
     """
 
     id: int
     package: int
     core: int
     llc: int
-    node: int | None  # the NUMA node, the lowest one where several list the CPU, None where none does
+    node: int | None  # its NUMA node; the lowest if several list the CPU, None if none does
     die: int | None = None
     cluster: int | None = None
     package_id: int | None = None
@@ -59,18 +59,18 @@ class CPU:
 
 @dataclass(frozen=True, slots=True)
 class Package:
-    """A physical package."""
+    """A physical CPU package (socket)."""
 
     key: int  # its lowest online CPU
-    id: int | None  # the stated `physical_package_id`, -1 and None included
+    id: int | None  # the kernel's `physical_package_id`, which may be -1 or None
     cpus: CPUSet
 
 
 @dataclass(frozen=True, slots=True)
 class Cache:
-    """The last-level cache of the CPUs in `cpus`: the highest-level Data or Unified cache that sysfs shows for them.
+    """The last-level cache of `cpus`: the highest-level Data or Unified cache that sysfs reports for them.
 
-    level None: sysfs shows no usable cache and the group is simply what these CPUs' package leaves over.
+    If `level` is None, sysfs reports no usable cache, and `cpus` has the remaining CPUs of the package.
     """
 
     key: int
@@ -83,7 +83,7 @@ class Cache:
 
 @dataclass(frozen=True, slots=True)
 class HugePages:
-    """The pre-allocated huge pages of one size on one NUMA node, counted in pages. None: no such file."""
+    """The pre-allocated huge pages of one size on one NUMA node, in pages. None means that sysfs has no such file."""
 
     size_kib: int
     nr: int | None
@@ -92,7 +92,7 @@ class HugePages:
 
 
 class NodeKind(StrEnum):
-    """What a NUMA node consists of. FALLBACK: the machine has no node directories and this node stands for all of it."""
+    """The resources that a NUMA node has. FALLBACK represents the whole machine if sysfs has no node directories."""
 
     CPU_AND_MEMORY = "cpu+memory"
     CPU_ONLY = "cpu-only"
@@ -104,30 +104,30 @@ class NodeKind(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class NUMANode:
-    """One NUMA node. None: the tree does not say."""
+    """One NUMA node. None means that sysfs does not report the value."""
 
     id: int
     kind: NodeKind
     cpus: CPUSet  # online CPUs that the node lists; broken firmware lets several nodes list one CPU
     memory_bytes: int | None  # MemTotal
-    # the row of the `distance` file, one column per node of the machine in id order; only to be compared
+    # the row of the `distance` file, with one column per NUMA node in ID order; the values are only relative
     distances: tuple[int, ...] | None
     hugepages: tuple[HugePages, ...]
-    # the CPUs nearest to a node without CPUs (`access0/initiators`, else least distance); else `cpus`
+    # the same as `cpus`; for a node without CPUs, the nearest ones (by `access0/initiators`, or else by distance)
     local_cpus: CPUSet
 
 
 @dataclass(frozen=True, slots=True)
 class Hybrid:
-    """Kinds of cores."""
+    """The core types of a hybrid CPU, such as performance and efficiency cores."""
 
-    capacities: tuple[int, ...] = ()  # distinct `cpu_capacity` values where they differ
+    capacities: tuple[int, ...] = ()  # the distinct `cpu_capacity` values, if there are several
     pmu_groups: tuple[tuple[str, CPUSet], ...] = ()  # cpu_core, cpu_atom
 
 
 @dataclass(frozen=True, slots=True)
 class Topology:
-    """A machine. Groups hold online CPUs only and are ordered by lowest CPU, NUMA nodes by id."""
+    """A machine's hardware topology. Groups have only online CPUs and are sorted by lowest CPU, NUMA nodes by ID."""
 
     lists: CPULists
     cpus: tuple[CPU, ...]
@@ -135,27 +135,30 @@ class Topology:
     cores: tuple[CPUSet, ...]
     llc: tuple[Cache, ...]
     numa: tuple[NUMANode, ...]
-    # dies, clusters: None where the kernel does not describe such a level, or where it repeats the cores
+    # dies, clusters: None if the kernel does not report that level, or if it is identical to the cores
     dies: tuple[CPUSet, ...] | None = None
     clusters: tuple[CPUSet, ...] | None = None
-    # name of the file in the node directory -> nodes; None without a node directory
+    # file name in the sysfs node directory -> NUMA nodes; None if that directory is missing
     node_states: tuple[tuple[str, NodeMask], ...] | None = None
     hybrid: Hybrid | None = None
-    notes: tuple[str, ...] = ()  # peculiarities of the machine and how they are read, for people
-    # MemTotal of /proc/meminfo: what processes here may use, less than the NUMA nodes have in a system container
+    notes: tuple[str, ...] = ()  # notes for the user on unusual hardware and how it was interpreted
+    # MemTotal of /proc/meminfo; in a system container this is less than the NUMA nodes' total
     memory_bytes: int | None = None
 
     @property
     def llc_is_package(self) -> bool:
-        """True where sysfs shows no usable cache at all, so that `llc` only repeats the packages."""
+        """Whether sysfs reports no usable cache, so that `llc` only repeats the packages."""
         return all(cache.level is None for cache in self.llc)
 
     @property
     def threads_per_core(self) -> tuple[int, ...]:
-        """The distinct numbers of online CPUs per core, ascending: more than one on hybrid or half-offline machines."""
+        """The distinct counts of online CPUs per core, ascending. Hybrid and partly offline machines have several."""
         return tuple(sorted({len(core) for core in self.cores}))
 
 
 def is_container_share(total_bytes: int, on_nodes: int) -> bool:
-    """Whether MemTotal is a container's. Up to a tenth less than on the NUMA nodes is what old kernels keep for themselves."""
+    """Return whether MemTotal is a system container's limit rather than the machine's memory.
+
+    Old kernels report up to 10% less than the NUMA nodes' total, so only a larger difference counts.
+    """
     return 10 * total_bytes < 9 * on_nodes

@@ -5,8 +5,8 @@ from __future__ import annotations
 import re
 from collections.abc import Mapping
 
-OLDEST_MINOR = 36  # of `kubeletVersion`: decisions are those of 1.36 unless a later version changes them
-NEWEST_MINOR = 37  # the last release whose changes were gone through
+OLDEST_MINOR = 36  # the oldest `kubeletVersion`; behaviour matches 1.36 unless a later version changes it
+NEWEST_MINOR = 37  # the latest release whose changes have been reviewed
 _VERSION = re.compile(r"v?1\.(\d{1,3})(?:\.\d+)?(?:[-+].*)?", re.ASCII)
 
 # policy option -> the minor version that introduced it, and the first one in which it needs no alpha gate
@@ -24,7 +24,7 @@ _NEWER_OPTIONS = ("numa-allocation-strategy",)  # KEP-6007
 
 
 def minor_of(version: str) -> int | None:
-    """Return 36 for "1.36" or "v1.36.2"; None for a text that is no Kubernetes version."""
+    """Return the minor version, such as 36 for "1.36" or "v1.36.2", or None if the version is invalid."""
     match = _VERSION.fullmatch(version.strip())
     return int(match[1]) if match else None
 
@@ -35,6 +35,6 @@ def is_at_least(version: str, minor: int) -> bool:
 
 
 def newer_options(options: Mapping[str, str], version: str) -> list[str]:
-    """Return the policy options that pinfold ignores, because they may belong to a Kubernetes that it does not know."""
+    """Return the unknown policy options that pinfold ignores, because they may belong to a newer Kubernetes version."""
     is_newer = is_at_least(version, NEWEST_MINOR + 1)
     return [name for name in options if name not in OPTION_VERSIONS and (is_newer or name in _NEWER_OPTIONS)]

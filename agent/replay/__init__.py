@@ -1,4 +1,4 @@
-"""Recorded decisions run again (`pinfold replay`): for each kind of record a pure function from `input` to `output`.
+"""Replays recorded decisions for `pinfold replay`. Each record kind has a pure function from `input` to `output`.
 
-`runner` names the function of each kind, `check` compares its answer with the recorded one.
+`runner` dispatches records by kind, and `check` compares each result with the recorded one.
 """

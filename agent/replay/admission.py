@@ -1,4 +1,4 @@
-"""Kind `admission`: pods come and go on one node, and the daemon restarts in between."""
+"""Replays `admission` records: sequences of pod admissions, pod removals and agent restarts on one node."""
 
 from __future__ import annotations
 
@@ -28,32 +28,36 @@ from agent.policy.topologymanager.devices import device_hints
 from agent.replay.node import cpu_facts, decode_config, encode_grants, start_or_error
 from agent.replay.runner import Context, JSONObject
 
-_DOWN = {"admitted": False, "reason": "NotStarted", "message": "the agent did not start with this configuration"}
+_NOT_STARTED_OUTCOME = {
+    "admitted": False,
+    "reason": "NotStarted",
+    "message": "the agent did not start with this configuration",
+}
 
 
 @dataclass(slots=True)
 class _Node:
-    """One scenario in progress."""
+    """The state of the simulated node during a replay."""
 
     machine: Machine
     config: dict[str, Any]
     managers: Managers
     grants: Grants
-    down: bool = False  # the last start was refused
-    pods: dict[str, Pod] = field(default_factory=dict)  # running, in the order of their admission
-    fit: NodeCapacity | None = None  # what the node has; None: whether pods fit is not judged
-    records: dict[str, PodRecord] = field(default_factory=dict)  # of `pods`, made once for each
+    down: bool = False  # the last start failed
+    pods: dict[str, Pod] = field(default_factory=dict)  # running pods, in admission order
+    fit: NodeCapacity | None = None  # the node's capacity; None skips the node fit check
+    records: dict[str, PodRecord] = field(default_factory=dict)  # cached records of `pods`
     amounts: PodAmounts = field(default_factory=PodAmounts)
 
 
 def replay(record_input: JSONObject, context: Context) -> Mapping[str, Any]:
-    """`init` and one outcome per op. A configuration that does not start at all gives `error` and no outcomes.
+    """Replay an `admission` record, and return `init` and one outcome per op.
 
-    Records of the daemon (`agent.formats.decision_record`) begin with `before`, the state of a node in use, or where the record
-    named by `follows` ended.
+    If the configuration is invalid, the result has `error` and empty outcomes. The daemon's records
+    (`agent.formats.decision_record`) start from the state in `before`, or from the end of the record named in `follows`.
     """
     if "follows" in record_input:
-        return _follow(record_input, context)
+        return _continue_previous_record(record_input, context)
     machine = context.machine(record_input["topology"])
     config = dict(record_input["config"])
     managers, error = start_or_error(machine, decode_config(config))
@@ -61,13 +65,13 @@ def replay(record_input: JSONObject, context: Context) -> Mapping[str, Any]:
         return {"init": error, "ops": [{} for _ in record_input["ops"]], **error}
     node = _Node(machine, config, managers, fresh(managers))
     if "before" in record_input:
-        _begin(node, record_input)
+        _load_initial_state(node, record_input)
         context.last = (context.current, node)
     init = {**cpu_facts(managers), "state": encode_grants(node.grants)}
-    return {"init": init, "ops": [_op(node, op) for op in record_input["ops"]]}
+    return {"init": init, "ops": [_replay_op(node, op) for op in record_input["ops"]]}
 
 
-def _begin(node: _Node, record_input: JSONObject) -> None:
+def _load_initial_state(node: _Node, record_input: JSONObject) -> None:
     before, amounts = record_input["before"], record_input["node"]
     grants = decode_grants(before["grants"]["cpu"], before["grants"]["memory"])
     if grants != Grants():  # a node's first state is recorded before its pools are set up
@@ -78,39 +82,39 @@ def _begin(node: _Node, record_input: JSONObject) -> None:
     )
 
 
-def _follow(record_input: JSONObject, context: Context) -> Mapping[str, Any]:
+def _continue_previous_record(record_input: JSONObject, context: Context) -> Mapping[str, Any]:
     if context.last is None or context.last[0] != record_input["follows"]:
-        raise BadInputError(f"the record before this one is not {record_input['follows']!r}, which it follows")
+        raise BadInputError(f"this record must directly follow record {record_input['follows']!r}")
     node: _Node = context.last[1]
     context.last = (context.current, node)
-    return {"init": {}, "ops": [_op(node, op) for op in record_input["ops"]]}
+    return {"init": {}, "ops": [_replay_op(node, op) for op in record_input["ops"]]}
 
 
-def _op(node: _Node, op: JSONObject) -> dict[str, Any]:
+def _replay_op(node: _Node, op: JSONObject) -> dict[str, Any]:
     if op["op"] == "restart":
         return _restart(node, op)
     if node.down and op["op"] == "admit":
-        return dict(_DOWN)
+        return dict(_NOT_STARTED_OUTCOME)
     match op["op"]:
         case "admit":
-            # as recorded: the kubelet sees pods that an API server has given their defaults, or none
-            return {**_decided(node, op), "state": encode_grants(node.grants)}
+            # no defaults are applied: the kubelet also uses pods as it receives them
+            return {**_replay_admit(node, op), "state": encode_grants(node.grants)}
         case "remove":
-            _drop(node, [op["uid"]])
+            _remove_pods(node, [op["uid"]])
         case "start":
             if op["uid"] in node.pods:
                 node.grants = container_started(node.grants, node.pods[op["uid"]], op["container"])
         case "reconcile":
-            pass  # nothing is left behind that a sweep would have to find
+            pass  # a replay leaves no stale state to clean up
         case other:
             raise ValueError(f"unknown op {other!r}")
-    if node.down:  # what the sources and the runtime say once it is up again
+    if node.down:  # the state is reported after the next successful start
         return {}
     return {"state": encode_grants(node.grants)}
 
 
-def _decided(node: _Node, op: JSONObject) -> dict[str, Any]:
-    """An admission as recorded. placed: the pod has been here already, without anything of its own."""
+def _replay_admit(node: _Node, op: JSONObject) -> dict[str, Any]:
+    """Replay an `admit` op. If `placed` is set, the pod was already running unplaced."""
     pod = decode_pod(op["pod"])
     devices = decode_devices(op["devices"], "devices") if "devices" in op else None
     if op.get("placed"):
@@ -119,23 +123,25 @@ def _decided(node: _Node, op: JSONObject) -> dict[str, Any]:
 
 
 def _admit(node: _Node, pod: Pod, devices: PodDevices | None = None, *, second: bool = False) -> dict[str, Any]:
-    if pod.uid in node.pods:  # a running pod keeps exactly what it has
-        return {"admitted": True, "pod": _pod(node, node.pods[pod.uid])}
+    if pod.uid in node.pods:  # a running pod's allocation is unchanged
+        return {"admitted": True, "pod": _encode_pod_outcome(node, node.pods[pod.uid])}
     if node.fit is not None:
-        verdict = _judge(node, node.fit, pod, devices, second=second)
+        verdict = _admit_with_node_fit(node, node.fit, pod, devices, second=second)
     else:
         verdict = admit(node.managers, node.grants, pod, device_hints(node.machine.numa_mask, devices))
     if not verdict.admitted:
         if second:
-            node.pods[pod.uid] = pod  # its kubelet runs it, without anything of its own
+            node.pods[pod.uid] = pod  # the kubelet still runs it, without an exclusive allocation
         return {"admitted": False, "reason": verdict.reason, "message": verdict.message}
     node.grants = verdict.grants
     node.pods[pod.uid] = pod
-    return {"admitted": True, "pod": _pod(node, pod)}
+    return {"admitted": True, "pod": _encode_pod_outcome(node, pod)}
 
 
-def _judge(node: _Node, fit: NodeCapacity, pod: Pod, devices: PodDevices | None, *, second: bool) -> AdmissionResult:
-    """The daemon's whole judgement; of a pod that a kubelet has admitted the fit is the kubelet's."""
+def _admit_with_node_fit(
+    node: _Node, fit: NodeCapacity, pod: Pod, devices: PodDevices | None, *, second: bool
+) -> AdmissionResult:
+    """Run the daemon's full admission. Node fit is skipped for a pod that a kubelet has already admitted."""
     known = node.records
     node.records = {
         uid: known[uid] if uid in known and known[uid].pod is each else PodRecord(each)
@@ -150,24 +156,24 @@ def _restart(node: _Node, op: JSONObject) -> dict[str, Any]:
     managers, error = start_or_error(node.machine, decode_config(node.config))
     node.down = managers is None
     if managers is None:
-        _drop(node, op.get("drop") or [])
+        _remove_pods(node, op.get("drop") or [])
         return {"boot": error, "readmitted": []}
     node.managers = managers
     node.grants = refit(managers, node.grants)
     gone = op.get("drop") or []
     running = [pod for uid, pod in node.pods.items() if uid not in gone]
     readmitted = [_admit(node, pod) for pod in running] if op.get("readmit") else []
-    _drop(node, gone)  # only now: what ended meanwhile is known once the sources answer
+    _remove_pods(node, gone)  # last, because the agent learns of terminated pods only when its sources respond
     return {"boot": {}, "readmitted": readmitted, "state": encode_grants(node.grants)}
 
 
-def _drop(node: _Node, uids: Sequence[str]) -> None:
+def _remove_pods(node: _Node, uids: Sequence[str]) -> None:
     for uid in uids:
         node.grants = remove(node.managers, node.grants, uid)
         node.pods.pop(uid, None)
 
 
-def _pod(node: _Node, pod: Pod) -> dict[str, Any]:
+def _encode_pod_outcome(node: _Node, pod: Pod) -> dict[str, Any]:
     grants, gates = node.grants, node.managers.gates
     kinds = {container.name: str(container.kind) for container in pod.containers}
     containers = [

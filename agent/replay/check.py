@@ -1,10 +1,11 @@
-"""Compares the answer to a recorded decision with what the record wants, and finds answers that are unsafe.
+"""Compares the result of a replayed decision with the record's `want`, and detects unsafe results.
 
-Only keys of `want` count, except in maps whose keys are data. Messages and errors count by their beginning. Hints and memory
-blocks are sets. For what grants hold, null, absent and empty are the same. Floats count to 1e-9, integers exactly.
+Only the keys in `want` are compared, except in maps whose keys are data. Messages and errors match by prefix. Hints
+and memory blocks are compared as sets. For allocations, null, absent and empty are equal. Floats have a tolerance of
+1e-9, and integers must be equal.
 
-An answer is unsafe where two pods hold one CPU, or a pod that has ended holds something. `KNOWN` lists the deliberate
-differences from the recorded decisions; each has its reason, and its text in docs/reference/differences.md under the same name.
+A result is unsafe if a CPU is allocated to two pods, or a terminated pod still has an allocation. `KNOWN` lists the
+deliberate differences from recorded decisions. docs/reference/differences.md describes each under the same name.
 """
 
 from __future__ import annotations
@@ -24,9 +25,9 @@ _TOO_MANY_NODES = re.compile(r"unsupported on machines with more than \d+ NUMA N
 _FLOAT_TOLERANCE = 1e-9
 _BY_PREFIX = frozenset({"message", "error", "new_error"})
 _AS_SET = frozenset({"hints", "memory", "pod_memory"})
-_INFORMATION = frozenset({"stage"})
-# maps whose keys are data: an extra key there is a wrong answer
-_CLOSED = frozenset(
+_IGNORED_KEYS = frozenset({"stage"})
+# maps whose keys are data, so an extra key is a mismatch
+_EXACT_KEY_MAPS = frozenset(
     {
         "aggregate_container_requests",
         "aggregate_container_limits",
@@ -53,21 +54,24 @@ _CLOSED = frozenset(
     }
 )
 # maps of maps whose inner keys are data too: containers of a pod, resources of a queue
-_CLOSED_INSIDE = frozenset({"cpu_entries", "memory_entries", "entries", "fairShare"})
+_NESTED_EXACT_KEY_MAPS = frozenset({"cpu_entries", "memory_entries", "entries", "fairShare"})
 
 
 def _unsafe_pick(record_input: JSONObject, output: JSONObject) -> str | None:
-    """A pick of CPUs: the right size, and only CPUs that were available. An error is safe."""
+    """Return a message if a CPU selection has the wrong size or uses unavailable CPUs. An error result is safe."""
     if output.get("error") is not None:
         return None
     cpus = CPUSet.parse(output["cpus"])
     if len(cpus) != record_input["n"] or not cpus <= CPUSet.parse(record_input["available"]):
-        return f"unsafe: {cpus} is not {record_input['n']} of {record_input['available']}"
+        return f"unsafe: CPUs {cpus} are not {record_input['n']} of the available CPUs {record_input['available']}"
     return None
 
 
 def _unsafe_ops(record_input: JSONObject, outcomes: Sequence[JSONObject]) -> str | None:
-    """A scenario: after every op no CPU has two owners, ended pods hold nothing, and running pods keep what they have."""
+    """Return the first safety violation in an admission scenario, or None.
+
+    After each op, no CPU may have two owners, terminated pods must have no allocation, and running pods must keep theirs.
+    """
     running: set[str] = set()
     held: dict[str, CPUSet] = {}
     down = False
@@ -86,23 +90,23 @@ def _unsafe_ops(record_input: JSONObject, outcomes: Sequence[JSONObject]) -> str
                 down = bool((outcome.get("boot") or {}).get("error"))
                 policy = record_input["config"]["cpu_policy"]
                 if (op.get("config") or {}).get("cpu_policy", policy) != policy:
-                    held = {}  # another policy: what becomes of the grants is the plan's business
+                    held = {}  # a policy change may legitimately change allocations
         state = outcome.get("state")
         if not state:
             if down:
                 continue
             return f"ops[{index}]: unsafe: no state"
-        owned = _owned(state)
-        if found := _violation(state, owned, running):
+        owned = _cpus_by_pod(state)
+        if found := _safety_violation(state, owned, running):
             return f"ops[{index}]: unsafe: {found}"
         for uid in (running & set(held)) - {fresh}:
             if owned.get(uid, CPUSet()) != held[uid]:
-                return f"ops[{index}]: unsafe: {uid} held {held[uid]}, now {owned.get(uid, CPUSet())}"
+                return f"ops[{index}]: unsafe: the CPUs of {uid} changed from {held[uid]} to {owned.get(uid, CPUSet())}"
         held = {uid: owned.get(uid, CPUSet()) for uid in running}
     return None
 
 
-def _owned(state: Mapping[str, Any]) -> dict[str, CPUSet]:
+def _cpus_by_pod(state: Mapping[str, Any]) -> dict[str, CPUSet]:
     entries, pod_entries = state.get("cpu_entries") or {}, state.get("cpu_pod_entries") or {}
     return {
         uid: union(map(CPUSet.parse, [*(entries.get(uid) or {}).values(), pod_entries.get(uid) or ""]))
@@ -110,10 +114,10 @@ def _owned(state: Mapping[str, Any]) -> dict[str, CPUSet]:
     }
 
 
-def _violation(state: Mapping[str, Any], owned: Mapping[str, CPUSet], running: set[str]) -> str | None:
+def _safety_violation(state: Mapping[str, Any], owned: Mapping[str, CPUSet], running: set[str]) -> str | None:
     holders = {*owned, *(state.get("memory_entries") or {}), *(state.get("memory_pod_entries") or {})}
     if gone := sorted(holders - running):
-        return f"held by pods that are gone: {gone}"
+        return f"removed pods still have allocations: {gone}"
     seen = CPUSet.parse(state.get("shared_cpus") or "")
     for uid, cpus in sorted(owned.items()):
         if cpus & seen:
@@ -128,14 +132,14 @@ class KnownDifference:
 
     name: str  # as in docs/reference/differences.md
     reason: str
-    kinds: frozenset[str]  # of records
-    applies: Callable[[JSONObject, JSONObject], bool]  # (record, our output): whether it explains the mismatch
+    kinds: frozenset[str]  # the record kinds that it applies to
+    applies: Callable[[JSONObject, JSONObject], bool]  # (record, output) -> whether it explains the mismatch
 
 
 def _more_numa_nodes(record: JSONObject, output: JSONObject) -> bool:
     want: Any = record.get("want") or {}
     text = want.get("error") or want.get("new_error") or ""
-    # a start may still be refused for what comes after the topology manager
+    # startup may still fail in a check after the topology manager
     served = (
         "best" in output or "allocatable_cpus" in output or (record.get("kind") == "startup" and output.get("error"))
     )
@@ -145,7 +149,7 @@ def _more_numa_nodes(record: JSONObject, output: JSONObject) -> bool:
 KNOWN: tuple[KnownDifference, ...] = (
     KnownDifference(
         "more-numa-nodes",
-        "hints and merge are bounded here, so machines with more NUMA nodes than upstream allows are served",
+        "pinfold bounds the cost of generating and merging hints, so it supports more NUMA nodes than upstream",
         frozenset({"startup", "topology_hints"}),
         _more_numa_nodes,
     ),
@@ -153,13 +157,13 @@ KNOWN: tuple[KnownDifference, ...] = (
 
 
 def _known_difference(record: JSONObject, output: JSONObject) -> KnownDifference | None:
-    """The entry that explains why `output` is not `want`, if any."""
+    """Return the known difference that explains why `output` differs from `want`, or None."""
     return next((d for d in KNOWN if record.get("kind") in d.kinds and d.applies(record, output)), None)
 
 
 @dataclass(slots=True)
 class Tally:
-    """How many records agreed, differed, and differed for a known reason."""
+    """The counts of records that matched, differed, and differed for a known reason."""
 
     ok: int = 0
     differ: int = 0
@@ -167,12 +171,12 @@ class Tally:
 
 
 def check(record: object, line: JSONObject, tally: Tally, profile: str = "0.18") -> str | None:
-    """Compare one answer with its record and count it. The readable difference, or None where there is none."""
+    """Compare one result with its record and update the tally. Return a description of an unexpected difference, or None."""
     try:
         difference = _difference(record, line, profile)
         known = difference is not None and _is_known(record, line)
-    except (AgentError, *BAD_RECORD) as error:  # a `want` that no answer could be
-        difference, known = f"the record's want cannot be compared: {type(error).__name__}: {error}", False
+    except (AgentError, *BAD_RECORD) as error:  # a malformed `want`
+        difference, known = f"invalid `want` in the record: {type(error).__name__}: {error}", False
     if difference is None:
         tally.ok += 1
     elif known:
@@ -192,37 +196,41 @@ def _difference(record: object, line: JSONObject, profile: str) -> str | None:
     if not isinstance(record, Mapping) or "output" not in line:
         return str(line.get("error"))
     if "want" not in record:
-        return "the record has no want to compare with"
+        return "the record has no `want` to compare with"
     want, output, kind = record["want"], line["output"], record.get("kind")
     if profile == "main" and isinstance(want, Mapping):
         want = {**want, **(record.get("want_later") or {})}
     if want is None:
-        return _safety(record, output)
+        return _check_safety(record, output)
     errors = record.get("alternative_errors")
     if errors:
-        said = output.get("error") or output.get("new_error") or ""
-        return None if any(said.startswith(text) for text in errors) else f"error {said!r}, wanted one of {errors}"
+        error_text = output.get("error") or output.get("new_error") or ""
+        return (
+            None
+            if any(error_text.startswith(text) for text in errors)
+            else f"error {error_text!r}, expected one of {errors}"
+        )
     if kind == "admission":
-        return _admission(record, output)
+        return _compare_admission(record, output)
     if kind == "startup" and "error" not in want and output.get("error"):
-        return f"error {output['error']!r}, wanted a start"
+        return f"error {output['error']!r}, expected a successful start"
     if kind == "take_cpus" and "error" in want and output.get("cpus"):
-        return f"cpus {output['cpus']}, wanted error {want['error']!r}"
+        return f"cpus {output['cpus']}, expected error {want['error']!r}"
     return compare(output, _comparable(kind, want))
 
 
 def _comparable(kind: object, want: Any) -> Any:
-    """What a record wants, without its purely informational fields."""
-    if kind == "capacity_policy":  # its message is information
+    """Return a record's `want` without its informational fields."""
+    if kind == "capacity_policy":  # its message is informational
         return {rule: {k: v for k, v in answer.items() if k != "message"} for rule, answer in want.items()}
     if kind == "resize_admission":
         return {k: v for k, v in want.items() if k not in ("message", "oldSpec", "newSpec", "effectiveOld")}
-    if kind == "fair_share":  # computed in floats there and here, and written without a point where they are whole
+    if kind == "fair_share":  # shares are floats, but whole ones are recorded without a decimal point
         return {**want, "fairShare": {queue: _as_floats(shares) for queue, shares in want["fairShare"].items()}}
     return want
 
 
-def _safety(record: JSONObject, output: JSONObject) -> str | None:
+def _check_safety(record: JSONObject, output: JSONObject) -> str | None:
     match record.get("kind"):
         case "take_cpus":
             return _unsafe_pick(record["input"], output)
@@ -234,8 +242,8 @@ def _safety(record: JSONObject, output: JSONObject) -> str | None:
     return None
 
 
-def _admission(record: JSONObject, output: JSONObject) -> str | None:
-    """`init`, the first `parity_until` ops, and that everything after them is safe."""
+def _compare_admission(record: JSONObject, output: JSONObject) -> str | None:
+    """Compare `init` and the first `parity_until` ops of an `admission` record, and check that all ops are safe."""
     want, ops = record["want"], output.get("ops") or []
     if len(ops) != len(record["input"]["ops"]):
         return output.get("error") or f"{len(ops)} outcomes for {len(record['input']['ops'])} ops"
@@ -245,22 +253,22 @@ def _admission(record: JSONObject, output: JSONObject) -> str | None:
         wanted = want["ops"][index]
         where = f"ops[{index}]"
         if (ops[index].get("boot") or {}).get("error"):
-            return f"{where}: does not come up: {ops[index]['boot']['error']}"
+            return f"{where}: failed to start: {ops[index]['boot']['error']}"
         if difference := compare(ops[index], wanted, where):
             return difference
     if record["input"].keys() & {"before", "follows"}:
-        return None  # begins on a node in use: the ops alone do not tell who may hold something
+        return None  # the node starts with existing pods, so the ops do not show who may have allocations
     return _unsafe_ops(record["input"], ops)
 
 
 def compare(have: Any, want: Any, where: str = "", key: str = "") -> str | None:
-    """The first difference between an answer and what is wanted, with its place; None where there is none."""
-    difference = f"{where or 'output'}: {_short(have)}, wanted {_short(want)}"
+    """Return the first difference between a result and the expected value, with its path, or None if they match."""
+    difference = f"{where or 'output'}: {_truncated_json(have)}, expected {_truncated_json(want)}"
     if key in _AS_SET and (isinstance(want, list) or want is None):
         return None if _as_set(have) == _as_set(want) else difference
     match want:
         case Mapping():
-            if isinstance(want.get("q"), str) and isinstance(have, Mapping):  # not a queue of this name
+            if isinstance(want.get("q"), str) and isinstance(have, Mapping):  # a quantity, not a queue named "q"
                 return None if _same_quantity(have, want) else difference
             return _compare_maps(have, want, where, key, difference)
         case list():
@@ -285,7 +293,7 @@ def _same_scalar(have: Any, want: Any, key: str) -> bool:
         return isinstance(have, str) and (have.startswith(want) if key in _BY_PREFIX else have == want)
     if isinstance(have, bool) or not isinstance(have, int | float):
         return False
-    if isinstance(have, int) and isinstance(want, int):  # bytes, CPUs, counts: exactly
+    if isinstance(have, int) and isinstance(want, int):  # bytes, CPUs and counts must match exactly
         return have == want
     return bool(abs(have - want) <= _FLOAT_TOLERANCE * max(1.0, abs(want)))
 
@@ -296,17 +304,17 @@ def _compare_maps(have: Any, want: JSONObject, where: str, key: str, difference:
     if not isinstance(have, Mapping):
         return difference
     if key == "delta":
-        return None if _amounts(have) == _amounts(want) else difference
-    if key in _CLOSED and (extra := {k for k, v in have.items() if v} - set(want)):
-        return f"{where}: {sorted(extra)} not wanted"
+        return None if _nonzero_amounts(have) == _nonzero_amounts(want) else difference
+    if key in _EXACT_KEY_MAPS and (extra := {k for k, v in have.items() if v} - set(want)):
+        return f"{where}: unexpected keys {sorted(extra)}"
     for name, wanted in want.items():
-        if name in _INFORMATION:
+        if name in _IGNORED_KEYS:
             continue
-        # blocks of a pod's containers are keyed by container name: they are sets there too
+        # memory blocks are keyed by container name here, and are still compared as sets
         inner = "memory" if key in ("memory_entries_of_pod", "memory_pod_entries") else name
         if key == "memory_entries":
             inner = "memory_entries_of_pod"
-        elif key in _CLOSED_INSIDE:
+        elif key in _NESTED_EXACT_KEY_MAPS:
             inner = "inside"
         elif key in ("memory", "memoryMap"):
             inner = "table"
@@ -318,7 +326,7 @@ def _compare_maps(have: Any, want: JSONObject, where: str, key: str, difference:
 
 
 def _same_quantity(have: JSONObject, want: JSONObject) -> bool:
-    """A quantity: its number counts, not its spelling."""
+    """Return whether two quantities have the same value, regardless of spelling."""
     try:
         same = Quantity.parse(have.get("q", "")).number == Quantity.parse(want["q"]).number
     except AgentError:
@@ -326,7 +334,7 @@ def _same_quantity(have: JSONObject, want: JSONObject) -> bool:
     return same and all(have.get(k) == v for k, v in want.items() if k != "q")
 
 
-def _amounts(quantities: JSONObject) -> dict[str, Any]:
+def _nonzero_amounts(quantities: JSONObject) -> dict[str, Any]:
     parsed = {name: Quantity.parse(text).number for name, text in quantities.items()}
     return {name: number for name, number in parsed.items() if number}
 
@@ -346,6 +354,6 @@ def _as_set(items: Any) -> list[str]:
     return sorted(rows)
 
 
-def _short(value: Any) -> str:
+def _truncated_json(value: Any) -> str:
     text = json.dumps(value, sort_keys=True)
     return text if len(text) <= 160 else text[:157] + "..."

@@ -1,4 +1,4 @@
-"""Records of kind `checkpoint`: a state file of the kubelet -> how far it can be trusted, and what it says."""
+"""Replays `checkpoint` records, which parse and verify a kubelet checkpoint file."""
 
 from __future__ import annotations
 
@@ -15,9 +15,9 @@ READERS = {"cpu": read_cpu_checkpoint, "memory": read_memory_checkpoint}
 
 
 def replay(record_input: JSONObject, context: Context) -> Mapping[str, Any]:
-    """`input` of a record of kind `checkpoint` -> {"verdict", "state"}; machine and configuration do not matter to a reader.
+    """Return the verdict and state of the record's checkpoint file. The machine and configuration are not used.
 
-    Raises BadInputError for a manager that is neither cpu nor memory.
+    Raises BadInputError if the manager is neither cpu nor memory.
     """
     manager = record_input["manager"]
     if manager not in READERS:
@@ -27,7 +27,7 @@ def replay(record_input: JSONObject, context: Context) -> Mapping[str, Any]:
 
 
 def _with_text_keys(fields: Mapping[str, Any] | None) -> Mapping[str, Any] | None:
-    """The fields with the NUMA ids of `machineState` as the texts that they are in JSON."""
+    """Return the fields with the NUMA IDs in `machineState` as strings, as JSON requires."""
     if fields is None or not fields.get("machineState"):
         return fields
     return {**fields, "machineState": {str(node): tables for node, tables in fields["machineState"].items()}}

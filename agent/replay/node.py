@@ -1,4 +1,4 @@
-"""What records of kinds `startup` and `admission` share: the configuration, and CPU sets and states in their form."""
+"""Decoders and encoders that are shared by `startup` and `admission` records."""
 
 from __future__ import annotations
 
@@ -12,9 +12,9 @@ from agent.replay.runner import JSONObject
 
 
 def decode_config(config: JSONObject) -> ManagerConfig:
-    """`input.config` of a record."""
+    """Decode the `input.config` of a record."""
     node_reserved, gates = config.get("node_reserved_memory"), config.get("feature_gates") or {}
-    if config.get("kubelet_version") == "1.37":  # release 0.1.0 took this gate to be on there; later records name it
+    if config.get("kubelet_version") == "1.37":  # pinfold 0.1.0 assumed this gate was on; later records set it
         gates = {"PodLevelResourceManagers": gates.get("AllBeta", True), **gates}
     return ManagerConfig(
         cpu_policy=config["cpu_policy"],
@@ -35,7 +35,7 @@ def decode_config(config: JSONObject) -> ManagerConfig:
 
 
 def start_or_error(machine: Machine, config: ManagerConfig) -> tuple[Managers | None, dict[str, Any]]:
-    """The managers, or `{"stage", "error"}` as the records spell a refused start."""
+    """Return the started managers, or None and the `{"stage", "error"}` object that records use for a failed start."""
     try:
         return start(machine, config), {}
     except StartError as error:
@@ -43,7 +43,7 @@ def start_or_error(machine: Machine, config: ManagerConfig) -> tuple[Managers | 
 
 
 def cpu_facts(managers: Managers) -> dict[str, Any]:
-    """Reserved and allocatable CPUs as the records name them: the first two are absent with CPU policy none."""
+    """Encode the reserved and allocatable CPUs for a record. The reserved ones are omitted with CPU policy none."""
     if managers.cpu is None:
         return {"allocatable_cpus": ""}
     return {
@@ -54,7 +54,7 @@ def cpu_facts(managers: Managers) -> dict[str, Any]:
 
 
 def encode_grants(grants: Grants) -> dict[str, Any]:
-    """`state` of a record."""
+    """Encode the grants as the `state` of a record."""
     return {
         "shared_cpus": str(grants.cpu.default),
         "cpu_entries": {uid: {c: str(s) for c, s in entry.items()} for uid, entry in grants.cpu.entries.items()},
@@ -79,5 +79,5 @@ def encode_grants(grants: Grants) -> dict[str, Any]:
 
 
 def _triples(blocks: Blocks) -> list[list[Any]]:
-    """Memory blocks as `[type, size, [nodes]]`."""
+    """Encode memory blocks as `[type, size, [nodes]]`."""
     return [[block.type, block.size, list(node_ids(block.nodes))] for block in blocks]

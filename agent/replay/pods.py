@@ -1,4 +1,4 @@
-"""Recorded facts about pods: what a pod requests under several sizing options, and its QoS class."""
+"""Replays `effective_requests` and `pod_qos` records: a pod's aggregated requests and its QoS class."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from agent.policy.pods.requests import (
 )
 from agent.replay.runner import Context, JSONObject
 
-_SWITCHES = (
+_BOOLEAN_OPTIONS = (
     "use_status_resources",
     "skip_pod_level_resources",
     "skip_container_level_resources",
@@ -34,10 +34,12 @@ _SWITCHES = (
 
 
 def effective_requests(record_input: JSONObject, context: Context) -> Mapping[str, Any]:
-    """`results`, parallel to the record's `options`, and what holds for the pod under any of them."""
+    """Return the pod's requests and limits for each of the record's `options`, and its option-independent properties."""
     pod = decode_pod(record_input["pod"])
     return {
-        "results": [_result(pod, _options(Field(each))) for each in record_input.get("options") or ()],
+        "results": [
+            _aggregate_resources(pod, _decode_options(Field(each))) for each in record_input.get("options") or ()
+        ],
         "resize_infeasible": resize_infeasible(pod),
         "resize_deferred": resize_deferred(pod),
         "pod_level_resources_set": pod_level_resources_set(pod),
@@ -46,23 +48,23 @@ def effective_requests(record_input: JSONObject, context: Context) -> Mapping[st
     }
 
 
-def _options(options: Field) -> SizingOptions:
+def _decode_options(options: Field) -> SizingOptions:
     return SizingOptions(
-        **{name: bool(options.get(name).boolean()) for name in _SWITCHES},
+        **{name: bool(options.get(name).boolean()) for name in _BOOLEAN_OPTIONS},
         non_missing_container_requests=decode_resources(options.get("non_missing_container_requests")),
     )
 
 
-def _result(pod: Pod, options: SizingOptions) -> Mapping[str, Any]:
+def _aggregate_resources(pod: Pod, options: SizingOptions) -> Mapping[str, Any]:
     return {
-        "aggregate_container_requests": _amounts(aggregate_container_requests(pod, options)),
-        "aggregate_container_limits": _amounts(aggregate_container_limits(pod, options)),
-        "pod_requests": _amounts(pod_requests(pod, options)),
-        "pod_limits": _amounts(pod_limits(pod, options)),
+        "aggregate_container_requests": _encode_amounts(aggregate_container_requests(pod, options)),
+        "aggregate_container_limits": _encode_amounts(aggregate_container_limits(pod, options)),
+        "pod_requests": _encode_amounts(pod_requests(pod, options)),
+        "pod_limits": _encode_amounts(pod_limits(pod, options)),
     }
 
 
-def _amounts(resources: ResourceList) -> Mapping[str, Any]:
+def _encode_amounts(resources: ResourceList) -> Mapping[str, Any]:
     return {
         name: {"q": str(amount), **({"milli": amount.milli_value()} if name == CPU else {"value": amount.value()})}
         for name, amount in resources.items()
@@ -70,7 +72,7 @@ def _amounts(resources: ResourceList) -> Mapping[str, Any]:
 
 
 def qos_classes(record_input: JSONObject, context: Context) -> Mapping[str, Any]:
-    """`qos`, `get_pod_qos`, `container_equivalent_guaranteed`; the gate is on where the record does not say."""
+    """Return the QoS classes of the record's pod. The PodLevelResources gate is enabled by default."""
     pod = decode_pod(record_input["pod"])
     gate = bool((record_input.get("feature_gates") or {}).get("PodLevelResources", True))
     return {

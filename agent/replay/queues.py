@@ -1,4 +1,4 @@
-"""Recorded decisions about queues: fair share, queue order, reclaim, capacity of a queue, and resizes."""
+"""Replays recorded queue decisions: fair share, queue order, reclaim, queue capacity and resize admission."""
 
 from __future__ import annotations
 
@@ -29,13 +29,13 @@ from agent.replay.runner import Context, JSONObject
 
 
 def _quantities(record: Mapping[str, Any] | None) -> ResourceQuantities:
-    """`{cpu, memory, gpu}`; absent is 0."""
+    """Decode `{cpu, memory, gpu}`. An absent resource is 0."""
     record = record or {}
     return ResourceQuantities(*(float(record.get(resource) or 0) for resource in RESOURCES))
 
 
 def _queue_share(record: JSONObject) -> QueueShare:
-    """A queue with per-resource objects; a number that this kind of record does not carry is 0."""
+    """Decode a recorded queue and its per-resource amounts. An absent amount is 0."""
 
     def column(key: str) -> ResourceQuantities:
         return ResourceQuantities(*(float((record.get(resource) or {}).get(key, 0)) for resource in RESOURCES))
@@ -60,12 +60,12 @@ def _queue_share(record: JSONObject) -> QueueShare:
 
 
 def _queue_shares(records: Iterable[JSONObject]) -> dict[str, QueueShare]:
-    """`_queue_share` by name."""
+    """Decode recorded queues into a map by name."""
     return {record["name"]: _queue_share(record) for record in records}
 
 
 def fair_share(record_input: JSONObject, context: Context) -> Mapping[str, Any]:
-    """Queues that are not part of a tree get no entry, as upstream."""
+    """Replay a `fair_share` record. As upstream, queues outside the tree are omitted from the result."""
     shares = _queue_shares(record_input["queues"])
     tree, _ = build(share.queue for share in shares.values())
     options = QueueOptions(k_value=record_input.get("kValue", 1.0), profile=Profile.parse(context.profile))
@@ -74,22 +74,24 @@ def fair_share(record_input: JSONObject, context: Context) -> Mapping[str, Any]:
 
 
 def queue_order(record_input: JSONObject, context: Context) -> Mapping[str, Any]:
-    """Result, deciding rule, and the result with the sides exchanged."""
-    left, right = (_contender(record_input[side]) for side in ("left", "right"))
+    """Replay a `queue_order` record. Return the order, the deciding rule, and the order with the queues swapped."""
+    left, right = (_decode_contender(record_input[side]) for side in ("left", "right"))
     total = _quantities(record_input["total"])
     off = QueueOptions(profile=Profile.parse(context.profile))
     return {
-        "off": _order(left, right, total, off),
-        "on": _order(left, right, total, replace(off, queue_priority_in_quota_reclaim=True)),
+        "off": _compare_both_ways(left, right, total, off),
+        "on": _compare_both_ways(left, right, total, replace(off, queue_priority_in_quota_reclaim=True)),
     }
 
 
-def _contender(record: JSONObject) -> Contender:
+def _decode_contender(record: JSONObject) -> Contender:
     victims = tuple(map(_quantities, record.get("victims") or ()))
     return Contender(_queue_share(record["queue"]), _quantities(record.get("job")), victims)
 
 
-def _order(left: Contender, right: Contender, total: ResourceQuantities, options: QueueOptions) -> Mapping[str, Any]:
+def _compare_both_ways(
+    left: Contender, right: Contender, total: ResourceQuantities, options: QueueOptions
+) -> Mapping[str, Any]:
     order = compare(left, right, total, options)
     swapped = compare(right, left, total, options)
     return {
@@ -100,7 +102,7 @@ def _order(left: Contender, right: Contender, total: ResourceQuantities, options
 
 
 def reclaim_scenario(record_input: JSONObject, context: Context) -> Mapping[str, Any]:
-    """One scenario with the flag off and on."""
+    """Replay a `reclaimable` record with `queuePriorityInQuotaReclaim` disabled and enabled."""
     shares = _queue_shares(record_input["queues"])
     wanted = record_input["reclaimer"]
     reclaimer = Reclaimer(wanted["queue"], _quantities(wanted["resources"]), wanted["preemptible"])
@@ -112,13 +114,13 @@ def reclaim_scenario(record_input: JSONObject, context: Context) -> Mapping[str,
     )
     return {
         "canReclaimResources": can_reclaim(shares, reclaimer, off).allowed,
-        "leveled": [_leveled(shares, reclaimer.queue, group.queue) for group in victims],
-        "off": _reclaim_answers(shares, reclaimer, victims, off),
-        "on": _reclaim_answers(shares, reclaimer, victims, replace(off, queue_priority_in_quota_reclaim=True)),
+        "leveled": [_encode_leveled_queues(shares, reclaimer.queue, group.queue) for group in victims],
+        "off": _reclaim_results(shares, reclaimer, victims, off),
+        "on": _reclaim_results(shares, reclaimer, victims, replace(off, queue_priority_in_quota_reclaim=True)),
     }
 
 
-def _leveled(shares: QueueShares, reclaimer_queue: str, victim_queue: str) -> Mapping[str, str | None]:
+def _encode_leveled_queues(shares: QueueShares, reclaimer_queue: str, victim_queue: str) -> Mapping[str, str | None]:
     level = level_queues(shares, reclaimer_queue, victim_queue)
     return {
         "victim": victim_queue,
@@ -127,7 +129,7 @@ def _leveled(shares: QueueShares, reclaimer_queue: str, victim_queue: str) -> Ma
     }
 
 
-def _reclaim_answers(
+def _reclaim_results(
     shares: QueueShares, reclaimer: Reclaimer, victims: Sequence[Victims], options: QueueOptions
 ) -> Mapping[str, Any]:
     return {
@@ -139,7 +141,7 @@ def _reclaim_answers(
 
 
 def capacity_policy(record_input: JSONObject, context: Context) -> Mapping[str, Any]:
-    """Both checks of one job."""
+    """Replay a `capacity_policy` record: check a job against its queue's limit and non-preemptible quota."""
     shares = _queue_shares(record_input["queues"])
     job = record_input["job"]
     tasks = [
@@ -150,10 +152,13 @@ def capacity_policy(record_input: JSONObject, context: Context) -> Mapping[str, 
     preemptible = job["preemptible"]
     over_capacity = job_over_capacity(shares, job["queue"], requested, preemptible=preemptible, options=options)
     over_quota = non_preemptible_over_quota(shares, job["queue"], requested, preemptible=preemptible, options=options)
-    return {"jobOverQueueCapacity": _capacity(over_capacity), "nonPreemptibleOverQuota": _capacity(over_quota)}
+    return {
+        "jobOverQueueCapacity": _encode_capacity_result(over_capacity),
+        "nonPreemptibleOverQuota": _encode_capacity_result(over_quota),
+    }
 
 
-def _capacity(answer: CapacityAnswer) -> Mapping[str, Any]:
+def _encode_capacity_result(answer: CapacityAnswer) -> Mapping[str, Any]:
     if (step := answer.failed) is None:
         return {"schedulable": True}
     return {
@@ -166,7 +171,7 @@ def _capacity(answer: CapacityAnswer) -> Mapping[str, Any]:
 
 
 def resize_admission(record_input: JSONObject, context: Context) -> Mapping[str, Any]:
-    """Upstream's rule in both profiles: pod-level requests do not count here."""
+    """Replay a `resize_admission` record. As upstream, pod-level requests are ignored in both profiles."""
     options = record_input["options"]
     directory = Directory.of(
         map(decode_queue, record_input["queues"]),
@@ -193,11 +198,11 @@ def resize_admission(record_input: JSONObject, context: Context) -> Mapping[str,
         output["preemptible"] = answer.preemptible
     if answer.rejection is not None:
         output["message"] = answer.message
-        output["rejection"] = _rejection(answer.rejection)
+        output["rejection"] = _encode_rejection(answer.rejection)
     return output
 
 
-def _rejection(rejection: Rejection) -> Mapping[str, Any]:
+def _encode_rejection(rejection: Rejection) -> Mapping[str, Any]:
     return {
         "queue": rejection.queue,
         "resource": rejection.resource.value,

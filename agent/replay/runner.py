@@ -1,6 +1,6 @@
-"""Runs recorded decisions again: one record in, one answer out, in order. A bad record is answered with its error.
+"""Replays records in order, producing one result per record. The result of an invalid record is its error.
 
-Each kind of record has its function in a module of this package, imported when the first record of the kind comes.
+Each record kind has a handler in this package, which is imported on first use.
 """
 
 from __future__ import annotations
@@ -32,27 +32,27 @@ _FUNCTIONS: Mapping[str, str] = {
     "resize_admission": "queues:resize_admission",
     "capacity_policy": "queues:capacity_policy",
 }
-MAX_LINE_BYTES = 64 * 1024 * 1024  # a record larger than that is not a decision
-# a field is missing or of the wrong type or size: the record is at fault, and the next one may be fine
+MAX_LINE_BYTES = 64 * 1024 * 1024  # far larger than any real record
+# raised if a field is missing or has the wrong type or size; only that record fails
 BAD_RECORD = (KeyError, TypeError, ValueError, AttributeError, IndexError, ArithmeticError, RecursionError)
 
-_UNDECODED = re.compile("[\udc80-\udcff]")  # bytes that are not UTF-8, as error handler surrogateescape leaves them
+_INVALID_UTF8 = re.compile("[\udc80-\udcff]")  # invalid UTF-8 bytes, as the surrogateescape handler represents them
 
 
 @dataclass
 class Context:
-    """What the records of one replay share."""
+    """The state that is shared between the records of one replay."""
 
-    machines: dict[str, Machine] = field(default_factory=dict)  # by the name that a `topology` record gave them
-    profile: str = "0.18"  # of the queue rules, or "main"
-    current: str = ""  # id of the record that is being answered
-    # id of the last record of kind `admission` that the next one may follow, and the node after it
+    machines: dict[str, Machine] = field(default_factory=dict)  # by the ID of their `topology` record
+    profile: str = "0.18"  # the profile of the queue rules: "0.18" or "main"
+    current: str = ""  # the ID of the record being replayed
+    # the ID of the last `admission` record that the next one may follow, and the resulting node state
     last: tuple[str, Any] | None = None
 
     def machine(self, ref: str | JSONObject) -> Machine:
-        """The machine a record means: by name, or the topology object itself in that place.
+        """Return the machine for a topology ID or an inline topology object.
 
-        Raises BadInputError for a name that no earlier record defined.
+        Raises BadInputError if no earlier record defined the ID.
         """
         if not isinstance(ref, str):
             return decode_machine(ref)
@@ -65,7 +65,7 @@ Handler: TypeAlias = Callable[[JSONObject, Context], Mapping[str, Any]]
 
 
 def decode_machine(record: JSONObject) -> Machine:
-    """`input` of a record of kind `topology`."""
+    """Decode the `input` of a `topology` record."""
     cpus = [RawCPU(c["id"], c["core"], c["socket"], c["numa"], c.get("uncore")) for c in record["cpus"]]
     return Machine(
         topology=discover(cpus),
@@ -75,7 +75,7 @@ def decode_machine(record: JSONObject) -> Machine:
 
 
 def handler(kind: str) -> Handler | None:
-    """The function that answers records of this kind; None where there is no such kind."""
+    """Return the handler for this record kind, or None if the kind is unknown."""
     if kind not in _FUNCTIONS:
         return None
     module, _, name = _FUNCTIONS[kind].partition(":")
@@ -83,9 +83,9 @@ def handler(kind: str) -> Handler | None:
 
 
 def answer(record: object, context: Context) -> dict[str, Any]:
-    """The output line for one decoded record: `{"kind", "id", "output"}`, or `"error"` where the record itself is bad."""
+    """Replay one decoded record. Return `{"kind", "id", "output"}`, with `"error"` instead if the record is invalid."""
     if not isinstance(record, Mapping):
-        return {"kind": None, "id": None, "error": f"a record is a JSON object, not {type(record).__name__}"}
+        return {"kind": None, "id": None, "error": f"a record must be a JSON object, not {type(record).__name__}"}
     kind, ident = record.get("kind"), record.get("id")
     line: dict[str, Any] = {"kind": kind, "id": ident}
     decide = handler(kind) if isinstance(kind, str) else None
@@ -106,7 +106,10 @@ def answer(record: object, context: Context) -> dict[str, Any]:
 
 
 def answers(lines: Iterable[str], context: Context) -> Iterator[tuple[object, dict[str, Any]]]:
-    """Every non-blank line decoded, and its answer. Bytes that are not UTF-8 come as lone surrogates (surrogateescape)."""
+    """Yield the decoded record and its result for each non-blank line.
+
+    lines: decoded with surrogateescape, so that invalid UTF-8 can be reported.
+    """
     for text in lines:
         if not text.strip():
             continue
@@ -114,12 +117,12 @@ def answers(lines: Iterable[str], context: Context) -> Iterator[tuple[object, di
         if len(text) > MAX_LINE_BYTES:
             yield None, {"kind": None, "id": None, "error": f"record longer than {MAX_LINE_BYTES} bytes"}
             continue
-        if not text.isascii() and _UNDECODED.search(text):
+        if not text.isascii() and _INVALID_UTF8.search(text):
             yield None, {"kind": None, "id": None, "error": "not UTF-8"}
             continue
         try:
             record = json.loads(text)
         except (ValueError, RecursionError) as error:
-            yield None, {"kind": None, "id": None, "error": f"not JSON: {error}"}
+            yield None, {"kind": None, "id": None, "error": f"invalid JSON: {error}"}
             continue
         yield record, answer(record, context)

@@ -1,4 +1,4 @@
-"""Records of kind `take_cpus`: one call of the CPU-picking algorithm."""
+"""Replays `take_cpus` records, each one call of the CPU selection algorithm."""
 
 from __future__ import annotations
 
@@ -11,41 +11,41 @@ from agent.policy.cpumanager.assignment import NotEnoughCPUs, PickOptions, take_
 from agent.replay.runner import Context, JSONObject
 
 
-def _is(record_input: JSONObject, field: str, word: str, other: str) -> bool:
-    """Whether a field holds `word`; absent and `other` are no. Raises BadInputError for anything else."""
+def _field_equals(record_input: JSONObject, field: str, word: str, other: str) -> bool:
+    """Return whether a field equals `word`. Its default is `other`. Raises BadInputError for any third value."""
     value = record_input.get(field, other)
     if value not in (word, other):
         raise BadInputError(f"{field} {value!r} is neither {word!r} nor {other!r}")
     return bool(value == word)
 
 
-def _count(record_input: JSONObject, field: str, least: int) -> int:
+def _integer_field(record_input: JSONObject, field: str, least: int) -> int:
     value = record_input.get(field)
     if value is None and field != "n":
         return least
     if type(value) is not int or value < least:
-        raise BadInputError(f"{field} {value!r} is not a whole number from {least} on")
+        raise BadInputError(f"{field} {value!r} must be an integer of {least} or more")
     return value
 
 
 def replay(record_input: JSONObject, context: Context) -> Mapping[str, Any]:
-    """`cpus`, or `error` where the request cannot be satisfied. `min_numa_nodes` may be given beside the recorded fields.
+    """Return the selected `cpus`, or `error` if the request cannot be satisfied. `min_numa_nodes` is optional input.
 
-    Raises BadInputError for a field with a value that it cannot have.
+    Raises BadInputError if a field has an invalid value.
     """
     options = PickOptions(
-        distribute_across_numa=_is(record_input, "algo", "distributed", "packed"),
-        distribute_across_cores=_is(record_input, "sort", "spread", "packed"),
+        distribute_across_numa=_field_equals(record_input, "algo", "distributed", "packed"),
+        distribute_across_cores=_field_equals(record_input, "sort", "spread", "packed"),
         prefer_uncore=bool(record_input.get("prefer_uncore")),
-        cpu_group_size=_count(record_input, "cpu_group_size", 1),
+        cpu_group_size=_integer_field(record_input, "cpu_group_size", 1),
     )
     try:
         cpus = take_cpus(
             context.machine(record_input["topology"]).topology,
             CPUSet.parse(record_input["available"]),
-            _count(record_input, "n", 0),
+            _integer_field(record_input, "n", 0),
             options,
-            min_numa_nodes=_count(record_input, "min_numa_nodes", 0),
+            min_numa_nodes=_integer_field(record_input, "min_numa_nodes", 0),
         )
     except NotEnoughCPUs as error:
         return {"error": str(error)}

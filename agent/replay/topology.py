@@ -1,4 +1,4 @@
-"""Records of kind `topology`: a machine as Linux reports it, answered with the kubelet's discovered form."""
+"""Replays `topology` records, which convert CPUs as Linux reports them to the kubelet's discovered topology."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from agent.replay.runner import Context, JSONObject, decode_machine
 
 
 def replay(record_input: JSONObject, context: Context) -> Mapping[str, Any]:
-    """The discovered form. Naming the machine for later records is the runner's part."""
+    """Return the discovered topology. The runner registers the machine for later records."""
     topology = decode_machine(record_input).topology
     return {
         "num_cpus": topology.num_cpus,

@@ -1,4 +1,4 @@
-"""Records of kind `topology_hints`: what the managers say of NUMA placement, and what the topology manager makes of it."""
+"""Replays `topology_hints` records: the CPU and memory managers' hints, and the topology manager's merge."""
 
 from __future__ import annotations
 
@@ -16,16 +16,18 @@ from agent.replay.runner import Context, JSONObject
 
 
 def replay(record_input: JSONObject, context: Context) -> Mapping[str, Any]:
-    """Answer one of the calls `cpu_hints`, `memory_hints` and `merge`. Raises BadInputError for any other."""
+    """Replay a `cpu_hints`, `memory_hints` or `merge` call. Raises BadInputError for any other call."""
     match record_input["call"]:
         case "cpu_hints":
-            return {"hints": _encode(_cpu_hints(record_input, context))}
+            return {"hints": _encode_hints(_cpu_hints(record_input, context))}
         case "memory_hints":
-            return {"hints": {resource: _encode(hints) for resource, hints in _memory_hints(record_input).items()}}
+            return {
+                "hints": {resource: _encode_hints(hints) for resource, hints in _memory_hints(record_input).items()}
+            }
         case "merge":
             return _merge(record_input)
         case call:
-            raise BadInputError(f"unknown call {call!r}: it is one of cpu_hints, memory_hints, merge")
+            raise BadInputError(f"unknown call {call!r}; expected one of cpu_hints, memory_hints, merge")
 
 
 def _cpu_hints(record: JSONObject, context: Context) -> ResourceHints:
@@ -86,7 +88,7 @@ def _decode_hint(hint: JSONObject) -> Hint:
     return Hint(None if hint["nodes"] is None else node_mask(hint["nodes"]), hint["preferred"])
 
 
-def _encode(hints: ResourceHints) -> list[dict[str, Any]]:
+def _encode_hints(hints: ResourceHints) -> list[dict[str, Any]]:
     return [_encode_hint(hint) for hint in enumerate_hints(hints)]
 
 

@@ -1,1 +1,1 @@
-"""The kubelet's state files: read, written, checked, taken over."""
+"""Reads, writes and verifies the kubelet's checkpoint files, and converts them to and from pinfold's state."""

@@ -1,7 +1,7 @@
-"""`allocated_pods_state` and `actuated_pods_state`: resources of running pods as allocated and as last actuated (KEP-1287).
+"""The kubelet's `allocated_pods_state` and `actuated_pods_state`: the allocated and actuated pod resources (KEP-1287).
 
-One form, {"data": "<JSON>", "checksum": n}; the checksum is that of the Go string. Kept is what a resize can change: cpu,
-memory and what else a container's resources list. Source: kubelet allocation/state/checkpoint.go.
+Both have the form {"data": "<JSON>", "checksum": n}, with the checksum taken over the Go string. Only requests and
+limits are decoded. Source: kubelet allocation/state/checkpoint.go.
 """
 
 from __future__ import annotations
@@ -30,10 +30,10 @@ from agent.model.quantity import Quantity
 
 @dataclass(frozen=True, slots=True)
 class PodAllocation:
-    """What one pod is allocated."""
+    """The resources allocated to one pod."""
 
     containers: Mapping[str, ResourceRequirements] = field(default_factory=dict)  # by name, init containers included
-    pod: ResourceRequirements | None = None  # pod-level resources, None where the pod has none
+    pod: ResourceRequirements | None = None  # pod-level resources, or None if the pod has none
 
 
 _LIST = GoMap("v1.ResourceList", GoString("resource.Quantity"))
@@ -56,13 +56,13 @@ _FILE = GoStruct("state.Checkpoint", (GoField("Data", "data", STRING), GoField("
 
 
 def read_allocated_pods(data: bytes) -> Reading:
-    """What the file says and how far it can be trusted, by the rules of the other state files. Raises nothing."""
+    """Parse and verify the file by the same rules as the other checkpoints. Errors are returned as a verdict."""
     try:
         if len(data) > MAX_BYTES:
             raise GoJSONError(f"larger than {MAX_BYTES >> 20} MiB")
         fields = decode(_FILE, parse(data), {"data": "", "checksum": 0})
         if not fields["data"]:
-            raise GoJSONError("no data in it")
+            raise GoJSONError("the data field is missing or empty")
         if fields["checksum"] and string_checksum(fields["data"]) != fields["checksum"]:
             return Reading(ChecksumResult.DAMAGED, "v1", why=f"checksum {fields['checksum']} does not match data")
         content = decode(_DATA, parse(fields["data"].encode("utf-8")), {"entries": {}})
@@ -72,32 +72,39 @@ def read_allocated_pods(data: bytes) -> Reading:
 
 
 def allocations(reading: Reading) -> dict[str, PodAllocation]:
-    """pod UID -> what is allocated. Raises CheckpointError where there is no content or an amount is no quantity."""
+    """Return the allocated resources by pod UID.
+
+    Raises CheckpointError if the reading has no content or an amount is not a valid quantity.
+    """
     found: dict[str, PodAllocation] = {}
     for uid, pod in (reading.content()["entries"] or {}).items():
         try:
-            containers = {name: _requirements(amounts) for name, amounts in (pod["ContainerResources"] or {}).items()}
+            containers = {
+                name: _decode_requirements(amounts) for name, amounts in (pod["ContainerResources"] or {}).items()
+            }
             whole = pod["PodLevelResources"]
-            found[uid] = PodAllocation(containers, None if whole is None else _requirements(whole))
+            found[uid] = PodAllocation(containers, None if whole is None else _decode_requirements(whole))
         except BadInputError as error:
             raise CheckpointError(f"pod {uid}: {error}") from error
     return found
 
 
-def _requirements(fields: Mapping[str, Any]) -> ResourceRequirements:
-    return ResourceRequirements(requests=_amounts(fields["requests"]), limits=_amounts(fields["limits"]))
+def _decode_requirements(fields: Mapping[str, Any]) -> ResourceRequirements:
+    return ResourceRequirements(
+        requests=_parse_quantities(fields["requests"]), limits=_parse_quantities(fields["limits"])
+    )
 
 
-def _amounts(texts: Mapping[str, str] | None) -> ResourceList:
+def _parse_quantities(texts: Mapping[str, str] | None) -> ResourceList:
     return {name: Quantity.parse(text) for name, text in (texts or {}).items()}
 
 
 def write_allocated_pods(pods: Mapping[str, PodAllocation]) -> bytes:
-    """The file, checksum included. Amounts are written in canonical form."""
+    """Encode the checkpoint file, including its checksum. Quantities are written in canonical form."""
     entries = {
         uid: {
-            "ContainerResources": {name: _fields(each) for name, each in pod.containers.items()},
-            "PodLevelResources": None if pod.pod is None else _fields(pod.pod),
+            "ContainerResources": {name: _encode_requirements(each) for name, each in pod.containers.items()},
+            "PodLevelResources": None if pod.pod is None else _encode_requirements(pod.pod),
         }
         for uid, pod in pods.items()
     }
@@ -105,7 +112,7 @@ def write_allocated_pods(pods: Mapping[str, PodAllocation]) -> bytes:
     return encode(_FILE, {"data": data, "checksum": string_checksum(data)}).encode()
 
 
-def _fields(resources: ResourceRequirements) -> GoFields:
+def _encode_requirements(resources: ResourceRequirements) -> GoFields:
     return {
         "limits": {name: str(amount) for name, amount in resources.limits.items()},
         "requests": {name: str(amount) for name, amount in resources.requests.items()},

@@ -1,11 +1,14 @@
-"""What all of the kubelet's state files have in common: verdicts, and how checksum and content give one.
+"""Checksum verification that is common to all kubelet checkpoint files.
 
-The rules, the first that holds:
-1. unreadable: not exactly one JSON object, a field of the wrong JSON type, or neither policyName nor checksum in it.
-2. damaged: a checksum that is there and not zero does not match (`checksum` over the inline fields in any form and type name
-   the file may have been written under, `dataChecksum` over `data`, each on its own), or a CPU set cannot be parsed.
-3. valid: one that matches. 4. unverified: none; old kubelets wrote zero.
-What the content means does not matter here. The reader never depends on feature gates.
+The first matching rule gives the verdict:
+1. unreadable: not exactly one JSON object, a field has the wrong JSON type, or both policyName and checksum are
+   missing.
+2. damaged: a non-zero checksum does not match, or a CPU set cannot be parsed. `checksum` covers the inline fields,
+   in any layout and type name that a kubelet has used. `dataChecksum` covers `data`. Each is checked separately.
+3. valid: a checksum matches.
+4. unverified: there is no checksum; old kubelets wrote zero.
+
+The content is not validated here, and parsing never depends on feature gates.
 """
 
 from __future__ import annotations
@@ -19,11 +22,11 @@ from agent.errors import BadInputError
 from agent.formats.kubelet_files.go_json import GoJSONError, Members, decode, encode, has_key, parse
 from agent.formats.kubelet_files.go_types import GoCPUSetError, GoFields, GoStruct, checksum, dump, string_checksum
 
-MAX_BYTES = 16 << 20  # 500 pods with 10 containers each are below 1 MiB
+MAX_BYTES = 16 << 20  # 500 pods with 10 containers each need less than 1 MiB
 
 
 class ChecksumResult(StrEnum):
-    """How far a file can be trusted."""
+    """The result of verifying a checkpoint file."""
 
     VALID = "valid"
     UNVERIFIED = "unverified"
@@ -32,62 +35,63 @@ class ChecksumResult(StrEnum):
 
 
 class CheckpointError(BadInputError):
-    """A state file of the kubelet that cannot be used as asked."""
+    """A kubelet checkpoint file cannot be used for the requested operation."""
 
 
 @dataclass(frozen=True, slots=True)
 class Reading:
-    """What a state file says."""
+    """The content of a checkpoint file and the result of verifying it."""
 
     verdict: ChecksumResult
-    version: str = ""  # "v1", "v2", ... as far as the content shows it, empty where unreadable
-    # the content in the file's own names, of the newest form the file holds; None for damaged and unreadable files
+    version: str = ""  # "v1", "v2", ..., inferred from the content; empty if the file is unreadable
+    # the newest format in the file, with the file's field names; None if the file is damaged or unreadable
     fields: Mapping[str, Any] | None = None
-    why: str = ""  # what is wrong, for people
-    inline_differs: bool = False  # the fields for older readers say something else than the newest form
+    why: str = ""  # a human-readable description of the problem
+    inline_differs: bool = False  # the inline fields for older kubelets differ from `data`
 
     def content(self) -> Mapping[str, Any]:
-        """`fields`. Raises CheckpointError for a file that gives none."""
+        """Return `fields`. Raises CheckpointError if the file is damaged or unreadable."""
         if self.fields is None:
             raise CheckpointError(
-                f"{self.verdict}: {self.why}", hint="the file is left as it is; see: checkpoint verify"
+                f"{self.verdict}: {self.why}",
+                hint="the file was not changed; run `pinfold checkpoint verify` for details",
             )
         return self.fields
 
 
 @dataclass(frozen=True, slots=True)
 class Form:
-    """One way the inline fields were once written."""
+    """One version of the layout of a checkpoint's inline fields."""
 
     version: str
     type: GoStruct
-    names: tuple[str, ...]  # of the Go type, the one in use first
+    names: tuple[str, ...]  # the names that the Go type has had, current one first
 
 
 def read_object(data: bytes) -> Members:
-    """The JSON object of a state file. Raises GoJSONError (rule 1)."""
+    """Parse the JSON object of a checkpoint file. Raises GoJSONError if the file is unreadable."""
     if len(data) > MAX_BYTES:
         raise GoJSONError(f"larger than {MAX_BYTES >> 20} MiB")
     members = parse(data)
     if not (has_key(members, "policyName") or has_key(members, "checksum")):
-        raise GoJSONError("neither policyName nor checksum in it")
+        raise GoJSONError("both policyName and checksum are missing")
     return members
 
 
 def matching_form(forms: Iterable[Form], fields: Mapping[str, Any]) -> Form | None:
-    """The first form whose checksum is the one in the file."""
+    """Return the first layout whose computed checksum matches the file's, or None."""
     for form in forms:
         try:
             dumped = dump(form.type, {**fields, "checksum": 0})
         except GoCPUSetError:
-            continue  # no kubelet could have hashed this
+            continue  # no kubelet could have computed a checksum for this
         if any(checksum(name, dumped) == fields["checksum"] for name in form.names):
             return form
     return None
 
 
 def read_data(kind: GoStruct, text: str, empty: GoFields) -> GoFields:
-    """The content of a `data` string. Raises GoJSONError."""
+    """Decode the `data` string of a checkpoint. Raises GoJSONError if it is invalid."""
     try:
         return decode(kind, parse(text.encode("utf-8")), empty)
     except GoJSONError as error:
@@ -95,17 +99,17 @@ def read_data(kind: GoStruct, text: str, empty: GoFields) -> GoFields:
 
 
 def data_matches(fields: Mapping[str, Any]) -> bool | None:
-    """Whether `dataChecksum` is that of `data`; None where there is none."""
+    """Return whether `dataChecksum` matches `data`, or None if there is no such checksum."""
     stored: int = fields["dataChecksum"]
     return string_checksum(fields["data"]) == stored if stored else None
 
 
 def seal(form: Form, content: GoFields) -> GoFields:
-    """The fields with the checksum that a kubelet of this form expects."""
+    """Return the fields with the checksum that the kubelet expects for this layout."""
     return {**content, "checksum": checksum(form.names[0], dump(form.type, {**content, "checksum": 0}))}
 
 
 def with_data(kind: GoStruct, inline: GoFields) -> GoFields:
-    """The inline fields once more as text, with the checksum of that, as newer kubelets read them."""
+    """Return the inline fields with the `data` and `dataChecksum` fields that newer kubelets read."""
     data = encode(kind, inline)
     return {**inline, "data": data, "dataChecksum": string_checksum(data)}

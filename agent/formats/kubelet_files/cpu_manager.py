@@ -1,6 +1,8 @@
-"""`cpu_manager_state` in every version: V1 (by container id), V2 (by pod), V3 (and pod-level CPUs), V4 (as a string too).
+"""Reads and writes every version of the kubelet's `cpu_manager_state`.
 
-Byte by byte: checkpoints/FORMATS.md. Source: kubelet cm/cpumanager/state/checkpoint.go of 1.17 to 1.37; KEP-3570, KEP-5526.
+V1 has entries by container ID and V2 by pod. V3 adds pod-level CPUs, and V4 repeats the content as a string.
+checkpoints/FORMATS.md describes the exact bytes.
+Source: kubelet cm/cpumanager/state/checkpoint.go of 1.17 to 1.37; KEP-3570, KEP-5526.
 """
 
 from __future__ import annotations
@@ -41,7 +43,10 @@ ContainerKey = tuple[str, str]  # pod UID, container name
 
 
 class CPUVersion(StrEnum):
-    """The versions that can be written. V4_INTERIM: the V4 of 1.37 before its release, with the V3 fields and checksum 0."""
+    """A CPU checkpoint version that can be written.
+
+    V4_INTERIM is the pre-release V4 of 1.37, with the V3 fields and checksum 0.
+    """
 
     V1 = "v1"
     V2 = "v2"
@@ -57,23 +62,23 @@ _ENTRIES = GoField("Entries", "entries", _SETS, omit_empty=True)
 _POD_ENTRY = GoStruct("state.PodEntry", (GoField("CPUSet", "cpuSet", GoCPUSet(), omit_empty=True),))
 _POD_ENTRIES = GoField("PodEntries", "podEntries", GoMap("state.PodCPUAssignments", _POD_ENTRY), omit_empty=True)
 _CHECKSUM = GoField("Checksum", "checksum", CHECKSUM)
-_TAIL = (GoField("Data", "data", STRING), GoField("DataChecksum", "dataChecksum", CHECKSUM))
+_DATA_FIELDS = (GoField("Data", "data", STRING), GoField("DataChecksum", "dataChecksum", CHECKSUM))
 
 _NAME = "state.CPUManagerCheckpoint"
 _V1 = Form("v1", GoStruct(_NAME, (*_POLICY, _BY_ID, _CHECKSUM)), (_NAME, f"{_NAME}V1"))
 _V2 = Form("v2", GoStruct(_NAME, (*_POLICY, _ENTRIES, _CHECKSUM)), (_NAME, f"{_NAME}V2"))
 _V3 = Form("v3", GoStruct(_NAME, (*_POLICY, _ENTRIES, _POD_ENTRIES, _CHECKSUM)), (_NAME, f"{_NAME}V3"))
 _DATA = GoStruct("state.CPUManagerCheckpointData", (*_POLICY, _ENTRIES, _POD_ENTRIES))
-_FILE = GoStruct(_NAME, (*_POLICY, _ENTRIES, _POD_ENTRIES, _CHECKSUM, *_TAIL))
-_FILE_BY_ID = GoStruct(_NAME, (*_POLICY, _BY_ID, _POD_ENTRIES, _CHECKSUM, *_TAIL))
-_V4 = GoStruct(_NAME, (*_POLICY, _ENTRIES, _CHECKSUM, *_TAIL))
+_FILE = GoStruct(_NAME, (*_POLICY, _ENTRIES, _POD_ENTRIES, _CHECKSUM, *_DATA_FIELDS))
+_FILE_BY_ID = GoStruct(_NAME, (*_POLICY, _BY_ID, _POD_ENTRIES, _CHECKSUM, *_DATA_FIELDS))
+_V4 = GoStruct(_NAME, (*_POLICY, _ENTRIES, _CHECKSUM, *_DATA_FIELDS))
 
 _EMPTY: Mapping[str, Any] = {"policyName": "", "defaultCpuSet": "", "entries": {}, "podEntries": {}}
 _EMPTY_FILE: Mapping[str, Any] = {**_EMPTY, "checksum": 0, "data": "", "dataChecksum": 0}
 
 
 def read_cpu_checkpoint(data: bytes) -> Reading:
-    """What a `cpu_manager_state` says and how far it can be trusted. Raises nothing: trouble is a verdict."""
+    """Parse and verify a `cpu_manager_state`. Errors are returned as a verdict, not raised."""
     try:
         members = read_object(data)
         by_id, fields = _decode(members)
@@ -82,7 +87,7 @@ def read_cpu_checkpoint(data: bytes) -> Reading:
     forms = (_V1,) if by_id else (_V2, _V3) if fields["entries"] else (_V2, _V3, _V1)
     matched = matching_form(forms, fields) if fields["checksum"] else None
     data_ok = data_matches(fields)
-    version = _version(fields, matched, by_id)
+    version = _detect_version(fields, matched, by_id)
     if fields["checksum"] and matched is None:
         return Reading(ChecksumResult.DAMAGED, version, why=f"checksum {fields['checksum']} does not match the content")
     if data_ok is False:
@@ -90,30 +95,30 @@ def read_cpu_checkpoint(data: bytes) -> Reading:
             ChecksumResult.DAMAGED, version, why=f"dataChecksum {fields['dataChecksum']} does not match data"
         )
     try:
-        newest = read_data(_DATA, fields["data"], dict(_EMPTY)) if fields["data"] else _newest(fields)
+        newest = read_data(_DATA, fields["data"], dict(_EMPTY)) if fields["data"] else _inline_content(fields)
     except GoJSONError as error:
         return Reading(ChecksumResult.UNREADABLE, why=str(error))
     try:
-        for text in _sets(newest):
+        for text in _cpu_set_strings(newest):
             parse_ranges(text)
     except GoCPUSetError as error:
         return Reading(ChecksumResult.DAMAGED, version, why=str(error))
     verdict = ChecksumResult.VALID if matched or data_ok else ChecksumResult.UNVERIFIED
-    return Reading(verdict, version, newest, inline_differs=_differs(newest, fields))
+    return Reading(verdict, version, newest, inline_differs=_inline_differs(newest, fields))
 
 
 def _decode(members: Members) -> tuple[bool, GoFields]:
-    """Whether the entries are by container id, and all fields."""
+    """Decode a CPU checkpoint. Return whether its entries are keyed by container ID, and its fields."""
     try:
         return False, decode(_FILE, members, dict(_EMPTY_FILE))
     except GoJSONError as error:
         try:
             return True, decode(_FILE_BY_ID, members, dict(_EMPTY_FILE))
-        except GoJSONError:  # of neither form: what is said is what the newer one lacks
+        except GoJSONError:  # neither layout matches: report the error for the newer one
             raise error from None
 
 
-def _version(fields: Mapping[str, Any], matched: Form | None, by_id: bool) -> str:
+def _detect_version(fields: Mapping[str, Any], matched: Form | None, by_id: bool) -> str:
     if fields["data"]:
         return "v4"
     if by_id:
@@ -123,16 +128,16 @@ def _version(fields: Mapping[str, Any], matched: Form | None, by_id: bool) -> st
     return matched.version if matched else "v2"
 
 
-def _newest(fields: Mapping[str, Any]) -> GoFields:
+def _inline_content(fields: Mapping[str, Any]) -> GoFields:
     return {name: fields[name] for name in _EMPTY}
 
 
-def _differs(newest: Mapping[str, Any], fields: Mapping[str, Any]) -> bool:
-    """Whether older readers of a V4 file see another content, apart from the pods they know nothing of."""
+def _inline_differs(newest: Mapping[str, Any], fields: Mapping[str, Any]) -> bool:
+    """Return whether the inline fields of a V4 file differ from `data`, ignoring pod-level entries."""
     return any((newest[name] or None) != (fields[name] or None) for name in ("policyName", "defaultCpuSet", "entries"))
 
 
-def _sets(fields: Mapping[str, Any]) -> Iterator[str]:
+def _cpu_set_strings(fields: Mapping[str, Any]) -> Iterator[str]:
     yield fields["defaultCpuSet"]
     for entry in (fields["entries"] or {}).values():
         yield from (entry,) if isinstance(entry, str) else (entry or {}).values()
@@ -141,16 +146,18 @@ def _sets(fields: Mapping[str, Any]) -> Iterator[str]:
 
 
 def cpu_state(reading: Reading, containers: Mapping[str, ContainerKey] | None = None) -> CPUState:
-    """The content as a value. containers: container id -> key, from the runtime; needed for V1.
+    """Convert a CPU checkpoint to a CPUState.
 
-    Raises CheckpointError where there is no content, an id is unknown or a set names CPUs that no machine has.
+    containers: container ID -> (pod UID, container name), from the runtime; required for V1.
+
+    Raises CheckpointError if there is no content, a container ID is unknown, or a CPU ID is out of range.
     """
     fields = reading.content()
     entries: dict[str, dict[str, CPUSet]] = {}
     try:
         for name, entry in (fields["entries"] or {}).items():
             if isinstance(entry, str):
-                uid, container = _key_of(name, containers or {})
+                uid, container = _container_key(name, containers or {})
                 entries.setdefault(uid, {})[container] = parse_cpuset(entry)
             else:
                 entries[name] = {container: parse_cpuset(text) for container, text in (entry or {}).items()}
@@ -160,23 +167,27 @@ def cpu_state(reading: Reading, containers: Mapping[str, ContainerKey] | None = 
         raise CheckpointError(str(error)) from error
 
 
-def _key_of(container_id: str, containers: Mapping[str, ContainerKey]) -> ContainerKey:
+def _container_key(container_id: str, containers: Mapping[str, ContainerKey]) -> ContainerKey:
     try:
         return containers[container_id]
     except KeyError:
         raise CheckpointError(
-            f"container {container_id} of this V1 file is not among the runtime's containers",
-            hint="give the runtime's list of containers: a V1 file names containers only by their ids",
+            f"container {container_id} in this V1 file is unknown to the runtime",
+            hint="provide the runtime's container list: a V1 file identifies containers only by ID",
         ) from None
 
 
 def write_cpu_checkpoint(
     policy: str, state: CPUState, version: CPUVersion, ids: Mapping[ContainerKey, str] | None = None
 ) -> bytes:
-    """The file that a kubelet of this version would have written, checksum included.
+    """Encode a `cpu_manager_state` exactly as the kubelet writes this version, including the checksum.
 
-    policy: "static" or "none". ids: container key -> id, for V1 only. Raises CheckpointError for a container without id.
-    Pod-level CPUs exist from V3 on; before, they are left out.
+    Versions before V3 omit pod-level CPUs.
+
+    policy: "static" or "none".
+    ids: (pod UID, container name) -> container ID; used for V1 only.
+
+    Raises CheckpointError if V1 is requested and a container has no ID.
     """
     content: GoFields = {
         "policyName": policy,
@@ -186,7 +197,9 @@ def write_cpu_checkpoint(
     }
     match version:
         case CPUVersion.V1:
-            return encode(_V1.type, seal(_V1, {**content, "entries": _by_id(content["entries"], ids or {})})).encode()
+            return encode(
+                _V1.type, seal(_V1, {**content, "entries": _entries_by_id(content["entries"], ids or {})})
+            ).encode()
         case CPUVersion.V2:
             return encode(_V2.type, seal(_V2, content)).encode()
         case CPUVersion.V3:
@@ -197,8 +210,8 @@ def write_cpu_checkpoint(
             return encode(_FILE, with_data(_DATA, {**content, "checksum": 0})).encode()
 
 
-def _by_id(entries: Mapping[str, Mapping[str, str]], ids: Mapping[ContainerKey, str]) -> dict[str, str]:
+def _entries_by_id(entries: Mapping[str, Mapping[str, str]], ids: Mapping[ContainerKey, str]) -> dict[str, str]:
     try:
         return {ids[uid, name]: text for uid, sets in entries.items() for name, text in sets.items()}
     except KeyError as error:
-        raise CheckpointError(f"container {'/'.join(error.args[0])} has no id, which V1 needs") from None
+        raise CheckpointError(f"container {'/'.join(error.args[0])} has no ID, which V1 requires") from None

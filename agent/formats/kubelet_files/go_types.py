@@ -1,12 +1,12 @@
-"""Go types as values: just enough of them to decode a file as encoding/json does and to hash it as the kubelet does.
+"""A minimal model of Go types, used to decode checkpoints like encoding/json and to hash them like the kubelet.
 
-What a type holds, as Python values: a string a str, an integer an int, a slice a list or None (nil), a map a dict or None
-(nil), a pointer its target or None, a struct a dict by JSON name, a CPU set its text.
+Go values map to Python values as follows: string to str, integer to int, slice to list, map to dict, pointer to its
+target, nil to None, struct to a dict keyed by JSON name, and CPU set to its string form.
 
-The kubelet's checksum is 32-bit FNV-1a over a dump of the Go value, type names included. The dump is what spew prints
-(davecgh/go-spew v1, format.go, "%#v" with sorted keys): every field is preceded by its type, an item of a map or slice is
-not, a pointer in a map is `<*>`, nil is `<nil>`. A nil pointer as the last value of a map makes spew forget the type of the
-next value; that is part of the checksum too.
+The kubelet's checksum is 32-bit FNV-1a over a dump of the Go value, including type names. The dump is the output of
+spew (davecgh/go-spew v1, format.go, "%#v" with sorted keys). Every field is preceded by its type, but map and slice
+items are not. A pointer in a map is `<*>`, and nil is `<nil>`. If the last value of a map is a nil pointer, spew
+omits the type of the next value, which affects the checksum too.
 """
 
 from __future__ import annotations
@@ -21,27 +21,27 @@ from agent.model.cpuset import MAX_CPUS, CPUSet
 
 @dataclass(frozen=True, slots=True)
 class GoString:
-    """A string type."""
+    """A Go string type."""
 
-    name: str = "string"  # as reflection prints it
+    name: str = "string"  # as printed by Go's reflect package
 
 
 @dataclass(frozen=True, slots=True)
 class GoInteger:
-    """A 64-bit integer type."""
+    """A 64-bit Go integer type."""
 
     name: str
     signed: bool
 
     @property
     def range(self) -> range:
-        """The numbers that fit."""
+        """The range of values that this type can represent."""
         return range(-(1 << 63), 1 << 63) if self.signed else range(1 << 64)
 
 
 @dataclass(frozen=True, slots=True)
 class GoSlice:
-    """A slice type."""
+    """A Go slice type."""
 
     name: str
     item: GoType
@@ -49,7 +49,7 @@ class GoSlice:
 
 @dataclass(frozen=True, slots=True)
 class GoMap:
-    """A map type, its keys strings or (int_keys) ints."""
+    """A Go map type with string keys, or with int keys if `int_keys` is set."""
 
     name: str
     value: GoType
@@ -58,21 +58,21 @@ class GoMap:
 
 @dataclass(frozen=True, slots=True)
 class GoPointer:
-    """A pointer that is the value of a map; the kubelet's files have no others."""
+    """A Go pointer used as a map value, the only kind of pointer in kubelet checkpoints."""
 
     target: GoStruct
 
 
 @dataclass(frozen=True, slots=True)
 class GoCPUSet:
-    """k8s.io/utils/cpuset.CPUSet, a string in JSON and a set of ints in a dump."""
+    """The Go type k8s.io/utils/cpuset.CPUSet: a string in JSON, and a set of ints in a dump."""
 
     name: str = "cpuset.CPUSet"
 
 
 @dataclass(frozen=True, slots=True)
 class GoField:
-    """A field of a struct."""
+    """A field of a Go struct."""
 
     name: str
     json: str
@@ -82,14 +82,14 @@ class GoField:
 
 @dataclass(frozen=True, slots=True)
 class GoStruct:
-    """A struct type. Its fields in the order of their declaration, which is the order of JSON and dump."""
+    """A Go struct type. `fields` is in declaration order, which JSON and the dump also use."""
 
     name: str
     fields: tuple[GoField, ...]
 
 
 GoType: TypeAlias = GoString | GoInteger | GoSlice | GoMap | GoPointer | GoCPUSet | GoStruct
-GoFields: TypeAlias = dict[str, Any]  # a struct's value, by JSON name; what is in it the struct's type says
+GoFields: TypeAlias = dict[str, Any]  # a struct's value, keyed by JSON name; its GoStruct gives the value types
 
 STRING = GoString()
 INT = GoInteger("int", signed=True)
@@ -98,7 +98,7 @@ CHECKSUM = GoInteger("checksum.Checksum", signed=False)
 
 
 def zero(kind: GoType) -> Any:
-    """Go's zero value of this type."""
+    """Return Go's zero value for this type."""
     match kind:
         case GoString() | GoCPUSet():
             return ""
@@ -115,16 +115,17 @@ _MAX_INT = (1 << 63) - 1
 
 
 class GoCPUSetError(BadInputError):
-    """A text that the kubelet cannot parse as a CPU set, or one that names CPUs no machine has."""
+    """A CPU set that the kubelet cannot parse, or that contains an out-of-range CPU ID."""
 
     def __init__(self, text: str, why: str) -> None:
         super().__init__(f"CPU set {text[:80]!r}: {why}")
 
 
 def parse_ranges(text: str) -> list[tuple[int, int]]:
-    """The ranges of a set as k8s.io/utils/cpuset parses them: in any order, no blanks, "+7" and "007" too.
+    """Parse a CPU set into inclusive ranges, as k8s.io/utils/cpuset does.
 
-    Both ends are included. Raises GoCPUSetError where the kubelet cannot parse the text.
+    Ranges may be in any order, spaces are invalid, and "+7" and "007" are accepted.
+    Raises GoCPUSetError if the kubelet could not parse the text.
     """
     ranges: list[tuple[int, int]] = []
     for part in text.split(",") if text else ():
@@ -137,11 +138,11 @@ def parse_ranges(text: str) -> list[tuple[int, int]]:
 
 
 def parse_cpuset(text: str) -> CPUSet:
-    """The set as a value. Raises GoCPUSetError, for ids of MAX_CPUS and more too: no kernel has those."""
+    """Parse a kubelet CPU set string. Raises GoCPUSetError if it is invalid or has an ID of MAX_CPUS or more."""
     mask = 0
     for low, high in parse_ranges(text):
         if high >= MAX_CPUS:
-            raise GoCPUSetError(text, f"CPU {high} is beyond {MAX_CPUS - 1}, the largest id that Linux knows")
+            raise GoCPUSetError(text, f"CPU {high} exceeds {MAX_CPUS - 1}, the largest CPU ID that Linux supports")
         mask |= (1 << high + 1) - (1 << low)
     return CPUSet(mask)
 
@@ -150,7 +151,7 @@ _OFFSET, _PRIME, _MASK = 0x811C9DC5, 0x01000193, 0xFFFFFFFF  # FNV-1a, 32 bits
 
 
 def fnv1a(text: str) -> int:
-    """32-bit FNV-1a of the UTF-8 bytes."""
+    """Return the 32-bit FNV-1a hash of the text's UTF-8 bytes."""
     state = _OFFSET
     for byte in text.encode("utf-8"):
         state = (state ^ byte) * _PRIME & _MASK
@@ -158,26 +159,29 @@ def fnv1a(text: str) -> int:
 
 
 def string_checksum(text: str) -> int:
-    """The checksum of a Go string: its dump is `(string)` and the text itself."""
+    """Return the kubelet's checksum of a Go string, whose dump is `(string)` followed by the text."""
     return fnv1a(f"(string){text}")
 
 
 def dump(kind: GoStruct, value: GoFields) -> str:
-    """What follows the type name in the dump of a pointer to this struct. Raises GoCPUSetError for a pod's set that is none."""
-    return _Dump().of(kind, value)
+    """Return the spew dump of a pointer to this struct, without the leading type name.
+
+    Raises GoCPUSetError if a pod's CPU set is invalid.
+    """
+    return _SpewDumper().dump_struct(kind, value)
 
 
 def checksum(type_name: str, dumped: str) -> int:
-    """The checksum of a pointer to a struct called `type_name` whose dump is `dumped`."""
+    """Return the kubelet's checksum of a pointer to the struct `type_name`, given its dump."""
     return fnv1a(f"(*{type_name}){dumped}")
 
 
-class _Dump:
+class _SpewDumper:
     def __init__(self) -> None:
         self._parts: list[str] = []
-        self._type_known = True  # the caller writes that of the whole
+        self._type_known = True  # the caller writes the top-level type name
 
-    def of(self, kind: GoStruct, value: GoFields) -> str:
+    def dump_struct(self, kind: GoStruct, value: GoFields) -> str:
         self._write(kind, value)
         return "".join(self._parts)
 
@@ -185,7 +189,7 @@ class _Dump:
         write = self._parts.append
         if isinstance(kind, GoPointer):
             if value is None:
-                write("<nil>")  # and the type of what comes next stays "known"
+                write("<nil>")  # like spew, this omits the type of the next value
                 return
             write("<*>")
             self._type_known = True
@@ -201,15 +205,15 @@ class _Dump:
                 ids = " ".join(f"{cpu}:{{}}" for cpu in parse_cpuset(value))
                 write(f"{{elems:(map[int]struct {{}})map[{ids}]}}")
             case GoStruct():
-                self._fields(kind, value)
+                self._write_fields(kind, value)
             case GoSlice() | GoMap() if value is None:
                 write("<nil>")
             case GoSlice():
-                self._items(kind, value)
+                self._write_items(kind, value)
             case GoMap():
-                self._entries(kind, value)
+                self._write_entries(kind, value)
 
-    def _fields(self, kind: GoStruct, value: GoFields) -> None:
+    def _write_fields(self, kind: GoStruct, value: GoFields) -> None:
         before = "{"
         for field in kind.fields:
             self._parts.append(f"{before}{field.name}:")
@@ -217,7 +221,7 @@ class _Dump:
             before = " "
         self._parts.append("}")
 
-    def _items(self, kind: GoSlice, value: list[Any]) -> None:
+    def _write_items(self, kind: GoSlice, value: list[Any]) -> None:
         self._parts.append("[")
         for index, item in enumerate(value):
             if index:
@@ -226,7 +230,7 @@ class _Dump:
             self._write(kind.item, item)
         self._parts.append("]")
 
-    def _entries(self, kind: GoMap, value: dict[Any, Any]) -> None:
+    def _write_entries(self, kind: GoMap, value: dict[Any, Any]) -> None:
         self._parts.append("map[")
         for index, key in enumerate(sorted(value)):
             self._parts.append(f" {key}:" if index else f"{key}:")

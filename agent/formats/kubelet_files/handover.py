@@ -1,6 +1,6 @@
-"""Taking a node over from the kubelet, and handing it back: its state files <-> our state.
+"""Converts between the kubelet's checkpoint files and pinfold's state, for taking over a node and handing it back.
 
-Files are checked one by one and against each other. Each kubelet version reads certain forms of them best (`forms_for`).
+Files are verified individually and against each other. `forms_for` selects the formats for a kubelet version.
 """
 
 from __future__ import annotations
@@ -53,30 +53,32 @@ from agent.policy.reconcile.beside_kubelet import admitted_by_kubelet
 
 @dataclass(frozen=True, slots=True)
 class Forms:
-    """The form of each state file that a kubelet of one version reads."""
+    """The checkpoint formats that one kubelet version reads."""
 
     cpu: CPUVersion
     memory: MemoryVersion | None  # None for a kubelet without memory manager
-    allocated_pods: bool  # whether it keeps allocated resources in a file
+    allocated_pods: bool  # whether the kubelet checkpoints allocated resources
 
     @property
     def pod_entries(self) -> bool:
-        """Whether pod-level allocations can be written."""
+        """Whether these formats can store pod-level allocations."""
         return self.cpu not in (CPUVersion.V1, CPUVersion.V2)
 
 
 def forms_for(kubelet_version: str, *, pod_level_managers: bool) -> Forms:
-    """The newest forms that this version reads. kubelet_version: "1.36", "v1.36.2".
+    """Return the newest checkpoint formats that a kubelet version reads.
 
-    pod_level_managers: whether PodLevelResourceManagers is on there; 1.36 reads only the forms that go with its gate.
-    Raises CheckpointError for a text that is no version, and for 1.17 and older: those know containers by their ids only.
+    kubelet_version: such as "1.36" or "v1.36.2".
+    pod_level_managers: whether PodLevelResourceManagers is enabled; 1.36 reads only the formats that match this gate.
+
+    Raises CheckpointError for an invalid version, and for 1.17 and older, which identify containers only by ID.
     """
     minor = minor_of(kubelet_version)
     if minor is None:
         raise CheckpointError(f"{kubelet_version!r} is not a kubelet version", hint="write it as 1.36 or v1.36.2")
     if minor < 18:
         raise CheckpointError(
-            f"kubelet {kubelet_version} names containers by their ids in its file, which pinfold does not keep",
+            f"kubelet {kubelet_version} identifies containers by ID in its checkpoint, and pinfold does not store container IDs",
             hint="drain the node and start that kubelet with an empty state",
         )
     if minor >= 37:
@@ -94,15 +96,15 @@ CPU_FILE, MEMORY_FILE, ALLOCATED_FILE = "cpu_manager_state", "memory_manager_sta
 
 @dataclass(frozen=True, slots=True)
 class Export:
-    """The files that hand a node back."""
+    """The checkpoint files for handing a node back to the kubelet."""
 
-    files: Mapping[str, bytes]  # name -> bytes
-    lost: tuple[str, ...]  # what we know and the files cannot hold
-    refused: tuple[str, ...]  # why that kubelet will not start with them
+    files: Mapping[str, bytes]  # file name -> content
+    lost: tuple[str, ...]  # information that these files cannot store
+    refused: tuple[str, ...]  # reasons why the kubelet would reject these files at startup
 
 
 def export(state: State, forms: Forms) -> Export:
-    """The kubelet's files for this state, in these forms."""
+    """Encode the state as kubelet checkpoint files in the given formats."""
     cpu, memory = state.grants.cpu, state.grants.memory
     if not forms.pod_entries:
         cpu, memory = _without_pod_level_cpus(cpu), _without_pod_level_memory(memory)
@@ -116,13 +118,13 @@ def export(state: State, forms: Forms) -> Export:
                 for uid, record in state.pods.items()
             }
         )
-    return Export(files, tuple(_lost(state, forms)), tuple(_refused(state, cpu)))
+    return Export(files, tuple(_lost_information(state, forms)), tuple(_startup_failures(state, cpu)))
 
 
 def sharing_isolated(state: State) -> State:
-    """Return the state with the free CPUs of `isolcpus=` in the shared pool: a kubelet rejects a file that omits them.
+    """Return the state with the free `isolcpus=` CPUs in the shared pool: a kubelet rejects a file that omits them.
 
-    They are the CPUs that a saved state has neither in the pool nor with a pod.
+    In a saved state, these are the CPUs that are neither in the shared pool nor allocated to a pod.
     """
     cpu, policy = state.grants.cpu, state.policy
     if policy.cpu_policy != "static":
@@ -134,7 +136,7 @@ def sharing_isolated(state: State) -> State:
 
 
 def _without_pod_level_cpus(cpu: CPUState) -> CPUState:
-    """Pod-level CPUs that no container holds go back to the shared pool, or the kubelet would miss them."""
+    """Return pod-level CPUs that no container uses to the shared pool, so that the kubelet finds every CPU."""
     kept = union(cpus for sets in cpu.entries.values() for cpus in sets.values())
     return CPUState(cpu.default | (union(cpu.pod_entries.values()) - kept), cpu.entries)
 
@@ -143,10 +145,10 @@ def _without_pod_level_memory(memory: MemoryState) -> MemoryState:
     if not memory.pod_entries:
         return memory
     left = replace(memory, pod_entries={})
-    return replace(left, machine=count(_emptied(memory.machine), left).machine)
+    return replace(left, machine=count(_without_allocations(memory.machine), left).machine)
 
 
-def _emptied(machine: MachineState) -> MachineState:
+def _without_allocations(machine: MachineState) -> MachineState:
     return {
         node: NUMANodeState(
             0,
@@ -157,34 +159,35 @@ def _emptied(machine: MachineState) -> MachineState:
     }
 
 
-def _lost(state: State, forms: Forms) -> Iterator[str]:
+def _lost_information(state: State, forms: Forms) -> Iterator[str]:
     names = {uid: record.pod.namespaced_name for uid, record in state.pods.items()}
     if not forms.pod_entries:
         for uid in {**state.grants.cpu.pod_entries, **state.grants.memory.pod_entries}:
-            yield f"pod {names.get(uid, uid)}: its pod-level allocation; that kubelet sees only what its containers hold"
+            yield f"pod {names.get(uid, uid)}: its pod-level allocation; that kubelet sees only the allocations of its containers"
     if forms.memory is None and state.grants.memory.entries:
-        yield "all memory grants: that kubelet has no memory manager"
+        yield "all memory allocations: that kubelet has no memory manager"
     for uid, record in state.pods.items():
         if record.resize.state is not ResizeState.NONE:
-            yield f"pod {names[uid]}: its resize ({record.resize.state}) begins anew"
+            yield f"pod {names[uid]}: the progress of its resize ({record.resize.state}), which starts again"
         if record.unplaced is not None:
             yield (
-                f"pod {names[uid]}: that it is unplaced. The kubelet ends this pod if it finds no room for it either: "
-                "make room, or move the pod, before you hand the node back"
+                f"pod {names[uid]}: its unplaced status. The kubelet terminates this pod if it cannot allocate its resources either: "
+                "free resources or move the pod before you hand the node back"
             )
         if record.degraded is not None:
-            yield f"pod {names[uid]}: that it is degraded ({record.degraded.message})"
+            yield f"pod {names[uid]}: its degraded status ({record.degraded.message})"
     if state.pods:
-        yield "first-admission sets, stored hints and times of admission of all pods"
+        yield "the original allocations, topology hints and admission times of all pods"
     theirs = {uid for uid, record in state.pods.items() if admitted_by_kubelet(record.source)}
     if set(state.manifest_uids.values()) - theirs:
-        yield "UIDs of manifests without one: the kubelet makes its own, so those pods are new to it"
+        yield "the UIDs generated for manifests: the kubelet generates its own and treats those pods as new"
 
 
 def ended_by_whole_cores(state: State, topology: CPUTopology) -> Iterator[str]:
-    """The running pods that a kubelet with `full-pcpus-only` ends when it starts (SMTAlignmentError; seen with 1.34).
+    """Yield the running pods that a kubelet with `full-pcpus-only` terminates at startup with SMTAlignmentError.
 
-    It judges each pod as a new one: the CPUs must be whole cores, and as many must be free beside those that the pod holds.
+    The kubelet (observed with 1.34) admits each pod as if it were new: the request must be a whole number of cores, and
+    that many CPUs must be free in addition to the pod's current ones.
     """
     if not parse_bool(state.policy.cpu_options.get(FULL_PCPUS_ONLY, "false")):
         return
@@ -195,15 +198,15 @@ def ended_by_whole_cores(state: State, topology: CPUTopology) -> Iterator[str]:
             yield state.pods[uid].pod.namespaced_name if uid in state.pods else uid
 
 
-def _refused(state: State, cpu: CPUState) -> Iterator[str]:
-    """The kubelet's own checks at its start, as far as the state shows them."""
+def _startup_failures(state: State, cpu: CPUState) -> Iterator[str]:
+    """Yield the kubelet's startup checks that this state would fail, as far as they can be predicted."""
     if state.policy.cpu_policy != "static":
         return
     held = union(cpus for sets in cpu.entries.values() for cpus in sets.values())
     if not cpu.default and held:
         yield "the shared pool is empty"
     if cpu.default & held:
-        yield f"CPUs {cpu.default & held} are shared and with a pod"
+        yield f"CPUs {cpu.default & held} are both in the shared pool and allocated to a pod"
     strict = parse_bool(state.policy.cpu_options.get(STRICT_RESERVATION, "false"))
     reserved = state.policy.reserved_cpus
     if not strict and not reserved <= cpu.default:
@@ -211,39 +214,41 @@ def _refused(state: State, cpu: CPUState) -> Iterator[str]:
     expected = state.policy.online - reserved if strict else state.policy.online
     known = cpu.default | held | union(cpu.pod_entries.values())
     if known != expected:
-        yield f"CPUs {_differing(known, expected)} are in the files and not online, or the other way round"
+        yield f"CPUs {_symmetric_difference(known, expected)} are either in the checkpoint but not online, or online but not in the checkpoint"
 
 
-def _differing(one: CPUSet, other: CPUSet) -> CPUSet:
+def _symmetric_difference(one: CPUSet, other: CPUSet) -> CPUSet:
     return (one - other) | (other - one)
 
 
 _READERS = {CPU_FILE: read_cpu_checkpoint, MEMORY_FILE: read_memory_checkpoint, ALLOCATED_FILE: read_allocated_pods}
-_SOURCE = "kubernetes.io/config.source"
-_STATIC = ("file", "http")  # a static pod of the kubelet
+_SOURCE_ANNOTATION = "kubernetes.io/config.source"
+_STATIC_POD_SOURCES = ("file", "http")  # the config sources of static pods
 
 
 @dataclass(frozen=True, slots=True)
 class Imported:
-    """What the files hold."""
+    """The content imported from the kubelet's checkpoint files."""
 
     grants: Grants
-    # cpu_policy, memory_policy: as in the files, "none" and "None" where the file is absent
+    # cpu_policy, memory_policy: from the files; "none" and "None" if the file is absent
     cpu_policy: str = "none"
     memory_policy: str = "None"
     allocated: Mapping[str, PodAllocation] = field(default_factory=dict)
-    notes: tuple[str, ...] = ()  # peculiarities of the files, for people; none forbids the import
+    notes: tuple[str, ...] = ()  # warnings about the files that do not prevent the import
 
 
 def read_files(
     files: Mapping[str, bytes], containers: Mapping[str, ContainerKey] | None = None, *, accept_unverified: bool = False
 ) -> Imported:
-    """The content of `cpu_manager_state`, `memory_manager_state`, `allocated_pods_state`, whichever are there.
+    """Import `cpu_manager_state`, `memory_manager_state` and `allocated_pods_state`, whichever are present.
 
-    containers: for a CPU file of V1. Raises CheckpointError for a file that is damaged or unreadable, for one without
-    checksum unless accept_unverified, and where a value means nothing.
+    containers: the runtime's containers, required for a V1 CPU checkpoint.
+    accept_unverified: accept files without a checksum.
+
+    Raises CheckpointError if a file is damaged, unreadable or unverified, or contains an invalid value.
     """
-    readings = {name: _reading(name, data, accept_unverified=accept_unverified) for name, data in files.items()}
+    readings = {name: _read_verified(name, data, accept_unverified=accept_unverified) for name, data in files.items()}
     cpu = readings.get(CPU_FILE)
     memory = readings.get(MEMORY_FILE)
     allocated = readings.get(ALLOCATED_FILE)
@@ -254,45 +259,50 @@ def read_files(
     cpu_policy = cpu.content()["policyName"] if cpu is not None else "none"
     memory_policy = memory.content()["policyName"] if memory is not None else "None"
     notes = [*_file_notes(readings), *_pair_notes(grants, cpu_policy, memory_policy)]
-    notes += [f"{name}: {newer}, and is left out" for name, data in files.items() if (newer := _newer(data))]
+    notes += [
+        f"{name}: {newer}, which will be ignored"
+        for name, data in files.items()
+        if (newer := _unknown_fields_message(data))
+    ]
     found = allocations(allocated) if allocated is not None else {}
     return Imported(grants, cpu_policy, memory_policy, found, tuple(notes))
 
 
-_KNOWN = {
+_KNOWN_FIELDS = {
     *("policyName", "defaultCpuSet", "defaultCPUSet", "machineState", "entries", "podEntries"),
     *("checksum", "data", "dataChecksum"),
 }
-_WITHOUT = (
-    "nothing was imported; `pinfold checkpoint verify` says what else is wrong; without this file pinfold takes over what the "
-    "cgroups of running containers prove: set the kubelet's policies to none, move the file away, start pinfold"
+_DAMAGED_FILE_HINT = (
+    "nothing was imported; run `pinfold checkpoint verify` for details. Without this file, pinfold recovers the "
+    "allocations from the cgroups of running containers: set the kubelet's policies to none, move the file away "
+    "and start pinfold"
 )
 
 
-def _newer(data: bytes) -> str:
-    """That a file has fields of which no kubelet so far is known; "" where it has none."""
+def _unknown_fields_message(data: bytes) -> str:
+    """Return a message that names the file's unknown fields, or "" if it has none."""
     try:
         members = json.loads(data)
     except (ValueError, RecursionError):
         return ""
-    unknown = sorted(members.keys() - _KNOWN) if isinstance(members, dict) else []
-    return (
-        f"a newer kubelet has written {', '.join(map(repr, unknown[:3]))}, which is not known here" if unknown else ""
-    )
+    unknown = sorted(members.keys() - _KNOWN_FIELDS) if isinstance(members, dict) else []
+    return f"found unknown fields from a newer kubelet ({', '.join(map(repr, unknown[:3]))})" if unknown else ""
 
 
-def _reading(name: str, data: bytes, *, accept_unverified: bool) -> Reading:
+def _read_verified(name: str, data: bytes, *, accept_unverified: bool) -> Reading:
     reading = _READERS[name](data)
     if reading.verdict in (ChecksumResult.DAMAGED, ChecksumResult.UNREADABLE):
-        newer = _newer(data)
+        newer = _unknown_fields_message(data)
         text = f"{name}{f' (version {reading.version})' if reading.version else ''}: {reading.verdict}: {reading.why}"
         raise CheckpointError(
             f"{text}; {newer}" if newer else text,
-            hint="install a pinfold that knows this kubelet's files" if newer else _WITHOUT,
+            hint="upgrade pinfold to a version that supports this kubelet's checkpoints"
+            if newer
+            else _DAMAGED_FILE_HINT,
         )
     if reading.verdict is ChecksumResult.UNVERIFIED and not accept_unverified:
         raise CheckpointError(
-            f"{name}: carries no checksum", hint="look at it (pinfold checkpoint show), then give --accept-unverified"
+            f"{name}: has no checksum", hint="inspect it with `pinfold checkpoint show`, then pass --accept-unverified"
         )
     return reading
 
@@ -300,31 +310,31 @@ def _reading(name: str, data: bytes, *, accept_unverified: bool) -> Reading:
 def _file_notes(readings: Mapping[str, Reading]) -> Iterator[str]:
     for name, reading in readings.items():
         if reading.verdict is ChecksumResult.UNVERIFIED:
-            yield f"{name}: taken without a checksum"
+            yield f"{name}: imported without a checksum"
         if reading.inline_differs:
-            yield f"{name}: its fields for older kubelets say something else; `data` counts"
+            yield f"{name}: the fields for older kubelets differ from `data`; using `data`"
 
 
 def _pair_notes(grants: Grants, cpu_policy: str, memory_policy: str) -> Iterator[str]:
-    """Signs that the CPU and the memory file are not of one moment of one node."""
+    """Yield warnings if the CPU and memory checkpoints appear to be from different times or nodes."""
     if cpu_policy != "static" or memory_policy != "Static":
         return
     cpu = {**grants.cpu.entries, **grants.cpu.pod_entries}
     memory = {**grants.memory.entries, **grants.memory.pod_entries}
     for uid in cpu:
         if uid not in memory:
-            yield f"pod {uid} holds CPUs but no memory: one of the two files is older"
+            yield f"pod {uid} is allocated CPUs but no memory: one of the two files is out of date"
     for uid, sets in grants.cpu.entries.items():
         for name in sets:
             if uid in memory and uid not in grants.memory.pod_entries and name not in grants.memory.entries[uid]:
-                yield f"pod {uid}, container {name}: holds CPUs but no memory (as a finished init container does)"
+                yield f"pod {uid}, container {name}: is allocated CPUs but no memory (normal for a completed init container)"
 
 
 def switched_off(files: Mapping[str, bytes]) -> dict[str, bytes]:
-    """What a kubelet of the same version writes into its managers' files once their policies are off.
+    """Return the checkpoints that the same kubelet version writes with the CPU and memory manager policies set to none.
 
-    Over these it starts with policy `none` and with no other: so a kubelet that is still to be told cannot give the CPUs of
-    running pods away anew.
+    The kubelet accepts them only with those policies. A kubelet that has not been reconfigured yet therefore fails to
+    start, instead of reallocating the CPUs of running pods.
     """
     found = {}
     if CPU_FILE in files:
@@ -339,22 +349,22 @@ def switched_off(files: Mapping[str, bytes]) -> dict[str, bytes]:
 def record_pods(
     imported: Imported, pods: Iterable[Pod], *, beside_kubelet: bool = False
 ) -> tuple[dict[str, PodRecord], dict[str, str]]:
-    """Records for those of the kubelet's pods that hold something, and the UIDs of static pods by "namespace/name".
+    """Return records for the kubelet's pods that have allocations, and the UIDs of static pods by "namespace/name".
 
-    beside_kubelet: that kubelet goes on to run them, so they keep the names that it lists. Where pinfold itself runs the
-    manifests, a static pod's name loses the node's name that the kubelet appends, so that its manifest is known again.
+    beside_kubelet: the kubelet continues to run the pods, so their names are unchanged. In standalone mode, the node
+        name that the kubelet appends to a static pod's name is removed, so that the pod matches its manifest.
     """
     records: dict[str, PodRecord] = {}
     uids: dict[str, str] = {}
     grants = imported.grants
     held = {*grants.holders, *imported.allocated}
-    for pod in sorted(pods, key=lambda pod: pod.creation_timestamp):  # admission follows creation
+    for pod in sorted(pods, key=lambda pod: pod.creation_timestamp):  # pods are admitted in creation order
         if pod.uid not in held:
             continue
-        static = not beside_kubelet and pod.annotations.get(_SOURCE) in _STATIC
+        static = not beside_kubelet and pod.annotations.get(_SOURCE_ANNOTATION) in _STATIC_POD_SOURCES
         if static and pod.node_name:
             pod = replace(pod, name=pod.name.removesuffix(f"-{pod.node_name.lower()}"))
-        pod = _allocated(pod, imported.allocated.get(pod.uid))
+        pod = _with_allocated_resources(pod, imported.allocated.get(pod.uid))
         source = "manifests" if static else "apiserver"
         records[pod.uid] = PodRecord(pod, PodPhase.RUNNING, source=source, first=FirstGrant.of(grants, pod.uid))
         if static:
@@ -362,8 +372,8 @@ def record_pods(
     return records, uids
 
 
-def _allocated(pod: Pod, allocation: PodAllocation | None) -> Pod:
-    """The pod with its allocated resources in place of those it asks for."""
+def _with_allocated_resources(pod: Pod, allocation: PodAllocation | None) -> Pod:
+    """Return the pod with its allocated resources instead of its desired ones."""
     if allocation is None:
         return pod
     containers = tuple(

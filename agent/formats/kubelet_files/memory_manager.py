@@ -1,6 +1,8 @@
-"""`memory_manager_state` in every version: V1, V2 (and pods), V3 (the same as a string beside V1).
+"""Reads and writes every version of the kubelet's `memory_manager_state`.
 
-Byte by byte: checkpoints/FORMATS.md. Source: kubelet cm/memorymanager/state/checkpoint.go and state.go; KEP-1769, KEP-5526.
+V2 adds pod-level entries to V1. V3 has the V1 fields, and repeats the V2 content as a string.
+checkpoints/FORMATS.md describes the exact bytes.
+Source: kubelet cm/memorymanager/state/checkpoint.go and state.go; KEP-1769, KEP-5526.
 """
 
 from __future__ import annotations
@@ -40,7 +42,7 @@ from agent.model.state import Blocks, MemoryBlock, MemoryState, MemoryTable, NUM
 
 
 class MemoryVersion(StrEnum):
-    """The versions that can be written. V3_INTERIM: the V3 of 1.37 before its release, with checksum 0."""
+    """A memory checkpoint version that can be written. V3_INTERIM is the pre-release V3 of 1.37, with checksum 0."""
 
     V1 = "v1"
     V2 = "v2"
@@ -79,7 +81,7 @@ _BLOCK = GoStruct(
 _BLOCKS = GoSlice("[]state.Block", _BLOCK)
 _POD_ENTRY = GoStruct("state.PodEntry", (GoField("MemoryBlocks", "memoryBlocks", _BLOCKS, omit_empty=True),))
 
-_HEAD = (
+_COMMON_FIELDS = (
     GoField("PolicyName", "policyName", STRING),
     GoField("MachineState", "machineState", GoMap("state.NUMANodeMap", GoPointer(_NODE), int_keys=True)),
     GoField(
@@ -91,21 +93,21 @@ _HEAD = (
 )
 _PODS = GoField("PodEntries", "podEntries", GoMap("state.PodMemoryAssignments", _POD_ENTRY), omit_empty=True)
 _CHECKSUM = GoField("Checksum", "checksum", CHECKSUM)
-_TAIL = (GoField("Data", "data", STRING), GoField("DataChecksum", "dataChecksum", CHECKSUM))
+_DATA_FIELDS = (GoField("Data", "data", STRING), GoField("DataChecksum", "dataChecksum", CHECKSUM))
 
 _NAME = "state.MemoryManagerCheckpoint"
-_V1 = Form("v1", GoStruct(_NAME, (*_HEAD, _CHECKSUM)), (_NAME, f"{_NAME}V1"))
-_V2 = Form("v2", GoStruct(_NAME, (*_HEAD, _PODS, _CHECKSUM)), (_NAME, f"{_NAME}V2"))
-_DATA = GoStruct("state.MemoryManagerCheckpointData", (*_HEAD, _PODS))
-_FILE = GoStruct(_NAME, (*_HEAD, _PODS, _CHECKSUM, *_TAIL))
-_V3 = GoStruct(_NAME, (*_HEAD, _CHECKSUM, *_TAIL))
+_V1 = Form("v1", GoStruct(_NAME, (*_COMMON_FIELDS, _CHECKSUM)), (_NAME, f"{_NAME}V1"))
+_V2 = Form("v2", GoStruct(_NAME, (*_COMMON_FIELDS, _PODS, _CHECKSUM)), (_NAME, f"{_NAME}V2"))
+_DATA = GoStruct("state.MemoryManagerCheckpointData", (*_COMMON_FIELDS, _PODS))
+_FILE = GoStruct(_NAME, (*_COMMON_FIELDS, _PODS, _CHECKSUM, *_DATA_FIELDS))
+_V3 = GoStruct(_NAME, (*_COMMON_FIELDS, _CHECKSUM, *_DATA_FIELDS))
 
 _EMPTY: Mapping[str, Any] = {"policyName": "", "machineState": {}, "entries": {}, "podEntries": {}}
 _EMPTY_FILE: Mapping[str, Any] = {**_EMPTY, "checksum": 0, "data": "", "dataChecksum": 0}
 
 
 def read_memory_checkpoint(data: bytes) -> Reading:
-    """What a `memory_manager_state` says and how far it can be trusted. Raises nothing: trouble is a verdict."""
+    """Parse and verify a `memory_manager_state`. Errors are returned as a verdict, not raised."""
     try:
         fields = decode(_FILE, read_object(data), dict(_EMPTY_FILE))
     except GoJSONError as error:
@@ -133,13 +135,15 @@ def read_memory_checkpoint(data: bytes) -> Reading:
 
 
 def memory_state(reading: Reading) -> MemoryState:
-    """The content as a value.
+    """Convert a memory checkpoint to a MemoryState.
 
-    Raises CheckpointError where there is no content, a table is null or a NUMA node's id is absurd.
+    Raises CheckpointError if there is no content, a table is null, or a NUMA node ID is out of range.
     """
     fields = reading.content()
     return MemoryState(
-        machine={_node_id(node): _decode_node(node, state) for node, state in (fields["machineState"] or {}).items()},
+        machine={
+            _checked_node_id(node): _decode_node(node, state) for node, state in (fields["machineState"] or {}).items()
+        },
         entries={
             uid: {name: _decode_blocks(blocks) for name, blocks in (held or {}).items()}
             for uid, held in (fields["entries"] or {}).items()
@@ -148,14 +152,14 @@ def memory_state(reading: Reading) -> MemoryState:
     )
 
 
-def _node_id(node: int) -> int:
+def _checked_node_id(node: int) -> int:
     if not 0 <= node < MAX_NODES:
         raise CheckpointError(f"NUMA node {node} is not between 0 and {MAX_NODES - 1}")
     return node
 
 
-def _mask(nodes: Iterable[int] | None) -> NodeMask:
-    return node_mask(_node_id(node) for node in nodes or ())
+def _decode_node_mask(nodes: Iterable[int] | None) -> NodeMask:
+    return node_mask(_checked_node_id(node) for node in nodes or ())
 
 
 def _decode_node(node: int, state: Mapping[str, Any] | None) -> NUMANodeState:
@@ -171,17 +175,21 @@ def _decode_node(node: int, state: Mapping[str, Any] | None) -> NUMANodeState:
         )
         for kind, table in (state["memoryMap"] or {}).items()
     }
-    return NUMANodeState(state["numberOfAssignments"], _mask(state["cells"]), tables)
+    return NUMANodeState(state["numberOfAssignments"], _decode_node_mask(state["cells"]), tables)
 
 
 def _decode_blocks(blocks: Iterable[Mapping[str, Any]] | None) -> Blocks:
-    return tuple(MemoryBlock(block["type"], block["size"], _mask(block["numaAffinity"])) for block in blocks or ())
+    return tuple(
+        MemoryBlock(block["type"], block["size"], _decode_node_mask(block["numaAffinity"])) for block in blocks or ()
+    )
 
 
 def write_memory_checkpoint(policy: str, state: MemoryState, version: MemoryVersion) -> bytes:
-    """The file that a kubelet of this version would have written, checksum included.
+    """Encode a `memory_manager_state` exactly as the kubelet writes this version, including the checksum.
 
-    policy: "Static" or "None". Pod-level allocations exist from V2 on; before, they are left out.
+    V1 omits pod-level allocations.
+
+    policy: "Static" or "None".
     """
     content: GoFields = {
         "policyName": policy,

@@ -1,4 +1,4 @@
-"""Any state file, ours or the kubelet's, as something to show: what it is, how far it can be trusted, what it says."""
+"""Formats a pinfold or kubelet state file for display: its type, verification result and content."""
 
 from __future__ import annotations
 
@@ -14,42 +14,42 @@ from agent.formats.kubelet_files.cpu_manager import read_cpu_checkpoint
 from agent.formats.kubelet_files.memory_manager import read_memory_checkpoint
 from agent.policy.go_text import print_bytes
 
-_KUBELET: Mapping[str, Callable[[bytes], Reading]] = {
+_KUBELET_READERS: Mapping[str, Callable[[bytes], Reading]] = {
     "cpu": read_cpu_checkpoint,
     "memory": read_memory_checkpoint,
     "allocated-pods": read_allocated_pods,
 }
-MANAGERS = (*_KUBELET, "pinfold")
-# what a file's name begins with -> manager; first match
-_NAMES = {
+MANAGERS = (*_KUBELET_READERS, "pinfold")
+# file name prefix -> manager; the first match wins
+_MANAGER_BY_PREFIX = {
     "cpu_manager_state": "cpu",
     "memory_manager_state": "memory",
     "allocated_pods_state": "allocated-pods",
     "actuated_pods_state": "allocated-pods",
     "pinfold_state": "pinfold",
 }
-FILE_NAMES = tuple(_NAMES)
+FILE_NAMES = tuple(_MANAGER_BY_PREFIX)
 
 
 @dataclass(frozen=True, slots=True)
 class CheckpointView:
-    """A state file as it is shown."""
+    """A state file prepared for display."""
 
     manager: str  # one of MANAGERS
     version: str
     verdict: str  # a ChecksumResult, or "newer" for a pinfold_state of a newer schema
     why: str = ""
     note: str = ""
-    # the content in the file's own words, None where there is none to be had
+    # the content with the file's own field names, or None if it cannot be read
     state: Mapping[str, Any] | None = field(default=None, compare=False)
 
     @property
     def usable(self) -> bool:
-        """Whether the content can be taken."""
+        """Whether the content is valid or unverified, and can therefore be used."""
         return self.verdict in (ChecksumResult.VALID, ChecksumResult.UNVERIFIED)
 
     def as_json(self) -> dict[str, Any]:
-        """The stable form of `-o json`."""
+        """Return the object for `-o json`. Its format is stable."""
         return {
             "manager": self.manager,
             "version": self.version,
@@ -61,8 +61,8 @@ class CheckpointView:
 
 
 def guess_manager(name: str, data: bytes) -> str:
-    """The manager whose file this is: by its name, else by what only that file has. "cpu" where neither says."""
-    for begin, manager in _NAMES.items():
+    """Return the manager that wrote a file, based on the file's name or else its content. The default is "cpu"."""
+    for begin, manager in _MANAGER_BY_PREFIX.items():
         if name.startswith(begin):
             return manager
     if data.startswith(b'{"schema":'):
@@ -73,15 +73,15 @@ def guess_manager(name: str, data: bytes) -> str:
 
 
 def view(manager: str, data: bytes) -> CheckpointView:
-    """Read a file as that manager's. Raises nothing: trouble is a verdict."""
+    """Parse a state file of the given manager. Errors are returned as a verdict, not raised."""
     if manager == "pinfold":
-        return _pinfold(data)
-    reading = _KUBELET[manager](data)
-    note = "the fields for older kubelets say something else than data" if reading.inline_differs else ""
+        return _view_pinfold_state(data)
+    reading = _KUBELET_READERS[manager](data)
+    note = "the fields for older kubelets differ from data" if reading.inline_differs else ""
     return CheckpointView(manager, reading.version, reading.verdict, reading.why, note, reading.fields)
 
 
-def _pinfold(data: bytes) -> CheckpointView:
+def _view_pinfold_state(data: bytes) -> CheckpointView:
     try:
         pinfold_state.decode(data)
     except pinfold_state.NewerStateError as error:
@@ -95,17 +95,17 @@ def _pinfold(data: bytes) -> CheckpointView:
 
 
 def verdict_line(name: str, found: CheckpointView) -> str:
-    """One line: the file, how far it can be trusted, why not."""
+    """Return a one-line summary with the file name, the verdict and its reason."""
     version = f" ({found.manager} {found.version})" if found.version else f" ({found.manager})"
     rest = "; ".join(part for part in (found.why, found.note) if part)
     return f"{name}: {found.verdict}{version}{': ' if rest else ''}{rest}"
 
 
 def render(name: str, found: CheckpointView) -> str:
-    """The whole content for people, the verdict first."""
+    """Render a state file as text: the verdict, then the content."""
     lines = [verdict_line(name, found)]
     if found.state is not None:
-        lines += [f"  {line}" for line in _LINES[found.manager](found.state)]
+        lines += [f"  {line}" for line in _RENDERERS[found.manager](found.state)]
     return "\n".join(lines)
 
 
@@ -133,17 +133,17 @@ def _memory_lines(state: Mapping[str, Any]) -> Iterator[str]:
             if table is not None and table["total"]:
                 sizes = ", ".join(
                     f"{print_bytes(table[key])} {word}"
-                    for key, word in (("total", "in all"), ("systemReserved", "reserved"), ("free", "free"))
+                    for key, word in (("total", "total"), ("systemReserved", "reserved"), ("free", "free"))
                 )
-                yield f"  {kind}: {sizes}, pods hold {print_bytes(table['reserved'])}"
+                yield f"  {kind}: {sizes}, {print_bytes(table['reserved'])} allocated to pods"
     for uid, held in sorted((state["entries"] or {}).items()):
         for container, blocks in sorted((held or {}).items()):
-            yield f"pod {uid}  container {container}  {_blocks(blocks)}"
+            yield f"pod {uid}  container {container}  {_format_blocks(blocks)}"
     for uid, pod in sorted((state["podEntries"] or {}).items()):
-        yield f"pod {uid}  whole pod  {_blocks(pod['memoryBlocks'])}"
+        yield f"pod {uid}  whole pod  {_format_blocks(pod['memoryBlocks'])}"
 
 
-def _blocks(blocks: list[Mapping[str, Any]] | None) -> str:
+def _format_blocks(blocks: list[Mapping[str, Any]] | None) -> str:
     parts = [f"{block['type']} {print_bytes(block['size'])} on {block['numaAffinity']}" for block in blocks or ()]
     return ", ".join(parts) or "nothing"
 
@@ -151,12 +151,12 @@ def _blocks(blocks: list[Mapping[str, Any]] | None) -> str:
 def _allocated_lines(state: Mapping[str, Any]) -> Iterator[str]:
     for uid, pod in sorted((state["entries"] or {}).items()):
         for container, resources in sorted((pod["ContainerResources"] or {}).items()):
-            yield f"pod {uid}  container {container}  {_resources(resources)}"
+            yield f"pod {uid}  container {container}  {_format_resources(resources)}"
         if pod["PodLevelResources"] is not None:
-            yield f"pod {uid}  whole pod  {_resources(pod['PodLevelResources'])}"
+            yield f"pod {uid}  whole pod  {_format_resources(pod['PodLevelResources'])}"
 
 
-def _resources(resources: Mapping[str, Any]) -> str:
+def _format_resources(resources: Mapping[str, Any]) -> str:
     parts = []
     for kind in ("requests", "limits"):
         amounts = ", ".join(f"{name} {amount}" for name, amount in sorted((resources[kind] or {}).items()))
@@ -180,7 +180,7 @@ def _pinfold_lines(state: Mapping[str, Any]) -> Iterator[str]:
             yield f"  container {container}  cpus {cpus}"
 
 
-_LINES: Mapping[str, Callable[[Mapping[str, Any]], Iterator[str]]] = {
+_RENDERERS: Mapping[str, Callable[[Mapping[str, Any]], Iterator[str]]] = {
     "cpu": _cpu_lines,
     "memory": _memory_lines,
     "allocated-pods": _allocated_lines,

@@ -1,4 +1,4 @@
-"""Build hook: notes the commit that a wheel or sdist was made from, for `pinfold --version` (agent/version.py)."""
+"""Build hook that adds the manual to the wheel, and records the source commit for `pinfold --version`."""
 
 from __future__ import annotations
 
@@ -11,12 +11,19 @@ from hatchling.builders.hooks.plugin.interface import BuildHookInterface
 
 
 class PinfoldHook(BuildHookInterface):  # type: ignore[type-arg]
-    """Adds agent/commit.txt where the tree is a git checkout. An sdist already carries its own."""
+    """Adds docs/ to the wheel as agent/docs, and agent/commit.txt if the source is a git checkout.
+
+    An sdist already contains its commit.txt. An editable install reads the manual and the commit from the checkout.
+    """
 
     PLUGIN_NAME = "custom"
 
     def initialize(self, version: str, build_data: dict[str, Any]) -> None:
-        if version != "editable" and (Path(self.root) / ".git").exists():
+        if version == "editable":
+            return
+        if self.target_name == "wheel":
+            build_data["force_include"][str(Path(self.root) / "docs")] = "agent/docs"
+        if (Path(self.root) / ".git").exists():
             self._directory = tempfile.TemporaryDirectory()
             self._write_commit(build_data)
 
@@ -25,15 +32,15 @@ class PinfoldHook(BuildHookInterface):  # type: ignore[type-arg]
             self._directory.cleanup()
 
     def _write_commit(self, build_data: dict[str, Any]) -> None:
-        told = subprocess.run(
+        result = subprocess.run(
             ["git", "-C", self.root, "describe", "--always", "--dirty", "--abbrev=12", "--exclude=*"],
             capture_output=True,
             text=True,
             check=False,
         )
-        if told.returncode:  # another user's checkout, or no git here: --version says that the commit is not known
-            self.app.display_warning(f"the commit is not known: {told.stderr.strip()}")
+        if result.returncode:  # for example, another user owns the checkout; --version then prints "unknown"
+            self.app.display_warning(f"cannot determine the commit: {result.stderr.strip()}")
             return
         note = Path(self._directory.name) / "commit.txt"
-        note.write_text(told.stdout, encoding="ascii")
+        note.write_text(result.stdout, encoding="ascii")
         build_data["force_include"][str(note)] = "agent/commit.txt"

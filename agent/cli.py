@@ -1,4 +1,4 @@
-"""The `pinfold` command: finds the sub-command, loads only that one, and shows errors to people."""
+"""The `pinfold` entry point: imports only the requested subcommand, runs it and prints its errors."""
 
 from __future__ import annotations
 
@@ -13,41 +13,36 @@ import click
 
 from agent.errors import AgentError
 
-# command -> (module[:name], one line for --help, so that --help loads none of them)
+# Command name -> (module[:attribute], summary). The summaries are kept here so that --help imports no command.
 COMMANDS: Mapping[str, tuple[str, str]] = {
     "run": ("agent.commands.run", "Run the agent in the foreground."),
-    "demo": ("agent.commands.demo", "Show pinfold at work on this machine, for half a minute."),
-    "status": ("agent.commands.status", "Show the CPUs and memory of every pod."),
-    "explain": ("agent.commands.explain", "Say whether a pod fits, where it would run, and if not why."),
-    "pin": ("agent.commands.pin:pin", "Give a systemd service or a container exclusive CPUs."),
+    "demo": ("agent.commands.demo", "Run a short demo of CPU pinning; no root required."),
+    "status": ("agent.commands.status", "Show the CPUs and memory allocated to each pod."),
+    "explain": ("agent.commands.explain", "Show where a pod would be placed, or why it is rejected."),
+    "pin": ("agent.commands.pin:pin", "Pin a systemd service or a container to exclusive CPUs."),
     "unpin": ("agent.commands.pin:unpin", "Undo `pinfold pin`."),
     "exec": ("agent.commands.exec", "Run a command on the CPUs and memory of a container."),
-    "pause": ("agent.commands.pause", "Give no new exclusive CPUs or memory."),
+    "pause": ("agent.commands.pause", "Pause or resume the allocation of exclusive CPUs and memory."),
     "release": ("agent.commands.release", "Undo all CPU pinning before you remove the agent."),
-    "cleanup": ("agent.commands.cleanup", "Release the nodes of a cluster after pinfold was deleted."),
+    "cleanup": ("agent.commands.cleanup", "Unpin the nodes of a cluster after uninstalling pinfold."),
     "doctor": ("agent.commands.doctor", "Check whether pinfold can run on this node."),
-    "host-services": (
-        "agent.commands.host_services",
-        "Keep services of the host off exclusive CPUs, with systemd drop-ins.",
-    ),
-    "checkpoint": (
-        "agent.commands.checkpoint",
-        "Show, verify, convert and repair state files, pinfold's and the kubelet's.",
-    ),
+    "host-services": ("agent.commands.host_services", "Restrict the host's systemd services to the reserved CPUs."),
+    "checkpoint": ("agent.commands.checkpoint", "Inspect, repair, import and export state files."),
     "config": ("agent.commands.config", "Check, show or reload the configuration."),
-    "podresources": ("agent.commands.podresources", "Show what monitoring agents see."),
-    "queues": ("agent.commands.queues", "Account for queues: status, resize check, reclaim, simulation."),
-    "replay": ("agent.commands.replay", "Run recorded decisions again and compare."),
-    "gather": ("agent.commands.gather", "Put machine, configuration, state and decisions into one archive."),
-    "topology": ("agent.commands.topology", "Show the sockets, NUMA nodes, caches and CPUs of the machine."),
-    "completion": ("agent.commands.about:completion", "Print the completion script of a shell."),
+    "podresources": ("agent.commands.podresources", "Query the PodResources API as a monitoring agent does."),
+    "queues": ("agent.commands.queues", "Show queue quotas, check resizes and simulate reclaim."),
+    "replay": ("agent.commands.replay", "Replay recorded decisions and compare the results."),
+    "gather": ("agent.commands.gather", "Collect a support bundle."),
+    "topology": ("agent.commands.topology", "Show the machine's sockets, NUMA nodes, caches and CPUs."),
+    "docs": ("agent.commands.docs", "Read the manual."),
+    "completion": ("agent.commands.about:completion", "Print a shell completion script."),
     "version": ("agent.commands.about:version", "Show the version and commit."),
-    "help": ("agent.commands.about:usage", "Show the help of a command."),
+    "help": ("agent.commands.about:usage", "Show the help for a command."),
 }
 
 
 class LazyGroup(click.Group):
-    """A group whose commands are imported when they are called: commands start faster that way."""
+    """A command group that imports each subcommand on demand, to reduce startup time."""
 
     def list_commands(self, ctx: click.Context) -> list[str]:
         return list(COMMANDS)
@@ -65,8 +60,8 @@ class LazyGroup(click.Group):
         if args and args[0] not in COMMANDS and not args[0].startswith("-") and not ctx.resilient_parsing:
             from difflib import get_close_matches
 
-            meant = [f"did you mean {name}?" for name in get_close_matches(args[0], COMMANDS, 1)]
-            ctx.fail(f"no such command: {args[0]}{'; ' if meant else ''}{''.join(meant)}")
+            suggestions = [f"did you mean {name}?" for name in get_close_matches(args[0], COMMANDS, 1)]
+            ctx.fail(f"no such command: {args[0]}{'; ' if suggestions else ''}{''.join(suggestions)}")
         return super().resolve_command(ctx, args)
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
@@ -74,8 +69,8 @@ class LazyGroup(click.Group):
             formatter.write_dl([(name, line) for name, (_, line) in COMMANDS.items()])
 
 
-def _version(ctx: click.Context, param: click.Parameter, asked: bool) -> None:
-    if asked and not ctx.resilient_parsing:
+def _print_version(ctx: click.Context, param: click.Parameter, requested: bool) -> None:
+    if requested and not ctx.resilient_parsing:
         from agent.version import version_text
 
         click.echo(version_text())
@@ -88,11 +83,13 @@ def _version(ctx: click.Context, param: click.Parameter, asked: bool) -> None:
     is_flag=True,
     expose_value=False,
     is_eager=True,
-    callback=_version,
+    callback=_print_version,
     help="Show the version and commit, and exit.",
 )
 def cli() -> None:
-    """Decide which CPUs and which NUMA memory every container of this node gets, and enforce it.
+    """Pin pods and services to exclusive CPUs and NUMA-local memory.
+
+    Run `pinfold docs` to list the pages of the manual.
 
     \b
     Examples:
@@ -103,17 +100,18 @@ def cli() -> None:
 
 
 def main(args: list[str] | None = None) -> None:
-    """Entry point of `pinfold`."""
+    """Run the `pinfold` command line."""
     run_command(cli, "pinfold", args)
 
 
 def run_command(command: click.Command, program: str, args: list[str] | None) -> None:
-    """Run a command, show its error, and exit.
+    """Run a command, print its error if it fails, and exit.
 
-    Exit status: 0 fine, 1 the answer is no, 2 wrong use or bad input, 3 environment, 141 the reader of the output went away.
+    Exit status: 0 success, 1 negative result (such as a rejected pod), 2 usage or input error, 3 environment error,
+    141 broken pipe.
     """
     stdout = sys.stdout
-    if isinstance(stdout, io.TextIOWrapper):  # a name that the locale cannot print must not end a command
+    if isinstance(stdout, io.TextIOWrapper):  # do not fail on names that the locale cannot encode
         stdout.reconfigure(errors="backslashreplace")
     try:
         colour = False if os.environ.get("NO_COLOR") or os.environ.get("TERM") == "dumb" else None
@@ -124,26 +122,28 @@ def run_command(command: click.Command, program: str, args: list[str] | None) ->
     except click.Abort:
         sys.exit(130)
     except AgentError as error:
-        _show(error)
+        _print_error(error)
         sys.exit(error.exit_status)
     except OSError as error:
         if error.filename is None:
             raise
-        _show(AgentError(f"{error.filename}: {error.strerror}", hint="check the path, its permissions and free space"))
+        _print_error(
+            AgentError(f"{error.filename}: {error.strerror}", hint="check the path, its permissions and free space")
+        )
         sys.exit(AgentError.exit_status)
     except SystemExit:
-        if sys.stdout is not stdout:  # click's answer to EPIPE: the reader, `head` say, has what it wanted
+        if sys.stdout is not stdout:  # click replaces sys.stdout on EPIPE, for example when piped into `head`
             sys.exit(128 + signal.SIGPIPE)
         raise
     sys.exit(result if isinstance(result, int) else 0)
 
 
-def _show(error: AgentError) -> None:
+def _print_error(error: AgentError) -> None:
     from agent.formats.safe_text import visible
     from agent.log import ERROR_PREFIX, goes_to_journal
 
     text = f"pinfold: error: {error}" + (f"\n         hint:  {error.hint}" if error.hint else "")
-    lines = visible(text, lines=True)  # names of others must not steer the terminal
+    lines = visible(text, lines=True)  # escape control characters in untrusted names
     prefix = ERROR_PREFIX if goes_to_journal(sys.stderr) else ""
     for line in lines.splitlines():
         click.echo(prefix + line, err=True)

@@ -1,0 +1,105 @@
+"""`pinfold docs`: lists and prints the pages of the installed manual."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Iterator, Mapping
+from difflib import get_close_matches
+from pathlib import Path
+
+import click
+
+from agent.errors import AgentError, BadInputError
+
+_PACKAGE = Path(__file__).resolve().parents[1]
+_SECTION_ORDER = ("", "guides", "concepts", "reference")  # other directories follow in alphabetical order
+_DATA_FORMATS = {".json": "JSON", ".yaml": "YAML"}
+
+
+def manual_directory() -> Path:
+    """Return the directory of the manual: agent/docs in a wheel (see hatch_build.py), docs/ in a checkout.
+
+    Raises AgentError if the manual is missing.
+    """
+    for directory in (_PACKAGE / "docs", _PACKAGE.parent / "docs"):
+        if (directory / "architecture.md").is_file():
+            return directory
+    raise AgentError(f"the manual is not installed in {_PACKAGE}", hint="reinstall pinfold from its wheel")
+
+
+def find_pages(directory: Path) -> dict[str, Path]:
+    """Return the manual's files by name: Markdown pages by stem, JSON and YAML files by file name."""
+    paths = sorted(directory.rglob("*"))
+    pages = {path.stem: path for path in paths if path.suffix == ".md"}
+    return pages | {path.name: path for path in paths if path.suffix in _DATA_FORMATS}
+
+
+def _complete_page(context: click.Context, parameter: click.Parameter, prefix: str) -> list[str]:
+    return [name for name in find_pages(manual_directory()) if name.startswith(prefix)]
+
+
+@click.command()
+@click.argument("page", required=False, shell_complete=_complete_page)
+@click.option("--path", "path_only", is_flag=True, help="Print the path of the page, or of the manual's directory.")
+def command(page: str | None, path_only: bool) -> int:
+    """Print a page of the manual, or list all pages if PAGE is omitted.
+
+    Pages are written in Markdown; on a terminal they are shown through $PAGER. JSON Schemas and other data files are selected
+    by their file name. The exit status is 2 if the page does not exist.
+
+    \b
+    Examples:
+      pinfold docs
+      pinfold docs troubleshooting
+      pinfold docs config.schema.json > config.schema.json
+      pinfold docs --path
+    """
+    directory = manual_directory()
+    pages = find_pages(directory)
+    if page is None:
+        click.echo(directory if path_only else "\n".join(_index(directory, pages)))
+        return 0
+    path = _select_page(pages, page)
+    if path_only:
+        click.echo(path)
+    elif sys.stdout.isatty() and path.suffix == ".md":
+        click.echo_via_pager(path.read_text(encoding="utf-8"))
+    else:
+        click.echo(path.read_bytes(), nl=False)
+    return 0
+
+
+def _select_page(pages: Mapping[str, Path], requested: str) -> Path:
+    """Return the file of a page. Links between pages, such as ../guides/resize.md#limits, are accepted as names.
+
+    Raises BadInputError if there is no such page.
+    """
+    names = {name.lower(): name for name in pages}
+    key = requested.partition("#")[0].rpartition("/")[2].lower().removesuffix(".md")
+    if key in names:
+        return pages[names[key]]
+    similar = [*get_close_matches(key, names), *(name for name in names if key and name.startswith(key))]
+    suggestion = " or ".join(names[name] for name in list(dict.fromkeys(similar))[:3])
+    hint = "`pinfold docs` lists all pages"
+    raise BadInputError(f"no such page: {requested}", hint=f"did you mean {suggestion}? {hint}" if similar else hint)
+
+
+def _index(directory: Path, pages: Mapping[str, Path]) -> Iterator[str]:
+    """Yield the lines that list the pages by section, with their titles."""
+    sections: dict[str, list[str]] = {section: [] for section in _SECTION_ORDER}
+    width = max(map(len, pages))
+    for name, path in pages.items():
+        section = "/".join(path.relative_to(directory).parts[:-1])
+        sections.setdefault(section, []).append(f"  {name:<{width}}  {_title(path)}")
+    for section, lines in sections.items():
+        if lines:
+            yield from (f"{section.capitalize() or 'Overview'}:", *lines, "")
+    yield "To read a page, run `pinfold docs PAGE`."
+
+
+def _title(path: Path) -> str:
+    """Return the first heading of a page, or the format of a data file."""
+    if path.suffix in _DATA_FORMATS:
+        return "(JSON Schema)" if path.name.endswith(".schema.json") else f"({_DATA_FORMATS[path.suffix]} file)"
+    lines = path.read_text(encoding="utf-8").splitlines()
+    return next((line.removeprefix("# ") for line in lines if line.startswith("# ")), path.stem)

@@ -1,4 +1,4 @@
-"""The JSON Schema of the Helm chart's values. The part for `config` comes from the agent's own schema."""
+"""The JSON Schema of the Helm chart's values. The schema of `config` is derived from the agent's configuration schema."""
 
 from __future__ import annotations
 
@@ -17,39 +17,42 @@ _LABELS: Schema = {"type": "object", "additionalProperties": _TEXT}
 _POSITIVE: Schema = {"type": "integer", "minimum": 1}
 _PATH: Schema = {"type": "string", "pattern": "^(/.+)?$"}
 _POOL_NAME = "^[a-z0-9]([-a-z0-9]{0,30}[a-z0-9])?$"
-# A pool sets only some keys of a section, so none is required.
+# A node pool overrides only some keys of a section, so no key is required.
 _OMITTED = ("title", "description", "default", "required")
 
 
 def values_schema(distributions: Iterable[str]) -> Schema:
-    """Return the schema. distributions: the names of the presets."""
+    """Return the JSON Schema of the chart's values.
+
+    distributions: the names of the distribution presets.
+    """
     config, sections = _config()
-    of_pool = {
+    pool_keys = {
         "config": {"$ref": "#/definitions/Config"},
         "resources": _OBJECT,
         "distribution": {"enum": list(distributions)},
-        "paths": _keys(runtimeSocket=_PATH, nriSocket=_PATH, kubeletRoot=_PATH, state=_PATH),
+        "paths": _object(runtimeSocket=_PATH, nriSocket=_PATH, kubeletRoot=_PATH, state=_PATH),
     }
-    pool = _keys(labelValues={"type": "array", "items": _TEXT, "minItems": 1}, **of_pool)
-    values = _keys(
-        image=_keys(repository=_TEXT, tag=_TEXT, pullPolicy={"enum": ["Always", "IfNotPresent", "Never"]}),
+    pool = _object(labelValues={"type": "array", "items": _TEXT, "minItems": 1}, **pool_keys)
+    values = _object(
+        image=_object(repository=_TEXT, tag=_TEXT, pullPolicy={"enum": ["Always", "IfNotPresent", "Never"]}),
         imagePullSecrets=_OBJECTS,
         nodeSelector={**_LABELS, "type": ["object", "null"]},
         tolerations=_OBJECTS,
-        **of_pool,
+        **pool_keys,
         poolLabel={**_TEXT, "minLength": 1},
         pools={"type": "object", "propertyNames": {"pattern": _POOL_NAME}, "additionalProperties": pool},
-        rollout=_keys(
+        rollout=_object(
             maxUnavailable={"type": ["integer", "string"], "minimum": 1, "pattern": "^[1-9][0-9]*%$"},
             minReadySeconds={"type": "integer", "minimum": 0},
         ),
-        crd=_keys(create=_FLAG),
+        crd=_object(create=_FLAG),
         priorityClassName=_TEXT,
         podLabels=_LABELS,
         podAnnotations=_LABELS,
         securityContext=_OBJECT,
-        migration=_keys(enabled=_FLAG),
-        accountant=_keys(
+        migration=_object(enabled=_FLAG),
+        accountant=_object(
             enabled=_FLAG,
             replicas=_POSITIVE,
             config={"$ref": "#/definitions/QueuesSection"},
@@ -57,18 +60,18 @@ def values_schema(distributions: Iterable[str]) -> Schema:
             resources=_OBJECT,
             nodeSelector=_LABELS,
             tolerations=_OBJECTS,
-            certManager=_keys(enabled=_FLAG, issuerRef=_LABELS),
-            networkPolicy=_keys(
+            certManager=_object(enabled=_FLAG, issuerRef=_LABELS),
+            networkPolicy=_object(
                 enabled=_FLAG, webhookCallers={"type": "array", "items": {**_TEXT, "pattern": "/[0-9]+$"}}
             ),
         ),
-        monitoring=_keys(
-            podMonitor=_keys(enabled=_FLAG, labels=_LABELS, interval={**_TEXT, "pattern": "^([0-9]+[smh])+$"}),
-            prometheusRule=_keys(enabled=_FLAG, labels=_LABELS),
-            dashboard=_keys(enabled=_FLAG, labels=_LABELS, namespace=_TEXT),
+        monitoring=_object(
+            podMonitor=_object(enabled=_FLAG, labels=_LABELS, interval={**_TEXT, "pattern": "^([0-9]+[smh])+$"}),
+            prometheusRule=_object(enabled=_FLAG, labels=_LABELS),
+            dashboard=_object(enabled=_FLAG, labels=_LABELS, namespace=_TEXT),
         ),
-        cleanup=_keys(enabled=_FLAG, allNodes=_FLAG, timeoutSeconds=_POSITIVE, tolerations=_OBJECTS),
-        test=_keys(cpus=_POSITIVE),
+        cleanup=_object(enabled=_FLAG, allNodes=_FLAG, timeoutSeconds=_POSITIVE, tolerations=_OBJECTS),
+        test=_object(cpus=_POSITIVE),
     )
     values["properties"]["global"] = _OBJECT  # Helm adds it to a subchart
     return {
@@ -78,15 +81,15 @@ def values_schema(distributions: Iterable[str]) -> Schema:
     }
 
 
-def _keys(**properties: Schema) -> Schema:
+def _object(**properties: Schema) -> Schema:
     return {"type": "object", "additionalProperties": False, "properties": properties}
 
 
 def _config() -> tuple[Schema, dict[str, Schema]]:
-    """Return the schema of the configuration file, and those of its sections by name."""
+    """Return the schema of the configuration file, and the schemas of its sections by name."""
     whole = Config.model_json_schema(ref_template="#/definitions/{model}")
-    sections = {name: _bare(each) for name, each in whole.pop("$defs").items()}
-    config = _bare(whole)
+    sections = {name: _without_annotations(each) for name, each in whole.pop("$defs").items()}
+    config = _without_annotations(whole)
     keys = config["properties"]
     keys |= {key: {"enum": list(names)} for key, names in POLICIES.items()}
     # The templates turn these numbers into strings.
@@ -97,7 +100,7 @@ def _config() -> tuple[Schema, dict[str, Schema]]:
     return config, sections
 
 
-def _bare(section: Schema) -> Schema:
+def _without_annotations(section: Schema) -> Schema:
     def strip(schema: Schema) -> Schema:
         return {key: value for key, value in schema.items() if key not in _OMITTED}
 

@@ -1,4 +1,4 @@
-"""The accountant's HTTP API: answers as JSON, text or a page. Clients that may do so also send node reports and release nodes."""
+"""The accountant's HTTP API: queries, the queue page, node reports and node release."""
 
 from __future__ import annotations
 
@@ -34,16 +34,19 @@ from agent.serve.series import Counters
 JSON = "application/json"
 HTML = "text/html; charset=utf-8"
 _MAX_RELEASE_BYTES = 4096
-QUERY_SECONDS = 120.0  # for the holder to answer a forwarded query; a simulation can take long
+QUERY_SECONDS = 120.0  # timeout of a forwarded query; a simulation can take a long time
 _MAX_HEARTBEAT_BYTES = 8192
 _REPORT_SECONDS = 5.0
 _UNAVAILABLE = (StandbyError, NotInSyncError, BusyError)
 
 
 class QueueAPI:
-    """The routes of one accountant. forward: how a standby reaches the Lease holder; None if it does not.
+    """The HTTP routes of one accountant.
 
-    Python runs one thread at a time, and each busy one delays reviews. So one thread serves all reads, and two all reports.
+    Python runs one thread at a time, and every busy thread delays admission reviews. So one thread serves all reads, and
+    two threads serve all reports.
+
+    forward: sends a standby's request to the Lease holder; None if forwarding is disabled.
     """
 
     def __init__(
@@ -62,44 +65,49 @@ class QueueAPI:
             threads.shutdown(cancel_futures=True)
 
     def routes(self) -> Mapping[str, Route]:
-        """What only reads."""
-        asked = self._questions
+        """Return the GET routes."""
+        queries = self._questions
         routes = {
             "/": self._page,
-            "/v1/queues": _reading(lambda request: asked.queues(_shard(request))),
-            "/v1/queue": _reading(lambda request: asked.queue(request.query.get("name", ""), _shard(request))),
-            "/v1/fair-shares": _reading(lambda request: asked.fair_shares(_shard(request))),
-            "/v1/reservations": _reading(lambda _: asked.reservations()),
-            "/v1/nodes": _reading(lambda _: asked.nodes()),
+            "/v1/queues": _query_route(lambda request: queries.queues(_shard(request))),
+            "/v1/queue": _query_route(lambda request: queries.queue(request.query.get("name", ""), _shard(request))),
+            "/v1/fair-shares": _query_route(lambda request: queries.fair_shares(_shard(request))),
+            "/v1/reservations": _query_route(lambda _: queries.reservations()),
+            "/v1/nodes": _query_route(lambda _: queries.nodes()),
         }
-        return {path: PooledRoute(self._at_holder(route), self.reads) for path, route in routes.items()}
+        return {path: PooledRoute(self._on_leader(route), self.reads) for path, route in routes.items()}
 
     def questions(self) -> Mapping[str, Posting]:
-        """What reads, but asks with a body."""
+        """Return the read-only POST routes, which take a query in the request body."""
 
         def posting(ask: Callable[[object], Answer], threads: Executor | None = None) -> Posting:
-            route = self._at_holder(_reading(lambda request: ask(parse_question(request.body))))
+            route = self._on_leader(_query_route(lambda request: ask(parse_question(request.body))))
             return Posting(route, MAX_QUESTION_BYTES, threads)
 
-        asked = self._questions
+        queries = self._questions
         return {
-            "/v1/check-resize": posting(asked.check_resize, self.reads),
-            "/v1/reclaim": posting(asked.reclaim),
-            "/v1/simulate": posting(asked.simulate),
+            "/v1/check-resize": posting(queries.check_resize, self.reads),
+            "/v1/reclaim": posting(queries.reclaim),
+            "/v1/simulate": posting(queries.simulate),
         }
 
     def intake(self) -> Mapping[str, Posting | LoopPosting]:
-        """What changes something: node reports, and the release of a node. Only for authorized clients."""
+        """Return the POST routes that change state: node reports and node release. They require an authorized client."""
         return {
-            "/v1/reports": LoopPosting(self._report, MAX_REPORT_BYTES),
-            "/v1/release": Posting(self._at_holder(self._release), _MAX_RELEASE_BYTES),
+            "/v1/reports": LoopPosting(self._handle_report, MAX_REPORT_BYTES),
+            "/v1/release": Posting(self._on_leader(self._release), _MAX_RELEASE_BYTES),
         }
 
-    def _at_holder(self, route: Route) -> Route:
-        return error_responses(lambda request: self._forwarded(request, WAIT_SECONDS, QUERY_SECONDS) or route(request))
+    def _on_leader(self, route: Route) -> Route:
+        return error_responses(
+            lambda request: self._forward_to_leader(request, WAIT_SECONDS, QUERY_SECONDS) or route(request)
+        )
 
-    def _forwarded(self, request: Request, wait_seconds: float, timeout_seconds: float) -> Response | None:
-        """Return the holder's response; None if this replica is to answer. Raises StandbyError."""
+    def _forward_to_leader(self, request: Request, wait_seconds: float, timeout_seconds: float) -> Response | None:
+        """Forward a request and return the Lease holder's response, or None if this replica must handle it.
+
+        Raises StandbyError if no replica is the leader.
+        """
         if self._forward is None or request.forwarded:
             return None
         return self._forward(request, time.monotonic() + wait_seconds, timeout_seconds)
@@ -108,22 +116,25 @@ class QueueAPI:
         self._questions.answers()
         return Response(render_page(self._service.view(_shard(request))), HTML, headers=HEADERS)
 
-    async def _report(self, request: Request) -> Response:
-        """Answer {"taken": "applied" | "old" | "gap"}; after a gap the node sends a full report.
+    async def _handle_report(self, request: Request) -> Response:
+        """Handle a node report, and respond with {"taken": "applied" | "old" | "gap"}.
 
-        A heartbeat is answered on the event loop, which saves waking a thread.
+        After "gap", the node sends a full report. Heartbeats are handled on the event loop to avoid waking a thread.
         """
         if len(request.body) <= _MAX_HEARTBEAT_BYTES:
             with suppress(ReportError, StandbyError):
                 self._questions.answers()
                 report = decode_report(request.body)
                 if _may_report(request.peer, report.node) and self._service.take_heartbeat(report):
-                    return self._taken(report, Taken.OLD)
-        take = error_responses(self._take_report)
+                    return self._acknowledge(report, Taken.OLD)
+        take = error_responses(self._apply_report)
         return await asyncio.get_running_loop().run_in_executor(self._reports, take, request)
 
-    def _take_report(self, request: Request) -> Response:
-        """A standby forwards the report, or rejects it: the node's next connection may reach the holder."""
+    def _apply_report(self, request: Request) -> Response:
+        """Decode and apply a node report.
+
+        A standby forwards the report, or rejects it so that the node reconnects and may reach the Lease holder.
+        """
         if self._forward is None:
             self._questions.answers()
         try:
@@ -133,14 +144,14 @@ class QueueAPI:
             raise
         if not _may_report(request.peer, report.node):
             self._counters.add(REPORTS, taken=REFUSED)
-            text = f"a client of the name {request.peer!r} does not report for node {report.node}"
+            text = f"client {request.peer!r} is not allowed to report for node {report.node}"
             return error_response(text, HTTPStatus.FORBIDDEN)
-        if (forwarded := self._forwarded(request, 0, _REPORT_SECONDS)) is not None:
+        if (forwarded := self._forward_to_leader(request, 0, _REPORT_SECONDS)) is not None:
             return forwarded
         self._questions.answers()
-        return self._taken(report, self._service.take_report(report))
+        return self._acknowledge(report, self._service.take_report(report))
 
-    def _taken(self, report: NodeReport, taken: Taken) -> Response:
+    def _acknowledge(self, report: NodeReport, taken: Taken) -> Response:
         self._counters.add(REPORTS, taken=taken.value)
         document: dict[str, object] = {"taken": taken.value}
         if taken is not Taken.GAP:
@@ -155,7 +166,7 @@ class QueueAPI:
             field = Field(json.loads(request.body)).get("node")
             name = field.text(253)
         except (ValueError, RecursionError, FieldError) as error:
-            raise QuestionError(f'{{"node": NAME}} is expected: {error}') from error
+            raise QuestionError(f'expected {{"node": NAME}}: {error}') from error
         if not self._service.release(name):
             raise UnknownNameError(f"no such node: {name}")
         return _json({"released": name})
@@ -166,7 +177,10 @@ def _shard(request: Request) -> str:
 
 
 def _may_report(peer: str, node: str) -> bool:
-    """peer: as `Authorizer.guard` has set it; empty on the unix socket."""
+    """Return whether a client may report for a node.
+
+    peer: the client's name as set by `Authorizer.guard`; empty on the Unix socket.
+    """
     return not peer.startswith(NODE_PREFIX) or peer == f"{NODE_PREFIX}{node}"
 
 
@@ -179,7 +193,7 @@ def error_responses(route: Route) -> Route:
         except AgentError as error:
             if request.forwarded and isinstance(error, StandbyError):
                 return error_response(str(error), HTTPStatus.MISDIRECTED_REQUEST)
-            # agents keep their connections: the next one may reach the replica that answers
+            # Close the connection: agents reuse theirs, and a new one may reach the leader.
             return replace(error_response(str(error), _status(error), error.hint), last=isinstance(error, StandbyError))
 
     return answer
@@ -191,8 +205,11 @@ def _status(error: AgentError) -> HTTPStatus:
     return HTTPStatus.NOT_FOUND if isinstance(error, UnknownNameError) else HTTPStatus.BAD_REQUEST
 
 
-def _reading(ask: Callable[[Request], Answer]) -> Route:
-    """JSON; text with ?output=text; {"answer": JSON, "text": text} of the same moment with ?output=both."""
+def _query_route(ask: Callable[[Request], Answer]) -> Route:
+    """Wrap a query in a route that encodes its result.
+
+    The response is JSON by default, text with ?output=text, and {"answer": JSON, "text": text} with ?output=both.
+    """
 
     def route(request: Request) -> Response:
         answer = ask(request)

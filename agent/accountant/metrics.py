@@ -1,7 +1,8 @@
-"""The accountant's metrics: KAI's queue series under their own names and units, `pinfold_queue_*`, and counters of its own work.
+"""The accountant's metrics: KAI-Scheduler's queue metrics, the `pinfold_queue_*` gauges, and request counters.
 
-CPU is in cores, memory in bytes, unlimited is -1. A thousand queues are 31,000 samples. So they are written as text directly,
-since an object for each sample costs ten times as much, and a change writes only the lines of the queues that it concerns.
+CPU is in cores, memory is in bytes, and -1 means unlimited. A thousand queues produce 31,000 samples, and building an
+object per sample costs ten times as much as formatting it. So samples are formatted directly, and only the lines of
+changed queues are formatted again.
 """
 
 from __future__ import annotations
@@ -21,43 +22,48 @@ from agent.serve.metrics import CONTENT_TYPE, family_head, family_text, label_te
 from agent.serve.routes import Request, Response
 from agent.serve.series import Counters, Series
 
-_UNIT = "cores, bytes, GPUs"
+_UNIT = "cores, bytes or GPUs"
 _GAUGE = "gauge"
 REVIEWS = "pinfold_queue_resize_reviews_total"
 REVIEW_SECONDS = "pinfold_queue_resize_review_duration_seconds"
 REPORTS = "pinfold_queue_reports_total"
-# reasons beside those of the check itself
+# Values of the `reason` label, in addition to those of ResizeReason.
 UNREADABLE = "UNREADABLE"
 NOT_A_RESIZE = "NOT_A_RESIZE"
 UNREADY = "UNREADY"
-STANDBY = "STANDBY"  # another replica holds the lease
+STANDBY = "STANDBY"  # another replica holds the Lease
 LEDGER_WRITE = "LEDGER_WRITE"
-REFUSED = "refused"  # of reports: not readable, or not from the node it names
+REFUSED = "refused"  # a report that is malformed, or was not sent by the node that it names
 _SECONDS = (0.0001, 0.00025, 0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1)
 QUEUE_SERIES = (
     Series(
         REVIEWS,
-        "Resizes that were reviewed, by answer and reason.",
+        "Resize admission reviews, by result and reason. UNREADY, STANDBY, LEDGER_WRITE and UNREADABLE "
+        "mean that the resize could not be checked or recorded.",
         {
             "answer": ("admitted", "rejected"),
             "reason": (*(each.name for each in ResizeReason), UNREADABLE, NOT_A_RESIZE, UNREADY, STANDBY, LEDGER_WRITE),
         },
     ),
-    Series(REVIEW_SECONDS, "Time of a review from its last byte to its answer.", buckets=_SECONDS),
-    Series(REPORTS, "Node reports, by what became of them.", {"taken": (*(each.value for each in Taken), REFUSED)}),
+    Series(REVIEW_SECONDS, "Time from receiving an admission review to responding.", buckets=_SECONDS),
+    Series(
+        REPORTS,
+        "Node reports received, by result: applied, old (already known), gap (a full report is needed) or refused (rejected).",
+        {"taken": (*(each.value for each in Taken), REFUSED)},
+    ),
 )
 
 
 class _Row(NamedTuple):
-    """What the lines of one queue follow from."""
+    """The values from which one queue's samples are computed."""
 
     share: QueueShare
     reserved: CPUMemory
-    stale: QueueTotals | None  # None where nothing of it comes from silent nodes
+    stale: QueueTotals | None  # None if the queue has no pods on stale nodes
 
 
 class _Labels(NamedTuple):
-    """Label texts: KAI's, and ours for each resource."""
+    """The formatted labels of one queue: one set for KAI's metrics, and one per resource for pinfold's."""
 
     kai: str
     ours: tuple[str, ...]
@@ -65,20 +71,20 @@ class _Labels(NamedTuple):
 
 @dataclass(slots=True)
 class _Gauge:
-    """One family."""
+    """A gauge family, with the formatted samples of each queue cached."""
 
     name: str
     help: str
-    amounts: Callable[[_Row], Sequence[float]]  # of one queue, for each of its labels
+    amounts: Callable[[_Row], Sequence[float]]  # returns one queue's value for each of its label sets
     kai: bool = False
-    scheduler: bool = False  # KAI's scheduler exports it, not its queue controller
-    cells: dict[str, str] = field(default_factory=dict)  # the lines by queue name
-    text: bytes = b""  # all of it
+    scheduler: bool = False  # exported by KAI's scheduler rather than by its queue controller
+    cells: dict[str, str] = field(default_factory=dict)  # formatted samples by queue name
+    text: bytes = b""  # the whole formatted family
 
     def write(self, labels: _Labels, row: _Row) -> bool:
-        """The lines of one queue anew. Whether they are other ones now."""
+        """Format the samples of one queue, and return whether they changed."""
         of = (labels.kai,) if self.kai else labels.ours
-        samples = zip(of, self.amounts(row), strict=False)  # some know fewer resources, or none
+        samples = zip(of, self.amounts(row), strict=False)  # some gauges have fewer resources, or none
         cell = "".join([sample_text(self.name, label, amount) for label, amount in samples])
         queue = row.share.queue.name
         if self.cells.get(queue) == cell:
@@ -87,30 +93,30 @@ class _Gauge:
         return True
 
     def join(self) -> None:
-        """Write the text anew."""
+        """Rebuild the family's text from the cached samples."""
         self.text = (family_head(self.name, "gauge", self.help) + "".join(self.cells.values())).encode()
 
 
 class QueueGauges:
-    """Not for several threads at once."""
+    """The per-queue gauges, formatted incrementally. Not thread-safe."""
 
     def __init__(self, namespace: str = "kai") -> None:
         self.namespace = namespace
         prefix = f"{namespace}_" if namespace else ""
-        # The series of the queue controller exist without the namespace too, for dashboards that know them by those names.
-        plain = [each for each in _kai("") if not each.scheduler] if prefix else []
-        self._gauges = (*_kai(prefix), *plain, *_ours())
-        self._shares: QueueShares = {}  # as written
+        # The queue controller's metrics are also exported without the prefix, for dashboards that use those names.
+        plain = [each for each in _kai_gauges("") if not each.scheduler] if prefix else []
+        self._gauges = (*_kai_gauges(prefix), *plain, *_pinfold_gauges())
+        self._shares: QueueShares = {}  # the shares that were last formatted
         self._reserved: Mapping[str, CPUMemory] = {}
         self._stale: Mapping[str, QueueTotals] = {}
-        self._labels: dict[str, tuple[str, _Labels]] = {}  # with the display name that they were made of
+        self._labels: dict[str, tuple[str, _Labels]] = {}  # by queue name: the display name and its labels
 
     def text(self, view: AccountantView) -> list[bytes]:
-        """The gauges of a view, family by family. Costs what is different from the view before."""
+        """Return the formatted gauge families of a view. Only queues that changed since the last call are formatted."""
         if list(self._shares) != list(view.shares):
-            self._forget()
+            self._clear_cache()
         changed = {name for name, share in view.shares.items() if self._shares.get(name) is not share}
-        changed |= _different(self._reserved, view.reserved) | _different(self._stale, view.stale)
+        changed |= _changed_keys(self._reserved, view.reserved) | _changed_keys(self._stale, view.stale)
         rows = [(self._label(view.shares[name].queue), _row(view, name)) for name in view.shares if name in changed]
         for gauge in self._gauges:
             others = [gauge.write(labels, row) for labels, row in rows]
@@ -119,8 +125,8 @@ class QueueGauges:
         self._shares, self._reserved, self._stale = view.shares, view.reserved, view.stale
         return [gauge.text for gauge in self._gauges]
 
-    def _forget(self) -> None:
-        """Other queues, or another order: everything anew."""
+    def _clear_cache(self) -> None:
+        """Clear the cache after the set or the order of queues has changed."""
         self._shares, self._labels = {}, {}
         for gauge in self._gauges:
             gauge.cells, gauge.text = {}, b""
@@ -137,7 +143,7 @@ def _row(view: AccountantView, name: str) -> _Row:
     return _Row(view.shares[name], view.reserved.get(name, NOTHING), view.stale.get(name))
 
 
-def _different(before: Mapping[str, object], now: Mapping[str, object]) -> set[str]:
+def _changed_keys(before: Mapping[str, object], now: Mapping[str, object]) -> set[str]:
     return {name for name in before.keys() | now.keys() if before.get(name) != now.get(name)}
 
 
@@ -151,49 +157,49 @@ def _labels_of(queue: Queue) -> _Labels:
     return _Labels(label_text(names), ours)
 
 
-def _kai(prefix: str) -> Iterator[_Gauge]:
+def _kai_gauges(prefix: str) -> Iterator[_Gauge]:
     def gauge(name: str, text: str, value: Callable[[QueueShare], float], *, scheduler: bool = False) -> _Gauge:
         return _Gauge(prefix + name, text, lambda row: (value(row.share),), kai=True, scheduler=scheduler)
 
-    quota = "Deserved quota of {}; -1 is unlimited."
-    yield gauge("queue_info", "Queues that exist.", lambda _: 1.0)
+    quota = "Deserved quota of {}; -1 means unlimited."
+    yield gauge("queue_info", "Always 1 for each existing queue.", lambda _: 1.0)
     yield gauge("queue_deserved_gpus", quota.format("GPUs"), lambda each: each.queue.deserved.gpu)
     yield gauge("queue_quota_cpu_cores", quota.format("CPU in cores"), lambda each: _cores(each.queue.deserved.cpu))
     yield gauge("queue_quota_memory_bytes", quota.format("memory in bytes"), lambda each: each.queue.deserved.memory)
-    yield gauge("queue_allocated_gpus", "GPUs that are allocated.", lambda each: each.allocated.gpu)
-    yield gauge("queue_allocated_cpu_cores", "CPU allocated, in cores.", lambda each: _cores(each.allocated.cpu))
-    yield gauge("queue_allocated_memory_bytes", "Memory allocated, in bytes.", lambda each: each.allocated.memory)
+    yield gauge("queue_allocated_gpus", "Allocated GPUs.", lambda each: each.allocated.gpu)
+    yield gauge("queue_allocated_cpu_cores", "Allocated CPU in cores.", lambda each: _cores(each.allocated.cpu))
+    yield gauge("queue_allocated_memory_bytes", "Allocated memory in bytes.", lambda each: each.allocated.memory)
     due = "Fair share of {}."
     yield gauge("queue_fair_share_gpu", due.format("GPUs"), lambda each: each.fair_share.gpu, scheduler=True)
     cores = due.format("CPU in cores")
     yield gauge("queue_fair_share_cpu_cores", cores, lambda each: _cores(each.fair_share.cpu), scheduler=True)
-    gigabytes = due.format("memory in 10^9 bytes")
+    gigabytes = due.format("memory in gigabytes (10^9 bytes)")
     yield gauge(
         "queue_fair_share_memory_gb", gigabytes, lambda each: _gigabytes(each.fair_share.memory), scheduler=True
     )
 
 
-def _ours() -> Iterator[_Gauge]:
+def _pinfold_gauges() -> Iterator[_Gauge]:
     def gauge(name: str, text: str, amounts: Callable[[_Row], Sequence[float]]) -> _Gauge:
         def in_cores(row: _Row) -> Sequence[float]:
             found = amounts(row)
             return (_cores(found[0]), *found[1:]) if found else ()  # CPU is the first resource
 
-        return _Gauge(f"pinfold_queue_{name}", f"{text}: {_UNIT}.", in_cores)
+        return _Gauge(f"pinfold_queue_{name}", f"{text}, in {_UNIT}.", in_cores)
 
-    yield gauge(
-        "allocated", "Allocated: what the pods of the queue and below it occupy", lambda row: row.share.allocated
-    )
-    text = "Allocated to work that cannot be preempted"
+    yield gauge("allocated", "Resources allocated to the queue and its descendants", lambda row: row.share.allocated)
+    text = "Resources allocated to non-preemptible workloads"
     yield gauge("allocated_non_preemptible", text, lambda row: row.share.allocated_non_preemptible)
-    yield gauge("requested", "Requested by running and waiting pods", lambda row: row.share.request)
-    yield gauge("quota", "Deserved quota, -1 is unlimited", lambda row: row.share.queue.deserved)
-    yield gauge("limit", "Limit, -1 is unlimited", lambda row: row.share.queue.limit)
-    yield gauge("fair_share", "Fair share", lambda row: row.share.fair_share)
-    yield gauge("reserved", "Reserved: growth of admitted resizes that no report shows yet", lambda row: row.reserved)
+    yield gauge("requested", "Resources requested by running and pending pods", lambda row: row.share.request)
+    yield gauge("quota", "Deserved quota of the queue (-1 if unlimited)", lambda row: row.share.queue.deserved)
+    yield gauge("limit", "Limit of the queue (-1 if unlimited)", lambda row: row.share.queue.limit)
+    yield gauge("fair_share", "Fair share of the queue", lambda row: row.share.fair_share)
+    yield gauge(
+        "reserved", "Resources reserved for admitted resizes that are not reported yet", lambda row: row.reserved
+    )
     yield gauge(
         "stale",
-        "Allocated on silent nodes",
+        "Resources allocated on stale nodes",
         lambda row: () if row.stale is None else row.stale.allocated.quantities(),
     )
 
@@ -207,9 +213,10 @@ def _cores(millis: float) -> float:
 
 
 class QueueMetrics:
-    """Written from one view of the accountant; while nothing changes, once.
+    """The accountant's /metrics endpoint. The formatted gauges are cached until the accountant's view changes.
 
-    standby: why another replica answers, "" where this one does. One that does not knows less: its amounts would only mislead.
+    standby: returns why this replica is not the leader, or "" if it is. A standby has incomplete data, so it exports no
+        queue gauges.
     """
 
     def __init__(
@@ -228,32 +235,32 @@ class QueueMetrics:
         self._written: tuple[tuple[AccountantView, ...], Sequence[bytes]] | None = None
 
     def answer(self, _: Request) -> Response:
-        """For an HTTPServer."""
+        """Handle a request for /metrics."""
         return Response(self.text(), CONTENT_TYPE)
 
     def text(self) -> bytes:
-        """All metrics. They are megabytes, so they are bytes already where they leave the worker thread."""
+        """Return all metrics. They can be megabytes of text, so they are encoded in the worker thread."""
         answers = not self._standby()
-        told = "1 where this replica answers, 0 where another one does, or none."
-        head = family_text("pinfold_queue_answers", _GAUGE, told, [("", float(answers))])
-        amounts = self._of(self._service.views()) if answers else ()
+        help_text = "1 if this replica is the leader or runs without a Lease, 0 if it is a standby."
+        head = family_text("pinfold_queue_answers", _GAUGE, help_text, [("", float(answers))])
+        amounts = self._formatted_gauges(self._service.views()) if answers else ()
         return b"".join([head.encode(), *amounts, write_metrics(tallied(self._counters)).encode()])
 
-    def _of(self, views: tuple[AccountantView, ...]) -> Sequence[bytes]:
-        with self._writing:  # one writes, the others wait and share
+    def _formatted_gauges(self, views: tuple[AccountantView, ...]) -> Sequence[bytes]:
+        with self._writing:  # one thread formats; the others wait and share the result
             written = self._written
             if written is None or [*map(id, written[0])] != [*map(id, views)]:
-                view = _joined(views)
+                view = _merge_shards(views)
                 namespace = str(view.part.settings.get("metricsNamespace", self._namespace))
                 if namespace != self._gauges.namespace:
                     self._gauges = QueueGauges(namespace)
-                parts = [*self._gauges.text(view), "".join(_state(view)).encode()]
+                parts = [*self._gauges.text(view), "".join(_status_gauges(view)).encode()]
                 written = self._written = (views, parts)
             return written[1]
 
 
-def _joined(views: Sequence[AccountantView]) -> AccountantView:
-    """The whole cluster, each queue with the fair share that its own shard gives it."""
+def _merge_shards(views: Sequence[AccountantView]) -> AccountantView:
+    """Merge the views of all shards, so that each queue has the fair share computed in its own shard."""
     whole = views[0]
     if len(views) == 1:
         return whole
@@ -262,24 +269,35 @@ def _joined(views: Sequence[AccountantView]) -> AccountantView:
     )
 
 
-def _state(view: AccountantView) -> Iterator[str]:
+def _status_gauges(view: AccountantView) -> Iterator[str]:
     taken = view.capture
     over = [
         (label_text({"queue": each.queue, "resource": each.resource.value, "bound": each.bound_kind.value}), 1.0)
         for each in view.violations
     ]
-    yield family_text("pinfold_queue_over_bound", _GAUGE, "1 where a queue holds more than a bound allows.", over)
+    yield family_text("pinfold_queue_over_bound", _GAUGE, "1 for each limit or quota that a queue exceeds.", over)
     stale = len(taken.stale_since)
     states = {"counted": len(taken.nodes) - stale, "stale": stale, "missing": len(taken.missing)}
     nodes = [(label_text({"state": state}), float(count)) for state, count in states.items()]
-    yield family_text("pinfold_queue_nodes", _GAUGE, "Nodes by what is known of them.", nodes)
-    yield _one("in_sync", "1 where every node is accounted for.", taken.complete)
-    yield _one("reservations", "Admitted resizes that are waited for.", len(taken.ledger.coming()))
-    yield _one("disagreements", "Pods on which two sources differ.", sum(map(len, taken.disagreements.values())))
-    yield _one("refused_objects", "Objects that could not be used.", len(taken.problems))
+    yield family_text(
+        "pinfold_queue_nodes",
+        _GAUGE,
+        "Nodes by accounting state: counted, stale (no longer reporting) or missing (no data yet).",
+        nodes,
+    )
+    yield _unlabeled_gauge("in_sync", "1 if every node is accounted for, otherwise 0.", taken.complete)
+    yield _unlabeled_gauge(
+        "reservations", "Admitted resizes whose growth is still reserved.", len(taken.ledger.coming())
+    )
+    yield _unlabeled_gauge(
+        "disagreements", "Pods about which two sources disagree.", sum(map(len, taken.disagreements.values()))
+    )
+    yield _unlabeled_gauge(
+        "refused_objects", "Objects that were ignored because they are invalid.", len(taken.problems)
+    )
     unknown = sum(totals.pods for totals in view.unknown.values())
-    yield _one("uncharged_pods", "Pods whose queue does not exist, or that name none.", unknown)
+    yield _unlabeled_gauge("uncharged_pods", "Pods that name no queue, or a queue that does not exist.", unknown)
 
 
-def _one(name: str, text: str, value: float) -> str:
+def _unlabeled_gauge(name: str, text: str, value: float) -> str:
     return family_text(f"pinfold_queue_{name}", _GAUGE, text, [("", float(value))])

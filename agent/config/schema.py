@@ -1,8 +1,10 @@
-"""The configuration file's keys and types. Resource-manager keys have KubeletConfiguration's names.
+"""The keys and types of the configuration file. The resource manager keys are named as in KubeletConfiguration.
 
-First what all sections are made of, then the accountant (`queues`), then the local servers (PodResources, node service, HTTP,
-control), then the node's own sections, and `Config` last. Loading, origins and line numbers are `agent.config.load`; what the
-values mean on a machine is `agent.daemon.settings`. docs/reference/configuration.md describes every key.
+The docstring below each field is that key's description in docs/reference/configuration.md and in the JSON Schema. A key
+that holds a section is described by the section's docstring, unless it has its own. Only `release.reference` reads these
+docstrings, so they cost the agent nothing.
+
+`agent.config.load` reads the files, and `agent.daemon.settings` applies the values to a machine.
 """
 
 from __future__ import annotations
@@ -19,7 +21,7 @@ from agent.model.versions import OLDEST_MINOR, minor_of
 
 
 class Section(BaseModel):
-    """A part of the configuration: unknown keys and wrong types are refused."""
+    """The base class of configuration sections, which rejects unknown keys and values of the wrong type."""
 
     model_config = ConfigDict(extra="forbid", strict=True, frozen=True)
 
@@ -28,33 +30,36 @@ PathText = Annotated[str, Field(min_length=1)]
 QuantityText = Annotated[str, Field(max_length=64)]
 
 
-def _mode(text: str) -> str:
+def _check_socket_mode(text: str) -> str:
     if not re.fullmatch("0?[0-7]{3}", text, re.ASCII):
         raise ValueError('expected three octal digits in quotes, such as "0660"')
     return text
 
 
-SocketMode = Annotated[str, AfterValidator(_mode)]
+SocketMode = Annotated[str, AfterValidator(_check_socket_mode)]
 
 
 def check_certificates(certificate: str, key: str, client_ca: str) -> None:
-    """Raises ValueError, which pydantic collects, where a file is given without the other that it needs."""
+    """Raise ValueError unless certificate and key are set together, and clientCA only with both."""
     if bool(certificate) != bool(key) or (client_ca and not certificate):
-        raise ValueError("certificate and key belong together, and clientCA to both")
+        raise ValueError("certificate and key must be set together, and clientCA requires both")
 
 
 def check_address(address: str, client_ca: str) -> None:
-    """Raises ValueError for an address beyond loopback without a CA that says which clients to trust."""
+    """Raise ValueError for a non-loopback address without a client CA."""
     if address not in ("127.0.0.1", "::1") and not client_ca:
-        raise ValueError(f"address {address}: beyond loopback certificate, key and clientCA are needed")
+        raise ValueError(f"address {address}: a non-loopback address requires certificate, key and clientCA")
 
 
 def quantities(values: dict[str, str]) -> dict[str, str]:
-    """Check resource amounts and return them as they are. Raises ValueError for one that is no amount, or is negative."""
+    """Validate resource quantities and return them unchanged.
+
+    Raises ValueError if a quantity is invalid or negative.
+    """
     for name, text in values.items():
         try:
             amount = Quantity.parse(text)
-        except AgentError as error:  # pydantic collects ValueErrors only
+        except AgentError as error:  # pydantic collects only ValueError
             raise ValueError(f"{name}: {error}") from error
         if amount.number < 0:
             raise ValueError(f"{name}: {text!r} is negative")
@@ -62,157 +67,221 @@ def quantities(values: dict[str, str]) -> dict[str, str]:
 
 
 class QueuesWebhookSection(Section):
-    """The resize webhook, https. port 0: none."""
+    """The HTTPS listener of the admission webhook that validates pod resizes."""
 
     address: str = "0.0.0.0"
+    """The address to listen on."""
     port: Annotated[int, Field(ge=0, le=65535)] = 0
-    # certificate, key: PEM files, read again when they change
+    """The port to listen on. 0 disables the webhook."""
     certificate: str = ""
+    """The server certificate, a PEM file that is reloaded when it changes. Required if the webhook is enabled."""
     key: str = ""
-    clientCA: str = ""  # only API servers with a certificate of this CA are answered; "": any
-    # check growth only for pods that the API server's watch has, so that a forged review needs a real pod's UID
+    """The private key of the server certificate, a PEM file."""
+    clientCA: str = ""
+    """A PEM file with CA certificates. If set, API servers must present a client certificate signed by one of them."""
     knownPodsOnly: bool = False
+    """Check growth only for pods that exist in the API server, so that a forged review needs the UID of a real pod.
+    Requires `queues.apiserver` and `queues.apiserverPods`. See `pinfold docs accountant`."""
 
 
 class QueuesAPISection(Section):
-    """Page, metrics and query API. port 0: none. With certificate and key https; beyond loopback they are required, and also
-    clientCA or auth.kubernetes. Authenticated clients may also send node reports.
+    """The HTTP listener for the queue page, metrics and queries.
+
+    If it authenticates its clients, it also accepts node reports.
     """
 
     address: str = "127.0.0.1"
+    """The address to listen on. A non-loopback address requires `certificate`, `key`, and either `clientCA` or
+    `queues.auth.kubernetes`."""
     port: Annotated[int, Field(ge=0, le=65535)] = 9558
+    """The port to listen on. 0 disables the listener."""
     certificate: str = ""
+    """The server certificate, a PEM file. Setting it enables HTTPS."""
     key: str = ""
+    """The private key of the server certificate, a PEM file."""
     clientCA: str = ""
+    """A PEM file with the CA certificates that verify client certificates."""
 
 
 class QueuesGRPCSection(Section):
-    """The same questions over gRPC (pinfold.queues.v1): on a unix socket, "" for none, and on an address, port 0 for none. With
-    certificate and key TLS; beyond loopback they are required, and also clientCA or auth.kubernetes.
-    """
+    """The gRPC query API, `pinfold.queues.v1`, on a Unix socket, a TCP port or both."""
 
     socket: str = ""
+    """The path of the Unix socket. Empty disables it."""
     socketMode: SocketMode = "0660"
+    """The permissions of the socket, as octal digits in quotes."""
     socketGroup: str = ""
+    """The group that owns the socket. Empty means the accountant's group."""
     address: str = "127.0.0.1"
+    """The address to listen on. A non-loopback address requires `certificate`, `key`, and either `clientCA` or
+    `queues.auth.kubernetes`."""
     port: Annotated[int, Field(ge=0, le=65535)] = 0
+    """The TCP port to listen on. 0 disables it."""
     certificate: str = ""
+    """The server certificate, a PEM file. Setting it enables TLS."""
     key: str = ""
+    """The private key of the server certificate, a PEM file."""
     clientCA: str = ""
+    """A PEM file with the CA certificates that verify client certificates."""
 
     @model_validator(mode="after")
-    def _certificates(self) -> QueuesGRPCSection:
+    def _check_certificates(self) -> QueuesGRPCSection:
         check_certificates(self.certificate, self.key, self.clientCA)
         return self
 
 
 class QueuesAuthSection(Section):
-    """Who may call `api` and `grpc`, and for what. Without this section, a certificate of clientCA may do everything."""
+    """Authentication and authorization for `queues.api` and `queues.grpc`.
 
-    kubernetes: bool = False  # check bearer tokens with TokenReviews, and permissions with SubjectAccessReviews (RBAC)
-    audience: Annotated[str, Field(min_length=1)] = "pinfold-queues"  # of those tokens
-    # permissions by user name or by a certificate's common name, in addition to RBAC
+    Without this section, a client certificate signed by `clientCA` has all permissions, unless it names a node.
+    """
+
+    kubernetes: bool = False
+    """Authenticate bearer tokens with TokenReviews, and authorize requests with SubjectAccessReviews (RBAC). Only
+    `pinfold queues serve` supports this."""
+    audience: Annotated[str, Field(min_length=1)] = "pinfold-queues"
+    """The audience that bearer tokens must be issued for."""
     users: dict[str, list[Literal["read", "metrics", "reportOwnNode", "reportAnyNode", "release", "replica"]]] = {}
-    protectMetrics: bool = False  # /metrics requires the permission `metrics`
+    """Permissions by user name or certificate common name, in addition to RBAC, such as `{dashboard: [read]}`."""
+    protectMetrics: bool = False
+    """Require the permission `metrics` for `/metrics`."""
 
 
 class QueuesForwardSection(Section):
-    """How a standby reaches the `api` port of the Lease holder."""
+    """Forwarding from standby replicas to the `queues.api` port of the Lease holder."""
 
-    address: str = ""  # this replica's IP address; "" for the environment variable POD_IP
-    tlsServerName: str = ""  # a name in the certificate of `api`; "" for the holder's IP address
-    caFile: str = ""  # signed that certificate; "" accepts only this replica's own
-    # a standby's credentials, which need every permission
+    address: str = ""
+    """The IP address of this replica. Empty means the environment variable `POD_IP`."""
+    tlsServerName: str = ""
+    """The name to verify in the Lease holder's certificate. Empty means the holder's IP address."""
+    caFile: str = ""
+    """The CA that signed the Lease holder's certificate. If empty, only this replica's own certificate is accepted."""
     tokenFile: str = ""
+    """A file with the standby's bearer token. Either this or `clientCertificateFile` is required, and the standby needs
+    every permission."""
     clientCertificateFile: str = ""
+    """The standby's client certificate, a PEM file."""
     clientKeyFile: str = ""
-    # how long a replica keeps serving after SIGTERM, while the Service removes it
+    """The private key of the client certificate, a PEM file."""
     drainSeconds: Annotated[float, Field(ge=0, le=3600)] = 5.0
+    """How long a replica keeps serving after SIGTERM, while it is removed from the Service. Keep it above
+    `queues.lease.retrySeconds`."""
 
     @model_validator(mode="after")
-    def _credentials(self) -> QueuesForwardSection:
+    def _check_credentials(self) -> QueuesForwardSection:
         if not self.tokenFile and not self.clientCertificateFile:
             raise ValueError("set tokenFile or clientCertificateFile: the Lease holder authenticates standbys")
         return self
 
 
 class QueuesLeaseSection(Section):
-    """A Lease at the API server that one of several replicas holds, which alone answers."""
+    """Leader election among replicas, with the same timing parameters as in client-go."""
 
     name: Annotated[str, Field(pattern=r"^[a-z0-9]([-a-z0-9.]{0,251}[a-z0-9])?$")] = "pinfold-queues"
-    namespace: Annotated[str, Field(pattern=r"^([a-z0-9]([-a-z0-9]{0,61}[a-z0-9])?)?$")] = ""  # "" for the pod's own
-    # for how long the others leave it alone after its last change
+    """The name of the Lease."""
+    namespace: Annotated[str, Field(pattern=r"^([a-z0-9]([-a-z0-9]{0,61}[a-z0-9])?)?$")] = ""
+    """The namespace of the Lease. Empty means the namespace of the accountant's pod."""
     durationSeconds: Annotated[int, Field(ge=1, le=3600)] = 15
-    renewDeadlineSeconds: Annotated[float, Field(gt=0)] = 10.0  # for how long its holder answers after its last renewal
-    retrySeconds: Annotated[float, Field(gt=0)] = (
-        2.0  # between two attempts; all three as in client-go's leader election
-    )
-    forward: QueuesForwardSection | None = (
-        None  # standbys are ready and forward to the holder; None: they are not ready
-    )
+    """How long standbys wait after the last renewal before they take over the Lease."""
+    renewDeadlineSeconds: Annotated[float, Field(gt=0)] = 10.0
+    """How long the Lease holder keeps serving after its last renewal. Must be less than `durationSeconds`."""
+    retrySeconds: Annotated[float, Field(gt=0)] = 2.0
+    """The interval between attempts to acquire or renew the Lease. Must be less than `renewDeadlineSeconds`."""
+    forward: QueuesForwardSection | None = None
+    """If set, standbys are ready and forward requests to the Lease holder; otherwise they are not ready. Requires an
+    authenticated `queues.api`, `queues.apiserver` and `queues.apiserverPods`."""
 
     @model_validator(mode="after")
-    def _order(self) -> QueuesLeaseSection:
+    def _check_timing(self) -> QueuesLeaseSection:
         if not self.retrySeconds < self.renewDeadlineSeconds < self.durationSeconds:
             raise ValueError(
-                "retrySeconds < renewDeadlineSeconds < durationSeconds must hold, or two replicas could answer"
+                "retrySeconds < renewDeadlineSeconds < durationSeconds is required, or two replicas could lead at once"
             )
         return self
 
 
 class QueuesSection(Section):
-    """Queue accounting, of `pinfold queues serve` or, with enabled, inside the agent for its own node (docs/concepts/accountant.md)."""
+    """The queue accountant, run by `pinfold queues serve` or inside the agent. See `pinfold docs accountant`."""
 
     enabled: bool = False
-    objects: list[str] = []  # files and directories of KAI objects
+    """Run an accountant inside the agent, for the agent's own node."""
+    objects: list[str] = []
+    """Files and directories that contain KAI-Scheduler objects."""
     objectsPeriodSeconds: Annotated[float, Field(gt=0, le=3600)] = 2.0
-    # objects of the API server too, reached as sources.apiserver says, else as a pod's environment does
+    """How often `queues.objects` is checked for changes."""
     apiserver: bool = False
-    apiserverPods: bool = True  # also its pods, which then decide what is charged
-    total: str = ""  # what there is to divide, such as cpu=64,memory=512Gi; "": what the nodes have
-    stateDirectory: str = ""  # "" keeps nothing
-    socket: str = ""  # takes reports and questions of local programs; "": none
+    """Also read objects from the API server, with the settings of `sources.apiserver` or the in-cluster configuration."""
+    apiserverPods: bool = True
+    """With `queues.apiserver`, also watch pods. They then determine what is charged to each queue."""
+    total: str = ""
+    """The total cluster capacity, such as `cpu=64,memory=512Gi,gpu=8`. Empty means the sum over all nodes."""
+    stateDirectory: str = ""
+    """The directory in which reservations and the last node reports persist across restarts. If empty, nothing is saved."""
+    socket: str = ""
+    """A Unix socket that accepts reports and queries from local programs over HTTP. Empty disables it."""
     socketMode: SocketMode = "0660"
+    """The permissions of the socket, as octal digits in quotes."""
     socketGroup: str = ""
+    """The group that owns the socket. Empty means the accountant's group."""
     schedulerName: str = "kai-scheduler"
+    """Only resizes of pods with this `schedulerName` are checked."""
     queueLabel: str = "kai.scheduler/queue"
+    """The label that names a pod's queue."""
     profile: Literal["0.18", "main"] = "0.18"
+    """The KAI-Scheduler version whose fair-share and reclaim rules apply. See `pinfold docs queue-rules`."""
     kValue: float = 1.0
+    """The weight of past usage in fair shares. It takes effect only if a file in `queues.objects` contains past usage."""
     relcaimerSaturationMultiplier: float = 1.0
+    """The factor applied to the reclaimer's saturation (allocation divided by fair share) before it is compared with the
+    victim's. The spelling is KAI-Scheduler's."""
     queuePriorityInQuotaReclaim: bool = False
+    """Allow a queue to reclaim from a queue of lower priority even if that queue is within its quota."""
     forbidTakeBack: bool = False
-    quotaByPriority: bool = False  # grant quotas in priority order if they exceed the capacity
+    """Reject a reclaim if its victims could reclaim the resources back."""
+    quotaByPriority: bool = False
+    """Satisfy quotas in priority order if their sum exceeds the capacity."""
     validateQuota: bool = True
+    """Check resizes against queue limits and quotas, as in KAI-Scheduler's `spec.admission.inPlacePodResize`."""
     blockUpsizeOnBoundedQueues: bool = False
+    """Reject all growth in a queue with a finite bound, as in KAI-Scheduler's `spec.admission.inPlacePodResize`."""
     podLevelRequests: bool = True
-    metricsNamespace: str = "kai"  # before the names of KAI's metrics, as its own --metrics-namespace
-    failOpen: bool = True  # what cannot be judged is admitted
-    ledger: bool = False  # reserve admitted growth until a report shows it
+    """Also check the growth of pod-level requests."""
+    metricsNamespace: str = "kai"
+    """The prefix of the KAI-Scheduler metrics, like its `--metrics-namespace` flag."""
+    failOpen: bool = True
+    """Admit a resize, with a warning, if it cannot be checked. If false, the resize is rejected."""
+    ledger: bool = False
+    """Reserve admitted growth until a report shows it, so that concurrent resizes cannot claim the same quota. Requires
+    `queues.stateDirectory`."""
     ledgerSeconds: Annotated[float, Field(gt=0, le=86400)] = 600.0
+    """The time after which a reservation expires."""
     silentSeconds: Annotated[float, Field(gt=0, le=86400)] = 120.0
+    """The time without a report after which a node is stale."""
     settleSeconds: Annotated[float, Field(ge=0, le=3600)] = 30.0
+    """How long the accountant waits after startup for reports from nodes that it does not know yet."""
     patienceSeconds: Annotated[float, Field(ge=0, le=3600)] = 60.0
+    """How long two sources may disagree about a pod before the larger size is charged."""
     webhook: QueuesWebhookSection = QueuesWebhookSection()
     api: QueuesAPISection = QueuesAPISection()
     grpc: QueuesGRPCSection = QueuesGRPCSection()
     auth: QueuesAuthSection | None = None
-    lease: QueuesLeaseSection | None = None  # of several replicas one answers; None: there is one
+    lease: QueuesLeaseSection | None = None
+    """Leader election for several replicas with a ledger: only the Lease holder decides. The timing parameters are those
+    of client-go. Requires `queues.ledger`, and cannot be combined with `queues.enabled`."""
 
     @model_validator(mode="after")
-    def _files(self) -> QueuesSection:
+    def _check_dependencies(self) -> QueuesSection:
         for name, part in (("webhook", self.webhook), ("api", self.api)):
             if bool(part.certificate) != bool(part.key):
-                raise ValueError(f"{name}: certificate and key belong together")
+                raise ValueError(f"{name}: certificate and key must be set together")
         if self.webhook.port and not self.webhook.certificate:
-            raise ValueError("webhook: an API server calls webhooks over https only: give certificate and key")
+            raise ValueError("webhook: the API server calls webhooks over https only: set certificate and key")
         if self.ledger and not self.stateDirectory:
-            raise ValueError("ledger: reservations must survive a restart: give stateDirectory")
+            raise ValueError("ledger: reservations must survive a restart: set stateDirectory")
         if self.lease is not None and not self.ledger:
-            raise ValueError(
-                "lease: without ledger all replicas give the same answers: leave lease away, or set ledger"
-            )
+            raise ValueError("lease: without ledger, replicas need no leader election: remove lease, or set ledger")
         if self.lease is not None and self.enabled:
-            raise ValueError("lease: an agent accounts for its own node alone: leave lease away, or enabled")
+            raise ValueError("lease: an agent accounts for its own node only: remove either lease or enabled")
         return self
 
     @property
@@ -226,7 +295,7 @@ class QueuesSection(Section):
         return bool(self.api.port and self.api.certificate and (self.api.clientCA or self.accepts_tokens))
 
     @model_validator(mode="after")
-    def _callers(self) -> QueuesSection:
+    def _check_authentication(self) -> QueuesSection:
         for name, part in (("api", self.api), ("grpc", self.grpc)):
             if (
                 self.auth is not None
@@ -237,7 +306,7 @@ class QueuesSection(Section):
         if self.grpc.port and not self.accepts_tokens:
             check_address(self.grpc.address, self.grpc.clientCA)
         if self.enabled and self.accepts_tokens:
-            raise ValueError("auth.kubernetes: only `pinfold queues serve` supports it; use clientCA with enabled")
+            raise ValueError("auth.kubernetes: only `pinfold queues serve` supports it; inside the agent, use clientCA")
         forwards = self.lease is not None and self.lease.forward is not None
         if forwards and not self.accepts_remote_reports:
             raise ValueError("lease.forward: api needs certificate and key, and either clientCA or auth.kubernetes")
@@ -248,221 +317,290 @@ class QueuesSection(Section):
 
 
 class ClientGroup(Section):
-    """A further PodResources socket for one group of clients, with a rate limit of its own; qps 0: none."""
+    """An additional PodResources socket for one group of clients, with a separate rate limit."""
 
     socket: PathText
+    """The path of the group's socket."""
     mode: SocketMode = "0660"
+    """The permissions of the socket, as octal digits in quotes."""
     group: str = ""
+    """The group that owns the socket. Empty means the agent's group."""
     qps: Annotated[float, Field(ge=0)] = 100.0
+    """The rate limit in calls per second. 0 disables it."""
     burst: Annotated[int, Field(ge=1)] = 10
+    """The burst size of the rate limit."""
 
 
 class UpstreamSection(Section):
-    """Another PodResources server, the kubelet's say, whose devices and dynamic resources are passed through. The NUMA
-    nodes of a pod's devices are hints for its CPUs and memory.
+    """Another PodResources server, usually the kubelet's, whose devices and dynamic resources are passed through.
+
+    The NUMA nodes of a pod's devices become topology hints for its CPUs and memory. See `pinfold docs grpc`.
     """
 
     socket: PathText = "/var/lib/kubelet/pod-resources/kubelet.sock"
-    # between two questions where nothing changes; when other pods are here it is asked at once, and soon again
+    """The socket of the upstream server."""
     periodSeconds: Annotated[float, Field(ge=0.05, le=3600)] = 60.0
+    """The polling interval. When pods are added or removed, the server is polled immediately and again shortly after."""
     timeoutSeconds: Annotated[float, Field(gt=0, le=60)] = 2.0
-    # how long a pod beside a kubelet that asks for devices waits for the kubelet to name them; 0: it is placed at once
+    """The timeout of a call to the upstream server."""
     waitSeconds: Annotated[float, Field(ge=0, le=300)] = 2.0
+    """How long a pod that requests devices waits for the kubelet to report them. With 0, it is placed immediately."""
 
 
 class PodResourcesSection(Section):
-    """The PodResources socket. qps 0: no rate limit."""
+    """The PodResources API for monitoring agents."""
 
     socket: PathText = "/run/pinfold/pod-resources/kubelet.sock"
+    """The path of the socket. It should be the only file in its directory, which clients mount."""
     mode: SocketMode = "0660"
+    """The permissions of the socket, as octal digits in quotes."""
     group: str = ""
+    """The group that owns the socket. Empty means the agent's group."""
     qps: Annotated[float, Field(ge=0)] = 100.0
+    """The rate limit in calls per second; the default is the kubelet's. 0 disables it."""
     burst: Annotated[int, Field(ge=1)] = 10
-    shape: Literal["1.36", "1.37"] | None = None  # which release's answers are given; default 1.37
-    # name of the group, a label of the metrics -> its socket
+    """The burst size of the rate limit."""
+    shape: Literal["1.36", "1.37"] | None = None
+    """The kubelet version whose response format is used; `"1.37"` if unset. `"1.36"` lists a pod shared pool under each
+    container that uses it, so the sum over containers exceeds the pod's allocation."""
     clients: Annotated[
         dict[Annotated[str, Field(pattern=r"^[a-z][a-z0-9-]{0,31}$")], ClientGroup], Field(max_length=16)
     ] = {}
-    upstream: UpstreamSection | None = None  # None for none
+    """Additional sockets with separate rate limits, by client group name. The name is the `client_group` label in metrics;
+    `default` is reserved for `podResources.socket`."""
+    upstream: UpstreamSection | None = None
 
     @model_validator(mode="after")
-    def _sockets(self) -> PodResourcesSection:
+    def _check_sockets(self) -> PodResourcesSection:
         sockets = [self.socket, *(each.socket for each in self.clients.values())]
-        twice = {path for path in sockets if sockets.count(path) > 1}
-        if twice:
-            raise ValueError(f"two groups of clients have one socket: {min(twice)}")
+        duplicates = {path for path in sockets if sockets.count(path) > 1}
+        if duplicates:
+            raise ValueError(f"two client groups use the same socket: {min(duplicates)}")
         if "default" in self.clients:
-            raise ValueError("clients: the group `default` is the one of podResources.socket itself")
+            raise ValueError("clients: the group name `default` is reserved for podResources.socket")
         if self.upstream is not None and self.upstream.socket in sockets:
             raise ValueError(f"upstream: {self.upstream.socket} is pinfold's own socket")
         return self
 
 
 class NodeServiceSection(Section):
-    """The node service's socket (pinfold.node.v1), which changes nothing. An empty path: none."""
+    """The read-only node service, `pinfold.node.v1`."""
 
     socket: str = "/run/pinfold/node.sock"
+    """The path of the socket. Empty disables the service."""
     mode: SocketMode = "0660"
+    """The permissions of the socket, as octal digits in quotes."""
     group: str = ""
+    """The group that owns the socket. Empty means the agent's group."""
 
 
 class HTTPSection(Section):
-    """Status page, metrics and health over HTTP. port 0: none. With certificate and key https; beyond loopback they and clientCA
-    are needed: clients without a certificate of it get the metrics alone.
-    """
+    """The HTTP listener for the status page, metrics and health checks."""
 
     address: str = "127.0.0.1"
+    """The address to listen on. A non-loopback address requires `certificate`, `key` and `clientCA`."""
     port: Annotated[int, Field(ge=0, le=65535)] = 9557
+    """The port to listen on. 0 disables the listener."""
     kubeletMetrics: bool = True
+    """Also export the metrics that have the kubelet's names. Set it to false if the node's kubelet exports them too."""
     certificate: str = ""
+    """The server certificate, a PEM file. Setting it enables HTTPS."""
     key: str = ""
+    """The private key of the server certificate, a PEM file."""
     clientCA: str = ""
+    """A PEM file with the CA certificates that verify clients. Clients without a certificate can read only `/metrics`."""
 
     @model_validator(mode="after")
-    def _beyond_loopback(self) -> HTTPSection:
+    def _check_tls(self) -> HTTPSection:
         check_certificates(self.certificate, self.key, self.clientCA)
         check_address(self.address, self.clientCA)
         return self
 
 
 class MetricsSection(Section):
-    """A second HTTP listener with only /metrics, /livez, /readyz and /healthz, without authentication. port 0: none."""
+    """A second HTTP listener that serves only metrics and health checks, without TLS or authentication."""
 
     address: Annotated[str, Field(min_length=1)] = "127.0.0.1"
+    """The address to listen on. Any address is allowed."""
     port: Annotated[int, Field(ge=0, le=65535)] = 0
-    podNames: bool = False  # name pods in the metrics that are served beyond loopback too
+    """The port to listen on, which must differ from `http.port`. 0 disables the listener."""
+    podNames: bool = False
+    """Add pod name labels to the interference metrics on this listener, and on the `http` listener if it uses TLS."""
 
 
 class ControlSection(Section):
-    """The socket for commands that change something; for root alone."""
+    """The control socket, which `pinfold` commands use to query and change the agent."""
 
     socket: PathText = "/run/pinfold/control.sock"
+    """The path of the socket. Only root can connect."""
 
 
 class MemoryReservation(Section):
-    """One entry of reservedMemory: what a NUMA node keeps for the system."""
+    """The memory that one NUMA node reserves for the system."""
 
     numaNode: Annotated[int, Field(ge=0, lt=1024)]
+    """The ID of the NUMA node."""
     limits: dict[str, QuantityText]
+    """The reserved quantities by memory type, such as `{memory: 1Gi}`."""
 
-    _check = field_validator("limits")(quantities)
+    _check_limits = field_validator("limits")(quantities)
 
 
 class NodeSection(Section):
-    """This node."""
+    """The identity and capacity of this node."""
 
-    root: PathText = "/"  # the directory with sys/ and proc/, another one to try out a captured machine
-    name: str = ""  # of its Node object, "" for $NODE_NAME, else the host name
-    kubeletRoot: str = "/var/lib/kubelet"  # the kubelet's --root-dir; discovered unless set
-    # what exclusive grants must leave shared; default 1 if no reserved CPU is in the shared pool, else 0
+    root: PathText = "/"
+    """The directory that contains `sys/` and `proc/`. Change it to try out a captured machine."""
+    name: str = ""
+    """The name of the Node object. Empty means the environment variable `NODE_NAME`, or else the host name."""
+    kubeletRoot: str = "/var/lib/kubelet"
+    """The kubelet's `--root-dir`. If unset, it is discovered. See `pinfold docs distributions`."""
     minSharedCPUs: Annotated[int, Field(ge=0)] | None = None
-    maxPods: Annotated[int, Field(ge=1)] = 110  # this and podsPerCore default to the kubelet's
-    podsPerCore: Annotated[int, Field(ge=0)] = 0  # a further limit, per logical CPU; 0: none
-    # what becomes of a pod whose NUMA nodes have fewer hugepages free than it is given, because something else took
-    # them
+    """The number of CPUs that exclusive allocations must leave in the shared pool. If unset, it is 0 when the shared pool
+    contains a reserved CPU, and 1 otherwise."""
+    maxPods: Annotated[int, Field(ge=1)] = 110
+    """The pod capacity of the node. If unset, the kubelet's value is used when it is known."""
+    podsPerCore: Annotated[int, Field(ge=0)] = 0
+    """An additional limit on pods per logical CPU; 0 disables it. If unset, the kubelet's value is used when it is known."""
     freeHugepages: Literal["ignore", "warn", "refuse"] = "warn"
-    # CPUs of the boot option isolcpus=: `ignore` treats them like all others, as the kubelet does; `exclusive` keeps
-    # them out of the shared pool and never mixes them with ordinary CPUs in a container
+    """What to do if other processes use the hugepages that a pod would be allocated: `ignore` it, `warn`, or reject the
+    pod until they are free (`refuse`)."""
     isolatedCPUs: Literal["ignore", "exclusive"] = "ignore"
+    """How to treat the CPUs of the `isolcpus=` boot option. `ignore` treats them like other CPUs, as the kubelet does.
+    `exclusive` keeps them out of the shared pool and never mixes them with ordinary CPUs in a container. See
+    `pinfold docs isolcpus`."""
 
 
 class ManifestsSource(Section):
-    """A directory of static-pod manifests."""
+    """A directory of static pod manifests."""
 
     path: PathText = "/etc/pinfold/manifests"
-    periodSeconds: Annotated[float, Field(gt=0, le=3600)] = 1.0  # how often it is read
+    """The path of the directory."""
+    periodSeconds: Annotated[float, Field(gt=0, le=3600)] = 1.0
+    """How often the directory is read."""
 
 
 class ServerSource(Section):
-    """A server that is asked for pods."""
+    """The URL of an HTTP server and the credentials for it."""
 
     url: str = ""
-    caFile: str = ""  # signed the server's certificate; "" for the system's authorities
-    tlsServerName: str = ""  # the name in the server's certificate, "" for the host of the URL
-    tokenFile: str = ""  # a bearer token, read anew for every request
+    """The URL of the server."""
+    caFile: str = ""
+    """The CA that signed the server's certificate, a PEM file. Empty means the system's CAs."""
+    tlsServerName: str = ""
+    """The name to verify in the server's certificate. Empty means the host of the URL; for a kubelet, the node name is
+    also accepted."""
+    tokenFile: str = ""
+    """A file with a bearer token. It is reread for every request."""
     clientCertificateFile: str = ""
+    """The client certificate, a PEM file. The TLS files are reread for every connection."""
     clientKeyFile: str = ""
-    insecureSkipTLSVerify: bool = False  # accept any certificate, on loopback only
+    """The private key of the client certificate, a PEM file."""
+    insecureSkipTLSVerify: bool = False
+    """Do not verify the server's certificate. Allowed only for loopback addresses."""
     timeoutSeconds: Annotated[float, Field(gt=0, le=300)] = 10.0
+    """The request timeout."""
 
 
 class KubeletSourceSection(ServerSource):
-    """This node's kubelet, which admits the pods before pinfold sees them."""
+    """The `/pods` endpoint of this node's kubelet."""
 
     url: str = "https://127.0.0.1:10250"
-    periodSeconds: Annotated[float, Field(ge=0.5, le=3600)] = 5.0  # how often it is asked
+    """The URL of the kubelet. Its read-only port is `http://127.0.0.1:10255`."""
+    periodSeconds: Annotated[float, Field(ge=0.5, le=3600)] = 5.0
+    """The polling interval."""
 
 
 class APIServerSourceSection(ServerSource):
-    """The API server; a kubelet admits the pods before pinfold sees them."""
+    """The API server, from which the pods bound to this node are watched.
 
-    # a file that says all of it. Without that and without url it is the one that a pod's environment names, with the
-    # files of its service account.
+    Without `url` and `kubeconfig`, the in-cluster configuration and the pod's service account are used.
+    """
+
     kubeconfig: str = ""
+    """A kubeconfig file, as for kubectl. It cannot be combined with `url`, `caFile` or credentials."""
 
     @model_validator(mode="after")
-    def _one_of_both(self) -> APIServerSourceSection:
+    def _check_kubeconfig(self) -> APIServerSourceSection:
         if self.kubeconfig and (self.url or self.caFile or self.tokenFile or self.clientCertificateFile):
-            raise ValueError("kubeconfig says address and credentials; give it alone")
+            raise ValueError("kubeconfig cannot be combined with url, caFile, tokenFile or clientCertificateFile")
         return self
 
 
 class PodsSourceSection(Section):
-    """This node's kubelet by its Pods service (KEP-4188), a local socket."""
+    """The Pods API (KEP-4188) of this node's kubelet, on a Unix socket."""
 
     socket: PathText = "/var/lib/kubelet/pods-api/pods-api.sock"
-    timeoutSeconds: Annotated[float, Field(gt=0, le=300)] = 10.0  # until its whole list must be there
+    """The path of the socket, which must be owned by root. If unset, it is `pods-api/pods-api.sock` in `node.kubeletRoot`."""
+    timeoutSeconds: Annotated[float, Field(gt=0, le=300)] = 10.0
+    """The timeout for receiving the initial pod list."""
 
 
 class SourcesSection(Section):
-    """Where pods come from."""
+    """The sources from which pods are read. See `pinfold docs kubelet`."""
 
     manifests: ManifestsSource | None = ManifestsSource()
+    """A directory of static pod manifests. `null` disables it."""
     kubelet: KubeletSourceSection | None = None
     pods: PodsSourceSection | None = None
     apiserver: APIServerSourceSection | None = None
 
     @property
     def of_kubelet(self) -> bool:
-        """Whether pods come from here that a kubelet runs."""
+        """Whether a source of kubelet-managed pods is configured."""
         return any(each is not None for each in (self.kubelet, self.pods, self.apiserver))
 
 
 class EvictionSection(Section):
-    """Pods beside a kubelet for which there is no room are evicted through the API server of `sources.apiserver`."""
+    """Eviction of unplaced pods through the API server of `sources.apiserver`.
 
-    afterSeconds: Annotated[float, Field(gt=0, le=604_800)] = 600.0  # how long a pod stays unplaced first
-    intervalSeconds: Annotated[float, Field(gt=0, le=86_400)] = 60.0  # between two evictions on this node
+    Only kubelet-managed pods can be evicted. See `pinfold docs kubelet`.
+    """
+
+    afterSeconds: Annotated[float, Field(gt=0, le=604_800)] = 600.0
+    """How long a pod may stay unplaced before it is evicted."""
+    intervalSeconds: Annotated[float, Field(gt=0, le=86_400)] = 60.0
+    """The minimum interval between evictions on this node."""
 
 
 class NRISection(Section):
-    """The container runtime's NRI socket: the program of a kubelet's container begins once its CPUs are in force."""
+    """The NRI plugin, which delays the start of a kubelet's container until its cpuset is applied.
+
+    See `pinfold docs guarantees`.
+    """
 
     socket: PathText = "/var/run/nri/nri.sock"
-    # for how long a start waits at most; never more than half of the time that the runtime allows
+    """The NRI socket of the container runtime."""
     waitSeconds: Annotated[float, Field(gt=0, le=10)] = 1.0
-    # how long systemd, and so the kubelet, waits for the first connection
+    """The maximum delay of a container start. It is capped at half of the runtime's plugin timeout."""
     startupSeconds: Annotated[float, Field(ge=0, le=30)] = 10.0
-    required: bool = False  # the runtime requires this plugin: exclusive CPUs also go into the container's spec
+    """How long the agent waits for its first NRI connection before it reports readiness to systemd, which delays the
+    kubelet's start."""
+    required: bool = False
+    """Set this if the runtime is configured to require the plugin. Exclusive CPUs are then also written to the container's
+    spec."""
 
 
 class HostIsolationSection(Section):
-    """What is kept off the CPUs that are exclusive at the moment."""
+    """The kinds of host tasks that are kept off exclusive CPUs."""
 
-    services: bool = True  # every cgroup that holds no pods; needs cgroup v2
-    interrupts: bool = True  # movable IRQs, the default of new ones, and irqbalance
-    workqueues: bool = True  # the kernel's unbound workqueues
+    services: bool = True
+    """Restrict every cgroup that contains no pods. Requires cgroup v2."""
+    interrupts: bool = True
+    """Restrict movable IRQs, the default affinity of new IRQs, and irqbalance."""
+    workqueues: bool = True
+    """Restrict the kernel's unbound workqueues."""
 
 
 class BackendTraits(NamedTuple):
-    """What a value of `enforcement.backend` implies. Code checks these and never the name."""
+    """The properties of an `enforcement.backend`. Code checks these instead of the backend's name."""
 
     writes_directly: bool = False  # pinfold writes the containers' cgroups, itself or through systemd
-    through_runtime: bool = False  # the container runtime writes them
+    through_runtime: bool = False  # the container runtime writes the containers' cgroups
 
     @property
     def enforces(self) -> bool:
-        """Whether cgroups are read and written at all."""
+        """Whether the backend reads and writes cgroups."""
         return self.writes_directly or self.through_runtime
 
 
@@ -474,124 +612,156 @@ _BACKENDS = {
 
 
 class EnforcementSection(Section):
-    """How CPUs, memory nodes and quotas are put in force."""
+    """How cpusets and CPU quotas are applied to cgroups. See `pinfold docs enforcement`."""
 
     backend: Literal["none", "cgroup", "cri"] = "cgroup"
-    # what to do where this node's kubelet pins CPUs or memory too
+    """`cgroup` writes cgroups directly or through systemd. `cri` updates containers through the container runtime. `none`
+    computes allocations without enforcing them."""
     onKubeletPolicy: Literal["refuse", "observe"] = "refuse"
-    kubeletCgroupRoot: str = "/"  # its `cgroupRoot`; with "/" the pods' cgroups are searched for
-    # the socket of the container runtime: backend cri writes through it, backend cgroup learns from it which containers
-    # run; "" for none
+    """What to do if the kubelet also pins CPUs or memory: fail to start (`refuse`), or run without enforcing (`observe`)."""
+    kubeletCgroupRoot: str = "/"
+    """The kubelet's `cgroupRoot`. With `/`, the pod cgroups are discovered."""
     runtimeEndpoint: str = ""
-    # with backend cri leave the cgroups of pods and QoS classes alone; containers then start on every CPU
+    """The CRI socket of the container runtime. The `cri` backend requires it. The `cgroup` backend uses it to detect
+    running containers sooner."""
     containersOnly: bool = False
-    cgroupRoot: PathText = "/sys/fs/cgroup"  # the mount
-    parent: str = "pinfold"  # the cgroup of pinfold's own containers, below cgroupRoot
-    # auto: cgroups that systemd manages are written through its unit properties; none: all are written directly
+    """With the `cri` backend, do not write pod and QoS cgroups, so that the cgroup file system can be read-only.
+    Containers then start on all CPUs."""
+    cgroupRoot: PathText = "/sys/fs/cgroup"
+    """The mount point of the cgroup file system."""
+    parent: str = "pinfold"
+    """The parent cgroup, or systemd slice, of the commands that `pinfold exec` runs."""
     systemd: Literal["auto", "none"] = "auto"
+    """`auto` updates systemd-managed cgroups through their unit properties. `none` writes all cgroups directly."""
     periodSeconds: Annotated[float, Field(gt=0, le=3600)] = 10.0
+    """How often the cgroups are reconciled with the state."""
     podQuota: Literal["kubelet", "strict"] = "kubelet"
-    eviction: EvictionSection | None = None  # of pods for which there is no room; None for none
-    nri: NRISection | None = None  # None: containers do not wait for their CPUs
-    unplaced: Literal["share", "wait"] = "share"  # whether a pod without free CPUs starts in the shared pool
-    restartUnpinned: bool = False  # restart, once, an exclusive container that started before its cpuset was applied
-    hostIsolation: HostIsolationSection | None = None  # None: the host may use exclusive CPUs
+    """`strict` keeps a pod's CFS quota even if one of its containers has exclusive CPUs. `kubelet` removes it, as the
+    kubelet does."""
+    eviction: EvictionSection | None = None
+    nri: NRISection | None = None
+    unplaced: Literal["share", "wait"] = "share"
+    """Whether a pod whose exclusive CPUs are not available starts in the shared pool (`share`) or does not start (`wait`).
+    `wait` requires `enforcement.nri`. See `pinfold docs guarantees`."""
+    restartUnpinned: bool = False
+    """Restart an exclusive container once if it started before its cpuset was applied. Requires `enforcement.nri` and
+    `enforcement.runtimeEndpoint`."""
+    hostIsolation: HostIsolationSection | None = None
+    """Keep host services, interrupts and kernel workers off exclusive CPUs. `true` means `{}`, and `false` means unset. See
+    `pinfold docs host-isolation`."""
 
     @field_validator("hostIsolation", mode="before")
     @classmethod
-    def _switch(cls, value: object) -> object:
+    def _accept_boolean(cls, value: object) -> object:
         """Accept true for {} and false for null."""
         if isinstance(value, bool):
             return {} if value else None
         return value
 
     @model_validator(mode="after")
-    def _needs(self) -> EnforcementSection:
+    def _check_dependencies(self) -> EnforcementSection:
         if self.unplaced == "wait" and (self.nri is None or not self.traits.enforces):
-            raise ValueError("unplaced: wait holds containers through NRI: set nri: {} and a backend other than none")
+            raise ValueError("unplaced: wait requires NRI: set nri: {} and a backend other than none")
         if self.restartUnpinned and (self.nri is None or not self.runtimeEndpoint):
             raise ValueError("restartUnpinned stops containers through the runtime: set runtimeEndpoint and nri: {}")
         return self
 
     @property
     def traits(self) -> BackendTraits:
-        """What the backend does."""
+        """The properties of the configured backend."""
         return _BACKENDS[self.backend]
 
 
 class StateSection(Section):
-    """Where the state lives."""
+    """The agent's persistent state. See `pinfold docs state`."""
 
     directory: PathText = "/var/lib/pinfold"
-    memoryTolerance: QuantityText = "64Mi"  # by how much the memory of a NUMA node may differ from boot to boot
-    confirmNewCPUs: bool = False  # CPUs that appear wait for `repair --apply`
-    kubeletFiles: bool = False  # the kubelet's files are kept up to date beside
-    # how much of the last decisions is kept for `gather` and `replay`; 0: nothing
+    """The directory of the state files."""
+    memoryTolerance: QuantityText = "64Mi"
+    """How much the memory of a NUMA node may change across reboots before its pods are marked degraded."""
+    confirmNewCPUs: bool = False
+    """Do not use newly added CPUs until an administrator runs `pinfold checkpoint repair --apply`."""
+    kubeletFiles: bool = False
+    """Also maintain checkpoint files in the kubelet's format in the state directory, for programs that read them."""
     decisionBytes: Annotated[int, Field(ge=0, le=1 << 30)] = 4 << 20
+    """The size of the log of recent decisions, which `pinfold gather` and `pinfold replay` use. 0 disables the log."""
 
     @field_validator("memoryTolerance")
     @classmethod
-    def _amount(cls, text: str) -> str:
+    def _check_quantity(cls, text: str) -> str:
         quantities({"memoryTolerance": text})
         return text
 
 
 class ResizeSection(Section):
-    """In-place resize."""
+    """In-place pod resize. See `pinfold docs resize`."""
 
-    # pods that hold CPUs or NUMA memory of their own are resized too, by the rule of KEP-5554; it turns the gates
-    # InPlacePodVerticalScalingExclusiveCPUs and InPlacePodVerticalScalingExclusiveMemory on
     exclusive: bool = False
+    """Also resize pods that have exclusive CPUs or NUMA memory (KEP-5554). This enables the feature gates
+    `InPlacePodVerticalScalingExclusiveCPUs` and `InPlacePodVerticalScalingExclusiveMemory`."""
 
 
 class SpoolSection(Section):
-    """A directory of report files."""
+    """A directory to which each occupancy report is written as a file."""
 
     directory: str
-    # how many files stay until a reader removes them, the newest ones
+    """The path of the directory."""
     keep: Annotated[int, Field(ge=1, le=10_000)] = 100
+    """The maximum number of unacknowledged report files. The oldest are deleted first."""
 
 
 class KubernetesReportsSection(Section):
-    """What is put into Kubernetes, at the API server of `sources.apiserver`."""
+    """The objects, annotations and Events that are published to the API server of `sources.apiserver`."""
 
     nodeResourceTopology: bool = True
+    """Publish the node's NodeResourceTopology object."""
     placementAnnotations: bool = True
-    unplacedAnnotations: bool = False  # mark pods that lack their exclusive CPUs or memory, with the reason
-    status: bool = False  # publish what `kubectl pinfold` reads, as annotations of the topology object and of pods
-    events: bool = True  # Events about pods that run with less than they asked for or held
-    podsFingerprint: bool = True  # say in the topology object which pods it is about, for schedulers with a cache
-    informerMode: Literal["Dedicated", "Shared"] = "Dedicated"  # of that cache; with Shared it counts Running pods only
-    sparseNUMAIds: bool = False  # write the topology object although it harms some schedulers
-    force: bool = False  # go on where another exporter writes the same
-    resyncSeconds: Annotated[float, Field(ge=0, le=86_400)] = (
-        0.0  # between looks; 0: at the object each minute, else never
-    )
+    """Annotate pods that have exclusive resources with their NUMA placement."""
+    unplacedAnnotations: bool = False
+    """Annotate unplaced pods with the reason why they lack their exclusive CPUs or memory."""
+    status: bool = False
+    """Publish the node's health, a heartbeat and the state of each pod as annotations for `kubectl pinfold`. Requires
+    `nodeResourceTopology`."""
+    events: bool = True
+    """Create Events for pods that run with less than they requested or were allocated."""
+    podsFingerprint: bool = True
+    """Publish the pod fingerprint in the NodeResourceTopology object, which the scheduler's cache requires."""
+    informerMode: Literal["Dedicated", "Shared"] = "Dedicated"
+    """The `informerMode` of the scheduler's cache. With `Shared`, the fingerprint covers only running pods."""
+    sparseNUMAIds: bool = False
+    """Publish the NodeResourceTopology object even if the machine has gaps in its NUMA IDs, NUMA ID 64, or more than 16
+    NUMA nodes. Some schedulers crash or hang on such objects."""
+    force: bool = False
+    """Keep publishing even if another exporter writes the same object."""
+    resyncSeconds: Annotated[float, Field(ge=0, le=86_400)] = 0.0
+    """How often the pod annotations and the NodeResourceTopology object are reread and repaired. With 0, the object is
+    checked every minute and the annotations never."""
 
     @model_validator(mode="after")
-    def _status_needs_the_object(self) -> KubernetesReportsSection:
+    def _check_status(self) -> KubernetesReportsSection:
         if self.status and not self.nodeResourceTopology:
             raise ValueError("status is published in the NodeResourceTopology object: set nodeResourceTopology: true")
         return self
 
 
 class AccountantReportsSection(ServerSource):
-    """A queue accountant (`pinfold queues serve`) that takes reports."""
+    """A queue accountant (`pinfold queues serve`) to which occupancy reports are sent."""
 
-    beatSeconds: Annotated[float, Field(ge=1, le=3600)] = 20.0  # how often a quiet node says so
+    beatSeconds: Annotated[float, Field(ge=1, le=3600)] = 20.0
+    """The heartbeat interval while the report does not change."""
 
 
 class ReportsSection(Section):
-    """Occupancy reports."""
+    """The destinations of occupancy reports. See `pinfold docs reports`."""
 
-    queueLabel: str = "kai.scheduler/queue"  # the pods' label that names their queue
-    # spool, kubernetes, accountant: None for none
+    queueLabel: str = "kai.scheduler/queue"
+    """The label that names a pod's queue."""
     spool: SpoolSection | None = None
     kubernetes: KubernetesReportsSection | None = None
     accountant: AccountantReportsSection | None = None
 
 
-# as the managers of agent.policy know them; here a mistake has a file and a line
+# The policy names of agent.policy, repeated here so that an error can name the file and line.
 POLICIES = {
     "cpuManagerPolicy": ("none", "static"),
     "memoryManagerPolicy": ("None", "Static"),
@@ -600,24 +770,48 @@ POLICIES = {
 
 
 class Config(Section):
-    """The whole configuration."""
+    """The configuration of the pinfold agent and the queue accountant."""
 
-    kubeletConfig: str | None = None  # its --config file, or its --config-dir where it has no file
-    kubeletConfigDir: str | None = None  # its --config-dir
+    kubeletConfig: str | None = None
+    """The kubelet's `--config` file, or its `--config-dir` if it has no file. The resource manager keys are read from it."""
+    kubeletConfigDir: str | None = None
+    """The kubelet's `--config-dir`."""
     kubeletVersion: str = "1.36"
+    """The kubelet version whose feature gate defaults and pod defaulting apply: `"1.36"` or `"1.37"`. A newer version logs
+    a warning, and unknown policy options are then ignored. From `"1.38"`, `distribute-cpus-across-cores` follows the
+    topology instead of CPU numbers."""
     cpuManagerPolicy: str = "none"
+    """The CPU Manager policy. `static` allocates exclusive CPUs to containers of Guaranteed pods with integer CPU requests."""
     cpuManagerPolicyOptions: dict[str, str] = {}
+    """Options of the `static` policy, each `"true"` or `"false"`: `full-pcpus-only`, `distribute-cpus-across-numa`,
+    `distribute-cpus-across-cores`, `align-by-socket`, `strict-cpu-reservation`, `prefer-align-cpus-by-uncorecache`."""
     reservedSystemCPUs: str = ""
+    """The CPUs that are never allocated exclusively, such as `0-1,64-65`."""
     systemReserved: dict[str, QuantityText] = {}
+    """Resources reserved for system daemons. Without `reservedSystemCPUs`, its `cpu` and that of `kubeReserved` determine
+    how many CPUs are reserved."""
     kubeReserved: dict[str, QuantityText] = {}
+    """Resources reserved for Kubernetes components. They are added to `systemReserved`."""
     evictionHard: dict[str, str] = {"memory.available": "100Mi"}
+    """The hard eviction thresholds. `memory.available` counts as reserved memory."""
     memoryManagerPolicy: str = "None"
+    """The Memory Manager policy. `Static` allocates NUMA-local memory and hugepages to Guaranteed pods."""
     reservedMemory: list[MemoryReservation] = []
+    """Reserved memory per NUMA node. The total must equal the sum of `systemReserved`, `kubeReserved` and `evictionHard`,
+    which `pinfold config check` prints."""
     topologyManagerPolicy: str = "none"
+    """The Topology Manager policy, which determines how strictly resources are aligned to NUMA nodes."""
     topologyManagerScope: str = "container"
+    """Whether resources are aligned per `container` or per `pod`. Pod-level allocation requires `pod`. See
+    `pinfold docs pod-level`."""
     topologyManagerPolicyOptions: dict[str, str] = {}
+    """Options of the Topology Manager policy: `prefer-closest-numa-nodes`, `max-allowable-numa-nodes`."""
     featureGates: dict[str, bool] = {}
-    cpuCFSQuota: bool = True  # false: CPU limits are not enforced by quotas; defaults to the kubelet's
+    """Kubernetes feature gates, including `AllAlpha` and `AllBeta`. The defaults are those of `kubeletVersion`, except that
+    `PodLevelResourceManagers` is enabled unless `kubeletConfig` is set."""
+    cpuCFSQuota: bool = True
+    """Enforce CPU limits with CFS quotas. If unset, the kubelet's value is used when it is known. See
+    `pinfold docs distributions`."""
     node: NodeSection = NodeSection()
     sources: SourcesSection = SourcesSection()
     enforcement: EnforcementSection = EnforcementSection()
@@ -633,30 +827,33 @@ class Config(Section):
 
     @field_validator("cpuManagerPolicy", "memoryManagerPolicy", "topologyManagerPolicy", "topologyManagerScope")
     @classmethod
-    def _known_policy(cls, text: str, info: ValidationInfo) -> str:
-        """Nothing means the default, as in the kubelet (apis/config/v1beta1, SetDefaults_KubeletConfiguration)."""
+    def _check_policy(cls, text: str, info: ValidationInfo) -> str:
+        """Validate a policy name.
+
+        An empty string selects the default, as in the kubelet (apis/config/v1beta1, SetDefaults_KubeletConfiguration).
+        """
         name = info.field_name or ""
         known = POLICIES.get(name, ())
         if text and known and text not in known:
             meant = next((each for each in known if each.lower() == text.lower()), "")
-            told = f"did you mean {meant}?" if meant else f"known are {', '.join(known)}"
-            raise ValueError(f'unknown policy: "{text}"; {told}')
+            advice = f"did you mean {meant}?" if meant else f"valid values are {', '.join(known)}"
+            raise ValueError(f'unknown policy: "{text}"; {advice}')
         return text or cls.model_fields[name].default
 
     @field_validator("kubeletVersion")
     @classmethod
-    def _known_version(cls, text: str) -> str:
+    def _check_version(cls, text: str) -> str:
         if (minor := minor_of(text)) is None or minor < OLDEST_MINOR:
             raise ValueError(f'expected "1.{OLDEST_MINOR}" or a later version; for an older kubelet, omit this key')
         return f"1.{minor}"
 
     @property
     def has_kubelet_config(self) -> bool:
-        """Whether a kubelet's configuration lies below this one."""
+        """Whether this configuration inherits values from a kubelet config."""
         return self.kubeletConfig is not None or self.kubeletConfigDir is not None
 
     @model_validator(mode="after")
-    def _evictable(self) -> Config:
+    def _check_eviction(self) -> Config:
         if self.enforcement.eviction is not None and not self.sources.of_kubelet:
             raise ValueError(
                 "enforcement.eviction: only a kubelet's pods can be evicted: configure sources.apiserver, pods or kubelet"
@@ -664,7 +861,7 @@ class Config(Section):
         return self
 
     @model_validator(mode="after")
-    def _separate_ports(self) -> Config:
+    def _check_ports(self) -> Config:
         if self.metrics.port and self.metrics.port == self.http.port:
             raise ValueError(f"metrics.port: {self.metrics.port} is also http.port: choose another port, such as 9560")
         return self
@@ -673,7 +870,7 @@ class Config(Section):
 
     @field_validator("reservedSystemCPUs")
     @classmethod
-    def _cpu_list(cls, text: str) -> str:
+    def _check_cpu_list(cls, text: str) -> str:
         try:
             CPUSet.parse(text)
         except AgentError as error:

@@ -1,4 +1,4 @@
-"""Counts decisions and resizes, for the kubelet's metrics and ours (names and labels: `agent.serve.series`)."""
+"""Updates the counters for admission decisions and resizes. `agent.serve.series` defines their names and labels."""
 
 from __future__ import annotations
 
@@ -20,34 +20,37 @@ _GUARANTEED = (TopologyPolicyName.RESTRICTED, TopologyPolicyName.SINGLE_NUMA_NOD
 
 
 def count_decision(counters: Counters, decision: Decision, managers: Managers, grants: Grants) -> None:
-    """Count one decision. grants: those in force after it."""
-    asked = exclusive_requests(decision.pod, managers.gates)
+    """Update the counters for one decision.
+
+    grants: the allocations in effect after the decision.
+    """
+    requested = exclusive_requests(decision.pod, managers.gates)
     match decision.event:
         case DecisionKind.ADMITTED:
             counters.add("pinfold_decisions_total", outcome="granted")
-            _requests(counters, managers, asked)
-            _granted(counters, decision, managers, grants, asked)
+            _count_requests(counters, managers, requested)
+            _count_admission(counters, decision, managers, grants, requested)
         case DecisionKind.REFUSED:
             counters.add("pinfold_decisions_total", outcome="refused")
             counters.add("kubelet_admission_rejections_total", reason=decision.reason)
             counters.add("pinfold_admission_rejections_total", reason=decision.reason)
-            _requests(counters, managers, asked)
-            _refused(counters, decision, managers, asked)
+            _count_requests(counters, managers, requested)
+            _count_rejection(counters, decision, managers, requested)
         case DecisionKind.RELEASED:
             counters.add("pinfold_decisions_total", outcome="released")
 
 
-def _requests(counters: Counters, managers: Managers, asked: ExclusiveRequests) -> None:
+def _count_requests(counters: Counters, managers: Managers, requested: ExclusiveRequests) -> None:
     if managers.cpu is not None:
-        counters.add("kubelet_cpu_manager_pinning_requests_total", len(asked.cpus))
+        counters.add("kubelet_cpu_manager_pinning_requests_total", len(requested.cpus))
     if managers.memory is not None:
-        counters.add("kubelet_memory_manager_pinning_requests_total", len(asked.memory))
+        counters.add("kubelet_memory_manager_pinning_requests_total", len(requested.memory))
     if managers.aligned:
         counters.add("kubelet_topology_manager_admission_requests_total")
 
 
-def _refused(counters: Counters, decision: Decision, managers: Managers, asked: ExclusiveRequests) -> None:
-    source = "pod" if asked.pod_level and managers.effective_scope is TopologyScope.POD else "node"
+def _count_rejection(counters: Counters, decision: Decision, managers: Managers, requested: ExclusiveRequests) -> None:
+    source = "pod" if requested.pod_level and managers.effective_scope is TopologyScope.POD else "node"
     if decision.reason == "EmptyPodSharedPoolError":
         resource = "cpu" if " cpu" in decision.message else "memory"
         counters.add("resource_manager_allocation_errors_total", resource_name=resource, source=source)
@@ -61,11 +64,11 @@ def _refused(counters: Counters, decision: Decision, managers: Managers, asked: 
         counters.add("kubelet_cpu_manager_pinning_errors_total")
         counters.add("resource_manager_allocation_errors_total", resource_name="cpu", source=source)
         if decision.reason == "SMTAlignmentError":
-            _aligned(counters, "physical_cpu", aligned=False)
+            _count_alignment(counters, "physical_cpu", aligned=False)
 
 
-def _granted(
-    counters: Counters, decision: Decision, managers: Managers, grants: Grants, asked: ExclusiveRequests
+def _count_admission(
+    counters: Counters, decision: Decision, managers: Managers, grants: Grants, requested: ExclusiveRequests
 ) -> None:
     uid = decision.pod.uid
     pod_level = uid in grants.cpu.pod_entries or uid in grants.memory.pod_entries
@@ -74,7 +77,7 @@ def _granted(
         if placed.assigned is not None:
             _count_cpus(counters, managers, placed.assigned, placed.isolation, source)
         if placed.memory:
-            own = not pod_level or placed.container in asked.memory
+            own = not pod_level or placed.container in requested.memory
             kind = ("pod_exclusive" if pod_level else "node_exclusive") if own else "pod_shared"
             counters.add("resource_manager_container_assignments", resource_name="memory", assignment_type=kind)
             if own:
@@ -89,32 +92,37 @@ def _count_cpus(counters: Counters, managers: Managers, cpus: CPUSet, isolation:
     counters.add("resource_manager_allocations_total", resource_name="cpu", source=source)
     topology = managers.cpu.topology
     if managers.cpu.options.full_pcpus_only:
-        _aligned(counters, "physical_cpu", aligned=_spans(topology, cpus, "core") * topology.cpus_per_core <= len(cpus))
+        _count_alignment(
+            counters, "physical_cpu", aligned=_spans(topology, cpus, "core") * topology.cpus_per_core <= len(cpus)
+        )
     if managers.topology.name in _GUARANTEED:
-        _aligned(counters, "numa_node", aligned=_spans(topology, cpus, "numa") == 1)
+        _count_alignment(counters, "numa_node", aligned=_spans(topology, cpus, "numa") == 1)
     if managers.cpu.options.prefer_uncore:
-        _aligned(counters, "uncore_cache", aligned=_spans(topology, cpus, "uncore") == 1)
+        _count_alignment(counters, "uncore_cache", aligned=_spans(topology, cpus, "uncore") == 1)
 
 
 def _spans(topology: CPUTopology, cpus: CPUSet, level: str) -> int:
-    """How many cores, NUMA nodes or uncore caches these CPUs lie in."""
+    """Return the number of cores, NUMA nodes or uncore caches that the CPUs span."""
     return len({getattr(topology.by_id[cpu], level) for cpu in cpus})
 
 
-def _aligned(counters: Counters, boundary: str, *, aligned: bool) -> None:
+def _count_alignment(counters: Counters, boundary: str, *, aligned: bool) -> None:
     name = "kubelet_container_aligned_compute_resources"
     counters.add(f"{name}_{'count' if aligned else 'failure_count'}", scope="container", boundary=boundary)
 
 
 class ResizeCounts:
-    """Counts the steps of resizes, and remembers when unfinished ones began."""
+    """The resize metrics, with the start times of the resizes in progress."""
 
     def __init__(self, counters: Counters) -> None:
         self._counters = counters
         self._started: dict[str, float] = {}
 
     def count(self, decision: Decision, now: float) -> None:
-        """Count one decision. now: seconds of a monotonic clock."""
+        """Update the resize metrics for one decision.
+
+        now: monotonic time in seconds.
+        """
         uid = decision.pod.uid
         match decision.event:
             case DecisionKind.RESIZE_REQUESTED if decision.before is not None:
@@ -143,7 +151,7 @@ class ResizeCounts:
 
 
 def _changes(before: Pod, after: Pod) -> Iterator[tuple[str, str, str]]:
-    """(resource, limits or requests, add / remove / increase / decrease) of every container's change."""
+    """Yield (resource, requirement, operation) for each changed request or limit of a pod's containers."""
     sizes = {container.name: container.resources for container in before.containers}
     for container in after.containers:
         if container.kind is ContainerKind.INIT:

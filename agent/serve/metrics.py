@@ -1,10 +1,10 @@
-"""The agent's metrics for Prometheus: gauges computed from the state at every scrape, and the counters of `agent.serve.series`.
+"""The agent's Prometheus metrics: gauges computed from the state at each scrape, and the counters of `agent.serve.series`.
 
-`kubelet_*` and `resource_manager_*` series carry the kubelet's names so that its dashboards work; they are left out on a
-node whose kubelet serves them itself. `pinfold_*` are always there.
+The `kubelet_*` and `resource_manager_*` metrics have the kubelet's names, so that its dashboards work. They can be disabled
+if the node's kubelet exports them too. The `pinfold_*` metrics are always exported.
 
-Source of the kubelet's names: cm/cpumanager/policy_static.go and pkg/kubelet/metrics/metrics.go of 1.36. The kubelet adds and
-subtracts (and lets drift, k/k#141261); here the sets themselves are counted.
+Source of the kubelet's names: cm/cpumanager/policy_static.go and pkg/kubelet/metrics/metrics.go of 1.36. The kubelet
+increments and decrements its gauges, which can drift (k/k#141261); pinfold counts the CPU sets instead.
 """
 
 from __future__ import annotations
@@ -36,40 +36,40 @@ Labels = Mapping[str, str]
 
 @dataclass(frozen=True, slots=True)
 class GaugedNode:
-    """The input of the gauges."""
+    """A snapshot of the node from which the gauges are computed."""
 
-    state: State  # in force
+    state: State  # the state in effect
     machine: Machine
     ready: bool
-    sources: Mapping[str, SourceHealth] = field(default_factory=dict)  # of pods and devices, by name
-    refused: int = 0  # pods that are wanted here and were refused
-    mispinned: int = 0  # cgroups that the last check found with other values than they should have
+    sources: Mapping[str, SourceHealth] = field(default_factory=dict)  # pod and device sources, by name
+    refused: int = 0  # currently rejected pods
+    mispinned: int = 0  # cgroups that differed from their allocation at the last check
     watchers: int = 0  # clients of the node service
-    misaligned: int = 0  # pods whose devices are far from their CPUs
+    misaligned: int = 0  # pods whose devices are not NUMA-aligned with their CPUs
     nri_enabled: bool = False
-    nri_connected: bool = False  # the runtime tells of containers before they start
+    nri_connected: bool = False  # the runtime notifies the agent before containers start
     started_unpinned: int = 0  # running exclusive containers that started before their cpuset was applied
     verification: Verification = field(default_factory=Verification)
-    paused: bool = False  # also while released
+    paused: bool = False  # also true while the node is released
     released: bool = False
     interference: Interference = field(default_factory=Interference)
 
 
 def _kubelet_gauges(observed: GaugedNode) -> Iterator[Metric]:
-    """The gauges of the kubelet's CPU manager and of its pods' resizes."""
+    """Yield the kubelet's CPU Manager and pod resize gauges."""
     state, machine = observed.state, observed.machine
     static = state.policy.cpu_policy == "static"
     held = state.grants.cpu.held
     pool = len(state.grants.cpu.default - state.policy.reserved_cpus) if static else 0
     yield gauge(
         "kubelet_cpu_manager_shared_pool_size_millicores",
-        "Shared pool without the reserved CPUs, in thousandths of a CPU.",
+        "Size of the shared pool in millicores, excluding reserved CPUs.",
         [({}, 1000 * pool)],
     )
-    yield gauge("kubelet_cpu_manager_exclusive_cpu_allocation_count", "CPUs held exclusively.", [({}, len(held))])
+    yield gauge("kubelet_cpu_manager_exclusive_cpu_allocation_count", "Exclusively allocated CPUs.", [({}, len(held))])
     yield gauge(
         "kubelet_cpu_manager_allocation_per_numa",
-        "CPUs held exclusively, per NUMA node.",
+        "Exclusively allocated CPUs per NUMA node.",
         [
             ({"numa_node": str(node)}, len(held & CPUSet(mask)))
             for node, mask in machine.topology.numa_masks.items()
@@ -79,7 +79,7 @@ def _kubelet_gauges(observed: GaugedNode) -> Iterator[Metric]:
     resizes = Counter(record.resize.state for record in state.pods.values())
     yield gauge(
         "kubelet_pod_pending_resizes",
-        "Resizes that wait or can never be granted.",
+        "Pods with a deferred or infeasible resize.",
         [
             ({"reason": "deferred"}, resizes[ResizeState.DEFERRED]),
             ({"reason": "infeasible"}, resizes[ResizeState.INFEASIBLE]),
@@ -87,21 +87,27 @@ def _kubelet_gauges(observed: GaugedNode) -> Iterator[Metric]:
     )
     in_progress = resizes[ResizeState.IN_PROGRESS] + resizes[ResizeState.ERROR]
     yield gauge(
-        "kubelet_pod_in_progress_resizes", "Resizes that are granted and not in force yet.", [({}, in_progress)]
+        "kubelet_pod_in_progress_resizes", "Pods whose resize is allocated but not yet actuated.", [({}, in_progress)]
     )
 
 
-def _own_gauges(observed: GaugedNode) -> Iterator[Metric]:
-    """What the node holds, per NUMA node and in all."""
+def _pinfold_gauges(observed: GaugedNode) -> Iterator[Metric]:
+    """Yield the `pinfold_*` gauges, except those for interference."""
     state = observed.state
     grants, records = state.grants, state.pods.values()
     phases = Counter(record.phase for record in records)
     held = state.grants.cpu.held
-    yield gauge("pinfold_build_info", "Always 1; the version is a label.", [({"version": __version__}, 1)])
-    yield gauge("pinfold_ready", "Whether every readiness check is fine.", [({}, int(observed.ready))])
-    yield gauge("pinfold_state_generation", "Generation of the state in force.", [({}, state.generation)])
+    yield gauge("pinfold_build_info", "Always 1; the label is the agent's version.", [({"version": __version__}, 1)])
+    yield gauge("pinfold_ready", "1 if all readiness checks pass, otherwise 0.", [({}, int(observed.ready))])
     yield gauge(
-        "pinfold_pods", "Pods that hold a place here.", [({"phase": str(phase)}, phases[phase]) for phase in PodPhase]
+        "pinfold_state_generation",
+        "Generation of the current state, which increases with every change.",
+        [({}, state.generation)],
+    )
+    yield gauge(
+        "pinfold_pods",
+        "Pods admitted to this node, by phase.",
+        [({"phase": str(phase)}, phases[phase]) for phase in PodPhase],
     )
     marked = [
         ({"mark": "unplaced"}, sum(record.unplaced is not None for record in records)),
@@ -109,31 +115,36 @@ def _own_gauges(observed: GaugedNode) -> Iterator[Metric]:
         ({"mark": "misaligned"}, observed.misaligned),
     ]
     yield gauge(
-        "pinfold_marked_pods", "Pods with less than they asked for or were granted, or far from their devices.", marked
+        "pinfold_marked_pods",
+        "Pods that lack the exclusive resources they requested (unplaced), have lost part of their allocation (degraded), "
+        "or are not NUMA-aligned with their devices (misaligned).",
+        marked,
     )
-    yield gauge("pinfold_refused_pods", "Pods that are wanted here and were refused.", [({}, observed.refused)])
+    yield gauge("pinfold_refused_pods", "Pods that are currently rejected.", [({}, observed.refused)])
     resizes = Counter(record.resize.state for record in records)
     yield gauge(
         "pinfold_resizes",
-        "Pods by how far their resize has come.",
+        "Pods with an unfinished resize, by resize state.",
         [({"state": str(each)}, resizes[each]) for each in ResizeState if each is not ResizeState.NONE],
     )
     yield gauge(
         "pinfold_mispinned_cgroups",
-        "Cgroups that the last check found with other values than they should have.",
+        "Cgroups that differed from their allocation at the last check.",
         [({}, observed.mispinned)],
     )
-    yield gauge("pinfold_node_service_watchers", "Clients that watch the node service.", [({}, observed.watchers)])
-    yield from _sources(observed.sources)
-    yield gauge("pinfold_nri_enabled", "Whether enforcement.nri is configured.", [({}, int(observed.nri_enabled))])
-    text = "Whether the runtime tells of containers through NRI before they start."
+    yield gauge("pinfold_node_service_watchers", "Open watch streams of the node service.", [({}, observed.watchers)])
+    yield from _source_gauges(observed.sources)
+    yield gauge(
+        "pinfold_nri_enabled", "1 if enforcement.nri is configured, otherwise 0.", [({}, int(observed.nri_enabled))]
+    )
+    text = "1 if the agent is connected to the runtime through NRI, so that containers wait for their cpuset."
     yield gauge("pinfold_nri_connected", text, [({}, int(observed.nri_connected))])
     text = "Running exclusive containers that started before their cpuset was applied."
     yield gauge("pinfold_containers_started_unpinned", text, [({}, observed.started_unpinned)])
     counts = observed.verification.counts(observed.state)
     yield gauge(
         "pinfold_containers",
-        "Running containers by whether the kernel enforces their allocation.",
+        "Running containers, by whether the kernel enforces their allocation.",
         [({"enforcement": each.name.lower()}, counts[each]) for each in Outcome],
     )
     reasons = {
@@ -141,7 +152,7 @@ def _own_gauges(observed: GaugedNode) -> Iterator[Metric]:
         "paused": observed.paused and not observed.released,
         "released": observed.released,
     }
-    text = "Whether the node pins no container (no_backend, released) or no new pod (paused)."
+    text = "1 if the node pins no containers (no_backend, released) or no new pods (paused)."
     yield gauge("pinfold_not_enforced", text, [({"reason": name}, int(on)) for name, on in reasons.items()])
     levels = {
         ("cpu", "container"): sum(map(len, grants.cpu.entries.values())),
@@ -151,35 +162,43 @@ def _own_gauges(observed: GaugedNode) -> Iterator[Metric]:
     }
     yield gauge(
         "pinfold_grants",
-        "Grants in force, of containers and of whole pods (pod-level resources).",
+        "Current allocations, by resource and level (container or pod).",
         [({"resource_name": resource, "level": level}, count) for (resource, level), count in levels.items()],
     )
-    yield gauge("pinfold_numa_cpus", "Online CPUs by what they are used for.", _numa_cpus(observed, held))
     yield gauge(
-        "pinfold_numa_memory_bytes", "Memory under the memory manager by what it is used for.", _numa_memory(state)
+        "pinfold_numa_cpus",
+        "Online CPUs per NUMA node, by state: held (exclusively allocated), reserved or free.",
+        _numa_cpus(observed, held),
+    )
+    yield gauge(
+        "pinfold_numa_memory_bytes",
+        "Memory and hugepages per NUMA node under the Static memory policy, by state: held (allocated), free or system_reserved.",
+        _numa_memory(state),
     )
     yield gauge(
         "pinfold_bubble_idle_cpus",
-        "Pod-level CPUs that no container of the pod may use.",
+        "CPUs of pod-level allocations that no container of the pod can use.",
         [({}, _idle_pod_cpus(state))],
     )
     leaked = observed.machine.topology.all - grants.cpu.default - held - state.policy.reserved_cpus
     leaks = len(leaked - observed.machine.isolated) if state.policy.cpu_policy == "static" else 0
     yield gauge(
-        "pinfold_leaked_cpus", "CPUs that are in no set of the state; always 0 unless there is a bug.", [({}, leaks)]
+        "pinfold_leaked_cpus",
+        "CPUs that are not shared, reserved or allocated. Any value above 0 indicates a bug.",
+        [({}, leaks)],
     )
 
 
 _INTERFERENCE_HELP = {
-    "lost": "Time in which the owner of exclusive CPUs was runnable while other tasks ran there.",
-    "others": "CPU time that other tasks and interrupts used on exclusive CPUs.",
-    "steal": "CPU time that the hypervisor took from exclusive CPUs.",
+    "lost": "Time during which a container or pod was runnable while other tasks ran on its exclusive CPUs.",
+    "others": "CPU time that other tasks and interrupts used on exclusive CPUs, summed over the CPUs.",
+    "steal": "CPU time that the hypervisor took from exclusive CPUs, summed over the CPUs.",
 }
 
 
 def _interference(observed: GaugedNode, *, pod_names: bool) -> Iterator[Metric]:
-    """The series of each running owner of exclusive CPUs. A measure that is unknown has no series."""
-    owners: dict[tuple[tuple[str, str], ...], Reading] = {}  # by labels, which must be unique
+    """Yield the interference metrics of running containers and pods with exclusive CPUs. Unknown values are omitted."""
+    owners: dict[tuple[tuple[str, str], ...], Reading] = {}  # keyed by label set, which must be unique
     if not observed.released:
         for pod, name, reading in observed.interference.readings(observed.state, observed.verification):
             labels = {"cpus": str(reading.cpus), "level": "pod" if name == WHOLE_POD else "container"}
@@ -192,22 +211,30 @@ def _interference(observed: GaugedNode, *, pod_names: bool) -> Iterator[Metric]:
     levels = {key: each.level for key, each in owners.items()}
     yield gauge(
         "pinfold_interference_disturbed",
-        "Whether the owner of exclusive CPUs was disturbed during the last minute; absent if that is unknown.",
+        "1 if interference on the exclusive CPUs reached a threshold in the last minute; absent if unknown.",
         [(dict(key), int(each is Level.DISTURBED)) for key, each in levels.items() if each is not Level.UNKNOWN],
     )
     counts = Counter(levels.values())
     yield gauge(
         "pinfold_interference_owners",
-        "Running containers and pods with exclusive CPUs, by their interference during the last minute.",
+        "Running containers and pods with exclusive CPUs, by interference level in the last minute.",
         [({"state": str(each)}, counts[each]) for each in Level],
     )
 
 
-def _sources(sources: Mapping[str, SourceHealth]) -> Iterator[Metric]:
+def _source_gauges(sources: Mapping[str, SourceHealth]) -> Iterator[Metric]:
     readable = [({"source": name}, int(each.readable)) for name, each in sources.items()]
     ages = [({"source": name}, each.age_seconds) for name, each in sources.items() if each.age_seconds is not None]
-    yield gauge("pinfold_source_readable", "Whether a pod source can be read now.", readable)
-    yield gauge("pinfold_source_age_seconds", "Time since a pod source's last sign of life.", ages)
+    yield gauge(
+        "pinfold_source_readable",
+        "1 if a pod source or the upstream PodResources server is readable, otherwise 0.",
+        readable,
+    )
+    yield gauge(
+        "pinfold_source_age_seconds",
+        "Time since a pod source or the upstream PodResources server last responded.",
+        ages,
+    )
 
 
 def _numa_cpus(observed: GaugedNode, held: CPUSet) -> Iterator[tuple[Labels, float]]:
@@ -231,14 +258,14 @@ def _idle_pod_cpus(state: State) -> int:
     idle = CPUSet()
     for uid, pod_cpus in state.grants.cpu.pod_entries.items():
         record, entries = state.pods.get(uid), state.grants.cpu.entries.get(uid, {})
-        # An ordinary init container gives its CPUs back, yet keeps its entry for the life of the pod.
+        # A regular init container releases its CPUs, but its entry remains for the lifetime of the pod.
         done = {one.name for one in record.pod.containers if one.kind is ContainerKind.INIT} if record else set()
         idle |= pod_cpus - union(cpus for name, cpus in entries.items() if name not in done)
     return len(idle)
 
 
 def gauge(name: str, text: str, samples: Iterable[tuple[Labels, float]]) -> Metric:
-    """A family of type gauge: (labels, value) each."""
+    """Build a gauge family from (labels, value) pairs."""
     family = GaugeMetricFamily(name, text)
     for labels, value in samples:
         family.add_sample(name, dict(labels), value)
@@ -246,10 +273,12 @@ def gauge(name: str, text: str, samples: Iterable[tuple[Labels, float]]) -> Metr
 
 
 class NodeCollector(Collector):
-    """Register in a prometheus_client.CollectorRegistry.
+    """The Prometheus collector of the agent's metrics.
 
-    observe: called at every scrape, from another thread. calls: of the PodResources server. kubelet_names: include the series
-    with the kubelet's names. pod_names: label the series of interference with the names of pods.
+    observe: returns a snapshot of the node; called at every scrape, from another thread.
+    calls: returns the call counts of the PodResources server.
+    kubelet_names: include the metrics that have the kubelet's names.
+    pod_names: add pod name labels to the interference metrics.
     """
 
     def __init__(
@@ -269,7 +298,7 @@ class NodeCollector(Collector):
 
     def collect(self) -> Iterator[Metric]:
         observed, calls = self._observe(), self._calls()
-        yield from _own_gauges(observed)
+        yield from _pinfold_gauges(observed)
         yield from _interference(observed, pod_names=self._pod_names)
         yield _calls(calls)
         yield from (family for family in tallied(self._counters) if family.name.startswith("pinfold_"))
@@ -292,11 +321,15 @@ def _calls(calls: Mapping[CallKind, int]) -> Metric:
         )
         for kind, count in calls.items()
     ]
-    return counter("pinfold_podresources_calls_total", "PodResources calls by client group and answer.", samples)
+    return counter(
+        "pinfold_podresources_calls_total",
+        "PodResources calls, by client group, API version, method and gRPC status code.",
+        samples,
+    )
 
 
 def _kubelet_calls(calls: Mapping[CallKind, int]) -> Iterator[Metric]:
-    """The kubelet counts a call when its method begins: one that the rate limit refuses is in none of these."""
+    """Yield the kubelet's PodResources counters. As in the kubelet, rate-limited calls are not counted."""
     served = [(kind, count) for kind, count in calls.items() if kind.code != "RESOURCE_EXHAUSTED"]
 
     def total(version: str, method: str = "", *, errors: bool = False) -> int:
@@ -308,24 +341,24 @@ def _kubelet_calls(calls: Mapping[CallKind, int]) -> Iterator[Metric]:
 
     name = "kubelet_pod_resources_endpoint_requests_total"
     by_version = [({"server_api_version": version}, total(version)) for version in ("v1", "v1alpha1")]
-    yield counter(name, "PodResources calls by API version.", by_version)
+    yield counter(name, "PodResources requests, by API version.", by_version)
     suffixes = {"List": "list", "Get": "get", "GetAllocatableResources": "get_allocatable"}
     for method, suffix in suffixes.items():
         for what, count in (("requests", total("v1", method)), ("errors", total("v1", method, errors=True))):
             name = f"kubelet_pod_resources_endpoint_{what}_{suffix}"
-            yield counter(name, f"PodResources {method}: {what}.", [({"server_api_version": "v1"}, count)])
+            yield counter(name, f"Number of PodResources {method} {what}.", [({"server_api_version": "v1"}, count)])
 
 
 def tallied(counters: Counters) -> Iterator[Metric]:
-    """Every counter and histogram."""
+    """Yield the metric families of all counters and histograms."""
     for series, values in counters.totals():
         for name in filter(None, (series.name, series.alias)):
-            yield counter(name, series.help, [(_named(series, key), count) for key, count in values.items()])
+            yield counter(name, series.help, [(_label_set(series, key), count) for key, count in values.items()])
     for series, histograms in counters.histograms():
         yield _histogram(series, histograms)
 
 
-def _named(series: Series, values: LabelValues) -> Labels:
+def _label_set(series: Series, values: LabelValues) -> Labels:
     return dict(zip(series.labels, values, strict=True))
 
 
@@ -342,7 +375,7 @@ def _histogram(series: Series, values: Mapping[LabelValues, Histogram]) -> Metri
 
 
 def counter(name: str, text: str, samples: Iterable[tuple[Labels, float]]) -> Metric:
-    """A family of type counter whose samples have exactly this name (prometheus-client's own class adds `_total`)."""
+    """Build a counter family with exactly this name; prometheus-client's own class would append `_total`."""
     family = Metric(name, text, "counter")
     for labels, value in samples:
         family.add_sample(name, dict(labels), value)
@@ -350,7 +383,7 @@ def counter(name: str, text: str, samples: Iterable[tuple[Labels, float]]) -> Me
 
 
 def metrics_route(collector: Collector) -> Route:
-    """/metrics: the metrics of `collector` (a CollectorRegistry, say) in Prometheus' text format 0.0.4."""
+    """Return a route that serves the collector's metrics in the Prometheus text format 0.0.4."""
 
     def metrics(_: Request) -> Response:
         return Response(write_metrics(collector.collect()), CONTENT_TYPE)
@@ -359,9 +392,9 @@ def metrics_route(collector: Collector) -> Route:
 
 
 def write_metrics(families: Iterable[Metric]) -> str:
-    """The families as text, under exactly the names of their samples.
+    """Format metric families in the Prometheus text format, without changing their names.
 
-    prometheus-client's own writer renames every counter to `..._total`, and several of the kubelet's do not end so.
+    prometheus-client's own writer appends `_total` to every counter, but several of the kubelet's counters lack that suffix.
     """
     return "".join(line + "\n" for family in families for line in _lines(family))
 
@@ -371,22 +404,22 @@ def _lines(family: Metric) -> Iterator[str]:
     yield f"# HELP {name} {_escape(family.documentation)}"
     yield f"# TYPE {name} {family.type}"
     for sample in family.samples:
-        if not sample.name.endswith("_created"):  # an OpenMetrics extra of prometheus-client's own collectors
+        if not sample.name.endswith("_created"):  # an OpenMetrics sample that prometheus-client's own collectors add
             yield f"{sample.name}{_labels(sample)} {_number(sample.value)}"
 
 
 def family_text(name: str, kind: str, text: str, samples: Iterable[tuple[str, float]]) -> str:
-    """One family whose samples all have its name, by the text of their labels; for families of thousands of samples."""
+    """Format a metric family from (formatted labels, value) pairs, without building an object per sample."""
     return family_head(name, kind, text) + "".join([sample_text(name, labels, value) for labels, value in samples])
 
 
 def family_head(name: str, kind: str, text: str) -> str:
-    """The two lines before a family's samples."""
+    """Format the HELP and TYPE lines of a metric family."""
     return f"# HELP {name} {_escape(text)}\n# TYPE {name} {kind}\n"
 
 
 def sample_text(name: str, labels: str, value: float) -> str:
-    """One sample's line, by the text of its labels."""
+    """Format one sample line, given its formatted labels."""
     return f"{name}{labels} {_number(value)}\n"
 
 
@@ -395,7 +428,7 @@ def _labels(sample: Sample) -> str:
 
 
 def label_text(labels: Mapping[str, str]) -> str:
-    """Labels with their values, as they stand between name and number."""
+    """Format a label set as {name="value",...}; an empty set gives an empty string."""
     if not labels:
         return ""
     pairs = (f'{name}="{_escape(value, quoted=True)}"' for name, value in labels.items())

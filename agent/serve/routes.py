@@ -1,4 +1,4 @@
-"""What an HTTP server's handlers see and return, where each kind runs, and the handlers of probes."""
+"""The request, response and route types of the HTTP servers, and the health check routes."""
 
 from __future__ import annotations
 
@@ -15,32 +15,32 @@ VIA = "1.1 pinfold"
 
 @dataclass(frozen=True, slots=True)
 class Request:
-    """A request that a route answers."""
+    """An HTTP request."""
 
-    path: str  # without query
-    query: Mapping[str, str] = field(default_factory=dict)  # the last value of each name, "" where it has none
-    method: str = "GET"  # or HEAD, POST
+    path: str  # without the query string
+    query: Mapping[str, str] = field(default_factory=dict)  # the last value of each parameter; "" if it has no value
+    method: str = "GET"  # GET, HEAD or POST
     body: bytes = b""
-    peer: str = ""  # common name of the client's certificate, "" without one
-    groups: tuple[str, ...] = ()  # the organizations of that certificate
+    peer: str = ""  # common name of the client certificate; "" if there is none
+    groups: tuple[str, ...] = ()  # organizations of the client certificate
     token: str = field(default="", repr=False)  # the bearer token
-    forwarded: bool = False  # by another pinfold server, which says so in the Via header
+    forwarded: bool = False  # forwarded by another pinfold server, according to the Via header
 
 
 @dataclass(frozen=True, slots=True)
 class Response:
-    """An answer; text is sent as UTF-8."""
+    """An HTTP response. A string body is sent as UTF-8."""
 
     body: str | bytes
     content_type: str = TEXT
     status: int = 200
     headers: Mapping[str, str] = field(default_factory=dict)
-    last: bool = False  # the connection ends with it: the client's next one may reach another server
+    last: bool = False  # close the connection afterwards, so that the client may reconnect to another server
 
 
 Route = Callable[[Request], Response]
 LoopRoute = Callable[[Request], Awaitable[Response]]
-# Sees a request before its body is read. Returns the request to answer, or the response that rejects it.
+# Checks a request before its body is read. Returns the request to handle, or a response that rejects it.
 Guard = Callable[[Request], Awaitable[Request | Response]]
 
 
@@ -67,7 +67,7 @@ class InlineRoute:
 
 @dataclass(frozen=True, slots=True)
 class Posting:
-    """What answers POST of a path, in a worker thread."""
+    """A POST handler that runs in a worker thread."""
 
     route: Route
     max_bytes: int
@@ -76,7 +76,7 @@ class Posting:
 
 @dataclass(frozen=True, slots=True)
 class LoopPosting:
-    """What answers POST of a path on the event loop itself: between two awaits about a millisecond at most."""
+    """A POST handler that runs on the event loop. It must not run for more than about a millisecond between awaits."""
 
     route: LoopRoute
     max_bytes: int
@@ -89,32 +89,34 @@ def bearer_token(authorization: str) -> str:
 
 
 def health_routes(health_checks: HealthChecks, *, reasons: bool = True) -> Mapping[str, Route]:
-    """The answers to probes, in Kubernetes' own text form: /livez, /healthz (the same, the older name) and /readyz.
+    """Return the routes /livez, /readyz and /healthz (an alias of /livez), which respond in Kubernetes' text format.
 
-    `?verbose` lists the checks, and so does every failure. reasons: include them; they can name pods and files.
+    The individual checks are listed with `?verbose`, and whenever one fails.
+
+    reasons: include the reason of each check, which can contain pod and file names.
     """
 
     def shown(checks: Mapping[str, Check]) -> Mapping[str, Check]:
         return checks if reasons else {name: Check(check.ok) for name, check in checks.items()}
 
     def live(request: Request) -> Response:
-        return _answer(request, shown(health_checks.live()))
+        return _health_response(request, shown(health_checks.live()))
 
     def ready(request: Request) -> Response:
-        return _answer(request, shown(health_checks.ready()))
+        return _health_response(request, shown(health_checks.ready()))
 
     return {"/livez": InlineRoute(live), "/healthz": InlineRoute(live), "/readyz": InlineRoute(ready)}
 
 
-def _answer(request: Request, checks: Mapping[str, Check]) -> Response:
+def _health_response(request: Request, checks: Mapping[str, Check]) -> Response:
     ok = all(check.ok for check in checks.values())
     if ok and "verbose" not in request.query:
         return Response("ok")
     verdict = f"{request.path.lstrip('/')} check {'passed' if ok else 'failed'}"
-    return Response("\n".join([*_lines(checks.items()), verdict, ""]), status=200 if ok else 503)
+    return Response("\n".join([*_check_lines(checks.items()), verdict, ""]), status=200 if ok else 503)
 
 
-def _lines(checks: Iterable[tuple[str, Check]]) -> Iterable[str]:
+def _check_lines(checks: Iterable[tuple[str, Check]]) -> Iterable[str]:
     for name, check in checks:
-        reason = f": {visible(check.reason)}" if check.reason else ""  # manifests are quoted in some
+        reason = f": {visible(check.reason)}" if check.reason else ""  # some reasons quote untrusted manifests
         yield f"[{'+' if check.ok else '-'}]{name} {'ok' if check.ok else 'failed'}{reason}"

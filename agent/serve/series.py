@@ -1,7 +1,7 @@
-"""The table of the agent's counters and histograms, and their values.
+"""The definitions and values of the agent's counters and histograms.
 
-Gauges are not here: `agent.serve.metrics` computes them from the state at every scrape, so that they cannot drift.
-Sources of the kubelet's names and labels: pkg/kubelet/metrics/metrics.go of 1.36, the renamed ones k/k#138770 (1.37).
+Gauges are in `agent.serve.metrics`, which computes them from the state at every scrape so that they cannot drift.
+Sources of the kubelet's names and labels: pkg/kubelet/metrics/metrics.go of 1.36, and k/k#138770 for the 1.37 names.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from itertools import product
 
-OTHER = "Other"  # the kubelet's value for a reason that it does not count by name
+OTHER = "Other"  # the kubelet's label value for any reason that it does not list
 
 _ALIGNMENT = {"scope": ("container", "pod"), "boundary": ("physical_cpu", "numa_node", "uncore_cache")}
 _SOURCE = {"resource_name": ("cpu", "memory"), "source": ("node", "pod")}
@@ -30,7 +30,7 @@ _KUBELET_REASONS = (
     "UnknownReason",
     OTHER,
 )
-_OUR_REASONS = ("SMTAlignmentError", "EmptyPodSharedPoolError", *_KUBELET_REASONS)
+_PINFOLD_REASONS = ("SMTAlignmentError", "EmptyPodSharedPoolError", *_KUBELET_REASONS)
 _INFEASIBLE = (
     "feature_gate_off",
     "plr_feature_gate_off",
@@ -53,94 +53,128 @@ _SECONDS = (0.0001, 0.00025, 0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.
 
 @dataclass(frozen=True, slots=True)
 class Series:
-    """One counter, or one histogram where it has buckets."""
+    """The definition of a counter, or of a histogram if it has buckets."""
 
     name: str
     help: str
-    # name -> all values, so that every series exists from the start and rate() works; others count as OTHER where that is listed
+    # All values of each label, so that every series exists from the start and rate() works. An unlisted value is
+    # counted as OTHER if the label has that value.
     labels: Mapping[str, Sequence[str]] = field(default_factory=dict)
     buckets: tuple[float, ...] = ()  # upper bounds, ascending
-    alias: str = ""  # the name of the same series in another release
+    alias: str = ""  # the name of this metric in another kubelet version
 
 
 SERIES = (
-    Series("kubelet_cpu_manager_pinning_requests_total", "Allocations that needed exclusive CPUs."),
-    Series("kubelet_cpu_manager_pinning_errors_total", "Allocations that needed exclusive CPUs and failed."),
-    Series("kubelet_memory_manager_pinning_requests_total", "Allocations that needed memory of certain NUMA nodes."),
-    Series("kubelet_memory_manager_pinning_errors_total", "Allocations that needed such memory and failed."),
-    Series("kubelet_topology_manager_admission_requests_total", "Pods whose resources had to be aligned."),
-    Series("kubelet_topology_manager_admission_errors_total", "Pods whose resources could not be aligned."),
+    Series("kubelet_cpu_manager_pinning_requests_total", "Allocation requests for exclusive CPUs."),
+    Series("kubelet_cpu_manager_pinning_errors_total", "Failed allocation requests for exclusive CPUs."),
+    Series("kubelet_memory_manager_pinning_requests_total", "Allocation requests for NUMA-pinned memory."),
+    Series("kubelet_memory_manager_pinning_errors_total", "Failed allocation requests for NUMA-pinned memory."),
+    Series("kubelet_topology_manager_admission_requests_total", "Admission requests that required NUMA alignment."),
     Series(
-        "kubelet_topology_manager_admission_duration_ms", "Time of a pod's admission, in ms.", buckets=_ADMISSION_MS
+        "kubelet_topology_manager_admission_errors_total",
+        "Admission requests whose resources could not be NUMA-aligned.",
     ),
-    Series("kubelet_container_aligned_compute_resources_count", "Grants that are aligned.", _ALIGNMENT),
-    Series("kubelet_container_aligned_compute_resources_failure_count", "Grants that are not aligned.", _ALIGNMENT),
+    Series(
+        "kubelet_topology_manager_admission_duration_ms",
+        "Duration of pod admission in milliseconds.",
+        buckets=_ADMISSION_MS,
+    ),
+    Series(
+        "kubelet_container_aligned_compute_resources_count",
+        "Allocations that are aligned to the given boundary.",
+        _ALIGNMENT,
+    ),
+    Series(
+        "kubelet_container_aligned_compute_resources_failure_count",
+        "Allocations that could not be aligned to the given boundary.",
+        _ALIGNMENT,
+    ),
     Series(
         "resource_manager_allocations_total",
-        "Exclusive allocations, by what they were cut from.",
+        "Exclusive allocations, by resource and source (the node, or a pod-level allocation).",
         _SOURCE,
         alias="kubelet_resource_manager_allocations_total",
     ),
     Series(
         "resource_manager_allocation_errors_total",
-        "Exclusive allocations that failed, by what they should have been cut from.",
+        "Failed exclusive allocations, by resource and source (the node, or a pod-level allocation).",
         _SOURCE,
         alias="kubelet_resource_manager_allocation_errors_total",
     ),
     Series(
         "resource_manager_container_assignments",
-        "Containers that were admitted, by kind of assignment.",
+        "Admitted containers, by resource and assignment type.",
         {"resource_name": ("cpu", "memory"), "assignment_type": ("node_exclusive", "pod_exclusive", "pod_shared")},
         alias="kubelet_resource_manager_container_assignments",
     ),
-    Series("kubelet_admission_rejections_total", "Pods that were refused.", {"reason": _KUBELET_REASONS}),
-    Series("kubelet_container_requested_resizes_total", "Changes of a container's size that were asked for.", _RESIZE),
+    Series("kubelet_admission_rejections_total", "Pod admission rejections, by reason.", {"reason": _KUBELET_REASONS}),
+    Series("kubelet_container_requested_resizes_total", "Requested changes to container requests and limits.", _RESIZE),
     Series(
         "kubelet_pod_resize_duration_milliseconds",
-        "Time until a resize was in force, in ms.",
+        "Time taken to actuate a pod resize, in milliseconds.",
         {"success": ("true", "false")},
         _RESIZE_MS,
     ),
+    Series("kubelet_pod_infeasible_resizes_total", "Infeasible resizes, by reason.", {"reason_detail": _INFEASIBLE}),
     Series(
-        "kubelet_pod_infeasible_resizes_total", "Resizes that can never be granted.", {"reason_detail": _INFEASIBLE}
+        "kubelet_pod_deferred_accepted_resizes_total",
+        "Deferred resizes that were later accepted, by retry trigger.",
+        {"retry_trigger": _RETRY},
     ),
-    Series("kubelet_pod_deferred_accepted_resizes_total", "Resizes granted after a wait.", {"retry_trigger": _RETRY}),
-    Series("pinfold_admission_rejections_total", "Pods that were refused.", {"reason": _OUR_REASONS}),
     Series(
-        "pinfold_decisions_total", "Decisions about pods.", {"outcome": ("granted", "refused", "released", "resized")}
+        "pinfold_admission_rejections_total",
+        "Pod admission rejections, including reasons that the kubelet counts as Other.",
+        {"reason": _PINFOLD_REASONS},
     ),
-    Series("pinfold_decision_duration_seconds", "Time of one decision, without the write.", buckets=_SECONDS),
     Series(
-        "pinfold_isolation_gap_seconds",
-        "Longest time in one change in which an exclusive CPU was shared.",
+        "pinfold_decisions_total",
+        "Pod decisions, by outcome: granted (admitted), refused (rejected), released or resized.",
+        {"outcome": ("granted", "refused", "released", "resized")},
+    ),
+    Series(
+        "pinfold_decision_duration_seconds",
+        "Time taken to make a decision, including the state write.",
         buckets=_SECONDS,
     ),
-    Series("pinfold_state_write_duration_seconds", "Time until a state was durable.", buckets=_SECONDS),
+    Series(
+        "pinfold_isolation_gap_seconds",
+        "Longest time for which an exclusive CPU was shared while a change was applied.",
+        buckets=_SECONDS,
+    ),
+    Series("pinfold_state_write_duration_seconds", "Time taken to write the state to disk.", buckets=_SECONDS),
     Series(
         "pinfold_drift_repairs_total",
-        "Cgroup settings that another program had changed and that were written again, by the probable writer.",
+        "Cgroup settings restored after another program changed them, by the probable writer.",
         {"writer": ("systemd", "kubelet", "kernel", "unknown")},
     ),
     Series(
         "pinfold_container_starts_total",
-        "Containers whose start the runtime has told through NRI, by how they started.",
+        "Container starts seen through NRI, by outcome. held counts each rejected creation. "
+        "unknown (no source listed the pod), late and failed mean that the container started before it was pinned.",
         {"outcome": ("pinned", "shared", "unplaced", "held", "unknown", "late", "failed")},
     ),
     Series(
         "pinfold_start_wait_seconds",
-        "Time for which a container's start waited until its CPUs were in force.",
+        "Time that a container start waited for its cpuset to be applied.",
         buckets=_SECONDS,
     ),
     Series(
         "pinfold_evictions_total",
-        "Unplaced pods that the API server was asked to evict, by what became of it.",
+        "Eviction requests for unplaced pods, by outcome; refused usually means a PodDisruptionBudget.",
         {"outcome": ("evicted", "gone", "refused", "failed")},
     ),
-    Series("pinfold_reports_total", "Occupancy reports that were delivered.", _TARGET),
+    Series("pinfold_reports_total", "Occupancy reports delivered.", _TARGET),
     Series("pinfold_report_failures_total", "Occupancy reports that could not be delivered.", _TARGET),
-    Series("pinfold_reports_dropped_total", "Reports that were dropped because no target took them in time.", _TARGET),
-    Series("pinfold_report_delay_seconds", "Time from a change being seen to its report.", _TARGET, _SECONDS),
-    Series("pinfold_state_write_failures_total", "States that could not be written; their decision was taken back."),
+    Series(
+        "pinfold_reports_dropped_total", "Occupancy reports dropped because they were not consumed in time.", _TARGET
+    ),
+    Series(
+        "pinfold_report_delay_seconds",
+        "Time from observing a change to delivering its occupancy report.",
+        _TARGET,
+        _SECONDS,
+    ),
+    Series("pinfold_state_write_failures_total", "Failed state writes. The decision of each was rolled back."),
 )
 
 LabelValues = tuple[str, ...]
@@ -150,12 +184,12 @@ LabelValues = tuple[str, ...]
 class Histogram:
     """The observations of one histogram."""
 
-    counts: tuple[int, ...]  # per bucket, the last one for those above all bounds
+    counts: tuple[int, ...]  # per bucket; the last bucket counts values above all bounds
     total: float = 0.0  # sum of the observed values
 
 
 class Counters:
-    """Counts events since the start of the agent. Any thread may write and read."""
+    """The values of counters and histograms since the process started. Thread-safe."""
 
     def __init__(self, series: Sequence[Series] = SERIES) -> None:
         self._lock = threading.Lock()
@@ -171,13 +205,19 @@ class Counters:
                 self._counters[each.name] = dict.fromkeys(label_sets, 0)
 
     def add(self, name: str, count: int = 1, /, **labels: str) -> None:
-        """Count. Raises KeyError for a series, label or value that the table does not have."""
+        """Increment a counter.
+
+        Raises KeyError if the metric, a label or a label value is not defined.
+        """
         key = self._key(name, labels)
         with self._lock:
             self._counters[name][key] += count
 
     def observe(self, name: str, value: float, /, **labels: str) -> None:
-        """Enter one value in a histogram, in the unit of its name. Raises KeyError as `add` does."""
+        """Record a value in a histogram, in the unit that the metric's name states.
+
+        Raises KeyError if the metric, a label or a label value is not defined.
+        """
         key, bucket = self._key(name, labels), bisect_left(self._series[name].buckets, value)
         with self._lock:
             old = self._histograms[name][key]
@@ -185,12 +225,12 @@ class Counters:
             self._histograms[name][key] = Histogram(counts, old.total + value)
 
     def totals(self) -> list[tuple[Series, dict[LabelValues, int]]]:
-        """Every counter with its values by label values, in the order of the table."""
+        """Return each counter with its values by label set, in definition order."""
         with self._lock:
             return [(self._series[name], dict(values)) for name, values in self._counters.items()]
 
     def histograms(self) -> list[tuple[Series, dict[LabelValues, Histogram]]]:
-        """Every histogram with its values by label values, in the order of the table."""
+        """Return each histogram with its values by label set, in definition order."""
         with self._lock:
             return [(self._series[name], dict(values)) for name, values in self._histograms.items()]
 

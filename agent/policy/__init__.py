@@ -1,15 +1,16 @@
-"""What to do: pure decisions over the values of `agent.model`. No I/O, no clock, no globals.
+"""Pure decision logic over the values of `agent.model`, with no I/O, clock or global state.
 
-| folder | decides |
+| package | decides |
 | --- | --- |
-| cpumanager, memorymanager, topologymanager | which CPUs, which memory, on which NUMA nodes |
-| pods | what a pod requests, its QoS class, what an API server refuses |
-| admission | one pod: admitted or refused, and why |
-| resize | the new size of a running pod |
-| reconcile | all pods: the next state |
-| repair | a state that does not fit the machine |
-| cgroups | what every cgroup has to say |
+| cpumanager, memorymanager, topologymanager | which CPUs and memory are allocated, on which NUMA nodes |
+| pods | a pod's requests, its QoS class, and whether the API server would reject it |
+| admission | whether one pod is admitted or rejected, and why |
+| resize | the in-place resize of a running pod |
+| reconcile | the next state of all pods |
+| repair | how to repair a state that does not match the machine |
+| cgroups | the desired settings of every cgroup |
 
-managers.py starts the three managers from the configuration, discovery.py makes the machine that they work on, grants.py says
-what the end of a pod gives back, available.py what one more pod could get. occupancy.py and podresources.py show what pods hold.
+managers.py starts the three managers from the configuration, and discovery.py builds their model of the machine.
+grants.py releases a pod's allocation, and available.py computes what one more pod could be allocated.
+occupancy.py and podresources.py report the current allocations.
 """

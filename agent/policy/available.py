@@ -1,8 +1,8 @@
-"""What one pod can get on each NUMA node now, by the rules of admission: for schedulers and for `explain`.
+"""Computes what one pod can be allocated on each NUMA node now, for schedulers and for `explain`.
 
-That is less than what is free: a CPU of a half-used core is of no use under full-pcpus-only, some CPUs must stay shared, isolated
-CPUs are not mixed with ordinary ones, a NUMA node that serves a group has no memory for a pod of its own, and a paused agent
-gives nothing.
+This can be less than what is free. With full-pcpus-only, the free thread of a half-used core is unusable. Some CPUs
+must stay in the shared pool, and isolated CPUs are not mixed with ordinary ones. A NUMA node in a multi-node memory
+group has no memory for a single-node pod. A paused agent allocates nothing.
 """
 
 from __future__ import annotations
@@ -26,10 +26,11 @@ def available(
     paused: bool = False,
     hugepages: FreeHugepages | None = None,
 ) -> dict[int, dict[str, int]]:
-    """NUMA node -> resource -> what one pod can get there, CPUs or bytes.
+    """Return the CPUs or bytes that one pod can be allocated, by NUMA node and resource.
 
-    pods: of these grants, for memory that a shrink has not let go yet. hugepages: those that are really free, which count where
-    a pod would be refused for them. Other resources without a manager are left out.
+    pods: the records of the pods in `grants`, to account for memory that a scale-down has not released yet.
+    hugepages: the hugepages that are actually free; used only with `node.freeHugepages: refuse`. Other resources
+        without an enabled manager are omitted.
     """
     found: dict[int, dict[str, int]] = {node: {} for node in managers.machine.numa_nodes}
     if managers.cpu is not None:
@@ -40,7 +41,9 @@ def available(
             stay = managers.min_shared_cpus - len(grants.cpu.default - ordinary)
             pools = [(grants.cpu.default & ordinary, stay), (manager.free(grants.cpu) & isolated, 0)]
         for node in manager.topology.numa_masks:
-            found[node]["cpu"] = 0 if paused else max(_cpus(manager, stay, free, node) for free, stay in pools)
+            found[node]["cpu"] = (
+                0 if paused else max(_max_exclusive_cpus(manager, stay, free, node) for free, stay in pools)
+            )
     if managers.memory is not None:
         for node, state in hold_back(grants, pods).memory.machine.items():
             alone = state.cells.bit_count() == 1 and not paused
@@ -54,8 +57,8 @@ def available(
     return found
 
 
-def _cpus(manager: CPUManager, min_shared: int, shared: CPUSet, node: int) -> int:
-    """The most CPUs that one container can get on this node: the largest count that the static policy gives there."""
+def _max_exclusive_cpus(manager: CPUManager, min_shared: int, shared: CPUSet, node: int) -> int:
+    """Return the largest number of exclusive CPUs that the static policy can allocate to one container on this NUMA node."""
     usable = manager.usable(shared - manager.reserved) & CPUSet(manager.topology.numa_masks[node])
     near = affine_cpus(manager, 1 << node)
     for count in range(min(len(usable), len(shared) - min_shared), 0, -1):

@@ -1,9 +1,10 @@
-"""From the kernel's facts to the machine that the policies work on: which ids name sockets, cores and uncore caches.
+"""Builds the policies' machine model from the kernel's topology, and chooses the socket, core and uncore cache ids.
 
-The kubelet gets these from cAdvisor (utils/sysinfo, info/v1 MachineInfo) and cm/cpumanager/topology. Ids of cAdvisor that are
-right are kept, as picking order follows them. The differences, with reasons, are in docs/reference/differences.md: cores by sibling lists,
-not by (package, core_id); uncore caches by the CPUs that share them, with or without cache ids and also if an L3 covers its NUMA
-node; packages that the kernel gives no usable id.
+The kubelet gets these from cAdvisor (utils/sysinfo, info/v1 MachineInfo) and cm/cpumanager/topology. cAdvisor's ids
+are kept if they are correct, because they determine the CPU selection order. docs/reference/differences.md explains
+the differences: cores are identified by sibling lists, not by (package, core_id); uncore caches by the CPUs that
+share them, with or without cache ids, and even if an L3 cache covers its NUMA node; and packages without a usable
+kernel id are supported.
 """
 
 from __future__ import annotations
@@ -20,12 +21,12 @@ _BINARY_SUFFIXES = ("Ki", "Mi", "Gi", "Ti", "Pi")
 
 
 def policy_machine(topology: Topology) -> Machine:
-    """The machine for the policies.
+    """Build the machine model that the policies use.
 
-    CPUs that no NUMA node lists (their node is offline) are left out, as cAdvisor leaves them out: placing them in some node
-    would promise an alignment that does not exist. If no node listed any CPU, the reader has given all to the lowest node.
-    Memory that the machine does not state counts as 0 bytes, so nothing is promised from it. In a system container each NUMA
-    node has its part of the container's memory.
+    CPUs that no NUMA node lists (their node is offline) are omitted, as in cAdvisor: assigning them to a node would
+    claim an alignment that does not exist. If no node lists any CPU, the reader has already assigned all to the lowest
+    node. Unreported memory counts as 0 bytes, so none of it is allocated. In a system container, each NUMA node gets its
+    proportional share of the container's memory.
     """
     return Machine(
         topology=cpu_topology(topology),
@@ -37,7 +38,7 @@ def policy_machine(topology: Topology) -> Machine:
 
 
 def cpu_topology(topology: Topology) -> CPUTopology:
-    """The online CPUs that belong to a NUMA node, in the kubelet's discovered form."""
+    """Return the topology of the online CPUs that belong to a NUMA node, in the kubelet's form."""
     sockets = socket_ids(topology)
     uncores = uncore_ids(topology)
     return discover(
@@ -48,9 +49,9 @@ def cpu_topology(topology: Topology) -> CPUTopology:
 
 
 def socket_ids(topology: Topology) -> Mapping[int, int]:
-    """Package key -> socket id: the kernel's `physical_package_id` where it tells all packages apart, else the key.
+    """Map package keys to socket ids: the kernel's `physical_package_id` if it is unique, otherwise the key.
 
-    Ids are absent or -1 on POWER and old arm64, and repeat below books and drawers on s390.
+    The kernel's ids are missing or -1 on POWER and old arm64, and repeat across books and drawers on s390.
     """
     ids = [package.id for package in topology.packages if package.id is not None and package.id >= 0]
     if len(set(ids)) == len(topology.packages) == len(ids):
@@ -59,10 +60,10 @@ def socket_ids(topology: Topology) -> Mapping[int, int]:
 
 
 def uncore_groups(topology: Topology) -> tuple[CPUSet, ...]:
-    """The uncore caches that placement may rely on: last-level caches of level 3 or more that lie within one package.
+    """Return the CPUs of each usable uncore cache: a last-level cache of level 3 or higher within one package.
 
-    CPUs in none of them are grouped by their package (`uncore_ids`). A cache said to span packages is a guess of the
-    kernel (a device tree without cache nodes); one that cuts through a core contradicts the sibling lists.
+    CPUs without such a cache are grouped by package (`uncore_ids`). A cache that spans packages is the kernel's guess (a
+    device tree without cache nodes), and one that splits a core contradicts the sibling lists; both are ignored.
     """
     package = {cpu.id: cpu.package for cpu in topology.cpus}
     core = {cpu: siblings for siblings in topology.cores for cpu in siblings}
@@ -77,11 +78,11 @@ def uncore_groups(topology: Topology) -> tuple[CPUSet, ...]:
 
 
 def uncore_ids(topology: Topology) -> Mapping[int, int]:
-    """CPU -> id of its uncore group; empty where the machine has none, so that every CPU's socket id stands for it.
+    """Map each CPU to its uncore cache id. Empty if the machine has no uncore caches; socket ids are then used instead.
 
-    The kernel's cache ids are kept where they tell the groups apart and every CPU has one. Else a group is named by its lowest
-    CPU. What a package has beside its caches is one group too. Its id is below 0, for these CPUs share no cache that
-    prefer-align-cpus-by-uncorecache could mean: they are picked last.
+    The kernel's cache ids are kept if they are unique and every CPU has one. Otherwise a cache's id is its lowest CPU.
+    The CPUs of a package that have no uncore cache form one group with a negative id, so that
+    prefer-align-cpus-by-uncorecache selects them last.
     """
     groups = uncore_groups(topology)
     if not groups:
@@ -100,9 +101,9 @@ def uncore_ids(topology: Topology) -> Mapping[int, int]:
 
 
 def hugepages_name(size_kib: int) -> str:
-    """The Kubernetes resource of a huge page size: 2048 is "hugepages-2Mi", 64 is "hugepages-64Ki".
+    """Return the Kubernetes resource name for a hugepage size: "hugepages-2Mi" for 2048, "hugepages-64Ki" for 64.
 
-    Kubernetes writes the size as a canonical quantity: the largest binary suffix that leaves a whole number.
+    The size is a canonical quantity, with the largest binary suffix that leaves an integer.
     """
     amount, suffix = size_kib, 0
     while amount and amount % 1024 == 0 and suffix + 1 < len(_BINARY_SUFFIXES):
@@ -112,7 +113,7 @@ def hugepages_name(size_kib: int) -> str:
 
 
 def free_hugepages(nodes: Mapping[int, Iterable[HugePages]]) -> dict[int, dict[str, int]]:
-    """NUMA id -> resource -> bytes that are free now. Page sizes of which the kernel gives no number are left out."""
+    """Return the free hugepage bytes by NUMA node and resource. Sizes without a free count from the kernel are omitted."""
     return {
         node: {
             hugepages_name(size.size_kib): size.free * size.size_kib * 1024 for size in sizes if size.free is not None
@@ -122,26 +123,26 @@ def free_hugepages(nodes: Mapping[int, Iterable[HugePages]]) -> dict[int, dict[s
 
 
 def _numa_memory(topology: Topology) -> Mapping[int, Mapping[str, int]]:
-    found = {node.id: _memory(node) for node in topology.numa}
+    found = {node.id: _node_memory(node) for node in topology.numa}
     total, on_nodes = topology.memory_bytes, sum(amounts["memory"] for amounts in found.values())
     if total is None or not is_container_share(total, on_nodes):
         return found
     return {node: {**amounts, "memory": amounts["memory"] * total // on_nodes} for node, amounts in found.items()}
 
 
-def _memory(node: NUMANode) -> Mapping[str, int]:
+def _node_memory(node: NUMANode) -> Mapping[str, int]:
     return {
         "memory": node.memory_bytes or 0,
-        **{hugepages_name(size.size_kib): _bytes(size) for size in node.hugepages},
+        **{hugepages_name(size.size_kib): _hugepage_bytes(size) for size in node.hugepages},
     }
 
 
-def _bytes(pages: HugePages) -> int:
+def _hugepage_bytes(pages: HugePages) -> int:
     return (pages.nr or 0) * pages.size_kib * 1024
 
 
 def _distances(topology: Topology) -> Mapping[int, tuple[int, ...]]:
-    """The distance rows; the kernel's default distances for a node whose row is absent or has not one column per node."""
+    """Return each NUMA node's distance row, or the kernel's defaults if the row is missing or has the wrong length."""
     count = len(topology.numa)
     rows: dict[int, tuple[int, ...]] = {}
     for index, node in enumerate(topology.numa):

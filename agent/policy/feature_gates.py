@@ -1,6 +1,7 @@
-"""The kubelet's feature gates that change a decision, under their own names.
+"""The kubelet feature gates that affect allocation decisions.
 
-TopologyManagerPolicyAlphaOptions and TopologyManagerPolicyBetaOptions change none: all topology options of 1.36 are stable.
+TopologyManagerPolicyAlphaOptions and TopologyManagerPolicyBetaOptions have no effect: all topology options of 1.36
+are stable.
 """
 
 from __future__ import annotations
@@ -46,17 +47,17 @@ ALL_ALPHA, ALL_BETA = "AllAlpha", "AllBeta"
 
 
 def known_gates() -> frozenset[str]:
-    """The names that decide something here, and the two that stand for every gate of a stage."""
+    """Return the names of the feature gates that pinfold uses, plus AllAlpha and AllBeta."""
     return frozenset({*_NAMES.values(), ALL_ALPHA, ALL_BETA})
 
 
 class FeatureGateError(BadInputError):
-    """The gates contradict each other."""
+    """The configured feature gates conflict."""
 
 
 @dataclass(frozen=True, slots=True)
 class FeatureGates:
-    """The gates that are on. Defaults are those of Kubernetes 1.36."""
+    """The state of each feature gate. The defaults are those of Kubernetes 1.36."""
 
     pod_level_resources: bool = True
     pod_level_resource_managers: bool = False
@@ -72,11 +73,12 @@ class FeatureGates:
 
     @classmethod
     def of(cls, gates: Mapping[str, bool], *, kubelet_version: str = "1.36") -> FeatureGates:
-        """The gates of a kubelet release with these overrides, by their Kubernetes names.
+        """Return the feature gates of a kubelet release, with overrides by Kubernetes name.
 
-        AllAlpha and AllBeta stand for every gate of that stage that is not named itself (component-base/featuregate). Names that
-        decide nothing here are ignored, as a kubelet's configuration holds many. Raises FeatureGateError where the pod-level
-        managers are on without pod-level resources (KEP-5526 depends on KEP-2837).
+        AllAlpha and AllBeta set every gate of that stage that is not set explicitly (component-base/featuregate). Gates that
+        pinfold does not use are ignored, because a kubelet config contains many.
+
+        Raises FeatureGateError if PodLevelResourceManagers is enabled without PodLevelResources (KEP-5526 needs KEP-2837).
         """
         is_later = is_at_least(kubelet_version, 37)  # the pod-level managers are beta then, but still off by default
         alpha = _ALPHA if is_later else _ALPHA | {_MANAGERS}
@@ -99,7 +101,7 @@ class FeatureGates:
 
 
 def kubelet_has_pod_level_managers(gates: Mapping[str, bool], kubelet_version: str) -> bool:
-    """Return whether these gates enable PodLevelResourceManagers in a kubelet, whatever the gate that it depends on."""
+    """Return whether these gates enable PodLevelResourceManagers in a kubelet, ignoring its dependency on PodLevelResources."""
     return FeatureGates.of(
         {**gates, "PodLevelResources": True}, kubelet_version=kubelet_version
     ).pod_level_resource_managers

@@ -1,4 +1,4 @@
-"""Go's spellings that the kubelet accepts and prints, so that values and messages match."""
+"""Go-compatible parsing and formatting, so that values and messages match the kubelet's."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ _DECIMAL = re.compile(r"[+-]?([0-9]+\.?[0-9]*|\.[0-9]+)([eE][+-]?[0-9]+)?", re.A
 
 
 def parse_bool(text: str) -> bool:
-    """Go's strconv.ParseBool. Raises ValueError with Go's text."""
+    """Parse a boolean like Go's strconv.ParseBool. Raises ValueError with Go's message."""
     if text in _TRUE:
         return True
     if text in _FALSE:
@@ -22,7 +22,7 @@ def parse_bool(text: str) -> bool:
 
 
 def percentage(text: str) -> float:
-    """A percentage as a part of one, in the 32-bit floats of the kubelet's eviction thresholds. Raises ValueError."""
+    """Parse a percentage into a fraction, in float32 like the kubelet's eviction thresholds. Raises ValueError."""
     digits = text.rstrip("%")
     if not _DECIMAL.fullmatch(digits):
         raise ValueError(f"strconv.ParseFloat: parsing {quote(digits)}: invalid syntax")
@@ -38,17 +38,17 @@ def _float32(number: float) -> float:
 
 
 def quote(text: str) -> str:
-    """Go's %q for the texts that options hold."""
+    """Quote an option name or value like Go's %q."""
     return '"' + text.replace("\\", "\\\\").replace('"', '\\"') + '"'
 
 
 def print_map(values: Mapping[str, str]) -> str:
-    """Go's %v of a map[string]string: keys sorted."""
+    """Format a mapping like Go's %v for a map[string]string, with sorted keys."""
     return "map[" + " ".join(f"{key}:{values[key]}" for key in sorted(values)) + "]"
 
 
 def print_bytes(amount: int) -> str:
-    """A byte count as resource.Quantity prints it in its binary form: 536870912 is "512Mi"."""
+    """Format a byte count like a binary resource.Quantity: 536870912 becomes "512Mi"."""
     for suffix in ("", "Ki", "Mi", "Gi", "Ti", "Pi"):
         if amount == 0 or amount % 1024:
             return f"{amount}{suffix}"

@@ -1,8 +1,8 @@
-"""What pods hold: who holds anything, what the end of a pod or of an init container gives back, and a restart.
+"""Operations on grants: releasing the allocation of a pod or an init container, and adapting grants after a restart.
 
-Over a restart a running pod keeps what it holds, whatever has changed around it. The kubelet refuses to start if reserved
-CPUs, options, policies or memory differ from its file; here the pools are fitted round what is held (`refit`). Which of these
-changes an operator must confirm first is decided in `agent.policy.repair.apply`.
+A running pod keeps its allocation across a restart, even if the configuration has changed. The kubelet fails to start
+if reserved CPUs, options, policies or memory differ from its checkpoint; pinfold rebuilds the pools around the
+existing allocations (`refit`). `agent.policy.repair.apply` decides which changes an administrator must confirm.
 Source: kubelet cm/cpumanager/policy_static.go and cm/memorymanager/policy_static.go, RemoveContainer; KEP-693.
 """
 
@@ -26,7 +26,7 @@ from agent.policy.pods.requests import SizingOptions, pod_requests
 
 
 def holds(grants: Grants, uid: str) -> bool:
-    """Whether this pod has any grant."""
+    """Return whether this pod has any exclusive CPUs or pinned memory."""
     return (
         uid in grants.cpu.entries
         or uid in grants.cpu.pod_entries
@@ -36,16 +36,16 @@ def holds(grants: Grants, uid: str) -> bool:
 
 
 def remove(managers: Managers, grants: Grants, uid: str) -> Grants:
-    """The grants after this pod ended: its CPUs go back to the shared pool, its memory to the nodes."""
+    """Release a pod's allocation: return its CPUs to the shared pool, and its memory to the NUMA nodes."""
     if not holds(grants, uid):
         return grants
     cpu, memory = grants.cpu, grants.memory
     held = cpu.held_by(uid)
     others = CPUState(cpu.default, without(cpu.entries, uid), without(cpu.pod_entries, uid))
     if managers.cpu is not None:
-        # two pods can hold one CPU, if a kubelet's file said so
+        # an imported kubelet checkpoint can assign one CPU to two pods
         returned = (held & managers.cpu.managed) - others.held
-    else:  # with policy none there is a shared pool only while pods hold CPUs of the static policy
+    else:  # with policy none, a shared pool exists only while pods still have CPUs from the static policy
         returned = (held & managers.machine.topology.all) - others.held if cpu.default else CPUSet()
     machine = memory.machine
     if uid in memory.pod_entries:
@@ -60,11 +60,11 @@ def remove(managers: Managers, grants: Grants, uid: str) -> Grants:
 
 
 def init_containers_ended(managers: Managers, grants: Grants, pod: Pod, name: str) -> Grants:
-    """The grants once container `name` of the pod runs: the pod holds what schedulers count for it, and no more.
+    """Release what only the init containers needed, once container `name` is running.
 
-    They count the larger of what its init containers and the others request, for the pod's whole life (KEP-753). Where the
-    others did not use all CPUs or memory of the init containers again, the pod held more until these had ended. An init
-    container that runs again, in a new sandbox, uses what its pod holds.
+    Schedulers count the larger of the init containers' and the other containers' requests for the pod's whole lifetime
+    (KEP-753). The pod's allocation exceeds that if later containers did not reuse all CPUs or memory of the init
+    containers; the excess is released here. An init container that reruns in a new sandbox uses what the pod still has.
     """
     init = {each.name for each in pod.containers if each.kind is ContainerKind.INIT}
     if not init or memory_static.finished_before(pod.containers, name) != init:
@@ -81,7 +81,8 @@ def _without_extra_cpus(managers: Managers, cpu: CPUState, pod: Pod, init: Set[s
     entries = cpu.entries.get(pod.uid, {})
     ordinary = {name: cpus for name, cpus in entries.items() if not cpus & manager.isolated}
     isolated = {name: cpus for name, cpus in entries.items() if name not in ordinary}
-    if not all(cpus <= manager.isolated for cpus in isolated.values()):  # granted before the kinds were kept apart
+    # allocated before isolated and ordinary CPUs were separated
+    if not all(cpus <= manager.isolated for cpus in isolated.values()):
         return _release_extra_cpus(manager, cpu, pod, init, entries)
     return _release_extra_cpus(manager, _release_extra_cpus(manager, cpu, pod, init, ordinary), pod, init, isolated)
 
@@ -89,7 +90,7 @@ def _without_extra_cpus(managers: Managers, cpu: CPUState, pod: Pod, init: Set[s
 def _release_extra_cpus(
     manager: CPUManager, cpu: CPUState, pod: Pod, init: Set[str], entries: Mapping[str, CPUSet]
 ) -> CPUState:
-    """Release what these containers hold beyond their need at one time. They have CPUs of one kind."""
+    """Release the CPUs that these containers have beyond their peak need. All their CPUs must be of one kind."""
     held = union(entries.values())
     others = union(cpus for name, cpus in entries.items() if name not in init)
     counted = most_at_once((each.kind, len(entries.get(each.name, ()))) for each in pod.containers)
@@ -97,12 +98,15 @@ def _release_extra_cpus(
     if extra <= 0:
         return cpu
     kept = held - take_cpus(manager.topology, held - others, extra, manager.pick)
-    again = {**cpu.entries[pod.uid], **{name: _within(cpus, kept) for name, cpus in entries.items() if name in init}}
+    again = {
+        **cpu.entries[pod.uid],
+        **{name: _remap_into(cpus, kept) for name, cpus in entries.items() if name in init},
+    }
     return CPUState(cpu.default | ((held - kept) & manager.managed), {**cpu.entries, pod.uid: again}, cpu.pod_entries)
 
 
-def _within(cpus: CPUSet, kept: CPUSet) -> CPUSet:
-    """As many CPUs as before, of those that the pod keeps; the same ones first."""
+def _remap_into(cpus: CPUSet, kept: CPUSet) -> CPUSet:
+    """Return as many CPUs from `kept` as `cpus` has, preferring the same ones."""
     same = cpus & kept
     return same | CPUSet.of(cpu for cpu, _ in zip(kept - same, range(len(cpus) - len(same)), strict=False))
 
@@ -129,9 +133,9 @@ def _without_extra_memory(memory: MemoryState, pod: Pod, init: Set[str]) -> Memo
 
 
 def container_started(grants: Grants, pod: Pod, name: str) -> Grants:
-    """The same as a kubelet does it, for its recorded decisions: earlier ordinary init containers no longer hold memory.
+    """Release the memory of earlier init containers as the kubelet does. Used to replay its recorded decisions.
 
-    Their CPU entries stay for the life of the pod. Pod-level memory stays with the pod.
+    Their CPU entries stay for the pod's lifetime. Pod-level memory stays with the pod.
     """
     entries = grants.memory.entries.get(pod.uid)
     if entries is None:
@@ -150,9 +154,9 @@ def container_started(grants: Grants, pod: Pod, name: str) -> Grants:
 
 
 def hold_back(grants: Grants, pods: Iterable[PodRecord]) -> Grants:
-    """The grants for a new admission: memory that a shrunk pod still uses is not free (KEP-1287: the kernel may not let go).
+    """Return the grants with memory that scaled-down pods may still use marked as reserved (KEP-1287).
 
-    Of memory over several nodes it is not known where it lies, so it counts on each of them. `free_again` ends this.
+    The location of multi-node memory is unknown, so it is reserved on each of its nodes. `free_again` undoes this.
     """
     stuck: dict[int, int] = {}
     for record in pods:
@@ -163,11 +167,11 @@ def hold_back(grants: Grants, pods: Iterable[PodRecord]) -> Grants:
             )
             for node in bits(nodes_of(charged_blocks(grants.memory, record.pod.uid))):
                 stuck[node] = stuck.get(node, 0) + max(in_force - allocated, 0)
-    return _with_held(grants, stuck) if any(stuck.values()) else grants
+    return _reserve_memory(grants, stuck) if any(stuck.values()) else grants
 
 
-def _with_held(grants: Grants, held: Mapping[int, int]) -> Grants:
-    """So much more memory is reserved on these nodes, as far as it is there."""
+def _reserve_memory(grants: Grants, held: Mapping[int, int]) -> Grants:
+    """Reserve additional memory, in bytes by NUMA node. Nodes without a memory table are skipped."""
     machine = dict(grants.memory.machine)
     for node, size in held.items():
         state = machine.get(node)
@@ -180,9 +184,11 @@ def _with_held(grants: Grants, held: Mapping[int, int]) -> Grants:
 
 
 def free_again(before: Grants, held_back: Grants, after: Grants, uid: str) -> Grants:
-    """The grants after a decision about this pod: every table says again what is promised.
+    """Undo `hold_back` after a decision about this pod, so that the memory tables match the allocations again.
 
-    before: as they were, held_back: what `hold_back` made of them, after: what the decision made of that.
+    before: the original grants.
+    held_back: the result of `hold_back`.
+    after: the result of the decision on `held_back`.
     """
     if held_back is before:
         return after
@@ -195,19 +201,19 @@ def free_again(before: Grants, held_back: Grants, after: Grants, uid: str) -> Gr
 
 
 def fresh(managers: Managers) -> Grants:
-    """The grants of a node that has given nothing away."""
+    """Return the grants of a node without any allocations."""
     cpu = CPUState(managers.cpu.managed) if managers.cpu is not None else CPUState()
     memory = MemoryState(fresh_machine_state(managers.memory)) if managers.memory is not None else MemoryState()
     return Grants(cpu, memory)
 
 
 def refit(managers: Managers, grants: Grants) -> Grants:
-    """The same holdings under these managers: the shared pool and the memory tables are fitted round them.
+    """Rebuild the shared pool and the memory tables around the existing allocations, for these managers.
 
-    The shared pool is every managed CPU that no pod holds: new CPUs join it, newly reserved ones leave it under strict
-    reservation. Memory tables take the new totals and reservations; what is reserved stays, free never goes below zero.
-    A manager that is off has no pool and no tables, yet running pods keep what they hold until they end. Once it is on again,
-    its tables are counted anew from their blocks.
+    The shared pool is every managed CPU that is not allocated: new CPUs join it, and newly reserved ones leave it under
+    strict reservation. Memory tables take the new totals and reservations; allocations stay, and free memory never goes
+    below zero. A disabled manager has no pool or tables, but running pods keep their allocations until they terminate.
+    When it is enabled again, its tables are recomputed from their blocks.
     """
     return Grants(_refit_cpu(managers.cpu, grants.cpu), _refit_memory(managers.memory, grants.memory))
 

@@ -25,7 +25,7 @@ _POD_CGROUP = re.compile(r"kubepods|^k8s\.io$|^(cri-containerd|crio)-[0-9a-f]{64
 
 
 class Part(StrEnum):
-    """What can be kept off exclusive CPUs. The values are the keys of `enforcement.hostIsolation`."""
+    """Host activity that can be kept off exclusive CPUs. The values are the keys of `enforcement.hostIsolation`."""
 
     SERVICES = "services"
     INTERRUPTS = "interrupts"
@@ -38,7 +38,7 @@ _DEFAULT_IRQ_KEY: Key = (Part.INTERRUPTS, DEFAULT_IRQ)
 
 @dataclass(frozen=True, slots=True)
 class Goal:
-    """What to isolate. The default isolates nothing, which restores every setting."""
+    """The desired host isolation. The default isolates nothing, which restores every setting."""
 
     parts: frozenset[Part] = frozenset()
     exclusive: CPUSet = field(default_factory=CPUSet)
@@ -49,7 +49,7 @@ class Goal:
 
 @dataclass(frozen=True, slots=True)
 class Setting:
-    """One set of CPUs of the host, as the kernel has it."""
+    """The current CPU affinity of one host cgroup, one IRQ, or the unbound workqueues."""
 
     key: Key
     cpus: CPUSet  # empty for a cgroup that follows its parent
@@ -64,7 +64,7 @@ class Setting:
 
 
 def describe(key: Key) -> str:
-    """Return the name of a setting in messages."""
+    """Return the name of a setting for use in messages."""
     part, name = key
     if part is Part.SERVICES:
         return f"cgroup {name}"
@@ -75,7 +75,7 @@ def describe(key: Key) -> str:
 
 @dataclass(frozen=True, slots=True)
 class Saved:
-    """The original value of a setting, and the values of pinfold's that it may have now."""
+    """The original value of a setting, and the values written by pinfold that it may currently have."""
 
     original: CPUSet
     written: frozenset[CPUSet]
@@ -83,7 +83,7 @@ class Saved:
 
 @dataclass(frozen=True, slots=True)
 class Record:
-    """Everything that is needed to restore the host. It is valid for one boot."""
+    """The saved original settings that are needed to restore the host. They are valid for one boot."""
 
     saved: Mapping[Key, Saved] = field(default_factory=dict)
     # the handlers of all IRQs by number, while any interrupt setting is saved; an IRQ that is missing here is new
@@ -93,7 +93,10 @@ class Record:
 
 @dataclass(frozen=True, slots=True)
 class Write:
-    """A new value for a setting. restores: it is the original value, so it needs no record."""
+    """A new value for a host setting.
+
+    restores: whether it is the original value, which does not need to be saved.
+    """
 
     setting: Setting
     cpus: CPUSet
@@ -112,9 +115,9 @@ def plan_writes(
     writes = []
     for setting in settings:
         part, name = setting.key
-        original = wanted = _original(record, setting)
+        original = wanted = _original_value(record, setting)
         if part in goal.parts and not setting.exempt:
-            wanted = _off_exclusive(setting, original, goal)
+            wanted = _without_exclusive_cpus(setting, original, goal)
         if written := frozenset({setting.cpus, wanted} - {original}):
             saved[setting.key] = Saved(original, written)
         if wanted != setting.cpus:
@@ -125,10 +128,10 @@ def plan_writes(
     return Record(saved, irqs if has_interrupts else {}, record.bans), tuple(writes)
 
 
-def _original(record: Record, setting: Setting) -> CPUSet:
+def _original_value(record: Record, setting: Setting) -> CPUSet:
     """Return the value that the setting would have without pinfold."""
     if setting.key[0] is Part.INTERRUPTS and _is_new_irq(record, setting):
-        # The kernel gave it pinfold's default, limited to the NUMA node of its device (kernel/irq/manage.c).
+        # The kernel initialized it from pinfold's default, limited to its device's NUMA node (kernel/irq/manage.c).
         default = record.saved.get(_DEFAULT_IRQ_KEY)
         if default is not None and setting.cpus in default.written:
             return default.original
@@ -140,12 +143,15 @@ def _original(record: Record, setting: Setting) -> CPUSet:
 
 
 def _is_new_irq(record: Record, setting: Setting) -> bool:
-    """An IRQ has no handler while its device is closed, and a shared one gains and loses handlers."""
+    """Return whether this IRQ number is new, or has been reused by another device.
+
+    An IRQ has no handler while its device is closed, and a shared IRQ gains and loses handlers.
+    """
     before = record.irqs.get(setting.key[1])
     return before is None or bool(before and setting.handlers and set(before).isdisjoint(setting.handlers))
 
 
-def _off_exclusive(setting: Setting, original: CPUSet, goal: Goal) -> CPUSet:
+def _without_exclusive_cpus(setting: Setting, original: CPUSet, goal: Goal) -> CPUSet:
     """Return the original value without the exclusive CPUs; unchanged if no other CPU may be used."""
     allowed = original or setting.inherited
     if not allowed & goal.exclusive:

@@ -1,6 +1,7 @@
-"""The resource managers of one node, made from the kubelet's settings and checked against the machine: `start`.
+"""Creates a node's resource managers from the kubelet's settings, and validates them against the machine: `start`.
 
-What the kubelet refuses is refused with its texts (kubelet cm/container_manager_linux.go, NewContainerManager).
+Settings that the kubelet rejects are rejected with its messages (kubelet cm/container_manager_linux.go,
+NewContainerManager).
 """
 
 from __future__ import annotations
@@ -34,12 +35,12 @@ class StartError(BadInputError):
 
     def __init__(self, stage: str, message: str, *, hint: str | None = None) -> None:
         super().__init__(message, hint=hint)
-        self.stage = stage  # the manager that refuses
+        self.stage = stage  # the manager that failed to start
 
 
 @dataclass(frozen=True, slots=True)
 class ManagerConfig:
-    """The resource managers' settings as configured: names and meanings of KubeletConfiguration."""
+    """The configuration of the resource managers. Names and meanings follow KubeletConfiguration."""
 
     cpu_policy: str = "none"
     cpu_options: Mapping[str, str] = field(default_factory=dict)
@@ -47,21 +48,21 @@ class ManagerConfig:
     reserved_cpu_millis: int | None = None  # cpu of kubeReserved + systemReserved; None: the size of reserved_cpus
     memory_policy: str = "None"
     reserved_memory: Mapping[int, Mapping[str, int]] = field(default_factory=dict)  # NUMA id -> resource -> bytes
-    # resource -> bytes that the node keeps (kubeReserved + systemReserved + evictionHard); None: the sum of reserved_memory
+    # resource -> bytes of kubeReserved + systemReserved + evictionHard; None: the sum of reserved_memory
     node_reserved_memory: Mapping[str, int] | None = None
     topology_policy: str = "none"
     topology_scope: str = "container"
     topology_options: Mapping[str, str] = field(default_factory=dict)
     feature_gates: Mapping[str, bool] = field(default_factory=dict)
     kubelet_version: str = "1.36"
-    # CPUs that exclusive grants leave shared; None: 1 if no reserved CPU is in the shared pool, else 0
+    # the minimum size of the shared pool; None: 1 if no reserved CPU is in the shared pool, else 0
     min_shared_cpus: int | None = None
     isolated_cpus: CPUSet = field(default_factory=CPUSet)  # of `isolcpus=` with `node.isolatedCPUs: exclusive`
 
 
 @dataclass(frozen=True, slots=True)
 class Managers:
-    """What decisions need to know beside the grants and the pod."""
+    """A node's configured CPU, memory and topology managers, with its machine model and feature gates."""
 
     machine: Machine
     gates: FeatureGates
@@ -69,7 +70,7 @@ class Managers:
     cpu: CPUManager | None  # None with the policy `none`
     memory: MemoryManager | None  # None with the policy `None`
     min_shared_cpus: int = 0
-    config: ManagerConfig = field(default_factory=ManagerConfig)  # what they were started with
+    config: ManagerConfig = field(default_factory=ManagerConfig)  # the configuration that they were started with
 
     @property
     def isolated(self) -> CPUSet:
@@ -78,24 +79,27 @@ class Managers:
 
     @property
     def aligned(self) -> bool:
-        """Whether NUMA hints are merged: not with topology policy `none`, whatever the scope."""
+        """Whether topology hints are merged. False with topology policy `none`, in any scope."""
         return self.topology.name is not TopologyPolicyName.NONE
 
     @property
     def effective_scope(self) -> TopologyScope:
-        """The scope that decides; with topology policy `none` containers are taken one by one."""
+        """The topology scope in effect. With topology policy `none`, it is always `container`."""
         return self.topology.scope if self.aligned else TopologyScope.CONTAINER
 
 
 def start(machine: Machine, config: ManagerConfig) -> Managers:
-    """The managers for this machine. Raises StartError with the kubelet's text for the first manager that refuses."""
+    """Create the resource managers for this machine.
+
+    Raises StartError, with the kubelet's message, for the first manager whose configuration is invalid.
+    """
     try:
         gates = FeatureGates.of(config.feature_gates, kubelet_version=config.kubelet_version)
     except FeatureGateError as error:
         raise StartError("gates", str(error), hint=error.hint) from error
-    topology = _topology(machine, config)
-    cpu = _cpu(machine, config, gates)
-    memory = _memory(machine, config)
+    topology = _start_topology_manager(machine, config)
+    cpu = _start_cpu_manager(machine, config, gates)
+    memory = _start_memory_manager(machine, config)
     if config.min_shared_cpus is not None:
         min_shared = config.min_shared_cpus
     else:
@@ -103,7 +107,7 @@ def start(machine: Machine, config: ManagerConfig) -> Managers:
     return Managers(machine, gates, topology, cpu, memory, min_shared, config)
 
 
-def _topology(machine: Machine, config: ManagerConfig) -> TopologyPolicy:
+def _start_topology_manager(machine: Machine, config: ManagerConfig) -> TopologyPolicy:
     try:
         return validate_topology_options(
             config.topology_policy,
@@ -116,7 +120,7 @@ def _topology(machine: Machine, config: ManagerConfig) -> TopologyPolicy:
         raise StartError("topology_manager_new", str(error), hint=error.hint) from error
 
 
-def _cpu(machine: Machine, config: ManagerConfig, gates: FeatureGates) -> CPUManager | None:
+def _start_cpu_manager(machine: Machine, config: ManagerConfig, gates: FeatureGates) -> CPUManager | None:
     stage = "cpu_manager_new"
     if config.cpu_policy == "none":
         if config.cpu_options:
@@ -162,7 +166,7 @@ def _check_align_by_socket(machine: Machine, config: ManagerConfig, options: Sta
 
 
 def policy_in_force(managers: Managers, config: ManagerConfig) -> PolicyInForce:
-    """What the state remembers of the rules it was made under."""
+    """Return the policy settings to persist in the state, so that a later start can detect changes."""
     return PolicyInForce(
         cpu_policy=config.cpu_policy,
         cpu_options=dict(config.cpu_options),
@@ -176,7 +180,7 @@ def policy_in_force(managers: Managers, config: ManagerConfig) -> PolicyInForce:
     )
 
 
-def _memory(machine: Machine, config: ManagerConfig) -> MemoryManager | None:
+def _start_memory_manager(machine: Machine, config: ManagerConfig) -> MemoryManager | None:
     stage = "memory_manager_new"
     match config.memory_policy:
         case "None":
@@ -205,16 +209,16 @@ def _memory(machine: Machine, config: ManagerConfig) -> MemoryManager | None:
 
 
 def why_nothing_is_pinned(managers: Managers) -> str:
-    """Why no pod can have CPUs of its own on this node; "" where pods can."""
+    """Return why no pod can get exclusive CPUs on this node; "" if pods can."""
     if managers.cpu is None:
-        return "cpuManagerPolicy is none: no container gets CPUs of its own"
+        return "cpuManagerPolicy is none: no container gets exclusive CPUs"
     if not managers.cpu.allocatable:
-        return f"all {len(managers.machine.topology.all)} CPUs are reserved: no container gets CPUs of its own"
+        return f"all {len(managers.machine.topology.all)} CPUs are reserved: no container gets exclusive CPUs"
     return ""
 
 
 def isolcpus_warning(managers: Managers) -> str:
-    """Return what is wrong with how the node uses the CPUs of `isolcpus=`, and the remedy; "" if nothing is."""
+    """Return a warning, with a remedy, if the node is misconfigured for the CPUs of `isolcpus=`; otherwise ""."""
     isolated, cpu = managers.machine.isolated & managers.machine.topology.all, managers.cpu
     if cpu is not None and cpu.isolated:
         if not (both := cpu.reserved & isolated):

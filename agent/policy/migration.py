@@ -22,9 +22,9 @@ class Policies(NamedTuple):
 
 
 class Step(Enum):
-    """What to do for a kubelet that is down."""
+    """The migration step for a kubelet that is down."""
 
-    WAIT = auto()  # it can start
+    WAIT = auto()  # the kubelet can start without a migration
     IMPORT = auto()
     EXPORT = auto()
     UNSUPPORTED = auto()  # it cannot start, and its new policies are neither off nor pinfold's
@@ -33,9 +33,9 @@ class Step(Enum):
 def decide_migration(written: Policies, configured: Policies, own: Policies) -> Step:
     """Return the step that lets the kubelet start without moving a container.
 
-    written: the policies of its state files.
-    configured: those of its next start.
-    own: pinfold's.
+    written: the policies in its state files.
+    configured: the policies of its next start.
+    own: pinfold's policies.
     """
     if written == configured:
         return Step.WAIT

@@ -1,7 +1,7 @@
-"""The node occupancy report: what each pod holds, in which NUMA zone, and what is free.
+"""Builds the node occupancy report: each pod's allocation by NUMA zone, and the free resources.
 
-It is built from the state and the applied rules; the daemon then gives it its own epoch and generation. To add a
-field, add it in `agent.model.occupancy`, fill it here and write it in `agent.formats.occupancy`.
+The report is built from the state and the applied policies; the daemon then sets its own epoch and generation. To
+add a field, define it in `agent.model.occupancy`, fill it here, and encode it in `agent.formats.occupancy`.
 """
 
 from __future__ import annotations
@@ -51,14 +51,14 @@ _SPEC = SizingOptions()
 
 @dataclass(frozen=True, slots=True)
 class NodeIdentity:
-    """Which node a report is of."""
+    """The node that an occupancy report describes."""
 
     node: str
-    queue_label: str = QUEUE_LABEL  # the pods' label that names their queue; KAI's is configurable
+    queue_label: str = QUEUE_LABEL  # the pod label that names the queue; configurable in KAI-Scheduler
 
 
 class _Totals:
-    """The sum of all pods' effective requests, adjusted by the pods that differ from the previous call."""
+    """The sum of all pods' effective requests, updated incrementally from the pods that changed."""
 
     def __init__(self) -> None:
         self._pods: Mapping[str, PodOccupancy] = {}
@@ -69,7 +69,7 @@ class _Totals:
         removed = add(*(self._pods[uid].terms.effective for uid in changed if uid in self._pods))
         sums = {}
         for name, total in add(self._sums, *(pods[uid].terms.effective for uid in changed if uid in pods)).items():
-            # as in `add`, the first amount that is not zero decides how the sum is spelled
+            # as in `add`, the first non-zero amount determines the format of the sum
             for amount in (pod.terms.effective[name] for pod in pods.values() if name in pod.terms.effective):
                 sums[name] = Quantity((total - removed.get(name, ZERO)).number, amount.format)
                 if amount:
@@ -79,7 +79,7 @@ class _Totals:
 
 
 class OccupancyMaker:
-    """Makes the reports of one node. Keeps what it made of every pod, since most do not change from one report to the next."""
+    """Builds the occupancy reports of one node. Caches each pod's entry, because most do not change between reports."""
 
     def __init__(self, origin: NodeIdentity) -> None:
         self._origin = origin
@@ -99,16 +99,19 @@ class OccupancyMaker:
         devices: NodeDevices = NO_DEVICES,
         hugepages: FreeHugepages | None = None,
     ) -> Occupancy:
-        """The report of a state. managers, capacity: those under which it is in force. now_seconds: Unix time.
+        """Build the occupancy report for a state. An unchanged pod is the same object as in the previous report.
 
-        pinning: without it no policy is in force, and during a pause nothing is available. bound: see `bound_pods`.
-        devices: what the kubelet says of the devices of its plugins. hugepages: what is really free, where that can refuse a pod.
-        A pod of which nothing has changed is the same object as in the report before.
+        managers, capacity: those that apply to the state.
+        now_seconds: Unix time.
+        pinning: if off, all policies are reported as none; if paused, nothing is available.
+        bound: see `bound_pods`.
+        devices: the devices that the kubelet reports for its device plugins.
+        hugepages: the hugepages that are actually free, if a shortage can reject a pod.
         """
         gates, machine = managers.gates, managers.machine
         splits = self._splits.of(state.grants.memory, state.pods)
         pods = self._pods.update(
-            lambda uid: _pod(state.pods[uid], state, gates, machine, splits.get(uid, {}), self._origin),
+            lambda uid: _pod_occupancy(state.pods[uid], state, gates, machine, splits.get(uid, {}), self._origin),
             state.pods,
             splits,
             *state.grants.by_pod,
@@ -166,11 +169,11 @@ def _policies(managers: Managers) -> NodePolicies:
 
 
 def bound_pods(listed: Iterable[DesiredPod]) -> tuple[BoundPod, ...]:
-    """The pods that an API server has bound to this node, finished ones included: all that a kubelet's sources list."""
+    """Return the pods bound to this node, including terminated ones: all that the Kubernetes pod sources list."""
     return tuple([each.bound for each in listed if each.source in KUBELET_SOURCES])
 
 
-def _pod(
+def _pod_occupancy(
     record: PodRecord,
     state: State,
     gates: FeatureGates,
@@ -182,7 +185,7 @@ def _pod(
     shown = as_status(record)
     entries = cpu.entries.get(pod.uid, {})
     own = cpu.pod_entries.get(pod.uid) or union(entries.values())
-    whole = splits.get("") or _sum(splits)
+    whole = splits.get("") or _sum_splits(splits)
     effective = effective_container_requests(shown)
     wanted, occupied = pod_requests(resize.desired or pod, _SPEC), effective_requests(record)
     gpus = gpu_request(pod, occupied)
@@ -225,7 +228,7 @@ def _pod(
 
 
 def _container_holdings(machine: Machine, state: State, pod: Pod, splits: Mapping[str, Split]) -> dict[str, Holdings]:
-    """What is each container's alone; nothing for a member of the pod's shared pool, whose CPUs and bytes the pod has."""
+    """Return each container's exclusive CPUs and memory. Containers in the pod shared pool are omitted."""
     cpu, memory = state.grants.cpu, state.grants.memory
     at_pod_level = pod.uid in cpu.pod_entries or pod.uid in memory.pod_entries
     left = {node: dict(tables) for node, tables in splits.get("", {}).items()}
@@ -250,7 +253,7 @@ def _holdings(machine: Machine, cpus: CPUSet, memory: Split) -> Holdings:
     return found
 
 
-def _sum(splits: Mapping[str, Split]) -> Split:
+def _sum_splits(splits: Mapping[str, Split]) -> Split:
     total: Split = {}
     for split in splits.values():
         for node, tables in split.items():
@@ -275,35 +278,35 @@ def _zones(
         if cpus:
             allocatable = len(cpus - kept)
             resources["cpu"] = Amounts(len(cpus), allocatable, len(held), len(cpus - kept - held))
-        resources |= _memory(state, machine, node)
+        resources |= _memory_amounts(state, machine, node)
         resources = {
             kind: replace(each, available=None if pinning is Pinning.OFF else room[node].get(kind))
             for kind, each in resources.items()
         }
         row = machine.distances.get(node, ())
         distances = dict(zip(machine.numa_nodes, row, strict=False))
-        zones.append(Zone(node, resources, cpus, kept, held, distances, _devices(devices, node)))
+        zones.append(Zone(node, resources, cpus, kept, held, distances, _device_amounts(devices, node)))
     return zones
 
 
-def _devices(devices: NodeDevices, node: int) -> dict[str, Amounts]:
-    """The devices near a NUMA node. One that is near several counts for each, as other exporters count it."""
+def _device_amounts(devices: NodeDevices, node: int) -> dict[str, Amounts]:
+    """Count the devices local to a NUMA node. A device local to several nodes counts for each, as in other exporters."""
     given: Counter[str] = Counter()
     for containers in devices.pods.values():
         for resources in containers.values():
-            given.update({name: _near(masks, node) for name, masks in resources.items()})
-    found = {name: _near(masks, node) for name, masks in sorted((devices.allocatable or {}).items())}
+            given.update({name: _count_local(masks, node) for name, masks in resources.items()})
+    found = {name: _count_local(masks, node) for name, masks in sorted((devices.allocatable or {}).items())}
     return {
         name: Amounts(count, count, given[name], max(count - given[name], 0)) for name, count in found.items() if count
     }
 
 
-def _near(masks: Iterable[NodeMask], node: int) -> int:
+def _count_local(masks: Iterable[NodeMask], node: int) -> int:
     return sum(mask >> node & 1 for mask in masks)
 
 
-def _memory(state: State, machine: Machine, node: int) -> dict[str, Amounts]:
-    """As the memory manager counts; without it nothing is held, and only hugepages reduce allocatable memory."""
+def _memory_amounts(state: State, machine: Machine, node: int) -> dict[str, Amounts]:
+    """Return a NUMA node's memory amounts. Without a memory manager, none is allocated and only hugepages are deducted."""
     tables = state.grants.memory.machine.get(node)
     if tables is None:
         plain = machine.numa_memory.get(node, {})

@@ -1,4 +1,4 @@
-"""The pods and their grants as PodResources shows them, in the kubelet's shape of release 1.36 or 1.37.
+"""Builds the PodResources API view of the pods and their allocations, in the format of kubelet 1.36 or 1.37.
 
 Sources: kubelet apis/podresources/server_v1.go (which containers, in which order), KEP-3695 (Get, active pods), KEP-753
 (restartable init containers), KEP-5526 (pod level).
@@ -19,10 +19,10 @@ from agent.policy.pods.qos import container_equivalent_guaranteed
 
 
 class Shape(StrEnum):
-    """How PodResources shows a pod-level allocation.
+    """The format in which PodResources reports a pod-level allocation.
 
-    V1_36: only containers, with what the state holds; every member of the pod's shared pool repeats that pool.
-    V1_37: the whole of it at pod level; a container repeats its own slice, a member of the shared pool has nothing.
+    V1_36: per container only; every container in the pod shared pool reports that pool.
+    V1_37: the whole allocation at pod level; a container reports only its exclusive slice, if any.
     """
 
     V1_36 = "1.36"
@@ -40,10 +40,11 @@ def podresources_view(
     passed: Mapping[str, Mapping[str, Passed]] = _NONE_PASSED,
     allocatable_devices: bytes = b"",
 ) -> PodResourcesView:
-    """What a client of PodResources may see.
+    """Build the view that PodResources clients see.
 
-    pods: in the order of the answer. allocatable_cpus: online
-    minus reserved, empty with CPU policy `none`. passed: pod UID -> container -> devices of another server.
+    pods: in response order.
+    allocatable_cpus: online minus reserved CPUs; empty with CPU policy `none`.
+    passed: pod UID -> container -> devices passed through from another server.
     """
     pods = tuple(pods)
     return PodResourcesView(
@@ -63,7 +64,10 @@ class PodResourcesViews:
         self._pods: Derived[str, tuple[bool, PodView]] = Derived()  # whether it is terminal, and its view
 
     def of(self, state: State, allocatable_cpus: CPUSet, devices: PassedDevices) -> PodResourcesView:
-        """Return the view of a state. devices: those of another server, passed through."""
+        """Return the PodResources view of a state.
+
+        devices: the devices passed through from another server.
+        """
 
         def view(uid: str) -> tuple[bool, PodView]:
             pod = state.pods[uid].pod

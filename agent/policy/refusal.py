@@ -1,4 +1,4 @@
-"""Why a pod is refused: the kubelet's reasons and messages (kubelet lifecycle and cm/admission)."""
+"""Pod rejections, with the kubelet's reasons and messages (kubelet lifecycle and cm/admission)."""
 
 from __future__ import annotations
 
@@ -6,10 +6,11 @@ from agent.errors import AgentError
 from agent.model.cpuset import CPUSet
 
 
-class Refusal(AgentError):  # noqa: N818 - the answer is no; nothing broke
-    """A pod cannot be admitted. `reason` is what the pod's status shows; the message starts with the kubelet's words.
+class Refusal(AgentError):  # noqa: N818 - a negative result, not a failure
+    """A pod cannot be admitted. The message starts with the kubelet's text.
 
-    rule: what decided, in words, for `explain`.
+    reason: the reason shown in the pod's status.
+    rule: a description of the deciding rule, for `explain`.
     """
 
     exit_status = 1
@@ -23,16 +24,16 @@ class Refusal(AgentError):  # noqa: N818 - the answer is no; nothing broke
 
 
 class SMTAlignmentError(Refusal):
-    """full-pcpus-only cannot be kept."""
+    """The request cannot be satisfied with whole cores, as full-pcpus-only requires."""
 
     reason = "SMTAlignmentError"
-    rule = "full-pcpus-only gives whole cores only, none of which has a reserved thread"
+    rule = "full-pcpus-only allocates only whole cores that have no reserved thread"
 
     @classmethod
     def not_multiple(cls, cpus: int, group_size: int) -> SMTAlignmentError:
         return cls(
             f"SMT Alignment Error: requested {cpus} cpus not multiple cpus per core = {group_size}",
-            hint=f"ask for a multiple of {group_size} CPUs: {cpus + group_size - cpus % group_size} would fit the rule",
+            hint=f"request a multiple of {group_size} CPUs, such as {cpus + group_size - cpus % group_size}",
         )
 
     @classmethod
@@ -40,7 +41,7 @@ class SMTAlignmentError(Refusal):
         return cls(
             "SMT Alignment Error: not enough free physical CPUs: "
             f"available physical CPUs = {free}, requested CPUs = {cpus}, CPUs per core = {group_size}",
-            hint=f"ask for at most {free - free % group_size} CPUs, or wait until other pods end",
+            hint=f"request at most {free - free % group_size} CPUs, or wait for other pods to terminate",
         )
 
     @classmethod
@@ -52,25 +53,23 @@ class SMTAlignmentError(Refusal):
 
 
 class TopologyAffinityError(Refusal):
-    """The topology policy refuses: no acceptable NUMA alignment."""
+    """The topology policy rejects the pod because there is no acceptable NUMA alignment."""
 
     reason = "TopologyAffinityError"
 
 
 class EmptyPodSharedPoolError(Refusal):
-    """A pod with pod-level resources leaves nothing for its containers without exclusive ones (KEP-5526)."""
+    """A pod with pod-level resources leaves nothing for the containers in its pod shared pool (KEP-5526)."""
 
     reason = "EmptyPodSharedPoolError"
-    rule = (
-        "what the exclusive containers leave of a pod's own resources must not be empty while other containers need it"
-    )
+    rule = "exclusive containers must leave part of the pod-level resources for the pod's other containers"
 
     @classmethod
     def long_running(cls, resource: str) -> EmptyPodSharedPoolError:
         return cls(
             f"pod rejected, sum of exclusive container {resource} requests equals pod budget, "
             f"leaving no {resource}{'s' if resource == 'cpu' else ''} for shared containers",
-            hint=f"raise the pod's {resource} in .spec.resources or lower an exclusive container's",
+            hint=f"increase {resource} in .spec.resources, or reduce an exclusive container's request",
         )
 
     @classmethod
@@ -78,14 +77,14 @@ class EmptyPodSharedPoolError(Refusal):
         return cls(
             "pod rejected, pod has shared init containers but no "
             f"{resource}{'s' if resource == 'cpu' else ''} available for them",
-            hint=f"raise the pod's {resource} in .spec.resources or lower a restartable init container's",
+            hint=f"increase {resource} in .spec.resources, or reduce a restartable init container's request",
         )
 
 
 class AllocationError(Refusal):
-    """Everything else that goes wrong while CPUs or memory are taken."""
+    """Any other failure to allocate CPUs or memory (UnexpectedAdmissionError)."""
 
-    rule = "what is taken must be free once the NUMA nodes are chosen"
+    rule = "the requested CPUs and memory must be free after the NUMA nodes are chosen"
 
     def __init__(self, why: str, *, hint: str | None = None, note: str = "", rule: str = "") -> None:
         super().__init__(f"Allocate failed due to {why}, which is unexpected{note}", hint=hint, rule=rule)

@@ -1,40 +1,41 @@
-"""One pod: admitted or refused, and why.
+"""Pod admission: whether one pod is admitted or rejected, and why.
 
-Begin in pod.py: `admit_pod` makes these checks in this order, and the first one that fails gives the reason.
+Start in pod.py: `admit_pod` runs these checks in order, and the first one that fails determines the reason.
 
-| check | reason of a refusal | file |
+| check | rejection reason | file |
 | --- | --- | --- |
-| would an API server take the resources | `InvalidPod` | ../pods/validation.py |
+| would the API server accept the resources | `InvalidPod` | ../pods/validation.py |
 | which containers get exclusive CPUs and memory | - | eligibility.py |
 | is there an acceptable set of NUMA nodes | `TopologyAffinityError` | ../topologymanager, misalignment.py explains |
-| pod-level resources: do containers without exclusive CPUs have any left | `EmptyPodSharedPoolError` | pod_level.py |
+| pod-level resources: are CPUs left for the pod shared pool | `EmptyPodSharedPoolError` | pod_level.py |
 | `full-pcpus-only`: can the CPUs be whole cores | `SMTAlignmentError` | ../cpumanager |
-| are the CPUs and the memory free, and is the minimum left to share | `UnexpectedAdmissionError` | draft.py, pod.py |
-| does the pod fit the node beside the others | `OutOfcpu`, `OutOfmemory`, `OutOfpods`, ... | node_fit.py |
-| are its hugepages really free (`node.freeHugepages: refuse`) | see there | ../memorymanager/hugepages.py |
+| are the CPUs and memory free, and is the shared pool large enough | `UnexpectedAdmissionError` | draft.py, pod.py |
+| does the pod fit the node's allocatable resources | `OutOfcpu`, `OutOfmemory`, `OutOfpods`, ... | node_fit.py |
+| are its hugepages actually free (`node.freeHugepages: refuse`) | see the file | ../memorymanager/hugepages.py |
 
-Rules and their source:
+Rules and their sources:
 
-* A pod that holds its grants keeps them, before any check. The kubelet admits it anew and may refuse it
+* A pod that already has an allocation keeps it, without any check. The kubelet admits it again and may reject it
   (kubernetes/kubernetes#129078).
-* A refusal changes nothing. All checks work on a draft (draft.py) that becomes the state only as a whole.
-* Exclusive CPUs need a Guaranteed pod and a whole number of CPUs. In a pod with pod-level resources they need a
-  container whose own requests equal its limits (KEP-3570, KEP-1769, KEP-5526).
-* Scope `container` aligns one container after the other, scope `pod` the pod as a whole (KEP-693). In scope `pod` a pod
-  with pod-level resources gets one allocation; what its exclusive containers leave is the pod's shared pool (KEP-5526).
-* An exclusive grant leaves at least `node.minSharedCPUs` to the shared pool, since a runtime takes an empty set for "no
-  change" (kubernetes/kubernetes#141196).
+* A rejection changes nothing. All checks work on a draft (draft.py) that is committed only as a whole.
+* Exclusive CPUs require a Guaranteed pod and an integer CPU request. In a pod with pod-level resources they require
+  a container whose own requests equal its limits (KEP-3570, KEP-1769, KEP-5526).
+* Scope `container` aligns each container in turn, and scope `pod` aligns the whole pod (KEP-693). In scope `pod`, a
+  pod with pod-level resources gets one allocation; what its exclusive containers leave is the pod shared pool
+  (KEP-5526).
+* An exclusive allocation leaves at least `node.minSharedCPUs` in the shared pool, because a runtime treats an empty
+  cpuset as "no change" (kubernetes/kubernetes#141196).
 
-Example: 8 CPUs, 0-3 on NUMA node 0 and 4-7 on node 1, CPU 0 reserved, scope `pod`, topology policy `best-effort`. A pod
-has 4 CPUs of its own in `.spec.resources`, a container `app` with 2 CPUs and a container `log` with 500m:
+Example: 8 CPUs, 0-3 on NUMA node 0 and 4-7 on node 1, CPU 0 reserved, scope `pod`, topology policy `best-effort`. A
+pod requests 4 CPUs in `.spec.resources`, and has a container `app` with 2 CPUs and a container `log` with 500m:
 
-    the pod gets 4-7: `app` gets 4-5 for itself, `log` runs on 6-7, other pods share 0-3
+    the pod gets 4-7: `app` gets 4-5 exclusively, `log` runs on 6-7, other pods share 0-3
 
-With 2 CPUs in `.spec.resources`, `app` takes both, `log` has none, and the pod is refused:
+With 2 CPUs in `.spec.resources`, `app` takes both, none is left for `log`, and the pod is rejected:
 
     EmptyPodSharedPoolError: pod rejected, sum of exclusive container cpu requests equals pod budget
 
-The other files: result.py has the answer, placements.py says how each container runs under it, explain.py puts a
-decision into numbers, sharing.py says why a container has no exclusive CPUs, lint.py finds mistakes in a pod file
-without any machine.
+Other files: result.py defines the result, placements.py derives each container's CPUs and memory nodes from it,
+explain.py collects the numbers behind a decision, sharing.py explains why a container has no exclusive CPUs, and
+lint.py finds mistakes in a pod manifest without a machine.
 """

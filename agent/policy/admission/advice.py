@@ -1,4 +1,4 @@
-"""What would let a refused pod in. A refusal says it from the numbers at hand; here it is tried, so that it can be followed."""
+"""Advice on how to get a rejected pod admitted. Each suggestion is verified by a trial admission."""
 
 from __future__ import annotations
 
@@ -16,10 +16,12 @@ from agent.policy.grants import fresh
 from agent.policy.managers import Managers
 from agent.policy.topologymanager.options import TopologyPolicyName
 
-# how refusals speak of room: only these hints are rewritten
-_OF_ROOM = re.compile(r"other pods end|delete (other )?pods|use topologyManagerPolicy: (restricted|best-effort)")
-_NUMBERS = re.compile(r"(.+ (?:free|left)): ")  # "8 GiB of memory left: request less ..."
-_LOOSER = {  # topology policy -> those that want less of a place
+# Only hints about a lack of capacity are rewritten.
+_CAPACITY_HINT = re.compile(
+    r"other pods to terminate|delete (other )?pods|use topologyManagerPolicy: (restricted|best-effort)"
+)
+_AMOUNTS_PREFIX = re.compile(r"(.+ (?:free|left)): ")  # "8 GiB of memory left: request less ..."
+_LESS_STRICT = {  # topology policy -> less strict policies
     TopologyPolicyName.SINGLE_NUMA_NODE: (TopologyPolicyName.RESTRICTED, TopologyPolicyName.BEST_EFFORT),
     TopologyPolicyName.RESTRICTED: (TopologyPolicyName.BEST_EFFORT,),
 }
@@ -34,11 +36,13 @@ def advised(
     devices: PodDevices | None = None,
     amounts: PodAmounts | None = None,
 ) -> AdmissionResult:
-    """The refusal with a hint that can be followed: how many CPUs would be given now, and whether waiting can help at all.
+    """Return the rejection with a verified hint: how many CPUs would fit now, and whether waiting can help.
 
-    Costs at most seven admissions, or nine with isolated CPUs. amounts: kept while many pods are checked.
+    This costs at most seven trial admissions, or nine with isolated CPUs.
+
+    amounts: a cache to reuse when checking many pods.
     """
-    if refused.admitted or not _OF_ROOM.search(refused.hint):
+    if refused.admitted or not _CAPACITY_HINT.search(refused.hint):
         return refused
     named = name_ending_pods(managers, node, state, pod, refused)
     if named is not refused:
@@ -46,30 +50,30 @@ def advised(
     amounts = amounts or PodAmounts()
     ways = []
     if refused.reason != "OutOfpods":
-        fewer = _fewer_cpus(managers, node, state, pod, refused, devices, amounts)
-        ways.append(f"ask for at most {in_words('cpu', fewer)}" if fewer else "request less")
+        fewer = _largest_admitted_cpu_count(managers, node, state, pod, refused, devices, amounts)
+        ways.append(f"request at most {in_words('cpu', fewer)}" if fewer else "request less")
     if (
         HELD_BY in refused.message
-        and admit_pod(managers, node, _withdrawn(state), pod, devices=devices, amounts=amounts).admitted
+        and admit_pod(managers, node, _without_deferred_resizes(state), pod, devices=devices, amounts=amounts).admitted
     ):
         ways.append("withdraw the deferred resize")
     empty = replace(state, grants=fresh(managers), pods={})
     if admit_pod(managers, node, empty, pod, devices=devices).admitted:
-        ways.append("wait until other pods end")
-    for policy in _LOOSER.get(managers.topology.name, ()) if refused.reason == "TopologyAffinityError" else ():
+        ways.append("wait for other pods to terminate")
+    for policy in _LESS_STRICT.get(managers.topology.name, ()) if refused.reason == "TopologyAffinityError" else ():
         looser = replace(managers, topology=replace(managers.topology, name=policy))
         if admit_pod(looser, node, state, pod, devices=devices, amounts=amounts).admitted:
             ways.append(f"use topologyManagerPolicy: {policy}")
             break
-    numbers = _NUMBERS.match(refused.hint)
+    numbers = _AMOUNTS_PREFIX.match(refused.hint)
     hint = (f"{numbers[1]}: " if numbers else "") + ", or ".join(ways)
     if not any("other pods" in way for way in ways):
-        hint += "; even without other pods this node has no room for it"
+        hint += "; the pod would not fit on this node even without other pods"
     return replace(refused, hint=hint)
 
 
-def _withdrawn(state: State) -> State:
-    """The state without its deferred resizes."""
+def _without_deferred_resizes(state: State) -> State:
+    """Return the state without its deferred resizes."""
     withdrawn = {
         uid: replace(record, resize=Resize(actual=record.resize.actual))
         for uid, record in state.pods.items()
@@ -78,7 +82,7 @@ def _withdrawn(state: State) -> State:
     return replace(state, pods={**state.pods, **withdrawn})
 
 
-def _fewer_cpus(
+def _largest_admitted_cpu_count(
     managers: Managers,
     node: NodeCapacity | None,
     state: State,
@@ -87,9 +91,10 @@ def _fewer_cpus(
     devices: PodDevices | None,
     amounts: PodAmounts,
 ) -> int:
-    """The most CPUs that this pod would be given now: all free ones, else those of one NUMA node. 0 where neither is admitted.
+    """Return the largest CPU request with which this pod would be admitted now, or 0.
 
-    Only for pods of which one container asks for CPUs of its own: with more it is not said which should have less.
+    The candidates are all free CPUs and those of one NUMA node. Returns 0 unless exactly one container requests
+    exclusive CPUs, because otherwise it is unclear which request to reduce.
     """
     asked = refused.claims
     if managers.cpu is None or len(asked.cpus) != 1 or asked.pod_cpus:
@@ -101,14 +106,14 @@ def _fewer_cpus(
         widest = max((free.mask & mask).bit_count() for mask in managers.machine.topology.numa_masks.values())
         sizes |= {len(free) // step * step, widest // step * step}
     for most in sorted(sizes, reverse=True):
-        fewer = _with_cpus(pod, name, most)
+        fewer = _with_cpu_count(pod, name, most)
         if 0 < most < count and admit_pod(managers, node, state, fewer, devices=devices, amounts=amounts).admitted:
             return most
     return 0
 
 
-def _with_cpus(pod: Pod, name: str, count: int) -> Pod:
-    """The pod with this many CPUs for one container."""
+def _with_cpu_count(pod: Pod, name: str, count: int) -> Pod:
+    """Return the pod with one container's CPU request and limit set to `count`."""
     amount = {"cpu": Quantity.of(count)}
     containers = tuple(
         replace(

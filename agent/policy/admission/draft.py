@@ -1,6 +1,6 @@
-"""One admission in progress: what is left to take from, and what the pod has taken.
+"""The working state of one admission: the resources that are still free, and those allocated to the pod so far.
 
-A draft lives inside one call of `agent.policy.admission.pod.admit`. A refusal drops it, and nothing has changed.
+A draft exists only during one call of `agent.policy.admission.pod.admit`. A rejection discards it.
 """
 
 from __future__ import annotations
@@ -25,63 +25,71 @@ from agent.policy.topologymanager.providers import cpu_hints, memory_hints
 
 @dataclass(slots=True)
 class AdmissionDraft:
-    """What one pod has taken so far."""
+    """The uncommitted allocation of one pod during admission."""
 
     managers: Managers
     pod: Pod
-    shared: CPUSet  # what is left of the shared pool and of the free isolated CPUs
-    machine: Mapping[int, NUMANodeState]  # the memory that is left
+    shared: CPUSet  # the remaining shared pool and free isolated CPUs
+    machine: Mapping[int, NUMANodeState]  # the remaining memory
     cpus: dict[str, CPUSet] = field(default_factory=dict)  # by container
     memory: dict[str, Blocks] = field(default_factory=dict)  # by container
-    pod_cpus: CPUSet = field(default_factory=CPUSet)  # the pod-level allocation; empty where the pod has none
+    pod_cpus: CPUSet = field(default_factory=CPUSet)  # the pod-level allocation; empty if the pod has none
     pod_memory: Blocks = ()
-    # of init containers that will have ended when the next container starts
+    # CPUs and memory of init containers that terminate before the next container starts
     cpu_reuse: CPUSet = field(default_factory=CPUSet)
     memory_reuse: Mapping[NodeMask, Mapping[str, int]] = field(default_factory=dict)
     affinities: dict[str, Hint] = field(default_factory=dict)
     merges: list[MergeStep] = field(default_factory=list)
-    # container, "" for the pod-level allocation -> the ordinary or the isolated CPUs; empty if any CPU will do
+    # container ("" for the pod-level allocation) -> the ordinary or the isolated CPUs; empty if any CPU is acceptable
     kinds: Mapping[str, CPUSet] = field(default_factory=dict)
 
     @property
     def pool(self) -> CPUSet:
-        """What is left of the shared pool."""
+        """The remaining shared pool."""
         return self.shared - self.managers.isolated
 
     def of_kind(self, cpus: CPUSet, container: str) -> CPUSet:
-        """Return those of the CPUs that the container may get. container: "" for the whole pod."""
+        """Return the subset of `cpus` that the container may be allocated.
+
+        container: its name, or "" for the whole pod.
+        """
         return cpus & self.kinds[container] if container in self.kinds else cpus
 
     def cpu_provider(self, count: int, container: str = "", counts: Mapping[str, int] | None = None) -> ProviderHints:
-        """Where `count` exclusive CPUs could come from now; None where none are asked or given.
+        """Return the topology hints for `count` exclusive CPUs; None if `count` is 0 or the CPU policy is none.
 
-        counts: by container, if `count` is the total of the pod's containers.
+        counts: CPUs by container, if `count` is the total of the pod's containers.
         """
         manager = self.managers.cpu
         if manager is None or count == 0:
             return None
         parts = [(self.kinds[container], count)] if container in self.kinds else []
         if counts is not None:
-            parts = [(kind, self._most_of_kind(kind, counts)) for kind in dict.fromkeys(self.kinds.values())]
+            parts = [(kind, self._peak_cpus_of_kind(kind, counts)) for kind in dict.fromkeys(self.kinds.values())]
         free, reusable = self.shared - manager.reserved, self.of_kind(self.cpu_reuse, container)
         by_socket = manager.options.align_by_socket
         return {"cpu": cpu_hints(manager.topology, free, reusable, count, align_by_socket=by_socket, parts=parts)}
 
-    def _most_of_kind(self, kind: CPUSet, counts: Mapping[str, int]) -> int:
+    def _peak_cpus_of_kind(self, kind: CPUSet, counts: Mapping[str, int]) -> int:
         containers = (each for each in self.pod.containers if self.kinds.get(each.name) == kind)
         return most_at_once((each.kind, counts[each.name]) for each in containers)
 
     def memory_provider(self, request: Mapping[str, int] | None) -> ProviderHints:
-        """Where this memory (resource -> bytes) could come from now; None where none is asked or placed."""
+        """Return the topology hints for a memory request; None if there is no request or the memory policy is None.
+
+        request: bytes by resource.
+        """
         if self.managers.memory is None or request is None:
             return None
         check_page_sizes(self.machine, request)
         return memory_hints(self.machine, request, self.memory_reuse)
 
     def merge(self, container: str, providers: Sequence[ProviderHints], asked: Mapping[str, int], message: str) -> Hint:
-        """The hint to allocate under. container: "" for the whole pod. message: begins the refusal.
+        """Merge the providers' hints and return the NUMA affinity to allocate with.
 
-        Raises TopologyAffinityError where the policy does not admit it.
+        container: its name, or "" for the whole pod.
+        message: the start of the rejection message.
+        Raises TopologyAffinityError if the topology policy rejects the merged hint.
         """
         managers = self.managers
         merged = merge(managers.machine.numa_mask, managers.machine.distances, managers.topology, providers)
@@ -97,9 +105,10 @@ class AdmissionDraft:
         return merged.best
 
     def pick_cpus(self, count: int, affinity: Hint, *, devices: bool, container: str = "") -> CPUSet:
-        """Choose CPUs without taking them yet. devices: some that are fixed to NUMA nodes had a say in the affinity.
+        """Choose exclusive CPUs without removing them from the shared pool.
 
-        Raises AllocationError, SMTAlignmentError.
+        devices: whether devices with a NUMA affinity contributed to `affinity`.
+        Raises AllocationError or SMTAlignmentError.
         """
         assert self.managers.cpu is not None
         free, reusable = self.of_kind(self.shared, container), self.of_kind(self.cpu_reuse, container)
@@ -113,7 +122,7 @@ class AdmissionDraft:
             raise AllocationError(str(error), hint=error.hint) from error
 
     def commit(self, grants: Grants) -> Grants:
-        """The grants with what has been taken."""
+        """Return `grants` with this draft's allocation added."""
         cpu, memory, uid = grants.cpu, grants.memory, self.pod.uid
         return Grants(
             CPUState(

@@ -1,4 +1,4 @@
-"""Which containers of a pod get exclusive CPUs and their own memory (KEP-3570, KEP-1769, KEP-5526)."""
+"""Determines which containers of a pod are eligible for exclusive CPUs and pinned memory (KEP-3570, KEP-1769, KEP-5526)."""
 
 from __future__ import annotations
 
@@ -17,22 +17,22 @@ from agent.policy.topologymanager.options import TopologyScope
 
 @dataclass(frozen=True, slots=True)
 class ExclusiveRequests:
-    """What a pod requests of the resource managers."""
+    """A pod's requests to the CPU manager and the memory manager."""
 
     qos: QOSClass
-    cpus: Mapping[str, int]  # container -> exclusive CPUs; only containers that get some
-    memory: Mapping[str, Request]  # container -> resource -> bytes; only containers with memory of their own
+    cpus: Mapping[str, int]  # container -> number of exclusive CPUs; eligible containers only
+    memory: Mapping[str, Request]  # container -> resource -> bytes; only containers eligible for pinned memory
     pod_level: bool = False  # the pod has pod-level resources and the managers honour them
-    # the size of the pod-level allocation in scope pod; 0 and None where the pod gets none
+    # the size of the pod-level allocation in scope pod; 0 and None if the pod gets none
     pod_cpus: int = 0
     pod_memory: Mapping[str, int] | None = None
 
 
 def exclusive_requests(pod: Pod, gates: FeatureGates) -> ExclusiveRequests:
-    """What this pod gets exclusively, by quality of service and by container.
+    """Return the exclusive CPUs and pinned memory that the pod is eligible for.
 
-    With pod-level resources and the managers gate off nothing is exclusive; with it on, only containers whose own cpu
-    and memory requests are set and equal to their limits hold something for themselves.
+    A pod with pod-level resources gets none unless PodLevelResourceManagers is enabled. If it is, a container is
+    eligible only if its own cpu and memory requests are set and equal to its limits.
     """
     qos = pod_qos(pod, pod_level_resources=gates.pod_level_resources)
     pod_level = pod_level_resources_set(pod)
@@ -43,7 +43,7 @@ def exclusive_requests(pod: Pod, gates: FeatureGates) -> ExclusiveRequests:
     memory = {container.name: container_request(container) for container in eligible}
     if not pod_level or pod.resources is None:
         return ExclusiveRequests(qos, cpus, memory)
-    whole = Container(pod.name, resources=pod.resources)  # the pod's own amounts follow the container's rules
+    whole = Container(pod.name, resources=pod.resources)  # pod-level resources follow the rules for containers
     return ExclusiveRequests(qos, cpus, memory, True, exclusive_cpus(whole), container_request(whole))
 
 

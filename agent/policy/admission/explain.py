@@ -1,6 +1,6 @@
-"""Why a pod is admitted or refused, in numbers: its requests, each NUMA node, who holds what, what would fit.
+"""The numbers behind an admission decision: requests, free resources and owners per NUMA node, and what would fit.
 
-Computed after the decision from the same values, so that decisions cost nothing extra.
+They are computed after the decision from the same inputs, so they add no cost to admission.
 """
 
 from __future__ import annotations
@@ -24,29 +24,29 @@ from agent.policy.memorymanager.static import pod_request
 from agent.policy.memorymanager.tables import charged_blocks
 
 Judge = Callable[[Grants, Pod], AdmissionResult]
-_STEP = 2**20  # bytes: smaller differences of memory do not help
+_MEMORY_STEP_BYTES = 2**20  # bytes; the granularity of suggested memory requests
 MAX_CANDIDATES = 100  # pods tried one by one; bounds the cost on a full node
 
 
 @dataclass(frozen=True, slots=True)
 class NUMAReport:
-    """One resource on one NUMA node, in CPUs or bytes that pods can have exclusively."""
+    """The capacity and usage of one resource on one NUMA node, in assignable CPUs or allocatable bytes."""
 
     node: int
     capacity: int
-    free: int  # what one pod can get there now
+    free: int  # what one pod can be allocated there now
     held: Mapping[str, int]  # owner -> amount
-    # If the node's memory is grouped with that of others: all of these nodes, and what is free on this one for a pod on them.
+    # If the node belongs to a multi-node memory group: the group's nodes, and this node's free bytes within the group.
     group: NodeMask = 0
     free_in_group: int = 0
 
 
 @dataclass(frozen=True, slots=True)
 class ResourceReport:
-    """One resource of the pod."""
+    """A pod's request for one resource, and that resource's availability on each NUMA node."""
 
     resource: str
-    asked: int  # the most that the pod holds at one time, CPUs or bytes
+    asked: int  # the pod's peak request, in CPUs or bytes
     nodes: tuple[NUMAReport, ...]
 
     @property
@@ -58,15 +58,15 @@ class ResourceReport:
 class Nearest:
     """A smaller request that would be admitted now."""
 
-    container: str  # "" for the pod's own resources
+    container: str  # "" for pod-level resources
     resource: str
     asked: int
-    fits: int  # the amount instead of `asked`
+    fits: int  # the largest request that would be admitted
 
 
 @dataclass(frozen=True, slots=True)
 class Derivation:
-    """Everything behind one decision."""
+    """The details behind one admission decision, as `pinfold explain` shows them."""
 
     pod: Pod
     exclusive_requests: ExclusiveRequests
@@ -78,12 +78,11 @@ class Derivation:
     merges: tuple[MergeStep, ...]
     exact: bool
     nearest: Nearest | None = None
-    pods_in_the_way: tuple[str, ...] = ()  # the end of any one of these pods would let this pod in
-    all_in_the_way: tuple[str, ...] = ()  # where no single one is enough: pods that have to end together
-    rule: str = ""  # what decided, in words
-    cpu_nodes: Mapping[str, NodeMask] = field(
-        default_factory=dict
-    )  # container, "" for the pod -> where its own CPUs are
+    pods_in_the_way: tuple[str, ...] = ()  # deleting any one of these pods would get this pod admitted
+    all_in_the_way: tuple[str, ...] = ()  # if no single pod is enough: pods that must all be deleted
+    rule: str = ""  # a description of the deciding rule
+    # container ("" for the pod) -> the NUMA nodes of its exclusive CPUs
+    cpu_nodes: Mapping[str, NodeMask] = field(default_factory=dict)
     shared: Mapping[str, SharingReason] = field(default_factory=dict)  # container -> why it has no exclusive CPUs
 
 
@@ -99,10 +98,13 @@ def derive(
     *,
     is_paused: bool = False,
 ) -> Derivation:
-    """Explain a verdict about `pod` on a node with these grants.
+    """Explain the admission result of `pod` on a node with these allocations.
 
-    owners: pod UID -> name for people. judge: the whole admission, to try smaller requests and emptier nodes with.
-    records: of the pods that hold the grants. hugepages: what is really free. is_paused: nothing exclusive is given.
+    owners: display names by pod UID.
+    judge: runs a full admission; used to try smaller requests and the removal of other pods.
+    records: the records of the pods in `grants`.
+    hugepages: the hugepages that are actually free.
+    is_paused: whether the agent is paused, and so makes no exclusive allocations.
     """
     asked = exclusive_requests(pod, managers.gates)
     room = available(managers, grants, records, paused=is_paused, hugepages=hugepages)
@@ -113,11 +115,11 @@ def derive(
         verdict.reason,
         verdict.message,
         verdict.hint,
-        tuple(_resources(managers, grants, pod, owners, room)),
+        tuple(_resource_reports(managers, grants, pod, owners, room)),
         verdict.merges,
         verdict.exact,
         rule=verdict.rule or _admitted_rule(managers, grants, pod, verdict),
-        cpu_nodes=_cpu_nodes_of(managers, pod, verdict),
+        cpu_nodes=_exclusive_cpu_nodes(managers, pod, verdict),
         shared=why_shared(pod, managers),
     )
     if verdict.admitted:
@@ -131,8 +133,8 @@ def derive(
     )
 
 
-def _cpu_nodes_of(managers: Managers, pod: Pod, verdict: AdmissionResult) -> dict[str, NodeMask]:
-    """The NUMA nodes of the exclusive CPUs for each merge: they can be others than the hint's."""
+def _exclusive_cpu_nodes(managers: Managers, pod: Pod, verdict: AdmissionResult) -> dict[str, NodeMask]:
+    """Return the NUMA nodes of the exclusive CPUs for each hint merge. They can differ from the merged hint's."""
     entries = verdict.grants.cpu.entries.get(pod.uid, {})
     found = {}
     for name in {step.container for step in verdict.merges} if verdict.admitted else ():
@@ -142,23 +144,23 @@ def _cpu_nodes_of(managers: Managers, pod: Pod, verdict: AdmissionResult) -> dic
 
 
 def _admitted_rule(managers: Managers, grants: Grants, pod: Pod, verdict: AdmissionResult) -> str:
-    """Why there was nothing to refuse."""
+    """Describe the rule under which the pod was admitted."""
     policy = managers.topology.name
     if holds(grants, pod.uid):
-        return "a pod that holds its grants keeps them, before anything is checked"
+        return "already admitted; its allocation is unchanged"
     if managers.cpu is None:
-        return "cpuManagerPolicy none: no container gets CPUs of its own"
+        return "cpuManagerPolicy is none: no container gets exclusive CPUs"
     if not holds(verdict.grants, pod.uid):
         return "no container qualifies for exclusive CPUs, so the pod runs in the shared pool"
     if not managers.aligned:
-        return "topologyManagerPolicy none asks for no alignment; what was asked for is free"
+        return "topologyManagerPolicy none requires no NUMA alignment, and the requested resources are free"
     if all(step.merged.best.preferred for step in verdict.merges):
-        return f"topologyManagerPolicy {policy} found a preferred place"
-    return f"topologyManagerPolicy {policy} found no preferred place and takes the best of the others"
+        return f"topologyManagerPolicy {policy} found a preferred NUMA alignment"
+    return f"topologyManagerPolicy {policy} found no preferred NUMA alignment and uses the best available one"
 
 
 def asked_amounts(managers: Managers, pod: Pod) -> Mapping[str, int]:
-    """What the pod asks of the resource managers in force: the most it holds at one time, CPUs or bytes by resource."""
+    """Return the pod's peak request to the enabled resource managers, in CPUs or bytes by resource."""
     asked = requests_in_scope(managers, pod)
     amounts: dict[str, int] = {}
     if managers.cpu is not None:
@@ -170,7 +172,7 @@ def asked_amounts(managers: Managers, pod: Pod) -> Mapping[str, int]:
     return amounts
 
 
-def _resources(
+def _resource_reports(
     managers: Managers,
     grants: Grants,
     pod: Pod,
@@ -180,12 +182,12 @@ def _resources(
     for resource, amount in asked_amounts(managers, pod).items():
         if resource == "cpu":
             assert managers.cpu is not None
-            yield ResourceReport(resource, amount, tuple(_cpu_nodes(managers.cpu, grants, owners, room)))
+            yield ResourceReport(resource, amount, tuple(_cpu_reports(managers.cpu, grants, owners, room)))
         else:
-            yield ResourceReport(resource, amount, tuple(_memory_nodes(grants, resource, owners, room)))
+            yield ResourceReport(resource, amount, tuple(_memory_reports(grants, resource, owners, room)))
 
 
-def _cpu_nodes(
+def _cpu_reports(
     manager: CPUManager, grants: Grants, owners: Mapping[str, str], room: Mapping[int, Mapping[str, int]]
 ) -> Iterator[NUMAReport]:
     cpu = grants.cpu
@@ -197,10 +199,13 @@ def _cpu_nodes(
         yield NUMAReport(node, (manager.allocatable.mask & mask).bit_count(), room[node]["cpu"], held)
 
 
-def _memory_nodes(
+def _memory_reports(
     grants: Grants, resource: str, owners: Mapping[str, str], room: Mapping[int, Mapping[str, int]]
 ) -> Iterator[NUMAReport]:
-    """A block over several nodes is shown whole on each of them: its split is not what the policy decides by."""
+    """Yield the usage of one memory resource on each NUMA node.
+
+    A multi-node block is shown in full on each of its nodes, because the policy does not use its per-node split.
+    """
     memory = grants.memory
     for node, state in sorted(memory.machine.items()):
         table = state.memory.get(resource)
@@ -217,30 +222,32 @@ def _memory_nodes(
 
 
 def aligned_nodes(mask: NodeMask | None) -> str:
-    """A hint's nodes for people."""
+    """Format a hint's NUMA nodes for display."""
     if mask is None:
         return "any NUMA node"
     return "no NUMA node" if mask == 0 else "NUMA " + ",".join(map(str, node_ids(mask)))
 
 
 def nearest_fit(grants: Grants, pod: Pod, asked: ExclusiveRequests, judge: Judge, cpu_step: int = 1) -> Nearest | None:
-    """The largest smaller amount of one container's (or the pod's) CPUs, else memory, that would be admitted; None if none.
+    """Return the largest smaller request that would be admitted, or None.
 
-    cpu_step: only multiples of this many CPUs can be granted.
+    Tries the CPUs of each container (or of the pod) first, then memory.
+
+    cpu_step: exclusive CPUs are allocated only in multiples of this.
     """
     if asked.pod_cpus:
         counts = {"": asked.pod_cpus}
     else:
         counts = {name: asked.cpus[name] for name in sorted(asked.cpus, key=lambda name: -asked.cpus[name])}
     for name, count in counts.items():
-        fits = _largest((count - 1) // cpu_step, _Trial(grants, pod, name, "cpu", cpu_step, judge).fits)
+        fits = _largest_fitting((count - 1) // cpu_step, _Trial(grants, pod, name, "cpu", cpu_step, judge).fits)
         if fits is not None:
             return Nearest(name, "cpu", count, fits * cpu_step)
     sizes = {"": asked.pod_memory} if asked.pod_memory else dict(asked.memory)
     for name, request in sizes.items():
         for resource, size in sorted(request.items()):
-            step = page_bytes(resource) or _STEP
-            fits = _largest((size - 1) // step, _Trial(grants, pod, name, resource, step, judge).fits)
+            step = page_bytes(resource) or _MEMORY_STEP_BYTES
+            fits = _largest_fitting((size - 1) // step, _Trial(grants, pod, name, resource, step, judge).fits)
             if fits is not None:
                 return Nearest(name, resource, size, fits * step)
     return None
@@ -248,13 +255,13 @@ def nearest_fit(grants: Grants, pod: Pod, asked: ExclusiveRequests, judge: Judge
 
 @dataclass(frozen=True, slots=True)
 class _Trial:
-    """The pod with another amount of one resource in one container."""
+    """A trial admission of a pod with a different request for one resource of one container."""
 
     grants: Grants
     pod: Pod
     container: str
     resource: str
-    unit: int  # what one step of the amount stands for
+    unit: int  # the size of one step, in CPUs or bytes
     judge: Judge
 
     def fits(self, amount: int) -> bool:
@@ -262,8 +269,8 @@ class _Trial:
         return self.judge(self.grants, changed).admitted
 
 
-def _largest(top: int, fits: Callable[[int], bool]) -> int | None:
-    """The largest amount of 1..top that fits, by bisection: near enough where fitting is not monotonous."""
+def _largest_fitting(top: int, fits: Callable[[int], bool]) -> int | None:
+    """Return the largest amount in 1..top that fits, by bisection. The result is approximate if `fits` is not monotonic."""
     low, high, best = 1, top, None
     while low <= high:
         middle = (low + high + 1) // 2
@@ -275,17 +282,20 @@ def _largest(top: int, fits: Callable[[int], bool]) -> int | None:
 
 
 def _resized(pod: Pod, name: str, resource: str, amount: int) -> Pod:
-    """The pod with another amount as request and limit of one container ("" = the pod's own resources)."""
+    """Return the pod with one container's request and limit set to `amount`.
+
+    name: the container, or "" for the pod-level resources.
+    """
     quantity = Quantity.of(amount)
     if name == "" and pod.resources is not None:
         return replace(
-            pod, uid="", resources=_with(Container("", resources=pod.resources), resource, quantity).resources
+            pod, uid="", resources=_with_amount(Container("", resources=pod.resources), resource, quantity).resources
         )
-    containers = tuple(_with(c, resource, quantity) if c.name == name else c for c in pod.containers)
+    containers = tuple(_with_amount(c, resource, quantity) if c.name == name else c for c in pod.containers)
     return replace(pod, uid="", containers=containers)
 
 
-def _with(container: Container, resource: str, quantity: Quantity) -> Container:
+def _with_amount(container: Container, resource: str, quantity: Quantity) -> Container:
     resources = replace(
         container.resources,
         requests={**container.resources.requests, resource: quantity},
@@ -297,7 +307,10 @@ def _with(container: Container, resource: str, quantity: Quantity) -> Container:
 def pods_in_the_way(
     managers: Managers, grants: Grants, pod: Pod, owners: Mapping[str, str], judge: Judge
 ) -> tuple[str, ...]:
-    """Pods that hold something, of which the end of any one alone would let this pod in; the first MAX_CANDIDATES are tried."""
+    """Return the pods whose deletion, each on its own, would get this pod admitted.
+
+    Only the first MAX_CANDIDATES pods with an allocation are tried.
+    """
     candidates = [uid for uid in owners if holds(grants, uid)][:MAX_CANDIDATES]
     return tuple(owners[uid] for uid in candidates if judge(remove(managers, grants, uid), pod).admitted)
 
@@ -305,9 +318,9 @@ def pods_in_the_way(
 def all_in_the_way(
     managers: Managers, grants: Grants, pod: Pod, owners: Mapping[str, str], judge: Judge
 ) -> tuple[str, ...]:
-    """Pods that have to end together to let this pod in, none of them in vain; the newest are asked to go first.
+    """Return a minimal set of pods that must all be deleted to get this pod admitted, preferring the newest.
 
-    () where even an empty node would not do, or where more than MAX_CANDIDATES would have to be tried.
+    Returns () if the pod would not fit on an empty node, or if more than MAX_CANDIDATES pods would have to be tried.
     """
     newest = [uid for uid in reversed(list(owners)) if holds(grants, uid)]
 
@@ -320,7 +333,7 @@ def all_in_the_way(
     low, high = 1, len(newest)
     if not newest or not fits_without(newest):
         return ()
-    while low < high:  # more room is not always enough (a hint may move), so this finds some prefix, near the shortest
+    while low < high:  # not monotonic (the best hint may change), so the prefix found is only nearly the shortest
         middle = (low + high) // 2
         low, high = (low, middle) if fits_without(newest[:middle]) else (middle + 1, high)
     going = newest[:high]

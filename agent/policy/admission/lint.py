@@ -1,6 +1,6 @@
-"""Finds mistakes in a pod file without any machine: refused fields, and requests that get no exclusive CPUs.
+"""Lints a pod manifest without a machine: finds invalid fields, and requests that get no exclusive CPUs.
 
-Each finding names the field and says what to do. Pods with pod-level resources (KEP-5526) have rules of their own.
+Each finding names the field and suggests a fix. Pods with pod-level resources (KEP-5526) have additional rules.
 """
 
 from __future__ import annotations
@@ -12,6 +12,7 @@ from enum import StrEnum
 from agent.model.pod import CPU, MEMORY, Container, ContainerKind, Pod, QOSClass, ResourceRequirements
 from agent.model.quantity import ZERO
 from agent.policy.admission.eligibility import ExclusiveRequests, exclusive_requests
+from agent.policy.admission.node_fit import in_words
 from agent.policy.admission.pod_level import check_shared_pool
 from agent.policy.cpumanager.static import exclusive_cpus
 from agent.policy.feature_gates import FeatureGates
@@ -23,7 +24,12 @@ from agent.policy.topologymanager.options import TopologyScope
 
 
 class LintSeverity(StrEnum):
-    """ERROR: such a pod is refused. WARNING: it runs, but surely not as meant. NOTE: it runs, worth knowing."""
+    """The severity of a lint finding.
+
+    ERROR: the pod is rejected.
+    WARNING: the pod runs, but almost certainly not as intended.
+    NOTE: the pod runs; the finding is informational.
+    """
 
     ERROR = "error"
     WARNING = "warning"
@@ -32,7 +38,11 @@ class LintSeverity(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class LintFinding:
-    """One thing about a pod file. rule: a stable name, for filters and documents; advice: what to do about it."""
+    """One lint finding in a pod manifest.
+
+    rule: a stable name, for filters and documentation.
+    advice: the suggested fix.
+    """
 
     rule: str
     severity: LintSeverity
@@ -45,64 +55,66 @@ class LintFinding:
 
 
 NEEDS_POD_SCOPE = "needs-pod-scope"
-# how people write the names of resources, in small letters; the right names themselves are no mistake to begin with
-_RESOURCES = {"cpu": CPU, "cpus": CPU, "cores": CPU, "mem": MEMORY, "memory": MEMORY, "ram": MEMORY}
-_MANY_CPUS = 1024  # above the largest machines in use: the "m" of millicores is missing
-_LITTLE_MEMORY = 1 << 20  # bytes; no process runs in less: a suffix is missing
-_ORDER = (LintSeverity.ERROR, LintSeverity.WARNING, LintSeverity.NOTE)
+# lower-cased misspellings of resource names -> the correct name
+_RESOURCE_ALIASES = {"cpu": CPU, "cpus": CPU, "cores": CPU, "mem": MEMORY, "memory": MEMORY, "ram": MEMORY}
+_MAX_PLAUSIBLE_CPUS = 1024  # above the largest machines in use: the "m" of millicores is missing
+_MIN_PLAUSIBLE_BYTES = 1 << 20  # bytes; no process runs in less, so a unit suffix is missing
+_SEVERITY_ORDER = (LintSeverity.ERROR, LintSeverity.WARNING, LintSeverity.NOTE)
 
 
 def lint_pod(pod: Pod, gates: FeatureGates, scope: TopologyScope | None = None) -> tuple[LintFinding, ...]:
-    """Everything noticed about a pod that has its defaults, the worst first.
+    """Return the lint findings for a pod, most severe first.
 
-    scope: the topology manager's, None where it is not known; then both are considered and the message says which is
-    meant.
+    pod: with API defaults applied.
+    scope: the topology manager's scope. If None, both are checked, and each message names the scope it applies to.
     """
-    findings = [*_refused(pod, gates), *_odd_amounts(pod)]
+    findings = [*_validation_errors(pod, gates), *_implausible_amounts(pod)]
     if gates.pod_level_resources and pod.resources is not None:
         findings += _lint_pod_level(pod, gates, scope)
     elif qos_class(pod, pod_level_resources=False) is QOSClass.GUARANTEED:
-        findings += [*_fractions(pod), *_cancelled_out(pod)]
+        findings += [*_fractional_cpus(pod), *_unequal_but_guaranteed(pod)]
     else:
         findings += _almost_guaranteed(pod)
     if pod_level_resources_set(pod) and not gates.pod_level_resources:
-        findings.append(_passed_over())
-    return tuple(sorted(findings, key=lambda finding: _ORDER.index(finding.severity)))
+        findings.append(_pod_level_gate_off())
+    return tuple(sorted(findings, key=lambda finding: _SEVERITY_ORDER.index(finding.severity)))
 
 
-def _refused(pod: Pod, gates: FeatureGates) -> Iterator[LintFinding]:
+def _validation_errors(pod: Pod, gates: FeatureGates) -> Iterator[LintFinding]:
     for violation in validate_pod(pod, pod_level_resources=gates.pod_level_resources):
         rule = f"Invalid value: {violation.value}: {violation.rule}" if violation.value else violation.rule
         written = violation.path.rpartition("[")[2].rstrip("]")
-        meant = _RESOURCES.get(written.lower(), written)
-        advice = f"did you mean {meant}?" if meant != written else "correct the field; an API server refuses it too"
+        meant = _RESOURCE_ALIASES.get(written.lower(), written)
+        advice = (
+            f"did you mean {meant}?" if meant != written else "correct the field; the API server would also reject it"
+        )
         yield LintFinding("invalid", LintSeverity.ERROR, violation.path, rule, advice)
 
 
-def _odd_amounts(pod: Pod) -> Iterator[LintFinding]:
+def _implausible_amounts(pod: Pod) -> Iterator[LintFinding]:
     holders = [(f"{path}.resources", container.resources) for path, container in pod.spec_paths()]
     if pod.resources is not None:
         holders.append(("spec.resources", pod.resources))
     for path, resources in holders:
-        # a request that is only the limit's default is said once
+        # a request that defaults to its limit is reported only once
         requests = {name: amount for name, amount in resources.requests.items() if resources.limits.get(name) != amount}
         for listed, amounts in (("limits", resources.limits), ("requests", requests)):
             cpus, memory = amounts.get(CPU, ZERO), amounts.get(MEMORY, ZERO)
-            if cpus.number > _MANY_CPUS:
+            if cpus.number > _MAX_PLAUSIBLE_CPUS:
                 message, advice = (
                     f"{cpus} CPUs are more than any machine has",
-                    f"write {cpus.value()}m if millicores are meant",
+                    f"write {cpus.value()}m if you mean millicores",
                 )
                 yield LintFinding("too-many-cpus", LintSeverity.WARNING, f"{path}.{listed}[{CPU}]", message, advice)
-            if 0 < memory.number < _LITTLE_MEMORY:
+            if 0 < memory.number < _MIN_PLAUSIBLE_BYTES:
                 message, advice = (
                     f"{memory} is less than any process needs",
-                    "write Mi or Gi behind it; m is a thousandth",
+                    "use the suffix Mi or Gi; m means a thousandth of a byte",
                 )
                 yield LintFinding("too-few-bytes", LintSeverity.WARNING, f"{path}.{listed}[{MEMORY}]", message, advice)
 
 
-def _fractions(pod: Pod) -> Iterator[LintFinding]:
+def _fractional_cpus(pod: Pod) -> Iterator[LintFinding]:
     for path, container in pod.spec_paths():
         request = container.resources.requests.get(CPU, ZERO)
         if request and not exclusive_cpus(container):
@@ -110,46 +122,45 @@ def _fractions(pod: Pod) -> Iterator[LintFinding]:
                 "fractional-cpu",
                 LintSeverity.WARNING if request.number > 1 else LintSeverity.NOTE,
                 f"{path}.resources.requests[{CPU}]",
-                f"{request} is not a whole number, so {_called(container)} gets no exclusive CPUs and runs in the shared pool, "
+                f"{request} is not a whole number, so {_describe_container(container)} gets no exclusive CPUs and runs in the shared pool, "
                 "although the pod is Guaranteed",
-                f"ask for {request.value()} CPUs if they are to be exclusive",
+                f"request {in_words(CPU, request.value())} for an exclusive allocation",
             )
 
 
-def _cancelled_out(pod: Pod) -> Iterator[LintFinding]:
+def _unequal_but_guaranteed(pod: Pod) -> Iterator[LintFinding]:
     for path, container in pod.spec_paths():
         if not container_equivalent_guaranteed(container):
             yield LintFinding(
                 "unequal-but-guaranteed",
                 LintSeverity.WARNING,
                 f"{path}.resources",
-                f"requests and limits of {_called(container)} differ; the pod is Guaranteed only as the sums over all its "
+                f"requests and limits of {_describe_container(container)} differ; the pod is Guaranteed only because the sums over all its "
                 "containers happen to be equal",
                 "make requests and limits equal in every container",
             )
 
 
 def _almost_guaranteed(pod: Pod) -> Iterator[LintFinding]:
-    """Why a pod is not Guaranteed, if some container looks as if it were meant to have CPUs of its own."""
+    """Yield the reasons why a pod is not Guaranteed, if a container appears intended for exclusive CPUs."""
     wanting = [container for container in pod.containers if _wants_exclusive(container)]
     if not wanting:
-        yield from _requests_alone(pod)
+        yield from _requests_without_limits(pod)
         return
-    cpus = sum(exclusive_cpus(container) for container in wanting)
-    names = ", ".join(map(_called, wanting))
-    lost = f"so the pod is not Guaranteed and {names} gets none of {cpus} exclusive CPU{'s' if cpus > 1 else ''}"
+    names = ", ".join(map(_describe_container, wanting))
+    lost = f"so the pod is not Guaranteed and no exclusive CPUs are allocated to {names}"
     for path, container in pod.spec_paths():
         for name in (CPU, MEMORY):
             request, limit = (
                 each.get(name, ZERO) for each in (container.resources.requests, container.resources.limits)
             )
             if not limit:
-                where, why = f"limits[{name}]", f"{_called(container)} has no {name} limit"
+                where, why = f"limits[{name}]", f"{_describe_container(container)} has no {name} limit"
                 advice = f"set it to the request, {request}" if request else "set a limit; the request defaults to it"
             elif request != limit:
                 where, why = (
                     f"requests[{name}]",
-                    f"{_called(container)} requests {request} {name} of its limit of {limit}",
+                    f"{_describe_container(container)} requests {request} {name} with a limit of {limit}",
                 )
                 advice = f"make them equal: {limit}"
             else:
@@ -159,21 +170,21 @@ def _almost_guaranteed(pod: Pod) -> Iterator[LintFinding]:
             )
 
 
-def _requests_alone(pod: Pod) -> Iterator[LintFinding]:
-    """Whole CPUs that are only requested: often meant, and easily taken for CPUs of one's own."""
+def _requests_without_limits(pod: Pod) -> Iterator[LintFinding]:
+    """Yield a note for each integer CPU request without a limit, which is easily mistaken for exclusive CPUs."""
     for path, container in pod.spec_paths():
         count = exclusive_cpus(container)
-        if 0 < count <= _MANY_CPUS and CPU not in container.resources.limits:
+        if 0 < count <= _MAX_PLAUSIBLE_CPUS and CPU not in container.resources.limits:
             yield LintFinding(
                 "requests-alone",
                 LintSeverity.NOTE,
                 f"{path}.resources.requests[{CPU}]",
-                f"{_called(container)} has no cpu limit, so the pod is not Guaranteed and gets no CPUs of its own",
-                "give cpu and memory limits that equal the requests if it is to have some",
+                f"{_describe_container(container)} has no cpu limit, so the pod is not Guaranteed and gets no exclusive CPUs",
+                "for exclusive CPUs, set cpu and memory limits equal to the requests",
             )
 
 
-def _called(container: Container) -> str:
+def _describe_container(container: Container) -> str:
     kind = {
         ContainerKind.INIT: "init container",
         ContainerKind.SIDECAR: "restartable init container",
@@ -183,33 +194,33 @@ def _called(container: Container) -> str:
 
 
 def _wants_exclusive(container: Container) -> bool:
-    """Whether a container looks as if it were meant to have CPUs of its own: a whole CPU request that equals the limit."""
+    """Return whether a container appears intended for exclusive CPUs: its integer CPU request equals its limit."""
     return exclusive_cpus(container) > 0 and container.resources.requests[CPU] == container.resources.limits.get(CPU)
 
 
-def _passed_over() -> LintFinding:
+def _pod_level_gate_off() -> LintFinding:
     return LintFinding(
         "pod-level-gate-off",
         LintSeverity.WARNING,
         "spec.resources",
-        "is passed over, as the feature gate PodLevelResources is off",
-        "turn the gate on, or give the containers what they need",
+        "ignored because the feature gate PodLevelResources is off",
+        "enable the feature gate, or set the resources on the containers",
     )
 
 
 def _lint_pod_level(pod: Pod, gates: FeatureGates, scope: TopologyScope | None) -> list[LintFinding]:
-    """What is noticed about a pod with a `.spec.resources` object. The gate PodLevelResources is on."""
+    """Return the findings for a pod that sets `.spec.resources`. Assumes that PodLevelResources is enabled."""
     if pod.resources is None:
         return []
     if not pod_level_resources_set(pod):
-        return list(_empty_object(pod))
+        return list(_empty_pod_resources(pod))
     qos = qos_class(pod, pod_level_resources=True)
     if qos is not QOSClass.GUARANTEED:
         return list(_not_guaranteed(pod, pod.resources, qos))
     asked = exclusive_requests(pod, replace(gates, pod_level_resource_managers=True))
     if not gates.pod_level_resource_managers:
-        return list(_managers_off(asked))
-    findings = list(_half_exclusive(pod))
+        return list(_managers_gate_off(asked))
+    findings = list(_partly_eligible_containers(pod))
     if scope is not TopologyScope.POD and asked.pod_cpus and not asked.cpus:
         findings.append(_needs_pod_scope(scope))
     if scope is not TopologyScope.CONTAINER:
@@ -227,23 +238,23 @@ def _needs_pod_scope(scope: TopologyScope | None) -> LintFinding:
     )
 
 
-def _empty_object(pod: Pod) -> Iterator[LintFinding]:
+def _empty_pod_resources(pod: Pod) -> Iterator[LintFinding]:
     if pod_qos(pod, pod_level_resources=True) is not QOSClass.BEST_EFFORT:
-        return  # the status has another class, as from Kubernetes 1.37 on
+        return  # the status has a different class, as in Kubernetes 1.37 and later
     if any(container.resources != ResourceRequirements() for container in pod.containers):
         yield LintFinding(
             "empty-pod-level",
             LintSeverity.WARNING,
             "spec.resources",
-            "names no cpu, memory or hugepages, but makes the pod BestEffort whatever its containers ask for",
-            "remove the object, or set cpu and memory in it",
+            "sets no cpu, memory or hugepages, which makes the pod BestEffort regardless of its containers' requests",
+            "remove spec.resources, or set cpu and memory in it",
         )
 
 
 def _not_guaranteed(pod: Pod, budget: ResourceRequirements, qos: QOSClass) -> Iterator[LintFinding]:
-    """Why the pod-level values give no Guaranteed pod, if some container would then own something."""
+    """Yield the reasons why the pod-level resources are not Guaranteed, if a container would otherwise get exclusive CPUs."""
     if qos is QOSClass.BEST_EFFORT:
-        message = "has hugepages alone, which makes the pod BestEffort"
+        message = "sets only hugepages, which makes the pod BestEffort"
         yield LintFinding("hugepages-alone", LintSeverity.WARNING, "spec.resources", message, "set cpu and memory too")
         return
     wanting = ", ".join(each.name for each in pod.containers if _wants_exclusive(each))
@@ -256,25 +267,25 @@ def _not_guaranteed(pod: Pod, budget: ResourceRequirements, qos: QOSClass) -> It
                 "not-guaranteed",
                 LintSeverity.WARNING,
                 f"spec.resources.{'requests' if limit else 'limits'}[{name}]",
-                f"the pod's {name} request ({request}) and limit ({limit}) are not equal and set, so it is {qos} and {wanting} "
-                "gets nothing exclusive; the containers' own values do not count for that",
+                f"the pod's {name} request ({request}) and limit ({limit}) are missing or unequal, so it is {qos} and {wanting} "
+                "gets no exclusive CPUs; the containers' resources do not affect the QoS class",
                 f"set both to {limit or request}" if limit or request else f"set {name} requests and limits of the pod",
             )
 
 
-def _managers_off(asked: ExclusiveRequests) -> Iterator[LintFinding]:
+def _managers_gate_off(asked: ExclusiveRequests) -> Iterator[LintFinding]:
     if asked.cpus or asked.pod_cpus:
         yield LintFinding(
             "managers-gate-off",
             LintSeverity.WARNING,
             "spec.resources",
-            "a pod with pod-level resources gets nothing exclusive while the feature gate PodLevelResourceManagers is off",
-            "turn the gate on, or remove the pod-level resources",
+            "a pod with pod-level resources gets no exclusive CPUs while the feature gate PodLevelResourceManagers is off",
+            "enable the feature gate, or remove the pod-level resources",
         )
 
 
-def _half_exclusive(pod: Pod) -> Iterator[LintFinding]:
-    """Containers whose CPUs look exclusive while their memory does not, and sidecars that share."""
+def _partly_eligible_containers(pod: Pod) -> Iterator[LintFinding]:
+    """Yield findings for containers that qualify for only one of exclusive CPUs and pinned memory, and for shared sidecars."""
     for path, container in pod.spec_paths():
         if container_equivalent_guaranteed(container):
             request = container.resources.requests[CPU]
@@ -283,16 +294,15 @@ def _half_exclusive(pod: Pod) -> Iterator[LintFinding]:
                     "fractional-cpu",
                     LintSeverity.NOTE,
                     f"{path}.resources.requests[{CPU}]",
-                    f"{request} is not a whole number: {container.name} has memory of its own, but shares its CPUs",
-                    f"ask for {request.value()} CPUs if they are to be exclusive",
+                    f"{request} is not a whole number: {container.name} gets pinned memory, but no exclusive CPUs",
+                    f"request {in_words(CPU, request.value())} for an exclusive allocation",
                 )
         elif _wants_exclusive(container):
             yield LintFinding(
                 "memory-not-equal",
                 LintSeverity.WARNING,
                 f"{path}.resources.requests[{MEMORY}]",
-                f"memory requests and limits of {container.name} are not set and equal, so its "
-                f"{exclusive_cpus(container)} CPUs are not exclusive either",
+                f"memory requests and limits of {container.name} are missing or unequal, so it gets no exclusive CPUs",
                 "set memory requests and limits to the same amount",
             )
         elif container.kind is ContainerKind.SIDECAR:
@@ -300,32 +310,33 @@ def _half_exclusive(pod: Pod) -> Iterator[LintFinding]:
                 "sidecar-shares",
                 LintSeverity.NOTE,
                 f"{path}.resources",
-                f"the restartable init container {container.name} has no CPUs of its own: it shares with all containers that "
-                "have none",
-                "set cpu and memory requests equal to limits, cpu whole, if it is to have its own",
+                f"the restartable init container {container.name} has no exclusive CPUs and runs in a shared pool",
+                "for exclusive CPUs, request a whole number of CPUs and set cpu and memory limits equal to the requests",
             )
 
 
 def _pod_level_allocation(pod: Pod, asked: ExclusiveRequests, when: str) -> Iterator[LintFinding]:
-    """The pod-level allocation, in scope pod."""
+    """Yield the findings about the pod-level allocation in scope pod."""
     if not asked.pod_cpus:
         request = pod.resources.requests[CPU] if pod.resources is not None else ZERO
         yield LintFinding(
             "fractional-budget",
             LintSeverity.WARNING,
             f"spec.resources.requests[{CPU}]",
-            f"{when}{request} is not a whole number, so the pod gets no CPUs of its own and no container in it does",
-            f"ask for {request.value()} CPUs",
+            f"{when}{request} is not a whole number, so neither the pod nor its containers get exclusive CPUs",
+            f"request {in_words(CPU, request.value())}",
         )
     else:
-        yield from _shared_pool(pod, CPU, asked.cpus, asked.pod_cpus, when)
-        yield from _idle(pod, asked, when)
+        yield from _empty_shared_pool(pod, CPU, asked.cpus, asked.pod_cpus, when)
+        yield from _idle_cpus(pod, asked, when)
     for resource, size in (asked.pod_memory or {}).items():
         slices = {name: request.get(resource, 0) for name, request in asked.memory.items()}
-        yield from _shared_pool(pod, resource, slices, size, f"{when}with memory manager policy Static, ")
+        yield from _empty_shared_pool(pod, resource, slices, size, f"{when}with memory manager policy Static, ")
 
 
-def _shared_pool(pod: Pod, resource: str, slices: Mapping[str, int], budget: int, when: str) -> Iterator[LintFinding]:
+def _empty_shared_pool(
+    pod: Pod, resource: str, slices: Mapping[str, int], budget: int, when: str
+) -> Iterator[LintFinding]:
     try:
         check_shared_pool(resource, pod.containers, slices, budget)
     except EmptyPodSharedPoolError as error:
@@ -338,7 +349,7 @@ def _shared_pool(pod: Pod, resource: str, slices: Mapping[str, int], budget: int
         )
 
 
-def _idle(pod: Pod, asked: ExclusiveRequests, when: str) -> Iterator[LintFinding]:
+def _idle_cpus(pod: Pod, asked: ExclusiveRequests, when: str) -> Iterator[LintFinding]:
     staying = [each for each in pod.containers if each.kind is not ContainerKind.INIT]
     left = asked.pod_cpus - sum(asked.cpus.get(each.name, 0) for each in staying)
     if left > 0 and all(each.name in asked.cpus for each in staying):
@@ -346,6 +357,6 @@ def _idle(pod: Pod, asked: ExclusiveRequests, when: str) -> Iterator[LintFinding
             "idle-cpus",
             LintSeverity.NOTE,
             f"spec.resources.requests[{CPU}]",
-            f"{when}{left} of the pod's {asked.pod_cpus} CPUs belong to no container once it runs, and no other pod gets them",
-            f"ask for {asked.pod_cpus - left} CPUs, or give them to a container",
+            f"{when}{left} of the pod's {asked.pod_cpus} CPUs would be idle: no app container or sidecar uses them, and other pods cannot",
+            f"request {in_words(CPU, asked.pod_cpus - left)} for the pod, or increase a container's request",
         )

@@ -1,6 +1,6 @@
-"""Why the topology policy refuses a pod: its request, what each NUMA node has, and what would help.
+"""Explains why the topology policy rejects a pod: its request, what is free on each NUMA node, and possible fixes.
 
-Computed only for a refusal. The decision itself is `agent.policy.topologymanager.merge`.
+This runs only after a rejection. The decision itself is made in `agent.policy.topologymanager.merge`.
 """
 
 from __future__ import annotations
@@ -17,40 +17,40 @@ from agent.policy.topologymanager.hints import CapacityHints
 from agent.policy.topologymanager.merge import Considered, Merged, deciding
 from agent.policy.topologymanager.options import TopologyPolicyName
 
-_LISTED_NODES = 8  # a message for people; explain lists every node
+_LISTED_NODES = 8  # in a rejection message; `explain` lists every node
 
 
 @dataclass(frozen=True, slots=True)
 class Misalignment:
-    """An explained refusal."""
+    """The explanation of a TopologyAffinityError."""
 
-    note: str  # the numbers, to follow the kubelet's message
-    rule: str  # what decided, in words
-    hint: str  # what would help
+    note: str  # the requested and free amounts, appended to the kubelet's message
+    rule: str  # a description of the deciding rule
+    hint: str  # the suggested fix
 
 
 @dataclass(frozen=True, slots=True)
 class Situation:
-    """What is free while the hints are asked."""
+    """The requested and free resources at the time of a hint merge."""
 
     asked: Mapping[str, int]  # resource -> CPUs or bytes
-    free: CPUSet  # CPUs that may be given
-    reusable: CPUSet  # CPUs of init containers that have ended by then
+    free: CPUSet  # free assignable CPUs
+    reusable: CPUSet  # CPUs of init containers that have terminated by then
     machine: MachineState
-    anchors: tuple[str, ...] = ()  # init containers whose CPUs the next container has to use again
+    anchors: tuple[str, ...] = ()  # init containers whose CPUs the next container must reuse
 
 
 def misalignment(managers: Managers, merged: Merged, now: Situation) -> Misalignment:
-    """Explain a merge that the policy does not admit."""
+    """Explain a merged hint that the topology policy rejects."""
     decided = deciding(merged, managers.machine.numa_mask, managers.topology)
     names = [item.resource or f"provider {item.provider}" for item in decided]
-    numbers = [_numbers(managers, now, item.resource) for item in decided if item.resource in now.asked]
+    numbers = [_describe_amounts(managers, now, item.resource) for item in decided if item.resource in now.asked]
     note = f": {'; '.join(numbers)}" if numbers else ""
     return Misalignment(note, _rule(managers, decided, names), _hint(managers, decided, names, now))
 
 
 def anchors(containers: Iterable[Container], held: Mapping[str, CPUSet], reusable: CPUSet) -> tuple[str, ...]:
-    """The init containers that hold the CPUs to be used again."""
+    """Return the names of the init containers that own the reusable CPUs."""
     return tuple(
         container.name
         for container in containers
@@ -58,21 +58,24 @@ def anchors(containers: Iterable[Container], held: Mapping[str, CPUSet], reusabl
     )
 
 
-def _numbers(managers: Managers, now: Situation, resource: str) -> str:
-    """ "cpu: asked 4; free 1 of 6 on NUMA node 0, 2 of 6 on 1": capacity is what the preferred width goes by."""
-    rows = _rows(managers, now, resource)
-    listed = [f"NUMA node {node} has {free} free of {capacity}" for node, free, capacity in rows[:_LISTED_NODES]]
-    if len(rows) > _LISTED_NODES:
-        listed.append(f"{len(rows) - _LISTED_NODES} more nodes {sum(free for _, free, _ in rows[_LISTED_NODES:])} free")
-    return f"{resource}: asked {now.asked[resource]}; {', '.join(listed)}"
+def _describe_amounts(managers: Managers, now: Situation, resource: str) -> str:
+    """Format the requested and free amounts: "cpu: requested 4; NUMA node 0 has 1 of 6 assignable CPUs free"."""
+    rows = _amounts_by_node(managers, now, resource)
+    unit = "assignable CPUs" if resource == "cpu" else "allocatable bytes"
+    listed = [f"NUMA node {node} has {free} of {total} {unit} free" for node, free, total in rows[:_LISTED_NODES]]
+    if rest := rows[_LISTED_NODES:]:
+        others = "1 more node has" if len(rest) == 1 else f"{len(rest)} more nodes have"
+        listed.append(f"{others} {sum(free for _, free, _ in rest)} free")
+    return f"{resource}: requested {now.asked[resource]}; {', '.join(listed)}"
 
 
-def _rows(managers: Managers, now: Situation, resource: str) -> list[tuple[int, int, int]]:
-    """NUMA node, free, capacity."""
+def _amounts_by_node(managers: Managers, now: Situation, resource: str) -> list[tuple[int, int, int]]:
+    """Return (NUMA node, free, total) for each node. The total excludes reserved CPUs and reserved memory."""
     if resource == "cpu":
+        assert managers.cpu is not None
+        free, assignable = (now.free | now.reusable).mask, managers.cpu.allocatable.mask
         nodes = managers.machine.topology.numa_masks
-        there = now.free | now.reusable
-        return [(node, (there.mask & cpus).bit_count(), cpus.bit_count()) for node, cpus in nodes.items()]
+        return [(node, (free & cpus).bit_count(), (assignable & cpus).bit_count()) for node, cpus in nodes.items()]
     tables = {node: state.memory.get(resource) for node, state in sorted(now.machine.items())}
     return [(node, table.free, table.allocatable) for node, table in tables.items() if table is not None]
 
@@ -80,45 +83,46 @@ def _rows(managers: Managers, now: Situation, resource: str) -> list[tuple[int, 
 def _rule(managers: Managers, decided: Sequence[Considered], names: Sequence[str]) -> str:
     policy = managers.topology.name
     if policy is TopologyPolicyName.SINGLE_NUMA_NODE:
-        wanted = "every resource on one and the same NUMA node"
+        wanted = "all resources on a single NUMA node"
     else:
         sizes = sorted({item.hints.preferred_size for item in decided if isinstance(item.hints, CapacityHints)})
         nodes = f" ({' and '.join(map(str, sizes))})" if sizes else ""
-        wanted = f"as few NUMA nodes as the request needs with everything on them free{nodes}"
+        wanted = f"the fewest NUMA nodes whose total capacity covers the request{nodes}"
     who = " and ".join(names)
     if len(decided) > 1:
-        return f"topologyManagerPolicy {policy} wants {wanted}, the same ones for all; {who} have none in common"
-    return f"topologyManagerPolicy {policy} wants {wanted}; {who} has no such place"
+        return f"topologyManagerPolicy {policy} requires {wanted}; {who} have no preferred hint in common"
+    return f"topologyManagerPolicy {policy} requires {wanted}; there is no such placement for {who}"
 
 
 def _hint(managers: Managers, decided: Sequence[Considered], names: Sequence[str], now: Situation) -> str:
     cpu = next((item.hints for item in decided if item.resource == "cpu"), None)
     if isinstance(cpu, CapacityHints) and cpu.required:
         return (
-            f"the CPUs of init container {', '.join(now.anchors)} are used again, which ties the pod to NUMA node "
-            f"{format_list(cpu.required)}: a smaller request here, an init container without whole CPUs, one that is too large "
-            "for that node, or topologyManagerScope: pod would help"
+            f"the CPUs of init container {', '.join(now.anchors)} are reused, which ties the pod to NUMA node "
+            f"{format_list(cpu.required)}: request fewer CPUs, make the init container's request fractional or too "
+            "large for that node, or set topologyManagerScope: pod"
         )
     lacking = [
         f"{in_words(item.resource, free)} {'is' if free == 1 else 'are'} free"
         for item in decided
         if item.resource in now.asked
-        and (free := sum(free for _, free, _ in _rows(managers, now, item.resource))) < now.asked[item.resource]
+        and (free := sum(free for _, free, _ in _amounts_by_node(managers, now, item.resource)))
+        < now.asked[item.resource]
     ]
     if lacking:
         return f"{'; '.join(lacking)}: request less, or delete other pods"
-    most = [text for item in decided if (text := _most(item))]
+    most = [text for item in decided if (text := _describe_largest_fit(item))]
     if most:
         return f"{'; '.join(most)}; or delete other pods, or use topologyManagerPolicy: best-effort"
     if len(decided) > 1:
-        return f"request less of {' or '.join(names)}, or delete pods that hold them where the others are free"
+        return f"request less of {' or '.join(names)}, or delete pods until all are free on the same NUMA nodes"
     if managers.topology.name is TopologyPolicyName.SINGLE_NUMA_NODE:
         return "no NUMA node is large enough; request less, or use topologyManagerPolicy: restricted"
     return "request less, or delete other pods"
 
 
-def _most(item: Considered) -> str:
-    """The most that this resource has free on one node, where one node is what is wanted."""
+def _describe_largest_fit(item: Considered) -> str:
+    """Describe the largest amount of a resource that is free on one NUMA node, if a single node is required; else ""."""
     hints = item.hints
     if not isinstance(hints, CapacityHints) or hints.preferred_size != 1 or len(hints.needs) != 1:
         return ""

@@ -1,7 +1,7 @@
-"""Does a pod fit what the node has left: the last check of an admission (kubelet lifecycle/predicate.go).
+"""Checks that a pod fits the node's remaining allocatable resources (kubelet lifecycle/predicate.go).
 
-It runs after the topology admission, on allocated resources, so a pod that is larger than the node is often refused
-earlier.
+This is the last admission check. It runs after topology admission, on allocated resources, so a pod that is larger
+than the node is often rejected earlier.
 """
 
 from __future__ import annotations
@@ -16,34 +16,34 @@ from agent.policy.pods.partitions import counts_reserved_cpus
 from agent.policy.pods.requests import SizingOptions, pod_requests
 from agent.policy.refusal import Refusal
 
-_NO_DEVICES = "a device needs a kubelet, whose plugins give it: create the pod through the API server"
+_NO_DEVICES_HINT = "devices are allocated by the kubelet's device plugins: create the pod through the API server"
 HELD_BY = "; held by "  # separates the kubelet's message from the resizes that it does not mention
-_NAMED = 3  # resizes in a message
+_MAX_LISTED_RESIZES = 3  # the most resizes that one message names
 
 
 @dataclass(frozen=True, slots=True)
 class NodeCapacity:
-    """What the node has. "pods" is the number of pods."""
+    """The node's capacity and allocatable resources. The resource "pods" is the number of pods."""
 
-    capacity: Mapping[str, Quantity]  # everything
-    allocatable: Mapping[str, Quantity]  # what pods may have of it
+    capacity: Mapping[str, Quantity]  # the node's total resources
+    allocatable: Mapping[str, Quantity]  # the part that is available to pods
     has_kubelet: bool = field(default=False, kw_only=True)  # a kubelet assigns the devices, which are not listed here
 
 
 class OutOfResource(Refusal):
-    """The node has not enough left of one resource. `reason` is OutOf<resource>, the name as it is.
+    """The node has too little left of one resource. `reason` is "OutOf" followed by the resource name.
 
-    lacking: how much more would have to be left, in the unit of the message.
+    lacking: the shortfall, in the unit of the message.
     """
 
-    rule = "node fit, judged last: what the node has for pods minus the requests of those that run"
+    rule = "the pod must fit the node's allocatable resources minus the requests of the running pods"
 
     def __init__(self, resource: str, requested: int, used: int, capacity: int) -> None:
         super().__init__(
             f"Node didn't have enough resource: {resource}, requested: {requested}, used: {used}, capacity: {capacity}",
-            hint=_NO_DEVICES
+            hint=_NO_DEVICES_HINT
             if capacity == 0 and "/" in resource
-            else f"{_left(resource, max(capacity - used, 0))} left: request less, or delete other pods",
+            else f"{_format_amount(resource, max(capacity - used, 0))} left: request less, or delete other pods",
         )
         self.reason = f"OutOf{resource}"
         self.resource = resource
@@ -51,22 +51,22 @@ class OutOfResource(Refusal):
 
 
 class PodAmounts:
-    """What running pods request, computed once for each: most are the same from one check to the next.
+    """A cache of the running pods' requests, most of which do not change between checks.
 
-    A caller that checks often keeps one. It holds the pods of the last check only.
+    A caller that checks often should reuse one instance. It retains only the pods of the last check.
     """
 
     def __init__(self) -> None:
-        self._known: dict[str, tuple[Pod, Mapping[str, int]]] = {}
+        self._cache: dict[str, tuple[Pod, Mapping[str, int]]] = {}
 
     def of(self, pods: Iterable[Pod]) -> list[Mapping[str, int]]:
-        """The amounts of each of these pods by resource: whole numbers, as the kubelet judges them."""
-        before, self._known, found = self._known, {}, []
+        """Return each pod's requests by resource, as the integers that the kubelet compares."""
+        before, self._cache, found = self._cache, {}, []
         for pod in pods:
             known = before.get(pod.uid)
             if known is None or known[0] is not pod:
-                known = pod, _amounts(pod)
-            self._known[pod.uid] = known
+                known = pod, _integer_requests(pod)
+            self._cache[pod.uid] = known
             found.append(known[1])
         return found
 
@@ -79,19 +79,22 @@ def check_node_fit(
     *,
     allocated: Pod | None = None,
 ) -> None:
-    """Refuse a pod that the node's allocatable amounts no longer hold beside the running ones. Raises OutOfResource.
+    """Check that a pod fits the node's allocatable resources together with the running pods.
 
-    cpu is counted in millicores, everything else in whole units. A resource that the node does not know is not judged
-    where the pod asks for none of it. amounts: kept from the previous check.
-    allocated: the pod before a resize. Only what grows is checked, so that a pod on an overcommitted node can shrink.
+    cpu is counted in millicores, and everything else in whole units. A resource that the node does not have is ignored
+    unless the pod requests it.
+
+    amounts: the cache from the previous check.
+    allocated: the pod before a resize. Only increases are checked, so that a pod on an overcommitted node can shrink.
+    Raises OutOfResource if the pod does not fit.
     """
     amounts = amounts or PodAmounts()
     others = [other for other in running if other.uid != pod.uid]
     allocatable = node.allocatable
     if allocated is None and "pods" in allocatable and len(others) + 1 > allocatable["pods"].value():
         raise OutOfResource("pods", 1, len(others), allocatable["pods"].value())
-    asked, held_by_others = _amounts(pod), amounts.of(others)
-    had = {} if allocated is None else _amounts(allocated)
+    asked, held_by_others = _integer_requests(pod), amounts.of(others)
+    had = {} if allocated is None else _integer_requests(allocated)
     for resource in sorted(asked):
         requested, held = asked[resource], sum(each.get(resource, 0) for each in held_by_others)
         total = amount(resource, allocatable.get(resource, ZERO))
@@ -102,40 +105,47 @@ def check_node_fit(
 
 
 def held_by_resizes(resource: str, records: Iterable[PodRecord], charge: Callable[[PodRecord], Pod]) -> str:
-    """The end of a rejection's message: the resizes that hold some of the resource, largest first; "" if none does.
+    """Return a rejection message suffix that lists the resizes reserving this resource, largest first; "" if none.
 
-    A resize holds what its pod is charged beyond the smaller of its allocated and its deferred size.
+    A resize reserves what its pod is charged beyond the smaller of its allocated and its deferred size.
     """
     holders = []
     for record in records:
         if (counted := charge(record)) is record.pod:
             continue
         deferred = record.resize.desired if record.resize.state is ResizeState.DEFERRED else None
-        most, *sizes = (_amounts(each).get(resource, 0) for each in (counted, record.pod, deferred or record.pod))
+        most, *sizes = (
+            _integer_requests(each).get(resource, 0) for each in (counted, record.pod, deferred or record.pod)
+        )
         if (held := most - min(sizes)) > 0:
             kind = "deferred" if deferred else "unfinished"
-            holders.append((-held, f"the {kind} resize of {record.pod.namespaced_name} ({_left(resource, held)})"))
+            holders.append(
+                (-held, f"the {kind} resize of {record.pod.namespaced_name} ({_format_amount(resource, held)})")
+            )
     if not holders:
         return ""
-    more = f" and {len(holders) - _NAMED} more" if holders[_NAMED:] else ""
-    return HELD_BY + ", ".join(text for _, text in sorted(holders)[:_NAMED]) + more
+    more = f" and {len(holders) - _MAX_LISTED_RESIZES} more" if holders[_MAX_LISTED_RESIZES:] else ""
+    return HELD_BY + ", ".join(text for _, text in sorted(holders)[:_MAX_LISTED_RESIZES]) + more
 
 
-def _amounts(pod: Pod) -> Mapping[str, int]:
+def _integer_requests(pod: Pod) -> Mapping[str, int]:
     return {name: amount(name, quantity) for name, quantity in pod_requests(pod, SizingOptions()).items()}
 
 
 def amount(resource: str, quantity: Quantity) -> int:
-    """The whole number in which the kubelet judges a resource: thousandths of a CPU, else units."""
+    """Convert a quantity to the integer that the kubelet compares: millicores for cpu, whole units otherwise."""
     return quantity.milli_value() if resource == "cpu" else quantity.value()
 
 
-def _left(resource: str, whole: int) -> str:
+def _format_amount(resource: str, whole: int) -> str:
     return in_words(resource, whole / 1000 if resource == "cpu" else whole)
 
 
 def in_words(resource: str, size: float) -> str:
-    """An amount for people: "1 CPU", "3 GiB of memory", "2 nvidia.com/gpu". size: CPUs, bytes, or a number."""
+    """Format an amount for display: "1 CPU", "3 GiB of memory", "2 nvidia.com/gpu".
+
+    size: CPUs, bytes, or a count.
+    """
     if resource == "cpu":
         return f"{size:g} CPU" + ("" if size == 1 else "s")
     if not is_memory(resource) and resource != "ephemeral-storage":

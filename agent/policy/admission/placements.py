@@ -1,4 +1,4 @@
-"""How each container runs under the grants: CPUs, isolation level, memory nodes, CFS quota (KEP-2625, KEP-5526)."""
+"""Derives each container's CPUs, isolation level, memory nodes and CFS quota from the allocations (KEP-2625, KEP-5526)."""
 
 from __future__ import annotations
 
@@ -15,22 +15,22 @@ from agent.policy.managers import Managers
 
 @dataclass(frozen=True, slots=True)
 class Placement:
-    """How one container runs."""
+    """The CPUs, memory and isolation level that one container runs with."""
 
     container: str
-    assigned: CPUSet | None  # what the state holds for it
-    cpus: CPUSet  # what it runs on
+    assigned: CPUSet | None  # its entry in the state; None if it runs in the node's shared pool
+    cpus: CPUSet  # the CPUs that it runs on
     isolation: Isolation
-    quota_disabled: bool  # no CFS quota, because its CPUs are its own
+    quota_disabled: bool  # no CFS quota, because its CPUs are exclusive
     memory: Blocks
     mems: NodeMask | None  # NUMA nodes for cpuset.mems; None: not set
 
 
 def placements(grants: Grants, pod: Pod, gates: FeatureGates) -> tuple[Placement, ...]:
-    """Every container of the pod, init containers first, in the order of the spec.
+    """Return the placement of each container of the pod, in spec order with init containers first.
 
-    In a pod-level allocation only containers with exclusive CPUs are isolated from the others. Those in the pod's
-    shared pool keep their quota, as KEP-5526 says (the code of Kubernetes 1.36 lifts it).
+    In a pod-level allocation, only containers with exclusive CPUs are isolated from the others. Containers in the pod
+    shared pool keep their CFS quota, as KEP-5526 specifies (Kubernetes 1.36 removes it).
     """
     entries = grants.cpu.entries.get(pod.uid, {})
     slices = exclusive_requests(pod, gates).cpus if pod.uid in grants.cpu.pod_entries else entries
@@ -57,7 +57,7 @@ def placements(grants: Grants, pod: Pod, gates: FeatureGates) -> tuple[Placement
 
 
 def with_shared_pool(managers: Managers, grants: Grants) -> Grants:
-    """The grants for people: with cpuManagerPolicy none, containers without CPUs of their own may use all others."""
+    """Return the allocations for display. With cpuManagerPolicy none, the shared pool is shown as all unallocated CPUs."""
     if managers.cpu is not None or grants.cpu.default:
         return grants
     return replace(grants, cpu=replace(grants.cpu, default=managers.machine.topology.all - grants.cpu.held))

@@ -1,7 +1,7 @@
-"""Admission of one pod: the checks in their order, and the kubelet's topology scopes.
+"""Admission of one pod: the ordered checks, and the kubelet's topology scopes.
 
-`admit_pod` goes through all checks, `admit` is the part of the resource managers: hints, merge, allocation, all or
-nothing. Both are pure functions from a state and a pod to a result with the next grants; a refusal changes nothing.
+`admit_pod` runs all checks. `admit` runs only the resource managers' part: hints, merge and allocation, all or
+nothing. Both are pure functions from a state and a pod to a result with the next grants; a rejection changes nothing.
 Pods with pod-level resources in scope pod are admitted by `agent.policy.admission.pod_level`.
 Source: kubelet cm/topologymanager scope_container.go, scope_pod.go, scope_none.go; KEP-693, KEP-5526.
 """
@@ -34,11 +34,11 @@ from agent.policy.topologymanager.devices import NO_HINTS, DeviceHints, device_h
 from agent.policy.topologymanager.hints import Hint
 from agent.policy.topologymanager.options import TopologyScope
 
-UNALIGNED = Hint(None, False)  # topology policy `none` stores no hint; the kubelet then reads a zero one
+UNALIGNED = Hint(None, False)  # topology policy `none` stores no hint, so the kubelet reads the zero value
 NO_LOCALITY = "Resources cannot be allocated with Topology locality"
 _MAX_CHOICES = 32  # combinations of ordinary and isolated CPUs that are tried: all, for up to five containers
-_NAMED = 3  # ending pods in a hint
-INVALID_POD = "InvalidPod"  # what an API server would have refused
+_MAX_LISTED_PODS = 3  # the most terminating pods that one hint names
+INVALID_POD = "InvalidPod"  # the reason for a pod that the API server would have rejected
 
 
 def admit_pod(
@@ -50,18 +50,18 @@ def admit_pod(
     devices: PodDevices | None = None,
     amounts: PodAmounts | None = None,
 ) -> AdmissionResult:
-    """Would this pod be admitted now: the API server's checks, the resource managers, node fit, free hugepages.
+    """Decide whether a pod is admitted now: check API validation, the resource managers, node fit and free hugepages.
 
-    node: None where a kubelet has checked the fit. hugepages: what is really free, checked only where its rule is to
-    refuse.
-    devices: what a kubelet has given the pod; None where that is nothing, or not known.
-    amounts: kept while many pods are checked.
+    node: None if a kubelet has already checked that the pod fits.
+    hugepages: the hugepages that are actually free; checked only with `node.freeHugepages: refuse`.
+    devices: the devices that a kubelet has allocated to the pod; None if there are none or they are unknown.
+    amounts: a cache to reuse when checking many pods.
     """
     gates = managers.gates
     try:
         require_valid(pod, pod_level_resources=gates.pod_level_resources)
     except InvalidPodError as error:
-        rule = "resources that an API server refuses are refused first"
+        rule = "the pod's resources must pass the API server's validation"
         return AdmissionResult(
             False, state.grants, exclusive_requests(pod, gates), INVALID_POD, str(error), error.hint, rule=rule
         )
@@ -89,7 +89,7 @@ def admit_pod(
 def name_ending_pods(
     managers: Managers, node: NodeCapacity | None, state: State, pod: Pod, refused: AdmissionResult
 ) -> AdmissionResult:
-    """The refusal, with a hint that names the pods that are ending already, if their end makes room."""
+    """Return the rejection with a hint that names the terminating pods, if this pod will fit once they are gone."""
     ending = [
         record.pod
         for uid, record in state.pods.items()
@@ -104,16 +104,21 @@ def name_ending_pods(
     left = replace(state, grants=grants, pods={uid: each for uid, each in state.pods.items() if uid not in gone})
     if not admit_pod(managers, node, left, pod).admitted:
         return refused
-    names = ", ".join(each.namespaced_name for each in ending[:_NAMED]) + (" and others" if ending[_NAMED:] else "")
+    names = ", ".join(each.namespaced_name for each in ending[:_MAX_LISTED_PODS]) + (
+        " and others" if ending[_MAX_LISTED_PODS:] else ""
+    )
     return replace(
-        refused, hint=f"wait: {names} {'is' if len(ending) == 1 else 'are'} ending already, which makes room"
+        refused,
+        hint=f"wait: {names} {'is' if len(ending) == 1 else 'are'} already terminating, which will free enough resources",
     )
 
 
 def admit(managers: Managers, grants: Grants, pod: Pod, devices: DeviceHints = NO_HINTS) -> AdmissionResult:
-    """Give the pod what it requests of the resource managers, or refuse it. devices: hints for the pod's devices, where known.
+    """Allocate the pod's exclusive CPUs and pinned memory, or reject the pod.
 
-    A pod that holds grants keeps exactly these, before any check of free capacity.
+    A pod that already has an allocation keeps it unchanged, without any capacity check.
+
+    devices: the topology hints of the pod's devices, if known.
     """
     asked = exclusive_requests(pod, managers.gates)
     if holds(grants, pod.uid):
@@ -122,27 +127,29 @@ def admit(managers: Managers, grants: Grants, pod: Pod, devices: DeviceHints = N
     is_pod_level = asked.pod_level and managers.effective_scope is TopologyScope.POD
     counts = asked.cpus if not is_pod_level else {POD: asked.pod_cpus} if asked.pod_cpus else {}
     if manager is None or not manager.isolated or not counts:
-        return _attempt(
+        return _try_admit(
             AdmissionDraft(managers, pod, grants.cpu.default, grants.memory.machine), grants, asked, devices
         )
     free, results = manager.free(grants.cpu), []
     preferred = list(islice(choices(manager, pod, counts, free, managers.min_shared_cpus), _MAX_CHOICES))
     for kinds in (*preferred, *(each for each in uniform_choices(manager, pod, counts) if each not in preferred)):
         draft = AdmissionDraft(managers, pod, free, grants.memory.machine, kinds=kinds)
-        results.append(_attempt(draft, grants, asked, devices))
+        results.append(_try_admit(draft, grants, asked, devices))
         if results[-1].admitted:
             return results[-1]
     return replace(results[0], message=results[0].message + describe_kinds(manager, free))
 
 
-def _attempt(draft: AdmissionDraft, grants: Grants, asked: ExclusiveRequests, devices: DeviceHints) -> AdmissionResult:
-    """Admit the pod with the kinds of CPUs that the draft prescribes."""
+def _try_admit(
+    draft: AdmissionDraft, grants: Grants, asked: ExclusiveRequests, devices: DeviceHints
+) -> AdmissionResult:
+    """Try to admit the pod with the kinds of CPUs (ordinary or isolated) that the draft specifies."""
     managers, pod = draft.managers, draft.pod
     try:
         if asked.pod_level and managers.effective_scope is TopologyScope.POD:
             admit_pod_level(draft, asked, devices)
         elif managers.effective_scope is TopologyScope.POD:
-            _admit_pod(draft, asked, devices)
+            _admit_in_pod_scope(draft, asked, devices)
         else:
             _admit_containers(draft, asked, devices)
         check_minimum_shared_pool(managers, grants.cpu.default, draft.pool, pod)
@@ -152,7 +159,7 @@ def _attempt(draft: AdmissionDraft, grants: Grants, asked: ExclusiveRequests, de
 
 
 def _admit_containers(draft: AdmissionDraft, asked: ExclusiveRequests, devices: DeviceHints) -> None:
-    """Scope container, and policy none: one container after the other, hints after the one before is allocated."""
+    """Admit each container in turn, computing its hints after the previous allocation (scope container, or policy none)."""
     message = NO_LOCALITY
     if asked.pod_level:
         message = "Pod Scope pod with pod-level resources failed admission with a container-level topology manager"
@@ -170,8 +177,8 @@ def _admit_containers(draft: AdmissionDraft, asked: ExclusiveRequests, devices: 
         _allocate(draft, container, asked, affinity, devices)
 
 
-def _admit_pod(draft: AdmissionDraft, asked: ExclusiveRequests, devices: DeviceHints) -> None:
-    """Scope pod: one merged hint for the pod's total, then each container is allocated under it."""
+def _admit_in_pod_scope(draft: AdmissionDraft, asked: ExclusiveRequests, devices: DeviceHints) -> None:
+    """Merge one hint for the pod's total request, then allocate each container with it (scope pod)."""
     pod = draft.pod
     total = most_at_once((c.kind, asked.cpus.get(c.name, 0)) for c in pod.containers)
     request = memory_static.pod_request(pod) if asked.memory else None
@@ -185,7 +192,7 @@ def _admit_pod(draft: AdmissionDraft, asked: ExclusiveRequests, devices: DeviceH
 def _allocate(
     draft: AdmissionDraft, container: Container, asked: ExclusiveRequests, affinity: Hint, devices: DeviceHints
 ) -> None:
-    """CPUs, then memory, for one container under its affinity."""
+    """Allocate CPUs, then memory, to one container within its NUMA affinity."""
     managers = draft.managers
     count = asked.cpus.get(container.name)
     if managers.cpu is not None and count:
@@ -204,12 +211,13 @@ def _allocate(
 
 
 def check_minimum_shared_pool(managers: Managers, before: CPUSet, after: CPUSet, pod: Pod) -> None:
-    """Refuse an exclusive grant that leaves the shared containers fewer CPUs than the configured minimum.
+    """Check that an exclusive allocation leaves the configured minimum of CPUs in the shared pool.
 
-    before, after: the shared pool. Raises AllocationError.
+    An empty cpuset would reach the runtime as "no change" (kubernetes/kubernetes#141196). This check runs last, on the
+    result for the whole pod, so that any rejection reason of the kubelet takes precedence.
 
-    Judged last, on the outcome for the whole pod: where the kubelet refuses for another reason, that reason stands.
-    An empty set would reach the runtime as "no change" (kubernetes/kubernetes#141196).
+    before, after: the shared pool before and after the allocation.
+    Raises AllocationError if too few CPUs remain.
     """
     taken = before - after
     if managers.cpu is None or not taken or len(after) >= managers.min_shared_cpus:
@@ -221,6 +229,6 @@ def check_minimum_shared_pool(managers: Managers, before: CPUSet, after: CPUSet,
             f": pod {pod.namespace}/{pod.name} would leave {len(after)} CPUs to the shared containers, "
             f"at least {managers.min_shared_cpus} must stay"
         ),
-        hint="ask for fewer CPUs, or lower the minimum shared pool in the configuration",
-        rule="exclusive grants leave the shared containers their minimum of CPUs, judged on the whole pod",
+        hint="request fewer CPUs, or lower node.minSharedCPUs in the configuration",
+        rule="the pod's exclusive CPUs must leave at least node.minSharedCPUs in the shared pool",
     )

@@ -1,8 +1,8 @@
-"""Admission of a pod with pod-level resources in scope pod: one allocation for the pod, parts of it for its containers.
+"""Admission of a pod with pod-level resources in scope pod: one allocation for the pod, divided among its containers.
 
-The pod gets its CPUs and memory as a whole. Containers whose own requests equal their limits, with whole CPUs, get
-exclusive CPUs out of them; all others run in what is left, the pod's shared pool. A pod whose exclusive containers
-leave nothing to the others is refused (`check_shared_pool`).
+The pod is allocated its CPUs and memory as a whole. Containers with an integer CPU request and requests equal to
+limits get exclusive CPUs from that allocation. All others run on the remainder, the pod shared pool. A pod whose
+exclusive containers leave nothing for the others is rejected (`check_shared_pool`).
 Source: kubelet cm/cpumanager/policy_static.go and cm/memorymanager/policy_static.go, AllocatePod; KEP-5526.
 """
 
@@ -23,18 +23,18 @@ from agent.policy.refusal import AllocationError, EmptyPodSharedPoolError, Topol
 from agent.policy.topologymanager.devices import DeviceHints
 from agent.policy.topologymanager.hints import ProviderHints
 
-_REFUSED = "Pod Scope pod with pod-level resources failed admission under pod-scope topology manager"
+_REJECTION_MESSAGE = "Pod Scope pod with pod-level resources failed admission under pod-scope topology manager"
 
 
 def admit_pod_level(draft: AdmissionDraft, asked: ExclusiveRequests, devices: DeviceHints) -> None:
-    """Give the pod its pod-level allocation, and its containers their parts of it. Raises Refusal."""
+    """Make the pod-level allocation and divide it among the containers. Raises Refusal if the pod is rejected."""
     managers, pod = draft.managers, draft.pod
     memory = asked.pod_memory or None
     providers = [devices.pod, _cpu_provider(draft, asked), _memory_provider(draft, asked, memory)]
     try:
-        affinity = draft.merge("", providers, {"cpu": asked.pod_cpus, **(memory or {})}, _REFUSED)
+        affinity = draft.merge("", providers, {"cpu": asked.pod_cpus, **(memory or {})}, _REJECTION_MESSAGE)
     except TopologyAffinityError:
-        _refuse_empty_pool(draft, asked)
+        _reject_if_pool_is_empty(draft, asked)
         raise
     draft.affinities = {container.name: affinity for container in pod.containers}
     if managers.cpu is not None and asked.pod_cpus:
@@ -52,11 +52,14 @@ def admit_pod_level(draft: AdmissionDraft, asked: ExclusiveRequests, devices: De
 
 
 def check_shared_pool(resource: str, containers: tuple[Container, ...], slices: Mapping[str, int], budget: int) -> None:
-    """Refuse a pod whose exclusive containers leave nothing to one that shares.
+    """Check that the exclusive containers do not leave the pod shared pool empty while another container needs it.
 
-    slices: container -> amount that it holds exclusively; containers not in it share. budget: the pod's amount, in the
-    same unit. Long-running containers share what sidecars and apps leave; an ordinary init container shares what the
-    sidecars before it leave. Raises EmptyPodSharedPoolError.
+    Long-running containers share what sidecars and app containers leave. A regular init container shares what the
+    sidecars before it leave.
+
+    slices: the exclusive amount by container; containers that are not listed use the pod shared pool.
+    budget: the pod-level amount, in the same unit.
+    Raises EmptyPodSharedPoolError if the pool would be empty.
     """
     sidecars = 0
     for container in containers:
@@ -71,11 +74,13 @@ def check_shared_pool(resource: str, containers: tuple[Container, ...], slices: 
 
 
 def slice_cpus(manager: CPUManager, pod: Pod, slices: Mapping[str, int], pod_cpus: CPUSet) -> dict[str, CPUSet]:
-    """Every container's CPUs inside the pod-level allocation.
+    """Divide the pod-level CPUs among the pod's containers.
 
-    A sidecar's exclusive CPUs leave the pool for good. An ordinary init container takes from what the sidecars before
-    it leave, and gives everything back. Then every app takes its exclusive CPUs; what is left is the pod's shared pool,
-    also for sidecars without exclusive CPUs. Raises NotEnoughCPUs where the containers request more than the pod has.
+    A sidecar's exclusive CPUs leave the pool permanently. A regular init container uses what the sidecars before it
+    leave, and releases it afterwards. Then each app container takes its exclusive CPUs. The remainder is the pod shared
+    pool, which sidecars without exclusive CPUs also use.
+
+    Raises NotEnoughCPUs if the containers request more than the pod has.
     """
     entries: dict[str, CPUSet] = {}
     pool = pod_cpus
@@ -97,9 +102,10 @@ def slice_cpus(manager: CPUManager, pod: Pod, slices: Mapping[str, int], pod_cpu
 def slice_memory(
     pod: Pod, slices: Mapping[str, Mapping[str, int]], budget: Mapping[str, int], nodes: NodeMask
 ) -> dict[str, Blocks]:
-    """Every container's memory blocks inside the pod's: the same order as `slice_cpus`, on the NUMA nodes of the pod.
+    """Divide the pod-level memory among the containers, in the order of `slice_cpus`, on the pod's NUMA nodes.
 
-    slices: container -> resource -> bytes it holds exclusively. budget: resource -> bytes of the pod.
+    slices: container -> resource -> exclusive bytes.
+    budget: resource -> the pod's bytes.
     """
     entries: dict[str, Blocks] = {}
     pool = dict(budget)
@@ -117,8 +123,8 @@ def slice_memory(
     return entries
 
 
-def _refuse_empty_pool(draft: AdmissionDraft, asked: ExclusiveRequests) -> None:
-    """Name the empty shared pool where a strict policy refuses it as a lack of alignment."""
+def _reject_if_pool_is_empty(draft: AdmissionDraft, asked: ExclusiveRequests) -> None:
+    """Raise a TopologyAffinityError that names the empty pod shared pool, if that is why the alignment failed."""
     managers, pod = draft.managers, draft.pod
     try:
         if managers.cpu is not None and asked.pod_cpus:
@@ -126,7 +132,7 @@ def _refuse_empty_pool(draft: AdmissionDraft, asked: ExclusiveRequests) -> None:
         if managers.memory is not None and asked.pod_memory:
             _check_memory_pool(pod, asked, asked.pod_memory)
     except EmptyPodSharedPoolError as empty:
-        raise TopologyAffinityError(f"{_REFUSED}: {empty}", hint=empty.hint, rule=empty.rule) from empty
+        raise TopologyAffinityError(f"{_REJECTION_MESSAGE}: {empty}", hint=empty.hint, rule=empty.rule) from empty
 
 
 def _check_memory_pool(pod: Pod, asked: ExclusiveRequests, memory: Mapping[str, int]) -> None:
@@ -141,7 +147,7 @@ def _cpu_provider(draft: AdmissionDraft, asked: ExclusiveRequests) -> ProviderHi
     try:
         check_shared_pool("cpu", draft.pod.containers, asked.cpus, asked.pod_cpus)
     except EmptyPodSharedPoolError:
-        return {"cpu": ()}  # the kubelet's provider answers "impossible" here, so that a strict policy refuses first
+        return {"cpu": ()}  # as in the kubelet: no possible hint, so that a strict policy rejects first
     return draft.cpu_provider(asked.pod_cpus)
 
 

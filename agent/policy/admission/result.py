@@ -1,4 +1,4 @@
-"""The answer about one pod: what it is given or why it is refused, and the merged hints behind that."""
+"""The result of admitting one pod: its allocation or rejection reason, and the merged topology hints."""
 
 from __future__ import annotations
 
@@ -14,35 +14,35 @@ from agent.policy.topologymanager.merge import Merged
 
 @dataclass(frozen=True, slots=True)
 class AdmissionResult:
-    """The answer about one pod."""
+    """The result of admitting one pod."""
 
     admitted: bool
-    grants: Grants  # after the admission; as they were before where the pod is refused
+    grants: Grants  # after the admission; unchanged if the pod is rejected
     claims: ExclusiveRequests
     reason: str = ""
     message: str = ""
     hint: str = ""
     affinities: Mapping[str, Hint] = field(default_factory=dict)  # container -> the merged hint of its allocation
-    merges: tuple[MergeStep, ...] = ()  # every merge on the way
-    rule: str = ""  # what decided a refusal, in words
+    merges: tuple[MergeStep, ...] = ()  # every hint merge, in order
+    rule: str = ""  # a description of the rule that rejected the pod
 
     @classmethod
     def refused(
         cls, grants: Grants, asked: ExclusiveRequests, refusal: Refusal, merges: tuple[MergeStep, ...] = ()
     ) -> AdmissionResult:
-        """A refusal, with everything it says."""
+        """Build the result for a rejected pod from the exception."""
         return cls(False, grants, asked, refusal.reason, str(refusal), refusal.hint, merges=merges, rule=refusal.rule)
 
     @property
     def exact(self) -> bool:
-        """False where a merge ran out of its work budget: the answer is safe but may not be the best."""
+        """False if a hint merge exhausted its search budget: the result is valid, but may not be optimal."""
         return all(step.merged.exact for step in self.merges)
 
 
 @dataclass(frozen=True, slots=True)
 class MergeStep:
-    """One merge of an admission, for `explain`."""
+    """One hint merge during an admission, recorded for `explain`."""
 
-    container: str  # "" where the whole pod is aligned
-    providers: tuple[ProviderHints, ...]  # what each hint provider answered
+    container: str  # "" if the whole pod is aligned
+    providers: tuple[ProviderHints, ...]  # the hints of each provider
     merged: Merged

@@ -1,7 +1,8 @@
-"""Why a container has no exclusive CPUs, and which field or setting to change.
+"""Explains why a container has no exclusive CPUs, and which field or setting to change.
 
-`explain`, `status` and the kubectl plugin all report the result of `why_shared`. Each reason is the first obstacle: after its
-change the container has exclusive CPUs, or there is a next reason. Whether the CPUs are free is a matter of admission.
+`explain`, `status` and the kubectl plugin all report the result of `why_shared`. Each reason is the first obstacle:
+once it is fixed, the container either gets exclusive CPUs or has another reason. Whether enough CPUs are free is
+checked by admission, not here.
 """
 
 from __future__ import annotations
@@ -34,13 +35,14 @@ from agent.policy.pods.qos import container_equivalent_guaranteed, pod_qos, qos_
 from agent.policy.pods.requests import pod_level_resources_set
 from agent.policy.topologymanager.options import TopologyScope
 
-_ANY_NODE = FeatureGates(pod_level_resource_managers=True)  # a pod that shares under these gates shares everywhere
+# the most permissive gates: what is shared with these is shared on any node
+_PERMISSIVE_GATES = FeatureGates(pod_level_resource_managers=True)
 _RECREATE = "recreate the pod"
 _KINDS = {ContainerKind.INIT: "init container", ContainerKind.SIDECAR: "sidecar", ContainerKind.APP: "container"}
 
 
 class SharingCause(StrEnum):
-    """The kind of obstacle. The values are part of `explain -o json`."""
+    """The cause of a container running in a shared pool. The values are part of `explain -o json`."""
 
     CPU_POLICY = "cpu-policy"
     ALL_RESERVED = "all-reserved"
@@ -55,7 +57,7 @@ class SharingCause(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class Change:
-    """One field of a pod, or one configuration key, and its new value."""
+    """A suggested change to one pod field or configuration key."""
 
     field: str  # "spec.containers[0].resources.limits[cpu]", "topologyManagerScope"
     value: str | None  # None: the user has to choose an amount. "": remove the field
@@ -63,11 +65,11 @@ class Change:
 
 @dataclass(frozen=True, slots=True)
 class SharingReason:
-    """Why a container runs in a shared pool."""
+    """The reason why a container runs in a shared pool, with a suggested fix."""
 
     cause: SharingCause
     message: str
-    advice: str = ""  # `changes` in words; "" if nothing can be changed
+    advice: str = ""  # a description of `changes`; "" if nothing can be changed
     changes: tuple[Change, ...] = ()
 
     def __str__(self) -> str:
@@ -75,7 +77,7 @@ class SharingReason:
 
 
 @dataclass(frozen=True, slots=True)
-class _Holder:
+class _ResourcesField:
     """The `resources` field of a container or of the pod."""
 
     name: str  # for messages
@@ -89,63 +91,69 @@ def why_shared(
 ) -> dict[str, SharingReason]:
     """Return the reason for every container without exclusive CPUs, by name.
 
-    pod: with its defaults.
-    managers: the node's; None for only the reasons that are in the pod.
-    running: the pod's record and the node's grants, if it is admitted already. What it holds then counts.
+    pod: with API defaults applied.
+    managers: the node's resource managers; None to report only reasons in the pod spec.
+    running: the pod's record and the node's grants, if it is already admitted. Its actual allocation is then used.
     """
-    reasons = _for_new_pod(pod, managers)
-    return reasons if running is None or managers is None else dict(_while_running(reasons, managers, *running))
+    reasons = _reasons_for_new_pod(pod, managers)
+    return (
+        reasons if running is None or managers is None else dict(_reasons_for_running_pod(reasons, managers, *running))
+    )
 
 
 def main_reason(pod: Pod, reasons: Mapping[str, SharingReason]) -> SharingReason | None:
     """Return the reason of the container that is most likely meant to be pinned: the app that requests most CPU."""
     shared = [each for each in pod.containers if each.name in reasons]
-    main = max(shared, key=lambda each: (each.kind is ContainerKind.APP, _cpu(each.resources).number), default=None)
+    main = max(
+        shared, key=lambda each: (each.kind is ContainerKind.APP, _cpu_request(each.resources).number), default=None
+    )
     return None if main is None else reasons[main.name]
 
 
 def looks_exclusive(resources: ResourceRequirements) -> bool:
-    """Return whether resources look as if they were meant to get exclusive CPUs: request and limit are 1 CPU or more."""
-    return _cpu(resources).number >= 1 and _cpu(resources) == resources.limits.get(CPU)
+    """Return whether the resources appear intended for exclusive CPUs: request and limit are equal, and 1 CPU or more."""
+    return _cpu_request(resources).number >= 1 and _cpu_request(resources) == resources.limits.get(CPU)
 
 
-def _for_new_pod(pod: Pod, managers: Managers | None) -> dict[str, SharingReason]:
-    gates = _ANY_NODE if managers is None else managers.gates
+def _reasons_for_new_pod(pod: Pod, managers: Managers | None) -> dict[str, SharingReason]:
+    gates = _PERMISSIVE_GATES if managers is None else managers.gates
     pod_level = pod_level_resources_set(pod)
-    if managers is not None and (reason := _of_node(managers)) is not None:
-        return _for_all(pod, reason)
+    if managers is not None and (reason := _node_reason(managers)) is not None:
+        return _for_all_containers(pod, reason)
     if pod_level and not gates.pod_level_resources:
-        return _for_all(pod, _gates_off("PodLevelResources", "PodLevelResourceManagers"))
+        return _for_all_containers(pod, _gates_off("PodLevelResources", "PodLevelResourceManagers"))
     if (qos := pod_qos(pod, pod_level_resources=gates.pod_level_resources)) is not QOSClass.GUARANTEED:
         return _not_guaranteed(pod, qos, gates)
     if not pod_level:
-        return {each.name: _fractional(holder) for each, holder in _containers(pod) if not exclusive_cpus(each)}
+        return {each.name: _fractional_reason(holder) for each, holder in _containers(pod) if not exclusive_cpus(each)}
     if not gates.pod_level_resource_managers:
-        return _for_all(pod, _gates_off("PodLevelResourceManagers"))
-    return dict(_in_pod_level_pod(pod, managers))
+        return _for_all_containers(pod, _gates_off("PodLevelResourceManagers"))
+    return dict(_pod_level_reasons(pod, managers))
 
 
-def _for_all(pod: Pod, reason: SharingReason) -> dict[str, SharingReason]:
+def _for_all_containers(pod: Pod, reason: SharingReason) -> dict[str, SharingReason]:
     return {each.name: reason for each in pod.containers}
 
 
-def _of_node(managers: Managers) -> SharingReason | None:
+def _node_reason(managers: Managers) -> SharingReason | None:
     if not (message := why_nothing_is_pinned(managers)):
         return None
     config, cpus = managers.config, managers.machine.topology.all
     reserve = Change("reservedSystemCPUs", str(min(cpus)))
     if managers.cpu is not None:
-        return _setting(SharingCause.ALL_RESERVED, message, *([reserve] if len(cpus) > 1 else []))
+        return _config_reason(SharingCause.ALL_RESERVED, message, *([reserve] if len(cpus) > 1 else []))
     missing = [] if config.reserved_cpus or config.reserved_cpu_millis else [reserve]
-    return _setting(SharingCause.CPU_POLICY, message, Change("cpuManagerPolicy", "static"), *missing)
+    return _config_reason(SharingCause.CPU_POLICY, message, Change("cpuManagerPolicy", "static"), *missing)
 
 
 def _gates_off(*names: str) -> SharingReason:
     message = f"the pod has pod-level resources, and the feature gate {names[0]} is off"
-    return _setting(SharingCause.FEATURE_GATE, message, *(Change(f"featureGates.{name}", "true") for name in names))
+    return _config_reason(
+        SharingCause.FEATURE_GATE, message, *(Change(f"featureGates.{name}", "true") for name in names)
+    )
 
 
-def _setting(cause: SharingCause, message: str, *changes: Change) -> SharingReason:
+def _config_reason(cause: SharingCause, message: str, *changes: Change) -> SharingReason:
     settings = " and ".join(map(_as_yaml, changes))
     return SharingReason(cause, message, f"set {settings} in the node's configuration" if changes else "", changes)
 
@@ -158,44 +166,52 @@ def _as_yaml(change: Change) -> str:
 
 
 def _not_guaranteed(pod: Pod, qos: QOSClass, gates: FeatureGates) -> dict[str, SharingReason]:
-    """Return for each container its own mistake, or else that of the first container that has one."""
+    """Return why the pod is not Guaranteed, by container: its own mistake, or else the first container's that has one."""
     cause, head = SharingCause.QOS_CLASS, f"QoS class {qos}: "
     if qos_class(pod, pod_level_resources=gates.pod_level_resources) is QOSClass.GUARANTEED:
-        return _for_all(pod, SharingReason(cause, head + "status.qosClass was set when the pod was created", _RECREATE))
+        return _for_all_containers(
+            pod, SharingReason(cause, head + "status.qosClass was set when the pod was created", _RECREATE)
+        )
     if gates.pod_level_resources and pod_level_resources_set(pod):
-        return _for_all(pod, _equalize(cause, head + "{name} {facts}", _pod_level(pod)))
+        return _for_all_containers(pod, _unequal_reason(cause, head + "{name} {facts}", _pod_level(pod)))
     if gates.pod_level_resources and pod.resources is not None:
-        message = head + "spec.resources is empty, and hides the containers' resources"
-        return _for_all(pod, SharingReason(cause, message, "remove spec.resources", (Change("spec.resources", ""),)))
+        message = head + "spec.resources is empty, and overrides the containers' resources"
+        return _for_all_containers(
+            pod, SharingReason(cause, message, "remove spec.resources", (Change("spec.resources", ""),))
+        )
     own = {
-        each.name: _equalize(cause, head + "{name} {facts}", holder)
+        each.name: _unequal_reason(cause, head + "{name} {facts}", holder)
         for each, holder in _containers(pod)
         if not container_equivalent_guaranteed(each)
     }
     return {each.name: own.get(each.name) or next(iter(own.values())) for each in pod.containers}
 
 
-def _in_pod_level_pod(pod: Pod, managers: Managers | None) -> Iterator[tuple[str, SharingReason]]:
-    """Yield the reasons in a Guaranteed pod with pod-level resources (KEP-5526)."""
-    asked = exclusive_requests(pod, _ANY_NODE)
+def _pod_level_reasons(pod: Pod, managers: Managers | None) -> Iterator[tuple[str, SharingReason]]:
+    """Yield the reasons for the shared containers of a Guaranteed pod with pod-level resources (KEP-5526)."""
+    asked = exclusive_requests(pod, _PERMISSIVE_GATES)
     pod_scope = managers is not None and managers.effective_scope is TopologyScope.POD
     if pod_scope and not asked.pod_cpus:
-        yield from _for_all(pod, _fractional(_pod_level(pod))).items()
+        yield from _for_all_containers(pod, _fractional_reason(_pod_level(pod))).items()
         return
     unequal = "a container that {facts} runs in the " + ("pod's" if pod_scope else "node's") + " shared pool"
     for container, holder in _containers(pod):
         if container.name in asked.cpus:
             continue
         if managers is not None and not pod_scope and asked.pod_cpus and not looks_exclusive(container.resources):
-            yield container.name, _container_scope(managers)
+            yield container.name, _container_scope_reason(managers)
             continue
         is_equal = container_equivalent_guaranteed(container)
-        reason = _fractional(holder) if is_equal else _equalize(SharingCause.CONTAINER_RESOURCES, unequal, holder)
+        reason = (
+            _fractional_reason(holder)
+            if is_equal
+            else _unequal_reason(SharingCause.CONTAINER_RESOURCES, unequal, holder)
+        )
         advice = f"{reason.advice}, and leave room for the other containers in spec.resources"
         yield container.name, replace(reason, advice=advice)
 
 
-def _container_scope(managers: Managers) -> SharingReason:
+def _container_scope_reason(managers: Managers) -> SharingReason:
     changes, obstacle = [], "topologyManagerScope: container"
     if managers.config.topology_scope == TopologyScope.POD:
         obstacle = "topologyManagerPolicy: none, which ignores topologyManagerScope"
@@ -203,26 +219,26 @@ def _container_scope(managers: Managers) -> SharingReason:
         changes.append(Change("topologyManagerScope", str(TopologyScope.POD)))
     if not managers.aligned:
         changes.append(Change("topologyManagerPolicy", "best-effort"))
-    return _setting(
+    return _config_reason(
         SharingCause.TOPOLOGY_SCOPE, f"the CPUs of spec.resources are not allocated with {obstacle}", *changes
     )
 
 
-def _fractional(holder: _Holder) -> SharingReason:
+def _fractional_reason(holder: _ResourcesField) -> SharingReason:
     name, path, resources = holder.name, holder.path, holder.resources
-    whole = str(max(_cpu(resources).value(), 1))
+    whole = str(max(_cpu_request(resources).value(), 1))
     return SharingReason(
         SharingCause.FRACTIONAL_CPU,
-        f"{name} requests {_cpu(resources)} cpu, which is not a whole number",
+        f"{name} requests {_cpu_request(resources)} cpu, which is not a whole number",
         f"set its cpu request and limit to {whole}",
         tuple(Change(f"{path}.{listed}[{CPU}]", whole) for listed in ("requests", "limits")),
     )
 
 
-def _equalize(cause: SharingCause, message: str, holder: _Holder) -> SharingReason:
+def _unequal_reason(cause: SharingCause, message: str, holder: _ResourcesField) -> SharingReason:
     """Return the reason for requests that differ from their limits.
 
-    message: a format with the fields `name`, of the holder, and `facts`.
+    message: a format string with the fields `name` and `facts`.
     """
     name, path, resources = holder.name, holder.path, holder.resources
     facts, steps, changes = list[str](), list[str](), list[Change]()
@@ -241,30 +257,33 @@ def _equalize(cause: SharingCause, message: str, holder: _Holder) -> SharingReas
         changes += [Change(f"{path}.{listed}[{resource}]", value) for listed in ("requests", "limits")]
     advice = f"set its {' and its '.join(steps)}"
     if changes[2:] and not any(each.value for each in changes):
-        advice = "give it cpu and memory limits with equal requests"
+        advice = "set cpu and memory limits, and requests equal to them"
     return SharingReason(cause, message.format(name=name, facts=" and ".join(facts)), advice, tuple(changes))
 
 
-def _containers(pod: Pod) -> Iterator[tuple[Container, _Holder]]:
+def _containers(pod: Pod) -> Iterator[tuple[Container, _ResourcesField]]:
     for path, each in pod.spec_paths():
-        yield each, _Holder(f"{_KINDS[each.kind]} {each.name}", f"{path}.resources", each.resources, {})
+        yield each, _ResourcesField(f"{_KINDS[each.kind]} {each.name}", f"{path}.resources", each.resources, {})
 
 
-def _pod_level(pod: Pod) -> _Holder:
+def _pod_level(pod: Pod) -> _ResourcesField:
     """Return `spec.resources`, which must cover the sum of the containers' requests and each of their limits."""
     requests = aggregate((each.kind, each.resources.requests) for each in pod.containers)
     least = maximum(requests, *(each.resources.limits for each in pod.containers))
-    return _Holder("spec.resources", "spec.resources", pod.resources or ResourceRequirements(), least)
+    return _ResourcesField("spec.resources", "spec.resources", pod.resources or ResourceRequirements(), least)
 
 
-def _cpu(resources: ResourceRequirements) -> Quantity:
+def _cpu_request(resources: ResourceRequirements) -> Quantity:
     return resources.requests.get(CPU, ZERO)
 
 
-def _while_running(
+def _reasons_for_running_pod(
     reasons: Mapping[str, SharingReason], managers: Managers, record: PodRecord, grants: Grants
 ) -> Iterator[tuple[str, SharingReason]]:
-    """Correct the reasons by what the pod holds, which may stem from another configuration. Only a new pod gets more."""
+    """Adjust the reasons to a running pod's actual allocation, which may date from an earlier configuration.
+
+    A configuration change takes effect only when the pod is recreated.
+    """
     pod, mark = record.pod, record.unplaced or record.degraded
     placed = {each.container: each.isolation for each in placements(grants, pod, managers.gates)}
     lacks_pool = (
@@ -281,6 +300,6 @@ def _while_running(
             yield name, replace(reason, advice=f"{reason.advice}, then {_RECREATE}") if reason.changes else reason
         elif mark is not None:
             yield name, SharingReason(SharingCause.NO_ROOM, mark.message)
-        elif container.kind is not ContainerKind.INIT:  # which may have finished
+        elif container.kind is not ContainerKind.INIT:  # an init container may have terminated
             message = "the pod was admitted under an earlier configuration of the node"
             yield name, SharingReason(SharingCause.ADMITTED_EARLIER, message, _RECREATE)

@@ -1,7 +1,7 @@
-"""The cgroups of pods: names, settings, and the writes that make them agree with the grants.
+"""Pod cgroups: their names, their settings, and the writes that apply the allocations.
 
-intents.py says which settings each cgroup shall have, pins.py in which order they are written, drift.py what another
-program changed. tasks.py adjusts the settings to where a container's tasks are, and verification.py checks the result.
-interference.py measures how other tasks disturb exclusive CPUs, and causes.py names them.
-names.py has the paths, settings.py the values, systemd_units.py the units.
+intents.py computes the desired settings of each cgroup, pins.py orders the writes, and drift.py detects changes by
+other programs. tasks.py adjusts the settings to where a container's tasks are, and verification.py checks the result.
+interference.py measures interference on exclusive CPUs, and causes.py identifies its sources.
+names.py defines the paths, settings.py the values, and systemd_units.py the systemd units.
 """

@@ -1,6 +1,7 @@
-"""Names what disturbs exclusive CPUs, and the remedy, from two snapshots of the machine.
+"""Identifies the sources of interference on exclusive CPUs, and their remedies, from two snapshots of the machine.
 
-This is a sample. A thread counts for the CPU on which each snapshot found it, and one that ran only in between is missed.
+This is sampling: a thread is attributed to the CPU on which each snapshot found it, and a thread that ran only
+between the snapshots is missed.
 """
 
 from __future__ import annotations
@@ -20,11 +21,11 @@ _MIN_SIBLING_SHARE = 0.10
 _MIN_INTERRUPTS_PER_SECOND = 10.0
 _MIN_REMOTE_SHARE, _MIN_REMOTE_BYTES = 0.10, 1 << 20
 _MAX_LISTED = 5  # causes of one kind
-_MOVABLE = {True: "it is movable", False: "it is not movable", None: "the kernel does not say whether it is movable"}
+_MOVABLE = {True: "it is movable", False: "it is not movable", None: "the kernel does not report whether it is movable"}
 
 
 class Kind(StrEnum):
-    """The kinds of causes."""
+    """The kind of an interference source."""
 
     UNIT = "unit"
     CONTAINER = "container"
@@ -40,7 +41,11 @@ class Kind(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class Thread:
-    """One thread. cpu: where it ran last. cpu_seconds: since its start."""
+    """A snapshot of one thread.
+
+    cpu: the CPU on which it last ran.
+    cpu_seconds: its CPU time since it started.
+    """
 
     pid: int
     name: str
@@ -52,7 +57,11 @@ class Thread:
 
 @dataclass(frozen=True, slots=True)
 class Interrupt:
-    """One IRQ. counts: by CPU, since the boot. movable: None if the kernel does not say."""
+    """A snapshot of one IRQ.
+
+    counts: interrupts by CPU since boot.
+    movable: whether its affinity can be changed; None if the kernel does not report this.
+    """
 
     devices: str
     counts: Mapping[int, int]
@@ -61,7 +70,7 @@ class Interrupt:
 
 @dataclass(frozen=True, slots=True)
 class Activity:
-    """The machine at one moment."""
+    """A snapshot of the machine's CPU times, threads and interrupts."""
 
     seconds: float  # monotonic
     times: Mapping[int, CPUTimes] = field(default_factory=dict)
@@ -87,19 +96,22 @@ class Scene:
 
 @dataclass(frozen=True, slots=True)
 class Victim:
-    """The owner of exclusive CPUs."""
+    """The container or pod whose exclusive CPUs are being diagnosed."""
 
     cpus: CPUSet
     pids: Collection[int]
     siblings: CPUSet = field(default_factory=CPUSet)  # the other SMT threads of its cores
     nodes: Collection[int] = ()  # the NUMA nodes of its CPUs
     memory: Mapping[int, int] = field(default_factory=dict)  # bytes by NUMA node
-    others_share: float | None = None  # between the snapshots
+    others_share: float | None = None  # the share of its CPU time that other tasks used between the snapshots
 
 
 @dataclass(frozen=True, slots=True)
 class Cause:
-    """One finding. name: the unit, container, thread, IRQ, CPU or NUMA nodes, if any."""
+    """One source of interference, with its remedy.
+
+    name: the unit, container, thread, IRQ, CPU or NUMA nodes, if any.
+    """
 
     kind: Kind
     name: str
@@ -117,19 +129,19 @@ def busy_threads(before: Activity, after: Activity) -> Iterator[tuple[Thread, tu
 
 
 def find_causes(scene: Scene, victim: Victim) -> tuple[Cause, ...]:
-    """Return the causes, those that take the owner's CPU time first."""
+    """Return the sources of interference, starting with those that take CPU time from the victim."""
     return (
-        *_tasks(scene, victim),
-        *_interrupts(scene, victim),
-        *_steal(scene, victim),
-        *_siblings(scene, victim),
+        *_task_causes(scene, victim),
+        *_interrupt_causes(scene, victim),
+        *_steal_causes(scene, victim),
+        *_sibling_causes(scene, victim),
         *_remote_memory(victim),
-        *_own_threads(scene, victim),
+        *_own_thread_causes(scene, victim),
     )
 
 
-def _users(scene: Scene, cpus: CPUSet, own: Collection[int]) -> list[tuple[Kind, str, float, CPUSet, str]]:
-    """Return who else ran on these CPUs, busiest first: kind, name, share of one CPU, where, and its busiest thread."""
+def _other_cpu_users(scene: Scene, cpus: CPUSet, own: Collection[int]) -> list[tuple[Kind, str, float, CPUSet, str]]:
+    """Return the other users of these CPUs, busiest first, as (kind, name, share of one CPU, CPUs, busiest thread)."""
     shares: dict[tuple[Kind, str], dict[Thread, float]] = {}
     places: dict[tuple[Kind, str], CPUSet] = {}
     for thread, seen_on, used in busy_threads(scene.before, scene.after):
@@ -157,11 +169,11 @@ def _identify(scene: Scene, thread: Thread) -> tuple[Kind, str]:
     return (Kind.UNIT, unit) if unit else (Kind.PROCESS, thread.name)
 
 
-def _tasks(scene: Scene, victim: Victim) -> Iterator[Cause]:
-    users = _users(scene, victim.cpus, victim.pids)
+def _task_causes(scene: Scene, victim: Victim) -> Iterator[Cause]:
+    users = _other_cpu_users(scene, victim.cpus, victim.pids)
     for kind, name, share, cpus, thread in users[:_MAX_LISTED]:
         if share >= _MIN_CPU_SHARE:
-            message = f"{kind} {name} ({thread}) used {share:.0%} of a CPU on {_cpus(cpus)}"
+            message = f"{kind} {name} ({thread}) used {share:.0%} of a CPU on {_format_cpus(cpus)}"
             yield Cause(kind, name, message, _task_remedy(scene, kind, name))
     unnamed = (victim.others_share or 0.0) - sum(each[2] for each in users) / len(victim.cpus)
     if unnamed >= _MIN_UNNAMED_SHARE:
@@ -171,7 +183,7 @@ def _tasks(scene: Scene, victim: Victim) -> Iterator[Cause]:
         yield Cause(Kind.UNNAMED, "", message, f"repeat the command, or trace with `perf top -C {victim.cpus}`")
 
 
-def _isolate(scene: Scene, part: Part, what: str) -> str:
+def _host_isolation_remedy(scene: Scene, part: Part, what: str) -> str:
     if part in scene.isolated:
         return f"enforcement.hostIsolation is enabled; `pinfold status -o json` lists the {part} that it has not moved"
     return f"enable enforcement.hostIsolation, which keeps {what} off exclusive CPUs"
@@ -182,9 +194,9 @@ def _task_remedy(scene: Scene, kind: Kind, name: str) -> str:
         return "that container's cpuset should exclude these CPUs; check the KERNEL column of `pinfold status`"
     if kind is Kind.KERNEL_THREAD:
         if name.startswith("kworker/u"):
-            return _isolate(scene, Part.WORKQUEUES, "unbound workqueues")
+            return _host_isolation_remedy(scene, Part.WORKQUEUES, "unbound workqueues")
         if name.startswith(("ksoftirqd/", "irq/")):
-            return _isolate(scene, Part.INTERRUPTS, "movable interrupts")
+            return _host_isolation_remedy(scene, Part.INTERRUPTS, "movable interrupts")
         return "pinfold does not move kernel threads; see the boot options nohz_full and rcu_nocbs"
     if kind is Kind.PROCESS:
         return "it is in no systemd unit; restrict it to the reserved CPUs with taskset"
@@ -192,10 +204,10 @@ def _task_remedy(scene: Scene, kind: Kind, name: str) -> str:
         return (
             "set CPUAffinity= of the unit to the reserved CPUs; enforcement.hostIsolation moves units only on cgroup v2"
         )
-    return _isolate(scene, Part.SERVICES, "host services")
+    return _host_isolation_remedy(scene, Part.SERVICES, "host services")
 
 
-def _interrupts(scene: Scene, victim: Victim) -> Iterator[Cause]:
+def _interrupt_causes(scene: Scene, victim: Victim) -> Iterator[Cause]:
     fired: dict[int, dict[int, int]] = {}
     for number, now in scene.after.interrupts.items():
         if (earlier := scene.before.interrupts.get(number)) is not None:
@@ -206,18 +218,19 @@ def _interrupts(scene: Scene, victim: Victim) -> Iterator[Cause]:
     ):
         if (rate := count / scene.seconds) >= _MIN_INTERRUPTS_PER_SECOND:
             irq = scene.after.interrupts[number]
-            movable, remedy = _MOVABLE[irq.movable], _isolate(scene, Part.INTERRUPTS, "movable interrupts")
+            movable, remedy = (
+                _MOVABLE[irq.movable],
+                _host_isolation_remedy(scene, Part.INTERRUPTS, "movable interrupts"),
+            )
             if irq.movable is False:
-                remedy = (
-                    "the kernel manages it, and a device's queue fires on the CPUs that submit I/O; submit it elsewhere"
-                )
+                remedy = "the kernel routes this IRQ to the CPUs that submit the I/O; submit the I/O from other CPUs"
             what = f"IRQ {number} ({irq.devices or 'no device'})"
-            message = f"{what} fired {rate:.0f} times a second on {_cpus(CPUSet.of(fired[number]))}; {movable}"
+            message = f"{what} fired {rate:.0f} times a second on {_format_cpus(CPUSet.of(fired[number]))}; {movable}"
             yield Cause(Kind.INTERRUPT, what, message, remedy)
 
 
-def _shares(scene: Scene, cpu: int) -> tuple[float, float]:
-    """Return the busy and the stolen share of a CPU between the snapshots; zeros if it is not listed."""
+def _busy_and_steal(scene: Scene, cpu: int) -> tuple[float, float]:
+    """Return a CPU's busy and steal time fractions between the snapshots; zeros if the CPU is not listed."""
     before, after = scene.before.times.get(cpu), scene.after.times.get(cpu)
     if before is None or after is None:
         return 0.0, 0.0
@@ -225,18 +238,20 @@ def _shares(scene: Scene, cpu: int) -> tuple[float, float]:
     return min(1 - (after.idle - before.idle) / scene.seconds - steal, 1.0), steal
 
 
-def _steal(scene: Scene, victim: Victim) -> Iterator[Cause]:
-    share = sum(_shares(scene, cpu)[1] for cpu in victim.cpus) / len(victim.cpus)
+def _steal_causes(scene: Scene, victim: Victim) -> Iterator[Cause]:
+    share = sum(_busy_and_steal(scene, cpu)[1] for cpu in victim.cpus) / len(victim.cpus)
     if share >= _MIN_CPU_SHARE:
         remedy = "use an instance type with dedicated CPUs, or pin the virtual CPUs on the hypervisor"
         yield Cause(Kind.STEAL, "", f"the hypervisor took {share:.0%} of its CPU time", remedy)
 
 
-def _siblings(scene: Scene, victim: Victim) -> Iterator[Cause]:
+def _sibling_causes(scene: Scene, victim: Victim) -> Iterator[Cause]:
     remedy = "request whole cores, and set full-pcpus-only in cpuManagerPolicyOptions"
     for cpu in victim.siblings:
-        if (share := _shares(scene, cpu)[0]) >= _MIN_SIBLING_SHARE:
-            users = [each for each in _users(scene, CPUSet.of([cpu]), victim.pids) if each[2] >= _MIN_CPU_SHARE]
+        if (share := _busy_and_steal(scene, cpu)[0]) >= _MIN_SIBLING_SHARE:
+            users = [
+                each for each in _other_cpu_users(scene, CPUSet.of([cpu]), victim.pids) if each[2] >= _MIN_CPU_SHARE
+            ]
             who = f", mostly with {users[0][0]} {users[0][1]}" if users else ""
             message = f"CPU {cpu}, an SMT sibling of its CPUs, was {share:.0%} busy{who}"
             yield Cause(Kind.SIBLING, str(cpu), message, remedy)
@@ -255,7 +270,7 @@ def _remote_memory(victim: Victim) -> Iterator[Cause]:
         yield Cause(Kind.REMOTE_MEMORY, nodes, message, remedy)
 
 
-def _own_threads(scene: Scene, victim: Victim) -> Iterator[Cause]:
+def _own_thread_causes(scene: Scene, victim: Victim) -> Iterator[Cause]:
     earlier = scene.before.threads
     busy = sum(
         thread.pid in victim.pids and thread.is_runnable and tid in earlier and earlier[tid].is_runnable
@@ -263,8 +278,8 @@ def _own_threads(scene: Scene, victim: Victim) -> Iterator[Cause]:
     )
     if busy > (count := len(victim.cpus)):
         message = f"{busy} of its own threads compete for {count} CPU{'s' * (count != 1)}; this is not interference"
-        yield Cause(Kind.OWN_THREADS, "", message, f"request more CPUs, or run at most {count} busy at a time")
+        yield Cause(Kind.OWN_THREADS, "", message, f"request more CPUs, or limit the number of busy threads to {count}")
 
 
-def _cpus(cpus: CPUSet) -> str:
+def _format_cpus(cpus: CPUSet) -> str:
     return f"CPU{'s' * (len(cpus) != 1)} {cpus}"

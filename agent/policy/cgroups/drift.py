@@ -1,4 +1,4 @@
-"""How well the kernel keeps the grants: the isolation gap of one change, and settings that another program changed."""
+"""Measures enforcement: the isolation gap of one change, and cgroup settings that another program has changed."""
 
 from __future__ import annotations
 
@@ -11,15 +11,15 @@ from agent.policy.cgroups.names import CgroupKey
 from agent.policy.cgroups.pins import Pin
 from agent.policy.cgroups.settings import NO_LIMIT, Observed, Settings, shares_differ
 
-Timeline: TypeAlias = Sequence[tuple[Pin, float | None]]  # writes in the order done, with their time; None: it failed
+Timeline: TypeAlias = Sequence[tuple[Pin, float | None]]  # writes in order, with their time; None if the write failed
 
 
 def isolation_gap(exclusive: CPUSet, timeline: Timeline, started: float) -> float:
-    """The gap of one change: the longest time in seconds in which an exclusive CPU was still shared.
+    """Return the longest time, in seconds, for which an exclusive CPU was still shared during one change.
 
-    For every exclusive CPU: from the moment at which its owner could use it (the owner's write; `started` where there
-    is none) to the last write that took it from another cgroup. Times in seconds of one clock. Where a write failed the
-    gap goes on; that is a fault of its cgroup, and no time can be given.
+    For each exclusive CPU, the gap runs from the owner's write (or `started`, if there is none) to the last write that
+    removed the CPU from another cgroup. All times are seconds on one clock. Failed writes are skipped: their gap is
+    still open, and is reported as an error of that cgroup.
     """
     granted: dict[int, float] = {}
     left: dict[int, float] = {}
@@ -44,24 +44,24 @@ class Drift:
 
 
 def drift(written: Mapping[CgroupKey, Settings], observed: Mapping[CgroupKey, Observed]) -> tuple[Drift, ...]:
-    """What differs from what was written; cgroups that are gone have not drifted."""
+    """Return the settings that differ from what pinfold wrote. Deleted cgroups are ignored."""
     found: list[Drift] = []
     for key, settings in written.items():
         if key in observed:
-            found += _drift(key, settings, observed[key])
+            found += _cgroup_drift(key, settings, observed[key])
     return tuple(found)
 
 
-def _drift(key: CgroupKey, wrote: Settings, seen: Observed) -> list[Drift]:
+def _cgroup_drift(key: CgroupKey, wrote: Settings, seen: Observed) -> list[Drift]:
     found: list[Drift] = []
     if wrote.cpus is not None and not seen.has_cpus(wrote.cpus):
         shown = str(seen.effective) if seen.cpus else f"{seen.effective} (inherited)"
         found.append(Drift(key, "cpus", str(wrote.cpus), shown, _cpus_writer(wrote.cpus, seen)))
     if wrote.mems is not None and seen.mems != wrote.mems:
         writer = "systemd" if not seen.mems else "unknown"
-        found.append(Drift(key, "mems", _nodes(wrote.mems), _nodes(seen.mems), writer))
+        found.append(Drift(key, "mems", _format_nodes(wrote.mems), _format_nodes(seen.mems), writer))
     if wrote.quota_us is not None and seen.quota_us not in (None, wrote.quota_us):
-        # The kubelet brings the quota of the spec back on every resize, and runc on every update that names one.
+        # The kubelet restores the spec's quota on every resize, and runc does so on every update that includes a quota.
         writer = "kubelet" if wrote.quota_us == NO_LIMIT else "unknown"
         found.append(Drift(key, "quota", str(wrote.quota_us), str(seen.quota_us), writer))
     if shares_differ(seen, wrote.shares):
@@ -75,9 +75,9 @@ def _drift(key: CgroupKey, wrote: Settings, seen: Observed) -> list[Drift]:
 def _cpus_writer(wrote: CPUSet, seen: Observed) -> str:
     if not seen.cpus:
         return "systemd"  # a daemon-reload resets cpusets that are not unit properties (systemd/systemd#40438)
-    # v2 keeps the setting and changes the effect where a CPU goes offline or the parent becomes narrower
+    # on cgroup v2, only the effective cpuset changes when a CPU goes offline or the parent's cpuset shrinks
     return "kernel" if seen.cpus == wrote else "unknown"
 
 
-def _nodes(mask: int) -> str:
+def _format_nodes(mask: int) -> str:
     return ",".join(str(node) for node in node_ids(mask))

@@ -1,10 +1,13 @@
-"""Which settings each cgroup of the node shall have, from the grants and the pods alone.
+"""Computes the desired settings (the intent) of each cgroup from the allocations and the pods.
 
-CPUs: a container runs on what it was granted, else on the shared pool, and one of OpenShift's platform on the reserved
-CPUs. Its pod's cgroup spans both. The QoS cgroups have the shared pool, so that a container starts outside exclusive
-CPUs. Quotas: none on exclusive CPUs, because CFS would throttle what no other container may use anyway
-(kubernetes/kubernetes#70585); a container in a pod's shared pool keeps its own. `released` has the settings without
-pinfold.
+CPUs: a container runs on its allocation, or else in the shared pool; OpenShift platform containers run on the
+reserved CPUs. A pod's cgroup covers the CPUs of all its containers. The QoS cgroups have the shared pool, so that a
+new container starts outside the exclusive CPUs.
+
+Quotas: containers with exclusive CPUs have none, because CFS would throttle them on CPUs that no other container can
+use (kubernetes/kubernetes#70585). A container in a pod shared pool keeps its quota.
+
+`released` returns the settings of a node without pinning.
 """
 
 from __future__ import annotations
@@ -32,48 +35,48 @@ from agent.policy.pods.requests import SizingOptions, pod_limits, pod_requests
 
 @dataclass(frozen=True, slots=True)
 class CgroupOptions:
-    """What the configuration says about cgroups."""
+    """The configuration that affects cgroup settings."""
 
-    # UIDs of pods whose every setting is pinfold's (manifest pods); of the others pinfold sets CPUs, memory nodes and the
-    # quotas that follow from a grant
+    # UIDs of manifest pods, for which pinfold manages every setting. For other pods it manages only the CPUs, the
+    # memory nodes, and the quotas that depend on an allocation.
     owned: frozenset[str] = frozenset()
     strict_pod_quota: bool = False  # `enforcement.podQuota: strict`
-    page_bytes: int = 4096  # the kernel rounds memory bounds down to pages
-    online: CPUSet | None = None  # the CPUs that the kernel can give; None: all that are granted
-    nodes: NodeMask | None = None  # the NUMA nodes that the kernel can give; None: all that are granted
-    reserved: CPUSet = field(
-        default_factory=CPUSet
-    )  # where the platform's pods run, see `agent.policy.pods.partitions`
-    unpinned: frozenset[str] = frozenset()  # UIDs of pods that get back the quotas that their kubelet had set
+    page_bytes: int = 4096  # the kernel rounds memory limits down to whole pages
+    online: CPUSet | None = None  # the online CPUs; None assumes that all allocated CPUs are online
+    nodes: NodeMask | None = None  # the online NUMA nodes; None assumes that all allocated nodes are online
+    # the CPUs of OpenShift platform pods, see `agent.policy.pods.partitions`
+    reserved: CPUSet = field(default_factory=CPUSet)
+    unpinned: frozenset[str] = frozenset()  # UIDs of pods whose kubelet-set quotas are restored
     cfs_quota: bool = True  # the kubelet's `cpuCFSQuota`; without it no cgroup has a quota
     lift_quotas: bool = True  # the feature gate DisableCPUQuotaWithExclusiveCPUs
 
 
 @dataclass(frozen=True, slots=True)
 class Intent:
-    """What one cgroup shall have."""
+    """The desired settings of one cgroup."""
 
     settings: Settings
-    own: CPUSet = field(default_factory=CPUSet)  # its CPUs that no other cgroup may use; empty for shared ones
-    limit_us: int | None = None  # of a kubelet's pod whose quota is lifted: the quota that it would have otherwise
+    own: CPUSet = field(default_factory=CPUSet)  # its exclusive CPUs; empty if it runs in the shared pool
+    limit_us: int | None = None  # for a kubelet's pod whose quota is removed: the quota that it would otherwise have
 
 
 def intent(key: CgroupKey, grants: Grants, pods: Mapping[str, Pod], rules: CgroupOptions) -> Intent:
-    """What the cgroup `key` shall have.
+    """Return the desired settings of the cgroup `key`.
 
-    pods: by UID, with their allocated resources; of a pod that is not among them the CPUs are known and nothing else.
-    settings.cpus is None where there is nothing to give: with CPU policy `none`, or when the shared pool is empty. An empty
-    set is never written, since runtimes and cgroup v2 take it for "no bound" (kubernetes/kubernetes#141196). CPUs and NUMA
-    nodes that are offline are left out: the kernel would refuse them (cgroup v1) or not make them effective (v2).
+    `settings.cpus` is None with CPU policy `none`, or when the shared pool is empty. An empty cpuset is never written,
+    because runtimes and cgroup v2 treat it as "no restriction" (kubernetes/kubernetes#141196). Offline CPUs and NUMA
+    nodes are omitted: cgroup v1 would reject them, and cgroup v2 would not make them effective.
+
+    pods: by UID, with their allocated resources. For a pod that is not listed, only the CPUs are known.
     """
-    wanted = _online_part(_granted(key, grants, pods, rules), grants.cpu.default, rules)
+    wanted = _online_part(_allocated_intent(key, grants, pods, rules), grants.cpu.default, rules)
     if not rules.cfs_quota and wanted.settings.quota_us is not None:
         return Intent(replace(wanted.settings, quota_us=NO_LIMIT), wanted.own)
     return wanted
 
 
 def _online_part(wanted: Intent, shared: CPUSet, rules: CgroupOptions) -> Intent:
-    """The intent without what is offline. A cgroup that has lost all its CPUs runs in the shared pool until they are back."""
+    """Return the intent without offline CPUs and NUMA nodes. A cgroup with no online CPU falls back to the shared pool."""
     cpus, mems, own = wanted.settings.cpus, wanted.settings.mems, wanted.own
     if rules.online is not None and cpus is not None:
         cpus, own = cpus & rules.online or shared & rules.online or None, own & rules.online
@@ -84,7 +87,7 @@ def _online_part(wanted: Intent, shared: CPUSet, rules: CgroupOptions) -> Intent
     return replace(wanted, settings=replace(wanted.settings, cpus=cpus, mems=mems), own=own)
 
 
-def _granted(key: CgroupKey, grants: Grants, pods: Mapping[str, Pod], rules: CgroupOptions) -> Intent:
+def _allocated_intent(key: CgroupKey, grants: Grants, pods: Mapping[str, Pod], rules: CgroupOptions) -> Intent:
     match key:
         case QOSCgroup():
             beside = rules.reserved if any(map(is_partitioned, pods.values())) else CPUSet()
@@ -97,36 +100,36 @@ def _granted(key: CgroupKey, grants: Grants, pods: Mapping[str, Pod], rules: Cgr
 
 
 class Intents:
-    """The intents of one state, each worked out once: keep it for as long as grants and pods stay the same."""
+    """A cache of the desired cgroup settings for one state. It is valid while the grants and pods are unchanged."""
 
     def __init__(self, grants: Grants, pods: Mapping[str, Pod], rules: CgroupOptions) -> None:
         self._grants = grants
         self._pods = pods
         self._rules = rules
-        self._known: dict[CgroupKey, Intent] = {}
+        self._cache: dict[CgroupKey, Intent] = {}
         self.exclusive = grants.cpu.held if rules.online is None else grants.cpu.held & rules.online
 
     def of(self, key: CgroupKey) -> Intent:
-        """What the cgroup `key` shall say."""
-        found = self._known.get(key)
+        """Return the desired settings of the cgroup `key`."""
+        found = self._cache.get(key)
         if found is None:
-            found = self._known[key] = intent(key, self._grants, self._pods, self._rules)
+            found = self._cache[key] = intent(key, self._grants, self._pods, self._rules)
         return found
 
     def overridden(self, changes: Mapping[CgroupKey, Intent]) -> Intents:
-        """Return these intents with some replaced."""
+        """Return a copy in which `changes` replace the computed intents."""
         if not changes:
             return self
         result = copy(self)
-        result._known = {**self._known, **changes}
+        result._cache = {**self._cache, **changes}
         return result
 
 
 def has_slice(cpu: CPUState, pod: Pod, container: Container) -> bool:
-    """Whether the container has exclusive CPUs, an "exclusive slice" in KEP-5526.
+    """Return whether the container has exclusive CPUs (an "exclusive slice" in KEP-5526).
 
-    In a pod-level allocation only a container has some whose CPU and memory requests equal its limits, with whole CPUs.
-    In other pods every entry is one.
+    In a pod-level allocation, this requires an integer CPU request, and CPU and memory requests equal to the limits.
+    In other pods, every container with a CPU entry has exclusive CPUs.
     """
     if not cpu.entries.get(pod.uid, {}).get(container.name):
         return False
@@ -153,16 +156,16 @@ def _pod_intent(uid: str, cpu: CPUState, pod: Pod | None, rules: CgroupOptions) 
         cpus=cpus or None,
         quota_us=_pod_quota(bounds, lifted=lifted),
         shares=shares_of(bounds.cpu_request_millis),
-        memory_bytes=_pages(bounds.memory_limit_bytes, rules.page_bytes),
+        memory_bytes=_round_to_pages(bounds.memory_limit_bytes, rules.page_bytes),
     )
     return Intent(settings, own)
 
 
 def _quota_is_lifted(cpu: CPUState, pod: Pod, rules: CgroupOptions) -> bool:
-    """Whether the pod's own quota is lifted.
+    """Return whether the CFS quota of the pod's cgroup is removed.
 
-    A pod-level allocation is a bound in itself. In scope container a quota would throttle exclusive CPUs by their
-    neighbours' use.
+    A pod-level allocation already limits the pod through its cpuset. In scope container, the pod's quota would let the
+    other containers' usage throttle the exclusive CPUs.
     """
     if rules.strict_pod_quota or not rules.lift_quotas:
         return False
@@ -176,7 +179,7 @@ def _pod_quota(bounds: _PodBounds, *, lifted: bool) -> int:
 def _container_intent(uid: str, name: str, grants: Grants, pod: Pod | None, rules: CgroupOptions) -> Intent:
     own = grants.cpu.entries.get(uid, {}).get(name, CPUSet())
     shared = rules.reserved if pod is not None and is_partitioned(pod) else CPUSet()
-    cpus = own or _pod_pool(grants.cpu, uid, pod) or shared or grants.cpu.default or None
+    cpus = own or _pod_shared_pool(grants.cpu, uid, pod) or shared or grants.cpu.default or None
     mems = nodes_of(grants.memory.entries.get(uid, {}).get(name) or grants.memory.pod_entries.get(uid, ()))
     base = Settings(cpus=cpus, mems=mems or None)
     container = next((one for one in pod.containers if one.name == name), None) if pod else None
@@ -192,15 +195,15 @@ def _container_intent(uid: str, name: str, grants: Grants, pod: Pod | None, rule
         mems=base.mems,
         quota_us=quota if quota is not None else _limit_quota(container),
         shares=shares_of(request.milli_value() if request else 0),
-        memory_bytes=_pages(memory.value() if memory else None, rules.page_bytes),
+        memory_bytes=_round_to_pages(memory.value() if memory else None, rules.page_bytes),
     )
     return Intent(settings, own)
 
 
-def _pod_pool(cpu: CPUState, uid: str, pod: Pod | None) -> CPUSet:
-    """Return the CPUs of a pod-level allocation outside its slices, for a container without a grant such as a debug container.
+def _pod_shared_pool(cpu: CPUState, uid: str, pod: Pod | None) -> CPUSet:
+    """Return the pod shared pool for a container without a CPU entry, such as a debug container.
 
-    If the slices take all of them, return the whole allocation: the pod's cgroup has no other CPUs.
+    If the exclusive slices use all CPUs, return the whole pod-level allocation: the pod's cgroup has no other CPUs.
     """
     pod_cpus, entries = cpu.pod_entries.get(uid, CPUSet()), cpu.entries.get(uid, {})
     if pod is None or not pod_cpus:
@@ -211,7 +214,7 @@ def _pod_pool(cpu: CPUState, uid: str, pod: Pod | None) -> CPUSet:
 
 
 def _container_quota(cpu: CPUState, pod: Pod, container: Container, rules: CgroupOptions) -> int | None:
-    """The quota that follows from the grant; None where the grant says nothing about it."""
+    """Return the CFS quota that the allocation implies for a container; None if it implies none."""
     own = cpu.entries.get(pod.uid, {}).get(container.name, CPUSet())
     if has_slice(cpu, pod, container) and rules.lift_quotas:
         # a kubelet may have resized the container below the CPUs that it keeps
@@ -224,18 +227,18 @@ def _container_quota(cpu: CPUState, pod: Pod, container: Container, rules: Cgrou
     total = _pod_bounds(pod).cpu_limit_millis
     if total is None:
         return _limit_quota(container)
-    rest = total - 1000 * len(_slices_beside(cpu, pod, container))
+    rest = total - 1000 * len(_concurrent_slices(cpu, pod, container))
     if pod.resources is not None and pod.resources.limits.get("cpu"):
-        return quota_of(_part(cpu, pod, container, rest))
+        return quota_of(_shared_limit_millis(cpu, pod, container, rest))
     limit = container.resources.limits.get("cpu")
     return quota_of(min(limit.milli_value(), rest) if limit else rest)
 
 
-def _part(cpu: CPUState, pod: Pod, container: Container, rest: int) -> int:
-    """Its part of what the slices leave of the pod's limit, in thousandths of a CPU.
+def _shared_limit_millis(cpu: CPUState, pod: Pod, container: Container, rest: int) -> int:
+    """Return a shared container's portion of the pod's CPU limit after the exclusive slices, in millicores.
 
-    Containers without a slice get their requests, and equal parts of the remainder up to their own limits. So together they
-    stay within the pod's limit, and a slice is not throttled for them.
+    Each shared container gets its request, plus an equal part of the remainder up to its own limit. Together they stay
+    within the pod's limit, so they cannot cause an exclusive slice to be throttled.
     """
     kinds = (
         (ContainerKind.SIDECAR, ContainerKind.APP)
@@ -260,8 +263,8 @@ def _part(cpu: CPUState, pod: Pod, container: Container, rest: int) -> int:
     return parts[container.name]
 
 
-def _slices_beside(cpu: CPUState, pod: Pod, container: Container) -> CPUSet:
-    """The slices that are in use while `container` runs: sidecars', and apps' unless it runs before them."""
+def _concurrent_slices(cpu: CPUState, pod: Pod, container: Container) -> CPUSet:
+    """Return the exclusive CPUs in use while `container` runs: sidecars', plus app containers' unless it is an init container."""
     kinds = (
         {ContainerKind.SIDECAR, ContainerKind.APP}
         if container.kind is not ContainerKind.INIT
@@ -282,14 +285,14 @@ def _kubelet_quota(pod: Pod, container: Container) -> int:
     return quota_of(limit.milli_value()) if limit else NO_LIMIT
 
 
-def _pages(limit_bytes: int | None, page_bytes: int) -> int:
+def _round_to_pages(limit_bytes: int | None, page_bytes: int) -> int:
     return NO_LIMIT if limit_bytes is None else limit_bytes // page_bytes * page_bytes
 
 
 def released(grants: Grants, pods: Mapping[str, Pod], rules: CgroupOptions, online: CPUSet, nodes: NodeMask) -> Intents:
-    """The intents of a node without pinning; the grants themselves stay in the state.
+    """Return the desired settings of a released node, on which nothing is pinned. The grants stay in the state.
 
-    Pods that hold something get the quotas of their limits back. Other settings of a kubelet's pods are left alone.
+    Pods with an allocation get the quotas of their limits back. Other settings of a kubelet's pods are not changed.
     """
     everywhere = (MemoryBlock("memory", 0, nodes),)
     memory = MemoryState(
@@ -305,29 +308,28 @@ _SPEC = SizingOptions()  # a pod's record holds its allocated resources as the s
 
 @dataclass(frozen=True, slots=True)
 class _PodBounds:
-    """What a pod as a whole requests and may use, for its own cgroup (kubelet cm/helpers_linux.go, ResourceConfigForPod).
+    """The total requests and limits for a pod's cgroup (kubelet cm/helpers_linux.go, ResourceConfigForPod).
 
-    A pod is bounded by its own (pod-level) limit, or where every container has one by the most they add up to at one
-    time.
+    A pod is limited by its pod-level limit or, if every container has a limit, by the peak sum of those limits.
     """
 
     cpu_request_millis: int  # for cpu.shares
-    cpu_limit_millis: int | None  # None: no bound
+    cpu_limit_millis: int | None  # None: no limit
     memory_limit_bytes: int | None
 
 
 def _pod_bounds(pod: Pod) -> _PodBounds:
-    """The bounds of a pod, its overhead included."""
+    """Return the total requests and limits of a pod, including its overhead."""
     request = pod_requests(pod, _SPEC).get("cpu")
     limits = pod_limits(pod, _SPEC)
     return _PodBounds(
         cpu_request_millis=request.milli_value() if request else 0,
-        cpu_limit_millis=limits["cpu"].milli_value() if _is_bounded(pod, "cpu") else None,
-        memory_limit_bytes=limits["memory"].value() if _is_bounded(pod, "memory") else None,
+        cpu_limit_millis=limits["cpu"].milli_value() if _has_limit(pod, "cpu") else None,
+        memory_limit_bytes=limits["memory"].value() if _has_limit(pod, "memory") else None,
     )
 
 
-def _is_bounded(pod: Pod, resource: str) -> bool:
+def _has_limit(pod: Pod, resource: str) -> bool:
     if pod.resources is not None and pod.resources.limits.get(resource):
         return True
     return bool(pod.containers) and all(one.resources.limits.get(resource) for one in pod.containers)

@@ -1,4 +1,4 @@
-"""Derives from the kernel's counters how much other tasks disturb the owner of exclusive CPUs.
+"""Computes the interference on exclusive CPUs from the kernel's counters. Their owner is a container or a pod.
 
 lost: time in which the owner was runnable and none of its tasks ran (`full` of the cgroup's `cpu.pressure`, psi.rst).
 others: time in which its CPUs were not idle and did not run its tasks (`/proc/stat` minus the cgroup's usage).
@@ -27,7 +27,7 @@ from agent.policy.cgroups.verification import Outcome, Verdict, Verification
 WINDOW_SECONDS = 60.0
 WHOLE_POD = ""  # in place of a container's name: all CPUs of a pod-level allocation
 
-# Waking up from idle counts as lost time and as time of others, so smaller shares prove nothing.
+# Waking up from idle counts as both `lost` and `others`, so shares below these thresholds are noise.
 _LOST_SHARE, _OTHERS_SHARE, _STEAL_SHARE = 0.05, 0.10, 0.05
 # `full` is a mean over the owner's busy CPUs, which would hide one contended CPU among many.
 _LOST_CPUS, _MIN_LOST_SHARE = 0.25, 0.01
@@ -45,7 +45,7 @@ Owner: TypeAlias = tuple[str, str]  # pod UID, and container name or WHOLE_POD
 
 
 class Level(StrEnum):
-    """The summary of a reading."""
+    """The overall interference level of a reading."""
 
     QUIET = "quiet"
     DISTURBED = "disturbed"
@@ -53,7 +53,7 @@ class Level(StrEnum):
 
 
 class Amounts(NamedTuple):
-    """The three measures, in seconds or as shares. `others` and `steal` are summed over the CPUs before they become shares."""
+    """The three interference measures, in seconds or as fractions. In seconds, `others` and `steal` are sums over the CPUs."""
 
     lost: float | None = None
     others: float | None = None
@@ -61,7 +61,7 @@ class Amounts(NamedTuple):
 
 
 class CPUTimes(NamedTuple):
-    """The seconds of one CPU since the boot. `idle` includes iowait."""
+    """The idle and steal seconds of one CPU since boot. `idle` includes iowait."""
 
     idle: float
     steal: float | None
@@ -77,7 +77,7 @@ class CgroupTimes(NamedTuple):
 
 
 class Sample(NamedTuple):
-    """The counters of one owner at one moment. `cpus` is the sum over its CPUs."""
+    """A sample of the counters of one container or pod. `cpus` is the sum over its CPUs."""
 
     seconds: float  # monotonic
     cgroup: CgroupTimes
@@ -86,7 +86,7 @@ class Sample(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Subject:
-    """What is measured for one owner."""
+    """The CPUs and the cgroup to measure for one container or pod."""
 
     cpus: CPUSet
     group: PurePosixPath
@@ -95,7 +95,7 @@ class Subject:
 
 @dataclass(frozen=True, slots=True)
 class Reading:
-    """The interference of one owner. `reason` says why a measure is None."""
+    """The measured interference of one container or pod. `reason` explains any measure that is None."""
 
     cpus: CPUSet = field(default_factory=CPUSet)
     shares: Amounts = field(default_factory=Amounts)  # from 0 to 1, over the last `seconds`
@@ -112,20 +112,20 @@ class Reading:
 
     @property
     def level(self) -> Level:
-        """Time can only be lost to others, so `others` alone can show that the CPUs are quiet."""
+        """The overall level. Lost time implies that other tasks ran, so a low `others` is enough to report quiet."""
         if self.excess:
             return Level.DISTURBED
         return Level.UNKNOWN if self.shares.others is None else Level.QUIET
 
 
 class Track(NamedTuple):
-    """The history of one owner since its cgroup or its CPUs last changed."""
+    """The measurement history of one container or pod since its cgroup or its CPUs last changed."""
 
     subject: Subject
     last: Sample | None = None
-    intervals: tuple[tuple[float, Amounts], ...] = ()  # length and seconds of each one in the window, oldest first
+    intervals: tuple[tuple[float, Amounts], ...] = ()  # (length, amounts) in seconds, oldest first
     totals: tuple[float, float, float] = (0.0, 0.0, 0.0)
-    lag_seconds: float = 0.0  # usage that exceeded the busy time; the next interval makes up for it
+    lag_seconds: float = 0.0  # usage that exceeded the busy time; carried over to the next interval
     reason: str = NOT_MEASURED
 
     def reading(self) -> Reading:
@@ -181,7 +181,7 @@ def advance(track: Track, sample: Sample) -> Track:
     if idle is None or steal is None:
         reasons.append(_NO_CPU_TIMES if idle is None else _NO_STEAL)
     if usage is not None and idle is not None:
-        # The counters are not read at one instant. Dropping negative results would add their errors up.
+        # The counters are not read atomically. Dropping negative results would let the errors accumulate.
         rest = length * count - idle - (steal or 0.0) - usage - track.lag_seconds
         others, lag = max(rest, 0.0), min(max(-rest, 0.0), _MAX_LAG_SECONDS * count, length * count / 10)
         if lost is not None:  # a quota that the workload has set in a cgroup of its own also raises `full`
@@ -213,7 +213,7 @@ def find_subjects(
     tasks: Mapping[ContainerCgroup, Tasks],
     verdicts: Mapping[ContainerCgroup, Verdict],
 ) -> Mapping[Owner, Subject | str]:
-    """Return what to measure for each running owner, or why it cannot be measured.
+    """Return what to measure for each running owner of exclusive CPUs, or why it cannot be measured.
 
     observed: the cgroups before the last writes.
     """
@@ -250,7 +250,10 @@ def find_subjects(
 
 @dataclass(frozen=True, slots=True)
 class Interference:
-    """The measurements of a node. tracks: for each owner its history, or why it is not measured."""
+    """The interference measurements of a node.
+
+    tracks: for each owner of exclusive CPUs, its history or the reason why it is not measured.
+    """
 
     tracks: Mapping[Owner, Track | str] = field(default_factory=dict)
 

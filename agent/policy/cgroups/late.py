@@ -1,4 +1,7 @@
-"""Containers that started before their exclusive cpuset was applied. A program that counts its CPUs once keeps a wrong count."""
+"""Tracks containers that started before their exclusive cpuset was applied.
+
+A program that counts its CPUs only at startup then keeps the wrong count.
+"""
 
 from __future__ import annotations
 
@@ -14,10 +17,11 @@ from agent.policy.reconcile.observation import DesiredPod
 
 @dataclass(frozen=True, slots=True)
 class LateStarts:
-    """The containers of one boot that started unpinned."""
+    """The containers that started before their cpuset was applied, since the last boot."""
 
-    running: frozenset[ContainerCgroup] = field(default_factory=frozenset)  # each with its instance
-    restarted: frozenset[ContainerCgroup] = field(default_factory=frozenset)  # without one: never restarted again
+    running: frozenset[ContainerCgroup] = field(default_factory=frozenset)  # keys include the runtime's container id
+    # keys have no container id; these are never restarted again
+    restarted: frozenset[ContainerCgroup] = field(default_factory=frozenset)
 
     def by_pod(self) -> Mapping[str, tuple[str, ...]]:
         """Return the names of the running containers by pod UID."""
@@ -34,7 +38,7 @@ class LateStarts:
 
 
 def without_restarts(state: State) -> LateStarts:
-    """Return the replacement for a lost record: any container of the state's pods may have been restarted already."""
+    """Return the fallback for a lost record, which assumes that every container has already been restarted once."""
     keys = (ContainerCgroup(uid, each.name) for uid, record in state.pods.items() for each in record.pod.containers)
     return LateStarts(restarted=frozenset(keys))
 
@@ -42,9 +46,10 @@ def without_restarts(state: State) -> LateStarts:
 def was_never_pinned(
     key: ContainerCgroup, own: CPUSet, observed: Mapping[CgroupKey, Observed], reserved: CPUSet
 ) -> bool:
-    """Return whether a container that should have the CPUs `own` still has the cpuset that it inherited at its start.
+    """Return whether a container that should have the exclusive CPUs `own` still has its inherited cpuset.
 
-    A container that was pinned and then resized or moved has other CPUs too, but neither all of its pod's nor reserved ones.
+    A container that was pinned and then resized or moved also has other CPUs, but neither its pod's whole cpuset nor
+    reserved CPUs.
     """
     cpus, pod = observed[key].effective, observed.get(PodCgroup(key.pod))
     return not cpus <= own and (pod is None or cpus == pod.effective or bool(cpus & reserved))

@@ -1,8 +1,9 @@
-"""Names of the cgroups that pods and containers live in, for both cgroup drivers, containerd and CRI-O, and for `pinfold exec`.
+"""Cgroup names of pods and containers, for both cgroup drivers, containerd, CRI-O and `pinfold exec`.
 
-Pure text: `agent.node.cgroups.kubepods` sees which of them exist. Every part of a name is checked before it becomes
-part of a path, because others write pods and manifests. Source: kubelet cm/cgroup_manager_linux.go and
-cm/pod_container_manager_linux.go; containerd and CRI-O for the container's own name.
+This module only handles text; `agent.node.cgroups.kubepods` checks which cgroups exist. Every name is validated
+before it becomes part of a path, because pods and manifests are untrusted input.
+Source: kubelet cm/cgroup_manager_linux.go and cm/pod_container_manager_linux.go; containerd and CRI-O for container
+cgroups.
 """
 
 from __future__ import annotations
@@ -26,7 +27,7 @@ class CgroupNameError(BadInputError):
 
 @dataclass(frozen=True, slots=True)
 class ContainerCgroup:
-    """The cgroup of one container: the grant belongs to pod and container name, whatever instance of it runs."""
+    """The cgroup of one container. Its allocation is keyed by pod UID and container name, not by instance."""
 
     pod: str  # UID
     container: str
@@ -34,14 +35,14 @@ class ContainerCgroup:
     inner: bool = False  # the child `container`, in which crun puts the tasks and repeats the settings
 
     def __str__(self) -> str:
-        name = f" {self.container}" if self.container else ""  # not known where no agent runs
+        name = f" {self.container}" if self.container else ""  # unknown if no agent is running
         inner = f"/{CRUN_SUBGROUP}" if self.inner else ""
         return f"pod {self.pod} container{name}" + (f" ({self.instance[:12]}{inner})" if self.instance else "")
 
 
 @dataclass(frozen=True, slots=True)
 class PodCgroup:
-    """The cgroup around all containers of one pod, by UID."""
+    """The parent cgroup of a pod's containers, identified by pod UID."""
 
     pod: str
 
@@ -51,7 +52,7 @@ class PodCgroup:
 
 @dataclass(frozen=True, slots=True)
 class QOSCgroup:
-    """The cgroup around all pods of a QoS class. Guaranteed pods have none: they sit directly under kubepods."""
+    """The parent cgroup of all pods of a QoS class. Guaranteed pods have none: they are directly under kubepods."""
 
     qos: QOSClass
 
@@ -70,7 +71,7 @@ class Driver(StrEnum):
 
 
 _UID = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,127}", re.ASCII)
-# RFC 1123, as the API server demands of container names
+# RFC 1123, as the API server requires for container names
 _LABEL = re.compile(r"[a-z0-9](?:[a-z0-9-]{0,61}[a-z0-9])?", re.ASCII)
 _COMPONENT = re.compile(r"[A-Za-z0-9_][A-Za-z0-9._-]{0,127}", re.ASCII)
 
@@ -81,27 +82,27 @@ _QOS_PARTS = {"burstable": QOSClass.BURSTABLE, "besteffort": QOSClass.BEST_EFFOR
 
 
 def checked_uid(uid: str) -> str:
-    """The UID, if it is fit to be one path component. Raises CgroupNameError."""
+    """Return the UID if it is a valid path component. Raises CgroupNameError otherwise."""
     if not _UID.fullmatch(uid):
         raise CgroupNameError(
-            f"pod UID {uid[:140]!r} cannot name a cgroup",
-            hint="use letters, digits, '-', '_' and '.', starting with a letter or digit, at most 128 of them",
+            f"pod UID {uid[:140]!r} is not a valid cgroup name",
+            hint="use at most 128 letters, digits, '-', '_' and '.', starting with a letter or digit",
         )
     return uid
 
 
 def checked_container_name(name: str) -> str:
-    """The name, if the API server would accept it. Raises CgroupNameError."""
+    """Return the container name if the API server would accept it. Raises CgroupNameError otherwise."""
     if not _LABEL.fullmatch(name):
         raise CgroupNameError(
-            f"container name {name[:70]!r} cannot name a cgroup",
-            hint="container names are lower-case letters, digits and '-', at most 63 of them (RFC 1123 label)",
+            f"container name {name[:70]!r} is not a valid cgroup name",
+            hint="use at most 63 lower-case letters, digits and '-' (RFC 1123 label)",
         )
     return name
 
 
 def exec_cgroup(parent: PurePosixPath, uid: str, container: str | None = None) -> PurePosixPath:
-    """Where `pinfold exec` runs a container of a manifest pod: <parent>/<uid>/<container>; without container, the pod's own."""
+    """Return the cgroup in which `pinfold exec` runs a container, <parent>/<uid>/<container>, or the pod's if it is None."""
     pod = parent / checked_uid(uid)
     return pod if container is None else pod / checked_container_name(container)
 
@@ -109,16 +110,18 @@ def exec_cgroup(parent: PurePosixPath, uid: str, container: str | None = None) -
 def _join(driver: Driver, components: Sequence[str]) -> PurePosixPath:
     if driver is Driver.SYSTEMD:
         return nested_slices(components)
-    return PurePosixPath(*_checked(components))
+    return PurePosixPath(*_checked_components(components))
 
 
 def nested_slices(components: Sequence[str]) -> PurePosixPath:
-    """The slice of these names, one in the other: a.slice/a-b.slice for ["a", "b"]. Raises CgroupNameError."""
-    escaped = [part.replace("-", "_") for part in _checked(components)]  # '-' separates a slice from its parent
+    """Return the path of nested systemd slices: a.slice/a-b.slice for ["a", "b"]. Raises CgroupNameError."""
+    escaped = [
+        part.replace("-", "_") for part in _checked_components(components)
+    ]  # '-' separates a slice from its parent
     return PurePosixPath(*("-".join(escaped[: end + 1]) + ".slice" for end in range(len(escaped))))
 
 
-def _checked(components: Sequence[str]) -> Sequence[str]:
+def _checked_components(components: Sequence[str]) -> Sequence[str]:
     for component in components:
         if not _COMPONENT.fullmatch(component):
             raise CgroupNameError(
@@ -134,13 +137,13 @@ def _root_components(cgroup_root: str) -> list[str]:
 
 @dataclass(frozen=True, slots=True)
 class Kubepods:
-    """The cgroup around all pods of one kubelet, relative to the hierarchy. Its name shows the driver."""
+    """The parent cgroup of all pods of one kubelet, relative to the hierarchy root. Its name identifies the driver."""
 
     path: PurePosixPath
 
     @classmethod
     def below(cls, driver: Driver, cgroup_root: str = "/") -> Kubepods:
-        """Return the one that a kubelet with this driver and `cgroupRoot` creates. Raises CgroupNameError."""
+        """Return the kubepods cgroup of a kubelet with this driver and `cgroupRoot`. Raises CgroupNameError."""
         return cls(_join(driver, [*_root_components(cgroup_root), "kubepods"]))
 
     def qos(self, qos: QOSClass) -> PurePosixPath:
@@ -148,13 +151,13 @@ class Kubepods:
         return self.path if qos is QOSClass.GUARANTEED else self._child(self.path, qos.lower())
 
     def pod(self, qos: QOSClass, uid: str) -> PurePosixPath:
-        """Return a pod's cgroup. Raises CgroupNameError.
+        """Return a pod's cgroup. Raises CgroupNameError if the UID is invalid.
 
-        uid: for file pods the config hash, as in the kubelet's /pods. The systemd driver writes '-' as '_', and `parse_cgroup`
-        gives '-' back, so a UID with '_' is rejected there.
+        uid: for static pods the config hash, as in the kubelet's /pods. The systemd driver writes '-' as '_', and
+            `parse_cgroup` reverses that, so a UID that contains '_' is rejected with this driver.
         """
         if self.path.suffix == ".slice" and "_" in uid:
-            raise CgroupNameError(f"pod UID {uid[:140]!r}: '_' has no name of its own under the systemd driver")
+            raise CgroupNameError(f"pod UID {uid[:140]!r}: '_' is not allowed with the systemd cgroup driver")
         return self._child(self.qos(qos), f"pod{checked_uid(uid)}")
 
     def _child(self, parent: PurePosixPath, name: str) -> PurePosixPath:
@@ -175,20 +178,18 @@ def pod_cgroup(driver: Driver, qos: QOSClass, uid: str, cgroup_root: str = "/") 
 
 @dataclass(frozen=True, slots=True)
 class ParsedCgroup:
-    """What a cgroup path under kubepods says."""
+    """The QoS class, pod UID and container id parsed from a cgroup path under kubepods."""
 
     qos: QOSClass
-    uid: str = ""  # "" where the path ends above a pod
-    container_id: str = ""  # "" where the path ends above a container
-    inner: bool = (
-        False  # below the container's own cgroup, such as crun's `container` directory or a cgroup of the workload's
-    )
+    uid: str = ""  # "" if the path is above the pod level
+    container_id: str = ""  # "" if the path is above the container level
+    inner: bool = False  # below the container's cgroup: crun's `container`, or one that the workload created
 
 
 def parse_cgroup(path: PurePosixPath) -> ParsedCgroup | None:
-    """Read a path under kubepods, of either driver and any cgroupRoot. None: not one of the kubelet's.
+    """Parse a cgroup path under kubepods, for either driver and any cgroupRoot. Return None if it is not the kubelet's.
 
-    CRI-O's monitor (`crio-conmon-<id>`) is no container and gives None: its CPUs are the node's business.
+    CRI-O's monitor (`crio-conmon-<id>`) is not a container, so it also returns None; pinfold does not manage its CPUs.
     """
     parts = list(path.parts)
     start = next((at for at, part in enumerate(parts) if is_kubepods(part)), None)

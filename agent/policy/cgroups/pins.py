@@ -1,12 +1,12 @@
-"""The ordered cgroup writes that make what the kernel reports agree with what was granted.
+"""Plans the ordered cgroup writes that bring the kernel's settings in line with the allocations.
 
-Shared sets shrink first, then exclusive sets are given, shared sets widen last. Inside a step children shrink before
-their parents and parents grow before their children, because cgroup v1 refuses a child that is wider than its parent
-(cpusets and quotas alike) and v2 would silently not make it effective. So a resize of several containers never has them
-exceed their pod, at no moment between its writes.
+Shared cpusets shrink first, then exclusive cpusets are applied, and shared cpusets widen last. Within a step,
+children shrink before their parents and parents grow before their children: cgroup v1 rejects a child that exceeds
+its parent (for cpusets and quotas), and v2 silently ignores the excess. So during a resize of several containers,
+they never exceed their pod between two writes.
 
-Memory limits below current use wait (`hold_back`): the kernel would reclaim, and then kill (KEP-1287). As in the
-kubelet none of the sizes of such a pod are changed until its use has fallen; CPU sets and memory nodes are.
+A memory limit below current usage is postponed (`hold_back`), because the kernel would reclaim and then OOM-kill
+(KEP-1287). As in the kubelet, none of that pod's sizes change until its usage falls; its cpusets are still applied.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from agent.policy.cgroups.settings import NO_LIMIT, Observed, Settings, shares_d
 
 
 class PinStep(IntEnum):
-    """When inside one change a write happens."""
+    """The phase of a change in which a cgroup write happens."""
 
     SHRINK = 1
     GRANT = 2
@@ -38,50 +38,50 @@ class Pin:
     key: CgroupKey
     step: PinStep
     settings: Settings
-    own: CPUSet = field(default_factory=CPUSet)  # the CPUs of the cgroup that no other one may use
+    own: CPUSet = field(default_factory=CPUSet)  # the cgroup's exclusive CPUs
     held: CPUSet = field(default_factory=CPUSet)  # the CPUs that its tasks could use before this write
 
     @property
     def shed(self) -> CPUSet:
-        """The CPUs that tasks of this cgroup leave with this write."""
+        """The CPUs that this write removes from the cgroup."""
         return self.held - self.settings.cpus if self.settings.cpus is not None else CPUSet()
 
 
 @dataclass(frozen=True, slots=True)
 class PinPlan:
-    """What to write."""
+    """The cgroup writes of one change."""
 
-    pins: tuple[Pin, ...] = ()  # in the order in which to write
-    exclusive: CPUSet = field(default_factory=CPUSet)  # every CPU that a pod has for itself
-    # cgroups that should run in the shared pool while it is empty; they are left as they are and must be reported
+    pins: tuple[Pin, ...] = ()  # in write order
+    exclusive: CPUSet = field(default_factory=CPUSet)  # all exclusive CPUs of the node
+    # cgroups that belong in the shared pool while it is empty; they are left unchanged and must be reported
     starved: tuple[CgroupKey, ...] = ()
 
 
 def pins(
     grants: Grants, pods: Mapping[str, Pod], observed: Mapping[CgroupKey, Observed], rules: CgroupOptions
 ) -> PinPlan:
-    """What to write so that every observed cgroup has its settings; empty where it has.
+    """Return the writes that give every observed cgroup its desired settings; none if all already have them.
 
-    observed: as the kernel reports it, never what was written last. A set counts as right when it is configured *and*
-    effective.
+    observed: the settings that the kernel reports, never the last written ones. A cpuset is correct only if it is both
+        configured and effective.
     """
     return pins_of(Intents(grants, pods, rules), observed)
 
 
 def pins_of(intents: Intents, observed: Mapping[CgroupKey, Observed]) -> PinPlan:
-    """The same for a state whose intents are at hand: what a period without a change costs."""
+    """Return the writes like `pins`, from cached intents. This is all the work of an iteration without changes."""
     planned: list[Pin] = []
     starved: list[CgroupKey] = []
     for key, seen in observed.items():
         wanted = intents.of(key)
         if wanted.settings.cpus is None and intents.exclusive:
             starved.append(key)
-        planned += _writes(key, seen, wanted, _stays_in_pod(key, observed, intents))
-    return PinPlan(tuple(sorted(planned, key=_order)), intents.exclusive, tuple(sorted(starved, key=str)))
+        planned += _writes(key, seen, wanted, _stable_pod_cpus(key, observed, intents))
+    return PinPlan(tuple(sorted(planned, key=_write_order)), intents.exclusive, tuple(sorted(starved, key=str)))
 
 
-def _stays_in_pod(key: CgroupKey, observed: Mapping[CgroupKey, Observed], intents: Intents) -> CPUSet:
-    """The CPUs that a container's pod has before, during and after the change; empty where that is unknown."""
+def _stable_pod_cpus(key: CgroupKey, observed: Mapping[CgroupKey, Observed], intents: Intents) -> CPUSet:
+    """Return the CPUs that a container's pod has before, during and after the change; empty if unknown."""
     above = PodCgroup(key.pod) if isinstance(key, ContainerCgroup) else None
     if above is None or above not in observed:
         return CPUSet()
@@ -89,7 +89,7 @@ def _stays_in_pod(key: CgroupKey, observed: Mapping[CgroupKey, Observed], intent
 
 
 def _writes(key: CgroupKey, seen: Observed, wanted: Intent, stays_in_pod: CPUSet) -> list[Pin]:
-    """The writes that one cgroup needs, at most one for every step."""
+    """Return the writes that one cgroup needs, at most one per step."""
     sets = dict(_cpu_steps(seen, wanted, stays_in_pod))
     tightened, rest = _other_settings(seen, wanted.settings)
     if not (sets or tightened or rest):
@@ -105,10 +105,10 @@ def _writes(key: CgroupKey, seen: Observed, wanted: Intent, stays_in_pod: CPUSet
 
 
 def _cpu_steps(seen: Observed, wanted: Intent, stays_in_pod: CPUSet) -> list[tuple[PinStep, CPUSet]]:
-    """The CPU sets to write one after the other: what stays, plus what is its own, then everything.
+    """Return the cpusets to write in order: the retained CPUs, then those plus the exclusive CPUs, then the final set.
 
-    A set of which nothing stays cannot be empty in between. A shared one moves at once, to where its pod may be
-    already; an exclusive one waits for its grant and leaves only what its pod leaves.
+    A cpuset that retains no CPU cannot be empty in between. A shared one moves immediately, preferably to CPUs that its
+    pod already has. An exclusive one waits for the GRANT step, and until then drops only the CPUs that its pod drops.
     """
     final = wanted.settings.cpus
     if final is None or seen.has_cpus(final):
@@ -125,15 +125,15 @@ def _cpu_steps(seen: Observed, wanted: Intent, stays_in_pod: CPUSet) -> list[tup
         if cpus and cpus != last:
             steps.append((step, cpus))
             last = cpus
-    # Configured as wanted, yet not in effect (the parent was narrower): say it again, now that the parents were fixed.
+    # Configured correctly but not effective (the parent was narrower): rewrite it now that the parents are fixed.
     return steps or [(PinStep.GRANT if wanted.own else PinStep.WIDEN, final)]
 
 
 def _other_settings(seen: Observed, wanted: Settings) -> tuple[Settings, Settings]:
-    """The differing settings beside the CPUs: those that must come first, those that come with the grant."""
+    """Return the non-cpuset settings that differ: those to write in the SHRINK step, and those for the GRANT step."""
     quota = wanted.quota_us if seen.quota_us not in (None, wanted.quota_us) else None
     memory = wanted.memory_bytes if seen.memory_bytes not in (None, wanted.memory_bytes) else None
-    less_cpu, less_memory = _tighter(seen.quota_us, quota), _tighter(seen.memory_bytes, memory)
+    less_cpu, less_memory = _is_tighter(seen.quota_us, quota), _is_tighter(seen.memory_bytes, memory)
     rest = Settings(
         mems=wanted.mems if seen.mems != wanted.mems else None,
         quota_us=None if less_cpu else quota,
@@ -143,11 +143,11 @@ def _other_settings(seen: Observed, wanted: Settings) -> tuple[Settings, Setting
     return Settings(quota_us=quota if less_cpu else None, memory_bytes=memory if less_memory else None), rest
 
 
-def _tighter(seen: int | None, wanted: int | None) -> bool:
+def _is_tighter(seen: int | None, wanted: int | None) -> bool:
     return wanted is not None and wanted != NO_LIMIT and (seen == NO_LIMIT or wanted < (seen or 0))
 
 
-def _order(pin: Pin) -> tuple[int, bool, int, str]:
+def _write_order(pin: Pin) -> tuple[int, bool, int, str]:
     depth = 0 if isinstance(pin.key, QOSCgroup) else 2 + pin.key.inner if isinstance(pin.key, ContainerCgroup) else 1
     if pin.step is PinStep.SHRINK:
         return pin.step, bool(pin.own), -depth, str(pin.key)
@@ -156,7 +156,7 @@ def _order(pin: Pin) -> tuple[int, bool, int, str]:
 
 @dataclass(frozen=True, slots=True)
 class HeldBack:
-    """A limit that would lie below current use, both in bytes."""
+    """A memory limit that is postponed because it is below current usage."""
 
     key: PodCgroup | ContainerCgroup
     limit_bytes: int
@@ -171,7 +171,7 @@ class HeldBack:
 
 
 def limits_to_check(plan: PinPlan, resizing: Collection[str]) -> dict[PodCgroup | ContainerCgroup, int]:
-    """The memory limits that the plan writes for the pods that are being resized: of these the use must be known."""
+    """Return the memory limits that the plan writes for pods being resized. The caller must read their current usage."""
     return {
         pin.key: pin.settings.memory_bytes
         for pin in plan.pins
@@ -185,7 +185,7 @@ def limits_to_check(plan: PinPlan, resizing: Collection[str]) -> dict[PodCgroup 
 def hold_back(
     plan: PinPlan, limits: Mapping[PodCgroup | ContainerCgroup, int], usage_bytes: Mapping[CgroupKey, int]
 ) -> tuple[PinPlan, tuple[HeldBack, ...]]:
-    """The plan without the sizes of pods of which a limit lies below current use, and these limits."""
+    """Postpone the size changes of pods with a memory limit below current usage. Return the plan and those limits."""
     held = tuple(
         HeldBack(key, limit, usage_bytes[key]) for key, limit in limits.items() if usage_bytes.get(key, 0) > limit
     )

@@ -10,40 +10,40 @@ from dataclasses import dataclass, field
 
 from agent.model.cpuset import CPUSet, NodeMask
 
-NO_LIMIT = -1  # a quota or memory bound that is not there: -1 in v1 files, "max" in v2 files
+NO_LIMIT = -1  # no quota or memory limit: -1 in v1 files, "max" in v2 files
 CFS_PERIOD_US = 100_000
-MIN_QUOTA_US = 1_000  # the kernel refuses less
+MIN_QUOTA_US = 1_000  # the kernel's minimum
 MIN_SHARES, MAX_SHARES = 2, 262_144
 _DEFAULT_SHARES = {1: 1024, 2: 2598}  # by cgroup version; 2598 converts to the default weight, 100
 
 
 def shares_of(cpu_millis: int) -> int:
-    """`cpu.shares` of a CPU request in thousandths of a CPU; the smallest possible for none."""
+    """Convert a CPU request in millicores to `cpu.shares`. A request of 0 gets the minimum."""
     return min(max(cpu_millis * 1024 // 1000, MIN_SHARES), MAX_SHARES)
 
 
 def weight_of(shares: int) -> int:
-    """`cpu.weight` (v2, 1 to 10000) of a `cpu.shares` value, as the kubelet computes it for pods. runc's own is not linear."""
+    """Convert `cpu.shares` to `cpu.weight` (1 to 10000) linearly, as the kubelet does for pods. runc's curve differs."""
     return 1 + (shares - MIN_SHARES) * 9999 // (MAX_SHARES - MIN_SHARES)
 
 
 def parent_shares(allocatable_millis: int, cgroup_version: int) -> int:
-    """Return the shares of the cgroup above all pods: those of the allocatable CPUs, as the kubelet gives `kubepods`.
+    """Return `cpu.shares` for the parent cgroup of all pods, from the allocatable CPUs, as the kubelet does for kubepods.
 
-    They are never below the kernel's default, as the kubelet's are on cgroup v2 with fewer than three CPUs.
+    The result is never below the kernel's default, unlike the kubelet's on cgroup v2 with fewer than three CPUs.
     Source: kubelet cm/node_container_manager_linux.go (getCgroupConfig).
     """
     return max(shares_of(allocatable_millis), _DEFAULT_SHARES[cgroup_version])
 
 
 def quota_of(cpu_millis: int) -> int:
-    """CFS quota in microseconds per CFS_PERIOD_US of a CPU limit in thousandths; never below what the kernel takes."""
+    """Convert a CPU limit in millicores to a CFS quota in microseconds per CFS_PERIOD_US, at least the kernel's minimum."""
     return max(cpu_millis * CFS_PERIOD_US // 1000, MIN_QUOTA_US)
 
 
 @dataclass(frozen=True, slots=True)
 class Settings:
-    """Settings to write. None: leave that alone. An empty set of CPUs or nodes is never written."""
+    """The cgroup settings to write. None leaves a setting unchanged. An empty set of CPUs or nodes is never written."""
 
     cpus: CPUSet | None = None  # cpuset.cpus
     mems: NodeMask | None = None  # cpuset.mems
@@ -55,7 +55,7 @@ class Settings:
         return self != _NOTHING
 
     def overlaid(self, later: Settings) -> Settings:
-        """These settings after `later` was written too."""
+        """Return these settings overridden by those that `later` sets."""
         return Settings(
             cpus=self.cpus if later.cpus is None else later.cpus,
             mems=self.mems if later.mems is None else later.mems,
@@ -66,15 +66,16 @@ class Settings:
 
 
 _NOTHING = Settings()
-EVERY_SETTING = Settings(CPUSet(), 0, NO_LIMIT, MIN_SHARES, NO_LIMIT)  # for callers that only ask which ones are set
+# for callers that only check which fields are set
+EVERY_SETTING = Settings(CPUSet(), 0, NO_LIMIT, MIN_SHARES, NO_LIMIT)
 
 
 @dataclass(frozen=True, slots=True)
 class Observed:
-    """The settings that a cgroup has. None: not read, or the file is missing (no controller, or the root cgroup)."""
+    """The settings read from a cgroup. None means not read, or a missing file (no controller, or the root cgroup)."""
 
-    cpus: CPUSet = field(default_factory=CPUSet)  # as configured; empty on v2 where the parent's are inherited
-    effective: CPUSet = field(default_factory=CPUSet)  # the CPUs that its tasks really may use
+    cpus: CPUSet = field(default_factory=CPUSet)  # as configured; empty on v2 if inherited from the parent
+    effective: CPUSet = field(default_factory=CPUSet)  # the CPUs that its tasks can actually use
     mems: NodeMask = 0  # as configured, like cpus
     quota_us: int | None = None  # as if the period were CFS_PERIOD_US
     shares: int | None = None  # on v1
@@ -89,7 +90,7 @@ class Observed:
 
 
 def shares_differ(seen: Observed, shares: int | None) -> bool:
-    """Whether the cgroup says something else than these shares; None and an absent file never do."""
+    """Return whether the cgroup's CPU shares or weight differ from `shares`. False if either side is unknown."""
     if shares is None:
         return False
     if seen.shares is not None:
@@ -98,7 +99,7 @@ def shares_differ(seen: Observed, shares: int | None) -> bool:
 
 
 def lacking(seen: Observed, wanted: Settings) -> Settings:
-    """What of these settings the cgroup does not say, or does not put in force. A file that is absent lacks nothing."""
+    """Return the desired settings that the cgroup does not have in effect. Settings whose file is missing are ignored."""
     return Settings(
         cpus=wanted.cpus if wanted.cpus is not None and not seen.has_cpus(wanted.cpus) else None,
         mems=wanted.mems if wanted.mems is not None and seen.mems != wanted.mems else None,

@@ -1,7 +1,7 @@
 """Names and properties of the systemd units whose cgroups pinfold sets.
 
-`pinfold exec` has one slice for a pod and one scope for a container. A property lives in a drop-in of the unit, so
-unlike a file's content it is still there after a daemon-reload.
+`pinfold exec` uses one slice per pod and one scope per container. A property is stored in a drop-in of the unit, so
+it survives a daemon-reload, unlike a value written to a cgroup file.
 Sources: org.freedesktop.systemd1(5) for the properties and their types, systemd.unit(5) and systemd.slice(5) for names.
 """
 
@@ -22,10 +22,10 @@ OLDEST_VERSION = 244  # the first with AllowedCPUs and AllowedMemoryNodes
 NO_SETS: tuple[Property, ...] = (
     ("AllowedMemoryNodes", ("ay", b"")),
     ("AllowedCPUs", ("ay", b"")),
-)  # those of the parent
+)  # empty sets inherit from the parent
 MAX_UNIT_NAME = 255  # characters
 _INFINITY = (1 << 64) - 1
-# CPUQuota= is kept in whole percents: what is finer is lost with the next daemon-reload
+# CPUQuota= is persisted in whole percents: finer values are lost on the next daemon-reload
 _PERCENT_US = CFS_PERIOD_US // 100
 _UNIT = re.compile(r"[A-Za-z0-9:_.\\-]+\.(?:slice|scope)", re.ASCII)
 _POD_SLICE = re.compile(r"(?P<root>.+)-pod(?P<uid>[^-]+)\.slice", re.ASCII)
@@ -33,14 +33,14 @@ _DASH = r"\x2d"  # systemd-escape(1): a '-' would separate the slice from its pa
 
 
 def unit_of(group: PurePosixPath) -> str | None:
-    """The unit whose cgroup this is, by its name; None for a cgroup that cannot be a slice's or a scope's."""
+    """Return the name of the systemd unit that owns this cgroup; None if the path is not a slice's or a scope's."""
     if not group.parts or not _UNIT.fullmatch(group.name) or len(group.name) > MAX_UNIT_NAME:
         return None
     return group.name if all(part.endswith(".slice") for part in group.parts[:-1]) else None
 
 
 def properties_of(settings: Settings) -> tuple[Property, ...]:
-    """The properties that say these settings; a quota that is no whole percent is rounded up, as runc does."""
+    """Convert cgroup settings to systemd unit properties. A quota is rounded up to a whole percent, as runc does."""
     found: list[Property] = []
     if settings.mems is not None:
         found.append(("AllowedMemoryNodes", ("ay", id_bytes(CPUSet(settings.mems)))))
@@ -56,24 +56,27 @@ def properties_of(settings: Settings) -> tuple[Property, ...]:
 
 
 def unset_sets(settings: Settings, *, keep_cpus: bool) -> tuple[Property, ...]:
-    """Return the properties that clear the sets which these settings lack. keep_cpus: never clear the CPUs."""
+    """Return the properties that clear each cpuset (CPUs, memory nodes) that `settings` leaves unset.
+
+    keep_cpus: never clear the CPUs.
+    """
     lacks = {"AllowedMemoryNodes": settings.mems is None, "AllowedCPUs": settings.cpus is None and not keep_cpus}
     return tuple(each for each in NO_SETS if lacks[each[0]])
 
 
 def whole_percents(settings: Settings) -> Settings:
-    """What of these settings a property can say as it is: all but a quota that is no whole percent."""
+    """Return the settings that unit properties can represent exactly: all except a quota that is not a whole percent."""
     exact = settings.quota_us in (None, NO_LIMIT) or (settings.quota_us or 0) % _PERCENT_US == 0
     return settings if exact else replace(settings, quota_us=None)
 
 
 def id_bytes(ids: CPUSet) -> bytes:
-    """CPUs or memory nodes as systemd takes them: byte 0 has ids 0 to 7, lowest bit first. Raises ValueError for none.
+    """Encode CPUs or memory nodes as a systemd bitmask: byte 0 has ids 0 to 7, lowest bit first.
 
-    An empty array would mean "all of the parent's".
+    Raises ValueError if the set is empty, because systemd would then inherit the parent's set.
     """
     if not ids:
-        raise ValueError("an empty set is never sent: systemd takes it for the parent's")
+        raise ValueError("cannot send an empty set: systemd would inherit the parent's set")
     return ids.mask.to_bytes((ids.mask.bit_length() + 7) // 8, "little")
 
 
@@ -84,37 +87,39 @@ def _quota_per_second(quota_us: int) -> int:
 
 
 def exec_slice(parent: PurePosixPath) -> PurePosixPath:
-    """The slice for all of them, after `enforcement.parent`: pinfold.slice for "pinfold"."""
+    """Return the parent slice of all `pinfold exec` pods: pinfold.slice if `enforcement.parent` is "pinfold"."""
     return nested_slices([part.removesuffix(".slice") for part in parent.parts])
 
 
-@lru_cache(maxsize=512)  # more than the pods of most nodes: entries of ended pods stay until newer ones replace them
+@lru_cache(maxsize=512)  # more than most nodes have pods; entries of deleted pods stay until they are evicted
 def pod_slice(root: PurePosixPath, uid: str) -> PurePosixPath:
-    """A pod's slice. root: the slice that all are in. Raises CgroupNameError."""
+    """Return a pod's slice below the parent slice `root`. Raises CgroupNameError if the UID is invalid or too long."""
     name = f"{root.name.removesuffix('.slice')}-pod{checked_uid(uid).replace('-', _DASH)}.slice"
     if len(name) > MAX_UNIT_NAME:
-        raise CgroupNameError(f"pod UID {uid!r} makes too long a unit name", hint="use fewer '-' in it, or a UUID")
+        raise CgroupNameError(
+            f"pod UID {uid!r} is too long for a systemd unit name", hint="use fewer '-' in it, or a UUID"
+        )
     return root / name
 
 
 def container_scope(root: PurePosixPath, uid: str, container: str) -> PurePosixPath:
-    """A container's scope. A container name has no dot, so no other pair of UID and name has this unit name."""
+    """Return a container's scope. The name is unique, because a container name cannot contain a dot."""
     prefix = root.name.removesuffix(".slice")
     return pod_slice(root, uid) / f"{prefix}-{uid}.{checked_container_name(container)}.scope"
 
 
 def uid_of_slice(root: PurePosixPath, name: str) -> str:
-    """The UID whose slice has this name. Raises CgroupNameError where it belongs to no pod."""
+    """Return the pod UID in a slice name. Raises CgroupNameError if it is not a pod's slice."""
     found = _POD_SLICE.fullmatch(name)
     uid = found["uid"].replace(_DASH, "-") if found else ""
     if not uid or pod_slice(root, uid).name != name:
-        raise CgroupNameError(f"{name[:140]!r} is no slice of a pod")
+        raise CgroupNameError(f"{name[:140]!r} is not a pod's slice")
     return uid
 
 
 def container_of_scope(root: PurePosixPath, uid: str, name: str) -> str:
-    """The container of the pod whose scope has this name. Raises CgroupNameError where it belongs to no pod."""
+    """Return the container name in a scope name. Raises CgroupNameError if it is not a scope of this pod."""
     container = name.removesuffix(".scope").rpartition(".")[2]
     if container_scope(root, uid, container).name != name:
-        raise CgroupNameError(f"{name[:140]!r} is no scope of pod {uid}")
+        raise CgroupNameError(f"{name[:140]!r} is not a scope of pod {uid}")
     return container

@@ -1,4 +1,4 @@
-"""Where the tasks of a container are, and what that changes about the settings to write."""
+"""Describes which cgroup contains a container's tasks, and adjusts the desired settings accordingly."""
 
 from __future__ import annotations
 
@@ -13,44 +13,44 @@ from agent.policy.cgroups.settings import Observed
 
 
 class Place(Enum):
-    """The kind of cgroup that holds a container's tasks."""
+    """The kind of cgroup that contains a container's tasks."""
 
     OWN = auto()
-    """The container's, or cgroups that the workload has created in it."""
+    """The container's own cgroup, or cgroups that the workload has created in it."""
     SUBGROUP = auto()
-    """The only child of the container's, created by the workload or by a runtime that pinfold does not know."""
+    """The only child of the container's cgroup, created by the workload or by an unknown runtime."""
     ELSEWHERE = auto()
-    """One with the container's id outside its pod's."""
+    """A cgroup with the container's id outside its pod's cgroup."""
     SANDBOX = auto()
-    """Probably another one of its pod, as with gVisor and Kata. A container that has just exited looks the same."""
+    """Probably another cgroup of its pod, as with gVisor and Kata. A container that has just exited looks the same."""
     NOWHERE = auto()
-    """None was found."""
+    """No cgroup with its tasks was found."""
     UNREADABLE = auto()
-    """A cgroup that may hold them cannot be read."""
+    """A cgroup that may contain its tasks cannot be read."""
 
 
 @dataclass(frozen=True, slots=True)
 class Tasks:
-    """The cgroup that holds a container's tasks. `path` and `seen` are only set for cgroups that pinfold does not write."""
+    """The location of a container's tasks. `path` and `seen` are set only for cgroups that pinfold does not write."""
 
     place: Place
     path: str = ""
     seen: Observed | None = None  # None if it has no cpuset of its own
     error: str = ""  # with UNREADABLE
-    problem: str = ""  # why they are not pinned, whatever the container's cgroup has
+    problem: str = ""  # why the tasks are not pinned, regardless of the container's cgroup settings
 
     @property
     def is_managed(self) -> bool:
-        """Whether the settings of the container's cgroup bound them."""
+        """Whether the settings of the container's cgroup apply to the tasks."""
         return self.place in (Place.OWN, Place.SUBGROUP)
 
 
 def adjusted(
     intents: Intents, observed: Mapping[CgroupKey, Observed], tasks: Mapping[ContainerCgroup, Tasks]
 ) -> Intents:
-    """Return the intents that are safe to write to these cgroups.
+    """Return the intents, adjusted so that they are safe to write to these cgroups.
 
-    tasks: of every container that runs.
+    tasks: the task location of every running container.
     """
     by_pod: dict[str, list[Tasks]] = {}
     for key, found in tasks.items():
@@ -59,28 +59,28 @@ def adjusted(
     for pod, seen in observed.items():
         if isinstance(pod, PodCgroup):
             wanted = intents.of(pod)
-            if wanted.limit_us is not None and not _are_confined(by_pod.get(pod.pod, ()), wanted.own):
+            if wanted.limit_us is not None and not _can_remove_quota(by_pod.get(pod.pod, ()), wanted.own):
                 quota = wanted.limit_us if pod.pod in by_pod else None  # None: nothing is known, so nothing changes
                 changes[pod] = replace(wanted, settings=replace(wanted.settings, quota_us=quota))
             if seen.withheld:
-                changes.update(_beside_partitions(pod.pod, seen.withheld, intents, observed))
+                changes.update(_avoid_partitions(pod.pod, seen.withheld, intents, observed))
     return intents.overridden(changes)
 
 
-def _are_confined(tasks: Collection[Tasks], own: CPUSet) -> bool:
-    """Return whether a pod may lose its quota, which is the host's only limit on a sandbox.
+def _can_remove_quota(tasks: Collection[Tasks], own: CPUSet) -> bool:
+    """Return whether a pod's quota can be removed safely. For a sandboxed pod, it is the host's only limit.
 
-    All containers of a pod have one runtime, so one with tasks in its own cgroup shows that there is no sandbox.
+    All containers of a pod use one runtime, so one container with tasks in its own cgroup rules out a sandbox.
     """
     if any(each.is_managed for each in tasks):
         return True
     return bool(tasks) and all(each.seen is not None and each.seen.effective <= own for each in tasks)
 
 
-def _beside_partitions(
+def _avoid_partitions(
     uid: str, withheld: CPUSet, intents: Intents, observed: Mapping[CgroupKey, Observed]
 ) -> Iterator[tuple[CgroupKey, Intent]]:
-    """Keep the CPUs of one container's partition out of its siblings' cpusets: on Linux 6.12 that invalidates it."""
+    """Keep the CPUs of one container's partition out of its siblings' cpusets; on Linux 6.12 an overlap invalidates it."""
     containers = [key for key in observed if isinstance(key, ContainerCgroup) and key.pod == uid]
     partitioned = withheld & union(observed[key].effective for key in containers)
     for key in containers:

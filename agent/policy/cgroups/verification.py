@@ -1,6 +1,6 @@
-"""Compares what the kernel allows the tasks of each running container with the container's allocation.
+"""Verifies that the kernel enforces the allocation of each running container.
 
-Only cgroups that hold the tasks count as evidence. A container whose tasks are not found is never `applied`.
+Only cgroups that contain the tasks count as evidence. A container whose tasks are not found is never `applied`.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ class Outcome(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class Verdict:
-    """The outcome for one container, with the reason unless it is `applied`."""
+    """The verification outcome for one container, with a reason unless it is `applied`."""
 
     outcome: Outcome
     reason: str = ""
@@ -46,16 +46,15 @@ _RANK = {outcome: rank for rank, outcome in enumerate(Outcome)}
 
 @dataclass(frozen=True, slots=True)
 class Verification:
-    """The verdicts of a node."""
+    """The verification results of all containers on a node."""
 
-    by_pod: Mapping[str, Mapping[str, Verdict]] = field(
-        default_factory=dict
-    )  # by UID and name; running containers only
+    # by pod UID and container name; running containers only
+    by_pod: Mapping[str, Mapping[str, Verdict]] = field(default_factory=dict)
     disabled: str = ""  # why no cgroup is read or written at all
 
     @classmethod
     def of(cls, verdicts: Mapping[ContainerCgroup, Verdict]) -> Verification:
-        """Group verdicts by pod. Of two instances of a container, the worse one counts."""
+        """Group verdicts by pod. If a container has two instances, the worse verdict counts."""
         by_pod: dict[str, dict[str, Verdict]] = {}
         for key, verdict in verdicts.items():
             own = by_pod.setdefault(key.pod, {})
@@ -74,7 +73,7 @@ class Verification:
         return Counter(each.outcome for record in state.pods.values() for each in self.of_pod(record.pod).values())
 
     def notes(self, pod: Pod, *, paused: bool, released: bool) -> tuple[str, ...]:
-        """Return what an explanation of this pod must add, because the kernel may not enforce what it shows."""
+        """Return notes for `explain` about the parts of this pod's allocation that the kernel may not enforce."""
         node = self.not_enforced(paused=paused, released=released)
         verdicts = self.by_pod.get(pod.uid, {}).items()
         own = (f"container {name}: {each.outcome}: {each.reason}" for name, each in verdicts if each.reason)
@@ -83,7 +82,7 @@ class Verification:
     def not_enforced(self, *, paused: bool, released: bool) -> str:
         """Return what the node as a whole does not enforce; "" if it enforces everything."""
         if self.disabled:
-            return f"{self.disabled}: the agent pins no container and checks none"
+            return f"{self.disabled}: the agent neither pins nor verifies containers"
         if released:
             return "the node is released: no container is pinned; allocations are kept for `pinfold pause --off`"
         return (
@@ -113,7 +112,7 @@ def verify(
     if tasks.place is Place.UNREADABLE:
         return Verdict(Outcome.UNKNOWN, f"its cgroup cannot be read: {tasks.error}")
     if not wanted.settings:  # the policies are none
-        return Verdict(Outcome.UNKNOWN, "it has no allocation to enforce, and its own cgroup holds no tasks")
+        return Verdict(Outcome.UNKNOWN, "it has no allocation to enforce, and its own cgroup contains no tasks")
     return _verify_unmanaged(tasks, wanted, has_pod=PodCgroup(key.pod) in observed)
 
 
@@ -141,8 +140,8 @@ def _verify_managed(
         cause = next((f" ({errors[each]})" for each in (leaf, key, pod) if each in errors), "")
         return Verdict(Outcome.NOT_APPLIED, f"{'; '.join(found)}{cause}")
     if tasks.seen is not None and (narrower := _restrictions(observed[leaf], tasks.seen)):
-        where = f"its tasks are in {tasks.path}, which pinfold leaves to the workload"
-        return Verdict(Outcome.UNKNOWN, f"{where}, and there {narrower}")
+        where = f"its tasks are in {tasks.path}, which the workload manages"
+        return Verdict(Outcome.UNKNOWN, f"{where}; in that cgroup {narrower}")
     return APPLIED
 
 
@@ -194,7 +193,7 @@ def _verify_unmanaged(tasks: Tasks, wanted: Intent, *, has_pod: bool) -> Verdict
         case Place.ELSEWHERE:
             found = list(_differences(wanted, tasks.seen)) if tasks.seen is not None else ["it has no cpuset"]
             remedy = (
-                "give the kubelet and the runtime the same cgroup driver"
+                "configure the kubelet and the runtime with the same cgroup driver"
                 if has_pod
                 else "check enforcement.kubeletCgroupRoot and the kubelet's cgroupsPerQOS"
             )
@@ -205,7 +204,7 @@ def _verify_unmanaged(tasks: Tasks, wanted: Intent, *, has_pod: bool) -> Verdict
             where = f"it has no cgroup with tasks, as with gVisor or Kata; its pod's tasks are in {tasks.path}"
             if tasks.seen is not None and (found := list(_differences(sets, tasks.seen))):
                 return Verdict(Outcome.NOT_APPLIED, f"{where}: {'; '.join(found)}", may_have_exited=True)
-            return Verdict(Outcome.UNKNOWN, where)  # they may be only those of the pause container
+            return Verdict(Outcome.UNKNOWN, where)  # the tasks may be only the pause container's
         case _:
             missing = "no cgroup with its tasks" if has_pod else "no cgroup of its pod"
             remedy = "check that enforcement.cgroupRoot is the host's cgroup mount, and that the agent sees the host's processes"
@@ -214,7 +213,7 @@ def _verify_unmanaged(tasks: Tasks, wanted: Intent, *, has_pod: bool) -> Verdict
 
 
 def _differences(wanted: Intent, seen: Observed) -> Iterator[str]:
-    """Describe each effective value that is not the wanted one. Partitions of others may only shrink a shared cpuset."""
+    """Describe each effective value that differs from the desired one. Other partitions may shrink only a shared cpuset."""
     cpus, mems = wanted.settings.cpus, wanted.settings.mems
     if cpus is not None and seen.effective != cpus and seen.effective != cpus - (seen.withheld - wanted.own):
         taken = cpus & seen.withheld
@@ -241,8 +240,8 @@ def on_released_node(
 ) -> Mapping[ContainerCgroup, Verdict]:
     """Mark the containers whose exclusive CPUs or memory nodes are not enforced because the node is released.
 
-    verdicts: against the settings of a released node, so that a release that failed keeps its reason.
-    allocated: the intents that would apply otherwise.
+    verdicts: checked against the settings of a released node, so that a failed release keeps its reason.
+    allocated: the intents that would otherwise apply.
     """
 
     def holds(key: ContainerCgroup) -> bool:

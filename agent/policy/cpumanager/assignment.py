@@ -1,11 +1,12 @@
-"""Picks CPUs out of free ones by the kubelet's rules: `take_cpus`.
+"""Selects CPUs from the free ones by the kubelet's rules: `take_cpus`.
 
-Packed, CPUs lie as close together as can be: whole sockets and NUMA nodes, whole uncore caches where that is asked for,
-whole cores, single threads. Distributed, each of several NUMA nodes gives an even share; how large the shares are is
-decided in balance.py, and inside a node CPUs are packed.
+Packed selection keeps the CPUs as close together as possible: whole sockets and NUMA nodes, whole uncore caches if
+that option is set, whole cores, then single threads. Distributed selection takes an even share from each of several
+NUMA nodes; balance.py computes the shares, and CPUs are packed within each node.
 
-All sets are bitmasks of CPUs here. An element (socket, NUMA node, cache, core) has the size of its real sibling list. The
-kubelet compares with machine-wide averages, and on machines with uneven cores or sockets it hands out CPUs that are in use.
+All sets in this module are CPU bitmasks. The size of an element (socket, NUMA node, cache, core) is that of its
+actual sibling list. The kubelet uses machine-wide averages instead, so on machines with uneven cores or sockets it
+can allocate CPUs that are in use.
 Source: kubelet cm/cpumanager/cpu_assignment.go, takeByTopologyNUMAPacked and takeByTopologyNUMADistributed.
 """
 
@@ -24,22 +25,20 @@ from agent.policy.cpumanager.balance import best_split
 
 @dataclass(frozen=True, slots=True)
 class PickOptions:
-    """How CPUs are picked. Each field follows from the options of the static policy."""
+    """The options for CPU selection, derived from those of the static policy."""
 
     distribute_across_numa: bool = False  # an even share from each of several NUMA nodes
     distribute_across_cores: bool = False  # no whole cores: single threads by ascending id inside a socket
-    prefer_uncore: bool = False  # look at uncore caches before cores; packed only
+    prefer_uncore: bool = False  # consider uncore caches before cores; packed selection only
     cpu_group_size: int = 1  # CPUs that stay together when distributing: the SMT width with full-pcpus-only, else 1
-    spread_by_topology: bool = (
-        False  # `distribute_across_cores` as since Kubernetes 1.38: one thread of each core first
-    )
+    spread_by_topology: bool = False  # `distribute_across_cores` as in Kubernetes 1.38: one thread per core first
 
 
-class NotEnoughCPUs(AgentError):  # noqa: N818 - the answer is no; nothing broke
+class NotEnoughCPUs(AgentError):  # noqa: N818 - a negative result, not a failure
     """Fewer CPUs are free than requested. The text is the kubelet's."""
 
     exit_status = 1
-    hint = "request fewer CPUs, or wait until other pods end"
+    hint = "request fewer CPUs, or wait for other pods to terminate"
 
     def __init__(self, requested: int, available: int) -> None:
         super().__init__(f"not enough cpus available to satisfy request: requested={requested}, available={available}")
@@ -48,11 +47,11 @@ class NotEnoughCPUs(AgentError):  # noqa: N818 - the answer is no; nothing broke
 def take_cpus(
     topology: CPUTopology, available: CPUSet, n: int, options: PickOptions, *, min_numa_nodes: int = 0
 ) -> CPUSet:
-    """Pick n of the available CPUs.
+    """Select `n` of the available CPUs.
 
-    min_numa_nodes: distribute over at least this many NUMA nodes where they can share evenly; what a mask forced by devices
-    asks for (kubernetes/kubernetes#139430). 0 is the kubelet's rule: as few as possible.
-    Raises NotEnoughCPUs where fewer than n CPUs of the machine are available.
+    min_numa_nodes: distribute over at least this many NUMA nodes if they can share evenly, as a device affinity requires
+        (kubernetes/kubernetes#139430). 0 is the kubelet's rule: as few nodes as possible.
+    Raises NotEnoughCPUs if fewer than `n` CPUs are available.
     """
     free = available.mask & topology.all.mask
     if n <= 0:
@@ -65,9 +64,9 @@ def take_cpus(
 
 
 def _pick_packed(topology: CPUTopology, free: int, need: int, options: PickOptions) -> int:
-    """`need` CPUs out of `free`, which holds at least as many: whole elements first, large to small, then single CPUs."""
+    """Select `need` CPUs from `free`, which must have enough: whole elements from large to small, then single CPUs."""
     stages = [_whole_outer, _whole_inner]
-    stages += [_uncores] if options.prefer_uncore and not options.distribute_across_numa else []
+    stages += [_by_uncore_cache] if options.prefer_uncore and not options.distribute_across_numa else []
     spread = _threads_across_cores if options.spread_by_topology else _threads_by_socket
     stages += [spread] if options.distribute_across_cores else [_whole_cores, _threads_by_core]
     picked = 0
@@ -81,7 +80,8 @@ def _pick_packed(topology: CPUTopology, free: int, need: int, options: PickOptio
     return picked
 
 
-# The stages of a packed pick. Each gets what is still free and still needed, at least one CPU, and returns what it takes.
+# The stages of packed selection. Each takes the free CPUs and the remaining need (at least 1), and returns its
+# selection.
 
 
 def _whole_outer(topology: CPUTopology, free: int, need: int) -> int:
@@ -92,11 +92,12 @@ def _whole_inner(topology: CPUTopology, free: int, need: int) -> int:
     return _take_whole(_inner_order(topology, free), free, need)
 
 
-def _uncores(topology: CPUTopology, free: int, need: int) -> int:
-    """Whole free caches where at least an average cache is needed, then the rest from one cache if it comes out even.
+def _by_uncore_cache(topology: CPUTopology, free: int, need: int) -> int:
+    """Select whole free uncore caches, then the remainder from a single cache if it fits exactly.
 
-    CPUs that are below no cache come last. The average is only the kubelet's threshold for looking at whole caches. The kubelet
-    looks at whole caches again for every cache it visits; those that did not fit the first time never fit later.
+    Whole caches are considered only if at least an average cache is needed, which is the kubelet's threshold. CPUs
+    without an uncore cache come last. The kubelet rechecks whole caches for every cache that it visits; one pass is
+    equivalent, because a cache that did not fit the first time never fits later.
     """
     order = _uncore_order(topology, free)
     if topology.without_uncore:
@@ -124,7 +125,7 @@ def _threads_by_socket(topology: CPUTopology, free: int, need: int) -> int:
 
 
 def _threads_across_cores(topology: CPUTopology, free: int, need: int) -> int:
-    """Socket by socket: the first free thread of every core, then the second (kubernetes/kubernetes#140766)."""
+    """Select, socket by socket, the first free thread of every core and then the second (kubernetes/kubernetes#140766)."""
 
     def threads(socket: int) -> Iterator[int]:
         loose = (core & free for _, core in sorted(topology.core_masks.items()) if core & socket & free)
@@ -135,7 +136,7 @@ def _threads_across_cores(topology: CPUTopology, free: int, need: int) -> int:
 
 
 def _take_whole(elements: Iterable[int], free: int, need: int) -> int:
-    """The elements that are entirely free and still needed in full, in the order given; smaller later ones may fit."""
+    """Select the elements that are entirely free and fit the remaining need, in order. Larger ones are skipped."""
     taken = 0
     for element in elements:
         if element & ~free:
@@ -151,20 +152,20 @@ def _take_whole(elements: Iterable[int], free: int, need: int) -> int:
 
 
 def _take_single(elements: Iterable[int], free: int, need: int) -> int:
-    """Single CPUs: the free ones of each element, ascending, element after element."""
+    """Select single free CPUs from each element in turn, by ascending id."""
     taken = 0
     for element in elements:
         loose = element & free & ~taken
         count = loose.bit_count()
         if count >= need:
-            return taken | _lowest(loose, need)
+            return taken | _lowest_cpus(loose, need)
         taken |= loose
         need -= count
     return taken
 
 
-def _lowest(mask: int, count: int) -> int:
-    """The lowest `count` CPUs of a mask."""
+def _lowest_cpus(mask: int, count: int) -> int:
+    """Return the lowest `count` CPUs of a mask."""
     taken = 0
     for _ in range(count):
         low = mask & -mask
@@ -174,9 +175,9 @@ def _lowest(mask: int, count: int) -> int:
 
 
 def _part_of_uncore(cores: Iterable[int], free: int, need: int) -> int:
-    """The free CPUs of the first cores of a cache whose threads would cover the need; nothing unless they are exactly enough.
+    """Select the free CPUs of a cache's first cores that would cover the need; nothing unless the count matches exactly.
 
-    For an odd need one CPU too many is fine, the last one is left: so an odd request stays in one cache too
+    For an odd need, one surplus CPU is dropped, so that an odd request also stays within one cache
     (kubernetes/kubernetes#131850).
     """
     part = threads = 0
@@ -193,13 +194,13 @@ def _part_of_uncore(cores: Iterable[int], free: int, need: int) -> int:
     return part if count == need else 0
 
 
-# The order in which elements are looked at: those with the fewest free CPUs first, so that large free ones stay whole.
+# Element order: fewest free CPUs first, so that large free elements are not fragmented.
 
 
 def _best_fit(masks: Iterable[int], free: int, within: int = -1) -> list[int]:
-    """The elements with free CPUs, those with the fewest free CPUs first, then in the order given (ascending id).
+    """Return the elements that have free CPUs, fewest first; ties keep their order (ascending id).
 
-    within: the outer element they are listed for; an element without free CPUs inside it is left out.
+    within: the enclosing element; elements without a free CPU inside it are omitted.
     """
     return sorted((mask for mask in masks if mask & free & within), key=lambda mask: (mask & free).bit_count())
 
@@ -232,17 +233,19 @@ def _uncore_order(topology: CPUTopology, free: int) -> list[int]:
 
 
 def _pick_distributed(topology: CPUTopology, free: int, need: int, options: PickOptions, min_numa_nodes: int) -> int:
-    """`need` CPUs out of `free`, which holds at least as many, in whole groups, from as few nodes as can share evenly.
+    """Select `need` CPUs from `free` in whole groups, from the fewest NUMA nodes that can share them evenly.
 
-    min_numa_nodes: the fewest nodes to begin with; where no so many can share evenly, the most that can. Packed where the need
-    is no multiple of the group or where no number of nodes works.
+    `free` must have enough CPUs. Falls back to packed selection if `need` is not a multiple of the group size, or if no
+    number of nodes works.
+
+    min_numa_nodes: the number of nodes to try first; if that many cannot share evenly, the largest number that can.
     """
     group_size = options.cpu_group_size
     if need % group_size == 0:
         groups = need // group_size
-        nodes = list(dict.fromkeys(_numa_order(topology, free)))  # one that lies in two sockets is listed for both
+        nodes = list(dict.fromkeys(_numa_order(topology, free)))  # a node that spans two sockets is listed for both
         counts = [(node & free).bit_count() for node in nodes]
-        for width in _widths(topology, len(nodes), groups, group_size, min_numa_nodes):
+        for width in _node_counts_to_try(topology, len(nodes), groups, group_size, min_numa_nodes):
             split = best_split(counts, width, groups, group_size)
             if split is not None:
                 per_node = zip(nodes, split, strict=True)
@@ -250,10 +253,12 @@ def _pick_distributed(topology: CPUTopology, free: int, need: int, options: Pick
     return _pick_packed(topology, free, need, options)
 
 
-def _widths(topology: CPUTopology, nodes: int, groups: int, group_size: int, min_numa_nodes: int) -> Iterable[int]:
-    """The numbers of nodes to try: from what an average node would hold when empty, up to one group per node.
+def _node_counts_to_try(
+    topology: CPUTopology, nodes: int, groups: int, group_size: int, min_numa_nodes: int
+) -> Iterable[int]:
+    """Return the numbers of NUMA nodes to try, from the minimum for average empty nodes up to one group per node.
 
-    Starts at min_numa_nodes instead where that is more; the smaller ones follow then, from large to small.
+    If `min_numa_nodes` is above that minimum, start there, and try the smaller numbers last, in descending order.
     """
     groups_per_node = ceil(ceil(topology.num_cpus / group_size) / len(topology.numa_masks))
     least = ceil(groups / groups_per_node)
@@ -265,7 +270,10 @@ def _widths(topology: CPUTopology, nodes: int, groups: int, group_size: int, min
 def _take_split(
     topology: CPUTopology, free: int, split: Iterable[tuple[int, int]], share: int, options: PickOptions
 ) -> int:
-    """From each node its even share at once, then what it gives beyond that group by group. split: (node, groups)."""
+    """Select each node's even share in one step, then its additional groups one by one.
+
+    split: pairs of (node mask, number of groups).
+    """
     taken = 0
     for node, groups in split:
         if not groups:

@@ -1,7 +1,7 @@
-"""Exclusive CPUs in a resize: `grow` adds CPUs to those held, `shrink` takes some away.
+"""Resizes a set of exclusive CPUs: `grow` adds CPUs, and `shrink` removes some.
 
-A larger set contains the old one, a smaller one contains what the first admission gave (KEP-5554). Which CPUs come and go
-follows the rules of admission, so a set that has grown is as well aligned as it can be without moving a container.
+A larger set contains the previous one, and a smaller set contains the initial allocation (KEP-5554). CPUs are chosen
+by the admission rules, so a set that has grown is as well aligned as possible without moving the container.
 """
 
 from __future__ import annotations
@@ -21,37 +21,42 @@ from agent.policy.refusal import SMTAlignmentError
 
 
 def grow(manager: CPUManager, free: CPUSet, held: CPUSet, count: int, affinity: NodeMask | None) -> CPUSet:
-    """`held` and `count` more CPUs out of `free`, those of the affinity first.
+    """Return `held` plus `count` CPUs from `free`, preferring those in the NUMA affinity.
 
-    Reserved CPUs are never taken. Where the set that admission would pick for the whole size contains what is held, it is
-    that one. Raises NotEnoughCPUs, SMTAlignmentError.
+    Reserved CPUs are never chosen. If the set that admission would choose for the new size contains `held`, that set is
+    returned.
+
+    Raises NotEnoughCPUs or SMTAlignmentError.
     """
     if count <= 0:
         return held
     usable = manager.usable(free - manager.reserved - held)
     if len(usable) < count:
         raise NotEnoughCPUs(count, len(usable))
-    grown = _grown(manager, usable, held, count, affinity)
+    grown = _choose_grown_set(manager, usable, held, count, affinity)
     check_whole_cores(manager, grown)
     return grown
 
 
-def _grown(manager: CPUManager, usable: CPUSet, held: CPUSet, count: int, affinity: NodeMask | None) -> CPUSet:
-    ideal = _as_at_admission(manager, usable, held, count, affinity)
+def _choose_grown_set(
+    manager: CPUManager, usable: CPUSet, held: CPUSet, count: int, affinity: NodeMask | None
+) -> CPUSet:
+    ideal = _fresh_allocation(manager, usable, held, count, affinity)
     if ideal is not None and held <= ideal:
         return ideal
     if ideal is not None and manager.options.distribute_across_numa:
-        spread = _per_node(manager, usable, held, ideal)
+        spread = _grow_per_node(manager, usable, held, ideal)
         if spread is not None:
             return spread
-    return held | _nearest(manager, usable, held, count, affinity)
+    return held | _nearest_cpus(manager, usable, held, count, affinity)
 
 
 def shrink(manager: CPUManager, held: CPUSet, first: CPUSet, total: int) -> CPUSet:
-    """`total` of the CPUs held, among them all of `first`: the set that `first` would have grown to with only these free, on
-    its own NUMA nodes before others.
+    """Return `total` of the CPUs in `held`, including the initial allocation.
 
-    first: what the first admission gave; CPUs of it that are no longer held (they went offline) do not count.
+    The result is the set that `first` would grow to if only `held` were free, preferring its own NUMA nodes.
+
+    first: the initial allocation; CPUs that are no longer in `held` (they went offline) are ignored.
     """
     kept = first & held
     if total >= len(held):
@@ -59,18 +64,18 @@ def shrink(manager: CPUManager, held: CPUSet, first: CPUSet, total: int) -> CPUS
     return grow(manager, held - kept, kept, total - len(kept), numa_nodes_of(manager.topology, kept))
 
 
-def _as_at_admission(
+def _fresh_allocation(
     manager: CPUManager, usable: CPUSet, held: CPUSet, count: int, affinity: NodeMask | None
 ) -> CPUSet | None:
-    """What a new container of this size would get of these CPUs; None where even that cannot be aligned."""
+    """Return the CPUs that a new container of the resized size would be allocated; None if that would fail."""
     try:
         return allocate(manager, usable, len(held) + count, affinity, held)
     except (NotEnoughCPUs, SMTAlignmentError):
         return None
 
 
-def _per_node(manager: CPUManager, usable: CPUSet, held: CPUSet, ideal: CPUSet) -> CPUSet | None:
-    """distribute-cpus-across-numa: the amounts per NUMA node of `ideal`, where these only add to what is held."""
+def _grow_per_node(manager: CPUManager, usable: CPUSet, held: CPUSet, ideal: CPUSet) -> CPUSet | None:
+    """Grow `held` to the per-node counts of `ideal` (distribute-cpus-across-numa); None if a node would lose CPUs."""
     result = held
     for mask in manager.topology.numa_masks.values():
         node = CPUSet(mask)
@@ -81,8 +86,8 @@ def _per_node(manager: CPUManager, usable: CPUSet, held: CPUSet, ideal: CPUSet) 
     return result
 
 
-def _nearest(manager: CPUManager, usable: CPUSet, held: CPUSet, count: int, affinity: NodeMask | None) -> CPUSet:
-    """`count` CPUs, the closest to what is held first, and within the affinity before all others."""
+def _nearest_cpus(manager: CPUManager, usable: CPUSet, held: CPUSet, count: int, affinity: NodeMask | None) -> CPUSet:
+    """Select `count` CPUs, first within the NUMA affinity, and as close as possible to `held`."""
     taken = CPUSet()
     for region in _regions(manager, usable, held, affinity):
         pool = (usable & region) - taken
@@ -91,16 +96,16 @@ def _nearest(manager: CPUManager, usable: CPUSet, held: CPUSet, count: int, affi
 
 
 def _regions(manager: CPUManager, usable: CPUSet, held: CPUSet, affinity: NodeMask | None) -> Iterator[CPUSet]:
-    """Where to take CPUs from, in this order: ever wider around what is held."""
+    """Yield the regions to take CPUs from, in widening circles around `held`."""
     topology = manager.topology
     within = affine_cpus(manager, affinity) if affinity is not None else usable
-    own_cores = _around(topology.core_masks.values(), held)
+    own_cores = _enclosing_cpus(topology.core_masks.values(), held)
     levels = [topology.numa_masks, topology.socket_masks]
     if manager.options.prefer_uncore:
         levels.insert(0, topology.uncore_masks)
-    surroundings = [_around(masks.values(), held) for masks in levels]
+    surroundings = [_enclosing_cpus(masks.values(), held) for masks in levels]
     if manager.options.distribute_across_cores:
-        yield from ((within & region) - own_cores for region in surroundings)  # a core of its own for every CPU
+        yield from ((within & region) - own_cores for region in surroundings)  # a separate core for every CPU
         yield within - own_cores
     else:
         yield within & own_cores  # fill a half-used core before opening another
@@ -109,8 +114,8 @@ def _regions(manager: CPUManager, usable: CPUSet, held: CPUSet, affinity: NodeMa
     yield usable
 
 
-def _around(masks: Iterable[int], held: CPUSet) -> CPUSet:
-    """All CPUs of the elements in which some of `held` lie."""
+def _enclosing_cpus(masks: Iterable[int], held: CPUSet) -> CPUSet:
+    """Return all CPUs of the topology elements that overlap `held`."""
     result = 0
     for mask in masks:
         if mask & held.mask:

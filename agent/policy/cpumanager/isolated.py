@@ -1,8 +1,8 @@
-"""CPUs of the boot option `isolcpus=` with `node.isolatedCPUs: exclusive`: which containers get them.
+"""Decides which containers get the CPUs of the boot option `isolcpus=`, with `node.isolatedCPUs: exclusive`.
 
-The kernel does not balance threads across isolated CPUs, so they are never in the shared pool, and a container gets either
-isolated or ordinary CPUs. These are the two *kinds*; `CPUManager.kinds` has their CPUs. The order of preference is that of
-nri-plugins' topology-aware policy.
+The kernel does not balance threads across isolated CPUs, so they are never in the shared pool, and a container gets
+either isolated or ordinary CPUs. These are the two *kinds*; `CPUManager.kinds` has their CPUs. The order of
+preference is that of nri-plugins' topology-aware policy.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ class _Request:
     name: str
     count: int
     is_lasting: bool  # False for an init container, whose CPUs later containers can reuse
-    kinds: tuple[CPUSet, ...]  # those that it accepts, the preferred one first
+    kinds: tuple[CPUSet, ...]  # the kinds that it accepts, the preferred one first
 
 
 def asks_for_isolated(pod: Pod, container: str) -> bool | None:
@@ -45,10 +45,10 @@ def asks_for_isolated(pod: Pod, container: str) -> bool | None:
 def choices(
     manager: CPUManager, pod: Pod, counts: Mapping[str, int], free: CPUSet, min_shared: int
 ) -> Iterator[dict[str, CPUSet]]:
-    """Yield a kind for each container, the preferred combinations first. At least one is yielded.
+    """Yield the possible choices of ordinary or isolated CPUs per container, preferred first. Yields at least one.
 
-    Combinations that need more CPUs than are free are skipped. If all do, each container gets the kind with more free CPUs,
-    so that the rejection reports the larger number.
+    Combinations that need more CPUs than are free are skipped. If all do, each container gets the kind with more free
+    CPUs, so that the rejection reports the larger number.
 
     counts: exclusive CPUs by container, or by `POD`.
     free: see `CPUManager.free`.
@@ -78,7 +78,7 @@ def choices(
 
 
 def uniform_choices(manager: CPUManager, pod: Pod, counts: Mapping[str, int]) -> Iterator[dict[str, CPUSet]]:
-    """Yield the combinations that give one kind to every container that accepts it, ordinary CPUs first."""
+    """Yield the choices that use one kind of CPUs for every container that accepts it, ordinary CPUs first."""
     requests = _requests(manager, pod, counts)
     for kind in manager.kinds:
         yield {each.name: kind if kind in each.kinds else each.kinds[0] for each in requests}
@@ -112,9 +112,9 @@ def _requests(manager: CPUManager, pod: Pod, counts: Mapping[str, int]) -> list[
 def needs_by_kind(
     manager: CPUManager, sets: Iterable[tuple[ContainerKind, CPUSet, int]]
 ) -> Sequence[tuple[CPUSet, int]]:
-    """Return each kind with the number of its CPUs that growing sets need at one time.
+    """Return the peak number of CPUs of each kind (ordinary, isolated) that a pod needs after a resize.
 
-    sets: for each container, in the order of the spec, its CPUs and the number that it needs. It grows within its kind.
+    sets: (container kind, current CPUs, desired count) for each container, in spec order. A set grows within its kind.
     """
     sets = list(sets)
 
@@ -127,7 +127,7 @@ def needs_by_kind(
 
 
 def describe_kinds(manager: CPUManager, free: CPUSet) -> str:
-    """Return the end of a rejection's message: the free CPUs of each kind."""
+    """Return a rejection message suffix with the number of free ordinary and isolated CPUs."""
     ordinary, isolated = (len((free - manager.reserved) & kind) for kind in manager.kinds)
     return (
         "; a container gets either ordinary or isolated CPUs (node.isolatedCPUs: exclusive), "

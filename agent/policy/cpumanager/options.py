@@ -1,4 +1,4 @@
-"""Options of the static CPU manager policy: names, levels, legal pairs (kubelet cm/cpumanager/policy_options.go)."""
+"""Options of the static CPU manager policy: names, maturity levels and conflicts (kubelet cm/cpumanager/policy_options.go)."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ _FIELDS: Mapping[str, str] = {
 }
 _ALPHA = frozenset({ALIGN_BY_SOCKET, DISTRIBUTE_ACROSS_CORES})
 _BETA = frozenset({DISTRIBUTE_ACROSS_NUMA})
-_EXCLUDING_PAIRS = (
+_CONFLICTING_PAIRS = (
     (FULL_PCPUS_ONLY, DISTRIBUTE_ACROSS_CORES),
     (DISTRIBUTE_ACROSS_NUMA, DISTRIBUTE_ACROSS_CORES),
     (PREFER_UNCORE, DISTRIBUTE_ACROSS_CORES),
@@ -35,9 +35,9 @@ _EXCLUDING_PAIRS = (
 
 
 class CPUOptionError(BadInputError):
-    """An option of cpuManagerPolicyOptions cannot be used."""
+    """An option in cpuManagerPolicyOptions is invalid."""
 
-    hint = "see cpuManagerPolicyOptions in the configuration"
+    hint = "check cpuManagerPolicyOptions in the configuration"
 
 
 @dataclass(frozen=True, slots=True)
@@ -50,30 +50,32 @@ class StaticOptions:
     align_by_socket: bool = False
     strict_reservation: bool = False
     prefer_uncore: bool = False
-    spread_by_topology: bool = False  # no option: see `PickOptions`
+    spread_by_topology: bool = False  # not configurable; see `PickOptions`
 
     @classmethod
     def parse(cls, options: Mapping[str, str], gates: FeatureGates) -> StaticOptions:
-        """Read cpuManagerPolicyOptions. The first fault in name order is reported, in the kubelet's words.
+        """Parse cpuManagerPolicyOptions. The first error in name order is reported, with the kubelet's message.
 
-        Raises CPUOptionError for an unknown option, one whose level is gated off, a value that is no Go boolean, and
-        pairs that exclude each other.
+        Raises CPUOptionError for an unknown option, a disabled maturity level, a value that is not a Go boolean, or
+        conflicting options.
         """
-        values = {_FIELDS[name]: _value(name, options[name], gates) for name in sorted(options) if _known(name)}
-        for one, other in _EXCLUDING_PAIRS:
+        values = {
+            _FIELDS[name]: _parse_value(name, options[name], gates) for name in sorted(options) if _require_known(name)
+        }
+        for one, other in _CONFLICTING_PAIRS:
             if values.get(_FIELDS[one]) and values.get(_FIELDS[other]):
                 raise CPUOptionError(f"static policy options {one} and {other} can not be used at the same time")
         return cls(**values)
 
 
-def _known(name: str) -> bool:
+def _require_known(name: str) -> bool:
     if name not in _FIELDS:
         known = ", ".join(sorted(_FIELDS))
         raise CPUOptionError(f"unknown CPU Manager Policy option: {quote(name)}", hint=f"options are: {known}")
     return True
 
 
-def _value(name: str, text: str, gates: FeatureGates) -> bool:
+def _parse_value(name: str, text: str, gates: FeatureGates) -> bool:
     for level, names, enabled in (
         ("Alpha", _ALPHA, gates.cpu_manager_policy_alpha_options),
         ("Beta", _BETA, gates.cpu_manager_policy_beta_options),
@@ -86,4 +88,4 @@ def _value(name: str, text: str, gates: FeatureGates) -> bool:
     try:
         return parse_bool(text)
     except ValueError as error:
-        raise CPUOptionError(f"bad value for option {quote(name)}: {error}", hint="write true or false") from error
+        raise CPUOptionError(f"bad value for option {quote(name)}: {error}", hint="use true or false") from error

@@ -1,7 +1,7 @@
 """The static CPU manager policy: how many exclusive CPUs a container gets, and from which NUMA nodes.
 
-`CPUManager` has the pools and the rule of full-pcpus-only, `allocate` gives CPUs. Which of several CPUs are picked is decided in
-assignment.py; pods with pod-level resources in scope pod are admitted in `agent.policy.admission.pod_level`.
+`CPUManager` defines the pools and the full-pcpus-only rule, and `allocate` allocates CPUs. assignment.py selects the
+individual CPUs. Pods with pod-level resources in scope pod are admitted in `agent.policy.admission.pod_level`.
 Source: kubelet cm/cpumanager/policy_static.go; KEP-3570.
 """
 
@@ -22,30 +22,30 @@ _NO_CPUS = CPUSet()
 
 
 class CPUReservationError(BadInputError):
-    """The reserved CPUs cannot be what the configuration says."""
+    """The configured CPU reservation is invalid on this machine."""
 
     hint = "check reservedSystemCPUs, systemReserved and kubeReserved against `pinfold topology`"
 
 
 @dataclass(frozen=True, slots=True)
 class CPUManager:
-    """The static policy on one machine."""
+    """The static CPU manager policy, configured for one machine."""
 
     topology: CPUTopology
     options: StaticOptions
-    reserved: CPUSet  # never given exclusively
+    reserved: CPUSet  # never allocated exclusively
     reserved_physical: CPUSet  # the reserved CPUs and their SMT siblings
     isolated: CPUSet = field(default_factory=CPUSet)  # never shared, see isolated.py; may include offline CPUs
 
     def free(self, cpu: CPUState) -> CPUSet:
-        """Return the shared pool, plus the isolated CPUs that can be granted and that no pod holds."""
+        """Return the shared pool, plus the assignable isolated CPUs that are not allocated."""
         return cpu.default | ((self.isolated & self.allocatable) - cpu.held) if self.isolated else cpu.default
 
     @property
     def kinds(self) -> tuple[CPUSet, ...]:
-        """The sets within one of which a container's CPUs lie: all CPUs, or the ordinary and the isolated ones.
+        """The CPU sets that one container's allocation must not span: all CPUs, or the ordinary and the isolated ones.
 
-        With full-pcpus-only a core whose threads are of both kinds is in neither.
+        With full-pcpus-only, a core with both ordinary and isolated threads is in neither set.
         """
         online = self.topology.all
         if not self.isolated:
@@ -53,20 +53,20 @@ class CPUManager:
         return self.usable(online - self.isolated), self.usable(online & self.isolated)
 
     def kind_of(self, held: CPUSet) -> CPUSet:
-        """Return the kind within which these CPUs grow: the ordinary one unless all of them are isolated."""
+        """Return the set within which an allocation grows: the ordinary CPUs, unless all of `held` are isolated."""
         return self.kinds[-1 if held and held <= self.isolated else 0]
 
     def usable(self, free: CPUSet) -> CPUSet:
-        """Those of the free CPUs that can be given exclusively: with full-pcpus-only the CPUs of whole free cores."""
+        """Return the free CPUs that can be allocated exclusively. With full-pcpus-only, only whole free cores qualify."""
         return _whole_cores(self.topology, free) if self.options.full_pcpus_only else free
 
     def allows(self, count: int) -> bool:
-        """Whether one container can have `count` exclusive CPUs: with full-pcpus-only a multiple of the SMT width."""
+        """Return whether `count` is a valid number of exclusive CPUs: with full-pcpus-only, a multiple of the SMT width."""
         return count % self.step == 0
 
     @property
     def step(self) -> int:
-        """Exclusive CPUs are granted in multiples of this: the SMT width with full-pcpus-only, else 1."""
+        """The allocation granularity for exclusive CPUs: the SMT width with full-pcpus-only, otherwise 1."""
         return self.pick.cpu_group_size
 
     @property
@@ -80,22 +80,22 @@ class CPUManager:
 
     @property
     def allocatable(self) -> CPUSet:
-        """Every CPU that can be given exclusively, free or not."""
+        """The assignable CPUs: all that are not reserved, whether free or allocated."""
         return self.topology.all - self.reserved
 
     @property
     def managed(self) -> CPUSet:
-        """Every CPU that is shared unless a pod holds it: no isolated one, and with strict reservation no reserved one."""
+        """The CPUs that are in the shared pool unless allocated. Excludes isolated and strictly reserved CPUs."""
         return (self.allocatable if self.options.strict_reservation else self.topology.all) - self.isolated
 
     @property
     def uneven_cores(self) -> bool:
-        """Whether cores differ in size (hybrid chips, offline siblings): there averages mean nothing."""
+        """Whether cores differ in size (hybrid chips, offline siblings), which makes averages meaningless."""
         return self.topology.uneven_cores
 
 
 def pick_options(topology: CPUTopology, options: StaticOptions) -> PickOptions:
-    """How CPUs are picked under these options."""
+    """Return the CPU selection options for these policy options."""
     return PickOptions(
         distribute_across_numa=options.distribute_across_numa,
         distribute_across_cores=options.distribute_across_cores,
@@ -108,10 +108,10 @@ def pick_options(topology: CPUTopology, options: StaticOptions) -> PickOptions:
 def reserve(
     topology: CPUTopology, options: StaticOptions, explicit: CPUSet, count: int, isolated: CPUSet = _NO_CPUS
 ) -> CPUManager:
-    """The static policy with its reserved CPUs: the explicit set, or `count` CPUs picked as for a container.
+    """Create the static policy with its reserved CPUs: the explicit set, or `count` CPUs selected as for a container.
 
-    isolated: CPUs that are never shared. They are picked last.
-    Raises CPUReservationError if the set's size is not `count`, a CPU does not exist, or all CPUs to share are isolated.
+    isolated: CPUs that are never shared. They are selected last.
+    Raises CPUReservationError if the set's size is not `count`, a CPU does not exist, or the shared pool would be empty.
     """
     reserved = explicit
     if not reserved and count <= topology.num_cpus:
@@ -140,9 +140,9 @@ def reserve(
 
 
 def exclusive_cpus(container: Container) -> int:
-    """The whole number of CPUs that a container of a Guaranteed pod requests; 0 where it requests none or a fraction.
+    """Return the number of exclusive CPUs for a container of a Guaranteed pod; 0 unless its request is an integer.
 
-    Whole means that the request rounded up, times 1000, is the request in millicores rounded up.
+    A request is an integer if its rounded-up value times 1000 equals its rounded-up value in millicores.
     """
     quantity = container.resources.requests.get("cpu")
     if quantity is None or quantity.value() * 1000 != quantity.milli_value():
@@ -151,9 +151,9 @@ def exclusive_cpus(container: Container) -> int:
 
 
 def check_physical_cpus(manager: CPUManager, shared: CPUSet, cpus: int) -> None:
-    """full-pcpus-only: refuse a count that is not allowed, or larger than what is free beside the reserved cores.
+    """With full-pcpus-only, check that the count is a multiple of the SMT width and is free outside the reserved cores.
 
-    Raises SMTAlignmentError.
+    Raises SMTAlignmentError otherwise.
     """
     if not manager.options.full_pcpus_only or cpus == 0:
         return
@@ -173,13 +173,16 @@ def allocate(
     *,
     min_numa_nodes: int = 0,
 ) -> CPUSet:
-    """Pick `cpus` exclusive CPUs: from the affinity first, the rest from anywhere.
+    """Select `cpus` exclusive CPUs, first from the NUMA affinity and then from any node.
 
-    shared: the shared pool. affinity: the merged hint's NUMA nodes, None = any. reusable: CPUs of the pod's finished init
-    containers. min_numa_nodes: nodes a device hint forces (see `take_cpus`). Raises NotEnoughCPUs, SMTAlignmentError.
+    shared: the shared pool.
+    affinity: the NUMA nodes of the merged hint; None for any.
+    reusable: the CPUs of the pod's terminated init containers.
+    min_numa_nodes: the number of nodes that a device hint requires (see `take_cpus`).
+    Raises NotEnoughCPUs or SMTAlignmentError.
     """
     candidates = (shared - manager.reserved) | reusable
-    # Where all cores have one size, threads that are free alone stay in: they count in the kubelet's order of the cores.
+    # With uniform cores, keep the free threads of half-used cores: they affect the kubelet's ordering of cores.
     if manager.uneven_cores:
         candidates = manager.usable(candidates)
     taken = CPUSet()
@@ -196,7 +199,7 @@ def allocate(
 
 
 def affine_cpus(manager: CPUManager, affinity: NodeMask) -> CPUSet:
-    """The CPUs of a hint's NUMA nodes; with align-by-socket those of the sockets in which they lie."""
+    """Return the CPUs of a hint's NUMA nodes or, with align-by-socket, of their sockets."""
     topology = manager.topology
     mask = 0
     for node in node_ids(affinity):
@@ -208,23 +211,23 @@ def affine_cpus(manager: CPUManager, affinity: NodeMask) -> CPUSet:
 
 
 def numa_nodes_of(topology: CPUTopology, cpus: CPUSet) -> NodeMask | None:
-    """The NUMA nodes in which these CPUs lie; None where this machine has none of the CPUs."""
+    """Return the NUMA nodes of these CPUs; None if the machine has none of the CPUs."""
     found = {topology.by_id[cpu].numa for cpu in cpus & topology.all}
     return node_mask(found) if found else None
 
 
 def _whole_cores(topology: CPUTopology, cpus: CPUSet) -> CPUSet:
-    """Those of the CPUs whose core is completely among them."""
+    """Return the CPUs of the cores that are entirely within `cpus`."""
     return CPUSet(sum(core for core in topology.core_masks.values() if not core & ~cpus.mask))
 
 
 def check_whole_cores(manager: CPUManager, cpus: CPUSet) -> None:
-    """full-pcpus-only: refuse a set with a part of a core. Raises SMTAlignmentError."""
+    """With full-pcpus-only, raise SMTAlignmentError if `cpus` contains only part of a core."""
     loose = cpus - manager.usable(cpus)
     if loose:
         raise SMTAlignmentError.uneven(loose, len(cpus))
 
 
 def reusable_after(kind: ContainerKind, reusable: CPUSet, cpus: CPUSet) -> CPUSet:
-    """What later containers of the pod may reuse once this one has its CPUs: an init container adds, the others use up."""
+    """Return the CPUs that later containers may reuse: an init container adds its CPUs, and other containers consume them."""
     return reusable | cpus if kind is ContainerKind.INIT else reusable - cpus

@@ -1,30 +1,30 @@
-"""The memory manager: the memory and hugepages of NUMA nodes that each container is promised.
+"""The memory manager: allocates the memory and hugepages of NUMA nodes to containers.
 
 Every NUMA node has a table for "memory" and one for each size of hugepages:
 
     total = systemReserved + hugepages + allocatable       (hugepages: only in the table of "memory")
-    allocatable = reserved + free                          (reserved: promised to containers)
+    allocatable = reserved + free                          (reserved: allocated to containers)
 
-A promise is a block: a resource, a number of bytes and the NUMA nodes that have them together. The kernel gets the nodes
-(`cpuset.mems`), not the bytes.
+An allocation is a block: a resource, a number of bytes, and the NUMA nodes that provide them together. The kernel
+enforces only the nodes (`cpuset.mems`), not the bytes.
 
 | step | file |
 | --- | --- |
 | start: reservedMemory must add up to what the node reserves | static.py, `reserve` |
-| on which nodes could the request lie | ../topologymanager/providers.py |
-| the merged hint, and more nodes if these lack room | placement.py, `allocate_memory` |
+| hints: which NUMA nodes could satisfy the request | ../topologymanager/providers.py |
+| the merged hint, extended if its nodes have too little memory | placement.py, `allocate_memory` |
 | charge the tables, node by node in the order of their ids | static.py, `place` |
 | a resize | growth.py |
-| tables and blocks that disagree; bytes of each pod by node | tables.py |
-| hugepages that are in use though no pod was given them | hugepages.py |
+| recomputing the tables; each pod's bytes by node | tables.py |
+| hugepages that are in use without an allocation | hugepages.py |
 
-Rules and their source (kubelet cm/memorymanager/policy_static.go, KEP-1769):
+Rules and their sources (kubelet cm/memorymanager/policy_static.go, KEP-1769):
 
 * Only containers of Guaranteed pods get blocks. Policy `Static` works with any topology policy.
-* A node serves either blocks on itself alone or those of one group of nodes, until the last of them ends.
-* A finished init container leaves its bytes to the containers after it, on the same nodes.
-* What exceeds the merged hint is looked for on more nodes; a preferred hint is never widened to one that is not.
-* In a resize the nodes and bytes of the first admission stay (KEP-5554).
+* A node serves either single-node blocks or the blocks of one group of nodes, until the last block is released.
+* Later containers reuse the memory of a terminated init container, on the same nodes.
+* If the merged hint has too little memory, it is extended to more nodes, but never from preferred to non-preferred.
+* A resize keeps the nodes and bytes of the initial allocation (KEP-5554).
 
 Example: two nodes with 8 GiB each, of which 1 GiB of node 0 is reserved. One pod has 4 GiB, the next one 10 GiB:
 
@@ -39,7 +39,7 @@ Example: two nodes with 8 GiB each, of which 1 GiB of node 0 is reserved. One po
 >>> block.size, bin(block.nodes), [tables[node].memory["memory"].free for node in (0, 1)]
 (4, '0b1', [3, 8])
 
-Nodes 0 and 1 have 11 GiB free together. But node 0 serves a block of its own, so no group can have it:
+Nodes 0 and 1 have 11 GiB free together. But node 0 serves a single-node block, so it cannot join a group:
 
 >>> allocate_memory(tables, {"memory": 10}, Hint(0b11, preferred=False), {})
 Traceback (most recent call last):

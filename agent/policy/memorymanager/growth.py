@@ -1,7 +1,7 @@
-"""Memory in a resize: more or fewer bytes, on the NUMA nodes held already, and on more nodes only if these lack room.
+"""Resizes a memory allocation, on its current NUMA nodes if possible and on additional nodes otherwise.
 
-What the first admission gave is never taken away, neither bytes nor nodes (KEP-5554). Everything else follows the rules of
-admission: room, groups of nodes, extension of a hint (kubelet cm/memorymanager/policy_static.go).
+The bytes and nodes of the initial allocation are never removed (KEP-5554). Everything else follows the admission
+rules for free memory, node groups and hint extension (kubelet cm/memorymanager/policy_static.go).
 """
 
 from __future__ import annotations
@@ -21,46 +21,53 @@ from agent.policy.topologymanager.providers import breaks_groups, memory_family
 def replace_blocks(
     machine: MachineState, request: Request, held: NodeMask, floor: NodeMask, affinity: Hint | None
 ) -> tuple[Blocks, dict[int, NUMANodeState]]:
-    """The blocks of a resized request, and the machine state after it.
+    """Return the memory blocks for a resized request, and the resulting machine state.
 
-    machine: without what the container holds now. held: the nodes of that. floor: the nodes of its first admission.
-    affinity: the merged hint for a growth; None for a shrink, which returns to the nodes of the first admission if they have
-    room. Nodes that the machine has lost are left out. Raises AllocationError.
+    NUMA nodes that no longer exist are ignored.
+
+    machine: the state without the container's current allocation.
+    held: the NUMA nodes of the current allocation.
+    floor: the NUMA nodes of the initial allocation.
+    affinity: the merged hint for an increase. None for a decrease, which returns to `floor` if it fits there.
+    Raises AllocationError if the request does not fit.
     """
     here = node_mask(machine)
     held, floor = held & here, floor & here
     wider = affinity.affinity if affinity is not None and affinity.affinity else 0
-    wishes = (held | wider,) if affinity is not None else (floor, held)
+    candidates = (held | wider,) if affinity is not None else (floor, held)
     if affinity is not None and _fits(machine, request, held):
-        wishes = (held,)
-    for nodes in wishes:
+        candidates = (held,)
+    for nodes in candidates:
         if nodes and _fits(machine, request, nodes):
             return place(machine, request, nodes, {})
-    extended = best_memory_hint(machine, request, {}, containing=wishes[-1])
+    extended = best_memory_hint(machine, request, {}, containing=candidates[-1])
     if extended is None:
         raise AllocationError("[memorymanager] failed to find NUMA nodes to extend the current topology hint")
     if affinity is not None and affinity.preferred and not extended.preferred:
         raise AllocationError("[memorymanager] failed to find the extended preferred hint")
-    return place(machine, request, extended.affinity or 0, {})  # a hint has room and breaks no group
+    # a hint always has enough memory and respects the groups
+    return place(machine, request, extended.affinity or 0, {})
 
 
 def _fits(machine: MachineState, request: Request, nodes: NodeMask) -> bool:
     return (
-        has_free(machine, request, nodes) and not breaks_groups(machine, nodes) and not _alone_in_group(machine, nodes)
+        has_free(machine, request, nodes)
+        and not breaks_groups(machine, nodes)
+        and not _is_single_group_member(machine, nodes)
     )
 
 
-def _alone_in_group(machine: MachineState, nodes: NodeMask) -> bool:
-    """Whether this is a single node that serves a group of several."""
+def _is_single_group_member(machine: MachineState, nodes: NodeMask) -> bool:
+    """Return whether `nodes` is a single NUMA node that belongs to a multi-node group in use."""
     return nodes.bit_count() == 1 and any(
         machine[node].assignments > 0 and machine[node].cells.bit_count() > 1 for node in bits(nodes)
     )
 
 
 def growth_hints(machine: MachineState, request: Request, held: NodeMask) -> ProviderHints:
-    """Where a growing request can go: the hints of admission that contain the nodes held. An empty tuple means nowhere.
+    """Return the hints for an increased memory request that contain its current NUMA nodes; empty tuples if none fits.
 
-    machine: without what the container holds now.
+    machine: the state without the container's current allocation.
     """
     family = memory_family(machine, request, {})
     hints: ResourceHints = () if family is None else containing(family, held)
@@ -68,9 +75,9 @@ def growth_hints(machine: MachineState, request: Request, held: NodeMask) -> Pro
 
 
 def staying_hints(machine: MachineState, request: Request, held: NodeMask) -> ProviderHints:
-    """The hint of memory that stays as it is while CPUs grow: its own nodes, preferred if they are as few as can be.
+    """Return the hint for memory that is unchanged while CPUs increase: its current nodes, preferred if minimal.
 
-    None where nothing is held: it was admitted while no memory was managed.
+    Returns None if the container has no pinned memory, because it was admitted with the memory manager disabled.
     """
     if not held:
         return None
@@ -80,14 +87,14 @@ def staying_hints(machine: MachineState, request: Request, held: NodeMask) -> Pr
 
 
 def containing(family: CapacityHints, held: NodeMask) -> CapacityHints | tuple[Hint, ...]:
-    """The hints of a family whose mask contains these nodes."""
+    """Return the hints of `family` whose mask contains the NUMA nodes `held`."""
     others = tuple(mask for mask in family.others if not held & ~mask)
     narrowed = replace(family, required=family.required | held, others=others)
     return narrowed if others or narrowed.is_open() else ()
 
 
 def bytes_of(entries: Mapping[str, Blocks], name: str) -> dict[str, int]:
-    """What a container holds, bytes per resource."""
+    """Return a container's allocated bytes by resource."""
     held: dict[str, int] = {}
     for block in entries.get(name, ()):
         held[block.type] = held.get(block.type, 0) + block.size

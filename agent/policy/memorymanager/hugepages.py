@@ -1,7 +1,7 @@
-"""Compares the hugepages that are really free with those that a pod would get.
+"""Compares the hugepages that a pod would be allocated with those that are actually free.
 
-The memory manager counts promises, the kernel counts pages. Pods that are not Guaranteed, and other programs on the node, take
-hugepages that are in no table (kubernetes/kubernetes#134395, KEP-5759). The caller reads sysfs.
+The memory manager counts allocations, while the kernel counts pages. Pods that are not Guaranteed, and other programs
+on the node, use hugepages that are in no memory table (kubernetes/kubernetes#134395, KEP-5759). The caller reads sysfs.
 """
 
 from __future__ import annotations
@@ -17,11 +17,11 @@ from agent.policy.memorymanager.tables import charged_blocks
 from agent.policy.pods.requests import SizingOptions, pod_requests
 from agent.policy.refusal import AllocationError
 
-HUGEPAGES_IN_USE = "HugepagesInUse"  # of an admission: fewer are really free than the pod was given
+HUGEPAGES_IN_USE = "HugepagesInUse"  # the reason of an admission with fewer free hugepages than were allocated
 
 
 class FreeHugepagesRule(StrEnum):
-    """`node.freeHugepages`: what happens to a pod for which too few are really free."""
+    """The values of `node.freeHugepages`: how to treat a pod if too few hugepages are actually free."""
 
     IGNORE = "ignore"
     WARN = "warn"
@@ -33,16 +33,16 @@ class FreeHugepages:
     """The hugepages that are free at this moment."""
 
     rule: FreeHugepagesRule
-    free: Mapping[int, Mapping[str, int]]  # NUMA id -> resource ("hugepages-2Mi") -> bytes, as the kernel says
+    free: Mapping[int, Mapping[str, int]]  # NUMA id -> resource ("hugepages-2Mi") -> bytes, as the kernel reports
 
 
 @dataclass(frozen=True, slots=True)
 class MissingHugepages:
-    """Hugepages of one size that a pod would get and that are not free."""
+    """A shortage of free hugepages of one size for a pod."""
 
     resource: str
-    nodes: NodeMask  # where the pod would get them
-    asked: int  # bytes that the pod would get
+    nodes: NodeMask  # the NUMA nodes of the allocation
+    asked: int  # requested bytes
     free: int  # bytes that are free on these nodes
 
     def __str__(self) -> str:
@@ -50,38 +50,40 @@ class MissingHugepages:
         return f"{self.resource}: requested={self.asked}, really free={self.free} on NUMA nodes {where}"
 
 
-class HugepagesInUse(AllocationError):  # noqa: N818 - the answer is no; nothing broke
-    """The pages exist and no pod was given them, yet they are in use."""
+class HugepagesInUse(AllocationError):  # noqa: N818 - a negative result, not a failure
+    """The hugepages are not allocated to any pod, but the kernel reports them in use."""
 
     def __init__(self, missing: tuple[MissingHugepages, ...]) -> None:
         super().__init__(
             f"not enough free hugepages, {'; '.join(map(str, missing))}",
-            hint="something takes hugepages that no Guaranteed pod was given: see free_hugepages and nr_hugepages below "
-            "/sys/devices/system/node; or set node.freeHugepages to warn",
+            hint="hugepages are in use outside Guaranteed pods: check free_hugepages and nr_hugepages under "
+            "/sys/devices/system/node, or set node.freeHugepages to warn",
         )
 
 
 def missing_hugepages(grants: Grants, pod: Pod, free: Mapping[int, Mapping[str, int]]) -> tuple[MissingHugepages, ...]:
-    """Where the pod's hugepages are not really free. grants: those after its admission.
+    """Return the pod's hugepage requests that exceed what is actually free.
 
-    Pages that were promised to other pods and are not in use yet count as free, as the kernel cannot tell them apart. A pod
-    without memory blocks of its own may take pages of all nodes. A node of which the kernel says nothing lacks nothing.
+    Pages that are allocated to other pods but not yet used count as free, because the kernel cannot distinguish them. A
+    pod without memory blocks may use pages from all nodes. Nodes for which the kernel reports nothing are not checked.
+
+    grants: the allocations after the pod's admission.
     """
     return tuple(
         MissingHugepages(resource, nodes, asked, there)
-        for resource, nodes, asked in _asked(grants, pod, node_mask(free))
+        for resource, nodes, asked in _hugepage_requests(grants, pod, node_mask(free))
         if nodes and asked > (there := sum(free[node].get(resource, 0) for node in node_ids(nodes)))
     )
 
 
 def check_free_hugepages(grants: Grants, pod: Pod, hugepages: FreeHugepages) -> None:
-    """Raises HugepagesInUse where fewer are free than the pod is given."""
+    """Raise HugepagesInUse if fewer hugepages are free than the pod is allocated."""
     missing = missing_hugepages(grants, pod, hugepages.free)
     if missing:
         raise HugepagesInUse(missing)
 
 
-def _asked(grants: Grants, pod: Pod, known: NodeMask) -> Iterator[tuple[str, NodeMask, int]]:
+def _hugepage_requests(grants: Grants, pod: Pod, known: NodeMask) -> Iterator[tuple[str, NodeMask, int]]:
     sizes: dict[tuple[str, NodeMask], int] = {}
     for block in charged_blocks(grants.memory, pod.uid):
         if is_hugepages(block.type) and not block.nodes & ~known:
@@ -94,5 +96,5 @@ def _asked(grants: Grants, pod: Pod, known: NodeMask) -> Iterator[tuple[str, Nod
 
 
 def asks_for_hugepages(pod: Pod) -> bool:
-    """Whether the pod requests any, so that reading what is free is worth it."""
+    """Return whether the pod requests hugepages. If not, the free counts need not be read."""
     return any(is_hugepages(name) and amount for name, amount in pod_requests(pod, SizingOptions()).items())

@@ -1,4 +1,4 @@
-"""Where a container's memory goes: under the merged hint, widened where that does not suffice.
+"""Chooses the NUMA nodes for a container's memory: those of the merged hint, extended if necessary.
 
 Source: kubelet cm/memorymanager/policy_static.go, Allocate, getDefaultHint and extendTopologyManagerHint.
 """
@@ -15,17 +15,18 @@ from agent.policy.topologymanager.hints import Hint
 from agent.policy.topologymanager.providers import breaks_groups, memory_family
 from agent.policy.topologymanager.search import narrowest
 
-# why memory that is free may not be given (kubernetes/kubernetes#128708)
-_GROUPS = "a NUMA node serves either single-node or one group's multi-node memory, never both"
+# why free memory may still be unavailable (kubernetes/kubernetes#128708)
+_GROUP_RULE = "a NUMA node cannot serve both single-node and multi-node allocations, or two different groups of nodes"
 
 
 def allocate_memory(
     machine: MachineState, request: Request, affinity: Hint, reusable: Reusable
 ) -> tuple[Blocks, dict[int, NUMANodeState]]:
-    """The blocks for one request and the machine state after it.
+    """Allocate memory for one request, and return the blocks and the resulting machine state.
 
-    affinity: the merged hint. If it names no NUMA nodes, the memory manager takes its own best. A hint that lacks free memory
-    is extended to more nodes; a preferred hint must not become one that is not. Raises AllocationError with the kubelet's texts.
+    affinity: the merged hint. If it has no NUMA nodes, the memory manager uses its own best hint. A hint with too little
+        free memory is extended to more nodes, but never from preferred to non-preferred.
+    Raises AllocationError, with the kubelet's message, if the request does not fit.
     """
     check_page_sizes(machine, request)
     hint = affinity
@@ -34,7 +35,7 @@ def allocate_memory(
         if own is None:
             raise AllocationError(
                 "[memorymanager] failed to get the default NUMA affinity, no NUMA nodes with enough memory is available",
-                hint=_shortfall(machine, request),
+                hint=_describe_shortfall(machine, request),
             )
         if hint.preferred and not own.preferred:
             raise AllocationError("[memorymanager] failed to find the default preferred hint")
@@ -44,7 +45,7 @@ def allocate_memory(
         if extended is None:
             raise AllocationError(
                 "[memorymanager] failed to find NUMA nodes to extend the current topology hint",
-                hint=_shortfall(machine, request),
+                hint=_describe_shortfall(machine, request),
             )
         if hint.preferred and not extended.preferred:
             raise AllocationError("[memorymanager] failed to find the extended preferred hint")
@@ -53,16 +54,13 @@ def allocate_memory(
     if breaks_groups(machine, nodes):
         raise AllocationError(
             "[memorymanager] preferred hint violates NUMA node allocation",
-            hint=f"{_GROUPS}; with topologyManagerPolicy: none the memory manager looks for free nodes itself",
+            hint=f"{_GROUP_RULE}; with topologyManagerPolicy: none the memory manager chooses the nodes itself",
         )
     return place(machine, request, nodes, reusable)
 
 
 def check_page_sizes(machine: MachineState, request: Request) -> None:
-    """Refuse hugepages of a size that no NUMA node of this machine lists; the kubelet 1.36 crashes there.
-
-    Raises AllocationError.
-    """
+    """Raise AllocationError if the request has a hugepage size that no NUMA node lists. Kubelet 1.36 crashes on this."""
     known = {resource for state in machine.values() for resource in state.memory}
     for resource, size in sorted(request.items()):
         if size and resource not in known:
@@ -79,11 +77,12 @@ def best_memory_hint(
     *,
     containing: NodeMask = 0,
 ) -> Hint | None:
-    """The memory manager's own best hint whose mask contains `containing`: preferred first, then fewest nodes, lowest value.
+    """Return the memory manager's best hint that contains the given nodes: preferred, then fewest nodes, then lowest ids.
 
-    Preferred hints have the fewest nodes of all, so this is the narrowest mask. containing 0: the default hint (upstream
-    getDefaultHint), else the extension of that mask (extendTopologyManagerHint). None: there is no such mask, or nothing is
-    requested; the caller words the refusal.
+    Preferred hints have the fewest nodes, so this is the narrowest mask. Returns None if there is no such mask, or if
+    nothing is requested.
+
+    containing: 0 for the default hint (upstream getDefaultHint), or the mask to extend (extendTopologyManagerHint).
     """
     family = memory_family(machine, request, reusable) if request else None
     if family is None:
@@ -93,7 +92,7 @@ def best_memory_hint(
 
 
 def has_free(machine: Mapping[int, NUMANodeState], request: Mapping[str, int], mask: NodeMask) -> bool:
-    """Whether these nodes together have every requested resource free, reusable memory aside (isAffinitySatisfyRequest)."""
+    """Return whether these NUMA nodes together have the request free, ignoring reusable memory (isAffinitySatisfyRequest)."""
     states = [machine[node] for node in bits(mask) if node in machine]
     return all(
         sum(state.memory[resource].free for state in states if resource in state.memory) >= size
@@ -101,15 +100,15 @@ def has_free(machine: Mapping[int, NUMANodeState], request: Mapping[str, int], m
     )
 
 
-def _free(machine: MachineState, nodes: NodeMask, resource: str) -> int:
+def _free_bytes(machine: MachineState, nodes: NodeMask, resource: str) -> int:
     tables = (machine[node].memory.get(resource) for node in node_ids(nodes) if node in machine)
     return sum(table.free for table in tables if table is not None)
 
 
-def _shortfall(machine: MachineState, request: Mapping[str, int]) -> str:
+def _describe_shortfall(machine: MachineState, request: Mapping[str, int]) -> str:
     parts = []
     for resource, size in sorted(request.items()):
-        free = ", ".join(f"NUMA node {node} {_free(machine, 1 << node, resource)}" for node in sorted(machine))
-        parts.append(f"{resource}: requested {size} bytes, free {free}")
-    enough = all(size <= _free(machine, node_mask(machine), resource) for resource, size in request.items())
-    return "; ".join([*parts, _GROUPS] if enough else parts)
+        free = ", ".join(f"{_free_bytes(machine, 1 << node, resource)} on NUMA node {node}" for node in sorted(machine))
+        parts.append(f"{resource}: requested {size} bytes; free: {free}")
+    enough = all(size <= _free_bytes(machine, node_mask(machine), resource) for resource, size in request.items())
+    return "; ".join([*parts, _GROUP_RULE] if enough else parts)

@@ -1,7 +1,7 @@
-"""The Static memory manager policy: which memory of which NUMA node each container is promised.
+"""The Static memory manager policy: the memory tables of the NUMA nodes, and how a block is allocated and released.
 
-The tables of a node, and how one block is placed and released. Which NUMA nodes a block goes to is decided in placement.py; pods
-with pod-level resources in scope pod are admitted in `agent.policy.admission.pod_level`.
+placement.py chooses the NUMA nodes of a block. Pods with pod-level resources in scope pod are admitted in
+`agent.policy.admission.pod_level`.
 Source: kubelet cm/memorymanager/policy_static.go; KEP-1769.
 """
 
@@ -23,22 +23,23 @@ Reusable = Mapping[NodeMask, Mapping[str, int]]  # NUMA nodes -> resource -> byt
 
 
 class MemoryReservationError(BadInputError):
-    """reservedMemory does not fit the machine or the node's reservations."""
+    """reservedMemory does not match the machine or the node's reservations."""
 
 
 @dataclass(frozen=True, slots=True)
 class MemoryManager:
-    """The Static policy on one machine."""
+    """The Static memory manager policy, configured for one machine."""
 
     machine: Machine
-    system_reserved: Mapping[int, Request]  # NUMA id -> resource -> bytes that no container gets
+    system_reserved: Mapping[int, Request]  # NUMA id -> resource -> bytes reserved for the system
 
 
 def reserve(machine: Machine, reserved: Mapping[int, Request], node_allocatable: Request) -> MemoryManager:
-    """The Static policy with the configured reservation.
+    """Create the Static policy with the configured memory reservation.
 
-    reserved: reservedMemory. node_allocatable: per resource, bytes that kubeReserved, systemReserved and evictionHard take
-    from the node; the sums over the NUMA nodes must equal it. Raises MemoryReservationError.
+    reserved: reservedMemory.
+    node_allocatable: the bytes of kubeReserved, systemReserved and evictionHard, by resource.
+    Raises MemoryReservationError if `reserved` is invalid, or does not add up to `node_allocatable`.
     """
     totals: dict[str, int] = {}
     for node in sorted(reserved):
@@ -56,22 +57,22 @@ def reserve(machine: Machine, reserved: Mapping[int, Request], node_allocatable:
             raise MemoryReservationError(
                 f"the total amount {quote(print_bytes(total))} of type {quote(resource)} is not equal to the value "
                 f"{quote(print_bytes(wanted))} determined by Node Allocatable feature",
-                hint=f"let the {resource} limits of reservedMemory add up to {print_bytes(wanted)} (kubeReserved + "
+                hint=f"make the {resource} limits of reservedMemory add up to {print_bytes(wanted)} (kubeReserved + "
                 "systemReserved + evictionHard)",
             )
     if totals.get("memory", 0) <= 0:
         raise MemoryReservationError(
             "[memorymanager] you should specify the system reserved memory",
-            hint="give reservedMemory with a memory limit for at least one NUMA node",
+            hint="set reservedMemory with a memory limit for at least one NUMA node",
         )
     return MemoryManager(machine, {node: dict(amounts) for node, amounts in reserved.items()})
 
 
 def fresh_machine_state(manager: MemoryManager) -> dict[int, NUMANodeState]:
-    """The machine state of an empty node.
+    """Return the memory tables of a node without allocations.
 
-    Allocatable memory is total - reserved - pre-allocated hugepages, never below zero: upstream's unsigned arithmetic
-    wraps around where a reservation exceeds the node.
+    Allocatable memory is total - reserved - pre-allocated hugepages, and never below zero. Upstream's unsigned arithmetic
+    wraps around if a reservation exceeds the NUMA node.
     """
     state = {}
     for node in manager.machine.numa_nodes:
@@ -88,17 +89,17 @@ def fresh_machine_state(manager: MemoryManager) -> dict[int, NUMANodeState]:
 
 
 def requested(resources: ResourceList) -> dict[str, int]:
-    """The memory and hugepages of a request list, bytes. Zero-sized ones stay: they become zero-sized blocks."""
+    """Return the memory and hugepages of a request list, in bytes. Zero requests are kept, and become zero-sized blocks."""
     return {name: quantity.value() for name, quantity in resources.items() if is_memory(name)}
 
 
 def container_request(container: Container) -> dict[str, int]:
-    """The memory and hugepages that a container requests, bytes per resource."""
+    """Return a container's memory and hugepages requests, in bytes by resource."""
     return requested(container.resources.requests)
 
 
 def pod_request(pod: Pod) -> dict[str, int]:
-    """The most memory that the pod's containers hold at one time, bytes per resource (KEP-753's rule for sidecars)."""
+    """Return the peak memory requests of a pod's containers, in bytes by resource (KEP-753's rule for sidecars)."""
     requests = [(container.kind, container_request(container)) for container in pod.containers]
     resources = dict.fromkeys(resource for _, request in requests for resource in request)
     return {
@@ -107,7 +108,7 @@ def pod_request(pod: Pod) -> dict[str, int]:
 
 
 def charge(state: MachineState, nodes: NodeMask, resource: str, size: int) -> dict[int, NUMANodeState]:
-    """Place one block: every node of the mask counts an assignment and joins the group; bytes fill nodes in id order."""
+    """Charge one block to the memory tables. Each node counts an assignment and joins the group; bytes fill nodes by id."""
     result = dict(state)
     for node in node_ids(nodes):
         old = result[node]
@@ -122,12 +123,12 @@ def charge(state: MachineState, nodes: NodeMask, resource: str, size: int) -> di
 
 
 def release(state: MachineState, blocks: Iterable[MemoryBlock]) -> dict[int, NUMANodeState]:
-    """Take blocks back: bytes are returned in node order from whatever is reserved there, as the kubelet does."""
+    """Release memory blocks. As in the kubelet, bytes are subtracted from each node's reserved amount in id order."""
     result = dict(state)
     for block in blocks:
         size = block.size
         for node in node_ids(block.nodes):
-            if node not in result:  # the machine has lost this node
+            if node not in result:  # the NUMA node no longer exists
                 continue
             old = result[node]
             tables = old.memory
@@ -143,14 +144,17 @@ def release(state: MachineState, blocks: Iterable[MemoryBlock]) -> dict[int, NUM
 
 
 def blocks_on(nodes: NodeMask, amounts: Request) -> Blocks:
-    """One block for each resource, ordered by name, all on these NUMA nodes."""
+    """Return one block per resource on these NUMA nodes, sorted by resource name."""
     return tuple(MemoryBlock(resource, amounts[resource], nodes) for resource in sorted(amounts))
 
 
 def place(
     state: MachineState, request: Request, nodes: NodeMask, reusable: Reusable
 ) -> tuple[Blocks, dict[int, NUMANodeState]]:
-    """The blocks of one container on these NUMA nodes and the machine state after it; what can be reused is not charged."""
+    """Allocate a container's memory on these NUMA nodes, and return the blocks and the resulting machine state.
+
+    Memory reused from init containers is not charged again.
+    """
     blocks = blocks_on(nodes, request)
     result = dict(state)
     spare = reusable.get(nodes, {})
@@ -160,7 +164,7 @@ def place(
 
 
 def reusable_after(kind: ContainerKind, reusable: Reusable, blocks: Blocks) -> dict[NodeMask, dict[str, int]]:
-    """What later containers of the pod may reuse: init containers offer their largest block, the others use it up."""
+    """Return the memory that later containers may reuse: init containers add their largest block, and others consume it."""
     result = {nodes: dict(amounts) for nodes, amounts in reusable.items()}
     for block in blocks:
         spare = result.setdefault(block.nodes, {})
@@ -174,9 +178,9 @@ def reusable_after(kind: ContainerKind, reusable: Reusable, blocks: Blocks) -> d
 def shrink_init_blocks(
     containers: tuple[Container, ...], entries: Mapping[str, Blocks], container: Container, blocks: Blocks
 ) -> dict[str, Blocks]:
-    """Entries after `container` took over memory of the init containers before it: their blocks shrink, down to zero.
+    """Shrink the blocks of earlier init containers, down to zero, by the memory that `container` reuses.
 
-    Only blocks of the same type on the same NUMA nodes are taken over; the sum over the pod stays what is charged.
+    Only blocks of the same type on the same NUMA nodes are reused, so the pod's blocks still add up to what is charged.
     """
     result = dict(entries)
     for block in blocks:
@@ -198,7 +202,7 @@ def shrink_init_blocks(
 
 
 def finished_before(containers: tuple[Container, ...], name: str) -> frozenset[str]:
-    """The ordinary init containers before container `name`: they have ended once it runs."""
+    """Return the regular init containers before container `name`, which have terminated once it runs."""
     finished = []
     for container in containers:
         if container.name == name:

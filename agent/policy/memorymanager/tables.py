@@ -1,8 +1,8 @@
-"""The memory tables of the NUMA nodes and the blocks that pods hold, one worked out from the other.
+"""Converts between the memory tables of the NUMA nodes and the memory blocks of pods.
 
-`count` makes the tables anew from the blocks, for when the two disagree or the machine has changed. `pod_splits` says how many
-bytes of each pod lie on which node. A block over several nodes says only that it is theirs together; how much of it each node
-has is in the tables, and `_split` is the rule by which they were filled.
+`count` recomputes the tables from the blocks, if the two disagree or the machine has changed. `pod_splits` computes
+each pod's bytes per NUMA node. A multi-node block records only its total; the per-node amounts are in the tables,
+which were filled by the rule of `_split`.
 Source: kubelet cm/memorymanager/policy_static.go.
 """
 
@@ -20,19 +20,21 @@ Split = dict[int, dict[str, int]]  # NUMA node -> resource type -> bytes
 
 
 def charged_blocks(memory: MemoryState, uid: str) -> Blocks:
-    """The blocks of a pod that the tables count: those of its pod-level allocation, else its containers'."""
-    return tuple(block for blocks in _charged(memory, uid).values() for block in blocks)
+    """Return a pod's blocks that are charged to the memory tables: the pod-level ones if any, otherwise its containers'."""
+    return tuple(block for blocks in _charged_by_container(memory, uid).values() for block in blocks)
 
 
-def _charged(memory: MemoryState, uid: str) -> Mapping[str, Blocks]:
-    """The same by container; the key of a pod-level allocation is ""."""
+def _charged_by_container(memory: MemoryState, uid: str) -> Mapping[str, Blocks]:
+    """Return a pod's charged blocks by container. The key of a pod-level allocation is ""."""
     return {"": memory.pod_entries[uid]} if uid in memory.pod_entries else memory.entries.get(uid, {})
 
 
 def _split(nodes: Sequence[int], room: Mapping[int, int], size: int) -> dict[int, int]:
-    """How `size` bytes lie on these nodes: filled in the order of their ids, as the kubelet does. room: NUMA node -> bytes.
+    """Split `size` bytes over these NUMA nodes, filling them in id order as the kubelet does.
 
-    More than there is room for is counted on the last node, where it shows as a shortage.
+    Any excess is assigned to the last node, where it appears as a shortage.
+
+    room: the available bytes by NUMA node.
     """
     parts: dict[int, int] = {}
     for node in nodes:
@@ -45,13 +47,13 @@ def _split(nodes: Sequence[int], room: Mapping[int, int], size: int) -> dict[int
 
 @dataclass(frozen=True, slots=True)
 class Count:
-    """Tables that were counted anew."""
+    """Memory tables recomputed from the pods' blocks."""
 
     machine: Mapping[int, NUMANodeState]
-    reserved: Mapping[tuple[int, str], int]  # (NUMA node, resource) -> bytes held there, those without a table included
+    reserved: Mapping[tuple[int, str], int]  # (NUMA node, resource) -> allocated bytes, even if there is no table
 
     def shortages(self) -> dict[tuple[int, str], int]:
-        """(NUMA node, resource) -> bytes held beyond what is allocatable."""
+        """Return the bytes allocated beyond the allocatable amount, by (NUMA node, resource)."""
         short = {}
         for (node, resource), held in sorted(self.reserved.items()):
             table = self.machine[node].memory.get(resource)
@@ -62,10 +64,10 @@ class Count:
 
 
 def count(fresh: MachineState, memory: MemoryState) -> Count:
-    """The tables of `fresh` (an empty node) charged with every block of `memory`.
+    """Recompute the memory tables by charging every block of `memory` to `fresh`, the tables of an empty node.
 
-    The split of a block over several nodes is that of the old tables where their sum is right, else it is made anew. Nodes that
-    are not in `fresh` are left out.
+    A multi-node block keeps its split from the old tables if that adds up; otherwise it is split again. NUMA nodes that
+    are not in `fresh` are ignored.
     """
     assignments: dict[int, int] = {}
     cells: dict[int, NodeMask] = {node: 1 << node for node in fresh}
@@ -79,7 +81,7 @@ def count(fresh: MachineState, memory: MemoryState) -> Count:
                 cells[node] |= mask
             sizes[mask, block.type] = sizes.get((mask, block.type), 0) + block.size
     reserved: dict[tuple[int, str], int] = {}
-    # blocks on one node first: what they take is not there for the groups
+    # single-node blocks first, because their memory is unavailable to groups
     for (mask, resource), size in sorted(sizes.items(), key=lambda item: item[0][0].bit_count()):
         nodes = list(node_ids(mask))
         taken = {node: reserved.get((node, resource), 0) for node in nodes}
@@ -111,22 +113,24 @@ def _allocatable(machine: MachineState, node: int, resource: str) -> int:
 
 
 def pod_splits(memory: MemoryState, order: Iterable[str]) -> dict[str, dict[str, Split]]:
-    """UID -> container ("" alone: a pod-level allocation) -> split. order: UIDs in the order of their admission.
+    """Return the bytes per NUMA node by pod UID and container. The key of a pod-level allocation is "".
 
-    What single-node blocks hold is subtracted from the tables, the rest goes to the others in that order, so that the sums over
-    all pods are what the tables say is reserved.
+    Single-node blocks are subtracted from the tables first. The remainder goes to multi-node blocks in admission order,
+    so that the sums over all pods equal the tables' reserved amounts.
+
+    order: pod UIDs in admission order.
     """
     uids = [uid for uid in order if uid in memory.entries or uid in memory.pod_entries]
     uids = list(dict.fromkeys((*uids, *memory.entries, *memory.pod_entries)))
     left = {
         node: {kind: table.reserved for kind, table in state.memory.items()} for node, state in memory.machine.items()
     }
-    charged = {uid: _charged(memory, uid) for uid in uids}
+    charged = {uid: _charged_by_container(memory, uid) for uid in uids}
     for entries in charged.values():
         for blocks in entries.values():
             for block in blocks:
                 if block.nodes.bit_count() == 1:
-                    _take(left, node_ids(block.nodes)[0], block.type, block.size)
+                    _subtract(left, node_ids(block.nodes)[0], block.type, block.size)
     return {
         uid: {name: _split_blocks(left, blocks) for name, blocks in entries.items()} for uid, entries in charged.items()
     }
@@ -135,7 +139,7 @@ def pod_splits(memory: MemoryState, order: Iterable[str]) -> dict[str, dict[str,
 class PodSplits:
     """Computes `pod_splits` for successive states. An unchanged split is the same object as before.
 
-    Only on NUMA nodes that some pod spans does the split of one pod depend on others.
+    One pod's split depends on other pods only on NUMA nodes that a multi-node allocation spans.
     """
 
     def __init__(self) -> None:
@@ -144,19 +148,26 @@ class PodSplits:
         self._shared: Mapping[str, dict[str, Split]] = {}
 
     def of(self, memory: MemoryState, order: Iterable[str]) -> Mapping[str, Mapping[str, Split]]:
-        """Return the splits by UID. order: UIDs in the order of their admission."""
+        """Return the bytes per NUMA node by pod UID and container.
+
+        order: pod UIDs in admission order.
+        """
         held: Mapping[str, object] = {**memory.entries, **memory.pod_entries} if memory.pod_entries else memory.entries
         nodes = self._nodes.update(lambda uid: nodes_of(charged_blocks(memory, uid)), held)
         spanned = union_of(mask for mask in set(nodes.values()) if mask.bit_count() > 1)
-        shared = pod_splits(_only(memory, [uid for uid in nodes if nodes[uid] & spanned]), order) if spanned else {}
+        shared = (
+            pod_splits(_restrict_to_pods(memory, [uid for uid in nodes if nodes[uid] & spanned]), order)
+            if spanned
+            else {}
+        )
         self._shared = {uid: self._shared[uid] if self._shared.get(uid) == now else now for uid, now in shared.items()}
         return self._splits.update(
-            lambda uid: shared.get(uid) or pod_splits(_only(memory, [uid]), ())[uid], held, self._shared
+            lambda uid: shared.get(uid) or pod_splits(_restrict_to_pods(memory, [uid]), ())[uid], held, self._shared
         )
 
 
-def _only(memory: MemoryState, uids: Sequence[str]) -> MemoryState:
-    """The same tables with the blocks of these pods only."""
+def _restrict_to_pods(memory: MemoryState, uids: Sequence[str]) -> MemoryState:
+    """Return the memory state with the same tables, but only these pods' blocks."""
     return MemoryState(
         memory.machine,
         {uid: memory.entries[uid] for uid in uids if uid in memory.entries},
@@ -165,7 +176,10 @@ def _only(memory: MemoryState, uids: Sequence[str]) -> MemoryState:
 
 
 def _split_blocks(left: Split, blocks: Blocks) -> Split:
-    """Where these blocks lie. left: what the tables hold beyond single-node blocks; the others are taken from it."""
+    """Return the bytes of these blocks per NUMA node.
+
+    left: the reserved bytes beyond single-node blocks; multi-node blocks are subtracted from it.
+    """
     result: Split = {}
     for block in blocks:
         nodes = node_ids(block.nodes)
@@ -174,25 +188,25 @@ def _split_blocks(left: Split, blocks: Blocks) -> Split:
             if part:
                 _add(result, node, block.type, part)
                 if len(nodes) > 1:
-                    _take(left, node, block.type, part)
+                    _subtract(left, node, block.type, part)
     return result
 
 
 def cut(left: Split, blocks: Blocks) -> Split:
-    """The part of a pod-level allocation that these blocks of one of its containers are; it is taken from `left`."""
+    """Return a container's bytes per NUMA node within a pod-level allocation, and subtract them from `left`."""
     result: Split = {}
     for block in blocks:
         size = block.size
         for node in node_ids(block.nodes):
             part = min(size, left.get(node, {}).get(block.type, 0))
             if part:
-                _take(left, node, block.type, part)
+                _subtract(left, node, block.type, part)
                 _add(result, node, block.type, part)
                 size -= part
     return result
 
 
-def _take(left: Split, node: int, kind: str, size: int) -> None:
+def _subtract(left: Split, node: int, kind: str, size: int) -> None:
     tables = left.get(node)
     if tables is not None:
         tables[kind] = max(tables.get(kind, 0) - size, 0)

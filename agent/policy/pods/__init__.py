@@ -1,1 +1,1 @@
-"""What a pod requests, its QoS class, what an API server refuses."""
+"""Rules about pod specs: requests and limits, QoS classes, and API server validation."""

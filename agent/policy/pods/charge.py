@@ -1,4 +1,4 @@
-"""What a pod is charged for during a resize, when its desired, allocated and actual sizes differ (KEP-1287)."""
+"""Computes the resources that a pod is charged for while its desired, allocated and actual sizes differ (KEP-1287)."""
 
 from __future__ import annotations
 
@@ -12,21 +12,22 @@ _WITHOUT_OVERHEAD = SizingOptions(exclude_overhead=True)
 
 
 def charged(record: PodRecord) -> Pod:
-    """The pod as it counts against new pods: a deferred resize keeps its room."""
+    """Return the pod with the sizes that count against new pods. A deferred resize reserves its desired size."""
     return effective(record) if record.resize.state is ResizeState.DEFERRED else occupied(record)
 
 
 def effective(record: PodRecord) -> Pod:
-    """The pod as schedulers count it: max(desired, allocated, actual), without the desired sizes if they are infeasible."""
+    """Return the pod as schedulers count it: max(desired, allocated, actual), without the desired sizes if infeasible."""
     resize = record.resize
     held = largest(resize.actual, record.pod)
     return held if resize.desired is None or resize.state is ResizeState.INFEASIBLE else largest(held, resize.desired)
 
 
 def occupied(record: PodRecord) -> Pod:
-    """The pod as it counts against other resizes: its allocated sizes, and memory that a shrink has not released yet.
+    """Return the pod with the sizes that count against other resizes: allocated, plus memory not yet released.
 
-    Desired sizes do not count, or two deferred resizes would block each other. CPU is compressible, so it is free at once.
+    Desired sizes do not count, or two deferred resizes would block each other. CPU is compressible, so it is released
+    immediately.
     """
     actual = record.resize.actual
     if actual is None:
@@ -41,7 +42,7 @@ def _memory_only(resources: ResourceRequirements) -> ResourceRequirements:
 
 
 def largest(one: Pod | None, other: Pod) -> Pod:
-    """The maximum of an earlier and a later size of a pod, per container and resource. A missing limit is unlimited."""
+    """Return the maximum of two sizes of a pod, per container and resource. A missing limit is unlimited."""
     if one is None:
         return other
     sizes = {container.name: container.resources for container in one.containers}
@@ -53,7 +54,7 @@ def largest(one: Pod | None, other: Pod) -> Pod:
 
 
 def _largest_pod_level(one: Pod, other: Pod) -> ResourceRequirements | None:
-    """A resize can add a pod-level request; the size without it counts with the sum of its containers."""
+    """Return the larger pod-level resources. If a resize adds them, the earlier size counts as the sum of its containers."""
     if other.resources is None:
         return None
     own = _largest(one.resources or other.resources, other.resources)

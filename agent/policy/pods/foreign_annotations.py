@@ -1,4 +1,4 @@
-"""Pod annotations by which other programs tune exclusive CPUs, and on which pinfold does not act.
+"""Pod annotations that other programs use to tune exclusive CPUs, and that pinfold ignores.
 
 Source: CRI-O's high_performance_hooks_linux.go, and the manual of nri-plugins.
 """
@@ -20,7 +20,7 @@ _OWNERS = {
 
 
 def ignored_annotations(pod: Pod) -> Iterator[str]:
-    """Yield a note for each such annotation. Its key may end with "/" and a container or scope."""
+    """Yield a note for each CPU tuning annotation that pinfold ignores. A key may end with "/" and a container or scope."""
     for key in sorted(pod.annotations):
         if owner := _OWNERS.get(key.partition("/")[0]):
             yield f"pinfold does not act on the annotation {key}, which is for {owner}"

@@ -1,4 +1,4 @@
-"""The pods of `pinfold pin`: a systemd service, or Podman and Docker containers, that run in a slice of their own.
+"""The pods of `pinfold pin`: a systemd service, or Podman and Docker containers, that run in a dedicated slice.
 
 Such a pod has the UID `pin.NAME` and one container. The UID determines the slice's name, so the name is the same after a
 reboot, a resize or a lost state. No kubelet runs these pods, and pinfold cannot restart them, so every edit is a resize.
@@ -61,7 +61,7 @@ def uid_of_workload_slice(unit: str) -> str:
 
 
 def container_engine(command: Sequence[str]) -> str:
-    """Return the engine whose client this command is, if it starts a container outside its own cgroup; otherwise ""."""
+    """Return the container engine that this command calls, if it starts a container outside its own cgroup; else ""."""
     text = " ".join(command)
     words = [PurePosixPath(word).name for word in text.split()]
     if not words or _SAME_CGROUP.search(text):

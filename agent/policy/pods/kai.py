@@ -1,8 +1,9 @@
-"""What KAI-Scheduler reads of a pod: the GPUs that it requests, and whether it may be preempted.
+"""Reads a pod's GPU request and preemptibility as KAI-Scheduler does.
 
-GPUs are whole devices, fractions, GPU memory or MIG slices. Fractions and memory are annotations and win over
-resources. GPUs behind resource claims (DRA) are not counted: the claims are objects of their own. The label on
-preemptibility wins over the priority class; the pod group has the last word (`agent.queues.rules.workloads`).
+GPUs are requested as whole devices, fractions, GPU memory or MIG slices. Fractions and memory are annotations, and
+take precedence over resources. GPUs in resource claims (DRA) are not counted, because claims are separate objects.
+The preemptibility label takes precedence over the priority class, and the pod group over both
+(`agent.queues.rules.workloads`).
 Source: KAI-Scheduler 0.18, pod grouper.
 """
 
@@ -17,12 +18,12 @@ from agent.model.queue import Preemptibility
 
 FRACTION = "gpu-fraction"  # of one device, between 0 and 1
 MEMORY_MIB = "gpu-memory"  # MiB of one device
-DEVICES = "gpu-fraction-num-devices"  # how many devices the fraction or memory is taken of
+DEVICES = "gpu-fraction-num-devices"  # the number of devices that the fraction or memory applies to
 PREEMPTIBILITY_LABEL = "kai.scheduler/preemptibility"
-PRIORITY_CLASS_LABEL = "priorityClassName"  # KAI's way to give a workload another class than its pods have
-NON_PREEMPTIBLE_PRIORITY = 100  # from here on work is not preemptible, unless it is said to be
+PRIORITY_CLASS_LABEL = "priorityClassName"  # KAI's label for overriding the priority class of a workload's pods
+NON_PREEMPTIBLE_PRIORITY = 100  # workloads with at least this priority are non-preemptible by default
 _MIG = re.compile(r"nvidia\.com/mig-([0-9]{1,3})g\.[0-9]{1,5}gb(\+.*)?")
-_WHOLE = re.compile(r"[^/]+/gpu")  # nvidia.com/gpu, amd.com/gpu
+_WHOLE_GPU = re.compile(r"[^/]+/gpu")  # nvidia.com/gpu, amd.com/gpu
 _NUMBER = re.compile(r"[0-9]{1,18}")
 _DECIMAL = re.compile(r"[0-9]{0,18}\.?[0-9]{1,18}([eE][-+]?[0-9]{1,3})?")
 
@@ -31,17 +32,17 @@ _DECIMAL = re.compile(r"[0-9]{0,18}\.?[0-9]{1,18}([eE][-+]?[0-9]{1,3})?")
 class GPURequest:
     """The GPUs that a pod requests."""
 
-    devices: int = 0  # each by `portion` or by `memory_mib`
+    devices: int = 0  # `portion` or `memory_mib` applies to each
     portion: float = 0.0
     memory_mib: int = 0
     mig_slices: int = 0  # counted one by one
-    problems: tuple[str, ...] = field(default=())  # annotations that cannot be read; they count as absent
+    problems: tuple[str, ...] = field(default=())  # invalid annotations, which are ignored
 
     def hundredths(self, device_memory_mib: int | None) -> int:
-        """GPUs in hundredths, the grain in which upstream counts.
+        """Return the request in hundredths of a GPU, the unit that KAI-Scheduler uses.
 
-        device_memory_mib: memory of one GPU of the pod's node (label nvidia.com/gpu.memory). A memory request is
-        rounded up to a hundredth of it per device, and is 0 while no node is known.
+        device_memory_mib: the memory of one GPU on the pod's node (label nvidia.com/gpu.memory). A memory request is rounded
+            up to a hundredth of it per device, and is 0 while the node is unknown.
         """
         by_memory = self.memory
         if by_memory is not None:
@@ -50,18 +51,21 @@ class GPURequest:
 
     @property
     def memory(self) -> GPUMemory | None:
-        """What is asked for by memory."""
+        """The GPU memory request, if there is one."""
         return GPUMemory(self.devices, self.memory_mib) if self.memory_mib else None
 
 
 def whole(amount: float) -> int:
-    """The nearest integer of a positive amount; halves go up, as in Go. Python's `round` takes them to the even neighbour."""
+    """Round a positive amount to the nearest integer, with halves rounded up as in Go. Python's `round` rounds to even."""
     below = int(amount)
     return below + (amount - below >= 0.5)
 
 
 def gpu_request(pod: Pod, requests: ResourceList) -> GPURequest:
-    """What a pod asks for. requests: its resources over all containers, at the moment that counts (spec or effective)."""
+    """Return a pod's GPU request.
+
+    requests: the total requests of its containers, either from the spec or effective.
+    """
     slices = sum(
         int(match[1]) * amount.value()
         for name, amount in requests.items()
@@ -70,7 +74,7 @@ def gpu_request(pod: Pod, requests: ResourceList) -> GPURequest:
     annotations, problems = pod.annotations, list[str]()
     devices = 1
     if DEVICES in annotations:
-        devices = _positive(annotations[DEVICES])
+        devices = _parse_positive_int(annotations[DEVICES])
         if not devices:
             problems.append(f"annotation {DEVICES}: {annotations[DEVICES][:40]!r} is not a positive integer")
     if (text := annotations.get(FRACTION)) and devices:
@@ -79,38 +83,36 @@ def gpu_request(pod: Pod, requests: ResourceList) -> GPURequest:
             return GPURequest(devices, portion, mig_slices=slices)
         problems.append(f"annotation {FRACTION}: {text[:40]!r} is not between 0 and 1")
     elif (text := annotations.get(MEMORY_MIB)) and devices:
-        if memory := _positive(text):
+        if memory := _parse_positive_int(text):
             return GPURequest(devices, memory_mib=memory, mig_slices=slices)
         problems.append(f"annotation {MEMORY_MIB}: {text[:40]!r} is not a positive integer of MiB")
-    whole = sum(amount.value() for name, amount in requests.items() if _WHOLE.fullmatch(name))
+    whole = sum(amount.value() for name, amount in requests.items() if _WHOLE_GPU.fullmatch(name))
     return GPURequest(whole, 1.0 if whole else 0.0, mig_slices=slices, problems=tuple(problems))
 
 
 def is_gpu(name: str) -> bool:
-    """Whether a resource is GPUs of any vendor, or MIG slices."""
-    return _WHOLE.fullmatch(name) is not None or _MIG.fullmatch(name) is not None
+    """Return whether a resource name denotes GPUs of any vendor, or MIG slices."""
+    return _WHOLE_GPU.fullmatch(name) is not None or _MIG.fullmatch(name) is not None
 
 
 def resource_gpus(resources: ResourceList) -> float:
-    """GPUs in a resource list of a node or a queue's status: devices of any vendor, which may be fractions, and MIG
-    slices.
-    """
+    """Count the GPUs in a node's or a queue's resource list: devices of any vendor (possibly fractional) and MIG slices."""
     gpus = 0.0
     for name, amount in resources.items():
         if (match := _MIG.fullmatch(name)) is not None:
             gpus += int(match[1]) * float(amount.number)
-        elif _WHOLE.fullmatch(name):
+        elif _WHOLE_GPU.fullmatch(name):
             gpus += float(amount.number)
     return gpus
 
 
-def _positive(text: str) -> int:
-    """A positive integer, 0 for anything else."""
+def _parse_positive_int(text: str) -> int:
+    """Parse a positive integer; return 0 for any other text."""
     return int(text) if _NUMBER.fullmatch(text) else 0
 
 
 def pod_preemptibility(pod: Pod) -> bool | None:
-    """None where only the pod group can tell: no label, and no priority class whose value the pod carries."""
+    """Return whether a pod is preemptible, from its label or priority; None if only its pod group can determine that."""
     label = pod.labels.get(PREEMPTIBILITY_LABEL, "")
     if label in (Preemptibility.PREEMPTIBLE, Preemptibility.NON_PREEMPTIBLE):
         return label == Preemptibility.PREEMPTIBLE

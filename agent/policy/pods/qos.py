@@ -1,4 +1,4 @@
-"""Quality of service: which class a pod is in, and which of its containers could own CPUs and memory.
+"""Determines a pod's QoS class, and which of its containers qualify for exclusive CPUs and pinned memory.
 
 Source: kubernetes pkg/apis/core/v1/helper/qos, KEP-2837 (pod-level resources), KEP-5526 (their resource managers).
 """
@@ -9,17 +9,19 @@ from collections.abc import Sequence
 
 from agent.model.pod import CPU, MEMORY, Container, Pod, QOSClass, ResourceList, ResourceRequirements, add
 
-_COUNTED = (CPU, MEMORY)  # no other resource has a say
+_QOS_RESOURCES = (CPU, MEMORY)  # no other resource affects the QoS class
 
 
 def qos_class(pod: Pod, *, pod_level_resources: bool) -> QOSClass:
-    """The class that the spec means. pod_level_resources: the feature gate PodLevelResources.
+    """Compute the QoS class from the pod spec.
 
-    With a `.spec.resources` object, even an empty one, only that counts; otherwise all containers do, init containers
-    included.
-    BestEffort: neither requests nor limits. Guaranteed: limits for cpu and memory everywhere, and the sums of the
-    requests equal those of the limits, so that unequal containers may cancel out. A zero amount counts as absent.
-    Burstable: the rest.
+    If `.spec.resources` is set, even if empty, only it counts; otherwise all containers do, including init containers.
+    A zero amount counts as unset.
+    BestEffort: no requests or limits.
+    Guaranteed: cpu and memory limits everywhere, and the sums of requests and of limits are equal.
+    Burstable: all other pods.
+
+    pod_level_resources: the feature gate PodLevelResources.
     """
     if pod_level_resources and pod.resources is not None:
         return _classify([pod.resources])
@@ -27,24 +29,24 @@ def qos_class(pod: Pod, *, pod_level_resources: bool) -> QOSClass:
 
 
 def _classify(parts: Sequence[ResourceRequirements]) -> QOSClass:
-    requests = add(*(_counted(part.requests) for part in parts))
-    limits = add(*(_counted(part.limits) for part in parts))
+    requests = add(*(_qos_resources(part.requests) for part in parts))
+    limits = add(*(_qos_resources(part.limits) for part in parts))
     if not requests and not limits:
         return QOSClass.BEST_EFFORT
-    if all(len(_counted(part.limits)) == len(_COUNTED) for part in parts) and requests == limits:
+    if all(len(_qos_resources(part.limits)) == len(_QOS_RESOURCES) for part in parts) and requests == limits:
         return QOSClass.GUARANTEED
     return QOSClass.BURSTABLE
 
 
-def _counted(resources: ResourceList) -> ResourceList:
-    return {name: resources[name] for name in _COUNTED if name in resources and resources[name].number > 0}
+def _qos_resources(resources: ResourceList) -> ResourceList:
+    return {name: resources[name] for name in _QOS_RESOURCES if name in resources and resources[name].number > 0}
 
 
 def pod_qos(pod: Pod, *, pod_level_resources: bool) -> QOSClass:
-    """The class the managers act on: what the status says, else what the spec means.
+    """Return the QoS class that the managers use: the one in the pod's status, or else the one computed from the spec.
 
-    The API server fixes the class at creation, so a later edit of the resources never changes what a running pod is. A
-    word in the status that is no class is passed over.
+    The API server sets the class at creation, so a later edit of the resources never changes it. An invalid class in the
+    status is ignored.
     """
     try:
         return QOSClass(pod.status.qos_class)
@@ -53,9 +55,9 @@ def pod_qos(pod: Pod, *, pod_level_resources: bool) -> QOSClass:
 
 
 def container_equivalent_guaranteed(container: Container) -> bool:
-    """Whether this container alone would be Guaranteed: cpu and memory requests set, not zero, and equal to the limits.
+    """Return whether this container alone would be Guaranteed: non-zero cpu and memory requests equal to the limits.
 
-    In a pod with pod-level resources this decides who may get CPUs and memory of its own.
+    In a pod with pod-level resources, only such containers can get exclusive CPUs and pinned memory.
     """
-    requests, limits = _counted(container.resources.requests), _counted(container.resources.limits)
-    return len(requests) == len(_COUNTED) and requests == limits
+    requests, limits = _qos_resources(container.resources.requests), _qos_resources(container.resources.limits)
+    return len(requests) == len(_QOS_RESOURCES) and requests == limits

@@ -1,4 +1,4 @@
-"""Sizes that a kubelet reads back from a cgroup, where they are rounded: 1 CPU returns as 975m on cgroup v2.
+"""Compares sizes with the rounded values that a kubelet reads back from cgroups: 1 CPU reads as 975m on cgroup v2.
 
 Source: kubelet kubelet_pods.go (convertToAPIPodLevelResourcesStatus), kubernetes/kubernetes#137628.
 """
@@ -13,7 +13,7 @@ _PAGE_BYTES = (1, 4 << 10, 16 << 10, 64 << 10)  # unrounded, and the base page s
 
 
 def request_reads_as(resource: str, written: Quantity, reported: Quantity) -> bool:
-    """Whether a request can be reported as this amount after its conversion to `cpu.shares` or `cpu.weight`."""
+    """Return whether the request `written` can read back as `reported` after conversion to `cpu.shares` or `cpu.weight`."""
     if resource != CPU or written == reported:
         return written.value() == reported.value()
     shares = shares_of(written.milli_value())
@@ -22,7 +22,7 @@ def request_reads_as(resource: str, written: Quantity, reported: Quantity) -> bo
 
 
 def limit_reads_as(resource: str, written: Quantity, reported: Quantity) -> bool:
-    """Whether a limit can be reported as this amount: a CFS quota has a minimum, and memory is limited in whole pages."""
+    """Return whether the limit `written` can read back as `reported`, given the minimum CFS quota and page rounding."""
     if resource == CPU:
         return quota_of(written.milli_value()) == quota_of(reported.milli_value())
     if resource == MEMORY:

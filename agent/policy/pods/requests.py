@@ -1,9 +1,9 @@
-"""What a pod requests and may use in all: containers, pod-level resources, overhead, and during a resize the status.
+"""Computes a pod's total requests and limits from its containers, pod-level resources, overhead and resize status.
 
-Kubernetes' own aggregation (component-helpers resource/helpers.go of 1.36), which the scheduler, quotas and the kubelet
-share. A running pod has three sizes: desired (the spec), allocated (admitted by the node) and actual (what the runtime
-reports). Until a resize has ended the largest counts, since any of them may be in force. An infeasible resize never
-will be, so the spec does not count then.
+This is Kubernetes' own aggregation (component-helpers resource/helpers.go of 1.36), which the scheduler, quotas and
+the kubelet share. A running pod has three sizes: desired (the spec), allocated (admitted by the node) and actual
+(reported by the runtime). Until a resize completes, the largest counts, because any of them may be in effect. An
+infeasible resize never takes effect, so the spec does not count in that case.
 """
 
 from __future__ import annotations
@@ -30,18 +30,18 @@ RESIZE_PENDING = "PodResizePending"
 
 @dataclass(frozen=True, slots=True)
 class SizingOptions:
-    """What counts (component-helpers, PodResourcesOptions)."""
+    """Options for computing a pod's total resources (component-helpers, PodResourcesOptions)."""
 
-    use_status_resources: bool = False  # the status counts, where it has sizes
-    skip_pod_level_resources: bool = False  # `.spec.resources` does not count
-    skip_container_level_resources: bool = False  # the containers do not count; for requests only
-    exclude_overhead: bool = False  # `.spec.overhead` does not count
-    in_place_pod_level_resources: bool = False  # with use_status_resources: the pod-level status counts too
-    non_missing_container_requests: ResourceList = field(default_factory=dict)  # requests of containers that set none
+    use_status_resources: bool = False  # include the sizes in the pod's status, if any
+    skip_pod_level_resources: bool = False  # ignore `.spec.resources`
+    skip_container_level_resources: bool = False  # ignore the containers; for requests only
+    exclude_overhead: bool = False  # ignore `.spec.overhead`
+    in_place_pod_level_resources: bool = False  # with use_status_resources: also include the pod-level status
+    non_missing_container_requests: ResourceList = field(default_factory=dict)  # defaults for unset requests
 
 
 def pod_requests(pod: Pod, options: SizingOptions) -> Mapping[str, Quantity]:
-    """The requests of the pod: of its containers together, overridden by pod-level ones per resource, plus overhead."""
+    """Return a pod's total requests: its containers' aggregate, overridden per resource by pod-level ones, plus overhead."""
     total = {} if options.skip_container_level_resources else aggregate_container_requests(pod, options)
     if pod.resources is not None and not options.skip_pod_level_resources:
         effective = _pod_level_requests(pod, options)
@@ -50,7 +50,7 @@ def pod_requests(pod: Pod, options: SizingOptions) -> Mapping[str, Quantity]:
 
 
 def pod_limits(pod: Pod, options: SizingOptions) -> Mapping[str, Quantity]:
-    """The limits of the pod, in the same way; overhead is added only to limits that are not zero."""
+    """Return a pod's total limits, aggregated like `pod_requests`. Overhead is added only to non-zero limits."""
     total = aggregate_container_limits(pod, options)
     if pod.resources is not None and not options.skip_pod_level_resources:
         effective = _pod_level_limits(pod, options)
@@ -80,7 +80,7 @@ def _pod_level_limits(pod: Pod, options: SizingOptions) -> ResourceList:
 
 
 def aggregate_container_requests(pod: Pod, options: SizingOptions) -> dict[str, Quantity]:
-    """The requests of the containers at the busiest moment of the pod's life, without pod-level resources and overhead."""
+    """Return the peak total requests of the containers, without pod-level resources and overhead."""
     statuses, infeasible = _statuses(pod, options), resize_infeasible(pod)
     return aggregate(
         (
@@ -95,7 +95,7 @@ def aggregate_container_requests(pod: Pod, options: SizingOptions) -> dict[str, 
 
 
 def aggregate_container_limits(pod: Pod, options: SizingOptions) -> dict[str, Quantity]:
-    """The limits of the containers, in the same way."""
+    """Return the peak total limits of the containers, without pod-level resources and overhead."""
     statuses, infeasible = _statuses(pod, options), resize_infeasible(pod)
     return aggregate(
         (container.kind, container_limits(container, statuses.get(container.name), infeasible=infeasible))
@@ -104,9 +104,9 @@ def aggregate_container_limits(pod: Pod, options: SizingOptions) -> dict[str, Qu
 
 
 def container_requests(container: Container, status: ContainerStatus | None, *, infeasible: bool) -> ResourceList:
-    """The largest of spec, allocated and actual per resource; without the spec while the pod's resize is infeasible.
+    """Return a container's effective requests: max(spec, allocated, actual), without the spec if the resize is infeasible.
 
-    status: None, one without `resources` or that of an ordinary init container leaves the spec alone.
+    Only the spec counts for a regular init container, or if `status` is None or has no `resources`.
     """
     if status is None or status.resources is None or container.kind is ContainerKind.INIT:
         return container.resources.requests
@@ -115,7 +115,7 @@ def container_requests(container: Container, status: ContainerStatus | None, *, 
 
 
 def container_limits(container: Container, status: ContainerStatus | None, *, infeasible: bool) -> ResourceList:
-    """The larger of spec and actual per resource (limits are not allocated), in the same way."""
+    """Return a container's effective limits: max(spec, actual), without the spec if the resize is infeasible."""
     if status is None or status.resources is None or container.kind is ContainerKind.INIT:
         return container.resources.limits
     return maximum({} if infeasible else container.resources.limits, status.resources.limits)
@@ -128,30 +128,30 @@ def _statuses(pod: Pod, options: SizingOptions) -> Mapping[str, ContainerStatus]
 
 
 def resize_infeasible(pod: Pod) -> bool:
-    """Whether the node has said that it can never grant the pod's resize."""
+    """Return whether the node has reported the pod's resize as Infeasible."""
     return _resize_pending_reason(pod) == "Infeasible"
 
 
 def resize_deferred(pod: Pod) -> bool:
-    """Whether the pod's resize waits until something frees up."""
+    """Return whether the node has reported the pod's resize as Deferred."""
     return _resize_pending_reason(pod) == "Deferred"
 
 
 def _resize_pending_reason(pod: Pod) -> str:
-    # Only the first such condition counts, and whatever its status field says: the reason alone decides upstream.
+    # As upstream, only the reason of the first such condition counts, regardless of its status field.
     return next((each.reason for each in pod.status.conditions if each.type == RESIZE_PENDING), "")
 
 
 def pod_level_requests_set(pod: Pod) -> bool:
-    """Whether `.spec.resources` requests a resource that it can hold."""
+    """Return whether `.spec.resources` has a request for a supported pod-level resource."""
     return pod.resources is not None and any(map(is_pod_level_resource, pod.resources.requests))
 
 
 def pod_level_limits_set(pod: Pod) -> bool:
-    """Whether `.spec.resources` limits a resource that it can hold."""
+    """Return whether `.spec.resources` has a limit for a supported pod-level resource."""
     return pod.resources is not None and any(map(is_pod_level_resource, pod.resources.limits))
 
 
 def pod_level_resources_set(pod: Pod) -> bool:
-    """Whether the pod has pod-level resources: "a pod-level pod" in KEP-5526."""
+    """Return whether the pod has pod-level requests or limits (KEP-5526)."""
     return pod_level_requests_set(pod) or pod_level_limits_set(pod)

@@ -1,8 +1,8 @@
-"""What an API server refuses about a pod's resources and about a resize, for pods and edits that reach the node without one.
+"""The API server's validation of pod resources and resizes, for manifests that do not pass through an API server.
 
-Source: kubernetes 1.36 pkg/apis/core/validation (ValidateResourceRequirements, validatePodResources, ValidatePodResize)
-and its words. Paths are more exact than upstream's in two places: they name the resource, and the container that
-exceeds its pod.
+Source of the rules and messages: kubernetes 1.36 pkg/apis/core/validation (ValidateResourceRequirements,
+validatePodResources, ValidatePodResize). Field paths are more precise than upstream's in two places: they name the
+resource, and the container that exceeds its pod.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ _RESIZABLE = ("cpu", "memory")
 
 @dataclass(frozen=True, slots=True)
 class Violation:
-    """One thing an API server refuses: the field, its value ("" where there is none to show), and the rule."""
+    """One validation error: the field path, its value ("" if there is none to show), and the violated rule."""
 
     path: str
     value: str
@@ -44,9 +44,9 @@ class Violation:
 
 
 class InvalidPodError(BadInputError):
-    """A pod that an API server would refuse. `violations` has everything that is wrong with it."""
+    """A pod that the API server would reject. `violations` lists all its validation errors."""
 
-    hint = "correct these fields; a kube-apiserver refuses them too"
+    hint = "correct these fields; the API server would also reject them"
 
     def __init__(self, pod: Pod, violations: Sequence[Violation]) -> None:
         super().__init__(f"pod {pod.namespaced_name} is invalid: {'; '.join(map(str, violations))}")
@@ -54,15 +54,16 @@ class InvalidPodError(BadInputError):
 
 
 def require_valid(pod: Pod, *, pod_level_resources: bool) -> None:
-    """Raise InvalidPodError if anything is wrong with the pod's resources."""
+    """Raise InvalidPodError if the pod's resources are invalid."""
     if violations := validate_pod(pod, pod_level_resources=pod_level_resources):
         raise InvalidPodError(pod, violations)
 
 
 def validate_pod(pod: Pod, *, pod_level_resources: bool) -> tuple[Violation, ...]:
-    """Everything wrong with the resources of a pod that has its defaults (`agent.formats.manifests`).
+    """Return all validation errors in a pod's resources.
 
-    pod_level_resources: the feature gate PodLevelResources; without it `.spec.resources` is passed over.
+    pod: with API defaults applied (`agent.formats.manifests`).
+    pod_level_resources: the feature gate PodLevelResources; if it is off, `.spec.resources` is ignored.
     """
     return tuple(_violations(pod, pod_level_resources))
 
@@ -71,16 +72,18 @@ def _violations(pod: Pod, pod_level_resources: bool) -> Iterator[Violation]:
     if not any(path.startswith("spec.containers") for path, _ in pod.spec_paths()):
         yield Violation("spec.containers", "", "Required value")
     for path, container in pod.spec_paths():
-        yield from _requirements(f"{path}.resources", container.resources, _container_resource_name)
-    yield from _amounts("spec.overhead", pod.overhead, _container_resource_name)
+        yield from _validate_requirements(f"{path}.resources", container.resources, _container_resource_name_error)
+    yield from _validate_amounts("spec.overhead", pod.overhead, _container_resource_name_error)
     if pod_level_resources and pod.resources is not None:
-        yield from _requirements("spec.resources", pod.resources, _pod_resource_name)
-        yield from _containers_within_pod(pod, pod.resources)
+        yield from _validate_requirements("spec.resources", pod.resources, _pod_resource_name_error)
+        yield from _validate_containers_within_pod(pod, pod.resources)
 
 
-def _requirements(path: str, resources: ResourceRequirements, check_name: Callable[[str], str]) -> Iterator[Violation]:
-    yield from _amounts(f"{path}.limits", resources.limits, check_name)
-    yield from _amounts(f"{path}.requests", resources.requests, check_name)
+def _validate_requirements(
+    path: str, resources: ResourceRequirements, check_name: Callable[[str], str]
+) -> Iterator[Violation]:
+    yield from _validate_amounts(f"{path}.limits", resources.limits, check_name)
+    yield from _validate_amounts(f"{path}.requests", resources.requests, check_name)
     for name, request in resources.requests.items():
         limit = resources.limits.get(name)
         if limit is None:
@@ -96,7 +99,7 @@ def _requirements(path: str, resources: ResourceRequirements, check_name: Callab
         yield Violation(path, "", "HugePages require cpu or memory")
 
 
-def _amounts(path: str, resources: ResourceList, check_name: Callable[[str], str]) -> Iterator[Violation]:
+def _validate_amounts(path: str, resources: ResourceList, check_name: Callable[[str], str]) -> Iterator[Violation]:
     for name, amount in resources.items():
         where = f"{path}[{name}]"
         if why := check_name(name):
@@ -104,13 +107,13 @@ def _amounts(path: str, resources: ResourceList, check_name: Callable[[str], str
         if amount.number < 0:
             yield Violation(where, str(amount), "must be greater than or equal to 0")
         if is_hugepages(name):
-            if not _divisible(name, amount):
+            if not _is_page_multiple(name, amount):
                 yield Violation(where, str(amount), f"{amount} is not positive integer multiple of {name}")
         elif name not in _OVERCOMMITTABLE and not amount.is_whole:
             yield Violation(where, str(amount), "must be an integer")
 
 
-def _divisible(name: str, amount: Quantity) -> bool:
+def _is_page_multiple(name: str, amount: Quantity) -> bool:
     try:
         page = Quantity.parse(name.removeprefix(HUGEPAGES_PREFIX))
     except QuantityError:
@@ -118,7 +121,7 @@ def _divisible(name: str, amount: Quantity) -> bool:
     return page.is_whole and page.number > 0 and (amount.number / page.number).denominator == 1
 
 
-def _container_resource_name(name: str) -> str:
+def _container_resource_name_error(name: str) -> str:
     if "/" not in name:
         known = name in _OVERCOMMITTABLE or is_hugepages(name)
         return "" if known else "must be a standard resource for containers"
@@ -126,12 +129,12 @@ def _container_resource_name(name: str) -> str:
     return "doesn't follow extended resource name standard" if extended and name.startswith("requests.") else ""
 
 
-def _pod_resource_name(name: str) -> str:
+def _pod_resource_name_error(name: str) -> str:
     return "" if is_pod_level_resource(name) else "must be a standard resource for pods"
 
 
-def _containers_within_pod(pod: Pod, budget: ResourceRequirements) -> Iterator[Violation]:
-    """The containers' requests together within the pod's, each limit within the pod's, hugepages limits together too."""
+def _validate_containers_within_pod(pod: Pod, budget: ResourceRequirements) -> Iterator[Violation]:
+    """Check the containers against the pod-level resources: total requests, each limit, and total hugepages limits."""
     for name, total in aggregate((each.kind, each.resources.requests) for each in pod.containers).items():
         if name in budget.requests and total > budget.requests[name]:
             rule = f"must be greater than or equal to aggregate container requests of {total}"
@@ -142,7 +145,7 @@ def _containers_within_pod(pod: Pod, budget: ResourceRequirements) -> Iterator[V
             yield Violation(f"spec.resources.limits[{name}]", str(budget.limits[name]), rule)
     for path, container in pod.spec_paths():
         if not path.startswith("spec.containers"):
-            continue  # upstream lets an init container's limit exceed the pod's: it is held by the pod's anyway
+            continue  # upstream lets an init container's limit exceed the pod's, which caps it anyway
         for name, limit in container.resources.limits.items():
             if name in budget.limits and limit > budget.limits[name]:
                 rule = f"must be less than or equal to pod limits of {budget.limits[name]}"
@@ -150,7 +153,7 @@ def _containers_within_pod(pod: Pod, budget: ResourceRequirements) -> Iterator[V
 
 
 def resize_violations(allocated: Pod, desired: Pod, *, pod_level_resources: bool) -> tuple[Violation, ...]:
-    """Everything wrong with this resize; () where an API server would take it."""
+    """Return all validation errors of a resize; () if the API server would accept it."""
     return tuple(_resize_violations(allocated, desired, pod_level_resources))
 
 
@@ -165,12 +168,14 @@ def _resize_violations(allocated: Pod, desired: Pod, pod_level_resources: bool) 
         had = old[container.name].resources if container.name in old else ResourceRequirements()
         if container.kind is ContainerKind.INIT and container.resources != had:
             yield Violation(f"{path}.resources", "", "resources for non-sidecar init containers are immutable")
-        yield from _removed(f"{path}.resources", had, container.resources)
+        yield from _validate_not_removed(f"{path}.resources", had, container.resources)
     if pod_level_resources and allocated.resources is not None:
-        yield from _removed("spec.resources", allocated.resources, desired.resources or ResourceRequirements())
+        yield from _validate_not_removed(
+            "spec.resources", allocated.resources, desired.resources or ResourceRequirements()
+        )
 
 
-def _removed(path: str, before: ResourceRequirements, after: ResourceRequirements) -> Iterator[Violation]:
+def _validate_not_removed(path: str, before: ResourceRequirements, after: ResourceRequirements) -> Iterator[Violation]:
     for name in _RESIZABLE:
         if name in before.limits and name not in after.limits:
             yield Violation(f"{path}.limits", "", "resource limits cannot be removed")

@@ -1,9 +1,8 @@
-"""Pods that a kubelet has already admitted: they are here, whatever pinfold's own checks would have said.
+"""Rules for pods that a kubelet has already admitted, which pinfold cannot reject.
 
-The sizes of such a pod and the state of its resize are those of its status. Only the CPUs and the NUMA memory that
-pinfold gives may be
-lacking: a pod without room runs in the shared pool, `unplaced`, until there is some; one whose pins cannot follow a
-resize keeps them, `degraded`.
+The sizes and the resize state of such a pod come from its status. Only its exclusive CPUs and pinned memory can be
+missing. A pod whose allocation does not fit runs in the shared pool, `unplaced`, until it does. A pod whose
+allocation cannot follow a resize keeps the previous allocation, `degraded`.
 """
 
 from __future__ import annotations
@@ -20,15 +19,15 @@ from agent.policy.resize.pinned import PinnedResizeRefusal
 from agent.policy.resize.state import same_sizes
 
 KUBELET_SOURCES = frozenset({"kubelet", "pods", "apiserver"})
-RESIZE_SHORT = "ResizeDoesNotFit"  # tried again when something becomes free
-PINS_KEPT = "PinsKept"  # a running container neither becomes exclusive nor stops being so
-_KEPT_FOR_LIFE = ("exclusiveness_changed", "cpu_manager_policy_none")
+RESIZE_SHORT = "ResizeDoesNotFit"  # retried when resources are released
+PINS_KEPT = "PinsKept"  # a running container never switches between exclusive and shared CPUs
+_PERMANENT_REASONS = ("exclusiveness_changed", "cpu_manager_policy_none")
 PAUSED = "Paused"
-PAUSED_MESSAGE = "no new exclusive CPUs or memory are given while the agent is paused"
-PAUSED_HINT = "go on with: pinfold pause --off"
+PAUSED_MESSAGE = "no new exclusive CPUs or memory are allocated while the agent is paused"
+PAUSED_HINT = "resume with `pinfold pause --off`"
 CRITICAL_PRIORITY = 2_000_000_000  # scheduling SystemCriticalPriority, that of system-cluster-critical
 _CRITICAL_CLASSES = ("system-cluster-critical", "system-node-critical")
-_STATIC = (
+_STATIC_POD_ANNOTATIONS = (
     "kubernetes.io/config.mirror",
     "kubernetes.io/config.hash",
 )  # annotations of a mirror pod and of its original
@@ -36,8 +35,11 @@ _CONFIG_SOURCE = "kubernetes.io/config.source"  # "api" if the kubelet has the p
 
 
 def is_static(pod: Pod) -> bool:
-    """Return whether the kubelet has this pod from a file or a URL, and not from the API server."""
-    return any(name in pod.annotations for name in _STATIC) or pod.annotations.get(_CONFIG_SOURCE, "api") != "api"
+    """Return whether this is a static pod, which the kubelet reads from a file or a URL and not from the API server."""
+    return (
+        any(name in pod.annotations for name in _STATIC_POD_ANNOTATIONS)
+        or pod.annotations.get(_CONFIG_SOURCE, "api") != "api"
+    )
 
 
 def is_critical(pod: Pod) -> bool:
@@ -46,22 +48,22 @@ def is_critical(pod: Pod) -> bool:
 
 
 def admitted_by_kubelet(source: str) -> bool:
-    """Whether a kubelet has admitted the pods of this source."""
+    """Return whether the pods of this source have already been admitted by a kubelet."""
     return source in KUBELET_SOURCES
 
 
 def paused(verdict: AdmissionResult) -> AdmissionResult:
-    """What becomes, while the agent is paused, of an admission that would give something exclusive."""
+    """Turn an admission with an exclusive allocation into the rejection that a paused agent returns."""
     return replace(verdict, admitted=False, reason=PAUSED, message=PAUSED_MESSAGE, hint=PAUSED_HINT)
 
 
 def unplaced(verdict: AdmissionResult) -> PodProblem:
-    """Why a pod has to run in the shared pool."""
+    """Convert a rejection into the reason why a pod is unplaced and runs in the shared pool."""
     return PodProblem(verdict.reason, f"{verdict.message} ({verdict.hint})" if verdict.hint else verdict.message)
 
 
 def followed(record: PodRecord, *, terminating: bool, running: bool) -> PodRecord:
-    """The record with the phase that its source shows. A pod that is listed again after all goes on."""
+    """Return the record with the phase that its source reports. A terminating pod that is listed again becomes active."""
     if terminating:
         phase = PodPhase.TERMINATING
     elif running or record.phase is PodPhase.RUNNING:
@@ -72,25 +74,25 @@ def followed(record: PodRecord, *, terminating: bool, running: bool) -> PodRecor
 
 
 def follow_sizes(record: PodRecord, wanted: DesiredPod, now_seconds: float) -> PodRecord:
-    """The record with the sizes of the pod's status: the kubelet decides what is allocated, and when a resize has ended."""
+    """Return the record with the sizes and resize state of the pod's status, for which the kubelet is authoritative."""
     wanted = _with_known_sizes(wanted, record.pod)
-    before, told = record.resize, wanted.resize
+    before, reported = record.resize, wanted.resize
     listed = wanted.pod if wanted.pod.status.qos_class else replace(wanted.pod, status=record.pod.status)
-    pod = record.pod if same_sizes(record.pod, listed) and _same_class(record.pod, listed) else listed
-    edited = not same_sizes(before.desired or record.pod, told.desired or wanted.pod)
+    pod = record.pod if same_sizes(record.pod, listed) and _same_qos_class(record.pod, listed) else listed
+    edited = not same_sizes(before.desired or record.pod, reported.desired or wanted.pod)
     waited = before.desired is not None
     resize = replace(
-        told,
-        desired=_same_or_new(before.desired, told.desired),
-        actual=_same_or_new(before.actual, told.actual),
-        since_seconds=0.0 if told.desired is None else before.since_seconds if waited else now_seconds,
+        reported,
+        desired=_keep_if_same_sizes(before.desired, reported.desired),
+        actual=_keep_if_same_sizes(before.actual, reported.actual),
+        since_seconds=0.0 if reported.desired is None else before.since_seconds if waited else now_seconds,
         generation=before.generation + edited,
     )
     return replace(record, pod=pod, resize=resize)
 
 
 def _with_known_sizes(wanted: DesiredPod, known: Pod) -> DesiredPod:
-    """The listed pod with the sizes known before in place of those that its kubelet has not confirmed."""
+    """Return the listed pod with its unconfirmed sizes replaced by the previously known ones."""
     if not wanted.unconfirmed:
         return wanted
     kept = {each.name: each for each in known.containers if each.name in wanted.unconfirmed}
@@ -107,38 +109,43 @@ def _with_known_sizes(wanted: DesiredPod, known: Pod) -> DesiredPod:
     return replace(wanted, pod=allocated, resize=resize)
 
 
-def _same_class(one: Pod, other: Pod) -> bool:
-    """Whether two pods of equal sizes are in one QoS class. A pod may have been recorded without its `qosClass`."""
+def _same_qos_class(one: Pod, other: Pod) -> bool:
+    """Return whether two pods of equal sizes have the same QoS class. A pod may have been recorded without `qosClass`."""
     return one.status.qos_class == other.status.qos_class or all(
         pod_qos(one, pod_level_resources=gate) is pod_qos(other, pod_level_resources=gate) for gate in (True, False)
     )
 
 
-def _same_or_new(before: Pod | None, now: Pod | None) -> Pod | None:
-    """Labels and annotations of a waiting pod may change as they like: only other sizes are news."""
+def _keep_if_same_sizes(before: Pod | None, now: Pod | None) -> Pod | None:
+    """Return `before` if the sizes are unchanged, and otherwise `now`. Label and annotation changes are ignored."""
     return before if before is not None and now is not None and same_sizes(before, now) else now
 
 
 def pins_stay(record: PodRecord, refusal: PinnedResizeRefusal, lacks: tuple[Shortfall, ...]) -> PodRecord:
-    """The record of a resized pod whose pins could not follow."""
-    reason = PINS_KEPT if refusal.reason in _KEPT_FOR_LIFE else RESIZE_SHORT
-    text = f"the kubelet resized it, its pins stay: {refusal}" + (f"; {describe(lacks)}" if lacks else "")
+    """Mark a pod as degraded because its allocation could not follow the kubelet's resize."""
+    reason = PINS_KEPT if refusal.reason in _PERMANENT_REASONS else RESIZE_SHORT
+    text = f"the kubelet resized the pod, but its allocation is unchanged: {refusal}" + (
+        f"; {describe(lacks)}" if lacks else ""
+    )
     return replace(record, degraded=PodProblem(reason, text))
 
 
 def pins_wait(record: PodRecord) -> PodRecord:
-    """The record of a resized pod whose pins stay while the agent is paused."""
+    """Mark a pod as degraded because the kubelet resized it while the agent is paused."""
     return replace(
-        record, degraded=PodProblem(RESIZE_SHORT, f"the kubelet resized it, its pins stay: {PAUSED_MESSAGE}")
+        record,
+        degraded=PodProblem(
+            RESIZE_SHORT, f"the kubelet resized the pod, but its allocation is unchanged: {PAUSED_MESSAGE}"
+        ),
     )
 
 
 def resized() -> PodProblem:
-    """Why a pod that shared CPUs until its resize has none of its own yet."""
-    return PodProblem("Resized", "the kubelet resized it, and it has no CPUs or memory of its own yet")
+    """Return the unplaced reason for a shared pod that became eligible for an allocation through a resize."""
+    return PodProblem("Resized", "the kubelet resized the pod, and it has no exclusive CPUs or pinned memory yet")
 
 
 def pins_follow(record: PodRecord) -> PodRecord:
-    """The record without the mark that its pins do not follow a resize."""
+    """Clear the degraded mark of a pod whose allocation had not followed a resize."""
     ours = record.degraded is not None and record.degraded.reason in (RESIZE_SHORT, PINS_KEPT)
     return replace(record, degraded=None) if ours else record

@@ -1,8 +1,9 @@
-"""Whether a kubelet's pod list is complete enough to prove that a pod is gone.
+"""Decides whether a kubelet's pod list is complete enough to prove that a pod is gone.
 
-After a reboot no pod has processes, and the kubelet lists no pods at first, then its static pods, and only when the API server
-responds, which can take minutes, the others. It adds those one by one, oldest first (kubelet.go, HandlePodAdditions). The
-kubelet's own managers likewise drop no entry before all pod sources are ready (cpu_manager.go, removeStaleState).
+After a reboot no pod has processes. The kubelet lists no pods at first, then its static pods, and the others only
+once the API server responds, which can take minutes. It adds those one by one, oldest first (kubelet.go,
+HandlePodAdditions). The kubelet's own managers likewise remove no entry before all pod sources are ready
+(cpu_manager.go, removeStaleState).
 """
 
 from __future__ import annotations
@@ -17,7 +18,7 @@ from agent.policy.reconcile.beside_kubelet import admitted_by_kubelet, is_static
 from agent.policy.reconcile.desired import without_record
 from agent.policy.reconcile.observation import DesiredPod
 
-SETTLE_SECONDS = 5.0  # a list that has not grown for this long is no longer being filled
+SETTLE_SECONDS = 5.0  # a list that has not grown for this long is considered complete
 _APISERVER = "apiserver"
 
 
@@ -31,7 +32,7 @@ class UnconfirmedPods:
 
     @classmethod
     def at_start(cls, state: State) -> UnconfirmedPods:
-        """Return all pods of the state that a kubelet runs."""
+        """Return the initial value, in which every kubelet-managed pod of the state is unconfirmed."""
         of_kubelet = (uid for uid, each in state.pods.items() if admitted_by_kubelet(each.source))
         return cls(frozenset((*without_record(state), *of_kubelet)))
 
@@ -46,7 +47,7 @@ class UnconfirmedPods:
         """Return the pods that are unconfirmed after this observation.
 
         wanted: the pods of all sources other than manifests.
-        heard: by configured source, the time of its last response, on the clock of `now`.
+        heard: the time of each configured source's last response, on the same clock as `now`.
         """
         uids = self.uids
         if unreachable:
@@ -76,7 +77,7 @@ class UnconfirmedPods:
 def _proves_absence(listed: Sequence[Pod], pod: Pod, state: State, *, settled: bool) -> bool:
     """Return whether a kubelet that lists these pods would list `pod` too if it still existed."""
     from_api = [each for each in listed if not is_static(each)]
-    if is_static(pod):  # the kubelet reads its files before it asks the API server
+    if is_static(pod):  # the kubelet reads static pods before it contacts the API server
         replaced = any(each.namespaced_name == pod.namespaced_name for each in listed)
         return bool(from_api) or replaced or (settled and bool(listed))
     created = pod.creation_timestamp

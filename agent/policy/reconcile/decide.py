@@ -1,7 +1,7 @@
-"""One reconciliation: from what the sources want and what runs to the next state of the whole node.
+"""One reconciliation: computes the node's next state from the desired pods and the running containers.
 
-`decide` returns the next state with what happened, for logs, events and metrics. `settle` and `start_container` enter
-what the kernel and a runtime have done.
+`decide` returns the next state and the decisions made, for logs, Events and metrics. `settle` and `start_container`
+record the results of cgroup writes and container starts.
 """
 
 from __future__ import annotations
@@ -32,21 +32,21 @@ def decide(
     retry: bool = False,
     amounts: PodAmounts | None = None,
 ) -> Plan:
-    """The next state. Unchanged input gives an unchanged state (same generation) and no decisions.
+    """Compute the next state. Unchanged input returns the same state (and generation) and no decisions.
 
-    refused: what was refused last time; tried again where something became free, or with `retry`.
-    retry: something may have changed that the state does not show by itself (the configuration, the machine).
-    amounts: kept from one call to the next, so that only new pods are added up.
+    refused: the previously rejected pods; they are retried if resources were released, or with `retry`.
+    retry: whether something outside the state, such as the configuration or the machine, may have changed.
+    amounts: a cache to reuse between calls, so that only new pods' requests are computed.
     """
     scope = seen.scope
     if scope is None or not scope.is_for(managers, state, seen.wanted):
         scope = Scope.whole(managers, state, seen.wanted)
     run = Reconciliation(managers, node, state, seen, state, amounts or PodAmounts(), uids=scope.uids)
     waiting = {key: each.pod for key, each in refused.items() if each.pod.uid not in state.pods}
-    known = with_uids(state, scope.wanted)  # those who are yet to come need none here
+    known = with_uids(state, scope.wanted)  # new pods do not need a UID yet
     follow_known(run, known)
     release_unknown(run, known)
-    # a pod that has just ended gives its name a new uid
+    # a pod that replaces a just-terminated one of the same name gets a new UID
     wanted = with_uids(run.state, scope.wanted, seen.fresh_uids, waiting)
     try_resizes(run, retry=retry)
     free = retry or run.released or run.resized
@@ -57,9 +57,9 @@ def decide(
 
 
 def start_container(state: State, uid: str, container: str, managers: Managers | None = None) -> State:
-    """The state once this container starts: earlier init containers have ended, the pod runs.
+    """Return the state after a container starts: the pod is running, and earlier init containers have terminated.
 
-    managers: None for a start as a kubelet's recorded decisions have it.
+    managers: None to apply the kubelet's rule, when replaying its recorded decisions.
     """
     record = state.pods[uid]
     if managers is None:
@@ -74,14 +74,14 @@ def start_container(state: State, uid: str, container: str, managers: Managers |
 
 
 def settle(state: State, done: Actuation) -> Plan:
-    """The state once the kernel was told: resizes that are in force end, those that cannot be put in force say why."""
+    """Update the state after the cgroup writes: complete the applied resizes, and record errors for the failed ones."""
     if not (resizing := in_progress(state)):
         return Plan(state)
     pods = dict(state.pods)
     decisions = []
     for uid in sorted(resizing):
         if admitted_by_kubelet(pods[uid].source):
-            continue  # the pod's status says when its sizes are in force
+            continue  # the pod's status reports when its resize is complete
         before, after = pods[uid].resize, settled(pods[uid], done)
         pods[uid] = after
         if after.resize.actual is None:

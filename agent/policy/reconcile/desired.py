@@ -1,4 +1,4 @@
-"""Which of the pods that are here the sources still want: these keep their place, the others have to end."""
+"""Decides which admitted pods are still desired by their sources, and which must terminate."""
 
 from __future__ import annotations
 
@@ -23,10 +23,11 @@ def ending(
     *,
     uids: Iterable[str] | None = None,
 ) -> frozenset[str]:
-    """UIDs of the pods that no source wants any more, or not like this: they go once their containers have stopped.
+    """Return the UIDs of pods that were deleted or replaced. They are released once their containers have stopped.
 
-    Grants without a record of their pod are among them as long as no source names the pod.
-    uids: the records to look at, if `wanted` is that of a `Scope`.
+    This includes allocations without a pod record, as long as no source lists the pod.
+
+    uids: the records to check, if `wanted` comes from a `Scope`.
     """
     by_uid = speakers(state, with_uids(state, wanted))
     known = (
@@ -38,7 +39,7 @@ def ending(
 
 
 def without_record(state: State) -> list[str]:
-    """UIDs that hold something and of which nothing else is known."""
+    """Return the UIDs that have an allocation but no pod record."""
     return list(dict.fromkeys(uid for held in state.grants.by_pod for uid in held if uid not in state.pods))
 
 
@@ -48,9 +49,9 @@ def with_uids(
     fresh_uids: Sequence[str] = (),
     waiting: Mapping[str, Pod] = _NO_PODS,
 ) -> list[DesiredPod]:
-    """The wanted pods, each with a UID: its own, the one remembered for its manifest, or a fresh one ("": none is left).
+    """Return the desired pods, each with a UID: its own, the one saved for its manifest, or a fresh one ("" if none is left).
 
-    waiting: by "namespace/name", pods that were refused: they keep the UID of that refusal.
+    waiting: rejected pods by "namespace/name"; they keep the UID under which they were rejected.
     """
     fresh = iter(fresh_uids)
     remembered = dict(waiting)
@@ -58,35 +59,38 @@ def with_uids(
     for each in wanted:
         if not each.pod.uid:
             key = each.pod.namespaced_name
-            uid = state.manifest_uids.get(key) or _same_uid(remembered.pop(key, None), each.pod) or next(fresh, "")
+            uid = state.manifest_uids.get(key) or _previous_uid(remembered.pop(key, None), each.pod) or next(fresh, "")
             each = replace(each, pod=replace(each.pod, uid=uid))
         result.append(each)
     return result
 
 
-def _same_uid(before: Pod | None, pod: Pod) -> str:
+def _previous_uid(before: Pod | None, pod: Pod) -> str:
     if before is not None and before.as_asked == replace(pod, uid=before.uid).as_asked:
         return before.uid
     return ""
 
 
 def speakers(state: State, wanted: Iterable[DesiredPod]) -> dict[str, DesiredPod]:
-    """The wanted pod for each UID. Where two pods have one UID, or two files one name, a pod that is here keeps its place."""
+    """Index the desired pods by UID. If two pods share a UID, or two files a name, the already admitted pod wins."""
     found: dict[str, DesiredPod] = {}
     for each in wanted:
         record = state.pods.get(each.pod.uid)
         before = found.get(each.pod.uid)
-        if before is None or record is None or _is_of(record, each) or not _is_of(record, before):
+        if before is None or record is None or _matches_record(record, each) or not _matches_record(record, before):
             found[each.pod.uid] = each
     return found
 
 
-def _is_of(record: PodRecord, wanted: DesiredPod) -> bool:
+def _matches_record(record: PodRecord, wanted: DesiredPod) -> bool:
     return record.pod.namespaced_name == wanted.pod.namespaced_name and goes_on(record, wanted)
 
 
 def goes_on(record: PodRecord, wanted: DesiredPod | None) -> bool:
-    """Whether a pod that is here stays, with what its source wants now; None where it wants it no more."""
+    """Return whether an admitted pod continues to run, rather than being deleted or replaced.
+
+    wanted: the pod as its source lists it now; None if it is no longer listed.
+    """
     if wanted is None or wanted.terminal:
         return False
     if admitted_by_kubelet(wanted.source):
@@ -95,15 +99,15 @@ def goes_on(record: PodRecord, wanted: DesiredPod | None) -> bool:
         return record.pod.namespaced_name == wanted.pod.namespaced_name
     if record.phase is PodPhase.TERMINATING:
         return False
-    return record.fingerprint in ("", wanted.fingerprint)  # "": imported, or written before fingerprints were kept
+    return record.fingerprint in ("", wanted.fingerprint)  # "": imported, or saved by a version without fingerprints
 
 
 class MissingPods:
-    """Pods of a kubelet that its list leaves out, on a node where pinfold sees no containers (`enforcement.backend: none`).
+    """Tracks pods missing from a kubelet's list when pinfold cannot see containers (`enforcement.backend: none`).
 
-    A kubelet that has just started lists no pods for a moment, or only static ones. So a pod counts as alive until
-    MISSING_ANSWERS answers in a row have left it out, over MISSING_SECONDS at least, unless its last status said that its
-    containers had ended, or its successor is here.
+    A kubelet that has just started briefly lists no pods, or only static ones. So a pod counts as alive until it is
+    missing from MISSING_ANSWERS consecutive responses over at least MISSING_SECONDS, unless its last status showed that
+    its containers had terminated, or its successor is listed.
     """
 
     def __init__(self) -> None:
@@ -113,10 +117,11 @@ class MissingPods:
     def alive(
         self, state: State, wanted: Iterable[DesiredPod], ending: Iterable[str], heard: Mapping[str, float], now: float
     ) -> frozenset[str]:
-        """UIDs of the missing pods that may still run. now: any clock that never goes back.
+        """Return the UIDs of the missing pods that may still be running.
 
-        ending: as the function `ending` has them, without those of which a source has said that they are gone.
-        heard: by source, the time of its last answer.
+        ending: the result of the function `ending`, without the pods that a source has reported as deleted.
+        heard: the time of each source's last response.
+        now: the time on any monotonic clock.
         """
         listed = {each.pod.uid: each for each in wanted if admitted_by_kubelet(each.source)}
         ended = (uid for uid, each in listed.items() if each.terminal or (each.pod.terminating and not each.running))
@@ -128,17 +133,17 @@ class MissingPods:
             if (record := state.pods.get(uid)) is not None and admitted_by_kubelet(record.source)
             if uid not in listed and uid not in self._ended and record.pod.namespaced_name not in names
         }
-        return frozenset(uid for uid, missing in self._missing.items() if not missing.is_proof(now))
+        return frozenset(uid for uid, missing in self._missing.items() if not missing.proves_deletion(now))
 
 
 @dataclass(frozen=True, slots=True)
 class _Missing:
     since: float
-    answers: int = 0
-    heard: float | None = None  # time of the last answer that left the pod out
+    responses: int = 0
+    heard: float | None = None  # the time of the last response without the pod
 
     def after(self, heard: float) -> _Missing:
-        return self if heard == self.heard else _Missing(self.since, self.answers + 1, heard)
+        return self if heard == self.heard else _Missing(self.since, self.responses + 1, heard)
 
-    def is_proof(self, now: float) -> bool:
-        return self.answers >= MISSING_ANSWERS and now >= self.since + MISSING_SECONDS
+    def proves_deletion(self, now: float) -> bool:
+        return self.responses >= MISSING_ANSWERS and now >= self.since + MISSING_SECONDS

@@ -1,4 +1,4 @@
-"""Edits of manifests that would replace a running pod: the new text is judged first, and a mistake in it ends no pod."""
+"""Validates manifest edits that would replace a running pod, so that a mistake in an edit never terminates the pod."""
 
 from __future__ import annotations
 
@@ -19,9 +19,9 @@ from agent.policy.reconcile.observation import DesiredPod
 def keep_running(
     managers: Managers, node: NodeCapacity, state: State, wanted: Iterable[DesiredPod], *, is_paused: bool = False
 ) -> tuple[list[DesiredPod], tuple[str, ...]]:
-    """The wanted pods, with the pod that runs in place of an edited one that would be refused in its place.
+    """Return the desired pods, keeping the running version of any pod whose edited manifest would be rejected.
 
-    Also one sentence for each of these edits. They are judged again whenever the state changes.
+    Also returns one message per rejected edit. The edits are checked again whenever the state changes.
     """
     if not wanted:
         return [], ()
@@ -41,8 +41,8 @@ def keep_running(
             kept.append(each)
             continue
         if mistakes := edit_mistakes(each):
-            kept.append(_as_it_was(each, record))
-            refused.append(_told(name, mistakes))
+            kept.append(_running_version(each, record))
+            refused.append(_rejection_message(name, mistakes))
             continue
         uid = record.pod.uid
         others = {other: held for other, held in state.pods.items() if other != uid}
@@ -53,19 +53,19 @@ def keep_running(
         if result.admitted:
             kept.append(each)
             continue
-        kept.append(_as_it_was(each, record))
-        refused.append(_told(name, result.message + (f" ({result.hint})" if result.hint else "")))
+        kept.append(_running_version(each, record))
+        refused.append(_rejection_message(name, result.message + (f" ({result.hint})" if result.hint else "")))
     return kept, tuple(refused)
 
 
 def edit_mistakes(edited: DesiredPod) -> str:
-    """Return the misspelt fields for which a manifest does not replace a running pod; "" if it has none."""
+    """Describe the misspelled fields that prevent a manifest from replacing a running pod; "" if there are none."""
     return "; ".join(f"{each.path}: {each.advice}" for each in edited.findings if each.severity is LintSeverity.ERROR)
 
 
-def _as_it_was(edited: DesiredPod, record: PodRecord) -> DesiredPod:
+def _running_version(edited: DesiredPod, record: PodRecord) -> DesiredPod:
     return replace(edited, pod=record.resize.desired or record.pod, fingerprint=record.fingerprint)
 
 
-def _told(name: str, why: str) -> str:
-    return f"pod {name} runs on as it was, its edited manifest is refused: {why}"
+def _rejection_message(name: str, why: str) -> str:
+    return f"pod {name} keeps running unchanged because its edited manifest was rejected: {why}"

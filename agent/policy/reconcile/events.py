@@ -1,4 +1,4 @@
-"""Kubernetes Events about pods beside a kubelet: they run with less than they requested or held, or have all of it again."""
+"""Kubernetes Events for kubelet-managed pods that become unplaced or degraded, or recover."""
 
 from __future__ import annotations
 
@@ -14,50 +14,50 @@ from agent.policy.reconcile.devices import DEVICES_ELSEWHERE, is_awaiting
 
 @dataclass(frozen=True, slots=True)
 class PodEvent:
-    """One Event about a pod."""
+    """A Kubernetes Event about a pod."""
 
     pod: Pod
-    reason: str  # in CamelCase, as Events have it
+    reason: str  # in CamelCase, as is conventional for Events
     message: str
     warning: bool
 
 
 @dataclass(frozen=True, slots=True)
-class _Told:
-    """The reasons that were told of one pod, by kind of mark, since it has had such a mark."""
+class _ReportedReasons:
+    """The unplaced and degraded reasons already reported for one pod since it entered each condition."""
 
     unplaced: frozenset[str] = frozenset()
     degraded: frozenset[str] = frozenset()
 
-    def and_now(self, unplaced: PodProblem | None, degraded: PodProblem | None) -> _Told:
-        return _Told(
+    def updated(self, unplaced: PodProblem | None, degraded: PodProblem | None) -> _ReportedReasons:
+        return _ReportedReasons(
             self.unplaced | {unplaced.reason} if unplaced else frozenset(),
             self.degraded | {degraded.reason} if degraded else frozenset(),
         )
 
 
-_NOTHING = _Told()
+_NONE_REPORTED = _ReportedReasons()
 
 
 class PodEvents:
-    """Which Events are due, from one state to the next: each reason once until the pod has everything again or is gone.
+    """Computes the Events to emit between successive states. Each reason is reported once until the pod recovers.
 
-    Reasons take turns while other pods come and go.
+    A pod's reason can alternate as other pods come and go, which would otherwise repeat Events.
 
-    state: the agent's first; the previous process has reported what it says.
+    state: the agent's initial state, which the previous process has already reported.
     repeat_unplaced: report its unplaced pods again, because that process may have had Events disabled or lost them.
     """
 
     def __init__(self, state: State, *, repeat_unplaced: bool = False) -> None:
-        self._told: dict[str, _Told] = {}
+        self._reported: dict[str, _ReportedReasons] = {}
         self._pods: Mapping[str, PodRecord] = {}
         self._created: frozenset[str] = frozenset()
         self._repeat: list[str] = []
         self.update(state)
-        self._repeat = [uid for uid, told in self._told.items() if told.unplaced and repeat_unplaced]
+        self._repeat = [uid for uid, reported in self._reported.items() if reported.unplaced and repeat_unplaced]
 
     def update(self, state: State, created: frozenset[str] = frozenset()) -> list[PodEvent]:
-        """Return the Events that are due; none about pods that the API server does not have.
+        """Return the Events to emit. Pods that are unknown to the API server get none.
 
         created: UIDs of pods for which the runtime has begun to create a container.
         """
@@ -65,44 +65,51 @@ class PodEvents:
         repeat, self._repeat, self._pods, self._created = self._repeat, [], state.pods, created
         events: list[PodEvent] = []
         for uid in due:
-            told, record = self._told.pop(uid, _NOTHING), state.pods.get(uid)
+            reported, record = self._reported.pop(uid, _NONE_REPORTED), state.pods.get(uid)
             if record is not None and admitted_by_kubelet(record.source):
-                unplaced = _unplaced(record, accepted=uid in created or bool(told.unplaced))
+                unplaced = _reportable_unplaced(record, accepted=uid in created or bool(reported.unplaced))
                 if unplaced is not None and uid in repeat:
-                    told = _Told(degraded=told.degraded)
-                events += _of_pod(told, record, unplaced)
-                self._told[uid] = told.and_now(unplaced, record.degraded)
+                    reported = _ReportedReasons(degraded=reported.degraded)
+                events += _pod_events(reported, record, unplaced)
+                self._reported[uid] = reported.updated(unplaced, record.degraded)
         return events
 
 
-def _of_pod(told: _Told, record: PodRecord, unplaced: PodProblem | None) -> Iterator[PodEvent]:
+def _pod_events(reported: _ReportedReasons, record: PodRecord, unplaced: PodProblem | None) -> Iterator[PodEvent]:
     pod, degraded = record.pod, record.degraded
-    yield from _change(pod, told.unplaced, unplaced, "Unplaced", "Placed", "has what it asked for now")
+    yield from _transition_event(
+        pod, reported.unplaced, unplaced, "Unplaced", "Placed", "the pod now has its requested allocation"
+    )
     reason = degraded.reason if degraded else ""
-    yield from _change(pod, told.degraded, degraded, reason, "Restored", "has all of its CPUs and memory again")
+    yield from _transition_event(
+        pod, reported.degraded, degraded, reason, "Restored", "the pod's full CPU and memory allocation is restored"
+    )
 
 
-def _unplaced(record: PodRecord, *, accepted: bool) -> PodProblem | None:
-    """A short wait for devices is no Event, nor is a pod that the kubelet may still reject."""
+def _reportable_unplaced(record: PodRecord, *, accepted: bool) -> PodProblem | None:
+    """Return the unplaced reason to report; None while the pod waits for devices, or the kubelet may still reject it."""
     uncertain = record.phase is PodPhase.ADMITTED and not accepted
     return None if uncertain or is_awaiting(record.unplaced) else record.unplaced
 
 
-def _change(
-    pod: Pod, told: frozenset[str], now: PodProblem | None, bad: str, good: str, text: str
+def _transition_event(
+    pod: Pod, reported: frozenset[str], now: PodProblem | None, bad: str, good: str, text: str
 ) -> Iterator[PodEvent]:
-    if now is not None and now.reason not in told:
+    if now is not None and now.reason not in reported:
         yield PodEvent(pod, bad, now.message, True)
-    elif now is None and told:
+    elif now is None and reported:
         yield PodEvent(pod, good, text, False)
 
 
 def device_events(
     before: Mapping[str, PodProblem], after: Mapping[str, PodProblem], state: State
 ) -> Iterator[PodEvent]:
-    """Pods whose devices are found to be on other NUMA nodes than their CPUs, or no longer are. before, after: UID -> why."""
+    """Yield Events for pods whose devices have become misaligned with their CPUs, or aligned again.
+
+    before, after: the misalignment by pod UID.
+    """
     for uid, record in state.pods.items():
         if admitted_by_kubelet(record.source):
-            text = "its devices are on the NUMA nodes of its CPUs"
-            told = frozenset({before[uid].reason}) if uid in before else frozenset()
-            yield from _change(record.pod, told, after.get(uid), DEVICES_ELSEWHERE, "DevicesNear", text)
+            text = "the pod's devices are on the NUMA nodes of its CPUs"
+            reported = frozenset({before[uid].reason}) if uid in before else frozenset()
+            yield from _transition_event(record.pod, reported, after.get(uid), DEVICES_ELSEWHERE, "DevicesNear", text)

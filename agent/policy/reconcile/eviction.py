@@ -1,8 +1,8 @@
-"""Which pod beside a kubelet may be evicted because it has had no room here for too long, so that it can go elsewhere.
+"""Selects a pod to evict because it has been unplaced for too long, so that it can be scheduled on another node.
 
-Never evicted are pods without a controller, static pods, DaemonSet pods (they would come back to this node), critical
-pods, invalid ones, and pods that only wait. No pod is evicted unless every source answers and the agent is ready and
-not paused. Disruption budgets are the API server's business: an Eviction asks it.
+These are never evicted: pods without a controller, static pods, DaemonSet pods (they would return to this node),
+critical pods, invalid pods, and pods that are only waiting. No pod is evicted unless every source is reachable and
+the agent is ready and not paused. The API server enforces disruption budgets when it receives the Eviction.
 """
 
 from __future__ import annotations
@@ -18,34 +18,37 @@ from agent.policy.reconcile.beside_kubelet import PAUSED, admitted_by_kubelet, i
 from agent.policy.reconcile.devices import DEVICES_AWAITED
 from agent.policy.reconcile.observation import DesiredPod, Observation
 
-_KEPT_OWNERS = {
-    "": "no controller would make it anew",
-    "DaemonSet": "it would come back here",
+_EXEMPT_OWNERS = {
+    "": "no controller would recreate it",
+    "DaemonSet": "its DaemonSet would recreate it on this node",
     "Node": "it is a static pod",
 }
-_OTHER_MARKS = {
+_EXEMPT_REASONS = {
     INVALID_POD: "it is invalid on every node",
     PAUSED: "the agent was paused",
-    DEVICES_AWAITED: "it waits for its devices",
+    DEVICES_AWAITED: "it is waiting for its devices",
 }
 
 
 @dataclass(frozen=True, slots=True)
 class EvictionRule:
-    """How patient the agent is."""
+    """The timing of evictions of unplaced pods."""
 
-    after_seconds: float  # how long a pod stays unplaced first
+    after_seconds: float  # how long a pod must be unplaced before it is evicted
     interval_seconds: float  # between two evictions, successful or not
 
 
 def kept(pod: Pod, controller: str, mark: PodProblem) -> str:
-    """Why this unplaced pod is never evicted; "" where it may be. controller: kind of the owner, "" for none."""
-    if mark.reason in _OTHER_MARKS:
-        return _OTHER_MARKS[mark.reason]
+    """Return why this unplaced pod is exempt from eviction; "" if it may be evicted.
+
+    controller: the kind of its owner; "" for none.
+    """
+    if mark.reason in _EXEMPT_REASONS:
+        return _EXEMPT_REASONS[mark.reason]
     if is_static(pod):
-        return _KEPT_OWNERS["Node"]
-    if controller in _KEPT_OWNERS:
-        return _KEPT_OWNERS[controller]
+        return _EXEMPT_OWNERS["Node"]
+    if controller in _EXEMPT_OWNERS:
+        return _EXEMPT_OWNERS[controller]
     if is_critical(pod):
         return "it is critical"
     return ""
@@ -54,9 +57,12 @@ def kept(pod: Pod, controller: str, mark: PodProblem) -> str:
 def waiting_since(
     before: Mapping[str, float], state: State, seen: Observation, *, ready: bool, now: float
 ) -> Mapping[str, float]:
-    """UID -> since when a pod that may be evicted has been unplaced while all was well. before: the last answer.
+    """Return, by UID, since when each evictable pod has been unplaced while the agent was healthy.
 
-    now: any clock that never goes back. Where something is wrong or paused, all begin anew afterwards.
+    All timers restart after the agent was not ready or paused, or a source was unreachable.
+
+    before: the previous result.
+    now: the time on any monotonic clock.
     """
     if not ready or seen.paused or seen.silent_sources:
         return {}
@@ -71,10 +77,11 @@ def next_eviction(
     now: float,
     after: float,
 ) -> Pod | None:
-    """The pod to be evicted now, if any: of the lowest priority, and of these the one that would be placed last.
+    """Return the pod to evict now, if any: the one with the lowest priority and, on a tie, the last to be placed.
 
-    since: as `waiting_since` tells. not_before: UID -> when one that could not be evicted may be tried again. after:
-    seconds.
+    since: the result of `waiting_since`.
+    not_before: by UID, the earliest time to retry a failed eviction.
+    after: how long a pod must have been unplaced, in seconds.
     """
     chosen: Pod | None = None
     for record, wanted in _evictable(state, seen):
@@ -87,7 +94,7 @@ def next_eviction(
 
 
 def _evictable(state: State, seen: Observation) -> Iterator[tuple[PodRecord, DesiredPod]]:
-    """Unplaced pods that their source lists now and that may be evicted, in the order in which they would be placed."""
+    """Yield the unplaced pods that are currently listed and may be evicted, in the order in which they would be placed."""
     unplaced = {uid: record for uid, record in state.pods.items() if record.unplaced is not None}
     listed = {
         each.pod.uid: each for each in seen.wanted if each.pod.uid in unplaced and admitted_by_kubelet(each.source)

@@ -1,4 +1,4 @@
-"""What a container waits for before it starts: its cpuset, and with `enforcement.unplaced: wait` room for its pod."""
+"""Decides what a container's start waits for: its cpuset and, with `enforcement.unplaced: wait`, its pod's allocation."""
 
 from __future__ import annotations
 
@@ -15,16 +15,18 @@ _OWN_LABEL = ("app.kubernetes.io/name", "pinfold")
 
 
 def may_hold(qos: QOSClass | None, managers: Managers) -> bool:
-    """Return whether a pod of this class may get exclusive CPUs or memory nodes, so that the decision must come first.
+    """Return whether a pod of this QoS class may get exclusive CPUs or pinned memory, and so must be admitted first.
 
-    Uses only what the runtime knows, because the pod may not be listed yet. A container with a fraction of a CPU may be the
-    sidecar of one that is not created yet. `qos` is None for a container that is not a kubelet's.
+    Uses only what the runtime knows, because the pod may not be listed yet. A container with a fractional CPU request may
+    be the sidecar of one that is not created yet.
+
+    qos: None for a container that the kubelet does not manage.
     """
     return qos is QOSClass.GUARANTEED and (managers.cpu is not None or managers.memory is not None)
 
 
 def needs_pin(qos: QOSClass | None, managers: Managers, grants: Grants) -> bool:
-    """Return whether the cgroup of a container in a pod of this class may have to be written before it starts."""
+    """Return whether a container of this QoS class may need its cgroup written before it starts."""
     narrowed = managers.cpu is not None and grants.cpu.default != managers.machine.topology.all
     return qos is not None and (narrowed or may_hold(qos, managers))
 
@@ -48,7 +50,11 @@ def hold_reason(
     has_run = is_restart or (record is not None and record.phase is PodPhase.RUNNING) or bool(listed and listed.running)
     if has_run or is_static(pod) or is_critical(pod) or _OWN_LABEL in pod.labels.items():
         return ""
-    why = record.unplaced.message if record and record.unplaced else "no decision is saved yet (see `pinfold status`)"
+    why = (
+        record.unplaced.message
+        if record and record.unplaced
+        else "no admission decision has been saved yet (see `pinfold status`)"
+    )
     return (
         f"pinfold: waiting for exclusive CPUs or NUMA memory: {why}. "
         f"To start in the shared pool instead, annotate the pod with {ANNOTATION}={SHARE}"

@@ -20,17 +20,17 @@ NO_RESIZE = Resize()
 
 
 class DecisionKind(StrEnum):
-    """What can happen to a pod in one reconciliation."""
+    """The kinds of decision that a reconciliation can make about a pod."""
 
     ADMITTED = "admitted"
     REFUSED = "refused"
-    WAITING = "waiting"  # the pod before it under this name has not ended yet, or its devices are not known yet
+    WAITING = "waiting"  # its predecessor of the same name has not terminated, or its devices are not known yet
     TERMINATING = "terminating"
-    UNPLACED = "unplaced"  # runs in the shared pool: a kubelet admitted it, and there is no room for what it asks for
-    PLACED = "placed"  # was unplaced, and has now what it asked for
+    UNPLACED = "unplaced"  # admitted by a kubelet, but its allocation does not fit; it runs in the shared pool
+    PLACED = "placed"  # it was unplaced, and now has its allocation
     RELEASED = "released"
-    ADOPTED = "adopted"  # it ran already, and its cgroups prove what it holds
-    NOT_PROVEN = "not-proven"  # it ran already, and its cgroups prove nothing
+    ADOPTED = "adopted"  # it was already running, and its allocation was recovered from its cgroups
+    NOT_PROVEN = "not-proven"  # it was already running, and no allocation could be recovered from its cgroups
     RESIZE_REQUESTED = "resize-requested"
     RESIZE_WITHDRAWN = "resize-withdrawn"
     RESIZE_DEFERRED = "resize-deferred"
@@ -42,65 +42,64 @@ class DecisionKind(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class Decision:
-    """One thing that happened to one pod."""
+    """One decision about one pod, for logs, Events and metrics."""
 
     event: DecisionKind
     pod: Pod
-    # of a refusal, else for people; of a resize what is lacking or (RESIZE_STARTED) what let a deferred one in, a value of
-    # kubelet_pod_deferred_accepted_resizes_total
+    # The rejection reason, or else an informational one. For a resize: what is missing or, with RESIZE_STARTED, what
+    # triggered the retry of a deferred one (a label value of kubelet_pod_deferred_accepted_resizes_total).
     reason: str = ""
-    message: str = ""  # of a resize: the text of the kubelet's event
+    message: str = ""  # for a resize: the message of the kubelet's Event
     hint: str = ""
-    before: Pod | None = None  # the pod of which other sizes were requested
-    devices: PodDevices | None = None  # what the pod was known to have when it was placed
+    before: Pod | None = None  # the pod before the requested resize
+    devices: PodDevices | None = None  # the pod's known devices when it was placed
 
 
 @dataclass(frozen=True, slots=True)
 class Refused:
-    """A pod that a source wants here and that was refused; it holds nothing."""
+    """A desired pod that was rejected and has no allocation."""
 
     pod: Pod
     reason: str
     message: str
     hint: str = ""
-    # of the same pod before; this reason may be among them. At most one for each check and resource; they go with the pod.
+    # Earlier rejection reasons of the same pod, possibly including this one; at most one per check and resource.
     earlier_reasons: frozenset[str] = field(default=frozenset(), compare=False)
 
     def after(self, last: Refused | None) -> Refused:
-        """This refusal, after the last one under this name: of the same pod, of another one, or None."""
+        """Return this rejection with the reason history of `last`, if that was a rejection of the same pod."""
         if last is None or last.pod.as_asked != self.pod.as_asked:
             return self
         return replace(self, earlier_reasons=last.earlier_reasons | {last.reason})
 
     @property
     def is_news(self) -> bool:
-        """Whether this reason has to be logged.
+        """Whether this rejection reason is new for the pod, and so should be logged.
 
-        Reasons take turns while other pods come and go, and messages have amounts of others: that is shown, and no
-        news.
+        Reasons alternate and amounts in messages change as other pods come and go. Such changes are shown but not logged.
         """
         return self.reason not in self.earlier_reasons
 
 
 @dataclass(frozen=True, slots=True)
 class DesiredPod:
-    """A pod that a source wants here."""
+    """A pod that a pod source lists for this node."""
 
     pod: Pod
     source: str = "manifests"
-    fingerprint: str = ""  # of its manifest apart from cpu and memory; "" for other sources
-    terminal: bool = False  # beside a kubelet: the pod has ended for good
-    running: str = ""  # beside a kubelet: the last container, in the order in which they start, that runs
-    controller: str = ""  # the kind of the owner that makes such pods anew; "" where there is none
-    line: int = field(default=0, compare=False)  # of its manifest where the pod begins
+    fingerprint: str = ""  # a hash of its manifest without cpu and memory; "" for other sources
+    terminal: bool = False  # on a Kubernetes node: the pod has terminated permanently
+    running: str = ""  # on a Kubernetes node: the last running container, in start order
+    controller: str = ""  # the kind of its controlling owner; "" if it has none
+    line: int = field(default=0, compare=False)  # the manifest line on which the pod starts
     findings: tuple[LintFinding, ...] = field(default=(), compare=False)  # keys of its manifest that have no effect
-    resize: Resize = NO_RESIZE  # beside a kubelet: the desired and actual sizes, as the pod's status has them
-    phase: str = ""  # beside a kubelet: of the pod's status
-    # beside a kubelet: containers ("" for the pod level) whose sizes in `pod` are desired and may not be allocated
+    resize: Resize = NO_RESIZE  # on a Kubernetes node: the desired and actual sizes from the pod's status
+    phase: str = ""  # on a Kubernetes node: the phase in the pod's status
+    # on a Kubernetes node: containers ("" for the pod level) whose sizes in `pod` are desired and may not be allocated
     unconfirmed: tuple[str, ...] = ()
-    restartable: tuple[str, ...] = ()  # beside a kubelet: containers that it starts again whatever their exit code
-    running_containers: tuple[ContainerCgroup, ...] = ()  # beside a kubelet: by the pod's status
-    bound: BoundPod = field(init=False, compare=False, repr=False)  # as every report lists it
+    restartable: tuple[str, ...] = ()  # on a Kubernetes node: containers that are restarted regardless of exit code
+    running_containers: tuple[ContainerCgroup, ...] = ()  # on a Kubernetes node: from the pod's status
+    bound: BoundPod = field(init=False, compare=False, repr=False)  # its entry in occupancy reports
 
     def __post_init__(self) -> None:
         object.__setattr__(self, "bound", BoundPod(self.pod.namespace, self.pod.name, self.phase))
@@ -108,7 +107,7 @@ class DesiredPod:
 
 @dataclass(frozen=True, slots=True)
 class Scope:
-    """The pods that a reconciliation has to look at; see `agent.policy.reconcile.steady`."""
+    """The pods that a reconciliation must process; see `agent.policy.reconcile.steady`."""
 
     # managers, state, listed: the inputs for which it is valid
     managers: Managers
@@ -119,40 +118,38 @@ class Scope:
 
     @classmethod
     def whole(cls, managers: Managers, state: State, listed: Sequence[DesiredPod]) -> Scope:
-        """The scope that skips no pod."""
+        """Return the scope that includes every pod."""
         return cls(managers, state, listed, listed, list(state.pods))
 
     def is_for(self, managers: Managers, state: State, listed: Sequence[DesiredPod]) -> bool:
-        """Whether it was computed from these very objects."""
+        """Return whether this scope was computed from these same objects (by identity)."""
         return self.managers is managers and self.state is state and self.listed is listed
 
 
 @dataclass(frozen=True, slots=True)
 class Observation:
-    """What the agent sees outside its own state."""
+    """The inputs of a reconciliation other than the agent's own state."""
 
-    wanted: Sequence[DesiredPod] = ()  # what the sources want here, in their order
-    silent_sources: frozenset[str] = frozenset()  # sources that could not be read: their pods count as still wanted
+    wanted: Sequence[DesiredPod] = ()  # the desired pods, in the order of their sources
+    silent_sources: frozenset[str] = frozenset()  # unreachable sources; their pods still count as desired
     alive: frozenset[ContainerKey] = frozenset()  # containers with tasks; those of pods in `ending` suffice
     fresh_uids: Sequence[str] = ()  # random, one for each pod without a UID
     now_seconds: float = 0.0  # Unix time
-    hugepages: FreeHugepages | None = None  # what is really free; None: not looked at
-    paused: bool = False  # nothing exclusive is given
-    sources: frozenset[str] | None = None  # the names of all sources; None: every record's is among them
-    # `alive` is what the kernel says: a pod that no source names is gone once nothing of it is alive
+    hugepages: FreeHugepages | None = None  # the hugepages that are actually free; None if not read
+    paused: bool = False  # no new exclusive allocations are made
+    sources: frozenset[str] | None = None  # the names of all sources; None assumes that every record's is configured
+    # whether `alive` was read from cgroups; if so, an unlisted pod is gone once none of its containers is alive
     cgroups_seen: bool = False
-    devices: NodeDevices = NO_DEVICES  # those that a kubelet has given to pods
-    over_queue: Mapping[str, str] = field(default_factory=dict)  # "namespace/name" -> why its queue lets it not grow
-    scope: Scope | None = field(default=None, compare=False, repr=False)  # None: look at every pod
+    devices: NodeDevices = NO_DEVICES  # the devices that a kubelet has allocated to pods
+    over_queue: Mapping[str, str] = field(default_factory=dict)  # "namespace/name" -> why its queue denies an increase
+    scope: Scope | None = field(default=None, compare=False, repr=False)  # None: process every pod
 
 
 @dataclass(frozen=True, slots=True)
 class Plan:
-    """The next state, and why."""
+    """The result of a reconciliation: the next state, and the decisions that led to it."""
 
     state: State
-    refused: Mapping[str, Refused] = field(
-        default_factory=dict
-    )  # "namespace/name" -> a pod that is wanted and not here
+    refused: Mapping[str, Refused] = field(default_factory=dict)  # desired but not admitted, by "namespace/name"
     decisions: tuple[Decision, ...] = ()
-    misaligned: Mapping[str, PodProblem] = field(default_factory=dict)  # UID -> why its devices are far from its CPUs
+    misaligned: Mapping[str, PodProblem] = field(default_factory=dict)  # UID -> its NUMA-misaligned devices

@@ -1,4 +1,4 @@
-"""What the agent would do with the edited manifest of a running pod. It runs `decide` on a copy of the state."""
+"""Previews the effect of editing a running pod's manifest, by running `decide` on a copy of the state."""
 
 from __future__ import annotations
 
@@ -58,7 +58,7 @@ def preview_resize(
     uid = record.pod.uid
     desired = replace(record.pod, containers=pod.containers, resources=pod.resources)
     if admitted_by_kubelet(record.source):
-        kubelet = replace(managers, cpu=None, memory=None)  # its resource managers are off beside pinfold
+        kubelet = replace(managers, cpu=None, memory=None)  # its resource managers are disabled when pinfold runs
         verdict = decide_resize(kubelet, node, Grants(), map(occupied, state.pods.values()), record, desired)
         if verdict.state is not ResizeState.IN_PROGRESS:
             waiting = answered(edited(record, desired, 0.0), verdict)

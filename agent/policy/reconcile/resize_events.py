@@ -1,4 +1,4 @@
-"""The texts of the kubelet's resize events: what happened, and the pod's sizes as JSON (kubelet 1.36)."""
+"""The messages of the kubelet's resize Events, which include the pod's sizes as JSON (kubelet 1.36)."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from agent.policy.reconcile.observation import Decision, DecisionKind
 from agent.policy.resize.state import same_sizes
 
 STARTED, COMPLETED, ERROR = "ResizeStarted", "ResizeCompleted", "ResizeError"
-# reason of the event about a resize that waits
+# the Event reason for each state of a pending resize
 WAITING: Mapping[ResizeState, str] = {
     ResizeState.DEFERRED: "ResizeDeferred",
     ResizeState.INFEASIBLE: "ResizeInfeasible",
@@ -24,22 +24,25 @@ _WAITING_DECISIONS = {
 
 
 def started(pod: Pod, generation: int) -> str:
-    """The resize of `pod`, which has its allocated sizes, is put in force from now on."""
+    """Return the Event message for a started resize. `pod` has the allocated sizes."""
     return f"Pod resize started: {_summary(pod, generation)}"
 
 
 def completed(pod: Pod, generation: int) -> str:
-    """The allocated sizes of `pod` are in force."""
+    """Return the Event message for a completed resize."""
     return f"Pod resize completed: {_summary(pod, generation)}"
 
 
 def failed(pod: Pod, generation: int, error: str) -> str:
-    """The allocated sizes of `pod` cannot be put in force."""
+    """Return the Event message for a resize that could not be applied."""
     return f"Pod resize error: {_summary(pod, generation, error)}"
 
 
 def waits(desired: Pod, generation: int, state: ResizeState, detail: str, error: str) -> str:
-    """The desired sizes are refused. detail: names what a deferred one lacks (`OutOfcpu`)."""
+    """Return the Event message for a deferred or infeasible resize.
+
+    detail: what a deferred resize is missing, such as `OutOfcpu`.
+    """
     word = "Infeasible" if state is ResizeState.INFEASIBLE else detail
     return f"Pod resize {word}: {_summary(desired, generation, error)}"
 
@@ -74,12 +77,12 @@ def _resources(resources: ResourceRequirements) -> dict[str, dict[str, str]]:
 
 
 def resize_decisions(before: PodRecord, after: PodRecord) -> Iterator[Decision]:
-    """What has happened to the resize of a pod beside a kubelet, from one status to the next."""
+    """Yield the resize decisions that a kubelet made between two versions of a pod's record."""
     was, now, pod = before.resize, after.resize, after.pod
     wanted = now.desired or pod
     if now.generation != was.generation:
         if now.desired is None and was.desired is not None and same_sizes(pod, before.pod):
-            text = "the spec asks for what is allocated again"
+            text = "the spec matches the allocated resources again"
             yield Decision(DecisionKind.RESIZE_WITHDRAWN, pod, message=text)
         else:
             yield Decision(DecisionKind.RESIZE_REQUESTED, wanted, before=before.pod)

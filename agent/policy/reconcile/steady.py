@@ -1,7 +1,8 @@
-"""Which pods a reconciliation can skip.
+"""Finds the pods that a reconciliation can skip.
 
-A pod is steady if its record already reflects what its source lists and it waits for nothing, so that no step would touch it,
-whatever happens to other pods. Skipping is only an optimization: `decide` returns the same plan with and without a `Scope`.
+A pod is steady if its record already reflects what its source lists and it waits for nothing, so that no step would
+change it, whatever happens to other pods. Skipping is only an optimization: `decide` returns the same plan with and
+without a `Scope`.
 """
 
 from __future__ import annotations
@@ -27,7 +28,7 @@ class SteadyPods:
         self._names: Derived[str, str] = Derived()  # UID -> "namespace/name" of a steady pod, else ""
 
     def scope(self, managers: Managers, state: State, wanted: Sequence[DesiredPod]) -> Scope:
-        """Return what is left to reconcile without the steady pods."""
+        """Return the scope of the next reconciliation: all pods except the steady ones."""
         listed = {each.pod.uid or _manifest_key(state.manifest_uids, each): each for each in wanted}
 
         def steady_name(uid: str) -> str:
@@ -51,7 +52,7 @@ class SteadyPods:
 
 
 def _manifest_key(uids: Mapping[str, str], wanted: DesiredPod) -> str:
-    """The UID generated for a manifest that has none; its name until it is admitted."""
+    """Return the UID generated for a manifest without one, or the pod's name if it is not admitted yet."""
     name = wanted.pod.namespaced_name
     return uids.get(name) or name
 

@@ -1,8 +1,8 @@
-"""The steps of a reconciliation, each about one kind of pods, in the order of `agent.policy.reconcile.decide`.
+"""The steps of a reconciliation, in the order in which `agent.policy.reconcile.decide` runs them.
 
-A grant ends only with proof: its source no longer lists the pod and its containers have stopped. A source that cannot
-be read releases nothing. A refused pod is tried again where something has become free, where the pod itself has
-changed, or where the configuration has.
+An allocation is released only with proof: its source no longer lists the pod, and its containers have stopped. An
+unreachable source releases nothing. A rejected pod is retried when resources are released, or when the pod or the
+configuration changes.
 """
 
 from __future__ import annotations
@@ -45,13 +45,13 @@ from agent.policy.resize.shortfall import pinned_shortfall
 from agent.policy.resize.state import answered, edited, same_sizes
 
 DUPLICATE_UID = "DuplicateUID"
-OVER_QUEUE = "OverQueue"  # the reason of a resize for which the pod's queue has no room
-WAITING = "Waiting"  # for the end of the pod before it
+OVER_QUEUE = "OverQueue"  # the reason for a resize that exceeds the limit of the pod's queue
+WAITING = "Waiting"  # the reason for a pod whose predecessor has not terminated yet
 
 
 @dataclass(slots=True)
 class Reconciliation:
-    """The state as far as it has come, and what has happened on the way. It lives inside one call of `decide`."""
+    """The working state and the decisions of one call of `decide`."""
 
     managers: Managers
     node: NodeCapacity
@@ -59,55 +59,60 @@ class Reconciliation:
     seen: Observation
     state: State
     amounts: PodAmounts
-    released: bool = False  # the end of a pod has made something free
-    resized: bool = False  # other sizes have made something free
+    released: bool = False  # a terminated pod has released resources
+    resized: bool = False  # a resize has released resources
     refused: dict[str, Refused] = field(default_factory=dict)  # by "namespace/name"
     decisions: list[Decision] = field(default_factory=list)
     accepted: dict[str, Pod] = field(default_factory=dict)  # UID -> the pod before the resize that its kubelet accepted
-    uids: Sequence[str] | None = None  # the existing pods to look at; None for all
+    uids: Sequence[str] | None = None  # the existing pods to process; None for all
 
     def records(self) -> Mapping[str, PodRecord]:
-        """The current records of the pods to look at, in the order of their admission."""
+        """Return the current records of the pods to process, in admission order."""
         pods = self.state.pods
         return pods if self.uids is None else {uid: pods[uid] for uid in self.uids if uid in pods}
 
-    def say(self, event: DecisionKind, pod: Pod, reason: str = "", message: str = "", hint: str = "") -> None:
-        """Something has happened that people shall hear."""
+    def record_decision(
+        self, event: DecisionKind, pod: Pod, reason: str = "", message: str = "", hint: str = ""
+    ) -> None:
+        """Record a decision for logs and Events."""
         self.decisions.append(Decision(event, pod, reason, message, hint))
 
-    def put(self, record: PodRecord) -> None:
-        """The pod's record is this one now."""
+    def put_record(self, record: PodRecord) -> None:
+        """Add or replace a pod's record."""
         self.state = replace(self.state, pods={**self.state.pods, record.pod.uid: record})
 
-    def hold(self, grants: Grants) -> None:
-        """This is what pods hold now."""
+    def set_grants(self, grants: Grants) -> None:
+        """Replace the node's allocations."""
         self.state = replace(self.state, grants=grants)
 
     def grant(self, record: PodRecord, verdict: AdmissionResult) -> None:
-        """The pod of this record holds from now on what the verdict gives it."""
-        self.hold(verdict.grants)
+        """Commit an admission: store the pod's allocation and its record."""
+        self.set_grants(verdict.grants)
         affinities = {name: Affinity(hint.affinity, hint.preferred) for name, hint in verdict.affinities.items()}
-        self.put(replace(record, first=FirstGrant.of(verdict.grants, record.pod.uid), affinities=affinities))
+        self.put_record(replace(record, first=FirstGrant.of(verdict.grants, record.pod.uid), affinities=affinities))
 
     def free(self, uid: str) -> None:
-        """This pod holds nothing any more."""
-        self.hold(remove(self.managers, self.state.grants, uid))
+        """Release a pod's allocation."""
+        self.set_grants(remove(self.managers, self.state.grants, uid))
         self.released = True
 
     def free_for(self, record: PodRecord) -> Grants:
-        """The grants for a resize of this pod: memory that others have not let go yet is not free."""
+        """Return the grants for resizing this pod, with memory that other pods have not released yet marked as reserved."""
         return hold_back(self.state.grants, (each for each in self.state.pods.values() if each is not record))
 
-    def hold_resized(self, grants: Grants, free: Grants, uid: str) -> None:
-        """Pods hold `grants` after a resize of this pod that began with `free`, see `free_for`."""
-        self.hold(free_again(self.state.grants, free, grants, uid))
+    def set_resized_grants(self, grants: Grants, free: Grants, uid: str) -> None:
+        """Store the grants after a resize of this pod.
+
+        free: the result of `free_for` that the resize started from.
+        """
+        self.set_grants(free_again(self.state.grants, free, grants, uid))
 
     def awaited(self, record: PodRecord) -> tuple[str, ...]:
-        """The devices for which this pod still waits before it is placed."""
+        """Return the device resources that this pod still waits for before it is placed."""
         return awaited(self.managers, record, self.seen.devices, self.seen.now_seconds)
 
     def admit(self, pod: Pod, source: str) -> AdmissionResult:
-        """Would this pod of this source be admitted now. A kubelet has already checked that its pods fit the node."""
+        """Decide whether a pod is admitted now. Node fit is skipped if a kubelet has already checked it."""
         node = None if admitted_by_kubelet(source) else self.node
         devices = self.seen.devices.of(pod.uid)
         verdict = admit_pod(self.managers, node, self.state, pod, self.seen.hugepages, devices, self.amounts)
@@ -117,60 +122,61 @@ class Reconciliation:
 
 
 def follow_known(run: Reconciliation, wanted: Sequence[DesiredPod]) -> None:
-    """Follow what the sources say of the pods that are here, and end those that have ended."""
+    """Update the admitted pods from their sources, and release those that have terminated."""
     by_uid = speakers(run.state, wanted)
     for uid, record in run.records().items():
         each = by_uid.get(uid)
-        if _is_unheard(run, record):
+        if _source_is_unavailable(run, record):
             if each is not None and each.source not in run.seen.silent_sources:
-                record = replace(record, source=each.source)  # another source speaks for it from now on
-                run.put(record)
-            elif not _is_provable(run, uid):
+                record = replace(record, source=each.source)  # another source takes over the pod
+                run.put_record(record)
+            elif not _is_confirmed_gone(run, uid):
                 continue
         if each is not None and goes_on(record, each):
-            record = _follow_life(run, record, each)
+            record = _update_lifecycle(run, record, each)
             if admitted_by_kubelet(each.source):
-                _follow_sizes(run, record, each)
+                _record_kubelet_resize(run, record, each)
             else:
-                _follow_resources(run, _follow_host_workload(run, record, each), each.pod)
+                _record_manifest_resize(run, _update_host_workload(run, record, each), each.pod)
         else:
-            _end(run, record, listed=each is not None)
+            _terminate(run, record, listed=each is not None)
 
 
-def _is_unheard(run: Reconciliation, record: PodRecord) -> bool:
-    """Whether no source says anything about this pod: its own cannot be read, or is not configured any more."""
+def _source_is_unavailable(run: Reconciliation, record: PodRecord) -> bool:
+    """Return whether the pod's source is unreachable or no longer configured."""
     sources = run.seen.sources
     return record.source in run.seen.silent_sources or (sources is not None and record.source not in sources)
 
 
-def _is_provable(run: Reconciliation, uid: str) -> bool:
-    """Whether the end of a pod of which no source speaks is proven: all are heard, and nothing of it is alive."""
+def _is_confirmed_gone(run: Reconciliation, uid: str) -> bool:
+    """Return whether an unlisted pod is certainly gone: all sources are reachable, and none of its containers is alive."""
     alive = any(other == uid for other, _ in run.seen.alive)
     return run.seen.cgroups_seen and not run.seen.silent_sources and not alive
 
 
-def _follow_life(run: Reconciliation, record: PodRecord, wanted: DesiredPod) -> PodRecord:
-    """The record of a pod beside a kubelet, with the source that speaks for it now and the phase it has reached."""
+def _update_lifecycle(run: Reconciliation, record: PodRecord, wanted: DesiredPod) -> PodRecord:
+    """Update the source, name and phase in the record of a kubelet-managed pod, and return the record."""
     if not admitted_by_kubelet(wanted.source):
         return record
     after = replace(record, source=wanted.source)
-    if (
-        here := record.pod
-    ).namespaced_name != wanted.pod.namespaced_name:  # one UID is one pod: the kubelet's name counts
+    here = record.pod
+    if here.namespaced_name != wanted.pod.namespaced_name:  # the UID identifies the pod; the kubelet's name wins
         after = replace(after, pod=replace(here, namespace=wanted.pod.namespace, name=wanted.pod.name))
         names = {name: uid for name, uid in run.state.manifest_uids.items() if uid != here.uid}
         run.state = replace(run.state, manifest_uids=names)
     after = followed(after, terminating=wanted.pod.terminating, running=bool(wanted.running))
     if after != record:
-        run.put(after)
+        run.put_record(after)
     if wanted.running:
-        _started(run, record.pod, wanted.running)
+        _release_init_containers(run, record.pod, wanted.running)
     if after.phase is PodPhase.TERMINATING and record.phase is not PodPhase.TERMINATING:
-        run.say(DecisionKind.TERMINATING, record.pod, message="keeps what it holds until its containers have stopped")
+        run.record_decision(
+            DecisionKind.TERMINATING, record.pod, message="keeps its allocation until its containers have stopped"
+        )
     return after
 
 
-def _follow_host_workload(run: Reconciliation, record: PodRecord, wanted: DesiredPod) -> PodRecord:
+def _update_host_workload(run: Reconciliation, record: PodRecord, wanted: DesiredPod) -> PodRecord:
     """Return the record of a pod of `pinfold pin` with its current service. Pinning it again cancels its termination."""
     if not is_host_workload(record.pod.uid):
         return record
@@ -178,42 +184,44 @@ def _follow_host_workload(run: Reconciliation, record: PodRecord, wanted: Desire
     pod = replace(record.pod, annotations=wanted.pod.annotations)
     after = replace(record, pod=pod, phase=phase, fingerprint=wanted.fingerprint)
     if after != record:
-        run.put(after)
+        run.put_record(after)
     return after
 
 
-def _started(run: Reconciliation, pod: Pod, container: str) -> None:
-    """Init containers before one that runs have ended: what only they needed may be free for others."""
+def _release_init_containers(run: Reconciliation, pod: Pod, container: str) -> None:
+    """Release the resources that only the init containers needed, now that `container` is running."""
     grants = init_containers_ended(run.managers, run.state.grants, pod, container)
     if grants is not run.state.grants:
-        run.hold(grants)
+        run.set_grants(grants)
         run.resized = True
 
 
-def _follow_resources(run: Reconciliation, record: PodRecord, pod: Pod) -> None:
-    """An edit of cpu and memory requests a resize; `try_resizes` answers it."""
+def _record_manifest_resize(run: Reconciliation, record: PodRecord, pod: Pod) -> None:
+    """Record an edit of a manifest's cpu or memory as a resize request, which `try_resizes` then decides."""
     if record.unplaced is not None:
         if not same_sizes(record.pod, pod):
-            run.put(replace(record, pod=pod))
+            run.put_record(replace(record, pod=pod))
             run.resized = True
         return
     after = edited(record, pod, run.seen.now_seconds)
     if after is record:
         return
-    run.put(after)
-    run.resized |= record.resize.state is ResizeState.DEFERRED  # the room that it held may be free now
+    run.put_record(after)
+    run.resized |= record.resize.state is ResizeState.DEFERRED  # the resources that it reserved may be free now
     if after.resize.desired is None:
-        run.say(DecisionKind.RESIZE_WITHDRAWN, pod, message="the manifest asks for what is allocated again")
+        run.record_decision(
+            DecisionKind.RESIZE_WITHDRAWN, pod, message="the manifest matches the allocated resources again"
+        )
     else:
         run.decisions.append(Decision(DecisionKind.RESIZE_REQUESTED, pod, before=record.pod))
 
 
-def _follow_sizes(run: Reconciliation, record: PodRecord, wanted: DesiredPod) -> None:
-    """Enter the sizes that a kubelet's status shows; `try_resizes` has the pins follow them."""
+def _record_kubelet_resize(run: Reconciliation, record: PodRecord, wanted: DesiredPod) -> None:
+    """Record the sizes in a kubelet's pod status. `try_resizes` then adjusts the allocation."""
     after = follow_sizes(record, wanted, run.seen.now_seconds)
     if after == record:
         return
-    run.put(after)
+    run.put_record(after)
     if record.unplaced is None:
         run.decisions += resize_decisions(record, after)
     run.resized = run.resized or after.pod is not record.pod or after.resize.actual is not record.resize.actual
@@ -222,14 +230,14 @@ def _follow_sizes(run: Reconciliation, record: PodRecord, wanted: DesiredPod) ->
         run.accepted[after.pod.uid] = record.pod
 
 
-def _end(run: Reconciliation, record: PodRecord, *, listed: bool) -> None:
+def _terminate(run: Reconciliation, record: PodRecord, *, listed: bool) -> None:
     uid = record.pod.uid
     if any(alive == uid for alive, _ in run.seen.alive):
         if not listed and admitted_by_kubelet(record.source):
-            return  # a kubelet that has just started leaves out pods that run
+            return  # a kubelet that has just started omits running pods
         if record.phase is not PodPhase.TERMINATING:
-            run.put(replace(record, phase=PodPhase.TERMINATING))
-            run.say(DecisionKind.TERMINATING, record.pod, message="waits for its containers to stop")
+            run.put_record(replace(record, phase=PodPhase.TERMINATING))
+            run.record_decision(DecisionKind.TERMINATING, record.pod, message="waiting for its containers to stop")
         return
     run.free(uid)
     key = record.pod.namespaced_name
@@ -238,21 +246,26 @@ def _end(run: Reconciliation, record: PodRecord, *, listed: bool) -> None:
         pods=without(run.state.pods, uid),
         manifest_uids=without(run.state.manifest_uids, key),
     )
-    run.say(DecisionKind.RELEASED, record.pod)
+    run.record_decision(DecisionKind.RELEASED, record.pod)
 
 
 def release_unknown(run: Reconciliation, wanted: Sequence[DesiredPod]) -> None:
-    """Grants without a record end once no source names their pod and nothing of it is alive."""
+    """Release allocations without a pod record once no source lists the pod and none of its containers is alive."""
     named = {each.pod.uid for each in wanted}
     for uid in without_record(run.state):
-        if uid not in named and _is_provable(run, uid):
+        if uid not in named and _is_confirmed_gone(run, uid):
             run.free(uid)
-            run.say(DecisionKind.RELEASED, Pod(uid, uid), message="its pod is not known here, and nothing of it runs")
+            run.record_decision(
+                DecisionKind.RELEASED, Pod(uid, uid), message="the pod is unknown and has no running containers"
+            )
 
 
 def try_resizes(run: Reconciliation, *, retry: bool) -> None:
-    """Answer new resizes, and deferred ones where something may have become free; with `retry` infeasible ones too."""
-    _follow_with_pins(run, retry=retry or run.released or run.resized)
+    """Decide new resizes, and retry deferred ones if resources may have been released.
+
+    retry: also retry infeasible resizes.
+    """
+    _resize_kubelet_allocations(run, retry=retry or run.released or run.resized)
     gates = run.managers.gates
     freed = "pod_terminated" if run.released else "periodic_retry"
     ours = [record for record in run.records().values() if not admitted_by_kubelet(record.source)]
@@ -267,10 +280,10 @@ def try_resizes(run: Reconciliation, *, retry: bool) -> None:
             freed, run.resized = "pod_resized", True
 
 
-def _follow_with_pins(run: Reconciliation, *, retry: bool) -> None:
-    """Give pods that a kubelet has resized the CPUs and the memory for their new size, and take back what they lost.
+def _resize_kubelet_allocations(run: Reconciliation, *, retry: bool) -> None:
+    """Adjust the exclusive CPUs and pinned memory of the pods that a kubelet has resized.
 
-    retry: also those that lacked room before.
+    retry: also retry the pods whose new size did not fit before.
     """
     for uid, record in run.records().items():
         short = record.degraded is not None and record.degraded.reason == RESIZE_SHORT
@@ -279,26 +292,26 @@ def _follow_with_pins(run: Reconciliation, *, retry: bool) -> None:
             continue
         if not holds(run.state.grants, uid):
             if asks_for_a_place(run.managers, record.pod):
-                run.put(replace(pins_follow(record), unplaced=resized()))  # `place` comes next
+                run.put_record(replace(pins_follow(record), unplaced=resized()))  # `place` comes next
         elif run.seen.paused:
-            run.put(pins_wait(record))
+            run.put_record(pins_wait(record))
         else:
-            _follow_with_pins_of(run, record, old)
+            _resize_kubelet_allocation(run, record, old)
 
 
-def _follow_with_pins_of(run: Reconciliation, record: PodRecord, old: Pod) -> None:
+def _resize_kubelet_allocation(run: Reconciliation, record: PodRecord, old: Pod) -> None:
     managers, grants = run.managers, run.free_for(record)
     try:
         found = resize_pinned(managers, grants, record.first, old, record.pod, keep_first=False)
     except PinnedResizeRefusal as refusal:
         after = pins_stay(record, refusal, pinned_shortfall(managers, grants, record.pod))
     else:
-        run.hold_resized(found.grants, grants, record.pod.uid)
+        run.set_resized_grants(found.grants, grants, record.pod.uid)
         affinities = {name: Affinity(hint.affinity, hint.preferred) for name, hint in found.affinities.items()}
         first = record.first.within(found.grants, record.pod.uid)
         after = replace(pins_follow(record), first=first, affinities={**record.affinities, **affinities})
     if after != record:
-        run.put(after)
+        run.put_record(after)
 
 
 def _try_resize(run: Reconciliation, record: PodRecord, trigger: str) -> bool:
@@ -314,28 +327,30 @@ def _try_resize(run: Reconciliation, record: PodRecord, trigger: str) -> bool:
         verdict = ResizeResult(ResizeState.INFEASIBLE, run.state.grants, OVER_QUEUE, why)
     after = answered(record, verdict)
     if verdict.state is ResizeState.IN_PROGRESS:
-        run.hold_resized(verdict.grants, free, record.pod.uid)
+        run.set_resized_grants(verdict.grants, free, record.pod.uid)
         if is_host_workload(record.pod.uid):  # it may shrink below its first allocation
             after = replace(after, first=after.first.within(run.state.grants, record.pod.uid))
-        run.put(after)
-        run.say(DecisionKind.RESIZE_STARTED, after.pod, trigger, resize_events.started(after.pod, resize.generation))
+        run.put_record(after)
+        run.record_decision(
+            DecisionKind.RESIZE_STARTED, after.pod, trigger, resize_events.started(after.pod, resize.generation)
+        )
         return True
     if after != record:
-        run.put(after)
+        run.put_record(after)
     if verdict.state is not resize.state:
         run.resized |= resize.state is ResizeState.DEFERRED
         event = (
             DecisionKind.RESIZE_DEFERRED if verdict.state is ResizeState.DEFERRED else DecisionKind.RESIZE_INFEASIBLE
         )
         text = resize_events.waits(desired, resize.generation, verdict.state, verdict.reason, verdict.message)
-        run.say(event, desired, verdict.reason, text)
+        run.record_decision(event, desired, verdict.reason, text)
     return False
 
 
 def place(run: Reconciliation, *, retry: bool) -> None:
-    """Try unplaced pods beside a kubelet again, in the order of their admission, where something has become free.
+    """Retry the unplaced pods in admission order, if resources have been released.
 
-    Those that waited for their devices are tried once these are known, or have been awaited long enough.
+    Pods that wait for their devices are tried once the devices are known, or the wait has timed out.
     """
     for uid, record in run.records().items():
         waited = is_awaiting(record.unplaced)
@@ -348,13 +363,16 @@ def place(run: Reconciliation, *, retry: bool) -> None:
             run.grant(replace(record, unplaced=None), verdict)
             run.decisions.append(Decision(DecisionKind.PLACED, record.pod, devices=run.seen.devices.of(uid)))
         elif (mark := unplaced(verdict)) != record.unplaced:
-            run.put(replace(record, unplaced=mark))
+            run.put_record(replace(record, unplaced=mark))
             if waited:
-                run.decisions.append(_unplaced(run, record.pod, mark.reason, verdict))
+                run.decisions.append(_unplaced_decision(run, record.pod, mark.reason, verdict))
 
 
 def admit_new(run: Reconciliation, wanted: Sequence[DesiredPod], before: Mapping[str, Refused], *, retry: bool) -> None:
-    """Admit pods that are wanted and not here, in the order of their sources. before: what was refused last time."""
+    """Admit the desired pods that are not admitted yet, in the order of their sources.
+
+    before: the previously rejected pods.
+    """
     names = {record.pod.namespaced_name: record for record in run.records().values()}
     here = (record.pod for record in run.records().values() if record.phase is not PodPhase.TERMINATING)
     seen_uids = {pod.uid: pod.namespaced_name for pod in here}
@@ -365,10 +383,10 @@ def admit_new(run: Reconciliation, wanted: Sequence[DesiredPod], before: Mapping
         key = pod.namespaced_name
         twin = seen_uids.setdefault(pod.uid, key)
         if key in run.refused:
-            continue  # one pod speaks for each name, the first that is listed
+            continue  # only the first listed pod of each name is considered
         last = before.get(key)
         if twin != key:
-            _refuse(run, last, Refused(pod, DUPLICATE_UID, f"pod {key} has the uid of pod {twin}: {pod.uid}"))
+            _reject(run, last, Refused(pod, DUPLICATE_UID, f"pod {key} has the same uid as pod {twin}: {pod.uid}"))
             continue
         holder = names.get(key)
         known = run.state.pods.get(pod.uid)
@@ -376,18 +394,18 @@ def admit_new(run: Reconciliation, wanted: Sequence[DesiredPod], before: Mapping
         if goes_on and holder is known:
             continue
         if (before_it := holder or known) is not None:
-            message = f"waits until the pod before it has ended (uid {before_it.pod.uid})"
-            _refuse(run, last, Refused(pod, WAITING, message), DecisionKind.WAITING)
+            message = f"waiting for the previous pod of this name to terminate (uid {before_it.pod.uid})"
+            _reject(run, last, Refused(pod, WAITING, message), DecisionKind.WAITING)
             continue
         if last is not None and not retry and last.pod == pod and last.reason != WAITING:
             run.refused[key] = last
             continue
-        _try(run, each, last)
+        _try_admit(run, each, last)
         if pod.uid in run.state.pods:
             names[key] = run.state.pods[pod.uid]
 
 
-def _try(run: Reconciliation, wanted: DesiredPod, last: Refused | None) -> None:
+def _try_admit(run: Reconciliation, wanted: DesiredPod, last: Refused | None) -> None:
     pod = wanted.pod
     record = PodRecord(pod, PodPhase.ADMITTED, run.seen.now_seconds, wanted.source, wanted.fingerprint)
     if admitted_by_kubelet(wanted.source):
@@ -395,21 +413,21 @@ def _try(run: Reconciliation, wanted: DesiredPod, last: Refused | None) -> None:
         record = followed(record, terminating=pod.terminating, running=bool(wanted.running))
         if missing := run.awaited(record):
             mark = awaiting(missing)
-            run.put(replace(record, unplaced=mark))
-            run.say(DecisionKind.WAITING, pod, mark.reason, mark.message)
+            run.put_record(replace(record, unplaced=mark))
+            run.record_decision(DecisionKind.WAITING, pod, mark.reason, mark.message)
             return
     verdict = run.admit(pod, wanted.source)
     if verdict.admitted:
-        _admit(run, record, verdict)
+        _commit_admission(run, record, verdict)
     elif admitted_by_kubelet(wanted.source):
         mark = unplaced(verdict)
-        run.put(replace(record, unplaced=mark))
-        run.decisions.append(_unplaced(run, pod, mark.reason, verdict))
+        run.put_record(replace(record, unplaced=mark))
+        run.decisions.append(_unplaced_decision(run, pod, mark.reason, verdict))
     else:
-        _refuse(run, last, Refused(pod, verdict.reason, verdict.message, verdict.hint))
+        _reject(run, last, Refused(pod, verdict.reason, verdict.message, verdict.hint))
 
 
-def _admit(run: Reconciliation, record: PodRecord, verdict: AdmissionResult) -> None:
+def _commit_admission(run: Reconciliation, record: PodRecord, verdict: AdmissionResult) -> None:
     pod, hugepages = record.pod, run.seen.hugepages
     run.grant(record, verdict)
     uids = {**run.state.manifest_uids, pod.namespaced_name: pod.uid}
@@ -421,15 +439,15 @@ def _admit(run: Reconciliation, record: PodRecord, verdict: AdmissionResult) -> 
     run.decisions.append(Decision(DecisionKind.ADMITTED, pod, reason, message, devices=devices))
 
 
-def _refuse(
+def _reject(
     run: Reconciliation, last: Refused | None, refused: Refused, event: DecisionKind = DecisionKind.REFUSED
 ) -> None:
     refused = refused.after(last)
     run.refused[refused.pod.namespaced_name] = refused
     if refused.is_news:
-        run.say(event, refused.pod, refused.reason, refused.message, refused.hint)
+        run.record_decision(event, refused.pod, refused.reason, refused.message, refused.hint)
 
 
-def _unplaced(run: Reconciliation, pod: Pod, reason: str, verdict: AdmissionResult) -> Decision:
+def _unplaced_decision(run: Reconciliation, pod: Pod, reason: str, verdict: AdmissionResult) -> Decision:
     devices = run.seen.devices.of(pod.uid)
     return Decision(DecisionKind.UNPLACED, pod, reason, verdict.message, verdict.hint, devices=devices)

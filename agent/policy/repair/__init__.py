@@ -1,5 +1,5 @@
-"""A state that does not fit the machine, and pods that run without a state.
+"""Repairs a state that does not match the machine, and recovers the allocations of pods that run without a state.
 
-apply.py plans and makes the steps, with cpus.py and memory.py for their parts; plan.py has the rules. adoption.py takes
-over running pods.
+apply.py plans and applies the repair steps, using cpus.py and memory.py; plan.py defines the rules. adoption.py
+adopts running pods.
 """

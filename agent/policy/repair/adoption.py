@@ -1,10 +1,12 @@
-"""Containers that run and that the state does not know: what their cgroups prove is taken over before anything new is given.
+"""Adopts running containers that are not in the state, by recovering their allocations from their cgroups.
 
-After a state was lost, or when the agent begins on a node with pods, cgroups know more than the state. What has ended
-is released; then what the cgroups prove is adopted; CPUs of running pods that no source names are held back; only then
-new pods are admitted. A set of CPUs is proven where the pod is entitled to exactly so many, none of them is reserved or
-granted, and no container of another pod may run on them. A container that may use every CPU is the exception: it was started
-while nothing pinned, as the agent's own is after a kubelet's static policy was turned off, and disproves nothing.
+This is needed after the state was lost, or when the agent first starts on a node with pods. Terminated pods are
+released first. Then allocations are recovered from the cgroups, and the CPUs of running pods that no source lists are
+withheld. New pods are admitted last.
+
+A cpuset proves an allocation if the pod is entitled to exactly that many CPUs, none of them is reserved or allocated,
+and no container of another pod may run on them. Containers that may use every CPU are ignored: they were started
+without pinning, like the agent's own after the kubelet's static policy is disabled.
 """
 
 from __future__ import annotations
@@ -31,7 +33,7 @@ from agent.policy.topologymanager.options import TopologyScope
 
 @dataclass(frozen=True, slots=True)
 class EffectiveCpuset:
-    """Where a container may run."""
+    """The CPUs and NUMA nodes that a container can use."""
 
     cpus: CPUSet  # cpuset.cpus.effective of its cgroup
     nodes: NodeMask  # cpuset.mems.effective
@@ -47,11 +49,11 @@ class RunningPod:
 
 @dataclass(frozen=True, slots=True)
 class Running:
-    """What the cgroups show."""
+    """The running containers found in the node's cgroups."""
 
-    # pod UID -> container -> where it may run; only those with tasks
+    # pod UID -> container -> effective cpuset; only containers with tasks
     containers: Mapping[str, Mapping[str, EffectiveCpuset]] = field(default_factory=dict)
-    names: Mapping[str, str] = field(default_factory=dict)  # pod UID -> "namespace/name", where the cgroup says it
+    names: Mapping[str, str] = field(default_factory=dict)  # pod UID -> "namespace/name", if the cgroup records it
 
 
 def recover(
@@ -62,18 +64,19 @@ def recover(
     running: Running,
     refused: Mapping[str, Refused],
 ) -> tuple[State, tuple[Decision, ...]]:
-    """The state with what runs and was not in it, and what happened. The same state where nothing comes to it.
+    """Add the running pods that are missing from the state, and return the new state and the decisions.
 
-    A pod that proves nothing is admitted like a new one, after everything that is proven. refused: by the last
-    reconciliation, which has already said that they prove nothing.
+    Returns the same state if nothing is added. A pod without a recoverable allocation is admitted later, like a new pod.
+
+    refused: the pods rejected by the last reconciliation; their failed recovery is not reported again.
     """
     unknown = {uid for uid in running.containers if uid not in state.pods and not holds(state.grants, uid)}
     if not unknown:
         return state, ()
-    here = {*state.pods, *state.grants.holders}  # an import without the kubelet's pods knows only what they hold
+    here = {*state.pods, *state.grants.holders}  # an import without the kubelet's pod list has only the allocations
     known = [each for each in with_uids(state, seen.wanted) if each.pod.uid in here]
     before = decide(managers, node, state, replace(seen, wanted=known, fresh_uids=()), refused)
-    wanted = _named(before.state, seen.wanted, unknown, running.names)
+    wanted = _match_desired_pods(before.state, seen.wanted, unknown, running.names)
     pods = {uid: record.pod for uid, record in before.state.pods.items()}
     pods.update((uid, each.pod) for uid, each in wanted.items())
     everything = {
@@ -81,12 +84,14 @@ def recover(
     }
     grants, steps = adopt(managers, before.state.grants, everything)
     decisions = list(before.decisions)
-    said = {each.pod.uid for each in refused.values()}
+    reported = {each.pod.uid for each in refused.values()}
     for step in steps:
         event = DecisionKind.ADOPTED if step.rule is RepairRule.ADOPTED else DecisionKind.NOT_PROVEN
-        if step.pods[0] in unknown and not (event is DecisionKind.NOT_PROVEN and step.pods[0] in said):
+        if step.pods[0] in unknown and not (event is DecisionKind.NOT_PROVEN and step.pods[0] in reported):
             decisions.append(Decision(event, pods[step.pods[0]], message=step.text))
-    grants, held = _hold_back(managers, grants, {uid: running.containers[uid] for uid in unknown if uid not in pods})
+    grants, held = _withhold_unlisted_cpus(
+        managers, grants, {uid: running.containers[uid] for uid in unknown if uid not in pods}
+    )
     decisions += held
     records = {
         uid: PodRecord(
@@ -112,10 +117,10 @@ def recover(
     return (state if after == state else after), tuple(decisions)
 
 
-def _named(
+def _match_desired_pods(
     state: State, wanted: Iterable[DesiredPod], unknown: Iterable[str], names: Mapping[str, str]
 ) -> dict[str, DesiredPod]:
-    """The wanted pods among the unknown running ones, by UID: the source's own, or the one in the cgroup of that name."""
+    """Match desired pods to unknown running pods by UID: the source's UID, or that of the cgroup with the pod's name."""
     uids = {name: uid for uid, name in names.items() if uid in unknown}
     found: dict[str, DesiredPod] = {}
     for each in wanted:
@@ -125,27 +130,27 @@ def _named(
     return found
 
 
-def _hold_back(
-    managers: Managers, grants: Grants, strangers: Mapping[str, Mapping[str, EffectiveCpuset]]
+def _withhold_unlisted_cpus(
+    managers: Managers, grants: Grants, unlisted: Mapping[str, Mapping[str, EffectiveCpuset]]
 ) -> tuple[Grants, list[Decision]]:
-    """Hold CPUs for running pods that no source names and that look as if they had CPUs of their own.
+    """Withhold the CPUs of running pods that no source lists and that appear to have exclusive CPUs.
 
-    These sets are smaller than the shared pool, without reserved CPUs, and no other pod runs on them. They end with the
-    pod's last task.
+    Such a cpuset is smaller than the shared pool, has no reserved CPUs, and is not used by another pod. It is released
+    when the pod's last task exits.
     """
     decisions: list[Decision] = []
     if managers.cpu is None:
         return grants, decisions
-    for uid, containers in sorted(strangers.items()):
+    for uid, containers in sorted(unlisted.items()):
         cpu = grants.cpu
         sets = {name: seen.cpus for name, seen in sorted(containers.items()) if seen.cpus}
         mine = union(sets.values())
-        others = _confined(managers, (each for other, each in strangers.items() if other != uid))
+        others = _confined_cpus(managers, (each for other, each in unlisted.items() if other != uid))
         free = managers.cpu.free(cpu) & managers.cpu.allocatable
         if not mine or mine & others or not mine <= free or mine == cpu.default:
             continue
         grants = Grants(CPUState(cpu.default - mine, {**cpu.entries, uid: sets}, cpu.pod_entries), grants.memory)
-        text = f"a pod that no source names runs on CPUs {mine} of its own: they are held until it is gone"
+        text = f"a pod that no source lists runs on exclusive CPUs {mine}; they stay allocated until it terminates"
         decisions.append(Decision(DecisionKind.ADOPTED, Pod(uid, uid), message=text))
     return grants, decisions
 
@@ -153,32 +158,36 @@ def _hold_back(
 def adopt(
     managers: Managers, grants: Grants, running: Mapping[str, RunningPod]
 ) -> tuple[Grants, tuple[RepairStep, ...]]:
-    """Grants with what the cgroups of these pods prove. running: by UID, every container of the node that is to be seen.
+    """Add the allocations recovered from the pods' cgroups, and return the grants and the repair steps.
 
-    Pods that hold something already are left alone. A pod that asks for CPUs of its own and proves none stays in the
-    shared pool, with a step that says so.
+    Pods that already have an allocation are skipped. A pod that requests exclusive CPUs but has none in its cgroups stays
+    in the shared pool, and gets a step that reports this.
+
+    running: all visible containers of the node, by pod UID.
     """
     steps: list[RepairStep] = []
     for uid, each in running.items():
         if holds(grants, uid):
             continue
         asked = exclusive_requests(each.pod, managers.gates)
-        others = _confined(managers, (pod.containers for other, pod in running.items() if other != uid))
+        others = _confined_cpus(managers, (pod.containers for other, pod in running.items() if other != uid))
         pod_level = asked.pod_level and managers.effective_scope is TopologyScope.POD
         cpus, pod_cpus = _proven_cpus(managers.cpu, grants.cpu, asked, each, others, pod_level=pod_level)
         blocks, pod_blocks = _proven_memory(managers, asked, each, pod_level=pod_level)
         if cpus or pod_cpus or blocks or pod_blocks:
-            grants = _with(managers, grants, uid, CPUState(CPUSet(), {uid: cpus}, {uid: pod_cpus}), blocks, pod_blocks)
-            what = f"CPUs {pod_cpus or union(cpus.values())}" if cpus or pod_cpus else "memory"
-            text = f"pod {each.pod.namespaced_name} runs on {what} of its own: taken over from its cgroups"
+            grants = _add_allocation(
+                managers, grants, uid, CPUState(CPUSet(), {uid: cpus}, {uid: pod_cpus}), blocks, pod_blocks
+            )
+            what = f"exclusive CPUs {pod_cpus or union(cpus.values())}" if cpus or pod_cpus else "pinned memory"
+            text = f"pod {each.pod.namespaced_name} has {what}; the allocation was recovered from its cgroups"
             steps.append(RepairStep(RepairRule.ADOPTED, True, text, (uid,), pod_cpus or union(cpus.values())))
         if managers.cpu is not None and (asked.cpus or asked.pod_cpus) and not (cpus or pod_cpus):
-            text = f"pod {each.pod.namespaced_name} asks for CPUs of its own, but its cgroups do not prove any"
+            text = f"pod {each.pod.namespaced_name} requests exclusive CPUs, but no allocation could be recovered from its cgroups"
             steps.append(RepairStep(RepairRule.NOT_PROVEN, True, text, (uid,)))
     return grants, tuple(steps)
 
 
-def _confined(managers: Managers, pods: Iterable[Mapping[str, EffectiveCpuset]]) -> CPUSet:
+def _confined_cpus(managers: Managers, pods: Iterable[Mapping[str, EffectiveCpuset]]) -> CPUSet:
     """Return the CPUs of the containers that are restricted to a part of the machine."""
     every = managers.machine.topology.all
     return union(seen.cpus for containers in pods for seen in containers.values() if not every <= seen.cpus)
@@ -193,7 +202,7 @@ def _proven_cpus(
     *,
     pod_level: bool,
 ) -> tuple[dict[str, CPUSet], CPUSet]:
-    """Sets by container, and the pod-level allocation."""
+    """Return the CPUs recovered from a pod's cgroups: the sets by container, and the pod-level allocation."""
     if manager is None:
         return {}, CPUSet()
     free = (manager.free(cpu) & manager.allocatable) - others
@@ -213,9 +222,9 @@ def _proven_cpus(
 def _proven_memory(
     managers: Managers, asked: ExclusiveRequests, running: RunningPod, *, pod_level: bool
 ) -> tuple[dict[str, Blocks], Blocks]:
-    """Blocks by container, and the pod-level ones.
+    """Return the memory recovered from a pod's cgroups: the blocks by container, and the pod-level blocks.
 
-    A container that is bound to some of the NUMA nodes has its memory there. One that may use all of them proves
+    A container that is bound to a subset of the NUMA nodes has its memory there. One that may use all nodes proves
     nothing, unless the machine has only one.
     """
     if managers.memory is None:
@@ -238,7 +247,7 @@ def _is_bound(nodes: NodeMask, every: NodeMask) -> bool:
     return nodes != 0 and (nodes != every or every.bit_count() == 1)
 
 
-def _with(
+def _add_allocation(
     managers: Managers,
     grants: Grants,
     uid: str,

@@ -1,9 +1,9 @@
-"""What must change in a state before it fits the machine and the configuration, and the state after that.
+"""Plans and applies the changes that make a state match the machine and the configuration.
 
-`plan_repair` compares and changes nothing. A step is safe where it disturbs no running pod: those are made at once. The
-others wait for an operator (`pinfold checkpoint repair --apply`); meanwhile every pod keeps what it holds and is marked
-degraded. Where something was exchanged, the first-admission sets follow it. The rules, one by one: docs/concepts/state.md.
-Containers that the state does not know: agent.policy.repair.adoption.
+`plan_repair` only compares. A step is safe if it affects no running pod; safe steps are applied immediately. The
+others wait for an administrator (`pinfold checkpoint repair --apply`); until then, the affected pods keep their
+allocations and are marked degraded. When CPUs or memory are replaced, the recorded initial allocation is updated too.
+docs/concepts/state.md describes each rule. `agent.policy.repair.adoption` handles containers that are not in the state.
 """
 
 from __future__ import annotations
@@ -20,9 +20,11 @@ from agent.policy.repair.plan import Change, Holders, RepairPlan, RepairRule, Re
 
 
 def plan_repair(managers: Managers, grants: Grants, records: Mapping[str, PodRecord], change: Change) -> RepairPlan:
-    """Compare grants with the machine and the configuration in `managers`. records: the pods of the state, in its order.
+    """Compare the grants with the machine and the configuration in `managers`, and return the repair plan.
 
-    Grants that fit give no steps, and `safe` and `whole` equal to them.
+    If the grants already match, the plan has no steps, and its `safe` and `whole` equal them.
+
+    records: the pods of the state, in admission order.
     """
     holders = Holders.of(grants, records)
     cpus = repair_cpus(managers.cpu, grants.cpu, change, holders, managers.min_shared_cpus, managers.machine.isolated)
@@ -31,7 +33,7 @@ def plan_repair(managers: Managers, grants: Grants, records: Mapping[str, PodRec
         RepairStep(
             RepairRule.UNKNOWN_POD,
             True,
-            f"pod {holders.name(uid)} has no record; its grant stays until it is gone",
+            f"pod {holders.name(uid)} has no record; its allocation is kept until it terminates",
             (uid,),
         )
         for uid in holders.unknown
@@ -45,28 +47,28 @@ def plan_repair(managers: Managers, grants: Grants, records: Mapping[str, PodRec
     )
 
 
-# reasons of marks that say what waits: they go when nothing waits any more. CPUsMissing and MemoryShortened stay with the pod.
+# Degraded reasons that are cleared once no repair step is pending. CPUsMissing and MemoryShortened stay with the pod.
 _WAITING_MARKS = frozenset({"CPUsOffline", "CPUsShared", "CPUsReserved", "NUMANodeGone", "MemoryMissing"})
 
 
 def with_safe_steps(state: State, plan: RepairPlan, change: Change) -> State:
-    """The state with the safe steps made; pods that wait for the others are marked. The same object where none differs."""
-    pods = _marked(state.pods, plan.marks)
+    """Apply the safe steps, and mark the pods with pending steps as degraded. Return the same object if nothing changes."""
+    pods = _with_marks(state.pods, plan.marks)
     after = replace(state, grants=plan.safe, pods=pods, policy=plan.policy_until_applied(change))
     return state if after == state else replace(after, generation=state.generation + 1)
 
 
 def with_all_steps(state: State, plan: RepairPlan, change: Change) -> State:
-    """The state once all steps are made. What a pod's grant exchanged is exchanged in its first-admission set too."""
-    pods = dict(_marked(state.pods, plan.marks_after))
+    """Apply all repair steps. Replacements in a pod's allocation are also made in its recorded initial allocation."""
+    pods = dict(_with_marks(state.pods, plan.marks_after))
     for uid in {uid for step in plan.waiting for uid in step.pods if uid in pods}:
-        pods[uid] = replace(pods[uid], first=_first_after(pods[uid].first, uid, plan.safe, plan.whole))
+        pods[uid] = replace(pods[uid], first=_repaired_first_grant(pods[uid].first, uid, plan.safe, plan.whole))
     after = replace(state, grants=plan.whole, pods=pods, policy=change.now)
     return state if after == state else replace(after, generation=state.generation + 1)
 
 
-def _marked(records: Mapping[str, PodRecord], marks: Mapping[str, PodProblem]) -> Mapping[str, PodRecord]:
-    """Records with these marks in place of the ones that said what waits; other records stay the objects they are."""
+def _with_marks(records: Mapping[str, PodRecord], marks: Mapping[str, PodProblem]) -> Mapping[str, PodRecord]:
+    """Return the records with their pending-repair marks replaced by `marks`. Unchanged records keep their identity."""
     changed = dict(records)
     for uid, record in records.items():
         old = record.degraded
@@ -76,34 +78,36 @@ def _marked(records: Mapping[str, PodRecord], marks: Mapping[str, PodProblem]) -
     return changed
 
 
-def _first_after(first: FirstGrant, uid: str, before: Grants, after: Grants) -> FirstGrant:
+def _repaired_first_grant(first: FirstGrant, uid: str, before: Grants, after: Grants) -> FirstGrant:
     old, new = FirstGrant.of(before, uid), FirstGrant.of(after, uid)
     return FirstGrant(
         cpus={
             name: swapped
             for name, cpus in first.cpus.items()
-            if (swapped := _swapped(cpus, old.cpus.get(name, CPUSet()), new.cpus.get(name, CPUSet())))
+            if (swapped := _repaired_first_cpus(cpus, old.cpus.get(name, CPUSet()), new.cpus.get(name, CPUSet())))
         },
         memory={
             name: shortened
             for name, blocks in first.memory.items()
-            if (shortened := _shortened(blocks, new.memory.get(name, ())))
+            if (shortened := _repaired_first_blocks(blocks, new.memory.get(name, ())))
         },
-        pod_cpus=_swapped(first.pod_cpus, old.pod_cpus or CPUSet(), new.pod_cpus or CPUSet())
+        pod_cpus=_repaired_first_cpus(first.pod_cpus, old.pod_cpus or CPUSet(), new.pod_cpus or CPUSet())
         if first.pod_cpus is not None
         else None,
-        pod_memory=_shortened(first.pod_memory, new.pod_memory or ()) if first.pod_memory is not None else None,
+        pod_memory=_repaired_first_blocks(first.pod_memory, new.pod_memory or ())
+        if first.pod_memory is not None
+        else None,
     )
 
 
-def _swapped(first: CPUSet, before: CPUSet, after: CPUSet) -> CPUSet:
-    """A first set of CPUs after some of the grant were exchanged: as many of the new ones as it lost, and none beyond."""
+def _repaired_first_cpus(first: CPUSet, before: CPUSet, after: CPUSet) -> CPUSet:
+    """Return an initial CPU allocation with each lost CPU replaced by a new one, as far as there are replacements."""
     lost, gained = first - after, after - before
     return (first & after) | CPUSet.of(cpu for cpu, _ in zip(gained, lost, strict=False))
 
 
-def _shortened(first: Blocks, after: Blocks) -> Blocks:
-    """First blocks cut down to what the grant still has of them."""
+def _repaired_first_blocks(first: Blocks, after: Blocks) -> Blocks:
+    """Return the initial memory blocks, reduced to the sizes and NUMA nodes that the repaired allocation still has."""
     left = {(block.type, number): block for number, block in enumerate(after)}
     result = []
     for block in first:

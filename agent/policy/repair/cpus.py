@@ -1,7 +1,7 @@
-"""The CPU part of a repair: every CPU is in the shared pool, with one pod, reserved, or isolated and free; in one of these only.
+"""The CPU part of a repair: every CPU must be exactly one of shared, allocated to one pod, reserved, or free and isolated.
 
-The shared pool follows from the rest: all managed CPUs that no pod holds. What remains to be decided is which changes
-of it, and of what pods hold, may happen by themselves.
+The shared pool is derived: it is all managed CPUs that are not allocated. This module decides which changes to the
+pool and to the allocations can be applied automatically.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from agent.policy.repair.plan import Change, Holders, RepairRule, RepairStep
 
 @dataclass(frozen=True, slots=True)
 class CPURepair:
-    """Like `RepairPlan`, for CPUs alone."""
+    """The CPU part of a `RepairPlan`."""
 
     steps: tuple[RepairStep, ...]
     safe: CPUState
@@ -36,18 +36,18 @@ def repair_cpus(
     min_shared_cpus: int,
     isolated: CPUSet | None = None,
 ) -> CPURepair:
-    """Plan the repair of the CPUs.
+    """Plan the repair of the CPU state.
 
-    manager: the static policy as it is now, None with policy none.
-    min_shared_cpus: what replacements must leave shared.
-    isolated: the machine's CPUs of `isolcpus=`, whether or not the manager keeps them apart.
+    manager: the current static policy; None with policy none.
+    min_shared_cpus: the number of CPUs that replacements must leave in the shared pool.
+    isolated: the machine's CPUs of `isolcpus=`, whether or not the manager treats them separately.
     """
     held = {uid: cpu.held_by(uid) for uid in holders.order if cpu.held_by(uid)}
     if manager is None:
-        return _policy_off(cpu, change, holders, held)
-    steps = _policy_on(manager, cpu, change, held)
+        return _repair_with_policy_none(cpu, change, holders, held)
+    steps = _config_change_steps(manager, cpu, change, held)
     steps += _pool_steps(manager, cpu, change, holders, held, isolated or CPUSet())
-    lost, marks, lost_steps = _losses(manager, holders, held)
+    lost, marks, lost_steps = _find_lost_cpus(manager, holders, held)
     steps += lost_steps
     pool = manager.managed - union(held.values())
     unconfirmed = union(step.cpus for step in steps if step.rule is RepairRule.CPUS_ADDED and not step.safe)
@@ -57,33 +57,35 @@ def repair_cpus(
             RepairStep(
                 RepairRule.SHARED_POOL_EMPTY,
                 False,
-                "no CPU is left to share: containers without CPUs of their own stay where they are",
+                "the shared pool is empty: containers without exclusive CPUs keep their current cpusets",
             )
         )
-    whole, marks_after = _replace(manager, replace(safe, default=pool), lost, holders, min_shared_cpus)
+    whole, marks_after = _replace_lost_cpus(manager, replace(safe, default=pool), lost, holders, min_shared_cpus)
     return CPURepair(tuple(steps), safe, whole, marks, marks_after)
 
 
-def _policy_off(cpu: CPUState, change: Change, holders: Holders, held: Mapping[str, CPUSet]) -> CPURepair:
-    # where there was a pool all CPUs are in it from now on, so that containers are let out of a narrower one
+def _repair_with_policy_none(cpu: CPUState, change: Change, holders: Holders, held: Mapping[str, CPUSet]) -> CPURepair:
+    # if there was a shared pool, widen it to all CPUs so that containers are no longer restricted
     widened = CPUState(change.now.online)
     if held:
         pods = ", ".join(f"{holders.name(uid)} ({cpus})" for uid, cpus in held.items())
-        text = f"cpuManagerPolicy is none now, but pods hold CPUs of their own and keep them until they end: {pods}"
+        text = f"cpuManagerPolicy is now none, but these pods keep their exclusive CPUs until they terminate: {pods}"
         return CPURepair((RepairStep(RepairRule.POLICY_CHANGED, False, text, tuple(held)),), cpu, widened)
     if change.was is not None and change.was.cpu_policy != "none" and cpu.default:
-        text = "cpuManagerPolicy is none now; no pod holds CPUs of its own"
+        text = "cpuManagerPolicy is now none; no pod has exclusive CPUs"
         return CPURepair((RepairStep(RepairRule.POLICY_CHANGED, True, text),), widened, widened)
     left = widened if cpu.default else CPUState()
     return CPURepair((), left, left)
 
 
-def _policy_on(manager: CPUManager, cpu: CPUState, change: Change, held: Mapping[str, CPUSet]) -> list[RepairStep]:
-    """What differs in the configuration, told before what follows from it."""
+def _config_change_steps(
+    manager: CPUManager, cpu: CPUState, change: Change, held: Mapping[str, CPUSet]
+) -> list[RepairStep]:
+    """Return the steps that report configuration changes. They are listed before their consequences."""
     was, now = change.was, change.now
     steps = []
     if was is not None and was.cpu_policy == "none":
-        text = f"cpuManagerPolicy is static now: the shared pool begins as {manager.managed}; running pods stay in it"
+        text = f"cpuManagerPolicy is now static: the initial shared pool is {manager.managed}; running pods stay in it"
         steps.append(RepairStep(RepairRule.POLICY_CHANGED, True, text))
     elif was is not None:
         options = {
@@ -92,10 +94,10 @@ def _policy_on(manager: CPUManager, cpu: CPUState, change: Change, held: Mapping
         }
         texts = [f"{name} from {old} to {new}" for name, (old, new) in options.items() if old != new]
         if texts:
-            text = f"cpuManagerPolicyOptions: {', '.join(texts)}; what pods hold stays"
+            text = f"cpuManagerPolicyOptions: {', '.join(texts)}; existing allocations are unchanged"
             steps.append(RepairStep(RepairRule.OPTIONS_CHANGED, True, text, tuple(held)))
         if was.reserved_cpus != manager.reserved:
-            text = f"reserved CPUs were {was.reserved_cpus or 'none'} and are {manager.reserved} now"
+            text = f"reserved CPUs changed from {was.reserved_cpus or 'none'} to {manager.reserved}"
             steps.append(RepairStep(RepairRule.RESERVATION_CHANGED, True, text, cpus=manager.reserved))
     return steps
 
@@ -103,13 +105,13 @@ def _policy_on(manager: CPUManager, cpu: CPUState, change: Change, held: Mapping
 def _pool_steps(
     manager: CPUManager, cpu: CPUState, change: Change, holders: Holders, held: Mapping[str, CPUSet], isolated: CPUSet
 ) -> list[RepairStep]:
-    """Every difference between the shared pool as written and as it must be; each has one reason."""
+    """Return a step, with its reason, for each difference between the saved and the correct shared pool."""
     online, taken = manager.topology.all, union(held.values())
     steps = [
         RepairStep(
             RepairRule.OWNER_KEEPS,
             True,
-            f"CPUs {both} are in the shared pool and with pod {holders.name(uid)}: the pod keeps them",
+            f"CPUs {both} are both in the shared pool and allocated to pod {holders.name(uid)}: the pod keeps them",
             (uid,),
             both,
         )
@@ -119,7 +121,7 @@ def _pool_steps(
     gone = cpu.default - online - taken
     if gone:
         steps.append(
-            RepairStep(RepairRule.CPUS_GONE, True, f"CPUs {gone} are offline: out of the shared pool", cpus=gone)
+            RepairStep(RepairRule.CPUS_GONE, True, f"CPUs {gone} are offline: removed from the shared pool", cpus=gone)
         )
     leaving = (cpu.default & online) - taken - manager.managed
     for rule, cpus, why in (
@@ -127,37 +129,44 @@ def _pool_steps(
         (RepairRule.ISOLATION_CHANGED, leaving & manager.isolated, "isolated"),
     ):
         if cpus:
-            steps.append(RepairStep(rule, True, f"CPUs {cpus} are {why}: out of the shared pool", cpus=cpus))
+            steps.append(RepairStep(rule, True, f"CPUs {cpus} are {why}: removed from the shared pool", cpus=cpus))
     fresh_start = (not cpu.default and not taken) or (change.was is not None and change.was.cpu_policy == "none")
     joining = CPUSet() if fresh_start else manager.managed - taken - cpu.default
-    for rule, cpus, text in _joining(joining, cpu.default | taken, change, isolated):
+    for rule, cpus, text in _classify_joining_cpus(joining, cpu.default | taken, change, isolated):
         if cpus:
             safe = not (rule is RepairRule.CPUS_ADDED and change.confirm_added)
             steps.append(RepairStep(rule, safe, f"CPUs {cpus} {text}", cpus=cpus))
     return steps
 
 
-def _joining(
+def _classify_joining_cpus(
     joining: CPUSet, written: CPUSet, change: Change, isolated: CPUSet
 ) -> list[tuple[RepairRule, CPUSet, str]]:
-    """Why CPUs join the shared pool: no longer reserved or kept apart, new, or lost between two writes of the file."""
+    """Classify the CPUs that join the shared pool: no longer reserved or isolated, orphaned by a lost write, or new."""
     was = change.was
     unreserved = joining & was.reserved_cpus if was is not None and change.was_strict else CPUSet()
-    # a kubelet's file does not say what was online: what lies beyond the highest CPU in it is new
+    # a kubelet checkpoint does not list the online CPUs, so those above its highest CPU count as new
     known = was.online if was is not None and was.online else CPUSet((1 << written.mask.bit_length()) - 1)
     rest = joining - unreserved
     return [
-        (RepairRule.RESERVATION_CHANGED, unreserved, "are not strictly reserved any more: into the shared pool"),
-        (RepairRule.ISOLATION_CHANGED, rest & known & isolated, "are no longer kept apart: into the shared pool"),
-        (RepairRule.ORPHANS_RETURN, (rest & known) - isolated, "had no owner: back to the shared pool"),
-        (RepairRule.CPUS_ADDED, rest - known, "are new: into the shared pool"),
+        (RepairRule.RESERVATION_CHANGED, unreserved, "are no longer strictly reserved: added to the shared pool"),
+        (
+            RepairRule.ISOLATION_CHANGED,
+            rest & known & isolated,
+            "are no longer treated as isolated: added to the shared pool",
+        ),
+        (RepairRule.ORPHANS_RETURN, (rest & known) - isolated, "had no owner: returned to the shared pool"),
+        (RepairRule.CPUS_ADDED, rest - known, "are new: added to the shared pool"),
     ]
 
 
-def _losses(
+def _find_lost_cpus(
     manager: CPUManager, holders: Holders, held: Mapping[str, CPUSet]
 ) -> tuple[dict[str, CPUSet], dict[str, PodProblem], list[RepairStep]]:
-    """CPUs that pods cannot keep for good: offline, with another pod too, reserved now. UID -> CPUs, marks, steps."""
+    """Find the allocated CPUs that are offline, allocated twice, or now reserved.
+
+    Returns the CPUs by pod UID, the degraded marks, and the repair steps.
+    """
     lost: dict[str, CPUSet] = {}
     marks: dict[str, PodProblem] = {}
     steps = []
@@ -176,32 +185,32 @@ def _losses(
                 RepairRule.TWO_OWNERS,
                 twice,
                 "CPUsShared",
-                f"CPUs {twice} of pod {name} belong to a pod admitted before it",
+                f"CPUs {twice} of pod {name} are also allocated to an earlier pod",
             ),
-            (RepairRule.RESERVED_HELD, reserved, "CPUsReserved", f"CPUs {reserved} of pod {name} are reserved now"),
+            (RepairRule.RESERVED_HELD, reserved, "CPUsReserved", f"CPUs {reserved} of pod {name} are now reserved"),
         ):
             if part:
                 lost[uid] = lost.get(uid, CPUSet()) | part
                 marks.setdefault(uid, PodProblem(reason, text))
                 steps.append(
-                    RepairStep(rule, False, f"{text}; it keeps them until others are given to it", (uid,), part)
+                    RepairStep(rule, False, f"{text}; it keeps them until a repair replaces them", (uid,), part)
                 )
     return lost, marks, steps
 
 
-def _replace(
+def _replace_lost_cpus(
     manager: CPUManager, safe: CPUState, lost: Mapping[str, CPUSet], holders: Holders, min_shared_cpus: int
 ) -> tuple[CPUState, dict[str, PodProblem]]:
-    """Other CPUs for the lost ones, from the same NUMA nodes where possible, as many as the shared pool can spare."""
+    """Replace the lost CPUs, from the same NUMA nodes if possible, as far as the shared pool can spare them."""
     state, marks = safe, {}
     for uid, cpus in lost.items():
         swap = _replacements(manager, state, state.held_by(uid), cpus, min_shared_cpus)
-        state = _swap(state, uid, swap)
+        state = _apply_replacements(state, uid, swap)
         others = union(state.held_by(other) for other in holders.order)
         state = replace(state, default=manager.managed - others)
         missing = sum(new is None for new in swap.values())
         if missing:
-            text = f"pod {holders.name(uid)} holds {missing} CPUs fewer than it was granted: no others are free"
+            text = f"pod {holders.name(uid)} lost {missing} of its exclusive CPUs: no replacements are free"
             marks[uid] = PodProblem("CPUsMissing", text)
     return state, marks
 
@@ -216,13 +225,15 @@ def _replacements(
         own = manager.kind_of(part)
         is_whole = part in (held - manager.isolated, held & manager.isolated)
         kinds = dict.fromkeys((own, *manager.kinds) if is_whole else (own,))
-        gained = max((_pick(manager, free, kind, len(part), nodes, min_shared_cpus) for kind in kinds), key=len)
+        gained = max(
+            (_pick_replacements(manager, free, kind, len(part), nodes, min_shared_cpus) for kind in kinds), key=len
+        )
         free -= gained
         swap |= zip(part, [*gained, *[None] * len(part)], strict=False)
     return swap
 
 
-def _pick(
+def _pick_replacements(
     manager: CPUManager, free: CPUSet, kind: CPUSet, most: int, nodes: NodeMask | None, min_shared_cpus: int
 ) -> CPUSet:
     shared = free & kind
@@ -237,8 +248,8 @@ def _pick(
         return CPUSet()
 
 
-def _swap(state: CPUState, uid: str, swap: Mapping[int, int | None]) -> CPUState:
-    """Every set of the pod with its lost CPUs exchanged; a set of which nothing is left is gone."""
+def _apply_replacements(state: CPUState, uid: str, swap: Mapping[int, int | None]) -> CPUState:
+    """Replace the lost CPUs in each cpuset of the pod. A set that becomes empty is removed."""
 
     def changed(cpus: CPUSet) -> CPUSet:
         return CPUSet.of(new for cpu in cpus if (new := swap.get(cpu, cpu)) is not None)

@@ -1,7 +1,7 @@
-"""The memory part of a repair: a NUMA node's tables are its size, less reservation and hugepages, less what pods hold.
+"""The memory part of a repair: a NUMA node's free memory must be its total minus reservation, hugepages and allocations.
 
-What pods hold is in their blocks, so tables can be counted anew. Totals differ a little after every boot; what matters
-is whether all that was promised is still there.
+The pods' blocks record the allocations, so the tables can be recomputed. Totals differ slightly after every boot;
+what matters is whether all allocated memory still exists.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from agent.policy.repair.plan import Change, Holders, RepairRule, RepairStep
 
 @dataclass(frozen=True, slots=True)
 class MemoryRepair:
-    """Like `RepairPlan`, for memory alone."""
+    """The memory part of a `RepairPlan`."""
 
     steps: tuple[RepairStep, ...]
     safe: MemoryState
@@ -29,69 +29,77 @@ class MemoryRepair:
 
 
 def repair_memory(manager: MemoryManager | None, memory: MemoryState, change: Change, holders: Holders) -> MemoryRepair:
-    """manager: the Static policy as it is now, None with policy None."""
+    """Plan the repair of the memory state.
+
+    manager: the current Static policy; None with policy None.
+    """
     if manager is None:
-        return _policy_off(memory, change, holders)
+        return _repair_with_policy_none(memory, change, holders)
     fresh = fresh_machine_state(manager)
     counted = count(fresh, memory)
     steps: list[RepairStep] = []
     if change.was is not None and change.was.memory_policy == "None":
-        text = "memoryManagerPolicy is Static now; pods that run already hold no memory"
+        text = "memoryManagerPolicy is now Static; pods that are already running have no pinned memory"
         steps.append(RepairStep(RepairRule.POLICY_CHANGED, True, text))
     if memory.machine:
-        steps += _recounted(memory.machine, counted)
-        steps += _nodes_changed(memory.machine, fresh, change)
-    trimmed, gone_steps, gone_marks = _leave_gone_nodes(memory, fresh, holders)
-    whole, short_steps, short_marks = _shorten(fresh, replace(trimmed, machine=counted.machine), change, holders)
+        steps += _recount_steps(memory.machine, counted)
+        steps += _node_change_steps(memory.machine, fresh, change)
+    trimmed, gone_steps, gone_marks = _drop_removed_nodes(memory, fresh, holders)
+    whole, short_steps, short_marks = _shrink_to_fit(fresh, replace(trimmed, machine=counted.machine), change, holders)
     marks = {**short_marks, **gone_marks}
     return MemoryRepair(
         (*steps, *gone_steps, *short_steps),
         replace(memory, machine=counted.machine),
         whole,
         marks,
-        # the memory stays away: the pods hold less than they were granted until they end
-        {uid: PodProblem("MemoryShortened", f"{mark.message}: taken off its grant") for uid, mark in marks.items()},
+        # the memory is not replaced: the pods keep a reduced allocation until they terminate
+        {
+            uid: PodProblem("MemoryShortened", f"{mark.message}: removed from its allocation")
+            for uid, mark in marks.items()
+        },
     )
 
 
-def _policy_off(memory: MemoryState, change: Change, holders: Holders) -> MemoryRepair:
+def _repair_with_policy_none(memory: MemoryState, change: Change, holders: Holders) -> MemoryRepair:
     held = tuple(uid for uid in holders.order if charged_blocks(memory, uid))
     if held:
         pods = ", ".join(map(holders.name, held))
-        text = f"memoryManagerPolicy is None now, but pods hold memory and keep it until they end: {pods}"
+        text = f"memoryManagerPolicy is now None, but these pods keep their pinned memory until they terminate: {pods}"
         return MemoryRepair((RepairStep(RepairRule.POLICY_CHANGED, False, text, held),), memory, MemoryState())
     if change.was is not None and change.was.memory_policy != "None":
-        step = RepairStep(RepairRule.POLICY_CHANGED, True, "memoryManagerPolicy is None now; no pod holds memory")
+        step = RepairStep(RepairRule.POLICY_CHANGED, True, "memoryManagerPolicy is now None; no pod has pinned memory")
         return MemoryRepair((step,), MemoryState(), MemoryState())
     return MemoryRepair((), MemoryState(), MemoryState())
 
 
-def _recounted(old: MachineState, counted: Count) -> Iterator[RepairStep]:
-    """Tables that are not the sum of what pods hold, as after a write of theirs was lost."""
+def _recount_steps(old: MachineState, counted: Count) -> Iterator[RepairStep]:
+    """Yield a step for each NUMA node whose tables do not match the pods' blocks, for example after a lost write."""
     for node, state in old.items():
         new = counted.machine.get(node)
         if new is None:
             continue
         faults = [
             f"{resource} {print_bytes(table.reserved)} reserved and {print_bytes(table.free)} free of "
-            f"{print_bytes(table.allocatable)}, pods hold {print_bytes(held)}"
+            f"{print_bytes(table.allocatable)}, but pods are allocated {print_bytes(held)}"
             for resource, table in state.memory.items()
             if (held := counted.reserved.get((node, resource), 0)) != table.reserved
             or (table.reserved + table.free != table.allocatable and table.reserved <= table.allocatable)
         ]
         if state.assignments != new.assignments:
-            faults.append(f"{state.assignments} blocks counted, {new.assignments} there")
+            faults.append(f"the block count is {state.assignments}, but should be {new.assignments}")
         if state.cells != new.cells:
-            faults.append(f"grouped with {format_list(state.cells)}, blocks say {format_list(new.cells)}")
+            faults.append(f"grouped with {format_list(state.cells)}, but its blocks span {format_list(new.cells)}")
         if faults:
-            yield RepairStep(RepairRule.MEMORY_RECOUNTED, True, f"NUMA node {node}: {'; '.join(faults)}: counted anew")
+            yield RepairStep(
+                RepairRule.MEMORY_RECOUNTED, True, f"NUMA node {node}: {'; '.join(faults)}: memory tables recomputed"
+            )
 
 
-def _nodes_changed(old: MachineState, fresh: MachineState, change: Change) -> Iterator[RepairStep]:
-    """Sizes and reservations that differ from when the state was written."""
+def _node_change_steps(old: MachineState, fresh: MachineState, change: Change) -> Iterator[RepairStep]:
+    """Yield a step for each memory size or reservation that has changed since the state was written."""
     for node, state in fresh.items():
         if node not in old:
-            yield RepairStep(RepairRule.NUMA_NODE_ADDED, True, f"NUMA node {node} is new: its memory can be granted")
+            yield RepairStep(RepairRule.NUMA_NODE_ADDED, True, f"NUMA node {node} is new: its memory can be allocated")
             continue
         tables = old[node].memory
         for resource in sorted({*tables, *state.memory}):
@@ -105,25 +113,25 @@ def _nodes_changed(old: MachineState, fresh: MachineState, change: Change) -> It
                 yield RepairStep(rule, True, text)
             kept, keeps = (before.system_reserved if before else 0), (after.system_reserved if after else 0)
             if kept != keeps:
-                text = f"NUMA node {node}: {print_bytes(keeps)} of {resource} are reserved, {print_bytes(kept)} were"
+                text = f"NUMA node {node}: reserved {resource} changed from {print_bytes(kept)} to {print_bytes(keeps)}"
                 yield RepairStep(RepairRule.MEMORY_CHANGED, True, text)
 
 
-def _leave_gone_nodes(
+def _drop_removed_nodes(
     memory: MemoryState, fresh: MachineState, holders: Holders
 ) -> tuple[MemoryState, list[RepairStep], dict[str, PodProblem]]:
-    """Blocks without the nodes that are not there any more; a block that lies on those alone is gone."""
+    """Remove the NUMA nodes that no longer exist from all blocks. A block with no remaining node is dropped."""
     present = node_mask(fresh)
     steps, marks = [], {}
     for uid in holders.order:
         gone = nodes_of(charged_blocks(memory, uid)) & ~present
         if gone:
-            text = f"pod {holders.name(uid)} holds memory of NUMA nodes {format_list(gone)}, which are gone"
+            text = f"pod {holders.name(uid)} has memory on NUMA nodes {format_list(gone)}, which no longer exist"
             marks[uid] = PodProblem("NUMANodeGone", text)
             steps.append(RepairStep(RepairRule.NUMA_NODE_GONE, False, text, (uid,)))
     idle = sorted(node for node in memory.machine if node not in fresh)
     if idle:
-        text = f"NUMA nodes {format_list(node_mask(idle))} are gone: nothing more is granted there"
+        text = f"NUMA nodes {format_list(node_mask(idle))} no longer exist: their memory is no longer allocatable"
         steps.insert(0, RepairStep(RepairRule.NUMA_NODE_GONE, True, text))
     if not marks:
         return memory, steps, marks
@@ -131,18 +139,18 @@ def _leave_gone_nodes(
     def trim(blocks: Blocks) -> Blocks:
         return tuple(replace(block, nodes=block.nodes & present) for block in blocks if block.nodes & present)
 
-    return _with_blocks(memory, dict.fromkeys(marks, trim)), steps, marks
+    return _map_blocks(memory, dict.fromkeys(marks, trim)), steps, marks
 
 
-def _shorten(
+def _shrink_to_fit(
     fresh: MachineState, memory: MemoryState, change: Change, holders: Holders
 ) -> tuple[MemoryState, list[RepairStep], dict[str, PodProblem]]:
-    """Blocks shortened to what is there: on every short node those of the pods admitted last give way first."""
+    """Shrink blocks until they fit the existing memory, starting on each NUMA node with the most recently admitted pod."""
     given: dict[tuple[str, int, str], int] = {}
     while True:
         counted = count(fresh, memory)
         memory = replace(memory, machine=counted.machine)
-        taken = _one_shorter(memory, counted, change, holders)
+        taken = _shrink_one_pod(memory, counted, change, holders)
         if taken is None:
             break
         memory, key, size = taken
@@ -150,28 +158,30 @@ def _shorten(
     steps: list[RepairStep] = []
     marks: dict[str, PodProblem] = {}
     for (uid, node, resource), size in given.items():
-        text = f"pod {holders.name(uid)} holds {size} bytes of {resource} on NUMA node {node} that are not there"
+        text = (
+            f"pod {holders.name(uid)} is allocated {size} bytes of {resource} on NUMA node {node} that no longer exist"
+        )
         marks.setdefault(uid, PodProblem("MemoryMissing", text))
         steps.append(RepairStep(RepairRule.MEMORY_SHORT, False, text, (uid,)))
     return memory, steps, marks
 
 
-def _one_shorter(
+def _shrink_one_pod(
     memory: MemoryState, counted: Count, change: Change, holders: Holders
 ) -> tuple[MemoryState, tuple[str, int, str], int] | None:
-    """The last pod's blocks on the first short node shortened; None where no node is short beyond the tolerance."""
+    """Shrink the newest pod's blocks on the first overcommitted NUMA node; None if no shortage exceeds the tolerance."""
     for (node, resource), missing in counted.shortages().items():
         if resource == "memory" and missing <= change.tolerance_bytes:
             continue
         for uid in reversed(holders.order):
-            shorter, taken = _take_back(memory, uid, node, resource, missing)
+            shorter, taken = _remove_bytes(memory, uid, node, resource, missing)
             if taken:
                 return shorter, (uid, node, resource), taken
     return None
 
 
-def _take_back(memory: MemoryState, uid: str, node: int, resource: str, missing: int) -> tuple[MemoryState, int]:
-    """At most `missing` bytes off this pod's blocks on the node; the bytes that came off."""
+def _remove_bytes(memory: MemoryState, uid: str, node: int, resource: str, missing: int) -> tuple[MemoryState, int]:
+    """Remove up to `missing` bytes from a pod's blocks on one NUMA node. Return the new state and the bytes removed."""
     left = missing
 
     def shorten(blocks: Blocks) -> Blocks:
@@ -185,11 +195,11 @@ def _take_back(memory: MemoryState, uid: str, node: int, resource: str, missing:
             result.append(block)
         return tuple(result)
 
-    return _with_blocks(memory, {uid: shorten}), missing - left
+    return _map_blocks(memory, {uid: shorten}), missing - left
 
 
-def _with_blocks(memory: MemoryState, changes: Mapping[str, Callable[[Blocks], Blocks]]) -> MemoryState:
-    """The charged blocks of these pods changed: the pod-level ones alone where there is one."""
+def _map_blocks(memory: MemoryState, changes: Mapping[str, Callable[[Blocks], Blocks]]) -> MemoryState:
+    """Apply a function to each listed pod's charged blocks: the pod-level ones if any, otherwise its containers'."""
     entries, pod_entries = dict(memory.entries), dict(memory.pod_entries)
     for uid, change in changes.items():
         if uid in pod_entries:

@@ -1,4 +1,4 @@
-"""The values of a repair: rules, steps, and the plan made of them. docs/concepts/state.md says what each rule does."""
+"""The data types of a repair: rules, steps and the plan. docs/concepts/state.md describes each rule."""
 
 from __future__ import annotations
 
@@ -13,25 +13,25 @@ from agent.policy.go_text import parse_bool
 
 
 class RepairRule(StrEnum):
-    """Which rule asks for a step."""
+    """The rule that produced a repair step."""
 
-    OWNER_KEEPS = "owner-keeps"  # a CPU in the shared pool and with a pod
-    ORPHANS_RETURN = "orphans-return"  # a CPU nowhere
+    OWNER_KEEPS = "owner-keeps"  # a CPU is both in the shared pool and allocated to a pod
+    ORPHANS_RETURN = "orphans-return"  # a CPU is neither in the shared pool nor allocated
     CPUS_ADDED = "cpus-added"
-    CPUS_GONE = "cpus-gone"  # out of the shared pool
-    CPUS_LOST = "cpus-lost"  # out of a pod's set
+    CPUS_GONE = "cpus-gone"  # CPUs of the shared pool are offline
+    CPUS_LOST = "cpus-lost"  # CPUs of a pod are offline
     TWO_OWNERS = "two-owners"
     RESERVATION_CHANGED = "reservation-changed"
-    RESERVED_HELD = "reserved-held"  # a CPU that is reserved now is with a pod
+    RESERVED_HELD = "reserved-held"  # a newly reserved CPU is allocated to a pod
     ISOLATION_CHANGED = "isolation-changed"  # isolated CPUs leave or join the shared pool
     SHARED_POOL_EMPTY = "shared-pool-empty"
     OPTIONS_CHANGED = "options-changed"
     POLICY_CHANGED = "policy-changed"
     UNKNOWN_POD = "unknown-pod"
-    MEMORY_RECOUNTED = "memory-recounted"  # tables that are not the sum of what pods hold
+    MEMORY_RECOUNTED = "memory-recounted"  # the memory tables do not match the pods' blocks
     MEMORY_DRIFT = "memory-drift"  # a node's total differs by less than the tolerance
-    MEMORY_CHANGED = "memory-changed"  # by more, or its reservation or hugepages differ; all pods still fit
-    MEMORY_SHORT = "memory-short"  # pods hold more than there is
+    MEMORY_CHANGED = "memory-changed"  # the total, reservation or hugepages changed, but all pods still fit
+    MEMORY_SHORT = "memory-short"  # more memory is allocated than exists
     NUMA_NODE_ADDED = "numa-node-added"
     NUMA_NODE_GONE = "numa-node-gone"
     ADOPTED = "adopted"
@@ -40,31 +40,30 @@ class RepairRule(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class RepairStep:
-    """One thing to do."""
+    """One step of a repair. A safe step is applied automatically; the others need confirmation."""
 
     rule: RepairRule
     safe: bool
     text: str  # a sentence that names pods, CPUs, nodes and bytes
-    pods: tuple[str, ...] = ()  # UIDs of those concerned
+    pods: tuple[str, ...] = ()  # UIDs of the affected pods
     cpus: CPUSet = field(default_factory=CPUSet)
 
 
 @dataclass(frozen=True, slots=True)
 class RepairPlan:
-    """The steps, and the grants before and after those that wait."""
+    """The steps of a repair, and the grants after the safe steps and after all steps."""
 
     steps: tuple[RepairStep, ...]
-    safe: Grants  # once the safe steps are made; what running pods hold is as it was
-    whole: Grants  # once all steps are made
-    marks: Mapping[str, PodProblem] = field(default_factory=dict)  # UID -> why the pod is degraded while steps wait
-    marks_after: Mapping[str, PodProblem] = field(default_factory=dict)  # the same once all steps are made
+    safe: Grants  # after the safe steps; the allocations of running pods are unchanged
+    whole: Grants  # after all steps
+    marks: Mapping[str, PodProblem] = field(default_factory=dict)  # UID -> degraded reason while steps are pending
+    marks_after: Mapping[str, PodProblem] = field(default_factory=dict)  # UID -> degraded reason after all steps
 
     def policy_until_applied(self, change: Change) -> PolicyInForce:
-        """The policies that the state remembers while steps wait.
+        """Return the policies to persist in the state while repair steps are pending.
 
-        For whatever waits these are still the policies from before the change, so that it waits after the next start
-        too. CPUs that must be confirmed are not known yet. A policy under which pods still hold something is still in
-        force.
+        For each pending step, the previous policy is kept, so that the step is still pending after a restart. Unconfirmed
+        new CPUs are omitted. A policy stays in effect while pods still have allocations from it.
         """
         was, now = change.was, change.now
         unconfirmed = union(step.cpus for step in self.waiting if step.rule is RepairRule.CPUS_ADDED)
@@ -78,55 +77,57 @@ class RepairPlan:
         return now
 
     def applied(self) -> RepairPlan:
-        """The plan once all steps are made: each step that exchanged CPUs says what the pod holds in their place."""
-        return replace(self, steps=tuple(map(self._applied, self.steps)))
+        """Return the plan as reported after it was applied: each step that replaced CPUs names the pod's new CPUs."""
+        return replace(self, steps=tuple(map(self._applied_step, self.steps)))
 
-    def _applied(self, step: RepairStep) -> RepairStep:
+    def _applied_step(self, step: RepairStep) -> RepairStep:
         if step.safe or not step.cpus or len(step.pods) != 1:
             return step
         held = self.whole.cpu.held_by(step.pods[0])
-        return replace(step, text=f"{step.text.partition(';')[0]}; it holds {f'CPUs {held}' if held else 'none'} now")
+        return replace(
+            step, text=f"{step.text.partition(';')[0]}; it now has {f'CPUs {held}' if held else 'no exclusive CPUs'}"
+        )
 
     @property
     def waiting(self) -> tuple[RepairStep, ...]:
-        """The steps that an operator must confirm: the agent is not ready while there are any."""
+        """The steps that an administrator must confirm. The agent is not ready while there are any."""
         return tuple(step for step in self.steps if not step.safe)
 
 
 @dataclass(frozen=True, slots=True)
 class Holders:
-    """The pods that hold something, in the order of their admission, and how people know them."""
+    """The pods that have an allocation, in admission order, with their display names."""
 
     order: tuple[str, ...]
     records: Mapping[str, PodRecord]
 
     @classmethod
     def of(cls, grants: Grants, records: Mapping[str, PodRecord]) -> Holders:
-        """Pods with a record first, in the order of the records; then those that only the grants know."""
+        """List the pods with a record first, in record order, and then those that appear only in the grants."""
         uids = dict.fromkeys(grants.holders)
         known = [uid for uid in records if uid in uids]
         return cls((*known, *(uid for uid in uids if uid not in records)), records)
 
     def name(self, uid: str) -> str:
-        """ "namespace/name", or the UID of a pod without a record."""
+        """Return a pod's "namespace/name", or its UID if it has no record."""
         record = self.records.get(uid)
         return record.pod.namespaced_name if record is not None else f"uid {uid}"
 
     @property
     def unknown(self) -> tuple[str, ...]:
-        """The pods without a record."""
+        """The UIDs of the pods that have an allocation but no record."""
         return tuple(uid for uid in self.order if uid not in self.records)
 
 
 @dataclass(frozen=True, slots=True)
 class Change:
-    """From which configuration to which."""
+    """The previous and the current policy configuration, and the options for repairing the difference."""
 
-    was: PolicyInForce | None  # None for a file that does not say (a kubelet's)
+    was: PolicyInForce | None  # None if the file does not record it, as in a kubelet checkpoint
     now: PolicyInForce
     # by how much a NUMA node's memory may differ from boot to boot (kernel image, early allocations)
     tolerance_bytes: int = 64 << 20
-    confirm_added: bool = False  # new CPUs wait for an operator instead of joining the shared pool by themselves
+    confirm_added: bool = False  # new CPUs need confirmation instead of joining the shared pool automatically
 
     @property
     def was_strict(self) -> bool:
@@ -134,4 +135,4 @@ class Change:
         try:
             return self.was is not None and parse_bool(self.was.cpu_options.get(STRICT_RESERVATION, "false"))
         except ValueError:
-            return False  # no kubelet and no pinfold ever ran with such a value
+            return False  # neither the kubelet nor pinfold starts with such a value

@@ -1,6 +1,6 @@
 """In-place resize of one pod.
 
-decide.py answers a resize: allocated, Deferred or Infeasible. pinned.py does it for pods with CPUs of their own,
-pod_level.py for those with a pod-level allocation, init_containers.py for init containers. shortfall.py says what is
-missing. state.py keeps the resize in the pod's record.
+decide.py decides whether a resize is allocated, Deferred or Infeasible. pinned.py resizes exclusive CPUs and pinned
+memory, pod_level.py pod-level allocations, and init_containers.py init containers. shortfall.py computes what is
+missing, and state.py tracks the resize in the pod's record.
 """

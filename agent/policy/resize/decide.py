@@ -1,8 +1,9 @@
-"""May a running pod have other resources: the kubelet's checks in the kubelet's order (KEP-1287), and who is tried first.
+"""Decides whether a running pod can be resized, with the kubelet's checks and retry order (KEP-1287).
 
-Answers: allocated (`ResizeState.IN_PROGRESS` until it is in force), Deferred (not now), Infeasible (never here). With
-the gates InPlacePodVerticalScalingExclusiveCPUs and ...ExclusiveMemory (`resize.exclusive: true`) pinned pods are
-resized by the rule of `agent.policy.resize.pinned`. The pods of `pinfold pin` need no gate, and may shrink freely.
+A resize is allocated (`ResizeState.IN_PROGRESS` until it is applied), Deferred (it does not fit now), or Infeasible
+(it can never fit on this node). With the gates InPlacePodVerticalScalingExclusiveCPUs and ...ExclusiveMemory
+(`resize.exclusive: true`), pinned pods are resized by `agent.policy.resize.pinned`. The pods of `pinfold pin` need no
+gate, and may shrink below their initial allocation.
 Source: kubelet allocation/allocation_manager.go (sortPendingResizes too) and pod_resizes_admit_handler.go of 1.36.
 """
 
@@ -30,14 +31,14 @@ _NEVER = ResizeState.INFEASIBLE
 
 @dataclass(frozen=True, slots=True)
 class ResizeResult:
-    """The answer for one resize."""
+    """The result of a resize decision."""
 
     state: ResizeState
-    grants: Grants  # after the resize; as they were before where it is refused
-    reason: str = ""  # a word for events and metrics; "" where the resize is allocated
+    grants: Grants  # after the resize; unchanged if it is rejected
+    reason: str = ""  # an identifier for Events and metrics; "" if the resize is allocated
     message: str = ""
     shortfall: tuple[Shortfall, ...] = ()
-    affinities: Mapping[str, Affinity] = field(default_factory=dict)  # the hints merged for what grew
+    affinities: Mapping[str, Affinity] = field(default_factory=dict)  # the merged hints of the containers that grew
 
 
 def decide_resize(
@@ -49,16 +50,16 @@ def decide_resize(
     desired: Pod,
     amounts: PodAmounts | None = None,
 ) -> ResizeResult:
-    """Decide about one resize.
+    """Decide whether a resize is allocated, deferred or infeasible.
 
-    running: every pod that holds a place here, with the sizes that it occupies.
-    amounts: kept while many resizes are decided.
+    running: every admitted pod, with the sizes that it occupies.
+    amounts: a cache to reuse when deciding many resizes.
     """
     gates, allocated = managers.gates, record.pod
     violations = resize_violations(allocated, desired, pod_level_resources=gates.pod_level_resources)
     if violations:
         return ResizeResult(_NEVER, grants, "invalid", "; ".join(map(str, violations)))
-    never = _never(managers, node, grants, allocated, desired)
+    never = _check_infeasible(managers, node, grants, allocated, desired)
     if never is not None:
         return never
     pinned = None
@@ -72,7 +73,7 @@ def decide_resize(
             refusal = error
     if refusal is not None and refusal.never:
         lacks = pinned_shortfall(managers, alone(managers, grants, desired.uid), desired)
-        return ResizeResult(_NEVER, grants, refusal.reason, _with_lacks(str(refusal), lacks), lacks)
+        return ResizeResult(_NEVER, grants, refusal.reason, _with_shortfall(str(refusal), lacks), lacks)
     try:
         check_node_fit(node, running, desired, amounts, allocated=allocated)
     except OutOfResource as error:
@@ -80,7 +81,7 @@ def decide_resize(
         return ResizeResult(ResizeState.DEFERRED, grants, error.reason, str(error), lacks)
     if refusal is not None:
         lacks = pinned_shortfall(managers, grants, desired)
-        return ResizeResult(ResizeState.DEFERRED, grants, refusal.reason, _with_lacks(str(refusal), lacks), lacks)
+        return ResizeResult(ResizeState.DEFERRED, grants, refusal.reason, _with_shortfall(str(refusal), lacks), lacks)
     if pinned is None:
         return ResizeResult(ResizeState.IN_PROGRESS, grants)
     affinities = {name: Affinity(hint.affinity, hint.preferred) for name, hint in pinned.affinities.items()}
@@ -91,8 +92,10 @@ def _is_guaranteed(managers: Managers, pod: Pod) -> bool:
     return pod_qos(pod, pod_level_resources=managers.gates.pod_level_resources) is QOSClass.GUARANTEED
 
 
-def _never(managers: Managers, node: NodeCapacity, grants: Grants, allocated: Pod, desired: Pod) -> ResizeResult | None:
-    """What configuration and capacity alone rule out."""
+def _check_infeasible(
+    managers: Managers, node: NodeCapacity, grants: Grants, allocated: Pod, desired: Pod
+) -> ResizeResult | None:
+    """Return an Infeasible result if the configuration or the node's capacity rules out the resize; otherwise None."""
     gates = managers.gates
     if not gates.in_place_pod_vertical_scaling:
         return ResizeResult(_NEVER, grants, "feature_gate_off", "InPlacePodVerticalScaling is disabled")
@@ -101,20 +104,21 @@ def _never(managers: Managers, node: NodeCapacity, grants: Grants, allocated: Po
         return ResizeResult(_NEVER, grants, "plr_feature_gate_off", text)
     if _is_guaranteed(managers, allocated) and not is_host_workload(desired.uid):
         off = not gates.in_place_pod_vertical_scaling_exclusive_cpus
-        if off and managers.cpu is not None and _changes(grants, allocated, desired, "cpu"):
+        if off and managers.cpu is not None and _request_changes(grants, allocated, desired, "cpu"):
             text = 'Resize is infeasible for Guaranteed Pods alongside CPU Manager policy "static"'
             return ResizeResult(_NEVER, grants, "guaranteed_pod_cpu_manager_static_policy", text)
         off = not gates.in_place_pod_vertical_scaling_exclusive_memory
-        if off and managers.memory is not None and _changes(grants, allocated, desired, "memory"):
+        if off and managers.memory is not None and _request_changes(grants, allocated, desired, "memory"):
             text = 'Resize is infeasible for Guaranteed Pods alongside Memory Manager policy "Static"'
             return ResizeResult(_NEVER, grants, "guaranteed_pod_memory_manager_static_policy", text)
-    return _above_the_node(node, grants, allocated, desired)
+    return _check_node_capacity(node, grants, allocated, desired)
 
 
-def _changes(grants: Grants, allocated: Pod, desired: Pod, resource: str) -> bool:
-    """Whether the request of a resizable container changes, or that of a pod with a pod-level allocation.
+def _request_changes(grants: Grants, allocated: Pod, desired: Pod, resource: str) -> bool:
+    """Return whether the request of a resizable container, or of a pod with a pod-level allocation, changes.
 
-    The kubelet looks at containers only and would leave the allocation of a resized pod as it is (docs/reference/differences.md).
+    The kubelet checks only containers, and would leave a resized pod's allocation unchanged
+    (docs/reference/differences.md).
     """
     before = {container.name: container.resources.requests.get(resource) for container in allocated.containers}
     if any(
@@ -130,8 +134,8 @@ def _changes(grants: Grants, allocated: Pod, desired: Pod, resource: str) -> boo
     return old.requests.get(resource) != new.requests.get(resource)
 
 
-def _above_the_node(node: NodeCapacity, grants: Grants, allocated: Pod, desired: Pod) -> ResizeResult | None:
-    """Growth beyond the whole node; memory is named if both exceed it."""
+def _check_node_capacity(node: NodeCapacity, grants: Grants, allocated: Pod, desired: Pod) -> ResizeResult | None:
+    """Return an Infeasible result if an increase exceeds the node's allocatable resources. Memory is checked first."""
     had, asked = pod_requests(allocated, SizingOptions()), pod_requests(desired, SizingOptions())
     for resource in ("memory", "cpu"):
         requested = amount(resource, asked.get(resource, ZERO))
@@ -143,12 +147,12 @@ def _above_the_node(node: NodeCapacity, grants: Grants, allocated: Pod, desired:
     return None
 
 
-def _with_lacks(message: str, lacks: tuple[Shortfall, ...]) -> str:
+def _with_shortfall(message: str, lacks: tuple[Shortfall, ...]) -> str:
     return f"{message}; {describe(lacks)}" if lacks else message
 
 
 def describe(lacks: Iterable[Shortfall]) -> str:
-    """A shortfall for people: "lacks 2 CPUs on NUMA node 1"."""
+    """Format a shortfall for display: "lacks 2 CPUs on NUMA node 1"."""
     return "lacks " + ", ".join(map(_describe, lacks))
 
 
@@ -161,10 +165,10 @@ def _describe(lack: Shortfall) -> str:
 
 
 def retry_order(records: Iterable[PodRecord], *, pod_level_resources: bool) -> list[PodRecord]:
-    """The records with a resize that waits, in the order in which they are tried.
+    """Return the records with a pending resize, in retry order.
 
-    First those that increase nothing, then by priority, quality of service (Guaranteed first), deferred ones before new
-    ones, and by the time that they have waited.
+    Resizes that increase nothing come first. The rest are ordered by priority, QoS class (Guaranteed first), deferred
+    before new, and waiting time.
     """
 
     def key(record: PodRecord) -> tuple[bool, int, bool, bool, float]:
@@ -181,6 +185,6 @@ def retry_order(records: Iterable[PodRecord], *, pod_level_resources: bool) -> l
 
 
 def _increases(allocated: Pod, desired: Pod) -> bool:
-    """Whether the pod would request more cpu or memory than it has."""
+    """Return whether the resize increases the pod's cpu or memory request."""
     before, after = pod_requests(allocated, SizingOptions()), pod_requests(desired, SizingOptions())
     return any(after.get(name, ZERO) > before.get(name, ZERO) for name in ("cpu", "memory"))

@@ -1,4 +1,4 @@
-"""One resize in progress: the pod's grants as they change, and the hints that are merged for what grows."""
+"""The working state of one resize: the pod's changing allocation, and the hints merged for its increases."""
 
 from __future__ import annotations
 
@@ -25,17 +25,17 @@ from agent.policy.topologymanager.providers import cpu_hints
 
 @dataclass(slots=True)
 class ResizeDraft:
-    """One attempt; it lives inside one call."""
+    """The uncommitted allocation of one pod during a resize attempt."""
 
     managers: Managers
     pod: Pod
     asked: ExclusiveRequests  # the pod's exclusive requests at the new size
-    floor: FirstGrant  # what the pod can never lose
+    floor: FirstGrant  # the initial allocation, which the pod always keeps
     shared: CPUSet  # the shared pool and the free isolated CPUs
     machine: Mapping[int, NUMANodeState]
     cpus: dict[str, CPUSet]
     memory: dict[str, Blocks]
-    pod_cpus: CPUSet | None  # None where the pod has no pod-level allocation
+    pod_cpus: CPUSet | None  # None if the pod has no pod-level allocation
     pod_memory: Blocks | None
     affinities: dict[str, Hint] = field(default_factory=dict)
 
@@ -57,12 +57,12 @@ class ResizeDraft:
 
     @property
     def pool(self) -> CPUSet:
-        """The shared pool as it is now."""
+        """The current shared pool."""
         return self.shared - self.managers.isolated
 
     @property
     def idle(self) -> CPUSet:
-        """CPUs that only finished init containers of the pod hold: what admission calls reusable."""
+        """The pod's reusable CPUs: those allocated only to its terminated init containers."""
         kinds = {container.name: container.kind for container in self.pod.containers}
         init = [cpus for name, cpus in self.cpus.items() if kinds.get(name) is ContainerKind.INIT]
         others = [cpus for name, cpus in self.cpus.items() if kinds.get(name) is not ContainerKind.INIT]
@@ -70,22 +70,25 @@ class ResizeDraft:
 
     @property
     def keeps_cpus(self) -> bool:
-        """Whether its CPUs stay as they are: the policy `none` chooses none."""
+        """Whether the pod's CPUs stay unchanged because the CPU policy is `none`."""
         return self.managers.cpu is None
 
     def shrunk(self, held: CPUSet, first: CPUSet, total: int) -> CPUSet:
-        """A smaller set; what it loses is not given back yet."""
+        """Return `held` reduced to `total` CPUs. The removed CPUs are not released yet."""
         assert self.managers.cpu is not None
         return shrink(self.managers.cpu, held, first, total)
 
     def give_back(self, cpus: CPUSet) -> None:
-        """Free those of the CPUs that no container of the pod holds."""
+        """Release those of `cpus` that are no longer allocated to the pod or any of its containers."""
         assert self.managers.cpu is not None
         kept = union([*self.cpus.values(), self.pod_cpus or CPUSet()])
         self.shared |= (cpus - kept) & (self.managers.cpu.managed | self.managers.cpu.allocatable)
 
     def grown(self, held: CPUSet, total: int, affinity: Hint) -> CPUSet:
-        """A larger set of the same kind, out of free and the pod's idle CPUs. Raises NotEnoughCPUs, SMTAlignmentError."""
+        """Grow `held` to `total` CPUs of the same kind, from the free and the reusable CPUs.
+
+        Raises NotEnoughCPUs or SMTAlignmentError.
+        """
         assert self.managers.cpu is not None
         free = (self.shared | self.idle) & self.managers.cpu.kind_of(held)
         check_physical_cpus(self.managers.cpu, free, total - len(held))
@@ -94,13 +97,20 @@ class ResizeDraft:
         return result
 
     def resize_blocks(self, blocks: Blocks, first: Blocks, wanted: Mapping[str, int], affinity: Hint | None) -> Blocks:
-        """Other blocks for these, affinity None for a shrink; the tables follow. Raises AllocationError."""
+        """Return the resized memory blocks, and update the memory tables.
+
+        affinity: the merged hint for an increase; None for a decrease.
+        Raises AllocationError if the new size does not fit.
+        """
         without = memory_static.release(self.machine, blocks)
         result, self.machine = replace_blocks(without, wanted, nodes_of(blocks), nodes_of(first), affinity)
         return result
 
     def merged(self, cpus: ProviderHints, memory: ProviderHints) -> Hint:
-        """The hint for what grows; with topology policy `none` there is none. Raises TopologyAffinityError."""
+        """Merge the CPU and memory hints for an increase. With topology policy `none`, return UNALIGNED.
+
+        Raises TopologyAffinityError if the topology policy rejects the result.
+        """
         managers = self.managers
         if not managers.aligned:
             return UNALIGNED
@@ -110,9 +120,9 @@ class ResizeDraft:
         return merged.best
 
     def cpu_provider(self, held: CPUSet, total: int, *, of_containers: bool = False) -> ProviderHints:
-        """Where `total` CPUs can be that contain those held; for a set that stays, where it is.
+        """Return the topology hints for `total` CPUs that include `held`.
 
-        of_containers: these are the CPUs of all containers, each of which grows within its own kind.
+        of_containers: whether `held` is the union of all containers' CPUs, each of which grows within its own kind.
         """
         manager = self.managers.cpu
         if manager is None or not held:
@@ -134,7 +144,10 @@ class ResizeDraft:
     def memory_provider(
         self, blocks: Sequence[Blocks], wanted: Mapping[str, int], *, grows: bool, nodes: NodeMask
     ) -> ProviderHints:
-        """Where the wanted memory can be that contains the nodes held. blocks: what is held now."""
+        """Return the topology hints for the desired memory that include its current NUMA nodes.
+
+        blocks: the current allocation.
+        """
         if self.managers.memory is None or not wanted:
             return None
         machine = self.machine

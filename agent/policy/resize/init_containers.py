@@ -1,7 +1,7 @@
-"""Resize of ordinary init containers, which a kubelet accepts from 1.36 on (InPlacePodVerticalScalingInitContainers).
+"""Resizes regular init containers, which the kubelet allows since 1.36 (InPlacePodVerticalScalingInitContainers).
 
-An init container runs alone, beside the sidecars before it. So it reuses what the pod's other containers hold, and only
-the rest comes from the node.
+An init container runs only alongside the sidecars before it. So it reuses the allocations of the pod's other
+containers, and takes only the remainder from the node.
 """
 
 from __future__ import annotations
@@ -19,9 +19,10 @@ _Align = Callable[[Container], Hint]
 
 
 def resize_init_containers(draft: ResizeDraft, align: _Align) -> None:
-    """Fit the grants of init containers to their requests, after all other containers. Raises Refusal and NotEnoughCPUs.
+    """Resize the allocations of the init containers. Call this after resizing all other containers.
 
     align: merges the hints for a container that needs more from the node.
+    Raises Refusal or NotEnoughCPUs.
     """
     sidecars: list[str] = []
     for container in draft.pod.containers:
@@ -51,7 +52,7 @@ def _resize_cpus(draft: ResizeDraft, container: Container, sidecars: list[str], 
 
 
 def _resize_memory(draft: ResizeDraft, container: Container, sidecars: list[str], align: _Align) -> None:
-    """The block of an init container is only the part that no later container reuses."""
+    """Resize an init container's memory block, which covers only the part that no later container reuses."""
     name = container.name
     held, wanted = bytes_of(draft.memory, name), draft.asked.memory.get(name, {}).get(MEMORY)
     if draft.managers.memory is None or wanted is None or MEMORY not in held:

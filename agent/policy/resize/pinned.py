@@ -1,8 +1,8 @@
-"""Resize of pods that hold CPUs and NUMA memory of their own, by the rule of KEP-5554.
+"""Resizes pods with exclusive CPUs and pinned memory, by the rules of KEP-5554.
 
-What the first admission gave is never taken away. A growth is a superset, chosen by the rules of admission (hints,
-merge, options). A shrink gives back only what is beyond the first admission. A growth that the node cannot hold now is
-deferred; one that it could not hold even if this were its only pod is infeasible. A refusal changes nothing.
+The initial allocation is never taken away. An increase yields a superset, chosen by the admission rules (hints,
+merge, options). A decrease releases only what exceeds the initial allocation. An increase that does not fit now is
+deferred; one that would not fit on an otherwise empty node is infeasible. A rejection changes nothing.
 """
 
 from __future__ import annotations
@@ -14,6 +14,7 @@ from agent.model.cpuset import CPUSet, node_mask, union, union_of
 from agent.model.pod import Container, ContainerKind, Pod, most_at_once
 from agent.model.state import Blocks, CPUState, FirstGrant, Grants, MemoryState, nodes_of
 from agent.policy.admission.eligibility import ExclusiveRequests, exclusive_requests
+from agent.policy.admission.node_fit import in_words
 from agent.policy.admission.pod import check_minimum_shared_pool
 from agent.policy.cpumanager.assignment import NotEnoughCPUs
 from agent.policy.cpumanager.isolated import describe_kinds
@@ -32,9 +33,10 @@ from agent.policy.topologymanager.options import TopologyScope
 
 
 class PinnedResizeRefusal(Refusal):
-    """A resize of a pinned pod that is refused.
+    """The resize of a pinned pod is rejected.
 
-    never: it would be refused even if this were the only pod. reason: a word for events and metrics.
+    never: whether it would be rejected even on an otherwise empty node.
+    reason: an identifier for Events and metrics.
     """
 
     def __init__(self, message: str, *, never: bool, detail: str, hint: str = "") -> None:
@@ -45,7 +47,7 @@ class PinnedResizeRefusal(Refusal):
 
 @dataclass(frozen=True, slots=True)
 class PinnedResize:
-    """What an accepted resize gives."""
+    """The result of an accepted resize of a pinned pod."""
 
     grants: Grants  # after the resize
     affinities: Mapping[str, Hint]  # container -> the hint that was merged for it
@@ -54,37 +56,40 @@ class PinnedResize:
 def resize_pinned(
     managers: Managers, grants: Grants, first: FirstGrant, old: Pod, new: Pod, *, keep_first: bool = True
 ) -> PinnedResize:
-    """Resize a pod that holds pins, or that would hold some at its new size.
+    """Resize a pod that has exclusive CPUs or pinned memory, or would have them at its new size.
 
-    first: what its first admission gave; where it says nothing of a container, what that holds now. old, new: the
-    allocated and the desired pod, of one quality of service. Raises PinnedResizeRefusal.
+    first: its initial allocation; containers that are missing from it use their current allocation.
+    old, new: the allocated and the desired pod, of the same QoS class.
+    Raises PinnedResizeRefusal if the resize is deferred or infeasible.
     """
     asked = exclusive_requests(new, managers.gates)
     floor = _floor_of(grants, first, new.uid)
     if not keep_first:
-        floor = _lowered(floor, asked)
+        floor = _lowered_floor(floor, asked)
     _check_first_admission(managers, grants, floor, exclusive_requests(old, managers.gates), asked, new)
     try:
-        return _attempt(managers, grants, floor, asked, new)
+        return _try_resize(managers, grants, floor, asked, new)
     except (Refusal, NotEnoughCPUs) as refusal:
         note = ""
         if managers.cpu is not None and managers.cpu.isolated and (asked.cpus or asked.pod_cpus):
             note = describe_kinds(managers.cpu, managers.cpu.free(grants.cpu))
         try:
-            _attempt(managers, alone(managers, grants, new.uid), floor, asked, new)
+            _try_resize(managers, alone(managers, grants, new.uid), floor, asked, new)
         except (Refusal, NotEnoughCPUs) as never:
-            raise PinnedResizeRefusal(f"{never}{note}", never=True, detail=_detail(never), hint=never.hint) from never
+            raise PinnedResizeRefusal(
+                f"{never}{note}", never=True, detail=_rejection_reason(never), hint=never.hint
+            ) from never
         raise PinnedResizeRefusal(
-            f"{refusal}{note}", never=False, detail=_detail(refusal), hint=refusal.hint
+            f"{refusal}{note}", never=False, detail=_rejection_reason(refusal), hint=refusal.hint
         ) from refusal
 
 
-def _detail(refusal: Refusal | NotEnoughCPUs) -> str:
+def _rejection_reason(refusal: Refusal | NotEnoughCPUs) -> str:
     return "OutOfcpu" if isinstance(refusal, NotEnoughCPUs) else refusal.reason
 
 
 def _floor_of(grants: Grants, first: FirstGrant, uid: str) -> FirstGrant:
-    """What the pod can never lose: the sets of the first admission; where these are not known, what it holds."""
+    """Return the minimum that the pod keeps: its initial allocation or, if that is unknown, its current allocation."""
     return FirstGrant(
         {**grants.cpu.entries.get(uid, {}), **first.cpus},
         {**grants.memory.entries.get(uid, {}), **first.memory},
@@ -93,8 +98,8 @@ def _floor_of(grants: Grants, first: FirstGrant, uid: str) -> FirstGrant:
     )
 
 
-def _lowered(floor: FirstGrant, asked: ExclusiveRequests) -> FirstGrant:
-    """The floor without the sets that are larger than what is asked."""
+def _lowered_floor(floor: FirstGrant, asked: ExclusiveRequests) -> FirstGrant:
+    """Return the floor without the allocations that exceed the new request."""
     return FirstGrant(
         {name: cpus if len(cpus) <= asked.cpus.get(name, 0) else CPUSet() for name, cpus in floor.cpus.items()},
         {name: _lowered_blocks(blocks, asked.memory.get(name)) for name, blocks in floor.memory.items()},
@@ -108,14 +113,14 @@ def _lowered_blocks(blocks: Blocks, wanted: Mapping[str, int] | None) -> Blocks:
 
 
 def alone(managers: Managers, grants: Grants, uid: str) -> Grants:
-    """The same node with this pod only."""
+    """Return the grants of an otherwise empty node that has only this pod's allocation."""
     empty = fresh(managers)
     entries, pod_cpus = grants.cpu.entries.get(uid, {}), grants.cpu.pod_entries.get(uid)
     memory, pod_memory = grants.memory.entries.get(uid, {}), grants.memory.pod_entries.get(uid)
     machine = dict(empty.memory.machine)
     for blocks in [pod_memory] if pod_memory is not None else memory.values():
         for block in blocks:
-            nodes = block.nodes & node_mask(machine)  # none of them where the memory policy is off now
+            nodes = block.nodes & node_mask(machine)  # empty if the memory policy is now None
             machine = memory_static.charge(machine, nodes, block.type, block.size)
     held = union([*entries.values(), pod_cpus or CPUSet()])
     return Grants(
@@ -125,16 +130,16 @@ def alone(managers: Managers, grants: Grants, uid: str) -> Grants:
 
 
 def _resizable(pod: Pod) -> list[Container]:
-    """The containers that keep what their first admission gave: all but ordinary init containers."""
+    """Return the containers that keep their initial allocation: all except regular init containers."""
     return [container for container in pod.containers if container.kind is not ContainerKind.INIT]
 
 
 def _check_first_admission(
     managers: Managers, grants: Grants, floor: FirstGrant, was: ExclusiveRequests, asked: ExclusiveRequests, pod: Pod
 ) -> None:
-    """Refuse to take from a first admission, to end exclusiveness and to begin it.
+    """Reject a resize that goes below the initial allocation, or switches a container between exclusive and shared CPUs.
 
-    A pod-level allocation is one for the life of its pod, whatever the scope has become since.
+    A pod-level allocation lasts for the pod's lifetime, even if the topology scope has changed since.
     """
     pod_cpus = grants.cpu.pod_entries.get(pod.uid)
     if managers.cpu is not None:
@@ -151,72 +156,74 @@ def _check_first_admission(
             if held or target:
                 _check_cpus(managers.cpu, f'container "{name}"', target, held, floor.cpus.get(name, CPUSet()))
     else:
-        _check_kept_cpus(grants, was, asked, pod)
+        _check_cpus_with_policy_none(grants, was, asked, pod)
     if managers.memory is not None:
         if pod.uid in grants.memory.pod_entries:
-            _check_bytes(f"pod {pod.name}", asked.pod_memory or {}, floor.pod_memory or ())
+            _check_memory(f"pod {pod.name}", asked.pod_memory or {}, floor.pod_memory or ())
         for container in _resizable(pod):
             if container.name in was.memory:
                 wanted = asked.memory.get(container.name, {})
-                _check_bytes(f'container "{container.name}"', wanted, floor.memory.get(container.name, ()))
+                _check_memory(f'container "{container.name}"', wanted, floor.memory.get(container.name, ()))
 
 
-def _check_kept_cpus(grants: Grants, was: ExclusiveRequests, asked: ExclusiveRequests, pod: Pod) -> None:
-    """Refuse another number of CPUs where the CPU policy has become `none`: the pod keeps what it was given."""
+def _check_cpus_with_policy_none(grants: Grants, was: ExclusiveRequests, asked: ExclusiveRequests, pod: Pod) -> None:
+    """Reject a change of the CPU count after the CPU policy has become `none`. The pod keeps its allocation."""
     pod_cpus = grants.cpu.pod_entries.get(pod.uid, CPUSet())
     held = union([pod_cpus, *grants.cpu.entries.get(pod.uid, {}).values()])
     if held and (was.cpus, was.pod_cpus) != (asked.cpus, asked.pod_cpus):
         raise PinnedResizeRefusal(
-            f"Resize is infeasible: pod {pod.name} keeps the exclusive CPUs {held} until it ends; "
-            "cpuManagerPolicy none gives and takes none",
+            f"Resize is infeasible: pod {pod.name} keeps the exclusive CPUs {held} until it terminates; "
+            "they cannot be resized with cpuManagerPolicy none",
             never=True,
             detail="cpu_manager_policy_none",
-            hint="create the pod anew, or configure cpuManagerPolicy static again",
+            hint="recreate the pod, or set cpuManagerPolicy: static again",
         )
 
 
 def _check_cpus(manager: CPUManager, owner: str, target: int, held: CPUSet, first: CPUSet) -> None:
     if held and not target:
         raise PinnedResizeRefusal(
-            f"Resize is infeasible: {owner} holds the exclusive CPUs {held} and keeps them for its life; "
-            "its new request is no whole number of CPUs",
+            f"Resize is infeasible: {owner} keeps the exclusive CPUs {held} for its lifetime, but "
+            "its new request is not a whole number of CPUs",
             never=True,
             detail="exclusiveness_changed",
-            hint="ask for a whole number of CPUs",
+            hint="request a whole number of CPUs",
         )
     if target and not held:
         raise PinnedResizeRefusal(
-            f"Resize is infeasible: {owner} would need {target} exclusive CPUs; a running container cannot become exclusive",
+            f"Resize is infeasible: {owner} would need exclusive CPUs, but a running container cannot leave the shared pool",
             never=True,
             detail="exclusiveness_changed",
-            hint="create the pod anew with this request, or ask for a fraction of a CPU",
+            hint="recreate the pod with this request, or use a fractional CPU request",
         )
     if target < len(first):
         raise PinnedResizeRefusal(
-            f"Resize is infeasible: {target} CPUs are fewer than the {len(first)} that {owner} got at its first admission "
-            f"({first})",
+            f"Resize is infeasible: {owner} cannot shrink to {in_words('cpu', target)}, below its initial allocation "
+            f"of {len(first)} (CPUs {first})",
             never=True,
             detail="below_first_admission",
-            hint=f"ask for at least {len(first)} CPUs",
+            hint=f"request at least {len(first)} CPUs",
         )
     if target != len(held) and not manager.allows(target):
         smt = SMTAlignmentError.not_multiple(target, manager.group_size)
         raise PinnedResizeRefusal(str(smt), never=True, detail=smt.reason, hint=smt.hint)
 
 
-def _check_bytes(owner: str, wanted: Mapping[str, int], first: Blocks) -> None:
+def _check_memory(owner: str, wanted: Mapping[str, int], first: Blocks) -> None:
     for block in first:
         if wanted.get(block.type, 0) < block.size:
             raise PinnedResizeRefusal(
-                f"Resize is infeasible: {wanted.get(block.type, 0)} bytes of {block.type} are fewer than the {block.size} "
-                f"that {owner} got at its first admission",
+                f"Resize is infeasible: {owner} cannot shrink to {wanted.get(block.type, 0)} bytes of {block.type}, "
+                f"below its initial allocation of {block.size}",
                 never=True,
                 detail="below_first_admission",
-                hint=f"ask for at least {block.size} bytes",
+                hint=f"request at least {block.size} bytes",
             )
 
 
-def _attempt(managers: Managers, grants: Grants, floor: FirstGrant, asked: ExclusiveRequests, pod: Pod) -> PinnedResize:
+def _try_resize(
+    managers: Managers, grants: Grants, floor: FirstGrant, asked: ExclusiveRequests, pod: Pod
+) -> PinnedResize:
     draft = ResizeDraft.of(managers, grants, floor, asked, pod)
     if draft.pod_cpus is not None or draft.pod_memory is not None:
         resize_pod_level(draft)
@@ -243,14 +250,15 @@ def _commit(grants: Grants, draft: ResizeDraft) -> Grants:
 
 
 def _resize_containers(draft: ResizeDraft) -> None:
-    """Resize a pod without a pod-level allocation: give back first, then grow in the order of the spec.
+    """Resize a pod without a pod-level allocation: apply all decreases first, then the increases in spec order.
 
-    Each container grows under its own hint, in scope pod under the pod's. Raises Refusal and NotEnoughCPUs.
+    Each container grows under its own hint or, in scope pod, under the pod's.
+    Raises Refusal or NotEnoughCPUs.
     """
     containers = [each for each in draft.pod.containers if each.kind is not ContainerKind.INIT]
     for container in containers:
         _shrink(draft, container)
-    growing = [each for each in containers if _more_cpus(draft, each) or _more_memory(draft, each)]
+    growing = [each for each in containers if _cpu_increase(draft, each) or _memory_increases(draft, each)]
     if not growing:
         return
     for_pod = _pod_affinity(draft) if draft.managers.effective_scope is TopologyScope.POD else None
@@ -258,24 +266,24 @@ def _resize_containers(draft: ResizeDraft) -> None:
         _grow(draft, container, for_pod or _container_affinity(draft, container))
 
 
-def _target(draft: ResizeDraft, container: Container) -> int:
+def _desired_cpus(draft: ResizeDraft, container: Container) -> int:
     return draft.asked.cpus.get(container.name, 0)
 
 
-def _more_cpus(draft: ResizeDraft, container: Container) -> int:
+def _cpu_increase(draft: ResizeDraft, container: Container) -> int:
     held = draft.cpus.get(container.name)
-    return max(_target(draft, container) - len(held), 0) if held and not draft.keeps_cpus else 0
+    return max(_desired_cpus(draft, container) - len(held), 0) if held and not draft.keeps_cpus else 0
 
 
-def _more_memory(draft: ResizeDraft, container: Container) -> bool:
+def _memory_increases(draft: ResizeDraft, container: Container) -> bool:
     held = bytes_of(draft.memory, container.name)
     wanted = draft.asked.memory.get(container.name, {})
     return container.name in draft.memory and any(size > held.get(kind, 0) for kind, size in wanted.items())
 
 
-def _less_memory(draft: ResizeDraft, container: Container) -> bool:
+def _memory_decreases(draft: ResizeDraft, container: Container) -> bool:
     wanted = draft.asked.memory.get(container.name)
-    if wanted is None:  # with these gates and this scope it would get none of its own: it keeps what it was given
+    if wanted is None:  # not eligible with the current gates and scope, so it keeps its allocation
         return False
     return any(size > wanted.get(kind, 0) for kind, size in bytes_of(draft.memory, container.name).items())
 
@@ -283,10 +291,10 @@ def _less_memory(draft: ResizeDraft, container: Container) -> bool:
 def _shrink(draft: ResizeDraft, container: Container) -> None:
     name = container.name
     held = draft.cpus.get(name)
-    if held and not draft.keeps_cpus and _target(draft, container) < len(held):
-        draft.cpus[name] = draft.shrunk(held, draft.floor.cpus.get(name, CPUSet()), _target(draft, container))
+    if held and not draft.keeps_cpus and _desired_cpus(draft, container) < len(held):
+        draft.cpus[name] = draft.shrunk(held, draft.floor.cpus.get(name, CPUSet()), _desired_cpus(draft, container))
         draft.give_back(held)
-    if _less_memory(draft, container):
+    if _memory_decreases(draft, container):
         first = draft.floor.memory.get(name, ())
         draft.memory[name] = draft.resize_blocks(draft.memory[name], first, draft.asked.memory[name], None)
 
@@ -294,9 +302,9 @@ def _shrink(draft: ResizeDraft, container: Container) -> None:
 def _grow(draft: ResizeDraft, container: Container, affinity: Hint) -> None:
     name = container.name
     draft.affinities[name] = affinity
-    if _more_cpus(draft, container):
-        draft.cpus[name] = draft.grown(draft.cpus[name], _target(draft, container), affinity)
-    if _more_memory(draft, container):
+    if _cpu_increase(draft, container):
+        draft.cpus[name] = draft.grown(draft.cpus[name], _desired_cpus(draft, container), affinity)
+    if _memory_increases(draft, container):
         first = draft.floor.memory.get(name, ())
         draft.memory[name] = draft.resize_blocks(draft.memory[name], first, draft.asked.memory[name], affinity)
 
@@ -306,21 +314,21 @@ def _container_affinity(draft: ResizeDraft, container: Container) -> Hint:
     held = draft.cpus.get(name, CPUSet())
     blocks = draft.memory.get(name, ())
     return draft.merged(
-        draft.cpu_provider(held, max(_target(draft, container), len(held))),
+        draft.cpu_provider(held, max(_desired_cpus(draft, container), len(held))),
         draft.memory_provider(
             [blocks],
             draft.asked.memory.get(name, {}) if blocks else {},
-            grows=_more_memory(draft, container),
+            grows=_memory_increases(draft, container),
             nodes=nodes_of(blocks),
         ),
     )
 
 
 def _init_affinity(draft: ResizeDraft, container: Container) -> Hint:
-    """The hint for an init container that grows. Its memory stays on its NUMA nodes if these have room."""
+    """Return the merged hint for a growing init container. Its memory stays on its NUMA nodes if it fits there."""
     held, blocks = draft.cpus.get(container.name, CPUSet()), draft.memory.get(container.name, ())
     return draft.merged(
-        draft.cpu_provider(held, max(_target(draft, container), len(held))),
+        draft.cpu_provider(held, max(_desired_cpus(draft, container), len(held))),
         draft.memory_provider(
             [blocks], draft.asked.memory.get(container.name, {}), grows=False, nodes=nodes_of(blocks)
         ),
@@ -328,7 +336,7 @@ def _init_affinity(draft: ResizeDraft, container: Container) -> Hint:
 
 
 def _pod_affinity(draft: ResizeDraft) -> Hint:
-    """One hint for the pod's total, as at admission, that contains all that the pod holds."""
+    """Return one merged hint for the pod's total request, as at admission, that includes its current allocation."""
     pod, asked = draft.pod, draft.asked
     held = union(draft.cpus.values())
     total = most_at_once((each.kind, asked.cpus.get(each.name, 0)) for each in pod.containers)
@@ -338,7 +346,7 @@ def _pod_affinity(draft: ResizeDraft) -> Hint:
         draft.memory_provider(
             blocks,
             pod_request(pod) if blocks else {},
-            grows=any(_more_memory(draft, each) for each in pod.containers if each.kind is not ContainerKind.INIT),
+            grows=any(_memory_increases(draft, each) for each in pod.containers if each.kind is not ContainerKind.INIT),
             nodes=union_of(map(nodes_of, blocks)),
         ),
     )

@@ -1,4 +1,4 @@
-"""Resize of a pod-level allocation (KEP-5526): the whole by the rule for containers, then its containers inside it."""
+"""Resizes a pod-level allocation (KEP-5526): first the whole, by the rules for containers, then the containers in it."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from agent.policy.topologymanager.hints import Hint
 
 
 def resize_pod_level(draft: ResizeDraft) -> None:
-    """Resize the allocation first, so that its containers find their room. Raises Refusal and NotEnoughCPUs."""
+    """Resize the pod-level allocation, then the containers' slices in it. Raises Refusal or NotEnoughCPUs."""
     affinity = _affinity(draft) if _grows(draft) else None
     if affinity is not None:
         draft.affinities = {container.name: affinity for container in draft.pod.containers}
@@ -48,7 +48,7 @@ def _resize_cpus(draft: ResizeDraft, pod_cpus: CPUSet, affinity: Hint | None) ->
     total = draft.asked.pod_cpus
     check_shared_pool("cpu", draft.pod.containers, draft.asked.cpus, total)
     if total < len(pod_cpus):
-        draft.pod_cpus = draft.shrunk(pod_cpus, _must_stay(draft, pod_cpus, total), total)
+        draft.pod_cpus = draft.shrunk(pod_cpus, _cpus_to_keep(draft, pod_cpus, total), total)
         draft.cpus = {name: cpus & draft.pod_cpus for name, cpus in draft.cpus.items()}
         draft.give_back(pod_cpus)
     elif total > len(pod_cpus) and affinity is not None:
@@ -56,41 +56,41 @@ def _resize_cpus(draft: ResizeDraft, pod_cpus: CPUSet, affinity: Hint | None) ->
     _resize_slices(draft)
 
 
-def _must_stay(draft: ResizeDraft, pod_cpus: CPUSet, total: int) -> CPUSet:
-    """The first allocation, and the containers' exclusive CPUs that are not to shrink, where these fit too."""
+def _cpus_to_keep(draft: ResizeDraft, pod_cpus: CPUSet, total: int) -> CPUSet:
+    """Return the CPUs that a shrinking pod keeps: its initial allocation and, if they fit, the slices that do not shrink."""
     first = pod_cpus if draft.floor.pod_cpus is None else draft.floor.pod_cpus & pod_cpus
     slices = union(
         draft.cpus[each.name]
-        for each in _with_slices(draft)
+        for each in _containers_with_slices(draft)
         if each.name in draft.cpus and draft.asked.cpus[each.name] >= len(draft.cpus[each.name])
     )
     return first | slices if len(first | slices) <= total else first
 
 
-def _with_slices(draft: ResizeDraft) -> list[Container]:
+def _containers_with_slices(draft: ResizeDraft) -> list[Container]:
     return [
         each for each in draft.pod.containers if each.kind is not ContainerKind.INIT and each.name in draft.asked.cpus
     ]
 
 
 def _resize_slices(draft: ResizeDraft) -> None:
-    """Shrink exclusive CPUs to sets that contain the first ones, then grow from what is left."""
+    """Resize the containers' exclusive slices: shrink them, keeping their initial CPUs, then grow from the remainder."""
     assert draft.managers.cpu is not None
     assert draft.pod_cpus is not None
-    slices = {each.name: draft.cpus.get(each.name, CPUSet()) for each in _with_slices(draft)}
+    slices = {each.name: draft.cpus.get(each.name, CPUSet()) for each in _containers_with_slices(draft)}
     for name, held in slices.items():
         if len(held) > draft.asked.cpus[name]:
             slices[name] = draft.shrunk(held, draft.floor.cpus.get(name, CPUSet()), draft.asked.cpus[name])
     for name, held in slices.items():
         pool = draft.pod_cpus - union(slices.values())
         slices[name] = grow(draft.managers.cpu, pool, held, draft.asked.cpus[name] - len(held), None)
-    draft.cpus = _entries(draft, slices)
+    draft.cpus = _container_cpus(draft, slices)
 
 
-def _entries(draft: ResizeDraft, slices: dict[str, CPUSet]) -> dict[str, CPUSet]:
-    """Every container's CPUs, in the order of `agent.policy.admission.pod_level.slice_cpus`.
+def _container_cpus(draft: ResizeDraft, slices: dict[str, CPUSet]) -> dict[str, CPUSet]:
+    """Return every container's CPUs, assigned in the order of `agent.policy.admission.pod_level.slice_cpus`.
 
-    An init container keeps its exclusive CPUs while all of them are still there.
+    An init container keeps its exclusive CPUs if all of them are still available.
     """
     assert draft.managers.cpu is not None
     assert draft.pod_cpus is not None
@@ -104,7 +104,7 @@ def _entries(draft: ResizeDraft, slices: dict[str, CPUSet]) -> dict[str, CPUSet]
         elif count is None:
             if container.kind is ContainerKind.INIT:
                 entries[name] = pool
-        else:  # an ordinary init container: all others that have a number have their slices
+        else:  # a regular init container: all other exclusive containers are in `slices`
             kept = draft.cpus.get(name, CPUSet()) & pool
             manager = draft.managers.cpu
             entries[name] = kept if len(kept) == count else take_cpus(manager.topology, pool, count, manager.pick)
@@ -123,4 +123,5 @@ def _resize_memory(draft: ResizeDraft, held: Blocks, affinity: Hint | None) -> N
         draft.pod_memory = draft.resize_blocks(held, first, wanted, growth)
     nodes: NodeMask = nodes_of(draft.pod_memory or ())
     entries = slice_memory(draft.pod, draft.asked.memory, wanted, nodes)
-    draft.memory = {name: entries[name] for name in draft.memory if name in entries}  # ended init containers have none
+    # terminated init containers have no entry
+    draft.memory = {name: entries[name] for name in draft.memory if name in entries}

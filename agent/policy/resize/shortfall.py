@@ -1,7 +1,7 @@
-"""What a resize lacks, in numbers: resource, NUMA nodes, amount.
+"""Computes the shortfall of a rejected resize: the resource, the NUMA nodes and the missing amount.
 
-Computed after a refusal from the same values as the decision. Where the amounts suffice and only their places do not
-match (CPUs of one node, memory of another), there is nothing to count and the answer is empty.
+It is computed after the rejection, from the same inputs as the decision. If enough is free but on different NUMA
+nodes (CPUs on one, memory on another), the result is empty.
 """
 
 from __future__ import annotations
@@ -19,21 +19,21 @@ from agent.policy.memorymanager.static import pod_request, release
 from agent.policy.topologymanager.options import TopologyPolicyName, TopologyScope
 from agent.policy.topologymanager.providers import cpu_hints, memory_family
 
-_STRICT = (TopologyPolicyName.RESTRICTED, TopologyPolicyName.SINGLE_NUMA_NODE)
+_STRICT_POLICIES = (TopologyPolicyName.RESTRICTED, TopologyPolicyName.SINGLE_NUMA_NODE)
 
 
 def node_shortfall(refusal: OutOfResource) -> Shortfall:
-    """What the node as a whole lacks."""
+    """Return the node-wide shortfall behind an OutOfResource rejection."""
     return Shortfall(refusal.resource, refusal.lacking)
 
 
 def pinned_shortfall(managers: Managers, grants: Grants, pod: Pod) -> tuple[Shortfall, ...]:
-    """What a pinned pod lacks to grow to the size of `pod`, with these grants in force."""
+    """Return the exclusive CPUs and pinned memory that are missing to grow a pod to the size of `pod`."""
     asked = exclusive_requests(pod, managers.gates)
-    return (*_cpu_lacks(managers, grants, pod, asked), *_memory_lacks(managers, grants, pod, asked))
+    return (*_cpu_shortfalls(managers, grants, pod, asked), *_memory_shortfalls(managers, grants, pod, asked))
 
 
-def _cpu_lacks(managers: Managers, grants: Grants, pod: Pod, asked: ExclusiveRequests) -> Iterator[Shortfall]:
+def _cpu_shortfalls(managers: Managers, grants: Grants, pod: Pod, asked: ExclusiveRequests) -> Iterator[Shortfall]:
     manager = managers.cpu
     if manager is None:
         return
@@ -41,13 +41,16 @@ def _cpu_lacks(managers: Managers, grants: Grants, pod: Pod, asked: ExclusiveReq
         free = manager.usable((manager.free(grants.cpu) - manager.reserved) & kind)
         units = _cpu_units(managers, grants, pod, asked, kind)
         spare = len(free) if kind <= manager.isolated else max(len(grants.cpu.default) - managers.min_shared_cpus, 0)
-        yield from _lacks_of_kind(managers, manager, units, free, spare)
+        yield from _shortfalls_of_kind(managers, manager, units, free, spare)
 
 
-def _lacks_of_kind(
+def _shortfalls_of_kind(
     managers: Managers, manager: CPUManager, units: list[tuple[CPUSet, int]], free: CPUSet, spare: int
 ) -> Iterator[Shortfall]:
-    """Yield what sets of one kind lack. spare: the most CPUs that they may take."""
+    """Yield the CPU shortfalls of the allocations of one kind (ordinary or isolated).
+
+    spare: the maximum number of CPUs that they may take.
+    """
     growths = [(held, total) for held, total in units if held and total > len(held)]
     more = sum(total - len(held) for held, total in growths)
     anywhere = more - min(len(free), spare)
@@ -55,7 +58,7 @@ def _lacks_of_kind(
         yield Shortfall("cpu", 1000 * anywhere)
         return
     for held, total in growths:
-        nodes = _cpu_nodes(managers, manager, free, held, total)
+        nodes = _required_cpu_nodes(managers, manager, free, held, total)
         if nodes:
             lack = total - len(held) - len(free & _cpus_of(manager, nodes))
             if lack > 0:
@@ -65,9 +68,9 @@ def _lacks_of_kind(
 def _cpu_units(
     managers: Managers, grants: Grants, pod: Pod, asked: ExclusiveRequests, kind: CPUSet
 ) -> list[tuple[CPUSet, int]]:
-    """What is aligned as one: the pod-level allocation, the pod's total, or each container. (CPUs held, CPUs asked).
+    """Return (current CPUs, desired count) for each unit of alignment: the pod-level allocation, the pod, or a container.
 
-    kind: only sets that grow within this kind of CPUs count.
+    kind: only allocations that grow within this kind of CPUs are included.
     """
     assert managers.cpu is not None
     kind_of = managers.cpu.kind_of
@@ -84,11 +87,11 @@ def _cpu_units(
     ]
 
 
-def _cpu_nodes(managers: Managers, manager: CPUManager, free: CPUSet, held: CPUSet, total: int) -> NodeMask:
-    """The NUMA nodes on which a strict policy wants the whole set: those held, and as many of the emptiest as needed."""
+def _required_cpu_nodes(managers: Managers, manager: CPUManager, free: CPUSet, held: CPUSet, total: int) -> NodeMask:
+    """Return the NUMA nodes to which a strict policy limits the set: its current ones, plus the emptiest as needed."""
     topology = manager.topology
     own = node_mask(node for node, mask in topology.numa_masks.items() if mask & held.mask)
-    if not managers.aligned or managers.topology.name not in _STRICT:
+    if not managers.aligned or managers.topology.name not in _STRICT_POLICIES:
         return 0
     size = 1
     if managers.topology.name is TopologyPolicyName.RESTRICTED:
@@ -106,7 +109,7 @@ def _cpus_of(manager: CPUManager, nodes: NodeMask) -> CPUSet:
     return union(CPUSet(manager.topology.numa_masks.get(node, 0)) for node in node_ids(nodes))
 
 
-def _memory_lacks(managers: Managers, grants: Grants, pod: Pod, asked: ExclusiveRequests) -> Iterator[Shortfall]:
+def _memory_shortfalls(managers: Managers, grants: Grants, pod: Pod, asked: ExclusiveRequests) -> Iterator[Shortfall]:
     if managers.memory is None:
         return
     for blocks, wanted in _memory_units(managers, grants, pod, asked):
@@ -116,7 +119,7 @@ def _memory_lacks(managers: Managers, grants: Grants, pod: Pod, asked: Exclusive
         for each in blocks:
             machine = release(machine, each)
         own = union_of(map(nodes_of, blocks))
-        strict = managers.aligned and managers.topology.name in _STRICT
+        strict = managers.aligned and managers.topology.name in _STRICT_POLICIES
         family = memory_family(machine, wanted, {})
         size = 1 if family is None else family.preferred_size
         nodes = own if strict and own.bit_count() >= size else 0

@@ -1,8 +1,8 @@
-"""A resize in a pod's record: desired, allocated and actual sizes, and how it goes on.
+"""The resize state machine in a pod's record, with its desired, allocated and actual sizes.
 
-A resize is requested, withdrawn, answered, and then in force. Every step gives the next record;
-`agent.policy.reconcile.decide` puts it in the state, so that each is on disk before anything follows. Conditions are
-the kubelet's (`PodResizePending`, `PodResizeInProgress`, KEP-1287).
+A resize is requested, and then either withdrawn, or decided and applied. Every transition returns the next record;
+`agent.policy.reconcile.decide` stores it in the state, so that it is persisted before it takes effect. The
+conditions are the kubelet's (`PodResizePending`, `PodResizeInProgress`, KEP-1287).
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ _PENDING_REASONS = {ResizeState.DEFERRED: "Deferred", ResizeState.INFEASIBLE: "I
 
 
 def conditions(resize: Resize) -> tuple[PodCondition, ...]:
-    """The kubelet's conditions for these terms. Both can be there: one resize in progress, the next one waiting."""
+    """Return the kubelet's pod conditions for a resize. Both are set if one resize is in progress and the next is pending."""
     result = []
     if resize.desired is not None and resize.state in _PENDING_REASONS:
         result.append(PodCondition(RESIZE_PENDING, "True", _PENDING_REASONS[resize.state], resize.message))
@@ -47,19 +47,19 @@ def conditions(resize: Resize) -> tuple[PodCondition, ...]:
 
 
 def headline(resize: Resize) -> ResizeState:
-    """The state of a pod of which no resize waits."""
+    """Return the resize state of a pod that has no pending resize."""
     if resize.actual is None:
         return ResizeState.NONE
     return ResizeState.ERROR if resize.error else ResizeState.IN_PROGRESS
 
 
 def as_status(record: PodRecord) -> Pod:
-    """The pod as an API server would show it: the spec as desired, allocated and actual sizes in the status."""
+    """Return the pod as the API server would show it: desired sizes in the spec, allocated and actual ones in the status."""
     allocated, desired = record.pod, record.resize.desired or record.pod
     actual = record.resize.actual or allocated
-    in_force = {container.name: container.resources for container in actual.containers}
+    actual_resources = {container.name: container.resources for container in actual.containers}
     statuses = sorted(
-        (_container_status(each, in_force.get(each.name, each.resources)) for each in allocated.containers),
+        (_container_status(each, actual_resources.get(each.name, each.resources)) for each in allocated.containers),
         key=lambda status: status.listed is StatusList.INIT,
     )
     status = replace(record.pod.status, conditions=conditions(record.resize), container_statuses=tuple(statuses))
@@ -73,18 +73,21 @@ def as_status(record: PodRecord) -> Pod:
     return replace(allocated, containers=desired.containers, resources=desired.resources, status=status)
 
 
-def _container_status(container: Container, in_force: ResourceRequirements) -> ContainerStatus:
+def _container_status(container: Container, actual_resources: ResourceRequirements) -> ContainerStatus:
     listed = StatusList.APP if container.kind is ContainerKind.APP else StatusList.INIT
-    return ContainerStatus(container.name, container.resources.requests, in_force, listed=listed)
+    return ContainerStatus(container.name, container.resources.requests, actual_resources, listed=listed)
 
 
 def effective_requests(record: PodRecord) -> Mapping[str, Quantity]:
-    """What this pod counts for: the largest of desired, allocated and actual; not the desired one while it is Infeasible."""
+    """Return a pod's effective requests: max(desired, allocated, actual), without the desired ones if Infeasible."""
     return pod_requests(effective(record), SizingOptions())
 
 
 def effective_container_requests(pod: Pod) -> Mapping[str, Mapping[str, Quantity]]:
-    """The same per container, before any aggregation. pod: as `as_status` gives it."""
+    """Return the effective requests of each container, before aggregation.
+
+    pod: the result of `as_status`.
+    """
     statuses = {status.name: status for status in pod.status.container_statuses}
     infeasible = resize_infeasible(pod)
     # the scheduler's helper ignores the status of init containers, although a kubelet can resize them
@@ -93,7 +96,7 @@ def effective_container_requests(pod: Pod) -> Mapping[str, Mapping[str, Quantity
 
 
 def same_sizes(one: Pod, other: Pod) -> bool:
-    """Whether two pods differ in nothing that a resize changes."""
+    """Return whether two pods have the same container and pod-level resources."""
     return _sizes(one) == _sizes(other)
 
 
@@ -102,15 +105,16 @@ def _sizes(pod: Pod) -> object:
 
 
 def edited(record: PodRecord, pod: Pod, now_seconds: float) -> PodRecord:
-    """The record once its source wants the sizes of `pod`; the same one where it wanted these before."""
+    """Return the record with the sizes of `pod` as the desired ones; the same object if they are unchanged."""
     resize = record.resize
     wanted = resize.desired if resize.desired is not None else record.pod
     if same_sizes(wanted, pod):
         return record
     generation = resize.generation + 1
     if same_sizes(record.pod, pod):
-        return replace(record, resize=_nothing_waits(record, generation))
-    waits_already = resize.state is ResizeState.DEFERRED  # as the transition time of the kubelet's condition
+        return replace(record, resize=_without_pending_resize(record, generation))
+    # keep the start time, like the transition time of the kubelet's condition
+    waits_already = resize.state is ResizeState.DEFERRED
     return replace(
         record,
         resize=replace(
@@ -126,7 +130,7 @@ def edited(record: PodRecord, pod: Pod, now_seconds: float) -> PodRecord:
     )
 
 
-def _nothing_waits(record: PodRecord, generation: int) -> Resize:
+def _without_pending_resize(record: PodRecord, generation: int) -> Resize:
     resize = record.resize
     return replace(
         resize,
@@ -141,7 +145,7 @@ def _nothing_waits(record: PodRecord, generation: int) -> Resize:
 
 
 def answered(record: PodRecord, verdict: ResizeResult) -> PodRecord:
-    """The record after a verdict about its desired sizes."""
+    """Return the record after a decision about its pending resize."""
     resize, desired = record.resize, record.resize.desired
     assert desired is not None
     if verdict.state is not ResizeState.IN_PROGRESS:
@@ -158,19 +162,19 @@ def answered(record: PodRecord, verdict: ResizeResult) -> PodRecord:
     started = replace(resize, actual=largest(resize.actual, record.pod), error="")
     allocated = replace(desired, status=record.pod.status)
     moved = replace(record, pod=allocated, resize=started, affinities={**record.affinities, **verdict.affinities})
-    return replace(moved, resize=_nothing_waits(moved, resize.generation))
+    return replace(moved, resize=_without_pending_resize(moved, resize.generation))
 
 
 @dataclass(frozen=True, slots=True)
 class Actuation:
-    """What became of the sizes in the kernel."""
+    """The outcome of writing the pods' sizes to their cgroups."""
 
-    errors: Mapping[str, str] = field(default_factory=dict)  # pod UID -> why its sizes are not in force
-    unsettled: frozenset[str] = frozenset()  # pods of which some cgroup does not have its settings yet
+    errors: Mapping[str, str] = field(default_factory=dict)  # pod UID -> why its sizes are not applied
+    unsettled: frozenset[str] = frozenset()  # pods with a cgroup that does not have its settings yet
 
 
 def settled(record: PodRecord, done: Actuation) -> PodRecord:
-    """The record after its sizes were written, or could not be; the same one where nothing is on its way."""
+    """Return the record after its sizes were written, or failed to be; the same object if no resize is in progress."""
     resize, uid = record.resize, record.pod.uid
     if resize.actual is None:
         return record
@@ -184,5 +188,5 @@ def settled(record: PodRecord, done: Actuation) -> PodRecord:
 
 
 def in_progress(state: State) -> frozenset[str]:
-    """The pods whose allocated sizes may not be in force."""
+    """Return the UIDs of the pods whose allocated sizes may not be applied yet."""
     return frozenset(uid for uid, record in state.pods.items() if record.resize.actual is not None)

@@ -1,22 +1,22 @@
-"""The topology manager: on which NUMA nodes a container, or a whole pod, gets its CPUs, memory and devices.
+"""The topology manager: chooses the NUMA nodes for the CPUs, memory and devices of a container or a whole pod.
 
 | step | file |
 | --- | --- |
-| each provider says where its resource could lie: devices, CPUs, memory, in this order | devices.py, providers.py |
-| one of each resource's answers is chosen so that they agree | merge.py, `merge` |
-| the policy admits the result or refuses the pod | merge.py, options.py |
-| the CPU and memory managers allocate there | ../cpumanager, ../memorymanager |
+| each provider generates hints for its resource: devices, CPUs, memory, in this order | devices.py, providers.py |
+| one hint per resource is chosen, and the hints are merged | merge.py, `merge` |
+| the policy admits the result or rejects the pod | merge.py, options.py |
+| the CPU and memory managers allocate on those NUMA nodes | ../cpumanager, ../memorymanager |
 
-An answer is a hint: a set of NUMA nodes (a bitmask), and whether it is preferred. Preferred are the smallest sets that could
-ever do, were they empty.
+A hint is a set of NUMA nodes (a bitmask), and whether it is preferred. The preferred sets are the smallest that
+could satisfy the request on an empty machine.
 
-Rules and their source (kubelet cm/topologymanager, KEP-693):
+Rules and their sources (kubelet cm/topologymanager, KEP-693):
 
 * A merged hint is the intersection of one hint of every resource. It is preferred if all its hints are and their sets are equal.
 * A preferred result wins. Otherwise the result has as many nodes as the resource that needs the most, if there is one.
 * Between results of one size the lowest ids win; with `prefer-closest-numa-nodes` (KEP-3545) the nodes that are closest together.
 * `best-effort` admits every result, `restricted` and `single-numa-node` (one node) only a preferred one, `none` merges nothing.
-* Scope `container` merges for one container after the other, scope `pod` once for the sum of the pod.
+* Scope `container` merges for each container in turn, and scope `pod` once for the pod's total request.
 
 Example: three NUMA nodes with 2, 4 and 4 free CPUs, and with 8, 8 and 1 GiB of free memory. A pod requests 5 CPUs and 8 GiB.
 
@@ -32,7 +32,7 @@ Example: three NUMA nodes with 2, 4 and 4 free CPUs, and with 8, 8 and 1 GiB of 
 >>> [node_ids(hint.affinity) for hint in enumerate_hints(memory)]
 [(0,), (1,), (0, 1), (0, 2), (1, 2), (0, 1, 2)]
 
-The CPUs prefer two nodes and the memory one, so no result is preferred. `best-effort` takes two nodes, `restricted` refuses:
+The CPUs prefer two nodes and the memory one, so no result is preferred. `best-effort` takes two nodes, `restricted` rejects:
 
 >>> for name in (TopologyPolicyName.BEST_EFFORT, TopologyPolicyName.RESTRICTED):
 ...     merged = merge(0b111, {}, TopologyPolicy(name), [None, {"cpu": cpus}, {"memory": memory}])
@@ -43,18 +43,18 @@ restricted (0, 1) False
 Many NUMA nodes
 ---------------
 
-n nodes have 2^n - 1 sets. The kubelet lists them all and combines every hint with every other, so by default it refuses
-machines with more than 8 nodes; with 34 nodes there would be 17 billion hints for each resource. But room only grows with the
-set: if nodes 0 and 1 have enough, so have 0, 1 and 2. So `CapacityHints` (hints.py) describes all hints of a resource, its
-family, by a rule: every set within `nodes` that has enough together. The merge never lists them (search.py):
+n nodes have 2^n - 1 sets. The kubelet lists them all and combines every hint with every other, so by default it rejects
+machines with more than 8 nodes; with 34 nodes there would be 17 billion hints for each resource. But capacity is monotonic:
+if nodes 0 and 1 have enough, so do 0, 1 and 2. So `CapacityHints` (hints.py) describes all hints of a resource, its
+*family*, by a rule: every set within `nodes` that has enough in total. The merge never lists them (search.py):
 
-* Up to 8 nodes the family becomes a table with one byte for each set (tables.py), and families are combined as whole tables.
-* On larger machines the search asks what can be left out (packing.py). A node is missing from an intersection if one of the
-  sets leaves it out, and each family can leave out what it has beyond its need, its slack. So the nodes that are not in the
-  result are packed into the slacks. That is bounded work; an answer that is not proven is marked so (`exact`).
+* Up to 8 nodes, the family becomes a table with one byte for each set (tables.py), and whole tables are combined.
+* On larger machines, the search determines which nodes can be excluded (packing.py). A node is missing from an intersection
+  if one of the sets excludes it, and each family can exclude up to its surplus, its *slack*. So the nodes that are not in the
+  result are bin-packed into the slacks. The work is bounded; a result that is not proven optimal has `exact` set to False.
 
-In the example the CPUs have 10 - 5 = 5 to spare, the memory 17 - 8 = 9. So node 2 alone is an intersection: the CPUs leave out
-node 0 (2 of 5), the memory node 1 (8 of 9). With a request of 12 GiB the memory has 5 to spare and has to keep node 1:
+In the example the CPUs have a slack of 10 - 5 = 5, and the memory 17 - 8 = 9. So node 2 alone is an intersection: the CPUs
+exclude node 0 (2 of 5), and the memory node 1 (8 of 9). With a request of 12 GiB, the memory's slack is 5, so it needs node 1:
 
 >>> from agent.policy.topologymanager.packing import Budget, Packing, Slack
 >>> for request in (8, 12):

@@ -1,8 +1,8 @@
-"""The first hint provider: on which NUMA nodes the devices are that a kubelet has already given to a pod.
+"""The device hint provider: topology hints for the devices that a kubelet has already allocated to a pod.
 
-A kubelet beside pinfold gives devices before pinfold gives CPUs, so the hints are those that its device manager makes again for a
-container that has its devices: a mask fits if every device is near to one of its nodes; preferred are masks with the fewest nodes
-near to which so many devices of that resource exist at all, given or not.
+The kubelet allocates devices before pinfold allocates CPUs, so these are the hints that its device manager regenerates
+for a container that already has its devices. A mask fits if every device is local to one of its nodes. The preferred
+masks have the fewest nodes that have that many devices of the resource, whether allocated or not.
 Source: kubelet cm/devicemanager/topology_hints.go, GetTopologyHints and generateDeviceTopologyHints.
 """
 
@@ -17,22 +17,26 @@ from agent.model.cpuset import NodeMask, node_ids, node_mask
 from agent.model.podresources import DeviceNodes, PodDevices
 from agent.policy.topologymanager.hints import CapacityHints, ProviderHints, Requirement, ResourceHints
 
-_MOST_MASKS = 20_000  # sets of nodes looked at for devices that are near to several nodes; real machines need dozens
+_MAX_MASKS = 20_000  # the search limit for devices that are local to several nodes; real machines need dozens
 
 
 @dataclass(frozen=True, slots=True)
 class DeviceHints:
-    """The hints of a pod's devices."""
+    """The topology hints for a pod's devices."""
 
-    containers: Mapping[str, ProviderHints] = field(default_factory=dict)  # container -> hints of its devices alone
-    pod: ProviderHints = None  # of all devices together, for scope pod
+    containers: Mapping[str, ProviderHints] = field(default_factory=dict)  # container -> hints for its devices
+    pod: ProviderHints = None  # hints for all devices together, for scope pod
 
 
 NO_HINTS = DeviceHints()
 
 
 def device_hints(nodes: NodeMask, devices: PodDevices | None) -> DeviceHints:
-    """The hints of a pod's devices. nodes: of the machine. devices: None where they are not known, which is no preference."""
+    """Return the topology hints for a pod's devices.
+
+    nodes: the NUMA nodes of the machine.
+    devices: None if they are unknown, which means no preference.
+    """
     if devices is None:
         return NO_HINTS
     containers = {
@@ -40,10 +44,10 @@ def device_hints(nodes: NodeMask, devices: PodDevices | None) -> DeviceHints:
         for name, held in devices.containers.items()
         if (hints := _hints(nodes, held, devices.allocatable)) is not None
     }
-    return DeviceHints(containers, _hints(nodes, _together(devices.containers.values()), devices.allocatable))
+    return DeviceHints(containers, _hints(nodes, _combine_devices(devices.containers.values()), devices.allocatable))
 
 
-def _together(containers: Iterable[DeviceNodes]) -> DeviceNodes:
+def _combine_devices(containers: Iterable[DeviceNodes]) -> DeviceNodes:
     total: dict[str, tuple[NodeMask, ...]] = {}
     for held in containers:
         for resource, masks in held.items():
@@ -52,14 +56,16 @@ def _together(containers: Iterable[DeviceNodes]) -> DeviceNodes:
 
 
 def _hints(nodes: NodeMask, held: DeviceNodes, allocatable: DeviceNodes) -> ProviderHints:
-    said = {resource: _of_resource(nodes, masks, allocatable.get(resource, ())) for resource, masks in held.items()}
-    return said if any(hints is not None for hints in said.values()) else None
+    by_resource = {
+        resource: _resource_hints(nodes, masks, allocatable.get(resource, ())) for resource, masks in held.items()
+    }
+    return by_resource if any(hints is not None for hints in by_resource.values()) else None
 
 
-def _of_resource(nodes: NodeMask, held: Sequence[NodeMask], existing: Sequence[NodeMask]) -> ResourceHints:
-    """No preference where any of the devices is near to no node of this machine.
+def _resource_hints(nodes: NodeMask, held: Sequence[NodeMask], existing: Sequence[NodeMask]) -> ResourceHints:
+    """Return the hints for one device resource; None (no preference) if a device is not local to any NUMA node.
 
-    The kubelet calls that impossible; but it has given the device, so that its pod runs and has to be placed somewhere.
+    The kubelet treats that case as impossible. But it has already allocated the device, so the pod must still be placed.
     """
     near = [mask & nodes for mask in held]
     if not near or not all(near):
@@ -71,10 +77,10 @@ def _of_resource(nodes: NodeMask, held: Sequence[NodeMask], existing: Sequence[N
 
 
 def _fewest_nodes(nodes: NodeMask, existing: Sequence[NodeMask], count: int) -> tuple[int, bool]:
-    """The smallest number of nodes near to which `count` devices exist, and whether that is proven; else a lower bound."""
+    """Return the fewest NUMA nodes that have `count` local devices, and whether that is exact or only a lower bound."""
     per_node = {node: sum(mask >> node & 1 for mask in existing) for node in node_ids(nodes)}
     total = size = 0
-    # exact where no device is near to two nodes, else a lower bound
+    # exact if no device is local to two nodes, otherwise a lower bound
     for amount in sorted(per_node.values(), reverse=True):
         if total >= count:
             break
@@ -82,16 +88,16 @@ def _fewest_nodes(nodes: NodeMask, existing: Sequence[NodeMask], count: int) -> 
     if all(mask.bit_count() <= 1 for mask in existing):
         return size, True
     everywhere = nodes.bit_count()
-    looked_at = 0
+    visited = 0
     while size < everywhere:
-        looked_at += comb(everywhere, size)
-        if looked_at > _MOST_MASKS:
+        visited += comb(everywhere, size)
+        if visited > _MAX_MASKS:
             return size, False
-        if any(_near(existing, node_mask(some)) >= count for some in combinations(node_ids(nodes), size)):
+        if any(_count_local(existing, node_mask(some)) >= count for some in combinations(node_ids(nodes), size)):
             return size, True
         size += 1
     return everywhere, True
 
 
-def _near(existing: Sequence[NodeMask], mask: NodeMask) -> int:
+def _count_local(existing: Sequence[NodeMask], mask: NodeMask) -> int:
     return sum(1 for nodes in existing if nodes & mask)

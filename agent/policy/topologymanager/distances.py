@@ -1,4 +1,4 @@
-"""How close NUMA nodes are to each other, for prefer-closest-numa-nodes (kubelet cm/topologymanager, NUMADistances)."""
+"""NUMA distances, for prefer-closest-numa-nodes (kubelet cm/topologymanager, NUMADistances)."""
 
 from __future__ import annotations
 
@@ -14,17 +14,17 @@ UNREACHABLE = 255  # ACPI 6.5, 5.2.17 (SLIT): no path between the two nodes
 
 @dataclass(frozen=True, slots=True)
 class NUMADistances:
-    """Distances between a machine's nodes. Lists are by rank: a node's place in `nodes`."""
+    """The distances between a machine's NUMA nodes. Sequences are indexed by rank, a node's position in `nodes`."""
 
     nodes: tuple[int, ...]  # ascending
-    own: tuple[int, ...]  # of a node to itself
-    pair: tuple[tuple[int, ...], ...]  # there and back between two nodes
+    own: tuple[int, ...]  # from each node to itself
+    pair: tuple[tuple[int, ...], ...]  # the round-trip distance between two nodes
     near: tuple[tuple[int, ...], ...]  # the sum of the pair distances of a node to its 0, 1, 2, ... nearest other nodes
 
     def total(self, mask: NodeMask) -> int:
-        """The distances of all ordered pairs of the mask's nodes, each node with itself included.
+        """Return the sum of the distances of all ordered pairs of the mask's nodes, including each node with itself.
 
-        The kubelet compares averages, but only of masks of one size: totals give the same order.
+        The kubelet compares averages, but only between masks of one size, so sums give the same order.
         """
         ranks = [rank for rank, node in enumerate(self.nodes) if mask >> node & 1]
         result = 0
@@ -35,11 +35,13 @@ class NUMADistances:
 
 
 def numa_distances(numa_nodes: NodeMask, distances: Mapping[int, tuple[int, ...]]) -> NUMADistances:
-    """The distances of a machine. distances: NUMA id -> row of the distance file.
+    """Build the distance tables of a machine.
 
-    Linux writes one column per online node, in ascending id order. The kubelet takes the id for the column, which is the same
-    thing only without gaps in the ids; it crashes where the column does not exist. Here rows that have exactly a column per
-    node are read as Linux writes them, others by id. A distance that is not there counts as unreachable.
+    Linux writes one column per online node, in ascending id order. The kubelet uses the id as the column index, which is
+    correct only if the ids have no gaps, and crashes if the column does not exist. Here, rows with exactly one column
+    per node are read by position, and others by id. A missing distance counts as unreachable.
+
+    distances: NUMA id -> row of the sysfs distance file.
     """
     return _numa_distances(numa_nodes, tuple(distances.get(node, ()) for node in node_ids(numa_nodes)))
 
@@ -55,15 +57,15 @@ def _numa_distances(numa_nodes: NodeMask, rows: tuple[tuple[int, ...], ...]) -> 
 
 
 def nearest(pair: Sequence[Sequence[int]]) -> tuple[tuple[int, ...], ...]:
-    """For every rank the sum of the distances to its 0, 1, 2, ... nearest others."""
+    """Return, for each node, the sums of its distances to its 0, 1, 2, ... nearest other nodes."""
     return tuple(tuple(accumulate(sorted([*row[:rank], *row[rank + 1 :]]), initial=0)) for rank, row in enumerate(pair))
 
 
 def fittest(masks: Iterable[NodeMask], target: int, distances: NUMADistances | None) -> NodeMask | None:
-    """The mask whose size is `target`, else the next smaller, down to 1, else the next larger; None of none.
+    """Return the best mask: one of size `target`, else of the next smaller size, else of the next larger; None if empty.
 
-    Among masks of one size: the closest together where distances are given, then the lowest value. This order is what all of
-    the kubelet's pairwise comparisons of hints that are not preferred amount to; with target 1 it is that of preferred hints.
+    Among masks of one size, the closest nodes win if distances are given, and then the lowest value. This order is
+    equivalent to the kubelet's pairwise comparison of non-preferred hints or, with target 1, of preferred hints.
     """
     by_size: dict[int, list[NodeMask]] = {}
     for mask in masks:

@@ -1,7 +1,7 @@
-"""Topology hints: single ones (`Hint`), and the family of all hints of a resource, described by a rule (`CapacityHints`).
+"""Topology hints: a single `Hint`, and `CapacityHints`, which describes all hints of a resource (its family) by a rule.
 
-The kubelet lists a hint for each of the 2^n - 1 sets of NUMA nodes that has room (cm/topologymanager, TopologyHint). Room
-only grows with the set, so a few numbers for each node say the same.
+The kubelet lists a hint for each of the 2^n - 1 sets of NUMA nodes that has enough capacity (cm/topologymanager,
+TopologyHint). Capacity is monotonic in the set, so a few numbers per node carry the same information.
 """
 
 from __future__ import annotations
@@ -15,17 +15,17 @@ from agent.model.cpuset import NodeMask, bits
 
 @dataclass(frozen=True, slots=True)
 class Hint:
-    """One possible placement."""
+    """A topology hint: a set of NUMA nodes that can satisfy a request."""
 
     affinity: NodeMask | None  # the NUMA nodes; None = any node, 0 = a mask without a node
-    preferred: bool  # whether the provider would want no other: as a rule, no fewer nodes could ever do
+    preferred: bool  # usually, whether no smaller set could satisfy the request on an empty machine
 
 
 @dataclass(frozen=True, slots=True)
 class Requirement:
-    """The nodes of a mask must together have `at_least`."""
+    """A capacity constraint: the amounts of a mask's NUMA nodes must add up to `at_least`."""
 
-    amounts: Mapping[int, int]  # NUMA id -> what the node has; absent = 0
+    amounts: Mapping[int, int]  # NUMA id -> the node's amount; 0 if missing
     at_least: int
 
     def met_by(self, mask: NodeMask) -> bool:
@@ -34,35 +34,36 @@ class Requirement:
 
 @dataclass(frozen=True, slots=True)
 class CapacityHints:
-    """A hint for every mask within `nodes` that contains `required` and meets every need, and for the masks in `others`.
+    """All topology hints of one resource, described by a rule instead of a list.
 
-    A hint is preferred if it has `preferred_size` nodes; with `sockets` (align-by-socket) also if it spans exactly `socket_count`
-    sockets.
+    The hints are every mask within `nodes` that contains `required` and meets all `needs`, plus the masks in `others`.
+    A hint is preferred if it has `preferred_size` nodes or, with `sockets` (align-by-socket), if it spans exactly
+    `socket_count` sockets.
     """
 
     nodes: NodeMask
     needs: tuple[Requirement, ...]
     preferred_size: int
     required: NodeMask = 0
-    others: tuple[NodeMask, ...] = ()  # masks that are hints although they are not of that form
+    others: tuple[NodeMask, ...] = ()  # additional hints that the rule does not cover
     sockets: Mapping[int, int] = field(default_factory=dict)  # NUMA id -> bitmask of its sockets
     socket_count: int = 0
-    exact: bool = True  # False where the work budget ended before `preferred_size` was proven; it is then a lower bound
+    exact: bool = True  # False if the search budget ran out, so that `preferred_size` is only a lower bound
 
     def is_open(self) -> bool:
-        """Whether any mask within `nodes` meets the needs: if one does, all nodes together do."""
+        """Return whether any mask satisfies the rule. It is enough to test the mask of all `nodes`."""
         return self.nodes != 0 and self.admits_within(self.nodes)
 
     def admits_within(self, mask: NodeMask) -> bool:
-        """Whether the mask is a hint by the rule, `others` aside. `mask` is not empty."""
+        """Return whether a non-empty mask satisfies the rule, ignoring `others`."""
         return not mask & ~self.nodes and not self.required & ~mask and all(need.met_by(mask) for need in self.needs)
 
     def admits(self, mask: NodeMask) -> bool:
-        """Whether the mask is a hint."""
+        """Return whether the mask is one of these hints."""
         return mask != 0 and (mask in self.others or self.admits_within(mask))
 
     def prefers(self, mask: NodeMask) -> bool:
-        """Whether a hint with this mask would be preferred."""
+        """Return whether a hint with this mask would be preferred."""
         if mask.bit_count() == self.preferred_size:
             return True
         return bool(self.sockets) and span(self.sockets, mask) == self.socket_count
@@ -70,15 +71,15 @@ class CapacityHints:
 
 @dataclass(frozen=True, slots=True)
 class MergeHints:
-    """What one resource brings to the merge."""
+    """The hints of one resource, normalized for the merge. The search code calls this an offer."""
 
-    hints: CapacityHints | tuple[Hint, ...] = ()  # those with a mask
-    anywhere: bool = False  # whether it also has a hint without a mask, that is for any node
+    hints: CapacityHints | tuple[Hint, ...] = ()  # the hints that have a mask
+    anywhere: bool = False  # whether there is also a hint without a mask, which accepts any node
     anywhere_preferred: bool = False
 
     @property
     def listed(self) -> tuple[NodeMask, ...]:
-        """The masks that are listed one by one."""
+        """The masks that are listed explicitly rather than described by a rule."""
         if isinstance(self.hints, CapacityHints):
             return self.hints.others
         return tuple(hint.affinity for hint in self.hints if hint.affinity is not None)
@@ -86,22 +87,22 @@ class MergeHints:
 
 @dataclass(frozen=True, slots=True)
 class SearchResult:
-    """The outcome of a search."""
+    """The result of a search for a NUMA node mask."""
 
     mask: NodeMask | None
-    exact: bool = True  # False where the work budget ended before the mask was proven to be the best, or to be absent
+    exact: bool = True  # False if the search budget ran out before the result was proven
 
 
-# What a provider says of one resource: None = no preference; an empty tuple = no placement is possible.
+# A provider's hints for one resource: None = no preference; an empty tuple = no placement is possible.
 ResourceHints: TypeAlias = tuple[Hint, ...] | CapacityHints | None
 
 
-# resource -> hints; None or an empty mapping: the provider says nothing.
+# resource -> hints; None or an empty mapping means that the provider has no preference.
 ProviderHints: TypeAlias = Mapping[str, ResourceHints] | None
 
 
 def span(sockets: Mapping[int, int], mask: NodeMask) -> int:
-    """How many sockets these NUMA nodes lie in."""
+    """Return the number of sockets that these NUMA nodes span."""
     result = 0
     for node in bits(mask):
         result |= sockets.get(node, 0)

@@ -1,4 +1,4 @@
-"""One hint out of those of all providers, and whether the topology policy admits it: `merge`.
+"""Merges the hints of all providers into one, and decides whether the topology policy admits it: `merge`.
 
 Source: kubelet cm/topologymanager, policies and HintMerger.
 """
@@ -24,21 +24,21 @@ from agent.policy.topologymanager.search import CommonMasks
 
 @dataclass(frozen=True, slots=True)
 class Considered:
-    """What one provider said of one resource."""
+    """The hints of one provider for one resource, as considered in a merge."""
 
-    provider: int  # its place in their order
-    resource: str  # "" where it said nothing
+    provider: int  # its index in the provider order
+    resource: str  # "" if the provider returned no hints
     hints: ResourceHints
 
 
 @dataclass(frozen=True, slots=True)
 class Merged:
-    """The merged hint."""
+    """The result of a hint merge: the best hint, and whether the topology policy admits it."""
 
     best: Hint
     admit: bool
-    # False where the work budget ended first: what is granted is right, but the kubelet may have chosen other nodes, or have
-    # found a preferred hint where none is given here
+    # False if the search budget ran out. The allocation is still valid, but the kubelet may have chosen other nodes, or
+    # found a preferred hint that this search missed.
     exact: bool = True
     considered: tuple[Considered, ...] = ()
 
@@ -49,24 +49,26 @@ def merge(
     policy: TopologyPolicy,
     providers: Sequence[ProviderHints],
 ) -> Merged:
-    """The best hint of all providers together, and whether the policy admits it.
+    """Merge the hints of all providers, and return the best hint and whether the policy admits it.
 
-    numa_nodes: every node of the machine. distances: NUMA id -> row of the distance file.
-    A combination takes one hint of every resource. Its mask is the intersection of their masks; it is preferred if all its
-    hints are and their masks are equal. Preferred combinations win, narrowest first. Among the others the mask should have as
-    many nodes as the resource that needs the most. Saying nothing, or no preference, means any node; an impossible resource
-    means any node, not preferred. With policy `none` nothing is merged.
+    A combination takes one hint of every resource. Its mask is the intersection of their masks; it is preferred if all
+    its hints are preferred and their masks are equal. Preferred combinations win, narrowest first. Otherwise the mask
+    should have as many nodes as the resource that needs the most. No hints, or no preference, means any node; an
+    impossible resource means any node, not preferred. With policy `none`, nothing is merged.
+
+    numa_nodes: all NUMA nodes of the machine.
+    distances: NUMA id -> row of the sysfs distance file.
     """
-    considered = tuple(_consider(providers))
+    considered = tuple(_flatten_providers(providers))
     if policy.name is TopologyPolicyName.NONE:
         return Merged(Hint(None, False), True, considered=considered)
     single = policy.name is TopologyPolicyName.SINGLE_NUMA_NODE
-    offers = [_offer(item.hints) for item in considered]
+    offers = [_to_merge_hints(item.hints) for item in considered]
     if single:
-        best, exact = _best_single(offers, numa_nodes), True
+        best, exact = _best_single_node_hint(offers, numa_nodes), True
     else:
         closest = numa_distances(numa_nodes, distances) if policy.prefer_closest_numa_nodes else None
-        best, exact = _best(offers, numa_nodes, closest)
+        best, exact = _best_hint(offers, numa_nodes, closest)
     for item in considered:
         if isinstance(item.hints, CapacityHints):
             exact &= item.hints.exact
@@ -76,7 +78,7 @@ def merge(
     return Merged(best, admit, exact, considered)
 
 
-def _consider(providers: Sequence[ProviderHints]) -> list[Considered]:
+def _flatten_providers(providers: Sequence[ProviderHints]) -> list[Considered]:
     considered = []
     for rank, provider in enumerate(providers):
         if provider:
@@ -86,7 +88,7 @@ def _consider(providers: Sequence[ProviderHints]) -> list[Considered]:
     return considered
 
 
-def _offer(hints: ResourceHints) -> MergeHints:
+def _to_merge_hints(hints: ResourceHints) -> MergeHints:
     if hints is None:
         return MergeHints(anywhere=True, anywhere_preferred=True)
     if isinstance(hints, CapacityHints):
@@ -100,7 +102,9 @@ def _offer(hints: ResourceHints) -> MergeHints:
     )
 
 
-def _best(offers: Sequence[MergeHints], numa_nodes: NodeMask, distances: NUMADistances | None) -> tuple[Hint, bool]:
+def _best_hint(
+    offers: Sequence[MergeHints], numa_nodes: NodeMask, distances: NUMADistances | None
+) -> tuple[Hint, bool]:
     named = [offer for offer in offers if offer.hints]
     exact = True
     search = CommonMasks(named, numa_nodes, distances)
@@ -115,8 +119,8 @@ def _best(offers: Sequence[MergeHints], numa_nodes: NodeMask, distances: NUMADis
     return Hint(numa_nodes if found.mask is None else found.mask, False), exact and found.exact
 
 
-def _best_single(offers: Sequence[MergeHints], numa_nodes: NodeMask) -> Hint:
-    """Only preferred hints of one node or of any node count: a node works if every resource has it or takes any."""
+def _best_single_node_hint(offers: Sequence[MergeHints], numa_nodes: NodeMask) -> Hint:
+    """Return the best hint for single-numa-node: the lowest node that every resource prefers or has no preference about."""
     for node in bits(numa_nodes):
         having = [_prefers_node(offer, 1 << node) for offer in offers]
         if any(having) and all(has or offer.anywhere_preferred for has, offer in zip(having, offers, strict=True)):
@@ -131,14 +135,16 @@ def _prefers_node(offer: MergeHints, node: NodeMask) -> bool:
 
 
 def deciding(merged: Merged, numa_nodes: NodeMask, policy: TopologyPolicy) -> tuple[Considered, ...]:
-    """The resources that keep the best hint from being preferred; none where it is, or where nothing was merged.
+    """Return the resources that prevent a preferred merged hint; () if it is preferred or nothing was merged.
 
-    They are those that have no preferred hint themselves (under single-numa-node: none of one node). Where each of them has
-    one, they have none in common, and the answer is all resources that name nodes.
+    These are the resources without any preferred hint (with single-numa-node: without a single-node one). If each has
+    one but they have none in common, all resources with a NUMA preference are returned.
     """
     if merged.best.preferred or policy.name is TopologyPolicyName.NONE:
         return ()
-    restricting = [(item, offer) for item in merged.considered if not (offer := _offer(item.hints)).anywhere_preferred]
+    restricting = [
+        (item, offer) for item in merged.considered if not (offer := _to_merge_hints(item.hints)).anywhere_preferred
+    ]
     if policy.name is TopologyPolicyName.SINGLE_NUMA_NODE:
         able = [any(_prefers_node(offer, 1 << node) for node in bits(numa_nodes)) for _, offer in restricting]
     else:

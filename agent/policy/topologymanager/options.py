@@ -1,4 +1,4 @@
-"""The topology manager's policy, scope and options, checked as the kubelet does (cm/topologymanager, NewManager)."""
+"""The topology manager's policy, scope and options, validated as the kubelet does (cm/topologymanager, NewManager)."""
 
 from __future__ import annotations
 
@@ -13,12 +13,12 @@ from agent.policy.go_text import parse_bool, quote
 
 PREFER_CLOSEST = "prefer-closest-numa-nodes"
 MAX_ALLOWABLE = "max-allowable-numa-nodes"
-DEFAULT_MAX_ALLOWABLE = 8  # the kubelet's default, and the least it accepts
+DEFAULT_MAX_ALLOWABLE = 8  # the kubelet's default, and its minimum
 _INTEGER = re.compile(r"[+-]?[0-9]+", re.ASCII)
 
 
 class TopologyPolicyName(StrEnum):
-    """topologyManagerPolicy."""
+    """The values of topologyManagerPolicy."""
 
     NONE = "none"
     BEST_EFFORT = "best-effort"
@@ -27,7 +27,7 @@ class TopologyPolicyName(StrEnum):
 
 
 class TopologyScope(StrEnum):
-    """topologyManagerScope."""
+    """The values of topologyManagerScope."""
 
     CONTAINER = "container"
     POD = "pod"
@@ -36,14 +36,14 @@ class TopologyScope(StrEnum):
 class TopologyOptionError(BadInputError):
     """The topology manager cannot start with this configuration on this machine."""
 
-    hint = "see topologyManagerPolicy, topologyManagerScope and topologyManagerPolicyOptions in the configuration"
+    hint = "check topologyManagerPolicy, topologyManagerScope and topologyManagerPolicyOptions in the configuration"
 
 
 @dataclass(frozen=True, slots=True)
 class TopologyPolicy:
-    """The policy and the options that change a decision.
+    """The topology policy, its scope, and the options that affect decisions.
 
-    max-allowable-numa-nodes is not among them: it guards the kubelet against work that doubles with every node.
+    max-allowable-numa-nodes is omitted: it only protects the kubelet from work that doubles with every NUMA node.
     """
 
     name: TopologyPolicyName = TopologyPolicyName.NONE
@@ -58,18 +58,20 @@ def validate_topology_options(
     numa_nodes: NodeMask,
     distances: Mapping[int, tuple[int, ...]],
 ) -> TopologyPolicy:
-    """The topology manager's configuration, checked against the machine in the kubelet's order and words.
+    """Validate the topology manager's configuration against the machine, in the kubelet's order and with its messages.
 
-    distances: NUMA id -> row of the distance file; needed only with prefer-closest-numa-nodes. With policy `none` neither
-    scope nor options are looked at. More nodes than max-allowable-numa-nodes are accepted, unlike in the kubelet.
-    Raises TopologyOptionError; of several wrong options the first in name order is reported.
+    With policy `none`, the scope and options are ignored. Unlike the kubelet, this accepts machines with more nodes than
+    max-allowable-numa-nodes.
+
+    distances: NUMA id -> row of the sysfs distance file; needed only with prefer-closest-numa-nodes.
+    Raises TopologyOptionError for the first invalid setting; options are checked in name order.
     """
     if policy == TopologyPolicyName.NONE:
         return TopologyPolicy()
     prefer_closest = False
     for name in sorted(options):
         if name == PREFER_CLOSEST:
-            prefer_closest = _boolean(name, options[name])
+            prefer_closest = _parse_boolean(name, options[name])
         elif name == MAX_ALLOWABLE:
             _check_node_count(name, options[name])
         else:
@@ -90,11 +92,11 @@ def validate_topology_options(
     return TopologyPolicy(TopologyPolicyName(policy), prefer_closest, TopologyScope(scope))
 
 
-def _boolean(name: str, text: str) -> bool:
+def _parse_boolean(name: str, text: str) -> bool:
     try:
         return parse_bool(text)
     except ValueError as error:
-        raise TopologyOptionError(f"bad value for option {quote(name)}: {error}", hint="write true or false") from error
+        raise TopologyOptionError(f"bad value for option {quote(name)}: {error}", hint="use true or false") from error
 
 
 def _check_node_count(name: str, text: str) -> None:
@@ -106,12 +108,12 @@ def _check_node_count(name: str, text: str) -> None:
     if fault:
         raise TopologyOptionError(
             f"unable to convert policy option to integer {quote(name)}: strconv.Atoi: parsing {quote(text)}: {fault}",
-            hint=f"write a number of NUMA nodes, {DEFAULT_MAX_ALLOWABLE} or more",
+            hint=f"set it to a number of NUMA nodes, {DEFAULT_MAX_ALLOWABLE} or more",
         )
     if int(text) < DEFAULT_MAX_ALLOWABLE:
         raise TopologyOptionError(
             f"the minimum value of {quote(name)} should not be less than {DEFAULT_MAX_ALLOWABLE}",
-            hint=f"leave {MAX_ALLOWABLE} out, or write {DEFAULT_MAX_ALLOWABLE} or more",
+            hint=f"remove {MAX_ALLOWABLE}, or set it to {DEFAULT_MAX_ALLOWABLE} or more",
         )
 
 
@@ -120,5 +122,5 @@ def _check_distances(numa_nodes: NodeMask, distances: Mapping[int, tuple[int, ..
         if not distances.get(node):
             raise TopologyOptionError(
                 "cannot discover NUMA topology: error getting NUMA distances from cadvisor",
-                hint=f"NUMA node {node} reports no distances; leave out {PREFER_CLOSEST} on this machine",
+                hint=f"NUMA node {node} reports no distances; remove {PREFER_CLOSEST} on this machine",
             )

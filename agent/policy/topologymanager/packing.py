@@ -1,12 +1,12 @@
-"""Which sets of NUMA nodes can be the intersection of several hints, without listing a single hint.
+"""Finds the sets of NUMA nodes that can be the intersection of several hints, without enumerating the hints.
 
-A node is missing from an intersection if at least one of the masks leaves it out. A resource's mask can leave nodes out as long
-as the others still have enough: that is the resource's slack. So an intersection is possible if every node outside it can be
-charged to one resource, within all slacks. That is bin packing: hard in theory, easy on machines whose nodes resemble each other.
-The search is exact unless the budget ends it, and says so.
+A node is missing from an intersection if at least one mask excludes it. A resource's mask can exclude nodes as long as
+the remaining ones have enough capacity; that surplus is the resource's slack. So an intersection is possible if every
+node outside it can be charged to one resource without exceeding any slack. This is bin packing, which is hard in
+theory but easy on machines with similar nodes. The search is exact unless its budget runs out, and reports which.
 
-`Packing.lowest` finds the intersection of a given size with the lowest value, `closest` the one whose nodes are closest together
-(prefer-closest-numa-nodes).
+`Packing.lowest` finds the intersection of a given size with the lowest mask value, and `closest` the one whose nodes
+are closest together (prefer-closest-numa-nodes).
 """
 
 from __future__ import annotations
@@ -24,23 +24,23 @@ from agent.policy.topologymanager.distances import NUMADistances, nearest
 from agent.policy.topologymanager.hints import SearchResult
 
 BUDGET_STEPS = 10_000  # a step is one or two microseconds of Python
-BEAMS = (8, 64)  # how many ways of charging are followed side by side: first a few, then many
-MOST_KINDS = 5  # kinds of nodes for which the exact bound is computed; sockets, as a rule
-_WEIGHTS = 1 << 64  # scale of the integer weights; far above the bytes of any machine
-Room: TypeAlias = tuple[int, ...]  # what is left of every slack, need by need
+BEAMS = (8, 64)  # the beam widths to try: how many assignments of excluded nodes are tracked at once
+MOST_KINDS = 5  # the most node kinds (usually sockets) for which the exact bound is computed
+_WEIGHT_SCALE = 1 << 64  # scale of the integer weights; far above the bytes of any machine
+Room: TypeAlias = tuple[int, ...]  # the remaining slack for each requirement
 
 
 @dataclass(frozen=True, slots=True)
 class Slack:
-    """What the masks of one resource can do without."""
+    """The surplus capacity of one resource, which determines the NUMA nodes that its masks can exclude."""
 
-    limits: tuple[int, ...]  # for each requirement, how much may be left out
-    costs: Mapping[int, tuple[int, ...]]  # node -> how much of each is lost with it; a node not in here has to stay
+    limits: tuple[int, ...]  # for each requirement, the amount that may be excluded
+    costs: Mapping[int, tuple[int, ...]]  # node -> the slack that excluding it uses; unlisted nodes are required
 
 
 @dataclass(slots=True)
 class Budget:
-    """Steps left for one decision."""
+    """The number of search steps left for one decision."""
 
     steps: int = BUDGET_STEPS
 
@@ -51,28 +51,29 @@ class Budget:
 
 
 class BudgetExhaustedError(Exception):
-    """Ends a search from within; the search says so in its result."""
+    """Aborts a search that has used up its budget. The search catches it and marks its result as inexact."""
 
 
 @dataclass(frozen=True, slots=True)
 class Rooms:
-    """What can be left of the slacks once some nodes are charged."""
+    """The possible remaining slacks after some NUMA nodes have been excluded."""
 
     each: list[Room]
-    complete: bool = True  # False where only the beam's share is in `each`
+    complete: bool = True  # False if `each` was truncated to the beam width
 
 
 def best_of_size(
     packing: Packing, size: int, distances: NUMADistances | None, beat: NodeMask | None = None
 ) -> SearchResult:
-    """The closest intersection of `size` nodes where distances count, else the one of the lowest value."""
+    """Return the best intersection of `size` nodes: the closest if distances are given, otherwise the lowest mask value."""
     return packing.lowest(size) if distances is None else closest(packing, size, distances, beat)
 
 
 class Packing:
-    """A search for intersections.
+    """A bin-packing search for intersections of topology hints.
 
-    nodes: those that can be in the intersection. slacks: of the resources, each may leave some of the nodes out.
+    nodes: the NUMA nodes that can be in the intersection.
+    slacks: one per resource; each can exclude some of the nodes.
     """
 
     def __init__(self, nodes: NodeMask, slacks: Sequence[Slack], budget: Budget) -> None:
@@ -80,7 +81,7 @@ class Packing:
         self.ids = node_ids(nodes)
         self.room: Room = tuple(limit for slack in slacks for limit in slack.limits)
         self._spans = _spans(slacks)
-        self._twins = [
+        self._identical_families = [
             [span for span, other in zip(self._spans, slacks, strict=True) if other is slack]
             for rank, slack in enumerate(slacks)
             if slack in slacks[rank + 1 :] and slack not in slacks[:rank]
@@ -89,11 +90,11 @@ class Packing:
         self.start(BEAMS[0])
 
     def start(self, beam: int) -> None:
-        """Begin a search that follows at most `beam` ways of charging; `doubtful` says later whether that missed something."""
+        """Start a search with this beam width. Afterwards, `doubtful` is True if the beam may have missed a solution."""
         self._beam, self.doubtful = beam, False
 
     def _ways_to_charge(self, node: int) -> list[Room]:
-        """One way per family that can leave the node out; a single one where that costs some family nothing."""
+        """Return the slack used by each family that can exclude the node; only one entry if a family can do so for free."""
         ways = []
         for slack, span in zip(self.slacks, self._spans, strict=True):
             if node in slack.costs:
@@ -104,7 +105,7 @@ class Packing:
         return free[:1] or ways
 
     def lowest(self, size: int) -> SearchResult:
-        """The intersection of exactly `size` nodes with the lowest value."""
+        """Return the intersection of exactly `size` nodes that has the lowest mask value."""
         best = None
         for beam in BEAMS:
             self.start(beam)
@@ -119,8 +120,8 @@ class Packing:
         return SearchResult(best, False)
 
     def _lowest(self, index: int, drops: int, kept: NodeMask, rooms: Rooms) -> NodeMask | None:
-        """Decide on the nodes below `index`, highest first: out if that can work, for then the value is lowest."""
-        if self._fits_in_one(index, drops, rooms):
+        """Search the nodes below `index` from highest to lowest, excluding each if possible to minimize the mask value."""
+        if self._fits_one_family(index, drops, rooms):
             return kept | sum(1 << node for node in self.ids[: index - drops])
         rooms = self.promising(index, drops, kept, rooms)
         if not rooms.each:
@@ -131,7 +132,7 @@ class Packing:
         return self._lowest(index - 1, drops, kept | 1 << self.ids[index - 1], rooms)
 
     def allows(self, mask: NodeMask) -> bool:
-        """Whether the mask is one of the intersections. May say no where the beam is too narrow."""
+        """Return whether the mask is a possible intersection. A narrow beam can cause a false negative."""
         if any(_covers(self.room, load) for load in self._loads_outside(mask)):
             return True
         rooms = Rooms([self.room])
@@ -141,7 +142,7 @@ class Packing:
         return bool(rooms.each)
 
     def _loads_outside(self, mask: NodeMask) -> Iterator[Room]:
-        """What each family would have to leave out if it alone left out everything outside the mask."""
+        """Yield the slack that each family would need to exclude all nodes outside the mask by itself."""
         outside = [rank for rank, node in enumerate(self.ids) if not mask >> node & 1]
         for sums, stuck in self._running_sums:
             if all(stuck[rank + 1] == stuck[rank] for rank in outside):
@@ -149,29 +150,29 @@ class Packing:
                 yield tuple(map(sum, zip(*loads, strict=True))) if loads else (0,) * len(self.room)
 
     def charge(self, index: int, rooms: Rooms) -> Rooms:
-        """Leave the node at `index` out: what can then be left of the slacks, nothing if it does not fit."""
+        """Exclude the node at `index`, and return the possible remaining slacks; none if it cannot be excluded."""
         ways = self._charges[index]
         self.budget.spend(len(rooms.each) * len(ways) + 1)
         left = {rest for room in rooms.each for way in ways if min(rest := tuple(map(sub, room, way)), default=0) >= 0}
         if len(left) <= self._beam:
             return Rooms(list(left), rooms.complete)
-        best = _undominated(sorted({self._sorted_twins(room) for room in left}, reverse=True), self.budget)
+        best = _undominated(sorted({self._normalize(room) for room in left}, reverse=True), self.budget)
         if len(best) <= self._beam:
             return Rooms(best, rooms.complete)
         return Rooms([best[rank * len(best) // self._beam] for rank in range(self._beam)], complete=False)
 
-    def _sorted_twins(self, room: Room) -> Room:
-        """The room with the slacks of one and the same family in order: it does not matter which of them was charged."""
-        if not self._twins:
+    def _normalize(self, room: Room) -> Room:
+        """Normalize a room by sorting the slacks of identical families, which are interchangeable."""
+        if not self._identical_families:
             return room
         result = list(room)
-        for spans in self._twins:
+        for spans in self._identical_families:
             for span, part in zip(spans, sorted((room[span] for span in spans), reverse=True), strict=True):
                 result[span] = part
         return tuple(result)
 
-    def _fits_in_one(self, index: int, drops: int, rooms: Rooms) -> bool:
-        """Whether one family can leave out all of the highest `drops` nodes below `index`."""
+    def _fits_one_family(self, index: int, drops: int, rooms: Rooms) -> bool:
+        """Return whether a single family can exclude all of the highest `drops` nodes below `index`."""
         if drops > index or not rooms.each:
             return False
         if drops == 0:
@@ -186,7 +187,7 @@ class Packing:
 
     @cached_property
     def _running_sums(self) -> list[tuple[list[Room], list[int]]]:
-        """Per family: the charges of the lowest nodes up to each index, and how many of them it cannot leave out."""
+        """For each family, prefix sums over the nodes: the slack used, and the number of nodes that it cannot exclude."""
         result = []
         for slack, span in zip(self.slacks, self._spans, strict=True):
             total = [0] * len(self.room)
@@ -201,10 +202,11 @@ class Packing:
         return result
 
     def promising(self, index: int, drops: int, kept: NodeMask, rooms: Rooms) -> Rooms:
-        """Those rooms from which `drops` more nodes below `index` can perhaps be left out.
+        """Prune the rooms (remaining slacks) from which `drops` more nodes below `index` cannot be excluded.
 
-        kept: the nodes from `index` on that stay. Where none is left although not all were followed, the search becomes
-        doubtful, unless no room at all could have been enough.
+        If none remains and the beam had dropped some, the search is marked `doubtful`, unless no room could have sufficed.
+
+        kept: the nodes at `index` or above that stay in the intersection.
         """
         each = rooms.each
         self.budget.spend(len(each) + 1)
@@ -214,11 +216,11 @@ class Packing:
             least = cheapest[index][drops]
             each = [room for room in each if sum(map(mul, weights, room)) >= least]
         if not each and not rooms.complete and not self.doubtful:
-            self.doubtful = not self._is_hopeless(index, drops, kept)
+            self.doubtful = not self._exceeds_all_slacks(index, drops, kept)
         return Rooms(each, rooms.complete)
 
-    def _is_hopeless(self, index: int, drops: int, kept: NodeMask) -> bool:
-        """Whether the nodes from `index` on that do not stay, and `drops` more, are too much however they are charged."""
+    def _exceeds_all_slacks(self, index: int, drops: int, kept: NodeMask) -> bool:
+        """Return whether the nodes excluded so far, plus `drops` more, exceed the slacks under any assignment."""
         out = [rank for rank in range(index, len(self.ids)) if not kept >> self.ids[rank] & 1]
         self.budget.spend(len(out))
         return any(
@@ -228,17 +230,19 @@ class Packing:
 
     @cached_property
     def _bounds(self) -> list[tuple[Room, list[int], list[list[int]]]]:
-        """Weights of the needs; every node's least weighted charge; and, for the nodes below each index, the least sum of the
-        charges of 0, 1, 2, ... of them.
+        """Lower bounds for pruning, as (requirement weights, each node's minimum weighted charge, cheapest sums).
 
-        Whatever the weights: the charges add up to no more than the room. One need of each family is looked at at a time,
-        its slack weighing the same as another family's.
+        The cheapest sums are, for the nodes below each index, the minimum total charge of 0, 1, 2, ... of them. For any
+        weights, the charges cannot exceed the room. Each bound uses one requirement per family, and weights all
+        slacks equally.
         """
         result = []
         for chosen in list(product(*(range(span.start, span.stop) for span in self._spans if span.start < span.stop)))[
             :8
         ]:
-            weights = tuple(_WEIGHTS // max(limit, 1) if need in chosen else 0 for need, limit in enumerate(self.room))
+            weights = tuple(
+                _WEIGHT_SCALE // max(limit, 1) if need in chosen else 0 for need, limit in enumerate(self.room)
+            )
             costs = [min((sum(map(mul, weights, way)) for way in ways), default=0) for ways in self._charges]
             cheapest = [[0]]
             movable: list[int] = []
@@ -251,7 +255,7 @@ class Packing:
 
 
 def _spans(slacks: Sequence[Slack]) -> list[slice]:
-    """Where each family's needs are in a room."""
+    """Return the slice of a `Room` that belongs to each family's requirements."""
     ends = list(accumulate((len(slack.limits) for slack in slacks), initial=0))
     return [slice(start, end) for start, end in pairwise(ends)]
 
@@ -261,7 +265,7 @@ def _covers(room: Room, load: Room) -> bool:
 
 
 def _undominated(rooms: list[Room], budget: Budget) -> list[Room]:
-    """Without the rooms that another one exceeds in nothing and undercuts in nothing. `rooms` is sorted, largest first."""
+    """Return the Pareto-optimal rooms: those that no other room covers. `rooms` must be sorted, largest first."""
     best: list[Room] = []
     for room in rooms:
         budget.spend(len(best) // 4 + 1)
@@ -271,9 +275,9 @@ def _undominated(rooms: list[Room], budget: Budget) -> list[Room]:
 
 
 def closest(packing: Packing, size: int, distances: NUMADistances, beat: NodeMask | None = None) -> SearchResult:
-    """The intersection of exactly `size` nodes that are closest together, then of the lowest value.
+    """Return the intersection of exactly `size` nodes that are closest together; on a tie, the lowest mask value.
 
-    beat: a mask to do better than; None is found otherwise.
+    beat: a mask to improve on; if none is better, the result's mask is None.
     """
     search = _ClosestSearch(packing, size, distances, beat)
     for beam in BEAMS:
@@ -288,9 +292,10 @@ def closest(packing: Packing, size: int, distances: NUMADistances, beat: NodeMas
 
 
 class _ClosestSearch:
-    """Branch and bound: the nodes kept so far, and a lower bound for the distances that the rest must add.
+    """A branch-and-bound search for the intersection whose NUMA nodes are closest together.
 
-    Lowest values come first. Distances count twice here, to stay whole numbers.
+    It tracks the nodes kept so far, and a lower bound for the distances that the rest must add. Lower mask values are
+    visited first. Distances are doubled to keep them integers.
     """
 
     def __init__(self, packing: Packing, size: int, distances: NUMADistances, beat: NodeMask | None) -> None:
@@ -300,12 +305,12 @@ class _ClosestSearch:
         self._pair = [[distances.pair[one][other] for other in ranks] for one in ranks]
         self._own = [2 * distances.own[rank] for rank in ranks]
         self._near = {len(ranks): distances.near} if len(ranks) == len(distances.nodes) else {}
-        self._kinds = _Kinds.of(self._ids, self._own, self._pair, size)
+        self._kinds = _NodeKinds.of(self._ids, self._own, self._pair, size)
         self.best: NodeMask | None = None
         self._bound = None if beat is None else (2 * distances.total(beat), beat)
 
     def run(self) -> None:
-        """Improve `best` until nothing better can exist."""
+        """Run the search, improving `best` until no better mask can exist."""
         index, rooms = len(self._ids), Rooms([self._packing.room])
         cross = [0] * index
         near = self._nearest_below(index)
@@ -314,17 +319,21 @@ class _ClosestSearch:
             if not self._can_improve(index, 0, 0, cross, self._size):
                 return
             order = sorted(range(index), key=lambda other: (other != seed, self._pair[seed][other], other))
-            self._try(sum(1 << self._ids[other] for other in order[: self._size]))
+            self._try_mask(sum(1 << self._ids[other] for other in order[: self._size]))
         self._descend(index, 0, 0, cross, rooms)
 
-    def _try(self, mask: NodeMask) -> None:
+    def _try_mask(self, mask: NodeMask) -> None:
         self._packing.budget.spend(self._size)
         found = (2 * self._distances.total(mask), mask)
         if (self._bound is None or found < self._bound) and self._packing.allows(mask):
             self.best, self._bound = mask, found
 
     def _descend(self, index: int, kept: NodeMask, inside: int, cross: list[int], rooms: Rooms) -> None:
-        """Decide on the nodes below `index`. inside: distances within `kept`. cross: per node, its distances to `kept`."""
+        """Branch on the nodes below `index`.
+
+        inside: the total distance within `kept`.
+        cross: each node's total distance to `kept`.
+        """
         wanted = self._size - kept.bit_count()
         if wanted > index or not self._can_improve(index, kept, inside, cross, wanted):
             return
@@ -344,7 +353,7 @@ class _ClosestSearch:
             self._descend(node, kept | 1 << self._ids[node], inside + self._own[node] + cross[node], nearer, rooms)
 
     def _can_improve(self, index: int, kept: NodeMask, inside: int, cross: list[int], wanted: int) -> bool:
-        """Whether the nearest of the nodes below `index` could make a better mask than the best so far."""
+        """Return whether the nearest nodes below `index` could produce a better mask than the best so far."""
         if self._bound is None:
             return True
         total, mask = self._bound
@@ -358,7 +367,7 @@ class _ClosestSearch:
         return kept | sum(1 << node for node in self._ids[:wanted]) < mask
 
     def _least_added(self, index: int, cross: list[int], wanted: int) -> int:
-        """A bound for the distances that come with `wanted` nodes below `index`: each with its nearest others."""
+        """Return a lower bound for the distance added by `wanted` nodes below `index`, from each one's nearest neighbours."""
         if wanted == 0:
             return 0
         near = self._nearest_below(index)
@@ -368,7 +377,7 @@ class _ClosestSearch:
         return sum(sorted(each)[:wanted])
 
     def _nearest_below(self, index: int) -> Sequence[Sequence[int]]:
-        """Per node below `index`: the sum of its distances to the 0, 1, 2, ... nearest others of them."""
+        """Return, for each node below `index`, the sums of its distances to its 0, 1, 2, ... nearest nodes below `index`."""
         if index not in self._near:
             self._packing.budget.spend(4 * index)
             self._near[index] = nearest([row[:index] for row in self._pair[:index]])
@@ -376,23 +385,23 @@ class _ClosestSearch:
 
 
 @dataclass
-class _Kinds:
-    """Nodes that are equally far from every other node count as one kind: then only how many of each are kept matters.
+class _NodeKinds:
+    """NUMA nodes grouped into kinds with equal distances to all other nodes, so that only the count per kind matters.
 
-    All distances count twice.
+    All distances are doubled.
     """
 
-    size: int  # nodes of the mask that is searched for
+    size: int  # the number of nodes in the mask to find
     ids: Sequence[int]  # of all nodes, ascending
     masks: Sequence[NodeMask]  # kind -> its nodes
     own: Sequence[int]  # kind -> the distance of a node to itself
     within: Sequence[int]  # kind -> the distance of two of its nodes
-    between: Sequence[Sequence[int]]  # kind -> kind -> the distance of a node of the one to a node of the other
-    _known: dict[tuple[int, ...], int] = field(default_factory=dict)
+    between: Sequence[Sequence[int]]  # kind -> kind -> the distance between a node of each
+    _cache: dict[tuple[int, ...], int] = field(default_factory=dict)
 
     @classmethod
-    def of(cls, ids: Sequence[int], own: Sequence[int], pair: Sequence[Sequence[int]], size: int) -> _Kinds | None:
-        """The kinds of these nodes; None where they are many, or further from their own kind than from others."""
+    def of(cls, ids: Sequence[int], own: Sequence[int], pair: Sequence[Sequence[int]], size: int) -> _NodeKinds | None:
+        """Group the nodes into kinds; None if there are too many kinds, or nodes are closer to other kinds than to their own."""
         groups: list[list[int]] = []
         for rank in range(len(ids)):
             for group in groups:
@@ -414,14 +423,14 @@ class _Kinds:
         return cls(size, ids, masks, [own[group[0]] for group in groups], within, between)
 
     def least_total(self, index: int, kept: NodeMask) -> int:
-        """The least total of a mask that has `kept` and otherwise nodes below `index`.
+        """Return the minimum total distance of a mask that consists of `kept` and nodes below `index`.
 
-        Moving from one kind to another is never best halfway, as a kind is closest to itself. So at most one kind is
-        neither taken as far as possible nor as little as possible.
+        Nodes are closest to their own kind, so the optimum is at an extreme: at most one kind has a count strictly between
+        its minimum and its maximum.
         """
         least = [(kept & mask).bit_count() for mask in self.masks]
         key = (index, *least)
-        if key not in self._known:
+        if key not in self._cache:
             below = sum(1 << node for node in self.ids[:index])
             most = [count + (below & mask).bit_count() for count, mask in zip(least, self.masks, strict=True)]
             totals = []
@@ -434,8 +443,8 @@ class _Kinds:
                     rest = self.size - sum(count for count in chosen if count is not None)
                     if least[between] <= rest <= most[between]:
                         totals.append(self._total([rest if count is None else count for count in chosen]))
-            self._known[key] = min(totals)
-        return self._known[key]
+            self._cache[key] = min(totals)
+        return self._cache[key]
 
     def _total(self, counts: Sequence[int]) -> int:
         result = 0

@@ -1,4 +1,4 @@
-"""The hints of the CPU manager and of the memory manager: on which NUMA nodes the CPUs and the memory of a request could lie.
+"""The CPU and memory hint providers: which sets of NUMA nodes can satisfy a request.
 
 Source: kubelet cm/cpumanager/policy_static.go and cm/memorymanager/policy_static.go, GetTopologyHints.
 """
@@ -20,13 +20,13 @@ MOST_LISTED_NODES = 16  # 65535 hints
 
 
 class TooManyHintsError(BadInputError):
-    """The hints of this machine cannot be listed."""
+    """The machine has too many NUMA nodes to enumerate its topology hints."""
 
-    hint = "merge them instead; the result needs no list"
+    hint = "merge the hints instead, which does not enumerate them"
 
     def __init__(self, nodes: NodeMask) -> None:
         super().__init__(
-            f"{nodes.bit_count()} NUMA nodes have too many hints to list: at most {MOST_LISTED_NODES} can be"
+            f"{nodes.bit_count()} NUMA nodes have too many hints to list: the limit is {MOST_LISTED_NODES} nodes"
         )
 
 
@@ -39,11 +39,13 @@ def cpu_hints(
     align_by_socket: bool,
     parts: Sequence[tuple[CPUSet, int]] = (),
 ) -> ResourceHints:
-    """Where `n` exclusive CPUs can come from. An empty tuple: nowhere.
+    """Return the topology hints for `n` exclusive CPUs; an empty tuple if they fit nowhere.
 
-    available: free CPUs that may be given. reusable: CPUs of the pod's finished init containers; every mask has to contain
-    all their nodes. Preferred is the smallest number of nodes that could ever do, with all their CPUs free.
-    parts: disjoint sets of CPUs, each with the number that must come from it; by default any CPU will do.
+    Preferred hints have the fewest nodes that would suffice if all their CPUs were free.
+
+    available: the free assignable CPUs.
+    reusable: the CPUs of the pod's terminated init containers; every mask must contain all their nodes.
+    parts: disjoint CPU sets, each with the number of CPUs that must come from it; by default any CPU is acceptable.
     """
     nodes = topology.numa_masks
 
@@ -51,7 +53,7 @@ def cpu_hints(
         return {node: sum((each.mask & cpus).bit_count() for each in sets) for node, cpus in nodes.items()}
 
     parts = [(part, count) for part, count in parts if count] or [(topology.all, n)]
-    smallest = max(_fewest(by_node(part), count) for part, count in (*parts, (topology.all, n)))
+    smallest = max(_fewest_nodes(by_node(part), count) for part, count in (*parts, (topology.all, n)))
     sockets: dict[int, int] = {}
     socket_count = 0
     per_socket = len(nodes) // len(topology.socket_masks) if topology.socket_masks else 0
@@ -72,8 +74,8 @@ def cpu_hints(
     return hints if hints.is_open() else ()
 
 
-def _fewest(amounts: Mapping[int, int], n: int) -> int:
-    """How many nodes are needed for n if the largest come first; all of them where even they do not suffice."""
+def _fewest_nodes(amounts: Mapping[int, int], n: int) -> int:
+    """Return the fewest nodes whose amounts add up to `n`; the number of all nodes if even those do not suffice."""
     total = 0
     for count, amount in enumerate(sorted(amounts.values(), reverse=True), 1):
         total += amount
@@ -85,10 +87,13 @@ def _fewest(amounts: Mapping[int, int], n: int) -> int:
 def memory_hints(
     machine: Mapping[int, NUMANodeState], request: Mapping[str, int], reusable: Mapping[NodeMask, Mapping[str, int]]
 ) -> dict[str, ResourceHints]:
-    """Where the requested memory can come from: resource -> hints, the same for each. Empty: nowhere, which is no preference.
+    """Return the topology hints for a memory request, identical for each resource.
 
-    request: resource -> bytes. reusable: bytes of finished init containers, for exactly this mask. A node is used either by
-    itself or in one group of nodes, never both. Preferred is the smallest number of nodes whose allocatable memory would do.
+    The result is empty if the request fits nowhere, which the merge treats as no preference. A node is used either alone
+    or in one group of nodes, never both. Preferred hints have the fewest nodes whose allocatable memory would suffice.
+
+    request: bytes by resource.
+    reusable: the bytes of terminated init containers, by the exact mask on which they can be reused.
     """
     family = memory_family(machine, request, reusable)
     return {} if family is None else dict.fromkeys(request, family)
@@ -97,13 +102,13 @@ def memory_hints(
 def memory_family(
     machine: Mapping[int, NUMANodeState], request: Mapping[str, int], reusable: Mapping[NodeMask, Mapping[str, int]]
 ) -> CapacityHints | None:
-    """The masks that have the requested memory, all resources of it at once; None where no mask has."""
+    """Return the hints whose NUMA nodes have all requested memory resources free; None if there is no such hint."""
     table = _MemoryTable(machine, request, reusable)
     loose = node_mask(node for node, state in machine.items() if state.assignments == 0)
     needs = table.needs(loose)
     others = {state.cells for state in machine.values() if state.assignments > 0} | set(reusable) - {0}
     if any(machine[node].cells.bit_count() > 1 for node in node_ids(loose)):
-        # free, yet still in a group: such a node takes part in groups only, so that each of the others is looked at by itself
+        # a node that is unused but still in a group can only be used in groups, so single nodes are checked separately
         needs += (Requirement(dict.fromkeys(node_ids(loose), 1), 2),)
         others |= {1 << node for node in node_ids(loose)}
     smallest, exact = table.fewest_nodes()
@@ -113,7 +118,7 @@ def memory_family(
 
 
 class _MemoryTable:
-    """A memory request beside what the nodes have."""
+    """A memory request, with the free and allocatable amounts of each NUMA node."""
 
     def __init__(
         self,
@@ -143,17 +148,19 @@ class _MemoryTable:
         return tuple(needs)
 
     def fewest_nodes(self) -> tuple[int, bool]:
-        """The smallest number of nodes with enough allocatable memory, and whether that is proven."""
+        """Return the fewest NUMA nodes with enough allocatable memory, and whether that number is exact."""
         needs = tuple(Requirement(self._allocatable[resource], size) for resource, size in self._request.items())
         if len(needs) == 1:
-            return _fewest({node: needs[0].amounts.get(node, 0) for node in self._machine}, needs[0].at_least), True
+            return _fewest_nodes(
+                {node: needs[0].amounts.get(node, 0) for node in self._machine}, needs[0].at_least
+            ), True
         family = CapacityHints(node_mask(self._machine), needs, 0)
         size, exact = narrowest_size(family)
-        # nothing has fewer nodes than the bound: no hint is called preferred wrongly
+        # with a lower bound, no hint is wrongly marked as preferred
         return (size, True) if exact else (least_size(family), False)
 
     def fits(self, mask: NodeMask) -> bool:
-        """Whether a mask is a hint, by the rules one after the other."""
+        """Return whether a mask is a valid hint: its nodes exist, respect the groups, and have enough memory."""
         nodes = node_ids(mask)
         if any(node not in self._machine for node in nodes):
             return False
@@ -171,16 +178,17 @@ class _MemoryTable:
 
 
 def breaks_groups(machine: Mapping[int, NUMANodeState], mask: NodeMask) -> bool:
-    """Whether an allocation on these nodes would mix single-node and multi-node use of a node, or two groups."""
+    """Return whether an allocation on these nodes would mix single-node and multi-node use of a node, or two groups."""
     if mask.bit_count() == 1:
         return False
     return any(machine[node].assignments > 0 and machine[node].cells != mask for node in bits(mask) if node in machine)
 
 
 def enumerate_hints(hints: ResourceHints) -> tuple[Hint, ...]:
-    """Every hint, listed in the kubelet's order: few nodes first, then by their ids.
+    """List every hint in the kubelet's order: by number of nodes, then by node ids.
 
-    The list doubles with every NUMA node: for replay, explain and tests. Raises TooManyHintsError for large machines.
+    The list doubles with every NUMA node, so it is used only for replay, explain and tests.
+    Raises TooManyHintsError for large machines.
     """
     if not isinstance(hints, CapacityHints):
         return hints or ()

@@ -1,8 +1,9 @@
-"""The best set of NUMA nodes that several resources' hints have in common, and the narrowest one of a single resource.
+"""Searches for the best NUMA node mask common to several resources' hints, and the narrowest mask of one resource.
 
-Machines of up to TABLE_NODES nodes are searched with tables (tables.py), larger ones by packing (packing.py). Work on these is
-bounded: `SearchResult.exact` says whether the answer is proven. Up to MOST_TABLE_NODES tables take over where packing cannot
-prove its answer. "Best" is `agent.policy.topologymanager.distances.fittest`.
+Machines of up to TABLE_NODES nodes are searched with tables (tables.py), and larger ones by bin packing (packing.py).
+Packing has a work limit, and `SearchResult.exact` reports whether its result is proven. If it is not, tables are used
+for up to MOST_TABLE_NODES nodes. `agent.policy.topologymanager.distances.fittest` defines which mask is best.
+An offer is the `MergeHints` of one resource.
 """
 
 from __future__ import annotations
@@ -19,31 +20,34 @@ from agent.policy.topologymanager.hints import CapacityHints, Hint, MergeHints, 
 from agent.policy.topologymanager.packing import Budget, BudgetExhaustedError, Packing, Slack, best_of_size
 from agent.policy.topologymanager.tables import MOST_TABLE_NODES, TABLE_NODES, TableSearch, Universe
 
-MOST_LISTED = 64  # masks that a provider lists one by one; with more, tables cost less than packing
-MOST_WAYS = 4096  # combinations of listed masks that are looked at for each offer
-LAST_STEPS = 500  # for an answer of the right size once the budget is spent
+MOST_LISTED = 64  # with more explicitly listed masks than this, tables are faster than packing
+MOST_WAYS = 4096  # the most combinations of listed masks to consider for each offer
+LAST_STEPS = 500  # extra steps to find a mask of the target size after the budget is exhausted
 
 
 class CommonMasks:
-    """The best masks that these offers have in common. default: all nodes of the machine."""
+    """A search for the best masks that several resources' hints have in common, using tables or bin packing.
+
+    default: all NUMA nodes of the machine.
+    """
 
     def __init__(self, offers: Sequence[MergeHints], default: NodeMask, distances: NUMADistances | None) -> None:
         self._offers, self._default, self._distances = offers, default, distances
-        nodes = _every_node(offers, default)
+        nodes = _all_nodes(offers, default)
         long_lists = any(len(offer.listed) > MOST_LISTED for offer in offers)
         self._tables_first = long_lists or nodes.bit_count() <= TABLE_NODES
         fits = nodes.bit_count() <= MOST_TABLE_NODES
         self._tables = TableSearch(offers, default, nodes, distances) if fits else None
 
     def best_preferred(self) -> SearchResult:
-        """The best mask that is preferred by every offer at once."""
+        """Return the best mask that every resource prefers."""
         if self._tables is not None and self._tables_first:
             return self._tables.best_preferred()
         found = best_preferred(self._offers, self._default, self._distances)
         return found if found.exact or self._tables is None else self._tables.best_preferred()
 
     def best_intersection(self) -> SearchResult:
-        """The best mask that is an intersection of one mask of each offer; sized for the offer that needs the most nodes."""
+        """Return the best intersection of one mask per resource, sized for the resource that needs the most nodes."""
         if self._tables is not None and self._tables_first:
             return self._tables.best_intersection()
         found = best_intersection(self._offers, self._default, self._distances)
@@ -51,8 +55,8 @@ class CommonMasks:
 
 
 def narrowest(hints: CapacityHints, containing: NodeMask) -> SearchResult:
-    """The hint with the fewest nodes, then the lowest value, among those whose mask has all nodes of `containing`."""
-    nodes = _every_node([MergeHints(hints)], containing)
+    """Return the hint that includes `containing` and has the fewest nodes; on a tie, the lowest mask value."""
+    nodes = _all_nodes([MergeHints(hints)], containing)
     if nodes.bit_count() <= TABLE_NODES:
         return SearchResult(hint_tables.narrowest(hints, containing, nodes))
     found = search_narrowest(hints, containing)
@@ -62,16 +66,16 @@ def narrowest(hints: CapacityHints, containing: NodeMask) -> SearchResult:
 
 
 def narrowest_size(hints: CapacityHints) -> tuple[int, bool]:
-    """The number of nodes in the narrowest mask, and whether that is proven; 0 if there is no mask."""
+    """Return the number of nodes in the narrowest hint (0 if there is none), and whether that number is exact."""
     size, exact = _search_narrowest_size(hints, Budget())
-    nodes = _every_node([MergeHints(hints)], 0)
+    nodes = _all_nodes([MergeHints(hints)], 0)
     if not exact and nodes.bit_count() <= MOST_TABLE_NODES:
         universe = Universe.of(nodes)
         return hint_tables.narrowest_size(hint_tables.hint_table(hints, universe), universe), True
     return size, exact
 
 
-def _every_node(offers: Sequence[MergeHints], default: NodeMask) -> NodeMask:
+def _all_nodes(offers: Sequence[MergeHints], default: NodeMask) -> NodeMask:
     nodes = default
     for offer in offers:
         if isinstance(offer.hints, CapacityHints):
@@ -82,7 +86,7 @@ def _every_node(offers: Sequence[MergeHints], default: NodeMask) -> NodeMask:
 
 
 def search_narrowest(hints: CapacityHints, containing: NodeMask) -> SearchResult:
-    """The hint with the fewest nodes, then the lowest value, among those whose mask has all nodes of `containing`."""
+    """Find the narrowest hint that includes `containing` by bin packing; on a tie, the lowest mask value."""
     listed = fittest((mask for mask in hints.others if not containing & ~mask), 1, None)
     ruled = _narrowest_by_rule(hints, containing, Budget())
     return SearchResult(fittest([mask for mask in (listed, ruled.mask) if mask is not None], 1, None), ruled.exact)
@@ -92,7 +96,7 @@ def _narrowest_by_rule(hints: CapacityHints, containing: NodeMask, budget: Budge
     slack = _slack_of((hints,), hints.nodes, containing)
     if slack is None:
         return SearchResult(None)
-    some = _some_narrow_mask(hints, containing)
+    some = _greedy_narrow_mask(hints, containing)
     packing = Packing(hints.nodes, (slack,), budget)
     exact = True
     for size in range(max(least_size(hints), (hints.required | containing).bit_count(), 1), some.bit_count() + 1):
@@ -104,12 +108,12 @@ def _narrowest_by_rule(hints: CapacityHints, containing: NodeMask, budget: Budge
 
 
 def _search_narrowest_size(hints: CapacityHints, budget: Budget) -> tuple[int, bool]:
-    """The number of nodes in the narrowest mask, and whether that is proven; 0 if there is no mask."""
+    """Find the number of nodes in the narrowest hint (0 if there is none) by bin packing, and whether it is exact."""
     listed = min((mask.bit_count() for mask in hints.others), default=0)
     if not hints.is_open():
         return listed, True
     least = max(least_size(hints), hints.required.bit_count(), 1)
-    most = _some_narrow_mask(hints, 0).bit_count()
+    most = _greedy_narrow_mask(hints, 0).bit_count()
     most = min(most, listed) if listed else most
     if least >= most:
         return most, True
@@ -124,8 +128,8 @@ def _search_narrowest_size(hints: CapacityHints, budget: Budget) -> tuple[int, b
     return most, exact
 
 
-def _some_narrow_mask(hints: CapacityHints, containing: NodeMask) -> NodeMask:
-    """A mask of the rule that has few nodes: those with the largest share of all needs first. The rule is open."""
+def _greedy_narrow_mask(hints: CapacityHints, containing: NodeMask) -> NodeMask:
+    """Return a narrow mask, chosen greedily by each node's share of the requirements. The rule must be satisfiable."""
     staying = hints.required | containing
 
     def share(node: int) -> float:
@@ -142,7 +146,7 @@ def _some_narrow_mask(hints: CapacityHints, containing: NodeMask) -> NodeMask:
 
 
 def least_size(hints: CapacityHints) -> int:
-    """A lower bound for the nodes of the rule's masks: for each requirement alone, the nodes with most of it first."""
+    """Return a lower bound for the number of nodes in any mask of the rule, checking each requirement separately."""
     least = 0
     for need in hints.needs:
         total = count = 0
@@ -155,7 +159,7 @@ def least_size(hints: CapacityHints) -> int:
 
 
 def _slack_of(families: Iterable[CapacityHints], nodes: NodeMask, staying: NodeMask = 0) -> Slack | None:
-    """What masks within `nodes` can leave out and still satisfy all of these rules; None where no mask satisfies them."""
+    """Return the slack of masks within `nodes` that satisfy all these rules; None if no mask satisfies them."""
     needs: list[Requirement] = []
     for family in families:
         if family.required & ~nodes:
@@ -169,30 +173,31 @@ def _slack_of(families: Iterable[CapacityHints], nodes: NodeMask, staying: NodeM
     return Slack(limits, costs)
 
 
-_Way: TypeAlias = tuple[NodeMask, tuple[int, ...]]  # nodes left by listed masks; offers whose rule gives the mask
+# (the intersection of the listed masks, the rules of the other offers)
+_Combination: TypeAlias = tuple[NodeMask, tuple[int, ...]]
 
 
 def best_intersection(offers: Sequence[MergeHints], default: NodeMask, distances: NUMADistances | None) -> SearchResult:
-    """The best mask that is an intersection of one mask of each offer; sized for the offer that needs the most nodes.
+    """Return the best intersection of one mask per resource, sized for the resource that needs the most nodes.
 
-    default: all nodes of the machine.
+    default: all NUMA nodes of the machine.
     """
     return _IntersectionSearch(offers, default, distances).run()
 
 
 @dataclass(frozen=True, slots=True)
-class _Part:
-    """The intersections that are `nodes` without what masks leave out."""
+class _SearchPart:
+    """A part of the search space: the intersections that result from excluding some of `nodes`."""
 
     nodes: NodeMask
-    slacks: tuple[Slack, ...]  # what each offer's masks can leave out
+    slacks: tuple[Slack, ...]  # what each offer's masks can exclude
 
     @property
     def size(self) -> int:
         return self.nodes.bit_count()
 
     def lowest_value(self, size: int) -> NodeMask:
-        """No mask of this size is lower: the lowest nodes."""
+        """Return the lowest possible mask of `size` nodes in this part."""
         rest = self.nodes
         for _ in range(size):
             rest &= rest - 1
@@ -200,7 +205,11 @@ class _Part:
 
 
 class _IntersectionSearch:
-    """Each offer gives either a listed mask or one by its rule; combinations that leave the same nodes are searched once."""
+    """A search for the best intersection of hints.
+
+    Each resource contributes either a listed mask or one from its rule. Combinations that leave the same nodes are
+    searched once.
+    """
 
     def __init__(self, offers: Sequence[MergeHints], default: NodeMask, distances: NUMADistances | None) -> None:
         self._offers, self._default, self._distances = offers, default, distances
@@ -214,7 +223,7 @@ class _IntersectionSearch:
         if best is None and not self._exact:
             best = self._by_one_family(parts, target)
         if best is None:
-            best = self._other_size(parts, target)
+            best = self._nearest_other_size(parts, target)
         return SearchResult(best, self._exact)
 
     def _narrowest_size(self, offer: MergeHints) -> int:
@@ -224,17 +233,17 @@ class _IntersectionSearch:
         self._exact &= exact
         return size
 
-    def _parts(self) -> list[_Part]:
-        """Every way to restrict the nodes by listed masks, with the rules of the offers that gave none of theirs."""
-        ways: dict[_Way, None] = {(self._default, ()): None}
+    def _parts(self) -> list[_SearchPart]:
+        """Split the search space by the choice of listed masks; offers that contribute no listed mask contribute their rule."""
+        ways: dict[_Combination, None] = {(self._default, ()): None}
         rules: list[CapacityHints] = []
         for offer in self._offers:
             masks = {*offer.listed, self._default} if offer.anywhere else set(offer.listed)
             most = max(MOST_WAYS // max(len(ways), 1), 1)
-            if len(masks) > most:  # the widest leave most to the others
+            if len(masks) > most:  # keep the widest, which restrict the other offers least
                 self._exact = False
                 masks = set(sorted(masks, key=lambda mask: (-mask.bit_count(), mask))[:most])
-            longer: dict[_Way, None] = {
+            longer: dict[_Combination, None] = {
                 (nodes & mask, chosen): None for nodes, chosen in ways for mask in masks if nodes & mask
             }
             if isinstance(offer.hints, CapacityHints) and offer.hints.is_open():
@@ -247,11 +256,11 @@ class _IntersectionSearch:
             ways = longer
         slacks = [_slack_of((rule,), rule.nodes) for rule in rules]
         return [
-            _Part(nodes, tuple(slack for rank in chosen if (slack := slacks[rank]) is not None))
+            _SearchPart(nodes, tuple(slack for rank in chosen if (slack := slacks[rank]) is not None))
             for nodes, chosen in ways
         ]
 
-    def _of_size(self, parts: Sequence[_Part], size: int) -> NodeMask | None:
+    def _of_size(self, parts: Sequence[_SearchPart], size: int) -> NodeMask | None:
         if size < 1:
             return None
         best = fittest((part.nodes for part in parts if part.size == size), size, self._distances)
@@ -265,8 +274,8 @@ class _IntersectionSearch:
                 best = fittest([found.mask] if best is None else [found.mask, best], size, self._distances)
         return best
 
-    def _by_one_family(self, parts: Sequence[_Part], size: int) -> NodeMask | None:
-        """The budget is spent: a mask of this size all the same, if one family can leave out all the rest."""
+    def _by_one_family(self, parts: Sequence[_SearchPart], size: int) -> NodeMask | None:
+        """Return a mask of this size after the budget is exhausted, if a single family can exclude all other nodes."""
         for part in parts:
             for slack in part.slacks if part.size >= size else ():
                 found = Packing(part.nodes, (slack,), Budget(LAST_STEPS)).lowest(size)
@@ -274,10 +283,10 @@ class _IntersectionSearch:
                     return found.mask
         return None
 
-    def _other_size(self, parts: Sequence[_Part], target: int) -> NodeMask | None:
-        """No intersection has the size aimed at: the largest smaller one, else the smallest larger one.
+    def _nearest_other_size(self, parts: Sequence[_SearchPart], target: int) -> NodeMask | None:
+        """Return the largest intersection below the target size, or else the smallest one above it.
 
-        A part's own nodes are always possible, and with a mask every wider one within the part.
+        A part's full node set is always an intersection, and so is every superset of an intersection within the part.
         """
         smaller = [part.nodes for part in parts if part.size < target]
         if smaller:
@@ -290,12 +299,15 @@ class _IntersectionSearch:
 
 
 def best_preferred(offers: Sequence[MergeHints], default: NodeMask, distances: NUMADistances | None) -> SearchResult:
-    """The best mask that is preferred by every offer at once. default: all nodes of the machine."""
+    """Return the best mask that every resource prefers.
+
+    default: all NUMA nodes of the machine.
+    """
     return _PreferredSearch(offers, default, distances).run()
 
 
 class _PreferredSearch:
-    """Masks of the rules are searched for, masks that are listed anywhere are looked at one by one."""
+    """A search for the best mask that every resource prefers. Listed masks are checked one by one, and rules are searched."""
 
     def __init__(self, offers: Sequence[MergeHints], default: NodeMask, distances: NUMADistances | None) -> None:
         self._offers, self._default, self._distances = offers, default, distances
@@ -306,7 +318,7 @@ class _PreferredSearch:
     def run(self) -> SearchResult:
         listed = {mask for offer in self._offers for mask in offer.listed if self._all_prefer(mask)}
         best = self._fittest([mask & self._default for mask in listed if mask & self._default])
-        # an offer that also takes any node does not restrict the others
+        # an offer that also accepts any node does not restrict the others
         strict = [offer.hints for offer in self._offers if not offer.anywhere_preferred]
         families = [hints for hints in strict if isinstance(hints, CapacityHints)]
         if families and len(families) == len(strict):
@@ -359,14 +371,14 @@ class _PreferredSearch:
 
 
 def _preferred_masks(hints: CapacityHints | tuple[Hint, ...]) -> frozenset[NodeMask | None]:
-    """The masks of the listed hints that are preferred."""
+    """Return the masks of the explicitly listed preferred hints."""
     if isinstance(hints, CapacityHints):
         return frozenset()
     return frozenset(hint.affinity for hint in hints if hint.preferred)
 
 
 def _socket_choices(aligned: list[CapacityHints], nodes: NodeMask) -> Iterable[tuple[NodeMask, list[CapacityHints]]]:
-    """The ways to span the right number of sockets: the nodes within them, and the rule that each of them is touched."""
+    """Yield each choice of the required number of sockets: its NUMA nodes, and a rule that requires a node on each socket."""
     if not aligned:
         yield nodes, []
         return

@@ -1,7 +1,7 @@
-"""Hints as tables over all 2^n sets of NUMA nodes: exact for every kind of hint, for up to TABLE_NODES nodes.
+"""Represents hints as tables over all 2^n sets of NUMA nodes. This is exact, and is used for up to TABLE_NODES nodes.
 
-A table is one big integer with a byte for each set: byte i is 1 if set i is a hint. Set i has the k-th lowest node if bit k of i
-is set, so sets are in order of their masks' values, with or without gaps in the node ids.
+A table is one large integer with a byte for each set: byte i is 1 if set i is a hint. Set i contains the k-th lowest
+node if bit k of i is set, so the sets are ordered by mask value, with or without gaps in the node ids.
 """
 
 from __future__ import annotations
@@ -17,14 +17,14 @@ from agent.model.cpuset import NodeMask, bits, node_ids
 from agent.policy.topologymanager.distances import NUMADistances, fittest
 from agent.policy.topologymanager.hints import CapacityHints, Hint, MergeHints, SearchResult
 
-TABLE_NODES = 8  # 256 sets: microseconds for each resource; beyond, packing is faster
-MOST_TABLE_NODES = 12  # 4096 sets: some milliseconds, where packing cannot prove its answer
+TABLE_NODES = 8  # 256 sets: microseconds per resource; packing is faster above this
+MOST_TABLE_NODES = 12  # 4096 sets: a few milliseconds; used if packing cannot prove its result
 Table: TypeAlias = int
 
 
 @dataclass(frozen=True, slots=True)
 class Universe:
-    """The nodes that the sets are made of, ascending."""
+    """The NUMA nodes that a hint table covers, in ascending order."""
 
     nodes: tuple[int, ...]
 
@@ -34,29 +34,29 @@ class Universe:
 
     @property
     def size(self) -> int:
-        """How many sets there are, the empty one included."""
+        """The number of node sets, including the empty set."""
         return 1 << len(self.nodes)
 
     def number(self, mask: NodeMask) -> int:
-        """The set that has the mask's nodes. All of them belong to the universe."""
+        """Return the table index of a mask. All its nodes must belong to the universe."""
         if self.nodes[-1:] == (len(self.nodes) - 1,):
             return mask
         return sum(1 << self.nodes.index(node) for node in bits(mask))
 
     def mask(self, number: int) -> NodeMask:
-        """The mask of a set."""
+        """Return the NUMA node mask for a table index."""
         if self.nodes[-1:] == (len(self.nodes) - 1,):
             return number
         return sum(1 << self.nodes[position] for position in bits(number))
 
 
 def numbers(table: Table, universe: Universe) -> list[int]:
-    """The sets in a table, ascending."""
+    """Return the indices of the sets in a table, in ascending order."""
     return [number for number, inside in enumerate(table.to_bytes(universe.size, "little")) if inside]
 
 
 def table_of(masks: Iterable[NodeMask], universe: Universe) -> Table:
-    """The table of these masks."""
+    """Build the table that contains exactly these masks."""
     content = bytearray(universe.size)
     for mask in masks:
         content[universe.number(mask)] = 1
@@ -64,10 +64,10 @@ def table_of(masks: Iterable[NodeMask], universe: Universe) -> Table:
 
 
 def hint_table(hints: CapacityHints | Sequence[Hint], universe: Universe) -> Table:
-    """All masks that are hints. Hints without a mask are left out."""
+    """Build the table of the hints' masks. Hints without a mask are omitted."""
     if not isinstance(hints, CapacityHints):
         return table_of((hint.affinity for hint in hints if hint.affinity is not None), universe)
-    table = _within(universe, hints.nodes, hints.required)
+    table = _subsets_table(universe, hints.nodes, hints.required)
     for need in hints.needs:
         have = [0]
         for node in universe.nodes:
@@ -79,7 +79,7 @@ def hint_table(hints: CapacityHints | Sequence[Hint], universe: Universe) -> Tab
 
 
 def preferred_sizes(hints: CapacityHints, universe: Universe) -> Table:
-    """All sets that would be preferred if they were hints."""
+    """Build the table of all node sets that would be preferred if they were hints."""
     preferred = of_size(hints.preferred_size, len(universe.nodes))
     if hints.sockets:
         spans = [0]
@@ -91,8 +91,8 @@ def preferred_sizes(hints: CapacityHints, universe: Universe) -> Table:
     return preferred
 
 
-def _within(universe: Universe, nodes: NodeMask, required: NodeMask) -> Table:
-    """The non-empty sets within `nodes`, which belong to the universe, that contain `required`."""
+def _subsets_table(universe: Universe, nodes: NodeMask, required: NodeMask) -> Table:
+    """Build the table of the non-empty subsets of `nodes` that contain `required`. `nodes` must be in the universe."""
     inside = b"\1"
     for node in universe.nodes:
         without = bytes(len(inside)) if required >> node & 1 else inside
@@ -102,59 +102,60 @@ def _within(universe: Universe, nodes: NodeMask, required: NodeMask) -> Table:
 
 @cache
 def sizes(nodes: int) -> bytes:
-    """The number of nodes in each set."""
+    """Return the number of nodes in each set, by table index."""
     return bytes(number.bit_count() for number in range(1 << nodes))
 
 
 @cache
 def of_size(size: int, nodes: int) -> Table:
-    """All sets of this size."""
+    """Build the table of all sets with exactly `size` nodes."""
     return int.from_bytes(bytes(count == size for count in sizes(nodes)), "little")
 
 
 def intersections(one: Table, other: Table, universe: Universe) -> Table:
-    """Every set that is the intersection of a set of one table with a set of the other.
+    """Build the table of all pairwise intersections of the sets of two tables.
 
-    Count the pairs whose intersection contains a set: it is the product of how many sets of each table contain it. Undo the
-    summing over supersets, and what is left is the number of pairs whose intersection is exactly that set.
+    The number of pairs whose intersection contains a set is the product of its superset counts in the two tables.
+    Inverting the superset sum gives the number of pairs whose intersection is exactly that set.
     """
     count = len(universe.nodes)
-    ways = _supersets(one, universe)
-    others = ways if one == other else _supersets(other, universe)
+    ways = _superset_counts(one, universe)
+    others = ways if one == other else _superset_counts(other, universe)
     pairs = int.from_bytes(
         struct.pack(f"<{universe.size}I", *[a * b for a, b in zip(ways, others, strict=True)]), "little"
     )
     for step in range(count):
-        pairs -= (pairs >> _lane(step)) & _without(step, count)
+        pairs -= (pairs >> _lane_offset(step)) & _lanes_without(step, count)
     exactly = struct.unpack(f"<{universe.size}I", pairs.to_bytes(4 * universe.size, "little"))
     return int.from_bytes(bytes([ways != 0 for ways in exactly]), "little")
 
 
-def _supersets(table: Table, universe: Universe) -> tuple[int, ...]:
-    """For every set: how many sets of the table contain it."""
+def _superset_counts(table: Table, universe: Universe) -> tuple[int, ...]:
+    """Return, for every node set, the number of its supersets in the table."""
     members = table.to_bytes(universe.size, "little")
     lanes = int.from_bytes(struct.pack(f"<{universe.size}I", *members), "little")
     for step in range(len(universe.nodes)):
-        lanes += (lanes >> _lane(step)) & _without(step, len(universe.nodes))
+        lanes += (lanes >> _lane_offset(step)) & _lanes_without(step, len(universe.nodes))
     return struct.unpack(f"<{universe.size}I", lanes.to_bytes(4 * universe.size, "little"))
 
 
-def _lane(step: int) -> int:
-    # a set is 32 bits wide here, room for 4096 * 4096 pairs; its superset with node `step` is this far up
+def _lane_offset(step: int) -> int:
+    # each set has a 32-bit lane, enough for 4096 * 4096 pairs; this is the bit offset of its superset with node `step`
     return 32 << step
 
 
 @cache
-def _without(step: int, count: int) -> int:
-    """The lanes of the sets without node `step`."""
+def _lanes_without(step: int, count: int) -> int:
+    """Return a bitmask that selects the 32-bit lanes of the sets without node `step`."""
     lanes = b"".join(bytes(4) if number >> step & 1 else b"\xff" * 4 for number in range(1 << count))
     return int.from_bytes(lanes, "little")
 
 
 class TableSearch:
-    """The best masks that these offers, one at least, have in common.
+    """A table-based search for the best masks that one or more resources' hints have in common.
 
-    default: all nodes of the machine. nodes: all that occur anywhere.
+    default: all NUMA nodes of the machine.
+    nodes: all NUMA nodes that occur in any hint.
     """
 
     def __init__(
@@ -165,9 +166,9 @@ class TableSearch:
         self._tables: dict[int, Table] = {}
 
     def best_preferred(self) -> SearchResult:
-        """The best mask that is preferred by every offer at once."""
+        """Return the best mask that every resource prefers."""
         preferred = [
-            self._members(offer) & preferred_sizes(offer.hints, self._universe)
+            self._table_for(offer) & preferred_sizes(offer.hints, self._universe)
             if isinstance(offer.hints, CapacityHints)
             else hint_table([hint for hint in offer.hints if hint.preferred], self._universe)
             for offer in self._offers
@@ -179,11 +180,11 @@ class TableSearch:
         return SearchResult(self._fittest(common, 1))
 
     def best_intersection(self) -> SearchResult:
-        """The best mask that is an intersection of one mask of each offer; sized for the offer that needs the most nodes."""
+        """Return the best intersection of one mask per resource, sized for the resource that needs the most nodes."""
         target = 0
         tables = []
         for offer in self._offers:
-            table = self._members(offer)
+            table = self._table_for(offer)
             target = max(target, narrowest_size(table, self._universe))
             if offer.anywhere:
                 table |= 1 << 8 * (self._universe.size - 1)
@@ -191,7 +192,7 @@ class TableSearch:
         common = reduce(lambda one, other: intersections(one, other, self._universe), tables)
         return SearchResult(self._fittest(common, target))
 
-    def _members(self, offer: MergeHints) -> Table:
+    def _table_for(self, offer: MergeHints) -> Table:
         key = id(offer.hints)  # memory and hugepages share their hints
         if key not in self._tables:
             self._tables[key] = hint_table(offer.hints, self._universe)
@@ -212,13 +213,13 @@ class TableSearch:
 
 
 def narrowest_size(table: Table, universe: Universe) -> int:
-    """The number of nodes in the smallest set of a table; 0 where it has none."""
+    """Return the number of nodes in the smallest set of a table; 0 if the table is empty."""
     count = len(universe.nodes)
     return next((size for size in range(count + 1) if table & of_size(size, count)), 0)
 
 
 def narrowest(hints: CapacityHints, containing: NodeMask, nodes: NodeMask) -> NodeMask | None:
-    """The hint with the fewest nodes, then the lowest value, among those whose mask has all nodes of `containing`."""
+    """Return the hint that includes `containing` and has the fewest nodes; on a tie, the lowest mask value."""
     universe = Universe.of(nodes)
     masks = map(universe.mask, numbers(hint_table(hints, universe), universe))
     return fittest((mask for mask in masks if not containing & ~mask), 1, None)

@@ -1,14 +1,14 @@
-"""The running agent. One thread, the reconcile loop, decides and writes; `run` builds and starts everything around it.
+"""The agent daemon. One thread, the reconcile loop, makes all decisions and writes; `run` starts the other components.
 
 An iteration (`loop`) applies the desired rules and mode (`desired`, `rules`), observes (`observe`), decides and saves (`state`),
 writes cgroups (`enforcement`), checks them (`verification`) and publishes (`publish`, `report`, `events`, `problems`).
 
     thread                        owns                            reaches the loop by
     main                          state, rules, mode, cgroups     is the loop
-    source-*, hotplug, signals    a connection, its newest view   a flag in the inbox; never waits
-    kubelet-settings              what is known of the kubelet    the same
+    source-*, hotplug, signals    a connection, its latest view   a flag in the inbox; never waits
+    kubelet-settings              the kubelet's settings          a flag in the inbox; never waits
     control, control-client       the socket; one request         a request in the inbox, and its future
-    nri                           the runtime's connection        the same with a deadline; reads the snapshot
+    nri                           the runtime's connection        a request with a deadline; reads the snapshot
     serving and its pool          gRPC, HTTP                      reads the snapshot and the published view
     report-writer, accountant,    a connection and its backlog    receives values from it;
     events, evictions,                                            evictions returns results and sets a flag
@@ -16,10 +16,10 @@ writes cgroups (`enforcement`), checks them (`verification`) and publishes (`pub
     host-isolation                the host's CPUs, their record   receives a goal from it
     calls                         one write that may hang         a flag, when a write that timed out completes
 
-Where a change begins:
+Where to add a feature:
 
 * a reloadable key: a field of `state.NodeRules` or `LoopOptions`, set and listed in `rules`
-* something new to save: a method of `StateManager` that ends in `_commit`
+* new data to persist: a method of `StateManager` that ends in `_commit`
 * a new input of the cgroups: `enforcement.Target`; of reports: `NodeView.report` and `same_report_as`
 * a backend: its `BackendTraits` in `agent.config.schema`, and `backends.assemble`
 * a thread: an `agent.worker.Worker` that is given the `inbox`

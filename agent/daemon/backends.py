@@ -1,6 +1,7 @@
-"""Builds the enforcement backend from the section `enforcement`; it only observes if the kubelet pins too.
+"""Builds the enforcement backend from the `enforcement` configuration section.
 
-The container runtime's client is imported only if configured, because its messages are slow to load.
+If the kubelet's own CPU or Memory Manager is enabled, the backend is observe-only. The container runtime client is
+imported only if it is configured, because its protobuf messages are slow to load.
 """
 
 from __future__ import annotations
@@ -41,7 +42,10 @@ _log = logging.getLogger("pinfold")
 
 
 def conflicts(config: Config, kubelet: Kubelet) -> tuple[PolicyConflict, ...]:
-    """Return the kubelet's policies that pin too. Raises KubeletConflictError with `onKubeletPolicy: refuse`."""
+    """Return the enabled kubelet policies that conflict with pinfold.
+
+    Raises KubeletConflictError if there are any and `enforcement.onKubeletPolicy` is `refuse`.
+    """
     found = tuple(kubelet_policy(kubelet).conflicts())
     if found and config.enforcement.onKubeletPolicy == "refuse":
         raise KubeletConflictError("; ".join(map(str, found)))
@@ -50,9 +54,9 @@ def conflicts(config: Config, kubelet: Kubelet) -> tuple[PolicyConflict, ...]:
 
 @dataclass(frozen=True, slots=True)
 class Backend:
-    """An enforcement backend that has not written anything yet.
+    """An enforcement backend that has been built but has not written anything yet.
 
-    conflicts: the kubelet's policies that pin too; with any, the backend only observes.
+    conflicts: the kubelet policies that conflict with pinfold; if there are any, the backend is observe-only.
     manager: the result of probing systemd; None if it was not probed.
     """
 
@@ -61,7 +65,7 @@ class Backend:
     manager: Manager | None = None
 
     def open(self) -> Enforcement:
-        """Log how cgroups are written, and create pinfold's own. Raises CgroupError."""
+        """Log the cgroup write method and create pinfold's parent cgroup. Raises CgroupError."""
         if self.manager is not None:
             _log_manager(self.manager)
         self.enforcement.open()
@@ -76,9 +80,9 @@ def assemble(
 ) -> Backend:
     """Build the configured backend without writing anything.
 
-    stack: closes its connections.
+    stack: closes the backend's connections.
     on_late_write: called from another thread when a write that had timed out completes.
-    located: returns what is known about the kubelet now; by default it is located once.
+    located: returns the current kubelet settings; by default they are discovered once.
     Raises CgroupError if a required cgroup is missing, ConfigError, KubeletConflictError.
     """
     section = config.enforcement
@@ -94,10 +98,10 @@ def assemble(
     if section.traits.through_runtime:
         return _cri_backend(config, hierarchy, files, calls, stack, watch)
     parent = group_path(section.parent)
-    runtime = _runtime(section, calls, stack)
+    runtime = _runtime_client(section, calls, stack)
     kubelet = _kubelet_cgroups(config, hierarchy, runtime)
     manager = systemd(section, hierarchy)
-    units, exec_units = _units(manager, hierarchy, files)
+    units, exec_units = _systemd_units(manager, hierarchy, files)
     cgroups = ExecCgroups(hierarchy, parent, exec_units)
     slices = WorkloadSlices(hierarchy, exec_slice(parent), manager.bus) if hierarchy.version == 2 else None
 
@@ -145,17 +149,17 @@ def _log_manager(manager: Manager) -> None:
         say(_log, level, "cgroups are written through unit properties", by=manager.text)
 
 
-def _units(
+def _systemd_units(
     manager: Manager, hierarchy: Hierarchy, files: BoundedFiles
 ) -> tuple[UnitWriter, ExecUnits] | tuple[None, None]:
-    """Return the writer of systemd's cgroups and the creator of units for `pinfold exec`."""
+    """Return the writer for systemd-managed cgroups and the unit factory for `pinfold exec`."""
     if manager.bus is None:
         return None, None
     writer = UnitWriter(hierarchy, manager.bus, files.is_migrating)
     return writer, ExecUnits(hierarchy, manager.bus, writer)
 
 
-def _runtime(section: EnforcementSection, calls: BoundedCalls, stack: ExitStack) -> CRIClient | None:
+def _runtime_client(section: EnforcementSection, calls: BoundedCalls, stack: ExitStack) -> CRIClient | None:
     if not section.runtimeEndpoint:
         return None
     from agent.node.cgroups.runtime import CRIClient
@@ -174,18 +178,18 @@ def _kubelet_cgroups(config: Config, hierarchy: Hierarchy, runtime: CRIClient | 
 def _cri_backend(
     config: Config, hierarchy: Hierarchy, files: BoundedFiles, calls: BoundedCalls, stack: ExitStack, watch: PolicyWatch
 ) -> Backend:
-    """Build backend `cri`: the runtime writes the containers' cgroups, and pinfold reads them from the files."""
+    """Build the `cri` backend, which writes container cgroups through the runtime and reads them from cgroupfs."""
     section = config.enforcement
-    runtime = _runtime(section, calls, stack)
+    runtime = _runtime_client(section, calls, stack)
     kubelet = _kubelet_cgroups(config, hierarchy, runtime)
     if kubelet is None or runtime is None:
         raise ConfigError(
-            "enforcement.backend cri needs enforcement.runtimeEndpoint, and sources.pods, kubelet or apiserver",
-            hint="for manifest pods use backend cgroup",
+            "enforcement.backend cri requires enforcement.runtimeEndpoint and one of sources.pods, kubelet or apiserver",
+            hint="for pods from manifests, set enforcement.backend: cgroup",
         )
 
     def containers() -> Mapping[CgroupKey, PurePosixPath]:
-        """Return the cgroups that the runtime writes: of a crun container, the inner one."""
+        """Return the container cgroups that the runtime writes; for a crun container, this is the inner cgroup."""
         found = kubelet.find()
         return {
             key: group
@@ -195,7 +199,7 @@ def _cri_backend(
 
     find = containers if section.containersOnly else kubelet.find
     manager = systemd(section, hierarchy)
-    units, _ = _units(manager, hierarchy, files)
+    units, _ = _systemd_units(manager, hierarchy, files)
 
     def hold(settings: Mapping[PurePosixPath, Settings]) -> None:
         if units is not None:  # the runtime writes the scopes of containers
@@ -217,7 +221,7 @@ def _cri_backend(
 
 
 def group_path(text: str) -> PurePosixPath:
-    """Parse `enforcement.parent`. Raises ConfigError if the path leaves the hierarchy."""
+    """Parse `enforcement.parent`. Raises ConfigError if the path is outside the cgroup hierarchy."""
     path = PurePosixPath(text)
     if path.is_absolute() or ".." in path.parts or not path.parts:
         raise ConfigError(f"enforcement.parent: {text!r} is not a relative path below the cgroup root")

@@ -1,4 +1,4 @@
-"""The methods of the control socket. They run in the loop's thread."""
+"""Handlers for control socket requests. They run in the reconcile loop's thread."""
 
 from __future__ import annotations
 
@@ -43,13 +43,13 @@ _log = logging.getLogger("pinfold")
 
 
 class UnknownPodError(BadInputError):
-    """No pod of this name is admitted."""
+    """No admitted pod has the requested name."""
 
     hint = "see `pinfold status` for the admitted and the rejected pods"
 
 
 class Reconcile(Protocol):
-    """Runs one iteration of the loop."""
+    """A callable that runs one iteration of the reconcile loop."""
 
     def __call__(self, *, resync: bool = False) -> None: ...
 
@@ -62,13 +62,13 @@ class ControlMethods:
     desired: Desired
     enforcement: Enforcement
     health_checks: HealthChecks
-    problems: Callable[[], Sequence[str]]  # those that do not affect readiness, one sentence each
+    problems: Callable[[], Sequence[str]]  # problems that do not affect readiness, one sentence each
     reconcile: Reconcile
     meter: InterferenceMeter
-    page: str = ""  # the address of the status page, "" for none
+    page: str = ""  # the URL of the status page; empty if disabled
     late_starts: Callable[[], Mapping[str, tuple[str, ...]]] = dict  # by pod UID, containers that started unpinned
     verification: Callable[[], Verification] = Verification
-    stop: Callable[[], None] = lambda: None  # as SIGTERM does
+    stop: Callable[[], None] = lambda: None  # stops the agent, like SIGTERM
     host: HostIsolation | None = None
     started_seconds: float = field(default_factory=time.time)
 
@@ -87,13 +87,13 @@ class ControlMethods:
                 return {}
             case "repair":
                 return self._repair(
-                    str(params.get("directory", "")), apply=_flag(method, params, "apply", absent=False)
+                    str(params.get("directory", "")), apply=_bool_param(method, params, "apply", absent=False)
                 )
             case "pause":
-                self._pause(on=_flag(method, params, "on"))
+                self._pause(on=_bool_param(method, params, "on"))
                 return {}
             case "release":
-                return self._release(apply=_flag(method, params, "apply", absent=False))
+                return self._release(apply=_bool_param(method, params, "apply", absent=False))
             case "stop":
                 self.stop()
                 return {}
@@ -108,9 +108,9 @@ class ControlMethods:
                 self._confirm_pin(str(params.get("manifest", "")))
                 return {}
             case _ if method == PREPARE:
-                return self._prepare(ExecRequest.decode(params)).encode()
+                return self._prepare_exec(ExecRequest.decode(params)).encode()
             case _ if method == FINISHED:
-                self._finished(ExecFinished.decode(params))
+                self._finish_exec(ExecFinished.decode(params))
                 return {}
         raise BadInputError(
             f"unknown method {method[:40]!r}", hint="use the same pinfold version for the agent and the command"
@@ -159,7 +159,7 @@ class ControlMethods:
             raise self.desired.pending_error()
 
     def _release(self, *, apply: bool) -> Mapping[str, Any]:
-        """Return the cgroup writes of a release. With `apply`, they are made once the mode is saved."""
+        """Return the cgroup writes that `pinfold release` needs. With `apply`, save the mode and perform them."""
         pins = self.enforcement.plan(replace(self.state_manager.snapshot.target, released=True))
         changes = [encode_pin(pin, self.state_manager.state.pods) for pin in pins]
         host = self.host.plan_release() if self.host is not None else Restored([], {})
@@ -180,9 +180,9 @@ class ControlMethods:
             return {"directory": str(own), "steps": None}
         if not apply:
             return {"directory": str(own), "steps": encode_steps(self.state_manager.plan_repair())}
-        if self.desired.rules_pending:  # a repair under outdated rules could hand out an offline or reserved CPU
+        if self.desired.rules_pending:  # with outdated rules, a repair could allocate an offline or reserved CPU
             raise AgentError(
-                f"cannot repair before this is applied: {self.desired.pending}",
+                f"cannot repair the state until {self.desired.pending} is applied",
                 hint="fix the problems that `pinfold status` lists, then repeat the command",
             )
         try:
@@ -201,7 +201,7 @@ class ControlMethods:
         """Explain the pods of a manifest, or a known pod by name."""
         state_manager = self.state_manager
         if "manifest" not in params:
-            pod = self._known(str(params.get("pod", "")))
+            pod = self._find_admitted_or_rejected(str(params.get("pod", "")))
             mode = state_manager.mode
             notes = self.verification().notes(pod, paused=mode is not Mode.RUNNING, released=mode is Mode.RELEASED)
             state, devices = state_manager.state, state_manager.devices
@@ -229,14 +229,14 @@ class ControlMethods:
         isolation = self.host.status() if self.host is not None else None
         return {**site, "isolated": list(isolation["parts"]) if isolation else []}
 
-    def _known(self, name: str) -> Pod:
+    def _find_admitted_or_rejected(self, name: str) -> Pod:
         refused = [self.state_manager.refused[each] for each in full_names(name) if each in self.state_manager.refused]
-        return refused[0].pod if refused else self._find(name).pod
+        return refused[0].pod if refused else self._find_admitted(name).pod
 
     # --- pin ---
 
     def _verify_host_workloads(self) -> None:
-        """Check the pods of `pinfold pin` now: systemd restarts them without notifying the agent."""
+        """Verify the pods of `pinfold pin` now, because systemd restarts them without notifying the agent."""
         if any(map(is_host_workload, self.state_manager.state.pods)):
             self.enforcement.invalidate()
             self.reconcile()
@@ -254,27 +254,29 @@ class ControlMethods:
 
     # --- exec ---
 
-    def _prepare(self, request: ExecRequest) -> ExecGrant:
-        """Create the container's cgroup with its grant applied. Earlier init containers count as terminated."""
+    def _prepare_exec(self, request: ExecRequest) -> ExecGrant:
+        """Create a container's cgroup with its allocation applied. Earlier init containers are treated as terminated."""
         name, container = request.pod, request.container
         process = Process(request.pid, request.started) if request.pid else None
         if self.state_manager.frozen is not None:
             raise self.state_manager.frozen.with_traceback(None)
         if self.enforcement.exec_cgroups is None:
             raise BadInputError(
-                "enforcement.backend is none: there are no cgroups to run in",
+                "cannot run the command in a cgroup: enforcement.backend is none",
                 hint="set enforcement.backend to cgroup and restart the agent",
             )
-        pod = self._find(name).pod
+        pod = self._find_admitted(name).pod
         if self.enforcement.slices is not None and is_host_workload(pod.uid):
             raise BadInputError(
-                f"pod {pod.namespaced_name} belongs to `pinfold pin`",
+                f"pod {pod.namespaced_name} is managed by `pinfold pin`",
                 hint=f"use `systemd-run --scope --slice={self.enforcement.slices.group(pod.uid).name} COMMAND`",
             )
         found = next((each for each in pod.containers if each.name == container), None)
         if found is None:
             known = ", ".join(each.name for each in pod.containers)
-            raise UnknownPodError(f"pod {pod.namespaced_name} has no container {container!r}", hint=f"it has: {known}")
+            raise UnknownPodError(
+                f"pod {pod.namespaced_name} has no container {container!r}", hint=f"available containers: {known}"
+            )
         self.state_manager.started(pod.uid, container)
         state = self.state_manager.state
         wanted, groups = self.enforcement.prepare(
@@ -293,7 +295,7 @@ class ControlMethods:
             must_report=found.kind is ContainerKind.INIT,
         )
 
-    def _find(self, name: str) -> PodRecord:
+    def _find_admitted(self, name: str) -> PodRecord:
         here = {record.pod.namespaced_name: record for record in self.state_manager.state.pods.values()}
         refused = self.state_manager.refused
         for full in full_names(name):
@@ -301,11 +303,11 @@ class ControlMethods:
                 return here[full]
             if full in refused:
                 why = f"{refused[full].reason}: {refused[full].message}"
-                raise UnknownPodError(f"pod {full} was refused: {why}", hint=refused[full].hint)
+                raise UnknownPodError(f"pod {full} was rejected: {why}", hint=refused[full].hint)
         full = full_names(name)[-1]
-        raise UnknownPodError(f"no pod {full} is here", hint=similar_pod(full, (*here, *refused)) or None)
+        raise UnknownPodError(f"pod {full} not found on this node", hint=similar_pod(full, (*here, *refused)) or None)
 
-    def _finished(self, ended: ExecFinished) -> None:
+    def _finish_exec(self, ended: ExecFinished) -> None:
         how = f"exit code {ended.exit_code}" if ended.signal is None else f"signal {ended.signal}"
         record = self.state_manager.state.pods.get(ended.uid)
         name = record.pod.namespaced_name if record is not None else ended.uid
@@ -314,7 +316,7 @@ class ControlMethods:
             self.enforcement.exec_cgroups.remove(ContainerCgroup(ended.uid, ended.container))
 
 
-def _flag(method: str, params: Mapping[str, Any], name: str, *, absent: bool | None = None) -> bool:
+def _bool_param(method: str, params: Mapping[str, Any], name: str, *, absent: bool | None = None) -> bool:
     """Return a boolean parameter. Raises ControlRequestError.
 
     absent: the default; None if the parameter is required.

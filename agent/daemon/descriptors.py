@@ -1,4 +1,4 @@
-"""Fits the configured servers of the agent or the accountant to the process's file descriptor limit."""
+"""Scales the connection limits of the agent's or accountant's servers to the file descriptor limit."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ _log = logging.getLogger("pinfold")
 
 
 def agent_listeners(config: Config) -> list[int]:
-    """Return the usual connection limit of each socket that the agent listens on."""
+    """Return the default connection limit of each socket that the agent listens on."""
     return [
         *[POD_RESOURCES] * (1 + len(config.podResources.clients)),
         *([NODE_SERVICE] if config.nodeService.socket else []),
@@ -38,7 +38,7 @@ def agent_listeners(config: Config) -> list[int]:
 
 
 def accountant_listeners(section: QueuesSection) -> list[int]:
-    """Return the usual connection limit of each socket that the accountant listens on."""
+    """Return the default connection limit of each socket that the accountant listens on."""
     listeners = (
         (section.webhook.port, WEBHOOK),
         (section.api.port, QUEUE_REPORTS if section.accepts_remote_reports else QUEUE_API),
@@ -50,7 +50,10 @@ def accountant_listeners(section: QueuesSection) -> list[int]:
 
 
 def reserve_descriptors(listeners: Sequence[int]) -> ConnectionBudget:
-    """Raise the soft descriptor limit as far as needed and allowed, and fit the listeners to it. Raises DescriptorLimitError."""
+    """Raise the soft file descriptor limit as needed, and return a connection budget that fits within it.
+
+    Raises DescriptorLimitError if the limit is too low.
+    """
     needed = overhead(listeners) + sum(listeners)
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     if soft < needed:

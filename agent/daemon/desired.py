@@ -15,13 +15,16 @@ from agent.node.state.mode import Mode
 
 
 class RulesSource(Protocol):
-    """Where the rules come from."""
+    """A provider of the node's rules, which are built from the configuration and the machine topology."""
 
     def reload(self) -> NodeRules:
-        """Read the configuration and the machine. Raises AgentError and keeps the previous configuration."""
+        """Re-read the configuration and the topology. On error, raise AgentError and keep the previous configuration."""
 
     def rediscover(self) -> NodeRules:
-        """Read the machine and the kubelet's settings; return the same object if they are unchanged. Raises AgentError."""
+        """Re-read the topology and the kubelet's settings.
+
+        Returns the same rules object if nothing has changed. Raises AgentError.
+        """
 
     def machine_changed(self) -> bool:
         """Check cheaply whether a hotplug event was missed."""
@@ -37,9 +40,9 @@ class ChangePendingError(AgentError):
 
 
 class Desired:
-    """What the snapshot must converge to. Only the loop calls it.
+    """The desired rules and mode, to which the snapshot converges. Used only by the reconcile loop.
 
-    source: None if the rules never change.
+    source: provides the rules; None if they never change.
     """
 
     def __init__(self, state_manager: StateManager, source: RulesSource | None, problems: Problems) -> None:
@@ -51,7 +54,7 @@ class Desired:
         self._machine_stale = False
 
     def reload(self) -> None:
-        """Read the configuration. An invalid one is reported and raised as AgentError; the previous one stays desired."""
+        """Reload the configuration. If it is invalid, keep the previous one, report the error and raise AgentError."""
         if self._source is None:
             return
         try:
@@ -63,21 +66,21 @@ class Desired:
             raise
 
     def invalidate_machine(self) -> None:
-        """Make `apply` read the machine again."""
+        """Mark the machine topology as stale, so that `apply` reads it again."""
         self._machine_stale = self._source is not None
 
     def poll_machine(self) -> None:
-        """Notice hotplug without a kernel event, which does not reach every container."""
+        """Poll for hotplug changes, because kernel uevents are not delivered to every container."""
         if self._source is not None and self._source.machine_changed():
             self.invalidate_machine()
 
     def pause(self) -> None:
-        """Allocate nothing exclusive. A released node stays released."""
+        """Stop making new exclusive allocations. A released node stays released."""
         if self._mode is Mode.RUNNING:
             self._mode = Mode.PAUSED
 
     def release(self) -> None:
-        """Pause, and unpin every container."""
+        """Pause allocation and unpin every container."""
         self._mode = Mode.RELEASED
 
     def resume(self) -> None:
@@ -96,7 +99,7 @@ class Desired:
 
     @property
     def pending(self) -> str:
-        """Describe what is not applied yet; empty if everything is."""
+        """A description of the changes that are not applied yet; empty if there are none."""
         rules = ["the new configuration or machine topology"] if self.rules_pending else []
         mode = [f"mode {self._mode}"] if self.mode_pending else []
         return " and ".join(rules + mode)
@@ -107,7 +110,7 @@ class Desired:
         return ChangePendingError(f"accepted, but not applied yet: {self.pending}: {cause}")
 
     def apply(self) -> None:
-        """Commit whatever differs. Raises StateWriteError."""
+        """Commit the desired mode and rules if they differ from the applied ones. Raises StateWriteError."""
         if self._machine_stale:
             self._rediscover()
         if self.mode_pending:

@@ -44,10 +44,11 @@ class Target:
     strict_pod_quota: bool = False
     cfs_quota: bool = True  # see `CgroupOptions`
     lift_quotas: bool = True
-    allocatable_cpu_millis: int | None = None  # determines the weight of pinfold's parent cgroup; None leaves it alone
+    # sets the CPU weight of pinfold's parent cgroup; None leaves it unchanged
+    allocatable_cpu_millis: int | None = None
 
     def same_as(self, other: Target | None) -> bool:
-        """Compare in constant time: an unchanged state or machine is the same object."""
+        """Return whether two targets are equal, comparing the state and the machine by identity for speed."""
         return (
             other is not None
             and self.state is other.state
@@ -58,7 +59,10 @@ class Target:
         )
 
     def options(self, owned: frozenset[str] = frozenset()) -> CgroupOptions:
-        """Return the inputs of the intents besides grants and pods. owned: UIDs of the pods that no kubelet runs."""
+        """Return the options that, with the grants and pods, determine the desired cgroup settings.
+
+        owned: UIDs of the pods that are not managed by a kubelet.
+        """
         return CgroupOptions(
             owned,
             self.strict_pod_quota,
@@ -77,7 +81,7 @@ class Enforced:
 
     written: int = 0
     drift: tuple[Drift, ...] = ()
-    faults: Mapping[CgroupKey, AgentError] = field(default_factory=dict)  # cgroups that still differ, and why
+    faults: Mapping[CgroupKey, AgentError] = field(default_factory=dict)  # the error for each cgroup that still differs
     starved: tuple[CgroupKey, ...] = ()  # left unchanged because their shared pool is empty
     gap_seconds: float = 0.0
     seconds: float = 0.0
@@ -85,8 +89,8 @@ class Enforced:
 
 
 @dataclass(frozen=True, slots=True)
-class _Steady:
-    """An `apply` that had nothing to write. Its results hold for as long as its inputs are equal."""
+class _SteadyState:
+    """The cached result of an `apply` that wrote nothing; valid while its inputs are unchanged."""
 
     target: Target
     seen: CgroupsNow
@@ -97,30 +101,30 @@ class _Steady:
 
 @dataclass(slots=True, kw_only=True)
 class Enforcement:
-    """Reads and writes cgroups through one backend. Only the loop calls it."""
+    """Reads and writes cgroups through one backend. Used only by the reconcile loop."""
 
     enforcer: Enforcer
     exec_cgroups: ExecCgroups | None = None  # only with backend `cgroup`
-    slices: WorkloadSlices | None = None  # those of `pinfold pin`; only with backend `cgroup` on cgroup v2
+    slices: WorkloadSlices | None = None  # the slices of `pinfold pin`; requires backend `cgroup` and cgroup v2
     hierarchy: Hierarchy | None = None  # None with backend `none`
     tasks: TaskFinder | None = None  # by default, searches `hierarchy`
     kubelet: KubeletCgroups | None = None  # the cgroups of a kubelet's pods, if a source lists such pods
     kubelet_root: str = "/"  # the kubelet's `cgroupRoot`
     units: UnitWriter | None = None  # writes the cgroups that systemd manages, if any
-    observe_reason: str = ""  # why nothing is written although the state has grants
-    conflicting_manager: Callable[[], str] = lambda: ""  # describes another manager that has started to pin here
-    # for each exclusive container of a kubelet's pod: whether it was first seen unpinned, and may have run so
+    observe_reason: str = ""  # why the backend is observe-only although the state has grants
+    conflicting_manager: Callable[[], str] = lambda: ""  # describes another manager that pins on this node
+    # for each exclusive container of a kubelet pod: whether it was unpinned when first observed
     found_unpinned: dict[ContainerCgroup, bool] = field(default_factory=dict)
-    # for each running container, as of the last `apply`; none if that failed
+    # the verification result of each running container in the last `apply`; empty if that call failed
     verdicts: Mapping[ContainerCgroup, Verdict] = field(default_factory=dict)
-    running_containers: Collection[ContainerCgroup] = ()  # of the kubelet's pods, according to their status
+    running_containers: Collection[ContainerCgroup] = ()  # kubelet containers that the pod status reports as running
     # the cgroups and tasks as the last `apply` found them, before its writes
     located: tuple[CgroupsNow, Mapping[ContainerCgroup, Tasks]] = field(default_factory=lambda: (CgroupsNow(), {}))
-    _steady: _Steady | None = None
-    _applied: Target | None = None  # by the last `apply`
+    _steady: _SteadyState | None = None
+    _applied: Target | None = None  # the target of the last `apply`
     _opened_for: Machine | None = None
     _intents: tuple[Target, Intents] | None = None
-    _pinned: frozenset[str] = frozenset()  # ids of the kubelet's containers that the last `apply` knew
+    _known_container_ids: frozenset[str] = frozenset()  # IDs of the kubelet containers known to the last `apply`
     _weight_problems: tuple[str, ...] = ()
 
     def __post_init__(self) -> None:
@@ -129,11 +133,11 @@ class Enforcement:
 
     def needs_apply(self, target: Target) -> bool:
         """Return whether the target has changed, or a container has started, since the last `apply`."""
-        started = self.kubelet is not None and not self.kubelet.listed.keys() <= self._pinned
+        started = self.kubelet is not None and not self.kubelet.listed.keys() <= self._known_container_ids
         return started or not target.same_as(self._applied)
 
     def invalidate(self) -> None:
-        """Forget what was applied: a write that had timed out may have overwritten it."""
+        """Force the next `apply`, because a write that timed out may have overwritten the applied settings."""
         self._applied = None
 
     def pin(self, target: Target, container_id: str, key: ContainerCgroup) -> Settings:
@@ -142,13 +146,13 @@ class Enforcement:
         Raises CgroupError if the cgroup is missing or has different values afterwards.
         """
         if self.kubelet is None:
-            raise CgroupError(str(key), "no pod source beside a kubelet is configured")
+            raise CgroupError(str(key), "no source of kubelet pods is configured")
         self.kubelet.listed = {**self.kubelet.listed, container_id: key}
         key = replace(key, instance=container_id)
         with self.kubelet.only(key.pod):
             seen = self.enforcer.observe(key.pod)
-            tasks = self._locate(seen, {}, (key,) if key in seen.groups else ())
-            self._note_unpinned(target, seen.groups, tasks)
+            tasks = self._locate_tasks(seen, {}, (key,) if key in seen.groups else ())
+            self._record_unpinned(target, seen.groups, tasks)
             intents = adjusted(self._intents_of(target), seen.groups, tasks)
             if (plan := pins_of(intents, seen.groups)).pins:
                 self.enforcer.apply(plan)
@@ -158,9 +162,9 @@ class Enforcement:
         if pins_of(
             intents, {each: seen.groups[each] for each in (key, replace(key, inner=True)) if each in seen.groups}
         ).pins:
-            raise CgroupError(str(key), "its cgroup has a different value than the one written")
+            raise CgroupError(str(key), "the cgroup does not have the value that was written")
         if intents.of(key).own and key in tasks and tasks[key].place is Place.SANDBOX:
-            raise CgroupError(str(key), "its cgroup holds no tasks, as with gVisor or Kata")
+            raise CgroupError(str(key), "the cgroup contains no tasks (typical of gVisor and Kata)")
         return intents.of(key).settings
 
     def pinned_in_time(self, key: ContainerCgroup) -> None:
@@ -177,21 +181,21 @@ class Enforcement:
         unstarted = self.slices.start(target.state.pods, self._intents_of(target)) if self.slices is not None else {}
         self._set_weight(target)
         seen, tasks = self.located = self._observe(target)
-        self._pinned = known
+        self._known_container_ids = known
         if last is not None and target.same_as(last.target) and (seen, tasks) == (last.seen, last.tasks):
             self.enforcer.settle(last.settings)
             self._steady, self.verdicts, done = last, last.verdicts, Enforced()
         else:
             done = self._write(target, seen, tasks)
         self._applied = target
-        return replace(done, faults={**unstarted, **done.faults, **self._sweep(target.state)})
+        return replace(done, faults={**unstarted, **done.faults, **self._remove_stale_cgroups(target.state)})
 
     def _write(self, target: Target, seen: CgroupsNow, tasks: Mapping[ContainerCgroup, Tasks]) -> Enforced:
-        """Plan, write and verify."""
+        """Plan the cgroup writes, perform them and verify the result."""
         self.found_unpinned = {
             key: late for key, late in self.found_unpinned.items() if key in seen.groups or key in seen.unreadable
         }
-        self._note_unpinned(target, seen.groups, tasks)
+        self._record_unpinned(target, seen.groups, tasks)
         intents = adjusted(self._intents_of(target), seen.groups, tasks)
         plan = pins_of(intents, seen.groups) if seen.groups else PinPlan()
         pinned = {pin.key for pin in plan.pins}
@@ -204,7 +208,7 @@ class Enforcement:
         faults: dict[CgroupKey, AgentError] = {**seen.unreadable, **applied.failed}
         self.verdicts = self._verify(target, seen, tasks, pinned, faults)
         if not (pinned or faults or resizing or plan.starved or seen.drift):
-            self._steady = _Steady(target, seen, tasks, settings, self.verdicts)
+            self._steady = _SteadyState(target, seen, tasks, settings, self.verdicts)
         actuation = self._actuation(resizing, target, {**faults, **{each.key: each for each in held}})
         return Enforced(
             applied.written, seen.drift, faults, plan.starved, applied.gap_seconds, applied.seconds, actuation
@@ -217,9 +221,9 @@ class Enforcement:
             self.kubelet.pods = [uid for uid, record in pods.items() if admitted_by_kubelet(record.source)]
         intents = self._intents_of(target)
         seen = self.enforcer.observe(wanted=lambda key: intents.of(key).settings)
-        return seen, self._locate(seen, pods, [key for key in self.running_containers if key.pod in pods])
+        return seen, self._locate_tasks(seen, pods, [key for key in self.running_containers if key.pod in pods])
 
-    def _locate(
+    def _locate_tasks(
         self, seen: CgroupsNow, pods: Mapping[str, PodRecord], running: Collection[ContainerCgroup]
     ) -> Mapping[ContainerCgroup, Tasks]:
         found = self.tasks.locate(seen.paths, running) if self.tasks is not None else {}
@@ -233,13 +237,15 @@ class Enforcement:
         written: Collection[CgroupKey],
         faults: Mapping[CgroupKey, AgentError],
     ) -> Mapping[ContainerCgroup, Verdict]:
-        """Return the verdicts, after reading again what the writes since `seen` may have changed."""
+        """Re-read the cgroups written since `seen`, and return the verification result of each container."""
         groups, intents = seen.groups, self._intents_of(target)
         if written:
             groups = {key: each for key, each in groups.items() if key not in written}
             groups |= self.enforcer.read(written).groups
             if any(each.place is not Place.OWN or each.problem for each in tasks.values()):
-                tasks = self._locate(seen, target.state.pods, [key for key in tasks if not is_host_workload(key.pod)])
+                tasks = self._locate_tasks(
+                    seen, target.state.pods, [key for key in tasks if not is_host_workload(key.pod)]
+                )
         errors = {key: str(error) for key, error in faults.items()}
         verdicts = {
             key: verify(key, each, intents, groups, errors)
@@ -248,25 +254,25 @@ class Enforcement:
         }
         return on_released_node(verdicts, _intents(replace(target, released=False))) if target.released else verdicts
 
-    def _note_unpinned(
+    def _record_unpinned(
         self, target: Target, groups: Mapping[CgroupKey, Observed], tasks: Mapping[ContainerCgroup, Tasks]
     ) -> None:
         intents, reserved = self._intents_of(target), target.state.policy.reserved_cpus
         for key, found in tasks.items():
             if key.instance and key not in self.found_unpinned and found.is_managed and key in groups:
-                if target.released:  # the admin wants it unpinned
+                if target.released:  # the administrator unpinned it on purpose
                     self.found_unpinned[key] = False
                 elif own := intents.of(key).own:
                     self.found_unpinned[key] = was_never_pinned(key, own, groups, reserved)
 
     def _actuation(
-        self, resizing: frozenset[str], target: Target, wrong: Mapping[CgroupKey, AgentError | HeldBack]
+        self, resizing: frozenset[str], target: Target, failures: Mapping[CgroupKey, AgentError | HeldBack]
     ) -> Actuation:
         """Read the cgroups back: a resize is complete when the kernel reports the new values."""
         if not resizing:
             return Actuation()
         differing = {pin.key for pin in self.plan(target)}
-        errors = {key.pod: str(why) for key, why in wrong.items() if not isinstance(key, QOSCgroup)}
+        errors = {key.pod: str(why) for key, why in failures.items() if not isinstance(key, QOSCgroup)}
         unsettled = {key.pod for key in differing if not isinstance(key, QOSCgroup)}
         return Actuation({uid: why for uid, why in errors.items() if uid in resizing}, frozenset(unsettled))
 
@@ -275,7 +281,7 @@ class Enforcement:
     ) -> tuple[Settings, tuple[Path, ...]]:
         """Create a container's cgroup with its grant applied; return its settings and the directories to join.
 
-        process: the one that waits to run there.
+        process: the process that will run in the cgroup.
         Raises CgroupError, TaskError.
         """
         assert self.exec_cgroups is not None
@@ -288,7 +294,7 @@ class Enforcement:
         return wanted, groups
 
     def _set_weight(self, target: Target) -> None:
-        """Set the weight of pinfold's parent cgroup. A failure is only a problem: a delegated parent is read-only."""
+        """Set the CPU weight of pinfold's parent cgroup. A failure is not fatal, because a delegated parent is read-only."""
         self._weight_problems = ()
         if self.exec_cgroups is not None and target.allocatable_cpu_millis is not None:
             try:
@@ -297,7 +303,7 @@ class Enforcement:
                 self._weight_problems = (f"cannot set the CPU weight of the pods' parent cgroup: {error}",)
 
     def running(self, uid: str) -> tuple[str, ...]:
-        """Return the names of a pod's containers that have tasks; none with backend `none`."""
+        """Return the names of a pod's containers that have tasks; empty with backend `none`."""
         if self.exec_cgroups is None:
             return ()
         if self.slices is not None and self.slices.is_running(uid):
@@ -305,14 +311,17 @@ class Enforcement:
         try:
             return self.exec_cgroups.running(uid)
         except CgroupNameError:
-            return ()  # a UID that is not a valid cgroup name, from a manifest
+            return ()  # a UID from a manifest that is not a valid cgroup name
 
     def alive(self, uid: str) -> tuple[str, ...]:
-        """Return `running`, plus "" if the pod's cgroup under kubepods has tasks. Raises CgroupError."""
-        here = self.running(uid)
+        """Return the names of a pod's running containers, plus "" if its cgroup under kubepods has tasks.
+
+        Raises CgroupError.
+        """
+        containers = self.running(uid)
         top = self.kubelet.top if self.kubelet is not None else None
-        beside = self.hierarchy is not None and bool(pod_processes(self.hierarchy, uid, self.kubelet_root, top))
-        return (*here, "") if beside else here
+        in_kubepods = self.hierarchy is not None and bool(pod_processes(self.hierarchy, uid, self.kubelet_root, top))
+        return (*containers, "") if in_kubepods else containers
 
     def open(self) -> None:
         """Create pinfold's parent cgroup, or extend it to the machine's current CPUs. Raises CgroupError."""
@@ -329,14 +338,14 @@ class Enforcement:
         return pins_of(adjusted(self._intents_of(target), seen.groups, tasks), seen.groups).pins
 
     def problems(self) -> tuple[str, ...]:
-        """Return why grants are not applied or may be overwritten, one sentence each."""
-        observing = (f"only observing, no pod is pinned: {self.observe_reason}",) if self.observe_reason else ()
+        """Return the reasons why grants are not applied or may be overwritten, one sentence each."""
+        observing = (f"observe-only mode, no pod is pinned: {self.observe_reason}",) if self.observe_reason else ()
         conflict = (found,) if (found := self.conflicting_manager()) else ()
         units = self.units.problems() if self.units is not None else ()
         return (*observing, *conflict, *units, *self._weight_problems)
 
     def list_instances(self, instances: Instances) -> None:
-        """Set the running containers, by container id."""
+        """Set the kubelet's running containers, keyed by container ID."""
         if self.kubelet is not None:
             self.kubelet.listed = instances
 
@@ -349,8 +358,8 @@ class Enforcement:
             self._intents = target, _intents(target)
         return self._intents[1]
 
-    def _sweep(self, state: State) -> Mapping[CgroupKey, AgentError]:
-        """Remove the empty cgroups of pods that hold nothing any more."""
+    def _remove_stale_cgroups(self, state: State) -> Mapping[CgroupKey, AgentError]:
+        """Remove the empty cgroups of pods that are no longer in the state."""
         faults: dict[CgroupKey, AgentError] = dict(self.slices.sweep(state.pods) if self.slices is not None else {})
         if self.exec_cgroups is None:
             return faults

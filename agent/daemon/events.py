@@ -39,9 +39,9 @@ WARNINGS = (
 
 
 class EventRecorder:
-    """Records what the loop has done. Only the loop calls it.
+    """Records the reconcile loop's decisions and enforcement results. Used only by the loop.
 
-    decision_log: None if disabled.
+    decision_log: the log that `pinfold replay` reads; None if disabled.
     announce: writes a Kubernetes Event.
     """
 
@@ -74,10 +74,10 @@ class EventRecorder:
             self._counters.observe("pinfold_decision_duration_seconds", seconds)
         self._time_admissions(decisions, seconds)
         self.log_decisions(decisions)
-        self._record(before, decisions)
+        self._write_decision_log(before, decisions)
 
     def log_decisions(self, decisions: Iterable[Decision]) -> None:
-        """Count decisions, and log each."""
+        """Log each decision and count it in the metrics."""
         for decision in decisions:
             count_decision(self._counters, decision, self._state_manager.managers, self._state_manager.state.grants)
             self._resizes.count(decision, time.monotonic())
@@ -106,33 +106,35 @@ class EventRecorder:
         for drift in done.drift:
             self._counters.add("pinfold_drift_repairs_total", writer=drift.writer)
             facts = {"cgroup": drift.key, "setting": drift.setting, "writer": drift.writer}
-            # a kubelet writes quotas back on every resize, and the kernel takes CPUs away that go offline: both are ordinary
+            # both are expected: the kubelet rewrites quotas on every resize, and the kernel removes offline CPUs
             level = logging.INFO if drift.writer in ("kubelet", "kernel") else logging.WARNING
             say(_log, level, "drift repaired", **facts)
             when = datetime.now(UTC).isoformat(timespec="seconds")
-            lines.append(f"{when} {drift.key}: {drift.setting} had been changed by {drift.writer}")
+            lines.append(f"{when} {drift.key}: {drift.setting} was changed by {drift.writer}")
         return tuple(lines)
 
     def record_enforcement(self, done: Enforced, narrow: AgentError | None, at_risk: Iterable[str]) -> None:
         """Update the health check `enforcement`.
 
-        narrow: why containers cannot get all CPUs of the machine.
+        narrow: the error if a parent cgroup excludes some of the machine's CPUs.
         at_risk: applied settings that other programs may undo; the agent stays ready.
         """
         self._problems.warn("units", "; ".join(at_risk), "may not stay in force")
         self._counters.observe("pinfold_isolation_gap_seconds", done.gap_seconds)
-        # a container has just started inside, or memory is migrating: an error only if it persists
+        # a container has just started in the cgroup, or memory is migrating: an error only if it persists
         transient = {key for key, fault in done.faults.items() if isinstance(fault, CgroupBusyError | CgroupLateError)}
         faults = {key: fault for key, fault in done.faults.items() if key not in transient - self._transient}
         self._transient = transient
-        # the container's verdict reports what another program's partition prevents
+        # a conflict with another program's cpuset partition is reported in the container's verdict instead
         faults = {key: fault for key, fault in faults.items() if not isinstance(fault, PartitionError)}
         if faults:
             key, fault = next(iter(faults.items()))
-            text = f"{len(faults)} cgroups differ from the state: {key}: {fault}"
+            count = "1 cgroup differs" if len(faults) == 1 else f"{len(faults)} cgroups differ"
+            text = f"{count} from the state: {key}: {fault}"
             self._problems.report("enforcement", fault, text, kind=type(fault).__name__)
         elif done.starved:
-            what = f"the shared pool is empty: {len(done.starved)} cgroups keep their previous CPUs, {done.starved[0]} first"
+            count = "1 cgroup keeps its" if len(done.starved) == 1 else f"{len(done.starved)} cgroups keep their"
+            what = f"the shared pool is empty: {count} previous CPUs (first: {done.starved[0]})"
             self._problems.report(
                 "enforcement", AgentError(what, hint="delete a pod with exclusive CPUs, or reserve fewer CPUs")
             )
@@ -147,7 +149,7 @@ class EventRecorder:
         for _ in range(pods):
             self._counters.observe("kubelet_topology_manager_admission_duration_ms", 1000 * seconds / pods)
 
-    def _record(self, before: State, decisions: tuple[Decision, ...]) -> None:
+    def _write_decision_log(self, before: State, decisions: tuple[Decision, ...]) -> None:
         """Save the decisions for `pinfold replay`. A failed write only causes a warning."""
         state_manager, log = self._state_manager, self._decision_log
         if log is None or not decisions:

@@ -21,7 +21,7 @@ from agent.policy.reconcile.observation import Observation
 from agent.serve.series import Counters
 
 _log = logging.getLogger("pinfold")
-_MAX_DOUBLINGS = 6  # of the interval, before one pod that could not be evicted is tried again
+_MAX_DOUBLINGS = 6  # caps the exponential backoff for a pod whose eviction failed
 
 
 class Evictions:
@@ -50,7 +50,7 @@ class Evictions:
         self._failures: dict[str, int] = {}
         self._not_before: dict[str, float] = {}
         self._due = clock()
-        self._in_flight: tuple[Pod, str] | None = None  # who is being evicted, and why
+        self._in_flight: tuple[Pod, str] | None = None  # the pod being evicted, and the reason
 
     def ended(self, result: Evicted) -> None:
         """Queue the result of an eviction."""
@@ -71,7 +71,7 @@ class Evictions:
         if pod is None or mark is None:
             return
         seconds = now - self._since[pod.uid]
-        self._in_flight = (pod, f"no room on this node for {seconds:.0f} s: {mark.message}")
+        self._in_flight = (pod, f"unplaced on this node for {seconds:.0f} s: {mark.message}")
         self._due = now + self._rule.interval_seconds
         say(_log, logging.WARNING, "evicting", pod=pod.namespaced_name, uid=pod.uid, message=self._in_flight[1])
         self._evict(pod)
@@ -96,7 +96,7 @@ class Evictions:
             self._announce(PodEvent(pod, "EvictedUnplaced", why, warning=True))
 
     def _back_off(self, pod: Pod, result: Evicted, now: float) -> float:
-        """Return the seconds until this pod may be evicted again, also if it was evicted and is still there.
+        """Return the backoff in seconds before the next attempt to evict this pod, even after a successful one.
 
         A failure that is not specific to the pod delays all evictions.
         """

@@ -1,7 +1,7 @@
-"""Start-up: loads the saved state, and finds the containers that already run.
+"""Loads the saved state at startup, and finds the containers that are already running.
 
-If a newer pinfold wrote the file, the agent only observes. After a fallback to an older or empty state, a new epoch begins. The
-first iteration fits the state to the rules and adopts unknown running containers before it admits any pod.
+If a newer pinfold version wrote the file, the agent is observe-only. A fallback to an older or empty state starts a new
+epoch. The first iteration adapts the state to the rules and adopts unknown running containers before it admits any pod.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ def resume(
     observe_write: Callable[[float], None] = lambda seconds: None,
     calls: BoundedCalls | None = None,
 ) -> StateManager:
-    """Load the saved state. A fallback starts a new epoch, so that no reader goes backwards.
+    """Load the saved state. A fallback to an older state starts a new epoch, so that clients detect the reset.
 
     observe_write, calls: see `StateManager`.
     Raises StateReadError if permission is denied.
@@ -51,13 +51,13 @@ def resume(
         say(_log, logging.ERROR, "state file set aside", file=aside.path, kept_as=aside.kept_as, why=aside.why)
     if loaded.state is not None and loaded.origin is LoadedFrom.CURRENT:
         return StateManager(store, rules, loaded.state, observe_write, stored=True, calls=calls)
-    return StateManager(store, rules, _fallback(loaded, store.path), observe_write, calls=calls)
+    return StateManager(store, rules, _fallback_state(loaded, store.path), observe_write, calls=calls)
 
 
-def _fallback(loaded: LoadedState, path: Path) -> State:
-    """Return the previous generation, or an empty state, in an epoch after every known one."""
+def _fallback_state(loaded: LoadedState, path: Path) -> State:
+    """Return the previous state generation, or an empty state, with an epoch newer than all known epochs."""
     damaged = {*path.parent.glob(f"{path.name}.damaged-*"), *(aside.kept_as for aside in loaded.set_aside)}
-    epochs = [epoch for each in damaged if (epoch := _salvaged(each)) is not None]
+    epochs = [epoch for each in damaged if (epoch := _salvage_epoch(each)) is not None]
     if loaded.state is None:
         if loaded.origin is LoadedFrom.LOST:
             say(_log, logging.ERROR, "the state is lost: running containers are taken over from their cgroups")
@@ -68,8 +68,8 @@ def _fallback(loaded: LoadedState, path: Path) -> State:
     return replace(loaded.state, epoch=_new_epoch(max([loaded.state.epoch, *epochs])))
 
 
-def _salvaged(path: Path) -> Epoch | None:
-    """Return the epoch in a damaged file, which keeps epochs ordered even if the clock was set back."""
+def _salvage_epoch(path: Path) -> Epoch | None:
+    """Extract the epoch from a damaged state file, so that epochs stay ordered even if the clock was set back."""
     try:
         with path.open("rb") as stream:
             found = _EPOCH.search(stream.read(4096))
@@ -89,16 +89,16 @@ def log_steps(steps: Iterable[RepairStep]) -> None:
 
 
 def waiting_text(repair: RepairPlan) -> str:
-    """Describe the steps that an operator must confirm; empty if there are none."""
+    """Describe the repair steps that need an administrator's confirmation; empty if there are none."""
     return "; ".join(f"{step.rule}: {step.text}" for step in repair.waiting)
 
 
 def running_containers(enforcement: Enforcement) -> Running:
-    """Read the cpusets of all containers that have tasks; none with backend `none`. Raises CgroupError."""
+    """Read the cpusets of all containers that have tasks; empty with backend `none`. Raises CgroupError."""
     seen = enforcement.enforcer.observe()
     containers: dict[str, dict[str, EffectiveCpuset]] = {}
     for key, group in seen.groups.items():
-        # a runtime's cgroup exists only while its container runs; ours outlive their containers
+        # a runtime's cgroup exists only while its container runs; pinfold's cgroups outlive their containers
         if isinstance(key, ContainerCgroup) and (key.instance or key.container in enforcement.running(key.pod)):
             observed = EffectiveCpuset(group.effective, group.mems)
             containers.setdefault(key.pod, {})[key.container] = observed

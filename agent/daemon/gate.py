@@ -1,7 +1,7 @@
 """The start gate: the runtime delays a container's first instruction until its cpuset is applied.
 
 At StartContainer the loop writes the container's cgroup and reads it back. That includes shared containers: after a boot, and
-in a Guaranteed pod, the cgroups around them still span exclusive CPUs. The runtime always gets its response within a deadline;
+in a Guaranteed pod, their parent cgroups still span exclusive CPUs. The runtime always gets its response within a deadline;
 after a timeout the container starts unpinned, and the next iteration pins it. A plugin cannot wait longer, so a container that
 must wait for free CPUs is rejected at CreateContainer, which the kubelet retries.
 """
@@ -35,23 +35,24 @@ _log = logging.getLogger("pinfold")
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class GateOptions:
-    """The keys of `enforcement.nri`, and what else the configuration says about starts."""
+    """The `enforcement.nri` settings, and the other settings that affect container starts."""
 
     socket: Path
     wait_seconds: float
     startup_seconds: float = 0.0
     required: bool = False
     unplaced: str = SHARE
-    in_creation: bool = False  # the runtime writes the cgroups and must not be called meanwhile: pin in CreateContainer
+    # pin in CreateContainer: the runtime writes the cgroups, and must not be called during an event
+    in_creation: bool = False
 
 
 class StartGate:
     """Handles the runtime's events in the NRI client's thread. Other threads may read the public attributes.
 
-    snapshot: returns what is applied.
+    snapshot: returns the applied state, rules and mode.
     submit: queues a start for the loop.
     wake: makes the pod sources poll and the loop reconcile.
-    find_pod: returns a pod as its source lists it now.
+    find_pod: looks up a pod in the pod sources by UID.
     """
 
     def __init__(
@@ -70,29 +71,29 @@ class StartGate:
         self._wake = wake
         self._find_pod = find_pod
         self._wait = options.wait_seconds
-        self._runtime: Runtime | None = None  # of the current attempt to connect
+        self._runtime: Runtime | None = None  # the runtime of the current connection attempt
         self._validates = False  # whether that attempt subscribes to validation
-        self._skip_validation = False  # in the next attempt
-        self._last: StartRequest | None = None  # the oldest that the loop has not seen, else the newest
+        self._skip_validation = False  # whether the next attempt omits validation
+        self._last: StartRequest | None = None  # the oldest request that the loop has not handled, else the newest
         self._logged: set[str] = set()  # connection errors since the last success
         self._held: frozenset[str] = frozenset()  # pods whose rejection was logged
         self._client = NRIClient(options.socket, self)
         self.instances: Mapping[str, ContainerCgroup] = {}
-        """The runtime's containers, by their id."""
+        """The runtime's containers, keyed by container ID."""
         self.starting: frozenset[str] = frozenset()
-        """Ids of the containers that are created and that the gate can still pin before they start."""
+        """IDs of the created containers that the gate can still pin before they start."""
         self.created: frozenset[str] = frozenset()
-        """UIDs of the pods that had no place yet when the runtime began to create one of their containers."""
+        """UIDs of the pods that had no allocation yet when the runtime began to create one of their containers."""
         self.is_connected = False
         self.problem = "NRI: not connected yet"
-        """Why containers may start unpinned, as a sentence; "" if there is no reason."""
+        """The reason why containers may start unpinned; empty if the gate is working."""
 
     def start(self) -> None:
-        """Start connecting; from then on containers wait for the loop."""
+        """Connect to the runtime. From then on, container starts wait for the reconcile loop."""
         self._client.start()
 
     def stop(self) -> None:
-        """Let all containers start without waiting."""
+        """Disconnect from the runtime, so that containers start without waiting."""
         self._client.stop()
 
     # --- called by the client ---
@@ -103,7 +104,7 @@ class StartGate:
         events += [Event.CREATE_CONTAINER, Event.STOP_CONTAINER, Event.REMOVE_CONTAINER]
         if not self.options.in_creation:
             events += [Event.START_CONTAINER, Event.POST_START_CONTAINER]
-            events += [Event.UPDATE_CONTAINER] if self._sets_spec else []
+            events += [Event.UPDATE_CONTAINER] if self._sets_cpuset_in_spec else []
         self._validates = runtime.validates and not self._skip_validation
         if self._validates:
             events.append(Event.VALIDATE_CONTAINER_ADJUSTMENT)
@@ -111,17 +112,17 @@ class StartGate:
 
     def listed(self, containers: Sequence[NRIContainer]) -> None:
         runtime, validates = self._runtime, self._validates
-        self.instances = {each.id: _key(each) for each in containers}
+        self.instances = {each.id: _cgroup_key(each) for each in containers}
         self.starting = frozenset(each.id for each in containers if each.is_created and not self.options.in_creation)
         self.problem = ""
         if self.options.required and not validates:
-            self.problem = f"NRI: {runtime} cannot require plugins; that needs containerd 2.2 or CRI-O 1.34"
+            self.problem = f"NRI: {runtime} does not support required plugins, which need containerd 2.2 or CRI-O 1.34"
         self.is_connected = True
         self._logged.clear()
         say(
             _log, logging.INFO, "NRI is connected", runtime=runtime, wait_seconds=f"{self._wait:g}", validates=validates
         )
-        self._wake()  # some of them may have started while there was no connection
+        self._wake()  # some containers may have started while the plugin was disconnected
 
     def disconnected(self, error: NRIError) -> None:
         # a runtime with an older NRI than its version suggests closes the connection right after the subscription
@@ -142,14 +143,14 @@ class StartGate:
             case Event.CREATE_CONTAINER if container is not None:
                 return self._create(container)
             case Event.START_CONTAINER if container is not None:
-                self.instances = {**self.instances, container.id: _key(container)}
+                self.instances = {**self.instances, container.id: _cgroup_key(container)}
                 self.starting |= {container.id}
-                self._record(container, self._pin(container))
+                self._record_start(container, self._pin(container))
             case Event.POST_START_CONTAINER if container is not None and container.id in self.starting:
-                self.starting -= {container.id}  # its start had begun before the connection
+                self.starting -= {container.id}  # its start began before the plugin connected
                 self._wake()
             case Event.UPDATE_CONTAINER if container is not None:
-                return own_settings(self._snapshot(), _key(container))
+                return own_settings(self._snapshot(), _cgroup_key(container))
             case Event.REMOVE_CONTAINER if container is not None:
                 self.starting -= {container.id}
             case Event.STOP_CONTAINER | Event.STOP_POD_SANDBOX | Event.REMOVE_POD_SANDBOX:
@@ -162,31 +163,35 @@ class StartGate:
         return None
 
     @property
-    def _sets_spec(self) -> bool:
+    def _sets_cpuset_in_spec(self) -> bool:
         """Whether containers are created with their cpuset. The runtime then writes it again at every resize."""
         return self.options.required or (self._runtime is not None and self._runtime.wants_cpusets_at_creation)
 
     def _create(self, container: NRIContainer) -> Settings | None:
-        """Raises CreationRejectedError."""
-        snapshot, key, outcome = self._snapshot(), _key(container), None
+        """Handle CreateContainer, and return the settings to put in the container's spec, if any.
+
+        Raises CreationRejectedError if the container must wait for exclusive CPUs.
+        """
+        snapshot, key, outcome = self._snapshot(), _cgroup_key(container), None
         in_creation = self.options.in_creation
         if may_hold(container.qos, snapshot.rules.managers) and snapshot.mode is not Mode.RELEASED:
             record = snapshot.state.pods.get(key.pod)
             if record is None or record.unplaced is not None:
                 self.created |= {key.pod}
-                # a loop that calls the runtime waits for this response, so it is only asked if there is no decision at all
+                # the loop may be blocked in a runtime call that waits for this response, so wait for the loop only if
+                # the pod has no decision at all
                 if not in_creation or not is_decided(snapshot.state, key.pod):
                     outcome = self._wait_for_loop(container, pin=False)
-                self._check_room(container)
+                self._reject_if_unplaced(container)
         snapshot = self._snapshot()
         if in_creation:
-            self._record(container, outcome or outcome_of(snapshot, key))
+            self._record_start(container, outcome or outcome_of(snapshot, key))
         else:
             self.starting |= {container.id}
-        return own_settings(snapshot, key, shared_too=in_creation) if in_creation or self._sets_spec else None
+        return own_settings(snapshot, key, shared_too=in_creation) if in_creation or self._sets_cpuset_in_spec else None
 
-    def _check_room(self, container: NRIContainer) -> None:
-        """Raises CreationRejectedError if the container must wait until its pod has its CPUs."""
+    def _reject_if_unplaced(self, container: NRIContainer) -> None:
+        """Raise CreationRejectedError if the container must wait until its pod is allocated exclusive CPUs."""
         snapshot, uid = self._snapshot(), container.pod_uid
         record, listed = snapshot.state.pods.get(uid), self._find_pod(uid)
         managers, default = snapshot.rules.managers, self.options.unplaced
@@ -212,11 +217,15 @@ class StartGate:
             return StartOutcome.SHARED
         return self._wait_for_loop(container, pin=True)
 
-    def _record(self, container: NRIContainer, outcome: StartOutcome) -> None:
+    def _record_start(self, container: NRIContainer, outcome: StartOutcome) -> None:
         self.starting -= {container.id}
         self._counters.add("pinfold_container_starts_total", outcome=outcome)
         if outcome in (StartOutcome.LATE, StartOutcome.UNKNOWN):
-            why = "the loop was busy" if outcome is StartOutcome.LATE else "no pod source had listed its pod"
+            why = (
+                "timed out waiting for the reconcile loop"
+                if outcome is StartOutcome.LATE
+                else "no pod source has listed the pod yet"
+            )
             say(
                 _log,
                 logging.WARNING,
@@ -233,7 +242,7 @@ class StartGate:
         if last is not None and not last.pod_unknown and not last.response.done() and began > last.due + self._wait:
             return StartOutcome.LATE  # the loop is stuck: do not delay every container of the node
         needs_decision = may_hold(container.qos, self._snapshot().rules.managers)
-        request = StartRequest(_key(container), container.pod, began + self._wait, pin, needs_decision)
+        request = StartRequest(_cgroup_key(container), container.pod, began + self._wait, pin, needs_decision)
         if last is None or last.pod_unknown or last.response.done():
             self._last = request
         self._submit(request)
@@ -245,5 +254,5 @@ class StartGate:
             self._counters.observe("pinfold_start_wait_seconds", time.monotonic() - began)
 
 
-def _key(container: NRIContainer) -> ContainerCgroup:
+def _cgroup_key(container: NRIContainer) -> ContainerCgroup:
     return ContainerCgroup(container.pod_uid, container.name, container.id)

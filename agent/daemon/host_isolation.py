@@ -28,23 +28,23 @@ from agent.policy.host_isolation import Goal, Part
 from agent.worker import Worker
 
 _log = logging.getLogger("pinfold")
-_WAIT_SECONDS = 2.0  # how long after a change of the goal a container may still be delayed for it
-_POLL_SECONDS = 1.0  # for what systemd resets at a daemon-reload, new top-level cgroups, and a new irqbalance
-_RESYNC_SECONDS = 20.0  # for everything else; reading 1,000 IRQs is too slow for every second
+_WAIT_SECONDS = 2.0  # maximum time after a goal change for which container starts wait for isolation
+_POLL_SECONDS = 1.0  # poll interval for systemd daemon-reloads, new top-level cgroups and irqbalance restarts
+_RESYNC_SECONDS = 20.0  # interval of the full resync; reading 1,000 IRQs is too slow to do every second
 _STALLED_SECONDS = 10.0
-_CONTESTED_SECONDS = 120.0  # IRQs that are moved back twice within this time have another writer
+_CONTESTED_SECONDS = 120.0  # if IRQs are moved back twice within this time, another program is writing them
 _RELEASE_SECONDS = 5.0  # the loop is blocked meanwhile
-_IRQBALANCE_SECONDS = 25.0  # more than two of its rounds
+_IRQBALANCE_SECONDS = 25.0  # longer than two irqbalance intervals
 
 
 def isolator_of(config: Config) -> Isolator:
-    """Return the isolator of this node, without reading or changing a setting."""
+    """Build the isolator for this node, without reading or changing any host setting."""
     settings = HostSettings(Path(config.node.root), Path(config.enforcement.cgroupRoot))
     return Isolator(settings, HostRecordFile(Path(config.state.directory), boot_id(config)))
 
 
 def restore_host(config: Config, *, apply: bool) -> Restored:
-    """Restore the host's settings while no agent runs. This does not depend on `enforcement.hostIsolation`."""
+    """Restore the host's settings while the agent is stopped, whether or not `enforcement.hostIsolation` is set."""
     isolator = isolator_of(config)
     if not isolator.file.exists():
         return Restored([], {})
@@ -59,30 +59,36 @@ def restore_host(config: Config, *, apply: bool) -> Restored:
 
 @dataclass(frozen=True, slots=True)
 class Restored:
-    """The host's part of a release. changes: a setting and its original CPUs each. failed: the reasons by setting."""
+    """The host settings that `pinfold release` restores.
+
+    changes: each setting with its original CPUs.
+    failed: the error message for each setting that could not be restored.
+    """
 
     changes: list[dict[str, str]]
     failed: dict[str, str]
 
     def added_to(self, response: Mapping[str, Any]) -> Mapping[str, Any]:
-        """Return the response of `release` with this part."""
+        """Return the response to `release` with these host changes and failures added."""
         host = {"host": self.changes} if self.changes else {}
         return {**response, **host, "failed": {**response["failed"], **self.failed}}
 
 
 @dataclass(frozen=True, slots=True)
-class _Report:
+class _PassResult:
     goal: Goal
     result: Result
     ban_error: AgentError | None = None
-    is_contested: bool = False  # IRQs keep returning to exclusive CPUs, and no irqbalance can be told
+    is_contested: bool = False  # IRQs keep returning to exclusive CPUs, and no irqbalance is reachable
 
 
 class HostIsolation:
-    """Keeps the host at the goal of the last snapshot. Only the loop calls it; the thread starts when there is work.
+    """Keeps the host's settings in line with the latest snapshot.
+
+    Used only by the reconcile loop. The worker thread starts on demand.
 
     workloads: returns the cgroups that must never be restricted.
-    enforces: False if the agent only observes; then the host is only restored.
+    enforces: False in observe-only mode, in which host settings are only restored.
     """
 
     def __init__(
@@ -94,15 +100,15 @@ class HostIsolation:
         self._worker = Worker("host-isolation", self._work, self._wake)
         self._changed = threading.Condition()
         self._goal = Goal()
-        self._requested = self._completed = 0  # counts of the passes that the loop asked for
-        self._behind_since = inf  # since when a request has been waiting without any pass being completed
+        self._requested = self._completed = 0  # numbers of passes requested by the loop, and completed
+        self._behind_since = inf  # when the oldest request since the last completed pass was made
         self._busy_since = inf  # when the pass in progress began
-        self._report = _Report(Goal(), Result())
+        self._report = _PassResult(Goal(), Result())
         self._irq_repairs = deque([-inf, -inf], maxlen=2)  # when IRQs were last moved although the goal was unchanged
-        self._has_leftovers = isolator.file.exists()  # of an earlier agent
+        self._has_leftovers = isolator.file.exists()  # an earlier agent left changed host settings
 
     def update(self, snapshot: Snapshot) -> None:
-        """Set the goal, without waiting for it."""
+        """Set the isolation goal from a snapshot, without waiting for it to be applied."""
         parts, goal = snapshot.rules.options.host_isolation, Goal()
         if parts and self._enforces and snapshot.mode is not Mode.RELEASED:
             machine = snapshot.rules.managers.machine
@@ -112,7 +118,7 @@ class HostIsolation:
             self._request(goal)
 
     def wait(self, seconds: float = inf) -> None:
-        """Wait for the goal on behalf of a starting container. A pass that hangs delays containers only once."""
+        """Block a starting container until the isolation goal is applied. A hung pass delays containers only once."""
         with self._changed:
             if self._completed != self._requested:
                 left = min(seconds, self._behind_since + _WAIT_SECONDS - time.monotonic())
@@ -130,7 +136,7 @@ class HostIsolation:
         self._request(Goal())
         with self._changed:
             if not self._changed.wait_for(lambda: self._completed == self._requested, _RELEASE_SECONDS):
-                return {"host isolation": "timed out while restoring the host; the agent continues with it"}
+                return {"host isolation": "timed out while restoring the host; the agent continues in the background"}
             return _failures(self._report.result, self._report.ban_error)
 
     def status(self) -> Mapping[str, Any] | None:
@@ -152,8 +158,12 @@ class HostIsolation:
         return {"cpus": str(self._goal.exclusive), "parts": parts}
 
     def problems(self) -> tuple[str, ...]:
-        """Return what is not isolated or not restored, one sentence for each part."""
-        stalled = ("host isolation: a write to the host or to the state directory hangs",) if self._is_stalled() else ()
+        """Return one problem message for each part of the host that is not isolated or not restored."""
+        stalled = (
+            ("host isolation: a write to a host setting or to the state directory is hanging",)
+            if self._is_stalled()
+            else ()
+        )
         return (*stalled, *_problems(self._report))
 
     def stop(self) -> None:
@@ -185,11 +195,11 @@ class HostIsolation:
             self._busy_since = time.monotonic()
             if request != self._completed or self._busy_since >= resync or cgroups != self._cgroup_values(result):
                 result = self._isolator.apply(goal)
-                # whoever caused a write may still be at work, as systemd is during a daemon-reload
+                # the program that caused the drift may still be writing, such as systemd during a daemon-reload
                 resync = time.monotonic() + (_POLL_SECONDS if result.written else _RESYNC_SECONDS)
                 cgroups = self._cgroup_values(result)
-                self._note_writes(goal, result)
-            report = _Report(goal, result, self._isolator.update_bans(goal), self._is_contested(goal))
+                self._log_writes(goal, result)
+            report = _PassResult(goal, result, self._isolator.update_bans(goal), self._is_contested(goal))
             for problem in set(_problems(report)) - set(_problems(self._report)):
                 say(_log, logging.WARNING, "host isolation is incomplete", problem=problem)
             is_idle = not goal.parts and not self._isolator.file.exists()
@@ -210,7 +220,7 @@ class HostIsolation:
         is_recent = time.monotonic() - self._irq_repairs[0] < _CONTESTED_SECONDS
         return is_recent and Part.INTERRUPTS in goal.parts and not self._isolator.irqbalance.pids()
 
-    def _note_writes(self, goal: Goal, result: Result) -> None:
+    def _log_writes(self, goal: Goal, result: Result) -> None:
         if not result.written:
             return
         event = "host isolated" if goal.exclusive else "host restored"
@@ -222,7 +232,7 @@ class HostIsolation:
         say(_log, logging.INFO, event, exclusive=str(goal.exclusive), writes=len(result.written), first=first)
 
 
-def _problems(report: _Report) -> Iterator[str]:
+def _problems(report: _PassResult) -> Iterator[str]:
     for part, found in report.result.parts.items():
         if failed := [each for each in found.failed.items() if each[1] is not report.result.record_error]:
             subject, error = failed[0]
@@ -234,7 +244,7 @@ def _problems(report: _Report) -> Iterator[str]:
         if other is not None and not isinstance(other, IrqbalanceBusyError):
             yield f"host isolation: {other} ({other.hint})"
     if report.is_contested:
-        hint = "stop it, such as an irqbalance without a socket, or set enforcement.hostIsolation.interrupts: false"
+        hint = "stop that program (such as irqbalance without a socket), or set enforcement.hostIsolation.interrupts: false"
         yield f"host isolation: another program keeps moving IRQs onto exclusive CPUs ({hint})"
 
 

@@ -1,4 +1,4 @@
-"""The agent's side of `pinfold pin`: where the manifest belongs, and whether its allocation has taken effect."""
+"""The agent's side of `pinfold pin`: locates the manifest directory and confirms that an allocation is applied."""
 
 from __future__ import annotations
 
@@ -20,18 +20,22 @@ from agent.serve.control_client import PinRejectedError
 def manifest_directory(configured: Path | None) -> Path:
     """Return the absolute path of the manifests. Raises AgentError if that source is not configured."""
     if configured is None:
-        raise AgentError("the agent reads no manifests", hint="set sources.manifests.path and reload the agent")
+        raise AgentError(
+            "the agent has no manifest directory configured", hint="set sources.manifests.path and reload the agent"
+        )
     return configured.absolute()
 
 
 def require_slices(enforcement: Enforcement) -> WorkloadSlices:
-    """Return the slices. Raises AgentError if this node cannot have any."""
+    """Return the manager of the `pinfold pin` slices. Raises AgentError if this node does not support them."""
     if enforcement.hierarchy is None:
         why = enforcement.observe_reason or "enforcement.backend is none"
-        raise AgentError(f"the agent pins nothing: {why}", hint="run it as root, with enforcement.backend: cgroup")
+        raise AgentError(
+            f"the agent cannot pin workloads: {why}", hint="run the agent as root, with enforcement.backend: cgroup"
+        )
     if enforcement.hierarchy.version == 1:
         raise AgentError(
-            "services and containers cannot be pinned on cgroup v1, where systemd manages no cpusets",
+            "services and containers cannot be pinned on cgroup v1, because systemd does not manage cpusets there",
             hint="boot with systemd.unified_cgroup_hierarchy=1, or run the program with `pinfold exec`",
         )
     if enforcement.slices is None or not enforcement.slices.can_start:
@@ -49,15 +53,16 @@ def newly_running(state: State, enforcement: Enforcement) -> list[str]:
 
 
 def confirm(pod: Pod, state_manager: StateManager, enforcement: Enforcement, problems: Sequence[str]) -> None:
-    """Check that the pod is admitted with these sizes, and that its slice has them. Raises AgentError.
+    """Check that the pod is admitted with the requested resources and that its slice enforces them.
 
-    problems: the agent's own, which explain a manifest that has no effect.
+    problems: the agent's current problems, which may explain why the manifest has no effect.
+    Raises AgentError if the check fails.
     """
     name, record = pod.namespaced_name, state_manager.state.pods.get(pod.uid)
     if (refused := state_manager.refused.get(name)) is not None:
         raise PinRejectedError(f"pod {name} was rejected: {refused.message}", hint=refused.hint or None)
     if record is not None and (why := record.resize.error or record.resize.message):
-        hint = "request other sizes, or run `pinfold unpin`, restart the workload and pin it again"
+        hint = "request different resources, or run `pinfold unpin`, restart the workload and pin it again"
         lacks_room = record.resize.state is ResizeState.DEFERRED
         raise PinRejectedError(f"pod {name} cannot be resized: {why}", hint=None if lacks_room else hint)
     key, target = ContainerCgroup(pod.uid, CONTAINER), state_manager.snapshot.target
@@ -68,4 +73,4 @@ def confirm(pod: Pod, state_manager: StateManager, enforcement: Enforcement, pro
         failure = f"{slices.group(pod.uid).name} does not have the allocation of pod {name}"
     else:
         return
-    raise AgentError("; ".join((failure, *problems)), hint="see `pinfold status`; a paused node allocates nothing")
+    raise AgentError("; ".join((failure, *problems)), hint="see `pinfold status`; a paused node makes no allocations")

@@ -37,12 +37,12 @@ class ControlRequest:
 
 
 class Inbox:
-    """Flags and a queue of requests. Any thread may add to it; only the loop takes from it."""
+    """Change flags and a request queue. Any thread may add to them; only the reconcile loop consumes them."""
 
     def __init__(self) -> None:
         self._queue: queue.SimpleQueue[ControlRequest | StartRequest | None] = queue.SimpleQueue()
         self._changed: set[Changed] = set()
-        self._wakeup = threading.Lock()  # held while a wakeup is queued: more of them would delay requests
+        self._wakeup = threading.Lock()  # held while a wakeup is queued, because duplicates would delay requests
         self.stopping = False
 
     def notify(self, changed: Changed = Changed.PODS) -> None:
@@ -60,7 +60,7 @@ class Inbox:
         self._queue.put(request)
 
     def call(self, method: str, params: Mapping[str, Any]) -> Mapping[str, Any]:
-        """Submit a control request and wait for the response. Raises what the loop raised."""
+        """Submit a control request and wait for the response. Re-raises the handler's exception."""
         request = ControlRequest(method, params)
         self.submit(request)
         return request.response.result()

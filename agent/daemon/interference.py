@@ -1,4 +1,4 @@
-"""Samples the counters of every running owner of exclusive CPUs, once per period.
+"""Samples the CPU counters of every running container or pod with exclusive CPUs, once per period.
 
 The result is not part of the published view, so a sample causes no report, Event or API write, and never affects readiness.
 """
@@ -29,15 +29,18 @@ from agent.policy.cgroups.names import ContainerCgroup
 from agent.policy.cgroups.verification import Verification
 
 _MIN_INTERVAL_SECONDS = 2.0  # /proc/stat counts in hundredths of a second
-# With many owners, the default period of 10 s is skipped every other time, which halves the cost.
+# With many owners of exclusive CPUs, every second sample at the default period of 10 s is skipped, which halves the
+# cost.
 _INTERVAL_SECONDS_PER_OWNER, _MAX_INTERVAL_SECONDS = 0.25, 15.0
 
 
 class InterferenceMeter:
-    """Measures interference. Only the loop calls it; any thread may read `interference`, which is replaced whole.
+    """Measures interference on exclusive CPUs.
 
-    root: the directory with proc/ and sys/.
-    cgroup_root: where the cgroups are mounted.
+    Only the reconcile loop calls its methods. Any thread may read `interference`, which is replaced atomically.
+
+    root: the directory that contains proc/ and sys/.
+    cgroup_root: the cgroup mount point.
     """
 
     def __init__(
@@ -51,20 +54,20 @@ class InterferenceMeter:
         self._root = root
         self._cgroup_root = cgroup_root
         self._clock = clock
-        self._verdicts: object = None  # for which the owners were determined
+        self._verdicts: object = None  # the verdicts from which the tracked owners were derived
         self._sampled_at = -_MIN_INTERVAL_SECONDS
         self.interference = Interference()
 
     def update(self, target: Target, *, sample: bool) -> None:
-        """Follow the last enforcement, and take a sample if one is requested and due."""
+        """Update the tracked owners from the last enforcement, and take a sample if one is requested and due."""
         if self._enforcement.verdicts is not self._verdicts:
             self._verdicts = self._enforcement.verdicts
-            self._follow(target)
+            self._update_tracks(target)
         interval = min(len(self.interference.tracks) * _INTERVAL_SECONDS_PER_OWNER, _MAX_INTERVAL_SECONDS)
         if sample and self._clock() - self._sampled_at >= max(interval, _MIN_INTERVAL_SECONDS):
             self._sample()
 
-    def _follow(self, target: Target) -> None:
+    def _update_tracks(self, target: Target) -> None:
         seen, tasks = self._enforcement.located
         online, before = target.machine.topology.all, self.interference.tracks
         subjects = find_subjects(target.state, online, seen.paths, seen.groups, tasks, self._enforcement.verdicts)
@@ -87,7 +90,7 @@ class InterferenceMeter:
             if isinstance(track, Track):
                 subject = track.subject
                 if (own := read_times(hierarchy, subject.group, subject.limited)) is None:
-                    tracks[owner] = Track(subject, reason="its cgroup is gone")
+                    tracks[owner] = Track(subject, reason="its cgroup no longer exists")
                 else:
                     tracks[owner] = advance(track, Sample(self._sampled_at, own, sum_times(times, subject.cpus)))
         self.interference = Interference(tracks)
@@ -97,7 +100,10 @@ class InterferenceMeter:
         return is_virtual(self._root)
 
     def site(self, target: Target, verification: Verification, name: str) -> Mapping[str, Any]:
-        """Return what `pinfold explain` needs to search for causes in its own process. name: "namespace/name" of a pod."""
+        """Return the data that `pinfold explain` needs to search for causes of interference in its own process.
+
+        name: the pod's "namespace/name".
+        """
         state, topology = target.state, target.machine.topology
         owners = []
         for pod, container, reading in self.interference.readings(state, verification):

@@ -1,4 +1,4 @@
-"""Detects whether the node's kubelet pins CPUs or memory too: two managers undo each other's work."""
+"""Detects whether the kubelet also pins CPUs or memory, in which case the two would overwrite each other."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ _STATE = {"cpuManagerPolicy": "cpu_manager_state", "memoryManagerPolicy": "memor
 
 @dataclass(frozen=True, slots=True)
 class PolicyConflict:
-    """A kubelet policy that pins, and the file or flag (`origin`) that sets it."""
+    """A kubelet policy that conflicts with pinfold, and the file or flag (`origin`) that sets it."""
 
     key: str
     value: str
@@ -43,20 +43,22 @@ class LeftStateFile:
         if own_pod() is not None:
             return f"undo the change in the kubelet's configuration, or {MIGRATE}"
         if self.configured in ("none", "None"):
-            return "to give its pods to pinfold: pinfold checkpoint import --apply; if it has none, move the file away"
-        return "set that policy to none, or hand pinfold's pods back to the kubelet: pinfold checkpoint export --apply"
+            return (
+                "migrate its allocations with `pinfold checkpoint import --apply`; if it has none, move the file away"
+            )
+        return "set that policy to none, or hand the allocations back to the kubelet with `pinfold checkpoint export --apply`"
 
     def __str__(self) -> str:
         return f"{self.path}: written by policy {self.written}, so the kubelet will not start with policy {self.configured}"
 
 
 class KubeletConflictError(AgentError):
-    """The kubelet of this node pins CPUs or memory too."""
+    """The kubelet on this node also pins CPUs or memory."""
 
     hint = advice(
-        on_host="take the node over (pinfold checkpoint import --plan; docs/concepts/kubelet.md) and set the kubelet's policies to "
-        "none/None in its file, drop-ins and flags, or let pinfold only observe: enforcement.onKubeletPolicy: observe",
-        in_pod=f"restart this pod with enforcement.onKubeletPolicy: observe; to take the node over, {MIGRATE}",
+        on_host="migrate the node (`pinfold checkpoint import --plan`; see `pinfold docs migration`) and set the kubelet's "
+        "policies to none/None in its config file, drop-ins and flags, or set enforcement.onKubeletPolicy: observe",
+        in_pod=f"restart this pod with enforcement.onKubeletPolicy: observe; to migrate the node, {MIGRATE}",
     )
 
 
@@ -64,7 +66,7 @@ class KubeletConflictError(AgentError):
 class KubeletPolicy:
     """A kubelet's CPU and memory policies, now and after its next start.
 
-    complete: `configured` alone determines the next start.
+    complete: whether `configured` fully determines the policies of the next start.
     configured: key -> (value, origin).
     active: the policies in its state files; "" if a file is missing.
     configz: the policies from /configz, which are preferred to `active`.
@@ -80,14 +82,14 @@ class KubeletPolicy:
     is_known: bool = True  # False if neither its settings nor a state file were found
 
     def conflicts(self) -> Iterator[PolicyConflict]:
-        """Yield the policies that pin now or will after the next start."""
+        """Yield the kubelet policies that conflict with pinfold now, or will after the kubelet's next start."""
         for key, (pinning, off) in _KEYS.items():
             written, origin = self.configured.get(key, ("", ""))
             active, edited = self.configz.get(key) or self.active[key], self.edited[key]
             if self.complete:
                 now = self.runs and active == pinning
                 later = written == pinning
-            else:  # a flag that is not known may win over the file
+            else:  # an unknown flag may override the file
                 now = active == pinning and not (written == off and edited and not self.runs)
                 later = written == pinning and not (active == off and self.runs and not edited)
             if now:
@@ -98,7 +100,7 @@ class KubeletPolicy:
                 yield PolicyConflict(key, pinning, origin)
 
     def left_files(self) -> Iterator[LeftStateFile]:
-        """Yield the state files that will make the next start fail."""
+        """Yield the leftover state files that will prevent the kubelet's next start."""
         for key, (_, off) in _KEYS.items():
             next_policy = self.configured.get(key, ("", ""))[0] or off
             if self.complete and self.active[key] not in ("", next_policy):
@@ -106,7 +108,10 @@ class KubeletPolicy:
 
 
 class PolicyWatch:
-    """Detects that a kubelet has started to pin while pinfold runs. kubelet: returns what is known about it now."""
+    """Detects when the kubelet enables a conflicting policy while pinfold is running.
+
+    kubelet: returns the current kubelet settings.
+    """
 
     def __init__(self, kubelet: Callable[[], Kubelet]) -> None:
         self._kubelet = kubelet
@@ -117,13 +122,13 @@ class PolicyWatch:
         kubelet = self._kubelet()
         for key, (pinning, _) in _KEYS.items():
             path = kubelet.directory / _STATE[key]
-            modified = _modified(path)
+            modified = _mtime_ns(path)
             if self._known.get(path, (-1, ""))[0] != modified:
                 self._known[path] = modified, _policy_name(path)
             origins = {CONFIGZ: _live_policies(kubelet).get(key), str(path): self._known[path][1]}
             if origin := next((where for where, policy in origins.items() if policy == pinning), ""):
                 conflict = PolicyConflict(key, pinning, origin)
-                return f"{conflict}, and moves the same containers as pinfold ({KubeletConflictError.hint})"
+                return f"{conflict} and pins the same containers as pinfold ({KubeletConflictError.hint})"
         return ""
 
 
@@ -139,7 +144,7 @@ def kubelet_policy(kubelet: Kubelet) -> KubeletPolicy:
     active = {key: _policy_name(directory / name) for key, name in _STATE.items()}
     if (
         is_generated and not kubelet.runs and any(active.values())
-    ):  # the file is of its last start, like the state files
+    ):  # like the state files, the generated file describes the last start
         configured = {}
     return KubeletPolicy(
         directory,
@@ -147,7 +152,7 @@ def kubelet_policy(kubelet: Kubelet) -> KubeletPolicy:
         start is not None and start.complete and found is not None and not is_generated,
         configured,
         active,
-        {key: _modified(kubelet.file) > _modified(directory / name) for key, name in _STATE.items()},
+        {key: _mtime_ns(kubelet.file) > _mtime_ns(directory / name) for key, name in _STATE.items()},
         _live_policies(kubelet),
         is_known=kubelet.settings is not None or any(active.values()),
     )
@@ -164,7 +169,7 @@ def _live_policies(kubelet: Kubelet) -> Mapping[str, str]:
     return {key: str(values[key]) for key in _KEYS if key in values}
 
 
-def _modified(path: Path | None) -> int:
+def _mtime_ns(path: Path | None) -> int:
     try:
         return path.stat().st_mtime_ns if path is not None else 0
     except OSError:

@@ -1,4 +1,4 @@
-"""Checks that the kubelet's reserved CPUs agree with pinfold's. Otherwise the scheduler sends pods for which no CPU is left."""
+"""Checks that the kubelet's reserved CPUs match pinfold's, so that the scheduler does not overcommit the node."""
 
 from __future__ import annotations
 
@@ -11,11 +11,11 @@ from agent.policy.managers import Managers
 
 
 class KubeletReservationError(AgentError):
-    """The kubelet and pinfold reserve different CPUs, or that cannot be ruled out."""
+    """The kubelet's CPU reservation differs from pinfold's, or cannot be read."""
 
 
 def reservation_problem(config: Config, managers: Managers, kubelet: Kubelet) -> KubeletReservationError | None:
-    """Return what is wrong with the kubelet's reservation; None if nothing is, or no pods come from a kubelet."""
+    """Return an error if the kubelet's CPU reservation does not match; None if it does or no kubelet is used."""
     if managers.cpu is None or not config.sources.of_kubelet:
         return None
     settings = kubelet.settings.values if kubelet.settings is not None else None
@@ -28,10 +28,10 @@ def reservation_problem(config: Config, managers: Managers, kubelet: Kubelet) ->
                 hint=f'set reservedSystemCPUs: "{listed}" in pinfold\'s configuration',
             )
         return None
-    found = (
-        "cannot read how many CPUs the kubelet reserves" if theirs is None else f"the kubelet reserves {theirs} CPUs"
-    )
+    found = "cannot read the kubelet's CPU reservation"
+    if theirs is not None:
+        found = f"the kubelet reserves {theirs} CPU{'' if theirs == 1 else 's'}"
     return KubeletReservationError(
-        f"{found}, and pinfold reserves {len(ours)} ({ours}): with fewer, pods are scheduled that get no exclusive CPUs",
-        hint=f'set reservedSystemCPUs: "{ours}", or as many CPUs in kubeReserved, in the kubelet\'s configuration and restart it',
+        f"{found}, and pinfold reserves {len(ours)} ({ours}): if the kubelet reserves fewer, scheduled pods may get no exclusive CPUs",
+        hint=f'set reservedSystemCPUs: "{ours}" (or as many CPUs in kubeReserved) in the kubelet config, then restart the kubelet',
     )

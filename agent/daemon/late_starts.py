@@ -30,9 +30,9 @@ _log = logging.getLogger("pinfold")
 
 
 class LateStartWatch:
-    """Tracks the containers that started unpinned, also across restarts of the agent. Only the loop calls it.
+    """Tracks the containers that started unpinned, also across restarts of the agent. Used only by the reconcile loop.
 
-    find_pod: returns a pod as its source lists it now.
+    find_pod: looks up a pod in the pod sources by UID.
     restart: stops a container without blocking; None if restarts are disabled.
     """
 
@@ -61,10 +61,10 @@ class LateStartWatch:
             self._late, self._saved = without_restarts(state_manager.state), LateStarts()
 
     def update(self, found_unpinned: Mapping[ContainerCgroup, bool], *, complete: bool) -> None:
-        """Report and save what has changed, and restart the containers that are due.
+        """Report and save newly found unpinned starts, and restart those containers if configured.
 
         found_unpinned: see `Enforcement`.
-        complete: it has every running exclusive container, because all pod sources have responded.
+        complete: whether `found_unpinned` covers every running exclusive container, because all pod sources have responded.
         """
         pods = self._state_manager.state.pods
         starting = self._gate.starting if self._gate is not None else ()
@@ -79,7 +79,7 @@ class LateStartWatch:
         )
         due = [key for key in sorted(self._late.running, key=str) if key in found_unpinned and self._may_restart(key)]
         after = replace(self._late, restarted=self._late.restarted | {replace(key, instance="") for key in due})
-        if self._save(after):  # first, or an agent in a crash loop would restart them again and again
+        if self._save(after):  # save first, or a crash-looping agent would restart the containers repeatedly
             self._late = after
             for key in due:
                 assert self._restart is not None
@@ -118,7 +118,7 @@ class LateStartWatch:
 
 
 def restarter(endpoint: str, stack: ExitStack) -> Callable[[ContainerCgroup], None]:
-    """Start a worker that stops containers through the runtime, one at a time, and return its input."""
+    """Start a worker that stops containers through the runtime, one at a time; return the function that queues them."""
     from agent.node.cgroups.runtime import CRIClient
 
     client, due = CRIClient(endpoint), queue.SimpleQueue[ContainerCgroup | None]()

@@ -1,6 +1,6 @@
 """The reconcile loop: apply the desired rules and mode, observe, decide, save, enforce, verify, publish.
 
-Every step is level-triggered: it compares what should be with what is, so a step that fails is repeated by a later iteration.
+Every step is level-triggered: it compares desired and actual state, so a step that fails is repeated by a later iteration.
 Only the loop's thread changes anything; the package's docstring lists the other threads.
 """
 
@@ -59,21 +59,21 @@ _RETRY_SECONDS = 1.0  # after a change that could not be saved or applied
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Inputs:
-    """What the loop reads. None: not configured."""
+    """The inputs of the reconcile loop. A field is None if that input is not configured."""
 
     sources: PodSources
     rules: RulesSource | None = None
     devices: DeviceWatch | None = None
     gate: StartGate | None = None
-    meter: InterferenceMeter | None = None  # by default, for the machine at /
-    # given (current, desired) pods: why their queues reject the growth, by "namespace/name"
+    meter: InterferenceMeter | None = None  # by default, measures the local machine
+    # takes (current, desired) pods; returns the reason for each scale-up that its queue rejects, by "namespace/name"
     refuse_growth: Callable[[Sequence[tuple[Pod, Pod]]], Mapping[str, str]] | None = None
     unix_clock: Callable[[], float] = time.time
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Outputs:
-    """Where the loop's results go, besides the state file and the cgroups. None: not configured."""
+    """The outputs of the reconcile loop other than the state file and the cgroups. None means not configured."""
 
     publisher: Publisher
     health_checks: HealthChecks
@@ -85,7 +85,7 @@ class Outputs:
     evictions: Evictions | None = None
     host: HostIsolation | None = None
     restart: Callable[[ContainerCgroup], None] | None = None  # stops a container that started unpinned
-    recreate_sockets: Callable[[], str] = lambda: ""  # those whose file was removed; returns the error, if any
+    recreate_sockets: Callable[[], str] = lambda: ""  # recreates removed socket files; returns the error, if any
     page: str = ""  # the URL of the status page
 
 
@@ -131,7 +131,7 @@ class Daemon:
             self._desired,
             enforcement,
             health_checks,
-            self._problem_texts,
+            self._problem_messages,
             self._iterate,
             self._meter,
             outputs.page,
@@ -184,9 +184,9 @@ class Daemon:
             timeout_seconds = min(timeout_seconds, watchdog / 3)
         request = self.inbox.next(min(max(min(self._deadlines()) - self._heartbeat, 0.0), timeout_seconds))
         if isinstance(request, ControlRequest):
-            self._serve(request)
+            self._handle_control_request(request)
         elif isinstance(request, StartRequest):
-            self._start(request)
+            self._handle_start_request(request)
         poll, resync = (time.monotonic() >= deadline for deadline in self._deadlines())
         # a flag waits for its own wakeup, so that requests queued before it are served first
         if poll or resync or (request is None and self.inbox.has_changes):
@@ -194,7 +194,7 @@ class Daemon:
         self._starts.respond()
 
     def _deadlines(self) -> tuple[float, float]:
-        """Return when the sources are polled next, and when everything is checked next."""
+        """Return the monotonic times of the next source poll and the next full resync."""
         options = self._state_manager.rules.options
         poll = options.poll_seconds
         if self._state_manager.needs_save or self._desired.pending:
@@ -207,10 +207,10 @@ class Daemon:
             Check(True) if stalled < _STALLED_SECONDS else Check(False, f"reconcile loop stalled for {stalled:.0f} s")
         )
 
-    def _serve(self, request: ControlRequest) -> None:
+    def _handle_control_request(self, request: ControlRequest) -> None:
         try:
             response = self._methods.call(request.method, request.params)
-        except Exception as error:  # noqa: BLE001 - the client gets it, and the loop continues
+        except Exception as error:  # noqa: BLE001 - the error is returned to the client, and the loop continues
             if self._state_manager.write_error is not None:
                 self._problems.write_failed(self._state_manager.write_error)
             request.response.set_exception(error)
@@ -219,8 +219,8 @@ class Daemon:
             request.response.set_result(response)
         self._publish()
 
-    def _start(self, request: StartRequest) -> None:
-        """Pin a container that waits to start. If its pod has no decision or no room, reconcile first."""
+    def _handle_start_request(self, request: StartRequest) -> None:
+        """Pin a container that is waiting to start. If its pod is undecided or unplaced, reconcile first."""
         self._starts.add(request)
         if request.pin and self._starts.respond():
             return
@@ -266,11 +266,11 @@ class Daemon:
         if Changed.MACHINE in changed:
             self._desired.invalidate_machine()
         if Changed.CONFIGURATION in changed:
-            with contextlib.suppress(AgentError):  # it is reported, and a signal gets no response
+            with contextlib.suppress(AgentError):  # the error is already reported, and a signal needs no response
                 self._desired.reload()
 
     def _converge(self) -> bool:
-        """Complete a write that timed out, then apply the desired rules and mode. Return whether pods may be decided."""
+        """Complete any timed-out write, then apply the desired rules and mode. Return whether pods can be admitted."""
         converged = False
         with self._reporting_errors():
             before = self._state_manager.state
@@ -290,7 +290,7 @@ class Daemon:
         before, started = self._state_manager.state, time.perf_counter()
         decisions = None
         with self._reporting_errors():
-            seen = self._observer.observe(listing)  # in any case: restarted containers must get their CPUs
+            seen = self._observer.observe(listing)  # even if not converged: restarted containers must be pinned again
             if not converged:
                 return None
             running = None if self._recovered else running_containers(self._enforcement)
@@ -307,7 +307,7 @@ class Daemon:
 
     @contextlib.contextmanager
     def _reporting_errors(self, subject: str = "decision") -> Iterator[None]:
-        """Turn the failure of a step into a failed health check; an unexpected error fails the check `subject`."""
+        """Turn the failure of a step into a failed health check; an unexpected error fails the check named `subject`."""
         try:
             yield
         except StateWriteError as error:
@@ -346,7 +346,7 @@ class Daemon:
     def _publish(self) -> None:
         self._problems.update_status()
         self._outputs.publisher.publish(
-            self._problem_texts(),
+            self._problem_messages(),
             pending=bool(self._desired.pending),
             mispinned=self._mispinned,
             late_starts=self._late.by_pod(),
@@ -361,7 +361,10 @@ class Daemon:
         self._problems.warn("sockets", error, "a socket cannot be made again")
 
     def _check_storage(self) -> None:
-        """Warn before the next write fails, since an idle node saves nothing, and rewrite files that are missing."""
+        """Check the state directory and schedule a rewrite of missing files.
+
+        An idle node writes nothing, so this check warns about a storage problem before the next write fails.
+        """
         directory = self._state_manager.directory
         try:
             problem, is_lost = self._calls.run(
@@ -373,7 +376,7 @@ class Daemon:
             problem = f"{directory}: {error.strerror}"
         self._problems.warn("storage", problem, "the next decision can probably not be saved")
 
-    def _problem_texts(self) -> tuple[str, ...]:
+    def _problem_messages(self) -> tuple[str, ...]:
         """Return the problems that do not affect readiness, one sentence each."""
         gate = (self._gate.problem,) if self._gate is not None and self._gate.problem else ()
         host = self._outputs.host.problems() if self._outputs.host is not None else ()

@@ -1,4 +1,4 @@
-"""The settings that pinfold takes from this node's kubelet, also without `kubeletConfig`, and their changes while it runs."""
+"""Reads the settings that pinfold inherits from the node's kubelet, even without `kubeletConfig`, and tracks changes."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from agent.config.schema import Config
 from agent.daemon.source_settings import kubelet_configz
 from agent.worker import Worker
 
-REFRESH_SECONDS = 300.0  # for a restart of the kubelet that no pod source has noticed
+REFRESH_SECONDS = 300.0  # catches a kubelet restart that no pod source has detected
 _DEFAULT_PERIODS = ("", "100ms")
 
 
@@ -35,21 +35,23 @@ def load_on_node(path: Path | None = None, flags: Mapping[str, Any] | None = Non
 
 
 def with_kubelet(loaded: LoadedConfig, kubelet: Kubelet) -> LoadedConfig:
-    """Return `kubelet_defaults` with their origins, and with warnings about the kubelet."""
+    """Return the loaded configuration with the kubelet's defaults, their origins and any kubelet warnings added."""
     config, theirs = kubelet_defaults(loaded.config, kubelet), kubelet.settings.origins if kubelet.settings else {}
-    origins = {key: theirs.get(key.removeprefix("node."), "the kubelet") for key in _defaults(loaded.config, kubelet)}
+    origins = {
+        key: theirs.get(key.removeprefix("node."), "the kubelet") for key in _inherited_values(loaded.config, kubelet)
+    }
     warnings = (*loaded.warnings, *kubelet_warnings(config, kubelet))
     return replace(loaded, config=config, origins={**loaded.origins, **origins}, warnings=warnings)
 
 
 def kubelet_defaults(config: Config, kubelet: Kubelet) -> Config:
-    """Return the configuration with the kubelet's `cpuCFSQuota`, `maxPods` and `podsPerCore`, unless it sets them itself."""
-    taken = _defaults(config, kubelet)
+    """Return the configuration with unset `cpuCFSQuota`, `maxPods` and `podsPerCore` taken from the kubelet."""
+    taken = _inherited_values(config, kubelet)
     of_node = {key.removeprefix("node."): taken.pop(key) for key in list(taken) if key.startswith("node.")}
     return config.model_copy(update={**taken, "node": config.node.model_copy(update=of_node)})
 
 
-def _defaults(config: Config, kubelet: Kubelet) -> dict[str, Any]:
+def _inherited_values(config: Config, kubelet: Kubelet) -> dict[str, Any]:
     found = kubelet.settings.node if kubelet.settings is not None and follows_kubelet(config) else {}
     taken: dict[str, Any] = {}
     if isinstance(quota := found.get("cpuCFSQuota"), bool) and "cpuCFSQuota" not in config.model_fields_set:
@@ -61,7 +63,7 @@ def _defaults(config: Config, kubelet: Kubelet) -> dict[str, Any]:
 
 
 def kubelet_warnings(config: Config, kubelet: Kubelet) -> Iterator[str]:
-    """Yield what pinfold does not know about the kubelet of its pods, or cannot follow."""
+    """Yield warnings about kubelet settings that are unknown or that pinfold does not support."""
     if not config.sources.of_kubelet or not config.enforcement.traits.enforces:
         return
     if kubelet.settings is None:
@@ -71,7 +73,7 @@ def kubelet_warnings(config: Config, kubelet: Kubelet) -> Iterator[str]:
     if node.get("cgroupsPerQOS") is False:
         yield "the kubelet has cgroupsPerQOS: false, so pods have no cgroups and pinfold cannot pin them; set it to true"
     if config.cpuCFSQuota and (period := node.get("cpuCFSQuotaPeriod", "")) not in _DEFAULT_PERIODS:
-        yield f"the kubelet has cpuCFSQuotaPeriod: {period}, but the quotas that pinfold changes get a period of 100ms"
+        yield f"the kubelet has cpuCFSQuotaPeriod: {period}, but pinfold writes CFS quotas with a period of 100ms"
 
 
 def kubelet_cgroup_root(config: Config) -> str:
@@ -87,7 +89,7 @@ def cgroup_root_of(kubelet: Kubelet) -> str:
 
 
 class KubeletWatch:
-    """Locates the kubelet again in a worker thread, because it may start after the agent or restart with other settings.
+    """Rediscovers the kubelet in a worker thread, because it may start after the agent or restart with other settings.
 
     changed: called in that thread when `kubelet` has been replaced.
     """
@@ -114,7 +116,7 @@ class KubeletWatch:
     def locate(self) -> None:
         """Locate the kubelet in the calling thread. May block for seconds."""
         found = node_kubelet(self._config)
-        # a kubelet that is down, or whose settings cannot be read now, has not changed them
+        # keep the previous settings while the kubelet is down or its settings cannot be read
         is_down, is_lost = self.kubelet.runs and not found.runs, self.kubelet.settings and not found.settings
         if found != self.kubelet and not is_down and not is_lost:
             self.kubelet = found

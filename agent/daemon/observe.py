@@ -41,10 +41,13 @@ _log = logging.getLogger("pinfold")
 
 @dataclass(frozen=True, slots=True)
 class Listed:
-    """The merged views of the pod sources. If several list a pod, the first one wins, unless another has seen it end."""
+    """The merged views of the pod sources.
+
+    If several sources list a pod, the first one wins, unless another reports that the pod has terminated.
+    """
 
     wanted: tuple[DesiredPod, ...] = ()
-    names: frozenset[str] = frozenset()  # of all configured sources
+    names: frozenset[str] = frozenset()  # names of all configured sources
     unreachable: frozenset[str] = frozenset()  # sources that could not be read
     instances: Mapping[str, ContainerCgroup] = field(default_factory=dict)  # by container id
     running: frozenset[str] = frozenset()  # pods whose status has a running container
@@ -90,14 +93,16 @@ class PodSources:
         wanted: dict[str, DesiredPod] = {}
         instances: dict[str, ContainerCgroup] = {}
         ended: dict[str, DesiredPod | None] = {}
-        asks_kubelet = any(name != "apiserver" and not view.silent for name, view in views.items())
+        kubelet_is_reachable = any(name != "apiserver" and not view.silent for name, view in views.items())
         for name, view in views.items():
             self._report_health(name, view)
             for each in view.wanted:
                 if each.pod.uid in wanted:
                     if each.terminal:
                         ended[each.pod.uid] = each
-                elif not (name == "apiserver" and asks_kubelet and is_static(each.pod)):  # a mirror pod may be outdated
+                elif not (
+                    name == "apiserver" and kubelet_is_reachable and is_static(each.pod)
+                ):  # a mirror pod may be outdated
                     wanted[each.pod.uid] = each
             instances.update(view.instances)
             ended.update(dict.fromkeys(view.deleted))
@@ -119,11 +124,11 @@ class PodSources:
         )
 
     def find(self, uid: str) -> DesiredPod | None:
-        """Return a pod as it is listed now. Any thread may call it."""
+        """Look up a pod by UID in the current source views. Thread-safe."""
         return next((each for source in self._sources for each in source.view().wanted if each.pod.uid == uid), None)
 
     def problems(self) -> tuple[str, ...]:
-        """Return the invalid objects, one sentence each."""
+        """Return one problem message for each invalid object in the sources."""
         return tuple(problem for source in self._sources for problem in source.view().problems)
 
     def health(self) -> Mapping[str, SourceHealth]:
@@ -136,7 +141,7 @@ class PodSources:
         }
 
     def _report_health(self, name: str, view: SourceView) -> None:
-        fault = view.fault or ("" if view.synced else "has not answered yet")
+        fault = view.fault or ("" if view.synced else "has not responded yet")
         self._health_checks.set(f"source-{name}", Check(not fault, fault))
         if view.fault:
             self._failing.add(name)
@@ -154,11 +159,11 @@ class PodSources:
 
 
 class DeviceWatch:
-    """Tracks the devices that the kubelet allocates to pods, and warns if they are far from the pods' CPUs.
+    """Tracks the devices that the kubelet allocates, and warns if they are not NUMA-aligned with the pod's CPUs.
 
-    Only the loop calls it.
+    Used only by the reconcile loop.
 
-    upstream: the kubelet's PodResources; None if it is not configured.
+    upstream: the kubelet's PodResources server; None if it is not configured.
     """
 
     def __init__(
@@ -183,7 +188,7 @@ class DeviceWatch:
         return cached[2]
 
     def report_misaligned(self, announce: Callable[[PodEvent], None]) -> None:
-        """Log and announce changes in device alignment since the last call. No pod is moved."""
+        """Log changes in device alignment since the last call, and emit Events for them. No pod is moved."""
         before, self._reported = self._reported, self._state_manager.misaligned
         if before == self._reported:
             return
@@ -198,7 +203,7 @@ class DeviceWatch:
 
 
 def devices_awaited(state: State) -> bool:
-    """Whether a pod waits for the kubelet to report its devices."""
+    """Return whether any pod is waiting for the kubelet to report its devices."""
     return any(is_awaiting(record.unplaced) for record in state.pods.values())
 
 
@@ -213,13 +218,13 @@ def _by_uid(passed: PassedDevices, state: State) -> Mapping[str, Mapping[str, Ma
     }
 
 
-_NO_MANIFESTS = Listing()  # if that source is not configured
+_NO_MANIFESTS = Listing()  # used if no manifest directory is configured
 
 
 class Observer:
-    """Builds observations. Only the loop calls it, except for `health`.
+    """Collects the inputs of each decision. Used only by the reconcile loop, except for `health`.
 
-    calls: bounds the wait for the manifests, whose disk may hang.
+    calls: applies a timeout to reading the manifests, whose disk may hang.
     started: returns the containers that the runtime has reported.
     refuse_growth: see `Inputs`.
     """
@@ -240,7 +245,7 @@ class Observer:
         self._state_manager = state_manager
         self._enforcement = enforcement
         self.manifests: ManifestDirectory | None = None
-        self.unreachable: frozenset[str] = frozenset()  # pod sources, as of the last observation
+        self.unreachable: frozenset[str] = frozenset()  # unreachable pod sources in the last observation
         self._sources = sources
         self._devices = devices
         self._health_checks = health_checks
@@ -249,15 +254,15 @@ class Observer:
         self._started = started
         self._refuse_growth = refuse_growth
         self._listing = Listing()
-        self._refused_edits: tuple[str, ...] = ()  # of manifests whose pods continue unchanged
+        self._rejected_edits: tuple[str, ...] = ()  # rejected manifest edits; their pods keep running unchanged
         self._manifests_read: float | None = None
-        self._logged = ""  # the problems of manifests that were last logged
+        self._logged = ""  # the manifest problems that were last logged
         # names of restored pods that no source has listed since the agent started
         self._unlisted = {record.pod.namespaced_name for record in state_manager.state.pods.values()}
         self._steady = SteadyPods()
         self._missing = MissingPods()
         self._unconfirmed = UnconfirmedPods.at_start(state_manager.state)
-        self._ending: frozenset[str] = frozenset()  # pods that wait for their containers to stop
+        self._terminating: frozenset[str] = frozenset()  # pods that wait for their containers to stop
         self._idle_inputs: tuple[Listing, State] | None = (
             None  # the inputs of the last iteration, if it decided nothing
         )
@@ -276,7 +281,7 @@ class Observer:
         try:
             return self._calls.run("manifests", self.manifests.list)
         except TimeoutError as error:
-            problem = f"{self.manifests.path}: {error.strerror}; pods known from there are kept"
+            problem = f"{self.manifests.path}: {error.strerror}; pods from this directory keep their allocations"
             return Listing(self._listing.pods, (problem,), readable=False)
 
     def invalidate(self) -> None:
@@ -284,7 +289,7 @@ class Observer:
         self._idle_inputs = None
 
     def is_unchanged(self, listing: Listing) -> bool:
-        """Return whether no input has changed since an idle iteration. An idle agent stops here, however many pods it holds."""
+        """Return whether no input has changed since an idle iteration, in constant time for any number of pods."""
         if self._idle_inputs is None or self._state_manager.needs_reconcile:
             return False
         if self._idle_inputs[0] is not listing or self._idle_inputs[1] is not self._state_manager.state:
@@ -294,7 +299,7 @@ class Observer:
 
     def end_iteration(self, *, decided: bool) -> None:
         """Record the end of an iteration, and whether it made any decision."""
-        self._idle_inputs = None if decided or self._ending else (self._listing, self._state_manager.state)
+        self._idle_inputs = None if decided or self._terminating else (self._listing, self._state_manager.state)
 
     def observe(self, listing: Listing) -> Observation:
         """Return the current inputs of a decision. Raises CgroupError."""
@@ -302,32 +307,34 @@ class Observer:
         self._listing = listing
         if listing.readable:
             self._manifests_read = time.monotonic()
-        beside = self._sources.poll()
-        self._enforcement.list_instances({**self._started(), **beside.instances})
-        self._enforcement.running_containers = [key for each in beside.wanted for key in each.running_containers]
-        self.unreachable = beside.unreachable
+        listed = self._sources.poll()
+        self._enforcement.list_instances({**self._started(), **listed.instances})
+        self._enforcement.running_containers = [key for each in listed.wanted for key in each.running_containers]
+        self.unreachable = listed.unreachable
         manager, is_paused = self._state_manager, self._state_manager.mode is not Mode.RUNNING
-        pods, self._refused_edits = keep_running(
+        pods, self._rejected_edits = keep_running(
             manager.managers, manager.node, manager.state, listing.pods, is_paused=is_paused
         )
         self._report_problems(listing)
-        wanted = [*beside.wanted, *pods]
-        wanted += self._unread(listing, wanted)
-        unreachable = beside.unreachable if listing.readable else beside.unreachable | {"manifests"}
+        wanted = [*listed.wanted, *pods]
+        wanted += self._pods_of_unreadable_manifests(listing, wanted)
+        unreachable = listed.unreachable if listing.readable else listed.unreachable | {"manifests"}
         scope = self._steady.scope(manager.managers, manager.state, wanted)
         in_scope = replace(manager.state, pods={uid: manager.state.pods[uid] for uid in scope.uids})
-        self._ending = ending(manager.state, scope.wanted, unreachable, uids=scope.uids)
+        self._terminating = ending(manager.state, scope.wanted, unreachable, uids=scope.uids)
         fresh = [str(uuid.uuid4()) for each in scope.wanted if not each.pod.uid]
-        here = {record.pod.namespaced_name for record in in_scope.pods.values()}
-        new = [each.pod for each in scope.wanted if each.source == "manifests" and each.pod.namespaced_name not in here]
+        admitted = {record.pod.namespaced_name for record in in_scope.pods.values()}
+        new = [
+            each.pod for each in scope.wanted if each.source == "manifests" and each.pod.namespaced_name not in admitted
+        ]
         return Observation(
             wanted,
             unreachable,
-            self._alive(beside, in_scope, scope.wanted),
+            self._live_containers(listed, in_scope, scope.wanted),
             fresh,
             self._unix_clock(),
             manager.rules.options.free_hugepages() if any(map(asks_for_hugepages, new)) else None,
-            sources=beside.names if self.manifests is None else beside.names | {"manifests"},
+            sources=listed.names if self.manifests is None else listed.names | {"manifests"},
             cgroups_seen=self._enforcement.hierarchy is not None,
             paused=is_paused,
             devices=self._devices.observe(),
@@ -336,7 +343,7 @@ class Observer:
         )
 
     def _resizes(self, state: State, wanted: Sequence[DesiredPod]) -> Sequence[tuple[Pod, Pod]]:
-        """Return (allocated, desired) for each resize, except deferred ones and those that a kubelet admits."""
+        """Return the (allocated, desired) pods of each resize, except deferred resizes and those that a kubelet admits."""
         records = {record.pod.namespaced_name: record for record in state.pods.values()}
         found: list[tuple[Pod, Pod]] = []
         for each in wanted:
@@ -356,8 +363,8 @@ class Observer:
         self._sources.refresh()
 
     def problems(self) -> tuple[str, ...]:
-        """Return the problems of the sources' objects, one sentence each."""
-        return (*self._listing.problems, *self._listing.notes, *self._refused_edits, *self._sources.problems())
+        """Return the problems with manifests and source objects, one sentence each."""
+        return (*self._listing.problems, *self._listing.notes, *self._rejected_edits, *self._sources.problems())
 
     def health(self) -> Mapping[str, SourceHealth]:
         """Return the health of each pod source by name."""
@@ -366,24 +373,29 @@ class Observer:
             health["manifests"] = SourceHealth(self._listing.readable, time.monotonic() - self._manifests_read)
         return health
 
-    def _alive(self, beside: Listed, state: State, wanted: Sequence[DesiredPod]) -> frozenset[tuple[str, str]]:
-        """Return (UID, container) for what still runs of terminating pods, or may run again; "" stands for the pod itself."""
+    def _live_containers(
+        self, listed: Listed, state: State, wanted: Sequence[DesiredPod]
+    ) -> frozenset[tuple[str, str]]:
+        """Return (UID, container) for each container of a terminating pod that is running or may run again.
+
+        An empty container name stands for the pod itself.
+        """
         self._unconfirmed = self._unconfirmed.updated(
-            self._state_manager.state, beside.wanted, beside.unreachable, beside.last_response, time.monotonic()
+            self._state_manager.state, listed.wanted, listed.unreachable, listed.last_response, time.monotonic()
         )
-        alive = {(uid, "") for uid in self._unconfirmed.uids - beside.deleted}
+        alive = {(uid, "") for uid in self._unconfirmed.uids - listed.deleted}
         if self._enforcement.hierarchy is None:
-            missing = self._ending - beside.deleted
-            missing = self._missing.alive(state, wanted, missing, beside.last_response, time.monotonic())
+            missing = self._terminating - listed.deleted
+            missing = self._missing.alive(state, wanted, missing, listed.last_response, time.monotonic())
             alive.update((uid, "") for uid in missing)
-        for uid in self._ending:
+        for uid in self._terminating:
             alive.update((uid, name) for name in self._enforcement.alive(uid))
-            if uid in beside.running:
+            if uid in listed.running:
                 alive.add((uid, ""))
         return frozenset(alive)
 
-    def _unread(self, listing: Listing, wanted: Sequence[DesiredPod]) -> Sequence[DesiredPod]:
-        """Return the restored pods whose manifest may be one that this process could never read.
+    def _pods_of_unreadable_manifests(self, listing: Listing, wanted: Sequence[DesiredPod]) -> Sequence[DesiredPod]:
+        """Return the restored pods whose manifest may have been unreadable since the agent started.
 
         A file that became invalid while the agent was down must not terminate its pods.
         """
@@ -401,7 +413,7 @@ class Observer:
         ]
 
     def _report_problems(self, listing: Listing) -> None:
-        problems = (*listing.problems, *listing.notes, *self._refused_edits)
+        problems = (*listing.problems, *listing.notes, *self._rejected_edits)
         text = "; ".join(problems)
         if text != self._logged:
             for problem in problems:

@@ -1,6 +1,7 @@
-"""Read-only checks that `config check` and the agent's start share.
+"""Read-only checks shared by `pinfold config check` and agent startup.
 
-Whether a socket, a port or the state directory is in use is not checked here, because `config check` runs beside the agent.
+Whether a socket, a port or the state directory is in use is not checked here, because `config check` may run while the
+agent is running.
 """
 
 from __future__ import annotations
@@ -60,8 +61,15 @@ def config_errors(config: Config) -> Iterator[AgentError]:
 
 
 def _checks(config: Config) -> Iterator[Callable[[], object]]:
-    """Yield the checks that build nothing."""
-    for check in (_state, _reports, _eviction, _certificate, _queues, _distinct_sockets):
+    """Yield the startup checks that only validate and construct no component."""
+    for check in (
+        _check_state_directory,
+        _check_report_targets,
+        _check_eviction,
+        _check_certificate,
+        _check_queues,
+        _check_distinct_sockets,
+    ):
         yield partial(check, config)
     for socket in sockets(config):
         yield SocketFile(socket).check
@@ -106,23 +114,21 @@ def _host_isolation_warnings(loaded: LoadedConfig) -> Iterator[str]:
 def _version_warnings(loaded: LoadedConfig) -> Iterator[str]:
     version = loaded.config.kubeletVersion
     if is_at_least(version, NEWEST_MINOR + 1):
-        known = (
-            f"this version knows Kubernetes up to 1.{NEWEST_MINOR}, so some decisions may differ from that kubelet's"
-        )
+        known = f"this pinfold version supports Kubernetes up to 1.{NEWEST_MINOR}, so some decisions may differ from that kubelet's"
         yield f"{loaded.origin('kubeletVersion')}: kubeletVersion {version}: {known}"
     for key in ("cpuManagerPolicyOptions", "topologyManagerPolicyOptions"):
         for name in newer_options(getattr(loaded.config, key), version):
-            yield f"{loaded.origin(f'{key}.{name}')}: {key}.{name} is ignored: this version does not know the option"
+            yield f"{loaded.origin(f'{key}.{name}')}: {key}.{name} is ignored: this pinfold version does not support the option"
 
 
 def gated(config: Config) -> bool:
-    """Return whether containers wait for their cpuset: NRI, a backend and a source of kubelet pods are configured."""
+    """Return whether the start gate is enabled, which requires NRI, an enforcing backend and a source of kubelet pods."""
     section = config.enforcement
     return section.nri is not None and section.traits.enforces and config.sources.of_kubelet
 
 
 def nri_problem(config: Config) -> NRIError | None:
-    """Return why the configured start gate cannot work. The agent starts anyway."""
+    """Return the error that keeps the configured start gate from working, if any. It does not prevent startup."""
     if config.enforcement.nri is None or not gated(config):
         return None
     from agent.node.nri import check_socket
@@ -136,28 +142,28 @@ def _suggestion(name: str, known: Iterable[str]) -> str:
     return f", did you mean {lower[near[0]]}?" if near else ""
 
 
-def _state(config: Config) -> None:
+def _check_state_directory(config: Config) -> None:
     check_directory(Path(config.state.directory))
 
 
-def _reports(config: Config) -> None:
+def _check_report_targets(config: Config) -> None:
     if config.reports.kubernetes is not None:
         apiserver_access(config)
     if config.reports.accountant is not None:
         access(config.reports.accountant)
 
 
-def _eviction(config: Config) -> None:
+def _check_eviction(config: Config) -> None:
     if config.enforcement.eviction is not None:
         apiserver_access(config)
 
 
-def _certificate(config: Config) -> None:
+def _check_certificate(config: Config) -> None:
     if config.http.port and (tls := http_tls(config)) is not None:
         tls.context()
 
 
-def _queues(config: Config) -> None:
+def _check_queues(config: Config) -> None:
     if config.queues.enabled:
         from agent.accountant.server import (
             total_of,  # the accountant's rules are slow to import, and most agents have none
@@ -166,12 +172,12 @@ def _queues(config: Config) -> None:
         total_of(config.queues)
 
 
-def _distinct_sockets(config: Config) -> None:
-    """Reject two sockets at one path."""
+def _check_distinct_sockets(config: Config) -> None:
+    """Raise ConfigError if two sockets are configured with the same path."""
     paths = [access.path for access in sockets(config)]
     for path in paths:
         if paths.count(path) > 1:
             raise ConfigError(
                 f"{path}: two sockets are configured with this path",
-                hint="give podResources, its clients, nodeService, control and queues a path each",
+                hint="use a different socket path for podResources, each of its clients, nodeService, control and queues",
             )

@@ -19,7 +19,7 @@ _log = logging.getLogger("pinfold")
 
 
 class Problems:
-    """The current errors of the agent. Only the loop calls it.
+    """The current errors of the agent. Used only by the reconcile loop.
 
     service: the service manager that started the agent.
     """
@@ -51,7 +51,7 @@ class Problems:
             self.update_status()
 
     def clear(self, subject: str) -> None:
-        """Pass the readiness check `subject`."""
+        """Mark the readiness check `subject` as passing."""
         self._health_checks.set(subject, Check(True))
         if self._logged.pop(subject, None) is not None:
             say(_log, logging.INFO, f"{subject} recovered")
@@ -92,7 +92,7 @@ class Problems:
             self._service.status(status)
 
     def write_failed(self, error: StateWriteError) -> None:
-        """Report a failed write, unless the disk is only slow so far."""
+        """Report a failed state write, unless the write is still in progress and only slow."""
         if self._state_manager.is_writing:
             return
         if error is not self._write_error:  # a hung write is reported by every iteration
@@ -113,4 +113,5 @@ class Problems:
         state = self._state_manager.state
         failed = self._health_checks.problems()
         ready = f"not ready ({visible('; '.join(failed).replace(chr(10), '; '))})" if failed else "ready"
-        return f"{ready}: {len(state.pods)} pods, {len(self._state_manager.refused)} refused, generation {state.generation}"
+        pods = f"{len(state.pods)} pod{'' if len(state.pods) == 1 else 's'}"
+        return f"{ready}: {pods}, {len(self._state_manager.refused)} rejected, generation {state.generation}"

@@ -1,4 +1,4 @@
-"""Publishes the node to servers and report targets. Each response, view and report is built once per change."""
+"""Publishes the node's state to the servers and report targets, building each output once per change."""
 
 from __future__ import annotations
 
@@ -35,11 +35,11 @@ _NO_DEVICES = PassedDevices()
 
 
 class Publisher:
-    """Publishes the applied state. Only the loop calls it.
+    """Publishes the applied state. Used only by the reconcile loop.
 
     serve: receives the PodResources responses after every change.
     upstream: the server whose devices are passed through; it is polled when the set of pods changes.
-    observes: the kubelet pins on this node, and the agent only observes.
+    observes: whether the agent is observe-only because the kubelet pins on this node.
     unix_clock: seconds since 1970, for the epoch of reports.
     """
 
@@ -70,7 +70,7 @@ class Publisher:
         self._stamped: tuple[NodeView, tuple[BoundPod, ...]] | None = None  # the inputs of that generation
         self._since = time.monotonic()
         self._drift: deque[str] = deque(maxlen=_DRIFT_LINES)
-        self._made_from: tuple[State, Managers, PassedDevices] | None = None
+        self._response_inputs: tuple[State, Managers, PassedDevices] | None = None
         self._encoder = AnswersEncoder()
         self.answers = Answers()
 
@@ -79,7 +79,7 @@ class Publisher:
         self._since = seconds
 
     def add_drift(self, line: str) -> None:
-        """Record one repair of a change by another program."""
+        """Record that a cgroup change made by another program was reverted."""
         self._drift.append(line)
 
     def publish(
@@ -93,13 +93,13 @@ class Publisher:
     ) -> None:
         """Publish the applied state.
 
-        problems: those that do not affect readiness, one sentence each.
+        problems: the problems that do not affect readiness, one sentence each.
         pending: the desired rules or mode are not applied yet.
         mispinned: the number of cgroups that differ from the state.
         late_starts: by pod UID, the containers that started unpinned.
         """
         state_manager = self._state_manager
-        self._publish_answers(
+        self._publish_responses(
             state_manager.state,
             state_manager.managers,
             self._upstream.devices() if self._upstream is not None else _NO_DEVICES,
@@ -123,12 +123,12 @@ class Publisher:
             pinning=self._pinning(pending=pending),
             hugepages=state_manager.rules.options.reported_hugepages(),
         )
-        view = self._with_stamp(view, state_manager.bound)
+        view = self._add_report_stamp(view, state_manager.bound)
         if self._reporter is not None:
             self._reporter.update(view, state_manager.bound, self._since)
         self._snapshots.publish(view)
 
-    def _with_stamp(self, view: NodeView, bound: tuple[BoundPod, ...]) -> NodeView:
+    def _add_report_stamp(self, view: NodeView, bound: tuple[BoundPod, ...]) -> NodeView:
         """Add the report's epoch and generation, which increases whenever an input of the report changes."""
         if self._stamped is None or not view.same_report_as(self._stamped[0]) or bound is not self._stamped[1]:
             self._stamped = view, bound
@@ -139,20 +139,20 @@ class Publisher:
         return replace(view, report_stamp=(self._epoch.epoch, self._generation))
 
     def _pinning(self, *, pending: bool) -> Pinning:
-        """Return whether new pods can get exclusive resources. They cannot while no decision can be committed."""
+        """Return whether pinning is on, paused or off. It counts as paused while no decision can be committed."""
         manager = self._state_manager
         if manager.mode is Mode.RELEASED or self._observes:
             return Pinning.OFF
         stuck = pending or manager.write_error is not None or manager.frozen is not None
         return Pinning.PAUSED if manager.mode is Mode.PAUSED or stuck else Pinning.ON
 
-    def _publish_answers(self, state: State, managers: Managers, devices: PassedDevices) -> None:
-        before = self._made_from
+    def _publish_responses(self, state: State, managers: Managers, devices: PassedDevices) -> None:
+        before = self._response_inputs
         if before is not None and before[0] is state and before[1] is managers and before[2] is devices:
             return
         allocatable = managers.cpu.allocatable if managers.cpu is not None else CPUSet()
         self.answers = self._encoder.encode(self._views.of(state, allocatable, devices))
-        self._made_from = (state, managers, devices)
+        self._response_inputs = (state, managers, devices)
         self._serve(self.answers)
         if self._upstream is not None and (before is None or before[0].pods.keys() != state.pods.keys()):
             self._upstream.poll()
@@ -161,7 +161,7 @@ class Publisher:
 class KubeletMirror:
     """Writes the state in the kubelet's file formats after every change, for other programs.
 
-    A failed write rejects no pod. Only the loop calls it.
+    A failed write rejects no pod. Used only by the reconcile loop.
 
     files: None if disabled.
     """

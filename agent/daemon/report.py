@@ -54,7 +54,7 @@ class ReportSink(Protocol):
 
 
 class SpoolSink:
-    """A directory of report files."""
+    """A report sink that writes each report to a file in a directory."""
 
     name = "spool"
 
@@ -82,7 +82,7 @@ class DeliveryStatus:
         self._since: deque[float] = deque(maxlen=1)  # when the oldest undelivered change was observed
 
     def queued(self, since: float) -> None:
-        """Record a queued report. Only the newest is sent, so the delay counts from the oldest change."""
+        """Record a queued report. Only the newest report is sent, so the delay is measured from the oldest change."""
         if not self._since:
             self._since.append(since)
 
@@ -94,7 +94,7 @@ class DeliveryStatus:
             say(_log, logging.ERROR, "report not delivered", target=self.name, error=error, hint=error.hint)
 
     def skipped(self, error: AgentError) -> None:
-        """Record that another program owns a part of the report."""
+        """Record that a part of the report was skipped because another program owns it."""
         self._counters.add("pinfold_report_failures_total", target=self.name)
         say(_log, logging.ERROR, "report not delivered", target=self.name, error=error, hint=error.hint)
 
@@ -113,7 +113,7 @@ class DeliveryStatus:
 
 
 class RemoteSink:
-    """An API server (`kubernetes`) or an accountant. A worker thread delivers the reports."""
+    """A report sink for an API server (`kubernetes`) or an accountant. A worker thread delivers the reports."""
 
     def __init__(self, status: DeliveryStatus, sender: ReportWriter | AccountantClient) -> None:
         self.name = status.name
@@ -251,7 +251,7 @@ def senders_of(config: Config, counters: Counters, health_checks: HealthChecks) 
 
 
 def announcer(config: Config, stack: ExitStack) -> Callable[[PodEvent], None]:
-    """Start the Event writer and return its input; a no-op if Events are disabled."""
+    """Start the Event writer and return the function that queues an Event; a no-op if Events are disabled."""
     section = config.reports.kubernetes
     if section is None or not section.events:
         return lambda event: None

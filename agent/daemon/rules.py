@@ -1,4 +1,4 @@
-"""Builds the rules from the configuration and the machine: at start, on reload and after hotplug."""
+"""Builds the node's rules from the configuration and the machine topology, at startup, on reload and after hotplug."""
 
 from __future__ import annotations
 
@@ -53,16 +53,16 @@ class ConfiguredRules:
         self._loaded, self._config = config, complete(config)
         self._load = load
         self._complete = complete
-        self._online = _online(config)
+        self._online_lists = _online_lists(config)
         self.rules = rules_of(read_machine(config), self._config)
 
     def reload(self) -> NodeRules:
         loaded = self._load()
         wanted = self._complete(loaded)
         config = _with_reloadable_keys(self._config, wanted)
-        online = _online(config)
+        online = _online_lists(config)
         self.rules = rules_of(read_machine(config), config)
-        self._loaded, self._config, self._online = loaded, config, online
+        self._loaded, self._config, self._online_lists = loaded, config, online
         for section in _RELOADABLE_KEYS:
             if getattr(config, section).model_dump() != getattr(wanted, section).model_dump():
                 say(_log, logging.WARNING, "needs a restart", section=section)
@@ -70,18 +70,18 @@ class ConfiguredRules:
 
     def rediscover(self) -> NodeRules:
         config = _with_reloadable_keys(self._config, self._complete(self._loaded))
-        self._online = _online(config)
+        self._online_lists = _online_lists(config)
         machine = read_machine(config)
         if machine != self.rules.managers.machine or config.model_dump() != self._config.model_dump():
             self.rules, self._config = rules_of(machine, config), config
         return self.rules
 
     def machine_changed(self) -> bool:
-        return _online(self._config) != self._online
+        return _online_lists(self._config) != self._online_lists
 
 
 def _with_reloadable_keys(running: Config, loaded: Config) -> Config:
-    """Return `loaded`, with the running value of every key that needs a restart."""
+    """Return `loaded`, but keep the running value of every key that requires a restart."""
     sections = {
         name: getattr(running, name).model_copy(update={key: getattr(getattr(loaded, name), key) for key in keys})
         for name, keys in _RELOADABLE_KEYS.items()
@@ -89,7 +89,7 @@ def _with_reloadable_keys(running: Config, loaded: Config) -> Config:
     return loaded.model_copy(update=sections)
 
 
-def _online(config: Config) -> list[bytes]:
+def _online_lists(config: Config) -> list[bytes]:
     """Read the kernel's lists of online CPUs and NUMA nodes."""
     lists = []
     for kind in ("cpu", "node"):
@@ -99,7 +99,7 @@ def _online(config: Config) -> list[bytes]:
 
 
 def read_machine(config: Config) -> Machine:
-    """Read the machine below `node.root`, the directory that contains sys/ and proc/."""
+    """Read the machine topology under `node.root`, the directory that contains sys/ and proc/."""
     return policy_machine(read_topology(Path(config.node.root)))
 
 
@@ -110,7 +110,7 @@ def rules_here(config: Config, captured: Path | None) -> NodeRules:
 
 
 def rules_of(machine: Machine, config: Config) -> NodeRules:
-    """Build the rules. Raises ConfigError and StartError."""
+    """Build the node's rules from a machine and a configuration. Raises ConfigError or StartError."""
     settings = manager_config(machine, config)
     managers = start(machine, settings)
     return NodeRules(
@@ -139,7 +139,7 @@ def _loop_options(config: Config) -> LoopOptions:
 
 
 def boot_id(config: Config) -> str:
-    """Return the kernel's boot id; empty for a captured tree without one."""
+    """Return the kernel's boot ID; empty for a captured sysroot that has none."""
     try:
         path = Path(config.node.root) / "proc/sys/kernel/random/boot_id"
         return path.read_text(encoding="ascii").strip()

@@ -79,7 +79,7 @@ def run(
     started: called once all sockets are listening.
     """
     config, inbox = loaded.config, Inbox()
-    # by default SIGHUP would terminate the start-up, and systemd would not retry
+    # the default action of SIGHUP would terminate the agent during startup, and systemd would not restart it
     signal.signal(signal.SIGHUP, lambda *_: inbox.notify(Changed.CONFIGURATION))
     found = node_kubelet(config) if follows_kubelet(config) or config.enforcement.traits.enforces else Kubelet(Path())
 
@@ -99,9 +99,9 @@ def run(
         feeds, backend = prepare(config, loop, stack, partial(inbox.notify, Changed.CGROUPS), lambda: watch.kubelet)
         _log_warnings(with_kubelet(loaded, found), backend, rules.rules, found)
         sources = PodSources(feeds, health_checks, recovered=watch.refresh)
-        # An observer's allocations are not the kubelet's. Saved, they would move containers once the node is migrated.
+        # Observe-only allocations differ from the kubelet's. If saved, they would move containers after migration.
         store = stack.enter_context(StateStore(Path(config.state.directory), read_only=bool(backend.conflicts)))
-        # before any write: an agent that cannot serve must not touch the pods of another
+        # check before any write: an agent that cannot serve must not touch another agent's pods
         refuse_taken(access.path for access in sockets(config))
         listening = bound_http(config, stack)
         observe_write = partial(counters.observe, "pinfold_state_write_duration_seconds")
@@ -112,7 +112,7 @@ def run(
 
         enforces = state_manager.frozen is None and not backend.conflicts
         enforcement = backend.open() if enforces else _observe_only(backend, health_checks)
-        gate = _gate(config, snapshot, counters, inbox, sources) if enforces and gated(config) else None
+        gate = _start_gate(config, snapshot, counters, inbox, sources) if enforces and gated(config) else None
         serving = Serving(config, loop, snapshot, counters, health_checks, inbox, gate)
         queues = _queue_server(config, loop, stack)
         announce = announcer(config, stack)
@@ -137,7 +137,7 @@ def run(
                 health_checks,
                 serving.views,
                 serving.resources.publish,
-                shape=_shape(config),
+                shape=_podresources_shape(config),
                 upstream=serving.devices,
                 reporter=reporter(config, counters, senders, queues),
                 observes=bool(backend.conflicts),
@@ -155,7 +155,7 @@ def run(
             page=page_address(config),
         )
         daemon = Daemon(inbox, state_manager, enforcement, inputs, outputs)
-        _watch(inbox, sources, stack)
+        _connect_inbox(inbox, sources, stack)
         if follows_kubelet(config):
             watch.worker.start()
             stack.callback(watch.worker.stop)
@@ -183,16 +183,16 @@ def _log_warnings(loaded: LoadedConfig, backend: Backend, rules: NodeRules, kube
 
 
 def _observe_only(backend: Backend, health_checks: HealthChecks) -> Enforcement:
-    """Return the backend for a node whose kubelet pins too, or whose state a newer pinfold wrote."""
+    """Return the observe-only backend, used if the kubelet also pins or a newer pinfold wrote the state."""
     conflicts = "; ".join(map(str, backend.conflicts))
     if conflicts:
-        health_checks.set("kubelet", Check(True, f"only observing: {conflicts}"))
+        health_checks.set("kubelet", Check(True, f"observe-only mode: {conflicts}"))
         say(_log, logging.WARNING, "only observing", why=conflicts)
     return observe_only(conflicts)
 
 
 def _host_isolation(config: Config, enforcement: Enforcement, watch: KubeletWatch, stack: ExitStack) -> HostIsolation:
-    """Build host isolation even if it is disabled: a reload may enable it, and an earlier agent's changes are restored."""
+    """Build host isolation even if it is disabled, because a reload may enable it and old changes must be restored."""
 
     def workloads() -> frozenset[PurePosixPath]:
         roots = (config.enforcement.kubeletCgroupRoot, cgroup_root_of(watch.kubelet))
@@ -214,7 +214,7 @@ def _queue_server(config: Config, loop: ServingLoop, stack: ExitStack) -> QueueS
     return stack.enter_context(QueueServer(config.queues, loop))
 
 
-def _watch(inbox: Inbox, sources: PodSources, stack: ExitStack) -> None:
+def _connect_inbox(inbox: Inbox, sources: PodSources, stack: ExitStack) -> None:
     """Connect hotplug events, pod sources and signals to the inbox."""
 
     def machine_changed(events: str) -> None:
@@ -234,7 +234,7 @@ def _watch(inbox: Inbox, sources: PodSources, stack: ExitStack) -> None:
     act_on({signal.SIGTERM: inbox.stop, signal.SIGINT: inbox.stop, signal.SIGHUP: reload})
 
 
-def _gate(
+def _start_gate(
     config: Config, snapshot: Callable[[], Snapshot], counters: Counters, inbox: Inbox, sources: PodSources
 ) -> StartGate:
     """Build the NRI plugin that delays containers until they are pinned."""
@@ -267,7 +267,7 @@ def _kubelet_files(config: Config) -> KubeletFiles | None:
     return KubeletFiles(Path(config.state.directory)) if config.state.kubeletFiles else None
 
 
-def _shape(config: Config) -> Shape:
+def _podresources_shape(config: Config) -> Shape:
     """Return the Kubernetes release whose PodResources responses are served; 1.37 by default."""
     return Shape(config.podResources.shape or Shape.V1_37)
 

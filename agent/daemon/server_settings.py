@@ -25,13 +25,13 @@ def sockets(config: Config) -> list[SocketAccess]:
 
 
 def endpoints(config: Config) -> list[Endpoint]:
-    """The PodResources sockets: the default one, and one per group of clients."""
+    """Return the PodResources endpoints: the default socket, and one for each client group."""
     section = config.podResources
     return [_endpoint("default", section), *(_endpoint(name, group) for name, group in section.clients.items())]
 
 
 def node_access(config: Config) -> SocketAccess:
-    """The node service's socket."""
+    """Return the path and permissions of the node service socket."""
     section = config.nodeService
     return SocketAccess(Path(section.socket), int(section.mode, 8), section.group or None)
 
@@ -47,7 +47,7 @@ def page_address(config: Config) -> str:
 
 
 def http_tls(config: Config) -> ServerTLS | None:
-    """The certificate of the HTTP server, if any."""
+    """Return the TLS settings of the HTTP server; None if no certificate is configured."""
     section = config.http
     if not section.certificate:
         return None

@@ -92,13 +92,13 @@ class Serving:
 
         def metrics(*, is_private: bool) -> Mapping[str, Route]:
             pod_names = is_private or self._config.metrics.podNames
-            return _lazy(("/metrics",), partial(self._metrics_routes, daemon, service, pod_names=pod_names))
+            return _lazy_routes(("/metrics",), partial(self._metrics_routes, daemon, service, pod_names=pod_names))
 
         if listening.http is not None:
             # with TLS it may listen on any address, and /metrics needs no client certificate
-            self._http(daemon, metrics(is_private=not self._config.http.certificate), listening.http, stack)
+            self._start_http(daemon, metrics(is_private=not self._config.http.certificate), listening.http, stack)
         if listening.metrics is not None:
-            self._public_http(metrics(is_private=False), listening.metrics, stack)
+            self._start_public_http(metrics(is_private=False), listening.metrics, stack)
         stack.enter_context(self._control)
         self._listening = LocalServers([self.resources, self._control, *([service] if service is not None else [])])
 
@@ -113,13 +113,15 @@ class Serving:
         stack.callback(service.stop)
         return service
 
-    def _http(self, daemon: Daemon, metrics: Mapping[str, Route], listening: socket.socket, stack: ExitStack) -> None:
+    def _start_http(
+        self, daemon: Daemon, metrics: Mapping[str, Route], listening: socket.socket, stack: ExitStack
+    ) -> None:
         """Serve probes, metrics and the status page."""
         from agent.serve.http import HTTPServer
         from agent.serve.routes import health_routes
 
         config, health_checks = self._config, self._health_checks
-        page = _lazy(("/", "/live", "/explain"), partial(self._page_routes, daemon))
+        page = _lazy_routes(("/", "/live", "/explain"), partial(self._page_routes, daemon))
         routes = {**health_routes(health_checks), **metrics, **page}
         tls = http_tls(config)
         if tls is not None:
@@ -136,7 +138,7 @@ class Serving:
         http.start()
         stack.callback(http.stop)
 
-    def _public_http(self, metrics: Mapping[str, Route], listening: socket.socket, stack: ExitStack) -> None:
+    def _start_public_http(self, metrics: Mapping[str, Route], listening: socket.socket, stack: ExitStack) -> None:
         """Serve probes and metrics to any client."""
         from agent.serve.http import HTTPServer
         from agent.serve.routes import health_routes
@@ -154,7 +156,7 @@ class Serving:
 
         registry = CollectorRegistry()
         ProcessCollector(registry=registry)
-        observed, names = partial(self._observed, daemon, service), self._config.http.kubeletMetrics
+        observed, names = partial(self._gauge_inputs, daemon, service), self._config.http.kubeletMetrics
         registry.register(
             NodeCollector(observed, self._counters, self.resources.calls, kubelet_names=names, pod_names=pod_names)
         )
@@ -163,10 +165,10 @@ class Serving:
     def _page_routes(self, daemon: Daemon) -> Mapping[str, Route]:
         from agent.serve.status_page import StatusPage
 
-        machine = _machine_facts(self._config, self._snapshot)
+        machine = _cached_topology_reader(self._config, self._snapshot)
         return StatusPage(self.views, node_name(self._config), machine, daemon.interference).routes()
 
-    def _observed(self, daemon: Daemon, service: NodeService | None) -> GaugedNode:
+    def _gauge_inputs(self, daemon: Daemon, service: NodeService | None) -> GaugedNode:
         """Return the current inputs of the gauges."""
         from agent.serve.metrics import GaugedNode
 
@@ -190,12 +192,12 @@ class Serving:
         )
 
     def _source_health(self, daemon: Daemon) -> Mapping[str, SourceHealth]:
-        """The health of every source that the agent reads."""
+        """Return the health of every source that the agent reads."""
         devices = {"podresources-upstream": self.devices.health()} if self.devices is not None else {}
         return {**daemon.source_health(), **devices}
 
 
-def _lazy(paths: Iterable[str], build: Callable[[], Mapping[str, Route]]) -> Mapping[str, Route]:
+def _lazy_routes(paths: Iterable[str], build: Callable[[], Mapping[str, Route]]) -> Mapping[str, Route]:
     """Return routes that are built at the first request for one of them."""
     routes = cache(build)
     return dict.fromkeys(paths, lambda request: routes()[request.path](request))
@@ -203,10 +205,10 @@ def _lazy(paths: Iterable[str], build: Callable[[], Mapping[str, Route]]) -> Map
 
 def bound_http(config: Config, stack: ExitStack) -> HTTPSockets:
     """Bind the configured HTTP addresses. Raises AgentError."""
-    return HTTPSockets(_bound(config.http, stack), _bound(config.metrics, stack))
+    return HTTPSockets(_bind_if_enabled(config.http, stack), _bind_if_enabled(config.metrics, stack))
 
 
-def _bound(section: HTTPSection | MetricsSection, stack: ExitStack) -> socket.socket | None:
+def _bind_if_enabled(section: HTTPSection | MetricsSection, stack: ExitStack) -> socket.socket | None:
     if not section.port:
         return None
     from agent.serve.http import bound
@@ -217,7 +219,7 @@ def _bound(section: HTTPSection | MetricsSection, stack: ExitStack) -> socket.so
 def _upstream(
     config: Config, loop: ServingLoop, snapshot: Callable[[], Snapshot], changed: Callable[[], None]
 ) -> Upstream | None:
-    """The PodResources server whose devices are passed through, if configured."""
+    """Return the client of the upstream PodResources server whose devices are passed through, if configured."""
     section = config.podResources.upstream
     if section is None:
         return None
@@ -234,7 +236,7 @@ def _upstream(
     )
 
 
-def _machine_facts(config: Config, snapshot: Callable[[], Snapshot]) -> Callable[[], Topology]:
+def _cached_topology_reader(config: Config, snapshot: Callable[[], Snapshot]) -> Callable[[], Topology]:
     """Return a reader of the topology for the status page, cached until the machine changes."""
     known: list[tuple[Machine, Topology]] = []
 

@@ -74,13 +74,14 @@ def _eviction_threshold(machine: Machine, config: Config) -> Fraction:
     if share is None:
         return amount
     if share > 1:
-        raise ConfigError(f"evictionHard {_MEMORY_SIGNAL}: {text!r} is more than there is")
+        raise ConfigError(f"evictionHard {_MEMORY_SIGNAL}: {text!r} exceeds 100%")
     return Fraction(int(float(capacity(machine, config)["memory"].value()) * share))
 
 
 def node_capacity(machine: Machine, config: Config) -> NodeCapacity:
-    """Capacity and allocatable: capacity minus reserved, for memory also minus all hugepages, never below zero.
+    """Return the node's capacity and allocatable resources.
 
+    Allocatable is capacity minus reserved, and for memory also minus all hugepages; it is never below zero.
     Source: kubelet nodestatus/setters.go, MachineInfo.
     """
     whole = capacity(machine, config)
@@ -109,10 +110,11 @@ def feature_gates(config: Config) -> Mapping[str, bool]:
 
 
 def manager_config(machine: Machine, config: Config) -> ManagerConfig:
-    """The resource managers' settings. Raises ConfigError."""
+    """Return the settings of the CPU, Memory and Topology Managers. Raises ConfigError."""
     kept = reserved(machine, config)
     scope = config.topologyManagerScope
-    if scope not in list(TopologyScope):  # a kubelet checks it with policy none too (ValidateKubeletConfiguration)
+    # the kubelet validates it even with policy none (ValidateKubeletConfiguration)
+    if scope not in list(TopologyScope):
         raise ConfigError(
             f"invalid configuration: topologyManagerScope (--topology-manager-scope) {quote(scope)} must be one of: "
             '"container", or "pod"'
@@ -121,13 +123,13 @@ def manager_config(machine: Machine, config: Config) -> ManagerConfig:
     reserved_memory: dict[int, Mapping[str, int]] = {}
     for entry in config.reservedMemory:
         if entry.numaNode in reserved_memory:
-            raise ConfigError(f"reservedMemory: NUMA node {entry.numaNode} is given twice")
+            raise ConfigError(f"reservedMemory: NUMA node {entry.numaNode} is listed twice")
         reserved_memory[entry.numaNode] = {
             resource: Quantity.parse(text).value() for resource, text in entry.limits.items()
         }
     return ManagerConfig(
         cpu_policy=config.cpuManagerPolicy,
-        cpu_options=_known(config.cpuManagerPolicyOptions, config),
+        cpu_options=_supported_options(config.cpuManagerPolicyOptions, config),
         reserved_cpus=explicit,
         reserved_cpu_millis=kept["cpu"].milli_value() if "cpu" in kept else 0,
         memory_policy=config.memoryManagerPolicy,
@@ -135,7 +137,7 @@ def manager_config(machine: Machine, config: Config) -> ManagerConfig:
         node_reserved_memory={r: q.value() for r, q in kept.items() if is_memory(r)},
         topology_policy=config.topologyManagerPolicy,
         topology_scope=scope,
-        topology_options=_known(config.topologyManagerPolicyOptions, config),
+        topology_options=_supported_options(config.topologyManagerPolicyOptions, config),
         feature_gates=feature_gates(config),
         kubelet_version=config.kubeletVersion,
         min_shared_cpus=config.node.minSharedCPUs,
@@ -143,13 +145,13 @@ def manager_config(machine: Machine, config: Config) -> ManagerConfig:
     )
 
 
-def _known(options: Mapping[str, str], config: Config) -> Mapping[str, str]:
+def _supported_options(options: Mapping[str, str], config: Config) -> Mapping[str, str]:
     ignored = newer_options(options, config.kubeletVersion)
     return {name: text for name, text in options.items() if name not in ignored}
 
 
 def free_hugepages_now(config: Config, root: Path | None = None) -> FreeHugepages | None:
-    """Read the free hugepages, with the rule for a shortage; None if `node.freeHugepages` is `ignore`.
+    """Read the free hugepage counts and the rule for a shortage; None if `node.freeHugepages` is `ignore`.
 
     root: overrides `node.root`.
     """
@@ -169,5 +171,5 @@ def _warn_hugepages_unknown(error: str) -> None:
 
 
 def refusing_hugepages(config: Config) -> FreeHugepages | None:
-    """Read the free hugepages only if a shortage rejects pods, since every report calls this."""
+    """Read the free hugepage counts only if `node.freeHugepages` is `refuse`, because every report calls this."""
     return free_hugepages_now(config) if config.node.freeHugepages == "refuse" else None

@@ -23,7 +23,7 @@ if TYPE_CHECKING:
     from agent.kube.sources.pods_api import EventLoop
     from agent.kube.sources.source import Feed
 
-SERVICE_ACCOUNT = Path("/var/run/secrets/kubernetes.io/serviceaccount")  # where a pod finds its account's files
+SERVICE_ACCOUNT = Path("/var/run/secrets/kubernetes.io/serviceaccount")  # the service account mount in a pod
 
 
 def node_name(config: Config, environment: Mapping[str, str] = os.environ) -> str:
@@ -54,12 +54,16 @@ def sources(config: Config, loop: EventLoop, environment: Mapping[str, str] = os
 
 
 def apiserver_access(config: Config, environment: Mapping[str, str] = os.environ) -> Access:
-    """Return the API server of `sources.apiserver`, else the in-cluster one. Raises ConfigError."""
+    """Return the connection settings of `sources.apiserver`, or the in-cluster settings. Raises ConfigError."""
     return _apiserver_access(config.sources.apiserver or APIServerSourceSection(), environment)
 
 
 def access(section: ServerSource, url: str = "", account: Path | None = None) -> Access:
-    """Return how to reach a section's server; `url` and the service `account` directory are defaults."""
+    """Return the connection settings for the server in a configuration section.
+
+    url: the default URL.
+    account: the service account directory, which provides the default CA and token.
+    """
     from agent.kube.access import Access
 
     def file(name: str, default: str = "") -> Path | None:
@@ -80,9 +84,10 @@ def access(section: ServerSource, url: str = "", account: Path | None = None) ->
 
 
 def accountant_access(section: ServerSource, environment: Mapping[str, str] = os.environ) -> Access:
-    """Return how to reach the accountant. A Service in the pod's namespace is reached by the address in the environment.
+    """Return the connection settings for the accountant.
 
-    That keeps reports independent of the cluster's DNS, which may start after the agent or not serve the host network.
+    A Service in the pod's own namespace is reached by its address from the environment. That keeps reports independent of
+    cluster DNS, which may start after the agent or may not serve the host network.
     """
     found, pod = access(section), own_pod(environment)
     url = urlsplit(found.url)
@@ -96,7 +101,7 @@ def accountant_access(section: ServerSource, environment: Mapping[str, str] = os
 
 
 def _pods_socket(config: Config, section: PodsSourceSection) -> Path:
-    """The configured socket, else the one below the kubelet's directory."""
+    """Return the path of the Pods API socket: the configured one, or the one in the kubelet's root directory."""
     if "socket" in section.model_fields_set:
         return Path(section.socket)
     is_discovered = "kubeletRoot" not in config.node.model_fields_set and config.node.root == "/"
@@ -106,7 +111,7 @@ def _pods_socket(config: Config, section: PodsSourceSection) -> Path:
 
 
 def _kubelet_access(config: Config, section: ServerSource, environment: Mapping[str, str]) -> Access:
-    """Return how to reach the kubelet, whose certificate names the node and not the address."""
+    """Return the connection settings for the kubelet, whose certificate contains the node name, not its address."""
     return replace(access(section), other_name=node_name(config, environment))
 
 
@@ -120,14 +125,14 @@ def _apiserver_access(section: APIServerSourceSection, environment: Mapping[str,
     host, port = environment.get("KUBERNETES_SERVICE_HOST", ""), environment.get("KUBERNETES_SERVICE_PORT", "443")
     if not host:
         raise ConfigError(
-            "sources.apiserver: no url, and the environment names no API server (KUBERNETES_SERVICE_HOST)",
+            "sources.apiserver: neither url nor KUBERNETES_SERVICE_HOST is set",
             hint="set sources.apiserver.kubeconfig or url, or run pinfold as a pod",
         )
     return access(section, f"https://{f'[{host}]' if ':' in host else host}:{port}", SERVICE_ACCOUNT)
 
 
 def own_namespace(account: Path = SERVICE_ACCOUNT) -> str:
-    """The namespace of the pod that this process is in. Raises ConfigError outside of one."""
+    """Return the namespace of the pod that this process runs in. Raises ConfigError outside a pod."""
     try:
         return (account / "namespace").read_text(encoding="utf-8").strip()
     except OSError as error:
@@ -148,7 +153,7 @@ def kubelet_configz(config: Config, environment: Mapping[str, str] = os.environ)
         found = replace(_kubelet_access(config, section, environment), timeout_seconds=min(section.timeoutSeconds, 2.0))
         return Server(found).get("/configz", limit=1 << 20)
     except AgentError:
-        return b""  # it may be down, the account may lack permission, and the read-only port has no such page
+        return b""  # the kubelet may be down, the account may lack permission, or the port is the read-only one
 
 
 def probe_sources(

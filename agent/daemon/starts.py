@@ -28,42 +28,42 @@ class StartOutcome(StrEnum):
     """How a container started."""
 
     PINNED = "pinned"
-    """On its own CPUs or NUMA nodes from the first instruction on."""
+    """Pinned to its exclusive CPUs or NUMA nodes before its first instruction."""
     SHARED = "shared"
-    """In the shared pool, where it belongs."""
+    """Started in the shared pool, as intended."""
     UNPLACED = "unplaced"
-    """In the shared pool, because there is no room for its pod."""
+    """Started in the shared pool, because its pod could not be allocated exclusive resources."""
     UNKNOWN = "unknown"
-    """Before any pod source listed its pod."""
+    """Started before any pod source listed its pod."""
     LATE = "late"
-    """Before the loop handled it."""
+    """Started before the reconcile loop handled the request."""
     FAILED = "failed"
-    """Its cgroup could not be written."""
+    """Started although its cgroup could not be written."""
     HELD = "held"
-    """Not at all: its creation was rejected until there is room for its pod."""
+    """Not started: creation is rejected until its pod can be allocated exclusive resources."""
 
 
 @dataclass(slots=True, eq=False)
 class StartRequest:
-    """A container that waits for the loop."""
+    """A request to pin a container that is waiting to start."""
 
     container: ContainerCgroup
-    """With the runtime's id as its instance."""
+    """The container's cgroup key; `instance` is the runtime's container ID."""
     pod: str
     """namespace/name, for the log."""
     due: float
     """The monotonic time at which the container starts even without a response."""
     pin: bool = True
-    """Its cgroup exists, and is to be written."""
+    """Whether the container's cgroup exists and must be written."""
     needs_decision: bool = True
     """False if its QoS class shows that it belongs in the shared pool, whether its pod is known or not."""
     response: Future[StartOutcome] = field(default_factory=Future)
     pod_unknown: bool = False
-    """The loop has not found its pod yet."""
+    """Whether the loop has looked for the pod and not found it yet."""
 
 
 class PendingStarts:
-    """The containers that wait until their pod is decided. Only the loop calls it."""
+    """The container starts that are waiting for a decision on their pod. Used only by the reconcile loop."""
 
     def __init__(
         self, state_manager: StateManager, enforcement: Enforcement, host: HostIsolation | None = None
@@ -78,7 +78,7 @@ class PendingStarts:
         self._waiting.append(request)
 
     def respond(self) -> bool:
-        """Pin and release the containers whose pods are decided; return whether none is left."""
+        """Pin and unblock the containers whose pods have a decision; return whether no request is left."""
         if self._waiting:
             now = time.monotonic()
             self._waiting = [each for each in self._waiting if not self._try_respond(each) and now < each.due]
@@ -88,22 +88,22 @@ class PendingStarts:
         if request.needs_decision and not is_decided(self._state_manager.state, request.container.pod):
             if not request.pod_unknown:
                 request.pod_unknown = True
-                # If the deadline passes, it at least starts outside the CPUs of others. An unsaved state may lack adopted pods.
+                # Pin now, so that after a timeout the container at least avoids other pods' exclusive CPUs. An unsaved
+                # state may lack adopted pods.
                 if not self._state_manager.needs_save:
-                    self._pinned(request)
+                    self._pin_container(request)
             return False
-        outcome = self._pinned(request)
+        outcome = self._pin_container(request)
         if self._host is not None and outcome is StartOutcome.PINNED:
-            self._host.wait(
-                (request.due - time.monotonic()) / 2
-            )  # the rest is for the response, and for other containers
+            # use half of the remaining time; the rest is for the response and for other containers
+            self._host.wait((request.due - time.monotonic()) / 2)
         if request.pin and outcome is StartOutcome.PINNED and time.monotonic() < request.due:
             self._enforcement.pinned_in_time(request.container)
         if request.response.set_running_or_notify_cancel():
             request.response.set_result(outcome)
         return True
 
-    def _pinned(self, request: StartRequest) -> StartOutcome:
+    def _pin_container(self, request: StartRequest) -> StartOutcome:
         container, snapshot = request.container, self._state_manager.snapshot
         if request.pin:
             key = replace(container, instance="")
@@ -120,13 +120,13 @@ class PendingStarts:
 
 
 def is_decided(state: State, uid: str) -> bool:
-    """Return whether the pod's grant, or the lack of one, is known."""
+    """Return whether the allocation decision for a pod has been made."""
     record = state.pods.get(uid)
     return record is not None and not is_awaiting(record.unplaced)
 
 
 def outcome_of(snapshot: Snapshot, container: ContainerCgroup) -> StartOutcome:
-    """Return how a container starts if the snapshot is applied to it."""
+    """Return the start outcome of a container under the given snapshot."""
     if own_settings(snapshot, container) is not None:
         return StartOutcome.PINNED
     record = snapshot.state.pods.get(container.pod)
@@ -134,9 +134,9 @@ def outcome_of(snapshot: Snapshot, container: ContainerCgroup) -> StartOutcome:
 
 
 def own_settings(snapshot: Snapshot, container: ContainerCgroup, *, shared_too: bool = False) -> Settings | None:
-    """Return a container's CPUs, memory nodes and quota; None if it has nothing exclusive or the node is released.
+    """Return a container's CPUs, memory nodes and quota; None if it has no exclusive resources or the node is released.
 
-    shared_too: also for a shared container of a pod that holds something, whose cgroup spans the pod's exclusive CPUs.
+    shared_too: also return them for a shared container in a pod with exclusive resources, whose cgroup spans those CPUs.
     """
     state = snapshot.state
     record = state.pods.get(container.pod)

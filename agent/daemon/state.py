@@ -1,4 +1,4 @@
-"""The applied state, rules and mode, and the one way to change them: write to disk, then replace the snapshot."""
+"""Owns the applied state, rules and mode. Every change is written to disk before the snapshot is replaced."""
 
 from __future__ import annotations
 
@@ -40,13 +40,14 @@ class LoopOptions:
     """The reloadable settings that do not affect which states are valid."""
 
     manifests: Path | None = None  # the directory of static pods, if configured
-    poll_seconds: float = 3600.0  # between two reads of that directory
-    resync_seconds: float = 3600.0  # between two checks of all cgroups
+    poll_seconds: float = 3600.0  # interval between reads of the manifest directory
+    resync_seconds: float = 3600.0  # interval between checks of all cgroups
     strict_pod_quota: bool = False
     cfs_quota: bool = True
     host_isolation: frozenset[Part] = frozenset()
     free_hugepages: Callable[[], FreeHugepages | None] = lambda: None  # reads the kernel's counts; None if ignored
-    reported_hugepages: Callable[[], FreeHugepages | None] = lambda: None  # the same, if too few reject a pod
+    # like `free_hugepages`, but None unless a shortage rejects pods
+    reported_hugepages: Callable[[], FreeHugepages | None] = lambda: None
 
 
 @dataclass(frozen=True, slots=True)
@@ -58,21 +59,21 @@ class NodeRules:
     policy: PolicyInForce
     boot_id: str = ""
     tolerance_bytes: int = 64 << 20  # by how much a NUMA node's memory may differ between boots
-    confirm_added: bool = False  # new CPUs wait for an operator
+    confirm_added: bool = False  # whether added CPUs need an administrator's confirmation
     options: LoopOptions = field(default_factory=LoopOptions)
 
     def change_of(self, state: State) -> Change:
-        """Return the change from the rules that a state was written under; a new state has none."""
+        """Return the change from the policy that `state` was saved under; a new state has no previous policy."""
         return self.change_from(state.policy if state.generation else None)
 
     def change_from(self, was: PolicyInForce | None) -> Change:
-        """Return the change from `was`, which is None for a kubelet's files: they do not record their rules."""
+        """Return the change from the policy `was`, which is None for kubelet checkpoints because they do not record it."""
         return Change(was, self.policy, self.tolerance_bytes, self.confirm_added)
 
 
 @dataclass(frozen=True, slots=True)
 class Snapshot:
-    """What is applied. Every commit replaces it whole, so any thread may read it."""
+    """The applied state, rules and mode. Each commit replaces it atomically, so any thread may read it."""
 
     state: State
     rules: NodeRules
@@ -80,7 +81,7 @@ class Snapshot:
 
     @property
     def target(self) -> Target:
-        """What the cgroups must match."""
+        """The target that the cgroups must match."""
         return Target(
             self.state,
             self.rules.managers.machine,
@@ -96,7 +97,7 @@ _OnCommit = Callable[[], tuple[Decision, ...]]
 
 
 @dataclass(frozen=True, slots=True)
-class _Write:
+class _PendingWrite:
     """A commit whose write is in progress."""
 
     snapshot: Snapshot
@@ -105,7 +106,7 @@ class _Write:
 
 
 class StateManager:
-    """Owns the snapshot and the files behind it. Other threads may read `snapshot` and nothing else.
+    """Owns the snapshot and the state files. Other threads may read `snapshot` and nothing else.
 
     A method that changes something raises StateWriteError if its write fails or times out, and leaves the snapshot as it was. A
     timeout does not cancel the write: no other commit is possible until `complete_write` has seen it finish.
@@ -113,7 +114,7 @@ class StateManager:
     observe_write: receives the duration of every write, in seconds.
     stored: whether the state file contains exactly `state`.
     frozen: set if a newer pinfold wrote the state file; it is raised instead of deciding, and the file is never written.
-    calls: bounds the wait for a write; None to wait in the calling thread.
+    calls: applies a timeout to each write; None to write in the calling thread.
     """
 
     def __init__(
@@ -135,17 +136,18 @@ class StateManager:
         self.snapshot = Snapshot(state, rules, self._mode_file.mode)
         self.saved_mode: Mode | None = self.mode  # None if the content of the mode file is uncertain
         self.refused: Mapping[str, Refused] = {}
-        self.misaligned: Mapping[str, PodProblem] = {}  # by UID: why a pod's devices are far from its CPUs
+        self.misaligned: Mapping[str, PodProblem] = {}  # pods whose devices and CPUs are not NUMA-aligned, by UID
         self.bound: tuple[BoundPod, ...] = ()  # pods that an API server has bound to this node, as last observed
         self.devices = NO_DEVICES  # as last observed
-        self.write_error: StateWriteError | None = None  # of the last write
-        self.repair = RepairPlan((), state.grants, state.grants)  # its waiting steps need an operator
+        self.write_error: StateWriteError | None = None  # the error of the last write
+        # its waiting steps need an administrator's confirmation
+        self.repair = RepairPlan((), state.grants, state.grants)
         self._stored = stored
         self._repaired: tuple[RepairStep, ...] = ()
-        self._fits = False  # whether the loaded state has been fitted to the rules
+        self._is_repaired = False  # whether the loaded state has been fitted to the rules
         self._amounts = PodAmounts()
         self._decided: Snapshot | None = None  # the result of the last decision
-        self._write: _Write | None = None
+        self._write: _PendingWrite | None = None
 
     @property
     def state(self) -> State:
@@ -193,14 +195,14 @@ class StateManager:
         return self._write is not None and self._write.call.seconds < _SLOW_WRITE_SECONDS
 
     def reconcile(self, seen: Observation, running: Running | None = None) -> tuple[Decision, ...]:
-        """Decide about an observation and commit the result.
+        """Make the allocation decisions for an observation and commit the result.
 
-        running: the cpusets of running containers, to adopt those that the state does not know; None after adoption.
+        running: the cpusets of running containers, used to adopt those missing from the state; None after adoption.
         """
         self._check_not_frozen()
-        state, repair = (self.state, self.repair) if self._fits else self._fitted(self.rules)
-        steps = () if self._fits else repair.steps
-        retry = self.snapshot is not self._decided  # any other commit may have made room for rejected pods
+        state, repair = (self.state, self.repair) if self._is_repaired else self._apply_safe_repairs(self.rules)
+        steps = () if self._is_repaired else repair.steps
+        retry = self.snapshot is not self._decided  # any other commit may have freed resources for rejected pods
         adopted: tuple[Decision, ...] = ()
         fitted = state.grants
         if running is not None:
@@ -215,7 +217,7 @@ class StateManager:
             after = replace(after, generation=self.state.generation + 1)
 
         def on_commit() -> tuple[Decision, ...]:
-            self._record_fit(repair, steps)
+            self._record_repairs(repair, steps)
             self.refused, self.misaligned, self.devices = plan.refused, plan.misaligned, seen.devices
             bound = bound_pods(seen.wanted)
             self.bound = self.bound if bound == self.bound else bound
@@ -225,29 +227,29 @@ class StateManager:
         return self._commit_state(after, self.rules, on_commit)
 
     def settle(self, done: Actuation) -> tuple[Decision, ...]:
-        """Commit which resizes the kernel has completed or failed."""
+        """Commit the results of resizes that the kernel has completed or that have failed."""
         if self.frozen is not None:
             return ()
         plan = settle(self.state, done)
         return () if plan.state is self.state else self._commit_state(plan.state, self.rules, lambda: plan.decisions)
 
     def started(self, uid: str, container: str) -> None:
-        """Commit that a container starts. If this raises, the container must not start."""
+        """Record a container start in the state. If this raises, the container must not start."""
         self._check_not_frozen()
         self._commit_state(start_container(self.state, uid, container, self.managers), self.rules, tuple)
 
     def apply_rules(self, rules: NodeRules) -> None:
         """Commit new rules together with the safe repair steps that they need. Running pods keep their grants."""
-        state, repair = self._fitted(rules)
+        state, repair = self._apply_safe_repairs(rules)
 
         def on_commit() -> tuple[Decision, ...]:
-            self._record_fit(repair, repair.steps)
+            self._record_repairs(repair, repair.steps)
             return ()
 
         self._commit_state(state if self.frozen is None else self.state, rules, on_commit)
 
     def apply_mode(self, mode: Mode) -> None:
-        """Commit a mode."""
+        """Save and apply a mode (running, paused or released)."""
 
         def write() -> None:
             try:
@@ -259,16 +261,16 @@ class StateManager:
             self.saved_mode = mode
             return ()
 
-        self._check_no_write()
+        self._check_no_pending_write()
         self.saved_mode = None  # a write can fail after it has replaced the file
         self._commit(replace(self.snapshot, mode=mode), self._mode_file.path, write, on_commit)
 
     def plan_repair(self) -> RepairPlan:
-        """Return the steps that would fit the state to the rules."""
+        """Return the repair steps that would make the state valid under the current rules."""
         return _plan_repair(self.rules, self.state)
 
     def apply_repair(self) -> RepairPlan:
-        """Commit all repair steps, including those that wait for an operator, and return them."""
+        """Commit all repair steps, including those that need an administrator's confirmation, and return them."""
         self._check_not_frozen()
         repair = self.plan_repair()
 
@@ -299,7 +301,7 @@ class StateManager:
         """
         write = self._write
         if write is None or not write.call.result.done():
-            self._check_no_write()
+            self._check_no_pending_write()
             return None
         self._write = None
         try:
@@ -309,20 +311,20 @@ class StateManager:
             raise
         return self._finish(write.snapshot, write.on_commit, write.call.seconds), write.call.seconds
 
-    def _fitted(self, rules: NodeRules) -> tuple[State, RepairPlan]:
-        """Return the state after the safe repair steps, and the whole plan."""
+    def _apply_safe_repairs(self, rules: NodeRules) -> tuple[State, RepairPlan]:
+        """Return the state with the safe repair steps applied, and the full repair plan."""
         repair = _plan_repair(rules, self.state)
         after = with_safe_steps(replace(self.state, boot_id=rules.boot_id), repair, rules.change_of(self.state))
         if after == self.state:
             return self.state, repair
         return replace(after, generation=self.state.generation + 1), repair
 
-    def _record_fit(self, repair: RepairPlan, steps: tuple[RepairStep, ...]) -> None:
-        self.repair, self._fits = repair, True
+    def _record_repairs(self, repair: RepairPlan, steps: tuple[RepairStep, ...]) -> None:
+        self.repair, self._is_repaired = repair, True
         self._repaired += tuple(step for step in steps if step.safe)
 
     def _commit_state(self, state: State, rules: NodeRules, on_commit: _OnCommit) -> tuple[Decision, ...]:
-        self._check_no_write()
+        self._check_no_pending_write()
         snapshot = Snapshot(state, rules, self.mode)
         if state is self.state and not self.needs_save:
             return self._commit(snapshot, self._store.path, None, on_commit)
@@ -353,7 +355,7 @@ class StateManager:
                 try:
                     self.calls.wait(call)
                 except TimeoutError:
-                    self._write = _Write(snapshot, on_commit, call)
+                    self._write = _PendingWrite(snapshot, on_commit, call)
                     raise
         except TimeoutError as error:
             self.write_error = StateWriteError(path, "write the new state", error)
@@ -374,14 +376,14 @@ class StateManager:
         if error.errno == errno.ENOENT:  # the directory was removed, with the other file too
             self.mark_unsaved()
 
-    def _check_no_write(self) -> None:
+    def _check_no_pending_write(self) -> None:
         if self._write is not None:
             assert self.write_error is not None
             raise self.write_error.with_traceback(None)
 
     def _check_not_frozen(self) -> None:
         if self.frozen is not None:
-            raise self.frozen.with_traceback(None)  # or the traceback would grow with every iteration
+            raise self.frozen.with_traceback(None)  # otherwise the traceback would grow with every iteration
 
 
 def _plan_repair(rules: NodeRules, state: State) -> RepairPlan:

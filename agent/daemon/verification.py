@@ -1,4 +1,4 @@
-"""Keeps the node's verdicts between two enforcements, and logs their changes."""
+"""Stores each container's verification result between enforcement passes, and logs changes."""
 
 from __future__ import annotations
 
@@ -17,18 +17,21 @@ _BACKEND_NONE = "enforcement.backend is none"
 
 
 class Verifier:
-    """Turns the results of enforcement into what the views show. Only the loop calls it."""
+    """Derives the verification status of containers from enforcement results. Used only by the reconcile loop."""
 
     def __init__(self, enforcement: Enforcement) -> None:
         self._enforcement = enforcement
         self._missing_since: Mapping[ContainerCgroup, float] = {}
-        self._inputs: object = None  # of `verification`
+        self._inputs: object = None  # the inputs from which `verification` was computed
         self._logged: frozenset[ContainerCgroup] = frozenset()
         self._disabled = "" if enforcement.tasks is not None else enforcement.observe_reason or _BACKEND_NONE
         self.verification = Verification(disabled=self._disabled)
 
     def update(self, snapshot: Snapshot, unreachable: Collection[str]) -> None:
-        """Compute `verification`. unreachable: the pod sources whose statuses may be outdated."""
+        """Recompute `verification`.
+
+        unreachable: the pod sources whose pod statuses may be stale.
+        """
         pods = snapshot.state.pods
         inputs = (pods, self._enforcement.verdicts, self._enforcement.running_containers)
         if self._disabled or (inputs == self._inputs and not self._missing_since):

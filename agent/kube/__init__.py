@@ -1,12 +1,12 @@
-"""Kubernetes: pods come from here, and reports, Events and evictions go there.
+"""Kubernetes clients: pod sources, and writers of reports, Events and evictions.
 
-Where a change begins:
+Where to find what:
 
-* how a server is reached (address, certificates, proxies): `access`
-* accounts: `kubeconfig` (the file), `credentials` (tokens, certificates, exec plugins)
-* requests, answers and their errors: `client`
-* lists and watches: `list_watch`; threads and backoff: `agent.worker`
-* a source of pods: `sources/`
-* what the API server gets: `reports` (the thread), with `topology_object` and `placements`; `events`, `evictor`
+* connection settings (address, certificates, proxies): `access`
+* authentication: `kubeconfig` (the file), `credentials` (tokens, certificates, exec plugins)
+* requests, responses and their errors: `client`
+* list and watch: `list_watch`; threads and backoff: `agent.worker`
+* pod sources: `sources/`
+* writes to the API server: `reports` (the thread), with `topology_object` and `placements`; `events`, `evictor`
 * reports to a queue accountant: `accountant_client`
 """

@@ -1,4 +1,4 @@
-"""How to reach a kubelet or an API server, as kubectl does: the address, the certificate, proxies, the account."""
+"""Connection settings for a kubelet or an API server: address, TLS, proxy and credentials, handled as kubectl does."""
 
 from __future__ import annotations
 
@@ -14,75 +14,83 @@ from agent.errors import AgentError, BadInputError
 
 
 class AccessError(AgentError):
-    """The server cannot be asked, or its answer cannot be used."""
+    """A request to the server failed, or its response is invalid."""
 
-    hint = "the pods known from there are kept; see that the server runs and can be reached"
+    hint = "check that the server is running and reachable; known pods keep their allocations"
 
 
 class AccessConfigError(BadInputError):
-    """An address or file that cannot be used."""
+    """A configured server address or credential file is invalid."""
 
 
 @dataclass(frozen=True, slots=True)
 class ExecPlugin:
-    """A program that gives credentials, as a kubeconfig's `exec` names it."""
+    """A credential plugin, as configured by `exec` in a kubeconfig."""
 
     command: str
     api_version: str
     arguments: tuple[str, ...] = ()
     environment: tuple[tuple[str, str], ...] = field(default=(), repr=False)
     install_hint: str = ""
-    cluster: str = ""  # JSON that the program gets about the cluster, "" for none
+    cluster: str = ""  # cluster information passed to the plugin, as JSON; empty for none
 
 
 @dataclass(frozen=True, slots=True)
 class Access:
-    """How to reach a server. Raises AccessConfigError. Certificates and keys are PEM; text is used in place of a file."""
+    """The settings for connecting to a server.
+
+    Certificates and keys are PEM. A `_data` field takes precedence over the corresponding file.
+    Raises AccessConfigError if the settings are invalid.
+    """
 
     url: str  # https, or http on loopback
-    ca_file: Path | None = None  # signed the server's certificate; without ca_data too, the system's authorities count
+    # the CA of the server's certificate; if neither this nor ca_data is set, the system CAs are used
+    ca_file: Path | None = None
     token_file: Path | None = None
     client_certificate: Path | None = None
     client_key: Path | None = None
-    verify: bool = True  # False takes any certificate, on loopback only
+    verify: bool = True  # False skips TLS verification, which is allowed on loopback only
     timeout_seconds: float = 10.0
     ca_data: str = field(default="", repr=False)
     token: str = field(default="", repr=False)
     client_certificate_data: str = field(default="", repr=False)
     client_key_data: str = field(default="", repr=False)
     plugin: ExecPlugin | None = None
-    headers: tuple[tuple[str, str], ...] = field(
-        default=(), repr=False
-    )  # sent with every request: a password, impersonation
-    tls_server_name: str = ""  # the name that the server's certificate must have, "" for the host of the URL
-    other_name: str = ""  # a certificate of this name is accepted too, where tls_server_name is not set
-    proxy: str | None = None  # None: as the environment says
-    account: str = field(default="", compare=False)  # a kubeconfig and its user, for messages
+    # sent with every request, for basic authentication and impersonation
+    headers: tuple[tuple[str, str], ...] = field(default=(), repr=False)
+    tls_server_name: str = ""  # the name to verify in the server's certificate; empty for the URL's host
+    other_name: str = ""  # another accepted certificate name, unless tls_server_name is set
+    proxy: str | None = None  # None: use the proxy environment variables
+    account: str = field(default="", compare=False)  # the kubeconfig path and user name, for error messages
 
     def __post_init__(self) -> None:
         parts = urlsplit(self.url)
         local = is_loopback(parts.hostname or "")
-        if parts.scheme not in ("http", "https") or not parts.hostname or not _has_port(self.url):
-            raise AccessConfigError(f"{self.url!r} is not an address", hint="write https://HOST:PORT")
+        if parts.scheme not in ("http", "https") or not parts.hostname or not _has_valid_port(self.url):
+            raise AccessConfigError(f"{self.url!r} is not a valid server URL", hint="use the form https://HOST:PORT")
         if parts.scheme == "http" and not local:
-            raise AccessConfigError(f"{self.url}: clear text beyond loopback", hint="use https")
+            raise AccessConfigError(f"{self.url}: plain HTTP is allowed only for loopback addresses", hint="use https")
         if parts.scheme == "http" and (self.token_file is not None or self.token or self.plugin or self.headers):
-            raise AccessConfigError(f"{self.url}: a token is not sent in clear text", hint="use https, or no tokenFile")
+            raise AccessConfigError(
+                f"{self.url}: credentials cannot be sent over plain HTTP", hint="use https, or remove tokenFile"
+            )
         if not self.verify and not local:
-            raise AccessConfigError(f"{self.url}: an unchecked certificate beyond loopback", hint="give a caFile")
+            raise AccessConfigError(
+                f"{self.url}: TLS verification can be disabled only for loopback addresses", hint="set caFile"
+            )
         if self.proxy:
             proxy_of(self)
 
     @property
     def names(self) -> tuple[str, ...]:
-        """The server's certificate must have one of these."""
+        """The host names that are accepted in the server's certificate."""
         if self.tls_server_name:
             return (self.tls_server_name,)
         return tuple(filter(None, (urlsplit(self.url).hostname, self.other_name)))
 
 
-def _has_port(url: str) -> bool:
-    """Whether the port is one, given or not."""
+def _has_valid_port(url: str) -> bool:
+    """Return whether the URL's port is valid or omitted."""
     try:
         return urlsplit(url).port != 0
     except ValueError:
@@ -90,7 +98,7 @@ def _has_port(url: str) -> bool:
 
 
 def is_loopback(host: str) -> bool:
-    """Whether a host name means this machine for certain."""
+    """Return whether a host is a loopback address or "localhost"."""
     try:
         return ip_address(host).is_loopback
     except ValueError:
@@ -98,10 +106,10 @@ def is_loopback(host: str) -> bool:
 
 
 def client_context(ca_file: Path | None = None, ca_data: str = "") -> ssl.SSLContext:
-    """Accepts the certificates that Go programs accept, on every Python. Without a CA the system's are used.
+    """Return a TLS client context that accepts the same certificates as Go programs, on every Python version.
 
-    Every certificate of the CA file is an anchor, an intermediate one too. Key identifiers may be missing, as in the certificates
-    of EKS: Python 3.13 and later ask for them by default.
+    Without a CA, the system CAs are used. Every certificate in the CA file is a trust anchor, even an intermediate one. Key
+    identifiers may be missing, as in EKS certificates, although Python 3.13 and later require them by default.
     """
     context = ssl.create_default_context(cafile=None if ca_data else ca_file, cadata=ca_data or None)
     context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
@@ -110,10 +118,10 @@ def client_context(ca_file: Path | None = None, ca_data: str = "") -> ssl.SSLCon
 
 
 def proxy_of(access: Access, environment: Mapping[str, str] = os.environ) -> str:
-    """The URL of the proxy on the way to a server, "" for none. Raises AccessConfigError.
+    """Return the URL of the proxy to use for a server; empty if there is none. Raises AccessConfigError.
 
-    The environment counts as it does for kubectl (Go's golang.org/x/net/http/httpproxy): HTTPS_PROXY, HTTP_PROXY and NO_PROXY, in
-    capitals or not. Loopback addresses never go through a proxy of the environment.
+    HTTPS_PROXY, HTTP_PROXY and NO_PROXY, in upper or lower case, are interpreted as by kubectl (Go's
+    golang.org/x/net/http/httpproxy). Loopback addresses never use a proxy from the environment.
     """
     url = urlsplit(access.url)
     found = access.proxy
@@ -121,19 +129,26 @@ def proxy_of(access: Access, environment: Mapping[str, str] = os.environ) -> str
         name = f"{url.scheme}_proxy"
         found = environment.get(name.upper()) or environment.get(name) or ""
         excluded = environment.get("NO_PROXY") or environment.get("no_proxy") or ""
-        if not found or is_loopback(url.hostname or "") or any(_excludes(each, url) for each in excluded.split(",")):
+        if (
+            not found
+            or is_loopback(url.hostname or "")
+            or any(_matches_no_proxy(each, url) for each in excluded.split(","))
+        ):
             return ""
     if not found:
         return ""
     proxy = found if "://" in found else f"http://{found}"
     if urlsplit(proxy).scheme not in ("http", "https", "socks5", "socks5h") or not urlsplit(proxy).hostname:
         shown = urlsplit(proxy)._replace(netloc=urlsplit(proxy).netloc.rpartition("@")[2]).geturl()
-        raise AccessConfigError(f"{shown} is not a proxy", hint="give http://, https:// or socks5://HOST:PORT")
+        raise AccessConfigError(f"{shown} is not a valid proxy URL", hint="use http://, https:// or socks5://HOST:PORT")
     return proxy
 
 
-def _excludes(entry: str, url: SplitResult) -> bool:
-    """Whether an entry of NO_PROXY means this address: a host, its .domain, an address or network, with a port or without."""
+def _matches_no_proxy(entry: str, url: SplitResult) -> bool:
+    """Return whether a NO_PROXY entry matches a URL.
+
+    An entry is a host, a .domain, an IP address or a network, with an optional port.
+    """
     entry, host = entry.strip().lower(), (url.hostname or "").rstrip(".")
     if entry in ("", "*"):
         return entry == "*"

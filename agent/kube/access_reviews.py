@@ -1,4 +1,4 @@
-"""Asks the API server who a token belongs to and what a user may do, and caches the results."""
+"""Authenticates tokens and authorizes users through the API server (TokenReview, SubjectAccessReview), with caching."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ from agent.kube.client import Server
 log = logging.getLogger("pinfold")
 _T = TypeVar("_T")
 
-# Revocation takes effect after at most this long. Each entry lives for a random half to all of it, which spreads the renewals.
+# The longest delay before a revocation takes effect. Each entry lives for a random 50-100% of it, to spread renewals.
 ACCEPTED_SECONDS = 240.0
 REJECTED_SECONDS = 10.0
 _MAX_ENTRIES = 20_000
@@ -40,7 +40,7 @@ _THREADS = 4
 
 
 class _Cache(Generic[_T]):
-    """Entries with an expiry time; the oldest is evicted when it is full. Thread-safe."""
+    """A thread-safe cache of expiring entries, which evicts the oldest entry when it is full."""
 
     def __init__(self) -> None:
         self._entries: dict[Hashable, tuple[float, _T]] = {}
@@ -62,9 +62,11 @@ class _Cache(Generic[_T]):
 
 
 class AccessReviews:
-    """For use on event loops. The methods raise AgentError if the API server does not answer; that is never cached.
+    """An asyncio client for token and access reviews.
 
-    clock: Unix seconds.
+    The methods raise AgentError if the API server does not respond; failures are never cached.
+
+    clock: returns Unix time in seconds.
     """
 
     def __init__(self, access: Access, clock: Callable[[], float] = time.time) -> None:
@@ -83,7 +85,10 @@ class AccessReviews:
         self._threads.shutdown(wait=False, cancel_futures=True)
 
     async def user_of(self, token: str, audience: str) -> User | None:
-        """Return the token's user, None if it is invalid. audience: empty for that of the API server."""
+        """Return the user that a token authenticates; None if the token is invalid.
+
+        audience: the required audience; empty for the API server's own.
+        """
         key, now = (hashlib.sha256(token.encode()).digest(), audience), self._clock()
         if (user := self._users.get(key, now)) is not None or self._rejected.get(key, now):
             return user

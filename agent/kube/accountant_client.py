@@ -1,8 +1,9 @@
-"""Pushes occupancy reports to a queue accountant: the changes since the last acknowledged report, or a whole report after a gap.
+"""Pushes occupancy reports to a queue accountant, as deltas from the last acknowledged report or in full after a gap.
 
-The client keeps two reports, the newest and the one acknowledged last, however long the accountant is away. The accountant
-counts a report once, also when it is sent again after a break. Every `beat_seconds` the last report is repeated, so that the
-accountant can tell a quiet node from a silent one. The accountant of a large cluster asks for a longer interval.
+The client stores only two reports, the newest and the last acknowledged one, however long the accountant is unreachable.
+The accountant counts a report once, even if it is resent after a failure. The last report is repeated every `beat_seconds`
+as a heartbeat, so that the accountant can distinguish an idle node from an unreachable one. The accountant of a large
+cluster requests a longer interval.
 """
 
 from __future__ import annotations
@@ -19,13 +20,13 @@ from agent.model.occupancy import Occupancy
 from agent.worker import Worker, backoff
 
 PATH = "/v1/reports"
-_MAX_ANSWER = 64 << 10
+_MAX_RESPONSE_BYTES = 64 << 10
 _LONGEST_BEAT_SECONDS = 3600
-_FIRST_WAIT, _LONGEST_WAIT = 0.5, 30.0  # seconds after a failure
+_FIRST_WAIT, _LONGEST_WAIT = 0.5, 30.0  # backoff after a failure, in seconds
 
 
 class AccountantClient:
-    """Pushes from a thread of its own, `worker`, which calls `failed` or `delivered` after each attempt."""
+    """Pushes reports from its own thread, `worker`, which calls `failed` or `delivered` after each attempt."""
 
     def __init__(
         self,
@@ -38,17 +39,17 @@ class AccountantClient:
         self._failed = failed
         self._delivered = delivered
         self._beat_seconds = beat_seconds
-        self._asked_seconds = 0  # the interval that the accountant asked for last
+        self._requested_beat_seconds = 0  # the heartbeat interval that the accountant last requested
         self._reports = NewestReport()
         self._acknowledged: Occupancy | None = None
         self.worker = Worker("accountant", self._run, self._wake)
 
     def show(self, report: Occupancy) -> None:
-        """Replace the report that is to be sent. Never waits."""
+        """Set the report to send next, replacing any unsent one. Never blocks."""
         self._reports.show(report)
 
     def _wake(self) -> None:
-        """End all waits. A report that is on its way may arrive or not."""
+        """Interrupt the worker for shutdown. A report in flight may or may not arrive."""
         self._reports.stop()
         self._server.abort()
 
@@ -59,27 +60,30 @@ class AccountantClient:
         while (report := self._reports.next(self._acknowledged, wait=wait, quiet=quiet)) is not None:
             try:
                 if not self._push(report):
-                    self._acknowledged = None  # it lacks the base: the whole report is next
+                    self._acknowledged = None  # the accountant lacks the base report, so send the full report
                     self._push(report)
             except AccessError as error:
                 self._failed(error)
-                asked = error.retry_after if isinstance(error, StatusError) else None
-                wait = backoff(failures, None, asked, _LONGEST_WAIT, _FIRST_WAIT)
+                retry_after = error.retry_after if isinstance(error, StatusError) else None
+                wait = backoff(failures, None, retry_after, _LONGEST_WAIT, _FIRST_WAIT)
                 failures += 1
                 continue
             if self._acknowledged is not report:
                 self._acknowledged = report
                 self._delivered()
-            wait, failures, quiet = 0.0, 0, max(self._beat_seconds, self._asked_seconds)
+            wait, failures, quiet = 0.0, 0, max(self._beat_seconds, self._requested_beat_seconds)
 
     def _push(self, report: Occupancy) -> bool:
-        """Send the report; whether it was taken. Raises AccessError."""
+        """Send a report and return whether the accountant accepted it. Raises AccessError."""
         base = self._acknowledged
         text = encode_occupancy(report) if base is None else encode_changes(base, report)
-        body = self._server.send("POST", PATH, text.encode(), "application/json", limit=_MAX_ANSWER)
+        body = self._server.send("POST", PATH, text.encode(), "application/json", limit=_MAX_RESPONSE_BYTES)
         try:
-            answer = json.loads(body)
-            taken, self._asked_seconds = answer["taken"], min(int(answer.get("beatSeconds", 0)), _LONGEST_BEAT_SECONDS)
+            response = json.loads(body)
+            taken, self._requested_beat_seconds = (
+                response["taken"],
+                min(int(response.get("beatSeconds", 0)), _LONGEST_BEAT_SECONDS),
+            )
         except (ValueError, KeyError, TypeError, OverflowError) as error:
-            raise AccessError(f"{PATH}: not the answer of an accountant") from error
+            raise AccessError(f"{PATH}: invalid response from the accountant") from error
         return bool(taken != "gap")

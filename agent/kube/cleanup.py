@@ -1,4 +1,4 @@
-"""The requests to the API server that the removal of pinfold needs: its DaemonSets, and the reports that a node has left."""
+"""API server requests for uninstalling pinfold: finds its DaemonSets, and removes the reports of each node."""
 
 from __future__ import annotations
 
@@ -23,20 +23,20 @@ def daemonsets(server: Server, selector: str) -> list[Object]:
 
 
 def is_rolled_out(daemonset: Object) -> bool:
-    """Return whether its controller has seen it, and each of its nodes has a ready pod."""
+    """Return whether the controller has observed the DaemonSet's generation and all of its pods are ready."""
     status = daemonset.get("status", {})
     is_current = status.get("observedGeneration", 0) >= daemonset["metadata"].get("generation", 1)
     return bool(is_current and status.get("numberReady", 0) >= status.get("desiredNumberScheduled", 0))
 
 
 def unready_nodes(server: Server, namespace: str) -> Mapping[str, str]:
-    """Return, by node, why its cleanup pod is not ready. Raises AccessError."""
+    """Return the reason why each cleanup pod is not ready, keyed by node name. Raises AccessError."""
     pods = list_items(server, f"/api/v1/namespaces/{quote(namespace)}/pods", {"labelSelector": CLEANUP})
-    return {_node_of(pod): _state_of(pod) for pod in pods if pod.get("status", {}).get("phase") != "Running"}
+    return {_node_of(pod): _unready_reason(pod) for pod in pods if pod.get("status", {}).get("phase") != "Running"}
 
 
 def _node_of(pod: Object) -> str:
-    """A DaemonSet's pod names its node in an affinity until it is scheduled."""
+    """Return the node of a DaemonSet pod, which is only in its node affinity until the pod is scheduled."""
     spec = pod["spec"]
     required = (
         spec.get("affinity", {}).get("nodeAffinity", {}).get("requiredDuringSchedulingIgnoredDuringExecution", {})
@@ -45,7 +45,7 @@ def _node_of(pod: Object) -> str:
     return str(spec.get("nodeName") or next((field["values"][0] for field in fields), pod["metadata"]["name"]))
 
 
-def _state_of(pod: Object) -> str:
+def _unready_reason(pod: Object) -> str:
     for status in pod.get("status", {}).get("initContainerStatuses", ()):
         for state in (*status.get("lastState", {}).values(), *status.get("state", {}).values()):
             if text := state.get("message") or state.get("reason"):
@@ -60,7 +60,7 @@ def remove_reports(server: Server, node: str) -> Iterator[str]:
     Raises AccessError.
     """
     path = f"/apis/{API_VERSION}/{PLURAL}/{quote(node)}"
-    if _has_own_topology(server, path) and _change(server, "DELETE", path, {}, "application/json"):
+    if _has_own_topology(server, path) and _write_if_exists(server, "DELETE", path, {}, "application/json"):
         yield f"NodeResourceTopology {node}"
     for pod in list(list_items(server, "/api/v1/pods", {"fieldSelector": f"spec.nodeName={node}"})):
         metadata = pod["metadata"]
@@ -68,7 +68,7 @@ def remove_reports(server: Server, node: str) -> Iterator[str]:
         keys = [field.removeprefix("f:") for written in own for field in written if field.startswith("f:")]
         path = f"/api/v1/namespaces/{quote(metadata['namespace'])}/pods/{quote(metadata['name'])}"
         patch = {"metadata": {"annotations": dict.fromkeys(keys)}}
-        if keys and _change(server, "PATCH", path, patch, "application/merge-patch+json"):
+        if keys and _write_if_exists(server, "PATCH", path, patch, "application/merge-patch+json"):
             yield f"{', '.join(keys)} of pod {metadata['namespace']}/{metadata['name']}"
 
 
@@ -86,8 +86,8 @@ def _own_fields(found: Object) -> list[Object]:
     return [each.get("fieldsV1", {}) for each in entries if each.get("manager") == MANAGER]
 
 
-def _change(server: Server, method: str, path: str, body: object, content_type: str) -> bool:
-    """Return False if the object was deleted meanwhile."""
+def _write_if_exists(server: Server, method: str, path: str, body: object, content_type: str) -> bool:
+    """Send a write request; return False if the object no longer exists."""
     try:
         server.send(method, path, encode_body(body), content_type, limit=MAX_ANSWER)
     except StatusError as error:

@@ -1,7 +1,7 @@
-"""Requests to one HTTP server that knows pods (a kubelet, an API server): bounded answers, and watches line by line.
+"""An HTTP client for a kubelet or an API server, with size-limited responses and line-by-line watch streams.
 
-Stands on urllib3's connections, which cost 8 MiB of memory; the official client costs 86. A connection is reused until the
-server closes it or a certificate changes.
+It is built on urllib3's connections, which use 8 MiB of memory; the official client uses 86 MiB. A connection is reused
+until the server closes it or a certificate changes.
 """
 
 from __future__ import annotations
@@ -32,10 +32,10 @@ from agent.kube.credentials import Credentials
 if TYPE_CHECKING:
     from _typeshed import WriteableBuffer
 
-_MAX_ERROR_TEXT = 16 * 1024  # of an answer that says no
+_MAX_ERROR_TEXT = 16 * 1024  # bytes read from an error response
 _LONGEST_RETRY_AFTER = 600.0  # seconds
 _READ_BYTES = 64 * 1024
-# a dead peer is found in a minute
+# TCP keepalive detects a dead peer within a minute
 _SOCKET_OPTIONS: list[tuple[int, int, int | bytes]] = [
     (socket.IPPROTO_TCP, socket.TCP_NODELAY, 1),
     (socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1),
@@ -45,26 +45,26 @@ _SOCKET_OPTIONS: list[tuple[int, int, int | bytes]] = [
 ]
 _PORTS = {"http": 80, "https": 443}
 _SOCKS5 = 2  # PySocks: PROXY_TYPE_SOCKS5
-_WRONG_NAME = (62, 64)  # OpenSSL: X509_V_ERR_HOSTNAME_MISMATCH, X509_V_ERR_IP_ADDRESS_MISMATCH
+_NAME_MISMATCH_CODES = (62, 64)  # OpenSSL: X509_V_ERR_HOSTNAME_MISMATCH, X509_V_ERR_IP_ADDRESS_MISMATCH
 _HINTS = {
-    401: "the account was refused: see that its token or certificate is current, and of this cluster",
-    403: "the account may not do that: see the permissions in examples/kubernetes/",
-    404: "see that the address is that of the right server",
+    401: "authentication failed: check that the token or client certificate is current and belongs to this cluster",
+    403: "permission denied: check the account's RBAC rules; see `pinfold docs security`",
+    404: "check that the URL points to the correct server",
 }
 
 
 class StatusError(AccessError):
-    """The server answered with an error."""
+    """The server responded with an HTTP error status."""
 
     def __init__(self, where: str, status: int, text: str, retry_after: float | None = None) -> None:
         super().__init__(f"{where}: HTTP {status}: {text}", hint=_HINTS.get(status))
         self.status = status
-        self.retry_after = retry_after  # seconds that it asks to wait, None where it does not say
+        self.retry_after = retry_after  # seconds from the Retry-After header; None if it is absent
 
 
 @dataclass(frozen=True, slots=True)
-class _Body:
-    """What a request that writes sends."""
+class _RequestBody:
+    """The method, body and content type of a write request."""
 
     method: str
     content: bytes
@@ -73,7 +73,7 @@ class _Body:
 
 @dataclass(frozen=True, slots=True)
 class Reply:
-    """A response of any status."""
+    """An HTTP response with any status code."""
 
     status: int
     headers: Mapping[str, str]
@@ -81,7 +81,7 @@ class Reply:
 
 
 class Server:
-    """Requests to one server, one at a time from one thread; `abort` may be called from another."""
+    """An HTTP client for one server. One thread sends requests, one at a time; any thread may call `abort`."""
 
     def __init__(self, access: Access) -> None:
         self._open: HTTPConnection | None = None
@@ -89,19 +89,22 @@ class Server:
         self._parts = urlsplit(access.url)
         self._names = access.names
         self._credentials = Credentials(access)
-        self._socket: socket.socket | None = None  # of that connection, which forgets it where the server ends it
+        # stored separately, because the connection drops it when the server closes
+        self._socket: socket.socket | None = None
         self._aborted = False
-        self._certificates: object = None  # those with which it was opened
+        self._certificates: object = None  # the certificates that the connection was opened with
 
     def __del__(self) -> None:
         self._close()
 
     def get(self, path: str, query: Mapping[str, str] | None = None, *, limit: int) -> bytes:
-        """The body of an answer of at most `limit` bytes. Raises AccessError."""
-        with self._answer(path, query or {}, self._access.timeout_seconds) as answer:
-            body: bytes = answer.read(limit + 1)
+        """Send a GET request and return the response body. Raises AccessError if it fails or exceeds `limit` bytes."""
+        with self._open_response(path, query or {}, self._access.timeout_seconds) as response:
+            body: bytes = response.read(limit + 1)
         if len(body) > limit:
-            raise AccessError(f"{self._where(path)}: more than {limit} bytes", hint="run fewer pods on this node")
+            raise AccessError(
+                f"{self._display_url(path)}: response exceeds {limit} bytes", hint="run fewer pods on this node"
+            )
         return body
 
     def send(
@@ -114,94 +117,103 @@ class Server:
         *,
         limit: int,
     ) -> bytes:
-        """Write something; the beginning of the answer, `limit` bytes. Raises AccessError, StatusError where it is refused."""
-        sent = _Body(method, body, content_type)
-        with self._answer(path, query or {}, self._access.timeout_seconds, sent) as answer:
-            beginning: bytes = answer.read(limit)
+        """Send a write request and return the first `limit` bytes of the response.
+
+        Raises StatusError if the server rejects the request, or AccessError for any other failure.
+        """
+        sent = _RequestBody(method, body, content_type)
+        with self._open_response(path, query or {}, self._access.timeout_seconds, sent) as response:
+            beginning: bytes = response.read(limit)
         return beginning
 
     def exchange(self, method: str, path: str, query: Mapping[str, str], body: bytes, *, limit: int) -> Reply:
         """Send a request with a JSON body or none, and return the response whatever its status. Raises AccessError."""
-        sent = _Body(method, body, "application/json") if method != "GET" else None
-        with self._answer(path, query, self._access.timeout_seconds, sent, any_status=True) as answer:
-            content: bytes = answer.read(limit + 1)
+        sent = _RequestBody(method, body, "application/json") if method != "GET" else None
+        with self._open_response(path, query, self._access.timeout_seconds, sent, any_status=True) as response:
+            content: bytes = response.read(limit + 1)
         if len(content) > limit:
-            raise AccessError(f"{self._where(path)}: more than {limit} bytes")
-        return Reply(answer.status, answer.headers, content)
+            raise AccessError(f"{self._display_url(path)}: response exceeds {limit} bytes")
+        return Reply(response.status, response.headers, content)
 
     def lines(
-        self, path: str, query: Mapping[str, str], *, limit: int, quiet_seconds: float, agreed: Callable[[], None]
+        self, path: str, query: Mapping[str, str], *, limit: int, quiet_seconds: float, on_open: Callable[[], None]
     ) -> Iterator[bytes]:
-        """The lines of an answer as they come, each of at most `limit` bytes. agreed: called once the server has said 200.
+        """Yield the lines of a streaming response as they arrive, until the server closes the stream.
 
-        Ends where the server ends it. Raises AccessError: nothing came for `quiet_seconds`, the stream broke off inside a line.
+        limit: the maximum length of a line, in bytes.
+        on_open: called once the server has responded with status 200.
+        Raises AccessError if nothing arrives for `quiet_seconds`, or if the stream is cut off in the middle of a line.
         """
-        with self._answer(path, query, quiet_seconds) as answer:
-            agreed()
-            stream = io.BufferedReader(_Arriving(answer), _READ_BYTES)
+        with self._open_response(path, query, quiet_seconds) as response:
+            on_open()
+            stream = io.BufferedReader(_ResponseReader(response), _READ_BYTES)
             while line := stream.readline(limit + 1):
                 if len(line) > limit:
-                    raise AccessError(f"{self._where(path)}: a line of more than {limit} bytes")
+                    raise AccessError(f"{self._display_url(path)}: response line exceeds {limit} bytes")
                 if not line.endswith(b"\n"):
-                    raise AccessError(f"{self._where(path)}: the stream broke off inside an event")
+                    raise AccessError(f"{self._display_url(path)}: the stream was cut off in the middle of an event")
                 if line.strip():
                     yield line
 
     def abort(self) -> None:
-        """Wake a request that waits for the server; it raises AccessError."""
+        """Interrupt the request in progress, which then raises AccessError."""
         self._aborted = True
         self._credentials.abort()
         if (connection := self._open) is not None and (sock := connection.sock or self._socket) is not None:
-            with contextlib.suppress(OSError):  # closed meanwhile: nothing waits any more
-                getattr(sock, "socket", sock).shutdown(socket.SHUT_RDWR)  # of TLS inside TLS the socket below
+            with contextlib.suppress(OSError):  # already closed, so no request is waiting
+                getattr(sock, "socket", sock).shutdown(socket.SHUT_RDWR)  # with TLS in TLS, use the underlying socket
 
     @contextlib.contextmanager
-    def _answer(
+    def _open_response(
         self,
         path: str,
         query: Mapping[str, str],
         timeout: float,
-        sent: _Body | None = None,
+        sent: _RequestBody | None = None,
         *,
         any_status: bool = False,
     ) -> Iterator[HTTPResponse]:
-        """The answer to a request. timeout: seconds of silence after its head until it is given up."""
-        where = self._where(path)
+        """Send a request and yield its response.
+
+        timeout: the read timeout in seconds, once the response headers have arrived.
+        """
+        where = self._display_url(path)
         target = quote(self._parts.path.rstrip("/") + path) + (f"?{urlencode(query)}" if query else "")
-        # A watch may be quiet for minutes, but a server that takes that long to begin is not there.
-        patience = min(timeout, self._access.timeout_seconds)
+        # A watch may be idle for minutes, but the response headers must arrive within the normal timeout.
+        current_timeout = min(timeout, self._access.timeout_seconds)
         complete = self._aborted = False
         try:
-            answer = self._ask(target, patience, sent)
-            if answer.status == HTTPStatus.UNAUTHORIZED and self._credentials.refused():
+            response = self._send_request(target, current_timeout, sent)
+            if response.status == HTTPStatus.UNAUTHORIZED and self._credentials.invalidate():
                 self._close()
-                answer = self._ask(target, patience, sent)
-            if not any_status and answer.status not in (HTTPStatus.OK, HTTPStatus.CREATED):
-                refusal = _status_error(where, answer)
+                response = self._send_request(target, current_timeout, sent)
+            if not any_status and response.status not in (HTTPStatus.OK, HTTPStatus.CREATED):
+                failure = _status_error(where, response)
                 # after a server error, a new connection may reach a healthier server behind the same address
-                complete = answer.isclosed() and answer.status in (HTTPStatus.NOT_FOUND, HTTPStatus.CONFLICT)
-                if answer.status == HTTPStatus.UNAUTHORIZED and (fault := self._credentials.certificate_fault()):
-                    refusal.hint = fault
-                raise refusal
+                complete = response.isclosed() and response.status in (HTTPStatus.NOT_FOUND, HTTPStatus.CONFLICT)
+                if response.status == HTTPStatus.UNAUTHORIZED and (fault := self._credentials.certificate_fault()):
+                    failure.hint = fault
+                raise failure
             if self._socket is not None:
-                self._socket.settimeout(patience := timeout)
-            yield answer
-            complete = answer.isclosed()
+                self._socket.settimeout(current_timeout := timeout)
+            yield response
+            complete = response.isclosed()
         except (OSError, HTTPError, HTTPException) as error:
-            raise self._explain(error, where, patience) from error
+            raise self._connection_error(error, where, current_timeout) from error
         finally:
             if not complete:
                 self._close()
 
-    def _ask(self, target: str, timeout: float, sent: _Body | None) -> HTTPResponse:
-        """Send a request and read the head of the response."""
+    def _send_request(self, target: str, timeout: float, sent: _RequestBody | None) -> HTTPResponse:
+        """Send a request and read the response headers, reconnecting if the cached connection is closed."""
         headers = HTTPHeaderDict({"Accept": "application/json", "User-Agent": f"pinfold/{__version__}"})
         for name, value in self._credentials.headers():
             headers.add(name, value)
         certificates = self._credentials.certificates()
         if (kept := self._open) is not None and kept.is_connected and certificates == self._certificates:
             kept.timeout = timeout
-            with contextlib.suppress(ConnectionError, ssl.SSLEOFError):  # the server closed it just as the request left
+            # the server closed the connection just as the request was sent
+            with contextlib.suppress(ConnectionError, ssl.SSLEOFError):
                 return self._request(kept, target, headers, sent)
             if self._aborted:
                 raise ConnectionAbortedError
@@ -210,7 +222,7 @@ class Server:
         return self._request(self._connect(timeout), target, headers, sent)
 
     def _request(
-        self, connection: HTTPConnection, target: str, headers: HTTPHeaderDict, sent: _Body | None
+        self, connection: HTTPConnection, target: str, headers: HTTPHeaderDict, sent: _RequestBody | None
     ) -> HTTPResponse:
         self._socket = connection.sock
         if sent is None:
@@ -221,27 +233,31 @@ class Server:
         return connection.getresponse()
 
     def _connect(self, timeout: float) -> HTTPConnection:
-        """Connect; the certificate may have any of the names."""
-        refusal: ssl.SSLCertVerificationError | None = None
+        """Open a connection, accepting a certificate for any of the server's names."""
+        failure: ssl.SSLCertVerificationError | None = None
         for name in self._names:
-            self._open = connection = self._connection(name, timeout)
+            self._open = connection = self._new_connection(name, timeout)
             try:
                 connection.connect()
             except ssl.SSLCertVerificationError as error:
                 connection.close()
-                refusal = refusal or error
-                if error.verify_code not in _WRONG_NAME:
+                failure = failure or error
+                if error.verify_code not in _NAME_MISMATCH_CODES:
                     break
             else:
                 self._names = (name, *(each for each in self._names if each != name))
                 return connection
-        assert refusal is not None
-        raise refusal
+        assert failure is not None
+        raise failure
 
-    def _connection(self, name: str, timeout: float) -> HTTPConnection:
-        """A connection that is not open yet, through the proxy where there is one. name: that the certificate must have."""
+    def _new_connection(self, name: str, timeout: float) -> HTTPConnection:
+        """Return an unopened connection, through the proxy if one is configured.
+
+        name: the host name to verify in the server's certificate.
+        """
         host = self._parts.hostname or ""
-        port = self._parts.port or _PORTS[self._parts.scheme]  # given always: http.client finds one in an IPv6 address
+        # always explicit, or http.client would parse a port out of an IPv6 address
+        port = self._parts.port or _PORTS[self._parts.scheme]
         if self._parts.scheme == "http":
             return HTTPConnection(host, port, timeout=timeout, socket_options=_SOCKET_OPTIONS)
         make = partial(
@@ -262,7 +278,7 @@ class Server:
                 {
                     "socks_version": _SOCKS5,
                     "proxy_host": proxy.hostname,
-                    "proxy_port": cast(str, proxy.port or 1080),  # a number, whatever the library's types say
+                    "proxy_port": cast(str, proxy.port or 1080),  # an int at runtime, despite the library's type hints
                     "username": account[0] or None,
                     "password": account[1] or None,
                     "rdns": True,
@@ -280,15 +296,17 @@ class Server:
         return connection
 
     def _context(self) -> ssl.SSLContext:
-        """Created for every connection, since certificate files are renewed."""
+        """Create a TLS context. Each connection gets a new one, because certificate files are renewed."""
         access = self._access
         for path in (access.ca_file, access.client_certificate, access.client_key):
             if path is not None and not path.is_file():
-                raise AccessError(f"{path}: no such file", hint="see the files named in the configuration's sources")
+                raise AccessError(
+                    f"{path}: no such file", hint="check the file paths under `sources` in the configuration"
+                )
         try:
             context = client_context(access.ca_file, access.ca_data)
         except ssl.SSLError as error:
-            raise AccessError(f"{self._where('')}: the certificate authority cannot be read: {error.reason}") from error
+            raise AccessError(f"{self._display_url('')}: cannot load the CA certificate: {error.reason}") from error
         if not access.verify:
             context.check_hostname = False
             context.verify_mode = ssl.CERT_NONE
@@ -300,47 +318,50 @@ class Server:
         if connection is not None:
             connection.close()
 
-    def _explain(self, error: Exception, where: str, seconds: float) -> AccessError:
-        """An error of the connection in words. seconds: the time-out that held."""
+    def _connection_error(self, error: Exception, where: str, seconds: float) -> AccessError:
+        """Convert a connection error to an AccessError with a readable message.
+
+        seconds: the timeout that applied to the request.
+        """
         cause = error.__cause__ if isinstance(error, HTTPError) and error.__cause__ is not None else error
         if proxy := proxy_of(self._access):
             where += f" through proxy {urlsplit(proxy).netloc.rpartition('@')[2]}"
         if isinstance(cause, ssl.SSLCertVerificationError):
-            hint = "give the caFile that signed it, and as tlsServerName a name that is in the certificate"
+            hint = "set caFile to the CA that signed the certificate, and tlsServerName to a name in the certificate"
             return AccessError(f"{where}: certificate: {cause.verify_message}", hint=hint)
         if isinstance(cause, TimeoutError):
-            return AccessError(f"{where}: no answer within {seconds:g} s")
+            return AccessError(f"{where}: timed out after {seconds:g} s")
         reason = getattr(cause, "strerror", None) or str(cause) or type(cause).__name__
         return AccessError(f"{where}: {reason[:200]}")
 
-    def _where(self, path: str) -> str:
+    def _display_url(self, path: str) -> str:
         return f"{self._parts.scheme}://{self._parts.netloc.rpartition('@')[2]}{path}"
 
 
-class _Arriving(io.RawIOBase):
-    """The body of an answer for a BufferedReader: a read returns what has arrived."""
+class _ResponseReader(io.RawIOBase):
+    """A raw stream over a response body, whose reads return the bytes received so far."""
 
-    def __init__(self, answer: HTTPResponse) -> None:
-        self._answer = answer
+    def __init__(self, response: HTTPResponse) -> None:
+        self._open_response = response
 
     def readable(self) -> bool:
         return True
 
     def readinto(self, buffer: WriteableBuffer) -> int:
         view = memoryview(buffer)
-        data = self._answer.read1(len(view))
+        data = self._open_response.read1(len(view))
         view[: len(data)] = data
         return len(data)
 
 
-def _status_error(where: str, answer: HTTPResponse) -> StatusError:
-    """The server's own words: the message of a Kubernetes Status, else the beginning of the text."""
-    body = answer.read(_MAX_ERROR_TEXT)
+def _status_error(where: str, response: HTTPResponse) -> StatusError:
+    """Build a StatusError from the message of a Kubernetes Status, or else from the start of the response body."""
+    body = response.read(_MAX_ERROR_TEXT)
     text = body.decode("utf-8", "replace").strip()
-    with contextlib.suppress(ValueError, RecursionError):  # a proxy's page: its status says enough
+    with contextlib.suppress(ValueError, RecursionError):  # not JSON, such as a proxy's error page
         status = json.loads(body)
         if isinstance(status, dict) and isinstance(status.get("message"), str):
             text = status["message"]
-    wait = answer.headers.get("Retry-After", "")
+    wait = response.headers.get("Retry-After", "")
     seconds = min(float(wait), _LONGEST_RETRY_AFTER) if wait.isascii() and wait.isdecimal() else None
-    return StatusError(where, answer.status, (text or answer.reason or "")[:300], seconds)
+    return StatusError(where, response.status, (text or response.reason or "")[:300], seconds)

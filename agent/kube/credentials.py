@@ -1,8 +1,8 @@
-"""The account that a request to an API server or a kubelet shows: a token, a client certificate, or what an exec plugin gives.
+"""Credentials for requests to an API server or a kubelet: a token, a client certificate or an exec plugin.
 
-Files are read again for every request or connection, since others renew them.
-The answer of a plugin is kept until it expires or the server rejects it, as client-go does (plugin/pkg/client/auth/exec).
-No secret is part of a message.
+Files are re-read for every request or connection, because other programs renew them. A plugin's credentials are cached
+until they expire or the server rejects them, as in client-go (plugin/pkg/client/auth/exec). Error messages never contain
+secrets.
 """
 
 from __future__ import annotations
@@ -28,8 +28,8 @@ _PLUGIN_SECONDS = 60.0
 
 
 @dataclass(frozen=True, slots=True)
-class _Issued:
-    """The answer of a plugin."""
+class _PluginCredentials:
+    """The credentials that an exec plugin returned."""
 
     token: str = field(default="", repr=False)
     certificate: str = field(default="", repr=False)
@@ -37,23 +37,26 @@ class _Issued:
     expires: float = inf  # Unix time
 
 
-_NOTHING = _Issued()
+_NO_CREDENTIALS = _PluginCredentials()
 
 
 class Credentials:
-    """The account of one `Access`. Used by one thread; `abort` may be called from another."""
+    """The credentials of one `Access`. Used by one thread; any thread may call `abort`."""
 
     def __init__(self, access: Access) -> None:
         self._access = access
-        self._issued = _NOTHING
+        self._issued = _NO_CREDENTIALS
         self._running: subprocess.Popen[str] | None = None
 
     def headers(self) -> Sequence[tuple[str, str]]:
-        """What a request carries. To be asked for first: a plugin is run here, where it is needed. Raises AccessError."""
+        """Return the authentication headers for a request. Raises AccessError.
+
+        Call this before the other methods, because it runs the exec plugin when needed.
+        """
         plugin = self._access.plugin
-        if plugin is not None and (self._issued is _NOTHING or time.time() >= self._issued.expires):
+        if plugin is not None and (self._issued is _NO_CREDENTIALS or time.time() >= self._issued.expires):
             where = f"{self._access.account}: exec {plugin.command}"
-            self._issued = _decode(self._run(plugin, where), plugin, where)
+            self._issued = _decode(self._run_plugin(plugin, where), plugin, where)
         token = self._issued.token or self._token()
         return (*self._access.headers, *([("Authorization", f"Bearer {token}")] if token else []))
 
@@ -61,31 +64,34 @@ class Credentials:
         """Return a value that changes when a new connection would use other certificates."""
         access = self._access
         files = (access.ca_file, access.client_certificate, access.client_key)
-        return self._issued.certificate, [_identity(path) for path in files if path is not None]
+        return self._issued.certificate, [_file_signature(path) for path in files if path is not None]
 
     def load_certificate(self, context: ssl.SSLContext) -> None:
-        """Have the client's certificate shown, where there is one. Raises AccessError."""
+        """Load the client certificate, if any, into a TLS context. Raises AccessError."""
         access, issued = self._access, self._issued
         certificate = issued.certificate or access.client_certificate_data
         key = issued.key or access.client_key_data
         try:
             if certificate or key:
-                _load_text(context, certificate or _text(access.client_certificate), key or _text(access.client_key))
+                _load_pem(
+                    context, certificate or _read_pem(access.client_certificate), key or _read_pem(access.client_key)
+                )
             elif access.client_certificate is not None:
                 context.load_cert_chain(access.client_certificate, access.client_key, password=_no_password)
         except ssl.SSLError as error:
-            why = "the key is not that of the certificate" if error.reason == "KEY_VALUES_MISMATCH" else "not PEM"
+            why = "the key does not match the certificate" if error.reason == "KEY_VALUES_MISMATCH" else "not PEM"
             raise AccessError(
-                f"{self._certificate_at()}: client certificate: {why}", hint="give both as PEM"
+                f"{self._certificate_origin()}: client certificate: {why}",
+                hint="provide the certificate and its key in PEM format",
             ) from error
 
     def certificate_fault(self) -> str:
-        """Why no server accepts the client's certificate, "" where there is none or it looks good.
+        """Return why the client certificate is invalid, such as expiry; empty if it is valid or not configured.
 
-        Python reads a certificate's dates only while it checks a peer, so here one is shown to a server in memory.
+        Python checks a certificate's dates only when it verifies a peer, so this runs a handshake in memory.
         """
         access = self._access
-        certificate = self._issued.certificate or access.client_certificate_data or _text(access.client_certificate)
+        certificate = self._issued.certificate or access.client_certificate_data or _read_pem(access.client_certificate)
         if not certificate:
             return ""
         client, server = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT), ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
@@ -102,26 +108,26 @@ class Credentials:
             except ssl.SSLWantReadError:
                 continue
             except ssl.SSLCertVerificationError as error:
-                return f"{self._certificate_at()}: client certificate: {error.verify_message}"
+                return f"{self._certificate_origin()}: client certificate: {error.verify_message}"
         return ""
 
-    def refused(self) -> bool:
-        """The server has answered 401. Whether another answer of the plugin may help."""
-        had_answer, self._issued = self._issued is not _NOTHING, _NOTHING
-        return had_answer
+    def invalidate(self) -> bool:
+        """Discard the plugin's credentials after a 401 response; return whether running it again may help."""
+        had_credentials, self._issued = self._issued is not _NO_CREDENTIALS, _NO_CREDENTIALS
+        return had_credentials
 
     def abort(self) -> None:
-        """End a plugin that runs."""
+        """Kill the exec plugin if it is running."""
         running = self._running
         if running is not None:
             running.kill()
 
-    def _certificate_at(self) -> str:
-        """Where the client's certificate stands, for messages."""
+    def _certificate_origin(self) -> str:
+        """Return the file or kubeconfig entry that the client certificate comes from, for error messages."""
         return str(self._access.client_certificate or self._access.account)
 
     def _token(self) -> str:
-        """That of the file; the one in the kubeconfig where the file cannot be read."""
+        """Return the token from the token file, or the kubeconfig's inline token if the file cannot be read."""
         access = self._access
         if access.token_file is None:
             return access.token
@@ -132,8 +138,8 @@ class Credentials:
                 return access.token
             raise
 
-    def _run(self, plugin: ExecPlugin, where: str) -> str:
-        """The output of the program."""
+    def _run_plugin(self, plugin: ExecPlugin, where: str) -> str:
+        """Run the exec plugin and return its standard output."""
         spec = {"interactive": False, **({"cluster": json.loads(plugin.cluster)} if plugin.cluster else {})}
         request = {"apiVersion": plugin.api_version, "kind": "ExecCredential", "spec": spec}
         environment = {**os.environ, **dict(plugin.environment), "KUBERNETES_EXEC_INFO": json.dumps(request)}
@@ -150,7 +156,7 @@ class Credentials:
         except OSError as error:
             hint = (
                 visible(plugin.install_hint, lines=True)
-                or "install the program for the user that runs pinfold, or name another account"
+                or "install the credential plugin for the user that runs pinfold, or use other credentials"
             )
             raise AccessError(f"{where}: {error.strerror}", hint=hint) from error
         with self._running as process:
@@ -158,7 +164,7 @@ class Credentials:
                 output, problems = process.communicate(timeout=_PLUGIN_SECONDS)
             except subprocess.TimeoutExpired as error:
                 process.kill()
-                raise AccessError(f"{where}: no credentials within {_PLUGIN_SECONDS:g} s") from error
+                raise AccessError(f"{where}: timed out after {_PLUGIN_SECONDS:g} s waiting for credentials") from error
             finally:
                 self._running = None
         if process.returncode:
@@ -168,13 +174,13 @@ class Credentials:
         return output
 
 
-def _decode(output: str, plugin: ExecPlugin, where: str) -> _Issued:
-    """An ExecCredential. Raises AccessError."""
+def _decode(output: str, plugin: ExecPlugin, where: str) -> _PluginCredentials:
+    """Parse the ExecCredential that a plugin printed. Raises AccessError."""
     try:
         answer = json.loads(output)
         status = answer["status"]
         expires = status.get("expirationTimestamp")
-        issued = _Issued(
+        issued = _PluginCredentials(
             str(status.get("token") or ""),
             str(status.get("clientCertificateData") or ""),
             str(status.get("clientKeyData") or ""),
@@ -183,9 +189,11 @@ def _decode(output: str, plugin: ExecPlugin, where: str) -> _Issued:
     except (ValueError, KeyError, TypeError, AttributeError, RecursionError) as error:
         raise AccessError(f"{where}: its output is not an ExecCredential with a status") from error
     if answer.get("apiVersion") != plugin.api_version:
-        raise AccessError(f"{where}: answers in {str(answer.get('apiVersion'))[:80]}, not in {plugin.api_version}")
+        raise AccessError(
+            f"{where}: returned apiVersion {str(answer.get('apiVersion'))[:80]}, expected {plugin.api_version}"
+        )
     if not issued.token and not (issued.certificate and issued.key):
-        raise AccessError(f"{where}: gives neither a token nor a certificate with its key")
+        raise AccessError(f"{where}: returned neither a token nor a certificate with its key")
     return issued
 
 
@@ -194,23 +202,28 @@ def _read_token(path: Path) -> str:
         with path.open("rb") as stream:
             token = stream.read(_MAX_TOKEN).strip().decode("ascii")
     except OSError as error:
-        raise AccessError(f"{path}: {error.strerror}", hint="see tokenFile in the configuration's sources") from error
+        raise AccessError(
+            f"{path}: {error.strerror}", hint="check tokenFile under `sources` in the configuration"
+        ) from error
     except UnicodeDecodeError as error:
-        raise AccessError(f"{path}: not a token") from error
+        raise AccessError(f"{path}: not a valid token") from error
     if not token or not token.isprintable():
-        raise AccessError(f"{path}: not a token", hint="the file must hold one line")
+        raise AccessError(f"{path}: not a valid token", hint="the file must contain exactly one line")
     return token
 
 
-def _text(path: Path | None) -> str:
+def _read_pem(path: Path | None) -> str:
     try:
         return "" if path is None else path.read_text(encoding="ascii")
     except (OSError, UnicodeDecodeError) as error:
-        raise AccessError(f"{path}: cannot be read", hint="see client-certificate and client-key") from error
+        raise AccessError(f"{path}: cannot be read", hint="check client-certificate and client-key") from error
 
 
-def _load_text(context: ssl.SSLContext, certificate: str, key: str) -> None:
-    """Python loads certificates from files only: here from one in memory, so that no key is written to a disk."""
+def _load_pem(context: ssl.SSLContext, certificate: str, key: str) -> None:
+    """Load a PEM certificate and key through an in-memory file, so that the key is never written to disk.
+
+    Python's ssl module can load certificates only from files.
+    """
     with _memory_file() as stream:
         stream.write(f"{certificate}\n{key}\n".encode())
         stream.flush()
@@ -224,11 +237,11 @@ def _memory_file() -> IO[bytes]:
 
 
 def _no_password() -> str:
-    """Without it OpenSSL asks on the terminal for the password of an encrypted key, and waits."""
+    """Return an empty password, so that OpenSSL does not prompt on the terminal for an encrypted key."""
     return ""
 
 
-def _identity(path: Path) -> tuple[int, int, int] | None:
+def _file_signature(path: Path) -> tuple[int, int, int] | None:
     try:
         facts = path.stat()
     except OSError:

@@ -1,6 +1,6 @@
-"""Writes core/v1 Events about pods, a few a second at most, from a thread of its own.
+"""Writes core/v1 Events about pods from a background thread, at most a few per second.
 
-Events are for people. Where too many wait the oldest are dropped, and an Event that the API server refuses is not sent again.
+Events are best effort. If the queue is full, the oldest are dropped, and an Event that the API server rejects is not retried.
 """
 
 from __future__ import annotations
@@ -21,15 +21,16 @@ from agent.worker import Worker, backoff
 
 COMPONENT = "pinfold"
 MAX_WAITING = 200
-MAX_MESSAGE = 1024  # the API server's own bound
+MAX_MESSAGE = 1024  # the API server's limit
 INTERVAL_SECONDS = 0.2
-_MAX_ANSWER = 64 << 10
+_MAX_RESPONSE_BYTES = 64 << 10
 
 
 class EventWriter:
-    """Writes from a thread of its own, `worker`.
+    """Writes Events from its own thread, `worker`.
 
-    node_name: the Events' host. failed: called with the reason why an Event could not be written, with None after a success.
+    node_name: the source host of the Events.
+    failed: called with the error after a failed write, and with None after a successful one.
     """
 
     def __init__(
@@ -45,17 +46,17 @@ class EventWriter:
         self._interval = interval_seconds
         self._rng = random.Random()
         self._waiting: deque[tuple[PodEvent, float]] = deque(maxlen=MAX_WAITING)
-        self._told = threading.Event()
+        self._queued = threading.Event()
         self.worker = Worker("events", self._run, self._wake)
 
     def tell(self, event: PodEvent) -> None:
-        """Queue an Event; returns at once."""
+        """Queue an Event without blocking."""
         self._waiting.append((event, time.time()))
-        self._told.set()
+        self._queued.set()
 
     def _wake(self) -> None:
-        """End all waits. Events that wait are dropped."""
-        self._told.set()
+        """Interrupt the worker for shutdown. Queued Events are dropped."""
+        self._queued.set()
         self._server.abort()
 
     def _run(self) -> None:
@@ -63,8 +64,8 @@ class EventWriter:
         stopping = self.worker.stopping
         while not stopping.is_set():
             if not self._waiting:
-                self._told.wait()
-                self._told.clear()
+                self._queued.wait()
+                self._queued.clear()
                 continue
             event, when = self._waiting[0]
             try:
@@ -80,7 +81,7 @@ class EventWriter:
                     stopping.wait(backoff(failures, self._rng, getattr(error, "retry_after", None)))
                     continue
             except Exception:
-                self._discard(event, when)  # or the restarted worker would crash on it again
+                self._discard(event, when)  # otherwise the restarted worker would crash on it again
                 raise
             self._discard(event, when)
             stopping.wait(self._interval)
@@ -92,7 +93,9 @@ class EventWriter:
     def _write(self, event: PodEvent, when: float) -> None:
         namespace = event.pod.namespace
         body = json.dumps(self._encode(event, when)).encode()
-        self._server.send("POST", f"/api/v1/namespaces/{namespace}/events", body, "application/json", limit=_MAX_ANSWER)
+        self._server.send(
+            "POST", f"/api/v1/namespaces/{namespace}/events", body, "application/json", limit=_MAX_RESPONSE_BYTES
+        )
 
     def _encode(self, event: PodEvent, when: float) -> dict[str, object]:
         stamp = datetime.fromtimestamp(when, UTC).strftime("%Y-%m-%dT%H:%M:%SZ")

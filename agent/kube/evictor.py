@@ -1,7 +1,7 @@
-"""Asks the API server to evict pods (policy/v1 Eviction), one at a time from a thread of its own.
+"""Evicts pods through the API server (policy/v1 Eviction), one at a time, from a background thread.
 
-The API server judges disruption budgets. A precondition on the UID makes it safe to ask again after an answer that was lost:
-another pod of the same name is never meant. Source: Kubernetes API, policy/v1 Eviction, and `pods/eviction` of core/v1.
+The API server enforces PodDisruptionBudgets. A UID precondition makes it safe to retry after a lost response, because a new
+pod with the same name never matches. Source: Kubernetes API, policy/v1 Eviction, and `pods/eviction` of core/v1.
 """
 
 from __future__ import annotations
@@ -17,79 +17,82 @@ from agent.kube.client import Server, StatusError
 from agent.model.pod import Pod
 from agent.worker import Worker
 
-_MAX_ANSWER = 64 << 10
-_RIGHTS = "give the account what examples/kubernetes/rbac-eviction.yaml has"
+_MAX_RESPONSE_BYTES = 64 << 10
+_RBAC_HINT = "grant the service account `create` on pods/eviction; see `pinfold docs kubelet`"
 
 
 class EvictionOutcome(StrEnum):
-    """What became of an eviction."""
+    """The outcome of an eviction request."""
 
     EVICTED = "evicted"  # the pod is being deleted
-    GONE = "gone"  # there is no such pod any more
-    REFUSED = "refused"  # not now: a disruption budget, or the server has too much to do
-    FAILED = "failed"  # not known, or not allowed
+    GONE = "gone"  # the pod no longer exists
+    REFUSED = "refused"  # temporarily rejected: a disruption budget, or an overloaded server
+    FAILED = "failed"  # the result is unknown, or permission was denied
 
 
 @dataclass(frozen=True, slots=True)
 class Evicted:
-    """The API server's answer about one pod."""
+    """The result of an eviction request for one pod."""
 
     pod: Pod
     outcome: EvictionOutcome
     message: str = ""  # why the pod was not evicted
     hint: str = ""
-    retry_after: float | None = None  # seconds that the server asks to wait, None where it does not say
+    retry_after: float | None = None  # seconds from the Retry-After header; None if it is absent
 
 
 class Evictor:
-    """ended: called with every answer, in the evictor's thread."""
+    """Sends eviction requests from its own thread, `worker`.
+
+    ended: called in that thread with each result.
+    """
 
     def __init__(self, server: Server, ended: Callable[[Evicted], None]) -> None:
         self._server = server
         self._ended = ended
-        self._asked: queue.SimpleQueue[Pod | None] = queue.SimpleQueue()
+        self._pending: queue.SimpleQueue[Pod | None] = queue.SimpleQueue()
         self.worker = Worker("evictions", self._run, self._wake)
 
     def evict(self, pod: Pod) -> None:
-        """Queue the eviction of a pod; returns at once."""
-        self._asked.put(pod)
+        """Queue the eviction of a pod without blocking."""
+        self._pending.put(pod)
 
     def _wake(self) -> None:
-        self._asked.put(None)
+        self._pending.put(None)
         self._server.abort()
 
     def _run(self) -> None:
         while not self.worker.stopping.is_set():
-            pod = self._asked.get()
+            pod = self._pending.get()
             if pod is None:
                 continue
             try:
-                answer = self._ask(pod)
+                result = self._request_eviction(pod)
             except Exception as error:  # the caller evicts no other pod until it has a result
                 self._ended(Evicted(pod, EvictionOutcome.FAILED, f"internal error: {type(error).__name__}: {error}"))
                 raise
             if not self.worker.stopping.is_set():
-                self._ended(answer)
+                self._ended(result)
 
-    def _ask(self, pod: Pod) -> Evicted:
+    def _request_eviction(self, pod: Pod) -> Evicted:
         path = f"/api/v1/namespaces/{pod.namespace}/pods/{pod.name}/eviction"
         try:
-            self._server.send("POST", path, _encode(pod), "application/json", limit=_MAX_ANSWER)
+            self._server.send("POST", path, _encode(pod), "application/json", limit=_MAX_RESPONSE_BYTES)
         except StatusError as error:
-            return _said_no(pod, error)
+            return _result_of_error(pod, error)
         except AgentError as error:
             return Evicted(pod, EvictionOutcome.FAILED, str(error), error.hint)
         return Evicted(pod, EvictionOutcome.EVICTED)
 
 
-def _said_no(pod: Pod, error: StatusError) -> Evicted:
+def _result_of_error(pod: Pod, error: StatusError) -> Evicted:
     match error.status:
         case 404:
             return Evicted(pod, EvictionOutcome.GONE, str(error))
-        case 409 | 429:  # 409: another pod has the name by now, or another writer changes this one
+        case 409 | 429:  # 409: the name now belongs to another pod, or a concurrent update conflicted
             return Evicted(pod, EvictionOutcome.REFUSED, str(error), retry_after=error.retry_after)
         case 403:
-            return Evicted(pod, EvictionOutcome.FAILED, str(error), _RIGHTS)
+            return Evicted(pod, EvictionOutcome.FAILED, str(error), _RBAC_HINT)
         case _:
             return Evicted(pod, EvictionOutcome.FAILED, str(error), error.hint, error.retry_after)
 

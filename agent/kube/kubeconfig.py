@@ -1,7 +1,7 @@
-"""A kubeconfig file -> how to reach the API server of its current context, with the account that the context names.
+"""Reads the API server address and the credentials of a kubeconfig's current context.
 
-The rules are client-go's: text inside the file counts before a named file, relative paths begin at the kubeconfig, and so does a
-command of `exec` with a slash in it. Source: k8s.io/client-go/tools/clientcmd and its api/v1/types.go.
+The rules are client-go's: inline data takes precedence over a file, and relative paths, including an `exec` command that
+contains a slash, are relative to the kubeconfig. Source: k8s.io/client-go/tools/clientcmd and its api/v1/types.go.
 """
 
 from __future__ import annotations
@@ -22,25 +22,25 @@ _PLUGIN_APIS = ("client.authentication.k8s.io/v1", "client.authentication.k8s.io
 
 
 def read_kubeconfig(path: Path) -> Access:
-    """The server and account of the current context. Raises AccessConfigError."""
+    """Return the connection settings of the kubeconfig's current context. Raises AccessConfigError."""
     try:
         with path.open("rb") as stream:
             config = read_document(stream.read(_MAX_BYTES + 1), _MAX_BYTES, as_go=True).value
     except OSError as error:
-        raise AccessConfigError(f"{path}: {error.strerror}", hint="see sources.apiserver.kubeconfig") from error
+        raise AccessConfigError(f"{path}: {error.strerror}", hint="check sources.apiserver.kubeconfig") from error
     except DocumentError as error:
         raise AccessConfigError(f"{path}:{error.line}: {error.why}") from error
     if config is None:
-        raise AccessConfigError(f"{path}: is empty", hint="write it again: kubectl config view --raw")
-    if not _text(config, "current-context"):
-        raise AccessConfigError(f"{path}: no current-context", hint="choose one: kubectl config use-context NAME")
-    context = _Entry(path, config, "context", _text(config, "current-context"))
+        raise AccessConfigError(f"{path}: is empty", hint="regenerate it with `kubectl config view --raw`")
+    if not _string_field(config, "current-context"):
+        raise AccessConfigError(f"{path}: no current-context", hint="select one with `kubectl config use-context NAME`")
+    context = _Entry(path, config, "context", _string_field(config, "current-context"))
     cluster = _Entry(path, config, "cluster", context.text("cluster", needed=True))
     return _access(cluster, _Entry(path, config, "user", context.text("user", needed=True)))
 
 
 class _Entry:
-    """The entry of a name in one of the file's lists. Raises AccessConfigError."""
+    """A named context, cluster or user of a kubeconfig. Raises AccessConfigError if it is missing."""
 
     def __init__(self, path: Path, config: object, kind: str, name: str) -> None:
         self.where = f"{path}: {kind} {name[:80]!r}"
@@ -50,24 +50,26 @@ class _Entry:
             if isinstance(entry, dict) and entry.get("name") == name and isinstance(value := entry.get(kind), dict):
                 self.value: Mapping[str, object] = value
                 return
-        raise AccessConfigError(f"{path}: no {kind} named {name[:80]!r}", hint="see: kubectl config view --minify")
+        raise AccessConfigError(
+            f"{path}: no {kind} named {name[:80]!r}", hint="check it with `kubectl config view --minify`"
+        )
 
     def text(self, key: str, *, needed: bool = False) -> str:
-        if needed and not _text(self.value, key):
-            raise AccessConfigError(f"{self.where}: has no {key}", hint="see: kubectl config view --minify")
-        return _text(self.value, key)
+        if needed and not _string_field(self.value, key):
+            raise AccessConfigError(f"{self.where}: has no {key}", hint="check it with `kubectl config view --minify`")
+        return _string_field(self.value, key)
 
     def file(self, key: str) -> Path | None:
-        """The file of a key; None where the same key with `-data` replaces it."""
+        """Return the path in `key`; None if it is unset or overridden by the corresponding `-data` key."""
         name = "" if self.text(f"{key}-data") else self.text(key)
         return self._path.parent / name if name else None
 
     def data(self, key: str) -> str:
-        """PEM text that stands in the file as base64, in one line or several."""
+        """Decode the base64 value of `key`, which may span several lines, to PEM text."""
         try:
             return base64.b64decode("".join(self.text(key).split()), validate=True).decode("ascii")
-        except ValueError as error:  # what b64decode and decode raise, also for letters beyond ASCII
-            raise AccessConfigError(f"{self.where}: {key} is not base64 of PEM") from error
+        except ValueError as error:  # raised by both b64decode and decode, also for non-ASCII characters
+            raise AccessConfigError(f"{self.where}: {key} is not base64-encoded PEM") from error
 
     def list(self, key: str) -> list[str]:
         found = self.value.get(key) or []
@@ -81,7 +83,7 @@ class _Entry:
 
 def _access(cluster: _Entry, user: _Entry) -> Access:
     if user.value.get("auth-provider"):
-        hint = "auth-provider has no successor in kubectl but exec: give the plugin of your provider there"
+        hint = "replace auth-provider with your provider's exec credential plugin"
         raise AccessConfigError(f"{user.where}: credentials from an auth-provider cannot be used", hint=hint)
     for key in ("client-certificate", "client-key"):
         other = "client-key" if key == "client-certificate" else "client-certificate"
@@ -112,7 +114,7 @@ def _access(cluster: _Entry, user: _Entry) -> Access:
 
 
 def _headers(user: _Entry) -> Iterator[tuple[str, str]]:
-    """A password, and the user who is impersonated."""
+    """Yield the HTTP headers for basic authentication and impersonation."""
     if name := user.text("username"):
         yield "Authorization", make_headers(basic_auth=f"{name}:{user.text('password')}")["authorization"]
     if name := user.text("as"):
@@ -130,31 +132,32 @@ def _headers(user: _Entry) -> Iterator[tuple[str, str]]:
 def _plugin(cluster: _Entry, user: _Entry) -> ExecPlugin:
     found = user.value["exec"]
     where = f"{user.where}: exec"
-    if not isinstance(found, dict) or not _text(found, "command"):
+    if not isinstance(found, dict) or not _string_field(found, "command"):
         raise AccessConfigError(f"{where} has no command")
-    version = _text(found, "apiVersion")
+    version = _string_field(found, "apiVersion")
     if version not in _PLUGIN_APIS:
-        hint = f"take a release of the program that speaks {_PLUGIN_APIS[0]}, and write the kubeconfig anew"
-        raise AccessConfigError(f"{where}: apiVersion {version or 'is missing'} cannot be used", hint=hint)
-    if _text(found, "interactiveMode") == "Always":
-        hint = "name an account that gives its credentials without questions"
-        raise AccessConfigError(f"{where}: {_text(found, 'command')} wants a terminal", hint=hint)
+        hint = f"upgrade the credential plugin to support {_PLUGIN_APIS[0]}, then regenerate the kubeconfig"
+        problem = f"apiVersion {version} is not supported" if version else "apiVersion is missing"
+        raise AccessConfigError(f"{where}: {problem}", hint=hint)
+    if _string_field(found, "interactiveMode") == "Always":
+        hint = "use credentials that need no interactive input"
+        raise AccessConfigError(f"{where}: {_string_field(found, 'command')} requires a terminal", hint=hint)
     environment = found.get("env") or []
     arguments = found.get("args") or []
     if not isinstance(arguments, list) or not isinstance(environment, list):
-        raise AccessConfigError(f"{where}: args and env are lists")
+        raise AccessConfigError(f"{where}: args and env must be lists")
     return ExecPlugin(
-        user.command(_text(found, "command")),
+        user.command(_string_field(found, "command")),
         version,
         tuple(map(str, arguments)),
-        tuple((_text(each, "name"), _text(each, "value")) for each in environment),
-        _text(found, "installHint").strip(),
-        json.dumps(_told(cluster)) if found.get("provideClusterInfo") is True else "",
+        tuple((_string_field(each, "name"), _string_field(each, "value")) for each in environment),
+        _string_field(found, "installHint").strip(),
+        json.dumps(_cluster_info(cluster)) if found.get("provideClusterInfo") is True else "",
     )
 
 
-def _told(cluster: _Entry) -> Mapping[str, object]:
-    """What a plugin gets about the cluster (client.authentication.k8s.io Cluster)."""
+def _cluster_info(cluster: _Entry) -> Mapping[str, object]:
+    """Return the cluster information that is passed to an exec plugin (client.authentication.k8s.io Cluster)."""
     keys = ("server", "tls-server-name", "insecure-skip-tls-verify", "certificate-authority-data", "proxy-url")
     found = {key: cluster.value[key] for key in keys if cluster.value.get(key)}
     if (authority := cluster.file("certificate-authority")) is not None:
@@ -169,6 +172,6 @@ def _told(cluster: _Entry) -> Mapping[str, object]:
     return found
 
 
-def _text(holder: object, key: str) -> str:
+def _string_field(holder: object, key: str) -> str:
     value = holder.get(key) if isinstance(holder, Mapping) else None
     return value if isinstance(value, str) else ""

@@ -1,8 +1,8 @@
-"""One list of an API server's objects, then watches that go on from where they were; no other reads.
+"""Lists the objects at an API server path once, then follows them with watches.
 
-The rules are the reflector's (client-go tools/cache/reflector.go): a watch that ends is resumed at the last resourceVersion,
-which bookmarks keep fresh. 410 Gone is the API server's ordinary way to ask for a new list, and no error. Events come in the
-order of their resourceVersion, so one that is not newer than what is known is a repetition.
+The rules are the reflector's (client-go tools/cache/reflector.go): a closed watch is resumed at the last resourceVersion,
+which bookmarks keep current. 410 Gone is not an error, but the API server's normal way to request a relist. Events arrive
+in resourceVersion order, so an event that is not newer than the known version is a duplicate.
 """
 
 from __future__ import annotations
@@ -19,9 +19,9 @@ from agent.kube.client import Server, StatusError
 from agent.kube.objects import decode_json, metadata_text, without_managed_fields
 from agent.worker import STEADY_SECONDS, backoff
 
-_MAX_EVENT_BYTES = 8 << 20  # the API server's own bound of an object is 3 MiB
-WATCH_SECONDS = 300  # asked of the server, and as much again at random
-LATE_SECONDS = 30  # by how much a server may end a watch late before it counts as dead
+_MAX_EVENT_BYTES = 8 << 20  # the API server limits an object to 3 MiB
+WATCH_SECONDS = 300  # the minimum watch timeout; the requested one is up to twice as long, at random
+LATE_SECONDS = 30  # how long a watch may outlast its timeout before the server is considered dead
 BOOKMARK = "BOOKMARK"
 _log = logging.getLogger("pinfold")
 _KINDS = ("ADDED", "MODIFIED", "DELETED", BOOKMARK)
@@ -31,7 +31,11 @@ Object = Mapping[str, object]
 
 @dataclass(frozen=True, slots=True)
 class Pace:
-    """watch_seconds: how long one watch lasts at least. late_seconds: silence beyond its end that means a dead server."""
+    """The timeouts of a watch.
+
+    watch_seconds: the minimum duration of one watch.
+    late_seconds: how long a watch may be idle beyond its timeout before the server is considered dead.
+    """
 
     watch_seconds: float = WATCH_SECONDS
     late_seconds: float = LATE_SECONDS
@@ -39,7 +43,12 @@ class Pace:
 
 @dataclass(frozen=True, slots=True)
 class ListBounds:
-    """page: objects that are asked for at a time. page_bytes, pages: more than that is refused."""
+    """The size limits of a paginated list.
+
+    page: the number of objects requested per page.
+    page_bytes: the maximum size of a page.
+    pages: the maximum number of pages.
+    """
 
     page: int
     page_bytes: int
@@ -47,15 +56,17 @@ class ListBounds:
 
 
 class _GoneError(Exception):
-    """The server asks for a new list."""
+    """The resourceVersion has expired (410 Gone), so a relist is needed."""
 
 
 class ListWatch:
-    """The objects at one path. items: those of a page of its list. selection: of the query, such as a field selector.
+    """Follows the objects at one API path with list and watch.
 
-    replace: called with all objects of a list, as they come: a page is decoded when the one before has been used, so that
-    only what `replace` keeps takes memory. change: called with each event, ADDED, MODIFIED or DELETED, and its object. heard:
-    called at every sign of life, once it has been dealt with.
+    items: extracts the objects from a page of the list.
+    replace: called with an iterator over all listed objects. Pages are decoded lazily, so only what it retains uses memory.
+    change: called with the type (ADDED, MODIFIED or DELETED) and the object of each event.
+    heard: called after each response or event from the server has been processed.
+    selection: additional query parameters, such as a field selector.
     """
 
     def __init__(
@@ -78,71 +89,74 @@ class ListWatch:
         self._bounds = bounds
         self._replace = replace
         self._change = change
-        self._told = heard
+        self._on_contact = heard
         self._selection = selection or {}
         self._pace = pace or Pace()
         self._rng = random.Random()
-        self._version = ""  # of the last thing heard; "" where a list is needed
-        self._lists = 0  # since a watch was last followed well
-        self._standing = False  # a watch is open
+        self._version = ""  # the last resourceVersion received; empty if a list is needed
+        self._lists = 0  # lists since the last healthy watch
+        self._is_watching = False  # whether a watch is open
         self._last = 0.0
 
     @property
     def version(self) -> str:
-        """The resourceVersion up to which all changes were passed on; empty while a list is needed."""
+        """The resourceVersion up to which all changes have been delivered; empty while a list is needed."""
         return self._version
 
     def silent_seconds(self) -> float:
-        """For how long the objects may have changed without notice.
+        """Return the number of seconds for which changes may have been missed.
 
-        Not at all while a watch is open: it breaks within a minute when the server has gone.
+        It is 0 while a watch is open, because TCP keepalive breaks the watch within a minute if the server is gone.
         """
-        return 0.0 if self._standing else time.monotonic() - self._last
+        return 0.0 if self._is_watching else time.monotonic() - self._last
 
-    def _heard(self) -> None:
+    def _record_contact(self) -> None:
         self._last = time.monotonic()
-        self._told()
+        self._on_contact()
 
-    def _agreed(self) -> None:
-        self._standing = True
-        self._heard()
+    def _on_watch_open(self) -> None:
+        self._is_watching = True
+        self._record_contact()
 
     def follow(self) -> float:
-        """A list where one is needed, then one watch to its end. The seconds until the next turn. Raises AccessError."""
+        """List the objects if needed, then run one watch until it closes.
+
+        Returns the seconds to wait before the next call. Raises AccessError.
+        """
         began = time.monotonic()
-        news = False
+        got_events = False
         try:
             if not self._version:
                 self._list()
             began = time.monotonic()
             for kind, obj in self._watch():
-                news = True
+                got_events = True
                 if kind != BOOKMARK:
                     self._change(kind, obj)
-                self._heard()
+                self._record_contact()
         except _GoneError as error:
             _log.info("listed again", extra={"facts": {"source": self._where, "error": error}})
             self._version = ""
         finally:
-            if self._standing:
-                self._standing, self._last = False, time.monotonic()
-        good = news or time.monotonic() - began >= STEADY_SECONDS
+            if self._is_watching:
+                self._is_watching, self._last = False, time.monotonic()
+        good = got_events or time.monotonic() - began >= STEADY_SECONDS
         if good:
             self._lists = 0
-        if self._version:  # the server ended the watch in order; one that brought nothing is not begun again at once
+        if self._version:  # the watch closed normally; if it delivered nothing, wait before the next one
             return 0.0 if good else self._rng.uniform(0.5, 1.0)
         return backoff(self._lists - 1, self._rng) if self._lists else 0.0
 
     def _list(self) -> None:
-        """All pages, of one moment: the newest state, not what a cache may be behind with."""
+        """List all objects with a consistent read, not from a cache that may be stale."""
         self._lists += 1
         versions: list[str] = []
         self._replace(self._pages(versions))
         self._version = versions[-1]
-        self._heard()
+        self._record_contact()
 
     def _pages(self, versions: list[str]) -> Iterator[object]:
-        """The objects of a list. versions: gets the list's resourceVersion."""
+        """Yield the objects of all pages, then append the list's resourceVersion to `versions`."""
         more = ""
         for _ in range(self._bounds.pages):
             query = {
@@ -153,7 +167,7 @@ class ListWatch:
             try:
                 data = self._server.get(self._path, query, limit=self._bounds.page_bytes)
             except StatusError as error:
-                if error.status == HTTPStatus.GONE:  # the list has taken longer than the server keeps its moment
+                if error.status == HTTPStatus.GONE:  # the continue token has expired
                     raise _GoneError(error) from error
                 raise
             page = decode_json(without_managed_fields(data), self._where)
@@ -162,15 +176,15 @@ class ListWatch:
             items = self._items(page)
             del page
             if not more and not version:
-                raise AccessError(f"{self._where}: a list without resourceVersion")
+                raise AccessError(f"{self._where}: the list has no resourceVersion")
             yield from items
             if not more:
                 versions.append(version)
                 return
-        raise AccessError(f"{self._where}: a list of more than {self._bounds.pages} pages")
+        raise AccessError(f"{self._where}: the list exceeds {self._bounds.pages} pages")
 
     def _watch(self) -> Iterator[tuple[str, Object]]:
-        """Events of one watch to its end. An event counts as heard once the next one is asked for."""
+        """Yield the events of one watch. The resourceVersion advances only after the caller has processed an event."""
         seconds = self._pace.watch_seconds * self._rng.uniform(1.0, 2.0)
         query = {
             **self._selection,
@@ -182,42 +196,45 @@ class ListWatch:
         quiet = seconds + self._pace.late_seconds
         try:
             for line in self._server.lines(
-                self._path, query, limit=_MAX_EVENT_BYTES, quiet_seconds=quiet, agreed=self._agreed
+                self._path, query, limit=_MAX_EVENT_BYTES, quiet_seconds=quiet, on_open=self._on_watch_open
             ):
-                kind, obj, version = self._event(decode_json(without_managed_fields(line), self._where))
-                if _newer(version, self._version):
+                kind, obj, version = self._parse_event(decode_json(without_managed_fields(line), self._where))
+                if _is_newer(version, self._version):
                     yield kind, obj
                     self._version = version
         except StatusError as error:
             if error.status == HTTPStatus.GONE:
                 raise _GoneError(error) from error
-            if error.status == HTTPStatus.GATEWAY_TIMEOUT:  # a version that this server does not know (yet)
+            if error.status == HTTPStatus.GATEWAY_TIMEOUT:  # this server does not have that resourceVersion yet
                 self._version = ""
             raise
 
-    def _event(self, event: Object) -> tuple[str, Object, str]:
-        """Kind, object and version. Raises AccessError, and then a list is needed."""
+    def _parse_event(self, event: Object) -> tuple[str, Object, str]:
+        """Return the type, object and resourceVersion of a watch event. Raises AccessError and forces a relist if invalid."""
         kind, obj = event.get("type"), event.get("object")
         if not isinstance(obj, dict):
-            raise self._broken("an event without object")
+            raise self._relist_error("watch event has no object")
         if kind == "ERROR" and obj.get("code") == HTTPStatus.GONE:
             raise _GoneError(obj.get("message"))
         if kind == "ERROR":
-            raise self._broken(f"the watch ended: {obj.get('code')}: {str(obj.get('message', ''))[:300]}")
+            raise self._relist_error(f"the watch failed: {obj.get('code')}: {str(obj.get('message', ''))[:300]}")
         version = metadata_text(obj, "resourceVersion")
         if not version:
-            raise self._broken("an event without resourceVersion")
+            raise self._relist_error("watch event has no resourceVersion")
         if kind not in _KINDS:
-            raise self._broken(f"an event of type {str(kind)[:40]!r}")
+            raise self._relist_error(f"watch event has unknown type {str(kind)[:40]!r}")
         return str(kind), obj, version
 
-    def _broken(self, what: str) -> AccessError:
+    def _relist_error(self, what: str) -> AccessError:
         self._version = ""
-        return AccessError(f"{self._where}: {what}", hint="it is listed again")
+        return AccessError(f"{self._where}: {what}", hint="the objects are relisted automatically")
 
 
-def _newer(version: str, than: str) -> bool:
-    """Versions are numbers of one ascending count (KEP-5504); others are taken as they come."""
+def _is_newer(version: str, than: str) -> bool:
+    """Return whether `version` is newer than `than`.
+
+    Numeric resourceVersions increase monotonically (KEP-5504); any other version counts as newer if it differs.
+    """
     if version.isdecimal() and than.isdecimal():
         return int(version) > int(than)
     return version != than

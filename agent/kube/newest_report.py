@@ -1,4 +1,4 @@
-"""Hands the newest occupancy report from the loop to a thread that delivers it."""
+"""Passes the newest occupancy report from the reconcile loop to a delivery thread."""
 
 from __future__ import annotations
 
@@ -8,47 +8,49 @@ from agent.model.occupancy import Occupancy
 
 
 class NewestReport:
-    """Hands reports to a thread that delivers them. A newer report replaces one that was not taken yet, so nothing piles up.
+    """A one-slot mailbox for reports: a newer report replaces an undelivered one, so no backlog builds up.
 
-    Any thread may call `show` and `stop`, only the thread that delivers the rest.
+    Any thread may call `submit` and `stop`; only the delivery thread calls the other methods.
     """
 
     def __init__(self) -> None:
-        self._news = threading.Condition()
+        self._changed = threading.Condition()
         self._newest: Occupancy | None = None
         self._stopping = False
 
     def show(self, report: Occupancy) -> None:
-        """Replace the report that is to be delivered. Never waits."""
-        with self._news:
+        """Set the report to deliver next, replacing any undelivered one. Never blocks."""
+        with self._changed:
             self._newest = report
-            self._news.notify()
+            self._changed.notify()
 
     def stop(self) -> None:
-        """Wake the other thread for the last time."""
-        with self._news:
+        """Wake the delivery thread and make it stop."""
+        with self._changed:
             self._stopping = True
-            self._news.notify()
+            self._changed.notify()
 
     def next(self, done: Occupancy | None, *, wait: float = 0.0, quiet: float | None = None) -> Occupancy | None:
-        """The newest report: after `wait` seconds, or once there is another one than `done`, or after `quiet` seconds.
+        """Wait, then return the newest report; None after `stop`.
 
-        None at the end.
+        done: the last delivered report; the wait ends as soon as there is a different one.
+        wait: if nonzero, wait exactly this many seconds instead, as a backoff.
+        quiet: the longest wait for a different report, in seconds; None for no limit.
         """
-        with self._news:
+        with self._changed:
             if wait:
-                self._news.wait_for(lambda: self._stopping, wait)
+                self._changed.wait_for(lambda: self._stopping, wait)
             else:
-                self._news.wait_for(lambda: self._stopping or self._newest is not done, quiet)
+                self._changed.wait_for(lambda: self._stopping or self._newest is not done, quiet)
             return None if self._stopping else self._newest
 
     @property
     def newest(self) -> Occupancy | None:
         """The newest report; None before the first one."""
-        with self._news:
+        with self._changed:
             return self._newest
 
     def pause(self, seconds: float) -> None:
-        """Wait, unless the end comes first."""
-        with self._news:
-            self._news.wait_for(lambda: self._stopping, max(seconds, 0.0))
+        """Sleep for `seconds`, or until `stop` is called."""
+        with self._changed:
+            self._changed.wait_for(lambda: self._stopping, max(seconds, 0.0))

@@ -1,4 +1,4 @@
-"""Reads the JSON of Kubernetes objects as a server sends them."""
+"""Decodes the JSON of Kubernetes objects in server responses."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from collections.abc import Mapping
 
 from agent.kube.access import AccessError
 
-_MAX_TEXT = 8192  # characters of metadata; a continue token has some hundred
+_MAX_TEXT = 8192  # maximum length of a metadata field; a continue token has a few hundred characters
 
 # An array without nested arrays. The key cannot occur inside a string, where its quotes would be escaped.
 _MANAGED_FIELDS = re.compile(rb'"managedFields": ?\[[^"\[\]]*+(?:"[^"\\]*+(?:\\.[^"\\]*+)*+"[^"\[\]]*+)*+\]')
@@ -20,7 +20,7 @@ def without_managed_fields(data: bytes) -> bytes:
 
 
 def decode_json(data: bytes, where: str) -> Mapping[str, object]:
-    """A JSON object. Raises AccessError."""
+    """Decode a JSON object. Raises AccessError if the data is invalid or not an object."""
     try:
         value = json.loads(data)
     except (ValueError, RecursionError) as error:
@@ -31,12 +31,12 @@ def decode_json(data: bytes, where: str) -> Mapping[str, object]:
 
 
 def uid_of(obj: object) -> str:
-    """metadata.uid as the server gives it; "" where there is none."""
+    """Return an object's metadata.uid; empty if it is missing."""
     return metadata_text(obj, "uid")
 
 
 def metadata_text(obj: object, key: str) -> str:
-    """A text in an object's metadata; "" where there is none, or one that is longer than any real one."""
+    """Return a string field of an object's metadata; empty if it is missing or implausibly long."""
     metadata = obj.get("metadata") if isinstance(obj, dict) else None
     found = metadata.get(key) if isinstance(metadata, dict) else None
     return found if isinstance(found, str) and len(found) <= _MAX_TEXT else ""

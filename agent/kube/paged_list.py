@@ -1,4 +1,4 @@
-"""Lists objects of the API server once, page by page, for commands. The agent itself uses `list_watch`."""
+"""A one-off paginated list of API objects, for CLI commands. The agent itself uses `list_watch`."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
-"""Writes an annotation of each pod: what it holds exclusively on which NUMA nodes, why it is not pinned, or its status.
+"""Writes pod annotations: the exclusive resources per NUMA node, the reason why a pod is not pinned, or its status.
 
-By merge patches with the pod's UID, so that a new pod of the same name is never meant. Another writer of the annotation is named
-and left alone, unless `force` is set.
+Each merge patch includes the pod's UID, so it never affects a new pod with the same name. If another program also writes
+the annotation, it is reported and its value is left unchanged, unless `force` is set.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ from agent.worker import backoff
 
 _FOREIGN_WINDOW_SECONDS = 600.0
 _TRIES = 5
-_DENIED = "denied request"  # by a ValidatingAdmissionPolicy, which responds with the same status as a wrong UID
+_DENIED = "denied request"  # a ValidatingAdmissionPolicy denial, which has the same status as a UID mismatch
 
 
 @dataclass(frozen=True, slots=True)
@@ -34,8 +34,8 @@ class Annotation:
     """One annotation that pinfold maintains."""
 
     key: str
-    value: Callable[[Occupancy, str], str | None]  # of the pod with this UID; None: it has none
-    outlives_pod: bool = False  # a finished pod keeps it
+    value: Callable[[Occupancy, str], str | None]  # returns the value for a pod UID; None for no annotation
+    outlives_pod: bool = False  # whether a terminated pod keeps the annotation
 
 
 PLACEMENT = Annotation(OBSERVED, lambda report, uid: encode_placement(report.pods[uid].held))
@@ -46,9 +46,9 @@ STATUS = Annotation(STATUS_ANNOTATION, lambda report, uid: _statuses(report).get
 
 
 class PodAnnotations:
-    """One annotation of one node's pods, by UID.
+    """Maintains one annotation on all pods of a node.
 
-    foreign: called with every pod whose annotation has another writer, and when an admission policy denies it.
+    foreign: called for each pod whose annotation has another writer, and when an admission policy denies a write.
     """
 
     def __init__(
@@ -68,54 +68,54 @@ class PodAnnotations:
         self._foreign = foreign
         self.check_seconds = options.resync_seconds or inf
         self._wanted: Derived[str, str | None] = Derived()
-        self._values: dict[str, str | None] = {}  # as far as they are known; None where the pod has none
+        self._values: dict[str, str | None] = {}  # the last known values; None if the pod has no annotation
         self._names: dict[str, tuple[str, str]] = {}  # namespace and name
-        self._absent: set[str] = set()  # the API server does not have these pods
+        self._absent: set[str] = set()  # pods that do not exist in the API server
         self._ours: set[str] = set()
-        self._refused: dict[str, tuple[float, int]] = {}  # when to try again, and how often that was
+        self._retries: dict[str, tuple[float, int]] = {}  # the next retry time and the number of attempts
         self._denied: dict[str, str] = {}  # the message of the admission policy
-        self._changed: dict[str, float] = {}  # when another writer changed the annotation last
-        self._given_up: set[str] = set()  # left to that writer
+        self._changed: dict[str, float] = {}  # when another writer last changed the annotation
+        self._given_up: set[str] = set()  # pods whose annotation is left to the other writer
         self._next_write = -inf
 
     @property
     def denial(self) -> str:
-        """Why an admission policy keeps some pod's annotation outdated; "" if none does."""
+        """The message of an admission policy that is blocking an annotation update; empty if there is none."""
         return next(iter(self._denied.values()), "")
 
     def again_at(self) -> float:
-        """When there is something to do without a new report."""
-        return min((at for at, _ in self._refused.values()), default=inf)
+        """Return the monotonic time of the next retry; infinity if none is scheduled."""
+        return min((at for at, _ in self._retries.values()), default=inf)
 
     def check(self, node: str) -> None:
-        """Read what the pods have. Raises AccessError."""
+        """Read the current annotations of the node's pods from the API server. Raises AccessError."""
         for uid, (name, value, managers) in self._list(node).items():
             if uid in self._values and self._values[uid] != value:
-                self._note_foreign(uid, f"pod {name[0]}/{name[1]}", managers)
+                self._record_foreign_change(uid, f"pod {name[0]}/{name[1]}", managers)
             self._values[uid], self._names[uid] = value, name
         self._absent.clear()
-        self._refused.clear()
+        self._retries.clear()
 
     def write(self, report: Occupancy) -> None:
-        """Bring the annotations up to this report. Raises AccessError."""
+        """Update the annotations to match a report. Raises AccessError."""
         wanted = self._wanted.update(lambda uid: self._annotation.value(report, uid), report.pods, _statuses(report))
         for uid, value in wanted.items():
-            if value != self._values.get(uid) or uid in self._refused:
+            if value != self._values.get(uid) or uid in self._retries:
                 self._names.setdefault(uid, (report.pods[uid].namespace, report.pods[uid].name))
                 self._annotate(uid, value)
         for uid in [uid for uid in self._names if uid not in report.pods]:
             if uid in self._ours and not self._annotation.outlives_pod and _may_exist(report, *self._names[uid]):
-                self._annotate(uid, None)  # it has ended, or is none of ours any more
+                self._annotate(uid, None)  # the pod has terminated, or pinfold no longer manages it
             self._forget(uid)
 
     def _forget(self, uid: str) -> None:
-        for known in (self._values, self._names, self._changed, self._refused, self._denied):
+        for known in (self._values, self._names, self._changed, self._retries, self._denied):
             known.pop(uid, None)
         for uids in (self._absent, self._ours, self._given_up):
             uids.discard(uid)
 
     def _list(self, node: str) -> dict[str, tuple[tuple[str, str], str | None, str]]:
-        """UID -> name, annotation, who wrote it last; of the pods that are bound to this node."""
+        """List the node's pods; return each pod's name, annotation value and annotation writers, keyed by UID."""
         query = {"fieldSelector": f"spec.nodeName={node}"}
         try:
             items = json.loads(self._server.get("/api/v1/pods", query, limit=MAX_LIST)).get("items") or []
@@ -128,23 +128,28 @@ class PodAnnotations:
                 for each in items
             }
         except (ValueError, KeyError, TypeError, AttributeError) as error:
-            raise AccessError(f"pods of node {node}: not a list of pods") from error
+            raise AccessError(f"pods of node {node}: the response is not a list of pods") from error
 
-    def _note_foreign(self, uid: str, what: str, managers: str) -> None:
-        """A value of ours was changed: mended once, left alone when it happens again within ten minutes."""
+    def _record_foreign_change(self, uid: str, what: str, managers: str) -> None:
+        """Record that another program changed the annotation.
+
+        The first change is reverted. After a second change within ten minutes, the annotation is left to that program.
+        """
         now = self._clock()
         again = now - self._changed.get(uid, -inf) < _FOREIGN_WINDOW_SECONDS
         self._changed[uid] = now
         if again and not self._options.force:
             self._given_up.add(uid)
-            self._foreign(ForeignWriterError(f"{what}: annotation {self._annotation.key} is written by {managers} too"))
+            self._foreign(
+                ForeignWriterError(f"{what}: annotation {self._annotation.key} is also written by {managers}")
+            )
 
     def _annotate(self, uid: str, wanted: str | None) -> None:
         if wanted == self._values.get(uid) or uid in self._absent or uid in self._given_up:
-            self._refused.pop(uid, None)
+            self._retries.pop(uid, None)
             self._denied.pop(uid, None)
             return
-        at, tries = self._refused.get(uid, (-inf, 0))
+        at, tries = self._retries.get(uid, (-inf, 0))
         if self._clock() < at:
             return
         namespace, name = self._names[uid]
@@ -160,24 +165,24 @@ class PodAnnotations:
             if error.status == HTTPStatus.UNPROCESSABLE_ENTITY and _DENIED in str(error):
                 self._retry_denied(uid, error, tries)
                 return
-            self._refused.pop(uid, None)
-            if error.status == HTTPStatus.CONFLICT and tries < _TRIES:  # lost against other writers of the pod
-                self._refused[uid] = (self._clock() + 2.0**tries, tries + 1)
+            self._retries.pop(uid, None)
+            if error.status == HTTPStatus.CONFLICT and tries < _TRIES:  # a concurrent update of the pod won
+                self._retries[uid] = (self._clock() + 2.0**tries, tries + 1)
             else:
-                self._absent.add(uid)  # a manifest's pod, one that has ended, or another one of this name
+                self._absent.add(uid)  # a manifest pod, a deleted pod, or a different pod with the same name
             return
-        self._refused.pop(uid, None)
+        self._retries.pop(uid, None)
         self._denied.pop(uid, None)
         self._values[uid] = wanted
         self._ours.add(uid)
 
     def _retry_denied(self, uid: str, error: StatusError, tries: int) -> None:
-        """Back off for this pod alone, and report the first denial of a series."""
+        """Schedule a retry with backoff for this pod only, and report the first of consecutive denials."""
         if not self._denied:
             error.hint = f"allow the annotation {self._annotation.key} in that policy"
             self._foreign(error)
         self._denied[uid] = str(error)
-        self._refused[uid] = (self._clock() + backoff(tries, longest_seconds=60.0, first_seconds=1.0), tries + 1)
+        self._retries[uid] = (self._clock() + backoff(tries, longest_seconds=60.0, first_seconds=1.0), tries + 1)
 
 
 def _statuses(report: Occupancy) -> Mapping[str, str | None]:
@@ -185,12 +190,12 @@ def _statuses(report: Occupancy) -> Mapping[str, str | None]:
 
 
 def _may_exist(report: Occupancy, namespace: str, name: str) -> bool:
-    """Whether the API server may still have this pod: a finished pod stays bound, a deleted one does not."""
+    """Return whether the pod may still exist in the API server: a terminated pod stays bound, a deleted one does not."""
     return report.bound is None or any(pod.name == name and pod.namespace == namespace for pod in report.bound)
 
 
 def _writers(managed_fields: Any, key: str) -> str:
-    """The field managers that have the annotation, by metadata.managedFields."""
+    """Return the other field managers that own the annotation, according to metadata.managedFields."""
     names = [
         str(each.get("manager"))
         for each in managed_fields
@@ -198,4 +203,4 @@ def _writers(managed_fields: Any, key: str) -> str:
         and each.get("manager") != MANAGER
         and f"f:{key}" in json.dumps(each.get("fieldsV1") or {})
     ]
-    return ", ".join(names) or "an unnamed writer"
+    return ", ".join(names) or "an unknown writer"

@@ -1,4 +1,4 @@
-"""What the parts of a report in Kubernetes have in common: the topology object and the placement annotations."""
+"""Options and errors shared by the writers of the NodeResourceTopology object and the pod annotations."""
 
 from __future__ import annotations
 
@@ -14,20 +14,20 @@ MAX_LIST = 64 << 20
 
 @dataclass(frozen=True, slots=True)
 class WriterOptions:
-    """What is written, and how often at most."""
+    """The parts of the report that are written to Kubernetes, and the rate limits of those writes."""
 
     topology: bool = True
     placement: bool = True
     unplaced: bool = False
-    status: bool = False  # a heartbeat, and the status annotations of the report
+    status: bool = False  # write the heartbeat and the status annotations
     pods_fingerprint: bool = False
-    running_pods_only: bool = False  # in the fingerprint
-    sparse_numa_ids: bool = False  # write the topology object although it harms some schedulers
+    running_pods_only: bool = False  # include only running pods in the fingerprint
+    sparse_numa_ids: bool = False  # write the topology object even with NUMA ID gaps, which break some schedulers
     force: bool = False  # overwrite the values of another writer
-    resync_seconds: float = 0.0  # between two reads of what is there, 0 for none after the first
-    topology_interval_seconds: float = 0.2  # between two writes of the topology object, after
-    topology_burst: int = 5  # so many at once
-    # after the last change the object is written once more, for a scheduler with a cache tries waiting pods only then
+    resync_seconds: float = 0.0  # interval between reads of the current objects; 0 reads them only once
+    topology_interval_seconds: float = 0.2  # minimum interval between writes of the topology object
+    topology_burst: int = 5  # writes allowed before that interval applies
+    # delay of one extra write after the last change, because a caching scheduler retries pending pods only then
     settled_seconds: float = 10.0
     pods_per_second: float = 50.0
 
@@ -35,9 +35,9 @@ class WriterOptions:
 class ForeignWriterError(AgentError):
     """Another program writes the same object."""
 
-    hint = "let one of the two write it: stop the other exporter, or set reports.kubernetes.force"
+    hint = "only one program can write it: stop the other exporter, or set reports.kubernetes.force"
 
 
 def encode_body(value: object) -> bytes:
-    """The body of a request."""
+    """Encode a request body as compact JSON."""
     return json.dumps(value, separators=(",", ":")).encode()

@@ -1,8 +1,8 @@
-"""Writes the newest occupancy report into Kubernetes, from a thread of its own.
+"""Writes the newest occupancy report to Kubernetes from a background thread.
 
-The parts of a report, the node's NodeResourceTopology object and the placement annotations of its pods, are written each by
-itself: an error of one holds up the other not at all. A part looks at what is there at the start and now and then; in between it
-knows what it has written, and sends only differences.
+The parts of a report, the NodeResourceTopology object and the pod annotations, are written independently, so an error in
+one does not delay the others. Each part reads the current objects at startup and periodically; in between, it tracks what
+it has written and sends only changes.
 """
 
 from __future__ import annotations
@@ -25,27 +25,27 @@ from agent.model.occupancy import Occupancy
 from agent.worker import Worker, backoff
 
 _BACKOFF_SECONDS = (1.0, 60.0)  # first and longest wait after a failure
-_LASTING_SECONDS = 600.0  # longest wait after a failure that ends when a right or a definition is added
+_PERSISTENT_BACKOFF_SECONDS = 600.0  # maximum backoff after a failure caused by a missing RBAC permission or CRD
 
 
 @dataclass(slots=True)
 class _Part:
-    """A part, and when it is tried."""
+    """One part of the report, with its retry state."""
 
     content: TopologyObject | PodAnnotations
     check_at: float = -inf
     failures: int = 0  # consecutive
-    error: str = ""  # the last of them
-    due: float = inf  # when there is something to do without a new report
+    error: str = ""  # the last error
+    due: float = inf  # when the next retry or resync is due
 
 
 class ReportWriter:
-    """`worker` writes; it calls `failed` or `written` after each attempt.
+    """Writes reports from its own thread, `worker`, which calls `failed` or `written` after each attempt.
 
-    omitted: called with the reason why no object is written for this machine. foreign: called, in place of `failed`, where
-    another program owns what would be written; it is tried again later.
-    rewritten: called when the object was changed, and written again.
-    stalled: returns why the agent no longer produces reports, for the heartbeat.
+    omitted: called with the reason why no topology object is written for this machine.
+    foreign: called instead of `failed` if another program owns the object; the write is retried later.
+    rewritten: called when the object was restored after someone else changed it.
+    stalled: returns the reasons why the agent has stopped producing reports, for the heartbeat.
     """
 
     def __init__(
@@ -76,7 +76,7 @@ class ReportWriter:
                 omitted=omitted,
                 foreign=foreign,
                 rewritten=rewritten,
-                outdated=self._outdated,
+                outdated=self._staleness_reasons,
             )
             self._parts.append(_Part(parts))
         for annotation, enabled in ((PLACEMENT, options.placement), (NOT_PINNED, options.unplaced)):
@@ -90,16 +90,16 @@ class ReportWriter:
         self.worker = Worker("report-writer", self._run, self._wake)
 
     def show(self, report: Occupancy) -> None:
-        """Replace the report that is to be delivered. Never waits."""
+        """Set the report to write next, replacing any unwritten one. Never blocks."""
         self._reports.show(report)
 
-    def _outdated(self) -> tuple[str, ...]:
+    def _staleness_reasons(self) -> tuple[str, ...]:
         """Return why the published status may be outdated."""
         error = self._status_part.error or self._pod_statuses.denial
         return (*self._stalled(), *([f"cannot annotate pods: {error}"] if error else []))
 
     def _wake(self) -> None:
-        """End all waits. What was not written stays unwritten."""
+        """Interrupt the worker for shutdown. Pending writes are dropped."""
         self._reports.stop()
         self._server.abort()
 
@@ -108,39 +108,39 @@ class ReportWriter:
             part.check_at = -inf  # after a crash, what was written is uncertain
         seen: Occupancy | None = None
         delivered: Occupancy | None = None
-        while (report := self._reports.next(seen, quiet=self._quiet(seen))) is not None:
+        while (report := self._reports.next(seen, quiet=self._seconds_until_due(seen))) is not None:
             seen = report
             results = [self._attempt(part, report) for part in self._parts]
             if all(results) and report is not delivered:
                 delivered = report
                 self._written()
 
-    def _quiet(self, seen: Occupancy | None) -> float | None:
-        """Seconds until there is something to do without a new report, None for never."""
+    def _seconds_until_due(self, seen: Occupancy | None) -> float | None:
+        """Return the seconds until the next retry or resync; None if none is scheduled."""
         due = min(
             (part.due if part.failures else min(part.due, part.content.again_at()) for part in self._parts), default=inf
         )
         return max(due - self._clock(), 0.0) if seen is not None and due < inf else None
 
     def _attempt(self, part: _Part, report: Occupancy) -> bool:
-        """Write a part of the report, unless it waits after an error. Whether the API server has it."""
+        """Write one part of a report unless it is backing off; return whether the API server is up to date."""
         if part.failures and self._clock() < part.due:
             return False
         try:
             if self._clock() >= part.check_at:
                 part.content.check(report.node)
-                # the nodes of a cluster do not all ask at once
+                # jitter, so that the nodes of a cluster do not all resync at once
                 part.check_at = self._clock() + part.content.check_seconds * random.uniform(0.9, 1.0)
             part.content.write(report)
         except AccessError as error:
-            if self.worker.stopping.is_set():  # the end of the agent broke it off
+            if self.worker.stopping.is_set():  # the request was aborted by shutdown
                 return False
             self._failed(error)
             lasting = isinstance(error, StatusError) and error.status in (HTTPStatus.FORBIDDEN, HTTPStatus.NOT_FOUND)
-            asked = error.retry_after if isinstance(error, StatusError) else None
+            retry_after_seconds = error.retry_after if isinstance(error, StatusError) else None
             first, longest = _BACKOFF_SECONDS
-            longest = _LASTING_SECONDS if lasting else longest
-            part.due = self._clock() + backoff(part.failures, None, asked, longest, first)
+            longest = _PERSISTENT_BACKOFF_SECONDS if lasting else longest
+            part.due = self._clock() + backoff(part.failures, None, retry_after_seconds, longest, first)
             part.failures, part.error = part.failures + 1, str(error)
             return False
         part.failures, part.error, part.due = 0, "", part.check_at

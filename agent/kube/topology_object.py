@@ -1,7 +1,7 @@
-"""Writes the NodeResourceTopology object of a node, and has it stay as it was written.
+"""Writes the node's NodeResourceTopology object, and restores it if it is changed.
 
-It goes by server-side apply, so that the API server itself names another owner of its fields. What a person has edited or removed
-is written again. Another exporter is named and left alone until its object has gone, or has not changed for ten minutes.
+It uses server-side apply, so the API server reports conflicts with other field managers. Manual edits and deletions are
+reverted. Another exporter is reported, and its object is left alone until it is deleted or unchanged for ten minutes.
 """
 
 from __future__ import annotations
@@ -35,25 +35,28 @@ from agent.model.occupancy import Occupancy
 from agent.worker import backoff
 
 _CHECK_SECONDS = 60.0
-_QUIET_SECONDS = 600.0  # another exporter that has changed nothing for so long has gone
+_EXPORTER_IDLE_SECONDS = 600.0  # another exporter that has written nothing for this long is considered gone
 _OWNER_SECONDS = (60.0, 3600.0)
-_BY_HAND = "kubectl"  # so begins the name of a person's edits
+_MANUAL_EDIT_PREFIX = "kubectl"  # the prefix of the field managers of manual edits
 _OWNERS = re.compile(r'conflicts? with "([^"]+)"')
 _UNKNOWN_FIELD = "field not declared in schema"
-_DEFINITION = "examples/kubernetes/noderesourcetopology-crd.yaml"
+_CRD = "the NodeResourceTopology CRD (see `pinfold docs reports`)"
 
 
 class RestoredObjectError(AgentError):
-    """Somebody has changed or removed the object, and it was written again."""
+    """The NodeResourceTopology object was changed or deleted by someone else, and has been restored."""
 
-    hint = "nothing is to be done; reports.kubernetes.nodeResourceTopology: false has pinfold write none"
+    hint = "no action is needed; to stop pinfold from writing it, set reports.kubernetes.nodeResourceTopology: false"
 
 
 class TopologyObject:
-    """One object of one node. reports: where the newest state is, for a write that had to wait.
+    """Maintains the NodeResourceTopology object of one node.
 
-    omitted: called with the reason why none is written for this machine. foreign: called where another exporter owns it. mended:
-    called when it was written again. outdated: returns the problems for the heartbeat.
+    reports: provides the newest report for a write that was rate limited.
+    omitted: called with the reason why no object is written for this machine.
+    foreign: called if another exporter owns the object.
+    rewritten: called when the object has been restored.
+    outdated: returns the problems to include in the heartbeat.
     """
 
     def __init__(
@@ -82,33 +85,32 @@ class TopologyObject:
         self._outdated = outdated
         self._unix_clock = unix_clock
         self._written: Mapping[str, Any] | None = None
-        self._told: Occupancy | None = None  # what was written last is of this report
+        self._last_report: Occupancy | None = None  # the report that was last written
         self._renewed = False
         self._fingerprints = Fingerprints()
-        self._unsure = True  # whether it may have become another one since
+        self._needs_write = True  # whether the object may have changed since the last write
         self._uid = ""
         self._is_omitted = False
         self._owner_uid = ""
-        self._owner_at = -inf  # when the Node is asked for again, while its UID is not known
+        self._owner_at = -inf  # when to fetch the Node again while its UID is unknown
         self._owner_attempts = 0
-        self._left: tuple[str, float] | None = (
-            None  # the version that another exporter wrote, and since when it is there
-        )
-        self._settled = 0  # how often the object was written once more after its last change
+        # the resourceVersion that another exporter wrote, and when it was first seen
+        self._foreign_version: tuple[str, float] | None = None
+        self._settled = 0  # the number of extra writes made after a last change
         self._settle_at = inf
         self._next_write = -inf
 
     def again_at(self) -> float:
-        """When there is something to do without a new report."""
+        """Return the monotonic time of the next scheduled write or Node lookup; infinity if there is none."""
         waits_for_owner = not self._owner_uid and self._owner_attempts
         return min(self._settle_at, self._owner_at if waits_for_owner else inf)
 
     def check(self, node: str) -> None:
-        """Have the object written again, whatever has become of it: the API server changes nothing where nothing differs."""
-        self._unsure = True
+        """Force the next write. Server-side apply is a no-op if the object is unchanged."""
+        self._needs_write = True
 
     def write(self, report: Occupancy) -> None:
-        """Bring the object up to this report. Raises AccessError."""
+        """Update the object to match a report. Raises AccessError."""
         try:
             if not self._options.sparse_numa_ids:
                 check_schedulers(report)
@@ -120,7 +122,7 @@ class TopologyObject:
         if settling := self._clock() >= self._settle_at:
             self._settled, self._settle_at = self._settled + 1, inf
         wanted = self._encode(report, renewed=self._renewed)
-        if not self._unsure and (wanted == self._written or self._left is not None):
+        if not self._needs_write and (wanted == self._written or self._foreign_version is not None):
             return
         interval = self._options.topology_interval_seconds
         earliest = self._next_write - (self._options.topology_burst - 1) * interval
@@ -130,16 +132,16 @@ class TopologyObject:
         renewed = self._renewed ^ self._caches_would_miss(report)
         wanted = self._encode(report, renewed=renewed)
         self._next_write = max(self._next_write, self._clock()) + interval
-        is_news = wanted != self._written
+        is_changed = wanted != self._written
         if self._apply(report.node, wanted):
-            self._told, self._renewed = report, renewed
-            if is_news and self._options.pods_fingerprint and not settling:
+            self._last_report, self._renewed = report, renewed
+            if is_changed and self._options.pods_fingerprint and not settling:
                 self._settle_at = self._clock() + self._options.settled_seconds
 
     def _caches_would_miss(self, report: Occupancy) -> bool:
-        told, running_only = self._told, self._options.running_pods_only
-        return told is not None and (
-            offers_less(told, report) or is_emptied(told, report, running_pods_only=running_only)
+        previous, running_only = self._last_report, self._options.running_pods_only
+        return previous is not None and (
+            offers_less(previous, report) or is_emptied(previous, report, running_pods_only=running_only)
         )
 
     def _encode(self, report: Occupancy, *, renewed: bool) -> Mapping[str, Any]:
@@ -154,18 +156,18 @@ class TopologyObject:
         )
 
     def _apply(self, node: str, wanted: Mapping[str, Any]) -> bool:
-        """Write the object; whether it is ours. Raises AccessError."""
+        """Apply the object; return False if another exporter owns it. Raises AccessError."""
         try:
             self._send(node, wanted, force=self._options.force)
         except StatusError as error:
             if error.status != HTTPStatus.CONFLICT:
-                error.hint = _hint(error) or error.hint
+                error.hint = _crd_hint(error) or error.hint
                 raise
-            if not self._may_take(node, error):
-                self._unsure = False  # until the next check
+            if not self._may_take_ownership(node, error):
+                self._needs_write = False  # until the next check
                 return False
             self._send(node, wanted, force=True)
-        self._written, self._unsure, self._left = wanted, False, None
+        self._written, self._needs_write, self._foreign_version = wanted, False, None
         return True
 
     def _send(self, node: str, wanted: Mapping[str, Any], *, force: bool) -> None:
@@ -175,38 +177,38 @@ class TopologyObject:
             wanted = {**wanted, "metadata": {**wanted["metadata"], "annotations": annotations}}
         query = {"fieldManager": MANAGER, "force": str(force).lower()}
         kind = "application/apply-patch+yaml"
-        answer = self._server.send("PATCH", _path(node), encode_body(wanted), kind, query, limit=MAX_ANSWER)
+        response = self._server.send("PATCH", _path(node), encode_body(wanted), kind, query, limit=MAX_ANSWER)
         try:
-            uid = uid_of(json.loads(answer))
-        except ValueError:  # only its beginning was read
+            uid = uid_of(json.loads(response))
+        except ValueError:  # the response was truncated
             uid = ""
         if uid and self._uid and uid != self._uid:
-            self._rewritten(RestoredObjectError(f"NodeResourceTopology {node} had been removed"))
+            self._rewritten(RestoredObjectError(f"NodeResourceTopology {node} was deleted"))
         self._uid = uid or self._uid
 
-    def _may_take(self, node: str, conflict: StatusError) -> bool:
-        """Whether the object is to be had from its other owner; one that may be an exporter is named once."""
+    def _may_take_ownership(self, node: str, conflict: StatusError) -> bool:
+        """Return whether to take ownership of the object after a conflict. A possible exporter is reported once."""
         owners = _OWNERS.findall(str(conflict))
-        if owners and all(owner.startswith(_BY_HAND) for owner in owners):
-            self._rewritten(RestoredObjectError(f"NodeResourceTopology {node} had been changed by {', '.join(owners)}"))
+        if owners and all(owner.startswith(_MANUAL_EDIT_PREFIX) for owner in owners):
+            self._rewritten(RestoredObjectError(f"NodeResourceTopology {node} was changed by {', '.join(owners)}"))
             return True
-        there: Mapping[str, object] = {}  # where it may not be read
+        current: Mapping[str, object] = {}  # stays empty if reading the object is forbidden
         try:
-            there = decode_json(self._server.get(_path(node), limit=MAX_LIST), _path(node))
+            current = decode_json(self._server.get(_path(node), limit=MAX_LIST), _path(node))
         except StatusError as error:
             if error.status == HTTPStatus.NOT_FOUND:
                 return True
             if error.status != HTTPStatus.FORBIDDEN:
                 raise
-        version, now = metadata_text(there, "resourceVersion"), self._clock()
-        if self._left is None:
+        version, now = metadata_text(current, "resourceVersion"), self._clock()
+        if self._foreign_version is None:
             self._foreign(ForeignWriterError(f"NodeResourceTopology {node}: {conflict}"))
-        if self._left is None or self._left[0] != version:
-            self._left = version, now
-        return now - self._left[1] >= _QUIET_SECONDS
+        if self._foreign_version is None or self._foreign_version[0] != version:
+            self._foreign_version = version, now
+        return now - self._foreign_version[1] >= _EXPORTER_IDLE_SECONDS
 
     def _find_owner(self, node: str) -> None:
-        """The Node owns our object, so that both end together. It is asked for again while it cannot be read."""
+        """Look up the Node's UID for the owner reference, so that the object is deleted with the Node. Retries with backoff."""
         if self._owner_uid or self._clock() < self._owner_at:
             return
         path = f"/api/v1/nodes/{quote(node)}"
@@ -220,21 +222,21 @@ class TopologyObject:
         self._owner_attempts += 1
 
     def _omit(self, node: str, reason: AgentError) -> None:
-        """Have no object. One that an older pinfold has written goes, one of another exporter stays."""
-        if self._unsure or self._written is not None:
+        """Write no object: delete one that pinfold wrote earlier, but keep another exporter's."""
+        if self._needs_write or self._written is not None:
             try:
-                there = decode_json(self._server.get(_path(node), limit=MAX_LIST), _path(node))
-                metadata = there.get("metadata")
+                current = decode_json(self._server.get(_path(node), limit=MAX_LIST), _path(node))
+                metadata = current.get("metadata")
                 fields = metadata.get("managedFields") if isinstance(metadata, dict) else None
                 if any(each.get("manager") == MANAGER for each in fields or () if isinstance(each, dict)):
-                    body = encode_body({"preconditions": {"uid": uid_of(there)}})
+                    body = encode_body({"preconditions": {"uid": uid_of(current)}})
                     self._server.send("DELETE", _path(node), body, "application/json", limit=MAX_ANSWER)
             except StatusError as error:
                 if error.status == HTTPStatus.FORBIDDEN:
                     self._omitted(error)
                 elif error.status != HTTPStatus.NOT_FOUND:
                     raise
-            self._unsure, self._written = False, None
+            self._needs_write, self._written = False, None
         if not self._is_omitted:
             self._is_omitted = True
             self._omitted(reason)
@@ -244,8 +246,8 @@ def _path(node: str) -> str:
     return f"/apis/{API_VERSION}/{PLURAL}/{quote(node)}"
 
 
-def _hint(error: StatusError) -> str:
-    """What to do where the cluster does not know such objects."""
+def _crd_hint(error: StatusError) -> str:
+    """Return a hint for an error caused by a missing or outdated CRD; empty for other errors."""
     if error.status == HTTPStatus.NOT_FOUND:
-        return f"apply {_DEFINITION}, or set reports.kubernetes.nodeResourceTopology to false"
-    return f"the cluster has another version of it: apply {_DEFINITION}" if _UNKNOWN_FIELD in str(error) else ""
+        return f"install {_CRD}, or set reports.kubernetes.nodeResourceTopology to false"
+    return f"the cluster has a different schema version: update {_CRD}" if _UNKNOWN_FIELD in str(error) else ""

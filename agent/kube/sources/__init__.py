@@ -1,1 +1,1 @@
-"""Where pods come from: manifests, a kubelet, an API server, the Pods API."""
+"""Pod sources: a manifest directory, the kubelet, the API server and the kubelet's Pods API."""

@@ -1,4 +1,4 @@
-"""The `apiserver` source: the pods that are bound to this node, by list and watch."""
+"""The `apiserver` pod source, which lists and watches the pods that are bound to this node."""
 
 from __future__ import annotations
 
@@ -16,11 +16,11 @@ from agent.kube.sources.source import Feed
 NAME = "apiserver"
 PATH = "/api/v1/pods"
 MAX_PAGE_BYTES = 64 << 20
-_BOUNDS = ListBounds(page=250, page_bytes=MAX_PAGE_BYTES, pages=20)  # a page is more than nearly every node has
+_BOUNDS = ListBounds(page=250, page_bytes=MAX_PAGE_BYTES, pages=20)  # one page is enough for almost every node
 
 
 class APIServerSource:
-    """The pods that are bound to one node."""
+    """A pod source for the pods that the API server has bound to one node."""
 
     def __init__(self, access: Access, node_name: str, pace: Pace | None = None) -> None:
         server = Server(access)
@@ -29,7 +29,7 @@ class APIServerSource:
         self._pods = ListedPods(NAME, node_name)
         items = partial(items_of, where=where)
         objects = ListWatch(
-            server, where, PATH, items, _BOUNDS, self._replace, self._change, self._heard, selection, pace
+            server, where, PATH, items, _BOUNDS, self._replace, self._change, self._record_contact, selection, pace
         )
         self.feed = Feed(NAME, objects.follow, server.abort)
 
@@ -44,7 +44,7 @@ class APIServerSource:
             self._pods.put(obj)
         self._publish()
 
-    def _heard(self) -> None:
+    def _record_contact(self) -> None:
         self.feed.heard()
 
     def _publish(self) -> None:

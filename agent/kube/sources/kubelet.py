@@ -1,7 +1,7 @@
-"""The `kubelet` source: GET /pods of this node's kubelet, over https with a token or on its read-only port, every few seconds.
+"""The `kubelet` pod source, which polls the kubelet's /pods endpoint over HTTPS or on its read-only port.
 
-Source of the form: pkg/kubelet/server (getPods) of 1.36: a PodList of what the kubelet works on, static pods included. Each
-answer begins with another pod, also while nothing changes.
+The response is a PodList of all pods that the kubelet manages, including static pods. Their order differs between responses
+even if nothing has changed. Source: pkg/kubelet/server (getPods) of 1.36.
 """
 
 from __future__ import annotations
@@ -20,7 +20,10 @@ MAX_BYTES = 64 << 20  # 500 pods have about 5 MiB
 
 
 class KubeletSource:
-    """One kubelet. period_seconds: between the end of one request and the beginning of the next."""
+    """A pod source that polls one kubelet.
+
+    period_seconds: the delay between the end of one request and the start of the next.
+    """
 
     def __init__(self, access: Access, period_seconds: float = 5.0) -> None:
         self._server = Server(access)
@@ -28,13 +31,13 @@ class KubeletSource:
         self._period = period_seconds
         self._pods = ListedPods(NAME)
         self._seen = b""
-        self._node = ""  # to which the pods are bound
+        self._node = ""  # the node that the listed pods are bound to
         self.feed = Feed(NAME, self._poll, self._server.abort, local=True)
 
     def _poll(self) -> float:
         body = self._server.get("/pods", limit=MAX_BYTES)
         digest = _digest(body)
-        if digest == self._seen:  # nothing has changed, as nearly always: not even parsed
+        if digest == self._seen:  # the common case: nothing has changed, so skip parsing
             self.feed.heard()
             return self._period
         items = items_of(decode_json(body, self._where), self._where)
@@ -45,16 +48,20 @@ class KubeletSource:
         return self._period
 
     def _check_node(self, items: list[object]) -> None:
-        """Raises AccessError for the pods of another node than before: they say nothing about those that run here."""
+        """Raise AccessError if the pods belong to a different node than in earlier responses."""
         specs = [each.get("spec") for each in items if isinstance(each, dict)]
         nodes = {str(spec.get("nodeName", ""))[:80] for spec in specs if isinstance(spec, dict)} - {""}
         if self._node and nodes and self._node not in nodes:
-            hint = "see that sources.kubelet.url is this node's kubelet; restart pinfold if the node has a new name"
-            raise AccessError(f"{self._where}: lists pods of node {min(nodes)}, before of {self._node}", hint=hint)
+            hint = (
+                "check that sources.kubelet.url points to this node's kubelet; restart pinfold if the node was renamed"
+            )
+            raise AccessError(
+                f"{self._where}: lists pods of node {min(nodes)}, but previously of node {self._node}", hint=hint
+            )
         self._node = self._node or min(nodes, default="")
 
 
 def _digest(body: bytes) -> bytes:
-    """Of a list of pods, whatever their order."""
+    """Return a hash of a pod list that does not depend on the order of the pods."""
     pods = sorted(each.rstrip(b"}],\n") for each in body.split(b'{"metadata":'))
     return hashlib.sha256(b"\0".join(pods)).digest()

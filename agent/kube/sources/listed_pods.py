@@ -1,6 +1,6 @@
-"""The pods of one node as a source lists them, by UID. Objects that cannot be used are named in the view.
+"""Stores the pods that a source lists for one node, by UID, and reports invalid objects in the source's view.
 
-A pod whose newest form cannot be read keeps its last one: garbage is no proof that a pod has ended.
+If an update of a pod cannot be decoded, its last valid version is kept: invalid data does not mean that the pod terminated.
 """
 
 from __future__ import annotations
@@ -22,9 +22,9 @@ from agent.kube.sources.source import SourceView
 from agent.policy.cgroups.names import ContainerCgroup
 from agent.policy.reconcile.observation import DesiredPod
 
-MAX_PODS = 4096  # above what any node runs; more than this is a server gone wild
+MAX_PODS = 4096  # more than any real node runs; a longer list indicates a faulty server
 MAX_PROBLEMS = 20
-MAX_DELETED = 32  # the loop reads each view within a second; a pod beyond these counts as missing from the list
+MAX_DELETED = 32  # the loop reads each view within a second; older deletions count as merely missing from the list
 
 
 @dataclass(frozen=True, slots=True)
@@ -34,7 +34,10 @@ class _Entry:
 
 
 class _Index:
-    """The parts of a view, updated one pod at a time. A key is the UID of an object; a mirror pod stands for another UID."""
+    """The contents of a source view, updated one pod at a time.
+
+    Keys are object UIDs. For a mirror pod, the key differs from the UID of the static pod that it represents.
+    """
 
     def __init__(self) -> None:
         self._order: list[tuple[str, str, str]] = []  # sorted; parallel to `wanted`
@@ -46,12 +49,12 @@ class _Index:
     def update(self, key: str, before: NodePod | None, now: NodePod | None, source: str) -> None:
         had = self._instances.pop(key, ()), self._running.pop(key, "")
         if before is not None:
-            position = bisect_left(self._order, _rank(key, before))
+            position = bisect_left(self._order, _sort_key(key, before))
             del self._order[position], self.wanted[position]
         if now is not None:
-            position = bisect_left(self._order, rank := _rank(key, now))
+            position = bisect_left(self._order, rank := _sort_key(key, now))
             self._order.insert(position, rank)
-            self.wanted.insert(position, _wanted(now, source))
+            self.wanted.insert(position, _desired_pod(now, source))
             self._instances[key] = tuple(
                 (found, ContainerCgroup(now.pod.uid, name)) for found, name in now.instances.items()
             )
@@ -61,13 +64,13 @@ class _Index:
             self._merged = None
 
     def containers(self) -> tuple[Mapping[str, ContainerCgroup], frozenset[str]]:
-        """Return all containers by id, and the UIDs of the pods with a running one."""
+        """Return all containers by ID, and the UIDs of the pods that have a running container."""
         if self._merged is None:
             self._merged = dict(chain.from_iterable(self._instances.values())), frozenset(self._running.values())
         return self._merged
 
 
-def _rank(key: str, found: NodePod) -> tuple[str, str, str]:
+def _sort_key(key: str, found: NodePod) -> tuple[str, str, str]:
     return found.pod.creation_timestamp, found.pod.namespaced_name, key
 
 
@@ -75,16 +78,16 @@ def _rank(key: str, found: NodePod) -> tuple[str, str, str]:
 class ListedPods:
     """The pods that one source lists now."""
 
-    source: str  # its name, for the pods' records
-    node: str = ""  # pods that are bound to another node are passed over; "" where the source has this node's only
+    source: str  # the source's name, stored in the pod records
+    node: str = ""  # pods bound to other nodes are ignored; empty if the source lists only this node's pods
     _entries: dict[str, _Entry] = field(default_factory=dict)
     _deleted: tuple[str, ...] = ()  # UIDs, the newest last
     _problems: dict[str, str] = field(default_factory=dict, init=False)
-    _digests: dict[str, bytes] = field(default_factory=dict, init=False)  # of the objects of the last list
+    _digests: dict[str, bytes] = field(default_factory=dict, init=False)  # hashes of the objects in the last list
     _index: _Index = field(default_factory=_Index, init=False)
 
     def put(self, obj: object) -> None:
-        """A pod is here, or has changed. Raises AccessError for too many."""
+        """Add or update a pod. Raises AccessError if there are too many pods."""
         uid = uid_of(obj)
         before = self._entries.get(uid)
         if before is None and len(self._entries) >= MAX_PODS:
@@ -92,24 +95,26 @@ class ListedPods:
         self._set(uid, _decode(obj, before, self.node))
 
     def __contains__(self, uid: str) -> bool:
-        """Whether a pod of this UID is here."""
+        """Return whether a pod with this UID is listed."""
         return uid in self._entries
 
     def unreadable(self, error: AgentError) -> None:
-        """Something came that may be about any pod. It is named until the next `replace`, and changes none."""
-        self._set("", _Entry(problem=f"{error}; the pods known keep their last form"))
+        """Record an undecodable message that may concern any pod. It changes no pod and is reported until `replace`."""
+        self._set("", _Entry(problem=f"{error}; known pods keep their last valid version"))
 
     def drop(self, uid: str) -> None:
-        """The source says that a pod is gone; a list without the pod says less."""
+        """Remove a pod and record its deletion, which is stronger evidence than its absence from a list."""
         self._set(uid, None)
         self._deleted = (*self._deleted[1 - MAX_DELETED :], uid)
 
     def replace(self, objects: Sequence[object], unreadable: Sequence[AgentError] = ()) -> None:
-        """Exactly these pods are here. An object without UID, or one of `unreadable`, may be any of the pods known: none of these
-        ends then. Raises AccessError for too many.
+        """Replace all pods with the listed objects.
+
+        An object without a UID, or an `unreadable` one, could be any known pod, so in that case no known pod is removed.
+        Raises AccessError if there are too many pods.
         """
         if len(objects) > MAX_PODS:
-            raise AccessError(f"source {self.source}: {len(objects)} pods on one node, at most {MAX_PODS} are read")
+            raise AccessError(f"source {self.source}: {len(objects)} pods on one node exceed the limit of {MAX_PODS}")
         listed = {uid_of(obj): obj for obj in objects}
         incomplete = bool(unreadable) or "" in listed
         for uid in self._entries.keys() - listed.keys():
@@ -123,7 +128,7 @@ class ListedPods:
             self.unreadable(error)
 
     def view(self, heard: float) -> SourceView:
-        """What is here now. Pods in the order of their creation, which is the kubelet's order of admission after its start."""
+        """Return the current view, with pods in creation order, the order in which a restarted kubelet admits them."""
         instances, running = self._index.containers()
         return SourceView(
             wanted=tuple(self._index.wanted),
@@ -150,14 +155,14 @@ class ListedPods:
 
 
 def _digest(obj: Any) -> bytes:
-    """Identify the content of a JSON value, much faster than decoding it; empty if it is nested too deeply."""
+    """Return a hash of a JSON value, which is much faster than decoding it; empty if it is nested too deeply."""
     try:
         return hashlib.sha256(marshal.dumps(obj, 2)).digest()  # later versions also encode which objects are shared
     except ValueError:
         return b""
 
 
-def _wanted(found: NodePod, source: str) -> DesiredPod:
+def _desired_pod(found: NodePod, source: str) -> DesiredPod:
     return DesiredPod(
         found.pod,
         source,
@@ -178,16 +183,16 @@ def _decode(obj: object, before: _Entry | None, node: str) -> _Entry:
             raise AccessError(f"pod {describe(obj)}: has no uid")
         found = decode_node_pod(obj)
         if node and found.pod.node_name not in ("", node):
-            return _Entry(None, f"pod {describe(obj)}: is bound to node {found.pod.node_name[:80]}; it is passed over")
+            return _Entry(None, f"pod {describe(obj)}: is bound to node {found.pod.node_name[:80]}; it is ignored")
         return _Entry(found)
     except AgentError as error:
         kept = before.pod if before is not None else None
-        return _Entry(kept, f"{error}; " + ("its last form is used" if kept else "it is passed over"))
+        return _Entry(kept, f"{error}; " + ("its last valid version is used" if kept else "it is ignored"))
 
 
 def items_of(value: Mapping[str, object], where: str) -> list[object]:
-    """The items of a PodList. Raises AccessError for anything else: it must not be taken for a list without pods."""
+    """Return the items of a PodList. Raises AccessError for any other object, so that it is not mistaken for an empty list."""
     items = value.get("items", ())
     if value.get("kind") != "PodList" or not isinstance(items, list | None):
-        raise AccessError(f"{where}: not a PodList", hint="see that the address is that of the right server")
+        raise AccessError(f"{where}: not a PodList", hint="check that the URL points to the correct server")
     return items or []

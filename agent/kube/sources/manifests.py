@@ -1,7 +1,8 @@
-"""The `manifests` source: a directory of static-pod files. Only files that have changed are read again.
+"""The `manifests` pod source: a directory of static pod files. Only changed files are re-read.
 
-A broken file is named and skipped while the others go on. A file that has become unreadable keeps its last pods: only its removal
-ends them. A file that is being written may be sound but short, so a missing or replaced pod counts once two reads agree.
+An invalid file is reported and skipped without affecting the others. A file that becomes unreadable keeps its last pods;
+only removing the file terminates them. A partially written file may be valid but incomplete, so a pod counts as removed or
+replaced only after two reads agree.
 """
 
 from __future__ import annotations
@@ -22,26 +23,26 @@ SUFFIXES = (".yaml", ".yml", ".json")
 _BACKUPS = ("~", ".bak", ".swp", ".orig", ".old", ".tmp", ".rpmsave", ".rpmnew", ".dpkg-old", ".dpkg-dist", ".dpkg-new")
 MAX_FILES = 4096  # a directory with more is a mistake, and reading it would stall the loop
 
-_Signature = tuple[int, int, int, int]  # inode, size, times of the last write and of the last change
+_Signature = tuple[int, int, int, int]  # inode, size, mtime, ctime
 _UNREADABLE: _Signature = (0, 0, 0, 0)
 _READ_AGAIN: _Signature = (-1, -1, -1, -1)
 
 
 @dataclass(frozen=True, slots=True)
 class Listing:
-    """The pods of the directory."""
+    """The pods and problems found in the manifest directory."""
 
     pods: tuple[DesiredPod, ...] = ()
-    problems: tuple[str, ...] = ()  # "FILE[:LINE]: what is wrong", one per fault
-    notes: tuple[str, ...] = ()  # keys of pods that have no effect; the pods run
-    readable: bool = True  # False where the directory itself cannot be listed; then pods are the last known ones
+    problems: tuple[str, ...] = ()  # "FILE[:LINE]: message", one per error
+    notes: tuple[str, ...] = ()  # warnings about fields and files that have no effect; the pods still run
+    readable: bool = True  # False if the directory cannot be listed; `pods` then has the last known pods
 
 
 @dataclass(slots=True)
 class _File:
-    """One manifest file."""
+    """The cached content of one manifest file."""
 
-    signature: _Signature  # of the content that counts
+    signature: _Signature  # of the content that is in effect
     pods: tuple[DesiredPod, ...] = ()
     problems: tuple[str, ...] = ()
     seen: _Signature = _UNREADABLE  # of the content that was read last
@@ -49,32 +50,33 @@ class _File:
 
 @dataclass(slots=True)
 class ManifestDirectory:
-    """One directory."""
+    """A directory of pod manifests, with a cache of the parsed files."""
 
     path: Path
     gates: FeatureGates = field(default_factory=FeatureGates)  # for defaulting
-    on_device: bool = (
-        False  # whether it was last seen on a disk of this machine, and not on another one's that may be away
-    )
+    on_device: bool = False  # whether it was last seen on a local block device, not on a network file system
     _files: dict[str, _File] = field(default_factory=dict)
     _last: Listing = field(default_factory=Listing)
-    _passed_over: tuple[str, ...] = ()
-    _ignored: tuple[str, ...] = ()  # files that hold pods, and are not read for their names
-    _others: dict[str, tuple[_Signature, bool]] = field(default_factory=dict)  # whether each of these holds a pod
+    _skipped: tuple[str, ...] = ()
+    _ignored: tuple[str, ...] = ()  # files that contain pods but are ignored because of their names
+    # for other files: whether each contains a pod
+    _others: dict[str, tuple[_Signature, bool]] = field(default_factory=dict)
 
     def list(self) -> Listing:
-        """The pods in file name order. Never raises for a single file."""
-        passed_over, ignored = self._passed_over, self._ignored
+        """Return the directory's pods in file name order. A bad file is reported as a problem and never raises."""
+        passed_over, ignored = self._skipped, self._ignored
         try:
-            found = self._found()
+            found = self._scan()
         except OSError as error:
-            make = " (make it, or name another in sources.manifests.path)" if error.errno == errno.ENOENT else ""
-            problem = f"{_shown(self.path)}: {error.strerror}{make}; pods known from there are kept"
+            make = " (create it, or change sources.manifests.path)" if error.errno == errno.ENOENT else ""
+            problem = (
+                f"{_display_path(self.path)}: {error.strerror}{make}; pods from this directory keep their allocations"
+            )
             return Listing(self._last.pods, (problem,), readable=False)
         changed = found.keys() != self._files.keys() or any(
             self._files[name].signature != signature for name, signature in found.items()
         )
-        same = (passed_over, ignored) == (self._passed_over, self._ignored)
+        same = (passed_over, ignored) == (self._skipped, self._ignored)
         if not changed and same and not self._last.problems:
             return self._last
         self._files = {name: self._read(name, signature) for name, signature in found.items()}
@@ -82,12 +84,12 @@ class ManifestDirectory:
         problems = [text for file in files for text in file.problems]
         self._last = Listing(
             tuple(pod for file in files for pod in file.pods),
-            (*problems, *self._passed_over, *self._named_twice()),
-            (*self._without_effect(), *self._ignored),
+            (*problems, *self._skipped, *self._duplicate_pod_errors()),
+            (*self._ignored_field_warnings(), *self._ignored),
         )
         return self._last
 
-    def _found(self) -> Mapping[str, _Signature]:
+    def _scan(self) -> Mapping[str, _Signature]:
         found: dict[str, _Signature] = {}
         passed_over: list[str] = []
         self.on_device = os.major(self.path.stat().st_dev) != 0
@@ -96,28 +98,33 @@ class ManifestDirectory:
                 (each for each in entries if each.name[0] != "." and not each.name.endswith(_BACKUPS)),
                 key=lambda each: each.name,
             )
-        self._ignored = tuple(self._unread([each for each in files if not each.name.lower().endswith(SUFFIXES)]))
+        self._ignored = tuple(
+            self._ignored_file_warnings([each for each in files if not each.name.lower().endswith(SUFFIXES)])
+        )
         files = [each for each in files if each.name.lower().endswith(SUFFIXES)]
-        if len(files) > MAX_FILES:  # what is known stays: a file more must not end the pods of another
+        if len(files) > MAX_FILES:  # prefer known files, so that an extra file cannot terminate the pods of another
             files.sort(key=lambda each: each.name not in self._files)
             passed_over.append(
-                f"{_shown(self.path)}: {len(files) - MAX_FILES} files are not read, {MAX_FILES} are the most"
+                f"{_display_path(self.path)}: {len(files)} files exceed the limit of {MAX_FILES}; {len(files) - MAX_FILES} ignored"
             )
         for each in sorted(files[:MAX_FILES], key=lambda each: each.name):
             try:
                 facts = each.stat()
-            except OSError:  # gone between listing and looking, or a dangling link: _read names what is still there
+            except OSError:  # removed since the scan, or a dangling symlink: `_read` reports it if it still exists
                 found[each.name] = _UNREADABLE
                 continue
             if stat.S_ISREG(facts.st_mode):
                 found[each.name] = (facts.st_ino, facts.st_size, facts.st_mtime_ns, facts.st_ctime_ns)
             else:  # a FIFO or a device would block the loop
-                passed_over.append(f"{_shown(self.path / each.name)}: is not a file")
-        self._passed_over = tuple(passed_over)
+                passed_over.append(f"{_display_path(self.path / each.name)}: is not a regular file")
+        self._skipped = tuple(passed_over)
         return found
 
-    def _unread(self, entries: Iterable[os.DirEntry[str]]) -> Iterable[str]:
-        """What a kubelet would read, or people think is read: files with pods under other names, directories with such files."""
+    def _ignored_file_warnings(self, entries: Iterable[os.DirEntry[str]]) -> Iterable[str]:
+        """Yield warnings about pod files with an unsupported extension, and about subdirectories with manifests.
+
+        Users may expect these to be read; a kubelet does read such files.
+        """
         known, self._others = self._others, {}
         for each in entries:
             path = self.path / each.name
@@ -126,7 +133,7 @@ class ManifestDirectory:
                 signature = (facts.st_ino, facts.st_size, facts.st_mtime_ns, facts.st_ctime_ns)
                 if each.is_dir():
                     if any(inside.name.lower().endswith(SUFFIXES) for inside in path.iterdir()):
-                        yield f"{_shown(path)}: directories in this one are not read; move their files up"
+                        yield f"{_display_path(path)}: subdirectories are ignored; move the files to the manifest directory"
                     continue
                 if not each.is_file() or facts.st_size > MAX_BYTES:
                     continue
@@ -136,7 +143,7 @@ class ManifestDirectory:
                 continue
             self._others[each.name] = (signature, holds_pods)
             if holds_pods:
-                yield f"{_shown(path)}: holds a pod and is not read; let its name end in .yaml"
+                yield f"{_display_path(path)}: contains a pod but is ignored; rename it to end in .yaml"
 
     def _read(self, name: str, signature: _Signature) -> _File:
         before = self._files.get(name)
@@ -148,43 +155,43 @@ class ManifestDirectory:
                 data = stream.read(MAX_BYTES + 1)
         except OSError as error:
             kept = before.pods if before is not None else ()
-            return _File(_UNREADABLE, kept, (f"{_shown(path)}: {error.strerror}",))
-        found = decode_manifests(data, _shown(path), gates=self.gates)
+            return _File(_UNREADABLE, kept, (f"{_display_path(path)}: {error.strerror}",))
+        found = decode_manifests(data, _display_path(path), gates=self.gates)
         problems = tuple(f"{problem} ({problem.hint})" for problem in found.problems)
         if not found.pods and not problems:
             passed_over = "; ".join(f"{each} ({each.hint})" for each in found.passed_over)
             problems = (
-                passed_over or f"{_shown(path)}: holds no pod (remove the file to end the pods that run from it)",
+                passed_over or f"{_display_path(path)}: contains no pod (remove the file to terminate its pods)",
             )
         if before is None:
             return _File(signature, found.pods, problems, signature)
-        if before.seen != signature and (ended := _ended(before.pods, found.pods)):
+        if before.seen != signature and (ended := _removed_pods(before.pods, found.pods)):
             others = (each for each in found.pods if each.pod.namespaced_name not in ended)
             return _File(_READ_AGAIN, (*others, *ended.values()), problems, signature)
-        # half-written, or a mistake in an edit: what ran from this file goes on until the file says otherwise
+        # a partial write or a bad edit: keep the file's previous pods until it is valid again
         names = {each.pod.namespaced_name for each in found.pods}
         earlier = (each for each in before.pods if problems and each.pod.namespaced_name not in names)
         return _File(signature, (*found.pods, *earlier), problems, signature)
 
-    def _without_effect(self) -> Iterable[str]:
+    def _ignored_field_warnings(self) -> Iterable[str]:
         for name, file in self._files.items():
             for pod in file.pods:
                 for each in pod.findings:
-                    where = f"{_shown(self.path / name)}: pod {pod.pod.namespaced_name}"
+                    where = f"{_display_path(self.path / name)}: pod {pod.pod.namespaced_name}"
                     yield f"{where}: {each.path}: {each.message} ({each.advice})"
 
-    def _named_twice(self) -> Iterable[str]:
+    def _duplicate_pod_errors(self) -> Iterable[str]:
         first: dict[str, str] = {}
         for name, file in self._files.items():
             for each in file.pods:
                 other = first.setdefault(each.pod.namespaced_name, name)
                 if other != name:
-                    where = f"{_shown(self.path / name)}:{each.line}: pod {each.pod.namespaced_name} is in"
-                    yield f"{where} {_shown(Path(other))} too (rename one, or remove one file)"
+                    where = f"{_display_path(self.path / name)}:{each.line}: pod {each.pod.namespaced_name} is also defined in"
+                    yield f"{where} {_display_path(Path(other))} (rename one pod, or remove one file)"
 
 
-def _ended(before: Iterable[DesiredPod], now: Iterable[DesiredPod]) -> dict[str, DesiredPod]:
-    """The pods that the new content would end, by name: they are missing, or another has their name."""
+def _removed_pods(before: Iterable[DesiredPod], now: Iterable[DesiredPod]) -> dict[str, DesiredPod]:
+    """Return the pods that the new file content removes or replaces, keyed by name."""
     fingerprints = {each.pod.namespaced_name: each.fingerprint for each in now}
     return {
         each.pod.namespaced_name: each
@@ -197,6 +204,6 @@ def _pods_in(path: Path) -> tuple[DesiredPod, ...]:
     return decode_manifests(path.read_bytes(), "").pods
 
 
-def _shown(path: Path) -> str:
-    """A path for messages: file names need not be text."""
+def _display_path(path: Path) -> str:
+    """Format a path for messages, escaping bytes that are not valid UTF-8."""
     return os.fsencode(path).decode("utf-8", "backslashreplace")

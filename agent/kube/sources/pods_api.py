@@ -1,12 +1,13 @@
-"""The `pods` source: the kubelet's own Pods service (KEP-4188, v1alpha1) on its local socket.
+"""The `pods` source: the kubelet's Pods API (KEP-4188, v1alpha1) on its local socket.
 
-The server behind the socket decides which pods run here, so the file must belong to root or to the agent's user.
+The server on that socket determines which pods run on the node, so the socket must be owned by root or the agent's user.
 
-One stream gives everything. It begins with all pods and then says INITIAL_SYNC_COMPLETE: only then do they replace the known
-ones. After that every change comes at once. When a stream ends, for whatever reason, a new one begins with a whole list.
+One WatchPods stream provides everything. It starts with all pods, which replace the known ones only once
+INITIAL_SYNC_COMPLETE arrives. After that, each change is sent immediately. When a stream closes for any reason, a new one
+starts with a full list.
 
-In the list a pod's spec has the sizes that are asked for, in a later change the allocated ones. So a pod whose resize waits is
-asked for by GetPod. Source: pkg/kubelet/apis/pods/server.go and status/status_manager.go of 1.36.
+In the initial list a pod's spec has the desired resources, but in later events the allocated ones. A pod with a pending
+resize is therefore fetched with GetPod. Source: pkg/kubelet/apis/pods/server.go and status/status_manager.go of 1.36.
 """
 
 from __future__ import annotations
@@ -38,62 +39,74 @@ from agent.proto import pods_v1alpha1_pb2 as v1alpha1
 from agent.proto.pods_v1alpha1_pb2_grpc import PodsStub
 
 _NAME = "pods"
-MAX_POD_BYTES = 16 << 20  # an API server's own bound of an object is 3 MiB
+MAX_POD_BYTES = 16 << 20  # the API server limits an object to 3 MiB
 _MAX_LIST_BYTES = 64 << 20
-# grpc-go takes a client that pings more often than every five minutes for an attacker (keepalive.EnforcementPolicy.MinTime)
+# grpc-go disconnects a client that pings more often than every five minutes (keepalive.EnforcementPolicy.MinTime)
 KEEPALIVE_SECONDS = 330
 PING_TIMEOUT_SECONDS = 20
-_GATE = "kubelets serve it in 1.36 with featureGates: {PodsAPI: true}, from 1.37 on by default (KEP-4188)"
+_FEATURE_GATE_HINT = (
+    "the Pods API (KEP-4188) requires featureGates: {PodsAPI: true} in kubelet 1.36, and is on by default from 1.37"
+)
 _HINTS = {
-    grpc.StatusCode.UNIMPLEMENTED: f"this server has no v1alpha1.Pods: {_GATE}",
-    grpc.StatusCode.FAILED_PRECONDITION: "the kubelet has just started and does not know its pods yet; it is asked again",
-    grpc.StatusCode.UNAVAILABLE: "the kubelet is restarting or has ended; its pods are kept, and it is asked again",
-    grpc.StatusCode.RESOURCE_EXHAUSTED: "the kubelet's rate limit, 100 calls a second for all clients together, or its cut of a "
-    "watcher that is 100 events behind; it is asked again",
+    grpc.StatusCode.UNIMPLEMENTED: f"this server does not implement v1alpha1.Pods: {_FEATURE_GATE_HINT}",
+    grpc.StatusCode.FAILED_PRECONDITION: "the kubelet is starting and has not synced its pods yet; the agent retries",
+    grpc.StatusCode.UNAVAILABLE: "the kubelet is restarting or stopped; pods keep their allocations, and the agent retries",
+    grpc.StatusCode.RESOURCE_EXHAUSTED: "the kubelet's rate limit (100 calls per second for all clients) was exceeded, or "
+    "the watch fell 100 events behind; the agent retries",
 }
 
 
 class PodsError(AccessError):
-    """The kubelet's Pods service cannot be asked, or its answer cannot be used."""
+    """A request to the kubelet's Pods API failed, or its response is invalid."""
 
 
 def _check_socket(path: Path) -> None:
-    """Raises PodsError where there is no socket, or where another user than root could serve it."""
+    """Raise PodsError if the socket is missing, inaccessible, or owned by neither root nor the agent's user."""
     try:
         found = path.stat()
     except FileNotFoundError as error:
-        hint = f"{_GATE}; see that it runs, and that sources.pods.socket is its path"
+        hint = f"{_FEATURE_GATE_HINT}; check that the kubelet is running and that sources.pods.socket is correct"
         raise PodsError(f"{path}: no such socket", hint=hint) from error
     except OSError as error:
-        raise PodsError(f"{path}: {error.strerror or error}", hint="the kubelet's directory is root's alone") from error
+        raise PodsError(
+            f"{path}: {error.strerror or error}", hint="only root can access the kubelet's directory"
+        ) from error
     if not stat.S_ISSOCK(found.st_mode):
-        raise PodsError(f"{path}: is not a socket", hint="see that sources.pods.socket is the kubelet's path")
+        raise PodsError(
+            f"{path}: is not a socket", hint="check that sources.pods.socket is the kubelet's Pods API socket"
+        )
     if found.st_uid not in (0, os.geteuid()):
-        hint = "who serves it says which pods run here: it must be root's, as the kubelet's own is"
+        hint = "the socket must be owned by root, because its server determines which pods run on this node"
         raise PodsError(f"{path}: is owned by user {found.st_uid}, not by root", hint=hint)
     if not os.access(path, os.W_OK, effective_ids=True):
-        raise PodsError(f"{path}: not permitted, mode {stat.S_IMODE(found.st_mode):04o}", hint="run pinfold as root")
+        raise PodsError(
+            f"{path}: permission denied, mode {stat.S_IMODE(found.st_mode):04o}", hint="run pinfold as root"
+        )
 
 
 def _channel_options(max_bytes: int = MAX_POD_BYTES) -> list[tuple[str, int]]:
-    """Options of a channel that connects anew, whatever happened to an earlier one. max_bytes: of one message."""
+    """Return the options of a gRPC channel that shares no connection state with earlier channels.
+
+    max_bytes: the maximum size of a received message.
+    """
     return [
         ("grpc.max_receive_message_length", max_bytes),
         ("grpc.keepalive_time_ms", KEEPALIVE_SECONDS * 1000),
-        ("grpc.http2.ping_timeout_ms", PING_TIMEOUT_SECONDS * 1000),  # else a minute, whatever the keepalive's time-out
-        ("grpc.http2.max_pings_without_data", 0),  # no bound: a quiet stream is what they are for
-        ("grpc.use_local_subchannel_pool", 1),  # else it shares the waits of an earlier one that failed
+        # the default is a minute, regardless of the keepalive timeout
+        ("grpc.http2.ping_timeout_ms", PING_TIMEOUT_SECONDS * 1000),
+        ("grpc.http2.max_pings_without_data", 0),  # no limit: pings are needed most when the stream is idle
+        ("grpc.use_local_subchannel_pool", 1),  # otherwise it inherits the backoff of a failed channel
     ]
 
 
 def _call_error(path: Path, error: grpc.RpcError) -> PodsError:
-    """What an error of a call means."""
+    """Convert a gRPC error to a PodsError with a hint."""
     code = error.code()
     return PodsError(f"{path}: {code.name}: {(error.details() or '')[:300]}", hint=_HINTS.get(code))
 
 
 def probe(path: Path, timeout_seconds: float) -> int:
-    """Ask once, for `pinfold doctor`: how many pods there are. Raises PodsError."""
+    """Call ListPods once, for `pinfold doctor`, and return the number of pods. Raises PodsError."""
     _check_socket(path)
     with grpc.insecure_channel(f"unix:{quote(str(path))}", options=_channel_options(_MAX_LIST_BYTES)) as channel:
         try:
@@ -107,21 +120,21 @@ _Call = grpc.aio.UnaryStreamCall[v1alpha1.WatchPodsRequest, v1alpha1.WatchPodsEv
 
 
 class EventLoop(Protocol):
-    """An event loop in a thread of its own."""
+    """An event loop that runs in its own thread."""
 
     def run(self, coroutine: Coroutine[Any, Any, _T]) -> _T:
         """Run a coroutine on the loop and wait for its result."""
 
     def call(self, function: Callable[[], object]) -> None:
-        """Call `function` on the loop soon, and do not wait."""
+        """Schedule `function` on the loop without waiting for it."""
 
 
 class _PodsStream:
-    """One connection with one WatchPods, which an event loop keeps and a sleeping thread reads. Use as a context manager.
+    """A WatchPods stream that runs on an event loop and is read by a blocking thread. Use as a context manager.
 
-    gRPC's own streams for threads wake five times a second to see whether something has come.
+    gRPC's synchronous streams are avoided because they poll five times a second.
 
-    Methods raise grpc.RpcError where the service answers with an error, PodsError after `cancel`.
+    Methods raise grpc.RpcError if the server returns an error, and PodsError after `cancel`.
     """
 
     def __init__(self, loop: EventLoop, path: Path) -> None:
@@ -141,15 +154,18 @@ class _PodsStream:
             self._loop.run(self._channel.close(None))
 
     def next(self, end: float | None = None) -> v1alpha1.WatchPodsEvent | None:
-        """The next event; None where the service has ended the stream. Raises TimeoutError at `end` of the monotonic clock."""
+        """Return the next event; None if the server has closed the stream.
+
+        Raises TimeoutError at the monotonic time `end`.
+        """
         return self._wait(self._read(end))
 
     def get(self, uid: str, timeout_seconds: float) -> v1alpha1.GetPodResponse:
-        """GetPod, beside the stream."""
+        """Call GetPod on the stream's channel."""
         return self._wait(self._get(uid, timeout_seconds))
 
     def cancel(self) -> None:
-        """Have `next` return. From any thread, and several times."""
+        """Cancel the stream, which unblocks `next`. Thread-safe and idempotent."""
         call = self._call
         if call is not None:
             self._loop.call(call.cancel)
@@ -158,7 +174,7 @@ class _PodsStream:
         try:
             return self._loop.run(coroutine)
         except concurrent.futures.CancelledError as error:
-            raise PodsError(f"{self._path}: the stream of pods was cancelled") from error
+            raise PodsError(f"{self._path}: the pod watch was cancelled") from error
 
     async def _open(self) -> None:
         self._channel = grpc.aio.insecure_channel(f"unix:{quote(str(self._path))}", options=_channel_options())
@@ -177,14 +193,17 @@ class _PodsStream:
 
 @dataclass(frozen=True, slots=True)
 class PodsAccess:
-    """How to reach a kubelet's Pods service."""
+    """The connection settings for the kubelet's Pods API."""
 
-    path: Path  # of the socket
-    timeout_seconds: float = 10.0  # until the whole list must be there, and for the answer to a question
+    path: Path  # the socket path
+    timeout_seconds: float = 10.0  # timeout of the initial pod list and of each GetPod call
 
 
 class PodsSource:
-    """The pods of the kubelet behind one socket. loop: keeps the stream."""
+    """A pod source that watches the kubelet's Pods API.
+
+    loop: the event loop that runs the stream.
+    """
 
     def __init__(self, access: PodsAccess, loop: EventLoop) -> None:
         self._access = access
@@ -199,41 +218,43 @@ class PodsSource:
             stream.cancel()
 
     def _follow(self) -> float:
-        """One stream, to its end, which is an error always: the kubelet has no reason to end it. Raises PodsError."""
+        """Follow one WatchPods stream. Always raises PodsError in the end, because the kubelet should never close it."""
         path = self._access.path
         _check_socket(path)
-        with _PodsStream(self._loop, path) as stream:  # a new one: the socket may be that of a new kubelet
+        with _PodsStream(self._loop, path) as stream:  # a new channel, because the kubelet may have restarted
             self._stream = stream
             try:
                 self._read_list(stream)
                 with self.feed.standing():
                     while (event := stream.next()) is not None:
-                        self._take(event, stream)
+                        self._apply_event(event, stream)
             except grpc.RpcError as error:
                 raise _call_error(path, error) from error
-        raise PodsError(f"{path}: the kubelet has ended the stream of pods", hint="it is begun again with a whole list")
+        raise PodsError(f"{path}: the kubelet closed the pod watch", hint="the agent reconnects and relists the pods")
 
     def _read_list(self, stream: _PodsStream) -> None:
-        """Take over all pods that come before INITIAL_SYNC_COMPLETE. Raises PodsError where that does not come in time."""
+        """Read the initial pod list, up to INITIAL_SYNC_COMPLETE, and publish it. Raises PodsError on timeout."""
         listed: dict[str, JSONObject] = {}
         unreadable: list[AgentError] = []
         end = time.monotonic() + self._access.timeout_seconds
         try:
             while (event := stream.next(end)) is not None and event.type != v1alpha1.INITIAL_SYNC_COMPLETE:
-                self._stage(event, listed, unreadable)
+                self._add_to_initial_list(event, listed, unreadable)
         except TimeoutError as error:
             seconds = f"{self._access.timeout_seconds:g} s"
-            raise PodsError(f"{self._access.path}: no whole list of pods within {seconds}") from error
+            raise PodsError(
+                f"{self._access.path}: timed out after {seconds} waiting for the initial pod list"
+            ) from error
         if event is None:
-            raise PodsError(f"{self._access.path}: the stream ended before the list of pods was whole")
+            raise PodsError(f"{self._access.path}: the stream closed before the initial pod list was complete")
         self._pods.replace(list(listed.values()), unreadable)
         self._publish()
 
-    def _stage(
+    def _add_to_initial_list(
         self, event: v1alpha1.WatchPodsEvent, listed: dict[str, JSONObject], unreadable: list[AgentError]
     ) -> None:
         try:
-            obj = self._object(event)
+            obj = self._decode_pod(event)
         except PodMessageError as error:
             unreadable.append(error)
         else:
@@ -244,12 +265,12 @@ class PodsSource:
         if len(listed) + len(unreadable) > MAX_PODS:
             raise PodsError(f"{self._access.path}: more than {MAX_PODS} pods on one node")
 
-    def _take(self, event: v1alpha1.WatchPodsEvent, stream: _PodsStream) -> None:
-        """A change after the list. Repetitions change nothing, and what cannot be read ends no pod."""
+    def _apply_event(self, event: v1alpha1.WatchPodsEvent, stream: _PodsStream) -> None:
+        """Apply a watch event after the initial list. Duplicates change nothing, and an undecodable event removes no pod."""
         if event.type == v1alpha1.INITIAL_SYNC_COMPLETE:
             return
         try:
-            obj = self._object(event)
+            obj = self._decode_pod(event)
         except PodMessageError as error:
             self._pods.unreadable(error)
             self._publish()
@@ -257,26 +278,26 @@ class PodsSource:
         uid = uid_of(obj)
         if event.type == v1alpha1.DELETED:
             self._pods.drop(uid)
-        elif (event.type == v1alpha1.ADDED or uid in self._pods) and not _resize_waits(obj):
+        elif (event.type == v1alpha1.ADDED or uid in self._pods) and not _is_resize_pending(obj):
             self._pods.put(obj)
-        else:  # a change may also come before its pod is added, or after it was deleted
-            self._ask(uid, stream)
+        else:  # MODIFIED may also arrive before ADDED or after DELETED
+            self._fetch_pod(uid, stream)
         self._publish()
 
-    def _object(self, event: v1alpha1.WatchPodsEvent) -> JSONObject:
-        """The pod of an event. Raises PodMessageError; PodsError for an unknown type of event."""
+    def _decode_pod(self, event: v1alpha1.WatchPodsEvent) -> JSONObject:
+        """Decode the pod in an event. Raises PodMessageError, or PodsError for an unknown event type."""
         if event.type not in (v1alpha1.ADDED, v1alpha1.MODIFIED, v1alpha1.DELETED):
-            raise PodsError(f"{self._access.path}: an event of the unknown type {event.type}")
+            raise PodsError(f"{self._access.path}: watch event has unknown type {event.type}")
         obj = decode_pod_message(event.pod)
         if not uid_of(obj):
-            raise PodMessageError(f"pod {describe(obj)}: an event about a pod without uid")
+            raise PodMessageError(f"pod {describe(obj)}: the pod in a watch event has no uid")
         return obj
 
-    def _ask(self, uid: str, stream: _PodsStream) -> None:
-        """Take over a pod as GetPod tells it; nothing where the kubelet does not have it."""
+    def _fetch_pod(self, uid: str, stream: _PodsStream) -> None:
+        """Fetch a pod with GetPod and store it; do nothing if the kubelet does not have it."""
         try:
-            answer = stream.get(uid, self._access.timeout_seconds)
-            self._pods.put(decode_pod_message(answer.pod))
+            response = stream.get(uid, self._access.timeout_seconds)
+            self._pods.put(decode_pod_message(response.pod))
         except PodMessageError as error:
             self._pods.unreadable(error)
         except grpc.RpcError as error:
@@ -287,8 +308,8 @@ class PodsSource:
         self.feed.publish(self._pods.view(time.monotonic()))
 
 
-def _resize_waits(obj: JSONObject) -> bool:
-    """Whether the kubelet says that it has not accepted the sizes that the pod asks for."""
+def _is_resize_pending(obj: JSONObject) -> bool:
+    """Return whether the pod's status has a pending resize that the kubelet has not accepted."""
     status = obj.get("status")
     conditions = status.get("conditions", ()) if isinstance(status, dict) else ()
     return any(each["type"] == RESIZE_PENDING for each in conditions)

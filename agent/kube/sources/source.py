@@ -1,6 +1,6 @@
-"""A pod source that is asked over a network: its thread, and the view of its pods that the loop reads.
+"""The base of remote pod sources: a worker thread, and the view of the pods that the reconcile loop reads.
 
-The thread never blocks the loop. While the source cannot be read its last view stays: silence ends no pod.
+The thread never blocks the loop. While a source is unreachable, its last view is kept, so an outage terminates no pod.
 """
 
 from __future__ import annotations
@@ -23,30 +23,32 @@ _log = logging.getLogger("pinfold")
 
 @dataclass(frozen=True, slots=True)
 class SourceView:
-    """The pods that a source wants on this node."""
+    """A snapshot of the pods that a source lists for this node."""
 
     wanted: tuple[DesiredPod, ...] = ()
     synced: bool = False  # the source has been read at least once
-    fault: str = ""  # why it cannot be read now, "" while it can
-    problems: tuple[str, ...] = ()  # objects that cannot be used, one sentence each
+    fault: str = ""  # the current read error; empty while the source is reachable
+    problems: tuple[str, ...] = ()  # one message for each invalid object
     instances: Mapping[str, ContainerCgroup] = field(default_factory=dict)  # by container id
     running: frozenset[str] = frozenset()  # UIDs of pods whose status has a running container
-    deleted: frozenset[str] = frozenset()  # UIDs of pods of which the source has said that they are gone
-    heard: float = 0.0  # time.monotonic() of the last sign of life, 0 where there was none
+    deleted: frozenset[str] = frozenset()  # UIDs of the pods whose deletion the source has reported
+    heard: float = 0.0  # time.monotonic() of the last contact with the server; 0 if there was none
 
     @property
     def silent(self) -> bool:
-        """Whether a pod that it does not list may run all the same."""
+        """Whether the source is unsynced or unreachable, so that a pod it does not list may still be running."""
         return not self.synced or bool(self.fault)
 
 
 class Feed:
-    """Runs `work` again and again in a thread, and holds the view that it publishes.
+    """Runs a pod source's `work` repeatedly in a thread, and stores the view that it publishes.
 
-    name: as in the configuration's `sources`, and in the pods' records. work: follows the source once, and returns the
-    seconds until its next turn. wake: ends a wait for the server. local: the server is this node's kubelet.
+    An AgentError from `work` means that the source is unreachable. Any other exception is logged as a bug.
 
-    An AgentError of `work` means that the source cannot be read. The log shows any other error as a defect.
+    name: the source's key under `sources` in the configuration; also stored in the pod records.
+    work: polls or watches the source once, and returns the seconds until the next call.
+    wake: interrupts a blocking request.
+    local: whether the server is this node's kubelet.
     """
 
     def __init__(
@@ -59,14 +61,14 @@ class Feed:
         local: bool = False,
     ) -> None:
         self.name = name
-        self._standing = False
+        self._is_watching = False
         self._view = SourceView()
         self._changed: Callable[[], None] = lambda: None
         self._follower = Follower(f"source-{name}", work, self._failed, wake, rng, eager=local)
 
     def view(self) -> SourceView:
-        """The newest view; returns at once."""
-        return replace(self._view, heard=time.monotonic()) if self._standing else self._view
+        """Return the latest view without blocking."""
+        return replace(self._view, heard=time.monotonic()) if self._is_watching else self._view
 
     def publish(self, view: SourceView) -> None:
         """Replace the view. Notifies the loop if the difference can cause a decision."""
@@ -75,22 +77,22 @@ class Feed:
             self._changed()
 
     def heard(self) -> None:
-        """A sign of life without news."""
+        """Record a successful contact with the server that changed no pod."""
         self._follower.answered()
         self.publish(replace(self._view, fault="", heard=time.monotonic()))
 
     @contextmanager
     def standing(self) -> Iterator[None]:
-        """Count every `view` as a sign of life, while a connection stands that breaks when the server goes."""
-        self._standing = True
+        """Treat the source as current while a watch is open, because the watch breaks if the server goes away."""
+        self._is_watching = True
         try:
             yield
         finally:
-            self._standing = False
+            self._is_watching = False
             self.publish(replace(self._view, heard=time.monotonic()))
 
     def start(self, changed: Callable[[], None]) -> None:
-        """Begin; `changed` is called, in any thread, when there is another view."""
+        """Start the worker thread. `changed` is called, from any thread, whenever the view changes."""
         self._changed = changed
         self._follower.worker.start()
 
@@ -99,11 +101,11 @@ class Feed:
         self._follower.refresh()
 
     def stop(self) -> None:
-        """End the thread."""
+        """Stop the worker thread."""
         self._follower.worker.stop()
 
     def _failed(self, error: Exception) -> None:
-        self.publish(replace(self._view, fault=_in_words(error)))
+        self.publish(replace(self._view, fault=_error_message(error)))
 
 
 def _needs_decision(before: SourceView, now: SourceView) -> bool:
@@ -114,7 +116,7 @@ def _needs_decision(before: SourceView, now: SourceView) -> bool:
 
 
 def _without_metadata(wanted: DesiredPod) -> DesiredPod:
-    """Labels and annotations are read when a pod is admitted, resized or evicted, but cause none of these."""
+    """Return the pod without labels and annotations, whose changes alone never trigger admission, resize or eviction."""
 
     def bare(pod: Pod) -> Pod:
         return replace(pod, labels={}, annotations={}, generation=0)
@@ -124,7 +126,7 @@ def _without_metadata(wanted: DesiredPod) -> DesiredPod:
     return replace(wanted, pod=bare(wanted.pod), resize=resize)
 
 
-def _in_words(error: Exception) -> str:
+def _error_message(error: Exception) -> str:
     if isinstance(error, AgentError):
         return f"{error} ({error.hint})" if error.hint else str(error)
     _log.error("a pod source failed", exc_info=error)

@@ -1,11 +1,11 @@
-"""The local servers that other programs call, and their clients.
+"""The agent's local servers, and their clients.
 
-Where a change begins:
+Where to find what:
 
-* PodResources: `podresources`, its client `podresources_client`, devices of the kubelet `podresources_upstream`
-* the node service (gRPC): `node_service`; bounds of all gRPC servers: `grpc`
-* HTTP: `http`, `stream` (sockets) and `routes` (handlers); the pages and probes on it: `status_page`, `health`
-* metrics: `series` (counters), `metrics` (gauges, text)
-* commands that change something: `control`, and `control_client` for `pinfold`
+* PodResources: `podresources`, its client `podresources_client`, and the kubelet's devices in `podresources_upstream`
+* the node service (gRPC): `node_service`; limits of all gRPC servers: `grpc`
+* HTTP: `http`, `stream` (sockets) and `routes` (handlers); the status page and probes: `status_page`, `health`
+* metrics: `series` (counters), `metrics` (gauges, exposition format)
+* commands that change the agent's state: `control`, and `control_client` for the CLI
 * certificates: `tls`; unix sockets: `sockets`; connection limits: `connections`
 """

@@ -1,4 +1,4 @@
-"""Connection limits of all servers in one process, fitted to its file descriptor limit.
+"""Connection limits of all servers in one process, scaled to its file descriptor limit.
 
 Each client connection takes a descriptor, and a process with none left cannot write its state or a cgroup.
 """
@@ -11,13 +11,13 @@ from fractions import Fraction
 
 from agent.errors import AgentError
 
-# Connections for each listening socket, if there are enough descriptors.
+# Default connection limit of each listening socket, if there are enough descriptors.
 POD_RESOURCES = 320
 NODE_SERVICE = 80
 HTTP = 64
 WEBHOOK = 1024
 QUEUE_API = 256
-QUEUE_REPORTS = 8192  # the same port if nodes report to it: each keeps a connection
+QUEUE_REPORTS = 8192  # replaces QUEUE_API if nodes send reports to that port: each node keeps a connection open
 QUEUE_GRPC = 128
 
 RESERVED = 128  # descriptors for files, outgoing connections and the control socket's clients
@@ -25,24 +25,24 @@ _PER_LISTENER = 4  # its IPv4 and IPv6 sockets, a connection that is being rejec
 
 
 class DescriptorLimitError(AgentError):
-    """The descriptor limit leaves no room for clients."""
+    """The file descriptor limit is too low to accept any client."""
 
     hint = "raise LimitNOFILE in the unit, the container's nofile limit, or ulimit -n"
 
 
 @dataclass(frozen=True, slots=True)
 class ConnectionBudget:
-    """The share of its usual connections that each server may accept."""
+    """The fraction of its default connection limit that each server may use."""
 
     share: Fraction = Fraction(1)
 
     def allowed(self, usual: int) -> int:
-        """Return the connection limit of a listener whose usual limit is `usual`."""
+        """Return the effective connection limit of a listener whose default limit is `usual`."""
         return max(1, int(usual * self.share))
 
 
 def fit(listeners: Sequence[int], descriptors: int) -> ConnectionBudget:
-    """Reduce all connection limits by one factor until they fit. Raises DescriptorLimitError."""
+    """Scale all connection limits by one factor to fit the descriptor limit. Raises DescriptorLimitError."""
     available = descriptors - overhead(listeners)
     if available < 0:
         raise DescriptorLimitError(
@@ -52,5 +52,5 @@ def fit(listeners: Sequence[int], descriptors: int) -> ConnectionBudget:
 
 
 def overhead(listeners: Sequence[int]) -> int:
-    """Return the number of descriptors that are not shared among clients."""
+    """Return the number of file descriptors that are reserved and not available to clients."""
     return RESERVED + _PER_LISTENER * len(listeners)

@@ -1,7 +1,7 @@
-"""The control socket: what changes anything, for root on this machine only.
+"""The control socket server, through which root on this machine queries and changes the agent.
 
-One JSON object a line, answered by one line: {"method": "status", "params": {}} -> {"result": {...}}, or
-{"error": {"kind", "message", "hint", "exit_status"}}. What the methods do is the caller's handler; the client's side is
+Each request and each response is one line of JSON: {"method": "status", "params": {}} -> {"result": {...}}, or
+{"error": {"kind", "message", "hint", "exit_status"}}. The caller provides the handler of the methods. The client is
 `agent.serve.control_client`.
 """
 
@@ -25,12 +25,12 @@ from agent.errors import AgentError, BadInputError
 from agent.formats.documents import MAX_BYTES as MAX_MANIFEST_BYTES
 from agent.serve.sockets import SocketAccess, SocketFile
 
-# explain carries a manifest, in the worst case with every byte of it as an escape of six (\u0000); the rest is a few words
+# `explain` carries a manifest, each byte of which may become a six-byte escape (\u0000); other fields are small
 MAX_REQUEST_BYTES = 6 * MAX_MANIFEST_BYTES + 64 * 1024
 MAX_CONNECTIONS = 16
-IDLE_SECONDS = 30.0  # after that a silent client loses its connection
-_AGAIN_SECONDS = 0.2
-_BACKLOG = 128  # a full queue makes connect(2) fail at once where the client has a time limit
+IDLE_SECONDS = 30.0  # an idle client is disconnected after this time
+_ACCEPT_RETRY_SECONDS = 0.2
+_BACKLOG = 128  # with a full backlog, connect(2) fails immediately for a client that has a timeout
 
 _PEER = struct.Struct("3i")  # struct ucred: pid, uid, gid
 _log = logging.getLogger(__name__)
@@ -39,28 +39,30 @@ Handler: TypeAlias = Callable[[str, Mapping[str, Any]], Mapping[str, Any]]
 
 
 class ControlRequestError(BadInputError):
-    """A request that is no request."""
+    """A control request is malformed."""
 
-    hint = 'send one JSON object a line: {"method": "status", "params": {}}'
+    hint = 'send one JSON object per line: {"method": "status", "params": {}}'
 
 
 class ControlDeniedError(AgentError):
-    """The peer may not use the control socket."""
+    """The client is not allowed to use the control socket."""
 
     hint = "run the command as root"
 
 
 class ControlBusyError(AgentError):
-    """Too many clients at once."""
+    """The control socket has too many concurrent clients."""
 
     hint = "try again in a moment"
 
 
 class ControlServer:
-    """Answers on `path` (mode 0600) in threads of its own; use as a context manager, or `start` and `stop`.
+    """Serves the control socket at `path` (mode 0600) in background threads.
 
-    handler: called with the method and its parameters, by one thread at a time. An AgentError that it raises is answered
-    as it is; anything else is a bug, logged here and answered without details.
+    Use it as a context manager, or call `start` and `stop`.
+
+    handler: called with the method and its parameters, by one thread at a time. An AgentError is returned to the client
+        unchanged. Any other exception is a bug: it is logged, and the client gets a generic error.
     """
 
     def __init__(self, path: Path, handler: Handler) -> None:
@@ -74,11 +76,14 @@ class ControlServer:
 
     @property
     def is_lost(self) -> bool:
-        """Whether the socket's file was removed; `stop` and `start` make it again."""
+        """Whether the socket file was removed. `stop` followed by `start` recreates it."""
         return self._file.is_lost
 
     def start(self) -> None:
-        """Listen. Raises SocketInUseError while another process answers there, SocketPathError where no socket can be made."""
+        """Start listening.
+
+        Raises SocketInUseError if another process listens on the path, or SocketPathError if the socket cannot be created.
+        """
         path = os.fspath(self._file.claim())
         self._socket = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
         self._socket.bind(path)
@@ -88,7 +93,7 @@ class ControlServer:
         self._thread.start()
 
     def stop(self) -> None:
-        """Take no more requests and remove the socket file. A request under way still gets its answer."""
+        """Stop accepting requests and remove the socket file. A request in progress still gets its response."""
         if self._socket is not None:
             with contextlib.suppress(OSError):
                 self._socket.shutdown(socket.SHUT_RDWR)  # wakes the accepting thread; close alone would not
@@ -98,7 +103,7 @@ class ControlServer:
             self._socket = self._thread = None
         with self._clients_lock:
             for client in self._clients:
-                with contextlib.suppress(OSError):  # it went away by itself
+                with contextlib.suppress(OSError):  # the client has already disconnected
                     client.shutdown(socket.SHUT_RD)
         self._file.release()
 
@@ -118,7 +123,7 @@ class ControlServer:
             except OSError as error:
                 if error.errno in (errno.EINVAL, errno.EBADF):
                     return  # stopped
-                time.sleep(_AGAIN_SECONDS)  # no descriptor or no memory is free at the moment
+                time.sleep(_ACCEPT_RETRY_SECONDS)  # temporarily out of descriptors or memory
                 continue
             client.settimeout(IDLE_SECONDS)
             with self._clients_lock:
@@ -126,71 +131,73 @@ class ControlServer:
                 if not full:
                     self._clients.add(client)
             if full:
-                _refuse(client, ControlBusyError(f"{MAX_CONNECTIONS} control connections are open already"))
+                _reject(client, ControlBusyError(f"too many control connections: the limit is {MAX_CONNECTIONS}"))
             else:
-                self._begin(client)
+                self._start_client_thread(client)
 
-    def _begin(self, client: socket.socket) -> None:
+    def _start_client_thread(self, client: socket.socket) -> None:
         try:
             threading.Thread(target=self._serve, args=(client,), name="control-client", daemon=True).start()
         except RuntimeError:  # no memory, or too many processes
             with self._clients_lock:
                 self._clients.discard(client)
-            _refuse(client, ControlBusyError("no thread can be started"))
+            _reject(client, ControlBusyError("cannot start a thread for the control connection"))
 
     def _serve(self, client: socket.socket) -> None:
         try:
             uid = _PEER.unpack(client.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _PEER.size))[1]
             if uid not in (0, os.geteuid()):
-                client.sendall(_line(_error(ControlDeniedError(f"uid {uid} may not control the agent"))))
+                client.sendall(
+                    _encode_line(_error_response(ControlDeniedError(f"uid {uid} is not allowed to control the agent")))
+                )
                 return
             with client.makefile("rb") as requests:
                 while request := requests.readline(MAX_REQUEST_BYTES + 1):
-                    client.sendall(_line(self._answer(request)))
+                    client.sendall(_encode_line(self._handle_request(request)))
                     if not request.endswith(b"\n"):
-                        return  # too long, or cut off: where the next request begins is unknown
+                        return  # too long or truncated, so the start of the next request is unknown
         except OSError:
-            return  # the client went away or fell silent
+            return  # the client disconnected or timed out
         finally:
             with self._clients_lock:
                 self._clients.discard(client)
             client.close()
 
-    def _answer(self, request: bytes) -> Mapping[str, Any]:
+    def _handle_request(self, request: bytes) -> Mapping[str, Any]:
         try:
             method, params = _decode(request)
             with self._one_at_a_time:
                 return {"result": self._handler(method, params)}
         except AgentError as error:
-            return _error(error)
-        except Exception:  # noqa: BLE001 - one bad request must not end the server; the log has the traceback
+            return _error_response(error)
+        except Exception:  # noqa: BLE001 - one bad request must not stop the server; the log has the traceback
             _log.exception("control request failed")
-            return _error(
+            return _error_response(
                 AgentError("internal error in the agent", hint="see the agent's log, and report this as a bug")
             )
 
 
-def _refuse(client: socket.socket, error: AgentError) -> None:
+def _reject(client: socket.socket, error: AgentError) -> None:
     with client, contextlib.suppress(OSError):  # the client may be gone already
-        client.sendall(_line(_error(error)))
+        client.sendall(_encode_line(_error_response(error)))
 
 
 def _decode(request: bytes) -> tuple[str, Mapping[str, Any]]:
     if not request.endswith(b"\n"):
-        raise ControlRequestError(f"control request without an end within {MAX_REQUEST_BYTES} bytes")
+        raise ControlRequestError(f"control request is truncated or exceeds {MAX_REQUEST_BYTES} bytes")
     try:
         decoded = json.loads(request)
     except (ValueError, RecursionError) as error:
         raise ControlRequestError("control request is not JSON") from error
     if not isinstance(decoded, dict) or not isinstance(decoded.get("method"), str):
-        raise ControlRequestError("control request without a method")
+        raise ControlRequestError("control request has no method")
     params = decoded.get("params", {})
     if not isinstance(params, dict):
         raise ControlRequestError(f"control request {decoded['method'][:40]!r}: params is not an object")
     return decoded["method"], params
 
 
-def _error(error: AgentError) -> Mapping[str, Any]:
+def _error_response(error: AgentError) -> Mapping[str, Any]:
     return {
         "error": {
             "kind": type(error).__name__,
@@ -201,5 +208,5 @@ def _error(error: AgentError) -> Mapping[str, Any]:
     }
 
 
-def _line(answer: Mapping[str, Any]) -> bytes:
-    return json.dumps(answer, separators=(",", ":")).encode() + b"\n"
+def _encode_line(response: Mapping[str, Any]) -> bytes:
+    return json.dumps(response, separators=(",", ":")).encode() + b"\n"

@@ -1,7 +1,7 @@
-"""The commands' side of the control socket (`agent.serve.control`), and the values of the two methods of `pinfold exec`.
+"""The CLI's client for the control socket (`agent.serve.control`), and the messages of `pinfold exec`.
 
-exec-prepare: an ExecRequest, answered by an ExecGrant: the cgroups exist, and the grant is in force. Clients that systemd
-cannot move leave out `pid` and `started`. exec-finished: an ExecFinished, answered by {}: the command has ended.
+exec-prepare takes an ExecRequest and returns an ExecGrant once the cgroups exist and the allocation is applied. Clients that
+systemd cannot move omit `pid` and `started`. exec-finished takes an ExecFinished after the command has exited, and returns {}.
 """
 
 from __future__ import annotations
@@ -19,31 +19,34 @@ from agent.errors import AgentError
 from agent.own_pod import SEE_AGENT_LOG, advice
 
 CONTROL_SOCKET = Path("/run/pinfold/control.sock")
-MAX_ANSWER_BYTES = 64 * 1024 * 1024  # the status of a full node is far below
+MAX_ANSWER_BYTES = 64 * 1024 * 1024  # far more than the status of a full node
 
 
 class AgentNotRunningError(AgentError):
-    """No agent answers on the control socket."""
+    """No agent is listening on the control socket."""
 
     hint = advice(
-        on_host="start the agent (systemctl start pinfold, or pinfold run), or name its socket with --socket",
+        on_host="start the agent (systemctl start pinfold, or pinfold run), or specify its socket with --socket",
         in_pod=SEE_AGENT_LOG,
     )
 
 
 class ControlSocketError(AgentError):
-    """The control socket cannot be used, or its answer cannot be read."""
+    """The connection to the control socket failed, or the response is invalid."""
 
 
 class PinRejectedError(AgentError):
-    """The node has no room for a request of `pinfold pin`."""
+    """The node does not have enough free resources for a `pinfold pin` request."""
 
     exit_status = 1
-    hint = "request less, or see `pinfold status` for what is free"
+    hint = "request fewer resources; `pinfold status` shows what is free"
 
 
 class RemoteError(AgentError):
-    """The agent's own error, as it would have been shown there. kind: its type's name."""
+    """An error that the agent returned over the control socket.
+
+    kind: the name of the exception class in the agent.
+    """
 
     def __init__(self, kind: str, message: str, hint: str, exit_status: int) -> None:
         super().__init__(message, hint=hint)
@@ -52,44 +55,53 @@ class RemoteError(AgentError):
 
 
 class ControlClient:
-    """Calls the agent at `path`. timeout_seconds: for each call as a whole step of the connection."""
+    """A client for the agent's control socket at `path`.
+
+    timeout_seconds: the timeout of each socket operation.
+    """
 
     def __init__(self, path: Path = CONTROL_SOCKET, *, timeout_seconds: float = 30.0) -> None:
         self._path = path
         self._timeout_seconds = timeout_seconds
 
     def call(self, method: str, params: Mapping[str, Any]) -> Mapping[str, Any]:
-        """The method's result. Raises RemoteError where the agent refuses, AgentNotRunningError, ControlSocketError."""
+        """Call a control method and return its result.
+
+        Raises RemoteError if the agent returns an error, AgentNotRunningError, or ControlSocketError.
+        """
         request = json.dumps({"method": method, "params": params}, separators=(",", ":")).encode() + b"\n"
         try:
             with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as connection:
                 connection.settimeout(self._timeout_seconds)
                 connection.connect(os.fspath(self._path))
-                with contextlib.suppress(BrokenPipeError):  # refused before it was read: the answer says why
+                # rejected before the request was read; the response has the reason
+                with contextlib.suppress(BrokenPipeError):
                     connection.sendall(request)
-                with connection.makefile("rb") as answers:
-                    answer = answers.readline(MAX_ANSWER_BYTES)
+                with connection.makefile("rb") as responses:
+                    response = responses.readline(MAX_ANSWER_BYTES)
         except (FileNotFoundError, ConnectionRefusedError) as error:
-            raise AgentNotRunningError(f"{self._path}: no agent answers") from error
+            raise AgentNotRunningError(f"{self._path}: no agent is listening") from error
         except PermissionError as error:
-            raise ControlSocketError(f"{self._path}: not permitted", hint="run the command as root") from error
+            raise ControlSocketError(f"{self._path}: permission denied", hint="run the command as root") from error
         except OSError as error:
             raise ControlSocketError(
-                f"{self._path}: {error}", hint="see whether the agent hangs or has just ended"
+                f"{self._path}: {error}", hint="check whether the agent is hung or has just exited"
             ) from error
-        return self._result(answer)
+        return self._result(response)
 
-    def _result(self, answer: bytes) -> Mapping[str, Any]:
+    def _result(self, response: bytes) -> Mapping[str, Any]:
         try:
-            decoded = json.loads(answer)
+            decoded = json.loads(response)
             if "error" not in decoded:
                 result: Mapping[str, Any] = decoded["result"]
                 return result
-            told = decoded["error"]
-            remote = RemoteError(str(told["kind"]), str(told["message"]), str(told["hint"]), int(told["exit_status"]))
+            details = decoded["error"]
+            remote = RemoteError(
+                str(details["kind"]), str(details["message"]), str(details["hint"]), int(details["exit_status"])
+            )
         except (ValueError, KeyError, TypeError) as error:
-            hint = "the agent ended meanwhile, or something else listens there"
-            raise ControlSocketError(f"{self._path}: the answer is cut off or not ours", hint=hint) from error
+            hint = "the agent exited during the request, or another program is listening on that socket"
+            raise ControlSocketError(f"{self._path}: truncated or invalid response", hint=hint) from error
         raise remote
 
 
@@ -98,47 +110,47 @@ FINISHED = "exec-finished"
 
 
 class ExecGrantError(AgentError):
-    """The agent's answer does not say where to run."""
+    """A `pinfold exec` request or response on the control socket is invalid."""
 
-    hint = "agent and command are of different versions: restart the agent"
+    hint = "the agent and the command have different versions; restart the agent"
 
 
 @dataclass(frozen=True, slots=True)
 class ExecRequest:
-    """Asks where a command may run."""
+    """A request to prepare a container's cgroups for `pinfold exec`."""
 
     pod: str  # [NAMESPACE/]NAME
     container: str
-    pid: int = 0  # the process that waits to become the command, 0 for none
-    started: int = 0  # when it began, in ticks after the boot (proc(5), /proc/PID/stat): no later process has both
+    pid: int = 0  # the process that will exec the command; 0 for none
+    started: int = 0  # its start time in clock ticks since boot (proc(5), /proc/PID/stat); guards against PID reuse
 
     def encode(self) -> dict[str, Any]:
-        """The parameters of exec-prepare."""
+        """Return the parameters of exec-prepare."""
         return {"pod": self.pod, "container": self.container, "pid": self.pid, "started": self.started}
 
     @classmethod
     def decode(cls, params: Mapping[str, Any]) -> Self:
-        """Read the parameters of exec-prepare. Raises ExecGrantError."""
+        """Parse the parameters of exec-prepare. Raises ExecGrantError."""
         pid, started = params.get("pid", 0), params.get("started", 0)
         if type(pid) is not int or type(started) is not int or pid < 0:
-            raise ExecGrantError("exec-prepare wants pid and started as numbers")
+            raise ExecGrantError("exec-prepare requires pid and started to be integers")
         return cls(str(params.get("pod", "")), str(params.get("container", "")), pid, started)
 
 
 @dataclass(frozen=True, slots=True)
 class ExecGrant:
-    """Where a command runs."""
+    """The cgroups, CPUs and memory nodes in which `pinfold exec` runs a command."""
 
     uid: str
     container: str
-    cgroups: tuple[Path, ...]  # directories to join, each by its cgroup.procs
-    cpus: str = ""  # a list as in the kernel, for people; so is mems
+    cgroups: tuple[Path, ...]  # directories to join by writing to cgroup.procs
+    cpus: str = ""  # in cpuset list format, for display only; likewise `mems`
     mems: str = ""
-    exclusive: bool = False  # the CPUs are this container's alone
-    must_report: bool = False  # the pod waits for the end of this command (an init container)
+    exclusive: bool = False  # whether the CPUs are exclusive to this container
+    must_report: bool = False  # whether the pod waits for this command to exit (an init container)
 
     def encode(self) -> dict[str, Any]:
-        """The result of exec-prepare."""
+        """Return the result of exec-prepare."""
         return {
             "uid": self.uid,
             "container": self.container,
@@ -151,7 +163,7 @@ class ExecGrant:
 
     @classmethod
     def decode(cls, result: Mapping[str, Any]) -> Self:
-        """Read a result of exec-prepare; unknown fields are left out. Raises ExecGrantError."""
+        """Parse the result of exec-prepare, ignoring unknown fields. Raises ExecGrantError."""
         try:
             grant = cls(
                 uid=str(result["uid"]),
@@ -163,15 +175,15 @@ class ExecGrant:
                 must_report=bool(result["must_report"]),
             )
         except (KeyError, TypeError) as error:
-            raise ExecGrantError("the agent's answer to exec-prepare lacks a field") from error
+            raise ExecGrantError("the agent's response to exec-prepare is missing a field") from error
         if not all(path.is_absolute() for path in grant.cgroups):
-            raise ExecGrantError("the agent's answer to exec-prepare names a relative cgroup directory")
+            raise ExecGrantError("the agent's response to exec-prepare contains a relative cgroup directory")
         return grant
 
 
 @dataclass(frozen=True, slots=True)
 class ExecFinished:
-    """How a command ended: with an exit code, or by a signal; the other is None."""
+    """The exit status of a command: either an exit code or a signal, with the other set to None."""
 
     uid: str
     container: str
@@ -179,16 +191,16 @@ class ExecFinished:
     signal: int | None = None
 
     def encode(self) -> dict[str, Any]:
-        """The parameters of exec-finished."""
+        """Return the parameters of exec-finished."""
         return {"uid": self.uid, "container": self.container, "exit_code": self.exit_code, "signal": self.signal}
 
     @classmethod
     def decode(cls, params: Mapping[str, Any]) -> Self:
-        """Read the parameters of exec-finished. Raises ExecGrantError."""
+        """Parse the parameters of exec-finished. Raises ExecGrantError."""
         uid, container = params.get("uid"), params.get("container")
         code, number = params.get("exit_code"), params.get("signal")
         if not isinstance(uid, str) or not isinstance(container, str):
-            raise ExecGrantError("exec-finished without uid and container")
+            raise ExecGrantError("exec-finished requires uid and container")
         if (code is None) == (number is None) or type(code if number is None else number) is not int:  # no bool
-            raise ExecGrantError("exec-finished needs exactly one of exit_code and signal, as a number")
+            raise ExecGrantError("exec-finished requires exactly one of exit_code and signal, as an integer")
         return cls(uid, container, code, number)

@@ -1,6 +1,7 @@
-"""Bounds for the clients of one gRPC server, all together: connections, calls, bytes that wait to be read.
+"""Limits that apply to all clients of a gRPC server together: connections, calls and unread response bytes.
 
-Measured: a call takes some 15 KiB from its first byte until its answer is read, a connection 17 KiB. docs/reference/grpc.md has the sums.
+Measured: a call uses about 15 KiB from its first byte until its response is read, and a connection 17 KiB.
+docs/reference/grpc.md has the totals.
 """
 
 from __future__ import annotations
@@ -14,38 +15,42 @@ import grpc.aio
 from agent.serve.connections import ConnectionBudget
 
 _OPTIONS = (
-    ("grpc.server_handshake_timeout_ms", 10_000),  # for those that say nothing; gRPC's default is two minutes
-    # On, a call counts until its memory is free, so that clients which keep to the limit see calls refused in a burst.
+    ("grpc.server_handshake_timeout_ms", 10_000),  # for clients that send nothing; gRPC's default is two minutes
+    # If enabled, a call counts until its memory is freed, so even clients within the limit see rejections in a burst.
     ("grpc.http.overload_protection", 0),
-    # Clients that open connections and forget them; one that is still in use connects again without noticing.
+    # Closes forgotten connections; a client that is still active reconnects transparently.
     ("grpc.max_connection_idle_ms", 120_000),
-    # A client that does not read is found by a ping while it has a call open; an idle connection is never pinged.
+    # Pings detect a client that stops reading during a call; an idle connection is never pinged.
     ("grpc.keepalive_time_ms", 30_000),
     ("grpc.keepalive_timeout_ms", 20_000),
     ("grpc.so_reuseport", 0),
-    ("grpc.http2.bdp_probe", 0),  # requests are small; its pings after every one keep gRPC's threads awake
+    ("grpc.http2.bdp_probe", 0),  # requests are small, and a probe ping after each one keeps gRPC's threads awake
 )
 
-TOO_MANY_UNREAD = "too many answers wait to be read"  # with RESOURCE_EXHAUSTED, where `Unread.take` says no
+TOO_MANY_UNREAD = "too many unread responses"  # sent with RESOURCE_EXHAUSTED when `Unread.take` returns False
 
 Context: TypeAlias = grpc.aio.ServicerContext[bytes, bytes]
 
 
 @dataclass(frozen=True, slots=True)
 class ServerBounds:
-    """What the clients may use at a time."""
+    """The limits on concurrent use of a gRPC server by all its clients."""
 
-    # One more is closed at once. An agent without a free file descriptor reads no manifests and writes no cgroups.
+    # Further connections are closed immediately: without free descriptors, the agent cannot read manifests or write
+    # cgroups.
     connections: int
-    streams: int  # calls of one connection; gRPC clients keep further ones back until one ends
-    request_bytes: int  # of one message, finished or not
-    calls: int  # of all connections, until the answer is read; gRPC refuses further ones with RESOURCE_EXHAUSTED
+    streams: int  # concurrent calls per connection; gRPC clients queue further calls
+    request_bytes: int  # the maximum size of a request message, complete or not
+    calls: int  # calls on all connections, until their response is read; more are rejected with RESOURCE_EXHAUSTED
 
 
 def bounded_server(
     bounds: ServerBounds, budget: ConnectionBudget, options: Sequence[tuple[str, int]] = ()
 ) -> grpc.aio.Server:
-    """A server that has these bounds; further `options` are gRPC's channel arguments."""
+    """Create a gRPC server with the given limits.
+
+    options: additional gRPC channel arguments.
+    """
     limits = (
         ("grpc.max_allowed_incoming_connections", budget.allowed(bounds.connections)),
         ("grpc.max_concurrent_streams", bounds.streams),
@@ -55,19 +60,22 @@ def bounded_server(
 
 
 class Unread:
-    """The answers of one server that wait for clients which do not read. Lives on the event loop."""
+    """Limits the total size of the responses that clients have not read yet. Used only on the event loop."""
 
     def __init__(self, most_bytes: int) -> None:
-        self._most = most_bytes
+        self._max_bytes = most_bytes
         self._bytes = 0
 
     def take(self, size: int, call: Context) -> bool:
-        """Whether so many bytes more may wait, as the answer of `call`: until it is read or its client gone. One may always."""
-        if self._bytes and self._bytes + size > self._most:
+        """Reserve `size` bytes for the response to `call`, and return whether they fit within the limit.
+
+        The bytes are released when the response is read or the client disconnects. A single response is always allowed.
+        """
+        if self._bytes and self._bytes + size > self._max_bytes:
             return False
         self._bytes += size
-        call.add_done_callback(lambda _: self._give_back(size))  # type: ignore[arg-type] # stubs name a class
+        call.add_done_callback(lambda _: self._release(size))  # type: ignore[arg-type] # stubs name a class
         return True
 
-    def _give_back(self, size: int) -> None:
+    def _release(self, size: int) -> None:
         self._bytes -= size

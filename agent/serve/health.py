@@ -1,4 +1,4 @@
-"""Whether the agent lives and is ready, as named checks, and whether its pod sources can be read."""
+"""Named liveness and readiness checks of the agent, and the health of its pod sources."""
 
 from __future__ import annotations
 
@@ -14,22 +14,22 @@ class Check:
     """The result of one health check."""
 
     ok: bool
-    reason: str = ""  # what is wrong and what to do, or a remark about a good result
+    reason: str = ""  # the problem and its remedy, or a note on a passing check
 
 
 @dataclass(frozen=True, slots=True)
 class SourceHealth:
-    """Whether a source of pods or devices can be read."""
+    """The reachability of a pod or device source."""
 
     readable: bool
-    age_seconds: float | None  # since its last sign of life, None where there was none
+    age_seconds: float | None  # seconds since the last contact; None if there was none
 
 
 Probe = Callable[[], Check]
 
 
 def check_workers() -> Check:
-    """Fail while a background thread of this process has not recovered from a crash."""
+    """Return a check that fails while any worker thread has not recovered from a crash."""
     failing = "; ".join(failing_workers())
     return (
         Check(False, f"{failing} (restarted automatically; please report this with the log)")
@@ -39,9 +39,9 @@ def check_workers() -> Check:
 
 
 class HealthChecks:
-    """The checks of one agent. Readiness is all of them; liveness only those that a restart of the agent could mend.
+    """The agent's health checks. Thread-safe.
 
-    Written from any thread, read by probes.
+    Readiness covers all checks. Liveness covers only those that a restart of the agent could fix.
     """
 
     def __init__(self) -> None:
@@ -49,26 +49,29 @@ class HealthChecks:
         self._probes: dict[str, tuple[Probe, bool]] = {}
 
     def set(self, name: str, check: Check, *, live: bool = False) -> None:
-        """Set the result of the check `name`. live: it counts for liveness too."""
+        """Set the result of the check `name`.
+
+        live: whether the check also counts for liveness.
+        """
         self.watch(name, lambda: check, live=live)
 
     def watch(self, name: str, probe: Probe, *, live: bool = False) -> None:
-        """Call `probe` whenever health is asked for; it must return at once."""
+        """Register a `probe` that is called on every health request; it must not block."""
         with self._lock:
             self._probes = {**self._probes, name: (probe, live)}
 
     def ready(self) -> Mapping[str, Check]:
-        """All checks by name, in the order in which they were first set."""
+        """Return the results of all checks by name, in registration order."""
         return {name: probe() for name, (probe, _) in self._probes.items()}
 
     def live(self) -> Mapping[str, Check]:
-        """The checks of liveness."""
+        """Return the results of the liveness checks by name."""
         return {name: probe() for name, (probe, live) in self._probes.items() if live}
 
     def problems(self) -> tuple[str, ...]:
-        """The checks that fail, each as "check: reason"."""
+        """Return the failing checks, each formatted as "check: reason"."""
         return tuple(f"{name}: {check.reason}" for name, check in self.ready().items() if not check.ok)
 
     def is_ready(self) -> bool:
-        """Whether every check is fine."""
+        """Return whether every check passes."""
         return all(check.ok for check in self.ready().values())

@@ -1,7 +1,7 @@
-"""An HTTP server on h11: GET and HEAD of a fixed set of paths, POST of a few; beyond loopback only with TLS.
+"""An h11-based HTTP server for a fixed set of GET, HEAD and POST routes. Non-loopback addresses require TLS.
 
-Everything that a client sends or leaves unread is bounded in size and time. An answer is one write with TCP_NODELAY:
-two packets would wait for each other (Nagle, delayed acknowledgement).
+Everything that a client sends or leaves unread is limited in size and time. Each response is a single write with TCP_NODELAY,
+because two packets would be delayed by Nagle's algorithm and delayed acknowledgements.
 """
 
 from __future__ import annotations
@@ -43,7 +43,7 @@ from agent.serve.sockets import SocketAccess, SocketFile
 from agent.serve.stream import Stream
 from agent.serve.tls import ServerTLS, peer_groups, peer_name
 
-_LARGE_BODY = 64 * 1024  # bytes; of larger ones few are read at one time, which bounds the memory of all together
+_LARGE_BODY = 64 * 1024  # bytes; only a few larger bodies are read concurrently, which limits total memory
 _HANDSHAKE_THREADS = 2
 _LINGER_SECONDS = 1.0
 _LINGER_BYTES = 16 * 1024 * 1024
@@ -53,19 +53,19 @@ log = logging.getLogger(__name__)
 
 @dataclass(frozen=True, slots=True)
 class Limits:
-    """What the clients of one server may take."""
+    """The size, time and connection limits for the clients of one HTTP server."""
 
     head_bytes: int = 8192  # request line and headers together
-    request_seconds: float = 5.0  # until they are all there
-    body_seconds: float = 10.0  # then the body
-    idle_seconds: float = 30.0  # between two requests of a connection
-    answer_seconds: float = 10.0  # until the client has taken the answer
-    connections: int = HTTP  # at one time; one more ends the oldest, so that idle ones lock out no client
-    large_bodies: int = 8  # read at one time, above 64 KiB each
+    request_seconds: float = 5.0  # timeout for receiving the request line and headers
+    body_seconds: float = 10.0  # timeout for receiving the body
+    idle_seconds: float = 30.0  # timeout between two requests on a connection
+    answer_seconds: float = 10.0  # timeout for the client to read the response
+    connections: int = HTTP  # concurrent; a new one closes the oldest, so that idle connections cannot lock clients out
+    large_bodies: int = 8  # bodies above 64 KiB that are read concurrently
 
 
-class _RefusalError(Exception):
-    """A request that gets an error for an answer and the end of its connection."""
+class _RejectedError(Exception):
+    """A request is rejected with an error response, after which its connection is closed."""
 
     def __init__(self, status: int, text: str, headers: Mapping[str, str] | None = None) -> None:
         super().__init__(text)
@@ -73,7 +73,7 @@ class _RefusalError(Exception):
 
 
 class _Site:
-    """What one server offers, and to which clients."""
+    """The routes of one server, and the rules for which clients may use them."""
 
     def __init__(
         self,
@@ -91,42 +91,47 @@ class _Site:
         self.large = asyncio.Semaphore(limits.large_bodies)
         self._routes = routes
         self._posts = posts
-        # no page in a browser can name a machine whose certificate it does not have
+        # with TLS, DNS rebinding fails because the certificate does not match the page's host name
         self._any_host = public or tls is not None
-        self._closed = tls is not None and tls.asks_for_certificates and guard is None
+        self._requires_certificate = tls is not None and tls.asks_for_certificates and guard is None
         self._open_paths = open_paths
 
     def admit(self, head: h11.Request, peer: str, groups: tuple[str, ...]) -> tuple[Request, int]:
-        """A request without its body, and the body's bytes. Raises _RefusalError."""
+        """Validate the request line and headers; return the request without its body, and the body length.
+
+        Raises _RejectedError.
+        """
         method, target = head.method.decode("latin-1"), head.target.decode("latin-1")
         headers = {name.decode("latin-1"): value.decode("latin-1") for name, value in head.headers}
         if head.http_version not in (b"1.0", b"1.1") or not target.startswith("/"):
-            raise _RefusalError(HTTPStatus.BAD_REQUEST, "not an HTTP/1.1 request for a path")
+            raise _RejectedError(HTTPStatus.BAD_REQUEST, "not an HTTP/1.1 request for a path")
         path, _, query = target.partition("?")
         post = self._posts.get(path)
         if method not in ("GET", "HEAD") and not (method == "POST" and post is not None):
             allowed = {"Allow": "GET, HEAD" if post is None else "POST"}
-            text = "read-only: GET or HEAD" if post is None else "POST only"
-            raise _RefusalError(HTTPStatus.METHOD_NOT_ALLOWED, text, allowed)
+            text = "only GET and HEAD are allowed" if post is None else "only POST is allowed"
+            raise _RejectedError(HTTPStatus.METHOD_NOT_ALLOWED, text, allowed)
         length = _body_length(headers, post.max_bytes if method == "POST" and post is not None else None)
-        if not self._any_host and not _names_this_machine(headers.get("host", "localhost")):
-            # A page in a browser can make its own name mean 127.0.0.1 (DNS rebinding) and read what it likes.
-            raise _RefusalError(HTTPStatus.MISDIRECTED_REQUEST, "only for clients that mean this machine")
+        if not self._any_host and not _is_local_host(headers.get("host", "localhost")):
+            # A web page could point its own host name at 127.0.0.1 (DNS rebinding) and read any response.
+            raise _RejectedError(
+                HTTPStatus.MISDIRECTED_REQUEST, "the Host header must be localhost or a loopback address"
+            )
         if method == "POST" and "origin" in headers:
-            # The same page can post without reading the answer; programs send no Origin.
-            raise _RefusalError(HTTPStatus.FORBIDDEN, "not for web pages")
-        if self._closed and not peer and path not in self._open_paths:
-            raise _RefusalError(HTTPStatus.FORBIDDEN, "a client certificate is needed for this path")
+            # A web page can send a POST without reading the response; other clients send no Origin header.
+            raise _RejectedError(HTTPStatus.FORBIDDEN, "POST requests with an Origin header are not allowed")
+        if self._requires_certificate and not peer and path not in self._open_paths:
+            raise _RejectedError(HTTPStatus.FORBIDDEN, "a client certificate is required for this path")
         try:
             values = parse_qs(query, keep_blank_values=True, max_num_fields=16)
         except ValueError as error:
-            raise _RefusalError(HTTPStatus.BAD_REQUEST, "too many query parameters") from error
+            raise _RejectedError(HTTPStatus.BAD_REQUEST, "too many query parameters") from error
         token = bearer_token(headers.get("authorization", ""))
         last = {name: found[-1] for name, found in values.items()}
         return Request(path, last, method, b"", peer, groups, token, VIA in headers.get("via", "")), length
 
-    async def answer(self, request: Request) -> Response:
-        """Have a route answer."""
+    async def dispatch(self, request: Request) -> Response:
+        """Dispatch a request to its route and return the response."""
         post = self._posts.get(request.path) if request.method == "POST" else None
         route, loop = self._routes.get(request.path), asyncio.get_running_loop()
         try:
@@ -145,30 +150,33 @@ class _Site:
             log.exception("http request failed", extra={"facts": {"path": request.path}})
             return Response("internal error; see the agent's log\n", status=HTTPStatus.INTERNAL_SERVER_ERROR)
         paths = " ".join(sorted(self._routes))
-        return Response(f"not found; there is {paths}\n", status=HTTPStatus.NOT_FOUND)
+        return Response(f"not found; available paths: {paths}\n", status=HTTPStatus.NOT_FOUND)
 
 
-def _body_length(headers: Mapping[str, str], most: int | None) -> int:
-    """Bytes of the body. most: None where there must be none."""
+def _body_length(headers: Mapping[str, str], max_bytes: int | None) -> int:
+    """Return the length of the request body in bytes.
+
+    max_bytes: the size limit; None if no body is allowed.
+    """
     length = headers.get("content-length")
-    if most is None:
+    if max_bytes is None:
         if "transfer-encoding" in headers or length not in (None, "0"):
-            raise _RefusalError(HTTPStatus.REQUEST_ENTITY_TOO_LARGE, "a request for reading has no body")
+            raise _RejectedError(HTTPStatus.REQUEST_ENTITY_TOO_LARGE, "GET and HEAD requests must not have a body")
         return 0
     if length is None:
-        raise _RefusalError(HTTPStatus.LENGTH_REQUIRED, "one Content-Length is needed")
-    if int(length) > most:
-        raise _RefusalError(HTTPStatus.REQUEST_ENTITY_TOO_LARGE, f"at most {most} bytes are taken here")
+        raise _RejectedError(HTTPStatus.LENGTH_REQUIRED, "a Content-Length header is required")
+    if int(length) > max_bytes:
+        raise _RejectedError(HTTPStatus.REQUEST_ENTITY_TOO_LARGE, f"the request body exceeds {max_bytes} bytes")
     return int(length)
 
 
-def _names_this_machine(host: str) -> bool:
+def _is_local_host(host: str) -> bool:
     name = host.rpartition(":")[0] if host.rpartition(":")[2].isdecimal() else host
     return name.lower() == "localhost" or is_loopback(name.strip("[]"))
 
 
 def is_loopback(address: str) -> bool:
-    """Whether an address is this machine's own; names are none."""
+    """Return whether `address` is a loopback IP address; a host name never is."""
     try:
         return ipaddress.ip_address(address).is_loopback
     except ValueError:
@@ -176,7 +184,7 @@ def is_loopback(address: str) -> bool:
 
 
 class _Connection:
-    """One client: its requests one after another."""
+    """One client connection, whose requests are served sequentially."""
 
     def __init__(self, stream: Stream, site: _Site) -> None:
         self._stream = stream
@@ -188,14 +196,17 @@ class _Connection:
         self._peer, self._groups = peer_name(certificate), peer_groups(certificate)
 
     async def serve(self) -> None:
-        """Answer until either side has had enough. Raises TimeoutError, ConnectionError, h11.RemoteProtocolError."""
+        """Serve requests until either side closes the connection.
+
+        Raises TimeoutError, ConnectionError or h11.RemoteProtocolError.
+        """
         while await self._exchange():
             self._http.start_next_cycle()
 
     async def _exchange(self) -> bool:
-        """Answer one request, and return whether another may follow. An idle connection keeps nothing of the last one."""
+        """Serve one request, and return whether another may follow. No request data is retained while idle."""
         try:
-            if (head := await self._head()) is None:
+            if (head := await self._read_head()) is None:
                 return False
             request, length = self._site.admit(head, self._peer, self._groups)
             guarded = request if self._site.guard is None else await self._site.guard(request)
@@ -203,15 +214,15 @@ class _Connection:
                 await self._reject(guarded)
                 return False
             async with self._site.large if length > _LARGE_BODY else nullcontext():
-                answer = await self._site.answer(await self._with_body(guarded, length))
-        except _RefusalError as refusal:
-            await self._reject(refusal.response)
+                response = await self._site.dispatch(await self._read_body(guarded, length))
+        except _RejectedError as rejection:
+            await self._reject(rejection.response)
             return False
-        await self._send(answer, last=answer.last or self._site.draining, with_body=request.method != "HEAD")
+        await self._send(response, last=response.last or self._site.draining, with_body=request.method != "HEAD")
         return self._http.our_state is h11.DONE
 
-    async def _head(self) -> h11.Request | None:
-        """The next request; None where the client has ended the connection."""
+    async def _read_head(self) -> h11.Request | None:
+        """Read the next request line and headers; return None if the client has closed the connection."""
         self._method = b""
         try:
             event = self._http.next_event()
@@ -223,23 +234,23 @@ class _Connection:
                         await self._receive(self._limits.head_bytes + 1 - len(self._http.trailing_data[0]))
         except h11.RemoteProtocolError as error:
             if error.error_status_hint == HTTPStatus.REQUEST_HEADER_FIELDS_TOO_LARGE:
-                text = f"a request may have {self._limits.head_bytes} bytes"
+                text = f"the request headers exceed {self._limits.head_bytes} bytes"
             else:
                 text = f"not an HTTP/1.1 request: {visible(str(error))[:200]}"
-            raise _RefusalError(error.error_status_hint, text) from error
+            raise _RejectedError(error.error_status_hint, text) from error
         except TimeoutError as error:
             if self._http.trailing_data[0]:
-                raise _RefusalError(HTTPStatus.REQUEST_TIMEOUT, "the request did not arrive in time") from error
+                raise _RejectedError(HTTPStatus.REQUEST_TIMEOUT, "timed out reading the request headers") from error
             raise
         if not isinstance(event, h11.Request):
             return None
         self._method = event.method
         return event
 
-    async def _receive(self, most: int = _LARGE_BODY) -> None:
-        self._http.receive_data(await self._stream.read(most))
+    async def _receive(self, max_bytes: int = _LARGE_BODY) -> None:
+        self._http.receive_data(await self._stream.read(max_bytes))
 
-    async def _with_body(self, request: Request, length: int) -> Request:
+    async def _read_body(self, request: Request, length: int) -> Request:
         if not length:
             self._http.next_event()  # the end of the request
             return request
@@ -254,11 +265,14 @@ class _Connection:
                     else:
                         await self._receive()
         except TimeoutError as error:
-            raise _RefusalError(HTTPStatus.REQUEST_TIMEOUT, "the body did not arrive in time") from error
+            raise _RejectedError(HTTPStatus.REQUEST_TIMEOUT, "timed out reading the request body") from error
         return replace(request, body=b"".join(parts))
 
     async def _reject(self, response: Response) -> None:
-        """Respond, half-close and discard input: a close with unread bytes is a reset, which loses the response (RFC 9112)."""
+        """Send an error response, half-close the connection and discard further input.
+
+        Closing with unread input would send a TCP reset, and the client could lose the response (RFC 9112).
+        """
         await self._send(response, last=True, with_body=self._method != b"HEAD")
         self._stream.end_writing()
         with suppress(TimeoutError):
@@ -292,16 +306,19 @@ class _Connection:
 
 
 class HTTPAddressError(AgentError):
-    """The address cannot be listened on."""
+    """The server cannot listen on the configured address."""
 
 
 def bound(address: str, port: int) -> socket.socket:
-    """A socket that holds the address and does not listen yet. Raises HTTPAddressError where another has it, or there is none."""
+    """Return a socket that is bound to the address but not listening yet.
+
+    Raises HTTPAddressError if the address is in use or does not exist.
+    """
     try:
         family, kind, protocol, _, place = socket.getaddrinfo(address, port, type=socket.SOCK_STREAM)[0]
         held = socket.socket(family, kind, protocol)
         try:
-            # connections of an agent that has just ended do not count
+            # ignore lingering connections of an agent that has just exited
             held.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
             held.bind(place)
         except OSError:
@@ -313,19 +330,23 @@ def bound(address: str, port: int) -> socket.socket:
 
 
 def _address_error(address: str, port: int, error: OSError) -> HTTPAddressError:
-    hint = "stop what listens there, or configure another port"
-    # asyncio puts its own words, with the address once more, in place of the system's
+    hint = "stop the process that uses the port, or configure another port"
+    # asyncio replaces the system's message with its own, which repeats the address
     why = os.strerror(error.errno) if error.errno and error.errno > 0 else error.strerror or error
     return HTTPAddressError(f"{address} port {port}: {why}", hint=hint)
 
 
 class HTTPServer:
-    """Serves `routes` (path -> what answers it, called in a worker thread) and `posts` between `start` and `stop`.
+    """An HTTP server that serves `routes` and `posts` between `start` and `stop`.
 
-    address: of loopback, or any with `tls`. port: 0 takes a free one; `port` tells which. open_paths: served to clients without a
-    certificate too, where `tls` asks for one. socket: a unix socket to listen on instead of address and port. held: what `bound`
-    gave for the address. public: the routes hold nothing private, so they are served on any address without TLS.
-    guard: decides who may call, instead of the check for a client certificate.
+    address: a loopback address, or any address with `tls`.
+    port: 0 selects a free port, which is then stored in the `port` attribute.
+    routes: the handler for each path; called in a worker thread.
+    open_paths: paths that need no client certificate even if `tls` requests one.
+    socket: a unix socket to listen on instead of the address and port.
+    held: a socket that is already bound to the address.
+    guard: authorizes requests, instead of the client certificate check.
+    public: whether the routes contain nothing private, so that they can be served on any address without TLS.
     """
 
     def __init__(
@@ -357,18 +378,18 @@ class HTTPServer:
 
     @property
     def is_lost(self) -> bool:
-        """Whether the file of its unix socket was removed; `stop` and `start` make it again."""
+        """Whether the unix socket file was removed. `stop` followed by `start` recreates it."""
         return self._file is not None and self._file.is_lost
 
     def start(self) -> None:
-        """Begin to answer. Raises HTTPAddressError, SocketInUseError, SocketPathError."""
+        """Start serving. Raises HTTPAddressError, SocketInUseError or SocketPathError."""
         if self._file is not None:
             path = self._file.claim()
             self._loop.run(self._listen_at(os.fspath(path)))
             self._file.expose()
             return
         if self._tls is None and not self._public and not is_loopback(self.address):
-            hint = "set http.address to 127.0.0.1 or ::1 and put a TLS proxy before it where others need it"
+            hint = "set http.address to 127.0.0.1 or ::1, and put a TLS proxy in front of it for remote clients"
             raise HTTPAddressError(f"{self.address}: not a loopback address, and TLS is not configured", hint=hint)
         try:
             self._loop.run(self._listen())

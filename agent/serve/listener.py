@@ -1,4 +1,4 @@
-"""Accepts connections up to a limit; a further one replaces the oldest.
+"""Accepts connections up to a limit; beyond it, a new connection replaces the oldest.
 
 asyncio's own server has no limit, and reports a connection only after its TLS handshake. Here a connection counts for as long as
 it holds a descriptor, and further ones wait in the kernel's backlog.
@@ -15,11 +15,11 @@ _RETRY_SECONDS = 0.1
 
 
 class Listener:
-    """Accepts on the running event loop until it is closed.
+    """Accepts connections on the running event loop until it is closed.
 
-    sockets: listening sockets, which it takes ownership of.
-    limit: connections of all these sockets together.
-    serve: handles one connection and closes it, also when cancelled.
+    sockets: the listening sockets, which it takes ownership of.
+    limit: the maximum number of connections on all sockets together.
+    serve: handles one connection and closes it, even when cancelled.
     """
 
     def __init__(

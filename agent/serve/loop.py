@@ -14,7 +14,7 @@ T = TypeVar("T")
 
 
 class ServingLoop:
-    """An event loop in a thread of its own, for callers that have none. Use as a context manager.
+    """An event loop that runs in its own thread, for synchronous callers. Use as a context manager.
 
     budget: limits the connections of every server on this loop.
     """
@@ -37,9 +37,9 @@ class ServingLoop:
         self._loop.close()
 
     def run(self, coroutine: Coroutine[Any, Any, T]) -> T:
-        """Run a coroutine on the loop and wait for its result; what it raises is raised here."""
+        """Run a coroutine on the loop and return its result, re-raising its exception."""
         return asyncio.run_coroutine_threadsafe(coroutine, self._loop).result()
 
     def call(self, function: Callable[[], object]) -> None:
-        """Call `function` on the loop soon, and do not wait."""
+        """Schedule `function` on the loop without waiting for it."""
         self._loop.call_soon_threadsafe(function)

@@ -1,12 +1,11 @@
-"""The node service `pinfold.node.v1.Node` on a unix socket of its own, with health and reflection beside it. It changes nothing.
+"""The read-only gRPC service `pinfold.node.v1.Node`, served on its own unix socket with health and reflection.
 
-NodeFeed makes each change of the node into one event and keeps the newest events. A watcher holds only the number of the last
-event that it was sent, so a slow one delays no other. A watcher that falls behind the kept events gets the whole state anew.
-OccupancyFeed makes occupancy reports when they are asked for. A watcher gets the difference between its last report and the
-newest.
+NodeFeed turns each change of the node into one event and retains the newest events. A watcher stores only the number of the
+last event that it received, so a slow watcher delays no other. One that falls behind the retained events gets the full state.
+OccupancyFeed builds occupancy reports on demand. A watcher gets the delta between its last report and the newest one.
 
-The cost of clients is bounded: size of a request, number of calls and watchers, one explanation at a time, bytes and time for
-clients that do not read.
+Clients are limited in request size, number of calls and watchers, concurrent explanations (one), and the bytes and time
+allowed for unread responses.
 """
 
 from __future__ import annotations
@@ -44,13 +43,13 @@ from agent.serve.node_view import NodeSnapshots, NodeView, find_pod
 from agent.serve.sockets import SocketAccess, SocketFile, SocketPathError
 
 KEPT_CHANGES = 256
-# of all kept ones: with many pods one has 10 KiB, and the whole state is not much more than a few
+# total size of the retained events; with many pods an event has 10 KiB, and the full state is only a few times that
 KEPT_BYTES = 256 << 10
 
 
 @dataclass(frozen=True, slots=True)
-class _KeptChange:
-    """An event for watchers that have seen the one before."""
+class _RetainedChange:
+    """A retained change event, for watchers that have received the previous one."""
 
     number: int  # counts from 1 in this process
     position: tuple[str, int]
@@ -58,39 +57,41 @@ class _KeptChange:
 
 
 @dataclass(frozen=True, slots=True)
-class _Made:
-    """A pod's message and what it was made from."""
+class _CachedPod:
+    """A cached pod message, with the inputs that it was built from."""
 
     sources: tuple[object, ...]
     message: v1.Pod
 
 
 class NodeFeed:
-    """The changes of the node, for watchers. Lives on one event loop; `show` first, the rest after. name: of the node.
+    """A feed of node changes for watchers. Used on one event loop; call `update` before any other method.
 
-    An event is made when a watcher reads: several views between two reads become one event.
+    Events are built lazily when a watcher reads, so several views between two reads merge into one event.
+
+    name: the node's name.
     """
 
     def __init__(self, name: str, kept: int = KEPT_CHANGES) -> None:
         self._name = name
-        self._changes: deque[_KeptChange] = deque(maxlen=kept)
-        self._bytes = 0  # of their events
-        self._pods: dict[str, _Made] = {}
+        self._changes: deque[_RetainedChange] = deque(maxlen=kept)
+        self._bytes = 0  # total size of the retained events
+        self._pods: dict[str, _CachedPod] = {}
         self._node = v1.NodeState()
         self._position = v1.Position()
         self._whole: tuple[int, v1.State] | None = None
-        self._news = asyncio.Event()
+        self._updated = asyncio.Event()
         self._unread: NodeView | None = None
         self._number = 0
 
-    def show(self, view: NodeView) -> None:
-        """There is a new view."""
+    def update(self, view: NodeView) -> None:
+        """Store a new view and wake the watchers."""
         self._unread = view
-        news, self._news = self._news, asyncio.Event()
-        news.set()
+        updated, self._updated = self._updated, asyncio.Event()
+        updated.set()
 
-    def _take_over(self) -> None:
-        """Make the change that leads to the newest view."""
+    def _build_pending_event(self) -> None:
+        """Build the change event for the newest view, if it has not been built yet."""
         view, self._unread = self._unread, None
         if view is None:
             return
@@ -99,7 +100,9 @@ class NodeFeed:
         status = view.status(pods=False)
         self._node = node_message(status, self._name, view.state.boot_id, __version__)
         self._position = position_message(view.state)
-        changed = [made.message for uid, made in self._pods.items() if not _same(before.get(uid), made)]
+        changed = [
+            cached.message for uid, cached in self._pods.items() if not _is_same_message(before.get(uid), cached)
+        ]
         moved = list(before) != list(self._pods)
         event = v1.WatchEvent(
             kind=v1.WatchEvent.CHANGE,
@@ -108,10 +111,10 @@ class NodeFeed:
             order=list(self._pods) if moved else (),
         )
         self._number += 1
-        self._keep(_KeptChange(self._number, self.position, event.SerializeToString()))
+        self._retain(_RetainedChange(self._number, self.position, event.SerializeToString()))
 
-    def _keep(self, change: _KeptChange) -> None:
-        """As the newest; the oldest go where there are too many, or too large ones."""
+    def _retain(self, change: _RetainedChange) -> None:
+        """Append a change, and drop the oldest ones if the count or size limit is exceeded."""
         changes = self._changes
         self._bytes += len(change.event)
         while changes and (self._bytes > KEPT_BYTES or len(changes) == changes.maxlen):
@@ -120,118 +123,125 @@ class NodeFeed:
 
     @property
     def number(self) -> int:
-        """The position of the newest change."""
-        self._take_over()
+        """The sequence number of the newest change."""
+        self._build_pending_event()
         return self._number
 
     @property
     def position(self) -> tuple[str, int]:
-        """Epoch and generation of the newest view."""
-        self._take_over()
+        """The epoch and generation of the newest view."""
+        self._build_pending_event()
         return self._position.epoch, self._position.generation
 
     def whole(self) -> v1.State:
-        """Everything that the newest view holds."""
-        self._take_over()
+        """Return the full state of the newest view."""
+        self._build_pending_event()
         if self._whole is None or self._whole[0] != self.number:
-            pods = [made.message for made in self._pods.values()]
+            pods = [cached.message for cached in self._pods.values()]
             self._whole = (self.number, v1.State(position=self._position, node=self._node, pods=pods))
         return self._whole[1]
 
     def node_only(self) -> v1.State:
-        """The newest view without pods."""
-        self._take_over()
+        """Return the state of the newest view without its pods."""
+        self._build_pending_event()
         return v1.State(position=self._position, node=self._node)
 
     def find(self, position: tuple[str, int]) -> int | None:
-        """The number of the first kept change that led to this position; None where changes after it may be unknown."""
-        self._take_over()
+        """Return the number of the first retained change at `position`; None if later changes may have been dropped."""
+        self._build_pending_event()
         return next((change.number for change in self._changes if change.position == position), None)
 
-    def after(self, number: int) -> _KeptChange | None:
-        """The change that follows, None where it is not kept any more. There must be one."""
-        self._take_over()
+    def after(self, number: int) -> _RetainedChange | None:
+        """Return the change after `number`, which must exist; None if it is no longer retained."""
+        self._build_pending_event()
         first = self._changes[0].number
         return self._changes[number + 1 - first] if number + 1 >= first else None
 
     async def wait(self, number: int, seconds: float) -> bool:
-        """Whether there are changes after this one, or come within so many seconds."""
+        """Wait up to `seconds` for a change after `number`; return whether there is one."""
         if self.number > number:
             return True
         try:
             async with asyncio.timeout(seconds):
-                await self._news.wait()
+                await self._updated.wait()
         except TimeoutError:
             return False
         return True
 
 
-def _same(before: _Made | None, now: _Made) -> bool:
+def _is_same_message(before: _CachedPod | None, now: _CachedPod) -> bool:
     return before is not None and before.message is now.message
 
 
-def _pods(view: NodeView, known: Mapping[str, _Made]) -> dict[str, _Made]:
-    """Every pod's message, those of unchanged pods as they were."""
-    pods: dict[str, _Made] = {}
+def _pods(view: NodeView, known: Mapping[str, _CachedPod]) -> dict[str, _CachedPod]:
+    """Return the message of every pod, reusing the cached messages of unchanged pods."""
+    pods: dict[str, _CachedPod] = {}
     state, gates = view.state, view.managers.gates
     for uid, record in state.pods.items():
-        far, verdicts = view.misaligned.get(uid), view.verification.of_pod(record.pod)
-        sources = (*_sources(uid, record, state.grants), gates, far, verdicts)
-        made = known.get(uid)
-        if made is None or made.sources != sources:
-            message = pod_message(record, state.grants, gates, far, verdicts)
-            made = _Made(sources, message) if made is None or made.message != message else _Made(sources, made.message)
-        pods[uid] = made
+        misaligned_devices, verdicts = view.misaligned.get(uid), view.verification.of_pod(record.pod)
+        sources = (*_message_inputs(uid, record, state.grants), gates, misaligned_devices, verdicts)
+        cached = known.get(uid)
+        if cached is None or cached.sources != sources:
+            message = pod_message(record, state.grants, gates, misaligned_devices, verdicts)
+            cached = (
+                _CachedPod(sources, message)
+                if cached is None or cached.message != message
+                else _CachedPod(sources, cached.message)
+            )
+        pods[uid] = cached
     return pods
 
 
-def _sources(uid: str, record: PodRecord, grants: Grants) -> tuple[object, ...]:
+def _message_inputs(uid: str, record: PodRecord, grants: Grants) -> tuple[object, ...]:
     cpu, memory = grants.cpu, grants.memory
     entries = (cpu.entries.get(uid), cpu.pod_entries.get(uid), memory.entries.get(uid), memory.pod_entries.get(uid))
     return (record, *entries)
 
 
-KEPT_REPORTS = 32  # a full one of 250 pods has about 400 kB as values
+KEPT_REPORTS = 32  # a full report of 250 pods uses about 400 kB of memory
 
 
 class OccupancyFeed:
-    """Occupancy reports, and the last ones for differences. Lives on one event loop. now: Unix time."""
+    """Builds occupancy reports and retains recent ones to compute deltas. Used on one event loop.
+
+    now: returns Unix time in seconds.
+    """
 
     def __init__(self, origin: NodeIdentity, kept: int = KEPT_REPORTS, now: Callable[[], float] = time.time) -> None:
         self._maker = OccupancyMaker(origin)
         self._encoder = OccupancyEncoder()
         self._now = now
         self._reports: deque[Occupancy] = deque(maxlen=kept)
-        self._made_from: NodeView | None = None
+        self._last_view: NodeView | None = None
         self._text: tuple[Occupancy, str] | None = None
 
     def of(self, view: NodeView) -> Occupancy:
-        """The report of the state in force."""
-        before = self._made_from
+        """Return the occupancy report for a view, building it only if its inputs have changed."""
+        before = self._last_view
         if before is None or before.report_stamp != view.report_stamp or not view.same_report_as(before):
             self._reports.append(view.report(self._maker, self._now()))
-            self._made_from = view
+            self._last_view = view
         return self._reports[-1]
 
     def find(self, position: v1.Position) -> Occupancy | None:
-        """The report of this position, if it is still known."""
+        """Return the report at `position`; None if it is no longer retained."""
         wanted = position.epoch, position.generation
         return next((each for each in self._reports if (str(each.epoch), each.generation) == wanted), None)
 
     def whole(self, report: Occupancy) -> str:
-        """The text of a full report."""
+        """Return a full report encoded as JSON."""
         if self._text is None or self._text[0] is not report:
             self._text = report, self._encoder.encode(report)
         return self._text[1]
 
 
 def _position_of(report: Occupancy) -> v1.Position:
-    """Where a report stands in the line of states."""
+    """Return the epoch and generation of a report as a Position message."""
     return v1.Position(epoch=str(report.epoch), generation=report.generation)
 
 
 def _change_event(base: Occupancy, report: Occupancy) -> v1.OccupancyEvent:
-    """What is different since `base`."""
+    """Build the event that contains the delta from `base` to `report`."""
     return v1.OccupancyEvent(
         kind=v1.OccupancyEvent.CHANGE,
         position=_position_of(report),
@@ -242,13 +252,13 @@ def _change_event(base: Occupancy, report: Occupancy) -> v1.OccupancyEvent:
 
 SERVICE = v1.DESCRIPTOR.services_by_name["Node"].full_name
 MAX_WATCHERS = 64
-MAX_EXPLAINED = 32  # manifests of one call
-MAX_WAITING = 8  # for an explanation
-_BEAT_SECONDS = 30
+MAX_EXPLAINED = 32  # pods per Explain call
+MAX_WAITING = 8  # concurrent Explain calls
+_HEARTBEAT_SECONDS = 30
 _MAX_BEAT_SECONDS = 3600
-_READ_SECONDS = 60.0  # for one event
+_READ_SECONDS = 60.0  # timeout for a watcher to read one event
 _STOP_SECONDS = 1.0
-UNREAD_BYTES = 8 * 1024 * 1024  # kept twice: every answer is made for its call
+UNREAD_BYTES = 8 * 1024 * 1024  # the memory used is twice this, because each response is built for its call
 BOUNDS = ServerBounds(
     connections=NODE_SERVICE, streams=MAX_WATCHERS + 16, request_bytes=MAX_BYTES + 4096, calls=2 * MAX_WATCHERS
 )
@@ -258,9 +268,10 @@ _M = TypeVar("_M", bound=Message)
 
 
 class NodeService:
-    """Serves between `start` and `stop`. name: of the node. A view must be published before `start`.
+    """Serves the node service between `start` and `stop`. A view must be published before `start`.
 
-    origin: the node's identity in occupancy reports, its name where not given.
+    name: the node's name.
+    origin: the node's identity in occupancy reports; defaults to its name.
     """
 
     def __init__(
@@ -273,7 +284,7 @@ class NodeService:
     ) -> None:
         self._loop = loop
         self._file = SocketFile(access)
-        self._listens = False  # to the snapshots
+        self._is_subscribed = False  # whether it has subscribed to the snapshots
         self._snapshots = snapshots
         self._feed = NodeFeed(name)
         self._occupancy = OccupancyFeed(origin or NodeIdentity(name))
@@ -286,27 +297,27 @@ class NodeService:
 
     @property
     def watchers(self) -> int:
-        """How many clients watch now."""
+        """The number of connected watchers."""
         return self._watchers
 
     @property
     def is_lost(self) -> bool:
-        """Whether the socket's file was removed; `stop` and `start` make it again."""
+        """Whether the socket file was removed. `stop` followed by `start` recreates it."""
         return self._file.is_lost
 
     def start(self) -> None:
-        """Begin to answer. Raises SocketInUseError or SocketPathError."""
+        """Start serving. Raises SocketInUseError or SocketPathError."""
         self._loop.run(self._start())
-        if not self._listens:
-            self._listens = True
-            self._snapshots.listen(lambda view: self._loop.call(lambda: self._show(view)))
+        if not self._is_subscribed:
+            self._is_subscribed = True
+            self._snapshots.listen(lambda view: self._loop.call(lambda: self._on_view(view)))
 
     def stop(self) -> None:
-        """Remove the socket, end every stream, and close."""
+        """Remove the socket file, close all streams and stop the server."""
         self._loop.run(self._stop())
 
     async def _start(self) -> None:
-        self._show(self._snapshots.read()[1])
+        self._on_view(self._snapshots.read()[1])
         path = self._file.claim()
         server = bounded_server(BOUNDS, self._loop.budget)
         server.add_generic_rpc_handlers((self._handlers(),))
@@ -327,14 +338,14 @@ class NodeService:
             await self._server.stop(_STOP_SECONDS)
             self._server = None
 
-    def _show(self, view: NodeView) -> None:
-        self._feed.show(view)
+    def _on_view(self, view: NodeView) -> None:
+        self._feed.update(view)
         serving = health_pb2.HealthCheckResponse
         status = serving.SERVING if view.ready else serving.NOT_SERVING
         self._tasks = [asyncio.ensure_future(self._health.set(name, status)) for name in ("", SERVICE)]
 
     def _handlers(self) -> grpc.GenericRpcHandler[bytes, bytes]:
-        # Without serializers the methods get the message bytes as they are: what is no message must not fill the log.
+        # Without serializers the methods get raw bytes, so that malformed requests cannot flood the log.
         handlers = {
             "Status": grpc.unary_unary_rpc_method_handler(self._status),
             "Watch": grpc.unary_stream_rpc_method_handler(self._watch),
@@ -346,14 +357,14 @@ class NodeService:
 
     async def _status(self, data: bytes, context: Context) -> bytes:
         await _decode(v1.StatusRequest, data, context)
-        return await self._answer(v1.StatusResponse(state=self._feed.whole()), context)
+        return await self._serialize_response(v1.StatusResponse(state=self._feed.whole()), context)
 
     async def _watch(self, data: bytes, context: Context) -> None:
         await self._send(self._events(await _decode(v1.WatchRequest, data, context)), context)
 
     async def _send(self, events: AsyncIterator[bytes], context: Context) -> None:
         if self._watchers >= MAX_WATCHERS:
-            await context.abort(grpc.StatusCode.RESOURCE_EXHAUSTED, f"{MAX_WATCHERS} clients watch already")
+            await context.abort(grpc.StatusCode.RESOURCE_EXHAUSTED, f"too many watchers: the limit is {MAX_WATCHERS}")
         self._watchers += 1
         try:
             async for event in events:
@@ -367,7 +378,7 @@ class NodeService:
 
     async def _events(self, request: v1.WatchRequest) -> AsyncIterator[bytes]:
         feed = self._feed
-        beat = min(request.beat_seconds or _BEAT_SECONDS, _MAX_BEAT_SECONDS)
+        beat = min(request.beat_seconds or _HEARTBEAT_SECONDS, _MAX_BEAT_SECONDS)
         resume = (request.resume.epoch, request.resume.generation)
         at = feed.find(resume) if request.HasField("resume") else None
         if at is None:
@@ -390,7 +401,9 @@ class NodeService:
         await _decode(v1.GetOccupancyRequest, data, context)
         report = self._occupancy.of(self._snapshots.read()[1])
         text = self._occupancy.whole(report)
-        return await self._answer(v1.GetOccupancyResponse(position=_position_of(report), report_json=text), context)
+        return await self._serialize_response(
+            v1.GetOccupancyResponse(position=_position_of(report), report_json=text), context
+        )
 
     async def _watch_occupancy(self, data: bytes, context: Context) -> None:
         request = await _decode(v1.WatchOccupancyRequest, data, context)
@@ -398,7 +411,7 @@ class NodeService:
 
     async def _occupancy_events(self, request: v1.WatchOccupancyRequest) -> AsyncIterator[bytes]:
         feed, reports = self._feed, self._occupancy
-        beat = min(request.beat_seconds or _BEAT_SECONDS, _MAX_BEAT_SECONDS)
+        beat = min(request.beat_seconds or _HEARTBEAT_SECONDS, _MAX_BEAT_SECONDS)
         at = feed.number
         report = reports.of(self._snapshots.read()[1])
         sent = reports.find(request.resume) if request.HasField("resume") else None
@@ -419,10 +432,10 @@ class NodeService:
     async def _explain(self, data: bytes, context: Context) -> bytes:
         request = await _decode(v1.ExplainRequest, data, context)
         if self._waiting >= MAX_WAITING:
-            await context.abort(grpc.StatusCode.RESOURCE_EXHAUSTED, "too many explanations are asked for at once")
+            await context.abort(grpc.StatusCode.RESOURCE_EXHAUSTED, "too many concurrent Explain requests")
         self._waiting += 1
         try:
-            async with self._explaining:  # costs as much as a decision or many
+            async with self._explaining:  # one at a time: each costs at least as much as a decision
                 view = self._snapshots.read()[1]
                 explained = await asyncio.to_thread(_explanations, view, request)
         except LookupError as error:
@@ -434,19 +447,19 @@ class NodeService:
         finally:
             self._waiting -= 1
         messages = [explanation_message(each.text, each.encoded, json.dumps(each.encoded)) for each in explained]
-        return await self._answer(v1.ExplainResponse(explanations=messages), context)
+        return await self._serialize_response(v1.ExplainResponse(explanations=messages), context)
 
-    async def _answer(self, message: Message, context: Context) -> bytes:
-        """Its bytes. Ends the call where too many wait already."""
-        answer = message.SerializeToString()
-        if not self._unread.take(len(answer), context):
-            del message, answer  # the error's traceback would keep them until the client is gone
+    async def _serialize_response(self, message: Message, context: Context) -> bytes:
+        """Serialize a response. Aborts the call if too many unread responses are pending."""
+        response = message.SerializeToString()
+        if not self._unread.take(len(response), context):
+            del message, response  # the error's traceback would keep them until the client is gone
             await context.abort(grpc.StatusCode.RESOURCE_EXHAUSTED, TOO_MANY_UNREAD)
-        return answer
+        return response
 
 
 async def _decode(kind: type[_M], data: bytes, context: Context) -> _M:
-    """The request. What is no message ends the call."""
+    """Decode a request message. Aborts the call if it is malformed."""
     try:
         return kind.FromString(data)
     except DecodeError as error:
@@ -460,19 +473,24 @@ def _whole(feed: NodeFeed, lost: int) -> bytes:
 
 
 class _TooManyManifestsError(AgentError):
-    """More pods than one call may ask about."""
+    """An Explain request contains too many pods."""
 
 
 def _explanations(view: NodeView, request: v1.ExplainRequest) -> list[Explanation]:
-    """Of a pod that is known by name, or of a manifest's pods. Raises LookupError where the name is unknown, AgentError."""
+    """Explain a pod by name, or the pods of a manifest.
+
+    Raises LookupError if the name is unknown, or AgentError if the manifest is invalid.
+    """
     if request.WhichOneof("subject") != "manifest":
         pod = find_pod(view, request.pod)
         if pod is None:
-            raise LookupError(f"no pod {request.pod} is here, and none was refused")
+            raise LookupError(f"pod {request.pod} not found among the admitted and rejected pods")
         return [view.explain(pod)]
     found = decode_manifests(request.manifest, "manifest", gates=view.managers.gates)
     if found.problems:
         raise found.problems[0]
     if len(found.pods) > MAX_EXPLAINED:
-        raise _TooManyManifestsError(f"{len(found.pods)} pods", hint=f"ask about {MAX_EXPLAINED} at a time")
+        raise _TooManyManifestsError(
+            f"the manifest has too many pods: {len(found.pods)}", hint=f"send at most {MAX_EXPLAINED} pods per request"
+        )
     return list(explain_each(view.managers, view.capacity, view.state, found.pods))

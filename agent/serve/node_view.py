@@ -1,4 +1,4 @@
-"""The node as the local servers show it: the loop publishes one whole view per change, and any thread reads the newest."""
+"""Immutable views of the node for the local servers. The loop publishes one per change; any thread reads the newest."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from agent.policy.reconcile.observation import Refused
 
 @dataclass(frozen=True, slots=True)
 class NodeView:
-    """The node at one moment."""
+    """An immutable snapshot of the node."""
 
     state: State
     managers: Managers
@@ -33,21 +33,22 @@ class NodeView:
     problems: tuple[str, ...] = ()  # one sentence each
     ready: bool = True
     paused: bool = False
-    drift: tuple[str, ...] = ()  # the last repairs of foreign changes, one line each, newest last
+    drift: tuple[str, ...] = ()  # recently reverted cgroup changes by other programs, one line each, newest last
     devices: NodeDevices = NO_DEVICES
-    misaligned: Mapping[str, PodProblem] = field(
-        default_factory=dict
-    )  # by UID: why devices are far from the pod's CPUs
+    misaligned: Mapping[str, PodProblem] = field(default_factory=dict)  # pods with misaligned devices, by UID
     pinning: Pinning = Pinning.ON
-    hugepages: FreeHugepages | None = None  # what is really free, where that can refuse a pod
+    hugepages: FreeHugepages | None = None  # the kernel's free counts, if a shortage rejects pods
     released: bool = False
     mispinned: int = 0  # cgroups that differed from the state after the last enforcement
-    report_stamp: tuple[Epoch, int] | None = None  # of this view's occupancy report; None: that of the state
+    report_stamp: tuple[Epoch, int] | None = None  # epoch and generation of the occupancy report; None uses the state's
     late_starts: Mapping[str, tuple[str, ...]] = field(default_factory=dict)  # by UID: containers that started unpinned
     verification: Verification = field(default_factory=Verification)
 
     def status(self, *, pods: bool = True, interference: Interference | None = None) -> dict[str, Any]:
-        """The view as `pinfold status -o json` has it. pods: those too."""
+        """Return the view in the format of `pinfold status -o json`.
+
+        pods: whether to include the pods.
+        """
         status = encode_status(
             self.state,
             self.managers,
@@ -65,7 +66,7 @@ class NodeView:
         return {**status, "drift": list(self.drift)}
 
     def explain(self, pod: Pod) -> Explanation:
-        """Explain a pod that is here or was rejected."""
+        """Explain the decision for an admitted or rejected pod."""
         notes = self.verification.notes(pod, paused=self.paused, released=self.released)
         return explain(self.managers, self.capacity, self.state, pod, self.devices, enforcement=notes)
 
@@ -85,7 +86,7 @@ class NodeView:
         return replace(report, epoch=epoch, generation=generation)
 
     def same_report_as(self, other: NodeView) -> bool:
-        """Return whether every input of `report` is unchanged, the stamp aside."""
+        """Return whether every input of `report`, except the stamp, is unchanged."""
         return (
             self.state is other.state
             and self.managers is other.managers
@@ -95,7 +96,7 @@ class NodeView:
         )
 
     def same_as(self, other: NodeView) -> bool:
-        """Whether nothing differs. Large values are the same object as long as nothing has changed."""
+        """Return whether two views are equal. Large values are compared by identity."""
         return (
             self.same_report_as(other)
             and (self.refused is other.refused or self.refused == other.refused)
@@ -109,14 +110,14 @@ class NodeView:
 
 
 def find_pod(view: NodeView, name: str) -> Pod | None:
-    """The pod of this name ("namespace/name"), here or refused."""
+    """Return the admitted or rejected pod with this "namespace/name"; None if there is none."""
     if name in view.refused:
         return view.refused[name].pod
     return next((each.pod for each in view.state.pods.values() if each.pod.namespaced_name == name), None)
 
 
 class NodeSnapshots:
-    """Holds the newest view. `publish` is called by one thread, the rest by any."""
+    """Stores the newest view of the node. One thread calls `publish`; any thread may call the other methods."""
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
@@ -125,7 +126,7 @@ class NodeSnapshots:
         self._listeners: list[Callable[[NodeView], None]] = []
 
     def publish(self, view: NodeView) -> None:
-        """Show this from now on, and tell the listeners where it differs from the one before."""
+        """Store a view and notify the listeners, unless it equals the previous one."""
         with self._lock:
             if self._view is not None and view.same_as(self._view):
                 return
@@ -136,13 +137,13 @@ class NodeSnapshots:
             listener(view)
 
     def read(self) -> tuple[int, NodeView]:
-        """The newest view, and how many there have been. Raises LookupError before the first one."""
+        """Return the sequence number of the newest view, and the view. Raises LookupError before the first one."""
         with self._lock:
             if self._view is None:
                 raise LookupError("no view has been published yet")
             return self._number, self._view
 
     def listen(self, listener: Callable[[NodeView], None]) -> None:
-        """Call `listener` with every view from now on, in the publisher's thread: it must hand over and return."""
+        """Register a listener for new views. It is called in the publisher's thread and must not block."""
         with self._lock:
             self._listeners.append(listener)

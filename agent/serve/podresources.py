@@ -1,7 +1,7 @@
-"""Serves PodResources on unix sockets, from bytes that were made when the node last changed.
+"""Serves the PodResources API on unix sockets, from responses that are serialized when the node changes.
 
-One socket per configured client group, each with its own rate limit, so that a busy group takes nothing from the others. The
-kubelet has one socket and one limit. Source: kubelet apis/podresources/server_v1.go, server_v1alpha1.go, grpc/ratelimit.go.
+Each configured client group has its own socket and rate limit, so that a busy group cannot starve the others. The kubelet
+has one socket and one limit. Source: kubelet apis/podresources/server_v1.go, server_v1alpha1.go, grpc/ratelimit.go.
 """
 
 from __future__ import annotations
@@ -28,14 +28,14 @@ from agent.serve.sockets import SocketAccess, SocketFile, SocketPathError
 
 @dataclass(frozen=True, slots=True)
 class RateLimit:
-    """How many calls are allowed."""
+    """The rate limit of a PodResources socket."""
 
-    per_second: float  # in the long run
-    burst: int  # at once
+    per_second: float  # sustained calls per second
+    burst: int  # the maximum number of calls in a burst
 
 
 class TokenBucket:
-    """Fills with `per_second` tokens up to `burst`; a call takes one or is refused. For one thread.
+    """A token bucket rate limiter. Not thread-safe.
 
     The kubelet limits PodResources in the same way (golang.org/x/time/rate, Allow).
     """
@@ -47,7 +47,7 @@ class TokenBucket:
         self._filled_at = clock()
 
     def take(self) -> bool:
-        """Whether one more call is allowed now."""
+        """Consume a token if one is available; return whether the call is allowed."""
         now = self._clock()
         self._tokens = min(self._limit.burst, self._tokens + (now - self._filled_at) * self._limit.per_second)
         self._filled_at = now
@@ -60,11 +60,12 @@ class TokenBucket:
 KUBELET_LIMIT = RateLimit(per_second=100.0, burst=10)
 RATE_LIMITED = "rejected by rate limit"  # the kubelet's text
 UNREAD_BYTES = 16 * 1024 * 1024
-# The largest real request holds two names, 320 bytes. So many calls that one refused for them would be over the rate limit, too.
+# The largest real request has two names, 320 bytes. The call limit is high enough that the rate limit applies first.
 BOUNDS = ServerBounds(connections=POD_RESOURCES, streams=8, request_bytes=4096, calls=1000)
-_STOP_SECONDS = 1.0  # for calls that are being answered; an answer that is not read by then is dropped
+_STOP_SECONDS = 1.0  # grace period for calls in progress; responses that are still unread after it are dropped
 _OPTIONS = (
-    # One that answers pings but opens no flow-control window ends with its connection. Others reconnect without noticing.
+    # Disconnects a client that responds to pings but never opens its flow-control window. Others reconnect
+    # transparently.
     ("grpc.max_connection_age_ms", 600_000),
     ("grpc.max_connection_age_grace_ms", 10_000),
 )
@@ -75,26 +76,26 @@ _Handler: TypeAlias = Callable[[bytes, _Context], Awaitable[bytes]]
 
 @dataclass(frozen=True, slots=True)
 class Endpoint:
-    """One socket, for one group of clients."""
+    """The PodResources socket of one client group."""
 
     access: SocketAccess
     client_group: str = "default"  # a label of the metrics
     limit: RateLimit | None = KUBELET_LIMIT
-    unread_bytes: int = UNREAD_BYTES  # of answers that clients have not read; further calls are refused
+    unread_bytes: int = UNREAD_BYTES  # limit on unread response bytes; further calls are rejected
 
 
 @dataclass(frozen=True, slots=True)
 class CallKind:
-    """Calls that are counted together."""
+    """The labels by which PodResources calls are counted."""
 
     client_group: str
     api_version: str
     method: str
-    code: str  # the gRPC status of the answer, a name of StatusCode
+    code: str  # the name of the response's gRPC StatusCode
 
 
-class _RefusedError(Exception):
-    """A call that is answered with an error."""
+class _RejectedError(Exception):
+    """A PodResources call fails with a gRPC error status."""
 
     def __init__(self, code: grpc.StatusCode, text: str) -> None:
         super().__init__(text)
@@ -103,22 +104,22 @@ class _RefusedError(Exception):
 
 @dataclass(frozen=True, slots=True)
 class Method:
-    """One method of the services."""
+    """One RPC method of the PodResources API."""
 
     api_version: str
     name: str
     request: type[Message]
-    answer: Callable[[Answers, Message], bytes]  # raises _RefusedError where there is none
+    response: Callable[[Answers, Message], bytes]  # returns the serialized response, or raises _RejectedError
 
 
 def _get(answers: Answers, request: Message) -> bytes:
     assert isinstance(request, v1.GetPodResourcesRequest)
-    answer = answers.get.get((request.pod_namespace, request.pod_name))
-    if answer is None:
+    response = answers.get.get((request.pod_namespace, request.pod_name))
+    if response is None:
         # The kubelet returns a plain Go error here, which gRPC sends as UNKNOWN.
         text = f"pod {request.pod_name} in namespace {request.pod_namespace} not found"
-        raise _RefusedError(grpc.StatusCode.UNKNOWN, text)
-    return answer
+        raise _RejectedError(grpc.StatusCode.UNKNOWN, text)
+    return response
 
 
 METHODS = (
@@ -134,45 +135,48 @@ class PodResourcesServer:
 
     def __init__(self, loop: ServingLoop, endpoints: Sequence[Endpoint]) -> None:
         self._loop = loop
-        self._answers = Answers()
-        self._servings = [_Serving(endpoint, lambda: self._answers) for endpoint in endpoints]
+        self._responses = Answers()
+        self._servers = [_EndpointServer(endpoint, lambda: self._responses) for endpoint in endpoints]
 
     @property
     def is_lost(self) -> bool:
-        """Whether the file of a socket was removed; `stop` and `start` make it again."""
-        return any(serving.is_lost for serving in self._servings)
+        """Whether any socket file was removed. `stop` followed by `start` recreates it."""
+        return any(serving.is_lost for serving in self._servers)
 
     def start(self, answers: Answers | None = None) -> None:
-        """Begin to answer, as before without `answers`. Raises SocketInUseError or SocketPathError, and then serves nothing."""
-        self.publish(answers or self._answers)
+        """Start serving `answers`, or the previous responses if it is None.
+
+        Raises SocketInUseError or SocketPathError, in which case no socket is served.
+        """
+        self.publish(answers or self._responses)
         try:
-            for serving in self._servings:
+            for serving in self._servers:
                 self._loop.run(serving.start(self._loop.budget))
         except BaseException:
             self.stop()
             raise
 
     def publish(self, answers: Answers) -> None:
-        """Replace the answers."""
-        self._answers = answers
+        """Replace the responses that are served."""
+        self._responses = answers
 
     def stop(self) -> None:
-        """Remove the sockets, let calls that are being answered end, and close."""
-        for serving in self._servings:
+        """Remove the socket files, let calls in progress finish, and stop the servers."""
+        for serving in self._servers:
             self._loop.run(serving.stop())
 
     def calls(self) -> Mapping[CallKind, int]:
-        """How many calls were answered since the start, by kind; every method of every endpoint has an entry for OK."""
-        copies = [dict(serving.calls) for serving in self._servings]  # in one step each: calls go on meanwhile
+        """Return the number of calls since startup by kind. Every method of every endpoint has an entry for OK."""
+        copies = [dict(serving.calls) for serving in self._servers]  # each copy is atomic; calls continue meanwhile
         return {kind: count for copy in copies for kind, count in copy.items()}
 
 
-class _Serving:
-    """One endpoint's socket, server, limits and counters. Lives on the event loop."""
+class _EndpointServer:
+    """The socket, gRPC server, limits and counters of one endpoint. Used only on the event loop."""
 
     def __init__(self, endpoint: Endpoint, answers: Callable[[], Answers]) -> None:
         self._endpoint = endpoint
-        self._answers = answers
+        self._responses = answers
         self._file = SocketFile(endpoint.access)
         self._bucket = TokenBucket(endpoint.limit) if endpoint.limit else None
         self._unread = Unread(endpoint.unread_bytes)
@@ -214,27 +218,27 @@ class _Serving:
 
         async def handle(request: bytes, context: _Context) -> bytes:
             try:
-                answer = self._answer(method, request, context)
-            except _RefusedError as refusal:
-                self.calls[self._kind(method, refusal.code)] += 1
-                await context.abort(refusal.code, str(refusal))
+                response = self._respond(method, request, context)
+            except _RejectedError as rejection:
+                self.calls[self._kind(method, rejection.code)] += 1
+                await context.abort(rejection.code, str(rejection))
             self.calls[ok] += 1
-            return answer
+            return response
 
         return handle
 
-    def _answer(self, method: Method, request: bytes, context: _Context) -> bytes:
+    def _respond(self, method: Method, request: bytes, context: _Context) -> bytes:
         if self._bucket is not None and not self._bucket.take():
-            raise _RefusedError(grpc.StatusCode.RESOURCE_EXHAUSTED, RATE_LIMITED)
+            raise _RejectedError(grpc.StatusCode.RESOURCE_EXHAUSTED, RATE_LIMITED)
         try:
             message = method.request.FromString(request)
         except DecodeError as error:
             text = f"grpc: error unmarshalling request: {error}"
-            raise _RefusedError(grpc.StatusCode.INTERNAL, text) from error
-        answer = method.answer(self._answers(), message)
-        if not self._unread.take(len(answer), context):
-            raise _RefusedError(grpc.StatusCode.RESOURCE_EXHAUSTED, TOO_MANY_UNREAD)
-        return answer
+            raise _RejectedError(grpc.StatusCode.INTERNAL, text) from error
+        response = method.response(self._responses(), message)
+        if not self._unread.take(len(response), context):
+            raise _RejectedError(grpc.StatusCode.RESOURCE_EXHAUSTED, TOO_MANY_UNREAD)
+        return response
 
     def _kind(self, method: Method, code: grpc.StatusCode) -> CallKind:
         return CallKind(self._endpoint.client_group, method.api_version, method.name, code.name)

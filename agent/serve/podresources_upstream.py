@@ -1,7 +1,7 @@
-"""Devices and dynamic resources from the kubelet's PodResources server, so that monitoring agents need only ask pinfold.
+"""Fetches devices and dynamic resources from the kubelet's PodResources API, so that clients need only query pinfold.
 
-The server is asked in the background and with a deadline: no client of ours ever waits for it. While it does not answer, its last
-answer stays, and the age of that is a metric.
+The kubelet is polled in the background with a timeout, so pinfold's clients never wait for it. While it is unreachable, its
+last response is served, and a metric reports the age of that response.
 """
 
 from __future__ import annotations
@@ -31,32 +31,35 @@ RECEIVE_BYTES = 16 * 1024 * 1024
 _CHANNEL = (
     ("grpc.max_receive_message_length", RECEIVE_BYTES),
     ("grpc.max_reconnect_backoff_ms", 5000),
-    ("grpc.http2.bdp_probe", 0),  # a local socket has no delay to measure, and the measuring keeps gRPC's threads awake
+    ("grpc.http2.bdp_probe", 0),  # a local socket has no latency to measure, and probing keeps gRPC's threads awake
 )
-_NOTHING = PassedDevices()
-# between two calls while a pod waits for its devices: far below a kubelet's limit of 100 a second
+_NO_DEVICES = PassedDevices()
+# poll interval while a pod waits for its devices; far below the kubelet's limit of 100 calls per second
 FIRST_PAUSE_SECONDS, LONGEST_PAUSE_SECONDS = 0.1, 1.0
-FIRST_QUIET_SECONDS = 1.0  # until the call after one with news or a new pod; each further wait is twice as long
-_RETRY_SECONDS = 5.0  # after a failure, at most
+FIRST_QUIET_SECONDS = 1.0  # poll interval after a change or a new pod; it doubles after each unchanged response
+_RETRY_SECONDS = 5.0  # maximum poll interval after a failure
 
 
 @dataclass(frozen=True, slots=True)
 class UpstreamAccess:
-    """How to reach the other server."""
+    """The connection settings for the upstream PodResources server."""
 
-    path: Path  # of its socket
-    period_seconds: float = 60.0  # between two calls where nothing changes
+    path: Path  # the socket path
+    period_seconds: float = 60.0  # the poll interval while nothing changes
     timeout_seconds: float = 2.0
 
 
 class Upstream:
-    """Asks between `start` and `stop`. uids: of the pods that are here now. changed: called after an answer with news.
+    """Polls the upstream PodResources server between `start` and `stop`.
 
-    awaited: whether a pod waits for its devices; then it is asked more often, and `changed` is called each time.
-    machine_nodes: the NUMA nodes that there are.
+    Every call wakes gRPC's threads dozens of times, so polling backs off: it polls immediately when the set of pods changes,
+    then after 1 s, 2 s, 4 s and so on up to the period (the kubelet prepares dynamic resources after admission).
 
-    Every call wakes gRPC's threads some dozens of times. So it is asked when there may be something new: at once when other pods
-    are here, then after 1 s, 2 s, 4 s and so on up to the period (the kubelet prepares dynamic resources after it has admitted).
+    uids: returns the UIDs of the pods on the node.
+    changed: called after a response that differs from the previous one.
+    awaited: returns whether a pod is waiting for its devices; if so, polling is faster and `changed` is called after
+        each poll.
+    machine_nodes: returns the machine's NUMA nodes.
     """
 
     def __init__(
@@ -74,49 +77,49 @@ class Upstream:
         self._changed = changed
         self._awaited = awaited
         self._machine_nodes = machine_nodes
-        self._odd_nodes = 0  # how many ids of nodes the last answer had that the machine lacks
+        self._unknown_nodes = 0  # NUMA node IDs in the last response that the machine does not have
         self._task: asyncio.Task[None] | None = None
         self._due = asyncio.Event()
-        self._devices = _NOTHING
-        self._answered_at: float | None = None
-        self._trouble = ""
-        self._deaf = False  # in trouble, and not only for being asked too often
+        self._devices = _NO_DEVICES
+        self._last_response_at: float | None = None
+        self._last_error = ""
+        self._is_unreachable = False  # the last poll failed for a reason other than rate limiting
 
     def start(self) -> None:
-        """Begin to ask."""
-        self._loop.run(self._begin())
+        """Start polling."""
+        self._loop.run(self._start_task())
 
     def stop(self) -> None:
-        """Ask no more."""
-        self._loop.run(self._end())
+        """Stop polling."""
+        self._loop.run(self._cancel_task())
 
     def poll(self) -> None:
-        """Ask soon: other pods are here than before."""
+        """Request an immediate poll, because the set of pods has changed."""
         self._loop.call(self._due.set)
 
     def devices(self) -> PassedDevices:
-        """The devices of the last answer."""
+        """Return the devices from the last response."""
         return self._devices
 
     @property
     def known(self) -> bool:
-        """Whether it has answered at all."""
-        return self._answered_at is not None
+        """Whether the server has responded at least once."""
+        return self._last_response_at is not None
 
     @property
     def answering(self) -> bool:
-        """Whether an answer can be expected: before the first one, too."""
-        return not self._deaf
+        """Whether the server is considered reachable; also true before the first poll."""
+        return not self._is_unreachable
 
     def health(self) -> SourceHealth:
-        """For the metrics. Age: since the last answer, None where there has been none."""
-        age = None if self._answered_at is None else time.monotonic() - self._answered_at
-        return SourceHealth(not self._trouble and age is not None, age)
+        """Return the server's health and the age of its last response, for the metrics."""
+        age = None if self._last_response_at is None else time.monotonic() - self._last_response_at
+        return SourceHealth(not self._last_error and age is not None, age)
 
-    async def _begin(self) -> None:
+    async def _start_task(self) -> None:
         self._task = asyncio.create_task(self._run())
 
-    async def _end(self) -> None:
+    async def _cancel_task(self) -> None:
         if self._task is not None:
             self._task.cancel()
             await asyncio.gather(self._task, return_exceptions=True)
@@ -129,13 +132,13 @@ class Upstream:
                 due = self._due.is_set()
                 self._due.clear()
                 try:
-                    news = await self._ask(stub)
-                except Exception as error:  # noqa: BLE001 - a bug must not end the polling unnoticed
-                    news, self._deaf = False, True
+                    has_changed = await self._poll_once(stub)
+                except Exception as error:  # noqa: BLE001 - a bug must not stop polling silently
+                    has_changed, self._is_unreachable = False, True
                     self._failed(f"internal error: {type(error).__name__}: {error}")
                 awaited = self._awaited()
-                quiet = FIRST_QUIET_SECONDS if due or news or awaited else 2 * quiet
-                quiet = min(quiet, self._access.period_seconds, _RETRY_SECONDS if self._trouble else math.inf)
+                quiet = FIRST_QUIET_SECONDS if due or has_changed or awaited else 2 * quiet
+                quiet = min(quiet, self._access.period_seconds, _RETRY_SECONDS if self._last_error else math.inf)
                 wait = quiet
                 if awaited:
                     self._changed()
@@ -149,57 +152,60 @@ class Upstream:
                 except TimeoutError:
                     continue
 
-    async def _ask(self, stub: PodResourcesListerStub) -> bool:
-        """Whether the answer has news, or is the first after a failure: a new kubelet finds its devices one by one."""
+    async def _poll_once(self, stub: PodResourcesListerStub) -> bool:
+        """Poll the server once; return whether the response has changed or is the first after a failure.
+
+        The latter counts as a change because a restarted kubelet discovers its devices one by one.
+        """
         uids = self._uids()
         try:
-            # a time-out of our own: gRPC's would set a timer of its threads for every call
+            # use an asyncio timeout, because a gRPC deadline would set a timer in gRPC's threads for every call
             async with asyncio.timeout(self._access.timeout_seconds):
                 listed = await stub.List(v1.ListPodResourcesRequest())  # type: ignore[misc] # stubs are sync
                 allocatable = await stub.GetAllocatableResources(v1.AllocatableResourcesRequest())  # type: ignore[misc]
         except TimeoutError:
-            self._deaf = True
-            self._failed(f"no answer within {self._access.timeout_seconds:g} s")
+            self._is_unreachable = True
+            self._failed(f"timed out after {self._access.timeout_seconds:g} s")
             return False
         except grpc.aio.AioRpcError as error:
-            self._deaf = error.code() is not grpc.StatusCode.RESOURCE_EXHAUSTED
+            self._is_unreachable = error.code() is not grpc.StatusCode.RESOURCE_EXHAUSTED
             self._failed(f"{error.code().name}: {error.details()}")
             return False
-        # gRPC gives None for bytes that are no such message
+        # gRPC returns None for a response that it cannot decode
         read = isinstance(listed, v1.ListPodResourcesResponse)
         if not read or not isinstance(allocatable, v1.AllocatableResourcesResponse):
-            self._deaf = True
-            self._failed("the answer cannot be read")
+            self._is_unreachable = True
+            self._failed("cannot decode the response")
             return False
-        again = bool(self._trouble)
-        if again:
+        recovered = bool(self._last_error)
+        if recovered:
             _log.info("upstream PodResources answers again", extra={"facts": {"socket": self._access.path}})
-            self._trouble = ""
-        self._answered_at, self._deaf = time.monotonic(), False
+            self._last_error = ""
+        self._last_response_at, self._is_unreachable = time.monotonic(), False
         machine = self._machine_nodes()
         given = (each for pod in listed.pod_resources for container in pod.containers for each in container.devices)
         odd = clean_nodes(allocatable.devices, machine) + clean_nodes(given, machine)
-        if odd != self._odd_nodes:
-            self._odd_nodes = odd
+        if odd != self._unknown_nodes:
+            self._unknown_nodes = odd
             _log.warning("devices on NUMA nodes that this machine lacks", extra={"facts": {"left_out": odd}})
         found = passed_devices(listed, allocatable, uids)
         if found == self._devices:
-            return again
+            return recovered
         self._devices = found
         self._changed()
         return True
 
     def _failed(self, why: str) -> None:
-        if not self._trouble:  # said once; the age metric tells how long it lasts
+        if not self._last_error:  # logged once; the age metric shows how long the failure lasts
             facts = {"socket": self._access.path, "error": why}
             _log.warning("upstream PodResources does not answer", extra={"facts": facts})
-        self._trouble = why
+        self._last_error = why
 
 
 def clean_nodes(devices: Iterable[v1.ContainerDevices], machine: NodeMask) -> int:
-    """Leave of the devices' NUMA nodes those that the machine has, each once; how many ids were left out.
+    """Remove duplicate and nonexistent NUMA nodes from the devices' topology; return the number of IDs removed.
 
-    Device plugins invent some: -1 for "no node", or one that does not exist.
+    Some device plugins report -1 for "no node", or a node that does not exist.
     """
     left_out = 0
     for each in devices:
@@ -215,12 +221,14 @@ def clean_nodes(devices: Iterable[v1.ContainerDevices], machine: NodeMask) -> in
 def passed_devices(
     listed: v1.ListPodResourcesResponse, allocatable: v1.AllocatableResourcesResponse, uids: frozenset[str]
 ) -> PassedDevices:
-    """The devices and dynamic resources of an answer; its CPUs and memory are left to those who decide them."""
+    """Extract the devices and dynamic resources from upstream responses, dropping their CPUs and memory."""
     pods: dict[tuple[str, str], Mapping[str, Passed]] = {}
     nodes: dict[tuple[str, str], Mapping[str, DeviceNodes]] = {}
     for pod in listed.pod_resources:
         key = pod.namespace, pod.name
-        containers = {each.name: _passed(each) for each in pod.containers if each.devices or each.dynamic_resources}
+        containers = {
+            each.name: _serialize_devices(each) for each in pod.containers if each.devices or each.dynamic_resources
+        }
         if containers:
             pods[key] = containers
         if held := {each.name: _device_nodes(each.devices) for each in pod.containers if each.devices}:
@@ -232,12 +240,12 @@ def passed_devices(
 
 
 def _device_nodes(devices: Iterable[v1.ContainerDevices]) -> DeviceNodes:
-    """The NUMA nodes of every device, by resource. A device may stand in several entries, one per node."""
+    """Return the NUMA nodes of every device, by resource. A device may appear in several entries, one per node."""
     found: dict[str, dict[str, NodeMask]] = {}
     for each in devices:
         mask = 0
         for node in each.topology.nodes:
-            if 0 <= node.ID < MAX_NODES:  # some plugins say -1 for "no node"
+            if 0 <= node.ID < MAX_NODES:  # some plugins report -1 for "no node"
                 mask |= 1 << node.ID
         of_resource = found.setdefault(each.resource_name, {})
         for device in each.device_ids:
@@ -245,7 +253,7 @@ def _device_nodes(devices: Iterable[v1.ContainerDevices]) -> DeviceNodes:
     return {resource: tuple(sorted(masks.values())) for resource, masks in sorted(found.items()) if masks}
 
 
-def _passed(container: v1.ContainerResources) -> Passed:
+def _serialize_devices(container: v1.ContainerResources) -> Passed:
     new = v1.ContainerResources(devices=container.devices, dynamic_resources=container.dynamic_resources)
     devices = [
         v1alpha1.ContainerDevices(resource_name=each.resource_name, device_ids=each.device_ids)

@@ -1,7 +1,7 @@
-"""Makes and removes unix socket files, with their owner and permissions.
+"""Creates and removes unix socket files, and sets their owner and permissions.
 
-A server binds beside the final name, and the finished file is then moved there: no client ever meets a socket with wrong
-permissions, and the move replaces a socket that a dead process left behind.
+A server binds to a temporary name, and the socket is renamed once its permissions are set. Clients therefore never see wrong
+permissions, and the rename replaces a stale socket of a dead process.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ _log = logging.getLogger(__name__)
 
 
 class SocketInUseError(AgentError):
-    """Another process answers on the socket."""
+    """Another process is listening on the socket."""
 
     hint = "stop that process, or configure another socket path"
 
@@ -39,7 +39,7 @@ class SocketInUseError(AgentError):
 
 
 class SocketPathError(AgentError):
-    """A socket cannot be made at this path."""
+    """A socket cannot be created at the configured path."""
 
     def __init__(self, path: Path, why: str, hint: str) -> None:
         super().__init__(f"{path}: {why}", hint=hint)
@@ -47,24 +47,25 @@ class SocketPathError(AgentError):
 
 @dataclass(frozen=True, slots=True)
 class SocketAccess:
-    """Where a socket file lies, and which clients may connect."""
+    """The path and permissions of a socket file."""
 
     path: Path
     mode: int = SOCKET_MODE  # permission bits; a client needs write permission to connect
-    group: str | int | None = None  # owns the file, and its directory if that is made; None: the group of the process
+    # the group of the file, and of its directory if that is created; None for the process's group
+    group: str | int | None = None
 
 
 def refuse_taken(paths: Iterable[Path]) -> None:
-    """Before anything is decided: raise SocketInUseError where a live process listens at one of these paths."""
+    """Raise SocketInUseError if a process is listening on any of the paths."""
     for path in paths:
         try:
-            _refuse_live(path)
+            _check_not_in_use(path)
         except OSError as error:
             raise _path_error(path, error) from error
 
 
 class SocketFile:
-    """One socket file: `claim` its path, bind a server there, `expose` it, and in the end `release` it."""
+    """The lifecycle of one socket file: `claim` its path, bind a server to it, `expose` it, and finally `release` it."""
 
     def __init__(self, access: SocketAccess) -> None:
         self.access = access
@@ -72,35 +73,36 @@ class SocketFile:
         self._identity: tuple[int, int] | None = None
 
     def check(self) -> None:
-        """Raise SocketPathError where no socket can be made, as far as that shows without making one."""
+        """Check, without creating anything, that a socket can be created at the path. Raises SocketPathError."""
         path = self.access.path
         if len(os.fsencode(self._bound)) > _MAX_PATH_BYTES:
             limit = _MAX_PATH_BYTES - len(".new") - 1
             raise SocketPathError(path, f"longer than {limit} bytes", "configure a shorter socket path")
         self._gid()
-        there = next(each for each in path.parents if os.path.lexists(each))
-        if not there.is_dir():
-            raise SocketPathError(path, f"{there} is not a directory", "remove it, or configure another socket path")
+        ancestor = next(each for each in path.parents if os.path.lexists(each))
+        if not ancestor.is_dir():
+            raise SocketPathError(path, f"{ancestor} is not a directory", "remove it, or configure another socket path")
         if os.path.lexists(path) and not path.is_socket():
-            raise _no_socket(path)
+            raise _not_a_socket_error(path)
 
     def claim(self) -> Path:
-        """Make the directory and return the path to bind.
+        """Create the socket's directory and return the temporary path to bind.
 
-        Raises SocketInUseError where a live process listens at the final path, SocketPathError where no socket can be made.
+        Raises SocketInUseError if a process is listening on the final path, or SocketPathError if the socket cannot
+        be created.
         """
         self.check()
         path, gid = self.access.path, self._gid()
         try:
             _make_directory(path.parent, gid)
-            _refuse_live(path)
-            self._bound.unlink(missing_ok=True)  # of a process that died between bind and expose
+            _check_not_in_use(path)
+            self._bound.unlink(missing_ok=True)  # left by a process that died between bind and expose
         except OSError as error:
             raise _path_error(path, error) from error
         return self._bound
 
     def expose(self) -> None:
-        """Give the bound socket its owner and mode, then its final name. Raises SocketPathError."""
+        """Set the bound socket's group and mode, then rename it to its final path. Raises SocketPathError."""
         try:
             gid = self._gid()
             if gid is not None:
@@ -113,11 +115,11 @@ class SocketFile:
 
     @property
     def is_lost(self) -> bool:
-        """Whether another program has removed the file, so that no new client finds the server."""
+        """Whether another program has removed the socket file, so that new clients cannot connect."""
         return self._identity is not None and not os.path.lexists(self.access.path)
 
     def release(self) -> None:
-        """Remove the file, unless another process has put its own there since."""
+        """Remove the socket file, unless another process has replaced it."""
         self._bound.unlink(missing_ok=True)
         with contextlib.suppress(FileNotFoundError):  # it was removed already
             if self._identity is not None and _identity(self.access.path) == self._identity:
@@ -147,26 +149,26 @@ class LocalServer(Protocol):
 
 
 class LocalServers:
-    """Has those of these servers listen anew whose socket another program has removed."""
+    """Restarts the servers whose socket file has been removed by another program."""
 
     def __init__(self, servers: Iterable[LocalServer]) -> None:
         self._servers = tuple(servers)
-        self._ended: set[LocalServer] = set()  # could not listen anew yet
+        self._stopped: set[LocalServer] = set()  # servers that have failed to restart so far
 
     def recreate_missing(self) -> str:
-        """Look once; why one cannot listen, "" where all do."""
+        """Restart each server whose socket file is missing; return the errors, or an empty string."""
         problems: list[str] = []
         for server in self._servers:
-            if not server.is_lost and server not in self._ended:
+            if not server.is_lost and server not in self._stopped:
                 continue
-            self._ended.add(server)
+            self._stopped.add(server)
             server.stop()
             try:
                 server.start()
             except AgentError as error:
                 problems.append(str(error))
             else:
-                self._ended.discard(server)
+                self._stopped.discard(server)
                 _log.warning("the file of a socket was removed, and is made again")
         return "; ".join(problems)
 
@@ -177,52 +179,52 @@ def _identity(path: Path) -> tuple[int, int]:
 
 
 def _make_directory(directory: Path, gid: int | None) -> None:
-    """Make the directory with our permissions; one that is there already keeps its own."""
+    """Create the directory with pinfold's permissions; an existing directory is left unchanged."""
     directory.parent.mkdir(parents=True, exist_ok=True)
     try:
         directory.mkdir(mode=DIRECTORY_MODE)
     except FileExistsError:
         return
-    directory.chmod(DIRECTORY_MODE)  # whatever the umask took away
+    directory.chmod(DIRECTORY_MODE)  # override the umask
     if gid is not None:
         os.chown(directory, -1, gid)
 
 
-def _refuse_live(path: Path) -> None:
-    """Raise SocketInUseError where a process listens, SocketPathError where another kind of file is."""
+def _check_not_in_use(path: Path) -> None:
+    """Raise SocketInUseError if a process is listening on the path, or SocketPathError if the file is not a socket."""
     try:
         mode = path.lstat().st_mode
     except FileNotFoundError:
         return
     if not stat.S_ISSOCK(mode):
-        raise _no_socket(path)
+        raise _not_a_socket_error(path)
     with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as probe:
         probe.settimeout(_CONNECT_SECONDS)
         try:
             probe.connect(os.fspath(path))
         except (ConnectionRefusedError, FileNotFoundError):
             return
-        except (TimeoutError, BlockingIOError) as error:  # its queue is full: it lives, however badly
-            raise SocketInUseError(path, "a process that does not answer") from error
+        except (TimeoutError, BlockingIOError) as error:  # its backlog is full, so a process is listening
+            raise SocketInUseError(path, "an unresponsive process") from error
         pid = _PEER.unpack(probe.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _PEER.size))[0]
-    raise SocketInUseError(path, _describe(pid))
+    raise SocketInUseError(path, _describe_process(pid))
 
 
-def _no_socket(path: Path) -> SocketPathError:
+def _not_a_socket_error(path: Path) -> SocketPathError:
     return SocketPathError(path, "exists and is not a socket", "remove it, or configure another socket path")
 
 
-def _describe(pid: int) -> str:
+def _describe_process(pid: int) -> str:
     try:
         name = Path(f"/proc/{pid}/comm").read_text(encoding="utf-8", errors="replace").strip()
-    except OSError:  # gone meanwhile, or in another pid namespace
+    except OSError:  # it has exited, or is in another PID namespace
         return f"process {pid}"
     return f"process {pid} ({name})"
 
 
 def _path_error(path: Path, error: OSError) -> SocketPathError:
     if error.errno in (errno.EACCES, errno.EPERM, errno.EROFS):
-        hint = "run the agent as a user that may write there, or configure another socket path or group"
+        hint = "run the agent as a user with write access to that directory, or configure another socket path or group"
     else:
-        hint = "make the directory usable, or configure another socket path"
+        hint = "fix the directory, or configure another socket path"
     return SocketPathError(path, error.strerror or str(error), hint)

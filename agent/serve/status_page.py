@@ -1,4 +1,4 @@
-"""The status page over HTTP: `/`, `/live` for its script, `/explain` for one pod's reasoning. Renders once per change."""
+"""Serves the status page: `/`, `/live` for its live updates, and `/explain` for one pod. Renders once per change."""
 
 from __future__ import annotations
 
@@ -14,11 +14,15 @@ from agent.serve.node_view import NodeSnapshots, NodeView, find_pod
 from agent.serve.routes import Request, Response, Route
 
 HTML = "text/html; charset=utf-8"
-_PATIENCE_SECONDS = 5.0
+_EXPLAIN_TIMEOUT_SECONDS = 5.0
 
 
 class StatusPage:
-    """One node's page. name: of the node, for people. machine, interference: called when the page is made."""
+    """The status page of one node.
+
+    name: the node's display name.
+    machine, interference: called each time the page is rendered.
+    """
 
     def __init__(
         self,
@@ -31,15 +35,15 @@ class StatusPage:
         self._name = name
         self._machine = machine
         self._interference = interference
-        # a page that outlives this process must not take our third view for the old one's
-        self._run = secrets.token_hex(6)
+        # unique per process, so that an open page does not mistake a restarted agent's view for one it has seen
+        self._process_id = secrets.token_hex(6)
         self._lock = threading.Lock()
-        self._rendered = (0, "")  # counts the different bodies
-        self._inputs: tuple[int, Interference] | None = None  # of that body
-        self._explaining = threading.Lock()  # costs as much as a decision or many: one at a time
+        self._rendered = (0, "")  # a version number and the rendered body
+        self._inputs: tuple[int, Interference] | None = None  # the inputs of the rendered body
+        self._explaining = threading.Lock()  # one at a time: each explanation costs at least as much as a decision
 
     def routes(self) -> Mapping[str, Route]:
-        """Path -> what answers it."""
+        """Return the handler for each path."""
         return {"/": self._page, "/live": self._live, "/explain": self._explain}
 
     def _page(self, request: Request) -> Response:
@@ -57,9 +61,9 @@ class StatusPage:
         _, view = self._snapshots.read()
         pod = find_pod(view, name)
         if pod is None:
-            text, status = "No pod of this name is here, and none was refused.", 404
-        elif not self._explaining.acquire(timeout=_PATIENCE_SECONDS):
-            text, status = "Too many explanations are asked for at once; try again.", 503
+            text, status = "No admitted or rejected pod has this name.", 404
+        elif not self._explaining.acquire(timeout=_EXPLAIN_TIMEOUT_SECONDS):
+            text, status = "Too many concurrent explain requests; try again.", 503
         else:
             try:
                 text, status = view.explain(pod).text, 200
@@ -68,7 +72,7 @@ class StatusPage:
         return Response(render_explanation(self._name, name, text), HTML, status, HEADERS)
 
     def _tag(self, number: int) -> str:
-        return f"{self._run}-{number}"
+        return f"{self._process_id}-{number}"
 
     def _body(self) -> tuple[int, str]:
         with self._lock:

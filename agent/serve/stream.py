@@ -1,7 +1,7 @@
 """One client's socket on the event loop, with or without TLS.
 
 asyncio's own TLS transport allocates 256 KiB for each connection and runs handshakes on the loop. The accountant keeps a
-connection for each of thousands of nodes, and must answer while they all reconnect.
+connection for each of thousands of nodes, and must stay responsive while they all reconnect.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from functools import partial
 from typing import Any, TypeVar
 
 _T = TypeVar("_T")
-_READS_PER_TURN = 4
+_READS_BEFORE_YIELD = 4
 _WRITE_BYTES = 256 * 1024
 
 
@@ -26,7 +26,7 @@ class Stream:
     def __init__(self, client: socket.socket) -> None:
         self._socket = client
         self._loop = asyncio.get_running_loop()
-        self._reads = 0  # since it last waited
+        self._reads = 0  # reads since the last yield to the event loop
         self._handshake: Future[None] | None = None
 
     async def start(self, tls: ssl.SSLContext | None, threads: Executor, timeout_seconds: float) -> None:
@@ -53,16 +53,16 @@ class Stream:
                 return
 
     def peer_certificate(self) -> Mapping[str, Any] | None:
-        """Return the client's verified certificate, if it has shown one."""
+        """Return the client's verified certificate, if it presented one."""
         return self._socket.getpeercert() if isinstance(self._socket, ssl.SSLSocket) else None
 
-    async def read(self, most: int) -> bytes:
-        """Return up to `most` bytes; none if the client has closed the connection."""
+    async def read(self, max_bytes: int) -> bytes:
+        """Return up to `max_bytes` bytes; empty if the client has closed the connection."""
         self._reads += 1
-        if self._reads > _READS_PER_TURN:  # a client that never pauses must not monopolize the loop
+        if self._reads > _READS_BEFORE_YIELD:  # a client that never pauses must not monopolize the loop
             self._reads = 0
             await asyncio.sleep(0)
-        return await self._retry(lambda: self._socket.recv(most), writing=False)
+        return await self._retry(lambda: self._socket.recv(max_bytes), writing=False)
 
     async def write(self, data: bytes) -> None:
         """Return once the kernel has accepted all of `data`."""
@@ -71,7 +71,7 @@ class Stream:
             left = left[await self._retry(partial(self._socket.send, left[:_WRITE_BYTES]), writing=True) :]
 
     def end_writing(self) -> None:
-        """Half-close the connection, which TLS does not support."""
+        """Half-close the connection; a no-op with TLS, which does not support it."""
         if not isinstance(self._socket, ssl.SSLSocket):
             with suppress(OSError):  # the client has disconnected
                 self._socket.shutdown(socket.SHUT_WR)

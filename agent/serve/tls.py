@@ -1,7 +1,7 @@
-"""TLS for HTTP and gRPC servers: certificates that are read again when their files change, and the name of a client.
+"""TLS for HTTP and gRPC servers: reloads certificates when their files change, and identifies clients.
 
-Every new connection checks the files, so a renewed certificate is used without a timer. Files that cannot be used (half of a
-pair is renewed, say) leave the former certificate in force, and `problem` says so.
+Every new connection checks the files, so a renewed certificate is picked up without a timer. If the files are invalid (for
+example, only half of a key pair has been renewed), the previous certificate stays in effect and `problem` reports the error.
 """
 
 from __future__ import annotations
@@ -23,13 +23,17 @@ _Signature = tuple[tuple[int, int, int], ...]
 
 
 class CertificateError(AgentError):
-    """A certificate, key or CA file cannot be used."""
+    """A certificate, key or CA file is unreadable or invalid."""
 
-    hint = "give PEM files: the certificate with its chain, the key that belongs to it, the clients' CA"
+    hint = "provide PEM files for the certificate with its chain, the matching key and the client CA"
 
 
 class ServerTLS:
-    """For HTTP servers. certificate, key: PEM files. client_ca: PEM file; clients may then show a certificate of this CA."""
+    """The TLS configuration of an HTTP server.
+
+    certificate, key: PEM files.
+    client_ca: a PEM file; if set, clients may present a certificate signed by this CA.
+    """
 
     def __init__(self, certificate: Path, key: Path, client_ca: Path | None = None) -> None:
         self._files = [certificate, key, *([client_ca] if client_ca is not None else [])]
@@ -42,51 +46,54 @@ class ServerTLS:
 
     @property
     def asks_for_certificates(self) -> bool:
-        """Whether clients are asked for one."""
+        """Whether the server requests client certificates."""
         return self._client_ca is not None
 
     @property
     def problem(self) -> str:
-        """Why changed files are not in use; "" where all is well."""
+        """The error that prevents changed certificate files from being loaded; empty if there is none."""
         return self._problem
 
     def context(self) -> ssl.SSLContext:
-        """The context to listen with. Raises CertificateError."""
-        self._signature = self._sign()
+        """Return the TLS context for the listening socket. Raises CertificateError."""
+        self._signature = self._file_signature()
         self._current = self._load()
         outer = self._load()
-        outer.sni_callback = self._choose
+        outer.sni_callback = self._select_context
         return outer
 
-    def _choose(self, connection: ssl.SSLObject | ssl.SSLSocket, _: str | None, __: ssl.SSLContext) -> None:
-        """Called at every handshake, with or without a server name."""
+    def _select_context(self, connection: ssl.SSLObject | ssl.SSLSocket, _: str | None, __: ssl.SSLContext) -> None:
+        """Switch a connection to the current certificate. Called at every handshake, with or without SNI."""
         self.refresh()
         if self._current is not None:
             connection.context = self._current
 
     def refresh(self) -> None:
-        """Read the files again if they are others now."""
+        """Reload the certificate files if they have changed."""
         with self._lock:
-            signature = self._sign()
+            signature = self._file_signature()
             if signature == self._signature:
                 return
             try:
                 self._current = self._load()
             except CertificateError as error:
-                self._tell(str(error))
+                self._set_problem(str(error))
                 return
             self._signature = signature
             self.reloads += 1
-            self._tell("")
+            self._set_problem("")
             log.info("certificate reloaded", extra={"facts": {"file": self._files[0]}})
 
-    def _tell(self, problem: str) -> None:
+    def _set_problem(self, problem: str) -> None:
         if problem and problem != self._problem:
             log.error("certificate not reloaded, the former one stays", extra={"facts": {"error": problem}})
         self._problem = problem
 
-    def _sign(self) -> _Signature:
-        """Differs when a file has changed. Mounted secrets are links that are moved, so this describes their targets."""
+    def _file_signature(self) -> _Signature:
+        """Return a value that changes when any of the files changes.
+
+        It follows symlinks, because Kubernetes updates mounted Secrets by swapping them.
+        """
         found = []
         for path in self._files:
             try:
@@ -108,27 +115,27 @@ class ServerTLS:
                 context.load_verify_locations(self._client_ca)
                 context.verify_mode = ssl.CERT_OPTIONAL
         except (OSError, ssl.SSLError, ValueError) as error:
-            why = _why(error)
+            why = _load_error_message(error)
             raise CertificateError(f"{', '.join(map(str, self._files))}: {why}") from error
         return context
 
 
-def _why(error: OSError | ValueError) -> str:
-    """In words; OpenSSL has a library's name for some."""
+def _load_error_message(error: OSError | ValueError) -> str:
+    """Return a readable message for a certificate loading error, replacing OpenSSL's cryptic ones."""
     if isinstance(error, ssl.SSLError):
         if error.reason == "KEY_VALUES_MISMATCH":
-            return "the key is not that of the certificate"
-        return "not PEM, or of the wrong kind" if "PEM lib" in str(error) else str(error)
+            return "the key does not match the certificate"
+        return "not PEM, or the wrong type of PEM file" if "PEM lib" in str(error) else str(error)
     return error.strerror if isinstance(error, OSError) and error.strerror else str(error)
 
 
 def _no_password() -> str:
-    """Without it OpenSSL asks on the terminal for the password of an encrypted key, and waits."""
+    """Return an empty password, so that OpenSSL does not prompt on the terminal for an encrypted key."""
     return ""
 
 
 def peer_name(certificate: Mapping[str, Any] | None) -> str:
-    """The common name in a client's verified certificate; "" without one."""
+    """Return the common name in a client's verified certificate; empty without a certificate."""
     return next(_subject(certificate, "commonName"), "")
 
 
@@ -142,7 +149,11 @@ def _subject(certificate: Mapping[str, Any] | None, wanted: str) -> Iterator[str
 
 
 class GRPCCertificates:
-    """For gRPC servers. certificate, key: PEM files. client_ca: PEM file; clients must then show a certificate of this CA."""
+    """The TLS configuration of a gRPC server.
+
+    certificate, key: PEM files.
+    client_ca: a PEM file; if set, clients must present a certificate signed by this CA.
+    """
 
     def __init__(self, certificate: Path, key: Path, client_ca: Path | None = None) -> None:
         self._files = certificate, key, client_ca
@@ -152,16 +163,16 @@ class GRPCCertificates:
 
     @property
     def asks_for_certificates(self) -> bool:
-        """Whether clients without one are turned away."""
+        """Whether the server requires client certificates."""
         return self._tls.asks_for_certificates
 
     @property
     def problem(self) -> str:
-        """Why changed files are not in use; "" where all is well."""
+        """The error that prevents changed certificate files from being loaded; empty if there is none."""
         return self._tls.problem
 
     def credentials(self) -> grpc.ServerCredentials:
-        """What to listen with. Raises CertificateError."""
+        """Return the server credentials for the listening port. Raises CertificateError."""
         self._tls.context()
         return grpc.dynamic_ssl_server_credentials(
             self._read(),
@@ -170,7 +181,7 @@ class GRPCCertificates:
         )
 
     def _fetch(self) -> grpc.ServerCertificateConfiguration | None:
-        """Called at every handshake: the new files, None where the former ones stay in force."""
+        """Return the reloaded certificates, or None to keep the current ones. Called at every handshake."""
         with self._lock:
             self._tls.refresh()
             if self._tls.reloads == self._reloads:

@@ -1,5 +1,5 @@
-"""Measurements beside a peer or a plain implementation in the same run: `python -m benchmarks [NAME...]`.
+"""Benchmarks, each compared with a peer or a simple implementation: `python -m benchmarks [NAME...]`.
 
-They never assert times. `suite` knows the names, `bench_*` hold what is measured, `growth_*` the curves; `figure`, `row` and
-`curve` are the values, `table`, `plot` and `record` what people read.
+They never assert on timings. `suite` lists them, `bench_*` are the benchmarks, and `growth_*` the scaling curves.
+`figure`, `row` and `curve` define the results, and `table`, `plot` and `record` render them.
 """

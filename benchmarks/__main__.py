@@ -1,8 +1,8 @@
-"""The command: measure, show, and write the record.
+"""Run benchmarks, print the results, and optionally record them.
 
-python -m benchmarks                        every benchmark, as a table
-python -m benchmarks take_cpus pods         these; a curve's name sweeps it
-python -m benchmarks --curves --record      everything, into build/performance
+python -m benchmarks                        run every benchmark and print a table
+python -m benchmarks take_cpus pods         run only these benchmarks or curves
+python -m benchmarks --curves --record      run everything and write build/performance
 """
 
 from __future__ import annotations
@@ -21,29 +21,29 @@ from benchmarks.table import amount, text_table
 
 @click.command(help=__doc__, context_settings={"help_option_names": ["-h", "--help"]})
 @click.argument("names", nargs=-1, type=click.Choice([*BENCHMARKS, *CURVES]), metavar="[NAME]...")
-@click.option("--curves", is_flag=True, help="Also sweep every size (growth curves).")
-@click.option("--quick", is_flag=True, help="The smallest sizes: shows that everything runs, not how fast.")
+@click.option("--curves", is_flag=True, help="Also measure the scaling curves.")
+@click.option("--quick", is_flag=True, help="Use the smallest sizes, as a smoke test.")
 @click.option("-o", "--output", type=click.Choice(["text", "json"]), default="text", show_default=True)
 @click.option(
     "--record", "keep", is_flag=True, help="Write results.json, results.md and the SVG into build/performance."
 )
-@click.option("--list", "listing", is_flag=True, help="Only say which names there are.")
+@click.option("--list", "listing", is_flag=True, help="List the benchmarks and exit.")
 def main(names: tuple[str, ...], curves: bool, quick: bool, output: str, keep: bool, listing: bool) -> None:
     if listing:
         for name, about in {**BENCHMARKS, **CURVES}.items():
             click.echo(f"{name:14}{about}")
         return
     if keep and quick:
-        raise click.UsageError("the figures of --quick mean nothing: they are not for the record")
+        raise click.UsageError("--record cannot be combined with --quick, whose results are not meaningful")
     wanted = names or (*BENCHMARKS, *(CURVES if curves else ()))
-    runs, wrong = list[Run](), list[str]()
+    runs, failed = list[Run](), list[str]()
     for name in wanted:
         click.echo(f"{name}: {({**BENCHMARKS, **CURVES})[name]} ...", err=True)
         try:
             runs.append(run(name, QUICK if quick else NORMAL, time.perf_counter))
         except WrongResultError as error:
             click.echo(f"{name}: {error}", err=True)
-            wrong.append(name)
+            failed.append(name)
             continue
         if output == "text":
             show(runs[-1])
@@ -51,15 +51,15 @@ def main(names: tuple[str, ...], curves: bool, quick: bool, output: str, keep: b
             record.save(runs[-1:])
     if output == "json":
         sys.stdout.write(record.encode({each.name: each for each in runs}))
-    if wrong:
-        raise click.ClickException(f"no figures of {', '.join(wrong)}, see above")
+    if failed:
+        raise click.ClickException(f"no results for {', '.join(failed)}; see the errors above")
 
 
 def show(done: Run) -> None:
-    """One run for a terminal."""
-    click.echo(f"\n{done.name}: {done.about}\n{done.before}; load {done.after.load} at its end; {done.seconds:.0f} s")
+    """Print the results of one run."""
+    click.echo(f"\n{done.name}: {done.about}\n{done.before}; load {done.after.load} at the end; {done.seconds:.0f} s")
     if done.left_out:
-        click.echo(f"left out: {done.left_out}")
+        click.echo(f"skipped: {done.left_out}")
     elif done.rows:
         click.echo(text_table(done.rows))
     for curve in done.curves:

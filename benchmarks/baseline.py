@@ -1,4 +1,4 @@
-"""Release 0.1.0 from this repository's history, to be measured beside the checkout."""
+"""Extracts release 0.1.0 from this repository's history, as a baseline for comparisons."""
 
 from __future__ import annotations
 

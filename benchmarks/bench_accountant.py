@@ -1,6 +1,7 @@
-"""The queue accountant as a process: what `benchmarks.bench_queue_server` measures, in the one table.
+"""Latency of the queue accountant process: the rows of `benchmarks.bench_queue_server`, in the common table format.
 
-1,000 queues of depth 4, 2,000 nodes, 50,000 pods. Times are the client's, over unix sockets and https; it shares the CPUs.
+The cluster has 1,000 queues of depth 4, 2,000 nodes and 50,000 pods. Times are measured by the client, over Unix
+sockets and HTTPS. The client shares the machine's CPUs with the server.
 """
 
 from __future__ import annotations
@@ -12,7 +13,7 @@ from benchmarks.figure import Figure, Scale
 from benchmarks.row import Row, Target
 
 REVIEWS, QUICK_REVIEWS = 1000, 80
-QUICK_NODES = 500  # as many as get a delta each
+QUICK_NODES = 500  # the number of nodes that send a delta
 LIMIT_MS = 5.0  # p99 of a review (docs/performance.md)
 BUDGETS = ("review, ledger off, one connection", "review, ledger on, one connection")
 
@@ -24,4 +25,4 @@ def rows(scale: Scale) -> Iterator[Row]:
         target = Target("p99 < 5 ms", "p99", LIMIT_MS) if found.what in BUDGETS else None
         figure = Figure(found.p50, found.p50, found.p99, found.most, scale.pick(REVIEWS, QUICK_REVIEWS))
         yield Row(found.what, figure, target=target)
-        yield Row("  CPU time of the server for one of these", Figure.of([found.cpu]))
+        yield Row("  server CPU time per request", Figure.of([found.cpu]))

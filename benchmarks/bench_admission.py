@@ -1,9 +1,11 @@
-"""One admission from the look to the durable state, beside a straightforward model, and beside the kubelet's figures.
+"""Time of one pod admission including the state write, compared with a reference model and the kubelet.
 
-Machines as in the kubelet's own measurement: two sockets, two threads per core, caches of 8 cores, two reserved CPUs, static CPU
-and memory policies, `restricted`; ten Guaranteed pods are there, then a pod of one or four containers with 2 CPUs and 1 GiB each
-comes. Timed: pods listed, hints, merge, allocation, node fit, the next state, and that written and fsynced to tmpfs or disk. The
-model (`tests.policy.admission.reference_admission`) only decides: nothing is written.
+The machines match those of the kubelet's measurement: two sockets, two threads per core, uncore caches of 8 cores,
+two reserved CPUs, static CPU and memory policies, and `restricted`. Ten Guaranteed pods are running when a pod with
+one or four containers of 2 CPUs and 1 GiB each arrives.
+
+The time covers the pod list, hints, merge, allocation, node fit, and the fsynced write to tmpfs or disk. The model
+(`tests.policy.admission.reference_admission`) only decides and writes nothing.
 """
 
 from __future__ import annotations
@@ -32,7 +34,7 @@ from tests.nodes import GIB, named
 from tests.pods import guaranteed
 from tests.policy.admission.reference_admission import ReferenceNode
 
-PODS_THERE = 10
+INITIAL_PODS = 10
 ROOM = NodeCapacity({}, {name: Quantity.of(2**50) for name in ("cpu", "memory", "pods")})
 # kubelet 1.36.2, restricted, container scope: (CPUs, containers) -> fastest ms by 2, 4, 8 NUMA nodes, on tmpfs and on disk
 GO = {
@@ -46,7 +48,7 @@ NUMA_NODES = (2, 4, 8)
 
 @dataclass(frozen=True)
 class Scene:
-    """A node with its pods, and one that comes."""
+    """A node with its running pods, and the pod to admit."""
 
     managers: Managers
     state: State
@@ -59,7 +61,10 @@ class Scene:
 
 
 def managers(cpus: int, numa: int, policy: str = "restricted", scope: str = "container") -> Managers:
-    """A machine's managers. policy, scope: of the topology manager."""
+    """Return the resource managers of a machine of this size.
+
+    policy, scope: the Topology Manager's settings.
+    """
     cores = cpus // 2
     topology = discover(
         RawCPU(core + thread * cores, core, core * 2 // cores, core * numa // cores, core // 8)
@@ -85,45 +90,45 @@ def pod(name: str, containers: int) -> Pod:
 
 def scene(cpus: int, numa: int, containers: int, policy: str = "restricted", scope: str = "container") -> Scene:
     rules = managers(cpus, numa, policy, scope)
-    there = tuple(DesiredPod(pod(f"pod-{number}", 1)) for number in range(PODS_THERE))
+    there = tuple(DesiredPod(pod(f"pod-{number}", 1)) for number in range(INITIAL_PODS))
     empty = State(Epoch(1, "0" * 16), grants=fresh(rules))
     state = decide(rules, ROOM, empty, Observation(there), {}).state
-    if len(state.pods) != PODS_THERE:
-        raise WrongResultError("the pods that should be there were not admitted")
+    if len(state.pods) != INITIAL_PODS:
+        raise WrongResultError("the initial pods were not admitted")
     return Scene(rules, state, there, pod("new", containers))
 
 
-def deciding(here: Scene) -> State:
+def admit_pod(here: Scene) -> State:
     state = decide(here.managers, ROOM, here.state, here.seen, {}).state
     if here.pod.uid not in state.pods:
         raise WrongResultError("the pod was not admitted")
     return state
 
 
-def saving(here: Scene, seconds: float, directory: Path) -> Figure:
-    """Decided and written."""
+def measure_with_write(here: Scene, seconds: float, directory: Path) -> Figure:
+    """Measure the admission including the state write."""
     with StateStore(directory) as store:
         store.load(datetime.now(UTC))
         store.save(here.state)
-        return repeated(lambda: store.save(deciding(here)), seconds)
+        return repeated(lambda: store.save(admit_pod(here)), seconds)
 
 
-def modelled(here: Scene) -> Figure:
-    """The straightforward model, once: the decision about the new pod."""
+def measure_model(here: Scene) -> Figure:
+    """Measure one admission by the reference model, and check that it allocates the same CPUs."""
     model = ReferenceNode(here.managers)
     for each in here.there:
         if model.admit(each.pod):
-            raise WrongResultError("the model refuses a pod that is there")
+            raise WrongResultError("the reference model rejected an initial pod")
     took = milliseconds(lambda: model.admit(here.pod))
-    given = {name: str(cpus) for name, cpus in deciding(here).grants.cpu.entries[here.pod.uid].items()}
+    given = {name: str(cpus) for name, cpus in admit_pod(here).grants.cpu.entries[here.pod.uid].items()}
     theirs = {name: str(CPUSet.of(cpus)) for (uid, name), cpus in model.tables.cpus.items() if uid == here.pod.uid}
     if given != theirs:
-        raise WrongResultError(f"the model gives {theirs}, we give {given}")
+        raise WrongResultError(f"the reference model allocates {theirs}, but pinfold allocates {given}")
     return Figure.of([took])
 
 
 def target(containers: int, numa: int, disk: str, go: float) -> Target | None:
-    """Design section 13: four containers on tmpfs."""
+    """Return the performance target, which applies only to four containers on tmpfs."""
     if containers != 4 or disk != "tmpfs":
         return None
     return {
@@ -138,12 +143,12 @@ def rows(scale: Scale) -> Iterator[Row]:
             for containers in (1, 4):
                 for numa in scale.pick(NUMA_NODES, (2,)):
                     here = scene(cpus, numa, containers)
-                    reference = Reference("a plain model", modelled(here))
+                    reference = Reference("reference model", measure_model(here))
                     for disk, directory in places.items():
                         go = GO[cpus, containers][disk][NUMA_NODES.index(numa)]
                         yield Row(
                             f"admit {containers} container{'s'[: containers - 1]}, {cpus} CPUs, {numa} NUMA nodes, {disk}",
-                            saving(here, 3 * scale.seconds, directory),
+                            measure_with_write(here, 3 * scale.seconds, directory),
                             reference=reference,
                             recorded=Recorded(go, KUBELET),
                             target=target(containers, numa, disk, go),

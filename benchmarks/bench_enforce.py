@@ -1,7 +1,7 @@
-"""From a change of grants to written cpusets: 100 containers, real cgroups, one process in each. Needs root.
+"""Time from an allocation change to written cpusets, with 100 real cgroups of one process each. Needs root.
 
-Every round gives the last CPU to one container and takes it back, so all others shrink and widen. The floor beside it writes the
-same sets with bare system calls, without looking, deciding or checking.
+Each round allocates the last CPU to one container and releases it, so all other cpusets shrink and expand. The lower
+bound for comparison writes the same sets with bare system calls, without reading, planning or verifying.
 """
 
 from __future__ import annotations
@@ -34,9 +34,9 @@ LIMIT_MS = 100.0  # docs/performance.md
 
 @dataclass
 class Times:
-    """Milliseconds of every round; `_cpu` of process time, which a busy machine disturbs less."""
+    """The milliseconds of each round. Fields ending in `_cpu` are process CPU time, which other load affects less."""
 
-    look: list[float] = field(default_factory=list)
+    read: list[float] = field(default_factory=list)
     decide: list[float] = field(default_factory=list)
     write: list[float] = field(default_factory=list)
     total: list[float] = field(default_factory=list)
@@ -78,22 +78,22 @@ def _containers(hierarchy: Hierarchy, parent: PurePosixPath, grants: Grants, cou
 def _round(enforcer: CgroupEnforcer, grants: Grants, times: Times) -> None:
     start, cpu = time.perf_counter(), time.process_time()
     seen = enforcer.observe()
-    looked = time.perf_counter()
+    observed = time.perf_counter()
     plan = pins(grants, {}, seen.groups, CgroupOptions())
     decided = time.perf_counter()
     applied = enforcer.apply(plan)
     done = time.perf_counter()
     if not plan.pins or applied.failed:
         raise WrongResultError(f"{len(plan.pins)} writes planned, failed: {applied.failed}")
-    times.look.append((looked - start) * 1000)
-    times.decide.append((decided - looked) * 1000)
+    times.read.append((observed - start) * 1000)
+    times.decide.append((decided - observed) * 1000)
     times.write.append((done - decided) * 1000)
     times.total.append((done - start) * 1000)
     times.total_cpu.append((time.process_time() - cpu) * 1000)
     times.gap.append(applied.gap_seconds * 1000)
 
 
-def _floor(hierarchy: Hierarchy, groups: ExecCgroups, cpus: CPUSet, *, shrink: bool) -> float:
+def _time_bare_writes(hierarchy: Hierarchy, groups: ExecCgroups, cpus: CPUSet, *, shrink: bool) -> float:
     files = [
         path
         for group in groups.find().values()
@@ -115,32 +115,32 @@ def rows(scale: Scale) -> Iterator[Row]:
     target = Target("p99 < 100 ms", "p99", LIMIT_MS)
     floor = Reference("bare writes", Figure.of(times.floor))
     yield Row(
-        f"change to enforced, {containers} containers",
+        f"allocation change until enforced, {containers} containers",
         Figure.of(times.total),
         reference=floor,
         target=target,
         compared="p50",
     )
-    yield Row("  look at all cgroups", Figure.of(times.look))
-    yield Row("  decide what to write", Figure.of(times.decide))
+    yield Row("  read all cgroups", Figure.of(times.read))
+    yield Row("  plan the writes", Figure.of(times.decide))
     yield Row("  write in order", Figure.of(times.write))
-    yield Row("  CPU time of all that", Figure.of(times.total_cpu))
-    yield Row("isolation gap of an exclusive grant", Figure.of(times.gap[::2]))
-    yield Row("period without a change", Figure.of(times.idle))
-    yield Row("  CPU time of that", Figure.of(times.idle_cpu))
+    yield Row("  total CPU time", Figure.of(times.total_cpu))
+    yield Row("isolation gap of an exclusive allocation", Figure.of(times.gap[::2]))
+    yield Row("reconcile period without a change", Figure.of(times.idle))
+    yield Row("  CPU time", Figure.of(times.idle_cpu))
 
 
 def measured(containers: int, rounds: int) -> Times:
-    """So many rounds with so many containers. Raises CannotRunError where cgroups cannot be written."""
+    """Run the rounds and return their timings. Raises CannotRunError if cgroups cannot be written."""
     times, parent = Times(), PurePosixPath(f"pinfold-bench-{os.getpid()}")
     try:
         hierarchy = detect(Path("/sys/fs/cgroup"), controllers=frozenset({"cpuset", "cpu"}))
         cpus, _ = hierarchy.bounds(PurePosixPath())
         hierarchy.create(parent)
     except AgentError as error:
-        raise CannotRunError(f"cgroups cannot be written here: {error}") from error
+        raise CannotRunError(f"cannot write cgroups: {error}") from error
     if len(cpus) < 2:
-        raise CannotRunError("one CPU: nothing can be exclusive here")
+        raise CannotRunError("needs at least 2 CPUs")
     last = CPUSet.of(list(cpus)[-1:])
     shared = Grants(CPUState(cpus))
     granted = Grants(CPUState(cpus - last, {"pod-0": {"main": last}}))
@@ -153,9 +153,9 @@ def measured(containers: int, rounds: int) -> Times:
             start, cpu = time.perf_counter(), time.process_time()
             seen = enforcer.observe()
             if pins_of(unchanged, seen.groups).pins or seen.drift:
-                raise WrongResultError("something changes although nothing changed")
+                raise WrongResultError("writes or drift were found although nothing changed")
             times.idle.append((time.perf_counter() - start) * 1000)
             times.idle_cpu.append((time.process_time() - cpu) * 1000)
-            times.floor.append(_floor(hierarchy, groups, cpus - last, shrink=True))
-            times.floor.append(_floor(hierarchy, groups, cpus, shrink=False))
+            times.floor.append(_time_bare_writes(hierarchy, groups, cpus - last, shrink=True))
+            times.floor.append(_time_bare_writes(hierarchy, groups, cpus, shrink=False))
     return times

@@ -1,8 +1,8 @@
-"""The accountant with 5,000 nodes, 150,000 pods and 1,000 queues, beside release 0.1.0. It takes about 20 minutes.
+"""The accountant with 5,000 nodes, 150,000 pods and 1,000 queues, compared with release 0.1.0. Takes about 20 minutes.
 
-The API server and the agents are simulated on the same machine, so the latencies include waiting for a CPU. Each release is
-called by its own client: 0.1.0 with a client certificate, the checkout with a token for each node. Idle costs are part of every
-figure that is measured over time.
+The API server and the agents are simulated on the same machine, so the latencies include waiting for a CPU. Each
+release is called by its own client: 0.1.0 with a client certificate, and the checkout with a token for each node.
+Every figure that is measured over time includes the idle cost.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ def rows(scale: Scale) -> Iterator[Row]:
         target = Target(goal, statistic, limit) if goal and not scale.quick else None
         return Row(what, Figure.of(now[key]), unit, reference, target=target, compared=statistic)
 
-    yield row("start", "CPU time of the start", "s", "least", "1/3 of the baseline", before["start"][0] / 3)
+    yield row("start", "startup CPU time", "s", "least", "1/3 of the baseline", before["start"][0] / 3)
     yield row("beats", "heartbeats of idle agents", "cores", "least", "<= 0.25", 0.25)
     yield row("beat", "CPU time of one heartbeat", "ms", "least")
     yield row(
@@ -53,11 +53,11 @@ def rows(scale: Scale) -> Iterator[Row]:
         "twice that of the small fleet",
         2 * Figure.of(few["event"]).at("p50"),
     )
-    yield row("idle", "review, nothing else happening", "ms", "most")
+    yield row("idle", "review while idle", "ms", "most")
     yield row("class", "review while an unused PriorityClass is added", "ms", "most", "< 50 ms", 50)
     yield row("memory", "peak memory with six queries at once", "MiB", "least", "<= 600 MiB", 600)
     yield row("review", "review under heartbeats, queries and events", "ms", "p99", "p99 <= 50 ms", 50)
-    yield row("forwarded", "the same through a standby", "ms", "p99")
+    yield row("forwarded", "review under that load, through a standby", "ms", "p99")
     yield row("searching", "review during a reclaim search", "ms", "p99")
     yield row("search memory", "peak memory after that search", "MiB", "least")
     for key, unit in (("start", "s"), ("beats", "cores"), ("event", "ms"), ("memory", "MiB")):
@@ -74,7 +74,7 @@ def measure(tree: Path, fleet: Fleet, scale: Scale) -> Figures:
         unused = {"kind": "PriorityClass", "metadata": {"name": "unused"}, "value": 7}
         threading.Timer(seconds / 20, accountant.api.put, [unused]).start()
         found["class"] = accountant.review_milliseconds(seconds / 2)
-        found["query"] = [_cpu_milliseconds(accountant, _after_a_change, accountant, team) for team in range(3)]
+        found["query"] = [_cpu_milliseconds(accountant, _query_after_change, accountant, team) for team in range(3)]
         with accountant.agents() as accepted:
             time.sleep(seconds / 4)
             (first, interval), cpu = accepted(), accountant.cpu_seconds()
@@ -114,14 +114,14 @@ def _cpu_milliseconds(accountant: Accountant, step: Callable[..., object], *argu
     return (accountant.cpu_seconds() - before) * 1000
 
 
-def _after_a_change(accountant: Accountant, team: int) -> None:
-    """Query one queue after a reservation, so that no cached result answers it."""
+def _query_after_change(accountant: Accountant, team: int) -> None:
+    """Query one queue after a reservation, so that the result is not cached."""
     accountant.review_milliseconds(0.05)
     accountant.get(f"/v1/queue?name=team-{team}")
 
 
 def _pod_events(accountant: Accountant, scale: Scale) -> list[float]:
-    """Return the CPU time of single pod events, each with the time in which 0.1.0 polls for it."""
+    """Return the CPU time of single pod events. Each includes the interval at which 0.1.0 polls."""
     pause = scale.pick(2.5, 0.1)
 
     def event(number: int) -> None:
@@ -134,7 +134,7 @@ def _pod_events(accountant: Accountant, scale: Scale) -> list[float]:
 
 @contextmanager
 def _load(accountant: Accountant) -> Iterator[None]:
-    """Six queries at once and a scrape every 5 seconds, and each second 5 pod events and a new pod group."""
+    """Generate load: six concurrent queries and a scrape every 5 seconds, plus 5 pod events and a pod group per second."""
     done, fleet, api = threading.Event(), accountant.fleet, accountant.api
 
     def every(seconds: float, step: Callable[[int], object]) -> None:

@@ -1,6 +1,6 @@
-"""Starts of an exclusive container, with the agent's gate (`enforcement.nri`) and without, by one containerd. Needs root.
+"""Start time of an exclusive container with and without the NRI start gate (`enforcement.nri`). Needs root.
 
-The container restarts in a pod that the agent knows, as most do; it prints its CPUs as its first act.
+As in most starts, the container restarts in a pod that the agent already knows. It prints its CPUs first thing.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from tests.node.cgroups.containerd import Containerd, private_containerd
 from tests.serve.browser import free_port
 from tests.serve.test_podresources_upstream import samples
 
-BLOCKS = 3  # with and without the gate in turns, so that what else the machine does disturbs both
+BLOCKS = 3  # alternate between runs with and without the gate, so that other load affects both equally
 
 
 def rows(scale: Scale) -> Iterator[Row]:
@@ -33,19 +33,19 @@ def rows(scale: Scale) -> Iterator[Row]:
     except pytest.skip.Exception as reason:
         raise CannotRunError(str(reason)) from reason
     if not all(gated.pinned):
-        raise WrongResultError(f"{gated.pinned.count(False)} containers behind the gate did not begin on their own CPU")
+        raise WrongResultError(f"{gated.pinned.count(False)} gated containers did not start on their exclusive CPU")
     beside = Reference("without it", Figure.of(plain.took))
     yield Row("StartContainer with the gate", Figure.of(gated.took), reference=beside, compared="p50")
-    yield Row("  of that it waited for the agent, mean", Figure.of(gated.waited))
+    yield Row("  mean wait for the agent", Figure.of(gated.waited))
     without = Reference("without it", plain.share)
-    yield Row("containers that begin on their own CPU", gated.share, "%", without)
+    yield Row("containers that start on their exclusive CPU", gated.share, "%", without)
 
 
 @dataclass
 class _Starts:
     took: list[float] = field(default_factory=list)  # milliseconds of every StartContainer
-    waited: list[float] = field(default_factory=list)  # of them the agent's part: one mean for every block
-    pinned: list[bool] = field(default_factory=list)  # whether the program saw its own CPU alone in its first act
+    waited: list[float] = field(default_factory=list)  # the agent's share of that time: one mean per block
+    pinned: list[bool] = field(default_factory=list)  # whether the container started on its exclusive CPU only
 
     @property
     def share(self) -> Figure:
@@ -54,10 +54,10 @@ class _Starts:
     def measure(self, runtime: Containerd, count: int, *, gate: bool) -> None:
         port = free_port()
         with (
-            tempfile.TemporaryDirectory() as folder,
-            gated_node(runtime, Path(folder), gate=gate, period=1.0, port=port) as node,
+            tempfile.TemporaryDirectory() as directory,
+            gated_node(runtime, Path(directory), gate=gate, period=1.0, port=port) as node,
         ):
-            node.start("db", 1)  # the first one also has the agent decide about the pod
+            node.start("db", 1)  # the first start also triggers the pod's admission
             node.agent.until(lambda status: bool(node.agent.cpus()))
             (cpu,) = node.agent.cpus().values()
             node.took.clear()
@@ -69,6 +69,6 @@ class _Starts:
 
 
 def _waited(port: int) -> float:
-    """Seconds, since the agent's start."""
+    """Return the total seconds that container starts have waited for the agent."""
     (found,) = samples(port, "pinfold_start_wait_seconds_sum")
     return found.value

@@ -1,7 +1,7 @@
-"""What the gate adds to the start of a new pinned pod while the shared pool is saturated. Needs root and cgroup v1.
+"""The delay that the gate adds to a new pinned pod while the shared pool is saturated. Needs root and cgroup v1.
 
-The agent has real cgroups and runs on the one shared CPU, beside busy loops that weigh as much as two CPUs. It watches an API
-server, as the DaemonSet does. A sample is the time that the runtime waits for the three NRI calls of one pod.
+The agent uses real cgroups and runs on the only shared CPU, competing with busy loops that have the weight of two CPUs.
+It watches an API server, as the DaemonSet does. A sample is the runtime's total wait for the three NRI calls of one pod.
 """
 
 from __future__ import annotations
@@ -52,7 +52,7 @@ def rows(scale: Scale) -> Iterator[Row]:
     yield Row(
         "the runtime waits for the gate", took, reference=Reference(name, took_before), target=target, compared="p99"
     )
-    yield Row("containers that start on their own CPU", pinned, "%", Reference(name, pinned_before))
+    yield Row("containers that start on their exclusive CPU", pinned, "%", Reference(name, pinned_before))
 
 
 def _measure(request_millis: int, count: int) -> tuple[Figure, Figure]:

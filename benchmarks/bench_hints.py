@@ -1,9 +1,14 @@
-"""What hints and merge cost on machines of 2 to 64 NUMA nodes, beside plain enumeration where that can run.
+"""Time of hint generation and merge on machines with 2 to 64 NUMA nodes, compared with full enumeration if feasible.
 
-Machines: 128 CPUs up to 16 NUMA nodes, then 8 for each; 32 GiB and 4 GiB of 2 MiB pages per NUMA node; two sockets. `idle`:
-only two CPUs are taken. `busy`: 45 % of the CPUs and all of every fourth node, memory held by single nodes and by pairs. The pod
-asks for CPUs, memory and hugepages: `small` = a node can do it; `span` = more CPUs than a node has; `half`, `most` = of all that
-is free. `~` marks an answer that is not proven to be the kubelet's (the search was cut off).
+Machines: two sockets; 128 CPUs up to 16 NUMA nodes, and 8 per node above that; 32 GiB of memory and 4 GiB of 2 MiB
+pages per NUMA node.
+
+Occupancy: `idle` has only two CPUs allocated. `busy` has 45 % of the CPUs and every fourth node fully allocated, and
+memory allocated on single nodes and on pairs.
+
+The pod requests CPUs, memory and hugepages: `small` fits on one node, `span` needs more CPUs than one node has, and
+`half` and `most` are that share of all free resources. `~` marks a truncated search, whose result may differ from
+the kubelet's.
 """
 
 from __future__ import annotations
@@ -26,15 +31,16 @@ from tests.policy.topologymanager import reference_merge
 GIB = 1 << 30
 LEAST_CPUS, LEAST_CPUS_PER_NODE = 128, 8
 NODE_COUNTS = (2, 4, 8, 16, 34, 64)
-ASKS = ("small", "span", "half", "most")
-MOST_ENUMERATED_STEPS = 10_000  # products of hint lists that plain enumeration is given: a fraction of a second
-# kubelet 1.36.2, 128 CPUs, fastest ms by NUMA nodes: CPU hints, memory hints, merge (with `closest` at 16: never ended)
+REQUEST_SIZES = ("small", "span", "half", "most")
+MOST_ENUMERATED_STEPS = 10_000  # the largest number of hint combinations to enumerate: a fraction of a second
+# kubelet 1.36.2, 128 CPUs: fastest ms for CPU hints, memory hints and merge, by NUMA nodes (`closest` at 16 never
+# finished)
 GO = {
     "restricted": {2: 0.0687, 4: 0.279, 8: 20.89},
     "closest": {2: 0.0690, 4: 0.280, 8: 19.414},
     "single": {2: 0.0683, 4: 0.2547, 8: 4.557, 16: 2392.167},
 }
-BUDGET = (16, 34, 64)  # NUMA nodes of the budget
+BUDGET = (16, 34, 64)  # the NUMA node counts to which the target applies
 LIMIT_MS = 20.0
 
 POLICIES = {
@@ -46,7 +52,7 @@ POLICIES = {
 
 @dataclass(frozen=True)
 class Node:
-    """A machine, what is free on it, and what a pod asks for."""
+    """A machine, its free resources, and a pod's request."""
 
     topology: CPUTopology
     distances: Mapping[int, tuple[int, ...]]
@@ -61,7 +67,7 @@ class Node:
 
 
 def build(nodes: int, busy: bool, ask: str) -> Node:
-    """ask: as in the module's docstring."""
+    """Build a test case. `ask` is the request size, as described in the module docstring."""
     rng = random.Random(nodes)
     socket = [node * 2 // nodes for node in range(nodes)]
     each = max(LEAST_CPUS_PER_NODE, LEAST_CPUS // nodes)
@@ -87,16 +93,16 @@ def _memory(nodes: int, busy: bool, rng: random.Random) -> dict[int, NUMANodeSta
     while len(result) < nodes:
         node, fate = len(result), rng.random()
         if busy and fate < 0.4:
-            result[node] = _held(1, 1 << node, rng.random())
+            result[node] = _numa_state(1, 1 << node, rng.random())
         elif busy and fate < 0.55 and node + 2 <= nodes:
-            result[node] = _held(1, 0b11 << node, 1.0)
-            result[node + 1] = _held(1, 0b11 << node, rng.random())
+            result[node] = _numa_state(1, 0b11 << node, 1.0)
+            result[node + 1] = _numa_state(1, 0b11 << node, rng.random())
         else:
-            result[node] = _held(0, 1 << node, 0.0)
+            result[node] = _numa_state(0, 1 << node, 0.0)
     return result
 
 
-def _held(assignments: int, cells: int, share: float) -> NUMANodeState:
+def _numa_state(assignments: int, cells: int, share: float) -> NUMANodeState:
     tables = {}
     for resource, size, unit in (("memory", 31 * GIB, 4096), ("hugepages-2Mi", 4 * GIB, 2 << 20)):
         reserved = int(size * share) // unit * unit
@@ -120,11 +126,11 @@ def enumerate_all(node: Node) -> reference_merge.Providers:
 
 def rows(scale: Scale) -> Iterator[Row]:
     for nodes in scale.pick(NODE_COUNTS, (2, 16)):
-        found = [each for busy in (False, True) for ask in ASKS for each in case(nodes, busy, ask, scale)]
+        found = [each for busy in (False, True) for ask in REQUEST_SIZES for each in case(nodes, busy, ask, scale)]
         yield from found
         worst = max((row.measured for row in found), key=lambda figure: figure.p50)
         target = Target("p50 < 20 ms", "p50", LIMIT_MS) if nodes in BUDGET else None
-        yield Row(f"hints and merge, {nodes} NUMA nodes, the slowest of these {len(found)}", worst, target=target)
+        yield Row(f"hints and merge, {nodes} NUMA nodes, slowest of {len(found)} cases", worst, target=target)
 
 
 def case(nodes: int, busy: bool, ask: str, scale: Scale) -> Iterator[Row]:
@@ -142,7 +148,7 @@ def case(nodes: int, busy: bool, ask: str, scale: Scale) -> Iterator[Row]:
 
 
 def enumeration(node: Node, scale: Scale) -> Figure | None:
-    """All hints and all their combinations, as the kubelet goes through them; None where that would take too long."""
+    """Measure enumerating all hint combinations, as the kubelet does; None if that would take too long."""
     if len(node.memory) > 8:
         return None
     steps = 1

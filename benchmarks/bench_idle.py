@@ -1,6 +1,6 @@
-"""What an agent costs that has nothing to do: 250 pods on 512 CPUs, the default periods, read from /proc of the real process.
+"""Resource usage of an idle agent with 250 pods on 512 CPUs and the default periods, read from /proc.
 
-A wake-up is a voluntary context switch of any of its threads. A kubelet holds some 85 MB.
+A wake-up is a voluntary context switch of any of its threads. For comparison, a kubelet uses about 85 MB.
 """
 
 from __future__ import annotations
@@ -13,8 +13,8 @@ from benchmarks.figure import Figure, Scale
 from benchmarks.row import Recorded, Row, Target
 
 KUBELET_MIB = 85e6 / 2**20
-SETTLE_SECONDS = 5.0  # until what comes after a start is over
-QUICK_SETTLE_SECONDS = 0.5  # until the threads have ended that said whether it is ready, and their CPU time with them
+SETTLE_SECONDS = 5.0  # until the startup work has finished
+QUICK_SETTLE_SECONDS = 0.5  # until the threads that served the readiness requests have exited
 
 
 def rows(scale: Scale) -> Iterator[Row]:
@@ -30,11 +30,11 @@ def rows(scale: Scale) -> Iterator[Row]:
         resident, peak = resident_mib(pid), resident_mib(pid, "VmHWM")
     kubelet = Recorded(KUBELET_MIB, "a kubelet")
     yield one(f"resident memory, {pods} pods", resident, "MiB", Target("< 80 MiB", "most", 80), kubelet)
-    yield one("resident memory at most since the start", peak, "MiB")
+    yield one("peak resident memory", peak, "MiB")
     share = (cpu_after - cpu) / took / 10
-    yield one("idle, of one CPU", share, "%", Target("< 0.5 %", "most", 0.5))
+    yield one("idle, share of one CPU", share, "%", Target("< 0.5 %", "most", 0.5))
     yield one("idle, wake-ups", (woken_after - woken) / took, "1/s", Target("no wake-up storm: < 20/s", "most", 20))
-    yield one("idle, switches that others forced", (pushed_after - pushed) / took, "1/s")
+    yield one("idle, involuntary context switches", (pushed_after - pushed) / took, "1/s")
 
 
 def one(what: str, value: float, unit: str, target: Target | None = None, recorded: Recorded | None = None) -> Row:

@@ -1,9 +1,10 @@
-"""What an idle agent costs that checks real cgroups: 250 pods of a kubelet, the DaemonSet's sources, default periods. Needs root.
+"""CPU usage of an idle agent that checks the real cgroups of 250 kubelet pods, compared with backend `none`. Needs root.
 
-Every second pod has a sidecar. Each container has a process, and each pod a pause cgroup. Beside it runs backend `none`.
+The agent uses the DaemonSet's sources and the default periods. Every second pod has a sidecar. Each container has a
+process, and each pod a pause cgroup.
 
-In the second row every second pod has an exclusive CPU, whose interference is measured. That needs more CPUs than most
-machines have, so the topology, /proc/stat and the cpuset controller are plain files; the other controllers are the kernel's.
+In the second row, every second pod has an exclusive CPU, whose interference is measured. That needs more CPUs than
+most machines have, so the topology, /proc/stat and the cpuset controller are plain files. The other controllers are real.
 """
 
 from __future__ import annotations
@@ -35,7 +36,7 @@ from tests.serve.browser import free_port
 def rows(scale: Scale) -> Iterator[Row]:
     count, seconds = scale.pick(250, 4), scale.pick(60.0, 0.5)
     for what, exclusive in (
-        (f"idle with {count} pods, of one CPU", 1),
+        (f"idle with {count} pods, share of one CPU", 1),
         (f"  {count // 2} of them exclusive", count // 2),
     ):
         try:
@@ -84,15 +85,15 @@ def _measure(count: int, exclusive: int, seconds: float, settle_seconds: float) 
         shares = _cpu_percent(agents, seconds)
         status = agents[0].status()
         if status["enforcement"]["applied"] != containers:
-            raise WrongResultError(f"of {containers} containers: {status['enforcement']}")
+            raise WrongResultError(f"expected {containers} enforced containers: {status['enforcement']}")
         measured = sum(each["others"] is not None for each in status["interference"])
         if settle_seconds and measured != exclusive:  # a quick run ends before the second sample
-            raise WrongResultError(f"the interference of {measured} of {exclusive} exclusive containers is known")
+            raise WrongResultError(f"interference was measured for only {measured} of {exclusive} exclusive containers")
     return shares
 
 
 def _large_machine(root: Path) -> Path:
-    """Write a machine with 256 CPUs."""
+    """Write the sysfs tree of a machine with 256 CPUs."""
     write_tree(root, regular(packages=2, nodes=1, caches=4, cores=16, threads=2))
     lines = (f"cpu{cpu} 1486627 5796 310577 2147276 10127 0 4766 68215 0 0\n" for cpu in range(256))
     (root / "proc/stat").write_text("".join(lines) + "intr" + " 0" * 2000 + "\n")

@@ -1,7 +1,7 @@
-"""What pinning does for tail latency: a probe beside noisy pods and noisy host processes, under a real agent. Needs root.
+"""The effect of pinning on tail latency: a probe competes with noisy pods and host processes under a real agent.
 
-Everything runs below a private cgroup. The host's slices, IRQs and workqueues are never changed: in the last scenario the
-benchmark confines its own host processes, as `enforcement.hostIsolation` confines the host's services.
+It needs root. Everything runs in a private cgroup, and the host's slices, IRQs and workqueues are never changed. In
+the last scenario the benchmark confines its own host processes, as `enforcement.hostIsolation` confines services.
 """
 
 from __future__ import annotations
@@ -49,7 +49,7 @@ CONFINED = Scenario("pinned, host confined", confines_host=True)
 SCENARIOS = (IDLE, Scenario("shared", is_pinned=False), Scenario("pinned"), CONFINED)
 NOISY_PODS = ("noise-1", "noise-2")
 TARGET = Target("at most 1.5 times idle", "most", 1.5)
-_ONE_IN = (2, 4, 10, 30, 100, 300, 1000)  # the points of the plot: one request in so many is slower
+_ONE_IN = (2, 4, 10, 30, 100, 300, 1000)  # the plotted points: 1 in N requests is slower
 _SPIN = ("sh", "-c", "while :; do :; done")
 
 
@@ -69,8 +69,8 @@ def rows(scale: Scale) -> Iterator[Row | Curve]:
     yield Row(f"{CONFINED.name} by the benchmark itself: p99 over idle", Figure.of([ratio]), "", target=TARGET)
     yield Curve(
         "latency",
-        "Request latency beside noisy pods and noisy host processes",
-        "one request in so many is slower: 2 is p50, 100 is p99, 1,000 is p99.9",
+        "Request latency with noisy pods and noisy host processes",
+        "1 in N requests is slower: 2 is p50, 100 is p99, 1,000 is p99.9",
         "ms",
         tuple(Series(each.name, tuple((n, _tail(pooled[each], n)) for n in _ONE_IN)) for each in SCENARIOS),
         note=f"cgroup v{version}; host confined: the benchmark confines its own noise processes",
@@ -78,12 +78,12 @@ def rows(scale: Scale) -> Iterator[Row | Curve]:
 
 
 def _tail(ordered: Sequence[float], one_in: int) -> float:
-    """Return the latency that one request in so many exceeds."""
+    """Return the latency that 1 in `one_in` requests exceeds."""
     return ordered[len(ordered) * (one_in - 1) // one_in]
 
 
 def _measure(count: int, seconds: float, settle_seconds: float) -> tuple[dict[Scenario, list[list[float]]], int]:
-    """Return the latencies of each scenario by round, and the cgroup version. Each round begins with another scenario."""
+    """Return the latencies of each scenario by round, and the cgroup version. The scenario order rotates between rounds."""
     rounds: dict[Scenario, list[list[float]]] = {each: [] for each in SCENARIOS}
     with ExitStack() as stack:
         folder = Path(stack.enter_context(tempfile.TemporaryDirectory()))
@@ -117,7 +117,7 @@ def _burstable(name: str, cpu: str) -> str:
 
 @dataclass(frozen=True, slots=True)
 class _Node:
-    """An agent, and beside its pods the cgroup `host`, which like system.slice has the default weight and holds the agent."""
+    """An agent with its pods, and the cgroup `host`, which like system.slice has the default weight and contains the agent."""
 
     agent: Agent
     hierarchy: Hierarchy
@@ -143,7 +143,9 @@ class _Node:
             time.sleep(settle_seconds)
             actual = {pid: CPUSet.of(os.sched_getaffinity(pid)) for pid in expected}
             if actual != expected or len(own) != scenario.is_pinned:
-                raise WrongResultError(f"{scenario.name}: the probe holds CPUs {own or 'none'}; CPUs by PID: {actual}")
+                raise WrongResultError(
+                    f"{scenario.name}: the probe is allocated CPUs {own or 'none'}; CPUs by PID: {actual}"
+                )
             latencies: list[float] = json.loads(probe.communicate()[0])
         self.agent.remove("probe")
         self.agent.control.call("look", {})

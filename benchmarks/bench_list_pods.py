@@ -1,7 +1,7 @@
-"""Memory of an accountant that starts in a large cluster: the peak while it lists 1,000 queues, 2,000 nodes and many pods.
+"""Peak memory of an accountant while it lists a large cluster: 1,000 queues, 2,000 nodes and many pods.
 
-A small API server on loopback sends pods of 6 kB, most of it fields that queues do not need, in pages as they are asked for. Each
-pod has a size of its own beside a sidecar that all have.
+A small API server on loopback sends pages of 6 kB pods, which consist mostly of fields that queues do not need. Each
+pod has a main container with a unique size, and the same sidecar.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ from benchmarks.row import Row, Target
 
 PODS, QUICK_PODS = 50_000, 1_000
 LIMIT_MIB = 400.0
-_PATIENCE_SECONDS = 1200.0
+_TIMEOUT_SECONDS = 1200.0
 _PADDING: dict[str, Any] = {f"f:part-{number}": {"f:value": {}, ".": {}} for number in range(100)}
 _OTHERS: dict[str, list[dict[str, Any]]] = {}  # the cluster without its pods, by kind
 for _found in cluster():
@@ -81,7 +81,7 @@ def _target(scale: Scale) -> Target | None:
 
 @contextmanager
 def api_server(count: int) -> Iterator[str]:
-    """An API server with so many pods and nothing else. Its watches bring no news."""
+    """Run an API server with `count` pods. Its watches deliver no events."""
     ended = threading.Event()
 
     class Handler(BaseHTTPRequestHandler):
@@ -133,16 +133,16 @@ def _with_uids(items: list[dict[str, Any]]) -> list[dict[str, Any]]:
 
 
 def peak(directory: Path, url: str, count: int) -> float:
-    """MiB that the accountant had at most until it knew all pods. Raises CannotRunError."""
+    """Return the accountant's peak memory in MiB by the time it has listed all pods. Raises CannotRunError."""
     socket = directory / "q.sock"
     config = directory / "config.yaml"
     section = {"apiserver": True, "socket": str(socket), "api": {"port": 0}}
     config.write_text(json.dumps({"sources": {"apiserver": {"url": url}}, "queues": section}))
     command = [sys.executable, "-m", "agent", "queues", "serve", "--config", str(config)]
     process = subprocess.Popen(command, stderr=subprocess.DEVNULL)
-    client, end = QueueClient(ServerAddress(str(socket))), time.monotonic() + _PATIENCE_SECONDS
+    client, end = QueueClient(ServerAddress(str(socket))), time.monotonic() + _TIMEOUT_SECONDS
     try:
-        while not known(client):
+        while not is_synced(client):
             if process.poll() is not None or time.monotonic() > end:
                 raise CannotRunError(f"the accountant did not list {count} pods")
             time.sleep(0.2)
@@ -153,8 +153,8 @@ def peak(directory: Path, url: str, count: int) -> float:
     return int(status.partition("VmHWM:")[2].split()[0]) / 1024
 
 
-def known(client: QueueClient) -> bool:
-    """Whether the accountant has read its objects, which it does once every kind has been listed."""
+def is_synced(client: QueueClient) -> bool:
+    """Return whether the accountant has finished its initial list of every kind."""
     try:
         client.get("/v1/queues")
     except (QueueServerError, QueueQuestionError):

@@ -1,7 +1,7 @@
-"""CPU time of `kubectl pinfold` on 5,000 nodes, with its kubectl processes, beside `kubectl get nodes -o json`.
+"""CPU time of `kubectl pinfold` and its kubectl subprocesses on 5,000 nodes, compared with `kubectl get nodes -o json`.
 
-Each node has 128 CPUs, two NUMA nodes and memory of its own size. Nodes and agent pods are padded to the size that they have in
-a cluster with managedFields and 50 images a node. The API server runs in this process, and its time is not counted.
+Each node has 128 CPUs, two NUMA nodes and a unique memory size. Nodes and agent pods are padded to their size in a
+cluster with managedFields and 50 images per node. The API server runs in this process, and its time is not counted.
 """
 
 from __future__ import annotations

@@ -1,9 +1,11 @@
-"""CPU time that a real agent spends on one pod event, by the number of pods that the event does not concern.
+"""CPU time that a real agent spends on one pod event, by the number of unrelated pods.
 
-The agent watches an API server on loopback, on the 512 CPUs of `big_node` with backend `none`. Every second pod is pinned, up to
-400. One more pinned pod is created, starts running and is deleted; a sample is the mean of these three events, over all threads.
-Events are spaced so that each has its own decision, state write and reports. The agents of all sizes run side by side and take
-turns, so that other load on the machine affects them equally.
+The agent watches an API server on loopback, on the 512 CPUs of `big_node` with backend `none`. Every second pod is
+pinned, up to 400. One more pinned pod is created, starts running and is deleted. A sample is the mean of these three
+events, over all threads.
+
+Events are spaced so that each has its own decision, state write and reports. The agents of all sizes run concurrently
+and are measured in rotation, so that other load on the machine affects them equally.
 """
 
 from __future__ import annotations
@@ -16,7 +18,7 @@ from statistics import fmean
 from typing import Any
 
 from benchmarks.bench_idle import one
-from benchmarks.big_node import PATIENCE_SECONDS, is_pinned, prepared, process_id, resident_mib, until_ready
+from benchmarks.big_node import TIMEOUT_SECONDS, is_pinned, prepared, process_id, resident_mib, until_ready
 from benchmarks.figure import Figure, Scale
 from benchmarks.problems import WrongResultError
 from benchmarks.row import Reference, Row, Target
@@ -25,8 +27,8 @@ from tests.agents import Agent
 from tests.kube.servers import pod
 from tests.serve.browser import free_port
 
-MAX_RATIO = 3  # of the cost on the largest node to that on the smallest
-# An event takes at least two of these, and the topology object is written at most five times a second.
+MAX_RATIO = 3  # between the costs on the largest and the smallest node
+# An event takes at least two such periods, and the topology object is written at most five times a second.
 _QUIET_SECONDS = 0.12
 _QUIET_MS = 0.3  # an agent that uses less CPU time than this in _QUIET_SECONDS has finished
 
@@ -84,7 +86,7 @@ class Node:
 
     def wait_until_quiet(self, done: Callable[[], bool] = lambda: True) -> float:
         """Wait until `done` and the agent is idle; return its CPU time at the start of the idle period."""
-        deadline = time.monotonic() + PATIENCE_SECONDS
+        deadline = time.monotonic() + TIMEOUT_SECONDS
         while time.monotonic() < deadline:
             finished, used = done(), self._cpu_ms()
             time.sleep(_QUIET_SECONDS)
@@ -109,7 +111,10 @@ class Node:
 
 @contextmanager
 def node_with(size: int, *, reports: bool) -> Iterator[Node]:
-    """Start an agent with this many running pods. reports: to Kubernetes, an accountant and a spool directory."""
+    """Start an agent with `size` running pods.
+
+    reports: whether it reports to Kubernetes, an accountant and a spool directory.
+    """
     pods, port = Pods(), free_port()
     with api_server(pods, port), prepared(0) as agent:
         agent.config["node"] |= {"name": f"node-{size}", "maxPods": 2 * size}

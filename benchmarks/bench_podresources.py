@@ -1,10 +1,12 @@
-"""What a PodResources call takes at 1, 8 and 64 clients, with prepared bytes and with answers rebuilt per call, in one run.
+"""Latency of a PodResources call with 1, 8 and 64 clients, with pre-encoded responses and with per-call encoding.
 
-Pods have two containers with two CPUs and a memory block each on a machine of 256 CPUs. Every server is a process of its own;
-the clients are one thread with a connection for each, all with a call under way all the time (`benchmarks.http2_load`).
-`prepared` is what the agent runs, without its limit; `threads` sends the same bytes from gRPC's thread pool server, where
-clients that open calls and send no request can take every thread; `rebuilt` makes the message anew for each call. The servers
-take turns, three for each line.
+Each pod has two containers with two CPUs and a memory block each, on a machine with 256 CPUs. Each server is a separate
+process. The clients are connections of one thread, each with one call always in flight (`benchmarks.http2_load`).
+
+The three servers are measured in rotation:
+* `prepared` is the agent's server, without its rate limit.
+* `threads` sends the same bytes from gRPC's thread pool server, in which stalled clients can occupy every thread.
+* `rebuilt` encodes the response for each call.
 """
 
 from __future__ import annotations
@@ -40,7 +42,7 @@ ROUNDS = 3
 
 
 def view(pods: int) -> PodResourcesView:
-    """A node with this many pods; sets overlap where the machine would be too small."""
+    """Return a node with this many pods. CPU sets overlap if the machine is too small."""
     return PodResourcesView(
         pods=tuple(
             PodView(
@@ -66,7 +68,7 @@ def serve_prepared(path: Path, node: PodResourcesView) -> None:
     with ServingLoop() as loop:
         server = PodResourcesServer(loop, [Endpoint(SocketAccess(path), limit=None)])
         server.start(AnswersEncoder().encode(node))
-        wait_for_the_end()
+        wait_for_stdin_eof()
         server.stop()
 
 
@@ -91,7 +93,7 @@ def serve_rebuilt(path: Path, node: PodResourcesView) -> None:
 
     with ServingLoop() as loop:
         server = loop.run(start())
-        wait_for_the_end()
+        wait_for_stdin_eof()
         loop.run(server.stop(None))
 
 
@@ -104,7 +106,7 @@ def serve_threads(path: Path, node: PodResourcesView) -> None:
     server = grpc.server(ThreadPoolExecutor(4), handlers=[service(answers)])
     server.add_insecure_port(f"unix:{path}")
     server.start()
-    wait_for_the_end()
+    wait_for_stdin_eof()
 
 
 SERVERS = {"prepared": serve_prepared, "threads": serve_threads, "rebuilt": serve_rebuilt}
@@ -115,14 +117,14 @@ def service(behaviors: Mapping[str, Callable[[bytes, object], object]]) -> grpc.
     return grpc.method_handlers_generic_handler("v1.PodResourcesLister", methods)
 
 
-def wait_for_the_end() -> None:
+def wait_for_stdin_eof() -> None:
     print("ready", flush=True)
     sys.stdin.read()
 
 
 @contextmanager
 def server(kind: str, path: Path, pods: int) -> Iterator[None]:
-    """A server of this kind in a process of its own."""
+    """Run a server of this kind in a separate process."""
     command = [sys.executable, "-m", "benchmarks.bench_podresources", kind, os.fspath(path), str(pods)]
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as process:
         assert process.stdout
@@ -136,17 +138,17 @@ def server(kind: str, path: Path, pods: int) -> Iterator[None]:
 def rows(scale: Scale) -> Iterator[Row]:
     calls = scale.pick(1500, 30)
     for pods in scale.pick((110, 500), (5,)):
-        with tempfile.TemporaryDirectory() as folder, ExitStack() as servers:
-            paths = {kind: Path(folder) / kind / "kubelet.sock" for kind in SERVERS}
+        with tempfile.TemporaryDirectory() as directory, ExitStack() as servers:
+            paths = {kind: Path(directory) / kind / "kubelet.sock" for kind in SERVERS}
             for kind, path in paths.items():
                 path.parent.mkdir()
                 servers.enter_context(server(kind, path, pods))
             for clients in scale.pick((1, 8, 64), (1, 2)):
-                yield from listed(pods, clients, paths, calls)
-            yield from allocatable(pods, paths, calls)
+                yield from list_rows(pods, clients, paths, calls)
+            yield from allocatable_rows(pods, paths, calls)
 
 
-def called(method: str, clients: int, paths: Mapping[str, Path], calls: int) -> dict[str, Figure]:
+def measure_servers(method: str, clients: int, paths: Mapping[str, Path], calls: int) -> dict[str, Figure]:
     millis: dict[str, list[float]] = {kind: [] for kind in paths}
     for _ in range(ROUNDS):
         for kind, path in paths.items():
@@ -156,8 +158,8 @@ def called(method: str, clients: int, paths: Mapping[str, Path], calls: int) -> 
     return {kind: Figure.of(found) for kind, found in millis.items()}
 
 
-def listed(pods: int, clients: int, paths: Mapping[str, Path], calls: int) -> Iterator[Row]:
-    figures, go = called("List", clients, paths, calls), GO.get((pods, clients))
+def list_rows(pods: int, clients: int, paths: Mapping[str, Path], calls: int) -> Iterator[Row]:
+    figures, go = measure_servers("List", clients, paths, calls), GO.get((pods, clients))
     targets: tuple[Target | None, ...] = (None,)
     if go is not None and pods == BUDGET_PODS:
         targets = Target("p50 not above Go's min", "p50", go), Target("p99 not above Go's min", "p99", go)
@@ -174,8 +176,8 @@ def listed(pods: int, clients: int, paths: Mapping[str, Path], calls: int) -> It
     yield Row(f"  the same bytes from gRPC's thread pool server, {clients} client{plural}", figures["threads"])
 
 
-def allocatable(pods: int, paths: Mapping[str, Path], calls: int) -> Iterator[Row]:
-    figures = called(METHODS[1], 1, paths, calls)
+def allocatable_rows(pods: int, paths: Mapping[str, Path], calls: int) -> Iterator[Row]:
+    figures = measure_servers(METHODS[1], 1, paths, calls)
     yield Row(
         f"GetAllocatableResources, {pods} pods, 1 client",
         figures["prepared"],

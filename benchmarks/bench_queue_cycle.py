@@ -1,6 +1,6 @@
-"""One cycle of the scheduler, as `pinfold queues reclaim` runs it, beside a cluster of a tenth of the size. CPU time.
+"""CPU time of one scheduler cycle, as `pinfold queues reclaim` runs it, compared with a cluster a tenth of the size.
 
-Pods of one GPU fill every node, and a third of the queues hold nothing. Five jobs wait for each department.
+Single-GPU pods fill every node, and a third of the queues have no allocation. Each department has five pending jobs.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from benchmarks.row import Reference, Row
 def rows(scale: Scale) -> Iterator[Row]:
     departments = scale.pick(100, 10)
     for kind, sizes in scale.pick((("single pods", (1,)), ("gangs", (1, 1, 2, 4))), (("single pods", (1,)),)):
-        what = f"cycle, {100 * departments:,} queues, {480 * departments:,} pods, {5 * departments} {kind} wait"
+        what = f"cycle, {100 * departments:,} queues, {480 * departments:,} pods, {5 * departments} {kind} pending"
         yield Row(what, _cycle(departments, sizes), reference=Reference("a tenth", _cycle(departments // 10, sizes)))
 
 
@@ -41,7 +41,10 @@ def _job(name: str, queue: str, pods: int, gpus: int, node: str | None, created:
 
 
 def _cycle(departments: int, sizes: Sequence[int]) -> Figure:
-    """sizes: from which a waiting job's number of pods, and their GPUs, are drawn."""
+    """Measure one cycle.
+
+    sizes: the values from which a pending job's pod count and GPUs per pod are drawn.
+    """
     random = Random(1)
     teams = [_queue(f"q{n}", f"d{n % departments}", 4) for n in range(99 * departments)]
     tree, _ = build([*(_queue(f"d{n}", "", 480) for n in range(departments)), *teams])
@@ -56,5 +59,5 @@ def _cycle(departments: int, sizes: Sequence[int]) -> Figure:
     ]
     room, began = free_room(nodes, {}, jobs, 0.0), time.process_time()
     if not simulate(tree, jobs, summed(nodes.values()), QueueOptions(), 1, room).events:
-        raise WrongResultError("no job reclaims in a cluster where queues hold more than their share")
+        raise WrongResultError("no job reclaimed resources although queues exceed their fair share")
     return Figure.of([(time.process_time() - began) * 1000])

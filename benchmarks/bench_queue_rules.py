@@ -1,6 +1,6 @@
-"""The queue rules beside a plain reference and KAI-Scheduler: what `benchmarks.bench_queues` measures, in the one table.
+"""The queue rules compared with a reference implementation and KAI-Scheduler, in the common table format.
 
-CPU time of the fastest call.
+`benchmarks.bench_queues` does the measuring. Each figure is the CPU time of the fastest call.
 """
 
 from __future__ import annotations
@@ -29,11 +29,13 @@ def rows(scale: Scale) -> Iterator[Row]:
 
 
 def _row(found: bench_queues.Row) -> Row:
-    """found: in microseconds."""
+    """Convert a row in microseconds to the common format."""
     return Row(
         found.what,
         Figure.of([found.pinfold / 1000]),
-        reference=None if found.reference is None else Reference("plain rules", Figure.of([found.reference / 1000])),
+        reference=None
+        if found.reference is None
+        else Reference("reference rules", Figure.of([found.reference / 1000])),
         recorded=None if found.go is None else Recorded(found.go / 1000, KAI),
         target=Target("not above Go's", "least", found.go / 1000) if found.what == BUDGET and found.go else None,
     )

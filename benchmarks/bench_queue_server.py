@@ -1,12 +1,14 @@
-"""The queue accountant at scale, as a process: what an API server and 2,000 agents see of it.
+"""Latency of the queue accountant process at scale, as seen by an API server and 2,000 agents.
 
 usage: python -m benchmarks.bench_queue_server [--reviews N] [--json]
 
-1,000 queues of depth 4, 2,000 nodes, 50,000 pods. Full reports over a unix socket; then resize reviews over https with one and
-with eight connections, quietly, while deltas (20 a second) and scrapes (one a second) come in, and during scrapes (ten a second,
-each after a change), without and with the durable reservation ledger. Target: p99 of one connection below 5 ms. Reviews carry
-pods with managedFields, 6 kB in all. Times are those of the client, one thread that shares the machine's CPUs with the server; on
-a busy machine only the server's CPU time per operation (column cpu) says something.
+The cluster has 1,000 queues of depth 4, 2,000 nodes and 50,000 pods. Full reports are sent over a Unix socket first.
+Then 6 kB resize reviews are sent over HTTPS on one and on eight connections, with and without the durable reservation
+ledger: while idle, with deltas (20/s) and scrapes (1/s), and with frequent scrapes (10/s, each after a change).
+The target is a p99 below 5 ms on one connection.
+
+Times are measured by a single client thread that shares the CPUs with the server. On a busy machine, only the
+server's CPU time per operation (column cpu) is meaningful.
 """
 
 from __future__ import annotations
@@ -42,7 +44,10 @@ EPOCH = "000000000001-" + "0" * 16
 
 @dataclass(frozen=True)
 class Row:
-    """Milliseconds of single operations. cpu: of the server, per operation on average."""
+    """Latency statistics of one operation, in milliseconds.
+
+    cpu: the server's mean CPU time per operation.
+    """
 
     what: str
     p50: float
@@ -61,7 +66,7 @@ def queue(name: str, parent: str) -> dict[str, Any]:
 
 
 def cluster() -> list[dict[str, Any]]:
-    """10 companies, 90 departments, 300 teams, 600 projects with a pod group each, and the nodes."""
+    """Return the cluster's objects: 10 companies, 90 departments, 300 teams, 600 projects with a pod group each, and nodes."""
     objects, above = list[dict[str, Any]](), [""]
     for level, count in (("c", 10), ("d", 90), ("t", 300), ("p", 600)):
         names = [f"{level}{number}" for number in range(count)]
@@ -105,7 +110,7 @@ def delta(node: int, generation: int) -> dict[str, Any]:
 
 
 def review(number: int) -> bytes:
-    """A pod that grows by half a CPU, padded to the size of a real one with its managedFields."""
+    """Return an AdmissionReview that scales a pod up by half a CPU, padded with managedFields to a realistic size."""
     node, index = number % NODES, number // NODES % PODS_PER_NODE
 
     def pod(cpu: str) -> dict[str, Any]:
@@ -148,7 +153,7 @@ def certificate(directory: Path) -> tuple[Path, Path]:
 
 @dataclass(frozen=True)
 class Server:
-    """pid, the webhook's port and certificate, and the address of its socket."""
+    """A running accountant: its PID, webhook port and certificate, and socket address."""
 
     pid: int
     port: int
@@ -156,13 +161,13 @@ class Server:
     address: ServerAddress
 
     def cpu_ms(self) -> float:
-        """CPU time used so far."""
+        """Return the server's total CPU time."""
         return cpu_ms(self.pid)
 
 
 @contextmanager
 def serving(directory: Path, *, ledger: bool) -> Iterator[Server]:
-    """The server process."""
+    """Run the accountant in a separate process."""
     pair, port = certificate(directory), free_port()
     (directory / "objects.json").write_text(json.dumps({"kind": "List", "items": cluster()}))
     section = {
@@ -189,7 +194,7 @@ def serving(directory: Path, *, ledger: bool) -> Iterator[Server]:
 
 
 class Agents:
-    """Sends full reports once, then deltas for as long as `busy` lasts."""
+    """Simulated agents that send full reports once, and then deltas while `busy` is active."""
 
     def __init__(self, address: ServerAddress) -> None:
         self.address = address
@@ -204,14 +209,14 @@ class Agents:
         self.generations[node] += 1
         self.client.post("/v1/reports", delta(node, self.generations[node]))
 
-    def ask(self, path: str) -> None:
-        """A question that no client has asked yet."""
+    def query_after_change(self, path: str) -> None:
+        """Send a change and then a query, so that the response is not cached."""
         self.change(0)
         self.client.get(path)
 
     @contextmanager
     def busy(self, reports: float, scrapes: float) -> Iterator[None]:
-        """Deltas and scrapes from a process of their own, so many a second, of each at least one change before a scrape."""
+        """Send deltas and scrapes at these rates per second from a separate process. A change precedes every scrape."""
         context = multiprocessing.get_context("spawn")
         here, there = context.Pipe()
         process = context.Process(target=keep_busy, args=(self.address, self.generations, reports, scrapes, there))
@@ -226,7 +231,7 @@ class Agents:
 def keep_busy(
     address: ServerAddress, generations: list[int], reports: float, scrapes: float, parent: Connection
 ) -> None:
-    """Until the parent says so: deltas of one node after another, and scrapes, so many a second."""
+    """Send deltas for each node in rotation, and scrapes, at these rates per second until the parent stops it."""
     agents, node = Agents(address), 0
     agents.generations = generations
     parent.send(None)
@@ -249,7 +254,7 @@ def timed(call: Callable[[], object]) -> float:
 
 
 def reviews(port: int, ca: Path, count: int, connections: int, offset: int) -> list[float]:
-    """Milliseconds of every review."""
+    """Send resize reviews and return the latency of each in milliseconds."""
     return posts(port, ca, PATH, [review(offset + number) for number in range(count)], connections)
 
 
@@ -269,7 +274,7 @@ def rows(count: int) -> Iterator[Row]:
                 yield rebuilt
                 yield measured(server, "one delta, acknowledged", partial(deltas, agents))
                 for path in ("/v1/queues", "/", "/metrics"):
-                    yield measured(server, f"GET {path}, after a change", partial(questions, agents, path))
+                    yield measured(server, f"GET {path}, after a change", partial(queries, agents, path))
             asked = partial(reviews, server.port, server.ca, count)
             yield measured(server, f"review, {kind}, one connection", partial(asked, 1, 0))
             with agents.busy(reports=20, scrapes=1):
@@ -291,14 +296,14 @@ def unchanged(agents: Agents, path: str) -> list[float]:
     return [timed(partial(agents.client.get, path)) for _ in range(20)]
 
 
-def questions(agents: Agents, path: str) -> list[float]:
-    return [timed(partial(agents.ask, path)) for _ in range(20)]
+def queries(agents: Agents, path: str) -> list[float]:
+    return [timed(partial(agents.query_after_change, path)) for _ in range(20)]
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--reviews", type=int, default=2000, help="reviews per figure (default: %(default)s)")
-    parser.add_argument("--json", action="store_true", help="rows as JSON lines")
+    parser.add_argument("--json", action="store_true", help="print the rows as JSON lines")
     arguments = parser.parse_args()
     if not arguments.json:
         print("load average: " + " ".join(f"{load:.1f}" for load in os.getloadavg()))
@@ -308,7 +313,7 @@ def main() -> None:
     used = resource.getrusage(resource.RUSAGE_CHILDREN)
     if not arguments.json:
         print(
-            f"server processes: {used.ru_maxrss / 1024:.0f} MiB resident at most, {used.ru_utime + used.ru_stime:.1f} s of CPU"
+            f"server processes: {used.ru_maxrss / 1024:.0f} MiB peak RSS, {used.ru_utime + used.ru_stime:.1f} s of CPU"
         )
 
 

@@ -1,12 +1,14 @@
-"""Queue rules: pinfold against a straightforward reference of our own, same inputs, same process.
+"""The queue rules: pinfold compared with a simple reference implementation, on the same inputs in the same process.
 
 usage: python -m benchmarks.bench_queues [--seconds S] [--json]
 
-Fair share: one flat group of N queues, three resources, four priorities, finite quotas, no limits, weights 1-4, usage;
-there is twice what the quotas add up to. Reclaim: 1,000 queues (10 departments, 90 teams, 900 leaves), 50 victims on 50
-leaves, answer yes. Accounting: 1,000 queues of depth 4, 2,000 nodes, 50,000 pods. One change: with 5,000 and with 50,000
-pods, which must cost the same. Figures are process CPU time of the fastest call, in microseconds; `go` are constants (see
-GO). Without a reference the ratio is left out.
+Fair share: one flat group of N queues with three resources, four priorities, finite quotas, no limits, weights 1-4
+and usage. The capacity is twice the sum of the quotas.
+Reclaim: 1,000 queues (10 departments, 90 teams, 900 leaves) and 50 victims on 50 leaves; the reclaim is allowed.
+Accounting: 1,000 queues of depth 4, 2,000 nodes and 50,000 pods.
+One change: with 5,000 and with 50,000 pods, which must cost the same.
+
+Figures are the process CPU time of the fastest call, in microseconds. The `go` column has recorded constants (see GO).
 """
 
 from __future__ import annotations
@@ -75,7 +77,7 @@ class Row:
 
 
 def fastest(call: Callable[[], object], seconds: float) -> float:
-    """Microseconds of CPU time of the fastest of the calls that fit into so many seconds, at least three."""
+    """Return the CPU time of the fastest call in microseconds, repeating it for `seconds` and at least three times."""
     best, calls, until = float("inf"), 0, time.perf_counter() + seconds
     while calls < 3 or time.perf_counter() < until:
         begin = time.process_time()
@@ -86,7 +88,7 @@ def fastest(call: Callable[[], object], seconds: float) -> float:
 
 
 def flat_group(size: int) -> tuple[dict[str, QueueShare], ResourceQuantities]:
-    """The workload of the Go figures for fair share."""
+    """Return the fair share workload with which the Go figures were measured."""
     chance, shares = random.Random(1), dict[str, QueueShare]()
     for number in range(size):
         deserved = ResourceQuantities(
@@ -110,14 +112,14 @@ def fair_share_rows(seconds: float) -> Iterator[Row]:
         shares, total = flat_group(size)
         tree, _ = build(share.queue for share in shares.values())
         if divide_cluster(tree, shares, total, options).shares != reference_fair_shares(shares, total, options):
-            raise SystemExit(f"fair share of {size} queues: the two disagree")
+            raise SystemExit(f"fair share of {size} queues differs from the reference")
         ours = fastest(partial(divide_cluster, tree, shares, total, options), seconds)
         theirs = fastest(partial(reference_fair_shares, shares, total, options), seconds)
         yield Row(f"fair share, {size:,} queues x 3 resources", ours, theirs, GO[f"fair share {size}"])
 
 
 def three_levels() -> dict[str, QueueShare]:
-    """The workload of the Go figures for reclaim: every leaf but the reclaimer's is over its fair share."""
+    """Return the reclaim workload of the Go figures: every leaf except the reclaimer's is over its fair share."""
     shares: dict[str, QueueShare] = {}
 
     def add(name: str, parent: str, held: float, due: float) -> None:
@@ -143,7 +145,7 @@ def reclaim_rows(seconds: float) -> Iterator[Row]:
         switch = "on" if flag else "off"
         options = QueueOptions(queue_priority_in_quota_reclaim=flag)
         if not reclaimable(shares, reclaimer, victims, options).allowed:
-            raise SystemExit("reclaim: the answer should be yes")
+            raise SystemExit("reclaim was rejected, but should be allowed")
         ours = fastest(partial(reclaimable, shares, reclaimer, victims, options), seconds)
         theirs = fastest(partial(reference_reclaimable, shares, reclaimer, victims, options), seconds)
         yield Row(f"reclaimable, 50 victims, flag {switch}", ours, theirs, GO[f"reclaimable {switch}"])
@@ -155,7 +157,7 @@ def reclaim_rows(seconds: float) -> Iterator[Row]:
 
 
 def deep_tree() -> list[Queue]:
-    """1,000 queues of depth 4."""
+    """Return a tree of 1,000 queues of depth 4."""
     queues = [Queue(f"a{number}", "", deserved=NO_LIMIT, limit=NO_LIMIT) for number in range(10)]
     queues += [Queue(f"b{number}", f"a{number % 10}", deserved=NO_LIMIT, limit=NO_LIMIT) for number in range(40)]
     queues += [Queue(f"c{number}", f"b{number % 40}", deserved=NO_LIMIT, limit=NO_LIMIT) for number in range(150)]
@@ -201,7 +203,7 @@ def accounting_rows(seconds: float) -> Iterator[Row]:
 
 
 def change_rows(seconds: float) -> Iterator[Row]:
-    """What one change costs, by what there is."""
+    """Measure the cost of one change for two cluster sizes."""
     for pods in (5_000, 50_000):
         found = known(pods)
         generations, sizes = count(2), cycle("23")
@@ -212,21 +214,21 @@ def change_rows(seconds: float) -> Iterator[Row]:
             pod = ReportedPod("ns", "p0", "d0", "", None, cost, cost)
             changed = NodeReport("n0", (EPOCH, number), (EPOCH, number - 1), {"u0": pod})
             if found.take_report(changed, 0.0) is not Taken.APPLIED:
-                raise SystemExit("a difference was not taken")
+                raise SystemExit("a delta report was not applied")
 
         def follow(found: Accountant = found, sizes: Iterator[str] = sizes) -> None:
             found.take_objects(compare_objects(found.known, found.known.objects), 0.0, {"u1": seen(1, next(sizes))})
 
-        yield Row(f"accountant of {pods:,} pods: a node reports one", fastest(report, seconds))
-        yield Row(f"accountant of {pods:,} pods: one of the API server", fastest(follow, seconds))
+        yield Row(f"accountant of {pods:,} pods: one pod in a node report", fastest(report, seconds))
+        yield Row(f"accountant of {pods:,} pods: one pod from the API server", fastest(follow, seconds))
         yield Row(
-            f"accountant of {pods:,} pods: a moment of all queues", fastest(partial(capture, found, 0.0), seconds)
+            f"accountant of {pods:,} pods: snapshot of all queues", fastest(partial(capture, found, 0.0), seconds)
         )
         yield Row(f"accountant of {pods:,} pods: a tick", fastest(partial(found.tick, 0.0), seconds))
 
 
 def known(pods: int, nodes: int = 2000) -> Accountant:
-    """An accountant with the tree of depth 4 to which every pod was reported and shown by the API server."""
+    """Return an accountant with the depth-4 tree that knows every pod from both node reports and the API server."""
     found = Accountant(AccountantOptions(), 0.0)
     cores = {"cpu": Quantity.parse("256")}
     objects = QueueObjects(tuple(deep_tree()), nodes=tuple(ClusterNode(f"n{node}", cores) for node in range(nodes)))
@@ -278,7 +280,7 @@ def main() -> None:
     parser.add_argument(
         "--seconds", type=float, default=1.0, help="how long to repeat each call (default: %(default)s)"
     )
-    parser.add_argument("--json", action="store_true", help="rows as JSON lines")
+    parser.add_argument("--json", action="store_true", help="print the rows as JSON lines")
     arguments = parser.parse_args()
     if not arguments.json:
         print("load average: " + " ".join(f"{load:.1f}" for load in os.getloadavg()))

@@ -1,8 +1,7 @@
-"""How long a node takes to come back: 500 pods on a machine of 512 CPUs, from the start of the process to ready; nothing moves.
+"""Time from process start to ready, for an agent that restarts with 500 unchanged pods on 512 CPUs.
 
-The agent is a process of its own (`benchmarks.big_node`). Ready is when the control socket answers that it is, with every pod in
-place; the clock starts before the process does. Then SIGKILL, and again. Beside it the CPU time of the process, which says the
-same on a busy machine.
+The agent (`benchmarks.big_node`) is ready when its control socket reports so, with every pod allocated. It is then
+killed with SIGKILL and started again. Its CPU time is reported too, because other load does not affect that.
 """
 
 from __future__ import annotations
@@ -31,11 +30,11 @@ def rows(scale: Scale) -> Iterator[Row]:
             walls.append(wall)
             cpus.append(cpu)
             if (agent.state / "pinfold_state").read_bytes() != before:
-                raise WrongResultError("something moved")
+                raise WrongResultError("the restart changed the state file")
     yield Row(
-        f"restart with {pods} pods until ready, nothing moved",
+        f"restart with {pods} pods until ready, allocations unchanged",
         Figure.of(walls),
         target=Target("p50 < 2 s", "p50", LIMIT_MS),
     )
-    yield Row("  CPU time of that", Figure.of(cpus))
-    yield Row("  reading the state alone", repeated(lambda: decode(before), scale.seconds))
+    yield Row("  CPU time", Figure.of(cpus))
+    yield Row("  decoding the state file", repeated(lambda: decode(before), scale.seconds))

@@ -1,7 +1,7 @@
-"""CPU time of an agent's start in its image, beside the image of release 0.1.0 from this repository's history.
+"""Startup CPU time of the agent in its image, compared with the image of release 0.1.0.
 
-Both images are built by their own Containerfile on the cluster tests' stand-in for the base image, which, like the official one,
-has no bytecode for the standard library. Each agent has its DaemonSet's sources and a read-only root file system.
+Both images are built from their own Containerfile on the cluster tests' substitute for the base image, which like the
+official one has no bytecode for the standard library. Each agent has its DaemonSet's sources and a read-only root.
 """
 
 from __future__ import annotations

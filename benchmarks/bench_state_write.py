@@ -1,8 +1,8 @@
-"""One decision made durable: how long, how many bytes, how many system calls that reach the disk.
+"""The cost of saving one decision durably: time, bytes, and system calls that reach the disk.
 
-512 CPUs on four NUMA nodes; so many pods are there, the first 250 with a CPU and 64 MiB for themselves.
-Timed: the save alone. The kubelet writes its CPU file twice and its memory file twice for one admission; beside it stands that,
-as recorded (cpu-v2 and memory-v1).
+The machine has 512 CPUs on four NUMA nodes. The first 250 pods have one exclusive CPU and 64 MiB each. Only the save
+is timed. It is compared with the recorded time of the kubelet, which writes its CPU checkpoint (v2) and its memory
+checkpoint (v1) twice each per admission.
 """
 
 from __future__ import annotations
@@ -33,17 +33,17 @@ GO = {
     "tmpfs": {10: 2 * (0.030 + 0.064), 110: 2 * (0.215 + 0.282), 500: 2 * (1.083 + 1.389)},
     "disk": {10: 2 * (0.185 + 0.257), 110: 2 * (0.511 + 0.472), 500: 2 * (1.314 + 1.570)},
 }
-EXCLUSIVE = 250  # so many of the pods have a CPU of their own at most: 512 CPUs hold them
+EXCLUSIVE = 250  # the maximum number of pods with an exclusive CPU; they fit on 512 CPUs
 
 
 class CountedOps(FileOps):
-    """Counts what reaches the disk. written: bytes; synced: fsync of files and of directories."""
+    """File operations that count the bytes written, the write calls, and the fsyncs of files and directories."""
 
     def __init__(self) -> None:
         self.reset()
 
     def reset(self) -> None:
-        """Count from nothing."""
+        """Reset the counters to zero."""
         self.written = self.writes = self.files_synced = self.directories_synced = 0
 
     def write(self, fd: int, data: memoryview) -> int:
@@ -54,14 +54,14 @@ class CountedOps(FileOps):
 
     def fsync(self, fd: int) -> None:
         super().fsync(fd)
-        if os.path.isdir(f"/proc/self/fd/{fd}"):  # noqa: PTH112 - follows the link to what is open
+        if os.path.isdir(f"/proc/self/fd/{fd}"):  # noqa: PTH112 - follows the link to the open file
             self.directories_synced += 1
         else:
             self.files_synced += 1
 
 
-def holding(pods: int) -> State:
-    """The state of a node with so many pods."""
+def state_with_pods(pods: int) -> State:
+    """Return the state of a node with this many pods."""
     rules = managers(512, 4)
     wanted = [
         DesiredPod(named(f"workload-{number:04}", guaranteed("1" if number < EXCLUSIVE else "100m", "64Mi")))
@@ -73,8 +73,8 @@ def holding(pods: int) -> State:
     return state
 
 
-def saving(directory: Path, state: State, seconds: float) -> tuple[Figure, CountedOps]:
-    """Saves of this state with one pod and without it in turns, as admissions and removals are; and what they did."""
+def measure_saves(directory: Path, state: State, seconds: float) -> tuple[Figure, CountedOps]:
+    """Measure saves that alternately remove and add one pod, and return the timings and the operation counts."""
     files = CountedOps()
     last = list(state.pods)[-1]
     fewer = replace(state, pods={uid: record for uid, record in state.pods.items() if uid != last})
@@ -90,9 +90,9 @@ def rows(scale: Scale) -> Iterator[Row]:
     sizes = dict[int, float]()
     with disks() as places:
         for pods in scale.pick((10, 110, 500), (10,)):
-            state = holding(pods)
+            state = state_with_pods(pods)
             for disk, directory in places.items():
-                took, files = saving(directory, state, 2 * scale.seconds)
+                took, files = measure_saves(directory, state, 2 * scale.seconds)
                 yield Row(
                     f"save a decision, {pods} pods, {disk}",
                     took,
@@ -112,5 +112,5 @@ def rows(scale: Scale) -> Iterator[Row]:
 
 
 def count(what: str, value: float, unit: str, target: Target | None = None) -> Row:
-    """A row of one counted value."""
+    """Return a row with a single counted value."""
     return Row(what, Figure.of([value]), unit, target=target)

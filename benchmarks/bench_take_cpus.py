@@ -1,7 +1,7 @@
-"""Picking CPUs: pinfold against a straightforward reference with sets, same machines, same process.
+"""CPU selection: pinfold compared with a simple set-based reference, on the same machines in the same process.
 
-Machines: two sockets, SMT 2 (siblings i and i + N/2), caches of 8 cores, 2 or 8 NUMA nodes. `nearly empty`: all but one core
-free; `fragmented`: some 45 % of the cores taken, some of them half.
+Machines: two sockets, SMT 2 (siblings i and i + N/2), uncore caches of 8 cores, and 2 or 8 NUMA nodes. `nearly empty`
+has all but one core free. `fragmented` has about 45 % of the cores allocated, some of them only half.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ WAYS = {
     "distributed by core": PickOptions(distribute_across_numa=True, cpu_group_size=2),
 }
 EMPTY, FRAGMENTED = "nearly empty", "fragmented"
-# kubelet 1.36.2, fastest ms of picking 8 CPUs on two NUMA nodes: (way, free) -> by CPUs
+# kubelet 1.36.2, fastest ms to pick 8 CPUs on two NUMA nodes: (strategy, occupancy) -> CPU count -> ms
 GO_TWO_NODES = {
     ("packed", EMPTY): {64: 0.357, 128: 1.181, 256: 5.277, 512: 45.061},
     ("packed", FRAGMENTED): {64: 0.198, 128: 0.708, 256: 1.522, 512: 6.686},
@@ -38,17 +38,17 @@ GO_TWO_NODES = {
     ("distributed by core", EMPTY): {64: 0.242, 128: 0.586, 256: 1.785, 512: 7.317},
     ("distributed by core", FRAGMENTED): {64: 0.120, 128: 0.271, 256: 0.770, 512: 2.392},
 }
-# the same on 512 CPUs of 8 NUMA nodes, nearly empty: way -> by CPUs asked for
+# kubelet 1.36.2 on a nearly empty machine with 512 CPUs and 8 NUMA nodes: strategy -> requested CPUs -> ms
 GO_EIGHT_NODES = {
     "packed": {2: 16.528, 32: 23.887, 160: 11.414, 300: 6.798},
     "distributed by core": {2: 2.097, 32: 2.307, 160: 23.374, 300: 35.692},
 }
-BUDGETS = (256, 512)  # CPUs of the budget (docs/performance.md): pick 8 of them, nearly empty
+BUDGETS = (256, 512)  # the machine sizes to which the target applies (docs/performance.md): 8 CPUs, nearly empty
 
 
 @dataclass(frozen=True)
 class Case:
-    """n CPUs wanted on a machine of so many, in one way, with so much of it free."""
+    """One case: pick `n` of `cpus` CPUs with the strategy `way` at the occupancy `free`."""
 
     cpus: int
     numa: int
@@ -75,7 +75,7 @@ def machine(cpus: int, numa: int = 2) -> CPUTopology:
 
 
 def free_cpus(topology: CPUTopology, kind: str) -> CPUSet:
-    """The CPUs that are free on a machine of this kind."""
+    """Return the free CPUs at the occupancy `kind`."""
     cores = list(topology.core_masks.values())
     taken = cores[0]
     if kind == FRAGMENTED:
@@ -89,9 +89,9 @@ def rows(scale: Scale) -> Iterator[Row]:
         topology, way = machine(case.cpus, case.numa), WAYS[case.way]
         free = free_cpus(topology, case.free)
         if take_cpus(topology, free, case.n, way) != reference_take_cpus(topology, free, case.n, way):
-            raise WrongResultError(f"{case}: the two disagree")
+            raise WrongResultError(f"{case}: the result differs from the reference")
         ours = repeated(partial(take_cpus, topology, free, case.n, way), scale.seconds / 2)
         theirs = repeated(partial(reference_take_cpus, topology, free, case.n, way), scale.seconds / 2, least=2)
         in_budget = case.way == "packed" and case.free == EMPTY and case.numa == 2 and case.cpus in BUDGETS
         target = Target("min at most 1/10 of Go's", "least", case.go / 10) if in_budget else None
-        yield Row(str(case), ours, "ms", Reference("with sets", theirs), Recorded(case.go, KUBELET), target)
+        yield Row(str(case), ours, "ms", Reference("set-based reference", theirs), Recorded(case.go, KUBELET), target)

@@ -1,4 +1,4 @@
-"""A real agent, a process of its own, on a machine of 512 CPUs with as many pods as wanted; and what /proc says about it."""
+"""A real agent process on a simulated 512-CPU machine with any number of pods, and its usage from /proc."""
 
 from __future__ import annotations
 
@@ -22,17 +22,17 @@ from tests.agents import Agent
 from tests.node.machine.sysfs_tree import regular, write_tree
 from tests.serve.browser import free_port
 
-PATIENCE_SECONDS = 120.0  # on a busy machine
-EXCLUSIVE = 400  # pods that get a CPU for themselves at most; the others share
+TIMEOUT_SECONDS = 120.0  # allows for a busy machine
+EXCLUSIVE = 400  # the maximum number of pods with an exclusive CPU; the others use the shared pool
 
 
 def is_pinned(number: int) -> bool:
-    """Whether the pod of this number has an exclusive CPU."""
+    """Return whether the pod with this number has an exclusive CPU."""
     return number % 2 == 1 and number < 2 * EXCLUSIVE
 
 
 def manifest(number: int) -> str:
-    """Every second pod has a CPU of its own, as long as there are some; the others have two containers."""
+    """Return a pod manifest. Every second pod has an exclusive CPU, up to the limit; the others have two containers."""
     exclusive = is_pinned(number)
     amounts = {"cpu": "1" if exclusive else "50m", "memory": "64Mi"}
     main = {"name": "main", "image": "example", "resources": {"requests": amounts, "limits": amounts}}
@@ -49,11 +49,14 @@ def manifest(number: int) -> str:
 
 @contextmanager
 def prepared(pods: int) -> Iterator[Agent]:
-    """An agent that has not been started yet, with its manifests; killed at the end. Two sockets, 8 NUMA nodes, backend none."""
-    # as an installed agent, which does not compile itself at every start
+    """Yield an agent with its manifests, not yet started, and kill it afterwards.
+
+    The machine has two sockets and 8 NUMA nodes, and the backend is `none`.
+    """
+    # like an installed agent, it must not compile its modules at every start
     compileall.compile_dir(ROOT / "agent", quiet=2)
     with disks() as places:
-        folder = places["disk"]
+        directory = places["disk"]
         root = write_tree(places["tmpfs"] / "machine", regular(packages=2, nodes=4, caches=4, cores=8, threads=2))
         config: dict[str, Any] = {
             "node": {"root": str(root), "maxPods": 2 * pods},
@@ -64,8 +67,8 @@ def prepared(pods: int) -> Iterator[Agent]:
             "topologyManagerPolicyOptions": {"max-allowable-numa-nodes": "8"},
             "http": {"port": free_port()},
         }
-        agent = Agent(folder / "agent", config)
-        # this and enforcement: with the default periods
+        agent = Agent(directory / "agent", config)
+        # the sources and enforcement use their default periods
         config["sources"] = {"manifests": {"path": str(agent.manifests)}}
         config["enforcement"] = {"backend": "none"}
         agent.manifests.mkdir(parents=True)
@@ -79,20 +82,20 @@ def prepared(pods: int) -> Iterator[Agent]:
 
 
 def until_ready(agent: Agent, pods: int) -> tuple[float, float]:
-    """Start it; milliseconds until it answers that it is ready with all its pods, and milliseconds of CPU it took."""
+    """Start the agent, and return the wall-clock and CPU milliseconds until it is ready with all its pods."""
     started = time.perf_counter()
     agent.start(wait=False)
     seen = "nothing yet"
-    while time.perf_counter() < started + PATIENCE_SECONDS:
+    while time.perf_counter() < started + TIMEOUT_SECONDS:
         if process_of(agent).poll() is not None:
-            raise WrongResultError(f"the agent ended: {agent.log()[-2000:]}")
+            raise WrongResultError(f"the agent exited: {agent.log()[-2000:]}")
         with contextlib.suppress(AgentError):
             status = agent.status()
             if status["ready"] and len(status["pods"]) == pods:
                 return (time.perf_counter() - started) * 1000, cpu_ms(process_id(agent))
-            seen = f"{len(status['pods'])} pods, not ready for {status['problems']}"
+            seen = f"{len(status['pods'])} pods, not ready: {status['problems']}"
         time.sleep(0.005)
-    raise WrongResultError(f"not ready with {pods} pods within {PATIENCE_SECONDS:.0f} s: {seen}")
+    raise WrongResultError(f"not ready with {pods} pods within {TIMEOUT_SECONDS:.0f} s: {seen}")
 
 
 def process_of(agent: Agent) -> subprocess.Popen[bytes]:
@@ -106,18 +109,18 @@ def process_id(agent: Agent) -> int:
 
 
 def cpu_ms(pid: int) -> float:
-    """User and system time so far, of ended threads too (proc(5), stat, fields 14 and 15; in ticks of mostly 10 ms)."""
+    """Return the process's user and system time, including exited threads (/proc/PID/stat; usually in 10 ms ticks)."""
     fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
     return (int(fields[11]) + int(fields[12])) * 1000 / os.sysconf("SC_CLK_TCK")
 
 
 def precise_cpu_ms(pid: int) -> float:
-    """Time on a CPU so far, of the threads that live, to the nanosecond (/proc/PID/task/TID/schedstat, first field)."""
+    """Return the CPU time of the process's live threads, with nanosecond precision (/proc/PID/task/TID/schedstat)."""
     return sum(int(path.read_text().split()[0]) for path in Path(f"/proc/{pid}/task").glob("*/schedstat")) / 1e6
 
 
 def switches(pid: int) -> tuple[int, int]:
-    """Times that a thread gave up its CPU to wait, so often it was woken; and times that it was made to."""
+    """Return the process's voluntary context switches (wake-ups) and involuntary ones."""
     found = {"voluntary_ctxt_switches": 0, "nonvoluntary_ctxt_switches": 0}
     for path in Path(f"/proc/{pid}/task").glob("*/status"):
         for line in path.read_text().splitlines():
@@ -128,7 +131,7 @@ def switches(pid: int) -> tuple[int, int]:
 
 
 def resident_mib(pid: int, kind: str = "VmRSS") -> float:
-    """Resident memory now; `VmHWM`: at most so far."""
+    """Return the process's resident memory: the current value, or the peak with `kind="VmHWM"`."""
     for line in Path(f"/proc/{pid}/status").read_text().splitlines():
         if line.startswith(f"{kind}:"):
             return int(line.split()[1]) / 1024

@@ -1,4 +1,4 @@
-"""Places to write to: memory and a disk."""
+"""Temporary directories on tmpfs and on disk."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ _TMPFS = Path("/dev/shm")
 
 @contextmanager
 def disks() -> Iterator[Mapping[str, Path]]:
-    """A directory on tmpfs and one where temporary files go (a disk, unless /tmp is a tmpfs too), removed at the end."""
+    """Yield two temporary directories: one on tmpfs, and one in /tmp, which is normally on disk."""
     with (
         tempfile.TemporaryDirectory(dir=_TMPFS if _TMPFS.is_dir() else None) as memory,
         tempfile.TemporaryDirectory() as disk,

@@ -1,4 +1,4 @@
-"""One figure: what many single operations took (or weighed), and the one place that takes the time."""
+"""Summary statistics of repeated measurements, and the functions that time a call."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ T = TypeVar("T")
 
 @dataclass(frozen=True, slots=True)
 class Figure:
-    """Of `count` single operations: the least, the middle one, the 99th of a hundred, the most. All in one unit."""
+    """The minimum, median, 99th percentile and maximum of `count` measurements, all in the same unit."""
 
     least: float
     p50: float
@@ -30,7 +30,7 @@ class Figure:
         return cls(ordered[0], statistics.median(ordered), p99, ordered[-1], len(ordered))
 
     def at(self, statistic: str) -> float:
-        """statistic: a field's name."""
+        """Return the value of the field named `statistic`."""
         return float({"least": self.least, "p50": self.p50, "p99": self.p99, "most": self.most}[statistic])
 
     def encode(self) -> dict[str, Any]:
@@ -39,7 +39,11 @@ class Figure:
 
 @dataclass(frozen=True, slots=True)
 class Scale:
-    """How much to measure. seconds: to repeat a short operation for. quick: the smallest sizes, to see that everything runs."""
+    """The size of a benchmark run.
+
+    seconds: how long to repeat a short operation.
+    quick: use the smallest sizes, as a smoke test.
+    """
 
     seconds: float
     quick: bool = False
@@ -55,9 +59,9 @@ QUICK = Scale(0.0, quick=True)
 def repeated(
     call: Callable[[], object], seconds: float, *, least: int = 3, clock: Callable[[], float] = time.perf_counter
 ) -> Figure:
-    """Milliseconds of as many calls as fit into so many seconds, and no fewer than `least`.
+    """Repeat a call for `seconds` and at least `least` times, and return its timings in milliseconds.
 
-    clock: seconds; `time.process_time` for the CPU time of this process.
+    clock: returns seconds; pass `time.process_time` to measure CPU time.
     """
     took: list[float] = []
     until = time.perf_counter() + seconds
@@ -69,12 +73,12 @@ def repeated(
 
 
 def least_cpu(call: Callable[[], object], seconds: float, *, least: int = 3) -> float:
-    """Milliseconds of CPU time of the fastest call, for curves: what else runs on the machine bends them least."""
+    """Return the CPU milliseconds of the fastest call, the statistic that other load distorts least."""
     return repeated(call, seconds, least=least, clock=time.process_time).least
 
 
 def milliseconds(call: Callable[[], object]) -> float:
-    """Milliseconds of wall clock of one call."""
+    """Return the wall-clock milliseconds of one call."""
     began = time.perf_counter()
     call()
     return (time.perf_counter() - began) * 1000

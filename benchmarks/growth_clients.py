@@ -1,4 +1,4 @@
-"""How PodResources holds out against many clients: 500 pods, every client with a call under way all the time."""
+"""PodResources latency and throughput by the number of clients, with 500 pods and one call in flight per client."""
 
 from __future__ import annotations
 
@@ -18,8 +18,8 @@ WARM_UP = 3
 
 def curves(scale: Scale) -> Iterator[Curve]:
     rates, latencies = list[tuple[float, float]](), list[tuple[float, Figure]]()
-    with tempfile.TemporaryDirectory() as folder:
-        path = Path(folder) / "kubelet.sock"
+    with tempfile.TemporaryDirectory() as directory:
+        path = Path(directory) / "kubelet.sock"
         with server("prepared", path, scale.pick(BUDGET_PODS, 5)):
             for clients in scale.pick(SIZES, (1, 2)):
                 calls = max(scale.pick(1500, 10), 4 * clients)
@@ -32,6 +32,6 @@ def curves(scale: Scale) -> Iterator[Curve]:
         Series("p99", tuple((clients, figure.p99) for clients, figure in latencies)),
     )
     title = f"PodResources List, {BUDGET_PODS} pods"
-    yield Curve("clients-latency", f"{title}: one call, by clients", "clients that call all the time", "ms", waits)
+    yield Curve("clients-latency", f"{title}: latency, by clients", "concurrent clients", "ms", waits)
     rate = (Series("calls", tuple(rates)),)
-    yield Curve("clients-rate", f"{title}: calls a second, by clients", "clients that call all the time", "1/s", rate)
+    yield Curve("clients-rate", f"{title}: calls a second, by clients", "concurrent clients", "1/s", rate)

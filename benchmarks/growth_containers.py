@@ -1,6 +1,7 @@
-"""How an admission grows with the containers of the pod that comes.
+"""Admission time by the number of containers in the pod.
 
-Best effort: `restricted` refuses the largest of these pods in pod scope, since their CPUs need more NUMA nodes than their memory.
+The policy is `best-effort`, because `restricted` rejects the largest pods in pod scope: their CPUs need more NUMA
+nodes than their memory.
 """
 
 from __future__ import annotations
@@ -8,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from functools import partial
 
-from benchmarks.bench_admission import deciding, scene
+from benchmarks.bench_admission import admit_pod, scene
 from benchmarks.curve import Curve, Series
 from benchmarks.figure import Scale, least_cpu
 
@@ -23,7 +24,7 @@ def curves(scale: Scale) -> Iterator[Curve]:
             tuple(
                 (
                     float(count),
-                    least_cpu(partial(deciding, scene(256, numa, count, "best-effort", scope)), scale.seconds),
+                    least_cpu(partial(admit_pod, scene(256, numa, count, "best-effort", scope)), scale.seconds),
                 )
                 for count in sizes
             ),

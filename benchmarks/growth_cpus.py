@@ -1,4 +1,4 @@
-"""How picking and admission grow with the machine's CPUs."""
+"""CPU selection and admission time by the number of CPUs."""
 
 from __future__ import annotations
 
@@ -6,13 +6,13 @@ from collections.abc import Iterator
 from functools import partial
 
 from agent.policy.cpumanager.assignment import take_cpus
-from benchmarks.bench_admission import deciding, scene
+from benchmarks.bench_admission import admit_pod, scene
 from benchmarks.bench_take_cpus import EMPTY, FRAGMENTED, WAYS, free_cpus, machine
 from benchmarks.curve import Curve, Series
 from benchmarks.figure import Scale, least_cpu
 
 SIZES = (16, 32, 64, 128, 256, 512, 1024)
-LEAST_FOR_TEN_PODS = 32  # CPUs: ten pods with two each are there already
+LEAST_FOR_TEN_PODS = 32  # CPUs; the ten initial pods use two each
 
 
 def curves(scale: Scale) -> Iterator[Curve]:
@@ -28,7 +28,7 @@ def curves(scale: Scale) -> Iterator[Curve]:
     admitted = Series(
         "admit a pod, 2 NUMA nodes",
         tuple(
-            (float(cpus), least_cpu(partial(deciding, scene(cpus, 2, 1)), scale.seconds))
+            (float(cpus), least_cpu(partial(admit_pod, scene(cpus, 2, 1)), scale.seconds))
             for cpus in sizes
             if cpus >= LEAST_FOR_TEN_PODS
         ),

@@ -1,17 +1,17 @@
-"""How hints, their merge and an admission grow with the machine's NUMA nodes."""
+"""Hint generation, merge and admission time by the number of NUMA nodes."""
 
 from __future__ import annotations
 
 from collections.abc import Iterator
 from functools import partial
 
-from benchmarks.bench_admission import deciding, scene
-from benchmarks.bench_hints import ASKS, POLICIES, build, decide
+from benchmarks.bench_admission import admit_pod, scene
+from benchmarks.bench_hints import POLICIES, REQUEST_SIZES, build, decide
 from benchmarks.curve import Curve, Series
 from benchmarks.figure import Scale, least_cpu
 
 SIZES = (1, 2, 4, 8, 16, 32, 64)
-CPUS = 512  # of the machine that admits
+CPUS = 512  # the machine size for the admission series
 
 
 def curves(scale: Scale) -> Iterator[Curve]:
@@ -22,16 +22,16 @@ def curves(scale: Scale) -> Iterator[Curve]:
     ]
     admitted = Series(
         f"admit a pod, {CPUS} CPUs, restricted",
-        tuple((float(nodes), least_cpu(partial(deciding, scene(CPUS, nodes, 1)), scale.seconds)) for nodes in sizes),
+        tuple((float(nodes), least_cpu(partial(admit_pod, scene(CPUS, nodes, 1)), scale.seconds)) for nodes in sizes),
     )
     title = "Hints, merge and admission, by NUMA nodes (CPU time, slowest of eight cases)"
     yield Curve("numa", title, "NUMA nodes", "ms", (*merged, admitted))
 
 
 def slowest(nodes: int, policy: str, scale: Scale) -> float:
-    """Milliseconds of the slowest of the cases, each at its fastest."""
+    """Return the milliseconds of the slowest case, using each case's fastest run."""
     return max(
         least_cpu(partial(decide, build(nodes, busy, ask), POLICIES[policy]), scale.seconds / 6)
         for busy in (False, True)
-        for ask in ASKS
+        for ask in REQUEST_SIZES
     )

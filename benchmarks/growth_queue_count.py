@@ -1,4 +1,4 @@
-"""How the queue accountant grows with its queues: a tree of depth 4, five pods for every queue, 25 pods a node."""
+"""The accountant's costs by the number of queues: a tree of depth 4, five pods per queue, and 25 pods per node."""
 
 from __future__ import annotations
 
@@ -25,12 +25,12 @@ from tests.accountant import clusters as accountants
 
 SIZES = (10, 30, 100, 300, 1000, 3000, 10_000)
 PODS_PER_QUEUE, PODS_PER_NODE = 5, 25
-SHARES = (0.02, 0.08, 0.3, 0.6)  # of the queues on each level
+SHARES = (0.02, 0.08, 0.3, 0.6)  # the fraction of the queues at each level
 
 
 @dataclass(frozen=True)
 class Cluster:
-    """Queues of four levels, a pod group for each of the lowest, and the nodes' full reports."""
+    """A cluster with four levels of queues, a pod group for each leaf, and the nodes' full reports."""
 
     leaves: Sequence[str]
     objects: QueueObjects
@@ -58,7 +58,7 @@ def cluster(queues: int) -> Cluster:
 
 
 def rebuilt(here: Cluster, reports: Sequence[NodeReport]) -> AccountantService:
-    """An accountant that begins: it reads the objects and takes every node's report."""
+    """Return a new accountant that has read the objects and every node's report."""
     found = accountants.service(AccountantOptions(), objects=here.objects)
     for report in reports:
         found.take_report(report)
@@ -77,7 +77,7 @@ def curves(scale: Scale) -> Iterator[Curve]:
 
 
 def measured(queues: int, scale: Scale) -> dict[str, float]:
-    """Milliseconds of CPU time, by what is done."""
+    """Return the CPU milliseconds of each operation."""
     shares, total = flat_group(queues)
     tree, _ = build(share.queue for share in shares.values())
     here = cluster(queues)
@@ -87,14 +87,14 @@ def measured(queues: int, scale: Scale) -> dict[str, float]:
     group = here.leaves[0]
     old, new = (decode_pod(accountants.pod("u-0", cpu, group=group)) for cpu in ("2", "3"))
     if not service.resize(old, new, reserve=False).answer.allowed:
-        raise WrongResultError("the resize is refused")
+        raise WrongResultError("the resize was rejected")
 
     def change() -> None:
         generation = next(generations)
         service.take_report(here.report(0, generation, 2 + generation % 2))
 
     def scrape() -> None:
-        change()  # what is the same as before is not computed anew
+        change()  # otherwise the cached result would be served
         metrics.text()
 
     def rebuild() -> None:

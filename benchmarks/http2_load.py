@@ -1,6 +1,6 @@
-"""Many gRPC clients in one thread, by hand: cheap enough that the time measured is the server's (RFC 9113).
+"""A minimal HTTP/2 (RFC 9113) load generator for gRPC, cheap enough that the measured time is the server's.
 
-A client of gRPC's Python library costs more than the server does, and 64 of them in one process measure each other.
+A client of gRPC's Python library costs more than the server, so 64 of them in one process would measure each other.
 """
 
 from __future__ import annotations
@@ -33,12 +33,12 @@ EMPTY_MESSAGE = bytes(5)
 HEAD = 9  # bytes before the payload of a frame
 
 
-class ServerBrokeOffError(Exception):
-    """The server ended a call or the connection."""
+class ServerResetError(Exception):
+    """The server reset a stream or closed the connection."""
 
 
 class LoadClient:
-    """One connection that makes one call after another."""
+    """One connection that makes calls sequentially."""
 
     def __init__(self, path: Path, method: str) -> None:
         self.socket = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
@@ -60,7 +60,7 @@ class LoadClient:
         self.socket.sendall(call + frame(DATA, END_STREAM, self._stream, EMPTY_MESSAGE))
 
     def receive(self) -> bool:
-        """Take what has come; whether the call has ended."""
+        """Process the received frames, and return whether the call has completed."""
         data = self._received
         data += self.socket.recv(1 << 20)
         ended, place = False, 0
@@ -69,15 +69,15 @@ class LoadClient:
             if len(data) - place < HEAD + size:
                 break
             payload = place + HEAD
-            self._take(data[place + 3], data[place + 4], size, bytes(data[payload : payload + 8]))
+            self._handle_frame(data[place + 3], data[place + 4], size, bytes(data[payload : payload + 8]))
             ended |= data[place + 3] in (DATA, HEADERS) and bool(data[place + 4] & END_STREAM)
             place = payload + size
         del data[:place]
         return ended
 
-    def _take(self, kind: int, flags: int, size: int, payload: bytes) -> None:
+    def _handle_frame(self, kind: int, flags: int, size: int, payload: bytes) -> None:
         if kind in (RST_STREAM, GOAWAY):
-            raise ServerBrokeOffError(f"frame {kind}: {payload!r}")
+            raise ServerResetError(f"frame {kind}: {payload!r}")
         if kind == SETTINGS and not flags & ACK:
             self.socket.sendall(frame(SETTINGS, ACK, 0, b""))
         if kind == PING and not flags & ACK:
@@ -93,7 +93,10 @@ class LoadClient:
 
 
 def measure(path: Path, method: str, clients: int, calls: int, warm_up: int = 10) -> list[float]:
-    """Milliseconds of `calls` calls in all, after `warm_up` for each of the clients, each of which always has one under way."""
+    """Return the latencies of `calls` calls in milliseconds, after `warm_up` calls per client.
+
+    Each client always has one call in flight.
+    """
     selector = selectors.DefaultSelector()
     for _ in range(clients):
         client = LoadClient(path, method)

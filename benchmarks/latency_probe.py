@@ -16,7 +16,7 @@ from collections.abc import Callable, Iterable
 from itertools import accumulate
 
 RATE = 1000  # requests a second
-_PAYLOAD = bytes(64 << 10)  # a request is to hash this
+_PAYLOAD = bytes(64 << 10)  # serving a request means hashing this payload
 
 
 def serve(
@@ -25,7 +25,10 @@ def serve(
     clock: Callable[[], float] = time.perf_counter,
     sleep: Callable[[float], None] = time.sleep,
 ) -> list[float]:
-    """Serve the requests in order, and return their latencies in milliseconds. due: seconds from now."""
+    """Serve the requests in order, and return their latencies in milliseconds.
+
+    due: the arrival times, in seconds from now.
+    """
     start, latencies = clock(), []
     for offset in due:
         if (wait := start + offset - clock()) > 0:

@@ -1,4 +1,4 @@
-"""What a figure was measured on."""
+"""A description of the machine on which a benchmark ran."""
 
 from __future__ import annotations
 
@@ -15,8 +15,11 @@ ROOT = Path(__file__).resolve().parents[1]
 
 @dataclass(frozen=True, slots=True)
 class MachineNote:
-    """cpus: logical ones that this process may use. load: average of the last minute, when this was noted. commit: "" where there
-    is no checkout; `+` after it: with changes that are not committed.
+    """The machine and commit of a measurement.
+
+    cpus: the number of logical CPUs that this process may use.
+    load: the one-minute load average.
+    commit: "" outside a checkout; followed by `+` if there are uncommitted changes.
     """
 
     time: str

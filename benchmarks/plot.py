@@ -1,4 +1,4 @@
-"""A curve as SVG: both scales logarithmic, every line named at its end with its slope. The same values give the same bytes."""
+"""Renders a curve as a deterministic log-log SVG chart. Each line is labelled with its name and slope."""
 
 from __future__ import annotations
 
@@ -11,8 +11,8 @@ from benchmarks.table import amount, digits
 
 WIDTH, HEIGHT = 900, 480
 LEFT, RIGHT, TOP, BOTTOM = 84, 306, 52, 62
-LINE_HEIGHT = 19  # between two names
-# they differ in lightness too
+LINE_HEIGHT = 19  # between two labels
+# the colors also differ in lightness
 COLORS = ("#0b6bcb", "#c4451c", "#2e7d32", "#7b3fa0", "#b0820a", "#00838f", "#c2185b", "#5d4037")
 STYLE = (
     "text{font:13px system-ui,sans-serif;fill:#222}.title{font-size:16px;font-weight:600}.note{font-size:11px;fill:#666}"
@@ -22,7 +22,7 @@ MARKS = ("circle", "square", "diamond", "triangle")  # they distinguish lines wi
 
 
 class _Scale:
-    """Values onto pixels, by their logarithm."""
+    """A logarithmic mapping from values to pixels."""
 
     def __init__(self, least: float, most: float, first: float, last: float) -> None:
         self._low, self._high = math.log(least), math.log(most)
@@ -34,7 +34,10 @@ class _Scale:
 
 
 def render(curve: Curve, caption: str) -> str:
-    """The drawing. caption: what it was measured on."""
+    """Return the SVG of a curve.
+
+    caption: describes the machine and the method.
+    """
     points = [point for series in curve.series for point in series.points if point[1] > 0]
     sizes = sorted({x for x, _ in points})
     decades = _decades(min(y for _, y in points), max(y for _, y in points))
@@ -53,7 +56,7 @@ def render(curve: Curve, caption: str) -> str:
 
 
 def _decades(least: float, most: float) -> list[float]:
-    """Powers of ten around the values."""
+    """Return the powers of ten that enclose the values."""
     low, high = math.floor(math.log10(least)), math.ceil(math.log10(most))
     return [10.0**exponent for exponent in range(low, max(high, low + 1) + 1)]
 
@@ -74,7 +77,7 @@ def _frame(curve: Curve, sizes: Sequence[float], decades: Sequence[float], acros
 
 
 def _linear(sizes: Sequence[float], decades: Sequence[float], across: _Scale, up: _Scale) -> Iterator[str]:
-    """Lines of slope 1 to hold the others against."""
+    """Yield guide lines of slope 1, for comparison."""
     for start in decades[:-1]:
         stop = min(sizes[-1], sizes[0] * decades[-1] / start)
         rise = start * stop / sizes[0]
@@ -83,7 +86,7 @@ def _linear(sizes: Sequence[float], decades: Sequence[float], across: _Scale, up
 
 def _lines(series: Sequence[Series], across: _Scale, up: _Scale, *, with_slopes: bool) -> Iterator[str]:
     ends = [(up(line.points[-1][1]), place) for place, line in enumerate(series)]
-    heights = _apart([height for height, _ in sorted(ends)])
+    heights = _spread_labels([height for height, _ in sorted(ends)])
     names = {place: height for (_, place), height in zip(sorted(ends), heights, strict=True)}
     for place, line in enumerate(series):
         color, mark = COLORS[place % len(COLORS)], MARKS[place % len(MARKS)]
@@ -99,8 +102,8 @@ def _slope(line: Series) -> str:
     return "" if line.slope is None else f"  n^{line.slope:.1f}".replace("n^-0.0", "n^0.0")
 
 
-def _apart(heights: Sequence[float]) -> list[float]:
-    """Heights of names, top first, moved so far that none covers another."""
+def _spread_labels(heights: Sequence[float]) -> list[float]:
+    """Spread out the sorted y positions of the labels so that they do not overlap."""
     placed: list[float] = []
     for height in heights:
         placed.append(max(height, placed[-1] + LINE_HEIGHT) if placed else height)

@@ -1,11 +1,11 @@
-"""Why a benchmark has no figures."""
+"""The errors that prevent a benchmark from producing results."""
 
 from __future__ import annotations
 
 
 class CannotRunError(Exception):
-    """It needs something that this machine or this user does not have; the text says what."""
+    """The machine or user lacks a prerequisite of the benchmark."""
 
 
 class WrongResultError(Exception):
-    """What was to be measured does not do what it should: its figures would mean nothing. The text says what is wrong."""
+    """The code under measurement misbehaved, so the results would be meaningless."""

@@ -1,6 +1,6 @@
-"""The record of measurements in build/performance: results.json is the truth, results.md and the drawings are made of it.
+"""The recorded results in build/performance. results.md and the SVG charts are generated from results.json.
 
-A run replaces what it measured and leaves the rest, so every part says itself when and on what it was measured.
+A run replaces only the benchmarks that it ran, so each entry has its own time and machine.
 """
 
 from __future__ import annotations
@@ -20,19 +20,19 @@ _SCHEMA = 1
 
 
 def encode(runs: Mapping[str, Run]) -> str:
-    """All runs as JSON, in the suite's order."""
+    """Return all runs as JSON, in the suite's order."""
     order = [name for name in (*BENCHMARKS, *CURVES) if name in runs]
     document = {"schema": _SCHEMA, "runs": {name: runs[name].encode() for name in order}}
     return json.dumps(document, indent=1, ensure_ascii=False) + "\n"
 
 
 def decode(text: str) -> dict[str, Run]:
-    """The runs that `encode` made this of."""
+    """Decode the output of `encode`."""
     return {name: Run.decode(name, fields) for name, fields in json.loads(text)["runs"].items()}
 
 
 def save(runs: Iterable[Run], directory: Path = DIRECTORY) -> None:
-    """Take these runs into the record below this directory, and draw it anew."""
+    """Merge these runs into the results in `directory`, and regenerate the Markdown and the charts."""
     directory.mkdir(parents=True, exist_ok=True)
     path = directory / "results.json"
     known = decode(path.read_text(encoding="utf-8")) if path.exists() else {}
@@ -50,15 +50,15 @@ def caption(run: Run, curve: Curve) -> str:
 
 
 def document(runs: Mapping[str, Run]) -> str:
-    """results.md."""
+    """Return the content of results.md."""
     return "\n".join(_lines(runs))
 
 
 def _lines(runs: Mapping[str, Run]) -> Iterator[str]:
     yield "# Figures\n"
-    yield "Written by `.venv/bin/python -m benchmarks --curves --record`; what they mean: docs/performance.md.\n"
-    yield "`min` is the fastest single operation, `(3.0x)` how many times as much the other takes. Go figures were recorded on"
-    yield "a busy machine of the same kind on another day (the fastest operation; KAI-Scheduler: CPU time): no race.\n"
+    yield "Written by `.venv/bin/python -m benchmarks --curves --record`, and explained in docs/performance.md.\n"
+    yield "`min` is the fastest operation, and `(3.0x)` is the other's time divided by pinfold's. The Go figures are a guide:"
+    yield "they were recorded earlier on a busy machine of the same type (fastest operation; CPU time for KAI-Scheduler).\n"
     yield "## Budgets\n"
     targets = [row for name in BENCHMARKS if name in runs for row in runs[name].rows if row.target is not None]
     yield f"{sum(bool(row.met) for row in targets)} of {len(targets)} met.\n"
@@ -73,7 +73,7 @@ def _lines(runs: Mapping[str, Run]) -> Iterator[str]:
 
 def _growth(runs: Mapping[str, Run]) -> Iterator[str]:
     curves = [(runs[name], curve) for name in CURVES if name in runs for curve in runs[name].curves]
-    yield "Slope on logarithmic scales over the upper half of the points: 0 does not grow, 1 is linear, n log n is 1.1 to 1.2.\n"
+    yield "Slope on logarithmic scales over the upper half of the points: 0 is constant, 1 is linear, n log n is 1.1 to 1.2.\n"
     yield "| what | over | points | slope | |"
     yield "| --- | --- | --- | ---: | --- |"
     for _, curve in curves:
@@ -96,5 +96,5 @@ def _section(run: Run) -> Iterator[str]:
     if run.left_out:
         yield f"Not measured: {run.left_out}.\n"
         return
-    yield f"{run.before}; load {run.after.load} at its end; {run.seconds:.0f} s.\n"
+    yield f"{run.before}; load {run.after.load} at the end; {run.seconds:.0f} s.\n"
     yield markdown_table(run.rows) + "\n"

@@ -1,4 +1,4 @@
-"""One row of the table: what was measured, what beside it, what it should be."""
+"""One row of the results table: a measurement, its comparisons, and its target."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ KAI = "KAI-Scheduler 0.18"
 
 @dataclass(frozen=True, slots=True)
 class Recorded:
-    """A figure that a Go program left on a machine of the same kind, on another day, under load: a reference, not a race."""
+    """A figure recorded earlier for a Go program, on a loaded machine of the same type. It is only a rough guide."""
 
     value: float
     source: str
@@ -22,7 +22,7 @@ class Recorded:
 
 @dataclass(frozen=True, slots=True)
 class Reference:
-    """Another way to do the same, measured in the same run. name: which."""
+    """An alternative implementation, measured in the same run."""
 
     name: str
     figure: Figure
@@ -30,7 +30,7 @@ class Reference:
 
 @dataclass(frozen=True, slots=True)
 class Target:
-    """What a row should be. statistic: which of the measured values counts, and it is met up to and with `limit`."""
+    """A performance target, which is met if the named statistic is at most `limit`."""
 
     text: str
     statistic: str
@@ -40,13 +40,17 @@ class Target:
         return figure.at(self.statistic) <= self.limit
 
     def missed_by(self, figure: Figure) -> float:
-        """How many times the limit the measured value is."""
+        """Return the measured value divided by the limit."""
         return figure.at(self.statistic) / self.limit
 
 
 @dataclass(frozen=True, slots=True)
 class Row:
-    """unit: of all its figures. compared: which statistic a ratio to the reference and to the Go figure is made of."""
+    """One measurement with its comparisons and target.
+
+    unit: the unit of all its figures.
+    compared: the statistic used for the ratios to the reference and the Go figure.
+    """
 
     what: str
     measured: Figure
@@ -58,17 +62,17 @@ class Row:
 
     @property
     def met(self) -> bool | None:
-        """None where there is no target."""
+        """Whether the target is met; None if there is no target."""
         return None if self.target is None else self.target.met(self.measured)
 
     @property
     def reference_ratio(self) -> float | None:
-        """How many times as much the reference takes."""
+        """The reference's value divided by the measured one."""
         return None if self.reference is None else _ratio(self.reference.figure.at(self.compared), self._own)
 
     @property
     def recorded_ratio(self) -> float | None:
-        """How many times as much the Go program took."""
+        """The Go program's value divided by the measured one."""
         return None if self.recorded is None else _ratio(self.recorded.value, self._own)
 
     @property
@@ -90,7 +94,7 @@ class Row:
 
     @classmethod
     def decode(cls, fields: Mapping[str, Any]) -> Self:
-        """The row that `encode` made this of."""
+        """Decode the output of `encode`."""
         reference, recorded, target = fields["reference"], fields["recorded"], fields["target"]
         return cls(
             fields["what"],

@@ -1,4 +1,4 @@
-"""What systemd/pinfold.service gives the agent: what is measured shall have the same."""
+"""Reads the environment from systemd/pinfold.service, so that benchmarks run the agent with the same one."""
 
 from __future__ import annotations
 
@@ -13,16 +13,16 @@ UNIT = ROOT / "systemd" / "pinfold.service"
 
 
 def environment(unit: Path = UNIT) -> Mapping[str, str]:
-    """Its `Environment=`, as systemd.exec(5) reads it: several in a line, quoted as a whole; an empty one takes all back.
+    """Return the unit's `Environment=` variables, parsed as in systemd.exec(5). An empty value resets the list.
 
-    Raises WrongResultError for a line that says it in a way that is not read here (specifiers, files).
+    Raises WrongResultError for unsupported syntax, such as specifiers or environment files.
     """
     found: dict[str, str] = {}
     for name, value in _service(unit.read_text()):
         if name in ("EnvironmentFile", "PassEnvironment", "UnsetEnvironment") or (
             name == "Environment" and "%" in value
         ):
-            raise WrongResultError(f"{unit}: {name}={value}: only plain Environment= is understood here")
+            raise WrongResultError(f"{unit}: {name}={value}: only plain Environment= is supported")
         if name == "Environment":
             pairs = [word.partition("=") for word in shlex.split(value)]
             found = {**found, **{key: text for key, _, text in pairs}} if pairs else {}
@@ -30,7 +30,7 @@ def environment(unit: Path = UNIT) -> Mapping[str, str]:
 
 
 def _service(text: str) -> Iterator[tuple[str, str]]:
-    """Names and values of the section [Service], in order; a name may come again."""
+    """Yield the names and values in the [Service] section in order, including repeated names."""
     section = ""
     for line in text.splitlines():
         line = line.strip()

@@ -1,4 +1,4 @@
-"""Which benchmarks and curves there are, and one run of each."""
+"""The list of benchmarks and curves, and the function that runs one."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from benchmarks.problems import CannotRunError, WrongResultError
 from benchmarks.row import Row
 
 BENCHMARKS = {
-    "latency": "tail latency of a probe beside noisy pods and noisy host processes (root)",
+    "latency": "tail latency of a probe with noisy pods and noisy host processes (root)",
     "take_cpus": "picking CPUs",
     "hints": "NUMA hints and their merge",
     "admission": "admission of a pod, state write included",
@@ -23,18 +23,18 @@ BENCHMARKS = {
     "enforce": "from a change to written cpusets (root)",
     "gate": "start of a container that waits for its CPUs (root)",
     "gate_busy": "what the gate adds to a start on a saturated shared pool (root)",
-    "startup": "CPU time of the start in the image, beside release 0.1.0",
+    "startup": "startup CPU time in the image, compared with release 0.1.0",
     "podresources": "PodResources over a unix socket",
     "pod_event": "CPU time of one pod event, by the number of other pods",
-    "restart": "restart until ready, nothing moved",
+    "restart": "restart until ready, allocations unchanged",
     "idle": "memory, CPU and wake-ups of an idle agent",
     "idle_cgroups": "CPU of an idle agent that checks the cgroups of 250 pods (root)",
-    "idle_beside": "wake-ups of an idle agent beside a kubelet, and of an idle accountant",
+    "idle_beside": "wake-ups of an idle agent on a Kubernetes node, and of an idle accountant",
     "queue_rules": "queue rules and accounting (CPU time)",
     "queue_cycle": "one cycle of the scheduler in a full cluster (CPU time)",
     "accountant": "the queue accountant as a process",
-    "fleet": "the accountant with 5,000 nodes and 150,000 pods, beside release 0.1.0",
-    "list_pods": "memory of an accountant that starts beside many pods",
+    "fleet": "the accountant with 5,000 nodes and 150,000 pods, compared with release 0.1.0",
+    "list_pods": "memory of an accountant that lists many pods at startup",
     "plugin": "CPU time of kubectl pinfold on 5,000 nodes",
 }
 CURVES = {
@@ -49,7 +49,11 @@ CURVES = {
 
 @dataclass(frozen=True, slots=True)
 class Run:
-    """What came of one benchmark (rows) or of one sweep (curves). before, after: the machine. left_out: why there is nothing."""
+    """The results of one benchmark (rows) or one scaling sweep (curves).
+
+    before, after: the machine at the start and at the end.
+    left_out: the reason why it was skipped; "" if it ran.
+    """
 
     name: str
     rows: tuple[Row, ...]
@@ -76,7 +80,7 @@ class Run:
 
     @classmethod
     def decode(cls, name: str, fields: dict[str, Any]) -> Self:
-        """The run that `encode` made this of."""
+        """Decode the output of `encode`."""
         return cls(
             name,
             tuple(map(Row.decode, fields["rows"])),
@@ -88,15 +92,20 @@ class Run:
         )
 
 
-def run(name: str, scale: Scale, clock: Callable[[], float], said: Callable[[Row], None] = lambda row: None) -> Run:
-    """Run one benchmark or sweep. said: called with every row as it comes. Raises WrongResultError."""
+def run(name: str, scale: Scale, clock: Callable[[], float], on_row: Callable[[Row], None] = lambda row: None) -> Run:
+    """Run one benchmark or sweep.
+
+    on_row: called with each row as soon as it is measured.
+
+    Raises WrongResultError.
+    """
     before, began = MachineNote.now(), clock()
     rows, curves, left_out = list[Row](), list[Curve](), ""
     try:
         for each in _measuring(name, scale):
             if isinstance(each, Row):
                 rows.append(each)
-                said(each)
+                on_row(each)
             else:
                 curves.append(each)
     except CannotRunError as reason:

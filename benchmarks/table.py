@@ -1,4 +1,4 @@
-"""Rows as a table, for a terminal and for a document."""
+"""Formats result rows as a text or Markdown table."""
 
 from __future__ import annotations
 
@@ -6,11 +6,11 @@ from collections.abc import Iterable, Sequence
 
 from benchmarks.row import Row
 
-HEAD = ("what", "p50", "p99", "min", "beside it, same run", "Go, as recorded", "target", "")
+HEAD = ("what", "p50", "p99", "min", "reference, same run", "Go, as recorded", "target", "")
 
 
 def amount(value: float, unit: str) -> str:
-    """A value with its unit, three digits that count: 0.0123 ms is 12.3 µs."""
+    """Format a value with its unit and three significant digits: 0.0123 ms becomes 12.3 µs."""
     if unit == "ms":
         for factor, name in ((1e-3, "s"), (1.0, "ms"), (1e3, "µs"), (1e6, "ns")):
             if abs(value * factor) >= 1 or name == "ns":
@@ -25,7 +25,7 @@ def digits(value: float) -> str:
 
 
 def cells(row: Row) -> tuple[str, ...]:
-    """The row's cells, as HEAD names them."""
+    """Return the row's cells in the order of HEAD."""
     figure, unit = row.measured, row.unit
     reference = recorded = target = verdict = ""
     if row.reference is not None:
@@ -47,14 +47,14 @@ def _times(ratio: float | None) -> str:
 
 
 def text_table(rows: Iterable[Row]) -> str:
-    """For a terminal: columns as wide as what is in them, empty columns left out."""
+    """Format the rows as an aligned text table, omitting empty columns."""
     lines = _without_empty_columns([HEAD, *map(cells, rows)])
     widths = [max(map(len, column)) for column in zip(*lines, strict=True)]
     return "\n".join("  ".join(map(str.ljust, line, widths)).rstrip() for line in lines)
 
 
 def markdown_table(rows: Iterable[Row]) -> str:
-    """For a document."""
+    """Format the rows as a Markdown table, omitting empty columns."""
     head, *lines = _without_empty_columns([HEAD, *map(cells, rows)])
     ruler = ["---", *("---:" if name in ("p50", "p99", "min") else "---" for name in head[1:])]
     return "\n".join(f"| {' | '.join(line)} |" for line in (head, ruler, *lines))

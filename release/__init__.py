@@ -1,1 +1,1 @@
-"""What turns a checkout into something to hand out: the man page, shell completion, and a bundle for nodes without a network."""
+"""Release tooling: generated documentation, the Helm chart's generated files, the lock file, and the offline bundle."""

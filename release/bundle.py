@@ -1,8 +1,8 @@
-"""The offline bundle: everything that a node without a network needs to install pinfold, in one archive with checksums.
+"""Builds the offline bundle: one archive with checksums that installs pinfold on a node without network access.
 
-`python -m release.bundle [--python 3.11] [--output dist]`, in a checkout, on a machine with a network. What is in it:
-wheels/ (pinfold, what it depends on, pip), install.sh, BUNDLE.txt (what this is and for which machines), SHA256SUMS. The units,
-the man page and the completions are in pinfold's wheel.
+Run `python -m release.bundle [--python 3.11] [--output dist]` in a checkout, on a machine with network access. The
+archive contains wheels/ (pinfold, its dependencies, and pip), install.sh, BUNDLE.txt (version and supported machines)
+and SHA256SUMS. The systemd units, the man page and the shell completions are in pinfold's wheel.
 """
 
 from __future__ import annotations
@@ -24,12 +24,12 @@ from agent.version import commit
 from release.lock import CHECKOUT, locked
 
 INSTALLER = Path(__file__).with_name("install.sh")
-# manylinux wheels that run on glibc 2.34 and later, Debian 12's and RHEL 9's; pip takes no ranges
+# manylinux tags that run on glibc 2.34 and later (Debian 12, RHEL 9); pip does not accept a range
 PLATFORMS = ("manylinux2014", "manylinux_2_17", "manylinux_2_28", "manylinux_2_34")
 
 
 class BuildError(Exception):
-    """A tool that the bundle is made with failed; the text is what it said."""
+    """A build command failed. The message contains its output."""
 
 
 def requirements() -> tuple[str, ...]:
@@ -38,7 +38,7 @@ def requirements() -> tuple[str, ...]:
 
 
 def download(wanted: Sequence[str], directory: Path, python: str, machine: str) -> None:
-    """Wheels of `wanted` and of all they depend on, for CPython `python` ("3.11") on `machine` ("x86_64")."""
+    """Download the wheels of `wanted` and their dependencies for CPython `python` ("3.11") on `machine` ("x86_64")."""
     abi = f"cp{python.replace('.', '')}"
     target = [f"--python-version={python}", "--implementation=cp", f"--abi={abi}", "--abi=abi3", "--abi=none"]
     platforms = [f"--platform={name}_{machine}" for name in PLATFORMS]
@@ -56,7 +56,7 @@ def build_wheel(directory: Path, source: Path = CHECKOUT) -> Path:
 
 
 def make(output: Path, python: str, machine: str) -> Path:
-    """The archive, below `output`, with its checksum beside it. Raises BuildError."""
+    """Build the archive and its checksum file in `output`, and return the archive's path. Raises BuildError."""
     name = f"pinfold-{__version__}-offline-cp{python.replace('.', '')}-linux_{machine}"
     with tempfile.TemporaryDirectory() as temporary:
         root = Path(temporary) / name
@@ -77,7 +77,7 @@ def make(output: Path, python: str, machine: str) -> Path:
 def _about(own: Path, python: str, machine: str) -> str:
     return (
         f"{own.stem}, commit {commit()}\nneeds Python {python} and {machine}, glibc 2.34 or later, systemd 252 or later\n"
-        "as root: ./install.sh    (./install.sh --help says what it does)\n"
+        "as root: ./install.sh    (./install.sh --help describes the steps)\n"
     )
 
 
@@ -91,7 +91,7 @@ def _sha256(path: Path) -> str:
 
 
 def pack(root: Path, archive: Path) -> None:
-    """`root` as a .tar.gz; the same files give the same bytes, for every user and time."""
+    """Pack `root` into a reproducible .tar.gz, which does not depend on the user or the time."""
 
     def plain(member: tarfile.TarInfo) -> tarfile.TarInfo:
         member.uid = member.gid = 0
@@ -110,7 +110,12 @@ def pack(root: Path, archive: Path) -> None:
 
 
 def run(command: Sequence[str], directory: Path | None = None, environment: Mapping[str, str] | None = None) -> str:
-    """What a command that must succeed wrote, both streams. environment: all of it, None for ours. Raises BuildError."""
+    """Run a command and return its combined stdout and stderr.
+
+    environment: the complete environment; None to inherit this process's.
+
+    Raises BuildError if the command fails.
+    """
     done = subprocess.run(
         command,
         cwd=directory,
@@ -127,10 +132,14 @@ def run(command: Sequence[str], directory: Path | None = None, environment: Mapp
 
 
 def main() -> None:
-    """Command line."""
+    """Parse the command line and build the bundle."""
     parser = argparse.ArgumentParser(prog="python -m release.bundle", description=__doc__)
-    parser.add_argument("--python", default=f"{sys.version_info.major}.{sys.version_info.minor}", help="of the nodes")
-    parser.add_argument("--machine", default=platform.machine(), help="of the nodes, as uname -m says")
+    parser.add_argument(
+        "--python", default=f"{sys.version_info.major}.{sys.version_info.minor}", help="Python version of the nodes"
+    )
+    parser.add_argument(
+        "--machine", default=platform.machine(), help="architecture of the nodes, as printed by uname -m"
+    )
     parser.add_argument("--output", type=Path, default=CHECKOUT / "dist")
     arguments = parser.parse_args()
     try:

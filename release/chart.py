@@ -81,7 +81,7 @@ def _migration_patch(helm: str) -> str:
         "metadata": {"name": "pinfold", "namespace": NAMESPACE},
         "spec": {"template": {"spec": {"containers": daemonset["spec"]["template"]["spec"]["containers"][1:]}}},
     }
-    comment = "# A patch for kustomization.yaml that adds the container of docs/guides/migration.md.\n"
+    comment = "# A patch for kustomization.yaml that adds the migration container; see `pinfold docs migration`.\n"
     return comment + str(yaml.safe_dump(patch, sort_keys=False, default_flow_style=None, width=120))
 
 

@@ -1,1 +1,1 @@
-"""A simulated cluster for `bench_fleet`: its `objects`, its `agents`, and an `accountant` process beside them."""
+"""A simulated cluster for `bench_fleet`: its `objects`, its `agents`, and an `accountant` process."""

@@ -1,4 +1,4 @@
-"""An accountant process of one release beside a simulated fleet, configured like that release's shipped Deployment."""
+"""An accountant process of one release for a simulated fleet, configured like that release's Deployment."""
 
 from __future__ import annotations
 
@@ -39,7 +39,10 @@ def api_server(fleet: Fleet) -> APIServer:
 
 
 class Accountant:
-    """tree: the directory with the release's package."""
+    """An accountant process.
+
+    tree: the directory that contains the release's package.
+    """
 
     def __init__(self, tree: Path, directory: Path, fleet: Fleet, api: APIServer) -> None:
         self.fleet, self.api = fleet, api
@@ -51,14 +54,14 @@ class Accountant:
         self._pid = 0
 
     def replica(self) -> Accountant:
-        """Return another one with the same certificates and Lease."""
+        """Return another replica with the same certificates and Lease."""
         other = copy.copy(self)
         other._webhook_port, other._api_port = free_port(), free_port()
         return other
 
     @contextmanager
     def running(self) -> Iterator[Accountant]:
-        """Run it; the block begins once it is ready."""
+        """Start the accountant, and enter the block once it is ready."""
         config = self._directory / f"{self._api_port}.json"
         config.write_text(json.dumps({"sources": {"apiserver": {"url": self.api.part.url}}, "queues": self._section()}))
         with self._python("agent", "queues", "serve", "--config", str(config), log=True) as process:
@@ -73,7 +76,9 @@ class Accountant:
 
     @contextmanager
     def agents(self) -> Iterator[Callable[[], tuple[int, float]]]:
-        """Let every node report and then send heartbeats. Yields a function that returns their number and interval."""
+        """Run agents that send a full report and then heartbeats. Yield a function that returns the heartbeat count and
+        interval.
+        """
         credentials = () if self._client is None else (self._client.certificate, self._client.key)
         arguments = self.fleet.nodes, f"https://127.0.0.1:{self._api_port}", self._ca.certificate, *credentials
         with self._python("benchmarks.fleet.agents", *map(str, arguments), log=False) as process:
@@ -90,16 +95,16 @@ class Accountant:
             yield accepted
 
     def cpu_seconds(self) -> float:
-        """Return its CPU time, with the resolution of the scheduler instead of that of clock ticks."""
+        """Return the accountant's CPU time, with nanosecond rather than clock tick resolution."""
         return time.clock_gettime((~self._pid << 3) | 2)  # clock_getcpuclockid(3) on Linux
 
     def peak_mib(self) -> float:
         status = Path(f"/proc/{self._pid}/status").read_text()
         return int(re.findall(r"VmHWM:\s*(\d+)", status)[0]) / 1024
 
-    def get(self, path: str, question: object = None) -> str:
+    def get(self, path: str, payload: object = None) -> str:
         """Return a response of the API. Raises WrongResultError unless the status is 200."""
-        method, body = ("GET", None) if question is None else ("POST", json.dumps(question))
+        method, body = ("GET", None) if payload is None else ("POST", json.dumps(payload))
         with closing(self._connect(self._api_port)) as connection:
             connection.request(method, path, body, {"Authorization": f"Bearer {token('pinfold-queues')}"})
             response = connection.getresponse()
@@ -108,7 +113,7 @@ class Accountant:
             return response.read().decode()
 
     def review_milliseconds(self, seconds: float) -> list[float]:
-        """Send 20 reviews a second that each reserve growth, and return their latencies from the time they were due."""
+        """Send 20 reviews a second that each reserve quota, and return their latencies from the time they were due."""
         took, began = list[float](), time.monotonic()
         with closing(self._connect(self._webhook_port)) as connection:
             connection.connect()

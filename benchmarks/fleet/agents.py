@@ -1,8 +1,10 @@
-"""The agents of a fleet in one process, each with the HTTP client of the release in the working directory.
+"""The agents of a fleet in one process, each using the HTTP client of the release in the working directory.
 
-Arguments: the number of nodes, the accountant's URL, its CA, and a client certificate and key; without those, agents use tokens.
-It sends every node's full report and prints a line. Then it sends heartbeats, and answers each line of input with the number of
-heartbeats that were accepted and their interval.
+Arguments: the number of nodes, the accountant's URL, its CA, and optionally a client certificate and key. Without a
+certificate, the agents use tokens.
+
+It sends every node's full report and prints a line. Then it sends heartbeats and, for each line of input, prints the
+number of accepted heartbeats and their interval.
 """
 
 from __future__ import annotations
@@ -38,7 +40,7 @@ def main(nodes: str, url: str, ca: str, *certificate: str) -> None:
     servers = [client(number) for number in range(fleet.nodes)]
 
     def send(number: int, *, full: bool) -> float:
-        """Return the heartbeat interval."""
+        """Send a report or heartbeat, and return the heartbeat interval."""
         body = json.dumps(fleet.report(number, full=full)).encode()
         response = servers[number].send("POST", "/v1/reports", body, "application/json", limit=1024)
         return max(BEAT_SECONDS, float(json.loads(response).get("beatSeconds", 0)))

@@ -1,6 +1,6 @@
 """The objects and reports of a cluster with 1,000 queues and 30 pods on each node.
 
-Ten pods of a node belong to DaemonSets, and twenty to pod groups of four. One pod in twenty has a size of its own, as after
+Ten pods of a node belong to DaemonSets, and twenty to pod groups of four. One pod in twenty has a unique size, as after
 vertical autoscaling. A pod has 5 KB of JSON.
 """
 
@@ -61,7 +61,7 @@ def _resources(millis: int, memory_bytes: int) -> Object:
 
 @dataclass(frozen=True, slots=True)
 class Fleet:
-    """Pods are numbered from 0, those of DaemonSets first."""
+    """A simulated cluster. Its pods are numbered from 0, starting with the DaemonSet pods."""
 
     nodes: int
 
@@ -78,7 +78,7 @@ class Fleet:
         return (self.pods - self.first_job_pod) // 4
 
     def pod(self, number: int, more_millis: int = 0) -> Object:
-        """Return a running pod. more_millis: by how much it was resized."""
+        """Return a running pod, scaled up by `more_millis` millicores."""
         sizes = {name: _resources(*size) for name, size in _sizes(number, more_millis).items()}
         node_name, group = f"n{number % self.nodes}", self._group(number)
         metadata: Object = {

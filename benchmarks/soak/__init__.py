@@ -1,15 +1,15 @@
-"""Soak: does anything grow, storm or wake up that should not, over an hour of simulated time and ten minutes of real churn.
+"""The soak test: checks for leaks, log storms and idle wake-ups in an hour of simulated and ten minutes of real churn.
 
-* Simulated: after every turn no CPU may have two owners, be exclusive and shared, belong to no pool, or to a pod that is gone.
-  At the end the state file of an empty node must be as large as at the beginning.
-* Real: `pinfold run` with every neighbour; each of them ends and begins again, and clients hang or stop reading.
-* Flat: the slope through medians of twelve stretches is not above 2.8 times its error, or the line rises by less than a grain
-  (1.5 MiB; 5,000 of Python's blocks; 2 descriptors; 1 thread; 4 threads of gRPC's pool, which grows with the load).
-* The warm-up is no part of the line: lists with a bound fill there, and the C library reaches the most that it ever had in use.
-  More than 10 MiB in it is wrong.
-* A storm is a kind of log line with more than three lines per cause.
+* Simulated: after every iteration, no CPU may have two owners, be both exclusive and shared, be in no pool, or belong
+  to a deleted pod. At the end, the state file of an empty node must have its initial size.
+* Real: `pinfold run` with every server that it talks to. Each of them restarts, and clients hang or stop reading.
+* A metric is flat if the slope through the medians of twelve intervals is at most 2.8 standard errors, or if it rises
+  by less than a tolerance: 1.5 MiB, 5,000 Python memory blocks, 2 descriptors, 1 thread, or 4 threads of gRPC's pool.
+* The warm-up is excluded from the fit, because bounded buffers fill and the C heap reaches its peak then. Growth of
+  more than 10 MiB during the warm-up is a failure.
+* A log storm is an event that is logged more than three times per cause.
 
-The C library's heap keeps growing after the warm-up, less and less, while Python's blocks stay flat, so a much longer run may
-report growth. `MALLOC_ARENA_MAX=2` helps, as the unit sets it. One heap, `MALLOC_TRIM_THRESHOLD_`,
-`MALLOC_MMAP_THRESHOLD_` and `malloc_trim` gain nothing more.
+The C heap keeps growing ever more slowly after the warm-up, while Python's blocks stay flat, so a much longer run may
+report growth. `MALLOC_ARENA_MAX=2`, which the unit sets, helps. A single arena, `MALLOC_TRIM_THRESHOLD_`,
+`MALLOC_MMAP_THRESHOLD_` and `malloc_trim` bring no further gain.
 """

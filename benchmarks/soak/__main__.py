@@ -1,7 +1,7 @@
-"""The command: soak, show what came of it; 1 where something grows, storms, wakes up or is wrong.
+"""Run the soak test. Exit with status 1 on a leak, a log storm, excessive wake-ups or a violated invariant.
 
-python -m benchmarks.soak                        both parts, some 14 minutes
-python -m benchmarks.soak --minutes 2 -o json    less churn
+python -m benchmarks.soak                        both parts, about 14 minutes
+python -m benchmarks.soak --minutes 2 -o json    shorter real churn
 python -m benchmarks.soak --minutes 0            only the simulated hour
 """
 
@@ -19,15 +19,23 @@ from benchmarks.soak.result import Part, text
 
 
 @click.command(help=__doc__, context_settings={"help_option_names": ["-h", "--help"]})
-@click.option("--minutes", type=click.FloatRange(0, 24 * 60), default=10.0, show_default=True, help="Of real churn.")
 @click.option(
-    "--simulated-hours", type=click.FloatRange(0, 24), default=1.0, show_default=True, help="Of simulated churn."
+    "--minutes", type=click.FloatRange(0, 24 * 60), default=10.0, show_default=True, help="Minutes of real churn."
 )
-@click.option("--idle-seconds", type=click.FloatRange(1, 3600), default=60.0, show_default=True, help="After it.")
 @click.option(
-    "--seed", type=int, default=1, show_default=True, help="Of what is done; how it goes is up to the machine."
+    "--simulated-hours", type=click.FloatRange(0, 24), default=1.0, show_default=True, help="Hours of simulated churn."
 )
-@click.option("--output-file", type=click.Path(path_type=Path), help="Write the JSON here too.")
+@click.option(
+    "--idle-seconds",
+    type=click.FloatRange(1, 3600),
+    default=60.0,
+    show_default=True,
+    help="Seconds of idle measurement after the churn.",
+)
+@click.option(
+    "--seed", type=int, default=1, show_default=True, help="Random seed of the actions. Their timing still varies."
+)
+@click.option("--output-file", type=click.Path(path_type=Path), help="Also write the JSON results to this file.")
 @click.option("-o", "--output", type=click.Choice(["text", "json"]), default="text", show_default=True)
 def main(
     minutes: float, simulated_hours: float, idle_seconds: float, seed: int, output_file: Path | None, output: str

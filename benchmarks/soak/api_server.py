@@ -1,4 +1,4 @@
-"""An API server on loopback with the pods of one node: lists, watches, Events and patches, at one address over its restarts."""
+"""A loopback API server for one node's pods: lists, watches, Events and patches. It keeps its address across restarts."""
 
 from __future__ import annotations
 
@@ -13,12 +13,12 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from typing import Any
 from urllib.parse import parse_qsl, urlsplit
 
-_KEPT_EVENTS = 500  # a watch that begins before them is answered 410, as etcd does after a compaction
+_KEPT_EVENTS = 500  # a watch from an older version gets 410 Gone, as after an etcd compaction
 _BOOKMARK_SECONDS = 60.0
 
 
 class Pods:
-    """The pods, and what happened to them; lives through the server's restarts. Called from any thread."""
+    """The pods and their watch events, which survive server restarts. Thread-safe."""
 
     def __init__(self) -> None:
         self._lock = threading.Condition()
@@ -27,17 +27,17 @@ class Pods:
         self._events: deque[tuple[int, bytes]] = deque(maxlen=_KEPT_EVENTS)
 
     def put(self, pod: Mapping[str, Any]) -> None:
-        """A pod is here, or has changed; `pod` gets its resourceVersion."""
+        """Add or update a pod, and set its resourceVersion."""
         with self._lock:
             uid = pod["metadata"]["uid"]
-            self._tell("MODIFIED" if uid in self._pods else "ADDED", pod)
+            self._publish("MODIFIED" if uid in self._pods else "ADDED", pod)
             self._pods[uid] = pod
 
     def remove(self, uid: str) -> None:
         with self._lock:
-            self._tell("DELETED", self._pods.pop(uid))
+            self._publish("DELETED", self._pods.pop(uid))
 
-    def _tell(self, kind: str, pod: Mapping[str, Any]) -> None:
+    def _publish(self, kind: str, pod: Mapping[str, Any]) -> None:
         self._version += 1
         pod["metadata"]["resourceVersion"] = str(self._version)
         self._events.append((self._version, json.dumps({"type": kind, "object": pod}).encode() + b"\n"))
@@ -49,7 +49,7 @@ class Pods:
             return json.dumps({"kind": "PodList", "metadata": metadata, "items": list(self._pods.values())}).encode()
 
     def after(self, version: int, seconds: float) -> tuple[int, bytes] | None:
-        """What happened after this version, waiting for it; None where that is not known any more."""
+        """Wait up to `seconds` for the events after this version and return them; None if the version has expired."""
         with self._lock:
             self._lock.wait_for(lambda: self._version > version, seconds)
             if self._events and version + 1 < self._events[0][0] and version < self._version:
@@ -80,12 +80,12 @@ class _Server(ThreadingHTTPServer):
         super().shutdown_request(request)
 
     def handle_error(self, request: Any, client_address: Any) -> None:
-        return  # a client that is killed, or the end of the server
+        return  # a client was killed, or the server is stopping
 
 
 @contextmanager
 def api_server(pods: Pods, port: int) -> Iterator[None]:
-    """The server until the end of the block, which cuts its connections as a kill does."""
+    """Run the server for the duration of the block, then drop its connections as a crash would."""
     stopping = threading.Event()
 
     class Handler(BaseHTTPRequestHandler):
@@ -95,19 +95,19 @@ def api_server(pods: Pods, port: int) -> Iterator[None]:
             parts = urlsplit(self.path)
             query = dict(parse_qsl(parts.query))
             if parts.path != "/api/v1/pods":
-                self._answer(404, b"{}")
+                self._respond(404, b"{}")
             elif query.get("watch") == "1":
                 self._watch(int(query["resourceVersion"]), float(query.get("timeoutSeconds", "300")))
             else:
-                self._answer(200, pods.listed())
+                self._respond(200, pods.listed())
 
         def do_POST(self) -> None:
             self.rfile.read(int(self.headers.get("Content-Length", "0")))
-            self._answer(201, b'{"taken":"applied"}' if self.path == "/v1/reports" else b"{}")  # also as an accountant
+            self._respond(201, b'{"taken":"applied"}' if self.path == "/v1/reports" else b"{}")  # also as an accountant
 
         do_PATCH = do_POST  # noqa: N815 - the names that http.server looks for
 
-        def _answer(self, status: int, body: bytes) -> None:
+        def _respond(self, status: int, body: bytes) -> None:
             self.send_response(status)
             self.send_header("Content-Length", str(len(body)))
             self.end_headers()

@@ -1,4 +1,4 @@
-"""What is done to a running agent, one action at a time, counted."""
+"""The random actions that the soak test performs on a running agent."""
 
 from __future__ import annotations
 
@@ -19,35 +19,35 @@ from benchmarks.soak.troubles import DISK_TROUBLES, Troubles
 from tests.agents import Agent, pod_text
 from tests.kube.servers import pod
 
-MOST_PODS = 25  # of a kind at once
-_MOST_INSIDE = 3  # processes of `pinfold exec` at once
+MOST_PODS = 25  # per pod source
+_MAX_EXEC_PROCESSES = 3  # concurrent `pinfold exec` processes
 
-# action -> seconds between two of it, on average
+# action -> mean interval in seconds
 RATES = {
-    "pod comes": 0.5,
-    "pod goes": 0.6,
+    "pod added": 0.5,
+    "pod deleted": 0.6,
     "pod is resized": 1.0,
     "container restarts": 2.0,
-    "manifest comes": 1.0,
-    "manifest goes": 1.2,
+    "manifest added": 1.0,
+    "manifest deleted": 1.2,
     "manifest is resized": 2.0,
     "manifest is broken": 15.0,
     "drift": 3.0,
     "neighbour restarts": 8.0,
     "reload": 20.0,
     "exec": 10.0,
-    "trouble": 15.0,
+    "fault": 15.0,
 }
-# start of a log line's event -> the actions that can lead to it
+# prefix of a log event -> the actions that can cause it
 CAUSES = {
-    "admitted": ("pod comes", "manifest comes", "start"),
+    "admitted": ("pod added", "manifest added", "start"),
     "adopted": ("start",),
-    "refused": ("manifest comes", "manifest goes", "pod goes", "manifest is resized", "start", "reload"),
-    "unplaced": ("pod comes", "pod is resized", "neighbour restarts", "start"),
-    "placed": ("pod comes", "pod goes", "manifest goes"),
-    "released": ("pod goes", "manifest goes", "start"),
-    "terminating": ("pod goes", "manifest goes"),
-    "waiting": ("pod comes", "neighbour restarts"),
+    "refused": ("manifest added", "manifest deleted", "pod deleted", "manifest is resized", "start", "reload"),
+    "unplaced": ("pod added", "pod is resized", "neighbour restarts", "start"),
+    "placed": ("pod added", "pod deleted", "manifest deleted"),
+    "released": ("pod deleted", "manifest deleted", "start"),
+    "terminating": ("pod deleted", "manifest deleted"),
+    "waiting": ("pod added", "neighbour restarts"),
     "resize": ("pod is resized", "manifest is resized"),
     "manifest": ("manifest is broken", "start"),
     "pod source": ("neighbour restarts", "start"),
@@ -67,7 +67,10 @@ CAUSES = {
 
 @dataclass
 class Churn:
-    """done: how often each action was taken. Neighbours that are down come back by themselves."""
+    """Performs random actions on an agent. Servers that it stops are restarted automatically.
+
+    done: how often each action was performed.
+    """
 
     agent: Agent
     neighbours: Neighbours
@@ -77,53 +80,53 @@ class Churn:
     done: Counter[str] = field(default_factory=Counter)
     _pods: dict[str, dict[str, Any]] = field(default_factory=dict)
     _manifests: dict[str, str] = field(default_factory=dict)
-    _inside: list[subprocess.Popen[bytes]] = field(default_factory=list)
+    _exec_processes: list[subprocess.Popen[bytes]] = field(default_factory=list)
     _number: int = 0
     _restarting: list[threading.Thread] = field(default_factory=list)
-    _troubled: threading.Thread | None = None
+    _fault_thread: threading.Thread | None = None
 
     def step(self, seconds: float) -> None:
-        """Do what is due in so many seconds."""
+        """Perform the actions that fall due in an interval of this length."""
         actions: dict[str, Callable[[], bool]] = {
-            "pod comes": self.pod_comes,
-            "pod goes": self.pod_goes,
+            "pod added": self.add_pod,
+            "pod deleted": self.delete_pod,
             "pod is resized": self._resize_pod,
             "container restarts": self._restart_container,
-            "manifest comes": self.manifest_comes,
-            "manifest goes": self._manifest_goes,
+            "manifest added": self.add_manifest,
+            "manifest deleted": self._delete_manifest,
             "manifest is resized": self._resize_manifest,
             "manifest is broken": self._break_manifest,
             "drift": lambda: self.runtime is not None and self.runtime.drift(self.rng),
             "neighbour restarts": self._restart_neighbour,
             "reload": self._reload,
             "exec": self._exec,
-            "trouble": self._trouble,
+            "fault": self._inject_fault,
         }
         for name, act in actions.items():
             if self.rng.random() < seconds / RATES[name] and act():
                 self.done[name] += 1
 
     def calm(self) -> None:
-        """All neighbours are back, no trouble lasts, and nothing runs inside any more."""
-        if self._troubled is not None:
-            self._troubled.join()
+        """Wait until all servers are back and all injected faults are over, and stop the `pinfold exec` processes."""
+        if self._fault_thread is not None:
+            self._fault_thread.join()
         for thread in self._restarting:
             thread.join()
-        for each in self._inside:
+        for each in self._exec_processes:
             each.terminate()
-        for each in self._inside:
+        for each in self._exec_processes:
             each.wait(30)
-        self._inside.clear()
+        self._exec_processes.clear()
         (self.agent.manifests / "broken.yaml").unlink(missing_ok=True)
 
     def empty(self) -> None:
-        """Every pod goes."""
-        while self.pod_goes() or self._manifest_goes():
+        """Delete every pod."""
+        while self.delete_pod() or self._delete_manifest():
             pass
 
     # --- pods of the kubelet ---
 
-    def pod_comes(self) -> bool:
+    def add_pod(self) -> bool:
         if len(self._pods) >= MOST_PODS:
             return False
         self._number += 1
@@ -134,11 +137,11 @@ class Churn:
             for amounts in made["spec"]["containers"][0]["resources"].values():
                 amounts[DEVICE] = "1"
         self._pods[name] = made
-        self._tell(made, cpu, devices=devices)
+        self._publish_running(made, cpu, devices=devices)
         return True
 
-    def _tell(self, made: dict[str, Any], cpu: str, *, devices: int = 0) -> None:
-        """With a container that runs, of this size."""
+    def _publish_running(self, made: dict[str, Any], cpu: str, *, devices: int = 0) -> None:
+        """Publish a pod with a running container of this size."""
         uid, name = made["metadata"]["uid"], made["metadata"]["name"]
         qos = QOSClass.GUARANTEED if cpu else QOSClass.BEST_EFFORT
         ident = self.runtime.container(uid, qos) if self.runtime is not None else f"{self._number:064x}"
@@ -155,7 +158,7 @@ class Churn:
         self._pods[name] = made
         self.neighbours.put(made, devices=devices)
 
-    def pod_goes(self) -> bool:
+    def delete_pod(self) -> bool:
         if not self._pods:
             return False
         name = self.rng.choice(list(self._pods))
@@ -172,19 +175,19 @@ class Churn:
         made, cpu = self._pods[self.rng.choice(small)], f"{self.rng.randint(1, 9)}00m"
         amounts = {**made["spec"]["containers"][0]["resources"]["limits"], "cpu": cpu}
         container = {**made["spec"]["containers"][0], "resources": {"requests": amounts, "limits": amounts}}
-        self._tell({**made, "spec": {**made["spec"], "containers": [container]}}, cpu)
+        self._publish_running({**made, "spec": {**made["spec"], "containers": [container]}}, cpu)
         return True
 
     def _restart_container(self) -> bool:
         if not self._pods:
             return False
         made = self._pods[self.rng.choice(list(self._pods))]
-        self._tell(made, _cpu(made))
+        self._publish_running(made, _cpu(made))
         return True
 
     # --- manifests ---
 
-    def manifest_comes(self) -> bool:
+    def add_manifest(self) -> bool:
         if len(self._manifests) >= MOST_PODS:
             return False
         self._number += 1
@@ -193,7 +196,7 @@ class Churn:
         self.agent.manifest(name, pod_text(name, cpu))
         return True
 
-    def _manifest_goes(self) -> bool:
+    def _delete_manifest(self) -> bool:
         if not self._manifests:
             return False
         name = self.rng.choice(list(self._manifests))
@@ -211,7 +214,7 @@ class Churn:
         return True
 
     def _break_manifest(self) -> bool:
-        """A file that cannot be read for a while; the next time it is gone."""
+        """Create an invalid manifest, or remove it if it exists."""
         path = self.agent.manifests / "broken.yaml"
         if path.exists():
             path.unlink()
@@ -222,18 +225,18 @@ class Churn:
     # --- the rest ---
 
     def _restart_neighbour(self) -> bool:
-        """One that is up goes, and is back after a while."""
+        """Stop a running server, and restart it after a random delay."""
         self._restarting = [thread for thread in self._restarting if thread.is_alive()]
         busy = {thread.name for thread in self._restarting}
         names = [name for name in self.neighbours.all if name not in busy]
         if not names:
             return False
         each = self.neighbours.all[self.rng.choice(names)]
-        away = self.rng.choice([0.1, 1.0, 5.0, 15.0])
+        downtime = self.rng.choice([0.1, 1.0, 5.0, 15.0])
 
         def restart() -> None:
             each.stop()
-            threading.Event().wait(away)
+            threading.Event().wait(downtime)
             each.start()
 
         thread = threading.Thread(target=restart, name=each.name, daemon=True)
@@ -241,12 +244,12 @@ class Churn:
         self._restarting.append(thread)
         return True
 
-    def _trouble(self) -> bool:
-        """One at a time."""
-        if self.troubles is None or (self._troubled is not None and self._troubled.is_alive()):
+    def _inject_fault(self) -> bool:
+        """Inject a fault, unless one is already active."""
+        if self.troubles is None or (self._fault_thread is not None and self._fault_thread.is_alive()):
             return False
-        self._troubled = self.troubles.begin(self.rng)
-        self.done[self._troubled.name] += 1
+        self._fault_thread = self.troubles.begin(self.rng)
+        self.done[self._fault_thread.name] += 1
         return True
 
     def _reload(self) -> bool:
@@ -254,10 +257,10 @@ class Churn:
         return True
 
     def _exec(self) -> bool:
-        """A process in the container of some manifest; the oldest goes when there are too many, its pod maybe before it."""
-        self._inside = [each for each in self._inside if each.poll() is None]
-        if len(self._inside) >= _MOST_INSIDE:
-            self._inside[0].send_signal(signal.SIGTERM)
+        """Start a process in a random manifest pod's container, stopping the oldest process if there are too many."""
+        self._exec_processes = [each for each in self._exec_processes if each.poll() is None]
+        if len(self._exec_processes) >= _MAX_EXEC_PROCESSES:
+            self._exec_processes[0].send_signal(signal.SIGTERM)
         if not self._manifests or self.runtime is None:
             return False
         name = self.rng.choice(list(self._manifests))
@@ -266,7 +269,7 @@ class Churn:
             *(name, "main", "--", "sleep", "30"),
         ]
         quiet = subprocess.DEVNULL
-        self._inside.append(subprocess.Popen(command, stdin=quiet, stdout=quiet, stderr=quiet))
+        self._exec_processes.append(subprocess.Popen(command, stdin=quiet, stdout=quiet, stderr=quiet))
         return True
 
 

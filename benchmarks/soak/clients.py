@@ -1,4 +1,4 @@
-"""Clients of the agent's sockets: some ask and go, some go in the middle, some stay and say nothing, some stop reading."""
+"""Clients of the agent's sockets. Some behave well; others disconnect mid-call, stay idle, or stop reading."""
 
 from __future__ import annotations
 
@@ -23,12 +23,12 @@ from tests.serve.clients import channel, client, names
 from tests.serve.raw_http2 import RawClient
 
 _LIST = "/v1.PodResourcesLister/List"
-_HANGING = 24  # at once
+_HANGING = 24  # concurrent stalled connections
 
 
 @dataclass
 class Clients:
-    """Threads that use one agent until `stop`. An agent that is away is no error: it is asked again."""
+    """Client threads that use one agent until `stop`. They retry while the agent is down."""
 
     resources: Path
     node: Path
@@ -42,7 +42,7 @@ class Clients:
     def start(self, askers: int) -> None:
         rng = random.Random(self.seed)
         works = [
-            *[(self._ask, "list and leave")] * askers,
+            *[(self._list_pods, "list and leave")] * askers,
             (self._hang, "hang"),
             (self._watch, "watch"),
             (self._stop_reading, "stop reading"),
@@ -51,7 +51,7 @@ class Clients:
         ]
         for work, name in works:
             own = random.Random(rng.random())
-            thread = threading.Thread(target=self._again, args=(work, name, own), name=name, daemon=True)
+            thread = threading.Thread(target=self._repeat, args=(work, name, own), name=name, daemon=True)
             thread.start()
             self._threads.append(thread)
 
@@ -60,23 +60,23 @@ class Clients:
         for thread in self._threads:
             thread.join(30)
 
-    def _again(self, work: Callable[[random.Random], None], name: str, rng: random.Random) -> None:
+    def _repeat(self, work: Callable[[random.Random], None], name: str, rng: random.Random) -> None:
         while not self._stopping.is_set():
             try:
                 work(rng)
                 self.done[name] += 1
             except (grpc.RpcError, OSError, AgentError):
-                self.done[f"{name}: agent away"] += 1
+                self.done[f"{name}: agent unreachable"] += 1
                 self._stopping.wait(0.5)
 
-    def _ask(self, rng: random.Random) -> None:
+    def _list_pods(self, rng: random.Random) -> None:
         with client(self.resources) as stub:
             for _ in range(rng.randint(1, 3)):
                 names(stub)
         self._stopping.wait(rng.uniform(0.2, 1.0))
 
     def _hang(self, rng: random.Random) -> None:
-        """Connections that send half a call, or nothing, and are left open for a while."""
+        """Open connections that send a partial call or never read the response, and leave them open for a while."""
         held: list[RawClient] = []
         try:
             for _ in range(_HANGING):
@@ -94,17 +94,17 @@ class Clients:
                 each.close()
 
     def _watch(self, rng: random.Random) -> None:
-        """Follow the node for a while."""
+        """Watch the node for a few seconds."""
         with channel(self.node) as opened:
             stream = NodeStub(opened).Watch(WatchRequest(beat_seconds=1))
             end = time.monotonic() + rng.uniform(1, 8)
             for _ in stream:
                 if time.monotonic() > end or self._stopping.is_set():
                     break
-            stream.cancel()  # type: ignore[no-untyped-call] # grpc-stubs leave it out
+            stream.cancel()  # type: ignore[no-untyped-call] # missing from grpc-stubs
 
     def _stop_reading(self, rng: random.Random) -> None:
-        """Watchers that read one event and then none."""
+        """Open watches that read one event and then stop reading."""
         with channel(self.node) as opened:
             stub = NodeStub(opened)
             node = stub.Watch(WatchRequest(beat_seconds=1))
@@ -112,7 +112,7 @@ class Clients:
             next(iter(node))
             next(iter(occupancy))
             self._stopping.wait(rng.uniform(3, 15))
-            if rng.random() < 0.5:  # else the connection just ends
+            if rng.random() < 0.5:  # otherwise close the connection without cancelling
                 node.cancel()  # type: ignore[no-untyped-call]
                 occupancy.cancel()  # type: ignore[no-untyped-call]
 

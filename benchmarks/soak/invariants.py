@@ -1,4 +1,4 @@
-"""What holds of every state whatever has happened."""
+"""The invariants that every state must satisfy."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from agent.policy.managers import Managers
 
 
 def broken(state: State, managers: Managers) -> Iterator[str]:
-    """One sentence for each law that this state breaks."""
+    """Yield a message for each invariant that the state violates."""
     cpu, memory = state.grants.cpu, state.grants.memory
     seen = CPUSet()
     for uid in sorted({*cpu.entries, *cpu.pod_entries}):
@@ -26,4 +26,4 @@ def broken(state: State, managers: Managers) -> Iterator[str]:
     if managers.cpu is not None and (taken := seen & managers.cpu.reserved):
         yield f"reserved CPUs {taken} are exclusive"
     for uid in sorted({*cpu.entries, *cpu.pod_entries, *memory.entries, *memory.pod_entries} - state.pods.keys()):
-        yield f"pod {uid} holds something and is not here"
+        yield f"pod {uid} has an allocation but no record"

@@ -1,4 +1,4 @@
-"""How much a process logs, by kind of line, beside what was done to it: a storm is a kind with more lines than causes."""
+"""Counts log lines by event and detects log storms: events with many more lines than causes."""
 
 from __future__ import annotations
 
@@ -8,15 +8,16 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from typing import Any
 
-LINES_PER_CAUSE = (
-    3.0  # a neighbour that goes is logged when it goes and when it is back; a retry may be worded otherwise
-)
+LINES_PER_CAUSE = 3.0  # an outage is logged at its start and its end, and a retry may have a different message
 SPARE_LINES = 10
 
 
 @dataclass(frozen=True, slots=True)
 class LogKind:
-    """Lines of one kind. causes: how many things were done that may have led to them."""
+    """The count of one log event at one level.
+
+    causes: the number of actions that may have caused it.
+    """
 
     event: str
     level: str
@@ -38,8 +39,12 @@ class LogKind:
 
 
 def log_kinds(lines: Iterable[str], done: Mapping[str, int], causes: Mapping[str, tuple[str, ...]]) -> list[LogKind]:
-    """The kinds of lines, most first. done: action -> how often. causes: start of an event's text -> the actions that can lead to
-    it; what is not named may come of any. A line that is not JSON is a kind of its own: a traceback, or a library's print.
+    """Count the log lines by event and level, most frequent first.
+
+    Lines that are not JSON, such as tracebacks and library output, are counted separately.
+
+    done: how often each action was performed.
+    causes: event prefix -> the actions that can cause it. Any action can cause an event that is not listed.
     """
     found: Counter[tuple[str, str]] = Counter()
     for line in lines:

@@ -1,4 +1,4 @@
-"""Cgroups that are a table: what a hierarchy says and takes, without a kernel, for an enforcer with nothing to wait for."""
+"""An in-memory cgroup hierarchy, so that an enforcer can run without a kernel."""
 
 from __future__ import annotations
 
@@ -13,7 +13,10 @@ from agent.policy.cgroups.settings import EVERY_SETTING, Observed, Settings
 
 
 class MemoryGroups:
-    """A pod's group with one container in it for every pod that runs. cpus: those of the machine."""
+    """In-memory cgroups: a pod cgroup with one container for each running pod.
+
+    cpus: the machine's CPUs.
+    """
 
     def __init__(self, cpus: CPUSet) -> None:
         self._cpus = cpus
@@ -21,7 +24,7 @@ class MemoryGroups:
         self._keys: dict[CgroupKey, PurePosixPath] = {}
 
     def run(self, uids: Iterable[str]) -> None:
-        """Exactly these pods run."""
+        """Set the running pods to exactly these."""
         keys: dict[CgroupKey, PurePosixPath] = {}
         for uid in uids:
             path = PurePosixPath(f"kubepods/pod{uid}")
@@ -33,7 +36,7 @@ class MemoryGroups:
         return self._keys
 
     def drift(self, rng: random.Random) -> bool:
-        """Another program gives a group all CPUs; whether there is a group."""
+        """Reset a random cgroup to all CPUs, as another program might. Return False if there is no cgroup."""
         if not self._groups:
             return False
         path = rng.choice(list(self._groups))
@@ -43,9 +46,9 @@ class MemoryGroups:
     def observe(self, group: PurePosixPath, only: Settings = EVERY_SETTING) -> Observed:
         if group not in self._groups:
             raise CgroupGoneError(str(group), "has been removed")
-        said = self._groups[group]
-        cpus = said.cpus or CPUSet()
-        return Observed(cpus, cpus, said.mems or 0, said.quota_us, said.shares, None, said.memory_bytes)
+        stored = self._groups[group]
+        cpus = stored.cpus or CPUSet()
+        return Observed(cpus, cpus, stored.mems or 0, stored.quota_us, stored.shares, None, stored.memory_bytes)
 
     def write(self, group: PurePosixPath, settings: Settings) -> None:
         if group not in self._groups:

@@ -1,7 +1,7 @@
-"""The agent under observation: `python -m ... ARGUMENTS`. Its threads are named in the kernel, which Python does itself only from
-3.14 on, and it says how many blocks of memory Python holds when it is asked by a signal.
+"""Runs the agent with instrumentation for the soak test.
 
-Resident memory moves by what the C library happens to keep; blocks are exact, and show a leak of a few hundred bytes per pod.
+It sets the kernel names of its threads, which Python does only since 3.14, and reports its number of allocated Python
+memory blocks on a signal. Unlike resident memory, that number is exact and reveals a leak of a few hundred bytes per pod.
 """
 
 from __future__ import annotations
@@ -15,15 +15,15 @@ from pathlib import Path
 from typing import Any
 
 from agent.cli import main
-from benchmarks.soak.troubles import TROUBLES, obey
+from benchmarks.soak.troubles import TROUBLES, install_fault_injection
 
-BLOCKS_FILE = "PINFOLD_SOAK_BLOCKS_FILE"  # in the environment: the file that the number is written into
-_COMM_LENGTH = 15  # TASK_COMM_LEN, less its zero
-_WIDTH = 20  # of the number, so that each overwrites the one before
+BLOCKS_FILE = "PINFOLD_SOAK_BLOCKS_FILE"  # environment variable: the file to which the block count is written
+_COMM_LENGTH = 15  # TASK_COMM_LEN minus the terminating NUL
+_WIDTH = 20  # fixed width, so that each count overwrites the previous one
 
 
 def name_threads() -> None:
-    """Every thread that begins from now on has its name in /proc."""
+    """Make every thread that starts from now on show its name in /proc."""
     bootstrap: Any = vars(threading.Thread)["_set_native_id"]
 
     def named(thread: threading.Thread) -> None:
@@ -34,8 +34,8 @@ def name_threads() -> None:
     vars(threading)["Thread"]._set_native_id = named
 
 
-def answer_blocks(path: Path) -> None:
-    """From now on SIGUSR2 has the number written there."""
+def report_blocks_on_signal(path: Path) -> None:
+    """Install a SIGUSR2 handler that writes the block count to `path`."""
     file = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600)
 
     def answer(number: int, frame: object) -> None:
@@ -44,10 +44,10 @@ def answer_blocks(path: Path) -> None:
     signal.signal(signal.SIGUSR2, answer)
 
 
-def asked_blocks(pid: int, path: Path) -> int | None:
-    """Ask a process for its number; the one that it said when it was asked before, None where it has not said any yet.
+def poll_blocks(pid: int, path: Path) -> int | None:
+    """Signal the process to write its block count, and return the previous count; None if there is none yet.
 
-    Raises OSError where there is no such process.
+    Raises OSError if the process does not exist.
     """
     text = path.read_text()
     os.kill(pid, signal.SIGUSR2)
@@ -56,7 +56,7 @@ def asked_blocks(pid: int, path: Path) -> int | None:
 
 if __name__ == "__main__":
     name_threads()
-    answer_blocks(Path(os.environ[BLOCKS_FILE]))
+    report_blocks_on_signal(Path(os.environ[BLOCKS_FILE]))
     if TROUBLES in os.environ:
-        obey(Path(os.environ[TROUBLES]))
+        install_fault_injection(Path(os.environ[TROUBLES]))
     main(sys.argv[1:])

@@ -1,4 +1,4 @@
-"""The servers that the agent talks to, each ends and begins again: API server, Pods and PodResources services, accountant."""
+"""The restartable servers that the agent talks to: API server, Pods and PodResources services, and accountant."""
 
 from __future__ import annotations
 
@@ -28,7 +28,10 @@ DEVICE = "example.com/device"
 
 @dataclass
 class Neighbour:
-    """One of them. begin: until the end of its block it is there."""
+    """One restartable server.
+
+    begin: returns a context manager that runs the server.
+    """
 
     name: str
     begin: Callable[[], AbstractContextManager[Any]]
@@ -44,7 +47,7 @@ class Neighbour:
         self._stack = stack
 
     def stop(self) -> None:
-        """End it as a kill does. Nothing to do where it has ended."""
+        """Stop the server abruptly, if it is running."""
         stack, self._stack = self._stack, None
         if stack is not None:
             stack.close()
@@ -52,7 +55,10 @@ class Neighbour:
 
 @dataclass
 class Neighbours:
-    """All of them, below one directory. config: how the agent reaches them. accountant: its newest process."""
+    """All servers that the agent talks to, with their files in one directory.
+
+    accountant: the most recently started accountant process.
+    """
 
     directory: Path
     pods: Pods = field(default_factory=Pods)
@@ -62,7 +68,7 @@ class Neighbours:
 
     def __post_init__(self) -> None:
         if shutil.which("openssl") is None:
-            raise CannotRunError("the accountant takes reports with certificates, which need the openssl command")
+            raise CannotRunError("needs the openssl command to create the accountant's certificates")
         self._api_port, self._accountant_port = free_port(), free_port()
         ca = make_ca(self.directory)
         self._ca, self._pair = ca, make_pair(ca, self.directory, "pair", "soak")
@@ -78,7 +84,7 @@ class Neighbours:
 
     @property
     def config(self) -> Mapping[str, Any]:
-        """The parts of the agent's configuration that name them, by section."""
+        """The sections of the agent's configuration that point to these servers."""
         credentials = {
             "caFile": str(self._ca.certificate),
             "clientCertificateFile": str(self._pair.certificate),
@@ -106,18 +112,18 @@ class Neighbours:
             each.stop()
 
     def put(self, pod: dict[str, Any], *, devices: int = 0) -> None:
-        """A kubelet's pod is here, or has changed: every source of pods shows it."""
+        """Add or update a kubelet pod in every pod source."""
         self.pods.put(pod)
         self.pods_service.add(pod)
-        self._hold(pod["metadata"]["name"], devices)
+        self._set_devices(pod["metadata"]["name"], devices)
 
     def remove(self, uid: str, name: str) -> None:
-        """It is gone."""
+        """Remove a pod from every pod source."""
         self.pods.remove(uid)
         self.pods_service.remove(uid)
-        self._hold(name, 0)
+        self._set_devices(name, 0)
 
-    def _hold(self, name: str, devices: int) -> None:
+    def _set_devices(self, name: str, devices: int) -> None:
         others = [each for each in self.resources.pods if each.name != name]
         if devices:
             ids = [f"{name}-{number}" for number in range(devices)]
@@ -126,7 +132,7 @@ class Neighbours:
 
     @contextmanager
     def _accountant(self) -> Iterator[None]:
-        """`pinfold queues serve`, killed at the end; its log goes on where it was."""
+        """Run `pinfold queues serve`, appending to its log, and kill it afterwards."""
         objects = self.directory / "objects.yaml"
         objects.write_text(
             yaml.safe_dump_all([queue("dept"), queue("leaf", "dept", 100_000), pod_group("pg", "leaf"), node("n1")])

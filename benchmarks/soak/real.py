@@ -1,4 +1,4 @@
-"""Real churn: `pinfold run` with every neighbour, all of them restarted at times, watched through /proc; then an idle minute."""
+"""The real soak test: `pinfold run` under churn with restarting servers, sampled through /proc, then an idle minute."""
 
 from __future__ import annotations
 
@@ -30,24 +30,29 @@ from benchmarks.soak.troubles import TROUBLES, troubles
 from tests.agents import TWO_SOCKETS, Agent
 from tests.serve.browser import free_port
 
-_KILLING = 0.2  # of the time: the agent is killed at times, so that no process lives long enough for a line
-# What fills once is no growth: changes and reports kept for watchers, Events that wait, the most that the C library ever had in
-# use at once. Nearly all of it is there after two to three minutes of this churn; what comes until then is printed and bounded.
+_KILLING = 0.2  # the fraction of the time in which the agent is killed repeatedly; no trends are fitted then
+# One-time growth is not a leak: buffers for watchers, queued Events, and the peak of the C heap. Nearly all of it
+# happens in the first two to three minutes of this churn, so that growth is reported and limited separately.
 _WARM_UP_SECONDS = 180.0
 _WARM_UP_MIB = 10.0
-_MOST_WARM_UP = 0.4  # of the rest, where that is shorter
+_MOST_WARM_UP = 0.4  # the maximum fraction of the remaining time
 _KILLS = 8
 _TICK_SECONDS = 0.1
-_SAMPLES = 120.0  # of one process, about
+_SAMPLES = 120.0  # approximate number per process
 _IDLE_PODS = 15
 _SETTLE_SECONDS = 25.0
-_PATIENCE_SECONDS = 120.0
+_TIMEOUT_SECONDS = 120.0
 _ACCOUNTANT_CAUSES = {"queue accounting": ("neighbour restarts", "start")}
 
 
 @dataclass(frozen=True, slots=True)
 class Scale:
-    """How long: seconds of churn and of idleness. settle: between the two. askers: PodResources clients at once."""
+    """The size of a real soak test.
+
+    churn, idle: the seconds of churn and of idle measurement.
+    settle: the seconds between the two.
+    askers: the number of concurrent PodResources clients.
+    """
 
     churn: float
     idle: float
@@ -56,20 +61,22 @@ class Scale:
 
     @property
     def warm_up(self) -> float:
-        """Seconds of one process that its lines leave out."""
+        """The seconds at the start of a process that are excluded from its trends."""
         return min(_WARM_UP_SECONDS, self.churn * (1 - _KILLING) * _MOST_WARM_UP)
 
 
 def soak(scale: Scale, seed: int = 1) -> Part:
-    """Run it. Raises CannotRunError where something is missing, WrongResultError where the agent does not start."""
+    """Run the real soak test. Raises CannotRunError if a prerequisite is missing, WrongResultError if the agent fails
+    to start.
+    """
     before, began = MachineNote.now(), time.monotonic()
     with tempfile.TemporaryDirectory(prefix="pinfold-soak-") as folder, runtime() as cgroups, ExitStack() as stack:
         neighbours = Neighbours(Path(folder))
         stack.callback(neighbours.stop)
         neighbours.start()
         agent = stack.enter_context(_agent(Path(folder) / "agent", neighbours, cgroups))
-        wrongs = stack.enter_context(troubles(Path(folder) / "troubles", agent.state, agent.directory / "log"))
-        churn = Churn(agent, neighbours, cgroups, random.Random(seed), wrongs)
+        faults = stack.enter_context(troubles(Path(folder) / "troubles", agent.state, agent.directory / "log"))
+        churn = Churn(agent, neighbours, cgroups, random.Random(seed), faults)
         stack.callback(churn.calm)
         run = _Run(scale, churn, agent, neighbours)
         run.kill_loop(scale.churn * _KILLING)
@@ -99,16 +106,16 @@ def soak(scale: Scale, seed: int = 1) -> Part:
 
 
 def _notes(cgroups: Runtime | None) -> Iterator[str]:
-    yield "the agent's environment, of its unit: " + " ".join(
+    yield "the agent's environment, from its unit: " + " ".join(
         f"{name}={value}" for name, value in environment().items()
     )
     if cgroups is None:
-        yield "cgroups cannot be made here: backend none, no drift, no exec"
+        yield "cannot create cgroups: backend none, no drift, no exec"
 
 
 @contextmanager
 def _agent(directory: Path, neighbours: Neighbours, cgroups: Runtime | None) -> Iterator[Agent]:
-    """Not started yet; killed at the end. Its environment is what the unit gives it."""
+    """Yield an agent with the unit's environment, not yet started, and kill it afterwards."""
     directory.mkdir()
     config: dict[str, Any] = {
         "node": {"name": "n1", "root": "/" if cgroups is not None else str(TWO_SOCKETS), "maxPods": 500},
@@ -137,7 +144,11 @@ def _agent(directory: Path, neighbours: Neighbours, cgroups: Runtime | None) -> 
 
 
 class _Run:
-    """wrong: what must not be. cpu: per cent of a CPU under churn, by process."""
+    """The phases of one real soak test.
+
+    wrong: the failures found.
+    cpu: the percentage of one CPU used under churn, by process.
+    """
 
     def __init__(self, scale: Scale, churn: Churn, agent: Agent, neighbours: Neighbours) -> None:
         self._scale, self._churn, self._agent, self._neighbours = scale, churn, agent, neighbours
@@ -149,24 +160,24 @@ class _Run:
         )
 
     def kill_loop(self, seconds: float) -> None:
-        """Churn, and the agent is killed and started again."""
+        """Run churn while repeatedly killing and restarting the agent."""
         self._start()
         end = time.monotonic() + seconds
         for _ in range(_KILLS):
             if time.monotonic() >= end:
                 return
-            self._shake(min(seconds / _KILLS, end - time.monotonic()))
+            self._run_churn(min(seconds / _KILLS, end - time.monotonic()))
             self._agent.kill()
             self._churn.done["kill"] += 1
             self._start()
 
     def churn(self, seconds: float) -> list[Series]:
-        """Churn with clients; one process throughout."""
+        """Run churn with clients against a single agent process, and return its samples."""
         self._clients.start(self._scale.askers)
         try:
             began = time.monotonic()
             cpu = busy(process_id(self._agent))
-            series = self._shake(seconds, every=max(seconds / _SAMPLES, 0.2))
+            series = self._run_churn(seconds, every=max(seconds / _SAMPLES, 0.2))
             self.cpu["agent"] = 100 * (busy(process_id(self._agent)) - cpu) / (time.monotonic() - began)
             return series
         finally:
@@ -174,28 +185,28 @@ class _Run:
             self.clients_done = dict(self._clients.done)
 
     def end_all(self) -> None:
-        """All pods end; nothing may be left of them."""
+        """Delete all pods, and check that nothing is left of them."""
         self._churn.calm()
         self._churn.empty()
-        self._until("no pod is left when all have ended", lambda status: not status["pods"] and not status["refused"])
-        self._until("well again when all neighbours are", lambda status: bool(status["ready"]))
+        self._until("all pods are released", lambda status: not status["pods"] and not status["refused"])
+        self._until("the agent is ready after all servers have recovered", lambda status: bool(status["ready"]))
         cgroups = self._churn.runtime
         if cgroups is not None and (left := cgroups.own_children()):
             self._until("", lambda status: not cgroups.own_children())
             left = cgroups.own_children()
-            self.wrong += [f"cgroup {name} is left of a pod that has ended" for name in left]
+            self.wrong += [f"cgroup {name} of a deleted pod was not removed" for name in left]
 
     def idle(self) -> dict[str, Any]:
-        """What it costs to hold some pods, with every server there and quiet, at the default periods."""
+        """Measure the idle cost with some pods, all servers running, and the default periods."""
         for _ in range(_IDLE_PODS):
-            self._churn.pod_comes()
-            self._churn.manifest_comes()
+            self._churn.add_pod()
+            self._churn.add_manifest()
         config = self._agent.config
         config["enforcement"]["periodSeconds"], config["sources"]["manifests"]["periodSeconds"] = 10.0, 1.0
         self._agent.write_config()
         self._agent.hang_up()
         self._churn.done["reload"] += 1
-        self._until("holds pods", lambda status: len(status["pods"]) >= _IDLE_PODS)
+        self._until("the pods are admitted", lambda status: len(status["pods"]) >= _IDLE_PODS)
         time.sleep(self._scale.settle)
         found = {"agent": cost(process_id(self._agent), self._scale.idle)}
         accountant = self._neighbours.accountant
@@ -206,13 +217,13 @@ class _Run:
     def _start(self) -> None:
         self._agent.start(wait=False)
         self._churn.done["start"] += 1
-        self._until("answers after its start", lambda status: True)
+        self._until("the agent responds after starting", lambda status: True)
         if process_of(self._agent).poll() is not None:
-            raise WrongResultError(f"the agent ended after its start: {self._agent.log()[-1000:]}")
+            raise WrongResultError(f"the agent exited after starting: {self._agent.log()[-1000:]}")
 
     def _until(self, what: str, done: Any) -> None:
-        """Until the agent's status is as wanted; where it never is, that is wrong."""
-        end, status = time.monotonic() + _PATIENCE_SECONDS, dict[str, Any]()
+        """Wait until `done` accepts the agent's status, and record a failure on timeout."""
+        end, status = time.monotonic() + _TIMEOUT_SECONDS, dict[str, Any]()
         while time.monotonic() < end and process_of(self._agent).poll() is None:
             with contextlib.suppress(AgentError):
                 status = dict(self._agent.status())
@@ -221,10 +232,10 @@ class _Run:
             time.sleep(0.1)
         if what:
             shown = {name: str(status.get(name))[:300] for name in ("ready", "problems", "pods", "refused")}
-            self.wrong.append(f"not within {_PATIENCE_SECONDS:.0f} s: {what}: {shown}")
+            self.wrong.append(f"timed out after {_TIMEOUT_SECONDS:.0f} s waiting until {what}: {shown}")
 
-    def _shake(self, seconds: float, every: float | None = None) -> list[Series]:
-        """Churn for so long, with a sample of agent and accountant at times."""
+    def _run_churn(self, seconds: float, every: float | None = None) -> list[Series]:
+        """Run churn for `seconds`, sampling the agent and the accountant at intervals of `every` seconds."""
         now = last = time.monotonic()
         end, due = now + seconds, now
         series: list[Series] = []
@@ -247,18 +258,18 @@ class _Run:
                 if name == "agent":
                     found.blocks, found.room = self._agent.directory / "blocks", _WARM_UP_MIB
                 series.append(found)
-            with contextlib.suppress(OSError, WrongResultError):  # it has just been ended
+            with contextlib.suppress(OSError, WrongResultError):  # the process has just exited
                 found.sample(now)
 
 
 def _crashes(agent: Agent, folder: Path) -> Iterator[str]:
-    """Tracebacks in the logs, and processes that ended by themselves."""
+    """Yield a failure for tracebacks in the logs and for an unexpected exit of the agent."""
     if process_of(agent).poll() is not None:
-        yield f"the agent ended with {process_of(agent).returncode}: {agent.log()[-600:]}"
+        yield f"the agent exited with status {process_of(agent).returncode}: {agent.log()[-600:]}"
     for name, path in (("agent", agent.directory / "log"), ("accountant", folder / "accountant.log")):
         count = path.read_text(errors="replace").count("Traceback (most recent call last)")
         if count:
             yield f"{name}: {count} tracebacks in its log"
             kept = Path(tempfile.gettempdir()) / f"pinfold-soak-{name}-{os.getpid()}.log"
             kept.write_bytes(path.read_bytes())
-            yield f"{name}: its log is kept in {kept}"
+            yield f"{name}: its log was saved to {kept}"

@@ -1,4 +1,4 @@
-"""What a soak found, as a table for people and as JSON."""
+"""The results of a soak test, as text and as JSON."""
 
 from __future__ import annotations
 
@@ -13,13 +13,17 @@ from benchmarks.soak.trend import Trend
 from benchmarks.table import digits
 
 WAKE_UPS = 20.0  # per second; the budget of an idle agent (benchmarks/bench_idle.py)
-IDLE_CPU = 0.5  # per cent of one CPU, as there
+IDLE_CPU = 0.5  # percent of one CPU; the same budget
 
 
 @dataclass(frozen=True, slots=True)
 class Part:
-    """One soak. done: what was done and seen, by name. idle: what a process cost that had nothing to do, by its name. wrong: what
-    must not be, one sentence each, beside what the numbers say. notes: what could not be tried here.
+    """The results of one part of the soak test.
+
+    done: the counts of actions and events, by name.
+    idle: the idle cost of each process, by name.
+    wrong: the failures other than those derived from the measurements.
+    notes: remarks, such as checks that could not run on this machine.
     """
 
     name: str
@@ -35,17 +39,17 @@ class Part:
     notes: Sequence[str] = ()
 
     def verdicts(self) -> list[str]:
-        """All that is not as it should be."""
+        """Return a message for each failure."""
         return [
             *self.wrong,
             *(f"{each.what} grows" for each in self.trends if each.growing),
             *(
-                f"{each.what} rises by {each.first - each.start:.1f} {each.unit} while it warms up, more than {each.room:g}"
+                f"{each.what} rises by {each.first - each.start:.1f} {each.unit} during the warm-up, more than {each.room:g}"
                 for each in self.trends
                 if each.overfull
             ),
             *(
-                f"{name} storms: {kind.lines} lines {kind.event!r} for {kind.causes} causes"
+                f"{name} has a log storm: {kind.lines} lines {kind.event!r} for {kind.causes} causes"
                 for name, kinds in self.logs.items()
                 for kind in kinds
                 if kind.storm
@@ -84,12 +88,12 @@ class Part:
 
 
 def text(part: Part) -> str:
-    """The part as lines for a terminal."""
+    """Format the results for a terminal."""
     return "\n".join(_lines(part))
 
 
 def _lines(part: Part) -> Iterator[str]:
-    yield f"\n{part.name}\n{part.before}; load {part.after.load} at its end; {part.seconds:.0f} s"
+    yield f"\n{part.name}\n{part.before}; load {part.after.load} at the end; {part.seconds:.0f} s"
     yield from part.notes
     yield "done: " + ", ".join(f"{count} {name}" for name, count in sorted(part.done.items()))
     rows = [("what", "start", "warm", "last", "most", "per hour", "error", "")]
@@ -101,7 +105,7 @@ def _lines(part: Part) -> Iterator[str]:
     warm_ups = sorted({round(each.warm_up) for each in part.trends})
     if warm_ups:
         left = " and ".join(f"{seconds} s" for seconds in warm_ups)
-        yield f"warm after {left}; lines begin there; what fills before: start to warm"
+        yield f"warm-up: {left}, from `start` to `warm`; excluded from the trends"
     for name, share in part.cpu.items():
         yield f"{name}: {share:.1f} % of a CPU under this load"
     for name, kinds in part.logs.items():

@@ -1,5 +1,4 @@
-"""The cgroups of a kubelet's pods, as a container runtime makes them, in a corner of this machine's hierarchy; and a writer that
-should not touch them."""
+"""Creates pod cgroups as a container runtime does, in a private subtree of the real hierarchy, and injects drift."""
 
 from __future__ import annotations
 
@@ -23,7 +22,10 @@ _ROOT = Path("/sys/fs/cgroup")
 
 
 class Runtime:
-    """corner: relative to the hierarchy. The cgroupRoot of its kubelet is `/corner`."""
+    """A simulated container runtime.
+
+    corner: its subtree, relative to the hierarchy. The kubelet's cgroupRoot is `/corner`.
+    """
 
     def __init__(self, hierarchy: Hierarchy, corner: PurePosixPath) -> None:
         self._hierarchy = hierarchy
@@ -34,14 +36,14 @@ class Runtime:
             hierarchy.create(qos_cgroup(Driver.CGROUPFS, qos, self.root))
 
     def container(self, uid: str, qos: QOSClass) -> str:
-        """Make a container of this pod, or another in its place; the id."""
+        """Create or replace the pod's container, and return its ID."""
         group = pod_cgroup(Driver.CGROUPFS, qos, uid, self.root)
         self.end(uid)
         ident = secrets.token_hex(32)
         self._containers[uid] = (group, ident)
         try:
             self._hierarchy.create(group / ident)
-        except OutsideParentError:  # v1: the agent has narrowed the pod's cgroup between a look at it and the copy
+        except OutsideParentError:  # v1: the agent shrank the pod's cpuset between reading and copying it
             self._hierarchy.create(group / ident)
         return ident
 
@@ -52,17 +54,17 @@ class Runtime:
             self._hierarchy.remove(group)
 
     def own_children(self) -> list[str]:
-        """The cgroups that the agent has made for its own pods."""
+        """Return the cgroups that the agent has created for its own pods."""
         own = self.corner / "own"
         return self._hierarchy.children(own) if self._hierarchy.exists(own) else []
 
     def drift(self, rng: random.Random) -> bool:
-        """Give some container all CPUs behind the agent's back; whether there was one."""
+        """Reset a random container to all CPUs without the agent's knowledge. Return False if there is none."""
         if not self._containers:
             return False
         group, ident = rng.choice(list(self._containers.values()))
         cpus, mems = self._hierarchy.bounds(self.corner)
-        with contextlib.suppress(AgentError):  # v1: not more than the pod's own cgroup has
+        with contextlib.suppress(AgentError):  # v1 rejects a cpuset that exceeds the parent's
             self._hierarchy.write(group, Settings(cpus=cpus, mems=mems))
             self._hierarchy.write(group / ident, Settings(cpus=cpus, mems=mems))
         return True
@@ -70,7 +72,7 @@ class Runtime:
 
 @contextmanager
 def runtime() -> Iterator[Runtime | None]:
-    """The runtime, its cgroups removed at the end; None where cgroups cannot be made here."""
+    """Yield the runtime and remove its cgroups afterwards. Yield None if cgroups cannot be created."""
     corner = PurePosixPath(f"pinfold-soak-{os.getpid()}")
     try:
         hierarchy = detect(_ROOT)

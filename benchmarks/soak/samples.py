@@ -1,4 +1,4 @@
-"""What /proc says of a process, every few seconds."""
+"""Periodic samples of a process's resource usage from /proc."""
 
 from __future__ import annotations
 
@@ -9,21 +9,23 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from benchmarks.big_node import cpu_ms, resident_mib
-from benchmarks.soak.named_agent import asked_blocks
+from benchmarks.soak.named_agent import poll_blocks
 from benchmarks.soak.trend import Trend, trend
 
 BLOCKS = "Python's memory blocks"
 _MEMORY = "resident memory"
 _POOL = "threads of gRPC's pool"  # it starts with four, and adds one whenever all are busy
-# growth of this size is none; blocks: of pods that are there at the moment, and of garbage that waits for the collector
-_GRAINS = {_MEMORY: 1.5, BLOCKS: 5000.0, "file descriptors": 2.0, "threads": 1.0, _POOL: 4.0}
+# Growth up to these tolerances is ignored. The block count varies with the current pods and uncollected garbage.
+_TOLERANCES = {_MEMORY: 1.5, BLOCKS: 5000.0, "file descriptors": 2.0, "threads": 1.0, _POOL: 4.0}
 
 
 @dataclass
 class Series:
-    """Samples of one process. name: of the process. A process that ended leaves what was sampled. blocks: where it says how many
-    blocks of memory Python holds, asked by a signal; None for one that does not know the signal. room: how many MiB may come in
-    the warm-up; None for any, as of a process that is seen from its first moment on.
+    """The samples of one process.
+
+    name: the process's name.
+    blocks: the file to which it writes its Python block count on a signal; None if it does not support that.
+    room: the allowed growth during the warm-up, in MiB; None for no limit.
     """
 
     name: str
@@ -34,7 +36,7 @@ class Series:
     values: dict[str, list[tuple[float, float]]] = field(default_factory=dict)
 
     def sample(self, now: float) -> None:
-        """Look once. Raises OSError or WrongResultError where the process has ended."""
+        """Take one sample. Raises OSError or WrongResultError if the process has exited."""
         names = [name.rpartition(" ")[0] for name in _threads(self.pid)]
         pool = names.count("event_engine")
         seen = {
@@ -43,16 +45,16 @@ class Series:
             "threads": float(len(names) - pool),
             _POOL: float(pool),
         }
-        if self.blocks is not None and (answered := asked_blocks(self.pid, self.blocks)) is not None:
-            seen[BLOCKS] = float(answered)
+        if self.blocks is not None and (blocks_count := poll_blocks(self.pid, self.blocks)) is not None:
+            seen[BLOCKS] = float(blocks_count)
         for what, value in seen.items():
             self.values.setdefault(what, []).append((now - self.began, value))
 
     def trends(self, warm_up: float) -> list[Trend]:
-        """One per quantity, of what came after the first `warm_up` seconds."""
+        """Return the trend of each metric, excluding the first `warm_up` seconds."""
         lines = (
             trend(
-                *(f"{self.name}: {what}", "MiB" if what == _MEMORY else "", samples, _GRAINS[what]),
+                *(f"{self.name}: {what}", "MiB" if what == _MEMORY else "", samples, _TOLERANCES[what]),
                 warm_up=warm_up,
                 room=self.room if what == _MEMORY else None,
             )
@@ -63,8 +65,12 @@ class Series:
 
 @dataclass(frozen=True, slots=True)
 class Cost:
-    """What a process did in a while. woken: times that a thread waited and was woken, per second; pushed: that it was made to
-    give up its CPU. cpu: per cent of one.
+    """The resource usage of a process over an interval.
+
+    cpu: the percentage of one CPU.
+    woken: wake-ups (voluntary context switches) per second.
+    pushed: involuntary context switches per second.
+    by_thread: wake-ups per second by kernel thread name, for the threads that had any.
     """
 
     seconds: float
@@ -75,10 +81,7 @@ class Cost:
 
 
 def cost(pid: int, seconds: float, wait: Callable[[float], None] = time.sleep) -> Cost:
-    """Watch for so long. by_thread: wake-ups per second by the thread's name in the kernel, where there were any.
-
-    Of the threads that are there at the end: one that ends takes its figures with it, those of before too.
-    """
+    """Measure the process's usage for `seconds`. Threads that exit during that time are not counted."""
     began, before = time.monotonic(), _threads(pid)
     wait(seconds)
     took, after = time.monotonic() - began, _threads(pid)
@@ -97,20 +100,20 @@ def cost(pid: int, seconds: float, wait: Callable[[float], None] = time.sleep) -
 
 
 def entries(directory: str) -> int:
-    """How many a directory has. Raises OSError."""
+    """Return the number of entries in a directory. Raises OSError."""
     return sum(1 for _ in Path(directory).iterdir())
 
 
 def busy(pid: int) -> float:
-    """Seconds of CPU so far, of threads that have ended too."""
+    """Return the process's total CPU seconds, including exited threads."""
     return cpu_ms(pid) / 1000
 
 
 def _threads(pid: int) -> dict[str, tuple[int, int, int]]:
-    """By name and number: nanoseconds on a CPU, how often it was woken, how often it was made to give up its CPU."""
+    """Return the CPU nanoseconds, and voluntary and involuntary context switches, of each thread by name and ID."""
     found: dict[str, tuple[int, int, int]] = {}
     for path in Path(f"/proc/{pid}/task").glob("*"):
-        with contextlib.suppress(OSError):  # it has just ended
+        with contextlib.suppress(OSError):  # the thread has just exited
             lines = dict(line.split(":", 1) for line in (path / "status").read_text().splitlines())
             name = f"{lines['Name'].strip()} {path.name if path.name != str(pid) else 'main'}"
             busy_ns = int((path / "schedstat").read_text().split()[0])

@@ -1,7 +1,7 @@
-"""An hour of the agent's loop at high speed: the real daemon, state_manager, state file and servers' values.
+"""The simulated soak test: an hour of the real reconcile loop, state manager and state file on a fake clock.
 
-One iteration is one second by its clock. In the first third the agent restarts from its state file every minute, each time as a
-new process; after that one agent runs to the end, to show slow leaks. Nothing sleeps, and no socket is used.
+One iteration is one simulated second. In the first third, the agent restarts from its state file every minute as a new
+process. After that, one agent runs to the end, to reveal slow leaks. Nothing sleeps, and no socket is used.
 """
 
 from __future__ import annotations
@@ -61,12 +61,12 @@ from tests.agents import pod_text
 from tests.policy.nodes import machine, managers, pod
 from tests.state_managers import rules
 
-_BEGIN = 1_700_000_000.0  # Unix seconds, of no day in particular
+_BEGIN = 1_700_000_000.0  # an arbitrary Unix time
 _RESTARTING = 1 / 3  # of the time
 _RESTART_SECONDS = 60
-_WARM_UP = 0.25  # of each stretch that a line goes through
+_WARM_UP = 0.25  # the fraction of each series that is excluded from its trend
 _SAMPLES = 120
-PODS, MANIFESTS = 30, 15  # at any time, so that nothing but a leak makes more of anything
+PODS, MANIFESTS = 30, 15  # constant, so that any growth is a leak
 _MOST_WRONG = 20
 _WHOLE = machine({0: "0-15", 1: "16-31"})
 _LESS = machine({0: "0-15", 1: "16-27"})
@@ -74,7 +74,10 @@ _LESS = machine({0: "0-15", 1: "16-27"})
 
 @dataclass
 class _Source:
-    """A source beside a kubelet whose views are made here. silent_until: by the simulated clock."""
+    """A simulated kubelet pod source.
+
+    silent_until: the simulated time until which it is unreachable.
+    """
 
     name: str = "apiserver"
     pods: dict[str, Pod] = field(default_factory=dict)
@@ -83,7 +86,7 @@ class _Source:
     now: float = 0.0
 
     def view(self) -> SourceView:
-        fault = "it does not answer" if self.now < self.silent_until else ""
+        fault = "timed out" if self.now < self.silent_until else ""
         wanted = tuple(DesiredPod(each, self.name, running="app") for each in self.pods.values())
         return SourceView(wanted, True, fault, running=frozenset(self.pods), deleted=self.deleted, heard=self.now)
 
@@ -95,7 +98,7 @@ class _Source:
 
 
 class _Target:
-    """Takes every report and keeps none."""
+    """A report target that accepts and discards every report."""
 
     name = "spool"
 
@@ -104,7 +107,7 @@ class _Target:
 
 
 class _Lines(logging.Handler):
-    """Counts what is logged, by level and event."""
+    """A log handler that counts records by event and level."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -115,8 +118,8 @@ class _Lines(logging.Handler):
 
 
 @dataclass
-class Living:
-    """One agent between two starts, and what is looked at of it."""
+class RunningAgent:
+    """One run of the agent, with the components that the test inspects."""
 
     daemon: Daemon
     state_manager: StateManager
@@ -125,7 +128,10 @@ class Living:
 
 
 class World:
-    """The node around the agent. wrong: laws that were broken."""
+    """The simulated node around the agent.
+
+    wrong: the invariant violations found.
+    """
 
     def __init__(self, folder: Path, rng: random.Random) -> None:
         self.folder, self.rng = folder, rng
@@ -140,11 +146,11 @@ class World:
         (folder / "manifests").mkdir()
 
     def fill(self) -> None:
-        """As many pods as there shall be from now on."""
+        """Add pods until there are PODS kubelet pods and MANIFESTS manifest pods."""
         while len(self.source.pods) < PODS:
-            self._pod_comes()
+            self._add_pod()
         while len(self.manifests) < MANIFESTS:
-            self._manifest_comes()
+            self._add_manifest()
 
     def rules(self) -> NodeRules:
         policies = {"memory_policy": "Static", "topology_policy": "best-effort"}
@@ -154,12 +160,12 @@ class World:
     reload = rediscover = rules
 
     def machine_changed(self) -> bool:
-        """No hotplug event is missed here."""
+        """Return False, because the simulation never misses a hotplug event."""
         return False
 
     @contextmanager
-    def living(self) -> Iterator[Living]:
-        """The agent, started from its state file."""
+    def living(self) -> Iterator[RunningAgent]:
+        """Start an agent from its state file."""
         counters, health_checks, shown, feed = Counters(), HealthChecks(), NodeSnapshots(), NodeFeed("soak")
         shown.listen(feed.show)
         with StateStore(self.folder / "state") as store:
@@ -176,7 +182,7 @@ class World:
                     unix_clock=lambda: _BEGIN + self.now,
                 ),
                 Outputs(
-                    publisher=Publisher(state_manager, health_checks, shown, _unread, reporter=reporter),
+                    publisher=Publisher(state_manager, health_checks, shown, _discard, reporter=reporter),
                     health_checks=health_checks,
                     counters=counters,
                     kubelet_files=KubeletFiles(self.folder / "state"),
@@ -189,10 +195,10 @@ class World:
                 NodeCollector(lambda: _observed(state_manager, health_checks), counters, dict, kubelet_names=True)
             )
             self.done["start"] += 1
-            yield Living(daemon, state_manager, feed, registry)
+            yield RunningAgent(daemon, state_manager, feed, registry)
 
-    def turn(self, agent: Living) -> None:
-        """One second."""
+    def turn(self, agent: RunningAgent) -> None:
+        """Simulate one second."""
         self.now += 1
         self.source.now = self.now
         self._act(agent)
@@ -207,13 +213,13 @@ class World:
         if len(self.wrong) < _MOST_WRONG:
             self.wrong += [f"second {self.now:.0f}: {each}" for each in broken(state, agent.state_manager.managers)]
 
-    def _act(self, agent: Living) -> None:
+    def _act(self, agent: RunningAgent) -> None:
         chances = {
-            self._pod_goes: 0.9,
+            self._delete_pod: 0.9,
             self._resize: 0.4,
-            self._manifest_goes: 0.4,
-            self._break: 0.02,
-            self._silence: 0.01,
+            self._delete_manifest: 0.4,
+            self._toggle_invalid_manifest: 0.02,
+            self._make_unreachable: 0.01,
             self._drift: 0.2,
         }
         for act, chance in chances.items():
@@ -225,13 +231,13 @@ class World:
             agent.daemon.inbox.notify(Changed.MACHINE)
             self.done["hotplug"] += 1
 
-    def empty(self, agent: Living) -> None:
-        """Everything ends."""
+    def empty(self, agent: RunningAgent) -> None:
+        """Delete all pods and restore the full machine."""
         self.shrunk, self.source.silent_until = False, 0.0
         agent.daemon.inbox.notify(Changed.MACHINE)
         (self.folder / "manifests" / "broken.yaml").unlink(missing_ok=True)
         self.source.pods.clear()
-        while self._manifest_goes():
+        while self._delete_manifest():
             pass
         for _ in range(5):
             self.now += 1
@@ -240,15 +246,15 @@ class World:
             agent.daemon.prepare()
             self.groups.run(agent.state_manager.state.pods)
 
-    def _pod_comes(self) -> None:
-        self.done["pod comes"] += 1
+    def _add_pod(self) -> None:
+        self.done["pod added"] += 1
         self._number += 1
         uid = f"pod-{self._number}"
         others = {"log": "100m"} if self.rng.random() < 0.2 else {}
         cpu = self.rng.choice(["1", "2", "4", "500m"])
         self.source.pods[uid] = pod(uid, cpu=cpu, memory="256Mi", **others)  # type: ignore[arg-type]
 
-    def _pod_goes(self) -> bool:
+    def _delete_pod(self) -> bool:
         if not self.source.pods:
             return False
         del self.source.pods[self.rng.choice(list(self.source.pods))]
@@ -261,14 +267,14 @@ class World:
             self.source.pods[uid] = pod(uid, cpu=f"{self.rng.randint(1, 9)}00m", memory="256Mi")
         return bool(small)
 
-    def _manifest_comes(self) -> None:
-        self.done["manifest comes"] += 1
+    def _add_manifest(self) -> None:
+        self.done["manifest added"] += 1
         self._number += 1
         name, cpu = f"static-{self._number}", self.rng.choice(["1", "2", "300m", ""])
         self.manifests[name] = cpu
         self._put(name, pod_text(name, cpu))
 
-    def _manifest_goes(self) -> bool:
+    def _delete_manifest(self) -> bool:
         if not self.manifests:
             return False
         name = self.rng.choice(list(self.manifests))
@@ -276,7 +282,7 @@ class World:
         (self.folder / "manifests" / f"{name}.yaml").unlink()
         return True
 
-    def _break(self) -> bool:
+    def _toggle_invalid_manifest(self) -> bool:
         path = self.folder / "manifests" / "broken.yaml"
         if path.exists():
             path.unlink()
@@ -284,7 +290,7 @@ class World:
             self._put("broken", f"a: [{self._number}")
         return True
 
-    def _silence(self) -> bool:
+    def _make_unreachable(self) -> bool:
         self.source.silent_until = self.now + self.rng.randint(3, 10)
         return True
 
@@ -309,7 +315,7 @@ def _sample() -> Mapping[str, float]:
 
 
 class _Gauge:
-    """Samples over simulated time."""
+    """A collection of samples over simulated time."""
 
     def __init__(self) -> None:
         self._values: dict[str, list[tuple[float, float]]] = {}
@@ -319,10 +325,10 @@ class _Gauge:
             self._values.setdefault(what, []).append((now, value))
 
     def trends(self, where: str) -> list[Trend]:
-        """Per simulated hour, of what came after the warm-up."""
+        """Return the trend of each metric per simulated hour, excluding the warm-up."""
         lines = (
             trend(
-                *(f"{where}: {what}", "MiB" if what == "resident memory" else "", samples, _GRAINS[what]),
+                *(f"{where}: {what}", "MiB" if what == "resident memory" else "", samples, _TOLERANCES[what]),
                 warm_up=(samples[-1][0] - samples[0][0]) * _WARM_UP,
             )
             for what, samples in self._values.items()
@@ -330,12 +336,17 @@ class _Gauge:
         return [each for each in lines if each is not None]
 
 
-# pods that are there at the moment move these; what leaks by the hour is more
-_GRAINS = {"Python objects": 1500.0, "Python memory blocks": 5000.0, "resident memory": 1.5, "file descriptors": 1.0}
+# Tolerances: the current pods cause this much variation, and an hour's leak would exceed it.
+_TOLERANCES = {
+    "Python objects": 1500.0,
+    "Python memory blocks": 5000.0,
+    "resident memory": 1.5,
+    "file descriptors": 1.0,
+}
 
 
 def soak(hours: float, seed: int = 1) -> Part:
-    """Run it. hours: simulated."""
+    """Run the simulated soak test for this many simulated hours."""
     before, began = MachineNote.now(), time.monotonic()
     turns = max(int(hours * HOUR), 12)
     place = "/dev/shm" if os.access("/dev/shm", os.W_OK) else None
@@ -343,10 +354,10 @@ def soak(hours: float, seed: int = 1) -> Part:
         world = World(Path(name), random.Random(seed))
         first = _size_of_an_empty_state(world)
         world, trends = _restarting(world, int(turns * _RESTARTING), lines)
-        trends += _one_life(world, turns - int(turns * _RESTARTING))
+        trends += _run_without_restart(world, turns - int(turns * _RESTARTING))
         last = _size_of_an_empty_state(world)
         if abs(last - first) > 64:  # digits of the generation
-            world.wrong.append(f"the state file of an empty node had {first} bytes and has {last}")
+            world.wrong.append(f"the state file of an empty node changed from {first} to {last} bytes")
         actions = sum(world.done.values())
         kinds = [LogKind(event, level, count, actions) for (event, level), count in lines.counts.most_common()]
         done = {**world.done, "turn": int(world.now), "start": world.done["start"]}
@@ -381,7 +392,7 @@ def _until_restart(world: World, turns: int) -> tuple[World, Mapping[str, float]
         return world, _sample(), lines.counts
 
 
-def _one_life(world: World, turns: int) -> list[Trend]:
+def _run_without_restart(world: World, turns: int) -> list[Trend]:
     gauge = _Gauge()
     every = max(turns // _SAMPLES, 1)
     with world.living() as agent:
@@ -393,7 +404,7 @@ def _one_life(world: World, turns: int) -> list[Trend]:
         state = agent.state_manager.state
         if state.pods or agent.state_manager.refused or state.grants.cpu.held:
             world.wrong.append(
-                f"all pods have ended, and left are {len(state.pods)} pods, CPUs {state.grants.cpu.held}"
+                f"all pods were deleted, but {len(state.pods)} pods and CPUs {state.grants.cpu.held} remain"
             )
     return gauge.trends("one process")
 
@@ -406,7 +417,7 @@ def _size_of_an_empty_state(world: World) -> int:
 
 @contextmanager
 def counting() -> Iterator[_Lines]:
-    """The agent's log is counted instead of written."""
+    """Count the agent's log records instead of writing them."""
     logger, lines = logging.getLogger("pinfold"), _Lines()
     kept = logger.propagate, logger.level
     logger.addHandler(lines)
@@ -430,7 +441,7 @@ def _observed(state_manager: StateManager, health_checks: HealthChecks) -> Gauge
     )
 
 
-def _unread(answers: Answers) -> None:
+def _discard(answers: Answers) -> None:
     return
 
 

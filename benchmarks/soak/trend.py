@@ -1,4 +1,4 @@
-"""A straight line through samples, with an error that is worth its name, and whether something grows."""
+"""Fits a line with its standard error to samples, and decides whether a metric grows."""
 
 from __future__ import annotations
 
@@ -11,18 +11,22 @@ from typing import Any
 
 Samples = Sequence[tuple[float, float]]  # seconds, value
 
-BLOCKS = 12  # neighbouring samples are no independent ones: the line goes through the medians of so many stretches
+BLOCKS = 12  # adjacent samples are correlated, so the line is fitted to the medians of this many intervals
 _FEWEST = 3
-_ERRORS = 2.8  # 99 % of a t distribution with 10 degrees of freedom, one side
+_ERRORS = 2.8  # one-sided 99 % quantile of the t distribution with 10 degrees of freedom
 HOUR = 3600.0
 
 
 @dataclass(frozen=True, slots=True)
 class Trend:
-    """What one quantity did. start: its very first sample; first: the first one after the warm-up, where the line begins.
+    """The trend of one metric.
 
-    slope, error: per hour, of the line and its standard error. grain: growth along the line that counts as none, in the unit.
-    room: how much may come in the warm-up, which the line does not see; None for any. points: that the line goes through.
+    start: the very first sample.
+    first: the first sample after the warm-up, where the fitted line begins.
+    slope, error: the slope per hour, and its standard error.
+    grain: the tolerance; smaller growth is ignored.
+    room: the allowed growth during the warm-up; None for no limit.
+    points: the points to which the line is fitted.
     """
 
     what: str
@@ -51,7 +55,7 @@ class Trend:
 
     @property
     def overfull(self) -> bool:
-        """Whether more came in the warm-up than what fills then has room for."""
+        """Whether the growth during the warm-up exceeded `room`."""
         return self.room is not None and self.first - self.start > self.room
 
     def encode(self) -> dict[str, Any]:
@@ -79,7 +83,7 @@ class Trend:
 def trend(
     what: str, unit: str, samples: Samples, grain: float, *, warm_up: float = 0.0, room: float | None = None
 ) -> Trend | None:
-    """Fit one. warm_up: seconds from the first sample on that are no part of the line. None where too few samples follow them."""
+    """Fit a trend to the samples after the first `warm_up` seconds; None if too few remain."""
     kept = [(time, value) for time, value in samples if time - samples[0][0] >= warm_up]
     if len(kept) < _FEWEST:
         return None
@@ -112,7 +116,7 @@ def _blocks(samples: Samples) -> Samples:
 
 
 def _line(points: Samples) -> tuple[float, float]:
-    """Slope and its standard error, per second, by least squares."""
+    """Return the least-squares slope per second and its standard error."""
     middle, height = fmean(time for time, _ in points), fmean(value for _, value in points)
     spread = sum((time - middle) ** 2 for time, _ in points)
     if not spread:

@@ -1,6 +1,7 @@
-"""What goes wrong around an agent, while all else goes on: its disk, its clock, the reader of its log. Each passes by itself.
+"""Injects temporary faults into a running agent: disk errors, clock jumps, and a stalled log reader.
 
-The agent's process obeys files in a directory of its own (`obey`): nothing of the machine changes, and no rights are needed.
+The agent process reads the active faults from files in a private directory. The machine is not changed, and no
+privileges are needed.
 """
 
 from __future__ import annotations
@@ -23,14 +24,14 @@ from agent.node.state.store import StateStore
 from tests.faults import StruckOps
 from tests.faulty_agent import as_told
 
-TROUBLES = "PINFOLD_SOAK_TROUBLES"  # in the environment: the directory
+TROUBLES = "PINFOLD_SOAK_TROUBLES"  # environment variable: the fault directory
 DISK_TROUBLES = ("disk is full", "disk is read-only", "disk hangs", "disk fails", "state directory is gone")
 _PIPE_BYTES = 4096
 _F_SETPIPE_SZ = 1031
 
 
-def obey(directory: Path) -> None:
-    """From now on this process has the troubles that the files name. Called before anything is started."""
+def install_fault_injection(directory: Path) -> None:
+    """Make this process simulate the faults that the files in `directory` describe. Call this before starting the agent."""
     vars(assembly)["StateStore"] = partial(StateStore, files=StruckOps(as_told(directory / "disk")))
     wall, clock = time.time, directory / "clock"
     vars(time)["time"] = lambda: wall() + (float(clock.read_text() or 0) if clock.exists() else 0.0)
@@ -40,29 +41,32 @@ def obey(directory: Path) -> None:
 
 @dataclass(frozen=True, slots=True)
 class Troubles:
-    """state: the agent's state directory."""
+    """The fault injector of one agent.
+
+    state: the agent's state directory.
+    """
 
     directory: Path
     state: Path
     reads: threading.Event
 
     def begin(self, rng: random.Random) -> threading.Thread:
-        """One of them, for some seconds. The thread ends with it."""
+        """Inject a random fault for a few seconds, and return the thread that clears it."""
         kinds: Mapping[str, Callable[[float], None]] = {
-            "disk is full": partial(self._tell, "disk", "write ENOSPC"),
-            "disk is read-only": partial(self._tell, "disk", "open EROFS"),
-            "disk hangs": partial(self._tell, "disk", "fsync hang"),
-            "disk fails": partial(self._tell, "disk", "rename EIO"),
+            "disk is full": partial(self._set_fault, "disk", "write ENOSPC"),
+            "disk is read-only": partial(self._set_fault, "disk", "open EROFS"),
+            "disk hangs": partial(self._set_fault, "disk", "fsync hang"),
+            "disk fails": partial(self._set_fault, "disk", "rename EIO"),
             "state directory is gone": self._remove,
-            "clock is set back": partial(self._tell, "clock", "-86400"),
-            "log is not read": self._leave_log,
+            "clock is set back": partial(self._set_fault, "clock", "-86400"),
+            "log is not read": self._pause_log_reader,
         }
         name = rng.choice(list(kinds))
         thread = threading.Thread(target=kinds[name], args=(rng.choice([1.0, 4.0, 15.0]),), name=name, daemon=True)
         thread.start()
         return thread
 
-    def _tell(self, what: str, text: str, seconds: float) -> None:
+    def _set_fault(self, what: str, text: str, seconds: float) -> None:
         new = self.directory / f"{what}.new"
         for each in (text, ""):
             new.write_text(each)
@@ -75,7 +79,7 @@ class Troubles:
         time.sleep(seconds)
         self.state.mkdir(mode=0o700, exist_ok=True)
 
-    def _leave_log(self, seconds: float) -> None:
+    def _pause_log_reader(self, seconds: float) -> None:
         self.reads.clear()
         time.sleep(seconds)
         self.reads.set()
@@ -83,12 +87,12 @@ class Troubles:
 
 @contextmanager
 def troubles(directory: Path, state: Path, log: Path) -> Iterator[Troubles]:
-    """Until the end of the block lines of the agent's log come through a small pipe into the file `log`."""
+    """Yield the fault injector, and meanwhile copy the agent's log through a small pipe into the file `log`."""
     import fcntl
 
     directory.mkdir()
     os.mkfifo(directory / "log")
-    pipe = os.open(directory / "log", os.O_RDWR | os.O_NONBLOCK)  # stays open over the agent's ends
+    pipe = os.open(directory / "log", os.O_RDWR | os.O_NONBLOCK)  # stays open across the agent's restarts
     fcntl.fcntl(pipe, _F_SETPIPE_SZ, _PIPE_BYTES)
     reads, ended = threading.Event(), threading.Event()
     reads.set()

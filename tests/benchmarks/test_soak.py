@@ -105,8 +105,8 @@ def test_what_fills_in_the_warm_up_is_no_growth_but_has_a_bound(rise: float, ove
 _LEAKY = """
 import signal, sys
 from pathlib import Path
-from benchmarks.soak.named_agent import answer_blocks
-answer_blocks(Path(sys.argv[1]))
+from benchmarks.soak.named_agent import report_blocks_on_signal
+report_blocks_on_signal(Path(sys.argv[1]))
 size, pieces = int(sys.argv[2]), int(sys.argv[3])
 changes, kept, number = [bytes(5000)] * 256, [], 0
 for line in sys.stdin:
@@ -150,8 +150,8 @@ def test_a_leak_per_pod_is_seen(tmp_path: Path, size: int, pieces: int, said: li
 def test_a_storm_is_more_lines_than_causes() -> None:
     lines = [json.dumps({"event": "pod source", "level": "error"})] * 40
     lines += [json.dumps({"event": "admitted", "level": "info"})] * 40 + ["Segmentation fault"]
-    causes: Mapping[str, tuple[str, ...]] = {"pod source": ("restart",), "admitted": ("pod comes",)}
-    found = {kind.event: kind for kind in log_kinds(lines, {"restart": 3, "pod comes": 40}, causes)}
+    causes: Mapping[str, tuple[str, ...]] = {"pod source": ("restart",), "admitted": ("pod added",)}
+    found = {kind.event: kind for kind in log_kinds(lines, {"restart": 3, "pod added": 40}, causes)}
     assert found["pod source"].storm
     assert not found["admitted"].storm
     assert found["(not a log line)"].level == "Segmentation fault"

@@ -89,7 +89,9 @@ class AccountantStore:
             if lock >= 0:
                 os.close(lock)
             if isinstance(error, BlockingIOError):
-                hint = "run only one accountant when the reservation ledger is enabled; without it, use one directory per accountant"
+                hint = (
+                    "with the reservation ledger, run only one accountant; without it, use one directory per accountant"
+                )
                 raise StoreError(self.directory, "the directory is in use by another accountant", hint) from error
             raise StoreError(self.directory, error) from error
         if self._lock >= 0:

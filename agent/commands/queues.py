@@ -109,7 +109,7 @@ _RECLAIM = (
         "--saturation-multiplier",
         type=float,
         default=1.0,
-        help="Factor applied to the reclaiming queue's saturation; higher values reclaim less (KAI's relcaimerSaturationMultiplier).",
+        help="Saturation factor of the reclaiming queue; higher values reclaim less (KAI's relcaimerSaturationMultiplier).",
     ),
     click.option(
         "--forbid-take-back",

@@ -147,7 +147,7 @@ class AccountantView:
 def capture(accountant: Accountant, now: float) -> Capture:
     """Copy the accountant's mutable state. The accountant must not change during the call."""
     accounting, known = accountant.accounting, accountant.known
-    silent = accounting.stale()
+    stale_since_by_node = accounting.stale()
     return Capture(
         now,
         accounting.totals.copy(),
@@ -155,7 +155,7 @@ def capture(accountant: Accountant, now: float) -> Capture:
         accountant.directory,
         accountant.ledger,
         accounting.nodes(),
-        silent,
+        stale_since_by_node,
         accountant.missing_nodes(),
         accountant.is_complete(now),
         accountant.has_objects,

@@ -259,7 +259,8 @@ def reclaim_lines(job: str, proposal: ReclaimProposal) -> Iterator[str]:
         yield f"and {format_count(more, 'more queue')}; use -o json to list all"
     yield from _steps(proposal.decision.steps[len(proposal.decision.gate.steps) :])
     for back in proposal.decision.take_backs:
-        yield f"warning: queue {back.queue} could immediately reclaim the resources back ({back.kind}, by {', '.join(dict.fromkeys(back.by))})"
+        strategies = ", ".join(dict.fromkeys(back.by))
+        yield f"warning: queue {back.queue} could immediately reclaim the resources back ({back.kind}, by {strategies})"
 
 
 def _is_reclaimable(proposal: ReclaimProposal, queue: str) -> bool:

@@ -70,7 +70,7 @@ def completed(objects: QueueObjects, part: Part, profile: Profile = Profile.V0_1
             f"PriorityClass {_abbreviated(unknown)} not in the input: its pod groups are treated as preemptible{advice}"
         )
     if unknown := grouping.requested_classes - existing - used - {""}:
-        text = f"PriorityClass {_abbreviated(unknown)} not in the input: its workloads use the default class of their kind{advice}"
+        text = f"PriorityClass {_abbreviated(unknown)} not in the input: its workloads use their kind's default class{advice}"
         (notes if exported else gaps).append(text)
     added = {**{name: value for name, value in assumed.items() if name in used}, **carried}
     return replace(
@@ -135,7 +135,7 @@ class _Grouping:
         if lost := [f"{each.namespace}/{each.name}" for each in self._reported if not each.queue]:
             yield f"PodGroup {_abbreviated(lost)} not in the input, and its pods name no queue: no queue is charged for them"
         if missing := self._external - {f"{namespace}/{name}" for namespace, name in self._known}:
-            yield f"PodGroup {_abbreviated(missing)} not in the input, and its pods have {SKIP_GROUPER_ANNOTATION}: add the PodGroup"
+            yield f"PodGroup {_abbreviated(missing)} not in the input, and its pods have {SKIP_GROUPER_ANNOTATION}: add it"
 
     def _of_workload(self, workload: Workload) -> Iterator[Pod]:
         subject, name = f"{workload.kind} {visible(workload.namespace)}/{visible(workload.name)}", ""

@@ -1,4 +1,4 @@
-"""pinfold: decides which CPUs and which NUMA memory every container of a node gets, and holds it to that."""
+"""pinfold, a node agent that pins containers to exclusive CPUs and NUMA-local memory."""
 
 from __future__ import annotations
 
@@ -9,15 +9,18 @@ from types import ModuleType
 
 __version__ = "0.2.0"  # the only definition; run `make generate` after changing it
 
-_PUBLIC_OR_PURE = tuple(f"agent.{room}" for room in ("client", "formats", "model", "policy", "queues", "replay"))
+_PACKAGES_WITH_ALIASES = tuple(f"agent.{name}" for name in ("client", "formats", "model", "policy", "queues", "replay"))
 
 
-class _EarlierNames:
-    """Lets other programs import by earlier names (agent/moved). pinfold's own imports pass by, and load no table."""
+class _DeprecatedNameFinder:
+    """An import hook that resolves deprecated names (agent/moved) for other programs.
+
+    pinfold's own imports bypass it, so they do not load the alias tables.
+    """
 
     @staticmethod
     def find_spec(name: str, path: Sequence[str] | None = None, target: ModuleType | None = None) -> ModuleSpec | None:
-        if not name.startswith(_PUBLIC_OR_PURE):
+        if not name.startswith(_PACKAGES_WITH_ALIASES):
             return None
         importer = sys._getframe(1)
         while importer.f_back and importer.f_globals.get("__name__", "").startswith("importlib"):
@@ -29,4 +32,4 @@ class _EarlierNames:
         return moved.find_spec(name, path)
 
 
-sys.meta_path.insert(0, _EarlierNames)
+sys.meta_path.insert(0, _DeprecatedNameFinder)

@@ -1,4 +1,4 @@
-"""`python -m agent` is the `pinfold` command."""
+"""Runs the `pinfold` command as `python -m agent`."""
 
 from agent.cli import main
 

@@ -1,7 +1,7 @@
-"""`python -m release.api_docs DIRECTORY`: API pages of what other programs import, as HTML, by pdoc. A warning is a failure.
+"""Generates the HTML reference of the Python API with pdoc: `python -m release.api_docs DIRECTORY`.
 
-The Python interface is `agent.client` and `agent.proto`, whose messages are described by their proto files. All else in
-`agent` is internal.
+The public API is `agent.client` and `agent.proto`, which `pinfold.client` and `pinfold.proto` re-export. The .proto files
+document the messages. Everything else in `agent` is internal. Any pdoc warning fails the build.
 """
 
 from __future__ import annotations
@@ -18,21 +18,21 @@ PUBLIC = ("agent.client",)
 def build(directory: Path) -> list[str]:
     """Write the pages into `directory`, and return pdoc's warnings."""
     pdoc.render.configure(docformat="markdown", search=False, show_source=False)
-    with warnings.catch_warnings(record=True) as said:
+    with warnings.catch_warnings(record=True) as messages:
         warnings.simplefilter("always")
         pdoc.pdoc(*PUBLIC, output_directory=directory)
-    return [str(each.message) for each in said]
+    return [str(each.message) for each in messages]
 
 
 def main() -> int:
     if len(sys.argv) != 2:
         print("usage: python -m release.api_docs DIRECTORY", file=sys.stderr)
         return 2
-    said = build(Path(sys.argv[1]))
-    for each in said:
+    messages = build(Path(sys.argv[1]))
+    for each in messages:
         print(f"warning: {each}", file=sys.stderr)
-    print(f"{sys.argv[1]}/index.html: {len(said)} warnings")
-    return 1 if said else 0
+    print(f"{sys.argv[1]}/index.html: {len(messages)} warning{'s' * (len(messages) != 1)}")
+    return 1 if messages else 0
 
 
 if __name__ == "__main__":

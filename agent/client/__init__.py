@@ -1,13 +1,15 @@
-"""For other programs: `connect` to a node's pinfold, and `watch` what it holds, through restarts of the agent.
+"""A client for the agent's gRPC API: `connect` opens a connection, and `watch` streams the node's allocations.
 
-    from agent.client import connect, watch
+    from pinfold.client import connect, watch
+    from pinfold.proto import StatusRequest
 
     with connect() as node:
         print(node.stub.Status(StatusRequest()).state.node.shared_cpus)
-        for now in watch(node):
-            print(now.position.generation, sorted(pod.name for pod in now.pods.values()))
+        for snapshot in watch(node):
+            print(snapshot.position.generation, sorted(pod.name for pod in snapshot.pods.values()))
 
-Messages are those of `agent.proto.node_v1_pb2`; the proto file beside it documents them.
+Import this module as `pinfold.client`, which also works if your program has its own module named `agent`.
+`pinfold docs grpc` describes the messages.
 """
 
 from __future__ import annotations
@@ -30,8 +32,8 @@ NODE_SOCKET = "/run/pinfold/node.sock"
 _log = logging.getLogger("pinfold.client")
 _RECEIVE_BYTES = 64 * 1024 * 1024
 _RETRY_SECONDS = (0.1, 0.5, 1.0, 2.0, 5.0)
-_QUIET_RETRIES = 2  # a stream that ends is usually resumed at once
-_PASSING = (
+_QUIET_RETRIES = 2  # retries before a warning is logged; a closed stream usually resumes at once
+_RETRYABLE_CODES = (
     grpc.StatusCode.UNAVAILABLE,
     grpc.StatusCode.ABORTED,
     grpc.StatusCode.RESOURCE_EXHAUSTED,
@@ -40,7 +42,10 @@ _PASSING = (
 
 
 class Connection:
-    """A connection to one agent; use as a context manager. stub: the service's methods."""
+    """A connection to one agent, for use as a context manager.
+
+    stub: the gRPC stub with the service's methods.
+    """
 
     def __init__(self, channel: grpc.Channel) -> None:
         self._channel = channel
@@ -57,16 +62,19 @@ class Connection:
 
 @dataclass(frozen=True, slots=True)
 class NodeNow:
-    """What the node holds at one position."""
+    """A snapshot of the node's allocations at one position of the watch stream."""
 
     position: v1.Position
     node: v1.NodeState
-    pods: dict[str, v1.Pod]  # by uid, in the order of their admission
-    lost_changes: int = 0  # left out before this one, because they were not read in time
+    pods: dict[str, v1.Pod]  # by UID, in order of admission
+    lost_changes: int = 0  # changes dropped before this snapshot because the client read too slowly
 
 
 def connect(socket: str | os.PathLike[str] = NODE_SOCKET) -> Connection:
-    """A connection to the agent at this socket; made when it is first used. Calls raise grpc.RpcError."""
+    """Return a connection to the agent at `socket`.
+
+    The connection is established on first use. Calls raise grpc.RpcError if they fail.
+    """
     options = [
         ("grpc.max_receive_message_length", _RECEIVE_BYTES),
         ("grpc.initial_reconnect_backoff_ms", 100),
@@ -77,23 +85,25 @@ def connect(socket: str | os.PathLike[str] = NODE_SOCKET) -> Connection:
 
 
 def watch(node: Connection, *, patience_seconds: float = float("inf")) -> Iterator[NodeNow]:
-    """What the node holds, now and after every change. Connects again and resumes where a stream ended.
+    """Yield a snapshot of the node's allocations now and after every change.
 
-    patience_seconds: how long the agent may be away before grpc.RpcError is raised. Each outage is logged once as a warning.
+    If the stream breaks, for example when the agent restarts, reconnect and resume. Each outage is logged once as a warning.
+
+    patience_seconds: how long the agent may be unreachable before grpc.RpcError is raised.
     """
     now: NodeNow | None = None
-    failures, away_since = 0, time.monotonic()
+    failures, last_contact = 0, time.monotonic()
     while True:
         request = v1.WatchRequest(resume=now.position if now is not None else None)
         try:
             for event in node.stub.Watch(request):
-                failures, away_since = 0, time.monotonic()
+                failures, last_contact = 0, time.monotonic()
                 if event.kind != v1.WatchEvent.BEAT:
-                    now = _apply(now, event)
+                    now = _apply_event(now, event)
                     yield now
-                away_since = time.monotonic()  # the caller may take its time with what is yielded
+                last_contact = time.monotonic()  # time spent by the caller does not count toward the timeout
         except grpc.RpcError as error:
-            if error.code() not in _PASSING or time.monotonic() - away_since > patience_seconds:
+            if error.code() not in _RETRYABLE_CODES or time.monotonic() - last_contact > patience_seconds:
                 raise
             if failures == (0 if now is None else _QUIET_RETRIES):
                 _log.warning("pinfold does not answer, still retrying: %s", error.details())
@@ -101,7 +111,7 @@ def watch(node: Connection, *, patience_seconds: float = float("inf")) -> Iterat
         failures += 1
 
 
-def _apply(now: NodeNow | None, event: v1.WatchEvent) -> NodeNow:
+def _apply_event(now: NodeNow | None, event: v1.WatchEvent) -> NodeNow:
     state = event.state
     pods = {} if now is None or event.kind == v1.WatchEvent.WHOLE else dict(now.pods)
     for uid in event.removed_uids:

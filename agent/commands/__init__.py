@@ -1,1 +1,1 @@
-"""The commands of `pinfold`, one module each; `agent.cli` loads only the one that is called."""
+"""The subcommands of `pinfold`, one per module. `agent.cli` imports only the requested one."""

@@ -1,4 +1,4 @@
-"""`pinfold version`, `pinfold help` and `pinfold completion`: the command about itself."""
+"""The commands `pinfold version`, `pinfold help` and `pinfold completion`."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from agent.version import version_text
 
 @click.command()
 def version() -> int:
-    """Show the version and commit, as `pinfold --version` does.
+    """Show the version and commit. Same as `pinfold --version`.
 
     \b
     Example:
@@ -24,7 +24,7 @@ def version() -> int:
 @click.argument("words", nargs=-1, metavar="[COMMAND]...")
 @click.pass_context
 def usage(context: click.Context, words: tuple[str, ...]) -> int:
-    """Show the help of a command, as `pinfold COMMAND --help` does.
+    """Show the help for a command. Same as `pinfold COMMAND --help`.
 
     \b
     Examples:
@@ -35,9 +35,9 @@ def usage(context: click.Context, words: tuple[str, ...]) -> int:
     for word in words:
         group = place.command
         if not isinstance(group, click.Group):
-            raise click.UsageError(f"{place.command_path} has no commands below it")
+            raise click.UsageError(f"{place.command_path} has no subcommands")
         name, command, _ = group.resolve_command(place, [word])
-        assert command is not None  # an unknown one is refused there
+        assert command is not None  # resolve_command rejects unknown names
         place = click.Context(command, place, info_name=name)
     click.echo(place.get_help())
     return 0
@@ -47,7 +47,7 @@ def usage(context: click.Context, words: tuple[str, ...]) -> int:
 @click.argument("shell", type=click.Choice(["bash", "zsh", "fish"]))
 @click.pass_context
 def completion(context: click.Context, shell: str) -> int:
-    """Print the completion script of a shell.
+    """Print the completion script for bash, zsh or fish.
 
     \b
     Examples:

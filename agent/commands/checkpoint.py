@@ -1,4 +1,4 @@
-"""`pinfold checkpoint`: show, verify and repair state files; take a node over from the kubelet and hand it back."""
+"""`pinfold checkpoint`: shows, verifies and repairs state files, and migrates a node from or to the kubelet."""
 
 from __future__ import annotations
 
@@ -40,20 +40,23 @@ from agent.policy.repair.apply import plan_repair, with_all_steps
 from agent.serve.control_client import AgentNotRunningError, ControlClient
 
 Steps = Sequence[Mapping[str, Any]]
-_WHERE = {"state.directory", "control.socket"}  # which agent and which state; all other keys are its configuration
-_OUTPUT = click.option(
-    "-o", "--output", type=click.Choice(["text", "json"]), default="text", help="Form of the answer."
-)
+_LOCATION_KEYS = {
+    "state.directory",
+    "control.socket",
+}  # these keys select an agent; all others change its configuration
+_OUTPUT = click.option("-o", "--output", type=click.Choice(["text", "json"]), default="text", help="Output format.")
 _MANAGER = click.option(
-    "--manager", type=click.Choice(MANAGERS), help="The manager that wrote the file [by its name, else its content]."
+    "--manager",
+    type=click.Choice(MANAGERS),
+    help="The resource manager that wrote the file.  [default: detected from its name or content]",
 )
 
 
 @click.group()
 def command() -> None:
-    """Show, verify and repair state files, pinfold's and the kubelet's, and move a node between the two.
+    """Show, verify and repair the state files of pinfold and the kubelet, and migrate a node between the two.
 
-    A file's verdict: valid (its checksum matches), unverified (it carries none), damaged, unreadable.
+    Each file is reported as valid (its checksum matches), unverified (it has no checksum), damaged or unreadable.
 
     \b
     Example:
@@ -66,14 +69,14 @@ def command() -> None:
 @_MANAGER
 @_OUTPUT
 def show(paths: tuple[Path, ...], manager: str | None, output: str) -> int:
-    """Show the content of state files. DIR: every state file in it.
+    """Show the contents of state files, or of all state files in a directory.
 
     \b
     Examples:
       pinfold checkpoint show /var/lib/kubelet
-      pinfold checkpoint show -o json checkpoints/cpu_manager/v4/cpu_manager_state
+      pinfold checkpoint show -o json /var/lib/kubelet/cpu_manager_state
     """
-    found = [(path, _view(path, manager)) for path in _files(paths)]
+    found = [(path, _read_checkpoint(path, manager)) for path in _expand_directories(paths)]
     if output == "json":
         click.echo(json.dumps([{"file": str(path), **each.as_json()} for path, each in found], indent=2))
     else:
@@ -86,17 +89,18 @@ def show(paths: tuple[Path, ...], manager: str | None, output: str) -> int:
 @_MANAGER
 @_OUTPUT
 def verify(paths: tuple[Path, ...], manager: str | None, output: str) -> int:
-    """Check state files against their checksums; exit status 1 where one is damaged or unreadable.
+    """Verify the checksums of state files.
 
-    DIR: every state file in it, and whether the kubelet's CPU and memory file belong together.
+    For a directory, verify all state files in it, and check that the kubelet's CPU and memory checkpoints are consistent with
+    each other. The exit status is 1 if a file is damaged or unreadable.
 
     \b
     Examples:
       pinfold checkpoint verify /var/lib/kubelet
       pinfold checkpoint verify cpu_manager_state.bak --manager cpu
     """
-    found = [(path, _view(path, manager)) for path in _files(paths)]
-    notes = [note for path in paths if path.is_dir() for note in _pair(path)]
+    found = [(path, _read_checkpoint(path, manager)) for path in _expand_directories(paths)]
+    notes = [note for path in paths if path.is_dir() for note in _consistency_notes(path)]
     if output == "json":
         files = [{"file": str(path), **each.as_json(), "state": None} for path, each in found]
         click.echo(json.dumps({"files": files, "notes": notes}, indent=2))
@@ -108,44 +112,49 @@ def verify(paths: tuple[Path, ...], manager: str | None, output: str) -> int:
     return 0 if all(each.usable for _, each in found) else 1
 
 
-def _files(paths: tuple[Path, ...]) -> Iterator[Path]:
+def _expand_directories(paths: tuple[Path, ...]) -> Iterator[Path]:
     for path in paths:
         if not path.is_dir():
             yield path
             continue
         inside = [path / name for name in FILE_NAMES if (path / name).is_file()]
         if not inside:
-            raise BadInputError(f"{path}: no state file in it", hint=f"known names: {', '.join(FILE_NAMES)}")
+            raise BadInputError(f"{path}: no state files found", hint=f"expected one of: {', '.join(FILE_NAMES)}")
         yield from inside
 
 
-def _view(path: Path, manager: str | None) -> CheckpointView:
+def _read_checkpoint(path: Path, manager: str | None) -> CheckpointView:
     data = read_file(path)
     return view(manager or guess_manager(path.name, data), data)
 
 
-def _pair(directory: Path) -> tuple[str, ...]:
+def _consistency_notes(directory: Path) -> tuple[str, ...]:
     files = {name: read_file(directory / name) for name in (CPU_FILE, MEMORY_FILE) if (directory / name).is_file()}
     try:
         return read_files(files, accept_unverified=True).notes
     except CheckpointError:
-        return ()  # the verdict of the file itself says it
+        return ()  # the error is already reported for the file itself
 
 
 @click.command("repair")
-@click.option("--plan", "plan_only", is_flag=True, help="Only list the steps (the default).")
-@click.option("--apply", "apply_", is_flag=True, help="Make all steps, also those that change running pods.")
-@click.option("--sysroot", "root", type=click.Path(path_type=Path), help="A captured machine: directory or archive.")
-@click.option("-o", "--output", type=click.Choice(["text", "json"]), default="text", help="Form of the answer.")
+@click.option("--plan", "plan_only", is_flag=True, help="List the repair steps without applying them (default).")
+@click.option("--apply", "apply_", is_flag=True, help="Apply all steps, including those that affect running pods.")
+@click.option(
+    "--sysroot",
+    "root",
+    type=click.Path(path_type=Path),
+    help="Read the machine from a sysfs capture (directory or archive).",
+)
+@click.option("-o", "--output", type=click.Choice(["text", "json"]), default="text", help="Output format.")
 @config_options
 def repair_command(
     plan_only: bool, apply_: bool, root: Path | None, output: str, config: Path | None, flags: tuple[str, ...]
 ) -> int:
-    """Compare the state with this machine and configuration, pod by pod, by the rules of docs/concepts/state.md.
+    """Check the saved allocations against this machine and configuration, and repair those that no longer fit.
 
-    The agent makes safe steps by itself. --apply makes all steps: in the running agent, or in the file where no agent runs on
-    this state directory. With --set, --plan shows what another configuration would mean for the pods. Exit status 1 where
-    steps wait for --apply.
+    The agent applies safe steps automatically. --apply applies all steps, through the running agent, or directly to the state
+    file if no agent uses it. Combine --plan with --set to preview how a configuration change would affect the pods. The exit
+    status is 1 if there are steps that require --apply. For the rules, see `pinfold docs state`.
 
     \b
     Examples:
@@ -154,17 +163,17 @@ def repair_command(
       pinfold checkpoint repair --apply
     """
     if plan_only and apply_:
-        raise click.UsageError("--plan and --apply exclude each other")
+        raise click.UsageError("--plan and --apply are mutually exclusive")
     steps = None
-    if root is None and not _supposes(flags):
-        steps = _by_agent(config, flags, apply_=apply_)
-    elif apply_ and root is None and _by_agent(config, flags, apply_=False) is not None:
+    if root is None and not _overrides_config(flags):
+        steps = _repair_via_agent(config, flags, apply_=apply_)
+    elif apply_ and root is None and _repair_via_agent(config, flags, apply_=False) is not None:
         raise BadInputError(
-            "an agent with its own configuration uses this state: --set works with --plan only",
-            hint="change its configuration, then: pinfold config reload, pinfold checkpoint repair --apply",
+            "cannot combine --set with --apply while a running agent uses this state",
+            hint="edit the agent's configuration, then run `pinfold config reload` and `pinfold checkpoint repair --apply`",
         )
     if steps is None:
-        steps = _in_file(config, flags, root, apply_=apply_)
+        steps = _repair_offline(config, flags, root, apply_=apply_)
     if output == "json":
         click.echo(json.dumps({"applied": apply_, "steps": steps}, indent=2))
     else:
@@ -173,34 +182,34 @@ def repair_command(
     return 0 if apply_ or all(step["safe"] for step in steps) else 1
 
 
-def _supposes(flags: tuple[str, ...]) -> bool:
-    """Whether the question is about another configuration than the one that is in the files."""
-    return not parse_flags(flags).keys() <= _WHERE
+def _overrides_config(flags: tuple[str, ...]) -> bool:
+    """Return whether the --set flags change the configuration, rather than only selecting an agent."""
+    return not parse_flags(flags).keys() <= _LOCATION_KEYS
 
 
-def _by_agent(config: Path | None, flags: tuple[str, ...], *, apply_: bool) -> Steps | None:
-    """The steps as the running agent sees and makes them; None where none runs on this state directory."""
+def _repair_via_agent(config: Path | None, flags: tuple[str, ...], *, apply_: bool) -> Steps | None:
+    """Request the repair from the running agent, and return its steps; None if no agent uses this state directory."""
     values = load(find_config(config), parse_flags(flags)).config
     directory = Path(values.state.directory).resolve()
     try:
-        answer = ControlClient(Path(values.control.socket)).call(
+        response = ControlClient(Path(values.control.socket)).call(
             "repair", {"directory": str(directory), "apply": apply_}
         )
     except AgentNotRunningError:
         return None
-    steps: Steps | None = answer["steps"]
+    steps: Steps | None = response["steps"]
     return steps
 
 
-def _in_file(config: Path | None, flags: tuple[str, ...], root: Path | None, *, apply_: bool) -> Steps:
+def _repair_offline(config: Path | None, flags: tuple[str, ...], root: Path | None, *, apply_: bool) -> Steps:
     values = load(find_config(config), parse_flags(flags)).config
     rules = rules_here(values, root)
     directory = Path(values.state.directory)
-    # before a store is opened, which makes the directory
+    # check this first, because opening a store creates the directory
     if not any((directory / name).exists() for name in (NAME, f"{NAME}.previous")):
         raise BadInputError(
             f"{directory}: no state to repair",
-            hint="the agent writes it at its first start; for another directory: --set state.directory=DIRECTORY",
+            hint="the agent creates the state on its first start; to use another directory, add --set state.directory=DIRECTORY",
         )
     if not apply_:
         state = read_state(directory / NAME)
@@ -208,7 +217,7 @@ def _in_file(config: Path | None, flags: tuple[str, ...], root: Path | None, *, 
     with StateStore(directory) as store:
         loaded = store.load(datetime.now(UTC)).state
         if loaded is None:
-            raise BadInputError(f"{store.path}: no state to repair", hint="the agent writes it at its start")
+            raise BadInputError(f"{store.path}: no state to repair", hint="the agent creates the state when it starts")
         plan = plan_repair(rules.managers, loaded.grants, loaded.pods, rules.change_of(loaded))
         after = with_all_steps(loaded, plan, rules.change_of(loaded))
         if after is not loaded:

@@ -1,4 +1,4 @@
-"""`pinfold cleanup`: what the chart's cleanup pods run after pinfold was deleted from a cluster."""
+"""`pinfold cleanup`: the commands that the chart's cleanup pods run after pinfold is uninstalled from a cluster."""
 
 from __future__ import annotations
 
@@ -11,8 +11,9 @@ import click
 from agent.commands.hand_back import release_node
 from agent.commands.handover import HANDED_BACK
 from agent.commands.options import config_options, parse_flags
+from agent.commands.output import plural
 from agent.commands.release import render_changes
-from agent.commands.state_files import hold_state, read_state
+from agent.commands.state_files import lock_state, read_state
 from agent.config.load import load
 from agent.daemon.source_settings import apiserver_access, node_name
 from agent.errors import AgentError, BadInputError
@@ -26,26 +27,28 @@ from agent.node.state.store import NAME
 _AGENT_EXIT_SECONDS = 60.0  # twice a pod's default grace period
 _POLL_SECONDS = 1.0
 _LISTED_NODES = 20
-# The state goes last but for its fallback, so that a repeated run still knows the pods' CPU limits.
+# Removed in this order. The state file is last, so that a repeated run can still read the pods' CPU limits.
 _STATE_FILES = ("mode", "late_starts", HANDED_BACK, f"{NAME}.previous", NAME)
 
 
 class StillInstalledError(AgentError):
-    """A DaemonSet of agents exists, so a missing agent may only be restarting."""
+    """The agent DaemonSet still exists, so an agent that is not running may just be restarting."""
 
-    hint = "delete pinfold first; to keep it, delete the DaemonSet pinfold-cleanup"
+    hint = "uninstall pinfold first; to keep pinfold, delete the DaemonSet pinfold-cleanup"
 
 
 class CleanupTimeoutError(AgentError):
     """Some nodes were not released in time."""
 
-    hint = "when these nodes are available, apply examples/kubernetes/cleanup.yaml; a reboot also releases a node"
+    hint = "when these nodes are available, repeat the cleanup (see `pinfold docs upgrade`), or reboot them"
     exit_status = 1
 
 
 @click.group()
 def command() -> None:
-    """Release the nodes of a cluster after pinfold was deleted. `helm uninstall` and cleanup.yaml run these commands.
+    """Unpin the nodes of a cluster after uninstalling pinfold.
+
+    `helm uninstall` and the manifest cleanup.yaml run these commands for you.
 
     \b
     Example:
@@ -56,10 +59,10 @@ def command() -> None:
 @command.command("node")
 @config_options
 def clean_node(config: Path | None, flags: tuple[str, ...]) -> int:
-    """Give all CPUs to all containers of this node, then remove pinfold's state and its reports in Kubernetes.
+    """Unpin all containers on this node, then delete pinfold's state and the reports it published to Kubernetes.
 
-    Unlike after `pinfold release`, an agent that is installed later pins again. Nothing is changed while a DaemonSet of
-    agents exists or an agent runs. Exit status 1 if a cgroup could not be written.
+    Unlike `pinfold release`, this does not prevent a later installation from pinning pods. Nothing is changed while the agent
+    DaemonSet exists or an agent is running. The exit status is 1 if a cgroup could not be written.
 
     \b
     Example:
@@ -67,11 +70,11 @@ def clean_node(config: Path | None, flags: tuple[str, ...]) -> int:
     """
     values = load(config, parse_flags(flags)).config
     server, directory = Server(apiserver_access(values)), Path(values.state.directory)
-    _require_deleted(server)
-    with hold_state(directory, _AGENT_EXIT_SECONDS):
-        _require_deleted(server)  # it may have been installed again during the wait
+    _require_uninstalled(server)
+    with lock_state(directory, _AGENT_EXIT_SECONDS):
+        _require_uninstalled(server)  # pinfold may have been reinstalled during the wait
         state = State(Epoch(0, "0" * 16))
-        with suppress(BadInputError):  # the cgroups' names are enough
+        with suppress(BadInputError):  # without a state, containers are found by their cgroup names
             state = read_state(directory)
         result = release_node(values, state, apply=True)
         for line in render_changes(result):
@@ -82,21 +85,21 @@ def clean_node(config: Path | None, flags: tuple[str, ...]) -> int:
             (directory / name).unlink(missing_ok=True)
         for report in remove_reports(server, node_name(values)):
             click.echo(f"removed: {visible(report)}")
-    click.echo(f"node {node_name(values)} is released: {len(result['changes'])} cgroups changed")
+    click.echo(f"node {node_name(values)} is released: {plural(len(result['changes']), 'cgroup')} changed")
     return 0
 
 
-def _require_deleted(server: Server) -> None:
+def _require_uninstalled(server: Server) -> None:
     if names := [f"{each['metadata']['namespace']}/{each['metadata']['name']}" for each in daemonsets(server, AGENTS)]:
         raise StillInstalledError(f"pinfold is still installed: DaemonSet {', '.join(names)}")
 
 
 @command.command("wait")
 @click.option("-n", "--namespace", required=True, help="The namespace of the cleanup DaemonSets.")
-@click.option("--timeout", type=click.FloatRange(min=0), default=240, show_default=True, help="In seconds.")
+@click.option("--timeout", type=click.FloatRange(min=0), default=240, show_default=True, help="Timeout in seconds.")
 @config_options
 def wait(namespace: str, timeout: float, config: Path | None, flags: tuple[str, ...]) -> int:
-    """Wait until the cleanup DaemonSets have released all their nodes. Exit status 1 after the timeout.
+    """Wait until the cleanup DaemonSets have released all their nodes. The exit status is 1 on timeout.
 
     \b
     Example:
@@ -107,7 +110,7 @@ def wait(namespace: str, timeout: float, config: Path | None, flags: tuple[str, 
     while True:
         try:
             found = [each for each in daemonsets(server, CLEANUP) if each["metadata"]["namespace"] == namespace]
-        except AccessError:  # its permissions are only seconds old
+        except AccessError:  # the new RBAC permissions may not have propagated yet
             if time.monotonic() >= deadline:
                 raise
             found = []
@@ -115,12 +118,16 @@ def wait(namespace: str, timeout: float, config: Path | None, flags: tuple[str, 
             click.echo(f"released nodes: {sum(each['status'].get('numberReady', 0) for each in found)}")
             return 0
         if time.monotonic() >= deadline:
-            why = _pending(server, namespace) if found else f"namespace {namespace} has no cleanup DaemonSet"
+            why = (
+                _describe_pending_nodes(server, namespace)
+                if found
+                else f"namespace {namespace} has no cleanup DaemonSet"
+            )
             raise CleanupTimeoutError(f"timed out after {timeout:g} s: {why}")
         time.sleep(_POLL_SECONDS)
 
 
-def _pending(server: Server, namespace: str) -> str:
+def _describe_pending_nodes(server: Server, namespace: str) -> str:
     nodes = [f"{node} ({why})" for node, why in sorted(unready_nodes(server, namespace).items())]
     if not nodes:
         return f"some nodes have no ready cleanup pod; see `kubectl -n {namespace} events`"

@@ -1,4 +1,4 @@
-"""`pinfold config`: checks the configuration on this machine, shows where each value comes from, has the agent reload it."""
+"""`pinfold config`: checks the configuration, shows the origin of each value, and makes the agent reload it."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ def command() -> None:
 
 @command.command("show")
 @config_options
-@click.option("--changed", is_flag=True, help="Only the values that are not the defaults.")
+@click.option("--changed", is_flag=True, help="Show only values that differ from the defaults.")
 @output_option()
 def show_config(config: Path | None, flags: tuple[str, ...], changed: bool, output: str) -> int:
     """Show the effective configuration, with the origin of every value.
@@ -62,7 +62,7 @@ def show_config(config: Path | None, flags: tuple[str, ...], changed: bool, outp
         values = {key: found for key, found in values.items() if found[1] != "default"}
         for key in _optional_sections(loaded.config):
             if not any(other.startswith(f"{key}.") for other in values):
-                values[key] = {}, loaded.origin(key)  # with defaults alone, and yet in force
+                values[key] = {}, loaded.origin(key)  # the section is enabled, although all its values are defaults
     origins = {key: origin for key, (_, origin) in values.items()}
     whole = {key: value for key, (value, _) in values.items()} if changed else loaded.config.model_dump()
     lines = (f"{key}: {json.dumps(value)}  # {origin}" for key, (value, origin) in values.items())
@@ -72,11 +72,17 @@ def show_config(config: Path | None, flags: tuple[str, ...], changed: bool, outp
 
 @command.command()
 @config_options
-@click.option("--sysroot", "root", type=click.Path(path_type=Path), help="A captured machine: directory or archive.")
+@click.option(
+    "--sysroot",
+    "root",
+    type=click.Path(path_type=Path),
+    help="Read the machine from a sysfs capture (directory or archive).",
+)
 def check(config: Path | None, flags: tuple[str, ...], root: Path | None) -> int:
     """Check whether the agent would start with this configuration, on this machine or a captured one.
 
-    On this machine the sockets, groups, certificates, cgroups and directories in it are checked too. Nothing is changed.
+    Without --sysroot, the configured sockets, groups, certificates, cgroups and directories are also checked. Nothing is
+    changed.
 
     \b
     Example:
@@ -106,7 +112,7 @@ def check(config: Path | None, flags: tuple[str, ...], root: Path | None) -> int
 @command.command("kubelet")
 @config_options
 def show_kubelet(config: Path | None, flags: tuple[str, ...]) -> int:
-    """Show where this node's kubelet was found, and those of its effective settings that concern pinfold.
+    """Show where this node's kubelet was found, and its effective settings that are relevant to pinfold.
 
     The output is a KubeletConfiguration, which `checkpoint import --kubelet-config` reads.
 
@@ -127,10 +133,10 @@ def show_kubelet(config: Path | None, flags: tuple[str, ...]) -> int:
 @command.command()
 @socket_option
 def reload(socket: Path) -> int:
-    """Make the running agent read its configuration files again.
+    """Make the running agent reload its configuration files.
 
-    If they have a mistake, the command names it and the old configuration stays in force. The agent's log names the changes
-    that need a restart.
+    If the files are invalid, the command prints the error and the previous configuration stays in effect. The agent logs any
+    changes that require a restart.
 
     \b
     Example:
@@ -145,11 +151,16 @@ def reload(socket: Path) -> int:
 
 
 def facts(loaded: LoadedConfig, directory: Path) -> Iterator[str]:
-    """What the configuration means on the machine below `directory`. Raises AgentError where the agent would not start."""
+    """Yield lines that describe the effect of the configuration on a machine.
+
+    directory: the machine's root directory.
+
+    Raises AgentError if the agent would not start.
+    """
     machine = policy_machine(read_topology(directory))
     managers = start(machine, manager_config(machine, loaded.config))
     capacity = node_capacity(machine, loaded.config)
-    yield "the agent starts with this configuration"
+    yield "the configuration is valid"
     if why := why_nothing_is_pinned(managers):
         yield why
     if warning := isolcpus_warning(managers):
@@ -160,14 +171,14 @@ def facts(loaded: LoadedConfig, directory: Path) -> Iterator[str]:
         if managers.isolated:
             yield f"isolated CPUs, only for exclusive use: {managers.isolated}; shared pool: {managers.cpu.managed}"
         if managers.cpu.options.distribute_across_cores and not managers.cpu.options.spread_by_topology:
-            yield from _adjacent_siblings(machine.topology)
+            yield from _adjacent_sibling_warnings(machine.topology)
         if managers.gates.pod_level_resource_managers:
             origin = loaded.origin(f"featureGates.{POD_LEVEL_MANAGERS}")
             where = "pinfold's default" if origin == "default" else origin
             yield f"pod-level resource managers (KEP-5526): on ({where})"
-            yield _pod_level_scope(managers)
+            yield _describe_pod_level_scope(managers)
         else:
-            yield "pod-level resource managers: off, pods with .spec.resources get nothing exclusive"
+            yield "pod-level resource managers: off, pods with .spec.resources get no exclusive CPUs or memory"
     for resource, amount in sorted(reserved(machine, loaded.config).items()):
         whole = capacity.capacity.get(resource)
         memory = resource == MEMORY or is_hugepages(resource)
@@ -178,14 +189,16 @@ def facts(loaded: LoadedConfig, directory: Path) -> Iterator[str]:
         yield f"memory: {format_bytes(hugepages)} in hugepages, {format_bytes(allocatable)} allocatable"
 
 
-def _pod_level_scope(managers: Managers) -> str:
+def _describe_pod_level_scope(managers: Managers) -> str:
     if managers.effective_scope is TopologyScope.POD:
-        return "pod-level allocation: on (topologyManagerScope: pod), a pod gets the CPUs of its spec.resources"
+        return "pod-level allocation: on (topologyManagerScope: pod), CPUs are allocated to the whole pod from spec.resources"
     policy = "" if managers.aligned else " and a topologyManagerPolicy other than none"
-    return f"pod-level allocation: off, only containers get exclusive CPUs; it needs topologyManagerScope: pod{policy}"
+    return (
+        f"pod-level allocation: off, only containers get exclusive CPUs; it requires topologyManagerScope: pod{policy}"
+    )
 
 
-def _adjacent_siblings(topology: CPUTopology) -> Iterator[str]:
+def _adjacent_sibling_warnings(topology: CPUTopology) -> Iterator[str]:
     if any(core & core >> 1 for core in topology.core_masks.values()):
         yield (
             "warning: distribute-cpus-across-cores has no effect here, because SMT siblings have adjacent numbers; "
@@ -194,7 +207,10 @@ def _adjacent_siblings(topology: CPUTopology) -> Iterator[str]:
 
 
 def flatten(section: Section, prefix: str = "") -> Iterator[tuple[str, Any, bool]]:
-    """Dotted keys of the sections, their values, and whether each is the default; lists and maps of free keys stay whole."""
+    """Yield each dotted key with its value, and whether that value is the default.
+
+    Lists and maps with arbitrary keys are yielded as single values.
+    """
     plain = section.model_dump()
     for key, field in type(section).model_fields.items():
         inner = getattr(section, key)
@@ -205,7 +221,7 @@ def flatten(section: Section, prefix: str = "") -> Iterator[tuple[str, Any, bool
 
 
 def _optional_sections(section: Section, prefix: str = "") -> Iterator[str]:
-    """Dotted keys of the sections that are there although by default they are not."""
+    """Yield the dotted keys of the optional sections that are present."""
     for key, field in type(section).model_fields.items():
         inner = getattr(section, key)
         if isinstance(inner, Section):
@@ -215,5 +231,5 @@ def _optional_sections(section: Section, prefix: str = "") -> Iterator[str]:
 
 
 def _origin(loaded: LoadedConfig, key: str, *, default: bool) -> str:
-    """Where a value comes from: a key that a section in a file leaves out has its default."""
+    """Return the origin of a value. A key that is omitted from its section in a file counts as a default."""
     return "default" if default and key not in loaded.origins else loaded.origin(key)

@@ -1,4 +1,4 @@
-"""`pinfold demo`: the agent at work, on this machine and on a captured one, in a temporary directory."""
+"""`pinfold demo`: runs the agent in a temporary directory, first on this machine and then on a captured one."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from importlib.resources import as_file, files
 from pathlib import Path, PurePosixPath
@@ -17,9 +17,11 @@ from typing import Any
 import click
 import yaml
 
-from agent.commands.one_folder import writable_hierarchy
-from agent.commands.status import render
+from agent.commands.output import plural
+from agent.commands.run_directory import writable_hierarchy
+from agent.commands.status import numa_table, pod_lines
 from agent.errors import AgentError
+from agent.formats.table import cpu_names
 from agent.model.cpuset import CPUSet
 from agent.node.machine.capture import open_sysroot
 from agent.node.machine.topology import read_topology
@@ -27,8 +29,8 @@ from agent.policy.discovery import policy_machine
 from agent.serve.control_client import ControlClient
 from agent.serve.podresources_client import cpu_set, query
 
-WAIT_SECONDS = 120.0  # for one step on a busy machine; the whole demo takes a few seconds on a quiet one
-PROGRESS_SECONDS = 5.0  # after which a step that is not done is reported
+WAIT_SECONDS = 120.0  # timeout of one step; on an idle machine the whole demo takes a few seconds
+PROGRESS_SECONDS = 5.0  # interval of progress messages during a slow step
 EXCLUSIVE_POD = """\
 apiVersion: v1
 kind: Pod
@@ -50,6 +52,21 @@ kind: Pod
 metadata: {name: shared-2}
 spec: {containers: [{name: main, image: example}]}
 """
+OVERSIZED_POD = """\
+apiVersion: v1
+kind: Pod
+metadata: {name: too-large}
+spec:
+  containers:
+    - name: server
+      image: example
+      resources: {limits: {cpu: "20", memory: 1Gi}}
+"""
+NEXT_STEPS = """\
+What to try next:
+  pinfold run --directory ./try   # run your own agent; it prints how to add pods
+  pinfold topology                # show this machine's NUMA nodes, caches and cores
+  pinfold docs                    # read the manual, including how to install on Kubernetes"""
 
 
 class DemoError(AgentError):
@@ -58,34 +75,43 @@ class DemoError(AgentError):
 
 @click.command()
 def command() -> int:
-    """Run the agent for a few seconds, on this machine and on a captured two-socket machine, and show what it does.
+    """Run a short demo of CPU pinning, first on this machine and then on a captured two-socket machine.
 
-    Needs no root and no terminal; all files are in a temporary directory. Where this user may write cgroups, the demo starts
-    two processes and prints their allowed CPUs before, during and after an exclusive pod.
+    The demo does not require root, and keeps its files in a temporary directory. If you have permission to write cgroups, it
+    also starts two processes and shows how their CPU affinity changes.
 
     \b
     Example:
       pinfold demo
     """
     with tempfile.TemporaryDirectory(prefix="pinfold-demo-") as directory:
-        click.echo("This machine")
-        _this_machine(Path(directory) / "here")
-        click.echo("\nA captured machine: 2 sockets, 2 NUMA nodes, 32 CPUs with SMT")
+        _demo_this_machine(Path(directory) / "here")
         with as_file(files("agent.examples") / "two-socket-smt.tar.gz") as archive, open_sysroot(archive) as root:
-            _captured_machine(Path(directory) / "captured", root)
+            _demo_captured_machine(Path(directory) / "captured", root)
+    click.echo(f"\n{NEXT_STEPS}")
     return 0
 
 
-def _this_machine(directory: Path) -> None:
+def _print_step(number: int, text: str) -> None:
+    click.echo(f"\n{number}. {text}")
+
+
+def _print_result(lines: Iterable[str]) -> None:
+    for line in lines:
+        click.echo(f"   {line}".rstrip())
+
+
+def _demo_this_machine(directory: Path) -> None:
     machine = policy_machine(read_topology(Path("/")))
     cpus = machine.topology.all
     reserved = CPUSet.of([next(iter(cpus))])
     hierarchy = writable_hierarchy(f"pinfold-demo-probe-{os.getpid()}")
     parent = PurePosixPath(f"pinfold-demo-{os.getpid()}")
+    click.echo(f"This machine: {plural(len(cpus), 'CPU')}, with {cpu_names(reserved)} reserved for the system")
     if hierarchy is None:
-        click.echo("cgroups cannot be written here: the agent decides and serves, and enforces nothing")
+        click.echo("You cannot write cgroups here, so CPUs are allocated but no process is pinned; that requires root.")
     config = {
-        **_config(directory, reserved),
+        **_base_config(directory, reserved),
         "enforcement": {
             "backend": "none" if hierarchy is None else "cgroup",
             "parent": str(parent),
@@ -93,42 +119,53 @@ def _this_machine(directory: Path) -> None:
         },
     }
     try:
-        with _agent(directory, config) as client:
-            (directory / "manifests" / "shared.yaml").write_text(SHARED_PODS)
-            _wait(client, lambda status: len(status["pods"]) == 2)
-            if hierarchy is None:
-                _show_pinned(directory, client, len(cpus), ())
-            else:
-                with _processes(directory, client) as pids:
-                    _show_pinned(directory, client, len(cpus), pids)
+        with _running_agent(directory, config) as client:
+            _print_step(1, "Two pods without CPU limits run in the shared pool.")
+            _add_manifest(directory, "shared.yaml", SHARED_PODS)
+            _wait_for_status(client, lambda status: len(status["pods"]) == 2)
+            with contextlib.nullcontext(()) if hierarchy is None else _shared_processes(directory) as pids:
+                _demo_exclusive_pod(directory, client, pids, has_spare_cpu=len(cpus) > 1)
     finally:
         if hierarchy is not None:
-            with contextlib.suppress(AgentError):  # the first error is the one to show
+            with contextlib.suppress(AgentError):  # do not mask an earlier error
                 hierarchy.remove(parent)
 
 
-def _show_pinned(directory: Path, client: ControlClient, cpus: int, pids: Sequence[int]) -> None:
-    """An exclusive pod comes and goes; what the running processes may use is read from the kernel."""
-    _print_allowed("before", pids)
-    manifest = directory / "manifests" / "pinned.yaml"
-    manifest.write_text(EXCLUSIVE_POD)
-    status = _wait(client, lambda status: len(status["pods"]) + len(status["refused"]) == 3)
-    client.call("look", {})
-    for line in render(status):
-        click.echo(f"  {line}")
-    _print_allowed("during", pids)
-    _print_podresources(directory)
+def _demo_exclusive_pod(directory: Path, client: ControlClient, pids: Sequence[int], *, has_spare_cpu: bool) -> None:
+    """Create and delete a Guaranteed pod, and show the shared pool before, during and after.
+
+    pids: the processes of the shared pods; empty if allocations are not enforced.
+    """
+    _print_result([_describe_shared_pool(client, "is", pids)])
+    if has_spare_cpu:
+        _print_step(2, "A Guaranteed pod requests 1 CPU. It gets an exclusive CPU, which leaves the shared pool.")
+    else:
+        _print_step(2, "A Guaranteed pod requests 1 CPU. It is rejected, because this machine's only CPU is reserved.")
+    manifest = _add_manifest(directory, "pinned.yaml", EXCLUSIVE_POD)
+    status = _wait_for_status(client, lambda status: len(status["pods"]) + len(status["refused"]) == 3)
+    for pod in status["pods"]:
+        if pod["name"] == "pinned":
+            _print_result([f"pod default/pinned: exclusive {cpu_names(CPUSet.parse(pod['containers'][0]['cpus']))}"])
+    _print_result(f"pod default/pinned: {pod['reason']}: {pod['message']}" for pod in status["refused"])
+    _print_result([_describe_shared_pool(client, "is still" if status["refused"] else "shrinks to", pids)])
+    _print_step(3, "The pod is deleted" + ("." if status["refused"] else ", and its CPU returns to the shared pool."))
     manifest.unlink()
-    _wait(client, lambda status: len(status["pods"]) == 2 and not status["refused"])
-    client.call("look", {})
-    _print_allowed("after", pids)
-    if cpus < 2:
-        click.echo("  (with a single CPU nothing can be exclusive: see the refusal above)")
+    _wait_for_status(client, lambda status: len(status["pods"]) == 2 and not status["refused"])
+    _print_result([_describe_shared_pool(client, "remains" if status["refused"] else "grows back to", pids)])
+
+
+def _describe_shared_pool(client: ControlClient, verb: str, pids: Sequence[int]) -> str:
+    """Return a line with the CPUs of the shared pool, and with the affinity that the kernel reports for `pids`."""
+    client.call("look", {})  # returns once the cpusets are applied
+    pool = CPUSet.parse(client.call("status", {})["cpus"]["shared"])
+    text = f"the shared pool {verb} {cpu_names(pool)}"
+    affinity = CPUSet.of(cpu for pid in pids for cpu in os.sched_getaffinity(pid))
+    return f"{text}; the kernel runs its {len(pids)} processes on {cpu_names(affinity)}" if pids else text
 
 
 @contextmanager
-def _processes(directory: Path, client: ControlClient) -> Iterator[tuple[int, ...]]:
-    """Two processes in the shared pods, each started with `pinfold exec`."""
+def _shared_processes(directory: Path) -> Iterator[tuple[int, ...]]:
+    """Start one process in each shared pod with `pinfold exec`, and yield their PIDs."""
     started = []
     try:
         for name in ("shared-1", "shared-2"):
@@ -136,7 +173,7 @@ def _processes(directory: Path, client: ControlClient) -> Iterator[tuple[int, ..
             script = f"echo $$ > {pid_file}.new; mv {pid_file}.new {pid_file}; exec sleep 60"
             arguments = ["exec", "--socket", str(directory / "control.sock"), name, "main", "--", "sh", "-c", script]
             started.append(subprocess.Popen([sys.executable, "-m", "agent", *arguments], stdin=subprocess.DEVNULL))
-        yield tuple(_pid(directory / f"{name}.pid") for name in ("shared-1", "shared-2"))
+        yield tuple(_wait_for_pid(directory / f"{name}.pid") for name in ("shared-1", "shared-2"))
     finally:
         for process in started:
             process.terminate()
@@ -144,7 +181,7 @@ def _processes(directory: Path, client: ControlClient) -> Iterator[tuple[int, ..
             process.wait(WAIT_SECONDS)
 
 
-def _pid(path: Path) -> int:
+def _wait_for_pid(path: Path) -> int:
     end = time.monotonic() + WAIT_SECONDS
     while time.monotonic() < end:
         if path.exists():
@@ -153,15 +190,11 @@ def _pid(path: Path) -> int:
     raise DemoError("the example process did not start", hint="see the messages above")
 
 
-def _print_allowed(when: str, pids: Sequence[int]) -> None:
-    for number, pid in enumerate(pids, start=1):
-        allowed = CPUSet.of(os.sched_getaffinity(pid))
-        click.echo(f"  {when:7} process {number} of the shared pods may run on CPUs {allowed}")
-
-
-def _captured_machine(directory: Path, root: Path) -> None:
+def _demo_captured_machine(directory: Path, root: Path) -> None:
+    click.echo("\nA captured machine: 2 sockets, 2 NUMA nodes, 32 CPUs with SMT")
+    click.echo("The agent reads a saved copy of another machine's sysfs, so no process is pinned.")
     config = {
-        **_config(directory, CPUSet.parse("0,16")),
+        **_base_config(directory, CPUSet.parse("0,16")),
         "node": {"root": str(root)},
         "memoryManagerPolicy": "Static",
         "evictionHard": {},
@@ -171,20 +204,36 @@ def _captured_machine(directory: Path, root: Path) -> None:
         "topologyManagerScope": "pod",
         "enforcement": {"backend": "none"},
     }
-    with _agent(directory, config) as client:
-        pods = (files("agent.examples") / "pods.yaml").read_text(encoding="utf-8")
-        (directory / "manifests" / "pods.yaml").write_text(pods)
-        status = _wait(client, lambda status: len(status["pods"]) + len(status["refused"]) == 4)
-        for line in render(status):
-            click.echo(f"  {line}")
-        _print_podresources(directory)
-        (answer,) = client.call("explain", {"pod": "too-large"})["pods"]
-        click.echo("  pinfold explain too-large:")
-        for line in str(answer["text"]).splitlines():
-            click.echo(f"    {line}")
+    with _running_agent(directory, config) as client:
+        _print_step(
+            4, "Guaranteed pods get exclusive CPUs and memory on the same NUMA node; other pods share the rest."
+        )
+        _add_manifest(directory, "pods.yaml", (files("agent.examples") / "pods.yaml").read_text(encoding="utf-8"))
+        status = _wait_for_status(client, lambda status: len(status["pods"]) + len(status["refused"]) == 3)
+        _print_result([*pod_lines(_without_enforcement(status)), "", *numa_table(status["numa"], wide=False)])
+        _print_step(5, "Monitoring agents read the same allocations from the standard PodResources API.")
+        _print_result(_podresources_lines(directory))
+        _print_step(6, "A pod that requests 20 CPUs does not fit. `pinfold explain` shows why, and what would fit.")
+        (result,) = client.call("explain", {"manifest": OVERSIZED_POD})["pods"]
+        _print_result(str(result["text"]).splitlines())
 
 
-def _config(directory: Path, reserved: CPUSet) -> dict[str, Any]:
+def _without_enforcement(status: Mapping[str, Any]) -> Mapping[str, Any]:
+    """Return the status without kernel checks and interference, which are unknown on a captured machine."""
+    pods = [
+        {**pod, "unverified": "", "containers": [{**each, "enforcement": ""} for each in pod["containers"]]}
+        for pod in status["pods"]
+    ]
+    return {**status, "pods": pods, "interference": []}
+
+
+def _add_manifest(directory: Path, name: str, text: str) -> Path:
+    """Create a manifest atomically, so that the agent never reads a partial file, and return its path."""
+    (directory / name).write_text(text, encoding="utf-8")
+    return (directory / name).rename(directory / "manifests" / name)
+
+
+def _base_config(directory: Path, reserved: CPUSet) -> dict[str, Any]:
     return {
         "cpuManagerPolicy": "static",
         "reservedSystemCPUs": str(reserved),
@@ -199,8 +248,8 @@ def _config(directory: Path, reserved: CPUSet) -> dict[str, Any]:
 
 
 @contextmanager
-def _agent(directory: Path, config: dict[str, Any]) -> Iterator[ControlClient]:
-    """The daemon as a process of its own, ended with SIGTERM."""
+def _running_agent(directory: Path, config: dict[str, Any]) -> Iterator[ControlClient]:
+    """Run the agent in a subprocess, and stop it with SIGTERM on exit."""
     (directory / "manifests").mkdir(parents=True)
     path = directory / "config.yaml"
     path.write_text(yaml.safe_dump(config))
@@ -214,20 +263,20 @@ def _agent(directory: Path, config: dict[str, Any]) -> Iterator[ControlClient]:
         )
     client = ControlClient(directory / "control.sock")
     try:
-        _wait(client, lambda status: True, process, log)
+        _wait_for_status(client, lambda status: True, process, log)
         yield client
     finally:
         process.terminate()
         process.wait(WAIT_SECONDS)
 
 
-def _wait(
+def _wait_for_status(
     client: ControlClient,
     done: Callable[[Mapping[str, Any]], bool],
     process: subprocess.Popen[bytes] | None = None,
     log: Path | None = None,
 ) -> dict[str, Any]:
-    """The agent's status once `done` holds."""
+    """Poll the agent until `done(status)` is true, and return that status. Raises DemoError on timeout."""
     begin = reported = time.monotonic()
     while (now := time.monotonic()) < begin + WAIT_SECONDS:
         if now > reported + PROGRESS_SECONDS:
@@ -235,20 +284,18 @@ def _wait(
             click.echo(f"  ... waiting for the agent, {now - begin:.0f} s: this machine is busy", err=True)
         if process is not None and process.poll() is not None:
             text = log.read_text(errors="replace") if log is not None else ""
-            raise DemoError(f"the agent ended with status {process.returncode}: {text.strip()}")
-        with contextlib.suppress(AgentError):  # it is not up yet
+            raise DemoError(f"the agent exited with status {process.returncode}: {text.strip()}")
+        with contextlib.suppress(AgentError):  # the agent is still starting
             status = dict(client.call("status", {}))
             if done(status):
                 return status
         time.sleep(0.05)
-    raise DemoError(f"the agent did not finish a step of the demo within {WAIT_SECONDS:.0f} s")
+    raise DemoError(f"timed out after {WAIT_SECONDS:.0f} s waiting for the agent")
 
 
-def _print_podresources(directory: Path) -> None:
-    """What a monitoring agent sees."""
-    click.echo("  PodResources List on the agent's socket:")
-    seen = query(directory / "pod-resources" / "kubelet.sock", None, WAIT_SECONDS)
-    for pod in seen.found:
-        whole = f" (pod level: {cpu_set(pod.cpu_ids)})" if pod.cpu_ids else ""
-        held = ", ".join(f"{each.name} {cpu_set(each.cpu_ids) or '-'}" for each in pod.containers)
-        click.echo(f"    {pod.namespace}/{pod.name}{whole}: {held}")
+def _podresources_lines(directory: Path) -> Iterator[str]:
+    """Yield a line for each pod in the response of the PodResources call List."""
+    for pod in query(directory / "pod-resources" / "kubelet.sock", None, WAIT_SECONDS).found:
+        parts = [f"pod-level {cpu_names(cpu_set(pod.cpu_ids))}"] if pod.cpu_ids else []
+        parts += [f"{each.name} on {cpu_names(cpu_set(each.cpu_ids))}" for each in pod.containers if each.cpu_ids]
+        yield f"{pod.namespace}/{pod.name}: {'; '.join(parts) or 'no exclusive CPUs'}"

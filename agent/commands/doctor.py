@@ -12,7 +12,7 @@ import click
 
 from agent.commands.found_agent import find_config
 from agent.commands.options import config_options, parse_flags
-from agent.commands.output import output_option, show
+from agent.commands.output import output_option, plural, show
 from agent.config.kubelet.locate import SETTINGS_HINT, Kubelet
 from agent.config.load import load
 from agent.config.schema import Config, EnforcementSection
@@ -48,10 +48,10 @@ _TONES = {Severity.OK: Tone.GOOD, Severity.WARNING: Tone.WARNING, Severity.FAILU
 @config_options
 @output_option()
 def command(config: Path | None, flags: tuple[str, ...], output: str) -> int:
-    """Check whether pinfold can run on this node, and find out what is wrong when it does not work as expected.
+    """Check whether pinfold can run on this node, and diagnose problems.
 
-    Nothing is changed, and no agent needs to run. If one does, it also reports containers whose allocation the kernel does not
-    enforce. Exit status 1 if a check fails; warnings do not count.
+    The command changes nothing and does not need a running agent. If an agent is running, it also reports containers whose
+    allocation the kernel does not enforce. The exit status is 1 if a check fails; warnings do not affect it.
 
     \b
     Examples:
@@ -65,40 +65,39 @@ def command(config: Path | None, flags: tuple[str, ...], output: str) -> int:
 
 
 def fit(findings: Sequence[CheckResult]) -> bool:
-    """Whether the agent would work here."""
+    """Return whether no check failed."""
     return all(each.level is not Severity.FAILURE for each in findings)
 
 
 def render(findings: Sequence[CheckResult]) -> Iterator[str]:
-    """The findings as lines for people."""
+    """Format the check results as lines of text."""
     for each in findings:
         yield f"{toned(f'{each.level:<8}', _TONES[each.level])} {each.check:<12} {visible(each.text)}"
         if each.hint and each.level is not Severity.OK:
             yield f"{'':<21} -> {visible(each.hint)}"
     failures = sum(each.level is Severity.FAILURE for each in findings)
     warnings = sum(each.level is Severity.WARNING for each in findings)
-    yield f"{failures} failures, {warnings} warnings: " + (
-        "this node is fit" if not failures else "this node is not fit"
-    )
+    summary = "pinfold cannot run correctly on this node" if failures else "pinfold can run on this node"
+    yield f"{plural(failures, 'failure')}, {plural(warnings, 'warning')}: {summary}"
 
 
 def examine(config: Config) -> Iterator[CheckResult]:
-    """Every check, in the order in which their findings are best fixed."""
+    """Run all checks, in the order in which their problems should be fixed."""
     root, kubelet = Path(config.node.root), node_kubelet(config)
     yield from doctor_checks.kernel(root)
-    yield from _machine(config, root, kubelet)
+    yield from _check_machine(config, root, kubelet)
     section = config.enforcement
     if section.traits.enforces:
         yield from doctor_checks.cgroups(Path(section.cgroupRoot), group_path(section.parent))
-        yield from _units(section)
+        yield from _check_units(section)
         yield from doctor_checks.runtime(section.runtimeEndpoint, kubelet.runtime or kubelet.socket)
-        yield from _nri(config)
-        yield from _kubelet(config, kubelet)
+        yield from _check_nri(config)
+        yield from _check_kubelet(config, kubelet)
     for name, fault in probe_sources(config):
-        yield _source(name, fault, kubelet)
+        yield _source_result(name, fault, kubelet)
     yield from doctor_checks.services(root, [pid] if (pid := holding_pid(Path(config.state.directory))) else [])
     yield from doctor_checks.unit_enabled(root)
-    yield from _running_agent(config)
+    yield from _check_running_agent(config)
     state = Path(config.state.directory)
     yield from doctor_checks.clock(root, time.time(), [state / NAME])
     yield from doctor_checks.directories(
@@ -110,54 +109,56 @@ def examine(config: Config) -> Iterator[CheckResult]:
     )
 
 
-def _kubelet(config: Config, kubelet: Kubelet) -> Iterator[CheckResult]:
-    """Whether the node's kubelet pins too, and whether its settings were found."""
+def _check_kubelet(config: Config, kubelet: Kubelet) -> Iterator[CheckResult]:
+    """Check that the kubelet's own managers do not pin pods, and that its settings can be found."""
     if not kubelet.is_present and not follows_kubelet(config):
-        yield CheckResult("kubelet", Severity.OK, "none was found, and no source names one")
+        yield CheckResult("kubelet", Severity.OK, "no kubelet found, and no pod source requires one")
         return
     policy, observes = kubelet_policy(kubelet), config.enforcement.onKubeletPolicy == "observe"
     found = list(policy.conflicts())
     for conflict in found:
         if observes:
-            text = f"{conflict}; pinfold only watches, by enforcement.onKubeletPolicy: observe"
-            hint = advice(on_host="it pins nothing while the kubelet does", in_pod=f"to take the node over, {MIGRATE}")
+            text = f"{conflict}; pinfold only observes, because enforcement.onKubeletPolicy is observe"
+            hint = advice(
+                on_host="pinfold does not pin pods while the kubelet does", in_pod=f"to take the node over, {MIGRATE}"
+            )
             yield CheckResult("kubelet", Severity.WARNING, text, hint)
         else:
             yield CheckResult("kubelet", Severity.FAILURE, str(conflict), KubeletConflictError.hint)
     for left in policy.left_files():
         yield CheckResult("kubelet", Severity.WARNING, str(left), left.hint)
     if not policy.is_known:
-        text = f"unknown whether it pins: {kubelet.directory} has no state files, and {kubelet.problem}"
+        text = f"cannot determine whether the kubelet pins pods: {kubelet.directory} has no state files, and {kubelet.problem}"
         yield CheckResult("kubelet", Severity.WARNING, text, SETTINGS_HINT)
         return
     if not found:
-        yield CheckResult("kubelet", Severity.OK, f"no policy of its own that pins ({kubelet})")
+        yield CheckResult("kubelet", Severity.OK, f"its CPU and memory managers do not pin pods ({kubelet})")
     for warning in kubelet_warnings(kubelet_defaults(config, kubelet), kubelet):
         yield CheckResult("kubelet", Severity.WARNING, warning)
 
 
-def _nri(config: Config) -> Iterator[CheckResult]:
-    """Whether containers can wait for their CPUs; only where that is configured."""
+def _check_nri(config: Config) -> Iterator[CheckResult]:
+    """Check the runtime's NRI socket, if the start gate is configured."""
     if config.enforcement.nri is None or not gated(config):
         return
     problem = nri_problem(config)
     if problem is None:
-        yield CheckResult("nri", Severity.OK, f"{config.enforcement.nri.socket}: a runtime listens")
+        yield CheckResult("nri", Severity.OK, f"{config.enforcement.nri.socket}: the container runtime is listening")
     else:
-        text = f"{problem}: containers start before their CPUs are in force"
+        text = f"{problem}: containers start before their cpusets are applied"
         yield CheckResult("nri", Severity.WARNING, text, problem.hint)
 
 
-def _units(section: EnforcementSection) -> Iterator[CheckResult]:
+def _check_units(section: EnforcementSection) -> Iterator[CheckResult]:
     try:
         hierarchy = detect(Path(section.cgroupRoot))
     except AgentError:
-        return  # said by the check before
+        return  # already reported by the cgroup check
     yield from doctor_checks.units(systemd(section, hierarchy))
 
 
-def _machine(config: Config, root: Path, kubelet: Kubelet) -> Iterator[CheckResult]:
-    """The machine as it is read, and the configuration on it."""
+def _check_machine(config: Config, root: Path, kubelet: Kubelet) -> Iterator[CheckResult]:
+    """Check that the topology can be read, and that the configuration is valid for it."""
     try:
         topology = read_topology(root)
         machine = policy_machine(topology)
@@ -170,14 +171,14 @@ def _machine(config: Config, root: Path, kubelet: Kubelet) -> Iterator[CheckResu
         "machine", Severity.OK, f"{machine.topology.num_cpus} CPUs, {nodes} NUMA node{'s' if nodes != 1 else ''}"
     )
     for note in topology.notes:
-        yield CheckResult("machine", Severity.WARNING, note, "see how pinfold reads the machine: pinfold topology")
+        yield CheckResult("machine", Severity.WARNING, note, "run `pinfold topology` to see the detected topology")
     if config.reports.kubernetes is not None and config.reports.kubernetes.nodeResourceTopology:
         try:
             check_numa_ids(machine.numa_nodes)
         except SparseNUMAIdsError as reason:
             yield CheckResult("reports", Severity.WARNING, str(reason), reason.hint)
     if warning := isolcpus_warning(managers):
-        yield CheckResult("reserved", Severity.WARNING, warning, "see docs/concepts/isolcpus.md")
+        yield CheckResult("reserved", Severity.WARNING, warning, "see `pinfold docs isolcpus`")
     if managers.cpu is None:
         text = "cpuManagerPolicy is none: nothing is pinned"
         yield CheckResult("reserved", Severity.WARNING, text, "set cpuManagerPolicy: static and reservedSystemCPUs")
@@ -187,13 +188,13 @@ def _machine(config: Config, root: Path, kubelet: Kubelet) -> Iterator[CheckResu
         yield CheckResult("reserved", Severity.WARNING, str(problem), problem.hint)
 
 
-def _running_agent(config: Config) -> Iterator[CheckResult]:
-    """What the running agent has found in the kernel, and other processes on its exclusive CPUs."""
+def _check_running_agent(config: Config) -> Iterator[CheckResult]:
+    """Report the running agent's enforcement status, and other processes that can run on exclusive CPUs."""
     section = config.enforcement
     try:
         status = ControlClient(Path(config.control.socket)).call("status", {})
     except AgentError as error:
-        # without a socket or a state, no agent has ever allocated anything
+        # if there is neither a socket nor a state file, no agent has ever run here
         if os.path.lexists(config.control.socket) or os.path.lexists(Path(config.state.directory, NAME)):
             yield CheckResult("containers", Severity.WARNING, f"not checked: {error}", error.hint)
         elif not section.traits.enforces:
@@ -201,21 +202,21 @@ def _running_agent(config: Config) -> Iterator[CheckResult]:
         return
     yield from doctor_checks.containers(status)
     online, shared, reserved = (CPUSet.parse(status["cpus"][name]) for name in ("online", "shared", "reserved"))
-    if section.traits.enforces and (theirs := shared | reserved):
+    if section.traits.enforces and (non_exclusive := shared | reserved):
         plain = group_path(section.parent)
         owners = [plain, exec_slice(plain)]
-        with suppress(AgentError):  # the check `cgroup` reports it
+        with suppress(AgentError):  # already reported by the cgroup check
             uids = [pod["uid"] for pod in status["pods"]]
             top = locate_kubepods(detect(Path(section.cgroupRoot)), section.kubeletCgroupRoot, uids)
             owners += [top.path] if top is not None else []
-        yield from doctor_checks.strangers(Path(section.cgroupRoot), owners, online - theirs, theirs)
+        yield from doctor_checks.strangers(Path(section.cgroupRoot), owners, online - non_exclusive, non_exclusive)
 
 
-def _source(name: str, fault: AgentError | None, kubelet: Kubelet) -> CheckResult:
+def _source_result(name: str, fault: AgentError | None, kubelet: Kubelet) -> CheckResult:
     if fault is None:
-        return CheckResult("source", Severity.OK, f"{name} answers")
+        return CheckResult("source", Severity.OK, f"{name} is reachable")
     if name in ("kubelet", "pods") and not kubelet.runs and not isinstance(fault, StatusError):
-        text = f"{name}: no kubelet runs, and pinfold waits for it ({fault})"
+        text = f"{name}: the kubelet is not running; pinfold will wait for it ({fault})"
         return CheckResult("source", Severity.WARNING, text, fault.hint)
     address = kubelet.settings.node.get("address", "") if kubelet.settings is not None else ""
     if name == "kubelet" and address not in ("", "0.0.0.0", "::", "127.0.0.1") and not isinstance(fault, StatusError):

@@ -27,7 +27,7 @@ from agent.serve.control_client import (
     ExecRequest,
 )
 
-REPORT_SECONDS = 60.0  # how long the end of an init container is reported again while the agent restarts
+REPORT_SECONDS = 60.0  # how long to retry reporting an init container's exit while the agent restarts
 RETRY_SECONDS = 0.5
 
 
@@ -36,25 +36,26 @@ RETRY_SECONDS = 0.5
 @click.argument("container")
 @click.argument("cmd", nargs=-1, required=True, type=click.UNPROCESSED)
 @socket_option
-@click.option("-v", "--verbose", is_flag=True, help="Print to standard error which CPUs the command gets.")
+@click.option("-v", "--verbose", is_flag=True, help="Print the command's CPUs and memory nodes to standard error.")
 def command(pod: str, container: str, cmd: tuple[str, ...], socket: Path, verbose: bool) -> int:
-    """Run CMD as a container of a manifest pod: on its CPUs and memory nodes, within its limits.
+    """Run CMD as a container of a manifest pod, with that container's CPUs, memory nodes and limits.
 
-    POD is a name, or NAMESPACE/NAME. Exit code and signals are those of the command. It keeps running when the agent stops or
-    restarts, and ends with all its descendants when this process is terminated or killed. An init container has finished when
-    its command exits with 0. For systemd services and Podman or Docker containers, use `pinfold pin`.
+    POD is NAME or NAMESPACE/NAME. The command's exit status and signals are passed through. The command keeps running if the
+    agent stops or restarts; it is terminated, with all its descendants, if this process is terminated or killed. An init
+    container is complete when its command exits with status 0. For systemd services and Podman or Docker containers, use
+    `pinfold pin` instead.
 
     \b
     Examples:
       pinfold exec web app -- ./server --port 8080
       pinfold exec -v batch/job main -- sh -c 'grep allowed_list /proc/self/status'
     """
-    argv = cmd[1:] if cmd[0] == "--" else cmd  # click leaves it in, because our options end at POD
+    argv = cmd[1:] if cmd[0] == "--" else cmd  # click keeps "--" because option parsing stops at POD
     if not argv:
         raise click.UsageError("no command given after --")
     if engine := container_engine(argv):
         click.echo(f"pinfold: warning: only the {engine} client is pinned, not its container", err=True)
-        click.echo("         hint:  use `pinfold pin --container NAME`, and the option that it prints", err=True)
+        click.echo("         hint:  run `pinfold pin --container NAME` and use the option that it prints", err=True)
     client = ControlClient(socket)
     granted: list[ExecGrant] = []
 
@@ -62,39 +63,37 @@ def command(pod: str, container: str, cmd: tuple[str, ...], socket: Path, verbos
         request = ExecRequest(pod, container, pid, Process.of(pid).started)
         granted.append(ExecGrant.decode(client.call(PREPARE, request.encode())))
         if verbose:
-            _say(request, granted[0])
+            _print_allocation(request, granted[0])
         return granted[0].cgroups
 
     ended = run_in_cgroups(prepare, argv)
-    _report(client, granted[0], ended)
+    _report_exit(client, granted[0], ended)
     return _exit_code(ended)
 
 
-def _say(asked: ExecRequest, grant: ExecGrant) -> None:
+def _print_allocation(request: ExecRequest, grant: ExecGrant) -> None:
     kind = "exclusive" if grant.exclusive else "shared"
-    cpus, memory = grant.cpus or "as the parent", grant.mems or "any"
-    click.echo(f"pinfold: {asked.pod} {asked.container}: {kind} CPUs {cpus}, memory {memory}", err=True)
+    cpus, memory = grant.cpus or "inherited", grant.mems or "any"
+    click.echo(f"pinfold: {request.pod} {request.container}: {kind} CPUs {cpus}, memory {memory}", err=True)
 
 
-def _report(client: ControlClient, grant: ExecGrant, ended: Ended) -> None:
-    """Report the end to the agent; that of an init container again until it arrives, since its pod waits for it."""
+def _report_exit(client: ControlClient, grant: ExecGrant, ended: Ended) -> None:
+    """Report the command's exit to the agent. For an init container, retry, because its pod is waiting for it."""
     finished = ExecFinished(grant.uid, grant.container, ended.exit_code, ended.signal).encode()
-    give_up = time.monotonic() + (REPORT_SECONDS if grant.must_report else 0.0)
+    deadline = time.monotonic() + (REPORT_SECONDS if grant.must_report else 0.0)
     while True:
         try:
             client.call(FINISHED, finished)
             return
         except (AgentNotRunningError, ControlSocketError) as error:
-            if time.monotonic() < give_up:
+            if time.monotonic() < deadline:
                 time.sleep(RETRY_SECONDS)
                 continue
             if grant.must_report:
                 click.echo(
-                    f"pinfold: error: the agent does not know that {grant.container} has ended: {error}", err=True
+                    f"pinfold: error: cannot notify the agent that {grant.container} has exited: {error}", err=True
                 )
-                click.echo(
-                    "         hint:  when the agent runs, run the command of this init container again", err=True
-                )
+                click.echo("         hint:  start the agent, then run this init container's command again", err=True)
             return
         except AgentError as error:
             click.echo(f"pinfold: error: {error}", err=True)
@@ -104,9 +103,10 @@ def _report(client: ControlClient, grant: ExecGrant, ended: Ended) -> None:
 def _exit_code(ended: Ended) -> int:
     if ended.signal is None:
         return ended.exit_code or 0
-    # Die as the command did, so that a waiting shell or service manager sees the same; without a core file of our own.
+    # Terminate with the same signal as the command, so that the calling shell or service manager sees it. Do not dump
+    # core.
     resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
-    if ended.signal != signal.SIGKILL:  # it has no handler to reset
+    if ended.signal != signal.SIGKILL:  # SIGKILL has no handler to reset
         signal.signal(ended.signal, signal.SIG_DFL)
     os.kill(os.getpid(), ended.signal)
     return 128 + ended.signal

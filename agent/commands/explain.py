@@ -1,4 +1,4 @@
-"""`pinfold explain`: whether a pod fits, where it would run, and if not why. `--lint`: mistakes in pod files."""
+"""`pinfold explain`: shows where a pod would be placed, or why it is rejected. `--lint` checks manifests for mistakes."""
 
 from __future__ import annotations
 
@@ -12,8 +12,8 @@ import click
 from agent.commands.explain_interference import with_interference
 from agent.commands.found_agent import find_config
 from agent.commands.options import config_options, namespace_option, parse_flags, socket_option
-from agent.commands.output import output_option, show
-from agent.commands.pods import MAX_FILE_BYTES, files_option, names_file, read_files
+from agent.commands.output import output_option, plural, show
+from agent.commands.pods import MAX_FILE_BYTES, files_option, is_file_argument, read_files
 from agent.commands.state_files import read_state
 from agent.config.load import load
 from agent.config.schema import Config
@@ -38,8 +38,8 @@ from agent.policy.memorymanager.hugepages import FreeHugepages
 from agent.policy.topologymanager.options import TopologyPolicyName, TopologyScope
 from agent.serve.control_client import AgentNotRunningError, ControlClient
 
-_GOOD = ("admitted", "resize accepted")
-_WITHOUT_AGENT = "to check the file without an agent, add --offline or --lint"
+_POSITIVE_VERDICTS = ("admitted", "resize accepted")
+_OFFLINE_HINT = "to check the file without an agent, add --offline or --lint"
 
 
 @dataclass(frozen=True, slots=True)
@@ -54,11 +54,23 @@ class _Node:
 @click.argument("pods", nargs=-1, metavar="[POD]...")
 @namespace_option
 @files_option
-@click.option("--lint", is_flag=True, help="Only find mistakes in the files; needs neither an agent nor a machine.")
-@click.option("--offline", is_flag=True, help="Do not ask the running agent; implied by the options below.")
-@click.option("--sysroot", "root", type=click.Path(path_type=Path), help="A captured machine: directory or archive.")
+@click.option("--lint", is_flag=True, help="Only check the manifests for mistakes; needs no agent or node.")
+@click.option(
+    "--offline", is_flag=True, help="Do not contact the agent. Implied by --sysroot, --config, --set and --state."
+)
+@click.option(
+    "--sysroot",
+    "root",
+    type=click.Path(path_type=Path),
+    help="Read the machine from a sysfs capture (directory or archive).",
+)
 @config_options
-@click.option("--state", "state_path", type=click.Path(path_type=Path), help="State file [none].")
+@click.option(
+    "--state",
+    "state_path",
+    type=click.Path(path_type=Path),
+    help="State file with the existing allocations.  [default: an empty node]",
+)
 @output_option()
 @socket_option
 def command(
@@ -74,12 +86,14 @@ def command(
     output: str,
     socket: Path,
 ) -> int:
-    """Say whether pods fit, one after the other, where they would run, and if not why.
+    """Show whether pods would be admitted, where they would be placed, or why they are rejected.
 
-    POD is a manifest file, a directory of them, - for standard input, or the name of a pod that runs here or was refused. A
-    file may have Pods, Deployments, StatefulSets, DaemonSets, Jobs and CronJobs; other kinds are skipped. The running agent
-    answers; with --offline, --sysroot, --config, --set or --state the command itself does, for this or a captured machine.
-    Nothing is changed. Exit status 1 if a pod or a resize does not fit, with --lint if every machine would refuse a pod.
+    POD is a manifest file, a directory of manifests, - for standard input, or the name of an admitted or rejected pod on this
+    node. Manifests may contain Pods, Deployments, StatefulSets, DaemonSets, Jobs and CronJobs; other kinds are
+    skipped. Pods are
+    evaluated in order, by the running agent or, with --offline, by the command itself. Nothing is changed.
+
+    The exit status is 1 if a pod or a resize does not fit. With --lint, it is 1 if a pod would be rejected on every node.
 
     \b
     Examples:
@@ -87,38 +101,43 @@ def command(
       pinfold explain default/web
       helm template ./chart | pinfold explain -
       pinfold explain --lint web.yaml
-      pinfold explain --sysroot fixtures/sysfs/two-socket-smt --set cpuManagerPolicy=static \\
+      pinfold explain --sysroot capture.tar.gz --set cpuManagerPolicy=static \\
           --set reservedSystemCPUs=0 web.yaml
     """
     if not pods and not files:
-        raise click.UsageError("name a pod or a file: pinfold explain web.yaml")
+        raise click.UsageError("specify a pod or a manifest file, for example: pinfold explain web.yaml")
     if lint:
-        return lint_files(dict(_files(pods, files)), _config(config, flags), output)
+        return lint_files(dict(_read_arguments(pods, files)), _lint_config(config, flags), output)
     if offline or root is not None or config is not None or flags or state_path is not None:
-        answers = _offline(dict(_files(pods, files)), _node(root, config, flags, state_path))
+        results = _explain_offline(dict(_read_arguments(pods, files)), _load_node(root, config, flags, state_path))
     else:
-        subjects = [*(Path(pod) if names_file(pod) else pod for pod in pods), *files]
-        answers = list(_online(socket, subjects, namespace))
+        subjects = [*(Path(pod) if is_file_argument(pod) else pod for pod in pods), *files]
+        results = list(_explain_online(socket, subjects, namespace))
     show(
-        output, [answer["json"] for answer in answers], ("\n\n".join(_coloured(answer["text"]) for answer in answers),)
+        output,
+        [result["json"] for result in results],
+        ("\n\n".join(_colour_verdict(result["text"]) for result in results),),
     )
-    return 0 if all(answer["json"]["admitted"] for answer in answers) else 1
+    return 0 if all(result["json"]["admitted"] for result in results) else 1
 
 
-def _coloured(text: str) -> str:
-    """An explanation with its verdict, the end of the first line, in colour."""
+def _colour_verdict(text: str) -> str:
+    """Return an explanation with its verdict, which ends the first line, in colour."""
     first, end, rest = text.partition("\n")
     subject, comma, verdict = first.rpartition(", ")
-    return subject + comma + toned(verdict, Tone.GOOD if verdict in _GOOD else Tone.BAD) + end + rest
+    return subject + comma + toned(verdict, Tone.GOOD if verdict in _POSITIVE_VERDICTS else Tone.BAD) + end + rest
 
 
-def _files(pods: Iterable[str], files: Iterable[Path]) -> Iterator[tuple[str, bytes]]:
-    """All that was named, as files."""
+def _read_arguments(pods: Iterable[str], files: Iterable[Path]) -> Iterator[tuple[str, bytes]]:
+    """Read all POD arguments and -f options as manifest files."""
     return read_files([*map(Path, pods), *files])
 
 
 def _decode(files: Mapping[str, bytes], gates: FeatureGates | None = None) -> dict[str, Templates]:
-    """Read the files that have pods, and report the skipped objects in one line. Raises BadInputError."""
+    """Decode the manifests, print a note about skipped objects, and return the files that contain pods.
+
+    Raises BadInputError if a file is invalid or none contains a pod.
+    """
     found = {name: decode_templates(data, name, gates=gates, max_bytes=MAX_FILE_BYTES) for name, data in files.items()}
     skipped = [each for file in found.values() for each in file.skipped]
     if files and not any(each.templates for each in found.values()):
@@ -128,50 +147,50 @@ def _decode(files: Mapping[str, bytes], gates: FeatureGates | None = None) -> di
     return {name: each for name, each in found.items() if each.templates}
 
 
-def _online(socket: Path, subjects: Sequence[Path | str], namespace: str | None) -> Iterator[Mapping[str, Any]]:
-    """Yield the agent's results for files and pod names, in their order."""
+def _explain_online(socket: Path, subjects: Sequence[Path | str], namespace: str | None) -> Iterator[Mapping[str, Any]]:
+    """Yield the agent's results for the files and pod names, in argument order."""
     client = ControlClient(socket)
     files = {each: dict(read_files([each])) for each in dict.fromkeys(subjects) if isinstance(each, Path)}
     found = _decode({name: data for each in files.values() for name, data in each.items()})
     for subject in subjects:
         if isinstance(subject, Path):
             for name in filter(found.__contains__, files[subject]):
-                yield from _ask(client, socket, name, found[name])
+                yield from _explain_file(client, socket, name, found[name])
         else:
             name = subject if namespace is None else full_names(subject, namespace)[0]
             yield from (with_interference(client, each) for each in client.call("explain", {"pod": name})["pods"])
 
 
-def _ask(client: ControlClient, socket: Path, name: str, found: Templates) -> Sequence[Mapping[str, Any]]:
-    """Return the agent's results for a file. A large one is checked by this command, so that it does not stall the agent."""
+def _explain_file(client: ControlClient, socket: Path, name: str, found: Templates) -> Sequence[Mapping[str, Any]]:
+    """Return the agent's results for a file. A large file is evaluated locally, so that it does not stall the agent."""
     data = found.text.encode()
     if len(data) > MAX_BYTES and (values := load(find_config(None)).config).control.socket == str(socket):
         directory = Path(values.state.directory)
-        click.echo(f"note: {name} is large: judged by this command, with the state in {directory}", err=True)
-        return _offline({name: data}, _node(None, find_config(None), (), directory))
+        click.echo(f"note: {name} is large, so it is evaluated locally, using the state in {directory}", err=True)
+        return _explain_offline({name: data}, _load_node(None, find_config(None), (), directory))
     try:
-        answers: Sequence[Mapping[str, Any]] = client.call("explain", {"file": name, "manifest": found.text})["pods"]
+        results: Sequence[Mapping[str, Any]] = client.call("explain", {"file": name, "manifest": found.text})["pods"]
     except AgentNotRunningError as error:
-        raise AgentNotRunningError(str(error), hint=f"{error.hint}; {_WITHOUT_AGENT}") from error
-    if len(answers) != len(found.templates):
+        raise AgentNotRunningError(str(error), hint=f"{error.hint}; {_OFFLINE_HINT}") from error
+    if len(results) != len(found.templates):
         raise AgentError(
-            f"{name}: the running agent is too old to check workloads", hint=f"restart it; {_WITHOUT_AGENT}"
+            f"{name}: the running agent is too old to check workloads", hint=f"restart it; {_OFFLINE_HINT}"
         )
-    return answers
+    return results
 
 
-def _offline(files: Mapping[str, bytes], node: _Node) -> list[Mapping[str, Any]]:
+def _explain_offline(files: Mapping[str, bytes], node: _Node) -> list[Mapping[str, Any]]:
     templates = [each for found in _decode(files, node.managers.gates).values() for each in found.templates]
-    answers = explain_each(node.managers, node.capacity, node.state, templates, node.hugepages)
-    return [{"text": each.text, "json": each.encoded} for each in answers]
+    results = explain_each(node.managers, node.capacity, node.state, templates, node.hugepages)
+    return [{"text": each.text, "json": each.encoded} for each in results]
 
 
-def _config(path: Path | None, flags: tuple[str, ...]) -> Config:
-    """The configuration that was named, else the defaults: the file may run on another machine than this."""
+def _lint_config(path: Path | None, flags: tuple[str, ...]) -> Config:
+    """Return the specified configuration, or the defaults, because the manifest may be meant for another node."""
     return load(path, parse_flags(flags)).config if path is not None or flags else Config()
 
 
-def _node(root: Path | None, config_path: Path | None, flags: tuple[str, ...], state_path: Path | None) -> _Node:
+def _load_node(root: Path | None, config_path: Path | None, flags: tuple[str, ...], state_path: Path | None) -> _Node:
     config = load_on_node(config_path, parse_flags(flags)).config
     with open_sysroot(root if root is not None else Path(config.node.root)) as directory:
         machine = policy_machine(read_topology(directory))
@@ -186,9 +205,10 @@ def _node(root: Path | None, config_path: Path | None, flags: tuple[str, ...], s
 
 
 def lint_files(files: Mapping[str, bytes], config: Config, output: str) -> int:
-    """Print the mistakes in these pod files; 1 where a pod would be refused on every machine.
+    """Print the mistakes in manifest files. Return 1 if a pod would be rejected on every node, otherwise 0.
 
-    config: for the gates and the scope; with its defaults both scopes are considered. output: "text" or "json".
+    config: provides the feature gates and the topology scope; with the default configuration, both scopes are checked.
+    output: the output format.
     """
     gates = FeatureGates.of(feature_gates(config), kubelet_version=config.kubeletVersion)
     scope: TopologyScope | None = None
@@ -200,7 +220,11 @@ def lint_files(files: Mapping[str, bytes], config: Config, output: str) -> int:
         for file, found in _decode(files, gates).items()
         for each in found.templates
     ]
-    show(output, [_encode(*pod) for pod in pods], ("\n\n".join("\n".join(_lines(*pod)) for pod in pods),))
+    show(
+        output,
+        [_encode_lint_result(*pod) for pod in pods],
+        ("\n\n".join("\n".join(_lint_lines(*pod)) for pod in pods),),
+    )
     bad = any(finding.severity is LintSeverity.ERROR for _, _, findings in pods for finding in findings)
     return 1 if bad else 0
 
@@ -209,9 +233,9 @@ def _findings(template: PodTemplate, gates: FeatureGates, scope: TopologyScope |
     return (*template.desired.findings, *template.locate(lint_pod(template.desired.pod, gates, scope)))
 
 
-def _lines(place: str, template: PodTemplate, findings: tuple[LintFinding, ...]) -> Iterator[str]:
+def _lint_lines(place: str, template: PodTemplate, findings: tuple[LintFinding, ...]) -> Iterator[str]:
     name = f"{template.manifest.kind} {template.desired.pod.namespaced_name}"
-    yield f"{place}: {name}: {'no mistakes found' if not findings else f'{len(findings)} found'}"
+    yield f"{place}: {name}: {plural(len(findings), 'problem') if findings else 'no problems'} found"
     for finding in findings:
         tone = Tone.BAD if finding.severity is LintSeverity.ERROR else Tone.WARNING
         severity, colon, text = str(finding).partition(":")
@@ -219,7 +243,7 @@ def _lines(place: str, template: PodTemplate, findings: tuple[LintFinding, ...])
         yield f"    {finding.advice}"
 
 
-def _encode(place: str, template: PodTemplate, findings: tuple[LintFinding, ...]) -> Mapping[str, Any]:
+def _encode_lint_result(place: str, template: PodTemplate, findings: tuple[LintFinding, ...]) -> Mapping[str, Any]:
     return {
         "place": place,
         "kind": template.kind,

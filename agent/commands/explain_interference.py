@@ -1,6 +1,6 @@
-"""The part of `pinfold explain POD` that names what disturbs the pod's exclusive CPUs.
+"""The part of `pinfold explain POD` that finds the causes of interference on the pod's exclusive CPUs.
 
-It reads every thread of the machine twice, so it runs in the command's process and not in the agent's loop.
+It samples every thread on the machine twice, so it runs in the command's process rather than in the agent's loop.
 """
 
 from __future__ import annotations
@@ -28,27 +28,29 @@ _SAMPLE_SECONDS = 1.0
 Encoded = Mapping[str, Any]
 
 
-def with_interference(client: ControlClient, answer: Encoded) -> Encoded:
-    """Add the interference of a pod that runs here to the agent's explanation of it."""
+def with_interference(client: ControlClient, result: Encoded) -> Encoded:
+    """Add interference findings to the agent's explanation of a running pod."""
     try:
-        site = client.call("interference", {"pod": answer["json"]["pod"]})
-    except BadInputError:  # an agent of an earlier version
-        return answer
+        site = client.call("interference", {"pod": result["json"]["pod"]})
+    except BadInputError:  # an older agent does not support this request
+        return result
     findings = investigate(site)
-    lines = [answer["text"], *(line for each in findings for line in finding_lines(each))]
-    return {**answer, "text": "\n".join(lines), "json": {**answer["json"], "interference": findings}}
+    lines = [result["text"], *(line for each in findings for line in finding_lines(each))]
+    return {**result, "text": "\n".join(lines), "json": {**result["json"], "interference": findings}}
 
 
 def investigate(site: Encoded, wait: Callable[[float], None] = time.sleep) -> list[Encoded]:
-    """Return each owner's reading with its causes; `causes` is None if they were not searched for.
+    """Return the interference measurement of each owner of exclusive CPUs, with its causes.
 
-    site: the agent's response to the request `interference`.
+    `causes` is None if no search was made.
+
+    site: the agent's response to the `interference` request.
     """
     owners = {each["reading"]["container"]: each for each in site["owners"]}
     measured = {name: each for name, each in owners.items() if "cgroup" in each}
     found: Mapping[str, Encoded] = {}
     try:
-        found = _search(site, measured, wait) if measured else {}
+        found = _search_causes(site, measured, wait) if measured else {}
     except AgentError as error:
         found = {name: {"notChecked": [f"causes, because the cgroups cannot be read: {error}"]} for name in measured}
     return [
@@ -56,8 +58,10 @@ def investigate(site: Encoded, wait: Callable[[float], None] = time.sleep) -> li
     ]
 
 
-def _search(site: Encoded, owners: Mapping[str, Encoded], wait: Callable[[float], None]) -> Mapping[str, Encoded]:
-    """Take two snapshots, and return the causes for each owner. Raises CgroupError."""
+def _search_causes(
+    site: Encoded, owners: Mapping[str, Encoded], wait: Callable[[float], None]
+) -> Mapping[str, Encoded]:
+    """Take two snapshots of CPU activity, and return the causes of interference by owner. Raises CgroupError."""
     root, hierarchy = Path(site["root"]), detect(Path(site["cgroupRoot"]))
     subjects = {
         name: Subject(CPUSet.parse(each["reading"]["cpus"]), PurePosixPath(each["cgroup"]))
@@ -76,12 +80,12 @@ def _search(site: Encoded, owners: Mapping[str, Encoded], wait: Callable[[float]
         return Activity(now, times, threads, read_interrupts(root))
 
     siblings = {name: CPUSet.parse(each["siblings"]) for name, each in owners.items()}
-    with _avoiding(union(each.cpus for each in subjects.values()), union(siblings.values())):
+    with _off_cpus(union(each.cpus for each in subjects.values()), union(siblings.values())):
         before = snapshot()
         wait(_SAMPLE_SECONDS)
         after = snapshot()
     cgroups = {pid: read_cgroup(root, pid) for pid in {thread.pid for thread, _, _ in busy_threads(before, after)}}
-    containers = dict(_containers(hierarchy, site["containers"]))
+    containers = dict(_container_processes(hierarchy, site["containers"]))
     scene = Scene(before, after, containers, cgroups, hierarchy.version, site["isolated"])
     found = {}
     for name, subject in subjects.items():
@@ -95,13 +99,13 @@ def _search(site: Encoded, owners: Mapping[str, Encoded], wait: Callable[[float]
             tracks[name].reading().shares.others,
         )
         causes = [asdict(each) for each in find_causes(scene, victim)]
-        found[name] = {"causes": causes, "notChecked": _gaps(root, after, has_memory=memory is not None)}
+        found[name] = {"causes": causes, "notChecked": _unchecked_causes(root, after, has_memory=memory is not None)}
     return found
 
 
 @contextmanager
-def _avoiding(cpus: CPUSet, siblings: CPUSet) -> Iterator[None]:
-    """Keep this process off the CPUs that it examines, as far as it has others."""
+def _off_cpus(cpus: CPUSet, siblings: CPUSet) -> Iterator[None]:
+    """Move this process off the examined CPUs and their SMT siblings, if other CPUs are available."""
     allowed = CPUSet.of(os.sched_getaffinity(0))
     os.sched_setaffinity(0, allowed - cpus - siblings or allowed - cpus or allowed)
     try:
@@ -110,15 +114,18 @@ def _avoiding(cpus: CPUSet, siblings: CPUSet) -> Iterator[None]:
         os.sched_setaffinity(0, allowed)
 
 
-def _containers(hierarchy: Hierarchy, names: Mapping[str, str]) -> Iterator[tuple[int, str]]:
-    """Yield the processes of all containers. /proc/PID/cgroup would be relative to this process's cgroup namespace."""
+def _container_processes(hierarchy: Hierarchy, names: Mapping[str, str]) -> Iterator[tuple[int, str]]:
+    """Yield the PID and container name of every process in a container.
+
+    /proc/PID/cgroup cannot be used, because it is relative to this process's cgroup namespace.
+    """
     for group, name in names.items():
-        with suppress(AgentError):  # it has exited
+        with suppress(AgentError):  # the container has exited
             yield from ((pid, name) for pid in hierarchy.processes(PurePosixPath(group)))
 
 
-def _gaps(root: Path, activity: Activity, *, has_memory: bool) -> Sequence[str]:
-    """Return what could not be read."""
+def _unchecked_causes(root: Path, activity: Activity, *, has_memory: bool) -> Sequence[str]:
+    """Return the causes that could not be checked, each with the reason."""
     gaps = []
     if not any(each.is_kernel for each in activity.threads.values()):
         gaps.append(f"other processes, because {root / 'proc'} hides them; run as root in the host's PID namespace")

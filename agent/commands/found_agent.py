@@ -1,4 +1,4 @@
-"""Which agent a command speaks to where none is named: the installed one, else the one that `pinfold run --directory` runs."""
+"""Finds the default agent for a command: the installed one, or else the one started by `pinfold run --directory`."""
 
 from __future__ import annotations
 
@@ -13,27 +13,27 @@ from agent.serve.control_client import CONTROL_SOCKET
 
 SOCKET_VARIABLE = "PINFOLD_SOCKET"
 PODRESOURCES_SOCKET = Path("/run/pinfold/pod-resources/kubelet.sock")
-CONTROL_NAME = "control.sock"  # in the directory of `pinfold run --directory`
+CONTROL_NAME = "control.sock"  # relative to the directory of `pinfold run --directory`
 PODRESOURCES_NAME = "pod-resources/kubelet.sock"
 CONFIG_NAME = "config.yaml"
 
 
 def find_socket() -> Path:
-    """The control socket of the agent that runs here; the default one where none seems to."""
-    if _is_there(CONTROL_SOCKET):
+    """Return the control socket of the running agent, or the configured path if no agent is found."""
+    if _may_exist(CONTROL_SOCKET):
         return CONTROL_SOCKET
-    tried = tried_directory()
-    return tried / CONTROL_NAME if tried is not None else _configured_socket()
+    directory = registered_directory()
+    return directory / CONTROL_NAME if directory is not None else _configured_socket()
 
 
 def find_podresources_socket() -> Path:
-    """The PodResources socket of that agent."""
-    tried = None if _is_there(PODRESOURCES_SOCKET) else tried_directory()
-    return PODRESOURCES_SOCKET if tried is None else tried / PODRESOURCES_NAME
+    """Return the PodResources socket of the running agent."""
+    directory = None if _may_exist(PODRESOURCES_SOCKET) else registered_directory()
+    return PODRESOURCES_SOCKET if directory is None else directory / PODRESOURCES_NAME
 
 
-def _is_there(socket: Path) -> bool:
-    """Also where the directory is closed to this user: the connection says so then, with what to do."""
+def _may_exist(socket: Path) -> bool:
+    """Return whether a socket exists. Assume so if access is denied: connecting then fails with a useful hint."""
     try:
         return socket.exists()
     except PermissionError:
@@ -41,13 +41,16 @@ def _is_there(socket: Path) -> bool:
 
 
 def find_config(named: Path | None) -> Path | None:
-    """The configuration of the agent that runs here, where none is named; None for the installed one."""
-    tried = None if named is not None or _is_there(CONTROL_SOCKET) else tried_directory()
-    return named if tried is None else tried / CONFIG_NAME
+    """Return the configuration file to load, or None for the installed one.
+
+    named: the value of --config. Without it, the file of a running `pinfold run --directory` is used.
+    """
+    directory = None if named is not None or _may_exist(CONTROL_SOCKET) else registered_directory()
+    return named if directory is None else directory / CONFIG_NAME
 
 
 def _configured_socket() -> Path:
-    """Only asked where nothing is at the default path: the schema takes longer to load than a command to run."""
+    """Return the socket path from the installed configuration. This is a last resort, because loading it is slow."""
     from agent.config.load import DEFAULT_PATH, load
 
     with contextlib.suppress(AgentError, OSError):
@@ -56,25 +59,28 @@ def _configured_socket() -> Path:
     return CONTROL_SOCKET
 
 
-def _link() -> Path:
-    """The user's own note of where the agent runs that is being tried."""
+def _link_path() -> Path:
+    """Return the path of the per-user symlink to the directory of `pinfold run --directory`."""
     caches = Path(os.environ.get("XDG_CACHE_HOME", ""))
     return (caches if caches.is_absolute() else Path.home() / ".cache") / "pinfold" / "directory"
 
 
-def tried_directory() -> Path | None:
-    """The directory of the `pinfold run --directory` that runs; None where none does."""
+def registered_directory() -> Path | None:
+    """Return the directory of the running `pinfold run --directory`, or None if there is none."""
     with contextlib.suppress(OSError, RuntimeError):  # no home directory
-        directory = _link().readlink()
+        directory = _link_path().readlink()
         return directory if (directory / CONTROL_NAME).exists() else None
     return None
 
 
 @contextmanager
-def noted(directory: Path) -> Iterator[None]:
-    """Have the other commands of this user find the agent in this directory, as long as it runs. The last one counts."""
+def register_directory(directory: Path) -> Iterator[None]:
+    """Register an agent's directory while the context is active, so that this user's commands find the agent.
+
+    If several agents are running, the one that started last is used.
+    """
     with contextlib.suppress(OSError, RuntimeError):
-        link = _link()
+        link = _link_path()
         link.parent.mkdir(parents=True, exist_ok=True)
         new = link.with_name(f"{link.name}.{os.getpid()}")
         new.unlink(missing_ok=True)
@@ -84,5 +90,5 @@ def noted(directory: Path) -> Iterator[None]:
         yield
     finally:
         with contextlib.suppress(OSError, RuntimeError):
-            if _link().readlink() == directory:
-                _link().unlink()
+            if _link_path().readlink() == directory:
+                _link_path().unlink()

@@ -1,4 +1,4 @@
-"""`pinfold gather`: puts all that support needs into one archive."""
+"""`pinfold gather`: collects a support bundle."""
 
 from __future__ import annotations
 
@@ -42,22 +42,30 @@ _PACKAGES = ("click", "grpcio", "jeepney", "protobuf", "prometheus-client", "psu
 
 @click.command()
 @click.option(
-    "-o", "--output", type=click.Path(path_type=Path), help="The archive to make [pinfold-gather-TIME.tar.gz]."
+    "-o",
+    "--output",
+    type=click.Path(path_type=Path),
+    help="The archive to create.  [default: pinfold-gather-TIME.tar.gz]",
 )
 @config_options
 @socket_option
 @click.option(
-    "--max-bytes", type=click.IntRange(min=1 << 16), default=16 << 20, show_default=True, help="Before compression."
+    "--max-bytes",
+    type=click.IntRange(min=1 << 16),
+    default=16 << 20,
+    show_default=True,
+    help="Maximum size of the bundle before compression.",
 )
 @click.option("--no-redact", is_flag=True, help="Keep the names of pods, namespaces and containers.")
 def command(
     output: Path | None, config: Path | None, flags: tuple[str, ...], socket: Path, max_bytes: int, no_redact: bool
 ) -> int:
-    """Put the machine, the configuration, the state and the last decisions into one archive.
+    """Collect a support bundle with the machine's topology, the configuration, the state and recent decisions.
 
-    Pseudonyms replace the names of pods, namespaces and containers; labels and annotations are left out, except for
-    requests for isolated CPUs. `pinfold replay --check` and `pinfold topology --sysroot` read the archive. Works with and
-    without a running agent.
+    The names of pods, namespaces and containers are replaced with pseudonyms. Labels and annotations are omitted, except
+    requests for isolated CPUs. `pinfold replay --check` and `pinfold topology --sysroot` can read the bundle. The
+    agent does not
+    need to be running.
 
     \b
     Examples:
@@ -70,15 +78,15 @@ def command(
     if click.get_current_context().get_parameter_source("socket") is not ParameterSource.COMMANDLINE:
         socket = Path(loaded.config.control.socket)
     archive = SupportArchive(max_bytes)
-    gathering = _Gathering(archive, loaded.config, None if no_redact else Redaction(secrets.token_bytes(32)))
-    gathering.everything(socket)
+    collector = _Collector(archive, loaded.config, None if no_redact else Redaction(secrets.token_bytes(32)))
+    collector.collect(socket)
     about = {"pinfold": __version__, "time": now.isoformat(timespec="seconds"), "redacted": not no_redact}
     contents = archive.write(path, about, int(time.time()))
     files = contents["files"]
     assert isinstance(files, Mapping)
-    click.echo(f"{path}: {len(files)} files{'' if no_redact else ', names replaced'}")
+    click.echo(f"{path}: {len(files)} files{'' if no_redact else ', names redacted'}")
     for name, why in archive.left_out.items():
-        click.echo(f"left out {name}: {why}")
+        click.echo(f"skipped {name}: {why}")
     if (pod := own_pod()) is not None:
         namespace, pod_name = pod
         source, target = shlex.quote(str(path.resolve())), shlex.quote(path.name)
@@ -87,24 +95,24 @@ def command(
 
 
 @dataclass(slots=True)
-class _Gathering:
-    """One archive in the making. A part that cannot be read is named, and the others are added."""
+class _Collector:
+    """Fills a support bundle. A file that cannot be read is recorded as skipped, and collection continues."""
 
     archive: SupportArchive
     config: Config
-    redaction: Redaction | None  # None keeps names
+    redaction: Redaction | None  # None disables redaction
 
-    def everything(self, socket: Path) -> None:
-        self._part("versions.json", lambda: _json(_versions()))
-        self._part("config.json", lambda: _json(self._config()))
-        self._part(NAME, self._state)
-        self._part("status.json", lambda: _json(self._status(socket)))
-        self._part("topology.json", lambda: render_json(read_topology(Path(self.config.node.root))).encode())
+    def collect(self, socket: Path) -> None:
+        self._add_file("versions.json", lambda: _json(_versions()))
+        self._add_file("config.json", lambda: _json(self._config()))
+        self._add_file(NAME, self._state)
+        self._add_file("status.json", lambda: _json(self._status(socket)))
+        self._add_file("topology.json", lambda: render_json(read_topology(Path(self.config.node.root))).encode())
         for name, content in capture(Path(self.config.node.root)):
             self.archive.add(name, content)
-        self._part(DECISIONS, self._decisions)  # last: they take the room that is left
+        self._add_file(DECISIONS, self._decisions)  # last, because the decision log fills the remaining space
 
-    def _part(self, name: str, make: Any) -> None:
+    def _add_file(self, name: str, make: Any) -> None:
         try:
             self.archive.add(name, make())
         except (
@@ -113,7 +121,7 @@ class _Gathering:
             ValueError,
             KeyError,
             TypeError,
-        ) as error:  # of a damaged file too
+        ) as error:  # a damaged file can raise any of these
             self.archive.left_out[name] = str(error)
 
     def _config(self) -> Any:
@@ -130,7 +138,7 @@ class _Gathering:
         return status if self.redaction is None else self.redaction.status(status)
 
     def _decisions(self) -> bytes:
-        """Both files, the older one only if both fit: each can be replayed alone."""
+        """Return the current decision log, preceded by the previous one if both fit. Each can be replayed separately."""
         files = [b"".join(self._records(name)) for name in (PREVIOUS, CURRENT)]
         whole = b"".join(files)
         return whole if len(whole) <= self.archive.room else files[1]
@@ -143,7 +151,7 @@ class _Gathering:
             for line in stream:
                 if self.redaction is None:
                     yield line
-                elif line.endswith(b"\n"):  # a last line without its end is being written, or was cut off
+                elif line.endswith(b"\n"):  # skip a last line that is truncated or still being written
                     yield json.dumps(self.redaction.record(json.loads(line)), separators=(",", ":")).encode() + b"\n"
 
 

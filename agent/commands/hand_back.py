@@ -35,19 +35,19 @@ from agent.policy.cgroups.settings import NO_LIMIT, Settings
 
 
 def _kubepods(hierarchy: Hierarchy, config: Config, state: State) -> Kubepods | None:
-    """A lost state has no pods to search for, and the kubelet's settings may be unknown: try both."""
+    """Locate the kubepods cgroup by the known pods, or else by the kubelet's settings. Either may be unavailable."""
     found = locate_kubepods(hierarchy, config.enforcement.kubeletCgroupRoot, {*state.pods, *state.grants.holders})
     return found or locate_kubepods(hierarchy, kubelet_cgroup_root(config))
 
 
 def _parent_cgroups(hierarchy: Hierarchy, top: Kubepods | None) -> Sequence[PurePosixPath]:
-    """The cgroups of QoS classes, then those of pods."""
+    """Return the QoS class cgroups, followed by the pod cgroups."""
     found = {} if top is None else find_kubepods(hierarchy, top, {})
     return [found[key] for key in sorted(found, key=lambda key: not isinstance(key, QOSCgroup))]
 
 
-def narrow_groups(hierarchy: Hierarchy, online: CPUSet, top: Kubepods | None) -> Sequence[PurePosixPath]:
-    """The cgroups of QoS classes and pods that lack online CPUs, in the order in which to widen them."""
+def restricted_cgroups(hierarchy: Hierarchy, online: CPUSet, top: Kubepods | None) -> Sequence[PurePosixPath]:
+    """Return the QoS class and pod cgroups whose cpusets lack some online CPUs, parents first."""
     narrow = []
     for group in _parent_cgroups(hierarchy, top):
         with suppress(CgroupGoneError):
@@ -57,7 +57,7 @@ def narrow_groups(hierarchy: Hierarchy, online: CPUSet, top: Kubepods | None) ->
 
 
 def widen(writer: Groups, groups: Iterable[PurePosixPath], online: CPUSet) -> None:
-    """Let these cgroups use every online CPU. Raises CgroupError."""
+    """Set the cpusets of these cgroups to all online CPUs. Raises CgroupError."""
     for group in groups:
         try:
             writer.write(group, Settings(cpus=online))
@@ -66,18 +66,23 @@ def widen(writer: Groups, groups: Iterable[PurePosixPath], online: CPUSet) -> No
 
 
 def release_node(config: Config, state: State, *, apply: bool) -> Mapping[str, Any]:
-    """Restore the host and release the cgroups; return the response of `release`. Raises CgroupError."""
+    """Undo host isolation and unpin all cgroups. Return the result in the format of the `release` response.
+
+    Raises CgroupError.
+    """
     host = restore_host(config, apply=apply)
     return host.added_to(release_cgroups(config, state, apply=apply))
 
 
 def release_cgroups(config: Config, state: State, *, apply: bool) -> Mapping[str, Any]:
-    """Give every container all CPUs and memory nodes and the quota of its limits; return the writes and failures.
+    """Reset every container to all CPUs, all memory nodes and the CFS quota of its limits.
 
-    The cpusets of systemd units are reset. If the kubelet's managers are active, only QoS and pod cgroups are widened.
-    Raises CgroupError.
+    Return the changes and the failures. The cpusets of systemd units are reset too. If the kubelet's managers are active, only
+    the QoS class and pod cgroups are widened.
 
     state: identifies the owners of exclusive CPUs; empty if the state was lost.
+
+    Raises CgroupError.
     """
     kubelet = node_kubelet(config)
     if config.enforcement.traits.enforces and any(kubelet_policy(kubelet).conflicts()):
@@ -111,11 +116,12 @@ def release_cgroups(config: Config, state: State, *, apply: bool) -> Mapping[str
 def _update_runtime(
     endpoint: str, containers: Mapping[str, ContainerCgroup], cpus: CPUSet
 ) -> Mapping[CgroupKey, AgentError]:
-    """Replace the cpusets that the runtime has stored, or it reapplies them at the kubelet's next resize."""
+    """Replace the cpusets that the runtime has stored, which it would otherwise reapply at the kubelet's next resize."""
     from agent.node.cgroups.runtime import CRIClient, RememberedSets
 
     failed: dict[CgroupKey, AgentError] = {}
-    with closing(CRIClient(endpoint, calls=BoundedCalls(30.0))) as client:  # nothing else waits for this command
+    # a long timeout is fine, because this blocks only the command
+    with closing(CRIClient(endpoint, calls=BoundedCalls(30.0))) as client:
         sets = RememberedSets(client)
         for container_id, key in containers.items():
             try:
@@ -146,13 +152,16 @@ def _containers(hierarchy: Hierarchy, state: State, top: Kubepods | None) -> Map
 
 
 def hand_back_cgroups(config: Config, state: State, online: CPUSet, *, apply: bool) -> Sequence[PurePosixPath]:
-    """Return the restricted QoS and pod cgroups; with `apply` widen them and reset their slices. Raises CgroupError."""
+    """Return the QoS class and pod cgroups with restricted cpusets. Raises CgroupError.
+
+    apply: also widen these cgroups and reset their systemd slices.
+    """
     section = config.enforcement
     if not section.traits.enforces:
         return ()
     hierarchy = detect(Path(section.cgroupRoot))
     top = _kubepods(hierarchy, config, state)
-    narrow = narrow_groups(hierarchy, online, top)
+    narrow = restricted_cgroups(hierarchy, online, top)
     if apply:
         bus = systemd(section, hierarchy).bus
         units = None if bus is None else UnitWriter(hierarchy, bus)
@@ -165,7 +174,8 @@ def hand_back_cgroups(config: Config, state: State, online: CPUSet, *, apply: bo
 def keep_quotas_lifted(config: Config, state: State, endpoint: str) -> None:
     """Notify the runtime of pinned containers that run without a CPU quota. Raises CgroupError.
 
-    It stores the quota of each container created under the kubelet's policy none, and would reapply it at the first update.
+    The runtime stores the quota of each container created under the kubelet's none policy, and would reapply it at the first
+    update.
     """
     from agent.node.cgroups.runtime import CRIClient, RuntimeWriter
 

@@ -1,4 +1,4 @@
-"""`pinfold checkpoint import`: takes a node over from its kubelet's managers."""
+"""`pinfold checkpoint import`: migrates a node from the kubelet's CPU and memory managers to pinfold."""
 
 from __future__ import annotations
 
@@ -16,11 +16,12 @@ import click
 
 from agent.commands.handover_settings import (
     adopted_settings,
-    lost_when_stopped,
+    settings_lost_on_stop,
     settings_text,
     take_over_warnings,
 )
 from agent.commands.options import config_options, parse_flags
+from agent.commands.output import plural
 from agent.commands.state_files import read_file, read_state
 from agent.config.kubelet.locate import Kubelet, locate_kubelet
 from agent.config.kubelet.merged import read_kubelet_config
@@ -56,14 +57,17 @@ from agent.policy.repair.plan import Holders
 from agent.serve.control_client import AgentNotRunningError, ControlClient
 
 _MANAGER_FILES = (CPU_FILE, MEMORY_FILE)
-# in the state directory: the kubelet's state files after a take-over, and which state the kubelet has got back
-KEPT = "kubelet-files"
+# In the state directory: the backup of the kubelet's checkpoints, and the stamp of the last exported state.
+BACKUP_DIRECTORY = "kubelet-files"
 HANDED_BACK = "handed-back"
 
 
 @dataclass(frozen=True, slots=True)
 class KubeletState:
-    """A kubelet's state files and their content. records, uids: see `record_pods`."""
+    """The kubelet's checkpoint files and their decoded contents.
+
+    records, uids: the results of `record_pods`.
+    """
 
     files: Mapping[str, bytes]
     imported: Imported
@@ -76,25 +80,35 @@ class KubeletState:
     "directory", metavar="[DIR]", required=False, type=click.Path(exists=True, file_okay=False, path_type=Path)
 )
 @click.option(
-    "--pods", "pods_path", type=click.Path(exists=True, path_type=Path), help="The kubelet's pods: GET /pods as JSON."
+    "--pods",
+    "pods_path",
+    type=click.Path(exists=True, path_type=Path),
+    help="JSON file with the kubelet's response to GET /pods.",
 )
 @click.option(
     "--containers",
     "containers_path",
     type=click.Path(exists=True, path_type=Path),
-    help='For a CPU file of V1: the runtime\'s containers, [{"ID", "UID", "Name"}].',
+    help='JSON file that lists the containers as [{"ID", "UID", "Name"}]. Required for a V1 CPU checkpoint.',
 )
 @click.option("--accept-unverified", is_flag=True, help="Accept files without a checksum.")
 @click.option(
     "--kubelet-config",
     "saved_settings",
     type=click.Path(exists=True, dir_okay=False, path_type=Path),
-    help="The kubelet's effective settings, as saved from `pinfold config kubelet`  [default: discovered].",
+    help="The kubelet's effective settings, saved from `pinfold config kubelet`.  [default: auto-detected]",
 )
-@click.option("--force", is_flag=True, help="Take the node over even if the kubelet's settings are not found.")
-@click.option("--plan", "plan_only", is_flag=True, help="Only show what --apply does (the default).")
-@click.option("--apply", "apply_", is_flag=True, help="Do it. Without DIR this takes the node over.")
-@click.option("--sysroot", "root", type=click.Path(path_type=Path), help="A captured machine: directory or archive.")
+@click.option("--force", is_flag=True, help="Migrate the node even if the kubelet's settings cannot be found.")
+@click.option(
+    "--plan", "plan_only", is_flag=True, help="Show what --apply would do, without changing anything (default)."
+)
+@click.option("--apply", "apply_", is_flag=True, help="Perform the import. Without DIR, this migrates the node.")
+@click.option(
+    "--sysroot",
+    "root",
+    type=click.Path(path_type=Path),
+    help="Read the machine from a sysfs capture (directory or archive).",
+)
 @config_options
 def import_command(
     directory: Path | None,
@@ -109,13 +123,16 @@ def import_command(
     config: Path | None,
     flags: tuple[str, ...],
 ) -> int:
-    """Take over the CPUs and memory that a kubelet has given to pods, so that no running pod moves.
+    """Import the kubelet's CPU and memory allocations, so that running pods keep their CPUs.
 
-    Without DIR the node is taken over: pinfold's state is written, pinfold's configuration gets the policies that the kubelet
-    has, and the kubelet's state files are replaced by ones over which it starts with its policies off, and only so. Stop the
-    kubelet first; its pods run on. With DIR only the state is written, from the files in that directory.
+    Without DIR, the node is migrated: pinfold's state is written, the kubelet's policies are copied into pinfold's
+    configuration, and the kubelet's checkpoints are replaced by checkpoints that are valid only with the CPU and
+    memory manager
+    policies set to none. Stop the kubelet first; its pods keep running.
 
-    The files of every version are read and checked, and what does not fit this machine and configuration is listed.
+    With DIR, only pinfold's state is written, from the checkpoints in that directory.
+
+    All checkpoint versions are supported. Allocations that do not fit this machine and configuration are listed.
 
     \b
     Examples:
@@ -124,7 +141,7 @@ def import_command(
       pinfold checkpoint import ./saved --pods pods.json
     """
     if plan_only and apply_:
-        raise click.UsageError("--plan and --apply exclude each other")
+        raise click.UsageError("--plan and --apply are mutually exclusive")
     options = parse_flags(flags)
     loaded, drop_in = load(config, options), (config or DEFAULT_PATH).parent / "config.d" / "kubelet.yaml"
     values, settings, whole = loaded.config, {}, directory is None
@@ -133,19 +150,19 @@ def import_command(
     if running is not None and running.runs and running.directory.resolve() != kubelet.directory.resolve():
         raise BadInputError(
             f"the kubelet's root directory {running.directory} cannot be found once the kubelet is stopped",
-            hint="set node.kubeletRoot to it",
+            hint="set node.kubeletRoot to that directory",
         )
     directory = directory or kubelet.directory
     files = _manager_files(directory)
     if whole:
-        files |= _cut_off(files, Path(values.state.directory))
+        files |= _interrupted_import_backups(files, Path(values.state.directory))
     if whole and not files.keys() & set(_MANAGER_FILES):
-        return _nothing_to_take(directory, Path(values.state.directory))
+        return _report_nothing_to_import(directory, Path(values.state.directory))
     if not files:
-        raise BadInputError(f"{directory}: none of the kubelet's state files in it", hint=f"expected: {CPU_FILE}")
-    imported = read_files(files, _containers(containers_path), accept_unverified=accept_unverified)
+        raise BadInputError(f"{directory}: no kubelet state files found", hint=f"expected: {CPU_FILE}")
+    imported = read_files(files, _read_containers(containers_path), accept_unverified=accept_unverified)
     if whole and (imported.cpu_policy, imported.memory_policy) == ("none", "None"):
-        return _nothing_to_take(directory, Path(values.state.directory))
+        return _report_nothing_to_import(directory, Path(values.state.directory))
     if running is not None:
         if apply_:
             require_stopped(values, running)
@@ -155,7 +172,7 @@ def import_command(
         for warning in take_over_warnings(loaded, kubelet, settings):
             click.echo(f"warning: {visible(warning)}")
     rules = rules_here(values, root)
-    records, uids = record_pods(imported, _pods(pods_path), beside_kubelet=values.sources.of_kubelet)
+    records, uids = record_pods(imported, _read_pods(pods_path), beside_kubelet=values.sources.of_kubelet)
     for note in imported.notes:
         click.echo(f"note: {note}")
     plan = plan_repair(rules.managers, imported.grants, records, rules.change_from(None))
@@ -165,20 +182,20 @@ def import_command(
         with StateStore(Path(values.state.directory)) as store:
             known = save_import(store, rules, KubeletState(files, imported, records, uids), whole=whole)
         click.echo(
-            f"{'written' if known else 'there already'}: {values.state.directory}, {len(records)} pods known by name"
+            f"{'written' if known else 'unchanged'}: {values.state.directory}, {plural(len(records), 'pod')} identified by name"
         )
     if whole:
         _finish_take_over(values, drop_in, settings, directory, files, apply_=apply_)
     elif apply_:
         click.echo(
-            "next: set the kubelet's cpuManagerPolicy: none and memoryManagerPolicy: None, and move these files away:"
+            "next: set the kubelet's cpuManagerPolicy: none and memoryManagerPolicy: None, and move or delete these files:"
         )
         click.echo(" ".join(str(directory / name) for name in _MANAGER_FILES if name in files))
     return 1 if plan.waiting else 0
 
 
 def _stopped_kubelet(config: Config, saved_settings: Path | None) -> Kubelet:
-    """Return the kubelet as --apply will find it. --plan uses the same, so that both do the same."""
+    """Locate the kubelet as if it were stopped, so that --plan and --apply use the same settings."""
     kubelet = locate_kubelet(config, stopped=True)
     if saved_settings is None:
         return kubelet
@@ -186,9 +203,12 @@ def _stopped_kubelet(config: Config, saved_settings: Path | None) -> Kubelet:
 
 
 def _check_settings(running: Kubelet, stopped: Kubelet, *, force: bool) -> None:
-    """Warn about settings that would not be taken over. Raises BadInputError if none are found, unless forced."""
+    """Warn about kubelet settings that would not be imported.
+
+    Raises BadInputError if the settings cannot be found, unless `force` is set.
+    """
     save = (
-        "while the kubelet runs, save its settings with `pinfold config kubelet > kubelet.yaml`, "
+        "while the kubelet is running, save its settings with `pinfold config kubelet > kubelet.yaml`, "
         "then add --kubelet-config kubelet.yaml"
     )
     if stopped.settings is None:
@@ -196,16 +216,19 @@ def _check_settings(running: Kubelet, stopped: Kubelet, *, force: bool) -> None:
         problem = f"the kubelet's settings cannot be found{later}: {stopped.problem}"
         if not force:
             raise BadInputError(problem, hint=f"{save}; or set them in pinfold's configuration and add --force")
-        click.echo(f"warning: {visible(problem)}; its reserved CPUs, options and topology policy may not be taken over")
-    elif running.runs and (keys := lost_when_stopped(running, stopped)):
-        found = f"the running kubelet has other values than its files and its unit, which count here: {', '.join(keys)}"
-        click.echo(f"warning: {found}. To take over the running ones: {save}")
+        click.echo(f"warning: {visible(problem)}; its reserved CPUs, options and topology policy may not be imported")
+    elif running.runs and (keys := settings_lost_on_stop(running, stopped)):
+        found = f"these settings are imported from the kubelet's files and systemd unit, but the running kubelet uses other values: {', '.join(keys)}"
+        click.echo(f"warning: {found}. To import the running values: {save}")
 
 
 def read_kubelet_state(config: Config, directory: Path) -> KubeletState:
-    """Read the state files of this node's kubelet, also after an interrupted import. Raises BadInputError, CheckpointError."""
+    """Read the checkpoints of this node's kubelet, using the backups if an earlier import was interrupted.
+
+    Raises BadInputError or CheckpointError.
+    """
     files = _manager_files(directory)
-    files |= _cut_off(files, Path(config.state.directory))
+    files |= _interrupted_import_backups(files, Path(config.state.directory))
     return KubeletState(files, read_files(files), {}, {})
 
 
@@ -214,20 +237,25 @@ def _manager_files(directory: Path) -> dict[str, bytes]:
     return {name: read_file(directory / name) for name in names if (directory / name).is_file()}
 
 
-def _cut_off(files: Mapping[str, bytes], own: Path) -> dict[str, bytes]:
-    """The files that a take-over had replaced when it was cut off: one of them is still the kubelet's own."""
-    kept = own / KEPT
+def _interrupted_import_backups(files: Mapping[str, bytes], own: Path) -> dict[str, bytes]:
+    """Return the backups of the checkpoints that an interrupted import had already replaced.
+
+    An import was interrupted if one checkpoint has the none policy and the other is still the kubelet's original.
+
+    own: pinfold's state directory.
+    """
+    kept = own / BACKUP_DIRECTORY
     with suppress(BadInputError):
         if _is_handed_back(own, read_state(own)):
             return {}
-    off = {name for name, data in files.items() if name in _MANAGER_FILES and is_off(name, data)}
+    off = {name for name, data in files.items() if name in _MANAGER_FILES and has_none_policy(name, data)}
     if not off or not files.keys() & set(_MANAGER_FILES) - off:
         return {}
     return {name: read_file(kept / name) for name in off if (kept / name).is_file()}
 
 
 def _is_handed_back(own: Path, state: State) -> bool:
-    """Whether a kubelet has got this very state: what it holds is the kubelet's since then."""
+    """Return whether this exact state was exported, so that the kubelet now owns its allocations."""
     with suppress(BadInputError):
         return read_file(own / HANDED_BACK) == handed_back_stamp(state)
     return False
@@ -237,17 +265,20 @@ def handed_back_stamp(state: State) -> bytes:
     return f"{state.epoch} {state.generation}\n".encode()
 
 
-def _nothing_to_take(directory: Path, own: Path) -> int:
-    """The take-over was done before, or the kubelet has never had a state. Raises BadInputError in the second case."""
+def _report_nothing_to_import(directory: Path, own: Path) -> int:
+    """Report that the node is already migrated, and return exit status 0.
+
+    Raises BadInputError if pinfold has no state either, which means that the kubelet never allocated anything.
+    """
     with suppress(BadInputError):
         held = len(Holders.of(read_state(own).grants, {}).order)
         click.echo(
-            f"nothing to take over: the kubelet of {directory} has given nothing away, and {own} has {held} pods"
+            f"nothing to import: the kubelet has no allocations in {directory}, and {own} has {plural(held, 'pod')}"
         )
         return 0
     raise BadInputError(
-        f"{directory}: this kubelet has given no CPUs and no memory away",
-        hint="nothing is to be taken over: see that its policies are none, and start pinfold",
+        f"{directory}: the kubelet has no CPU or memory allocations",
+        hint="there is nothing to import: check that the kubelet's policies are none, and start pinfold",
     )
 
 
@@ -260,61 +291,69 @@ def _finish_take_over(
     *,
     apply_: bool,
 ) -> None:
-    """Keep the kubelet's settings as pinfold's, and its state files out of its way. Said, and done where apply_ is true."""
+    """Save the kubelet's settings in pinfold's configuration, and replace its checkpoints.
+
+    apply_: perform the steps; otherwise only print them.
+    """
     if settings:
         if apply_:
             drop_in.parent.mkdir(parents=True, exist_ok=True)
             earlier = read_yaml(drop_in)[0] if drop_in.exists() else {}
             write_file(drop_in, settings_text({**earlier, **settings}).encode(), 0o644)
-        click.echo(f"{'written' if apply_ else 'to write'}: {drop_in}, what the kubelet has set: {', '.join(settings)}")
-    kept = Path(config.state.directory) / KEPT
+        click.echo(
+            f"{'written' if apply_ else 'to write'}: {drop_in}, with these kubelet settings: {', '.join(settings)}"
+        )
+    kept = Path(config.state.directory) / BACKUP_DIRECTORY
     if apply_:
-        switch_off_files(Path(config.state.directory), directory, files)
+        replace_kubelet_checkpoints(Path(config.state.directory), directory, files)
     for name in switched_off(files):
         click.echo(
-            f"{'replaced' if apply_ else 'to replace'}: {directory / name}, by one of policy none; kept in {kept}"
+            f"{'replaced' if apply_ else 'to replace'}: {directory / name}, with a checkpoint for policy none; backup in {kept}"
         )
     if apply_:
-        click.echo("next: in the kubelet's configuration cpuManagerPolicy: none and memoryManagerPolicy: None, and no")
-        click.echo("      cpuManagerPolicyOptions; then: systemctl enable --now pinfold && systemctl start kubelet")
+        click.echo("next: in the kubelet config, set cpuManagerPolicy: none and memoryManagerPolicy: None, and remove")
+        click.echo("      cpuManagerPolicyOptions; then run: systemctl enable --now pinfold && systemctl start kubelet")
 
 
-def switch_off_files(own: Path, directory: Path, files: Mapping[str, bytes]) -> None:
-    """Back up the kubelet's state files in the state directory `own`, and replace them with those of policy none."""
+def replace_kubelet_checkpoints(own: Path, directory: Path, files: Mapping[str, bytes]) -> None:
+    """Back up the kubelet's checkpoints, and replace them with checkpoints for the none policy.
+
+    own: pinfold's state directory, which receives the backups.
+    """
     off = switched_off(files)
     for name in off:
-        (own / KEPT).mkdir(parents=True, exist_ok=True)
-        write_file(own / KEPT / name, files[name])
+        (own / BACKUP_DIRECTORY).mkdir(parents=True, exist_ok=True)
+        write_file(own / BACKUP_DIRECTORY / name, files[name])
     for name, data in off.items():
         write_file(directory / name, data)
 
 
-def _epoch(before: Epoch | None) -> Epoch:
+def _next_epoch(before: Epoch | None) -> Epoch:
     return Epoch.after(before, now_millis=time.time_ns() // 1_000_000, nonce=secrets.token_hex(8))
 
 
 def save_import(
     store: StateStore, rules: NodeRules, theirs: KubeletState, *, whole: bool = True, replace_any: bool = False
 ) -> bool:
-    """Save the kubelet's allocations as pinfold's state; return False if it has them already.
+    """Save the kubelet's allocations as pinfold's state. Return False if the state already contains them.
 
-    whole: the node is taken over, which may be repeated and ends an earlier release.
-    replace_any: also replace a state with pods. Otherwise that raises BadInputError, unless it was exported.
+    whole: the whole node is migrated. This is idempotent, and it cancels an earlier `pinfold release`.
+    replace_any: overwrite a state that contains pods. Otherwise such a state raises BadInputError, unless it was exported.
     """
     directory, change = store.path.parent, rules.change_from(None)
     plan = plan_repair(rules.managers, theirs.imported.grants, theirs.records, change)
-    # the safe steps are made; the others wait for `repair --apply`, the pods marked
+    # Apply the safe repair steps. The others need `repair --apply`, and their pods are marked as degraded.
     marked = {uid: replace(record, degraded=plan.marks.get(uid)) for uid, record in theirs.records.items()}
     before = store.load(datetime.now(UTC)).state
-    epoch = _epoch(before.epoch if before is not None else None)
+    epoch = _next_epoch(before.epoch if before is not None else None)
     state = State(epoch, 1, "", plan.policy_until_applied(change), plan.safe, marked, theirs.uids)
     is_new = True
     if before is not None and not replace_any and (before.pods or Holders.of(before.grants, {}).order):
         is_new = not (whole and before.grants == state.grants)
         if is_new and not (whole and _is_handed_back(directory, before)):
             raise BadInputError(
-                f"{store.path}: it has pods that hold CPUs or memory",
-                hint="an import needs an empty state: move this file away if you do not need it",
+                f"{store.path}: the state already contains CPU or memory allocations",
+                hint="an import needs an empty state: move or delete this file if you do not need it",
             )
     if is_new:
         store.save(state)
@@ -324,54 +363,54 @@ def save_import(
     return is_new
 
 
-def _pods(path: Path | None) -> list[Pod]:
+def _read_pods(path: Path | None) -> list[Pod]:
     if path is None:
         return []
-    document = _json(path)
+    document = _read_json(path)
     items = document.get("items") if isinstance(document, dict) else document
     if not isinstance(items, list) or not all(isinstance(item, dict) for item in items):
-        raise BadInputError(f"{path}: not a list of pods", hint="give what the kubelet answers to GET /pods")
+        raise BadInputError(f"{path}: not a list of pods", hint="pass the kubelet's response to GET /pods")
     return [decode_node_pod(item).pod for item in items]
 
 
-def _containers(path: Path | None) -> dict[str, ContainerKey]:
+def _read_containers(path: Path | None) -> dict[str, ContainerKey]:
     if path is None:
         return {}
     try:
-        return {str(each["ID"]): (str(each["UID"]), str(each["Name"])) for each in _json(path)}
+        return {str(each["ID"]): (str(each["UID"]), str(each["Name"])) for each in _read_json(path)}
     except (TypeError, KeyError) as error:
         raise BadInputError(
-            f"{path}: not a list of containers", hint='[{"ID": ..., "UID": ..., "Name": ...}]'
+            f"{path}: not a list of containers", hint='expected [{"ID": ..., "UID": ..., "Name": ...}]'
         ) from error
 
 
-def _json(path: Path) -> Any:
+def _read_json(path: Path) -> Any:
     try:
         return json.loads(read_file(path))
     except (ValueError, RecursionError) as error:
         raise BadInputError(f"{path}: not JSON: {error}") from error
 
 
-def is_off(name: str, data: bytes) -> bool:
+def has_none_policy(name: str, data: bytes) -> bool:
     found = view(guess_manager(name, data), data)
     return found.state is not None and str(found.state.get("policyName", "")).lower() == "none"
 
 
 def require_stopped(config: Config, kubelet: Kubelet) -> None:
-    """Raises BadInputError while the agent or the kubelet runs: each would undo what is written."""
+    """Raise BadInputError if the agent or the kubelet is running, because either would overwrite the changes."""
     try:
         ControlClient(Path(config.control.socket)).call("status", {})
     except AgentNotRunningError:
         pass
     else:
         raise BadInputError(
-            "the agent runs and would pin again",
+            "the agent is running and would pin the pods again",
             hint=advice(on_host="stop it first: systemctl stop pinfold", in_pod=MIGRATE),
         )
     if kubelet.runs:
         raise BadInputError(
-            "the kubelet runs and writes these files itself",
-            hint=advice(on_host="stop it first; its pods run on", in_pod=MIGRATE),
+            "the kubelet is running and would overwrite these files",
+            hint=advice(on_host="stop it first; its pods keep running", in_pod=MIGRATE),
         )
 
 
@@ -381,5 +420,5 @@ def write_file(path: Path, data: bytes, mode: int = 0o600) -> None:
         replace_file(FileOps(), path, data, mode)
     except OSError as error:
         raise AgentError(
-            f"{path}: cannot write: {error.strerror}", hint="give a directory that root can write"
+            f"{path}: cannot write: {error.strerror}", hint="specify a directory that root can write to"
         ) from error

@@ -1,4 +1,4 @@
-"""`pinfold checkpoint export`: hands a node back to its kubelet's managers."""
+"""`pinfold checkpoint export`: migrates a node from pinfold back to the kubelet's CPU and memory managers."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from typing import Any
 
 import click
 
-from agent.commands.handover import HANDED_BACK, handed_back_stamp, is_off, require_stopped, write_file
+from agent.commands.handover import HANDED_BACK, handed_back_stamp, has_none_policy, require_stopped, write_file
 from agent.commands.handover_settings import (
     KubeletSettings,
     kubelet_settings,
@@ -46,29 +46,31 @@ from agent.policy.reconcile.beside_kubelet import admitted_by_kubelet
 @click.option(
     "--pod-level-managers",
     is_flag=True,
-    help="That kubelet has the gate PodLevelResourceManagers on. By default, as in its or pinfold's configuration.",
+    help="The kubelet has the feature gate PodLevelResourceManagers enabled.  [default: from the kubelet config or pinfold's]",
 )
 @click.option(
     "--state",
     "state_path",
     type=click.Path(exists=True, path_type=Path),
     metavar="FILE|DIR",
-    help="The state to export  [default: /var/lib/pinfold].",
+    help="The state to export.  [default: /var/lib/pinfold]",
 )
-@click.option("--plan", "mode", flag_value="plan", help="Show what --apply does on this node, and change nothing.")
+@click.option("--plan", "mode", flag_value="plan", help="Show what --apply would do, without changing anything.")
 @click.option(
     "--apply",
     "mode",
     flag_value="apply",
-    help="Hand this node back: write into the kubelet's directory, and let its pods' cgroups use every CPU.",
+    help="Hand this node back: write the kubelet's checkpoints, and reset the pod cgroups to all CPUs.",
 )
 @click.option(
     "--to",
     "target",
     type=click.Path(file_okay=False, exists=True, path_type=Path),
-    help="Directory to write into  [default with --apply: the kubelet's; else nothing is written].",
+    help="Output directory. Defaults to the kubelet's with --apply; otherwise no files are written.",
 )
-@click.option("--force", is_flag=True, help="Replace files that exist, and write files that this kubelet would refuse.")
+@click.option(
+    "--force", is_flag=True, help="Overwrite existing files, and write files even if the kubelet would reject them."
+)
 @config_options
 def export_command(
     kubelet_version: str,
@@ -80,10 +82,11 @@ def export_command(
     config: Path | None,
     flags: tuple[str, ...],
 ) -> int:
-    """Write the kubelet's state files from pinfold's state, and name what they cannot hold.
+    """Convert pinfold's state to kubelet checkpoints, and list anything that they cannot represent.
 
-    --apply hands the node back: stop the kubelet and the agent first, set the kubelet's policies afterwards, and start it. No
-    container moves or changes its size. Exit status 1 where that kubelet would refuse to start.
+    To hand the node back to the kubelet, stop the kubelet and the agent, run this command with --apply, set the kubelet's
+    policies, and start the kubelet. No container is moved or resized. The exit status is 1 if the kubelet would fail to start
+    with these checkpoints.
 
     \b
     Examples:
@@ -109,10 +112,10 @@ def export_command(
     if forms.pod_entries and (state.grants.cpu.pod_entries or state.grants.memory.pod_entries):
         pod_level_managers = True
         click.echo("note: the kubelet starts with these files only if the feature gate PodLevelResourceManagers is on")
-    values = _harmless(values, state) if mode is not None else values
+    values = _without_unsafe_options(values, state) if mode is not None else values
     settings = kubelet_settings(values, theirs, minor, pod_level_managers=pod_level_managers)
     for text in made.refused:
-        click.echo(f"kubelet {kubelet_version} refuses to start: {text}")
+        click.echo(f"kubelet {kubelet_version} would fail to start: {text}")
     files = _exported_files(made.files, state, target)
     if target is None or (made.refused and not force):
         _list_files("not written: ", files)
@@ -126,18 +129,21 @@ def export_command(
                 f"no kubelet was found that uses {target}: {kubelet.problem}",
                 hint="set node.kubeletRoot to the kubelet's --root-dir, or add --force",
             )
-        _put(target, files, force=force, hands_back=True)
+        _write_checkpoints(target, files, force=force, hands_back=True)
         _hand_back_cgroups(values, state, kubelet, apply_=True)
         if state_path is None:
             write_file(Path(values.state.directory) / HANDED_BACK, handed_back_stamp(state))
         _print_settings("next: set the kubelet's cpuManagerPolicy and the other keys below, then start it:", settings)
     else:
-        _put(target, files, force=force, hands_back=False)
+        _write_checkpoints(target, files, force=force, hands_back=False)
     return 1 if made.refused else 0
 
 
 def hand_back(config: Config, kubelet: Kubelet, version: str) -> None:
-    """Hand the node back to a stopped kubelet that already has its new settings. Raises AgentError; may be repeated."""
+    """Hand the node back to a stopped kubelet that already has its new settings.
+
+    This is idempotent. Raises AgentError.
+    """
     own = Path(config.state.directory)
     state, theirs = read_state(own), kubelet.settings.values if kubelet.settings is not None else {}
     has_gate = kubelet_has_pod_level_managers(theirs.get("featureGates") or {}, version)
@@ -145,29 +151,31 @@ def hand_back(config: Config, kubelet: Kubelet, version: str) -> None:
     if made.refused:
         raise BadInputError(
             f"kubelet {version} would not start: {'; '.join(made.refused)}",
-            hint="turn the kubelet's policies off again, and delete these pods before the next attempt",
+            hint="set the kubelet's policies back to none, and delete these pods before the next attempt",
         )
     for text in made.lost:
         click.echo(f"lost: {text}")
-    # The files come last: the kubelet may start as soon as they exist.
+    # Write the files last, because the kubelet may start as soon as they exist.
     _hand_back_cgroups(config, state, kubelet, apply_=True)
     write_file(own / HANDED_BACK, handed_back_stamp(state))
-    _put(kubelet.directory, _exported_files(made.files, state, kubelet.directory), force=False, hands_back=True)
+    _write_checkpoints(
+        kubelet.directory, _exported_files(made.files, state, kubelet.directory), force=False, hands_back=True
+    )
 
 
 def settings_for_kubelet(config: Config, kubelet: Kubelet, version: str) -> KubeletSettings:
-    """Return the settings with which this kubelet takes over the saved state. Raises BadInputError."""
+    """Return the settings that this kubelet needs to take over the saved state. Raises BadInputError."""
     theirs, minor = kubelet.settings.values if kubelet.settings is not None else {}, minor_of(version) or 0
-    config = _harmless(config, read_state(Path(config.state.directory)))
+    config = _without_unsafe_options(config, read_state(Path(config.state.directory)))
     config = with_kubelet_cpu_reservation(config, theirs)
     return kubelet_settings(config, theirs, minor, pod_level_managers=needs_pod_level_managers(config, theirs, minor))
 
 
 def _exported_files(files: Mapping[str, bytes], state: State, target: Path | None) -> Mapping[str, bytes]:
-    """The files to write: without the allocated sizes if the kubelet maintains them itself."""
+    """Return the files to write, omitting the allocated pod resources if the kubelet maintains that file itself."""
     theirs = any(admitted_by_kubelet(record.source) for record in state.pods.values())
     if ALLOCATED_FILE in files and (theirs or (target is not None and (target / ALLOCATED_FILE).exists())):
-        click.echo(f"left alone: {ALLOCATED_FILE}, in which the kubelet keeps the sizes of its pods")
+        click.echo(f"skipped: {ALLOCATED_FILE}, which the kubelet maintains itself")
         return {name: data for name, data in files.items() if name != ALLOCATED_FILE}
     return files
 
@@ -177,47 +185,47 @@ def _list_files(prefix: str, files: Mapping[str, bytes]) -> None:
         click.echo(f"{prefix}{name}, {len(data)} bytes")
 
 
-def _harmless(config: Config, state: State) -> Config:
-    """The settings for the kubelet: pinfold's, without `full-pcpus-only` where that would end running pods."""
+def _without_unsafe_options(config: Config, state: State) -> Config:
+    """Return the configuration without `full-pcpus-only` if that option would make the kubelet terminate running pods."""
     if not (ended := list(ended_by_whole_cores(sharing_isolated(state), read_machine(config).topology))):
         return config
     click.echo(
-        f"warning: a kubelet that starts with {FULL_PCPUS_ONLY} judges running pods as new ones, and would end "
-        f"{visible(', '.join(ended))}. Leave that option out until the node is drained"
+        f"warning: a kubelet that starts with {FULL_PCPUS_ONLY} readmits running pods, and would terminate "
+        f"{visible(', '.join(ended))}. Omit that option until the node is drained"
     )
     options = {name: text for name, text in config.cpuManagerPolicyOptions.items() if name != FULL_PCPUS_ONLY}
     return config.model_copy(update={"cpuManagerPolicyOptions": options})
 
 
-def _put(target: Path, files: Mapping[str, bytes], *, force: bool, hands_back: bool) -> None:
-    """Write these files. Raises BadInputError where another state would be lost.
+def _write_checkpoints(target: Path, files: Mapping[str, bytes], *, force: bool, hands_back: bool) -> None:
+    """Write checkpoint files. Raises BadInputError if that would overwrite other allocations.
 
-    hands_back: this may be done again, so files that say the same already are right.
+    hands_back: skip files that already have the right content, so that a hand-back can be repeated.
     """
-    left = {name: data for name, data in files.items() if not (hands_back and _says(target / name, data))}
-    for name in left:
-        if not force and not _is_of_policy_none(target / name):
-            hint = "move it away, or give --force"
+    to_write = {name: data for name, data in files.items() if not (hands_back and _has_content(target / name, data))}
+    for name in to_write:
+        if not force and not _is_replaceable(target / name):
+            hint = "move or delete the file, or add --force"
             if hands_back:
-                hint = "the kubelet has written it since the last hand-over: then it has the node already, and you can start it"
-            raise BadInputError(f"{target / name} is there already", hint=hint)
+                hint = "if the kubelet wrote it after an earlier export, the node is already handed back: start the kubelet"
+            raise BadInputError(f"{target / name} already exists", hint=hint)
     for name, data in files.items():
-        if name in left:
+        if name in to_write:
             write_file(target / name, data)
-        click.echo(f"{'written' if name in left else 'there already'}: {target / name}, {len(data)} bytes")
+        click.echo(f"{'written' if name in to_write else 'unchanged'}: {target / name}, {len(data)} bytes")
 
 
-def _says(path: Path, data: bytes) -> bool:
+def _has_content(path: Path, data: bytes) -> bool:
     return path.is_file() and read_file(path) == data
 
 
-def _is_of_policy_none(path: Path) -> bool:
-    """Whether the file may be replaced: a kubelet whose managers are off writes one in which nothing is given away."""
-    return not path.exists() or is_off(path.name, read_file(path))
+def _is_replaceable(path: Path) -> bool:
+    """Return whether the checkpoint is missing or has the none policy, so that it contains no allocations."""
+    return not path.exists() or has_none_policy(path.name, read_file(path))
 
 
 def _hand_back_cgroups(config: Config, state: State, kubelet: Kubelet, *, apply_: bool) -> None:
-    # These ask systemd and the runtime, which no other checkpoint command needs.
+    # Imported here because they load the systemd and runtime clients, which no other checkpoint command needs.
     from agent.commands.hand_back import hand_back_cgroups, keep_quotas_lifted
     from agent.daemon.host_isolation import restore_host
 
@@ -233,7 +241,9 @@ def _hand_back_cgroups(config: Config, state: State, kubelet: Kubelet, *, apply_
         if apply_:
             keep_quotas_lifted(config, state, config.enforcement.runtimeEndpoint or kubelet.runtime)
     except AgentError as error:
-        click.echo(f"warning: pinned containers may get their CPU quota back, so run this again: {visible(str(error))}")
+        click.echo(
+            f"warning: the runtime may restore the CPU quota of pinned containers; run this command again: {visible(str(error))}"
+        )
 
 
 def _print_settings(heading: str, settings: KubeletSettings) -> None:

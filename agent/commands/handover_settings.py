@@ -1,4 +1,4 @@
-"""The resource manager settings that migrate with a node between its kubelet and pinfold."""
+"""Translates resource manager settings between the kubelet config and pinfold's configuration during a migration."""
 
 from __future__ import annotations
 
@@ -26,19 +26,19 @@ from agent.policy.feature_gates import known_gates, kubelet_has_pod_level_manage
 
 RUNTIME = "enforcement.runtimeEndpoint"
 _HEADER = """\
-# What this node's kubelet had set when pinfold took over its CPUs and memory (`pinfold checkpoint import`).
-# These values win over config.yaml. Change them here, or remove them here and set them there.
+# The kubelet's settings at the time of `pinfold checkpoint import`.
+# These values override config.yaml. Edit them here, or move them to config.yaml.
 """
 
 
 _NO_SETTINGS = KubeletConfig({}, {})
 _GATES = "featureGates"
-_ALPHA_GATES = {  # of each map of options
+_ALPHA_GATES = {  # the feature gate that enables the alpha options of each key
     "cpuManagerPolicyOptions": "CPUManagerPolicyAlphaOptions",
     "topologyManagerPolicyOptions": "TopologyManagerPolicyAlphaOptions",
 }
-# Other gates that change how the managers behave, and the minor version that introduced them. The remaining ones that pinfold
-# reads concern the kubelet itself, which has had its own values all along.
+# Other feature gates that affect the resource managers, with the minor version that introduced each. The remaining
+# gates that pinfold reads affect only the kubelet itself, so they are not migrated.
 _MANAGER_GATES = {
     "DisableCPUQuotaWithExclusiveCPUs": 33,
     "InPlacePodVerticalScalingExclusiveCPUs": 32,
@@ -55,21 +55,23 @@ def adopted_settings(loaded: LoadedConfig, kubelet: Kubelet, imported: Imported,
     imported: the kubelet's state files; they have the active policies and reserved memory even if its configuration changed.
     drop_in: written by an earlier import; its settings are imported again.
     """
-    config, theirs = loaded.config, dict((kubelet.on_disk or _NO_SETTINGS).values)
+    config, kubelet_values = loaded.config, dict((kubelet.on_disk or _NO_SETTINGS).values)
     if imported.cpu_policy == "static":
-        theirs["cpuManagerPolicy"] = imported.cpu_policy
+        kubelet_values["cpuManagerPolicy"] = imported.cpu_policy
     if imported.memory_policy == "Static":
-        theirs["memoryManagerPolicy"] = imported.memory_policy
-        theirs["reservedMemory"] = theirs.get("reservedMemory") or _reserved_memory(imported)
-    # With `kubeletConfig` the reservations stay the kubelet's. It has no use for the others, so its admin may remove them.
+        kubelet_values["memoryManagerPolicy"] = imported.memory_policy
+        kubelet_values["reservedMemory"] = kubelet_values.get("reservedMemory") or _reserved_memory(imported)
+    # With `kubeletConfig`, reservations are still read from the kubelet. The manager keys are always copied, because
+    # the administrator may remove them from the kubelet config.
     keys = MANAGER_KEYS if config.has_kubelet_config else (*MANAGER_KEYS, *RESERVATION_KEYS)
     own = {key for key in loaded.own if not loaded.origin(key).startswith(f"{drop_in}:")}
-    adopted = {key: theirs[key] for key in keys if theirs.get(key) and key not in own}
+    adopted = {key: kubelet_values[key] for key in keys if kubelet_values.get(key) and key not in own}
     ours = config.featureGates if _GATES in own else {}
-    if (gates := {**_deciding_gates(theirs, imported, config), **ours}) != ours:
-        adopted[_GATES] = gates  # whole, because a drop-in replaces the map
+    if (gates := {**_imported_gates(kubelet_values, imported, config), **ours}) != ours:
+        adopted[_GATES] = gates  # the complete map, because a drop-in replaces it
     if kubelet.runtime and not config.enforcement.runtimeEndpoint and config.enforcement.traits.enforces:
-        adopted[RUNTIME] = kubelet.runtime  # it must be notified when a cpuset from the kubelet changes
+        # the runtime must be notified when pinfold changes a cpuset that the kubelet set
+        adopted[RUNTIME] = kubelet.runtime
     return adopted
 
 
@@ -81,19 +83,21 @@ def missing_settings(
     reserved: the CPUs that pinfold reserves.
     pod_level_pods: whether a pod here has pod-level resources, which pinfold manages by default and most kubelets do not.
     """
-    theirs, ours = (kubelet.settings or _NO_SETTINGS).values, config.model_dump()
+    kubelet_values, ours = (kubelet.settings or _NO_SETTINGS).values, config.model_dump()
     ours["reservedSystemCPUs"] = str(reserved)
     missing = {
-        key: theirs[key]
+        key: kubelet_values[key]
         for key in MANAGER_KEYS
-        if theirs.get(key)
-        and theirs[key] != Config.model_fields[key].default
-        and _canonical(key, theirs[key]) != _canonical(key, ours[key])
+        if kubelet_values.get(key)
+        and kubelet_values[key] != Config.model_fields[key].default
+        and _canonical(key, kubelet_values[key]) != _canonical(key, ours[key])
     }
-    reserves_more = not theirs.get("reservedSystemCPUs") and (reserved_by_kubelet(theirs) or 0) > len(reserved)
+    reserves_more = not kubelet_values.get("reservedSystemCPUs") and (reserved_by_kubelet(kubelet_values) or 0) > len(
+        reserved
+    )
     if reserves_more or missing.keys() & {"memoryManagerPolicy", "reservedMemory"}:
-        missing |= {key: theirs[key] for key in RESERVATION_KEYS if theirs.get(key)}
-    gates, effective = _deciding_gates(theirs, imported, config), feature_gates(config)
+        missing |= {key: kubelet_values[key] for key in RESERVATION_KEYS if kubelet_values.get(key)}
+    gates, effective = _imported_gates(kubelet_values, imported, config), feature_gates(config)
     if not pod_level_pods:
         del gates[POD_LEVEL_MANAGERS]
     relevant = (*_MANAGER_GATES, *_ALPHA_GATES.values(), POD_LEVEL_MANAGERS)
@@ -102,25 +106,28 @@ def missing_settings(
     return missing
 
 
-def _deciding_gates(theirs: Mapping[str, Any], imported: Imported, config: Config) -> dict[str, bool]:
-    """The pod-level managers are always named: they are on by default here, which would move running pods."""
-    gates = {name: on for name, on in _map(theirs, _GATES).items() if name in known_gates()}
+def _imported_gates(kubelet_values: Mapping[str, Any], imported: Imported, config: Config) -> dict[str, bool]:
+    """Return the kubelet's feature gates that pinfold knows.
+
+    PodLevelResourceManagers is always included, because pinfold enables it by default, which could move running pods.
+    """
+    gates = {name: on for name, on in _get_map(kubelet_values, _GATES).items() if name in known_gates()}
     in_use = bool(imported.grants.cpu.pod_entries or imported.grants.memory.pod_entries)
     return {**gates, POD_LEVEL_MANAGERS: in_use or kubelet_has_pod_level_managers(gates, config.kubeletVersion)}
 
 
-def _map(settings: Mapping[str, Any], key: str) -> dict[str, Any]:
+def _get_map(settings: Mapping[str, Any], key: str) -> dict[str, Any]:
     return dict(found) if isinstance(found := settings.get(key), Mapping) else {}
 
 
-def lost_when_stopped(running: Kubelet, stopped: Kubelet) -> list[str]:
-    """Return the keys in which the running kubelet differs from what its files and its unit say."""
+def settings_lost_on_stop(running: Kubelet, stopped: Kubelet) -> list[str]:
+    """Return the keys whose values in the running kubelet differ from those in its files and systemd unit."""
     now, later = ((each.settings or _NO_SETTINGS).values for each in (running, stopped))
 
     def value(settings: Mapping[str, Any], key: str) -> str:
         found = settings.get(key) or Config.model_fields[key].default
         if key == _GATES:
-            found = {name: on for name, on in _map(settings, key).items() if name in known_gates()}
+            found = {name: on for name, on in _get_map(settings, key).items() if name in known_gates()}
         return _canonical(key, found)
 
     # a running kubelet rewrites the reservations if it has reservedSystemCPUs, and adds defaults to evictionHard
@@ -131,23 +138,25 @@ def lost_when_stopped(running: Kubelet, stopped: Kubelet) -> list[str]:
 def take_over_warnings(loaded: LoadedConfig, kubelet: Kubelet, adopted: Mapping[str, Any]) -> Iterator[str]:
     """Yield a warning for each setting that makes the node behave differently than under its kubelet."""
     config = loaded.config
-    ours, theirs = config.model_dump(), (kubelet.on_disk or _NO_SETTINGS).values
+    ours, kubelet_values = config.model_dump(), (kubelet.on_disk or _NO_SETTINGS).values
     for key in MANAGER_KEYS:
-        is_off = str(theirs.get(key)).lower() == "none"  # the administrator may have prepared the kubelet already
+        is_off = (
+            str(kubelet_values.get(key)).lower() == "none"
+        )  # the administrator may have prepared the kubelet already
         if (
             key not in adopted
-            and theirs.get(key)
+            and kubelet_values.get(key)
             and not is_off
-            and _canonical(key, ours[key]) != _canonical(key, theirs[key])
+            and _canonical(key, ours[key]) != _canonical(key, kubelet_values[key])
         ):
             yield (
-                f"{loaded.origin(key)}: {key} is {ours[key]}, the kubelet has {theirs[key]}; "
+                f"{loaded.origin(key)}: {key} is {ours[key]}, the kubelet has {kubelet_values[key]}; "
                 "pinfold uses its own value, so change it there to keep the kubelet's behavior"
             )
     if not config.sources.of_kubelet:
         yield (
-            "no source names this kubelet, so pinfold will not learn which of its pods come and go: "
-            "set sources.pods, sources.kubelet or sources.apiserver (docs/concepts/kubelet.md)"
+            "no pod source is configured for this kubelet, so pinfold will not see its pods start or terminate: "
+            "set sources.pods, sources.kubelet or sources.apiserver (see `pinfold docs kubelet`)"
         )
 
 
@@ -160,7 +169,7 @@ def _canonical(key: str, value: object) -> str:
 
 
 def _reserved_memory(imported: Imported) -> list[dict[str, Any]]:
-    """`reservedMemory` as the tables of the memory manager have it."""
+    """Derive the `reservedMemory` setting from the memory manager's checkpoint."""
     found = []
     for node, state in imported.grants.memory.machine.items():
         limits = {kind: str(table.system_reserved) for kind, table in state.memory.items() if table.system_reserved}
@@ -174,27 +183,33 @@ def _reserved_memory(imported: Imported) -> list[dict[str, Any]]:
 
 @dataclass(frozen=True, slots=True)
 class KubeletSettings:
-    """What a kubelet needs to start with the exported files and to behave as pinfold did."""
+    """The settings that a kubelet needs to start with the exported checkpoints and behave as pinfold did."""
 
-    values: Mapping[str, Any]  # keys of its configuration, each with its whole new value
+    values: Mapping[str, Any]  # the complete new value of each kubelet config key
     warnings: tuple[str, ...] = ()
 
 
-def needs_pod_level_managers(config: Config, theirs: Mapping[str, Any], minor: int) -> bool:
-    """Return whether the kubelet gets this gate. In 1.36 it is alpha, so pinfold's default does not count."""
+def needs_pod_level_managers(config: Config, kubelet_values: Mapping[str, Any], minor: int) -> bool:
+    """Return whether the kubelet needs the feature gate PodLevelResourceManagers.
+
+    The gate is alpha in 1.36, so for that version it is enabled only if it was set explicitly.
+    """
     if minor < 36:
         return False
-    named = config.featureGates.get(POD_LEVEL_MANAGERS) or _map(theirs, _GATES).get(POD_LEVEL_MANAGERS)
+    named = config.featureGates.get(POD_LEVEL_MANAGERS) or _get_map(kubelet_values, _GATES).get(POD_LEVEL_MANAGERS)
     return bool(named or (minor >= 37 and feature_gates(config).get(POD_LEVEL_MANAGERS)))
 
 
 def kubelet_settings(
-    config: Config, theirs: Mapping[str, Any], minor: int, *, pod_level_managers: bool
+    config: Config, kubelet_values: Mapping[str, Any], minor: int, *, pod_level_managers: bool
 ) -> KubeletSettings:
-    """Return the settings for a kubelet of version 1.`minor`. theirs: its current ones, as far as they are known."""
+    """Return the settings for a kubelet of version 1.`minor`.
+
+    theirs: the kubelet's current settings, as far as they are known.
+    """
     plain = config.model_dump(include=set(MANAGER_KEYS))
     values = {key: plain[key] for key in MANAGER_KEYS if getattr(config, key) != Config.model_fields[key].default}
-    gates, warnings = _map(theirs, _GATES), []
+    gates, warnings = _get_map(kubelet_values, _GATES), []
     for key, alpha_gate in _ALPHA_GATES.items():
         options = {}
         for name, text in values.pop(key, {}).items():
@@ -207,28 +222,35 @@ def kubelet_settings(
         values |= {key: options} if options else {}
     gates |= {name: on for name, on in config.featureGates.items() if minor >= _MANAGER_GATES.get(name, minor + 1)}
     gates |= {POD_LEVEL_MANAGERS: True} if pod_level_managers and minor >= 36 else {}
-    values |= _reservations(config, theirs) | ({_GATES: gates} if gates != _map(theirs, _GATES) else {})
+    values |= _reservations(config, kubelet_values) | (
+        {_GATES: gates} if gates != _get_map(kubelet_values, _GATES) else {}
+    )
     return KubeletSettings(values, tuple(warnings))
 
 
-def with_kubelet_cpu_reservation(config: Config, theirs: Mapping[str, Any]) -> Config:
+def with_kubelet_cpu_reservation(config: Config, kubelet_values: Mapping[str, Any]) -> Config:
     """Return the configuration with the kubelet's reserved CPU amounts, if they round up to as many CPUs as pinfold's.
 
     Raising 500m to 1 would reserve the same CPU but lower the node's allocatable, and a restarted kubelet rejects running pods
     that no longer fit.
     """
-    if theirs.get("reservedSystemCPUs") or reserved_by_kubelet(theirs) != reserved_by_kubelet(config.model_dump()):
+    if kubelet_values.get("reservedSystemCPUs") or reserved_by_kubelet(kubelet_values) != reserved_by_kubelet(
+        config.model_dump()
+    ):
         return config
     amounts = {
         key: {name: text for name, text in getattr(config, key).items() if name != CPU}
-        | {name: text for name, text in _map(theirs, key).items() if name == CPU}
+        | {name: text for name, text in _get_map(kubelet_values, key).items() if name == CPU}
         for key in ("systemReserved", "kubeReserved")
     }
     return config.model_copy(update=amounts)
 
 
-def _reservations(config: Config, theirs: Mapping[str, Any]) -> dict[str, Any]:
-    """The static policies need a CPU reservation, and memory reservations that add up to `reservedMemory`."""
+def _reservations(config: Config, kubelet_values: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the kubelet's reservations that must change.
+
+    The static policies require a CPU reservation, and memory reservations that add up to `reservedMemory`.
+    """
     counts_cpus = config.cpuManagerPolicy == "static" and not config.reservedSystemCPUs
     counts_memory = config.memoryManagerPolicy == "Static"
 
@@ -237,7 +259,9 @@ def _reservations(config: Config, theirs: Mapping[str, Any]) -> dict[str, Any]:
 
     changed: dict[str, Any] = {}
     for key in RESERVATION_KEYS:
-        before = _map(theirs, key) if key in theirs or key != "evictionHard" else DEFAULT_EVICTION_HARD
+        before = (
+            _get_map(kubelet_values, key) if key in kubelet_values or key != "evictionHard" else DEFAULT_EVICTION_HARD
+        )
         after = {name: text for name, text in before.items() if not matters(name)}
         after |= {name: text for name, text in getattr(config, key).items() if matters(name)}
         changed |= {key: after} if after != before else {}

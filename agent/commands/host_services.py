@@ -10,6 +10,7 @@ from pathlib import Path, PurePosixPath
 import click
 
 from agent.commands.options import config_options, parse_flags
+from agent.commands.output import plural
 from agent.config.load import ConfigError, load
 from agent.config.schema import Config
 from agent.daemon.backends import group_path
@@ -28,30 +29,38 @@ from agent.policy.host_isolation import workload_cgroups
 from agent.policy.managers import start
 from agent.serve.control_client import ControlClient
 
-_IN_POD = "add them to the node's image or configuration management"
-_V2 = "next; afterwards `pinfold doctor` names the processes that are left:"
-_V2_REMOVED = "next; systemd does not widen a unit while processes run in it:"
-_V1 = "next, then restart the services or the node: the affinity applies to processes that start afterwards:"
+_IN_POD_HINT = "add them to the node's image or configuration management"
+_NEXT_STEP_V2 = "next, run this; `pinfold doctor` then lists any processes that can still use exclusive CPUs:"
+_NEXT_STEP_V2_REMOVED = (
+    "next, run this, because systemd does not widen the cpuset of a unit that has running processes:"
+)
+_NEXT_STEP_V1 = (
+    "next, run this and restart the services or the node, because the affinity applies only to new processes:"
+)
 
 
 @click.command()
 @config_options
-@click.option("--plan", "mode", flag_value="plan", default="plan", help="Only show the files (default).")
-@click.option("--apply", "mode", flag_value="apply", help="Write them.")
-@click.option("--remove", "mode", flag_value="remove", help="Remove them.")
-@click.option("--shared", is_flag=True, help="Also let host services use the CPUs that pods share now; asks the agent.")
+@click.option(
+    "--plan", "mode", flag_value="plan", default="plan", help="Show the drop-in files without writing them (default)."
+)
+@click.option("--apply", "mode", flag_value="apply", help="Write the drop-in files.")
+@click.option("--remove", "mode", flag_value="remove", help="Remove the drop-in files.")
+@click.option(
+    "--shared", is_flag=True, help="Also allow the CPUs of the current shared pool. Requires a running agent."
+)
 @click.option(
     "--directory",
     type=click.Path(path_type=Path),
     default=Path("/etc/systemd"),
-    help="Where systemd's configuration is [/etc/systemd].",
+    help="The systemd configuration directory.  [default: /etc/systemd]",
 )
-@click.option("-o", "--output", type=click.Choice(["text", "json"]), default="text", help="Form of the answer.")
+@click.option("-o", "--output", type=click.Choice(["text", "json"]), default="text", help="Output format.")
 def command(config: Path | None, flags: tuple[str, ...], mode: str, shared: bool, directory: Path, output: str) -> int:
-    """Keep services, sessions and virtual machines of this host on the reserved CPUs, by systemd drop-ins.
+    """Restrict this host's services, sessions and virtual machines to the reserved CPUs, using systemd drop-ins.
 
-    With cgroup v2 AllowedCPUs= of system.slice, user.slice, machine.slice and init.scope, with v1 CPUAffinity= of PID 1. Pods,
-    containers of `pinfold exec` and their cgroups stay as they are. Running it again changes nothing.
+    On cgroup v2, this sets AllowedCPUs= for system.slice, user.slice, machine.slice and init.scope. On cgroup v1, it sets
+    CPUAffinity= for PID 1. Pods and `pinfold exec` containers are not affected. The command is idempotent.
 
     \b
     Examples:
@@ -62,13 +71,13 @@ def command(config: Path | None, flags: tuple[str, ...], mode: str, shared: bool
     if mode != "plan" and own_pod() is not None and not os.access(directory, os.W_OK):
         raise BadInputError(
             f"{directory}: this pod cannot change the node's systemd configuration",
-            hint=f"`pinfold host-services` prints the files; {_IN_POD}",
+            hint=f"`pinfold host-services` prints the files; {_IN_POD_HINT}",
         )
     loaded = load(config, parse_flags(flags)).config
     notes: list[str] = []
     wanted: Mapping[PurePosixPath, str] = {}
     if mode != "remove":
-        _refuse_containers_inside(loaded)
+        _require_pods_outside_host_units(loaded)
         cpus, notes = host_cpus(loaded, shared=shared)
         wanted = drop_ins(cpus, detect(Path(loaded.enforcement.cgroupRoot)).version)
     changes = drop_in_files.plan(directory, wanted, every_path(), MARK)
@@ -87,37 +96,37 @@ def command(config: Path | None, flags: tuple[str, ...], mode: str, shared: bool
 
 
 def host_cpus(config: Config, *, shared: bool) -> tuple[CPUSet, list[str]]:
-    """The CPUs that host services may use, and warnings about them. Raises ConfigError where there are none."""
+    """Return the CPUs that host services may use, and any warnings. Raises ConfigError if there are no such CPUs."""
     machine = policy_machine(read_topology(Path(config.node.root)))
     managers = start(machine, manager_config(machine, config))
     cpus = managers.cpu.reserved if managers.cpu is not None else CPUSet.parse(config.reservedSystemCPUs)
     notes: list[str] = []
     if not config.reservedSystemCPUs and cpus:
         notes.append(
-            f"reservedSystemCPUs is empty, so pinfold chose CPUs {cpus} by the reserved amount. "
-            f"To keep them: reservedSystemCPUs: {str(cpus)!r}"
+            f"reservedSystemCPUs is empty, so pinfold chose CPUs {cpus} based on the reserved amount. "
+            f"To keep them, set reservedSystemCPUs: {str(cpus)!r}"
         )
     if shared:
         status = ControlClient(Path(config.control.socket)).call("status", {})
         cpus |= CPUSet.parse(status["cpus"]["shared"])
-        notes.append("later pods may take shared CPUs for themselves: run this command again then")
+        notes.append("shared CPUs may later be allocated exclusively to new pods; if so, run this command again")
     if not cpus:
         raise ConfigError(
-            "no CPUs are reserved, so there are none to keep host services on",
-            hint="set reservedSystemCPUs, best to whole cores, then: pinfold config check",
+            "no CPUs are reserved for host services",
+            hint="set reservedSystemCPUs, preferably to whole cores, then run `pinfold config check`",
         )
     return cpus, notes
 
 
 def next_commands(changes: Sequence[FileChange], config: Config) -> list[str]:
-    """The commands that put these changes in force, for root.
+    """Return the commands that root must run to apply these changes.
 
-    A unit that lost its drop-in is widened by hand: systemd then asks for an empty cpuset, which the kernel refuses as long as
-    there are processes in it.
+    The cpuset of a unit whose drop-in was removed is widened directly. systemd would request an empty cpuset, which the kernel
+    rejects while the cgroup has processes.
     """
     if all(each.verb is Verb.KEEP for each in changes):
         return []
-    if any(map(_is_of_v1, changes)):
+    if any(map(_is_cgroup_v1_drop_in, changes)):
         return ["systemctl daemon-reexec"]
     freed = [each.path.parent.name.removesuffix(".d") for each in changes if each.verb is Verb.REMOVE]
     groups = [Path(config.enforcement.cgroupRoot) / unit / "cpuset.cpus" for unit in freed if unit in HOST_UNITS]
@@ -128,12 +137,15 @@ def next_commands(changes: Sequence[FileChange], config: Config) -> list[str]:
     return ["systemctl daemon-reload", *(f"echo {online} > {group}" for group in narrowed)]
 
 
-def _is_of_v1(change: FileChange) -> bool:
+def _is_cgroup_v1_drop_in(change: FileChange) -> bool:
     return change.path.parent.name == "system.conf.d"
 
 
 def render(changes: Sequence[FileChange], after: Sequence[str], *, done: bool) -> Iterator[str]:
-    """The changes as lines for people, each file with what it says. after: `next_commands`."""
+    """Format the changes as lines of text, including the contents of each file.
+
+    after: the result of `next_commands`.
+    """
     count = sum(change.verb is not Verb.KEEP for change in changes)
     for change in changes:
         yield f"{change.verb:<8} {visible(str(change.path))}"
@@ -141,15 +153,21 @@ def render(changes: Sequence[FileChange], after: Sequence[str], *, done: bool) -
     if not count:
         yield "nothing to change"
     elif done:
-        yield f"{count} files changed"
-        yield _V1 if any(map(_is_of_v1, changes)) else _V2_REMOVED if len(after) > 1 else _V2
+        yield f"{plural(count, 'file')} changed"
+        yield (
+            _NEXT_STEP_V1
+            if any(map(_is_cgroup_v1_drop_in, changes))
+            else _NEXT_STEP_V2_REMOVED
+            if len(after) > 1
+            else _NEXT_STEP_V2
+        )
         yield from (f"  {each}" for each in after)
     else:
-        yield f"{count} files to change; nothing was done ({advice(on_host='--apply does it', in_pod=_IN_POD)})"
+        yield f"{plural(count, 'file')} to change; nothing was changed ({advice(on_host='add --apply to write them', in_pod=_IN_POD_HINT)})"
 
 
-def _refuse_containers_inside(config: Config) -> None:
-    """Refuse a configuration whose containers are inside one of the units: they would be kept on the reserved CPUs too."""
+def _require_pods_outside_host_units(config: Config) -> None:
+    """Raise ConfigError if container cgroups are inside a host unit, where they would be restricted to the reserved CPUs."""
     parent, root = group_path(config.enforcement.parent), kubelet_cgroup_root(config)
     for key, group, workloads in (
         ("enforcement.parent", parent, workload_cgroups(parent)),
@@ -157,6 +175,6 @@ def _refuse_containers_inside(config: Config) -> None:
     ):
         if unit := max(map(host_unit_of, workloads)):
             raise ConfigError(
-                f"{key}: {group} is inside {unit}, whose CPUs would be narrowed with its containers",
-                hint="use a cgroup outside of it, such as `pinfold` or `/`",
+                f"{key}: {group} is inside {unit}, so its containers would also be restricted to the reserved CPUs",
+                hint="use a cgroup outside that unit, such as `pinfold` or `/`",
             )

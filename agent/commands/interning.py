@@ -1,6 +1,6 @@
 """Stops `pathlib` from interning path components in a long-running process.
 
-Every pod and container has a cgroup with a name of its own. Interning these names doubles Python's table of interned strings
+Every pod and container has a cgroup with a unique name. Interning these names doubles Python's table of interned strings
 (0.9 MiB), and Python 3.12.1 never frees an interned string.
 """
 

@@ -1,7 +1,8 @@
-"""Keeps Python's garbage collector away from long-lived objects.
+"""Excludes long-lived objects from Python's garbage collection.
 
-A full collection visits every object: with 150,000 pods that takes most of a second, in which no review is answered. The
-accountant's state has no reference cycles, so it can be frozen (`gc.freeze`), and is still freed by reference counting.
+A full collection visits every object. With 150,000 pods that takes most of a second, during which no admission review is
+served. The accountant's state has no reference cycles, so it can be frozen (`gc.freeze`) and is still freed by reference
+counting.
 """
 
 from __future__ import annotations
@@ -9,23 +10,27 @@ from __future__ import annotations
 import gc
 
 _YOUNG = 10_000  # objects; collecting them takes a few milliseconds
-_MAX_COLLECTED = 3 * _YOUNG  # more are frozen without a collection
+_MAX_COLLECTED = 3 * _YOUNG  # larger batches are frozen without being collected first
 _NEVER = 1 << 30
-# Garbage cycles that were frozen are freed only by a full collection. One runs when far more is frozen than the state explains.
+# Frozen garbage cycles are freed only by a full collection, which runs when far more objects are frozen than the pods
+# need.
 _OBJECTS_PER_POD = 20
 _MIN_FROZEN = 300_000
 
 
 class LongLived:
-    """Takes over the collection of old objects for the whole process. Call `collect` every few seconds."""
+    """Controls the garbage collection of old objects for the whole process. Call `collect` every few seconds."""
 
     def __init__(self) -> None:
-        self._frozen = 0  # at most; counting takes time
-        self._alive = 0  # after the last full collection
+        self._frozen = 0  # an upper bound, because an exact count is slow
+        self._alive = 0  # objects that survived the last full collection
         gc.set_threshold(_YOUNG, _NEVER)
 
     def collect(self, kept: int) -> None:
-        """Freeze the surviving objects if there are many. kept: the number of pods."""
+        """Freeze the surviving objects if there are many.
+
+        kept: the number of pods in the state.
+        """
         if (unfrozen := len(gc.get_objects())) < _YOUNG:
             return
         if unfrozen <= _MAX_COLLECTED:

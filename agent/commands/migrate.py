@@ -1,7 +1,7 @@
 """`pinfold checkpoint migrate`: imports or exports a node's allocations when its kubelet is restarted with other policies.
 
-It runs beside the agent in the DaemonSet's pod. No container is restarted while the kubelet is down, so it retries every
-failure instead of exiting. pinfold's configuration is never changed: the chart's values stay its only source.
+It runs as a sidecar of the agent in the DaemonSet's pod. No container is restarted while the kubelet is down, so it
+retries every failure instead of exiting. pinfold's configuration is never changed: it comes only from the chart's values.
 """
 
 from __future__ import annotations
@@ -21,14 +21,14 @@ from urllib.parse import quote
 
 import click
 
-from agent.commands.handover import read_kubelet_state, save_import, switch_off_files
+from agent.commands.handover import read_kubelet_state, replace_kubelet_checkpoints, save_import
 from agent.commands.handover_export import hand_back, settings_for_kubelet
 from agent.commands.handover_settings import (
     missing_settings,
     settings_text,
 )
 from agent.commands.options import config_options, parse_flags
-from agent.commands.state_files import hold_state
+from agent.commands.state_files import lock_state
 from agent.config.kubelet.locate import Kubelet, locate_kubelet
 from agent.config.kubelet.start import KubeletStart
 from agent.config.load import load
@@ -51,25 +51,29 @@ from agent.serve.control_client import AgentNotRunningError, ControlClient, Cont
 
 _log = logging.getLogger("pinfold")
 _POLL_SECONDS = 0.5
-_CHECK_SECONDS, _RETRY_SECONDS = 300.0, 10.0  # between two checks of a running kubelet, and after one that failed
+# intervals between checks of a running kubelet: normally, and after a failure
+_CHECK_SECONDS, _RETRY_SECONDS = 300.0, 10.0
 _AGENT_EXIT_SECONDS = 30.0
 _OFF = Policies(cpu=False, memory=False)
 
 
 class MigrationError(AgentError):
-    """The node cannot be migrated as it is configured."""
+    """The node cannot be migrated with its current configuration."""
 
 
 @click.command("migrate")
 @click.option(
-    "--ready-file", type=click.Path(path_type=Path), help="A file that exists while the node can be migrated."
+    "--ready-file",
+    type=click.Path(path_type=Path),
+    help="Create this file while the node is ready to be migrated, for a readiness probe.",
 )
 @config_options
 def migrate_command(ready_file: Path | None, config: Path | None, flags: tuple[str, ...]) -> int:
-    """Wait for the kubelet to be restarted with other policies, and convert the state so that no container moves.
+    """Wait for the kubelet to restart with different policies, and convert the state so that no container moves.
 
-    If its static policies are turned off, this imports its allocations; if they are turned on, it exports pinfold's. It
-    stops the agent for that, and runs until SIGTERM. The chart's value migration.enabled runs it on every node.
+    If the kubelet's static policies are disabled, its allocations are imported. If they are enabled, pinfold's allocations are
+    exported. The agent is stopped during the conversion. The command runs until it receives SIGTERM. The Helm value
+    migration.enabled runs it on every node.
 
     \b
     Example:
@@ -89,14 +93,18 @@ def migrate_command(ready_file: Path | None, config: Path | None, flags: tuple[s
 
 @dataclass(frozen=True, slots=True)
 class NodeFacts:
-    """What the API server knows about the node."""
+    """Information about the node from the API server."""
 
     kubelet_version: str
     pod_level_pods: bool  # whether one of its pods has pod-level resources
 
 
 class Migration:
-    """Watches one node's kubelet. read_facts: may raise AgentError. clock: seconds, monotonic."""
+    """Watches the node's kubelet, and migrates the allocations when its policies change.
+
+    read_facts: queries the API server; may raise AgentError.
+    clock: returns monotonic time in seconds.
+    """
 
     def __init__(
         self, config: Config, read_facts: Callable[[], NodeFacts], clock: Callable[[], float] = time.monotonic
@@ -105,13 +113,13 @@ class Migration:
         self._read_facts = read_facts
         self._clock = clock
         self._facts: NodeFacts | None = None
-        self._start: KubeletStart | None = None  # as last seen running
+        self._start: KubeletStart | None = None  # from the last poll that found the kubelet running
         self._next_check = -inf
         self._is_ready = False
         self._logged = ""
 
     def poll(self) -> bool:
-        """Migrate the node if that is due. Return whether it can be migrated; the reason is logged."""
+        """Migrate the node if its kubelet's policies changed. Return whether it is ready for a migration, and log why."""
         try:
             kubelet = locate_kubelet(self._config, earlier=self._start)
             if not kubelet.runs:
@@ -125,7 +133,7 @@ class Migration:
         return self._is_ready
 
     def _check(self, kubelet: Kubelet, written: Policies, configured: Policies) -> None:
-        """Log what the administrator does next. Raises AgentError if a migration would change how the node behaves."""
+        """Log the administrator's next step. Raises AgentError if a migration would change how the node behaves."""
         config, facts = self._config, self._current_facts()
         if any(written):
             _check_import(config, kubelet, facts)
@@ -139,36 +147,37 @@ class Migration:
 
     def _convert(self, kubelet: Kubelet, written: Policies, configured: Policies) -> None:
         config = self._config
-        own = _static(config.model_dump())
+        own = _static_policies(config.model_dump())
         step = decide_migration(written, configured, own)
         if step is Step.UNSUPPORTED:
             raise MigrationError(
                 f"the kubelet is configured with {configured}, but its state files have {written}",
-                hint=f"to import, give it {_OFF}; to roll back, {own}; or undo the change",
+                hint=f"to import, set {_OFF}; to roll back, set {own}; or undo the change",
             )
         if step is Step.IMPORT:
             rules, theirs = rules_here(config, None), read_kubelet_state(config, kubelet.directory)
-            with self._without_agent() as store:
+            with self._stop_agent_and_lock() as store:
                 save_import(store, rules, theirs, replace_any=True)
-                switch_off_files(Path(config.state.directory), kubelet.directory, theirs.files)
+                replace_kubelet_checkpoints(Path(config.state.directory), kubelet.directory, theirs.files)
             self._report(logging.INFO, "imported the kubelet's allocations; the kubelet can start")
         elif step is Step.EXPORT:
             version = self._current_facts().kubelet_version
-            with self._without_agent():
+            with self._stop_agent_and_lock():
                 hand_back(config, kubelet, version)
             self._report(logging.INFO, "exported pinfold's allocations; the kubelet can start")
 
-    def _without_agent(self) -> StateStore:
-        """Stop the agent and lock its state. The kubelet restarts it."""
+    def _stop_agent_and_lock(self) -> StateStore:
+        """Stop the agent and lock its state directory. The kubelet restarts the agent later."""
         with suppress(AgentNotRunningError, ControlSocketError):  # it may exit before it responds
             ControlClient(Path(self._config.control.socket)).call("stop", {})
-        return hold_state(Path(self._config.state.directory), _AGENT_EXIT_SECONDS)
+        return lock_state(Path(self._config.state.directory), _AGENT_EXIT_SECONDS)
 
     def _current_facts(self) -> NodeFacts:
         try:
             self._facts = self._read_facts()
         except AgentError:
-            if self._facts is None:  # otherwise the API server may be down with this node's kubelet
+            # otherwise use the cached facts: the API server may be down while this kubelet is stopped
+            if self._facts is None:
                 raise
         return self._facts
 
@@ -179,20 +188,25 @@ class Migration:
 
 
 def _policies(kubelet: Kubelet) -> tuple[Policies, Policies]:
-    """Return the policies of the kubelet's state files and of its next start. Raises MigrationError if one is unknown."""
+    """Return the policies in the kubelet's checkpoints, and the policies configured for its next start.
+
+    Raises MigrationError if either is unknown.
+    """
     if kubelet.start is None or kubelet.settings is None:
         raise MigrationError(
             f"the kubelet's settings were not found: {kubelet.problem or 'it has neither a process nor a unit'}",
-            hint="drain the node and change the kubelet's policies instead (docs/guides/migration.md)",
+            hint="drain the node and change the kubelet's policies instead (see `pinfold docs migration`)",
         )
     active, configured = kubelet_policy(kubelet).active, kubelet.settings.values
     if kubelet.runs and not any(active.values()):
         raise MigrationError(f"{kubelet.directory} has no state files", hint="set the chart's paths.kubeletRoot")
     # a kubelet creates a missing file with its configured policy
-    return _static({key: name or configured.get(key) for key, name in active.items()}), _static(configured)
+    return _static_policies({key: name or configured.get(key) for key, name in active.items()}), _static_policies(
+        configured
+    )
 
 
-def _static(settings: Mapping[str, Any]) -> Policies:
+def _static_policies(settings: Mapping[str, Any]) -> Policies:
     return Policies(settings.get("cpuManagerPolicy") == "static", settings.get("memoryManagerPolicy") == "Static")
 
 
@@ -209,7 +223,7 @@ def _check_import(config: Config, kubelet: Kubelet, facts: NodeFacts) -> None:
         raise MigrationError(
             "the kubelet's allocations do not fit pinfold's configuration: "
             + "; ".join(step.text for step in plan.waiting),
-            hint="give pinfold the kubelet's reserved CPUs and memory; `pinfold config kubelet` shows them",
+            hint="configure pinfold with the kubelet's reserved CPUs and memory; `pinfold config kubelet` shows them",
         )
 
 
@@ -218,7 +232,7 @@ def _one_line(settings: Mapping[str, Any]) -> str:
 
 
 def _node_facts(config: Config) -> NodeFacts:
-    """Ask the API server. Raises AccessError."""
+    """Read the kubelet version and the node's pods from the API server. Raises AccessError."""
     server, name = Server(apiserver_access(config)), node_name(config)
     path = f"/api/v1/nodes/{quote(name)}"
     node: Object = decode_json(server.get(path, limit=MAX_LIST), path)

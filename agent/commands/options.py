@@ -1,4 +1,4 @@
-"""Options that several commands share."""
+"""Command-line options that several commands share."""
 
 from __future__ import annotations
 
@@ -14,41 +14,44 @@ _F = TypeVar("_F", bound=Callable[..., Any])
 
 
 def config_options(function: _F) -> _F:
-    """`--config FILE` and `--set KEY=VALUE`, as parameters `config` and `flags`."""
+    """Add the options `--config FILE` and `--set KEY=VALUE`, passed as `config` and `flags`."""
     function = click.option(
-        "--set", "flags", multiple=True, metavar="KEY=VALUE", help="One configuration value; wins over files."
+        "--set", "flags", multiple=True, metavar="KEY=VALUE", help="Override a configuration value. May be repeated."
     )(function)
     return click.option(
-        "--config", type=click.Path(path_type=Path), help="Configuration file [/etc/pinfold/config.yaml]."
+        "--config", type=click.Path(path_type=Path), help="Configuration file.  [default: /etc/pinfold/config.yaml]"
     )(function)
 
 
 def socket_option(function: _F) -> _F:
-    """`--socket PATH`, as parameter `socket`. The connection finds out whether the caller may use it."""
+    """Add the option `--socket PATH`, passed as `socket`. Permissions are checked when connecting."""
     return click.option(
         "--socket",
         type=click.Path(path_type=Path, readable=False),
         envvar=SOCKET_VARIABLE,
         default=find_socket,
-        help=f"The agent's control socket [${SOCKET_VARIABLE}, else that of the agent that runs].",
+        help=f"The agent's control socket.  [default: ${SOCKET_VARIABLE}, or auto-detected]",
     )(function)
 
 
 def namespace_option(function: _F) -> _F:
-    """`-n NAMESPACE`, as parameter `namespace`."""
+    """Add the option `-n NAMESPACE`, passed as `namespace`."""
     return click.option("-n", "--namespace", metavar="NAMESPACE", help="The namespace of the pods.")(function)
 
 
 def parse_flags(flags: tuple[str, ...]) -> dict[str, Any]:
-    """`--set KEY=VALUE` pairs by dotted key; a value is YAML, so that numbers, lists and maps can be given.
+    """Parse `--set KEY=VALUE` options into values by dotted key.
 
-    Keys that hold text take the value as it is written: `reservedSystemCPUs=0` is the text "0". Raises click.BadParameter.
+    Values are parsed as YAML, so they can be numbers, lists or maps. String-typed keys take the value literally:
+    `reservedSystemCPUs=0` is the string "0".
+
+    Raises click.BadParameter if an option is malformed.
     """
     if not flags:
         return {}
     import yaml
 
-    # here, since the schema of the configuration is most of the time that a command takes to begin
+    # imported here because loading the configuration schema dominates a command's startup time
     from agent.config.load import locate
 
     values: dict[str, Any] = {}
@@ -62,5 +65,5 @@ def parse_flags(flags: tuple[str, ...]) -> dict[str, Any]:
         try:
             values[key] = yaml.safe_load(text) if text else ""
         except (yaml.YAMLError, ValueError, RecursionError) as error:
-            raise click.BadParameter(f"{flag!r}: the value is not YAML", param_hint="--set") from error
+            raise click.BadParameter(f"{flag!r}: the value is not valid YAML", param_hint="--set") from error
     return values

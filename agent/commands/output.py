@@ -1,4 +1,4 @@
-"""The forms of an answer: `-o text`, `wide`, `json`, `yaml`, `name`. Every command prints through `show`."""
+"""The output formats of the commands: `-o text`, `wide`, `json`, `yaml` and `name`."""
 
 from __future__ import annotations
 
@@ -12,20 +12,32 @@ _F = TypeVar("_F", bound=Callable[..., Any])
 
 
 def output_option(*more: str) -> Callable[[_F], _F]:
-    """`-o`, as parameter `output`: text, json and yaml, and those forms that this command has `more`."""
+    """Return a decorator that adds the option `-o`, passed as `output`.
+
+    more: the formats that the command supports in addition to text, json and yaml.
+    """
     forms = ["text", *more, "json", "yaml"]
-    return click.option("-o", "--output", type=click.Choice(forms), default="text", help="Form of the answer.")
+    return click.option("-o", "--output", type=click.Choice(forms), default="text", help="Output format.")
 
 
 def show(output: str, value: object, lines: Iterable[str]) -> None:
-    """Print an answer. value: as JSON and YAML have it; lines: for people, and for `wide` and `name`."""
+    """Print a result in the selected output format.
+
+    value: the result for the JSON and YAML formats.
+    lines: the result for the text, wide and name formats.
+    """
     text = structured(output, value) if output in ("json", "yaml") else "\n".join(lines)
     if text:
         click.echo(text)
 
 
+def plural(count: int, noun: str) -> str:
+    """Format a count with a regular noun, such as "1 pod" or "2 pods"."""
+    return f"{count} {noun}{'' if count == 1 else 's'}"
+
+
 def structured(output: str, value: object) -> str:
-    """A value as JSON or YAML."""
+    """Serialize a value as JSON or YAML."""
     if output == "json":
         return json.dumps(value, indent=2)
     import yaml

@@ -1,4 +1,4 @@
-"""`pinfold pause`: stops giving exclusive CPUs and memory to new pods, or resumes it."""
+"""`pinfold pause`: pauses or resumes the allocation of exclusive CPUs and memory to new pods."""
 
 from __future__ import annotations
 
@@ -11,12 +11,15 @@ from agent.serve.control_client import ControlClient
 
 
 @click.command()
-@click.option("--off", is_flag=True, help="Resume; after `release --apply` this also pins all pods again.")
+@click.option(
+    "--off", is_flag=True, help="Resume allocation. After `pinfold release --apply`, this also pins all pods again."
+)
 @socket_option
 def command(off: bool, socket: Path) -> int:
-    """Give no new exclusive CPUs or memory. Pods that have some keep them. The pause survives restarts of the agent.
+    """Pause the allocation of exclusive CPUs and memory. Existing allocations are not affected.
 
-    Manifest pods that ask for exclusive CPUs wait; beside a kubelet they run in the shared pool, unplaced.
+    The pause persists across agent restarts. While it lasts, manifest pods that request exclusive CPUs wait. On a Kubernetes
+    node, such pods run in the shared pool and are reported as unplaced.
 
     \b
     Examples:
@@ -24,5 +27,5 @@ def command(off: bool, socket: Path) -> int:
       pinfold pause --off
     """
     ControlClient(socket).call("pause", {"on": not off})
-    click.echo("resumed: new pods get exclusive CPUs" if off else "paused: no new exclusive CPUs; see pinfold status")
+    click.echo("resumed: new pods get exclusive CPUs" if off else "paused: no new exclusive CPUs; see `pinfold status`")
     return 0

@@ -28,20 +28,20 @@ from agent.serve.control_client import AgentNotRunningError, ControlClient, PinR
 
 MARK = "# Written by `pinfold pin`; `pinfold unpin` removes it."
 UNIT_DIRECTORY = Path("/etc/systemd/system")
-_SYSTEMD_TIMEOUT_SECONDS = 90.0  # a daemon-reload of a busy machine
+_SYSTEMD_TIMEOUT_SECONDS = 90.0  # daemon-reload can be slow on a busy machine
 _MIN_MEMORY_BYTES = 6 << 20  # Docker's minimum; less is usually a missing suffix
 
 
 @dataclass(frozen=True, slots=True)
 class Host:
-    """The agent, systemd, and the directory of the administrator's units."""
+    """The parts of the host that pinning uses: the agent, systemd and the directory for unit drop-ins."""
 
     agent: ControlClient
     systemd: SystemdBus
     units: Path = UNIT_DIRECTORY
 
 
-def _quantity(context: click.Context, option: click.Parameter, text: str | None) -> Quantity | None:
+def _parse_quantity(context: click.Context, option: click.Parameter, text: str | None) -> Quantity | None:
     if text is None:
         return None
     try:
@@ -56,22 +56,27 @@ def _quantity(context: click.Context, option: click.Parameter, text: str | None)
 
 
 _container_option = click.option(
-    "--container", is_flag=True, help="NAME stands for a Podman or Docker container instead of a service."
+    "--container", is_flag=True, help="Treat NAME as a Podman or Docker container instead of a service."
 )
 
 
 @click.command()
 @click.argument("name")
-@click.option("--cpu", metavar="COUNT", callback=_quantity, help="CPUs; a whole number gets exclusive CPUs.")
-@click.option("--memory", metavar="SIZE", callback=_quantity, help="Memory limit, such as 512Mi or 4Gi.")
+@click.option(
+    "--cpu",
+    metavar="COUNT",
+    callback=_parse_quantity,
+    help="Number of CPUs. An integer count is allocated as exclusive CPUs.",
+)
+@click.option("--memory", metavar="SIZE", callback=_parse_quantity, help="Memory limit, such as 512Mi or 4Gi.")
 @_container_option
 @socket_option
 def pin(name: str, cpu: Quantity | None, memory: Quantity | None, container: bool, socket: Path) -> int:
-    """Give the systemd service NAME exclusive CPUs, from its next start and after every reboot.
+    """Pin the systemd service NAME to exclusive CPUs. The pinning applies from its next start and persists across reboots.
 
-    With --container, allocate them for a Podman or Docker container, and print the option to start it with. To resize a
-    running workload, run the command again; an omitted size stays as it is. Exit status 1 if the request does not fit.
-    After an error, nothing has changed. Requires root, cgroup v2 and systemd.
+    With --container, allocate the CPUs for a Podman or Docker container, and print the option to start it with. To resize a
+    running workload, run the command again; an omitted --cpu or --memory keeps its value. The exit status is 1 if the request
+    does not fit. On error, all changes are rolled back. Requires root, cgroup v2 and systemd.
 
     \b
     Examples:
@@ -108,7 +113,7 @@ def _host(socket: Path) -> Host:
 
 def pin_workload(host: Host, name: str, sizes: Mapping[str, Quantity], *, container: bool) -> list[str]:
     """Pin or resize a workload, and return the lines to print. Raises AgentError after restoring the files."""
-    host.agent.call("pin-slice", {})  # on an unsupported node, that is the first error
+    host.agent.call("pin-slice", {})  # fail early if the node does not support pinning
     service = "" if container else services.resolve(host.systemd, services.service_name(name))
     pod = pod_name(service or name)
     unit = str(host.agent.call("pin-slice", {"uid": pod_uid(pod)})["slice"])
@@ -121,14 +126,14 @@ def pin_workload(host: Host, name: str, sizes: Mapping[str, Quantity], *, contai
         _check_admission(host, pod, text)
     with ExitStack() as undo:
         undo.callback(_reconcile, host)
-        _replace(path, text, undo)
+        _replace_file(path, text, undo)
         host.agent.call("pin-confirm", {"manifest": text})
-        if service:  # only now: the service must not start in a slice that has no CPUs yet
-            _join(host, service, unit, undo)
+        if service:  # after the confirmation, because the service must not start in a slice that has no CPUs yet
+            _move_to_slice(host, service, unit, undo)
             host.agent.call("pin-confirm", {"manifest": text})
         status = _status(host, pod)
         if status is None:
-            raise AgentError(f"{path} was removed while the command ran", hint="repeat the command")
+            raise AgentError(f"{path} was removed while the command was running", hint="run the command again")
         undo.pop_all()
     return list(_pinned_lines(service or f"container {name}", service, unit, status))
 
@@ -142,8 +147,8 @@ def unpin_workload(host: Host, name: str, *, container: bool) -> list[str]:
     path, drop_in = _manifest_path(host, pod), host.units / services.drop_in_path(service)
     has_drop_in = bool(service) and drop_in.exists()
     if _pinned_pod(path, service) is None and not has_drop_in:
-        raise BadInputError(f"{subject} is not pinned", hint="see `pinfold status`; a container needs --container")
-    if service:  # first: the service must not start in the slice once its CPUs are released
+        raise BadInputError(f"{subject} is not pinned", hint="see `pinfold status`; for a container, add --container")
+    if service:  # remove the drop-in first, because the service must not start in the slice once its CPUs are released
         _write(drop_in, None)
         if host.systemd.listens():
             host.systemd.reload()
@@ -179,7 +184,10 @@ def _pinned_pod(path: Path, service: str) -> Pod | None:
 
 def _manifest(pod: str, service: str, sizes: Mapping[str, Quantity]) -> str:
     if missing := [f"--{resource}" for resource in (CPU, MEMORY) if resource not in sizes]:
-        raise BadInputError(f"missing {' and '.join(missing)}", hint="the first `pinfold pin` needs both sizes")
+        raise BadInputError(
+            f"missing {' and '.join(missing)}",
+            hint="the first `pinfold pin` of a workload needs both --cpu and --memory",
+        )
     annotations = {"annotations": {UNIT_ANNOTATION: service}} if service else {}
     limits = {resource: str(amount) for resource, amount in sizes.items()}
     manifest = {
@@ -206,34 +214,37 @@ def _check_admission(host: Host, pod: str, manifest: str) -> None:
         raise PinRejectedError(f"pod default/{pod} does not fit: {result['message']}", hint=result["hint"] or None)
 
 
-def _join(host: Host, service: str, unit: str, undo: ExitStack) -> None:
-    """Make the service start in the slice `unit`. Raises ServiceError if another drop-in overrides ours."""
+def _move_to_slice(host: Host, service: str, unit: str, undo: ExitStack) -> None:
+    """Configure the service to start in the slice `unit`. Raises ServiceError if another drop-in overrides the setting."""
     path, text = host.units / services.drop_in_path(service), f"{MARK}\n[Service]\nSlice={unit}\n"
     if services.slice_of(host.systemd, service) == unit and path.exists():
         return
     undo.callback(host.systemd.reload)
-    _replace(path, text, undo)
+    _replace_file(path, text, undo)
     host.systemd.reload()
     if (actual := services.slice_of(host.systemd, service)) != unit:
         hint = f"find it with `systemctl cat {shlex.quote(service)}`, and remove that line"
         raise services.ServiceError(f"{service}: a drop-in after {path.name} sets Slice={actual}", hint=hint)
 
 
-def _replace(path: Path, text: str, undo: ExitStack) -> None:
+def _replace_file(path: Path, text: str, undo: ExitStack) -> None:
     before = path.read_text(errors="replace") if path.exists() else None
     _write(path, text)
     undo.callback(_write, path, before)
 
 
 def _write(path: Path, text: str | None) -> None:
-    """Write or remove a file durably. Raises DropInError, also for a file that does not begin with MARK."""
+    """Durably write a file, or remove it if `text` is None.
+
+    Raises DropInError on failure, or if the existing file does not begin with MARK.
+    """
     name = PurePosixPath(path.name)
     changes = host_services.plan(path.parent, {} if text is None else {name: text}, [name], MARK)
-    host_services.apply(changes, prune=path.suffix == ".conf")  # the directory of manifests must stay
+    host_services.apply(changes, prune=path.suffix == ".conf")  # never remove the manifest directory
 
 
 def _reconcile(host: Host) -> None:
-    with suppress(AgentError):  # the error that caused the rollback is the one to show
+    with suppress(AgentError):  # do not mask the error that caused the rollback
         host.agent.call("look", {})
 
 
@@ -244,7 +255,7 @@ def _pinned_lines(subject: str, service: str, unit: str, status: Mapping[str, An
     if status["notPinned"]:
         yield f"No exclusive CPUs: {status['notPinned']}"
     if container["enforcement"] == "applied":
-        yield "It runs on them now"
+        yield "It is now running on these CPUs"
     elif container["enforcement"]:
         yield f"Not applied yet: {container['enforcementReason']}"
     elif service:

@@ -1,4 +1,4 @@
-"""`pinfold podresources`: shows what monitoring agents see."""
+"""`pinfold podresources`: queries the PodResources API as a monitoring agent does."""
 
 from __future__ import annotations
 
@@ -27,12 +27,12 @@ from agent.serve.podresources_client import (
     why_no_memory,
 )
 
-_LISTED = 5  # containers that are named with a reason; -o json has it for each
+_MAX_LISTED = 5  # maximum number of containers listed per reason; -o json includes all
 
 
 @click.group()
 def command() -> None:
-    """Show what monitoring agents see on the PodResources socket.
+    """Query the PodResources API as a monitoring agent does.
 
     \b
     Example:
@@ -48,16 +48,21 @@ def command() -> None:
     "path",
     type=click.Path(path_type=Path, readable=False),
     default=find_podresources_socket,
-    help="The socket to ask; a kubelet's works as well [that of the agent that runs].",
+    help="The PodResources socket of pinfold or of a kubelet.  [default: auto-detected]",
 )
 @output_option()
 @click.option(
-    "--timeout", type=click.FloatRange(min=0.1), default=5.0, show_default=True, help="Seconds for each call."
+    "--timeout",
+    type=click.FloatRange(min=0.1),
+    default=5.0,
+    show_default=True,
+    help="Timeout for each call, in seconds.",
 )
 def check(pod: str | None, namespace: str | None, path: Path, output: str, timeout: float) -> None:
-    """Connect as a monitoring agent does, and show what it sees and why something is empty.
+    """Show what a PodResources client receives, and explain empty fields.
 
-    POD is NAME, pod/NAME or NAMESPACE/NAME; without it every pod is shown. Exit code 1: no such active pod.
+    POD is NAME, pod/NAME or NAMESPACE/NAME. If it is omitted, all pods are shown. The exit status is 1 if the pod is not
+    found or not active.
 
     \b
     Examples:
@@ -65,12 +70,12 @@ def check(pod: str | None, namespace: str | None, path: Path, output: str, timeo
       pinfold podresources check team-a/trainer
       pinfold podresources check --socket /var/lib/kubelet/pod-resources/kubelet.sock -o json
     """
-    seen = _asked(path, pod, namespace, timeout)
-    show(output, {"socket": str(path), **_json(seen)}, _text(path, seen))
+    seen = _query_pods(path, pod, namespace, timeout)
+    show(output, {"socket": str(path), **_json(seen)}, _text_lines(path, seen))
 
 
-def _asked(path: Path, pod: str | None, namespace: str | None, timeout: float) -> Seen:
-    """The answers about one pod, or all of a namespace, or all."""
+def _query_pods(path: Path, pod: str | None, namespace: str | None, timeout: float) -> Seen:
+    """Query one pod, the pods of one namespace, or all pods."""
     if pod is None:
         seen = query(path, None, timeout)
         found = tuple(each for each in seen.found if namespace in (None, each.namespace))
@@ -82,18 +87,18 @@ def _asked(path: Path, pod: str | None, namespace: str | None, timeout: float) -
     return query(path, (last[0], last[2]), timeout)
 
 
-def _text(path: Path, seen: Seen) -> Iterator[str]:
+def _text_lines(path: Path, seen: Seen) -> Iterator[str]:
     allocatable = seen.allocatable
-    yield f"{path}: answers"
+    yield f"{path}: connected"
     rows = [("CPUs", str(cpu_set(allocatable.cpu_ids)) or "none (CPU policy none)", "")]
-    rows += [(each.memory_type, _size(each.size), str(block_nodes(each))) for each in allocatable.memory]
+    rows += [(each.memory_type, _format_size(each.size), str(block_nodes(each))) for each in allocatable.memory]
     rows += [(each.resource_name, " ".join(each.device_ids), _device_nodes(each)) for each in allocatable.devices]
     yield from table_lines(("ALLOCATABLE", "AMOUNT", "NUMA"), rows)
     yield ""
     if not seen.found:
         yield "no active pods"
         return
-    parts = [(pod, part) for pod in seen.found for part in _parts(pod)]
+    parts = [(pod, part) for pod in seen.found for part in _table_entries(pod)]
     yield from table_lines(
         ("POD", "CONTAINER", "CPUS", "MEMORY", "DEVICES"),
         [
@@ -107,18 +112,18 @@ def _text(path: Path, seen: Seen) -> Iterator[str]:
             for pod, part in parts
         ],
     )
-    yield from _reasons(seen)
+    yield from _empty_field_reasons(seen)
 
 
-def _parts(pod: v1.PodResources) -> Iterator[v1.ContainerResources]:
-    """What of a pod has a line: the pod itself where it holds something as one, then its containers."""
+def _table_entries(pod: v1.PodResources) -> Iterator[v1.ContainerResources]:
+    """Yield one entry per table row: the pod itself if it has a pod-level allocation, then its containers."""
     if pod.cpu_ids or pod.memory:
         yield v1.ContainerResources(cpu_ids=pod.cpu_ids, memory=pod.memory)
     yield from pod.containers or [v1.ContainerResources(name="none")]
 
 
-def _reasons(seen: Seen) -> Iterator[str]:
-    """Why something is empty, once for all containers that it holds for."""
+def _empty_field_reasons(seen: Seen) -> Iterator[str]:
+    """Yield each reason for an empty field once, with the containers that it applies to."""
     reasons: dict[str, list[str]] = {}
     for pod in seen.found:
         for container in pod.containers:
@@ -129,13 +134,13 @@ def _reasons(seen: Seen) -> Iterator[str]:
                 if reason:
                     reasons.setdefault(reason, []).append(f"{pod.namespace}/{pod.name} {container.name}")
     for reason, names in reasons.items():
-        more = f" and {len(names) - _LISTED} more" if len(names) > _LISTED else ""
-        yield visible(f"{', '.join(names[:_LISTED])}{more}: {reason}")
+        more = f" and {len(names) - _MAX_LISTED} more" if len(names) > _MAX_LISTED else ""
+        yield visible(f"{', '.join(names[:_MAX_LISTED])}{more}: {reason}")
 
 
 def _memory_text(memory: v1.ContainerMemory) -> str:
     kind = "" if memory.memory_type == "memory" else f"{memory.memory_type} "
-    return f"{kind}{_size(memory.size)} on NUMA {block_nodes(memory)}"
+    return f"{kind}{_format_size(memory.size)} on NUMA {block_nodes(memory)}"
 
 
 def _device_text(device: v1.ContainerDevices) -> str:
@@ -147,7 +152,7 @@ def _device_nodes(device: v1.ContainerDevices) -> str:
     return ",".join(str(node.ID) for node in device.topology.nodes)
 
 
-def _size(size: int) -> str:
+def _format_size(size: int) -> str:
     for unit, factor in (("Gi", 1 << 30), ("Mi", 1 << 20), ("Ki", 1 << 10)):
         if size and size % factor == 0:
             return f"{size // factor}{unit}"

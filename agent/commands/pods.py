@@ -1,4 +1,4 @@
-"""Manifest files on the command line: `-f FILE`, a directory of them, `-` for standard input."""
+"""Reads the manifests specified on the command line: files, directories, or `-` for standard input."""
 
 from __future__ import annotations
 
@@ -12,13 +12,13 @@ import click
 from agent.errors import BadInputError
 from agent.formats.pod_names import KINDS
 
-MAX_FILE_BYTES = 16 << 20  # all pods of a large node, as `kubectl get pods -o json` writes them
+MAX_FILE_BYTES = 16 << 20  # enough for the output of `kubectl get pods -o json` for a large node
 SUFFIXES = (".yaml", ".yml", ".json")
 _F = TypeVar("_F", bound=Callable[..., Any])
 
 
 def files_option(function: _F) -> _F:
-    """`-f FILE`, as parameter `files`."""
+    """Add the option `-f FILE`, passed as `files`."""
     return click.option(
         "-f",
         "--filename",
@@ -26,12 +26,12 @@ def files_option(function: _F) -> _F:
         multiple=True,
         metavar="FILE",
         type=click.Path(path_type=Path, allow_dash=True),
-        help="The pods of a manifest file, of a directory of them, or of standard input (-).",
+        help="A manifest file, a directory of manifests, or - for standard input.",
     )(function)
 
 
-def names_file(text: str) -> bool:
-    """Whether this is a file, there or not, and no pod's name."""
+def is_file_argument(text: str) -> bool:
+    """Return whether an argument is a file path rather than a pod name. The file does not need to exist."""
     path = Path(text)
     if text == "-" or path.exists() or path.suffix.lower() in SUFFIXES:
         return True
@@ -39,7 +39,12 @@ def names_file(text: str) -> bool:
 
 
 def read_files(paths: Iterable[Path]) -> Iterator[tuple[str, bytes]]:
-    """The name and content of every file; a directory stands for its manifests, "-" for standard input. Raises BadInputError."""
+    """Yield the name and contents of each manifest.
+
+    paths: files, directories of manifests, or "-" for standard input.
+
+    Raises BadInputError if a path cannot be read or a directory contains no manifests.
+    """
     for path in paths:
         if str(path) == "-":
             yield "standard input", sys.stdin.buffer.read(MAX_FILE_BYTES + 1)
@@ -49,7 +54,9 @@ def read_files(paths: Iterable[Path]) -> Iterator[tuple[str, bytes]]:
             if path.is_dir():
                 files = sorted(each for each in path.iterdir() if each.name.lower().endswith(SUFFIXES))
                 if not files:
-                    raise BadInputError(f"{path}: no manifest in it", hint="their names end in .yaml, .yml or .json")
+                    raise BadInputError(
+                        f"{path}: no manifests found", hint="file names must end in .yaml, .yml or .json"
+                    )
             for each in files:
                 with each.open("rb") as stream:
                     yield str(each), stream.read(MAX_FILE_BYTES + 1)
@@ -58,8 +65,8 @@ def read_files(paths: Iterable[Path]) -> Iterator[tuple[str, bytes]]:
             raise BadInputError(f"{place}: {error.strerror}", hint="check the path and its permissions") from error
 
 
-def names_in_files(paths: Iterable[Path]) -> Iterator[str]:
-    """The full names of the pods in these files. Raises BadInputError."""
+def pod_names_in_files(paths: Iterable[Path]) -> Iterator[str]:
+    """Yield NAMESPACE/NAME for each pod in these manifests. Raises BadInputError."""
     for name, data in read_files(paths):
         from agent.formats.manifests import decode_manifests
         from agent.formats.pod_templates import NoPodError
@@ -68,5 +75,5 @@ def names_in_files(paths: Iterable[Path]) -> Iterator[str]:
         if found.problems:
             raise found.problems[0]
         if not found.pods and not found.passed_over:
-            raise NoPodError(name, hint="give a file with Pods")
+            raise NoPodError(name, hint="specify a file that contains Pods")
         yield from (each.pod.namespaced_name for each in found.pods)

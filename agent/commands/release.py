@@ -12,22 +12,26 @@ import click
 
 from agent.commands.found_agent import find_config
 from agent.commands.options import config_options, parse_flags, socket_option
+from agent.commands.output import plural
 from agent.errors import BadInputError
 from agent.formats.safe_text import visible
 from agent.serve.control_client import AgentNotRunningError, ControlClient
 
 
 @click.command()
-@click.option("--plan", "mode", flag_value="plan", default="plan", help="Only show what would be written (default).")
-@click.option("--apply", "mode", flag_value="apply", help="Write it, and stop giving exclusive CPUs.")
-@click.option("-o", "--output", type=click.Choice(["text", "json"]), default="text", help="Form of the answer.")
+@click.option(
+    "--plan", "mode", flag_value="plan", default="plan", help="Show the changes without applying them (default)."
+)
+@click.option("--apply", "mode", flag_value="apply", help="Apply the changes, and stop allocating exclusive CPUs.")
+@click.option("-o", "--output", type=click.Choice(["text", "json"]), default="text", help="Output format.")
 @socket_option
 @config_options
 def command(mode: str, output: str, socket: Path, config: Path | None, flags: tuple[str, ...]) -> int:
-    """Undo all CPU pinning: every container may use every CPU and memory node again, with the quota of its own limits.
+    """Undo all CPU pinning: reset every container to all CPUs, all memory nodes and the CFS quota of its limits.
 
-    A running agent does it, and `pinfold pause --off` pins again what its state keeps. Where no agent runs the command does it
-    itself, by the configuration, and nothing of pinfold stays in force. Exit status 1 where a cgroup could not be written.
+    If the agent is running, it applies the changes and keeps its state, so that `pinfold pause --off` can pin the pods again.
+    Otherwise the command applies them itself, based on the configuration, and none of pinfold's settings stay in effect. The
+    exit status is 1 if a cgroup could not be written.
 
     \b
     Examples:
@@ -35,16 +39,16 @@ def command(mode: str, output: str, socket: Path, config: Path | None, flags: tu
       systemctl disable --now pinfold && pinfold release --apply
     """
     try:
-        answer = ControlClient(socket).call("release", {"apply": mode == "apply"})
+        result = ControlClient(socket).call("release", {"apply": mode == "apply"})
     except AgentNotRunningError:
-        answer = _without_agent(config, flags, apply=mode == "apply")
-    click.echo(json.dumps(answer, indent=2) if output == "json" else "\n".join(render(answer)))
-    return 1 if answer["failed"] else 0
+        result = _release_offline(config, flags, apply=mode == "apply")
+    click.echo(json.dumps(result, indent=2) if output == "json" else "\n".join(render(result)))
+    return 1 if result["failed"] else 0
 
 
-def _without_agent(config: Path | None, flags: tuple[str, ...], *, apply: bool) -> Mapping[str, Any]:
-    """The same by this process. What a lost or damaged state cannot say, the cgroups' names do."""
-    # here, for a running agent needs none of it
+def _release_offline(config: Path | None, flags: tuple[str, ...], *, apply: bool) -> Mapping[str, Any]:
+    """Release the node without an agent. If the state is lost or damaged, containers are found by their cgroup names."""
+    # imported here because they are not needed if an agent is running
     from agent.commands.hand_back import release_node
     from agent.commands.state_files import read_state
     from agent.config.load import load
@@ -59,28 +63,28 @@ def _without_agent(config: Path | None, flags: tuple[str, ...], *, apply: bool) 
         state = read_state(directory)
     if not apply or not directory.is_dir():
         return release_node(values, state, apply=apply)
-    with StateStore(directory):  # held, so that no agent starts meanwhile
+    with StateStore(directory):  # lock the state, so that no agent starts in the meantime
         ModeFile(directory / "mode").set(Mode.RELEASED)
         return release_node(values, state, apply=True)
 
 
-def render(answer: Mapping[str, Any]) -> Iterator[str]:
-    """The answer as lines for people."""
-    yield from render_changes(answer)
-    count = len(answer["changes"]) + len(answer.get("host", ()))
-    if answer["applied"]:
-        yield f"released: {count} writes; the agent gives nothing exclusive until `pinfold pause --off`"
+def render(result: Mapping[str, Any]) -> Iterator[str]:
+    """Format the result of a release as lines of text."""
+    yield from render_changes(result)
+    count = len(result["changes"]) + len(result.get("host", ()))
+    if result["applied"]:
+        yield f"released: {plural(count, 'change')}; no exclusive CPUs are allocated until you run `pinfold pause --off`"
     else:
-        yield f"{count} writes; nothing was done (--apply does it)"
+        yield f"{plural(count, 'change')} planned; nothing was changed (add --apply to release the node)"
 
 
-def render_changes(answer: Mapping[str, Any]) -> Iterator[str]:
-    """Yield a line for each cgroup and host setting that is written, and for each that could not be."""
-    for change in answer["changes"]:
+def render_changes(result: Mapping[str, Any]) -> Iterator[str]:
+    """Yield a line for each changed cgroup or host setting, and for each failure."""
+    for change in result["changes"]:
         settings = "  ".join(f"{name} {value}" for name, value in change["settings"].items())
         of = f" of {change['pod']}" if change["pod"] else ""
         yield f"{visible(change['cgroup'])}{of}: {settings}"
-    for change in answer.get("host", ()):
+    for change in result.get("host", ()):
         yield f"{visible(change['setting'])}: cpus {change['cpus']}"
-    for cgroup, why in answer["failed"].items():
+    for cgroup, why in result["failed"].items():
         yield f"FAILED {visible(cgroup)}: {visible(why)}"

@@ -1,4 +1,4 @@
-"""`pinfold replay`: runs recorded decisions again."""
+"""`pinfold replay`: replays recorded decisions."""
 
 from __future__ import annotations
 
@@ -21,14 +21,14 @@ from agent.replay.runner import Context, answers
 
 
 def _lines(name: str) -> Iterator[str]:
-    """The lines of a file; bytes that are not UTF-8 as lone surrogates, so that only their own record fails."""
+    """Yield the lines of a file. Invalid UTF-8 is decoded as surrogates, so that only the affected record fails."""
     path = Path(name)
     try:
         with _open(path) as stream:
             yield from io.TextIOWrapper(stream, encoding="utf-8", errors="surrogateescape")
     except (OSError, EOFError, zlib.error) as error:
         raise BadInputError(
-            f"{path}: {error}", hint="give a file of JSON lines, plain or .gz, or - for stdin"
+            f"{path}: {error}", hint="specify a JSON Lines file (plain or .gz), or - for standard input"
         ) from error
 
 
@@ -42,13 +42,23 @@ def _open(path: Path) -> BinaryIO:
 
 @click.command()
 @click.argument("files", nargs=-1, required=True, metavar="FILE...")
-@click.option("--check", "compare", is_flag=True, help="Compare with each record's `want`; exit 1 if any differs.")
-@click.option("--profile", type=click.Choice(["0.18", "main"]), default="0.18", help="Upstream profile of queue kinds.")
+@click.option(
+    "--check",
+    "compare",
+    is_flag=True,
+    help="Compare each result with the record's `want` field, and exit with status 1 if any differs.",
+)
+@click.option(
+    "--profile",
+    type=click.Choice(["0.18", "main"]),
+    default="0.18",
+    help="The KAI-Scheduler version to follow for queue records.",
+)
 def command(files: tuple[str, ...], compare: bool, profile: str) -> int:
-    """Run recorded decisions again.
+    """Replay recorded decisions, and print one result per record.
 
-    FILE holds JSON lines {"kind", "id", "input", "want"}, plain or gzipped, or is an archive of `pinfold gather`; - is standard
-    input. One answer per record, in order.
+    FILE is a JSON Lines file, plain or gzipped, with records of the form {"kind", "id", "input", "want"}. It can also be a
+    support bundle from `pinfold gather`, or - for standard input.
 
     \b
     Examples:

@@ -20,22 +20,24 @@ from agent.log import say, set_up
 @click.option(
     "--directory",
     type=click.Path(path_type=Path, file_okay=False),
-    help="Try pinfold: keep configuration, pods, state and sockets in this directory, which is made if needed.",
+    help="Try pinfold with its configuration, manifests, state and sockets in this directory, which is created if needed.",
 )
 @click.option(
     "--fallback-config",
     "fallback",
     type=click.Path(path_type=Path, dir_okay=False),
-    help="The configuration file to use if the agent cannot start with the usual one. Ignored if it is empty.",
+    help="The configuration file to use if the agent cannot start with the main one. Ignored if the file is empty.",
 )
-@click.option("-v", "--verbose", is_flag=True, help="Log more.")
+@click.option("-v", "--verbose", is_flag=True, help="Enable verbose logging.")
 def command(
     config: Path | None, flags: tuple[str, ...], directory: Path | None, fallback: Path | None, verbose: bool
 ) -> int:
     """Run the agent in the foreground.
 
-    SIGTERM ends it; containers stay pinned. SIGHUP makes it read its configuration again. With --directory it needs no root,
-    touches nothing outside but a cgroup of its own, and the other commands find it as long as no installed agent runs.
+    SIGTERM stops the agent; containers stay pinned. SIGHUP reloads the configuration.
+
+    With --directory, the agent does not need root and manages only its own cgroup. The other commands find it automatically,
+    unless an installed agent is running.
 
     \b
     Examples:
@@ -47,16 +49,17 @@ def command(
     values = parse_flags(flags)
     click.get_current_context().with_resource(no_interning())
     if directory is None:
-        gc.disable()  # nearly everything that the start creates stays, and collecting it took a fifth of the time
+        # almost all objects created at startup are long-lived, and collecting them took a fifth of the startup time
+        gc.disable()
         try:
             _run(config, values, fallback)
         finally:
             gc.enable()
     else:
-        from agent.commands.one_folder import run_in
+        from agent.commands.run_directory import run_in
 
         run_in(directory.resolve(), config, values)
-    gc.freeze()  # the interpreter would look through everything once more before it ends
+    gc.freeze()  # skip the interpreter's full collection at exit
     return 0
 
 

@@ -1,4 +1,4 @@
-"""Reads state files for commands: at most the size of the largest state, and a wrong file is bad input."""
+"""Reads state files for the commands, with a size limit. Invalid files are reported as input errors."""
 
 from __future__ import annotations
 
@@ -13,7 +13,10 @@ from agent.node.state.store import NAME, StateLockedError, StateStore
 
 
 def read_file(path: Path) -> bytes:
-    """A file of at most the size of the largest state; what is longer is read one byte longer. Raises BadInputError."""
+    """Read a state file, up to one byte past the size limit so that the caller can detect an oversized file.
+
+    Raises BadInputError if the file cannot be read.
+    """
     try:
         return read_up_to(FileOps(), path, MAX_BYTES + 1)
     except OSError as error:
@@ -21,7 +24,10 @@ def read_file(path: Path) -> bytes:
 
 
 def read_state(path: Path) -> State:
-    """Our state in this file, or in the one of this directory. Raises BadInputError, also for one that is damaged or newer."""
+    """Read pinfold's state from a state file or a state directory.
+
+    Raises BadInputError if the file is unreadable, damaged or from a newer version.
+    """
     file = path / NAME if path.is_dir() else path
     try:
         return decode(read_file(file))
@@ -29,7 +35,7 @@ def read_state(path: Path) -> State:
         raise BadInputError(f"{file}: {error}", hint=error.hint) from error
 
 
-def hold_state(directory: Path, timeout_seconds: float) -> StateStore:
+def lock_state(directory: Path, timeout_seconds: float) -> StateStore:
     """Lock the state directory once a terminating agent has unlocked it. Raises StateLockedError after the timeout."""
     deadline = time.monotonic() + timeout_seconds
     while True:

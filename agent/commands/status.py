@@ -1,4 +1,4 @@
-"""`pinfold status`: shows the CPUs and memory of every pod."""
+"""`pinfold status`: shows the CPUs and memory allocated to each pod."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ import click
 
 from agent.commands.options import namespace_option, socket_option
 from agent.commands.output import output_option, show
-from agent.commands.pods import files_option, names_in_files
+from agent.commands.pods import files_option, pod_names_in_files
 from agent.errors import BadInputError
 from agent.formats.interference import MEASURES, is_disturbed, percent, summary, with_readings
 from agent.formats.pod_names import full_names, similar_pod
@@ -23,29 +23,42 @@ from agent.model.isolation import Isolation
 from agent.serve.control_client import ControlClient
 
 WATCH_SECONDS = 1.0
-_MEASURED = ("INTERFERENCE", "LOST", "OTHERS", "STEAL")
-_HEADS = ("POD", "CONTAINER", "QOS", "CPUS", "KIND", "NUMA", "MEMORY", "KERNEL", "STATUS", "AGE", "UID", *_MEASURED)
-_SPARSE = ("MEMORY", "KERNEL", "AGE", *_MEASURED)  # columns that are left out where they are empty
-_WIDE = ("UID", "LOST", "OTHERS", "STEAL")
-_OWN_COLUMN = ("notApplied", "unverified")  # marks that KERNEL shows for each container
+_INTERFERENCE_COLUMNS = ("INTERFERENCE", "LOST", "OTHERS", "STEAL")
+_COLUMNS = (
+    "POD",
+    "CONTAINER",
+    "QOS",
+    "CPUS",
+    "KIND",
+    "NUMA",
+    "MEMORY",
+    "KERNEL",
+    "STATUS",
+    "AGE",
+    "UID",
+    *_INTERFERENCE_COLUMNS,
+)
+_OPTIONAL_COLUMNS = ("MEMORY", "KERNEL", "AGE", *_INTERFERENCE_COLUMNS)  # columns that are omitted if they are empty
+_WIDE_COLUMNS = ("UID", "LOST", "OTHERS", "STEAL")
+_KERNEL_MARKS = ("notApplied", "unverified")  # pod marks that the KERNEL column already shows per container
 _OUTCOME_TONES = {"applied": Tone.GOOD, "not applied": Tone.BAD}
 _LEVEL_TONES = {"quiet": Tone.GOOD, "disturbed": Tone.BAD}
 
 
 class NoSuchPodError(BadInputError):
-    """A pod that is asked for is neither here nor refused."""
+    """The requested pod was neither admitted nor rejected on this node."""
 
-    hint = "see pinfold status -o name for all that are here"
+    hint = "run `pinfold status -o name` to list the pods on this node"
 
 
 @click.command()
 @click.argument("pods", nargs=-1, metavar="[POD]...")
 @namespace_option
 @files_option
-@click.option("--exclusive", is_flag=True, help="Only pods with CPUs of their own.")
-@click.option("--refused", is_flag=True, help="Only pods that were refused.")
+@click.option("--exclusive", is_flag=True, help="Show only pods with exclusive CPUs.")
+@click.option("--refused", is_flag=True, help="Show only rejected pods.")
 @output_option("wide", "name")
-@click.option("-w", "--watch", is_flag=True, help="Show it again after every change, until interrupted.")
+@click.option("-w", "--watch", is_flag=True, help="Print the status again after every change, until interrupted.")
 @socket_option
 def command(
     pods: tuple[str, ...],
@@ -57,12 +70,13 @@ def command(
     watch: bool,
     socket: Path,
 ) -> int:
-    """Show the CPUs and memory of every pod, what is free, and which pods were refused and why.
+    """Show the CPUs and memory allocated to each pod, the free resources, and rejected pods with the reason.
 
-    POD is NAME, pod/NAME or NAMESPACE/NAME; without it every pod is shown. The column KERNEL says whether the tasks of a
-    running container really have its CPUs, memory nodes and quota: applied, not applied or unknown. INTERFERENCE says
-    whether other tasks took time on its exclusive CPUs during the last minute; -o wide has all three measures.
-    Exit status 1 if the agent is not ready.
+    POD is NAME, pod/NAME or NAMESPACE/NAME. If it is omitted, all pods are shown.
+
+    The KERNEL column shows whether the kernel enforces a running container's CPUs, memory nodes and CFS quota: applied, not
+    applied or unknown. The INTERFERENCE column shows whether other tasks used its exclusive CPUs during the last minute;
+    -o wide adds the three underlying measurements. The exit status is 1 if the agent is not ready.
 
     \b
     Examples:
@@ -73,7 +87,7 @@ def command(
       pinfold status --watch
     """
     client = ControlClient(socket)
-    names = [*pods, *names_in_files(files)]
+    names = [*pods, *pod_names_in_files(files)]
     shown: Mapping[str, Any] | None = None
     while True:
         status = client.call("status", {})
@@ -90,7 +104,7 @@ def command(
 
 
 def _without_shares(status: Mapping[str, Any]) -> Mapping[str, Any]:
-    """Reduce each reading of interference to its level, since the shares change with every sample."""
+    """Reduce each interference reading to its level, because the percentages change with every sample."""
     return {**status, "interference": [each["level"] for each in status.get("interference", ())]}
 
 
@@ -102,68 +116,75 @@ def selected(
     exclusive: bool = False,
     refused: bool = False,
 ) -> Mapping[str, Any]:
-    """The status with these pods only, all where nothing is asked for. Raises NoSuchPodError."""
-    here, turned_away = list(status["pods"]), list(status["refused"])
+    """Return the status with only the pods that match the filters. Raises NoSuchPodError if a named pod is not found."""
+    admitted, rejected = list(status["pods"]), list(status["refused"])
     if names:
-        known = {_name(pod) for pod in (*here, *turned_away)}
-        wanted = {_known(name, namespace, known) for name in names}
-        here, turned_away = ([pod for pod in pods if _name(pod) in wanted] for pods in (here, turned_away))
+        known = {_name(pod) for pod in (*admitted, *rejected)}
+        wanted = {_resolve_name(name, namespace, known) for name in names}
+        admitted, rejected = ([pod for pod in pods if _name(pod) in wanted] for pods in (admitted, rejected))
     elif namespace is not None:
-        here, turned_away = ([pod for pod in pods if pod["namespace"] == namespace] for pods in (here, turned_away))
+        admitted, rejected = ([pod for pod in pods if pod["namespace"] == namespace] for pods in (admitted, rejected))
     if exclusive:
-        here = [pod for pod in here if pod["cpus"] or any(each["isolation"] != "host" for each in pod["containers"])]
-    here = [] if refused and not exclusive else here
-    uids = {pod["uid"] for pod in here}
+        admitted = [
+            pod for pod in admitted if pod["cpus"] or any(each["isolation"] != "host" for each in pod["containers"])
+        ]
+    admitted = [] if refused and not exclusive else admitted
+    uids = {pod["uid"] for pod in admitted}
     return {
         **status,
-        "pods": here,
+        "pods": admitted,
         "interference": [each for each in status.get("interference", ()) if each["uid"] in uids],
-        "refused": [] if exclusive and not refused else turned_away,
+        "refused": [] if exclusive and not refused else rejected,
     }
 
 
-def _known(name: str, namespace: str | None, known: set[str]) -> str:
+def _resolve_name(name: str, namespace: str | None, known: set[str]) -> str:
     candidates = full_names(name, namespace)
     for each in candidates:
         if each in known:
             return each
-    raise NoSuchPodError(f"no pod {visible(candidates[-1])} is here", hint=similar_pod(candidates[-1], known) or None)
+    raise NoSuchPodError(
+        f"pod {visible(candidates[-1])} not found on this node", hint=similar_pod(candidates[-1], known) or None
+    )
 
 
 def render(status: Mapping[str, Any], now: float | None = None, *, wide: bool = False) -> Iterator[str]:
-    """The whole status as lines for people. now: Unix time, for ages; None leaves them out."""
+    """Format the full status as lines of text.
+
+    now: the current Unix time, used to compute ages; None omits them.
+    """
     ready = toned("ready", Tone.GOOD) if status["ready"] else toned("NOT READY", Tone.BAD)
     policy = status["policy"]
     yield (
         f"{ready}  CPU policy {policy['cpuManagerPolicy']}, memory policy {policy['memoryManagerPolicy']}, "
         f"topology policy {policy['topologyManagerPolicy']}, generation {status['generation']}"
     )
-    if now is not None and "agent" in status:  # an agent of an earlier version says less
-        yield _agent(status["agent"], now)
+    if now is not None and "agent" in status:  # older agents do not send this field
+        yield _agent_line(status["agent"], now)
     cpus = status["cpus"]
     names = {key: cpu_names(CPUSet.parse(cpus[key])) for key in ("online", "reserved", "shared")}
     isolated = f", {cpu_names(CPUSet.parse(cpus['isolated']))} isolated" if cpus.get("isolated") else ""
     yield f"{names['online']} online, {names['reserved']} reserved, {names['shared']} shared{isolated}"
     if policy["cpuManagerPolicy"] == "none":
-        yield toned("no container gets CPUs of its own", Tone.WARNING) + ": cpuManagerPolicy is none"
+        yield toned("no container gets exclusive CPUs", Tone.WARNING) + ": cpuManagerPolicy is none"
     elif cpus["online"] == cpus["reserved"]:
-        yield toned("no container gets CPUs of its own", Tone.WARNING) + ": all CPUs are reserved"
+        yield toned("no container gets exclusive CPUs", Tone.WARNING) + ": all CPUs are reserved"
     if status.get("notEnforced"):
         yield f"{toned('not enforced', Tone.WARNING)}: {visible(status['notEnforced'])}"
-    elif status["paused"]:  # an agent of an earlier version
+    elif status["paused"]:  # older agents do not send notEnforced
         yield toned("paused", Tone.WARNING) + ": no new exclusive CPUs (pinfold pause --off)"
     if count := status.get("enforcement", {}).get("not applied"):
         containers = f"{count} running container{'s' * (count != 1)}"
         yield f"{toned('not applied', Tone.BAD)}: the kernel does not enforce the allocation of {containers}"
     if isolation := status.get("hostIsolation"):
-        yield _host_isolation(isolation)
+        yield _host_isolation_line(isolation)
     for problem in status["problems"]:
         yield f"{toned('problem', Tone.WARNING)}  {visible(problem)}"
     yield ""
-    yield from _numa(status["numa"], wide=wide)
+    yield from numa_table(status["numa"], wide=wide)
     listed = set(map(_name, status["pods"]))
     for held in (held for node in status["numa"] for held in node["held"] if held["pod"] not in listed):
-        yield f"{visible(held['pod'])} holds {cpu_names(CPUSet.parse(held['cpus']))}; no source has listed this pod yet"
+        yield f"{visible(held['pod'])} is allocated {cpu_names(CPUSet.parse(held['cpus']))}; no source has listed this pod yet"
     if status["pods"] or status["refused"]:
         yield ""
         yield from pod_lines(status, now, wide=wide)
@@ -177,15 +198,15 @@ def _lines(status: Mapping[str, Any], output: str, *, whole: bool) -> Iterator[s
     elif status["pods"] or status["refused"]:
         yield from pod_lines(status, time.time(), wide=output == "wide", all_reasons=True)
     else:
-        yield "no such pods"
+        yield "no matching pods"
 
 
-def _agent(agent: Mapping[str, Any], now: float) -> str:
+def _agent_line(agent: Mapping[str, Any], now: float) -> str:
     page = f", status page {agent['page']}" if agent["page"] else ""
-    return f"agent  PID {agent['pid']}, for {format_age(now - agent['startedSeconds'])}{page}"
+    return f"agent  PID {agent['pid']}, up {format_age(now - agent['startedSeconds'])}{page}"
 
 
-def _host_isolation(isolation: Mapping[str, Any]) -> str:
+def _host_isolation_line(isolation: Mapping[str, Any]) -> str:
     parts = []
     for name, part in isolation["parts"].items():
         state = toned(part["state"], Tone.GOOD if part["state"] == "isolated" else Tone.WARNING)
@@ -196,14 +217,19 @@ def _host_isolation(isolation: Mapping[str, Any]) -> str:
     return f"host isolation ({cpus}): {'; '.join(parts)}"
 
 
-def _numa(nodes: Sequence[Mapping[str, Any]], *, wide: bool) -> Iterator[str]:
-    """The room on every NUMA node. A column for memory, where the memory manager gives it away; wide: also for hugepages."""
+def numa_table(nodes: Sequence[Mapping[str, Any]], *, wide: bool) -> Iterator[str]:
+    """Yield a table of the free resources on each NUMA node.
+
+    Memory is shown if the memory manager allocates it.
+
+    wide: also show hugepages.
+    """
     kinds = dict.fromkeys(table["type"] for node in nodes for table in node["memory"] if table["allocatable"])
     kinds = {kind: None for kind in kinds if wide or kind == "memory"}
     isolated = ("FREE ISOLATED",) if any(node.get("freeIsolated") for node in nodes) else ()
     rows = []
     for node in nodes:
-        free = {table["type"]: _free(table) for table in node["memory"] if table["allocatable"]}
+        free = {table["type"]: _format_free_memory(table) for table in node["memory"] if table["allocatable"]}
         held = sum(len(CPUSet.parse(each["cpus"])) for each in node["held"])
         rows.append(
             (
@@ -217,30 +243,30 @@ def _numa(nodes: Sequence[Mapping[str, Any]], *, wide: bool) -> Iterator[str]:
             )
         )
     yield from table_lines(
-        ("NUMA", "CPUS", "RESERVED", "HELD", "FREE", *isolated, *(f"FREE {k.upper()}" for k in kinds)), rows
+        ("NUMA", "CPUS", "RESERVED", "ALLOCATED", "FREE", *isolated, *(f"FREE {k.upper()}" for k in kinds)), rows
     )
 
 
-def _free(table: Mapping[str, Any]) -> str:
+def _format_free_memory(table: Mapping[str, Any]) -> str:
     return f"{format_bytes(table['free'])} of {format_bytes(table['allocatable'])}"
 
 
 def pod_lines(
     status: Mapping[str, Any], now: float | None = None, *, wide: bool = False, all_reasons: bool = False
 ) -> Iterator[str]:
-    """A line for each container, then what is to be said about pods.
+    """Yield a table row for each container, followed by notes about the pods.
 
-    all_reasons: say of every shared container why it is shared, as `wide` does.
+    all_reasons: explain for every shared container why it has no exclusive CPUs, as `wide` does.
     """
     status = with_readings(status)
     nodes = {node["node"]: CPUSet.parse(node["cpus"]) for node in status["numa"]}
     rows: list[dict[str, str | Cell]] = [row for pod in status["pods"] for row in _pod_rows(pod, nodes, now)]
     rows += [
-        {"POD": _name(pod), "QOS": pod.get("qos", ""), "STATUS": Cell("refused", Tone.BAD), "UID": pod["uid"]}
+        {"POD": _name(pod), "QOS": pod.get("qos", ""), "STATUS": Cell("rejected", Tone.BAD), "UID": pod["uid"]}
         for pod in status["refused"]
     ]
-    heads = [head for head in _HEADS if any(row.get(head) for row in rows) or head not in _SPARSE]
-    heads = [head for head in heads if wide or head not in _WIDE]
+    heads = [head for head in _COLUMNS if any(row.get(head) for row in rows) or head not in _OPTIONAL_COLUMNS]
+    heads = [head for head in heads if wide or head not in _WIDE_COLUMNS]
     yield from table_lines(heads, [[row.get(head, "") for head in heads] for row in rows])
     for pod in status["pods"]:
         for mark, word in {**POD_MARKS, "resizeMessage": f"resize {pod['resize']}"}.items():
@@ -252,23 +278,26 @@ def pod_lines(
             yield f"{_name(pod)} shares CPUs: {visible(reason)}"
         if is_disturbed(pod):
             name = visible(_name(pod))
-            yield f"{name} {toned('disturbed', Tone.WARNING)}: `pinfold explain {name}` names the cause"
+            yield f"{name} {toned('disturbed', Tone.WARNING)}: `pinfold explain {name}` shows the cause"
     for pod in status["refused"]:
-        yield f"{visible(_name(pod))} {toned('refused', Tone.BAD)}: {visible(pod['reason'])}: {visible(pod['message'])}"
+        yield f"{visible(_name(pod))} {toned('rejected', Tone.BAD)}: {visible(pod['reason'])}: {visible(pod['message'])}"
         if pod["hint"]:
             yield f"  hint: {visible(pod['hint'])}"
     if status["refused"]:
-        yield "refused pods are tried again by themselves whenever something becomes free"
+        yield "rejected pods are retried automatically when resources are released"
 
 
 def _sharing_reasons(pod: Mapping[str, Any], *, every: bool) -> list[str]:
-    """Return why a pod shares CPUs, except what one of its marks says. every: for each of its containers."""
+    """Return the reasons why a pod uses shared CPUs, except those that are already shown as a pod mark.
+
+    every: include the reason of each container.
+    """
     reasons = dict.fromkeys(each.get("whyShared", "") for each in (pod["containers"] if every else [pod]))
     return [each for each in reasons if each and each not in map(pod.get, POD_MARKS)]
 
 
-def _parts(pod: Mapping[str, Any]) -> Sequence[Mapping[str, Any]]:
-    """What of a pod has a line: the pod itself where it holds something as one, then its containers."""
+def _table_entries(pod: Mapping[str, Any]) -> Sequence[Mapping[str, Any]]:
+    """Return one entry per table row: the pod itself if it has a pod-level allocation, then its containers."""
     whole = {"name": "", "cpus": pod["cpus"] or "", "isolation": "", "memory": pod["memory"]}
     return [*([whole] if pod["cpus"] or pod["memory"] else []), *pod["containers"]]
 
@@ -276,12 +305,12 @@ def _parts(pod: Mapping[str, Any]) -> Sequence[Mapping[str, Any]]:
 def _pod_rows(
     pod: Mapping[str, Any], nodes: Mapping[int, CPUSet], now: float | None
 ) -> Iterator[dict[str, str | Cell]]:
-    """Head of a column -> its cell, for each part of the pod."""
-    marked = next((word for mark, word in POD_MARKS.items() if pod.get(mark) and mark not in _OWN_COLUMN), "")
+    """Yield the table rows of a pod, each as a mapping from column name to cell."""
+    marked = next((word for mark, word in POD_MARKS.items() if pod.get(mark) and mark not in _KERNEL_MARKS), "")
     since = pod.get("admittedSeconds")
-    for part in _parts(pod):
+    for part in _table_entries(pod):
         cpus, outcome = CPUSet.parse(part["cpus"]), part.get("enforcement")
-        kind = Isolation(part["isolation"]).words if part["isolation"] else "the pod's"
+        kind = Isolation(part["isolation"]).words if part["isolation"] else "pod-level"
         yield {
             "POD": _name(pod),
             "CONTAINER": part["name"] or "(pod)",
@@ -306,7 +335,7 @@ def _interference_cells(reading: Mapping[str, Any] | None) -> Mapping[str, str |
 
 
 def amount(block: Mapping[str, Any]) -> str:
-    """A memory block for people."""
+    """Format a memory block, such as "4 GiB on NUMA 0"."""
     kind = "" if block["type"] == "memory" else f"{block['type']} "
     return f"{kind}{format_bytes(block['size'])} on NUMA {','.join(map(str, block['numa']))}"
 

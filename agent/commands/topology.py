@@ -1,4 +1,4 @@
-"""`pinfold topology`: shows the machine as pinfold reads it."""
+"""`pinfold topology`: shows the CPU and memory topology that pinfold detects."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ Examples:
     type=click.Path(exists=True, path_type=Path),
     default=Path("/"),
     metavar="DIR|ARCHIVE",
-    help="Read a captured machine: a directory or tar archive that holds sys/ and proc/.  [default: this machine]",
+    help="Read the machine from a capture: a directory or tar archive that contains sys/ and proc/.  [default: this machine]",
 )
 @click.option(
     "-o",
@@ -50,12 +50,12 @@ Examples:
     type=click.Choice(sorted(_RENDER)),
     default="text",
     show_default=True,
-    help="A readable tree, all facts as JSON or YAML, or a picture.",
+    help="Output format: a text tree, JSON or YAML with all details, or an SVG diagram.",
 )
 def command(sysroot: Path, output: str) -> None:
     """Show the sockets, NUMA nodes, caches and CPUs of the machine, as read from sysfs.
 
-    Also memory and huge pages per node, distances, and notes about peculiarities and how pinfold reads them.
+    The output includes the memory and hugepages of each NUMA node, NUMA distances, and notes about unusual topologies.
     """
     with open_sysroot(sysroot) as root:
         topology = read_topology(root)

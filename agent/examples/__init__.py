@@ -1,1 +1,1 @@
-"""What `pinfold demo` shows: a captured machine and a few pods. Shipped inside the wheel."""
+"""The captured machine and the pod manifests that `pinfold demo` uses. They are included in the wheel."""

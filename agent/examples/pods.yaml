@@ -1,4 +1,4 @@
-# Guaranteed with whole CPUs: both containers get CPUs of their own, and memory of the NUMA node these belong to.
+# Guaranteed with integer CPU requests: both containers get exclusive CPUs and NUMA-local memory.
 apiVersion: v1
 kind: Pod
 metadata:
@@ -14,7 +14,7 @@ spec:
       resources:
         limits: {cpu: "1", memory: 512Mi}
 ---
-# Pod-level resources: the pod holds 6 CPUs; the trainer has 4 of them for itself, its helpers share the other two.
+# Pod-level resources: the pod is allocated 6 CPUs. 4 are exclusive to the trainer; the other containers share 2.
 apiVersion: v1
 kind: Pod
 metadata:
@@ -33,7 +33,7 @@ spec:
     - name: metrics
       image: registry.example/metrics:1
 ---
-# Burstable: runs on what is shared.
+# Burstable: runs in the shared pool.
 apiVersion: v1
 kind: Pod
 metadata:
@@ -44,15 +44,3 @@ spec:
       image: registry.example/web:1
       resources:
         requests: {cpu: 500m, memory: 256Mi}
----
-# More than the machine can align: refused, with the reason and what would fit.
-apiVersion: v1
-kind: Pod
-metadata:
-  name: too-large
-spec:
-  containers:
-    - name: server
-      image: registry.example/large:1
-      resources:
-        limits: {cpu: "40", memory: 1Gi}

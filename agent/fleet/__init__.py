@@ -1,14 +1,14 @@
-"""The cluster as `kubectl pinfold` shows it, derived from what agents publish. Pure; the I/O is in `agent.kubectl`.
+"""The cluster view of `kubectl pinfold`, derived from what the agents publish. All I/O is in `agent.kubectl`.
 
-| file | job |
+| file | contents |
 | --- | --- |
-| status.py | the status of an agent and of a pod, and their annotations |
-| admission_inputs.py | the annotation with everything that an admission reads |
-| publish.py | the agent's side: its state -> these annotations |
-| nodes.py | Node, NodeResourceTopology object and agent pod -> health and free resources |
-| pods.py | Pod and the health of its node -> whether it is pinned |
-| workloads.py | pod templates -> what the scheduler needs of them |
-| estimate.py | zones -> approximate admission inputs, if an agent publishes none |
-| fit.py | a workload and the nodes -> the agent's own admission on each |
-| output.py | results -> objects and table rows |
+| status.py | agent and pod status, and their annotations |
+| admission_inputs.py | the annotation that contains the inputs of pod admission |
+| publish.py | builds these annotations from the agent's state |
+| nodes.py | a node's health and free resources, from its Node, NodeResourceTopology object and agent pod |
+| pods.py | whether a pod is pinned, from the Pod and the health of its node |
+| workloads.py | pod templates and their scheduling constraints |
+| estimate.py | approximate admission inputs for agents that publish only zones |
+| fit.py | runs the agent's admission logic for a workload on each node |
+| output.py | formats results as objects and table rows |
 """

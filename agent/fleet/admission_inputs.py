@@ -1,6 +1,6 @@
-"""Everything that an admission reads, as an annotation, so that `fit` decides exactly as the agent would.
+"""The annotation that contains the inputs of pod admission, so that `fit` decides exactly as the agent would.
 
-It contains what is free and nothing about single pods, so its size depends on the machine alone.
+It describes free resources rather than individual pods, so its size depends only on the machine.
 """
 
 from __future__ import annotations
@@ -30,20 +30,21 @@ ADMISSION = "pinfold.dev/admission"
 
 @dataclass(frozen=True, slots=True)
 class AdmissionInputs:
-    """One node, as far as a new pod is concerned."""
+    """The state of a node that determines whether a new pod is admitted."""
 
     managers: Managers
     free: Grants  # only the shared pool, the isolated CPUs in use and the memory tables are used
-    requested: ResourceList  # by all pods together
+    requested: ResourceList  # the sum over all pods
     pod_count: int
-    hugepages: FreeHugepages | None = None  # set if a lack of them rejects a pod
+    hugepages: FreeHugepages | None = None  # set if pods are rejected when too few hugepages are free
 
 
 def encode_admission_inputs(inputs: AdmissionInputs) -> str:
-    """Return the annotation's value."""
+    """Encode the admission inputs as an annotation value."""
     machine, free = inputs.managers.machine, inputs.free
     isolated = inputs.managers.config.isolated_cpus
-    taken = {"isolated": held} if isolated and (held := free.cpu.held & isolated) else {}  # as if one pod held them
+    # encoded as the allocation of a single pod
+    taken = {"isolated": held} if isolated and (held := free.cpu.held & isolated) else {}
     return encode_object(
         {
             "schema": SCHEMA,
@@ -63,7 +64,7 @@ def encode_admission_inputs(inputs: AdmissionInputs) -> str:
 
 
 def decode_admission_inputs(text: str) -> AdmissionInputs:
-    """Read the annotation's value. Raises FieldError."""
+    """Decode the admission inputs from an annotation value. Raises FieldError."""
     root = parse_annotation(text)
     try:
         machine = Machine(
@@ -75,7 +76,7 @@ def decode_admission_inputs(text: str) -> AdmissionInputs:
     except FieldError:
         raise
     except (AgentError, LookupError, TypeError, ValueError, AttributeError) as error:
-        raise FieldError("", f"has an unusable machine or configuration: {error}") from error
+        raise FieldError("", f"has an invalid machine or configuration: {error}") from error
     hugepages = root.get("freeHugepages")
     return AdmissionInputs(
         managers,
@@ -97,7 +98,7 @@ def _encode_topology(topology: CPUTopology) -> str:
     )
 
 
-@lru_cache(maxsize=64)  # a cluster has many nodes, and few kinds of machines
+@lru_cache(maxsize=64)  # a cluster has many nodes but few machine types
 def _decode_topology(text: str) -> CPUTopology:
     root = Field(json.loads(text), "topology")
     socket, numa, uncore = (

@@ -1,7 +1,7 @@
 """Approximate admission inputs for a node whose agent publishes only the zones of its NodeResourceTopology object.
 
-The zones have counts, not CPUs. So every CPU is taken for a core, every NUMA node for a socket, and policy options and feature
-gates for their defaults.
+Zones contain CPU counts, not CPU IDs. The estimate therefore assumes one CPU per core, one socket per NUMA node, and default
+policy options and feature gates.
 """
 
 from __future__ import annotations
@@ -24,10 +24,10 @@ _NO_CPUS = Amounts(0, 0, 0, 0)
 
 
 def estimated_inputs(policies: NodePolicies, zones: Mapping[int, Mapping[str, Amounts]]) -> AdmissionInputs:
-    """Return a node on which each NUMA node has what its zone has available. Raises BadInputError."""
+    """Return admission inputs in which each NUMA node has the available resources of its zone. Raises BadInputError."""
     counts = {node: resources.get(CPU, _NO_CPUS) for node, resources in zones.items()}
     if not 0 < sum(abs(each.capacity) for each in counts.values()) <= MAX_CPUS:
-        raise BadInputError("its zones have no plausible number of CPUs")
+        raise BadInputError("its zones report an implausible number of CPUs")
     ids, cpus, reserved, free = count(), list[RawCPU](), CPUSet(), CPUSet()
     for node, amounts in counts.items():
         own = list(islice(ids, max(amounts.capacity, 0)))

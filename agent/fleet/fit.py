@@ -1,6 +1,6 @@
-"""Which nodes can pin a workload now. The decision is the agent's own `admit_pod`, run on the inputs that the agent published.
+"""Determines which nodes can pin a workload now, by running the agent's `admit_pod` on the inputs that it published.
 
-Before it come the scheduler's checks that need only the Node, and after it the kubelet's check of allocatable resources.
+The scheduler's checks that need only the Node run first. The kubelet's check of allocatable resources runs last.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ from agent.policy.pods.requests import SizingOptions, pod_requests
 from agent.policy.reconcile.devices import asks_for_a_place
 from agent.queues.scheduler.node_fit import NodeFacts, NodeNeeds, why_not
 
-_EPOCH = Epoch(0, "0" * 16)  # a State needs one; no decision reads it
+_EPOCH = Epoch(0, "0" * 16)  # a placeholder: State requires an epoch, but admission ignores it
 
 
 class Fits(StrEnum):
@@ -44,25 +44,25 @@ class Fits(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class NodeFit:
-    """The result for one pod on one node."""
+    """Whether one pod fits on one node, and where it would be placed."""
 
     node: str
     fits: Fits
     reason: str = ""
     estimate: tuple[str, ...] = ()  # why the result is only an estimate
     eligible: bool = True  # the pod's node selector, affinity and tolerations allow the node
-    cpus: CPUSet | None = None  # None where the CPU ids are not known
-    numa_nodes: CPUSet | None = None  # of its CPUs and memory
+    cpus: CPUSet | None = None  # None if the CPU IDs are unknown
+    numa_nodes: CPUSet | None = None  # the NUMA nodes of its CPUs and memory
 
 
 @dataclass(frozen=True, slots=True)
 class WorkloadFit:
-    """The result for one workload."""
+    """The fit results of one workload on all nodes."""
 
     workload: Workload
-    nodes: tuple[NodeFit, ...]  # those that fit first
-    wanted: int  # pods
-    placed: int  # of them, how many fit at the same time
+    nodes: tuple[NodeFit, ...]  # sorted so that nodes that fit come first
+    wanted: int  # the number of desired pods
+    placed: int  # how many of the desired pods fit at the same time
 
     @property
     def fits(self) -> bool:
@@ -71,7 +71,7 @@ class WorkloadFit:
 
 def fit_workload(workload: Workload, nodes: Sequence[tuple[ClusterNode, FleetNode]]) -> WorkloadFit:
     """Check one pod on every node, then add more pods to the nodes that fit until all replicas are placed."""
-    attempts = [_attempts(workload, node, agent) for node, agent in nodes]
+    attempts = [_place_replicas(workload, node, agent) for node, agent in nodes]
     first = [next(each) for each in attempts]
     placed = sum(each.fits is Fits.YES for each in first)
     wanted = sum(each.eligible for each in first) if workload.replicas is None else workload.replicas
@@ -82,12 +82,12 @@ def fit_workload(workload: Workload, nodes: Sequence[tuple[ClusterNode, FleetNod
     return WorkloadFit(workload, tuple(ordered), wanted, min(placed, wanted))
 
 
-def _attempts(workload: Workload, node: ClusterNode, agent: FleetNode) -> Iterator[NodeFit]:
-    """Yield the result for one pod after another, up to the first that does not fit."""
+def _place_replicas(workload: Workload, node: ClusterNode, agent: FleetNode) -> Iterator[NodeFit]:
+    """Yield the result of adding one replica after another to a node, until one does not fit."""
     if excluded := _why_excluded(workload.template, node):
         yield NodeFit(node.name, Fits.NO, excluded, eligible=False)
         return
-    if (unavailable := _unavailable(agent)) is not None:
+    if (unavailable := _result_if_unavailable(agent)) is not None:
         yield unavailable
         return
     try:
@@ -97,8 +97,10 @@ def _attempts(workload: Workload, node: ClusterNode, agent: FleetNode) -> Iterat
         return
     managers = inputs.managers
     template = workload.pod(managers.gates)
-    asked = requests_in_scope(managers, template)
-    if not asks_for_a_place(managers, template) or ((asked.cpus or asked.pod_cpus) and why_nothing_is_pinned(managers)):
+    scoped_requests = requests_in_scope(managers, template)
+    if not asks_for_a_place(managers, template) or (
+        (scoped_requests.cpus or scoped_requests.pod_cpus) and why_nothing_is_pinned(managers)
+    ):
         why = main_reason(template, why_shared(template, managers))
         yield NodeFit(node.name, Fits.NO, f"it would not be pinned: {why}", estimate)
         return
@@ -108,18 +110,18 @@ def _attempts(workload: Workload, node: ClusterNode, agent: FleetNode) -> Iterat
         if not verdict.admitted:
             yield NodeFit(node.name, Fits.NO, f"{verdict.reason}: {verdict.message}", estimate)
             return
-        if (lack := _lack(node, inputs, pod)) is not None:
+        if (lack := _insufficient_resource(node, inputs, pod)) is not None:
             yield NodeFit(node.name, Fits.NO, f"{lack.reason}: {lack}")
             return
         yield _placement(
-            node.name, inputs, pod, verdict, (*estimate, *_doubts(workload, pod, agent)), has_ids=not estimate
+            node.name, inputs, pod, verdict, (*estimate, *_caveats(workload, pod, agent)), has_ids=not estimate
         )
         requested = add(inputs.requested, pod_requests(pod, SizingOptions()))
         inputs = replace(inputs, free=verdict.grants, requested=requested, pod_count=inputs.pod_count + 1)
 
 
 def _why_excluded(pod: Pod, node: ClusterNode) -> str:
-    """Return why the scheduler would not consider the node. Cordons and node conditions count through their taints."""
+    """Return why the scheduler would not consider the node, or "". Cordons and node conditions are covered by their taints."""
     if pod.node_name and pod.node_name != node.name:
         return f"spec.nodeName is {pod.node_name}"
     taints = tuple(each for each in node.taints if not pod.node_name or each.effect == "NoExecute")
@@ -127,8 +129,8 @@ def _why_excluded(pod: Pod, node: ClusterNode) -> str:
     return why_not(tuple(pod.node_selector.items()), needs, NodeFacts(node.labels, taints), {})
 
 
-def _unavailable(agent: FleetNode) -> NodeFit | None:
-    """Return the result if the agent's health or mode alone decides it."""
+def _result_if_unavailable(agent: FleetNode) -> NodeFit | None:
+    """Return the result if the agent's health or mode already determines it, otherwise None."""
     status = agent.published.status
     if agent.health in (Health.NO_AGENT, Health.DOWN, Health.NOT_READY):
         return NodeFit(agent.name, Fits.NO, f"{agent.health}: {agent.reason}")
@@ -152,11 +154,14 @@ def _inputs(agent: FleetNode) -> tuple[AdmissionInputs, tuple[str, ...]]:
     return estimated_inputs(published.policies, published.zones), (why,)
 
 
-def _lack(node: ClusterNode, inputs: AdmissionInputs, pod: Pod) -> OutOfResource | None:
-    """Return the resource of which the Node has too little left. All other pods count as one."""
+def _insufficient_resource(node: ClusterNode, inputs: AdmissionInputs, pod: Pod) -> OutOfResource | None:
+    """Return the error for an allocatable resource that is insufficient for the pod, or None.
+
+    The requests of all other pods are treated as one pod.
+    """
     allocatable = dict(node.allocatable)
-    if (most := allocatable.pop("pods", None)) is not None and inputs.pod_count >= most.value():
-        return OutOfResource("pods", 1, inputs.pod_count, most.value())
+    if (max_pods := allocatable.pop("pods", None)) is not None and inputs.pod_count >= max_pods.value():
+        return OutOfResource("pods", 1, inputs.pod_count, max_pods.value())
     others = Pod("others", "others", containers=(Container("all", resources=ResourceRequirements(inputs.requested)),))
     try:
         check_node_fit(NodeCapacity(allocatable, allocatable), [others], pod)
@@ -165,8 +170,8 @@ def _lack(node: ClusterNode, inputs: AdmissionInputs, pod: Pod) -> OutOfResource
     return None
 
 
-def _doubts(workload: Workload, pod: Pod, agent: FleetNode) -> Iterator[str]:
-    """Yield why a pod that is admitted here may still not be pinned."""
+def _caveats(workload: Workload, pod: Pod, agent: FleetNode) -> Iterator[str]:
+    """Yield the reasons why a pod that would be admitted on this node might still not be pinned."""
     if workload.unevaluated:
         yield f"not evaluated: {', '.join(workload.unevaluated)}"
     if devices := sorted(name for name, amount in pod_requests(pod, SizingOptions()).items() if "/" in name and amount):

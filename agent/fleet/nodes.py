@@ -1,6 +1,6 @@
 """Joins a Node, its NodeResourceTopology object and its agent's pod into one view with the agent's health.
 
-An agent is healthy only on evidence: a recent heartbeat, a ready status and, if it runs in a pod, that pod.
+An agent counts as healthy only if it has a recent heartbeat, a ready status and, if it is deployed as a pod, a ready pod.
 """
 
 from __future__ import annotations
@@ -28,9 +28,9 @@ class Health(StrEnum):
     """The health of a node's agent."""
 
     READY = "Ready"
-    DEGRADED = "Degraded"  # ready, with a problem
+    DEGRADED = "Degraded"  # ready, but reporting a problem
     NOT_READY = "NotReady"
-    STALE = "Stale"  # what it published may be outdated
+    STALE = "Stale"  # its published data may be outdated
     DOWN = "Down"
     UNKNOWN = "Unknown"
     NO_AGENT = "NoAgent"
@@ -38,13 +38,13 @@ class Health(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class Published:
-    """What one NodeResourceTopology object says."""
+    """The decoded contents of a NodeResourceTopology object."""
 
     policies: NodePolicies | None = None
     zones: Mapping[int, Mapping[str, Amounts]] = field(default_factory=dict)  # `free` is the zone's `available`
     status: AgentStatus | None = None
     heartbeat: Heartbeat | None = None
-    admission: str = ""  # the annotation, which only `fit` decodes
+    admission: str = ""  # the raw admission annotation; only `fit` decodes it
     error: str = ""  # why the object cannot be used
 
 
@@ -52,9 +52,9 @@ class Published:
 class AgentPod:
     """The pod of an agent."""
 
-    name: str  # with its namespace
+    name: str  # NAMESPACE/NAME
     node: str
-    not_running: str  # the reason; "" if it is running
+    not_running: str  # why the pod is not running; "" if it is
     ready: bool
 
 
@@ -70,14 +70,14 @@ class FleetNode:
 
     @property
     def is_current(self) -> bool:
-        """Whether there is evidence that the published data describes the node now."""
+        """Whether the published data is known to be up to date."""
         if self.health is Health.UNKNOWN:
             return self.published.policies is not None and self.pod is not None
         return self.health in (Health.READY, Health.DEGRADED, Health.NOT_READY) and self.published.status is not None
 
     @property
     def summary(self) -> str:
-        """The health, and the mode unless it is the usual one: "Ready,Paused"."""
+        """The agent's health, followed by its mode unless that is Enforcing, such as "Ready,Paused"."""
         status = self.published.status
         unusual = self.is_current and status is not None and status.mode is not AgentMode.ENFORCING
         return f"{self.health},{status.mode}" if unusual and status is not None else str(self.health)
@@ -89,7 +89,7 @@ def name_of(document: JSONObject) -> str:
 
 
 def decode_published(document: JSONObject) -> Published:
-    """Read a NodeResourceTopology object. One that cannot be read affects only its own node."""
+    """Decode a NodeResourceTopology object. Errors are returned in `error`, so that they affect only that node."""
     root, place = Field(document), ""
     try:
         attributes = {each["name"].text(): each.get("value").text() for each in root.get("attributes").elements()}
@@ -128,7 +128,10 @@ def _amount(text: str) -> int:
 
 
 def agent_pods(documents: Iterable[JSONObject]) -> Mapping[str, AgentPod]:
-    """Return the agent's pod by node; of several, as during an update, the one that works best. Raises FieldError."""
+    """Return the agent pods by node. Raises FieldError.
+
+    If a node has several, as during a rolling update, a running and ready pod is preferred.
+    """
     found: dict[str, AgentPod] = {}
     for document in documents:
         root = Field(document)
@@ -160,11 +163,11 @@ def _agent_pod(root: Field) -> AgentPod:
 
 @dataclass(frozen=True, slots=True)
 class Fleet:
-    """What all agents have published, by node."""
+    """The data published by all agents, by node."""
 
     published: Mapping[str, Published]
-    pods: Mapping[str, AgentPod] | None  # None if they may not be listed
-    selector: str  # of those pods
+    pods: Mapping[str, AgentPod] | None  # None if the user is not allowed to list them
+    selector: str  # the label selector of the agent pods
     now_seconds: float  # Unix time
 
     def node(self, name: str) -> FleetNode:

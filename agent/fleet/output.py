@@ -22,11 +22,11 @@ _PROBLEM_STATES = (PodState.NOT_APPLIED, PodState.UNPLACED, PodState.NOT_PINNED,
 
 @dataclass(frozen=True, slots=True)
 class Result:
-    """One object of the output."""
+    """One result, in all output formats."""
 
     name: str  # for `-o name`, as kubectl accepts it; "" to omit it there
     value: Mapping[str, Any]
-    cells: Mapping[str, str]  # by column, in their order
+    cells: Mapping[str, str]  # by column name, in column order
 
 
 NODE_COLUMNS_WIDE = frozenset({"SCOPE", "FREE-HUGEPAGES", "PINNED", "UNPINNED", "VERSION", "HEARTBEAT"})
@@ -34,7 +34,7 @@ POD_COLUMNS_WIDE = frozenset({"CONTAINERS"})
 
 
 def node_result(node: FleetNode, now_seconds: float) -> Result:
-    """Describe a node. The object keeps outdated amounts, marked by `current`; the table hides them."""
+    """Return the output for a node. Stale amounts are hidden in the table, but kept in the object with `current: false`."""
     policies, status, heartbeat = node.published.policies, node.published.status, node.published.heartbeat
     free = _free(node)
     age = now_seconds - heartbeat.unix_seconds if heartbeat is not None else None
@@ -91,7 +91,10 @@ def node_result(node: FleetNode, now_seconds: float) -> Result:
 
 
 def _free(node: FleetNode) -> Mapping[int, Mapping[str, int]]:
-    """Return what one new pod can get exclusively, by NUMA node. A resource whose policy is none is absent."""
+    """Return the resources that a new pod can be allocated exclusively, by NUMA node.
+
+    Resources whose manager policy is none are omitted.
+    """
     policies, status = node.published.policies, node.published.status
     if policies is None or (status is not None and status.mode in (AgentMode.RELEASED, AgentMode.OBSERVING)):
         return {number: {} for number in node.published.zones}
@@ -117,7 +120,7 @@ def _amount(resource: str, amount: int) -> str:
 
 
 def pod_result(pod: FleetPod, *, with_namespace: bool) -> Result:
-    """Describe a pod."""
+    """Return the output for a pod."""
     pinning = pod.pinning
     absent = UNKNOWN if pinning.state is PodState.UNKNOWN else NONE
     cells = {
@@ -140,7 +143,7 @@ def _container(container: ContainerPinning) -> str:
 
 
 def fit_result(workload: str, fit: NodeFit, *, with_workload: bool) -> Result:
-    """Describe one node for one workload. `-o name` lists only the nodes that fit."""
+    """Return the output for one workload on one node. `-o name` lists only the nodes that fit."""
     estimate = [f"estimate: {'; '.join(fit.estimate)}"] if fit.estimate else []
     cells = {
         **({"WORKLOAD": workload} if with_workload else {}),
@@ -165,7 +168,7 @@ def fit_result(workload: str, fit: NodeFit, *, with_workload: bool) -> Result:
 
 
 def fit_summary(fit: WorkloadFit) -> str:
-    """Return one sentence about all replicas of a workload."""
+    """Return a one-line summary of how many replicas of a workload can be pinned."""
     fitting = [each for each in fit.nodes if each.fits is Fits.YES]
     unknown = sum(each.fits is Fits.UNKNOWN for each in fit.nodes)
     return (
@@ -180,7 +183,7 @@ def _header(kind: str, name: str, **metadata: str) -> dict[str, Any]:
     return {"apiVersion": API_VERSION, "kind": kind, "metadata": {"name": name, **metadata}}
 
 
-def aligned(rows: Sequence[Sequence[str]]) -> Iterable[str]:
+def table_lines(rows: Sequence[Sequence[str]]) -> Iterable[str]:
     """Return the lines of a table as kubectl prints it. Control characters are escaped."""
     shown = [[visible(cell) for cell in row] for row in rows]
     widths = [max(map(len, column)) for column in zip(*shown, strict=True)]

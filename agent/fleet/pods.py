@@ -1,4 +1,4 @@
-"""Whether a pod is pinned: its status annotation, which counts only while its node's agent is known to be current."""
+"""Determines whether a pod is pinned from its status annotation, which is trusted only while its agent is up to date."""
 
 from __future__ import annotations
 
@@ -19,12 +19,12 @@ from agent.model.pod import QOSClass
 from agent.policy.admission.sharing import main_reason, why_shared
 from agent.policy.pods.qos import pod_qos
 
-_NOT_PINNED = "pinfold.dev/not-pinned"  # of `reports.kubernetes.unplacedAnnotations`
+_NOT_PINNED = "pinfold.dev/not-pinned"  # written if `reports.kubernetes.unplacedAnnotations` is set
 
 
 @dataclass(frozen=True, slots=True)
 class FleetPod:
-    """One pod of the cluster."""
+    """A pod in the cluster, with its pinning status."""
 
     namespace: str
     name: str
@@ -33,7 +33,7 @@ class FleetPod:
 
 
 def describe_pod(document: JSONObject, node_of: Callable[[str], FleetNode]) -> FleetPod:
-    """Return the view of a pod. Raises FieldError if it has no name."""
+    """Return the pinning status of a Pod object. Raises FieldError if it has no name."""
     root = Field(document)
     metadata, node = root["metadata"], root.get("spec").get("nodeName").text()
     try:
@@ -55,13 +55,13 @@ def _pinning(root: Field, node: FleetNode | None) -> PodPinning:
             if each.get("type").value == "PodScheduled"
         )
         return PodPinning(PodState.PENDING, ": ".join(filter(None, ("not scheduled", *why))))
-    reported, agent = _reported(root["metadata"], node), node.published.status
+    reported, agent = _reported_pinning(root["metadata"], node), node.published.status
     if reported is not None and node.is_current and agent is not None:
         # the node's annotation is written before those of its pods
         if agent.mode is AgentMode.RELEASED and (reported.cpus or reported.memory_nodes):
             return PodPinning(PodState.NOT_PINNED, agent.not_enforced)
         return reported
-    if (reported is None or reported.state is PodState.SHARED) and (shared := _why_shared(_sizes(root))):
+    if (reported is None or reported.state is PodState.SHARED) and (shared := _why_shared(_resources_key(root))):
         return PodPinning(PodState.SHARED, shared)
     if node.health is Health.NO_AGENT:
         return PodPinning(PodState.UNKNOWN, f"node {node.name} has no agent")
@@ -70,7 +70,7 @@ def _pinning(root: Field, node: FleetNode | None) -> PodPinning:
     return PodPinning(PodState.UNKNOWN, f"the agent is {node.health} ({node.reason}){_last_report(root, reported)}")
 
 
-def _reported(metadata: Field, node: FleetNode) -> PodPinning | None:
+def _reported_pinning(metadata: Field, node: FleetNode) -> PodPinning | None:
     annotations, agent = metadata.get("annotations"), node.published.status
     if mirrored := annotations.get(MIRROR).text():
         return agent.static_pods.get(mirrored) if agent is not None else None
@@ -89,8 +89,8 @@ def _last_report(root: Field, reported: PodPinning | None) -> str:
     return f"; last report: {PodState.UNPLACED}: {unplaced}" if unplaced else ""
 
 
-def _sizes(root: Field) -> str:
-    """Return the parts of a pod that decide whether it is shared. Most pods have them in common with many others."""
+def _resources_key(root: Field) -> str:
+    """Return the fields that determine whether a pod uses the shared pool, as a cache key. Many pods have the same key."""
     spec = root["spec"]
     containers = {
         listed: [
@@ -110,7 +110,7 @@ def _sizes(root: Field) -> str:
 
 @lru_cache(maxsize=4096)
 def _why_shared(sizes: str) -> str:
-    """Return why a pod gets nothing exclusive on any node; "" if that depends on the node."""
+    """Return why a pod gets no exclusive resources on any node, or "" if that depends on the node."""
     pod = decode_pod(json.loads(sizes))
     if pod_qos(pod, pod_level_resources=True) is QOSClass.GUARANTEED:  # its memory may be pinned
         return ""

@@ -1,4 +1,4 @@
-"""The agent's side: derives the status annotations of its node and its pods from the applied state."""
+"""Builds the status annotations that the agent publishes for its node and its pods, from the applied state."""
 
 from __future__ import annotations
 
@@ -35,17 +35,17 @@ from agent.policy.memorymanager.tables import charged_blocks
 from agent.policy.pods.qos import pod_qos
 from agent.policy.reconcile.beside_kubelet import admitted_by_kubelet, is_static
 
-# An object's annotations may have 256 KiB in all.
+# Kubernetes limits the total size of an object's annotations to 256 KiB.
 _MAX_PROBLEMS = 10
 _MAX_TEXT = 1000
 
 
 @dataclass(frozen=True, slots=True)
 class NodeCondition:
-    """What the agent knows beside its state."""
+    """The agent's runtime status, which is not part of its saved state."""
 
     ready: bool
-    paused: bool  # also while no decision can be saved
+    paused: bool  # also true while the state cannot be saved
     released: bool
     problems: Sequence[str]
     verification: Verification
@@ -79,13 +79,16 @@ class StatusMaker:
     def annotations(
         self, state: State, managers: Managers, node: NodeCondition, requested: ResourceList
     ) -> StatusAnnotations:
-        """Return all annotations but the heartbeat. requested: by all pods together."""
+        """Return all annotations except the heartbeat.
+
+        requested: the sum of the requests of all pods.
+        """
         before = self._verdicts  # every check creates new mappings, and Derived compares identities
         self._verdicts = {
             uid: before[uid] if before.get(uid) == own else own for uid, own in node.verification.by_pod.items()
         }
         pinnings = self._pinnings.update(
-            lambda uid: _published(state.pods[uid], state.grants, managers, node),
+            lambda uid: _status_to_publish(state.pods[uid], state.grants, managers, node),
             state.pods,
             *state.grants.by_pod,
             self._verdicts,
@@ -113,8 +116,8 @@ class StatusMaker:
         )
 
 
-def _published(record: PodRecord, grants: Grants, managers: Managers, node: NodeCondition) -> PodPinning | None:
-    """Return the status of a pod that needs one. Most pods need none: their QoS class already says that they are shared."""
+def _status_to_publish(record: PodRecord, grants: Grants, managers: Managers, node: NodeCondition) -> PodPinning | None:
+    """Return a pod's status, or None if it needs no annotation because its QoS class implies the shared pool."""
     if not admitted_by_kubelet(record.source) or record.phase is PodPhase.TERMINAL:
         return None
     pod, verdicts = record.pod, node.verification.by_pod.get(record.pod.uid, {})
@@ -127,8 +130,8 @@ def _published(record: PodRecord, grants: Grants, managers: Managers, node: Node
 
 def _pinning(record: PodRecord, grants: Grants, managers: Managers, node: NodeCondition) -> PodPinning:
     pod, verdicts = record.pod, node.verification.by_pod.get(record.pod.uid, {})
-    asked = requests_in_scope(managers, pod)
-    wants_cpus, has_allocation = bool(asked.cpus or asked.pod_cpus), holds(grants, pod.uid)
+    scoped_requests = requests_in_scope(managers, pod)
+    wants_cpus, has_allocation = bool(scoped_requests.cpus or scoped_requests.pod_cpus), holds(grants, pod.uid)
     if node.mode in (AgentMode.OBSERVING, AgentMode.RELEASED) and (wants_cpus or has_allocation):
         return PodPinning(
             PodState.NOT_PINNED if node.mode is AgentMode.RELEASED else PodState.UNKNOWN, node.not_enforced

@@ -1,6 +1,6 @@
-"""The status that an agent publishes about itself and about a pod, and the JSON of their annotations.
+"""The status that an agent publishes for itself and for each pod, and its JSON encoding in annotations.
 
-Fields may be added within a schema, so readers ignore unknown ones.
+Fields may be added within a schema version, so readers ignore unknown fields.
 """
 
 from __future__ import annotations
@@ -24,12 +24,12 @@ class PodState(StrEnum):
     """Whether a pod is pinned. Only PINNED and DEGRADED are confirmed by the kernel."""
 
     PINNED = "Pinned"
-    DEGRADED = "Degraded"  # pinned to less than it requests
-    UNVERIFIED = "Unverified"  # has an allocation that the agent cannot check
-    NOT_APPLIED = "NotApplied"  # the kernel enforces something else
-    UNPLACED = "Unplaced"  # there is no room for it
-    NOT_PINNED = "NotPinned"  # requests exclusive CPUs, and its node gives none
-    SHARED = "Shared"  # requests nothing exclusive
+    DEGRADED = "Degraded"  # pinned, but to fewer resources than it requests
+    UNVERIFIED = "Unverified"  # has an allocation, but the agent cannot verify it
+    NOT_APPLIED = "NotApplied"  # the cgroup settings differ from the allocation
+    UNPLACED = "Unplaced"  # the node has too few free resources for it
+    NOT_PINNED = "NotPinned"  # requests exclusive CPUs, but its node does not allocate any
+    SHARED = "Shared"  # requests no exclusive resources
     PENDING = "Pending"
     FINISHED = "Finished"
     UNKNOWN = "Unknown"
@@ -41,22 +41,22 @@ class AgentMode(StrEnum):
     ENFORCING = "Enforcing"
     PAUSED = "Paused"
     RELEASED = "Released"
-    OBSERVING = "Observing"  # it writes no cgroups
+    OBSERVING = "Observing"  # the agent does not write cgroups
 
 
 @dataclass(frozen=True, slots=True)
 class ContainerPinning:
-    """What one container holds. Empty sets mean the shared pool, and the memory of any NUMA node."""
+    """The allocation of one container. Empty `cpus` means the shared pool; empty `memory_nodes` means any NUMA node."""
 
     name: str
     cpus: CPUSet
     memory_nodes: CPUSet
-    enforcement: str  # the kernel's verdict; "" if the container is not running
+    enforcement: str  # the result of verifying its cgroup; "" if the container is not running
 
 
 @dataclass(frozen=True, slots=True)
 class PodPinning:
-    """The status of one pod."""
+    """The pinning status and allocation of one pod."""
 
     state: PodState
     reason: str = ""
@@ -73,13 +73,12 @@ class AgentStatus:
     version: str
     ready: bool
     mode: AgentMode
-    not_enforced: str  # explains any other mode than ENFORCING
+    not_enforced: str  # the reason if the mode is not ENFORCING
     problems: tuple[str, ...]
-    in_pod: bool  # so the absence of its pod means that it is down
-    pod_counts: Mapping[str, int]  # by PodState, of the pods that have a status
-    static_pods: Mapping[
-        str, PodPinning
-    ]  # by the kubelet's UID: a mirror pod has another one, and is recreated at will
+    in_pod: bool  # the agent is deployed as a pod, so a missing pod means that it is down
+    pod_counts: Mapping[str, int]  # the number of pods with a status annotation, by PodState
+    # By the kubelet's UID, because a mirror pod has a different UID and can be recreated at any time.
+    static_pods: Mapping[str, PodPinning]
 
 
 def encode_pinning(pinning: PodPinning) -> dict[str, Any]:
@@ -103,12 +102,12 @@ def encode_pinning(pinning: PodPinning) -> dict[str, Any]:
 
 
 def encode_pod_status(uid: str, pinning: PodPinning) -> str:
-    """Return a pod's annotation. It names the UID, so that a copy on another pod has no effect."""
+    """Encode a pod's status annotation. It includes the UID, so that it is ignored if copied to another pod."""
     return compact({"schema": SCHEMA, "uid": uid, **encode_pinning(pinning)})
 
 
 def decode_pod_status(text: str, uid: str) -> PodPinning | None:
-    """Read a pod's annotation; None if it was written for another pod. Raises FieldError."""
+    """Decode a pod's status annotation. Return None if it was written for another pod. Raises FieldError."""
     root = parse_annotation(text)
     return _decode_pinning(root) if root["uid"].text() == uid else None
 
@@ -125,12 +124,12 @@ def _decode_pinning(root: Field) -> PodPinning:
     )
     cpus, cpu_nodes, memory_nodes = (root[key].decoded(decode_set) for key in ("cpus", "cpuNodes", "memoryNodes"))
     return PodPinning(
-        _member(PodState, root["state"]), root["reason"].text(), cpus, cpu_nodes, memory_nodes, tuple(containers)
+        _decode_enum(PodState, root["state"]), root["reason"].text(), cpus, cpu_nodes, memory_nodes, tuple(containers)
     )
 
 
 def encode_agent_status(status: AgentStatus) -> str:
-    """Return the annotation of the node's NodeResourceTopology object."""
+    """Encode the agent's status as an annotation for the node's NodeResourceTopology object."""
     return compact(
         {
             "schema": SCHEMA,
@@ -147,12 +146,12 @@ def encode_agent_status(status: AgentStatus) -> str:
 
 
 def decode_agent_status(text: str) -> AgentStatus:
-    """Read what `encode_agent_status` wrote. Raises FieldError."""
+    """Decode the agent's status annotation. Raises FieldError."""
     root = parse_annotation(text)
     return AgentStatus(
         version=root["version"].text(),
         ready=root["ready"].value is True,
-        mode=_member(AgentMode, root["mode"]),
+        mode=_decode_enum(AgentMode, root["mode"]),
         not_enforced=root["notEnforced"].text(),
         problems=tuple(each.text() for each in root["problems"].elements()),
         in_pod=root["inPod"].value is True,
@@ -172,7 +171,7 @@ def parse_annotation(text: str) -> Field:
     return root
 
 
-def _member(kind: type[_E], value: Field) -> _E:
+def _decode_enum(kind: type[_E], value: Field) -> _E:
     try:
         return kind(value.text())
     except ValueError as error:

@@ -16,7 +16,7 @@ from agent.model.pod import Pod, Toleration
 from agent.policy.feature_gates import FeatureGates
 from agent.policy.pods.validation import require_valid
 
-# What the DaemonSet controller adds (pkg/controller/daemon/util, AddOrUpdateDaemonPodTolerations).
+# The tolerations that the DaemonSet controller adds (pkg/controller/daemon/util, AddOrUpdateDaemonPodTolerations).
 _DAEMON_TOLERATIONS = tuple(
     Toleration(f"node.kubernetes.io/{name}", "Exists", effect="NoSchedule")
     for name in ("disk-pressure", "memory-pressure", "pid-pressure", "unschedulable")
@@ -26,17 +26,17 @@ _DAEMON_TOLERATIONS = tuple(
 class WorkloadError(BadInputError):
     """A manifest that `fit` cannot use."""
 
-    hint = "correct the manifest"
+    hint = "fix the manifest"
 
 
 @dataclass(frozen=True, slots=True)
 class Workload:
-    """Identical pods that run at the same time."""
+    """A set of identical pods that run at the same time."""
 
     name: str  # such as "deployment/web"
     template: Pod  # without defaults, which depend on a node's feature gates
     replicas: int | None  # None for a DaemonSet: one on every eligible node
-    unevaluated: tuple[str, ...] = ()  # the parts of its spec that make any result an estimate
+    unevaluated: tuple[str, ...] = ()  # constraints that are not evaluated, which make the result an estimate
 
     def pod(self, gates: FeatureGates) -> Pod:
         """Return one pod, as an API server with these gates would store it."""
@@ -44,10 +44,17 @@ class Workload:
 
 
 def decode_workloads(data: bytes, source: str, max_bytes: int = MAX_BYTES) -> tuple[Workload, ...]:
-    """Read a YAML or JSON file, and skip objects without pods. source: its name, for messages. Raises BadInputError."""
+    """Decode the workloads in a YAML or JSON file, skipping objects without a pod template.
+
+    source: the file's name, for error messages.
+
+    Raises BadInputError if the file is invalid or contains an unsupported workload.
+    """
     found = decode_templates(data, source, max_bytes=max_bytes)
     if unsupported := [each for each in found.skipped if each.has_pods]:
-        raise WorkloadError(f"{source}: {describe_skipped(unsupported)}", hint="give each of the templates as a Pod")
+        raise WorkloadError(
+            f"{source}: {describe_skipped(unsupported)}", hint="pass each pod template as a separate Pod"
+        )
     return tuple(_workload(each, source) for each in found.templates)
 
 
@@ -57,21 +64,21 @@ def _workload(template: PodTemplate, source: str) -> Workload:
     document = {"metadata": metadata, "spec": spec.value}
     try:
         require_valid(template.desired.pod, pod_level_resources=True)
-        placed, unevaluated = QueuePods().read(document), [*_unevaluated(spec)]
+        placed, unevaluated = QueuePods().read(document), [*_unevaluated_constraints(spec)]
     except BadInputError as error:
         raise WorkloadError(f"{source}:{template.desired.line}: {name}: {error}", hint=error.hint or None) from error
     tolerations = (*placed.tolerations, *(_DAEMON_TOLERATIONS if template.replicas is None else ()))
     pod = replace(decode_pod(document), node_affinity=placed.node_affinity, tolerations=tolerations)
-    if template.desired.pod.uid:  # a pod of the cluster: the question is where another one would fit
+    if template.desired.pod.uid:  # an existing pod: check where a copy of it would fit
         pod = replace(pod, node_name="")
     if template.has_claim_templates and "volumes" not in unevaluated:
         unevaluated.append("volumes")
-    # For a workload that is scaled to zero, the question is whether its first pod would fit.
+    # For a workload that is scaled to zero, check whether its first pod would fit.
     return Workload(name, pod, None if template.replicas is None else max(template.replicas, 1), tuple(unevaluated))
 
 
-def _unevaluated(spec: Field) -> Iterator[str]:
-    """Name the scheduling constraints that need other objects than nodes."""
+def _unevaluated_constraints(spec: Field) -> Iterator[str]:
+    """Yield the scheduling constraints that cannot be evaluated from Node objects alone."""
     required, affinity = "requiredDuringSchedulingIgnoredDuringExecution", spec.get("affinity")
     containers = [*spec.get("initContainers").elements(), *spec.get("containers").elements()]
     ports = [port for each in containers for port in each.get("ports").elements()]

@@ -1,4 +1,4 @@
 """The kubectl plugin `kubectl pinfold`: commands (cli.py), API requests (client.py) and output formats (printer.py).
 
-What it shows is decided in `agent.fleet`.
+The results are computed in `agent.fleet`.
 """

@@ -30,13 +30,14 @@ from agent.kubectl.printer import FORMATS, Printer
 
 _F = TypeVar("_F", bound=Callable[..., Any])
 
-# The flags of `kubectl options` that are passed on: name -> (short name, help). Those without help are hidden.
+# The flags of `kubectl options` that are forwarded to kubectl: name -> (short name, help). Flags without help are
+# hidden.
 _KUBECTL_FLAGS = {
-    "kubeconfig": ("", "Path to the kubeconfig file [$KUBECONFIG, else ~/.kube/config]."),
+    "kubeconfig": ("", "Path to the kubeconfig file.  [default: $KUBECONFIG, or ~/.kube/config]"),
     "context": ("", "The kubeconfig context to use."),
     "request-timeout": (
         "",
-        "How long to wait for one response, such as 10s. Other flags of `kubectl options` work too.",
+        "Timeout for each request, such as 10s. The other flags of `kubectl options` are also supported.",
     ),
     "server": ("-s", ""),
     "v": ("-v", ""),
@@ -50,7 +51,7 @@ _KUBECTL_SWITCHES = ("insecure-skip-tls-verify", "disable-compression", "match-s
 
 
 class NotFoundError(AgentError):
-    """An object that was named does not exist."""
+    """A requested object does not exist."""
 
     exit_status = 1
     hint = "check the name, the namespace and the selectors"
@@ -58,9 +59,9 @@ class NotFoundError(AgentError):
 
 @dataclass
 class Session:
-    """The global flags, which may stand before or after the command, and the cluster that they select."""
+    """The global flags, which may appear before or after the subcommand, and the cluster that they select."""
 
-    flags: dict[str, list[str]] = field(default_factory=dict)  # for kubectl
+    flags: dict[str, list[str]] = field(default_factory=dict)  # forwarded to kubectl
     namespace: str = ""
     chunk_size: int = 2000  # each chunk starts kubectl, and possibly a credential plugin
     agent_selector: str = "app.kubernetes.io/name=pinfold"
@@ -70,7 +71,10 @@ class Session:
         return Kubectl(self.flags, self.chunk_size)
 
     def fleet(self, node: str = "") -> Fleet:
-        """Read what the agents have published. node: only of this one."""
+        """Read the data that the agents have published.
+
+        node: read only this node's data; "" for all nodes.
+        """
         objects = self.kubectl.list(TOPOLOGIES, fields=node and f"metadata.name={node}")
         published = {name_of(each): decode_published(each) for each in objects}
         now = time.time()
@@ -80,7 +84,7 @@ class Session:
             )
         except ForbiddenError:
             _note(
-                "Warning: not allowed to list pods in all namespaces, so a stopped agent is noticed only by its heartbeat."
+                "Warning: not allowed to list pods in all namespaces, so a stopped agent is detected only when its heartbeat expires."
             )
             pods = None
         return Fleet(published, pods, self.agent_selector, now)
@@ -100,7 +104,13 @@ def _global_options(function: _F) -> _F:
 
     own: dict[str, Any] = {"expose_value": False, "callback": for_session}
     options = [
-        click.option("-n", "--namespace", metavar="NAME", help="The namespace of `pods` [that of the context].", **own),
+        click.option(
+            "-n",
+            "--namespace",
+            metavar="NAME",
+            help="The namespace for the `pods` command.  [default: from the context]",
+            **own,
+        ),
         *(
             click.option(
                 *filter(None, (short, f"--{name}")),
@@ -120,11 +130,14 @@ def _global_options(function: _F) -> _F:
         click.option(
             "--chunk-size",
             type=click.IntRange(0),
-            help=f"Objects per request, 0 for all [{Session.chunk_size}].",
+            help=f"Maximum number of objects per request; 0 disables chunking.  [default: {Session.chunk_size}]",
             **own,
         ),
         click.option(
-            "--agent-selector", metavar="LABELS", help=f"Selects the agents' pods [{Session.agent_selector}].", **own
+            "--agent-selector",
+            metavar="LABELS",
+            help=f"Label selector for the agent pods.  [default: {Session.agent_selector}]",
+            **own,
         ),
     ]
     for option in reversed(options):
@@ -135,8 +148,8 @@ def _global_options(function: _F) -> _F:
 def _output_options(function: _F) -> _F:
     options = (
         click.option("-o", "--output", default="", metavar="FORMAT", help=f"Output format: {FORMATS}."),
-        click.option("--no-headers", type=bool, default=False, metavar="", help="Omit the header of a table."),
-        click.option("--sort-by", default="", metavar="JSONPATH", help="Sort by a field of -o json."),
+        click.option("--no-headers", type=bool, default=False, metavar="", help="Do not print table headers."),
+        click.option("--sort-by", default="", metavar="JSONPATH", help="Sort by a field of the JSON output."),
     )
     for option in reversed(options):
         function = option(function)
@@ -165,19 +178,20 @@ def cli(context: click.Context) -> None:
 def nodes(session: Session, names: tuple[str, ...], selector: str, output: str, no_headers: bool, sort_by: str) -> None:
     """Show each node's agent health, policies, and free exclusive CPUs and memory by NUMA node.
 
-    POLICY is CPU/memory/topology manager. FREE-CPUS 0:6,1:8 means that one pod can get 6 CPUs on NUMA node 0, or 8 on node 1.
+    POLICY shows the CPU, memory and topology manager policies. FREE-CPUS 0:6,1:8 means that a pod can get 6 exclusive CPUs on
+    NUMA node 0, or 8 on NUMA node 1.
 
     \b
     Examples:
       kubectl pinfold nodes
       kubectl pinfold nodes -l pool=dpdk -o wide
     """
-    printer, names = Printer(output, no_headers, sort_by), _bare(names, "node", "nodes", "no")
+    printer, names = Printer(output, no_headers, sort_by), _strip_kind(names, "node", "nodes", "no")
     only = names[0] if len(names) == 1 else ""
     found = [
         name_of(each) for each in session.kubectl.list(NODES, labels=selector, fields=only and f"metadata.name={only}")
     ]
-    _require(names, found, "nodes")
+    _require_found(names, found, "nodes")
     fleet = session.fleet(only)
     results = [node_result(fleet.node(name), fleet.now_seconds) for name in names or found]
     printer.print(results, wide_columns=NODE_COLUMNS_WIDE, single=bool(only))
@@ -196,7 +210,7 @@ def nodes(session: Session, names: tuple[str, ...], selector: str, output: str, 
     multiple=True,
     metavar="STATUS",
     type=click.Choice([str(each) for each in PodState], case_sensitive=False),
-    help=f"Only pods with this status; may be repeated: {', '.join(PodState)}.",
+    help=f"Show only pods with this status: {', '.join(PodState)}. May be repeated.",
 )
 @_output_options
 @_global_options
@@ -214,14 +228,14 @@ def pods(
 ) -> None:
     """Show which pods are pinned where, and why the others are not.
 
-    Pinned means that the agent has checked the pod's running containers against the kernel.
+    Pinned means that the agent has verified the cgroups of the pod's running containers.
 
     \b
     Examples:
       kubectl pinfold pods
       kubectl pinfold pods -A --status Unplaced --status NotApplied
     """
-    printer, names = Printer(output, no_headers, sort_by), _bare(names, "pod", "pods", "po")
+    printer, names = Printer(output, no_headers, sort_by), _strip_kind(names, "pod", "pods", "po")
     if names and all_namespaces:
         raise click.UsageError("a pod cannot be retrieved by name across all namespaces")
     namespace = "" if all_namespaces else session.namespace or session.kubectl.namespace
@@ -231,7 +245,7 @@ def pods(
         describe_pod(each, node_of)
         for each in session.kubectl.list(PODS, namespace=namespace, labels=selector, fields=fields)
     ]
-    _require(names, (each.name for each in found), "pods", f" in namespace {namespace}")
+    _require_found(names, (each.name for each in found), "pods", f" in namespace {namespace}")
     shown = [
         each for each in found if (not names or each.name in names) and (not states or each.pinning.state in states)
     ]
@@ -250,8 +264,8 @@ def pods(
 def fit(session: Session, files: tuple[Path, ...], selector: str, output: str, no_headers: bool, sort_by: str) -> int:
     """Show which nodes can pin a workload now, and why the others cannot.
 
-    FILE has Pods, Deployments, StatefulSets, DaemonSets, Jobs, CronJobs or other kinds with spec.template. Each is checked by
-    itself, and nothing is created or reserved. The exit status is 1 unless all replicas of each can be pinned.
+    FILE contains Pods, Deployments, StatefulSets, DaemonSets, Jobs, CronJobs or other kinds with spec.template. Each workload is
+    checked independently, and nothing is created or reserved. The exit status is 1 if any replica cannot be pinned.
 
     \b
     Examples:
@@ -260,10 +274,10 @@ def fit(session: Session, files: tuple[Path, ...], selector: str, output: str, n
     """
     printer = Printer(output, no_headers, sort_by)
     if not files:
-        raise click.UsageError("give a manifest with -f FILE")
+        raise click.UsageError("specify a manifest with -f FILE")
     workloads = [each for name, data in read_files(files) for each in decode_workloads(data, name, MAX_FILE_BYTES)]
     if not workloads:
-        hint = "give a Pod, or an object with a pod template such as a Deployment"
+        hint = "specify a Pod, or an object with a pod template such as a Deployment"
         raise WorkloadError(f"{', '.join(map(str, files))}: no workload found", hint=hint)
     listed = [decode_node(each) for each in session.kubectl.list(NODES, labels=selector)]
     fleet = session.fleet()
@@ -277,12 +291,12 @@ def fit(session: Session, files: tuple[Path, ...], selector: str, output: str, n
     return 0 if all(each.fits for each in fits) else 1
 
 
-def _bare(names: Sequence[str], *kinds: str) -> tuple[str, ...]:
-    """Accept KIND/NAME, as `-o name` prints it."""
+def _strip_kind(names: Sequence[str], *kinds: str) -> tuple[str, ...]:
+    """Strip the KIND/ prefix that `-o name` prints from each name."""
     return tuple(name.partition("/")[2] if "/" in name and name.partition("/")[0] in kinds else name for name in names)
 
 
-def _require(names: Sequence[str], found: Iterable[str], kind: str, where: str = "") -> None:
+def _require_found(names: Sequence[str], found: Iterable[str], kind: str, where: str = "") -> None:
     if missing := sorted(set(names) - set(found)):
         raise NotFoundError(f"{kind} {', '.join(missing)} not found{where}")
 
@@ -292,7 +306,7 @@ def _note(text: str) -> None:
 
 
 def with_values(arguments: Sequence[str]) -> list[str]:
-    """Spell out boolean flags, which kubectl accepts both alone and as --flag=false, and split -o=json."""
+    """Rewrite kubectl-style arguments for click: add "true" after bare boolean flags, and split forms such as -o=json."""
     switches = {f"--{name}" for name in (*_KUBECTL_SWITCHES, "no-headers", "all-namespaces")}
     spelled: list[str] = []
     for argument in arguments:
@@ -306,7 +320,7 @@ def with_values(arguments: Sequence[str]) -> list[str]:
 
 
 def main(args: Sequence[str] | None = None) -> None:
-    """Entry point of `kubectl-pinfold`."""
+    """Run the `kubectl pinfold` command line."""
     gc.disable()  # responses have millions of objects and no cycles; collecting them would double the time
     run_command(cli, "kubectl pinfold", with_values(sys.argv[1:] if args is None else args))
 

@@ -1,4 +1,4 @@
-"""Reads from the API server by running kubectl, so that every kubeconfig, flag and credential plugin works as it does there.
+"""Reads from the API server by running kubectl, so that every kubeconfig, flag and credential plugin works the same way.
 
 `kubectl get --raw` only copies the response. `kubectl get -o json` would decode and encode it, at many times the CPU time.
 """
@@ -26,7 +26,7 @@ from agent.formats.safe_text import visible
 
 _STATUS = re.compile(r"Error from server \((\w+)\): (.*)", re.DOTALL)
 _ERROR_PREFIXES = ("error:", "Error", "Unable to connect", "The connection to the server")
-_KEEPS_SERVER_PATH = 34  # the first minor version of kubectl that does
+_SERVER_PATH_FIXED_MINOR = 34  # the first minor version whose `get --raw` keeps the path of the server URL
 _KLOG_LINE = re.compile(r"[IWE]\d{4} \d\d:\d\d:\d\d")
 
 
@@ -43,7 +43,7 @@ class ForbiddenError(KubectlError):
 class MissingDefinitionError(KubectlError):
     """The cluster does not serve NodeResourceTopology objects."""
 
-    hint = "install it from the Helm chart, and set reports.kubernetes.status: true for the agents (docs/reference/kubectl.md)"
+    hint = "install the CRD with the Helm chart, and set reports.kubernetes.status: true; see `pinfold docs kubectl`"
 
 
 @dataclass(frozen=True, slots=True)
@@ -61,10 +61,10 @@ TOPOLOGIES = Resource(f"{PLURAL}.{API_VERSION.partition('/')[0]}", f"/apis/{API_
 
 
 class Kubectl:
-    """One user's access to one cluster.
+    """A client that reads from one cluster by running kubectl.
 
-    flags: kubectl's global flags by name, each with its values.
-    chunk_size: objects in one response; 0 for all.
+    flags: the values of kubectl's global flags, by name.
+    chunk_size: the maximum number of objects per response; 0 disables chunking.
     """
 
     def __init__(self, flags: Mapping[str, Sequence[str]], chunk_size: int) -> None:
@@ -79,7 +79,10 @@ class Kubectl:
     def list(
         self, resource: Resource, *, namespace: str = "", labels: str = "", fields: str = ""
     ) -> Iterator[dict[str, Any]]:
-        """Yield the objects, holding one chunk at a time. namespace: "" for all. Raises AgentError."""
+        """Yield the objects of a resource, with only one chunk in memory at a time. Raises AgentError.
+
+        namespace: "" for all namespaces.
+        """
         scope = f"/namespaces/{quote(namespace, safe='')}" if namespace else ""
         path = f"{self._path_prefix}{resource.group_path}{scope}/{resource.plural}"
         query = {"labelSelector": labels, "fieldSelector": fields, "limit": self._chunk_size, "continue": ""}
@@ -108,14 +111,17 @@ class Kubectl:
 
     @cached_property
     def _path_prefix(self) -> str:
-        """The path of the server's URL, as behind Rancher, if `kubectl get --raw` drops it (kubernetes/kubernetes#131165)."""
+        """The path of the server URL, if this kubectl drops it in `get --raw` (kubernetes/kubernetes#131165).
+
+        Such paths are used by proxies like Rancher.
+        """
         cluster = self._entry("cluster", self._flag("cluster") or self._context.get("cluster"))
         server = self._flag("server") or cluster.get("server") or ""
         if not (path := urlsplit(server if "://" in server else f"//{server}").path.rstrip("/")):
             return ""
         version = _json(self._run("version", "--client", "--output=json")).get("clientVersion") or {}
         minor = re.match(r"\d+", version.get("minor") or "")
-        return path if minor is not None and int(minor[0]) < _KEEPS_SERVER_PATH else ""
+        return path if minor is not None and int(minor[0]) < _SERVER_PATH_FIXED_MINOR else ""
 
     def _entry(self, kind: str, name: object) -> Mapping[str, Any]:
         return next((each[kind] for each in self._kubeconfig.get(f"{kind}s") or () if each["name"] == name), {})
@@ -129,10 +135,11 @@ class Kubectl:
 
 
 def run_kubectl(arguments: Sequence[str], *, show_log: bool = False) -> bytes:
-    """Return kubectl's output. Raises KubectlError with its message.
+    """Run kubectl and return its output. Raises KubectlError with kubectl's message if it fails.
 
-    Its standard error is passed on, because a credential plugin may ask the user to log in.
-    show_log: pass on its log lines too.
+    Standard error is forwarded, because a credential plugin may prompt the user to log in.
+
+    show_log: also forward kubectl's log lines.
     """
     program = shutil.which(os.environ.get("KUBECTL_PATH") or "kubectl")
     if program is None:
@@ -150,7 +157,10 @@ def run_kubectl(arguments: Sequence[str], *, show_log: bool = False) -> bytes:
 
 
 def _forward_notices(descriptor: int, *, show_log: bool) -> str:
-    """Copy kubectl's standard error as it arrives, also a prompt without a newline. Return its error message instead."""
+    """Forward kubectl's standard error as it arrives, including prompts without a newline.
+
+    The error message is returned instead of being forwarded.
+    """
     message, decoder = "", codecs.getincrementaldecoder("utf-8")("replace")
     while data := os.read(descriptor, 1 << 16):
         for line in decoder.decode(data).splitlines(keepends=True):
@@ -179,7 +189,8 @@ def _list_error(error: KubectlError, resource: Resource, namespace: str) -> Agen
     if reason == "Forbidden":
         where = f"in namespace {namespace}" if namespace else "at the cluster scope"
         return ForbiddenError(
-            text, hint=f"ask for the verb list on {resource.name} {where}; docs/reference/kubectl.md has a ClusterRole"
+            text,
+            hint=f"you need permission to list {resource.name} {where}; see `pinfold docs kubectl` for a ClusterRole",
         )
     if reason == "NotFound" and resource is TOPOLOGIES:
         return MissingDefinitionError(

@@ -14,7 +14,7 @@ from typing import Any
 import click
 
 from agent.errors import BadInputError
-from agent.fleet.output import API_VERSION, NONE, Result, aligned
+from agent.fleet.output import API_VERSION, NONE, Result, table_lines
 from agent.formats.safe_text import visible
 from agent.kubectl.client import KubectlError, run_kubectl
 
@@ -26,14 +26,14 @@ _NUMBER = re.compile(r"-?\d+", re.ASCII)
 
 
 class OutputError(BadInputError):
-    """An output format or a template is wrong."""
+    """An output format or a template is invalid."""
 
     hint = f"the formats are {FORMATS}; -o json shows the fields"
 
 
 @dataclass(frozen=True, slots=True)
 class Printer:
-    """The output flags of one command. Raises OutputError."""
+    """Prints results according to a command's output flags. Raises OutputError if the flags are invalid."""
 
     output: str = ""
     no_headers: bool = False
@@ -51,7 +51,10 @@ class Printer:
         return self.output in ("", "table", "wide") or self.output.startswith(_COLUMNS)
 
     def print(self, results: Sequence[Result], *, wide_columns: Collection[str] = (), single: bool = False) -> None:
-        """Print to standard output. single: one object was requested by name, so it is not wrapped in a List."""
+        """Print the results to standard output.
+
+        single: one object was requested by name, so it is not wrapped in a List.
+        """
         if self.sort_by:
             keys = [
                 (0, int(key), "") if _NUMBER.fullmatch(key) else (1, 0, key)
@@ -60,7 +63,7 @@ class Printer:
             results = [results[index] for index in sorted(range(len(results)), key=keys.__getitem__)]
         value = results[0].value if single else _list(results)
         if self.is_table:
-            text = "".join(f"{line}\n" for line in aligned(self._rows(results, wide_columns)))
+            text = "".join(f"{line}\n" for line in table_lines(self._rows(results, wide_columns)))
         elif self.output == "name":
             text = "".join(f"{visible(name)}\n" for name in dict.fromkeys(each.name for each in results) if name)
         elif self.output == "json":
@@ -101,7 +104,10 @@ def _select(results: Sequence[Result], paths: Sequence[str]) -> list[list[str]]:
 
 
 def _render(value: Mapping[str, Any], output: str) -> str:
-    """Have kubectl print a value, by patching it onto an empty local object. Other commands would split a List into its items."""
+    """Format a value with kubectl, by patching it onto an empty local object.
+
+    Other kubectl commands would split a List into its items.
+    """
     with tempfile.TemporaryDirectory() as directory:
         empty, patch = Path(directory, "empty.json"), Path(directory, "patch.json")
         empty.write_text(json.dumps({"apiVersion": API_VERSION, "kind": "Output"}), encoding="ascii")
@@ -116,12 +122,12 @@ def _render(value: Mapping[str, Any], output: str) -> str:
         ]
         try:
             return run_kubectl([*arguments, f"--output={output}"]).decode(errors="replace")
-        except KubectlError as error:  # the rest of its message is the whole object
+        except KubectlError as error:  # keep only the first line; the rest is a dump of the object
             raise OutputError(f"-o {output.partition('=')[0]}: {str(error).splitlines()[0][:300]}") from error
 
 
 def _escaped(value: object) -> object:
-    """Escape the control characters of all strings, which a template would print as they are."""
+    """Escape control characters in all strings, because a template would print them verbatim."""
     if isinstance(value, Mapping):
         return {visible(key): _escaped(each) for key, each in value.items()}
     if isinstance(value, list):

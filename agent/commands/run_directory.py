@@ -1,4 +1,4 @@
-"""An agent that keeps to one folder, without root where possible: `pinfold run --directory`, and `pinfold demo`."""
+"""`pinfold run --directory`: runs an agent with all its files in one directory, with or without root."""
 
 from __future__ import annotations
 
@@ -14,7 +14,14 @@ from zlib import crc32
 import click
 import yaml
 
-from agent.commands.found_agent import CONFIG_NAME, CONTROL_NAME, PODRESOURCES_NAME, SOCKET_VARIABLE, find_socket, noted
+from agent.commands.found_agent import (
+    CONFIG_NAME,
+    CONTROL_NAME,
+    PODRESOURCES_NAME,
+    SOCKET_VARIABLE,
+    find_socket,
+    register_directory,
+)
 from agent.config.load import load
 from agent.config.schema import HTTPSection
 from agent.daemon.run import run
@@ -25,17 +32,17 @@ from agent.node.cgroups.hierarchy import Hierarchy, detect
 from agent.node.machine.topology import read_topology
 
 CGROUP_ROOT = Path("/sys/fs/cgroup")
-_MOST_SOCKET_BYTES = 107  # sun_path of unix(7) without its end
+_MAX_SOCKET_PATH_BYTES = 107  # the size of sun_path in unix(7), without the terminating NUL
 CONFIG = """\
-# The agent of this folder. After an edit: pinfold config reload
+# Configuration of the agent in this directory. After editing it, run `pinfold config reload`.
 cpuManagerPolicy: static
 reservedSystemCPUs: "{reserved}"
 """
 SETTINGS = """\
-# Written at each start of pinfold run --directory. What config.yaml says about these keys wins.
+# Generated each time `pinfold run --directory` starts. To override a key, set it in config.yaml.
 """
 EXAMPLE = """\
-# Copy this file into manifests/ to run the pod, and remove it from there to end the pod.
+# Copy this file into manifests/ to create the pod. Remove it from there to delete the pod.
 apiVersion: v1
 kind: Pod
 metadata:
@@ -51,8 +58,8 @@ spec:
 """
 
 
-def folder_settings(directory: Path) -> dict[str, Any]:
-    """Dotted key -> value, so that all files and sockets of an agent are in this directory."""
+def directory_settings(directory: Path) -> dict[str, Any]:
+    """Return the settings, by dotted key, that place all files and sockets of an agent in this directory."""
     return {
         "sources.manifests.path": str(directory / "manifests"),
         "state.directory": str(directory / "state"),
@@ -62,10 +69,15 @@ def folder_settings(directory: Path) -> dict[str, Any]:
     }
 
 
-def prepare_folder(directory: Path, online: CPUSet) -> Path:
-    """Make what a new agent needs there, and leave alone what is there; the path of its configuration. Raises BadInputError."""
-    if len(os.fsencode(directory / PODRESOURCES_NAME)) > _MOST_SOCKET_BYTES:
-        raise BadInputError(f"{directory}: too long a path for sockets", hint="name a directory with a shorter path")
+def prepare_directory(directory: Path, online: CPUSet) -> Path:
+    """Create the files that a new agent needs, keeping existing ones, and return the path of its configuration.
+
+    Raises BadInputError if the path is too long or the directory is not writable.
+    """
+    if len(os.fsencode(directory / PODRESOURCES_NAME)) > _MAX_SOCKET_PATH_BYTES:
+        raise BadInputError(
+            f"{directory}: the path is too long for a Unix socket", hint="choose a directory with a shorter path"
+        )
     files = {
         CONFIG_NAME: CONFIG.format(reserved=next(iter(online))),
         "example.yaml": EXAMPLE,
@@ -76,14 +88,12 @@ def prepare_folder(directory: Path, online: CPUSet) -> Path:
             with contextlib.suppress(FileExistsError), (directory / name).open("x", encoding="utf-8") as stream:
                 stream.write(text)
     except OSError as error:
-        raise BadInputError(
-            f"{error.filename}: {error.strerror}", hint="name a directory that you may write"
-        ) from error
+        raise BadInputError(f"{error.filename}: {error.strerror}", hint="choose a writable directory") from error
     return directory / CONFIG_NAME
 
 
 def free_port() -> int:
-    """The usual port of the status page, or another where that is taken."""
+    """Return the default port of the status page, or a free port if the default is in use."""
     usual = HTTPSection().port
     for port in (usual, 0):
         with contextlib.suppress(OSError), socket.socket() as probe:
@@ -94,7 +104,10 @@ def free_port() -> int:
 
 
 def writable_hierarchy(probe: str) -> Hierarchy | None:
-    """The cgroup hierarchy, if this user can make groups in it. probe: the name of one to try with."""
+    """Return the cgroup hierarchy if this user can create cgroups in it, otherwise None.
+
+    probe: the name of a temporary cgroup that is created as a test.
+    """
     group = PurePosixPath(probe)
     try:
         hierarchy = detect(CGROUP_ROOT)
@@ -107,12 +120,12 @@ def writable_hierarchy(probe: str) -> Hierarchy | None:
 
 
 def next_steps(directory: Path, page: str, *, enforces: bool) -> Iterator[str]:
-    """What to type next, in another terminal."""
+    """Yield the startup message, which suggests commands to try in another terminal."""
     example = shlex.quote(str(directory / "example.yaml"))
     yield ""
-    yield f"The agent runs in {directory}. Ctrl-C ends it. Try in another terminal:"
+    yield f"The agent is running in {directory}. Press Ctrl-C to stop it. In another terminal, try:"
     yield ""
-    if find_socket() != directory / CONTROL_NAME:  # another agent would answer
+    if find_socket() != directory / CONTROL_NAME:  # commands would otherwise connect to another agent
         yield f"  export {SOCKET_VARIABLE}={shlex.quote(str(directory / CONTROL_NAME))}"
     yield "  pinfold status"
     yield f"  pinfold explain {example}"
@@ -121,18 +134,21 @@ def next_steps(directory: Path, page: str, *, enforces: bool) -> Iterator[str]:
     if page:
         yield f"Status page: {page}"
     if not enforces:
-        yield "The agent decides and serves, and enforces nothing: this user cannot write cgroups, or the backend is none."
+        yield "Allocations are not enforced: this user cannot write cgroups, or enforcement.backend is none."
     yield ""
 
 
 def write_settings(directory: Path, settings: Mapping[str, Any]) -> None:
-    """Put dotted settings beside the folder's own configuration, so that every command can read them. Its own keys win."""
+    """Write settings to config.d/directory.yaml, so that every command can read them.
+
+    settings: values by dotted key. Keys that config.yaml sets are skipped.
+    """
     own: object = None
-    with contextlib.suppress(yaml.YAMLError, ValueError):  # the agent will say what is wrong
+    with contextlib.suppress(yaml.YAMLError, ValueError):  # the agent reports the error when it loads the file
         own = yaml.safe_load((directory / CONFIG_NAME).read_bytes())
     nested: dict[str, Any] = {}
     for key, value in settings.items():
-        if not _has(own, key):
+        if not _has_key(own, key):
             *sections, name = key.split(".")
             place = nested
             for section in sections:
@@ -143,13 +159,11 @@ def write_settings(directory: Path, settings: Mapping[str, Any]) -> None:
         text = SETTINGS + yaml.safe_dump(nested, sort_keys=False)
         (directory / "config.d" / "directory.yaml").write_text(text, encoding="utf-8")
     except OSError as error:
-        raise BadInputError(
-            f"{error.filename}: {error.strerror}", hint="name a directory that you may write"
-        ) from error
+        raise BadInputError(f"{error.filename}: {error.strerror}", hint="choose a writable directory") from error
 
 
-def _has(document: object, key: str) -> bool:
-    """Whether a configuration says something about this dotted key."""
+def _has_key(document: object, key: str) -> bool:
+    """Return whether a configuration document sets this dotted key."""
     for name in key.split("."):
         if not isinstance(document, Mapping) or name not in document:
             return False
@@ -158,12 +172,13 @@ def _has(document: object, key: str) -> bool:
 
 
 def run_in(directory: Path, config: Path | None, values: dict[str, Any]) -> None:
-    """The whole agent in one folder. Its cgroup goes with it, unless commands still run there."""
-    own = prepare_folder(directory, read_topology(Path("/")).lists.online)
-    parent = f"pinfold-{crc32(os.fsencode(directory)):08x}"  # the same after a restart: commands may still run there
+    """Run an agent in this directory. On exit, remove its cgroup unless processes are still running in it."""
+    own = prepare_directory(directory, read_topology(Path("/")).lists.online)
+    # stable across restarts, because processes may still be running in it
+    parent = f"pinfold-{crc32(os.fsencode(directory)):08x}"
     hierarchy = writable_hierarchy(f"{parent}-probe")
     settings = {
-        **folder_settings(directory),
+        **directory_settings(directory),
         "http.port": free_port(),
         "enforcement.backend": "none" if hierarchy is None else "cgroup",
         "enforcement.parent": parent,
@@ -180,7 +195,7 @@ def run_in(directory: Path, config: Path | None, values: dict[str, Any]) -> None
         click.echo("\n".join(next_steps(directory, page_address(loaded.config), enforces=enforces)))
 
     try:
-        with noted(directory):
+        with register_directory(directory):
             run(loaded, path, values, show_next_steps)
     finally:
         if hierarchy is not None:

@@ -10,9 +10,9 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any, Protocol
 
-from agent.daemon.desired import Desired
+from agent.daemon.desired import DesiredSettings
 from agent.daemon.enforcement import Enforcement
-from agent.daemon.host_isolation import HostIsolation, Restored
+from agent.daemon.host_isolation import HostIsolation, HostRestoreResult
 from agent.daemon.host_workloads import confirm, manifest_directory, require_slices
 from agent.daemon.interference import InterferenceMeter
 from agent.daemon.state import StateManager
@@ -59,7 +59,7 @@ class ControlMethods:
     """The handlers of control requests."""
 
     state_manager: StateManager
-    desired: Desired
+    desired: DesiredSettings
     enforcement: Enforcement
     health_checks: HealthChecks
     problems: Callable[[], Sequence[str]]  # problems that do not affect readiness, one sentence each
@@ -162,7 +162,7 @@ class ControlMethods:
         """Return the cgroup writes that `pinfold release` needs. With `apply`, save the mode and perform them."""
         pins = self.enforcement.plan(replace(self.state_manager.snapshot.target, released=True))
         changes = [encode_pin(pin, self.state_manager.state.pods) for pin in pins]
-        host = self.host.plan_release() if self.host is not None else Restored([], {})
+        host = self.host.plan_release() if self.host is not None else HostRestoreResult([], {})
         if not apply:
             return host.added_to({"applied": False, "changes": changes, "failed": {}})
         self.desired.release()

@@ -39,7 +39,7 @@ class ChangePendingError(AgentError):
     )
 
 
-class Desired:
+class DesiredSettings:
     """The desired rules and mode, to which the snapshot converges. Used only by the reconcile loop.
 
     source: provides the rules; None if they never change.

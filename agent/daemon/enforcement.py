@@ -76,7 +76,7 @@ class Target:
 
 
 @dataclass(frozen=True, slots=True)
-class Enforced:
+class EnforcementResult:
     """The result of one `Enforcement.apply`."""
 
     written: int = 0
@@ -167,11 +167,11 @@ class Enforcement:
             raise CgroupError(str(key), "the cgroup contains no tasks (typical of gVisor and Kata)")
         return intents.of(key).settings
 
-    def pinned_in_time(self, key: ContainerCgroup) -> None:
+    def mark_pinned_in_time(self, key: ContainerCgroup) -> None:
         """Record that `pin` has completed before the container's first instruction."""
         self.found_unpinned[key] = False
 
-    def apply(self, target: Target) -> Enforced:
+    def apply(self, target: Target) -> EnforcementResult:
         """Write the settings that differ from the target. Raises CgroupError if the hierarchy itself cannot be read."""
         self._applied, self.verdicts, last, self._steady = None, {}, self._steady, None
         if self._opened_for is not None and self._opened_for is not target.machine:
@@ -184,13 +184,13 @@ class Enforcement:
         self._known_container_ids = known
         if last is not None and target.same_as(last.target) and (seen, tasks) == (last.seen, last.tasks):
             self.enforcer.settle(last.settings)
-            self._steady, self.verdicts, done = last, last.verdicts, Enforced()
+            self._steady, self.verdicts, done = last, last.verdicts, EnforcementResult()
         else:
             done = self._write(target, seen, tasks)
         self._applied = target
         return replace(done, faults={**unstarted, **done.faults, **self._remove_stale_cgroups(target.state)})
 
-    def _write(self, target: Target, seen: CgroupsNow, tasks: Mapping[ContainerCgroup, Tasks]) -> Enforced:
+    def _write(self, target: Target, seen: CgroupsNow, tasks: Mapping[ContainerCgroup, Tasks]) -> EnforcementResult:
         """Plan the cgroup writes, perform them and verify the result."""
         self.found_unpinned = {
             key: late for key, late in self.found_unpinned.items() if key in seen.groups or key in seen.unreadable
@@ -210,7 +210,7 @@ class Enforcement:
         if not (pinned or faults or resizing or plan.starved or seen.drift):
             self._steady = _SteadyState(target, seen, tasks, settings, self.verdicts)
         actuation = self._actuation(resizing, target, {**faults, **{each.key: each for each in held}})
-        return Enforced(
+        return EnforcementResult(
             applied.written, seen.drift, faults, plan.starved, applied.gap_seconds, applied.seconds, actuation
         )
 

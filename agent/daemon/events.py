@@ -12,8 +12,8 @@ from datetime import UTC, datetime
 from functools import partial
 
 from agent.bounded_calls import BoundedCalls
-from agent.daemon.enforcement import Enforced
-from agent.daemon.first_state import APPLY, log_steps, waiting_text
+from agent.daemon.enforcement import EnforcementResult
+from agent.daemon.first_state import APPLY, describe_waiting_steps, log_steps
 from agent.daemon.problems import Problems
 from agent.daemon.state import StateManager
 from agent.errors import AgentError
@@ -83,7 +83,7 @@ class EventRecorder:
             self._resizes.count(decision, time.monotonic())
             self._log_decision(decision)
 
-    def announce_marks(self, created: frozenset[str]) -> None:
+    def announce_pod_events(self, created: frozenset[str]) -> None:
         """Write Events for pods that became degraded, unplaced or restored since the last call.
 
         created: see `PodEvents.update`.
@@ -94,13 +94,13 @@ class EventRecorder:
     def record_repair(self) -> None:
         """Log automatic repair steps, and fail readiness while others wait for an operator."""
         log_steps(self._state_manager.take_repaired())
-        waiting = waiting_text(self._state_manager.repair)
+        waiting = describe_waiting_steps(self._state_manager.repair)
         if waiting:
             self._problems.report("repair", AgentError(waiting, hint=APPLY))
         else:
             self._problems.clear("repair")
 
-    def record_drift(self, done: Enforced) -> tuple[str, ...]:
+    def record_drift(self, done: EnforcementResult) -> tuple[str, ...]:
         """Log and count repaired drift; return a line for each, for the status page."""
         lines = []
         for drift in done.drift:
@@ -113,7 +113,7 @@ class EventRecorder:
             lines.append(f"{when} {drift.key}: {drift.setting} was changed by {drift.writer}")
         return tuple(lines)
 
-    def record_enforcement(self, done: Enforced, narrow: AgentError | None, at_risk: Iterable[str]) -> None:
+    def record_enforcement(self, done: EnforcementResult, narrow: AgentError | None, at_risk: Iterable[str]) -> None:
         """Update the health check `enforcement`.
 
         narrow: the error if a parent cgroup excludes some of the machine's CPUs.

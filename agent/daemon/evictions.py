@@ -11,7 +11,7 @@ from contextlib import ExitStack
 from agent.config.schema import Config
 from agent.daemon.source_settings import apiserver_access
 from agent.kube.client import Server
-from agent.kube.evictor import Evicted, EvictionOutcome, Evictor
+from agent.kube.evictor import EvictionOutcome, EvictionResult, Evictor
 from agent.log import say
 from agent.model.pod import Pod
 from agent.model.state import State
@@ -45,14 +45,14 @@ class Evictions:
         self._counters = counters
         self._announce = announce
         self._clock = clock
-        self._results: queue.SimpleQueue[Evicted] = queue.SimpleQueue()
+        self._results: queue.SimpleQueue[EvictionResult] = queue.SimpleQueue()
         self._since: Mapping[str, float] = {}
         self._failures: dict[str, int] = {}
         self._not_before: dict[str, float] = {}
         self._due = clock()
         self._in_flight: tuple[Pod, str] | None = None  # the pod being evicted, and the reason
 
-    def ended(self, result: Evicted) -> None:
+    def ended(self, result: EvictionResult) -> None:
         """Queue the result of an eviction."""
         self._results.put(result)
 
@@ -76,7 +76,7 @@ class Evictions:
         say(_log, logging.WARNING, "evicting", pod=pod.namespaced_name, uid=pod.uid, message=self._in_flight[1])
         self._evict(pod)
 
-    def _record(self, result: Evicted, now: float) -> None:
+    def _record(self, result: EvictionResult, now: float) -> None:
         pod, why = self._in_flight if self._in_flight is not None else (result.pod, "")
         self._in_flight = None
         self._counters.add("pinfold_evictions_total", outcome=str(result.outcome))
@@ -95,7 +95,7 @@ class Evictions:
         if result.outcome is EvictionOutcome.EVICTED:
             self._announce(PodEvent(pod, "EvictedUnplaced", why, warning=True))
 
-    def _back_off(self, pod: Pod, result: Evicted, now: float) -> float:
+    def _back_off(self, pod: Pod, result: EvictionResult, now: float) -> float:
         """Return the backoff in seconds before the next attempt to evict this pod, even after a successful one.
 
         A failure that is not specific to the pod delays all evictions.
@@ -109,7 +109,7 @@ class Evictions:
         return wait
 
 
-def evictions_of(
+def start_evictions(
     config: Config,
     counters: Counters,
     announce: Callable[[PodEvent], None],
@@ -124,7 +124,7 @@ def evictions_of(
     if section is None:
         return None
 
-    def ended(result: Evicted) -> None:
+    def ended(result: EvictionResult) -> None:
         evictions.ended(result)
         changed()
 

@@ -15,7 +15,7 @@ from concurrent.futures import CancelledError
 from dataclasses import dataclass
 from pathlib import Path
 
-from agent.daemon.starts import StartOutcome, StartRequest, is_decided, outcome_of, own_settings
+from agent.daemon.starts import StartOutcome, StartRequest, exclusive_settings, is_decided, start_outcome
 from agent.daemon.state import Snapshot
 from agent.formats.nri import ContainerEvent, CreationRejectedError, Event, NRIContainer, NRIError, Runtime
 from agent.log import say
@@ -150,7 +150,7 @@ class StartGate:
                 self.starting -= {container.id}  # its start began before the plugin connected
                 self._wake()
             case Event.UPDATE_CONTAINER if container is not None:
-                return own_settings(self._snapshot(), _cgroup_key(container))
+                return exclusive_settings(self._snapshot(), _cgroup_key(container))
             case Event.REMOVE_CONTAINER if container is not None:
                 self.starting -= {container.id}
             case Event.STOP_CONTAINER | Event.STOP_POD_SANDBOX | Event.REMOVE_POD_SANDBOX:
@@ -185,10 +185,14 @@ class StartGate:
                 self._reject_if_unplaced(container)
         snapshot = self._snapshot()
         if in_creation:
-            self._record_start(container, outcome or outcome_of(snapshot, key))
+            self._record_start(container, outcome or start_outcome(snapshot, key))
         else:
             self.starting |= {container.id}
-        return own_settings(snapshot, key, shared_too=in_creation) if in_creation or self._sets_cpuset_in_spec else None
+        return (
+            exclusive_settings(snapshot, key, shared_too=in_creation)
+            if in_creation or self._sets_cpuset_in_spec
+            else None
+        )
 
     def _reject_if_unplaced(self, container: NRIContainer) -> None:
         """Raise CreationRejectedError if the container must wait until its pod is allocated exclusive CPUs."""

@@ -37,28 +37,28 @@ _RELEASE_SECONDS = 5.0  # the loop is blocked meanwhile
 _IRQBALANCE_SECONDS = 25.0  # longer than two irqbalance intervals
 
 
-def isolator_of(config: Config) -> Isolator:
+def build_isolator(config: Config) -> Isolator:
     """Build the isolator for this node, without reading or changing any host setting."""
     settings = HostSettings(Path(config.node.root), Path(config.enforcement.cgroupRoot))
     return Isolator(settings, HostRecordFile(Path(config.state.directory), boot_id(config)))
 
 
-def restore_host(config: Config, *, apply: bool) -> Restored:
+def restore_host(config: Config, *, apply: bool) -> HostRestoreResult:
     """Restore the host's settings while the agent is stopped, whether or not `enforcement.hostIsolation` is set."""
-    isolator = isolator_of(config)
+    isolator = build_isolator(config)
     if not isolator.file.exists():
-        return Restored([], {})
+        return HostRestoreResult([], {})
     result, error = isolator.apply(Goal(), dry_run=not apply), None
     deadline = time.monotonic() + _IRQBALANCE_SECONDS
     while apply and isinstance(error := isolator.update_bans(Goal()), IrqbalanceBusyError):
         if time.monotonic() >= deadline:
             break
         time.sleep(_POLL_SECONDS)
-    return Restored(_changes(result), _failures(result, error))
+    return HostRestoreResult(_changes(result), _failures(result, error))
 
 
 @dataclass(frozen=True, slots=True)
-class Restored:
+class HostRestoreResult:
     """The host settings that `pinfold release` restores.
 
     changes: each setting with its original CPUs.
@@ -124,10 +124,10 @@ class HostIsolation:
                 left = min(seconds, self._behind_since + _WAIT_SECONDS - time.monotonic())
                 self._changed.wait_for(lambda: self._completed == self._requested, max(left, 0.0))
 
-    def plan_release(self) -> Restored:
+    def plan_release(self) -> HostRestoreResult:
         """Return what a release would restore, according to the saved record."""
         result = Isolator(self._isolator.settings, self._isolator.file).apply(Goal(), dry_run=True)
-        return Restored(_changes(result), {})
+        return HostRestoreResult(_changes(result), {})
 
     def release(self) -> dict[str, str]:
         """Restore the host of a released node now, and return the reason for each setting that is not restored."""

@@ -30,7 +30,7 @@ class PolicyConflict:
 
 
 @dataclass(frozen=True, slots=True)
-class LeftStateFile:
+class LeftoverStateFile:
     """A leftover state file of another policy, which prevents the kubelet from starting."""
 
     path: Path
@@ -99,12 +99,12 @@ class KubeletPolicy:
             elif later:
                 yield PolicyConflict(key, pinning, origin)
 
-    def left_files(self) -> Iterator[LeftStateFile]:
+    def left_files(self) -> Iterator[LeftoverStateFile]:
         """Yield the leftover state files that will prevent the kubelet's next start."""
         for key, (_, off) in _KEYS.items():
             next_policy = self.configured.get(key, ("", ""))[0] or off
             if self.complete and self.active[key] not in ("", next_policy):
-                yield LeftStateFile(self.directory / _STATE[key], self.active[key], next_policy)
+                yield LeftoverStateFile(self.directory / _STATE[key], self.active[key], next_policy)
 
 
 class PolicyWatch:

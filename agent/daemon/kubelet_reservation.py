@@ -32,6 +32,8 @@ def reservation_problem(config: Config, managers: Managers, kubelet: Kubelet) ->
     if theirs is not None:
         found = f"the kubelet reserves {theirs} CPU{'' if theirs == 1 else 's'}"
     return KubeletReservationError(
-        f"{found}, and pinfold reserves {len(ours)} ({ours}): if the kubelet reserves fewer, scheduled pods may get no exclusive CPUs",
-        hint=f'set reservedSystemCPUs: "{ours}" (or as many CPUs in kubeReserved) in the kubelet config, then restart the kubelet',
+        f"{found}, and pinfold reserves {len(ours)} ({ours}): "
+        "if the kubelet reserves fewer, scheduled pods may get no exclusive CPUs",
+        hint=f'set reservedSystemCPUs: "{ours}" (or as many CPUs in kubeReserved) in the kubelet config, '
+        "then restart the kubelet",
     )

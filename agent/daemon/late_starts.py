@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 
 from agent.bounded_calls import BoundedCalls
 from agent.daemon.problems import Problems
-from agent.daemon.starts import own_settings
+from agent.daemon.starts import exclusive_settings
 from agent.daemon.state import StateManager
 from agent.log import say
 from agent.node.cgroups.errors import CgroupError
@@ -95,7 +95,7 @@ class LateStartWatch:
         """Return whether the kubelet will start the container again, and the gate will then pin it."""
         if self._restart is None or self._gate is None or not self._gate.is_connected:
             return False
-        is_pinned = own_settings(self._state_manager.snapshot, key) is not None
+        is_pinned = exclusive_settings(self._state_manager.snapshot, key) is not None
         return is_pinned and self._late.may_restart(key, self._find_pod(key.pod))
 
     def _save(self, late: LateStarts) -> bool:
@@ -117,7 +117,7 @@ class LateStartWatch:
         self._announce(PodEvent(pod, reason, message, warning=True))
 
 
-def restarter(endpoint: str, stack: ExitStack) -> Callable[[ContainerCgroup], None]:
+def start_restart_worker(endpoint: str, stack: ExitStack) -> Callable[[ContainerCgroup], None]:
     """Start a worker that stops containers through the runtime, one at a time; return the function that queues them."""
     from agent.node.cgroups.runtime import CRIClient
 

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING
 
 from agent.bounded_calls import BoundedCalls
 from agent.daemon.control import ControlMethods
-from agent.daemon.desired import Desired, RulesSource
+from agent.daemon.desired import DesiredSettings, RulesSource
 from agent.daemon.enforcement import Enforcement
 from agent.daemon.events import EventRecorder
 from agent.daemon.first_state import running_containers
@@ -104,7 +104,7 @@ class Daemon:
         self._devices = inputs.devices or DeviceWatch(state_manager)
         self._calls = calls = state_manager.calls or BoundedCalls(ended=inbox.notify)
         self._problems = problems = Problems(state_manager, health_checks, outputs.counters, outputs.service)
-        self._desired = Desired(state_manager, inputs.rules, problems)
+        self._desired = DesiredSettings(state_manager, inputs.rules, problems)
         self._recorder = EventRecorder(
             state_manager, outputs.counters, problems, outputs.decision_log, outputs.announce, calls
         )
@@ -339,7 +339,7 @@ class Daemon:
     def _report_containers(self, *, resync: bool) -> None:
         with self._reporting_errors():
             self._verifier.update(self._state_manager.snapshot, self._observer.unreachable)
-            self._recorder.announce_marks(self._gate.created if self._gate is not None else frozenset())
+            self._recorder.announce_pod_events(self._gate.created if self._gate is not None else frozenset())
             self._late.update(self._enforcement.found_unpinned, complete=self._recovered)
             self._meter.update(self._state_manager.snapshot.target, sample=resync)
 

@@ -31,10 +31,10 @@ def follows_kubelet(config: Config) -> bool:
 def load_on_node(path: Path | None = None, flags: Mapping[str, Any] | None = None) -> LoadedConfig:
     """Read the configuration, with the kubelet's values as defaults. Raises ConfigError."""
     loaded = load(path, flags)
-    return with_kubelet(loaded, node_kubelet(loaded.config)) if follows_kubelet(loaded.config) else loaded
+    return with_kubelet_defaults(loaded, node_kubelet(loaded.config)) if follows_kubelet(loaded.config) else loaded
 
 
-def with_kubelet(loaded: LoadedConfig, kubelet: Kubelet) -> LoadedConfig:
+def with_kubelet_defaults(loaded: LoadedConfig, kubelet: Kubelet) -> LoadedConfig:
     """Return the loaded configuration with the kubelet's defaults, their origins and any kubelet warnings added."""
     config, theirs = kubelet_defaults(loaded.config, kubelet), kubelet.settings.origins if kubelet.settings else {}
     origins = {

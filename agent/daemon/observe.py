@@ -40,7 +40,7 @@ _log = logging.getLogger("pinfold")
 
 
 @dataclass(frozen=True, slots=True)
-class Listed:
+class MergedPods:
     """The merged views of the pod sources.
 
     If several sources list a pod, the first one wins, unless another reports that the pod has terminated.
@@ -87,7 +87,7 @@ class PodSources:
         for source in self._sources:
             source.refresh()
 
-    def poll(self) -> Listed:
+    def poll(self) -> MergedPods:
         """Return the current pods. Each error is logged once."""
         views = {source.name: source.view() for source in self._sources}
         wanted: dict[str, DesiredPod] = {}
@@ -113,7 +113,7 @@ class PodSources:
                 del wanted[uid]
             else:
                 wanted[uid] = last
-        return Listed(
+        return MergedPods(
             tuple(wanted.values()),
             frozenset(views),
             frozenset(name for name, view in views.items() if view.silent),
@@ -202,7 +202,7 @@ class DeviceWatch:
             announce(event)
 
 
-def devices_awaited(state: State) -> bool:
+def any_pod_awaits_devices(state: State) -> bool:
     """Return whether any pod is waiting for the kubelet to report its devices."""
     return any(is_awaiting(record.unplaced) for record in state.pods.values())
 
@@ -374,7 +374,7 @@ class Observer:
         return health
 
     def _live_containers(
-        self, listed: Listed, state: State, wanted: Sequence[DesiredPod]
+        self, listed: MergedPods, state: State, wanted: Sequence[DesiredPod]
     ) -> frozenset[tuple[str, str]]:
         """Return (UID, container) for each container of a terminating pod that is running or may run again.
 

@@ -118,7 +118,7 @@ def _version_warnings(loaded: LoadedConfig) -> Iterator[str]:
         yield f"{loaded.origin('kubeletVersion')}: kubeletVersion {version}: {known}"
     for key in ("cpuManagerPolicyOptions", "topologyManagerPolicyOptions"):
         for name in newer_options(getattr(loaded.config, key), version):
-            yield f"{loaded.origin(f'{key}.{name}')}: {key}.{name} is ignored: this pinfold version does not support the option"
+            yield f"{loaded.origin(f'{key}.{name}')}: {key}.{name} is ignored: not supported by this pinfold version"
 
 
 def gated(config: Config) -> bool:

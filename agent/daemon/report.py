@@ -122,7 +122,7 @@ class RemoteSink:
 
     def deliver(self, report: Occupancy, since: float) -> bool:
         self._status.queued(since)
-        self.sender.show(report)
+        self.sender.submit(report)
         return False
 
 
@@ -232,7 +232,7 @@ def reporter(
     return Reporter(origin(config), tuple(targets), counters, status_maker=status_maker)
 
 
-def senders_of(config: Config, counters: Counters, health_checks: HealthChecks) -> Sequence[RemoteSink]:
+def build_remote_sinks(config: Config, counters: Counters, health_checks: HealthChecks) -> Sequence[RemoteSink]:
     """Build the remote targets. Raises ConfigError if no API server is known."""
     found: list[RemoteSink] = []
     if (kubernetes := config.reports.kubernetes) is not None:
@@ -250,7 +250,7 @@ def senders_of(config: Config, counters: Counters, health_checks: HealthChecks) 
     return found
 
 
-def announcer(config: Config, stack: ExitStack) -> Callable[[PodEvent], None]:
+def start_event_writer(config: Config, stack: ExitStack) -> Callable[[PodEvent], None]:
     """Start the Event writer and return the function that queues an Event; a no-op if Events are disabled."""
     section = config.reports.kubernetes
     if section is None or not section.events:

@@ -9,7 +9,7 @@ from functools import partial
 from pathlib import Path
 
 from agent.config.schema import Config
-from agent.daemon.settings import free_hugepages_now, manager_config, node_capacity, refusing_hugepages
+from agent.daemon.settings import free_hugepages_now, hugepages_for_report, manager_config, node_capacity
 from agent.daemon.state import LoopOptions, NodeRules
 from agent.log import say
 from agent.model.machine import Machine
@@ -54,14 +54,14 @@ class ConfiguredRules:
         self._load = load
         self._complete = complete
         self._online_lists = _online_lists(config)
-        self.rules = rules_of(read_machine(config), self._config)
+        self.rules = build_rules(read_machine(config), self._config)
 
     def reload(self) -> NodeRules:
         loaded = self._load()
         wanted = self._complete(loaded)
         config = _with_reloadable_keys(self._config, wanted)
         online = _online_lists(config)
-        self.rules = rules_of(read_machine(config), config)
+        self.rules = build_rules(read_machine(config), config)
         self._loaded, self._config, self._online_lists = loaded, config, online
         for section in _RELOADABLE_KEYS:
             if getattr(config, section).model_dump() != getattr(wanted, section).model_dump():
@@ -73,7 +73,7 @@ class ConfiguredRules:
         self._online_lists = _online_lists(config)
         machine = read_machine(config)
         if machine != self.rules.managers.machine or config.model_dump() != self._config.model_dump():
-            self.rules, self._config = rules_of(machine, config), config
+            self.rules, self._config = build_rules(machine, config), config
         return self.rules
 
     def machine_changed(self) -> bool:
@@ -106,10 +106,10 @@ def read_machine(config: Config) -> Machine:
 def rules_here(config: Config, captured: Path | None) -> NodeRules:
     """Build the rules for this machine, or for a captured one (a directory or an archive)."""
     with open_sysroot(captured if captured is not None else Path(config.node.root)) as directory:
-        return rules_of(policy_machine(read_topology(directory)), config)
+        return build_rules(policy_machine(read_topology(directory)), config)
 
 
-def rules_of(machine: Machine, config: Config) -> NodeRules:
+def build_rules(machine: Machine, config: Config) -> NodeRules:
     """Build the node's rules from a machine and a configuration. Raises ConfigError or StartError."""
     settings = manager_config(machine, config)
     managers = start(machine, settings)
@@ -134,7 +134,7 @@ def _loop_options(config: Config) -> LoopOptions:
         cfs_quota=config.cpuCFSQuota,
         host_isolation=frozenset(part for part in Part if isolation is not None and getattr(isolation, part)),
         free_hugepages=partial(free_hugepages_now, config),
-        reported_hugepages=partial(refusing_hugepages, config),
+        reported_hugepages=partial(hugepages_for_report, config),
     )
 
 

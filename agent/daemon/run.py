@@ -23,12 +23,12 @@ from agent.daemon.backends import Backend, group_path, observe_only
 from agent.daemon.descriptors import agent_listeners, reserve_descriptors
 from agent.daemon.enforcement import Enforcement
 from agent.daemon.first_state import resume
-from agent.daemon.host_isolation import HostIsolation, isolator_of
+from agent.daemon.host_isolation import HostIsolation, build_isolator
 from agent.daemon.inbox import Changed, Inbox
 from agent.daemon.interference import InterferenceMeter
 from agent.daemon.kubelet_policy import has_stopped_pinning
 from agent.daemon.kubelet_reservation import reservation_problem
-from agent.daemon.late_starts import restarter
+from agent.daemon.late_starts import start_restart_worker
 from agent.daemon.loop import Daemon, Inputs, Outputs
 from agent.daemon.node_kubelet import (
     KubeletWatch,
@@ -36,15 +36,15 @@ from agent.daemon.node_kubelet import (
     follows_kubelet,
     kubelet_defaults,
     node_kubelet,
-    with_kubelet,
+    with_kubelet_defaults,
 )
 from agent.daemon.observe import DeviceWatch, PodSources
 from agent.daemon.preflight import config_warnings, gated, prepare
 from agent.daemon.publish import Publisher
-from agent.daemon.report import announcer, reporter, senders_of
+from agent.daemon.report import build_remote_sinks, reporter, start_event_writer
 from agent.daemon.rules import ConfiguredRules
 from agent.daemon.server_settings import page_address, sockets
-from agent.daemon.servers import Serving, bound_http
+from agent.daemon.servers import AgentServers, bind_http
 from agent.daemon.state import NodeRules, Snapshot, StateManager
 from agent.log import say
 from agent.node.machine.hotplug import Hotplug, HotplugError, KernelEvents
@@ -61,7 +61,7 @@ from agent.policy.podresources import Shape
 from agent.serve.health import Check, HealthChecks
 from agent.serve.loop import ServingLoop
 from agent.serve.series import Counters
-from agent.serve.sockets import refuse_taken
+from agent.serve.sockets import check_sockets_not_in_use
 
 if TYPE_CHECKING:
     from agent.accountant.server import QueueServer
@@ -97,13 +97,13 @@ def run(
     with ExitStack() as stack:
         loop = stack.enter_context(ServingLoop(reserve_descriptors(agent_listeners(config))))
         feeds, backend = prepare(config, loop, stack, partial(inbox.notify, Changed.CGROUPS), lambda: watch.kubelet)
-        _log_warnings(with_kubelet(loaded, found), backend, rules.rules, found)
+        _log_warnings(with_kubelet_defaults(loaded, found), backend, rules.rules, found)
         sources = PodSources(feeds, health_checks, recovered=watch.refresh)
         # Observe-only allocations differ from the kubelet's. If saved, they would move containers after migration.
         store = stack.enter_context(StateStore(Path(config.state.directory), read_only=bool(backend.conflicts)))
         # check before any write: an agent that cannot serve must not touch another agent's pods
-        refuse_taken(access.path for access in sockets(config))
-        listening = bound_http(config, stack)
+        check_sockets_not_in_use(access.path for access in sockets(config))
+        listening = bind_http(config, stack)
         observe_write = partial(counters.observe, "pinfold_state_write_duration_seconds")
         state_manager = resume(store, rules.rules, observe_write, BoundedCalls(ended=inbox.notify))
 
@@ -113,16 +113,16 @@ def run(
         enforces = state_manager.frozen is None and not backend.conflicts
         enforcement = backend.open() if enforces else _observe_only(backend, health_checks)
         gate = _start_gate(config, snapshot, counters, inbox, sources) if enforces and gated(config) else None
-        serving = Serving(config, loop, snapshot, counters, health_checks, inbox, gate)
+        serving = AgentServers(config, loop, snapshot, counters, health_checks, inbox, gate)
         queues = _queue_server(config, loop, stack)
-        announce = announcer(config, stack)
+        announce = start_event_writer(config, stack)
         evictions = None
         if enforces and config.enforcement.eviction is not None:
-            from agent.daemon.evictions import evictions_of
+            from agent.daemon.evictions import start_evictions
 
-            evictions = evictions_of(config, counters, announce, inbox.notify, stack)
+            evictions = start_evictions(config, counters, announce, inbox.notify, stack)
         restarts = gate is not None and config.enforcement.restartUnpinned
-        senders = senders_of(config, counters, health_checks)
+        senders = build_remote_sinks(config, counters, health_checks)
         inputs = Inputs(
             sources=sources,
             rules=rules,
@@ -150,7 +150,7 @@ def run(
             announce=announce,
             evictions=evictions,
             host=_host_isolation(config, enforcement, watch, stack) if state_manager.frozen is None else None,
-            restart=restarter(config.enforcement.runtimeEndpoint, stack) if restarts else None,
+            restart=start_restart_worker(config.enforcement.runtimeEndpoint, stack) if restarts else None,
             recreate_sockets=serving.recreate_sockets,
             page=page_address(config),
         )
@@ -200,7 +200,7 @@ def _host_isolation(config: Config, enforcement: Enforcement, watch: KubeletWatc
         expected = workload_cgroups(group_path(config.enforcement.parent), roots)
         return expected if found is None else expected | {found.path}
 
-    host = HostIsolation(isolator_of(config), workloads, enforces=enforcement.hierarchy is not None)
+    host = HostIsolation(build_isolator(config), workloads, enforces=enforcement.hierarchy is not None)
     stack.callback(host.stop)
     return host
 
@@ -257,7 +257,7 @@ def _start_gate(
     return StartGate(options, snapshot, counters, inbox.submit, containers_changed, sources.find)
 
 
-def _device_watch(config: Config, state_manager: StateManager, serving: Serving) -> DeviceWatch:
+def _device_watch(config: Config, state_manager: StateManager, serving: AgentServers) -> DeviceWatch:
     section = config.podResources.upstream
     return DeviceWatch(state_manager, serving.devices, section.waitSeconds if section is not None else 0.0)
 

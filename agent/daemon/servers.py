@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING
 from agent.config.schema import Config, HTTPSection, MetricsSection
 from agent.daemon.inbox import Inbox
 from agent.daemon.loop import Daemon
-from agent.daemon.observe import devices_awaited
+from agent.daemon.observe import any_pod_awaits_devices
 from agent.daemon.report import origin
 from agent.daemon.server_settings import endpoints, http_tls, node_access
 from agent.daemon.source_settings import node_name
@@ -48,7 +48,7 @@ class HTTPSockets:
     metrics: socket.socket | None
 
 
-class Serving:
+class AgentServers:
     """The servers of one agent. The loop publishes to `resources` and `views`.
 
     `devices` is the upstream PodResources server, if one is configured.
@@ -203,7 +203,7 @@ def _lazy_routes(paths: Iterable[str], build: Callable[[], Mapping[str, Route]])
     return dict.fromkeys(paths, lambda request: routes()[request.path](request))
 
 
-def bound_http(config: Config, stack: ExitStack) -> HTTPSockets:
+def bind_http(config: Config, stack: ExitStack) -> HTTPSockets:
     """Bind the configured HTTP addresses. Raises AgentError."""
     return HTTPSockets(_bind_if_enabled(config.http, stack), _bind_if_enabled(config.metrics, stack))
 
@@ -211,9 +211,9 @@ def bound_http(config: Config, stack: ExitStack) -> HTTPSockets:
 def _bind_if_enabled(section: HTTPSection | MetricsSection, stack: ExitStack) -> socket.socket | None:
     if not section.port:
         return None
-    from agent.serve.http import bound
+    from agent.serve.http import bind_socket
 
-    return stack.enter_context(bound(section.address, section.port))
+    return stack.enter_context(bind_socket(section.address, section.port))
 
 
 def _upstream(
@@ -231,7 +231,7 @@ def _upstream(
         access,
         lambda: frozenset(snapshot().state.pods),
         changed,
-        lambda: devices_awaited(snapshot().state),
+        lambda: any_pod_awaits_devices(snapshot().state),
         lambda: snapshot().rules.managers.machine.numa_mask,
     )
 

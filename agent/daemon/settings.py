@@ -170,6 +170,6 @@ def _warn_hugepages_unknown(error: str) -> None:
     say(logging.getLogger("pinfold"), logging.WARNING, "free hugepages are not checked", error=error)
 
 
-def refusing_hugepages(config: Config) -> FreeHugepages | None:
+def hugepages_for_report(config: Config) -> FreeHugepages | None:
     """Read the free hugepage counts only if `node.freeHugepages` is `refuse`, because every report calls this."""
     return free_hugepages_now(config) if config.node.freeHugepages == "refuse" else None

@@ -98,7 +98,7 @@ class PendingStarts:
             # use half of the remaining time; the rest is for the response and for other containers
             self._host.wait((request.due - time.monotonic()) / 2)
         if request.pin and outcome is StartOutcome.PINNED and time.monotonic() < request.due:
-            self._enforcement.pinned_in_time(request.container)
+            self._enforcement.mark_pinned_in_time(request.container)
         if request.response.set_running_or_notify_cancel():
             request.response.set_result(outcome)
         return True
@@ -116,7 +116,7 @@ class PendingStarts:
                     facts = {"pod": request.pod, "container": container.container, "why": error}
                     say(_log, logging.WARNING, "a container starts unpinned", **facts)
                 return StartOutcome.FAILED
-        return outcome_of(snapshot, container)
+        return start_outcome(snapshot, container)
 
 
 def is_decided(state: State, uid: str) -> bool:
@@ -125,15 +125,15 @@ def is_decided(state: State, uid: str) -> bool:
     return record is not None and not is_awaiting(record.unplaced)
 
 
-def outcome_of(snapshot: Snapshot, container: ContainerCgroup) -> StartOutcome:
+def start_outcome(snapshot: Snapshot, container: ContainerCgroup) -> StartOutcome:
     """Return the start outcome of a container under the given snapshot."""
-    if own_settings(snapshot, container) is not None:
+    if exclusive_settings(snapshot, container) is not None:
         return StartOutcome.PINNED
     record = snapshot.state.pods.get(container.pod)
     return StartOutcome.UNPLACED if record is not None and record.unplaced is not None else StartOutcome.SHARED
 
 
-def own_settings(snapshot: Snapshot, container: ContainerCgroup, *, shared_too: bool = False) -> Settings | None:
+def exclusive_settings(snapshot: Snapshot, container: ContainerCgroup, *, shared_too: bool = False) -> Settings | None:
     """Return a container's CPUs, memory nodes and quota; None if it has no exclusive resources or the node is released.
 
     shared_too: also return them for a shared container in a pod with exclusive resources, whose cgroup spans those CPUs.

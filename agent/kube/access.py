@@ -79,7 +79,7 @@ class Access:
                 f"{self.url}: TLS verification can be disabled only for loopback addresses", hint="set caFile"
             )
         if self.proxy:
-            proxy_of(self)
+            proxy_url(self)
 
     @property
     def names(self) -> tuple[str, ...]:
@@ -117,7 +117,7 @@ def client_context(ca_file: Path | None = None, ca_data: str = "") -> ssl.SSLCon
     return context
 
 
-def proxy_of(access: Access, environment: Mapping[str, str] = os.environ) -> str:
+def proxy_url(access: Access, environment: Mapping[str, str] = os.environ) -> str:
     """Return the URL of the proxy to use for a server; empty if there is none. Raises AccessConfigError.
 
     HTTPS_PROXY, HTTP_PROXY and NO_PROXY, in upper or lower case, are interpreted as by kubectl (Go's

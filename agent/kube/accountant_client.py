@@ -20,7 +20,7 @@ from agent.model.occupancy import Occupancy
 from agent.worker import Worker, backoff
 
 PATH = "/v1/reports"
-_MAX_RESPONSE_BYTES = 64 << 10
+_MAX_ANSWER = 64 << 10
 _LONGEST_BEAT_SECONDS = 3600
 _FIRST_WAIT, _LONGEST_WAIT = 0.5, 30.0  # backoff after a failure, in seconds
 
@@ -44,9 +44,9 @@ class AccountantClient:
         self._acknowledged: Occupancy | None = None
         self.worker = Worker("accountant", self._run, self._wake)
 
-    def show(self, report: Occupancy) -> None:
+    def submit(self, report: Occupancy) -> None:
         """Set the report to send next, replacing any unsent one. Never blocks."""
-        self._reports.show(report)
+        self._reports.submit(report)
 
     def _wake(self) -> None:
         """Interrupt the worker for shutdown. A report in flight may or may not arrive."""
@@ -77,7 +77,7 @@ class AccountantClient:
         """Send a report and return whether the accountant accepted it. Raises AccessError."""
         base = self._acknowledged
         text = encode_occupancy(report) if base is None else encode_changes(base, report)
-        body = self._server.send("POST", PATH, text.encode(), "application/json", limit=_MAX_RESPONSE_BYTES)
+        body = self._server.send("POST", PATH, text.encode(), "application/json", limit=_MAX_ANSWER)
         try:
             response = json.loads(body)
             taken, self._requested_beat_seconds = (

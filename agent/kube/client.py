@@ -26,7 +26,7 @@ from urllib3.response import HTTPResponse
 from urllib3.util import make_headers, parse_url
 
 from agent import __version__
-from agent.kube.access import Access, AccessError, client_context, proxy_of
+from agent.kube.access import Access, AccessError, client_context, proxy_url
 from agent.kube.credentials import Credentials
 
 if TYPE_CHECKING:
@@ -191,7 +191,7 @@ class Server:
                 failure = _status_error(where, response)
                 # after a server error, a new connection may reach a healthier server behind the same address
                 complete = response.isclosed() and response.status in (HTTPStatus.NOT_FOUND, HTTPStatus.CONFLICT)
-                if response.status == HTTPStatus.UNAUTHORIZED and (fault := self._credentials.certificate_fault()):
+                if response.status == HTTPStatus.UNAUTHORIZED and (fault := self._credentials.certificate_error()):
                     failure.hint = fault
                 raise failure
             if self._socket is not None:
@@ -267,7 +267,7 @@ class Server:
             ssl_context=(context := self._context()),
             server_hostname=name,
         )
-        if not (address := proxy_of(self._access)):
+        if not (address := proxy_url(self._access)):
             return make(host, port)
         proxy = urlsplit(address)
         account = unquote(proxy.username or ""), unquote(proxy.password or "")
@@ -324,7 +324,7 @@ class Server:
         seconds: the timeout that applied to the request.
         """
         cause = error.__cause__ if isinstance(error, HTTPError) and error.__cause__ is not None else error
-        if proxy := proxy_of(self._access):
+        if proxy := proxy_url(self._access):
             where += f" through proxy {urlsplit(proxy).netloc.rpartition('@')[2]}"
         if isinstance(cause, ssl.SSLCertVerificationError):
             hint = "set caFile to the CA that signed the certificate, and tlsServerName to a name in the certificate"

@@ -85,7 +85,7 @@ class Credentials:
                 hint="provide the certificate and its key in PEM format",
             ) from error
 
-    def certificate_fault(self) -> str:
+    def certificate_error(self) -> str:
         """Return why the client certificate is invalid, such as expiry; empty if it is valid or not configured.
 
         Python checks a certificate's dates only when it verifies a peer, so this runs a handshake in memory.

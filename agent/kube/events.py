@@ -23,7 +23,7 @@ COMPONENT = "pinfold"
 MAX_WAITING = 200
 MAX_MESSAGE = 1024  # the API server's limit
 INTERVAL_SECONDS = 0.2
-_MAX_RESPONSE_BYTES = 64 << 10
+_MAX_ANSWER = 64 << 10
 
 
 class EventWriter:
@@ -93,9 +93,7 @@ class EventWriter:
     def _write(self, event: PodEvent, when: float) -> None:
         namespace = event.pod.namespace
         body = json.dumps(self._encode(event, when)).encode()
-        self._server.send(
-            "POST", f"/api/v1/namespaces/{namespace}/events", body, "application/json", limit=_MAX_RESPONSE_BYTES
-        )
+        self._server.send("POST", f"/api/v1/namespaces/{namespace}/events", body, "application/json", limit=_MAX_ANSWER)
 
     def _encode(self, event: PodEvent, when: float) -> dict[str, object]:
         stamp = datetime.fromtimestamp(when, UTC).strftime("%Y-%m-%dT%H:%M:%SZ")

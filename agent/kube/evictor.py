@@ -17,7 +17,7 @@ from agent.kube.client import Server, StatusError
 from agent.model.pod import Pod
 from agent.worker import Worker
 
-_MAX_RESPONSE_BYTES = 64 << 10
+_MAX_ANSWER = 64 << 10
 _RBAC_HINT = "grant the service account `create` on pods/eviction; see `pinfold docs kubelet`"
 
 
@@ -31,7 +31,7 @@ class EvictionOutcome(StrEnum):
 
 
 @dataclass(frozen=True, slots=True)
-class Evicted:
+class EvictionResult:
     """The result of an eviction request for one pod."""
 
     pod: Pod
@@ -47,7 +47,7 @@ class Evictor:
     ended: called in that thread with each result.
     """
 
-    def __init__(self, server: Server, ended: Callable[[Evicted], None]) -> None:
+    def __init__(self, server: Server, ended: Callable[[EvictionResult], None]) -> None:
         self._server = server
         self._ended = ended
         self._pending: queue.SimpleQueue[Pod | None] = queue.SimpleQueue()
@@ -69,32 +69,34 @@ class Evictor:
             try:
                 result = self._request_eviction(pod)
             except Exception as error:  # the caller evicts no other pod until it has a result
-                self._ended(Evicted(pod, EvictionOutcome.FAILED, f"internal error: {type(error).__name__}: {error}"))
+                self._ended(
+                    EvictionResult(pod, EvictionOutcome.FAILED, f"internal error: {type(error).__name__}: {error}")
+                )
                 raise
             if not self.worker.stopping.is_set():
                 self._ended(result)
 
-    def _request_eviction(self, pod: Pod) -> Evicted:
+    def _request_eviction(self, pod: Pod) -> EvictionResult:
         path = f"/api/v1/namespaces/{pod.namespace}/pods/{pod.name}/eviction"
         try:
-            self._server.send("POST", path, _encode(pod), "application/json", limit=_MAX_RESPONSE_BYTES)
+            self._server.send("POST", path, _encode(pod), "application/json", limit=_MAX_ANSWER)
         except StatusError as error:
             return _result_of_error(pod, error)
         except AgentError as error:
-            return Evicted(pod, EvictionOutcome.FAILED, str(error), error.hint)
-        return Evicted(pod, EvictionOutcome.EVICTED)
+            return EvictionResult(pod, EvictionOutcome.FAILED, str(error), error.hint)
+        return EvictionResult(pod, EvictionOutcome.EVICTED)
 
 
-def _result_of_error(pod: Pod, error: StatusError) -> Evicted:
+def _result_of_error(pod: Pod, error: StatusError) -> EvictionResult:
     match error.status:
         case 404:
-            return Evicted(pod, EvictionOutcome.GONE, str(error))
+            return EvictionResult(pod, EvictionOutcome.GONE, str(error))
         case 409 | 429:  # 409: the name now belongs to another pod, or a concurrent update conflicted
-            return Evicted(pod, EvictionOutcome.REFUSED, str(error), retry_after=error.retry_after)
+            return EvictionResult(pod, EvictionOutcome.REFUSED, str(error), retry_after=error.retry_after)
         case 403:
-            return Evicted(pod, EvictionOutcome.FAILED, str(error), _RBAC_HINT)
+            return EvictionResult(pod, EvictionOutcome.FAILED, str(error), _RBAC_HINT)
         case _:
-            return Evicted(pod, EvictionOutcome.FAILED, str(error), error.hint, error.retry_after)
+            return EvictionResult(pod, EvictionOutcome.FAILED, str(error), error.hint, error.retry_after)
 
 
 def _encode(pod: Pod) -> bytes:

@@ -30,7 +30,7 @@ Object = Mapping[str, object]
 
 
 @dataclass(frozen=True, slots=True)
-class Pace:
+class WatchTimeouts:
     """The timeouts of a watch.
 
     watch_seconds: the minimum duration of one watch.
@@ -80,7 +80,7 @@ class ListWatch:
         change: Callable[[str, Object], None],
         heard: Callable[[], None],
         selection: Mapping[str, str] | None = None,
-        pace: Pace | None = None,
+        pace: WatchTimeouts | None = None,
     ) -> None:
         self._server = server
         self._where = where
@@ -91,7 +91,7 @@ class ListWatch:
         self._change = change
         self._on_contact = heard
         self._selection = selection or {}
-        self._pace = pace or Pace()
+        self._pace = pace or WatchTimeouts()
         self._rng = random.Random()
         self._version = ""  # the last resourceVersion received; empty if a list is needed
         self._lists = 0  # lists since the last healthy watch

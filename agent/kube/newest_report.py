@@ -18,7 +18,7 @@ class NewestReport:
         self._newest: Occupancy | None = None
         self._stopping = False
 
-    def show(self, report: Occupancy) -> None:
+    def submit(self, report: Occupancy) -> None:
         """Set the report to deliver next, replacing any undelivered one. Never blocks."""
         with self._changed:
             self._newest = report

@@ -83,7 +83,7 @@ class PodAnnotations:
         """The message of an admission policy that is blocking an annotation update; empty if there is none."""
         return next(iter(self._denied.values()), "")
 
-    def again_at(self) -> float:
+    def next_retry_at(self) -> float:
         """Return the monotonic time of the next retry; infinity if none is scheduled."""
         return min((at for at, _ in self._retries.values()), default=inf)
 

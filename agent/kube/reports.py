@@ -89,9 +89,9 @@ class ReportWriter:
             self._parts.append(self._status_part)
         self.worker = Worker("report-writer", self._run, self._wake)
 
-    def show(self, report: Occupancy) -> None:
+    def submit(self, report: Occupancy) -> None:
         """Set the report to write next, replacing any unwritten one. Never blocks."""
-        self._reports.show(report)
+        self._reports.submit(report)
 
     def _staleness_reasons(self) -> tuple[str, ...]:
         """Return why the published status may be outdated."""
@@ -118,7 +118,8 @@ class ReportWriter:
     def _seconds_until_due(self, seen: Occupancy | None) -> float | None:
         """Return the seconds until the next retry or resync; None if none is scheduled."""
         due = min(
-            (part.due if part.failures else min(part.due, part.content.again_at()) for part in self._parts), default=inf
+            (part.due if part.failures else min(part.due, part.content.next_retry_at()) for part in self._parts),
+            default=inf,
         )
         return max(due - self._clock(), 0.0) if seen is not None and due < inf else None
 

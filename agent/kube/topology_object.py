@@ -100,7 +100,7 @@ class TopologyObject:
         self._settle_at = inf
         self._next_write = -inf
 
-    def again_at(self) -> float:
+    def next_retry_at(self) -> float:
         """Return the monotonic time of the next scheduled write or Node lookup; infinity if there is none."""
         waits_for_owner = not self._owner_uid and self._owner_attempts
         return min(self._settle_at, self._owner_at if waits_for_owner else inf)

@@ -309,7 +309,7 @@ class HTTPAddressError(AgentError):
     """The server cannot listen on the configured address."""
 
 
-def bound(address: str, port: int) -> socket.socket:
+def bind_socket(address: str, port: int) -> socket.socket:
     """Return a socket that is bound to the address but not listening yet.
 
     Raises HTTPAddressError if the address is in use or does not exist.

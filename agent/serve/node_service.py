@@ -65,7 +65,7 @@ class _CachedPod:
 
 
 class NodeFeed:
-    """A feed of node changes for watchers. Used on one event loop; call `update` before any other method.
+    """A feed of node changes for watchers. Used on one event loop; call `show` before any other method.
 
     Events are built lazily when a watcher reads, so several views between two reads merge into one event.
 
@@ -84,7 +84,7 @@ class NodeFeed:
         self._unread: NodeView | None = None
         self._number = 0
 
-    def update(self, view: NodeView) -> None:
+    def show(self, view: NodeView) -> None:
         """Store a new view and wake the watchers."""
         self._unread = view
         updated, self._updated = self._updated, asyncio.Event()
@@ -141,7 +141,7 @@ class NodeFeed:
             self._whole = (self.number, v1.State(position=self._position, node=self._node, pods=pods))
         return self._whole[1]
 
-    def node_only(self) -> v1.State:
+    def state_without_pods(self) -> v1.State:
         """Return the state of the newest view without its pods."""
         self._build_pending_event()
         return v1.State(position=self._position, node=self._node)
@@ -339,7 +339,7 @@ class NodeService:
             self._server = None
 
     def _on_view(self, view: NodeView) -> None:
-        self._feed.update(view)
+        self._feed.show(view)
         serving = health_pb2.HealthCheckResponse
         status = serving.SERVING if view.ready else serving.NOT_SERVING
         self._tasks = [asyncio.ensure_future(self._health.set(name, status)) for name in ("", SERVICE)]
@@ -385,7 +385,7 @@ class NodeService:
             at = feed.number
             yield _whole(feed, 0)
         elif feed.number == at:
-            yield v1.WatchEvent(kind=v1.WatchEvent.CHANGE, state=feed.node_only()).SerializeToString()
+            yield v1.WatchEvent(kind=v1.WatchEvent.CHANGE, state=feed.state_without_pods()).SerializeToString()
         while True:
             if not await feed.wait(at, beat):
                 position = v1.Position(epoch=feed.position[0], generation=feed.position[1])

@@ -184,11 +184,11 @@ class Upstream:
         self._last_response_at, self._is_unreachable = time.monotonic(), False
         machine = self._machine_nodes()
         given = (each for pod in listed.pod_resources for container in pod.containers for each in container.devices)
-        odd = clean_nodes(allocatable.devices, machine) + clean_nodes(given, machine)
+        odd = remove_unknown_nodes(allocatable.devices, machine) + remove_unknown_nodes(given, machine)
         if odd != self._unknown_nodes:
             self._unknown_nodes = odd
             _log.warning("devices on NUMA nodes that this machine lacks", extra={"facts": {"left_out": odd}})
-        found = passed_devices(listed, allocatable, uids)
+        found = extract_devices(listed, allocatable, uids)
         if found == self._devices:
             return recovered
         self._devices = found
@@ -202,7 +202,7 @@ class Upstream:
         self._last_error = why
 
 
-def clean_nodes(devices: Iterable[v1.ContainerDevices], machine: NodeMask) -> int:
+def remove_unknown_nodes(devices: Iterable[v1.ContainerDevices], machine: NodeMask) -> int:
     """Remove duplicate and nonexistent NUMA nodes from the devices' topology; return the number of IDs removed.
 
     Some device plugins report -1 for "no node", or a node that does not exist.
@@ -218,7 +218,7 @@ def clean_nodes(devices: Iterable[v1.ContainerDevices], machine: NodeMask) -> in
     return left_out
 
 
-def passed_devices(
+def extract_devices(
     listed: v1.ListPodResourcesResponse, allocatable: v1.AllocatableResourcesResponse, uids: frozenset[str]
 ) -> PassedDevices:
     """Extract the devices and dynamic resources from upstream responses, dropping their CPUs and memory."""

@@ -55,7 +55,7 @@ class SocketAccess:
     group: str | int | None = None
 
 
-def refuse_taken(paths: Iterable[Path]) -> None:
+def check_sockets_not_in_use(paths: Iterable[Path]) -> None:
     """Raise SocketInUseError if a process is listening on any of the paths."""
     for path in paths:
         try:

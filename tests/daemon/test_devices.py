@@ -17,7 +17,7 @@ from agent.cli import cli
 from agent.client import connect, watch
 from agent.model.cpuset import CPUSet
 from agent.proto import podresources_v1_pb2 as v1
-from agent.serve.podresources_upstream import passed_devices
+from agent.serve.podresources_upstream import extract_devices
 from tests.agents import Agent, running
 from tests.formats.test_podresources import recorded
 from tests.kube.servers import Answer, Asked, pod_list, served
@@ -237,5 +237,5 @@ def test_a_recorded_kubelet_without_devices_says_nothing(shared_dir: Path) -> No
     all_of_it = v1.AllocatableResourcesResponse.FromString(
         recorded(folder / "podresources-GetAllocatableResources.txt")
     )
-    told = passed_devices(listing, all_of_it, frozenset({"u"}))
+    told = extract_devices(listing, all_of_it, frozenset({"u"}))
     assert (len(listing.pod_resources) > 0, told.nodes, told.allocatable_nodes) == (True, {}, {})

@@ -14,7 +14,7 @@ import pytest
 from agent.config.load import ConfigError, load
 from agent.daemon.evictions import Evictions
 from agent.daemon.preflight import config_errors
-from agent.kube.evictor import Evicted, EvictionOutcome
+from agent.kube.evictor import EvictionOutcome, EvictionResult
 from agent.model.pod import Pod
 from agent.policy.reconcile.events import PodEvent
 from agent.policy.reconcile.eviction import EvictionRule
@@ -53,7 +53,7 @@ class Bench:
         return self.evicted
 
     def answer(self, name: str, outcome: EvictionOutcome, retry_after: float | None = None) -> None:
-        self.evictions.ended(Evicted(pod(name), outcome, "said so", retry_after=retry_after))
+        self.evictions.ended(EvictionResult(pod(name), outcome, "said so", retry_after=retry_after))
 
 
 def test_pods_are_evicted_one_after_another() -> None:

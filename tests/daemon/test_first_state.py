@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from agent.daemon.first_state import resume, waiting_text
+from agent.daemon.first_state import describe_waiting_steps, resume
 from agent.daemon.state import NodeRules, StateManager
 from agent.model.pod import Pod
 from agent.model.state import Grants
@@ -125,7 +125,7 @@ def test_a_change_under_running_pods(tmp_path: Path, row: Row) -> None:
             assert held(state_manager) == row.after
             assert [step.rule for step in state_manager.repair.waiting] == list(row.waits)
             assert marks(state_manager) == list(row.marks)
-            assert bool(waiting_text(state_manager.repair)) == bool(row.waits)
+            assert bool(describe_waiting_steps(state_manager.repair)) == bool(row.waits)
             made = [step.rule for step in state_manager.take_repaired()]
         assert made == list(row.made)
         row = replace(row, made=())

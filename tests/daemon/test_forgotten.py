@@ -26,7 +26,7 @@ def test_pods_that_have_ended_are_forgotten(tmp_path: Path) -> None:
     with counting(), world.living() as agent:
         for _ in range(SECONDS):
             world.turn(agent)
-        came = world.done["pod comes"] + world.done["manifest comes"]
+        came = world.done["pod added"] + world.done["manifest added"]
         world.empty(agent)
         texts = list(_texts(agent.daemon))
         remembered = {name for text in texts for name in _NAME.findall(text)}

@@ -11,7 +11,7 @@ import pytest
 from agent.commands.config import facts
 from agent.config.load import load
 from agent.config.schema import Config
-from agent.daemon.rules import rules_of
+from agent.daemon.rules import build_rules
 from agent.daemon.settings import node_capacity
 from agent.formats.node_resource_topology import _with_shared_memory
 from agent.model.machine import Machine
@@ -61,7 +61,7 @@ def test_allocatable_memory_equals_that_of_a_recorded_kubelet() -> None:
 
 def test_each_zone_subtracts_its_own_hugepages() -> None:
     memory = {0: {"memory": 8 * GIB, "hugepages-1Gi": 5 * GIB, "hugepages-2Mi": GIB}, 1: {"memory": 8 * GIB}}
-    rules = rules_of(replace(DPDK, numa_memory=memory), STATIC)
+    rules = build_rules(replace(DPDK, numa_memory=memory), STATIC)
     state = State(EPOCH, grants=fresh(rules.managers))
     report = OccupancyMaker(NodeIdentity("node")).report(state, rules.managers, rules.node, 0.0)
     for zones, expected in ((report.zones, [(8, 2, 2), (8, 8, 8)]), (_with_shared_memory(report), [(16, 10, 10)] * 2)):
@@ -77,7 +77,7 @@ def test_config_check_reports_hugepages(tmp_path: Path) -> None:
 
 
 def test_pods_on_an_overcommitted_node_survive_and_can_only_shrink(tmp_path: Path) -> None:
-    rules = rules_of(DPDK, STATIC)
+    rules = build_rules(DPDK, STATIC)
     db, cache = named("db", guaranteed("2", "5Gi")), named("cache", app("memory=9Gi"))
     with started(tmp_path, replace(rules, node=capacity("cpu=7 memory=16Gi"))) as before:
         reconcile(before, db, cache)

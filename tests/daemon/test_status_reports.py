@@ -51,10 +51,10 @@ def status(cluster: Cluster, pod: str) -> str:
 def test_pod_annotation_follows_a_change_of_the_verdict_alone() -> None:
     cluster, node = Cluster("db", "cache", "web"), worker()
     with writing(cluster, status=True, placement=False) as running:
-        running.writer.show(node.reports[-1])
+        running.writer.submit(node.reports[-1])
         wait_until(lambda: '"Pinned"' in status(cluster, "db"))
         node.show(verification=Verification())
-        running.writer.show(node.reports[-1])
+        running.writer.submit(node.reports[-1])
         wait_until(lambda: '"Pending"' in status(cluster, "db"))
         assert status(cluster, "web") == ""
 
@@ -69,7 +69,7 @@ def test_quiet_agent_renews_its_heartbeat_and_reports_a_stalled_loop() -> None:
         before = int(time.time())
         writer.worker.start()
         try:
-            writer.show(worker().reports[-1])
+            writer.submit(worker().reports[-1])
             first = published(cluster).heartbeat
             assert (first.unix_seconds >= before, first.problems) == (True, ())
             wait_until(lambda: published(cluster).heartbeat.unix_seconds > first.unix_seconds)
@@ -83,7 +83,7 @@ def test_quiet_agent_renews_its_heartbeat_and_reports_a_stalled_loop() -> None:
 def test_heartbeat_is_written_every_minute_despite_a_longer_resync() -> None:
     cluster = Cluster("db", "cache", "web")
     with writing(cluster, status=True, resync_seconds=3600) as running:
-        running.writer.show(worker().reports[-1])
+        running.writer.submit(worker().reports[-1])
         assert published(cluster).heartbeat.period_seconds == 60
 
 
@@ -91,7 +91,7 @@ def test_denied_annotation_is_reported_and_retried_and_delays_no_other_pod() -> 
     cluster = Denying("db", "cache", "web")
     cluster.denied = ("db",)
     with writing(cluster, status=True, placement=False, resync_seconds=0.05) as running:
-        running.writer.show(worker().reports[-1])
+        running.writer.submit(worker().reports[-1])
         wait_until(lambda: status(cluster, "cache"))
         (problem,) = wait_until(lambda: published(cluster).heartbeat.problems)
         assert problem.startswith("cannot annotate pods")

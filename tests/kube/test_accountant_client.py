@@ -141,7 +141,7 @@ def test_one_whole_report_and_then_differences() -> None:
             node.want(burstable("a", "1"))
             node.want(sizes(burstable("a", "1"), f"cpu={cpu} memory=1Gi", "cpu=8 memory=8Gi"))
             node.kernel()
-            client.show(report_of(node))
+            client.submit(report_of(node))
             wait_until(lambda: has(accountant, node))
         assert (accountant.whole, errors) == (1, [])
 
@@ -150,11 +150,11 @@ def test_an_accountant_that_forgot_gets_the_whole_report() -> None:
     accountant, node = Accountant(), small_node()
     with pushing(accountant) as (client, _):
         node.want(burstable("a", "1"))
-        client.show(report_of(node))
+        client.submit(report_of(node))
         wait_until(lambda: has(accountant, node))
         accountant.stamp, accountant.pods = None, {}
         node.want(burstable("b", "1"))
-        client.show(report_of(node))
+        client.submit(report_of(node))
         wait_until(lambda: has(accountant, node))
         assert accountant.taken[-2:] == ["gap", "applied"]
 
@@ -163,7 +163,7 @@ def test_a_quiet_node_is_not_a_silent_one() -> None:
     accountant, node = Accountant(), small_node()
     with pushing(accountant, beat_seconds=0.02) as (client, _):
         node.want(burstable("a", "1"))
-        client.show(report_of(node))
+        client.submit(report_of(node))
         wait_until(lambda: accountant.taken.count("old") > 2)
         assert accountant.whole == 1
 
@@ -172,7 +172,7 @@ def test_heartbeats_come_no_more_often_than_the_accountant_asks() -> None:
     accountant, began = Accountant(), time.monotonic()
     accountant.more = {"beatSeconds": 1}
     with pushing(accountant, beat_seconds=0.001) as (client, _):
-        client.show(report_of(small_node()))
+        client.submit(report_of(small_node()))
         wait_until(lambda: "old" in accountant.taken)
     assert time.monotonic() - began >= 1
 
@@ -193,8 +193,8 @@ def test_nothing_is_lost_or_counted_twice_through_faults_and_restarts_on_either_
                     node.want(sizes(burstable(name, "1"), f"cpu={cpu} memory=1Gi", "cpu=8 memory=8Gi"))
                 if chance.random() < 0.5:
                     node.kernel()
-                client.show(report_of(node))
+                client.submit(report_of(node))
     accountant.chance = None
     with pushing(accountant) as (client, _):
-        client.show(report_of(node))
+        client.submit(report_of(node))
         wait_until(lambda: has(accountant, node))

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from agent.kube.access import Access, AccessError, proxy_of
+from agent.kube.access import Access, AccessError, proxy_url
 from agent.kube.client import Server
 from tests.certificates import Pair, make_ca, make_pair, sign
 from tests.kube.servers import Answer, Asked, proxy_to, served
@@ -98,7 +98,7 @@ def self_signed(directory: Path, name: str) -> tuple[Path, Path]:
     ],
 )
 def test_proxies_of_the_environment_count_as_for_go_programs(url: str, environment: dict[str, str], proxy: str) -> None:
-    assert proxy_of(Access(url), environment) == proxy
+    assert proxy_url(Access(url), environment) == proxy
 
 
 def test_a_proxy_of_the_environment_is_used_and_named(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -11,7 +11,7 @@ import pytest
 
 from agent.kube.access import Access
 from agent.kube.client import Server
-from agent.kube.evictor import Evicted, EvictionOutcome, Evictor
+from agent.kube.evictor import EvictionOutcome, EvictionResult, Evictor
 from tests.faults import crash_once
 from tests.kube.servers import Answer, Asked, HTTPPart, served
 from tests.nodes import named
@@ -23,9 +23,9 @@ POD = replace(named("web-1"), uid="u-1", namespace="shop")
 @contextmanager
 def evicting(
     status: int, headers: Mapping[str, str] | None = None, slow: threading.Event | None = None
-) -> Iterator[tuple[Evictor, HTTPPart, list[Evicted]]]:
+) -> Iterator[tuple[Evictor, HTTPPart, list[EvictionResult]]]:
     """An evictor, and a server that gives this answer, at once or once `slow` is set."""
-    answers: list[Evicted] = []
+    answers: list[EvictionResult] = []
 
     def answer(asked: Asked, to: Answer) -> None:
         if slow is not None:
@@ -47,7 +47,7 @@ def test_an_eviction_names_the_pod_and_its_uid() -> None:
     with evicting(201) as (evictor, part, answers):
         evictor.evict(POD)
         part.until(lambda: bool(answers))
-        assert answers == [Evicted(POD, EvictionOutcome.EVICTED)]
+        assert answers == [EvictionResult(POD, EvictionOutcome.EVICTED)]
         (asked,) = part.asked
         assert (asked.method, asked.path) == ("POST", "/api/v1/namespaces/shop/pods/web-1/eviction")
         assert asked.body == {
@@ -99,7 +99,7 @@ def test_a_server_that_is_slow_is_given_up_and_asked_the_same_again() -> None:
 def test_a_server_that_is_away_is_a_failure() -> None:
     with evicting(201) as (_, part, _answers):
         away = part.url
-    answers: list[Evicted] = []
+    answers: list[EvictionResult] = []
     evictor = Evictor(Server(Access(away)), answers.append)
     evictor.worker.start()
     evictor.evict(POD)

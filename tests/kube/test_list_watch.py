@@ -9,7 +9,7 @@ from agent.kube.access import Access
 from agent.kube.client import Server
 from agent.kube.list_watch import ListBounds, ListWatch
 from agent.kube.objects import uid_of
-from agent.kube.sources.listed_pods import items_of
+from agent.kube.sources.listed_pods import pod_list_items
 from tests.kube.servers import Answer, Asked, pod, pod_list, served
 
 
@@ -28,7 +28,7 @@ def test_a_page_is_asked_for_once_the_one_before_has_been_used() -> None:
         def replace(objects: Iterator[object]) -> None:
             asked_before.update((uid_of(each), len(part.asked)) for each in objects)
 
-        items = partial(items_of, where=part.url)
+        items = partial(pod_list_items, where=part.url)
         bounds = ListBounds(page=2, page_bytes=1 << 20, pages=5)
         watch = ListWatch(
             Server(Access(part.url)), part.url, "/pods", items, bounds, replace, lambda kind, obj: None, lambda: None

@@ -189,7 +189,7 @@ class Running:
     def show(self, node: Node) -> None:
         """Write the node's report, and wait until that is done."""
         before = self.done
-        self.writer.show(report_of(node))
+        self.writer.submit(report_of(node))
         wait_until(lambda: self.done > before, lambda: self.errors)
 
 
@@ -240,7 +240,7 @@ def test_after_a_wait_the_newest_state_is_written_not_the_one_that_waited() -> N
         running.show(node)
         for name in ("a", "b", "c"):
             node.want(named(name, guaranteed("1")))
-            running.writer.show(report_of(node))
+            running.writer.submit(report_of(node))
         wait_until(lambda: cluster.topologies["worker-1"]["zones"][0]["resources"][0]["available"] == "0", lambda: 0)
     assert cluster.writes() == 2
 
@@ -275,7 +275,7 @@ def test_a_scheduler_with_a_cache_reads_the_object_again_when_the_last_pod_has_g
         node.want(labelled())
         running.show(node)
         assert attribute() == "8"
-        running.writer.show(report_of(small_node()))
+        running.writer.submit(report_of(small_node()))
         wait_until(lambda: attribute() == "9", attribute)
 
 
@@ -283,7 +283,7 @@ def test_a_request_that_the_end_of_the_agent_breaks_off_is_no_fault() -> None:
     cluster = Cluster()
     cluster.answers.clear()
     with writing(cluster) as running:
-        running.writer.show(report_of(busy_node()))
+        running.writer.submit(report_of(busy_node()))
         wait_until(lambda: bool(cluster.requests))
         running.writer.worker.stop()
         cluster.answers.set()
@@ -370,13 +370,13 @@ def test_a_machine_with_gaps_in_its_numa_ids_has_no_object(manager: str, left: i
     said: list[AgentError] = []
     with writing(cluster, said.append) as running:
         for generation in (1, 2):
-            running.writer.show(replace(report, generation=generation))
+            running.writer.submit(replace(report, generation=generation))
             wait_until(lambda: running.done == generation, lambda: running.errors)  # noqa: B023 - called at once
     assert len(cluster.topologies) == left
     assert cluster.placement("db") == VALUE
     assert [type(reason) for reason in said] == [SparseNUMAIdsError]
     with writing(cluster, sparse_numa_ids=True) as running:
-        running.writer.show(report)
+        running.writer.submit(report)
         wait_until(lambda: running.done == 1, lambda: running.errors)
     assert [zone["name"] for zone in cluster.topologies["worker-1"]["zones"]] == ["node-0", "node-8"]
 
@@ -413,7 +413,7 @@ def test_a_writer_with_nothing_to_do_sleeps(monkeypatch: pytest.MonkeyPatch) -> 
         sparse = replace(report, zones=(report.zones[0], replace(report.zones[1], node=8)))
         for each in (sparse, replace(sparse, generation=2, pods={})):
             before = running.done
-            running.writer.show(each)
+            running.writer.submit(each)
             wait_until(lambda: running.done > before, lambda: running.errors)  # noqa: B023 - called at once
         time.sleep(0.1)
     assert next(turns) < 20
@@ -460,7 +460,7 @@ def test_without_the_definition_of_the_object_pods_are_annotated_and_it_follows_
     cluster, node = Cluster("db"), busy_node()
     cluster.topologies_known = False
     with writing(cluster) as running:
-        running.writer.show(report_of(node))
+        running.writer.submit(report_of(node))
         wait_until(lambda: cluster.placement("db") == VALUE, lambda: running.errors)
         assert "noderesourcetopology-crd.yaml" in running.errors[0].hint
         assert not running.done
@@ -508,7 +508,7 @@ def test_another_version_of_the_definition_is_named_and_the_object_follows_once_
     cluster, node = Cluster(), busy_node()
     cluster.fields_known = False
     with writing(cluster, placement=False) as running:
-        running.writer.show(report_of(node))
+        running.writer.submit(report_of(node))
         wait_until(lambda: bool(running.errors))
         assert (
             "another version of it: apply examples/kubernetes/noderesourcetopology-crd.yaml" in running.errors[0].hint
@@ -549,7 +549,7 @@ def test_annotation_is_removed_only_from_a_pod_that_still_exists(bound: tuple[Bo
     with writing(cluster) as running:
         running.show(node)
         node.end("db")
-        running.writer.show(replace(report_of(node), bound=bound))
+        running.writer.submit(replace(report_of(node), bound=bound))
         wait_until(lambda: running.done == 2)
         assert sum("/pods/db" in path for _, path in cluster.requests) == patches
 

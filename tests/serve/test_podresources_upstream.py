@@ -20,7 +20,7 @@ from agent.proto import podresources_v1alpha1_pb2 as v1alpha1
 from agent.proto import podresources_v1alpha1_pb2_grpc as v1alpha1_grpc
 from agent.serve import podresources_upstream
 from agent.serve.loop import ServingLoop
-from agent.serve.podresources_upstream import Upstream, UpstreamAccess, clean_nodes, passed_devices
+from agent.serve.podresources_upstream import Upstream, UpstreamAccess, extract_devices, remove_unknown_nodes
 from tests.agents import PATIENCE_SECONDS, Agent, pod_text, running
 from tests.serve.browser import free_port
 from tests.serve.kubelets import Kubelet, serving
@@ -122,7 +122,7 @@ def test_a_server_that_comes_late_and_goes_early_leaves_its_last_answer_and_an_a
 
 def test_a_new_pod_does_not_inherit_the_devices_of_its_name(tmp_path: Path) -> None:
     answer = v1.ListPodResourcesResponse(pod_resources=[pod("a")])
-    told = passed_devices(answer, v1.AllocatableResourcesResponse(), frozenset({"first"}))
+    told = extract_devices(answer, v1.AllocatableResourcesResponse(), frozenset({"first"}))
     assert told.of("first", "default", "a")
     assert not told.of("second", "default", "a")
 
@@ -279,6 +279,6 @@ def test_numa_nodes_that_a_plugin_invents_are_left_out_and_counted():
         v1.ContainerDevices(resource_name="gpu", device_ids=["a"], topology=v1.TopologyInfo(nodes=stated)),
         v1.ContainerDevices(resource_name="nic", device_ids=["b"]),
     ]
-    assert clean_nodes(devices, 0b11) == 3
+    assert remove_unknown_nodes(devices, 0b11) == 3
     assert [[node.ID for node in each.topology.nodes] for each in devices] == [[0, 1], []]
-    assert clean_nodes(devices, 0b11) == 0
+    assert remove_unknown_nodes(devices, 0b11) == 0

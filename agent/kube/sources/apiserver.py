@@ -8,9 +8,9 @@ from functools import partial
 
 from agent.kube.access import Access
 from agent.kube.client import Server
-from agent.kube.list_watch import ListBounds, ListWatch, Pace
+from agent.kube.list_watch import ListBounds, ListWatch, WatchTimeouts
 from agent.kube.objects import uid_of
-from agent.kube.sources.listed_pods import ListedPods, items_of
+from agent.kube.sources.listed_pods import ListedPods, pod_list_items
 from agent.kube.sources.source import Feed
 
 NAME = "apiserver"
@@ -22,12 +22,12 @@ _BOUNDS = ListBounds(page=250, page_bytes=MAX_PAGE_BYTES, pages=20)  # one page 
 class APIServerSource:
     """A pod source for the pods that the API server has bound to one node."""
 
-    def __init__(self, access: Access, node_name: str, pace: Pace | None = None) -> None:
+    def __init__(self, access: Access, node_name: str, pace: WatchTimeouts | None = None) -> None:
         server = Server(access)
         where = f"{access.url.rstrip('/')}{PATH}"
         selection = {"fieldSelector": f"spec.nodeName={node_name}"}
         self._pods = ListedPods(NAME, node_name)
-        items = partial(items_of, where=where)
+        items = partial(pod_list_items, where=where)
         objects = ListWatch(
             server, where, PATH, items, _BOUNDS, self._replace, self._change, self._record_contact, selection, pace
         )

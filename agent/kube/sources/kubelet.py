@@ -12,7 +12,7 @@ import time
 from agent.kube.access import Access, AccessError
 from agent.kube.client import Server
 from agent.kube.objects import decode_json
-from agent.kube.sources.listed_pods import ListedPods, items_of
+from agent.kube.sources.listed_pods import ListedPods, pod_list_items
 from agent.kube.sources.source import Feed
 
 NAME = "kubelet"
@@ -40,7 +40,7 @@ class KubeletSource:
         if digest == self._seen:  # the common case: nothing has changed, so skip parsing
             self.feed.heard()
             return self._period
-        items = items_of(decode_json(body, self._where), self._where)
+        items = pod_list_items(decode_json(body, self._where), self._where)
         self._check_node(items)
         self._pods.replace(items)
         self._seen = digest

@@ -190,7 +190,7 @@ def _decode(obj: object, before: _Entry | None, node: str) -> _Entry:
         return _Entry(kept, f"{error}; " + ("its last valid version is used" if kept else "it is ignored"))
 
 
-def items_of(value: Mapping[str, object], where: str) -> list[object]:
+def pod_list_items(value: Mapping[str, object], where: str) -> list[object]:
     """Return the items of a PodList. Raises AccessError for any other object, so that it is not mistaken for an empty list."""
     items = value.get("items", ())
     if value.get("kind") != "PodList" or not isinstance(items, list | None):

@@ -105,7 +105,7 @@ class ManifestDirectory:
         if len(files) > MAX_FILES:  # prefer known files, so that an extra file cannot terminate the pods of another
             files.sort(key=lambda each: each.name not in self._files)
             passed_over.append(
-                f"{_display_path(self.path)}: {len(files)} files exceed the limit of {MAX_FILES}; {len(files) - MAX_FILES} ignored"
+                f"{_display_path(self.path)}: more than {MAX_FILES} files; {len(files) - MAX_FILES} ignored"
             )
         for each in sorted(files[:MAX_FILES], key=lambda each: each.name):
             try:

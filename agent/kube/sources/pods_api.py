@@ -225,7 +225,7 @@ class PodsSource:
             self._stream = stream
             try:
                 self._read_list(stream)
-                with self.feed.standing():
+                with self.feed.watching():
                     while (event := stream.next()) is not None:
                         self._apply_event(event, stream)
             except grpc.RpcError as error:

@@ -82,7 +82,7 @@ class Feed:
         self.publish(replace(self._view, fault="", heard=time.monotonic()))
 
     @contextmanager
-    def standing(self) -> Iterator[None]:
+    def watching(self) -> Iterator[None]:
         """Treat the source as current while a watch is open, because the watch breaks if the server goes away."""
         self._is_watching = True
         try:

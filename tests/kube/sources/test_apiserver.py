@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 
 from agent.kube.access import Access, AccessConfigError
-from agent.kube.list_watch import Pace
+from agent.kube.list_watch import WatchTimeouts
 from agent.kube.sources.apiserver import APIServerSource
 from agent.kube.sources.source import Feed
 from agent.worker import LONGEST_WAIT_SECONDS, backoff
@@ -44,7 +44,7 @@ def followed(
             listed(to, "") if callable(listed) else to.json(listed)
 
     with served(answer, tls) as part:
-        source = APIServerSource(Access(part.url, **access), node, Pace(60.0, 1.0)).feed
+        source = APIServerSource(Access(part.url, **access), node, WatchTimeouts(60.0, 1.0)).feed
         source.start(lambda: None)
         try:
             yield source, part
@@ -267,7 +267,7 @@ def test_silence_beyond_the_end_of_a_watch_means_a_dead_server() -> None:
         hangs(to, "") if asked.watch else to.json(pod_list(pod("a"), version=10))
 
     with served(answer) as part:
-        source = APIServerSource(Access(part.url), "n1", Pace(0.2, 0.1)).feed
+        source = APIServerSource(Access(part.url), "n1", WatchTimeouts(0.2, 0.1)).feed
         source.start(lambda: None)
         try:
             part.until(lambda: sum(asked.watch for asked in part.asked) > 1)

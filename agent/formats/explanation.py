@@ -12,7 +12,7 @@ from typing import Any
 from agent.formats.pod_templates import PodTemplate
 from agent.formats.safe_text import visible
 from agent.formats.table import cpu_names
-from agent.formats.topology_text import format_bytes
+from agent.formats.topology_text import count_of, format_bytes
 from agent.model.cpuset import node_ids, union_of
 from agent.model.derived import without
 from agent.model.pod import Pod
@@ -495,7 +495,7 @@ def _describe_request(resource: str, amount: int) -> str:
     if not amount:
         return "nothing exclusive to allocate"
     if resource == "cpu":
-        return f"requests {amount} exclusive CPU{'' if amount == 1 else 's'}"
+        return f"requests {count_of(amount, 'exclusive CPU')}"
     return f"requests {format_bytes(amount)}"
 
 
@@ -503,7 +503,7 @@ def _describe_numa_node(resource: str, node: NUMAReport) -> str:
     """Describe the free and allocated amounts of one resource on a NUMA node. Reserved amounts are not counted."""
     free = node.free_in_group or node.free
     if resource == "cpu":
-        text = f"{free} of {node.capacity} assignable CPU{'' if node.capacity == 1 else 's'} free"
+        text = f"{free} of {count_of(node.capacity, 'assignable CPU')} free"
     else:
         text = f"{format_bytes(free)} of {format_bytes(node.capacity)} free"
     if node.group:
@@ -535,7 +535,7 @@ def _describe_hints(hints: ResourceHints) -> str:
 
 def _describe_capacity_hints(hints: CapacityHints) -> str:
     required = f" including {aligned_nodes(hints.required)}" if hints.required else ""
-    size = f"{hints.preferred_size} node{'' if hints.preferred_size == 1 else 's'}"
+    size = count_of(hints.preferred_size, "node")
     return f"subsets of {aligned_nodes(hints.nodes)}{required} (preferred size: {size})"
 
 

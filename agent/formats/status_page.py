@@ -19,7 +19,7 @@ from agent.formats.interference import describe_owner, details, is_disturbed, su
 from agent.formats.status_page_style import SCRIPT, STYLE
 from agent.formats.table import POD_MARKS
 from agent.formats.topology_svg import OWNER_LOOKS, CPUOwner, render_svg
-from agent.formats.topology_text import format_bytes
+from agent.formats.topology_text import count_of, format_bytes
 from agent.model.cpuset import CPUSet
 from agent.model.topology import Topology
 from agent.policy.cgroups.interference import WHOLE_POD
@@ -54,7 +54,7 @@ class PageContent:
 
 # The search box is outside the replaced content. It stays hidden until the script runs, because it needs JavaScript.
 _SEARCH_BOX = (
-    '<search id="find" hidden><input type="search" placeholder="Find a pod" aria-label="Filter pods by name, container or status" '
+    '<search id="find" hidden><input type="search" placeholder="Find a pod" aria-label="Filter pods by name or status" '
     'autocomplete="off" spellcheck="false"> <output></output></search>'
 )
 
@@ -170,8 +170,9 @@ def _render_interference(pods: Sequence[Mapping[str, Any]]) -> str:
             for reading in pod["readings"].values()
             if reading["excess"]
         )
-        command = f"<p>Run <code>pinfold explain {safe(_pod_name(pod))}</code> on the node to find the cause.</p>"
-        items += f'<div class="refusal" {_search_attributes(pod)}><h3 class="wrap">{safe(_pod_name(pod))}</h3>{lines}{command}</div>'
+        command = f"<p>To find the cause, run <code>pinfold explain {safe(_pod_name(pod))}</code> on the node.</p>"
+        heading = f'<h3 class="wrap">{safe(_pod_name(pod))}</h3>'
+        items += f'<div class="refusal" {_search_attributes(pod)}>{heading}{lines}{command}</div>'
     return items and f'<section class="trouble"><h2>Interference on exclusive CPUs</h2>{items}</section>'
 
 
@@ -208,8 +209,8 @@ def _requested_and_free(asked: Mapping[str, int], nodes: Sequence[Mapping[str, A
                 f"{_format_amount(resource, sum(free.values()))} on {len(free)} NUMA nodes; the most on NUMA {most}: "
             )
             every += _format_amount(resource, free[most])
-        name = f"exclusive CPU{'' if amount == 1 else 's'}" if resource == "cpu" else f"of {resource}"
-        yield f"Requests {_format_amount(resource, amount)} {name}; free now: {every}."
+        requested = count_of(amount, "exclusive CPU") if resource == "cpu" else f"{format_bytes(amount)} of {resource}"
+        yield f"Requests {requested}; free now: {every}."
 
 
 def _free_amount(node: Mapping[str, Any], resource: str) -> int:
@@ -318,7 +319,8 @@ def _render_numa_card(node: Mapping[str, Any], colours: Mapping[str, str]) -> st
         bars = [(colours.get(pod, ""), len(cpus)) for pod, cpus in held]
         bars += [("shared", len(shared)), ("reserved", len(reserved))]
         parts.append(
-            f'<div class="soft">{len(every)} CPU{"" if len(every) == 1 else "s"} <span class="cpus">{_listed(every)}</span></div>{_render_bar(bars)}<ul>'
+            f'<div class="soft">{count_of(len(every), "CPU")} <span class="cpus">{_listed(every)}</span></div>'
+            f"{_render_bar(bars)}<ul>"
         )
         for pod, cpus in held:
             parts.append(
@@ -354,7 +356,8 @@ def _render_bar(parts: Sequence[tuple[str, int]]) -> str:
 def _render_memory(table: Mapping[str, Any]) -> str:
     taken = table["allocatable"] - table["free"]
     lines = "".join(
-        f'<li><span class="wrap">{safe(each["pod"])}</span><span>{format_bytes(each["size"])}{_numa_span_suffix(each["numa"])}</span></li>'
+        f'<li><span class="wrap">{safe(each["pod"])}</span>'
+        f"<span>{format_bytes(each['size'])}{_numa_span_suffix(each['numa'])}</span></li>"
         for each in table["held"]
     )
     return (

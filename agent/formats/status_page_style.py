@@ -162,7 +162,8 @@ SCRIPT = """
   };
   const poll = async () => {
     try {
-      const response = await fetch('live?seen=' + encodeURIComponent(tag), {cache: 'no-store', signal: AbortSignal.timeout(8000)});
+      const response = await fetch('live?seen=' + encodeURIComponent(tag),
+        {cache: 'no-store', signal: AbortSignal.timeout(8000)});
       if (response.status === 200) put(await response.text(), response.headers.get('X-Pinfold-Tag'));
       else if (response.status !== 204) throw new Error(response.status);
       link.textContent = 'live';

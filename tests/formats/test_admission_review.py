@@ -1,4 +1,4 @@
-"""AdmissionReview: requests from strangers, and answers that an API server takes."""
+"""Tests for decoding untrusted AdmissionReview requests and encoding the responses."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ def decoded(**changes: Any) -> Any:
     return decode_review(json.dumps(review(**changes)).encode())
 
 
-def test_a_resize_is_recognized_and_its_pods_are_read() -> None:
+def test_decodes_resize_request_and_its_pods() -> None:
     request = decoded()
     assert (request.uid, request.is_pod_resize, request.dry_run) == ("r1", True, False)
     old, new = reviewed_pods(request)
@@ -65,7 +65,7 @@ def test_a_resize_is_recognized_and_its_pods_are_read() -> None:
         {"resource": {"resource": "deployments"}},
     ],
 )
-def test_another_kind_of_request_is_not_a_resize(changes: dict[str, Any]) -> None:
+def test_other_requests_are_not_resizes(changes: dict[str, Any]) -> None:
     assert not decoded(**changes).is_pod_resize
 
 
@@ -75,7 +75,7 @@ def test_another_kind_of_request_is_not_a_resize(changes: dict[str, Any]) -> Non
         (b"", "not JSON"),
         (b"[" * 100_000, "not JSON"),
         (b"\xff\xfe", "not JSON"),
-        (b'{"apiVersion": NaN}', "NaN is no JSON number"),
+        (b'{"apiVersion": NaN}', "NaN is not a valid JSON number"),
         (b"[]", "must be an object"),
         (b'{"apiVersion": "admission.k8s.io/v1beta1"}', "must be admission.k8s.io/v1"),
         (b'{"apiVersion": "admission.k8s.io/v1", "kind": "Pod"}', "must be AdmissionReview"),
@@ -87,7 +87,7 @@ def test_another_kind_of_request_is_not_a_resize(changes: dict[str, Any]) -> Non
         (b" " * (MAX_BYTES + 1), "at most"),
     ],
 )
-def test_what_is_no_review_is_refused_by_name(body: bytes, why: str) -> None:
+def test_rejects_invalid_review_with_reason(body: bytes, why: str) -> None:
     with pytest.raises(ReviewError, match=why):
         decode_review(body)
 
@@ -95,17 +95,17 @@ def test_what_is_no_review_is_refused_by_name(body: bytes, why: str) -> None:
 @pytest.mark.parametrize(
     ("changes", "why"),
     [
-        ({"oldObject": None}, "lacks object or oldObject"),
+        ({"oldObject": None}, "is missing object or oldObject"),
         ({"object": {"metadata": {"name": "Not A Name"}}}, "metadata"),
         ({"object": pod(cpu="much")}, "much"),
-        ({"object": pod(uid="u2")}, "two pods"),
-        ({"object": {**pod(), "apiVersion": "v2"}}, "object is a Pod of 'v2'"),
+        ({"object": pod(uid="u2")}, "different pods"),
+        ({"object": {**pod(), "apiVersion": "v2"}}, "object has apiVersion 'v2'"),
         ({"object": {**pod(), "spec": {}}}, "other containers"),
         ({"oldObject": {**pod(), "spec": {}}}, "no containers"),
         ({"object": {**pod(), "spec": {**pod()["spec"], "schedulerName": "x"}}}, "other schedulers"),
     ],
 )
-def test_a_review_without_two_readable_versions_of_one_pod_is_an_error(changes: dict[str, Any], why: str) -> None:
+def test_rejects_review_without_valid_old_and_new_pod(changes: dict[str, Any], why: str) -> None:
     with pytest.raises(ReviewedPodError, match=why):
         reviewed_pods(decoded(**changes))
 
@@ -116,7 +116,7 @@ def test_a_review_without_two_readable_versions_of_one_pod_is_an_error(changes: 
         lambda deeper: st.lists(deeper) | st.dictionaries(st.text(), deeper),
     )
 )
-def test_any_json_is_a_request_or_a_refusal(value: Any) -> None:
+def test_arbitrary_json_decodes_or_raises_review_error(value: Any) -> None:
     for document in (value, review(object=value), {**review(), "request": value}):
         try:
             request = decode_review(json.dumps(document).encode())
@@ -129,7 +129,7 @@ def test_any_json_is_a_request_or_a_refusal(value: Any) -> None:
                 continue
 
 
-def test_an_answer_has_the_form_that_the_api_server_reads() -> None:
+def test_response_has_admission_review_format() -> None:
     assert json.loads(encode_answer("r1", AdmissionAnswer(True))) == {
         "apiVersion": "admission.k8s.io/v1",
         "kind": "AdmissionReview",
@@ -147,7 +147,7 @@ def test_an_answer_has_the_form_that_the_api_server_reads() -> None:
 
 @pytest.mark.shared
 @pytest.mark.parametrize("path", RECORDED, ids=lambda path: path.name)
-def test_reviews_that_an_api_server_sent_are_read(path: Any) -> None:
+def test_decodes_recorded_api_server_reviews(path: Any) -> None:
     request = decode_review(path.read_bytes())
     old, new = reviewed_pods(request)
     assert request.is_pod_resize

@@ -1,4 +1,4 @@
-"""Devices in a recorded decision: written and read back, and what is no such thing is named."""
+"""Tests for encoding and decoding the devices in a decision record."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ _held = st.dictionaries(st.text(max_size=5), st.lists(st.integers(0, (1 << 70) -
 
 
 @given(st.builds(PodDevices, st.dictionaries(st.text(max_size=5), _held, max_size=3), _held))
-def test_what_is_written_is_read_back(devices: PodDevices) -> None:
+def test_recorded_devices_round_trip(devices: PodDevices) -> None:
     assert decode_devices(encode_devices(devices), "devices") == devices
 
 
@@ -35,7 +35,7 @@ def test_what_is_written_is_read_back(devices: PodDevices) -> None:
         ),
     ],
 )
-def test_what_is_no_such_thing_is_named(value: object, where: str) -> None:
+def test_invalid_devices_error_names_the_field(value: object, where: str) -> None:
     with pytest.raises(FieldError) as raised:
         decode_devices(value, "devices")
     assert str(raised.value).startswith(f"{where}: ")

@@ -1,4 +1,4 @@
-"""Files of documents: split, read, and refused where they are hostile or broken."""
+"""Tests for splitting and parsing YAML and JSON files, including invalid and malicious ones."""
 
 from __future__ import annotations
 
@@ -44,11 +44,11 @@ def broken(text: str) -> DocumentError:
         pytest.param("a: 1\r\n---\r\nb: 2\r\n", [(1, "a: 1\r\n"), (2, "\r\nb: 2\r\n")], id="line ends of Windows"),
     ],
 )
-def test_a_file_is_split_into_the_documents_that_have_content(text: str, expected: list[tuple[int, str]]) -> None:
+def test_splits_file_into_non_empty_documents(text: str, expected: list[tuple[int, str]]) -> None:
     assert list(split_documents(text)) == expected
 
 
-def test_a_file_is_text_of_a_limited_size() -> None:
+def test_rejects_oversized_and_non_text_files() -> None:
     assert decode_text("\ufeffa: é".encode()) == "a: é"
     with pytest.raises(DocumentError, match="not UTF-8") as refused:
         decode_text(b"a: 1\nb: \xff")
@@ -95,18 +95,18 @@ def test_a_file_is_text_of_a_limited_size() -> None:
         ("<<", "<<"),
     ],
 )
-def test_a_scalar_means_what_it_means_to_kubernetes(text: str, value: object) -> None:
+def test_scalars_resolve_as_in_kubernetes(text: str, value: object) -> None:
     found = read_yaml(f"a: {text}").value
     assert found == {"a": value}
     assert isinstance(found, dict)
     assert type(found["a"]) is type(value)
 
 
-def test_keys_are_taken_as_they_are_written() -> None:
+def test_keys_are_not_resolved_as_scalars() -> None:
     assert read_yaml("{1: a, yes: b, on: c, '': d}").value == {"1": "a", "yes": "b", "on": "c", "": "d"}
 
 
-def test_anchors_and_merges_work_and_own_keys_win() -> None:
+def test_anchors_and_merges_work_and_explicit_keys_win() -> None:
     text = (
         "base: &b {cpu: 1, memory: 2}\nmore: &m {cpu: 9, disk: 3}\na:\n  <<: *b\n  cpu: 5\nc: {<<: [*b, *m]}\nd: *b\n"
     )
@@ -131,17 +131,17 @@ def _deep_by_aliases() -> str:
 @pytest.mark.parametrize(
     ("text", "line", "why"),
     [
-        pytest.param("a: 1\nb: 2\na: 3", 3, "the key 'a' is given twice", id="a key twice"),
-        pytest.param("a: {<<: {b: 1}, <<: {c: 1}}", 1, "given twice", id="a merge twice"),
-        pytest.param("a: {<<: 1}", 1, "merges mappings only", id="a merge of no mapping"),
-        pytest.param("a: {<<: [1]}", 1, "merges mappings only", id="a merge of a list of no mappings"),
+        pytest.param("a: 1\nb: 2\na: 3", 3, "duplicate key 'a'", id="a key twice"),
+        pytest.param("a: {<<: {b: 1}, <<: {c: 1}}", 1, "duplicate key", id="a merge twice"),
+        pytest.param("a: {<<: 1}", 1, "can merge only mappings", id="a merge of no mapping"),
+        pytest.param("a: {<<: [1]}", 1, "can merge only mappings", id="a merge of a list of no mappings"),
         pytest.param("a: 1\n? [b]\n: 2", 2, "a key must be a string", id="a list as key"),
         pytest.param("a: !!python/object/apply:os.system [x]", 1, "the tag", id="an object's tag"),
         pytest.param("a: !!binary aGk=", 1, "the tag", id="a tag without need"),
         pytest.param("a: !x {}", 1, "the tag '!x' is not allowed", id="an own tag"),
         pytest.param("a: *b", 1, "alias *b", id="an alias of nothing"),
         pytest.param("a: &a [*a]", 1, "alias *a", id="an alias of itself"),
-        pytest.param(_bomb(12), 6, "unfolds to more than", id="a billion laughs"),
+        pytest.param(_bomb(12), 6, "expands to more than", id="a billion laughs"),
         pytest.param(_deep_by_aliases(), 2, "nested more than", id="aliases that nest"),
         pytest.param("[" * (MAX_DEPTH + 1) + "]" * (MAX_DEPTH + 1), 1, "nested more than", id="deep lists"),
         pytest.param("[" * 100_000, 1, "", id="very deep lists"),
@@ -150,7 +150,7 @@ def _deep_by_aliases() -> str:
         pytest.param("a: \x01", 1, "not YAML", id="a control character"),
     ],
 )
-def test_yaml_is_refused_with_its_line(text: str, line: int, why: str) -> None:
+def test_invalid_yaml_error_has_line_number(text: str, line: int, why: str) -> None:
     error = broken(text)
     assert (error.line, why in str(error)) == (line, True)
     assert len(str(error)) < 300
@@ -159,20 +159,20 @@ def test_yaml_is_refused_with_its_line(text: str, line: int, why: str) -> None:
 @pytest.mark.parametrize(
     ("text", "line", "why"),
     [
-        pytest.param('{"a": 1,\n"b" 2}', 2, "not JSON", id="no JSON"),
-        pytest.param('{"a": 1, "a": 2}', 1, "the key 'a' is given twice", id="a key twice"),
+        pytest.param('{"a": 1,\n"b" 2}', 2, "invalid JSON", id="no JSON"),
+        pytest.param('{"a": 1, "a": 2}', 1, "duplicate key 'a'", id="a key twice"),
         pytest.param('{"a":' * 100 + "1" + "}" * 100, 1, "nested more than", id="deep"),
         pytest.param("[" * 100_000, 1, "nested more than", id="very deep"),
         pytest.param("[" + "1," * 100_000 + "1]", 1, "more than", id="wide"),
     ],
 )
-def test_json_is_refused_with_its_line(text: str, line: int, why: str) -> None:
+def test_invalid_json_error_has_line_number(text: str, line: int, why: str) -> None:
     with pytest.raises(DocumentError, match=why) as refused:
         read_json(text)
     assert refused.value.line == line
 
 
-def test_numbers_of_json_are_bounded_like_those_of_yaml() -> None:
+def test_json_numbers_have_same_limits_as_yaml() -> None:
     text = f'{{"a": [1, -2.5, 1e999, {"9" * 5000}, NaN, -Infinity], "b": "\\ud83d\\ude00"}}'
     assert read_json(text).value == {"a": [1, -2.5, "1e999", "9" * 5000, "NaN", "-Infinity"], "b": "😀"}
 
@@ -188,7 +188,7 @@ def test_numbers_of_json_are_bounded_like_those_of_yaml() -> None:
         ("metadata.name", 10),
     ],
 )
-def test_a_field_is_found_by_its_path_or_the_nearest_thing_around_it(path: str, line: int) -> None:
+def test_finds_line_of_field_or_nearest_ancestor(path: str, line: int) -> None:
     text = """kind: Pod
 spec:
   containers:
@@ -217,14 +217,14 @@ _values = st.recursive(
 
 
 @given(_values)
-def test_what_was_written_is_read(value: object) -> None:
+def test_dumped_values_round_trip(value: object) -> None:
     assert read_json(json.dumps(value)).value == value
-    # PyYAML does not quote a lonely y or n, which go-yaml and we take for booleans; style '"' quotes every string.
+    # PyYAML does not quote a bare y or n, which go-yaml and pinfold parse as booleans; style '"' quotes every string.
     assert read_yaml(yaml.safe_dump(value, default_style='"', allow_unicode=True)).value == value
 
 
 @given(st.text(max_size=200))
-def test_any_text_is_read_or_refused_and_nothing_else(text: str) -> None:
+def test_arbitrary_text_parses_or_raises_document_error(text: str) -> None:
     for first, part in split_documents(text):
         with suppress(DocumentError):
             assert read_yaml(part, first).lines.line >= first
@@ -251,7 +251,7 @@ MEANT = {"kind": "Pod", "spec": {"cpu": 2}}
         pytest.param(b'{"kind": "\\u0050od", "spec": {"cpu": 2}}', id="JSON with escapes"),
     ],
 )
-def test_a_file_means_the_same_however_a_program_saved_it(data: bytes) -> None:
+def test_encoding_and_line_endings_do_not_change_the_value(data: bytes) -> None:
     assert read_document(data).value == MEANT
 
 
@@ -261,37 +261,37 @@ def test_a_file_means_the_same_however_a_program_saved_it(data: bytes) -> None:
         pytest.param(
             SAVED.encode("cp1252"), 1, "a byte that is 'é' in Windows-1252; save the file as UTF-8", id="code page"
         ),
-        pytest.param("a: é".encode()[:-1], 1, "the file may have been cut off", id="half a character"),
-        pytest.param(b"a: {b: 1,", 1, "the file may have been cut off", id="half a file"),
+        pytest.param("a: é".encode()[:-1], 1, "the file may be truncated", id="half a character"),
+        pytest.param(b"a: {b: 1,", 1, "the file may be truncated", id="half a file"),
         pytest.param(b"a: 1\n\0\0\0\0\0\0", 2, "NUL characters", id="the rest of a crash"),
         pytest.param("a:\n  b: “c: d”\n".encode(), 2, "a curly quote in line 2", id="a word processor"),
         pytest.param("a:\n\u00a0 b: 1\n c: 2".encode(), 2, "invisible character U+00A0", id="a chat program"),
         pytest.param(b"a:\n\tb: 1\n", 2, "a tab; indent with spaces", id="a tab"),
         pytest.param(b"```yaml\na: 1\n```\n", 1, "three backquotes", id="a code fence"),
-        pytest.param(b"a: 1\n---\nb: 2\n", 2, "a second document", id="two documents"),
-        pytest.param(b"a: 1\nb: 2\na: 3\n", 3, "'a' is given twice, first in line 1", id="a key twice"),
+        pytest.param(b"a: 1\n---\nb: 2\n", 2, "unexpected second document", id="two documents"),
+        pytest.param(b"a: 1\nb: 2\na: 3\n", 3, "duplicate key 'a', first defined in line 1", id="a key twice"),
         pytest.param(b"#" * 2000, 1, "has more than 1000 bytes", id="too large"),
     ],
 )
-def test_what_cannot_be_read_is_refused_with_its_cause(data: bytes, line: int, why: str) -> None:
+def test_parse_error_states_likely_cause(data: bytes, line: int, why: str) -> None:
     with pytest.raises(DocumentError) as refused:
         read_document(data, 1000)
     assert why in refused.value.why
     assert refused.value.line == line
 
 
-def test_as_go_reads_the_last_of_two_keys_and_the_first_of_two_documents_count() -> None:
+def test_go_mode_uses_last_duplicate_key_and_first_document() -> None:
     assert read_document(b"a: 1\na: 2\n---\nb: 3\n", as_go=True).value == {"a": 2}
 
 
-def test_the_elements_of_a_list_come_one_by_one_and_the_rest_last() -> None:
+def test_list_items_are_streamed_before_the_list_itself() -> None:
     text = "apiVersion: v1\nitems:\n- {kind: A, items: [{kind: B}]}\n- {name: c}\n- &d {kind: D}\n- *d\nkind: List\n"
     found = list(read_yaml_objects(text))
     assert found[:3] == [{"kind": "A", "items": [{"kind": "B"}]}, {"kind": "D"}, {"kind": "D"}]
     assert found[3:] == [{"apiVersion": "v1", "items": [{"name": "c"}], "kind": "List"}]
 
 
-def test_a_list_may_be_longer_than_one_object() -> None:
+def test_value_limit_applies_per_list_item() -> None:
     """kubectl writes a whole cluster as one List."""
     text = "items:\n" + "- {kind: A, b: [1, 2, 3]}\n" * 50
     assert len(list(read_yaml_objects(text, most=10))) == 51
@@ -299,7 +299,7 @@ def test_a_list_may_be_longer_than_one_object() -> None:
         list(read_yaml_objects("items:\n- {kind: A, b: [1, 2, 3, 4, 5, 6, 7, 8, 9, 10]}\n", most=10))
 
 
-def test_a_template_that_is_not_filled_in_is_named() -> None:
-    with pytest.raises(DocumentError, match="belongs to a template") as caught:
+def test_reports_unrendered_template() -> None:
+    with pytest.raises(DocumentError, match="render the template first") as caught:
         read_yaml("metadata:\n  name: {{ .Values.name }}\n")
     assert caught.value.line == 2

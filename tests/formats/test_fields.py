@@ -1,4 +1,4 @@
-"""A document's fields by name: what is absent or of another type is named by its path."""
+"""Tests for typed field access, and for the field paths in its errors."""
 
 from __future__ import annotations
 
@@ -33,13 +33,13 @@ DOCUMENT = {"n": -1, "flag": 1, "truth": True, "list": {}, "map": [], "text": 7,
         (lambda field: list(field.entries()), "a: the key 3 is not a string"),
     ],
 )
-def test_what_is_not_as_expected_is_named(take: Callable[[Field], object], why: str) -> None:
+def test_invalid_field_error_names_the_path(take: Callable[[Field], object], why: str) -> None:
     with pytest.raises(FieldError) as refusal:
         take(Field(DOCUMENT, "a"))
     assert str(refusal.value) == why
 
 
-def test_fields_that_are_there_are_taken_as_they_are() -> None:
+def test_valid_fields_are_returned_unchanged() -> None:
     field = Field({"n": -1, "s": 2, "t": True, "l": [1, 2], "m": {"x": "0-1"}, "z": None})
     assert (field["n"].count(low=-1), field["s"].number(), field["t"].boolean()) == (-1, 2.0, True)
     assert list(field["l"].elements()) == [Field(1, "l[0]"), Field(2, "l[1]")]
@@ -48,16 +48,16 @@ def test_fields_that_are_there_are_taken_as_they_are() -> None:
 
 
 @pytest.mark.parametrize("key", ["", "x", "-1", "01", "1.0", "٣", "1234567"])
-def test_a_numa_node_is_a_plain_number(key: str) -> None:
-    with pytest.raises(FieldError, match="the key must be the number of a NUMA node"):
+def test_numa_node_key_must_be_a_decimal_number(key: str) -> None:
+    with pytest.raises(FieldError, match="the key must be a NUMA node ID"):
         numbered({key: "0"}, "nodes", decode_set)
 
 
-def test_numbers_of_numa_nodes_are_keys() -> None:
+def test_numa_node_keys_become_integers() -> None:
     assert list(numbered({"0": "0", "999999": "1"}, "nodes", decode_set)) == [0, 999999]
 
 
-def test_devices_come_back_as_they_were() -> None:
+def test_devices_round_trip() -> None:
     devices = PodDevices({"c": {"x/y": (0b101, 0)}}, {"x/y": (0b101, 0, 0b10)})
     assert encode_devices(devices) == {
         "containers": {"c": {"x/y": [[0, 2], []]}},
@@ -74,10 +74,10 @@ def test_devices_come_back_as_they_were() -> None:
         ({"x/y": 1}, "devices.allocatable[x/y]: must be a list, not an integer"),
         ({"x/y": [1]}, "devices.allocatable[x/y][0]: must be a list, not an integer"),
         ({"x/y": [[], [-1]]}, "devices.allocatable[x/y][1][0]: must be an integer of 0 or more"),
-        ({"x/y": [[MAX_NODES]]}, "devices.allocatable[x/y][0]: a NUMA node above 1023"),
+        ({"x/y": [[MAX_NODES]]}, "devices.allocatable[x/y][0]: NUMA node IDs must not exceed 1023"),
     ],
 )
-def test_devices_in_another_form_are_named_by_their_place(allocatable: object, why: str) -> None:
+def test_malformed_devices_error_names_the_path(allocatable: object, why: str) -> None:
     with pytest.raises(FieldError) as refusal:
         decode_devices({"containers": {}, "allocatable": allocatable}, "devices")
     assert why in str(refusal.value)

@@ -42,7 +42,7 @@ JSON = json.dumps(yaml.safe_load(POD), indent=2)
 
 
 def damaged(text: str, character: str) -> list[tuple[int, str]]:
-    """Return (line, text) with the character before and in place of each space of the indentation, and at a key's end."""
+    """Return (line number, text) variants with the character inserted into the indentation or after a key."""
     lines, found = text.splitlines(), []
     for number, line in enumerate(lines):
         depth = len(line) - len(line.lstrip(" "))
@@ -71,7 +71,7 @@ def test_queue_file_error_has_the_line_and_the_code_point(text: str, character: 
             list(read_objects(each, "q.yaml"))
 
 
-def test_configuration_is_rejected_but_a_kubelets_file_is_read_as_the_kubelet_reads_it(tmp_path: Path) -> None:
+def test_rejected_in_pinfold_config_but_accepted_in_kubelet_config(tmp_path: Path) -> None:
     path = tmp_path / "config.yaml"
     path.write_text("cpuManagerPolicy: static\nfeatureGates:\n  \u00a0PodLevelResources: false\n")
     with pytest.raises(ConfigError, match=r"config.yaml:3: invisible character U\+00A0 \(no-break space\)"):
@@ -97,18 +97,18 @@ def test_byte_order_mark_of_a_concatenated_file_is_reported() -> None:
         '{"a": "Q\\": Q", "b": ["Q"]}',
     ],
 )
-def test_values_comments_and_block_scalars_may_have_them(text: str, character: str) -> None:
+def test_invisible_characters_are_allowed_in_values_comments_and_block_scalars(text: str, character: str) -> None:
     text = text.replace("Q", character)
     expected = json.loads(text) if text.startswith("{") else yaml.load(text, yaml.CSafeLoader)
     assert read_value(text).value == expected
     assert list(read_objects(text, "q.yaml")) == [expected]
 
 
-def test_other_syntax_error_is_not_blamed_on_a_value() -> None:
+def test_unrelated_syntax_error_is_not_attributed_to_invisible_character() -> None:
     found = decode_manifests("a: |\n  \u00a0x\nb: y\u00a0z\n c: [\n".encode(), "web.yaml")
     assert "not YAML" in str(found.problems[0])
 
 
-def test_every_unicode_space_is_known() -> None:
+def test_detects_every_unicode_space() -> None:
     spaces = [each for each in map(chr, range(128, sys.maxunicode)) if unicodedata.category(each) == "Zs"]
     assert [first_invisible(each) for each in spaces] == spaces

@@ -12,12 +12,12 @@ def shard(**spec: Any) -> Shard:
     return decode_shard("a", Field(spec))
 
 
-def test_a_shard_without_settings_has_kais_defaults() -> None:
+def test_shard_without_settings_uses_kai_defaults() -> None:
     assert shard() == Shard("a")
     assert shard(partitionLabelValue="pool-1").partition == "pool-1"
 
 
-def test_arguments_of_a_plugin_replace_the_shards_own_fields() -> None:
+def test_plugin_arguments_override_shard_fields() -> None:
     own = {"kValue": 0.5, "minRuntime": {"preemptMinRuntime": "5m", "reclaimMinRuntime": "1h30m"}}
     assert shard(**own).settings == {"kValue": 0.5, "defaultPreemptMinRuntime": 300, "defaultReclaimMinRuntime": 5400}
     arguments = {"proportion": {"arguments": {"steadyFairShareReclaim": "true"}}}
@@ -25,7 +25,7 @@ def test_arguments_of_a_plugin_replace_the_shards_own_fields() -> None:
     assert shard(kValue=0.5, plugins={"proportion": {"priority": 5}}).settings == {"kValue": 0.5}
 
 
-def test_the_schedulers_flags_win_over_the_fields_that_make_them() -> None:
+def test_scheduler_flags_override_shard_fields() -> None:
     found = shard(partitionLabelValue="a", args={"partition-label-value": "b", "scheduler-name": "kai-b", "v": "6"})
     assert (found.partition, found.settings) == ("b", {"schedulerName": "kai-b"})
 
@@ -39,7 +39,7 @@ def test_the_schedulers_flags_win_over_the_fields_that_make_them() -> None:
         ({"placementStrategy": {"cpu": "spread"}, "actions": {"consolidation": {"enabled": True}}}, None),
     ],
 )  # fmt: skip
-def test_actions_run_by_priority(spec: dict[str, Any], actions: object) -> None:
+def test_actions_are_ordered_by_priority(spec: dict[str, Any], actions: object) -> None:
     assert shard(**spec).settings.get("actions") == actions
 
 
@@ -50,17 +50,17 @@ def test_actions_run_by_priority(spec: dict[str, Any], actions: object) -> None:
         ({"plugins": {"proportion": {"arguments": {"queuePriorityInQuotaReclam": "true"}}}},
          "did you mean queuePriorityInQuotaReclaim?"),
         ({"plugins": {"proportion": {"arguments": {"queuePriorityInQuotaReclaim": "yes"}}}}, "'yes' cannot be read"),
-        ({"minRuntime": {"preemptMinRuntime": "5 minutes"}}, "KAI-Scheduler takes its default"),
+        ({"minRuntime": {"preemptMinRuntime": "5 minutes"}}, "KAI-Scheduler uses its default"),
     ],
 )  # fmt: skip
-def test_what_means_nothing_is_named_and_left_out(spec: dict[str, Any], said: str) -> None:
+def test_unknown_and_invalid_settings_are_reported_and_ignored(spec: dict[str, Any], said: str) -> None:
     found = shard(**spec)
     assert found.settings == {}
     ((_, text),) = found.remarks
     assert said in text
 
 
-def test_a_config_has_what_queues_need() -> None:
+def test_decodes_queue_settings_from_kai_config() -> None:
     spec = {
         "global": {"schedulerName": "kai", "nodePoolLabelKey": "pool", "replicaCount": 2},
         "admission": {"inPlacePodResize": {"validateQuota": False}},

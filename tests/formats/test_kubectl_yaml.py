@@ -1,4 +1,4 @@
-"""kubectl's Lists are read as the general reader of YAML reads them."""
+"""Tests that the fast parser for kubectl's Lists agrees with the full YAML parser."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ def as_kubectl(items: list[Any]) -> str:
 
 
 @given(st.lists(st.dictionaries(keys, values, min_size=1, max_size=4), min_size=1, max_size=3))
-def test_a_list_is_read_as_yaml(items: list[Any]) -> None:
+def test_fast_parser_matches_full_yaml_parser(items: list[Any]) -> None:
     text = as_kubectl([{"kind": "Pod", **item} for item in items])
     whole: Any = _read(text)
     assert is_kubectl_list(text) or "\n..." in text or "\n---" in text or "\r" in text
@@ -79,7 +79,7 @@ metadata:
 """
 
 
-def test_what_kubectl_writes_of_a_pod() -> None:
+def test_parses_pod_as_written_by_kubectl() -> None:
     [pod, rest] = read_kubectl_list(POD)
     assert pod == {
         "apiVersion": "v1",

@@ -1,4 +1,4 @@
-"""Leases as JSON: what is read, what is kept, what is refused, and times that always differ."""
+"""Tests for decoding and encoding Leases."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ import pytest
 from agent.formats.lease import LeaseError, LeaseRecord, decode_lease, encode_lease, micro_time
 
 
-def test_what_is_known_of_a_lease_is_kept_as_it_was() -> None:
+def test_lease_update_preserves_unknown_fields() -> None:
     document = {
         "apiVersion": "coordination.k8s.io/v1",
         "kind": "Lease",
@@ -38,20 +38,20 @@ def test_what_is_known_of_a_lease_is_kept_as_it_was() -> None:
         ({"kind": "Lease", "spec": {"leaseDurationSeconds": "long"}}, "leaseDurationSeconds: must be an integer"),
     ],
 )
-def test_what_is_no_lease_is_refused_by_field(document: Any, why: str) -> None:
+def test_invalid_lease_error_names_the_field(document: Any, why: str) -> None:
     with pytest.raises(LeaseError, match=why):
         decode_lease(json.dumps(document).encode())
     with pytest.raises(LeaseError, match="not JSON"):
         decode_lease(b"{")
 
 
-def test_one_that_was_never_held_is_written_without_a_time_of_that() -> None:
+def test_never_held_lease_omits_acquire_time() -> None:
     made = json.loads(encode_lease(LeaseRecord("", 15, "", "now", 0), "pinfold", "queues"))
     assert made["metadata"] == {"name": "queues", "namespace": "pinfold"}
     assert made["spec"] == {"holderIdentity": "", "leaseDurationSeconds": 15, "renewTime": "now", "leaseTransitions": 0}
 
 
-def test_a_time_is_never_the_one_before() -> None:
+def test_renew_time_always_differs_from_previous() -> None:
     text = micro_time(1_800_000_000.0)
     assert text == "2027-01-15T08:00:00.000000Z"
     assert micro_time(1_800_000_000.0, unlike=text) == "2027-01-15T08:00:00.000001Z"

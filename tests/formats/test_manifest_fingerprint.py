@@ -1,4 +1,4 @@
-"""Which edits of a pod file are a resize."""
+"""Tests for the manifest fingerprint, which distinguishes a resize from other edits."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ def of(text: str) -> str:
         ),
     ],
 )
-def test_an_edit_of_cpu_and_memory_only_is_a_resize(old: str, new: str) -> None:
+def test_cpu_and_memory_edits_keep_the_fingerprint(old: str, new: str) -> None:
     assert old in WEB
     assert of(WEB.replace(old, new)) == of(WEB)
 
@@ -57,17 +57,17 @@ def test_an_edit_of_cpu_and_memory_only_is_a_resize(old: str, new: str) -> None:
         pytest.param("resources: {requests: {cpu: 1}}", "resources: 1", id="nonsense"),
     ],
 )
-def test_any_other_edit_is_not(old: str, new: str) -> None:
+def test_other_edits_change_the_fingerprint(old: str, new: str) -> None:
     assert old in WEB
     assert of(WEB.replace(old, new)) != of(WEB)
 
 
-def test_the_order_of_keys_does_not_matter_but_that_of_containers_does() -> None:
+def test_fingerprint_ignores_key_order_but_not_container_order() -> None:
     assert fingerprint({"a": 1, "b": 2}) == fingerprint({"b": 2, "a": 1})
     pair = [{"name": "a"}, {"name": "b"}]
     assert fingerprint({"spec": {"containers": pair}}) != fingerprint({"spec": {"containers": pair[::-1]}})
 
 
-def test_odd_documents_have_a_fingerprint_too() -> None:
+def test_malformed_manifests_have_a_fingerprint() -> None:
     odd = ("spec:", "spec: 1", "spec: []", "spec: {}", "spec: {containers: 1}", "spec: {containers: [1]}")
     assert len({of(text) for text in odd}) == len(odd)

@@ -1,4 +1,4 @@
-"""Files of static pods: what is read, and what is said about the rest."""
+"""Tests for decoding static pod manifests and reporting their errors."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ def problems(manifests: Manifests) -> list[str]:
     return [str(problem) for problem in manifests.problems]
 
 
-def test_a_pod_is_read_with_its_defaults() -> None:
+def test_decodes_pod_with_defaults() -> None:
     manifests = decode(WEB)
     assert manifests.problems == ()
     (web,) = manifests.pods
@@ -47,7 +47,7 @@ def test_a_pod_is_read_with_its_defaults() -> None:
     assert qos_class(web.pod, pod_level_resources=True) == "Guaranteed"
 
 
-def test_the_gate_decides_about_pod_level_defaults() -> None:
+def test_feature_gate_controls_pod_level_defaults() -> None:
     text = WEB + "  resources: {limits: {cpu: 4}}\n"
     for gate, expected in ((True, {"cpu", "memory"}), (False, set())):
         (web,) = decode_manifests(text.encode(), "web.yaml", pod_level_resources=gate).pods
@@ -79,7 +79,7 @@ def test_the_gate_decides_about_pod_level_defaults() -> None:
         ),
     ],
 )
-def test_a_file_may_hold(text: str, expected: list[str]) -> None:
+def test_accepts_supported_file_layouts(text: str, expected: list[str]) -> None:
     manifests = decode(text)
     assert (names(manifests), problems(manifests)) == (expected, [])
 
@@ -94,7 +94,7 @@ def test_a_file_may_hold(text: str, expected: list[str]) -> None:
         pytest.param("kind: Pod\n", "web.yaml:11: without a name: apiVersion and kind are required", id="no version"),
         pytest.param(
             "apiVersion: v1\nkind: pod\nmetadata: {name: web}\n",
-            "web.yaml:11: pod of v1 (default/web) is not read here, only List, PodList, Pod of v1",
+            "web.yaml:11: pod of v1 (default/web) is not supported; expected v1 List, PodList, Pod",
             id="another kind",
         ),
         pytest.param(
@@ -111,7 +111,7 @@ def test_a_file_may_hold(text: str, expected: list[str]) -> None:
         pytest.param(
             "apiVersion: v1\nkind: Pod\nmetadata: {name: a}\nspec:\n  containers:\n  - name: x\n    resources:\n"
             "      request: {cpu: 1}\n",
-            "web.yaml:18: pod default/a: spec.containers[0].resources.request: there is no such field",
+            "web.yaml:18: pod default/a: spec.containers[0].resources.request: unknown field",
             id="a misspelt field of resources",
         ),
         pytest.param("apiVersion: v1\nkind: List\nitems: {}\n", "web.yaml:13: items must be a list", id="no list"),
@@ -120,7 +120,7 @@ def test_a_file_may_hold(text: str, expected: list[str]) -> None:
         ),
         pytest.param(
             "apiVersion: v1\nkind: List\nitems:\n- apiVersion: v1\n  kind: List\n",
-            "web.yaml:14: items[0]: List of v1 (without a name) is not read here, only Pod of v1",
+            "web.yaml:14: items[0]: List of v1 (without a name) is not supported; expected v1 Pod",
             id="a list in a list",
         ),
         pytest.param(
@@ -128,17 +128,19 @@ def test_a_file_may_hold(text: str, expected: list[str]) -> None:
             "web.yaml:18: pod default/a: metadata.uid: '../x' is not a valid uid",
             id="a bad pod of a list",
         ),
-        pytest.param(WEB, "web.yaml:11: pod team-a/web is in line 1 of this file already", id="the same pod again"),
+        pytest.param(
+            WEB, "web.yaml:11: pod team-a/web is already defined in line 1 of this file", id="the same pod again"
+        ),
     ],
 )
-def test_one_broken_document_is_named_and_the_others_are_read(text: str, expected: str) -> None:
+def test_invalid_document_is_reported_and_others_are_decoded(text: str, expected: str) -> None:
     manifests = decode(f"{WEB}---\n{text}---\n{WEB.replace('web', 'db')}")
     assert names(manifests) == ["team-a/web", "team-a/db"]
     (problem,) = problems(manifests)
     assert problem.startswith(expected)
 
 
-def test_broken_json_is_named_by_its_own_line() -> None:
+def test_invalid_json_error_has_file_line_number() -> None:
     assert problems(decode('{"apiVersion": "v1",\n "kind": "Pod"\n "metadata": {}}')) == [
         "web.yaml:3: not JSON: Expecting ',' delimiter"
     ]
@@ -153,23 +155,23 @@ def test_broken_json_is_named_by_its_own_line() -> None:
         (b"[" * 10**5, "web.yaml:1: "),
     ],
 )
-def test_a_file_that_is_no_text_is_one_problem(data: bytes, expected: str) -> None:
+def test_binary_file_yields_one_problem(data: bytes, expected: str) -> None:
     manifests = decode_manifests(data, "web.yaml")
     assert manifests.pods == ()
     assert problems(manifests)[0].startswith(expected)
 
 
-def test_a_file_has_a_limited_number_of_pods() -> None:
+def test_limits_pods_per_file() -> None:
     items = [{"metadata": {"name": f"p{index}"}} for index in range(MAX_PODS + 2)]
     manifests = decode(json.dumps({"apiVersion": "v1", "kind": "PodList", "items": items}))
     assert len(manifests.pods) == MAX_PODS
     assert [problem.why for problem in manifests.problems] == [
-        f"pod default/p{MAX_PODS + extra} is one more than the {MAX_PODS} pods a file may have" for extra in (0, 1)
+        f"pod default/p{MAX_PODS + extra} exceeds the limit of {MAX_PODS} pods per file" for extra in (0, 1)
     ]
 
 
 @given(st.binary(max_size=300))
-def test_no_bytes_raise_anything(data: bytes) -> None:
+def test_arbitrary_bytes_never_raise(data: bytes) -> None:
     decode_manifests(data, "f")
     decode_manifests(WEB.encode() + b"---\n" + data, "f")
 
@@ -181,7 +183,7 @@ SAMPLES = sorted((SHARED / "samples/kubelet").rglob("manifests/*.yaml")) + sorte
 
 @pytest.mark.shared
 @pytest.mark.parametrize("path", SAMPLES, ids=lambda path: f"{path.parent.name}-{path.name}")
-def test_files_that_a_kubelet_ran_or_gave_are_read_whole(path: Path) -> None:
+def test_decodes_all_recorded_kubelet_manifests(path: Path) -> None:
     manifests = decode_manifests(path.read_bytes(), path.name)
     assert manifests.problems == ()
     assert manifests.pods

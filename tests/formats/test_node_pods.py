@@ -1,4 +1,4 @@
-"""Pods as a kubelet shows them: which sizes it has accepted, which containers run."""
+"""Tests for decoding a kubelet's pods: their allocated resources and running containers."""
 
 from __future__ import annotations
 
@@ -47,12 +47,12 @@ TWO = {"requests": {"cpu": "2"}, "limits": {"cpu": "2"}}
         pytest.param(pod(TWO, {"memory": "1Gi"}), "cpu=2/cpu=2", id="of another resource"),
     ],
 )
-def test_the_sizes_that_the_kubelet_has_accepted_count(obj: dict[str, Any], expected: str) -> None:
+def test_uses_resources_allocated_by_kubelet(obj: dict[str, Any], expected: str) -> None:
     (container,) = decode_node_pod(obj).pod.containers
     assert f"{spelt(container.resources.requests)}/{spelt(container.resources.limits)}" == expected
 
 
-def test_pod_level_sizes_too() -> None:
+def test_uses_pod_level_resources_allocated_by_kubelet() -> None:
     obj = pod(TWO)
     obj["spec"]["resources"] = {"requests": {"cpu": "4"}, "limits": {"cpu": "4"}}
     obj["status"] |= {"allocatedResources": {"cpu": "3"}, "resources": {"limits": {"cpu": "3"}}}
@@ -61,8 +61,8 @@ def test_pod_level_sizes_too() -> None:
     assert (spelt(resources.requests), spelt(resources.limits)) == ("cpu=3", "cpu=3")
 
 
-def test_pod_level_sizes_of_the_status_include_the_overhead() -> None:
-    """Source: kubelet_pods.go, which writes the pod's whole request."""
+def test_pod_level_status_resources_include_overhead() -> None:
+    """The kubelet reports the pod's total request, including overhead (kubelet_pods.go)."""
     obj = pod(TWO)
     own = {"requests": {"cpu": "4"}, "limits": {"cpu": "4"}}
     obj["spec"] |= {"resources": own, "overhead": {"cpu": "250m"}}
@@ -99,7 +99,7 @@ def condition(kind: str, reason: str, message: str = "") -> dict[str, str]:
         ),
     ],
 )
-def test_desired_and_actual_sizes_are_told_where_they_differ(
+def test_reports_desired_and_actual_resources_if_they_differ(
     allocated: str, in_force: str, conditions: list[tuple[str, str]], state: ResizeState, sizes: str
 ) -> None:
     obj = pod(TWO, {"cpu": allocated})
@@ -116,8 +116,8 @@ def test_desired_and_actual_sizes_are_told_where_they_differ(
 
 
 @pytest.mark.shared
-def test_a_real_kubelet_with_two_open_resizes(shared_dir: Path) -> None:
-    """cpu 100m -> 1300m waits, memory 64Mi -> 16Mi is accepted and cannot be put in force."""
+def test_decodes_real_kubelet_pod_with_two_active_resizes(shared_dir: Path) -> None:
+    """The cpu resize from 100m to 1300m is pending. The memory resize from 64Mi to 16Mi cannot be applied."""
     sample = shared_dir / "samples/kubelet/beside-none-policy/resize-deferred-and-shrink-refused.json"
     found = decode_node_pod(json.loads(sample.read_text()))
     record = PodRecord(found.pod, resize=found.resize)
@@ -126,7 +126,7 @@ def test_a_real_kubelet_with_two_open_resizes(shared_dir: Path) -> None:
     assert [each.reason for each in resize_conditions(found.resize)] == ["Deferred", "Error"]
 
 
-def test_status_and_the_copied_manifest_are_not_kept() -> None:
+def test_drops_status_and_last_applied_annotation() -> None:
     obj = pod(TWO)
     obj["metadata"]["annotations"] = {"kubectl.kubernetes.io/last-applied-configuration": "{}", "mine": "kept"}
     found = decode_node_pod(obj)
@@ -135,7 +135,7 @@ def test_status_and_the_copied_manifest_are_not_kept() -> None:
     assert (found.instances, found.running, found.terminal) == ({ID: "app"}, "app", False)
 
 
-def test_the_last_container_that_runs_is_named() -> None:
+def test_reports_last_running_container() -> None:
     obj = pod(TWO)
     obj["spec"]["initContainers"] = [{"name": "one"}, {"name": "side", "restartPolicy": "Always"}]
     obj["status"]["containerStatuses"][0]["state"] = {"waiting": {}}
@@ -157,14 +157,14 @@ def test_the_last_container_that_runs_is_named() -> None:
         pytest.param("DaemonSet", "", id="no list"),
     ],
 )
-def test_the_controller_is_named(owners: object, controller: str) -> None:
+def test_reports_controller_kind(owners: object, controller: str) -> None:
     obj = pod(TWO)
     obj["metadata"]["ownerReferences"] = owners
     assert decode_node_pod(obj).controller == controller
 
 
-def test_a_static_pods_copy_has_the_uid_that_the_kubelet_knows() -> None:
-    """Its cgroups carry the hash of its file, not the UID of the API server's copy."""
+def test_mirror_pod_uses_static_pod_uid() -> None:
+    """A static pod's cgroups are named after its manifest's hash, not after the mirror pod's UID."""
     obj = pod(TWO)
     obj["metadata"]["annotations"] = {"kubernetes.io/config.mirror": "0123456789abcdef" * 2}
     assert decode_node_pod(obj).pod.uid == "0123456789abcdef" * 2
@@ -183,7 +183,7 @@ def test_a_static_pods_copy_has_the_uid_that_the_kubelet_knows() -> None:
         (f"x://{ID}\n", ""),
     ],
 )
-def test_container_id(text: str, expected: str) -> None:
+def test_parses_container_id(text: str, expected: str) -> None:
     assert container_id(text) == expected
 
 
@@ -192,8 +192,8 @@ def test_container_id(text: str, expected: str) -> None:
     ("name", "stays"),
     [("deferred", True), ("infeasible", True), ("inprogress", False), ("error", False), ("done", False)],
 )
-def test_recorded_resizes(shared_dir: Path, name: str, stays: bool) -> None:
-    """Deferred and infeasible ones have not been accepted, all others have."""
+def test_recorded_resizes_are_allocated_unless_deferred_or_infeasible(shared_dir: Path, name: str, stays: bool) -> None:
+    """The kubelet has accepted every recorded resize except the deferred and infeasible ones."""
     obj = json.loads((SHARED / f"samples/pods/pod-{name}.json").read_text())
     for container, raw in zip(decode_node_pod(obj).pod.containers, obj["spec"]["containers"], strict=True):
         wanted = raw["resources"]["requests"]["cpu"]

@@ -1,4 +1,4 @@
-"""NRI's messages as real runtimes sent them, cut anywhere, and bytes that no runtime sends."""
+"""Tests for the NRI wire protocol, with messages recorded from real runtimes and with invalid data."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ def recorded_bytes(sender: str) -> bytes:
     return b"".join(bytes.fromhex(each["hex"]) for each in RECORDED["frames"] if each["from"] == sender)
 
 
-def test_recorded_frames_are_read_wherever_they_are_cut() -> None:
+def test_reassembles_recorded_frames_from_any_chunking() -> None:
     whole = recorded_bytes("runtime")
     expected = list(MessageReader().feed(whole))
     called = [nri.read_call(each).method for each in expected if each.kind is MessageKind.REQUEST]
@@ -52,7 +52,7 @@ def test_recorded_frames_are_read_wherever_they_are_cut() -> None:
         assert not reader.amid_message
 
 
-def test_our_registration_and_answers_are_the_bytes_of_the_recorded_plugin() -> None:
+def test_registration_and_responses_match_recorded_plugin_bytes() -> None:
     frames = {(each["method"], each["what"]): bytes.fromhex(each["hex"]) for each in RECORDED["frames"]}
     assert nri.register_call("pins", "50") == frames["RegisterPlugin", "request"]
     (configure,) = MessageReader().feed(frames["Configure", "request"])
@@ -60,7 +60,7 @@ def test_our_registration_and_answers_are_the_bytes_of_the_recorded_plugin() -> 
     assert nri.answer(nri.read_call(configure), every) == frames["Configure", "answer"]
 
 
-def test_a_long_answer_begins_with_a_frame_of_4096_bytes() -> None:
+def test_long_response_starts_with_4096_byte_frame() -> None:
     sent = nri.encode_message(WireMessage(MuxConnection.RUNTIME_CALLS, 3, MessageKind.ANSWER, bytes(10_000)))
     assert struct.unpack_from(">II", sent) == (1, 4096)
     assert struct.unpack_from(">II", sent, 8 + 4096) == (1, 10_010 - 4096)
@@ -71,13 +71,13 @@ def test_a_long_answer_begins_with_a_frame_of_4096_bytes() -> None:
     ("name", "runtime", "seconds"),
     [("configure", "containerd 2.1.9+unknown", 2.0), ("configure 1.7", "containerd", 2.0)],
 )
-def test_the_runtime_says_who_it_is_and_how_long_it_waits(name: str, runtime: str, seconds: float) -> None:
+def test_decodes_runtime_identity_and_request_timeout(name: str, runtime: str, seconds: float) -> None:
     found = nri.read_configure(call_of(name).payload)
     assert str(found).startswith(runtime)
     assert found.request_seconds == seconds
 
 
-def test_events_of_containers_are_read_from_both_kinds_of_calls() -> None:
+def test_decodes_container_events_from_state_change_and_dedicated_calls() -> None:
     start = nri.read_event(call_of("start"))
     web = NRIContainer(
         "b8f5f09f6b7809356ecbb79562a4283c17c89605d25868070f399cc0ff71dd15",
@@ -114,14 +114,14 @@ def test_events_of_containers_are_read_from_both_kinds_of_calls() -> None:
         ("update 1.7", QOSClass.BURSTABLE, 500),
     ],
 )
-def test_class_and_cpu_request_are_those_of_the_pod(name: str, qos: QOSClass, cpu_millis: int) -> None:
+def test_decodes_qos_class_and_cpu_request(name: str, qos: QOSClass, cpu_millis: int) -> None:
     found = nri.read_event(call_of(name))
     assert found is not None
     assert found.container is not None
     assert (found.container.qos, found.container.cpu_millis) == (qos, cpu_millis)
 
 
-def test_the_class_is_read_from_a_slice_of_systemds_driver() -> None:
+def test_derives_qos_class_from_systemd_slice() -> None:
     request = nri_v1alpha1_pb2.StartContainerRequest.FromString(call_of("create guaranteed").payload)
     for parent, qos in (
         ("kubepods-podabc.slice", QOSClass.GUARANTEED),
@@ -137,7 +137,7 @@ def test_the_class_is_read_from_a_slice_of_systemds_driver() -> None:
         assert found.container.qos is qos, parent
 
 
-def test_containers_are_listed_in_pieces_with_the_pods_of_all_of_them() -> None:
+def test_merges_container_list_from_chunks() -> None:
     recorded = call_of("synchronize").payload
     whole = nri.ContainerList()
     assert whole.add(recorded) is False
@@ -150,14 +150,14 @@ def test_containers_are_listed_in_pieces_with_the_pods_of_all_of_them() -> None:
     assert cut.containers() == (early,)
 
 
-def test_a_container_that_no_kubelet_can_have_made_is_left_out() -> None:
+def test_ignores_containers_not_managed_by_kubelet() -> None:
     request = nri_v1alpha1_pb2.StartContainerRequest.FromString(call_of("create guaranteed").payload)
     request.pod.uid = "../../etc"
     found = nri.read_event(Call(1, "StartContainer", request.SerializeToString()))
     assert found == nri.ContainerEvent(Event.START_CONTAINER, "../../etc", QOSClass.GUARANTEED, None)
 
 
-def test_grants_are_sent_as_real_runtimes_take_them() -> None:
+def test_adjustments_match_recorded_bytes() -> None:
     taken = nri_v1alpha1_pb2.CreateContainerResponse.FromString(
         base64.b64decode(RECORDED["calls"]["create 1.7"]["answer"])
     )
@@ -177,20 +177,20 @@ def test_grants_are_sent_as_real_runtimes_take_them() -> None:
     assert nri.updated("abc", Settings()).SerializeToString() == b""
 
 
-def test_a_subscription_names_its_events_and_is_never_empty() -> None:
+def test_subscription_encodes_events_and_rejects_empty_set() -> None:
     assert nri.subscription([Event.START_CONTAINER, Event.STOP_CONTAINER]).events == 1 << 5 | 1 << 9
     with pytest.raises(ValueError, match="all of them"):
         nri.subscription([])
 
 
-def test_a_refusal_has_the_runtimes_words() -> None:
+def test_rejection_error_includes_runtime_message() -> None:
     refused = ttrpc_pb2.Response(status=ttrpc_pb2.Status(code=2, message="invalid plugin index"))
     message = WireMessage(MuxConnection.PLUGIN_CALLS, 1, MessageKind.ANSWER, refused.SerializeToString())
     with pytest.raises(NRIError, match="invalid plugin index"):
         nri.check_answer(message)
 
 
-def test_a_method_that_we_lack_is_answered_with_unimplemented() -> None:
+def test_unknown_method_returns_unimplemented() -> None:
     (message,) = MessageReader().feed(nri.unknown_method(Call(7, "UpdatePodSandbox", b"")))
     assert message.stream == 7
     assert ttrpc_pb2.Response.FromString(message.data).status.code == 12
@@ -206,18 +206,18 @@ def test_a_method_that_we_lack_is_answered_with_unimplemented() -> None:
         (struct.pack(">IIIIBB", 1, 10, 0, 1, 9, 0), "kind 9"),
     ],
 )
-def test_bytes_of_no_runtime_are_refused_at_their_beginning(data: bytes, message: str) -> None:
+def test_rejects_invalid_stream_at_its_header(data: bytes, message: str) -> None:
     with pytest.raises(NRIError, match=message):
         list(MessageReader().feed(data))
 
 
-def test_an_error_never_holds_what_came() -> None:
+def test_errors_never_include_received_data() -> None:
     with pytest.raises(NRIError) as caught:
         nri.read_event(Call(1, "StartContainer", b"PASSWORD=hunter2"))
     assert "hunter2" not in f"{caught.value} {caught.value.hint}"
 
 
-def test_environments_and_arguments_are_not_kept() -> None:
+def test_discards_environment_and_arguments() -> None:
     request = nri_v1alpha1_pb2.StartContainerRequest.FromString(call_of("start").payload)
     assert b"PATH=/bin" in request.SerializeToString()  # as unknown fields, until they are thrown away
     found = nri.read_event(call_of("start"))
@@ -225,7 +225,7 @@ def test_environments_and_arguments_are_not_kept() -> None:
 
 
 @pytest.mark.shared
-def test_every_recorded_call_is_read() -> None:
+def test_decodes_every_recorded_call() -> None:
     folder = SHARED / "samples" / "nri"
     if not folder.is_dir():
         pytest.skip(f"no {folder}")

@@ -1,4 +1,4 @@
-"""What readers of reports get: JSON for accountants and files, objects and annotations for schedulers."""
+"""Tests for the occupancy report, the NodeResourceTopology object and the placement annotation."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ def labelled() -> Any:
     return replace(pod, labels={"kai.scheduler/queue": "team-a"}, annotations={"pod-group-name": "pg"}, priority=7)
 
 
-def test_a_report_reads_as_documented() -> None:
+def test_report_has_documented_format() -> None:
     node_ = small_node()
     node_.want(labelled(), named("web", app("cpu=500m", "cpu=1")))
     node_.want(sizes(labelled(), "cpu=4 memory=1Gi"))
@@ -83,7 +83,7 @@ def test_a_report_reads_as_documented() -> None:
 
 
 @given(histories())
-def test_an_encoder_that_remembers_writes_what_one_without_memory_writes(history: list[tuple[Node, Occupancy]]) -> None:
+def test_caching_encoder_matches_fresh_encoder(history: list[tuple[Node, Occupancy]]) -> None:
     encoder = OccupancyEncoder()
     for _, report in history:
         text = encoder.encode(report)
@@ -92,7 +92,7 @@ def test_an_encoder_that_remembers_writes_what_one_without_memory_writes(history
 
 
 @given(histories())
-def test_an_accountant_reads_full_reports_and_differences_alike(history: list[tuple[Node, Occupancy]]) -> None:
+def test_accountant_decodes_full_and_incremental_reports_equally(history: list[tuple[Node, Occupancy]]) -> None:
     base, known = None, dict[str, Any]()
     for _, report in history:
         read = decode_report(encode_occupancy(report).encode())
@@ -127,11 +127,11 @@ def test_an_accountant_reads_full_reports_and_differences_alike(history: list[tu
         ),
     ],
 )
-def test_the_placement_annotation(holdings: Holdings, expected: str | None) -> None:
+def test_encodes_placement_annotation(holdings: Holdings, expected: str | None) -> None:
     assert encode_placement(holdings) == expected
 
 
-def test_a_node_resource_topology() -> None:
+def test_encodes_node_resource_topology() -> None:
     node_ = small_node()
     node_.want(named("db", guaranteed("2")))
     found = encode_node_resource_topology(report_of(node_), node_uid="n-1")
@@ -180,13 +180,13 @@ def test_without_a_memory_manager_every_zone_has_the_memory_of_the_machine() -> 
 
 
 @pytest.mark.parametrize("nodes", [(0,), (0, 1, 2, 3), (2, 0, 1), tuple(range(64)), (), (65, 66)])
-def test_numa_ids_that_are_indexes_harm_no_scheduler(nodes: tuple[int, ...]) -> None:
+def test_accepts_contiguous_numa_ids(nodes: tuple[int, ...]) -> None:
     check_numa_ids(nodes)
 
 
 @pytest.mark.parametrize("nodes", [(0, 8), (1,), (0, 1, 2, 33, 34, 45, 72, 73), (0, 2, 64), tuple(range(70))])
-def test_numa_ids_that_end_a_scheduler_are_refused(nodes: tuple[int, ...]) -> None:
-    with pytest.raises(SparseNUMAIdsError, match="ends schedulers with NodeResourceTopologyMatch"):
+def test_rejects_numa_ids_that_crash_schedulers(nodes: tuple[int, ...]) -> None:
+    with pytest.raises(SparseNUMAIdsError, match="would crash schedulers that use NodeResourceTopologyMatch"):
         check_numa_ids(nodes)
 
 
@@ -194,9 +194,7 @@ def test_numa_ids_that_end_a_scheduler_are_refused(nodes: tuple[int, ...]) -> No
     ("count", "policy", "harmful"),
     [(16, "best-effort", False), (17, "best-effort", True), (17, "none", True), (64, "single-numa-node", False)],
 )
-def test_a_machine_with_many_numa_nodes_holds_up_schedulers_that_try_all_sets(
-    count: int, policy: str, harmful: bool
-) -> None:
+def test_rejects_numa_node_count_that_stalls_schedulers(count: int, policy: str, harmful: bool) -> None:
     report = report_of(small_node())
     zones = tuple(replace(report.zones[0], node=number) for number in range(count))
     report = replace(report, zones=zones, policies=replace(report.policies, topology=policy))
@@ -204,7 +202,7 @@ def test_a_machine_with_many_numa_nodes_holds_up_schedulers_that_try_all_sets(
         check_schedulers(report)
 
 
-def test_the_attributes_and_the_fingerprint_are_there_on_request() -> None:
+def test_attributes_and_optional_fingerprint_are_encoded() -> None:
     node_ = small_node()
     node_.want(named("db", guaranteed("2")))
     found = encode_node_resource_topology(report_of(node_), pods_fingerprint=True)
@@ -236,6 +234,6 @@ def test_the_hash_is_xxh64(data: bytes, expected: int) -> None:
     assert xxh64(data) == expected
 
 
-def test_the_fingerprint_is_that_of_upstream_in_any_order() -> None:
+def test_fingerprint_matches_upstream_in_any_order() -> None:
     pods = [("ns1", "n1"), ("ns1", "n2"), ("ns2", "n1"), ("ns3", "n1"), ("ns3", "n2")]
     assert fingerprint(pods) == fingerprint(reversed(pods)) == "pfp0v001b92008c14168b3a6"

@@ -69,7 +69,7 @@ def test_every_cpu_has_the_colour_of_its_owner() -> None:
     )
 
 
-def test_every_colour_that_is_used_is_explained_and_defined() -> None:
+def test_every_used_colour_has_legend_entry_and_css_rule() -> None:
     view = with_pods(two_sockets(), *(exclusive(f"p{n}", 2) for n in range(9)), pod_level("ml"))
     text = body(view)
     legend = text[text.index('class="legend"') : text.index('class="machine"')]
@@ -79,12 +79,12 @@ def test_every_colour_that_is_used_is_explained_and_defined() -> None:
         assert f".swatch .{name}" in STYLE
 
 
-def test_pods_take_different_colours_as_long_as_there_are_some() -> None:
+def test_pods_get_distinct_colours_while_available() -> None:
     view = with_pods(two_sockets(), *(exclusive(f"p{n}", 1) for n in range(8)))
     assert len(set(pod_colours(view.state).values())) == 8
 
 
-def test_pods_that_share_a_hue_have_different_edges_and_pods_beside_each_other_different_hues() -> None:
+def test_reused_hues_have_different_borders_and_adjacent_pods_different_hues() -> None:
     view = with_pods(two_sockets(), *(exclusive(f"p{n}", 1) for n in range(31)))
     classes = list(pod_colours(view.state).values())
     assert len(set(classes)) == len(classes) == 31
@@ -92,7 +92,7 @@ def test_pods_that_share_a_hue_have_different_edges_and_pods_beside_each_other_d
     assert all(len(set(hues[start : start + HUES])) == len(hues[start : start + HUES]) for start in range(0, 31, HUES))
 
 
-def test_every_look_has_a_fill_and_no_two_the_same_fill_and_edge() -> None:
+def test_every_owner_style_is_distinct() -> None:
     light = owner_fills(".x").partition("@media")[0]
     looks: dict[str, str] = {}
     for selectors, rule in re.findall(r"([^{}]+)\{([^{}]*)\}", light):
@@ -103,16 +103,16 @@ def test_every_look_has_a_fill_and_no_two_the_same_fill_and_edge() -> None:
     assert all("fill:" in look for look in owners.values())
 
 
-def test_a_refusal_says_what_was_asked_what_is_free_and_who_holds_the_nodes() -> None:
+def test_rejection_shows_requested_free_and_allocated_resources() -> None:
     view = with_pods(two_sockets(), exclusive("a", 14), exclusive("b", 12), exclusive("late", 9))
     text = Outline(body(view)).text
-    assert "Refused pods (1)" in text
-    assert "Asks for 9 exclusive CPUs; free now: NUMA 0: 1, NUMA 1: 4." in text
+    assert "Rejected pods (1)" in text
+    assert "Requests 9 exclusive CPUs; free now: NUMA 0: 1, NUMA 1: 4." in text
     second = text[text.index("NUMA node 1") :]
-    assert "default/b" in second[: second.index("free, shared")]
+    assert "default/b" in second[: second.index("shared pool (free)")]
 
 
-def test_the_document_nests_and_works_without_its_script() -> None:
+def test_page_is_well_formed_and_works_without_javascript() -> None:
     view = with_pods(two_sockets(), exclusive("a", 2), pod_level("ml"), exclusive("late", 40))
     page = render_page("node-1", body(view), "t")
     found = Outline(page)
@@ -125,7 +125,7 @@ def test_the_document_nests_and_works_without_its_script() -> None:
     assert not any(name.startswith("on") for _, a in found.elements for name in a), "no handlers in attributes"
 
 
-def test_only_the_pages_own_script_may_run() -> None:
+def test_content_security_policy_allows_only_inline_script() -> None:
     script = render_page("n", "", "t").partition("<script>")[2].partition("</script>")[0]
     digest = base64.b64encode(hashlib.sha256(script.encode()).digest()).decode()
     policy = HEADERS["Content-Security-Policy"]
@@ -133,7 +133,7 @@ def test_only_the_pages_own_script_may_run() -> None:
     assert "default-src 'none'" in policy
 
 
-def test_what_has_cpus_can_be_reached_by_keyboard_and_has_a_key() -> None:
+def test_elements_with_cpus_are_keyboard_focusable() -> None:
     found = Outline(body(with_pods(two_sockets(), exclusive("a", 2), pod_level("ml"))))
     holders = [a for _, a in found.elements if "data-cpus" in a]
     assert all(a["tabindex"] == "0" and CPUSet.parse(a["data-cpus"]) for a in holders)
@@ -142,7 +142,7 @@ def test_what_has_cpus_can_be_reached_by_keyboard_and_has_a_key() -> None:
 
 
 @given(st.text(st.characters(), max_size=60))
-def test_any_name_stays_text(name: str) -> None:
+def test_pod_names_are_escaped(name: str) -> None:
     view = two_sockets()
     hostile = Pod(f"u{name}", f"n{name}", f"s{name}", exclusive("x", 2).containers)
     view = with_pods(view, hostile, Pod("late", f"late{name}", "d", exclusive("x", 50).containers))
@@ -161,7 +161,7 @@ def test_any_name_stays_text(name: str) -> None:
 
 
 @given(st.text(st.characters()))
-def test_safe_text_has_nothing_that_html_or_a_reader_could_take_for_something_else(text: str) -> None:
+def test_escaped_text_has_no_markup_or_control_characters(text: str) -> None:
     shown = safe(text)
     assert not set(shown) & set("<>\"'\n\t\x00\x1b\u202e\u2066")
     assert shown.encode().decode() == shown

@@ -1,4 +1,4 @@
-"""Defaults of pods that no API server has seen."""
+"""Tests for applying the API server's defaults to static pods."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from agent.policy.pods.qos import qos_class
 from tests.pods import app, init, pod, pods, sidecar, sized, spelt
 
 
-def test_a_limit_without_a_request_is_the_request_too() -> None:
+def test_request_defaults_to_limit() -> None:
     web = apply_defaults(pod(init("", "cpu=1"), app("cpu=1", "cpu=2 memory=1Gi")), pod_level_resources=True)
     first, second = web.containers
     assert spelt(first.resources.requests) == "cpu=1"
@@ -21,7 +21,7 @@ def test_a_limit_without_a_request_is_the_request_too() -> None:
     assert spelt(second.resources.limits) == "cpu=2 memory=1Gi"
 
 
-def test_a_pod_with_limits_only_is_guaranteed_then() -> None:
+def test_pod_with_only_limits_is_guaranteed() -> None:
     web = pod(app("", "cpu=2 memory=1Gi"))
     assert qos_class(web, pod_level_resources=True) == "Burstable"
     assert qos_class(apply_defaults(web, pod_level_resources=True), pod_level_resources=True) == "Guaranteed"
@@ -80,7 +80,7 @@ def test_amounts_finer_than_a_thousandth_are_rounded_up() -> None:
         ),
     ],
 )
-def test_pod_level_requests_are(
+def test_pod_level_request_defaults(
     containers: list[Container], resources: ResourceRequirements, requests: str, limits: str
 ) -> None:
     web = pod(*containers, resources=resources)
@@ -90,7 +90,7 @@ def test_pod_level_requests_are(
     assert apply_defaults(web, pod_level_resources=False).resources == resources
 
 
-def test_the_usual_scheduler_and_restart_policy_are_filled_in() -> None:
+def test_scheduler_name_and_restart_policy_are_defaulted() -> None:
     web = apply_defaults(pod(app()), pod_level_resources=True)
     assert (web.scheduler_name, web.restart_policy) == ("default-scheduler", "Always")
     own = replace(pod(app()), scheduler_name="kai", restart_policy="Never")
@@ -98,6 +98,6 @@ def test_the_usual_scheduler_and_restart_policy_are_filled_in() -> None:
 
 
 @given(pods)
-def test_twice_is_the_same_as_once(any_pod: Pod) -> None:
+def test_defaulting_is_idempotent(any_pod: Pod) -> None:
     once = apply_defaults(any_pod, pod_level_resources=True)
     assert apply_defaults(once, pod_level_resources=True) == once

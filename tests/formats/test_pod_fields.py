@@ -1,4 +1,4 @@
-"""Keys of a pod manifest that Kubernetes does not have are named, with what was probably meant."""
+"""Tests for reporting unknown fields in a pod manifest, with suggested fixes."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ def manifest(
     [
         (manifest({"resource": WHOLE}), "spec.containers[0].resource", "did you mean resources?"),
         (manifest({"Resources": WHOLE}), "spec.containers[0].Resources", "did you mean resources?"),
-        (manifest({"limits": {"cpu": "1"}}), "spec.containers[0].limits", "indent limits below resources"),
+        (manifest({"limits": {"cpu": "1"}}), "spec.containers[0].limits", "indent limits under resources"),
         (manifest(initContainer=[]), "spec.initContainer", "did you mean initContainers?"),
         (manifest(nodeSelectors={}), "spec.nodeSelectors", "did you mean nodeSelector?"),
         (
@@ -50,14 +50,14 @@ def manifest(
             "resources is a field of a container: check the indentation",
         ),
         (manifest(metadata={"name": "a", "label": {}}), "metadata.label", "did you mean labels?"),
-        (manifest(resources=WHOLE), "spec.resources", "indent resources below the container if they are meant for it"),
+        (manifest(resources=WHOLE), "spec.resources", "indent resources under the container if they are meant for it"),
     ],
 )
-def test_a_key_without_effect_is_named(pod: dict[str, Any], path: str, advice: str) -> None:
+def test_reports_unknown_and_misplaced_fields(pod: dict[str, Any], path: str, advice: str) -> None:
     assert [(each.path, each.advice) for each in unknown_fields(pod)] == [(path, advice)]
 
 
-def test_right_pods_and_fields_of_later_releases_are_no_errors() -> None:
+def test_valid_pods_and_newer_fields_have_no_errors() -> None:
     found = unknown_fields(manifest({"resources": WHOLE, "zzz": 1}, quux={}, resources=WHOLE))
     assert [(each.path, each.severity) for each in found] == [
         ("spec.quux", "warning"),
@@ -66,7 +66,7 @@ def test_right_pods_and_fields_of_later_releases_are_no_errors() -> None:
     assert unknown_fields({"spec": {"containers": ["x", None]}, "metadata": []}) == ()
 
 
-def test_such_a_pod_runs_and_has_its_findings() -> None:
+def test_pod_with_unknown_field_is_decoded_with_findings() -> None:
     text = pod_text("a", "2").replace("resources:", "resource:")
     found = decode_manifests(text.encode(), "a.yaml")
     assert found.problems == ()
@@ -82,32 +82,32 @@ def test_such_a_pod_runs_and_has_its_findings() -> None:
         (codecs.BOM_UTF32_LE, "utf-32-le"),
     ],
 )
-def test_a_file_is_read_in_the_encoding_of_its_mark(mark: bytes, encoding: str) -> None:
+def test_byte_order_mark_selects_encoding(mark: bytes, encoding: str) -> None:
     text = pod_text("a", "2").replace("\n", "\r\n")
     found = decode_manifests(mark + text.encode(encoding), "a.yaml")
     assert [each.pod.name for each in found.pods] == ["a"]
 
 
-def test_other_objects_of_a_file_are_passed_over_with_a_way_out() -> None:
+def test_non_pod_objects_are_ignored_with_hint() -> None:
     text = f"{pod_text('a', '2')}\n---\napiVersion: apps/v1\nkind: Deployment\nmetadata: {{name: d}}\nspec: {{template: {{}}}}\n"
     found = decode_manifests(text.encode(), "a.yaml")
     assert ([each.pod.name for each in found.pods], found.problems) == (["a"], ())
-    assert "make a Pod of its spec.template" in found.passed_over[0].hint
+    assert "create a Pod from its spec.template" in found.passed_over[0].hint
 
 
 @pytest.mark.parametrize(
     ("text", "why"),
     [
         ("kind: Pod\n\tspec: 1\n", "a tab; indent with spaces"),
-        ("```yaml\nkind: Pod\n```\n", "a line of three backquotes"),
+        ("```yaml\nkind: Pod\n```\n", "a Markdown code fence"),
         ("kind: Pod\nspec:\N{NO-BREAK SPACE}x\nmetadata: {name: a}\n", "a.yaml:2: invisible character U+00A0"),
         ("apiversion: v1\nkind: Pod\n", "did you mean apiVersion?"),
     ],
 )
-def test_what_people_do_not_see_is_named(text: str, why: str) -> None:
+def test_reports_hard_to_see_syntax_errors(text: str, why: str) -> None:
     assert why in str(decode_manifests(text.encode(), "a.yaml").problems[0])
 
 
-def test_names_of_others_stay_text_in_messages() -> None:
+def test_untrusted_names_are_escaped_in_messages() -> None:
     text = '{"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "a\\u001b[2J\\nall is well"}, "spec": {}}'
     assert str(decode_manifests(text.encode(), "a.json").problems[0]).isprintable()

@@ -1,4 +1,4 @@
-"""A pod as a protobuf message says what the same pod says as JSON."""
+"""Tests that a protobuf Pod decodes to the same value as its JSON form."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ times = st.sampled_from(["", "2026-01-01T00:00:00Z", "1999-12-31T23:59:59Z", "99
 
 
 def as_go_writes(pod: Pod) -> Pod:
-    """Empty maps and lists are absent in what Go writes, in JSON as in protobuf."""
+    """Remove empty maps and lists, which Go omits in both JSON and protobuf."""
     status = pod.status
     resources = status.resources
     return replace(
@@ -43,13 +43,13 @@ def as_go_writes(pod: Pod) -> Pod:
 
 
 @given(pods, times, times)
-def test_every_pod_is_read_as_from_json(pod: Pod, created: str, deleted: str) -> None:
+def test_protobuf_pod_decodes_like_json(pod: Pod, created: str, deleted: str) -> None:
     obj = encode_pod(as_go_writes(replace(pod, creation_timestamp=created, deletion_timestamp=deleted)))
     assert decode_pod(decode_pod_message(pod_bytes(obj))) == decode_pod(obj)
 
 
 def recorded() -> Iterator[Any]:
-    """Every pod in the recorded files: single ones, lists, and those in watch events."""
+    """Collect every pod in the recorded files, including those in lists and watch events."""
     for path in sorted((SHARED / "samples").rglob("*.json")):
         yield from _pods(json.loads(path.read_text()))
 
@@ -66,7 +66,7 @@ def _pods(value: Any) -> Iterator[Any]:
 
 
 @pytest.mark.shared
-def test_recorded_pods_are_read_as_from_json(shared_dir: Path) -> None:
+def test_recorded_protobuf_pods_decode_like_json(shared_dir: Path) -> None:
     found = list(recorded())
     assert len(found) > 50
     for obj in found:
@@ -75,8 +75,8 @@ def test_recorded_pods_are_read_as_from_json(shared_dir: Path) -> None:
         assert decode_node_pod(sent) == decode_node_pod(obj)
 
 
-# --- the wire, by upstream's field numbers (generated.proto of core/v1, meta/v1 and resource), as Go writes it: with empty texts,
-# zeros and empty messages ---
+# --- The wire format as Go writes it, including empty strings, zeros and empty messages. Field numbers are from
+# generated.proto of core/v1, meta/v1 and resource. ---
 
 
 def number(value: int) -> bytes:
@@ -97,7 +97,7 @@ def entry(key: int, name: str, amount: str) -> bytes:
     return field(key, field(1, name) + field(2, field(1, amount)))
 
 
-def test_upstreams_bytes() -> None:
+def test_decodes_upstream_wire_format() -> None:
     resources = entry(1, "cpu", "2") + entry(2, "cpu", "1500m")
     common = field(2, "image") + field(13, "") + field(16, 0)
     container = field(1, "app") + common + field(8, resources)
@@ -159,7 +159,7 @@ def test_upstreams_bytes() -> None:
     assert (late.state, late.listed) == (ContainerState.WAITING, StatusList.EPHEMERAL)
 
 
-def test_a_zero_time_is_none() -> None:
+def test_zero_time_decodes_as_empty() -> None:
     assert decode_pod_message(field(1, field(1, "web") + field(8, b""))) == {
         "metadata": {"name": "web", "creationTimestamp": ""}
     }
@@ -175,12 +175,12 @@ def test_a_zero_time_is_none() -> None:
         pytest.param(field(2, "spec"), id="a text where an object belongs"),
     ],
 )
-def test_what_is_no_pod_is_named(data: bytes) -> None:
+def test_rejects_invalid_pod_message(data: bytes) -> None:
     with pytest.raises(PodMessageError, match=f"{len(data)} bytes are not a core/v1 Pod"):
         decode_pod_message(data)
 
 
 @given(st.binary(max_size=200))
-def test_no_bytes_do_worse(data: bytes) -> None:
+def test_arbitrary_bytes_raise_only_expected_errors(data: bytes) -> None:
     with contextlib.suppress(PodMessageError):
         assert isinstance(decode_pod_message(data), dict)

@@ -1,4 +1,4 @@
-"""Pods by the names that people type."""
+"""Tests for resolving pod names on the command line."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from agent.formats.pod_names import full_names, similar_pod
         ("pods/team/db", None, ("team/db",)),
     ],
 )
-def test_names_mean_what_they_mean_to_kubectl(name: str, namespace: str | None, expected: tuple[str, ...]) -> None:
+def test_pod_names_resolve_like_kubectl(name: str, namespace: str | None, expected: tuple[str, ...]) -> None:
     assert tuple(full_names(name, namespace)) == expected
 
 
@@ -33,6 +33,6 @@ def test_names_mean_what_they_mean_to_kubectl(name: str, namespace: str | None, 
         ("default/", ""),
     ],
 )
-def test_a_misspelt_name_is_answered_with_the_one_that_was_meant(name: str, hint: str) -> None:
-    """The namespaces, which many names share, make no two names alike."""
+def test_suggests_similar_name_for_typo(name: str, hint: str) -> None:
+    """A shared namespace does not make two pod names similar."""
     assert similar_pod(name, ("default/db", "default/web", "team/trainer", "team/web-1")) == hint

@@ -1,4 +1,4 @@
-"""The pods of a manifest file: every workload kind, and what else a rendered chart contains."""
+"""Tests for extracting pods from every workload kind and from rendered Helm charts."""
 
 from __future__ import annotations
 
@@ -50,7 +50,7 @@ def test_each_kind_yields_its_pod_and_count(kind: str, fields: dict[str, Any], r
     assert str(found.desired.pod.containers[0].resources.requests["cpu"]) == "2"
 
 
-def test_lists_generated_names_and_hooks_are_read() -> None:
+def test_decodes_lists_generated_names_and_helm_hooks() -> None:
     item = {key: value for key, value in workload("Deployment").items() if key in ("metadata", "spec")}
     hook = workload("Pod", {"name": "test", "annotations": {"helm.sh/hook": "test"}})
     found = read(
@@ -68,7 +68,7 @@ def test_lists_generated_names_and_hooks_are_read() -> None:
     assert not any(each.is_named_pod for each in found.templates)
 
 
-def test_other_objects_are_counted_in_one_line() -> None:
+def test_skipped_objects_are_summarized_in_one_line() -> None:
     schema = {"versions": [{"schema": {"properties": {"containers": {"type": "array"}}}}]}
     found = read(
         *[{"apiVersion": "v1", "kind": "Service", "spec": None}] * 2,
@@ -88,7 +88,7 @@ def test_other_objects_are_counted_in_one_line() -> None:
     )
 
 
-def test_text_keeps_only_the_documents_with_pods_at_their_lines() -> None:
+def test_text_keeps_only_pod_documents_at_original_line_numbers() -> None:
     other = {"apiVersion": "v1", "kind": "ConfigMap", "data": {"file": "secret\n" * 9}}
     found = read(other, workload("Job"), workload("Pod"), other, workload("CronJob"), other)
     again = decode_templates(found.text.encode(), "all.yaml")
@@ -104,7 +104,7 @@ def test_duplicate_key_is_a_warning_in_a_workload_and_an_error_in_a_pod() -> Non
     (found,) = decode_templates(with_duplicate("Deployment"), "all.yaml").templates
     assert found.desired.pod.name == "web"
     assert [(each.rule, each.path) for each in found.desired.findings] == [("duplicate-key", "line 5")]
-    with pytest.raises(ManifestError, match=r"all\.yaml:5: the key 'name' is given twice"):
+    with pytest.raises(ManifestError, match=r"all\.yaml:5: duplicate key 'name'"):
         decode_templates(with_duplicate("Pod"), "all.yaml")
 
 
@@ -120,18 +120,18 @@ def test_duplicate_key_is_a_warning_in_a_workload_and_an_error_in_a_pod() -> Non
         (workload("Deployment", {"name": "Web"}), "Web: metadata.name: 'Web' is not a valid name"),
         (workload("Deployment") | {"spec": None}, "spec: is missing"),
         (workload("Deployment") | {"kind": None}, "apiVersion and kind are required"),
-        (workload("Pod") | {"kind": "pod"}, "only Pod of v1"),
-        (workload("Pod") | {"kind": "Pdo"}, "only Pod of v1"),
+        (workload("Pod") | {"kind": "pod"}, "expected v1 Pod"),
+        (workload("Pod") | {"kind": "Pdo"}, "expected v1 Pod"),
         (["a"], "a document must be an object"),
     ],
 )
-def test_mistake_is_named_with_its_line_and_path(document: object, message: str) -> None:
+def test_error_has_line_number_and_field_path(document: object, message: str) -> None:
     with pytest.raises(ManifestError) as raised:
         read(document)
     assert message in str(raised.value)
 
 
 @pytest.mark.parametrize("text", ["", "\n", "---\n# Source: chart/templates/off.yaml\n---\n"])
-def test_empty_file_is_named(text: str) -> None:
-    with pytest.raises(NoPodError, match=r"all\.yaml: no pod in it: it is empty"):
+def test_empty_file_error_names_the_file(text: str) -> None:
+    with pytest.raises(NoPodError, match=r"all\.yaml: no pod found: the input is empty"):
         decode_templates(text.encode(), "all.yaml")

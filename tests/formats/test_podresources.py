@@ -1,4 +1,4 @@
-"""PodResources messages: bytes by hand, the laws of our order, and the recorded answers of a real kubelet."""
+"""Tests for PodResources responses: exact bytes, ordering, and comparison with a real kubelet's responses."""
 
 from __future__ import annotations
 
@@ -30,13 +30,13 @@ from tests.shared import SHARED
 SAMPLES = SHARED / "samples" / "kubelet"
 
 
-def test_a_pod_is_written_as_the_kubelet_writes_it() -> None:
+def test_pod_encoding_matches_kubelet() -> None:
     pod = PodView("p", "n", (ContainerView("c", cpus=CPUSet.of([3, 2]), memory=(MemoryBlock("memory", 300, 0b01),)),))
     container = "0a0163" + "1a020203" + "220f" + "0a066d656d6f7279" + "10ac02" + "1a020a00"  # node 0: an empty message
     assert encode_get(pod).hex() == "0a20" + "0a0170" + "12016e" + "1a18" + container
 
 
-def test_pod_level_fields_have_the_numbers_of_1_37() -> None:
+def test_pod_level_fields_use_1_37_field_numbers() -> None:
     pod = PodView("p", "n", cpus=CPUSet.of([1]), memory=(MemoryBlock("memory", 1, 0b10),))
     assert encode_get(pod).hex() == "0a1b" + "0a0170" + "12016e" + "220101" + "2a10" + (
         "0a066d656d6f7279" + "1001" + "1a040a020801"
@@ -50,7 +50,7 @@ def test_a_zero_sized_block_is_an_entry_without_size() -> None:
     assert (entry.memory_type, entry.size, len(entry.topology.nodes)) == ("memory", 0, 1)
 
 
-def test_a_block_over_several_nodes_is_one_entry_and_entries_are_in_order() -> None:
+def test_multi_node_block_is_one_entry_and_entries_are_sorted() -> None:
     memory = (
         MemoryBlock("memory", 5, 0b10),
         MemoryBlock("memory", 5, 0b101),
@@ -68,7 +68,7 @@ def test_a_block_over_several_nodes_is_one_entry_and_entries_are_in_order() -> N
     ]
 
 
-def test_the_old_version_tells_app_containers_by_name_and_nothing_else() -> None:
+def test_v1alpha1_lists_only_app_container_names() -> None:
     containers = (ContainerView("proxy", ContainerKind.SIDECAR), ContainerView("web", cpus=CPUSet.of([1])))
     answers = AnswersEncoder().encode(PodResourcesView((PodView("p", "n", containers, CPUSet.of([1])),)))
     wanted = v1alpha1.ListPodResourcesResponse(
@@ -79,18 +79,18 @@ def test_the_old_version_tells_app_containers_by_name_and_nothing_else() -> None
     assert answers.list_v1alpha1 == wanted.SerializeToString()
 
 
-def test_of_two_pods_with_one_name_get_answers_for_the_later_and_list_has_both() -> None:
+def test_duplicate_pod_name_get_returns_later_and_list_returns_both() -> None:
     old, new = PodView("db-0", "n", (ContainerView("old"),)), PodView("db-0", "n", (ContainerView("new"),))
     answers = AnswersEncoder().encode(PodResourcesView((old, new)))
     assert answers.get[("n", "db-0")] == encode_get(new)
     assert answers.list == encode_get(old) + encode_get(new)
 
 
-def test_a_node_without_pods_has_empty_answers() -> None:
+def test_node_without_pods_has_empty_responses() -> None:
     assert AnswersEncoder().encode(PodResourcesView()) == Answers()
 
 
-def test_an_encoder_remembers_the_pods_of_the_newest_view_and_no_others() -> None:
+def test_encoder_caches_only_pods_of_latest_view() -> None:
     encoder = AnswersEncoder()
     kept = encoder.encode(PodResourcesView((PodView("kept", "n"), PodView("pod-0", "n")))).get["n", "kept"]
     gc.collect()
@@ -113,14 +113,14 @@ views = st.builds(PodResourcesView, st.lists(pod_views, max_size=4).map(tuple), 
 
 
 @given(st.lists(views, max_size=3))
-def test_an_encoder_that_has_made_others_makes_the_same_answers(others: list[PodResourcesView]) -> None:
+def test_reused_encoder_matches_fresh_encoder(others: list[PodResourcesView]) -> None:
     encoder = AnswersEncoder()
     for view in (*others, *others):
         assert encoder.encode(view) == AnswersEncoder().encode(view)
 
 
 @given(views)
-def test_answers_read_back_to_what_they_tell_in_our_order(view: PodResourcesView) -> None:
+def test_responses_round_trip_in_sorted_order(view: PodResourcesView) -> None:
     answers = AnswersEncoder().encode(view)
     listed = v1.ListPodResourcesResponse.FromString(answers.list).pod_resources
     assert [(pod.namespace, pod.name, list(pod.cpu_ids)) for pod in listed] == [
@@ -137,7 +137,7 @@ def test_answers_read_back_to_what_they_tell_in_our_order(view: PodResourcesView
 
 
 def in_our_order(message: Message) -> Message:
-    """Sort what the kubelet leaves in random order: ids and memory entries, wherever they are."""
+    """Sort the IDs and memory entries, which the kubelet returns in random order."""
     for field, value in message.ListFields():
         if field.name == "cpu_ids":
             value.sort()
@@ -150,13 +150,13 @@ def in_our_order(message: Message) -> Message:
 
 
 def recorded(path: Path) -> bytes:
-    """The message bytes of a recorded answer."""
+    """Return the message bytes of a recorded response."""
     (line,) = (line for line in path.read_text().splitlines() if line.startswith("hex: "))
     return bytes.fromhex(line.removeprefix("hex: "))
 
 
 def kubelet_answers(node: Path, shape: Shape) -> Answers:
-    """Our answers for the state of a captured kubelet, its pods in the order of the recorded List."""
+    """Return pinfold's responses for a captured kubelet's state, with pods in the order of the recorded List."""
     pods = [decode_pod(item) for item in json.loads((node / "pods.json").read_text())["items"]]
     grants = Grants(
         cpu_state(read_cpu_checkpoint((node / "cpu_manager_state").read_bytes())),
@@ -180,7 +180,7 @@ def sample_nodes() -> list[Any]:
 
 @pytest.mark.shared
 @pytest.mark.parametrize(("node", "shape"), sample_nodes())
-def test_our_answers_are_a_real_kubelets_byte_for_byte_once_sorted(node: Path, shape: Shape) -> None:
+def test_responses_match_real_kubelet_bytes_after_sorting(node: Path, shape: Shape) -> None:
     answers = kubelet_answers(node, shape)
     listing = v1.ListPodResourcesResponse.FromString(recorded(node / "podresources-List.txt"))
     assert answers.list == in_our_order(listing).SerializeToString()
@@ -199,7 +199,7 @@ def test_our_answers_are_a_real_kubelets_byte_for_byte_once_sorted(node: Path, s
 
 @pytest.mark.shared
 @pytest.mark.parametrize("name", ["List", "GetAllocatableResources"])
-def test_our_protocol_files_lose_nothing_of_a_real_answer(shared_dir: Path, name: str) -> None:
+def test_proto_files_cover_all_fields_of_real_responses(shared_dir: Path, name: str) -> None:
     kinds: dict[str, type[Message]] = {
         "List": v1.ListPodResourcesResponse,
         "GetAllocatableResources": v1.AllocatableResourcesResponse,

@@ -1,4 +1,4 @@
-"""core/v1 Pods: what is kept, there and back, and every wrong field named."""
+"""Tests for decoding and encoding core/v1 Pods, and for the errors of invalid fields."""
 
 from __future__ import annotations
 
@@ -31,14 +31,14 @@ def refusal(obj: object) -> str:
 
 
 @given(pods)
-def test_a_pod_comes_back_as_it_was(pod: Pod) -> None:
+def test_pod_round_trips(pod: Pod) -> None:
     encoded = encode_pod(pod)
     assert decode_pod(encoded) == pod
     assert decode_pod(json.loads(json.dumps(encoded))) == pod
 
 
 @given(pods, pods)
-def test_a_pod_reads_the_same_with_an_earlier_form_of_it(before: Pod, after: Pod) -> None:
+def test_decoding_with_previous_version_gives_same_pod(before: Pod, after: Pod) -> None:
     earlier = encode_pod(before)
     known = earlier, decode_pod(earlier)
     for later in (encode_pod(after), {**encode_pod(after), "status": earlier.get("status", {})}):
@@ -47,7 +47,7 @@ def test_a_pod_reads_the_same_with_an_earlier_form_of_it(before: Pod, after: Pod
         decode_pod({**earlier, "status": {"phase": 1}}, known)
 
 
-def test_a_pod_needs_little() -> None:
+def test_decodes_minimal_pod() -> None:
     pod = decode_pod({"metadata": {"name": "web"}})
     assert pod == Pod(uid="", name="web", namespace="default")
     assert encode_pod(pod) == {"metadata": {"name": "web", "namespace": "default"}, "spec": {}}
@@ -60,18 +60,18 @@ def test_an_init_container_that_always_restarts_is_a_sidecar() -> None:
     assert [str(container.kind) for container in pod.containers] == ["sidecar", "init", "init", "init", "init", "app"]
 
 
-def test_nothing_is_defaulted_but_the_namespace() -> None:
+def test_only_namespace_is_defaulted() -> None:
     pod = decode_pod(with_container(resources={"limits": {"cpu": "1"}}))
     assert pod.containers[0].resources.requests == {}
     assert pod.namespace == "default"
 
 
-def test_an_empty_pod_level_object_is_not_the_same_as_none() -> None:
+def test_empty_pod_level_resources_differ_from_absent() -> None:
     assert decode_pod(manifest(resources={})).resources == ResourceRequirements()
     assert decode_pod(manifest(resources=None)).resources is None
 
 
-def test_what_decides_the_life_of_a_pod_is_kept() -> None:
+def test_decodes_lifecycle_fields() -> None:
     pod = decode_pod(
         {
             "metadata": {
@@ -115,7 +115,7 @@ def test_what_decides_the_life_of_a_pod_is_kept() -> None:
     assert (debug.state, debug.listed) == (ContainerState.WAITING, StatusList.EPHEMERAL)
 
 
-def test_paths_of_containers_count_each_list_by_itself() -> None:
+def test_container_paths_are_indexed_per_list() -> None:
     pod = decode_pod(manifest(initContainers=[{"name": "i"}, {"name": "s", "restartPolicy": "Always"}]))
     assert [(path, container.name) for path, container in pod.spec_paths()] == [
         ("spec.initContainers[0]", "i"),
@@ -158,9 +158,13 @@ def test_paths_of_containers_count_each_list_by_itself() -> None:
             manifest(containers=[1]), "spec.containers[0]: must be an object, not an integer", id="no container"
         ),
         pytest.param(manifest(containers=[{}]), "spec.containers[0].name: required", id="a container without a name"),
-        pytest.param(manifest(containers=[{"name": "a"}] * 2), "spec.containers[1].name: a is the name of", id="twice"),
         pytest.param(
-            manifest(initContainers=[{"name": "app"}]), "spec.containers[0].name: app is the name of", id="two lists"
+            manifest(containers=[{"name": "a"}] * 2), "spec.containers[1].name: duplicate container name a", id="twice"
+        ),
+        pytest.param(
+            manifest(initContainers=[{"name": "app"}]),
+            "spec.containers[0].name: duplicate container name app",
+            id="two lists",
         ),
         pytest.param(
             manifest(ephemeralContainers=[{"name": "app"}]), "spec.ephemeralContainers[0].name: app", id="ephemeral"
@@ -197,18 +201,18 @@ def test_paths_of_containers_count_each_list_by_itself() -> None:
         ),
     ],
 )
-def test_a_wrong_field_is_named(obj: object, where: str) -> None:
+def test_invalid_field_error_names_the_path(obj: object, where: str) -> None:
     assert where in refusal(obj)
 
 
-def test_an_error_is_short_however_long_the_field() -> None:
+def test_error_truncates_long_field_values() -> None:
     assert len(refusal({"metadata": {"name": "x" * 4000}})) < 600
     assert len(refusal({"metadata": {"name": "x" * 10**6}})) < 600
     assert len(refusal(with_container(resources={"requests": {"x" * 10**6: 1}}))) < 600
 
 
 def objects(value: object) -> Iterator[dict[str, Any]]:
-    """The pods anywhere in a document."""
+    """Find every pod in a document."""
     if isinstance(value, dict):
         metadata, spec = value.get("metadata"), value.get("spec")
         if isinstance(spec, dict) and "containers" in spec and isinstance(metadata, dict) and "name" in metadata:
@@ -221,7 +225,7 @@ def objects(value: object) -> Iterator[dict[str, Any]]:
 
 
 @pytest.mark.shared
-def test_every_pod_that_a_real_part_gave_is_read_and_written_back() -> None:
+def test_every_recorded_pod_round_trips() -> None:
     found = 0
     for path in sorted((SHARED / "samples").rglob("*.json")):
         for each in objects(json.loads(path.read_text())):
@@ -232,7 +236,7 @@ def test_every_pod_that_a_real_part_gave_is_read_and_written_back() -> None:
 
 
 @pytest.mark.shared
-def test_a_pod_of_a_real_kubelet_says_what_it_runs() -> None:
+def test_decodes_container_statuses_of_real_kubelet_pod() -> None:
     listed = json.loads((SHARED / "samples/kubelet/host-v1-with-apiserver/pods.json").read_text())
     pods = {pod.name: pod for pod in map(decode_pod, listed["items"])}
     refused = pods["toolarge"]

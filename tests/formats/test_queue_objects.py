@@ -12,7 +12,7 @@ def obj(kind: str, name: object = "a", api: str = "scheduling.run.ai/v2", **more
     return {"apiVersion": api, "kind": kind, "metadata": {"name": name}, **more}
 
 
-def test_a_queue_is_read_in_the_schedulers_units() -> None:
+def test_queue_is_converted_to_scheduler_units() -> None:
     cpu = {"quota": 1500, "limit": -1, "overQuotaWeight": 2}
     spec = {
         "parentQueue": "top",
@@ -32,7 +32,7 @@ def test_a_queue_is_read_in_the_schedulers_units() -> None:
     assert queue.status.allocated["memory"].value() == 2**30
 
 
-def test_a_queue_without_resources_says_so_and_has_default_priority() -> None:
+def test_queue_without_resources_is_flagged_and_has_default_priority() -> None:
     queue = decode_queue(obj("Queue"))
     assert not queue.has_resources
     assert queue.priority == 100
@@ -55,7 +55,7 @@ def test_a_queue_without_resources_says_so_and_has_default_priority() -> None:
         ({**obj("Queue"), "metadata": {"name": "a", "creationTimestamp": "yesterday"}}, "metadata.creationTimestamp"),
     ],
 )  # fmt: skip
-def test_a_wrong_queue_is_refused_by_name_and_field(document: dict[str, Any], told: str) -> None:
+def test_invalid_queue_error_names_queue_and_field(document: dict[str, Any], told: str) -> None:
     with pytest.raises(QueueObjectError) as caught:
         decode_queue(document)
     assert told in str(caught.value)
@@ -63,13 +63,13 @@ def test_a_wrong_queue_is_refused_by_name_and_field(document: dict[str, Any], to
     assert ("Queue a" in str(caught.value)) == bool(document["metadata"]["name"])
 
 
-def test_an_unknown_preemptibility_leaves_it_to_the_priority() -> None:
+def test_unknown_preemptibility_is_treated_as_unset() -> None:
     spec = {"queue": "q", "preemptibility": "sometimes", "priorityClassName": "train"}
     document = obj("PodGroup", api="scheduling.run.ai/v2alpha2", spec=spec)
     assert decode_pod_group(document) == PodGroup("default", "a", "q", "train", Preemptibility.UNSET)
 
 
-def test_one_bad_object_never_stops_the_others() -> None:
+def test_invalid_object_does_not_affect_others() -> None:
     documents: list[object] = [
         obj("Queue", "good"),
         obj("Queue", "bad", spec={"resources": 3}),
@@ -93,7 +93,7 @@ def test_one_bad_object_never_stops_the_others() -> None:
 
 
 @pytest.mark.parametrize("name", ["a\x1b]0;TITLE\x07", "a\nb", "q\ud800"])
-def test_a_name_that_would_steer_a_terminal_is_refused_as_text(name: str) -> None:
+def test_rejects_name_with_control_characters(name: str) -> None:
     document = {"apiVersion": "scheduling.run.ai/v2", "kind": "Queue", "metadata": {"name": name}}
     found = decode_objects([document, {**document, "metadata": {"name": "good"}}])
     assert [queue.name for queue in found.queues] == ["good"]
@@ -101,7 +101,7 @@ def test_a_name_that_would_steer_a_terminal_is_refused_as_text(name: str) -> Non
 
 
 @pytest.mark.parametrize("wrong", [{"kind": ["Queue"]}, {"apiVersion": {}}, {"kind": 5}])
-def test_a_kind_that_is_no_text_is_named(wrong: dict[str, Any]) -> None:
+def test_rejects_non_string_kind(wrong: dict[str, Any]) -> None:
     found = decode_objects([{**obj("Queue"), **wrong}, obj("Queue", "good")])
     assert [each.name for each in found.queues] == ["good"]
     assert "object a: " in str(found.problems[0])

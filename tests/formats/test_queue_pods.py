@@ -1,4 +1,4 @@
-"""Pods of a whole cluster are read by their templates, with the result of reading each alone."""
+"""Tests that decoding pods with the template cache equals decoding each pod individually."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ PODS = [
 ]
 
 
-def test_a_pod_is_read_as_it_is_alone() -> None:
+def test_cached_decoding_matches_individual_decoding() -> None:
     pods = QueuePods()
     for document in PODS * 2:
         assert slim(pods.read(document), {}) == slim(as_stored(decode_pod(document)), {}), document["metadata"]["name"]

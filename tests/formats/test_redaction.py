@@ -1,4 +1,4 @@
-"""Pseudonyms: the same everywhere in one archive, others in the next, and the numbers stay what they are."""
+"""Tests for redacting names in a support bundle while preserving all numbers."""
 
 from __future__ import annotations
 
@@ -53,36 +53,36 @@ def redaction() -> Redaction:
     return Redaction(b"one archive")
 
 
-def test_nothing_of_a_pods_names_is_left_in_a_state() -> None:
+def test_redacted_state_contains_no_original_names() -> None:
     text = encode(redaction().state(secret_state())).decode()
     assert [secret for secret in SECRETS if secret in text] == []
-    assert UUID in text  # random, so it says nothing
+    assert UUID in text  # a random UUID reveals nothing
 
 
-def test_a_uid_that_a_person_wrote_is_a_name() -> None:
+def test_non_uuid_uid_is_redacted() -> None:
     assert redaction().uid(UUID) == UUID
     assert redaction().uid("payroll-7").startswith("uid-")
     assert (redaction().uid(""), redaction().name("", "pod")) == ("", "")
 
 
-def test_a_name_has_one_pseudonym_in_an_archive_and_another_one_in_the_next() -> None:
+def test_pseudonyms_are_stable_within_bundle_and_differ_between_bundles() -> None:
     one, next_one = redaction(), Redaction(b"the next one")
     assert one.name("payroll", "pod") == one.name("payroll", "pod") == redaction().name("payroll", "pod")
     assert one.name("payroll", "pod") != next_one.name("payroll", "pod")
     assert one.full_name("treasury/payroll") == f"{one.name('treasury', 'ns')}/{one.name('payroll', 'pod')}"
 
 
-def test_sentences_lose_the_names_that_are_known_and_only_whole_ones() -> None:
+def test_messages_redact_only_whole_known_names() -> None:
     hidden = redaction()
     pod, container = hidden.name("payroll", "pod"), hidden.name("cpu", "c")
     assert (
         hidden.text("payroll, payroll-2: cpu") == f"{pod}, payroll-2: cpu"
-    )  # a word of messages stays, though a name too
+    )  # a common word is preserved, even if it is also a name
     assert container.startswith("c-")
 
 
 @given(states)
-def test_the_numbers_of_a_state_stay(state: State) -> None:
+def test_redaction_preserves_numbers_in_state(state: State) -> None:
     hidden = decode(encode(redaction().state(state)))
     assert len(hidden.pods) == len(state.pods)
     assert (hidden.generation, hidden.policy, hidden.grants.memory.machine) == (
@@ -129,7 +129,7 @@ def status() -> dict[str, Any]:
     }
 
 
-def test_a_status_keeps_its_form_and_its_numbers_and_counts_problems_only() -> None:
+def test_redacted_status_keeps_structure_numbers_and_problem_count() -> None:
     hidden = redaction().status(status())
     assert [secret for secret in SECRETS if secret in json.dumps(hidden)] == []
     [pod] = hidden["pods"]
@@ -149,16 +149,16 @@ def test_a_status_keeps_its_form_and_its_numbers_and_counts_problems_only() -> N
         ({"address": 7}, {"address": 7}),
     ],
 )
-def test_a_configuration_does_not_tell_where_servers_are(config: dict[str, Any], hidden: dict[str, Any]) -> None:
+def test_redacts_server_addresses_in_config(config: dict[str, Any], hidden: dict[str, Any]) -> None:
     assert redaction().config(config) == hidden
 
 
-def test_records_that_are_not_of_pods_stay_as_they_are() -> None:
+def test_non_admission_records_are_unchanged() -> None:
     machine = {"kind": "topology", "id": "m", "input": {"cpus": []}, "want": {}}
     assert redaction().record(machine) is machine
 
 
-def test_messages_of_refused_admissions_in_a_record_are_sentences() -> None:
+def test_redacts_rejection_messages_in_records() -> None:
     pod = {"metadata": {"name": "payroll", "uid": "payroll-7"}, "spec": {"initContainers": [{"name": "auditor"}]}}
     record = {
         "kind": "admission",
@@ -172,7 +172,7 @@ def test_messages_of_refused_admissions_in_a_record_are_sentences() -> None:
     assert reconcile == {"op": "reconcile"}
 
 
-def test_devices_in_a_record_stay_those_of_their_containers() -> None:
+def test_recorded_devices_follow_container_pseudonyms() -> None:
     pod = {"metadata": {"name": "payroll", "uid": "payroll-7"}, "spec": {"containers": [{"name": "auditor"}]}}
     held = {"example.com/gpu": [[1]]}
     devices = {"containers": {"auditor": held}, "allocatable": {"example.com/gpu": [[0], [1]]}}

@@ -1,4 +1,4 @@
-"""Our own state file: exact there and back, and every kind of damage told apart."""
+"""Tests for the pinfold_state file: exact round trips, and detection of each kind of damage."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ from tests.states import epochs, small_state, states
 
 
 def forged(payload: object, schema: int = SCHEMA, inner_schema: int | None = None) -> bytes:
-    """A file with a right digest over whatever payload."""
+    """Return a state file with a valid checksum over an arbitrary payload."""
     if isinstance(payload, dict):
         payload = {**payload, "schema": schema if inner_schema is None else inner_schema}
     text = json.dumps(payload).encode()
@@ -40,7 +40,7 @@ def payload_of(state: State) -> dict[str, object]:
 
 
 @given(states)
-def test_a_state_comes_back_exactly_with_the_pods_in_their_order(state: State) -> None:
+def test_state_round_trips_with_pod_order(state: State) -> None:
     back = decode(encode(state))
     assert back == state
     assert list(back.pods) == list(state.pods)
@@ -48,7 +48,7 @@ def test_a_state_comes_back_exactly_with_the_pods_in_their_order(state: State) -
 
 
 @given(st.data())
-def test_an_encoder_that_has_written_before_writes_the_same_bytes(data: st.DataObject) -> None:
+def test_reused_encoder_writes_same_bytes(data: st.DataObject) -> None:
     encoder = StateEncoder()
     first, second = data.draw(states), data.draw(states)
     mixed = replace(second, pods={**first.pods, **second.pods})
@@ -57,14 +57,14 @@ def test_an_encoder_that_has_written_before_writes_the_same_bytes(data: st.DataO
 
 
 @given(st.integers(0, 10_000), st.integers(1, 255))
-def test_a_changed_byte_is_always_damage(place: int, change: int) -> None:
+def test_detects_any_changed_byte(place: int, change: int) -> None:
     data = bytearray(encode(small_state()))
     data[place % len(data)] ^= change
     with pytest.raises(DamagedStateError):
         decode(bytes(data))
 
 
-def test_a_file_cut_off_anywhere_is_damaged() -> None:
+def test_detects_truncation_at_any_offset() -> None:
     data = encode(small_state())
     for length in range(len(data)):
         with pytest.raises(DamagedStateError):
@@ -84,7 +84,7 @@ def test_a_file_cut_off_anywhere_is_damaged() -> None:
         pytest.param(b"x" * (MAX_BYTES + 1), id="larger than allowed"),
     ],
 )
-def test_what_cannot_be_trusted_is_damaged(data: bytes) -> None:
+def test_invalid_header_or_checksum_is_damaged(data: bytes) -> None:
     with pytest.raises(DamagedStateError):
         decode(data)
 
@@ -121,30 +121,28 @@ def put(name: str, value: object) -> Callable[[dict[str, object]], None]:
         ),
     ],
 )
-def test_intact_bytes_that_the_schema_does_not_allow_are_refused_naming_the_field(
-    change: Callable[[dict[str, object]], None], path: str
-) -> None:
+def test_schema_violation_error_names_the_field(change: Callable[[dict[str, object]], None], path: str) -> None:
     payload = payload_of(small_state())
     change(payload)
     with pytest.raises(UnreadableStateError, match=path):
         decode(forged(payload))
 
 
-def test_an_unknown_field_anywhere_in_a_pod_is_refused() -> None:
+def test_rejects_unknown_field_anywhere_in_pod() -> None:
     payload = payload_of(small_state())
     payload["pods"][0]["first"]["colour"] = "red"  # type: ignore[index]
     with pytest.raises(UnreadableStateError, match=r"pods\[0\].first.colour"):
         decode(forged(payload))
 
 
-def test_one_pod_listed_twice_is_refused() -> None:
+def test_rejects_duplicate_pod_uid() -> None:
     payload = payload_of(small_state())
     payload["pods"] *= 2  # type: ignore[operator]
-    with pytest.raises(UnreadableStateError, match="uid-0 is there twice"):
+    with pytest.raises(UnreadableStateError, match="duplicate UID uid-0"):
         decode(forged(payload))
 
 
-def test_json_too_deep_to_parse_is_unreadable_not_a_crash() -> None:
+def test_deeply_nested_json_is_unreadable_without_crash() -> None:
     text = b"[" * 200_000
     header = b'{"schema":%d,"bytes":%d,"sha256":"%s"}\n' % (
         SCHEMA,
@@ -155,7 +153,7 @@ def test_json_too_deep_to_parse_is_unreadable_not_a_crash() -> None:
         decode(header + text + b"\n")
 
 
-def test_a_newer_file_gives_what_can_be_read_of_it() -> None:
+def test_newer_schema_error_carries_readable_state() -> None:
     state = small_state(7)
     payload = payload_of(state)
     payload["moon_phase"] = "waning"
@@ -167,7 +165,7 @@ def test_a_newer_file_gives_what_can_be_read_of_it() -> None:
 
 
 @pytest.mark.parametrize("cut", [0, 20])
-def test_a_newer_file_of_which_nothing_is_understood_is_still_newer_even_when_torn(cut: int) -> None:
+def test_torn_or_undecodable_newer_file_is_still_reported_as_newer(cut: int) -> None:
     data = forged({"all": "different"}, schema=SCHEMA + 1)
     with pytest.raises(NewerStateError) as caught:
         decode(data[: len(data) - cut])
@@ -175,7 +173,7 @@ def test_a_newer_file_of_which_nothing_is_understood_is_still_newer_even_when_to
 
 
 @given(epochs, st.integers(0, (1 << 48) - 1), st.integers(0, (1 << 64) - 1))
-def test_a_new_epoch_comes_after_the_old_one_as_value_and_as_text(epoch: Epoch, now: int, nonce: int) -> None:
+def test_new_epoch_sorts_after_previous_as_value_and_string(epoch: Epoch, now: int, nonce: int) -> None:
     if epoch.number < (1 << 48) - 1:
         after = Epoch.after(epoch, now_millis=now, nonce=f"{nonce:016x}")
         assert after > epoch
@@ -184,12 +182,12 @@ def test_a_new_epoch_comes_after_the_old_one_as_value_and_as_text(epoch: Epoch, 
 
 
 @pytest.mark.parametrize("text", ["", "1", "00000000000g-0000000000000000", "000000000001-000000000000000", " "])
-def test_an_epoch_that_is_none_is_refused(text: str) -> None:
+def test_rejects_invalid_epoch(text: str) -> None:
     with pytest.raises(EpochError):
         Epoch.parse(text)
 
 
-def test_the_file_grows_with_what_is_held_only() -> None:
+def test_file_size_grows_only_with_allocations() -> None:
     assert len(encode(small_state(pods=0))) < 700
     terminal = replace(small_state().pods["uid-0"], phase=PodPhase.TERMINAL)
     assert len(encode(replace(small_state(pods=0), pods={"uid-0": terminal}))) < 1200

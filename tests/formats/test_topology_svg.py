@@ -1,4 +1,4 @@
-"""The picture: every CPU once, nothing outside its surroundings, and no text as markup."""
+"""Tests for the SVG topology diagram: one square per CPU, layout and escaping."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ def cpu_squares(picture: str) -> list[ElementTree.Element]:
 
 @pytest.fixture(scope="module")
 def large(tmp_path_factory: pytest.TempPathFactory) -> Topology:
-    """512 CPUs: 2 sockets, 4 nodes each, 4 L3 caches of 8 two-thread cores per node."""
+    """Return a topology with 512 CPUs: 2 sockets of 4 NUMA nodes, each with 4 L3 caches of 8 two-thread cores."""
     return read_topology(write_tree(tmp_path_factory.mktemp("large"), regular(2, 4, 4, 8, 2, near_siblings=False)))
 
 
@@ -56,7 +56,7 @@ def everything(placed: tuple[PlacedBlock, ...]) -> Iterator[PlacedBlock]:
 
 
 @pytest.mark.parametrize("machine", MACHINES)
-def test_blocks_stay_inside_and_do_not_overlap(machine: str) -> None:
+def test_blocks_stay_inside_parent_and_do_not_overlap(machine: str) -> None:
     topology = read_topology(FIXTURES / machine)
     placed, width, height = place(topology_blocks(topology), cell_size(len(topology.cpus)))
     assert all(block.x + block.width <= width and block.y + block.height <= height for block in placed)
@@ -87,7 +87,7 @@ def test_owners_colour_their_cpus_and_appear_in_the_legend() -> None:
     assert ">shared pool: 30 CPUs</text>" in picture
 
 
-def test_labels_cannot_become_markup() -> None:
+def test_labels_are_escaped() -> None:
     topology = read_topology(FIXTURES / "q-no-l3")
     hostile = "</text><script>alert('x')</script>&\"'"
     picture = render_svg(topology, {0: CPUOwner(hostile, "owner-1")})
@@ -96,12 +96,12 @@ def test_labels_cannot_become_markup() -> None:
 
 
 @pytest.mark.parametrize("css_class", ["", "Owner", "owner 1", 'a"b', "a;b", "-a"])
-def test_a_class_that_is_no_plain_name_is_refused(css_class: str) -> None:
+def test_rejects_invalid_css_class(css_class: str) -> None:
     with pytest.raises(ValueError, match="not a CSS class name"):
         CPUOwner("somebody", css_class)
 
 
-def test_nodes_without_cpus_and_offline_cpus_are_named_below(tmp_path: Path) -> None:
+def test_footer_lists_cpuless_nodes_and_offline_cpus(tmp_path: Path) -> None:
     assert "NUMA node 2: memory-only, 504 MiB, nearest CPUs 0-3" in render_svg(
         read_topology(FIXTURES / "q-2s-memonly-hmat")
     )

@@ -1,4 +1,4 @@
-"""The readable tree: what goes around what, and the words for sizes. Whole outputs are the golden files of fixtures/sysfs."""
+"""Tests for the text output of `pinfold topology`. Complete outputs are the golden files in fixtures/sysfs."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ MACHINES = sorted(path.name for path in FIXTURES.iterdir())
 
 
 def names(blocks: tuple[Block, ...]) -> list[str]:
-    """The names from the outermost block inwards, first child first."""
+    """Return the block names from the outermost level inwards, following the first child."""
     return [blocks[0].name, *names(blocks[0].inner)] if blocks else []
 
 
@@ -38,19 +38,19 @@ def innermost(blocks: tuple[Block, ...]) -> list[Block]:
         pytest.param("q-arm64-2s2c3n", ["socket 0", "NUMA node 0"], id="a cache said to span sockets is no layer"),
     ],
 )
-def test_the_coarser_partition_goes_outside(machine: str, order: list[str]) -> None:
+def test_coarser_level_is_outermost(machine: str, order: list[str]) -> None:
     assert names(topology_blocks(read_topology(FIXTURES / machine))) == order
 
 
 @pytest.mark.parametrize("machine", MACHINES)
-def test_innermost_blocks_hold_every_cpu_once(machine: str) -> None:
+def test_innermost_blocks_contain_every_cpu_once(machine: str) -> None:
     topology = read_topology(FIXTURES / machine)
     leaves = innermost(topology_blocks(topology))
     assert sum(len(leaf.cpus) for leaf in leaves) == len(topology.cpus)
     assert union(core for leaf in leaves for core in leaf.cores) == topology.lists.online
 
 
-def test_a_block_that_is_cut_by_its_surroundings_says_so(tmp_path: Path) -> None:
+def test_block_spanning_several_parents_is_marked_partial(tmp_path: Path) -> None:
     machine = regular(packages=2, cores=2)
     nodes = (replace(machine.nodes[0], cpus=CPUSet.parse("0-2")), replace(machine.nodes[1], cpus=CPUSet.parse("3")))
     lines = render_text(read_topology(write_tree(tmp_path, replace(machine, nodes=nodes)))).splitlines()
@@ -60,7 +60,7 @@ def test_a_block_that_is_cut_by_its_surroundings_says_so(tmp_path: Path) -> None
     ]
 
 
-def test_cpus_of_no_node_are_shown_as_such(tmp_path: Path) -> None:
+def test_shows_cpus_without_numa_node(tmp_path: Path) -> None:
     write_tree(tmp_path, regular(packages=2))
     (tmp_path / "sys/devices/system/node/node1/cpulist").write_text("4-6\n")
     text = render_text(read_topology(tmp_path))
@@ -68,7 +68,7 @@ def test_cpus_of_no_node_are_shown_as_such(tmp_path: Path) -> None:
     assert "note: listed by no NUMA node: CPUs 7" in text
 
 
-def test_lines_of_cores_stay_within_the_width(tmp_path: Path) -> None:
+def test_core_lines_fit_output_width(tmp_path: Path) -> None:
     topology: Topology = read_topology(write_tree(tmp_path, regular(2, 1, 1, 64, 2, near_siblings=False)))
     assert max(len(line) for line in render_text(topology).splitlines()) <= WIDTH
 
@@ -84,7 +84,7 @@ def lines_of(topology: Topology) -> list[str]:
         pytest.param(Hybrid(capacities=(446, 1024)), "hybrid: capacities 446, 1024", id="capacities (arm64)"),
     ],
 )
-def test_the_summary_names_cores_of_several_kinds(hybrid: Hybrid, line: str, tmp_path: Path) -> None:
+def test_summary_lists_hybrid_core_types(hybrid: Hybrid, line: str, tmp_path: Path) -> None:
     topology = read_topology(write_tree(tmp_path, regular()))
     assert lines_of(replace(topology, hybrid=hybrid))[1] == line
 
@@ -98,17 +98,17 @@ def test_the_summary_names_cores_of_several_kinds(hybrid: Hybrid, line: str, tmp
         pytest.param({"present": "0-3", "possible": "0-3"}, None, id="lists that say the same"),
     ],
 )
-def test_the_summary_names_cpus_that_do_not_run(lists: dict[str, str], line: str | None, tmp_path: Path) -> None:
+def test_summary_lists_offline_cpus(lists: dict[str, str], line: str | None, tmp_path: Path) -> None:
     topology = read_topology(write_tree(tmp_path, regular()))
     online = {"online": "0-3", "directories": "0-3", **lists}
     known = CPULists(**{name: CPUSet.parse(cpus) for name, cpus in online.items()})
     assert lines_of(replace(topology, lists=known))[1] == (line or "")
 
 
-def test_a_machine_that_shows_no_caches_says_so(tmp_path: Path) -> None:
+def test_summary_reports_missing_caches(tmp_path: Path) -> None:
     topology = read_topology(write_tree(tmp_path, regular()))
     bare = replace(topology, llc=tuple(replace(cache, level=None, size_kib=None) for cache in topology.llc))
-    assert lines_of(bare)[0].endswith(", no cache shown")
+    assert lines_of(bare)[0].endswith(", no cache reported")
 
 
 @pytest.mark.parametrize(
@@ -118,15 +118,13 @@ def test_a_machine_that_shows_no_caches_says_so(tmp_path: Path) -> None:
         ("", "NUMA node 7: memory-only, 4 GiB"),
     ],
 )
-def test_a_node_without_cpus_stands_below_the_tree_with_the_cpus_that_are_near(
-    local: str, line: str, tmp_path: Path
-) -> None:
+def test_cpuless_node_is_listed_below_tree_with_nearest_cpus(local: str, line: str, tmp_path: Path) -> None:
     topology = read_topology(write_tree(tmp_path, regular()))
     far = NUMANode(7, NodeKind.MEMORY_ONLY, CPUSet(), 4 << 30, None, (), CPUSet.parse(local))
     assert line in lines_of(replace(topology, numa=(*topology.numa, far)))
 
 
-def test_distances_are_a_table_where_there_are_any_and_something_to_compare(tmp_path: Path) -> None:
+def test_distance_table_requires_several_numa_nodes_with_distances(tmp_path: Path) -> None:
     alone = read_topology(write_tree(tmp_path / "alone", regular()))
     pair = read_topology(write_tree(tmp_path / "pair", regular(packages=2)))
     untold = replace(pair, numa=tuple(replace(node, distances=None) for node in pair.numa))
@@ -148,5 +146,5 @@ def test_distances_are_a_table_where_there_are_any_and_something_to_compare(tmp_
         (67_274_862_592, "62.7 GiB"),
     ],
 )
-def test_sizes_for_people(count: int, text: str) -> None:
+def test_formats_byte_sizes(count: int, text: str) -> None:
     assert format_bytes(count) == text

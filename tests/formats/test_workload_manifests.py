@@ -33,7 +33,7 @@ def workload(kind: str, api: str, metadata: dict[str, Any] | None = None, **spec
         (workload("Job", "batch/v1", {"uid": "from a cluster, with its pods beside it"}, parallelism=3), 0),
     ],
 )
-def test_a_workload_that_no_cluster_knows_counts_as_its_pods(document: dict[str, Any], pods: int) -> None:
+def test_unapplied_workload_expands_to_its_pods(document: dict[str, Any], pods: int) -> None:
     found = decode_objects([document])
     assert found.problems == ()
     assert [pod.namespaced_name for pod in found.pods] == [f"t/w-{number}" for number in range(pods)]
@@ -46,7 +46,7 @@ def test_a_workload_that_no_cluster_knows_counts_as_its_pods(document: dict[str,
         assert pod.containers[0].resources.requests["nvidia.com/gpu"].value() == 1
 
 
-def test_a_job_without_uid_beside_its_pods_is_not_counted_twice() -> None:
+def test_job_listed_with_its_pods_is_not_counted_twice() -> None:
     pod = {
         "apiVersion": "v1",
         "kind": "Pod",
@@ -56,7 +56,7 @@ def test_a_job_without_uid_beside_its_pods_is_not_counted_twice() -> None:
     assert [each.name for each in decode_objects([workload("Job", "batch/v1"), pod]).pods] == ["w-x7k2p"]
 
 
-def test_labels_of_the_workload_count_before_those_of_its_pods() -> None:
+def test_workload_labels_override_pod_template_labels() -> None:
     labels = {"kai.scheduler/queue": "other", "app": "x"}
     objects = decode_objects([workload("Deployment", "apps/v1", {"labels": labels})])
     assert [pod.labels for pod in objects.pods] == [{"kai.scheduler/queue": "other"}]
@@ -64,15 +64,15 @@ def test_labels_of_the_workload_count_before_those_of_its_pods() -> None:
     assert (group.queue, group.priority_class) == ("other", "inference")
 
 
-def test_a_wrong_field_is_named() -> None:
+def test_invalid_field_error_names_the_path() -> None:
     (problem,) = decode_objects([workload("Job", "batch/v1", parallelism="two")]).problems
     assert "Job w: spec.parallelism" in str(problem)
 
 
-def test_a_workload_whose_pods_only_its_operator_knows_is_named() -> None:
+def test_reports_workload_of_unsupported_kind() -> None:
     job = workload("PyTorchJob", "kubeflow.org/v1")
     job["spec"] = {"pytorchReplicaSpecs": {"Worker": {"replicas": 2, "template": job["spec"]["template"]}}}
     (gap,) = decode_objects([job]).gaps
-    assert gap.startswith("PyTorchJob w: its pods are known once a cluster has made them")
+    assert gap.startswith("PyTorchJob w: its pods are unknown until a cluster creates them")
     job["metadata"]["uid"] = "from a cluster"
     assert decode_objects([job]).gaps == ()

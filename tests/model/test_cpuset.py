@@ -1,4 +1,4 @@
-"""CPU sets as values, and the kernel's list format."""
+"""Tests for CPUSet and the kernel's list format."""
 
 from __future__ import annotations
 
@@ -25,14 +25,14 @@ ids = st.sets(st.integers(0, 200))
         (" 0-1\n", [0, 1]),
     ],
 )
-def test_parse(text: str, members: list[int]) -> None:
+def test_parses_cpu_list(text: str, members: list[int]) -> None:
     assert list(CPUSet.parse(text)) == members
 
 
 @pytest.mark.parametrize(
     "text", ["a", "1-", "-1", "3-1", "0,,1", ",", "0 1", "0-3:1/2", "8192", "0-99999999999", "0x1", "١"]
 )
-def test_what_is_no_list_is_refused_with_the_part_that_is_wrong(text: str) -> None:
+def test_invalid_cpu_list_error_quotes_bad_part(text: str) -> None:
     with pytest.raises(CPUListError) as refusal:
         CPUSet.parse(text)
     assert repr(text) in str(refusal.value)
@@ -44,20 +44,20 @@ def test_what_is_no_list_is_refused_with_the_part_that_is_wrong(text: str) -> No
     ("members", "text"),
     [([], ""), ([0], "0"), ([0, 1], "0-1"), ([0, 1, 2, 8], "0-2,8"), ([1, 3, 5], "1,3,5"), ([63, 64, 65], "63-65")],
 )
-def test_text_is_the_kernels(members: list[int], text: str) -> None:
+def test_formats_as_kernel_cpu_list(members: list[int], text: str) -> None:
     assert str(CPUSet.of(members)) == text
     assert format_list(sum(1 << cpu for cpu in members)) == text
 
 
 @given(ids)
-def test_text_reads_back(members: set[int]) -> None:
+def test_cpu_list_round_trips(members: set[int]) -> None:
     cpus = CPUSet.of(members)
     assert CPUSet.parse(str(cpus)) == cpus
     assert list(cpus) == sorted(members)
 
 
 @given(ids, ids)
-def test_a_set_of_cpus_behaves_as_a_set(left: set[int], right: set[int]) -> None:
+def test_cpuset_operations_match_builtin_set(left: set[int], right: set[int]) -> None:
     one, other = CPUSet.of(left), CPUSet.of(right)
     assert set(one | other) == left | right
     assert set(one & other) == left & right

@@ -1,4 +1,4 @@
-"""The memo of per-pod results."""
+"""Tests for the cache of per-pod results."""
 
 import pytest
 from hypothesis import given

@@ -1,4 +1,4 @@
-"""The kubelet's discovered form of a machine: which CPUs are one core, what cores are called, which caches they share."""
+"""Tests for the kubelet-style topology discovery: core grouping, core IDs and uncore caches."""
 
 from __future__ import annotations
 
@@ -13,28 +13,28 @@ def lists(masks: dict[int, int]) -> dict[int, str]:
     return {element: format_list(mask) for element, mask in masks.items()}
 
 
-def test_a_core_is_named_by_its_lowest_cpu() -> None:
+def test_core_id_is_its_lowest_cpu() -> None:
     topology = discover([RawCPU(cpu, core=10 + cpu % 2, socket=0, numa=0) for cpu in (3, 2, 1, 0)])
     assert [cpu.id for cpu in topology.cpus] == [0, 1, 2, 3]
     assert lists(dict(topology.core_masks)) == {0: "0,2", 1: "1,3"}
 
 
-def test_equal_core_ids_in_other_sockets_and_nodes_are_other_cores() -> None:
+def test_same_core_id_in_different_socket_or_node_is_different_core() -> None:
     topology = discover([RawCPU(0, 0, 0, 0), RawCPU(1, 0, 1, 0), RawCPU(2, 0, 1, 1), RawCPU(3, 0, 1, 1)])
     assert lists(dict(topology.core_masks)) == {0: "0", 1: "1", 2: "2-3"}
 
 
-def test_without_caches_the_socket_stands_for_one() -> None:
+def test_uncore_cache_defaults_to_socket() -> None:
     topology = discover([RawCPU(0, 0, 7, 0), RawCPU(1, 1, 7, 0), RawCPU(2, 0, 9, 1)])
     assert lists(dict(topology.uncore_masks)) == {7: "0-1", 9: "2"}
 
 
-def test_the_first_cache_reported_for_a_core_is_the_cores() -> None:
+def test_core_uses_first_reported_uncore_cache() -> None:
     topology = discover([RawCPU(0, 0, 0, 0, None), RawCPU(1, 0, 0, 0, 5), RawCPU(2, 1, 0, 0, 6), RawCPU(3, 1, 0, 0, 7)])
     assert [cpu.uncore for cpu in topology.cpus] == [5, 5, 6, 6]
 
 
-def test_a_cache_id_that_repeats_in_another_socket_is_one_cache() -> None:
+def test_same_cache_id_in_different_sockets_is_one_cache() -> None:
     topology = discover([RawCPU(0, 0, 0, 0, 1), RawCPU(1, 0, 1, 1, 1)])
     assert lists(dict(topology.uncore_masks)) == {1: "0-1"}
 
@@ -48,7 +48,7 @@ def test_a_cache_id_that_repeats_in_another_socket_is_one_cache() -> None:
         (discover([]), 0, 0, 0),
     ],
 )
-def test_averages_are_the_kubelets_integer_ones(
+def test_averages_round_down_like_kubelet(
     topology: CPUTopology, per_core: int, per_socket: int, per_uncore: int
 ) -> None:
     assert (topology.cpus_per_core, topology.cpus_per_socket, topology.cpus_per_uncore) == (
@@ -69,14 +69,16 @@ def test_averages_are_the_kubelets_integer_ones(
         ),
     ],
 )
-def test_levels_of_picking(drawing: str, numa_is_outer: bool, outer: list[str], inner: list[list[str]]) -> None:
+def test_allocation_levels_order_sockets_and_numa_nodes(
+    drawing: str, numa_is_outer: bool, outer: list[str], inner: list[list[str]]
+) -> None:
     topology = drawn(drawing)
     assert topology.numa_is_outer is numa_is_outer
     assert [format_list(mask) for mask in topology.outer_masks] == outer
     assert [[format_list(mask) for mask in topology.inner_of[element]] for element in topology.outer_masks] == inner
 
 
-def test_the_cores_and_caches_of_an_element_are_known() -> None:
+def test_maps_numa_nodes_and_sockets_to_cores_and_caches() -> None:
     topology = drawn("0+4 1+5 / 2+6 |; 3+7")
     first, second = topology.numa_masks.values()
     assert [format_list(core) for core in topology.cores_of[first]] == ["0,4", "1,5", "2,6"]
@@ -89,7 +91,7 @@ def test_topologies_of_the_same_cpus_are_equal() -> None:
     assert drawn("0+1 2+3") != drawn("0 1 2 3")
 
 
-def test_a_machine_knows_nodes_with_memory_only() -> None:
+def test_machine_includes_memory_only_numa_nodes() -> None:
     machine = Machine(drawn("0 1 |; 2 3"), numa_memory={0: {}, 1: {}, 4: {"memory": 1 << 30}}, distances={})
     assert machine.numa_nodes == (0, 1, 4)
     assert machine.numa_mask == 0b10011

@@ -1,4 +1,4 @@
-"""Kubernetes quantities: read as Go reads them, exact, and printed in its canonical form."""
+"""Tests that Kubernetes quantities are exact, and are parsed and printed as in Go."""
 
 from __future__ import annotations
 
@@ -72,7 +72,7 @@ def test_a_quantity_is_an_exact_number(text: str | int | float, number: int | Fr
         pytest.param("1000E", "1e21", id="beyond E an exponent is written"),
     ],
 )
-def test_sizes_at_the_edge_are_rounded_and_capped_as_in_go(text: str, canonical: str) -> None:
+def test_extreme_amounts_are_rounded_and_capped_as_in_go(text: str, canonical: str) -> None:
     assert str(Quantity.parse(text)) == canonical
 
 
@@ -82,27 +82,27 @@ _TOO_LONG = ["1e1000", "1e999999999", "9" * 37, "9" * 200, "1" + "0" * 5000, "0.
 
 
 @pytest.mark.parametrize("text", [*_NO_NUMBER, *_NO_SUFFIX, *_TOO_LONG])
-def test_what_is_no_quantity_is_refused(text: str) -> None:
+def test_rejects_invalid_quantity(text: str) -> None:
     with pytest.raises(QuantityError):
         Quantity.parse(text)
 
 
 @pytest.mark.parametrize("value", [None, True, float("nan"), float("inf"), [], {}, 10**400, b"1"])
-def test_what_is_no_text_and_no_number_is_refused(value: object) -> None:
+def test_rejects_unsupported_types(value: object) -> None:
     with pytest.raises(QuantityError):
         Quantity.parse(value)
 
 
-def test_an_error_shows_the_text_but_not_all_of_it() -> None:
+def test_error_truncates_long_input() -> None:
     with pytest.raises(QuantityError) as refused:
         Quantity.parse("12 GB")
-    assert str(refused.value) == "invalid quantity '12 GB': GB is no suffix, write 12G or 12Gi"
+    assert str(refused.value) == "invalid quantity '12 GB': GB is not a valid suffix; write 12G or 12Gi"
     with pytest.raises(QuantityError) as refused:
         Quantity.parse("x" * 10**6)
     assert len(str(refused.value)) < 150
 
 
-def test_an_integer_that_cannot_even_be_printed_is_refused() -> None:
+def test_rejects_extremely_large_integer() -> None:
     with pytest.raises(QuantityError):
         Quantity.parse(10**5000)
 
@@ -132,7 +132,7 @@ def test_an_integer_that_cannot_even_be_printed_is_refused() -> None:
         ("-1.5Gi", "-1536Mi"),
     ],
 )
-def test_a_quantity_is_printed_in_the_canonical_form_of_its_family(text: str, canonical: str) -> None:
+def test_prints_canonical_form_of_suffix_family(text: str, canonical: str) -> None:
     assert str(Quantity.parse(text)) == canonical
 
 
@@ -153,20 +153,20 @@ def test_whole_units_and_thousandths_are_rounded_away_from_zero(text: str, value
     assert (quantity.value(), quantity.milli_value(), quantity.is_whole) == (value, milli, whole)
 
 
-def test_the_family_of_suffixes_is_no_part_of_the_amount() -> None:
+def test_suffix_family_does_not_affect_equality() -> None:
     assert Quantity.parse("1Ki") == Quantity.parse("1024") == Quantity.parse("1.024e3")
     assert len({Quantity.parse("1Ki"), Quantity.parse("1024")}) == 1
     assert Quantity.parse("1000m") < Quantity.parse("1.5") < Quantity.parse("1Ki")
 
 
-def test_a_sum_is_printed_in_the_family_of_its_first_amount_that_is_not_zero() -> None:
+def test_sum_uses_format_of_first_nonzero_operand() -> None:
     assert str(Quantity.parse("1Gi") + Quantity.parse("1G")) == "2073741824"
     assert str(Quantity.parse("0") + Quantity.parse("1Gi")) == "1Gi"
     assert str(Quantity.parse("1Gi") - Quantity.parse("512Mi")) == "512Mi"
     assert Quantity.parse("0.1") + Quantity.parse("0.2") == Quantity.parse("0.3")
 
 
-def test_a_sum_beyond_the_cap_keeps_its_amount_when_it_is_read_back() -> None:
+def test_sum_above_binary_cap_round_trips() -> None:
     most = Quantity.parse("8Ei")
     assert str(most + most) == "18446744073709551614"
     assert str(Quantity.of(1 << 64, QuantityFormat.BINARY_SI)) == "18446744073709551616"
@@ -178,12 +178,12 @@ def test_zero_is_falsy() -> None:
 
 
 @given(quantities)
-def test_the_canonical_form_reads_back_to_the_same_amount(quantity: Quantity) -> None:
+def test_canonical_form_round_trips(quantity: Quantity) -> None:
     assert Quantity.parse(str(quantity)) == quantity
 
 
 @given(st.integers(0, 10**30), st.integers(0, 9), st.sampled_from(["", "m", "k", "Mi", "e-4"]))
-def test_a_decimal_point_moves_nothing(digits: int, places: int, suffix: str) -> None:
+def test_decimal_point_position_does_not_change_value(digits: int, places: int, suffix: str) -> None:
     shifted = f"{digits // 10**places}.{digits % 10**places:0{places}d}" if places else str(digits)
     expected = min(Quantity.parse(f"1{suffix}").number * Fraction(digits, 10**places), Fraction(10**36))
     found = Quantity.parse(f"{shifted}{suffix}").number
@@ -195,8 +195,8 @@ def test_a_decimal_point_moves_nothing(digits: int, places: int, suffix: str) ->
 @pytest.mark.parametrize(
     ("text", "said"),
     [
-        ("4GB", "GB is no suffix, write 4G or 4Gi"),
-        ("512mb", "mb is no suffix, write 512M or 512Mi"),
+        ("4GB", "GB is not a valid suffix; write 4G or 4Gi"),
+        ("512mb", "mb is not a valid suffix; write 512M or 512Mi"),
         ("1 GiB", "write 1Gi"),
         ("1GI", "write 1Gi"),
         ("4 Gi", "write 4Gi"),
@@ -209,7 +209,7 @@ def test_a_decimal_point_moves_nothing(digits: int, places: int, suffix: str) ->
         ("two", "not a number with an optional suffix"),
     ],
 )
-def test_an_amount_as_people_write_it_is_refused_with_the_right_spelling(text: str, said: str) -> None:
+def test_informal_spelling_error_suggests_correction(text: str, said: str) -> None:
     with pytest.raises(QuantityError) as refused:
         Quantity.parse(text)
     assert str(refused.value).endswith(said)

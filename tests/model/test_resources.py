@@ -1,4 +1,4 @@
-"""Resource lists: sums, maxima, and what containers need together."""
+"""Tests for sums, maxima and pod-wide aggregation of resource lists."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from agent.model.pod import Container, ContainerKind, add, aggregate, is_pod_lev
 from tests.pods import amounts, app, containers, init, sidecar, spelt
 
 
-def test_a_sum_and_a_maximum_name_what_any_list_names() -> None:
+def test_sum_and_maximum_include_resources_of_all_lists() -> None:
     one, other = amounts("cpu=1 memory=1Gi"), amounts("cpu=500m hugepages-2Mi=0")
     assert spelt(add(one, other)) == "cpu=1500m hugepages-2Mi=0 memory=1Gi"
     assert spelt(maximum(one, other)) == "cpu=1 hugepages-2Mi=0 memory=1Gi"
@@ -34,12 +34,12 @@ def test_a_sum_and_a_maximum_name_what_any_list_names() -> None:
         pytest.param([], "", id="no containers"),
     ],
 )
-def test_containers_need_what_their_busiest_moment_needs(parts: list[Container], expected: str) -> None:
+def test_aggregate_is_peak_over_pod_lifetime(parts: list[Container], expected: str) -> None:
     assert spelt(aggregate((part.kind, part.resources.requests) for part in parts)) == expected
 
 
 @given(containers)
-def test_no_moment_of_a_pod_exceeds_the_aggregate(parts: tuple[Container, ...]) -> None:
+def test_usage_never_exceeds_aggregate(parts: tuple[Container, ...]) -> None:
     total = aggregate((part.kind, part.resources.requests) for part in parts)
     running: list[Container] = []
     for part in parts:

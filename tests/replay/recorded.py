@@ -1,4 +1,4 @@
-"""Running a file of records as `pinfold replay --check` does, in this process."""
+"""Helpers that replay a file of records in-process, like `pinfold replay --check`."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ RECORDS = Path(__file__).parent / "records"
 
 
 def lines(path: Path) -> list[str]:
-    """The lines of a file, plain or packed."""
+    """Read the lines of a plain or compressed file."""
     if path.suffix == ".gz":
         with gzip.open(path, "rt", encoding="utf-8") as stream:
             return list(stream)
@@ -23,14 +23,14 @@ def lines(path: Path) -> list[str]:
 
 
 def answered(path: Path) -> Iterator[tuple[dict[str, Any], dict[str, Any]]]:
-    """Every record with our answer."""
+    """Replay a file, pairing each record with pinfold's result."""
     for record, line in answers(lines(path), Context()):
         assert isinstance(record, dict)
         yield record, line
 
 
 def differences(path: Path) -> tuple[Tally, list[str]]:
-    """The count, and every difference with the record's id."""
+    """Return the tally, and each difference with its record ID."""
     tally = Tally()
     found = []
     for record, line in answered(path):
@@ -41,5 +41,5 @@ def differences(path: Path) -> tuple[Tally, list[str]]:
 
 
 def ids(path: Path, kind: str) -> list[str]:
-    """The ids of the records of a kind."""
+    """Return the IDs of the records of one kind."""
     return [record["id"] for record in map(json.loads, lines(path)) if record["kind"] == kind]

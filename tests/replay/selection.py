@@ -58,7 +58,7 @@ def select(path: Path) -> list[str]:
 
 
 def sources() -> list[Path]:
-    """The files of the full vectors."""
+    """List the files of the full test vectors."""
     return sorted(CONFORMANCE.glob("*/*.jsonl.gz"))
 
 

@@ -1,4 +1,4 @@
-"""Scenarios of pods that come and go: our own, rule by rule, and the recorded ones."""
+"""Tests for `admission` records: one scenario per rule, and the recorded kubelet scenarios."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ STATIC = {"cpu_policy": "static", "reserved_cpus": "0", "memory_policy": "None"}
 
 @pytest.fixture(scope="module")
 def ours() -> dict[str, Any]:
-    """Our own records by id, with the difference that `check` finds."""
+    """Map the ID of each record in tests/replay/records to the difference that `check` finds."""
     context, found = Context(), {}
     for text in lines(OURS):
         record = json.loads(text)
@@ -29,7 +29,7 @@ def ours() -> dict[str, Any]:
 
 
 @pytest.mark.parametrize("name", ids(OURS, "admission"))
-def test_a_rule_holds(name: str, ours: dict[str, Any]) -> None:
+def test_admission_scenario_matches_expected_result(name: str, ours: dict[str, Any]) -> None:
     assert ours[name] is None
 
 
@@ -41,13 +41,13 @@ def replayed(*ops: dict[str, Any], **config: Any) -> dict[str, Any]:
     return output
 
 
-def test_a_configuration_that_does_not_start_gives_an_error_and_an_outcome_for_every_op() -> None:
+def test_invalid_config_returns_error_and_empty_outcomes() -> None:
     output = replayed(ADMITTED, {"op": "reconcile"}, cpu_policy="dynamic")
     assert output["error"] == output["init"]["error"] == 'unknown policy: "dynamic"'
     assert output["ops"] == [{}, {}]
 
 
-def test_while_the_agent_is_down_pods_are_refused_and_ends_are_remembered() -> None:
+def test_while_agent_is_down_pods_are_rejected_and_removals_are_applied() -> None:
     down = {"op": "restart", "readmit": True, "config": {"cpu_policy": "dynamic"}}
     up = {"op": "restart", "readmit": True, "config": {"cpu_policy": "static"}}
     ended = {"op": "remove", "uid": "a"}
@@ -59,7 +59,7 @@ def test_while_the_agent_is_down_pods_are_refused_and_ends_are_remembered() -> N
     assert again["readmitted"] == []
 
 
-def test_an_op_that_does_not_exist_is_a_bad_record() -> None:
+def test_unknown_op_is_bad_record() -> None:
     assert "unknown op 'evict'" in replayed({"op": "evict"})["error"]
 
 
@@ -67,7 +67,7 @@ def test_an_op_that_does_not_exist_is_a_bad_record() -> None:
 @pytest.mark.parametrize(
     "name", ["admission", "admission_podlevel", "admission_irregular", "admission_podlevel_irregular"]
 )
-def test_recorded_scenarios_come_out_as_wanted(name: str) -> None:
+def test_recorded_admission_scenarios_match(name: str) -> None:
     tally, found = differences(KUBELET / f"{name}.jsonl.gz")
     assert found == []
     assert tally.known == 0

@@ -1,4 +1,4 @@
-"""The comparison itself: it finds every wrong answer, and only these. A check that cannot fail is a defect."""
+"""Tests that the replay comparison detects every incorrect result and accepts every correct one."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ MANY_NODES = {"error": "unsupported on machines with more than 8 NUMA Nodes"}
 
 
 def mutations(value: Any, path: Path = ()) -> Iterator[tuple[Path, Any]]:
-    """Every place of an answer with another value for it that means something else."""
+    """Yield each path in a result together with a different value for it."""
     match value:
         case dict():
             for key, inner in value.items():
@@ -41,7 +41,7 @@ def mutations(value: Any, path: Path = ()) -> Iterator[tuple[Path, Any]]:
             yield (
                 path,
                 value + (1 if "fairShare" not in path else 1 + abs(value)),
-            )  # shares are floats: 1e-9 does not count
+            )  # shares are floats, compared with a tolerance of 1e-9
             yield path, str(value)
         case str():
             yield path, "x" + value
@@ -66,7 +66,7 @@ def judged(record: dict[str, Any], output: Any) -> str | None:
 
 
 def whole(name: str) -> list[tuple[dict[str, Any], Any]]:
-    """Our records with everything that we answer as what is wanted, and our answers."""
+    """Return the project's records with `want` set to pinfold's full result, each paired with that result."""
     found = []
     for record, line in answered(RECORDS / name):
         output = line["output"]
@@ -78,19 +78,19 @@ def whole(name: str) -> list[tuple[dict[str, Any], Any]]:
 OURS = [*whole("admission.jsonl"), *whole("startup.jsonl")]
 
 
-def test_a_right_answer_is_right() -> None:
+def test_correct_result_matches() -> None:
     assert [judged(record, output) for record, output in OURS] == [None] * len(OURS)
 
 
 @given(st.data())
-def test_every_change_of_a_right_answer_is_found(data: st.DataObject) -> None:
+def test_detects_every_changed_value(data: st.DataObject) -> None:
     record, output = data.draw(st.sampled_from(OURS))
     path, value = data.draw(st.sampled_from(list(mutations(output))))
     assert judged(record, changed(output, path, value)) is not None, (record["id"], path, value)
 
 
 @given(st.data())
-def test_every_key_that_is_missing_is_found(data: st.DataObject) -> None:
+def test_detects_every_missing_key(data: st.DataObject) -> None:
     record, output = data.draw(st.sampled_from(OURS))
     places = [path for path, value in leaves(output) if path[-1] not in INFORMATION and not empty(value)]
     path = data.draw(st.sampled_from(places))
@@ -103,7 +103,7 @@ def test_every_key_that_is_missing_is_found(data: st.DataObject) -> None:
 
 
 def leaves(value: Any, path: Path = ()) -> Iterator[tuple[Path, Any]]:
-    """Every key of every map in an answer."""
+    """Yield the path of every key of every map in a result."""
     if isinstance(value, dict):
         for key, inner in value.items():
             yield (*path, key), inner
@@ -114,7 +114,7 @@ def leaves(value: Any, path: Path = ()) -> Iterator[tuple[Path, Any]]:
 
 
 def empty(value: Any) -> bool:
-    """Null, absent and empty are the same for what grants hold."""
+    """Return whether an allocation is null, absent or empty, which all compare equal."""
     if isinstance(value, dict):
         return all(map(empty, value.values()))
     return value is None or value == []
@@ -145,7 +145,7 @@ STATE = {
         pytest.param(("machine_state", "0", "memory", "hugepages-1Gi"), {"free": 1}, id="a resource more"),
     ],
 )
-def test_what_is_not_wanted_is_found_in_maps_whose_keys_are_data(path: Path, extra: Any) -> None:
+def test_detects_extra_keys_in_data_maps(path: Path, extra: Any) -> None:
     record = scenario({"ops": [{"state": STATE}], "init": {}})
     assert judged(record, {"init": {}, "ops": [{"state": STATE}]}) is None
     assert judged(record, {"init": {}, "ops": [{"state": changed(STATE, path, extra)}]}) is not None
@@ -161,7 +161,7 @@ def scenario(want: dict[str, Any] | None, ops: int = 1, **more: Any) -> dict[str
     } | more
 
 
-def test_blocks_and_hints_are_sets_and_null_is_empty() -> None:
+def test_blocks_and_hints_compare_as_sets_and_null_equals_empty() -> None:
     record = scenario({"init": {}, "ops": [{"state": STATE}]})
     state = changed(STATE, ("memory_pod_entries", "a"), list(reversed(STATE["memory_pod_entries"]["a"])))  # type: ignore[index]
     assert judged(record, {"init": {}, "ops": [{"state": {**state, "more": 1}}]}) is None
@@ -171,7 +171,7 @@ def test_blocks_and_hints_are_sets_and_null_is_empty() -> None:
     assert judged(record, {"init": {}, "ops": [{"pod": bare, "state": {"shared_cpus": "0"}}]}) is None
 
 
-def test_messages_may_say_more_but_not_less() -> None:
+def test_messages_match_by_prefix() -> None:
     record = scenario({"init": {}, "ops": [{"admitted": False, "reason": "R", "message": "too few"}]})
     for message, right in (("too few CPUs", True), ("too few", True), ("too fe", False), ("far too few", False)):
         answer_ = {"admitted": False, "reason": "R", "message": message}
@@ -211,7 +211,7 @@ def test_messages_may_say_more_but_not_less() -> None:
         ),
     ],
 )
-def test_where_nothing_is_demanded_an_answer_must_still_be_safe(outcomes: list[dict[str, Any]], found: str) -> None:
+def test_result_without_want_must_still_be_safe(outcomes: list[dict[str, Any]], found: str) -> None:
     said = judged(scenario(None, ops=2), {"init": {}, "ops": outcomes})
     assert said is not None
     if found != "no outcome":
@@ -220,7 +220,7 @@ def test_where_nothing_is_demanded_an_answer_must_still_be_safe(outcomes: list[d
     assert judged(until, {"init": {}, "ops": outcomes}) is not None
 
 
-def test_a_pick_where_nothing_is_demanded_has_the_right_size_and_takes_what_is_free() -> None:
+def test_cpu_selection_without_want_must_have_right_size_and_be_available() -> None:
     record = {"kind": "take_cpus", "id": "x", "input": {"n": 2, "available": "1-3"}, "want": None}
     for output, right in (
         ({"cpus": "1-2"}, True),
@@ -242,18 +242,18 @@ def test_a_pick_where_nothing_is_demanded_has_the_right_size_and_takes_what_is_f
         ({"cpus": "1"}, {"cpus": ""}),
     ],
 )
-def test_an_error_is_not_an_answer_and_an_answer_no_error(want: dict[str, Any], output: dict[str, Any]) -> None:
+def test_error_and_success_do_not_match_each_other(want: dict[str, Any], output: dict[str, Any]) -> None:
     record = {"kind": "take_cpus", "id": "x", "input": {"n": 1, "available": "1"}, "want": want}
     assert judged(record, output) is not None
 
 
-def test_any_of_several_errors_is_right_and_no_other() -> None:
+def test_only_listed_alternative_errors_match() -> None:
     record = {"kind": "startup", "id": "x", "input": {}, "want": {"error": "a"}, "alternative_errors": ["a", "b"]}
     for output, right in (({"error": "b!"}, True), ({"error": "c"}, False), ({"error": ""}, False), ({}, False)):
         assert (judged(record, output) is None) is right, output
 
 
-def test_a_bad_record_and_a_record_without_want_count_as_different() -> None:
+def test_bad_record_and_record_without_want_count_as_differences() -> None:
     tally = Tally()
     assert check({"kind": "startup"}, {"error": "bad record"}, tally) == "bad record"
     assert check({"kind": "startup"}, {"output": {}}, tally) is not None
@@ -274,7 +274,7 @@ NOT_COMPARED = {
 @pytest.mark.shared
 @pytest.mark.parametrize("name", SHARED_KINDS)
 @given(data=st.data())
-def test_a_changed_answer_to_a_recorded_question_is_found(name: str, data: st.DataObject) -> None:
+def test_detects_changed_result_of_recorded_decision(name: str, data: st.DataObject) -> None:
     record, output, wanted = data.draw(st.sampled_from(recorded(name)))
     path, value = data.draw(st.sampled_from(wanted))
     assert judged(record, changed(output, path, value)) is not None, (record["id"], path, value)
@@ -282,7 +282,7 @@ def test_a_changed_answer_to_a_recorded_question_is_found(name: str, data: st.Da
 
 @functools.cache
 def recorded(name: str) -> list[tuple[dict[str, Any], Any, list[tuple[Path, Any]]]]:
-    """Some recorded questions of a kind that demand something, with our answers and the changes of these that matter."""
+    """Return sample records of a kind that have a `want`, with pinfold's results and their relevant mutations."""
     context, found = Context(), []
     file = f"{'take_cpus' if name == 'topology' else name}.jsonl.gz"
     for record in records((KUBELET if (KUBELET / file).exists() else QUEUES) / file):
@@ -302,7 +302,7 @@ def recorded(name: str) -> list[tuple[dict[str, Any], Any, list[tuple[Path, Any]
 
 
 def reaches(want: Any, path: Path) -> bool:
-    """Whether this place of an answer is compared."""
+    """Return whether the comparison covers this path of a result."""
     for step in path:
         try:
             want = want[step]
@@ -327,7 +327,7 @@ def reaches(want: Any, path: Path) -> bool:
         ),
     ],
 )
-def test_a_known_difference_is_counted_where_it_explains_the_answer(
+def test_known_difference_is_counted_only_if_it_explains_mismatch(
     kind: str, want: dict[str, Any], output: dict[str, Any], known: bool
 ) -> None:
     tally = Tally()

@@ -1,4 +1,4 @@
-"""Records of kind checkpoint, ours and the recorded ones."""
+"""Tests for replaying `checkpoint` records."""
 
 from __future__ import annotations
 
@@ -13,19 +13,19 @@ from agent.replay.runner import Context
 from tests.shared import KUBELET, records
 
 
-def test_a_record_gives_verdict_and_state() -> None:
+def test_returns_verdict_and_state() -> None:
     file = '{"policyName":"static","defaultCpuSet":"0-1","checksum":1636926438}'
     output = replay({"manager": "cpu", "file": file}, Context())
     assert json.loads(json.dumps(output))["verdict"] == "valid"
     assert output["state"]["defaultCpuSet"] == "0-1"
 
 
-def test_a_lone_surrogate_in_a_record_is_what_go_would_have_read() -> None:
+def test_lone_surrogate_is_decoded_as_in_go() -> None:
     output = replay({"manager": "cpu", "file": '{"policyName":"\ud800","checksum":0}'}, Context())
     assert (output["verdict"], output["state"]["policyName"]) == ("unverified", "\ufffd")
 
 
-def test_the_answer_is_plain_json_numbers_of_numa_nodes_included() -> None:
+def test_result_is_plain_json_with_string_numa_ids() -> None:
     file = (
         '{"policyName":"Static","machineState":{"1":{"numberOfAssignments":0,"memoryMap":{},"cells":[1]}},"checksum":0}'
     )
@@ -33,13 +33,13 @@ def test_the_answer_is_plain_json_numbers_of_numa_nodes_included() -> None:
     assert json.loads(json.dumps(output)) == output
 
 
-def test_an_unknown_manager_is_refused() -> None:
+def test_rejects_unknown_manager() -> None:
     with pytest.raises(BadInputError, match="'device'"):
         replay({"manager": "device", "file": ""}, Context())
 
 
 @pytest.mark.shared
-def test_every_recorded_file_gets_its_verdict_and_its_state() -> None:
+def test_recorded_checkpoints_match_verdict_and_state() -> None:
     seen = 0
     for record in records(KUBELET / "checkpoint.jsonl.gz"):
         if record["kind"] != "checkpoint" or record["want"] is None:

@@ -1,4 +1,4 @@
-"""What the daemon records of its looks, as it is and under pseudonyms, replayed in this process."""
+"""Tests that the daemon's decision records replay identically, both as written and redacted."""
 
 from __future__ import annotations
 
@@ -44,8 +44,10 @@ PODS = {
 }
 
 
-def looks(managers: Managers, wanted: Sequence[Sequence[DesiredPod]], **seen: Any) -> Iterator[dict[str, Any]]:
-    """The records of one look after another, each following the one before it where it can, as the daemon writes them."""
+def record_iterations(
+    managers: Managers, wanted: Sequence[Sequence[DesiredPod]], **seen: Any
+) -> Iterator[dict[str, Any]]:
+    """Return the records of successive loop iterations, chained with `follows` as the daemon writes them."""
     machine = topology_record(managers.machine)
     yield machine
     state, start = State(Epoch(0, "0" * 16), grants=fresh(managers)), ""
@@ -65,7 +67,7 @@ def looks(managers: Managers, wanted: Sequence[Sequence[DesiredPod]], **seen: An
 
 
 def differences(records: Sequence[dict[str, Any]]) -> list[str]:
-    """What a replay of these, once written and read, answers otherwise."""
+    """Serialize and replay the records, and return the differences."""
     context, tally = Context(), Tally()
     found = (check(record, answer(record, context), tally) for record in map(json.loads, map(json.dumps, records)))
     return [difference for difference in found if difference]
@@ -76,14 +78,14 @@ sources = st.sampled_from(["manifests", "kubelet"])
 
 
 @given(visits, sources)
-def test_whatever_comes_and_goes_replays_as_it_was_decided(wanted: list[list[str]], source: str) -> None:
-    records = list(looks(NODE, [[DesiredPod(PODS[name], source) for name in names] for names in wanted]))
+def test_any_sequence_of_admissions_and_removals_replays_identically(wanted: list[list[str]], source: str) -> None:
+    records = list(record_iterations(NODE, [[DesiredPod(PODS[name], source) for name in names] for names in wanted]))
     assert differences(records) == []
 
 
 @given(visits, sources)
-def test_under_pseudonyms_it_replays_the_same_and_no_name_is_left(wanted: list[list[str]], source: str) -> None:
-    records = list(looks(NODE, [[DesiredPod(PODS[name], source) for name in names] for names in wanted]))
+def test_redacted_records_replay_identically_and_contain_no_names(wanted: list[list[str]], source: str) -> None:
+    records = list(record_iterations(NODE, [[DesiredPod(PODS[name], source) for name in names] for names in wanted]))
     redaction = Redaction(b"key")
     hidden = [dict(redaction.record(record)) for record in records]
     assert differences(hidden) == []
@@ -92,35 +94,35 @@ def test_under_pseudonyms_it_replays_the_same_and_no_name_is_left(wanted: list[l
     assert hidden[0] == records[0]  # a machine has no names
 
 
-def test_a_changed_outcome_is_a_difference() -> None:
-    records = list(looks(NODE, [[DesiredPod(PODS["middle"])]]))
+def test_detects_changed_outcome() -> None:
+    records = list(record_iterations(NODE, [[DesiredPod(PODS["middle"])]]))
     records[1]["want"]["ops"][0]["pod"]["containers"][0]["assigned_cpus"] = "1-2"
     assert "assigned_cpus" in differences(records)[0]
 
 
-def test_a_record_that_follows_another_one_needs_it() -> None:
-    machine, first, second = looks(
+def test_follows_record_requires_its_predecessor() -> None:
+    machine, first, second = record_iterations(
         NODE, [[DesiredPod(PODS["small"])], [DesiredPod(PODS["small"]), DesiredPod(PODS["middle"])]]
     )
     assert second["input"]["follows"] == first["id"]
     assert differences([machine, first, second]) == []
-    assert "which it follows" in differences([machine, second])[0]
+    assert "must directly follow" in differences([machine, second])[0]
 
 
-def test_a_pod_that_a_kubelet_admitted_and_that_gets_its_place_later_is_replayed_as_placed() -> None:
+def test_unplaced_pod_allocated_later_is_replayed_as_placed() -> None:
     full = [DesiredPod(PODS["large"], "kubelet"), DesiredPod(PODS["middle"], "kubelet")]
-    records = list(looks(NODE, [full, full[1:]]))
+    records = list(record_iterations(NODE, [full, full[1:]]))
     ops = records[-1]["input"]["ops"]
     assert [op["op"] for op in ops] == ["remove", "admit"]
     assert ops[1]["placed"] is True
     assert differences(records) == []
 
 
-def test_devices_that_decided_are_in_the_record() -> None:
+def test_record_includes_devices_used_in_decision() -> None:
     asks = app("cpu=2 memory=1Gi example.com/device=1", "cpu=2 memory=1Gi example.com/device=1")
     near = NodeDevices({"gpu": {"app": {"example.com/device": (0b10,)}}}, {"example.com/device": (0b01, 0b10)})
     managers = node(regular(8, sockets=2, numa=2), topology_policy="single-numa-node")
-    records = list(looks(managers, [[DesiredPod(named("gpu", asks), "kubelet")]], devices=near))
+    records = list(record_iterations(managers, [[DesiredPod(named("gpu", asks), "kubelet")]], devices=near))
     assert records[1]["input"]["ops"][0]["devices"]
     assert records[1]["want"]["ops"][0]["pod"]["containers"][0]["assigned_cpus"] == "4-5"
     assert differences(records) == []
@@ -137,7 +139,7 @@ def test_devices_that_decided_are_in_the_record() -> None:
         ([Decision(DecisionKind.ADOPTED, POD_LEVEL)], False),
     ],
 )
-def test_only_looks_that_a_replay_can_repeat_are_followed(decisions: list[Decision], follows: bool) -> None:
+def test_only_replayable_iterations_can_be_followed(decisions: list[Decision], follows: bool) -> None:
     assert can_follow(decisions) is follows
 
 
@@ -150,19 +152,19 @@ def test_only_looks_that_a_replay_can_repeat_are_followed(decisions: list[Decisi
         Decision(DecisionKind.RESIZE_STARTED, POD_LEVEL),
     ],
 )
-def test_what_no_replay_can_decide_leaves_no_record(decision: Decision) -> None:
+def test_non_replayable_decisions_produce_no_record(decision: Decision) -> None:
     state = State(Epoch(0, "0" * 16), grants=fresh(NODE))
     assert decision_record("x", "machine", NODE.config, ROOM, state, state, [decision]) is None
 
 
-def test_labels_and_statuses_of_a_pod_are_not_kept() -> None:
+def test_record_omits_pod_labels_and_status() -> None:
     told = Pod(
         "u", "p", labels={"team": "hush"}, annotations={"a": "hush"}, node_name="hush", containers=(guaranteed("1"),)
     )
-    assert "hush" not in json.dumps(list(looks(NODE, [[DesiredPod(told)]])))
+    assert "hush" not in json.dumps(list(record_iterations(NODE, [[DesiredPod(told)]])))
 
 
 def test_the_first_record_of_a_node_replays_without_recorded_pools() -> None:
-    machine, record = looks(NODE, [[DesiredPod(PODS["middle"])]])
+    machine, record = record_iterations(NODE, [[DesiredPod(PODS["middle"])]])
     record["input"]["before"]["grants"] = encode_grants(Grants())
     assert differences([machine, record]) == []

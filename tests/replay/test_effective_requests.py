@@ -1,4 +1,4 @@
-"""Records of kind effective_requests."""
+"""Tests for replaying `effective_requests` records."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from agent.replay.runner import Context
 from tests.shared import KUBELET, records
 
 
-def test_a_record_is_answered_once_per_option() -> None:
+def test_returns_one_result_per_option() -> None:
     resources = {"requests": {"cpu": "250m", "memory": "1000"}, "limits": {"cpu": "1.0005"}}
     spec = {"containers": [{"name": "a", "resources": resources}], "overhead": {"cpu": "100m"}}
     options = [{}, {"exclude_overhead": True, "non_missing_container_requests": {"ephemeral-storage": "1Gi"}}]
@@ -24,13 +24,13 @@ def test_a_record_is_answered_once_per_option() -> None:
     assert bare["pod_requests"]["cpu"]["milli"] == 250
 
 
-def test_a_bad_pod_is_an_error_that_names_the_field() -> None:
+def test_invalid_pod_error_names_the_field() -> None:
     with pytest.raises(PodError, match=r"spec.containers\[0\].name: required"):
         replay({"pod": {"metadata": {"name": "p"}, "spec": {"containers": [{}]}}}, Context())
 
 
 @pytest.mark.shared
-def test_every_recorded_answer_is_ours_too_the_spelling_of_amounts_included() -> None:
+def test_recorded_results_match_including_quantity_format() -> None:
     wrong = [
         each["id"]
         for each in records(KUBELET / "effective_requests.jsonl.gz")

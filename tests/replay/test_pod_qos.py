@@ -1,4 +1,4 @@
-"""Records of kind pod_qos."""
+"""Tests for replaying `pod_qos` records."""
 
 from __future__ import annotations
 
@@ -25,9 +25,7 @@ def record(gate: bool | None) -> dict[str, Any]:
 
 
 @pytest.mark.parametrize(("gate", "qos"), [(True, "Guaranteed"), (False, "Burstable"), (None, "Guaranteed")])
-def test_a_record_gives_the_class_of_the_spec_and_of_the_status_and_each_containers(
-    gate: bool | None, qos: str
-) -> None:
+def test_returns_qos_class_from_spec_status_and_containers(gate: bool | None, qos: str) -> None:
     assert replay(record(gate), Context()) == {
         "qos": qos,
         "get_pod_qos": "BestEffort",
@@ -36,7 +34,7 @@ def test_a_record_gives_the_class_of_the_spec_and_of_the_status_and_each_contain
 
 
 @pytest.mark.shared
-def test_every_recorded_answer_is_ours_too() -> None:
+def test_recorded_qos_classes_match() -> None:
     wrong = [
         each["id"]
         for each in records(KUBELET / "pod_qos.jsonl.gz")

@@ -1,4 +1,4 @@
-"""Every recorded queue decision of the vectors beside the repository, both profiles."""
+"""Tests that replay every recorded queue decision in the full test vectors, in both profiles."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ KINDS = ("fair_share", "reclaimable", "queue_order", "resize_admission", "capaci
 @pytest.mark.shared
 @pytest.mark.parametrize("profile", Profile)
 @pytest.mark.parametrize("kind", KINDS)
-def test_every_record_agrees(kind: str, profile: Profile) -> None:
+def test_recorded_queue_decisions_match(kind: str, profile: Profile) -> None:
     context, tally = Context(profile=profile), Tally()
     differences = [
         difference
@@ -30,7 +30,7 @@ def test_every_record_agrees(kind: str, profile: Profile) -> None:
     assert not tally.known
 
 
-def test_where_upstream_has_several_answers_ours_is_one_of_them() -> None:
+def test_result_is_one_of_upstream_alternatives() -> None:
     decide = handler("fair_share")
     assert decide is not None
     for record in records(SELECTED / "queues" / "fair_share_order_dependent.jsonl.gz"):
@@ -83,11 +83,13 @@ def _close(ours: Mapping[str, Mapping[str, float]], theirs: Mapping[str, Mapping
         ),
     ],
 )
-def test_a_small_record_of_each_form(kind: str, record_input: dict[str, object], output: dict[str, object]) -> None:
+def test_replays_minimal_record_of_each_kind(
+    kind: str, record_input: dict[str, object], output: dict[str, object]
+) -> None:
     assert answer({"kind": kind, "id": "x", "input": record_input}, Context())["output"] == output
 
 
-def test_a_reclaimer_of_an_unknown_queue_is_an_error_that_names_it() -> None:
+def test_unknown_reclaimer_queue_error_names_the_queue() -> None:
     record = {
         "queues": [],
         "reclaimer": {"queue": "gone", "preemptible": True, "resources": {}},
@@ -103,7 +105,10 @@ def test_an_unknown_profile_is_an_error() -> None:
 
 
 def resize_record(cpu: str, *, group: bool = True, preemptible: bool = True) -> dict[str, Any]:
-    """A pod of one core in a queue that holds 2 of its 4 cores, 1 of them not preemptible of a quota of 2, and wants `cpu`."""
+    """Return a record that resizes a one-CPU pod to `cpu`.
+
+    Its queue uses 2 CPUs of a limit of 4. One of them is non-preemptible, against a quota of 2.
+    """
 
     def pod(amount: str) -> dict[str, Any]:
         annotations = {"pod-group-name": "pg"} if group else {}
@@ -160,9 +165,7 @@ def resize_record(cpu: str, *, group: bool = True, preemptible: bool = True) -> 
         ),
     ],
 )  # fmt: skip
-def test_a_resize_is_answered_with_the_first_bound_it_passes(
-    record_input: dict[str, Any], output: dict[str, Any]
-) -> None:
+def test_resize_reports_first_exceeded_bound(record_input: dict[str, Any], output: dict[str, Any]) -> None:
     answered = answer({"kind": "resize_admission", "id": "x", "input": record_input}, Context())["output"]
     assert {key: answered.get(key) for key in output} == output
     grouped = "pod-group-name" in record_input["newPod"]["metadata"]["annotations"]
@@ -175,7 +178,7 @@ def gpus(name: str, deserved: float, allocated: float, priority: int = 100) -> d
     return {"name": name, "priority": priority, "gpu": amounts}
 
 
-def test_a_reclaim_is_answered_for_both_values_of_the_flag() -> None:
+def test_reclaim_is_replayed_with_flag_off_and_on() -> None:
     record_input: dict[str, Any] = {
         "queues": [gpus("poor", 4, 1), gpus("rich", 4, 7), gpus("under", 4, 3)],
         "reclaimer": {"queue": "poor", "preemptible": True, "resources": {"gpu": 2}},

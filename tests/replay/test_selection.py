@@ -1,4 +1,4 @@
-"""pinfold decides as the kubelet and KAI-Scheduler did in fixtures/decisions."""
+"""Tests that pinfold reproduces the kubelet's and KAI-Scheduler's decisions in fixtures/decisions."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ def test_decisions_match_kai_scheduler(name: str, profile: Profile) -> None:
     assert tally == Tally(ok=QUEUES[name])
 
 
-def test_order_dependent_reclaims_match_in_the_parts_that_do_not_vary() -> None:
+def test_order_dependent_reclaims_match_in_deterministic_fields() -> None:
     recorded = list(records(SELECTED / "queues" / "reclaimable_order_dependent.jsonl.gz"))
     assert recorded
     for record in recorded:

@@ -1,4 +1,4 @@
-"""Configurations that start and that are refused: our own, and the recorded ones."""
+"""Tests for `startup` records: configurations that start and configurations that are rejected."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ OURS = RECORDS / "startup.jsonl"
 
 @pytest.fixture(scope="module")
 def ours() -> dict[str, Any]:
-    """Our own records by id, with what `check` says and what was counted as known."""
+    """Map the ID of each record in tests/replay/records to its `check` result and known-difference count."""
     context, found = Context(), {}
     for text in lines(OURS):
         record = json.loads(text)
@@ -28,7 +28,7 @@ def ours() -> dict[str, Any]:
 
 
 @pytest.mark.parametrize("name", ids(OURS, "startup"))
-def test_a_configuration_starts_or_is_refused(name: str, ours: dict[str, Any]) -> None:
+def test_config_starts_or_is_rejected_as_expected(name: str, ours: dict[str, Any]) -> None:
     difference, known, output, want = ours[name]
     assert difference is None
     assert known == (name == "many-nodes")
@@ -37,7 +37,7 @@ def test_a_configuration_starts_or_is_refused(name: str, ours: dict[str, Any]) -
 
 
 @pytest.mark.shared
-def test_recorded_starts_come_out_as_wanted() -> None:
+def test_recorded_startups_match() -> None:
     tally, found = differences(KUBELET / "startup.jsonl.gz")
     assert found == []
     assert tally.ok > 300

@@ -1,4 +1,4 @@
-"""Records of kinds `topology` and `take_cpus`: their forms here, and the recorded ones beside the repository."""
+"""Tests for replaying `topology` and `take_cpus` records, including the full test vectors."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ TWO_CORES = {
 }
 
 
-def test_a_topology_is_answered_with_the_discovered_form() -> None:
+def test_topology_record_returns_discovered_topology() -> None:
     assert topology.replay(TWO_CORES, Context()) == {
         "num_cpus": 4,
         "num_cores": 2,
@@ -61,12 +61,12 @@ def test_a_topology_is_answered_with_the_discovered_form() -> None:
         ),
     ],
 )
-def test_a_pick_is_answered_with_cpus_or_an_error(asked: dict[str, Any], answer: dict[str, str]) -> None:
+def test_take_cpus_returns_cpus_or_error(asked: dict[str, Any], answer: dict[str, str]) -> None:
     context = Context(machines={"two-cores": decode_machine(TWO_CORES)})
     assert take_cpus.replay({"topology": "two-cores", "available": "1-3", **asked}, context) == answer
 
 
-def test_the_topology_may_stand_in_the_record_itself() -> None:
+def test_accepts_inline_topology() -> None:
     record = {"topology": TWO_CORES, "available": "0-3", "n": 1, "algo": "packed", "sort": "packed"}
     assert take_cpus.replay(record, Context()) == {"cpus": "0"}
 
@@ -83,7 +83,7 @@ def test_the_topology_may_stand_in_the_record_itself() -> None:
         pytest.param({"cpu_group_size": -1}, id="a group of fewer than one"),
     ],
 )
-def test_a_wrong_record_is_refused(wrong: dict[str, Any]) -> None:
+def test_rejects_invalid_record(wrong: dict[str, Any]) -> None:
     record = {"topology": TWO_CORES, "available": "0-3", "n": 1, "algo": "packed", "sort": "packed", **wrong}
     with pytest.raises(BadInputError):
         take_cpus.replay(record, Context())
@@ -91,7 +91,7 @@ def test_a_wrong_record_is_refused(wrong: dict[str, Any]) -> None:
 
 @pytest.mark.shared
 @pytest.mark.parametrize("name", ["take_cpus", "take_cpus_irregular"])
-def test_recorded_picks_come_out_as_wanted(name: str) -> None:
+def test_recorded_cpu_selections_match(name: str) -> None:
     context = Context()
     wrong = []
     for record in records(KUBELET / f"{name}.jsonl.gz"):
@@ -101,7 +101,7 @@ def test_recorded_picks_come_out_as_wanted(name: str) -> None:
             assert topology.replay(asked, context) == wanted
             continue
         answer = take_cpus.replay(asked, context)
-        if wanted is None and "cpus" in answer:  # only safety is demanded
+        if wanted is None and "cpus" in answer:  # only safety is checked
             cpus = CPUSet.parse(answer["cpus"])
             right = len(cpus) == asked["n"] and cpus <= CPUSet.parse(asked["available"])
         elif wanted is None:

@@ -1,4 +1,4 @@
-"""Records of kind `topology_hints`: their forms here, and the recorded ones beside the repository."""
+"""Tests for replaying `topology_hints` records, including the full test vectors."""
 
 from __future__ import annotations
 
@@ -91,11 +91,11 @@ def one_node(free: int, assignments: int = 0, cells: tuple[int, ...] = (0,)) -> 
         ),
     ],
 )
-def test_a_call_is_answered_in_the_form_of_its_record(record: dict[str, Any], expected: dict[str, Any]) -> None:
+def test_each_call_returns_recorded_format(record: dict[str, Any], expected: dict[str, Any]) -> None:
     assert replay(record, Context()) == expected
 
 
-def test_an_unknown_call_is_named() -> None:
+def test_unknown_call_error_names_the_call() -> None:
     with pytest.raises(BadInputError, match="unknown call 'guess'"):
         replay({"call": "guess"}, Context())
 

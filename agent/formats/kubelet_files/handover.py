@@ -171,7 +171,7 @@ def _lost_information(state: State, forms: Forms) -> Iterator[str]:
             yield f"pod {names[uid]}: the progress of its resize ({record.resize.state}), which starts again"
         if record.unplaced is not None:
             yield (
-                f"pod {names[uid]}: its unplaced status. The kubelet terminates this pod if it cannot allocate its resources either: "
+                f"pod {names[uid]}: its unplaced status. The kubelet terminates this pod if it does not fit: "
                 "free resources or move the pod before you hand the node back"
             )
         if record.degraded is not None:
@@ -214,7 +214,7 @@ def _startup_failures(state: State, cpu: CPUState) -> Iterator[str]:
     expected = state.policy.online - reserved if strict else state.policy.online
     known = cpu.default | held | union(cpu.pod_entries.values())
     if known != expected:
-        yield f"CPUs {_symmetric_difference(known, expected)} are either in the checkpoint but not online, or online but not in the checkpoint"
+        yield f"CPUs {_symmetric_difference(known, expected)} are in the checkpoint but not online, or vice versa"
 
 
 def _symmetric_difference(one: CPUSet, other: CPUSet) -> CPUSet:

@@ -1,4 +1,4 @@
-"""allocated_pods_state: resources as allocated, with their checksum."""
+"""Tests for reading, writing and verifying allocated_pods_state."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ def wrapped(data: str, checksum: int | None = None) -> bytes:
     return json.dumps({"data": data, "checksum": string_checksum(data) if checksum is None else checksum}).encode()
 
 
-def test_pods_come_back_with_the_spelling_of_their_amounts() -> None:
+def test_round_trip_preserves_quantity_formats() -> None:
     data = write_allocated_pods(PODS)
     assert allocations(read_allocated_pods(data)) == PODS
     assert write_allocated_pods(allocations(read_allocated_pods(data))) == data
@@ -41,7 +41,7 @@ def test_pods_come_back_with_the_spelling_of_their_amounts() -> None:
     assert rb"\"PodLevelResources\":null" in data
 
 
-def test_no_pods_are_an_empty_object() -> None:
+def test_empty_checkpoint_has_empty_data_object() -> None:
     assert json.loads(write_allocated_pods({}))["data"] == "{}"
     assert allocations(read_allocated_pods(write_allocated_pods({}))) == {}
 
@@ -59,16 +59,16 @@ def test_no_pods_are_an_empty_object() -> None:
         pytest.param(b"", ChecksumResult.UNREADABLE, id="empty"),
     ],
 )
-def test_verdicts(data: bytes, verdict: ChecksumResult) -> None:
+def test_checkpoint_verdicts(data: bytes, verdict: ChecksumResult) -> None:
     assert read_allocated_pods(data).verdict is verdict
 
 
-def test_the_newer_form_with_a_pod_list_is_read_by_its_entries() -> None:
+def test_newer_format_with_pod_list_is_read_from_its_entries() -> None:
     data = wrapped('{"podList":"AAAA","entries":{"u":{"ContainerResources":{"c":{}},"EmptyDirVolumeLimits":null}}}')
     assert allocations(read_allocated_pods(data)) == {"u": PodAllocation({"c": ResourceRequirements()})}
 
 
-def test_an_amount_that_is_none_names_the_pod() -> None:
+def test_invalid_quantity_error_names_the_pod() -> None:
     data = wrapped('{"entries":{"uid-x":{"ContainerResources":{"c":{"limits":{"cpu":"much"}}}}}}')
     with pytest.raises(CheckpointError, match="pod uid-x: invalid quantity 'much'"):
         allocations(read_allocated_pods(data))

@@ -1,4 +1,4 @@
-"""Files of every version in checkpoints/, and some that a real kubelet wrote: reader and writer agree byte for byte."""
+"""Tests that the samples in checkpoints/ and files from a real kubelet round-trip byte for byte."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ def written_again(name: str, version: str, reading: Reading, folder: Path) -> by
     return write_allocated_pods(allocations(reading))
 
 
-def test_there_is_a_file_of_every_version() -> None:
+def test_every_checkpoint_version_has_a_sample_file() -> None:
     versions = {(path.parent.parent.name, path.parent.name) for path in FILES}
     assert versions == (
         {("cpu_manager", version.value) for version in CPUVersion}
@@ -61,7 +61,7 @@ def test_there_is_a_file_of_every_version() -> None:
 
 
 @pytest.mark.parametrize("path", FILES, ids=lambda path: f"{path.parent.parent.name}-{path.parent.name}")
-def test_a_file_means_what_is_beside_it_and_is_written_again_byte_for_byte(path: Path) -> None:
+def test_sample_matches_expected_state_and_reencodes_byte_for_byte(path: Path) -> None:
     version = path.parent.name
     reading = READERS[path.name](path.read_bytes())
     assert reading.verdict is ChecksumResult.VALID
@@ -71,20 +71,20 @@ def test_a_file_means_what_is_beside_it_and_is_written_again_byte_for_byte(path:
 
 
 @pytest.mark.parametrize("path", FILES, ids=lambda path: f"{path.parent.parent.name}-{path.parent.name}")
-def test_its_damaged_twin_is_damaged_and_says_nothing(path: Path) -> None:
+def test_corrupted_sample_is_damaged_and_has_no_content(path: Path) -> None:
     reading = READERS[path.name](path.with_name(f"{path.name}.damaged").read_bytes())
     assert (reading.verdict, reading.fields) == (ChecksumResult.DAMAGED, None)
     assert "does not match" in reading.why
 
 
 @pytest.mark.parametrize("path", FILES, ids=lambda path: f"{path.parent.parent.name}-{path.parent.name}")
-def test_a_file_cut_off_anywhere_is_unreadable(path: Path) -> None:
+def test_truncated_checkpoint_is_unreadable(path: Path) -> None:
     data = path.read_bytes()
     for length in range(0, len(data), 7):
         assert READERS[path.name](data[:length]).verdict is ChecksumResult.UNREADABLE
 
 
-def test_our_own_files_of_every_schema_load_and_their_twins_do_not() -> None:
+def test_pinfold_state_samples_load_and_corrupted_copies_do_not() -> None:
     newest = (FOLDER / "pinfold_state" / str(pinfold_state.SCHEMA) / "pinfold_state").read_bytes()
     state = pinfold_state.decode(newest)
     assert pinfold_state.encode(state) == newest
@@ -97,7 +97,7 @@ def test_our_own_files_of_every_schema_load_and_their_twins_do_not() -> None:
 
 @pytest.mark.shared
 @pytest.mark.parametrize("name", READERS)
-def test_files_of_a_real_kubelet_verify_and_are_written_again_byte_for_byte(name: str) -> None:
+def test_real_kubelet_checkpoints_verify_and_reencode_byte_for_byte(name: str) -> None:
     found = sorted(SAMPLES.glob(f"*/{name}"))
     assert found
     for path in found:

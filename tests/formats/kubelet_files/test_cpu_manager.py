@@ -1,4 +1,4 @@
-"""cpu_manager_state: verdicts by the stated rules, the content as a value, every version there and back."""
+"""Tests for cpu_manager_state: verification, decoding, and round trips of every version."""
 
 from __future__ import annotations
 
@@ -25,17 +25,17 @@ IDS = {("uid-a", "app"): "cid-1", ("uid-a", "log"): "cid-2"}
 
 
 def file(version: CPUVersion, state: CPUState = STATE, **changes: Any) -> bytes:
-    """A genuine file, then edited; None removes a field."""
+    """Return a valid checkpoint with these fields changed. None removes a field."""
     fields = {**json.loads(write_cpu_checkpoint("static", state, version, IDS)), **changes}
     return json.dumps({name: value for name, value in fields.items() if value is not None}).encode()
 
 
 @pytest.mark.parametrize("version", [CPUVersion.V3, CPUVersion.V4, CPUVersion.V4_INTERIM])
-def test_the_versions_with_pod_level_allocations_bring_everything_back(version: CPUVersion) -> None:
+def test_versions_with_pod_level_allocations_round_trip(version: CPUVersion) -> None:
     assert cpu_state(read_cpu_checkpoint(file(version))) == STATE
 
 
-def test_v1_and_v2_load_to_the_same_state_without_pod_level_allocations() -> None:
+def test_v1_and_v2_drop_only_pod_level_allocations() -> None:
     known = {container_id: key for key, container_id in IDS.items()}
     assert cpu_state(read_cpu_checkpoint(file(CPUVersion.V1)), known) == NO_POD_LEVEL
     assert cpu_state(read_cpu_checkpoint(file(CPUVersion.V2))) == NO_POD_LEVEL
@@ -50,7 +50,7 @@ sets = st.builds(CPUSet, st.integers(0, (1 << 300) - 1))
     st.dictionaries(names, st.dictionaries(names, sets, min_size=1, max_size=3), max_size=3),
     st.dictionaries(names, sets),
 )
-def test_any_state_comes_back_from_any_version_that_holds_it(
+def test_any_state_round_trips_in_versions_that_support_it(
     default: CPUSet, entries: dict[str, dict[str, CPUSet]], pods: dict[str, CPUSet]
 ) -> None:
     state = CPUState(default, entries, pods)
@@ -108,14 +108,14 @@ def test_any_state_comes_back_from_any_version_that_holds_it(
         pytest.param(b" " * (MAX_BYTES + 1), ChecksumResult.UNREADABLE, id="too large"),
     ],
 )
-def test_verdicts(data: bytes, verdict: ChecksumResult) -> None:
+def test_cpu_checkpoint_verdicts(data: bytes, verdict: ChecksumResult) -> None:
     reading = read_cpu_checkpoint(data)
     assert reading.verdict is verdict
     assert (reading.fields is None) == (verdict in (ChecksumResult.DAMAGED, ChecksumResult.UNREADABLE))
     assert bool(reading.why) == (reading.fields is None)
 
 
-def test_a_checksum_is_compared_in_all_of_its_64_bits() -> None:
+def test_all_64_checksum_bits_are_compared() -> None:
     fields = json.loads(file(CPUVersion.V2))
     assert (
         read_cpu_checkpoint(file(CPUVersion.V2, checksum=fields["checksum"] + (1 << 32))).verdict
@@ -135,7 +135,7 @@ def test_a_checksum_over_the_versioned_type_name_is_accepted(name: str, version:
     assert (reading.verdict, reading.version) == (ChecksumResult.VALID, name.lower())
 
 
-def test_entries_null_are_not_entries_absent() -> None:
+def test_null_entries_differ_from_absent_entries() -> None:
     data = write_cpu_checkpoint("static", CPUState(CPUSet.parse("0-3")), CPUVersion.V2)
     assert (
         read_cpu_checkpoint(data.replace(b',"checksum"', b',"entries":null,"checksum"')).verdict
@@ -143,47 +143,47 @@ def test_entries_null_are_not_entries_absent() -> None:
     )
 
 
-def test_unknown_fields_of_a_later_version_are_passed_over() -> None:
+def test_unknown_fields_are_ignored() -> None:
     reading = read_cpu_checkpoint(file(CPUVersion.V4, epoch=9, layout={"a": [1]}))
     assert reading.verdict is ChecksumResult.VALID
     assert cpu_state(reading) == STATE
 
 
-def test_the_newest_form_counts_and_a_difference_inline_is_a_problem() -> None:
+def test_data_field_wins_and_inline_mismatch_is_reported() -> None:
     assert not read_cpu_checkpoint(file(CPUVersion.V4)).inline_differs
     edited = read_cpu_checkpoint(file(CPUVersion.V4, checksum=0, defaultCpuSet="0-7"))
     assert edited.inline_differs
     assert cpu_state(edited) == STATE
 
 
-def test_an_unparsable_set_in_the_form_that_does_not_count_does_not_matter() -> None:
+def test_invalid_cpu_set_in_superseded_inline_fields_is_ignored() -> None:
     assert read_cpu_checkpoint(file(CPUVersion.V4, checksum=0, defaultCpuSet="x")).verdict is ChecksumResult.VALID
 
 
-def test_v1_without_the_runtimes_list_names_the_container() -> None:
+def test_v1_without_container_list_error_names_the_container() -> None:
     with pytest.raises(CheckpointError, match="cid-1"):
         cpu_state(read_cpu_checkpoint(file(CPUVersion.V1)))
 
 
-def test_writing_v1_needs_every_id() -> None:
-    with pytest.raises(CheckpointError, match="uid-a/app has no id"):
+def test_writing_v1_requires_every_container_id() -> None:
+    with pytest.raises(CheckpointError, match="uid-a/app has no ID"):
         write_cpu_checkpoint("static", STATE, CPUVersion.V1)
 
 
-def test_a_cpu_that_no_machine_has_is_valid_in_the_file_but_gives_no_state() -> None:
+def test_out_of_range_cpu_id_verifies_but_cannot_be_imported() -> None:
     data = json.dumps({"policyName": "static", "defaultCpuSet": f"0-{MAX_CPUS}", "checksum": 0}).encode()
     reading = read_cpu_checkpoint(data)
     assert reading.verdict is ChecksumResult.UNVERIFIED
-    with pytest.raises(CheckpointError, match=f"CPU {MAX_CPUS} is beyond"):
+    with pytest.raises(CheckpointError, match=f"CPU {MAX_CPUS} exceeds"):
         cpu_state(reading)
 
 
-def test_a_file_without_content_gives_no_state() -> None:
+def test_checkpoint_without_content_cannot_be_imported() -> None:
     with pytest.raises(CheckpointError, match="damaged: checksum 1 does not match"):
         cpu_state(read_cpu_checkpoint(file(CPUVersion.V2, checksum=1)))
 
 
-def test_names_that_html_would_mind_are_escaped_twice_in_data() -> None:
+def test_html_characters_are_escaped_twice_in_data() -> None:
     state = CPUState(CPUSet.parse("0"), {"<&>": {"c": CPUSet.parse("1")}})
     data = write_cpu_checkpoint("static", state, CPUVersion.V4)
     assert b'"\\u003c\\u0026\\u003e":{"c"' in data

@@ -1,4 +1,4 @@
-"""Go's JSON, leniencies included: the file is read as the kubelet would read it."""
+"""Tests that JSON is decoded and encoded exactly as Go's encoding/json does it."""
 
 from __future__ import annotations
 
@@ -59,7 +59,7 @@ def read(text: str | bytes) -> dict[str, Any]:
         pytest.param(' \t\r\n{"text":"a"}\n', "text", "a", id="blanks around"),
     ],
 )
-def test_it_is_read_as_go_reads_it(text: str | bytes, field: str, value: object) -> None:
+def test_decoding_matches_go(text: str | bytes, field: str, value: object) -> None:
     assert read(text)[field] == value
 
 
@@ -105,12 +105,12 @@ def test_it_is_read_as_go_reads_it(text: str | bytes, field: str, value: object)
         '{"x":' + "[" * 100_000,
     ],
 )
-def test_what_go_refuses_is_refused(text: str) -> None:
+def test_rejects_json_that_go_rejects(text: str) -> None:
     with pytest.raises(GoJSONError):
         read(text)
 
 
-def test_bad_bytes_outside_a_string_are_no_json() -> None:
+def test_rejects_invalid_utf8_outside_strings() -> None:
     with pytest.raises(GoJSONError):
         read(b'{"text":"a"}\xff')
 
@@ -132,11 +132,11 @@ def test_an_error_names_the_field() -> None:
         ("\ud800", '"\ufffd"'),
     ],
 )
-def test_strings_are_written_as_go_writes_them(text: str, quoted: str) -> None:
+def test_string_escaping_matches_go(text: str, quoted: str) -> None:
     assert quote(text) == quoted
 
 
-def test_keys_are_sorted_as_texts_and_empty_fields_omitted_where_the_tag_says_so() -> None:
+def test_encoding_sorts_keys_as_strings_and_honours_omitempty() -> None:
     value = {**zero(OUTER), "map": {}, "nodes": {10: None, 2: {"name": "b", "ids": []}}}
     assert encode(OUTER, value) == (
         '{"text":"","count":0,"signed":0,"nodes":{"10":null,"2":{"name":"b","ids":[]}},"list":null}'
@@ -144,14 +144,14 @@ def test_keys_are_sorted_as_texts_and_empty_fields_omitted_where_the_tag_says_so
 
 
 @given(st.text(), st.integers(0, 2**64 - 1), st.dictionaries(st.text(), st.text(), max_size=4))
-def test_what_is_written_is_read_back(text: str, count: int, mapping: dict[str, str]) -> None:
+def test_encoded_values_round_trip(text: str, count: int, mapping: dict[str, str]) -> None:
     value = {**zero(OUTER), "text": text, "count": count, "map": mapping}
     written = encode(OUTER, value)
     assert read(written) == value
     assert json.loads(written)["text"] == text
 
 
-def test_a_key_is_found_without_regard_to_case() -> None:
+def test_keys_match_case_insensitively() -> None:
     members = parse(b'{"PolicyNAME":"x"}')
     assert has_key(members, "policyName")
     assert not has_key(members, "checksum")

@@ -1,4 +1,4 @@
-"""The dump under the kubelet's checksums, and FNV-1a."""
+"""Tests for the spew dump and the FNV-1a hash behind the kubelet's checksums."""
 
 from __future__ import annotations
 
@@ -43,11 +43,11 @@ WHOLE = GoStruct(
 
 # published test vectors of FNV-1a, 32 bits
 @pytest.mark.parametrize(("text", "hash_"), [("", 0x811C9DC5), ("a", 0xE40C292C), ("foobar", 0xBF9CF968)])
-def test_fnv1a(text: str, hash_: int) -> None:
+def test_fnv1a_matches_published_vectors(text: str, hash_: int) -> None:
     assert fnv1a(text) == hash_
 
 
-def test_types_are_written_for_fields_only_and_numeric_keys_sorted_by_number() -> None:
+def test_dump_has_types_only_for_fields_and_sorts_integer_keys_numerically() -> None:
     nodes = {10: {"tables": {}, "cells": []}, 9: {"tables": {"b": {"size": 2}, "a": {"size": 1}}, "cells": [9, 10]}}
     assert dump(WHOLE, {"name": "n", "nodes": nodes, "cpus": "7,2-3"}) == (
         "{Name:(string)n Nodes:(x.Nodes)map["
@@ -57,7 +57,7 @@ def test_types_are_written_for_fields_only_and_numeric_keys_sorted_by_number() -
     )
 
 
-def test_nil_is_not_empty_and_a_nil_pointer_at_the_end_swallows_the_next_type() -> None:
+def test_nil_differs_from_empty_and_trailing_nil_pointer_omits_next_type() -> None:
     assert dump(NODE, {"tables": None, "cells": None}) == "{Tables:(map[string]*x.Table)<nil> Cells:([]int)<nil>}"
     assert dump(NODE, {"tables": {"a": None, "b": {"size": 1}}, "cells": None}) == (
         "{Tables:(map[string]*x.Table)map[a:<nil> b:<*>{Size:(uint64)1}] Cells:([]int)<nil>}"
@@ -85,19 +85,19 @@ def test_the_type_name_is_part_of_the_checksum() -> None:
         ("1-1", [1]),
     ],
 )
-def test_cpu_sets_that_go_parses(text: str, ids: list[int]) -> None:
+def test_parses_cpu_sets_that_go_accepts(text: str, ids: list[int]) -> None:
     assert list(parse_cpuset(text)) == ids
 
 
 @pytest.mark.parametrize(
     "text", [" ", "0, 1", "0,", ",", "3-1", "-1", "1-", "a", "1-2-3", "0x1", "1_0", "\u0661", "9" * 19, "0--1"]
 )
-def test_cpu_sets_that_go_cannot_parse(text: str) -> None:
+def test_rejects_cpu_sets_that_go_rejects(text: str) -> None:
     with pytest.raises(GoCPUSetError):
         parse_ranges(text)
 
 
-def test_a_cpu_that_no_machine_has_parses_but_gives_no_set() -> None:
+def test_out_of_range_cpu_id_parses_as_range_but_not_as_cpuset() -> None:
     assert parse_ranges("0-99999999999") == [(0, 99999999999)]
-    with pytest.raises(GoCPUSetError, match="99999999999 is beyond"):
+    with pytest.raises(GoCPUSetError, match="99999999999 exceeds"):
         parse_cpuset("0-99999999999")

@@ -1,4 +1,4 @@
-"""From the kubelet to pinfold and back: nothing moves, and what cannot be said is said."""
+"""Tests that import and export preserve allocations, and report what the checkpoints cannot store."""
 
 from __future__ import annotations
 
@@ -66,18 +66,18 @@ STATE = State(
         ("1.20", False, Forms(CPUVersion.V2, None, False)),
     ],
 )
-def test_the_newest_form_that_a_version_reads(version: str, gate: bool, forms: Forms) -> None:
+def test_selects_newest_formats_for_kubelet_version(version: str, gate: bool, forms: Forms) -> None:
     assert forms_for(version, pod_level_managers=gate) == forms
 
 
 @pytest.mark.parametrize("version", ["1.17", "2.0", "latest", "", "1"])
-def test_other_versions_are_refused(version: str) -> None:
+def test_rejects_unsupported_kubelet_versions(version: str) -> None:
     with pytest.raises(CheckpointError):
         forms_for(version, pod_level_managers=False)
 
 
 @pytest.mark.parametrize(("version", "gate"), [("1.37", False), ("1.36", True)])
-def test_with_pod_level_allocations_everything_comes_back(version: str, gate: bool) -> None:
+def test_export_round_trips_with_pod_level_allocations(version: str, gate: bool) -> None:
     made = export(STATE, forms_for(version, pod_level_managers=gate))
     assert not made.refused
     back = read_files(made.files)
@@ -87,7 +87,7 @@ def test_with_pod_level_allocations_everything_comes_back(version: str, gate: bo
     assert back.allocated["b"].pod == STATE.pods["b"].pod.resources
 
 
-def test_without_pod_level_allocations_what_they_held_alone_is_shared_again_and_that_is_said() -> None:
+def test_older_formats_return_unused_pod_level_cpus_to_shared_pool_and_report_it() -> None:
     made = export(STATE, forms_for("1.30", pod_level_managers=False))
     assert not made.refused
     assert set(made.files) == {"cpu_manager_state", "memory_manager_state"}
@@ -99,7 +99,7 @@ def test_without_pod_level_allocations_what_they_held_alone_is_shared_again_and_
     assert any("pod test/pod-b: its pod-level allocation" in text for text in made.lost)
 
 
-def test_what_the_kubelets_files_cannot_say_is_listed() -> None:
+def test_export_lists_information_that_checkpoints_cannot_store() -> None:
     odd = replace(
         STATE.pods["a"],
         resize=Resize(ResizeState.DEFERRED),
@@ -109,11 +109,11 @@ def test_what_the_kubelets_files_cannot_say_is_listed() -> None:
     made = export(replace(STATE, pods={"a": odd}), forms_for("1.37", pod_level_managers=False))
     text = "\n".join(made.lost)
     for part in (
-        "resize (deferred) begins anew",
+        "resize (deferred), which starts again",
         "unplaced",
         "CPU 9 is offline",
         "first-admission",
-        "UIDs of manifests",
+        "UIDs generated for manifests",
     ):
         assert part in text
 
@@ -123,50 +123,52 @@ def test_what_the_kubelets_files_cannot_say_is_listed() -> None:
     [
         (cpus("", a={"app": "0-7"}), "shared pool is empty"),
         (cpus("3-7", a={"app": "0-2"}), "reserved CPUs 0 are not in the shared pool"),
-        (cpus("0,3-7", a={"app": "1"}), "CPUs 2 are in the files and not online, or the other way round"),
-        (cpus("0-7", a={"app": "1"}), "CPUs 1 are shared and with a pod"),
+        (cpus("0,3-7", a={"app": "1"}), "CPUs 2 are in the checkpoint but not online, or vice versa"),
+        (cpus("0-7", a={"app": "1"}), "CPUs 1 are both in the shared pool and allocated to a pod"),
     ],
 )
-def test_what_a_kubelet_would_refuse_is_foreseen(state: object, why: str) -> None:
+def test_export_predicts_kubelet_startup_failures(state: object, why: str) -> None:
     made = export(replace(STATE, grants=Grants(state)), forms_for("1.37", pod_level_managers=False))  # type: ignore[arg-type]
     assert why in "\n".join(made.refused)
 
 
-def test_a_node_without_policies_gives_the_files_of_one() -> None:
+def test_node_without_policies_exports_none_policy_checkpoints() -> None:
     made = export(State(Epoch(1, "0" * 16), policy=PolicyInForce()), forms_for("1.36", pod_level_managers=False))
     assert b'"policyName":"none"' in made.files["cpu_manager_state"]
     assert made.files["memory_manager_state"] == b'{"policyName":"None","machineState":{},"checksum":4236770233}'
     assert (made.lost, made.refused) == ((), ())
 
 
-def test_a_damaged_file_stops_the_import_and_is_named() -> None:
+def test_damaged_file_fails_import_with_its_name() -> None:
     files = export(STATE, forms_for("1.37", pod_level_managers=False)).files
     for name, data in files.items():
         with pytest.raises(CheckpointError, match=rf"{name} \(version v\d\): damaged"):
             read_files({**files, name: data.replace(b"1", b"2", 1)})
 
 
-def test_a_file_without_checksum_needs_consent() -> None:
+def test_file_without_checksum_requires_accept_unverified() -> None:
     file = {"cpu_manager_state": b'{"policyName":"static","defaultCpuSet":"0-7"}'}
-    with pytest.raises(CheckpointError, match="carries no checksum"):
+    with pytest.raises(CheckpointError, match="has no checksum"):
         read_files(file)
-    assert read_files(file, accept_unverified=True).notes == ("cpu_manager_state: taken without a checksum",)
+    assert read_files(file, accept_unverified=True).notes == ("cpu_manager_state: imported without a checksum",)
 
 
-def test_two_files_of_different_moments_are_noticed() -> None:
+def test_warns_if_cpu_and_memory_checkpoints_disagree() -> None:
     forms = forms_for("1.37", pod_level_managers=False)
     files = export(STATE, forms).files
     older = export(replace(STATE, grants=replace(STATE.grants, memory=MemoryState())), forms)
     notes = read_files({**files, "memory_manager_state": older.files["memory_manager_state"]}).notes
-    assert notes == tuple(f"pod {uid} holds CPUs but no memory: one of the two files is older" for uid in "ab")
+    assert notes == tuple(
+        f"pod {uid} is allocated CPUs but no memory: one of the two files is out of date" for uid in "ab"
+    )
 
 
-def test_inline_fields_that_differ_are_a_problem() -> None:
+def test_warns_if_inline_fields_differ_from_data() -> None:
     data = write_cpu_checkpoint("static", cpus("0-7"), CPUVersion.V4).replace(
         b'"defaultCpuSet":"0-7"', b'"defaultCpuSet":"0"', 1
     )
     data = data.replace(b'"checksum":', b'"checksum":0,"was":', 1)
-    assert any("`data` counts" in note for note in read_files({"cpu_manager_state": data}).notes)
+    assert any("using `data`" in note for note in read_files({"cpu_manager_state": data}).notes)
 
 
 def kubelet_pod(name: str, uid: str, *, source: str = "api", created: str = "") -> object:
@@ -184,7 +186,7 @@ def kubelet_pod(name: str, uid: str, *, source: str = "api", created: str = "") 
     )
 
 
-def test_pods_get_their_records_in_order_of_creation_with_what_is_allocated_and_static_ones_their_own_name() -> None:
+def test_import_records_pods_in_creation_order_and_strips_static_pod_suffix() -> None:
     imported = read_files(export(STATE, forms_for("1.37", pod_level_managers=False)).files)
     pods = [
         kubelet_pod("late", "b", created="2025-01-02T00:00:00Z"),
@@ -200,7 +202,7 @@ def test_pods_get_their_records_in_order_of_creation_with_what_is_allocated_and_
     assert uids == {"test/web": "a"}
 
 
-def test_beside_a_kubelet_static_pods_are_called_as_it_lists_them() -> None:
+def test_static_pods_keep_kubelet_names_on_kubernetes_node() -> None:
     imported = read_files(export(STATE, forms_for("1.37", pod_level_managers=False)).files)
     pods = [kubelet_pod("web-vm", "a", source="file"), kubelet_pod("dns-vm", "b", source="http")]
     records, uids = record_pods(imported, pods, beside_kubelet=True)  # type: ignore[arg-type]
@@ -211,23 +213,23 @@ def test_beside_a_kubelet_static_pods_are_called_as_it_lists_them() -> None:
     assert uids == {}
 
 
-def test_allocated_resources_of_all_pods_are_handed_back() -> None:
+def test_export_includes_allocated_resources_of_all_pods() -> None:
     made = export(STATE, forms_for("1.36", pod_level_managers=False))
     found = allocations(read_allocated_pods(made.files["allocated_pods_state"]))
     assert found["a"].containers["app"] == STATE.pods["a"].pod.containers[0].resources
 
 
-def test_a_file_of_a_newer_kubelet_is_named_as_such() -> None:
+def test_reports_unknown_fields_from_newer_kubelet() -> None:
     state = CPUState(CPUSet.parse("0,3-7"), {"uid": {"main": CPUSet.parse("1-2")}})
     data = write_cpu_checkpoint("static", state, CPUVersion.V2)
     found = read_files({"cpu_manager_state": data.replace(b"{", b'{"cpuClasses":{},', 1)})
     assert found.notes == (
-        "cpu_manager_state: a newer kubelet has written 'cpuClasses', which is not known here, and is left out",
+        "cpu_manager_state: found unknown fields from a newer kubelet ('cpuClasses'), which will be ignored",
     )
     changed = data.replace(b"{", b'{"cpuClasses":{},', 1).replace(b'"1-2"', b'{"cpus":"1-2"}')
-    with pytest.raises(CheckpointError, match="a newer kubelet has written 'cpuClasses'") as refused:
+    with pytest.raises(CheckpointError, match=r"from a newer kubelet \('cpuClasses'\)") as refused:
         read_files({"cpu_manager_state": changed})
-    assert "install a pinfold that knows" in refused.value.hint
+    assert "upgrade pinfold" in refused.value.hint
     with pytest.raises(CheckpointError) as damaged:
         read_files({"cpu_manager_state": data.replace(b"1-2", b"1-3")})
-    assert "what the cgroups of running containers prove" in damaged.value.hint
+    assert "from the cgroups of running containers" in damaged.value.hint

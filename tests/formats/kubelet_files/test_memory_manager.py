@@ -1,4 +1,4 @@
-"""memory_manager_state: verdicts, the content as a value, every version there and back."""
+"""Tests for memory_manager_state: verification, decoding, and round trips of every version."""
 
 from __future__ import annotations
 
@@ -37,11 +37,11 @@ def file(version: MemoryVersion, **changes: Any) -> bytes:
 
 
 @pytest.mark.parametrize("version", [MemoryVersion.V2, MemoryVersion.V3, MemoryVersion.V3_INTERIM])
-def test_the_versions_with_pod_level_allocations_bring_everything_back(version: MemoryVersion) -> None:
+def test_versions_with_pod_level_allocations_round_trip(version: MemoryVersion) -> None:
     assert memory_state(read_memory_checkpoint(file(version))) == STATE
 
 
-def test_v1_brings_everything_but_the_pod_level_allocations() -> None:
+def test_v1_drops_only_pod_level_allocations() -> None:
     assert memory_state(read_memory_checkpoint(file(MemoryVersion.V1))) == MemoryState(STATE.machine, STATE.entries)
 
 
@@ -64,7 +64,7 @@ states = st.builds(
 
 
 @given(states)
-def test_any_state_comes_back(state: MemoryState) -> None:
+def test_any_memory_state_round_trips(state: MemoryState) -> None:
     for version in (MemoryVersion.V2, MemoryVersion.V3, MemoryVersion.V3_INTERIM):
         reading = read_memory_checkpoint(write_memory_checkpoint("Static", state, version))
         assert (reading.verdict, memory_state(reading)) == (ChecksumResult.VALID, state)
@@ -92,11 +92,11 @@ def test_any_state_comes_back(state: MemoryState) -> None:
         pytest.param(b'{"policyName":"Static"}', ChecksumResult.UNVERIFIED, id="a policy alone"),
     ],
 )
-def test_verdicts(data: bytes, verdict: ChecksumResult) -> None:
+def test_memory_checkpoint_verdicts(data: bytes, verdict: ChecksumResult) -> None:
     assert read_memory_checkpoint(data).verdict is verdict
 
 
-def test_a_null_machine_state_is_not_an_empty_one() -> None:
+def test_null_machine_state_differs_from_empty() -> None:
     data = write_memory_checkpoint("None", MemoryState(), MemoryVersion.V1)
     assert read_memory_checkpoint(data).verdict is ChecksumResult.VALID
     assert read_memory_checkpoint(data.replace(b"{},", b"null,")).verdict is ChecksumResult.DAMAGED
@@ -111,14 +111,14 @@ def test_a_null_machine_state_is_not_an_empty_one() -> None:
         ({"-1": {}}, "NUMA node -1 is not between"),
     ],
 )
-def test_content_that_means_nothing_is_readable_but_gives_no_state(machine: Any, message: str) -> None:
+def test_invalid_content_verifies_but_cannot_be_imported(machine: Any, message: str) -> None:
     reading = read_memory_checkpoint(json.dumps({"policyName": "Static", "machineState": machine}).encode())
     assert reading.verdict is ChecksumResult.UNVERIFIED
     with pytest.raises(CheckpointError, match=message):
         memory_state(reading)
 
 
-def test_the_newest_form_counts_and_a_difference_inline_is_a_problem() -> None:
+def test_data_field_wins_and_inline_mismatch_is_reported() -> None:
     reading = read_memory_checkpoint(file(MemoryVersion.V3, checksum=0, entries=None))
     assert reading.inline_differs
     assert memory_state(reading) == STATE

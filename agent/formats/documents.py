@@ -271,7 +271,7 @@ def read_yaml(
 
     Raises DocumentError, with the line number, if the document is invalid.
     """
-    builder = _Builder(first_line, most, twice=twice)
+    builder = _ValueBuilder(first_line, most, twice=twice)
     for _ in _feed_builder(text, builder, invisible=invisible):
         pass
     return builder.document()
@@ -287,12 +287,12 @@ def read_yaml_objects(text: str, first_line: int = 1, most: int = MAX_NODES) -> 
 
     Raises DocumentError, possibly after some objects have been yielded.
     """
-    builder = _Builder(first_line, most, apart=True)
+    builder = _ValueBuilder(first_line, most, apart=True)
     yield from _feed_builder(text, builder)
     yield builder.document().value
 
 
-def _feed_builder(text: str, builder: _Builder, *, invisible: bool = False) -> Iterator[Value]:
+def _feed_builder(text: str, builder: _ValueBuilder, *, invisible: bool = False) -> Iterator[Value]:
     """Feed the YAML parser's events to the builder, and yield the List items that it completes. Raises DocumentError."""
     first_line = builder.first_line
     check = _InvisibleCheck(text, first_line) if not invisible and first_invisible(text) else None
@@ -346,7 +346,7 @@ class _InvisibleCheck:
         if event.style:
             return
         if end > start and all(map(first_invisible, self._lines[start][event.start_mark.column :].rstrip(" "))):
-            self._reject(start, character)  # after `key: `, it turns the block below into text
+            self._reject(start, character)  # after `key: `, it turns the nested block into a string
         for number in range(start, end + 1):
             self._reject(number, invisible_indentation(self._lines[number], separator=number == start))
 
@@ -401,7 +401,7 @@ class _OpenCollection:
     depth: int = 1
 
 
-class _Builder:
+class _ValueBuilder:
     """A non-recursive builder that assembles a value from YAML parser events.
 
     Expanded aliases count against the size and depth limits.

@@ -164,7 +164,7 @@ def _explain_manifest(node: _Node, wanted: DesiredPod) -> Explanation:
     pod, grants = record.resize.desired or record.pod, preview.state.grants
     rule = "a pod with this name is running, so the edit is an in-place resize"
     verdict = AdmissionResult(True, grants, exclusive_requests(pod, managers.gates), rule=rule)
-    derivation = _derive(managers, None, node.state, pod, verdict, None, None, PodAmounts())
+    derivation = _derive_result(managers, None, node.state, pod, verdict, None, None, PodAmounts())
     derivation = replace(
         derivation,
         admitted=accepted,
@@ -206,7 +206,7 @@ def _explain_new(
     verdict = advised(managers, capacity, state, pod, verdict, held_devices, amounts)
     if node.is_paused:
         verdict = _reject_if_exclusive(verdict, pod)
-    derivation = _derive(
+    derivation = _derive_result(
         managers, capacity, state, pod, verdict, hugepages, held_devices, amounts, is_paused=node.is_paused
     )
     if replaced is not None and not admitted_by_kubelet(replaced.source) and (mistakes := edit_mistakes(wanted)):
@@ -263,7 +263,7 @@ def _explain_admitted(
     node = None if admitted_by_kubelet(record.source) else capacity
     if mark is not None:
         why = admit_pod(managers, node, state, pod, devices=devices.of(pod.uid))
-    derivation = _derive(managers, node, state, pod, why, None, devices.of(pod.uid), PodAmounts())
+    derivation = _derive_result(managers, node, state, pod, why, None, devices.of(pod.uid), PodAmounts())
     derivation = replace(derivation, shared=why_shared(pod, managers, (record, state.grants)))
     if mark is not None:
         verdict = replace(verdict, reason=mark.reason, message=mark.message)
@@ -280,7 +280,7 @@ def _resize_notes(record: PodRecord) -> Iterator[str]:
         yield f"resize {resize.state}" + (f": {why}" if why else "")
 
 
-def _derive(
+def _derive_result(
     managers: Managers,
     capacity: NodeCapacity | None,
     state: State,

@@ -137,7 +137,7 @@ def offers_less(before: Occupancy, after: Occupancy) -> bool:
 
     def amounts(report: Occupancy) -> dict[tuple[int, str], int]:
         resources = ((zone.node, name, each) for zone in report.zones for name, each in zone.resources.items())
-        return {(node, name): _available(each) for node, name, each in resources}
+        return {(node, name): _available_amount(each) for node, name, each in resources}
 
     def pods(report: Occupancy) -> set[tuple[str, str]]:
         return {(pod.namespace, pod.name) for pod in report.pods.values() if report.bound is None} | {
@@ -225,11 +225,11 @@ def _encode_amounts(amounts: Amounts) -> dict[str, str]:
     return {
         "capacity": str(Quantity.of(max(amounts.capacity, amounts.allocatable))),
         "allocatable": str(Quantity.of(amounts.allocatable)),
-        "available": str(Quantity.of(_available(amounts))),
+        "available": str(Quantity.of(_available_amount(amounts))),
     }
 
 
-def _available(amounts: Amounts) -> int:
+def _available_amount(amounts: Amounts) -> int:
     free = amounts.free if amounts.available is None else amounts.available
     return max(min(free, amounts.allocatable), 0)
 

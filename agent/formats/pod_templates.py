@@ -92,7 +92,7 @@ def decode_templates(
 
     Raises ManifestError for the first error, and NoPodError if the file is empty.
     """
-    reader = _Reader(source, gates or FeatureGates(), MAX_NODES * max(1, max_bytes // MAX_BYTES))
+    reader = _TemplateReader(source, gates or FeatureGates(), MAX_NODES * max(1, max_bytes // MAX_BYTES))
     kept, line, is_empty = list[str](), 1, True
     try:
         for first_line, text in split_documents(decode_text(data, max_bytes)):
@@ -117,7 +117,7 @@ def describe_skipped(skipped: Sequence[SkippedObject]) -> str:
     return visible(line)
 
 
-class _Reader:
+class _TemplateReader:
     """A collector for the pod templates of one file."""
 
     def __init__(self, source: str, gates: FeatureGates, max_values: int) -> None:

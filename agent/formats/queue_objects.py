@@ -123,7 +123,7 @@ def decode_objects(documents: Iterable[object]) -> QueueObjects:
     A workload that has not been applied to a cluster is expanded into its pods. An invalid object does not affect the
     others. Kinds that are unrelated to queues are ignored.
     """
-    collector = _Collector()
+    collector = _ObjectCollector()
     for item in _flatten_lists(documents):
         try:
             collector.add(_require_object(item))
@@ -144,7 +144,7 @@ def _require_object(item: object) -> Mapping[str, object]:
     return item
 
 
-class _Collector:
+class _ObjectCollector:
     """A collector that decodes objects and groups them by kind."""
 
     def __init__(self) -> None:

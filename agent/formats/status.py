@@ -215,7 +215,7 @@ def _encode_numa(state: State, managers: Managers) -> list[dict[str, Any]]:
     """
     reserved = managers.cpu.reserved if managers.cpu is not None else state.policy.reserved_cpus
     names = {uid: record.pod.namespaced_name for uid, record in state.pods.items()}
-    names |= {uid: f"unknown/{uid}" for uid in state.grants.holders if uid not in names}  # imported without their pods
+    names |= {uid: f"unknown/{uid}" for uid in state.grants.holders if uid not in names}  # no pod record
     cpus = [(name, held) for uid, name in names.items() if (held := state.grants.cpu.held_by(uid))]
     blocks = [(name, own) for uid, name in names.items() if (own := charged_blocks(state.grants.memory, uid))]
     masks = managers.machine.topology.numa_masks

@@ -173,7 +173,7 @@ class Tally:
 def check(record: object, line: JSONObject, tally: Tally, profile: str = "0.18") -> str | None:
     """Compare one result with its record and update the tally. Return a description of an unexpected difference, or None."""
     try:
-        difference = _difference(record, line, profile)
+        difference = _find_difference(record, line, profile)
         known = difference is not None and _is_known(record, line)
     except (AgentError, *BAD_RECORD) as error:  # a malformed `want`
         difference, known = f"invalid `want` in the record: {type(error).__name__}: {error}", False
@@ -192,7 +192,7 @@ def _is_known(record: object, line: JSONObject) -> bool:
     return isinstance(record, Mapping) and isinstance(output, Mapping) and _known_difference(record, output) is not None
 
 
-def _difference(record: object, line: JSONObject, profile: str) -> str | None:
+def _find_difference(record: object, line: JSONObject, profile: str) -> str | None:
     if not isinstance(record, Mapping) or "output" not in line:
         return str(line.get("error"))
     if "want" not in record:
@@ -216,10 +216,10 @@ def _difference(record: object, line: JSONObject, profile: str) -> str | None:
         return f"error {output['error']!r}, expected a successful start"
     if kind == "take_cpus" and "error" in want and output.get("cpus"):
         return f"cpus {output['cpus']}, expected error {want['error']!r}"
-    return compare(output, _comparable(kind, want))
+    return compare(output, _without_informational_fields(kind, want))
 
 
-def _comparable(kind: object, want: Any) -> Any:
+def _without_informational_fields(kind: object, want: Any) -> Any:
     """Return a record's `want` without its informational fields."""
     if kind == "capacity_policy":  # its message is informational
         return {rule: {k: v for k, v in answer.items() if k != "message"} for rule, answer in want.items()}

@@ -29,6 +29,11 @@ def large(tmp_path_factory: pytest.TempPathFactory) -> Topology:
     return read_topology(write_tree(tmp_path_factory.mktemp("large"), regular(2, 4, 4, 8, 2, near_siblings=False)))
 
 
+def test_title_uses_singular_for_one_socket(tmp_path: Path) -> None:
+    topology = read_topology(write_tree(tmp_path, regular(1, 1, 1, 2, 1, near_siblings=False)))
+    assert "<title>Machine with 1 socket, 1 NUMA node, 2 cores and 2 CPUs</title>" in render_svg(topology)
+
+
 @pytest.mark.parametrize("machine", MACHINES)
 def test_every_online_cpu_has_one_square(machine: str) -> None:
     topology = read_topology(FIXTURES / machine)

@@ -122,8 +122,8 @@ def _fractional_cpus(pod: Pod) -> Iterator[LintFinding]:
                 "fractional-cpu",
                 LintSeverity.WARNING if request.number > 1 else LintSeverity.NOTE,
                 f"{path}.resources.requests[{CPU}]",
-                f"{request} is not a whole number, so {_describe_container(container)} gets no exclusive CPUs and runs in the shared pool, "
-                "although the pod is Guaranteed",
+                f"{request} is not a whole number, so {_describe_container(container)} gets no exclusive CPUs and runs "
+                "in the shared pool, although the pod is Guaranteed",
                 f"request {in_words(CPU, request.value())} for an exclusive allocation",
             )
 
@@ -135,8 +135,8 @@ def _unequal_but_guaranteed(pod: Pod) -> Iterator[LintFinding]:
                 "unequal-but-guaranteed",
                 LintSeverity.WARNING,
                 f"{path}.resources",
-                f"requests and limits of {_describe_container(container)} differ; the pod is Guaranteed only because the sums over all its "
-                "containers happen to be equal",
+                f"requests and limits of {_describe_container(container)} differ; the pod is Guaranteed only "
+                "because the sums over all its containers happen to be equal",
                 "make requests and limits equal in every container",
             )
 
@@ -357,6 +357,7 @@ def _idle_cpus(pod: Pod, asked: ExclusiveRequests, when: str) -> Iterator[LintFi
             "idle-cpus",
             LintSeverity.NOTE,
             f"spec.resources.requests[{CPU}]",
-            f"{when}{left} of the pod's {asked.pod_cpus} CPUs would be idle: no app container or sidecar uses them, and other pods cannot",
+            f"{when}{left} of the pod's {asked.pod_cpus} CPUs would be idle: no app container or sidecar uses "
+            "them, and other pods cannot",
             f"request {in_words(CPU, asked.pod_cpus - left)} for the pod, or increase a container's request",
         )

@@ -71,29 +71,27 @@ class Reconciliation:
         pods = self.state.pods
         return pods if self.uids is None else {uid: pods[uid] for uid in self.uids if uid in pods}
 
-    def record_decision(
-        self, event: DecisionKind, pod: Pod, reason: str = "", message: str = "", hint: str = ""
-    ) -> None:
+    def say(self, event: DecisionKind, pod: Pod, reason: str = "", message: str = "", hint: str = "") -> None:
         """Record a decision for logs and Events."""
         self.decisions.append(Decision(event, pod, reason, message, hint))
 
-    def put_record(self, record: PodRecord) -> None:
+    def put(self, record: PodRecord) -> None:
         """Add or replace a pod's record."""
         self.state = replace(self.state, pods={**self.state.pods, record.pod.uid: record})
 
-    def set_grants(self, grants: Grants) -> None:
+    def hold(self, grants: Grants) -> None:
         """Replace the node's allocations."""
         self.state = replace(self.state, grants=grants)
 
     def grant(self, record: PodRecord, verdict: AdmissionResult) -> None:
         """Commit an admission: store the pod's allocation and its record."""
-        self.set_grants(verdict.grants)
+        self.hold(verdict.grants)
         affinities = {name: Affinity(hint.affinity, hint.preferred) for name, hint in verdict.affinities.items()}
-        self.put_record(replace(record, first=FirstGrant.of(verdict.grants, record.pod.uid), affinities=affinities))
+        self.put(replace(record, first=FirstGrant.of(verdict.grants, record.pod.uid), affinities=affinities))
 
     def free(self, uid: str) -> None:
         """Release a pod's allocation."""
-        self.set_grants(remove(self.managers, self.state.grants, uid))
+        self.hold(remove(self.managers, self.state.grants, uid))
         self.released = True
 
     def free_for(self, record: PodRecord) -> Grants:
@@ -105,7 +103,7 @@ class Reconciliation:
 
         free: the result of `free_for` that the resize started from.
         """
-        self.set_grants(free_again(self.state.grants, free, grants, uid))
+        self.hold(free_again(self.state.grants, free, grants, uid))
 
     def awaited(self, record: PodRecord) -> tuple[str, ...]:
         """Return the device resources that this pod still waits for before it is placed."""
@@ -129,7 +127,7 @@ def follow_known(run: Reconciliation, wanted: Sequence[DesiredPod]) -> None:
         if _source_is_unavailable(run, record):
             if each is not None and each.source not in run.seen.silent_sources:
                 record = replace(record, source=each.source)  # another source takes over the pod
-                run.put_record(record)
+                run.put(record)
             elif not _is_confirmed_gone(run, uid):
                 continue
         if each is not None and goes_on(record, each):
@@ -166,13 +164,11 @@ def _update_lifecycle(run: Reconciliation, record: PodRecord, wanted: DesiredPod
         run.state = replace(run.state, manifest_uids=names)
     after = followed(after, terminating=wanted.pod.terminating, running=bool(wanted.running))
     if after != record:
-        run.put_record(after)
+        run.put(after)
     if wanted.running:
         _release_init_containers(run, record.pod, wanted.running)
     if after.phase is PodPhase.TERMINATING and record.phase is not PodPhase.TERMINATING:
-        run.record_decision(
-            DecisionKind.TERMINATING, record.pod, message="keeps its allocation until its containers have stopped"
-        )
+        run.say(DecisionKind.TERMINATING, record.pod, message="keeps its allocation until its containers have stopped")
     return after
 
 
@@ -184,7 +180,7 @@ def _update_host_workload(run: Reconciliation, record: PodRecord, wanted: Desire
     pod = replace(record.pod, annotations=wanted.pod.annotations)
     after = replace(record, pod=pod, phase=phase, fingerprint=wanted.fingerprint)
     if after != record:
-        run.put_record(after)
+        run.put(after)
     return after
 
 
@@ -192,7 +188,7 @@ def _release_init_containers(run: Reconciliation, pod: Pod, container: str) -> N
     """Release the resources that only the init containers needed, now that `container` is running."""
     grants = init_containers_ended(run.managers, run.state.grants, pod, container)
     if grants is not run.state.grants:
-        run.set_grants(grants)
+        run.hold(grants)
         run.resized = True
 
 
@@ -200,18 +196,16 @@ def _record_manifest_resize(run: Reconciliation, record: PodRecord, pod: Pod) ->
     """Record an edit of a manifest's cpu or memory as a resize request, which `try_resizes` then decides."""
     if record.unplaced is not None:
         if not same_sizes(record.pod, pod):
-            run.put_record(replace(record, pod=pod))
+            run.put(replace(record, pod=pod))
             run.resized = True
         return
     after = edited(record, pod, run.seen.now_seconds)
     if after is record:
         return
-    run.put_record(after)
+    run.put(after)
     run.resized |= record.resize.state is ResizeState.DEFERRED  # the resources that it reserved may be free now
     if after.resize.desired is None:
-        run.record_decision(
-            DecisionKind.RESIZE_WITHDRAWN, pod, message="the manifest matches the allocated resources again"
-        )
+        run.say(DecisionKind.RESIZE_WITHDRAWN, pod, message="the manifest matches the allocated resources again")
     else:
         run.decisions.append(Decision(DecisionKind.RESIZE_REQUESTED, pod, before=record.pod))
 
@@ -221,7 +215,7 @@ def _record_kubelet_resize(run: Reconciliation, record: PodRecord, wanted: Desir
     after = follow_sizes(record, wanted, run.seen.now_seconds)
     if after == record:
         return
-    run.put_record(after)
+    run.put(after)
     if record.unplaced is None:
         run.decisions += resize_decisions(record, after)
     run.resized = run.resized or after.pod is not record.pod or after.resize.actual is not record.resize.actual
@@ -236,8 +230,8 @@ def _terminate(run: Reconciliation, record: PodRecord, *, listed: bool) -> None:
         if not listed and admitted_by_kubelet(record.source):
             return  # a kubelet that has just started omits running pods
         if record.phase is not PodPhase.TERMINATING:
-            run.put_record(replace(record, phase=PodPhase.TERMINATING))
-            run.record_decision(DecisionKind.TERMINATING, record.pod, message="waiting for its containers to stop")
+            run.put(replace(record, phase=PodPhase.TERMINATING))
+            run.say(DecisionKind.TERMINATING, record.pod, message="waiting for its containers to stop")
         return
     run.free(uid)
     key = record.pod.namespaced_name
@@ -246,7 +240,7 @@ def _terminate(run: Reconciliation, record: PodRecord, *, listed: bool) -> None:
         pods=without(run.state.pods, uid),
         manifest_uids=without(run.state.manifest_uids, key),
     )
-    run.record_decision(DecisionKind.RELEASED, record.pod)
+    run.say(DecisionKind.RELEASED, record.pod)
 
 
 def release_unknown(run: Reconciliation, wanted: Sequence[DesiredPod]) -> None:
@@ -255,9 +249,7 @@ def release_unknown(run: Reconciliation, wanted: Sequence[DesiredPod]) -> None:
     for uid in without_record(run.state):
         if uid not in named and _is_confirmed_gone(run, uid):
             run.free(uid)
-            run.record_decision(
-                DecisionKind.RELEASED, Pod(uid, uid), message="the pod is unknown and has no running containers"
-            )
+            run.say(DecisionKind.RELEASED, Pod(uid, uid), message="the pod is unknown and has no running containers")
 
 
 def try_resizes(run: Reconciliation, *, retry: bool) -> None:
@@ -292,9 +284,9 @@ def _resize_kubelet_allocations(run: Reconciliation, *, retry: bool) -> None:
             continue
         if not holds(run.state.grants, uid):
             if asks_for_a_place(run.managers, record.pod):
-                run.put_record(replace(pins_follow(record), unplaced=resized()))  # `place` comes next
+                run.put(replace(pins_follow(record), unplaced=resized()))  # `place` comes next
         elif run.seen.paused:
-            run.put_record(pins_wait(record))
+            run.put(pins_wait(record))
         else:
             _resize_kubelet_allocation(run, record, old)
 
@@ -311,7 +303,7 @@ def _resize_kubelet_allocation(run: Reconciliation, record: PodRecord, old: Pod)
         first = record.first.within(found.grants, record.pod.uid)
         after = replace(pins_follow(record), first=first, affinities={**record.affinities, **affinities})
     if after != record:
-        run.put_record(after)
+        run.put(after)
 
 
 def _try_resize(run: Reconciliation, record: PodRecord, trigger: str) -> bool:
@@ -330,20 +322,18 @@ def _try_resize(run: Reconciliation, record: PodRecord, trigger: str) -> bool:
         run.set_resized_grants(verdict.grants, free, record.pod.uid)
         if is_host_workload(record.pod.uid):  # it may shrink below its first allocation
             after = replace(after, first=after.first.within(run.state.grants, record.pod.uid))
-        run.put_record(after)
-        run.record_decision(
-            DecisionKind.RESIZE_STARTED, after.pod, trigger, resize_events.started(after.pod, resize.generation)
-        )
+        run.put(after)
+        run.say(DecisionKind.RESIZE_STARTED, after.pod, trigger, resize_events.started(after.pod, resize.generation))
         return True
     if after != record:
-        run.put_record(after)
+        run.put(after)
     if verdict.state is not resize.state:
         run.resized |= resize.state is ResizeState.DEFERRED
         event = (
             DecisionKind.RESIZE_DEFERRED if verdict.state is ResizeState.DEFERRED else DecisionKind.RESIZE_INFEASIBLE
         )
         text = resize_events.waits(desired, resize.generation, verdict.state, verdict.reason, verdict.message)
-        run.record_decision(event, desired, verdict.reason, text)
+        run.say(event, desired, verdict.reason, text)
     return False
 
 
@@ -363,7 +353,7 @@ def place(run: Reconciliation, *, retry: bool) -> None:
             run.grant(replace(record, unplaced=None), verdict)
             run.decisions.append(Decision(DecisionKind.PLACED, record.pod, devices=run.seen.devices.of(uid)))
         elif (mark := unplaced(verdict)) != record.unplaced:
-            run.put_record(replace(record, unplaced=mark))
+            run.put(replace(record, unplaced=mark))
             if waited:
                 run.decisions.append(_unplaced_decision(run, record.pod, mark.reason, verdict))
 
@@ -413,15 +403,15 @@ def _try_admit(run: Reconciliation, wanted: DesiredPod, last: Refused | None) ->
         record = followed(record, terminating=pod.terminating, running=bool(wanted.running))
         if missing := run.awaited(record):
             mark = awaiting(missing)
-            run.put_record(replace(record, unplaced=mark))
-            run.record_decision(DecisionKind.WAITING, pod, mark.reason, mark.message)
+            run.put(replace(record, unplaced=mark))
+            run.say(DecisionKind.WAITING, pod, mark.reason, mark.message)
             return
     verdict = run.admit(pod, wanted.source)
     if verdict.admitted:
         _commit_admission(run, record, verdict)
     elif admitted_by_kubelet(wanted.source):
         mark = unplaced(verdict)
-        run.put_record(replace(record, unplaced=mark))
+        run.put(replace(record, unplaced=mark))
         run.decisions.append(_unplaced_decision(run, pod, mark.reason, verdict))
     else:
         _reject(run, last, Refused(pod, verdict.reason, verdict.message, verdict.hint))
@@ -445,7 +435,7 @@ def _reject(
     refused = refused.after(last)
     run.refused[refused.pod.namespaced_name] = refused
     if refused.is_news:
-        run.record_decision(event, refused.pod, refused.reason, refused.message, refused.hint)
+        run.say(event, refused.pod, refused.reason, refused.message, refused.hint)
 
 
 def _unplaced_decision(run: Reconciliation, pod: Pod, reason: str, verdict: AdmissionResult) -> Decision:

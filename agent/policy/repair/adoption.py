@@ -182,7 +182,9 @@ def adopt(
             text = f"pod {each.pod.namespaced_name} has {what}; the allocation was recovered from its cgroups"
             steps.append(RepairStep(RepairRule.ADOPTED, True, text, (uid,), pod_cpus or union(cpus.values())))
         if managers.cpu is not None and (asked.cpus or asked.pod_cpus) and not (cpus or pod_cpus):
-            text = f"pod {each.pod.namespaced_name} requests exclusive CPUs, but no allocation could be recovered from its cgroups"
+            text = (
+                f"pod {each.pod.namespaced_name} requests exclusive CPUs, but none could be recovered from its cgroups"
+            )
             steps.append(RepairStep(RepairRule.NOT_PROVEN, True, text, (uid,)))
     return grants, tuple(steps)
 

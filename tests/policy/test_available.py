@@ -45,16 +45,16 @@ def cpus(managers: Managers, *held: str) -> list[int]:
         pytest.param(node(regular(8, smt=2), "0,1"), [], [6], id="without full-pcpus-only they count"),
     ],
 )
-def test_cpus_that_one_pod_can_get(managers: Managers, held: list[str], expected: list[int]) -> None:
+def test_cpus_available_to_one_pod(managers: Managers, held: list[str], expected: list[int]) -> None:
     assert cpus(managers, *held) == expected
 
 
-def test_a_paused_agent_gives_nothing() -> None:
+def test_nothing_is_available_while_paused() -> None:
     managers = node(TWO, memory_policy="Static", memory_gib=8)
     assert available(managers, fresh(managers), paused=True) == {node: {"cpu": 0, "memory": 0} for node in (0, 1)}
 
 
-def test_memory_of_a_group_of_numa_nodes_is_not_for_a_single_node_pod() -> None:
+def test_numa_group_memory_is_unavailable_to_single_node_pod() -> None:
     managers = node(TWO, memory_policy="Static", memory_gib=8)
     assert [each["memory"] // GIB for each in available(managers, fresh(managers)).values()] == [7, 8]
     grants = admitted(managers, named("wide", guaranteed("1", "10Gi")))
@@ -69,16 +69,14 @@ def test_memory_of_a_group_of_numa_nodes_is_not_for_a_single_node_pod() -> None:
         pytest.param("Static", FreeHugepagesRule.WARN, [1, 1], id="a warning keeps no pod away"),
     ],
 )
-def test_hugepages_that_are_in_use_are_not_there_for_a_pod(
-    memory_policy: str, rule: FreeHugepagesRule, expected: list[int]
-) -> None:
+def test_hugepages_in_use_are_unavailable(memory_policy: str, rule: FreeHugepagesRule, expected: list[int]) -> None:
     managers = node(TWO, hugepages={"2Mi": 1}, memory_policy=memory_policy)
     free = FreeHugepages(rule, {0: {"hugepages-2Mi": 0}, 1: {"hugepages-2Mi": 2 * GIB}})
     found = available(managers, fresh(managers), hugepages=free)
     assert [each["hugepages-2Mi"] // GIB for each in found.values()] == expected
 
 
-def test_a_pod_gets_no_memory_that_the_kernel_has_not_let_go() -> None:
+def test_memory_not_yet_released_by_scale_down_is_unavailable() -> None:
     managers = node(TWO, memory_policy="Static", memory_gib=8, topology_policy="best-effort")
     small, large = (named("db", guaranteed("2", size)) for size in ("1Gi", "6Gi"))
     grants = admitted(managers, small)
@@ -92,7 +90,7 @@ def test_a_pod_gets_no_memory_that_the_kernel_has_not_let_go() -> None:
         assert after == admitted(managers, late, grants=grants) or where
 
 
-def test_memory_is_free_once_the_kernel_has_let_go_after_a_shrink() -> None:
+def test_memory_is_available_once_scale_down_completes() -> None:
     managers = node(TWO, memory_policy="Static", memory_gib=8)
     small, large = (named("db", guaranteed("2", size)) for size in ("1Gi", "6Gi"))
     grants = admitted(managers, small)
@@ -102,7 +100,7 @@ def test_memory_is_free_once_the_kernel_has_let_go_after_a_shrink() -> None:
 
 
 @given(histories().filter(lambda history: history[0].cpu is not None), st.data())
-def test_admission_gives_what_is_available_and_no_more(history: tuple, data: st.DataObject) -> None:
+def test_admission_allocates_exactly_what_is_available(history: tuple, data: st.DataObject) -> None:
     """A device holds the pod on the NUMA node that is asked about."""
     managers, ops = history
     *_, (grants, _) = play(managers, ops)

@@ -55,7 +55,7 @@ def test_a_regular_machine_keeps_the_kernels_ids(topology: Topology) -> None:
         pytest.param((None, 3), {0: 0, 8: 8}, id="an id for one of them only"),
     ],
 )
-def test_sockets_are_named_by_the_kernel_where_that_tells_them_apart(
+def test_socket_ids_come_from_kernel_when_unique(
     topology: Topology, ids: tuple[int | None, int | None], sockets: dict[int, int]
 ) -> None:
     packages = tuple(Package(row.key, number, row.cpus) for row, number in zip(topology.packages, ids, strict=True))
@@ -73,27 +73,25 @@ def test_sockets_are_named_by_the_kernel_where_that_tells_them_apart(
         pytest.param([("0-7", None, None)], [], id="no cache shown"),
     ],
 )
-def test_only_caches_that_placement_may_rely_on_are_uncore_groups(
+def test_only_reliable_caches_become_uncore_groups(
     topology: Topology, caches: list[tuple[str, int | None, int | None]], groups: list[str]
 ) -> None:
     assert [str(cpus) for cpus in uncore_groups(with_llc(topology, *caches))] == groups
 
 
-def test_without_uncore_groups_the_socket_stands_in(topology: Topology) -> None:
+def test_socket_id_is_used_without_uncore_caches(topology: Topology) -> None:
     machine = with_llc(topology, ("0-15", 3, 0))
     assert uncore_ids(machine) == {}
     assert [cpu.uncore for cpu in cpu_topology(machine).cpus] == [0] * 8 + [1] * 8
 
 
 @pytest.mark.parametrize("ids", [(7, 7, 7, 7), (None, None, None, None), (0, 1, 2, None)])
-def test_uncore_ids_that_do_not_tell_groups_apart_give_way_to_the_lowest_cpu(
-    topology: Topology, ids: tuple[int | None, ...]
-) -> None:
+def test_ambiguous_uncore_ids_are_replaced_by_lowest_cpu(topology: Topology, ids: tuple[int | None, ...]) -> None:
     machine = with_llc(topology, *((f"{4 * n}-{4 * n + 3}", 3, cache_id) for n, cache_id in enumerate(ids)))
     assert uncore_ids(machine) == {cpu: cpu // 4 * 4 for cpu in range(16)}
 
 
-def test_what_a_package_has_beside_its_caches_is_one_group_of_its_own(topology: Topology) -> None:
+def test_cpus_without_uncore_cache_form_one_group_per_package(topology: Topology) -> None:
     machine = with_llc(topology, ("0-3", 3, 0), ("4-5", 2, 0), ("6-7", 2, 0), ("8-15", 2, 0))
     assert uncore_ids(machine) == {
         **dict.fromkeys(range(4), 0),
@@ -112,7 +110,7 @@ def test_what_a_package_has_beside_its_caches_is_one_group_of_its_own(topology: 
         ("0-1,6-7", 4, "0-1,6-7"),
     ],
 )
-def test_cores_without_an_l3_are_picked_last_for_a_common_cache(
+def test_cores_without_l3_are_selected_last_for_uncore_alignment(
     topology: Topology, free: str, count: int, expected: str
 ) -> None:
     """A Core Ultra has two slow cores beside its L3."""
@@ -120,7 +118,7 @@ def test_cores_without_an_l3_are_picked_last_for_a_common_cache(
     assert str(take_cpus(machine, CPUSet.parse(free), count, PickOptions(prefer_uncore=True))) == expected
 
 
-def test_cores_are_sibling_lists_where_ids_repeat() -> None:
+def test_cores_come_from_sibling_lists_when_ids_repeat() -> None:
     """arm64 with a device tree: core ids restart in every cluster, and the only cache spans both sockets."""
     machine = policy_machine(read_topology(FIXTURES / "q-arm64-2s2c3n"))
     assert len(machine.topology.core_masks) == 16
@@ -129,25 +127,25 @@ def test_cores_are_sibling_lists_where_ids_repeat() -> None:
     assert machine.distances[2] == (80, 80, 10)
 
 
-def test_an_l3_as_large_as_its_node_is_an_uncore_group_without_cache_ids() -> None:
+def test_l3_covering_numa_node_is_uncore_group_without_cache_ids() -> None:
     machine = policy_machine(read_topology(FIXTURES / "arm64-l3-per-node"))
     assert sorted(machine.topology.uncore_masks.values()) == sorted(machine.topology.numa_masks.values())
     assert list(machine.topology.socket_masks) == [36, 8442]
 
 
-def test_memory_is_the_total_and_huge_pages_are_bytes(topology: Topology) -> None:
+def test_memory_and_hugepages_are_reported_in_bytes(topology: Topology) -> None:
     assert policy_machine(topology).numa_memory == {
         node: {"memory": 16 * GIB, "hugepages-2Mi": GIB, "hugepages-1Gi": 0} for node in (0, 1)
     }
 
 
-def test_memory_that_is_not_stated_promises_nothing(topology: Topology) -> None:
+def test_unreported_memory_counts_as_zero(topology: Topology) -> None:
     unknown = replace(topology.numa[0], memory_bytes=None, hugepages=(HugePages(2048, None, None, None),))
     machine = policy_machine(replace(topology, numa=(unknown, topology.numa[1])))
     assert machine.numa_memory[0] == {"memory": 0, "hugepages-2Mi": 0}
 
 
-def test_cpus_of_no_node_are_left_out_as_cadvisor_leaves_them_out(topology: Topology) -> None:
+def test_cpus_without_numa_node_are_omitted_as_in_cadvisor(topology: Topology) -> None:
     cpus = tuple(replace(cpu, node=None) if cpu.id in (4, 5) else cpu for cpu in topology.cpus)
     machine = policy_machine(replace(topology, cpus=cpus))
     assert str(machine.topology.all) == "0-3,6-15"
@@ -155,9 +153,7 @@ def test_cpus_of_no_node_are_left_out_as_cadvisor_leaves_them_out(topology: Topo
 
 
 @pytest.mark.parametrize("row", [None, (10,), (10, 20, 30)])
-def test_a_distance_row_that_cannot_be_used_becomes_the_kernels_default(
-    topology: Topology, row: tuple[int, ...] | None
-) -> None:
+def test_invalid_distance_row_falls_back_to_kernel_default(topology: Topology, row: tuple[int, ...] | None) -> None:
     numa = (topology.numa[0], replace(topology.numa[1], distances=row))
     assert policy_machine(replace(topology, numa=numa)).distances == {0: (10, 21), 1: (20, 10)}
 
@@ -180,7 +176,7 @@ def test_huge_page_sizes_are_canonical_quantities(size_kib: int, name: str) -> N
 
 
 @pytest.mark.parametrize("machine", sorted(path.name for path in FIXTURES.iterdir()))
-def test_cores_nest_in_everything_on_every_machine(machine: str) -> None:
+def test_cores_never_span_topology_elements_on_any_machine(machine: str) -> None:
     cpus = policy_machine(read_topology(FIXTURES / machine)).topology
     for core in cpus.core_masks.values():
         for groups in (cpus.socket_masks, cpus.numa_masks, cpus.uncore_masks):

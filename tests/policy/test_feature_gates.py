@@ -53,13 +53,13 @@ def changed(gates: Mapping[str, bool], version: str = "1.36") -> set[str]:
         ),
     ],
 )
-def test_a_gate_that_is_named_wins_over_its_stage_and_that_over_the_default(
+def test_explicit_gate_overrides_stage_which_overrides_default(
     gates: Mapping[str, bool], version: str, differs: set[str]
 ) -> None:
     assert changed(gates, version) == differs
 
 
-def test_pod_level_managers_without_what_they_depend_on_are_refused_also_where_a_stage_says_so() -> None:
+def test_pod_level_managers_gate_requires_pod_level_resources() -> None:
     with pytest.raises(FeatureGateError, match="depends on features that are disabled"):
         FeatureGates.of({"AllBeta": False, "PodLevelResourceManagers": True})
 

@@ -26,11 +26,11 @@ from agent.policy.go_text import print_bytes, print_map, quote
         (1 << 70, "1024Ei"),
     ],
 )
-def test_bytes_have_the_largest_unit_that_leaves_a_whole_number(amount: int, text: str) -> None:
+def test_bytes_use_largest_unit_that_gives_integer(amount: int, text: str) -> None:
     assert print_bytes(amount) == text
 
 
-def test_a_map_is_in_the_order_of_its_keys() -> None:
+def test_map_is_printed_with_sorted_keys() -> None:
     assert print_map({"b": "2", "a": "1"}) == "map[a:1 b:2]"
     assert print_map({}) == "map[]"
 

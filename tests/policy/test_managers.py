@@ -25,7 +25,7 @@ from tests.policy.cpu_machines import drawn, regular
         pytest.param({"cpu_policy": "none", "reserved_cpus": CPUSet()}, 0, id="policy none"),
     ],
 )
-def test_the_minimum_shared_pool(config: dict[str, Any], expected: int) -> None:
+def test_minimum_shared_pool_default_and_override(config: dict[str, Any], expected: int) -> None:
     assert node(regular(8), **config).min_shared_cpus == expected
 
 
@@ -37,7 +37,7 @@ def test_the_minimum_shared_pool(config: dict[str, Any], expected: int) -> None:
         ("none", "pod", TopologyScope.CONTAINER),
     ],
 )
-def test_without_alignment_there_is_no_pod_scope(policy: str, scope: str, effective: TopologyScope) -> None:
+def test_topology_policy_none_ignores_pod_scope(policy: str, scope: str, effective: TopologyScope) -> None:
     managers = node(regular(8), topology_policy=policy, topology_scope=scope)
     assert (managers.effective_scope, managers.aligned) == (effective, policy != "none")
 
@@ -51,12 +51,12 @@ def test_without_alignment_there_is_no_pod_scope(policy: str, scope: str, effect
         ("1.36", {"PodLevelResourceManagers": True}, True),
     ],
 )
-def test_a_release_sets_what_is_on_by_default(version: str, gates: dict[str, bool], expected: bool) -> None:
+def test_kubelet_version_determines_default_feature_gates(version: str, gates: dict[str, bool], expected: bool) -> None:
     config = ManagerConfig(feature_gates=gates, kubelet_version=version)
     assert start(machine(regular(4)), config).gates.pod_level_resource_managers is expected
 
 
-def test_reserved_cpus_are_picked_with_the_policys_own_options() -> None:
+def test_reserved_cpus_are_selected_with_policy_options() -> None:
     threads = regular(8, smt=2)
     packed = node(threads, "", reserved_cpu_millis=1500)
     spread = node(
@@ -72,7 +72,7 @@ def test_reserved_cpus_are_picked_with_the_policys_own_options() -> None:
     assert (str(spread.cpu.reserved), str(spread.cpu.reserved_physical)) == ("0-1", "0-1,4-5")
 
 
-def test_the_reservations_sum_is_checked_against_the_nodes() -> None:
+def test_reserved_memory_sum_must_match_node_reservation() -> None:
     config: dict[str, Any] = {"memory_policy": "Static", "reserved_memory": {0: {"memory": GIB}}}
     with pytest.raises(StartError) as caught:
         node(regular(8), node_reserved_memory={"memory": 2 * GIB}, **config)
@@ -81,7 +81,7 @@ def test_the_reservations_sum_is_checked_against_the_nodes() -> None:
     assert node(regular(8), node_reserved_memory={"memory": GIB}, **config).memory is not None
 
 
-def test_uneven_cores_are_noticed() -> None:
+def test_uneven_cores_are_detected() -> None:
     even, uneven = node(regular(8, smt=2)).cpu, node(drawn("0+4 1+5 2 3")).cpu
     assert even is not None
     assert uneven is not None
@@ -99,7 +99,7 @@ def test_uneven_cores_are_noticed() -> None:
         ({"reserved_cpus": CPUSet(), "reserved_cpu_millis": 0}, "reservedSystemCPUs"),
     ],
 )
-def test_a_refused_start_says_what_to_do(config: dict[str, Any], hint: str) -> None:
+def test_start_error_has_hint(config: dict[str, Any], hint: str) -> None:
     with pytest.raises(StartError) as caught:
         node(regular(8), **config)
     assert hint in caught.value.hint

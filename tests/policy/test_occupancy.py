@@ -58,7 +58,7 @@ def held(report: Occupancy, uid: str) -> str:
         (4, 4, 8, ResizeState.IN_PROGRESS, 8),
     ],
 )
-def test_the_effective_request_of_every_state(
+def test_effective_request_in_each_resize_state(
     spec: int, allocated: int, actual: int, state: ResizeState, expected: int
 ) -> None:
     """Which amounts count while a resize is under way (kubernetes#117765)."""
@@ -85,7 +85,7 @@ def test_a_report_names_its_pods() -> None:
     assert held(last, "x") == "0:1-4"
 
 
-def test_a_node_that_pins_nothing_says_so() -> None:
+def test_node_without_pinning_reports_policies_as_none() -> None:
     """Schedulers then look at the node as a whole; during a pause they find nothing free in its zones."""
     node_ = Node(node(regular(8), topology_policy="single-numa-node"), capacity("cpu=7 memory=64Gi"))
     found = {}
@@ -119,7 +119,7 @@ def test_a_pod_level_allocation_counts_once() -> None:
     assert report.zones[0].resources["cpu"].held == 4
 
 
-def test_the_terms_and_the_shortfall_of_a_deferred_resize_are_shown() -> None:
+def test_report_shows_sizes_and_shortfall_of_deferred_resize() -> None:
     managers = node(regular(16, numa=2), feature_gates=EXCLUSIVE, topology_policy="single-numa-node")
     node_ = Node(managers, capacity("cpu=15 memory=64Gi"))
     p, q = named("p", guaranteed("3")), named("q", guaranteed("3"))
@@ -137,7 +137,7 @@ def test_the_terms_and_the_shortfall_of_a_deferred_resize_are_shown() -> None:
     assert (pod.resize.state, pod.resize.shortfall[0].amount) == (ResizeState.DEFERRED, 2000)
 
 
-def test_the_split_of_memory_over_nodes_is_that_of_the_tables() -> None:
+def test_memory_split_per_numa_node_matches_tables() -> None:
     """The same calls in another order split differently; the report follows the tables."""
     managers = node(regular(8, numa=2), memory_policy="Static", topology_policy="best-effort", memory_gib=23)
     node_ = Node(managers, capacity("cpu=7 memory=64Gi"))
@@ -198,13 +198,13 @@ SMALL = capacity("cpu=7 memory=12Gi")
 
 
 @given(histories())
-def test_a_maker_that_remembers_makes_what_one_without_memory_makes(history: list[tuple[Node, Occupancy]]) -> None:
+def test_cached_report_equals_fresh_report(history: list[tuple[Node, Occupancy]]) -> None:
     maker = OccupancyMaker(ORIGIN)
     for node_, made_anew in history:
         assert maker.report(node_.state, node_.managers, node_.node, 1.5) == made_anew
 
 
-def test_a_pod_that_has_not_changed_is_not_made_again() -> None:
+def test_unchanged_pod_entry_is_reused() -> None:
     node_, maker = Node(node(regular(9)), capacity("cpu=8 memory=64Gi")), OccupancyMaker(ORIGIN)
     node_.want(named("x", guaranteed("2")))
     first = maker.report(node_.state, node_.managers, node_.node, 1.5)
@@ -252,7 +252,7 @@ def model_of(record: PodRecord) -> dict[str, Fraction]:
 
 
 @given(histories())
-def test_every_report_is_explained_by_the_state_of_its_generation(history: list[tuple[Node, Occupancy]]) -> None:
+def test_every_report_matches_state_of_its_generation(history: list[tuple[Node, Occupancy]]) -> None:
     for node_, report in history:
         state = node_.state
         assert (report.epoch, report.generation) == state.stamp
@@ -287,7 +287,7 @@ def test_zones_are_the_sum_of_their_pods_and_nothing_is_counted_twice(history: l
 
 
 @given(histories())
-def test_totals_never_drop_before_the_kernel_has_let_go(history: list[tuple[Node, Occupancy]]) -> None:
+def test_totals_do_not_drop_before_scale_down_is_applied(history: list[tuple[Node, Occupancy]]) -> None:
     """A pod's charge falls only when it ends, when its wish is withdrawn or refused for good, or when a shrink is in force."""
     for (before, first), (after, second) in itertools.pairwise(history):
         for uid in set(first.pods) & set(second.pods):
@@ -300,7 +300,7 @@ def test_totals_never_drop_before_the_kernel_has_let_go(history: list[tuple[Node
 
 
 @given(histories())
-def test_splits_use_up_the_tables_exactly(history: list[tuple[Node, Occupancy]]) -> None:
+def test_memory_splits_add_up_to_tables(history: list[tuple[Node, Occupancy]]) -> None:
     for node_, _ in history:
         memory = node_.state.grants.memory
         summed: dict[tuple[int, str], int] = {}
@@ -314,19 +314,19 @@ def test_splits_use_up_the_tables_exactly(history: list[tuple[Node, Occupancy]])
                 assert summed.get((numa, kind), 0) == table.reserved
 
 
-def test_without_a_memory_manager_zones_show_the_plain_memory() -> None:
+def test_zones_show_machine_memory_without_memory_manager() -> None:
     node_ = Node(node(regular(4, numa=2), memory_gib=8), NodeCapacity({}, {}))
     assert [zone.resources["memory"].free for zone in report_of(node_).zones] == [8 * GIB, 8 * GIB]
 
 
-def test_reserved_is_what_allocatable_lacks() -> None:
+def test_reserved_is_capacity_minus_allocatable() -> None:
     full, left = capacity("cpu=8 memory=8Gi").capacity, capacity("cpu=7500m memory=7Gi").capacity
     node_ = Node(node(regular(8)), NodeCapacity(full, left))
     report: Any = report_of(node_)
     assert spelt(report.reserved) == "cpu=500m memory=1Gi"
 
 
-def test_zones_have_the_devices_that_are_near_them():
+def test_zones_list_their_local_devices():
     two = managers(machine({0: "0-3", 1: "4-7"}))
     state, room = State(EPOCH, grants=fresh(two)), capacity("cpu=8 memory=16Gi")
     devices = NodeDevices(

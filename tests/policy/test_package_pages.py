@@ -19,13 +19,13 @@ from tests.policy.reconciling import Node
 
 
 @pytest.mark.parametrize("manager", ["cpumanager", "memorymanager", "topologymanager"])
-def test_the_example_of_a_managers_page(manager: str) -> None:
+def test_manager_package_doctests_pass(manager: str) -> None:
     result = doctest.testmod(importlib.import_module(f"agent.policy.{manager}"))
     assert result.attempted
     assert not result.failed
 
 
-def test_the_example_of_the_admission_page():
+def test_admission_docstring_example_matches_behavior():
     page = agent.policy.admission.__doc__
     rules = managers(machine({0: "0-3", 1: "4-7"}), scope="pod", topology_policy="best-effort")
 
@@ -39,7 +39,7 @@ def test_the_example_of_the_admission_page():
     assert f"{refused.reason}: {refused.message.partition(', leaving')[0]}" in page
 
 
-def test_the_example_of_the_reconcile_page():
+def test_reconcile_docstring_example_matches_behavior():
     page = agent.policy.reconcile.__doc__
     node = Node()
     a, b, c = (

@@ -19,7 +19,7 @@ def placed(managers: Managers, pod: Pod, gates: FeatureGates | None = None) -> d
     return {each.container: each for each in placements(grants, pod, gates or managers.gates)}
 
 
-def test_a_container_of_its_own_cpus_has_no_quota_and_one_that_shares_keeps_it() -> None:
+def test_only_exclusive_container_has_quota_disabled() -> None:
     found = placed(
         node(regular(8)), named("p", guaranteed("2"), app("cpu=500m memory=1Gi", "cpu=500m memory=1Gi", "b"))
     )
@@ -29,12 +29,12 @@ def test_a_container_of_its_own_cpus_has_no_quota_and_one_that_shares_keeps_it()
     assert not shared.quota_disabled
 
 
-def test_the_gate_keeps_the_quota_of_exclusive_cpus() -> None:
+def test_disabled_feature_gate_keeps_quota_on_exclusive_cpus() -> None:
     gates = FeatureGates.of({"DisableCPUQuotaWithExclusiveCPUs": False})
     assert not placed(node(regular(8)), named("p", guaranteed("2")), gates)["app"].quota_disabled
 
 
-def test_members_of_a_pods_shared_pool_keep_their_quota() -> None:
+def test_containers_in_pod_shared_pool_keep_their_quota() -> None:
     """The kubelet 1.36 lifts it, although they share their CPUs with each other."""
     managers = node(regular(8), topology_policy="restricted", topology_scope="pod", feature_gates=PODS_ON)
     found = placed(managers, named("p", guaranteed("2", name="main"), app(name="side"), resources=BUDGET))
@@ -43,13 +43,13 @@ def test_members_of_a_pods_shared_pool_keep_their_quota() -> None:
     assert (str(side.assigned), side.isolation, side.quota_disabled) == ("3-4", Isolation.POD, False)
 
 
-def test_in_container_scope_the_rest_of_such_a_pod_runs_in_the_nodes_pool() -> None:
+def test_container_scope_runs_shared_containers_in_node_shared_pool() -> None:
     managers = node(regular(8), topology_policy="restricted", feature_gates=PODS_ON)
     found = placed(managers, named("p", guaranteed("2", name="main"), app(name="side"), resources=BUDGET))
     assert (found["side"].isolation, str(found["side"].cpus)) == (Isolation.HOST, "0,3-7")
 
 
-def test_memory_nodes_are_those_of_all_blocks() -> None:
+def test_memory_nodes_are_union_of_all_blocks() -> None:
     managers = node(regular(8, numa=2), memory_policy="Static", memory_gib=4)
     found = placed(managers, named("p", guaranteed("1", "6Gi")))
     assert found["app"].mems == 0b11

@@ -52,30 +52,30 @@ def told_memory(one: Pod, held: Grants, shape: Shape = Shape.V1_37) -> dict[str,
     return {"": view.memory, **{container.name: container.memory for container in view.containers}}
 
 
-def test_sidecars_come_first_then_apps_and_plain_init_containers_never() -> None:
+def test_lists_sidecars_then_apps_and_omits_init_containers() -> None:
     one = pod(init(name="migrate"), sidecar(name="proxy"), init(name="seed"), sidecar(name="log"), app(name="web"))
     (view,) = podresources_view([one], Grants(), CPUSet()).pods
     assert [container.name for container in view.containers] == ["proxy", "log", "web"]
 
 
 @pytest.mark.parametrize("shape", Shape)
-def test_a_container_with_nothing_exclusive_tells_no_cpus(shape: Shape) -> None:
+def test_shared_container_reports_no_cpus(shape: Shape) -> None:
     one = pod(guaranteed("2", name="whole"), guaranteed("500m", name="fraction"))
     assert told(one, grants({"whole": "2-3"}), shape) == {"": "", "whole": "2-3", "fraction": ""}
 
 
 @pytest.mark.parametrize("phase", ["Succeeded", "Failed"])
-def test_a_pod_that_has_ended_or_was_refused_is_not_listed(phase: str) -> None:
+def test_terminated_or_rejected_pod_is_not_listed(phase: str) -> None:
     ended = replace(pod(guaranteed("2")), status=PodStatus(phase=phase))
     assert podresources_view([ended], grants({"app": "2-3"}), CPUSet()).pods == ()
 
 
-def test_a_terminating_pod_is_listed_until_it_has_ended() -> None:
+def test_terminating_pod_is_listed_until_it_exits() -> None:
     one = replace(pod(guaranteed("2")), deletion_timestamp="2026-01-01T00:00:00Z", status=PodStatus(phase="Running"))
     assert told(one, grants({"app": "2-3"})) == {"": "", "app": "2-3"}
 
 
-def test_pods_keep_the_order_they_are_given_in() -> None:
+def test_pods_are_listed_in_input_order() -> None:
     given = [replace(pod(app()), uid=name, name=name) for name in ("zeta", "alpha", "mid")]
     assert [view.name for view in podresources_view(given, Grants(), CPUSet()).pods] == ["zeta", "alpha", "mid"]
 
@@ -97,16 +97,16 @@ AT_POD_LEVEL = grants({"proxy": "4-5", "own": "2-3", "shared": "4-5"}, pod_cpus=
         ),
     ],
 )
-def test_a_pod_level_allocation(shape: Shape, expected: dict[str, str]) -> None:
+def test_pod_level_allocation_is_reported_in_both_formats(shape: Shape, expected: dict[str, str]) -> None:
     assert told(POD_LEVEL, AT_POD_LEVEL, shape) == expected
 
 
-def test_two_containers_that_share_a_whole_pod_level_allocation_tell_nothing_in_the_new_shape() -> None:
+def test_containers_in_pod_shared_pool_report_no_cpus_in_1_37_format() -> None:
     one = pod(app(name="a"), app(name="b"), resources=WHOLE)
     assert told(one, grants({"a": "2-5", "b": "2-5"}, pod_cpus="2-5")) == {"": "2-5", "a": "", "b": ""}
 
 
-def test_a_single_app_with_the_whole_pod_level_allocation_as_its_slice_repeats_it() -> None:
+def test_container_with_whole_pod_level_allocation_reports_it_too() -> None:
     one = pod(guaranteed("4", "4Gi"), resources=WHOLE)
     assert told(one, grants({"app": "2-5"}, pod_cpus="2-5")) == {"": "2-5", "app": "2-5"}
 
@@ -121,13 +121,13 @@ def memory_case(first: Container) -> tuple[Pod, Grants]:
     return one, grants({}, {"own": "1@0-1", "shared": "3@0-1"}, pod_memory="4@0-1")
 
 
-def test_memory_of_a_pod_level_allocation_follows_the_same_rule() -> None:
+def test_pod_level_memory_is_reported_like_pod_level_cpus() -> None:
     one, held = memory_case(guaranteed("2", name="own"))
     assert told_memory(one, held) == {"": blocks("4@0-1"), "own": blocks("1@0-1"), "shared": ()}
     assert told_memory(one, held, Shape.V1_36) == {"": (), "own": blocks("1@0-1"), "shared": blocks("3@0-1")}
 
 
-def test_a_fractional_cpu_request_does_not_cost_a_container_its_own_memory() -> None:
+def test_container_with_fractional_cpu_reports_its_pinned_memory() -> None:
     one, held = memory_case(guaranteed("1500m", name="own"))
     assert told_memory(one, held)["own"] == blocks("1@0-1")
 
@@ -138,7 +138,7 @@ def test_a_zero_sized_block_of_a_reused_init_container_is_listed(shape: Shape) -
     assert told_memory(one, grants({}, {"seed": "1@0", "app": "0@0"}), shape) == {"": (), "app": blocks("0@0")}
 
 
-def test_allocatable_memory_is_one_block_per_node_and_type_with_an_amount() -> None:
+def test_allocatable_memory_has_one_block_per_node_and_nonempty_type() -> None:
     full, none = MemoryTable(8, 1, 7, 0, 7), MemoryTable(0, 0, 0, 0, 0)
     machine = {
         1: NUMANodeState(0, 2, {"memory": full, "hugepages-2Mi": full}),
@@ -153,6 +153,6 @@ def test_allocatable_memory_is_one_block_per_node_and_type_with_an_amount() -> N
     assert view.allocatable_cpus == CPUSet.parse("2-7")
 
 
-def test_a_pod_without_grants_is_listed_by_its_name_alone() -> None:
+def test_pod_without_allocation_is_listed_by_name_only() -> None:
     (view,) = podresources_view([replace(pod(), namespace="team-a")], Grants(), CPUSet()).pods
     assert view == PodView("web", "team-a")

@@ -52,19 +52,19 @@ from agent.policy.refusal import (
         ),
     ],
 )
-def test_a_refusal_has_the_kubelets_reason_and_words(refusal: Refusal, reason: str, message: str) -> None:
+def test_rejection_has_kubelet_reason_and_message(refusal: Refusal, reason: str, message: str) -> None:
     assert (refusal.reason, str(refusal)) == (reason, message)
     assert refusal.hint
     assert refusal.rule
     assert refusal.exit_status == 1
 
 
-def test_the_hint_gives_a_number_that_would_fit() -> None:
+def test_hint_suggests_valid_cpu_count() -> None:
     assert "4 would fit" in SMTAlignmentError.not_multiple(3, 2).hint
     assert "at most 4 CPUs" in SMTAlignmentError.not_enough(5, 6, 2).hint
 
 
-def test_a_rule_of_its_own_wins_over_the_classs() -> None:
+def test_instance_rule_overrides_class_default() -> None:
     assert TopologyAffinityError("no", rule="because").rule == "because"
     assert AllocationError("no", rule="because").rule == "because"
     assert AllocationError("no").rule == AllocationError.rule

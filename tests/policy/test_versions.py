@@ -68,7 +68,7 @@ def test_pod_level_defaulting_of_1_37(spec, before, since):
         ({"resourceClaims": [{"name": "cpus"}]}, {}, "note"),
     ],
 )
-def test_field_of_a_newer_version_is_a_warning_and_claims_are_noted(spec, container, severity):
+def test_newer_version_field_warns_and_resource_claims_are_noted(spec, container, severity):
     assert [each.severity for each in decoded(spec, **container).pods[0].findings] == [severity]
 
 
@@ -79,7 +79,7 @@ def test_pod_level_managers_are_off_in_a_kubelet_of_1_37(tmp_path, gates, expect
     assert feature_gates(config)["PodLevelResourceManagers"] is expected, "named, because replay has another default"
 
 
-def test_decisions_of_release_0_1_replay_with_the_default_that_it_assumed():
+def test_release_0_1_decisions_replay_with_its_default_gates():
     assert decode_config({"cpu_policy": "static", "kubelet_version": "1.37"}).feature_gates["PodLevelResourceManagers"]
 
 

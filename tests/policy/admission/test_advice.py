@@ -77,7 +77,7 @@ def with_amount(pod: Pod, resource: str, amount: int) -> Pod:
 
 
 @pytest.mark.parametrize("seed", range(0, 80, 8))
-def test_advice_that_is_followed_lets_the_pod_in(seed: int) -> None:
+def test_following_the_hint_gets_the_pod_admitted(seed: int) -> None:
     followed = 0
     for case in map(Case, range(seed, seed + 8)):
         for pod, told in case.refusals():
@@ -98,7 +98,7 @@ def test_advice_that_is_followed_lets_the_pod_in(seed: int) -> None:
     assert followed > 3
 
 
-def test_a_pod_larger_than_the_node_is_not_told_to_wait() -> None:
+def test_hint_does_not_suggest_waiting_for_pod_larger_than_node() -> None:
     managers = node(regular(2))
     room = NodeCapacity({}, {name: Quantity.of(2**50) for name in ("cpu", "memory", "pods")})
     state = State(Epoch(1, "0" * 16), grants=fresh(managers))

@@ -40,7 +40,7 @@ def test_align_by_socket_needs_a_topology_policy(policy: str, given: str) -> Non
     assert str(grants.cpu.held_by("second")) == given
 
 
-def test_on_emulated_numa_nodes_best_effort_refuses_what_policy_none_admits() -> None:
+def test_best_effort_rejects_on_emulated_numa_nodes_what_policy_none_admits() -> None:
     """kubernetes#138495: `numa=fake=8` leaves all CPUs on node 0, where a small pod holds memory."""
     small, large = named("small", guaranteed("1", "100Mi")), named("large", guaranteed("1", "600Mi"))
     outcomes = {}
@@ -52,7 +52,7 @@ def test_on_emulated_numa_nodes_best_effort_refuses_what_policy_none_admits() ->
     assert memory_of(outcomes["none"].grants, "large") == f"app={600 / 1024:g}@1"
 
 
-def test_best_effort_follows_hugepages_to_their_socket_though_another_has_all_the_cpus() -> None:
+def test_best_effort_picks_socket_with_hugepages_over_socket_with_free_cpus() -> None:
     """kubernetes#106270, with pages of 1 GiB in place of a card."""
     memory = {0: {"memory": 8 * GIB, "hugepages-1Gi": 4 * GIB}, 1: {"memory": 8 * GIB, "hugepages-1Gi": 0}}
     managers = with_memory("0 1 2 3 4 5 6 7 |; 8 9 10 11 12 13 14 15", memory, "best-effort", {0: GIB})
@@ -64,7 +64,7 @@ def test_best_effort_follows_hugepages_to_their_socket_though_another_has_all_th
     assert str(admitted(managers, named("plain", guaranteed("6")), grants=first).cpu.held_by("plain")) == "8-13"
 
 
-def test_memory_of_a_gpu_is_given_unless_it_is_reserved() -> None:
+def test_gpu_numa_node_memory_is_allocated_unless_reserved() -> None:
     """kubernetes/enhancements#5726: node 2 has memory and no CPUs."""
     memory = {numa: {"memory": 8 * GIB} for numa in range(3)}
     large = [named(name, guaranteed("1", "6Gi")) for name in ("first", "second")]

@@ -44,19 +44,21 @@ HALF = "cpu=1500m memory=1Gi"
         ),
     ],
 )
-def test_who_claims_what(what: Pod, gates: FeatureGates, cpus: dict[str, int], memory: dict[str, int]) -> None:
+def test_eligibility_for_exclusive_cpus_and_pinned_memory(
+    what: Pod, gates: FeatureGates, cpus: dict[str, int], memory: dict[str, int]
+) -> None:
     asked = exclusive_requests(what, gates)
     assert (asked.qos is QOSClass.GUARANTEED) or not (cpus or memory)
     assert asked.cpus == cpus
     assert {name: request["memory"] for name, request in asked.memory.items()} == memory
 
 
-def test_a_status_with_a_class_wins_over_the_spec() -> None:
+def test_qos_class_in_status_overrides_spec() -> None:
     asked = exclusive_requests(pod(guaranteed("2"), status=PodStatus(qos_class="Burstable")), OFF)
     assert (asked.qos, asked.cpus) == (QOSClass.BURSTABLE, {})
 
 
-def test_a_budget_is_the_pod_level_allocations_size_and_a_fraction_of_it_gives_no_cpus() -> None:
+def test_pod_level_request_sizes_the_allocation_and_fractional_cpu_gets_none() -> None:
     asked = exclusive_requests(pod(guaranteed("2"), resources=BUDGET), ON)
     assert (asked.pod_level, asked.pod_cpus, asked.pod_memory) == (True, 4, {"memory": 4 * GIB})
     assert asked.qos is QOSClass.GUARANTEED
@@ -64,7 +66,7 @@ def test_a_budget_is_the_pod_level_allocations_size_and_a_fraction_of_it_gives_n
     assert (half.pod_cpus, half.pod_memory) == (0, {"memory": 4 * GIB})
 
 
-def test_a_budget_of_nothing_that_is_managed_is_no_budget() -> None:
+def test_pod_level_resources_without_managed_resources_are_ignored() -> None:
     devices = sized("example.com/device=1", "example.com/device=1")
     asked = exclusive_requests(pod(guaranteed("2"), resources=devices, status=PodStatus(qos_class="Guaranteed")), ON)
     assert (asked.pod_level, asked.pod_cpus, asked.pod_memory) == (False, 0, None)
@@ -82,5 +84,5 @@ def test_a_budget_of_nothing_that_is_managed_is_no_budget() -> None:
         (sized("example.com/device=1"), False),
     ],
 )
-def test_resources_of_the_pod_itself(resources: ResourceRequirements | None, expected: bool) -> None:
+def test_eligibility_with_pod_level_resources(resources: ResourceRequirements | None, expected: bool) -> None:
     assert pod_level_resources_set(pod(app(), resources=resources)) is expected

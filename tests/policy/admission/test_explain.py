@@ -37,7 +37,7 @@ def ones(count: int, cpus: str = "1") -> list[Pod]:
     return [named(f"p{number}", guaranteed(cpus, "1Mi")) for number in range(count)]
 
 
-def test_every_numa_node_is_shown_with_capacity_free_and_holders() -> None:
+def test_shows_capacity_free_amount_and_owners_of_each_numa_node() -> None:
     managers = node(TWO, memory_policy="Static", topology_policy="single-numa-node", memory_gib=8)
     held = [named("a", guaranteed("3", "2Gi")), named("b", guaranteed("6", "1Gi"))]
     cpu, memory = derived(managers, held, named("p", guaranteed("4", "3Gi"))).resources
@@ -60,32 +60,34 @@ def test_every_numa_node_is_shown_with_capacity_free_and_holders() -> None:
         pytest.param("none", [], "40", Nearest("app", "cpu", 40, 15), id="the whole node"),
     ],
 )
-def test_the_nearest_request_that_would_fit(policy: str, running: list[Pod], ask: str, nearest: Nearest | None) -> None:
+def test_suggests_largest_request_that_would_fit(
+    policy: str, running: list[Pod], ask: str, nearest: Nearest | None
+) -> None:
     managers = node(TWO, topology_policy=policy)
     found = derived(managers, running, named("p", guaranteed(ask)))
     assert not found.admitted
     assert found.nearest == nearest
 
 
-def test_the_nearest_number_of_cpus_is_one_that_can_be_granted() -> None:
+def test_suggested_cpu_count_is_allocatable() -> None:
     managers = node(regular(16, smt=2), "0-1,8-9", cpu_options={"full-pcpus-only": "true"})
     assert derived(managers, [], named("p", guaranteed("14"))).nearest == Nearest("app", "cpu", 14, 12)
 
 
-def test_the_nearest_amount_of_hugepages_is_whole_pages() -> None:
+def test_suggested_hugepages_amount_is_whole_pages() -> None:
     pages = "cpu=1 memory=1Gi hugepages-1Gi"
     managers = node(regular(8), memory_policy="Static", memory_gib=8, hugepages={"1Gi": 4})
     nearest = derived(managers, [], named("p", app(f"{pages}=6Gi", f"{pages}=6Gi"))).nearest
     assert nearest == Nearest("app", "hugepages-1Gi", 6 * GIB, 4 * GIB)
 
 
-def test_the_nearest_amount_of_memory_where_cpus_are_not_the_trouble() -> None:
+def test_suggests_smaller_memory_request_when_cpus_fit() -> None:
     managers = node(regular(8), memory_policy="Static", memory_gib=8)
     nearest = derived(managers, [], named("p", guaranteed("1", "9Gi"))).nearest
     assert nearest == Nearest("app", "memory", 9 * GIB, 7 * GIB)
 
 
-def test_pods_of_which_any_one_would_have_to_go() -> None:
+def test_lists_pods_whose_single_deletion_would_make_room() -> None:
     managers = node(regular(8))
     running = [named("small", guaranteed("1")), named("large", guaranteed("4")), named("also", guaranteed("2"))]
     found = derived(managers, running, named("p", guaranteed("2")))
@@ -93,14 +95,14 @@ def test_pods_of_which_any_one_would_have_to_go() -> None:
     assert found.all_in_the_way == ()
 
 
-def test_where_no_single_one_is_enough_the_newest_that_do_together() -> None:
+def test_lists_newest_pods_to_delete_together_when_one_is_not_enough() -> None:
     managers = node(regular(8))
     found = derived(managers, ones(7), named("p", guaranteed("3")))
     assert found.pods_in_the_way == ()
     assert found.all_in_the_way == ("default/p6", "default/p5", "default/p4")
 
 
-def test_no_pod_is_named_in_vain() -> None:
+def test_list_of_pods_to_delete_is_minimal() -> None:
     """Only what is on one NUMA node together helps."""
     managers = node(TWO, topology_policy="single-numa-node")
     running = [named(f"p{n}", guaranteed("3", "1Mi")) for n in range(4)]  # two on each node
@@ -108,7 +110,7 @@ def test_no_pod_is_named_in_vain() -> None:
     assert found.all_in_the_way == ("default/p3", "default/p2")
 
 
-def test_for_a_pod_larger_than_the_node_no_pod_has_to_go() -> None:
+def test_lists_no_pods_to_delete_for_pod_larger_than_node() -> None:
     found = derived(node(regular(8)), ones(3), named("p", guaranteed("8")))
     assert (found.pods_in_the_way, found.all_in_the_way) == ((), ())
     assert found.nearest == Nearest("app", "cpu", 8, 4)
@@ -124,19 +126,19 @@ def test_for_a_pod_larger_than_the_node_no_pod_has_to_go() -> None:
         ("none", named("a", guaranteed("2")), "a pod that holds its grants keeps them"),
     ],
 )
-def test_the_rule_that_decided_is_shown_in_words(policy: str, pod: Pod, rule: str) -> None:
+def test_describes_the_deciding_rule(policy: str, pod: Pod, rule: str) -> None:
     managers = node(TWO, topology_policy=policy)
     running = [named("a", guaranteed("4")), named("b", guaranteed("4"))]
     assert derived(managers, running, pod).rule.startswith(rule)
 
 
-def test_a_shared_pod_has_nothing_to_be_refused_for() -> None:
+def test_shared_pool_pod_is_explained_as_admitted() -> None:
     found = derived(node(TWO), [], named("p", app("cpu=1", "cpu=2")))
     assert found.admitted
     assert [report.asked for report in found.resources] == [0]
 
 
-def test_the_work_of_explaining_is_bounded() -> None:
+def test_number_of_trial_admissions_is_bounded() -> None:
     managers = node(regular(512))
     running = ones(MAX_CANDIDATES + 50, "2")
     tried = 0
@@ -159,7 +161,7 @@ def test_the_work_of_explaining_is_bounded() -> None:
         pytest.param(ones(5), "alignment of app: NUMA 0, not preferred; its CPUs are on NUMA 0,1\n", id="some are not"),
     ],
 )
-def test_numa_nodes_of_the_cpus_are_named_where_they_are_others_than_the_hints(running: list[Pod], said: str) -> None:
+def test_names_numa_nodes_of_cpus_when_they_differ_from_hint(running: list[Pod], said: str) -> None:
     """Memory is on node 0 alone; node 1 and the empty node 2 have none."""
     managers = node(TWO, topology_policy="best-effort", memory_policy="Static")
     memory = {0: {"memory": 64 * GIB}, 1: {"memory": 0}, 2: {"memory": 0}}
@@ -180,7 +182,7 @@ def told(managers: Managers, running: Sequence[Pod], holding: Sequence[Pod], pod
     return explain(managers, ROOM, State(Epoch(1, "a"), grants=admitted(managers, *holding), pods=records), pod).text
 
 
-def test_a_pod_that_came_before_the_cpu_policy_is_described_as_it_runs() -> None:
+def test_pod_admitted_before_static_policy_is_shown_with_its_current_cpus() -> None:
     pod = named("db", guaranteed("2"))
     text = told(node(regular(8)), [pod], [], pod)
     assert "  app  CPUs 0-7 (shared)" in text
@@ -188,7 +190,7 @@ def test_a_pod_that_came_before_the_cpu_policy_is_described_as_it_runs() -> None
     assert "recreate" not in told(node(regular(8)), [pod], [pod], pod)
 
 
-def test_an_edited_manifest_is_judged_in_the_place_of_the_pod_that_runs() -> None:
+def test_edited_manifest_is_evaluated_as_replacement_for_running_pod() -> None:
     """Five CPUs fit where three are held of seven, once these are gone."""
     pod, other = named("db", guaranteed("3")), named("web", guaranteed("2"))
     text = told(node(regular(8)), [pod, other], [pod, other], replace(named("db", guaranteed("5")), uid=""))
@@ -196,12 +198,12 @@ def test_an_edited_manifest_is_judged_in_the_place_of_the_pod_that_runs() -> Non
     assert "a pod of this name runs here" in text
 
 
-def test_without_a_cpu_policy_no_pod_looks_served() -> None:
+def test_cpu_policy_none_is_reported_as_giving_no_exclusive_cpus() -> None:
     text = told(node(regular(8), cpu_policy="none"), [], [], named("db", guaranteed("2")))
     assert "rule: cpuManagerPolicy none: no container gets CPUs of its own" in text
 
 
-def test_a_paused_agent_explains_that_it_gives_nothing_exclusive() -> None:
+def test_paused_agent_explains_that_it_allocates_no_exclusive_cpus() -> None:
     managers = node(TWO)
     state = State(Epoch(1, "a"), grants=admitted(managers))
     asked = explain(managers, ROOM, state, named("p", guaranteed("2")), is_paused=True)

@@ -50,7 +50,7 @@ def budget(cpus: str, memory: str = "8Gi", more: str = "") -> ResourceRequiremen
         pytest.param(pod(app("cpu=1"), resources=sized("cpu=2 memory=1Gi", "cpu=4")), id="a Burstable budget"),
     ],
 )
-def test_nothing_is_said_about_a_good_pod(good: Pod) -> None:
+def test_valid_pod_has_no_findings(good: Pod) -> None:
     assert found(good) == []
 
 
@@ -73,11 +73,11 @@ def test_nothing_is_said_about_a_good_pod(good: Pod) -> None:
         pytest.param(app("cpu=2", "cpu=2"), "not-guaranteed", "limits[memory]", id="no memory at all"),
     ],
 )
-def test_a_container_is_noticed_for(container: Container, rule: str, field: str) -> None:
+def test_container_resource_mistakes_are_reported(container: Container, rule: str, field: str) -> None:
     assert found(pod(container)) == [(rule, f"spec.containers[0].resources.{field}")]
 
 
-def test_one_container_that_makes_the_pod_burstable_is_named_with_what_is_lost() -> None:
+def test_names_container_that_makes_the_pod_burstable() -> None:
     web = pod(sidecar("cpu=100m memory=64Mi", "cpu=200m memory=64Mi", "logs"), guaranteed("4", name="db"))
     (finding,) = lint(web)
     assert finding.path == "spec.initContainers[0].resources.requests[cpu]"
@@ -98,16 +98,16 @@ def test_every_container_without_limits_is_named() -> None:
     ]
 
 
-def test_a_pod_that_wants_no_exclusive_cpus_may_be_burstable() -> None:
+def test_burstable_pod_without_integer_cpu_request_has_no_findings() -> None:
     assert found(pod(app("cpu=500m memory=1Gi", "cpu=500m memory=1Gi"), app(name="b"))) == []
 
 
-def test_less_than_one_cpu_is_worth_a_note_only() -> None:
+def test_request_below_one_cpu_is_only_a_note() -> None:
     assert [finding.severity for finding in lint(pod(guaranteed("500m")))] == [LintSeverity.NOTE]
     assert [finding.severity for finding in lint(pod(guaranteed("2500m")))] == [LintSeverity.WARNING]
 
 
-def test_a_pod_that_is_guaranteed_by_chance_is_noticed() -> None:
+def test_warns_when_pod_is_guaranteed_only_by_equal_sums() -> None:
     web = pod(app("cpu=1 memory=1Gi", "cpu=2 memory=1Gi"), app("cpu=2 memory=1Gi", "cpu=1 memory=1Gi", "b"))
     assert ("unequal-but-guaranteed", "spec.containers[0].resources") in found(web)
 
@@ -162,7 +162,7 @@ def test_a_pod_that_is_guaranteed_by_chance_is_noticed() -> None:
         ),
     ],
 )
-def test_a_budget_is_noticed_for(
+def test_pod_level_resource_mistakes_are_reported(
     containers: list[Container], resources: ResourceRequirements, expected: list[tuple[str, str]]
 ) -> None:
     assert found(pod(*containers, resources=resources)) == [
@@ -170,12 +170,12 @@ def test_a_budget_is_noticed_for(
     ]
 
 
-def test_hugepages_alone_make_no_budget() -> None:
+def test_warns_about_pod_level_resources_with_only_hugepages() -> None:
     web = pod(app(), resources=sized("hugepages-2Mi=2Mi", "hugepages-2Mi=2Mi"))
     assert found(web) == [("invalid", "spec.resources"), ("hugepages-alone", "spec.resources")]
 
 
-def test_an_empty_budget_is_noticed_where_it_costs_something() -> None:
+def test_warns_about_empty_pod_level_resources_that_override_containers() -> None:
     assert found(pod(guaranteed("1"), resources=sized())) == [("empty-pod-level", "spec.resources")]
     assert found(pod(app(), resources=sized())) == []
 
@@ -195,19 +195,19 @@ def test_an_empty_budget_is_noticed_where_it_costs_something() -> None:
         ),
     ],
 )
-def test_a_container_of_a_pod_level_allocation_that_gets_less_than_it_seems_is_noticed(
+def test_warns_about_partly_eligible_container_in_pod_level_allocation(
     container: Container, expected: tuple[str, str]
 ) -> None:
     assert found(pod(app(name="a"), container, resources=budget("4"))) == [expected]
 
 
-def test_a_sidecar_without_its_own_is_noticed() -> None:
+def test_notes_sidecar_without_exclusive_cpus() -> None:
     web = pod(sidecar("cpu=100m"), guaranteed("1"), resources=budget("2"))
     (finding,) = lint(web)
     assert (finding.rule, finding.severity) == ("sidecar-shares", LintSeverity.NOTE)
 
 
-def test_in_scope_container_no_pod_level_allocation_is_judged() -> None:
+def test_container_scope_skips_pod_level_allocation_checks() -> None:
     web = pod(guaranteed("2"), app(name="side"), resources=budget("2"))
     assert found(web, scope=CONTAINER) == []
     (finding,) = lint(web, scope=None)
@@ -217,14 +217,14 @@ def test_in_scope_container_no_pod_level_allocation_is_judged() -> None:
     assert finding.severity is LintSeverity.ERROR
 
 
-def test_gates_that_are_off_are_named() -> None:
+def test_disabled_feature_gates_are_named() -> None:
     web = pod(guaranteed("1"), app(name="b"), resources=budget("4"))
     assert found(web, FeatureGates()) == [("managers-gate-off", "spec.resources")]
     off = FeatureGates(pod_level_resources=False)
     assert ("pod-level-gate-off", "spec.resources") in found(web, off)
 
 
-def test_the_worst_comes_first() -> None:
+def test_findings_are_sorted_by_severity() -> None:
     web = pod(sidecar("cpu=100m"), guaranteed("2"), app("memory=-1", name="c"), resources=budget("2"))
     severities = [finding.severity for finding in lint(web)]
     assert severities == sorted(severities, key=list(LintSeverity).index)
@@ -237,9 +237,7 @@ def test_the_worst_comes_first() -> None:
     st.sampled_from([MANAGERS, FeatureGates(), FeatureGates(pod_level_resources=False)]),
     st.sampled_from([None, POD]),
 )
-def test_any_pod_is_judged_and_every_finding_says_what_to_do(
-    any_pod: Pod, gates: FeatureGates, scope: TopologyScope | None
-) -> None:
+def test_every_finding_for_any_pod_has_advice(any_pod: Pod, gates: FeatureGates, scope: TopologyScope | None) -> None:
     for finding in lint(any_pod, gates, scope):
         assert finding.path
         assert finding.message

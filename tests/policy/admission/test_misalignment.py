@@ -26,7 +26,7 @@ def spread_out(policy: str, ask: str = "4") -> AdmissionResult:
     return refused(admit(managers, admitted(managers, held), named("p", guaranteed(ask))))
 
 
-def test_the_message_shows_free_beside_capacity_for_every_numa_node() -> None:
+def test_message_shows_free_and_assignable_cpus_of_each_numa_node() -> None:
     verdict = spread_out("restricted")
     assert verdict.message.endswith(
         "cpu: asked 4; NUMA node 0 has 2 free of 6, NUMA node 1 has 2 free of 6, NUMA node 2 has 2 free of 6"
@@ -38,12 +38,12 @@ def test_the_message_shows_free_beside_capacity_for_every_numa_node() -> None:
     assert verdict.hint.startswith("at most 2 CPUs would fit on one NUMA node now")
 
 
-def test_single_numa_node_says_that_it_wants_one_node() -> None:
+def test_single_numa_node_rule_requires_one_node() -> None:
     assert "every resource on one and the same NUMA node; cpu has no such place" in spread_out("single-numa-node").rule
     assert spread_out("single-numa-node", "5").hint.startswith("at most 2 CPUs")
 
 
-def test_a_request_wider_than_a_numa_node_has_its_own_message_under_single_numa_node() -> None:
+def test_single_numa_node_explains_request_larger_than_any_node() -> None:
     managers = node(regular(8, numa=2), topology_policy="single-numa-node")
     verdict = refused(admit(managers, admitted(managers), named("p", guaranteed("6"))))
     assert verdict.hint == "no NUMA node is large enough; request less, or use topologyManagerPolicy: restricted"
@@ -56,14 +56,14 @@ def anchored() -> AdmissionResult:
     return refused(admit(managers, admitted(managers, pods[0]), pods[1]))
 
 
-def test_an_init_container_that_ties_the_pod_down_is_named_with_what_would_help() -> None:
+def test_hint_names_init_container_that_ties_pod_to_numa_node() -> None:
     hint = anchored().hint
     assert hint.startswith("the CPUs of init container setup are used again, which ties the pod to NUMA node 0")
     assert "topologyManagerScope: pod" in hint
     assert "too large for that node" in hint
 
 
-def test_resources_that_fit_only_apart_are_named_together() -> None:
+def test_names_resources_that_fit_only_on_different_numa_nodes() -> None:
     """CPUs are free on node 1 only, memory on node 0 only."""
     managers = node(regular(8, numa=2), memory_gib=4, memory_policy="Static", topology_policy="single-numa-node")
     fillers = (named("cpus", guaranteed("3", "1Mi")), named("bytes", guaranteed("1", "3Gi")))
@@ -73,19 +73,19 @@ def test_resources_that_fit_only_apart_are_named_together() -> None:
     assert verdict.hint.startswith("request less of cpu or memory")
 
 
-def test_more_than_is_free_in_all_has_its_own_message() -> None:
+def test_hint_reports_total_free_when_request_exceeds_it() -> None:
     managers = node(regular(8, numa=2), topology_policy="restricted")
     verdict = refused(admit(managers, admitted(managers, named("a", guaranteed("2"))), named("p", guaranteed("6"))))
     assert verdict.hint == "5 CPUs are free: request less, or delete other pods"
 
 
-def test_many_numa_nodes_are_summed_up() -> None:
+def test_message_summarizes_numa_nodes_beyond_the_first_eight() -> None:
     managers = node(regular(40, numa=20), topology_policy="single-numa-node")
     verdict = refused(admit(managers, admitted(managers), named("p", guaranteed("3"))))
     assert "NUMA node 7 has 2 free of 2, 12 more nodes 24 free" in verdict.message
 
 
-def test_a_provider_without_a_place_is_named() -> None:
+def test_names_provider_that_has_no_hint() -> None:
     managers = node(regular(8, numa=2), topology_policy="restricted")
     devices = DeviceHints({"app": {"example.com/nic": (Hint(0b11, False),)}})
     verdict = admit(managers, admitted(managers), named("p", guaranteed("2")), devices)

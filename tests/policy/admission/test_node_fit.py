@@ -79,7 +79,9 @@ ROOM = NodeCapacity(
         ),
     ],
 )
-def test_what_fits(running: list[Pod], pod: Pod, reason: str | None, numbers: tuple[int, int, int] | None) -> None:
+def test_pod_fit_against_allocatable_resources(
+    running: list[Pod], pod: Pod, reason: str | None, numbers: tuple[int, int, int] | None
+) -> None:
     if reason is None:
         check_node_fit(ROOM, running, pod)
         return
@@ -99,7 +101,7 @@ def test_what_fits(running: list[Pod], pod: Pod, reason: str | None, numbers: tu
     )
 
 
-def test_what_running_pods_request_is_looked_at_anew_once_they_change() -> None:
+def test_cached_requests_are_recomputed_when_pod_changes() -> None:
     new = named("p", guaranteed("1"))
     for size, fits in (("7", False), ("6", True), ("7", False)):
         running = [named("a", guaranteed(size)), named("b")]
@@ -110,7 +112,7 @@ def test_what_running_pods_request_is_looked_at_anew_once_they_change() -> None:
                 check_node_fit(ROOM, running, new)
 
 
-def test_a_pod_that_has_gone_is_not_counted_and_one_that_came_is() -> None:
+def test_cache_follows_added_and_removed_pods() -> None:
     new = named("p", guaranteed("1"))
     first, second = named("a", guaranteed("4")), named("b", guaranteed("3"))
     check_node_fit(ROOM, [first], new)
@@ -121,7 +123,7 @@ def test_a_pod_that_has_gone_is_not_counted_and_one_that_came_is() -> None:
         check_node_fit(ROOM, [first, second], named("q", app("cpu=501m")))
 
 
-def test_a_running_pod_counts_with_the_size_it_has_now() -> None:
+def test_running_pod_counts_with_its_current_size() -> None:
     coming = named("p", app("cpu=1"))
     small, large = named("a", guaranteed("1")), named("a", guaranteed("7"))
     check_node_fit(ROOM, [small], coming)
@@ -143,5 +145,5 @@ def test_a_running_pod_counts_with_the_size_it_has_now() -> None:
         ("example.com/nic", 2, "2 example.com/nic"),
     ],
 )
-def test_amounts_are_in_words(resource: str, size: float, text: str) -> None:
+def test_amounts_are_formatted_with_units(resource: str, size: float, text: str) -> None:
     assert in_words(resource, size) == text

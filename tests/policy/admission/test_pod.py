@@ -60,18 +60,18 @@ def whole(cpus: str, memory: str = "1Gi") -> str:
         ),
     ],
 )
-def test_who_gets_cpus_of_its_own(pod: Pod, expected: str) -> None:
+def test_which_containers_get_exclusive_cpus(pod: Pod, expected: str) -> None:
     managers = node(regular(8))
     assert outcome(admit(managers, fresh(managers), pod)) == expected
 
 
-def test_a_refusal_for_want_of_free_cpus_says_what_to_do() -> None:
+def test_rejection_for_too_few_free_cpus_has_a_hint() -> None:
     managers = node(T4)
     verdict = admit(managers, fresh(managers), named("p", guaranteed("4")))
     assert verdict.hint == "request fewer CPUs, or wait until other pods end"
 
 
-def test_a_refusal_returns_the_very_grants_it_was_given() -> None:
+def test_rejection_returns_the_same_grants_object() -> None:
     managers = node(T4)
     grants = admitted(managers, named("a", guaranteed("1")))
     verdict = admit(managers, grants, named("b", guaranteed("1"), guaranteed("2", name="second")))
@@ -79,7 +79,7 @@ def test_a_refusal_returns_the_very_grants_it_was_given() -> None:
     assert verdict.grants is grants
 
 
-def test_a_pod_that_holds_its_grants_keeps_them_before_any_check_of_free_capacity() -> None:
+def test_already_allocated_pod_skips_capacity_checks() -> None:
     """kubernetes#129078: with full-pcpus-only and nothing free, the running pod is not refused."""
     managers = node(T8S, cpu_options={"full-pcpus-only": "true"})
     pod = named("p", guaranteed("6"))
@@ -103,13 +103,13 @@ def test_a_pod_that_holds_its_grants_keeps_them_before_any_check_of_free_capacit
         ),
     ],
 )
-def test_full_pcpus_only_refuses_with_the_numbers(count: str, expected: str) -> None:
+def test_full_pcpus_only_rejection_includes_cpu_counts(count: str, expected: str) -> None:
     managers = node(T8S, cpu_options={"full-pcpus-only": "true"})
     verdict = admit(managers, fresh(managers), named("p", guaranteed(count)))
     assert (verdict.reason, verdict.message) == ("SMTAlignmentError", expected)
 
 
-def test_whole_cores_of_a_hybrid_chip_are_found_by_their_siblings_not_by_an_average() -> None:
+def test_hybrid_cpu_cores_are_sized_by_sibling_lists() -> None:
     """kubernetes#140495: one thread of a two-thread core is reserved, so no CPU of that core is given."""
     managers = node(drawn("0+1 2+3 4 5 6 7 8 9"), cpu_options={"full-pcpus-only": "true"})
     grants = admitted(managers, named("p", guaranteed("8")))
@@ -118,7 +118,7 @@ def test_whole_cores_of_a_hybrid_chip_are_found_by_their_siblings_not_by_an_aver
     assert refused.reason in ("SMTAlignmentError", "UnexpectedAdmissionError")
 
 
-def test_the_policy_decides_what_a_spread_over_numa_nodes_means() -> None:
+def test_topology_policy_decides_whether_pod_may_span_numa_nodes() -> None:
     """kubernetes#84597: three nodes of six, two free in each, a request of four."""
     held = named("held", *(guaranteed(count, name=f"c{index}") for index, count in enumerate(("3", "4", "4"))))
     for policy, expected in (
@@ -142,27 +142,27 @@ def test_an_init_container_anchors_its_pod_to_its_numa_node() -> None:
 
 
 @pytest.mark.parametrize("scope", ["container", "pod"])
-def test_a_container_without_cpus_of_its_own_needs_none_to_be_free(scope: str) -> None:
+def test_shared_container_is_admitted_without_free_cpus(scope: str) -> None:
     managers = node(T4, topology_policy="restricted", topology_scope=scope)
     pod = named("p", guaranteed("3"), guaranteed("500m", name="side"))
     assert cpus_of(admitted(managers, pod)) == "p/app=1-3 shared=0"
 
 
 @pytest.mark.parametrize("scope", ["container", "pod"])
-def test_a_single_cpu_has_a_say_as_well(scope: str) -> None:
+def test_single_cpu_request_produces_topology_hints(scope: str) -> None:
     managers = node(T8N2, memory_policy="Static", topology_policy="restricted", topology_scope=scope)
     grants = admitted(managers, named("first", guaranteed("3")), named("p", guaranteed("1", "1Gi")))
     assert cpus_of(grants).startswith("first/app=1-3 p/app=4 ")
     assert memory_of(grants, "p") == "app=1@1"
 
 
-def test_who_asks_for_nothing_exclusive_says_nothing() -> None:
+def test_container_without_exclusive_request_produces_no_hints() -> None:
     managers = node(T8N2, memory_policy="Static", topology_policy="restricted")
     (step,) = admit(managers, fresh(managers), named("p", app(whole("1"), whole("2")))).merges
     assert step.providers == (None, None, None)
 
 
-def test_memory_over_two_nodes_does_not_force_a_distributed_pick_onto_both() -> None:
+def test_multi_node_memory_does_not_force_cpus_onto_both_nodes() -> None:
     """As devices there would."""
     spread = {"distribute-cpus-across-numa": "true"}
     managers = node(
@@ -187,9 +187,7 @@ def test_align_by_socket_accepts_nodes_of_one_socket(option: str, expected: str)
 
 
 @pytest.mark.parametrize(("scope", "merges", "refused"), [("container", ["app", "side"], ["app"]), ("pod", [""], [""])])
-def test_a_verdict_has_the_merges_behind_it_and_the_hint_of_every_container(
-    scope: str, merges: list[str], refused: list[str]
-) -> None:
+def test_result_includes_merges_and_hint_of_each_container(scope: str, merges: list[str], refused: list[str]) -> None:
     managers = node(T8N2, topology_policy="single-numa-node", topology_scope=scope)
     pod = named("p", guaranteed("2"), guaranteed("1", name="side"))
     verdict = admit(managers, fresh(managers), pod)
@@ -206,7 +204,7 @@ def test_a_verdict_has_the_merges_behind_it_and_the_hint_of_every_container(
     assert too_large.rule.startswith("topologyManagerPolicy single-numa-node wants ")
 
 
-def test_in_pod_scope_memory_has_a_say_for_all_containers_together() -> None:
+def test_pod_scope_aligns_total_memory_of_all_containers() -> None:
     """Node 0 has the CPUs for both containers, but not the memory of both."""
     managers = node(
         T8N2, memory_policy="Static", topology_policy="single-numa-node", topology_scope="pod", memory_gib=10
@@ -227,7 +225,7 @@ def test_in_pod_scope_the_memory_of_a_pod_that_is_not_guaranteed_is_not_aligned(
     assert verdict.grants.memory.entries == {}
 
 
-def test_with_prefer_closest_memory_goes_to_nodes_that_are_near_to_each_other() -> None:
+def test_prefer_closest_allocates_memory_on_nearest_numa_nodes() -> None:
     """Node 2 is nearer to node 1 than node 0 is; what needs two nodes gets 1 and 2."""
     rows = {0: (10, 30, 30), 1: (30, 10, 12), 2: (30, 12, 10)}
     for closest, nodes in (("true", "1,2"), ("false", "0,1")):
@@ -242,7 +240,7 @@ def test_with_prefer_closest_memory_goes_to_nodes_that_are_near_to_each_other() 
         assert memory_of(admitted(managers, named("p", guaranteed("1500m", "15Gi"))), "p") == f"app=15@{nodes}"
 
 
-def test_a_refusal_for_memory_alone_has_its_numbers_too() -> None:
+def test_memory_only_rejection_includes_amounts() -> None:
     managers = node(T8N2, cpu_policy="none", memory_policy="Static", topology_policy="single-numa-node", memory_gib=10)
     verdict = admit(managers, fresh(managers), named("p", guaranteed("1", "15Gi")))
     assert verdict.reason == "TopologyAffinityError"
@@ -250,7 +248,7 @@ def test_a_refusal_for_memory_alone_has_its_numbers_too() -> None:
     assert verdict.hint
 
 
-def test_devices_set_a_floor_for_the_numa_nodes_of_a_distributed_pick() -> None:
+def test_devices_set_minimum_numa_node_count_for_distributed_cpus() -> None:
     """kubernetes#139430: five CPUs on each of the four nodes that devices sit on."""
     managers = node(
         regular(32, numa=4), cpu_options={"distribute-cpus-across-numa": "true"}, topology_policy="best-effort"
@@ -264,7 +262,7 @@ def test_devices_set_a_floor_for_the_numa_nodes_of_a_distributed_pick() -> None:
 # --- memory ---------------------------------------------------------------------------------------------------------------
 
 
-def test_init_memory_is_reused_and_shrunk_so_that_sums_add_up() -> None:
+def test_reused_init_container_memory_is_not_counted_twice() -> None:
     """kubernetes#100838, and the kubelet's zero-sized init block."""
     managers = node(T8N2, memory_policy="Static", topology_policy="best-effort")
     one = named("one", init(whole("1", "2Gi"), whole("1", "2Gi")), guaranteed("1", "2Gi"))
@@ -275,7 +273,7 @@ def test_init_memory_is_reused_and_shrunk_so_that_sums_add_up() -> None:
     assert grants.memory.machine[0].memory["memory"].reserved == 5 * GIB
 
 
-def test_a_started_container_ends_the_memory_of_the_init_containers_before_it() -> None:
+def test_container_start_releases_memory_of_earlier_init_containers() -> None:
     managers = node(T8N2, memory_policy="Static")
     pod = named("p", init(whole("1", "5Gi"), whole("1", "5Gi")), guaranteed("1", "2Gi"))
     grants = admitted(managers, pod)
@@ -285,7 +283,7 @@ def test_a_started_container_ends_the_memory_of_the_init_containers_before_it() 
     assert after.cpu == grants.cpu
 
 
-def test_a_node_serves_single_or_multi_node_memory_never_both() -> None:
+def test_numa_node_never_mixes_single_and_multi_node_memory() -> None:
     managers = node(T8N2, memory_policy="Static", topology_policy="best-effort", memory_gib=10)
     grants = admitted(managers, named("wide", guaranteed("1", "15Gi")))
     assert memory_of(grants, "wide") == "app=15@0,1"
@@ -294,7 +292,7 @@ def test_a_node_serves_single_or_multi_node_memory_never_both() -> None:
     assert memory_of(refused.grants, "small") == "app=1@0,1"
 
 
-def test_removing_in_any_order_returns_every_byte() -> None:
+def test_removing_pods_in_any_order_releases_all_memory() -> None:
     """kubernetes#113130: history-dependent splits never leak."""
     managers = node(T8N2, memory_policy="Static", topology_policy="best-effort", memory_gib=23)
     start = fresh(managers)
@@ -360,7 +358,7 @@ def test_a_pod_level_allocation_in_pod_scope(pod: Pod, expected: str) -> None:
 
 
 @pytest.mark.parametrize("policy", ["best-effort", "restricted", "single-numa-node"])
-def test_a_pod_level_allocation_has_memory_too_and_slices_of_it(policy: str) -> None:
+def test_pod_level_allocation_divides_memory_into_slices(policy: str) -> None:
     managers = node(T8N2, memory_policy="Static", memory_gib=10, **scoped("pod", policy))
     first = admitted(managers, named("first", guaranteed("500m", "6Gi")))
     pod = pod_level("2", guaranteed("1", "1Gi", name="main"), app(name="side"), memory="4Gi")
@@ -374,7 +372,7 @@ def test_a_pod_level_allocation_has_memory_too_and_slices_of_it(policy: str) -> 
     assert remove(managers, verdict.grants, "b") == first
 
 
-def test_a_refused_pod_level_allocation_says_why_in_the_words_of_its_scope() -> None:
+def test_pod_level_rejection_uses_pod_scope_message() -> None:
     managers = node(T8N2, **scoped("pod", "single-numa-node"))
     verdict = admit(managers, fresh(managers), pod_level("5", guaranteed("2", name="main"), app(name="side")))
     assert verdict.message.startswith(
@@ -382,14 +380,14 @@ def test_a_refused_pod_level_allocation_says_why_in_the_words_of_its_scope() -> 
     )
 
 
-def test_a_pod_level_allocation_refused_for_its_memory_has_the_numbers_whatever_its_pool_of_cpus_would_be() -> None:
+def test_pod_level_memory_rejection_includes_amounts_regardless_of_cpu_pool() -> None:
     managers = node(T8N2, cpu_policy="none", memory_policy="Static", memory_gib=10, **scoped("pod", "single-numa-node"))
     pod = pod_level("2", guaranteed("2", name="main"), app(name="side"), memory="15Gi")
     verdict = admit(managers, fresh(managers), pod)
     assert f": memory: asked {15 * GIB}; NUMA node 0 has {9 * GIB} free" in verdict.message
 
 
-def test_a_pod_level_allocation_refused_for_its_cpus_has_the_numbers_whatever_its_pool_of_memory_would_be() -> None:
+def test_pod_level_cpu_rejection_includes_amounts_regardless_of_memory_pool() -> None:
     managers = node(T8N2, **scoped("pod", "single-numa-node"))
     pod = pod_level("5", guaranteed("2", "4Gi", name="main"), app(name="side"), memory="4Gi")
     assert ": cpu: asked 5; NUMA node 0 has 3 free" in admit(managers, fresh(managers), pod).message
@@ -399,7 +397,7 @@ def test_a_pod_level_allocation_refused_for_its_cpus_has_the_numbers_whatever_it
     ("cpus", "said"),
     [pytest.param("1", True, id="one CPU has a place"), pytest.param("1500m", False, id="a fraction has none")],
 )
-def test_a_pod_level_allocation_of_whole_cpus_says_where_they_are(cpus: str, *, said: bool) -> None:
+def test_pod_level_allocation_records_its_numa_affinity(cpus: str, *, said: bool) -> None:
     managers = node(T8N2, **scoped("pod", "restricted"))
     verdict = admit(managers, fresh(managers), pod_level(cpus, app(name="one"), app(name="two")))
     assert verdict.admitted, verdict.message
@@ -407,7 +405,7 @@ def test_a_pod_level_allocation_of_whole_cpus_says_where_they_are(cpus: str, *, 
     assert (step.providers[1] is not None) is said
 
 
-def test_a_slice_without_pages_takes_none_of_the_pods() -> None:
+def test_container_without_hugepages_request_takes_none_from_pod() -> None:
     managers = node(
         T8N2, memory_policy="Static", memory_gib=10, hugepages={"2Mi": 1}, **scoped("pod", "single-numa-node")
     )
@@ -421,13 +419,13 @@ def test_a_slice_without_pages_takes_none_of_the_pods() -> None:
     )
 
 
-def test_a_pod_level_allocation_too_small_for_its_slices_says_what_to_do() -> None:
+def test_pod_level_allocation_smaller_than_its_slices_has_a_hint() -> None:
     managers = node(regular(8), **scoped("pod"))
     pod = pod_level("2", guaranteed("2", name="one"), guaranteed("1", name="two"))
     assert admit(managers, fresh(managers), pod).hint == "request fewer CPUs, or wait until other pods end"
 
 
-def test_devices_set_a_floor_for_a_pod_level_allocation_as_well() -> None:
+def test_devices_set_minimum_numa_node_count_for_pod_level_allocation() -> None:
     spread = {"distribute-cpus-across-numa": "true"}
     managers = node(regular(16, numa=2), cpu_options=spread, **scoped("pod"))
     devices = DeviceHints(pod={"example.com/nic": (Hint(0b11, True),)})
@@ -436,7 +434,7 @@ def test_devices_set_a_floor_for_a_pod_level_allocation_as_well() -> None:
     assert admit(managers, fresh(managers), pod).grants.cpu.pod_entries["b"] == CPUSet.parse("1-4")
 
 
-def test_a_strict_policy_refuses_the_empty_pool_as_a_lack_of_alignment() -> None:
+def test_strict_policy_reports_empty_pod_shared_pool_as_affinity_error() -> None:
     managers = node(regular(8), **scoped("pod", "restricted"))
     verdict = admit(managers, fresh(managers), pod_level("2", guaranteed("2", name="main"), app(name="side")))
     assert verdict.reason == "TopologyAffinityError"
@@ -465,7 +463,7 @@ EMPTY_MEMORY = (
         ("restricted", "None", "", ""),
     ],
 )
-def test_a_pod_level_allocation_needs_memory_left_for_those_without_their_own(
+def test_pod_level_allocation_must_leave_memory_for_shared_containers(
     policy: str, memory_policy: str, reason: str, message: str
 ) -> None:
     managers = node(regular(8), memory_policy=memory_policy, **scoped("pod", policy))
@@ -477,14 +475,14 @@ def test_a_pod_level_allocation_needs_memory_left_for_those_without_their_own(
         assert verdict.rule.startswith("what the exclusive containers leave")
 
 
-def test_without_a_cpu_manager_the_cpus_left_of_a_pod_level_allocation_do_not_matter() -> None:
+def test_empty_pod_shared_cpu_pool_is_ignored_without_cpu_manager() -> None:
     managers = node(regular(8), cpu_policy="none", memory_policy="Static", **scoped("pod", "restricted"))
     pod = pod_level("2", guaranteed("2", "1Gi", name="main"), app(name="side"))
     (entry,) = admitted(managers, pod).memory.pod_entries.values()
     assert entry == (MemoryBlock("memory", 4 * GIB, 0b1),)
 
 
-def test_removing_a_pod_level_allocation_leaves_the_others_as_they_are() -> None:
+def test_removing_pod_level_allocation_does_not_affect_other_pods() -> None:
     managers = node(T8N2, memory_policy="Static", **scoped("pod"))
     first = named("first", guaranteed("1", "1Gi"), resources=sized(whole("2", "2Gi"), whole("2", "2Gi")))
     grants = admitted(managers, first)
@@ -493,7 +491,7 @@ def test_removing_a_pod_level_allocation_leaves_the_others_as_they_are() -> None
     assert after.cpu.pod_entries.keys() == after.memory.pod_entries.keys() == {"first"}
 
 
-def test_who_holds_memory_alone_keeps_it_and_gives_it_back() -> None:
+def test_memory_only_allocation_is_kept_and_released() -> None:
     managers = node(T8N2, cpu_policy="none", memory_policy="Static")
     pod = named("p", guaranteed("1", "2Gi"))
     grants = admitted(managers, pod)
@@ -502,7 +500,7 @@ def test_who_holds_memory_alone_keeps_it_and_gives_it_back() -> None:
     assert remove(managers, grants, "q") is grants
 
 
-def test_a_cpu_with_two_owners_is_shared_once_both_have_gone() -> None:
+def test_cpu_with_two_owners_is_released_after_both_are_removed() -> None:
     managers = node(regular(8))
     both = {"a": {"app": CPUSet.parse("1-2")}, "b": {"app": CPUSet.parse("2-3")}}
     grants = Grants(CPUState(CPUSet.parse("0,4-7"), both, {}), fresh(managers).memory)
@@ -525,9 +523,7 @@ def test_a_cpu_with_two_owners_is_shared_once_both_have_gone() -> None:
         pytest.param({"cpu_policy": "none"}, "0,4-7", "1-3", "0-2,4-7", id="and nothing of another's"),
     ],
 )
-def test_cpus_return_to_the_shared_pool_as_far_as_they_belong_there(
-    config: dict[str, Any], shared: str, held: str, after: str
-) -> None:
+def test_only_managed_cpus_return_to_shared_pool(config: dict[str, Any], shared: str, held: str, after: str) -> None:
     managers = node(regular(8), **config)
     others = {"q": {"app": CPUSet.parse("3")}} if after == "0-2,4-7" else {}
     cpu = CPUState(CPUSet.parse(shared), {"p": {"app": CPUSet.parse(held)}, **others}, {})
@@ -535,13 +531,13 @@ def test_cpus_return_to_the_shared_pool_as_far_as_they_belong_there(
     assert str(left.cpu.default) == after
 
 
-def test_container_scope_cuts_slices_from_the_node() -> None:
+def test_container_scope_allocates_slices_directly_from_node() -> None:
     managers = node(regular(8), **scoped("container"))
     verdict = admit(managers, fresh(managers), pod_level("4", guaranteed("2", name="main"), app(name="side")))
     assert outcome(verdict) == "b/main=1-2 shared=0,3-7"
 
 
-def test_a_refused_pod_with_resources_of_its_own_says_that_its_containers_are_aligned_one_by_one() -> None:
+def test_pod_level_rejection_in_container_scope_uses_container_scope_message() -> None:
     managers = node(T8N2, **scoped("container", "single-numa-node"))
     verdict = admit(managers, fresh(managers), pod_level("6", guaranteed("5", name="main"), app(name="side")))
     assert verdict.reason == "TopologyAffinityError"
@@ -551,7 +547,7 @@ def test_a_refused_pod_with_resources_of_its_own_says_that_its_containers_are_al
 
 
 @pytest.mark.parametrize("policy", ["none", "best-effort", "restricted", "single-numa-node"])
-def test_a_container_without_anything_exclusive_never_makes_its_pod_fail(policy: str) -> None:
+def test_shared_container_never_causes_rejection(policy: str) -> None:
     """The kubelet 1.36 refuses such pods once any NUMA node holds a single-node block (docs/reference/differences.md)."""
     managers = node(T8N2, memory_policy="Static", **scoped("container", policy))
     grants = admitted(managers, named("first", guaranteed("1")))
@@ -559,14 +555,14 @@ def test_a_container_without_anything_exclusive_never_makes_its_pod_fail(policy:
     assert verdict.admitted, verdict.message
 
 
-def test_with_the_managers_gate_off_such_pods_get_nothing_exclusive() -> None:
+def test_pod_level_resources_get_no_exclusive_cpus_with_managers_gate_off() -> None:
     managers = node(regular(8), topology_policy="restricted", topology_scope="pod")
     verdict = admit(managers, fresh(managers), pod_level("4", guaranteed("2", name="main")))
     assert outcome(verdict) == "shared=0-7"
 
 
 @pytest.mark.parametrize("machine", [T4, T6], ids=["T4", "T6"])
-def test_a_restored_pod_level_allocation_stays_where_it_is(machine: CPUTopology) -> None:
+def test_restored_pod_level_allocation_is_unchanged(machine: CPUTopology) -> None:
     """kubernetes#140989: admitted again twice, nothing moves."""
     managers = node(machine, **scoped("pod", "restricted"))
     pod = named("a", guaranteed("2", name="main"), resources=sized(whole("2"), whole("2")))
@@ -582,7 +578,7 @@ def test_a_restored_pod_level_allocation_stays_where_it_is(machine: CPUTopology)
 # --- what must stay shared ---------------------------------------------------------------------------------------------------
 
 
-def test_strict_reservation_leaves_the_shared_containers_a_cpu() -> None:
+def test_strict_reservation_leaves_one_cpu_in_shared_pool() -> None:
     """kubernetes#141196: the kubelet lets the shared pool become empty, and an empty set means "no change" to a runtime."""
     managers = node(T4, cpu_options={"strict-cpu-reservation": "true"})
     verdict = admit(managers, fresh(managers), named("p", guaranteed("3")))
@@ -604,7 +600,7 @@ def test_strict_reservation_leaves_the_shared_containers_a_cpu() -> None:
         pytest.param("", "", None, id="not even where there are none"),
     ],
 )
-def test_a_grant_leaves_the_minimum_of_the_shared_pool(before: str, after: str, why: str | None) -> None:
+def test_allocation_leaves_minimum_shared_pool(before: str, after: str, why: str | None) -> None:
     managers = replace(node(regular(8)), min_shared_cpus=4)
     pools = CPUSet.parse(before), CPUSet.parse(after)
     if why is None:
@@ -620,7 +616,7 @@ def test_without_strict_reservation_the_reserved_cpus_are_the_shared_pool() -> N
     assert cpus_of(admitted(node(T4), named("p", guaranteed("3")))) == "p/app=1-3 shared=0"
 
 
-def test_removing_the_init_containers_pod_gives_everything_back() -> None:
+def test_removing_pod_with_init_containers_releases_everything() -> None:
     """kubernetes#107906: CPUs that init and app shared return once, and only with the pod."""
     managers = node(T6)
     pod = named("j", init(whole("1"), whole("1")), guaranteed("2"))
@@ -636,7 +632,7 @@ def test_an_odd_request_is_aligned_to_one_uncore_cache() -> None:
 
 
 @pytest.mark.parametrize("policy", ["none", "best-effort", "restricted", "single-numa-node"])
-def test_a_machine_of_34_numa_nodes_is_served_under_every_policy(policy: str) -> None:
+def test_machine_with_34_numa_nodes_admits_pods_under_every_policy(policy: str) -> None:
     """The kubelet enumerates 2^34 sets of nodes here, with policy none for every container."""
     managers = node(regular(68, numa=34), memory_policy="Static", memory_gib=4, topology_policy=policy)
     grants = admitted(managers, named("p", guaranteed("2", "4Gi")))

@@ -51,7 +51,7 @@ INIT = "pod has shared init containers but no cpus available for them"
         ),
     ],
 )
-def test_who_shares_must_find_something(
+def test_pod_shared_pool_must_not_be_empty_for_shared_containers(
     containers: list[Container], slices: dict[str, int], refused: str | None
 ) -> None:
     if refused is None:
@@ -63,7 +63,7 @@ def test_who_shares_must_find_something(
     assert caught.value.reason == "EmptyPodSharedPoolError"
 
 
-def test_the_message_names_the_resource() -> None:
+def test_empty_pool_message_names_the_resource() -> None:
     with pytest.raises(EmptyPodSharedPoolError, match="leaving no memory for shared containers"):
         check_shared_pool("memory", (app(name="a"), app(name="b")), {"a": 4}, 4)
 
@@ -91,7 +91,9 @@ def test_the_message_names_the_resource() -> None:
         ),
     ],
 )
-def test_cpus_inside_a_pod_level_allocation(containers: list[Container], slices: dict[str, int], expected: str) -> None:
+def test_pod_level_cpus_are_divided_among_containers(
+    containers: list[Container], slices: dict[str, int], expected: str
+) -> None:
     manager = node(regular(8)).cpu
     assert manager is not None
     pod = named("p", *containers)
@@ -99,7 +101,7 @@ def test_cpus_inside_a_pod_level_allocation(containers: list[Container], slices:
     assert " ".join(f"{container.name}={cut[container.name]}" for container in pod.containers) == expected
 
 
-def test_slices_beyond_the_pod_level_allocation_are_refused() -> None:
+def test_slices_larger_than_pod_level_allocation_are_rejected() -> None:
     manager = node(regular(8)).cpu
     assert manager is not None
     with pytest.raises(NotEnoughCPUs, match="requested=3, available=1"):
@@ -110,7 +112,7 @@ def sizes(entries: dict[str, Blocks]) -> dict[str, dict[str, int]]:
     return {name: {block.type: block.size for block in blocks} for name, blocks in entries.items()}
 
 
-def test_memory_follows_the_same_order_on_the_pods_nodes() -> None:
+def test_pod_level_memory_is_divided_in_same_order_as_cpus() -> None:
     pod = named("p", sidecar(name="s"), init(name="i"), app(name="a"), app(name="b"))
     slices = {"s": {"memory": 10}, "a": {"memory": 30, "hugepages-2Mi": 4}}
     entries = slice_memory(pod, slices, {"memory": 100, "hugepages-2Mi": 8}, 0b10)

@@ -131,7 +131,7 @@ def own(grants: Grants, uid: str) -> CPUSet:
 
 
 @given(histories())
-def test_no_cpu_has_two_owners_none_is_lost_and_reserved_ones_are_never_given(
+def test_cpus_are_never_allocated_twice_lost_or_taken_from_reserved_set(
     history: tuple[Managers, list[tuple[str, Any]]],
 ) -> None:
     managers, ops = history
@@ -147,7 +147,7 @@ def test_no_cpu_has_two_owners_none_is_lost_and_reserved_ones_are_never_given(
 
 
 @given(histories())
-def test_no_byte_is_granted_twice_and_the_tables_add_up(history: tuple[Managers, list[tuple[str, Any]]]) -> None:
+def test_memory_is_never_allocated_twice_and_tables_add_up(history: tuple[Managers, list[tuple[str, Any]]]) -> None:
     managers, ops = history
     for grants, _ in play(managers, ops):
         charged = sum(block.size for blocks in grants.memory.pod_entries.values() for block in blocks) + sum(
@@ -163,7 +163,7 @@ def test_no_byte_is_granted_twice_and_the_tables_add_up(history: tuple[Managers,
 
 
 @given(histories())
-def test_what_a_running_pod_holds_never_changes_and_ended_pods_hold_nothing(
+def test_running_allocations_never_change_and_terminated_pods_have_none(
     history: tuple[Managers, list[tuple[str, Any]]],
 ) -> None:
     managers, ops = history
@@ -178,7 +178,7 @@ def test_what_a_running_pod_holds_never_changes_and_ended_pods_hold_nothing(
 
 
 @given(histories())
-def test_removing_every_pod_returns_the_node_to_its_start(history: tuple[Managers, list[tuple[str, Any]]]) -> None:
+def test_removing_every_pod_restores_initial_state(history: tuple[Managers, list[tuple[str, Any]]]) -> None:
     managers, ops = history
     *_, (grants, running) = play(managers, ops)
     for uid in running:
@@ -197,7 +197,7 @@ def test_a_restart_at_any_point_changes_nothing(history: tuple[Managers, list[tu
 
 
 @given(histories())
-def test_a_pod_level_allocation_is_its_slices_and_the_pods_shared_pool(
+def test_pod_level_allocation_equals_slices_plus_pod_shared_pool(
     history: tuple[Managers, list[tuple[str, Any]]],
 ) -> None:
     managers, ops = history
@@ -217,7 +217,7 @@ def test_a_pod_level_allocation_is_its_slices_and_the_pods_shared_pool(
 
 
 @given(histories())
-def test_the_alignment_that_the_policy_promises_holds(history: tuple[Managers, list[tuple[str, Any]]]) -> None:
+def test_allocations_satisfy_topology_policy(history: tuple[Managers, list[tuple[str, Any]]]) -> None:
     managers, ops = history
     if managers.topology.name is not TopologyPolicyName.SINGLE_NUMA_NODE:
         return
@@ -233,7 +233,7 @@ def test_the_alignment_that_the_policy_promises_holds(history: tuple[Managers, l
 
 @pytest.mark.parametrize("policy", list(TopologyPolicyName))
 @given(st.permutations(["a", "b", "c", "d"]))
-def test_the_order_of_equal_pods_does_not_lose_capacity(policy: TopologyPolicyName, order: list[str]) -> None:
+def test_admission_order_of_equal_pods_does_not_affect_capacity(policy: TopologyPolicyName, order: list[str]) -> None:
     managers = node(regular(16, numa=2, smt=2), topology_policy=policy)
     grants = fresh(managers)
     pod = named("x", app("cpu=3 memory=1Gi", "cpu=3 memory=1Gi"))

@@ -36,7 +36,7 @@ def as_tables(grants: Grants) -> dict[str, Any]:
 
 
 @given(histories().filter(lambda history: history[0].cpu is not None and not history[0].cpu.uneven_cores), st.data())
-def test_every_step_equals_the_straightforward_model(
+def test_admission_matches_reference_model(
     history: tuple[Managers, list[tuple[str, Any]]], data: st.DataObject
 ) -> None:
     managers, ops = history

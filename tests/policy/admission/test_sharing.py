@@ -115,7 +115,9 @@ def leave_room(spec: Json) -> None:
 
 @settings(max_examples=max(300, settings().max_examples))
 @given(configs, specs(), st.data())
-def test_following_the_reasons_gets_a_container_exclusive_cpus(config: Json, spec: Json, data: st.DataObject) -> None:
+def test_applying_suggested_changes_gets_container_exclusive_cpus(
+    config: Json, spec: Json, data: st.DataObject
+) -> None:
     name = data.draw(st.sampled_from([each["name"] for each in spec["initContainers"] + spec["containers"]]))
     managers, pod, verdict = admission(config, spec)
     assume(verdict.admitted or verdict.reason != "InvalidPod")
@@ -150,7 +152,7 @@ def test_following_the_reasons_gets_a_container_exclusive_cpus(config: Json, spe
 
 
 @given(configs, configs, specs())
-def test_recreating_is_advised_exactly_if_a_new_pod_would_get_more(before: Json, now: Json, spec: Json) -> None:
+def test_recreation_is_advised_only_if_new_pod_would_get_exclusive_cpus(before: Json, now: Json, spec: Json) -> None:
     now |= {key: before[key] for key in ("kubeletVersion", "featureGates")}  # these change the pod's defaults
     _, pod, old = admission(before, spec)
     managers, _, new = admission(now, spec)
@@ -181,13 +183,13 @@ def test_reason_names_the_field_or_setting(managers: Managers, pod: Pod, text: s
     assert text in str(main_reason(pod, why_shared(pod, managers)))
 
 
-def test_pod_from_before_a_change_of_scope_is_to_be_recreated() -> None:
+def test_pod_admitted_before_scope_change_is_advised_to_be_recreated() -> None:
     pod = named("a", app(), resources=FOUR)
     reason = why_shared(pod, POD_SCOPE, (PodRecord(pod), admitted(STATIC, pod)))["app"]
     assert (reason.cause, reason.advice) == (SharingCause.ADMITTED_EARLIER, "recreate the pod")
 
 
-def test_unplaced_pod_has_the_reason_of_its_admission() -> None:
+def test_unplaced_pod_reports_its_rejection_reason() -> None:
     pod = named("a", guaranteed("2"))
     record = PodRecord(pod, unplaced=PodProblem("UnexpectedAdmissionError", "not enough cpus"))
     assert str(why_shared(pod, STATIC, (record, fresh(STATIC)))["app"]) == "not enough cpus"

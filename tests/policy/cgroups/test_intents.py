@@ -37,7 +37,7 @@ def cpus_of(name: str, held: Grants, one: Pod | None, rules: CgroupOptions = OUR
     return "-" if cpus is None else str(cpus)
 
 
-def test_a_shared_container_of_ours_gets_every_setting() -> None:
+def test_shared_container_of_manifest_pod_gets_every_setting() -> None:
     one = pod(app("cpu=250m memory=1Gi", "cpu=500m memory=1Gi", "web"))
     assert of("web", grants("0-3"), one) == Intent(
         Settings(CPUSet.parse("0-3"), quota_us=50_000, shares=256, memory_bytes=GIB)
@@ -47,19 +47,19 @@ def test_a_shared_container_of_ours_gets_every_setting() -> None:
     )
 
 
-def test_a_container_without_limits_has_none() -> None:
+def test_container_without_limits_gets_unlimited_cgroup() -> None:
     one = pod(app(name="web"))
     assert of("web", grants("0-3"), one).settings == Settings(
         CPUSet.parse("0-3"), quota_us=NO_LIMIT, shares=2, memory_bytes=NO_LIMIT
     )
 
 
-def test_a_memory_bound_is_whole_pages_as_the_kernel_keeps_it() -> None:
+def test_memory_limit_is_rounded_down_to_whole_pages() -> None:
     one = pod(app("", "memory=1000001", "web"))
     assert of("web", grants("0"), one).settings.memory_bytes == 244 * 4096
 
 
-def test_an_exclusive_slice_has_no_quota_and_keeps_its_memory_bound() -> None:
+def test_exclusive_slice_has_no_quota_and_keeps_memory_limit() -> None:
     one = pod(guaranteed("2", name="db"))
     assert of("db", grants("0,3", db="1-2"), one) == Intent(
         Settings(CPUSet.parse("1-2"), quota_us=NO_LIMIT, shares=2048, memory_bytes=GIB), own=CPUSet.parse("1-2")
@@ -69,7 +69,7 @@ def test_an_exclusive_slice_has_no_quota_and_keeps_its_memory_bound() -> None:
     )
 
 
-def test_a_container_that_was_resized_below_the_cpus_it_keeps_has_the_quota_of_its_limit() -> None:
+def test_container_resized_below_its_cpu_count_gets_quota_of_its_limit() -> None:
     """Beside a kubelet: it accepts the resize, and the container holds its CPU for its life."""
     held = grants("0,3", db="1-2")
     assert of("db", held, pod(guaranteed("500m", name="db"))).settings.quota_us == 50_000
@@ -77,7 +77,7 @@ def test_a_container_that_was_resized_below_the_cpus_it_keeps_has_the_quota_of_i
     assert of("db", held, pod(guaranteed("2", name="db"))).settings.quota_us == NO_LIMIT
 
 
-def test_memory_nodes_are_those_of_all_blocks() -> None:
+def test_memory_nodes_are_union_of_all_blocks() -> None:
     blocks = (MemoryBlock("memory", GIB, 0b01), MemoryBlock("hugepages-2Mi", GIB, 0b10))
     held = Grants(grants("0,3", db="1-2").cpu, MemoryState(entries={"u1": {"db": blocks}}))
     one = pod(guaranteed("2", name="db"))
@@ -88,7 +88,7 @@ def test_memory_nodes_are_those_of_all_blocks() -> None:
 MIXED = pod(guaranteed("2", name="db"), app("cpu=500m memory=1Gi", "cpu=3 memory=1Gi", "side"))
 
 
-def test_in_container_scope_the_pods_quota_is_lifted_while_a_slice_exists() -> None:
+def test_container_scope_removes_pod_quota_while_exclusive_slice_exists() -> None:
     assert of("pod", grants("0,3", db="1-2"), MIXED).settings.quota_us == NO_LIMIT
     assert of("pod", grants("0-3"), MIXED).settings.quota_us == 500_000
     assert of("side", grants("0,3", db="1-2"), MIXED).settings.quota_us == 300_000
@@ -102,7 +102,7 @@ def test_in_container_scope_the_pods_quota_is_lifted_while_a_slice_exists() -> N
         pytest.param("", "cpu=500m", [75_000, 125_000], id="of the other one too"),
     ],
 )
-def test_shared_members_together_stay_within_the_pods_limit(one: str, other: str, quotas: list[int]) -> None:
+def test_shared_containers_together_stay_within_pod_limit(one: str, other: str, quotas: list[int]) -> None:
     """A pod of 4 CPUs whose slice has 2: its workers get the other 2 together."""
     whole = pod(
         guaranteed("2", name="db"),
@@ -124,7 +124,7 @@ def test_shared_members_together_stay_within_the_pods_limit(one: str, other: str
         pytest.param("2", "1", 1_000, id="nothing left is the least the kernel takes"),
     ],
 )
-def test_shared_members_get_what_the_slices_leave_of_the_pods_limit(level: str, limit: str, quota: int) -> None:
+def test_shared_containers_divide_pod_limit_left_by_exclusive_slices(level: str, limit: str, quota: int) -> None:
     one = pod(
         guaranteed("2", name="db"),
         app("", f"cpu={limit}" if limit else "", "side"),
@@ -135,7 +135,7 @@ def test_shared_members_get_what_the_slices_leave_of_the_pods_limit(level: str, 
     assert of("pod", held, one).settings.quota_us == NO_LIMIT
 
 
-def test_an_init_container_is_not_charged_for_slices_that_come_after_it() -> None:
+def test_init_container_quota_ignores_later_exclusive_slices() -> None:
     one = pod(
         init("", "cpu=4", "setup"),
         sidecar("cpu=1 memory=1Gi", "cpu=1 memory=1Gi", "log"),
@@ -148,7 +148,7 @@ def test_an_init_container_is_not_charged_for_slices_that_come_after_it() -> Non
     assert of("side", held, one).settings.quota_us == 100_000
 
 
-def test_strict_keeps_the_pods_bound_and_leaves_members_their_own() -> None:
+def test_strict_pod_quota_keeps_pod_and_container_quotas() -> None:
     strict = CgroupOptions(owned=frozenset({"u1"}), strict_pod_quota=True)
     held = grants("0,3", db="1-2")
     assert of("pod", held, MIXED, strict).settings.quota_us == 500_000
@@ -165,7 +165,7 @@ POD_LEVEL = pod(
 AT_POD_LEVEL = grants("0,5-7", pod_cpus="1-4", db="1-2", a="3-4", b="3-4")
 
 
-def test_in_pod_scope_the_pod_level_allocation_is_the_bound_and_pool_members_keep_their_quota() -> None:
+def test_pod_scope_removes_pod_quota_and_keeps_shared_container_quotas() -> None:
     assert of("pod", AT_POD_LEVEL, POD_LEVEL) == Intent(
         Settings(CPUSet.parse("1-4"), quota_us=NO_LIMIT, shares=4096, memory_bytes=4 * GIB), own=CPUSet.parse("1-4")
     )
@@ -175,7 +175,7 @@ def test_in_pod_scope_the_pod_level_allocation_is_the_bound_and_pool_members_kee
     assert cpus_of("a", AT_POD_LEVEL, POD_LEVEL) == "3-4"
 
 
-def test_an_unplanned_container_stays_inside_its_pods_pod_level_allocation() -> None:
+def test_unknown_container_stays_inside_pod_level_allocation() -> None:
     assert cpus_of("debugger", grants("0,5-7", pod_cpus="1-4", db="1-2"), POD_LEVEL) == "3-4"
     assert cpus_of("debugger", grants("0,5-7", pod_cpus="1-2", db="1-2"), POD_LEVEL) == "1-2"
     assert cpus_of("debugger", grants("0-3"), POD_LEVEL) == "0-3"
@@ -186,7 +186,7 @@ def test_debug_container_joins_the_pool_and_the_memory_nodes_of_a_pod_level_allo
     assert of("debugger", held, POD_LEVEL).settings == Settings(CPUSet.parse("3-4"), 0b10)
 
 
-def test_of_other_peoples_pods_only_what_follows_from_a_grant_is_touched() -> None:
+def test_only_allocation_related_settings_are_written_for_kubelet_pods() -> None:
     theirs = CgroupOptions()
     held = grants("0,3", db="1-2")
     assert of("db", held, MIXED, theirs).settings == Settings(CPUSet.parse("1-2"), quota_us=NO_LIMIT)
@@ -203,19 +203,19 @@ def test_a_pod_that_no_source_lists_keeps_its_cpus() -> None:
     assert cpus_of("pod", held, None) == "0-3"
 
 
-def test_qos_cgroups_hold_the_shared_pool() -> None:
+def test_qos_cgroups_get_shared_pool_cpus() -> None:
     for qos in (QOSClass.BURSTABLE, QOSClass.BEST_EFFORT):
         assert intent(QOSCgroup(qos), grants("0,3", db="1-2"), {}, OURS) == Intent(Settings(CPUSet.parse("0,3")))
 
 
-def test_an_empty_shared_pool_is_never_wanted() -> None:
+def test_empty_cpuset_is_never_desired() -> None:
     held = grants("", db="0-3")
     assert cpus_of("web", held, None) == "-"
     assert intent(QOSCgroup(QOSClass.BURSTABLE), held, {}, OURS).settings.cpus is None
     assert cpus_of("web", Grants(), pod(app(name="web"))) == "-"
 
 
-def test_exclusive_cpus_are_slices_and_pod_level_allocations() -> None:
+def test_exclusive_cpus_include_slices_and_pod_level_allocations() -> None:
     assert str(AT_POD_LEVEL.cpu.held) == "1-4"
     assert str(grants("0,3", db="1-2").cpu.held) == "1-2"
 
@@ -227,9 +227,7 @@ def test_exclusive_cpus_are_slices_and_pod_level_allocations() -> None:
         pytest.param("2-3", "0-1", "0-3", "0-3", id="strict-cpu-reservation"),
     ],
 )
-def test_a_pod_of_openshifts_platform_runs_on_the_reserved_cpus(
-    shared: str, platform: str, pod_cpus: str, qos: str
-) -> None:
+def test_openshift_platform_pod_runs_on_reserved_cpus(shared: str, platform: str, pod_cpus: str, qos: str) -> None:
     rules = CgroupOptions(reserved=CPUSet.parse("0-1"))
     mark = {"target.workload.openshift.io/management": '{"effect":"PreferredDuringScheduling"}'}
     one = replace(pod(app("management.workload.openshift.io/cores=100", name="dns")), annotations=mark)

@@ -21,12 +21,12 @@ def busy_cpu(*usages: float) -> Track:
     return reduce(advance, samples, START)
 
 
-def test_usage_that_lags_does_not_add_up_to_time_of_others():
+def test_lagging_usage_counter_is_not_counted_as_interference():
     track = busy_cpu(*(10.0 * turn - 0.9 * (turn % 2) for turn in range(101)))  # nohz_full
     assert track.reading().totals.others == pytest.approx(0.9)
 
 
-def test_usage_above_the_busy_time_hides_at_most_a_second_of_a_later_disturbance():
+def test_carried_over_usage_hides_at_most_one_second_of_interference():
     track = busy_cpu(*(11.0 * turn for turn in range(101)), 1105.0)
     assert track.reading().totals.others == pytest.approx(4.0)
 
@@ -43,7 +43,7 @@ def test_usage_above_the_busy_time_hides_at_most_a_second_of_a_later_disturbance
         ("2", Amounts(None, None, 0.2), "disturbed", "steal"),
     ],
 )
-def test_level(cpus, shares, level, excess):
+def test_interference_level_follows_thresholds(cpus, shares, level, excess):
     reading = Reading(CPUSet.parse(cpus), shares)
     assert (reading.level, reading.excess) == (level, excess)
 
@@ -62,7 +62,7 @@ _KNOWN = st.none() | _SECONDS
         )
     )
 )
-def test_any_counters_give_shares_from_0_to_1_and_a_reason_for_each_unknown(samples):
+def test_shares_stay_between_0_and_1_and_unknown_values_have_reason(samples):
     track = START
     for sample in samples:
         track = advance(track, sample)

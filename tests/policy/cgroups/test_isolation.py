@@ -78,10 +78,10 @@ RIGHT = Observed(MINE, MINE, 1, NO_LIMIT, 512, None, 4096)
         ),
     ],
 )
-def test_drift_names_what_changed_and_who_probably_did_it(seen: Observed, expected: list[tuple[str, ...]]) -> None:
+def test_drift_names_changed_setting_and_probable_writer(seen: Observed, expected: list[tuple[str, ...]]) -> None:
     assert drift({DB: WROTE}, {DB: seen}) == tuple(Drift(DB, *each) for each in expected)
 
 
-def test_what_is_gone_or_was_never_written_has_not_drifted() -> None:
+def test_deleted_or_unwritten_cgroups_report_no_drift() -> None:
     assert drift({DB: WROTE}, {WEB: Observed(CPUSet.parse("0-7"), CPUSet.parse("0-7"))}) == ()
     assert drift({DB: Settings(cpus=MINE)}, {DB: Observed(MINE, MINE, 3, 5, 7, None, 9)}) == ()

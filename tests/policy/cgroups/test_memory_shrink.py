@@ -56,7 +56,7 @@ limits = st.tuples(st.integers(1, 40).map(lambda n: 100 * n), st.integers(4, 64)
 
 
 @given(limits, limits, limits, limits)
-def test_at_no_moment_of_a_resize_do_the_containers_exceed_their_pod(
+def test_containers_never_exceed_pod_limit_during_resize(
     a: tuple[int, int], b: tuple[int, int], after_a: tuple[int, int], after_b: tuple[int, int]
 ) -> None:
     observed = groups(two(a, b))
@@ -70,7 +70,7 @@ def test_at_no_moment_of_a_resize_do_the_containers_exceed_their_pod(
     assert observed == groups(after)
 
 
-def test_a_limit_below_current_use_holds_back_all_sizes_of_its_pod_and_says_why() -> None:
+def test_memory_limit_below_usage_postpones_all_size_changes_of_pod() -> None:
     observed = groups(two((500, 64), (500, 64)))
     plan = pins_of(
         Intents(
@@ -91,7 +91,7 @@ def test_a_limit_below_current_use_holds_back_all_sizes_of_its_pod_and_says_why(
     assert all(pin.settings == Settings(cpus=CPUSet.parse("0-2")) for pin in kept.pins)
 
 
-def test_a_pods_own_limit_is_named_as_the_pods() -> None:
+def test_postponed_pod_limit_is_reported_as_pod_limit() -> None:
     observed = groups(two((500, 64), (500, 64)))
     plan = pins_of(
         Intents(Grants(CPUState(ALL)), {"p": two((500, 32), (500, 32))}, CgroupOptions(frozenset({"p"}))), observed
@@ -102,7 +102,7 @@ def test_a_pods_own_limit_is_named_as_the_pods() -> None:
     ]
 
 
-def test_limits_of_other_pods_and_limits_that_rise_are_written_at_once() -> None:
+def test_increased_limits_and_other_pods_limits_are_written_immediately() -> None:
     observed = groups(two((500, 64), (500, 64)))
     plan = pins_of(
         Intents(Grants(CPUState(ALL)), {"p": two((500, 32), (500, 96))}, CgroupOptions(frozenset({"p"}))), observed

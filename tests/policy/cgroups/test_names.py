@@ -86,18 +86,18 @@ def test_container_cgroups_are_named_by_their_runtime(driver: Driver, runtime: R
         "",
     ],
 )
-def test_any_other_cgroup_belongs_to_no_pod(path: str) -> None:
+def test_unrelated_cgroup_is_not_parsed_as_pod(path: str) -> None:
     assert parse_cgroup(PurePosixPath(path)) is None
 
 
-def test_a_file_pods_uid_has_no_dashes_and_stays_as_it_is() -> None:
+def test_static_pod_uid_without_dashes_is_unchanged() -> None:
     uid = "919ee8d351fe70a9642b2df4e313ca3c"
     for driver in Driver:
         assert parse_cgroup(pod_cgroup(driver, G, uid)) == ParsedCgroup(G, uid)
 
 
 @pytest.mark.parametrize("uid", ["", ".", "..", "a/b", "../x", "/etc", "a b", "a\n", "-a", "x" * 129, "é", "a\0b"])
-def test_a_uid_that_could_leave_its_place_is_refused(uid: str) -> None:
+def test_uid_with_path_traversal_is_rejected(uid: str) -> None:
     with pytest.raises(CgroupNameError, match="cannot name a cgroup") as caught:
         exec_cgroup(PurePosixPath("pinfold"), uid)
     assert caught.value.hint
@@ -106,12 +106,12 @@ def test_a_uid_that_could_leave_its_place_is_refused(uid: str) -> None:
 
 
 @pytest.mark.parametrize("name", ["", "..", "a/b", "A", "a_b", "-a", "a-", "a.b", "x" * 64, "a\n"])
-def test_a_container_name_that_kubernetes_would_refuse_is_refused(name: str) -> None:
+def test_invalid_container_name_is_rejected(name: str) -> None:
     with pytest.raises(CgroupNameError):
         exec_cgroup(PurePosixPath("pinfold"), "uid", name)
 
 
-def test_an_underscore_has_no_name_under_the_systemd_driver() -> None:
+def test_systemd_driver_rejects_uid_with_underscore() -> None:
     assert pod_cgroup(Driver.CGROUPFS, G, "a_b") == PurePosixPath("kubepods/poda_b")
     with pytest.raises(CgroupNameError, match="systemd"):
         pod_cgroup(Driver.SYSTEMD, G, "a_b")
@@ -130,7 +130,7 @@ def test_an_exec_cgroup_is_always_two_levels_below_its_parent(uid: str, name: st
 @given(
     st.from_regex(r"[A-Za-z0-9][A-Za-z0-9.-]{0,40}", fullmatch=True), st.sampled_from(Driver), st.sampled_from(QOSClass)
 )
-def test_every_uid_that_can_be_written_is_read_back(uid: str, driver: Driver, qos: QOSClass) -> None:
+def test_pod_uid_round_trips_through_cgroup_path(uid: str, driver: Driver, qos: QOSClass) -> None:
     assert parse_cgroup(pod_cgroup(driver, qos, uid)) == ParsedCgroup(qos, uid)
 
 
@@ -142,7 +142,7 @@ def _recorded() -> list[Path]:
 
 @pytest.mark.shared
 @pytest.mark.parametrize("listing", _recorded(), ids=lambda path: f"{path.parent.name}")
-def test_every_cgroup_of_a_recorded_node_is_understood(listing: Path) -> None:
+def test_parses_every_cgroup_of_recorded_node(listing: Path) -> None:
     parsed = [parse_cgroup(PurePosixPath(line.split()[0].lstrip("/"))) for line in listing.read_text().splitlines()]
     assert parsed
     assert None not in parsed

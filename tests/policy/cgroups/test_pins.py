@@ -67,18 +67,18 @@ def short(plan: PinPlan) -> list[str]:
     return names
 
 
-def test_shared_sets_shrink_before_the_exclusive_one_is_given() -> None:
+def test_shared_cpusets_shrink_before_exclusive_cpuset_is_applied() -> None:
     plan = pins(state("0,3-7", u_db="1-2"), {}, seen(s_web="0-7", t_web="0-7", u_db="0-7"), THEIRS)
     assert short(plan) == ["shrink s_web 0,3-7", "shrink t_web 0,3-7", "shrink u_db 1-2"]
     assert plan.exclusive == CPUSet.parse("1-2")
 
 
-def test_a_new_container_outside_its_cpus_is_moved_in_after_the_others_left() -> None:
+def test_new_container_moves_to_its_cpus_after_others_leave_them() -> None:
     plan = pins(state("0,3-7", u_db="1-2"), {}, seen(u_db="0", s_web="0-7"), THEIRS)
     assert short(plan) == ["shrink s_web 0,3-7", "grant u_db 1-2"]
 
 
-def test_shared_sets_widen_after_everything_else() -> None:
+def test_shared_cpusets_widen_last() -> None:
     observed = seen(s_web="0,3", u_db="1-2", v_db="4-6")
     plan = pins(state("0,2-3,7", u_db="1", v_db="4-6"), {}, observed, THEIRS)
     assert short(plan) == ["shrink u_db 1", "widen s_web 0,2-3,7"]
@@ -88,12 +88,12 @@ def test_the_shared_pool_grows_back_when_a_pinned_pod_is_gone() -> None:
     assert short(pins(state("0-7"), {}, seen(s_web="0-3,5-7"), THEIRS)) == ["widen s_web 0-7"]
 
 
-def test_a_shared_set_that_moves_first_leaves_then_widens() -> None:
+def test_moving_shared_cpuset_shrinks_first_then_widens() -> None:
     plan = pins(state("0,3", u_db="1-2"), {}, seen(s_web="0-2", u_db="1-2"), THEIRS)
     assert short(plan) == ["shrink s_web 0", "widen s_web 0,3"]
 
 
-def test_a_shared_set_of_which_nothing_stays_moves_at_once_and_is_never_empty() -> None:
+def test_disjoint_shared_cpuset_moves_in_one_write() -> None:
     plan = pins(state("4-7", u_db="0-3"), {}, seen(s_web="0-3", u_db="4"), THEIRS)
     assert short(plan) == ["shrink s_web 4-7", "grant u_db 0-3"]
 
@@ -112,7 +112,7 @@ def test_parents_shrink_after_their_children_and_grow_before_them() -> None:
     ]
 
 
-def test_nothing_is_written_where_all_is_right() -> None:
+def test_nothing_is_written_when_settings_already_match() -> None:
     observed = seen(burstable="0,3", s_web="0,3", u="0-3", u_db="1-2")
     assert pins(state("0,3", u_db="1-2"), {}, observed, THEIRS).pins == ()
 
@@ -125,17 +125,17 @@ def test_nothing_is_written_where_all_is_right() -> None:
         pytest.param("0,3:0-7", ["widen s_web 0,3"], id="configured but not in effect is said again"),
     ],
 )
-def test_a_set_is_right_only_when_configured_and_effective(configured: str, writes: list[str]) -> None:
+def test_cpuset_must_be_both_configured_and_effective(configured: str, writes: list[str]) -> None:
     assert short(pins(state("0,3", u_db="1-2"), {}, seen(s_web=configured), THEIRS)) == writes
 
 
-def test_with_an_empty_pool_shared_containers_are_left_alone_and_named() -> None:
+def test_empty_shared_pool_leaves_containers_unchanged_and_reports_them() -> None:
     plan = pins(state("", u_db="0-7"), {}, seen(s_web="0-7", u_db="0-7"), THEIRS)
     assert plan.pins == ()
     assert plan.starved == (ContainerCgroup("s", "web"),)
 
 
-def test_intents_kept_between_two_looks_give_the_same_writes() -> None:
+def test_cached_intents_produce_same_writes() -> None:
     kept = Intents(state("0,3", u_db="1-2"), {}, THEIRS)
     for observed in (seen(s_web="0-7", u_db="0"), seen(s_web="0,3", u_db="1-2"), seen(t_web="0-7")):
         assert pins_of(kept, observed) == pins(state("0,3", u_db="1-2"), {}, observed, THEIRS)
@@ -145,13 +145,13 @@ def test_with_policy_none_no_container_is_pinned_or_starved() -> None:
     assert pins(Grants(), {}, seen(s_web="0-7"), THEIRS) == PinPlan()
 
 
-def test_a_restarted_container_gets_its_grant_again() -> None:
+def test_restarted_container_is_pinned_again() -> None:
     held = state("0,3", u_db="1-2")
     new_instance = seen(u_db="-:0-3")
     assert short(pins(held, {}, new_instance, THEIRS)) == ["shrink u_db 1-2"]
 
 
-def test_quotas_tighten_before_and_loosen_with_the_grant() -> None:
+def test_quotas_decrease_before_and_increase_with_exclusive_cpuset() -> None:
     one = pod(guaranteed("2", name="db"), app("cpu=1", "cpu=1 memory=1Gi", "side"))
     held = state("0,3", u1_db="1-2")
     cpus = {"u1": "0-3", "u1_db": "1-2", "u1_side": "0,3"}
@@ -168,7 +168,7 @@ def test_quotas_tighten_before_and_loosen_with_the_grant() -> None:
     ]
 
 
-def test_only_what_differs_is_written() -> None:
+def test_only_differing_settings_are_written() -> None:
     one = pod(app("cpu=1 memory=1Gi", "cpu=1 memory=1Gi", "web"))
     right = Observed(ALL, ALL, 1, 100_000, 1024, None, 1 << 30)
     key = ContainerCgroup("u1", "web")
@@ -179,12 +179,12 @@ def test_only_what_differs_is_written() -> None:
     assert pins(state("0-7"), {"u1": one}, {key: on_v2}, OURS).pins == ()
 
 
-def test_a_file_that_is_not_there_is_not_written() -> None:
+def test_missing_cgroup_file_is_not_written() -> None:
     one = pod(app("cpu=1 memory=1Gi", "cpu=1 memory=1Gi", "web"))
     assert pins(state("0-7"), {"u1": one}, {ContainerCgroup("u1", "web"): Observed(ALL, ALL)}, OURS).pins == ()
 
 
-def test_memory_nodes_come_with_the_grant() -> None:
+def test_memory_nodes_are_written_with_exclusive_cpuset() -> None:
     memory = MemoryState(entries={"u": {"db": (MemoryBlock("memory", 1, 0b10),)}})
     held = Grants(state("0,3", u_db="1-2").cpu, memory)
     (pin,) = pins(held, {}, seen(u_db="1-2"), THEIRS).pins
@@ -253,7 +253,7 @@ def _tree(change: Change) -> Mapping[CgroupKey, CgroupKey]:
 
 
 @given(changes())
-def test_every_order_of_writes_is_one_that_the_strictest_kernel_takes(change: Change) -> None:
+def test_write_order_is_always_valid_for_cgroup_v1(change: Change) -> None:
     parents = _tree(change)
     keys = {*parents, *parents.values()}
     sets = {key: intent(key, change.before, {}, THEIRS).settings.cpus or ALL for key in keys}

@@ -12,17 +12,17 @@ from agent.policy.cgroups.settings import NO_LIMIT, Observed, Settings, quota_of
     ("millis", "shares", "weight"),
     [(0, 2, 1), (1, 2, 1), (100, 102, 4), (500, 512, 20), (2000, 2048, 79), (2500, 2560, 98), (10**6, 262_144, 10_000)],
 )
-def test_a_request_becomes_shares_and_weight(millis: int, shares: int, weight: int) -> None:
+def test_cpu_request_converts_to_shares_and_weight(millis: int, shares: int, weight: int) -> None:
     assert shares_of(millis) == shares
     assert weight_of(shares) == weight
 
 
 @pytest.mark.parametrize(("millis", "quota"), [(1, 1000), (10, 1000), (15, 1500), (500, 50_000), (1500, 150_000)])
-def test_a_limit_becomes_a_quota_that_the_kernel_takes(millis: int, quota: int) -> None:
+def test_cpu_limit_converts_to_valid_cfs_quota(millis: int, quota: int) -> None:
     assert quota_of(millis) == quota
 
 
-def test_settings_say_whether_they_say_anything_and_later_ones_win() -> None:
+def test_empty_settings_are_falsy_and_later_settings_override() -> None:
     assert not Settings()
     assert Settings(shares=2)
     assert Settings(quota_us=NO_LIMIT)
@@ -41,5 +41,5 @@ def test_settings_say_whether_they_say_anything_and_later_ones_win() -> None:
         (Observed(shares=512), None, False),
     ],
 )
-def test_shares_are_compared_in_the_units_of_the_hierarchy(seen: Observed, shares: int | None, differ: bool) -> None:
+def test_shares_are_compared_as_weight_on_cgroup_v2(seen: Observed, shares: int | None, differ: bool) -> None:
     assert shares_differ(seen, shares) is differ

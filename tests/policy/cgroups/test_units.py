@@ -44,7 +44,7 @@ NAMES = st.from_regex(r"[a-z0-9]([a-z0-9-]{0,20}[a-z0-9])?", fullmatch=True)
         (".", None),
     ],
 )
-def test_a_cgroup_is_a_units_only_where_slices_lead_to_it(group: str, unit: str | None) -> None:
+def test_cgroup_maps_to_unit_only_below_slices(group: str, unit: str | None) -> None:
     assert unit_of(PurePosixPath(group)) == unit
 
 
@@ -52,16 +52,16 @@ def test_a_cgroup_is_a_units_only_where_slices_lead_to_it(group: str, unit: str 
     ("cpus", "array"),
     [("0", b"\x01"), ("0-7", b"\xff"), ("8", b"\x00\x01"), ("0-1,17", b"\x03\x00\x02"), ("63", bytes(7) + b"\x80")],
 )
-def test_cpus_are_bits_from_the_lowest_byte_on(cpus: str, array: bytes) -> None:
+def test_cpus_are_encoded_as_little_endian_bitmask(cpus: str, array: bytes) -> None:
     assert id_bytes(CPUSet.parse(cpus)) == array
 
 
-def test_no_cpus_at_all_are_never_sent() -> None:
+def test_empty_cpuset_is_never_sent_to_systemd() -> None:
     with pytest.raises(ValueError, match="empty set"):
         properties_of(Settings(cpus=CPUSet()))
 
 
-def test_every_setting_has_its_property() -> None:
+def test_every_setting_maps_to_unit_property() -> None:
     wanted = Settings(cpus=CPUSet.parse("1"), mems=2, quota_us=150_000, shares=1024, memory_bytes=1 << 26)
     assert dict(properties_of(wanted)) == {
         "AllowedCPUs": ("ay", b"\x02"),
@@ -76,7 +76,7 @@ def test_every_setting_has_its_property() -> None:
 
 
 @given(st.integers(1_000, 10_000_000))
-def test_a_quota_is_kept_in_whole_percents_and_never_made_smaller(quota_us: int) -> None:
+def test_quota_is_rounded_up_to_whole_percent(quota_us: int) -> None:
     ((_, (_, said)),) = properties_of(Settings(quota_us=quota_us))
     assert isinstance(said, int)
     assert said % 10_000 == 0
@@ -86,7 +86,7 @@ def test_a_quota_is_kept_in_whole_percents_and_never_made_smaller(quota_us: int)
 
 
 @given(UIDS, NAMES)
-def test_units_of_exec_are_found_again_by_their_names(uid: str, container: str) -> None:
+def test_exec_unit_names_round_trip(uid: str, container: str) -> None:
     pod, scope = pod_slice(ROOT, uid), container_scope(ROOT, uid, container)
     assert uid_of_slice(ROOT, pod.name) == uid
     assert container_of_scope(ROOT, uid, scope.name) == container
@@ -101,14 +101,14 @@ def test_no_two_containers_share_a_scope(uid: str, name: str, other_uid: str, ot
     assert same == ((uid, name) == (other_uid, other_name))
 
 
-def test_names_that_could_be_read_two_ways_are_different_units() -> None:
+def test_ambiguous_names_map_to_different_units() -> None:
     assert container_scope(ROOT, "a", "b-c").name != container_scope(ROOT, "a-b", "c").name
 
 
 @pytest.mark.parametrize(
     "name", ["pinfold-podu-1.slice", "pinfold-u.slice", "other-podu.slice", "pinfold-pod.slice", "x"]
 )
-def test_slices_of_other_programs_are_no_pod(name: str) -> None:
+def test_foreign_slices_are_not_parsed_as_pods(name: str) -> None:
     with pytest.raises(CgroupNameError):
         uid_of_slice(ROOT, name)
 
@@ -116,12 +116,12 @@ def test_slices_of_other_programs_are_no_pod(name: str) -> None:
 @pytest.mark.parametrize(
     "name", ["pinfold-u.main", "pinfold-v.main.scope", "main.scope", "pinfold-u.Main.scope", "cgroup"]
 )
-def test_scopes_of_other_programs_are_no_container(name: str) -> None:
+def test_foreign_scopes_are_not_parsed_as_containers(name: str) -> None:
     with pytest.raises(CgroupNameError):
         container_of_scope(ROOT, "u", name)
 
 
-def test_a_uid_that_makes_too_long_a_name_is_refused() -> None:
+def test_uid_too_long_for_unit_name_is_rejected() -> None:
     with pytest.raises(CgroupNameError, match="too long"):
         pod_slice(ROOT, "a" + "-" * 100)
 
@@ -133,7 +133,7 @@ def test_the_slice_is_named_after_the_configured_parent() -> None:
         exec_slice(PurePosixPath("a b"))
 
 
-def test_what_is_lacking_is_what_is_not_in_force() -> None:
+def test_lacking_returns_settings_not_in_effect() -> None:
     cpus, wide = CPUSet.parse("1-2"), CPUSet.parse("0-3")
     wanted = Settings(cpus=cpus, mems=1, quota_us=50_000, shares=1024, memory_bytes=4096)
     there = Observed(cpus, cpus, 1, 50_000, 1024, None, 4096)

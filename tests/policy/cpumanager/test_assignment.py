@@ -56,7 +56,7 @@ def taken(topology: CPUTopology, available: str, n: int, options: PickOptions) -
         pytest.param(CACHES_OF_TWO_SIZES, "0-7", 2, "0-1", id="caches play no part unless asked for"),
     ],
 )
-def test_packed(topology: CPUTopology, available: str, n: int, expected: str) -> None:
+def test_packed_cpu_selection(topology: CPUTopology, available: str, n: int, expected: str) -> None:
     assert taken(topology, available, n, PACKED) == expected
 
 
@@ -73,7 +73,7 @@ def test_packed(topology: CPUTopology, available: str, n: int, expected: str) ->
         pytest.param(FOUR_NODES, "1-3,7-15", 2, "1-2", id="ascending ids, though the socket's other node is fuller"),
     ],
 )
-def test_spread_over_cores(topology: CPUTopology, available: str, n: int, expected: str) -> None:
+def test_distributes_cpus_across_cores(topology: CPUTopology, available: str, n: int, expected: str) -> None:
     assert taken(topology, available, n, SPREAD) == expected
 
 
@@ -116,24 +116,24 @@ def test_uncore_alignment(topology: CPUTopology, available: str, n: int, expecte
     assert taken(topology, available, n, UNCORE) == expected
 
 
-def test_a_whole_node_is_taken_before_caches_are_looked_at() -> None:
+def test_whole_numa_node_is_selected_before_uncore_caches() -> None:
     topology = drawn("0 1 / 2 3 |;/ 4 5 / 6 7")
     assert taken(topology, "1-7", 4, UNCORE) == "4-7"
     assert taken(topology, "1-7", 3, UNCORE) == "1-3"
 
 
-def test_a_cache_that_spans_nodes_is_taken_once() -> None:
+def test_cache_spanning_numa_nodes_is_selected_once() -> None:
     topology = drawn("0 1 2 3 |; 4 5 6 7")
     shared = drawn("0 1 2 3 |;/ 4 5 6 7")
     assert taken(topology, "1-7", 6, UNCORE) == taken(shared, "1-7", 6, UNCORE) == "1-2,4-7"
 
 
-def test_a_node_in_two_sockets_is_looked_at_where_its_free_cpus_are() -> None:
+def test_numa_node_spanning_sockets_is_ordered_by_its_free_cpus() -> None:
     """The middle node lies in both sockets, its free CPUs in the second one: there the node with fewer free CPUs comes first."""
     assert taken(drawn("0 1 | 2 3 ; 4 5 | 6 7"), "0,4-6", 2, PACKED) == "0,6"
 
 
-def test_too_few_cpus_are_refused_in_the_kubelets_words() -> None:
+def test_too_few_cpus_are_rejected_with_kubelet_message() -> None:
     with pytest.raises(NotEnoughCPUs) as refusal:
         taken(ONE_SOCKET, "1-3", 4, PACKED)
     assert str(refusal.value) == "not enough cpus available to satisfy request: requested=4, available=3"
@@ -141,7 +141,7 @@ def test_too_few_cpus_are_refused_in_the_kubelets_words() -> None:
     assert refusal.value.hint
 
 
-def test_cpus_that_the_machine_does_not_have_are_not_available() -> None:
+def test_nonexistent_cpus_are_not_available() -> None:
     assert taken(ONE_SOCKET, "6-9", 2, PACKED) == "6-7"
     with pytest.raises(NotEnoughCPUs, match="requested=3, available=2"):
         taken(ONE_SOCKET, "6-9", 3, PACKED)
@@ -169,13 +169,13 @@ UNEVEN_SOCKETS = drawn("0+8 1+9 |; 2+10 3+11 4+12 5+13")
         ),
     ],
 )
-def test_uneven_machines_are_judged_by_their_real_siblings(
+def test_uneven_cores_are_sized_by_actual_siblings(
     topology: CPUTopology, available: str, n: int, expected: str
 ) -> None:
     assert taken(topology, available, n, PACKED) == expected
 
 
-def test_a_large_machine_needs_no_drawing() -> None:
+def test_selects_cpus_on_large_machine() -> None:
     topology = regular(512, sockets=2, numa=8, smt=2, cache_cores=8)
     assert taken(topology, "1-255,257-511", 8, PACKED) == "1-4,257-260"
     assert taken(topology, "1-255,257-511", 16, UNCORE) == "8-15,264-271"
@@ -189,7 +189,7 @@ def test_a_large_machine_needs_no_drawing() -> None:
         pytest.param("2-3,5-6,14-18", "5-6,16-18", id="the first cores have five free CPUs on six threads"),
     ],
 )
-def test_a_request_stays_in_one_cache_if_its_first_cores_come_out_even(free: str, expected: str) -> None:
+def test_request_stays_in_one_cache_if_its_first_cores_match_exactly(free: str, expected: str) -> None:
     """Each of three caches has four cores of two threads; the second has five free CPUs both times."""
     topology = drawn("0+12 1+13 2+14 3+15 / 4+16 5+17 6+18 7+19 / 8+20 9+21 10+22 11+23")
     assert str(take_cpus(topology, CPUSet.parse(free), 5, PickOptions(prefer_uncore=True))) == expected

@@ -43,7 +43,7 @@ def taken(topology: CPUTopology, available: str, n: int, options: PickOptions, m
         pytest.param("0-4", 5, "0-4", id="no number of nodes can share evenly: packed"),
     ],
 )
-def test_distributed(available: str, n: int, expected: str) -> None:
+def test_distributes_cpus_across_numa_nodes(available: str, n: int, expected: str) -> None:
     assert taken(FOUR_NODES, available, n, SINGLE) == expected
 
 
@@ -58,11 +58,13 @@ def test_distributed(available: str, n: int, expected: str) -> None:
         ),
     ],
 )
-def test_distributed_in_whole_cores(topology: CPUTopology, available: str, n: int, expected: str) -> None:
+def test_distributes_whole_cores_across_numa_nodes(
+    topology: CPUTopology, available: str, n: int, expected: str
+) -> None:
     assert taken(topology, available, n, CORES) == expected
 
 
-def test_loose_threads_that_add_up_to_a_group_over_two_nodes_are_no_group() -> None:
+def test_single_threads_on_two_nodes_do_not_count_as_whole_core() -> None:
     """Four nodes of two free cores and a loose thread each: two such nodes have six CPUs but only four in whole cores."""
     picked = take_cpus(FOUR_SMT, CPUSet(FOUR_SMT.all.mask & ~CPUSet.parse("0,3,6,9").mask), 14, CORES)
     assert len(picked) == 14
@@ -70,7 +72,7 @@ def test_loose_threads_that_add_up_to_a_group_over_two_nodes_are_no_group() -> N
     assert all(core & ~picked.mask == 0 for core in cores)
 
 
-def test_spread_order_inside_the_nodes() -> None:
+def test_distribution_spreads_across_cores_within_each_node() -> None:
     options = PickOptions(distribute_across_numa=True, distribute_across_cores=True)
     assert taken(THREE_SMT, "0-17", 6, options) == "0-2,9-11"
     assert taken(THREE_SMT, "1-17", 4, options) == "3-5,12"
@@ -112,7 +114,9 @@ def test_spread_order_inside_the_nodes() -> None:
         pytest.param((1, 1, 2), 2, 3, 1, (1, 0, 2), id="the one that can give more is last"),
     ],
 )
-def test_split(free: Sequence[int], width: int, groups: int, size: int, expected: Sequence[int] | None) -> None:
+def test_best_split_balances_free_cpus(
+    free: Sequence[int], width: int, groups: int, size: int, expected: Sequence[int] | None
+) -> None:
     assert best_split(free, width, groups, size) == expected
 
 
@@ -131,20 +135,20 @@ def splits(draw: st.DrawFn, most_nodes: int) -> tuple[list[int], int, int, int]:
 
 
 @given(splits(most_nodes=7))
-def test_a_split_is_what_trying_everything_finds(case: tuple[list[int], int, int, int]) -> None:
+def test_split_matches_exhaustive_search(case: tuple[list[int], int, int, int]) -> None:
     counts, width, groups, size = case
     assert best_split(counts, width, groups, size) == split(counts, width, groups, size)
 
 
 @pytest.mark.exhaustive
 @given(splits(most_nodes=9))
-def test_a_split_over_more_nodes_is_what_trying_everything_finds(case: tuple[list[int], int, int, int]) -> None:
+def test_split_over_more_nodes_matches_exhaustive_search(case: tuple[list[int], int, int, int]) -> None:
     counts, width, groups, size = case
     assert best_split(counts, width, groups, size) == split(counts, width, groups, size)
 
 
 @pytest.mark.parametrize("nodes", [12, 16])
-def test_a_split_is_exact_beyond_the_kubelets_eight_nodes(nodes: int) -> None:
+def test_split_is_exact_for_more_than_eight_nodes(nodes: int) -> None:
     counts = [4 + node % 5 for node in range(nodes)]
     for width, groups in ((2, 13), (3, 20), (nodes - 1, 4 * nodes - 1), (nodes, 5 * nodes + 1)):
         assert best_split(counts, width, groups, 1) == split(counts, width, groups, 1)
@@ -161,7 +165,7 @@ def test_a_split_over_any_number_of_nodes_adds_up(case: tuple[list[int], int, in
         assert min(given for given in found if given) == groups // width
 
 
-def test_work_is_bounded_and_what_comes_out_is_still_a_split(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_split_is_valid_when_work_limit_is_reached(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(cpu_balance, "MAX_WORK", 0)
     found = best_split((3, 9, 2, 8, 7, 5), 3, 20, 1)
     assert found is not None
@@ -171,7 +175,7 @@ def test_work_is_bounded_and_what_comes_out_is_still_a_split(monkeypatch: pytest
 
 @pytest.mark.parametrize("nodes", [16, 34, 64])
 @pytest.mark.parametrize("size", [1, 2])
-def test_many_free_nodes_are_no_more_work_than_few(nodes: int, size: int) -> None:
+def test_search_work_does_not_grow_with_number_of_free_nodes(nodes: int, size: int) -> None:
     topology = regular(nodes * 8, numa=nodes, smt=2)
     options = PickOptions(distribute_across_numa=True, cpu_group_size=size)
     for n in (2, 10, 8 * nodes // 2 + 2, 8 * nodes - 2):
@@ -189,14 +193,14 @@ def test_many_free_nodes_are_no_more_work_than_few(nodes: int, size: int) -> Non
         pytest.param("0-7", 4, 4, "0-1,4-5", id="nodes without free CPUs do not count"),
     ],
 )
-def test_a_floor_for_the_number_of_nodes(available: str, n: int, floor: int, expected: str) -> None:
+def test_distribution_respects_minimum_numa_node_count(available: str, n: int, floor: int, expected: str) -> None:
     assert taken(FOUR_NODES, available, n, SINGLE, min_numa_nodes=floor) == expected
 
 
 UNEVEN_NODES = drawn("0 1 2 3 4 5 |; 6 7")
 
 
-def test_it_begins_with_as_many_nodes_as_average_ones_would_need() -> None:
+def test_initial_node_count_is_based_on_average_node_size() -> None:
     """Six CPUs are more than the four that an average node has, so the one node that holds them all is not tried alone: two
     nodes cannot give three each, and the CPUs are packed, the smaller node first.
     """
@@ -204,14 +208,14 @@ def test_it_begins_with_as_many_nodes_as_average_ones_would_need() -> None:
     assert taken(UNEVEN_NODES, "0-7", 6, SINGLE) == "0-3,6-7"
 
 
-def test_an_average_node_is_counted_in_groups() -> None:
+def test_average_node_size_is_counted_in_cpu_groups() -> None:
     """Eight CPUs in groups of two are four groups, two on an average node: three groups need two nodes."""
     uneven = drawn("0+1 2+3 4+5 |; 6+7")
     assert taken(uneven, "0-7", 6, CORES) == "0-3,6-7"
     assert taken(uneven, "0-7", 4, CORES) == "0-3"
 
 
-def test_where_no_node_count_from_the_floor_on_works_fewer_are_tried_before_packing() -> None:
+def test_fewer_nodes_than_minimum_are_tried_before_packing() -> None:
     six_and_four = drawn("0 1 2 3 4 5 |; 6 7 8 9")
     assert taken(six_and_four, "0-4,6", 5, SINGLE, min_numa_nodes=2) == "0-4"
     assert taken(six_and_four, "0-4,6", 5, PickOptions()) == "0-3,6"
@@ -220,13 +224,13 @@ def test_where_no_node_count_from_the_floor_on_works_fewer_are_tried_before_pack
     assert taken(four_of_six, "0-3,6-9,12,18", 8, PickOptions()) == "0-3,6-7,12,18"
 
 
-def test_a_need_that_is_no_multiple_of_a_group_is_packed_in_the_order_of_the_options() -> None:
+def test_count_that_is_not_multiple_of_group_size_is_packed() -> None:
     spread = PickOptions(distribute_across_numa=True, cpu_group_size=2, distribute_across_cores=True)
     assert taken(THREE_SMT, "0-17", 3, CORES) == "0-1,9"
     assert taken(THREE_SMT, "0-17", 3, spread) == "0-2"
 
 
-def test_devices_on_every_node_get_cpus_on_every_node() -> None:
+def test_devices_on_every_numa_node_spread_cpus_to_every_node() -> None:
     topology = regular(32, sockets=4, numa=4)
     assert taken(topology, "1-31", 20, SINGLE, min_numa_nodes=4) == "1-5,8-12,16-20,24-28"
     assert taken(topology, "1-31", 20, SINGLE) == "8-14,16-22,24-29"

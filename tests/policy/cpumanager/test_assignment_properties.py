@@ -53,7 +53,7 @@ def picks(draw: st.DrawFn, machines: st.SearchStrategy[CPUTopology]) -> Pick:
 
 
 @given(picks(st.one_of(even_machines(), any_machines())), st.integers(0, 6))
-def test_a_pick_has_the_size_asked_for_and_only_free_cpus(pick: Pick, floor: int) -> None:
+def test_selection_has_requested_size_and_only_free_cpus(pick: Pick, floor: int) -> None:
     topology, available, n, way = pick
     picked = take_cpus(topology, available, n, way, min_numa_nodes=floor)
     assert len(picked) == n
@@ -61,31 +61,31 @@ def test_a_pick_has_the_size_asked_for_and_only_free_cpus(pick: Pick, floor: int
 
 
 @given(picks(any_machines()))
-def test_equal_questions_get_equal_answers(pick: Pick) -> None:
+def test_selection_is_deterministic(pick: Pick) -> None:
     topology, available, n, way = pick
     again = discover(RawCPU(cpu.id, cpu.core, cpu.socket, cpu.numa, cpu.uncore) for cpu in reversed(topology.cpus))
     assert take_cpus(again, CPUSet.of(reversed(list(available))), n, way) == take_cpus(topology, available, n, way)
 
 
 @given(picks(any_machines()), st.integers(1, 5))
-def test_more_than_is_free_is_refused(pick: Pick, excess: int) -> None:
+def test_request_above_free_cpus_is_rejected(pick: Pick, excess: int) -> None:
     topology, available, _, way = pick
     with pytest.raises(NotEnoughCPUs):
         take_cpus(topology, available, len(available) + excess, way)
 
 
 @given(picks(even_machines()))
-def test_picks_on_even_machines_are_those_of_the_straightforward_way(pick: Pick) -> None:
+def test_selection_matches_reference_on_even_machines(pick: Pick) -> None:
     assert take_cpus(*pick) == reference_take_cpus(*pick)
 
 
 @given(picks(any_machines()))
-def test_picks_on_uneven_machines_are_those_of_the_straightforward_way(pick: Pick) -> None:
+def test_selection_matches_reference_on_uneven_machines(pick: Pick) -> None:
     assert take_cpus(*pick) == reference_take_cpus(*pick)
 
 
 @given(picks(even_machines()), st.integers(2, 6))
-def test_a_floor_changes_nothing_unless_fewer_nodes_would_do(pick: Pick, floor: int) -> None:
+def test_minimum_node_count_matters_only_if_fewer_nodes_would_suffice(pick: Pick, floor: int) -> None:
     topology, available, n, way = pick
     plain = take_cpus(topology, available, n, way)
     nodes = sum(1 for node in topology.numa_masks.values() if node & plain.mask)

@@ -76,7 +76,7 @@ def manager(topology: CPUTopology, options: StaticOptions, reserved: str = "0") 
         ),
     ],
 )
-def test_a_set_grows_in_its_surroundings(
+def test_cpuset_grows_into_nearest_cpus(
     topology: CPUTopology,
     options: StaticOptions,
     free: str,
@@ -89,19 +89,19 @@ def test_a_set_grows_in_its_surroundings(
     assert str(grown) == expected
 
 
-def test_more_than_is_free_is_refused_and_reserved_and_held_cpus_are_not() -> None:
+def test_growth_beyond_free_cpus_is_rejected() -> None:
     with pytest.raises(NotEnoughCPUs, match="requested=2, available=1"):
         grow(manager(TWO_NODES, PLAIN), CPUSet.parse("0-3"), CPUSet.parse("1-2"), 2, None)
     with pytest.raises(NotEnoughCPUs, match="requested=4, available=2"):
         grow(manager(SMT, WHOLE), CPUSet.parse("2-4,10"), CPUSet.parse("1,9"), 4, None)
 
 
-def test_cpu_0_is_near_what_is_held_only_where_it_is() -> None:
+def test_growth_does_not_favor_cpu_0() -> None:
     grown = grow(manager(TWO_NODES, PLAIN, reserved="4"), CPUSet.parse("0,2,6"), CPUSet.parse("7"), 1, None)
     assert str(grown) == "6-7"
 
 
-def test_with_full_pcpus_only_a_set_does_not_grow_to_a_part_of_a_core() -> None:
+def test_full_pcpus_only_rejects_growth_by_partial_core() -> None:
     with pytest.raises(SMTAlignmentError, match="requested 3 cpus"):
         grow(manager(SMT, WHOLE), CPUSet.parse("2-3,10-11"), CPUSet.parse("1,9"), 1, None)
 
@@ -120,7 +120,7 @@ def test_with_full_pcpus_only_a_set_does_not_grow_to_a_part_of_a_core() -> None:
         pytest.param(PLAIN, "1,4,6", "4", 2, "4,6", id="what lies elsewhere goes first"),
     ],
 )
-def test_a_set_shrinks_to_what_its_beginning_would_have_grown_to(
+def test_shrunk_cpuset_equals_initial_allocation_grown_to_that_size(
     options: StaticOptions, held: str, first: str, total: int, expected: str
 ) -> None:
     assert str(shrink(manager(SMT, options), CPUSet.parse(held), CPUSet.parse(first), total)) == expected
@@ -130,7 +130,7 @@ MACHINES = (TWO_NODES, FOUR_NODES, SMT, CACHES, regular(32, sockets=2, numa=4, s
 
 
 @given(st.sampled_from(MACHINES), st.sampled_from([PLAIN, OVER_NUMA, OVER_CORES, UNCORE, WHOLE]), st.data())
-def test_growing_and_shrinking_back_keeps_the_first_set_and_the_size(
+def test_grow_then_shrink_keeps_initial_cpus_and_requested_size(
     topology: CPUTopology, options: StaticOptions, data: st.DataObject
 ) -> None:
     policy = manager(topology, options)

@@ -76,12 +76,12 @@ def resizable(managers: Managers) -> Node:
         pytest.param(pod("p", {PREFER_ISOLATED: "maybe"}, a=2), "p/a=1-2 shared=0,3", id="invalid value"),
     ],
 )
-def test_order_of_preference(wanted: Pod, expected: str) -> None:
+def test_preference_between_isolated_and_ordinary_cpus(wanted: Pod, expected: str) -> None:
     grants = admitted(isolating(), wanted)
     assert sorted(cpus_of(grants).split()) == sorted(expected.split())
 
 
-def test_rejection_names_both_kinds() -> None:
+def test_rejection_reports_free_ordinary_and_isolated_cpus() -> None:
     managers = isolating()
     message = admit(managers, fresh(managers), pod(a=5)).message
     assert "requested=5, available=4" in message
@@ -93,26 +93,26 @@ def test_minimum_shared_pool_counts_ordinary_cpus_only() -> None:
     assert cpus_of(admitted(isolating(min_shared_cpus=3), pod(a=2))) == "p/a=4-5 shared=0-3"
 
 
-def test_hints_count_cpus_of_one_kind() -> None:
+def test_hints_count_ordinary_and_isolated_cpus_separately() -> None:
     managers = isolating("2-3,7", numa=2, topology_policy="single-numa-node")
     assert cpus_of(admitted(managers, pod(a=3))) == "p/a=4-6 shared=0-1"
     assert admit(managers, fresh(managers), pod(a=4)).reason == "TopologyAffinityError"
     assert available(managers, fresh(managers)) == {0: {"cpu": 2}, 1: {"cpu": 3}}
 
 
-def test_scope_pod_finds_the_numa_node_that_has_both_kinds() -> None:
+def test_pod_scope_finds_numa_node_with_ordinary_and_isolated_cpus() -> None:
     managers = isolating("7", numa=2, topology_policy="single-numa-node", topology_scope="pod")
     assert cpus_of(admitted(managers, pod(a=2, b=1))) == "p/a=4-5 p/b=7 shared=0-3,6"
 
 
-def test_full_pcpus_only_grants_no_core_of_both_kinds() -> None:
+def test_full_pcpus_only_skips_partly_isolated_core() -> None:
     managers = isolating("2-3,7", "0,4", smt=2, cpu_options={"full-pcpus-only": "true"})
     grants = admitted(managers, pod("p", a=2), pod("q", a=2))
     assert cpus_of(grants) == "p/a=1,5 q/a=3,7 shared=0,4,6"
     assert not admit(managers, grants, pod("r", a=2)).admitted
 
 
-def test_reserved_cpus() -> None:
+def test_reservation_with_isolated_cpus() -> None:
     assert str(isolating("0-3", "", reserved_cpu_millis=1000).cpu.reserved) == "4"
     assert cpus_of(admitted(isolating("1-7"), pod(a=7))) == "p/a=1-7 shared=0"
     managers = isolating("0,4-7")
@@ -121,7 +121,7 @@ def test_reserved_cpus() -> None:
         isolating("1-7", cpu_options={"strict-cpu-reservation": "true"})
 
 
-def test_resize_stays_within_the_kind_and_marks_the_container() -> None:
+def test_resize_stays_on_isolated_cpus_and_reports_missing_load_balancing() -> None:
     host, small = resizable(isolating()), pod(app=1)
     host.want(small, pod("q", {PREFER_ISOLATED: "true"}, app=3))
     assert unbalanced_message(host.managers.cpu, host.state.grants.cpu, small) == ""
@@ -144,7 +144,7 @@ def test_resize_does_not_count_ordinary_cpus_of_the_numa_node(scope: str) -> Non
     assert (host.cpus("p"), host.record("p").resize.reason) == ("3", "TopologyAffinityError")
 
 
-def test_growing_init_container_reuses_cpus_of_its_own_kind_only() -> None:
+def test_growing_init_container_never_mixes_isolated_and_ordinary_cpus() -> None:
     managers, old = isolating(), pod(init=2, app=1)
     resized = resize_pinned(managers, admitted(managers, old), FirstGrant(), old, pod(init=3, app=1))
     assert cpus_of(resized.grants) == "p/init=1-3 p/app=4 shared=0"
@@ -243,7 +243,7 @@ def test_isolated_cpus_are_never_shared_or_mixed(managers: Managers, wanted: lis
 
 
 @given(nodes(), st.lists(pods(), max_size=4), pods())
-def test_published_inputs_and_figures_agree_with_admission(managers: Managers, before: list[Pod], new: Pod) -> None:
+def test_reported_availability_agrees_with_admission(managers: Managers, before: list[Pod], new: Pod) -> None:
     grants, new = fresh(managers), replace(new, uid="new")
     for each in before:
         grants = admit(managers, grants, each).grants
@@ -257,7 +257,7 @@ def test_published_inputs_and_figures_agree_with_admission(managers: Managers, b
 
 
 @given(nodes(), st.lists(pods(), max_size=4))
-def test_changing_the_key_moves_no_pod(managers: Managers, wanted: list[Pod]) -> None:
+def test_changing_isolated_cpus_setting_moves_no_pod(managers: Managers, wanted: list[Pod]) -> None:
     ignoring = start(managers.machine, replace(managers.config, isolated_cpus=CPUSet()))
     grants = fresh(ignoring)
     for each in wanted:

@@ -56,7 +56,9 @@ def manager(topology: CPUTopology = SMT, options: StaticOptions = PLAIN, reserve
         pytest.param(SMT, StaticOptions(prefer_uncore=True), PickOptions(prefer_uncore=True), id="by uncore cache"),
     ],
 )
-def test_options_say_how_to_pick(topology: CPUTopology, options: StaticOptions, expected: PickOptions) -> None:
+def test_policy_options_map_to_selection_options(
+    topology: CPUTopology, options: StaticOptions, expected: PickOptions
+) -> None:
     assert pick_options(topology, options) == expected
     assert CPUManager(topology, options, CPUSet(), CPUSet()).pick == expected
 
@@ -77,7 +79,7 @@ def test_options_say_how_to_pick(topology: CPUTopology, options: StaticOptions, 
         pytest.param(StaticOptions(distribute_across_cores=True), "", 3, "0-1,4", "0-1,4-5", id="picked thread by thread"),
     ],
 )  # fmt: skip
-def test_reserved_cpus_are_those_given_or_as_many_as_asked_for(
+def test_reserved_cpus_are_explicit_set_or_selected_by_count(
     options: StaticOptions, explicit: str, count: int, reserved: str, physical: str
 ) -> None:
     made = reserve(SMT, options, CPUSet.parse(explicit), count)
@@ -92,14 +94,14 @@ def test_reserved_cpus_are_those_given_or_as_many_as_asked_for(
         ("0,9", 2, "unable to build the reserved physical CPUs from the reserved set: unknown CPU ID: 9"),
     ],
 )
-def test_a_reservation_that_cannot_be_is_refused_in_the_kubelets_words(explicit: str, count: int, why: str) -> None:
+def test_invalid_reservation_is_rejected_with_kubelet_message(explicit: str, count: int, why: str) -> None:
     with pytest.raises(CPUReservationError) as refusal:
         reserve(SMT, PLAIN, CPUSet.parse(explicit), count)
     assert str(refusal.value) == f"[cpumanager] {why}"
     assert "reservedSystemCPUs" in refusal.value.hint
 
 
-def test_what_can_be_given_and_what_is_managed() -> None:
+def test_allocatable_and_managed_cpus() -> None:
     relaxed, strict = manager(), manager(options=StaticOptions(strict_reservation=True))
     assert (str(relaxed.allocatable), str(relaxed.managed)) == ("1-7", "0-7")
     assert (str(strict.allocatable), str(strict.managed)) == ("1-7", "1-7")
@@ -114,7 +116,7 @@ def test_only_whole_cpus_are_exclusive(cpu: str, count: int) -> None:
     assert exclusive_cpus(app(f"cpu={cpu}" if cpu else "memory=1Gi")) == count
 
 
-def test_a_request_is_whole_if_it_is_so_in_rounded_up_millicores() -> None:
+def test_integer_request_is_detected_in_rounded_up_millicores() -> None:
     assert exclusive_cpus(app("cpu=1999999999n")) == 2  # 2000 millicores, rounded up, are two CPUs
 
 
@@ -132,7 +134,7 @@ def test_a_request_is_whole_if_it_is_so_in_rounded_up_millicores() -> None:
         ([(SIDECAR, 1), (SIDECAR, 1), (INIT, 2), (APP, 1)], 4),
     ],
 )
-def test_the_most_cpus_that_a_pod_holds_at_one_time(counts: list[tuple[ContainerKind, int]], most: int) -> None:
+def test_peak_cpu_count_of_pod(counts: list[tuple[ContainerKind, int]], most: int) -> None:
     assert most_at_once(counts) == most
 
 
@@ -158,7 +160,7 @@ def test_the_most_cpus_that_a_pod_holds_at_one_time(counts: list[tuple[Container
         ),
     ],
 )
-def test_full_pcpus_only_judges_the_count(options: StaticOptions, shared: str, cpus: int, why: str | None) -> None:
+def test_full_pcpus_only_validates_cpu_count(options: StaticOptions, shared: str, cpus: int, why: str | None) -> None:
     if why is None:
         check_physical_cpus(manager(options=options), CPUSet.parse(shared), cpus)
         return
@@ -175,7 +177,7 @@ def test_full_pcpus_only_judges_the_count(options: StaticOptions, shared: str, c
         pytest.param(HYBRID, WHOLE, "4", [1, 2, 3, 4], id="uneven cores: by their real siblings"),
     ],
 )
-def test_full_pcpus_only_decides_which_free_cpus_and_which_counts_can_be_given(
+def test_full_pcpus_only_restricts_usable_cpus_and_allowed_counts(
     topology: CPUTopology, options: StaticOptions, usable: str, allowed: list[int]
 ) -> None:
     made = manager(topology, options)
@@ -203,18 +205,18 @@ def test_cpus_come_from_the_hint_first(
     assert str(given) == expected
 
 
-def test_more_than_there_is_is_refused_with_what_is_left_after_the_hint() -> None:
+def test_rejection_reports_cpus_remaining_after_hint() -> None:
     with pytest.raises(NotEnoughCPUs, match="requested=5, available=4"):
         allocate(manager(), SMT.all, 8, 0b01, CPUSet())
 
 
-def test_a_mask_that_devices_force_is_spread_over() -> None:
+def test_cpus_are_distributed_over_numa_nodes_required_by_devices() -> None:
     spread = manager(regular(16, sockets=2, numa=2), StaticOptions(distribute_across_numa=True))
     assert str(allocate(spread, spread.topology.all, 4, 0b11, CPUSet(), min_numa_nodes=2)) == "1-2,8-9"
     assert str(allocate(spread, spread.topology.all, 4, 0b11, CPUSet())) == "8-11"
 
 
-def test_on_uneven_cores_full_pcpus_only_gives_whole_cores_or_nothing() -> None:
+def test_full_pcpus_only_allocates_only_whole_cores_on_uneven_machine() -> None:
     whole = manager(HYBRID, WHOLE, reserved="5")
     assert str(allocate(whole, HYBRID.all, 3, None, CPUSet())) == "0-1,4"
     assert str(allocate(whole, CPUSet.parse("1-3,5"), 2, None, CPUSet())) == "2-3"
@@ -240,7 +242,7 @@ def test_align_by_socket_widens_a_hint_to_whole_sockets(affinity: int, by_node: 
     assert (str(affine_cpus(nodes, affinity)), str(affine_cpus(sockets, affinity))) == (by_node, by_socket)
 
 
-def test_a_set_is_checked_for_parts_of_cores() -> None:
+def test_cpuset_with_partial_core_is_rejected() -> None:
     whole = manager(options=WHOLE)
     check_whole_cores(whole, CPUSet.parse("1,5"))
     check_whole_cores(manager(), CPUSet.parse("1-2,5"))
@@ -249,7 +251,7 @@ def test_a_set_is_checked_for_parts_of_cores() -> None:
     assert "requested 3 cpus cannot be made of whole cores, CPUs 2 would share a core" in str(refusal.value)
 
 
-def test_init_containers_leave_their_cpus_to_later_ones_and_those_use_them_up() -> None:
+def test_later_containers_reuse_init_container_cpus() -> None:
     held = CPUSet.parse("1-2")
     assert str(reusable_after(INIT, CPUSet.parse("5"), held)) == "1-2,5"
     for kind in (APP, SIDECAR):

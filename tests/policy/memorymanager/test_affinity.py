@@ -34,15 +34,15 @@ HELD = {
         pytest.param(9, 0, None, id="nowhere"),
     ],
 )
-def test_the_best_hint_that_contains_a_mask(request_gib: int, containing: int, expected: Hint | None) -> None:
+def test_best_hint_contains_given_mask(request_gib: int, containing: int, expected: Hint | None) -> None:
     assert best_memory_hint(HELD, {"memory": request_gib * GIB}, {}, containing=containing) == expected
 
 
-def test_nothing_requested_has_no_best_hint() -> None:
+def test_empty_request_has_no_best_hint() -> None:
     assert best_memory_hint(HELD, {}, {}) is None
 
 
-def test_a_larger_machine_is_searched_without_listing() -> None:
+def test_large_machine_is_searched_without_enumerating_hints() -> None:
     machine = {node: memory_node(node, 4, assignments=node < 3) for node in range(34)}
     assert best_memory_hint(machine, {"memory": 67 * GIB}, {}) == Hint(0b1_1111_1111_1111_1111 << 3, True)
     assert best_memory_hint(machine, {"memory": 7 * GIB}, {}, containing=1 << 33) == Hint(1 << 33 | 1 << 3, True)
@@ -51,18 +51,18 @@ def test_a_larger_machine_is_searched_without_listing() -> None:
 @pytest.mark.parametrize(
     ("mask", "broken"), [(0b1, False), (0b11, True), (0b110, False), (0b1110, True), (0b11000, False), (0b10, False)]
 )
-def test_a_node_is_used_alone_or_in_one_group(mask: int, broken: bool) -> None:
+def test_numa_node_is_used_alone_or_in_one_group(mask: int, broken: bool) -> None:
     assert breaks_groups(HELD, mask) is broken
 
 
-def test_what_is_free_counts_over_all_nodes_of_the_mask() -> None:
+def test_free_memory_is_summed_over_all_nodes_of_mask() -> None:
     assert has_free(HELD, {"memory": 8 * GIB}, 0b110)
     assert not has_free(HELD, {"memory": 8 * GIB, "hugepages-2Mi": GIB}, 0b110)
     assert has_free(HELD, {}, 0)
 
 
 @given(memory_machines(6), requests(), st.data())
-def test_the_best_hint_is_that_of_plain_enumeration(
+def test_best_hint_matches_enumeration(
     machine: dict[int, NUMANodeState], request: dict[str, int], data: st.DataObject
 ) -> None:
     reusable = data.draw(reusable_memory(len(machine)))

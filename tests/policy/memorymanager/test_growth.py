@@ -27,7 +27,7 @@ GROUP = {  # one pod has a part of nodes 0 and 1 together
 }
 
 
-def test_the_nodes_and_bytes_of_blocks() -> None:
+def test_numa_nodes_and_bytes_are_derived_from_blocks() -> None:
     assert nodes_of(BLOCKS) == 0b111
     assert nodes_of(()) == 0
     assert bytes_of({"app": (*BLOCKS, MemoryBlock("memory", GIB, 0b1))}, "app") == {
@@ -58,7 +58,7 @@ def test_the_nodes_and_bytes_of_blocks() -> None:
         pytest.param(FOUR, 25, 0b01, 0b01, UNALIGNED, None, id="more than the machine has"),
     ],
 )  # fmt: skip
-def test_where_resized_memory_goes(
+def test_numa_nodes_of_resized_memory(
     machine: MachineState, gib: int, held: int, floor: int, affinity: Hint | None, nodes: int | None
 ) -> None:
     request = {"memory": gib * GIB}
@@ -70,7 +70,7 @@ def test_where_resized_memory_goes(
     assert blocks == (MemoryBlock("memory", gib * GIB, nodes),)
 
 
-def test_a_preferred_hint_must_not_become_one_that_is_not() -> None:
+def test_preferred_hint_is_not_extended_to_non_preferred() -> None:
     """Two containers of one pod are aligned together; one of them alone would fit the large node, where it is not."""
     machine = {0: memory_node(0, 4), 1: memory_node(1, 8), 2: memory_node(2, 32)}
     request = {"memory": 6 * GIB}
@@ -80,7 +80,7 @@ def test_a_preferred_hint_must_not_become_one_that_is_not() -> None:
 
 
 @given(memory_machines(5), requests(), st.integers(1, 31), st.integers(0, 31), st.sampled_from([None, False, True]))
-def test_resized_memory_has_room_and_breaks_no_group(
+def test_resized_memory_fits_and_respects_numa_groups(
     machine: MachineState, request: dict[str, int], held: int, other: int, preferred: bool | None
 ) -> None:
     """preferred: of the hint on the nodes `other`; None for a shrink, with `other` as the nodes of the first admission."""
@@ -112,9 +112,7 @@ def is_apart(machine: MachineState, nodes: int) -> bool:
 
 
 @given(families(4), st.integers(0, 15))
-def test_the_hints_that_contain_the_nodes_held_are_those_of_the_family_that_do(
-    family: CapacityHints, held: int
-) -> None:
+def test_hints_are_filtered_to_those_containing_current_nodes(family: CapacityHints, held: int) -> None:
     narrowed = containing(family, held)
     expected = [mask for mask in range(1, 16) if family.admits(mask) and not held & ~mask]
     if isinstance(narrowed, tuple):
@@ -124,7 +122,7 @@ def test_the_hints_that_contain_the_nodes_held_are_those_of_the_family_that_do(
         assert [narrowed.prefers(mask) for mask in expected] == [family.prefers(mask) for mask in expected]
 
 
-def test_where_a_growing_request_can_go() -> None:
+def test_hints_for_increased_memory_request() -> None:
     request = {"memory": 6 * GIB, "hugepages-2Mi": 0}
     hints = growth_hints(NEIGHBOUR, request, 0b100)
     assert hints is not None
@@ -145,5 +143,5 @@ def test_where_a_growing_request_can_go() -> None:
         pytest.param(6, 0, None, id="nothing is held"),
     ],
 )
-def test_memory_that_stays_says_where_it_is(gib: int, held: int, hints: object) -> None:
+def test_unchanged_memory_hints_its_current_nodes(gib: int, held: int, hints: object) -> None:
     assert staying_hints(FOUR, {"memory": gib * GIB}, held) == hints

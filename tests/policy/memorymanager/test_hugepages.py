@@ -55,29 +55,27 @@ def free(*mib: int) -> dict[int, dict[str, int]]:
         pytest.param({1: {}}, [], id="a node of which nothing is known misses nothing"),
     ],
 )
-def test_what_the_kernel_has_free_is_held_against_the_pods_own_nodes(
-    there: dict[int, dict[str, int]], expected: list[str]
-) -> None:
+def test_free_hugepages_are_checked_on_numa_nodes_of_pod(there: dict[int, dict[str, int]], expected: list[str]) -> None:
     managers = machine()
     grants = admit(managers, fresh(managers), huge()).grants
     assert [str(each) for each in missing_hugepages(grants, huge(), there)] == expected
 
 
-def test_pages_of_an_init_container_are_used_again_and_count_once() -> None:
+def test_reused_init_container_hugepages_count_once() -> None:
     managers = machine()
     pod = named("p", init(HUGE, HUGE), app(HUGE, HUGE))
     grants = admit(managers, fresh(managers), pod).grants
     assert missing_hugepages(grants, pod, free(512, 0)) == ()
 
 
-def test_without_the_memory_manager_all_nodes_together_must_have_them() -> None:
+def test_hugepages_of_all_nodes_count_without_memory_manager() -> None:
     managers = machine("None")
     grants = admit(managers, fresh(managers), huge()).grants
     assert missing_hugepages(grants, huge(), free(256, 256)) == ()
     assert [each.free for each in missing_hugepages(grants, huge(), free(256, 255))] == [511 * MIB]
 
 
-def test_only_pods_that_want_hugepages_are_worth_a_look() -> None:
+def test_detects_pods_that_request_hugepages() -> None:
     assert asks_for_hugepages(huge())
     assert not asks_for_hugepages(named("p", guaranteed("1")))
     assert not asks_for_hugepages(named("p", app("hugepages-2Mi=0", "hugepages-2Mi=0")))
@@ -90,7 +88,7 @@ def reconcile(rule: FreeHugepagesRule | None, *mib: int) -> Plan:
     return decide(managers, ROOM, state, Observation([DesiredPod(huge())], hugepages=facts), {})
 
 
-def test_by_rule_such_a_pod_is_admitted_admitted_with_a_warning_or_refused() -> None:
+def test_free_hugepages_setting_admits_warns_or_rejects() -> None:
     [silent] = reconcile(None).decisions
     assert (silent.event, silent.reason) == (DecisionKind.ADMITTED, "")
     [ignored] = reconcile(FreeHugepagesRule.IGNORE, 0, 1024).decisions
@@ -109,7 +107,7 @@ def test_by_rule_such_a_pod_is_admitted_admitted_with_a_warning_or_refused() -> 
     assert plan.state.grants == fresh(machine())
 
 
-def test_with_enough_free_nothing_is_said() -> None:
+def test_no_warning_when_enough_hugepages_are_free() -> None:
     for rule in FreeHugepagesRule:
         [decision] = reconcile(rule, GIB // MIB, 0).decisions
         assert (decision.event, decision.reason) == (DecisionKind.ADMITTED, "")

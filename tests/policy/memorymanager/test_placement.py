@@ -50,7 +50,9 @@ def placed(state: dict[int, NUMANodeState], gib: int, hint: Hint, reusable_gib: 
         pytest.param({"n01": 2}, 1, Hint(0b11, False), [0, 1], id="a group takes more"),
     ],
 )
-def test_memory_goes_where_there_is_room(held: dict[str, int], gib: int, hint: Hint, nodes: list[int]) -> None:
+def test_memory_is_allocated_on_nodes_with_enough_free(
+    held: dict[str, int], gib: int, hint: Hint, nodes: list[int]
+) -> None:
     assert placed(machine(**held), gib, hint) == nodes
 
 
@@ -80,24 +82,24 @@ def test_memory_goes_where_there_is_room(held: dict[str, int], gib: int, hint: H
         ),
     ],
 )
-def test_a_refusal_is_in_the_kubelets_words(held: dict[str, int], gib: int, hint: Hint, why: str) -> None:
+def test_rejection_uses_kubelet_message(held: dict[str, int], gib: int, hint: Hint, why: str) -> None:
     with pytest.raises(AllocationError) as caught:
         placed(machine(**held), gib, hint)
     assert str(caught.value).startswith(f"Allocate failed due to [memorymanager] {why}")
     assert caught.value.hint
 
 
-def test_any_node_preferred_is_no_place_that_is_not() -> None:
+def test_preferred_hint_for_any_node_rejects_non_preferred_placement() -> None:
     with pytest.raises(AllocationError, match="failed to find the default preferred hint"):
         placed(machine(n01=2, n23=2), 3, Hint(None, True))
 
 
-def test_a_preferred_hint_is_not_extended_to_one_that_is_not() -> None:
+def test_preferred_hint_is_not_extended_to_non_preferred() -> None:
     with pytest.raises(AllocationError, match="failed to find the extended preferred hint"):
         placed(machine(), 4, Hint(0b1, True))
 
 
-def test_the_numbers_of_a_lack_are_shown_per_node() -> None:
+def test_rejection_shows_free_memory_per_numa_node() -> None:
     with pytest.raises(AllocationError) as caught:
         placed(machine(n1=1), 16, ANY)
     assert caught.value.hint == (
@@ -106,7 +108,7 @@ def test_the_numbers_of_a_lack_are_shown_per_node() -> None:
     )
 
 
-def test_a_page_size_that_the_machine_does_not_list_is_refused_by_name() -> None:
+def test_unknown_hugepage_size_is_rejected_by_name() -> None:
     """The kubelet 1.36 crashes on it."""
     with pytest.raises(AllocationError) as caught:
         check_page_sizes(machine(), {"memory": 1, "hugepages-1Gi": GIB})

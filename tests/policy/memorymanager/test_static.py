@@ -75,7 +75,7 @@ def shown(state: Mapping[int, NUMANodeState], resource: str = "memory") -> str:
         pytest.param({}, {}, "[memorymanager] you should specify the system reserved memory", id="nothing reserved"),
     ],
 )
-def test_a_reservation_that_does_not_add_up_is_refused(
+def test_reserved_memory_that_does_not_add_up_is_rejected(
     reserved: Mapping[int, Mapping[str, int]], node_allocatable: Mapping[str, int], message: str
 ) -> None:
     with pytest.raises(MemoryReservationError) as caught:
@@ -84,7 +84,7 @@ def test_a_reservation_that_does_not_add_up_is_refused(
     assert caught.value.hint
 
 
-def test_the_hint_says_which_value_would_be_right() -> None:
+def test_hint_gives_expected_reserved_memory() -> None:
     with pytest.raises(MemoryReservationError) as caught:
         reserve(TWO, RESERVED, {"memory": 3 * GIB})
     assert "add up to 3Gi" in caught.value.hint
@@ -93,11 +93,11 @@ def test_the_hint_says_which_value_would_be_right() -> None:
     assert caught.value.hint == "NUMA nodes of this machine: 0, 1"
 
 
-def test_what_is_reserved_of_other_resources_is_none_of_its_business() -> None:
+def test_non_memory_reservations_are_ignored() -> None:
     assert reserve(TWO, {1: {"memory": 1}}, {"memory": 1, "cpu": 500, "pods": 3}).system_reserved == {1: {"memory": 1}}
 
 
-def test_allocatable_memory_is_without_reservation_and_hugepages() -> None:
+def test_allocatable_memory_excludes_reservation_and_hugepages() -> None:
     state = machine()
     assert shown(state) == "0: 0/6 0x{0} 1: 0/8 0x{1}"
     assert shown(state, "hugepages-2Mi") == "0: 0/1 0x{0}"
@@ -107,18 +107,18 @@ def test_allocatable_memory_is_without_reservation_and_hugepages() -> None:
     }
 
 
-def test_a_node_of_cpus_without_memory_has_no_tables() -> None:
+def test_numa_node_without_memory_has_no_tables() -> None:
     manager = reserve(Machine(regular(8, numa=2), {0: {"memory": 8 * GIB}}, {}), RESERVED, {"memory": GIB})
     assert fresh_machine_state(manager)[1] == NUMANodeState(0, 0b10, {})
 
 
-def test_a_reservation_larger_than_its_node_leaves_nothing_there() -> None:
+def test_reservation_larger_than_numa_node_leaves_zero_allocatable() -> None:
     """Upstream's unsigned subtraction wraps around and promises 16 EiB."""
     manager = reserve(TWO, {0: {"memory": 100 * GIB}}, {"memory": 100 * GIB})
     assert shown(fresh_machine_state(manager)) == "0: 0/0 0x{0} 1: 0/8 0x{1}"
 
 
-def test_a_block_over_two_nodes_fills_them_in_order_and_returns_in_order() -> None:
+def test_multi_node_block_is_charged_and_released_in_node_order() -> None:
     first = charge(machine(), 0b11, "memory", 8 * GIB)
     assert shown(first) == "0: 6/6 1x{0,1} 1: 2/8 1x{0,1}"
     second = charge(first, 0b11, "memory", 3 * GIB)
@@ -129,7 +129,7 @@ def test_a_block_over_two_nodes_fills_them_in_order_and_returns_in_order() -> No
     assert release(after, [MemoryBlock("memory", 3 * GIB, 0b11)]) == machine()
 
 
-def test_a_node_without_the_resource_joins_the_group_and_holds_none_of_it() -> None:
+def test_node_without_resource_joins_group_with_zero_bytes() -> None:
     state = charge(machine(), 0b11, "hugepages-2Mi", GIB)
     assert shown(state) == "0: 0/6 1x{0,1} 1: 0/8 1x{0,1}"
     assert shown(state, "hugepages-2Mi") == "0: 1/1 1x{0,1}"
@@ -138,7 +138,7 @@ def test_a_node_without_the_resource_joins_the_group_and_holds_none_of_it() -> N
     assert single[0].memory["memory"].free == 0
 
 
-def test_zero_sized_blocks_count_and_nodes_that_are_gone_return_nothing() -> None:
+def test_zero_sized_blocks_count_and_removed_nodes_are_skipped_on_release() -> None:
     state = charge(machine(), 0b1, "memory", 0)
     assert shown(state) == "0: 0/6 1x{0} 1: 0/8 0x{1}"
     assert release(state, [MemoryBlock("memory", 0, 0b1), MemoryBlock("memory", GIB, 0b1000)]) == machine()
@@ -146,7 +146,7 @@ def test_zero_sized_blocks_count_and_nodes_that_are_gone_return_nothing() -> Non
     assert release({1: last}, [MemoryBlock("memory", 8 * GIB, 0b11)]) == {1: machine()[1]}
 
 
-def test_memory_that_went_away_is_not_free_when_a_pod_ends() -> None:
+def test_release_does_not_free_memory_that_no_longer_exists() -> None:
     smaller = Machine(TWO.topology, {0: {"memory": 4 * GIB}, 1: {"memory": 8 * GIB}}, {})
     fresh = fresh_machine_state(reserve(smaller, RESERVED, {"memory": GIB}))
     table = fresh[0].memory["memory"]
@@ -155,7 +155,7 @@ def test_memory_that_went_away_is_not_free_when_a_pod_ends() -> None:
     assert (after[0].memory["memory"].reserved, after[0].memory["memory"].free) == (4 * GIB, 0)
 
 
-def test_only_memory_and_hugepages_are_asked_of_the_memory_manager() -> None:
+def test_memory_request_includes_only_memory_and_hugepages() -> None:
     container = app("cpu=1 memory=1Gi hugepages-2Mi=4Mi ephemeral-storage=1Gi", "")
     assert container_request(container) == {"memory": GIB, "hugepages-2Mi": 4 * 2**20}
     assert container_request(app("memory=1.5Gi", "")) == {"memory": 3 * GIB // 2}
@@ -173,11 +173,11 @@ def test_only_memory_and_hugepages_are_asked_of_the_memory_manager() -> None:
         pytest.param([sidecar("memory=2Gi"), sidecar("memory=3Gi", name="b"), app()], 5, id="and with each other"),
     ],
 )
-def test_the_most_that_a_pod_holds_at_one_time(containers: list[object], gib: int) -> None:
+def test_peak_memory_request_of_pod(containers: list[object], gib: int) -> None:
     assert pod_request(named("p", *containers)) == {"memory": gib * GIB}  # type: ignore[arg-type]
 
 
-def test_none_of_a_resource_is_none() -> None:
+def test_zero_request_stays_zero() -> None:
     pod = named("p", init("memory=2Gi hugepages-2Mi=0"), app("memory=1Gi"))
     assert pod_request(pod) == {"memory": 2 * GIB, "hugepages-2Mi": 0}
     assert pod_request(named("p", sidecar("hugepages-2Mi=0"), app("memory=0"))) == {"memory": 0, "hugepages-2Mi": 0}
@@ -186,12 +186,12 @@ def test_none_of_a_resource_is_none() -> None:
     assert reusable_after(ContainerKind.INIT, {}, nothing) == {1: {"memory": 0}}
 
 
-def test_what_can_be_reused_is_not_charged_again() -> None:
+def test_reused_memory_is_not_charged_again() -> None:
     _, after = place(machine(), {"memory": 2 * GIB}, 0b1, {0b1: {"memory": 2 * GIB}})
     assert shown(after) == "0: 0/6 1x{0} 1: 0/8 0x{1}"
 
 
-def test_reuse_takes_from_the_identical_mask_only() -> None:
+def test_memory_is_reused_only_on_identical_mask() -> None:
     spare = {0b1: {"memory": 2 * GIB}}
     _, same = place(machine(), {"memory": 3 * GIB}, 0b1, spare)
     _, other = place(machine(), {"memory": 3 * GIB}, 0b11, spare)
@@ -199,7 +199,7 @@ def test_reuse_takes_from_the_identical_mask_only() -> None:
     assert shown(other) == "0: 3/6 1x{0,1} 1: 0/8 1x{0,1}"
 
 
-def test_init_containers_offer_their_largest_block_and_the_others_use_it_up() -> None:
+def test_later_containers_reuse_largest_init_container_block() -> None:
     spare = reusable_after(ContainerKind.INIT, {}, (MemoryBlock("memory", 3, 1),))
     spare = reusable_after(ContainerKind.INIT, spare, (MemoryBlock("memory", 5, 1),))
     spare = reusable_after(ContainerKind.INIT, spare, (MemoryBlock("memory", 4, 1),))
@@ -209,7 +209,7 @@ def test_init_containers_offer_their_largest_block_and_the_others_use_it_up() ->
     assert reusable_after(ContainerKind.SIDECAR, spare, (MemoryBlock("memory", 9, 1),)) == {1: {"memory": 0}}
 
 
-def test_init_blocks_shrink_by_what_a_later_container_takes_over() -> None:
+def test_init_blocks_shrink_by_amount_reused() -> None:
     containers = (init(name="i1"), init(name="i2"), app(name="a"))
     entries = {"i1": (MemoryBlock("memory", 3, 1),), "i2": (MemoryBlock("memory", 4, 2),)}
     taken = (MemoryBlock("memory", 5, 1),)
@@ -231,7 +231,7 @@ def test_init_blocks_shrink_by_what_a_later_container_takes_over() -> None:
         pytest.param({"i1": 3, "late": 4}, 5, {"i1": 0, "late": 4}, id="one that comes later is not touched"),
     ],
 )
-def test_init_blocks_on_the_same_nodes_shrink_in_their_order(
+def test_init_blocks_on_same_nodes_shrink_in_spec_order(
     held: Mapping[str, int], taken: int, left: Mapping[str, int]
 ) -> None:
     containers = (init(name="i1"), sidecar(name="s"), init(name="i2"), app(name="a"), init(name="late"))
@@ -240,7 +240,7 @@ def test_init_blocks_on_the_same_nodes_shrink_in_their_order(
     assert {name: block.size for name, (block,) in after.items()} == left
 
 
-def test_containers_that_have_ended_once_another_runs() -> None:
+def test_earlier_init_containers_count_as_finished() -> None:
     containers = (init(name="i1"), sidecar(name="s"), init(name="i2"), app(name="a"))
     assert finished_before(containers, "i2") == {"i1"}
     assert finished_before(containers, "a") == {"i1", "i2"}

@@ -16,7 +16,7 @@ def node(reserved: int, nodes: int) -> NUMANodeState:
     return NUMANodeState(1, nodes, {"memory": MemoryTable(100, 0, 100, reserved, 100 - reserved)})
 
 
-def test_single_nodes_come_first_and_groups_share_what_the_tables_have_left() -> None:
+def test_single_node_blocks_are_attributed_before_multi_node_blocks() -> None:
     machine = {0: node(30, 0b11), 1: node(20, 0b11), 2: node(5, 0b100)}
     held = {"a": {"app": (block(25, 0b11),)}, "b": {"app": (block(20, 0b11),)}, "c": {"app": (block(5, 0b100),)}}
     state = MemoryState(machine, held, {"d": (block(5, 0b1),)})
@@ -28,12 +28,12 @@ def test_single_nodes_come_first_and_groups_share_what_the_tables_have_left() ->
     }
 
 
-def test_what_the_tables_no_longer_have_is_shown_where_the_group_ends() -> None:
+def test_excess_memory_is_attributed_to_last_node_of_group() -> None:
     state = MemoryState({0: node(10, 0b11), 1: node(0, 0b11)}, {"a": {"app": (block(25, 0b11),)}})
     assert pod_splits(state, ["a"]) == {"a": {"app": {0: {"memory": 10}, 1: {"memory": 15}}}}
 
 
-def test_a_node_that_has_gone_changes_nothing_for_the_others() -> None:
+def test_removed_numa_node_does_not_affect_other_splits() -> None:
     state = MemoryState({1: node(10, 0b10)}, {"a": {"app": (block(5, 0b1), block(10, 0b10))}})
     assert pod_splits(state, ["gone", "a"]) == {"a": {"app": {0: {"memory": 5}, 1: {"memory": 10}}}}
 
@@ -65,7 +65,9 @@ def test_a_node_that_has_gone_changes_nothing_for_the_others() -> None:
         ),
     ],
 )
-def test_a_slice_is_cut_out_of_its_pod_level_allocation(left: Split, blocks: Blocks, part: Split, then: Split) -> None:
+def test_container_slice_is_subtracted_from_pod_level_allocation(
+    left: Split, blocks: Blocks, part: Split, then: Split
+) -> None:
     rest = {number: dict(tables) for number, tables in left.items()}
     assert cut(rest, blocks) == part
     assert rest == then

@@ -51,7 +51,7 @@ def test_a_rejection_names_the_deferred_resize(
     assert refused.message in explain(deferred.managers, deferred.node, deferred.state, pod("new", requests)).text
 
 
-def test_a_pod_that_fits_beside_the_maximum_is_admitted(deferred: Node) -> None:
+def test_pod_is_admitted_if_it_fits_with_deferred_resize_counted(deferred: Node) -> None:
     assert said(deferred.want(pod("new", "memory=3Gi"))) == ["admitted"]
 
 
@@ -67,7 +67,7 @@ def test_explain_mentions_the_resize_of_a_running_pod(deferred: Node) -> None:
 
 
 @pytest.mark.parametrize("edit", ["cpu=4 memory=28Gi", "cpu=99 memory=28Gi", "cpu=4 memory=32Gi"])
-def test_a_rejected_pod_is_retried_when_the_resize_no_longer_holds_the_room(deferred: Node, edit: str) -> None:
+def test_rejected_pod_is_retried_when_resize_releases_its_reservation(deferred: Node, edit: str) -> None:
     assert said(deferred.want(pod("new", "cpu=1"))) == ["refused"]
     assert "admitted" in said(deferred.want(pod("cache", edit)))
 
@@ -97,14 +97,14 @@ def test_the_maximum_is_taken_per_container_and_resource() -> None:
     assert spelt(pod_requests(charged(record), SizingOptions())) == "cpu=8 memory=9Gi"
 
 
-def test_added_pod_level_requests_do_not_hide_what_the_containers_hold() -> None:
+def test_added_pod_level_requests_do_not_hide_container_requests() -> None:
     desired = replace(pod("p", "cpu=1 memory=1Gi"), resources=sized("cpu=12 memory=2Gi"))
     record = PodRecord(pod("p", "cpu=1 memory=28Gi"), resize=Resize(ResizeState.DEFERRED, desired=desired))
     assert spelt(pod_requests(charged(record), SizingOptions())) == "cpu=12 memory=28Gi"
     assert spelt(effective_requests(record)) == "cpu=12 memory=28Gi"
 
 
-def test_such_a_rejection_replays(deferred: Node) -> None:
+def test_rejection_caused_by_resize_replays(deferred: Node) -> None:
     decisions, state = deferred.want(pod("new", "cpu=1")), deferred.state
     machine = topology_record(deferred.managers.machine)
     record = decision_record("one", machine["id"], deferred.managers.config, deferred.node, state, state, decisions)

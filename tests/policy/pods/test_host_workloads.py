@@ -52,5 +52,5 @@ def test_other_units_belong_to_no_pinned_pod() -> None:
         ("''", ""),
     ],
 )
-def test_only_a_client_that_starts_a_container_elsewhere_counts(command: str, engine: str) -> None:
+def test_detects_only_engine_clients_that_start_container_in_another_cgroup(command: str, engine: str) -> None:
     assert container_engine(shlex.split(command)) == engine

@@ -26,7 +26,7 @@ from agent.policy.pods.kai import gpu_request
         pytest.param({}, {"nvidia.com/gpu.shared": "1", "nvidia.com/mig-oops": "1"}, None, 0, id="other resources"),
     ],
 )
-def test_gpus_count_as_upstream_counts_them(
+def test_gpu_count_matches_kai_scheduler(
     annotations: dict[str, str], resources: dict[str, str], node_memory: int | None, gpus: float
 ) -> None:
     pod = Pod("u", "p", annotations=annotations)
@@ -48,7 +48,7 @@ def test_gpus_count_as_upstream_counts_them(
         {"gpu-fraction": "0.5", "gpu-fraction-num-devices": "9" * 50},
     ],
 )
-def test_an_annotation_that_cannot_be_read_counts_as_absent_and_is_a_problem(annotations: dict[str, str]) -> None:
+def test_invalid_gpu_annotation_is_ignored_and_reported(annotations: dict[str, str]) -> None:
     request = gpu_request(Pod("u", "p", annotations=annotations), {"nvidia.com/gpu": Quantity.parse(1)})
     assert request.hundredths(1000) == 100
     assert len(request.problems) == 1

@@ -40,7 +40,7 @@ BOTH = "cpu=1 memory=1Gi"
         ),
     ],
 )
-def test_the_class_of_a_pod_follows_from_all_its_containers(containers: list[Container], expected: str) -> None:
+def test_qos_class_depends_on_all_containers(containers: list[Container], expected: str) -> None:
     for gate in (True, False):
         assert qos_class(pod(*containers), pod_level_resources=gate) == expected
 
@@ -56,7 +56,9 @@ def test_the_class_of_a_pod_follows_from_all_its_containers(containers: list[Con
         pytest.param(sized(), "BestEffort", id="an empty object"),
     ],
 )
-def test_pod_level_resources_alone_decide_where_the_gate_is_on(resources: ResourceRequirements, expected: str) -> None:
+def test_pod_level_resources_determine_qos_class_when_gate_is_on(
+    resources: ResourceRequirements, expected: str
+) -> None:
     both = pod(guaranteed("1"), resources=resources)
     assert qos_class(both, pod_level_resources=True) == expected
     assert qos_class(both, pod_level_resources=False) == "Guaranteed"
@@ -73,7 +75,7 @@ def test_ephemeral_containers_do_not_count() -> None:
     ("said", "expected"),
     [("Burstable", "Burstable"), ("BestEffort", "BestEffort"), ("", "Guaranteed"), ("Gold", "Guaranteed")],
 )
-def test_what_the_status_says_wins_if_it_is_a_class(said: str, expected: str) -> None:
+def test_valid_qos_class_in_status_overrides_spec(said: str, expected: str) -> None:
     running = pod(guaranteed("1"), status=PodStatus(qos_class=said))
     assert pod_qos(running, pod_level_resources=True) == expected
 
@@ -89,7 +91,7 @@ def test_what_the_status_says_wins_if_it_is_a_class(said: str, expected: str) ->
         pytest.param(app("cpu=1 memory=1Gi", "cpu=2 memory=1Gi"), False, id="below the limit"),
     ],
 )
-def test_a_container_may_be_guaranteed_by_itself(container: Container, expected: bool) -> None:
+def test_single_container_is_checked_for_guaranteed_equivalence(container: Container, expected: bool) -> None:
     assert container_equivalent_guaranteed(container) is expected
 
 

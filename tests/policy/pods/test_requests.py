@@ -34,7 +34,7 @@ def reported(name: str, allocated: str | None, requests: str, limits: str = "") 
     return ContainerStatus(name, None if allocated is None else amounts(allocated), sized(requests, limits))
 
 
-def test_overhead_is_added_to_requests_always_and_to_limits_that_are_not_zero() -> None:
+def test_overhead_is_added_to_requests_and_to_nonzero_limits() -> None:
     web = pod(app("cpu=1", "cpu=0 memory=1Gi"), overhead="cpu=250m memory=128Mi")
     assert spelt(pod_requests(web, SPEC)) == "cpu=1250m memory=128Mi"
     assert spelt(pod_limits(web, SPEC)) == "cpu=0 memory=1152Mi"
@@ -52,19 +52,19 @@ def test_pod_level_resources_override_only_what_they_list() -> None:
     assert spelt(pod_limits(web, skipping)) == "memory=2Gi"
 
 
-def test_resources_that_a_pod_level_list_cannot_hold_are_passed_over() -> None:
+def test_unsupported_pod_level_resources_are_ignored() -> None:
     web = pod(app("ephemeral-storage=1Gi"), resources=sized("cpu=1 ephemeral-storage=9Gi"))
     assert spelt(pod_requests(web, SPEC)) == "cpu=1 ephemeral-storage=1Gi"
 
 
-def test_containers_can_be_left_out_of_the_requests_but_not_of_the_limits() -> None:
+def test_skipping_containers_affects_requests_but_not_limits() -> None:
     web = pod(app("cpu=1 memory=1Gi", "cpu=1"), resources=sized("cpu=4"))
     alone = SizingOptions(skip_container_level_resources=True)
     assert spelt(pod_requests(web, alone)) == "cpu=4"
     assert spelt(pod_limits(web, alone)) == "cpu=1"
 
 
-def test_missing_requests_of_a_container_can_be_filled_in() -> None:
+def test_missing_container_requests_can_be_defaulted() -> None:
     filled = SizingOptions(non_missing_container_requests=amounts("cpu=100m memory=200Mi"))
     web = pod(app("cpu=0"), app("memory=1Gi", name="b"))
     assert spelt(aggregate_container_requests(web, filled)) == "cpu=100m memory=1224Mi"
@@ -100,14 +100,14 @@ def test_during_a_resize_the_largest_size_counts(status: ContainerStatus | None,
     assert spelt(pod_requests(web, SPEC)) == "cpu=2 memory=1Gi"
 
 
-def test_an_infeasible_resize_leaves_the_spec_out_of_it() -> None:
+def test_infeasible_resize_ignores_spec() -> None:
     status = PodStatus(container_statuses=(reported("app", "cpu=1", "cpu=2", "cpu=3"),), conditions=(INFEASIBLE,))
     web = pod(app("cpu=8 memory=1Gi", "cpu=8"), status=status)
     assert spelt(pod_requests(web, STATUS)) == "cpu=2", "memory is only in the spec, so it is gone"
     assert spelt(pod_limits(web, STATUS)) == "cpu=3"
 
 
-def test_sidecars_have_sizes_in_the_status_and_init_containers_do_not() -> None:
+def test_status_sizes_count_for_sidecars_but_not_init_containers() -> None:
     status = PodStatus(container_statuses=(reported("init", "cpu=9", "cpu=9"), reported("sidecar", "cpu=3", "cpu=1")))
     web = pod(init("cpu=1"), sidecar("cpu=1"), app("cpu=1"), status=status)
     assert spelt(pod_requests(web, STATUS)) == "cpu=4"
@@ -135,7 +135,7 @@ def test_the_reason_of_the_first_pending_condition_decides(
     assert (resize_infeasible(web), resize_deferred(web)) == (infeasible, deferred)
 
 
-def test_a_pod_level_resize_counts_where_its_gate_is_on() -> None:
+def test_pod_level_resize_counts_when_gate_is_on() -> None:
     status = PodStatus(
         resources=PodStatusResources(amounts("cpu=2"), amounts("cpu=9")), allocated_resources=amounts("cpu=3")
     )
@@ -145,14 +145,14 @@ def test_a_pod_level_resize_counts_where_its_gate_is_on() -> None:
     assert spelt(pod_requests(web, STATUS)) == "cpu=1 memory=1Gi"
 
 
-def test_an_infeasible_pod_level_resize_turns_what_the_status_lacks_to_zero() -> None:
+def test_infeasible_pod_level_resize_counts_missing_status_values_as_zero() -> None:
     status = PodStatus(resources=PodStatusResources(amounts("cpu=2"), {}), conditions=(INFEASIBLE,))
     web = pod(app("memory=1Gi"), resources=sized("cpu=8 memory=8Gi", "cpu=8"), status=status)
     assert spelt(pod_requests(web, POD_STATUS)) == "cpu=2 memory=0"
     assert spelt(pod_limits(web, POD_STATUS)) == "cpu=0"
 
 
-def test_limits_that_the_status_does_not_report_are_those_of_the_spec() -> None:
+def test_limits_missing_from_status_fall_back_to_spec() -> None:
     status = PodStatus(resources=PodStatusResources(amounts("cpu=2"), None), conditions=(INFEASIBLE,))
     web = pod(app(), resources=sized("cpu=8", "cpu=8"), status=status)
     assert spelt(pod_limits(web, POD_STATUS)) == "cpu=8"
@@ -173,7 +173,7 @@ def test_a_pod_level_allocation_without_actual_resources_does_not_count() -> Non
         ("", "", (False, False, False)),
     ],
 )
-def test_pod_level_resources_are_set_by_any_resource_they_can_hold(
+def test_any_supported_resource_marks_pod_level_resources_as_set(
     requests: str, limits: str, expected: tuple[bool, bool, bool]
 ) -> None:
     web = pod(resources=sized(requests, limits))
@@ -182,7 +182,7 @@ def test_pod_level_resources_are_set_by_any_resource_they_can_hold(
 
 
 @given(pods)
-def test_a_size_in_the_status_never_makes_a_feasible_pod_smaller(any_pod: Pod) -> None:
+def test_status_sizes_never_reduce_requests_of_feasible_pod(any_pod: Pod) -> None:
     if resize_infeasible(any_pod):
         return
     spec, status = pod_requests(any_pod, SPEC), pod_requests(any_pod, POD_STATUS)
@@ -190,6 +190,6 @@ def test_a_size_in_the_status_never_makes_a_feasible_pod_smaller(any_pod: Pod) -
 
 
 @given(pods)
-def test_overhead_is_the_only_difference_that_it_makes_to_requests(any_pod: Pod) -> None:
+def test_excluding_overhead_changes_requests_only_by_overhead(any_pod: Pod) -> None:
     without = pod_requests(any_pod, SizingOptions(exclude_overhead=True))
     assert pod_requests(any_pod, SPEC) == add(without, any_pod.overhead)

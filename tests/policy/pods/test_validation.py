@@ -27,7 +27,7 @@ def found(each: Pod, gate: bool = True) -> list[Expected]:
         pytest.param(app(), id="nothing"),
     ],
 )
-def test_a_container_may_ask_for(container: Container) -> None:
+def test_valid_container_resources_are_accepted(container: Container) -> None:
     assert found(pod(container)) == []
 
 
@@ -88,12 +88,12 @@ def test_a_container_may_ask_for(container: Container) -> None:
         ),
     ],
 )
-def test_a_container_may_not_ask_for(container: Container, expected: Expected) -> None:
+def test_invalid_container_resources_are_rejected(container: Container, expected: Expected) -> None:
     field, value, rule = expected
     assert found(pod(container))[0] == (f"spec.containers[0].resources.{field}", value, rule)
 
 
-def test_hugepages_alone_are_refused() -> None:
+def test_hugepages_without_cpu_or_memory_are_rejected() -> None:
     container = app("hugepages-2Mi=2Mi", "hugepages-2Mi=2Mi")
     assert found(pod(container)) == [("spec.containers[0].resources", "", "HugePages require cpu or memory")]
 
@@ -110,7 +110,7 @@ def test_hugepages_alone_are_refused() -> None:
         ),
     ],
 )
-def test_a_budget_may_be_used_by(containers: list[Container], resources: ResourceRequirements) -> None:
+def test_valid_pod_level_resources_are_accepted(containers: list[Container], resources: ResourceRequirements) -> None:
     assert found(pod(*containers, resources=resources)) == []
 
 
@@ -153,29 +153,29 @@ def test_a_budget_may_be_used_by(containers: list[Container], resources: Resourc
         ),
     ],
 )
-def test_a_budget_may_not_have(
+def test_invalid_pod_level_resources_are_rejected(
     containers: list[Container], resources: ResourceRequirements, expected: Expected
 ) -> None:
     assert found(pod(*containers, resources=resources)) == [expected]
     assert found(pod(*containers, resources=resources), gate=False) == []
 
 
-def test_a_pod_needs_a_container_that_is_not_an_init_container() -> None:
+def test_pod_with_only_init_containers_is_rejected() -> None:
     assert found(pod(init())) == [("spec.containers", "", "Required value")]
 
 
-def test_overhead_is_checked_too() -> None:
+def test_overhead_is_validated() -> None:
     assert found(pod(app(), overhead="cpu=-1")) == [("spec.overhead[cpu]", "-1", "must be greater than or equal to 0")]
 
 
-def test_a_violation_reads_as_the_api_server_writes_it() -> None:
+def test_violation_is_formatted_like_api_server() -> None:
     assert str(Violation("spec.overhead[cpu]", "-1", "must be greater than or equal to 0")) == (
         'spec.overhead[cpu]: Invalid value: "-1": must be greater than or equal to 0'
     )
     assert str(Violation("spec.containers", "", "Required value")) == "spec.containers: Required value"
 
 
-def test_a_refusal_names_the_pod_and_everything_that_is_wrong() -> None:
+def test_error_names_pod_and_all_violations() -> None:
     require_valid(pod(app()), pod_level_resources=True)
     with pytest.raises(InvalidPodError) as refused:
         require_valid(pod(init("cpu=2", "cpu=1"), app("memory=-1")), pod_level_resources=True)

@@ -83,7 +83,7 @@ def test_a_pod_that_does_not_fit_runs_in_the_shared_pool_with_its_reason() -> No
     assert here.cpus == "a/app=1-5 shared=0,6-7"
 
 
-def test_it_gets_its_cpus_when_something_frees_and_not_before() -> None:
+def test_unplaced_pod_gets_exclusive_cpus_once_they_are_released() -> None:
     here = Node()
     here.reconcile(listed("a", "5"), listed("b", "4"))
     before = here.state
@@ -95,14 +95,14 @@ def test_it_gets_its_cpus_when_something_frees_and_not_before() -> None:
     assert here.cpus == "b/app=1-4 shared=0,5-7"
 
 
-def test_an_unplaced_pod_goes_before_one_that_has_just_come() -> None:
+def test_unplaced_pod_takes_precedence_over_new_pod() -> None:
     here = Node()
     here.reconcile(listed("a", "5"), listed("b", "4"))
     happened = here.reconcile(listed("c", "4"), listed("b", "4"))
     assert happened == [(DecisionKind.RELEASED, "a"), (DecisionKind.PLACED, "b"), (DecisionKind.UNPLACED, "c")]
 
 
-def test_an_unplaced_pod_that_is_terminating_is_not_placed_any_more() -> None:
+def test_terminating_unplaced_pod_is_not_placed() -> None:
     here = Node()
     here.reconcile(listed("a", "5"), listed("b", "4"))
     assert here.reconcile(listed("b", "4", deleted="2026-01-01T00:00:00Z")) == [
@@ -112,14 +112,14 @@ def test_an_unplaced_pod_that_is_terminating_is_not_placed_any_more() -> None:
     assert here.cpus == "shared=0-7"
 
 
-def test_a_pod_that_shrinks_while_it_waits_is_tried_with_its_new_size() -> None:
+def test_unplaced_pod_is_retried_after_scale_down() -> None:
     here = Node()
     here.reconcile(listed("a", "5"), listed("b", "4"))
     assert here.reconcile(listed("a", "5"), listed("b", "2")) == [(DecisionKind.PLACED, "b")]
     assert here.cpus == "a/app=1-5 b/app=6-7 shared=0"
 
 
-def test_the_kubelet_alone_judges_whether_a_pod_fits_the_node() -> None:
+def test_node_fit_is_not_checked_for_kubelet_pods() -> None:
     here = Node()
     large = DesiredPod(named("large", app("cpu=20")), "kubelet")
     assert here.reconcile(large) == [(DecisionKind.ADMITTED, "large")]
@@ -129,7 +129,7 @@ def test_the_kubelet_alone_judges_whether_a_pod_fits_the_node() -> None:
     )
 
 
-def test_a_terminating_pod_keeps_its_cpus_until_the_source_has_let_it_go_and_its_tasks_are_gone() -> None:
+def test_terminating_pod_keeps_cpus_until_unlisted_and_tasks_exit() -> None:
     here = Node()
     here.reconcile(listed("a", "2", running="app"))
     assert here.state.pods["a"].phase is PodPhase.RUNNING
@@ -140,7 +140,7 @@ def test_a_terminating_pod_keeps_its_cpus_until_the_source_has_let_it_go_and_its
     assert here.reconcile() == [(DecisionKind.RELEASED, "a")]
 
 
-def test_a_pod_that_is_terminating_when_it_is_seen_first_holds_what_it_was_given_until_it_has_ended() -> None:
+def test_pod_first_seen_terminating_keeps_allocation_until_it_exits() -> None:
     here = Node()
     assert here.reconcile(listed("a", "2", running="app", deleted="2026-01-01T00:00:00Z")) == [
         (DecisionKind.ADMITTED, "a")
@@ -149,7 +149,7 @@ def test_a_pod_that_is_terminating_when_it_is_seen_first_holds_what_it_was_given
     assert here.cpus == "a/app=1-2 shared=0,3-7"
 
 
-def test_a_pod_that_a_listing_left_out_and_that_still_runs_goes_on_when_it_is_listed_again() -> None:
+def test_running_pod_survives_being_missing_from_one_list() -> None:
     here = Node()
     here.reconcile(listed("a", "2", running="app"))
     before = here.state
@@ -161,7 +161,7 @@ def test_a_pod_that_a_listing_left_out_and_that_still_runs_goes_on_when_it_is_li
 
 
 @pytest.mark.parametrize("alive", ["", "a"])
-def test_a_terminal_pod_gives_back_once_its_containers_have_stopped(alive: str) -> None:
+def test_terminal_pod_is_released_once_its_containers_stop(alive: str) -> None:
     here = Node()
     here.reconcile(listed("a", "2"))
     expected = (DecisionKind.TERMINATING if alive else DecisionKind.RELEASED, "a")
@@ -176,14 +176,14 @@ def test_a_terminal_pod_is_never_admitted() -> None:
     assert not here.state.pods
 
 
-def test_silence_releases_nothing() -> None:
+def test_unreachable_source_releases_nothing() -> None:
     here = Node()
     here.reconcile(listed("a", "2"))
     assert here.reconcile(silent="kubelet") == []
     assert here.cpus == "a/app=1-2 shared=0,3-7"
 
 
-def test_the_source_that_lists_a_pod_speaks_for_it() -> None:
+def test_pod_is_taken_over_by_source_that_lists_it() -> None:
     """Imported records carry `apiserver`; where only the kubelet is asked, it takes them over."""
     here = Node()
     here.reconcile(replace(listed("a", "2"), source="apiserver"))
@@ -191,7 +191,7 @@ def test_the_source_that_lists_a_pod_speaks_for_it() -> None:
     assert here.state.pods["a"].source == "kubelet"
 
 
-def test_an_accepted_resize_that_does_not_fit_leaves_the_pins_and_degrades_the_pod() -> None:
+def test_accepted_resize_that_does_not_fit_keeps_allocation_and_degrades_pod() -> None:
     here = Node(node(regular(8)))
     here.reconcile(listed("a", "2"), listed("b", "4"))
     here.reconcile(listed("a", "5"), listed("b", "4"))
@@ -204,7 +204,7 @@ def test_an_accepted_resize_that_does_not_fit_leaves_the_pins_and_degrades_the_p
     assert here.state.pods["a"].degraded is None
 
 
-def test_pins_follow_an_accepted_resize_as_soon_as_there_is_room() -> None:
+def test_allocation_follows_accepted_resize_once_cpus_are_free() -> None:
     here = Node()
     here.reconcile(listed("a", "2"), listed("b", "4"))
     assert here.reconcile(listed("a", "3"), listed("b", "4")) == RESIZED
@@ -216,7 +216,7 @@ def test_pins_follow_an_accepted_resize_as_soon_as_there_is_room() -> None:
     assert here.marks == {}
 
 
-def test_an_accepted_size_below_the_first_admission_gives_cpus_back() -> None:
+def test_accepted_resize_below_initial_allocation_releases_cpus() -> None:
     """The kubelet has decided, so pinfold holds no more than the pod has."""
     here = Node()
     here.reconcile(listed("a", "4"), listed("b", "4"))
@@ -229,9 +229,7 @@ def test_an_accepted_size_below_the_first_admission_gives_cpus_back() -> None:
 @pytest.mark.parametrize(
     ("old", "new", "cpus"), [("1500m", "2", "a/app=1-2 shared=0,3-7"), ("200m", "400m", "shared=0-7")]
 )
-def test_a_pod_that_shared_cpus_gets_its_own_only_where_its_new_size_asks_for_them(
-    old: str, new: str, cpus: str
-) -> None:
+def test_shared_pod_gets_exclusive_cpus_only_if_new_size_qualifies(old: str, new: str, cpus: str) -> None:
     here = Node()
     here.reconcile(listed("a", old))
     assert here.reconcile(listed("a", new))[:3] == RESIZED
@@ -239,7 +237,7 @@ def test_a_pod_that_shared_cpus_gets_its_own_only_where_its_new_size_asks_for_th
     assert here.marks == {}
 
 
-def test_a_pod_with_cpus_of_its_own_keeps_them_when_its_new_size_is_a_fraction() -> None:
+def test_pod_keeps_exclusive_cpus_after_resize_to_fractional_request() -> None:
     here = Node()
     here.reconcile(listed("a", "2"))
     here.reconcile(listed("a", "1500m"))
@@ -247,7 +245,7 @@ def test_a_pod_with_cpus_of_its_own_keeps_them_when_its_new_size_is_a_fraction()
     assert here.marks == {"a": "PinsKept"}
 
 
-def test_while_paused_pins_stay_and_follow_afterwards() -> None:
+def test_resize_during_pause_is_applied_after_resume() -> None:
     here = Node()
     here.reconcile(listed("a", "2"))
     here.reconcile(listed("a", "3"), paused=True)
@@ -257,7 +255,7 @@ def test_while_paused_pins_stay_and_follow_afterwards() -> None:
     assert here.cpus == "a/app=1-3 shared=0,4-7"
 
 
-def test_the_kubelet_says_when_a_resize_has_ended() -> None:
+def test_kubelet_status_determines_when_resize_completes() -> None:
     here = Node()
     small, large = listed("a"), listed("a", "1500m")
     here.reconcile(large)
@@ -272,7 +270,7 @@ def test_the_kubelet_says_when_a_resize_has_ended() -> None:
     assert "cpu" not in effective_requests(here.state.pods["a"])
 
 
-def test_a_pod_gets_its_memory_once_the_kernel_has_taken_it_from_one_that_shrank() -> None:
+def test_pod_gets_memory_only_after_shrinking_pod_releases_it() -> None:
     here = Node(node(regular(8), memory_policy="Static", memory_gib=8, topology_policy="single-numa-node"))
     small, late = listed("a", "1"), DesiredPod(named("late", guaranteed("1", "4Gi")), "kubelet")
     here.reconcile(small)
@@ -282,7 +280,7 @@ def test_a_pod_gets_its_memory_once_the_kernel_has_taken_it_from_one_that_shrank
     assert (DecisionKind.PLACED, "late") in here.reconcile(small, late)
 
 
-def test_a_resize_that_waits_is_the_kubelets_whatever_room_there_is() -> None:
+def test_pending_resize_is_left_to_kubelet_regardless_of_free_cpus() -> None:
     here = Node()
     pod = listed("a", "2")
     wanted = Resize(ResizeState.INFEASIBLE, message="no such node", desired=listed("a", "3").pod)
@@ -298,7 +296,7 @@ def test_a_resize_that_waits_is_the_kubelets_whatever_room_there_is() -> None:
     assert here.cpus == "a/app=1-2 shared=0,3-7"
 
 
-def test_while_paused_no_pod_gets_anything_exclusive() -> None:
+def test_paused_agent_makes_no_exclusive_allocations() -> None:
     here = Node()
     ours = DesiredPod(named("ours", guaranteed("1")), "manifests")
     happened = here.reconcile(listed("a", "2"), ours, listed("shared"), paused=True)
@@ -309,7 +307,7 @@ def test_while_paused_no_pod_gets_anything_exclusive() -> None:
     assert here.reconcile(listed("a", "2"), listed("shared"), retry=True) == [(DecisionKind.PLACED, "a")]
 
 
-def test_a_pod_holds_the_memory_that_schedulers_count_for_its_whole_life() -> None:
+def test_pod_keeps_memory_that_schedulers_count_for_its_lifetime() -> None:
     """The larger of init containers and the others: an init container runs again when its sandbox is made anew."""
     here = Node(node(regular(8), memory_policy="Static"))
     sizes = "cpu=1 memory=4Gi"
@@ -323,7 +321,7 @@ def test_a_pod_holds_the_memory_that_schedulers_count_for_its_whole_life() -> No
     assert spelt(effective_requests(here.state.pods["a"])) == "cpu=1 memory=4Gi"
 
 
-def test_cpus_that_the_others_did_not_use_again_are_free_once_the_init_container_has_ended() -> None:
+def test_unused_init_container_cpus_are_released_after_it_terminates() -> None:
     here = Node(managers(machine({0: "0-3", 1: "4-7"})))
     first = DesiredPod(named("a", init(cpu := "cpu=1 memory=1Gi", cpu), guaranteed("4")), "kubelet")
     second = listed("b", "3")
@@ -334,7 +332,7 @@ def test_cpus_that_the_others_did_not_use_again_are_free_once_the_init_container
     assert here.cpus == "a/init=4 a/app=4-7 b/app=1-3 shared=0"
 
 
-def test_an_init_container_that_is_larger_than_the_others_keeps_its_cpus() -> None:
+def test_pod_keeps_cpus_of_init_container_larger_than_other_containers() -> None:
     here = Node()
     large = DesiredPod(named("a", init(cpu := "cpu=4 memory=1Gi", cpu), guaranteed("1")), "kubelet", running="app")
     here.reconcile(large)
@@ -343,7 +341,7 @@ def test_an_init_container_that_is_larger_than_the_others_keeps_its_cpus() -> No
     assert here.cpus == "a/init=1-4 a/app=1 shared=0,5-7"
 
 
-def test_a_static_pod_that_was_imported_by_its_manifests_name_gets_the_name_that_the_kubelet_lists() -> None:
+def test_imported_static_pod_takes_name_listed_by_kubelet() -> None:
     here = Node()
     here.reconcile(DesiredPod(named("web", guaranteed("2")), "manifests"))
     listed = DesiredPod(replace(named("web", guaranteed("2")), name="web-node-a"), "kubelet")

@@ -23,14 +23,14 @@ from tests.policy.reconciling import ROOM, A, B, C, Node
 INIT = "cpu=1 memory=3Gi"
 
 
-def test_pods_come_in_the_order_of_their_source() -> None:
+def test_pods_are_admitted_in_source_order() -> None:
     here = Node()
     assert here.reconcile(A, B, C) == "admitted a, admitted b, refused c"
     assert here.cpus == "a/app=1-2 b/app=3-6 shared=0,7"
     assert here.state.generation == 1
 
 
-def test_a_record_says_where_the_pod_was_aligned_and_what_it_got_first() -> None:
+def test_record_stores_numa_affinity_and_initial_allocation() -> None:
     here = Node(node(regular(8, numa=2), topology_policy="best-effort"))
     here.reconcile(named("a", guaranteed("3")))
     record = here.state.pods["a"]
@@ -38,7 +38,7 @@ def test_a_record_says_where_the_pod_was_aligned_and_what_it_got_first() -> None
     assert record.first == FirstGrant(cpus=here.state.grants.cpu.entries["a"])
 
 
-def test_the_same_look_again_changes_nothing_and_says_nothing() -> None:
+def test_repeated_reconciliation_changes_nothing() -> None:
     here = Node()
     here.reconcile(A, B, C)
     before = here.state
@@ -47,7 +47,7 @@ def test_the_same_look_again_changes_nothing_and_says_nothing() -> None:
     assert here.refused["default/c"].reason == "UnexpectedAdmissionError"
 
 
-def test_a_start_ends_the_memory_of_init_containers_once() -> None:
+def test_container_start_releases_init_container_memory_once() -> None:
     here = Node(node(regular(8), memory_policy="Static"))
     here.reconcile(named("a", init(INIT, INIT), guaranteed("1", "2Gi")))
     assert memory_of(here.state.grants, "a") == "init=1@0 app=2@0"
@@ -56,7 +56,7 @@ def test_a_start_ends_the_memory_of_init_containers_once() -> None:
     assert start_container(here.state, "a", "app") is here.state
 
 
-def test_a_start_takes_nothing_from_who_starts_and_brings_no_terminating_pod_back() -> None:
+def test_container_start_keeps_its_allocation_and_terminating_phase() -> None:
     here = Node(node(regular(8), memory_policy="Static"))
     here.reconcile(named("a", init(INIT, INIT), init(INIT, INIT, name="own"), guaranteed("1", "2Gi")))
     before = here.state
@@ -71,7 +71,7 @@ def test_a_start_takes_nothing_from_who_starts_and_brings_no_terminating_pod_bac
     assert start_container(ends, "a", "app").pods["a"].phase is PodPhase.TERMINATING
 
 
-def test_a_restart_at_any_moment_finds_the_same() -> None:
+def test_restart_at_any_point_yields_same_state() -> None:
     here = Node()
     here.reconcile(A, B, C)
     again = Node()
@@ -107,7 +107,9 @@ def test_the_first_check_that_fails_gives_the_reason(pod: Pod, reason: str) -> N
 
 
 @given(st.lists(st.lists(st.sampled_from([A, B, C]), unique_by=lambda pod: pod.uid, max_size=3), max_size=8), st.data())
-def test_after_any_looks_only_wanted_pods_hold_something(looks: list[list[Pod]], data: st.DataObject) -> None:
+def test_only_desired_pods_have_allocations_after_any_reconciliations(
+    looks: list[list[Pod]], data: st.DataObject
+) -> None:
     here = Node()
     for pods in looks:
         alive = frozenset((uid, "app") for uid in here.state.pods if data.draw(st.booleans()))

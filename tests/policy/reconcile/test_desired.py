@@ -48,7 +48,7 @@ NAME_AND_UID = (claim("web", "a", "1", "2"), claim("web", "b", "1", "2"), claim(
         for here in range(len(claims))
     ],
 )
-def test_a_pod_that_is_here_stays_in_any_order_of_the_others(here: int, claims: Sequence[DesiredPod]) -> None:
+def test_admitted_pod_is_kept_regardless_of_list_order(here: int, claims: Sequence[DesiredPod]) -> None:
     first = reconcile(START, [claims[here]])
     (record,) = first.state.pods.values()
     for order in permutations(claims):
@@ -59,7 +59,7 @@ def test_a_pod_that_is_here_stays_in_any_order_of_the_others(here: int, claims: 
         assert reconcile(after.state, order).state is after.state
 
 
-def test_the_other_one_of_a_uid_is_refused_by_name_and_comes_when_the_first_has_gone() -> None:
+def test_duplicate_uid_is_rejected_until_first_pod_is_gone() -> None:
     web, db = ONE_UID
     state = reconcile(START, [web]).state
     refused = reconcile(state, [db, web]).refused
@@ -69,14 +69,14 @@ def test_the_other_one_of_a_uid_is_refused_by_name_and_comes_when_the_first_has_
     assert names(after) == ["default/db"]
 
 
-def test_a_manifest_without_a_uid_keeps_the_one_it_was_given() -> None:
+def test_manifest_without_uid_keeps_generated_uid() -> None:
     here = Node()
     assert here.reconcile(nameless("web"), fresh_uids=["u1"]) == "admitted web"
     assert here.reconcile(nameless("web"), fresh_uids=["u2"]) == ""
     assert list(here.state.pods) == ["u1"]
 
 
-def test_pods_that_end_are_those_that_no_source_lists_and_those_of_which_nothing_is_known() -> None:
+def test_unlisted_and_unknown_pods_are_terminated() -> None:
     """A source that cannot be read wants its pods as before; what names a pod without a record wants it here."""
     here = Node()
     here.reconcile(A, DesiredPod(B, "apiserver"))
@@ -88,7 +88,7 @@ def test_pods_that_end_are_those_that_no_source_lists_and_those_of_which_nothing
     assert ending(unknown, [DesiredPod(A), DesiredPod(B, "apiserver")]) == set()
 
 
-def test_where_no_fresh_uid_is_left_a_manifest_has_none() -> None:
+def test_manifest_gets_no_uid_when_fresh_uids_run_out() -> None:
     wanted = [DesiredPod(nameless(name)) for name in ("one", "two", "three")]
     assert [each.pod.uid for each in with_uids(START, wanted, ["x"])] == ["x", "", ""]
 
@@ -121,7 +121,7 @@ RUNS = listed("a", running="app")
         pytest.param(replace(RUNS, source="manifests"), (), "", id="its manifest was removed"),
     ],
 )
-def test_a_pod_that_a_kubelets_list_leaves_out_counts_as_alive_for_a_while(
+def test_pod_missing_from_kubelet_list_counts_as_alive_for_grace_period(
     last: DesiredPod, now: Sequence[DesiredPod], alive: str
 ) -> None:
     state = reconcile(START, [last if not last.terminal else RUNS]).state
@@ -132,7 +132,7 @@ def test_a_pod_that_a_kubelets_list_leaves_out_counts_as_alive_for_a_while(
     assert not missing.alive(state, now, ending(state, now), {}, 25.0)
 
 
-def test_two_answers_of_a_kubelet_that_is_seldom_asked_prove_nothing() -> None:
+def test_two_kubelet_responses_do_not_prove_deletion() -> None:
     state = reconcile(START, [RUNS]).state
     missing = MissingPods()
     for heard, seconds, alive in (
@@ -144,7 +144,7 @@ def test_two_answers_of_a_kubelet_that_is_seldom_asked_prove_nothing() -> None:
         assert missing.alive(state, (), ending(state, ()), {"kubelet": heard}, seconds) == alive
 
 
-def test_a_pod_that_is_listed_again_has_the_whole_time_the_next_time() -> None:
+def test_grace_period_restarts_when_pod_is_listed_again() -> None:
     state = reconcile(START, [RUNS]).state
     missing = MissingPods()
     for wanted, seconds, alive in (((), 0.0, {"a"}), ((RUNS,), 15.0, set()), ((), 16.0, {"a"}), ((), 35.0, {"a"})):

@@ -111,13 +111,15 @@ def test_a_pod_is_placed_once_its_devices_are_known() -> None:
         ),
     ],
 )
-def test_a_pod_is_placed_at_once(devices: NodeDevices, pod: Pod, policy: str, source: str) -> None:
+def test_pod_is_placed_immediately_when_no_devices_are_awaited(
+    devices: NodeDevices, pod: Pod, policy: str, source: str
+) -> None:
     here = Node(node(regular(16, numa=2), topology_policy=policy))
     assert DecisionKind.WAITING not in here.reconcile(devices, pod, source=source)
     assert here.plan.state.pods.keys() <= {"a"}
 
 
-def test_an_answer_from_before_the_pod_does_not_say_that_it_has_no_devices() -> None:
+def test_device_response_older_than_pod_does_not_end_wait() -> None:
     before = replace(told(), allocatable={}, asked=frozenset({"other"}))
     here = Node()
     assert here.reconcile(before, asking()) == [DecisionKind.WAITING]
@@ -127,21 +129,21 @@ def test_an_answer_from_before_the_pod_does_not_say_that_it_has_no_devices() -> 
 
 
 @pytest.mark.parametrize(("memory_policy", "waits"), [("Static", True), ("None", False)])
-def test_a_pod_with_memory_only_waits_where_memory_has_a_place(memory_policy: str, *, waits: bool) -> None:
+def test_memory_only_pod_waits_for_devices_if_memory_is_pinned(memory_policy: str, *, waits: bool) -> None:
     here = Node(node(regular(16, numa=2), memory_policy=memory_policy, topology_policy="single-numa-node"))
     asks = f"cpu=500m memory=1Gi {GPU}=1"
     assert (here.reconcile(told(), named("a", app(asks, asks))) == [DecisionKind.WAITING]) is waits
 
 
 @pytest.mark.parametrize("later", [pytest.param(105.0, id="at its end"), pytest.param(50.0, id="a clock set back")])
-def test_a_wait_has_an_end(later: float) -> None:
+def test_wait_for_devices_times_out(later: float) -> None:
     here = Node()
     here.reconcile(told(), asking())
     assert here.reconcile(told(), asking(), now=later) == [DecisionKind.PLACED]
     assert len(here.cpus) == 2
 
 
-def test_a_pod_that_still_waits_for_its_devices_holds_up_no_other() -> None:
+def test_pod_waiting_for_devices_does_not_block_others() -> None:
     here = Node()
     pods = (asking(), replace(asking(), name="b", uid="b"))
     assert here.reconcile(told(), *pods) == [DecisionKind.WAITING, DecisionKind.WAITING]
@@ -149,7 +151,7 @@ def test_a_pod_that_still_waits_for_its_devices_holds_up_no_other() -> None:
     assert list(here.plan.state.grants.cpu.entries) == ["b"]
 
 
-def test_a_pod_that_does_not_fit_where_its_devices_are_is_said_to_be_unplaced() -> None:
+def test_pod_that_does_not_fit_near_its_devices_is_unplaced() -> None:
     here = Node()
     here.reconcile(told(1, uid="other"), replace(named("other", app("cpu=8 memory=1Gi", "cpu=8 memory=1Gi"))))
     first = here.plan.state
@@ -166,7 +168,7 @@ def test_a_pod_that_does_not_fit_where_its_devices_are_is_said_to_be_unplaced() 
     assert here.reconcile(told(1), asking()) == [DecisionKind.RELEASED, DecisionKind.PLACED]
 
 
-def test_devices_that_turn_out_elsewhere_are_marked_and_nothing_moves() -> None:
+def test_misaligned_devices_are_reported_without_moving_pod() -> None:
     here = Node()
     here.reconcile(told(wait=0.0), asking())
     before = here.cpus
@@ -195,7 +197,7 @@ def test_devices_that_turn_out_elsewhere_are_marked_and_nothing_moves() -> None:
         pytest.param((0b100,), False, id="on a node that this machine has not"),
     ],
 )
-def test_a_device_is_elsewhere_where_none_of_its_nodes_has_cpus_of_its_container(
+def test_device_is_misaligned_if_it_shares_no_numa_node_with_container_cpus(
     held: tuple[int, ...], *, marked: bool
 ) -> None:
     here = Node()
@@ -204,13 +206,13 @@ def test_a_device_is_elsewhere_where_none_of_its_nodes_has_cpus_of_its_container
     assert bool(misaligned(here.managers, here.plan.state, devices)) is marked
 
 
-def test_containers_without_anything_of_their_own_have_no_place() -> None:
+def test_shared_containers_are_never_misaligned() -> None:
     here = Node()
     here.reconcile(told(), named("a", app("cpu=1500m memory=1Gi", "cpu=1500m memory=1Gi")))
     assert misaligned(here.managers, here.plan.state, told(1)) == {}
 
 
-def test_memory_is_what_a_container_without_cpus_of_its_own_is_measured_by() -> None:
+def test_container_without_exclusive_cpus_is_aligned_by_its_memory() -> None:
     managers = node(regular(16, numa=2), memory_policy="Static", topology_policy="single-numa-node")
     here = Node(managers)
     asks = f"cpu=500m memory=1Gi {GPU}=1"
@@ -230,9 +232,7 @@ def test_memory_is_what_a_container_without_cpus_of_its_own_is_measured_by() -> 
         ),
     ],
 )
-def test_a_container_that_holds_nothing_itself_is_where_the_pod_level_allocation_of_its_pod_is(
-    held: Grants, where: str
-) -> None:
+def test_shared_container_is_aligned_by_pod_level_allocation(held: Grants, where: str) -> None:
     here = Node()
     here.reconcile(told(), asking())
     state = replace(here.plan.state, grants=held, pods={"a": replace(here.plan.state.pods["a"], unplaced=None)})
@@ -241,7 +241,7 @@ def test_a_container_that_holds_nothing_itself_is_where_the_pod_level_allocation
     assert misaligned(here.managers, state, told(1)) == {}
 
 
-def test_memory_on_two_nodes_is_near_to_the_devices_of_both() -> None:
+def test_multi_node_memory_is_aligned_with_devices_on_either_node() -> None:
     here = Node()
     here.reconcile(told(), asking())
     blocks = (MemoryBlock("memory", 1, 0b10), MemoryBlock("hugepages-2Mi", 1, 0b01))
@@ -250,7 +250,7 @@ def test_memory_on_two_nodes_is_near_to_the_devices_of_both() -> None:
     assert misaligned(here.managers, state, told(1)) == {}
 
 
-def test_a_device_on_node_0_is_elsewhere_for_cpus_on_node_1_in_any_order_of_pods() -> None:
+def test_misalignment_is_detected_in_any_pod_order() -> None:
     here = Node()
     here.reconcile(told(1), asking())
     held = {uid: {"app": {GPU: (0b01,)}} for uid in ("unheard", "a")}
@@ -260,13 +260,13 @@ def test_a_device_on_node_0_is_elsewhere_for_cpus_on_node_1_in_any_order_of_pods
     }
 
 
-def test_an_admission_says_what_devices_the_pod_had() -> None:
+def test_admission_decision_records_devices_of_pod() -> None:
     here = Node()
     assert here.reconcile(told(1), asking()) == [DecisionKind.ADMITTED]
     assert here.plan.decisions[0].devices == told(1).of("a")
 
 
-def test_a_decision_of_another_pod_says_nothing_of_devices() -> None:
+def test_decision_for_other_pod_records_no_devices() -> None:
     here = Node()
     here.reconcile(told(1, uid="other"), named("a", app("cpu=2 memory=1Gi", "cpu=2 memory=1Gi")))
     assert here.plan.decisions == (Decision(DecisionKind.ADMITTED, here.plan.state.pods["a"].pod),)

@@ -38,7 +38,7 @@ def edited(pod: Pod, source: str = "manifests") -> DesiredPod:
         pytest.param(named("a", app("hugepages-2Mi=3Mi", "hugepages-2Mi=3Mi")), "hugepages-2Mi", id="half a hugepage"),
     ],
 )
-def test_a_pod_runs_on_while_its_edited_manifest_would_be_refused(pod: Pod, why: str) -> None:
+def test_pod_keeps_running_while_edited_manifest_is_rejected(pod: Pod, why: str) -> None:
     wanted, problems = keep_running(MANAGERS, ROOM, here(), [edited(pod), edited(OTHER)])
     assert [(each.pod, each.fingerprint) for each in wanted] == [(RUNNING, "old"), (replace(OTHER, uid=""), "new")]
     assert len(problems) == 1
@@ -46,7 +46,7 @@ def test_a_pod_runs_on_while_its_edited_manifest_would_be_refused(pod: Pod, why:
     assert why in problems[0]
 
 
-def test_a_misspelt_key_ends_no_pod() -> None:
+def test_misspelled_key_does_not_terminate_pod() -> None:
     """`resource:` would be admitted, without the CPUs that it was meant to ask for."""
     finding = LintFinding(
         "unknown-field", LintSeverity.ERROR, "spec.containers[0].resource", "", "did you mean resources?"
@@ -58,14 +58,14 @@ def test_a_misspelt_key_ends_no_pod() -> None:
     assert keep_running(MANAGERS, ROOM, here(), [noted]) == ([noted], ())
 
 
-def test_an_edit_takes_the_place_of_the_pod_that_it_replaces() -> None:
+def test_edited_pod_may_use_resources_of_pod_it_replaces() -> None:
     wanted = [edited(named("a", guaranteed("5")))]  # with the three CPUs that the pod has now
     assert keep_running(MANAGERS, ROOM, here(), wanted) == (wanted, ())
     _, problems = keep_running(MANAGERS, ROOM, here(), wanted, is_paused=True)
     assert "while the agent is paused" in problems[0]
 
 
-def test_only_manifests_of_running_pods_are_judged() -> None:
+def test_only_edits_of_running_pods_are_validated() -> None:
     wrong = edited(named("a"))
     for state in (here(phase=PodPhase.TERMINATING), here(source="apiserver"), State(Epoch(1, "0" * 16))):
         assert keep_running(MANAGERS, ROOM, state, [wrong]) == ([wrong], ())

@@ -40,7 +40,9 @@ def record(
         pytest.param(record(FULL), None, [], id="gone"),
     ],
 )
-def test_pod_events(before: PodRecord | None, after: PodRecord | None, expected: list[str]) -> None:
+def test_events_for_unplaced_and_degraded_pods(
+    before: PodRecord | None, after: PodRecord | None, expected: list[str]
+) -> None:
     assert told(before, after) == [expected]
 
 
@@ -61,7 +63,7 @@ def told(first: PodRecord | None, *then: PodRecord | None) -> list[list[str]]:
         pytest.param(lambda mark: record(degraded=mark), id="degraded"),
     ],
 )
-def test_reasons_that_take_turns_are_logged_once_each_until_all_is_well_or_the_pod_is_gone(
+def test_alternating_reasons_are_reported_once_until_pod_recovers(
     marked: Callable[[PodProblem], PodRecord],
 ) -> None:
     full, elsewhere = marked(FULL), marked(PodProblem("TopologyAffinityError", "not on one node"))
@@ -71,7 +73,7 @@ def test_reasons_that_take_turns_are_logged_once_each_until_all_is_well_or_the_p
     assert [len(each) for each in told(None, full, None, full)] == [1, 0, 1]
 
 
-def test_an_event_about_one_problem_says_nothing_of_the_other() -> None:
+def test_unplaced_and_degraded_events_are_independent() -> None:
     assert [len(each) for each in told(None, record(FULL), record(FULL, FULL), record(degraded=FULL))] == [1, 1, 1]
 
 

@@ -44,7 +44,7 @@ def pod(name: str = "a", priority: int | None = None, *, klass: str = "", **anno
         ),
     ],
 )
-def test_who_is_never_evicted(who: Pod, controller: str, mark: PodProblem, why: str) -> None:
+def test_exempt_pods_are_never_evicted(who: Pod, controller: str, mark: PodProblem, why: str) -> None:
     assert kept(who, controller, mark) == why
 
 
@@ -61,13 +61,13 @@ def chosen(state: State, seen: Observation, **waited: float) -> str:
     return found.name if found is not None else ""
 
 
-def test_a_pod_is_evicted_after_its_time_and_not_before() -> None:
+def test_pod_is_evicted_only_after_timeout() -> None:
     here = node(pod())
     assert [chosen(*here, a=since) for since in (89.0, 90.0, 91.0)] == ["a", "a", ""]
     assert chosen(*here) == ""
 
 
-def test_the_least_important_goes_first_and_of_these_the_last_in_line() -> None:
+def test_lowest_priority_and_newest_pod_is_evicted_first() -> None:
     here = node(pod("a", 5), pod("b"), pod("c", 0), pod("d", 7))
     assert chosen(*here, a=1, b=1, c=1, d=1) == "c"
     assert chosen(*here, a=1, b=1, d=1) == "b"
@@ -75,7 +75,7 @@ def test_the_least_important_goes_first_and_of_these_the_last_in_line() -> None:
     assert chosen(*node(pod("a"), pod("b", 1)), a=1, b=1) == "a"
 
 
-def test_a_pod_that_could_not_be_evicted_lets_others_go_first() -> None:
+def test_failed_eviction_does_not_block_other_evictions() -> None:
     state, seen = node(pod("a"), pod("b"))
     since = {"a": 1.0, "b": 1.0}
     found = next_eviction(state, seen, since, {"b": 101.0}, 100.0, 10.0)
@@ -98,19 +98,19 @@ def test_a_pod_that_could_not_be_evicted_lets_others_go_first() -> None:
         pytest.param({}, {"wanted": (DesiredPod(pod(), "kubelet"),)}, id="no controller would make it anew"),
     ],
 )
-def test_no_other_pod_is_evicted(change: dict[str, Any], seen: dict[str, Any]) -> None:
+def test_only_unplaced_pods_are_evicted(change: dict[str, Any], seen: dict[str, Any]) -> None:
     state, observed = node(pod(), **seen)
     record = replace(state.pods["a"], **change)
     assert chosen(replace(state, pods={"a": record}), observed, a=1) == ""
 
 
-def test_those_after_one_that_has_its_place_can_be_evicted() -> None:
+def test_pods_listed_after_placed_pod_can_be_evicted() -> None:
     state, seen = node(pod("a"), pod("b"))
     placed = replace(state.pods["a"], unplaced=None)
     assert chosen(replace(state, pods={**state.pods, "a": placed}), seen, a=1, b=1) == "b"
 
 
-def test_time_counts_from_the_first_look_at_which_all_was_well() -> None:
+def test_eviction_timer_starts_at_first_healthy_iteration() -> None:
     state, seen = node(pod("a"), pod("b"))
     first = waiting_since({}, state, seen, ready=True, now=10.0)
     assert first == {"a": 10.0, "b": 10.0}
@@ -126,6 +126,6 @@ def test_time_counts_from_the_first_look_at_which_all_was_well() -> None:
         pytest.param({"silent_sources": frozenset({"apiserver"})}, True, id="a source is silent"),
     ],
 )
-def test_while_anything_is_wrong_no_pod_waits_for_eviction(seen: dict[str, Any], *, ready: bool) -> None:
+def test_eviction_timers_reset_while_agent_is_unhealthy(seen: dict[str, Any], *, ready: bool) -> None:
     state, observed = node(pod(), **seen)
     assert waiting_since({"a": 10.0}, state, observed, ready=ready, now=20.0) == {}

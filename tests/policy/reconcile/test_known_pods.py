@@ -12,7 +12,7 @@ from tests.policy.cpu_machines import regular
 from tests.policy.reconciling import A, B, Node, nameless
 
 
-def test_the_last_pods_cpus_return_without_any_other_event() -> None:
+def test_cpus_of_last_pod_are_released_without_another_event() -> None:
     """kubernetes#107074: no other pod has to come before the grant is released."""
     here = Node(node(regular(4)))
     here.reconcile(A)
@@ -33,7 +33,7 @@ def test_a_pod_keeps_its_grant_until_its_containers_have_stopped() -> None:
     assert here.reconcile() == "released a"
 
 
-def test_a_silent_source_releases_nothing_and_a_source_that_lists_nothing_does() -> None:
+def test_unreachable_source_releases_nothing_but_empty_source_does() -> None:
     here = Node()
     here.reconcile(A)
     assert here.reconcile(silent_sources=frozenset({"manifests"})) == ""
@@ -41,7 +41,7 @@ def test_a_silent_source_releases_nothing_and_a_source_that_lists_nothing_does()
     assert here.reconcile() == "released a"
 
 
-def test_what_a_silent_source_was_last_heard_to_say_changes_nothing() -> None:
+def test_stale_list_of_unreachable_source_changes_nothing() -> None:
     here = Node()
     here.reconcile(DesiredPod(A, fingerprint="one"))
     before = here.state
@@ -50,14 +50,14 @@ def test_what_a_silent_source_was_last_heard_to_say_changes_nothing() -> None:
     assert here.state is before
 
 
-def test_a_pod_that_no_source_lists_keeps_no_other_here() -> None:
+def test_unlisted_running_pod_does_not_delay_release_of_others() -> None:
     here = Node()
     here.reconcile(DesiredPod(A, "apiserver"), B)
     assert here.reconcile(silent_sources=frozenset({"apiserver"})) == "released b"
     assert here.cpus == "a/app=1-2 shared=0,3-7"
 
 
-def test_a_running_pod_that_no_source_lists_goes_on() -> None:
+def test_unlisted_running_pod_keeps_its_allocation() -> None:
     here = Node()
     here.reconcile(DesiredPod(A, "apiserver"))
     before = here.state
@@ -78,7 +78,7 @@ def test_grants_of_an_unknown_pod_without_containers_are_released() -> None:
     assert here.cpus == "b/app=3-6 shared=0-2,7"
 
 
-def test_a_pod_that_another_source_speaks_for_is_that_sources_from_then_on() -> None:
+def test_pod_moves_to_other_source_that_lists_it() -> None:
     here = Node()
     here.reconcile(DesiredPod(A, "apiserver"))
     assert here.reconcile(A, silent_sources=frozenset({"apiserver"})) == ""
@@ -86,7 +86,7 @@ def test_a_pod_that_another_source_speaks_for_is_that_sources_from_then_on() -> 
     assert here.reconcile() == "released a"
 
 
-def test_a_container_that_starts_anew_has_what_it_had() -> None:
+def test_restarted_container_keeps_its_allocation() -> None:
     """kubernetes#90303: the grant belongs to pod and container name, whatever instance starts or stops."""
     here = Node()
     here.reconcile(A)
@@ -99,7 +99,7 @@ def test_a_container_that_starts_anew_has_what_it_had() -> None:
     assert here.cpus == "a/app=1-2 shared=0,3-7"
 
 
-def test_an_edit_of_anything_but_sizes_ends_the_pod_and_admits_a_new_one() -> None:
+def test_edit_other_than_resize_recreates_pod() -> None:
     here = Node()
     here.reconcile(DesiredPod(nameless("web"), fingerprint="one"), fresh_uids=["u1"])
     assert (

@@ -37,7 +37,7 @@ def said(happened: str, name: str) -> list[str]:
     return [each for each in happened.split(", ") if each.endswith(f" {name}")]
 
 
-def test_what_was_refused_is_tried_again_once_something_is_free() -> None:
+def test_rejected_pod_is_retried_when_resources_are_released() -> None:
     here = Node()
     here.reconcile(A, B, C)
     assert here.reconcile(B, C) == "released a, admitted c"
@@ -45,7 +45,7 @@ def test_what_was_refused_is_tried_again_once_something_is_free() -> None:
     assert here.refused == {}
 
 
-def test_what_was_refused_is_tried_again_when_it_asks_for_something_else_or_the_rules_change() -> None:
+def test_rejected_pod_is_retried_when_request_or_config_changes() -> None:
     here = Node()
     here.reconcile(A, B, C)
     assert here.reconcile(A, B, replace(C, containers=(guaranteed("1"),))) == "admitted c"
@@ -56,7 +56,7 @@ def test_what_was_refused_is_tried_again_when_it_asks_for_something_else_or_the_
     assert other.reconcile(A, B, C, retry=True) == "admitted c"
 
 
-def test_a_refusal_is_said_again_only_when_the_pod_or_the_reason_differs() -> None:
+def test_rejection_is_logged_again_only_if_pod_or_reason_changes() -> None:
     """Its numbers differ with every other pod that comes or goes: they are shown, and are no news."""
     here = Node()
     here.reconcile(A, B, C)
@@ -68,7 +68,7 @@ def test_a_refusal_is_said_again_only_when_the_pod_or_the_reason_differs() -> No
     assert here.reconcile(A, B, smaller, replace(C, containers=(guaranteed("4"),))) == "refused c"
 
 
-def test_another_pod_under_a_name_waits_until_the_one_before_has_ended() -> None:
+def test_replacement_pod_waits_until_predecessor_terminates() -> None:
     here = Node()
     here.reconcile(A)
     other = replace(named("a", guaranteed("4")), uid="other")
@@ -77,7 +77,7 @@ def test_another_pod_under_a_name_waits_until_the_one_before_has_ended() -> None
     assert here.cpus == "other/app=1-4 shared=0,5-7"
 
 
-def test_another_pod_of_a_refused_ones_name_gets_its_own_refusal_at_once() -> None:
+def test_new_pod_with_name_of_rejected_pod_is_evaluated_immediately() -> None:
     here = Node()
     here.reconcile(A, B, C)
     assert here.reconcile(A, B, replace(C, uid="other")) == "refused c"
@@ -113,7 +113,7 @@ def test_two_pods_of_one_uid_are_distinguished_by_name() -> None:
         pytest.param(DesiredPod(replace(A, uid="heir")), id="waits for the pod before it"),
     ],
 )
-def test_who_is_listed_after_a_pod_that_is_not_tried_is_tried(before: DesiredPod) -> None:
+def test_skipped_pod_does_not_block_pods_listed_after_it(before: DesiredPod) -> None:
     here = Node()
     first = (A, named("x", guaranteed("3")), C)
     assert here.reconcile(*first) == "admitted a, admitted x, refused c"
@@ -121,7 +121,7 @@ def test_who_is_listed_after_a_pod_that_is_not_tried_is_tried(before: DesiredPod
     assert "admitted later" in here.reconcile(*first, before, later, alive=frozenset({("a", "app"), ("x", "app")}))
 
 
-def test_what_was_refused_is_not_tried_again_while_nothing_is_known_to_have_changed() -> None:
+def test_rejected_pod_is_not_retried_without_changes() -> None:
     here = Node()
     here.reconcile(A, B, C)
     before = here.refused["default/c"]
@@ -133,7 +133,7 @@ def test_what_was_refused_is_not_tried_again_while_nothing_is_known_to_have_chan
     assert decide(here.managers, here.room, here.state, seen, here.refused).refused["default/c"] is before
 
 
-def test_reasons_that_take_turns_are_said_once_each_and_shown_each_time() -> None:
+def test_alternating_reasons_are_logged_once_but_always_shown() -> None:
     here = small_node()
     heard = []
     for reason in [*OTHERS] * 4:
@@ -142,7 +142,7 @@ def test_reasons_that_take_turns_are_said_once_each_and_shown_each_time() -> Non
     assert heard == [1, 1, 1, *[0] * 9]
 
 
-def test_a_pod_that_is_refused_as_before_is_no_change_for_those_who_watch() -> None:
+def test_unchanged_rejection_is_not_a_change_for_watchers() -> None:
     here = small_node()
     here.reconcile(CPUS, C)
     before = here.refused
@@ -150,7 +150,7 @@ def test_a_pod_that_is_refused_as_before_is_no_change_for_those_who_watch() -> N
     assert here.refused == before
 
 
-def test_a_reason_is_said_again_of_a_pod_that_was_admitted_or_gone_in_between() -> None:
+def test_reason_is_logged_again_after_pod_was_admitted_or_removed() -> None:
     here = small_node()
     assert said(here.reconcile(CPUS, C), "c") == ["refused c"]
     assert said(here.reconcile(C), "c") == ["admitted c"]
@@ -172,7 +172,7 @@ def test_a_reason_is_said_again_of_a_pod_that_was_admitted_or_gone_in_between() 
         pytest.param({"status": PodStatus(container_statuses=(ContainerStatus("app"),))}, False, id="its status"),
     ],
 )
-def test_a_refusal_is_news_again_when_the_pod_is_another_one(change: dict[str, object], *, news: bool) -> None:
+def test_rejection_is_logged_again_for_different_pod(change: dict[str, object], *, news: bool) -> None:
     here = small_node()
     here.reconcile(CPUS, C)
     here.reconcile(MEMORY, C)
@@ -181,7 +181,7 @@ def test_a_refusal_is_news_again_when_the_pod_is_another_one(change: dict[str, o
     assert said(here.reconcile(MEMORY, changed, retry=True), "c") == (["refused c"] if news else [])
 
 
-def test_a_manifest_that_waits_keeps_its_uid_so_that_it_is_no_news() -> None:
+def test_rejected_manifest_keeps_its_uid() -> None:
     here = Node()
     assert here.reconcile(A, B, nameless("c", "3"), fresh_uids=["u1"]) == "admitted a, admitted b, refused c"
     assert here.reconcile(A, B, nameless("c", "3"), fresh_uids=["u2"], retry=True) == ""
@@ -190,14 +190,14 @@ def test_a_manifest_that_waits_keeps_its_uid_so_that_it_is_no_news() -> None:
     assert "u1" in here.state.pods
 
 
-def test_a_manifest_that_waits_and_asks_for_something_else_gets_another_uid() -> None:
+def test_rejected_manifest_gets_new_uid_when_edited() -> None:
     here = Node()
     here.reconcile(A, B, nameless("c", "3"), fresh_uids=["u1"])
     assert here.reconcile(A, B, nameless("c", "4"), fresh_uids=["u2"]) == "refused c"
     assert here.refused["default/c"].pod.uid == "u2"
 
 
-def test_two_files_of_one_name_that_wait_do_not_share_a_uid() -> None:
+def test_two_rejected_manifests_with_same_name_get_different_uids() -> None:
     here = Node()
     twins = [nameless("c", "3"), nameless("c", "3")]
     here.reconcile(A, B, *twins, fresh_uids=["u1", "u2"])
@@ -205,7 +205,7 @@ def test_two_files_of_one_name_that_wait_do_not_share_a_uid() -> None:
     assert here.refused["default/c"].pod.uid == "u3"
 
 
-def test_what_waited_for_its_predecessor_does_not_take_over_its_uid() -> None:
+def test_replacement_pod_does_not_reuse_uid_of_predecessor() -> None:
     here = Node()
     here.reconcile(DesiredPod(nameless("c"), fingerprint="one"), fresh_uids=["u1"])
     edited = DesiredPod(nameless("c"), fingerprint="two")
@@ -214,7 +214,7 @@ def test_what_waited_for_its_predecessor_does_not_take_over_its_uid() -> None:
     assert list(here.state.pods) == ["u3"]
 
 
-def test_of_two_pods_of_one_name_the_first_is_tried_and_shown() -> None:
+def test_first_of_two_pods_with_same_name_is_tried() -> None:
     """Otherwise each would be news beside the other, look after look."""
     here = Node()
     other = replace(C, uid="other")
@@ -232,7 +232,7 @@ def test_two_pods_that_wait_for_one_predecessor_are_reported_once() -> None:
     assert here.reconcile(*heirs, alive=alive) == ""
 
 
-def test_a_pod_under_a_taken_uid_does_not_hide_another_refusal_of_its_name() -> None:
+def test_duplicate_uid_does_not_hide_other_rejection_of_same_name() -> None:
     here = Node()
     twin = replace(C, uid="a")
     assert here.reconcile(A, B, C, twin) == "admitted a, admitted b, refused c"
@@ -268,7 +268,7 @@ def test_each_reason_of_a_waiting_pod_is_logged_once_while_others_come_and_go(
         assert now.earlier_reasons <= told[cpus] <= OTHERS.keys()
 
 
-def test_a_pod_that_waits_for_one_that_is_ending_is_told_its_name() -> None:
+def test_hint_names_terminating_pod_that_will_make_room() -> None:
     here = Node()
     here.reconcile(A, B)
     here.reconcile(B, alive=frozenset({("a", "app")}))

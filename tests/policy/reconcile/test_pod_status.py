@@ -69,7 +69,7 @@ def listed(obj: Json) -> DesiredPod:
         ("300", "256", "300", "1G"),
     ],
 )
-def test_rounded_values_are_no_resize(cpu: str, request_read: str, limit_read: str, memory_read: str) -> None:
+def test_rounded_status_values_are_not_a_resize(cpu: str, request_read: str, limit_read: str, memory_read: str) -> None:
     own = size(cpu, "1G")
     read = {"requests": {"cpu": request_read, "memory": "1G"}, "limits": {"cpu": limit_read, "memory": memory_read}}
     assert decode_node_pod(pod(own, containerStatuses=created("main", own, read))).resize == Resize()
@@ -88,20 +88,20 @@ def test_a_pod_level_resize_in_progress_has_its_actual_sizes_without_overhead() 
 
 
 @pytest.mark.parametrize("qos", ["", "Guaranteed"])
-def test_rounding_does_not_reach_the_allocated_sizes_of_a_deferred_resize(qos: str) -> None:
+def test_rounding_does_not_affect_allocated_sizes_of_deferred_resize(qos: str) -> None:
     status = {"allocatedResources": size("1", "1G")["requests"], "resources": size("1", "999997440")}
     found = decode_node_pod(pod({}, {"resources": size("1", "2G")}, conditions=pending(), qosClass=qos, **status))
     assert found.pod.resources == sized("cpu=1 memory=1G", "cpu=1 memory=1G")
 
 
-def test_what_a_deferred_resize_adds_is_not_allocated() -> None:
+def test_resources_added_by_deferred_resize_are_not_allocated() -> None:
     had = {"requests": {"cpu": "1"}}
     found = decode_node_pod(pod(size("1"), containerStatuses=created("main", had), conditions=pending()))
     assert (found.pod.containers[0].resources, found.resize.state) == (sized("cpu=1"), ResizeState.DEFERRED)
 
 
 @pytest.mark.parametrize("recorded_without_class", [False, True])
-def test_the_qos_class_of_the_status_counts(recorded_without_class: bool) -> None:
+def test_qos_class_from_status_is_used(recorded_without_class: bool) -> None:
     node = Node()
     if recorded_without_class:
         node.reconcile(listed(pod(size("2"), {"resources": {}})))
@@ -125,7 +125,7 @@ def test_a_decision_by_qos_class_replays() -> None:
 
 
 @pytest.mark.parametrize(("reason", "effective"), [("Deferred", "5"), ("Infeasible", "3")])
-def test_a_waiting_resize_of_an_init_container_is_not_allocated(reason: str, effective: str) -> None:
+def test_pending_resize_of_init_container_is_not_allocated(reason: str, effective: str) -> None:
     node = Node()
     node.reconcile(listed(loader(size("5"), size("3"), conditions=pending(reason))))
     record = node.state.pods["p"]
@@ -160,7 +160,7 @@ def test_an_init_container_does_not_grow_into_the_cpus_of_an_earlier_sidecar() -
     assert node.cpus == "p/side=1 p/load=2-4 p/main=2-3 shared=0,5-7"
 
 
-def test_the_stale_status_of_a_finished_init_container_is_no_resize() -> None:
+def test_stale_status_of_finished_init_container_is_not_a_resize() -> None:
     assert decode_node_pod(loader(size("5"), size("3"), "terminated")).resize == Resize()
 
 
@@ -187,7 +187,7 @@ def test_a_container_not_yet_created_keeps_its_sizes_until_the_resize_is_accepte
     assert (len(node.state.grants.cpu.held), node.state.pods["p"].resize.state) == (int(cpus), "none")
 
 
-def test_pod_level_sizes_without_status_are_kept_too() -> None:
+def test_pod_level_sizes_are_kept_when_status_omits_them() -> None:
     node = Node()
     node.reconcile(listed(pod({}, {"resources": size("2")})))
     node.reconcile(listed(pod({}, {"resources": size("6")}, conditions=pending())))

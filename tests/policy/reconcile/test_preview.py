@@ -51,7 +51,7 @@ def containers(*cpus: str) -> st.SearchStrategy[Pod]:
 @given(
     containers("1", "1500m", "2"), containers("1", "1500m", "3", "5", "9"), st.booleans(), st.booleans(), st.booleans()
 )
-def test_verdict_and_cpus_are_those_of_the_agent(
+def test_preview_matches_result_and_cpus_of_agent(
     old: Pod, new: Pod, exclusive: bool, memory: bool, paused: bool
 ) -> None:
     managers = node(
@@ -73,7 +73,7 @@ def test_verdict_and_cpus_are_those_of_the_agent(
 @pytest.mark.parametrize(
     ("cpus", "outcome"), [("3", "accepted"), ("5", "deferred"), ("9", "infeasible"), ("1500m", "degraded")]
 )
-def test_beside_a_kubelet_its_checks_come_first_and_the_cpus_follow(cpus: str, outcome: str) -> None:
+def test_preview_runs_kubelet_checks_before_resizing_cpus(cpus: str, outcome: str) -> None:
     managers = node(regular(8))
     pods = (named("web", guaranteed("2")), named("other", guaranteed("3")))
     state = reconciled(managers, None, *(DesiredPod(each, "kubelet") for each in pods))
@@ -82,7 +82,7 @@ def test_beside_a_kubelet_its_checks_come_first_and_the_cpus_follow(cpus: str, o
     assert [each["cpus"] for each in found["containers"]] == (["1-2,6"] if outcome == "accepted" else [])
 
 
-def test_any_other_edit_recreates_the_pod_unless_it_has_a_misspelt_field() -> None:
+def test_other_edits_recreate_pod_unless_field_is_misspelled() -> None:
     managers = node(regular(8))
     state = reconciled(managers, None, manifest(named("web", guaranteed("2"))))
     edit = manifest(named("web", guaranteed("7")), "another image")

@@ -56,7 +56,7 @@ def lives() -> Mapping[str, list[Mapping[str, PodOccupancy]]]:
     return found
 
 
-def test_running_pods_keep_what_they_hold_while_the_kubelet_restarts_and_lists_nothing() -> None:
+def test_allocations_survive_kubelet_restart_with_empty_pod_list() -> None:
     reports = [each for step, reports in lives().items() if step.startswith("the kubelet") for each in reports]
     assert len(reports) == 4
     for pods in reports:
@@ -64,12 +64,12 @@ def test_running_pods_keep_what_they_hold_while_the_kubelet_restarts_and_lists_n
         assert [str(each.cpus) for each in pods["gu"].held.values()] == ["1"]
 
 
-def test_a_container_that_is_started_again_holds_the_same_cpu() -> None:
+def test_restarted_container_keeps_same_cpu() -> None:
     for pods in lives()["the container of gu dies and is started again"]:
         assert [str(each.cpus) for each in pods["gu"].held.values()] == ["1"]
 
 
-def test_a_deleted_pod_holds_its_place_until_its_containers_have_ended() -> None:
+def test_deleted_pod_keeps_allocation_until_containers_exit() -> None:
     here = ["bu" in pods for pods in lives()["bu is deleted"]]
     assert here == [True, True, False, False]
 
@@ -87,7 +87,7 @@ SIZES = {  # the last answer of a step: pod, CPU and memory that count for it, s
 
 
 @pytest.mark.parametrize("step", SIZES)
-def test_what_counts_for_a_resized_pod_follows_the_kubelets_word(step: str) -> None:
+def test_effective_requests_of_resized_pod_follow_kubelet_status(step: str) -> None:
     name, cpu, memory, state = SIZES[step]
     pod = lives()[step][-1][name]
     found = {resource: str(amount) for resource, amount in pod.terms.effective.items()}

@@ -36,7 +36,7 @@ def happened(here: Node, *, retry: bool = False, **seen: Any) -> list[str]:
     return [" ".join(filter(None, (each.event, each.pod.name, each.reason))) for each in plan.decisions]
 
 
-def test_a_deferred_resize_is_tried_where_something_has_changed_or_may_have() -> None:
+def test_deferred_resize_is_retried_after_possible_change() -> None:
     here = shared_node(6)
     one, two = burstable("one", 2), burstable("two", 3)
     here.want(one, two)
@@ -47,7 +47,7 @@ def test_a_deferred_resize_is_tried_where_something_has_changed_or_may_have() ->
     assert happened(here, retry=True) == ["resize-started one periodic_retry"]
 
 
-def test_one_that_goes_on_waiting_has_let_no_other_in() -> None:
+def test_resize_that_stays_deferred_releases_nothing() -> None:
     here = shared_node(6)
     one, two, full = burstable("one", 1), replace(burstable("two", 1), priority=1), burstable("full", 4)
     here.want(one, two, full)
@@ -56,7 +56,7 @@ def test_one_that_goes_on_waiting_has_let_no_other_in() -> None:
     assert happened(here, retry=True) == ["resize-started one periodic_retry"]
 
 
-def test_a_deferred_resize_is_tried_at_any_change_of_the_state() -> None:
+def test_deferred_resize_is_retried_on_any_state_change() -> None:
     here = shared_node(6)
     one, two = burstable("one", 2), burstable("two", 3)
     here.want(one, two)
@@ -70,7 +70,7 @@ def test_a_deferred_resize_is_tried_at_any_change_of_the_state() -> None:
     ]
 
 
-def test_an_infeasible_resize_is_tried_again_only_where_the_rules_or_the_machine_may_have_changed() -> None:
+def test_infeasible_resize_is_retried_only_after_config_or_machine_change() -> None:
     here = shared_node(6)
     one, two, three = replace(burstable("one", 2), priority=1), burstable("two", 3), burstable("three", 1)
     here.want(one, two, three)
@@ -83,7 +83,7 @@ def test_an_infeasible_resize_is_tried_again_only_where_the_rules_or_the_machine
     assert happened(here, retry=True) == ["resize-started one"]
 
 
-def test_while_paused_only_pods_that_hold_something_wait() -> None:
+def test_pause_delays_only_resizes_of_pinned_pods() -> None:
     here = exclusive_node(regular(8))
     pinned, other = named("pinned", guaranteed("2")), burstable("shared", 1)
     here.want(pinned, other)
@@ -94,7 +94,7 @@ def test_while_paused_only_pods_that_hold_something_wait() -> None:
     assert happened(here) == ["resize-started pinned"]
 
 
-def test_a_pod_that_is_terminating_is_not_resized_any_more_and_holds_up_no_other() -> None:
+def test_terminating_pod_is_not_resized_and_blocks_no_other() -> None:
     here = shared_node(7)
     ends, stays, full = burstable("ends", 1), burstable("stays", 1), burstable("full", 5)
     here.want(ends, stays, full)
@@ -106,7 +106,7 @@ def test_a_pod_that_is_terminating_is_not_resized_any_more_and_holds_up_no_other
     assert happened(here, retry=True, alive=alive) == ["terminating ends", "resize-started stays periodic_retry"]
 
 
-def test_who_waits_for_what_a_resize_gives_back_has_it_at_the_same_look() -> None:
+def test_resources_released_by_resize_are_reused_in_same_reconciliation() -> None:
     here = shared_node(6)
     one, two = burstable("one", 4), burstable("two", 3)
     here.want(one, two)
@@ -115,7 +115,7 @@ def test_who_waits_for_what_a_resize_gives_back_has_it_at_the_same_look() -> Non
     assert happened(here) == ["resize-requested one", "resize-started one", "admitted two"]
 
 
-def test_the_quality_of_service_that_a_pod_has_by_its_own_resources_counts_in_the_order() -> None:
+def test_retry_order_uses_qos_class_of_pod_level_resources() -> None:
     here = Node(node(regular(4), cpu_policy="none"), capacity("cpu=6 memory=8Gi"))
     one, sure = burstable("one", 1), named("sure", app(), resources=sized(cpu(1), cpu(1)))
     full = burstable("full", 4)

@@ -36,7 +36,7 @@ def entries(found: Grants) -> Mapping[str, Mapping[str, str]]:
     return {uid: {name: str(cpus) for name, cpus in sets.items()} for uid, sets in found.cpu.entries.items()}
 
 
-def test_a_set_that_no_other_container_may_use_is_proven() -> None:
+def test_cpuset_unused_by_other_containers_is_adopted() -> None:
     found, steps = adopted(NOW, running(pod("a"), app="1-2"), running(pod("b", cpu="500m"), app="0,3-7"))
     assert entries(found) == {"a": {"app": "1-2"}}
     assert str(found.cpu.default) == "0,3-7"
@@ -54,19 +54,19 @@ def test_a_set_that_no_other_container_may_use_is_proven() -> None:
         pytest.param("", "0-7", id="nothing"),
     ],
 )
-def test_what_is_not_proven_stays_in_the_shared_pool_and_is_reported(mine: str, other: str) -> None:
+def test_pod_without_recoverable_cpuset_stays_shared_and_is_reported(mine: str, other: str) -> None:
     found, steps = adopted(NOW, running(pod("a"), app=mine), running(pod("b", cpu="500m"), app=other))
     assert found == fresh(NOW)
     assert steps == [(RepairRule.NOT_PROVEN, "")]
 
 
-def test_a_container_that_started_while_nothing_pinned_disproves_nothing() -> None:
+def test_unpinned_container_does_not_prevent_adoption() -> None:
     found, steps = adopted(NOW, running(pod("a"), app="5-6"), running(pod("agent", cpu="500m"), app="0-7"))
     assert entries(found) == {"a": {"app": "5-6"}}
     assert steps == [(RepairRule.ADOPTED, "5-6")]
 
 
-def test_while_no_source_responds_a_pinned_pod_keeps_its_cpus_beside_an_unconfined_container() -> None:
+def test_pinned_pod_keeps_cpus_while_sources_are_down_despite_unpinned_container() -> None:
     sets = {"a": "5-6", "web": "0-4,7", "agent": "0-7"}
     seen = Running({uid: {"app": EffectiveCpuset(CPUSet.parse(text), 0b11)} for uid, text in sets.items()})
     silent = Observation((), frozenset({"kubelet"}))
@@ -74,26 +74,26 @@ def test_while_no_source_responds_a_pinned_pod_keeps_its_cpus_beside_an_unconfin
     assert entries(state.grants) == {"a": {"app": "5-6"}}
 
 
-def test_a_pod_that_asks_for_no_cpus_of_its_own_is_not_mentioned() -> None:
+def test_pod_without_exclusive_request_is_not_reported() -> None:
     assert adopted(NOW, running(pod("b", cpu="500m"), app="0-7")) == (fresh(NOW), [])
 
 
-def test_a_pod_that_the_state_knows_is_left_alone() -> None:
+def test_pod_already_in_state_is_skipped() -> None:
     before, _ = adopted(NOW, running(pod("a"), app="1-2"))
     assert adopted(NOW, running(pod("a"), app="3-4"), before=before) == (before, [])
 
 
-def test_two_pods_on_the_same_cpus_prove_nothing() -> None:
+def test_two_pods_on_same_cpus_are_not_adopted() -> None:
     _, steps = adopted(NOW, running(pod("a"), app="1-2"), running(pod("b"), app="1-2"))
     assert steps == [(RepairRule.NOT_PROVEN, ""), (RepairRule.NOT_PROVEN, "")]
 
 
-def test_containers_of_one_pod_prove_theirs_one_by_one() -> None:
+def test_containers_of_one_pod_are_adopted_individually() -> None:
     found, _ = adopted(NOW, running(pod("a", log="1"), app="1-2", log="3"))
     assert entries(found) == {"a": {"app": "1-2", "log": "3"}}
 
 
-def test_a_pod_level_allocation_is_proven_as_a_whole() -> None:
+def test_pod_level_allocation_is_adopted_as_a_whole() -> None:
     now = managers(NODE, scope="pod", topology_policy="best-effort")
     mine = pod("a", pod_level={"cpu": "4", "memory": "2Gi"}, log="500m")
     found, steps = adopted(now, running(mine, app="4-5", log="6-7"), running(pod("b", cpu="500m"), app="0-3"))
@@ -104,7 +104,7 @@ def test_a_pod_level_allocation_is_proven_as_a_whole() -> None:
     assert steps == [(RepairRule.NOT_PROVEN, "")]
 
 
-def test_memory_is_proven_by_being_bound_to_some_of_the_nodes() -> None:
+def test_memory_is_adopted_if_bound_to_subset_of_numa_nodes() -> None:
     now = managers(NODE, memory_policy="Static")
     bound = RunningPod(pod("a"), {"app": EffectiveCpuset(CPUSet.parse("4-5"), 0b10)})
     loose = RunningPod(pod("b"), {"app": EffectiveCpuset(CPUSet.parse("1-2"), 0b11)})
@@ -122,7 +122,7 @@ def test_memory_is_proven_by_being_bound_to_some_of_the_nodes() -> None:
         pytest.param(0b11, 0b10, None, id="one that may go anywhere"),
     ],
 )
-def test_the_memory_of_a_pod_level_allocation_is_proven_by_where_all_its_containers_are_bound(
+def test_pod_level_memory_is_adopted_from_nodes_of_all_containers(
     app_nodes: int, log_nodes: int, proven: int | None
 ) -> None:
     now = managers(NODE, scope="pod", topology_policy="best-effort", memory_policy="Static")
@@ -138,7 +138,7 @@ def test_the_memory_of_a_pod_level_allocation_is_proven_by_where_all_its_contain
     assert found.memory.machine[1].memory["memory"].reserved == (0 if proven is None else 2 * GIB)
 
 
-def test_with_one_numa_node_memory_can_only_be_there() -> None:
+def test_memory_is_always_adopted_on_single_numa_node_machine() -> None:
     now = managers(machine({0: "0-7"}), memory_policy="Static")
     found, _ = adopt(now, fresh(now), {"a": RunningPod(pod("a"), {"app": EffectiveCpuset(CPUSet.parse("1-2"), 1)})})
     assert found.memory.entries == {"a": {"app": (MemoryBlock("memory", GIB, 1),)}}

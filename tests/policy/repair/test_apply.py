@@ -45,21 +45,21 @@ def only_without(online: str) -> Managers:
     return managers(machine({0: online}))
 
 
-def test_a_state_that_fits_is_the_same_object() -> None:
+def test_matching_state_is_returned_unchanged() -> None:
     before = state(cpus("0,3-7", a={"app": "1-2"}), EIGHT, "a")
     plan, change = planned(before, EIGHT)
     assert with_safe_steps(before, plan, change) is before
     assert with_all_steps(before, plan, change) is before
 
 
-def test_a_safe_step_is_one_new_generation_and_touches_no_record() -> None:
+def test_safe_step_increments_generation_and_changes_no_record() -> None:
     before = state(cpus("0-7", a={"app": "1-2"}), EIGHT, "a")
     after = with_safe_steps(before, *planned(before, EIGHT))
     assert (str(after.grants.cpu.default), after.generation) == ("0,3-7", 6)
     assert after.pods["a"] is before.pods["a"]
 
 
-def test_while_a_step_waits_the_pod_is_marked_and_keeps_what_it_holds() -> None:
+def test_pending_step_marks_pod_degraded_and_keeps_its_allocation() -> None:
     before = state(cpus("0,3-7", a={"app": "1-2"}, b={"app": "3"}), EIGHT, "a", "b")
     after = with_safe_steps(before, *planned(before, only_without("0-1,3-7")))
     mark = after.pods["a"].degraded
@@ -69,7 +69,7 @@ def test_while_a_step_waits_the_pod_is_marked_and_keeps_what_it_holds() -> None:
     assert after.pods["b"].degraded is None
 
 
-def test_once_applied_the_first_set_has_the_new_cpu_in_place_of_the_lost_one() -> None:
+def test_repair_replaces_lost_cpu_in_initial_allocation() -> None:
     """Else a later shrink would look for a CPU that the machine no longer has."""
     before = state(cpus("0,3-7", a={"app": "1-2"}), EIGHT, "a")
     now = only_without("0-1,3-7")
@@ -82,7 +82,7 @@ def test_once_applied_the_first_set_has_the_new_cpu_in_place_of_the_lost_one() -
     assert after.policy == policy(now)
 
 
-def test_cpus_that_a_pod_grew_by_do_not_enter_its_first_set() -> None:
+def test_repair_does_not_add_resized_cpus_to_initial_allocation() -> None:
     before = state(cpus("0,5-7", a={"app": "1-4"}), EIGHT, "a")
     grown = replace(before.pods["a"], first=FirstGrant({"app": CPUSet.parse("1-2")}))
     before = replace(before, pods={"a": grown})
@@ -93,7 +93,7 @@ def test_cpus_that_a_pod_grew_by_do_not_enter_its_first_set() -> None:
     assert (len(first), CPUSet.parse("1") <= first, CPUSet.parse("2") <= first) == (2, True, False)
 
 
-def test_the_first_set_of_a_pod_level_allocation_follows_too() -> None:
+def test_repair_updates_initial_pod_level_allocation() -> None:
     before = state(cpus("0,4-7", {"a": "1-3"}, a={"app": "1-3"}), EIGHT, "a")
     plan, change = planned(before, only_without("0,2-7"))
     after = with_all_steps(before, plan, change)
@@ -110,7 +110,7 @@ def test_the_first_set_of_a_pod_level_allocation_follows_too() -> None:
         (PodProblem("ResizeDoesNotFit", "not ours"), True),
     ],
 )
-def test_marks_that_say_what_waits_go_when_nothing_waits(old: PodProblem, *, stays: bool) -> None:
+def test_degraded_marks_are_cleared_when_no_step_is_pending(old: PodProblem, *, stays: bool) -> None:
     before = state(cpus("0,3-7", a={"app": "1-2"}), EIGHT, "a")
     before = replace(before, pods={"a": replace(before.pods["a"], degraded=old)})
     after = with_safe_steps(before, *planned(before, EIGHT))
@@ -146,13 +146,13 @@ def shortened(first: Mapping[str, Blocks], left: Mapping[str, Blocks], pod_cpus:
         ),
     ],
 )  # fmt: skip
-def test_first_memory_is_what_the_grant_still_has_of_it(first: Blocks, left: Blocks, then: Blocks) -> None:
+def test_repair_trims_initial_memory_allocation(first: Blocks, left: Blocks, then: Blocks) -> None:
     found = shortened({"app": first}, {"app": left}, first)
     assert found.memory == ({"app": then} if then else {})
     assert found.pod_memory == then
 
 
-def test_a_policy_that_is_switched_off_over_pods_that_hold_something_is_still_remembered_while_it_waits() -> None:
+def test_disabled_cpu_policy_is_persisted_while_pods_have_allocations() -> None:
     before = state(cpus("0,3-7", a={"app": "1-2"}), EIGHT, "a")
     off = managers(machine({0: "0-7"}), cpu_policy="none")
     plan, change = planned(before, off)
@@ -161,7 +161,7 @@ def test_a_policy_that_is_switched_off_over_pods_that_hold_something_is_still_re
     assert with_all_steps(before, plan, change).policy == policy(off)
 
 
-def test_a_memory_policy_that_is_switched_off_is_remembered_too() -> None:
+def test_disabled_memory_policy_is_persisted_while_pods_have_allocations() -> None:
     on = managers(machine({0: "0-7"}), memory_policy="Static")
     off = managers(machine({0: "0-7"}), cpu_policy="none")
     held = Grants(memory=MemoryState({}, {"a": {"app": blocks(1, 0b01)}}))
@@ -176,7 +176,7 @@ def test_a_memory_policy_that_is_switched_off_is_remembered_too() -> None:
 
 
 @pytest.mark.parametrize(("value", "strict"), [("true", True), ("1", True), ("false", False), ("perhaps", False)])
-def test_a_state_says_whether_the_reservation_was_strict(value: str, *, strict: bool) -> None:
+def test_state_records_whether_reservation_was_strict(value: str, *, strict: bool) -> None:
     was = PolicyInForce(cpu_options={"strict-cpu-reservation": value})
     assert Change(was, PolicyInForce()).was_strict is strict
     assert not Change(None, PolicyInForce()).was_strict

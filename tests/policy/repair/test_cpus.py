@@ -154,7 +154,7 @@ def written(online: str, reserved: str = "0", *, strict: bool = False, cpu_polic
         ),
     ],
 )
-def test_safe_steps(
+def test_shared_pool_changes_are_safe_steps(
     now: Managers,
     before: CPUState,
     was: PolicyInForce | None,
@@ -170,13 +170,13 @@ def test_safe_steps(
     assert not found.marks
 
 
-def test_new_cpus_wait_where_they_must_be_confirmed() -> None:
+def test_new_cpus_wait_for_confirmation_when_configured() -> None:
     found = plan(managers(T8), cpus("0-3"), was=written("0-3"), confirm_added=True)
     assert told(found) == [(RepairRule.CPUS_ADDED, False, "4-7")]
     assert (str(found.safe.cpu.default), str(found.whole.cpu.default)) == ("0-3", "0-7")
 
 
-def test_exclusive_cpus_gone_leave_the_pod_degraded_until_it_gets_others_from_its_node() -> None:
+def test_offline_exclusive_cpus_degrade_pod_until_replaced() -> None:
     now = managers(machine({0: "0-3", 1: "4-6"}))
     before = cpus("0-4,6", a={"app": "5,7"})
     found = plan(now, before, "a", was=written("0-7"))
@@ -188,7 +188,7 @@ def test_exclusive_cpus_gone_leave_the_pod_degraded_until_it_gets_others_from_it
     assert not found.marks_after
 
 
-def test_a_pod_level_allocation_that_lost_a_cpu_gets_another_everywhere_in_the_pod() -> None:
+def test_lost_cpu_of_pod_level_allocation_is_replaced_in_all_containers() -> None:
     now = managers(machine({0: "0-5"}))
     found = plan(
         now, cpus("0,4", {"a": "1-3,7"}, a={"app": "1-2", "log": "3,7", "tail": "3,7"}), "a", was=written("0-5,7")
@@ -196,14 +196,14 @@ def test_a_pod_level_allocation_that_lost_a_cpu_gets_another_everywhere_in_the_p
     assert found.whole.cpu == cpus("0,5", {"a": "1-4"}, a={"app": "1-2", "log": "3-4", "tail": "3-4"})
 
 
-def test_where_no_others_are_free_the_pod_stays_degraded_with_what_is_left() -> None:
+def test_pod_stays_degraded_when_no_replacement_cpus_are_free() -> None:
     now = managers(machine({0: "0-3"}))
     found = plan(now, cpus("0", a={"app": "1,6", "log": "7"}, b={"app": "2-3"}), "a", "b", was=written("0-7"))
     assert found.whole.cpu == cpus("0", a={"app": "1"}, b={"app": "2-3"})
     assert "2 CPUs fewer" in found.marks_after["a"].message
 
 
-def test_two_pods_with_one_cpu_the_one_admitted_first_keeps_it() -> None:
+def test_earlier_pod_keeps_cpu_that_is_allocated_twice() -> None:
     before = cpus("0,4-7", a={"app": "1-2"}, b={"app": "2-3"})
     found = plan(managers(T8), before, "b", "a", was=written("0-7"))
     assert told(found) == [(RepairRule.TWO_OWNERS, False, "2")]
@@ -212,24 +212,24 @@ def test_two_pods_with_one_cpu_the_one_admitted_first_keeps_it() -> None:
     assert found.whole.cpu == cpus("0,5-7", b={"app": "2-3"}, a={"app": "1,4"})
 
 
-def test_containers_of_one_pod_may_share() -> None:
+def test_containers_of_one_pod_may_share_cpus() -> None:
     assert not plan(managers(T8), cpus("0,4-7", a={"init": "1-3", "app": "2-3"}), "a", was=written("0-7")).steps
 
 
-def test_a_cpu_reserved_now_stays_with_the_pod_until_it_gets_another() -> None:
+def test_newly_reserved_cpu_stays_with_pod_until_replaced() -> None:
     found = plan(managers(T8, reserved="0-1"), cpus("0,3-7", a={"app": "1-2"}), "a", was=written("0-7"))
     assert told(found) == [(RepairRule.RESERVATION_CHANGED, True, "0-1"), (RepairRule.RESERVED_HELD, False, "1")]
     assert found.safe.cpu == cpus("0,3-7", a={"app": "1-2"})
     assert found.whole.cpu == cpus("0-1,4-7", a={"app": "2-3"})
 
 
-def test_an_empty_shared_pool_is_reported_and_waits() -> None:
+def test_empty_shared_pool_is_reported_as_pending_step() -> None:
     now = managers(machine({0: "0-2"}), options=STRICT)
     found = plan(now, cpus("3", a={"app": "1-2"}), "a", was=written("0-3", strict=True))
     assert told(found) == [(RepairRule.CPUS_GONE, True, "3"), (RepairRule.SHARED_POOL_EMPTY, False, "")]
 
 
-def test_policy_none_over_pods_that_hold_cpus_waits_and_takes_nothing() -> None:
+def test_switch_to_policy_none_waits_while_pods_have_exclusive_cpus() -> None:
     before = cpus("0,3-7", a={"app": "1-2"})
     found = plan(managers(T8, cpu_policy="none"), before, "a", was=written("0-7"))
     assert told(found) == [(RepairRule.POLICY_CHANGED, False, "")]
@@ -238,7 +238,7 @@ def test_policy_none_over_pods_that_hold_cpus_waits_and_takes_nothing() -> None:
     assert found.whole.cpu == cpus("0-7"), "all are let out"
 
 
-def test_policy_none_over_an_empty_state_is_safe() -> None:
+def test_switch_to_policy_none_is_safe_without_allocations() -> None:
     found = plan(managers(T8, cpu_policy="none"), cpus("0-7"), was=written("0-7"))
     assert told(found) == [(RepairRule.POLICY_CHANGED, True, "")]
     assert found.safe.cpu == cpus("0-7"), "strictly reserved CPUs are for everybody too"
@@ -264,7 +264,7 @@ sets = st.builds(CPUSet, st.integers(0, (1 << 10) - 1))
     strict=st.booleans(),
     foreign=st.booleans(),
 )
-def test_whatever_a_file_says_the_outcome_is_sound_and_a_second_look_finds_nothing_new(
+def test_repair_of_any_state_is_consistent_and_idempotent(
     default: CPUSet,
     entries: dict[str, dict[str, CPUSet]],
     pod_entries: dict[str, CPUSet],

@@ -62,14 +62,14 @@ def table(memory: MemoryState, n: int, kind: str = "memory") -> MemoryTable:
     return memory.machine[n].memory[kind]
 
 
-def test_what_fits_is_left_alone() -> None:
+def test_matching_memory_state_needs_no_repair() -> None:
     memory = holding(node(), {"a": {"app": blocks(2 * GIB, 1)}, "b": {"app": blocks(9 * GIB, 3)}})
     found = plan(node(), memory, node())
     assert not found.steps
     assert found.safe.memory == found.whole.memory == memory
 
 
-def test_a_small_drift_after_a_boot_is_taken_as_the_new_base() -> None:
+def test_small_memory_drift_after_boot_is_accepted() -> None:
     memory = holding(node(), {"a": {"app": blocks(2 * GIB, 1)}})
     now = node({0: {"memory": 8 * GIB - 42 * MIB}, 1: {"memory": 8 * GIB + 42 * MIB}})
     found = plan(now, memory, node())
@@ -81,7 +81,7 @@ def test_a_small_drift_after_a_boot_is_taken_as_the_new_base() -> None:
     assert found.whole.memory == found.safe.memory
 
 
-def test_a_drift_that_bites_into_what_is_promised_is_borne_within_the_tolerance() -> None:
+def test_small_shortage_within_tolerance_is_accepted() -> None:
     memory = holding(node(), {"a": {"app": blocks(7 * GIB, 1)}})
     now = node({0: {"memory": 8 * GIB - 42 * MIB}, 1: {"memory": 8 * GIB}})
     found = plan(now, memory, node())
@@ -91,7 +91,7 @@ def test_a_drift_that_bites_into_what_is_promised_is_borne_within_the_tolerance(
     assert found.safe.memory.entries == memory.entries
 
 
-def test_a_node_too_small_for_its_pod_degrades_the_pod_and_waits() -> None:
+def test_shrunken_numa_node_degrades_pod_and_waits_for_confirmation() -> None:
     was = node({0: {"memory": 64 * GIB}, 1: {"memory": 64 * GIB}})
     memory = holding(was, {"a": {"app": blocks(10 * GIB, 1)}})
     now = node({0: {"memory": 8 * GIB}, 1: {"memory": 64 * GIB}})
@@ -107,7 +107,7 @@ def test_a_node_too_small_for_its_pod_degrades_the_pod_and_waits() -> None:
     assert not plan(now, found.whole.memory, now).waiting
 
 
-def test_the_pods_admitted_last_give_way_first() -> None:
+def test_newest_pods_lose_memory_first() -> None:
     memory = holding(
         node(), {"a": {"app": blocks(3 * GIB, 1)}, "b": {"app": blocks(GIB, 1)}, "c": {"app": blocks(3 * GIB, 1)}}
     )
@@ -118,7 +118,7 @@ def test_the_pods_admitted_last_give_way_first() -> None:
 
 
 @pytest.mark.parametrize(("reserved", "waits"), [(2 * GIB, False), (7 * GIB, True), (GIB // 2, False)])
-def test_a_changed_reservation_is_safe_where_all_pods_still_fit(reserved: int, waits: bool) -> None:
+def test_changed_reservation_is_safe_if_all_pods_still_fit(reserved: int, waits: bool) -> None:
     memory = holding(node(), {"a": {"app": blocks(2 * GIB, 1)}})
     found = plan(node(reserved=reserved), memory, node())
     assert told(found)[0] == (RepairRule.MEMORY_CHANGED, True)
@@ -126,7 +126,7 @@ def test_a_changed_reservation_is_safe_where_all_pods_still_fit(reserved: int, w
     assert table(found.safe.memory, 0).system_reserved == reserved
 
 
-def test_hugepages_resized_take_from_the_memory_of_their_node() -> None:
+def test_added_hugepages_reduce_allocatable_memory_of_their_node() -> None:
     was = node({n: {"memory": 8 * GIB, HUGE: GIB} for n in (0, 1)})
     memory = holding(was, {"a": {"app": blocks(GIB // 2, 1, HUGE)}})
     grown = plan(node({0: {"memory": 8 * GIB, HUGE: 2 * GIB}, 1: {"memory": 8 * GIB, HUGE: GIB}}), memory, was)
@@ -139,21 +139,21 @@ def test_hugepages_resized_take_from_the_memory_of_their_node() -> None:
     assert charged_blocks(gone.whole.memory, "a") == blocks(0, 1, HUGE)
 
 
-def test_a_numa_node_that_appears_can_be_granted() -> None:
+def test_new_numa_node_becomes_allocatable() -> None:
     memory = holding(node({0: {"memory": 8 * GIB}}), {"a": {"app": blocks(GIB, 1)}})
     found = plan(node(), memory, node({0: {"memory": 8 * GIB}}))
     assert told(found) == [(RepairRule.NUMA_NODE_ADDED, True)]
     assert table(found.safe.memory, 1).free == 8 * GIB
 
 
-def test_an_idle_numa_node_that_vanished_is_dropped() -> None:
+def test_removed_unused_numa_node_is_dropped() -> None:
     memory = holding(node(), {"a": {"app": blocks(GIB, 1)}})
     found = plan(node({0: {"memory": 8 * GIB}}), memory, node())
     assert told(found) == [(RepairRule.NUMA_NODE_GONE, True)]
     assert set(found.safe.memory.machine) == {0}
 
 
-def test_a_numa_node_that_vanished_under_pods_degrades_them_and_waits() -> None:
+def test_removed_numa_node_degrades_its_pods_and_waits_for_confirmation() -> None:
     memory = holding(node(), {"a": {"app": blocks(GIB, 2)}, "b": {"app": blocks(9 * GIB, 3)}})
     now = node({0: {"memory": 8 * GIB}})
     found = plan(now, memory, node())
@@ -165,7 +165,7 @@ def test_a_numa_node_that_vanished_under_pods_degrades_them_and_waits() -> None:
     assert found.whole.memory.machine[0].cells == 1
 
 
-def test_tables_that_do_not_add_up_are_counted_anew() -> None:
+def test_inconsistent_tables_are_recomputed() -> None:
     right = holding(node(), {"a": {"app": blocks(GIB, 1)}})
     zero = right.machine[0]
     for wrong in (
@@ -195,20 +195,20 @@ def test_the_split_of_a_block_over_nodes_survives_a_restart() -> None:
     assert found.safe.memory == memory
 
 
-def test_policy_none_over_pods_that_hold_memory_waits() -> None:
+def test_switch_to_policy_none_waits_while_pods_have_pinned_memory() -> None:
     memory = holding(node(), {"a": {"app": blocks(GIB, 1)}})
     found = plan(node(memory_policy="None"), memory, node())
     assert told(found) == [(RepairRule.POLICY_CHANGED, False)]
     assert (found.safe.memory, found.whole.memory) == (memory, MemoryState())
 
 
-def test_static_policy_switched_on_begins_with_empty_tables() -> None:
+def test_enabling_static_policy_starts_with_empty_tables() -> None:
     found = plan(node(), MemoryState(), node(memory_policy="None"))
     assert told(found) == [(RepairRule.POLICY_CHANGED, True)]
     assert table(found.safe.memory, 1).free == 8 * GIB
 
 
-def test_memory_that_went_away_is_not_free_when_a_pod_ends() -> None:
+def test_release_does_not_free_memory_that_no_longer_exists() -> None:
     memory = holding(node(), {"a": {"app": blocks(4 * GIB, 1)}, "b": {"app": blocks(3 * GIB, 1)}})
     now = node({0: {"memory": 4 * GIB}, 1: {"memory": 8 * GIB}})
     safe = plan(now, memory, node()).safe
@@ -225,7 +225,7 @@ sizes = st.integers(0, 4096).map(lambda mib: mib * MIB)
     pods=st.dictionaries(st.sampled_from("abcd"), st.tuples(sizes, st.sampled_from([1, 2, 3])), max_size=4),
     totals=st.tuples(sizes, sizes),
 )
-def test_whatever_the_machine_has_become_the_outcome_adds_up(
+def test_repaired_tables_add_up_for_any_machine_change(
     pods: dict[str, tuple[int, int]], totals: tuple[int, int]
 ) -> None:
     memory = holding(node(), {uid: {"app": blocks(size, nodes)} for uid, (size, nodes) in pods.items()})
@@ -243,7 +243,7 @@ def test_whatever_the_machine_has_become_the_outcome_adds_up(
     assert not plan(now, found.whole.memory, now).steps
 
 
-def test_the_kubelets_own_placements_need_no_repair() -> None:
+def test_kubelet_allocations_need_no_repair() -> None:
     on = node()
     assert on.memory is not None
     machine_state = fresh_machine_state(on.memory)

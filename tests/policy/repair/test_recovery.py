@@ -53,17 +53,17 @@ def held(tmp_path: Path, *pods: Pod, running: Running, strict: bool = False) -> 
         pytest.param([], on(x="0-1"), "shared=0-7", id="nor one on a reserved CPU"),
     ],
 )
-def test_a_lost_state_is_rebuilt_from_what_runs(
+def test_lost_state_is_rebuilt_from_running_containers(
     tmp_path: Path, pods: list[Pod], running: Running, expected: str
 ) -> None:
     assert held(tmp_path, *pods, running=running)[0] == expected
 
 
-def test_with_strict_reservation_a_shared_stranger_does_not_take_the_pool(tmp_path: Path) -> None:
+def test_unlisted_shared_pod_does_not_take_pool_under_strict_reservation(tmp_path: Path) -> None:
     assert held(tmp_path, running=on(x="1-7"), strict=True)[0] == "shared=1-7"
 
 
-def test_after_an_import_without_the_kubelets_pods_each_pod_keeps_what_it_had(tmp_path: Path) -> None:
+def test_import_without_pod_list_keeps_every_allocation(tmp_path: Path) -> None:
     with started(tmp_path) as state_manager:
         reconcile(state_manager, A, C)
         imported = replace(state_manager.state, pods={})
@@ -77,7 +77,7 @@ def test_after_an_import_without_the_kubelets_pods_each_pod_keeps_what_it_had(tm
     assert {each.event for each in events} == {DecisionKind.ADMITTED}
 
 
-def test_it_says_what_it_took_over_and_what_it_could_not(tmp_path: Path) -> None:
+def test_recovery_reports_adopted_and_unadopted_pods(tmp_path: Path) -> None:
     _, events = held(tmp_path, A, B, running=on(a="1-2", b="0,3-5", x="6-7"))
     assert events == [DecisionKind.ADOPTED, DecisionKind.NOT_PROVEN, DecisionKind.ADOPTED, DecisionKind.ADMITTED]
 
@@ -94,7 +94,7 @@ def test_it_says_what_it_took_over_and_what_it_could_not(tmp_path: Path) -> None
         pytest.param([], on(x="0-7"), [], id="no source names it, and it holds nothing"),
     ],
 )
-def test_while_a_source_is_silent_what_cannot_be_taken_over_is_logged_once_and_nothing_is_written_again(
+def test_failed_adoption_is_logged_once_while_source_is_unreachable(
     tmp_path: Path, pods: list[Pod], running: Running, events: list[DecisionKind]
 ) -> None:
     """What runs is looked at again until every source has spoken, which may take long."""
@@ -109,7 +109,7 @@ def test_while_a_source_is_silent_what_cannot_be_taken_over_is_logged_once_and_n
         assert state_manager.state is before
 
 
-def test_a_manifest_without_a_uid_is_known_again_by_the_name_on_its_cgroup(tmp_path: Path) -> None:
+def test_manifest_without_uid_is_matched_by_name_on_its_cgroup(tmp_path: Path) -> None:
     with started(tmp_path) as state_manager:
         reconcile(state_manager, replace(A, uid=""), running=on(a="5-6"))
         assert {uid: record.pod.uid for uid, record in state_manager.state.pods.items()} == {"a": "a"}
@@ -121,7 +121,7 @@ def test_a_manifest_without_a_uid_is_known_again_by_the_name_on_its_cgroup(tmp_p
         assert state_manager.state is before
 
 
-def test_after_a_fallback_what_ended_is_released_before_what_runs_is_taken_over(tmp_path: Path) -> None:
+def test_terminated_pods_are_released_before_running_pods_are_adopted(tmp_path: Path) -> None:
     """The lost generation: a ended, and b came onto its CPUs."""
     with started(tmp_path) as state_manager:
         reconcile(state_manager, A)
@@ -139,7 +139,7 @@ def test_after_a_fallback_what_ended_is_released_before_what_runs_is_taken_over(
     assert len(list(tmp_path.glob("*.damaged-*"))) == 1
 
 
-def test_memory_comes_with_the_cpus_where_the_container_is_bound_to_some_nodes(tmp_path: Path) -> None:
+def test_memory_is_adopted_with_cpus_if_container_is_numa_bound(tmp_path: Path) -> None:
     nodes = machine({0: "0-3", 1: "4-7"})
     kept = {node: {"memory": GIB} for node in (0, 1)}
     under = rules(managers(nodes, memory_policy="Static", reserved_memory=kept))
@@ -151,7 +151,7 @@ def test_memory_comes_with_the_cpus_where_the_container_is_bound_to_some_nodes(t
         assert state_manager.state.grants.memory.machine[1].memory["memory"].reserved == GIB
 
 
-def test_what_is_known_is_left_alone(tmp_path: Path) -> None:
+def test_known_pods_are_unchanged_by_recovery(tmp_path: Path) -> None:
     with started(tmp_path) as state_manager:
         reconcile(state_manager, A, B)
         before = state_manager.state

@@ -45,7 +45,7 @@ def test_under_the_same_managers_nothing_changes() -> None:
         pytest.param({"topology_policy": "single-numa-node"}, "0,4-7", id="a stricter policy moves no pod"),
     ],
 )
-def test_the_shared_pool_is_what_no_container_holds(config: dict[str, Any], shared: str) -> None:
+def test_shared_pool_is_all_unallocated_cpus(config: dict[str, Any], shared: str) -> None:
     grants = running(static())
     after = refit(static(**config), grants)
     assert str(after.cpu.default) == shared
@@ -58,7 +58,7 @@ def test_new_cpus_join_the_pool() -> None:
     assert cpus_of(refit(node(regular(8)), grants)) == "h/app=1-2 shared=0,3-7"
 
 
-def test_while_a_policy_is_off_running_pods_keep_what_they_hold() -> None:
+def test_running_pods_keep_allocations_while_policy_is_disabled() -> None:
     before = static()
     grants = running(before)
     off = start(before.machine, ManagerConfig())
@@ -72,7 +72,7 @@ def test_while_a_policy_is_off_running_pods_keep_what_they_hold() -> None:
     assert refit(before, ended) == remove(before, grants, "a")
 
 
-def test_while_a_policy_is_off_a_pod_keeps_the_pod_level_allocation_that_it_holds() -> None:
+def test_pod_level_allocation_is_kept_while_policy_is_disabled() -> None:
     before = static(memory_gib=8, topology_scope="pod", feature_gates=PODS_ON)
     pod = named("b", guaranteed("1"), app(name="side"), resources=sized("cpu=3 memory=4Gi", "cpu=3 memory=4Gi"))
     grants = admitted(before, pod)
@@ -81,14 +81,14 @@ def test_while_a_policy_is_off_a_pod_keeps_the_pod_level_allocation_that_it_hold
     assert refit(before, without) == grants
 
 
-def test_pages_of_a_size_that_is_new_on_the_machine_are_free() -> None:
+def test_new_hugepage_size_is_entirely_free() -> None:
     grants = running(static())
     more = node(T8, hugepages={"2Mi": 1}, memory_policy="Static", topology_policy="best-effort")
     table = refit(more, grants).memory.machine[0].memory["hugepages-2Mi"]
     assert (table.reserved, table.free, table.allocatable) == (0, GIB, GIB)
 
 
-def test_smaller_memory_leaves_nothing_free_and_says_where_too_much_is_held() -> None:
+def test_reduced_memory_leaves_nothing_free_and_reports_shortage() -> None:
     before = static(memory_gib=8)
     grants = admitted(before, named("a", guaranteed("1", "6Gi")))
     machine = Machine(T8, {0: {"memory": 4 * GIB}, 1: {"memory": 9 * GIB}}, {})
@@ -119,7 +119,7 @@ def config_of(managers: Managers) -> ManagerConfig:
     )
 
 
-def test_a_split_over_two_nodes_survives_although_others_came_and_went() -> None:
+def test_multi_node_split_survives_churn_of_other_pods() -> None:
     """kubernetes#113130: the per-node numbers depend on history, so they are kept and not worked out anew."""
     managers = static(memory_gib=22)
     grants = admitted(managers, named("p1", guaranteed("1", "24Gi")), named("p2", guaranteed("1", "2Gi")))
@@ -131,7 +131,7 @@ def test_a_split_over_two_nodes_survives_although_others_came_and_went() -> None
 
 
 @pytest.mark.parametrize("policy", ["best-effort", "restricted", "single-numa-node"])
-def test_a_memory_pod_level_allocation_comes_back_with_its_containers(policy: str) -> None:
+def test_pod_level_memory_is_restored_with_its_containers(policy: str) -> None:
     """kubernetes#141069: one container's blocks are not held against the whole pod's request."""
     managers = static(memory_gib=8, topology_policy=policy, topology_scope="pod", feature_gates=PODS_ON)
     pod = named(
@@ -147,13 +147,13 @@ def test_a_memory_pod_level_allocation_comes_back_with_its_containers(policy: st
     assert verdict.grants == grants
 
 
-def test_a_pod_that_shares_is_admitted_again_like_a_new_one() -> None:
+def test_shared_pod_is_readmitted_like_new_pod() -> None:
     managers = static()
     pod = named("s", app("cpu=1", ""))
     assert admit(managers, refit(managers, fresh(managers)), pod).grants == fresh(managers)
 
 
-def test_held_cpus_are_slices_and_pod_level_allocations() -> None:
+def test_allocated_cpus_include_slices_and_pod_level_allocations() -> None:
     managers = node(regular(8), topology_policy="restricted", topology_scope="pod", feature_gates=PODS_ON)
     pod_cpus = named("b", guaranteed("1"), resources=sized("cpu=3 memory=2Gi", "cpu=3 memory=2Gi"))
     grants = admitted(managers, pod_cpus, named("a", guaranteed("2")))

@@ -77,7 +77,7 @@ WHOLE = named("p", guaranteed("2"), app(name="side"), resources=sized(cpu(4, "2G
         ),
     ],
 )  # fmt: skip
-def test_what_is_not_granted_changes_nothing_and_says_what_lacks(
+def test_rejected_resize_changes_nothing_and_reports_shortfall(
     managers: Managers, allocated: Pod, desired: Pod, others: tuple[Pod, ...], state: str, reason: str,
     shortfall: tuple[Shortfall, ...],
 ) -> None:  # fmt: skip
@@ -130,7 +130,7 @@ def resized(cpus: int, memory: str = "2Gi") -> Pod:
         ),
     ],
 )  # fmt: skip
-def test_what_no_gate_allows_is_infeasible(
+def test_resize_is_infeasible_when_feature_gate_is_off(
     gates: dict[str, bool], config: dict[str, Any], allocated: Pod, desired: Pod, reason: str
 ) -> None:
     verdict, held = judged(node(regular(8), feature_gates=gates, **config), allocated, desired)
@@ -149,14 +149,14 @@ def test_what_no_gate_allows_is_infeasible(
         pytest.param(NO_CPU_GATE, {**POD, **STATIC}, WHOLE, resized(4, "3Gi"), id="memory of a pod-level allocation"),
     ],
 )
-def test_each_gate_is_about_its_own_resource_only(
+def test_each_feature_gate_affects_only_its_own_resource(
     gates: dict[str, bool], config: dict[str, Any], allocated: Pod, desired: Pod
 ) -> None:
     verdict, _ = judged(node(regular(8), feature_gates=gates, **config), allocated, desired)
     assert verdict.state is ResizeState.IN_PROGRESS, verdict.message
 
 
-def test_a_pod_that_holds_a_pod_level_allocation_does_not_grow_beside_it_once_its_own_resources_count_no_more() -> None:
+def test_pod_level_allocation_does_not_grow_after_pod_level_resources_are_disabled() -> None:
     """It is Burstable by then: without a look at what it holds it would be resized like a pod that shares."""
     gates = ("PodLevelResources", "PodLevelResourceManagers", "InPlacePodLevelResourcesVerticalScaling")
     now = node(regular(8), feature_gates={**EXCLUSIVE, **dict.fromkeys(gates, False)}, **POD)
@@ -167,19 +167,19 @@ def test_a_pod_that_holds_a_pod_level_allocation_does_not_grow_beside_it_once_it
     assert verdict.grants is held
 
 
-def test_what_grows_says_where_it_was_aligned() -> None:
+def test_resize_result_includes_numa_affinity_of_grown_containers() -> None:
     verdict, _ = judged(exclusive(2, topology_policy="best-effort"), P, sizes(P, cpu(3)))
     assert verdict.state is ResizeState.IN_PROGRESS
     assert cpus_of(verdict.grants) == "p/app=1-3 shared=0,4-7"
     assert verdict.affinities == {"app": Affinity(0b1, preferred=True)}
 
 
-def test_a_node_without_a_number_of_cpus_has_none() -> None:
+def test_node_without_allocatable_cpu_has_zero_capacity() -> None:
     verdict, _ = judged(exclusive(), BURST, sizes(BURST, "cpu=2", "cpu=64"), room="memory=8Gi")
     assert verdict.message == "Node didn't have enough capacity: cpu, requested: 2000, capacity: 0"
 
 
-def test_a_shortfall_in_words() -> None:
+def test_shortfall_is_formatted_for_display() -> None:
     lacks = (
         Shortfall("cpu", 1000),
         Shortfall("cpu", 1500, 0b1),

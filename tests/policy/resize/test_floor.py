@@ -76,7 +76,7 @@ def refusal(config: dict[str, Any], old: Pod, new: Pod, *beside: Pod) -> PinnedR
         ),
     ],
 )  # fmt: skip
-def test_where_nothing_is_known_of_the_first_admission_all_that_is_held_stays(
+def test_current_allocation_is_floor_when_initial_one_is_unknown(
     config: dict[str, Any], old: Pod, new: Pod, message: str, hint: str
 ) -> None:
     refused = refusal(config, old, new)
@@ -101,23 +101,21 @@ def test_where_nothing_is_known_of_the_first_admission_all_that_is_held_stays(
         ),
     ],
 )  # fmt: skip
-def test_exclusiveness_of_a_pod_level_allocation_and_its_slices_neither_begins_nor_ends(
-    old: Pod, new: Pod, message: str
-) -> None:
+def test_pod_level_resize_cannot_switch_between_exclusive_and_shared(old: Pod, new: Pod, message: str) -> None:
     refused = refusal(POD_LEVEL, old, new)
     assert str(refused).startswith(f"Resize is infeasible: {message}")
     assert refused.reason == "exclusiveness_changed"
     assert refused.hint
 
 
-def test_a_pod_of_a_fractional_budget_holds_no_cpus_and_is_resized_like_others() -> None:
+def test_pod_with_fractional_pod_level_cpu_is_resized_in_shared_pool() -> None:
     managers = node(regular(16, numa=2), feature_gates=EXCLUSIVE, **POD_LEVEL)
     old, new = pod_level("5500m"), pod_level("6500m", main="3")
     grants = admitted(managers, old)
     assert resize_pinned(managers, grants, FirstGrant(), old, new).grants.cpu == grants.cpu
 
 
-def test_a_growth_that_others_are_in_the_way_of_may_come_true_and_one_beyond_the_node_never() -> None:
+def test_increase_is_deferred_if_blocked_by_pods_and_infeasible_beyond_node() -> None:
     old = named("p", guaranteed("4"))
     later = refusal({}, old, named("p", guaranteed("8")), named("q", guaranteed("9")))
     assert (later.never, later.reason, later.hint) == (
@@ -133,14 +131,14 @@ def test_a_growth_that_others_are_in_the_way_of_may_come_true_and_one_beyond_the
     )
 
 
-def test_a_pool_of_a_pod_level_allocation_that_would_be_empty_is_never_right_and_says_what_would_be() -> None:
+def test_resize_that_empties_pod_shared_pool_is_infeasible_with_hint() -> None:
     refused = refusal(POD_LEVEL, pod_level("6"), pod_level("6", main="6"))
     assert (refused.never, refused.reason) == (True, EmptyPodSharedPoolError.reason)
     assert str(refused).startswith("pod rejected, sum of exclusive container cpu requests equals pod budget")
     assert refused.hint.startswith("raise the pod's cpu")
 
 
-def test_a_pod_has_pins_if_it_holds_any() -> None:
+def test_pod_with_any_allocation_counts_as_pinned() -> None:
     managers = node(regular(16, numa=2), feature_gates=EXCLUSIVE, **POD_LEVEL)
     assert not holds(fresh(managers), "p")
     for pod in (named("p", guaranteed("500m")), named("p", guaranteed("2")), pod_level("4"), pod_level("3500m")):
@@ -162,21 +160,21 @@ def test_a_pod_has_pins_if_it_holds_any() -> None:
         ),
     ],
 )
-def test_alone_a_pod_has_what_it_holds_and_no_other_has_anything(config: dict[str, Any], pod: Pod) -> None:
+def test_alone_keeps_only_allocation_of_given_pod(config: dict[str, Any], pod: Pod) -> None:
     managers = node(regular(16, numa=2), feature_gates=EXCLUSIVE, **config)
     first = admitted(managers, pod)
     other = named("q", init("cpu=2 memory=1Gi", "cpu=2 memory=1Gi"), guaranteed("3", "5Gi"))
     assert alone(managers, admitted(managers, other, grants=first), "p") == first
 
 
-def test_alone_a_pod_keeps_its_blocks_although_memory_is_not_managed_any_more() -> None:
+def test_alone_keeps_memory_blocks_when_memory_manager_is_disabled() -> None:
     managers = node(regular(16, numa=2), feature_gates=EXCLUSIVE, **BOTH)
     held = admitted(managers, named("p", guaranteed("2", "3Gi")))
     off = replace(managers, memory=None)
     assert alone(off, replace(held, memory=replace(held.memory, machine={})), "p").memory.entries == held.memory.entries
 
 
-def test_a_size_that_stays_is_not_judged_anew() -> None:
+def test_unchanged_size_is_not_validated_again() -> None:
     """A set of three threads from before full-pcpus-only: the pod's memory may still grow."""
     managers = node(regular(16, smt=2), feature_gates=EXCLUSIVE)
     pod = named("p", guaranteed("3"))
@@ -185,7 +183,7 @@ def test_a_size_that_stays_is_not_judged_anew() -> None:
     assert resize_pinned(strict, grants, FirstGrant(), pod, sizes(pod, cpu(3, "2Gi"))).grants == grants
 
 
-def test_part_of_a_core_says_which_number_would_do() -> None:
+def test_partial_core_rejection_suggests_valid_count() -> None:
     managers = node(regular(16, smt=2), feature_gates=EXCLUSIVE, cpu_options={"full-pcpus-only": "true"})
     pod = named("p", guaranteed("2"))
     with pytest.raises(PinnedResizeRefusal) as caught:
@@ -193,7 +191,7 @@ def test_part_of_a_core_says_which_number_would_do() -> None:
     assert caught.value.hint.startswith("ask for a multiple of 2 CPUs")
 
 
-def test_who_was_admitted_before_memory_was_managed_has_no_floor_of_it() -> None:
+def test_pod_admitted_before_memory_manager_has_no_memory_floor() -> None:
     before = node(regular(16, numa=2), feature_gates=EXCLUSIVE)
     managers = node(regular(16, numa=2), feature_gates=EXCLUSIVE, **BOTH)
     pod = named("p", guaranteed("2", "4Gi"))

@@ -59,7 +59,7 @@ def test_a_resize_that_fits_is_allocated_then_in_progress_then_done() -> None:
     assert node.reconcile() == []
 
 
-def test_what_does_not_fit_now_is_deferred_with_the_shortfall_and_taken_up_when_a_pod_ends() -> None:
+def test_deferred_resize_reports_shortfall_and_proceeds_when_pod_terminates() -> None:
     node = shared_node()
     other, small = burstable("gu", "cpu=1 memory=64Mi", "cpu=2 memory=64Mi"), burstable("x", "cpu=200m", "cpu=200m")
     node.want(BU, other, small)
@@ -148,7 +148,7 @@ def test_what_does_not_fit_now_is_deferred_with_the_shortfall_and_taken_up_when_
         ),
     ],
 )
-def test_what_can_never_be_is_infeasible(
+def test_resize_that_can_never_fit_is_infeasible(
     allocated: Pod, desired: str, config: dict[str, Any], reason: str, message: str
 ) -> None:
     node = shared_node("cpu=4 memory=8Gi", **config)
@@ -164,7 +164,7 @@ def test_what_can_never_be_is_infeasible(
     assert node.record("p").pod.containers == allocated.containers
 
 
-def test_memory_alone_of_a_pinned_pod_may_change_where_memory_is_not_managed() -> None:
+def test_pinned_pod_can_resize_memory_without_memory_manager() -> None:
     """KEP-5554."""
     node = shared_node("cpu=4 memory=8Gi")
     pod = named("p", guaranteed("2"))
@@ -173,7 +173,7 @@ def test_memory_alone_of_a_pinned_pod_may_change_where_memory_is_not_managed() -
     assert node.cpus("p") == "1-2"
 
 
-def test_a_refused_resize_is_not_applied_by_a_restart_and_ends_when_it_is_withdrawn() -> None:
+def test_rejected_resize_survives_restart_until_withdrawn() -> None:
     node = shared_node("cpu=4 memory=8Gi")
     pod = named("p", guaranteed("1"))
     node.want(pod)
@@ -213,7 +213,7 @@ def test_a_second_resize_waits_while_the_first_is_in_progress_and_both_are_shown
     assert [each.type for each in node.conditions("p")] == ["PodResizePending"]
 
 
-def test_a_shrink_is_charged_in_full_until_the_kernel_says_so() -> None:
+def test_scale_down_is_charged_in_full_until_applied() -> None:
     node = shared_node("cpu=20 memory=8Gi")
     pod = burstable("p", "cpu=8 memory=1Gi", "cpu=64 memory=1Gi")
     node.want(pod)
@@ -232,7 +232,7 @@ def test_a_shrink_is_charged_in_full_until_the_kernel_says_so() -> None:
     assert spelt(effective_requests(node.record("p"))) == "cpu=4 memory=512Mi"
 
 
-def test_an_error_is_said_once_whatever_becomes_of_other_pods() -> None:
+def test_resize_error_is_reported_once_despite_other_pod_changes() -> None:
     node = shared_node("cpu=20 memory=8Gi")
     one, two = burstable("one", "cpu=2", "cpu=64"), burstable("two", "cpu=2", "cpu=64")
     node.want(one, two)
@@ -241,7 +241,7 @@ def test_an_error_is_said_once_whatever_becomes_of_other_pods() -> None:
     assert said(node.kernel({"one": "no"})) == ["resize-completed"]
 
 
-def test_what_frees_goes_first_then_priority_then_quality_of_service_then_the_longest_wait() -> None:
+def test_retry_order_is_decreases_then_priority_then_qos_then_waiting_time() -> None:
     def waiting(pod: Pod, cpu: str, state: ResizeState = ResizeState.DEFERRED, since: float = 1.0) -> PodRecord:
         return PodRecord(pod, resize=Resize(state, desired=sizes(pod, f"cpu={cpu}", "cpu=9"), since_seconds=since))
 
@@ -261,7 +261,7 @@ def test_what_frees_goes_first_then_priority_then_quality_of_service_then_the_lo
     assert order == ["smaller", "important", "sure", "earlier", "later", "new"]
 
 
-def test_a_deferred_resize_is_taken_up_when_another_pod_shrinks() -> None:
+def test_deferred_resize_proceeds_when_another_pod_shrinks() -> None:
     node = shared_node("cpu=10 memory=8Gi")
     one, two = burstable("one", "cpu=6", "cpu=64"), burstable("two", "cpu=3", "cpu=64")
     node.want(one, two)
@@ -302,7 +302,7 @@ def test_pod_level_sizes_of_a_pod_level_allocation_are_infeasible_by_default() -
     assert node_.record("p").resize.message == BY_CPU_MANAGER
 
 
-def test_the_recorded_run_of_a_real_kubelet() -> None:
+def test_resize_matches_recorded_kubelet_run() -> None:
     """The same edits in the same order give the same conditions and the same events, word for word."""
     folder = Path(__file__).resolve().parents[3] / "fixtures" / "kubelet" / "resize-1.36"
     stages = {path.name[:2]: decode_pod(json.loads(path.read_text())) for path in sorted(folder.glob("[01]*.json"))}
@@ -354,7 +354,7 @@ def _content(message: str) -> str:
     return f"{kind} {json.dumps(parsed)}"
 
 
-def test_a_pod_grows_into_memory_only_once_the_pod_that_shrank_has_let_it_go() -> None:
+def test_memory_increase_waits_until_shrinking_pod_releases_memory() -> None:
     node = exclusive_node(regular(8, numa=2), memory_policy="Static", memory_gib=8, topology_policy="single-numa-node")
     db, web = named("db", guaranteed("1")), named("web", guaranteed("1"))
     node.want(db, web)

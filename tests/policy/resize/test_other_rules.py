@@ -53,9 +53,7 @@ def resized(before: dict[str, Any], after: dict[str, Any], old: Pod, new: Pod) -
         pytest.param(POD_SCOPE, pod_level(), pod_level("6"), "1-4", id="a larger pod-level allocation"),
     ],
 )
-def test_without_a_cpu_policy_a_pod_keeps_the_cpus_that_it_was_given(
-    rules: dict[str, Any], old: Pod, new: Pod, held: str
-) -> None:
+def test_pod_keeps_its_cpus_after_cpu_policy_becomes_none(rules: dict[str, Any], old: Pod, new: Pod, held: str) -> None:
     with pytest.raises(PinnedResizeRefusal) as caught:
         resized({**BOTH, **rules}, {**NO_CPU_POLICY, **rules}, old, new)
     assert f"pod p keeps the exclusive CPUs {held} until it ends" in str(caught.value)
@@ -70,7 +68,7 @@ def test_without_a_cpu_policy_a_pod_keeps_the_cpus_that_it_was_given(
         pytest.param(POD_SCOPE, pod_level(), pod_level(memory="6Gi"), "app=2@0 side=4@0", id="a pod-level allocation"),
     ],
 )
-def test_without_a_cpu_policy_memory_is_resized_beside_cpus_that_stay(
+def test_memory_is_resized_and_cpus_are_kept_with_cpu_policy_none(
     rules: dict[str, Any], old: Pod, new: Pod, memory: str
 ) -> None:
     before, after = resized({**BOTH, **rules}, {**NO_CPU_POLICY, **rules}, old, new)
@@ -78,7 +76,7 @@ def test_without_a_cpu_policy_memory_is_resized_beside_cpus_that_stay(
     assert cpus_of(after) == cpus_of(before)
 
 
-def test_memory_of_a_container_that_would_get_none_of_its_own_by_now_stays() -> None:
+def test_memory_of_no_longer_eligible_container_is_kept() -> None:
     """The managers of pods with resources of their own were on when it was admitted, and are off."""
     before, after = resized(BOTH, {**NO_CPU_POLICY, "pod_level": False}, pod_level(), pod_level(memory="6Gi"))
     assert memory_of(after, "p") == memory_of(before, "p") == "app=2@0"
@@ -102,9 +100,7 @@ SCOPES = pytest.mark.parametrize(
         pytest.param(pod_level(memory="6Gi"), "p/app=1-2 p/side=3-4 p=1-4 shared=0,5-15", id="more memory"),
     ],
 )
-def test_a_pod_level_allocation_grows_as_one_whatever_the_scope_has_become(
-    after: dict[str, Any], new: Pod, cpus: str
-) -> None:
+def test_pod_level_allocation_grows_as_a_whole_after_scope_change(after: dict[str, Any], new: Pod, cpus: str) -> None:
     _, got = resized({**BOTH, **POD_SCOPE}, {**BOTH, **after}, pod_level(), new)
     assert cpus_of(got) == cpus
 
@@ -118,7 +114,7 @@ def test_a_pod_level_allocation_grows_as_one_whatever_the_scope_has_become(
         pytest.param(pod_level(memory="3Gi"), "below_first_admission", id="less memory"),
     ],
 )
-def test_a_pod_level_allocation_gives_nothing_back_of_its_first_admission_whatever_the_scope_has_become(
+def test_pod_level_allocation_keeps_initial_size_after_scope_change(
     after: dict[str, Any], new: Pod, reason: str
 ) -> None:
     with pytest.raises(PinnedResizeRefusal) as caught:
@@ -129,7 +125,7 @@ def test_a_pod_level_allocation_gives_nothing_back_of_its_first_admission_whatev
 CONTAINER_SCOPE = {**POD_SCOPE, "topology_scope": "container"}
 
 
-def test_a_pod_with_resources_of_its_own_and_no_pod_level_allocation_is_resized_by_containers() -> None:
+def test_pod_without_pod_level_allocation_is_resized_per_container() -> None:
     new = named("p", guaranteed("3", "2Gi"), app(name="side"), resources=pod_level("5").resources)
     held, got = resized({**BOTH, **CONTAINER_SCOPE}, {**BOTH, **CONTAINER_SCOPE}, pod_level(), new)
     assert (cpus_of(held), cpus_of(got)) == ("p/app=1-2 shared=0,3-15", "p/app=1-3 shared=0,4-15")
@@ -148,7 +144,7 @@ amounts = st.tuples(st.sampled_from(["3", "4", "5"]), st.sampled_from(["3Gi", "4
 
 
 @given(rules, rules, st.sampled_from([plain, pod_level]), amounts, amounts)
-def test_whatever_the_rules_have_become_a_resize_is_answered_and_takes_no_first_cpus(
+def test_resize_after_any_config_change_keeps_initial_cpus(
     before: dict[str, Any], after: dict[str, Any], kind: Any, old: tuple[str, str], new: tuple[str, str]
 ) -> None:
     try:

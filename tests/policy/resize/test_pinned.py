@@ -50,7 +50,7 @@ from tests.policy.resizing import EXCLUSIVE, cpu, exclusive_node, said, sizes
         ),
     ],
 )  # fmt: skip
-def test_growth_and_return(topology: CPUTopology, config: dict[str, Any], steps: dict[int, str]) -> None:
+def test_scale_up_and_back_down(topology: CPUTopology, config: dict[str, Any], steps: dict[int, str]) -> None:
     node = exclusive_node(topology, **config)
     counts = list(steps)
     pod = named("p", guaranteed(str(counts[0])))
@@ -65,7 +65,7 @@ def test_growth_and_return(topology: CPUTopology, config: dict[str, Any], steps:
     assert cpus_of(node.state.grants) == cpus_of(admitted(node.managers, pod))
 
 
-def test_growth_goes_round_the_neighbours() -> None:
+def test_scale_up_skips_cpus_of_other_pods() -> None:
     node = exclusive_node(regular(8))
     a, b = named("a", guaranteed("2")), named("b", guaranteed("2"))
     node.want(a, b)
@@ -73,7 +73,7 @@ def test_growth_goes_round_the_neighbours() -> None:
     assert cpus_of(node.state.grants) == "a/app=1-2,5-6 b/app=3-4 shared=0,7"
 
 
-def test_below_the_first_admission_is_infeasible_and_what_it_had_stays() -> None:
+def test_resize_below_initial_allocation_is_infeasible() -> None:
     node = exclusive_node(regular(8))
     pod = named("p", guaranteed("2"))
     node.want(pod)
@@ -94,7 +94,7 @@ def test_below_the_first_admission_is_infeasible_and_what_it_had_stays() -> None
         ("1500m", "2", "a running container cannot become exclusive"),
     ],
 )
-def test_exclusiveness_neither_begins_nor_ends(before: str, after: str, text: str) -> None:
+def test_resize_cannot_switch_between_exclusive_and_shared_cpus(before: str, after: str, text: str) -> None:
     node = exclusive_node(regular(8))
     pod = named("p", guaranteed(before))
     node.want(pod)
@@ -103,7 +103,7 @@ def test_exclusiveness_neither_begins_nor_ends(before: str, after: str, text: st
     assert text in node.record("p").resize.message
 
 
-def test_a_fraction_of_a_guaranteed_pod_is_resized_in_the_shared_pool() -> None:
+def test_fractional_guaranteed_container_is_resized_in_shared_pool() -> None:
     node = exclusive_node(regular(8))
     pod = named("p", guaranteed("1500m"))
     node.want(pod)
@@ -121,7 +121,7 @@ def test_part_of_a_core_is_infeasible_with_full_pcpus_only() -> None:
     assert resize.message == "SMT Alignment Error: requested 3 cpus not multiple cpus per core = 2"
 
 
-def test_deferred_names_the_numa_node_and_the_amount_and_is_taken_up_when_they_are_free() -> None:
+def test_deferred_resize_reports_numa_shortfall_and_proceeds_when_cpus_are_free() -> None:
     node = exclusive_node(regular(16, numa=2), topology_policy="single-numa-node")
     p, q = named("p", guaranteed("3")), named("q", guaranteed("3"))
     node.want(p, q)
@@ -135,7 +135,7 @@ def test_deferred_names_the_numa_node_and_the_amount_and_is_taken_up_when_they_a
     assert cpus_of(node.state.grants) == "p/app=1-6 shared=0,7-15"
 
 
-def test_more_than_its_numa_node_has_is_infeasible_with_the_amount() -> None:
+def test_resize_beyond_numa_node_capacity_is_infeasible_with_shortfall() -> None:
     node = exclusive_node(regular(16, numa=2), topology_policy="single-numa-node")
     pod = named("p", guaranteed("3"))
     node.want(pod)
@@ -148,7 +148,7 @@ def test_more_than_its_numa_node_has_is_infeasible_with_the_amount() -> None:
     ("policy", "expected"),
     [("best-effort", "1-7,8-9"), ("restricted", "1-7,8-9"), ("none", "1-9")],
 )
-def test_a_growth_beyond_one_numa_node(policy: str, expected: str) -> None:
+def test_scale_up_beyond_one_numa_node(policy: str, expected: str) -> None:
     node = exclusive_node(regular(16, numa=2), topology_policy=policy)
     pod = named("p", guaranteed("3"))
     node.want(pod)
@@ -167,7 +167,7 @@ def test_the_shared_pool_keeps_its_minimum() -> None:
     assert resize.shortfall == (Shortfall("cpu", 1000),)
 
 
-def test_a_growth_uses_what_the_finished_init_container_holds() -> None:
+def test_scale_up_reuses_cpus_of_finished_init_container() -> None:
     node = exclusive_node(regular(6))
     pod = named("p", init(cpu(4), cpu(4)), guaranteed("2"))
     other = named("q", guaranteed("1"))
@@ -179,7 +179,7 @@ def test_a_growth_uses_what_the_finished_init_container_holds() -> None:
     assert cpus_of(node.state.grants) == "p/init=1-4 p/app=1-2 q/app=5 shared=0"
 
 
-def test_one_container_shrinks_for_another_in_one_resize() -> None:
+def test_one_resize_moves_cpus_between_containers() -> None:
     node = exclusive_node(regular(8))
     pod = named("p", guaranteed("2", name="a"), guaranteed("2", name="b"))
     node.want(pod)
@@ -192,7 +192,7 @@ def test_one_container_shrinks_for_another_in_one_resize() -> None:
 # --- memory -------------------------------------------------------------------------------------------------------------
 
 
-def test_memory_grows_where_it_is_then_over_more_nodes_and_comes_back() -> None:
+def test_memory_grows_in_place_then_across_numa_nodes_and_shrinks_back() -> None:
     node = exclusive_node(regular(8, numa=2), memory_policy="Static", topology_policy="best-effort", memory_gib=16)
     pod = named("p", guaranteed("1", "4Gi"))
     node.want(pod)
@@ -203,7 +203,7 @@ def test_memory_grows_where_it_is_then_over_more_nodes_and_comes_back() -> None:
     assert node.state.grants == start
 
 
-def test_memory_that_does_not_fit_its_node_is_deferred_with_the_bytes() -> None:
+def test_memory_that_does_not_fit_numa_node_is_deferred_with_shortfall() -> None:
     node = exclusive_node(regular(8, numa=2), memory_policy="Static", topology_policy="single-numa-node", memory_gib=16)
     p, q = named("p", guaranteed("1", "4Gi")), named("q", guaranteed("1", "8Gi"))
     node.want(p, q)
@@ -215,7 +215,7 @@ def test_memory_that_does_not_fit_its_node_is_deferred_with_the_bytes() -> None:
     assert memory_of(node.state.grants, "p") == "app=10@0"
 
 
-def test_memory_below_the_first_admission_is_infeasible() -> None:
+def test_memory_below_initial_allocation_is_infeasible() -> None:
     node = exclusive_node(regular(8, numa=2), memory_policy="Static")
     pod = named("p", guaranteed("1", "4Gi"))
     node.want(pod)
@@ -223,7 +223,7 @@ def test_memory_below_the_first_admission_is_infeasible() -> None:
     assert node.record("p").resize.reason == "below_first_admission"
 
 
-def test_memory_on_a_numa_node_that_is_gone_is_resized_on_those_that_are_there() -> None:
+def test_memory_on_removed_numa_node_is_resized_on_remaining_nodes() -> None:
     config: dict[str, Any] = {"memory_policy": "Static", "topology_policy": "best-effort", "memory_gib": 16}
     node = exclusive_node(regular(8, numa=2), **config)
     pod = named("p", guaranteed("5", "4Gi"))
@@ -235,7 +235,7 @@ def test_memory_on_a_numa_node_that_is_gone_is_resized_on_those_that_are_there()
     assert memory_of(node.state.grants, "p") == "app=5@0"
 
 
-def test_a_node_of_single_blocks_is_not_drawn_into_a_group() -> None:
+def test_node_with_single_node_blocks_does_not_join_group() -> None:
     node = exclusive_node(regular(8, numa=2), memory_policy="Static", topology_policy="best-effort", memory_gib=16)
     p, q = named("p", guaranteed("1", "4Gi")), named("q", guaranteed("1", "8Gi"))
     node.want(p, q)
@@ -253,7 +253,7 @@ def test_a_node_of_single_blocks_is_not_drawn_into_a_group() -> None:
         pytest.param("container", None, id="seven CPUs of one container need one, which lacks them"),
     ],
 )
-def test_in_pod_scope_what_grows_is_aligned_for_the_total_of_the_pod(scope: str, affinity: Hint | None) -> None:
+def test_pod_scope_aligns_increase_for_total_request_of_pod(scope: str, affinity: Hint | None) -> None:
     managers = node(regular(16, numa=2), feature_gates=EXCLUSIVE, topology_policy="restricted", topology_scope=scope)
     pod = named("p", guaranteed("4"), guaranteed("2", name="b"))
     grants = admitted(managers, pod)
@@ -269,7 +269,7 @@ def test_in_pod_scope_what_grows_is_aligned_for_the_total_of_the_pod(scope: str,
 
 
 @pytest.mark.parametrize("wanted", [cpu(3, "1Gi"), cpu(2, "2Gi"), cpu(3, "2Gi")])
-def test_only_what_grows_is_aligned_anew_and_the_tables_follow(wanted: str) -> None:
+def test_only_growing_containers_are_realigned(wanted: str) -> None:
     managers = node(regular(16, numa=2), feature_gates=EXCLUSIVE, memory_policy="Static", topology_policy="restricted")
     pod = named("p", guaranteed("2"), guaranteed("2", name="b"))
     resized = resize_pinned(managers, admitted(managers, pod), FirstGrant(), pod, sizes(pod, wanted))
@@ -278,7 +278,7 @@ def test_only_what_grows_is_aligned_anew_and_the_tables_follow(wanted: str) -> N
 
 
 @pytest.mark.parametrize("scope", ["container", "pod"])
-def test_memory_that_its_node_lacks_is_refused_by_the_policy_not_only_for_want_of_room(scope: str) -> None:
+def test_topology_policy_rejects_memory_increase_beyond_numa_node(scope: str) -> None:
     managers = node(
         regular(16, numa=2),
         feature_gates=EXCLUSIVE,
@@ -293,7 +293,7 @@ def test_memory_that_its_node_lacks_is_refused_by_the_policy_not_only_for_want_o
     assert (caught.value.never, caught.value.reason) == (False, "TopologyAffinityError")
 
 
-def test_in_pod_scope_a_container_that_shares_adds_nothing_to_the_total() -> None:
+def test_pod_scope_total_excludes_shared_containers() -> None:
     managers = node(regular(16, numa=2), feature_gates=EXCLUSIVE, topology_policy="restricted", topology_scope="pod")
     pod = named("p", guaranteed("4"), guaranteed("500m", name="b"))
     resized = resize_pinned(managers, admitted(managers, pod), FirstGrant(), pod, sizes(pod, cpu(7)))
@@ -316,7 +316,7 @@ def test_in_pod_scope_memory_grows_on_the_node_of_its_pod() -> None:
     assert memory_of(resized.grants, "p") == "app=2@1"
 
 
-def test_memory_that_needs_another_node_takes_the_one_that_all_agree_on() -> None:
+def test_memory_extends_to_numa_node_of_merged_hint() -> None:
     """The near one, with prefer-closest-numa-nodes; the lowest one otherwise."""
     rows = {0: (10, 30, 12), 1: (30, 10, 30), 2: (12, 30, 10)}
     for closest, nodes in (("true", "0,2"), ("false", "0,1")):
@@ -338,7 +338,7 @@ def test_memory_that_needs_another_node_takes_the_one_that_all_agree_on() -> Non
 # --- what is first ------------------------------------------------------------------------------------------------------
 
 
-def test_without_a_known_first_admission_what_is_held_is_the_floor() -> None:
+def test_current_allocation_is_floor_when_initial_one_is_unknown() -> None:
     """A state imported from a kubelet's files does not name it."""
     managers = node(regular(8), feature_gates=EXCLUSIVE)
     pod = named("p", guaranteed("4"))
@@ -350,7 +350,7 @@ def test_without_a_known_first_admission_what_is_held_is_the_floor() -> None:
     assert str(grown.cpu.entries["p"]["app"]) == "1-6"
 
 
-def test_a_cpu_of_the_first_set_that_was_exchanged_does_not_hold_up_a_shrink() -> None:
+def test_replaced_initial_cpu_does_not_block_scale_down() -> None:
     managers = node(regular(8), feature_gates=EXCLUSIVE)
     pod = named("p", guaranteed("2"))
     first = FirstGrant.of(admitted(managers, pod), "p")

@@ -77,7 +77,7 @@ def with_init(own: int) -> Pod:
         pytest.param(3, 3, "b/own=2-3,6 b/app=2-3 b/side=6-8", id="a sidecar takes some of it: others in their place"),
     ],
 )
-def test_an_init_container_keeps_its_slice_while_it_is_whole(own: int, sidecars: int, expected: str) -> None:
+def test_init_container_keeps_its_slice_while_all_cpus_are_available(own: int, sidecars: int, expected: str) -> None:
     node = exclusive_node(regular(10), topology_policy="best-effort", topology_scope="pod")
     pod = with_init(own)
     node.want(pod)
@@ -134,7 +134,7 @@ Z = named("y", guaranteed("3"))
         ),
     ],
 )  # fmt: skip
-def test_what_runs_on_stays_where_it_is_when_a_pod_level_allocation_shrinks(
+def test_shrinking_pod_level_allocation_does_not_move_running_containers(
     numa: int, sizes_in_turn: list[Pod], before: str, after: str
 ) -> None:
     """before: at its largest."""
@@ -147,7 +147,7 @@ def test_what_runs_on_stays_where_it_is_when_a_pod_level_allocation_shrinks(
     assert seen[-1] == after
 
 
-def test_a_pod_level_allocation_that_shrinks_keeps_slices_that_leave_nothing_over() -> None:
+def test_shrinking_pod_level_allocation_keeps_slices_that_fill_it() -> None:
     node = exclusive_node(regular(16, numa=2), topology_policy="best-effort", topology_scope="pod")
     first = named("x", guaranteed("1"))
     node.want(first)
@@ -176,7 +176,7 @@ APART_CPUS = "b/main=2 b/side=3 x/app=1 y/app=4-7 b=2-3 shared=0"
         pytest.param(pod_level(2, 1), APART_CPUS, id="nothing more"),
     ],
 )
-def test_where_cpus_and_memory_lie_apart_a_strict_policy_lets_nothing_grow_and_the_rest_be(
+def test_strict_policy_rejects_only_increases_when_cpus_and_memory_are_misaligned(
     after: Pod, expected: str | None
 ) -> None:
     """Admitted under best-effort: CPUs were left on NUMA node 0 only, memory on node 1 only."""
@@ -215,7 +215,7 @@ def memory_pod(memory: str, cpus: int = 2) -> Pod:
 
 
 @pytest.mark.parametrize("cpu_policy", ["static", "none"])
-def test_the_memory_of_a_pod_level_allocation_grows_over_more_nodes_and_comes_back(cpu_policy: str) -> None:
+def test_pod_level_memory_grows_across_numa_nodes_and_shrinks_back(cpu_policy: str) -> None:
     """What has no slice shares the rest of the pod's bytes, wherever these are; no policy of CPUs is needed for it."""
     managers: dict[str, Any] = {"cpu_policy": cpu_policy, "memory_policy": "Static", "memory_gib": 16}
     node = exclusive_node(regular(8, numa=2), topology_policy="best-effort", topology_scope="pod", **managers)
@@ -236,7 +236,7 @@ def test_the_memory_of_a_pod_level_allocation_grows_over_more_nodes_and_comes_ba
     assert node.state.grants == first
 
 
-def test_hugepages_of_which_no_container_has_a_part_of_its_own_are_shared_by_all_when_memory_grows() -> None:
+def test_shared_hugepages_stay_shared_when_memory_grows() -> None:
     managers = managed(regular(8), hugepages={"2Mi": 1}, topology_policy="best-effort", **{**APART, "memory_gib": 32})
     old, new = (
         named(
@@ -264,7 +264,7 @@ def blocks_of(grants: Grants) -> dict[str, str]:
     }
 
 
-def test_memory_of_an_init_container_that_has_ended_does_not_come_back_with_a_resize() -> None:
+def test_resize_does_not_restore_memory_of_terminated_init_container() -> None:
     node = exclusive_node(regular(8), topology_policy="best-effort", topology_scope="pod", memory_policy="Static")
     node.want(memory_pod("6Gi"))
     node.state = start_container(node.state, "b", "app")
@@ -281,7 +281,7 @@ def test_memory_of_an_init_container_that_has_ended_does_not_come_back_with_a_re
         ),
     ],
 )
-def test_what_a_pod_level_allocations_memory_cannot_become(pod: Pod, reason: str) -> None:
+def test_invalid_pod_level_memory_resizes_are_rejected(pod: Pod, reason: str) -> None:
     node = exclusive_node(regular(8), topology_policy="best-effort", topology_scope="pod", memory_policy="Static")
     node.want(memory_pod("6Gi"))
     before = node.state.grants
@@ -292,7 +292,7 @@ def test_what_a_pod_level_allocations_memory_cannot_become(pod: Pod, reason: str
     assert node.state.grants == before
 
 
-def test_a_pod_level_allocation_that_cannot_grow_where_its_memory_is_waits() -> None:
+def test_pod_level_increase_is_deferred_when_its_numa_node_is_full() -> None:
     node = exclusive_node(
         regular(8, numa=2),
         topology_policy="single-numa-node",

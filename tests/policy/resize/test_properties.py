@@ -104,7 +104,7 @@ def histories(draw: st.DrawFn) -> tuple[Managers, list[tuple[Grants, dict[str, R
 
 
 @given(histories())
-def test_every_cpu_stays_in_one_set_and_no_neighbour_ever_loses_one(history: Any) -> None:
+def test_every_cpu_has_one_owner_and_other_pods_lose_none(history: Any) -> None:
     managers, states = history
     for before, (grants, _, uid) in itertools.pairwise(states):
         seen = grants.cpu.default
@@ -121,7 +121,7 @@ def test_every_cpu_stays_in_one_set_and_no_neighbour_ever_loses_one(history: Any
 
 
 @given(histories())
-def test_what_the_first_admission_gave_is_never_taken_away(history: Any) -> None:
+def test_initial_allocation_is_never_taken_away(history: Any) -> None:
     managers, states = history
     for grants, running, _ in states:
         for uid, one in running.items():
@@ -143,7 +143,7 @@ def test_what_the_first_admission_gave_is_never_taken_away(history: Any) -> None
 
 
 @given(histories())
-def test_a_resize_changes_only_in_one_direction_and_gives_what_is_asked(history: Any) -> None:
+def test_resize_is_monotonic_and_allocates_requested_amount(history: Any) -> None:
     managers, states = history
     for (before, _, _), (after, running, uid) in itertools.pairwise(states):
         asked = exclusive_requests(running[uid].pod, managers.gates)
@@ -159,7 +159,7 @@ def test_a_resize_changes_only_in_one_direction_and_gives_what_is_asked(history:
 
 
 @given(histories())
-def test_the_tables_of_memory_add_up_and_a_restart_changes_nothing(history: Any) -> None:
+def test_memory_tables_add_up_and_survive_restart(history: Any) -> None:
     managers, states = history
     for grants, _, _ in states:
         charged = sum(block.size for blocks in grants.memory.pod_entries.values() for block in blocks) + sum(
@@ -176,7 +176,7 @@ def test_the_tables_of_memory_add_up_and_a_restart_changes_nothing(history: Any)
 
 
 @given(histories())
-def test_a_pod_that_goes_back_to_its_first_size_has_its_first_sets_again(history: Any) -> None:
+def test_returning_to_initial_size_restores_initial_allocation(history: Any) -> None:
     managers, states = history
     first_pods = {uid: one.pod for uid, one in states[0][1].items()}
     grants, running, _ = states[-1]
@@ -194,7 +194,7 @@ def test_a_pod_that_goes_back_to_its_first_size_has_its_first_sets_again(history
 
 
 @given(histories())
-def test_ending_every_pod_leaves_nothing_behind(history: Any) -> None:
+def test_terminating_every_pod_releases_everything(history: Any) -> None:
     managers, states = history
     grants, running, _ = states[-1]
     for uid in running:
@@ -203,7 +203,7 @@ def test_ending_every_pod_leaves_nothing_behind(history: Any) -> None:
 
 
 @given(histories())
-def test_grown_sets_keep_the_alignment_that_options_and_policy_promise(history: Any) -> None:
+def test_grown_cpusets_keep_required_alignment(history: Any) -> None:
     managers, states = history
     topology = managers.machine.topology
     # the kubelet counts the free thread of a half-reserved core as a physical CPU, so there an admission may split cores too
@@ -222,7 +222,7 @@ def test_grown_sets_keep_the_alignment_that_options_and_policy_promise(history: 
 
 
 @given(histories())
-def test_a_pod_level_allocation_stays_its_slices_and_the_pods_shared_pool(history: Any) -> None:
+def test_pod_level_allocation_equals_slices_plus_pod_shared_pool(history: Any) -> None:
     managers, states = history
     for grants, running, _ in states:
         for uid, pod_cpus in grants.cpu.pod_entries.items():
@@ -238,7 +238,7 @@ def test_a_pod_level_allocation_stays_its_slices_and_the_pods_shared_pool(histor
 
 
 @given(histories(), st.data())
-def test_deferred_means_that_it_would_fit_alone(history: Any, data: st.DataObject) -> None:
+def test_deferred_resize_would_fit_on_otherwise_empty_node(history: Any, data: st.DataObject) -> None:
     managers, states = history
     grants, running, _ = states[-1]
     if not running:

@@ -72,13 +72,13 @@ def lacks(managers: Managers, *pods: Pod) -> tuple[Shortfall, ...]:
         ),
     ],
 )  # fmt: skip
-def test_the_cpus_that_a_pod_lacks(
+def test_cpu_shortfall_of_resize(
     cpus: int, numa: int, config: dict[str, Any], pods: tuple[Pod, ...], expected: tuple[Shortfall, ...]
 ) -> None:
     assert lacks(node(regular(cpus, numa=numa), **config), *pods) == expected
 
 
-def test_its_own_node_is_no_other_one_however_much_is_free_there() -> None:
+def test_current_numa_node_is_not_counted_as_additional_node() -> None:
     """Node 1 has seven CPUs more, node 2 two: both are needed."""
     managers = node(regular(24, numa=3), **RESTRICTED)
     held = admitted(managers, named("x", guaranteed("7")), named("y", guaranteed("8")), named("z", guaranteed("6")))
@@ -87,7 +87,7 @@ def test_its_own_node_is_no_other_one_however_much_is_free_there() -> None:
     assert pinned_shortfall(managers, held, p(10)) == ()
 
 
-def test_cpus_that_lie_on_more_nodes_than_the_policy_of_now_wants_are_not_counted() -> None:
+def test_no_shortfall_for_cpus_spanning_more_nodes_than_policy_allows() -> None:
     before, now = (node(regular(12, numa=3), **config) for config in (BEST, SINGLE))
     assert cpus_of(admitted(before, p(7))) == "p/app=1-7 shared=0,8-11"
     assert pinned_shortfall(now, refit(now, admitted(before, p(7))), p(8)) == ()
@@ -119,13 +119,13 @@ def test_cpus_that_lie_on_more_nodes_than_the_policy_of_now_wants_are_not_counte
         ),
     ],
 )  # fmt: skip
-def test_the_memory_that_a_pod_lacks(
+def test_memory_shortfall_of_resize(
     config: dict[str, Any], pods: tuple[Pod, ...], expected: tuple[Shortfall, ...]
 ) -> None:
     assert lacks(node(regular(8, numa=2), memory_policy="Static", memory_gib=16, **config), *pods) == expected
 
 
-def test_a_pod_that_shares_lacks_nothing_of_this_kind() -> None:
+def test_shared_pod_has_no_pinned_shortfall() -> None:
     managers = node(regular(8, numa=2), memory_policy="Static", **SINGLE)
     shares = named("p", app("cpu=1", "cpu=9"))
     assert lacks(managers, shares, named("p", app("cpu=100", "cpu=200"))) == ()

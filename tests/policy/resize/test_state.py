@@ -45,7 +45,7 @@ def test_the_spec_is_desired_and_the_status_has_allocated_and_actual_sizes() -> 
     assert (shown.resources, shown.status.allocated_resources, shown.status.resources) == (None, None, None)
 
 
-def test_a_pods_own_sizes_are_shown_in_the_same_way() -> None:
+def test_pod_level_sizes_are_shown_in_spec_and_status() -> None:
     shown = as_status(terms(8, 4, 2, ("cpu=9", "cpu=6", "cpu=5")))
     assert both(shown.resources) == "cpu=9; cpu=9"
     assert spelt(shown.status.allocated_resources) == "cpu=6"
@@ -53,7 +53,7 @@ def test_a_pods_own_sizes_are_shown_in_the_same_way() -> None:
     assert (spelt(shown.status.resources.requests), spelt(shown.status.resources.limits)) == ("cpu=5", "cpu=5")
 
 
-def test_sizes_that_are_not_known_are_those_that_are_allocated() -> None:
+def test_unknown_sizes_default_to_allocated() -> None:
     settled = as_status(PodRecord(pod(4, "cpu=6")))
     assert settled.containers == pod(4).containers
     assert both(settled.status.container_statuses[0].resources) == "cpu=4; cpu=14"
@@ -75,7 +75,7 @@ def test_sizes_that_are_not_known_are_those_that_are_allocated() -> None:
         pytest.param(ResizeState.INFEASIBLE, 4, id="a wish that can never be does not count"),
     ],
 )
-def test_what_each_container_counts_for(state: ResizeState, cpus: int) -> None:
+def test_effective_requests_per_container(state: ResizeState, cpus: int) -> None:
     record = terms(8, 4, 2)
     shown = as_status(replace(record, resize=replace(record.resize, state=state)))
     counted = {name: spelt(requests) for name, requests in effective_container_requests(shown).items()}
@@ -89,7 +89,7 @@ def test_what_each_container_counts_for(state: ResizeState, cpus: int) -> None:
 # --- between two sizes --------------------------------------------------------------------------------------------------
 
 
-def test_between_two_sizes_the_larger_of_each_amount_may_be_in_force() -> None:
+def test_largest_takes_maximum_of_each_amount() -> None:
     one = named(
         "p", app("cpu=4 memory=1Gi", "cpu=5 memory=2Gi"), app("cpu=1", name="side"), resources=sized("cpu=6", "cpu=7")
     )
@@ -114,11 +114,11 @@ def test_between_two_sizes_the_larger_of_each_amount_may_be_in_force() -> None:
         pytest.param(pod(2), "no", ResizeState.ERROR, id="it cannot be put in force"),
     ],
 )
-def test_the_state_of_a_pod_of_which_no_resize_waits(actual: Pod | None, error: str, state: ResizeState) -> None:
+def test_resize_state_without_pending_resize(actual: Pod | None, error: str, state: ResizeState) -> None:
     assert headline(Resize(actual=actual, error=error)) is state
 
 
-def test_an_unanswered_resize_is_no_condition() -> None:
+def test_undecided_resize_has_no_condition() -> None:
     assert conditions(Resize(ResizeState.PENDING, desired=pod(3))) == ()
     assert conditions(Resize(ResizeState.DEFERRED)) == ()
 
@@ -135,7 +135,7 @@ def test_a_pod_without_a_priority_has_priority_0() -> None:
     assert [each.pod.name for each in retry_order(records, pod_level_resources=True)] == ["one", "none", "minus"]
 
 
-def test_a_pod_is_guaranteed_by_its_own_resources_where_these_count() -> None:
+def test_pod_level_resources_determine_qos_class_for_retry_order() -> None:
     def waiting(name: str, allocated: Pod, desired: Pod) -> PodRecord:
         return PodRecord(allocated, resize=Resize(ResizeState.DEFERRED, desired=desired))
 
@@ -183,13 +183,15 @@ WHOLE = named("p", app(), resources=sized("cpu=2 memory=1Gi", "cpu=2 memory=1Gi"
         ),
     ],
 )  # fmt: skip
-def test_what_an_api_server_refuses(allocated: Pod, desired: Pod, *, pod_level: bool, expected: list[str]) -> None:
+def test_invalid_resizes_are_rejected_like_api_server(
+    allocated: Pod, desired: Pod, *, pod_level: bool, expected: list[str]
+) -> None:
     found = resize_violations(allocated, desired, pod_level_resources=pod_level)
     assert all(each.value == "" for each in found if "removed" in each.rule or "immutable" in each.rule)
     assert [str(each).replace(f' Invalid value: "{each.value}":', "") for each in found] == expected
 
 
-def test_containers_must_fit_their_pods_own_resources_where_these_count() -> None:
+def test_resized_containers_must_fit_pod_level_resources() -> None:
     larger = replace(WHOLE, containers=(app("cpu=3", "cpu=3"),))
     allocated = replace(WHOLE, containers=(app("cpu=1", "cpu=1"),))
     assert resize_violations(allocated, larger, pod_level_resources=True)

@@ -48,7 +48,7 @@ def given_to(*masks: int, among: Sequence[int] = (), container: str = "app") -> 
         pytest.param(0b11, (0b100,), (0b100,), "no preference", id="near to a node that this machine has not"),
     ],
 )
-def test_hints_of_given_devices(nodes: int, held: tuple[int, ...], existing: tuple[int, ...], hints: str) -> None:
+def test_hints_for_allocated_devices(nodes: int, held: tuple[int, ...], existing: tuple[int, ...], hints: str) -> None:
     told = device_hints(nodes, given_to(*held, among=existing)).containers.get("app")
     assert sorted(said(told).split()) == sorted(hints.split())
 
@@ -63,7 +63,7 @@ def reference(nodes: int, held: Sequence[int], existing: Sequence[int]) -> set[H
 
 
 @given(st.data())
-def test_hints_are_those_of_a_plain_enumeration(data: st.DataObject) -> None:
+def test_device_hints_match_enumeration(data: st.DataObject) -> None:
     nodes = node_mask(data.draw(st.sets(st.integers(0, 6), min_size=1, max_size=5)))
     near = st.sets(st.sampled_from(node_ids(nodes)), min_size=1).map(node_mask)
     existing = data.draw(st.lists(near, min_size=1, max_size=6))
@@ -74,7 +74,7 @@ def test_hints_are_those_of_a_plain_enumeration(data: st.DataObject) -> None:
     assert set(enumerate_hints(told[GPU])) == reference(nodes, masks, existing)
 
 
-def test_many_nodes_and_devices_near_to_several_give_a_bound_and_say_so() -> None:
+def test_multi_node_devices_on_large_machine_give_inexact_bound() -> None:
     nodes = (1 << 40) - 1
     existing = [0b11 << node for node in range(39)]
     told = device_hints(nodes, given_to(*existing, among=existing)).containers["app"]
@@ -85,18 +85,18 @@ def test_many_nodes_and_devices_near_to_several_give_a_bound_and_say_so() -> Non
     assert hints.is_open()
 
 
-def test_the_pod_as_a_whole_has_all_devices_of_its_containers() -> None:
+def test_pod_hints_combine_devices_of_all_containers() -> None:
     devices = PodDevices({"a": {GPU: (0b01,)}, "b": {GPU: (0b10,), NIC: (0b10,)}}, {GPU: (0b01, 0b10)})
     hints = device_hints(0b11, devices)
     assert [said(hints.containers[name]) for name in ("a", "b")] == ["0 0-1?", "1 0-1?"]
     assert (said(hints.pod), said(hints.pod, NIC)) == ("0-1", "1 0-1?")
 
 
-def test_devices_that_are_not_known_say_nothing() -> None:
+def test_unknown_devices_give_no_preference() -> None:
     assert device_hints(0b11, None) == DeviceHints()
 
 
-def test_nor_do_devices_that_are_near_to_no_node() -> None:
+def test_devices_without_numa_node_give_no_preference() -> None:
     assert device_hints(0b11, given_to(0)) == DeviceHints()
 
 
@@ -109,7 +109,7 @@ def test_nor_do_devices_that_are_near_to_no_node() -> None:
         pytest.param((1 << 40) - 1, tuple(1 << node for node in range(20)), 20, id="each near to one of many nodes"),
     ],
 )
-def test_what_can_be_counted_is_exact(nodes: int, existing: tuple[int, ...], size: int) -> None:
+def test_hints_for_single_node_devices_are_exact(nodes: int, existing: tuple[int, ...], size: int) -> None:
     told = device_hints(nodes, given_to(*existing)).containers["app"]
     assert told is not None
     hints = told[GPU]
@@ -124,7 +124,7 @@ def test_cpus_follow_a_device_to_its_node() -> None:
     assert verdict.grants.cpu.entries["p"]["app"] <= CPUSet.parse("8-15")
 
 
-def test_in_pod_scope_all_containers_go_where_the_device_of_one_is() -> None:
+def test_pod_scope_aligns_all_containers_with_device_of_one() -> None:
     managers = node(regular(16, numa=2), topology_policy="restricted", topology_scope="pod")
     pod = named("p", guaranteed("2", name="a"), guaranteed("2", name="b"))
     hints = device_hints(managers.machine.numa_mask, given_to(0b10, container="b"))
@@ -132,7 +132,7 @@ def test_in_pod_scope_all_containers_go_where_the_device_of_one_is() -> None:
     assert granted["a"] | granted["b"] <= CPUSet.parse("8-15")
 
 
-def test_a_device_where_no_cpus_are_left_refuses_under_a_strict_policy() -> None:
+def test_strict_policy_rejects_pod_when_device_node_has_no_free_cpus() -> None:
     managers = node(regular(16, numa=2), topology_policy="single-numa-node")
     grants = admit(
         managers,
@@ -148,7 +148,7 @@ def test_a_device_where_no_cpus_are_left_refuses_under_a_strict_policy() -> None
 
 
 @given(st.data())
-def test_what_is_admitted_with_devices_lies_within_the_merged_affinity(data: st.DataObject) -> None:
+def test_allocation_with_devices_stays_within_merged_affinity(data: st.DataObject) -> None:
     """And under these policies every device is near to a node of it."""
     policy = data.draw(st.sampled_from(["restricted", "single-numa-node"]))
     scope = data.draw(st.sampled_from(["container", "pod"]))

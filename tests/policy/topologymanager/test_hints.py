@@ -57,19 +57,19 @@ def test_cpu_hints(free: str, reusable: str, n: int, expected: str) -> None:
     assert shown(hints) == expected
 
 
-def test_with_align_by_socket_a_mask_is_preferred_that_spans_as_few_sockets_as_would_do() -> None:
+def test_align_by_socket_prefers_masks_spanning_fewest_sockets() -> None:
     topology = cpus_per_node(2, 2, 2, 2, sockets=2)
     hints = cpu_hints(topology, CPUSet.parse("1-7"), CPUSet(), 2, align_by_socket=True)
     assert shown(hints) == "1+ 2+ 3+ 01+ 02 03 12 13 23+ 012 013 023 123 0123"
 
 
-def test_with_align_by_socket_as_many_nodes_as_are_needed_are_preferred_wherever_they_are() -> None:
+def test_align_by_socket_still_prefers_minimal_node_count_across_sockets() -> None:
     topology = cpus_per_node(2, 2, 2, 2, sockets=2)
     hints = cpu_hints(topology, topology.all, CPUSet(), 3, align_by_socket=True)
     assert shown(hints) == "01+ 02+ 03+ 12+ 13+ 23+ 012 013 023 123 0123"
 
 
-def test_with_align_by_socket_nodes_that_do_not_come_out_even_are_counted_per_socket_as_whole_ones() -> None:
+def test_align_by_socket_rounds_socket_count_up() -> None:
     """Five nodes in three sockets are one node per socket, an integer division in the kubelet: three nodes may span three."""
     topology = cpus_per_node(2, 2, 2, 2, 2, sockets=3)
     hints = cpu_hints(topology, topology.all, CPUSet(), 5, align_by_socket=True)
@@ -78,7 +78,7 @@ def test_with_align_by_socket_nodes_that_do_not_come_out_even_are_counted_per_so
     assert not hints.prefers(0b01111), "four nodes in two sockets"
 
 
-def test_a_request_that_no_cpus_are_free_for_is_impossible_not_without_preference() -> None:
+def test_request_without_free_cpus_has_empty_hints() -> None:
     assert cpu_hints(cpus_per_node(2, 2), CPUSet(), CPUSet(), 1, align_by_socket=False) == ()
 
 
@@ -140,7 +140,7 @@ def test_memory_hints(machine: list[NUMANodeState], request_gib: int, expected: 
     assert shown(hints.get("memory", ())) == expected
 
 
-def test_every_memory_resource_has_the_hints_that_all_of_them_together_allow() -> None:
+def test_all_memory_resources_share_combined_hints() -> None:
     machine = {0: memory_node(0, 4, pages=0), 1: memory_node(1, 4, pages=2)}
     hints = memory_hints(machine, {"memory": 2 * GIB, "hugepages-2Mi": GIB}, {})
     assert {resource: shown(family) for resource, family in hints.items()} == {
@@ -149,7 +149,7 @@ def test_every_memory_resource_has_the_hints_that_all_of_them_together_allow() -
     }
 
 
-def test_preferred_is_what_has_room_for_all_memory_resources_together() -> None:
+def test_preferred_memory_hint_fits_all_memory_resources() -> None:
     machine = {node: memory_node(node, 4, pages=2) for node in range(3)}
     request = {"memory": GIB, "hugepages-2Mi": 3 * GIB}
     family = memory_family(machine, request, {})
@@ -160,59 +160,59 @@ def test_preferred_is_what_has_room_for_all_memory_resources_together() -> None:
 
 @pytest.mark.parametrize("assignments", [0, 1])
 @pytest.mark.parametrize("others", [{}, {"memory": GIB}])
-def test_a_node_that_does_not_list_a_page_size_has_none_of_it(others: dict[str, int], assignments: int) -> None:
+def test_node_without_hugepage_size_has_zero_of_it(others: dict[str, int], assignments: int) -> None:
     without = NUMANodeState(assignments, 0b10, {"memory": MemoryTable(4 * GIB, 0, 4 * GIB, 0, 4 * GIB)})
     request = {**others, "hugepages-2Mi": GIB}
     hints = memory_hints({0: memory_node(0, 4, pages=1), 1: without}, request, {})
     assert shown(hints["hugepages-2Mi"]) == ("0+" if assignments else "0+ 01")
 
 
-def test_none_of_a_page_size_can_be_had_from_a_node_that_does_not_list_it() -> None:
+def test_zero_hugepages_request_fits_node_without_that_size() -> None:
     without = NUMANodeState(1, 0b1, {"memory": MemoryTable(4 * GIB, 0, 4 * GIB, 0, 4 * GIB)})
     assert shown(memory_hints({0: without}, {"memory": GIB, "hugepages-2Mi": 0}, {})["memory"]) == "0+"
 
 
-def test_memory_of_finished_init_containers_counts_for_exactly_their_mask() -> None:
+def test_reusable_init_memory_counts_only_for_its_exact_mask() -> None:
     machine = {0: memory_node(0, 1, allocatable=4, assignments=1), 1: memory_node(1, 1, allocatable=4)}
     hints = memory_hints(machine, {"memory": 3 * GIB}, {0b01: {"memory": 2 * GIB}})
     assert shown(hints["memory"]) == "0+"
 
 
-def test_memory_of_finished_init_containers_counts_on_a_free_node_too() -> None:
+def test_reusable_init_memory_counts_on_unused_node() -> None:
     machine = {0: memory_node(0, 1, allocatable=4), 1: memory_node(1, 1, allocatable=4)}
     hints = memory_hints(machine, {"memory": 3 * GIB}, {0b01: {"memory": 2 * GIB}})
     assert shown(hints["memory"]) == "0+"
 
 
-def test_memory_to_be_used_again_on_a_node_that_has_gone_is_no_place() -> None:
+def test_no_hint_for_reusable_memory_on_removed_node() -> None:
     machine = {0: memory_node(0, 1), 1: memory_node(1, 1)}
     hints = memory_hints(machine, {"memory": 2 * GIB}, {0b100: {"memory": 4 * GIB}, 0b110: {"memory": 4 * GIB}})
     assert shown(hints["memory"]) == "01+"
 
 
-def test_memory_to_be_used_again_on_no_node_is_no_place() -> None:
+def test_no_hint_for_reusable_memory_with_empty_mask() -> None:
     hints = memory_hints({0: memory_node(0, 1)}, {"memory": 0}, {0: {"memory": GIB}})
     assert [hint.affinity for hint in enumerate_hints(hints["memory"])] == [0b1]
 
 
-def test_no_memory_hint_at_all_is_no_preference() -> None:
+def test_missing_memory_hints_mean_no_preference() -> None:
     assert memory_hints({0: memory_node(0, 1)}, {"memory": 2 * GIB}, {}) == {}
 
 
-def test_the_hints_of_a_large_machine_are_not_listed() -> None:
+def test_enumerating_hints_fails_on_large_machine() -> None:
     topology = cpus_per_node(*[2] * 34)
     hints = cpu_hints(topology, topology.all, CPUSet(), 3, align_by_socket=False)
     with pytest.raises(TooManyHintsError, match="34 NUMA nodes have too many hints to list"):
         enumerate_hints(hints)
 
 
-def test_those_of_sixteen_nodes_are() -> None:
+def test_hints_of_sixteen_nodes_can_be_enumerated() -> None:
     topology = cpus_per_node(*[1] * 16)
     hints = cpu_hints(topology, topology.all, CPUSet(), 16, align_by_socket=False)
     assert enumerate_hints(hints) == (Hint((1 << 16) - 1, True),)
 
 
-def test_a_width_that_cannot_be_proven_is_a_bound_and_said_to_be() -> None:
+def test_unproven_preferred_size_is_marked_inexact() -> None:
     """Amounts without a pattern on 64 nodes, tight in three resources at once: no fewer nodes than each of them needs alone."""
     amounts = {f"hugepages-{k}Mi": [node * 7919 * k % 8191 for node in range(64)] for k in (1, 31, 577)}
     machine = {
@@ -239,13 +239,13 @@ def test_a_width_that_cannot_be_proven_is_a_bound_and_said_to_be() -> None:
         pytest.param(0b10000, False, id="no socket at all"),
     ],
 )
-def test_a_mask_is_preferred_by_its_nodes_or_by_its_sockets(mask: int, *, preferred: bool) -> None:
+def test_mask_is_preferred_by_node_count_or_socket_count(mask: int, *, preferred: bool) -> None:
     hints = CapacityHints(0b11111, (), 3, sockets={0: 0b1, 1: 0b1, 2: 0b10, 3: 0b10}, socket_count=1)
     assert hints.prefers(mask) is preferred
 
 
 @given(st.data())
-def test_cpu_hints_are_those_of_plain_enumeration(data: st.DataObject) -> None:
+def test_cpu_hints_match_enumeration(data: st.DataObject) -> None:
     topology = data.draw(topologies(6))
     taken = data.draw(cpu_subsets(topology))
     reusable = data.draw(cpu_subsets(topology)) & taken if data.draw(st.booleans()) else CPUSet()
@@ -256,7 +256,7 @@ def test_cpu_hints_are_those_of_plain_enumeration(data: st.DataObject) -> None:
 
 
 @given(memory_machines(6), requests(), st.data())
-def test_memory_hints_are_those_of_plain_enumeration(
+def test_memory_hints_match_enumeration(
     machine: dict[int, NUMANodeState], request: dict[str, int], data: st.DataObject
 ) -> None:
     reusable = data.draw(reusable_memory(len(machine)))
@@ -266,6 +266,6 @@ def test_memory_hints_are_those_of_plain_enumeration(
     assert listed == {resource: set(family) for resource, family in expected.items()}
 
 
-def test_listing_keeps_explicit_hints_as_they_are() -> None:
+def test_enumeration_returns_explicit_hints_unchanged() -> None:
     assert enumerate_hints((Hint(None, True), Hint(0b10, False))) == (Hint(None, True), Hint(0b10, False))
     assert enumerate_hints(None) == ()

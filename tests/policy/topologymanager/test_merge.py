@@ -82,13 +82,13 @@ def merged(
         pytest.param([], "012+ admitted", id="no providers"),
     ],
 )
-def test_restricted(resources: list[str], expected: str) -> None:
+def test_restricted_policy_merge(resources: list[str], expected: str) -> None:
     result = merged(RESTRICTED, *resources)
     assert shown(result) == expected
     assert result.exact
 
 
-def test_best_effort_makes_the_same_choice_and_admits_it() -> None:
+def test_best_effort_admits_hint_that_restricted_would_choose() -> None:
     assert shown(merged(BEST_EFFORT, "0+ 01", "12+ 012")) == "01 admitted"
     assert shown(merged(BEST_EFFORT, "")) == "012 admitted"
 
@@ -106,7 +106,7 @@ def test_best_effort_makes_the_same_choice_and_admits_it() -> None:
         pytest.param(["any+", "any+ 1+"], 2, "1+ admitted", id="a node rather than any"),
     ],
 )
-def test_single_numa_node(resources: list[str], nodes: int, expected: str) -> None:
+def test_single_numa_node_policy_merge(resources: list[str], nodes: int, expected: str) -> None:
     assert shown(merged(SINGLE, *resources, nodes=nodes)) == expected
 
 
@@ -121,7 +121,7 @@ def test_a_provider_without_resources_has_no_preference() -> None:
 
 
 @pytest.mark.parametrize("policy", [NONE, BEST_EFFORT, SINGLE])
-def test_what_every_provider_said_is_kept_for_people(policy: TopologyPolicy) -> None:
+def test_result_records_hints_of_every_provider(policy: TopologyPolicy) -> None:
     result = merge(0b11, {}, policy, [None, {"cpu": hints("0+"), "gpu": hints("")}])
     assert result.considered == (
         Considered(0, "", None),
@@ -134,7 +134,7 @@ def closest(policy: TopologyPolicy) -> TopologyPolicy:
     return TopologyPolicy(policy.name, prefer_closest_numa_nodes=True)
 
 
-def test_with_prefer_closest_the_nearer_of_equally_wide_masks_wins() -> None:
+def test_prefer_closest_picks_nearest_of_equally_sized_masks() -> None:
     rows = {0: (10, 30, 20), 1: (30, 10, 11), 2: (20, 11, 10)}
     assert shown(merged(RESTRICTED, "01+ 02+ 12+", rows=rows)) == "01+ admitted"
     assert shown(merged(closest(RESTRICTED), "01+ 02+ 12+", rows=rows)) == "12+ admitted"
@@ -156,27 +156,27 @@ def test_with_prefer_closest_the_nearer_of_equally_wide_masks_wins() -> None:
         ),
     ],
 )
-def test_distances_are_understood_although_node_ids_have_gaps(rows: Mapping[int, tuple[int, ...]]) -> None:
+def test_distances_work_with_gaps_in_node_ids(rows: Mapping[int, tuple[int, ...]]) -> None:
     providers: list[ProviderHints] = [{"cpu": hints("02+ 08+ 28+")}]
     assert shown(merge(node_mask([0, 2, 8]), rows, closest(RESTRICTED), providers)) == "28+ admitted"
 
 
-def test_a_refusal_names_the_resources_that_have_no_preferred_hint() -> None:
+def test_rejection_names_resources_without_preferred_hint() -> None:
     result = merge(0b11, {}, RESTRICTED, [{"cpu": hints("01"), "memory": hints("0+ 1+")}, {"gpu": hints("")}])
     assert [item.resource for item in deciding(result, 0b11, RESTRICTED)] == ["cpu", "gpu"]
 
 
-def test_a_refusal_names_all_resources_where_each_prefers_another_mask() -> None:
+def test_rejection_names_all_resources_when_preferred_masks_differ() -> None:
     result = merge(0b11, {}, RESTRICTED, [None, {"cpu": hints("01+"), "memory": hints("0+ 1+")}])
     assert [item.resource for item in deciding(result, 0b11, RESTRICTED)] == ["cpu", "memory"]
 
 
-def test_under_single_numa_node_a_refusal_names_who_needs_more_nodes() -> None:
+def test_single_numa_node_rejection_names_resource_needing_more_nodes() -> None:
     result = merge(0b11, {}, SINGLE, [{"cpu": hints("01+"), "memory": hints("0+ 1+")}])
     assert [item.resource for item in deciding(result, 0b11, SINGLE)] == ["cpu"]
 
 
-def test_nothing_decides_against_a_preferred_hint() -> None:
+def test_preferred_result_has_no_deciding_resources() -> None:
     assert deciding(merged(RESTRICTED, "0+"), 0b111, RESTRICTED) == ()
     assert deciding(merged(NONE, "0"), 0b111, NONE) == ()
 
@@ -203,9 +203,7 @@ def manager_hints(data: st.DataObject, most: int, least: int = 1) -> tuple[list[
 
 
 @given(policies(), st.data())
-def test_managers_and_devices_together_are_merged_as_plain_enumeration_does(
-    policy: TopologyPolicy, data: st.DataObject
-) -> None:
+def test_merge_of_managers_and_devices_matches_enumeration(policy: TopologyPolicy, data: st.DataObject) -> None:
     providers, nodes = manager_hints(data, 4)
     if data.draw(st.booleans()):
         providers.insert(0, data.draw(st.sampled_from([None, {}, {"gpu": data.draw(listed_hints(nodes))}])))
@@ -213,9 +211,7 @@ def test_managers_and_devices_together_are_merged_as_plain_enumeration_does(
 
 
 @given(policies(), st.integers(1, 5), st.data())
-def test_listed_hints_are_merged_as_plain_enumeration_does(
-    policy: TopologyPolicy, nodes: int, data: st.DataObject
-) -> None:
+def test_merge_of_listed_hints_matches_enumeration(policy: TopologyPolicy, nodes: int, data: st.DataObject) -> None:
     device = st.dictionaries(st.sampled_from(["gpu", "nic"]), st.one_of(st.none(), listed_hints(nodes)), max_size=2)
     providers: list[ProviderHints] = list(data.draw(st.lists(st.one_of(st.none(), device), max_size=3)))
     # devices may report nodes that are not online
@@ -232,14 +228,14 @@ def check(providers: Sequence[ProviderHints], policy: TopologyPolicy, nodes: Nod
 
 @settings(max_examples=25)
 @given(policies(), st.data())
-def test_eight_nodes_are_merged_as_enumeration_does(policy: TopologyPolicy, data: st.DataObject) -> None:
+def test_merge_on_eight_nodes_matches_enumeration(policy: TopologyPolicy, data: st.DataObject) -> None:
     check_folded(policy, data, 8)
 
 
 @pytest.mark.exhaustive
 @settings(max_examples=60)
 @given(policies(), st.data())
-def test_twelve_nodes_are_merged_as_enumeration_does(policy: TopologyPolicy, data: st.DataObject) -> None:
+def test_merge_on_twelve_nodes_matches_enumeration(policy: TopologyPolicy, data: st.DataObject) -> None:
     check_folded(policy, data, 12)
 
 
@@ -253,7 +249,7 @@ def check_folded(policy: TopologyPolicy, data: st.DataObject, most_nodes: int) -
     )
 
 
-def test_an_unproven_width_of_the_memory_manager_marks_the_result() -> None:
+def test_inexact_memory_hints_make_merge_inexact() -> None:
     family = CapacityHints(0b11, (Requirement({0: 1, 1: 1}, 1),), 1, exact=False)
     assert not merge(0b11, {}, RESTRICTED, [{"memory": family}]).exact
     proven = replace(family, exact=True)

@@ -53,7 +53,7 @@ from tests.policy.topologymanager.hint_machines import flat_distances
         ("strict", "Pod", {"foo": "1"}, 'unknown Topology Manager Policy option: "foo"'),
     ],
 )
-def test_a_wrong_configuration_is_refused_in_the_kubelets_words(
+def test_invalid_config_is_rejected_with_kubelet_message(
     policy: str, scope: str, options: dict[str, str], message: str
 ) -> None:
     with pytest.raises(TopologyOptionError) as caught:
@@ -70,14 +70,14 @@ def test_prefer_closest_needs_the_distances_of_every_node() -> None:
     assert "NUMA node 1" in caught.value.hint
 
 
-def test_options_become_the_policy() -> None:
+def test_options_are_parsed_into_policy() -> None:
     options = {"prefer-closest-numa-nodes": "1", "max-allowable-numa-nodes": "+12"}
     assert validate_topology_options("single-numa-node", "pod", options, 0b11, flat_distances(2)) == TopologyPolicy(
         TopologyPolicyName.SINGLE_NUMA_NODE, True, TopologyScope.POD
     )
 
 
-def test_policy_none_looks_at_nothing_else() -> None:
+def test_policy_none_ignores_scope_and_options() -> None:
     assert validate_topology_options("none", "Pod", {"foo": "1"}, 0b1, {}) == TopologyPolicy()
 
 

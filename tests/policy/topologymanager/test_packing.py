@@ -58,7 +58,7 @@ def affords(slack: Slack, nodes: list[int]) -> bool:
 
 @example([Slack((1,), ONE_EACH), Slack((1,), ONE_EACH)], 0b11111)
 @given(slacks(), st.integers(1, 2**NODES - 1))
-def test_a_mask_is_common_if_all_outside_it_can_be_left_out(families: list[Slack], nodes: int) -> None:
+def test_mask_is_intersection_if_all_other_nodes_can_be_excluded(families: list[Slack], nodes: int) -> None:
     packing = Packing(nodes, families, Budget())
     packing.start(3**NODES)
     for mask in range(2**NODES):
@@ -78,7 +78,7 @@ def test_the_lowest_mask_of_each_size_is_found(families: list[Slack], nodes: int
 @example([Slack((5,), {1: (3,), 3: (4,), 4: (1,)}), FIVE_EACH], 0b11111, (1, 2))
 @example([Slack((5,), {2: (4,), 4: (2,)}), replace(FIVE_EACH, costs=OTHER_COSTS)], 0b11111, (1, 2))
 @given(slacks(), st.integers(1, 2**NODES - 1), st.sampled_from([(1,), (2,), (1, 2)]))
-def test_a_search_that_follows_few_ways_side_by_side_never_calls_proven_what_is_not_so(
+def test_narrow_beam_never_marks_wrong_result_as_exact(
     families: list[Slack], nodes: int, beams: tuple[int, ...]
 ) -> None:
     common = masks_in_common(families, nodes)
@@ -93,7 +93,7 @@ def test_a_search_that_follows_few_ways_side_by_side_never_calls_proven_what_is_
                 assert found.mask is None or found.mask in of_size
 
 
-def test_what_a_spent_budget_has_found_is_not_proven() -> None:
+def test_result_is_inexact_when_budget_is_exhausted() -> None:
     families = [Slack((3,), ONE_EACH), Slack((1,), ONE_EACH)]
     assert Packing(0b11111, families, Budget(0)).lowest(1) == SearchResult(None, exact=False)
     answers = {Packing(0b11111, families, Budget(steps)).lowest(1) for steps in range(1, 200)}

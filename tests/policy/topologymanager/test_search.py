@@ -41,7 +41,7 @@ def most_nodes(pytestconfig: pytest.Config) -> int:
 
 
 @given(st.data())
-def test_packing_finds_what_tables_find(most_nodes: int, data: st.DataObject) -> None:
+def test_packing_search_matches_table_search(most_nodes: int, data: st.DataObject) -> None:
     nodes = data.draw(st.integers(1, most_nodes))
     given_offers, closest = data.draw(offers(nodes)), drawn_distances(data, nodes)
     tables = TableSearch(given_offers, everything(nodes), everything(nodes), closest)
@@ -54,7 +54,7 @@ def test_packing_finds_what_tables_find(most_nodes: int, data: st.DataObject) ->
 
 
 @given(st.data())
-def test_the_narrowest_mask_is_found_either_way(most_nodes: int, data: st.DataObject) -> None:
+def test_packing_and_tables_find_same_narrowest_mask(most_nodes: int, data: st.DataObject) -> None:
     nodes = data.draw(st.integers(1, most_nodes))
     hints = data.draw(families(nodes))
     containing = data.draw(st.sampled_from([0, 0, 1, hints.nodes & -hints.nodes]))
@@ -114,7 +114,7 @@ ONLY_1 = CapacityHints(0b01, (), 1)
         ),
     ],
 )  # fmt: skip
-def test_both_ways_find_the_mask_in_small(
+def test_packing_and_tables_agree_on_small_examples(
     given_offers: list[MergeHints], preferred: NodeMask | None, common: NodeMask
 ) -> None:
     named = [offer for offer in given_offers if offer.hints]
@@ -124,7 +124,7 @@ def test_both_ways_find_the_mask_in_small(
     assert hint_intersections.best_intersection(named, 0b111, None).mask == common
 
 
-def test_a_preferred_hint_of_nodes_that_the_machine_has_not_is_none() -> None:
+def test_preferred_hint_on_nonexistent_nodes_is_ignored() -> None:
     offers_ = [MergeHints((Hint(0b1000000, True),))]
     assert hint_preferred.best_preferred(offers_, 0b111, None) == SearchResult(None)
     assert TableSearch(offers_, 0b111, 0b1000111, None).best_preferred() == SearchResult(None)
@@ -184,7 +184,9 @@ def test_a_preferred_hint_of_nodes_that_the_machine_has_not_is_none() -> None:
         ),
     ],
 )
-def test_both_ways_find_the_intersection_on_nine_nodes(given_offers: list[MergeHints], common: NodeMask | None) -> None:
+def test_packing_and_tables_find_intersection_on_nine_nodes(
+    given_offers: list[MergeHints], common: NodeMask | None
+) -> None:
     assert TableSearch(given_offers, everything(9), everything(9), None).best_intersection().mask == common
     assert hint_intersections.best_intersection(given_offers, everything(9), None) == SearchResult(common)
 
@@ -197,7 +199,7 @@ def test_both_ways_find_the_intersection_on_nine_nodes(given_offers: list[MergeH
         pytest.param([0b1001, 0b110000], 3, 0b110000, id="narrower ones than are aimed at"),
     ],
 )
-def test_both_ways_find_the_closest_intersection(listed: list[NodeMask], least: int, common: NodeMask) -> None:
+def test_packing_and_tables_find_closest_intersection(listed: list[NodeMask], least: int, common: NodeMask) -> None:
     """Nine nodes in three sockets, and a family of all masks of so many nodes."""
     close = numa_distances(everything(9), socket_distances(9, 3))
     family = CapacityHints(everything(9), (Requirement(dict.fromkeys(range(9), 1), least),), 1)
@@ -206,13 +208,13 @@ def test_both_ways_find_the_closest_intersection(listed: list[NodeMask], least: 
     assert hint_intersections.best_intersection(pair, everything(9), close) == SearchResult(common)
 
 
-def test_the_narrowest_mask_with_a_node_that_adds_nothing() -> None:
+def test_narrowest_mask_with_zero_capacity_node() -> None:
     hints = CapacityHints(0b111, (Requirement({2: 5}, 5),), 1)
     assert hint_narrowest.search_narrowest(hints, 0b1) == SearchResult(0b101, True)
     assert hint_narrowest.search_narrowest(hints, 0) == SearchResult(0b100, True)
 
 
-def test_of_nodes_that_the_machine_has_the_closest_count() -> None:
+def test_closest_mask_uses_only_existing_nodes() -> None:
     near = numa_distances(0b111, {0: (10, 30, 20), 1: (30, 10, 11), 2: (20, 11, 10)})
     listed = [MergeHints((Hint(0b1000011, True), Hint(0b1000110, True)))]
     assert TableSearch(listed, 0b111, 0b1000111, near).best_preferred().mask == 0b110
@@ -220,19 +222,19 @@ def test_of_nodes_that_the_machine_has_the_closest_count() -> None:
 
 
 @given(st.sets(st.integers(0, 31)), st.sets(st.integers(0, 31)))
-def test_a_table_of_intersections_has_the_intersection_of_every_pair(one: set[int], other: set[int]) -> None:
+def test_intersection_table_contains_every_pairwise_intersection(one: set[int], other: set[int]) -> None:
     universe = Universe.of(0b11111)
     table = intersections(table_of(one, universe), table_of(other, universe), universe)
     assert set(numbers(table, universe)) == {a & b for a, b in product(one, other)}
 
 
 @given(families(5))
-def test_a_table_holds_the_masks_that_the_family_admits(hints: CapacityHints) -> None:
+def test_table_contains_exactly_the_masks_of_hint_family(hints: CapacityHints) -> None:
     universe = Universe.of(0b11111)
     assert numbers(hint_table(hints, universe), universe) == [m for m in range(1, 32) if hints.admits(m)]
 
 
-def test_masks_of_one_family_reach_beyond_the_nodes_of_the_other() -> None:
+def test_intersection_of_families_with_different_node_sets() -> None:
     anchored = CapacityHints(0b111, (Requirement({2: 1}, 1),), 1)
     search = CommonMasks([MergeHints(anchored), MergeHints(CapacityHints(0b011, (), 1))], 0b111, None)
     assert search.best_intersection() == SearchResult(0b001)
@@ -240,7 +242,7 @@ def test_masks_of_one_family_reach_beyond_the_nodes_of_the_other() -> None:
 
 
 @pytest.mark.parametrize("required", [0b0100, 0b1000])
-def test_a_table_is_empty_where_a_node_is_required_that_the_family_has_not(required: NodeMask) -> None:
+def test_table_is_empty_if_required_node_is_outside_family(required: NodeMask) -> None:
     assert hint_table(CapacityHints(0b11, (), 1, required=required), Universe.of(0b111)) == 0
 
 
@@ -255,7 +257,7 @@ def uniform(nodes: int, amount: int, at_least: int, preferred: int) -> CapacityH
 
 
 @pytest.mark.parametrize("nodes", [16, 34, 64])
-def test_on_a_large_machine_the_lowest_nodes_that_suit_all_are_proven_to_be_best(nodes: int) -> None:
+def test_large_machine_search_finds_lowest_common_nodes_exactly(nodes: int) -> None:
     half = nodes // 2
     cpu, memory = uniform(nodes, 8, 8 * half, half), uniform(nodes, 31, 31 * half - 5, half)
     for closest in (None, numa_distances(everything(nodes), socket_distances(nodes, 2))):
@@ -265,7 +267,7 @@ def test_on_a_large_machine_the_lowest_nodes_that_suit_all_are_proven_to_be_best
 
 
 @pytest.mark.parametrize("nodes", [16, 34, 64])
-def test_on_a_large_machine_masks_that_only_overlap_are_proven_too(nodes: int) -> None:
+def test_large_machine_search_is_exact_for_overlapping_masks(nodes: int) -> None:
     cpu = CapacityHints(everything(nodes), (Requirement({nodes - 1: 4, nodes - 2: 4}, 4),), 1)
     memory = CapacityHints(everything(nodes) ^ 1, (Requirement(dict.fromkeys(range(1, nodes), 2), 6),), 3)
     found = CommonMasks([MergeHints(cpu), MergeHints(memory)], everything(nodes), None).best_intersection()
@@ -273,7 +275,7 @@ def test_on_a_large_machine_masks_that_only_overlap_are_proven_too(nodes: int) -
     assert (found.mask, found.exact) == (0b1110, True)
 
 
-def test_far_nodes_are_left_out_where_distance_counts() -> None:
+def test_prefer_closest_excludes_distant_nodes() -> None:
     rows = socket_distances(16, 4)
     cpu = CapacityHints(everything(16), (Requirement({node: 1 for node in range(16) if node not in (1, 2)}, 3),), 3)
     search = CommonMasks([MergeHints(cpu)], everything(16), numa_distances(everything(16), rows))
@@ -300,7 +302,7 @@ def test_on_a_large_machine_a_socket_aligned_mask_is_found() -> None:
     )
 
 
-def test_a_single_node_held_by_itself_is_weighed_with_the_rule_of_the_others() -> None:
+def test_listed_single_node_hint_is_merged_with_rule_based_hints() -> None:
     memory = CapacityHints(everything(16) ^ 1, (Requirement(dict.fromkeys(range(1, 16), 1), 2),), 1, others=(1,))
     cpu = uniform(16, 1, 2, 2)
     found = CommonMasks([MergeHints(cpu), MergeHints(memory)], everything(16), None).best_intersection()
@@ -318,7 +320,7 @@ def awkward(nodes: int) -> list[MergeHints]:
     return [MergeHints(one), MergeHints(other), MergeHints(other)]
 
 
-def test_when_the_budget_ends_the_answer_says_so_and_is_still_an_intersection() -> None:
+def test_exhausted_budget_returns_inexact_but_valid_intersection() -> None:
     offers_ = awkward(64)
     found = CommonMasks(offers_, everything(64), None).best_intersection()
     assert not found.exact
@@ -329,20 +331,20 @@ def test_when_the_budget_ends_the_answer_says_so_and_is_still_an_intersection() 
     assert any(isinstance(o.hints, CapacityHints) and o.hints.admits(everything(64)) for o in offers_)
 
 
-def test_the_merged_hint_says_that_the_budget_ended_although_nothing_can_be_preferred() -> None:
+def test_merge_is_inexact_after_exhausted_budget_even_without_preferred_hint() -> None:
     said: list[ProviderHints] = [{"r": offer.hints} for offer in awkward(64)]
     policy = TopologyPolicy(TopologyPolicyName.BEST_EFFORT)
     assert not merge(everything(64), {}, policy, [*said, {"impossible": ()}]).exact
 
 
-def test_within_twelve_nodes_nothing_is_left_unproven() -> None:
+def test_search_is_always_exact_up_to_twelve_nodes() -> None:
     search = CommonMasks(awkward(12), everything(12), numa_distances(everything(12), flat_distances(12)))
     assert search.best_preferred().exact
     assert search.best_intersection().exact
 
 
 @pytest.mark.parametrize(("nodes", "proven"), [(9, True), (12, True), (13, False)])
-def test_where_packing_proves_nothing_tables_answer_for_up_to_twelve_nodes(
+def test_tables_replace_inexact_packing_up_to_twelve_nodes(
     monkeypatch: pytest.MonkeyPatch, nodes: int, *, proven: bool
 ) -> None:
     for module in (hint_search, hint_narrowest, hint_preferred, hint_intersections):
@@ -392,7 +394,7 @@ FEW = dict.fromkeys(range(10), 1)
         pytest.param([Requirement({5: 1}, 1)], [], [5], id="a single one that is needed"),
     ],
 )
-def test_without_a_budget_there_is_still_a_mask_of_few_nodes(
+def test_zero_budget_still_returns_narrow_mask(
     monkeypatch: pytest.MonkeyPatch, needs: list[Requirement], containing: list[int], nodes: list[int]
 ) -> None:
     monkeypatch.setattr(hint_narrowest, "Budget", lambda: Budget(0))
@@ -400,20 +402,20 @@ def test_without_a_budget_there_is_still_a_mask_of_few_nodes(
     assert found == SearchResult(node_mask(nodes), False)
 
 
-def test_the_narrowest_size_is_not_that_of_the_first_mask_that_comes_to_hand() -> None:
+def test_narrowest_size_improves_on_greedy_mask() -> None:
     """Node 0 has the largest share, node 3 has enough of both; and node 0 is none of a family that has not got it."""
     both = CapacityHints(everything(9), (Requirement({0: 1, 3: 5, 8: 3}, 5), Requirement({0: 9, 1: 1, 3: 1}, 1)), 1)
     assert narrowest_size(both) == (1, True)
     assert narrowest_size(CapacityHints(0b1110, (Requirement({0: 8, 1: 5, 3: 1}, 6),), 1)) == (2, True)
 
 
-def test_a_family_without_a_mask_has_no_narrowest_size_and_that_is_proven() -> None:
+def test_empty_family_has_exact_narrowest_size_zero() -> None:
     impossible = CapacityHints(everything(20), (Requirement(FEW, 11),), 1)
     assert narrowest_size(impossible) == (0, True)
     assert narrowest_size(replace(impossible, others=(0b11, 0b111))) == (2, True)
 
 
-def test_a_provider_that_lists_thousands_of_masks_does_not_multiply_the_work() -> None:
+def test_thousands_of_listed_masks_do_not_multiply_search_work() -> None:
     lists = [
         MergeHints(tuple(Hint((seed * k * 2654435761 >> 3) & everything(34) or 1, False) for k in range(1, 3000)))
         for seed in (3, 7, 11)
@@ -423,7 +425,7 @@ def test_a_provider_that_lists_thousands_of_masks_does_not_multiply_the_work() -
     assert not found.exact
 
 
-def test_a_budget_ends_the_search_that_spends_it() -> None:
+def test_exhausted_budget_aborts_search() -> None:
     budget = Budget(2)
     budget.spend(2)
     with pytest.raises(BudgetExhaustedError):

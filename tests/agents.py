@@ -1,4 +1,4 @@
-"""A running agent for tests: the real command as a process of its own, in a directory of its own."""
+"""Runs the real agent for tests, as a separate process in its own directory."""
 
 from __future__ import annotations
 
@@ -20,12 +20,12 @@ from agent.errors import AgentError
 from agent.serve.control_client import ControlClient
 from tests.waiting import wait_until
 
-PATIENCE_SECONDS = 30.0  # an upper bound on a busy machine; nothing waits that long when all is well
+PATIENCE_SECONDS = 30.0  # an upper bound for a busy machine; a passing test never waits this long
 TWO_SOCKETS = Path(__file__).resolve().parents[1] / "fixtures" / "sysfs" / "two-socket-smt"
 
 
 def pod_text(name: str, cpu: str = "", *, uid: str = "", memory: str = "64Mi", label: str = "") -> str:
-    """A manifest of one pod with one container `main`; with `cpu` it is Guaranteed."""
+    """Return the manifest of a pod with one container `main`. The pod is Guaranteed if `cpu` is set."""
     metadata: dict[str, Any] = {"name": name}
     if uid:
         metadata["uid"] = uid
@@ -40,8 +40,12 @@ def pod_text(name: str, cpu: str = "", *, uid: str = "", memory: str = "64Mi", l
 
 @dataclass
 class Agent:
-    """One agent process and what it was told. config: beside the paths, which are all below `directory`. launcher: what runs
-    the command. environment: beside the test's own."""
+    """An agent process and its configuration.
+
+    config: the settings other than the paths, which are all under `directory`.
+    launcher: the arguments that start the command.
+    environment: variables to add to the test's environment.
+    """
 
     directory: Path
     config: dict[str, Any] = field(default_factory=dict)
@@ -96,11 +100,11 @@ class Agent:
         return (self.directory / "log").read_text(errors="replace")
 
     def until_logged(self, text: str) -> None:
-        """Wait for a text in the log, which the agent writes in a thread of its own."""
+        """Wait until the text appears in the log, which the agent writes asynchronously."""
         wait_until(lambda: text in self.log(), lambda: f"not logged: {text}\n{self.log()}")
 
     def manifest(self, name: str, text: str) -> None:
-        """Put a file there in one step, as an editor with care does."""
+        """Write a manifest atomically."""
         new = self.manifests / f".{name}.new"
         new.write_text(text)
         new.rename(self.manifests / f"{name}.yaml")
@@ -112,7 +116,7 @@ class Agent:
         return self.control.call("status", {})
 
     def until(self, done: Callable[[Mapping[str, Any]], bool]) -> Mapping[str, Any]:
-        """The status once it is as wanted."""
+        """Wait until `done` accepts the agent's status, and return that status."""
         end = time.monotonic() + PATIENCE_SECONDS
         status: Mapping[str, Any] = {}
         while time.monotonic() < end:
@@ -126,11 +130,11 @@ class Agent:
         raise AssertionError(f"not within {PATIENCE_SECONDS} s: {status}\n{self.log()}")
 
     def until_pod(self, name: str) -> Mapping[str, Any]:
-        """The status once this pod is here."""
+        """Wait until the status lists this pod, and return the status."""
         return self.until(lambda status: any(pod["name"] == name for pod in status["pods"]))
 
     def cpus(self) -> dict[str, str]:
-        """Pod -> CPUs of its container main, of the pods that hold some exclusively."""
+        """Return the exclusive CPUs of the container `main`, for each pod that has any."""
         return {
             pod["name"]: pod["containers"][0]["cpus"]
             for pod in self.status()["pods"]
@@ -138,13 +142,13 @@ class Agent:
         }
 
     def kill(self) -> None:
-        """SIGKILL, as a crash."""
+        """Kill the agent with SIGKILL, to simulate a crash."""
         assert self.process is not None
         self.process.kill()
         self.process.wait()
 
     def stop(self) -> int:
-        """SIGTERM, and the exit status."""
+        """Stop the agent with SIGTERM, and return its exit status."""
         assert self.process is not None
         self.process.terminate()
         return self.process.wait(PATIENCE_SECONDS)
@@ -154,7 +158,7 @@ class Agent:
         self.process.send_signal(signal.SIGHUP)
 
     def run_in(self, pod: str, script: str) -> tuple[subprocess.Popen[bytes], int]:
-        """A process in the pod's container main, by `pinfold exec`: the command's own, and the pid inside."""
+        """Run a script in the pod's container `main` with `pinfold exec`. Return the client process and the script's PID."""
         pid_file = self.directory / f"{pod}.pid"
         pid_file.unlink(missing_ok=True)
         inside = f"echo $$ > {pid_file}.new; mv {pid_file}.new {pid_file}; {script}"
@@ -173,14 +177,14 @@ class Agent:
 
 @contextmanager
 def running(directory: Path, **config: Any) -> Iterator[Agent]:
-    """An agent on the captured two-socket machine (backend none) unless `config` says otherwise; ended at the end."""
+    """Run an agent for the duration of the block; by default on the two-socket fixture with backend `none`."""
     with launched(Agent(directory, {"node": {"root": str(TWO_SOCKETS)}, **config})) as agent:
         yield agent
 
 
 @contextmanager
 def launched(agent: Agent) -> Iterator[Agent]:
-    """This agent, started, and ended at the end."""
+    """Start the agent, and stop it after the block."""
     try:
         agent.start()
         yield agent
@@ -192,5 +196,5 @@ def launched(agent: Agent) -> Iterator[Agent]:
 
 
 def affinity(pid: int) -> set[int]:
-    """The CPUs that a process may use, from the kernel."""
+    """Return the CPU affinity of a process."""
     return set(os.sched_getaffinity(pid))

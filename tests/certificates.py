@@ -1,4 +1,4 @@
-"""Certificates for tests, made by the openssl command: a CA, and pairs that it signs."""
+"""Test certificates created with the openssl command: a CA, and key pairs that it signs."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ def _new_key(path: Path) -> None:
 
 
 def make_ca(directory: Path, name: str = "ca", *extensions: str) -> Pair:
-    """A certificate that signs itself, with these extensions. Skips the test where there is no openssl."""
+    """Create a self-signed certificate with these extensions. Skips the test if openssl is missing."""
     if shutil.which("openssl") is None:
         pytest.skip("needs the openssl command")
     pair = Pair(directory / f"{name}.crt", directory / f"{name}.key")
@@ -38,13 +38,17 @@ def make_ca(directory: Path, name: str = "ca", *extensions: str) -> Pair:
 
 
 def make_pair(ca: Pair, directory: Path, name: str, subject: str) -> Pair:
-    """A pair for 127.0.0.1 and localhost, usable by servers and clients. subject: its common name."""
+    """Create a server and client certificate for 127.0.0.1 and localhost, with `subject` as its common name."""
     extensions = "subjectAltName=IP:127.0.0.1,DNS:localhost\nextendedKeyUsage=serverAuth,clientAuth\n"
     return sign(ca, directory, name, subject, extensions)
 
 
 def sign(ca: Pair, directory: Path, name: str, subject: str, extensions: str, days: int = 2) -> Pair:
-    """A pair with these X.509 extensions, as lines of OpenSSL's configuration. days: below 0 for an expired one."""
+    """Create a key pair signed by the CA.
+
+    extensions: X.509 extensions, as lines of OpenSSL's configuration.
+    days: the validity period; negative for an expired certificate.
+    """
     pair = Pair(directory / f"{name}.crt", directory / f"{name}.key")
     request, lines = directory / f"{name}.csr", directory / f"{name}.ext"
     lines.write_text(extensions)

@@ -1,4 +1,4 @@
-"""What all tests share: the vectors beside the repository, how hard properties are tried, `--long`, real parts in CI."""
+"""Shared pytest setup: the external test vectors, Hypothesis profiles, the `--long` option, and `real` tests in CI."""
 
 from __future__ import annotations
 
@@ -54,14 +54,14 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
 
 
 def pytest_collection_finish() -> None:
-    gc.freeze()  # or every full collection scans the thousands of collected tests
+    gc.freeze()  # otherwise every full collection scans the thousands of collected tests
 
 
 @pytest.hookimpl(wrapper=True)
 def pytest_runtest_makereport(
     item: pytest.Item, call: pytest.CallInfo[None]
 ) -> Generator[None, pytest.TestReport, pytest.TestReport]:
-    """In CI every real part is there: a test of one that is skipped is a test that did not run, and fails."""
+    """Fail a skipped `real` test in CI, where all its prerequisites must be installed."""
     report = yield
     if os.environ.get("CI") and item.get_closest_marker("real") and report.skipped and not hasattr(report, "wasxfail"):
         report.outcome = "failed"
@@ -71,7 +71,7 @@ def pytest_runtest_makereport(
 
 @pytest.fixture(scope="session")
 def shared_dir() -> Path:
-    """The folder of the vectors; skips the test where it is absent."""
+    """The directory of the external test vectors. Skips the test if it is missing."""
     if not SHARED.is_dir():
         pytest.skip(f"the vectors are not there: {SHARED}")
     return SHARED
@@ -79,7 +79,7 @@ def shared_dir() -> Path:
 
 @pytest.fixture
 def tmp_path(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """As pytest's, with a short name: the path of a unix socket is limited to 107 bytes."""
+    """Like pytest's `tmp_path`, but short, because a Unix socket path is limited to 107 bytes."""
     return Path(tempfile.mkdtemp(prefix="t", dir=tmp_path_factory.getbasetemp()))
 
 

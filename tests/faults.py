@@ -1,4 +1,4 @@
-"""File operations that fail or kill at a chosen place, and children in which to be killed."""
+"""Fault injection for file operations: fail or kill the process at a chosen system call."""
 
 from __future__ import annotations
 
@@ -10,11 +10,12 @@ from pathlib import Path
 
 from agent.node.state.files import FileOps
 
-Strike = Callable[[str, int], None]  # the operation's name and its number, from 0; raises, kills, or returns
+# called with the operation's name and index; may raise, kill the process, or return
+Strike = Callable[[str, int], None]
 
 
 class StruckOps(FileOps):
-    """The real operations; `strike` is called before each that can change something, and may write half of a write."""
+    """Real file operations that call `strike` before each modifying operation. A write may be interrupted halfway."""
 
     def __init__(self, strike: Strike) -> None:
         self.count = 0
@@ -30,7 +31,7 @@ class StruckOps(FileOps):
 
     def write(self, fd: int, data: memoryview) -> int:
         self._next("write")
-        half = super().write(fd, data[: len(data) // 2 + 1])  # so that a file can be found cut off in the middle
+        half = super().write(fd, data[: len(data) // 2 + 1])  # so that a fault can leave a truncated file
         self._next("write-rest")
         return half
 
@@ -58,7 +59,7 @@ class StruckOps(FileOps):
 
 
 def kill_at(place: int) -> Strike:
-    """SIGKILL to this process before the operation numbered `place`."""
+    """Return a fault that kills this process with SIGKILL before the operation at index `place`."""
 
     def strike(name: str, number: int) -> None:
         if number == place:
@@ -68,7 +69,7 @@ def kill_at(place: int) -> Strike:
 
 
 def fail_at(place: int, error: int) -> Strike:
-    """This one operation fails."""
+    """Return a fault that makes the operation at index `place` fail with this errno."""
 
     def strike(name: str, number: int) -> None:
         if number == place:
@@ -90,12 +91,12 @@ def crash_once(function: Callable[..., object]) -> Callable[..., object]:
 
 
 def nothing(name: str, number: int) -> None:
-    """No fault."""
+    """Inject no fault."""
 
 
 @contextmanager
 def in_child() -> Iterator[bool]:
-    """Runs the body in a forked child (gives True) and, in the parent, waits for it to be killed or to end."""
+    """Fork, and yield True in the child. The parent waits until the child exits or is killed."""
     pid = os.fork()
     if pid == 0:
         try:

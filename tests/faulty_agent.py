@@ -1,7 +1,9 @@
-"""The agent with a disk that does as a file says: `python -m tests.faulty_agent FAULTS run ...`.
+"""Runs the real agent with injected disk faults: `python -m tests.faulty_agent FAULTS run ...`.
 
-FAULTS holds nothing, "OPERATION ERRNO" (this operation fails, every time), "OPERATION hang" (it waits while the file says so) or
-"kill N" (SIGKILL before the N-th operation from when the file says so). Everything else is the real command.
+The file FAULTS is empty, or contains one of:
+    OPERATION ERRNO    this operation always fails
+    OPERATION hang     this operation blocks until the file changes
+    kill N             SIGKILL before the N-th operation after the file was written
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""A page as a browser would take it apart."""
+"""Parses an HTML page into elements and text for assertions."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ VOID = {"meta", "link", "rect", "br", "wbr", "input"}
 
 
 class Outline(HTMLParser):
-    """Every element with its attributes, the text, and whether the elements nest."""
+    """An HTML parser that records every element with its attributes, the text, and whether the tags are balanced."""
 
     def __init__(self, text: str) -> None:
         super().__init__()

@@ -1,4 +1,4 @@
-"""Marks that depend on who runs the tests."""
+"""Pytest marks that depend on the user who runs the tests."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Nodes for tests: a machine with its managers on one line, pods by name, and grants as text."""
+"""Test helpers that build machines, resource managers and pods, and format allocations as text."""
 
 from __future__ import annotations
 
@@ -26,9 +26,9 @@ def machine(
     *,
     hugepages: Mapping[str, int] | None = None,
 ) -> Machine:
-    """A machine of these CPUs; every NUMA node has the same memory, in GiB, and nodes are equally far apart by default.
+    """Return a machine with these CPUs. All NUMA nodes have the same memory (GiB) and, by default, the same distance.
 
-    hugepages: page size -> GiB of them on every node, out of its memory: {"2Mi": 1}.
+    hugepages: page size -> GiB of each node's memory that are hugepages, such as {"2Mi": 1}.
     """
     nodes = list(topology.numa_masks)
     rows = distances or {node: tuple(10 if other == node else 20 for other in nodes) for node in nodes}
@@ -45,7 +45,10 @@ def node(
     hugepages: Mapping[str, int] | None = None,
     **config: Any,
 ) -> Managers:
-    """The managers of a node with the static CPU policy. reserved: CPU list. Memory is managed where memory_policy says so."""
+    """Return the resource managers of a node with the static CPU policy.
+
+    reserved: the reserved CPUs, in list format.
+    """
     values: dict[str, Any] = {"cpu_policy": "static", "reserved_cpus": CPUSet.parse(reserved)}
     if config.get("memory_policy") == "Static":
         values["reserved_memory"] = {min(topology.numa_masks): {"memory": GIB}}
@@ -53,12 +56,12 @@ def node(
 
 
 def named(name: str, *containers: Container, resources: ResourceRequirements | None = None) -> Pod:
-    """A pod whose uid is its name."""
+    """Return a pod whose UID is its name."""
     return Pod(name, name, containers=containers, resources=resources)
 
 
 def admitted(managers: Managers, *pods: Pod, grants: Grants | None = None) -> Grants:
-    """The grants after these pods, each of which must be admitted."""
+    """Admit these pods, assert that none is rejected, and return the grants."""
     held = fresh(managers) if grants is None else grants
     for pod in pods:
         verdict = admit(managers, held, pod)
@@ -68,14 +71,14 @@ def admitted(managers: Managers, *pods: Pod, grants: Grants | None = None) -> Gr
 
 
 def outcome(verdict: AdmissionResult) -> str:
-    """A verdict on one line: the reason, or every container's CPUs."""
+    """Format an admission result on one line: the rejection reason, or every container's CPUs."""
     if not verdict.admitted:
         return f"{verdict.reason}: {verdict.message}"
     return cpus_of(verdict.grants)
 
 
 def cpus_of(grants: Grants) -> str:
-    """Who holds which CPUs: "pod/container=1-2 pod=1-4 shared=0"."""
+    """Format the CPU allocations, such as "pod/container=1-2 pod=1-4 shared=0"."""
     parts = [
         f"{uid}/{name}={cpus}" for uid, entries in sorted(grants.cpu.entries.items()) for name, cpus in entries.items()
     ]
@@ -84,7 +87,7 @@ def cpus_of(grants: Grants) -> str:
 
 
 def memory_of(grants: Grants, uid: str) -> str:
-    """A pod's memory blocks in GiB: "app=2@0 init=0@0,1"."""
+    """Format a pod's memory blocks in GiB, such as "app=2@0 init=0@0,1"."""
     entries = grants.memory.entries.get(uid, {})
     return " ".join(
         f"{name}={block.size / GIB:g}@{','.join(map(str, node_ids(block.nodes)))}"
@@ -94,5 +97,5 @@ def memory_of(grants: Grants, uid: str) -> str:
 
 
 def renamed(pod: Pod, uid: str) -> Pod:
-    """The same pod under another uid and name."""
+    """Return a copy of the pod with another UID and name."""
     return replace(pod, uid=uid, name=uid)

@@ -1,4 +1,4 @@
-"""Pods for tests: builders that keep a case on one line, and a strategy for any pod."""
+"""Compact pod builders for tests, and a Hypothesis strategy for arbitrary pods."""
 
 from __future__ import annotations
 
@@ -23,12 +23,12 @@ from agent.model.quantity import Quantity, QuantityFormat
 
 
 def amounts(text: str) -> dict[str, Quantity]:
-    """ "cpu=2 memory=1Gi" as a resource list."""
+    """Parse text such as "cpu=2 memory=1Gi" into a resource list."""
     return {name: Quantity.parse(amount) for name, amount in (each.split("=") for each in text.split())}
 
 
 def spelt(resources: Mapping[str, Quantity] | None) -> str:
-    """A resource list as `amounts` reads it, names in order."""
+    """Format a resource list in the syntax of `amounts`, sorted by name."""
     return " ".join(f"{name}={amount}" for name, amount in sorted((resources or {}).items()))
 
 
@@ -54,7 +54,7 @@ def pod(
     overhead: str = "",
     status: PodStatus | None = None,
 ) -> Pod:
-    """A pod web of these containers; init ones are to be given first."""
+    """Return a pod named web with these containers. Init containers must come first."""
     return Pod(
         "u1",
         "web",
@@ -66,7 +66,7 @@ def pod(
 
 
 def guaranteed(cpus: str, memory: str = "1Gi", name: str = "app") -> Container:
-    """An app container whose requests equal its limits."""
+    """Return an app container whose requests equal its limits."""
     return app(f"cpu={cpus} memory={memory}", f"cpu={cpus} memory={memory}", name)
 
 

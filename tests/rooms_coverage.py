@@ -1,9 +1,8 @@
-"""Branch coverage of the pure rooms by the repository's own tests: a table per room, and exit status 1 below the bound.
+"""Prints the branch coverage of each pure (I/O-free) package, and exits with status 1 if it is below the threshold.
 
     .venv/bin/python -m tests.rooms_coverage [--bound 95] [--keep FILE]
 
-Without the vectors beside the repository: what they alone reach is not covered. The commands' and servers' tests count where they
-run in this process; what a test starts as a process of its own does not.
+The external test vectors are not used. Only code that runs in the test process counts, not code in subprocesses.
 """
 
 from __future__ import annotations
@@ -21,12 +20,12 @@ import pytest
 ROOT = Path(__file__).resolve().parents[1]
 ROOMS = ("model", "policy", "formats", "queues", "replay")
 TESTS = (*ROOMS, "accountant", "commands", "serve")
-LISTED_BELOW = 90.0  # percent; modules below it are named
+LISTED_BELOW = 90.0  # percent; modules below this are listed
 
 
 @dataclass(frozen=True, slots=True)
 class Covered:
-    """Branches of one module or room: how many there are, and how many were taken."""
+    """The total and covered branches of one module or package."""
 
     branches: int
     taken: int
@@ -40,7 +39,7 @@ class Covered:
 
 
 def by_module(measured: coverage.Coverage) -> dict[str, Covered]:
-    """Module path, from the repository -> its branches. A function or module that no test enters counts with all of its own."""
+    """Return the branch coverage by module path. All branches of a function or module that no test enters count as missed."""
     found = {}
     for path in sorted(measured.get_data().measured_files()):
         exits = measured.branch_stats(path)
@@ -50,7 +49,7 @@ def by_module(measured: coverage.Coverage) -> dict[str, Covered]:
 
 
 def by_room(modules: Mapping[str, Covered]) -> dict[str, Covered]:
-    """The sum of the modules of each room."""
+    """Return the branch coverage by package."""
     rooms: dict[str, Covered] = collections.defaultdict(lambda: Covered(0, 0))
     for name, covered in modules.items():
         rooms[name.split("/")[1]] += covered

@@ -1,4 +1,4 @@
-"""The last component of a container's cgroup, as containerd and CRI-O name it; `agent.policy.cgroups.names` reads them."""
+"""Builds container cgroup names as containerd and CRI-O do. `agent.policy.cgroups.names` parses them."""
 
 from __future__ import annotations
 
@@ -8,14 +8,17 @@ from agent.policy.cgroups.names import Driver
 
 
 class Runtime(StrEnum):
-    """Who names the container's own cgroup."""
+    """The container runtime, which determines the name of a container's cgroup."""
 
     CONTAINERD = "containerd"
     CRIO = "cri-o"
 
 
 def container_leaf(driver: Driver, runtime: Runtime, container_id: str) -> str:
-    """container_id: 64 hex digits, as in the runtime's answers."""
+    """Return the last component of a container's cgroup path.
+
+    container_id: 64 hex digits, as the runtime reports it.
+    """
     match driver, runtime:
         case Driver.SYSTEMD, Runtime.CONTAINERD:
             return f"cri-containerd-{container_id}.scope"

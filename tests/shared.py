@@ -16,7 +16,7 @@ SELECTED = Path(__file__).resolve().parents[1] / "fixtures" / "decisions"
 
 
 def records(path: Path) -> Iterator[dict[str, Any]]:
-    """The records of a `.jsonl.gz` file of vectors, in order."""
+    """Yield the records of a `.jsonl.gz` file of test vectors, in order."""
     with gzip.open(path, "rt", encoding="utf-8") as lines:
         for line in lines:
             yield json.loads(line)

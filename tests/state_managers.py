@@ -1,4 +1,4 @@
-"""A state_manager over a real state directory for tests: the agent's start and its turns without sockets and threads."""
+"""Test helpers that start and reconcile a StateManager on a real state directory, without sockets or threads."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ T8 = machine({0: "0-7"})
 
 
 def rules(of: Managers | None = None, **others: object) -> NodeRules:
-    """The rules of these managers, of a static policy on eight CPUs where none are given."""
+    """Return the NodeRules for these managers; by default a static policy on eight CPUs."""
     of = of or managers(T8)
     everything = {"cpu": Quantity.parse("9999"), "memory": Quantity.parse("999Ti"), "pods": Quantity.parse("9999")}
     node = NodeCapacity(everything, everything)
@@ -36,7 +36,7 @@ def rules(of: Managers | None = None, **others: object) -> NodeRules:
 def started(
     directory: Path, under: NodeRules | None = None, files: FileOps | None = None, calls: BoundedCalls | None = None
 ) -> Iterator[StateManager]:
-    """A state_manager as the agent's start makes it; closed as its end, or its death, does."""
+    """Start a StateManager as the agent does, and close it after the block."""
     with StateStore(directory, files) as store:
         yield resume(store, under or rules(), calls=calls)
 
@@ -48,7 +48,10 @@ def reconcile(
     running: Running | None = None,
     **seen: object,
 ) -> tuple[Decision, ...]:
-    """One turn with manifests that list these pods. alive: containers with tasks."""
+    """Reconcile once with manifests for these pods.
+
+    alive: the containers that have tasks.
+    """
     fresh = [f"fresh-{state_manager.state.generation}-{number}" for number in range(len(pods))]
     observation = Observation(
         [DesiredPod(pod, fingerprint="one") for pod in pods],
@@ -60,11 +63,11 @@ def reconcile(
 
 
 def stored(directory: Path) -> State:
-    """What a start finds."""
+    """Return the state that a starting agent would load."""
     with StateStore(directory) as store:
         return resume(store, rules()).state
 
 
 def content(state: State) -> State:
-    """A state but for the stamp that orders it."""
+    """Return the state without its epoch and generation."""
     return replace(state, generation=0)

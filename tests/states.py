@@ -1,4 +1,4 @@
-"""States for tests: one small by hand, and a strategy for any."""
+"""A small example state for tests, and a Hypothesis strategy for arbitrary states."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ EPOCH = Epoch(1_700_000_000, "00112233445566aa")
 
 
 def small_state(generation: int = 1, *, note: str = "", pods: int = 2) -> State:
-    """A state whose generation and note tell it from others; `pods` makes it larger."""
+    """Return a state with this many pods. Its generation and note distinguish it from others."""
     records = {
         f"uid-{number}": PodRecord(
             pod=_pod(f"uid-{number}", f"pod-{number}"), source="manifests", admitted_seconds=12.5

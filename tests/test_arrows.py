@@ -1,4 +1,4 @@
-"""Imports follow docs/architecture.md, and the pure rooms are pure."""
+"""Imports follow the layers in docs/architecture.md, and the pure packages do no I/O."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ BELOW = {
         "own_pod",
     },
 }
-# what reaches outside a value: files, processes, clocks, chance, environment, logs, network
+# modules with side effects: files, processes, clocks, randomness, environment, logging, network
 IMPURE = {
     "os", "io", "sys", "time", "random", "secrets", "socket", "subprocess", "threading", "asyncio", "logging", "pathlib",
     "shutil", "tempfile", "signal", "fcntl", "select", "selectors", "http", "urllib", "uuid", "grpc", "jeepney", "psutil",
@@ -69,7 +69,7 @@ def imports(path: Path) -> Iterator[str]:
 
 
 @pytest.mark.parametrize("room", sorted(BELOW))
-def test_a_room_imports_only_what_lies_below_it(room: str) -> None:
+def test_package_imports_only_lower_layers(room: str) -> None:
     assert modules(room), f"agent/{room} is empty"
     allowed = BELOW[room] | {room, "errors", "__version__"}
     for path in modules(room):
@@ -80,15 +80,15 @@ def test_a_room_imports_only_what_lies_below_it(room: str) -> None:
 
 
 @pytest.mark.parametrize("room", PURE)
-def test_pure_rooms_import_nothing_that_reaches_outside(room: str) -> None:
+def test_pure_packages_import_no_io_modules(room: str) -> None:
     for path in modules(room):
         for name in imports(path):
-            impure = name.split(".")[0] in IMPURE and name != "pathlib.PurePosixPath"  # that one is text only
+            impure = name.split(".")[0] in IMPURE and name != "pathlib.PurePosixPath"  # PurePosixPath does no I/O
             assert not impure, f"{path.relative_to(ROOT)} imports {name}"
 
 
 @pytest.mark.parametrize("room", PURE)
-def test_pure_rooms_call_nothing_that_reaches_outside(room: str) -> None:
+def test_pure_packages_call_no_io_functions(room: str) -> None:
     for path in modules(room):
         for node in ast.walk(ast.parse(path.read_text(encoding="utf-8"))):
             if isinstance(node, ast.Call) and isinstance(node.func, ast.Name):
@@ -96,12 +96,12 @@ def test_pure_rooms_call_nothing_that_reaches_outside(room: str) -> None:
             assert not isinstance(node, ast.Global), f"{path.relative_to(ROOT)}:{node.lineno} writes a global"
 
 
-def test_edges_do_not_import_each_other() -> None:
+def test_io_packages_do_not_import_each_other() -> None:
     for room in EDGES:
         assert not BELOW[room] & set(EDGES)
 
 
-def test_a_queue_package_imports_only_those_before_it() -> None:
+def test_queue_packages_import_only_earlier_queue_packages() -> None:
     layers = ["rules", "scheduler", "accounting", "output"]
     for index, layer in enumerate(layers):
         assert modules(f"queues/{layer}")

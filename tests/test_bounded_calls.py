@@ -1,4 +1,4 @@
-"""Calls that hang hold up their caller for a bounded time, and nothing else."""
+"""A blocked call delays only its caller, and only until the timeout."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ import pytest
 from agent.bounded_calls import BoundedCalls
 
 
-def test_a_call_gives_what_it_returns_or_raises() -> None:
+def test_result_or_exception_is_propagated() -> None:
     calls = BoundedCalls()
     assert calls.run("sum", lambda: 1 + 1) == 2
     with pytest.raises(FileNotFoundError):
@@ -22,7 +22,7 @@ def test_a_call_gives_what_it_returns_or_raises() -> None:
     assert calls.late == 0
 
 
-def test_a_late_call_is_not_begun_twice_and_ends_by_itself() -> None:
+def test_timed_out_call_is_not_restarted_and_completes_in_the_background() -> None:
     free, ended = threading.Event(), threading.Event()
     calls = BoundedCalls(0.01, ended.set)
     call = calls.begin("slow", lambda: free.wait(30))
@@ -40,7 +40,7 @@ def test_a_late_call_is_not_begun_twice_and_ends_by_itself() -> None:
     assert calls.run("slow", lambda: "again") == "again"
 
 
-def test_no_more_than_so_many_hang() -> None:
+def test_number_of_blocked_calls_is_limited() -> None:
     free = threading.Event()
     calls = BoundedCalls(0.0)
     for number in range(16):
@@ -50,13 +50,13 @@ def test_no_more_than_so_many_hang() -> None:
     free.set()
 
 
-def test_calls_one_after_another_take_one_thread() -> None:
+def test_sequential_calls_reuse_one_thread() -> None:
     calls = BoundedCalls()
     threads = {calls.run("which", threading.get_ident) for _ in range(200)}
     assert len(threads) == 1
 
 
-def test_a_call_is_made_although_no_thread_can_be_started(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_call_runs_inline_if_no_thread_can_be_started(monkeypatch: pytest.MonkeyPatch) -> None:
     def refuse(_: object) -> None:
         raise RuntimeError("can't start new thread")
 
@@ -65,7 +65,7 @@ def test_a_call_is_made_although_no_thread_can_be_started(monkeypatch: pytest.Mo
     assert [calls.run("sum", lambda: 1 + 1) for _ in range(2)] == [2, 2]
 
 
-def test_the_waiting_thread_ends_with_its_owner() -> None:
+def test_idle_thread_exits_with_its_owner() -> None:
     thread = BoundedCalls(60.0).run("who", threading.current_thread)
     thread.join(60.0)
     assert not thread.is_alive()

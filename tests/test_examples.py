@@ -1,4 +1,4 @@
-"""The examples are what they say: configurations load, manifests parse, permissions are those that the sources use."""
+"""The example configurations load, the manifests parse, and the RBAC rules match what the pod sources use."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def documents(name: str) -> dict[str, Any]:
     return {each["kind"]: each for each in yaml.safe_load_all((KUBERNETES / name).read_text())}
 
 
-def test_the_daemonsets_configuration_loads_and_asks_the_kubelet_of_its_node(tmp_path: Path) -> None:
+def test_daemonset_configuration_loads_and_uses_the_local_kubelet(tmp_path: Path) -> None:
     path = tmp_path / "config.yaml"
     path.write_text(documents("daemonset.yaml")["ConfigMap"]["data"]["config.yaml"])
     config = load(path).config
@@ -38,7 +38,7 @@ def test_the_daemonsets_configuration_loads_and_asks_the_kubelet_of_its_node(tmp
     assert config.enforcement.nri is not None
 
 
-def test_the_daemonset_mounts_what_its_configuration_names() -> None:
+def test_daemonset_mounts_the_paths_in_its_configuration() -> None:
     pod = documents("daemonset.yaml")["DaemonSet"]["spec"]["template"]["spec"]
     (container,) = pod["containers"]
     mounts = {each["name"]: each["mountPath"] for each in container["volumeMounts"]}
@@ -67,19 +67,19 @@ def test_the_daemonset_mounts_what_its_configuration_names() -> None:
         ("rbac-apiserver.yaml", {("pods", "list"), ("pods", "watch")}),
     ],
 )
-def test_permissions_are_the_least(name: str, allowed: set[tuple[str, str]]) -> None:
+def test_rbac_rules_are_least_privilege(name: str, allowed: set[tuple[str, str]]) -> None:
     rules = documents(name)["ClusterRole"]["rules"]
     assert {(resource, verb) for rule in rules for resource in rule["resources"] for verb in rule["verbs"]} == allowed
 
 
-def test_one_command_deploys_what_the_daemonset_needs() -> None:
+def test_kustomization_includes_everything_the_daemonset_needs() -> None:
     resources = yaml.safe_load((KUBERNETES / "kustomization.yaml").read_text())["resources"]
     kinds = [each["kind"] for name in resources for each in yaml.safe_load_all((KUBERNETES / name).read_text())]
     assert kinds[:2] == ["ValidatingAdmissionPolicy", "ValidatingAdmissionPolicyBinding"]
     assert kinds[2:] == ["ServiceAccount", "ClusterRole", "ClusterRoleBinding", "ConfigMap", "DaemonSet"]
 
 
-def test_the_example_pod_gets_a_cpu_of_its_own() -> None:
+def test_example_pod_gets_an_exclusive_cpu() -> None:
     text = (KUBERNETES / "pinned-pod.yaml").read_bytes()
     (listed,) = decode_manifests(text, "pinned-pod.yaml", pod_level_resources=True).pods
     pod = listed.pod

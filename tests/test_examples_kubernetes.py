@@ -28,7 +28,7 @@ def of_kind(kind: str) -> Any:
     return next(each for each in documents(QUEUES) + documents(WEBHOOK) if each["kind"] == kind)
 
 
-def test_the_configuration_in_it_is_read() -> None:
+def test_embedded_configuration_loads() -> None:
     text = of_kind("ConfigMap")["data"]["config.yaml"]
     section = Config.model_validate(yaml.safe_load(text)).queues
     ports = {each["name"]: each["containerPort"] for each in container()["ports"]}
@@ -59,7 +59,7 @@ def test_every_file_that_the_configuration_names_is_mounted() -> None:
     assert volumes == {each["name"] for each in container()["volumeMounts"]}
 
 
-def test_the_role_only_watches_objects_and_reviews_access_and_lets_a_standby_forward() -> None:
+def test_role_allows_only_watches_access_reviews_and_forwarding() -> None:
     rules = of_kind("ClusterRole")["rules"]
     granted = {each for rule in rules for each in product(rule["apiGroups"], rule["resources"], rule["verbs"])}
     watched = {(kind.api_version.rpartition("/")[0], kind.path.rpartition("/")[2]) for kind in KINDS}
@@ -70,7 +70,7 @@ def test_the_role_only_watches_objects_and_reviews_access_and_lets_a_standby_for
     assert {(each.group, each.resource, each.verb) for each in forwarded} <= granted
 
 
-def test_the_account_may_read_make_and_renew_its_lease_and_no_other() -> None:
+def test_account_can_read_create_and_renew_only_its_own_lease() -> None:
     lease = Config.model_validate(yaml.safe_load(of_kind("ConfigMap")["data"]["config.yaml"])).queues.lease
     assert lease is not None
     role, binding, namespace = of_kind("Role"), of_kind("RoleBinding"), of_kind("Deployment")["metadata"]["namespace"]

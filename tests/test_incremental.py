@@ -1,4 +1,4 @@
-"""Whatever is skipped or reused between two events equals the full computation, over seeded histories of a node."""
+"""Incremental computation gives the same results as full computation, over seeded random histories of a node."""
 
 from __future__ import annotations
 
@@ -48,7 +48,10 @@ SEEDS = [*range(5), *(pytest.param(seed, marks=pytest.mark.long) for seed in ran
 
 @dataclass(frozen=True)
 class Step:
-    """One full reconciliation. last: the plan before it."""
+    """One full reconciliation.
+
+    last: the previous plan.
+    """
 
     managers: Managers
     last: Plan
@@ -58,7 +61,7 @@ class Step:
 
 
 def api_pod(rng: random.Random, number: int) -> dict[str, Any]:
-    """A pod in any stage of its life. Its shape depends on its number; now and then it has the name of another."""
+    """Return a pod in a random phase. Its shape depends on its number, and it occasionally reuses another pod's name."""
 
     def sized(cpu: str, memory: str) -> dict[str, Any]:
         return {"requests": {"cpu": cpu, "memory": memory}, "limits": {"cpu": cpu, "memory": memory}}
@@ -134,7 +137,7 @@ def history(request: pytest.FixtureRequest) -> list[Step]:
 
 @pytest.fixture
 def some_steps(history: list[Step]) -> list[Step]:
-    """As a consumer sees them: it misses some, and a failed write takes it back to an earlier state."""
+    """Return the steps as a consumer sees them: some are missed, and a failed write reverts to an earlier state."""
     rng = random.Random(0)
     return [history[index - 2 * (rng.random() < 0.1)] for index in range(2, len(history)) if rng.random() < 0.6]
 

@@ -1,4 +1,4 @@
-"""Where log lines and errors go: their form depends on who reads the stream."""
+"""Tests of the format of log lines and errors on the journal, a terminal, and other streams."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ REFUSED = [sys.executable, "-m", "agent", "config", "show", "--set", "cpuManager
 
 
 def told(command: list[str], log: Path, journal: str | None) -> list[str]:
-    """The lines of standard error, written to a file that the environment calls the journal's, or not."""
+    """Run a command and return its stderr lines. `journal` controls whether JOURNAL_STREAM identifies that stream."""
     with log.open("w") as stream:
         facts = os.fstat(stream.fileno())
         environment = dict(os.environ)
@@ -40,15 +40,13 @@ def told(command: list[str], log: Path, journal: str | None) -> list[str]:
         pytest.param("8:1", "", id="the variable of a service that a shell came from"),
     ],
 )
-def test_an_error_has_the_priority_of_an_error_where_the_journal_reads(
-    tmp_path: Path, journal: str | None, prefix: str
-) -> None:
+def test_error_has_error_priority_in_the_journal(tmp_path: Path, journal: str | None, prefix: str) -> None:
     error, hint = told(REFUSED, tmp_path / "log", journal)
     assert error == f"{prefix}pinfold: error: flag: cpuManagerPolicie: unknown key"
     assert hint.startswith(f"{prefix}         hint:")
 
 
-def test_a_stream_without_a_file_is_not_the_journals() -> None:
+def test_stream_without_a_descriptor_is_not_the_journal() -> None:
 
     assert not goes_to_journal(io.StringIO())
 
@@ -61,7 +59,7 @@ def test_a_log_line_has_its_priority_for_the_journal(tmp_path: Path, level: str,
     assert told([sys.executable, "-c", LOG.format(level)], tmp_path / "log", "{}") == [f"<{priority}>event cpus=1-2"]
 
 
-def test_elsewhere_a_log_line_is_json(tmp_path: Path) -> None:
+def test_log_lines_are_json_on_other_streams(tmp_path: Path) -> None:
     (line,) = told([sys.executable, "-c", LOG.format("logging.INFO")], tmp_path / "log", "8:1")
     assert {key: value for key, value in json.loads(line).items() if key != "time"} == {
         "level": "info",
@@ -83,7 +81,7 @@ say(logging.getLogger(), logging.INFO, "last")
 """
 
 
-def test_a_reader_that_stops_holds_up_nothing_and_learns_what_it_missed() -> None:
+def test_stalled_reader_blocks_nothing_and_dropped_lines_are_reported() -> None:
     program = subprocess.Popen(
         [sys.executable, "-c", UNREAD], stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True
     )
@@ -93,7 +91,7 @@ def test_a_reader_that_stops_holds_up_nothing_and_learns_what_it_missed() -> Non
     assert program.stdout.readline() == "True\n"
     heard = [json.loads(program.stderr.readline()) for _ in range(10_000)]
     assert [line["number"] for line in heard] == [str(number) for number in range(10_000)]
-    time.sleep(1)  # for what still waits
+    time.sleep(1)  # let the queued lines drain
     program.stdin.write("\n")
     program.stdin.flush()
     rest = program.stderr.read()
@@ -103,7 +101,7 @@ def test_a_reader_that_stops_holds_up_nothing_and_learns_what_it_missed() -> Non
     assert 0 < int(dropped["lines"]) < 20_000
 
 
-def test_a_program_ends_although_its_log_is_not_read() -> None:
+def test_process_exits_although_its_log_is_not_read() -> None:
     program = subprocess.Popen(
         [sys.executable, "-c", UNREAD], stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True
     )
@@ -115,7 +113,7 @@ def test_a_program_ends_although_its_log_is_not_read() -> None:
     assert program.wait(30) == 0
 
 
-def test_lines_that_a_full_disk_refuses_are_counted_and_leave_no_half_line(tmp_path: Path) -> None:
+def test_lines_lost_on_a_full_disk_are_counted_and_leave_no_partial_line(tmp_path: Path) -> None:
     script = """
 import logging, resource, signal, sys
 from agent.log import set_up
@@ -135,7 +133,7 @@ write(30, 40, resource.RLIM_INFINITY)
         subprocess.run([sys.executable, "-c", script], stderr=log, stdin=subprocess.DEVNULL, check=True)
     found = []
     for line in path.read_text().splitlines():
-        with contextlib.suppress(ValueError):  # the one that was cut short
+        with contextlib.suppress(ValueError):  # the truncated line
             found.append(json.loads(line))
     (lost,) = [number for number, line in enumerate(found) if line["event"].startswith("log lines lost")]
     assert [line["event"] for line in found[:lost]] == [f"line {number}" for number in range(lost)]
@@ -144,7 +142,9 @@ write(30, 40, resource.RLIM_INFINITY)
 
 
 @pytest.mark.parametrize("colour", [True, False])
-def test_on_a_terminal_lines_are_for_people_and_obey_nothing(monkeypatch: pytest.MonkeyPatch, *, colour: bool) -> None:
+def test_terminal_output_is_plain_text_with_control_characters_escaped(
+    monkeypatch: pytest.MonkeyPatch, *, colour: bool
+) -> None:
     monkeypatch.setenv("TERM", "xterm")
     monkeypatch.setenv("NO_COLOR", "" if colour else "1")
     record = logging.makeLogRecord(

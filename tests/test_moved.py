@@ -1,7 +1,7 @@
-"""Programs written against earlier names keep working: every name of earlier_names.txt, its parameters and its members.
+"""Every name in earlier_names.txt still works, including its parameters and members.
 
-A line without indentation is a module. Below it: `name`, `name(parameters)`, where `=0` stands for any default, or
-`Class: members`. A module may be listed once for each release.
+In that file, an unindented line is a module. The lines below it are `name`, `name(parameters)`, where `=0` stands for
+any default, or `Class: members`. A module may be listed once for each release.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ def modules() -> dict[str, list[str]]:
 
 
 def fetch(module: str, name: str) -> tuple[Any, list[str]]:
-    """What a program gets that imports this name, and the warnings that it sees."""
+    """Import a name, and return the object and the warnings that were emitted."""
     with warnings.catch_warnings(record=True) as seen:
         warnings.simplefilter("always")
         found: Any = importlib.import_module(module)
@@ -46,7 +46,7 @@ def fetch(module: str, name: str) -> tuple[Any, list[str]]:
 
 
 def calls(parameters: str) -> Iterator[tuple[list[str], dict[str, str]]]:
-    """Every argument by its place, every one by its name, and as few as possible. A value is the name of its parameter."""
+    """Yield ways to call a function: all positional, all by keyword, and required only. Each value is its parameter's name."""
     signature = inspect.signature(eval(f"lambda {parameters}: 0"))
     known = [each for each in signature.parameters.values() if each.kind not in (each.VAR_POSITIONAL, each.VAR_KEYWORD)]
     for chosen in (known, [each for each in known if each.default is each.empty]):
@@ -57,7 +57,7 @@ def calls(parameters: str) -> Iterator[tuple[list[str], dict[str, str]]]:
 
 
 @pytest.mark.parametrize(("module", "lines"), modules().items(), ids=modules())
-def test_every_earlier_name_finds_what_has_its_place_today(module: str, lines: list[str]) -> None:
+def test_every_deprecated_name_resolves_to_its_replacement(module: str, lines: list[str]) -> None:
     for line in lines:
         name, _, members = line.partition(": ")
         name, _, parameters = name.partition("(")
@@ -86,12 +86,12 @@ def accepts(found: Any, parameters: str, line: str) -> None:
         assert got == {renamed.get(value, value): value for value in got.values()}, f"{line}: today {signature}"
 
 
-def test_the_warning_names_the_new_place() -> None:
+def test_warning_contains_the_new_name() -> None:
     _, told = fetch("agent.policy.judgement", "judge")
     assert told == ["agent.policy.judgement.judge is now agent.policy.admission.pod.admit_pod"]
 
 
-def test_members_and_parameters_of_a_class_work_by_their_earlier_names() -> None:
+def test_deprecated_member_and_parameter_names_work() -> None:
     from agent.policy.admission.explain import Derivation
     from agent.queues.accounting.accountant import Accountant
 
@@ -104,7 +104,7 @@ def test_members_and_parameters_of_a_class_work_by_their_earlier_names() -> None
 
 
 @pytest.mark.filterwarnings("ignore::DeprecationWarning")
-def test_what_has_no_successor_works_as_before() -> None:
+def test_removed_names_without_a_replacement_still_work() -> None:
     reserved, ledger = importlib.import_module("agent.queues.reserved"), importlib.import_module("agent.queues.ledger")
     size = importlib.import_module("agent.queues.resize_growth").CPUMemory
     queues = {"team": Queue("team", "root"), "root": Queue("root", "")}
@@ -119,7 +119,7 @@ def test_what_has_no_successor_works_as_before() -> None:
 
 
 @pytest.mark.parametrize("spread", ["spread_cores", "distribute_across_cores"])
-def test_earlier_picks_take_their_options_one_by_one(spread: str) -> None:
+def test_deprecated_pick_functions_accept_separate_options(spread: str) -> None:
     topology = regular(8, sockets=2, numa=2, smt=2)
     packed, _ = fetch("agent.policy.cpu_packed", "pick_packed")
     distributed, _ = fetch("agent.policy.cpu_distributed", "pick_distributed")
@@ -136,7 +136,7 @@ def test_earlier_pickles_load() -> None:
 @pytest.mark.parametrize(
     "module", ["agent.policy.verdict", "agent.policy.admission", "agent.queues.rules.tree", "agent.policy"]
 )
-def test_a_name_that_never_existed_stays_an_error(module: str) -> None:
+def test_unknown_name_is_still_an_error(module: str) -> None:
     with pytest.raises(AttributeError, match=f"'{module}' has no attribute 'nothing'"):
         _ = importlib.import_module(module).nothing
     with pytest.raises(ImportError):
@@ -149,7 +149,7 @@ def test_a_name_that_never_existed_stays_an_error(module: str) -> None:
 @pytest.mark.parametrize(
     "command", [["--version"], ["explain", "--help"], ["config", "check", "--help"], ["run", "--help"]]
 )
-def test_commands_load_no_earlier_name(command: list[str]) -> None:
+def test_commands_import_no_deprecated_name(command: list[str]) -> None:
     done = subprocess.run(
         [sys.executable, "-X", "importtime", "-m", "agent", *command], capture_output=True, text=True, check=True
     )
@@ -167,6 +167,6 @@ def test_commands_load_no_earlier_name(command: list[str]) -> None:
         ("queues.accounting", "Accounting"),
     ],
 )
-def test_packages_that_pinfold_has_loaded_itself_have_their_earlier_names_too(module, name):
+def test_already_imported_packages_also_get_their_deprecated_names(module, name):
     program = f"import agent.accountant.server, agent.daemon.run; from agent.{module} import {name}"
     subprocess.run([sys.executable, "-W", "ignore", "-c", program], check=True, timeout=120)

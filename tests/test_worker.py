@@ -1,4 +1,4 @@
-"""The thread of a client of a server, and its end; and how a source that fails is tried again."""
+"""Tests of stopping and restarting worker threads, and of the backoff after failures."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from tests.faults import crash_once
 from tests.waiting import wait_until
 
 
-def test_a_thread_that_waits_is_woken_and_ends() -> None:
+def test_stop_wakes_and_joins_a_blocked_worker() -> None:
     waiting, awake = threading.Event(), threading.Event()
 
     def work() -> None:
@@ -34,7 +34,7 @@ def test_a_thread_that_waits_is_woken_and_ends() -> None:
     assert "one" not in {each.name for each in threading.enumerate()}
 
 
-def test_one_that_cannot_be_woken_is_left_behind(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_stop_times_out_if_the_worker_cannot_be_woken(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(worker, "STOP_SECONDS", 0.1)
     awake = threading.Event()
 
@@ -48,13 +48,13 @@ def test_one_that_cannot_be_woken_is_left_behind(monkeypatch: pytest.MonkeyPatch
     awake.set()
 
 
-def test_one_that_never_began_ends_too() -> None:
+def test_stop_works_on_a_worker_that_never_started() -> None:
     one = Worker("never", lambda: None, lambda: pytest.fail("nobody waits"))
     one.stop()
     assert one.stopping.is_set()
 
 
-def test_waits_grow_with_failures_and_begin_anew_after_a_good_time(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_backoff_increases_with_failures_and_resets_after_a_healthy_period(monkeypatch: pytest.MonkeyPatch) -> None:
     failures: list[int] = []
     monkeypatch.setattr(worker, "STEADY_SECONDS", 0.05)
 
@@ -67,7 +67,7 @@ def test_waits_grow_with_failures_and_begin_anew_after_a_good_time(monkeypatch: 
     def work() -> float:
         if len(failures) == 3:
             feed.heard()
-            time.sleep(0.1)  # followed well, until it broke
+            time.sleep(0.1)  # healthy for a while before it fails
         raise AgentError("gone")
 
     feed = Feed("some", work, lambda: None)
@@ -77,7 +77,7 @@ def test_waits_grow_with_failures_and_begin_anew_after_a_good_time(monkeypatch: 
     assert failures[:5] == [0, 1, 2, 0, 1]
 
 
-def test_a_defect_is_a_fault_of_the_source_which_is_tried_again(
+def test_unexpected_exception_is_reported_as_a_source_error_and_retried(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.setattr(worker, "FIRST_WAIT_SECONDS", 0.01)
@@ -99,7 +99,7 @@ def test_a_defect_is_a_fault_of_the_source_which_is_tried_again(
     assert caplog.records[0].exc_info
 
 
-def test_a_server_that_asks_to_wait_is_left_alone_for_so_long(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_retry_after_is_honored(monkeypatch: pytest.MonkeyPatch) -> None:
     waits: list[float] = []
 
     def noted(*arguments: Any) -> float:

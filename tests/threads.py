@@ -1,4 +1,4 @@
-"""What the kernel says of a thread of this process."""
+"""Reads the kernel's statistics for a thread of this process."""
 
 from __future__ import annotations
 
@@ -6,11 +6,11 @@ import threading
 import time
 from pathlib import Path
 
-_SETTLED_SECONDS = 0.2  # what a thread still had to do before it sleeps
+_SETTLED_SECONDS = 0.2  # lets a thread finish its work and go to sleep
 
 
 def woken(name: str, seconds: float) -> int:
-    """How often the one thread of this name, left alone, was woken in so many seconds."""
+    """Return how often the idle thread with this name wakes up in `seconds`."""
     (thread,) = (each for each in threading.enumerate() if each.name == name)
     time.sleep(_SETTLED_SECONDS)
     before = _voluntary_switches(thread)

@@ -1,4 +1,4 @@
-"""What is measured has the environment of the unit, which is read and not written twice."""
+"""Benchmarks run the agent with the environment that they read from the systemd unit."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from benchmarks.service_unit import environment
 from tests.agents import TWO_SOCKETS, Agent, launched
 
 
-def test_the_unit_says_how_many_heaps_the_c_library_may_have() -> None:
+def test_unit_sets_malloc_arena_limit() -> None:
     assert "MALLOC_ARENA_MAX" in environment()
 
 
@@ -27,21 +27,21 @@ def test_the_unit_says_how_many_heaps_the_c_library_may_have() -> None:
         ("[Unit]\nEnvironment=A=1\n[Service]\n# Environment=B=2\n;Environment=C=3\n[Install]\nEnvironment=D=4", {}),
     ],
 )
-def test_environment_lines_are_read_as_systemd_does(tmp_path: Path, lines: str, found: dict[str, str]) -> None:
+def test_environment_lines_are_parsed_as_in_systemd(tmp_path: Path, lines: str, found: dict[str, str]) -> None:
     unit = tmp_path / "some.service"
     unit.write_text(lines)
     assert environment(unit) == found
 
 
 @pytest.mark.parametrize("line", ["Environment=A=%h", "EnvironmentFile=/etc/default/some", "PassEnvironment=A"])
-def test_what_is_not_read_is_an_error(tmp_path: Path, line: str) -> None:
+def test_unsupported_environment_syntax_is_an_error(tmp_path: Path, line: str) -> None:
     unit = tmp_path / "some.service"
     unit.write_text(f"[Service]\n{line}\n")
     with pytest.raises(WrongResultError, match=r"some\.service"):
         environment(unit)
 
 
-def test_an_agent_is_started_with_what_it_is_given(tmp_path: Path) -> None:
+def test_agent_is_started_with_the_given_environment(tmp_path: Path) -> None:
     given = Agent(tmp_path, {"node": {"root": str(TWO_SOCKETS)}}, environment={"PINFOLD_TEST": "here"})
     with launched(given) as agent:
         assert agent.process is not None

@@ -1,4 +1,4 @@
-"""The soak runs, in seconds instead of hours, and its judgement can fail. What it finds in so short a time is not judged."""
+"""A short soak test runs to completion, and its checks can fail. Its measurements are not asserted on."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ from tests.states import EPOCH
 
 
 @pytest.mark.long
-def test_a_simulated_minute_breaks_no_law_and_leaves_nothing(tmp_path: Path) -> None:
+def test_simulated_minute_violates_no_invariant_and_leaks_nothing(tmp_path: Path) -> None:
     path = tmp_path / "soak.json"
     arguments = ["--minutes", "0", "--simulated-hours", "0.01", "-o", "json", "--output-file", str(path)]
     result = CliRunner().invoke(main, arguments)
@@ -45,7 +45,7 @@ def test_a_simulated_minute_breaks_no_law_and_leaves_nothing(tmp_path: Path) -> 
 
 
 @pytest.mark.real
-def test_seconds_of_real_churn_end_with_a_table() -> None:
+def test_short_real_churn_prints_a_results_table() -> None:
     try:
         part = real.soak(real.Scale(churn=8, idle=1, settle=0.1, askers=1))
     except CannotRunError as reason:
@@ -77,31 +77,31 @@ def test_growth_is_distinguished_from_noise(values: list[float], growing: bool) 
 
 
 @pytest.mark.parametrize(("step", "growing"), [(1, False), (2, True)])
-def test_a_single_step_counts_with_its_own_height(step, growing):
+def test_single_step_grows_by_only_its_height(step, growing):
     assert trend("threads", "", [(number, 22 + step * (number >= 60)) for number in range(120)], 1).growing is growing
 
 
-def test_a_slope_is_per_hour() -> None:
+def test_slope_is_reported_per_hour() -> None:
     found = trend("things", "", [(10.0 * number, number / 2) for number in range(120)], grain=0)
     assert found is not None
     assert found.slope == pytest.approx(180)
     assert found.error == pytest.approx(0, abs=1e-6)
 
 
-def test_too_few_samples_make_no_line() -> None:
+def test_too_few_samples_give_no_trend() -> None:
     assert trend("things", "", [(0.0, 1.0), (1.0, 2.0)], grain=0) is None
     assert trend("things", "", [(float(number), 1.0) for number in range(9)], grain=0, warm_up=7) is None
 
 
 @pytest.mark.parametrize(("rise", "overfull"), [(7.5, False), (8.5, True)])
-def test_what_fills_in_the_warm_up_is_no_growth_but_has_a_bound(rise: float, overfull: bool) -> None:
+def test_warm_up_growth_is_excluded_from_the_trend_but_limited(rise: float, overfull: bool) -> None:
     samples = [(100.0 + number, 10 + rise * min(number / 30, 1)) for number in range(100)]
     found = trend("things", "MiB", samples, grain=1.5, warm_up=30, room=8)
     assert found is not None
     assert (found.start, found.first, found.growing, found.overfull) == (10, 10 + rise, False, overfull)
 
 
-# a process that gets pods and loses them again, as many as the soak has in five minutes: {size} bytes of each stay, as {pieces}
+# a process that adds and deletes as many pods as five minutes of soak do, leaking {size} bytes per pod as {pieces}
 _LEAKY = """
 import signal, sys
 from pathlib import Path
@@ -128,7 +128,7 @@ for line in sys.stdin:
         pytest.param(1_000, 10, ["agent: Python's memory blocks grows"], id="a few values of a pod"),
     ],
 )
-def test_a_leak_per_pod_is_seen(tmp_path: Path, size: int, pieces: int, said: list[str]) -> None:
+def test_leak_per_pod_is_detected(tmp_path: Path, size: int, pieces: int, said: list[str]) -> None:
     path = tmp_path / "blocks"
     command = [sys.executable, "-c", _LEAKY, str(path), str(size), str(pieces if size else 0)]
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as process:
@@ -147,7 +147,7 @@ def test_a_leak_per_pod_is_seen(tmp_path: Path, size: int, pieces: int, said: li
     assert part.verdicts() == said
 
 
-def test_a_storm_is_more_lines_than_causes() -> None:
+def test_log_storm_is_detected_when_lines_exceed_causes() -> None:
     lines = [json.dumps({"event": "pod source", "level": "error"})] * 40
     lines += [json.dumps({"event": "admitted", "level": "info"})] * 40 + ["Segmentation fault"]
     causes: Mapping[str, tuple[str, ...]] = {"pod source": ("restart",), "admitted": ("pod added",)}
@@ -157,7 +157,7 @@ def test_a_storm_is_more_lines_than_causes() -> None:
     assert found["(not a log line)"].level == "Segmentation fault"
 
 
-def test_the_laws_notice_what_breaks_them() -> None:
+def test_invariant_violations_are_detected() -> None:
     node = managers(machine({0: "0-7"}))
 
     def laws(cpu: CPUState) -> list[str]:
@@ -189,7 +189,7 @@ def test_the_laws_notice_what_breaks_them() -> None:
         ({"idle": {"agent": Cost(60, 3.0, 1.0, 0, {})}}, "agent uses 3.00 % when idle"),
     ],
 )
-def test_what_is_not_as_it_should_be_is_said_and_encoded(parts: Mapping[str, Any], said: str) -> None:
+def test_failures_appear_in_text_and_json(parts: Mapping[str, Any], said: str) -> None:
     note = MachineNote("now", 2, "a CPU", 1.0, "6", "3.11", "")
     values: dict[str, Any] = {"done": {}, "trends": [], **parts}
     part = Part("Some", note, note, 60.0, **values)

@@ -1,4 +1,4 @@
-"""Every benchmark runs at its smallest size and leaves a record that can be read again. No times are judged."""
+"""Every benchmark runs at its smallest size and writes results that can be read back. Timings are not asserted on."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ CURVE = Curve("c", "A curve", "pods", "ms", (Series("a<b", ((10.0, 1.0), (100.0,
 @pytest.mark.parametrize(
     "name", [pytest.param(name, marks=[pytest.mark.real] * (name in NEED_ROOT)) for name in (*BENCHMARKS, *CURVES)]
 )
-def test_every_name_is_measured_and_its_record_reads_back(name: str, tmp_path: Path) -> None:
+def test_every_benchmark_runs_and_its_results_round_trip(name: str, tmp_path: Path) -> None:
     found = run(name, QUICK, lambda: 0.0)
     if found.left_out:
         pytest.skip(found.left_out)
@@ -52,17 +52,17 @@ def test_every_name_is_measured_and_its_record_reads_back(name: str, tmp_path: P
         assert all(len(series.points) >= 1 for series in curve.series)
 
 
-def test_the_command_prints_what_a_program_can_read() -> None:
+def test_command_prints_valid_json() -> None:
     result = CliRunner().invoke(main, ["take_cpus", "--quick", "-o", "json"])
     assert result.exit_code == 0, result.stderr
     assert json.loads(result.stdout)["runs"]["take_cpus"]["rows"]
 
 
-def test_quick_figures_are_not_for_the_record() -> None:
+def test_quick_results_cannot_be_recorded() -> None:
     assert CliRunner().invoke(main, ["--quick", "--record"]).exit_code == 2
 
 
-def test_a_record_keeps_what_a_run_did_not_measure(tmp_path: Path) -> None:
+def test_recording_preserves_results_of_other_benchmarks(tmp_path: Path) -> None:
     note = run("take_cpus", QUICK, lambda: 0.0).before
     one, other = (Run(name, (ROW,), (), note, note, 1.0) for name in ("hints", "restart"))
     record.save([one], tmp_path)
@@ -70,7 +70,7 @@ def test_a_record_keeps_what_a_run_did_not_measure(tmp_path: Path) -> None:
     assert set(record.decode((tmp_path / "results.json").read_text())) == {"hints", "restart"}
 
 
-def test_a_row_says_what_it_is_beside_and_whether_its_target_is_met() -> None:
+def test_row_shows_its_reference_and_whether_its_target_is_met() -> None:
     assert dict(zip(HEAD, cells(ROW), strict=True)) == {
         "what": "restart",
         "p50": "2 ms",
@@ -84,7 +84,7 @@ def test_a_row_says_what_it_is_beside_and_whether_its_target_is_met() -> None:
     assert Row.decode(ROW.encode()) == ROW
 
 
-def test_tables_leave_empty_columns_out() -> None:
+def test_tables_omit_empty_columns() -> None:
     bare = [Row("a", Figure.of([1.0])), Row("b", Figure.of([2.0, 3.0]))]
     assert text_table(bare).splitlines()[0].split() == ["what", "p50", "p99", "min"]
     assert markdown_table([Row("a", Figure.of([1.0]))]).splitlines() == [
@@ -104,7 +104,7 @@ def test_tables_leave_empty_columns_out() -> None:
         (2, "", "2"),
     ],
 )
-def test_amounts_have_the_unit_that_suits_them(value: float, unit: str, text: str) -> None:
+def test_amounts_are_scaled_to_a_suitable_unit(value: float, unit: str, text: str) -> None:
     assert amount(value, unit) == text
 
 
@@ -112,17 +112,17 @@ def test_amounts_have_the_unit_that_suits_them(value: float, unit: str, text: st
     ("points", "slope"),
     [([(1, 5), (10, 5)], 0.0), ([(1, 1), (10, 10), (100, 100)], 1.0), ([(2, 4), (4, 16)], 2.0), ([(1, 1)], None)],
 )
-def test_a_slope_is_the_exponent(points: list[tuple[float, float]], slope: float | None) -> None:
+def test_slope_equals_the_power_law_exponent(points: list[tuple[float, float]], slope: float | None) -> None:
     assert fitted_slope(points) == (None if slope is None else pytest.approx(slope))
 
 
-def test_a_steep_series_is_called_steep_by_its_upper_half() -> None:
+def test_steepness_is_based_on_the_upper_half_of_a_series() -> None:
     bent = Series("bent", ((1.0, 1.0), (10.0, 1.0), (100.0, 1.0), (1000.0, 100.0), (10_000.0, 10_000.0)))
     assert bent.steep
     assert not CURVE.series[0].steep
 
 
-def test_a_drawing_is_the_same_every_time_and_names_its_lines() -> None:
+def test_svg_is_deterministic_and_labels_its_lines() -> None:
     drawn = render(CURVE, "a machine & a day")
     assert drawn == render(Curve.decode(CURVE.encode()), "a machine & a day")
     texts = [each.text for each in ElementTree.fromstring(drawn).iter("{http://www.w3.org/2000/svg}text")]

@@ -1,4 +1,4 @@
-"""What Helm renders for different values."""
+"""Tests of the objects that Helm renders for different values."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ pytestmark = pytest.mark.real
 
 @pytest.fixture
 def rendered(tmp_path):
-    """Returns the objects for these values, by "Kind/name"."""
+    """A function that renders the chart with the given values, and returns the objects by "Kind/name"."""
 
     def objects(values, *flags):
         (tmp_path / "values.json").write_text(json.dumps(values))
@@ -44,7 +44,7 @@ def pod(objects, name="pinfold"):
 
 
 def host_path(template, path):
-    """The node's path behind a path of the first container."""
+    """Return the host path that is mounted at `path` in the first container."""
     spec = template["spec"]
     volumes = {each["name"]: each.get("hostPath", {}).get("path") for each in spec["volumes"]}
     for mount in (spec.get("initContainers") or spec["containers"])[0]["volumeMounts"]:
@@ -91,7 +91,7 @@ def test_a_preset_configures_and_mounts_its_paths_for_the_agent_and_the_cleanup(
         assert host_path(template, found.node.kubeletRoot) == kubelet
 
 
-def test_every_node_belongs_to_one_pool_and_a_pool_changes_only_its_own_keys(rendered):
+def test_pools_are_disjoint_and_override_only_their_own_keys(rendered):
     own = {"reservedSystemCPUs": "0,64", "enforcement": {"nri": None, "unplaced": "share"}}
     own["reports"] = {"kubernetes": {"events": False}}
     pools = {"large": {"labelValues": ["m.metal", "c.metal"], "config": own}, "edge": {"distribution": "k3s"}}
@@ -182,7 +182,7 @@ def test_the_webhook_and_the_agents_trust_the_ca_of_the_generated_certificate(re
 
 
 @pytest.mark.parametrize("issuer", [{}, {"kind": "ClusterIssuer", "name": "own"}])
-def test_with_cert_manager_each_mounted_secret_has_a_certificate_and_agents_never_get_the_servers(rendered, issuer):
+def test_cert_manager_issues_every_mounted_secret_and_agents_never_mount_the_server_key(rendered, issuer):
     objects = rendered({"accountant": {"certManager": {"enabled": True, "issuerRef": issuer}}}, *WITH_ACCOUNTANT)
     issued = {each["spec"]["secretName"]: each for each in objects.values() if each["kind"] == "Certificate"}
     server, (volume,) = (
@@ -214,7 +214,7 @@ def test_with_cert_manager_each_mounted_secret_has_a_certificate_and_agents_neve
         ({"config": {"metrics": {"port": 0}}, "monitoring": {"podMonitor": {"enabled": True}}}, "config.metrics.port"),
     ],
 )
-def test_a_wrong_value_is_rejected_by_name(rendered, values, message):
+def test_invalid_value_is_rejected_with_its_key(rendered, values, message):
     with pytest.raises(subprocess.CalledProcessError) as failed:
         rendered(values)
     assert message in failed.value.stderr

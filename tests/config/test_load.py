@@ -1,4 +1,4 @@
-"""The configuration: files over files, flags over all, where each value came from, and what is refused by name."""
+"""Tests of loading the configuration: precedence of files and flags, origins of values, and error messages."""
 
 from __future__ import annotations
 
@@ -21,7 +21,11 @@ from tests.policy.cpu_machines import regular
 
 
 def loaded(directory: Path, text: str, *set_flags: str, **drop_ins: str) -> LoadedConfig:
-    """text: config.yaml. drop_ins: files of config.d by name."""
+    """Load a configuration.
+
+    text: the content of config.yaml.
+    drop_ins: the files in config.d, by name.
+    """
     path = directory / "config.yaml"
     path.write_bytes(text.encode())
     for name, content in drop_ins.items():
@@ -30,7 +34,7 @@ def loaded(directory: Path, text: str, *set_flags: str, **drop_ins: str) -> Load
     return load(path, parse_flags(set_flags))
 
 
-def test_drop_ins_lie_over_the_file_key_by_key_also_inside_nested_sections(tmp_path: Path) -> None:
+def test_drop_ins_are_merged_by_key_including_nested_sections(tmp_path: Path) -> None:
     main = "sources: {manifests: {path: /m}}\nhttp: {port: 1}\nsystemReserved: {cpu: '1', memory: 1Gi}\n"
     found = loaded(
         tmp_path, main, a="sources: {manifests: {periodSeconds: 5.0}}\n", b="systemReserved: {memory: 2Gi}\n"
@@ -46,7 +50,7 @@ def test_drop_ins_lie_over_the_file_key_by_key_also_inside_nested_sections(tmp_p
     assert found.origin("state.directory") == "default"
 
 
-def test_a_section_that_a_drop_in_switches_off_is_off(tmp_path: Path) -> None:
+def test_drop_in_can_disable_a_section(tmp_path: Path) -> None:
     found = loaded(tmp_path, "sources: {manifests: {path: /m}}\n", a="sources: {manifests: null}\n")
     assert found.config.sources.manifests is None
 
@@ -68,7 +72,9 @@ def test_a_section_that_a_drop_in_switches_off_is_off(tmp_path: Path) -> None:
         (["podResources.clients.team-a.socket=/s"], "podResources.clients", None),
     ],
 )
-def test_a_flag_is_what_its_key_takes(tmp_path: Path, flags: list[str], key: str, value: object) -> None:
+def test_set_flag_is_parsed_according_to_the_type_of_its_key(
+    tmp_path: Path, flags: list[str], key: str, value: object
+) -> None:
     found = loaded(tmp_path, "", *flags)
     have: Any = found.config
     for step in key.split("."):
@@ -78,13 +84,13 @@ def test_a_flag_is_what_its_key_takes(tmp_path: Path, flags: list[str], key: str
 
 
 @pytest.mark.parametrize("flag", ["node.maxPods", "=1", "a..b=1", "node.maxPods=[1", "node.maxPods=2001-99-99"])
-def test_a_flag_that_is_none_is_wrong_use(flag: str) -> None:
+def test_malformed_set_flag_is_a_usage_error(flag: str) -> None:
     with pytest.raises(click.BadParameter):
         parse_flags((flag,))
 
 
 def alias_bomb(link: str) -> str:
-    """Nine lines that unfold to 10^8 values."""
+    """Return nine lines of YAML that expand to 10^8 values."""
     links = [link.format(", ".join([f"*a{number}"] * 10), number + 1) for number in range(8)]
     return "\n".join(["a0: &a0 {x: 1}", *links])
 
@@ -120,7 +126,7 @@ def alias_bomb(link: str) -> str:
         ("kubeletConfig: /nonexistent/kubelet.yaml\n", [], "/nonexistent/kubelet.yaml: No such file"),
     ],
 )
-def test_a_wrong_configuration_is_refused_by_name(tmp_path: Path, text: str, flags: list[str], said: str) -> None:
+def test_invalid_configuration_is_rejected_with_its_key(tmp_path: Path, text: str, flags: list[str], said: str) -> None:
     with pytest.raises(ConfigError) as refused:
         loaded(tmp_path, text, *flags)
     assert said in str(refused.value)
@@ -160,9 +166,7 @@ def test_a_wrong_configuration_is_refused_by_name(tmp_path: Path, text: str, fla
         ("enforcement:\n  eviction: {}\n", "config.yaml:2: enforcement.eviction: only a kubelet's pods can be", "docs"),
     ],
 )
-def test_what_is_wrong_is_said_in_words_with_what_was_probably_meant(
-    tmp_path: Path, text: str, said: str, hint: str
-) -> None:
+def test_errors_are_readable_and_suggest_similar_keys(tmp_path: Path, text: str, said: str, hint: str) -> None:
     with pytest.raises(ConfigError) as refused:
         loaded(tmp_path, text)
     assert said in str(refused.value)
@@ -174,7 +178,7 @@ def test_what_is_wrong_is_said_in_words_with_what_was_probably_meant(
     ("threshold", "expected"),
     [
         ("100Mi", 100 << 20),
-        ("5%", 3435973888),  # as the kubelet's 32-bit floats have it
+        ("5%", 3435973888),  # rounded like the kubelet's 32-bit floats
         ("0.5%", 343597376),
         ("0%", 0),
         ("100%", 0),
@@ -189,7 +193,7 @@ def test_what_is_wrong_is_said_in_words_with_what_was_probably_meant(
         ("nan%", "is neither a quantity nor a percentage"),
     ],
 )
-def test_an_eviction_threshold_is_an_amount_or_a_share(threshold: str, expected: int | str) -> None:
+def test_eviction_threshold_is_a_quantity_or_a_percentage(threshold: str, expected: int | str) -> None:
     config = Config(evictionHard={"memory.available": threshold})
     if isinstance(expected, str):
         with pytest.raises(ConfigError, match=expected):
@@ -199,7 +203,7 @@ def test_an_eviction_threshold_is_an_amount_or_a_share(threshold: str, expected:
     assert amounts["memory"].number == expected
 
 
-def test_show_has_a_line_for_every_value_with_its_own_origin(tmp_path: Path) -> None:
+def test_show_prints_every_value_with_its_origin(tmp_path: Path) -> None:
     path = tmp_path / "config.yaml"
     path.write_text("reports:\n  kubernetes:\n    force: true\nqueues: {api: {port: 1}}\nfeatureGates: {A: true}\n")
     done = CliRunner().invoke(
@@ -223,7 +227,7 @@ KUBELET = "apiVersion: kubelet.config.k8s.io/v1beta1\nkind: KubeletConfiguration
 
 
 def kubelet_memory(tmp_path: Path, text: str, *drop_ins: str, gib: int = 16) -> int:
-    """The memory that a node keeps from pods with this --config file ("" for none) and these drop-ins."""
+    """Return the memory that a node reserves with this kubelet --config file ("" for none) and these drop-ins."""
     directory = tmp_path / "kubelet.conf.d"
     (directory / "below").mkdir(parents=True)
     for number, each in enumerate(drop_ins):
@@ -268,25 +272,25 @@ def kubelet_memory(tmp_path: Path, text: str, *drop_ins: str, gib: int = 16) -> 
         pytest.param("", ["evictionHard: {nodefs.available: 5%}"], 0, id="a kubelet without a file has no defaults"),
     ],
 )
-def test_a_kubelets_configuration_means_here_what_it_means_there(
+def test_kubelet_config_reserves_the_same_memory_as_in_the_kubelet(
     tmp_path: Path, text: str, drop_ins: list[str], expected: int
 ) -> None:
     assert kubelet_memory(tmp_path, text, *drop_ins) == expected
 
 
-def test_a_value_from_a_kubelets_drop_in_has_its_file_and_line(tmp_path: Path) -> None:
+def test_value_from_kubelet_drop_in_has_file_and_line_as_origin(tmp_path: Path) -> None:
     (tmp_path / "10.conf").write_text(KUBELET + "cpuManagerPolicy: static\n")
     found = loaded(tmp_path, f"kubeletConfig: {tmp_path}\n")
     assert (found.config.cpuManagerPolicy, found.origin("cpuManagerPolicy")) == ("static", f"{tmp_path / '10.conf'}:3")
 
 
-def test_an_empty_file_of_a_kubelet_is_refused(tmp_path: Path) -> None:
+def test_empty_kubelet_config_is_rejected(tmp_path: Path) -> None:
     (tmp_path / "kubelet.yaml").write_text("# nothing\n")
     with pytest.raises(ConfigError, match=r"kubelet\.yaml: is empty"):
         loaded(tmp_path, f"kubeletConfig: {tmp_path / 'kubelet.yaml'}\n")
 
 
-def test_files_and_keys_that_have_no_effect_are_named(tmp_path: Path) -> None:
+def test_warns_about_files_and_keys_without_effect(tmp_path: Path) -> None:
     kubelet = tmp_path / "kubelet.yaml"
     kubelet.write_text(KUBELET + "cpuManagerPolcy: static\nmaxPods: 10\n")
     found = loaded(tmp_path, "", x=f"kubeletConfig: {kubelet}\n")
@@ -297,7 +301,7 @@ def test_files_and_keys_that_have_no_effect_are_named(tmp_path: Path) -> None:
     assert "kubeletConfig: " in refused.value.hint
 
 
-def test_a_key_with_a_dot_is_explained(tmp_path: Path) -> None:
+def test_dotted_key_gets_a_hint_about_nesting(tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match="unknown key") as refused:
         loaded(tmp_path, "http.port: 9300\n")
     assert refused.value.hint == "write http: and below it, indented, port:"

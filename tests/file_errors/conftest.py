@@ -19,7 +19,7 @@ MACHINE = SELECTED.parent / "sysfs" / "q-hugepages-1g"  # 2 sockets of 2 cores, 
 
 @pytest.fixture(autouse=True)
 def disk() -> Iterator[FakeFilesystem]:
-    """Seen by an ordinary user, who owns /data."""
+    """A fake file system, accessed as an unprivileged user who owns /data."""
     with Patcher(allow_root_user=False) as patcher:
         assert patcher.fs is not None
         patcher.fs.set_disk_usage(1 << 30)  # usage is reported only for a disk that has a size
@@ -29,7 +29,7 @@ def disk() -> Iterator[FakeFilesystem]:
 
 @pytest.fixture
 def leave_free(disk: FakeFilesystem) -> Callable[[int], None]:
-    """Resizes the disk so that this many bytes are free."""
+    """A function that resizes the disk so that the given number of bytes is free."""
     return lambda size: disk.set_disk_usage(disk.get_disk_usage().used + size)
 
 

@@ -1,4 +1,4 @@
-"""On a full disk a write fails with its path, keeps the old content, leaves no partial file, and succeeds once there is room."""
+"""On a full disk, a write fails with its path, keeps the old content, leaves no partial file, and can be retried."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ def test_state_survives_a_full_disk(leave_free: LeaveFree) -> None:
         assert store.load(NOW).state == small_state(2)
 
 
-def test_spool_drops_no_report_for_one_that_does_not_fit(leave_free: LeaveFree) -> None:
+def test_failed_spool_write_keeps_existing_reports(leave_free: LeaveFree) -> None:
     spool = ReportSpool(Path("/data"), keep=1)
     spool.put("1", b"the first report")
     fails_then_succeeds(lambda: spool.put("2", b"the second report"), ReportSpoolError, leave_free)

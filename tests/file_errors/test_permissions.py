@@ -1,4 +1,4 @@
-"""What cannot be read is reported with its path, and never treated as absent or empty."""
+"""An unreadable file is reported with its path, and never treated as missing or empty."""
 
 from __future__ import annotations
 
@@ -54,7 +54,7 @@ def test_unreadable_manifest_keeps_its_pod(disk: FakeFilesystem, name: str, mode
 
 
 @pytest.mark.parametrize(("name", "mode"), [("", 0), ("queues", 0), ("queues", 0o400), ("queues/a.yaml", 0)])
-def test_unreadable_queue_objects_are_named(disk: FakeFilesystem, name: str, mode: int) -> None:
+def test_unreadable_queue_objects_are_reported(disk: FakeFilesystem, name: str, mode: int) -> None:
     disk.create_file("/data/queues/a.yaml", contents="kind: Queue\n")
     Path("/data", name).chmod(mode)
     with pytest.raises(ObjectFileError, match=r"/data/queues.*: Permission denied"):

@@ -1,4 +1,4 @@
-"""Unreadable and vanishing sysfs files give the right machine or an error, never another machine."""
+"""Unreadable and disappearing sysfs files yield the correct topology or an error, never a wrong topology."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ BeforeOpen = dict[str, Callable[[], object]]
 
 @pytest.fixture
 def before_open(root: Path, monkeypatch: pytest.MonkeyPatch) -> BeforeOpen:
-    """File name -> what the kernel does just before that file is next opened."""
+    """A map from a file name to a callback that runs just before that file is next opened."""
     actions: BeforeOpen = {}
     fake_open = os.open
 
@@ -47,14 +47,14 @@ def set_cpu3(root: Path, *, online: bool) -> None:
         *(f"{NODE}/node1/hugepages", f"{NODE}/node0/hugepages/hugepages-2048kB/nr_hugepages", "proc/meminfo"),
     ],
 )
-def test_unreadable_path_is_named(root: Path, name: str) -> None:
+def test_unreadable_path_is_reported(root: Path, name: str) -> None:
     (root / name).chmod(0)
     with pytest.raises(SysfsError, match=f"^{root}/{name}.*: Permission denied"):
         read_topology(root)
 
 
 @pytest.mark.parametrize("moment", [f"{CPU}/possible", f"{CPU}/cpu3/topology/core_id", f"{NODE}/node1/meminfo"])
-def test_cpu_that_goes_offline_during_the_read_is_left_out(root: Path, before_open: BeforeOpen, moment: str) -> None:
+def test_cpu_that_goes_offline_during_the_read_is_omitted(root: Path, before_open: BeforeOpen, moment: str) -> None:
     before_open[moment] = lambda: set_cpu3(root, online=False)
     topology = read_topology(root)
     assert [cpu.id for cpu in topology.cpus] == [0, 1, 2]
@@ -72,7 +72,7 @@ def test_cpu_that_goes_offline_and_returns_during_the_read_keeps_its_place(
     assert not before_open
 
 
-def test_numa_node_that_is_removed_during_the_read_is_left_out(root: Path, before_open: BeforeOpen) -> None:
+def test_numa_node_that_is_removed_during_the_read_is_omitted(root: Path, before_open: BeforeOpen) -> None:
     def remove() -> None:
         shutil.rmtree(root / NODE / "node1")
         (root / NODE / "online").write_text("0\n")

@@ -1,4 +1,4 @@
-"""A runtime with NRI for tests: it can be slow, silent, cut frames anywhere and go away."""
+"""A fake NRI runtime that can be slow, stop responding, split frames at any point, and disconnect."""
 
 from __future__ import annotations
 
@@ -16,7 +16,10 @@ from agent.proto import ttrpc_pb2 as ttrpc
 
 
 class FakeRuntime:
-    """Listens at `path`. cut: bytes that go into one frame and one write at most; 0: whole messages."""
+    """A fake NRI runtime that listens at `path`.
+
+    cut: the maximum bytes per frame and per write; 0 to send whole messages.
+    """
 
     def __init__(self, path: Path, cut: int = 0, name: str = "containerd", nri_version: str = "") -> None:
         self.path = path
@@ -27,7 +30,7 @@ class FakeRuntime:
         self.events = 0  # what the plugin has subscribed to
         self._streams = itertools.count(1, 2)
         self._listener = socket.socket(socket.AF_UNIX)
-        path.unlink(missing_ok=True)  # a runtime leaves its socket behind, and takes the place again
+        path.unlink(missing_ok=True)  # a runtime leaves its socket behind, and replaces it when it restarts
         self._listener.bind(str(path))
         self._listener.listen()
         self._listener.settimeout(20)
@@ -36,14 +39,14 @@ class FakeRuntime:
         self._waiting: list[WireMessage] = []
 
     def accept(self) -> ttrpc.Request:
-        """Wait for a plugin; its first call."""
+        """Wait for a plugin to connect, and return its first request."""
         self._plugin, _ = self._listener.accept()
         self._plugin.settimeout(20)
         self._reader, self._waiting = MessageReader(), []
         return ttrpc.Request.FromString(self._next().data)
 
     def shake_hands(self, *pieces: nri.SynchronizeRequest, timeout_millis: int = 2000) -> nri.RegisterPluginRequest:
-        """Take the next plugin as a runtime does, and list the containers. What the plugin said of itself."""
+        """Accept and configure a plugin, and send the container list. Return the plugin's registration request."""
         request = self.accept()
         assert (request.service, request.method) == ("nri.pkg.api.v1alpha1.Runtime", "RegisterPlugin")
         self.send(WireMessage(MuxConnection.PLUGIN_CALLS, 1, MessageKind.ANSWER, b""))
@@ -60,7 +63,7 @@ class FakeRuntime:
         return nri.RegisterPluginRequest.FromString(request.payload)
 
     def call(self, method: str, payload: Message | bytes) -> ttrpc.Response:
-        """Call the plugin and wait for its answer."""
+        """Call the plugin and return its response."""
         data = payload if isinstance(payload, bytes) else payload.SerializeToString()
         request = ttrpc.Request(service="nri.pkg.api.v1alpha1.Plugin", method=method, payload=data)
         stream = next(self._streams)
@@ -74,7 +77,7 @@ class FakeRuntime:
         return ttrpc.Response.FromString(answer.data)
 
     def send(self, message: WireMessage) -> None:
-        """One message, cut into frames and writes as the test wants it."""
+        """Send one message, split into frames and writes according to `cut`."""
         whole = struct.pack(">IIBB", len(message.data), message.stream, message.kind, 0) + message.data
         size = self.cut or len(whole)
         frames = b"".join(
@@ -84,27 +87,27 @@ class FakeRuntime:
         self.send_bytes(frames)
 
     def send_bytes(self, data: bytes) -> None:
-        """Bytes as they are, in writes of `cut` bytes."""
+        """Send raw bytes in writes of `cut` bytes."""
         assert self._plugin is not None
         size = self.cut or max(len(data), 1)
         for at in range(0, len(data), size):
             self._plugin.sendall(data[at : at + size])
 
     def hang_up(self) -> None:
-        """Close the connection, as a runtime does with a plugin that is late."""
+        """Close the connection, as a runtime does when a plugin times out."""
         if self._plugin is not None:
             self._plugin.close()
         self._plugin = None
 
     def plugin_has_gone(self) -> bool:
-        """Whether the plugin closes the connection; waits for it."""
+        """Wait for the plugin to close the connection, and return whether it did."""
         assert self._plugin is not None
         with contextlib.suppress(ConnectionResetError):
             return self._plugin.recv(1) == b""
         return True
 
     def close(self) -> None:
-        """The runtime ends; its socket file stays."""
+        """Stop the runtime, leaving its socket file."""
         self.hang_up()
         self._listener.close()
 

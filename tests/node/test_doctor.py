@@ -1,4 +1,4 @@
-"""What `pinfold doctor` finds, on trees that have one thing wrong each."""
+"""Tests of the `pinfold doctor` checks, on trees with one problem each."""
 
 from __future__ import annotations
 
@@ -39,36 +39,36 @@ def levels(findings: Iterable[CheckResult]) -> list[Severity]:
         ("?", WARNING),
     ],
 )
-def test_kernel(tmp_path: Path, version: str, level: Severity) -> None:
+def test_checks_the_kernel_version(tmp_path: Path, version: str, level: Severity) -> None:
     put(tmp_path, "proc/sys/kernel/osrelease", f"{version}\n")
     assert levels(doctor.kernel(tmp_path)) == [level]
 
 
-def test_a_node_without_cpusets_is_not_fit(tmp_path: Path) -> None:
+def test_fails_without_the_cpuset_controller(tmp_path: Path) -> None:
     (finding,) = doctor.cgroups(tmp_path, PurePosixPath("pinfold"))
     assert finding.level is FAILURE
     assert "cpuset" in finding.text
 
 
-def test_a_hierarchy_with_everything_is_fit(tmp_path: Path) -> None:
+def test_passes_with_all_controllers(tmp_path: Path) -> None:
     root = ScriptedV2(tmp_path / "cgroup").root
     assert levels(doctor.cgroups(root, PurePosixPath("pinfold"))) == [OK, OK]
 
 
 @pytest.mark.skipif(os.geteuid() == 0, reason="root may write everywhere")
-def test_a_hierarchy_that_cannot_be_written(tmp_path: Path) -> None:
+def test_fails_if_the_hierarchy_is_not_writable(tmp_path: Path) -> None:
     root = ScriptedV2(tmp_path / "cgroup").root
     root.chmod(0o500)
     assert levels(doctor.cgroups(root, PurePosixPath("pinfold")))[-1] is FAILURE
 
 
-def test_a_runtime_that_does_not_answer(tmp_path: Path) -> None:
+def test_fails_if_the_runtime_is_unreachable(tmp_path: Path) -> None:
     (finding,) = doctor.runtime(str(tmp_path / "none.sock"), "")
     assert finding.level is FAILURE
     assert "runtimeEndpoint" in finding.hint
 
 
-def test_a_runtime_that_is_not_configured_is_named() -> None:
+def test_reports_a_detected_but_unconfigured_runtime() -> None:
     (finding,) = doctor.runtime("", "/run/containerd/containerd.sock")
     assert (finding.level, finding.text) == (OK, "not configured; here is /run/containerd/containerd.sock")
 
@@ -85,21 +85,21 @@ def test_a_runtime_that_is_not_configured_is_named() -> None:
         ("sshd", OK),
     ],
 )
-def test_services_that_work_against_pins(tmp_path: Path, name: str, level: Severity) -> None:
+def test_reports_services_that_interfere_with_pinning(tmp_path: Path, name: str, level: Severity) -> None:
     put(tmp_path, "proc/17/comm", f"{name}\n")
     put(tmp_path, "proc/self/comm", "numad\n")  # not a process id
     assert levels(doctor.services(tmp_path)) == [level]
 
 
 @pytest.mark.parametrize(("reserved", "expected"), [("0,4", [OK]), ("0", [WARNING])])
-def test_reserved_cpus(reserved: str, expected: list[Severity]) -> None:
+def test_checks_that_reserved_cpus_are_whole_cores(reserved: str, expected: list[Severity]) -> None:
     found = list(doctor.reserved_cpus(regular(8, smt=2), CPUSet.parse(reserved)))
     assert levels(found) == expected
     if reserved == "0":
         assert found[0].hint == "reserve whole cores: 0,4"
 
 
-def test_clock(tmp_path: Path) -> None:
+def test_checks_the_clock(tmp_path: Path) -> None:
     put(tmp_path, "state", "")
     now = (tmp_path / "state").stat().st_mtime
     source = "sys/devices/system/clocksource/clocksource0/current_clocksource"
@@ -111,12 +111,12 @@ def test_clock(tmp_path: Path) -> None:
     assert levels(doctor.clock(tmp_path, now, [])) == [WARNING]
 
 
-def test_directories_that_are_not_there_yet_are_judged_by_what_is_above(tmp_path: Path) -> None:
+def test_missing_directory_is_checked_through_its_nearest_ancestor(tmp_path: Path) -> None:
     (finding,) = doctor.directories({"state.directory": tmp_path / "a" / "b"})
     assert (finding.level, finding.text) == (OK, f"state.directory: {tmp_path}")
 
 
-def test_a_full_disk(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_reports_a_full_disk(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     for name, level in (("GOOD_FREE_BYTES", WARNING), ("MIN_FREE_BYTES", FAILURE)):
         monkeypatch.setattr(doctor, name, 1 << 70)
         assert levels(doctor.directories({"state.directory": tmp_path})) == [level]

@@ -1,4 +1,4 @@
-"""The client of a runtime's NRI socket against a fake runtime that is slow, silent, cuts frames anywhere and goes away."""
+"""Tests of the NRI client against a fake runtime that is slow, stops responding, splits frames, and disconnects."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ START, STOP, CREATE = (base64.b64decode(RECORDED["calls"][name]["request"]) for 
 
 
 class Recorder:
-    """A subscriber that keeps what it is told; its answers are the test's."""
+    """A subscriber that records its calls and returns the responses that the test sets."""
 
     def __init__(self) -> None:
         self.told: queue.Queue[tuple[str, object]] = queue.Queue()
@@ -84,7 +84,7 @@ def runtime(tmp_path: Path) -> Iterator[FakeRuntime]:
 
 
 @pytest.mark.parametrize("cut", [0, 1, 7, 4096])
-def test_the_client_registers_and_passes_events_on(runtime: FakeRuntime, recorder: Recorder, cut: int) -> None:
+def test_client_registers_and_forwards_events(runtime: FakeRuntime, recorder: Recorder, cut: int) -> None:
     runtime.cut = cut
     listed = messages.SynchronizeRequest.FromString(base64.b64decode(RECORDED["calls"]["synchronize"]["request"]))
     pods = messages.SynchronizeRequest(pods=listed.pods, more=True)
@@ -99,7 +99,7 @@ def test_the_client_registers_and_passes_events_on(runtime: FakeRuntime, recorde
     assert recorder.next() == ("STOP_CONTAINER", "demo/greedy")
 
 
-def test_calls_of_later_releases_are_answered(runtime: FakeRuntime, recorder: Recorder) -> None:
+def test_methods_of_newer_nri_versions_get_a_response(runtime: FakeRuntime, recorder: Recorder) -> None:
     runtime.shake_hands()
     change = messages.StateChangeEvent.FromString(START)
     start = messages.StartContainerRequest(pod=change.pod, container=change.container)
@@ -109,7 +109,7 @@ def test_calls_of_later_releases_are_answered(runtime: FakeRuntime, recorder: Re
     assert runtime.call("Shutdown", b"").status.code == 0
 
 
-def test_what_a_created_container_shall_have_is_in_the_answer(runtime: FakeRuntime, recorder: Recorder) -> None:
+def test_create_response_contains_the_container_settings(runtime: FakeRuntime, recorder: Recorder) -> None:
     recorder.settings = Settings(cpus=CPUSet.of([2, 3]), mems=1)
     runtime.shake_hands()
     created = messages.CreateContainerResponse.FromString(runtime.call("CreateContainer", CREATE).payload)
@@ -119,7 +119,7 @@ def test_what_a_created_container_shall_have_is_in_the_answer(runtime: FakeRunti
     assert runtime.call("StateChange", START).payload == b""
 
 
-def test_a_lost_connection_is_taken_up_again(runtime: FakeRuntime, recorder: Recorder) -> None:
+def test_reconnects_after_a_lost_connection(runtime: FakeRuntime, recorder: Recorder) -> None:
     runtime.shake_hands()
     runtime.hang_up()
     runtime.shake_hands()
@@ -132,7 +132,7 @@ def test_a_lost_connection_is_taken_up_again(runtime: FakeRuntime, recorder: Rec
     runtime.close()
 
 
-def test_a_defect_of_ours_lets_the_container_start(
+def test_subscriber_bug_does_not_block_the_container_start(
     runtime: FakeRuntime, recorder: Recorder, caplog: pytest.LogCaptureFixture
 ) -> None:
     recorder.defect = ZeroDivisionError("a defect")
@@ -151,7 +151,7 @@ def test_a_defect_of_ours_lets_the_container_start(
         struct.pack(">IIIIBB", 2, 10, 0, 1, 1, 0),
     ],
 )
-def test_a_socket_that_is_no_runtimes_is_named(runtime: FakeRuntime, recorder: Recorder, data: bytes) -> None:
+def test_reports_a_socket_that_is_not_an_nri_runtime(runtime: FakeRuntime, recorder: Recorder, data: bytes) -> None:
     runtime.accept()
     runtime.send_bytes(data)
     assert runtime.plugin_has_gone()
@@ -160,13 +160,13 @@ def test_a_socket_that_is_no_runtimes_is_named(runtime: FakeRuntime, recorder: R
     assert "\n" not in str(text)
 
 
-def test_a_refused_registration_has_the_runtimes_words(runtime: FakeRuntime, recorder: Recorder) -> None:
+def test_rejected_registration_reports_the_runtime_message(runtime: FakeRuntime, recorder: Recorder) -> None:
     runtime.accept()
     runtime.send(WireMessage(MuxConnection.PLUGIN_CALLS, 1, MessageKind.ANSWER, b"\x0a\x07\x08\x02\x12\x03no!"))
     assert recorder.next() == ("disconnected", "the runtime refused: no! (code 2)")
 
 
-def test_a_silent_runtime_is_given_up(runtime: FakeRuntime, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_unresponsive_runtime_times_out(runtime: FakeRuntime, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(client, "_TIMEOUT_SECONDS", 0.2)
     recorder = Recorder()
     plugin = NRIClient(tmp_path / "nri.sock", recorder)
@@ -176,7 +176,7 @@ def test_a_silent_runtime_is_given_up(runtime: FakeRuntime, tmp_path: Path, monk
     plugin.stop()
 
 
-def test_a_message_without_an_end_is_given_up(
+def test_incomplete_message_times_out(
     runtime: FakeRuntime, recorder: Recorder, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     runtime.shake_hands()
@@ -208,7 +208,7 @@ def _varint(number: int) -> bytes:
     return bytes([*found, number])
 
 
-def test_a_missing_socket_names_the_runtimes_switch(tmp_path: Path) -> None:
+def test_missing_socket_hint_explains_how_to_enable_nri(tmp_path: Path) -> None:
     missing = check_socket(tmp_path / "nri.sock")
     assert missing is not None
     assert "enable_nri" in missing.hint
@@ -220,5 +220,5 @@ def test_a_missing_socket_names_the_runtimes_switch(tmp_path: Path) -> None:
     assert "no runtime listens there" in str(check_socket(tmp_path / "file"))
 
 
-def test_a_listening_socket_is_fine(runtime: FakeRuntime) -> None:
+def test_check_passes_for_a_listening_socket(runtime: FakeRuntime) -> None:
     assert check_socket(runtime.path) is None

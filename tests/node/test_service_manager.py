@@ -1,4 +1,4 @@
-"""What systemd hears on the notification socket: a real datagram socket, by path and in the abstract namespace."""
+"""Tests of systemd notifications on a real datagram socket, by path and in the abstract namespace."""
 
 from __future__ import annotations
 
@@ -36,14 +36,14 @@ def test_readiness_and_status_arrive_together(tmp_path: Path, abstract: bool) ->
         assert lines(heard) == ["READY=1", "STATUS=ready: 2 pods"]
 
 
-def test_a_status_of_several_lines_cannot_smuggle_in_another_message(tmp_path: Path) -> None:
+def test_multiline_status_cannot_inject_another_message(tmp_path: Path) -> None:
     address = str(tmp_path / "notify")
     with systemd(address) as heard:
         ServiceManager(address).status("broken\nMAINPID=1")
         assert lines(heard) == ["STATUS=broken MAINPID=1"]
 
 
-def test_a_reload_carries_its_time_so_that_systemd_knows_which_one_is_meant(tmp_path: Path) -> None:
+def test_reload_notification_includes_a_timestamp(tmp_path: Path) -> None:
     address = str(tmp_path / "notify")
     with systemd(address) as heard:
         before = time.monotonic_ns() // 1000
@@ -63,7 +63,7 @@ def test_a_reload_carries_its_time_so_that_systemd_knows_which_one_is_meant(tmp_
         pytest.param({}, None, id="none"),
     ],
 )
-def test_the_watchdog_is_fed_only_where_it_is_ours(
+def test_watchdog_is_notified_only_if_it_is_meant_for_this_pid(
     tmp_path: Path, environment: dict[str, str], seconds: float | None
 ) -> None:
     address = str(tmp_path / "notify")
@@ -77,7 +77,7 @@ def test_the_watchdog_is_fed_only_where_it_is_ours(
 
 
 @pytest.mark.parametrize("address", ["", "/nowhere/notify"])
-def test_without_a_service_manager_the_agent_goes_on(address: str) -> None:
+def test_notifications_are_harmless_without_a_service_manager(address: str) -> None:
     service = ServiceManager(address, 1.0)
     service.ready("ready")
     service.alive()

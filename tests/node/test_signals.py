@@ -1,4 +1,4 @@
-"""A signal is heeded at once, although the main thread waits and does not see it."""
+"""A signal is handled immediately even if it does not interrupt the main thread."""
 
 import signal
 import subprocess
@@ -17,7 +17,7 @@ print(came.wait(50), flush=True)
 """
 
 
-def test_a_signal_that_does_not_wake_the_main_thread_is_heeded():
+def test_signal_is_handled_without_waking_the_main_thread():
     process = subprocess.Popen([sys.executable, "-c", PROGRAM], stdout=subprocess.PIPE, text=True)
     assert process.stdout
     process.stdout.readline()

@@ -1,4 +1,4 @@
-"""The API pages of what other programs import are made without a warning."""
+"""The documentation of the public Python API builds without warnings."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from release.api_docs import PUBLIC
 
 
 @pytest.mark.long
-def test_the_api_pages_are_made_without_a_warning(tmp_path: Path) -> None:
+def test_api_docs_build_without_warnings(tmp_path: Path) -> None:
     command = [sys.executable, "-m", "release.api_docs", str(tmp_path)]
     done = subprocess.run(command, capture_output=True, text=True, timeout=280, check=False)
     assert done.returncode == 0, done.stderr
@@ -24,7 +24,7 @@ def test_the_api_pages_are_made_without_a_warning(tmp_path: Path) -> None:
     assert not list(tmp_path.rglob("*_pb2*"))
 
 
-def test_a_directory_is_wanted() -> None:
+def test_output_directory_is_required() -> None:
     done = subprocess.run(
         [sys.executable, "-m", "release.api_docs"], capture_output=True, text=True, timeout=60, check=False
     )

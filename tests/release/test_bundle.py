@@ -1,4 +1,4 @@
-"""What the offline bundle's builder does by itself; tests/systemd/test_offline_bundle.py builds a whole one and installs it."""
+"""Unit tests of the offline bundle builder. tests/systemd/test_offline_bundle.py builds and installs a complete bundle."""
 
 from __future__ import annotations
 
@@ -20,14 +20,14 @@ def tree(root: Path, mode: int, when: int) -> Path:
     return root
 
 
-def test_the_same_files_give_the_same_archive_for_every_user_and_time(tmp_path: Path) -> None:
+def test_archive_is_reproducible(tmp_path: Path) -> None:
     archives = [tmp_path / "one.tar.gz", tmp_path / "two.tar.gz"]
     pack(tree(tmp_path / "here" / "pinfold", 0o600, 1_000_000_000), archives[0])
     pack(tree(tmp_path / "there" / "pinfold", 0o666, 1_700_000_000), archives[1])
     assert archives[0].read_bytes() == archives[1].read_bytes()
 
 
-def test_only_the_installer_is_executable_and_all_is_roots(tmp_path: Path) -> None:
+def test_only_the_installer_is_executable_and_root_owns_everything(tmp_path: Path) -> None:
     pack(tree(tmp_path / "pinfold", 0o600, 0), tmp_path / "archive.tar.gz")
     with tarfile.open(tmp_path / "archive.tar.gz") as archive:
         members = archive.getmembers()
@@ -38,10 +38,10 @@ def test_only_the_installer_is_executable_and_all_is_roots(tmp_path: Path) -> No
     assert {(each.uid, each.gid) for each in members} == {(0, 0)}
 
 
-def test_a_tool_that_fails_is_quoted(tmp_path: Path) -> None:
+def test_build_error_contains_the_command_output(tmp_path: Path) -> None:
     with pytest.raises(BuildError, match="no-such-wheel"):
         download(["./no-such-wheel.whl"], tmp_path, "3.11", "x86_64")
 
 
-def test_every_run_time_dependency_is_wanted() -> None:
+def test_bundle_includes_every_runtime_dependency() -> None:
     assert {"grpcio", "pydantic", "pyudev"} <= {name.split("==")[0] for name in requirements()}

@@ -1,4 +1,4 @@
-"""The container image is built from the checkout, on a base image made of Debian's packages, and runs."""
+"""The container image builds from the checkout, on a base image assembled from Debian packages, and runs."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ pytestmark = [pytest.mark.real, pytest.mark.timeout(1800)]
 
 
 class Buildah:
-    """Images in a store of its own, without a daemon."""
+    """Runs buildah with a private image store."""
 
     def __init__(self, directory: Path) -> None:
         self.options = (

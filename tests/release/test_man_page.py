@@ -1,4 +1,4 @@
-"""The manual page and the completion scripts are those of the commands as they are, and the real tools can read them."""
+"""The man page and the completion scripts match the current commands, and the real tools can read them."""
 
 from __future__ import annotations
 
@@ -16,18 +16,18 @@ from release.man_page import CHECKOUT, COMPLETIONS, PAGE, completion, page
 REMEDY = "run: .venv/bin/python -m release.man_page"
 
 
-def test_the_manual_page_in_the_repository_is_that_of_the_commands() -> None:
+def test_committed_man_page_is_up_to_date() -> None:
     assert PAGE.read_text(encoding="utf-8") == page(), REMEDY
 
 
-def test_every_command_has_its_place_in_the_manual_page() -> None:
+def test_man_page_lists_every_command() -> None:
     told = {
         line.split()[2] for line in PAGE.read_text(encoding="utf-8").splitlines() if line.startswith(".SS pinfold ")
     }
     assert told == set(COMMANDS)
 
 
-def test_groff_has_no_complaint_about_the_manual_page() -> None:
+def test_man_page_has_no_groff_warnings() -> None:
     if shutil.which("groff") is None:
         pytest.skip("needs groff")
     command = ["groff", "-man", "-ww", "-z", str(PAGE)]
@@ -36,7 +36,7 @@ def test_groff_has_no_complaint_about_the_manual_page() -> None:
 
 
 @pytest.mark.parametrize("shell", COMPLETIONS)
-def test_the_completion_script_in_the_repository_is_what_pinfold_prints(shell: str) -> None:
+def test_committed_completion_script_is_up_to_date(shell: str) -> None:
     path = CHECKOUT / "completion" / COMPLETIONS[shell]
     assert path.read_text(encoding="utf-8") == completion(shell), REMEDY
 
@@ -49,7 +49,7 @@ def test_the_completion_script_in_the_repository_is_what_pinfold_prints(shell: s
         (("pinfold", "status", "--wa"), "--watch"),
     ],
 )
-def test_bash_completes_what_is_begun(words: tuple[str, ...], expected: str, tmp_path: Path) -> None:
+def test_bash_completes_partial_commands(words: tuple[str, ...], expected: str, tmp_path: Path) -> None:
     bash = shutil.which("bash")
     if bash is None:
         pytest.skip("needs bash")

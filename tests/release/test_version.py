@@ -1,4 +1,4 @@
-"""`pinfold --version` names the commit: of a build, of a checkout, or says that it is not known."""
+"""`pinfold --version` prints the commit of a build or a checkout, or "unknown"."""
 
 from __future__ import annotations
 
@@ -11,12 +11,12 @@ from agent.version import commit
 from release.image_tags import files, retag
 
 
-def test_a_build_says_what_it_was_built_from(tmp_path: Path) -> None:
+def test_build_reports_its_commit(tmp_path: Path) -> None:
     (tmp_path / "commit.txt").write_text("0123456789ab-dirty\n")
     assert commit(tmp_path) == "0123456789ab-dirty"
 
 
-def test_a_checkout_says_where_it_stands(tmp_path: Path) -> None:
+def test_checkout_reports_its_commit(tmp_path: Path) -> None:
     def git(*words: str) -> str:
         identity = ("-c", "user.name=a", "-c", "user.email=a@example.org")
         done = subprocess.run(
@@ -36,7 +36,7 @@ def test_a_checkout_says_where_it_stands(tmp_path: Path) -> None:
     assert commit(package) == f"{head}-dirty"
 
 
-def test_elsewhere_the_commit_is_not_known(tmp_path: Path) -> None:
+def test_commit_is_unknown_outside_builds_and_checkouts(tmp_path: Path) -> None:
     package = tmp_path / "agent"
     package.mkdir()
     assert commit(package) == "unknown"

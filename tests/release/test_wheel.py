@@ -1,4 +1,4 @@
-"""The wheel: pure Python, for every machine, whatever the environment of its build says."""
+"""The wheel is pure Python and platform-independent, regardless of the build environment."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from agent import __version__
 ROOT = Path(__file__).resolve().parents[2]
 
 
-def test_a_build_that_asks_for_compiled_modules_gets_the_normal_wheel(tmp_path: Path) -> None:
+def test_request_for_compiled_modules_builds_the_pure_wheel(tmp_path: Path) -> None:
     """Builds that set PINFOLD_COMPILED=1 keep working: the variable changes nothing."""
     command = [sys.executable, "-m", "hatchling", "build", "-t", "wheel", "-d", str(tmp_path)]
     environment = {**os.environ, "PINFOLD_COMPILED": "1"}

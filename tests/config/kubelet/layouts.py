@@ -1,4 +1,4 @@
-"""Nodes as distributions lay them out. Each has a running kubelet with the same settings, and its state file."""
+"""The file layouts of Kubernetes distributions. Each has a running kubelet with the same settings, and its state file."""
 
 from __future__ import annotations
 
@@ -58,7 +58,10 @@ class Host:
         self.put(f"{folder}/{name}.service", f"[Service]\n{more}\nExecStart={command}\n")
 
     def run(self, name, *words, directory="/var/lib/kubelet", pids="700"):
-        """Start the process that has the kubelet. pids: its id in each PID namespace."""
+        """Simulate the process that contains the kubelet.
+
+        pids: its PID in each PID namespace.
+        """
         for file, text in {"comm": f"{name}\n", "cmdline": "\0".join(words), "status": f"NSpid:\t{pids}\n"}.items():
             self.put(f"/proc/700/{file}", text)
         self.state = self.put(f"{directory}/cpu_manager_state", STATE)
@@ -194,7 +197,7 @@ def microk8s(host):
     host.run("kubelite", *words, directory="/var/snap/microk8s/common/var/lib/kubelet")
 
 
-# --- nothing on disk says how these start their kubelet ---
+# --- layouts in which no file shows how the kubelet is started ---
 
 
 def talos(host):

@@ -1,4 +1,4 @@
-"""On every distribution the kubelet is found with its settings, and a migration takes them over or says that it cannot."""
+"""The kubelet and its settings are found on every distribution, and a migration imports them or reports why it cannot."""
 
 from __future__ import annotations
 
@@ -61,7 +61,7 @@ def test_running_kubelet_is_found_with_its_directory_and_settings(host, layout):
 
 
 @pytest.mark.parametrize("layout", WITH_UNIT)
-def test_apply_takes_over_what_the_plan_showed(host, layout):
+def test_apply_imports_the_settings_that_the_plan_showed(host, layout):
     layout(host)
     host.file()
     before = files(host)
@@ -75,7 +75,7 @@ def test_apply_takes_over_what_the_plan_showed(host, layout):
 
 
 @pytest.mark.parametrize("layout", WITHOUT_UNIT)
-def test_settings_that_are_not_found_change_nothing_until_they_are_given(host, layout):
+def test_migration_changes_nothing_until_missing_settings_are_specified(host, layout):
     layout(host)
     saved = host.folder / "saved.yaml"
     saved.write_text(invoke(host, config_command.show_kubelet))
@@ -90,7 +90,7 @@ def test_settings_that_are_not_found_change_nothing_until_they_are_given(host, l
     assert taken_over(host) == TAKEN_OVER
 
 
-def test_forced_take_over_warns(host):
+def test_forced_takeover_warns(host):
     layouts.talos(host)
     host.stop()
     host.config["reservedSystemCPUs"] = "0"
@@ -98,7 +98,7 @@ def test_forced_take_over_warns(host):
     assert taken_over(host)["cpuManagerPolicy"] == "static"
 
 
-def test_plan_names_flags_that_only_the_process_has(host):
+def test_plan_lists_flags_found_only_in_the_running_process(host):
     host.put("/var/lib/kubelet/config.yaml", document({"reservedSystemCPUs": "0"}))
     host.run("kubelet", "kubelet", "--config=/var/lib/kubelet/config.yaml", "--topology-manager-policy=restricted")
     assert "its files and its unit, which count here: topologyManagerPolicy." in invoke(host, import_command, "--plan")
@@ -110,7 +110,7 @@ def test_plan_rejects_a_root_directory_that_apply_would_not_find(host):
         invoke(host, import_command, "--plan")
 
 
-def test_hand_back_writes_into_the_distributions_directory_and_not_where_no_kubelet_is(host):
+def test_hand_back_writes_to_the_distribution_directory_and_requires_a_kubelet(host):
     layouts.k0s(host)
     host.stop()
     invoke(host, import_command, "--apply")
@@ -122,21 +122,21 @@ def test_hand_back_writes_into_the_distributions_directory_and_not_where_no_kube
         invoke(host, export_command, "--kubelet-version=1.36", "--apply")
 
 
-def test_generated_file_of_a_stopped_kubelet_does_not_keep_pinfold_from_starting(host):
+def test_stale_generated_kubelet_config_does_not_block_startup(host):
     layouts.k0s(host)
     host.stop()
     invoke(host, import_command, "--apply")
     assert list(kubelet_policy(locate_kubelet(load(host.file()).config)).conflicts()) == []
 
 
-def test_runtime_socket_of_the_distribution_is_taken_over(host):
+def test_distribution_runtime_socket_is_imported(host):
     layouts.k3s_config(host)
     host.stop()
     invoke(host, import_command, "--apply")
     assert load(host.file()).config.enforcement.runtimeEndpoint == "/run/k3s/containerd/containerd.sock"
 
 
-def test_kubelet_of_the_host_is_noticed_although_another_directory_is_configured(host):
+def test_host_kubelet_is_detected_although_another_directory_is_configured(host):
     layouts.k0s(host)
     host.config["node"]["kubeletRoot"] = "/var/lib/kubelet"
     assert [level for level, _ in findings(host)] == ["failure"]
@@ -166,7 +166,7 @@ def test_configz_is_preferred_to_the_files(host):
     assert ["cpuCFSQuotaPeriod: 5ms" in each for each in loaded.warnings] == [True]
 
 
-def test_own_settings_win_over_the_kubelets(host):
+def test_pinfold_settings_override_kubelet_settings(host):
     layouts.kubeadm(host)
     host.config |= {"cpuCFSQuota": True, "node": {**host.config["node"], "maxPods": 110}}
     config = load_on_node(host.file()).config
@@ -183,13 +183,13 @@ def test_own_settings_win_over_the_kubelets(host):
     ],
     ids=["configz", "k3s", "Talos", "GKE"],
 )
-def test_file_without_any_key_of_a_kubelet_is_rejected(host, content):
+def test_file_without_kubelet_config_keys_is_rejected(host, content):
     host.config["kubeletConfig"] = str(host.put("/other.yaml", json.dumps(content)))
     with pytest.raises(ConfigError, match="is not a KubeletConfiguration"):
         load(host.file())
 
 
-def test_misspelled_key_is_named_and_other_keys_of_a_kubelet_are_not(host):
+def test_warns_about_misspelled_key_but_not_about_other_kubelet_keys(host):
     settings = {"reservedCpus": "0", "kubeReservedCgroup": "/a", "systemReservedCgroup": "/b", "futureKey": 1}
     host.config["kubeletConfig"] = str(host.put("/kubelet.yaml", document(settings)))
     assert [each.rpartition(": ")[2] for each in load(host.file()).warnings] == [
@@ -197,19 +197,19 @@ def test_misspelled_key_is_named_and_other_keys_of_a_kubelet_are_not(host):
     ]
 
 
-def test_drop_ins_that_cannot_be_read_leave_the_settings_unknown(host):
+def test_unreadable_drop_ins_leave_the_settings_unknown(host):
     layouts.eks(host)
     shutil.rmtree(host.root / "etc/kubernetes/kubelet/config.json.d")
     assert locate_kubelet(load(host.file()).config).settings is None
 
 
-def test_empty_argument_is_the_value_of_its_flag(host):
+def test_empty_argument_is_parsed_as_a_flag_value(host):
     host.run("kubelet", "kubelet", "--reserved-cpus", "", "--cpu-manager-policy=static", "")
     values = locate_kubelet(load(host.file()).config).settings.values
     assert (values["reservedSystemCPUs"], values["cpuManagerPolicy"]) == ("", "static")
 
 
-def test_doctor_names_settings_that_keep_pinfold_from_working(host):
+def test_doctor_reports_incompatible_kubelet_settings(host):
     host.run("kubelet", "kubelet", "--cgroups-per-qos=false", "--address=192.0.2.7")
     host.config["sources"] = {"kubelet": {"url": f"http://127.0.0.1:{free_port()}"}}
     found = list(examine(load(host.file()).config))
@@ -218,7 +218,7 @@ def test_doctor_names_settings_that_keep_pinfold_from_working(host):
 
 
 @pytest.mark.parametrize(("has_state", "levels"), [(False, []), (True, ["warning"])])
-def test_doctor_does_not_call_containers_ok_without_an_agent(host, has_state, levels):
+def test_doctor_does_not_report_containers_as_ok_without_an_agent(host, has_state, levels):
     if has_state:
         (host.folder / "state").mkdir()
         (host.folder / "state/pinfold_state").touch()

@@ -1,4 +1,4 @@
-"""A kubelet's flags in all forms that it takes them."""
+"""Tests of parsing the kubelet's flags in every syntax that it accepts."""
 
 from __future__ import annotations
 
@@ -46,19 +46,19 @@ from agent.config.kubelet.flags import parse_kubelet_flags
         (["--cpu-manager-policy"], {"cpuManagerPolicy": ""}),
     ],
 )
-def test_forms(arguments: list[str], expected: dict[str, Any]) -> None:
+def test_parses_every_flag_syntax(arguments: list[str], expected: dict[str, Any]) -> None:
     found = parse_kubelet_flags(arguments)
     assert found.values == expected
     assert found.malformed == ()
 
 
-def test_paths() -> None:
+def test_parses_path_flags() -> None:
     found = parse_kubelet_flags(["--config=/a", "--config", "/b", "--config-dir=/c", "--root-dir", "/d"])
     assert (found.config, found.config_dir, found.root_dir) == ("/b", "/c", "/d")
 
 
 @pytest.mark.parametrize("flag", ["--kube-reserved=cpu", "--feature-gates=A=maybe", "--reserved-memory=memory=1Gi"])
-def test_what_a_kubelet_refuses_is_named_and_left_out(flag: str) -> None:
+def test_malformed_flags_are_reported_and_ignored(flag: str) -> None:
     found = parse_kubelet_flags([flag, "--reserved-cpus=0"])
     assert found.values == {"reservedSystemCPUs": "0"}
     assert found.malformed[0].startswith(f"{flag}: ")

@@ -1,4 +1,4 @@
-"""A kubelet's files and flags together, as `kubeletConfig` brings them into pinfold's configuration."""
+"""Tests of merging the kubelet's files and flags into pinfold's configuration through `kubeletConfig`."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ KUBELET = "apiVersion: kubelet.config.k8s.io/v1beta1\nkind: KubeletConfiguration
 
 
 def node(root: Path, text: str, *flags: str) -> Path:
-    """A machine on which a kubelet runs with this --config file and these flags; pinfold's configuration for it."""
+    """Simulate a node whose kubelet has this --config file and these flags, and return pinfold's configuration file."""
     (root / "var/lib/kubelet").mkdir(parents=True)
     (root / "var/lib/kubelet/config.yaml").write_text(text)
     (root / "proc/7").mkdir(parents=True)
@@ -25,7 +25,7 @@ def node(root: Path, text: str, *flags: str) -> Path:
     return own
 
 
-def test_flags_win_over_the_kubelets_files_and_pinfolds_own_file_over_both(tmp_path: Path) -> None:
+def test_precedence_is_kubelet_files_then_kubelet_flags_then_pinfold_config(tmp_path: Path) -> None:
     text = (
         KUBELET + "kubeReserved: {cpu: '1', memory: 1Gi}\nfeatureGates: {A: true, B: true}\nreservedSystemCPUs: '1'\n"
     )
@@ -48,7 +48,7 @@ def test_the_drop_in_directory_of_the_running_kubelet_is_found(tmp_path: Path) -
     assert load(own).config.reservedSystemCPUs == "0-1"
 
 
-def test_a_flag_that_the_kubelet_refuses_is_a_warning(tmp_path: Path) -> None:
+def test_malformed_kubelet_flag_causes_a_warning(tmp_path: Path) -> None:
     found = load(node(tmp_path, KUBELET, "--kube-reserved=cpu"))
     assert found.config.kubeReserved == {}
     assert "process 7: --kube-reserved=cpu: " in found.warnings[-1]

@@ -1,4 +1,4 @@
-"""How the kubelet of a node is started, from what the machine says."""
+"""Tests of finding the kubelet's command line from its process or systemd unit."""
 
 from __future__ import annotations
 
@@ -19,9 +19,7 @@ from agent.config.kubelet.start import kubelet_start, running_kubelet
         ("kubelet\0--root-dir=/data/kubelet", "var/lib/kubelet", False),
     ],
 )
-def test_a_kubelet_runs_here_when_it_uses_this_nodes_directory(
-    tmp_path: Path, arguments: str, own: str, runs: bool
-) -> None:
+def test_kubelet_is_matched_by_its_root_directory(tmp_path: Path, arguments: str, own: str, runs: bool) -> None:
     process, inside = tmp_path / "proc" / "7", tmp_path / "inside"
     for directory in (process, inside / "var/lib/kubelet", inside / "data/kubelet"):
         directory.mkdir(parents=True)
@@ -31,7 +29,7 @@ def test_a_kubelet_runs_here_when_it_uses_this_nodes_directory(
     assert bool(running_kubelet(tmp_path / "proc", inside / own)) == runs
 
 
-def test_a_kubelet_in_a_container_is_another_nodes(tmp_path: Path) -> None:
+def test_kubelet_in_a_container_belongs_to_another_node(tmp_path: Path) -> None:
     here, container, process = tmp_path / "kubelet", tmp_path / "container", tmp_path / "proc" / "7"
     for directory in (here, container / "var/lib/kubelet", process):
         directory.mkdir(parents=True)
@@ -93,9 +91,7 @@ def unit(root: Path, files: dict[str, str]) -> None:
         pytest.param({"etc/systemd/system/kubelet.service": "[Service]\nExecStart='\n"}, None, id="half a quote"),
     ],
 )
-def test_a_kubelet_that_does_not_run_is_known_from_its_unit(
-    tmp_path: Path, files: dict[str, str], policy: str | None
-) -> None:
+def test_stopped_kubelet_is_found_through_its_unit(tmp_path: Path, files: dict[str, str], policy: str | None) -> None:
     unit(tmp_path, files)
     start = kubelet_start(tmp_path, tmp_path / "var/lib/kubelet")
     if policy is None:
@@ -106,7 +102,7 @@ def test_a_kubelet_that_does_not_run_is_known_from_its_unit(
         assert start.flags.values["cpuManagerPolicy"] == policy
 
 
-def test_a_running_kubelet_counts_before_its_unit(tmp_path: Path) -> None:
+def test_running_kubelet_takes_precedence_over_its_unit(tmp_path: Path) -> None:
     unit(tmp_path, {"etc/systemd/system/kubelet.service": "[Service]\nExecStart=/usr/bin/kubelet --reserved-cpus=1\n"})
     unit(tmp_path, {"proc/7/comm": "kubelet\n", "proc/7/cmdline": "/usr/bin/kubelet\0--reserved-cpus\0000\0"})
     start = kubelet_start(tmp_path, tmp_path / "var/lib/kubelet")

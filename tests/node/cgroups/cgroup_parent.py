@@ -1,4 +1,4 @@
-"""A private corner of this machine's real cgroup hierarchy for one test, removed afterwards with whatever it holds."""
+"""A private subtree of the real cgroup hierarchy for one test. It is removed afterwards, with its processes."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ ROOT = Path("/sys/fs/cgroup")
 
 @contextlib.contextmanager
 def real_parent(controllers: frozenset[str]) -> Iterator[tuple[Hierarchy, PurePosixPath]]:
-    """The hierarchy and a new group in it. Skips the test, with the reason, where groups cannot be made."""
+    """Yield the hierarchy and a new cgroup in it. Skips the test if cgroups cannot be created."""
     try:
         hierarchy = detect(ROOT, controllers=controllers)
         parent = PurePosixPath(f"pinfold-test-{os.getpid()}-{time.monotonic_ns()}")
@@ -37,7 +37,7 @@ def real_parent(controllers: frozenset[str]) -> Iterator[tuple[Hierarchy, PurePo
 
 
 def remove_with_tasks(hierarchy: Hierarchy, group: PurePosixPath) -> None:
-    """Kill what runs in the group and remove it."""
+    """Kill the cgroup's processes and remove it."""
     for _ in range(200):
         for pid in hierarchy.processes(group):
             with contextlib.suppress(ProcessLookupError):
@@ -56,7 +56,7 @@ def join(hierarchy: Hierarchy, group: PurePosixPath, pid: int) -> None:
 
 
 def need_cpus(count: int, hierarchy: Hierarchy) -> CPUSet:
-    """The CPUs that groups can have here; skips where there are fewer than `count`."""
+    """Return the CPUs available to cgroups. Skips the test if there are fewer than `count`."""
     cpus, _ = hierarchy.bounds(PurePosixPath())
     if len(cpus) < count:
         pytest.skip(f"needs {count} CPUs, cgroups here have {cpus}")
@@ -65,7 +65,7 @@ def need_cpus(count: int, hierarchy: Hierarchy) -> CPUSet:
 
 @contextlib.contextmanager
 def sleeper() -> Iterator[int]:
-    """A process that does nothing, by pid."""
+    """Yield the PID of an idle process."""
     process = subprocess.Popen(["sleep", "600"], stdin=subprocess.DEVNULL)
     try:
         yield process.pid

@@ -1,7 +1,7 @@
-"""A private containerd for tests: own root, own socket, one image made on the spot, and the CRI calls that a kubelet would make.
+"""A private containerd for tests, with its own root, socket and image, and the CRI calls that a kubelet would make.
 
-Those calls are not pinfold's, so its own .proto does not have them; the few messages are encoded here by field number.
-Source of the numbers: kubernetes/cri-api, pkg/apis/runtime/v1/api.proto (1.36).
+pinfold's .proto omits those calls, so their messages are encoded here by field number. The numbers are from
+kubernetes/cri-api, pkg/apis/runtime/v1/api.proto (1.36).
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ PATIENCE_SECONDS = 60.0
 
 
 def encode(message: Message) -> bytes:
-    """A protobuf message from field numbers: strings, integers, messages, lists of them."""
+    """Encode a protobuf message from field numbers and values: strings, integers, messages, or lists of them."""
     out = b""
     for number, value in message.items():
         for each in value if isinstance(value, list | tuple) else (value,):
@@ -58,7 +58,7 @@ def _varint(value: int) -> bytes:
 
 
 def entries(labels: Mapping[str, str]) -> list[Message]:
-    """A map<string, string>."""
+    """Return the entries of a protobuf map<string, string>."""
     return [{1: key, 2: value} for key, value in labels.items()]
 
 
@@ -90,13 +90,13 @@ class Containerd:
                 time.sleep(0.05)
 
     def kill(self) -> None:
-        """As a crash: containers go on under their shims."""
+        """Kill containerd to simulate a crash. The containers keep running under their shims."""
         assert self.process is not None
         self.process.kill()
         self.process.wait()
 
     def call(self, method: str, request: Message) -> str:
-        """One CRI call; field 1 of the answer where it is a string."""
+        """Make one CRI call, and return field 1 of the response if it is a string."""
         with grpc.insecure_channel(f"unix://{self.socket}", options=[("grpc.enable_http_proxy", 0)]) as channel:
             # bytes in, bytes out: no serializers
             function = channel.unary_unary(f"/runtime.v1.RuntimeService/{method}", None, None)
@@ -104,7 +104,7 @@ class Containerd:
         return answer[2 : 2 + answer[1]].decode(errors="replace") if answer[:1] == b"\x0a" else ""
 
     def pod(self, uid: str, parent: str) -> tuple[str, Message]:
-        """A sandbox with its cgroup below `parent`, as a kubelet asks for one: its id and configuration."""
+        """Run a pod sandbox with its cgroup under `parent`, as the kubelet does. Return its ID and configuration."""
         labels = {"io.kubernetes.pod.uid": uid, "io.kubernetes.pod.name": uid, "io.kubernetes.pod.namespace": "default"}
         config: Message = {
             1: {1: uid, 2: uid, 3: "default"},
@@ -121,7 +121,7 @@ class Containerd:
         return self.directory / "nri.sock"
 
     def container(self, sandbox: tuple[str, Message], name: str, script: str = "sleep 600", attempt: int = 0) -> str:
-        """A started container: its id."""
+        """Create and start a container, and return its ID."""
         made = self.create(sandbox, name, script, attempt)
         self.call("StartContainer", {1: made})
         return made
@@ -129,7 +129,11 @@ class Containerd:
     def create(
         self, sandbox: tuple[str, Message], name: str, script: str, attempt: int = 0, cpus: int = 0, log: str = ""
     ) -> str:
-        """A container that has not started: its id. cpus: of its request and limit. log: the name of its log file."""
+        """Create a container without starting it, and return its ID.
+
+        cpus: its CPU request and limit.
+        log: the name of its log file.
+        """
         labels = entries({"io.kubernetes.container.name": name})
         config: Message = {
             1: {1: name, 2: attempt},
@@ -142,7 +146,7 @@ class Containerd:
         return self.call("CreateContainer", {1: sandbox[0], 2: config, 3: sandbox[1]})
 
     def end(self) -> None:
-        """Remove every pod, then the runtime."""
+        """Remove every pod, and then stop the runtime."""
         for sandbox in self.sandboxes:
             with contextlib.suppress(grpc.RpcError):
                 self.call("StopPodSandbox", {1: sandbox})
@@ -153,7 +157,7 @@ class Containerd:
 
 
 def _has_nri(tools: str) -> bool:
-    """containerd has it from 1.7 on."""
+    """Return whether this containerd supports NRI, which it does since 1.7."""
     program = shutil.which("containerd", path=tools)
     if program is None:
         return False
@@ -164,9 +168,9 @@ def _has_nri(tools: str) -> bool:
 
 @contextmanager
 def private_containerd(*, nri: bool = False) -> Iterator[Containerd]:
-    """Skips the test, with the reason, where containerd is not installed or we are not root.
+    """Run a private containerd. Skips the test without root or if containerd is not installed.
 
-    nri: one with NRI, the one of the cluster tests if the installed one has none.
+    nri: enable NRI, using the cluster tests' containerd if the installed one is too old.
     """
     tools = os.environ.get("PATH", os.defpath)
     if nri and not _has_nri(tools):
@@ -239,7 +243,7 @@ _NRI = """\
 
 
 def _image(busybox: Path) -> bytes:
-    """An OCI image layout with one layer: a static busybox as /bin/sh and /bin/sleep; its command sleeps."""
+    """Return an OCI image with one layer, a static busybox as /bin/sh and /bin/sleep, whose command sleeps."""
     layer = io.BytesIO()
     with tarfile.open(fileobj=layer, mode="w") as tar:
         _add(tar, "bin/busybox", busybox.read_bytes(), 0o755)

@@ -1,6 +1,6 @@
-"""A script of cgroup v2, not a kernel: real directories in a temporary folder whose files answer as a 6.1 kernel was seen to.
+"""A simulated cgroup v2 file system in a temporary directory, which behaves as Linux 6.1 was observed to.
 
-That is errno by errno, and the silent fall-back of cpuset.cpus.effective. What v2 really does is tested in a virtual machine.
+It reproduces each errno, and the silent fallback of cpuset.cpus.effective. Real cgroup v2 is tested in a virtual machine.
 """
 
 from __future__ import annotations
@@ -24,7 +24,12 @@ def _refuse(number: int) -> OSError:
 
 
 class ScriptedV2:
-    """online, possible: CPUs. nodes: memory nodes. fail: (file name, errno) answered to the next write of such a file."""
+    """A simulated cgroup v2 hierarchy.
+
+    online, possible: the CPUs.
+    nodes: the memory nodes.
+    fail: a (file name, errno) pair that makes the next write to such a file fail.
+    """
 
     def __init__(self, root: Path, *, online: str = "0-7", possible: str = "0-7", nodes: str = "0-1") -> None:
         self.root = root
@@ -42,7 +47,7 @@ class ScriptedV2:
             self._put(root / name, "")
         self._partitions: dict[Path, CPUSet] = {}
 
-    # The system calls, as agent.node.cgroups.files.CgroupFiles has them.
+    # The system calls of agent.node.cgroups.files.CgroupFiles.
 
     def read(self, path: str | Path) -> str:
         path = Path(path)
@@ -101,7 +106,7 @@ class ScriptedV2:
     def children(self, path: str | Path) -> list[str]:
         return sorted(entry.name for entry in Path(path).iterdir() if entry.is_dir())
 
-    # What the kernel does behind them.
+    # The simulated kernel logic.
 
     def _put(self, path: Path, text: str) -> None:
         path.write_text(text + "\n")
@@ -165,12 +170,12 @@ class ScriptedV2:
         self._partitions[self.root / group] = CPUSet.parse(cpus)
 
     def run(self, group: PurePosixPath, pid: int) -> None:
-        """A process begins in the group."""
+        """Add a process to the cgroup."""
         self.alive.add(pid)
         self.write(self.root / group / "cgroup.procs", str(pid))
 
     def end(self, pid: int) -> None:
-        """The process ends."""
+        """Remove a process, as if it had exited."""
         self.alive.discard(pid)
         for procs in self.root.rglob("cgroup.procs"):
             self._put(procs, "\n".join(line for line in self.read(procs).split() if line != str(pid)))

@@ -1,7 +1,4 @@
-"""A script of a service manager, not systemd: speaks D-Bus on a socket and answers as told.
-
-The real one is asked in tests/systemd and tests/node_vm.
-"""
+"""A fake systemd that speaks D-Bus on a socket with scripted replies. tests/systemd and tests/node_vm use the real one."""
 
 from __future__ import annotations
 
@@ -26,7 +23,7 @@ Act = Callable[[str, tuple[Any, ...]], Answer]
 
 
 def nothing(member: str, body: tuple[Any, ...]) -> Answer:
-    """The manager of a machine on which all is well: says what is asked of itself, does nothing."""
+    """Reply as a healthy manager would: return its own properties, and accept other calls without acting."""
     if member == "Get":
         return "v", ({"Version": ("s", "252 (252.30-1~deb12u2)"), "ControlGroup": ("s", "")}[body[1]],)
     if member == "StartTransientUnit":
@@ -36,10 +33,14 @@ def nothing(member: str, body: tuple[Any, ...]) -> Answer:
 
 @dataclass
 class ScriptedManager:
-    """act: the answer to a call, or a RefusalError. mute: calls are taken and never answered. hang_up: instead of an answer.
+    """A fake systemd manager.
 
-    noise: signals before every answer, and one behind the dialogue of the beginning. garbage: what is sent instead of one.
-    connections: how many there have been.
+    act: returns the reply to a call, or raises RefusalError.
+    mute: accept calls but never reply.
+    hang_up: close the connection instead of replying.
+    noise: the signals to send before every reply; one also follows the authentication.
+    garbage: bytes to send instead of a reply.
+    connections: the number of connections so far.
     """
 
     root: Path
@@ -54,7 +55,7 @@ class ScriptedManager:
 
     @contextmanager
     def listening(self, name: str = "run/systemd/private") -> Iterator[None]:
-        """At one of the sockets of `agent.node.cgroups.systemd`."""
+        """Listen on one of the sockets that `agent.node.cgroups.systemd` uses."""
         path = self.root / name
         path.parent.mkdir(parents=True, exist_ok=True)
         with socket.socket(socket.AF_UNIX) as server:

@@ -1,4 +1,4 @@
-"""Backend `cri` against a real containerd: who runs, cpusets through the runtime, and what its answers are worth."""
+"""Tests of backend `cri` against a real containerd: listing containers, writing cpusets, and verifying its responses."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ def runtime() -> Iterator[Containerd]:
 
 
 class Node:
-    """A corner of the cgroup tree as a kubelet's, pods in it, and pinfold's view of them."""
+    """A kubelet-style cgroup subtree with pods, and pinfold's enforcer for it."""
 
     def __init__(self, runtime: Containerd, hierarchy: Hierarchy, parent: PurePosixPath) -> None:
         self.runtime = runtime
@@ -74,7 +74,7 @@ class Node:
         return found
 
     def pin(self, shared: str, **own: str) -> None:
-        """One turn of the loop, with these CPUs granted: pod -> CPUs of its container main."""
+        """Run one enforcement pass with these allocations: pod -> CPUs of its container `main`."""
         entries = {uid: {"main": CPUSet.parse(cpus)} for uid, cpus in own.items()}
         grants = Grants(CPUState(CPUSet.parse(shared), entries))
         applied = self.enforcer.apply(pins(grants, {}, self.enforcer.observe().groups, CgroupOptions()))
@@ -96,18 +96,18 @@ def node(runtime: Containerd) -> Iterator[Node]:
             runtime.call("StopPodSandbox", {1: sandbox})
             runtime.call("RemovePodSandbox", {1: sandbox})
         runtime.sandboxes.clear()
-    # runc makes the parents in every v1 hierarchy; `real_parent` has removed its own three
+    # runc creates the parents in every v1 hierarchy; `real_parent` removes only its own three
     for left in Path("/sys/fs/cgroup").glob(f"*/{parent}"):
         for group, _, _ in os.walk(left, topdown=False):
             with contextlib.suppress(OSError):
                 Path(group).rmdir()
 
 
-def test_the_runtime_says_its_name(node: Node) -> None:
+def test_version_returns_the_runtime_name(node: Node) -> None:
     assert node.client.version().startswith("containerd ")
 
 
-def test_containers_are_found_by_the_kubelets_labels_and_sandboxes_are_left_out(node: Node) -> None:
+def test_containers_are_found_by_kubelet_labels_and_sandboxes_are_skipped(node: Node) -> None:
     one, two = node.pod("u-1"), node.pod("u-2")
     first, second = node.runtime.container(one, "main"), node.runtime.container(two, "main")
     side = node.runtime.container(one, "side")
@@ -118,7 +118,7 @@ def test_containers_are_found_by_the_kubelets_labels_and_sandboxes_are_left_out(
     }
 
 
-def test_exclusive_and_shared_containers_really_run_where_they_shall(node: Node) -> None:
+def test_exclusive_and_shared_containers_run_on_their_allocated_cpus(node: Node) -> None:
     db, web = node.pod("db"), node.pod("web")
     pinned, shared = node.runtime.container(db, "main"), node.runtime.container(web, "main")
     node.pin("0", db="1")
@@ -128,7 +128,7 @@ def test_exclusive_and_shared_containers_really_run_where_they_shall(node: Node)
     assert node.affinities(pinned) == node.affinities(shared) == {"0-1"}
 
 
-def test_a_container_made_while_cpus_are_held_starts_outside_of_them_before_the_runtime_writes(node: Node) -> None:
+def test_new_container_starts_off_exclusive_cpus_before_its_first_update(node: Node) -> None:
     db = node.pod("db")
     pinned = node.runtime.container(db, "main")
     burstable, guaranteed = node.pod("web", "/burstable"), node.pod("later")
@@ -141,7 +141,7 @@ def test_a_container_made_while_cpus_are_held_starts_outside_of_them_before_the_
     assert [node.affinities(each) for each in late] == [{"0-1"}] * 3
 
 
-def test_with_containers_only_the_cgroups_around_are_left_alone(node: Node) -> None:
+def test_containers_only_leaves_pod_and_qos_cgroups_unchanged(node: Node) -> None:
     node.enforcer = node.backend(containersOnly=True)
     pinned = node.runtime.container(node.pod("db"), "main")
     web = node.pod("web", "/burstable")
@@ -150,19 +150,19 @@ def test_with_containers_only_the_cgroups_around_are_left_alone(node: Node) -> N
     assert (node.affinities(pinned), node.affinities(early)) == ({"1"}, {"0"})
     late = node.runtime.container(web, "late")
     everything = node.hierarchy.bounds(PurePosixPath())[0]
-    assert node.affinities(late) == {str(everything)}  # until the next turn
+    assert node.affinities(late) == {str(everything)}  # until the next pass
     node.pin("0", db="1")
     assert node.affinities(late) == {"0"}
 
 
 class ReadOnlyFiles(KernelFiles):
-    """As in a container whose /sys/fs/cgroup is mounted read-only."""
+    """Cgroup files as seen in a container whose /sys/fs/cgroup is mounted read-only."""
 
     def write(self, path: str, text: str) -> None:
         raise OSError(errno.EROFS, os.strerror(errno.EROFS), path)
 
 
-def test_a_pods_cgroup_that_the_agent_may_not_write_is_reported_with_the_way_out(node: Node) -> None:
+def test_unwritable_pod_cgroup_is_reported_with_a_hint(node: Node) -> None:
     made = node.runtime.container(node.pod("db"), "main")
     writer = RuntimeWriter(detect(ROOT, ReadOnlyFiles(), controllers=ALL), node.client)
     group = node.group(made)
@@ -173,7 +173,7 @@ def test_a_pods_cgroup_that_the_agent_may_not_write_is_reported_with_the_way_out
     assert "enforcement.containersOnly" in refused.value.hint
 
 
-def test_a_quota_goes_alone_and_leaves_the_cpus(node: Node) -> None:
+def test_quota_update_leaves_the_cpuset_unchanged(node: Node) -> None:
     made = node.runtime.container(node.pod("db"), "main")
     node.pin("0", db="1")
     node.writer.write(node.group(made), Settings(quota_us=50_000))
@@ -183,7 +183,7 @@ def test_a_quota_goes_alone_and_leaves_the_cpus(node: Node) -> None:
     assert node.hierarchy.observe(node.group(made)).quota_us == -1
 
 
-def test_what_the_kernel_refuses_has_the_runtimes_words_and_changes_nothing(node: Node) -> None:
+def test_rejected_update_reports_the_runtime_message_and_changes_nothing(node: Node) -> None:
     made = node.runtime.container(node.pod("db"), "main")
     node.pin("0", db="1")
     with pytest.raises(RuntimeCallError, match="UNKNOWN"):
@@ -197,7 +197,7 @@ def test_an_empty_set_is_never_sent(node: Node) -> None:
         node.writer.write(node.group(made), Settings(cpus=CPUSet()))
 
 
-def test_a_container_that_has_ended_is_gone_although_the_runtime_says_ok(node: Node) -> None:
+def test_exited_container_is_reported_as_gone_although_the_update_succeeds(node: Node) -> None:
     made = node.runtime.container(node.pod("db"), "main")
     group = node.group(made)
     node.runtime.call("StopContainer", {1: made})
@@ -220,7 +220,7 @@ def test_a_restarted_container_is_pinned_again(node: Node) -> None:
     assert node.affinities(second) == {"1"}
 
 
-def test_a_change_by_another_program_is_drift_and_undone(node: Node) -> None:
+def test_external_change_is_detected_as_drift_and_reverted(node: Node) -> None:
     made = node.runtime.container(node.pod("db"), "main")
     node.pin("0", db="1")
     node.hierarchy.write(node.group(made), Settings(cpus=CPUSet.parse("0-1")))
@@ -230,12 +230,12 @@ def test_a_change_by_another_program_is_drift_and_undone(node: Node) -> None:
     assert node.affinities(made) == {"1"}
 
 
-def test_a_runtime_that_crashes_costs_no_container_its_cpus_and_is_used_again_afterwards(node: Node) -> None:
+def test_runtime_crash_preserves_cpusets_and_the_client_reconnects(node: Node) -> None:
     made = node.runtime.container(node.pod("db"), "main")
     node.pin("0", db="1")
     group = node.group(made)
     node.runtime.kill()
-    assert set(node.containers()) == {ContainerCgroup("db", "main", made)}  # as it said before
+    assert set(node.containers()) == {ContainerCgroup("db", "main", made)}  # from its last response
     with pytest.raises(RuntimeCallError, match="UNAVAILABLE"):
         node.writer.write(group, Settings(cpus=CPUSet.parse("0")))
     assert node.affinities(made) == {"1"}
@@ -251,7 +251,7 @@ def test_a_runtime_that_crashes_costs_no_container_its_cpus_and_is_used_again_af
     assert node.affinities(made) == {"0-1"}
 
 
-def test_after_the_way_back_a_kubelets_update_brings_no_quota_back_to_exclusive_cpus(node: Node) -> None:
+def test_kubelet_update_after_hand_back_does_not_restore_quota_on_exclusive_cpus(node: Node) -> None:
     made = {uid: node.runtime.create(node.pod(uid), "main", "sleep 600", cpus=1) for uid in ("db", "web")}
     for instance in made.values():
         node.runtime.call("StartContainer", {1: instance})

@@ -1,4 +1,4 @@
-"""The proof: real processes in real cgroups, and what the kernel says of where they may run."""
+"""Tests of the enforcer with real processes in real cgroups, checked against the affinities that the kernel reports."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ DB, WEB, JOB = ContainerCgroup("e", "db"), ContainerCgroup("s", "web"), Containe
 
 @dataclass
 class Corner:
-    """Part of this machine: `all` CPUs, of which `last` is given exclusively and `rest` stays shared."""
+    """A private cgroup subtree with `all` CPUs, of which `last` is allocated exclusively and `rest` is shared."""
 
     hierarchy: Hierarchy
     parent: PurePosixPath
@@ -58,7 +58,7 @@ class Corner:
 
     @contextlib.contextmanager
     def running(self, key: ContainerCgroup, grants: Grants) -> Iterator[int]:
-        """A process of a container, started under these grants."""
+        """Run a process in a container under these allocations, and yield its PID."""
         pod, container = (intent(each, grants, {}, CgroupOptions()).settings for each in (PodCgroup(key.pod), key))
         self.groups.prepare(key, pod, container)
         with sleeper() as pid:
@@ -76,11 +76,11 @@ def corner() -> Iterator[Corner]:
 
 
 def allowed(*pids: int) -> list[str]:
-    """Cpus_allowed_list of every process."""
+    """Return the Cpus_allowed_list of each process."""
     return [str(affinity(pid)) for pid in pids]
 
 
-def test_shared_processes_leave_the_cpus_of_an_exclusive_container_and_come_back(corner: Corner) -> None:
+def test_shared_processes_are_moved_off_exclusive_cpus_and_back(corner: Corner) -> None:
     every, rest, last = str(corner.all), str(corner.rest), str(corner.last)
     with corner.running(WEB, corner.shared) as web, corner.running(JOB, corner.shared) as job:
         assert allowed(web, job) == [every, every]
@@ -94,14 +94,14 @@ def test_shared_processes_leave_the_cpus_of_an_exclusive_container_and_come_back
         assert allowed(web, job) == [every, every]
 
 
-def test_a_running_container_is_moved_onto_its_grant_after_the_others_left(corner: Corner) -> None:
+def test_running_container_gets_its_exclusive_cpus_after_the_others_have_left_them(corner: Corner) -> None:
     with corner.running(WEB, corner.shared) as web, corner.running(DB, corner.shared) as db:
         applied = corner.apply(corner.granted)
         assert allowed(web, db) == [str(corner.rest), str(corner.last)]
         assert 0 < applied.gap_seconds <= applied.seconds
 
 
-def test_a_new_agent_finds_what_runs_and_moves_nothing(corner: Corner) -> None:
+def test_restarted_agent_finds_running_containers_and_changes_nothing(corner: Corner) -> None:
     with corner.running(WEB, corner.granted) as web, corner.running(DB, corner.granted) as db:
         corner.apply(corner.granted)
         again = ExecCgroups(corner.hierarchy, corner.parent)
@@ -114,7 +114,7 @@ def test_a_new_agent_finds_what_runs_and_moves_nothing(corner: Corner) -> None:
         assert allowed(web, db) == [str(corner.rest), str(corner.last)]
 
 
-def test_a_set_changed_behind_our_back_is_drift_and_is_mended(corner: Corner) -> None:
+def test_external_cpuset_change_is_detected_as_drift_and_repaired(corner: Corner) -> None:
     with corner.running(WEB, corner.shared) as web, corner.running(DB, corner.granted):
         corner.apply(corner.granted)
         corner.hierarchy.write(corner.groups.group(WEB).parent, Settings(cpus=corner.all))
@@ -130,7 +130,7 @@ def test_a_set_changed_behind_our_back_is_drift_and_is_mended(corner: Corner) ->
         assert applied.gap_seconds > 0
 
 
-def test_a_container_that_starts_between_decision_and_look_starts_outside_exclusive_cpus(corner: Corner) -> None:
+def test_container_that_starts_before_the_next_scan_stays_off_exclusive_cpus(corner: Corner) -> None:
     corner.groups.prepare(WEB, Settings(cpus=corner.rest), Settings())
     with sleeper() as pid:
         join(corner.hierarchy, corner.groups.group(WEB), pid)
@@ -144,7 +144,7 @@ def test_foreign_processes_on_exclusive_cpus_are_found(corner: Corner) -> None:
         assert not found & {db, web}
 
 
-def test_a_parent_that_lacks_cpus_is_named_for_every_group_it_holds_back(corner: Corner) -> None:
+def test_parent_without_the_cpus_is_reported_for_every_affected_cgroup(corner: Corner) -> None:
     with corner.running(WEB, corner.granted):
         corner.hierarchy.write(corner.parent, Settings(cpus=corner.rest))
         assert corner.hierarchy.bounds(corner.parent)[0] == corner.rest
@@ -156,7 +156,7 @@ def test_a_parent_that_lacks_cpus_is_named_for_every_group_it_holds_back(corner:
 
 
 def kubepods(corner: Corner) -> tuple[Callable[[], Mapping[CgroupKey, PurePosixPath]], PurePosixPath]:
-    """What a kubelet with the cgroupfs driver and containerd make: the pause container has a set of its own on v1."""
+    """Create the cgroups of a kubelet with the cgroupfs driver and containerd. On v1, the pause container has its own cpuset."""
     root = f"/{corner.parent}"
     ids = {"a" * 64: DB, "b" * 64: WEB}
     one, two = (
@@ -170,7 +170,7 @@ def kubepods(corner: Corner) -> tuple[Callable[[], Mapping[CgroupKey, PurePosixP
     return lambda: find_kubepods(corner.hierarchy, top, ids), two
 
 
-def test_a_kubelets_cgroups_are_narrowed_with_their_pause_containers(corner: Corner) -> None:
+def test_kubelet_cgroups_shrink_together_with_their_pause_containers(corner: Corner) -> None:
     find, burstable = kubepods(corner)
     enforcer = CgroupEnforcer(corner.hierarchy, find, time.monotonic)
     with sleeper() as pause:

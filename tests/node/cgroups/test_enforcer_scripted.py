@@ -1,4 +1,4 @@
-"""The enforcer on the scripted v2 tree: order, drift, failures, the gap by an injected clock; exec cgroups beside it."""
+"""Tests of the enforcer and the exec cgroups on the simulated v2 hierarchy: order, drift, failures and the isolation gap."""
 
 from __future__ import annotations
 
@@ -65,7 +65,7 @@ def effective(enforcer: Enforcer) -> dict[CgroupKey, str]:
     return {key: str(seen.effective) for key, seen in enforcer.observe().groups.items()}
 
 
-def test_a_change_is_applied_in_order_and_a_second_look_finds_nothing_to_do(
+def test_change_is_applied_in_order_and_a_second_pass_writes_nothing(
     kernel: ScriptedV2, groups: ExecCgroups, enforcer: CgroupEnforcer
 ) -> None:
     for key in (DB, WEB):
@@ -89,14 +89,18 @@ def test_a_change_is_applied_in_order_and_a_second_look_finds_nothing_to_do(
     assert set(effective(enforcer).values()) == {"0-7"}
 
 
-def test_a_container_starts_inside_its_grant(groups: ExecCgroups, enforcer: CgroupEnforcer, kernel: ScriptedV2) -> None:
+def test_container_starts_on_its_allocated_cpus(
+    groups: ExecCgroups, enforcer: CgroupEnforcer, kernel: ScriptedV2
+) -> None:
     (directory,) = prepare(groups, DB, GRANTED)
     assert directory == kernel.root / "pinfold/e/db"
     assert kernel.read(directory / "cpuset.cpus.effective") == "1-2"
     assert change(enforcer, GRANTED)[1].written == 0
 
 
-def test_drift_is_seen_named_and_mended(kernel: ScriptedV2, groups: ExecCgroups, enforcer: CgroupEnforcer) -> None:
+def test_drift_is_detected_reported_and_repaired(
+    kernel: ScriptedV2, groups: ExecCgroups, enforcer: CgroupEnforcer
+) -> None:
     for key in (DB, WEB):
         prepare(groups, key, SHARED)
     change(enforcer, GRANTED)
@@ -111,7 +115,7 @@ def test_drift_is_seen_named_and_mended(kernel: ScriptedV2, groups: ExecCgroups,
     assert enforcer.observe().drift == ()
 
 
-def test_a_change_of_intent_and_a_new_group_are_no_drift(groups: ExecCgroups, enforcer: CgroupEnforcer) -> None:
+def test_new_intent_and_new_cgroup_are_not_drift(groups: ExecCgroups, enforcer: CgroupEnforcer) -> None:
     prepare(groups, WEB, SHARED)
     change(enforcer, GRANTED)
     change(enforcer, SHARED)
@@ -136,7 +140,7 @@ def test_a_failed_write_is_reported_and_does_not_stop_the_rest(
     assert effective(enforcer)[WEB] == "0,3-7"
 
 
-def test_a_group_that_ended_between_look_and_write_is_gone_not_failed(
+def test_cgroup_removed_before_the_write_counts_as_gone_not_failed(
     groups: ExecCgroups, enforcer: CgroupEnforcer
 ) -> None:
     for key in (WEB, JOB):
@@ -148,7 +152,7 @@ def test_a_group_that_ended_between_look_and_write_is_gone_not_failed(
     assert applied.failed == {}
 
 
-def test_a_narrow_parent_is_reported_for_every_container_it_holds_back(
+def test_parent_without_the_cpus_is_reported_for_every_affected_container(
     kernel: ScriptedV2, groups: ExecCgroups, enforcer: CgroupEnforcer
 ) -> None:
     prepare(groups, WEB, SHARED)
@@ -158,7 +162,7 @@ def test_a_narrow_parent_is_reported_for_every_container_it_holds_back(
         PodCgroup("s"): NotEffectiveError,
         WEB: NotEffectiveError,
     }
-    groups.open()  # the parent takes all of its own parent again
+    groups.open()  # the parent inherits all CPUs again
     assert change(enforcer, SHARED)[1].failed == {}
 
 
@@ -173,13 +177,13 @@ def test_an_unreadable_group_does_not_hide_the_others(
     assert WEB in observation.groups
 
 
-def test_backend_none_looks_at_nothing_and_writes_nothing() -> None:
+def test_backend_none_reads_and_writes_nothing() -> None:
     enforcer: Enforcer = ObserveOnly()
     assert enforcer.observe() == CgroupsNow()
     assert enforcer.apply(PinPlan()) == Applied()
 
 
-def test_exec_groups_are_alive_while_they_hold_processes(
+def test_exec_cgroups_are_alive_while_they_have_processes(
     kernel: ScriptedV2, groups: ExecCgroups, hierarchy: Hierarchy
 ) -> None:
     prepare(groups, WEB, SHARED)
@@ -199,7 +203,7 @@ def test_exec_groups_are_alive_while_they_hold_processes(
     assert groups.remove(WEB)
 
 
-def test_exec_groups_that_are_not_ours_are_left_alone(groups: ExecCgroups, hierarchy: Hierarchy) -> None:
+def test_unrecognized_exec_cgroups_are_ignored(groups: ExecCgroups, hierarchy: Hierarchy) -> None:
     hierarchy.create(PurePosixPath("pinfold/-odd/db"))
     hierarchy.create(PurePosixPath("pinfold/u/Not_A_Container"))
     assert groups.find() == {PodCgroup("u"): PurePosixPath("pinfold/u")}
@@ -208,7 +212,7 @@ def test_exec_groups_that_are_not_ours_are_left_alone(groups: ExecCgroups, hiera
 @pytest.mark.parametrize(
     "key", [ContainerCgroup("../../x", "db"), ContainerCgroup("u", "../db"), ContainerCgroup("", "")]
 )
-def test_no_path_is_made_from_an_unchecked_name(groups: ExecCgroups, key: ContainerCgroup) -> None:
+def test_invalid_name_is_never_used_in_a_path(groups: ExecCgroups, key: ContainerCgroup) -> None:
     for action in (
         lambda: groups.prepare(key, Settings(), Settings()),
         lambda: groups.remove(key),
@@ -219,9 +223,7 @@ def test_no_path_is_made_from_an_unchecked_name(groups: ExecCgroups, key: Contai
 
 
 @pytest.mark.parametrize("is_own", [True, False])
-def test_the_root_of_the_agents_cgroup_namespace_follows_its_pod_without_failure_or_drift(
-    kernel, groups, enforcer, is_own
-):
+def test_agent_cgroup_namespace_root_inherits_from_its_pod_without_error_or_drift(kernel, groups, enforcer, is_own):
     """With nsdelegate, the kernel rejects writes to that cgroup with EPERM."""
     (directory,) = prepare(groups, WEB, SHARED)
     group = PurePosixPath(directory.relative_to(kernel.root))

@@ -1,4 +1,4 @@
-"""`pinfold exec` as a person runs it: a real command in real cgroups, asked for over a real control socket."""
+"""Tests of `pinfold exec` with real commands, real cgroups and a real control socket."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ pytestmark = pytest.mark.real
 DB = ContainerCgroup("uid-1", "db")
 SECONDS = 30.0
 
-# what started the tests may have had them ignore signals (nohup, a shell's background), and that is inherited
+# the tests may have inherited ignored signals, for example from nohup or a background shell job
 UNIGNORED = ("env", "--default-signal")
 
 
@@ -94,7 +94,7 @@ class Node:
 
     @contextlib.contextmanager
     def running(self, *command: str, container: str = "db") -> Iterator[subprocess.Popen[str]]:
-        """The client, once its command has printed a first line."""
+        """Run `pinfold exec`, and yield its process once the command has printed its first line."""
         argv = [*UNIGNORED, *self.argv(*command, container=container)]
         process = subprocess.Popen(argv, stdout=subprocess.PIPE, text=True, stdin=subprocess.DEVNULL)
         try:
@@ -131,7 +131,7 @@ def gone(process: Process) -> bool:
     return False
 
 
-def test_groups_that_are_gone_are_forgotten(node: Node) -> None:
+def test_removed_cgroups_are_dropped_from_the_cache(node: Node) -> None:
     for number in range(5):
         node.groups.prepare(ContainerCgroup(f"gone-{number}", "db"), Settings(), Settings(cpus=node.cpus))
     kept = node.groups.find()
@@ -147,7 +147,7 @@ def test_groups_that_are_gone_are_forgotten(node: Node) -> None:
     assert [str(each) for each in gc.get_objects() if isinstance(each, PurePosixPath) and "gone-" in str(each)] == []
 
 
-def test_the_command_runs_on_the_containers_cpus_and_nowhere_else(node: Node) -> None:
+def test_command_runs_only_on_the_container_cpus(node: Node) -> None:
     ran = node.run("grep", "Cpus_allowed_list", "/proc/self/status", options=("-v",))
     assert ran.stdout.split() == ["Cpus_allowed_list:", str(node.cpus)]
     assert ran.returncode == 0
@@ -156,33 +156,33 @@ def test_the_command_runs_on_the_containers_cpus_and_nowhere_else(node: Node) ->
     assert not node.groups.alive(DB)
 
 
-def test_a_callers_own_affinity_does_not_narrow_the_grant(node: Node) -> None:
+def test_caller_affinity_does_not_restrict_the_allocation(node: Node) -> None:
     elsewhere = min(os.sched_getaffinity(0) - set(node.cpus))
     argv = ["taskset", "-c", str(elsewhere), *node.argv("grep", "Cpus_allowed_list", "/proc/self/status")]
     ran = subprocess.run(argv, capture_output=True, text=True, timeout=SECONDS, check=True)
     assert ran.stdout.split()[-1] == str(node.cpus)
 
 
-def test_the_command_has_the_callers_input_output_arguments_and_environment(node: Node) -> None:
+def test_command_inherits_stdio_arguments_and_environment(node: Node) -> None:
     argv = node.argv("sh", "-c", 'cat; echo "$1 $NAME"; echo problem >&2', "sh", "--option=a b")
     env = {**os.environ, "NAME": "from outside"}
     ran = subprocess.run(argv, input="in\n", capture_output=True, text=True, timeout=SECONDS, check=False, env=env)
     assert (ran.returncode, ran.stdout, ran.stderr) == (0, "in\n--option=a b from outside\n", "problem\n")
 
 
-def test_the_dashes_before_the_command_may_be_left_out_and_a_command_may_not(node: Node) -> None:
+def test_double_dash_is_optional_but_the_command_is_required(node: Node) -> None:
     argv = [part for part in node.argv("sh", "-c", "exit 4") if part != "--"]
     assert subprocess.run(argv, timeout=SECONDS, check=False).returncode == 4
     empty = node.run()
     assert (empty.returncode, "no command given" in empty.stderr) == (2, True)
 
 
-def test_the_exit_code_is_the_commands_own(node: Node) -> None:
+def test_exit_code_of_the_command_is_propagated(node: Node) -> None:
     assert node.run("sh", "-c", "exit 37").returncode == 37
     assert node.finished == [ExecFinished("uid-1", "db", 37)]
 
 
-def test_a_command_killed_by_a_signal_shows_as_such(node: Node) -> None:
+def test_exit_status_reflects_the_killing_signal(node: Node) -> None:
     assert node.run("sh", "-c", "kill -KILL $$").returncode == -signal.SIGKILL
     assert node.run("sh", "-c", "kill -SEGV $$").returncode == -signal.SIGSEGV
     assert [finished.signal for finished in node.finished] == [signal.SIGKILL, signal.SIGSEGV]
@@ -199,14 +199,14 @@ def test_signals_reach_the_command(node: Node) -> None:
         assert client.wait(SECONDS) == 5
 
 
-def test_python_does_not_leave_its_signal_settings_to_the_command(node: Node) -> None:
+def test_command_does_not_inherit_python_signal_settings(node: Node) -> None:
     ran = node.run("grep", "-E", "^Sig(Blk|Ign)", "/proc/self/status")
     blocked, ignored = (int(line.split()[1], 16) for line in ran.stdout.splitlines())
     assert blocked == 0
     assert not ignored & (1 << signal.SIGPIPE - 1)
 
 
-def test_a_command_that_does_not_exist_has_another_status_than_one_that_fails(node: Node, tmp_path: Path) -> None:
+def test_missing_command_has_a_distinct_exit_status(node: Node, tmp_path: Path) -> None:
     absent = node.run("no-such-command-here")
     assert (absent.returncode, "no-such-command-here: No such file" in absent.stderr) == (127, True)
     (tmp_path / "plain").write_text("x")
@@ -215,7 +215,7 @@ def test_a_command_that_does_not_exist_has_another_status_than_one_that_fails(no
     assert not node.groups.alive(DB)
 
 
-def test_a_refusal_of_the_agent_is_shown_with_its_hint(node: Node) -> None:
+def test_agent_rejection_is_printed_with_its_hint(node: Node) -> None:
     argv = [part if part != "web" else "nobody" for part in node.argv("true")]
     ran = subprocess.run(argv, capture_output=True, text=True, timeout=SECONDS, check=False)
     assert (ran.returncode, ran.stderr) == (2, "pinfold: error: no pod nobody\n         hint:  see pinfold status\n")
@@ -238,9 +238,7 @@ def test_a_cgroup_removed_before_the_command_joins_is_an_error_and_nothing_runs(
 
 
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM, signal.SIGKILL])
-def test_a_signal_while_the_agent_makes_the_cgroup_ends_the_process_that_waits_for_it(
-    node: Node, number: signal.Signals
-) -> None:
+def test_signal_during_cgroup_creation_terminates_the_waiting_process(node: Node, number: signal.Signals) -> None:
     real, asked, going_on = node.groups.prepare, threading.Event(), threading.Event()
     waiting: list[Process] = []
 
@@ -288,7 +286,7 @@ def test_the_command_outlives_the_agent(node: Node) -> None:
 
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGKILL])
-def test_the_command_and_its_descendants_end_with_the_client(node: Node, number: signal.Signals) -> None:
+def test_command_and_descendants_terminate_with_the_client(node: Node, number: signal.Signals) -> None:
     with node.running("sh", "-c", "echo up; exec sleep 600") as other:
         bystanders = node.groups.processes(DB)
         with node.running("sh", "-c", "(setsid sleep 600 &); sleep 600 & echo up; wait") as client:
@@ -298,7 +296,7 @@ def test_the_command_and_its_descendants_end_with_the_client(node: Node, number:
             assert other.poll() is None
 
 
-def test_a_sigkill_to_the_process_group_also_ends_detached_descendants(node: Node) -> None:
+def test_sigkill_to_the_process_group_also_kills_detached_descendants(node: Node) -> None:
     argv = node.argv("sh", "-c", "setsid sh -c 'echo up; exec sleep 600'; true")
     with subprocess.Popen(argv, stdout=subprocess.PIPE, start_new_session=True) as client:
         assert client.stdout is not None
@@ -320,7 +318,7 @@ def test_the_client_of_a_container_engine_runs_with_a_warning(node: Node, tmp_pa
     assert "warning: only the podman client is pinned" in ran.stderr
 
 
-def test_an_agent_that_comes_back_learns_of_the_end_of_an_init_container(node: Node) -> None:
+def test_restarted_agent_is_notified_of_init_container_exit(node: Node) -> None:
     with node.running("sh", "-c", "echo up; sleep 0.2", container="setup") as client:
         node.stop()
         wait_until(lambda: not node.groups.alive(ContainerCgroup(DB.pod, "setup")))
@@ -329,12 +327,12 @@ def test_an_agent_that_comes_back_learns_of_the_end_of_an_init_container(node: N
         assert node.finished == [ExecFinished("uid-1", "setup", 0)]
 
 
-def test_the_method_names_are_those_of_the_client() -> None:
+def test_method_names_match_the_client() -> None:
     assert (PREPARE, FINISHED) == ("exec-prepare", "exec-finished")
     assert issubclass(BadInputError, AgentError)
 
 
-def test_a_caller_without_open_streams_gets_the_commands_status_all_the_same(node: Node) -> None:
+def test_exit_status_is_propagated_with_closed_standard_streams(node: Node) -> None:
     for closed in ("<&-", ">&-", "2>&-", "<&- >&- 2>&-"):
         argv = ["sh", "-c", f'exec "$@" {closed}', "sh", *node.argv("sh", "-c", "exit 3")]
         assert subprocess.run(argv, timeout=SECONDS, check=False).returncode == 3, closed

@@ -1,4 +1,4 @@
-"""Which hierarchy has the cpuset controller: unified v2, v1, hybrid of either kind, none."""
+"""Tests of detecting the hierarchy with the cpuset controller: v2, v1, either kind of hybrid, or none."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from agent.node.cgroups.hierarchy import detect
 
 
 def tree(root: Path, *files: str) -> Path:
-    """Files by path, with their content behind a "="."""
+    """Create files from "path=content" strings."""
     for file in files:
         name, _, content = file.partition("=")
         path = root / name
@@ -23,7 +23,7 @@ def tree(root: Path, *files: str) -> Path:
 V1 = ("cpuset/cpuset.cpus=0-1", "cpu,cpuacct/cpu.shares=1024", "memory/memory.limit_in_bytes=1", "pids/pids.max=max")
 
 
-def test_unified(tmp_path: Path) -> None:
+def test_detects_unified_hierarchy(tmp_path: Path) -> None:
     found = detect(tree(tmp_path, "cgroup.controllers=cpuset cpu io memory pids"))
     assert (found.version, found.controllers) == (2, frozenset({"cpuset", "cpu", "memory"}))
     assert found.directories(PurePosixPath("a")) == (tmp_path / "a",)
@@ -50,11 +50,11 @@ def test_hybrid_with_cpuset_on_v2(tmp_path: Path) -> None:
     assert found.directories(PurePosixPath("a")) == (tmp_path / "unified/a",)
 
 
-def test_only_the_controllers_asked_for_are_used(tmp_path: Path) -> None:
+def test_only_requested_controllers_are_used(tmp_path: Path) -> None:
     assert detect(tree(tmp_path, *V1), controllers=frozenset({"cpuset"})).controllers == {"cpuset"}
 
 
-def test_without_cpuset_it_says_what_to_do(tmp_path: Path) -> None:
+def test_missing_cpuset_controller_is_an_error_with_a_hint(tmp_path: Path) -> None:
     with pytest.raises(NoControllerError, match="no cgroup hierarchy here has the cpuset controller") as caught:
         detect(tree(tmp_path, "memory/memory.limit_in_bytes=1"))
     assert "boot with it enabled" in caught.value.hint
@@ -62,7 +62,7 @@ def test_without_cpuset_it_says_what_to_do(tmp_path: Path) -> None:
         detect(tmp_path / "absent")
 
 
-def test_a_group_never_leaves_the_hierarchy(tmp_path: Path) -> None:
+def test_cgroup_path_cannot_escape_the_hierarchy(tmp_path: Path) -> None:
     found = detect(tree(tmp_path, *V1))
     for hostile in ("/etc", "a/../../etc", ".."):
         with pytest.raises(Exception, match="not a path inside the cgroup hierarchy"):

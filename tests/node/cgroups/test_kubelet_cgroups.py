@@ -1,4 +1,4 @@
-"""The runtime is asked whose a container is while no source has named it, and not for ever."""
+"""The runtime is queried only for containers that no pod source lists, and only for a limited time."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ DB, PAUSE, WEB = "a" * 64, "b" * 64, "c" * 64
 
 @dataclass
 class Node:
-    """A kubelet's cgroups, a runtime that answers `says`, and ten seconds from look to look."""
+    """A kubelet's cgroups, a fake runtime that returns `says`, and a clock that advances ten seconds per scan."""
 
     hierarchy: Hierarchy
     says: dict[str, ContainerCgroup] = field(default_factory=dict)
@@ -43,7 +43,7 @@ class Node:
             self.hierarchy.create(pod / container_leaf(Driver.SYSTEMD, Runtime.CONTAINERD, each))
 
     def find(self, times: int = 1) -> set[str]:
-        """The containers that are found at the last of these looks."""
+        """Scan this many times, and return the containers found by the last scan."""
         for _ in range(times):
             self.now += 10
             found = self.cgroups.find()
@@ -61,7 +61,7 @@ def node(tmp_path: Path) -> Node:
     return Node(detect(kernel.root, kernel))
 
 
-def test_a_container_that_is_known_at_first_is_not_asked_about(node: Node) -> None:
+def test_runtime_is_not_queried_again_for_a_known_container(node: Node) -> None:
     node.make("u-1", DB)
     node.says = {DB: ContainerCgroup("u-1", "db")}
     assert node.find() == {"db"}
@@ -72,7 +72,7 @@ def test_a_container_that_is_known_at_first_is_not_asked_about(node: Node) -> No
     assert node.asked_in(20) == 0
 
 
-def test_one_that_its_pod_names_is_not_asked_about(node: Node) -> None:
+def test_runtime_is_not_queried_for_a_container_in_the_pod_status(node: Node) -> None:
     node.make("u-1", DB)
     node.find()
     node.cgroups.listed = {DB: ContainerCgroup("u-1", "db")}
@@ -80,7 +80,7 @@ def test_one_that_its_pod_names_is_not_asked_about(node: Node) -> None:
     assert node.asked_in(20) == 0
 
 
-def test_an_exited_container_that_left_its_cgroup_is_forgotten_in_ten_minutes(node: Node) -> None:
+def test_exited_container_with_leftover_cgroup_expires_after_ten_minutes(node: Node) -> None:
     node.make("u-1", DB)
     node.says = {DB: ContainerCgroup("u-1", "db")}
     assert node.find() == {"db"}
@@ -88,7 +88,7 @@ def test_an_exited_container_that_left_its_cgroup_is_forgotten_in_ten_minutes(no
     assert node.find(60) == set()
 
 
-def test_pause_containers_are_asked_about_for_a_minute(node: Node) -> None:
+def test_pause_containers_trigger_queries_for_only_one_minute(node: Node) -> None:
     node.make("u-1", DB, PAUSE)
     node.says = {DB: ContainerCgroup("u-1", "db")}
     assert node.asked_in(50) == 6
@@ -103,7 +103,7 @@ def test_a_container_that_the_runtime_lists_late_is_found(node: Node) -> None:
     assert node.find() == {"db"}
 
 
-def test_a_runtime_that_is_away_is_asked_until_it_is_back_and_what_it_said_holds(node: Node) -> None:
+def test_unreachable_runtime_is_retried_and_its_last_response_is_kept(node: Node) -> None:
     node.make("u-1", DB)
     node.says = {DB: ContainerCgroup("u-1", "db")}
     node.find()
@@ -114,7 +114,7 @@ def test_a_runtime_that_is_away_is_asked_until_it_is_back_and_what_it_said_holds
     assert node.find() == {"db", "web"}
 
 
-def test_the_runtime_is_not_asked_while_it_waits_for_the_agent(node: Node) -> None:
+def test_runtime_is_not_queried_while_it_waits_for_the_agent(node: Node) -> None:
     node.make("u-1", DB)
     node.says = {DB: ContainerCgroup("u-1", "db")}
     with node.cgroups.only("u-1"):

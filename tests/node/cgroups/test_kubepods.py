@@ -1,4 +1,4 @@
-"""Finding what a kubelet and its runtime made, on the scripted v2 tree, with both drivers and runtimes."""
+"""Tests of finding the kubelet's cgroups on the simulated v2 hierarchy, with both drivers and both runtimes."""
 
 from __future__ import annotations
 
@@ -69,7 +69,7 @@ def test_both_instances_of_a_restarting_container_are_found(hierarchy: Hierarchy
         assert found[ContainerCgroup("u-1", "db", instance)] == group
 
 
-def test_a_node_without_a_kubelet_has_nothing(hierarchy: Hierarchy) -> None:
+def test_no_cgroups_are_found_without_a_kubelet(hierarchy: Hierarchy) -> None:
     assert find_kubepods(hierarchy, Kubepods.below(Driver.CGROUPFS), IDS) == {}
 
 

@@ -1,4 +1,4 @@
-"""Backend cri: what a runtime's refusal means."""
+"""Tests of how backend `cri` handles the runtime's errors and stored cpusets."""
 
 import socket
 from contextlib import closing
@@ -17,7 +17,7 @@ from agent.policy.cgroups.settings import Settings
 from tests.node.cgroups.scripted_cgroup2 import ScriptedV2
 
 
-def test_a_silent_runtime_is_waited_for_once(tmp_path):
+def test_unresponsive_runtime_blocks_the_caller_only_once(tmp_path):
     path = tmp_path / "cri.sock"
     with socket.socket(socket.AF_UNIX) as silent:
         silent.bind(str(path))
@@ -31,14 +31,14 @@ def test_a_silent_runtime_is_waited_for_once(tmp_path):
 
 
 class Refusing:
-    """A runtime that updates no container."""
+    """A runtime that rejects every container update."""
 
     def update(self, container_id, resources):
         raise RuntimeCallError("crio.sock", "UNKNOWN: container is not running")
 
 
 @pytest.mark.parametrize(("alive", "error"), [(False, CgroupGoneError), (True, RuntimeCallError)])
-def test_a_refusal_for_a_container_that_has_ended_is_no_fault(tmp_path, alive, error):
+def test_rejected_update_of_an_exited_container_is_not_a_failure(tmp_path, alive, error):
     kernel = ScriptedV2(tmp_path / "cgroup")
     hierarchy = detect(kernel.root, kernel)
     group = pod_cgroup(Driver.CGROUPFS, QOSClass.GUARANTEED, "uid") / ("a" * 64)
@@ -53,7 +53,7 @@ def test_a_refusal_for_a_container_that_has_ended_is_no_fault(tmp_path, alive, e
 
 
 class Starting:
-    """A runtime that is starting the container: the first update reaches its configuration, and not its tasks."""
+    """A runtime that is starting the container: the first update changes its configuration but not its cgroup."""
 
     def __init__(self, hierarchy, group):
         self.hierarchy, self.group, self.updates = hierarchy, group, []
@@ -64,7 +64,7 @@ class Starting:
             self.hierarchy.write(self.group, Settings(cpus=CPUSet.parse(resources.cpuset_cpus)))
 
 
-def test_a_container_that_misses_an_update_while_it_starts_is_told_again_at_once(tmp_path):
+def test_update_lost_during_container_start_is_retried_immediately(tmp_path):
     kernel = ScriptedV2(tmp_path / "cgroup")
     hierarchy = detect(kernel.root, kernel)
     group = pod_cgroup(Driver.CGROUPFS, QOSClass.GUARANTEED, "uid") / ("a" * 64)
@@ -76,7 +76,7 @@ def test_a_container_that_misses_an_update_while_it_starts_is_told_again_at_once
 
 
 class Remembering:
-    """A runtime that knows what it was told last."""
+    """A runtime that stores the last cpuset that it received."""
 
     def __init__(self, **cpus):
         self.cpus = {name * 64: CPUSet.parse(text) for name, text in cpus.items()}
@@ -92,7 +92,7 @@ class Remembering:
         self.updates.append((container_id[0], resources.cpuset_cpus))
 
 
-def test_a_runtime_that_would_put_old_cpus_in_force_is_told_the_new_ones():
+def test_stale_cpuset_stored_in_the_runtime_is_updated():
     runtime: Any = Remembering(a="0-3", b="0", c="")
     pod = pod_cgroup(Driver.CGROUPFS, QOSClass.BURSTABLE, "uid")
 
@@ -115,7 +115,7 @@ def test_a_runtime_that_would_put_old_cpus_in_force_is_told_the_new_ones():
     assert runtime.updates == [("a", "0-1"), ("a", "0")]
 
 
-def test_a_runtime_forgets_old_cpus_where_pinfold_goes():
+def test_hand_back_replaces_the_cpuset_stored_in_the_runtime():
     runtime: Any = Remembering(a="0", b="0-3", c="")
     for name in "abc":
         RememberedSets(runtime).replace(name * 64, CPUSet.parse("0-3"))

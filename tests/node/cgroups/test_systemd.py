@@ -1,4 +1,4 @@
-"""The client of the service manager, on managers that answer well, badly, late and not at all."""
+"""Tests of the systemd client against managers that reply correctly, incorrectly, late, or never."""
 
 from __future__ import annotations
 
@@ -38,13 +38,13 @@ def refuse(name: str, text: str) -> Any:
     return act
 
 
-def test_properties_are_sent_for_this_boot_only(manager: ScriptedManager) -> None:
+def test_properties_are_set_as_runtime_only(manager: ScriptedManager) -> None:
     with manager.listening():
         SystemdBus(manager.root).set_properties(SLICE, properties_of(Settings(cpus=CPUSet.parse("0-2"))))
     assert manager.calls == [("SetUnitProperties", (SLICE, True, [("AllowedCPUs", ("ay", b"\x07"))]))]
 
 
-def test_a_scope_is_delegated_and_begins_around_the_process(manager: ScriptedManager) -> None:
+def test_scope_is_delegated_and_starts_with_the_process(manager: ScriptedManager) -> None:
     with manager.listening():
         bus = SystemdBus(manager.root)
         bus.start_scope("a.scope", "pinfold.slice", 4711, "it", properties_of(Settings(mems=1)))
@@ -55,13 +55,13 @@ def test_a_scope_is_delegated_and_begins_around_the_process(manager: ScriptedMan
     assert said["AllowedMemoryNodes"] == ("ay", b"\x01")
 
 
-def test_signals_before_the_answer_are_not_the_answer(manager: ScriptedManager) -> None:
+def test_signals_before_the_reply_are_skipped(manager: ScriptedManager) -> None:
     manager.noise = 50
     with manager.listening():
         assert SystemdBus(manager.root).version() == 252
 
 
-def test_without_its_private_socket_the_system_bus_is_asked_after_a_greeting(manager: ScriptedManager) -> None:
+def test_falls_back_to_the_system_bus_without_the_private_socket(manager: ScriptedManager) -> None:
     with manager.listening("run/dbus/system_bus_socket"):
         assert SystemdBus(manager.root).version() == 252
     assert [member for member, _ in manager.calls] == ["Hello", "Get"]
@@ -77,9 +77,7 @@ def test_without_its_private_socket_the_system_bus_is_asked_after_a_greeting(man
         ("org.freedesktop.DBus.Error.InvalidArgs", SystemdError),
     ],
 )
-def test_a_refusal_names_the_unit_the_reason_and_what_to_do(
-    manager: ScriptedManager, name: str, kind: type[SystemdError]
-) -> None:
+def test_error_contains_unit_reason_and_hint(manager: ScriptedManager, name: str, kind: type[SystemdError]) -> None:
     manager.act = refuse(name, "because of this")
     with manager.listening(), pytest.raises(SystemdError) as caught:
         SystemdBus(manager.root).stop(SLICE)
@@ -88,7 +86,7 @@ def test_a_refusal_names_the_unit_the_reason_and_what_to_do(
     assert caught.value.hint
 
 
-def test_a_manager_that_does_not_answer_is_left_alone_for_a_while(manager: ScriptedManager) -> None:
+def test_backs_off_after_systemd_times_out(manager: ScriptedManager) -> None:
     now = [100.0]
     bus = SystemdBus(manager.root, timeout_seconds=0.2, clock=lambda: now[0])
     manager.mute = True
@@ -107,7 +105,7 @@ def test_a_manager_that_does_not_answer_is_left_alone_for_a_while(manager: Scrip
 
 
 @pytest.mark.parametrize("fault", ["nobody", "hang up", "garbage", "endless noise"])
-def test_whatever_goes_wrong_with_the_connection_is_an_error_of_the_unit(manager: ScriptedManager, fault: str) -> None:
+def test_connection_errors_are_reported_for_the_unit(manager: ScriptedManager, fault: str) -> None:
     manager.hang_up = fault == "hang up"
     manager.garbage = b"no D-Bus at all, whatever this is" * 10 if fault == "garbage" else b""
     manager.noise = 20_000 if fault == "endless noise" else 0
@@ -138,7 +136,7 @@ def versioned(version: str, top: str = "") -> Any:
         (refuse("org.freedesktop.DBus.Error.AccessDenied", "no"), False, True, "systemd refused to Get: no"),
     ],
 )
-def test_only_a_manager_that_can_keep_cpusets_is_used(
+def test_systemd_is_used_only_if_it_supports_cpusets(
     manager: ScriptedManager, act: Any, used: bool, odd: bool, text: str
 ) -> None:
     kernel = ScriptedV2(manager.root / "cgroup")
@@ -149,7 +147,7 @@ def test_only_a_manager_that_can_keep_cpusets_is_used(
     assert text in found.text
 
 
-def test_cgroups_of_a_systemd_whose_socket_is_not_mounted_are_a_warning(manager: ScriptedManager) -> None:
+def test_warns_if_the_systemd_socket_is_not_mounted(manager: ScriptedManager) -> None:
     kernel = ScriptedV2(manager.root / "cgroup")
     hierarchy = detect(kernel.root, kernel)
     hierarchy.create(PurePosixPath("init.scope"))
@@ -157,7 +155,7 @@ def test_cgroups_of_a_systemd_whose_socket_is_not_mounted_are_a_warning(manager:
     assert (found.odd, found.text) == (True, "systemd manages the cgroups, but /run/systemd/private does not exist")
 
 
-def test_without_systemd_or_a_unified_hierarchy_files_are_written(manager: ScriptedManager) -> None:
+def test_writes_directly_without_systemd_or_cgroup_v2(manager: ScriptedManager) -> None:
     kernel = ScriptedV2(manager.root / "cgroup")
     hierarchy = detect(kernel.root, kernel)
     assert find_manager(hierarchy, kernel.root, SystemdBus(manager.root)).text == "systemd does not run here"

@@ -1,4 +1,4 @@
-"""Settings through unit properties: a scripted manager in front of a scripted kernel, and what each of them may do wrong."""
+"""Tests of writing settings as unit properties, with a fake systemd on a simulated kernel."""
 
 from __future__ import annotations
 
@@ -34,7 +34,11 @@ MAIN = ContainerCgroup("u-1", "main")
 
 
 class Corner:
-    """A manager that does to the kernel what it is asked. lost: properties it takes and forgets. refuses: every call."""
+    """A fake systemd that applies properties to the simulated kernel.
+
+    lost: the properties that it accepts but does not apply.
+    refuses: reject every call.
+    """
 
     def __init__(self, root: Path) -> None:
         self.kernel = ScriptedV2(root / "cgroup")
@@ -99,7 +103,7 @@ def corner(tmp_path: Path) -> Iterator[Corner]:
         yield made
 
 
-def test_a_slice_is_set_through_systemd_alone(corner: Corner) -> None:
+def test_slice_is_written_only_through_systemd(corner: Corner) -> None:
     corner.writer.write(QOS, NARROW)
     assert (corner.asked, corner.says(QOS)) == (["SetUnitProperties"], "0-2")
     assert [name for name, _ in corner.kernel.writes if "kubepods-burstable.slice/cpuset" in name] == [
@@ -108,13 +112,13 @@ def test_a_slice_is_set_through_systemd_alone(corner: Corner) -> None:
     assert corner.writer.problems() == ()
 
 
-def test_a_cgroup_that_is_no_unit_is_written_directly(corner: Corner) -> None:
+def test_cgroup_without_a_unit_is_written_directly(corner: Corner) -> None:
     corner.writer.write(PLAIN, NARROW)
     corner.writer.hold({PLAIN: NARROW})
     assert (corner.asked, corner.says(PLAIN)) == ([], "0-2")
 
 
-def test_what_systemd_refuses_is_written_directly_and_reported(corner: Corner) -> None:
+def test_setting_rejected_by_systemd_is_written_directly_and_reported(corner: Corner) -> None:
     corner.refuses = "no such unit here"
     corner.writer.write(QOS, NARROW)
     assert corner.says(QOS) == "0-2"
@@ -123,14 +127,14 @@ def test_what_systemd_refuses_is_written_directly_and_reported(corner: Corner) -
     assert "kubepods-burstable.slice: systemd refused to SetUnitProperties: no such unit here" in problem
 
 
-def test_what_systemd_takes_and_forgets_is_written_directly_and_reported(corner: Corner) -> None:
+def test_setting_that_systemd_does_not_apply_is_written_directly_and_reported(corner: Corner) -> None:
     corner.lost = {"AllowedCPUs"}
     corner.writer.write(QOS, Settings(cpus=CPUSet.parse("0-2"), mems=1))
     assert (corner.says(QOS), corner.says(QOS, "cpuset.mems")) == ("0-2", "0")
     assert "systemd took AllowedCPUs, and the cgroup does not say so" in corner.writer.problems()[0]
 
 
-def test_a_set_that_is_not_in_effect_is_the_parents_fault_not_systemds(corner: Corner) -> None:
+def test_ineffective_cpuset_is_attributed_to_the_parent_not_systemd(corner: Corner) -> None:
     corner.kernel.write(corner.kernel.root / QOS.parent / "cpuset.cpus", "4-7")
     with pytest.raises(NotEffectiveError):
         corner.writer.write(QOS, Settings(cpus=CPUSet.parse("3-4")))
@@ -139,7 +143,7 @@ def test_a_set_that_is_not_in_effect_is_the_parents_fault_not_systemds(corner: C
 
 
 @pytest.mark.parametrize("lost", [set(), {"AllowedCPUs", "AllowedMemoryNodes"}])
-def test_units_keep_no_set_once_they_are_let_go(corner: Corner, lost: set[str]) -> None:
+def test_release_clears_the_cpuset_properties_of_units(corner: Corner, lost: set[str]) -> None:
     everything = CPUSet.parse("0-7")
     corner.writer.write(QOS, Settings(cpus=everything, mems=1))
     corner.lost = lost
@@ -151,7 +155,7 @@ def test_units_keep_no_set_once_they_are_let_go(corner: Corner, lost: set[str]) 
     assert len(corner.asked) == asked
 
 
-def test_units_forget_the_sets_of_an_earlier_process_too(corner: Corner) -> None:
+def test_release_also_clears_properties_set_by_an_earlier_process(corner: Corner) -> None:
     corner.writer.forget(CPUSet.parse("0-7"), [QOS])
     assert dict(corner.manager.calls[-1][1][2])["AllowedCPUs"] == ("ay", b"")
 
@@ -164,20 +168,20 @@ def test_a_quota_finer_than_a_percent_is_rounded_for_systemd_and_exact_in_the_fi
     assert corner.writer.problems() == ()
 
 
-def test_a_quota_that_is_right_and_finer_than_a_percent_is_left_to_the_file(corner: Corner) -> None:
+def test_correct_quota_finer_than_a_percent_is_not_rewritten(corner: Corner) -> None:
     corner.kernel.write(corner.kernel.root / QOS / "cpu.max", "12500 100000")
     corner.writer.hold({QOS: Settings(cpus=CPUSet.parse("0-2"), quota_us=12_500)})
     assert corner.manager.calls == [("SetUnitProperties", (QOS.name, True, [("AllowedCPUs", ("ay", b"\x07"))]))]
     assert corner.says(QOS, "cpu.max") == "12500 100000"
 
 
-def test_what_is_right_already_is_written_once(corner: Corner) -> None:
+def test_correct_settings_are_stored_as_properties_once(corner: Corner) -> None:
     for _ in range(3):
         corner.writer.hold({QOS: NARROW})
     assert corner.asked == ["SetUnitProperties"]
 
 
-def test_a_setting_that_systemd_did_not_take_is_tried_at_every_turn(corner: Corner) -> None:
+def test_rejected_property_is_retried_in_every_iteration(corner: Corner) -> None:
     corner.refuses = "not now"
     corner.writer.write(QOS, NARROW)
     corner.writer.hold({QOS: NARROW})
@@ -187,7 +191,7 @@ def test_a_setting_that_systemd_did_not_take_is_tried_at_every_turn(corner: Corn
     assert (corner.asked, corner.writer.problems()) == (["SetUnitProperties"] * 3, ())
 
 
-def test_a_problem_ends_with_its_cgroup(corner: Corner) -> None:
+def test_problem_is_cleared_when_its_cgroup_is_removed(corner: Corner) -> None:
     corner.refuses = "not now"
     corner.writer.write(QOS, NARROW)
     corner.writer.hold({QOS: NARROW})
@@ -217,7 +221,7 @@ def test_weight_of_the_parent_slice_is_set_once_as_a_unit_property(corner: Corne
     assert corner.manager.calls == [("SetUnitProperties", ("pinfold.slice", True, [("CPUWeight", ("t", 235))]))]
 
 
-def test_exec_starts_a_scope_in_its_pods_slice_around_the_process(corner: Corner, process: Process) -> None:
+def test_exec_starts_a_scope_with_the_process_in_the_pod_slice(corner: Corner, process: Process) -> None:
     directories = corner.exec.prepare(MAIN, Settings(cpus=CPUSet.parse("0-3")), NARROW, process)
     assert directories == (corner.kernel.root / scope(corner),)
     assert corner.exec.processes(MAIN) == (process.pid,)
@@ -225,9 +229,7 @@ def test_exec_starts_a_scope_in_its_pods_slice_around_the_process(corner: Corner
     assert corner.asked.count("StartTransientUnit") == 2
 
 
-def test_the_units_are_found_again_by_another_agent_whatever_its_configuration(
-    corner: Corner, process: Process
-) -> None:
+def test_restarted_agent_finds_the_units_regardless_of_its_configuration(corner: Corner, process: Process) -> None:
     corner.exec.prepare(MAIN, Settings(), NARROW, process)
     (corner.kernel.root / "pinfold.slice/pinfold-admins.slice").mkdir()
     expected = {PodCgroup("u-1"): scope(corner).parent, MAIN: scope(corner)}
@@ -237,13 +239,13 @@ def test_the_units_are_found_again_by_another_agent_whatever_its_configuration(
         assert again.alive(MAIN)
 
 
-def test_a_second_command_joins_the_scope_that_is_there(corner: Corner, process: Process) -> None:
+def test_second_command_joins_the_existing_scope(corner: Corner, process: Process) -> None:
     for _ in range(2):
         corner.exec.prepare(MAIN, Settings(), NARROW, process)
     assert corner.asked.count("StartTransientUnit") == 2, "slice and scope, once"
 
 
-def test_a_pod_stays_in_plain_cgroups_where_it_began(corner: Corner, process: Process) -> None:
+def test_pod_started_in_plain_cgroups_stays_there(corner: Corner, process: Process) -> None:
     before = ExecCgroups(corner.hierarchy)
     before.open()
     before.prepare(MAIN, Settings(), NARROW)
@@ -253,7 +255,7 @@ def test_a_pod_stays_in_plain_cgroups_where_it_began(corner: Corner, process: Pr
     assert corner.asked == []
 
 
-def test_the_slice_is_stopped_only_when_nothing_runs_in_it(corner: Corner, process: Process) -> None:
+def test_slice_is_stopped_only_when_it_has_no_processes(corner: Corner, process: Process) -> None:
     corner.exec.prepare(MAIN, Settings(), NARROW, process)
     assert not corner.exec.remove(PodCgroup("u-1"))
     assert not corner.exec.remove(MAIN)
@@ -263,7 +265,7 @@ def test_the_slice_is_stopped_only_when_nothing_runs_in_it(corner: Corner, proce
     assert not corner.hierarchy.exists(scope(corner).parent)
 
 
-def test_a_process_of_another_pid_namespace_or_time_is_not_moved(corner: Corner) -> None:
+def test_reused_pid_or_pid_from_another_namespace_is_not_moved(corner: Corner) -> None:
     other = Process(os.getpid(), Process.of(os.getpid()).started + 1)
     with pytest.raises(TaskError, match="is another than the one that asks"):
         corner.exec.prepare(MAIN, Settings(), NARROW, other)
@@ -272,7 +274,7 @@ def test_a_process_of_another_pid_namespace_or_time_is_not_moved(corner: Corner)
     assert corner.asked == []
 
 
-def test_a_manager_that_refuses_a_scope_is_an_error_and_nothing_is_made(corner: Corner, process: Process) -> None:
+def test_rejected_scope_is_an_error_and_creates_nothing(corner: Corner, process: Process) -> None:
     corner.refuses = "not today"
     with pytest.raises(SystemdError, match="not today"):
         corner.exec.prepare(MAIN, Settings(), NARROW, process)
@@ -280,7 +282,7 @@ def test_a_manager_that_refuses_a_scope_is_an_error_and_nothing_is_made(corner: 
 
 
 def test_slice_without_the_cpuset_controller_inherits_its_cpus(corner: Corner) -> None:
-    """As the kubelet's slices are until their first container starts."""
+    """The kubelet's slices have no cpuset controller until their first container starts."""
     corner.hierarchy.write(QOS, NARROW)
     empty, plain = QOS / "kubepods-burstable-podu_1.slice", PLAIN / "podu-1"
     for group in (empty, plain):

@@ -1,4 +1,4 @@
-"""The counters of cgroup v1, from plain files."""
+"""Tests of reading cgroup v1 usage counters, using plain files."""
 
 from __future__ import annotations
 

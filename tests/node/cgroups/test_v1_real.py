@@ -1,4 +1,4 @@
-"""The v1 hierarchy against the real kernel: every errno of the table comes out as the typed error that says what to do."""
+"""Tests of the v1 hierarchy against the real kernel: each errno becomes a typed error with a hint."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ def corner() -> Iterator[tuple[Hierarchy, PurePosixPath]]:
 
 
 def raw(hierarchy: Hierarchy, group: PurePosixPath, name: str, value: str) -> None:
-    """A write behind the hierarchy's back."""
+    """Write a cgroup file directly, bypassing the hierarchy."""
     (cpuset_dir(hierarchy, group) / name).write_text(value)
 
 
@@ -44,7 +44,7 @@ def cpuset_dir(hierarchy: Hierarchy, group: PurePosixPath) -> Path:
     return next(path for path in hierarchy.directories(group) if (path / "cpuset.cpus").exists())
 
 
-def test_a_new_group_has_its_parents_cpus_and_takes_tasks_at_once(corner: tuple[Hierarchy, PurePosixPath]) -> None:
+def test_new_cgroup_inherits_cpus_and_accepts_tasks(corner: tuple[Hierarchy, PurePosixPath]) -> None:
     hierarchy, parent = corner
     hierarchy.create(parent / "a" / "b")
     assert hierarchy.bounds(parent / "a" / "b") == hierarchy.bounds(parent)
@@ -54,7 +54,7 @@ def test_a_new_group_has_its_parents_cpus_and_takes_tasks_at_once(corner: tuple[
         assert hierarchy.processes(parent) == (pid,)
 
 
-def test_what_is_written_is_read_back(corner: tuple[Hierarchy, PurePosixPath]) -> None:
+def test_written_settings_are_read_back(corner: tuple[Hierarchy, PurePosixPath]) -> None:
     hierarchy, parent = corner
     cpus = need_cpus(2, hierarchy)
     group = parent / "a"
@@ -67,7 +67,7 @@ def test_what_is_written_is_read_back(corner: tuple[Hierarchy, PurePosixPath]) -
     assert hierarchy.observe(group).quota_us == NO_LIMIT
 
 
-def test_a_quota_with_another_period_is_read_as_the_same_share_of_a_cpu(
+def test_quota_with_another_period_is_normalized(
     corner: tuple[Hierarchy, PurePosixPath],
 ) -> None:
     hierarchy, parent = corner
@@ -80,7 +80,7 @@ def test_a_quota_with_another_period_is_read_as_the_same_share_of_a_cpu(
     assert (directory / "cpu.cfs_period_us").read_text() == "100000\n"
 
 
-def test_a_memory_bound_is_read_back_and_lifted() -> None:
+def test_memory_limit_is_read_back_and_removed() -> None:
     with real_parent(frozenset({"cpuset", "memory"})) as (hierarchy, parent):
         if "memory" not in hierarchy.controllers:
             pytest.skip("no memory controller here")
@@ -91,7 +91,7 @@ def test_a_memory_bound_is_read_back_and_lifted() -> None:
         assert hierarchy.observe(parent).memory_bytes == NO_LIMIT
 
 
-def test_a_task_before_cpus_are_set_is_refused(corner: tuple[Hierarchy, PurePosixPath]) -> None:
+def test_task_is_rejected_by_a_cgroup_without_cpus(corner: tuple[Hierarchy, PurePosixPath]) -> None:
     hierarchy, parent = corner
     cpuset_dir(hierarchy, parent).joinpath("empty").mkdir()
     with pytest.raises(EmptySetError, match="no CPUs or no memory nodes") as caught:
@@ -108,7 +108,7 @@ def test_a_task_before_cpus_are_set_is_refused(corner: tuple[Hierarchy, PurePosi
         pytest.param(Settings(quota_us=500), InvalidSettingError, errno.EINVAL, "parent", id="quota below 1 ms"),
     ],
 )
-def test_a_value_that_the_kernel_refuses_is_explained(
+def test_value_rejected_by_the_kernel_is_explained(
     corner: tuple[Hierarchy, PurePosixPath], settings: Settings, error: type[CgroupError], number: int, hint: str
 ) -> None:
     hierarchy, parent = corner
@@ -119,7 +119,7 @@ def test_a_value_that_the_kernel_refuses_is_explained(
     assert str(parent) in str(caught.value)
 
 
-def test_a_set_wider_than_the_parent_names_what_the_parent_has(corner: tuple[Hierarchy, PurePosixPath]) -> None:
+def test_cpuset_error_reports_the_cpus_of_the_parent(corner: tuple[Hierarchy, PurePosixPath]) -> None:
     hierarchy, parent = corner
     first, second, *_ = need_cpus(2, hierarchy)
     hierarchy.create(parent / "a" / "b")
@@ -129,7 +129,7 @@ def test_a_set_wider_than_the_parent_names_what_the_parent_has(corner: tuple[Hie
     assert caught.value.errno == errno.EACCES
 
 
-def test_a_parent_shrinks_with_all_that_is_inside(corner: tuple[Hierarchy, PurePosixPath]) -> None:
+def test_shrinking_a_parent_shrinks_its_descendants(corner: tuple[Hierarchy, PurePosixPath]) -> None:
     hierarchy, parent = corner
     first, second, *_ = need_cpus(2, hierarchy)
     hierarchy.create(parent / "a" / "b" / "c")
@@ -151,7 +151,7 @@ def test_an_empty_set_never_reaches_the_kernel(corner: tuple[Hierarchy, PurePosi
     assert hierarchy.observe(parent) == before
 
 
-def test_a_group_that_is_gone_is_named(corner: tuple[Hierarchy, PurePosixPath]) -> None:
+def test_removed_cgroup_is_reported_as_gone(corner: tuple[Hierarchy, PurePosixPath]) -> None:
     hierarchy, parent = corner
     for action in (
         lambda: hierarchy.write(parent / "gone", Settings(cpus=CPUSet.of([0]))),
@@ -164,7 +164,7 @@ def test_a_group_that_is_gone_is_named(corner: tuple[Hierarchy, PurePosixPath]) 
     hierarchy.remove(parent / "gone")
 
 
-def test_a_group_with_a_task_stays_and_an_empty_tree_goes(corner: tuple[Hierarchy, PurePosixPath]) -> None:
+def test_remove_fails_with_tasks_and_succeeds_for_an_empty_tree(corner: tuple[Hierarchy, PurePosixPath]) -> None:
     hierarchy, parent = corner
     hierarchy.create(parent / "a" / "b")
     with sleeper() as pid:
@@ -176,7 +176,7 @@ def test_a_group_with_a_task_stays_and_an_empty_tree_goes(corner: tuple[Hierarch
     assert not hierarchy.exists(parent / "a")
 
 
-def test_one_refused_setting_does_not_keep_back_the_others(corner: tuple[Hierarchy, PurePosixPath]) -> None:
+def test_rejected_setting_does_not_block_the_others(corner: tuple[Hierarchy, PurePosixPath]) -> None:
     hierarchy, parent = corner
     cpus = need_cpus(1, hierarchy)
     one = CPUSet.of(list(cpus)[:1])

@@ -1,4 +1,4 @@
-"""The v2 code against a script of the kernel's answers (tests/node/cgroups/scripted_cgroup2.py), not against a kernel."""
+"""Tests of the v2 hierarchy against a simulated kernel (tests/node/cgroups/scripted_cgroup2.py)."""
 
 from __future__ import annotations
 
@@ -46,9 +46,7 @@ def hierarchy(kernel: ScriptedV2) -> Hierarchy:
     return found
 
 
-def test_a_new_group_has_all_controllers_enabled_above_it_and_inherits(
-    kernel: ScriptedV2, hierarchy: Hierarchy
-) -> None:
+def test_create_enables_controllers_in_ancestors_and_inherits_cpus(kernel: ScriptedV2, hierarchy: Hierarchy) -> None:
     assert hierarchy.version == 2
     assert hierarchy.controllers == {"cpuset", "cpu", "memory"}
     assert hierarchy.directories(GROUP) == (kernel.root / GROUP,)
@@ -61,7 +59,7 @@ def test_a_new_group_has_all_controllers_enabled_above_it_and_inherits(
     assert kernel.writes == []
 
 
-def test_what_is_written_is_read_back(kernel: ScriptedV2, hierarchy: Hierarchy) -> None:
+def test_written_settings_are_read_back(kernel: ScriptedV2, hierarchy: Hierarchy) -> None:
     hierarchy.write(GROUP, Settings(cpus("1-2"), 0b10, 50_000, 2048, 1 << 30))
     assert kernel.writes == [
         ("pinfold/u/db/cpuset.mems", "1"),
@@ -103,7 +101,7 @@ def test_a_shrunk_parent_shows_in_the_childs_effective_set(hierarchy: Hierarchy)
     assert (str(seen.cpus), str(seen.effective)) == ("1-2", "0,4-7")
 
 
-def test_after_hotplug_a_group_takes_its_parents_again(kernel: ScriptedV2, hierarchy: Hierarchy) -> None:
+def test_cgroup_inherits_parent_cpus_again_after_hotplug(kernel: ScriptedV2, hierarchy: Hierarchy) -> None:
     hierarchy.write(POD, Settings(cpus=cpus("0-3"), mems=1))
     hierarchy.inherit(POD)
     assert hierarchy.observe(POD).cpus == CPUSet()
@@ -118,7 +116,7 @@ def test_after_hotplug_a_group_takes_its_parents_again(kernel: ScriptedV2, hiera
         pytest.param(Settings(quota_us=999), InvalidSettingError, errno.EINVAL, id="quota below 1 ms"),
     ],
 )
-def test_a_value_that_the_kernel_refuses_is_explained(
+def test_value_rejected_by_the_kernel_is_explained(
     hierarchy: Hierarchy, settings: Settings, error: type[CgroupError], number: int
 ) -> None:
     with pytest.raises(error) as caught:
@@ -134,7 +132,7 @@ def test_an_empty_set_never_reaches_the_kernel(kernel: ScriptedV2, hierarchy: Hi
     assert kernel.writes == []
 
 
-def test_processes_live_in_leaves(kernel: ScriptedV2, hierarchy: Hierarchy) -> None:
+def test_only_leaf_cgroups_can_have_processes(kernel: ScriptedV2, hierarchy: Hierarchy) -> None:
     kernel.run(GROUP, 42)
     assert hierarchy.processes(POD) == hierarchy.processes(GROUP) == (42,)
     with pytest.raises(OSError, match="busy") as refused:
@@ -144,7 +142,7 @@ def test_processes_live_in_leaves(kernel: ScriptedV2, hierarchy: Hierarchy) -> N
         hierarchy.create(GROUP / "inner")
 
 
-def test_a_group_with_a_task_stays_and_an_empty_tree_goes(kernel: ScriptedV2, hierarchy: Hierarchy) -> None:
+def test_remove_fails_with_tasks_and_succeeds_for_an_empty_tree(kernel: ScriptedV2, hierarchy: Hierarchy) -> None:
     kernel.run(GROUP, 42)
     with pytest.raises(CgroupBusyError, match="still inside"):
         hierarchy.remove(POD)
@@ -154,9 +152,7 @@ def test_a_group_with_a_task_stays_and_an_empty_tree_goes(kernel: ScriptedV2, hi
     hierarchy.remove(POD)
 
 
-def test_a_group_that_is_gone_is_another_error_than_a_controller_that_is_not_enabled(
-    kernel: ScriptedV2, hierarchy: Hierarchy
-) -> None:
+def test_removed_cgroup_and_disabled_controller_are_distinct_errors(kernel: ScriptedV2, hierarchy: Hierarchy) -> None:
     for action in (
         lambda: hierarchy.write(POD / "gone", Settings(cpus=cpus("1"))),
         lambda: hierarchy.observe(POD / "gone"),
@@ -181,7 +177,7 @@ def test_a_group_that_is_gone_is_another_error_than_a_controller_that_is_not_ena
         (errno.EIO, CgroupError),
     ],
 )
-def test_every_other_refusal_is_typed_too(
+def test_other_kernel_errors_are_typed(
     kernel: ScriptedV2, hierarchy: Hierarchy, number: int, error: type[CgroupError]
 ) -> None:
     kernel.fail = {"cpuset.cpus": number}
@@ -191,7 +187,7 @@ def test_every_other_refusal_is_typed_too(
     assert caught.value.hint
 
 
-def test_too_many_groups_are_a_limit_to_raise(kernel: ScriptedV2, hierarchy: Hierarchy) -> None:
+def test_cgroup_count_limit_is_reported(kernel: ScriptedV2, hierarchy: Hierarchy) -> None:
     class Full(ScriptedV2):
         def mkdir(self, path: str | Path) -> None:
             raise OSError(errno.EAGAIN, "full")
@@ -200,7 +196,7 @@ def test_too_many_groups_are_a_limit_to_raise(kernel: ScriptedV2, hierarchy: Hie
         detect(kernel.root, Full(kernel.root)).create(POD / "one-more")
 
 
-def test_one_refused_setting_does_not_keep_back_the_others(hierarchy: Hierarchy) -> None:
+def test_rejected_setting_does_not_block_the_others(hierarchy: Hierarchy) -> None:
     with pytest.raises(InvalidSettingError):
         hierarchy.write(GROUP, Settings(cpus("1"), 0b100, 20_000))
     seen = hierarchy.observe(GROUP)

@@ -1,7 +1,4 @@
-"""A host on a file tree, which answers writes as the kernel does, and an irqbalance on a socket. tests/node_vm has real ones.
-
-It has CPUs 0-7 on two NUMA nodes.
-"""
+"""A simulated host with CPUs 0-7 on two NUMA nodes, and a fake irqbalance. tests/node_vm uses real ones."""
 
 from __future__ import annotations
 
@@ -35,7 +32,11 @@ class _Disk(StruckOps):
 
 
 class ScriptedHost(HostFiles):
-    """fail: the errno of every write to a path that ends so. strike: called before each change, of the record too."""
+    """A file tree that handles writes as the kernel does.
+
+    fail: the errno for every write to a path with the given suffix.
+    strike: called before each change, including changes of the record.
+    """
 
     def __init__(self, root: Path) -> None:
         self.root, self.cgroups, self.state = root, root / "sys/fs/cgroup", root / "state"
@@ -92,7 +93,7 @@ class ScriptedHost(HostFiles):
         self.writes.append(path)
 
     def values(self) -> dict[str, str]:
-        """The CPUs that each cgroup, IRQ and mask really allows."""
+        """Return the effective CPUs of each cgroup, IRQ and mask."""
         groups = self.cgroups.glob("*/**/cpuset.cpus.effective")
         found = {str(path.parent.relative_to(self.cgroups)): self.read(str(path)) for path in groups}
         found |= {path.parent.name: self.read(str(path)) for path in self.root.glob("proc/irq/*/smp_affinity_list")}
@@ -100,14 +101,17 @@ class ScriptedHost(HostFiles):
         return found | {name: str(parse_mask(self.read(f"{self.root}/{path}"))) for name, path in masks.items()}
 
     def isolator(self) -> Isolator:
-        """A new process."""
+        """Return a new Isolator, as after a restart of the agent."""
         boot = self.read(f"{self.root}/proc/sys/kernel/random/boot_id")
         disk = _Disk(lambda name, number: self.strike(name, number))  # noqa: PLW0108 - tests replace `strike`
         return Isolator(HostSettings(self.root, self.cgroups, self), HostRecordFile(self.state, boot, disk))
 
 
 class ScriptedIrqbalance:
-    """bans: the lists that it was sent. It reports only its own, as a real one does until its next round."""
+    """A fake irqbalance. Like a real one before its next round, it reports only its own ban.
+
+    bans: the ban lists that it has received.
+    """
 
     def __init__(self, host: ScriptedHost, pid: int, own_mask: str = "00000000") -> None:
         self._host, self._pid, self._own_mask = host, pid, own_mask

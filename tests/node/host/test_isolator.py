@@ -1,4 +1,4 @@
-"""Isolating and restoring a host on a file tree."""
+"""Tests of isolating and restoring a simulated host."""
 
 from __future__ import annotations
 
@@ -71,7 +71,7 @@ def test_an_empty_cpuset_is_restored_as_empty_unless_the_cgroup_has_tasks(host):
 
 
 class Killed(BaseException):
-    """Stands for SIGKILL: no handler of the code under test catches it."""
+    """Simulates SIGKILL: no handler in the code under test catches it."""
 
 
 def killer(point):
@@ -107,7 +107,7 @@ def test_a_kill_at_any_write_loses_no_original_value(host, restarted):
     assert point > 60
 
 
-def test_a_value_that_someone_else_sets_becomes_the_original(host):
+def test_externally_set_value_becomes_the_original(host):
     isolator = host.isolator()
     isolator.apply(goal("2"))
     isolator.apply(goal("3"))
@@ -151,7 +151,7 @@ CONTAINER = "ab" * 32
         ),
     ],
 )
-def test_no_cgroup_that_holds_pods_is_restricted(host, pods, kubelet_root, restricted):
+def test_cgroup_that_contains_pods_is_never_restricted(host, pods, kubelet_root, restricted):
     for name in ("system.slice/cron.service", "kubelet.slice/kubelet.service", pods):
         host.cgroup(name)
     before = host.values()
@@ -168,7 +168,7 @@ def test_a_restricted_cgroup_is_restored_when_pods_appear_in_it(host):
     assert "cgroup system.slice/k3s.service" in map(str, result.parts[Part.SERVICES].exempt)
 
 
-def test_a_partition_and_the_irqs_of_passed_through_devices_are_left_alone(host):
+def test_partitions_and_passthrough_irqs_are_not_modified(host):
     host.cgroup("realtime", "2,6")
     host.put("sys/fs/cgroup/realtime/cpuset.cpus.partition", "root")
     host.irq(40, "vfio-msix[0](0000:3b:00.1)", "2")
@@ -213,7 +213,7 @@ def test_a_cgroup_without_the_cpuset_controller_is_not_isolated_and_needs_no_res
     assert "not enabled" in failures(host.isolator().apply(goal("2")))["cgroup system.slice"]
 
 
-def test_a_failed_write_is_reported_and_stops_no_other(host):
+def test_failed_write_is_reported_and_does_not_block_others(host):
     isolator = host.isolator()
     host.fail["irq/24/smp_affinity_list"] = errno.ENOSPC
     assert failures(isolator.apply(goal("2"))).keys() == {"IRQ 24 (eth0)"}
@@ -224,7 +224,7 @@ def test_a_failed_write_is_reported_and_stops_no_other(host):
 
 
 @pytest.mark.parametrize("fault", ["read-only", "hidden", "unreadable"])
-def test_what_cannot_be_restored_now_stays_in_the_record(host, fault):
+def test_setting_that_cannot_be_restored_stays_in_the_record(host, fault):
     before, irqs = host.values(), host.root / "proc/irq"
     host.isolator().apply(goal("2"))
     if fault == "read-only":
@@ -298,7 +298,7 @@ def test_on_cgroup_v1_services_are_reported_and_the_other_parts_work(host):
     assert (host.values()["system.slice"], host.values()["24"]) == ("0-7", "0-1,3-7")
 
 
-def test_the_mounts_of_the_unit_are_used_only_if_they_have_content(host):
+def test_unit_bind_mounts_are_used_only_if_populated(host):
     (host.root / HOST_MOUNTS / "proc/irq").mkdir(parents=True)
     host.put(f"{HOST_MOUNTS}/sys/devices/virtual/workqueue/cpumask", "ff")
     host.isolator().apply(goal("2"))
@@ -306,7 +306,7 @@ def test_the_mounts_of_the_unit_are_used_only_if_they_have_content(host):
     assert (host.values()["workqueues"], host.values()["24"]) == ("0-7", "0-1,3-7")
 
 
-def test_the_workqueue_mask_is_restored_although_an_isolated_partition_has_changed_what_it_shows(host):
+def test_workqueue_mask_is_restored_despite_an_isolated_partition(host):
     host.isolator().apply(goal("2"))
     host.put("sys/devices/virtual/workqueue/cpumask_requested", "fb")
     host.put("sys/devices/virtual/workqueue/cpumask", "7b")
@@ -346,7 +346,7 @@ def test_a_restarted_irqbalance_gets_the_ban_again(host):
     assert not (host.state / NAME).exists()
 
 
-def test_a_busy_irqbalance_is_asked_once_and_gets_the_ban_later(host):
+def test_busy_irqbalance_is_queried_once_and_gets_the_ban_later(host):
     isolator = host.isolator()
     with ScriptedIrqbalance(host, 50).running() as balancer:
         balancer.accepting.clear()

@@ -1,9 +1,7 @@
-"""The machines of fixtures/sysfs that are built, not captured; and the one way to write them and every golden file again.
+"""The generated machines in fixtures/sysfs, and the command that regenerates them.
 
-    python -m tests.node.machine.sysfs_machines
-
-rewrites the built trees, `topology.golden` and `topology.json` of every machine, and the archive that `pinfold demo` reads. The
-difference is then reviewed like code.
+`python -m tests.node.machine.sysfs_machines` rewrites the generated trees, every machine's `topology.golden` and
+`topology.json`, and the archive that `pinfold demo` reads. Review the diff like code.
 """
 
 from __future__ import annotations
@@ -30,21 +28,21 @@ EXAMPLE_ARCHIVE = Path(agent.examples.__file__).with_name("two-socket-smt.tar.gz
 
 
 def two_socket_smt() -> TreeMachine:
-    """The machine people expect: two sockets, a NUMA node and an L3 each, hyper-threads half the machine apart."""
+    """Return a typical server: two sockets with one NUMA node and one L3 each, and SMT siblings n/2 apart."""
     machine = regular(2, 1, 1, 8, 2, near_siblings=False, hugepages={2048: (1024, 1024), 1048576: (4, 4)})
     first, second = machine.nodes
-    # The first node always has less: the kernel and the firmware take their share there.
+    # The first node always has less memory, because the kernel and the firmware reserve some there.
     nodes = (replace(first, memory_kib=65_698_108), replace(second, memory_kib=66_050_988))
     return replace(machine, nodes=nodes, meminfo_kib=sum(node.memory_kib or 0 for node in nodes))
 
 
 def old_kernel_masks() -> TreeMachine:
-    """Two single-core sockets with hyper-threads on a kernel without NUMA and without list files."""
+    """Return two single-core sockets with SMT, on a kernel without NUMA and without list files."""
     return replace(regular(2, 1, 1, 1, 2, cache_ids=False), nodes=(), meminfo_kib=4_143_612)
 
 
 def hybrid_p_e_cores() -> TreeMachine:
-    """Four two-thread performance cores and one module of four efficiency cores behind one L3."""
+    """Return four two-thread performance cores and one module of four efficiency cores, sharing one L3."""
     everybody, modules = CPUSet.of(range(12)), CPUSet.of(range(8, 12))
     cpus = []
     for cpu in range(12):
@@ -65,7 +63,7 @@ def hybrid_p_e_cores() -> TreeMachine:
 
 
 def s390_books() -> TreeMachine:
-    """Two books with one socket each: both sockets have the id 1, and core ids restart in each book."""
+    """Return two books with one socket each. Both sockets have the ID 1, and core IDs restart in each book."""
     cpus = []
     for cpu in range(8):
         book = cpu // 4
@@ -76,7 +74,7 @@ def s390_books() -> TreeMachine:
 
 
 def arm64_l3_per_node() -> TreeMachine:
-    """Two packages with huge ids, two nodes each, one L3 per node without cache ids, 64 KiB huge pages."""
+    """Return two packages with large IDs and two nodes each, one L3 per node without cache IDs, and 64 KiB huge pages."""
     machine = regular(2, 2, 1, 4, 1, cache_ids=False, hugepages={64: (16, 16), 2048: (256, 256), 32768: (0, 0)})
     cpus = (
         replace(cpu, package_id=(36, 8442)[cpu.id // 8], die_id=-1, die=cpu.siblings, capacity=1024)
@@ -95,13 +93,13 @@ MACHINES: Mapping[str, tuple[TreeMachine, Style]] = {
 
 
 def tree_files(root: Path) -> dict[str, str]:
-    """Every file below sys/ and proc/ with its content; links with their target."""
+    """Return the content of every file under sys/ and proc/, and the target of every link."""
     paths = (path for part in ("sys", "proc") for path in sorted((root / part).rglob("*")) if not path.is_dir())
     return {str(path.relative_to(root)): path.read_text(encoding="ascii") for path in paths}
 
 
 def archive_bytes(root: Path) -> bytes:
-    """A .tar.gz of the tree, the same bytes for the same tree."""
+    """Return a reproducible .tar.gz of the tree."""
     packed = io.BytesIO()
     with tarfile.open(fileobj=packed, mode="w", format=tarfile.USTAR_FORMAT) as tar:
         for name, text in tree_files(root).items():

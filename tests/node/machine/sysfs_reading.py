@@ -1,4 +1,4 @@
-"""Shorthands for tests that read built machines: a machine after an edit, and its groups as text."""
+"""Helpers for tests that edit and read generated machines."""
 
 from __future__ import annotations
 
@@ -12,13 +12,13 @@ from tests.node.machine.sysfs_tree import Style, TreeMachine, write_tree
 
 
 def groups(sets: object) -> list[str]:
-    """The CPUs of packages, caches or plain groups as kernel lists; fails where there are none at all."""
+    """Return the CPUs of each package, cache or group in list format. Fails if there are no groups."""
     assert isinstance(sets, tuple)
     return [str(item if isinstance(item, CPUSet) else item.cpus) for item in sets]
 
 
 def read_edited(root: Path, machine: TreeMachine, edits: dict[str, str | None], style: Style = Style()) -> Topology:  # noqa: B008
-    """The machine read after overwriting files (None: removed, with all below)."""
+    """Write the machine, apply the edits, and read its topology. An edit of None removes the file or directory."""
     write_tree(root, machine, style)
     for name, text in edits.items():
         path = root / name

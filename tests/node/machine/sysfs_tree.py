@@ -1,7 +1,7 @@
-"""Builds sysfs trees for machines that were never captured: describe the CPUs and nodes, get the files a kernel would show.
+"""Generates sysfs trees in the kernel's format from a description of the CPUs and NUMA nodes.
 
-`regular` describes an even machine; cases change single fields from there (`dataclasses.replace`). The files have the kernel's
-own form, final newline included. Masks instead of lists are a `Style`; damage is done to the written tree.
+`regular` describes a symmetric machine, and tests change single fields with `dataclasses.replace`. `Style` selects
+masks instead of lists. To simulate corruption, edit the written tree.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ class TreeCache:
 
 @dataclass(frozen=True, slots=True)
 class TreeCPU:
-    """One CPU directory. online False: no topology and no cache, as the kernel shows it."""
+    """One CPU directory. An offline CPU has no topology and no cache, as in the kernel."""
 
     id: int
     package_id: int | None
@@ -44,7 +44,11 @@ class TreeCPU:
 
 @dataclass(frozen=True, slots=True)
 class TreeNode:
-    """One node directory. memory_kib None: no meminfo. hugepages: size in KiB -> (nr, free)."""
+    """One NUMA node directory.
+
+    memory_kib: None to omit meminfo.
+    hugepages: size in KiB -> (nr, free).
+    """
 
     id: int
     cpus: CPUSet
@@ -55,7 +59,11 @@ class TreeNode:
 
 @dataclass(frozen=True, slots=True)
 class TreeMachine:
-    """A machine. nodes empty: a kernel without NUMA. meminfo_kib: MemTotal of /proc/meminfo."""
+    """The description of a machine.
+
+    nodes: empty for a kernel without NUMA.
+    meminfo_kib: MemTotal of /proc/meminfo.
+    """
 
     cpus: tuple[TreeCPU, ...]
     nodes: tuple[TreeNode, ...] = ()
@@ -66,7 +74,7 @@ class TreeMachine:
 
 @dataclass(frozen=True, slots=True)
 class Style:
-    """How old or how complete the kernel is: hexadecimal masks only (before 2.6.2x), no list files in cpu/ (before 2.6.29)."""
+    """The format of an old kernel: hexadecimal masks only (before 2.6.2x), or no list files in cpu/ (before 2.6.29)."""
 
     masks: bool = False
     cpu_lists: bool = True
@@ -111,10 +119,11 @@ def regular(
     hugepages: Mapping[int, tuple[int, int]] | None = None,
     cache_ids: bool = True,
 ) -> TreeMachine:
-    """An even machine: so many nodes per package, L3 caches per node, cores per cache, CPUs per core.
+    """Return a symmetric machine with these numbers of nodes per package, L3s per node, cores per L3 and CPUs per core.
 
-    near_siblings: siblings are neighbours (0,1); else half the machine apart (0,n/2). Private L1d, L1i and L2 per core.
-    Distances: 10 local, 12 within a package, 21 across.
+    Each core has a private L1d, L1i and L2. NUMA distances are 10 locally, 12 within a package, and 21 across packages.
+
+    near_siblings: number SMT siblings consecutively (0,1) instead of (0,n/2).
     """
     total = packages * nodes * caches * cores
     groups = [
@@ -161,7 +170,7 @@ def regular(
 
 
 def format_mask(cpus: CPUSet) -> str:
-    """The kernel's mask format: comma groups of 32 bits, the most significant first, as wide as a kernel for 128 CPUs writes."""
+    """Format a mask as a 128-CPU kernel does: comma-separated 32-bit words, most significant first."""
     count = max(4, (cpus.mask.bit_length() + 31) // 32)
     return ",".join(f"{cpus.mask >> 32 * word & 0xFFFFFFFF:08x}" for word in reversed(range(count)))
 

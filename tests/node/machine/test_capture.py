@@ -1,4 +1,4 @@
-"""Captured machines as archives: every usual form, and nothing that a hostile one could do."""
+"""Tests of reading machines from archives, in every supported format and with malicious content."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ ONLINE = "sys/devices/system/cpu/online"
 
 
 def packed(files: dict[str, str], *extra: tarfile.TarInfo, prefix: str = "") -> bytes:
-    """A plain tar of these files, and of members without content."""
+    """Return an uncompressed tar with these files and the `extra` empty members."""
     target = io.BytesIO()
     with tarfile.open(fileobj=target, mode="w") as tar:
         for name, text in files.items():
@@ -49,7 +49,7 @@ def archive(tmp_path: Path, content: bytes) -> Path:
 
 @pytest.mark.parametrize("compress", [bytes, gzip.compress, bz2.compress, lzma.compress])
 @pytest.mark.parametrize("prefix", ["", "./", "machine/"])
-def test_an_archive_reads_as_its_tree_and_is_removed(
+def test_archive_matches_its_tree_and_is_cleaned_up(
     tmp_path: Path, compress: Callable[[bytes], bytes], prefix: str
 ) -> None:
     tree = write_tree(tmp_path / "tree", regular(packages=2, hugepages={2048: (1, 1)}))
@@ -65,7 +65,7 @@ def test_a_directory_is_used_in_place(tmp_path: Path) -> None:
     assert tmp_path.exists()
 
 
-def test_links_are_names_only_and_other_members_are_left_out(tmp_path: Path) -> None:
+def test_links_become_empty_files_and_other_members_are_skipped(tmp_path: Path) -> None:
     members = (
         link("sys/devices/system/node/node0/cpu0", "../../../../../../../etc/passwd"),
         link("sys/devices/system/cpu/leak", "/etc/passwd"),
@@ -94,7 +94,7 @@ def test_links_are_names_only_and_other_members_are_left_out(tmp_path: Path) -> 
         ),
     ],
 )
-def test_unusable_archives_are_refused_with_their_name(tmp_path: Path, content: bytes, message: str) -> None:
+def test_invalid_archives_are_rejected_with_their_name(tmp_path: Path, content: bytes, message: str) -> None:
     path = archive(tmp_path, content)
     with pytest.raises(ArchiveError, match=message) as caught, open_sysroot(path):
         pass
@@ -102,14 +102,14 @@ def test_unusable_archives_are_refused_with_their_name(tmp_path: Path, content: 
     assert caught.value.exit_status == 2
 
 
-def test_what_unpacks_to_too_much_is_refused(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_oversized_archive_is_rejected(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(agent.node.machine.capture, "MAX_UNPACKED_BYTES", 1 << 20)
     path = archive(tmp_path, gzip.compress(packed({"elsewhere": "0" * (2 << 20)})))
     with pytest.raises(ArchiveError, match="unpacks to more than 1048576 bytes"), open_sysroot(path):
         pass
 
 
-def test_too_many_members_are_refused(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_archive_with_too_many_members_is_rejected(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(agent.node.machine.capture, "MAX_MEMBERS", 3)
     path = archive(tmp_path, packed({f"x{n}": "" for n in range(5)}))
     with pytest.raises(ArchiveError, match="more than 3 members"), open_sysroot(path):

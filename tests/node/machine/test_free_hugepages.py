@@ -1,4 +1,4 @@
-"""The hugepages that a machine has free, read anew at every look."""
+"""Tests of reading the current number of free hugepages."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ def test_free_pages_are_counted_per_node_and_size_in_bytes(tmp_path: Path) -> No
     }
 
 
-def test_a_machine_without_node_directories_has_them_on_node_0(tmp_path: Path) -> None:
+def test_hugepages_are_on_node_0_without_numa_directories(tmp_path: Path) -> None:
     pages = tmp_path / "sys/kernel/mm/hugepages/hugepages-2048kB"
     pages.mkdir(parents=True)
     (pages / "free_hugepages").write_text("3\n")
@@ -30,12 +30,12 @@ def test_a_machine_without_node_directories_has_them_on_node_0(tmp_path: Path) -
     assert free_hugepages(read_hugepages(Sysfs(tmp_path))) == {0: {"hugepages-2Mi": 6 * MIB}}
 
 
-def test_a_size_without_a_count_is_left_out(tmp_path: Path) -> None:
+def test_page_size_without_a_count_is_omitted(tmp_path: Path) -> None:
     (tmp_path / "sys/devices/system/node/node0/hugepages/hugepages-2048kB").mkdir(parents=True)
     assert free_hugepages(read_hugepages(Sysfs(tmp_path))) == {0: {}}
 
 
-def test_the_configuration_says_whether_to_look(tmp_path: Path) -> None:
+def test_configuration_controls_whether_free_pages_are_read(tmp_path: Path) -> None:
     root = str(write_tree(tmp_path, regular(2, 1, 2, 2, 2, hugepages={2048: (512, 500)})))
     warned = free_hugepages_now(Config.model_validate({"node": {"root": root}}))
     assert warned == FreeHugepages(FreeHugepagesRule.WARN, {node: {"hugepages-2Mi": 1000 * MIB} for node in (0, 1)})

@@ -1,4 +1,4 @@
-"""Hotplug events: bursts are told once, lost ones are no silence; the kernel's own arrive."""
+"""Tests of hotplug events: bursts are coalesced, lost events are reported, and real kernel events arrive."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from tests.threads import woken
 
 
 class Injected:
-    """Events that the test makes up; an exception is raised, None is the end."""
+    """A fake event source. An exception in its queue is raised, and None stops it."""
 
     def __init__(self) -> None:
         self.queue: queue.SimpleQueue[str | OSError | None] = queue.SimpleQueue()
@@ -49,7 +49,7 @@ def watched(events: Injected | KernelEvents) -> Iterator[queue.SimpleQueue[str]]
         hotplug.stop()
 
 
-def test_a_burst_is_one_event() -> None:
+def test_burst_of_events_is_coalesced() -> None:
     events = Injected()
     for number in range(30):
         events.queue.put(f"online memory{number}")
@@ -63,7 +63,7 @@ def test_a_burst_is_one_event() -> None:
         assert told.get(timeout=10) == "offline cpu1"
 
 
-def test_lost_events_are_a_reason_to_look() -> None:
+def test_lost_events_trigger_a_callback() -> None:
     events = Injected()
     events.queue.put(OSError(105, "No buffer space available"))
     with watched(events) as told:
@@ -71,7 +71,7 @@ def test_lost_events_are_a_reason_to_look() -> None:
 
 
 @pytest.mark.real
-def test_between_events_the_thread_sleeps_and_can_be_ended() -> None:
+def test_thread_sleeps_between_events_and_can_be_stopped() -> None:
     try:
         events = KernelEvents()
     except HotplugError as error:
@@ -83,7 +83,7 @@ def test_between_events_the_thread_sleeps_and_can_be_ended() -> None:
 
 @pytest.mark.real
 def test_the_kernels_events_arrive() -> None:
-    """A `change` event of a CPU, which the kernel sends when asked to and which changes nothing."""
+    """Writing to a CPU's uevent file triggers a harmless `change` event."""
     trigger = next(iter(sorted(Path("/sys/devices/system/cpu").glob("cpu[0-9]*/uevent"))), None)
     try:
         events = KernelEvents()
@@ -101,7 +101,7 @@ def test_lost_events_are_reported_once_and_the_thread_sleeps_again() -> None:
     try:
         events = KernelEvents()
         assert trigger is not None
-        events._socket.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 1)  # the kernel makes it some KiB
+        events._socket.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 1)  # the kernel rounds this up to a few KiB
         for _ in range(100):  # there is no reader yet
             trigger.write_text("change")
     except (OSError, HotplugError) as error:

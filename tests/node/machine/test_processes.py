@@ -1,4 +1,4 @@
-"""Which processes may run where, by real processes."""
+"""Tests of process identity and CPU affinity, with real processes."""
 
 import os
 import subprocess
@@ -21,7 +21,7 @@ def child():
     process.communicate()
 
 
-def test_a_process_is_foreign_where_it_may_run_without_owning_the_cpus(child):
+def test_non_owner_allowed_on_exclusive_cpus_is_foreign(child):
     cpu = CPUSet.of([min(os.sched_getaffinity(0))])
     os.sched_setaffinity(child.pid, set(cpu))
     assert affinity(child.pid) == cpu
@@ -30,16 +30,16 @@ def test_a_process_is_foreign_where_it_may_run_without_owning_the_cpus(child):
     assert child.pid not in {each.pid for each in foreign_processes(CPUSet.of([4095]), set())}
 
 
-def test_kernel_threads_are_no_foreign_processes():
+def test_kernel_threads_are_not_foreign_processes():
     assert 2 not in {each.pid for each in foreign_processes(CPUSet.of(os.sched_getaffinity(0)), set())}
 
 
-def test_a_process_that_is_not_there_is_named():
+def test_missing_process_is_an_error_with_its_pid():
     with pytest.raises(TaskError, match="4194304"):
         affinity(4_194_304)
 
 
-def test_a_later_process_of_the_same_number_is_another(child):
+def test_reused_pid_is_a_different_process(child):
     asked = Process.of(child.pid)
     asked.require()
     with pytest.raises(TaskError, match="another than the one that asks"):

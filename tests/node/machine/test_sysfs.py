@@ -1,4 +1,4 @@
-"""Bounded reads of small files: what is absent, what is damaged, what cannot be read."""
+"""Tests of reading sysfs files that are missing, corrupt, oversized or unreadable."""
 
 from __future__ import annotations
 
@@ -30,13 +30,13 @@ def sysfs_with(root: Path, **files: bytes) -> Sysfs:
         pytest.param(b" \n", "", id="blanks"),
     ],
 )
-def test_a_file_is_read_without_nuls_and_blanks(tmp_path: Path, content: bytes, text: str) -> None:
+def test_read_strips_nuls_and_whitespace(tmp_path: Path, content: bytes, text: str) -> None:
     sysfs = sysfs_with(tmp_path, online=content)
     assert sysfs.read("online") == text
     assert sysfs.notes.lines() == ()
 
 
-def test_an_absent_file_is_none(tmp_path: Path) -> None:
+def test_missing_file_returns_none(tmp_path: Path) -> None:
     assert sysfs_with(tmp_path, file=b"1\n").read("file/below") is None
     assert Sysfs(tmp_path).read("nothing") is None
     assert Sysfs(tmp_path).names("nothing") == frozenset()
@@ -61,7 +61,7 @@ def test_a_fifo_in_a_tree_does_not_block(tmp_path: Path) -> None:
     assert Sysfs(tmp_path).read("online") == ""
 
 
-def test_an_endless_file_is_refused(tmp_path: Path) -> None:
+def test_oversized_file_is_rejected(tmp_path: Path) -> None:
     (tmp_path / "online").symlink_to("/dev/zero")
     with pytest.raises(SysfsError, match=f"longer than {MAX_FILE_BYTES} bytes"):
         Sysfs(tmp_path).read("online")
@@ -79,7 +79,7 @@ def test_content_without_a_final_newline_is_used_and_noted(tmp_path: Path) -> No
 
 
 @pytest.mark.parametrize("text", ["0-", "3-0", "a", "0-3;5", "0-99999", "\xff\xfe"])
-def test_a_damaged_list_is_none_and_noted(tmp_path: Path, text: str) -> None:
+def test_invalid_list_returns_none_with_a_note(tmp_path: Path, text: str) -> None:
     sysfs = sysfs_with(tmp_path, cpulist=f"{text}\n".encode("latin-1"))
     assert sysfs.cpu_list("cpulist") is None
     assert "cpulist is not a CPU set" in sysfs.notes.lines()[0]
@@ -88,13 +88,13 @@ def test_a_damaged_list_is_none_and_noted(tmp_path: Path, text: str) -> None:
 @pytest.mark.parametrize(
     ("text", "number"), [("7", 7), ("-1", -1), ("", None), ("7 kB", None), ("0x7", None), ("9" * 30, None)]
 )
-def test_numbers(tmp_path: Path, text: str, number: int | None) -> None:
+def test_parses_numbers(tmp_path: Path, text: str, number: int | None) -> None:
     sysfs = sysfs_with(tmp_path, core_id=f"{text}\n".encode())
     assert sysfs.number("core_id") == number
     assert bool(sysfs.notes.lines()) == (number is None and text != "")
 
 
-def test_numbered_entries_are_in_order_of_number_and_nothing_else(tmp_path: Path) -> None:
+def test_numbered_entries_are_filtered_and_sorted_numerically(tmp_path: Path) -> None:
     for name in ("cpu10", "cpu2", "cpu1", "cpufreq", "cpuidle", "cpu", "cpu1x", "xcpu3", "cpu٣"):
         (tmp_path / name).mkdir()
     assert Sysfs(tmp_path).numbered("", "cpu") == (1, 2, 10)
@@ -110,22 +110,22 @@ def test_numbered_entries_are_in_order_of_number_and_nothing_else(tmp_path: Path
         pytest.param("", "", id="empty"),
     ],
 )
-def test_masks(text: str, cpus: str) -> None:
+def test_parses_masks(text: str, cpus: str) -> None:
     assert str(parse_mask(text)) == cpus
 
 
 @pytest.mark.parametrize("text", ["g", "0f,", "123456789", "-1", "0x0f", "1," + ",".join(["0"] * (MAX_CPUS // 32))])
-def test_what_is_no_mask_is_refused(text: str) -> None:
+def test_invalid_mask_is_rejected(text: str) -> None:
     with pytest.raises(CPUListError):
         parse_mask(text)
 
 
 @given(st.sets(st.integers(0, MAX_CPUS - 1), max_size=40))
-def test_every_set_survives_the_mask_format(cpus: set[int]) -> None:
+def test_mask_format_round_trips(cpus: set[int]) -> None:
     assert parse_mask(format_mask(CPUSet.of(cpus))) == CPUSet.of(cpus)
 
 
-def test_notes_of_one_kind_make_one_line() -> None:
+def test_identical_notes_are_merged_into_one_line() -> None:
     notes = Notes()
     for cpu in (3, 1, 2):
         notes.add("odd", CPUSet.of([cpu]))
@@ -134,14 +134,14 @@ def test_notes_of_one_kind_make_one_line() -> None:
     assert notes.lines() == ("odd: CPUs 1-3", "plain")
 
 
-def test_a_fault_of_many_cpus_makes_one_note(tmp_path: Path) -> None:
+def test_same_problem_on_many_cpus_gives_one_note(tmp_path: Path) -> None:
     sysfs = Sysfs(tmp_path)
     for cpu in range(4):
         sysfs.note_invalid(f"sys/cpu{cpu}/topology/core_id", "is not a number")
     assert sysfs.notes.lines() == ("sys/cpuN/topology/core_id is not a number: CPUs 0-3",)
 
 
-def test_lists_and_masks_of_absurd_length_are_refused_at_once() -> None:
+def test_huge_lists_and_masks_are_rejected_quickly() -> None:
     for read, text in ((CPUSet.parse, "9" * 5000), (parse_mask, ",".join(["ffffffff"] * 60_000))):
         with pytest.raises(CPUListError) as refused:
             read(text)

@@ -1,4 +1,4 @@
-"""Any damage to a tree ends in a consistent machine or in an error that names a file, never in a crash or a lost CPU."""
+"""A corrupt tree yields a consistent topology or an error that names a file, never a crash or a lost CPU."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ def tree(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactor
 
 @pytest.mark.long
 @given(st.data())
-def test_damage_gives_a_consistent_machine_or_an_error(tree: Path, data: st.DataObject) -> None:
+def test_corrupt_tree_gives_a_consistent_topology_or_an_error(tree: Path, data: st.DataObject) -> None:
     whole = tree_files(tree)
     damage = data.draw(st.dictionaries(st.sampled_from(sorted(whole)), CONTENTS, max_size=6))
     for name, content in damage.items():

@@ -1,4 +1,4 @@
-"""One odd fact at a time: an even machine with one thing absent, damaged or unusual, and what is made of it."""
+"""Tests of topology discovery on a symmetric machine with one missing, corrupt or unusual file at a time."""
 
 from __future__ import annotations
 
@@ -21,16 +21,16 @@ CPU = "sys/devices/system/cpu"
 NODE = "sys/devices/system/node"
 
 
-# --- which CPUs run ---
+# --- online CPUs ---
 
 
-def test_this_host_is_read() -> None:
+def test_reads_the_topology_of_this_host() -> None:
     topology = read_topology(Path("/"))
     assert topology.lists.online
     assert [cpu.id for cpu in topology.cpus] == list(topology.lists.online)
 
 
-def test_without_lists_each_cpu_is_asked_and_a_missing_file_means_online(tmp_path: Path) -> None:
+def test_without_lists_a_cpu_with_no_online_file_is_online(tmp_path: Path) -> None:
     machine = regular(cores=4)
     cpus = tuple(replace(cpu, online=cpu.id != 2) for cpu in machine.cpus)
     topology = read_edited(tmp_path, replace(machine, cpus=cpus), {f"{CPU}/cpu3/online": None}, Style(cpu_lists=False))
@@ -45,7 +45,7 @@ def test_a_cpu_without_topology_and_without_online_file_was_never_started(tmp_pa
     assert str(topology.lists.online) == "0-2"
 
 
-def test_without_any_topology_all_directories_are_online_but_those_in_the_offline_list(tmp_path: Path) -> None:
+def test_without_topology_files_all_cpus_not_listed_as_offline_are_online(tmp_path: Path) -> None:
     for cpu in range(4):
         (tmp_path / CPU / f"cpu{cpu}").mkdir(parents=True)
     (tmp_path / CPU / "offline").write_text("3-1023\n")
@@ -56,24 +56,24 @@ def test_without_any_topology_all_directories_are_online_but_those_in_the_offlin
     assert topology.llc_is_package
 
 
-def test_an_empty_online_list_is_noted_and_each_cpu_asked(tmp_path: Path) -> None:
+def test_empty_online_list_falls_back_to_per_cpu_files_with_a_note(tmp_path: Path) -> None:
     topology = read_edited(tmp_path, regular(), {f"{CPU}/online": "\n"})
     assert str(topology.lists.online) == "0-3"
     assert f"{CPU}/online is empty, so the files of each CPU were asked" in topology.notes
 
 
-def test_a_cut_online_list_is_an_error_where_it_loses_cpus(tmp_path: Path) -> None:
+def test_truncated_online_list_is_an_error_if_cpus_are_missing(tmp_path: Path) -> None:
     with pytest.raises(SysfsError, match=r"cpu/online: cut short: it ends after 0-1, but cpu2/online says 1"):
         read_edited(tmp_path, regular(), {f"{CPU}/online": "0-1"})
 
 
-def test_a_whole_online_list_is_believed_against_the_files_of_cpus(tmp_path: Path) -> None:
+def test_complete_online_list_overrides_per_cpu_files(tmp_path: Path) -> None:
     topology = read_edited(tmp_path, regular(), {f"{CPU}/online": "0-1\n"})
     assert str(topology.lists.online) == "0-1"
     assert any("leaves out CPUs" in note for note in topology.notes)
 
 
-def test_masks_that_list_offline_cpus_are_cut_to_online_ones(tmp_path: Path) -> None:
+def test_offline_cpus_are_removed_from_masks(tmp_path: Path) -> None:
     machine = regular(1, 1, 1, 2, 2)
     cpus = tuple(replace(cpu, online=cpu.id != 1) for cpu in machine.cpus)
     topology = read_edited(tmp_path, replace(machine, cpus=cpus), {})
@@ -83,13 +83,13 @@ def test_masks_that_list_offline_cpus_are_cut_to_online_ones(tmp_path: Path) -> 
 
 
 @pytest.mark.parametrize("part", ["", "sys", CPU])
-def test_a_directory_that_is_no_sysfs_is_an_error_that_names_it(tmp_path: Path, part: str) -> None:
+def test_directory_that_is_not_sysfs_is_an_error_with_its_path(tmp_path: Path, part: str) -> None:
     (tmp_path / part).mkdir(parents=True, exist_ok=True)
     with pytest.raises(SysfsError, match=f"{tmp_path}/{CPU}: shows no online CPU"):
         read_topology(tmp_path)
 
 
-def test_more_cpus_than_any_kernel_has_are_refused(tmp_path: Path) -> None:
+def test_cpu_numbers_beyond_the_kernel_limit_are_rejected(tmp_path: Path) -> None:
     (tmp_path / CPU / "cpu99999999").mkdir(parents=True)
     with pytest.raises(SysfsError, match="cpu99999999"):
         read_topology(tmp_path)
@@ -98,7 +98,7 @@ def test_more_cpus_than_any_kernel_has_are_refused(tmp_path: Path) -> None:
 def test_a_machine_that_changes_during_every_attempt_is_an_error(tmp_path: Path) -> None:
     write_tree(tmp_path, replace(regular(), nodes=()))
     (tmp_path / NODE).mkdir()
-    (tmp_path / NODE / "online").symlink_to("/proc/sys/kernel/random/uuid")  # another content at every read
+    (tmp_path / NODE / "online").symlink_to("/proc/sys/kernel/random/uuid")  # different content on every read
     with pytest.raises(SysfsError, match="changed during each of 5 attempts"):
         read_topology(tmp_path)
 
@@ -128,14 +128,14 @@ def test_a_single_cpu_without_package_id_joins_its_siblings(tmp_path: Path) -> N
 
 
 def test_sibling_sets_that_follow_the_node_do_not_split_a_package(tmp_path: Path) -> None:
-    """As some kernels had it with several nodes per package: the id is right."""
+    """Some kernels did this with several nodes per package. The package ID is correct."""
     machine = regular(packages=2, nodes=2, cores=2)
     edits: dict[str, str | None] = {f"{CPU}/cpu{n}/topology/package_cpus_list": f"{n & ~1}-{n | 1}\n" for n in range(8)}
     assert groups(read_edited(tmp_path, machine, edits).packages) == ["0-3", "4-7"]
 
 
-def test_an_id_per_numa_node_that_two_packages_share_does_not_merge_them(tmp_path: Path) -> None:
-    """As on some ia64: id per node, sibling sets and repeated core ids say two packages."""
+def test_per_node_package_id_does_not_merge_two_packages(tmp_path: Path) -> None:
+    """On some ia64 kernels the ID is per node, while the sibling sets and repeated core IDs show two packages."""
     machine = regular(packages=2, nodes=1, cores=4)
     edits: dict[str, str | None] = {}
     for cpu in range(8):
@@ -165,20 +165,20 @@ def test_a_damaged_sibling_list_falls_back_to_the_mask(tmp_path: Path, text: str
     edits |= {f"{CPU}/cpu{cpu}/topology/core_cpus_list": text for cpu in (0, 1)}
     edits[f"{CPU}/cpu1/topology/core_cpus"] = edits[f"{CPU}/cpu0/topology/core_cpus"]
     topology = read_edited(tmp_path, regular(cores=2, threads=2), edits)
-    if text == "1\n":  # consistent in itself for CPU 1, so only CPU 0 is left over
+    if text == "1\n":  # valid for CPU 1, so only CPU 0 is left without a group
         assert groups(topology.cores) == ["0", "1", "2-3"]
     else:
         assert groups(topology.cores) == ["0-1", "2-3"]
 
 
-def test_without_sibling_lists_equal_core_ids_are_taken_as_siblings(tmp_path: Path) -> None:
+def test_without_sibling_lists_equal_core_ids_are_treated_as_siblings(tmp_path: Path) -> None:
     edits: dict[str, str | None] = {f"{CPU}/cpu{n}/topology/core_cpus_list": None for n in range(4)}
     topology = read_edited(tmp_path, regular(cores=2, threads=2), edits)
     assert groups(topology.cores) == ["0-1", "2-3"]
     assert any("no usable sibling list" in note for note in topology.notes)
 
 
-def test_die_ids_repeat_in_every_package_and_minus_one_means_the_list(tmp_path: Path) -> None:
+def test_die_ids_are_per_package_and_minus_one_falls_back_to_the_list(tmp_path: Path) -> None:
     machine = regular(packages=2, cores=4)
     by_id = tuple(replace(cpu, die_id=cpu.id % 4 // 2) for cpu in machine.cpus)
     by_list = tuple(replace(cpu, die_id=-1, die=CPUSet.of([cpu.id & ~1, cpu.id | 1])) for cpu in machine.cpus)
@@ -187,7 +187,7 @@ def test_die_ids_repeat_in_every_package_and_minus_one_means_the_list(tmp_path: 
     assert groups(read_edited(tmp_path / "list", replace(machine, cpus=by_list), {}).dies) == expected
 
 
-def test_clusters_that_repeat_the_cores_say_nothing(tmp_path: Path) -> None:
+def test_clusters_equal_to_cores_are_ignored(tmp_path: Path) -> None:
     single: dict[str, str | None] = {f"{CPU}/cpu{n}/topology/cluster_cpus_list": f"{n}\n" for n in range(4)}
     pairs: dict[str, str | None] = {f"{CPU}/cpu{n}/topology/cluster_cpus_list": f"{n & ~1}-{n | 1}\n" for n in range(4)}
     assert read_edited(tmp_path / "single", regular(), single).clusters is None
@@ -218,7 +218,7 @@ def test_a_machine_without_cache_directories_falls_back_to_packages(tmp_path: Pa
     assert topology.llc_is_package
 
 
-def test_a_level_whose_sharing_is_blank_leaves_the_next_one(tmp_path: Path) -> None:
+def test_cache_with_blank_sharing_falls_back_to_the_next_level(tmp_path: Path) -> None:
     edits: dict[str, str | None] = {f"{CPU}/cpu{n}/cache/index3/shared_cpu_list": "\n" for n in range(4)}
     topology = read_edited(tmp_path, regular(cores=2, threads=2), edits)
     assert [(cache.level, str(cache.cpus)) for cache in topology.llc] == [(2, "0-1"), (2, "2-3")]
@@ -234,7 +234,7 @@ def test_cpus_with_different_cache_trees_are_resolved_one_by_one(tmp_path: Path)
     assert [(cache.level, str(cache.cpus)) for cache in topology.llc] == [(3, "0-1"), (2, "2"), (2, "3")]
 
 
-def test_a_cache_said_to_span_packages_is_noted(tmp_path: Path) -> None:
+def test_cache_that_spans_packages_is_noted(tmp_path: Path) -> None:
     edits: dict[str, str | None] = {f"{CPU}/cpu{n}/cache/index3/shared_cpu_list": "0-3\n" for n in range(4)}
     topology = read_edited(tmp_path, regular(packages=2, cores=2), edits)
     assert "last-level cache said to be shared by several packages; not used for placement: CPUs 0-3" in topology.notes
@@ -243,7 +243,7 @@ def test_a_cache_said_to_span_packages_is_noted(tmp_path: Path) -> None:
 # --- NUMA ---
 
 
-def test_without_node_directories_one_node_stands_for_the_machine(tmp_path: Path) -> None:
+def test_machine_without_numa_directories_has_one_node(tmp_path: Path) -> None:
     machine = replace(regular(packages=2), nodes=(), meminfo_kib=1024)
     pages: dict[str, str | None] = {"sys/kernel/mm/hugepages/hugepages-2048kB/nr_hugepages": "3\n"}
     (node,) = read_edited(tmp_path, machine, pages).numa
@@ -263,11 +263,11 @@ def test_without_node_directories_one_node_stands_for_the_machine(tmp_path: Path
         ({}, NodeKind.CPU_AND_MEMORY),
     ],
 )
-def test_kinds_of_nodes(tmp_path: Path, edits: dict[str, str | None], kind: NodeKind) -> None:
+def test_classifies_numa_node_kinds(tmp_path: Path, edits: dict[str, str | None], kind: NodeKind) -> None:
     assert read_edited(tmp_path, regular(packages=2), edits).numa[1].kind is kind
 
 
-def test_a_memory_only_node_is_nearest_to_the_least_distance_unless_initiators_say_otherwise(tmp_path: Path) -> None:
+def test_memory_only_node_uses_initiators_or_else_least_distance(tmp_path: Path) -> None:
     machine = regular(packages=3, cores=1)
     empty: dict[str, str | None] = {f"{NODE}/node2/cpulist": "\n", f"{NODE}/node2/distance": "30 20 10\n"}
     told = {**empty, f"{NODE}/node2/access0/initiators/node0/uevent": "\n"}
@@ -282,7 +282,7 @@ def test_sparse_node_ids_keep_one_distance_column_per_node(tmp_path: Path) -> No
     assert [(node.id, node.distances) for node in topology.numa] == [(0, (10, 21)), (8, (21, 10))]
 
 
-def test_a_cpu_in_several_nodes_belongs_to_the_lowest_and_one_in_none_to_none(tmp_path: Path) -> None:
+def test_cpu_belongs_to_the_lowest_node_that_lists_it_or_to_none(tmp_path: Path) -> None:
     edits: dict[str, str | None] = {f"{NODE}/node1/cpulist": "2,4-6\n"}
     topology = read_edited(tmp_path, regular(packages=2), edits)
     assert [cpu.node for cpu in topology.cpus] == [0, 0, 0, 0, 1, 1, 1, None]
@@ -302,7 +302,7 @@ def test_a_damaged_cpulist_falls_back_to_the_map_then_to_the_links(tmp_path: Pat
     assert [str(node.cpus) for node in topology.numa] == ["0-3", "5"]
 
 
-def test_nodes_that_list_nothing_leave_all_cpus_to_the_lowest(tmp_path: Path) -> None:
+def test_all_cpus_go_to_the_lowest_node_if_no_node_lists_any(tmp_path: Path) -> None:
     edits: dict[str, str | None] = {f"{NODE}/node{n}/cpulist": None for n in (0, 1)}
     topology = read_edited(tmp_path, regular(packages=2), edits)
     assert {cpu.node for cpu in topology.cpus} == {0}
@@ -316,7 +316,7 @@ def test_a_damaged_distance_row_is_unknown_and_noted(tmp_path: Path, row: str) -
     assert any("distance" in note for note in topology.notes)
 
 
-def test_hugepage_sizes_are_whatever_directories_there_are(tmp_path: Path) -> None:
+def test_hugepage_sizes_come_from_the_directory_names(tmp_path: Path) -> None:
     machine = regular(hugepages={64: (1, 0), 16777216: (2, 2), 2048: (0, 0)})
     assert [(size.size_kib, size.nr) for size in read_edited(tmp_path, machine, {}).numa[0].hugepages] == [
         (64, 1),
@@ -325,7 +325,7 @@ def test_hugepage_sizes_are_whatever_directories_there_are(tmp_path: Path) -> No
     ]
 
 
-def test_differing_capacities_make_a_hybrid(tmp_path: Path) -> None:
+def test_differing_capacities_indicate_hybrid_cores(tmp_path: Path) -> None:
     machine = regular()
     cpus = tuple(replace(cpu, capacity=(280, 1024)[cpu.id // 2]) for cpu in machine.cpus)
     hybrid = read_edited(tmp_path, replace(machine, cpus=cpus), {}).hybrid
@@ -341,7 +341,9 @@ def test_differing_capacities_make_a_hybrid(tmp_path: Path) -> None:
         pytest.param(64 << 20, 32 << 30, False, id="all of it"),
     ],
 )
-def test_the_memory_of_a_system_container_counts(tmp_path: Path, total_kib: int, each: int, *, noted: bool) -> None:
+def test_system_container_memory_limit_is_used_as_capacity(
+    tmp_path: Path, total_kib: int, each: int, *, noted: bool
+) -> None:
     """Source: lxc/lxcfs#731. A kubelet takes its capacity from /proc/meminfo."""
     machine = replace(regular(packages=2, memory_kib=32 << 20), meminfo_kib=total_kib)
     topology = read_topology(write_tree(tmp_path, machine))

@@ -1,4 +1,4 @@
-"""Groups from what CPUs claim to share: only what all members agree on, or most of them."""
+"""Tests of deriving CPU groups from the sibling sets on which all or most members agree."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from agent.node.machine.partition import key_of, partition, refine
 
 
 def sets(text: str) -> dict[int, CPUSet]:
-    """ "0:0-1 1:0-1" is CPU 0 and CPU 1 both claiming 0-1."""
+    """Parse reported sets: "0:0-1 1:0-1" means that CPU 0 and CPU 1 both report 0-1."""
     pairs = (word.split(":") for word in text.split())
     return {int(cpu): CPUSet.parse(claim) for cpu, claim in pairs}
 
@@ -31,7 +31,7 @@ def sets(text: str) -> dict[int, CPUSet]:
         pytest.param("0-1", "0:0-1,7 1:0-1,7", [], "0-1", id="a set that leaves the machine is not believed"),
     ],
 )
-def test_partition(cpus: str, claims: str, groups: list[str], left: str) -> None:
+def test_partition_groups_the_reported_sets(cpus: str, claims: str, groups: list[str], left: str) -> None:
     found, rest = partition(sets(claims), CPUSet.parse(cpus))
     assert ([str(group) for group in found], str(rest)) == (groups, left)
 
@@ -46,7 +46,7 @@ def test_groups_are_disjoint_and_lose_no_cpu(claims: dict[int, CPUSet]) -> None:
 
 
 @given(st.lists(st.integers(0, 3), min_size=1, max_size=12))
-def test_honest_claims_give_the_true_groups(group_of: list[int]) -> None:
+def test_consistent_reports_give_the_true_groups(group_of: list[int]) -> None:
     true = refine([CPUSet.of(range(len(group_of)))], dict(enumerate(group_of)))
     claims = {cpu: group for group in true for cpu in group}
     assert partition(claims, CPUSet.of(claims)) == (true, CPUSet())

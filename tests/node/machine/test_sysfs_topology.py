@@ -1,4 +1,4 @@
-"""Whole machines: our fixtures against their golden files, the corpus beside the repository, and one machine in several forms."""
+"""Tests of complete machines: the fixtures and their golden files, the external corpus, and alternative file formats."""
 
 from __future__ import annotations
 
@@ -22,28 +22,28 @@ from tests.shared import SHARED
 CPU = "sys/devices/system/cpu"
 MACHINE_DIRECTORIES = sorted(path for path in FIXTURES.iterdir() if path.is_dir())
 EXPECTATIONS = sorted(path for path in (SHARED / "sysfs").glob("*.json") if path.name != "index.json")
-MEMORY_DIRECTORY = Path("/dev/shm")  # thousands of small files are slow to make anywhere else
+MEMORY_DIRECTORY = Path("/dev/shm")  # creating thousands of small files is slow on disk
 
 
-# --- our own machines ---
+# --- the fixtures ---
 
 
 @pytest.mark.parametrize("machine", MACHINE_DIRECTORIES, ids=lambda path: str(path.name))
-def test_a_machine_reads_as_its_golden_files_say(machine: Path) -> None:
+def test_topology_matches_the_golden_files(machine: Path) -> None:
     topology = read_topology(machine)
     assert render_text(topology) == (machine / "topology.golden").read_text(encoding="utf-8")
     assert render_json(topology) == (machine / "topology.json").read_text(encoding="utf-8")
 
 
-def test_there_are_machines_and_each_has_its_note() -> None:
+def test_every_fixture_machine_has_a_note() -> None:
     assert len(MACHINE_DIRECTORIES) >= 10
     for machine in MACHINE_DIRECTORIES:
         note = (machine / "NOTE.md").read_text(encoding="utf-8")
-        assert all(word in note for word in ("**Hardware.**", "**Kernel.**", "**What is odd.**")), machine.name
+        assert all(word in note for word in ("**Hardware.**", "**Kernel.**", "**Special cases.**")), machine.name
 
 
 @pytest.mark.parametrize("name", MACHINES)
-def test_a_built_machine_is_what_the_builder_writes(name: str, tmp_path: Path) -> None:
+def test_generated_fixtures_are_up_to_date(name: str, tmp_path: Path) -> None:
     machine, style = MACHINES[name]
     assert tree_files(write_tree(tmp_path, machine, style)) == tree_files(FIXTURES / name)
 
@@ -57,7 +57,7 @@ def test_the_example_archive_is_the_two_socket_machine() -> None:
 
 
 def differences(got: dict[str, Any], want: dict[str, Any]) -> list[str]:
-    """The facts of an expectation file that the output does not repeat."""
+    """Return the differences between the output and an expectation file."""
     found = [
         f"{part} {key}" for part in ("cpus", "counts") for key, value in want[part].items() if got[part][key] != value
     ]
@@ -76,7 +76,7 @@ def differences(got: dict[str, Any], want: dict[str, Any]) -> list[str]:
 
 
 def rows_that_differ(table: str, rows: list[dict[str, Any]], expected: list[dict[str, Any]]) -> list[str]:
-    """By row and field; what only other tools say, and what has a table of its own, is left out."""
+    """Return the differences by row and field, ignoring fields of other tools and those with a separate table."""
     left_out = {"hwloc", "hwloc_local_cpus", "cpu_links", "listed_but_not_online"} | (
         {"hugepages"} if table == "numa" else set()
     )
@@ -89,9 +89,7 @@ def rows_that_differ(table: str, rows: list[dict[str, Any]], expected: list[dict
 
 @pytest.mark.shared
 @pytest.mark.parametrize("expectation", EXPECTATIONS, ids=lambda path: str(path.stem))
-def test_a_machine_of_the_corpus_reads_as_its_expectation_says(
-    expectation: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_corpus_topology_matches_its_expectation_file(expectation: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     if MEMORY_DIRECTORY.is_dir():
         monkeypatch.setattr(tempfile, "tempdir", str(MEMORY_DIRECTORY))
     with open_sysroot(expectation.with_suffix(".tar.xz")) as root:
@@ -99,7 +97,7 @@ def test_a_machine_of_the_corpus_reads_as_its_expectation_says(
     assert differences(got, json.loads(expectation.read_text(encoding="utf-8"))) == []
 
 
-# --- forms of one machine ---
+# --- alternative formats of one machine ---
 
 REMOVALS: dict[str, Callable[[str], bool]] = {
     "no cache ids": lambda name: name.endswith("/id"),
@@ -112,7 +110,7 @@ REMOVALS: dict[str, Callable[[str], bool]] = {
 
 
 @pytest.mark.parametrize("removal", REMOVALS)
-def test_one_absent_witness_changes_no_group(tmp_path: Path, removal: str) -> None:
+def test_one_missing_topology_file_changes_no_group(tmp_path: Path, removal: str) -> None:
     machine = regular(packages=2, nodes=2, caches=2, cores=2, threads=2, near_siblings=False)
     whole = read_topology(write_tree(tmp_path, machine))
     for name in filter(REMOVALS[removal], tree_files(tmp_path)):
@@ -123,7 +121,7 @@ def test_one_absent_witness_changes_no_group(tmp_path: Path, removal: str) -> No
     assert less.lists.online == whole.lists.online
 
 
-def test_masks_say_what_lists_say(tmp_path: Path) -> None:
+def test_masks_and_lists_give_the_same_topology(tmp_path: Path) -> None:
     machine = regular(packages=2, nodes=1, caches=2, cores=2, threads=2)
     lists = read_topology(write_tree(tmp_path / "lists", machine))
     masks = read_topology(write_tree(tmp_path / "masks", machine, Style(masks=True)))

@@ -1,4 +1,4 @@
-"""What the decision log keeps over restarts and failed writes."""
+"""Tests of the decision log across restarts and failed writes."""
 
 import json
 import resource
@@ -21,7 +21,7 @@ from tests.states import EPOCH
 
 
 def decide(directory, name, max_bytes=1 << 20):
-    """One process that admits one pod and records it."""
+    """Simulate one agent run that admits one pod and logs the decision."""
     with started(directory / "state") as state_manager:
         before = state_manager.state
         kept = [record.pod for record in before.pods.values()]
@@ -35,7 +35,7 @@ def kinds(path):
     return [json.loads(line)["kind"] for line in path.read_text().splitlines()]
 
 
-def test_every_restart_goes_on_in_the_same_file(tmp_path):
+def test_restart_appends_to_the_same_file(tmp_path):
     for name in "abcd":
         decide(tmp_path, name)
     assert kinds(tmp_path / CURRENT) == ["topology", "admission"] * 4
@@ -43,7 +43,7 @@ def test_every_restart_goes_on_in_the_same_file(tmp_path):
 
 
 @pytest.mark.parametrize("torn", [b'{"kind":"admission","id"', b"no line end at all"])
-def test_a_torn_last_line_is_cut_off(tmp_path, torn):
+def test_partial_last_line_is_truncated(tmp_path, torn):
     decide(tmp_path, "a")
     with (tmp_path / CURRENT).open("ab") as stream:
         stream.write(torn)
@@ -51,14 +51,14 @@ def test_a_torn_last_line_is_cut_off(tmp_path, torn):
     assert kinds(tmp_path / CURRENT) == ["topology", "admission"] * 2
 
 
-def test_a_full_file_makes_room(tmp_path):
+def test_full_file_is_rotated(tmp_path):
     decide(tmp_path, "a")
     decide(tmp_path, "b", max_bytes=10)
     assert (kinds(tmp_path / PREVIOUS), kinds(tmp_path / CURRENT)) == (["topology", "admission"],) * 2
 
 
 def logged(directory, *listings, restart_at=None, node=NODE):
-    """The records after reconciling each of these lists of pods; they must replay as they were decided."""
+    """Reconcile each list of pods, check that the records replay identically, and return them."""
     log, plan = DecisionLog(directory, 1 << 20), Plan(State(EPOCH, grants=fresh(node)))
     for number, wanted in enumerate(listings):
         log = DecisionLog(directory, 1 << 20) if number == restart_at else log

@@ -1,4 +1,4 @@
-"""The mode that an operator has set: durable, and cautious where it cannot be read."""
+"""Tests of the mode file: it persists, and an unreadable one means paused."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ import pytest
 from agent.node.state.mode import Mode, ModeFile, ModeFileError
 
 
-def test_it_holds_over_restarts(tmp_path: Path) -> None:
+def test_mode_persists_across_restarts(tmp_path: Path) -> None:
     path = tmp_path / "mode"
     assert ModeFile(path).mode is Mode.RUNNING
     for mode in (Mode.PAUSED, Mode.RELEASED, Mode.RUNNING):
@@ -19,7 +19,7 @@ def test_it_holds_over_restarts(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("content", [b"", b"nonsense", b"\xff\xfe", b"paused" * 50])
-def test_what_cannot_be_understood_means_paused(tmp_path: Path, content: bytes) -> None:
+def test_invalid_mode_file_means_paused(tmp_path: Path, content: bytes) -> None:
     (tmp_path / "mode").write_bytes(content)
     assert ModeFile(tmp_path / "mode").mode is Mode.PAUSED
 
@@ -30,7 +30,7 @@ def test_a_link_is_not_followed(tmp_path: Path) -> None:
     assert ModeFile(tmp_path / "mode").mode is Mode.PAUSED
 
 
-def test_where_it_cannot_be_kept_nothing_changes(tmp_path: Path) -> None:
+def test_failed_save_leaves_the_mode_unchanged(tmp_path: Path) -> None:
     file = ModeFile(tmp_path / "absent" / "mode")
     with pytest.raises(ModeFileError, match="absent/mode"):
         file.set(Mode.PAUSED)

@@ -1,4 +1,4 @@
-"""Reports as files: durable, in order, bounded, acknowledged by removal."""
+"""Tests of the report spool: durability, order, size limit, and acknowledgement by removal."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from agent.node.state.files import FileOps
 from agent.node.state.report_spool import ReportSpool, ReportSpoolError
 
 
-def test_reports_wait_in_order_until_a_reader_takes_them(tmp_path: Path) -> None:
+def test_reports_stay_in_order_until_a_reader_removes_them(tmp_path: Path) -> None:
     spool = ReportSpool(tmp_path / "spool", keep=10)
     for number in (1, 2, 10):
         spool.put(f"e-{number:012d}", b"%d" % number)
@@ -24,7 +24,7 @@ def test_reports_wait_in_order_until_a_reader_takes_them(tmp_path: Path) -> None
     ]
 
 
-def test_a_report_that_is_there_already_is_not_written_again(tmp_path: Path) -> None:
+def test_existing_report_is_not_rewritten(tmp_path: Path) -> None:
     spool = ReportSpool(tmp_path, keep=10)
     path = spool.put("e-1", b"first")
     before = path.stat().st_ino
@@ -32,7 +32,7 @@ def test_a_report_that_is_there_already_is_not_written_again(tmp_path: Path) -> 
     assert path.stat().st_ino == before
 
 
-def test_the_oldest_untaken_ones_go_and_are_counted(tmp_path: Path) -> None:
+def test_oldest_unread_reports_are_dropped_and_counted(tmp_path: Path) -> None:
     lost: list[int] = []
     spool = ReportSpool(tmp_path, keep=3, dropped=lost.append)
     for number in range(5):
@@ -42,7 +42,7 @@ def test_the_oldest_untaken_ones_go_and_are_counted(tmp_path: Path) -> None:
 
 
 class FullDisk(FileOps):
-    """A disk that takes so many writes."""
+    """File operations that fail as on a full disk after a given number of writes."""
 
     def __init__(self, writes: int) -> None:
         self.writes = writes
@@ -67,7 +67,7 @@ def test_a_full_disk_leaves_nothing_half_written_and_the_next_report_is_tried(tm
     assert [path.read_bytes() for path in spool.waiting()] == [b"one", b"three"]
 
 
-def test_a_link_in_the_way_is_not_followed(tmp_path: Path) -> None:
+def test_symbolic_link_is_not_followed(tmp_path: Path) -> None:
     spool = ReportSpool(tmp_path / "spool", keep=10)
     (tmp_path / "spool").mkdir()
     (tmp_path / "spool" / "e-1.partial").symlink_to(tmp_path / "elsewhere")

@@ -1,4 +1,4 @@
-"""The state directory: one holder, one transaction, and after a kill or an error at any file operation before or after."""
+"""Tests of the state store: locking, and atomic saves with a kill or an error at any file operation."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ NOW = datetime(2025, 6, 1, 12, 0, 0, tzinfo=UTC)
 
 
 class Faulty(FileOps):
-    """Real operations; before the one numbered `at` (from 0, all kinds counted) `strike` is called."""
+    """Real file operations that call `strike` before the operation at index `at`."""
 
     def __init__(self, at: int = -1, strike: Callable[[str], None] = lambda name: None, *, half: bool = False) -> None:
         self.count = 0
@@ -87,7 +87,7 @@ class Faulty(FileOps):
 
 
 class NoHardLinks(Faulty):
-    """A file system without hard links, as FAT is."""
+    """A file system without hard links, such as FAT."""
 
     def link(self, source: Path, target: Path) -> None:
         self._next("link")
@@ -118,7 +118,7 @@ def refusal(store: StateStore, state: State) -> StateWriteError | None:
 
 @contextmanager
 def in_child() -> Iterator[bool]:
-    """Runs the body in a forked child (gives True) and, in the parent, waits for it to be killed or to end."""
+    """Fork, and yield True in the child. The parent waits until the child exits or is killed."""
     pid = os.fork()
     if pid == 0:
         try:
@@ -147,7 +147,7 @@ def kill(name: str) -> None:
 @pytest.mark.parametrize("kind", [Faulty, NoHardLinks])
 @pytest.mark.parametrize("half", [False, True])
 @pytest.mark.parametrize("saves_before", [0, 1, 2])
-def test_a_kill_at_any_file_operation_leaves_exactly_before_or_after(
+def test_kill_at_any_file_operation_leaves_the_old_or_the_new_state(
     tmp_path: Path, kind: type[Faulty], half: bool, saves_before: int
 ) -> None:
     before = [small_state(number) for number in range(1, saves_before + 1)]
@@ -168,7 +168,7 @@ def test_a_kill_at_any_file_operation_leaves_exactly_before_or_after(
             assert not loaded.set_aside
             assert loaded.state in (before[-1] if before else None, after), f"killed before operation {at}"
             seen.add(loaded.state == after)
-            store.save(small_state(10))  # and the next save works over whatever was left
+            store.save(small_state(10))  # the next save succeeds despite any leftover files
         assert stored(directory) == small_state(10)
     assert seen == {False, True}
 
@@ -205,10 +205,10 @@ def test_an_error_at_any_file_operation_keeps_the_old_state_and_the_next_save_wo
             assert stored(copy) == expected
             store.save(small_state(10))
         assert stored(directory) == small_state(10)
-    assert failures >= 6  # every operation but closing and clearing up
+    assert failures >= 6  # every operation except closing and cleanup
 
 
-def test_where_the_way_back_fails_too_it_says_so(tmp_path: Path) -> None:
+def test_failed_rollback_is_reported(tmp_path: Path) -> None:
     class Dying(FileOps):
         dead = False
 
@@ -294,7 +294,7 @@ def test_a_damaged_file_that_cannot_be_moved_never_becomes_the_previous_one(tmp_
 
 
 @pytest.mark.parametrize("name", ["pinfold_state", "pinfold_state.previous"])
-def test_a_newer_file_is_never_touched_and_nothing_is_saved_over_it(tmp_path: Path, name: str) -> None:
+def test_state_of_a_newer_version_is_never_overwritten(tmp_path: Path, name: str) -> None:
     payload = json.dumps({"schema": SCHEMA + 1}).encode()
     newer = b'{"schema":%d,"bytes":%d,"sha256":"%s"}\n%s\n' % (SCHEMA + 1, len(payload), b"0" * 64, payload)
     (tmp_path / name).write_bytes(newer)
@@ -307,7 +307,7 @@ def test_a_newer_file_is_never_touched_and_nothing_is_saved_over_it(tmp_path: Pa
     assert {path.name for path in tmp_path.iterdir()} == {name, "pinfold_state.pid"}
 
 
-def test_a_second_agent_on_the_same_directory_is_refused_with_the_pid_of_the_first(tmp_path: Path) -> None:
+def test_second_agent_is_rejected_with_the_pid_of_the_lock_holder(tmp_path: Path) -> None:
     script = (
         "import sys, pathlib; from agent.node.state.store import StateStore\n"
         "store = StateStore(pathlib.Path(sys.argv[1])); print('held', flush=True); sys.stdin.read()"
@@ -322,18 +322,18 @@ def test_a_second_agent_on_the_same_directory_is_refused_with_the_pid_of_the_fir
             StateStore(tmp_path)
         first.kill()
         first.wait(timeout=30)
-        StateStore(tmp_path).close()  # the lock dies with its holder
+        StateStore(tmp_path).close()  # the lock is released when its holder exits
     finally:
         first.kill()
         first.communicate(timeout=30)
 
 
-def test_save_before_load_is_a_mistake_of_the_caller(tmp_path: Path) -> None:
+def test_save_before_load_is_a_programming_error(tmp_path: Path) -> None:
     with StateStore(tmp_path) as store, pytest.raises(RuntimeError, match="before load"):
         store.save(small_state())
 
 
-def test_a_deleted_directory_refuses_and_recovers_when_it_is_back_with_the_lock_on_the_new_one(tmp_path: Path) -> None:
+def test_save_fails_while_the_directory_is_deleted_and_relocks_it_when_recreated(tmp_path: Path) -> None:
     directory = tmp_path / "state"
     with StateStore(directory) as store:
         store.load(NOW)
@@ -362,7 +362,7 @@ def test_a_symbolic_link_in_place_of_the_state_is_not_followed(tmp_path: Path) -
     assert other.read_bytes() == encode(small_state(4))
 
 
-def test_the_file_is_for_its_owner_only(tmp_path: Path) -> None:
+def test_state_file_is_accessible_only_to_its_owner(tmp_path: Path) -> None:
     put(tmp_path, small_state(1))
     assert (tmp_path / "pinfold_state").stat().st_mode & 0o777 == 0o600
 
@@ -382,7 +382,7 @@ def mounted_tmpfs(at: Path, options: str) -> Iterator[None]:
 
 
 @pytest.mark.real
-def test_a_really_full_disk_refuses_keeps_the_old_state_and_recovers_by_itself(tmp_path: Path) -> None:
+def test_real_full_disk_keeps_the_old_state_and_recovers_automatically(tmp_path: Path) -> None:
     disk = tmp_path / "disk"
     with mounted_tmpfs(disk, "size=256k"), StateStore(disk / "state") as store:
         store.load(NOW)
@@ -393,7 +393,7 @@ def test_a_really_full_disk_refuses_keeps_the_old_state_and_recovers_by_itself(t
         assert caught.value.errno == errno.ENOSPC
         assert "free some space" in caught.value.hint
         assert (disk / "state" / "pinfold_state").read_bytes() == encode(small_state(1))
-        store.save(small_state(3))  # a small one fits: the cut-off file gave its room back
+        store.save(small_state(3))  # a small state fits, because the partial file was removed
         (disk / "filler").unlink()
         store.save(small_state(4))
         store.close()
@@ -401,7 +401,7 @@ def test_a_really_full_disk_refuses_keeps_the_old_state_and_recovers_by_itself(t
 
 
 @pytest.mark.real
-def test_a_read_only_remount_refuses_can_still_be_read_and_recovers(tmp_path: Path) -> None:
+def test_read_only_remount_fails_saves_allows_reads_and_recovers(tmp_path: Path) -> None:
     disk = tmp_path / "disk"
     with mounted_tmpfs(disk, "size=1m"):
         put(disk, small_state(1))
@@ -417,7 +417,7 @@ def test_a_read_only_remount_refuses_can_still_be_read_and_recovers(tmp_path: Pa
 
 
 @pytest.mark.exhaustive
-def test_a_thousand_saves_killed_at_random_moments(tmp_path: Path) -> None:
+def test_state_survives_a_thousand_randomly_killed_saves(tmp_path: Path) -> None:
     generation = 0
     for round_ in range(100):
         with in_child() as child:
@@ -440,7 +440,7 @@ def test_a_thousand_saves_killed_at_random_moments(tmp_path: Path) -> None:
     assert generation > 100
 
 
-def test_a_disk_without_room_is_named_before_anything_is_saved(tmp_path, monkeypatch):
+def test_low_disk_space_is_reported_before_a_save(tmp_path, monkeypatch):
     assert storage_problem(tmp_path) == ""
     assert "No such file" in storage_problem(tmp_path / "gone")
     monkeypatch.setattr("agent.node.state.store._LOW_SPACE_BYTES", 1 << 62)
@@ -448,7 +448,7 @@ def test_a_disk_without_room_is_named_before_anything_is_saved(tmp_path, monkeyp
 
 
 @pytest.mark.real
-def test_a_disk_without_inodes_is_named_and_asks_for_a_new_save(tmp_path):
+def test_inode_exhaustion_is_reported_and_triggers_a_new_save(tmp_path):
     disk = tmp_path / "disk"
     with mounted_tmpfs(disk, "size=64m,nr_inodes=4"):
         (disk / "state").touch()

@@ -1,5 +1,5 @@
 #!/bin/sh
-# Installs or upgrades pinfold from this bundle, with no network; docs/guides/install.md by hand does the same.
+# Installs or upgrades pinfold from this bundle, without network access. `pinfold docs install` describes the manual steps.
 set -eu
 cd "$(dirname "$0")"
 
@@ -8,11 +8,11 @@ usage() {
 Usage: ./install.sh [--prefix DIR]
 Installs or upgrades pinfold from this directory. Needs root and no network.
 
-  --prefix DIR  where the program goes (default /opt/pinfold, which is what the unit says)
+  --prefix DIR  installation directory (default: /opt/pinfold)
 
-It checks SHA256SUMS, makes a virtual environment, installs the wheels, the systemd unit, the group, the directories, the manual
-page and shell completion, and an example configuration where there is none. It starts and restarts nothing; pods and pins stay.
-PYTHON=python3.11 chooses the interpreter.
+The script verifies SHA256SUMS and creates a virtual environment. It installs the wheels, the systemd unit, the group, the
+directories, the man page, shell completion and, if there is no configuration yet, an example. It does not start or restart
+the agent, and running pods are not affected. Set PYTHON, such as PYTHON=python3.11, to choose the interpreter.
 END
 }
 
@@ -33,21 +33,21 @@ while [ $# -gt 0 ]; do
             usage
             exit 0
             ;;
-        *) die "unknown option $1; ./install.sh --help" 2 ;;
+        *) die "unknown option $1; see ./install.sh --help" 2 ;;
     esac
 done
 case $prefix in
     /*) ;;
-    *) die "--prefix $prefix: give an absolute path" 2 ;;
+    *) die "--prefix $prefix: must be an absolute path" 2 ;;
 esac
 
 [ "$(id -u)" = 0 ] || die "needs root"
-sha256sum --check --quiet SHA256SUMS || die "the bundle is damaged: get it again; nothing has been installed"
+sha256sum --check --quiet SHA256SUMS || die "the bundle is damaged: download it again; nothing has been installed"
 wanted=$(sed -n 's/^needs Python \([0-9.]*\) .*/\1/p' BUNDLE.txt)
 python=${PYTHON:-$(command -v "python$wanted" || command -v python3 || true)}
-[ -n "$python" ] || die "needs Python $wanted: install it, or say where with PYTHON="
-found=$("$python" -c 'import sys; print("%d.%d" % sys.version_info[:2])') || die "$python is not a Python"
-[ "$found" = "$wanted" ] || die "this bundle is for Python $wanted, $python is $found: PYTHON=... names another, or make a bundle for $found"
+[ -n "$python" ] || die "needs Python $wanted: install it, or set PYTHON to its path"
+found=$("$python" -c 'import sys; print("%d.%d" % sys.version_info[:2])') || die "$python is not a Python interpreter"
+[ "$found" = "$wanted" ] || die "this bundle is for Python $wanted, but $python is $found: set PYTHON to another interpreter, or build a bundle for $found"
 
 "$python" -m venv --without-pip "$prefix"
 PYTHONPATH=$(echo wheels/pip-*.whl) "$prefix/bin/python" -m pip install --quiet --no-index --find-links wheels --upgrade --force-reinstall pinfold
@@ -77,5 +77,5 @@ fi
 [ ! -d /run/systemd/system ] || systemctl daemon-reload
 
 /usr/local/bin/pinfold --version
-echo "Next: look at /etc/pinfold/config.yaml, run 'pinfold config check' and 'pinfold doctor', then 'systemctl enable --now pinfold'"
-echo "(after an upgrade 'systemctl restart pinfold'). Nothing has been started."
+echo "Next: review /etc/pinfold/config.yaml, run 'pinfold config check' and 'pinfold doctor', then 'systemctl enable --now pinfold'"
+echo "(after an upgrade, 'systemctl restart pinfold'). Nothing has been started."

@@ -1,23 +1,22 @@
-# /etc/pinfold/config.yaml: an example to start from. `pinfold config check` says what it means on this machine,
-# `pinfold config show` prints every value with its origin, `systemctl reload pinfold` applies a change.
-# Files in config.d/ beside this one are read after it and win. All keys and defaults: docs/reference/configuration.md. A line that begins
-# with # and no blank is a setting to uncomment.
+# An example /etc/pinfold/config.yaml. `pinfold config check` validates it against this machine, `pinfold config show`
+# prints every value with its origin, and `systemctl reload pinfold` applies changes. Files in config.d/ override this one.
+# See `pinfold docs configuration` for all keys and defaults. Lines that start with # and no space are optional settings.
 
-# static: a Guaranteed pod whose container asks for whole CPUs gets them for itself. none: all CPUs are shared.
+# static: containers of Guaranteed pods that request whole CPUs get exclusive CPUs. none: all CPUs are shared.
 cpuManagerPolicy: static
 
-# Never given away: the system's own services run here. On a machine with SMT keep whole cores, such as "0,64".
-# `pinfold topology` shows the siblings. A pod that holds a CPU which is reserved later keeps it until it ends.
+# CPUs for system services; they are never allocated exclusively. With SMT, reserve whole cores, such as "0,64".
+# `pinfold topology` shows the SMT siblings. If you reserve an allocated CPU, its pod keeps it until it terminates.
 reservedSystemCPUs: "0"
 
-# Kubelet options of the static policy, for one: whole cores only.
+# The kubelet's options for the static policy. For example, allocate only whole physical cores.
 #cpuManagerPolicyOptions:
 #  full-pcpus-only: "true"
 
-# CPUs, and with memoryManagerPolicy Static memory, of a container from the same NUMA node where that is possible.
+# Align a container's CPUs, and its memory with memoryManagerPolicy: Static, on one NUMA node if possible.
 topologyManagerPolicy: best-effort
 
-# A Guaranteed pod gets the CPUs of its spec.resources as a whole, for its containers to divide (docs/concepts/pod-level.md).
+# Allocate the CPUs of a Guaranteed pod's spec.resources to the pod as a whole; see `pinfold docs pod-level`.
 #topologyManagerScope: pod
 
 # NUMA memory for Guaranteed pods. The amounts of reservedMemory must add up to systemReserved + kubeReserved + evictionHard;
@@ -30,23 +29,23 @@ topologyManagerPolicy: best-effort
 #    limits:
 #      memory: 1Gi
 
-# A kubelet's own configuration instead of the keys above; what this file sets itself wins.
+# Read the keys above from a kubelet config instead. Keys that are set in this file take precedence.
 #kubeletConfig: /var/lib/kubelet/config.yaml
 
 sources:
   manifests:
     path: /etc/pinfold/manifests
 
-# none: decide and serve only, write nothing to cgroups.
+# With backend: none, the agent computes and serves allocations but does not write cgroups.
 enforcement:
   backend: cgroup
-  # Beside a kubelet: containers begin once their CPUs are in force. Needs a runtime with NRI switched on.
+  # On a Kubernetes node, containers start only once their cpuset is applied. The runtime must have NRI enabled.
   nri: {}
-  # Beside a kubelet: a pod for which no CPUs are free waits, instead of starting in the shared pool.
+  # On a Kubernetes node, a pod waits if no exclusive CPUs are free, instead of starting in the shared pool.
   #unplaced: wait
-  # Keep host services, interrupts and workqueues off exclusive CPUs: docs/guides/host-isolation.md.
+  # Keep host services, interrupts and workqueues off exclusive CPUs; see `pinfold docs host-isolation`.
   #hostIsolation: true
 
-# Metrics and health, on loopback. port 0: none.
+# Metrics and health endpoints, on loopback. Port 0 disables them.
 http:
   port: 9557

@@ -14,14 +14,14 @@ tolerations:
 
 # A preset for `paths`: containerd (kubeadm, kind, EKS, GKE, AKS), crio, k3s, rke2, k0s or microk8s.
 distribution: containerd
-# Paths on the node. An empty one comes from the preset.
+# Paths on the node. Empty values are taken from the preset.
 paths:
   runtimeSocket: ""
   nriSocket: ""
   kubeletRoot: "" # the kubelet's --root-dir
   state: "" # /var/lib/pinfold in every preset
 
-# The agent's configuration file; docs/reference/configuration.md lists all keys. A change replaces the agents node by node.
+# The agent's configuration file; see `pinfold docs configuration` for all keys. A change restarts the agents node by node.
 # The chart adds the paths above, and grants the permissions that these settings need.
 config:
   cpuManagerPolicy: static
@@ -34,13 +34,13 @@ config:
       url: https://127.0.0.1:10250
       insecureSkipTLSVerify: true # kubelets sign their own certificate; allowed on loopback only
       tokenFile: /var/run/secrets/kubernetes.io/serviceaccount/token
-    apiserver: {} # a watch, so that pods are decided before the kubelet starts them
+    apiserver: {} # a watch, so that CPUs are allocated before the kubelet starts them
   enforcement:
     nri: {} # containers start once their cpuset is applied
     unplaced: wait # a pod without free CPUs does not start; `share` runs it in the shared pool
     onKubeletPolicy: observe # change nothing while the kubelet's own managers are on
     # true keeps host services, interrupts and workqueues off exclusive CPUs, and mounts the node's files for that.
-    # false restores the node, and keeps the mounts: docs/guides/host-isolation.md.
+    # false restores the node, and keeps the mounts; see `pinfold docs host-isolation`.
     # hostIsolation: true
   reports:
     kubernetes: # for schedulers and `kubectl pinfold`
@@ -86,7 +86,7 @@ priorityClassName: system-node-critical
 podLabels: {}
 podAnnotations: {}
 
-# Of the containers that write cgroups. docs/reference/helm.md explains each privilege.
+# The security context of the containers that write cgroups. `pinfold docs helm` explains each privilege.
 securityContext:
   runAsUser: 0
   privileged: false
@@ -102,7 +102,7 @@ securityContext:
   seLinuxOptions:
     type: spc_t # container_t cannot write cgroups or connect to the runtime
 
-# Adds a container that converts the state when the kubelet's managers are turned off or on: docs/guides/migration.md.
+# Adds a container that converts the state when the kubelet's managers are turned off or on; see `pinfold docs migration`.
 migration:
   enabled: false
 
@@ -110,18 +110,18 @@ migration:
 accountant:
   enabled: false
   replicas: 2
-  # The section `queues` of docs/reference/configuration.md. The chart adds the ports, the Lease and the paths.
+  # The `queues` section; see `pinfold docs configuration`. The chart adds the ports, the Lease and the paths.
   config:
     apiserver: true
     ledger: true
-    failOpen: false # growth that cannot be checked is rejected, and can be retried
+    failOpen: false # a scale-up that cannot be checked is rejected, and can be retried
     auth:
       kubernetes: true
       protectMetrics: false
     webhook:
       knownPodsOnly: true
-  failurePolicy: Fail # with Ignore, growth passes unchecked while no replica answers
-  resources: # docs/concepts/accountant.md has the values for larger clusters
+  failurePolicy: Fail # with Ignore, scale-ups are admitted unchecked while no replica is available
+  resources: # see `pinfold docs accountant` for larger clusters
     requests:
       cpu: 200m
       memory: 256Mi
@@ -154,12 +154,12 @@ monitoring:
     labels:
       grafana_dashboard: "1"
 
-# `helm uninstall` returns all CPUs to all containers, and removes pinfold's state and reports.
+# `helm uninstall` unpins all containers, and removes pinfold's state and reports.
 cleanup:
   enabled: true
   allNodes: false # ignore nodeSelector, to include nodes that were selected earlier; they need the image
   timeoutSeconds: 240 # keep it below Helm's --timeout
-  # Of the Job that waits for the nodes. It can run anywhere, and must avoid nodes that are down.
+  # The tolerations of the Job that waits for the nodes. It can run anywhere, and must avoid nodes that are down.
   tolerations:
     - {key: node-role.kubernetes.io/control-plane, operator: Exists}
     - {key: node.kubernetes.io/unschedulable, operator: Exists}

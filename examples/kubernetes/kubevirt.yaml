@@ -1,5 +1,6 @@
-# KubeVirt starts virtual machines with dedicated CPUs on nodes with the label kubevirt.io/cpumanager=true. virt-handler sets it to false where
-# the kubelet does not pin, every one to two minutes. This policy keeps it true on nodes that run pinfold. Kubernetes 1.36 or later.
+# KubeVirt schedules virtual machines with dedicated CPUs only on nodes labelled kubevirt.io/cpumanager=true. Every one to
+# two minutes, virt-handler resets the label to false if the kubelet's CPU Manager is off. This policy keeps it true on
+# nodes that run pinfold. It requires Kubernetes 1.36 or later.
 apiVersion: admissionregistration.k8s.io/v1
 kind: MutatingAdmissionPolicy
 metadata: {name: pinfold-kubevirt}

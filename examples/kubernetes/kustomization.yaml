@@ -11,7 +11,7 @@ replacements:
     targets:
       - select: {kind: DaemonSet, name: pinfold}
         fieldPaths: ["spec.template.metadata.annotations.[pinfold.dev/config]"]
-# To migrate nodes from or to the kubelet's static policies (docs/guides/migration.md):
+# To migrate nodes from or to the kubelet's static policies (see `pinfold docs migration`):
 #patches:
 #  - path: migration-patch.yaml
 # An image from your registry; set it in cleanup.yaml too:

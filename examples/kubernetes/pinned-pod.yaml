@@ -1,4 +1,4 @@
-# A pod with a CPU of its own: requests equal limits, and a whole number of CPUs. It prints its CPUs as its first act.
+# A pod with one exclusive CPU: its requests equal its limits, and the CPU request is an integer. It prints its CPUs at startup.
 apiVersion: v1
 kind: Pod
 metadata: {name: pinned}

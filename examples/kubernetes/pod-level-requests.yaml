@@ -1,6 +1,7 @@
-# The scheduler plugin NodeResourceTopologyMatch (1.35 and before) divides by the number of resources that a container requests. A Guaranteed pod
-# with pod-level resources and a container without requests ends the scheduler. This policy has such containers request 0 CPUs, which changes nothing
-# else. Kubernetes 1.36 or later; before, write `requests: {cpu: "0"}` into them yourself.
+# The NodeResourceTopologyMatch scheduler plugin (1.35 and earlier) divides by the number of resources that a container
+# requests, so a Guaranteed pod with pod-level resources and a container without requests crashes the scheduler. This policy
+# adds a request of 0 CPUs to such containers, which has no other effect. It requires Kubernetes 1.36 or later. On earlier
+# versions, add `requests: {cpu: "0"}` to those containers yourself.
 apiVersion: admissionregistration.k8s.io/v1
 kind: MutatingAdmissionPolicy
 metadata: {name: pinfold-pod-level-requests}

@@ -1,5 +1,5 @@
-# What pinfold needs to watch pods at the API server (`sources.apiserver`); rbac.yaml includes it. RBAC cannot limit this to one node:
-# the account may read every pod of the cluster. `sources.kubelet` and `sources.pods` need none of this.
+# The permissions to watch pods on the API server (`sources.apiserver`); rbac.yaml includes them. RBAC cannot limit this to
+# one node, so the account can read every pod in the cluster. `sources.kubelet` and `sources.pods` do not need them.
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRole
 metadata: {name: pinfold-apiserver}

@@ -1,5 +1,5 @@
-# What pinfold needs beside rbac.yaml to evict pods for which there is no room (`enforcement.eviction`, off by default). Evictions respect
-# PodDisruptionBudgets. RBAC cannot say "of its own node": this account may evict any pod of the cluster, within their budgets.
+# The permission, in addition to rbac.yaml, to evict pods that cannot be placed (`enforcement.eviction`, off by default).
+# Evictions respect PodDisruptionBudgets. RBAC cannot limit this to one node, so the account can evict any pod in the cluster.
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRole
 metadata: {name: pinfold-eviction}

@@ -1,6 +1,6 @@
-# What pinfold needs to put reports into Kubernetes (`reports.kubernetes`): its node's Node object (to own the topology object), the pods
-# of its node, and the NodeResourceTopology object. A patch that makes an object (server-side apply) needs `create` too.
-# `get` tells whether another exporter of the object has gone. `delete` serves machines with gaps in their NUMA ids, which must not have one.
+# The permissions to publish reports in Kubernetes (`reports.kubernetes`): on the Node, which owns the topology object, on the
+# node's pods, and on the NodeResourceTopology object. Server-side apply needs `create` as well as `patch`. `get` detects that
+# another exporter has stopped. `delete` is for machines with gaps in their NUMA IDs, which must not have the object.
 # Apply it together with rbac.yaml and own-node-policy.yaml, which limits the writes to the agent's own node.
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRole

@@ -1,4 +1,4 @@
-# The server has exclusive CPUs in both scopes. Its helpers need no resources of their own.
+# The server container gets exclusive CPUs in both scopes. The other containers need no requests or limits.
 apiVersion: v1
 kind: Pod
 metadata:
@@ -19,7 +19,7 @@ spec:
     - name: backup
       image: registry.example/backup:1
 ---
-# No container has resources of its own, so this pod is pinned only in pod scope.
+# No container sets requests or limits, so this pod is pinned only in pod scope.
 apiVersion: v1
 kind: Pod
 metadata:

@@ -1,5 +1,5 @@
 # Pod scope: a Guaranteed pod gets the CPUs of its spec.resources as one allocation, which its containers divide.
-# docs/concepts/pod-level.md shows the result for pods.yaml.
+# `pinfold docs pod-level` shows the result for pods.yaml.
 cpuManagerPolicy: static
 reservedSystemCPUs: "0"
 topologyManagerPolicy: best-effort # any policy but none, which ignores the scope

@@ -16,9 +16,9 @@ pinfold-queues.{{ .Release.Namespace }}.svc
 {{- dict "queues" (mergeOverwrite $fixed (deepCopy .Values.accountant.config)) | toYaml }}
 {{- end }}
 
-{{/* The data of the Secret pinfold-queues-tls as JSON: that of the cluster, or else a new certificate. */}}
+{{/* The data of the Secret pinfold-queues-tls as JSON: the existing Secret's, or else a new certificate. */}}
 {{- define "pinfold.accountantTLS" -}}
-{{- /* Each call of genCA gives another key, so the result is stored for the other templates. */}}
+{{- /* Each call of genCA generates a new key, so the result is stored for the other templates. */}}
 {{- if not .Values.accountant.generatedTLS }}
   {{- $data := (lookup "v1" "Secret" .Release.Namespace "pinfold-queues-tls").data }}
   {{- if not $data }}

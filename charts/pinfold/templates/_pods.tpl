@@ -19,8 +19,8 @@ securityContext:
 {{- define "pinfold.nodePod" -}}
 {{- $root := index . 0 }}
 {{- $pool := index . 1 -}}
-hostNetwork: true # the kubelet's API on loopback, hotplug events, and a start before the network plugin
-hostPID: true # the tasks in cgroups, the kubelet's flags, and other programs that pin
+hostNetwork: true # to reach the kubelet on loopback, receive hotplug events, and start before the network plugin
+hostPID: true # to see the tasks in cgroups, the kubelet's flags, and other programs that pin
 {{- with $root.Values.imagePullSecrets }}
 imagePullSecrets: {{- toYaml . | nindent 2 }}
 {{- end }}
@@ -61,7 +61,7 @@ env:
 {{- end }}
 {{- end }}
 
-{{/* Their mounts, given a pool and whether the kubelet's directory is read-only. */}}
+{{/* The mounts of the node's directories, given a pool and whether the kubelet's directory is read-only. */}}
 {{- define "pinfold.hostMounts" -}}
 {{- $pool := first . -}}
 - {name: state, mountPath: {{ ($pool.config.state).directory | default "/var/lib/pinfold" }}}

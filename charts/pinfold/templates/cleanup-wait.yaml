@@ -1,5 +1,5 @@
 {{- if .Values.cleanup.enabled -}}
-# Helm waits for a Job, but not for a DaemonSet. This Job ends when every node is released.
+# Helm waits for a Job, but not for a DaemonSet. This Job completes when every node is released.
 apiVersion: batch/v1
 kind: Job
 metadata:

@@ -1,6 +1,6 @@
 {{- if .Values.cleanup.enabled }}
 {{- $hook := dict "helm.sh/hook" "post-delete" "helm.sh/hook-delete-policy" "before-hook-creation,hook-succeeded,hook-failed" -}}
-# Returns all CPUs to all containers after pinfold was deleted, and removes its state and reports. A pod is ready once its
+# Unpins all containers after pinfold was deleted, and removes its state and reports. A pod is ready once its
 # node is done. It changes nothing while a DaemonSet of agents exists.
 apiVersion: v1
 kind: ServiceAccount
@@ -31,7 +31,7 @@ roleRef: {apiGroup: rbac.authorization.k8s.io, kind: ClusterRole, name: pinfold-
 subjects:
   - {kind: ServiceAccount, name: pinfold-cleanup, namespace: {{ .Release.Namespace }}}
 {{- range $pool := include "pinfold.pools" . | fromJsonArray }}
-{{- /* Only what locates the cgroups, so that a release with an invalid policy can still be removed. */}}
+{{- /* Only the settings that locate the cgroups, so that a release with an invalid policy can still be removed. */}}
 {{- $config := pick $pool.config "cpuCFSQuota" "sources" }}
 {{- $_ := set $config "enforcement" (pick $pool.config.enforcement "backend" "containersOnly" "kubeletCgroupRoot" "runtimeEndpoint") }}
 {{- with ($pool.config.node).kubeletRoot }}{{ $_ := set $config "node" (dict "kubeletRoot" .) }}{{ end }}

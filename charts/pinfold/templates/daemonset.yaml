@@ -34,7 +34,7 @@ spec:
         {{- with $.Values.podLabels }}{{ toYaml . | nindent 8 }}{{ end }}
       annotations:
         kubectl.kubernetes.io/default-container: pinfold
-        pinfold.dev/tolerate-missing: "true" # for a runtime that requires pinfold (docs/concepts/guarantees.md)
+        pinfold.dev/tolerate-missing: "true" # for a runtime that requires pinfold; see `pinfold docs guarantees`
         # A copy of the ConfigMap, so that a change starts a rollout. An agent that the rollout has not reached uses it
         # if it restarts while the ConfigMap is invalid.
         pinfold.dev/config: {{ toYaml $pool.config | printf "%s\n" | quote }}

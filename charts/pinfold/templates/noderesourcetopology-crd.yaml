@@ -3,8 +3,8 @@
 {{- $annotations := dig "metadata" "annotations" dict $existing }}
 {{- $isOwn := and (eq (get $annotations "meta.helm.sh/release-name") .Release.Name) (eq (get $annotations "meta.helm.sh/release-namespace") .Release.Namespace) }}
 {{- if and .Values.crd.create (include "pinfold.features" . | fromJson).topology (or (not $existing) $isOwn) -}}
-# NodeResourceTopology as pinfold writes it, for clusters that do not have the definition yet. Where a scheduler plugin or node feature
-# discovery brings its own, use that one.
+# The NodeResourceTopology CRD, for clusters that do not have it yet. If a scheduler plugin or Node Feature Discovery
+# installs this CRD, use that one instead.
 apiVersion: apiextensions.k8s.io/v1
 kind: CustomResourceDefinition
 metadata:

@@ -187,7 +187,7 @@ class QueueService:
         """Remove the socket and stop the server. Requests in flight are canceled after one second."""
         self._loop.run(self._stop())
 
-    def show(self, *, ready: bool) -> None:
+    def set_ready(self, *, ready: bool) -> None:
         """Set the status that the gRPC health service reports."""
         serving = health_pb2.HealthCheckResponse
         status = serving.SERVING if ready else serving.NOT_SERVING

@@ -112,7 +112,7 @@ class KindWatch:
         )
         self.worker = self._follower.worker
 
-    def now(self) -> tuple[bool, int]:
+    def progress(self) -> tuple[bool, int]:
         """Return whether the initial list is complete, and the number of changes so far."""
         with self._lock:
             return self._listed, self._changes
@@ -146,7 +146,7 @@ class KindWatch:
             dirty, self._dirty = self._dirty, set()
             return {uid: pod if isinstance(pod := self._objects.get(uid), Pod) else None for uid in dirty}
 
-    def put_back(self, uids: Iterable[str]) -> None:
+    def requeue(self, uids: Iterable[str]) -> None:
         """Requeue these UIDs, so that the next `drain` returns them again."""
         with self._lock:
             self._dirty.update(uids)

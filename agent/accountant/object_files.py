@@ -143,7 +143,7 @@ def _next_token(text: str, position: int) -> tuple[str, int]:
 _CONTENT = re.compile(r"[^ \t\r\n\x1e]")  # \x1e separates JSON texts (RFC 7464)
 
 
-class Places:
+class LineIndex:
     """An index of the lines on which named objects and their keys appear in a text.
 
     It is a name search for error messages only, accurate for kubectl output and typical handwritten manifests. The

@@ -72,16 +72,16 @@ class ClusterObjects:
 
     def is_listed(self) -> bool:
         """Return whether every kind was listed."""
-        return all(watch.now()[0] for watch in self._all)
+        return all(watch.progress()[0] for watch in self._all)
 
     def changed(self) -> bool:
         """Return whether any object changed since the last `read`."""
-        found = [watch.now() for watch in self._all]
+        found = [watch.progress() for watch in self._all]
         return all(listed for listed, _ in found) and [changes for _, changes in found] != self._seen
 
     def read(self) -> QueueObjects | None:
         """Return the current objects other than pods, plus errors for invalid pods; None until every kind is listed."""
-        found = [watch.now() for watch in self._all]
+        found = [watch.progress() for watch in self._all]
         if not all(listed for listed, _ in found):
             return None
         self._seen = [changes for _, changes in found]
@@ -109,7 +109,7 @@ class ClusterObjects:
     def _restart_watch(self, watch: KindWatch) -> KindWatch:
         watch.worker.stop()
         found = self._watch(watch.kind)
-        found.put_back(watch.uids())
+        found.requeue(watch.uids())
         found.worker.start()
         return found
 
@@ -125,10 +125,10 @@ class ClusterObjects:
         """Return the resourceVersion up to which all pod events were received."""
         return 0 if self._pods is None else self._pods.version()
 
-    def put_back(self, changes: PodChanges) -> None:
+    def requeue(self, changes: PodChanges) -> None:
         """Requeue pod changes that could not be applied, so that `pods` returns their latest state again."""
         if self._pods is not None:
-            self._pods.put_back(changes)
+            self._pods.requeue(changes)
         self._seen = []
 
 
@@ -255,7 +255,7 @@ class QueueIntake:
             self._service.take_objects(objects, pods)
         except BaseException:
             if self._cluster is not None and pods is not None:
-                self._cluster.put_back(pods)
+                self._cluster.requeue(pods)
             raise
 
 

@@ -51,7 +51,7 @@ from agent.queues.scheduler.simulation import simulate
 Standby = Callable[[], str]  # returns why this replica is a standby, or "" if it is the leader
 
 
-PATIENCE_SECONDS = 5.0  # how long a reclaim search or simulation waits for the previous one
+SEARCH_WAIT_SECONDS = 5.0  # how long a reclaim search or simulation waits for the previous one
 
 
 class StandbyError(AgentError):
@@ -215,7 +215,7 @@ class QueueQuestions:
 
     @contextmanager
     def _search_lock(self) -> Iterator[None]:
-        if not self._searching.acquire(timeout=PATIENCE_SECONDS):
+        if not self._searching.acquire(timeout=SEARCH_WAIT_SECONDS):
             raise BusyError("too many concurrent reclaim or simulate requests")
         try:
             yield

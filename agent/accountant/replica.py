@@ -120,7 +120,7 @@ class Replica:
 
     def _is_eligible(self) -> bool:
         """Return whether this replica may lead. With forwarding, a leader that cannot check resizes steps down."""
-        return self._forwarding is None or (not self._draining and self._service.can_answer())
+        return self._forwarding is None or (not self._draining and self._service.can_lead())
 
     def _is_catching_up(self) -> bool:
         until, event = self._wait

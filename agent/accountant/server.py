@@ -28,7 +28,7 @@ from agent.accountant.replica import Forwarding, Replica
 from agent.accountant.service import AccountantService, Clock, steady_clock
 from agent.accountant.store import AccountantStore
 from agent.accountant.webhook import PATH as WEBHOOK_PATH
-from agent.accountant.webhook import WEBHOOK_LIMITS, HolderReviews, ResizeWebhook
+from agent.accountant.webhook import WEBHOOK_LIMITS, ResizeWebhook, ReviewForwarder
 from agent.config.load import ConfigError
 from agent.config.schema import QueuesAPISection, QueuesGRPCSection, QueuesSection, QueuesWebhookSection
 from agent.kube.access_reviews import AccessReviews
@@ -218,14 +218,14 @@ class QueueServer:
             self._listen(HTTPServer(loop, "", 0, routes, _API_LIMITS, posts=posts, socket=access))
         self._serve_grpc(section.grpc, questions, forward)
 
-    def _reviewer(self, holder: HolderReviews | None = None) -> LoopPosting:
+    def _reviewer(self, holder: ReviewForwarder | None = None) -> LoopPosting:
         """Return an admission review handler for use on a single event loop."""
         return ResizeWebhook(
             self.service,
             self.counters,
             fail_open=self._section.failOpen,
             standby=self._replica.standby,
-            ask_holder=None if holder is None else holder.ask,
+            forward_review=None if holder is None else holder.review,
             known_pods_only=self._section.webhook.knownPodsOnly,
         ).posting()
 
@@ -234,7 +234,7 @@ class QueueServer:
     ) -> None:
         if not section.port:
             return
-        holder = None if forward is None else HolderReviews(forward)
+        holder = None if forward is None else ReviewForwarder(forward)
         if holder is not None:
             self._stack.callback(holder.threads.shutdown, cancel_futures=True)
         tls = ServerTLS(Path(section.certificate), Path(section.key), _path(section.clientCA))
@@ -289,7 +289,7 @@ class QueueServer:
         self._stack.callback(server.stop)
         self._servers.append(server)
 
-    def take_local(self, report: NodeReport) -> None:
+    def apply_local_report(self, report: NodeReport) -> None:
         """Apply a full report from the embedding agent. Its node never becomes stale while the agent is running."""
         self._local_node = report.node
         self.service.take_report(report)
@@ -318,7 +318,7 @@ class QueueServer:
     def _update_grpc_health(self) -> None:
         """Push the readiness to the gRPC health service, which does not poll."""
         if self.grpc is not None:
-            self.grpc.show(ready=self.health_checks.is_ready())
+            self.grpc.set_ready(ready=self.health_checks.is_ready())
 
     def _tick(self) -> None:
         if self._local_node:
@@ -353,5 +353,5 @@ class LocalQueues:
         self._server = server
 
     def deliver(self, report: Occupancy, since: float) -> bool:
-        self._server.take_local(report_of_occupancy(report))
+        self._server.apply_local_report(report_of_occupancy(report))
         return True

@@ -14,14 +14,14 @@ from concurrent.futures import Future
 from contextlib import suppress
 from dataclasses import dataclass
 
-from agent.accountant.store import SLOW_SECONDS, AccountantStore, Kept, LedgerJournal, StoreError
+from agent.accountant.store import SLOW_SECONDS, AccountantStore, JournalStatus, LedgerJournal, StoreError
 from agent.bounded_calls import BoundedCalls
 from agent.formats.queue_objects import QueueObjects
 from agent.log import say
 from agent.model.pod import Pod
 from agent.model.queue import ResourceQuantities
 from agent.queues.accounting.accountant import Accountant, AccountantOptions
-from agent.queues.accounting.known_objects import PodChanges, compare, in_steps
+from agent.queues.accounting.known_objects import PodChanges, compare, in_batches
 from agent.queues.accounting.ledger import Reservation
 from agent.queues.accounting.node_report import NodeReport
 from agent.queues.accounting.resize_check import Unready, decide, is_known, refuse_growth
@@ -103,10 +103,10 @@ class AccountantService:
         now = self._clock()
         if self.options.ledger is not None:
             self._accountant.ledger, kept = store.load_ledger()
-            if kept is not Kept.WHOLE:
+            if kept is not JournalStatus.WHOLE:
                 self._accountant.rebuild_ledger(now)
             self._accountant.ledger_watch.unreadable_at = now - store.seconds_since_loss()
-            if kept is Kept.NONE:
+            if kept is JournalStatus.NONE:
                 self._accountant.ledger_watch.begin_empty()
             self._journal = LedgerJournal(store)
             self._journal.start()
@@ -136,7 +136,7 @@ class AccountantService:
             lost = self._accountant.ledger_watch.is_lost(self._clock())
             return None if lost else self._accountant.ledger.reservations
 
-    def can_answer(self) -> bool:
+    def can_lead(self) -> bool:
         """Return whether the objects are current and reservations can be stored. Never blocks."""
         in_sync = self._accountant.objects_seen is not None and not self._accountant.is_outdated(self._clock())
         return in_sync and not self.store_problem
@@ -156,7 +156,7 @@ class AccountantService:
             known = self._accountant.known  # only this method modifies it
             changes = compare(known, known.objects if objects is None else objects)
             # Apply the initial list in one step, or a part of it would be mistaken for the whole cluster.
-            for step, some in in_steps(changes, pods, _BATCH_SIZE) if self.has_objects else [(changes, pods)]:
+            for step, some in in_batches(changes, pods, _BATCH_SIZE) if self.has_objects else [(changes, pods)]:
                 with self._lock:
                     gone = self._accountant.take_objects(step, self._clock(), some)
                     self._changed()

@@ -51,7 +51,7 @@ class StoreError(AgentError):
         super().__init__(f"{path}: {why}", hint=hint)
 
 
-class Kept(StrEnum):
+class JournalStatus(StrEnum):
     """The condition of the journal at startup. A last line truncated by a crash does not count as DAMAGED."""
 
     WHOLE = "whole"
@@ -105,9 +105,9 @@ class AccountantStore:
             if descriptor >= 0:
                 os.close(descriptor)
 
-    def load_ledger(self) -> tuple[Ledger, Kept]:
+    def load_ledger(self) -> tuple[Ledger, JournalStatus]:
         """Load the ledger and return it with the journal's condition. Raises StoreError on an I/O error."""
-        found, damage, kept = dict[str, Reservation](), list[str](), Kept.NONE
+        found, damage, kept = dict[str, Reservation](), list[str](), JournalStatus.NONE
         try:
             if self._journal.exists():
                 with self._journal.open("rb") as stream:
@@ -116,10 +116,16 @@ class AccountantStore:
                 found, damage = dict(content.found), list(content.damage)
                 if len(data) > _MAX_JOURNAL:
                     damage.append(f"the file is larger than {_MAX_JOURNAL} bytes")
-                kept = Kept.NEWER if content.newer_schema else Kept.DAMAGED if damage else Kept.WHOLE
+                kept = (
+                    JournalStatus.NEWER
+                    if content.newer_schema
+                    else JournalStatus.DAMAGED
+                    if damage
+                    else JournalStatus.WHOLE
+                )
                 if content.torn and not damage:  # a write truncated by a crash was never acknowledged
                     say(log, logging.WARNING, "truncated last ledger line ignored", file=self._journal)
-            if kept is Kept.NEWER:
+            if kept is JournalStatus.NEWER:
                 aside = self._journal.rename(self._backup_path(kept))
                 facts = {"schema": content.newer_schema, "supported": SCHEMA, "kept_as": aside}
                 hint = "its reservations are unknown, so upsizes are not checked until they have expired; see failOpen"
@@ -144,12 +150,12 @@ class AccountantStore:
     def seconds_since_loss(self) -> float:
         """Return the time since an unreadable journal was last set aside, also by an earlier process; infinity if never."""
         times = [-inf]
-        for kept in (Kept.DAMAGED, Kept.NEWER):
+        for kept in (JournalStatus.DAMAGED, JournalStatus.NEWER):
             with contextlib.suppress(FileNotFoundError):
                 times.append(self._backup_path(kept).stat().st_ctime)  # set by the rename
         return max(0.0, time.time() - max(times))
 
-    def _backup_path(self, kept: Kept) -> Path:
+    def _backup_path(self, kept: JournalStatus) -> Path:
         return self._journal.with_name(f"ledger.jsonl.{kept}")
 
     @property

@@ -57,7 +57,7 @@ class ResizeWebhook:
 
     fail_open: if a resize cannot be checked or decoded, admit it with a warning, as KAI does; False rejects it.
     standby: returns why this replica is a standby, or "" if it is the leader. A standby does not check upsizes.
-    ask_holder: forwards a review to the leader; returns None if this replica has become the leader, or raises StandbyError.
+    forward_review: forwards a review to the leader; returns None if this replica has become the leader, or raises StandbyError.
     known_pods_only: do not check or reserve an upsize for a pod that the API server watch has not seen.
     """
 
@@ -68,10 +68,10 @@ class ResizeWebhook:
         *,
         fail_open: bool = True,
         standby: Callable[[], str] = lambda: "",
-        ask_holder: Callable[[Request], Awaitable[Response | None]] | None = None,
+        forward_review: Callable[[Request], Awaitable[Response | None]] | None = None,
         known_pods_only: bool = False,
     ) -> None:
-        self._ask_holder = ask_holder
+        self._forward_review = forward_review
         self._known_pods_only = known_pods_only
         self._service = service
         self._counters = counters
@@ -94,9 +94,9 @@ class ResizeWebhook:
         answer, reason = await self._decide(review)
         if reason == STANDBY and request.forwarded:
             return Response(f"{self._standby()}\n", status=HTTPStatus.MISDIRECTED_REQUEST)
-        if reason == STANDBY and self._ask_holder is not None:
+        if reason == STANDBY and self._forward_review is not None:
             try:
-                if (forwarded := await self._ask_holder(request)) is not None:
+                if (forwarded := await self._forward_review(request)) is not None:
                     return forwarded  # the holder has counted and logged it
             except StandbyError:  # the details name replicas and addresses, so only the log and /readyz show them
                 answer = self._unavailable(f"{review.namespace}/{review.name}", _NO_HOLDER)
@@ -107,7 +107,7 @@ class ResizeWebhook:
         body = encode_answer(review.uid, answer, review.version)
         self._counters.observe(REVIEW_SECONDS, time.perf_counter() - begin)
         # close the connection, so that the next review may reach a replica that can check it
-        last = reason in (STANDBY, UNREADY) or (self._ask_holder is None and bool(self._standby()))
+        last = reason in (STANDBY, UNREADY) or (self._forward_review is None and bool(self._standby()))
         return Response(body, JSON, last=last)
 
     async def _decide(self, review: AdmissionRequest) -> tuple[AdmissionAnswer, str]:
@@ -136,7 +136,7 @@ class ResizeWebhook:
         why = why or self._standby()  # check again: leadership may have expired during the write
         # the holder may know a pod group that a standby has not seen yet
         no_group = verdict.answer.reason is ResizeReason.POD_GROUP_NOT_FOUND and bool(verdict.answer.delta)
-        if why and (verdict.answer.reason in LEADER_ONLY_REASONS or (no_group and self._ask_holder is not None)):
+        if why and (verdict.answer.reason in LEADER_ONLY_REASONS or (no_group and self._forward_review is not None)):
             return self._unavailable(old.namespaced_name, why), STANDBY
         if unknown and (verdict.answer.reason in LEADER_ONLY_REASONS or no_group):
             return self._unavailable(old.namespaced_name, Unready.POD_UNKNOWN.value), UNREADY
@@ -197,14 +197,14 @@ def _admission_response(verdict: ReviewResult) -> AdmissionAnswer:
     return AdmissionAnswer(found.allowed, "" if found.allowed else found.message, audit=audit)
 
 
-class HolderReviews:
+class ReviewForwarder:
     """A forwarder of reviews from a standby to the leader, with dedicated threads so that queries cannot delay it."""
 
     def __init__(self, forward: Forward) -> None:
         self._forward = forward
         self.threads = ThreadPoolExecutor(_FORWARDING_THREADS, "forward-reviews")
 
-    async def ask(self, request: Request) -> Response | None:
+    async def review(self, request: Request) -> Response | None:
         """Forward a review, and return the leader's response or None if this replica has become the leader."""
         arguments = replace(request, path=REVIEW_PATH), time.monotonic() + WAIT_SECONDS, WAIT_SECONDS
         try:

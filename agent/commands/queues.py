@@ -18,7 +18,7 @@ import click
 from click.core import ParameterSource
 
 from agent.accountant.client import QueueClient, QueueServerError, ServerAddress
-from agent.accountant.object_files import ObjectFileError, ObjectFiles, Places, read_objects, read_text
+from agent.accountant.object_files import LineIndex, ObjectFileError, ObjectFiles, read_objects, read_text
 from agent.commands.output import output_option, show, structured
 from agent.errors import BadInputError
 from agent.formats.fields import FieldError
@@ -120,7 +120,7 @@ _RECLAIM = (
 
 
 def server_options(function: _F) -> _F:
-    """Add `--server` and its credential options to a command. `asked_server` parses them."""
+    """Add `--server` and its credential options to a command. `parse_server_options` parses them."""
     file = click.Path(path_type=Path)
     decorated: Any = function
     for option in (
@@ -137,14 +137,14 @@ def server_options(function: _F) -> _F:
     return found
 
 
-def asked_server(values: Mapping[str, Any]) -> tuple[ServerAddress | None, dict[str, Any]]:
+def parse_server_options(values: Mapping[str, Any]) -> tuple[ServerAddress | None, dict[str, Any]]:
     """Return the address given with `--server`, or None without it, and the remaining command parameters."""
     left = dict(values)
     server, *files = (left.pop(name) for name in ("server", "server_ca", "client_cert", "client_key", "token_file"))
     return None if server is None else ServerAddress(server, *files), left
 
 
-def show_answer(text: str, output: str) -> dict[str, Any]:
+def show_response(text: str, output: str) -> dict[str, Any]:
     """Print a response requested with output=both as text or JSON, and return its JSON document.
 
     Raises QueueServerError if the response is malformed.
@@ -159,7 +159,7 @@ def show_answer(text: str, output: str) -> dict[str, Any]:
 
 
 @dataclass(frozen=True, slots=True)
-class Subject:
+class QueueContext:
     """The inputs, options and output format that all queue commands share."""
 
     files: tuple[str, ...]  # "-" is standard input
@@ -224,9 +224,9 @@ class Subject:
         document = encoded()
         show(self.output, {**encode_part(part), **document} if isinstance(document, dict) else document, ())
 
-    def show_answer(self, text: str) -> dict[str, Any]:
+    def show_response(self, text: str) -> dict[str, Any]:
         """Print an accountant's response in the requested output format, and return its JSON document."""
-        return show_answer(text, self.output)
+        return show_response(text, self.output)
 
 
 @dataclass(frozen=True, slots=True)
@@ -250,8 +250,8 @@ def warn(snapshot: Snapshot) -> None:
         click.echo(visible(f"note: {remark}"), err=True)
 
 
-def subject_options(*, reclaim: bool = False, only_files: tuple[str, ...] = ("files",)) -> Callable[[_F], _F]:
-    """Add the options that all queue commands share, and pass them to the command as `subject`.
+def context_options(*, reclaim: bool = False, only_files: tuple[str, ...] = ("files",)) -> Callable[[_F], _F]:
+    """Add the options that all queue commands share, and pass them to the command as `context`.
 
     reclaim: also add the options of the reclaim rules.
     only_files: additional parameters of the command that are a usage error with --server.
@@ -263,7 +263,7 @@ def subject_options(*, reclaim: bool = False, only_files: tuple[str, ...] = ("fi
 
     def decorate(function: _F) -> _F:
         @wraps(function)
-        def with_subject(
+        def with_context(
             *args: Any,
             files: tuple[str, ...],
             total: str | None,
@@ -280,7 +280,7 @@ def subject_options(*, reclaim: bool = False, only_files: tuple[str, ...] = ("fi
             quota_by_priority: bool = False,
             **values: Any,
         ) -> Any:
-            address, values = asked_server(values)
+            address, values = parse_server_options(values)
             if address is not None:
                 _reject_with_server(local_only)
             rules = Profile.parse(profile)
@@ -295,12 +295,12 @@ def subject_options(*, reclaim: bool = False, only_files: tuple[str, ...] = ("fi
             )
             client = None if address is None else QueueClient(address)
             given = frozenset(_SETTABLE[name] for name in _SETTABLE if _is_given(name))
-            subject = Subject(
+            context = QueueContext(
                 (*files, *more), _parse_total(total), options, output, client, given, shard, kubeconfig, usage
             )
-            return function(*args, subject=subject, **values)
+            return function(*args, context=context, **values)
 
-        decorated: Any = server_options(with_subject)
+        decorated: Any = server_options(with_context)
         for option in reversed((*_RULES, *(_RECLAIM if reclaim else ()))):
             decorated = option(decorated)
         found: _F = decorated
@@ -387,7 +387,7 @@ def _with_locations(objects: QueueObjects | None, name: str, read: Callable[[], 
     if not objects.problems and not objects.unknown_keys:
         return objects
     names = {each.name for each in objects.problems if isinstance(each, QueueObjectError)}
-    places = Places(read(), names | {each.name for each in objects.unknown_keys})
+    places = LineIndex(read(), names | {each.name for each in objects.unknown_keys})
 
     def place(kind: str, owner: str, key: str) -> str:
         line = places.line(kind, owner, key)
@@ -432,11 +432,11 @@ def command() -> None:
 
 
 @command.command()
-@subject_options(only_files=("files", "order", "in_quota_priority"))
+@context_options(only_files=("files", "order", "in_quota_priority"))
 @click.option("--queue", "name", help="Show how the fair share of this queue is derived.")
 @click.option("--order", is_flag=True, help="Show the order in which queues are scheduled, and why.")
 @_RECLAIM[0]
-def status(subject: Subject, name: str | None, order: bool) -> int:
+def status(context: QueueContext, name: str | None, order: bool) -> int:
     """Show the allocation, quota, fair share and limit of every queue.
 
     \b
@@ -446,13 +446,13 @@ def status(subject: Subject, name: str | None, order: bool) -> int:
       pinfold queues status --server http://127.0.0.1:9558
       kubectl get queues,podgroups,priorityclasses,pods,nodes -A -o json | pinfold queues status -
     """
-    if subject.client is not None:
+    if context.client is not None:
         path, query = ("/v1/queues", {}) if name is None else ("/v1/queue", {"name": name})
-        if subject.shard:
-            query["shard"] = subject.shard
-        subject.show_answer(subject.client.get(path, **query, output="both"))
+        if context.shard:
+            query["shard"] = context.shard
+        context.show_response(context.client.get(path, **query, output="both"))
         return 0
-    reading = subject.read()
+    reading = context.read()
     snapshot = reading.snapshot
     if name is not None or order:
         warn(snapshot)
@@ -462,7 +462,7 @@ def status(subject: Subject, name: str | None, order: bool) -> int:
                 f"queue {name} is not in the files, or was rejected", hint="omit --queue to list all queues"
             )
         steps = snapshot.fair.derivation(snapshot.tree, name)
-        subject.show(
+        context.show(
             snapshot.part,
             lambda: [encode_step(step) for step in steps],
             lambda: fair_share_lines(snapshot.tree, snapshot.shares, snapshot.fair, name),
@@ -470,15 +470,15 @@ def status(subject: Subject, name: str | None, order: bool) -> int:
         return reading.status(0)
     if order:
         turns = queue_order(snapshot.tree, snapshot.jobs, snapshot.shares, snapshot.total, reading.options)
-        subject.show(snapshot.part, lambda: encode_order(turns), lambda: order_lines(turns))
+        context.show(snapshot.part, lambda: encode_order(turns), lambda: order_lines(turns))
         return reading.status(0)
     found = list(violations(snapshot.shares, reading.options.profile))
-    subject.show(snapshot.part, lambda: encode_snapshot(snapshot, found), lambda: status_lines(snapshot, found))
+    context.show(snapshot.part, lambda: encode_snapshot(snapshot, found), lambda: status_lines(snapshot, found))
     return reading.status(0)
 
 
 @command.command("check-resize")
-@subject_options(only_files=("strict", "scheduler_name"))
+@context_options(only_files=("strict", "scheduler_name"))
 @click.option("--pod", "name", required=True, metavar="[NAMESPACE/]NAME", help="Pod to resize.")
 @click.option(
     "--set",
@@ -495,7 +495,7 @@ def status(subject: Subject, name: str | None, order: bool) -> int:
     default=SCHEDULER_NAME,
     help="Name of the KAI scheduler. Pods of other schedulers are not checked.",
 )
-def check_resize(subject: Subject, name: str, sizes: tuple[str, ...], strict: bool, scheduler_name: str) -> int:
+def check_resize(context: QueueContext, name: str, sizes: tuple[str, ...], strict: bool, scheduler_name: str) -> int:
     """Check whether a pod's queues allow an in-place resize.
 
     If they do not, show the queue that rejects it and exit with status 1. A queue's allocation is the sum of its pods
@@ -506,21 +506,21 @@ def check_resize(subject: Subject, name: str, sizes: tuple[str, ...], strict: bo
       pinfold queues check-resize cluster.yaml --pod prod/web --set main.cpu=4 --set main.memory=8Gi
       kubectl get pod web -n prod -o json | pinfold queues check-resize - --pod prod/web --set main.cpu=4 --server http://127.0.0.1:9558
     """
-    if subject.client is not None:
+    if context.client is not None:
         wanted = _parse_sizes(sizes)
         question: dict[str, object] = {"pod": _with_namespace(name), "set": wanted}
-        if subject.files:
-            before = _find_pod(subject.objects().pods, name)
+        if context.files:
+            before = _find_pod(context.objects().pods, name)
             question = {"oldPod": encode_pod(before), "newPod": encode_pod(resized(before, wanted))}
-        text = subject.client.post("/v1/check-resize", question, output="both")
-        return 0 if subject.show_answer(text)["allowed"] else 1
-    objects = subject.objects()
-    objects = completed(objects, part_of(objects), subject.options.profile, time.time())
+        text = context.client.post("/v1/check-resize", question, output="both")
+        return 0 if context.show_response(text)["allowed"] else 1
+    objects = context.objects()
+    objects = completed(objects, part_of(objects), context.options.profile, time.time())
     old = _find_pod(objects.pods, name)
     alone = len(objects.pods) == 1
-    part = Part(settings=part_of(objects, subject.shard).settings)  # the resize check uses the queues of all shards
-    options = subject.options.with_settings(part.settings, subject.given)
-    snapshot = take_snapshot(replace(objects, pods=()) if alone else objects, options, subject.total, part)
+    part = Part(settings=part_of(objects, context.shard).settings)  # the resize check uses the queues of all shards
+    options = context.options.with_settings(part.settings, context.given)
+    snapshot = take_snapshot(replace(objects, pods=()) if alone else objects, options, context.total, part)
     charges: Mapping[str, QueueCharge] | None = None
     if not alone:
         charges = {each: share_charge(share) for each, share in snapshot.shares.items()}
@@ -534,12 +534,12 @@ def check_resize(subject: Subject, name: str, sizes: tuple[str, ...], strict: bo
         old, resized(old, _parse_sizes(sizes)), snapshot.directory, resize, charges, preemptible=preemptible
     )
     warn(snapshot)
-    subject.show(Part(), lambda: encode_resize(answer), lambda: resize_lines(answer))
+    context.show(Part(), lambda: encode_resize(answer), lambda: resize_lines(answer))
     return QueueFiles(objects, snapshot, options).status(0 if answer.allowed else 1)
 
 
 @command.command()
-@subject_options(reclaim=True)
+@context_options(reclaim=True)
 @click.option(
     "--job",
     "name",
@@ -547,7 +547,7 @@ def check_resize(subject: Subject, name: str, sizes: tuple[str, ...], strict: bo
     metavar="[NAMESPACE/]PODGROUP",
     help="Name of the pod group, its workload or one of its pods.",
 )
-def reclaim(subject: Subject, name: str) -> int:
+def reclaim(context: QueueContext, name: str) -> int:
     """Show whether a job is scheduled in the next cycle, and which pods are evicted for it.
 
     If the job is not scheduled, show the reason and exit with status 1.
@@ -556,11 +556,11 @@ def reclaim(subject: Subject, name: str) -> int:
     Examples:
       pinfold queues reclaim cluster.yaml --job research/train-7 --in-quota-priority
     """
-    if subject.client is not None:
-        asked = {"job": _with_namespace(name), **subject.flags()}
-        text = subject.client.post("/v1/reclaim", asked, output="both")
-        return 0 if subject.show_answer(text)["possible"] else 1
-    reading = subject.read(name)
+    if context.client is not None:
+        asked = {"job": _with_namespace(name), **context.flags()}
+        text = context.client.post("/v1/reclaim", asked, output="both")
+        return 0 if context.show_response(text)["possible"] else 1
+    reading = context.read(name)
     snapshot = reading.snapshot
     warn(snapshot)
     job = _find_job(reading, name)
@@ -574,14 +574,14 @@ def reclaim(subject: Subject, name: str) -> int:
         reading.options,
         time.time(),
     )
-    subject.show(snapshot.part, lambda: encode_answer(found), lambda: answer_lines(found))
+    context.show(snapshot.part, lambda: encode_answer(found), lambda: answer_lines(found))
     return reading.status(0 if found.event is not None else 1)
 
 
 @command.command("simulate")
-@subject_options(reclaim=True)
+@context_options(reclaim=True)
 @click.option("--rounds", type=click.IntRange(1, 10_000), default=100, help="Maximum number of scheduling cycles.")
-def simulate_command(subject: Subject, rounds: int) -> int:
+def simulate_command(context: QueueContext, rounds: int) -> int:
     """Simulate scheduling cycles until the allocations are stable.
 
     The exit status is 1 if jobs evict each other in an endless loop.
@@ -590,17 +590,17 @@ def simulate_command(subject: Subject, rounds: int) -> int:
     Examples:
       pinfold queues simulate cluster.yaml --in-quota-priority
     """
-    if subject.client is not None:
-        text = subject.client.post("/v1/simulate", {"rounds": rounds, **subject.flags()}, output="both")
-        return 1 if subject.show_answer(text)["looped"] else 0
-    reading = subject.read()
+    if context.client is not None:
+        text = context.client.post("/v1/simulate", {"rounds": rounds, **context.flags()}, output="both")
+        return 1 if context.show_response(text)["looped"] else 0
+    reading = context.read()
     snapshot = reading.snapshot
     warn(snapshot)
     outcome = simulate(
         snapshot.tree, snapshot.jobs, snapshot.total, reading.options, rounds, snapshot.room, time.time()
     )
     counts = Counter(back.kind.value for event in outcome.events for back in event.take_backs)
-    subject.show(
+    context.show(
         snapshot.part,
         lambda: encode_outcome(outcome, counts),
         lambda: simulation_lines(snapshot.tree, outcome, counts),

@@ -1,4 +1,4 @@
-"""An API server for accountants: lists and watches, a Lease, TokenReviews and SubjectAccessReviews."""
+"""A fake API server for accountant tests, with lists, watches, a Lease, TokenReviews and SubjectAccessReviews."""
 
 from __future__ import annotations
 
@@ -18,10 +18,10 @@ Object = dict[str, Any]
 
 
 class APIServer:
-    """A token is ACCOUNT/NODE/AUDIENCE, and valid unless it begins with "invalid".
+    """A fake API server. A token has the form ACCOUNT/NODE/AUDIENCE, and is valid unless it starts with "invalid".
 
-    rules: what each ServiceAccount may do, such as "get queues" or "get /metrics"; "*" is everything.
-    generated: for large lists, by kind: the number of objects, and a function that makes one.
+    rules: the permissions of each ServiceAccount, such as "get queues" or "get /metrics"; "*" allows everything.
+    generated: for large lists, by kind: the number of objects, and a function that builds one.
     """
 
     def __init__(self, *objects: Object) -> None:
@@ -34,7 +34,7 @@ class APIServer:
         self._objects: dict[tuple[str, str], Object] = {}
         self._events: list[tuple[str, Object]] = []
         self._changed = threading.Condition()
-        self._held: set[int] = set()  # watches that deliver nothing for now
+        self._held: set[int] = set()  # watches that are paused
         self._pod_watches: list[int] = []
         self._closed = False
         for each in objects:

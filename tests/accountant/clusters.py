@@ -24,7 +24,7 @@ CORES = {"cpu": Quantity.parse("64"), "memory": Quantity.parse("256Gi")}
 
 
 class Clock:
-    """Time that tests move."""
+    """A manually advanced clock."""
 
     def __init__(self) -> None:
         self.now = 1_000_000.0
@@ -60,7 +60,7 @@ def node(name: str) -> dict[str, Any]:
 
 
 def cluster(limit: float = 10_000) -> QueueObjects:
-    """dept > leaf; one pod group in leaf, one node."""
+    """Return a cluster with the queues dept > leaf, one pod group in leaf, and one node."""
     return decode_objects([queue("dept"), queue("leaf", "dept", limit), pod_group("pg", "leaf"), node("n1")])
 
 
@@ -79,7 +79,10 @@ def service(
 def report(
     generation: int, cores: Mapping[str, float], *, node_name: str = "n1", base: int | None = None
 ) -> NodeReport:
-    """cores: what pods of the pod group occupy, by UID."""
+    """Build a node report.
+
+    cores: the cores allocated to each pod of the pod group, by UID.
+    """
     pods = {uid: reported(uid, count) for uid, count in cores.items()}
     before = None if base is None else (EPOCH, base)
     return NodeReport(node_name, (EPOCH, generation), before, pods, allocatable={} if before else CORES)
@@ -124,7 +127,7 @@ def trusting(ca: Path, client: tuple[Path, Path] | None = None) -> ssl.SSLContex
 
 
 def post(connection: http.client.HTTPConnection, path: str, body: bytes) -> tuple[int, Any]:
-    """Status and the decoded answer, or its text where it is no JSON."""
+    """Send a POST request, and return the status with the decoded body, or its text if it is not JSON."""
     connection.request("POST", path, body, {"Content-Type": "application/json"})
     answer = connection.getresponse()
     text = answer.read().decode()

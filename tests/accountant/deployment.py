@@ -1,4 +1,4 @@
-"""Accountants as processes, configured like the shipped Deployment, beside one API server."""
+"""Accountant processes that share one API server and are configured like the shipped Deployment."""
 
 from __future__ import annotations
 
@@ -57,7 +57,7 @@ class Deployment:
         return found
 
     def call(self, replica, path, body=None, *, token="", certificate=None):
-        """The status and text of a request to the `api` port."""
+        """Send a request to the `api` port, and return the status and body."""
         context = trusting(self.ca.certificate, certificate and (certificate.certificate, certificate.key))
         with closing(http.client.HTTPSConnection("127.0.0.1", replica.api_port, timeout=30, context=context)) as line:
             content = json.dumps(body).encode() if isinstance(body, dict) else body
@@ -69,7 +69,7 @@ class Deployment:
 
 @contextmanager
 def deployed(directory, *, pods=2, limit=10) -> Iterator[Deployment]:
-    """Pods p0, p1... of one core each on node n1, in a queue with a limit of so many cores."""
+    """Set up one-core pods p0, p1, ... on node n1, in a queue with a limit of `limit` cores."""
     objects = [queue("dept"), queue("leaf", "dept", limit * 1000), pod_group("pg", "leaf"), node("n1"), node("n2")]
     with (
         APIServer(*objects, *(running_pod(f"p{each}", 1) for each in range(pods))).running() as api,

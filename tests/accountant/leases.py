@@ -1,4 +1,4 @@
-"""A Lease behind HTTP as an API server keeps it, and the ways in which one misbehaves."""
+"""A fake Lease endpoint of the API server, with fault injection."""
 
 from __future__ import annotations
 
@@ -16,7 +16,11 @@ PATH = "/apis/coordination.k8s.io/v1/namespaces/pinfold/leases"
 
 @dataclass
 class LeaseStore:
-    """objects: Leases by path. trouble: may answer a request itself, and then says True."""
+    """The Lease storage of a fake API server.
+
+    objects: the Leases by path.
+    trouble: a fault hook that returns True if it handled the request itself.
+    """
 
     objects: dict[str, dict[str, Any]] = field(default_factory=dict)
     trouble: Callable[[Asked, Answer], bool] = lambda asked, to: False
@@ -29,7 +33,7 @@ class LeaseStore:
         to.json(*self.apply(asked))
 
     def apply(self, asked: Asked) -> tuple[Any, int]:
-        """The object after the request, and the status."""
+        """Apply a request, and return the resulting object and the HTTP status."""
         with self.lock:
             path = f"{asked.path}/{asked.body['metadata']['name']}" if asked.method == "POST" else asked.path
             found = self.objects.get(path)
@@ -56,7 +60,7 @@ class LeaseStore:
         return str(self.spec(name).get("holderIdentity", ""))
 
     def put(self, holder: str, seconds: int = 15, name: str = "queues", **spec: Any) -> None:
-        """As another candidate writes it; "": as it gives it back."""
+        """Write the Lease as another candidate would. An empty holder releases it."""
         spec = {"acquireTime": "1999-01-01T00:00:00.000000Z", **spec}
         with self.lock:
             self.versions += 1

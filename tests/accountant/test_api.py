@@ -1,4 +1,4 @@
-"""The accountant's API over real connections: what it answers, who may change something, and the page."""
+"""Tests of the accountant's HTTP API over real connections: responses, write permissions and the web page."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ from tests.queues.node_reports import changes
 
 
 class Site:
-    """One accountant behind a unix socket, where everything is allowed."""
+    """One accountant on a unix socket, which needs no authorization."""
 
     def __init__(self, loop: ServingLoop, path: Path, found: AccountantService) -> None:
         self.service, self.counters, self.path = found, Counters(QUEUE_SERIES), path
@@ -66,7 +66,7 @@ def share(site: Site, name: str) -> dict[str, Any]:
     return found
 
 
-def test_a_report_is_acknowledged_and_counts_at_once(site: Site) -> None:
+def test_report_is_acknowledged_and_charged_immediately(site: Site) -> None:
     first = report(1, {"p1": 2.0, "p2": 1.0})
     second = report(2, {"p1": 3.0})
     assert site.post("/v1/reports", json.loads(encode_report(first))) == {
@@ -80,7 +80,7 @@ def test_a_report_is_acknowledged_and_counts_at_once(site: Site) -> None:
     assert site.get("/v1/nodes")["nodes"]["n1"]["generation"] == 2
 
 
-def test_what_was_sent_before_is_not_counted_twice_and_a_gap_asks_for_everything(site: Site) -> None:
+def test_duplicate_report_is_ignored_and_gap_requests_full_report(site: Site) -> None:
     first, second, third = (report(number, {"p1": float(number)}) for number in (1, 2, 3))
     assert site.send(encode_report(changes(first, second))) == "gap"
     assert site.send(encode_report(first)) == "applied"
@@ -91,7 +91,7 @@ def test_what_was_sent_before_is_not_counted_twice_and_a_gap_asks_for_everything
     assert share(site, "leaf")["allocated"]["cpu"] == 3000
 
 
-def test_reports_go_on_after_a_restart_of_the_accountant(loop: ServingLoop, tmp_path: Path) -> None:
+def test_reporting_resumes_after_accountant_restart(loop: ServingLoop, tmp_path: Path) -> None:
     sent = [report(number, {"p1": float(number)}) for number in (1, 2, 3)]
     with AccountantStore(tmp_path / "state") as store:
         site = Site(loop, tmp_path / "q.sock", service(store=store))
@@ -107,7 +107,7 @@ def test_reports_go_on_after_a_restart_of_the_accountant(loop: ServingLoop, tmp_
         site.server.stop()
 
 
-def test_a_node_is_released_by_an_operator(site: Site) -> None:
+def test_administrator_can_release_a_node(site: Site) -> None:
     site.send(encode_report(report(1, {"p1": 2.0})))
     assert site.post("/v1/release", {"node": "n1"}) == {"released": "n1"}
     assert share(site, "leaf")["allocated"]["cpu"] == 0
@@ -115,7 +115,7 @@ def test_a_node_is_released_by_an_operator(site: Site) -> None:
         site.post("/v1/release", {"node": "n9"})
 
 
-def test_one_queue_comes_with_its_path_its_derivation_and_its_jobs(site: Site) -> None:
+def test_queue_response_includes_ancestors_derivation_and_jobs(site: Site) -> None:
     site.send(encode_report(report(1, {"p1": 2.0})))
     found = site.get("/v1/queue", name="leaf")
     assert [each["name"] for each in found["path"]] == ["leaf", "dept"]
@@ -126,7 +126,7 @@ def test_one_queue_comes_with_its_path_its_derivation_and_its_jobs(site: Site) -
         site.get("/v1/queue", name="other")
 
 
-def test_a_what_if_resize_answers_without_reserving(site: Site) -> None:
+def test_what_if_resize_does_not_reserve_quota(site: Site) -> None:
     site.send(encode_report(report(1, {"p1": 4.0})))
     question = {"oldPod": pod("p1", "4"), "newPod": pod("p1", "20")}
     answer = site.post("/v1/check-resize", question)
@@ -144,7 +144,7 @@ def test_pending_reservations_are_shown(site: Site) -> None:
     assert share(site, "leaf")["reserved"]["cpu"] == 2000
 
 
-def test_a_what_if_reclaim_says_who_would_give(loop: ServingLoop, tmp_path: Path) -> None:
+def test_what_if_reclaim_returns_victims(loop: ServingLoop, tmp_path: Path) -> None:
     objects = decode_objects(
         [queue("mine", cpu_quota=40_000), queue("theirs", cpu_quota=10_000), pod_group("pg", "theirs"), node("n1")]
     )
@@ -154,14 +154,14 @@ def test_a_what_if_reclaim_says_who_would_give(loop: ServingLoop, tmp_path: Path
     answer = site.post("/v1/reclaim", asked)
     assert answer["possible"] is False, "a made-up request is in no queue's request, so it has no fair share yet"
     assert answer["canReclaim"]["allowed"] is False
-    with pytest.raises(QueueQuestionError, match="no pod of prod/none"):
+    with pytest.raises(QueueQuestionError, match="prod/none has no pending or running pods"):
         site.post("/v1/reclaim", {"job": "prod/none"})
     with pytest.raises(QueueQuestionError, match="queue other does not exist"):
         site.post("/v1/reclaim", {"queue": "other"})
     site.server.stop()
 
 
-def test_a_simulation_goes_on_from_what_runs(site: Site) -> None:
+def test_simulation_starts_from_running_jobs(site: Site) -> None:
     site.send(encode_report(report(1, {"p1": 4.0})))
     outcome = site.post("/v1/simulate", {"rounds": 5})
     assert (outcome["looped"], outcome["events"], outcome["waiting"]) == (False, [], {})
@@ -171,8 +171,8 @@ def test_a_simulation_goes_on_from_what_runs(site: Site) -> None:
     ("path", "document", "why"),
     [
         ("/v1/simulate", {"rounds": 0}, "rounds: must be 1 to"),
-        ("/v1/reports", {"schema": 9}, "schema: 9 is not read"),
-        ("/v1/check-resize", {"pod": "prod/p1"}, "no such pod is known"),
+        ("/v1/reports", {"schema": 9}, "schema: 9 is not supported"),
+        ("/v1/check-resize", {"pod": "prod/p1"}, "pod not found"),
         ("/v1/check-resize", {"oldPod": 7}, "oldPod: must be a pod"),
         ("/v1/check-resize", [], "must be an object"),
         ("/v1/reclaim", {}, "queue: required"),
@@ -180,18 +180,18 @@ def test_a_simulation_goes_on_from_what_runs(site: Site) -> None:
         ("/v1/release", [], "must be an object"),
     ],
 )
-def test_a_wrong_question_is_answered_by_field(site: Site, path: str, document: Any, why: str) -> None:
+def test_invalid_request_error_names_the_field(site: Site, path: str, document: Any, why: str) -> None:
     with pytest.raises(QueueQuestionError, match=why):
         site.post(path, document)
 
 
-def test_no_server_is_an_error_of_the_environment(tmp_path: Path) -> None:
+def test_unreachable_server_is_an_environment_error(tmp_path: Path) -> None:
     for target in (str(tmp_path / "none.sock"), "http://127.0.0.1:1", "ftp://here"):
-        with pytest.raises(QueueServerError, match=r"none\.sock|127\.0\.0\.1|give http"):
+        with pytest.raises(QueueServerError, match=r"none\.sock|127\.0\.0\.1|expected http"):
             QueueClient(ServerAddress(target)).get("/v1/queues")
 
 
-def test_the_page_shows_the_tree_and_escapes_what_others_wrote(loop: ServingLoop, tmp_path: Path) -> None:
+def test_page_shows_queue_tree_and_escapes_object_names(loop: ServingLoop, tmp_path: Path) -> None:
     evil = "<script>alert(1)</script>"
     named = queue("leaf", "dept", 1000)
     named["spec"]["displayName"] = evil
@@ -211,7 +211,7 @@ def test_the_page_shows_the_tree_and_escapes_what_others_wrote(loop: ServingLoop
     site.server.stop()
 
 
-def test_text_is_what_the_command_shows(site: Site) -> None:
+def test_text_response_matches_command_output(site: Site) -> None:
     site.send(encode_report(report(1, {"p1": 2.0})))
     assert "QUEUE" in site.client.get("/v1/queues", output="text")
     both = site.get("/v1/queues", output="both")
@@ -225,7 +225,7 @@ def metrics(found: AccountantService) -> dict[str, float]:
     return {name: float(value) for name, _, value in lines}
 
 
-def test_metrics_have_kais_names_and_ours(loop: ServingLoop) -> None:
+def test_metrics_include_kai_and_pinfold_names(loop: ServingLoop) -> None:
     found = service(
         objects=decode_objects(
             [queue("dept"), queue("leaf", "dept", 1000, 4000), pod_group("pg", "leaf"), node("n1"), node("n2")]
@@ -248,7 +248,7 @@ def test_metrics_have_kais_names_and_ours(loop: ServingLoop) -> None:
     assert shown["pinfold_queue_in_sync"] == 0
 
 
-def test_beyond_a_socket_reports_need_a_certificate_of_their_node(loop: ServingLoop, tmp_path: Path) -> None:
+def test_reports_over_tcp_require_the_node_certificate(loop: ServingLoop, tmp_path: Path) -> None:
     ca = make_ca(tmp_path)
     server_pair = make_pair(ca, tmp_path, "server", "accountant")
     own = make_pair(ca, tmp_path, "n1", "system:node:n1")

@@ -1,4 +1,4 @@
-"""Who may read, report and release: tokens with RBAC, and certificates with configured permissions."""
+"""Tests of API authorization, for tokens with RBAC and for certificates with configured permissions."""
 
 from __future__ import annotations
 
@@ -64,7 +64,7 @@ def with_tokens(tmp_path_factory):
         (token("pinfold-queues"), set(CALLS)),
     ],
 )
-def test_a_token_may_do_what_rbac_allows(with_tokens, bearer, expected):
+def test_token_permissions_follow_rbac(with_tokens, bearer, expected):
     assert permitted(*with_tokens, token=bearer) == expected
 
 
@@ -75,7 +75,7 @@ def test_a_rejection_names_the_missing_rule(with_tokens):
 
 
 @pytest.mark.long
-def test_without_the_api_server_known_tokens_work_and_others_are_told_to_retry(with_tokens):
+def test_cached_tokens_work_and_new_tokens_get_retry_while_api_server_is_down(with_tokens):
     site, replica = with_tokens
     assert site.call(replica, "/v1/nodes", token=token("reader"))[0] == 200
     site.api.reviews_fail = True
@@ -120,11 +120,11 @@ def test_the_command_line_client_sends_a_token_over_https_only(with_tokens, tmp_
     ],
     ids=["configured", "without auth"],
 )
-def test_a_certificate_may_do_what_the_configuration_allows(tmp_path, auth, dashboard, kubelet):
+def test_certificate_permissions_follow_configuration(tmp_path, auth, dashboard, kubelet):
     with deployed(tmp_path) as site:
         authority = {"clientCA": str(site.ca.certificate)}
         replica = site.start("a", duration=None, auth=auth, api=authority, grpc={})
-        ignored = {"review", "ledger"}  # which exist only with lease.forward
+        ignored = {"review", "ledger"}  # these exist only with lease.forward
         assert permitted(site, replica) - ignored == {"metrics"}
         for name, expected in (("dashboard", dashboard), ("system:node:n1", kubelet)):
             pair = make_pair(site.ca, tmp_path, name.replace(":", "-"), name)
@@ -148,6 +148,6 @@ FORWARD = {"ledger": True, "stateDirectory": "s", "lease": {"forward": {"tokenFi
         ({"webhook": {"knownPodsOnly": True}}, "knownPodsOnly: requires the API server's pods"),
     ],
 )
-def test_a_configuration_that_would_leave_a_port_unchecked_is_rejected(section, message):
+def test_rejects_configuration_with_unauthenticated_port(section, message):
     with pytest.raises(ValidationError, match=message):
         QueuesSection.model_validate(section)

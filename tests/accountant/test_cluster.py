@@ -1,4 +1,4 @@
-"""A live cluster, read once by an account that may read more or less of it."""
+"""Tests of reading a live cluster once, with accounts that have different permissions."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ LISTS = {
     "podgroups": ("PodGroupList", [pod_group("pg", "a")]),
     "priorityclasses": ("PriorityClassList", []),
     "nodes": ("NodeList", [node("n1")]),
-    "pods": ("PodList", None),  # null is an empty list, as Go writes it
+    "pods": ("PodList", None),  # Go encodes an empty list as null
 }
 
 
@@ -29,7 +29,7 @@ def kubeconfig(path: Path, url: str) -> Path:
 
 
 @pytest.mark.parametrize("forbidden", ["", "nodes", "schedulingshards", "queues"])
-def test_what_may_not_be_read_is_named(tmp_path: Path, forbidden: str) -> None:
+def test_forbidden_kinds_are_reported(tmp_path: Path, forbidden: str) -> None:
     def answer(asked: Asked, reply: Answer) -> None:
         kind = asked.path.rpartition("/")[2]
         if kind == forbidden:

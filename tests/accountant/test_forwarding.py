@@ -1,4 +1,4 @@
-"""Every synced replica is ready and forwards to the Lease holder, and no handover lets growth pass unchecked."""
+"""Tests that every synced replica is ready and forwards to the leader, and that no handover admits unchecked growth."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ def outcome(replica, body):
     return 200 if response["allowed"] else response["status"]["code"]
 
 
-def test_a_standby_is_ready_and_gives_the_holders_answers(tmp_path):
+def test_standby_is_ready_and_forwards_leader_responses(tmp_path):
     with deployed(tmp_path) as site:
         holder, standby = two_replicas(site)
         assert outcome(holder, growth("p0", 1, 6)) == 200
@@ -66,7 +66,7 @@ def test_a_standby_is_ready_and_gives_the_holders_answers(tmp_path):
                 stub.GetQueue(v1.GetQueueRequest(name="none"), **options)
 
 
-def test_growth_that_is_admitted_but_not_stored_yet_counts_at_the_next_holder(tmp_path):
+def test_next_leader_counts_admitted_resize_not_yet_stored(tmp_path):
     with deployed(tmp_path) as site:
         holder, standby = two_replicas(site)
         assert outcome(holder, growth("p0", 1, 9)) == 200
@@ -76,7 +76,7 @@ def test_growth_that_is_admitted_but_not_stored_yet_counts_at_the_next_holder(tm
         assert holder.process.wait(30) == 0
 
 
-def test_a_holder_that_cannot_fetch_the_ledger_waits_as_after_a_crash(tmp_path):
+def test_leader_that_cannot_fetch_ledger_waits_as_after_a_crash(tmp_path):
     with deployed(tmp_path) as site:
         site.api.leases.put("an earlier release, without an address", 3600)
         forward = {"address": "127.0.0.1", "tokenFile": str(tmp_path / "token")}
@@ -84,7 +84,7 @@ def test_a_holder_that_cannot_fetch_the_ledger_waits_as_after_a_crash(tmp_path):
             "a", lease={"name": "queues", "namespace": "pinfold", "durationSeconds": 3600, "forward": forward}
         )
         site.api.leases.put("")
-        wait_until(lambda: "waits for resizes" in site.call(replica, "/readyz?verbose")[1])
+        wait_until(lambda: "is waiting for resizes" in site.call(replica, "/readyz?verbose")[1])
         assert outcome(replica, growth("p0")) == 503
 
 
@@ -98,7 +98,7 @@ def test_a_terminating_replica_is_unready_and_still_forwards(tmp_path):
         assert [outcome(holder, growth("p0", 1, cores)) for cores in (10, 9)] == [403, 200]
 
 
-def test_the_next_holder_waits_for_pod_events_that_its_predecessor_has_seen(tmp_path):
+def test_next_leader_waits_for_pod_events_its_predecessor_saw(tmp_path):
     with deployed(tmp_path) as site:
         holder, standby = two_replicas(site)
         with site.api.delaying_last_pod_watch():
@@ -106,13 +106,13 @@ def test_the_next_holder_waits_for_pod_events_that_its_predecessor_has_seen(tmp_
             site.api.put(running_pod("p0", 9, 2))
             wait_until(lambda: not holder.get("/v1/reservations")["reservations"])
             holder.process.send_signal(signal.SIGTERM)
-            wait_until(lambda: "waits for resizes" in site.call(standby, "/readyz?verbose")[1])
+            wait_until(lambda: "is waiting for resizes" in site.call(standby, "/readyz?verbose")[1])
             assert outcome(standby, growth("p1")) == 503
         wait_until(lambda: answers(standby))
         assert outcome(standby, growth("p1")) == 403
 
 
-def test_while_a_killed_holder_has_the_lease_growth_is_retryable_and_shrinks_pass(tmp_path):
+def test_upsizes_are_retryable_and_downsizes_pass_while_killed_leader_holds_lease(tmp_path):
     with deployed(tmp_path) as site:
         holder, standby = two_replicas(site)
         holder.process.kill()
@@ -123,7 +123,7 @@ def test_while_a_killed_holder_has_the_lease_growth_is_retryable_and_shrinks_pas
         assert outcome(standby, growth("p0", 1, 0.5)) == 200
 
 
-def test_a_replica_that_has_not_listed_the_pods_leaves_the_lease_to_one_that_has(tmp_path):
+def test_replica_does_not_acquire_lease_before_listing_pods(tmp_path):
     with deployed(tmp_path) as site, ThreadPoolExecutor() as threads:
         site.api.generated["Pod"] = (1, lambda _: 1 / 0)
         starting = threads.submit(site.start, "a")
@@ -134,7 +134,7 @@ def test_a_replica_that_has_not_listed_the_pods_leaves_the_lease_to_one_that_has
 
 
 @pytest.mark.parametrize("ending", [signal.SIGTERM, signal.SIGKILL], ids=lambda each: each.name)
-def test_racing_resizes_end_exactly_at_the_limit(tmp_path, ending):
+def test_concurrent_resizes_stop_exactly_at_the_limit(tmp_path, ending):
     with deployed(tmp_path, pods=60, limit=100) as site:
         holder, standby = two_replicas(site, duration=6)
         replicas, admitted = itertools.cycle([holder, standby]), []

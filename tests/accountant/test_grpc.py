@@ -1,4 +1,4 @@
-"""The query API over gRPC: what HTTP answers, as messages; errors by code; who may connect."""
+"""Tests of the gRPC query API: parity with HTTP, status codes and authentication."""
 
 from __future__ import annotations
 
@@ -48,7 +48,10 @@ EXAMPLE = Path(__file__).resolve().parents[2] / "examples" / "queues" / "cluster
 
 @dataclass
 class Site:
-    """One accountant behind both transports. why: what `standby` says."""
+    """One accountant that serves both HTTP and gRPC.
+
+    why: the value that `standby` returns.
+    """
 
     accounts: AccountantService
     http: QueueClient
@@ -89,7 +92,7 @@ def without_time(document: dict[str, Any]) -> dict[str, Any]:
 
 
 def same(answer: Message, text: str) -> None:
-    """The message is the JSON, and the JSON the message: nothing is lost or added either way."""
+    """Assert that the gRPC message and the JSON response are equal when converted in either direction."""
     document = without_time(json.loads(text))
     wanted = ParseDict(document, type(answer)())
     if "time" in answer.DESCRIPTOR.fields_by_name:
@@ -102,7 +105,7 @@ def same(answer: Message, text: str) -> None:
 
 
 def busy(options: AccountantOptions | None = None, objects: QueueObjects | None = None) -> AccountantService:
-    """Growth under way, a silent and a missing node, a queue over its limit, pods of no queue."""
+    """Return a cluster with a pending resize, a stale and a missing node, an exceeded limit and pods without a queue."""
     found = service(
         options or AccountantOptions(ledger=LedgerOptions()),
         objects=objects
@@ -124,7 +127,7 @@ def busy(options: AccountantOptions | None = None, objects: QueueObjects | None 
     return found
 
 
-def test_every_answer_is_the_one_that_http_gives(start: Start) -> None:
+def test_grpc_responses_match_http(start: Start) -> None:
     site = start(busy())
     site.accounts.resize(decode_pod(pod("p1", "4")), decode_pod(pod("p1", "5")))
     stub, http = site.stub, site.http
@@ -153,7 +156,7 @@ def test_every_answer_is_the_one_that_http_gives(start: Start) -> None:
 
 
 @pytest.mark.parametrize("cpu", ["4", "5", "12", "3", "4500m"])
-def test_a_what_if_resize_is_the_one_of_http(start: Start, cpu: str) -> None:
+def test_what_if_resize_matches_http(start: Start, cpu: str) -> None:
     site = start(busy())
     old, new = pod("p1", "4"), pod("p1", cpu)
     request = v1.CheckResizeRequest()
@@ -171,7 +174,7 @@ def test_a_what_if_resize_is_the_one_of_http(start: Start, cpu: str) -> None:
 
 
 @pytest.mark.parametrize("flags", [{}, {"queuePriorityInQuotaReclaim": True}, {"forbidTakeBack": True}])
-def test_what_if_reclaims_and_simulations_are_those_of_http(start: Start, flags: dict[str, bool]) -> None:
+def test_what_if_reclaim_and_simulation_match_http(start: Start, flags: dict[str, bool]) -> None:
     objects = decode_objects(yaml.safe_load_all(EXAMPLE.read_text()))
     site = start(service(AccountantOptions(QueueOptions()), objects=objects))
     waiting = [job.name for job in site.accounts.jobs()]
@@ -198,18 +201,18 @@ def code_of(call: Callable[[], object]) -> tuple[grpc.StatusCode, str]:
     return error.code(), error.details()
 
 
-def test_errors_have_a_code_and_name_what_is_wrong(start: Start) -> None:
+def test_errors_have_status_code_and_message(start: Start) -> None:
     site = start(busy())
     stub = site.stub
     status = grpc.StatusCode
     code, text = code_of(lambda: stub.GetQueue(v1.GetQueueRequest(name="other"), timeout=SECONDS))
     assert (code, "no such queue: other" in text) == (status.NOT_FOUND, True)
     code, text = code_of(lambda: stub.Reclaim(v1.ReclaimRequest(job="prod/none"), timeout=SECONDS))
-    assert (code, "no pod of prod/none" in text) == (status.NOT_FOUND, True)
+    assert (code, "prod/none has no pending or running pods" in text) == (status.NOT_FOUND, True)
     code, text = code_of(lambda: stub.Reclaim(v1.ReclaimRequest(queue="other"), timeout=SECONDS))
     assert (code, "queue other" in text) == (status.NOT_FOUND, True)
     code, text = code_of(lambda: stub.CheckResize(v1.CheckResizeRequest(), timeout=SECONDS))
-    assert (code, "no such pod is known" in text) == (status.INVALID_ARGUMENT, True)
+    assert (code, "pod not found" in text) == (status.INVALID_ARGUMENT, True)
     code, text = code_of(lambda: stub.Simulate(v1.SimulateRequest(rounds=100_000), timeout=SECONDS))
     assert (code, "rounds: must be 1 to 1000" in text) == (status.INVALID_ARGUMENT, True)
     negative = v1.ReclaimRequest(queue="leaf", resources=v1.Quantities(cpu=-1))
@@ -220,7 +223,7 @@ def test_errors_have_a_code_and_name_what_is_wrong(start: Start) -> None:
         assert (code, "resources.cpu" in text) == (status.INVALID_ARGUMENT, True)
 
 
-def test_what_is_no_message_or_too_large_is_refused(start: Start) -> None:
+def test_rejects_malformed_or_oversized_message(start: Start) -> None:
     site = start(busy())
     method = site.channel.unary_unary(f"/{SERVICE}/CheckResize", bytes, bytes)
     code, text = code_of(lambda: method(b"\x0a\xff", timeout=SECONDS))
@@ -236,7 +239,7 @@ def test_what_is_no_message_or_too_large_is_refused(start: Start) -> None:
     assert site.stub.GetQueue(v1.GetQueueRequest(name="leaf"), timeout=SECONDS).queue.name == "leaf"
 
 
-def test_before_queues_were_read_nothing_is_answered_but_which_nodes_there_are(start: Start) -> None:
+def test_only_list_nodes_works_before_queues_are_loaded(start: Start) -> None:
     site = start(AccountantService(AccountantOptions(), lambda: 0.0))
     site.accounts.take_report(report(1, {"p1": 4.0}))
     for call in (
@@ -253,7 +256,7 @@ def test_before_queues_were_read_nothing_is_answered_but_which_nodes_there_are(s
     same(site.stub.ListNodes(v1.ListNodesRequest(), timeout=SECONDS), site.http.get("/v1/nodes"))
 
 
-def test_a_replica_that_does_not_answer_says_so_on_both(start: Start) -> None:
+def test_standby_returns_error_on_grpc_and_http(start: Start) -> None:
     site = start(busy())
     site.why[0] = "lease pinfold/queues is held by b"
     code, text = code_of(lambda: site.stub.ListNodes(v1.ListNodesRequest(), timeout=SECONDS))
@@ -261,18 +264,18 @@ def test_a_replica_that_does_not_answer_says_so_on_both(start: Start) -> None:
     assert "held by b" in text
     for path in ("/v1/queues", "/v1/reservations", "/v1/nodes", "/"):
         with pytest.raises(
-            QueueServerError, match="503 this replica does not answer: lease pinfold/queues is held by b"
+            QueueServerError, match="503 this replica is not the leader: lease pinfold/queues is held by b"
         ):
             site.http.get(path)
     for path in ("/v1/reports", "/v1/release", "/v1/check-resize"):
-        with pytest.raises(QueueServerError, match="503 this replica does not answer"):
+        with pytest.raises(QueueServerError, match="503 this replica is not the leader"):
             site.http.post(path, {"node": "n1"})
     site.why[0] = ""
     assert site.stub.ListNodes(v1.ListNodesRequest(), timeout=SECONDS).nodes
 
 
 class Slow(AccountantService):
-    """Its searches take as long as a test wants."""
+    """Query handlers whose searches block until the test releases them."""
 
     def __init__(self) -> None:
         super().__init__(AccountantOptions(), lambda: 0.0)
@@ -285,29 +288,32 @@ class Slow(AccountantService):
         return super().jobs()
 
 
-def test_of_long_searches_one_goes_on_at_a_time_and_short_questions_pass_by(
+def test_searches_run_one_at_a_time_and_do_not_block_short_requests(
     start: Start, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(queue_questions, "PATIENCE_SECONDS", 0.01)
+    monkeypatch.setattr(queue_questions, "SEARCH_WAIT_SECONDS", 0.01)
     accounts = Slow()
     site = start(accounts)
     first = site.stub.Simulate.future(v1.SimulateRequest(), timeout=SECONDS)
     assert accounts.searching.wait(SECONDS)
     code, text = code_of(lambda: site.stub.Simulate(v1.SimulateRequest(), timeout=SECONDS))
-    assert (code, "too many such questions at once" in text) == (grpc.StatusCode.RESOURCE_EXHAUSTED, True)
-    with pytest.raises(QueueServerError, match="503 too many such questions at once"):
+    assert (code, "too many concurrent reclaim or simulate requests" in text) == (
+        grpc.StatusCode.RESOURCE_EXHAUSTED,
+        True,
+    )
+    with pytest.raises(QueueServerError, match="503 too many concurrent reclaim or simulate requests"):
         site.http.post("/v1/simulate", {})
     assert site.stub.GetFairShares(v1.GetFairSharesRequest(), timeout=SECONDS).fair_share
     accounts.go_on.set()
     assert not first.result().looped
 
 
-def test_health_and_reflection_stand_beside_it(start: Start) -> None:
+def test_serves_health_and_reflection(start: Start) -> None:
     site = start(busy())
     check = health_pb2_grpc.HealthStub(site.channel).Check
     serving = health_pb2.HealthCheckResponse
     for ready, status in ((False, serving.NOT_SERVING), (True, serving.SERVING), (False, serving.NOT_SERVING)):
-        site.served.show(ready=ready)
+        site.served.set_ready(ready=ready)
         for name in ("", SERVICE):
             assert check(health_pb2.HealthCheckRequest(service=name), timeout=SECONDS).status == status
     stub = reflection_pb2_grpc.ServerReflectionStub(site.channel)
@@ -324,14 +330,14 @@ def pairs(tmp_path_factory: pytest.TempPathFactory) -> tuple[Pair, Pair, Path]:
 
 
 def ask(port: int, ca: Pair, client: Pair | None) -> int:
-    """How many queues there are, over TLS."""
+    """Return the number of queues, requested over TLS."""
     key, chain = (None, None) if client is None else (client.key.read_bytes(), client.certificate.read_bytes())
     credentials = grpc.ssl_channel_credentials(ca.certificate.read_bytes(), key, chain)
     with grpc.secure_channel(f"localhost:{port}", credentials) as channel:
         return len(QueuesStub(channel).ListQueues(v1.ListQueuesRequest(), timeout=SECONDS).queues)
 
 
-def test_on_an_address_clients_show_certificates_and_renewed_ones_are_used(
+def test_tcp_requires_client_certificates_and_reloads_renewed_ones(
     loop: ServingLoop, pairs: tuple[Pair, Pair, Path], tmp_path: Path
 ) -> None:
     ca, client, _ = pairs
@@ -344,7 +350,7 @@ def test_on_an_address_clients_show_certificates_and_renewed_ones_are_used(
         assert ask(served.port, ca, client) == 2
         for nobody in (None, stranger):
             assert code_of(partial(ask, served.port, ca, nobody))[0] == grpc.StatusCode.UNAVAILABLE
-        # an incomplete renewal changes nothing, and is told
+        # an incomplete renewal is reported and has no effect
         good = pair.certificate.read_bytes()
         pair.certificate.write_bytes(stranger.certificate.read_bytes())
         assert ask(served.port, ca, client) == 2
@@ -359,9 +365,7 @@ def test_on_an_address_clients_show_certificates_and_renewed_ones_are_used(
         served.stop()
 
 
-def test_beyond_loopback_it_does_not_listen_without_certificates(
-    loop: ServingLoop, pairs: tuple[Pair, Pair, Path]
-) -> None:
+def test_non_loopback_address_requires_certificates(loop: ServingLoop, pairs: tuple[Pair, Pair, Path]) -> None:
     _, pair, _ = pairs
     for tls in (None, GRPCCertificates(pair.certificate, pair.key)):
         served = QueueService(loop, QueueQuestions(service()), None, "0.0.0.0", 0, tls)
@@ -369,7 +373,7 @@ def test_beyond_loopback_it_does_not_listen_without_certificates(
             served.start()
 
 
-def test_an_address_that_is_taken_is_an_error(loop: ServingLoop) -> None:
+def test_address_in_use_is_an_error(loop: ServingLoop) -> None:
     first = QueueService(loop, QueueQuestions(service()))
     first.start()
     try:

@@ -1,4 +1,4 @@
-"""Hundreds of resizes at two replicas while the Lease changes hands: what is admitted is the bound, not a core more."""
+"""Tests that hundreds of resizes at two replicas are admitted exactly up to the limit while the leader changes."""
 
 from __future__ import annotations
 
@@ -35,11 +35,11 @@ from tests.waiting import wait_until
 
 pytestmark = pytest.mark.long
 
-PODS, ROOM = 200, 40  # of one core each; how many of them may have a second one
+PODS, ROOM = 200, 40  # one-core pods, and how many of them can grow to two cores
 
 
 class Objects:
-    """The API server's pods. A change is seen by every replica a moment after it was written."""
+    """The API server's pods. Every replica sees a change shortly after it is written."""
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
@@ -52,7 +52,7 @@ class Objects:
         self.watchers: list[AccountantService] = []
 
     def write(self, name: str) -> None:
-        """The pod asks for two cores from now on."""
+        """Set the pod's request to two cores."""
         (grown,) = decode_objects([_running(name, "2")]).pods
         with self._lock:
             pods = tuple(grown if each.name == name else each for each in self.now.pods)
@@ -70,7 +70,7 @@ def _running(name: str, cpu: str) -> dict[str, object]:
 
 @dataclass
 class Side:
-    """One replica's parts that matter: its accounts, its place in the election, its webhook."""
+    """The parts of one replica under test: its accounting state, election candidate and webhook."""
 
     service: AccountantService
     replica: Replica
@@ -98,7 +98,7 @@ def begin(loop: ServingLoop, part: HTTPPart, objects: Objects, store: Accountant
 
 
 @pytest.mark.parametrize("seed", range(2))
-def test_no_growth_is_given_away_twice(tmp_path: Path, seed: int) -> None:
+def test_handover_never_admits_the_same_quota_twice(tmp_path: Path, seed: int) -> None:
     lease, objects = LeaseStore(), Objects()
     lease.put("", 1)
     admitted: list[str] = []
@@ -115,7 +115,7 @@ def test_no_growth_is_given_away_twice(tmp_path: Path, seed: int) -> None:
         sides = [first, second]
 
         def resize(name: str) -> int:
-            """As an API server does for a client that tries again until it has an answer; the answer's code."""
+            """Send a resize review, retrying until there is a response, and return its status code."""
             chance = random.Random(f"{seed} {name}")
             while True:
                 try:

@@ -1,4 +1,4 @@
-"""Many resizes at once on one ledger: admitted up to the bound, durable before they are told, with few writes."""
+"""Tests that concurrent resizes are admitted up to the limit, saved before the response, and batched into few writes."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ LEDGER = AccountantOptions(ledger=LedgerOptions())
 
 
 class Disk:
-    """Counts what is synced; refuses while `full`, waits while `gate` is down. The journal is a real file."""
+    """A fault injector for the real journal file. It counts syncs, fails while `full` and blocks until `gate` is set."""
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
         self.syncs = 0
@@ -62,7 +62,7 @@ def store(tmp_path: Path) -> Iterator[AccountantStore]:
 
 @pytest.fixture
 def service(store: AccountantStore, disk: Disk) -> Iterator[AccountantService]:
-    """A queue that is full up to ROOM cores, held by RACERS pods of one core."""
+    """Return an accountant whose queue has RACERS one-core pods and ROOM cores of headroom."""
     found = AccountantService(LEDGER, Clock(), store)
     found.take_objects(cluster(1000 * (RACERS + ROOM)))
     found.take_report(report(1, {f"u{number}": 1.0 for number in range(RACERS)}))
@@ -77,7 +77,7 @@ def grow(service: AccountantService, number: int, cores: int = 2) -> bool:
 
 
 def durable(store: AccountantStore) -> set[str]:
-    """The pods with a reservation that a new process would find."""
+    """Return the pods whose reservations a restarted process would load."""
     found: dict[str, object] = {}
     _, *lines = store.directory.joinpath("ledger.jsonl").read_text().splitlines()
     for line in lines:
@@ -86,7 +86,7 @@ def durable(store: AccountantStore) -> set[str]:
     return {uid for uid, reservation in found.items() if reservation is not None}
 
 
-def test_hundreds_at_once_are_admitted_up_to_the_bound_with_few_writes(
+def test_concurrent_resizes_are_admitted_up_to_the_limit_with_few_writes(
     service: AccountantService, store: AccountantStore, disk: Disk
 ) -> None:
     before, disk.syncs = durable(store), 0
@@ -95,7 +95,7 @@ def test_hundreds_at_once_are_admitted_up_to_the_bound_with_few_writes(
         racing = [pool.submit(grow, service, number) for number in range(RACERS)]
         wanting = threading.Event()
         while sum(each.done() for each in racing) < RACERS - ROOM:
-            wanting.wait(0.01)  # those that are refused need no disk
+            wanting.wait(0.01)  # rejected resizes do not write to disk
         assert not any(each.result() for each in racing if each.done()), "no yes was answered before it was durable"
         disk.gate.set()
         answers = [each.result() for each in racing]
@@ -105,7 +105,7 @@ def test_hundreds_at_once_are_admitted_up_to_the_bound_with_few_writes(
     assert disk.syncs < ROOM, "many shared one write"
 
 
-def test_a_write_that_fails_admits_no_resize_and_gives_the_room_back(
+def test_failed_write_rejects_resize_and_releases_reservation(
     service: AccountantService, store: AccountantStore, disk: Disk
 ) -> None:
     disk.full = True
@@ -118,7 +118,7 @@ def test_a_write_that_fails_admits_no_resize_and_gives_the_room_back(
     assert durable(store) == {"u4"}
 
 
-def test_of_a_pod_that_grows_twice_a_failed_write_leaves_the_first(service: AccountantService, disk: Disk) -> None:
+def test_failed_write_of_second_resize_preserves_first_reservation(service: AccountantService, disk: Disk) -> None:
     assert grow(service, 0, 3)
     disk.full = True
     with pytest.raises(StoreError):
@@ -126,16 +126,14 @@ def test_of_a_pod_that_grows_twice_a_failed_write_leaves_the_first(service: Acco
     assert service.view().reserved["leaf"].cpu_millis == 2000
 
 
-def test_what_ended_is_written_with_the_next_tick(service: AccountantService, store: AccountantStore) -> None:
+def test_released_reservation_is_written_on_next_tick(service: AccountantService, store: AccountantStore) -> None:
     assert grow(service, 0)
     service.take_report(report(2, {"u0": 2.0}))
     service.tick()
     assert not durable(store)
 
 
-def test_a_tick_repairs_what_a_failed_write_left_undone(
-    service: AccountantService, store: AccountantStore, disk: Disk
-) -> None:
+def test_tick_retries_failed_write(service: AccountantService, store: AccountantStore, disk: Disk) -> None:
     assert grow(service, 0)
     assert grow(service, 1)
     service.take_report(report(2, {f"u{number}": 2.0 if number == 0 else 1.0 for number in range(RACERS)}))
@@ -148,7 +146,7 @@ def test_a_tick_repairs_what_a_failed_write_left_undone(
     assert durable(store) == {"u1"}
 
 
-def test_after_its_end_a_journal_writes_nothing(store: AccountantStore) -> None:
+def test_stopped_journal_writes_nothing(store: AccountantStore) -> None:
     store.load_ledger()
     journal = LedgerJournal(store)
     journal.start()
@@ -160,10 +158,10 @@ def test_after_its_end_a_journal_writes_nothing(store: AccountantStore) -> None:
     assert durable(store) == {"a"}
 
 
-def test_a_client_that_goes_away_while_its_reservation_is_written_ends_nothing(
+def test_client_disconnect_does_not_cancel_reservation_write(
     service: AccountantService, store: AccountantStore, disk: Disk
 ) -> None:
-    """An API server gives up on a webhook after some seconds; the connection is cut, and what waits for the disk is cancelled."""
+    """The API server closes the connection when a webhook times out, which cancels the task that waits for the disk."""
     disk.gate.clear()
 
     async def give_up() -> None:
@@ -193,9 +191,7 @@ async def ask(hook: ResizeWebhook, number: int) -> dict[str, Any]:
     return response
 
 
-def test_reviews_that_are_there_at_one_time_share_one_write(
-    service: AccountantService, store: AccountantStore, disk: Disk
-) -> None:
+def test_concurrent_reviews_share_one_write(service: AccountantService, store: AccountantStore, disk: Disk) -> None:
     async def all_at_once() -> list[dict[str, Any]]:
         hook = hook_of(service)
         return await asyncio.gather(*(ask(hook, number) for number in range(20)))
@@ -206,7 +202,7 @@ def test_reviews_that_are_there_at_one_time_share_one_write(
     assert disk.syncs == 1
 
 
-def test_a_shared_write_that_fails_refuses_all_of_them(service: AccountantService, disk: Disk) -> None:
+def test_failed_shared_write_rejects_all_its_reviews(service: AccountantService, disk: Disk) -> None:
     async def all_at_once() -> list[dict[str, Any]]:
         hook = hook_of(service)
         return await asyncio.gather(*(ask(hook, number) for number in range(20)))
@@ -219,7 +215,7 @@ def test_a_shared_write_that_fails_refuses_all_of_them(service: AccountantServic
     wait_until(lambda: not service.view().reserved)
 
 
-def test_a_client_that_leaves_a_shared_write_takes_nothing_from_the_others(
+def test_client_disconnect_does_not_affect_others_in_shared_write(
     service: AccountantService, store: AccountantStore, disk: Disk
 ) -> None:
     async def one_leaves() -> dict[str, Any]:
@@ -237,10 +233,10 @@ def test_a_client_that_leaves_a_shared_write_takes_nothing_from_the_others(
     assert durable(store) == {"u0", "u1"}
 
 
-def test_a_disk_that_hangs_refuses_growth_in_time_and_holds_up_no_report(
+def test_hung_disk_rejects_growth_in_time_and_does_not_block_reports(
     service: AccountantService, disk: Disk, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """An API server waits for an answer, and a node for its report to be taken."""
+    """The API server is waiting for a response, and a node is waiting for its report to be accepted."""
     for module in ("store", "webhook", "service"):
         monkeypatch.setattr(f"agent.accountant.{module}.SLOW_SECONDS", 0.1)
     hook = ResizeWebhook(service, Counters(QUEUE_SERIES))
@@ -248,7 +244,7 @@ def test_a_disk_that_hangs_refuses_growth_in_time_and_holds_up_no_report(
     answer = asyncio.run(ask(hook, 1))
     assert not answer["allowed"]
     assert "cannot be written" in answer["status"]["message"]
-    assert wait_until(lambda: "not answered yet" in service.store_problem)
+    assert wait_until(lambda: "timed out waiting for the disk" in service.store_problem)
     service.take_report(report(2, {"u1": 1.0}))
     service.tick()
     disk.gate.set()

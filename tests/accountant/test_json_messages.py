@@ -31,7 +31,7 @@ WELL_KNOWN: dict[str, Documents] = {
 
 
 def documents(descriptor: Descriptor) -> Documents:
-    """Documents in the JSON form of a message, some fields absent and some null."""
+    """Generate documents in the JSON form of a message, with some fields absent and some null."""
     if descriptor.full_name in WELL_KNOWN:
         return WELL_KNOWN[descriptor.full_name]
     fields = {field.json_name: st.none() | values(field) for field in descriptor.fields}
@@ -52,7 +52,7 @@ def one(field: FieldDescriptor) -> Documents:
 @pytest.mark.parametrize("name", TYPES)
 @settings(max_examples=25)
 @given(data=st.data())
-def test_a_document_becomes_the_message_that_protobufs_own_reader_makes(name: str, data: st.DataObject) -> None:
+def test_message_of_matches_protobuf_parse_dict(name: str, data: st.DataObject) -> None:
     descriptor = v1.DESCRIPTOR.message_types_by_name[name]
     kind, document = GetMessageClass(descriptor), data.draw(documents(descriptor))
     assert message_of(document, kind) == ParseDict(document, kind())
@@ -72,6 +72,6 @@ def test_a_document_becomes_the_message_that_protobufs_own_reader_makes(name: st
         {"statusDiffers": {"leaf": "yesterday"}},
     ],
 )
-def test_what_is_no_such_document_is_refused(document: dict[str, Any]) -> None:
+def test_rejects_document_that_does_not_match_message_type(document: dict[str, Any]) -> None:
     with pytest.raises((KeyError, TypeError, ValueError, ParseError)):
         message_of(document, v1.ListQueuesResponse)

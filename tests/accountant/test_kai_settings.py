@@ -1,4 +1,4 @@
-"""KAI's own Config and SchedulingShards in the accountant: they hold where the configuration says nothing."""
+"""Tests that KAI's Config and SchedulingShards apply in the accountant unless its configuration overrides them."""
 
 from __future__ import annotations
 
@@ -53,7 +53,7 @@ def grows(service: AccountantService, uid: str, before: str, after: str, group: 
     return service.resize(old, new, reserve=False).answer.reason.name
 
 
-def test_kais_config_counts_while_it_runs_unless_the_configuration_says_otherwise() -> None:
+def test_kai_config_changes_apply_at_runtime_unless_overridden() -> None:
     for section, found in (
         (QueuesSection(), ["FITS", "REJECTED", "VALIDATION_OFF", "NOT_MANAGED", "FITS"]),
         (
@@ -74,7 +74,7 @@ def test_kais_config_counts_while_it_runs_unless_the_configuration_says_otherwis
         assert reasons == found
 
 
-def test_a_view_is_of_one_shard_and_metrics_are_of_all() -> None:
+def test_view_covers_one_shard_and_metrics_cover_all() -> None:
     large = [of_pool(node("n2"), "big"), of_pool(queue("b"), "big"), of_pool(pod_group("job", "b"), "big")]
     objects = [*CLUSTER, *large, shard("default"), shard("large", "big"), running("job-0", "60", "job", "n2")]
     service = AccountantService(AccountantOptions(), Clock())
@@ -95,7 +95,7 @@ def test_a_view_is_of_one_shard_and_metrics_are_of_all() -> None:
     assert shares == ["60", "2"]
 
 
-def test_the_config_names_the_prefix_of_metrics() -> None:
+def test_kai_config_sets_metrics_prefix() -> None:
     service = AccountantService(AccountantOptions(), Clock())
     metrics = QueueMetrics(service, Counters(QUEUE_SERIES))
     for more, prefix in ((), "kai"), ((config(queueController={"metricsNamespace": "mine"}),), "mine"):
@@ -103,7 +103,7 @@ def test_the_config_names_the_prefix_of_metrics() -> None:
         assert f'\n{prefix}_queue_info{{queue_name="q"'.encode() in metrics.text()
 
 
-def test_a_shards_own_plugin_arguments_hold_for_its_questions() -> None:
+def test_shard_plugin_arguments_apply_to_its_queries() -> None:
     arguments = {"proportion": {"arguments": {"queuePriorityInQuotaReclaim": "true"}}}
     service = AccountantService(AccountantOptions(), Clock())
     service.take_objects(decode_objects([*CLUSTER, shard("default", plugins=arguments)]))
@@ -114,14 +114,14 @@ def test_a_shards_own_plugin_arguments_hold_for_its_questions() -> None:
     assert not service.view().capture.options.queue_priority_in_quota_reclaim
 
 
-def test_a_shards_scheduler_may_have_a_name_of_its_own() -> None:
+def test_shard_can_have_its_own_scheduler_name() -> None:
     waits = {**running("w", "1", on=""), "status": {"phase": "Pending"}}
     waits["spec"] |= {"schedulerName": "kai-b"}
     service, reasons = AccountantService(AccountantOptions(), Clock()), []
     for args in ({}, {"scheduler-name": "kai-b"}):
         service.take_objects(decode_objects([*CLUSTER[:3], waits, shard("default", args=args)]))
         reasons.append(QueueQuestions(service).reclaim({"job": "prod/pg"}).encoded()["reason"])
-    assert "names the scheduler kai-b, not kai-scheduler" in reasons[0]
+    assert "uses the scheduler kai-b, not kai-scheduler" in reasons[0]
     assert reasons[1] == ""
 
 
@@ -133,7 +133,7 @@ def test_a_shards_scheduler_may_have_a_name_of_its_own() -> None:
         ("semi-preemptible", 2000, ["REJECTED", "FITS"]),
     ],
 )
-def test_a_groups_own_preemptibility_counts(preemptibility: str, fixed: float, answers: list[str]) -> None:
+def test_explicit_pod_group_preemptibility_is_used(preemptibility: str, fixed: float, answers: list[str]) -> None:
     """Two pods of 2 cores, a minimum of 1 and a quota of 4: only the first pod of a semi-preemptible group is protected."""
     group = pod_group("pg", "q")
     group["spec"] |= {"preemptibility": preemptibility, "minMember": 1}
@@ -144,7 +144,7 @@ def test_a_groups_own_preemptibility_counts(preemptibility: str, fixed: float, a
     assert service.view().shares["q"].allocated_non_preemptible.cpu == fixed
     assert [grows(service, uid, "2", "5") for uid in ("a", "b")] == answers
     service.take_objects(decode_objects([each for each in objects if each["metadata"]["name"] != "a"]))
-    assert service.view().shares["q"].allocated_non_preemptible.cpu == min(fixed, 2000)  # b is the first one now
+    assert service.view().shares["q"].allocated_non_preemptible.cpu == min(fixed, 2000)  # b is now the first pod
     old = AccountantService(replace(options, queues=QueueOptions()), Clock())
     old.take_objects(decode_objects(objects))
     assert old.view().shares["q"].allocated_non_preemptible.cpu == (4000 if preemptibility == "non-preemptible" else 0)

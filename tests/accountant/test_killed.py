@@ -1,4 +1,4 @@
-"""`pinfold queues serve` killed between an admission and the report that shows it: no headroom is given away twice."""
+"""Tests that no quota is admitted twice if `pinfold queues serve` is killed between an admission and its report."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ def kill(site: Served) -> None:
 
 
 def complete(site: Served) -> bool:
-    """Whether it has read everything from the API server."""
+    """Return whether the accountant has read all objects from the API server."""
     try:
         return bool(site.get("/v1/queues")["complete"])
     except QueueServerError:
@@ -52,7 +52,7 @@ def complete(site: Served) -> bool:
 
 @contextmanager
 def api_server() -> Iterator[tuple[Cluster, HTTPPart]]:
-    """Queues, a pod group, a node, and two pods of four cores each in a queue of ten."""
+    """Return an API server with queues, a pod group, a node, and two four-core pods in a queue limited to ten cores."""
     cluster = Cluster()
     cluster.items = {
         "queues": [stored(queue("dept"), "q1"), stored(queue("leaf", "dept", 10_000), "q2")],
@@ -77,9 +77,7 @@ def following(tmp_path: Path, part: HTTPPart, pairs: tuple[Pair, Pair]) -> Any:
     return serving(tmp_path, *pairs, sources=sources, objects=[], apiserver=True)
 
 
-def test_growth_admitted_before_a_kill_counts_after_it_though_the_ledger_is_gone(
-    tmp_path: Path, pairs: tuple[Pair, Pair]
-) -> None:
+def test_growth_admitted_before_kill_is_counted_after_ledger_loss(tmp_path: Path, pairs: tuple[Pair, Pair]) -> None:
     with api_server() as (cluster, part):
         with following(tmp_path, part, pairs) as site:
             wait_until(lambda: complete(site))
@@ -88,8 +86,8 @@ def test_growth_admitted_before_a_kill_counts_after_it_though_the_ledger_is_gone
             cluster.items["pods"][0] = running("p1", "6", 6)  # stored, and no agent has seen it
             kill(site)
         for kind in KINDS:
-            cluster.stream(kind).put(None)  # the ends of its watches, or they would take what is for the next process
-        rmtree(tmp_path / "state")  # as in a pod that comes up on another node
+            cluster.stream(kind).put(None)  # close its watches, or they would consume the next process's events
+        rmtree(tmp_path / "state")  # as when the pod restarts on another node
         with following(tmp_path, part, pairs) as site:
             wait_until(lambda: complete(site))
             assert site.send(FULL) == "applied"
@@ -102,9 +100,7 @@ def test_growth_admitted_before_a_kill_counts_after_it_though_the_ledger_is_gone
             wait_until(lambda: site.admits(upsize("p1", "6", "7", dryRun=True)))
 
 
-def test_growth_that_the_api_server_stores_only_after_the_restart_counts_too(
-    tmp_path: Path, pairs: tuple[Pair, Pair]
-) -> None:
+def test_growth_stored_only_after_restart_is_counted(tmp_path: Path, pairs: tuple[Pair, Pair]) -> None:
     with api_server() as (cluster, part), following(tmp_path, part, pairs) as site:
         wait_until(lambda: complete(site))
         assert site.send(FULL) == "applied"
@@ -112,9 +108,7 @@ def test_growth_that_the_api_server_stores_only_after_the_restart_counts_too(
         wait_until(lambda: not site.admits(upsize("p2", "4", "5", dryRun=True)))
 
 
-def test_a_race_that_a_kill_cuts_short_never_admits_more_than_there_is(
-    tmp_path: Path, pairs: tuple[Pair, Pair]
-) -> None:
+def test_kill_during_concurrent_resizes_never_exceeds_the_limit(tmp_path: Path, pairs: tuple[Pair, Pair]) -> None:
     limit = 1000 * (RACERS + ROOM)
     write_objects(
         tmp_path / "objects.yaml", [queue("dept"), queue("leaf", "dept", limit), pod_group("pg", "leaf"), node("n1")]

@@ -1,4 +1,4 @@
-"""What keeps the costs of a large cluster low gives the same results as the plain way."""
+"""Tests that the optimizations for large clusters do not change any results."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from agent.queues.rules.workloads import Directory, changed_groups, slim
 from benchmarks.fleet.objects import Fleet
 from tests.accountant.clusters import EPOCH, Clock, node, pod, pod_group, queue, report, service
 
-GROUPS = 120  # more than one step
+GROUPS = 120  # more than one batch
 
 
 def cluster():
@@ -33,7 +33,7 @@ def pods():
 
 
 @pytest.mark.parametrize(("name", "value", "count"), [("unused", 1000, 0), ("used", 70, 0), ("used", 1000, 110)])
-def test_a_priority_class_concerns_only_the_groups_whose_preemptibility_it_changes(name, value, count):
+def test_priority_class_change_affects_only_groups_whose_preemptibility_changes(name, value, count):
     objects, added = cluster(), (PriorityClass(name, value),)
     before, after = (Directory.of((), objects.pod_groups, classes) for classes in ((), added))
     assert len(changed_groups(before, after)) == count
@@ -46,14 +46,14 @@ def test_a_priority_class_concerns_only_the_groups_whose_preemptibility_it_chang
 @given(
     st.lists(st.lists(st.sampled_from([PodGroup("prod", name, queue) for name in "xyz" for queue in "ab"])), max_size=5)
 )
-def test_the_index_of_pod_groups_is_that_of_the_last_objects(history):
+def test_pod_group_index_matches_latest_objects(history):
     known = KnownObjects.none()
     for groups in history:
         known = compare(known, QueueObjects(pod_groups=tuple(groups))).known
         assert known.directory.pod_groups == Directory.of((), groups).pod_groups
 
 
-def test_the_jobs_of_one_queue_are_those_among_all_jobs():
+def test_jobs_of_one_queue_match_filtered_full_list():
     found = service(objects=cluster())
     found.take_objects(None, pods())
     found.take_objects(None, {"p0": None, "p2": None, "p122": None})
@@ -62,7 +62,7 @@ def test_the_jobs_of_one_queue_are_those_among_all_jobs():
     assert jobs == [job for job in found.jobs() if job.queue == "a"]
 
 
-def test_pods_that_share_a_template_are_read_as_each_would_be_alone():
+def test_template_cache_does_not_change_decoded_pods():
     fleet, reader = Fleet(8), WatchedPods(())
     for number in range(fleet.first_job_pod, fleet.pods):
         document = {"apiVersion": "v1", **fleet.pod(number)}
@@ -71,7 +71,7 @@ def test_pods_that_share_a_template_are_read_as_each_would_be_alone():
         assert reader.read(document) == slim(decode_objects([document]).pods[0], {})
 
 
-def test_a_heartbeat_keeps_a_node_alive_but_leaves_gaps_and_stale_nodes_to_the_full_path():
+def test_heartbeat_fast_path_skips_gaps_and_stale_nodes():
     found = service(clock=(clock := Clock()))
     heartbeat = NodeReport("n1", (EPOCH, 1), (EPOCH, 1))
     assert not found.take_heartbeat(heartbeat)

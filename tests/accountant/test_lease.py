@@ -1,4 +1,4 @@
-"""A candidate and its Lease over real connections: an API server that is well, slow, wrong, or gone in mid-sentence."""
+"""Tests of leader election over real connections, with an API server that is healthy, slow, faulty or disconnecting."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ NAME = LeaseName("pinfold", "queues")
 
 
 class Clock:
-    """Time that tests move."""
+    """A manually advanced clock."""
 
     def __init__(self) -> None:
         self.now = 1000.0
@@ -53,7 +53,7 @@ def store() -> LeaseStore:
     return LeaseStore()
 
 
-def test_one_that_was_given_back_is_taken_renewed_and_given_back(store: LeaseStore) -> None:
+def test_released_lease_is_acquired_renewed_and_released(store: LeaseStore) -> None:
     store.put("", 1, leaseTransitions=4, strategy="OldestEmulationVersion")
     with keeping(store) as part:
         with standing(part) as candidate:
@@ -68,11 +68,11 @@ def test_one_that_was_given_back_is_taken_renewed_and_given_back(store: LeaseSto
         assert candidate.term() == 0
 
 
-def test_one_that_does_not_exist_is_made_without_a_holder_and_taken_after_the_wait(store: LeaseStore) -> None:
+def test_missing_lease_is_created_without_holder_and_acquired_after_wait(store: LeaseStore) -> None:
     clock = Clock()
     with keeping(store) as part, standing(part, clock=clock) as candidate:
-        wait_until(lambda: "without a holder" in candidate.reason())
-        assert candidate.reason() == "lease pinfold/queues is without a holder yet, it may be taken in 15 s"
+        wait_until(lambda: "has no holder" in candidate.reason())
+        assert candidate.reason() == "lease pinfold/queues has no holder and can be acquired in 15 s"
         assert store.spec().keys() == {"holderIdentity", "leaseDurationSeconds", "renewTime", "leaseTransitions"}
         clock.now += 14
         part.asked.clear()
@@ -83,7 +83,7 @@ def test_one_that_does_not_exist_is_made_without_a_holder_and_taken_after_the_wa
         assert store.spec()["leaseTransitions"] == 1
 
 
-def test_one_that_cannot_be_made_is_an_error(store: LeaseStore) -> None:
+def test_failure_to_create_lease_is_reported(store: LeaseStore) -> None:
     def trouble(asked: Asked, to: Answer) -> bool:
         if asked.method == "POST":
             forbidden(asked, to)
@@ -95,7 +95,7 @@ def test_one_that_cannot_be_made_is_an_error(store: LeaseStore) -> None:
         assert candidate.reason().startswith("lease pinfold/queues does not exist yet; ")
 
 
-def test_anothers_is_left_alone_until_it_runs_out_by_our_own_clock(store: LeaseStore) -> None:
+def test_lease_of_another_holder_expires_by_local_clock(store: LeaseStore) -> None:
     store.put("b", 15, renewTime="1999-01-01T00:00:00.000000Z")
     clock = Clock()
     with keeping(store) as part, standing(part, clock=clock) as candidate:
@@ -115,7 +115,7 @@ def test_anothers_is_left_alone_until_it_runs_out_by_our_own_clock(store: LeaseS
         assert (store.holder(), store.spec()["leaseTransitions"]) == ("a", 1)
 
 
-def test_of_many_that_stand_one_holds_and_they_follow_each_other(store: LeaseStore) -> None:
+def test_candidates_lead_one_at_a_time(store: LeaseStore) -> None:
     store.put("")
     with keeping(store) as part:
         holds = [standing(part, name) for name in "abcd"]
@@ -155,7 +155,7 @@ def unversioned(asked: Asked, to: Answer) -> None:
 
 @pytest.mark.parametrize("method", ["GET", "PUT"])
 @pytest.mark.parametrize("answer", [conflict, broken, forbidden, cut, nonsense, unversioned])
-def test_a_holder_that_cannot_renew_stops_holding_in_time_and_goes_on_when_it_can(
+def test_leader_steps_down_when_renewal_fails_and_resumes_later(
     store: LeaseStore, method: str, answer: Callable[[Asked, Answer], None]
 ) -> None:
     store.put("")
@@ -183,7 +183,7 @@ def test_a_holder_that_cannot_renew_stops_holding_in_time_and_goes_on_when_it_ca
         assert len(terms) == 2
 
 
-def test_a_server_that_is_slow_is_not_waited_for_longer_than_a_hold(store: LeaseStore) -> None:
+def test_request_timeout_is_shorter_than_renew_deadline(store: LeaseStore) -> None:
     store.put("")
     slow = threading.Event()
     go_on = threading.Event()
@@ -204,7 +204,7 @@ def test_a_server_that_is_slow_is_not_waited_for_longer_than_a_hold(store: Lease
         wait_until(lambda: candidate.term() == 2)
 
 
-def test_an_answer_that_is_lost_is_no_hold_until_the_next_one_arrives(store: LeaseStore) -> None:
+def test_lost_response_does_not_grant_leadership(store: LeaseStore) -> None:
     store.put("")
     lost = threading.Event()
 
@@ -222,7 +222,7 @@ def test_an_answer_that_is_lost_is_no_hold_until_the_next_one_arrives(store: Lea
         assert store.holder() == "a"
 
 
-def test_another_that_took_it_ends_the_hold(store: LeaseStore) -> None:
+def test_leadership_is_lost_when_another_candidate_acquires_lease(store: LeaseStore) -> None:
     store.put("")
     with keeping(store) as part, standing(part) as candidate:
         wait_until(lambda: candidate.term() == 1)
@@ -232,7 +232,7 @@ def test_another_that_took_it_ends_the_hold(store: LeaseStore) -> None:
     assert store.holder() == "b", "it does not give back what is another's"
 
 
-def test_at_the_end_a_server_that_does_not_answer_is_not_waited_for_long(store: LeaseStore) -> None:
+def test_stop_does_not_wait_long_for_unresponsive_server(store: LeaseStore) -> None:
     store.put("")
     dead, end = threading.Event(), threading.Event()
 
@@ -248,7 +248,7 @@ def test_at_the_end_a_server_that_does_not_answer_is_not_waited_for_long(store: 
         end.set()
 
 
-def test_paths() -> None:
+def test_lease_api_paths() -> None:
     assert NAME.path == f"{PATH}/queues"
 
 

@@ -1,4 +1,4 @@
-"""Ledgers of every release open whole; a newer or damaged one never lets growth pass as checked."""
+"""Tests that every release's ledger loads completely, and that a newer or damaged one suspends growth checks."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from agent.accountant.service import AccountantService
-from agent.accountant.store import AccountantStore, Kept
+from agent.accountant.store import AccountantStore, JournalStatus
 from agent.formats.pods import decode_pod
 from agent.queues.accounting.accountant import AccountantOptions
 from agent.queues.accounting.ledger import STORE_SECONDS, LedgerOptions, Reservation
@@ -35,24 +35,24 @@ DAMAGED = encode_head(1) + encode_line("p1", FULL).replace(b"6000", b"6001")
 
 
 @pytest.mark.parametrize(("name", "expected"), [("2", FIRST), ("2-generation", FULL), ("3", FULL)])
-def test_the_ledger_of_a_release_opens_whole(tmp_path, name, expected):
+def test_ledger_of_each_release_loads_completely(tmp_path, name, expected):
     (tmp_path / "ledger.jsonl").write_bytes((SAMPLES / f"{name}.jsonl").read_bytes())
-    for _ in range(2):  # the first time rewrites it
+    for _ in range(2):  # the first load rewrites the file
         with AccountantStore(tmp_path) as store:
             ledger, kept = store.load_ledger()
-        assert (ledger.reservations, kept) == ({"p1": expected}, Kept.WHOLE)
+        assert (ledger.reservations, kept) == ({"p1": expected}, JournalStatus.WHOLE)
 
 
-def test_the_fields_are_those_of_the_schema_number():
-    """If this fails, raise SCHEMA and add a sample. Do not edit an existing one."""
+def test_ledger_fields_match_schema_number():
+    """If this fails, increment SCHEMA and add a sample. Do not edit an existing one."""
     assert encode_head(1) + encode_line("p1", FULL) == (SAMPLES / f"{SCHEMA}.jsonl").read_bytes()
     assert set(Reservation.__slots__) == set(json.loads(encode_line("p1", FULL)[9:])["reservation"])
 
 
-def test_a_newer_ledger_is_named_and_kept(tmp_path, caplog):
+def test_newer_ledger_is_logged_and_preserved(tmp_path, caplog):
     (tmp_path / "ledger.jsonl").write_bytes(NEWER)
     with AccountantStore(tmp_path) as store:
-        assert store.load_ledger()[1] is Kept.NEWER
+        assert store.load_ledger()[1] is JournalStatus.NEWER
     assert [each.message for each in caplog.records] == ["ledger written by a newer version"]
     assert (tmp_path / "ledger.jsonl.newer").read_bytes() == NEWER
 

@@ -1,4 +1,4 @@
-"""Files of objects that change while they are read."""
+"""Tests of object files that change while they are being read."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from agent.accountant import object_files
-from agent.accountant.object_files import ObjectFileError, ObjectFiles, Places, read_objects
+from agent.accountant.object_files import LineIndex, ObjectFileError, ObjectFiles, read_objects
 
 ONE, TWO = "kind: Queue\nmetadata: {name: one}\n", "kind: Queue\nmetadata: {name: two}\n"
 
@@ -24,7 +24,7 @@ def path(tmp_path: Path) -> Path:
 
 @pytest.fixture
 def files(path: Path) -> ObjectFiles:
-    """Read once."""
+    """Return object files that have been read once."""
     files = ObjectFiles([path])
     assert files.changed()
     assert len(files.read()) == 2
@@ -32,8 +32,8 @@ def files(path: Path) -> ObjectFiles:
     return files
 
 
-def test_a_file_written_in_place_counts_once_it_is_the_same_at_two_looks(path: Path, files: ObjectFiles) -> None:
-    path.write_text(ONE)  # the first half of what is to come
+def test_file_written_in_place_is_read_after_two_identical_polls(path: Path, files: ObjectFiles) -> None:
+    path.write_text(ONE)  # the first half of the new content
     assert not files.changed()
     path.write_text(f"{ONE}---\n{TWO}---\n{ONE}")
     assert not files.changed()
@@ -42,24 +42,23 @@ def test_a_file_written_in_place_counts_once_it_is_the_same_at_two_looks(path: P
     assert not files.changed()
 
 
-def test_a_file_renamed_into_its_place_counts_at_once(path: Path, files: ObjectFiles) -> None:
+def test_file_renamed_into_place_is_read_immediately(path: Path, files: ObjectFiles) -> None:
     new = path.with_name("new")
     new.write_text(ONE)
     new.rename(path)
     assert files.changed()
 
 
-def test_a_file_that_had_objects_and_is_empty_is_refused_until_it_says_that_there_are_none(
-    path: Path, files: ObjectFiles
-) -> None:
-    """As between the opening and the writing of `> file`, or on a full disk. Taken, it would release every node."""
+def test_emptied_file_is_rejected_until_it_contains_an_empty_list(path: Path, files: ObjectFiles) -> None:
+    """A file is empty just after `> file` opens it, or on a full disk. Accepting that would release every node."""
     for empty in ("", "---\n", "# nothing\n"):
         path.write_text(empty)
-        with pytest.raises(ObjectFileError, match=r"queues.yaml: is empty, and had objects before"):
+        with pytest.raises(ObjectFileError, match=r"queues.yaml: is empty, but previously contained objects"):
             files.read()
         assert not files.changed()
         assert files.changed()  # still not read
-    for none in ("kind: List\nitems: []\n", '{"kind": "List", "items": []}'):  # the latter is what docs and hint say
+    # the hint and the docs recommend the second form
+    for none in ("kind: List\nitems: []\n", '{"kind": "List", "items": []}'):
         path.write_text(none)
         assert files.read() == [{"kind": "List", "items": []}]
 
@@ -69,8 +68,8 @@ def test_an_empty_file_that_never_had_objects_is_no_error(tmp_path: Path) -> Non
     assert ObjectFiles([tmp_path]).read() == []
 
 
-def test_a_file_that_grows_holds_up_the_others(tmp_path: Path, path: Path) -> None:
-    """All are read together, so what the others say by then may belong to what is still to come."""
+def test_file_being_written_delays_reading_other_files(tmp_path: Path, path: Path) -> None:
+    """All files are read together, because changes in the others may depend on the incomplete file."""
     other = tmp_path / "other.yaml"
     other.write_text("kind: A\n")
     files = ObjectFiles([tmp_path])
@@ -85,7 +84,7 @@ def test_a_file_that_grows_holds_up_the_others(tmp_path: Path, path: Path) -> No
     assert files.changed()
 
 
-def test_a_file_that_comes_or_goes_in_a_directory_counts(tmp_path: Path, path: Path) -> None:
+def test_file_added_to_or_removed_from_directory_is_detected(tmp_path: Path, path: Path) -> None:
     files = ObjectFiles([tmp_path])
     assert len(files.read()) == 2
     (tmp_path / "more.yaml").write_text(ONE)
@@ -105,7 +104,7 @@ LIST = {
 
 
 @pytest.mark.parametrize("indent", [None, 4])
-def test_objects_of_a_json_list_come_one_by_one(indent: int | None) -> None:
+def test_json_list_items_are_streamed(indent: int | None) -> None:
     first, second, rest = read_objects(json.dumps(LIST, indent=indent), "dump")
     assert [first, second] == [{"kind": "A", "n": [1]}, {"kind": "C", "items": []}]
     assert rest == {**LIST, "items": [{"name": "b"}]}
@@ -116,33 +115,31 @@ def test_objects_of_a_json_list_come_one_by_one(indent: int | None) -> None:
         st.none() | st.integers() | st.text(), lambda inner: st.lists(inner) | st.dictionaries(st.text(), inner)
     )
 )
-def test_any_json_object_is_read_as_it_is(value: object) -> None:
+def test_json_object_is_parsed_unchanged(value: object) -> None:
     for spaces in (None, 1):
         assert list(read_objects(json.dumps({"a": value}, indent=spaces), "any")) == [{"a": value}]
 
 
 @pytest.mark.parametrize("cut", range(1, 60, 7))
-def test_a_json_file_that_was_cut_off_is_refused(cut: int) -> None:
+def test_rejects_truncated_json_file(cut: int) -> None:
     with pytest.raises(ObjectFileError, match="dump"):
         list(read_objects(json.dumps(LIST)[:-cut], "dump"))
 
 
-def test_a_directory_with_too_many_files_is_refused_and_not_cut(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_rejects_directory_with_too_many_files(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(object_files, "MAX_FILES", 2)
     for name in "abc":
         (tmp_path / f"{name}.yaml").write_text(ONE)
-    with pytest.raises(ObjectFileError, match="has 3 files, at most 2 are read"):
+    with pytest.raises(ObjectFileError, match="has 3 files; the limit is 2"):
         ObjectFiles([tmp_path]).read()
 
 
-def test_places_are_found_by_kind_name_and_key_in_long_files() -> None:
+def test_finds_line_by_kind_name_and_key_in_long_files() -> None:
     text = (
         "# blank\n" * 20_000
         + "kind: Node\nmetadata: {name: a}\n---\nkind: Queue\nmetadata:\n  name: 'a'\nspec:\n  qouta: 1\n"
     )
-    places = Places(text, {"a"})
+    places = LineIndex(text, {"a"})
     assert places.line("Node", "a") == 20_002
     assert places.line("Queue", "a") == 20_006
     assert places.line("Queue", "a", "qouta") == 20_008

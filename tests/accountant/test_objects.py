@@ -1,4 +1,4 @@
-"""Objects of the cluster from an API server that answers as the test tells it."""
+"""Tests of listing and watching cluster objects, against a scripted API server."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ KINDS = {
 
 
 class Cluster:
-    """Lists and one stream of events for each kind of object."""
+    """A scripted API server with a list and an event stream for each kind of object."""
 
     def __init__(self) -> None:
         self.items: dict[str, list[dict[str, Any]]] = {}
@@ -85,7 +85,7 @@ def read(found: ClusterObjects, part: HTTPPart) -> QueueObjects:
     return objects
 
 
-def test_objects_are_listed_and_then_followed() -> None:
+def test_objects_are_listed_and_then_watched() -> None:
     cluster = Cluster()
     cluster.items = {
         "queues": [stored(queue("leaf", cpu_limit=1000), "q1")],
@@ -103,7 +103,7 @@ def test_objects_are_listed_and_then_followed() -> None:
         assert not any(asked.path.endswith("/pods") for asked in part.asked)
 
 
-def test_a_watch_that_ends_goes_on_from_where_it_was() -> None:
+def test_closed_watch_resumes_from_last_resource_version() -> None:
     cluster = Cluster()
     cluster.items = {"queues": [stored(queue("leaf"), "q1")]}
     with following(cluster) as (found, part):
@@ -114,7 +114,7 @@ def test_a_watch_that_ends_goes_on_from_where_it_was() -> None:
         assert sum(asked.path.endswith("/queues") and not asked.watch for asked in part.asked) == 1
 
 
-def test_an_error_inside_the_watch_means_a_new_list() -> None:
+def test_watch_error_triggers_relist() -> None:
     cluster = Cluster()
     with following(cluster) as (found, part):
         read(found, part)
@@ -124,7 +124,7 @@ def test_an_error_inside_the_watch_means_a_new_list() -> None:
         assert [each.name for each in read(found, part).queues] == ["new"]
 
 
-def test_a_server_that_is_away_changes_nothing_and_is_named() -> None:
+def test_unreachable_server_is_reported_and_cache_is_preserved() -> None:
     cluster = Cluster()
     cluster.items = {"queues": [stored(queue("leaf"), "q1")]}
     with following(cluster) as (found, part):
@@ -139,7 +139,7 @@ def test_a_server_that_is_away_changes_nothing_and_is_named() -> None:
         part.until(lambda: not found.problems())
 
 
-def test_an_object_that_cannot_be_read_keeps_its_last_form() -> None:
+def test_undecodable_update_retains_last_valid_object() -> None:
     cluster = Cluster()
     cluster.items = {"queues": [stored(queue("leaf", cpu_limit=1000), "q1")]}
     with following(cluster) as (found, part):
@@ -151,7 +151,7 @@ def test_an_object_that_cannot_be_read_keeps_its_last_form() -> None:
         assert [(each.name, each.limit.cpu) for each in read(found, part).queues] == [("leaf", 1000), ("other", -1)]
 
 
-def test_an_event_that_makes_no_difference_is_no_change() -> None:
+def test_irrelevant_event_is_not_a_change() -> None:
     cluster = Cluster()
     cluster.items = {"queues": [stored(queue("leaf"), "q1")]}
     with following(cluster) as (found, part):
@@ -162,7 +162,7 @@ def test_an_event_that_makes_no_difference_is_no_change() -> None:
         assert not found.changed()
 
 
-def test_only_changes_of_pods_are_listed() -> None:
+def test_only_changed_pods_are_returned() -> None:
     cluster = Cluster()
     cluster.items = {"pods": [stored(pod(name, "1"), name) for name in ("p1", "p2")]}
     with following(cluster, pods=True) as (found, part):
@@ -186,12 +186,12 @@ def test_only_changes_of_pods_are_listed() -> None:
         assert told["p1"] is None
         found.read()
         assert not found.changed()
-        found.put_back(told)
+        found.requeue(told)
         assert found.changed()
         assert found.pods() == told
 
 
-def test_a_new_list_tells_what_is_different_from_what_was_known() -> None:
+def test_relist_returns_differences_from_cache() -> None:
     cluster = Cluster()
     cluster.items = {"pods": [stored(pod(name, "1"), name) for name in ("p1", "p2", "p3")]}
     with following(cluster, pods=True) as (found, part):
@@ -214,7 +214,7 @@ def test_nothing_is_read_before_every_kind_was_listed() -> None:
 
 
 class Expiring(Cluster):
-    """Its first watch of queues ends as an API server ends one that it cannot go on with."""
+    """An API server whose first watch of queues expires."""
 
     def __init__(self, inside: bool) -> None:
         super().__init__()
@@ -238,7 +238,7 @@ class Expiring(Cluster):
 
 
 @pytest.mark.parametrize("inside", [False, True], ids=["as the answer", "in the stream"])
-def test_a_watch_that_has_expired_is_followed_by_a_new_list_at_once(inside: bool) -> None:
+def test_expired_watch_triggers_immediate_relist(inside: bool) -> None:
     cluster = Expiring(inside)
     cluster.items["queues"] = [stored(queue("a"), "1")]
     with following(cluster) as (found, part):
@@ -252,7 +252,7 @@ def read_all(found: ClusterObjects) -> tuple[object, ...]:
     return () if objects is None else objects.queues
 
 
-def test_what_cannot_be_followed_is_silent_since_it_was_known_last() -> None:
+def test_failing_watch_is_stale_since_last_sync() -> None:
     cluster = Cluster()
     with following(cluster) as (found, part):
         read(found, part)
@@ -265,7 +265,7 @@ def test_what_cannot_be_followed_is_silent_since_it_was_known_last() -> None:
         part.until(lambda: found.silent_seconds() == 0)
 
 
-def test_another_label_in_kais_config_has_pods_and_groups_listed_anew() -> None:
+def test_label_change_in_kai_config_relists_pods_and_groups() -> None:
     cluster = Cluster()
     labelled = pod("p", "1")
     labelled["metadata"]["labels"] = {"team/queue": "leaf", "other": "x"}
@@ -279,4 +279,4 @@ def test_another_label_in_kais_config_has_pods_and_groups_listed_anew() -> None:
         cluster.items["pods"] = []
         cluster.stream("configs").put({"type": "ADDED", "object": stored(config, "c1", 11)})
         part.until(lambda: found.changed() and found.read() is not None)
-        assert found.pods() == {"p1": None}  # gone meanwhile
+        assert found.pods() == {"p1": None}  # deleted in the meantime

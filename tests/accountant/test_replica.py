@@ -1,4 +1,4 @@
-"""One replica among others: what it says of itself while the Lease comes and goes, and what must be done before it answers."""
+"""Tests of a replica's status as it acquires and loses the Lease, and of the takeover that precedes serving."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ LEDGER = AccountantOptions(ledger=LedgerOptions())
 
 
 class Accounts(AccountantService):
-    """Takes over when a test lets it."""
+    """A stand-in for the accountant whose takeover blocks until the test releases it."""
 
     def __init__(self) -> None:
         super().__init__(LEDGER, Clock())
@@ -38,7 +38,7 @@ class Accounts(AccountantService):
         return super().take_over()
 
 
-def test_every_term_begins_with_taking_over_and_nothing_is_answered_before() -> None:
+def test_replica_serves_only_after_takeover_in_each_term() -> None:
     store, accounts = LeaseStore(), Accounts()
     store.put("", 1)
     with keeping(store) as part:
@@ -48,7 +48,7 @@ def test_every_term_begins_with_taking_over_and_nothing_is_answered_before() -> 
         replica.start()
         for _ in range(2):
             assert accounts.begun.acquire(timeout=30)
-            assert "rebuilds the reservation ledger" in replica.standby()
+            assert "is rebuilding the reservation ledger" in replica.standby()
             assert not replica.check().ok
             accounts.go_on.release()
             wait_until(lambda: replica.standby() == "")
@@ -63,7 +63,7 @@ def test_every_term_begins_with_taking_over_and_nothing_is_answered_before() -> 
         assert store.holder() == ""
 
 
-def test_without_a_lease_there_are_no_others() -> None:
+def test_replica_without_lease_is_always_the_leader() -> None:
     replica = Replica(Accounts(), None)
     replica.start()
     assert (replica.standby(), replica.check().ok) == ("", True)
@@ -75,8 +75,8 @@ def config(**lease_values: object) -> Config:
     return Config.model_validate({"queues": section, "sources": {"apiserver": {"url": "http://127.0.0.1:1"}}})
 
 
-def test_every_process_stands_under_a_name_of_its_own() -> None:
-    """Two with one name would both hold."""
+def test_each_process_has_unique_election_identity() -> None:
+    """Two processes with the same identity would both hold the Lease."""
     first, second = (lease(config(namespace="pinfold")) for _ in range(2))
     assert first is not None
     assert second is not None
@@ -85,7 +85,7 @@ def test_every_process_stands_under_a_name_of_its_own() -> None:
     assert lease(Config()) is None
 
 
-def test_the_namespace_is_the_pods_own_or_must_be_given(tmp_path: Path) -> None:
+def test_lease_namespace_defaults_to_pod_namespace(tmp_path: Path) -> None:
     (tmp_path / "namespace").write_text("kube-system\n")
     assert own_namespace(tmp_path) == "kube-system"
     with pytest.raises(ConfigError, match="cannot determine the namespace of the Lease"):

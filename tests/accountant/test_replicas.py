@@ -1,4 +1,4 @@
-"""Several `pinfold queues serve` with one Lease at one API server: one answers, and another follows it, whatever ends it."""
+"""Tests of failover among several `pinfold queues serve` processes that share one Lease."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ def pairs(tmp_path_factory: pytest.TempPathFactory) -> tuple[Pair, Pair]:
 
 
 class Replicas:
-    """An API server, objects that all replicas read, and replicas."""
+    """A set of replicas with their shared API server and object files."""
 
     def __init__(
         self, directory: Path, pairs: tuple[Pair, Pair], part: HTTPPart, store: LeaseStore, stack: ExitStack
@@ -48,7 +48,7 @@ class Replicas:
         self.apply(p1="4", p2="4")
 
     def apply(self, **cores: str) -> None:
-        """What the API server knows: the pods of the queue with their present specs; they occupy 4 cores each."""
+        """Set the specs of the queue's pods at the API server. Each pod is allocated 4 cores."""
         pods = [self._pod(name, cpu) for name, cpu in cores.items()]
         objects = [queue("dept"), queue("leaf", "dept", 10_000), pod_group("pg", "leaf"), node("n1"), *pods]
         write_objects(self._directory / "objects.yaml", objects)
@@ -89,15 +89,13 @@ def ready(served: Served) -> bool:
 
 
 def health(served: Served) -> int:
-    """What gRPC's health service says of the accountant."""
+    """Return the status that the accountant's gRPC health service reports."""
     with grpc.insecure_channel(f"unix:{served.directory}/g.sock") as channel:
         request = health_pb2.HealthCheckRequest(service=SERVICE)
         return int(health_pb2_grpc.HealthStub(channel).Check(request, timeout=30).status)
 
 
-def test_one_answers_and_after_its_death_the_other_with_all_that_it_had_let_grow(
-    tmp_path: Path, pairs: tuple[Pair, Pair]
-) -> None:
+def test_standby_takes_over_admitted_growth_after_leader_dies(tmp_path: Path, pairs: tuple[Pair, Pair]) -> None:
     with cluster(tmp_path, pairs) as site:
         first = site.start("a", 8, 6.0)
         wait_until(lambda: ready(first))
@@ -108,7 +106,7 @@ def test_one_answers_and_after_its_death_the_other_with_all_that_it_had_let_grow
 
         assert first.send(REPORT) == "applied"
         for ask in (lambda: second.send(REPORT), lambda: second.get("/v1/queues")):
-            with pytest.raises(QueueServerError, match=f"503 this replica does not answer.*held by {identity}"):
+            with pytest.raises(QueueServerError, match=f"503 this replica is not the leader.*held by {identity}"):
                 ask()
         with (
             grpc.insecure_channel(f"unix:{second.directory}/g.sock") as channel,
@@ -124,8 +122,8 @@ def test_one_answers_and_after_its_death_the_other_with_all_that_it_had_let_grow
         assert not first.admits(upsize("p2", "4", "5"))
         unchecked = second.review(upsize("p2", "4", "5"))
         assert unchecked["allowed"], "fail-open"
-        assert "without a check of its queues: lease pinfold/queues is held by" in unchecked["warnings"][0]
-        site.apply(p1="6", p2="4")  # which is what the API server writes once all webhooks have admitted it
+        assert "without a queue quota check: lease pinfold/queues is held by" in unchecked["warnings"][0]
+        site.apply(p1="6", p2="4")  # the API server stores this once all webhooks have admitted it
 
         first.process.send_signal(signal.SIGKILL)
         first.process.wait()
@@ -140,8 +138,8 @@ def test_one_answers_and_after_its_death_the_other_with_all_that_it_had_let_grow
         assert second.admits(upsize("p2", "4", "3"))
 
 
-def test_an_orderly_end_hands_over_at_once(tmp_path: Path, pairs: tuple[Pair, Pair]) -> None:
-    """The Lease would last an hour."""
+def test_graceful_shutdown_hands_over_immediately(tmp_path: Path, pairs: tuple[Pair, Pair]) -> None:
+    """Without a release, the Lease would last an hour."""
     with cluster(tmp_path, pairs) as site:
         first = site.start("a", 3600, 1800.0)
         wait_until(lambda: ready(first))
@@ -149,7 +147,7 @@ def test_an_orderly_end_hands_over_at_once(tmp_path: Path, pairs: tuple[Pair, Pa
         second = site.start("b", 3600, 1800.0, failOpen=False)
         closed = second.review(upsize("p2", "4", "5"))
         assert (closed["allowed"], closed["status"]["code"]) == (False, 503)
-        assert "cannot be judged: lease pinfold/queues is held by" in closed["status"]["message"]
+        assert "cannot be checked: lease pinfold/queues is held by" in closed["status"]["message"]
         assert second.admits(upsize("p2", "4", "3")), "what does not grow needs no judgement"
         assert [health(each) for each in (first, second)] == [SERVING, NOT_SERVING]
         first.process.send_signal(signal.SIGTERM)
@@ -158,9 +156,7 @@ def test_an_orderly_end_hands_over_at_once(tmp_path: Path, pairs: tuple[Pair, Pa
         assert first.process.wait(30) == 0
 
 
-def test_a_holder_that_cannot_renew_stops_answering_before_another_begins(
-    tmp_path: Path, pairs: tuple[Pair, Pair]
-) -> None:
+def test_leader_that_cannot_renew_stops_serving_before_another_starts(tmp_path: Path, pairs: tuple[Pair, Pair]) -> None:
     with cluster(tmp_path, pairs) as site:
         first = site.start("a", 4, 1.0)
         wait_until(lambda: ready(first))

@@ -1,4 +1,4 @@
-"""The accountant answers from files as the commands do from the same files."""
+"""Tests that the accountant and the commands return the same results for the same files."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ def command_says(*args: str) -> Any:
 
 @pytest.mark.parametrize("left_out", ["nothing", "PriorityClass", "PodGroup"])
 def test_commands_and_accountant_agree(tmp_path: Path, left_out: str) -> None:
-    """Also where an export leaves something out."""
+    """The results also agree if an export omits some objects."""
     path = tmp_path / "cluster.yaml"
     path.write_text(yaml.safe_dump_all([each for each in documents() if each["kind"] != left_out]))
     service = AccountantService(AccountantOptions(), Clock())
@@ -48,8 +48,8 @@ def test_commands_and_accountant_agree(tmp_path: Path, left_out: str) -> None:
     assert asked.simulate({}).encoded() == command_says("simulate", str(path))
 
 
-def test_the_accountant_knows_taints_as_the_commands_do(tmp_path: Path) -> None:
-    """Else it would name a node that the scheduler never takes."""
+def test_accountant_applies_taints_like_the_commands(tmp_path: Path) -> None:
+    """Otherwise the accountant would name a node that the scheduler never selects."""
     path = tmp_path / "cluster.yaml"
     every = list(documents())
     for each in every:

@@ -1,4 +1,4 @@
-"""The accountant as people run it: `pinfold queues serve` as a process, and inside the agent for its own node."""
+"""Tests of the accountant as a `pinfold queues serve` process, and embedded in the agent."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ def write_objects(path: Path, objects: list[dict[str, Any]]) -> None:
 
 
 class Served:
-    """The process, and how to talk to it."""
+    """A running accountant process with its clients."""
 
     def __init__(self, directory: Path, ca: Pair, process: subprocess.Popen[str], started: dict[str, str]) -> None:
         self.directory, self.ca, self.process = directory, ca, process
@@ -67,7 +67,7 @@ class Served:
         return bool(self.review(body)["allowed"])
 
     def readiness(self) -> str:
-        """ "" where it is ready, else what its probe says."""
+        """Return "" if the accountant is ready, and otherwise the readiness probe's response."""
         connection = http.client.HTTPConnection("127.0.0.1", self.api_port, timeout=30)
         connection.request("GET", "/readyz?verbose")
         answer = connection.getresponse()
@@ -91,7 +91,7 @@ def serving(
     launcher: tuple[str, ...] = ("-m", "agent"),
     **section: Any,
 ) -> Iterator[Served]:
-    """`pinfold queues serve` with a webhook, an API, a socket and a ledger."""
+    """Run `pinfold queues serve` with a webhook, an API, a socket and a ledger."""
     values = {
         "objects": [str(directory / "objects.yaml")],
         "objectsPeriodSeconds": 0.05,
@@ -132,7 +132,7 @@ def pairs(tmp_path_factory: pytest.TempPathFactory) -> tuple[Pair, Pair]:
     return ca, make_pair(ca, directory, "server", "accountant")
 
 
-def test_it_serves_through_kills_edits_and_restarts(tmp_path: Path, pairs: tuple[Pair, Pair]) -> None:
+def test_server_survives_kills_edits_and_restarts(tmp_path: Path, pairs: tuple[Pair, Pair]) -> None:
     write_objects(tmp_path / "objects.yaml", CLUSTER)
     first = report(1, {"p1": 4.0, "p2": 4.0})
     with serving(tmp_path, *pairs) as served:
@@ -152,7 +152,7 @@ def test_it_serves_through_kills_edits_and_restarts(tmp_path: Path, pairs: tuple
         (tmp_path / "objects.yaml").write_text("a: [")
         wait_until(lambda: "objects.yaml" in served.client.get("/readyz", verbose=""))
         assert served.get("/v1/queue?name=leaf")["queue"]["limit"]["cpu"] == 20_000, "broken files change nothing"
-        served.process.send_signal(signal.SIGHUP)  # changes nothing, and must not end it
+        served.process.send_signal(signal.SIGHUP)  # has no effect, and must not terminate the process
         connection = http.client.HTTPConnection("127.0.0.1", served.api_port, timeout=30)
         connection.request("GET", "/readyz")
         assert connection.getresponse().read() == b"ok"
@@ -163,8 +163,8 @@ def test_it_serves_through_kills_edits_and_restarts(tmp_path: Path, pairs: tuple
         assert served.process.wait(PATIENCE_SECONDS) == 0
 
 
-def test_an_object_that_stays_refused_is_logged_once(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
-    """Objects are read anew whenever any of them changes."""
+def test_rejected_object_is_logged_once(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+    """All objects are reread whenever any of them changes."""
     broken = queue("broken")
     broken["spec"]["parentQueue"] = 7
     path = tmp_path / "objects.yaml"
@@ -188,7 +188,7 @@ def test_an_object_that_stays_refused_is_logged_once(tmp_path: Path, caplog: pyt
         wait_until(lambda: len(told()) == 2)
 
 
-def test_two_replicas_without_a_ledger_say_the_same(tmp_path: Path) -> None:
+def test_two_replicas_without_ledger_return_same_results(tmp_path: Path) -> None:
     write_objects(tmp_path / "objects.yaml", CLUSTER)
     sections = [
         QueuesSection(objects=[str(tmp_path / "objects.yaml")], socket=str(tmp_path / f"{name}.sock"), api={"port": 0})  # type: ignore[arg-type]
@@ -208,7 +208,7 @@ def test_two_replicas_without_a_ledger_say_the_same(tmp_path: Path) -> None:
     assert '"cpu":4300' in answers[0]
 
 
-def test_a_second_accountant_on_the_same_ledger_is_refused(tmp_path: Path) -> None:
+def test_rejects_second_accountant_on_same_ledger(tmp_path: Path) -> None:
     section = QueuesSection(stateDirectory=str(tmp_path), ledger=True, api={"port": 0})  # type: ignore[arg-type]
     with (
         ServingLoop() as loop,
@@ -223,8 +223,8 @@ def test_a_second_accountant_on_the_same_ledger_is_refused(tmp_path: Path) -> No
     ("values", "why"),
     [
         ({"webhook": {"port": 9443}}, "over https only"),
-        ({"webhook": {"port": 9443, "certificate": "a"}}, "belong together"),
-        ({"ledger": True}, "give stateDirectory"),
+        ({"webhook": {"port": 9443, "certificate": "a"}}, "must be set together"),
+        ({"ledger": True}, "set stateDirectory"),
         ({"lease": {}}, "lease: without ledger"),
         (
             {"lease": {}, "ledger": True, "stateDirectory": "/x", "enabled": True},
@@ -234,17 +234,20 @@ def test_a_second_accountant_on_the_same_ledger_is_refused(tmp_path: Path) -> No
         ({"lease": {"retrySeconds": 11}}, "retrySeconds < renewDeadlineSeconds < durationSeconds"),
         ({"lease": {"name": "../x"}}, "name"),
         ({"lease": {"namespace": "a/b"}}, "namespace"),
-        ({"grpc": {"certificate": "a"}}, "certificate and key belong together"),
-        ({"grpc": {"address": "0.0.0.0", "port": 9559}}, "beyond loopback certificate, key and clientCA are needed"),
+        ({"grpc": {"certificate": "a"}}, "certificate and key must be set together"),
+        (
+            {"grpc": {"address": "0.0.0.0", "port": 9559}},
+            "a non-loopback address requires certificate, key and clientCA",
+        ),
         ({"profile": "0.19"}, "0.18"),
     ],
 )
-def test_a_wrong_section_is_refused(values: dict[str, Any], why: str) -> None:
+def test_rejects_invalid_configuration_section(values: dict[str, Any], why: str) -> None:
     with pytest.raises(ValueError, match=why):
         QueuesSection.model_validate(values)
 
 
-def test_the_total_is_read_or_refused() -> None:
+def test_total_is_parsed_and_invalid_total_is_rejected() -> None:
     assert total_of(QueuesSection()) is None
     assert total_of(QueuesSection(total="cpu=2,memory=1Gi,gpu=1")) == (2000, 2**30, 1)
     for text in ("cpu", "disk=1", "cpu=lots"):
@@ -252,7 +255,7 @@ def test_the_total_is_read_or_refused() -> None:
             total_of(QueuesSection(total=text))
 
 
-def test_beyond_loopback_the_api_needs_certificates(tmp_path: Path, pairs: tuple[Pair, Pair]) -> None:
+def test_non_loopback_api_requires_certificates(tmp_path: Path, pairs: tuple[Pair, Pair]) -> None:
     pair = pairs[1]
     bare = QueuesSection.model_validate({"api": {"address": "0.0.0.0", "port": 19999}})
     half = QueuesSection.model_validate(
@@ -290,7 +293,7 @@ def test_the_agent_hosts_the_accountant_for_its_own_node(tmp_path: Path) -> None
         assert json.loads(client.get("/v1/queues"))["complete"] is True
 
 
-def test_a_manifest_does_not_grow_beyond_its_queue(tmp_path: Path) -> None:
+def test_manifest_pod_cannot_grow_beyond_queue_limit(tmp_path: Path) -> None:
     objects, path = tmp_path / "objects.yaml", str(tmp_path / "q.sock")
     write_objects(objects, [queue("dept"), queue("leaf", "dept", 3000)])
     section = {"enabled": True, "objects": [str(objects)], "socket": path, "api": {"port": 0}, "settleSeconds": 0}
@@ -311,11 +314,11 @@ def test_a_manifest_does_not_grow_beyond_its_queue(tmp_path: Path) -> None:
         wants("4")
         wait_until(lambda: "exceeds limit 3 cores" in agent.log())
         assert held() == 2000
-        wants("3")  # which the queue has room for, so the node decides
+        wants("3")  # fits the queue, so the node decides
         wait_until(lambda: "guaranteed_pod_cpu_manager_static_policy" in agent.log())
 
 
-def test_pods_of_files_count_as_those_of_an_api_server(tmp_path: Path) -> None:
+def test_pods_from_files_are_charged_like_api_server_pods(tmp_path: Path) -> None:
     example = Path(__file__).resolve().parents[2] / "examples" / "queues" / "cluster.yaml"
     pods: tuple[Pod, ...] = decode_objects(yaml.safe_load_all(example.read_text())).pods
     section = QueuesSection(objects=[str(example)], api={"port": 0})  # type: ignore[arg-type]
@@ -326,7 +329,7 @@ def test_pods_of_files_count_as_those_of_an_api_server(tmp_path: Path) -> None:
     assert view.capture.complete
 
 
-def test_the_watchdog_is_fed_from_where_reviews_are_answered(tmp_path: Path) -> None:
+def test_watchdog_is_pinged_from_review_loop(tmp_path: Path) -> None:
     write_objects(tmp_path / "objects.yaml", CLUSTER)
     values = {"objects": [str(tmp_path / "objects.yaml")], "socket": str(tmp_path / "q.sock"), "api": {"port": 0}}
     (tmp_path / "config.yaml").write_text(yaml.safe_dump({"queues": values}))
@@ -346,7 +349,7 @@ def test_the_watchdog_is_fed_from_where_reviews_are_answered(tmp_path: Path) -> 
                 process.kill()
 
 
-def test_sockets_whose_files_are_removed_are_made_again(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_removed_socket_files_are_recreated(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("agent.accountant.server.TICK_SECONDS", 0.05)
     write_objects(tmp_path / "objects.yaml", CLUSTER)
     paths = [tmp_path / "q.sock", tmp_path / "grpc.sock"]

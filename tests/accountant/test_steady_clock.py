@@ -1,4 +1,4 @@
-"""The accountant's clock."""
+"""Tests of the accountant's monotonic Unix clock."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from agent.accountant.service import steady_clock
 
 
 @pytest.mark.parametrize("jump", [-3600.0, 3600.0])
-def test_setting_the_machines_clock_moves_nothing(jump: float) -> None:
+def test_steady_clock_ignores_wall_clock_changes(jump: float) -> None:
     wall, elapsed = [1_000_000.0], [50.0]
     clock = steady_clock(lambda: wall[0], lambda: elapsed[0])
     assert clock() == 1_000_000.0
@@ -18,7 +18,7 @@ def test_setting_the_machines_clock_moves_nothing(jump: float) -> None:
     assert clock() == 1_000_007.0
 
 
-def test_it_is_unix_time_and_never_goes_back() -> None:
+def test_steady_clock_is_monotonic_unix_time() -> None:
     clock = steady_clock()
     assert clock() == pytest.approx(time.time(), abs=60)
     seen = [clock() for _ in range(100)]

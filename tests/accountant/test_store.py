@@ -11,7 +11,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from agent.accountant.store import AccountantStore, Kept, LedgerJournal, StoreError
+from agent.accountant.store import AccountantStore, JournalStatus, LedgerJournal, StoreError
 from agent.queues.accounting.ledger import Ledger, Reservation
 from agent.queues.accounting.ledger_file import encode_head, encode_line, encode_reservation
 from agent.queues.rules.resize_admission import CPUMemory
@@ -29,7 +29,7 @@ def saved(directory: Path, *ledgers: Ledger) -> None:
             store.save({**ledger.reservations, **ended})
 
 
-def loaded(directory: Path) -> tuple[Ledger, Kept]:
+def loaded(directory: Path) -> tuple[Ledger, JournalStatus]:
     with AccountantStore(directory) as store:
         return store.load_ledger()
 
@@ -42,66 +42,66 @@ ledgers = st.lists(
 
 @settings(max_examples=20)
 @given(ledgers)
-def test_the_last_ledger_saved_is_the_one_loaded(
+def test_loads_last_saved_ledger(
     tmp_path_factory: pytest.TempPathFactory, history: list[dict[str, Reservation]]
 ) -> None:
     directory = tmp_path_factory.mktemp("store")
     saved(directory, *map(Ledger, history))
-    assert loaded(directory) == (Ledger(history[-1] if history else {}), Kept.WHOLE)
+    assert loaded(directory) == (Ledger(history[-1] if history else {}), JournalStatus.WHOLE)
 
 
-def test_a_journal_stays_short(tmp_path: Path) -> None:
+def test_journal_is_compacted(tmp_path: Path) -> None:
     saved(tmp_path, *(Ledger({"a": replace(ONE, expires=float(number))}) for number in range(1500)))
     assert (tmp_path / "ledger.jsonl").read_bytes().count(b"\n") < 1100
     assert loaded(tmp_path)[0].reservations["a"].expires == 1499
 
 
-def test_a_line_cut_short_by_a_crash_counts_as_never_written(tmp_path: Path) -> None:
+def test_line_truncated_by_crash_is_ignored(tmp_path: Path) -> None:
     saved(tmp_path, Ledger({"a": ONE}))
     with (tmp_path / "ledger.jsonl").open("ab") as stream:
         stream.write(b'{"uid": "b", "reserv')
-    assert loaded(tmp_path) == (Ledger({"a": ONE}), Kept.WHOLE)
+    assert loaded(tmp_path) == (Ledger({"a": ONE}), JournalStatus.WHOLE)
     saved(tmp_path, Ledger({"a": ONE, "c": ONE}))
-    assert loaded(tmp_path) == (Ledger({"a": ONE, "c": ONE}), Kept.WHOLE)
+    assert loaded(tmp_path) == (Ledger({"a": ONE, "c": ONE}), JournalStatus.WHOLE)
 
 
 @pytest.mark.parametrize("damage", [b"nonsense\n", b"{}\n", b"\xff\xff\n", b"[" * 9000 + b"\n", b"x" * 20_000 + b"\n"])
-def test_a_damaged_journal_is_kept_aside_and_counts_as_lost(
+def test_damaged_journal_is_backed_up_and_treated_as_lost(
     tmp_path: Path, damage: bytes, caplog: pytest.LogCaptureFixture
 ) -> None:
     saved(tmp_path, Ledger({"a": ONE}))
     journal = tmp_path / "ledger.jsonl"
     head, *lines = journal.read_bytes().splitlines(keepends=True)
     journal.write_bytes(damaged := head + damage + b"".join(lines))
-    assert loaded(tmp_path) == (Ledger({"a": ONE}), Kept.DAMAGED)
+    assert loaded(tmp_path) == (Ledger({"a": ONE}), JournalStatus.DAMAGED)
     (facts,) = (vars(each)["facts"] for each in caplog.records if each.message == "ledger damaged")
     assert facts["file"] == journal
     assert facts["error"].startswith("line 2: ")
     assert (tmp_path / "ledger.jsonl.damaged").read_bytes() == damaged
-    assert loaded(tmp_path) == (Ledger({"a": ONE}), Kept.WHOLE)
+    assert loaded(tmp_path) == (Ledger({"a": ONE}), JournalStatus.WHOLE)
 
 
-def test_an_emptied_journal_counts_as_lost(tmp_path: Path) -> None:
+def test_emptied_journal_is_treated_as_lost(tmp_path: Path) -> None:
     saved(tmp_path, Ledger({"a": ONE}))
     (tmp_path / "ledger.jsonl").write_bytes(b"")
-    assert loaded(tmp_path) == (Ledger(), Kept.DAMAGED)
+    assert loaded(tmp_path) == (Ledger(), JournalStatus.DAMAGED)
 
 
-def test_a_journal_without_checksums_is_read_and_gets_them(tmp_path: Path) -> None:
+def test_journal_without_checksums_is_read_and_upgraded(tmp_path: Path) -> None:
     line = json.dumps({"uid": "a", "reservation": encode_reservation(ONE)})
     (tmp_path / "ledger.jsonl").write_text(f"{line}\n")
-    assert loaded(tmp_path) == (Ledger({"a": ONE}), Kept.WHOLE)
+    assert loaded(tmp_path) == (Ledger({"a": ONE}), JournalStatus.WHOLE)
     assert (tmp_path / "ledger.jsonl").read_bytes() == encode_head(1) + encode_line("a", ONE)
-    assert loaded(tmp_path) == (Ledger({"a": ONE}), Kept.WHOLE)
+    assert loaded(tmp_path) == (Ledger({"a": ONE}), JournalStatus.WHOLE)
 
 
-def test_one_accountant_has_the_directory(tmp_path: Path) -> None:
+def test_state_directory_is_locked_by_one_accountant(tmp_path: Path) -> None:
     with AccountantStore(tmp_path), pytest.raises(StoreError, match="another accountant"), AccountantStore(tmp_path):
         pass
-    assert loaded(tmp_path) == (Ledger(), Kept.NONE)
+    assert loaded(tmp_path) == (Ledger(), JournalStatus.NONE)
 
 
-def test_reports_are_kept_by_node_and_unreadable_ones_passed_over(tmp_path: Path) -> None:
+def test_reports_are_saved_by_node_and_unreadable_ones_are_skipped(tmp_path: Path) -> None:
     first, second = report(3, {"p1": 1.5}), report(7, {}, node_name="n2")
     with AccountantStore(tmp_path) as store:
         for each in (first, second):
@@ -113,20 +113,20 @@ def test_reports_are_kept_by_node_and_unreadable_ones_passed_over(tmp_path: Path
         assert list(store.load_reports()) == [second]
 
 
-def test_no_node_name_becomes_a_path(tmp_path: Path) -> None:
+def test_node_name_is_never_used_as_path(tmp_path: Path) -> None:
     with AccountantStore(tmp_path / "inside") as store:
         store.save_report(report(1, {}, node_name="../../out"))
     assert [path.name for path in tmp_path.iterdir()] == ["inside"]
 
 
-def test_a_directory_that_cannot_be_made_is_named(tmp_path: Path) -> None:
+def test_error_names_directory_that_cannot_be_created(tmp_path: Path) -> None:
     (tmp_path / "file").write_text("")
     with pytest.raises(StoreError, match=f"{tmp_path}/file"), AccountantStore(tmp_path / "file"):
         pass
 
 
 @pytest.mark.parametrize("harm", ["removed", "directory removed", "replaced by a copy"])
-def test_a_journal_that_is_taken_away_is_written_anew_in_its_place(tmp_path, harm):
+def test_removed_journal_is_rewritten(tmp_path, harm):
     directory = tmp_path / "state"
     with AccountantStore(directory) as store:
         store.load_ledger()
@@ -142,10 +142,10 @@ def test_a_journal_that_is_taken_away_is_written_anew_in_its_place(tmp_path, har
         store.save({"b": ONE})
         with pytest.raises(StoreError, match="another accountant"), AccountantStore(directory):
             pass
-    assert loaded(directory) == (Ledger({"a": ONE, "b": ONE}), Kept.WHOLE)
+    assert loaded(directory) == (Ledger({"a": ONE, "b": ONE}), JournalStatus.WHOLE)
 
 
-def test_a_full_disk_is_logged_once_and_the_journal_goes_on_by_itself(tmp_path, monkeypatch, caplog):
+def test_full_disk_is_logged_once_and_journal_recovers_automatically(tmp_path, monkeypatch, caplog):
     monkeypatch.setattr("agent.accountant.store._AGAIN_SECONDS", 0.05)
     sync, full = os.fdatasync, [True]
 
@@ -172,7 +172,7 @@ def test_a_full_disk_is_logged_once_and_the_journal_goes_on_by_itself(tmp_path, 
     assert [each.levelname for each in caplog.records if "reservations" in each.message] == ["ERROR"]
 
 
-def test_a_removed_journal_that_cannot_be_written_anew_floods_no_log(tmp_path, monkeypatch, caplog):
+def test_failed_rewrite_of_removed_journal_does_not_flood_log(tmp_path, monkeypatch, caplog):
     def full(descriptor):
         raise OSError(errno.ENOSPC, "No space left on device")
 
@@ -187,4 +187,4 @@ def test_a_removed_journal_that_cannot_be_written_anew_floods_no_log(tmp_path, m
         assert not caplog.records
         store.save({"a": ONE})
     assert len(caplog.records) == 1
-    assert loaded(tmp_path) == (Ledger({"a": ONE}), Kept.WHOLE)
+    assert loaded(tmp_path) == (Ledger({"a": ONE}), JournalStatus.WHOLE)

@@ -1,4 +1,4 @@
-"""The accountant's probes do no work, and a node file that could not be written is retried."""
+"""Tests that the accountant's probes are cheap, and that a failed write of a node file is retried."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ def test_readiness_counts_nodes_without_computing_fair_shares(loop, monkeypatch)
     section = QueuesSection.model_validate({"api": {"port": 0}, "objectsPeriodSeconds": 0.01})
     with QueueServer(section, loop) as server:
         server.service.take_report(report(1, {"p": 1}))
-        wait_for_value(lambda: server.health_checks.ready()["nodes"].reason, "1 counted, 0 of them silent, 0 missing")
+        wait_for_value(lambda: server.health_checks.ready()["nodes"].reason, "1 counted, 0 of them stale, 0 missing")
 
 
 @pytest.mark.parametrize("path", ["/livez", "/readyz"])

@@ -1,4 +1,4 @@
-"""The webhook as an API server meets it: over https on loopback, with recorded reviews, races and renewed certificates."""
+"""Tests of the resize webhook over HTTPS on loopback, with recorded reviews, concurrency and certificate renewal."""
 
 from __future__ import annotations
 
@@ -71,7 +71,7 @@ class Hook:
         return http.client.HTTPSConnection("127.0.0.1", self.server.port, timeout=30, context=context)
 
     def ask(self, body: bytes) -> dict[str, Any]:
-        """The response of a review."""
+        """Send a review and return its response."""
         status, answer = post(self.connect(), f"{PATH}?timeout=5s", body)
         assert status == 200
         assert (answer["apiVersion"], answer["kind"]) == ("admission.k8s.io/v1", "AdmissionReview")
@@ -146,7 +146,7 @@ def test_growth_is_admitted_up_to_the_limit_and_rejected_beyond(start: Start) ->
         pytest.param(upsize("p1", "9", "99", operation="CREATE"), id="no update"),
     ],
 )
-def test_what_is_not_ours_to_reject_is_admitted(start: Start, body: bytes) -> None:
+def test_admits_requests_outside_webhook_scope(start: Start, body: bytes) -> None:
     objects = decode_objects(
         [queue("dept"), queue("leaf", "dept", 9000), pod_group("pg", "leaf"), node("n1"), pod_group("stray", "gone")]
     )
@@ -161,14 +161,14 @@ def two_containers(first: str, second: str, **limits: Any) -> dict[str, Any]:
     return pod("p1", "1", containers=containers)
 
 
-def test_moves_between_containers_and_changes_of_limits_are_free(start: Start) -> None:
+def test_moving_requests_between_containers_and_changing_limits_is_not_growth(start: Start) -> None:
     hook = start(reporting(p1=10))
     assert hook.allows(review(two_containers("5", "5"), two_containers("9", "1")))
     assert hook.allows(review(two_containers("5", "5"), two_containers("5", "5", limits={"cpu": "20"})))
     assert not hook.allows(review(two_containers("5", "5"), two_containers("6", "5")))
 
 
-def test_a_stale_infeasible_spec_is_no_growth_but_a_smaller_new_one_may_be(start: Start) -> None:
+def test_stale_infeasible_spec_is_not_growth_but_smaller_new_spec_can_be(start: Start) -> None:
     hook = start(reporting(p1=2))
 
     def infeasible(cpu: str) -> dict[str, Any]:
@@ -188,7 +188,7 @@ def test_growth_of_pod_level_requests_is_checked(start: Start) -> None:
     assert "growth 9" in hook.ask(review(old, new))["status"]["message"]
 
 
-def test_strict_mode_lets_nothing_grow_below_a_bound(start: Start) -> None:
+def test_strict_mode_rejects_growth_in_bounded_queue(start: Start) -> None:
     strict = AccountantOptions(resize=ResizeOptions(block_upsize_on_bounded_queues=True))
     response = start(reporting(strict, p1=1)).ask(upsize("p1", "1", "2"))
     assert not response["allowed"]
@@ -196,7 +196,7 @@ def test_strict_mode_lets_nothing_grow_below_a_bound(start: Start) -> None:
         assert part in response["status"]["message"]
 
 
-def test_before_the_nodes_have_reported_growth_is_admitted_with_a_warning_or_waits(start: Start) -> None:
+def test_fail_open_decides_growth_before_nodes_have_reported(start: Start) -> None:
     response = start(service()).ask(upsize("p1", "1", "2"))
     assert response["allowed"]
     assert "not every node has reported" in response["warnings"][0]
@@ -207,7 +207,7 @@ def test_before_the_nodes_have_reported_growth_is_admitted_with_a_warning_or_wai
     assert closed.allows(upsize("p1", "2", "1"))
 
 
-def test_a_pod_that_cannot_be_read_is_admitted_or_rejected_by_the_same_choice(start: Start) -> None:
+def test_fail_open_decides_review_with_undecodable_pod(start: Start) -> None:
     body = review(pod("p1", "1"), pod("p1", "a lot"))
     response = start(reporting(p1=1)).ask(body)
     assert (response["allowed"], "a lot" in response["warnings"][0]) == (True, True)
@@ -216,7 +216,7 @@ def test_a_pod_that_cannot_be_read_is_admitted_or_rejected_by_the_same_choice(st
 
 
 @pytest.mark.parametrize(("part", "key"), [("object", "spec"), ("oldObject", "spec"), ("oldObject", "status")])
-def test_a_review_that_is_cut_off_reserves_nothing_and_says_why(start: Start, part: str, key: str) -> None:
+def test_incomplete_review_reserves_nothing_and_reports_why(start: Start, part: str, key: str) -> None:
     body = json.loads(upsize("p1", "1", "2"))
     del body["request"][part][key]
     hook = start(reporting(LEDGER, p1=1))
@@ -224,7 +224,7 @@ def test_a_review_that_is_cut_off_reserves_nothing_and_says_why(start: Start, pa
     assert not hook.service.view().capture.ledger.reservations
 
 
-def test_what_is_no_review_gets_an_http_error(start: Start) -> None:
+def test_malformed_review_gets_http_error(start: Start) -> None:
     hook = start()
     assert post(hook.connect(), PATH, b"{}")[0] == 400
     assert post(hook.connect(), PATH, b"")[0] == 400
@@ -232,13 +232,13 @@ def test_what_is_no_review_gets_an_http_error(start: Start) -> None:
     assert hook.allows(upsize("p1", "2", "1"))
 
 
-def test_a_review_of_the_older_version_is_answered_in_it(start: Start) -> None:
+def test_response_uses_api_version_of_review(start: Start) -> None:
     older = {**json.loads(upsize("p1", "4", "99")), "apiVersion": "admission.k8s.io/v1beta1"}
     status, answer = post(start(reporting(p1=4)).connect(), PATH, json.dumps(older).encode())
     assert (status, answer["apiVersion"], answer["response"]["allowed"]) == (200, "admission.k8s.io/v1beta1", False)
 
 
-def test_reviews_are_counted_by_answer_and_reason(start: Start) -> None:
+def test_reviews_are_counted_by_result_and_reason(start: Start) -> None:
     hook = start(reporting(p1=9))
     hook.ask(upsize("p1", "9", "10"))
     hook.ask(upsize("p1", "9", "11"))
@@ -264,8 +264,8 @@ def test_recorded_reviews_of_another_scheduler_are_admitted_with_their_uid(start
 
 @pytest.mark.shared
 @pytest.mark.parametrize("path", RECORDED, ids=lambda path: path.name)
-def test_recorded_reviews_are_judged_once_their_pods_are_ours(start: Start, path: Path) -> None:
-    """The recorded pods have the default scheduler and no pod group; with both given, growth alone decides."""
+def test_recorded_reviews_are_checked_when_pods_use_kai_scheduler(start: Start, path: Path) -> None:
+    """The recorded pods have the default scheduler and no pod group. Once both are set, only the growth decides."""
     document = json.loads(path.read_bytes())
     request = document["request"]
     cpu = []
@@ -294,9 +294,7 @@ def test_a_dry_run_reserves_nothing(start: Start) -> None:
 
 
 @pytest.mark.parametrize("durable", [False, True])
-def test_hundreds_of_upsizes_at_once_are_admitted_at_most_up_to_the_bound(
-    start: Start, tmp_path: Path, *, durable: bool
-) -> None:
+def test_concurrent_upsizes_are_admitted_only_up_to_the_limit(start: Start, tmp_path: Path, *, durable: bool) -> None:
     pods = {f"p{number}": 1.0 for number in range(300)}
     with AccountantStore(tmp_path) as store:
         found = service(LEDGER, store=store if durable else None, objects=cluster(limit=320_000))
@@ -366,7 +364,7 @@ def served_certificate(hook: Hook, ca: Pair) -> bytes:
     return found
 
 
-def test_a_renewed_certificate_is_served_to_the_next_client_and_a_broken_one_is_not(
+def test_renewed_certificate_is_served_and_invalid_one_is_ignored(
     start: Start, ca: Pair, server_pair: Pair, tmp_path: Path
 ) -> None:
     used = Pair(tmp_path / "tls.crt", tmp_path / "tls.key")
@@ -385,7 +383,7 @@ def test_a_renewed_certificate_is_served_to_the_next_client_and_a_broken_one_is_
     assert post(kept, PATH, upsize("p1", "2", "1"))[0] == 200, "connections live on"
 
 
-def test_files_that_are_no_certificate_are_refused_at_the_start(tmp_path: Path) -> None:
+def test_rejects_invalid_certificate_files_at_startup(tmp_path: Path) -> None:
     broken = tmp_path / "tls.crt"
     broken.write_text("nonsense")
     for path in (broken, tmp_path / "absent"):
@@ -394,16 +392,16 @@ def test_files_that_are_no_certificate_are_refused_at_the_start(tmp_path: Path) 
         assert "PEM" in refusal.value.hint
 
 
-def test_header_and_body_are_one_record(start: Start) -> None:
+def test_response_header_and_body_are_sent_in_one_tls_record(start: Start) -> None:
     """Two packets would cost 40 ms (Nagle's algorithm and delayed acknowledgements)."""
     connection = start(reporting(p1=1)).connect()
     connection.request("POST", PATH, upsize("p1", "1", "2"))
-    head, _, body = connection.sock.recv(1 << 16).partition(b"\r\n\r\n")  # TLS hands out one record at a time
+    head, _, body = connection.sock.recv(1 << 16).partition(b"\r\n\r\n")  # TLS returns one record at a time
     assert head.startswith(b"HTTP/1.1 200")
     assert json.loads(body)["response"]["allowed"]
 
 
-def test_a_body_that_does_not_arrive_is_not_waited_for(loop: ServingLoop, ca: Pair, server_pair: Pair) -> None:
+def test_missing_request_body_times_out(loop: ServingLoop, ca: Pair, server_pair: Pair) -> None:
     webhook = ResizeWebhook(service(), Counters(QUEUE_SERIES))
     tls = ServerTLS(server_pair.certificate, server_pair.key)
     limits = replace(WEBHOOK_LIMITS, body_seconds=0.2)
@@ -423,7 +421,7 @@ def test_a_body_that_does_not_arrive_is_not_waited_for(loop: ServingLoop, ca: Pa
     server.stop()
 
 
-def test_an_idle_connection_is_kept(loop: ServingLoop, ca: Pair, server_pair: Pair) -> None:
+def test_idle_connection_stays_open(loop: ServingLoop, ca: Pair, server_pair: Pair) -> None:
     """An API server keeps idle connections for 90 seconds; a new one costs a handshake."""
     webhook = ResizeWebhook(reporting(p1=1), Counters(QUEUE_SERIES))
     tls = ServerTLS(server_pair.certificate, server_pair.key)
@@ -434,6 +432,6 @@ def test_an_idle_connection_is_kept(loop: ServingLoop, ca: Pair, server_pair: Pa
     for _ in range(4):
         connection.request("POST", PATH, upsize("p1", "1", "2"))
         assert connection.getresponse().read()
-        time.sleep(0.5)  # longer than a client may take for an answer
+        time.sleep(0.5)  # longer than a client is allowed for reading a response
         connection.auto_open = 0
     server.stop()

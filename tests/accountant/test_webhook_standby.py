@@ -1,4 +1,4 @@
-"""The webhook of a replica that does not answer: it judges no growth, whatever its own accounts say, and says why."""
+"""Tests that a standby's webhook never checks growth against its own state, and reports why."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ WHY = "lease pinfold/queues is held by b"
 
 
 def accounts() -> AccountantService:
-    """Of 10 cores 8 are in use."""
+    """Return an accountant with 8 of 10 cores allocated."""
     found = service(AccountantOptions(ledger=LedgerOptions()))
     found.take_report(report(1, {"p1": 4.0, "p2": 4.0}))
     return found
@@ -43,14 +43,14 @@ def ask(
 
 
 @pytest.mark.parametrize("after", ["5", "99"], ids=["would fit", "would not fit"])
-def test_growth_is_not_judged_from_its_own_ledger(after: str) -> None:
+def test_standby_does_not_check_growth_against_its_own_ledger(after: str) -> None:
     found, counters = accounts(), Counters(QUEUE_SERIES)
     opened = ask(found, upsize("p1", "4", after), lambda: WHY, counters, fail_open=True)
     assert opened["allowed"]
-    assert opened["warnings"] == [f"pinfold: admitted without a check of its queues: {WHY}"]
+    assert opened["warnings"] == [f"pinfold: admitted without a queue quota check: {WHY}"]
     closed = ask(found, upsize("p1", "4", after), lambda: WHY, counters, fail_open=False)
     assert (closed["allowed"], closed["status"]["code"]) == (False, 503)
-    assert closed["status"]["message"] == f"resize rejected: pod prod/p1: cannot be judged: {WHY}; try again later"
+    assert closed["status"]["message"] == f"resize rejected: pod prod/p1: cannot be checked: {WHY}; try again later"
     assert found.view().capture.ledger.reservations == {}
     (reviews,) = [counts for series, counts in counters.totals() if series.name == REVIEWS]
     counts = {labels: count for labels, count in reviews.items() if count}
@@ -65,7 +65,7 @@ def test_growth_is_not_judged_from_its_own_ledger(after: str) -> None:
         pytest.param(review(pod("p1", "4", scheduler="other"), pod("p1", "99", scheduler="other")), id="not KAI's"),
     ],
 )
-def test_what_needs_no_accounts_passes(body: bytes) -> None:
+def test_standby_admits_reviews_that_need_no_accounting(body: bytes) -> None:
     response = ask(accounts(), body, lambda: WHY, fail_open=False)
     assert response["allowed"]
     assert "warnings" not in response
@@ -74,7 +74,7 @@ def test_what_needs_no_accounts_passes(body: bytes) -> None:
 @pytest.mark.parametrize(
     "said", [pytest.param(["", WHY], id="lost while it decided"), pytest.param([WHY, ""], id="got while it decided")]
 )
-def test_a_decision_that_was_begun_or_ended_on_standby_is_none(said: list[str]) -> None:
+def test_decision_is_discarded_if_replica_was_standby_at_start_or_finish(said: list[str]) -> None:
     left = iter(said)
     response = ask(accounts(), upsize("p1", "4", "5"), lambda: next(left), fail_open=False)
     assert not response["allowed"]
@@ -83,7 +83,7 @@ def test_a_decision_that_was_begun_or_ended_on_standby_is_none(said: list[str]) 
 
 @pytest.mark.parametrize("after", ["5", "3"], ids=["growth", "a shrink"])
 @pytest.mark.parametrize(("standby", "last"), [(WHY, True), ("", False)])
-def test_a_replica_that_does_not_answer_ends_the_connection(standby: str, last: bool, after: str) -> None:
+def test_standby_closes_the_connection(standby: str, last: bool, after: str) -> None:
     hook = ResizeWebhook(accounts(), Counters(QUEUE_SERIES), standby=lambda: standby)
     answer = asyncio.run(hook.answer(Request(PATH, method="POST", body=upsize("p1", "4", after))))
     assert answer.last is last

@@ -1,4 +1,4 @@
-"""Queues on one line each: `queue("a", gpu=(2, -1))` has a GPU quota of 2 and no limit; what is not given is unlimited."""
+"""One-line queue builders: `queue("a", gpu=(2, -1))` has a GPU quota of 2 and no limit. Omitted bounds are unlimited."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Small clusters and manifests as documents, and the `pinfold queues` commands run on them."""
+"""Builders for small clusters and manifests, and runners for the `pinfold queues` commands."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ def node(name: str, gpus: int = 8, **labels: str) -> Document:
 
 
 def queue(name: str, quota: float = 0, limit: float = -1, **spec: Any) -> Document:
-    """A queue with a GPU quota and limit; CPU and memory are unlimited."""
+    """Build a queue with a GPU quota and limit. CPU and memory are unlimited."""
     unlimited = {"quota": -1, "limit": -1, "overQuotaWeight": 1}
     resources = {"cpu": unlimited, "memory": unlimited, "gpu": {"quota": quota, "limit": limit, "overQuotaWeight": 1}}
     spec = {"resources": resources, **spec}
@@ -30,7 +30,7 @@ def queue(name: str, quota: float = 0, limit: float = -1, **spec: Any) -> Docume
 def template(
     gpus: int = 1, labels: Document | None = None, annotations: Document | None = None, **spec: Any
 ) -> Document:
-    """A pod template, by default for the queue `team`."""
+    """Build a pod template, by default for the queue `team`."""
     container = {"name": "main", "resources": {"limits": {"nvidia.com/gpu": gpus}}}
     return {
         "metadata": {"labels": {QUEUE: "team"} if labels is None else labels, "annotations": annotations or {}},
@@ -45,7 +45,7 @@ def pod(name: str, of: Document | None = None, **metadata: Any) -> Document:
 
 
 def workload(kind: str, of: Document | None = None, metadata: Document | None = None, **spec: Any) -> Document:
-    """A workload, by default named `w`."""
+    """Build a workload, by default named `w`."""
     version = {"Job": "batch/v1", "CronJob": "batch/v1", "ReplicationController": "v1"}.get(kind, "apps/v1")
     spec = spec if kind == "CronJob" else {"template": of or template(), **spec}
     return {"apiVersion": version, "kind": kind, "metadata": {"name": "w", **(metadata or {})}, "spec": spec}

@@ -1,4 +1,4 @@
-"""Node reports as agents send them, without an agent."""
+"""Builders for node reports in the form that agents send."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from agent.queues.accounting.node_report import NodeReport
 
 
 def changes(before: NodeReport, after: NodeReport) -> NodeReport:
-    """The difference between two full reports of a node, `before` being the one that was acknowledged last."""
+    """Return the incremental report from `before`, the last acknowledged full report, to `after`."""
     return NodeReport(
         after.node,
         after.stamp,

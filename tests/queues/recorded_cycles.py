@@ -1,4 +1,4 @@
-"""Small clusters in the short form of fixtures/kai/cycles.jsonl, as Kubernetes objects; and what one cycle does with them."""
+"""Conversion of the cases in fixtures/kai/cycles.jsonl to Kubernetes objects, and the result of one cycle on them."""
 
 from __future__ import annotations
 
@@ -82,7 +82,7 @@ def cycle_of(case, **given):
 
 
 def changes(case):
-    """By pod, its node after one cycle where that is another one; "" for a pod that is evicted."""
+    """Return the new node of each pod that one cycle starts or moves, and "" for each evicted pod."""
     cycle = cycle_of(case)
     before = {pod.name: pod.node for job in cycle.jobs() for pod in job.pods}
     list(cycle.run())

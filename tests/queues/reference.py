@@ -1,6 +1,6 @@
-"""Fair share and reclaim written down as plainly as the rules read, for comparison: every quantity looked up and compared anew.
+"""A naive reference implementation of fair share and reclaim, without any caching, for comparison tests.
 
-Nothing is shared with `agent.queues` but the values.
+It shares only data types with `agent.queues`.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from agent.queues.rules.reclaim import Reclaimer, Victims
 
 
 class _Claim:
-    """One queue's numbers for one resource."""
+    """One queue's amounts for one resource."""
 
     def __init__(self, share: QueueShare, resource: int) -> None:
         self.name, self.created, self.priority = share.queue.name, share.queue.created, share.queue.priority
@@ -42,7 +42,7 @@ class _Claim:
 def reference_fair_shares(
     shares: QueueShares, total: ResourceQuantities, options: QueueOptions
 ) -> dict[str, ResourceQuantities]:
-    """The fair share of every queue that hangs on the root."""
+    """Return the fair share of every queue that is reachable from the root."""
     found = {name: [0.0, 0.0, 0.0] for name in shares}
     for resource in range(3):
         amounts = {"": total[resource]}
@@ -131,7 +131,7 @@ def _left_over(remainder: float, level: list[_Claim], fractions: Mapping[str, fl
 def reference_reclaimable(
     shares: QueueShares, reclaimer: Reclaimer, victims: Iterable[Victims], options: QueueOptions
 ) -> bool:
-    """Whether the scenario is valid."""
+    """Return whether the reclaim scenario is valid."""
     remaining: dict[str, list[float]] = {}
     involved: dict[str, set[int]] = {}
     request, tolerance = list(reclaimer.resources), options.profile.tolerance

@@ -1,4 +1,4 @@
-"""The accountant: from objects and node reports to answers, through restarts, silence and disagreement."""
+"""Tests of the accountant's state and resize decisions across restarts, stale nodes and conflicting sources."""
 
 from __future__ import annotations
 
@@ -85,7 +85,7 @@ def test_reports_are_charged_to_the_queue_of_the_pod_group() -> None:
     assert view(found).shares["leaf"].allocated_non_preemptible.cpu == 6000
 
 
-def test_no_queue_pays_for_another_schedulers_pod_whatever_its_label_says() -> None:
+def test_pod_of_another_scheduler_is_not_charged_despite_queue_label() -> None:
     found = accountant()
     theirs = replace(pod({"cpu": "8"}, scheduler="default-scheduler", group=""), uid="x", node_name="n0")
     for first in (True, False):
@@ -99,7 +99,7 @@ def test_no_queue_pays_for_another_schedulers_pod_whatever_its_label_says() -> N
     assert view(found).total.cpu == 3 * 64_000 - 8000, "queues do not divide it either"
 
 
-def test_a_changed_pod_group_moves_what_was_reported_before() -> None:
+def test_pod_group_change_moves_reported_charges_to_new_queue() -> None:
     found = everybody_reports(accountant())
     moved = replace(objects(), pod_groups=(PodGroup("prod", "pg", "other"),))
     found.take_objects(moved, 1)
@@ -107,7 +107,7 @@ def test_a_changed_pod_group_moves_what_was_reported_before() -> None:
     assert view(found).shares["other"].allocated_non_preemptible.cpu == 0
 
 
-def test_a_changed_priority_class_changes_what_is_preemptible() -> None:
+def test_priority_class_change_updates_preemptibility() -> None:
     by_class = (PodGroup("prod", "pg", "leaf", priority_class="train"),)
     found = everybody_reports(accountant(taken=replace(objects(), pod_groups=by_class)))
     assert view(found).shares["leaf"].allocated_non_preemptible.cpu == 0
@@ -115,7 +115,7 @@ def test_a_changed_priority_class_changes_what_is_preemptible() -> None:
     assert view(found).shares["leaf"].allocated_non_preemptible.cpu == 6000
 
 
-def test_before_every_node_has_reported_growth_cannot_be_judged() -> None:
+def test_growth_cannot_be_checked_until_every_node_has_reported() -> None:
     found = accountant()
     assert resize(found, "u0", 2, 4) == (ResizeReason.FITS, Unready.NODES_MISSING)
     assert resize(found, "u0", 4, 2) == (ResizeReason.NO_GROWTH, None)
@@ -123,42 +123,42 @@ def test_before_every_node_has_reported_growth_cannot_be_judged() -> None:
     assert resize(found, "u0", 2, 4) == (ResizeReason.FITS, None)
 
 
-def test_nodes_are_accounted_for_once_their_pods_are_reported_even_after_they_were_missed() -> None:
+def test_missing_nodes_are_accounted_for_once_their_pods_are_known() -> None:
     taken = objects(queue("dept"))
     found = accountant(taken=taken)
     assert found.missing_nodes() == {"n0", "n1", "n2"}
-    found.take_objects(taken, 2, pods={})  # the same nodes, and the first word of an API server's pods: there are none
+    found.take_objects(taken, 2, pods={})  # the same nodes, plus an empty initial pod list
     assert not found.missing_nodes()
     assert found.is_complete(2)
 
 
-def test_a_rejection_stands_while_nodes_are_missing() -> None:
+def test_rejection_is_final_while_nodes_are_missing() -> None:
     found = accountant()
     found.take_report(full("n0", 1, u0=reported(9)), 0)
     assert resize(found, "u0", 9, 11) == (ResizeReason.REJECTED, None)
 
 
-def test_without_reports_the_status_of_the_queues_counts() -> None:
+def test_queue_status_is_used_without_reports() -> None:
     status = QueueStatus({"cpu": Quantity.parse("9")}, {"cpu": Quantity.parse("9")})
     found = accountant(taken=objects(*(replace(each, status=status) for each in QUEUES)))
     assert resize(found, "u0", 2, 3) == (ResizeReason.FITS, None)
     assert resize(found, "u0", 2, 4) == (ResizeReason.REJECTED, None)
 
 
-def test_before_the_objects_are_read_nothing_that_grows_can_be_judged() -> None:
+def test_growth_cannot_be_checked_before_objects_are_read() -> None:
     found = Accountant(AccountantOptions(), started=0)
     assert resize(found, "u0", 2, 4) == (ResizeReason.POD_GROUP_NOT_FOUND, Unready.NO_OBJECTS)
     assert resize(found, "u0", 4, 2) == (ResizeReason.POD_GROUP_NOT_FOUND, None)
 
 
-def test_without_node_objects_unknown_nodes_are_waited_for() -> None:
+def test_waits_for_unknown_nodes_without_node_objects() -> None:
     found = accountant(taken=objects(nodes=()))
     found.take_report(full("n0", 1, u0=reported(2)), 0)
     assert resize(found, "u0", 2, 4, now=10)[1] is Unready.NODES_MISSING
     assert resize(found, "u0", 2, 4, now=31)[1] is None
 
 
-def test_a_silent_node_keeps_its_charge_marked_stale() -> None:
+def test_stale_node_stays_charged() -> None:
     found = everybody_reports(accountant())
     found.take_report(delta("n1", 1, 2), 100)
     found.tick(150)
@@ -170,7 +170,7 @@ def test_a_silent_node_keeps_its_charge_marked_stale() -> None:
     assert "n0" not in view(found).capture.stale_since
 
 
-def test_an_operator_releases_a_node_and_a_node_object_that_goes_does_too() -> None:
+def test_node_is_released_by_administrator_or_node_deletion() -> None:
     found = everybody_reports(accountant())
     assert found.release("n0", 1)
     assert not found.release("n9", 1)
@@ -179,7 +179,7 @@ def test_an_operator_releases_a_node_and_a_node_object_that_goes_does_too() -> N
     assert held(found) == 2000
 
 
-def test_a_gap_asks_for_a_full_report_and_nothing_is_counted_twice() -> None:
+def test_gap_requests_full_report_without_double_counting() -> None:
     found = everybody_reports(accountant())
     assert found.take_report(delta("n0", 5, 6, u0=reported(9)), 1) is Taken.GAP
     assert found.take_report(full("n0", 6, u0=reported(3)), 1) is Taken.APPLIED
@@ -187,7 +187,7 @@ def test_a_gap_asks_for_a_full_report_and_nothing_is_counted_twice() -> None:
     assert held(found) == 7000
 
 
-def test_a_restart_resumes_where_reports_ended_and_marks_them_stale() -> None:
+def test_restart_restores_saved_reports_as_stale() -> None:
     first = everybody_reports(accountant())
     first.take_report(delta("n0", 1, 4, u0=reported(5, "p0")), 1)
     again = accountant()
@@ -202,7 +202,7 @@ def test_a_restart_resumes_where_reports_ended_and_marks_them_stale() -> None:
     assert held(again) == 3000
 
 
-def test_a_reservation_ends_with_the_report_that_shows_the_growth() -> None:
+def test_reservation_is_released_when_report_shows_growth() -> None:
     found = everybody_reports(accountant(ledger=True))
     assert resize(found, "u0", 2, 6)[0] is ResizeReason.FITS
     assert resize(found, "u1", 2, 3)[0] is ResizeReason.REJECTED
@@ -214,7 +214,7 @@ def test_a_reservation_ends_with_the_report_that_shows_the_growth() -> None:
     assert resize(found, "u1", 2, 3)[0] is ResizeReason.REJECTED
 
 
-def test_a_reservation_ends_with_the_pod_the_node_or_its_time() -> None:
+def test_reservation_is_released_on_pod_deletion_node_release_or_expiry() -> None:
     found = everybody_reports(accountant(ledger=True))
     for end in (
         lambda: found.take_report(delta("n0", 1, 2, "u0"), 1),
@@ -228,7 +228,7 @@ def test_a_reservation_ends_with_the_pod_the_node_or_its_time() -> None:
         found.take_report(full("n0", 3, u0=reported(2, "p0")), 1)
 
 
-def test_the_larger_of_two_lasting_views_counts() -> None:
+def test_larger_size_is_charged_when_sources_disagree_for_long() -> None:
     seen = replace(pod({"cpu": "5"}), uid="u0", name="p0", node_name="n0")
     found = everybody_reports(accountant(taken=objects(pods=(seen,))))
     assert held(found, "leaf") == 6000
@@ -236,7 +236,7 @@ def test_the_larger_of_two_lasting_views_counts() -> None:
     assert held(found, "leaf") == 9000
 
 
-def test_pods_of_the_api_server_count_where_no_agent_reports() -> None:
+def test_api_server_pods_are_charged_on_nodes_without_agent() -> None:
     seen = replace(pod({"cpu": "5"}), uid="u0", name="p0", node_name="n0")
     found = accountant(taken=objects(pods=(seen,)))
     assert held(found) == 5000
@@ -251,7 +251,7 @@ def test_jobs_are_known_from_reports_alone() -> None:
     assert [(job.name, job.queue, len(job.running)) for job in jobs] == [("prod/pg", "leaf", 3)]
 
 
-def test_two_replicas_with_the_same_reports_in_any_order_say_the_same() -> None:
+def test_replicas_agree_regardless_of_report_order() -> None:
     history = [
         *(full(f"n{number}", 1, **{f"u{number}": reported(number + 0.1, f"p{number}")}) for number in range(3)),
         *(delta(f"n{number}", 1, 2, **{f"v{number}": reported(0.3, f"q{number}")}) for number in range(3)),
@@ -262,13 +262,13 @@ def test_two_replicas_with_the_same_reports_in_any_order_say_the_same() -> None:
         mixed = sorted(history, key=lambda each: (each.stamp[1], Random(seed).random()))
         Random(seed).shuffle(mixed)
         waiting = mixed
-        while waiting:  # an agent sends again what was not taken
+        while waiting:  # an agent resends reports that were not accepted
             waiting = [each for each in waiting if found.take_report(each, 1) is Taken.GAP]
         views.append((view(found).shares, view(found).fair.shares))
     assert all(each == views[0] for each in views)
 
 
-def test_a_node_that_comes_back_under_its_name_starts_from_nothing() -> None:
+def test_recreated_node_starts_without_charges() -> None:
     found = everybody_reports(accountant())
     assert found.take_objects(objects(nodes=NODES[1:]), 1) == {"n0"}
     found.take_objects(objects(), 2)
@@ -278,7 +278,7 @@ def test_a_node_that_comes_back_under_its_name_starts_from_nothing() -> None:
     assert held(found) == 5000
 
 
-def test_a_late_report_of_a_node_that_is_gone_is_given_up_once_the_node_stays_silent() -> None:
+def test_late_report_of_deleted_node_is_dropped_once_stale() -> None:
     found = everybody_reports(accountant())
     found.take_objects(objects(nodes=NODES[1:]), 1)
     found.take_report(full("n0", 2, u0=reported(2, "p0")), 2)
@@ -288,7 +288,7 @@ def test_a_late_report_of_a_node_that_is_gone_is_given_up_once_the_node_stays_si
     assert (list(found.tick(200)), held(found)) == (["n0"], 4000)
 
 
-def test_a_node_deleted_while_the_accountant_was_down_is_given_up() -> None:
+def test_node_deleted_while_accountant_was_down_is_released() -> None:
     kept = everybody_reports(accountant()).report_of("n2")
     assert kept is not None
     again = Accountant(AccountantOptions(), started=0)
@@ -299,7 +299,7 @@ def test_a_node_deleted_while_the_accountant_was_down_is_given_up() -> None:
     assert held(again) == 0
 
 
-def test_pods_that_stay_bound_to_a_released_node_count_as_the_api_server_says() -> None:
+def test_pods_bound_to_released_node_are_charged_from_api_server() -> None:
     seen = replace(pod({"cpu": "5"}), uid="u0", name="p0", node_name="n0")
     found = everybody_reports(accountant())
     found.take_objects(found.known.objects, 1, {"u0": seen})
@@ -310,7 +310,7 @@ def test_pods_that_stay_bound_to_a_released_node_count_as_the_api_server_says() 
     assert "n0" not in found.accounting.nodes(), "and nothing of the node is left"
 
 
-def test_a_pod_that_is_bound_counts_on_its_node_and_no_longer_as_waiting() -> None:
+def test_bound_pod_is_charged_on_its_node_and_no_longer_pending() -> None:
     waiting = replace(pod({"cpu": "5"}), uid="u0", name="p0")
     found = accountant()
     found.take_objects(found.known.objects, 1, {"u0": waiting})
@@ -322,7 +322,7 @@ def test_a_pod_that_is_bound_counts_on_its_node_and_no_longer_as_waiting() -> No
     assert (held(found), found.groups) == (0, {})
 
 
-def test_a_queue_that_goes_while_it_is_charged_is_shown_and_comes_back_charged() -> None:
+def test_charges_of_deleted_queue_are_shown_and_restored_on_recreation() -> None:
     found = everybody_reports(accountant())
     found.take_objects(objects(*(each for each in QUEUES if each.name != "leaf")), 1)
     assert held(found) == 0
@@ -332,7 +332,7 @@ def test_a_queue_that_goes_while_it_is_charged_is_shown_and_comes_back_charged()
     assert held(found) == 6000
 
 
-def test_gpus_by_memory_follow_the_label_of_the_node() -> None:
+def test_gpu_memory_requests_use_node_label() -> None:
     sharing = reported(1, "p0")._replace(gpu_memory=GPUMemory(2, 5000))
     found = accountant()
     found.take_report(full("n0", 1, u0=sharing), 0)
@@ -342,7 +342,7 @@ def test_gpus_by_memory_follow_the_label_of_the_node() -> None:
         assert view(found).shares["dept"].allocated.gpu == gpus
 
 
-def test_absurd_amounts_are_counted_and_shown() -> None:
+def test_huge_amounts_are_charged_and_shown() -> None:
     found = everybody_reports(accountant())
     huge = QueueAmounts(10**60, 10**60, 10**30)
     found.take_report(full("n0", 2, u0=reported(1)._replace(allocated=huge, requested=huge)), 1)
@@ -356,7 +356,7 @@ pod_sizes = st.dictionaries(st.sampled_from("uvwxyz"), st.tuples(st.integers(1, 
 
 
 @given(st.lists(pod_sizes, min_size=1, max_size=6), st.lists(st.sampled_from(["pg", "other", "none"]), max_size=6))
-def test_pods_followed_one_by_one_count_as_those_that_are_listed(
+def test_watched_pods_are_charged_like_listed_pods(
     listings: list[dict[str, tuple[int, str]]], groups: list[str]
 ) -> None:
     def pods(sizes: dict[str, tuple[int, str]]) -> tuple[Pod, ...]:
@@ -383,7 +383,7 @@ def test_pods_followed_one_by_one_count_as_those_that_are_listed(
 
 
 def test_admitted_growth_follows_a_pod_group_to_its_new_queue() -> None:
-    """Else the growth of a pod that moved would be given away a second time below its new queue."""
+    """Otherwise the quota reserved for a moved pod could be admitted a second time in its new queue."""
     found = everybody_reports(accountant(ledger=True))
     assert resize(found, "u0", 2, 4)[0] is ResizeReason.FITS
     before = objects()

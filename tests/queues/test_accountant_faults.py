@@ -1,4 +1,4 @@
-"""A simulated cluster: agents that push as they do, a network that loses and repeats, accountants that restart and forget."""
+"""Fault simulation with reporting agents, a network that drops and duplicates, and accountants that lose state."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from tests.queues.test_accountant import CORES, EPOCH, accountant, objects, repo
 
 @dataclass
 class Agent:
-    """One node: its pods by UID with their CPUs, and the report that was acknowledged last."""
+    """A simulated node with the CPUs of its pods by UID and its last acknowledged report."""
 
     node: str
     pods: dict[str, float] = field(default_factory=dict)
@@ -43,7 +43,10 @@ class Agent:
 
 
 class Cluster:
-    """Agents and one accountant. kept: what its store has, by node."""
+    """Simulated agents and one accountant.
+
+    kept: the reports in the accountant's store, by node.
+    """
 
     def __init__(self, nodes: int, seed: int) -> None:
         self.chance = Random(seed)
@@ -57,12 +60,12 @@ class Cluster:
         full = agent.report()
         report = full if agent.acknowledged is None else changes(agent.acknowledged, full)
         if lossy and self.chance.random() < 0.2:
-            return  # lost on the way
+            return  # the report is lost
         taken = self.take(report)
         if lossy and self.chance.random() < 0.3:
             self.late.append(report)
         if lossy and self.chance.random() < 0.2:
-            return  # taken, but the answer is lost
+            return  # the report is accepted, but the response is lost
         agent.acknowledged = None if taken is Taken.GAP else full
         if taken is Taken.GAP:
             self.take(full)
@@ -122,14 +125,14 @@ def ends_right(cluster: Cluster) -> None:
 
 
 @given(st.integers(0, 2**32), st.integers(1, 5), st.integers(0, 60))
-def test_after_any_faults_one_delivery_of_each_node_makes_everything_right(seed: int, nodes: int, steps: int) -> None:
+def test_one_report_per_node_restores_correct_state_after_faults(seed: int, nodes: int, steps: int) -> None:
     cluster = Cluster(nodes, seed)
     for _ in range(steps):
         cluster.step()
     ends_right(cluster)
 
 
-def test_thousands_of_nodes_with_faults_end_right_too() -> None:
+def test_state_converges_with_thousands_of_faulty_nodes() -> None:
     cluster = Cluster(2000, seed=1)
     for agent in cluster.agents:
         agent.change(cluster.chance)
@@ -143,7 +146,7 @@ def test_thousands_of_nodes_with_faults_end_right_too() -> None:
 
 
 @pytest.mark.parametrize("silent", [0, 1, 3])
-def test_nodes_that_fail_keep_their_charge_until_they_are_released(silent: int) -> None:
+def test_failed_nodes_stay_charged_until_released(silent: int) -> None:
     cluster = Cluster(3, seed=2)
     for agent in cluster.agents:
         agent.change(cluster.chance)

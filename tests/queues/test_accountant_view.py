@@ -1,4 +1,4 @@
-"""A view made from an earlier one: the same answer as one made from nothing, and nothing made again that has not changed."""
+"""Tests that an incremental view equals a full one and reuses everything that has not changed."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ def clusters(draw: st.DrawFn) -> QueueObjects:
 
 @dataclass
 class World:
-    """An accountant, and the view that was made last from the one before it."""
+    """An accountant and its latest incrementally computed view."""
 
     found: Accountant = field(default_factory=lambda: everybody_reports(accountant(ledger=True)))
     view: AccountantView | None = None
@@ -82,7 +82,7 @@ class World:
 
 
 @given(st.data(), st.sampled_from([None, ResourceQuantities(9000, 1e10, 2)]))
-def test_a_view_of_a_view_is_what_a_view_of_nothing_is(data: st.DataObject, total: ResourceQuantities | None) -> None:
+def test_incremental_view_equals_full_view(data: st.DataObject, total: ResourceQuantities | None) -> None:
     world = World()
     world.update(total)
     for _ in range(data.draw(st.integers(1, 12), "steps")):
@@ -90,7 +90,7 @@ def test_a_view_of_a_view_is_what_a_view_of_nothing_is(data: st.DataObject, tota
         world.update(total)
 
 
-def test_only_the_path_of_what_has_changed_is_made_anew() -> None:
+def test_only_changed_queues_and_ancestors_are_recomputed() -> None:
     found = everybody_reports(accountant())
     before = view_of(capture(found, 1))
     found.take_report(full("n0", 2, u0=reported(3, "p0")), 2)
@@ -100,7 +100,7 @@ def test_only_the_path_of_what_has_changed_is_made_anew() -> None:
     assert view_of(capture(found, 3), None, after).shares == after.shares
 
 
-def test_a_sibling_whose_fair_share_changes_is_made_anew_too() -> None:
+def test_sibling_is_recomputed_when_its_fair_share_changes() -> None:
     both = (PodGroup("prod", "pg", "leaf"), PodGroup("prod", "po", "other"))
     found = everybody_reports(accountant(taken=replace(objects(*_poor()), pod_groups=both)))
     found.take_report(full("n1", 2, u8=reported(40, "p8", "po")), 1)
@@ -117,11 +117,11 @@ def _poor() -> tuple[Queue, ...]:
 
 
 def nothing_of(view: AccountantView) -> AccountantView:
-    """A view whose fair shares would be seen wherever they were taken over."""
+    """Return the view with marker fair shares, so that any reuse of them is visible."""
     return replace(view, fair=replace(view.fair, shares=dict.fromkeys(view.shares, ResourceQuantities(7, 7, 7))))
 
 
-def test_other_rules_take_nothing_over() -> None:
+def test_changed_options_disable_reuse_of_earlier_view() -> None:
     found = everybody_reports(accountant())
     before = nothing_of(view_of(capture(found, 1)))
     other = replace(capture(found, 1), options=QueueOptions(k_value=3))
@@ -129,7 +129,7 @@ def test_other_rules_take_nothing_over() -> None:
     assert view_of(capture(found, 1), None, before) != view_of(capture(found, 1)), "nor would this test see it"
 
 
-def test_what_the_status_says_is_not_mixed_with_what_reports_say() -> None:
+def test_queue_status_is_not_mixed_with_reports() -> None:
     status = QueueStatus(allocated={"cpu": Quantity.parse("5")})
     queues = (queue("dept", cpu=(-1, 20_000)), replace(queue("leaf", "dept"), status=status))
     found = accountant(taken=objects(*queues, nodes=()))

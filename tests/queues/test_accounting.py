@@ -64,7 +64,7 @@ def test_a_report_charges_the_queue_and_every_ancestor() -> None:
     assert shares["a"].request == amounts(cpu=6000)
 
 
-def test_pods_of_queues_that_do_not_exist_are_not_lost() -> None:
+def test_pods_in_unknown_queues_are_still_counted() -> None:
     found = accounting()
     found.take_report("n1", (E1, 1), {"u1": cores(2, "gone"), "u2": cores(1, "")}, 0)
     assert held(found) == 0
@@ -83,7 +83,7 @@ def test_pods_of_queues_that_do_not_exist_are_not_lost() -> None:
         pytest.param((E2, 0), (E2, 1), Taken.GAP, 2, id="one of a new epoch"),
     ],
 )
-def test_changes_apply_to_the_report_they_are_based_on(
+def test_incremental_report_applies_only_to_its_base(
     base: tuple[Epoch, int], stamp: tuple[Epoch, int], taken: Taken, cpus: float
 ) -> None:
     found = accounting()
@@ -93,7 +93,7 @@ def test_changes_apply_to_the_report_they_are_based_on(
     assert found.take_changes("n9", base, stamp, {}, [], 1) is Taken.GAP
 
 
-def test_reports_never_run_backwards() -> None:
+def test_older_report_is_ignored() -> None:
     found = accounting()
     assert found.take_report("n1", (E2, 1), {"u1": cores(1)}, 0) is Taken.APPLIED
     assert found.take_report("n1", (E1, 9), {"u1": cores(8)}, 0) is Taken.OLD
@@ -102,7 +102,7 @@ def test_reports_never_run_backwards() -> None:
     assert found.nodes() == {"n1": (E2, 1)}
 
 
-def test_without_a_report_the_api_servers_pods_count_and_with_one_they_do_not() -> None:
+def test_api_server_pods_are_charged_only_until_node_reports() -> None:
     found = accounting()
     found.observe("n1", {"u1": cores(1), "u2": cores(1)}, 0)
     assert held(found) == 2
@@ -110,7 +110,7 @@ def test_without_a_report_the_api_servers_pods_count_and_with_one_they_do_not() 
     assert held(found) == 5
 
 
-def test_where_the_views_differ_for_long_the_larger_counts() -> None:
+def test_larger_size_is_charged_when_sources_disagree_for_long() -> None:
     found = accounting()
     found.take_report("n1", (E1, 1), {"same": cores(1), "smaller": cores(1), "larger": cores(9)}, 0)
     found.observe("n1", {"same": cores(1), "smaller": cores(4), "larger": cores(2), "unknown": cores(16)}, 10)
@@ -126,7 +126,7 @@ def test_where_the_views_differ_for_long_the_larger_counts() -> None:
     assert [set(pods) for pods in found.disagreements().values()] == [{"larger"}]
 
 
-def test_a_pending_pod_counts_once_when_its_node_takes_it_up() -> None:
+def test_pending_pod_is_charged_once_when_its_node_reports_it() -> None:
     found = accounting()
     found.observe(UNPLACED, {"u1": cores(2, pending=True), "u2": cores(1, pending=True)}, 0)
     found.take_report("n1", (E1, 1), {"u1": cores(2)}, 1)
@@ -138,7 +138,7 @@ def test_a_pending_pod_counts_once_when_its_node_takes_it_up() -> None:
     assert found.totals.of("top") == QueueTotals()
 
 
-def test_a_silent_node_keeps_its_charge_marked_stale_until_it_is_released() -> None:
+def test_stale_node_stays_charged_until_released() -> None:
     found = accounting()
     found.take_report("n1", (E1, 1), {"u1": cores(2)}, 0)
     found.take_report("n2", (E1, 1), {"u2": cores(1, "b")}, 0)
@@ -147,7 +147,7 @@ def test_a_silent_node_keeps_its_charge_marked_stale_until_it_is_released() -> N
     assert found.stale() == {"n1": 100}
     assert held(found) == 3
     assert found.stale_totals().of("top").allocated.cpu == 2 * NANO
-    found.take_report("n1", (E1, 1), {}, 0)  # the same report once more: it is alive
+    found.take_report("n1", (E1, 1), {}, 0)  # a repeated report counts as a heartbeat
     assert found.stale() == {}
     found.silent("n1", 300)
     found.release("n1", 301)
@@ -176,7 +176,7 @@ pods = st.dictionaries(st.sampled_from("uvwxyz"), charges, max_size=5)
 
 
 @given(st.lists(st.tuples(st.sampled_from(["n1", "n2", "n3"]), pods), max_size=12), st.randoms())
-def test_sums_kept_step_by_step_equal_a_rebuild_from_full_reports(
+def test_incremental_sums_equal_rebuild_from_full_reports(
     reports: list[tuple[str, dict[str, PodCharge]]], random: Random
 ) -> None:
     stepwise, last = accounting(), dict[str, dict[str, PodCharge]]()
@@ -199,7 +199,7 @@ def test_sums_kept_step_by_step_equal_a_rebuild_from_full_reports(
     assert stepwise.counted() == rebuilt.counted()
 
 
-def test_adding_and_taking_away_never_drifts() -> None:
+def test_adding_and_removing_charges_never_drifts() -> None:
     totals = Totals(tree_of(QUEUES))
     third = PodCharge("ns/p", "a", True, QueueAmounts(gpu=NANO // 3), NO_AMOUNTS)
     totals.add(third)
@@ -225,7 +225,7 @@ def running(phase: str = "Running", node: str = "n1", **annotations: str) -> Pod
     return decode_pod({"metadata": metadata, "spec": spec, "status": {"phase": phase, "containerStatuses": statuses}})
 
 
-def test_a_pod_of_the_api_server_costs_what_it_occupies() -> None:
+def test_api_server_pod_is_charged_its_current_size() -> None:
     group = PodGroup("ns", "pg", "a", preemptibility=Preemptibility.NON_PREEMPTIBLE)
     directory, options = Directory.of(QUEUES, [group]), ChargeOptions({"n1": 10000})
     charge = pod_charge(running(**{"pod-group-name": "pg", "gpu-memory": "2550"}), directory, options)
@@ -243,7 +243,7 @@ def test_a_pod_of_the_api_server_costs_what_it_occupies() -> None:
     assert pod_charge(running("Succeeded"), directory, options) is None
 
 
-def test_a_pod_that_two_nodes_claim_counts_once_where_it_is_largest() -> None:
+def test_pod_claimed_by_two_nodes_is_charged_once_at_larger_size() -> None:
     found = accounting()
     found.take_report("n1", (E1, 1), {"u1": cores(2)}, 0)
     found.take_report("n2", (E1, 1), {"u1": cores(3), "u2": cores(1)}, 0)
@@ -273,7 +273,7 @@ happenings = st.lists(
 
 
 @given(happenings)
-def test_whatever_happens_sums_and_stale_sums_are_those_of_what_counts(history: list[tuple[str, str, Any]]) -> None:
+def test_totals_and_stale_totals_always_match_charged_pods(history: list[tuple[str, str, Any]]) -> None:
     found = accounting()
     for now, (what, node, value) in enumerate(history):
         match what:
@@ -308,7 +308,7 @@ def test_whatever_happens_sums_and_stale_sums_are_those_of_what_counts(history: 
     st.lists(st.tuples(st.sampled_from(["n1", "n2", "n3"]), pods), max_size=5, unique_by=lambda each: each[0]),
     st.randoms(),
 )
-def test_which_of_several_nodes_a_pod_counts_on_does_not_depend_on_the_order(
+def test_node_of_contested_pod_does_not_depend_on_report_order(
     reports: list[tuple[str, dict[str, PodCharge]]], random: Random
 ) -> None:
     found = []

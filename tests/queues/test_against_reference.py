@@ -1,4 +1,4 @@
-"""The rules against a plain second writing of them, on arbitrary trees with three resources and awkward numbers."""
+"""Tests of the rules against a reference implementation, on random trees with three resources and edge-case amounts."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ def three(random: Random, choices: tuple[float, ...]) -> ResourceQuantities:
 
 
 def forest(random: Random) -> dict[str, QueueShare]:
-    """Queues up to four levels deep."""
+    """Generate random queues up to four levels deep."""
     names, shares = [""], dict[str, QueueShare]()
     for number in range(random.randint(1, 12)):
         name = f"q{number}"
@@ -60,7 +60,9 @@ options = st.builds(
 
 
 @given(forests, options, st.sampled_from([0.0, 0.3, 5.0, 10.0, 33.3, 1e6]))
-def test_fair_shares_agree(shares: dict[str, QueueShare], chosen: QueueOptions, total: float) -> None:
+def test_fair_shares_match_reference_implementation(
+    shares: dict[str, QueueShare], chosen: QueueOptions, total: float
+) -> None:
     cluster = ResourceQuantities(total, total, total)
     tree, problems = build(share.queue for share in shares.values())
     assert not problems
@@ -71,7 +73,7 @@ TOTALS = st.sampled_from([0.0, 5.0, 10.0, 33.3])
 
 
 @given(forests, options, TOTALS, TOTALS, st.randoms(use_true_random=False))
-def test_dividing_what_has_changed_is_dividing_everything(
+def test_incremental_fair_share_division_equals_full_division(
     shares: dict[str, QueueShare], chosen: QueueOptions, total: float, later: float, random: Random
 ) -> None:
     def cluster(amount: float) -> ResourceQuantities:
@@ -90,7 +92,9 @@ def test_dividing_what_has_changed_is_dividing_everything(
 
 
 @given(forests, options, st.randoms(use_true_random=False))
-def test_reclaim_agrees(shares: dict[str, QueueShare], chosen: QueueOptions, random: Random) -> None:
+def test_reclaim_matches_reference_implementation(
+    shares: dict[str, QueueShare], chosen: QueueOptions, random: Random
+) -> None:
     names = list(shares)
     reclaimer = Reclaimer(random.choice(names), three(random, (0.0, 0.1, 1.0, 2.0)), random.random() < 0.5)
     victims = [

@@ -24,7 +24,7 @@ TREE = by_name(
         pytest.param(0, False, "", "", id="what is not asked for is not checked"),
     ],
 )
-def test_a_job_fits_every_limit_and_non_preemptible_work_every_quota(
+def test_job_must_fit_limits_and_non_preemptible_job_must_fit_quotas(
     gpu: float, preemptible: bool, reason: str, queue_name: str
 ) -> None:
     answer = job_over_capacity(TREE, "team", amounts(gpu=gpu), preemptible=preemptible, options=QueueOptions())
@@ -33,7 +33,7 @@ def test_a_job_fits_every_limit_and_non_preemptible_work_every_quota(
     assert (answer.failed.queue if answer.failed else "") == queue_name
 
 
-def test_the_quota_check_alone_does_not_look_at_limits() -> None:
+def test_quota_check_ignores_limits() -> None:
     answer = non_preemptible_over_quota(TREE, "team", amounts(gpu=2), preemptible=False, options=QueueOptions())
     assert answer.reason == "NonPreemptibleOverQuota"
     assert answer.message == (
@@ -47,9 +47,7 @@ def test_an_unknown_queue_passes() -> None:
 
 
 @pytest.mark.parametrize(("profile", "schedulable"), [(Profile.V0_18, False), (Profile.MAIN, True)])
-def test_a_tenth_and_two_tenths_of_a_gpu_fit_three_tenths_only_in_profile_main(
-    profile: Profile, schedulable: bool
-) -> None:
+def test_gpu_float_error_is_tolerated_only_in_profile_main(profile: Profile, schedulable: bool) -> None:
     shares = by_name([share(queue("a", gpu=(0, 0.3)), allocated=amounts(gpu=0.1))])
     answer = job_over_capacity(shares, "a", amounts(gpu=0.2), preemptible=True, options=QueueOptions(profile=profile))
     assert answer.schedulable is schedulable
@@ -63,7 +61,7 @@ def test_gpu_memory_counts_as_devices_times_the_share_of_a_device(node_memory: f
     assert requested_by(tasks, node_memory) == amounts(cpu=10, gpu=gpus)
 
 
-def test_a_refusal_says_which_bound_of_which_queue_and_what_would_help() -> None:
+def test_rejection_names_queue_bound_and_remedy() -> None:
     shares = by_name(
         [share(queue("q", cpu=(2000, 4000)), allocated=amounts(cpu=3000), non_preemptible=amounts(cpu=1500))]
     )
@@ -78,7 +76,7 @@ def test_a_refusal_says_which_bound_of_which_queue_and_what_would_help() -> None
     assert (fits.message, fits.failed) == ("", None)
 
 
-def test_preemptible_work_has_no_quota() -> None:
+def test_quota_does_not_apply_to_preemptible_jobs() -> None:
     shares = by_name([share(queue("q", cpu=(0, -1)))])
     options = QueueOptions()
     asked = amounts(cpu=1)

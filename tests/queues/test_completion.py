@@ -1,4 +1,4 @@
-"""Exports without PodGroups or PriorityClasses, and manifests that no cluster has seen yet."""
+"""Tests with exports that lack PodGroups or PriorityClasses, and with manifests that have not been applied yet."""
 
 from __future__ import annotations
 
@@ -42,17 +42,17 @@ def given(*documents: dict[str, Any]) -> QueueObjects:
     return completed(decode_objects(documents), Part())
 
 
-def test_pods_of_a_missing_group_are_one_job_of_the_queue_that_their_label_names() -> None:
+def test_pods_of_missing_group_form_one_job_in_their_label_queue() -> None:
     pods = [pod(name, "train", **{"kai.scheduler_queue": "a"}) for name in ("t-0", "t-1")]
     found = given(queue("a"), *pods)
     snapshot = take_snapshot(found, QueueOptions())
     assert [(job.name, len(job.held)) for job in snapshot.jobs] == [("default/train", 2)]
     assert snapshot.shares["a"].allocated.cpu == 2000
     assert found.gaps == ()
-    assert "PodGroup default/train not given: made from its pods" in snapshot.remarks[0]
+    assert "PodGroup default/train not in the input: derived from its pods" in snapshot.remarks[0]
 
 
-def test_what_no_label_says_is_a_gap_unless_kais_default_queue_is_there() -> None:
+def test_missing_queue_label_is_reported_unless_default_queue_exists() -> None:
     lost = given(queue("a"), pod("t-0", "train"))
     assert "no queue is charged for them" in lost.gaps[0]
     assert take_snapshot(lost, QueueOptions()).remarks == lost.gaps
@@ -61,7 +61,7 @@ def test_what_no_label_says_is_a_gap_unless_kais_default_queue_is_there() -> Non
         assert (found.gaps, take_snapshot(found, QueueOptions()).shares["default-queue"].allocated.cpu) == ((), 1000)
 
 
-def test_another_schedulers_pod_gets_neither_group_nor_queue() -> None:
+def test_pod_of_another_scheduler_has_no_group_or_queue() -> None:
     found = given(queue("default-queue"), pod("t-0", "job", "volcano"), pod("alone", "", "default-scheduler"))
     assert found.pod_groups == ()
     assert take_snapshot(found, QueueOptions()).shares["default-queue"].allocated.cpu == 0
@@ -70,7 +70,7 @@ def test_another_schedulers_pod_gets_neither_group_nor_queue() -> None:
 @pytest.mark.parametrize(
     ("name", "fixed", "gap"), [("inference", 1000, False), ("build-preemptible", 0, False), ("gold", 0, True)]
 )
-def test_kais_own_priority_classes_are_known(name: str, fixed: float, gap: bool) -> None:
+def test_kai_default_priority_classes_are_assumed(name: str, fixed: float, gap: bool) -> None:
     found = given(queue("a"), pod("t-0", "g", **{"kai.scheduler_queue": "a", "priorityClassName": name}))
     assert take_snapshot(found, QueueOptions()).shares["a"].allocated_non_preemptible.cpu == fixed
     assert bool(found.gaps) == gap

@@ -1,4 +1,4 @@
-"""The scheduler's cycle: which jobs it looks at, whose turn it is, which pods come next, and what each action may do."""
+"""Tests of the scheduling cycle: eligible jobs, their order, their next pods, and the effects of each action."""
 
 from __future__ import annotations
 
@@ -25,7 +25,10 @@ RESOURCES = {"cpu": "cpu", "gpu": "nvidia.com/gpu"}
 
 
 def queue(name: str, parent: str = "", priority: int = 100, **bounds: tuple[float, float]) -> dict[str, Any]:
-    """bounds: (quota, limit); absent is unlimited."""
+    """Build a queue.
+
+    bounds: (quota, limit) by resource; an omitted resource is unlimited.
+    """
     resources = {
         each: dict(zip(("quota", "limit", "overQuotaWeight"), (*bounds.get(each, (-1, -1)), 1), strict=True))
         for each in ("cpu", "memory", "gpu")
@@ -47,7 +50,11 @@ def node(name: str = "n1", cpu: int = 64, gpu: int = 0, **status: Any) -> dict[s
 def job(
     name: str, of: str, pods: int = 1, on: str = "", priority: int = 50, day: int = 1, spec: Any = (), **sizes: float
 ) -> list[dict[str, Any]]:
-    """A pod group with its pods; on: the node where they run, "" where they wait. spec: of the group."""
+    """Build a pod group with its pods.
+
+    on: the node that the pods run on, or "" if they are pending.
+    spec: extra fields of the pod group's spec.
+    """
     made = f"2026-01-{day:02}T00:00:00Z"
     group = {"queue": of, "priorityClassName": f"p{priority}", "minMember": 1, **dict(spec)}
     requests = {RESOURCES[resource]: str(size) for resource, size in sizes.items()}
@@ -99,7 +106,7 @@ def victims(found: JobAnswer) -> list[str]:
     return [pod.name for piece in found.victims for pod in piece.pods]
 
 
-def test_a_full_department_gives_from_within() -> None:
+def test_reclaims_within_department_that_is_at_its_limit() -> None:
     queues = [queue("dept", gpu=(8, 8)), queue("a", "dept", gpu=(4, -1)), queue("b", "dept", gpu=(4, -1))]
     runs = [*job("a1", "a", on="n1", gpu=4), *job("a2", "a", on="n1", gpu=4, day=2)]
     objects = read(node(gpu=16), queues, runs, job("b1", "b", gpu=4))
@@ -109,7 +116,7 @@ def test_a_full_department_gives_from_within() -> None:
     assert {event.job for event in play(objects).events} == {"t/b1"}
 
 
-def test_a_limit_above_stops_a_job_whatever_others_give() -> None:
+def test_ancestor_limit_blocks_job_regardless_of_victims() -> None:
     queues = [queue("dept", cpu=(2000, 2000)), queue("team", "dept", cpu=(3000, 3000)), queue("other")]
     found = answer(read(node(), queues, job("x", "other", on="n1", cpu=60), job("new", "team", cpu=3)), "new")
     assert found.event is None
@@ -133,26 +140,26 @@ def test_the_next_pod_alone_must_fit_the_quota() -> None:
 
 
 def changed(objects: list[dict[str, Any]], **spec: Any) -> list[dict[str, Any]]:
-    """The pods of a job with another spec."""
+    """Return the objects of a job with changed pod specs."""
     return [{**each, "spec": {**each["spec"], **spec}} if each["kind"] == "Pod" else each for each in objects]
 
 
 @pytest.mark.parametrize(
     ("new", "reason"),
     [
-        pytest.param(job("new", "dept", cpu=2), "queue dept has queues below it", id="not in the lowest queue"),
+        pytest.param(job("new", "dept", cpu=2), "queue dept has child queues", id="not in the lowest queue"),
         pytest.param(job("new", "teem", cpu=2), "did you mean team?", id="a misspelt queue"),
         pytest.param(job("new", "team", 2, spec={"minMember": 3}, cpu=2), "minMember is 3", id="a pod is missing"),
         pytest.param(changed(job("new", "team", cpu=2), schedulingGates=[{"name": "kueue"}]), "gate kueue", id="gated"),
         pytest.param(
             changed(job("new", "team", cpu=2), schedulerName="default-scheduler"),
-            "names the scheduler default-scheduler, not kai-scheduler",
+            "uses the scheduler default-scheduler, not kai-scheduler",
             id="another scheduler's",
         ),
-        pytest.param(job("new", "team", on="n1", cpu=2), "none of its pods waits", id="it runs"),
+        pytest.param(job("new", "team", on="n1", cpu=2), "it has no pending pods", id="it runs"),
     ],
 )
-def test_the_scheduler_does_not_look_at_some_jobs(new: list[dict[str, Any]], reason: str) -> None:
+def test_scheduler_ignores_unschedulable_jobs(new: list[dict[str, Any]], reason: str) -> None:
     objects = read(node(), queue("dept"), queue("team", "dept"), new)
     found = answer(objects, "new")
     assert found.event is None
@@ -160,13 +167,13 @@ def test_the_scheduler_does_not_look_at_some_jobs(new: list[dict[str, Any]], rea
     assert not play(objects).events
 
 
-def test_one_gated_pod_more_than_the_gang_needs_does_no_harm() -> None:
+def test_surplus_gated_pod_does_not_block_gang() -> None:
     gated = changed(job("new", "team", 3, spec={"minMember": 2}, cpu=2))
     gated[-1]["spec"]["schedulingGates"] = [{"name": "kueue"}]
     assert answer(read(node(), queue("team"), gated), "new").event is not None
 
 
-def test_priority_and_age_decide_and_a_hopeless_job_stops_nobody() -> None:
+def test_jobs_start_by_priority_and_age_and_unschedulable_job_blocks_none() -> None:
     jobs = [
         *job("a-new", "team", day=4, cpu=8),
         *job("b-huge", "team", day=1, cpu=100),
@@ -176,27 +183,27 @@ def test_priority_and_age_decide_and_a_hopeless_job_stops_nobody() -> None:
     objects = read(node(cpu=16), queue("team"), jobs)
     assert [event.job for event in play(objects).events] == ["t/d-urgent", "t/c-old"]
     reason = answer(objects, "a-new").reason
-    assert reason.startswith("jobs that come first take the room: t/d-urgent, t/c-old")
+    assert reason.startswith("jobs that are scheduled first use the free capacity: t/d-urgent, t/c-old")
     assert reason.endswith("t/d-urgent has priority 75, t/a-new 50")
 
 
-def test_the_criterion_that_decided_the_queue_order_is_named() -> None:
+def test_reports_criterion_that_decided_queue_order() -> None:
     queues = [queue("high", priority=200), queue("low")]
     found = answer(read(node(cpu=8), queues, job("x", "high", cpu=8), job("new", "low", cpu=8)), "new")
-    assert found.reason.endswith("queue high is served before low by priority (-200, -100)")
+    assert found.reason.endswith("queue high is scheduled before low by priority (-200, -100)")
 
 
-def test_higher_priority_takes_from_lower_in_its_own_queue() -> None:
+def test_higher_priority_job_preempts_lower_in_same_queue() -> None:
     queues, runs = queue("team", cpu=(8000, -1)), job("train", "team", on="n1", cpu=8)
     found = answer(read(node(cpu=8), queues, runs, job("serve", "team", priority=125, cpu=8)), "serve")
     assert found.event is not None
     assert (found.event.kind, victims(found)) == (EventKind.PREEMPTED, ["t/train-0"])
     equal = answer(read(node(cpu=8), queues, runs, job("serve", "team", cpu=8)), "serve")
     assert equal.event is None
-    assert equal.refused[EventKind.PREEMPTED] == "no preemptible pod of lower priority runs in queue team"
+    assert equal.refused[EventKind.PREEMPTED] == "queue team has no running preemptible pods of lower priority"
 
 
-def test_each_node_counts_by_itself() -> None:
+def test_capacity_is_checked_per_node() -> None:
     nodes = [node("n1", gpu=8), node("n2", gpu=8)]
     fixed = [*job("x", "a", on="n1", priority=125, gpu=4), *job("y", "a", on="n2", priority=125, gpu=4)]
     found = answer(read(nodes, queue("a"), queue("b"), fixed, job("new", "b", gpu=8)), "new")
@@ -208,7 +215,7 @@ def test_each_node_counts_by_itself() -> None:
     assert (moved.event.kind, len(moved.victims)) == (EventKind.CONSOLIDATED, 1)
 
 
-def test_a_gang_without_room_does_not_hide_the_room_for_one_pod() -> None:
+def test_gang_that_does_not_fit_does_not_block_single_pod() -> None:
     jobs = [*job("gang", "a", 2, spec={"minMember": 2}, cpu=8), *job("one", "a", day=2, cpu=8)]
     assert [event.job for event in play(read(node(cpu=8), queue("a"), jobs)).events] == ["t/one"]
 
@@ -225,7 +232,7 @@ def test_topology_constraints_keep_a_gang_together() -> None:
     assert set(narrow.event.nodes) in ({"n0", "n2"}, {"n1", "n3"})
 
 
-def test_the_core_of_a_semi_preemptible_group_is_never_taken() -> None:
+def test_core_of_semi_preemptible_group_is_never_evicted() -> None:
     queues = [queue("a", gpu=(2, -1)), queue("b", gpu=(6, -1))]
     semi = {"minMember": 2, "preemptibility": "semi-preemptible"}
     web = job("web", "a", 6, on="n1", priority=125, spec=semi, gpu=1)
@@ -235,25 +242,25 @@ def test_the_core_of_a_semi_preemptible_group_is_never_taken() -> None:
     assert answer(objects, "new").event is None, "KAI 0.18 goes by the priority class"
 
 
-def test_a_preemption_delay_lets_a_job_wait_before_it_takes() -> None:
+def test_preemption_delay_postpones_evictions() -> None:
     queues = [queue("a", gpu=(2, -1)), queue("b", gpu=(2, -1))]
     runs = job("runs", "a", 4, on="n1", gpu=1)
     objects = read(node(gpu=4), queues, runs, job("new", "b", spec={"preemptionDelay": "10m"}, gpu=1))
     made = 1_767_225_600  # 2026-01-01
     early = answer(objects, "new", now=made + 60)
     assert early.event is None
-    assert "it takes nothing from others for 540 s more" in early.reason
+    assert "its preemption delay expires in 540 s" in early.reason
     assert answer(objects, "new", now=made + 601).event is not None
 
 
-def test_a_no_names_what_protects_the_others() -> None:
+def test_failed_reclaim_names_rule_that_protects_victims() -> None:
     queues = [queue("high", priority=200, gpu=(4, -1)), queue("low", gpu=(8, -1))]
     found = answer(read(node(gpu=8), queues, job("old", "low", 8, on="n1", gpu=1), job("new", "high", gpu=2)), "new")
     assert found.event is None
-    assert "queue low holds nothing above its quota, which is protected" in found.reason
+    assert "queue low is within its deserved quota" in found.reason
 
 
-def test_dead_nodes_and_other_schedulers_pods_are_not_divided() -> None:
+def test_total_excludes_unready_nodes_and_pods_of_other_schedulers() -> None:
     down = node("n2", cpu=10, conditions=[{"type": "Ready", "status": "False"}])
     proxy = changed(job("proxy", "", on="n1", cpu=4), schedulerName="default-scheduler")
     snapshot = take_snapshot(read(node(cpu=10), down, queue("a"), proxy, job("w", "a", cpu=20)), QueueOptions())
@@ -263,7 +270,7 @@ def test_dead_nodes_and_other_schedulers_pods_are_not_divided() -> None:
 
 
 @given(worlds, st.booleans())
-def test_reclaim_and_simulate_are_views_of_one_cycle(found: tuple[int, list[Queue], list[Job]], flag: bool) -> None:
+def test_reclaim_and_simulate_agree_on_a_cycle(found: tuple[int, list[Queue], list[Job]], flag: bool) -> None:
     total, queues, jobs = found
     options, whole = QueueOptions(queue_priority_in_quota_reclaim=flag), amounts(gpu=total)
     tree, _ = build(queues)
@@ -275,7 +282,7 @@ def test_reclaim_and_simulate_are_views_of_one_cycle(found: tuple[int, list[Queu
     }
 
 
-def test_a_minimum_runtime_protects_a_gang_but_not_what_is_beyond_it() -> None:
+def test_minimum_runtime_protects_gang_but_not_elastic_pods() -> None:
     made = 1_767_225_600  # 2026-01-01
     holder = queue("a", gpu=(0, -1))
     holder["spec"]["reclaimMinRuntime"] = "1h"
@@ -291,7 +298,7 @@ def test_a_minimum_runtime_protects_a_gang_but_not_what_is_beyond_it() -> None:
     assert len(takes(2, made + 3600)) == 4
 
 
-def test_subgroups_start_with_what_each_of_them_needs() -> None:
+def test_subgroups_start_with_their_minimum_pods() -> None:
     parts = {"minMember": None, "subGroups": [{"name": "head", "minMember": 1}, {"name": "work", "minMember": 2}]}
     ray = job("ray", "a", 5, spec=parts, cpu=2)
     for number, pod in enumerate(ray[2:]):
@@ -301,7 +308,7 @@ def test_subgroups_start_with_what_each_of_them_needs() -> None:
     assert set(found.event.pods) == {"t/ray-4", "t/ray-0", "t/ray-1"}
     assert answer(read(node(cpu=5), queue("a"), ray), "ray").event is None
     headless = answer(read(node(), queue("a"), ray[:-1]), "ray")
-    assert headless.reason == "its subgroups lack pods: head (1)"
+    assert headless.reason == "these subgroups are below their minimum: head (1)"
 
 
 def leaving(objects: list[dict[str, Any]]) -> list[dict[str, Any]]:
@@ -311,17 +318,17 @@ def leaving(objects: list[dict[str, Any]]) -> list[dict[str, Any]]:
     return objects
 
 
-def test_a_job_may_wait_for_the_room_of_pods_that_are_being_deleted() -> None:
+def test_job_can_wait_for_terminating_pods() -> None:
     objects = read(
         node(gpu=4), queue("a", gpu=(4, 4)), leaving(job("old", "a", on="n1", gpu=4)), job("new", "a", gpu=2)
     )
     found = answer(objects, "new")
     assert found.event is not None
     assert (found.event.kind, found.victims) == (EventKind.ALLOCATED, ())
-    assert found.reason == "it starts when the pods that are being deleted on n1 are gone"
+    assert found.reason == "it starts when the terminating pods on n1 have exited"
 
 
-def test_a_gang_that_runs_with_too_few_pods_is_evicted_in_the_end() -> None:
+def test_gang_below_minimum_is_eventually_evicted() -> None:
     gang = {"minMember": 2}
     runs, others = job("gang", "a", on="n1", spec=gang, cpu=2), job("fills", "a", on="n1", cpu=62)
     outcome = play(read(node(), queue("a"), runs, others))
@@ -330,7 +337,7 @@ def test_a_gang_that_runs_with_too_few_pods_is_evicted_in_the_end() -> None:
     assert not play(read(node(), queue("a"), patient, others)).events
 
 
-def test_a_topology_level_is_a_domain_below_all_wider_levels() -> None:
+def test_topology_domain_includes_all_wider_levels() -> None:
     nodes = [node(f"n{number}", gpu=1) for number in range(4)]
     for number, each in enumerate(nodes):
         each["metadata"]["labels"] = {"zone": f"z{number // 2}", "rack": "r0" if number in (0, 2) else f"r{number}"}
@@ -344,11 +351,11 @@ def test_a_topology_level_is_a_domain_below_all_wider_levels() -> None:
 
     assert near("zone").event is not None
     assert near("shelf").event is None, "n0 and n2 have a rack r0 each, in two zones"
-    assert near("zone", "elsewhere").reason == "topology elsewhere does not exist, which its pod group asks for"
+    assert near("zone", "elsewhere").reason == "its pod group uses topology elsewhere, which does not exist"
 
 
 def scattered(*more: list[dict[str, Any]]) -> QueueObjects:
-    """30 GPUs on 6 nodes. a holds 18, c 9, and 3 are free, each on a node of its own."""
+    """Return 30 GPUs on 6 nodes: 18 allocated to a, 9 to c, and 3 free on three different nodes."""
     queues = [queue(name, gpu=(0, -1)) for name in "abc"]
     held = [
         ("a", "n0", 4),
@@ -363,7 +370,7 @@ def scattered(*more: list[dict[str, Any]]) -> QueueObjects:
     return read([node(f"n{number}", gpu=5) for number in range(6)], queues, *runs, *more)
 
 
-def test_steady_shares_let_a_queue_take_although_gpus_are_free_elsewhere() -> None:
+def test_steady_shares_allow_reclaim_although_gpus_are_free_elsewhere() -> None:
     objects = scattered(job("new", "c", gpu=2))
     without: dict[str, Any] = {"actions": ("allocate", "reclaim", "preempt")}  # pods cannot move
     assert answer(objects, "new", **without).event is None
@@ -377,7 +384,7 @@ def test_steady_shares_let_a_queue_take_although_gpus_are_free_elsewhere() -> No
 
 
 def grows(objects: list[dict[str, Any]], cpu: int) -> list[dict[str, Any]]:
-    """The pod of a job wants that many CPUs, and its node has not enough."""
+    """Return the objects with a deferred resize of the job's pod to `cpu` CPUs."""
     [pod] = (each for each in objects if each["kind"] == "Pod")
     [container] = pod["spec"]["containers"]
     held = {"resources": container["resources"], "allocatedResources": container["resources"]["requests"]}
@@ -387,7 +394,7 @@ def grows(objects: list[dict[str, Any]], cpu: int) -> list[dict[str, Any]]:
     return objects
 
 
-def test_a_deferred_resize_takes_pods_on_its_node_where_the_scheduler_has_the_flag() -> None:
+def test_deferred_resize_evicts_pods_on_its_node_when_flag_is_set() -> None:
     queues = [queue("a", cpu=(8000, -1)), queue("b", cpu=(0, -1))]
     others = [*job("there", "b", 3, on="n1", cpu=2), *job("elsewhere", "b", 3, on="n2", cpu=2)]
     web = grows(job("web", "a", on="n1", cpu=2), 6)
@@ -400,7 +407,7 @@ def test_a_deferred_resize_takes_pods_on_its_node_where_the_scheduler_has_the_fl
 
 
 def parts(name: str, of: str, portion: str, pods: int = 1, on: str = "", device: str = "") -> list[dict[str, Any]]:
-    """Pods that want a part of a GPU."""
+    """Build pods that request a fraction of a GPU."""
     made = job(name, of, pods, on=on, cpu=1)
     for each in made[2:]:
         each["metadata"]["annotations"]["gpu-fraction"] = portion
@@ -411,16 +418,16 @@ def parts(name: str, of: str, portion: str, pods: int = 1, on: str = "", device:
 @pytest.mark.parametrize(
     ("runs", "new", "reason"),
     [
-        pytest.param([("0.5", "a"), ("0.5", "b")], "0.6", "it needs a part of 0.6 GPUs", id="a larger part"),
+        pytest.param([("0.5", "a"), ("0.5", "b")], "0.6", "it needs a fraction of 0.6 GPUs", id="a larger part"),
         pytest.param([("0.5", "a"), ("0.5", "b")], "", "it needs a whole GPU", id="a whole one"),
         pytest.param([("0.5", "a"), ("0.5", "b")], "0.5", "", id="a part that is free"),
         pytest.param([("0.5", "a"), ("0.5", "a")], "", "", id="both parts are on one device"),
     ],
 )
-def test_two_halves_are_no_whole_gpu(runs: list[tuple[str, str]], new: str, reason: str) -> None:
+def test_two_half_gpus_do_not_satisfy_whole_gpu_request(runs: list[tuple[str, str]], new: str, reason: str) -> None:
     held = [parts(f"held{n}", "a", portion, on="n1", device=device) for n, (portion, device) in enumerate(runs)]
     wanted = parts("new", "a", new) if new else job("new", "a", gpu=1)
-    reserved = job("reserved", "", 2, on="n1", gpu=1)  # by KAI itself, one for each shared device
+    reserved = job("reserved", "", 2, on="n1", gpu=1)  # KAI creates one reservation pod per shared device
     for each in reserved:
         each["metadata"]["namespace"] = "kai-resource-reservation"
     found = answer(read(node(gpu=2), queue("a"), held, wanted, reserved), "new", actions=("allocate", "reclaim"))
@@ -428,10 +435,10 @@ def test_two_halves_are_no_whole_gpu(runs: list[tuple[str, str]], new: str, reas
     assert reason in found.reason
 
 
-def test_a_gang_without_room_says_how_many_of_its_pods_have_some() -> None:
+def test_reports_how_many_pods_of_unschedulable_gang_fit() -> None:
     found = answer(read(node(cpu=5), queue("a"), job("new", "a", 3, spec={"minMember": 3}, cpu=2)), "new")
     assert found.reason.startswith(
-        "2 of the 3 pods that must start together have room; for the next one every node lacks at least cpu 1 core"
+        "the nodes can fit 2 of the 3 pods that must start together; for the next one every node lacks at least cpu 1 core"
     )
 
 
@@ -441,7 +448,7 @@ TAINT = {"key": "nvidia.com/gpu", "effect": "NoSchedule"}
 
 
 def on(labels: Any = (), spec: Any = (), **allocatable: str) -> dict[str, Any]:
-    """A node that says something about itself."""
+    """Build a node with the given labels and spec."""
     made = node(cpu=8)
     made["metadata"]["labels"] = dict(labels)
     made["status"]["allocatable"] |= {key.replace("_", "/"): each for key, each in allocatable.items()}
@@ -452,7 +459,7 @@ def on(labels: Any = (), spec: Any = (), **allocatable: str) -> dict[str, Any]:
     ("where", "pod", "reason"),
     [
         pytest.param(
-            on({"gpu": "a100"}), {"nodeSelector": {"gpu": "A100"}}, "it lacks the label gpu=A100", id="selector"
+            on({"gpu": "a100"}), {"nodeSelector": {"gpu": "A100"}}, "it does not have the label gpu=A100", id="selector"
         ),
         pytest.param(
             on({"product": "A100"}), {"affinity": WANTS_H200}, "node affinity (product In H200)", id="affinity"
@@ -461,27 +468,27 @@ def on(labels: Any = (), spec: Any = (), **allocatable: str) -> dict[str, Any]:
         pytest.param(on(spec={"taints": [TAINT]}), {}, "does not tolerate its taint nvidia.com/gpu", id="taint"),
         pytest.param(on(spec={"taints": [TAINT]}), {"tolerations": [{"operator": "Exists"}]}, "", id="toleration"),
         pytest.param(on(spec={"unschedulable": True}), {}, "it is cordoned", id="cordoned"),
-        pytest.param(on(pods="0"), {}, "it runs as many pods as it may", id="number of pods"),
+        pytest.param(on(pods="0"), {}, "it has reached its pod limit", id="number of pods"),
     ],
 )
-def test_a_no_says_why_nodes_will_not_do(where: dict[str, Any], pod: dict[str, Any], reason: str) -> None:
+def test_reports_why_nodes_are_ineligible(where: dict[str, Any], pod: dict[str, Any], reason: str) -> None:
     found = answer(read(where, queue("a"), changed(job("new", "a", cpu=1), **pod)), "new")
     assert (found.event is None) == bool(reason)
-    assert found.reason.startswith(f"no node will do: {reason}") or reason in found.reason
+    assert found.reason.startswith(f"no node is eligible: {reason}") or reason in found.reason
 
 
-def test_other_resources_of_a_node_run_out_too() -> None:
+def test_other_node_resources_limit_placement() -> None:
     cards = job("new", "a", 2, cpu=1)
     for each in cards[2:]:
         each["spec"]["containers"][0]["resources"]["requests"]["rdma/ib"] = "1"
     found = play(read(on(rdma_ib="1"), queue("a"), cards))
     assert [event.pods for event in found.events] == [("t/new-0",)]
-    assert found.reasons["t/new"] == "no node will do: it lacks rdma/ib 1"
+    assert found.reasons["t/new"] == "no node is eligible: it has insufficient rdma/ib (1 more needed)"
 
 
 @st.composite
 def clusters(draw: st.DrawFn) -> QueueObjects:
-    """A few nodes and queues, with jobs that run and wait."""
+    """Generate a few nodes and queues, with running and pending jobs."""
     nodes = [node(f"n{number}", gpu=draw(st.integers(1, 4))) for number in range(draw(st.integers(1, 3)))]
     quotas = st.sampled_from([0, 1, 2, 4, -1])
     queues = [queue(name, priority=draw(st.sampled_from([100, 200])), gpu=(draw(quotas), -1)) for name in "abc"]
@@ -502,9 +509,7 @@ def clusters(draw: st.DrawFn) -> QueueObjects:
 
 @settings(max_examples=60, derandomize=True, deadline=None)
 @given(clusters(), st.booleans(), st.booleans())
-def test_every_answer_has_a_reason_and_is_what_the_next_cycle_does(
-    objects: QueueObjects, flag: bool, steady: bool
-) -> None:
+def test_every_decision_has_reason_and_matches_next_cycle(objects: QueueObjects, flag: bool, steady: bool) -> None:
     options = QueueOptions(queue_priority_in_quota_reclaim=flag, steady_fair_share_reclaim=steady)
     found = take_snapshot(objects, options)
     cycle = simulate(found.tree, found.jobs, found.total, options, 1, found.room)
@@ -529,22 +534,22 @@ def test_every_answer_has_a_reason_and_is_what_the_next_cycle_does(
         pytest.param([("x", "n1", 1), ("y", "n2", 1), ("z", "n2", 1)], ["t/y-0"], id="as few as possible"),
     ],
 )
-def test_consolidation_moves_what_makes_room(runs: list[tuple[str, str, int]], moves: list[str]) -> None:
+def test_consolidation_moves_pods_so_that_job_fits(runs: list[tuple[str, str, int]], moves: list[str]) -> None:
     held = [job(name, "a", on=on, gpu=gpus) for name, on, gpus in runs]
     found = answer(read(node("n1", gpu=4), node("n2", gpu=4), queue("a"), held, job("new", "a", gpu=3)), "new")
     assert found.event is not None
     assert (found.event.kind, victims(found)) in ((EventKind.CONSOLIDATED, moves), (EventKind.ALLOCATED, []))
 
 
-def test_a_part_of_a_gpu_moves_to_another_gpu_of_its_node() -> None:
+def test_gpu_fraction_moves_to_another_gpu_on_same_node() -> None:
     halves = [parts(name, "a", "0.5", on="n1", device=name) for name in ("x", "y")]
     found = answer(read(node(gpu=2), queue("a"), halves, job("new", "a", gpu=1)), "new")
     assert found.event is not None
     assert (found.event.kind, victims(found)) == (EventKind.CONSOLIDATED, ["t/y-0"])
 
 
-def test_work_that_cannot_be_preempted_moves_pods_of_other_queues_by_reclaim() -> None:
-    """Queue a holds exactly its quota, so nothing can be taken of it. Its pods may move."""
+def test_non_preemptible_job_moves_pods_of_other_queues_by_reclaim() -> None:
+    """Queue a is exactly at its quota, so nothing can be reclaimed from it, but its pods can move."""
     queues = [queue("a", gpu=(3, -1)), queue("b", gpu=(2, -1))]
     runs = [*job("x", "a", on="n1", gpu=2), *job("y", "a", on="n2", gpu=1)]
     nodes = [node("n1", gpu=3), node("n2", gpu=2)]

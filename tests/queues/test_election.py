@@ -1,4 +1,4 @@
-"""The election by a Lease: never two holders at one time, whatever network and clocks do, and a holder again once they let it."""
+"""Tests that leader election never has two leaders under network and clock faults, and recovers afterwards."""
 
 from __future__ import annotations
 
@@ -63,22 +63,22 @@ def test_when_a_lease_may_be_claimed(found: LeaseRecord | None, seconds: float) 
     assert claim(standing, A, 100.0 + seconds, WALL) is not None
 
 
-def test_before_the_first_look_nothing_is_claimed() -> None:
+def test_lease_is_not_claimed_before_first_read() -> None:
     assert claim(Standing(), A, 1e9, WALL) is None
 
 
-def test_the_wait_begins_anew_with_every_change() -> None:
+def test_wait_restarts_with_every_lease_change() -> None:
     standing = seen(held_by("b", "2"), 14.0, seen(held_by("b", "1"), 0.0))
     assert claim(standing, A, 28.9, WALL) is None
     assert claim(seen(held_by("b", "2"), 28.9, standing), A, 29.0, WALL) is not None
 
 
-def test_times_of_other_machines_are_compared_with_nothing() -> None:
+def test_timestamps_of_other_machines_are_ignored() -> None:
     for renewed in ("1970-01-01T00:00:00.000000Z", "2999-01-01T00:00:00.000000Z", "", "soon"):
         assert remaining(seen(held_by("b", renewed=renewed)), A, 5.0) == 10.0
 
 
-def test_a_hold_counts_from_when_its_write_was_sent() -> None:
+def test_leadership_is_timed_from_when_write_was_sent() -> None:
     standing = written(seen(GIVEN_BACK), held_by("a", "2"), A, sent=1.0, now=4.0)
     assert (standing.holds(10.9), standing.holds(11.0), standing.term) == (True, False, 1)
     assert (standing.seen, standing.seen_since) == (held_by("a", "2"), 4.0)
@@ -93,12 +93,12 @@ def test_a_gap_between_two_writes_begins_a_new_term() -> None:
     assert written(standing, held_by("a", "3"), A, sent=9.0, now=10.0).term == 2
 
 
-def test_seeing_another_holder_ends_the_hold_at_once() -> None:
+def test_seeing_another_holder_revokes_leadership_immediately() -> None:
     standing = written(seen(GIVEN_BACK), held_by("a", "2"), A, sent=0.0, now=0.0)
     assert not seen(held_by("b", "3"), 1.0, standing).holds(1.0)
 
 
-def test_its_holder_makes_a_deleted_lease_anew_at_once() -> None:
+def test_holder_recreates_deleted_lease_immediately() -> None:
     standing = written(seen(GIVEN_BACK), held_by("a", "2"), A, sent=0.0, now=0.0)
     gone = seen(None, 2.0, standing)
     assert gone.holds(2.0)
@@ -106,14 +106,14 @@ def test_its_holder_makes_a_deleted_lease_anew_at_once() -> None:
     assert claim(gone, A, 10.0, WALL) == LeaseRecord("", 15, "", MOMENT, 0)
 
 
-def test_a_lease_made_without_a_holder_is_no_hold_and_is_waited_for_from_then_on() -> None:
+def test_lease_created_without_holder_must_expire_before_acquisition() -> None:
     made = claim(seen(None, 1.0), A, 1.0, WALL)
     assert made == LeaseRecord("", 15, "", MOMENT, 0)
     standing = written(seen(None, 1.0), replace(made, version="1"), A, sent=1.0, now=3.0)
     assert (standing.holds(3.0), standing.term, remaining(standing, A, 3.0)) == (False, 0, 15.0)
 
 
-def test_a_holder_keeps_and_takes_a_lease_that_another_made_anew_meanwhile() -> None:
+def test_leader_reacquires_lease_recreated_by_another_candidate() -> None:
     standing = written(seen(GIVEN_BACK), held_by("a", "2"), A, sent=0.0, now=0.0)
     made = seen(MADE, 2.0, standing)
     assert made.holds(2.0)
@@ -122,15 +122,15 @@ def test_a_holder_keeps_and_takes_a_lease_that_another_made_anew_meanwhile() -> 
     assert not seen(GIVEN_BACK, 2.0, standing).holds(2.0)
 
 
-def test_missing_a_lease_twice_is_no_proof_that_there_was_none_in_between() -> None:
-    """b made one that was deleted again, between two looks of a: b still holds when a misses it for the second time."""
+def test_lease_missing_twice_may_have_existed_in_between() -> None:
+    """b creates a Lease that is deleted between two reads by a, so b still leads when a finds it missing again."""
     standing = seen(None, 25.0, seen(None, 0.0))
     record = claim(standing, A, 25.0, WALL)
     assert record is not None
     assert record.holder == ""
 
 
-def test_what_is_written() -> None:
+def test_contents_of_written_lease_records() -> None:
     taken = claim(seen(held_by("b"), 0.0), A, 20.0, WALL)
     assert taken == LeaseRecord("a", 15, MOMENT, MOMENT, 4, "1")
     renewed = claim(seen(held_by("a", "7"), 0.0), A, 1.0, WALL)
@@ -140,7 +140,7 @@ def test_what_is_written() -> None:
     assert release(seen(held_by("b")), A, WALL) is None
 
 
-def test_a_write_changes_the_lease_even_with_a_clock_that_stands_still() -> None:
+def test_write_changes_lease_even_if_clock_has_not_advanced() -> None:
     record = claim(seen(held_by("a")), A, 0.0, WALL)
     assert record is not None
     again = claim(seen(record, 2.0), A, 2.0, WALL)
@@ -151,18 +151,18 @@ def test_a_write_changes_the_lease_even_with_a_clock_that_stands_still() -> None
     assert back.renewed != record.renewed
 
 
-# --- the whole of it, simulated ---
+# --- simulation of the whole election ---
 
 
 @dataclass
 class APIServer:
-    """One Lease, with versions as etcd has them: a write that changes nothing gets no new one."""
+    """A simulated API server with one Lease. As in etcd, a write that changes nothing does not change the version."""
 
     record: LeaseRecord | None = None
     version: int = 0
 
     def write(self, record: LeaseRecord) -> LeaseRecord | None:
-        """None: a conflict, or it exists, or it is not there."""
+        """Store the record. Return None on a conflict, or if the Lease already exists or is missing."""
         if (self.record.version if self.record is not None else "") != record.version:
             return None
         if self.record is None or replace(record, version="") != replace(self.record, version=""):
@@ -173,20 +173,24 @@ class APIServer:
 
 @dataclass
 class Machine:
-    """rate, offset: of its clock. wall: what its calendar says, always."""
+    """A simulated candidate.
+
+    rate, offset: the speed and offset of its monotonic clock.
+    wall: its wall-clock time, which never advances.
+    """
 
     options: ElectionOptions
     rate: float
     offset: float
     wall: float
     standing: Standing = field(default_factory=Standing)
-    holds: list[tuple[float, float]] = field(default_factory=list)  # true time, one after the other
+    holds: list[tuple[float, float]] = field(default_factory=list)  # its leadership intervals in true time, in order
 
     def clock(self, now: float) -> float:
         return now * self.rate + self.offset
 
     def take(self, standing: Standing, now: float) -> None:
-        """A new standing; where the old one's hold ends by that, it ends now."""
+        """Adopt a new election state, and close the current leadership interval if leadership was lost."""
         if self.holds and self.holds[-1][1] > now:
             self.holds[-1] = self.holds[-1][0], now
         self.standing = standing
@@ -196,7 +200,10 @@ class Machine:
 
 @dataclass(frozen=True)
 class Weather:
-    """One request's fate. lost: "" arrives and is answered, else what gets lost, the request or its answer."""
+    """The network conditions for one request.
+
+    lost: whether the request or its response is lost; "" if neither.
+    """
 
     there: float
     back: float
@@ -210,7 +217,7 @@ weathers = st.builds(Weather, delays, delays, st.sampled_from(["", "", "", "requ
 
 
 def run(machines: list[Machine], fates: Iterator[Weather], *deleted_at: float, until: float = END) -> None:
-    """Let every machine look and write over and over. Requests that time out may still arrive."""
+    """Let every machine read and write the Lease repeatedly. Requests that time out may still arrive."""
     server, number = APIServer(), 0
     events: list[tuple[float, int, str, int, Any]] = []
 
@@ -261,7 +268,7 @@ def run(machines: list[Machine], fates: Iterator[Weather], *deleted_at: float, u
 
 
 def forever(fates: list[Weather], then: Weather | None = None) -> Iterator[Weather]:
-    """The drawn fates over and over; then: once, and this one ever after."""
+    """Repeat the drawn network conditions. If `then` is set, yield them once and then repeat `then`."""
     while True:
         yield from fates
         while then is not None:
@@ -277,7 +284,7 @@ machine_lists = st.lists(
 
 @settings(max_examples=400, deadline=None)
 @given(machine_lists, st.lists(weathers, min_size=1, max_size=60), st.lists(st.floats(0, 2 * END), max_size=4))
-def test_two_never_hold_at_one_time(machines: list[Machine], fates: list[Weather], deleted_at: list[float]) -> None:
+def test_never_two_leaders_at_once(machines: list[Machine], fates: list[Weather], deleted_at: list[float]) -> None:
     run(machines, forever(fates), *deleted_at)
     holds = sorted((begin, end, each.options.identity) for each in machines for begin, end in each.holds)
     for (_, end, one), (begin, _, other) in pairwise(holds):
@@ -286,16 +293,14 @@ def test_two_never_hold_at_one_time(machines: list[Machine], fates: list[Weather
 
 @settings(max_examples=100, deadline=None)
 @given(machine_lists, st.lists(weathers, max_size=30))
-def test_once_the_network_is_well_again_one_holds_and_goes_on_holding(
-    machines: list[Machine], fates: list[Weather]
-) -> None:
+def test_stable_leader_emerges_after_network_recovers(machines: list[Machine], fates: list[Weather]) -> None:
     run(machines, forever(fates, Weather(0.05, 0.05, "")), 2 * END, until=30 * 50.0 + 200)
     ends = [max(end for _, end in each.holds) for each in machines if each.holds]
     assert max(ends) > 30 * 50.0 + 195
 
 
-def test_the_simulation_finds_a_rule_that_is_too_weak() -> None:
-    """The tests above can fail: machines that hold for longer than others wait are caught by the same weather."""
+def test_simulation_detects_weakened_election_rule() -> None:
+    """The simulation can fail: it catches machines whose leadership lasts longer than the others wait."""
     chance = Random(1)
     overlaps = takeovers = 0
     for renew_seconds in (10.0, 30.0):

@@ -18,7 +18,7 @@ DEFAULTS = QueueOptions()
 
 
 def gpus(total: float, *shares: QueueShare, options: QueueOptions = DEFAULTS) -> dict[str, float]:
-    """The GPU fair shares of these queues in a cluster of `total` GPUs."""
+    """Return the GPU fair shares of these queues in a cluster of `total` GPUs."""
     tree, problems = build(each.queue for each in shares)
     assert not problems
     answer = divide_cluster(tree, by_name(shares), amounts(gpu=total), options)
@@ -37,7 +37,7 @@ def wants(
     created: int = 0,
     usage: float = 0,
 ) -> QueueShare:
-    """A queue with GPU numbers."""
+    """Build a queue with a GPU request, quota, limit and weight."""
     of = queue(name, parent, priority=priority, created=created, gpu=(quota, limit, weight))
     return share(of, request=amounts(gpu=request), usage=amounts(gpu=usage))
 
@@ -117,12 +117,12 @@ def test_gpus_are_divided(total: float, shares: list[QueueShare], expected: dict
     assert gpus(total, *shares) == expected
 
 
-def test_children_divide_what_their_parent_is_due() -> None:
+def test_children_divide_fair_share_of_parent() -> None:
     tree = (wants("top", 9, 6), wants("other", 9, 4), wants("a", 9, parent="top"), wants("b", 9, 1, parent="top"))
     assert gpus(10, *tree) == {"top": 6, "other": 4, "a": 3, "b": 3}
 
 
-def test_profile_main_hands_out_left_overs_of_a_level_before_the_next_level() -> None:
+def test_profile_main_assigns_left_overs_before_next_priority_level() -> None:
     shares = [wants("a", 9, priority=200), wants("b", 9, priority=200), wants("c", 1)]
     assert gpus(5, *shares) == {"a": 2, "b": 2, "c": 1}
     assert gpus(5, *shares, options=QueueOptions(profile=Profile.MAIN)) == {"a": 3, "b": 2, "c": 0}
@@ -151,7 +151,7 @@ def test_a_derivation_names_the_three_phases_of_every_level_of_the_path() -> Non
     assert [step.holds for step in steps] == [True, True, False, True, True, True]
 
 
-def test_a_derivation_counts_half_a_gpu_and_a_division_what_is_unassigned() -> None:
+def test_derivation_and_unassigned_amount_include_gpu_fractions() -> None:
     shares = by_name([wants("a", 0.5, 4), wants("b", 1)])
     tree, _ = build(each.queue for each in shares.values())
     answer = divide_cluster(tree, shares, amounts(gpu=7), QueueOptions())
@@ -166,7 +166,7 @@ bounds = st.one_of(st.just(-1.0), numbers)
 
 @st.composite
 def groups(draw: st.DrawFn) -> list[QueueShare]:
-    """A flat group of siblings with arbitrary GPU numbers."""
+    """Generate a flat group of sibling queues with random GPU amounts."""
     names = draw(st.lists(st.sampled_from("abcdefgh"), min_size=1, max_size=8, unique=True))
     return [
         wants(
@@ -183,9 +183,7 @@ def groups(draw: st.DrawFn) -> list[QueueShare]:
 
 
 @given(groups(), st.integers(0, 60), st.sampled_from(Profile))
-def test_the_over_quota_phase_never_gives_more_than_there_is(
-    shares: list[QueueShare], total: int, profile: Profile
-) -> None:
+def test_over_quota_phase_never_exceeds_total(shares: list[QueueShare], total: int, profile: Profile) -> None:
     tree, _ = build(each.queue for each in shares)
     answer = divide_cluster(tree, by_name(shares), amounts(gpu=total), QueueOptions(profile=profile))
     division = answer.divisions[""][2]
@@ -193,7 +191,7 @@ def test_the_over_quota_phase_never_gives_more_than_there_is(
     assert over_quota <= max(0.0, total - sum(division.deserved)) + 1e-9
     for each in shares:
         most = requestable(each.request.gpu, each.queue.limit.gpu)
-        assert answer.shares[each.queue.name].gpu < most + 1  # at most a left-over unit above
+        assert answer.shares[each.queue.name].gpu < most + 1  # at most one left-over unit above
 
 
 @given(groups(), st.integers(0, 60), st.randoms())

@@ -1,4 +1,4 @@
-"""Gangs with subgroups: what starts, what is taken, what is never taken."""
+"""Tests of gangs with subgroups: which pods start, which are evicted and which are protected."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ REPLICAS = tuple(Subgroup(f"r{number}", min_member=2) for number in range(4))
 
 
 def pods(*names: str, node: str | None = "n") -> list[JobPod]:
-    """`r0-a` belongs to the subgroup r0."""
+    """Build pods by name. The pod `r0-a` belongs to the subgroup r0."""
     return [JobPod(name, amounts(gpu=1), node, part=name.partition("-")[0]) for name in names]
 
 
@@ -35,7 +35,7 @@ def group(**spec: object) -> PodGroup:
     return PodGroup("t", "job", **spec)  # type: ignore[arg-type]
 
 
-def test_a_group_of_two_replicas_out_of_four_starts_with_two_and_grows_by_whole_ones() -> None:
+def test_group_needing_two_of_four_replicas_starts_with_two_and_grows_by_replica() -> None:
     gang = gang_of(group(subgroups=REPLICAS, min_subgroups=2))
     every = pods(*(f"r{number}-{each}" for number in range(4) for each in "ab"), node=None)
     assert told(next_to_start(gang, [], every)) == "r0-a r0-b r1-a r1-b"
@@ -55,7 +55,7 @@ def test_a_group_of_two_replicas_out_of_four_starts_with_two_and_grows_by_whole_
         ),
     ],
 )
-def test_a_gang_gives_what_it_needs_least(held: str, taken: str) -> None:
+def test_gang_evicts_least_needed_pods_first(held: str, taken: str) -> None:
     assert told(next_to_go(gang_of(group(subgroups=REPLICAS, min_subgroups=2)), pods(*held.split()))) == taken
 
 
@@ -78,12 +78,12 @@ def test_a_gang_gives_what_it_needs_least(held: str, taken: str) -> None:
         ),
     ],
 )
-def test_the_core_is_what_the_minimums_need(spec: dict[str, object], held: str, core: str, elastic: str) -> None:
+def test_core_consists_of_minimum_pods(spec: dict[str, object], held: str, core: str, elastic: str) -> None:
     gang, runs = gang_of(group(**spec)), pods(*held.split())
     assert (told(core_of(gang, runs)), told(next_elastic(gang, runs))) == (core, elastic)
 
 
-def test_one_part_below_its_minimum_puts_the_job_before_others() -> None:
+def test_subgroup_below_minimum_moves_job_ahead_of_others() -> None:
     gang = gang_of(group(subgroups=REPLICAS[:2]))
     held = ("r0-a r0-b r0-c r1-a", "r0-a r0-b r1-a r1-b", "r0-a r0-b r0-c r1-a r1-b")
     assert [beyond_minimum(gang, pods(*each.split())) for each in held] == [-1, 0, 1]

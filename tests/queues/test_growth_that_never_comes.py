@@ -1,4 +1,4 @@
-"""Growth that was admitted and never comes is not held any longer than the API server needs to say so."""
+"""Tests that the reservation of a resize that never happens is released as soon as the API server shows that."""
 
 from __future__ import annotations
 
@@ -22,7 +22,10 @@ ROOM = 10  # cores of the queue `leaf`
 def stored(
     uid: str, cores: int, generation: int, *, actual: int | None = None, reason: str = "", about: int = 0
 ) -> Pod:
-    """A pod as the API server has it. about: the generation that its pending resize is about."""
+    """Build a pod as the API server stores it.
+
+    about: the generation that its pending resize condition refers to.
+    """
     sizes = {"cpu": str(cores if actual is None else actual)}
     found = pod({"cpu": str(cores)}, actual=(sizes,), reason=reason)
     conditions = tuple(replace(each, observed_generation=about) for each in found.status.conditions)
@@ -31,7 +34,7 @@ def stored(
 
 
 def two_pods(*, reports: bool = False) -> Accountant:
-    """x and y with 2 cores each, of 10."""
+    """Return an accountant with the pods x and y, each with 2 of the queue's 10 cores."""
     found = accountant(ledger=True)
     found.take_objects(objects(), 0, {uid: stored(uid, 2, 1) for uid in ("x", "y")})
     if reports:
@@ -60,7 +63,7 @@ def pass_time(found: Accountant, now: float) -> None:
         pytest.param(stored("x", 8, 2, actual=2, reason="Infeasible"), id="infeasible, without a generation"),
     ],
 )
-def test_growth_that_the_pod_shows_to_be_gone_is_free_at_once(after: Pod, reports: bool) -> None:
+def test_reverted_resize_is_released_immediately(after: Pod, reports: bool) -> None:
     found = two_pods(reports=reports)
     assert ask(found, stored("x", 2, 1), 8) is ResizeReason.FITS
     assert ask(found, stored("y", 2, 1), 6) is ResizeReason.REJECTED
@@ -69,7 +72,7 @@ def test_growth_that_the_pod_shows_to_be_gone_is_free_at_once(after: Pod, report
     assert ask(found, stored("y", 2, 1), 6, now=2) is ResizeReason.FITS
 
 
-def test_growth_that_the_pod_still_wants_is_held_until_the_node_reports_it() -> None:
+def test_pending_resize_stays_reserved_until_node_reports_it() -> None:
     found = two_pods(reports=True)
     assert ask(found, stored("x", 2, 1), 8) is ResizeReason.FITS
     found.take_objects(objects(), 2, {"x": stored("x", 8, 2, actual=2)})
@@ -79,7 +82,7 @@ def test_growth_that_the_pod_still_wants_is_held_until_the_node_reports_it() -> 
     assert not found.ledger.reservations
 
 
-def test_an_older_refusal_of_the_node_says_nothing_about_new_growth() -> None:
+def test_older_infeasible_condition_does_not_release_new_reservation() -> None:
     found = two_pods(reports=True)
     wished = stored("x", 20, 2, actual=2, reason="Infeasible", about=2)
     found.take_objects(objects(), 1, {"x": wished})
@@ -88,14 +91,14 @@ def test_an_older_refusal_of_the_node_says_nothing_about_new_growth() -> None:
     assert ask(found, stored("y", 2, 1), 6, now=2) is ResizeReason.REJECTED
 
 
-def test_a_word_about_an_earlier_spec_holds_no_more_than_the_spec_asks_for() -> None:
+def test_stale_resize_condition_reserves_no_more_than_spec_requests() -> None:
     found = two_pods()
     assert ask(found, stored("x", 2, 1), 8) is ResizeReason.FITS
     found.take_objects(objects(), 2, {"x": stored("x", 2, 2, reason="Deferred", about=1)})  # another change was stored
     assert not found.ledger.reservations
 
 
-def test_growth_that_is_not_stored_ends_after_the_time_of_a_request() -> None:
+def test_unstored_resize_is_released_after_request_timeout() -> None:
     found = two_pods()
     assert ask(found, stored("x", 2, 1), 8, now=1) is ResizeReason.FITS
     pass_time(found, STORE_SECONDS)
@@ -104,14 +107,14 @@ def test_growth_that_is_not_stored_ends_after_the_time_of_a_request() -> None:
     assert ask(found, stored("y", 2, 1), 6, now=STORE_SECONDS + 1) is ResizeReason.FITS
 
 
-def test_while_the_api_server_is_away_growth_may_have_been_stored() -> None:
+def test_reservation_is_retained_while_api_server_is_unreachable() -> None:
     found = two_pods()
     assert ask(found, stored("x", 2, 1), 8, now=1) is ResizeReason.FITS
     found.tick(STORE_SECONDS + 60)
     assert ask(found, stored("y", 2, 1), 6, now=STORE_SECONDS + 60) is ResizeReason.REJECTED
 
 
-def test_the_generation_outlives_a_restart() -> None:
+def test_reservation_generation_survives_restart() -> None:
     found = two_pods()
     ask(found, stored("x", 2, 1), 8)
     lines = [encode_line(uid, each) for uid, each in found.ledger.reservations.items()]
@@ -122,7 +125,7 @@ def test_the_generation_outlives_a_restart() -> None:
     assert not again.ledger.reservations
 
 
-def test_after_a_rebuild_growth_can_be_taken_back_too() -> None:
+def test_reverted_resize_is_released_after_ledger_rebuild() -> None:
     found = accountant(ledger=True)
     found.rebuild_ledger(0)
     found.take_objects(replace(objects(), pods=(stored("x", 8, 2, actual=2),)), 0)
@@ -132,7 +135,7 @@ def test_after_a_rebuild_growth_can_be_taken_back_too() -> None:
     assert not found.ledger.reservations
 
 
-def test_what_is_known_of_an_api_server_that_is_away_is_too_old_after_a_while() -> None:
+def test_objects_become_outdated_while_api_server_is_unreachable() -> None:
     found = two_pods()
     old, new = stored("x", 2, 1), stored("x", 3, 2, actual=2)
     assert decide(found, old, new, found.options.silent_seconds)[1] is None
@@ -144,30 +147,30 @@ def test_what_is_known_of_an_api_server_that_is_away_is_too_old_after_a_while() 
 
 
 @pytest.mark.parametrize("reports", [False, True], ids=["API server alone", "with a node report"])
-def test_growth_right_after_a_shrink_is_counted_from_what_the_pod_is_charged_for(reports: bool) -> None:
+def test_growth_right_after_downsize_is_measured_from_charged_size(reports: bool) -> None:
     found = two_pods(reports=reports)
     assert ask(found, stored("x", 1, 2), 8) is ResizeReason.FITS  # 8 + 2 of 10, though x is still charged for 2
     assert ask(found, stored("y", 2, 1), 3) is ResizeReason.REJECTED
 
 
 @pytest.mark.parametrize("reports", [False, True], ids=["API server alone", "with a node report"])
-def test_growth_back_to_the_size_before_a_shrink_is_held_when_the_shrink_shows(reports: bool) -> None:
+def test_growth_back_to_previous_size_stays_reserved_when_downsize_is_reported(reports: bool) -> None:
     found = two_pods(reports=reports)
     assert ask(found, stored("x", 1, 2), 2) is ResizeReason.FITS
-    found.take_report(full("n0", 2, x=reported(2, "x"), y=reported(2, "y")), 1)  # from before the shrink
+    found.take_report(full("n0", 2, x=reported(2, "x"), y=reported(2, "y")), 1)  # predates the downsize
     found.take_report(full("n0", 3, x=reported(1, "x"), y=reported(2, "y")), 1)
     assert ask(found, stored("y", 2, 1), 9) is ResizeReason.REJECTED
     assert ask(found, stored("y", 2, 1), 8) is ResizeReason.FITS
 
 
-def test_growth_is_counted_from_what_the_node_reports_where_the_status_is_older() -> None:
+def test_growth_is_measured_from_node_report_if_pod_status_is_older() -> None:
     found = accountant(ledger=True, taken=replace(objects(), pods=(stored("x", 2, 1), stored("y", 2, 1))))
     found.take_report(full("n0", 2, x=reported(1, "x"), y=reported(2, "y")), 1)
-    assert ask(found, stored("y", 2, 1), 9) is ResizeReason.FITS  # into the core that x has given up
+    assert ask(found, stored("y", 2, 1), 9) is ResizeReason.FITS  # uses the core that x has released
     assert ask(found, stored("x", 1, 2, actual=2), 2) is ResizeReason.REJECTED
 
 
-def test_growth_back_to_the_size_before_a_shrink_ends_once_the_pod_has_it() -> None:
+def test_growth_back_to_previous_size_is_released_once_applied() -> None:
     found = two_pods()
     assert ask(found, stored("x", 1, 2), 2) is ResizeReason.FITS
     assert found.ledger.reservations
@@ -175,16 +178,17 @@ def test_growth_back_to_the_size_before_a_shrink_ends_once_the_pod_has_it() -> N
     assert not found.ledger.reservations
 
 
-def test_a_review_that_another_change_has_outrun_reserves_nothing() -> None:
+def test_superseded_review_reserves_nothing() -> None:
     found = two_pods()
     found.take_objects(objects(), 1, {"x": stored("x", 3, 2)})
-    assert ask(found, stored("x", 2, 1), 8) is ResizeReason.FITS  # cannot be stored: it is not what the API server has
+    # cannot be stored, because the API server has a newer pod
+    assert ask(found, stored("x", 2, 1), 8) is ResizeReason.FITS
     assert not found.ledger.reservations
     assert ask(found, stored("x", 3, 2), 8) is ResizeReason.FITS
     assert found.ledger.reservations
 
 
-def test_a_pod_that_does_not_exist_leaves_no_reservation() -> None:
+def test_reservation_of_nonexistent_pod_is_released() -> None:
     found = two_pods(reports=True)
     assert ask(found, stored("gone", 2, 1), 6) is ResizeReason.FITS
     pass_time(found, 1 + SHOW_SECONDS)

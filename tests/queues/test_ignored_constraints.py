@@ -63,7 +63,7 @@ def test_an_ordinary_pod_has_nothing_to_report() -> None:
     assert ignored([*CLUSTER, pod("w", template(volumes=volumes, containers=containers))], "simulate") == {}
 
 
-def test_a_pod_with_a_claim_does_not_ask_for_nothing() -> None:
+def test_pod_with_resource_claim_is_not_shown_as_requesting_nothing() -> None:
     documents = [*CLUSTER, pod("w", template(0, **CLAIMS))]
     first, *_, last = run(documents, "reclaim", "--job", "w").stdout.splitlines()
     assert "asks for nothing besides its resource claims" in first
@@ -91,12 +91,12 @@ def test_node_selection_is_ignored_if_the_cluster_counts_as_one_node() -> None:
 
 
 @pytest.mark.parametrize("kind", ["LimitRange", "ResourceQuota"])
-def test_namespace_policies_in_the_files_are_reported(kind: str) -> None:
+def test_namespace_policies_in_files_are_reported(kind: str) -> None:
     policy = {"apiVersion": "v1", "kind": kind, "metadata": {"name": "small"}}
     assert f"note: {kind} small is not applied" in run([*CLUSTER, policy, pod("w")], "simulate").stderr
 
 
-def test_the_json_has_the_settings_that_are_ignored() -> None:
+def test_json_lists_ignored_settings() -> None:
     shard = {"apiVersion": "kai.scheduler/v1", "kind": "SchedulingShard", "metadata": {"name": "default"}}
     documents = [*CLUSTER, pod("w"), {**shard, "spec": {"plugins": {"numa": {"enabled": True}}}}]
     for command in (("reclaim", "--job", "w"), ("simulate",)):
@@ -105,7 +105,7 @@ def test_the_json_has_the_settings_that_are_ignored() -> None:
         assert entry["message"].startswith("scheduler settings plugins.numa:")
 
 
-def test_the_accountant_reports_them_for_stored_pods_and_over_grpc() -> None:
+def test_accountant_reports_ignored_constraints_for_stored_pods_and_over_grpc() -> None:
     stored = {
         **pod("w", template(runtimeClassName="kata", **VOLUME), uid="u1", namespace="ml"),
         "status": {"phase": "Pending"},

@@ -49,7 +49,7 @@ def grow(
     now: float = 0,
     limits: LedgerOptions | None = None,
 ) -> tuple[ResizeAnswer, Ledger]:
-    """A pod's resize from `before` to `after` cores, while every queue of the path is charged `allocated` cores."""
+    """Resize a pod from `before` to `after` cores, with every queue on its path charged `allocated` cores."""
     old, new = (replace(pod({"cpu": str(size)}), uid=name, name=name) for size in (before, after))
     charges = {each: QueueCharge(cores(allocated), cores(allocated)) for each in directory.queues}
     shown = cores(before if seen is None else seen)
@@ -59,7 +59,7 @@ def grow(
 TIGHT = directory_of(queue("leaf", "dept", cpu=(-1, 10000)), queue("dept", cpu=(-1, 11000)))
 
 
-def test_two_upsizes_cannot_share_one_headroom() -> None:
+def test_two_upsizes_cannot_claim_same_quota() -> None:
     first, ledger = grow(Ledger(), TIGHT, "p1", 2, 4, allocated=8)
     second, after = grow(ledger, TIGHT, "p2", 2, 4, allocated=8)
     assert first.allowed
@@ -69,7 +69,7 @@ def test_two_upsizes_cannot_share_one_headroom() -> None:
     assert (second.rejection.queue, second.rejection.reserved) == ("leaf", 2000)
 
 
-def test_the_ancestors_headroom_is_reserved_too() -> None:
+def test_growth_is_reserved_in_ancestor_queues_too() -> None:
     wide = directory_of(queue("leaf", "dept"), queue("dept", cpu=(-1, 11000)))
     _, ledger = grow(Ledger(), wide, "p1", 2, 4, allocated=8)
     second, _ = grow(ledger, wide, "p2", 2, 4, allocated=8)
@@ -77,7 +77,7 @@ def test_the_ancestors_headroom_is_reserved_too() -> None:
     assert second.rejection.queue == "dept"
 
 
-def test_a_reservation_melts_as_reports_show_the_growth() -> None:
+def test_reservation_shrinks_as_reports_show_growth() -> None:
     _, ledger = grow(Ledger(), TIGHT, "p1", 2, 4, allocated=4)
     assert with_reserved({}, ledger, TIGHT)["dept"].reserved == cores(2)
     ledger = settle(ledger, {"p1": cores(3), "other": cores(9)})
@@ -87,7 +87,7 @@ def test_a_reservation_melts_as_reports_show_the_growth() -> None:
     assert settle(ledger, {"other": cores(1)}) is ledger
 
 
-def test_a_reservation_ends_at_its_time() -> None:
+def test_reservation_expires() -> None:
     _, ledger = grow(Ledger(), TIGHT, "p1", 2, 4, allocated=8, limits=LedgerOptions(ttl_seconds=60))
     assert expire(ledger, 59) is ledger
     assert expire(ledger, 60) == Ledger()
@@ -115,7 +115,7 @@ def test_several_resizes_of_one_pod_reserve_up_to_the_largest_size(
 
 def test_a_pods_own_reservation_is_not_counted_twice() -> None:
     _, ledger = grow(Ledger(), TIGHT, "p1", 2, 4, allocated=2)
-    again, _ = grow(ledger, TIGHT, "p1", 4, 10, allocated=2, seen=2)  # 2 charged, 8 to come: exactly the limit
+    again, _ = grow(ledger, TIGHT, "p1", 4, 10, allocated=2, seen=2)  # 2 charged + 8 reserved is exactly the limit
     assert again.allowed
     more, _ = grow(ledger, TIGHT, "p1", 4, 11, allocated=2, seen=2)
     assert not more.allowed
@@ -130,7 +130,7 @@ def test_only_non_preemptible_growth_is_reserved_from_quota() -> None:
         assert with_reserved({}, ledger, directory)["leaf"].reserved_non_preemptible.cpu_millis == reserved
 
 
-def test_nothing_is_reserved_for_what_needs_no_room() -> None:
+def test_resize_without_growth_reserves_nothing() -> None:
     _, ledger = grow(Ledger(), TIGHT, "p1", 4, 2, allocated=8)
     assert ledger == Ledger()
     old = pod({"cpu": "1"}, scheduler="other")
@@ -154,7 +154,7 @@ def test_a_full_ledger_admits_no_further_growth() -> None:
     assert grow(ledger, open_queue, "p3", 2, 1, allocated=0, limits=limits)[0].allowed
 
 
-def test_a_rebuilt_ledger_holds_every_pod_that_wants_more_than_it_is_charged_for() -> None:
+def test_rebuilt_ledger_reserves_requests_above_charges() -> None:
     def wanting(target: int, seen: int) -> Reservation:
         return Reservation("prod/p", "leaf", True, cores(target), cores(seen), 100)
 
@@ -163,7 +163,7 @@ def test_a_rebuilt_ledger_holds_every_pod_that_wants_more_than_it_is_charged_for
 
 
 @given(st.lists(st.tuples(st.integers(0, 9), st.integers(1, 6)), max_size=40), st.integers(0, 20), st.booleans())
-def test_however_many_race_no_more_is_admitted_than_fits(
+def test_concurrent_resizes_never_exceed_the_limit(
     requests: list[tuple[int, int]], bound: int, preemptible: bool
 ) -> None:
     """No report arrives in between: every pod is charged one core all the time."""
@@ -180,7 +180,7 @@ def test_however_many_race_no_more_is_admitted_than_fits(
     assert with_reserved({}, ledger, directory).get("dept", QueueCharge()).reserved == cores(sum(sizes.values()) - 10)
 
 
-def test_queue_status_counts_where_nodes_are_unknown_or_where_it_stays_larger() -> None:
+def test_queue_status_is_used_if_nodes_are_unknown_or_it_stays_larger() -> None:
     found = replace(queue("a"), status=QueueStatus({"cpu": Quantity.parse("5")}))
     tree, _ = build([found])
     totals, watch = Totals(tree), StatusWatch(patience_seconds=60)
@@ -193,8 +193,8 @@ def test_queue_status_counts_where_nodes_are_unknown_or_where_it_stays_larger() 
     assert watch.differing() == {"a": 0}
 
 
-def test_pods_without_uids_have_reservations_of_their_own() -> None:
-    """Files may leave it out: then two pods are two names."""
+def test_pods_without_uids_have_separate_reservations() -> None:
+    """Manifests may omit the UID; pods are then identified by name."""
     charges, ledger = {"leaf": QueueCharge(cores(8)), "dept": QueueCharge(cores(8))}, Ledger()
     admitted = []
     for name in ("p1", "p2"):
@@ -225,7 +225,7 @@ RESERVATIONS = st.builds(
 
 
 @given(st.lists(st.tuples(st.sampled_from("abcd"), st.none() | RESERVATIONS, st.integers(0, 20)), max_size=30))
-def test_sums_that_are_kept_along_are_the_sums_of_all_reservations(
+def test_cached_sums_equal_sums_of_all_reservations(
     steps: list[tuple[str, Reservation | None, int]],
 ) -> None:
     directory = directory_of(queue("leaf", "dept"), queue("dept"), queue("other"))

@@ -40,7 +40,7 @@ def test_a_reservation_survives_a_restart(reservation: Reservation) -> None:
         ({"expires": "soon"}, "expires"),
     ],
 )
-def test_a_wrong_reservation_is_refused_by_field(change: dict[str, Any], told: str) -> None:
+def test_invalid_reservation_error_names_the_field(change: dict[str, Any], told: str) -> None:
     one = Reservation("prod/p", "leaf", True, CPUMemory(1, 2), CPUMemory(), 1.0)
     with pytest.raises(FieldError, match=told):
         decode_reservation({**encode_reservation(one), **change}, "")

@@ -23,7 +23,7 @@ histories = st.lists(st.tuples(st.sampled_from("abc"), st.none() | reservations)
 
 
 def after(lines: list[Line]) -> dict[str, Reservation]:
-    """What a history comes to."""
+    """Return the reservations that result from applying these journal lines."""
     kept = dict[str, Reservation]()
     for uid, each in lines:
         if each is None:
@@ -34,7 +34,7 @@ def after(lines: list[Line]) -> dict[str, Reservation]:
 
 
 def journal(together: Mapping[str, Reservation], added: list[Line]) -> bytes:
-    """A journal that was written anew with some reservations, and got lines since."""
+    """Build a journal that was rewritten with some reservations and then appended to."""
     written = b"".join(encode_line(uid, each) for uid, each in together.items())
     return encode_head(len(together)) + written + b"".join(encode_line(*each) for each in added)
 
@@ -45,20 +45,20 @@ def schema_1(*lines: Line) -> bytes:
 
 
 @given(st.dictionaries(st.sampled_from("abc"), reservations), histories)
-def test_what_is_written_is_read(together: dict[str, Reservation], added: list[Line]) -> None:
+def test_journal_round_trip(together: dict[str, Reservation], added: list[Line]) -> None:
     content = read_journal(journal(together, added))
     assert (content.found, content.damage, content.torn) == (after([*together.items(), *added]), (), False)
 
 
 @given(st.dictionaries(st.sampled_from("ab"), reservations, max_size=2), histories, st.data())
-def test_a_flipped_bit_is_found(together: dict[str, Reservation], added: list[Line], data: st.DataObject) -> None:
+def test_flipped_bit_is_detected(together: dict[str, Reservation], added: list[Line], data: st.DataObject) -> None:
     whole = bytearray(journal(together, added))
     bit = data.draw(st.integers(0, len(whole) * 8 - 1))
     whole[bit // 8] ^= 1 << bit % 8
     assert read_journal(bytes(whole)).damage
 
 
-def test_every_single_bit_of_a_journal_is_guarded() -> None:
+def test_checksum_covers_every_bit_of_journal() -> None:
     whole = journal({"a": ONE}, [("b", TWO), ("a", None)])
     for bit in range(len(whole) * 8):
         flipped = bytearray(whole)
@@ -69,7 +69,7 @@ def test_every_single_bit_of_a_journal_is_guarded() -> None:
 
 
 @given(st.dictionaries(st.sampled_from("ab"), reservations, max_size=2), histories, st.data())
-def test_a_journal_that_is_cut_short_is_found_damaged_or_reads_as_it_was_before_the_lines_that_are_gone(
+def test_truncated_journal_is_reported_damaged_or_reads_as_earlier_state(
     together: dict[str, Reservation], added: list[Line], data: st.DataObject
 ) -> None:
     whole = journal(together, added)
@@ -78,26 +78,26 @@ def test_a_journal_that_is_cut_short_is_found_damaged_or_reads_as_it_was_before_
     assert content.damage or content.found in moments
 
 
-def test_a_line_that_lacks_nothing_but_its_end_counts() -> None:
+def test_line_missing_only_its_newline_is_read() -> None:
     content = read_journal(journal({}, [("a", ONE), ("b", TWO)])[:-1])
     assert (content.found, content.damage, content.torn) == ({"a": ONE, "b": TWO}, (), False)
 
 
-def test_an_added_line_that_is_cut_short_is_torn_and_no_damage() -> None:
+def test_truncated_appended_line_is_torn_but_not_damage() -> None:
     content = read_journal(journal({"a": ONE}, [("b", TWO)])[:-5])
     assert (content.found, content.damage, content.torn) == ({"a": ONE}, (), True)
 
 
 @pytest.mark.parametrize("cut", [0, 5, len(encode_head(2)), len(encode_head(2)) + 40])
-def test_lines_that_were_written_together_are_all_there_or_missed(cut: int) -> None:
-    assert read_journal(journal({"a": ONE, "b": TWO}, [])[:cut]).damage[-1].endswith("is missing or cut short")
+def test_missing_line_of_initial_write_is_detected(cut: int) -> None:
+    assert read_journal(journal({"a": ONE, "b": TWO}, [])[:cut]).damage[-1].endswith("is missing or truncated")
 
 
-def test_a_damaged_line_does_not_take_the_others_along() -> None:
+def test_damaged_line_does_not_affect_other_lines() -> None:
     whole = journal({}, [("a", ONE), ("b", ONE), ("c", TWO)])
     content = read_journal(whole.replace(b'"uid":"b"', b'"uid":"z"'))
     assert content.found == {"a": ONE, "c": TWO}
-    assert content.damage == ("line 3: its checksum is that of something else",)
+    assert content.damage == ("line 3: checksum mismatch",)
 
 
 def test_a_journal_without_checksums_is_still_read() -> None:
@@ -109,6 +109,6 @@ def test_a_journal_without_checksums_is_still_read() -> None:
     "change",
     [(b'"reservation": null', b'"reservation": 0'), (b"true", b"tree"), (b'"uid"', b'"uic"'), (b'"uid"', b'"more": 1, "uid"')],
 )  # fmt: skip
-def test_a_line_without_checksum_that_says_something_else_is_damage(change: tuple[bytes, bytes]) -> None:
+def test_invalid_line_without_checksum_is_damage(change: tuple[bytes, bytes]) -> None:
     damaged = schema_1(("a", ONE), ("b", None)).replace(*change)
     assert read_journal(damaged).damage

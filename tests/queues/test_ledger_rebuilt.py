@@ -1,4 +1,4 @@
-"""A ledger that was lost, or that another replica had: growth under way is reserved anew, and none is given away twice."""
+"""Tests that after a lost ledger or a failover, resizes in progress are reserved again and no quota is admitted twice."""
 
 from __future__ import annotations
 
@@ -34,13 +34,13 @@ def told(*pods: Pod) -> PodChanges:
 
 
 def list_pods(found: Accountant, now: float, changes: PodChanges) -> None:
-    """Change pods among the objects, as a file does. Watched pods need no rebuilding: they count in full."""
+    """Change the pods in the objects, as editing a file does. Watched pods are charged in full and need no rebuild."""
     pods = {each.uid: each for each in found.known.objects.pods} | dict(changes)
     found.take_objects(replace(found.known.objects, pods=tuple(filter(None, pods.values()))), now)
 
 
 def restarted(*pods: Pod, reports: tuple[NodeReport, ...] = ()) -> Accountant:
-    """An accountant without a ledger: it was lost. The API server's pods arrive with the objects, reports after them."""
+    """Return a restarted accountant that has lost its ledger. Pods arrive with the objects, and reports afterwards."""
     found = accountant(ledger=True)
     found.rebuild_ledger(0)
     list_pods(found, 0, told(*pods))
@@ -53,7 +53,7 @@ def reserved(found: Accountant) -> dict[str, int]:
     return {uid: each.held.cpu_millis for uid, each in found.ledger.reservations.items()}
 
 
-def test_what_a_spec_asks_for_beyond_the_report_is_reserved() -> None:
+def test_requests_above_reported_size_are_reserved() -> None:
     found = restarted(seen("u0", 6), seen("u1", 3), reports=(full("n0", 1, u0=reported(4), u1=reported(3)),))
     assert reserved(found) == {"u0": 2000}
     assert resize(found, "u1", 3, 4) == (ResizeReason.FITS, None)
@@ -62,7 +62,7 @@ def test_what_a_spec_asks_for_beyond_the_report_is_reserved() -> None:
     assert not found.ledger.reservations
 
 
-def test_reports_that_came_before_the_pods_count_too() -> None:
+def test_reports_received_before_pods_are_considered() -> None:
     found = accountant(ledger=True)
     found.rebuild_ledger(0)
     found.take_report(full("n0", 1, u0=reported(4)), 0)
@@ -70,14 +70,14 @@ def test_reports_that_came_before_the_pods_count_too() -> None:
     assert reserved(found) == {"u0": 2000}
 
 
-def test_a_node_that_reports_long_after_the_rebuild_is_compared_then() -> None:
+def test_late_first_report_is_compared_with_pod_specs() -> None:
     found = restarted(seen("u0", 6), seen("u1", 1, "n1"))
     assert not found.ledger.reservations, "without a report the API server's pods count in full"
     found.take_report(full("n0", 1, u0=reported(4)), CATCH_UP_SECONDS * 5)
     assert reserved(found) == {"u0": 2000}
 
 
-def test_a_pod_that_its_node_has_not_reported_yet_is_reserved_whole() -> None:
+def test_unreported_pod_is_reserved_in_full() -> None:
     found = restarted(seen("u0", 6), reports=(full("n0", 1),))
     assert reserved(found) == {"u0": 6000}
     list_pods(found, 2, told(replace(seen("u0", 6), priority=7)))
@@ -86,13 +86,13 @@ def test_a_pod_that_its_node_has_not_reported_yet_is_reserved_whole() -> None:
     assert not found.ledger.reservations
 
 
-def test_growth_that_the_api_server_shows_late_is_reserved_too() -> None:
+def test_growth_that_appears_late_at_api_server_is_reserved() -> None:
     found = restarted(seen("u0", 4), reports=(full("n0", 1, u0=reported(4)),))
     list_pods(found, 5, told(seen("u0", 6)))
     assert reserved(found) == {"u0": 2000}
 
 
-def test_without_pods_to_ask_growth_cannot_be_judged_until_every_reservation_has_ended() -> None:
+def test_without_pods_growth_is_unchecked_until_reservations_expire() -> None:
     found = accountant(ledger=True, taken=objects(nodes=NODES[:1]))
     found.take_report(full("n0", 1, u0=reported(4)), 0)
     assert not found.rebuild_ledger(0)
@@ -100,7 +100,7 @@ def test_without_pods_to_ask_growth_cannot_be_judged_until_every_reservation_has
     assert resize(found, "u0", 4, 5, now=600)[1] is None
 
 
-def test_pods_that_arrive_end_the_wait() -> None:
+def test_listing_pods_completes_pending_rebuild() -> None:
     found = accountant(ledger=True, taken=objects(nodes=NODES[:1]))
     found.take_report(full("n0", 1, u0=reported(4), u1=reported(1)), 0)
     found.rebuild_ledger(0)
@@ -109,7 +109,7 @@ def test_pods_that_arrive_end_the_wait() -> None:
     assert resize(found, "u1", 1, 2, now=1) == (ResizeReason.FITS, None)
 
 
-def test_what_was_reserved_here_stays_when_a_lease_comes_back() -> None:
+def test_reservations_survive_reacquiring_the_lease() -> None:
     found = restarted(seen("u0", 4), seen("u1", 2), reports=(full("n0", 1, u0=reported(4), u1=reported(2)),))
     assert resize(found, "u0", 4, 6)[0] is ResizeReason.FITS
     list_pods(found, 2, told(seen("u1", 3)))
@@ -118,7 +118,7 @@ def test_what_was_reserved_here_stays_when_a_lease_comes_back() -> None:
 
 
 class World:
-    """Pods of one node: what the accountant let them grow to, what the API server has, what the agent has reported."""
+    """The pod sizes of one node as admitted by the accountant, stored by the API server and reported by the agent."""
 
     def __init__(self, chance: Random, pods: int) -> None:
         self.chance = chance
@@ -129,7 +129,7 @@ class World:
         self.accountant = self.start()
 
     def start(self) -> Accountant:
-        """A new process whose ledger is gone; the API server is asked first, or the agent."""
+        """Start a new accountant without a ledger. Either the pods or the report can arrive first."""
         found = accountant(ledger=True, taken=objects(nodes=(ClusterNode("n0", CORES),)))
         found.rebuild_ledger(self.now)
         reported_first = self.chance.random() < 0.5
@@ -158,7 +158,7 @@ class World:
                 answer, unready, self.accountant.ledger = decide(self.accountant, old, new, self.now)
                 assert unready is None
                 if answer.allowed:
-                    self.spec[uid] = more  # the API server stores it at once; who watches it may hear of it much later
+                    self.spec[uid] = more  # stored immediately, but watchers may see it much later
             case 2:
                 self.shown[uid] = self.spec[uid]
                 self.push(self.accountant)
@@ -171,7 +171,7 @@ class World:
 
 
 @given(st.integers(0, 2**32), st.integers(1, 6), st.integers(1, 60))
-def test_however_often_the_ledger_is_lost_no_growth_passes_the_bound(seed: int, pods: int, steps: int) -> None:
+def test_repeated_ledger_loss_never_exceeds_the_limit(seed: int, pods: int, steps: int) -> None:
     world = World(Random(seed), pods)
     for _ in range(steps):
         world.step()
@@ -184,8 +184,8 @@ def test_however_often_the_ledger_is_lost_no_growth_passes_the_bound(seed: int, 
 
 
 @pytest.mark.parametrize("rebuilds", [True, False])
-def test_it_is_the_rebuilding_that_holds_the_bound(rebuilds: bool) -> None:
-    """The property above would be worth nothing if it held anyway."""
+def test_limit_is_exceeded_without_ledger_rebuild(rebuilds: bool) -> None:
+    """This control shows that the previous test would fail without the rebuild."""
     found = accountant(ledger=True, taken=objects(nodes=(ClusterNode("n0", CORES),)))
     if rebuilds:
         found.rebuild_ledger(0)

@@ -36,7 +36,7 @@ reports = st.builds(
 
 
 @given(reports)
-def test_a_report_survives_writing_and_reading(report: NodeReport) -> None:
+def test_report_round_trip(report: NodeReport) -> None:
     assert decode_report(encode_report(report)) == report
 
 
@@ -67,7 +67,7 @@ def test_amounts_are_exact_and_gpus_come_from_resources_unless_given() -> None:
     assert decode_report(document()).pods["u1"].allocated.cpu == 1_500_000_000
 
 
-def test_a_pod_whose_containers_have_all_ended_costs_nothing() -> None:
+def test_terminal_pod_is_not_charged() -> None:
     pod = {"namespace": "a", "name": "b", "effective": {"cpu": "2"}, "phase": "terminal"}
     found = decode_report(document(pods={"u1": pod}))
     assert (dict(found.pods), found.gone) == ({}, ("u1",))
@@ -79,15 +79,15 @@ def test_a_pod_whose_containers_have_all_ended_costs_nothing() -> None:
         (b"{", "not JSON"),
         (b"[" * 50_000, "not JSON"),
         (b"[]", "must be an object"),
-        (document(schema=2), "schema: 2 is not read"),
-        (document(node="../../etc"), "node: .* is not the name"),
+        (document(schema=2), "schema: 2 is not supported"),
+        (document(node="../../etc"), "node: .* is not a valid node name"),
         (document(node=""), "node: "),
         (document(epoch="1"), "epoch: invalid epoch"),
         (document(generation=-1), "generation: must be"),
         (document(generation=True), "generation: must be"),
         (document(base={"epoch": "x"}), "base.generation"),
-        (document(pods={"": {}}), "is not the UID"),
-        (document(pods={"u1": {"name": "x"}}), "needs namespace and name"),
+        (document(pods={"": {}}), "is not a valid pod UID"),
+        (document(pods={"u1": {"name": "x"}}), "must have a namespace and a name"),
         (document(pods={"u1": {"namespace": "a", "name": "b", "gpus": -1}}), "number of devices"),
         (document(pods={"u1": {"namespace": "a", "name": "b", "effective": {"cpu": "lots"}}}), "effective"),
         (document(pods={"u1": {"namespace": "a", "name": "b", "effective": {"cpu": "-4"}}}), "cpu: is less than 0"),
@@ -101,6 +101,6 @@ def test_a_pod_whose_containers_have_all_ended_costs_nothing() -> None:
         (document(gone=[7]), "gone"),
     ],
 )
-def test_what_is_no_report_is_refused_by_field(body: bytes, why: str) -> None:
+def test_invalid_report_error_names_the_field(body: bytes, why: str) -> None:
     with pytest.raises(ReportError, match=why):
         decode_report(body)

@@ -27,7 +27,10 @@ def contender(
     victims: tuple[float, ...] = (),
     busy: bool = False,
 ) -> Contender:
-    """A queue with GPU numbers; `busy`: over its fair share of CPU and memory too."""
+    """Build a queue with GPU amounts.
+
+    busy: the queue is also over its fair share of CPU and memory.
+    """
     of = share(
         queue(name, priority=priority, created=created, gpu=(quota, limit)),
         allocated=amounts(cpu=9 * busy, memory=9 * busy, gpu=held),
@@ -98,7 +101,7 @@ def contender(
         pytest.param(contender("l"), contender("r"), False, OrderRule.CREATION_TIME, id="equal: right first"),
     ],
 )
-def test_the_first_rule_that_tells_them_apart_decides(
+def test_first_differing_rule_decides_queue_order(
     left: Contender, right: Contender, left_first: bool, rule: OrderRule
 ) -> None:
     order = compare(left, right, TOTAL, QueueOptions())
@@ -114,7 +117,7 @@ def test_the_flag_puts_priority_first_between_two_queues_in_quota() -> None:
     assert compare(low, over, TOTAL, FLAG).rule is OrderRule.UNDER_FAIR_SHARE
 
 
-def test_profile_main_forgives_float_noise() -> None:
+def test_profile_main_tolerates_float_error() -> None:
     left, right = contender("l", held=0.2, quota=0.3, job=0.1), contender("r", quota=0.3, held=0.3)
     assert compare(left, right, TOTAL, QueueOptions()).rule is OrderRule.UNDER_QUOTA_WITH_JOB
     later = compare(left, right, TOTAL, QueueOptions(profile=Profile.MAIN))
@@ -136,9 +139,7 @@ contenders = st.lists(
 
 
 @given(contenders, st.randoms(), st.booleans())
-def test_an_order_does_not_depend_on_where_the_queues_started(
-    queues: list[Contender], random: object, flag: bool
-) -> None:
+def test_queue_order_does_not_depend_on_input_order(queues: list[Contender], random: object, flag: bool) -> None:
     options = QueueOptions(queue_priority_in_quota_reclaim=flag)
     shuffled = list(queues)
     random.shuffle(shuffled)  # type: ignore[attr-defined]  # hypothesis types its Random as object

@@ -1,4 +1,4 @@
-"""The page of queues: what it says first, every trouble by its words, and bars that show what the numbers beside them say."""
+"""Tests of the queue page: its summary, its list of problems, and bars that match their captions."""
 
 from __future__ import annotations
 
@@ -31,39 +31,39 @@ def shown(found: AccountantView) -> str:
 
 
 def with_queues(*queues: Queue) -> AccountantView:
-    """Every node has reported nothing, of these queues."""
+    """Return a view of these queues in which every node has reported no pods."""
     return view(everybody_reports(accountant(taken=objects(*queues)), cores=0))
 
 
-def test_the_page_loads_nothing_from_elsewhere_and_tells_when_it_is_from() -> None:
+def test_page_has_timestamp_and_no_external_resources() -> None:
     text = render_page(view(everybody_reports(accountant())))
     assert not re.search(r'(src|href)="(https?:|//)', text)
     assert "<script" not in text
     assert "as of 1970-01-01 00:00:01 UTC" in Outline(text).text
 
 
-# --- what it says first -------------------------------------------------------------------------------------------------
+# --- summary ---
 
 
-def test_when_all_is_well_it_says_so_and_nothing_else() -> None:
+def test_healthy_page_shows_no_problems() -> None:
     page = seen(everybody_reports(accountant()))
     assert [a["class"] for tag, a in page.elements if "pill" in a.get("class", "")] == ["pill good"]
     assert "every node accounted for" in page.text
-    assert "To divide: cpu 192 cores , memory 768 Gi , gpu 0 GPUs" in page.text
+    assert "Total capacity: cpu 192 cores , memory 768 Gi , gpu 0 GPUs" in page.text
     assert "Queues: 3 Nodes: 3 Reservations: 0" in page.text
-    assert "Not as it should be" not in page.text
-    assert "Growth admitted" not in page.text
+    assert "Problems" not in page.text
+    assert "Pending resize reservations" not in page.text
 
 
 @pytest.mark.parametrize(
     ("missing", "from_status", "said"),
     [
         ({"n2", "n1"}, False, "2 nodes have not reported"),
-        (set(), True, "no node reports: charges as Queue.status says"),
+        (set(), True, "no node reports: allocations are from Queue.status"),
         (set(), False, "waiting for nodes"),
     ],
 )
-def test_what_is_not_known_of_nodes_is_said_first(missing: set[str], from_status: bool, said: str) -> None:
+def test_summary_shows_missing_node_data_first(missing: set[str], from_status: bool, said: str) -> None:
     whole = view(everybody_reports(accountant()))
     taken = replace(whole.capture, complete=False, missing=frozenset(missing))
     text = shown(replace(whole, capture=taken, from_status=from_status))
@@ -72,45 +72,47 @@ def test_what_is_not_known_of_nodes_is_said_first(missing: set[str], from_status
     assert [name for name in ("n1", "n2") if f"missing: node {name} has not reported" in text] == sorted(missing)
 
 
-def test_silent_nodes_are_said_with_the_queues_whose_charge_is_old() -> None:
+def test_stale_nodes_and_their_queues_are_marked() -> None:
     found = everybody_reports(accountant())
     found.tick(10_000)
     text = seen(found, 10_000).text
-    assert "3 silent nodes, their charge is kept" in text
-    assert re.search(r"silent: node n0 since \d\d:\d\d:\d\d UTC", text)
-    assert text.count("stale part") == 2  # leaf, and dept above it
+    assert "3 stale nodes, still charged" in text
+    assert re.search(r"stale: node n0 has not reported since \d\d:\d\d:\d\d UTC", text)
+    assert text.count("partly stale") == 2  # leaf, and dept above it
 
 
-# --- troubles -----------------------------------------------------------------------------------------------------------
+# --- problems ---
 
 
-def test_every_trouble_is_a_line_and_strangers_texts_are_no_markup() -> None:
+def test_problems_are_listed_and_escaped() -> None:
     found = accountant(taken=objects(queue("<s>dept"), queue("lost", "<s>nowhere")))
     everybody_reports(found)
     whole = view(found)
     page = Outline(render_page(replace(whole, capture=replace(whole.capture, status_differs={"<u>dept": 61.0}))))
     assert not page.wrong
-    assert "uncharged: 3 pods of queue leaf, which does not exist" in page.text
-    assert "refused: queue lost:" in page.text
+    assert "uncharged: 3 pods in queue leaf, which does not exist" in page.text
+    assert "rejected: queue lost:" in page.text
     assert "<s>nowhere" in page.text
-    assert "disagreement: Queue.status of <u>dept differs since 00:01:01 UTC" in page.text
+    assert (
+        "disagreement: Queue.status of <u>dept has differed from the accountant's sums since 00:01:01 UTC" in page.text
+    )
     assert not {"s", "u"} & {tag for tag, _ in page.elements}
 
 
-def test_pods_of_no_queue_are_counted_apart_from_those_of_one_that_does_not_exist() -> None:
+def test_pods_without_queue_are_counted_separately_from_unknown_queue() -> None:
     found = everybody_reports(accountant(taken=replace(objects(), pod_groups=())))
-    assert "uncharged: 3 pods of no queue" in seen(found).text
+    assert "uncharged: 3 pods in no queue" in seen(found).text
 
 
-def test_a_bound_that_is_exceeded_shows_its_numbers_and_a_mark_in_its_bar() -> None:
+def test_exceeded_bound_shows_values_and_marks_its_bar() -> None:
     page = seen(everybody_reports(accountant(), cores=5))
-    assert "1 bounds exceeded" in page.text
+    assert "1 limit or quota exceeded" in page.text
     assert "over: queue leaf: cpu allocated 15 cores, limit 10 cores" in page.text
     assert bars(page, "held over") == [("width", 100.0)]
 
 
 @pytest.mark.parametrize(("count", "more"), [(50, ""), (53, "and 3 more: see JSON")])
-def test_a_long_list_of_troubles_ends(count: int, more: str) -> None:
+def test_long_problem_list_is_truncated(count: int, more: str) -> None:
     whole = view(everybody_reports(accountant()))
     taken = replace(whole.capture, missing=frozenset(f"n{number:02}" for number in range(count)))
     text = shown(replace(whole, capture=taken))
@@ -119,31 +121,31 @@ def test_a_long_list_of_troubles_ends(count: int, more: str) -> None:
     assert more in text
 
 
-# --- the tree -----------------------------------------------------------------------------------------------------------
+# --- queue tree ---
 
 
 def test_without_queues_there_is_no_tree() -> None:
     whole = view(accountant())
-    assert "There are none." in shown(replace(whole, shares={}))
+    assert "No queues found." in shown(replace(whole, shares={}))
 
 
-def test_queues_nest_as_they_do_and_two_levels_are_unfolded() -> None:
+def test_queues_are_nested_with_two_levels_expanded() -> None:
     chain = [queue(f"q{depth}", f"q{depth - 1}" if depth else "") for depth in range(4)]
     page = Outline(render_page(with_queues(*chain)))
     assert not page.wrong
     folds = [("open" in a) for tag, a in page.elements if tag == "details"]
-    assert folds == [True, True, False]  # the last one has nothing to unfold
+    assert folds == [True, True, False]  # the last one has nothing to expand
     assert [a["style"] for _, a in page.elements if a.get("class") == "name"] == [f"--depth:{n}" for n in range(4)]
 
 
-def test_queues_stand_in_the_order_of_the_tree_each_with_its_names_and_priority() -> None:
+def test_queues_appear_in_tree_order_with_names_and_priority() -> None:
     named = replace(queue("a", priority=7), display_name="Research")
     text = shown(with_queues(named, replace(queue("b"), display_name="b"), queue("c", "a")))
     assert re.findall(r"Research a 7 |\bb 100 |\bc 100 ", text) == ["Research a 7 ", "c 100 ", "b 100 "]
 
 
 def bars(page: Outline, kind: str) -> list[tuple[str, float]]:
-    """Every element of this kind in the bars: its property and percentage."""
+    """Return the CSS property and percentage of every bar element of this kind."""
     found = []
     for tag, attributes in page.elements:
         if tag == "i" and attributes.get("class") == kind and "style" in attributes:
@@ -153,7 +155,7 @@ def bars(page: Outline, kind: str) -> list[tuple[str, float]]:
 
 
 def one_queue(view_of_it: AccountantView, **values: float) -> AccountantView:
-    """The queue q with these amounts of CPU in millicores, and 10 cores to divide."""
+    """Return a view with one queue q that has these CPU amounts in millicores, in a cluster of 10 cores."""
     each = view_of_it.shares["q"]
     cpu = {name: amounts(cpu=values.get(name, 0)) for name in ("allocated", "non_preemptible", "fair")}
     return replace(view_of_it, shares={"q": share(each.queue, **cpu)}, total=amounts(cpu=10_000), violations=())
@@ -190,15 +192,15 @@ def test_a_bar_shows_amounts_and_bounds_to_one_scale(
     assert {kind: found[0][1] for kind in kinds if (found := bars(page, kind))} == expected
 
 
-def test_what_is_reserved_stands_behind_what_is_held() -> None:
+def test_reserved_amount_is_drawn_after_allocation() -> None:
     found = everybody_reports(accountant(ledger=True))
     resize(found, "u0", 2, 4)
     page = seen(found)
     leaf = [a["style"] for _, a in page.elements if a.get("class") == "reserved" and "style" in a][-1]
-    assert leaf == "left:60%;width:20%"  # 6 of 10 cores, 2 more to come
+    assert leaf == "left:60%;width:20%"  # 6 of 10 cores allocated, 2 more reserved
 
 
-def test_numbers_beside_a_bar_are_those_of_the_queue() -> None:
+def test_bar_caption_shows_queue_amounts() -> None:
     whole = with_queues(queue("q", cpu=(4_500, -1)))
     page = Outline(render_page(one_queue(whole, allocated=250, fair=6_000)))
     assert "cpu 0.25 · quota 4.5 · fair 6 · limit ∞" in page.text
@@ -214,7 +216,7 @@ def test_numbers_beside_a_bar_are_those_of_the_queue() -> None:
         pytest.param([queue("q", memory=GIB), queue("r", gpu=(0, 1))], ["memory", "gpu"], id="of any queue"),
     ],
 )
-def test_resources_without_a_number_have_no_column(queues: list[Queue], columns: list[str]) -> None:
+def test_unused_resources_have_no_column(queues: list[Queue], columns: list[str]) -> None:
     empty = with_queues(*queues)
     bare = {name: share(each.queue) for name, each in empty.shares.items()}
     page = Outline(render_page(replace(empty, shares=bare, total=amounts())))
@@ -227,25 +229,25 @@ def test_resources_without_a_number_have_no_column(queues: list[Queue], columns:
     ]
 
 
-def test_a_queue_that_has_and_may_have_nothing_has_an_empty_bar() -> None:
+def test_queue_without_allocation_or_bounds_has_empty_bar() -> None:
     empty = with_queues(queue("q", cpu=(0, -1)))
     page = Outline(render_page(replace(empty, shares={"q": share(empty.shares["q"].queue)}, total=amounts())))
     assert [a["class"] for _, a in page.elements if a.get("class", "").startswith("bar")] == ["bar none"]
 
 
-# --- reservations -------------------------------------------------------------------------------------------------------
+# --- reservations ---
 
 
-def test_admitted_growth_is_listed_with_what_is_to_come_and_its_end() -> None:
+def test_reservations_are_listed_with_remaining_amount_and_expiry() -> None:
     found = everybody_reports(accountant(ledger=True))
     resize(found, "u0", 2, 4)
     text = seen(found).text
-    assert "Growth admitted and not seen yet (1)" in text
+    assert "Pending resize reservations (1)" in text
     assert re.search(r"prod/u0 leaf 2 cores 0 bytes \d\d:\d\d:\d\d UTC", text)
     assert "Reservations: 1" in text
 
 
-def test_a_page_of_one_shard_leads_to_the_others() -> None:
+def test_shard_page_links_to_other_shards() -> None:
     shards = [
         {"apiVersion": "kai.scheduler/v1", "kind": "SchedulingShard", "metadata": {"name": name}, "spec": spec}
         for name, spec in (("default", {}), ("a100", {"partitionLabelValue": "a100"}))

@@ -12,7 +12,7 @@ from tests.queues.manifests import QUEUE, Document, answer, gpu_shares, node, po
 
 
 def competing(*names: str) -> list[Document]:
-    """One node with 8 GPUs, all of which each of these queues requests."""
+    """Return one node with 8 GPUs, and queues that each request all of them."""
     return [node("n1"), *(pod(name, template(8, {QUEUE: name})) for name in names)]
 
 
@@ -107,7 +107,7 @@ def test_a_missing_file_is_an_error(tmp_path: Path) -> None:
         run(FLAT, "status", "--usage", str(tmp_path / "absent.yaml"))
 
 
-def test_among_other_objects_an_invalid_document_is_refused_and_a_deleted_queue_is_reported() -> None:
+def test_invalid_usage_among_objects_is_rejected_and_deleted_queue_is_reported() -> None:
     status, output = answer([*FLAT, usage(a={"gpu": 24})], "status")
     assert (status, gpu_shares(output)) == (2, {"a": 4, "b": 4})
     assert output["problems"][0].startswith("standard input: QueueUsage: queues[a].gpu")

@@ -1,4 +1,4 @@
-"""Manifests get the pods that Kubernetes creates, and the pod groups that KAI's pod grouper creates."""
+"""Tests that manifests are expanded into the pods that Kubernetes creates and the pod groups that KAI creates."""
 
 from __future__ import annotations
 
@@ -112,7 +112,7 @@ def test_a_build_pod_preempts_a_train_pod_with_the_classes_that_kai_installs(cla
         pytest.param(pod("w", labelled({CLASS: "typo"}, priorityClassName="build")), "train", id="hides the next"),
     ],
 )
-def test_the_priority_class_of_a_group(manifest: Document, expected: str) -> None:
+def test_pod_group_priority_class_is_resolved(manifest: Document, expected: str) -> None:
     assert group_of(manifest).priority_class == expected
 
 
@@ -127,8 +127,8 @@ def test_the_global_default_class_applies_to_new_pods_only() -> None:
 def test_a_full_export_decides_which_classes_exist() -> None:
     objects = grouped(FULL_EXPORT, pod("w", labelled({CLASS: "build"})))
     assert (objects.pod_groups[0].priority_class, objects.gaps) == ("train", ())
-    assert "PriorityClass build not given" in objects.others[0]
-    assert "PriorityClass typo not given" in grouped(pod("w", labelled({CLASS: "typo"}))).gaps[0]
+    assert "PriorityClass build not in the input" in objects.others[0]
+    assert "PriorityClass typo not in the input" in grouped(pod("w", labelled({CLASS: "typo"}))).gaps[0]
 
 
 def test_the_config_map_of_kais_config_has_defaults_per_kind() -> None:
@@ -149,7 +149,7 @@ def test_the_config_map_of_kais_config_has_defaults_per_kind() -> None:
 
 
 @pytest.mark.parametrize(("owner", "expected"), [("preemptible", "preemptible"), ("perhaps", "non-preemptible")])
-def test_the_first_valid_preemptibility_label_counts(owner: str, expected: str) -> None:
+def test_first_valid_preemptibility_label_wins(owner: str, expected: str) -> None:
     job = workload("Job", labelled({PREEMPTIBILITY: "non-preemptible"}), {"labels": {PREEMPTIBILITY: owner}})
     assert group_of(job).preemptibility == expected
 
@@ -164,11 +164,11 @@ def test_the_first_valid_preemptibility_label_counts(owner: str, expected: str) 
         ({}, {}, "default-queue"),
     ],
 )
-def test_the_queue_of_a_group(owner: Document, pods: Document, expected: str) -> None:
+def test_pod_group_queue_is_resolved(owner: Document, pods: Document, expected: str) -> None:
     assert group_of(queue("default-queue"), workload("Job", template(labels=pods), {"labels": owner})).queue == expected
 
 
-def test_the_node_pool_is_the_owners_or_else_the_pods() -> None:
+def test_node_pool_label_of_owner_overrides_that_of_pod() -> None:
     of = labelled({POOL: "pods"})
     assert group_of(workload("Job", of)).labels[POOL] == "pods"
     assert group_of(workload("Job", of, {"labels": {POOL: "owner"}})).labels[POOL] == "owner"
@@ -235,7 +235,10 @@ def test_the_delay_and_the_grace_period_come_from_the_first_valid_annotation() -
 def test_a_manifest_waits_behind_older_jobs() -> None:
     older = pod_group("z", {"creationTimestamp": "2026-08-01T12:00:00Z"}, minMember=2, priorityClassName="train")
     pods = [pod(f"z-{n}", template(8, annotations={"pod-group-name": "z"})) for n in range(2)]
-    assert "jobs that come first take the room: default/z" in reclaim(older, *pods, workload("Job"))[1]["reason"]
+    assert (
+        "jobs that are scheduled first use the free capacity: default/z"
+        in reclaim(older, *pods, workload("Job"))[1]["reason"]
+    )
 
 
 @pytest.mark.parametrize(("owner", "pods"), [(SKIP, {}), ({}, SKIP)])
@@ -287,7 +290,7 @@ def cron_job(**spec: Any) -> Document:
         (cron_job(), 2),
     ],
 )
-def test_the_number_of_pods_that_start(manifest: Document, count: int) -> None:
+def test_workload_manifest_determines_pod_count(manifest: Document, count: int) -> None:
     status, output = answer([*CLUSTER, manifest], "simulate")
     assert (status, [len(event["pods"]) for event in output["events"]]) == (0, [count])
 
@@ -311,7 +314,7 @@ def test_a_workload_without_pods_does_not_start(manifest: Document, why: str) ->
 @pytest.mark.parametrize(
     "manifest", [workload("Job", None, {"name": None, "generateName": "w-"}), pod("", generateName="w-")]
 )
-def test_each_manifest_with_generate_name_is_a_job(manifest: Document) -> None:
+def test_each_manifest_with_generatename_is_a_separate_job(manifest: Document) -> None:
     assert reclaim(manifest)[0] == 0
     events = answer([*CLUSTER, manifest, manifest], "simulate")[1]["events"]
     assert len({event["job"] for event in events}) == len({event["pods"][0] for event in events}) == 2
@@ -324,7 +327,7 @@ def test_workloads_are_identified_by_kind_and_name() -> None:
 
 
 @pytest.mark.parametrize(("listed", "pods"), [("w-x7k2p", 1), ("w-6d4cf56db6-x7k2p", 1), ("w-0", 1), ("w-large", 2)])
-def test_a_manifest_adds_no_pods_if_its_own_are_listed(listed: str, pods: int) -> None:
+def test_manifest_adds_no_pods_if_its_pods_are_listed(listed: str, pods: int) -> None:
     assert len(grouped(pod(listed), workload("Job")).pods) == pods
 
 
@@ -349,13 +352,13 @@ def test_the_pods_of_a_workload_keep_their_tolerations_and_node_affinity() -> No
         (workload("CronJob"), "CronJob w: spec.jobTemplate.spec.template: is missing"),
     ],
 )
-def test_an_invalid_manifest_is_refused_by_field(manifest: Document, message: str) -> None:
+def test_invalid_manifest_error_names_the_field(manifest: Document, message: str) -> None:
     result = run([*CLUSTER, manifest], "status")
     assert result.return_value == 2
     assert message in result.stdout
 
 
-def test_a_workload_with_too_many_pods_is_a_gap() -> None:
+def test_workload_with_too_many_pods_is_reported_as_incomplete_input() -> None:
     objects = decode_objects([workload("Job", parallelism=10_001)])
     assert (len(objects.pods), objects.gaps) == (10_000, ("Job w: only its first 10000 pods are counted",))
 

@@ -1,4 +1,4 @@
-"""Amounts of queues: read from an operator, compared as upstream does, written for people."""
+"""Tests of parsing, comparing and formatting queue amounts."""
 
 from __future__ import annotations
 
@@ -21,18 +21,18 @@ from tests.queues.build import amounts, queue, share
 CPU, MEMORY, GPU = ResourceName
 
 
-def test_a_total_is_read_in_kubernetes_amounts_and_what_is_not_named_is_nothing() -> None:
+def test_total_parses_quantities_and_omitted_resources_are_zero() -> None:
     assert parse_total("cpu=1.5, memory=1Gi,gpu=8") == ResourceQuantities(1500.0, float(2**30), 8.0)
     assert parse_total("gpu=1") == ResourceQuantities(0.0, 0.0, 1.0)
 
 
 @pytest.mark.parametrize("text", ["", "cpu", "cpu:4", "disk=4", "cpu=4,,gpu=1"])
-def test_a_total_in_another_form_is_refused_with_the_part_that_is_wrong(text: str) -> None:
+def test_malformed_total_error_names_invalid_part(text: str) -> None:
     with pytest.raises(ValueError, match="is not cpu=AMOUNT, memory=AMOUNT or gpu=AMOUNT"):
         parse_total(text)
 
 
-def test_a_total_that_is_no_quantity_is_refused() -> None:
+def test_rejects_total_with_invalid_quantity() -> None:
     with pytest.raises(QuantityError):
         parse_total("cpu=four")
 
@@ -64,7 +64,7 @@ def test_a_total_that_is_no_quantity_is_refused() -> None:
         (MEMORY, 5e3, "5000 bytes"),
     ],
 )
-def test_an_amount_is_written_exactly(resource: ResourceName, amount: float, text: str) -> None:
+def test_amounts_are_formatted_exactly(resource: ResourceName, amount: float, text: str) -> None:
     assert format_amount(resource, amount) == text
 
 
@@ -92,7 +92,7 @@ def test_unlimited_is_larger_than_every_number(amount: float, bound: float, tole
 
 
 @pytest.mark.parametrize(("request_", "limit", "through"), [(5, -1, 5), (5, 9, 5), (5, 5, 5), (5, 3, 3), (0, 0, 0)])
-def test_a_request_is_let_through_up_to_the_limit(request_: float, limit: float, through: float) -> None:
+def test_request_is_capped_at_limit(request_: float, limit: float, through: float) -> None:
     assert requestable(request_, limit) == through
 
 
@@ -100,13 +100,13 @@ def test_a_request_is_let_through_up_to_the_limit(request_: float, limit: float,
     ("deserved", "limit", "fair", "held"),
     [(-1, 7, 3, 7), (-1, -1, 3, -1), (2, -1, 3, 3), (4, -1, 3, 4), (2, 2, 3, 2), (2, 9, 3, 3), (3, 3, 3, 3)],
 )
-def test_a_queue_may_hold_its_share_but_at_least_its_quota_and_at_most_its_limit(
+def test_allocatable_share_is_fair_share_clamped_between_quota_and_limit(
     deserved: float, limit: float, fair: float, held: float
 ) -> None:
     assert allocatable(deserved, limit, fair) == held
 
 
-def test_over_its_fair_share_is_a_queue_that_is_over_it_in_every_resource() -> None:
+def test_over_fair_share_requires_every_resource_to_exceed_it() -> None:
     def over(**held: float) -> bool:
         return over_fair_share(share(queue("q"), allocated=amounts(**held), fair=amounts(cpu=1, memory=1, gpu=1)))
 

@@ -81,7 +81,7 @@ def test_shares_fit_the_capacity_and_change_only_if_quotas_exceed_it(
 
 
 def contended(high_quota: int = 8, high_priority: int = 200, preemptibility: str = "preemptible") -> list[Document]:
-    """`low` fills the only node within its quota, and `high` waits for all of it."""
+    """Return a cluster in which `low` fills the only node within its quota, and `high` has a pending job for all of it."""
     return [
         node("n1"),
         queue("high", high_quota, priority=high_priority),
@@ -108,7 +108,9 @@ def test_the_option_is_off_by_default_and_separate_from_in_quota_reclaim(options
         pytest.param(contended(preemptibility="non-preemptible"), DESIGN, [], id="the victim must be preemptible"),
     ],
 )
-def test_the_reclaim_rules_of_the_design(cluster: list[Document], options: tuple[str, ...], victims: list[str]) -> None:
+def test_reclaim_follows_kai_design_examples(
+    cluster: list[Document], options: tuple[str, ...], victims: list[str]
+) -> None:
     _, output = answer(cluster, "reclaim", "--job", "urgent", *options)
     assert ([each["job"] for each in output["victims"]], output["possible"]) == (victims, bool(victims))
 
@@ -119,14 +121,14 @@ def test_the_victim_does_not_reclaim_back() -> None:
     assert list(output["waiting"]) == ["default/running"]
 
 
-def test_the_derivation_says_that_the_quota_was_reduced() -> None:
+def test_derivation_shows_reduced_quota() -> None:
     for name, reduced in (("low", True), ("high", False)):
         options = ("--queue", name, "--quota-by-priority")
-        assert ("granted by priority" in run(contended(), "status", *options).stdout) is reduced
+        assert ("assigned by priority" in run(contended(), "status", *options).stdout) is reduced
         rules = [step["rule"] for step in answer(contended(), "status", *options)[1]]
         assert ("DESERVED_BY_PRIORITY" in rules) is reduced
 
 
-def test_an_accountant_has_its_own_setting() -> None:
-    with pytest.raises(click.UsageError, match="--quota-by-priority means nothing with --server"):
+def test_accountant_uses_its_own_quota_by_priority_setting() -> None:
+    with pytest.raises(click.UsageError, match="--quota-by-priority cannot be used with --server"):
         run([], "check-resize", "--pod", "p", "--quota-by-priority", "--server", "http://127.0.0.1:1")

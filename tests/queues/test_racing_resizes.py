@@ -1,7 +1,8 @@
-"""Racing resizes as kube-apiserver handles them: what runs never passes the bound, and nothing stays reserved in the end.
+"""Tests that concurrent resizes never exceed the limit and leave no reservations, in a model of kube-apiserver.
 
-The API server reviews a change, stores it if the pod is still what was reviewed, and else reviews it again with the pod as it is
-by then. A ResourceQuota or another webhook may refuse what was admitted. Watch events and node reports come late.
+The API server reviews a change, stores it if the pod is unchanged since the review, and otherwise reviews it again
+with the current pod. A ResourceQuota or another webhook may reject an admitted resize. Watch events and node reports
+are delayed.
 """
 
 from __future__ import annotations
@@ -24,7 +25,10 @@ NAMES = ("x", "y", "z")
 
 @dataclass(frozen=True)
 class Size:
-    """A pod as the API server stores it. word: what its node says of the resize to generation `about`."""
+    """A pod as the API server stores it.
+
+    word: the reason of the node's pending resize condition for generation `about`.
+    """
 
     spec: int
     actual: int
@@ -34,7 +38,7 @@ class Size:
 
     @property
     def occupied(self) -> int:
-        """What the pod holds or may come to hold."""
+        """The largest size that the pod has or may reach."""
         never = self.word == "Infeasible" and self.about == self.generation
         return self.actual if never else max(self.spec, self.actual)
 
@@ -43,14 +47,15 @@ class Size:
 
 
 class Cluster:
-    """An API server with its clients, a node, and an accountant that hears of both late."""
+    """A simulated API server with its clients, a node, and an accountant that receives their updates late."""
 
     def __init__(self, seed: int, *, reports: bool) -> None:
         self.random, self.now, self.reports = Random(seed), 0.0, reports
         self.pods = {name: Size(2, 2) for name in NAMES}
-        self.requests: list[tuple[str, Size, int]] = []  # admitted and not stored yet: the pod as reviewed, the size
+        # admitted but not yet stored: the pod as reviewed, and the new size
+        self.requests: list[tuple[str, Size, int]] = []
         self.events: deque[tuple[str, Size]] = deque()
-        self.sent: deque[dict[str, int]] = deque()  # reports on their way
+        self.sent: deque[dict[str, int]] = deque()  # reports in transit
         self.stamp = 0
         self.accountant: Accountant = accountant(ledger=True)
         self.accountant.take_objects(objects(), 0, {name: size.pod(name) for name, size in self.pods.items()})
@@ -74,16 +79,16 @@ class Cluster:
             self.requests.append((name, old, size))
 
     def store(self) -> None:
-        """Go on with one of the requests."""
+        """Try to store one of the admitted requests."""
         if self.requests:
             name, old, size = self.requests.pop(self.random.randrange(len(self.requests)))
             if self.pods[name] is not old:
                 self.review(name, size)
-            elif self.random.random() < 0.8:  # else something refuses it that is asked later
+            elif self.random.random() < 0.8:  # otherwise a later admission step rejects it
                 self.put(name, replace(old, spec=size, generation=old.generation + 1))
 
     def sync_node(self) -> None:
-        """The kubelet deals with one pod."""
+        """Simulate the kubelet syncing one pod."""
         name = self.random.choice(NAMES)
         size = self.pods[name]
         said = size.word and size.about == size.generation
@@ -103,7 +108,7 @@ class Cluster:
             self.accountant.take_report(full("n0", self.stamp, **pods), self.now)
 
     def watch(self) -> None:
-        """Some of the events arrive, those of one pod as its last."""
+        """Deliver some of the watch events, with only the latest state of each pod."""
         count = self.random.randint(0, len(self.events))
         news = dict(self.events.popleft() for _ in range(count))
         self.accountant.take_objects(objects(), self.now, {name: size.pod(name) for name, size in news.items()})
@@ -124,7 +129,7 @@ class Cluster:
             self.random.choice((self.report, self.deliver_report))()
 
     def settle(self) -> None:
-        """Everything arrives, and nothing new begins."""
+        """Deliver all pending events and reports without starting new resizes."""
         self.requests.clear()
         self.now += REPORT_SECONDS
         while self.events:
@@ -139,7 +144,7 @@ class Cluster:
 
 @pytest.mark.parametrize("reports", [False, True], ids=["API server alone", "with node reports"])
 @pytest.mark.parametrize("seed", range(12))
-def test_racing_resizes_never_pass_the_bound_and_leave_nothing_reserved(seed: int, reports: bool) -> None:
+def test_concurrent_resizes_never_exceed_limit_and_leave_no_reservations(seed: int, reports: bool) -> None:
     cluster = Cluster(seed, reports=reports)
     most = 0
     for _ in range(300):
@@ -147,7 +152,7 @@ def test_racing_resizes_never_pass_the_bound_and_leave_nothing_reserved(seed: in
         held = sum(size.occupied for size in cluster.pods.values())
         assert held <= ROOM, cluster.pods
         most = max(most, held)
-    assert most > ROOM - 2  # the bound was reached, so it was tried
+    assert most > ROOM - 2  # the test came close enough to the limit to exercise it
     cluster.settle()
     waiting = {name for name, size in cluster.pods.items() if size.word and size.about < size.generation}
     assert cluster.accountant.ledger.reservations.keys() <= waiting

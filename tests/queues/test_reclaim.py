@@ -50,7 +50,7 @@ def gone(name: str, *gpus: float) -> Victims:
     return Victims(name, tuple(amounts(gpu=gpu) for gpu in gpus))
 
 
-# KAI-Scheduler#2064: capacity 12, quotas 8 and 8, B runs 8, A asks for 8.
+# KAI-Scheduler#2064: capacity 12, quotas 8 and 8, B runs 8, A requests 8.
 A, B = holds("a", 0, quota=8, fair=8, priority=90), holds("b", 8, quota=8, fair=8, priority=80)
 
 
@@ -68,14 +68,14 @@ A, B = holds("a", 0, quota=8, fair=8, priority=90), holds("b", 8, quota=8, fair=
         ),
     ],
 )
-def test_who_may_take_from_a_queue_in_quota(
+def test_conditions_for_reclaim_from_in_quota_queue(
     a: QueueShare, b: QueueShare, ask: float, options: QueueOptions, allowed: bool
 ) -> None:
     shares = by_name([a, b])
     assert decide_reclaim(shares, asks("a", ask), [gone("b", 4, 4)], options).allowed is allowed
 
 
-def test_after_an_in_quota_reclaim_the_victim_cannot_take_back() -> None:
+def test_victim_cannot_reverse_in_quota_reclaim() -> None:
     after = by_name([holds("a", 8, quota=8, fair=8, priority=90), holds("b", 0, quota=8, fair=8, priority=80)])
     for options in (OFF, ON):
         assert not decide_reclaim(after, asks("b", 8), [gone("a", 8)], options).allowed
@@ -99,7 +99,7 @@ def test_queues_under_different_parents_compare_the_children_of_the_common_ances
     assert reclaimable(higher, asks("a", 8), [gone("b", 8)], ON).by_strategy("b") == (Strategy.IN_QUOTA_QUEUE_PRIORITY,)
 
 
-def test_a_queue_and_its_ancestor_level_to_the_same_queue() -> None:
+def test_queue_and_its_ancestor_resolve_to_same_comparison_queue() -> None:
     shares = by_name([holds("top", 1, quota=1, fair=1), holds("a", 1, quota=1, fair=1, parent="top")])
     for pair in (("a", "top"), ("top", "a"), ("top", "top")):
         level = level_queues(shares, *pair)
@@ -109,7 +109,7 @@ def test_a_queue_and_its_ancestor_level_to_the_same_queue() -> None:
     assert level_queues(shares, "gone", "a") is None
 
 
-def test_the_strategy_is_chosen_by_what_is_held_before_each_victim_goes() -> None:
+def test_strategy_depends_on_allocation_before_each_eviction() -> None:
     shares = by_name([holds("a", 0, quota=4, fair=4, priority=2), holds("b", 10, quota=4, fair=8, priority=1)])
     verdict = reclaimable(shares, asks("a", 4), [gone("b", 3, 3, 3)], ON)
     assert (verdict.allowed, verdict.steps) == (True, ())
@@ -134,7 +134,7 @@ def test_the_strategy_is_chosen_by_what_is_held_before_each_victim_goes() -> Non
     assert refused.refusal.rule is QueueRule.GUARANTEE_QUOTA
 
 
-def test_the_gate_looks_at_the_reclaimers_own_queue_only() -> None:
+def test_eligibility_checks_only_reclaimer_queue() -> None:
     shares = by_name([holds("top", 9, quota=1, fair=1), holds("a", 1, quota=2, fair=3, parent="top", fixed=1)])
     assert can_reclaim(shares, asks("a", 2), OFF).allowed
     refused = can_reclaim(shares, asks("a", 3), OFF)
@@ -160,13 +160,15 @@ def test_the_gate_looks_at_the_reclaimers_own_queue_only() -> None:
         pytest.param(1, holds("b", 3, quota=-1, fair=8), OFF, True, id="an unlimited quota says nothing"),
     ],
 )
-def test_the_victim_filter(ask: float, victim: QueueShare, options: QueueOptions, kept: bool) -> None:
+def test_victim_filter_selects_candidate_queues(
+    ask: float, victim: QueueShare, options: QueueOptions, kept: bool
+) -> None:
     shares = by_name([holds("a", 0, quota=4, fair=20), victim])
     assert keeps_victim(shares, asks("a", ask), "b", options).allowed is kept
     assert keeps_victim(shares, asks("a", ask), "gone", options) == ReclaimResult(True, ())
 
 
-def test_a_level_must_not_become_more_saturated_than_a_sibling_that_loses() -> None:
+def test_reclaimer_cannot_become_more_saturated_than_victim_sibling() -> None:
     shares = by_name([holds("a", 4, quota=1, fair=4), holds("b", 12, quota=1, fair=8)])
     assert reclaimable(shares, asks("a", 1), [gone("b", 1)], OFF).allowed  # 5/4 < 11/8
     refused = reclaimable(shares, asks("a", 1), [gone("b", 3)], OFF)  # 5/4 >= 9/8
@@ -197,16 +199,16 @@ def test_non_preemptible_work_must_stay_in_quota_on_every_level() -> None:
     assert (refused.refusal.rule, refused.refusal.queue) == (QueueRule.NON_PREEMPTIBLE_QUOTA, "top")
 
 
-def test_unknown_queues_are_errors_that_name_them() -> None:
+def test_unknown_queue_error_names_the_queue() -> None:
     shares = by_name([A])
     with pytest.raises(BadInputError, match="nowhere") as ours:
         can_reclaim(shares, asks("nowhere", 1), OFF)
     with pytest.raises(BadInputError, match="nowhere") as theirs:
         reclaimable(shares, asks("a", 1), [gone("nowhere", 1)], OFF)
-    assert ours.value.hint == theirs.value.hint == "name a queue of the snapshot"
+    assert ours.value.hint == theirs.value.hint == "use a queue that exists in the snapshot"
 
 
-def test_a_decision_says_which_victim_was_filtered_out_and_why() -> None:
+def test_decision_reports_filtered_victim_and_reason() -> None:
     shares = by_name([A, holds("b", 7, quota=8, fair=8, priority=80)])
     decision = decide_reclaim(shares, asks("a", 8), [gone("b", 7)], OFF)
     assert not decision.allowed
@@ -216,8 +218,8 @@ def test_a_decision_says_which_victim_was_filtered_out_and_why() -> None:
     assert "queue b" in str(decision.filtered["b"].steps[-1])
 
 
-def test_only_what_is_asked_for_makes_a_queue_a_candidate() -> None:
-    """The victim is over its quota of GPUs, but under that of CPUs, and only CPUs are wanted."""
+def test_only_requested_resources_make_queue_a_candidate() -> None:
+    """The victim is over its GPU quota but under its CPU quota, and only CPUs are requested."""
     ours = share(queue("poor", cpu=(4000, -1), gpu=(4, -1)))
     theirs = share(queue("rich", cpu=(4000, -1), gpu=(1, -1)), allocated=amounts(cpu=1000, gpu=3))
     shares, options = by_name([ours, theirs]), QueueOptions()
@@ -234,7 +236,7 @@ def test_only_what_is_asked_for_makes_a_queue_a_candidate() -> None:
     assert dict(for_cpu.steps[1].amounts) == {"allocated": 1000.0, "quota": 4000.0}
 
 
-def test_a_queue_at_its_quota_is_a_candidate_and_the_step_says_so_without_a_resource() -> None:
+def test_queue_exactly_at_quota_is_candidate_and_step_has_no_resource() -> None:
     shares = by_name(
         [share(queue("poor", cpu=(4000, -1))), share(queue("even", cpu=(1000, -1)), allocated=amounts(cpu=1000))]
     )
@@ -244,7 +246,7 @@ def test_a_queue_at_its_quota_is_a_candidate_and_the_step_says_so_without_a_reso
     assert (last.rule, last.queue, last.holds, last.resource) == (QueueRule.QUOTA_CANDIDATE, "even", True, None)
 
 
-def test_a_priority_that_decides_is_named_as_what_decided() -> None:
+def test_step_names_priority_when_it_decides() -> None:
     shares = by_name(
         [
             share(queue("poor", priority=200, cpu=(4000, -1))),
@@ -261,20 +263,20 @@ def test_a_priority_that_decides_is_named_as_what_decided() -> None:
     assert (refused.rule, refused.queue, refused.holds) == (QueueRule.IN_QUOTA_PRIORITY, "under", False)
 
 
-def test_over_their_share_is_the_rule_for_who_leaves_its_quota() -> None:
+def test_over_quota_reclaimer_needs_victim_over_its_fair_share() -> None:
     shares = by_name([holds("a", 0, quota=4, fair=20), holds("b", 9, quota=4, fair=8)])
     assert keeps_victim(shares, asks("a", 9), "b", OFF).steps[1] == QueueStep(
         QueueRule.MAINTAIN_FAIR_SHARE, "b", True, ResourceName.GPU, (("held", 9.0), ("bound", 8.0))
     )
 
 
-def test_who_is_not_over_its_share_is_named_too() -> None:
+def test_step_is_reported_for_victim_within_its_fair_share() -> None:
     shares = by_name([holds("a", 0, quota=4, fair=20), holds("b", 3, quota=4, fair=8)])
     assert QueueStep(QueueRule.MAINTAIN_FAIR_SHARE, "b", False) in keeps_victim(shares, asks("a", 9), "b", OFF).steps
 
 
 def mixed(name: str, held: Sequence[float], fair: Sequence[float], parent: str = "") -> QueueShare:
-    """A queue without quotas: CPU, memory and GPU held, and the fair shares of them."""
+    """Build a queue without quotas, with allocations and fair shares of CPU, memory and GPU."""
     none = queue(name, parent, cpu=(0, -1), memory=(0, -1), gpu=(0, -1))
     return share(none, allocated=ResourceQuantities(*held), fair=ResourceQuantities(*fair))
 
@@ -333,7 +335,7 @@ def mixed(name: str, held: Sequence[float], fair: Sequence[float], parent: str =
         pytest.param(((0, 0, 9), (9, 9, -1)), ((0, 0, 9), (9, 9, 2)), (0, 0, 9), (0, 0, 1), True, id="due everything"),
     ],
 )
-def test_saturation_is_compared_in_what_is_asked_and_what_is_given(
+def test_saturation_covers_requested_and_reclaimed_resources(
     ours: tuple[Sequence[float], Sequence[float]],
     theirs: tuple[Sequence[float], Sequence[float]],
     ask: Sequence[float],
@@ -348,7 +350,7 @@ def test_saturation_is_compared_in_what_is_asked_and_what_is_given(
     assert verdict.allowed is allowed
 
 
-def test_what_any_victim_of_a_queue_gives_is_compared_not_only_what_the_last_one_does() -> None:
+def test_saturation_covers_resources_of_all_victims_of_a_queue() -> None:
     shares = by_name([mixed("a", (1, 0, 9), (9, 9, 3)), mixed("b", (9, 0, 6), (3, 9, 3))])
     gives = Victims("b", (ResourceQuantities(0, 0, 1), ResourceQuantities(1, 0, 0)))
     verdict = reclaimable(shares, Reclaimer("a", ResourceQuantities(1, 0, 0)), [gives], OFF)
@@ -357,7 +359,7 @@ def test_what_any_victim_of_a_queue_gives_is_compared_not_only_what_the_last_one
     assert (verdict.refusal.rule, verdict.refusal.resource) == (QueueRule.SATURATION, ResourceName.GPU)
 
 
-def test_a_parent_that_loses_by_a_victim_of_its_own_is_measured_without_it() -> None:
+def test_parent_saturation_excludes_victims_in_its_own_subtree() -> None:
     shares = by_name(
         [
             mixed("p", (0, 0, 10), (9, 9, 8)),
@@ -370,7 +372,7 @@ def test_a_parent_that_loses_by_a_victim_of_its_own_is_measured_without_it() -> 
     assert not reclaimable(shares, asks("a", 1), [gone("c", 1), gone("q", 1)], OFF).allowed
 
 
-def test_every_level_is_asked_for_its_own_quota() -> None:
+def test_quota_is_checked_on_every_level() -> None:
     """Against its sibling the reclaimer is within quota; against another top-level queue its parent is not."""
     shares = by_name(
         [
@@ -386,7 +388,7 @@ def test_every_level_is_asked_for_its_own_quota() -> None:
     assert (refusal.rule, refusal.queue) == (QueueRule.UNDER_QUOTA, "p")
 
 
-def test_victims_of_a_queue_without_any_change_nothing() -> None:
+def test_empty_victim_group_changes_nothing() -> None:
     shares = by_name(
         [mixed("a", (0, 0, 2), (9, 9, 3)), mixed("b", (0, 0, 9), (9, 9, 3)), mixed("c", (0, 0, 9), (9, 9, 3))]
     )
@@ -394,8 +396,8 @@ def test_victims_of_a_queue_without_any_change_nothing() -> None:
     assert reclaimable(shares, wanted, [gone("b"), gone("c", 1)], OFF).allowed
 
 
-def test_of_several_that_lose_on_a_level_each_is_compared() -> None:
-    """The reclaimer's own parent loses too, to a queue below it; the other top-level queue must still not be overtaken."""
+def test_saturation_is_compared_with_each_victim_sibling() -> None:
+    """The reclaimer's parent also loses a victim, but it must still not become more saturated than the other root queue."""
     shares = by_name(
         [
             mixed("top", (0, 0, 8), (9, 9, 4)),

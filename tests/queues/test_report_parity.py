@@ -1,4 +1,4 @@
-"""A pod costs its queue the same, whether its node's agent reports it or the API server shows it."""
+"""Tests that a pod has the same charge whether it comes from a node report or from the API server."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ GROUPS = [
 
 
 def reported(*pods: Pod) -> tuple[NodeReport, NodeReport]:
-    """What an agent of these pods pushes, read back, and what it tells an accountant in its own process."""
+    """Return an agent's report for these pods twice: decoded from the wire format, and as passed in-process."""
     records = {pod.uid: PodRecord(pod, PodPhase.RUNNING) for pod in pods}
     state = State(EPOCH, grants=fresh(MANAGERS), pods=records)
     report = OccupancyMaker(NodeIdentity("n1")).report(state, MANAGERS, NodeCapacity(ROOM, ROOM), 1.5)
@@ -43,7 +43,7 @@ def reported(*pods: Pod) -> tuple[NodeReport, NodeReport]:
 
 
 def charges(pod: Pod, memory: int | None) -> tuple[PodCharge, PodCharge, PodCharge | None]:
-    """By the pushed report, by the report in the process, by the API server."""
+    """Return the pod's charge from the pushed report, from the in-process report and from the API server."""
     pushed, local = reported(pod)
     directory = Directory.of((), GROUPS)
     seen = pod_charge(pod, directory, ChargeOptions({} if memory is None else {"n1": memory}))
@@ -99,7 +99,7 @@ def test_report_and_api_server_charge_a_pod_alike(
     assert pushed == local == seen
 
 
-def test_absurd_annotations_do_not_cost_a_node_its_report() -> None:
+def test_huge_annotations_do_not_invalidate_node_report() -> None:
     absurd = {"gpu-fraction-num-devices": "9" * 18}
     for notes in ({"gpu-fraction": "0.5"}, {"gpu-memory": "9" * 18}):
         pushed, _, _ = charges(running(annotations={**notes, **absurd}), 1)
@@ -116,7 +116,7 @@ def test_absurd_annotations_do_not_cost_a_node_its_report() -> None:
         ({}, None, 2),
     ],
 )
-def test_the_report_alone_tells_the_gpus(notes: dict[str, str], memory: int | None, gpus: float) -> None:
+def test_gpus_are_charged_from_report_alone(notes: dict[str, str], memory: int | None, gpus: float) -> None:
     pushed, _, _ = charges(running("nvidia.com/gpu=2", annotations=notes), memory)
     assert pushed.allocated.gpu == round(gpus * NANO)
 
@@ -136,7 +136,7 @@ def test_the_report_alone_tells_the_gpus(notes: dict[str, str], memory: int | No
         pytest.param({"priorityClassName": "build"}, "build", 100, False, id="the same class"),
     ],
 )
-def test_what_a_pod_itself_tells_of_its_preemptibility(
+def test_preemptibility_is_derived_from_pod(
     marks: dict[str, str], named: str, priority: int | None, preemptible: bool | None
 ) -> None:
     pod = running(labels=marks, priority_class_name=named, priority=priority)
@@ -144,6 +144,6 @@ def test_what_a_pod_itself_tells_of_its_preemptibility(
     assert reported(pod)[0].pods["u1"].preemptible is preemptible
 
 
-def test_the_pod_group_has_the_last_word() -> None:
+def test_pod_group_overrides_report() -> None:
     pod = running(labels={"kai.scheduler/preemptibility": "preemptible"}, annotations={"pod-group-name": "held"})
     assert [each.preemptible for each in charges(pod, None) if each is not None] == [False] * 3

@@ -40,7 +40,10 @@ def pod(
     group: str = "pg",
     scheduler: str = "kai-scheduler",
 ) -> Pod:
-    """A pod of containers c0, c1, ... with these requests; `actual` is what their status says."""
+    """Build a pod with containers c0, c1, ... that have these requests.
+
+    actual: the requests in the container statuses.
+    """
     conditions = [{"type": "PodResizePending", "reason": reason}] if reason else []
     statuses = [
         {"name": f"c{i}", "resources": {"requests": each}, "allocatedResources": each} for i, each in enumerate(actual)
@@ -94,7 +97,7 @@ UNBOUNDED = ResourceQuantities(-1.0, -1.0, -1.0)
         pytest.param({"cpu": "1", "memory": "9Gi"}, [LEAF, DEPT], False, None, id="memory is not bounded here"),
     ],
 )
-def test_growth_must_fit_every_queue_of_the_path(
+def test_growth_must_fit_queue_and_all_ancestors(
     new: Sizes, queues: list[Queue], preemptible: bool, rejected_by: tuple[str, str, int] | None
 ) -> None:
     answer = admit(TWO, pod(new), *queues, preemptible=preemptible)
@@ -158,9 +161,7 @@ def test_a_rejection_names_everything_a_user_needs() -> None:
         pytest.param(TWO, TWO, ResizeOptions(), ResizeReason.NO_GROWTH, id="limits only"),
     ],
 )
-def test_what_is_admitted_without_a_look_at_queues(
-    old: Pod, new: Pod, options: ResizeOptions, reason: ResizeReason
-) -> None:
+def test_resizes_admitted_without_queue_check(old: Pod, new: Pod, options: ResizeOptions, reason: ResizeReason) -> None:
     full = replace(queue("leaf", cpu=(0, 0), memory=(0, 0)), status=status("9", "9Gi"))
     answer = admit(old, new, full, options=options)
     assert (answer.allowed, answer.reason, answer.message) == (True, reason, reason.value)
@@ -190,7 +191,7 @@ def test_queues_are_charged_for_pods_that_have_a_node(
     assert is_allocated(replace(old, status=replace(old.status, phase=phase, conditions=told))) is charged
 
 
-def test_an_answer_says_whose_pod_it_is_about_and_everything_that_was_compared() -> None:
+def test_result_includes_pod_group_and_all_compared_bounds() -> None:
     group = PodGroup("prod", "pg", "leaf", preemptibility=Preemptibility.PREEMPTIBLE)
     no_growth = admit(TWO, TWO, LEAF, DEPT)
     fits = admit(TWO, pod({"cpu": "3", "memory": "1Gi"}), LEAF, DEPT)
@@ -206,8 +207,8 @@ def test_an_answer_says_whose_pod_it_is_about_and_everything_that_was_compared()
     assert [step.holds for step in refused.steps] == [True, False]
 
 
-def test_the_room_of_fixed_work_is_what_quota_and_limit_leave() -> None:
-    """The limit refuses, but its two cores of room are no help to work that the quota leaves one."""
+def test_non_preemptible_headroom_is_bounded_by_quota_and_limit() -> None:
+    """The limit rejects the resize and has two cores of headroom, but the quota leaves non-preemptible pods only one."""
     wide = replace(queue("leaf", cpu=(4000, 10000)), status=status("8", fixed_cpu="3"))
     fixed, free = (admit(TWO, pod({"cpu": "5", "memory": "1Gi"}), wide, preemptible=kind) for kind in (False, True))
     assert fixed.rejection is not None
@@ -216,19 +217,20 @@ def test_the_room_of_fixed_work_is_what_quota_and_limit_leave() -> None:
     assert (free.rejection.bound_kind, free.rejection.room) == (BoundKind.LIMIT, 2000)
 
 
-def test_growth_of_a_pod_as_a_whole_is_judged_unless_upstreams_rule_is_wanted() -> None:
+def test_whole_pod_growth_is_checked_unless_pod_level_is_off() -> None:
     old, new = pod({"cpu": "1"}, pod_level={"cpu": "2"}), pod({"cpu": "1"}, pod_level={"cpu": "9"})
     assert not admit(old, new, LEAF, DEPT).allowed
     assert admit(old, new, LEAF, DEPT, options=ResizeOptions(pod_level=False)).reason is ResizeReason.NO_GROWTH
 
 
-def test_a_missing_queue_ends_the_walk_and_one_without_resources_is_skipped() -> None:
+def test_missing_queue_stops_check_and_queue_without_resources_is_skipped() -> None:
     new = pod({"cpu": "9", "memory": "1Gi"})
     assert admit(TWO, new).allowed
     open_leaf = replace(LEAF, has_resources=False)
     assert admit(TWO, new, open_leaf).allowed
     assert not admit(TWO, new, open_leaf, DEPT).allowed
-    assert admit(TWO, pod({"cpu": "3", "memory": "1Gi"}), replace(LEAF, parent="leaf")).allowed  # a cycle ends it too
+    # a cycle also stops the walk
+    assert admit(TWO, pod({"cpu": "3", "memory": "1Gi"}), replace(LEAF, parent="leaf")).allowed
 
 
 @pytest.mark.parametrize(
@@ -263,7 +265,7 @@ def test_a_missing_queue_ends_the_walk_and_one_without_resources_is_skipped() ->
         ),
     ],
 )
-def test_growth_is_the_new_spec_beyond_what_is_occupied(old: Pod, new: Pod, delta: Sizes) -> None:
+def test_growth_is_new_spec_minus_current_size(old: Pod, new: Pod, delta: Sizes) -> None:
     assert growth(old, new, pod_level=True) == {name: Quantity.parse(amount) for name, amount in delta.items()}
 
 
@@ -299,7 +301,7 @@ def test_growth_is_the_new_spec_beyond_what_is_occupied(old: Pod, new: Pod, delt
         ),
     ],
 )
-def test_pod_level_requests_count_unless_upstreams_rule_is_wanted(old: Pod, new: Pod, delta: str | None) -> None:
+def test_pod_level_requests_count_unless_pod_level_is_off(old: Pod, new: Pod, delta: str | None) -> None:
     expected = {"cpu": Quantity.parse(delta)} if delta else {}
     assert growth(old, new, pod_level=True) == expected
     containers_only = growth(replace(old, resources=None), replace(new, resources=None), pod_level=True)
@@ -321,7 +323,7 @@ def test_strict_mode_blocks_growth_wherever_a_bound_exists() -> None:
     assert admit(TWO, pod({"cpu": "2", "memory": "9Gi"}), LEAF, options=strict).allowed  # memory is unbounded
 
 
-def test_amounts_are_rounded_up_and_a_memory_bound_loses_its_fraction_of_a_byte() -> None:
+def test_amounts_round_up_and_memory_bound_is_truncated_to_bytes() -> None:
     tight = replace(queue("leaf", cpu=(-1, 2000.5), memory=(-1, 1000.9)), status=status("1.9991"))
     assert not admit(pod({"cpu": "1"}), pod({"cpu": "1.001"}), tight).allowed  # 2000 + 1 > 2000.5
     assert admit(pod({"memory": "1"}), pod({"memory": "1001"}), replace(tight, status=status())).allowed
@@ -357,8 +359,8 @@ def test_strict_mode_never_admits_what_normal_mode_rejects_and_no_growth_is_alwa
 
 
 @pytest.mark.parametrize("bound", [0.0, 0.5])
-def test_a_bound_of_nothing_is_a_bound(bound: float) -> None:
-    """Only a negative one is unlimited."""
+def test_zero_bound_is_enforced(bound: float) -> None:
+    """Only a negative bound is unlimited."""
     shut = replace(queue("leaf", cpu=(bound, bound)), status=status())
     answer = admit(TWO, pod({"cpu": "2001m", "memory": "1Gi"}), shut)
     assert answer.rejection is not None
@@ -368,14 +370,15 @@ def test_a_bound_of_nothing_is_a_bound(bound: float) -> None:
     assert fixed.rejection.bound_kind is BoundKind.QUOTA
 
 
-def test_what_only_moves_between_containers_does_not_grow() -> None:
+def test_moving_requests_between_containers_is_not_growth() -> None:
     old, new = pod({"cpu": "1"}, {"cpu": "2"}), pod({"cpu": "2"}, {"cpu": "1"})
     assert growth(old, new, pod_level=True) == {}
     held = pod({"cpu": "1"}, actual=({"cpu": "3"},))
-    assert growth(held, pod({"cpu": "3"}), pod_level=True) == {}  # exactly what it occupies still: not even 0 of growth
+    # equal to its current size, so the resource is omitted
+    assert growth(held, pod({"cpu": "3"}), pod_level=True) == {}
 
 
-def test_a_queue_without_a_charge_holds_nothing() -> None:
+def test_queue_without_charge_has_zero_allocation() -> None:
     directory = Directory.of([LEAF, DEPT], [PodGroup("prod", "pg", "leaf", preemptibility=Preemptibility.PREEMPTIBLE)])
     new = pod({"cpu": "12", "memory": "1Gi"})
     assert decide_resize(TWO, new, directory, ResizeOptions(), charges={}).allowed
@@ -389,7 +392,7 @@ def test_a_queue_without_a_charge_holds_nothing() -> None:
         (500, QueueRule.RESERVED_LIMIT, QueueRule.RESERVED_QUOTA, ["allocated", "reserved", "growth"]),
     ],
 )
-def test_growth_that_was_admitted_before_is_named_apart(
+def test_rejection_lists_reserved_growth_separately(
     reserved: int, limit_rule: QueueRule, quota_rule: QueueRule, amounts: list[str]
 ) -> None:
     charge = QueueCharge(CPUMemory(8000), CPUMemory(3000), CPUMemory(reserved), CPUMemory(reserved))
@@ -404,7 +407,7 @@ def test_growth_that_was_admitted_before_is_named_apart(
     assert [name for name, _ in quota.amounts] == [*amounts, "quota"]
 
 
-def test_the_refusal_of_fixed_work_tells_its_own_part_and_what_is_reserved() -> None:
+def test_non_preemptible_rejection_shows_non_preemptible_and_reserved_amounts() -> None:
     charge = QueueCharge(CPUMemory(8000), CPUMemory(3000), CPUMemory(500), CPUMemory(500))
     kind = Preemptibility.NON_PREEMPTIBLE
     directory = Directory.of([LEAF], [PodGroup("prod", "pg", "leaf", preemptibility=kind)])

@@ -1,4 +1,4 @@
-"""Shards: each scheduler sees the nodes, queues and jobs with its partition label, and nothing else."""
+"""Tests that each shard's scheduler sees only the nodes, queues and jobs with its partition label."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ CLUSTER = (
     queue("b", "big"),
     pod("a-0", "a", None, "n1"),
     pod("b-0", "b", "big", "n2"),
-    pod("b-1", "b", "big", "n1"),  # by hand on another shard's node
+    pod("b-1", "b", "big", "n1"),  # bound manually to another shard's node
 )
 
 
@@ -62,50 +62,50 @@ def test_each_shard_divides_its_own_nodes_among_its_own_queues() -> None:
     default, large = seen(objects), seen(objects, "large")
     assert (default.part.name, default.part.others, large.part.name) == ("default", ("large",), "large")
     assert (list(default.shares), list(large.shares)) == (["a"], ["b"])
-    assert (default.total.cpu, large.total.cpu) == (8000, 40000)  # the other shard's pod on n1 is no queue's here
+    assert (default.total.cpu, large.total.cpu) == (8000, 40000)  # the other shard's pod on n1 belongs to no queue here
     assert (default.room.free["n1"].cpu, large.room.free["n2"].cpu) == (6000, 38000)
-    lost = "no SchedulingShard takes node n3: see the label kai.scheduler/node-pool"
+    lost = "no SchedulingShard selects node n3: see the label kai.scheduler/node-pool"
     assert lost in default.remarks
     assert lost in large.remarks
 
 
-def test_without_shards_the_cluster_is_one() -> None:
+def test_cluster_without_shards_is_not_partitioned() -> None:
     found = seen(decode_objects(CLUSTER))
     assert (list(found.shares), found.total.cpu, found.part.shard) == (["a", "b"], 57000, None)
 
 
-def test_the_config_names_the_label() -> None:
+def test_kai_config_sets_partition_label() -> None:
     config = obj("Config", "kai-config", None, "kai.scheduler/v1", spec={"global": {"nodePoolLabelKey": "pool"}})
     objects = decode_objects([*CLUSTER, shard("default"), config])
     assert list(seen(objects).shares) == ["a", "b"]  # no object has that label
 
 
-def test_only_marked_nodes_count_where_the_shard_asks_for_it() -> None:
+def test_restrict_node_scheduling_uses_only_worker_nodes() -> None:
     marked = node("n4", None, "3")
     marked["metadata"]["labels"]["node-role.kubernetes.io/gpu-worker"] = ""
     objects = decode_objects([*CLUSTER, marked, shard("default", args={"restrict-node-scheduling": "true"})])
     assert seen(objects).total.cpu == 3000
 
 
-def test_a_job_is_looked_for_in_its_own_shard() -> None:
+def test_job_is_looked_up_in_its_shard() -> None:
     objects = decode_objects(
         [*CLUSTER, pod("c-0", "a", "gone"), shard("default"), shard("l", partitionLabelValue="big")]
     )
     assert [shard_of_job(objects, f"default/{name}") for name in ("a-0", "b-0", "nobody")] == ["default", "l", ""]
-    with pytest.raises(ShardError, match=r"no scheduler looks at default/c-0: it has the label .*node-pool=gone"):
+    with pytest.raises(ShardError, match=r"no scheduler handles default/c-0: it has the label .*node-pool=gone"):
         shard_of_job(objects, "default/c-0")
     with pytest.raises(ShardError, match="no SchedulingShard x"):
         part_of(objects, "x")
 
 
-def test_a_setting_that_no_rule_here_goes_by_is_named() -> None:
+def test_ignored_setting_is_reported() -> None:
     spec = {"args": {"full-hierarchy-fairness": "false", "allow-consolidating-reclaim": "true"}, "kValue": 2}
     assert list(part_of(decode_objects([shard("s", **spec)])).remarks()) == [
-        "SchedulingShard s sets full-hierarchy-fairness, which this answer does not go by"
+        "SchedulingShard s sets full-hierarchy-fairness, which this result does not take into account"
     ]
 
 
-def test_a_setting_of_a_later_release_counts_with_its_profile_alone() -> None:
+def test_newer_setting_applies_only_with_its_profile() -> None:
     arguments = {"proportion": {"arguments": {"steadyFairShareReclaim": "true", "queuePriorityInQuotaReclaim": "true"}}}
     part = part_of(decode_objects([shard("s", plugins=arguments)]))
     for profile, counts in ((Profile.V0_18, False), (Profile.MAIN, True)):

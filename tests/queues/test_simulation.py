@@ -41,13 +41,13 @@ def told(outcome: SimulationOutcome) -> list[tuple[int, str, str]]:
     return [(event.round, event.kind.value, event.job) for event in outcome.events]
 
 
-def test_what_fits_starts_without_reclaim() -> None:
+def test_job_that_fits_starts_without_reclaim() -> None:
     outcome = play(12, [queue("a", gpu=(8, -1)), queue("b", gpu=(8, -1))], [runs("b1", "b", 4), waits("a1", "a", 8)])
     assert told(outcome) == [(1, "allocated", "a1")]
     assert not outcome.looped
 
 
-# KAI-Scheduler#2064: capacity 12, quotas 8 and 8; B (priority 80) runs 8, A (priority 90) asks for 8.
+# KAI-Scheduler#2064: capacity 12, quotas 8 and 8; B (priority 80) runs 8, A (priority 90) requests 8.
 TWO = [queue("a", gpu=(8, -1), priority=90), queue("b", gpu=(8, -1), priority=80)]
 
 
@@ -73,7 +73,7 @@ TWO = [queue("a", gpu=(8, -1), priority=90), queue("b", gpu=(8, -1), priority=80
         pytest.param(TWO, [runs("b1", "b", 8), waits("a1", "a", 9)], ON, False, id="not beyond its own quota"),
     ],
 )
-def test_in_quota_reclaim_happens_once_and_nothing_comes_back(
+def test_in_quota_reclaim_happens_once_and_is_not_reversed(
     queues: list[Queue], jobs: list[Job], options: QueueOptions, reclaims: bool
 ) -> None:
     outcome = play(12, queues, jobs, options)
@@ -83,7 +83,7 @@ def test_in_quota_reclaim_happens_once_and_nothing_comes_back(
     assert held == ({"a": 8, "b": 0} if reclaims else {"a": 0, "b": 8})
 
 
-def test_after_it_the_loser_still_gets_what_is_free() -> None:
+def test_victim_queue_still_uses_free_capacity_after_reclaim() -> None:
     outcome = play(12, TWO, [runs("b1", "b", 4, 4), waits("a1", "a", 8), waits("b2", "b", 4)])
     held = {name: share.allocated.gpu for name, share in outcome.shares.items()}
     assert held == {"a": 8, "b": 4}
@@ -91,7 +91,7 @@ def test_after_it_the_loser_still_gets_what_is_free() -> None:
 
 
 def endless(options: QueueOptions) -> SimulationOutcome:
-    """Found by chance: `high` refills beyond its quota after it took back, so `low` reclaims again, and so on."""
+    """Simulate a loop found by random testing: `high` reclaims, grows beyond its quota, and `low` reclaims again."""
     rows = [  # queue, priority, minMember, CPUs of a pod, nodes
         ("high", 75, 1, 1, "n1,n2,n0,n2"),
         ("low", 60, 2, 1, ","),
@@ -118,20 +118,20 @@ def endless(options: QueueOptions) -> SimulationOutcome:
     return simulate(found.tree, found.jobs, found.total, options, 40, found.room)
 
 
-def test_upstreams_priority_bounce_can_go_round_for_ever() -> None:
+def test_upstream_priority_bounce_can_loop_forever() -> None:
     outcome = endless(ON)
     assert outcome.looped
     assert {back.kind for event in outcome.events for back in event.take_backs} == {TakeBackKind.PRIORITY_BOUNCE}
     assert Strategy.IN_QUOTA_QUEUE_PRIORITY in {each for event in outcome.events for each in event.strategies}
 
 
-def test_the_option_and_the_flag_off_end_it() -> None:
+def test_forbid_take_back_or_disabling_in_quota_priority_stops_loop() -> None:
     assert not endless(replace(ON, forbid_take_back=True)).looped
     assert not endless(OFF).looped
 
 
 def world(random: Random) -> tuple[int, list[Queue], list[Job]]:
-    """A few queues in one or two levels and jobs that fit the cluster at the start."""
+    """Generate a few queues in one or two levels, and jobs that initially fit the cluster."""
     queues = []
     for top in range(random.randint(1, 3)):
         children = range(random.choice((0, 0, 2)))
@@ -156,20 +156,20 @@ worlds = st.builds(world, st.randoms(use_true_random=False))
 
 
 @given(worlds, st.booleans())
-def test_with_the_option_no_arbitrary_tree_goes_round(found: tuple[int, list[Queue], list[Job]], flag: bool) -> None:
+def test_random_trees_never_loop_with_forbid_take_back(found: tuple[int, list[Queue], list[Job]], flag: bool) -> None:
     options = QueueOptions(queue_priority_in_quota_reclaim=flag, forbid_take_back=True)
     assert not play(*found, options=options).looped
 
 
 @given(worlds)
-def test_without_the_option_only_a_named_exception_goes_round(found: tuple[int, list[Queue], list[Job]]) -> None:
+def test_only_known_take_backs_loop_without_forbid_take_back(found: tuple[int, list[Queue], list[Job]]) -> None:
     outcome = play(*found)
     if outcome.looped:
         assert any(event.take_backs for event in outcome.events)
 
 
 @given(worlds, st.booleans())
-def test_nothing_is_lost_or_doubled(found: tuple[int, list[Queue], list[Job]], flag: bool) -> None:
+def test_simulation_conserves_resources(found: tuple[int, list[Queue], list[Job]], flag: bool) -> None:
     total, queues, jobs = found
     outcome = play(total, queues, jobs, QueueOptions(queue_priority_in_quota_reclaim=flag))
 

@@ -53,7 +53,7 @@ NODE = {
 }
 
 
-def test_pods_are_charged_and_the_nodes_divided() -> None:
+def test_snapshot_charges_pods_and_divides_node_capacity() -> None:
     documents = [
         NODE,
         queue_object("top"),
@@ -74,7 +74,7 @@ def test_pods_are_charged_and_the_nodes_divided() -> None:
     assert job.pending.cpu == 2000
 
 
-def test_without_pods_the_queues_status_counts() -> None:
+def test_queue_status_is_used_without_pods() -> None:
     status = {
         "allocated": {"cpu": "3", "nvidia.com/gpu": "500m", "nvidia.com/mig-2g.10gb": "1"},
         "requested": {"cpu": "5"},
@@ -85,7 +85,7 @@ def test_without_pods_the_queues_status_counts() -> None:
     assert snapshot.shares["a"].fair_share.cpu == 5000
 
 
-def test_the_page_shows_what_needs_attention() -> None:
+def test_status_output_lists_problems() -> None:
     documents = [
         queue_object("a", cpu={"quota": 1000, "limit": 2000}),
         queue_object("lost", "nowhere"),
@@ -97,5 +97,5 @@ def test_the_page_shows_what_needs_attention() -> None:
     text = "\n".join(status_lines(snapshot, violations(snapshot.shares, Profile.V0_18)))
     assert "over: queue a: cpu allocated 3 cores, limit 2 cores" in text
     assert "uncharged: 1 pod of no queue" in text
-    assert "refused: queue lost: parent nowhere does not exist" in text
+    assert "rejected: queue lost: parent nowhere does not exist" in text
     assert "####" in text

@@ -1,4 +1,4 @@
-"""The no-reclaim-loop claim of the in-quota design, tried on arbitrary trees, and the exceptions that upstream has, by name."""
+"""Tests of KAI's claim that in-quota reclaim never loops, on random trees, and of the known exceptions."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from tests.queues.build import amounts, by_name, queue, share
 ON = QueueOptions(queue_priority_in_quota_reclaim=True)
 
 
-def test_after_a_reclaim_every_level_holds_what_moved() -> None:
+def test_reclaim_updates_allocation_on_every_level() -> None:
     shares = by_name(
         [
             share(queue("top"), allocated=amounts(gpu=5)),
@@ -89,7 +89,7 @@ def quota_of(
         ),
     ],
 )
-def test_the_exceptions_have_names_and_the_option_forbids_them(
+def test_take_backs_are_classified_and_forbid_take_back_rejects_them(
     shares: list[QueueShare], ask: float, victims: list[Victims], kind: TakeBackKind | None
 ) -> None:
     reclaimer = Reclaimer("a", amounts(gpu=ask))
@@ -102,7 +102,7 @@ def test_the_exceptions_have_names_and_the_option_forbids_them(
         assert kind in str(strict.steps[-1])
 
 
-def test_two_departments_without_fair_share_take_from_each_other_even_without_the_flag() -> None:
+def test_departments_with_zero_fair_share_reclaim_from_each_other_without_in_quota_priority() -> None:
     shares = by_name(
         [
             quota_of("north", 0, 0),
@@ -118,7 +118,7 @@ def test_two_departments_without_fair_share_take_from_each_other_even_without_th
 
 @dataclass(frozen=True)
 class Scene:
-    """A tree with computed fair shares, a pending job of one leaf, and running preemptible jobs it would take."""
+    """A queue tree with fair shares, one pending job, and the running preemptible jobs that it would evict."""
 
     shares: QueueShares
     reclaimer: Reclaimer
@@ -129,7 +129,7 @@ SIZES = (0.0, 1.0, 2.0, 4.0, 8.0)
 
 
 def scene(random: Random, *, sane_limits: bool) -> Scene:
-    """An arbitrary scene; with `sane_limits` no limit is below a quota."""
+    """Generate a random scene. With `sane_limits`, no limit is below a quota."""
     queues: list[Queue] = []
     for top in range(random.randint(1, 3)):
         leaves = range(random.randint(0, 3))
@@ -152,7 +152,7 @@ def scene(random: Random, *, sane_limits: bool) -> Scene:
 
 
 def charged(queues: list[Queue], running: list[tuple[str, float]], reclaimer: Reclaimer, total: int) -> QueueShares:
-    """The shares of these queues with running jobs and one pending job charged, and fair shares divided."""
+    """Return the queues' shares with the running jobs and one pending job charged, and the fair shares computed."""
     shares = {each.name: QueueShare(each) for each in queues}
     for name, gpus in running:
         for each in ancestry(shares, name):
@@ -173,7 +173,7 @@ arbitrary = st.builds(partial(scene, sane_limits=False), st.randoms(use_true_ran
 
 
 @given(sane, st.sampled_from(Profile))
-def test_no_victim_that_only_the_new_strategy_released_can_take_back(found: Scene, profile: Profile) -> None:
+def test_victim_of_in_quota_strategy_alone_cannot_take_back(found: Scene, profile: Profile) -> None:
     options = replace(ON, profile=profile)
     for back in decide_reclaim(found.shares, found.reclaimer, found.victims, options).take_backs:
         assert set(back.released_by) != {Strategy.IN_QUOTA_QUEUE_PRIORITY}
@@ -181,7 +181,7 @@ def test_no_victim_that_only_the_new_strategy_released_can_take_back(found: Scen
 
 
 def limit_below_quota(share: QueueShare) -> bool:
-    """Whether a limit is below the quota of the same resource; an unlimited quota is above every finite limit."""
+    """Return whether a limit is below the quota of the same resource. An unlimited quota exceeds every finite limit."""
     return any(
         limit != UNLIMITED and (quota == UNLIMITED or limit < quota)
         for quota, limit in zip(share.queue.deserved, share.queue.limit, strict=True)
@@ -198,13 +198,13 @@ def test_with_arbitrary_limits_the_only_exception_is_a_limit_below_the_quota(fou
 
 
 @given(arbitrary)
-def test_what_is_accepted_with_the_flag_off_is_accepted_with_it_on(found: Scene) -> None:
+def test_in_quota_priority_accepts_every_reclaim_accepted_without_it(found: Scene) -> None:
     if reclaimable(found.shares, found.reclaimer, found.victims, QueueOptions()).allowed:
         assert reclaimable(found.shares, found.reclaimer, found.victims, ON).allowed
 
 
 @given(arbitrary, st.booleans())
-def test_with_the_option_nothing_accepted_can_be_undone(found: Scene, flag: bool) -> None:
+def test_accepted_reclaim_is_irreversible_with_forbid_take_back(found: Scene, flag: bool) -> None:
     options = QueueOptions(queue_priority_in_quota_reclaim=flag, forbid_take_back=True)
     decision = decide_reclaim(found.shares, found.reclaimer, found.victims, options)
     if decision.allowed and decision.scenario is not None:
@@ -212,7 +212,7 @@ def test_with_the_option_nothing_accepted_can_be_undone(found: Scene, flag: bool
 
 
 @pytest.mark.parametrize("scenes", [4_000, pytest.param(60_000, marks=pytest.mark.exhaustive)])
-def test_the_exceptions_are_rare_and_counted(scenes: int, record_property: Callable[[str, object], None]) -> None:
+def test_take_backs_are_rare(scenes: int, record_property: Callable[[str, object], None]) -> None:
     random, counts = Random(7), Counter[str]()
     for _ in range(scenes):
         found = scene(random, sane_limits=False)
@@ -222,5 +222,5 @@ def test_the_exceptions_are_rare_and_counted(scenes: int, record_property: Calla
     record_property("take_backs", dict(counts))
     assert counts["accepted"] > scenes / 20
     assert sum(counts[kind] for kind in TakeBackKind) < counts["accepted"] / 50
-    if scenes > 50_000:  # the fourth needs a request that fills a quota exactly: the table above has it
+    if scenes > 50_000:  # the fourth kind needs a request that exactly fills a quota; the table above covers it
         assert all(counts[kind] for kind in TakeBackKind if kind is not TakeBackKind.LIMIT_BELOW_QUOTA), counts

@@ -1,4 +1,4 @@
-"""Answers about queues as lines for people: nothing is claimed that is not known."""
+"""Tests of the text output of the queue commands."""
 
 from __future__ import annotations
 
@@ -26,9 +26,9 @@ def said(old: Pod, new: Pod, queue_name: str = "leaf") -> list[str]:
     return list(resize_lines(decide_resize(old, new, directory, ResizeOptions())))
 
 
-def test_a_resize_without_growth_names_no_growth() -> None:
+def test_resize_without_growth_prints_no_growth_line() -> None:
     assert said(pod("2"), pod("1"))[:2] == [
-        "admitted: nothing grows beyond what the pod occupies",
+        "admitted: no request grows beyond the pod's current size",
         "  pod group pg, queue leaf, preemptible",
     ]
 
@@ -37,17 +37,17 @@ def test_a_pod_of_an_unknown_group_has_no_queue() -> None:
     assert said(pod("1", "gone"), pod("2", "gone")) == ["admitted: the pod group does not exist", "  growth: cpu 1"]
 
 
-def test_a_group_without_a_queue_says_so() -> None:
+def test_group_without_queue_is_shown_as_none() -> None:
     assert said(pod("1"), pod("2"), "")[2] == "  pod group pg, queue (none), preemptible"
 
 
-def test_a_refusal_is_not_called_admitted() -> None:
+def test_rejection_is_not_labelled_admitted() -> None:
     lines = said(pod("1"), pod("4"))
     assert lines[0].startswith("resize rejected: ")
     assert lines[1] == "  growth: cpu 3"
 
 
-def test_bars_show_what_is_held_of_the_largest_bound_and_where_the_fair_share_is() -> None:
+def test_bars_scale_allocation_to_largest_bound_and_mark_fair_share() -> None:
     queues = [queue("full", cpu=(1000, 2000)), queue("none", cpu=(0, 0), memory=(0, 0), gpu=(0, 0))]
     held = share(queues[0], allocated=amounts(cpu=2000), fair=amounts(cpu=1000))
     tree, problems = build(queues)
@@ -61,7 +61,7 @@ def test_bars_show_what_is_held_of_the_largest_bound_and_where_the_fair_share_is
     assert "#" not in none
 
 
-def test_what_is_reserved_has_a_column_where_anything_is() -> None:
+def test_reserved_column_appears_only_with_reservations() -> None:
     queues = [queue("leaf", cpu=(1000, 2000), gpu=(1, 1))]
     tree, shares = build(queues)[0], by_name([share(queues[0], allocated=amounts(cpu=1000, gpu=1))])
     head, cpu, gpu = (" ".join(line.split()) for line in tree_lines(tree, shares, {"leaf": CPUMemory(500, 0)}))
@@ -79,7 +79,7 @@ def test_a_fair_share_is_explained_by_its_phases_from_the_top_down() -> None:
     fair = divide_cluster(tree, shares, amounts(cpu=1000, gpu=10), QueueOptions())
     lines = list(fair_share_lines(tree, shares, fair, "a"))
     assert lines[2] == (
-        "queue org, gpu: fair share 8 GPUs of 10 GPUs of the cluster = quota 8 GPUs + over-quota 0 GPUs + left-over 0 GPUs"
+        "queue org, gpu: fair share 8 GPUs of 10 GPUs in the cluster = quota 8 GPUs + over-quota 0 GPUs + left-over 0 GPUs"
         " (requested 9 GPUs, quota 8 GPUs, limit 8 GPUs, over-quota weight 1)"
     )
     assert lines[5] == (

@@ -1,4 +1,4 @@
-"""What an accountant says of its queues in a terminal: as files are shown, and how far it can be trusted."""
+"""Tests of the accountant's text output, which matches the output for files and adds node problems."""
 
 from __future__ import annotations
 
@@ -6,12 +6,12 @@ from agent.queues.output.text import accountant_lines, status_lines
 from tests.queues.test_accountant import accountant, delta, everybody_reports, full, reported, resize, view
 
 
-def test_where_all_is_well_it_says_what_files_say() -> None:
+def test_healthy_accountant_output_matches_file_output() -> None:
     found = view(everybody_reports(accountant()))
     assert list(accountant_lines(found)) == list(status_lines(found.snapshot, ()))
 
 
-def test_missing_and_silent_nodes_are_named() -> None:
+def test_missing_and_stale_nodes_are_listed() -> None:
     found = accountant()
     found.take_report(full("n0", 1, u0=reported(2, "p0")), 0)
     lines = list(accountant_lines(view(found)))
@@ -20,11 +20,11 @@ def test_missing_and_silent_nodes_are_named() -> None:
     everybody_reports(found)
     found.tick(500)
     lines = list(accountant_lines(view(found, 500)))
-    assert "silent: node n0 since 00:00:00 UTC, its charge is kept" in lines
+    assert "stale: node n0 has not reported since 00:00:00 UTC; it is still charged" in lines
     assert not any(line.startswith(("missing", "incomplete")) for line in lines)
 
 
-def test_bounds_that_are_passed_and_pods_of_no_queue_are_named() -> None:
+def test_exceeded_bounds_and_pods_without_queue_are_listed() -> None:
     found = everybody_reports(accountant(), cores=5)
     found.take_report(delta("n0", 1, 2, u9=reported(1, "p9", group="")), 1)
     lines = list(accountant_lines(view(found)))

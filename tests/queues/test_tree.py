@@ -51,7 +51,7 @@ def test_siblings_are_sorted_by_name_and_parents_come_first() -> None:
         pytest.param([queue("a", cpu=(1, 1, -2))], {"a": QueueRefusal.NUMBER}, id="a negative weight"),
     ],
 )
-def test_what_cannot_be_part_of_a_tree_is_refused_by_name_and_the_rest_goes_on(
+def test_invalid_queues_are_rejected_by_name_and_valid_ones_remain(
     queues: list[Queue], refused: dict[str, QueueRefusal]
 ) -> None:
     tree, problems = build([queue("fine"), *queues])
@@ -63,7 +63,7 @@ def test_what_cannot_be_part_of_a_tree_is_refused_by_name_and_the_rest_goes_on(
     assert all(problem.message and problem.hint and problem.queue in str(problem) for problem in problems)
 
 
-def test_the_first_of_two_queues_of_one_name_counts() -> None:
+def test_first_of_duplicate_queues_wins() -> None:
     tree, _ = build([queue("a", priority=7), queue("a", priority=8)])
     assert tree.queues["a"].priority == 7
 
@@ -81,7 +81,7 @@ def test_a_very_deep_tree_is_built_without_recursion_and_in_order() -> None:
     assert len(tree.path("q19999")) == 20_000
 
 
-def test_a_walk_up_ends_at_an_unknown_parent_and_in_a_cycle() -> None:
+def test_ancestry_stops_at_unknown_parent_and_at_cycle() -> None:
     shares = {name: QueueShare(queue(name, parent)) for name, parent in (("a", "b"), ("b", "a"), ("c", "gone"))}
     assert [each.queue.name for each in ancestry(shares, "a")] == ["a", "b"]
     assert [each.queue.name for each in ancestry(shares, "c")] == ["c"]

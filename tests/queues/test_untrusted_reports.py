@@ -1,4 +1,4 @@
-"""A report never makes the accounting worse, and says nothing about other nodes."""
+"""Tests that a faulty node report cannot corrupt the accounting or affect other nodes."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from agent.queues.rules.resize_admission import ResizeReason
 from tests.queues.test_accountant import EPOCH, accountant, full, objects, reported
 from tests.queues.test_growth_that_never_comes import ask, stored
 
-STALE = 1000  # a time at which every node has been silent for too long
+STALE = 1000  # a time at which every node is stale
 NODE_CORES = 64
 
 
@@ -42,7 +42,7 @@ def change(found, now, **pods):
 
 @pytest.mark.parametrize("now", [1, STALE], ids=["alive", "stale"])
 @pytest.mark.parametrize("phase", [None, "Failed", "Succeeded"])
-def test_a_pod_that_is_deleted_or_has_ended_costs_nothing_whatever_its_node_reported(phase, now):
+def test_deleted_or_terminated_pod_is_not_charged_despite_report(phase, now):
     job = stored("job", 8, 1)
     found = watching(job)
     found.take_report(full("n0", 1, job=reported(8, "job")), 0)
@@ -80,7 +80,7 @@ def test_admitted_growth_stays_reserved_when_the_report_that_covered_it_goes_sta
     assert ask(found, stored("y", 2, 1), 3, now=121) is ResizeReason.REJECTED
 
 
-def test_a_report_from_before_the_first_list_is_corrected_by_it():
+def test_initial_pod_list_corrects_earlier_report():
     found = accountant()
     found.take_report(full("n0", 1, gone=reported(8, "gone"), x=reported(1, "x")), 0)
     change(found, 1, x=stored("x", 2, 1))
@@ -97,7 +97,7 @@ def test_a_report_changes_neither_the_queue_nor_the_job_of_a_pod(node):
 
 
 @pytest.mark.parametrize("watched", [True, False])
-def test_a_node_cannot_charge_more_than_it_has(watched):
+def test_node_cannot_charge_more_than_its_capacity(watched):
     found = watching(stored("x", 2, 1), stored("y", 2, 1)) if watched else without_pods()
     huge = QueueAmounts(10**20, 10**30, 10**12)
     pods = dict.fromkeys("xy", reported(1)._replace(allocated=huge, requested=huge))
@@ -125,7 +125,7 @@ def test_without_watched_pods_a_node_cannot_cancel_the_charge_of_another(first):
 
 
 @pytest.mark.parametrize(("nodes", "seconds"), [(100, 1), (3000, 30), (5000, 40)])
-def test_a_large_cluster_is_asked_for_fewer_heartbeats_but_three_before_a_node_is_stale(nodes, seconds):
+def test_heartbeat_interval_grows_with_cluster_up_to_third_of_stale_timeout(nodes, seconds):
     found = accountant()
     for number in range(nodes):
         found.take_report(full(f"n{number}", 1), 0)
@@ -137,7 +137,7 @@ STEPS = st.lists(st.tuples(st.sampled_from(["api", "n0", "n1", "stale"]), SIZES)
 
 
 @given(STEPS)
-def test_the_charge_is_between_what_the_api_server_says_and_what_the_node_has(steps):
+def test_charge_is_between_api_server_size_and_node_capacity(steps):
     found, api, now = watching(), {}, 0
     for number, (what, sizes) in enumerate(steps):
         if what == "api":

@@ -1,4 +1,4 @@
-"""Victims and nodes: as KAI-Scheduler picks them, and within the rules where the search is shortened."""
+"""Tests that victims and nodes match KAI-Scheduler's choices, and that shortened searches obey the rules."""
 
 from __future__ import annotations
 
@@ -30,16 +30,16 @@ DIFFERENT = [
     "topology-33",
     "topology-35",
     "fractions-12",
-]  # docs/concepts/queue-rules.md says where
+]  # docs/concepts/queue-rules.md lists the differences
 
 
-def test_a_cycle_starts_moves_and_evicts_the_pods_that_kai_did():
+def test_cycle_starts_moves_and_evicts_same_pods_as_kai():
     assert [case["id"] for case in RECORDED if changes(case) not in case["changes"]] == DIFFERENT
 
 
 @pytest.mark.long
 @pytest.mark.parametrize("effort", [0, 5, 20_000])
-def test_however_short_the_search_no_node_overflows_no_limit_is_passed_and_protected_pods_stay(effort):
+def test_shortened_search_respects_capacity_limits_and_protected_pods(effort):
     took = 0
     for case in RECORDED:
         cycle = cycle_of(case, search_effort=effort)
@@ -64,7 +64,7 @@ def borrowed(*waiting):
     )
 
 
-def test_an_answer_says_when_the_search_was_shortened():
+def test_result_reports_shortened_search():
     objects = borrowed(job("new", "b", gpu=2))
     hasty = answer(objects, "new", search_effort=0)
     assert victims(hasty) == ["t/old-0"]
@@ -78,21 +78,21 @@ def test_with_a_given_total_pods_of_any_node_can_be_victims():
     assert victims(told) == ["t/old-0"]
 
 
-def test_room_that_another_jobs_victims_leave_is_given_in_the_next_cycle():
+def test_capacity_freed_for_another_job_is_used_in_next_cycle():
     objects = borrowed(job("first", "b", gpu=2), job("second", "b", gpu=2, day=2))
-    assert "the victims of t/first leave enough room" in answer(objects, "second").reason
+    assert "the victims of t/first free enough resources" in answer(objects, "second").reason
     assert [(event.round, event.job) for event in play(objects).events] == [(1, "t/first"), (2, "t/second")]
 
 
-def test_a_victim_whose_turn_comes_first_takes_its_room_again_and_is_named():
+def test_reports_victim_that_is_scheduled_first_and_retakes_its_capacity():
     queues = [queue("a", priority=200, gpu=(1, -1)), queue("b", gpu=(3, -1))]
     waiting = [*job("huge", "b", 2, spec={"minMember": 2}, gpu=40), *job("new", "b", gpu=2, day=2)]
     found = answer(read(node(gpu=4), queues, job("old", "a", on="n1", gpu=4), waiting), "new")
     assert found.event is None
-    assert "t/old could make room, but then has its turn first" in found.reason
+    assert "evicting t/old would free enough resources, but that job is scheduled first" in found.reason
 
 
-def test_a_job_that_is_no_smaller_than_one_that_failed_is_passed_over():
+def test_job_no_smaller_than_failed_job_is_skipped():
     objects = read(
         node(cpu=8, gpu=4),
         queue("a"),
@@ -100,17 +100,17 @@ def test_a_job_that_is_no_smaller_than_one_that_failed_is_passed_over():
         job("wide", "a", priority=75, cpu=100, gpu=1),
         job("new", "a", priority=75, day=2, cpu=1, gpu=2),
     )
-    assert "passes it over, since it found no victims for t/wide" in answer(objects, "new").reason
+    assert "skips it, because it found no victims for t/wide" in answer(objects, "new").reason
     assert victims(answer(objects, "new", scheduling_signatures=False)) == ["t/old-0"]
 
 
-def test_a_pod_that_moves_is_told_with_its_new_node():
+def test_moved_pod_is_reported_with_new_node():
     runs = [*job("x", "a", on="n1", gpu=2), *job("y", "a", on="n2", gpu=2)]
     found = answer(read(node("n1", gpu=4), node("n2", gpu=4), queue("a"), runs, job("new", "a", gpu=4)), "new")
     assert "moves: t/y of queue a, gpu 2 GPUs, on n2, to n1" in answer_lines(found)
 
 
-def test_a_gang_that_runs_with_as_many_subgroups_as_it_needs_is_not_stale():
+def test_gang_running_with_enough_subgroups_is_not_stale():
     parts = [{"name": name, "minMember": 1} for name in "xy"]
     gang = job("gang", "a", 2, spec={"minMember": None, "minSubGroup": 1, "subGroups": parts}, gpu=4)
     for name, pod in zip("xy", gang[2:], strict=True):

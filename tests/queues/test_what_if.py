@@ -1,4 +1,4 @@
-"""Questions to an accountant: what they mean, and what is said of those that mean nothing."""
+"""Tests of decoding what-if requests, and of the errors for invalid ones."""
 
 from __future__ import annotations
 
@@ -48,12 +48,12 @@ def test_sizes_are_set_container_by_container_and_for_the_pod() -> None:
         ({"app.cpu": "one"}, "one"),
     ],
 )
-def test_a_size_that_cannot_be_set_is_refused(sizes: dict[str, str], why: str) -> None:
+def test_rejects_invalid_size(sizes: dict[str, str], why: str) -> None:
     with pytest.raises(AgentError, match=why):
         resized(WEB, sizes)
 
 
-def test_a_resize_is_asked_of_a_known_pod_or_with_both_pods() -> None:
+def test_resize_request_names_known_pod_or_contains_both_pods() -> None:
     old, new = decode_resize_question({"pod": "default/web", "set": {"app.cpu": "2"}}, find)
     assert (old, spelt(new.containers[0].resources.requests)) == (WEB, "cpu=2 memory=1Gi")
     given = {"metadata": {"name": "p"}, "spec": {"containers": [{"name": "c"}]}}
@@ -64,19 +64,19 @@ def test_a_resize_is_asked_of_a_known_pod_or_with_both_pods() -> None:
 @pytest.mark.parametrize(
     ("document", "why"),
     [
-        ({"pod": "default/other"}, "no such pod is known"),
+        ({"pod": "default/other"}, "pod not found"),
         ({"oldPod": {}, "newPod": 5}, "oldPod"),
         ({"oldPod": {"metadata": {"name": "p"}, "spec": {"containers": []}}, "newPod": 5}, "newPod: must be a pod"),
         ({"oldPod": {"metadata": {"name": "p"}, "spec": {"containers": [{"name": 5}]}}}, "oldPod"),
         ([], "must be an object, not a list"),
     ],
 )
-def test_a_resize_question_that_means_nothing_names_its_field(document: Any, why: str) -> None:
+def test_invalid_resize_request_error_names_the_field(document: Any, why: str) -> None:
     with pytest.raises(QuestionError, match=why):
         decode_resize_question(document, find)
 
 
-def test_a_reclaim_is_asked_for_a_known_job_or_for_one_made_up() -> None:
+def test_reclaim_request_names_known_or_hypothetical_job() -> None:
     known = decode_reclaim_question({"job": "ns/j", "forbidTakeBack": True}, OPTIONS)
     assert (known.job, known.made, known.options.forbid_take_back) == ("ns/j", None, True)
     question = {"queue": "q", "resources": {"cpu": 1000, "gpu": 0.5}, "queuePriorityInQuotaReclaim": True}
@@ -94,7 +94,7 @@ def test_a_reclaim_is_asked_for_a_known_job_or_for_one_made_up() -> None:
 @pytest.mark.parametrize(
     ("document", "why"),
     [
-        ({}, "queue: required, or job"),
+        ({}, "queue: is required unless job is set"),
         ({"queue": "q", "resources": {"cpu": "4"}}, "resources.cpu"),
         ({"queue": "q", "resources": {"cpu": True}}, "resources.cpu"),
         ({"queue": "q", "resources": {"cpu": -1}}, "resources.cpu"),
@@ -103,7 +103,7 @@ def test_a_reclaim_is_asked_for_a_known_job_or_for_one_made_up() -> None:
         ({"job": 5}, "job"),
     ],
 )
-def test_a_reclaim_question_that_means_nothing_names_its_field(document: Any, why: str) -> None:
+def test_invalid_reclaim_request_error_names_the_field(document: Any, why: str) -> None:
     with pytest.raises(QuestionError, match=why):
         decode_reclaim_question(document, OPTIONS)
 
@@ -116,7 +116,7 @@ def test_a_simulation_has_a_bounded_number_of_rounds() -> None:
             decode_simulation_question({"rounds": rounds}, OPTIONS)
 
 
-def test_a_question_is_json_within_bounds() -> None:
+def test_request_must_be_json_within_size_limit() -> None:
     assert parse_question(b'{"rounds": 1}') == {"rounds": 1}
     with pytest.raises(QuestionError, match="not JSON"):
         parse_question(b"{")

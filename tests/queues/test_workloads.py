@@ -30,14 +30,14 @@ CLASSES = [PriorityClass("train", 50), PriorityClass("build", 100), PriorityClas
         pytest.param(Preemptibility.UNSET, "gone", [], True, id="and without any default 50"),
     ],
 )
-def test_preemptibility(
+def test_preemptibility_follows_group_setting_then_priority(
     said: Preemptibility, priority_class: str, classes: list[PriorityClass], preemptible: bool
 ) -> None:
     group = PodGroup("ns", "pg", "q", priority_class, said)
     assert is_preemptible(group, Directory.of(priority_classes=classes)) is preemptible
 
 
-def test_a_pod_finds_its_group_in_its_own_namespace_and_its_queue_through_it() -> None:
+def test_pod_group_is_resolved_in_pod_namespace_and_determines_queue() -> None:
     directory = Directory.of(pod_groups=[PodGroup("ns", "pg", "team"), PodGroup("ns", "pg", "shadowed")])
     annotated = Pod("u", "p", "ns", annotations={"pod-group-name": "pg"}, labels={"kai.scheduler/queue": "other"})
     group = pod_group_of(annotated, directory)
@@ -55,7 +55,7 @@ both = st.tuples(sizes, sizes)
 
 
 @given(both, both, both, st.sampled_from(["", "Deferred", "Infeasible"]), st.none() | sizes, st.none() | sizes)
-def test_a_pod_without_what_queues_do_not_need_costs_the_same(
+def test_slim_pod_has_same_charge(
     spec: Any, wished: Any, actual: Any, reason: str, whole: Any, whole_actual: Any
 ) -> None:
     shared: dict[int, Any] = {}
@@ -68,7 +68,7 @@ def test_a_pod_without_what_queues_do_not_need_costs_the_same(
             assert growth(kept, new, pod_level=pod_level) == growth(found, new, pod_level=pod_level)
 
 
-def test_equal_parts_of_pods_are_kept_once() -> None:
+def test_equal_pod_parts_are_deduplicated() -> None:
     shared: dict[int, Any] = {}
     one, other = (slim(pod({"cpu": "2"}, actual=({"cpu": "2"},)), shared) for _ in range(2))
     assert one.containers[0] is other.containers[0]

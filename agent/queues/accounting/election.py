@@ -58,7 +58,7 @@ def next_standing(standing: Standing, found: LeaseRecord | None, options: Electi
     Leadership is lost immediately if the Lease has another holder or was released, because others can acquire a
     released Lease at once. It is not lost if the Lease merely has no holder.
     """
-    lost = found is not None and (found.holder not in ("", options.identity) or given_back(found))
+    lost = found is not None and (found.holder not in ("", options.identity) or is_released(found))
     return replace(
         standing,
         seen=found,
@@ -74,7 +74,7 @@ def remaining(standing: Standing, options: ElectionOptions, now: float) -> float
     found = standing.seen
     if found is None or found.holder == options.identity:
         return 0.0
-    if given_back(found) or (not found.holder and standing.holds(now)):
+    if is_released(found) or (not found.holder and standing.holds(now)):
         term = 0
     else:
         term = found.duration_seconds if found.duration_seconds > 0 else options.lease_seconds
@@ -114,7 +114,7 @@ def written(standing: Standing, record: LeaseRecord, options: ElectionOptions, s
     return Standing(record, now, held_until, standing.term + begins)
 
 
-def given_back(found: LeaseRecord) -> bool:
+def is_released(found: LeaseRecord) -> bool:
     """Return whether the last holder released the Lease cleanly.
 
     A Lease that never had a holder, or whose holder was removed by an edit, must expire instead.
@@ -150,6 +150,6 @@ def predecessor(held: LeaseRecord | None, claimed: LeaseRecord) -> str | None:
     held: the last record with a holder that the candidate has seen.
     claimed: the record that the candidate's claim replaced.
     """
-    if not given_back(claimed):
+    if not is_released(claimed):
         return None
     return held.holder if held is not None and held.transitions == claimed.transitions else ""

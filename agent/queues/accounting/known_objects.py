@@ -91,7 +91,7 @@ def _by_name(groups: Sequence[PodGroup], before: KnownObjects) -> Mapping[GroupK
     return Directory.of((), groups).pod_groups  # a name occurs twice
 
 
-def in_steps(
+def in_batches(
     changes: ObjectChanges, pods: PodChanges | None, size: int
 ) -> Iterator[tuple[ObjectChanges, PodChanges | None]]:
     """Split a change into steps of at most `size` pods or pod groups, so that reviews can be answered in between."""

@@ -87,16 +87,16 @@ class Capture:
             self,
             options=options,
             totals=self.totals if tree is self.totals.tree else self.totals.within(tree),
-            allocatable=_only(self.allocatable, nodes),
-            labels=_only(labels, nodes),
-            unpaid=_only(self.unpaid, nodes),
+            allocatable=_filter_by_name(self.allocatable, nodes),
+            labels=_filter_by_name(labels, nodes),
+            unpaid=_filter_by_name(self.unpaid, nodes),
         )
 
 
 _T = TypeVar("_T")
 
 
-def _only(found: Mapping[str, _T], names: Set[str]) -> Mapping[str, _T]:
+def _filter_by_name(found: Mapping[str, _T], names: Set[str]) -> Mapping[str, _T]:
     return found if found.keys() <= names else {name: each for name, each in found.items() if name in names}
 
 

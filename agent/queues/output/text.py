@@ -117,7 +117,7 @@ def tree_lines(tree: QueueTree, shares: QueueShares, reserved: Mapping[str, CPUM
     """
     amounts = (*_AMOUNTS[:2], "RESERVED", *_AMOUNTS[2:]) if reserved else _AMOUNTS
     rows: list[tuple[str, ...]] = [(*_HEAD, *amounts)]
-    for name, depth in _by_branch(tree, "", 0):
+    for name, depth in _depth_first(tree, "", 0):
         share, first = shares[name], True
         for position, resource in enumerate(RESOURCES):
             if not _is_shown(share, position):
@@ -135,7 +135,7 @@ def tree_lines(tree: QueueTree, shares: QueueShares, reserved: Mapping[str, CPUM
         yield "  ".join(cell.ljust(width) for cell, width in zip(row, widths, strict=True)).rstrip()
 
 
-def _by_branch(tree: QueueTree, parent: str, depth: int) -> Iterator[tuple[str, int]]:
+def _depth_first(tree: QueueTree, parent: str, depth: int) -> Iterator[tuple[str, int]]:
     """Yield each queue with its depth, depth first. Uses a stack instead of recursion, because a tree can be deep."""
     stack = [(name, depth) for name in reversed(tree.children.get(parent, ()))]
     while stack:

@@ -261,7 +261,7 @@ class Totals:
 
     def of(self, queue: str) -> QueueTotals:
         """Return the totals of one queue, which are zero if nothing is charged to it."""
-        return _frozen(self._sums.get(queue))
+        return _to_totals(self._sums.get(queue))
 
     def charged(self) -> Iterable[str]:
         """Return the queues that have a charge, directly or through descendants."""
@@ -269,7 +269,7 @@ class Totals:
 
     def unknown(self) -> Mapping[str, QueueTotals]:
         """Return the totals of queues that pods name but that are not in the tree. The key "" is for pods without a queue."""
-        return {name: _frozen(own) for name, own in self._own.items() if name not in self._tree.queues}
+        return {name: _to_totals(own) for name, own in self._own.items() if name not in self._tree.queues}
 
     def changed_since(self, before: Totals) -> set[str]:
         """Return the queues whose object or sums changed since an earlier copy."""
@@ -288,7 +288,7 @@ class Totals:
         shares, queues = {}, self._tree.queues
         for name in queues if names is None else names:
             queue = queues[name]
-            sums = _frozen(self._sums.get(name))
+            sums = _to_totals(self._sums.get(name))
             shares[name] = QueueShare(
                 queue,
                 sums.allocated.quantities(),
@@ -323,7 +323,7 @@ def _add(sums: dict[str, Sequence[int]], name: str, amounts: Sequence[int]) -> N
         del sums[name]  # no pods are left, and the amounts are exact, so they are zero too
 
 
-def _frozen(sums: Sequence[int] | None) -> QueueTotals:
+def _to_totals(sums: Sequence[int] | None) -> QueueTotals:
     if sums is None:
         return QueueTotals()
     return QueueTotals(QueueAmounts(*sums[0:3]), QueueAmounts(*sums[3:6]), QueueAmounts(*sums[6:9]), sums[9])

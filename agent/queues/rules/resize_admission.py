@@ -164,7 +164,9 @@ def _step(rule: QueueRule, queue: Queue, bound: _Bound, delta: int, *, holds: bo
     return QueueStep(rule, queue.name, holds, bound.resource, tuple(amounts))
 
 
-def _room(path: list[Queue], failed: QueueStep, charges: Mapping[str, QueueCharge] | None, *, preemptible: bool) -> int:
+def _headroom(
+    path: list[Queue], failed: QueueStep, charges: Mapping[str, QueueCharge] | None, *, preemptible: bool
+) -> int:
     """Return the largest growth of the failed step's resource that would fit every queue on the path."""
     if failed.rule in (QueueRule.STRICT_LIMIT, QueueRule.STRICT_QUOTA):
         return 0
@@ -281,7 +283,7 @@ def decide_resize(
     for step, bound in _checks(path, delta, charges, preemptible=preemptible, strict=strict):
         steps.append(step)
         if not step.holds:
-            rejection = _rejection(step, bound, _room(path, step, charges, preemptible=preemptible))
+            rejection = _rejection(step, bound, _headroom(path, step, charges, preemptible=preemptible))
             message = _message(old, group, rejection)
             reason = ResizeReason.REJECTED
             return ResizeAnswer(False, reason, message, delta, allocated, preemptible, group, rejection, tuple(steps))

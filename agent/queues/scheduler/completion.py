@@ -150,7 +150,7 @@ class _Grouping:
                 if (separate := self._grouper.groups_each_pod(workload)) or not name:
                     name = self._free_name(pod.namespace, pod.name if separate else workload.name)
                     self._reported.append(self._add(name, workload, pod))
-                    self._remarks += (f"{subject}: {each}" for each in self._grouper.ineffective(workload, pod))
+                    self._remarks += (f"{subject}: {each}" for each in self._grouper.ignored_annotations(workload, pod))
                 yield _in_group(pod, name)
 
     def _without_owner(self, pod: Pod) -> Pod:

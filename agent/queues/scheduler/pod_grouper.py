@@ -84,7 +84,7 @@ class PodGrouper:
             return labelled
         return pod.priority_class_name or (self.global_default if pod.priority is None else "")
 
-    def ineffective(self, owner: Workload, pod: Pod) -> Iterator[str]:
+    def ignored_annotations(self, owner: Workload, pod: Pod) -> Iterator[str]:
         """Yield warnings about annotations that KAI ignores, although their author probably relies on them."""
         for key in (MIN_MEMBER_ANNOTATION, _TOPOLOGY, _REQUIRED_LEVEL, _PREFERRED_LEVEL):
             if key in pod.annotations and key not in owner.annotations:

@@ -71,7 +71,7 @@ class Room:
         self._extras: dict[str, Mapping[str, float]] = {name: each.extras for name, each in self._facts.items()}
         self.labels = labels or {}
         self._by_gpus = sorted((free.gpu, node) for node, free in self.free.items())
-        self._by_cpus = sorted(map(self._cpu_place, self.free))
+        self._by_cpus = sorted(map(self._cpu_sort_key, self.free))
         self._tolerance = tolerance
         # For each request that fit no node, the length of `_grown` at that time. Only nodes added later need a recheck.
         self._too_large: dict[_Size, int] = {}
@@ -126,7 +126,7 @@ class Room:
     def give_back(self, pod: JobPod) -> None:
         """Release the pod's resources on its node."""
         if pod.node is not None and self.home(pod.node) in self.free:
-            self._grow(self.home(pod.node), pod.amounts)
+            self._add_free(self.home(pod.node), pod.amounts)
             self._use_extras(pod.node, pod, 1.0)
             if devices := self._has_parts.pop((pod.node, pod.name), None):
                 self._parts[pod.node] = shared_gpus.give_back(pod.amounts.gpu, self._parts[pod.node], devices)
@@ -136,21 +136,21 @@ class Room:
             used = {name: extras[name] + sign * amount for name, amount in pod.needs.extras if name in extras}
             self._extras[node] = {**extras, **used}
 
-    def _grow(self, node: str, amounts: ResourceQuantities) -> None:
+    def _add_free(self, node: str, amounts: ResourceQuantities) -> None:
         self._set(node, plus(self.free[node], amounts))
         self._grown.append(node)
 
-    def _cpu_place(self, node: str) -> tuple[bool, float, str]:
+    def _cpu_sort_key(self, node: str) -> tuple[bool, float, str]:
         return self._capacity[node].gpu > 0, self.free[node].cpu, node
 
     def _set(self, node: str, free: ResourceQuantities) -> None:
         del self._by_gpus[bisect_left(self._by_gpus, (self.free[node].gpu, node))]
-        del self._by_cpus[bisect_left(self._by_cpus, self._cpu_place(node))]
+        del self._by_cpus[bisect_left(self._by_cpus, self._cpu_sort_key(node))]
         if self._free_in_all is not None:
-            self._free_in_all = plus(minus(self._free_in_all, _positive(self.free[node])), _positive(free))
+            self._free_in_all = plus(minus(self._free_in_all, _clamped(self.free[node])), _clamped(free))
         self.free[node] = free
         insort(self._by_gpus, (free.gpu, node))
-        insort(self._by_cpus, self._cpu_place(node))
+        insort(self._by_cpus, self._cpu_sort_key(node))
 
     def fits(self, pod: JobPod, node: str) -> bool:
         """Return whether the node has enough free resources for the pod and meets its requirements."""
@@ -268,7 +268,7 @@ class Room:
     def free_in_all(self) -> ResourceQuantities:
         """Return the total free resources of all nodes."""
         if self._free_in_all is None:
-            self._free_in_all = summed(map(_positive, self.free.values()))
+            self._free_in_all = summed(map(_clamped, self.free.values()))
         return self._free_in_all
 
     def has_in_all(self, pods: Sequence[JobPod]) -> bool:
@@ -308,7 +308,7 @@ class Room:
         return least
 
 
-def _positive(free: ResourceQuantities) -> ResourceQuantities:
+def _clamped(free: ResourceQuantities) -> ResourceQuantities:
     """Clamp a node's free resources at 0, so that an overcommitted node counts as full."""
     return ResourceQuantities(max(0.0, free[0]), max(0.0, free[1]), max(0.0, free[2]))
 

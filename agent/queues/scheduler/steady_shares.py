@@ -56,7 +56,7 @@ def _protected_gpus(share: QueueShare, due: float) -> float:
     return kept if limit == UNLIMITED else min(kept, limit)
 
 
-class _Floor:
+class _RemainingGPUs:
     """The queues' remaining GPU allocations during a search, none of which may drop below its protected amount."""
 
     def __init__(self, steady: SteadyShares, shares: QueueShares, reclaimer: str, request: ResourceQuantities) -> None:
@@ -98,7 +98,7 @@ def search_steady(
     trial, queue = Trial(work, shares, room, options), work.job.queue
     if not steady.may_enter(shares[queue], trial.request):
         return None
-    floor = _Floor(steady, shares, queue, trial.request)
+    floor = _RemainingGPUs(steady, shares, queue, trial.request)
     turns = order.fork(floor.may_give, queue)
     while trial.nodes() is None:
         if (victim := turns.next(trial.could_use)) is None:

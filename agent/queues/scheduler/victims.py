@@ -124,7 +124,7 @@ class VictimSearch:
         allows: Callable[[Outcome], bool],
     ) -> Finding:
         pods = work.next_pods()
-        if not self._emptied.may_hold(pods):
+        if not self._capacity_without_victims.may_hold(pods):
             return Finding()
         if self.effort > 0:
             solver = Solver(self._session, self._in_order(order.fork(), piece_of), allows, _MAX_SCENARIOS)
@@ -154,7 +154,11 @@ class VictimSearch:
 
         def nodes_of(victim: Work) -> list[str]:
             nodes = dict.fromkeys(room.home(pod.node or "") for pod in victim.held)
-            return [node for node in nodes if has_room or any(self._emptied.fits(pod, node) for pod in sizes)]
+            return [
+                node
+                for node in nodes
+                if has_room or any(self._capacity_without_victims.fits(pod, node) for pod in sizes)
+            ]
 
         while left and (first := order.next(useful=lambda each: each.job.name not in seen and bool(nodes_of(each)))):
             left -= 1
@@ -180,7 +184,7 @@ class VictimSearch:
         return found
 
     @cached_property
-    def _emptied(self) -> Room:
+    def _capacity_without_victims(self) -> Room:
         """The free capacity with all preemptible pods removed. A job that does not fit here fits in no scenario."""
         return self._session.room.without(pod for work in self._evictable_jobs for pod in work.held)
 

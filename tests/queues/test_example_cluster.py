@@ -1,0 +1,18 @@
+"""Tests that the comment of examples/queues/cluster.yaml describes its contents."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+from agent.accountant.object_files import read_objects
+from agent.formats.queue_objects import decode_objects
+from agent.queues.rules.tree import build
+
+EXAMPLE = Path(__file__).parents[2] / "examples/queues/cluster.yaml"
+
+
+def test_example_comment_matches_queue_tree() -> None:
+    text = EXAMPLE.read_text()
+    tree, _ = build(decode_objects(read_objects(text, EXAMPLE.name)).queues)
+    assert tree.children == {"": ("research",), "research": ("language", "vision")}
+    assert "one department (research), two teams (vision and language)" in text.splitlines()[0]

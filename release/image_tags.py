@@ -9,6 +9,7 @@ from agent import __version__
 
 ROOT = Path(__file__).resolve().parents[1]
 EXAMPLES = ROOT / "examples" / "kubernetes"
+GUIDES = ROOT / "docs" / "guides"
 _TAG = re.compile(r"(/pinfold:|/pinfold, newTag: )\d[\w.-]*")
 
 
@@ -19,7 +20,10 @@ def retag(text: str, version: str = __version__) -> str:
 
 def files() -> list[Path]:
     """Return the files that may name the image."""
-    return [*sorted(path for path in EXAMPLES.rglob("*") if path.is_file()), ROOT / "docs/guides/migration.md"]
+    return [
+        *sorted(path for path in EXAMPLES.rglob("*") if path.is_file()),
+        *(GUIDES / name for name in ("kubernetes.md", "migration.md")),
+    ]
 
 
 if __name__ == "__main__":

@@ -121,7 +121,7 @@ class Agent:
         status: Mapping[str, Any] = {}
         while time.monotonic() < end:
             assert self.process is not None
-            assert self.process.poll() is None, f"the agent ended: {self.log()}"
+            assert self.process.poll() is None, f"the agent exited: {self.log()}"
             with contextlib.suppress(AgentError):
                 status = self.status()
                 if done(status):
@@ -170,7 +170,7 @@ class Agent:
         end = time.monotonic() + PATIENCE_SECONDS
         while not pid_file.exists():
             assert time.monotonic() < end, "the command did not start"
-            assert process.poll() is None, f"pinfold exec ended with {process.returncode}"
+            assert process.poll() is None, f"pinfold exec exited with {process.returncode}"
             time.sleep(0.02)
         return process, int(pid_file.read_text())
 

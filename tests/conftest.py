@@ -44,7 +44,7 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     selected, deselected = [], []
     for item in items:
         if item.get_closest_marker("shared") and not SHARED.is_dir():
-            item.add_marker(pytest.mark.skip(reason=f"the vectors are not there: {SHARED}"))
+            item.add_marker(pytest.mark.skip(reason=f"test vectors not found: {SHARED}"))
         if item.get_closest_marker("real") or item.get_closest_marker("shared"):
             item.add_marker(pytest.mark.long)
         wanted = config.getoption("--exhaustive") or excluded.isdisjoint(mark.name for mark in item.iter_markers())
@@ -73,7 +73,7 @@ def pytest_runtest_makereport(
 def shared_dir() -> Path:
     """The directory of the external test vectors. Skips the test if it is missing."""
     if not SHARED.is_dir():
-        pytest.skip(f"the vectors are not there: {SHARED}")
+        pytest.skip(f"test vectors not found: {SHARED}")
     return SHARED
 
 

@@ -134,7 +134,7 @@ def _agent(directory: Path, neighbours: Neighbours, cgroups: Runtime | None) -> 
     config["sources"] = {"manifests": manifests, **neighbours.config["sources"]}
     config["enforcement"] = {"backend": "none", "periodSeconds": 2.0}
     if cgroups is not None:
-        own = {"backend": "cgroup", "parent": str(cgroups.corner / "own"), "kubeletCgroupRoot": cgroups.root}
+        own = {"backend": "cgroup", "parent": str(cgroups.subtree / "own"), "kubeletCgroupRoot": cgroups.root}
         config["enforcement"] |= own
     try:
         yield agent

@@ -24,13 +24,13 @@ _ROOT = Path("/sys/fs/cgroup")
 class Runtime:
     """A simulated container runtime.
 
-    corner: its subtree, relative to the hierarchy. The kubelet's cgroupRoot is `/corner`.
+    subtree: its subtree, relative to the hierarchy. The kubelet's cgroupRoot is `/subtree`.
     """
 
-    def __init__(self, hierarchy: Hierarchy, corner: PurePosixPath) -> None:
+    def __init__(self, hierarchy: Hierarchy, subtree: PurePosixPath) -> None:
         self._hierarchy = hierarchy
-        self.corner = corner
-        self.root = f"/{corner}"
+        self.subtree = subtree
+        self.root = f"/{subtree}"
         self._containers: dict[str, tuple[PurePosixPath, str]] = {}  # pod UID -> its group, its container's id
         for qos in (QOSClass.GUARANTEED, QOSClass.BURSTABLE, QOSClass.BEST_EFFORT):
             hierarchy.create(qos_cgroup(Driver.CGROUPFS, qos, self.root))
@@ -55,7 +55,7 @@ class Runtime:
 
     def own_children(self) -> list[str]:
         """Return the cgroups that the agent has created for its own pods."""
-        own = self.corner / "own"
+        own = self.subtree / "own"
         return self._hierarchy.children(own) if self._hierarchy.exists(own) else []
 
     def drift(self, rng: random.Random) -> bool:
@@ -63,7 +63,7 @@ class Runtime:
         if not self._containers:
             return False
         group, ident = rng.choice(list(self._containers.values()))
-        cpus, mems = self._hierarchy.bounds(self.corner)
+        cpus, mems = self._hierarchy.bounds(self.subtree)
         with contextlib.suppress(AgentError):  # v1 rejects a cpuset that exceeds the parent's
             self._hierarchy.write(group, Settings(cpus=cpus, mems=mems))
             self._hierarchy.write(group / ident, Settings(cpus=cpus, mems=mems))
@@ -73,15 +73,15 @@ class Runtime:
 @contextmanager
 def runtime() -> Iterator[Runtime | None]:
     """Yield the runtime and remove its cgroups afterwards. Yield None if cgroups cannot be created."""
-    corner = PurePosixPath(f"pinfold-soak-{os.getpid()}")
+    subtree = PurePosixPath(f"pinfold-soak-{os.getpid()}")
     try:
         hierarchy = detect(_ROOT)
-        hierarchy.create(corner)
-        made = Runtime(hierarchy, corner)
+        hierarchy.create(subtree)
+        made = Runtime(hierarchy, subtree)
     except AgentError:
         yield None
         return
     try:
         yield made
     finally:
-        remove_with_tasks(hierarchy, corner)
+        remove_with_tasks(hierarchy, subtree)

@@ -100,7 +100,7 @@ def alias_bomb(link: str) -> str:
     [
         ("nodes: {}\n", [], "config.yaml:1: nodes: unknown key"),
         ("node:\n  maxPod: 1\n", [], "config.yaml:2: node.maxPod: unknown key"),
-        ("node: yes\n", [], "config.yaml:1: node: expected keys and values below it"),
+        ("node: yes\n", [], "config.yaml:1: node: expected a mapping (KEY: VALUE)"),
         ("node: {maxPods: many}\n", [], "config.yaml:1: node.maxPods"),
         (
             "node: {maxPods: 1}\nnode: {maxPods: 2}\n",
@@ -119,9 +119,9 @@ def alias_bomb(link: str) -> str:
         ("state: {directory: ''}\n", [], "config.yaml:1: state.directory"),
         ("", ["control.socket="], "flag: control.socket"),
         ("", ["podResources.clients.a.socket="], "flag: podResources.clients.a.socket"),
-        ("- a\n", [], "expected keys and values (KEY: VALUE), found a list"),
-        ("node: text\n", ["node.maxPods=1"], "flag: node.maxPods: node holds no keys"),
-        ("", ["node=5", "node.maxPods=1"], "flag: node.maxPods: node holds no keys"),
+        ("- a\n", [], "expected a mapping (KEY: VALUE), found a list"),
+        ("node: text\n", ["node.maxPods=1"], "flag: node.maxPods: node is not a mapping"),
+        ("", ["node=5", "node.maxPods=1"], "flag: node.maxPods: node is not a mapping"),
         ("", ["zork=1"], "flag: zork: unknown key"),
         ("kubeletConfig: /nonexistent/kubelet.yaml\n", [], "/nonexistent/kubelet.yaml: No such file"),
     ],
@@ -139,30 +139,38 @@ def test_invalid_configuration_is_rejected_with_its_key(tmp_path: Path, text: st
         ("cpuManagerPolcy: static\n", "unknown key", "did you mean cpuManagerPolicy?"),
         ("http: {prot: 1}\n", "http.prot: unknown key", "did you mean http.port?"),
         ("podresources: {}\n", "unknown key", "did you mean podResources?"),
-        ("zork: 1\n", "unknown key", "see docs/reference/configuration.md"),
+        ("zork: 1\n", "unknown key", "see `pinfold docs configuration`"),
         (
             "http: {port: '9557'}\n",
-            "expected a whole number, without quotes (given: '9557')",
-            "docs/reference/configuration.md",
+            "expected an integer, without quotes (given: '9557')",
+            "pinfold docs configuration",
         ),
-        ("kubeletVersion: 1.36\n", "write it in quotes (given: 1.36)", "docs/reference/configuration.md"),
-        ("control: {socket: 7}\n", "expected text; write it in quotes (given: 7)", "docs/reference/configuration.md"),
+        ("kubeletVersion: 1.36\n", "put the value in quotes (given: 1.36)", "pinfold docs configuration"),
+        (
+            "control: {socket: 7}\n",
+            "expected a string; put the value in quotes (given: 7)",
+            "pinfold docs configuration",
+        ),
         (
             "podResources: {mode: 0660}\n",
-            "expected text; write it in quotes (given: 0660)",
-            "docs/reference/configuration.md",
+            "expected a string; put the value in quotes (given: 0660)",
+            "pinfold docs configuration",
         ),
         (
             "podResources: {mode: rw}\n",
             'three octal digits in quotes, such as "0660"',
-            "docs/reference/configuration.md",
+            "pinfold docs configuration",
         ),
         (
             "featureGates: {PodLevelResources: 'yes'}\n",
             "expected true or false, without quotes",
-            "docs/reference/configuration.md",
+            "pinfold docs configuration",
         ),
-        ("http: {address: 0.0.0.0}\n", "config.yaml:1: http: address 0.0.0.0: beyond loopback certificate", "docs"),
+        (
+            "http: {address: 0.0.0.0}\n",
+            "config.yaml:1: http: address 0.0.0.0: a non-loopback address requires certificate",
+            "docs",
+        ),
         ("enforcement:\n  eviction: {}\n", "config.yaml:2: enforcement.eviction: only a kubelet's pods can be", "docs"),
     ],
 )
@@ -286,7 +294,7 @@ def test_value_from_kubelet_drop_in_has_file_and_line_as_origin(tmp_path: Path) 
 
 def test_empty_kubelet_config_is_rejected(tmp_path: Path) -> None:
     (tmp_path / "kubelet.yaml").write_text("# nothing\n")
-    with pytest.raises(ConfigError, match=r"kubelet\.yaml: is empty"):
+    with pytest.raises(ConfigError, match=r"kubelet\.yaml: file is empty"):
         loaded(tmp_path, f"kubeletConfig: {tmp_path / 'kubelet.yaml'}\n")
 
 
@@ -294,9 +302,9 @@ def test_warns_about_files_and_keys_without_effect(tmp_path: Path) -> None:
     kubelet = tmp_path / "kubelet.yaml"
     kubelet.write_text(KUBELET + "cpuManagerPolcy: static\nmaxPods: 10\n")
     found = loaded(tmp_path, "", x=f"kubeletConfig: {kubelet}\n")
-    assert f"{tmp_path / 'config.yaml'}: is empty" in found.warnings[0]
+    assert f"{tmp_path / 'config.yaml'}: file is empty" in found.warnings[0]
     assert found.warnings[-1] == f"{kubelet}:3: cpuManagerPolcy has no effect, did you mean cpuManagerPolicy?"
-    with pytest.raises(ConfigError, match="is a kubelet's configuration") as refused:
+    with pytest.raises(ConfigError, match="this is a kubelet config") as refused:
         loaded(tmp_path, KUBELET)
     assert "kubeletConfig: " in refused.value.hint
 
@@ -304,4 +312,4 @@ def test_warns_about_files_and_keys_without_effect(tmp_path: Path) -> None:
 def test_dotted_key_gets_a_hint_about_nesting(tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match="unknown key") as refused:
         loaded(tmp_path, "http.port: 9300\n")
-    assert refused.value.hint == "write http: and below it, indented, port:"
+    assert refused.value.hint == "use nested YAML keys: write `http:`, then `port:` indented on the next line"

@@ -70,7 +70,7 @@ def test_fails_if_the_runtime_is_unreachable(tmp_path: Path) -> None:
 
 def test_reports_a_detected_but_unconfigured_runtime() -> None:
     (finding,) = doctor.runtime("", "/run/containerd/containerd.sock")
-    assert (finding.level, finding.text) == (OK, "not configured; here is /run/containerd/containerd.sock")
+    assert (finding.level, finding.text) == (OK, "not configured; detected /run/containerd/containerd.sock")
 
 
 @pytest.mark.parametrize(

@@ -172,7 +172,7 @@ def test_unresponsive_runtime_times_out(runtime: FakeRuntime, tmp_path: Path, mo
     plugin = NRIClient(tmp_path / "nri.sock", recorder)
     plugin.start()
     runtime.accept()
-    assert "no answer within 0.2 s" in str(recorder.next()[1])
+    assert "timed out after 0.2 s" in str(recorder.next()[1])
     plugin.stop()
 
 
@@ -184,7 +184,7 @@ def test_incomplete_message_times_out(
     runtime.send_bytes(bytes(2))
     assert runtime.plugin_has_gone()
     recorder.next_of("listed")
-    assert "no answer within 0.2 s" in str(recorder.next_of("disconnected"))
+    assert "timed out after 0.2 s" in str(recorder.next_of("disconnected"))
 
 
 def test_a_message_with_a_million_variables_is_read(runtime: FakeRuntime, recorder: Recorder) -> None:
@@ -215,9 +215,9 @@ def test_missing_socket_hint_explains_how_to_enable_nri(tmp_path: Path) -> None:
     with socket.socket(socket.AF_UNIX) as listener:
         listener.bind(str(tmp_path / "left.sock"))
     left = check_socket(tmp_path / "left.sock")
-    assert "no runtime listens there" in str(left)
+    assert "connection refused" in str(left)
     (tmp_path / "file").touch()
-    assert "no runtime listens there" in str(check_socket(tmp_path / "file"))
+    assert "connection refused" in str(check_socket(tmp_path / "file"))
 
 
 def test_check_passes_for_a_listening_socket(runtime: FakeRuntime) -> None:

@@ -37,15 +37,15 @@ def reachable(path: Path) -> bool:
 def find_units(root: Path, pattern: str) -> Iterator[Unit]:
     """Yield the services whose names match a glob pattern, sorted by name."""
     names: set[str] = set()
-    for folder in _UNIT_DIRECTORIES:
+    for unit_dir in _UNIT_DIRECTORIES:
         with suppress(OSError):
-            names.update(path.name for path in (root / folder).glob(pattern))
+            names.update(path.name for path in (root / unit_dir).glob(pattern))
     yield from filter(None, (read_unit(root, name) for name in sorted(names)))
 
 
 def is_enabled(root: Path, unit: str) -> bool:
     """Return whether a target wants or requires the unit."""
-    links = (root / folder for folder in _UNIT_DIRECTORIES)
+    links = (root / unit_dir for unit_dir in _UNIT_DIRECTORIES)
     wanted = (each for path in links for kind in ("wants", "requires") for each in path.glob(f"*.{kind}"))
     return any(os.path.lexists(directory / unit) for directory in wanted)
 
@@ -75,14 +75,14 @@ def read_unit(root: Path, unit: str) -> Unit | None:
 
 def _unit_files(root: Path, unit: str) -> Iterator[Path]:
     """Yield the unit file and its drop-ins, in the order in which systemd applies them."""
-    folders = [root / folder for folder in _UNIT_DIRECTORIES]
-    main = next((path for folder in folders if reachable(path := folder / unit)), None)
+    unit_dirs = [root / unit_dir for unit_dir in _UNIT_DIRECTORIES]
+    main = next((path for unit_dir in unit_dirs if reachable(path := unit_dir / unit)), None)
     if main is None:
         return
     yield main
     drop_ins: dict[str, Path] = {}
-    for folder in folders:
-        for path in (folder / f"{unit}.d").glob("*.conf"):
+    for unit_dir in unit_dirs:
+        for path in (unit_dir / f"{unit}.d").glob("*.conf"):
             drop_ins.setdefault(path.name, path)
     yield from (drop_ins[name] for name in sorted(drop_ins))
 

@@ -98,7 +98,7 @@ class SystemdBus:
         return any(path.is_socket() for path in self._sockets)
 
     def retry_now(self) -> None:
-        """End the pause after a timeout, for a request that an administrator waits for."""
+        """Cancel the backoff after a timeout, so that an administrator's request is tried immediately."""
         self._backoff = None
 
     def version(self) -> int:

@@ -51,7 +51,7 @@ def replace_file(
     """Replace a file atomically: write a temporary file, then rename it. Raises OSError; the old file is then unchanged.
 
     sync: flush the content before the rename. The rename itself is durable only after `sync_directory`.
-    temporary: overwritten if it is a regular file. By default a hidden file beside `path`, which is always recreated.
+    temporary: overwritten if it is a regular file. By default a hidden file next to `path`, which is always recreated.
     """
     new = temporary or path.with_name(f".{path.name}.new")
     if temporary is None and files.exists(new):

@@ -185,7 +185,7 @@ def test_pinfold_settings_override_kubelet_settings(host):
 )
 def test_file_without_kubelet_config_keys_is_rejected(host, content):
     host.config["kubeletConfig"] = str(host.put("/other.yaml", json.dumps(content)))
-    with pytest.raises(ConfigError, match="is not a KubeletConfiguration"):
+    with pytest.raises(ConfigError, match="not a KubeletConfiguration"):
         load(host.file())
 
 

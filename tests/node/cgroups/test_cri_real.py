@@ -168,7 +168,7 @@ def test_unwritable_pod_cgroup_is_reported_with_a_hint(node: Node) -> None:
     group = node.group(made)
     writer.write(group, Settings(cpus=CPUSet.parse("1")))
     assert node.affinities(made) == {"1"}
-    with pytest.raises(CgroupPermissionError, match="containers start on every CPU") as refused:
+    with pytest.raises(CgroupPermissionError, match="containers start on all CPUs") as refused:
         writer.write(group.parent, Settings(cpus=CPUSet.parse("1")))
     assert "enforcement.containersOnly" in refused.value.hint
 

@@ -31,7 +31,7 @@ DB, WEB, JOB = ContainerCgroup("e", "db"), ContainerCgroup("s", "web"), Containe
 
 
 @dataclass
-class Corner:
+class Subtree:
     """A private cgroup subtree with `all` CPUs, of which `last` is allocated exclusively and `rest` is shared."""
 
     hierarchy: Hierarchy
@@ -67,12 +67,12 @@ class Corner:
 
 
 @pytest.fixture
-def corner() -> Iterator[Corner]:
+def subtree() -> Iterator[Subtree]:
     with real_parent(frozenset({"cpuset", "cpu"})) as (hierarchy, parent):
         cpus = need_cpus(2, hierarchy)
         groups = ExecCgroups(hierarchy, parent)
         enforcer = CgroupEnforcer(hierarchy, groups.find, time.monotonic)
-        yield Corner(hierarchy, parent, groups, enforcer, cpus, CPUSet.of(list(cpus)[-1:]))
+        yield Subtree(hierarchy, parent, groups, enforcer, cpus, CPUSet.of(list(cpus)[-1:]))
 
 
 def allowed(*pids: int) -> list[str]:
@@ -80,149 +80,149 @@ def allowed(*pids: int) -> list[str]:
     return [str(affinity(pid)) for pid in pids]
 
 
-def test_shared_processes_are_moved_off_exclusive_cpus_and_back(corner: Corner) -> None:
-    every, rest, last = str(corner.all), str(corner.rest), str(corner.last)
-    with corner.running(WEB, corner.shared) as web, corner.running(JOB, corner.shared) as job:
+def test_shared_processes_are_moved_off_exclusive_cpus_and_back(subtree: Subtree) -> None:
+    every, rest, last = str(subtree.all), str(subtree.rest), str(subtree.last)
+    with subtree.running(WEB, subtree.shared) as web, subtree.running(JOB, subtree.shared) as job:
         assert allowed(web, job) == [every, every]
-        applied = corner.apply(corner.granted)
+        applied = subtree.apply(subtree.granted)
         assert applied.failed == {}
         assert allowed(web, job) == [rest, rest]
-        with corner.running(DB, corner.granted) as db:
+        with subtree.running(DB, subtree.granted) as db:
             assert allowed(web, job, db) == [rest, rest, last]
-            assert corner.apply(corner.granted) == Applied()
-        corner.apply(corner.shared)
+            assert subtree.apply(subtree.granted) == Applied()
+        subtree.apply(subtree.shared)
         assert allowed(web, job) == [every, every]
 
 
-def test_running_container_gets_its_exclusive_cpus_after_the_others_have_left_them(corner: Corner) -> None:
-    with corner.running(WEB, corner.shared) as web, corner.running(DB, corner.shared) as db:
-        applied = corner.apply(corner.granted)
-        assert allowed(web, db) == [str(corner.rest), str(corner.last)]
+def test_running_container_gets_its_exclusive_cpus_after_the_others_have_left_them(subtree: Subtree) -> None:
+    with subtree.running(WEB, subtree.shared) as web, subtree.running(DB, subtree.shared) as db:
+        applied = subtree.apply(subtree.granted)
+        assert allowed(web, db) == [str(subtree.rest), str(subtree.last)]
         assert 0 < applied.gap_seconds <= applied.seconds
 
 
-def test_restarted_agent_finds_running_containers_and_changes_nothing(corner: Corner) -> None:
-    with corner.running(WEB, corner.granted) as web, corner.running(DB, corner.granted) as db:
-        corner.apply(corner.granted)
-        again = ExecCgroups(corner.hierarchy, corner.parent)
+def test_restarted_agent_finds_running_containers_and_changes_nothing(subtree: Subtree) -> None:
+    with subtree.running(WEB, subtree.granted) as web, subtree.running(DB, subtree.granted) as db:
+        subtree.apply(subtree.granted)
+        again = ExecCgroups(subtree.hierarchy, subtree.parent)
         again.open()
-        enforcer = CgroupEnforcer(corner.hierarchy, again.find, time.monotonic)
+        enforcer = CgroupEnforcer(subtree.hierarchy, again.find, time.monotonic)
         seen = enforcer.observe()
-        assert pins(corner.granted, {}, seen.groups, CgroupOptions()).pins == ()
+        assert pins(subtree.granted, {}, seen.groups, CgroupOptions()).pins == ()
         assert again.processes(DB) == (db,)
         assert again.processes(WEB) == (web,)
-        assert allowed(web, db) == [str(corner.rest), str(corner.last)]
+        assert allowed(web, db) == [str(subtree.rest), str(subtree.last)]
 
 
-def test_external_cpuset_change_is_detected_as_drift_and_repaired(corner: Corner) -> None:
-    with corner.running(WEB, corner.shared) as web, corner.running(DB, corner.granted):
-        corner.apply(corner.granted)
-        corner.hierarchy.write(corner.groups.group(WEB).parent, Settings(cpus=corner.all))
-        corner.hierarchy.write(corner.groups.group(WEB), Settings(cpus=corner.all))
-        assert allowed(web) == [str(corner.all)]
-        drift = corner.enforcer.observe().drift
+def test_external_cpuset_change_is_detected_as_drift_and_repaired(subtree: Subtree) -> None:
+    with subtree.running(WEB, subtree.shared) as web, subtree.running(DB, subtree.granted):
+        subtree.apply(subtree.granted)
+        subtree.hierarchy.write(subtree.groups.group(WEB).parent, Settings(cpus=subtree.all))
+        subtree.hierarchy.write(subtree.groups.group(WEB), Settings(cpus=subtree.all))
+        assert allowed(web) == [str(subtree.all)]
+        drift = subtree.enforcer.observe().drift
         assert {str(each.key): (each.written, each.found) for each in drift} == {
-            "pod s": (str(corner.rest), str(corner.all)),
-            "pod s container web": (str(corner.rest), str(corner.all)),
+            "pod s": (str(subtree.rest), str(subtree.all)),
+            "pod s container web": (str(subtree.rest), str(subtree.all)),
         }
-        applied = corner.apply(corner.granted)
-        assert allowed(web) == [str(corner.rest)]
+        applied = subtree.apply(subtree.granted)
+        assert allowed(web) == [str(subtree.rest)]
         assert applied.gap_seconds > 0
 
 
-def test_container_that_starts_before_the_next_scan_stays_off_exclusive_cpus(corner: Corner) -> None:
-    corner.groups.prepare(WEB, Settings(cpus=corner.rest), Settings())
+def test_container_that_starts_before_the_next_scan_stays_off_exclusive_cpus(subtree: Subtree) -> None:
+    subtree.groups.prepare(WEB, Settings(cpus=subtree.rest), Settings())
     with sleeper() as pid:
-        join(corner.hierarchy, corner.groups.group(WEB), pid)
-        assert allowed(pid) == [str(corner.rest)]
+        join(subtree.hierarchy, subtree.groups.group(WEB), pid)
+        assert allowed(pid) == [str(subtree.rest)]
 
 
-def test_foreign_processes_on_exclusive_cpus_are_found(corner: Corner) -> None:
-    with corner.running(DB, corner.granted) as db, corner.running(WEB, corner.granted) as web, sleeper() as foreign:
-        found = {each.pid for each in foreign_processes(corner.last, {db})}
+def test_foreign_processes_on_exclusive_cpus_are_found(subtree: Subtree) -> None:
+    with subtree.running(DB, subtree.granted) as db, subtree.running(WEB, subtree.granted) as web, sleeper() as foreign:
+        found = {each.pid for each in foreign_processes(subtree.last, {db})}
         assert foreign in found
         assert not found & {db, web}
 
 
-def test_parent_without_the_cpus_is_reported_for_every_affected_cgroup(corner: Corner) -> None:
-    with corner.running(WEB, corner.granted):
-        corner.hierarchy.write(corner.parent, Settings(cpus=corner.rest))
-        assert corner.hierarchy.bounds(corner.parent)[0] == corner.rest
-        failed = corner.apply(corner.shared).failed
+def test_parent_without_the_cpus_is_reported_for_every_affected_cgroup(subtree: Subtree) -> None:
+    with subtree.running(WEB, subtree.granted):
+        subtree.hierarchy.write(subtree.parent, Settings(cpus=subtree.rest))
+        assert subtree.hierarchy.bounds(subtree.parent)[0] == subtree.rest
+        failed = subtree.apply(subtree.shared).failed
         assert set(failed) == {PodCgroup("s"), WEB}
-        assert all(str(corner.rest) in str(error) and error.hint for error in failed.values())
-        corner.groups.open()
-        assert corner.apply(corner.shared).failed == {}
+        assert all(str(subtree.rest) in str(error) and error.hint for error in failed.values())
+        subtree.groups.open()
+        assert subtree.apply(subtree.shared).failed == {}
 
 
-def kubepods(corner: Corner) -> tuple[Callable[[], Mapping[CgroupKey, PurePosixPath]], PurePosixPath]:
+def kubepods(subtree: Subtree) -> tuple[Callable[[], Mapping[CgroupKey, PurePosixPath]], PurePosixPath]:
     """Create the cgroups of a kubelet with the cgroupfs driver and containerd. On v1, the pause container has its own cpuset."""
-    root = f"/{corner.parent}"
+    root = f"/{subtree.parent}"
     ids = {"a" * 64: DB, "b" * 64: WEB}
     one, two = (
         pod_cgroup(Driver.CGROUPFS, QOSClass.GUARANTEED, "e", root),
         pod_cgroup(Driver.CGROUPFS, QOSClass.BURSTABLE, "s", root),
     )
     for group in (one / ("a" * 64), one / ("f" * 64), two / ("b" * 64), two / ("e" * 64)):
-        corner.hierarchy.create(group)
-    top = locate_kubepods(corner.hierarchy, root)
+        subtree.hierarchy.create(group)
+    top = locate_kubepods(subtree.hierarchy, root)
     assert top == Kubepods.below(Driver.CGROUPFS, root)
-    return lambda: find_kubepods(corner.hierarchy, top, ids), two
+    return lambda: find_kubepods(subtree.hierarchy, top, ids), two
 
 
-def test_kubelet_cgroups_shrink_together_with_their_pause_containers(corner: Corner) -> None:
-    find, burstable = kubepods(corner)
-    enforcer = CgroupEnforcer(corner.hierarchy, find, time.monotonic)
+def test_kubelet_cgroups_shrink_together_with_their_pause_containers(subtree: Subtree) -> None:
+    find, burstable = kubepods(subtree)
+    enforcer = CgroupEnforcer(subtree.hierarchy, find, time.monotonic)
     with sleeper() as pause:
-        join(corner.hierarchy, burstable / ("e" * 64), pause)
-        applied = enforcer.apply(pins(corner.granted, {}, enforcer.observe().groups, CgroupOptions()))
+        join(subtree.hierarchy, burstable / ("e" * 64), pause)
+        applied = enforcer.apply(pins(subtree.granted, {}, enforcer.observe().groups, CgroupOptions()))
         assert applied.failed == {}
-        assert allowed(pause) == [str(corner.rest)]
+        assert allowed(pause) == [str(subtree.rest)]
     sets = {key: str(seen.effective) for key, seen in enforcer.observe().groups.items()}
     assert sets == {
-        QOSCgroup(QOSClass.BURSTABLE): str(corner.rest),
-        PodCgroup("e"): str(corner.all),
-        replace(DB, instance="a" * 64): str(corner.last),
-        PodCgroup("s"): str(corner.rest),
-        replace(WEB, instance="b" * 64): str(corner.rest),
+        QOSCgroup(QOSClass.BURSTABLE): str(subtree.rest),
+        PodCgroup("e"): str(subtree.all),
+        replace(DB, instance="a" * 64): str(subtree.last),
+        PodCgroup("s"): str(subtree.rest),
+        replace(WEB, instance="b" * 64): str(subtree.rest),
     }
 
 
-def test_a_restarted_container_keeps_its_cpus_whatever_the_order_of_stop_and_start(corner: Corner) -> None:
-    root = f"/{corner.parent}"
+def test_a_restarted_container_keeps_its_cpus_whatever_the_order_of_stop_and_start(subtree: Subtree) -> None:
+    root = f"/{subtree.parent}"
     ids: dict[str, ContainerCgroup] = {}
     pod = pod_cgroup(Driver.CGROUPFS, QOSClass.GUARANTEED, "e", root)
     enforcer = CgroupEnforcer(
-        corner.hierarchy,
-        lambda: find_kubepods(corner.hierarchy, Kubepods.below(Driver.CGROUPFS, root), ids),
+        subtree.hierarchy,
+        lambda: find_kubepods(subtree.hierarchy, Kubepods.below(Driver.CGROUPFS, root), ids),
         time.monotonic,
     )
     first, second = pod / ("1" * 64), pod / ("2" * 64)
 
     def start(group: PurePosixPath) -> None:
-        corner.hierarchy.create(group)
+        subtree.hierarchy.create(group)
         ids[group.name] = DB
-        enforcer.apply(pins(corner.granted, {}, enforcer.observe().groups, CgroupOptions()))
+        enforcer.apply(pins(subtree.granted, {}, enforcer.observe().groups, CgroupOptions()))
 
     start(first)
-    assert corner.hierarchy.observe(first).cpus == corner.last
+    assert subtree.hierarchy.observe(first).cpus == subtree.last
     start(second)  # before the first is gone
-    assert corner.hierarchy.observe(first).cpus == corner.hierarchy.observe(second).cpus == corner.last
-    corner.hierarchy.remove(first)
-    assert corner.hierarchy.observe(second).cpus == corner.last
-    corner.hierarchy.remove(second)
+    assert subtree.hierarchy.observe(first).cpus == subtree.hierarchy.observe(second).cpus == subtree.last
+    subtree.hierarchy.remove(first)
+    assert subtree.hierarchy.observe(second).cpus == subtree.last
+    subtree.hierarchy.remove(second)
     start(second)  # after
-    assert corner.hierarchy.observe(second).cpus == corner.last
+    assert subtree.hierarchy.observe(second).cpus == subtree.last
     assert enforcer.observe().drift == ()
 
 
-def test_quotas_of_a_pod_are_lifted_parent_first_and_tightened_child_first(corner: Corner) -> None:
-    pod = corner.groups.group(DB).parent
-    if "cpu" not in corner.hierarchy.controllers:
+def test_quotas_of_a_pod_are_lifted_parent_first_and_tightened_child_first(subtree: Subtree) -> None:
+    pod = subtree.groups.group(DB).parent
+    if "cpu" not in subtree.hierarchy.controllers:
         pytest.skip("no cpu controller here")
-    corner.groups.prepare(DB, Settings(quota_us=100_000), Settings(quota_us=50_000))
-    with pytest.raises(CgroupError) if corner.hierarchy.version == 1 else contextlib.nullcontext():
-        corner.hierarchy.write(corner.groups.group(DB), Settings(quota_us=150_000))
-    corner.hierarchy.write(pod, Settings(quota_us=200_000))
-    corner.hierarchy.write(corner.groups.group(DB), Settings(quota_us=150_000))
-    assert corner.hierarchy.observe(corner.groups.group(DB)).quota_us == 150_000
+    subtree.groups.prepare(DB, Settings(quota_us=100_000), Settings(quota_us=50_000))
+    with pytest.raises(CgroupError) if subtree.hierarchy.version == 1 else contextlib.nullcontext():
+        subtree.hierarchy.write(subtree.groups.group(DB), Settings(quota_us=150_000))
+    subtree.hierarchy.write(pod, Settings(quota_us=200_000))
+    subtree.hierarchy.write(subtree.groups.group(DB), Settings(quota_us=150_000))
+    assert subtree.hierarchy.observe(subtree.groups.group(DB)).quota_us == 150_000

@@ -234,7 +234,7 @@ def test_a_cgroup_removed_before_the_command_joins_is_an_error_and_nothing_runs(
     node.groups.prepare = prepare_and_remove  # type: ignore[method-assign]
     ran = node.run("echo", "ran")
     assert (ran.returncode, ran.stdout) == (3, "")
-    assert "the cgroup is gone" in ran.stderr
+    assert "the cgroup no longer exists" in ran.stderr
 
 
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM, signal.SIGKILL])

@@ -55,7 +55,7 @@ def test_only_requested_controllers_are_used(tmp_path: Path) -> None:
 
 
 def test_missing_cpuset_controller_is_an_error_with_a_hint(tmp_path: Path) -> None:
-    with pytest.raises(NoControllerError, match="no cgroup hierarchy here has the cpuset controller") as caught:
+    with pytest.raises(NoControllerError, match="no cgroup hierarchy has the cpuset controller") as caught:
         detect(tree(tmp_path, "memory/memory.limit_in_bytes=1"))
     assert "boot with it enabled" in caught.value.hint
     with pytest.raises(CgroupError, match="absent"):

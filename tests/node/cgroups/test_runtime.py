@@ -25,12 +25,12 @@ def test_unresponsive_runtime_blocks_the_caller_only_once(tmp_path):
         calls = BoundedCalls(0.1)
         with closing(CRIClient(str(path), timeout_seconds=60, calls=calls)) as client:
             for _ in range(50):
-                with pytest.raises(RuntimeCallError, match="not answered yet"):
+                with pytest.raises(RuntimeCallError, match="timed out waiting for the runtime"):
                     client.version()
             assert calls.late == 1
 
 
-class Refusing:
+class RejectingRuntime:
     """A runtime that rejects every container update."""
 
     def update(self, container_id, resources):
@@ -46,13 +46,13 @@ def test_rejected_update_of_an_exited_container_is_not_a_failure(tmp_path, alive
     if alive:
         kernel.alive.add(7)
         kernel.write(kernel.root / group / "cgroup.procs", "7")
-    runtime: Any = Refusing()
+    runtime: Any = RejectingRuntime()
     with pytest.raises(error) as raised:
         RuntimeWriter(hierarchy, runtime).write(group, Settings(cpus=CPUSet.parse("1")))
     assert type(raised.value) is error
 
 
-class Starting:
+class StartingRuntime:
     """A runtime that is starting the container: the first update changes its configuration but not its cgroup."""
 
     def __init__(self, hierarchy, group):
@@ -69,13 +69,13 @@ def test_update_lost_during_container_start_is_retried_immediately(tmp_path):
     hierarchy = detect(kernel.root, kernel)
     group = pod_cgroup(Driver.CGROUPFS, QOSClass.GUARANTEED, "uid") / ("a" * 64)
     hierarchy.create(group)
-    runtime: Any = Starting(hierarchy, group)
+    runtime: Any = StartingRuntime(hierarchy, group)
     RuntimeWriter(hierarchy, runtime).write(group, Settings(cpus=CPUSet.parse("1")))
     assert runtime.updates == ["1", "1"]
     assert hierarchy.observe(group).effective == CPUSet.parse("1")
 
 
-class Remembering:
+class StoringRuntime:
     """A runtime that stores the last cpuset that it received."""
 
     def __init__(self, **cpus):
@@ -93,7 +93,7 @@ class Remembering:
 
 
 def test_stale_cpuset_stored_in_the_runtime_is_updated():
-    runtime: Any = Remembering(a="0-3", b="0", c="")
+    runtime: Any = StoringRuntime(a="0-3", b="0", c="")
     pod = pod_cgroup(Driver.CGROUPFS, QOSClass.BURSTABLE, "uid")
 
     def hold(cpus):
@@ -116,7 +116,7 @@ def test_stale_cpuset_stored_in_the_runtime_is_updated():
 
 
 def test_hand_back_replaces_the_cpuset_stored_in_the_runtime():
-    runtime: Any = Remembering(a="0", b="0-3", c="")
+    runtime: Any = StoringRuntime(a="0", b="0-3", c="")
     for name in "abc":
         RememberedSets(runtime).replace(name * 64, CPUSet.parse("0-3"))
     assert runtime.updates == [("a", "0-3")]

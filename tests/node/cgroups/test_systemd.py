@@ -82,7 +82,7 @@ def test_error_contains_unit_reason_and_hint(manager: ScriptedManager, name: str
     with manager.listening(), pytest.raises(SystemdError) as caught:
         SystemdBus(manager.root).stop(SLICE)
     assert type(caught.value) is kind
-    assert str(caught.value) == f"{SLICE}: systemd refused to StopUnit: because of this"
+    assert str(caught.value) == f"{SLICE}: systemd rejected StopUnit: because of this"
     assert caught.value.hint
 
 
@@ -92,11 +92,13 @@ def test_backs_off_after_systemd_times_out(manager: ScriptedManager) -> None:
     manager.mute = True
     with manager.listening():
         with pytest.raises(
-            SystemdUnreachableError, match=r"kubepods-burstable.slice: systemd did not StopUnit: no answer"
+            SystemdUnreachableError, match=r"kubepods-burstable.slice: systemd call StopUnit failed: timed out"
         ):
             bus.stop(SLICE)
         manager.mute = False
-        with pytest.raises(SystemdUnreachableError, match=r"is not asked to StopUnit yet: no answer within 0.2 s"):
+        with pytest.raises(
+            SystemdUnreachableError, match=r"call StopUnit skipped after a recent failure: timed out after 0.2 s"
+        ):
             bus.stop(SLICE)
         assert len(manager.calls) == 1
         now[0] += 31
@@ -130,10 +132,10 @@ def versioned(version: str, top: str = "") -> Any:
     [
         (nothing, True, False, "systemd 252"),
         (versioned("244~rc1"), True, False, "systemd 244"),
-        (versioned("243 (243.7)"), False, True, "systemd 243 has no AllowedCPUs yet, 244 has"),
-        (versioned("devel"), False, True, "systemd 0 has no AllowedCPUs yet, 244 has"),
+        (versioned("243 (243.7)"), False, True, "systemd 243 does not support AllowedCPUs, which requires 244"),
+        (versioned("devel"), False, True, "systemd 0 does not support AllowedCPUs, which requires 244"),
         (versioned("252", "/docker/ab"), False, True, "systemd's own cgroup is /docker/ab"),
-        (refuse("org.freedesktop.DBus.Error.AccessDenied", "no"), False, True, "systemd refused to Get: no"),
+        (refuse("org.freedesktop.DBus.Error.AccessDenied", "no"), False, True, "systemd rejected Get: no"),
     ],
 )
 def test_systemd_is_used_only_if_it_supports_cpusets(
@@ -158,7 +160,7 @@ def test_warns_if_the_systemd_socket_is_not_mounted(manager: ScriptedManager) ->
 def test_writes_directly_without_systemd_or_cgroup_v2(manager: ScriptedManager) -> None:
     kernel = ScriptedV2(manager.root / "cgroup")
     hierarchy = detect(kernel.root, kernel)
-    assert find_manager(hierarchy, kernel.root, SystemdBus(manager.root)).text == "systemd does not run here"
+    assert find_manager(hierarchy, kernel.root, SystemdBus(manager.root)).text == "systemd is not running"
     with manager.listening():
         found = find_manager(hierarchy, kernel.root.parent, SystemdBus(manager.root))
     assert (found.bus, found.odd) == (None, False)

@@ -33,7 +33,7 @@ NARROW = Settings(cpus=CPUSet.parse("0-2"))
 MAIN = ContainerCgroup("u-1", "main")
 
 
-class Corner:
+class Subtree:
     """A fake systemd that applies properties to the simulated kernel.
 
     lost: the properties that it accepts but does not apply.
@@ -95,108 +95,108 @@ class Corner:
 
 
 @pytest.fixture
-def corner(tmp_path: Path) -> Iterator[Corner]:
-    made = Corner(tmp_path)
+def subtree(tmp_path: Path) -> Iterator[Subtree]:
+    made = Subtree(tmp_path)
     for group in (QOS, PLAIN):
         made.hierarchy.create(group)
     with made.manager.listening():
         yield made
 
 
-def test_slice_is_written_only_through_systemd(corner: Corner) -> None:
-    corner.writer.write(QOS, NARROW)
-    assert (corner.asked, corner.says(QOS)) == (["SetUnitProperties"], "0-2")
-    assert [name for name, _ in corner.kernel.writes if "kubepods-burstable.slice/cpuset" in name] == [
+def test_slice_is_written_only_through_systemd(subtree: Subtree) -> None:
+    subtree.writer.write(QOS, NARROW)
+    assert (subtree.asked, subtree.says(QOS)) == (["SetUnitProperties"], "0-2")
+    assert [name for name, _ in subtree.kernel.writes if "kubepods-burstable.slice/cpuset" in name] == [
         f"{QOS}/cpuset.cpus"
     ]
-    assert corner.writer.problems() == ()
+    assert subtree.writer.problems() == ()
 
 
-def test_cgroup_without_a_unit_is_written_directly(corner: Corner) -> None:
-    corner.writer.write(PLAIN, NARROW)
-    corner.writer.hold({PLAIN: NARROW})
-    assert (corner.asked, corner.says(PLAIN)) == ([], "0-2")
+def test_cgroup_without_a_unit_is_written_directly(subtree: Subtree) -> None:
+    subtree.writer.write(PLAIN, NARROW)
+    subtree.writer.hold({PLAIN: NARROW})
+    assert (subtree.asked, subtree.says(PLAIN)) == ([], "0-2")
 
 
-def test_setting_rejected_by_systemd_is_written_directly_and_reported(corner: Corner) -> None:
-    corner.refuses = "no such unit here"
-    corner.writer.write(QOS, NARROW)
-    assert corner.says(QOS) == "0-2"
-    (problem,) = corner.writer.problems()
-    assert problem.startswith("1 cgroups are written past systemd")
-    assert "kubepods-burstable.slice: systemd refused to SetUnitProperties: no such unit here" in problem
+def test_setting_rejected_by_systemd_is_written_directly_and_reported(subtree: Subtree) -> None:
+    subtree.refuses = "no such unit here"
+    subtree.writer.write(QOS, NARROW)
+    assert subtree.says(QOS) == "0-2"
+    (problem,) = subtree.writer.problems()
+    assert problem.startswith("1 cgroup was written directly, bypassing systemd")
+    assert "kubepods-burstable.slice: systemd rejected SetUnitProperties: no such unit here" in problem
 
 
-def test_setting_that_systemd_does_not_apply_is_written_directly_and_reported(corner: Corner) -> None:
-    corner.lost = {"AllowedCPUs"}
-    corner.writer.write(QOS, Settings(cpus=CPUSet.parse("0-2"), mems=1))
-    assert (corner.says(QOS), corner.says(QOS, "cpuset.mems")) == ("0-2", "0")
-    assert "systemd took AllowedCPUs, and the cgroup does not say so" in corner.writer.problems()[0]
+def test_setting_that_systemd_does_not_apply_is_written_directly_and_reported(subtree: Subtree) -> None:
+    subtree.lost = {"AllowedCPUs"}
+    subtree.writer.write(QOS, Settings(cpus=CPUSet.parse("0-2"), mems=1))
+    assert (subtree.says(QOS), subtree.says(QOS, "cpuset.mems")) == ("0-2", "0")
+    assert "systemd accepted AllowedCPUs, but the cgroup has a different value" in subtree.writer.problems()[0]
 
 
-def test_ineffective_cpuset_is_attributed_to_the_parent_not_systemd(corner: Corner) -> None:
-    corner.kernel.write(corner.kernel.root / QOS.parent / "cpuset.cpus", "4-7")
+def test_ineffective_cpuset_is_attributed_to_the_parent_not_systemd(subtree: Subtree) -> None:
+    subtree.kernel.write(subtree.kernel.root / QOS.parent / "cpuset.cpus", "4-7")
     with pytest.raises(NotEffectiveError):
-        corner.writer.write(QOS, Settings(cpus=CPUSet.parse("3-4")))
-    assert corner.says(QOS) == "3-4"
-    assert corner.writer.problems() == ()
+        subtree.writer.write(QOS, Settings(cpus=CPUSet.parse("3-4")))
+    assert subtree.says(QOS) == "3-4"
+    assert subtree.writer.problems() == ()
 
 
 @pytest.mark.parametrize("lost", [set(), {"AllowedCPUs", "AllowedMemoryNodes"}])
-def test_release_clears_the_cpuset_properties_of_units(corner: Corner, lost: set[str]) -> None:
+def test_release_clears_the_cpuset_properties_of_units(subtree: Subtree, lost: set[str]) -> None:
     everything = CPUSet.parse("0-7")
-    corner.writer.write(QOS, Settings(cpus=everything, mems=1))
-    corner.lost = lost
-    corner.writer.forget(everything)
-    assert dict(corner.manager.calls[-1][1][2])["AllowedCPUs"] == ("ay", b"")
-    assert corner.hierarchy.observe(QOS).effective == everything
-    asked = len(corner.asked)
-    corner.writer.forget(everything)
-    assert len(corner.asked) == asked
+    subtree.writer.write(QOS, Settings(cpus=everything, mems=1))
+    subtree.lost = lost
+    subtree.writer.forget(everything)
+    assert dict(subtree.manager.calls[-1][1][2])["AllowedCPUs"] == ("ay", b"")
+    assert subtree.hierarchy.observe(QOS).effective == everything
+    asked = len(subtree.asked)
+    subtree.writer.forget(everything)
+    assert len(subtree.asked) == asked
 
 
-def test_release_also_clears_properties_set_by_an_earlier_process(corner: Corner) -> None:
-    corner.writer.forget(CPUSet.parse("0-7"), [QOS])
-    assert dict(corner.manager.calls[-1][1][2])["AllowedCPUs"] == ("ay", b"")
+def test_release_also_clears_properties_set_by_an_earlier_process(subtree: Subtree) -> None:
+    subtree.writer.forget(CPUSet.parse("0-7"), [QOS])
+    assert dict(subtree.manager.calls[-1][1][2])["AllowedCPUs"] == ("ay", b"")
 
 
-def test_a_quota_finer_than_a_percent_is_rounded_for_systemd_and_exact_in_the_file(corner: Corner) -> None:
-    corner.writer.write(QOS, Settings(quota_us=12_500))
-    assert corner.says(QOS, "cpu.max") == "12500 100000"
-    corner.writer.hold({QOS: Settings(quota_us=12_500)})
-    assert corner.asked == ["SetUnitProperties"], "told again, systemd would round the file"
-    assert corner.writer.problems() == ()
+def test_a_quota_finer_than_a_percent_is_rounded_for_systemd_and_exact_in_the_file(subtree: Subtree) -> None:
+    subtree.writer.write(QOS, Settings(quota_us=12_500))
+    assert subtree.says(QOS, "cpu.max") == "12500 100000"
+    subtree.writer.hold({QOS: Settings(quota_us=12_500)})
+    assert subtree.asked == ["SetUnitProperties"], "told again, systemd would round the file"
+    assert subtree.writer.problems() == ()
 
 
-def test_correct_quota_finer_than_a_percent_is_not_rewritten(corner: Corner) -> None:
-    corner.kernel.write(corner.kernel.root / QOS / "cpu.max", "12500 100000")
-    corner.writer.hold({QOS: Settings(cpus=CPUSet.parse("0-2"), quota_us=12_500)})
-    assert corner.manager.calls == [("SetUnitProperties", (QOS.name, True, [("AllowedCPUs", ("ay", b"\x07"))]))]
-    assert corner.says(QOS, "cpu.max") == "12500 100000"
+def test_correct_quota_finer_than_a_percent_is_not_rewritten(subtree: Subtree) -> None:
+    subtree.kernel.write(subtree.kernel.root / QOS / "cpu.max", "12500 100000")
+    subtree.writer.hold({QOS: Settings(cpus=CPUSet.parse("0-2"), quota_us=12_500)})
+    assert subtree.manager.calls == [("SetUnitProperties", (QOS.name, True, [("AllowedCPUs", ("ay", b"\x07"))]))]
+    assert subtree.says(QOS, "cpu.max") == "12500 100000"
 
 
-def test_correct_settings_are_stored_as_properties_once(corner: Corner) -> None:
+def test_correct_settings_are_stored_as_properties_once(subtree: Subtree) -> None:
     for _ in range(3):
-        corner.writer.hold({QOS: NARROW})
-    assert corner.asked == ["SetUnitProperties"]
+        subtree.writer.hold({QOS: NARROW})
+    assert subtree.asked == ["SetUnitProperties"]
 
 
-def test_rejected_property_is_retried_in_every_iteration(corner: Corner) -> None:
-    corner.refuses = "not now"
-    corner.writer.write(QOS, NARROW)
-    corner.writer.hold({QOS: NARROW})
-    assert corner.writer.problems()
-    corner.refuses = ""
-    corner.writer.hold({QOS: NARROW})
-    assert (corner.asked, corner.writer.problems()) == (["SetUnitProperties"] * 3, ())
+def test_rejected_property_is_retried_in_every_iteration(subtree: Subtree) -> None:
+    subtree.refuses = "not now"
+    subtree.writer.write(QOS, NARROW)
+    subtree.writer.hold({QOS: NARROW})
+    assert subtree.writer.problems()
+    subtree.refuses = ""
+    subtree.writer.hold({QOS: NARROW})
+    assert (subtree.asked, subtree.writer.problems()) == (["SetUnitProperties"] * 3, ())
 
 
-def test_problem_is_cleared_when_its_cgroup_is_removed(corner: Corner) -> None:
-    corner.refuses = "not now"
-    corner.writer.write(QOS, NARROW)
-    corner.writer.hold({QOS: NARROW})
-    corner.writer.hold({})
-    assert corner.writer.problems() == ()
+def test_problem_is_cleared_when_its_cgroup_is_removed(subtree: Subtree) -> None:
+    subtree.refuses = "not now"
+    subtree.writer.write(QOS, NARROW)
+    subtree.writer.hold({QOS: NARROW})
+    subtree.writer.hold({})
+    assert subtree.writer.problems() == ()
 
 
 # --- pinfold exec ---
@@ -209,98 +209,98 @@ def process() -> Iterator[Process]:
         child.kill()
 
 
-def scope(corner: Corner) -> PurePosixPath:
+def scope(subtree: Subtree) -> PurePosixPath:
     return PurePosixPath(r"pinfold.slice/pinfold-podu\x2d1.slice/pinfold-u-1.main.scope")
 
 
-def test_weight_of_the_parent_slice_is_set_once_as_a_unit_property(corner: Corner, process: Process) -> None:
-    corner.exec.prepare(MAIN, Settings(), NARROW, process)
-    corner.manager.calls.clear()
+def test_weight_of_the_parent_slice_is_set_once_as_a_unit_property(subtree: Subtree, process: Process) -> None:
+    subtree.exec.prepare(MAIN, Settings(), NARROW, process)
+    subtree.manager.calls.clear()
     for _ in range(2):
-        corner.exec.set_weight(6000)
-    assert corner.manager.calls == [("SetUnitProperties", ("pinfold.slice", True, [("CPUWeight", ("t", 235))]))]
+        subtree.exec.set_weight(6000)
+    assert subtree.manager.calls == [("SetUnitProperties", ("pinfold.slice", True, [("CPUWeight", ("t", 235))]))]
 
 
-def test_exec_starts_a_scope_with_the_process_in_the_pod_slice(corner: Corner, process: Process) -> None:
-    directories = corner.exec.prepare(MAIN, Settings(cpus=CPUSet.parse("0-3")), NARROW, process)
-    assert directories == (corner.kernel.root / scope(corner),)
-    assert corner.exec.processes(MAIN) == (process.pid,)
-    assert (corner.says(scope(corner)), corner.says(scope(corner).parent)) == ("0-2", "0-3")
-    assert corner.asked.count("StartTransientUnit") == 2
+def test_exec_starts_a_scope_with_the_process_in_the_pod_slice(subtree: Subtree, process: Process) -> None:
+    directories = subtree.exec.prepare(MAIN, Settings(cpus=CPUSet.parse("0-3")), NARROW, process)
+    assert directories == (subtree.kernel.root / scope(subtree),)
+    assert subtree.exec.processes(MAIN) == (process.pid,)
+    assert (subtree.says(scope(subtree)), subtree.says(scope(subtree).parent)) == ("0-2", "0-3")
+    assert subtree.asked.count("StartTransientUnit") == 2
 
 
-def test_restarted_agent_finds_the_units_regardless_of_its_configuration(corner: Corner, process: Process) -> None:
-    corner.exec.prepare(MAIN, Settings(), NARROW, process)
-    (corner.kernel.root / "pinfold.slice/pinfold-admins.slice").mkdir()
-    expected = {PodCgroup("u-1"): scope(corner).parent, MAIN: scope(corner)}
-    for again in (ExecCgroups(corner.hierarchy), corner.exec):
+def test_restarted_agent_finds_the_units_regardless_of_its_configuration(subtree: Subtree, process: Process) -> None:
+    subtree.exec.prepare(MAIN, Settings(), NARROW, process)
+    (subtree.kernel.root / "pinfold.slice/pinfold-admins.slice").mkdir()
+    expected = {PodCgroup("u-1"): scope(subtree).parent, MAIN: scope(subtree)}
+    for again in (ExecCgroups(subtree.hierarchy), subtree.exec):
         assert again.find() == expected
         assert again.running("u-1") == ("main",)
         assert again.alive(MAIN)
 
 
-def test_second_command_joins_the_existing_scope(corner: Corner, process: Process) -> None:
+def test_second_command_joins_the_existing_scope(subtree: Subtree, process: Process) -> None:
     for _ in range(2):
-        corner.exec.prepare(MAIN, Settings(), NARROW, process)
-    assert corner.asked.count("StartTransientUnit") == 2, "slice and scope, once"
+        subtree.exec.prepare(MAIN, Settings(), NARROW, process)
+    assert subtree.asked.count("StartTransientUnit") == 2, "slice and scope, once"
 
 
-def test_pod_started_in_plain_cgroups_stays_there(corner: Corner, process: Process) -> None:
-    before = ExecCgroups(corner.hierarchy)
+def test_pod_started_in_plain_cgroups_stays_there(subtree: Subtree, process: Process) -> None:
+    before = ExecCgroups(subtree.hierarchy)
     before.open()
     before.prepare(MAIN, Settings(), NARROW)
-    corner.exec.prepare(ContainerCgroup("u-1", "other"), Settings(), NARROW, process)
-    assert set(corner.exec.find().values()) == {PurePosixPath(f"pinfold/u-1{end}") for end in ("", "/main", "/other")}
-    assert corner.exec.remove(PodCgroup("u-1"))
-    assert corner.asked == []
+    subtree.exec.prepare(ContainerCgroup("u-1", "other"), Settings(), NARROW, process)
+    assert set(subtree.exec.find().values()) == {PurePosixPath(f"pinfold/u-1{end}") for end in ("", "/main", "/other")}
+    assert subtree.exec.remove(PodCgroup("u-1"))
+    assert subtree.asked == []
 
 
-def test_slice_is_stopped_only_when_it_has_no_processes(corner: Corner, process: Process) -> None:
-    corner.exec.prepare(MAIN, Settings(), NARROW, process)
-    assert not corner.exec.remove(PodCgroup("u-1"))
-    assert not corner.exec.remove(MAIN)
-    assert "StopUnit" not in corner.asked
-    corner.kernel.end(process.pid)
-    assert corner.exec.remove(PodCgroup("u-1"))
-    assert not corner.hierarchy.exists(scope(corner).parent)
+def test_slice_is_stopped_only_when_it_has_no_processes(subtree: Subtree, process: Process) -> None:
+    subtree.exec.prepare(MAIN, Settings(), NARROW, process)
+    assert not subtree.exec.remove(PodCgroup("u-1"))
+    assert not subtree.exec.remove(MAIN)
+    assert "StopUnit" not in subtree.asked
+    subtree.kernel.end(process.pid)
+    assert subtree.exec.remove(PodCgroup("u-1"))
+    assert not subtree.hierarchy.exists(scope(subtree).parent)
 
 
-def test_reused_pid_or_pid_from_another_namespace_is_not_moved(corner: Corner) -> None:
+def test_reused_pid_or_pid_from_another_namespace_is_not_moved(subtree: Subtree) -> None:
     other = Process(os.getpid(), Process.of(os.getpid()).started + 1)
-    with pytest.raises(TaskError, match="is another than the one that asks"):
-        corner.exec.prepare(MAIN, Settings(), NARROW, other)
-    with pytest.raises(BadInputError, match="process must be named"):
-        corner.exec.prepare(MAIN, Settings(), NARROW, None)
-    assert corner.asked == []
+    with pytest.raises(TaskError, match="is not the process that sent the request"):
+        subtree.exec.prepare(MAIN, Settings(), NARROW, other)
+    with pytest.raises(BadInputError, match="request has no process ID"):
+        subtree.exec.prepare(MAIN, Settings(), NARROW, None)
+    assert subtree.asked == []
 
 
-def test_rejected_scope_is_an_error_and_creates_nothing(corner: Corner, process: Process) -> None:
-    corner.refuses = "not today"
+def test_rejected_scope_is_an_error_and_creates_nothing(subtree: Subtree, process: Process) -> None:
+    subtree.refuses = "not today"
     with pytest.raises(SystemdError, match="not today"):
-        corner.exec.prepare(MAIN, Settings(), NARROW, process)
-    assert corner.exec.find() == {}
+        subtree.exec.prepare(MAIN, Settings(), NARROW, process)
+    assert subtree.exec.find() == {}
 
 
-def test_slice_without_the_cpuset_controller_inherits_its_cpus(corner: Corner) -> None:
+def test_slice_without_the_cpuset_controller_inherits_its_cpus(subtree: Subtree) -> None:
     """The kubelet's slices have no cpuset controller until their first container starts."""
-    corner.hierarchy.write(QOS, NARROW)
+    subtree.hierarchy.write(QOS, NARROW)
     empty, plain = QOS / "kubepods-burstable-podu_1.slice", PLAIN / "podu-1"
     for group in (empty, plain):
-        corner.kernel.mkdir(corner.kernel.root / group)
-    seen = corner.writer.observe(empty)
+        subtree.kernel.mkdir(subtree.kernel.root / group)
+    seen = subtree.writer.observe(empty)
     assert (seen.cpus, seen.effective) == (CPUSet(), NARROW.cpus)
     with pytest.raises(NoControllerError):
-        corner.writer.observe(plain)
-    corner.refuses = "no"
+        subtree.writer.observe(plain)
+    subtree.refuses = "no"
     with pytest.raises(NoControllerError):
-        corner.writer.write(empty, NARROW)
+        subtree.writer.write(empty, NARROW)
 
 
 def test_neither_systemd_nor_the_caller_waits_for_pages_to_migrate(tmp_path):
-    corner, migrated, ended, waiters = Corner(tmp_path), threading.Event(), threading.Semaphore(0), []
+    subtree, migrated, ended, waiters = Subtree(tmp_path), threading.Event(), threading.Semaphore(0), []
     scope = QOS / "db.scope"
-    corner.hierarchy.create(scope)
-    write = corner.kernel.write
+    subtree.hierarchy.create(scope)
+    write = subtree.kernel.write
 
     def write_then_wait_for_the_migration(path, text):
         write(path, text)
@@ -308,20 +308,20 @@ def test_neither_systemd_nor_the_caller_waits_for_pages_to_migrate(tmp_path):
             waiters.append(threading.current_thread().name)
             assert migrated.wait(60)
 
-    corner.kernel.write = write_then_wait_for_the_migration
-    files = BoundedFiles(BoundedCalls(60, ended.release), corner.kernel)
-    writer = UnitWriter(detect(corner.kernel.root, files), corner.bus, files.is_migrating)
+    subtree.kernel.write = write_then_wait_for_the_migration
+    files = BoundedFiles(BoundedCalls(60, ended.release), subtree.kernel)
+    writer = UnitWriter(detect(subtree.kernel.root, files), subtree.bus, files.is_migrating)
     wanted = {scope: Settings(CPUSet.parse("2"), 0b10), QOS: NARROW}
-    with corner.manager.listening():
+    with subtree.manager.listening():
         for group, settings in wanted.items():
             writer.write(group, settings)
         writer.hold(wanted)
-        seen = corner.hierarchy.observe(scope)
-        assert (str(seen.effective), seen.mems, corner.manager.calls) == ("2", 0b10, [])
+        seen = subtree.hierarchy.observe(scope)
+        assert (str(seen.effective), seen.mems, subtree.manager.calls) == ("2", 0b10, [])
         wait_until(lambda: waiters == ["calls"] * 3)
         migrated.set()
         assert all(ended.acquire(timeout=30) for _ in waiters)
         writer.hold(wanted)
-    told = {body[0]: sorted(dict(body[2])) for _, body in corner.manager.calls}
+    told = {body[0]: sorted(dict(body[2])) for _, body in subtree.manager.calls}
     assert told == {"db.scope": ["AllowedCPUs", "AllowedMemoryNodes"], QOS.name: ["AllowedCPUs"]}
     assert writer.problems() == ()

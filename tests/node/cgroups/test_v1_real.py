@@ -28,7 +28,7 @@ pytestmark = pytest.mark.real
 
 
 @pytest.fixture
-def corner() -> Iterator[tuple[Hierarchy, PurePosixPath]]:
+def subtree() -> Iterator[tuple[Hierarchy, PurePosixPath]]:
     with real_parent(frozenset({"cpuset", "cpu"})) as (hierarchy, parent):
         if hierarchy.version != 1:
             pytest.skip("cgroup v2 here; the v1 refusals cannot be seen")
@@ -44,8 +44,8 @@ def cpuset_dir(hierarchy: Hierarchy, group: PurePosixPath) -> Path:
     return next(path for path in hierarchy.directories(group) if (path / "cpuset.cpus").exists())
 
 
-def test_new_cgroup_inherits_cpus_and_accepts_tasks(corner: tuple[Hierarchy, PurePosixPath]) -> None:
-    hierarchy, parent = corner
+def test_new_cgroup_inherits_cpus_and_accepts_tasks(subtree: tuple[Hierarchy, PurePosixPath]) -> None:
+    hierarchy, parent = subtree
     hierarchy.create(parent / "a" / "b")
     assert hierarchy.bounds(parent / "a" / "b") == hierarchy.bounds(parent)
     with sleeper() as pid:
@@ -54,8 +54,8 @@ def test_new_cgroup_inherits_cpus_and_accepts_tasks(corner: tuple[Hierarchy, Pur
         assert hierarchy.processes(parent) == (pid,)
 
 
-def test_written_settings_are_read_back(corner: tuple[Hierarchy, PurePosixPath]) -> None:
-    hierarchy, parent = corner
+def test_written_settings_are_read_back(subtree: tuple[Hierarchy, PurePosixPath]) -> None:
+    hierarchy, parent = subtree
     cpus = need_cpus(2, hierarchy)
     group = parent / "a"
     hierarchy.create(group)
@@ -68,9 +68,9 @@ def test_written_settings_are_read_back(corner: tuple[Hierarchy, PurePosixPath])
 
 
 def test_quota_with_another_period_is_normalized(
-    corner: tuple[Hierarchy, PurePosixPath],
+    subtree: tuple[Hierarchy, PurePosixPath],
 ) -> None:
-    hierarchy, parent = corner
+    hierarchy, parent = subtree
     directory = next(path for path in hierarchy.directories(parent) if (path / "cpu.shares").exists())
     (directory / "cpu.cfs_period_us").write_text("50000")
     (directory / "cpu.cfs_quota_us").write_text("10000")
@@ -91,8 +91,8 @@ def test_memory_limit_is_read_back_and_removed() -> None:
         assert hierarchy.observe(parent).memory_bytes == NO_LIMIT
 
 
-def test_task_is_rejected_by_a_cgroup_without_cpus(corner: tuple[Hierarchy, PurePosixPath]) -> None:
-    hierarchy, parent = corner
+def test_task_is_rejected_by_a_cgroup_without_cpus(subtree: tuple[Hierarchy, PurePosixPath]) -> None:
+    hierarchy, parent = subtree
     cpuset_dir(hierarchy, parent).joinpath("empty").mkdir()
     with pytest.raises(EmptySetError, match="no CPUs or no memory nodes") as caught:
         run_in_cgroups(lambda _: hierarchy.directories(parent / "empty"), ["true"])
@@ -109,9 +109,9 @@ def test_task_is_rejected_by_a_cgroup_without_cpus(corner: tuple[Hierarchy, Pure
     ],
 )
 def test_value_rejected_by_the_kernel_is_explained(
-    corner: tuple[Hierarchy, PurePosixPath], settings: Settings, error: type[CgroupError], number: int, hint: str
+    subtree: tuple[Hierarchy, PurePosixPath], settings: Settings, error: type[CgroupError], number: int, hint: str
 ) -> None:
-    hierarchy, parent = corner
+    hierarchy, parent = subtree
     with pytest.raises(error) as caught:
         hierarchy.write(parent, settings)
     assert caught.value.errno == number
@@ -119,8 +119,8 @@ def test_value_rejected_by_the_kernel_is_explained(
     assert str(parent) in str(caught.value)
 
 
-def test_cpuset_error_reports_the_cpus_of_the_parent(corner: tuple[Hierarchy, PurePosixPath]) -> None:
-    hierarchy, parent = corner
+def test_cpuset_error_reports_the_cpus_of_the_parent(subtree: tuple[Hierarchy, PurePosixPath]) -> None:
+    hierarchy, parent = subtree
     first, second, *_ = need_cpus(2, hierarchy)
     hierarchy.create(parent / "a" / "b")
     hierarchy.write(parent / "a", Settings(cpus=CPUSet.of([first])))
@@ -129,8 +129,8 @@ def test_cpuset_error_reports_the_cpus_of_the_parent(corner: tuple[Hierarchy, Pu
     assert caught.value.errno == errno.EACCES
 
 
-def test_shrinking_a_parent_shrinks_its_descendants(corner: tuple[Hierarchy, PurePosixPath]) -> None:
-    hierarchy, parent = corner
+def test_shrinking_a_parent_shrinks_its_descendants(subtree: tuple[Hierarchy, PurePosixPath]) -> None:
+    hierarchy, parent = subtree
     first, second, *_ = need_cpus(2, hierarchy)
     hierarchy.create(parent / "a" / "b" / "c")
     hierarchy.create(parent / "a" / "other")
@@ -143,16 +143,16 @@ def test_shrinking_a_parent_shrinks_its_descendants(corner: tuple[Hierarchy, Pur
     assert {name: str(hierarchy.observe(parent / name).cpus) for name in inside} == dict.fromkeys(inside, str(first))
 
 
-def test_an_empty_set_never_reaches_the_kernel(corner: tuple[Hierarchy, PurePosixPath]) -> None:
-    hierarchy, parent = corner
+def test_an_empty_set_never_reaches_the_kernel(subtree: tuple[Hierarchy, PurePosixPath]) -> None:
+    hierarchy, parent = subtree
     before = hierarchy.observe(parent)
-    with pytest.raises(ValueError, match="never written"):
+    with pytest.raises(ValueError, match="cannot write an empty set"):
         hierarchy.write(parent, Settings(cpus=CPUSet()))
     assert hierarchy.observe(parent) == before
 
 
-def test_removed_cgroup_is_reported_as_gone(corner: tuple[Hierarchy, PurePosixPath]) -> None:
-    hierarchy, parent = corner
+def test_removed_cgroup_is_reported_as_gone(subtree: tuple[Hierarchy, PurePosixPath]) -> None:
+    hierarchy, parent = subtree
     for action in (
         lambda: hierarchy.write(parent / "gone", Settings(cpus=CPUSet.of([0]))),
         lambda: hierarchy.observe(parent / "gone"),
@@ -164,20 +164,20 @@ def test_removed_cgroup_is_reported_as_gone(corner: tuple[Hierarchy, PurePosixPa
     hierarchy.remove(parent / "gone")
 
 
-def test_remove_fails_with_tasks_and_succeeds_for_an_empty_tree(corner: tuple[Hierarchy, PurePosixPath]) -> None:
-    hierarchy, parent = corner
+def test_remove_fails_with_tasks_and_succeeds_for_an_empty_tree(subtree: tuple[Hierarchy, PurePosixPath]) -> None:
+    hierarchy, parent = subtree
     hierarchy.create(parent / "a" / "b")
     with sleeper() as pid:
         join(hierarchy, parent / "a" / "b", pid)
-        with pytest.raises(CgroupBusyError, match="still inside"):
+        with pytest.raises(CgroupBusyError, match="still contains tasks"):
             hierarchy.remove(parent / "a")
         assert hierarchy.processes(parent / "a") == (pid,)
     hierarchy.remove(parent / "a")
     assert not hierarchy.exists(parent / "a")
 
 
-def test_rejected_setting_does_not_block_the_others(corner: tuple[Hierarchy, PurePosixPath]) -> None:
-    hierarchy, parent = corner
+def test_rejected_setting_does_not_block_the_others(subtree: tuple[Hierarchy, PurePosixPath]) -> None:
+    hierarchy, parent = subtree
     cpus = need_cpus(1, hierarchy)
     one = CPUSet.of(list(cpus)[:1])
     with pytest.raises(InvalidSettingError):

@@ -80,17 +80,17 @@ def test_written_settings_are_read_back(kernel: ScriptedV2, hierarchy: Hierarchy
 def test_an_accepted_set_that_is_not_in_effect_is_an_error(hierarchy: Hierarchy) -> None:
     hierarchy.write(POD, Settings(cpus=cpus("0-3")))
     with pytest.raises(
-        NotEffectiveError, match="'5' was accepted, but its tasks get '0-3'; the parent cgroup has '0-3'"
+        NotEffectiveError, match="'5' was accepted, but the effective set is '0-3'; the parent cgroup has '0-3'"
     ):
         hierarchy.write(GROUP, Settings(cpus=cpus("5")))
-    with pytest.raises(NotEffectiveError, match="tasks get '3'"):
+    with pytest.raises(NotEffectiveError, match="effective set is '3'"):
         hierarchy.write(GROUP, Settings(cpus=cpus("3-4")))
     assert hierarchy.observe(GROUP) == Observed(cpus("3-4"), cpus("3"), 0, NO_LIMIT, None, 100, NO_LIMIT)
 
 
 def test_an_offline_cpu_is_not_in_effect(kernel: ScriptedV2, hierarchy: Hierarchy) -> None:
     kernel.online = cpus("0-6")
-    with pytest.raises(NotEffectiveError, match="its tasks get '6'"):
+    with pytest.raises(NotEffectiveError, match="effective set is '6'"):
         hierarchy.write(GROUP, Settings(cpus=cpus("6-7")))
 
 
@@ -127,7 +127,7 @@ def test_value_rejected_by_the_kernel_is_explained(
 
 
 def test_an_empty_set_never_reaches_the_kernel(kernel: ScriptedV2, hierarchy: Hierarchy) -> None:
-    with pytest.raises(ValueError, match="never written"):
+    with pytest.raises(ValueError, match="cannot write an empty set"):
         hierarchy.write(GROUP, Settings(cpus=CPUSet()))
     assert kernel.writes == []
 
@@ -138,13 +138,13 @@ def test_only_leaf_cgroups_can_have_processes(kernel: ScriptedV2, hierarchy: Hie
     with pytest.raises(OSError, match="busy") as refused:
         kernel.run(POD, 41)
     assert "controllers enabled" in str(explain(2, Action.ATTACH, "pinfold/u", refused.value))
-    with pytest.raises(CgroupBusyError, match="wants them in leaves"):
+    with pytest.raises(CgroupBusyError, match="only in leaf cgroups"):
         hierarchy.create(GROUP / "inner")
 
 
 def test_remove_fails_with_tasks_and_succeeds_for_an_empty_tree(kernel: ScriptedV2, hierarchy: Hierarchy) -> None:
     kernel.run(GROUP, 42)
-    with pytest.raises(CgroupBusyError, match="still inside"):
+    with pytest.raises(CgroupBusyError, match="still contains tasks"):
         hierarchy.remove(POD)
     kernel.end(42)
     hierarchy.remove(POD)

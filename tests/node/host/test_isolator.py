@@ -123,7 +123,7 @@ def test_externally_set_value_becomes_the_original(host):
 def test_a_cgroup_that_is_allowed_only_exclusive_cpus_is_reported_and_not_widened(host):
     result = host.isolator().apply(goal("1-4"))
     assert host.values()["user.slice"] == "1-4"
-    assert failures(result) == {"cgroup user.slice": "it may only use exclusive CPUs (1-4)"}
+    assert failures(result) == {"cgroup user.slice": "it is restricted to exclusive CPUs (1-4)"}
 
 
 def test_the_host_is_not_moved_onto_cpus_of_isolcpus(host):

@@ -86,9 +86,9 @@ def test_links_become_empty_files_and_other_members_are_skipped(tmp_path: Path) 
         pytest.param(b"no archive at all", "cannot be unpacked", id="text"),
         pytest.param(gzip.compress(packed({ONLINE: "0\n" * 9000}))[:60], "cannot be unpacked", id="truncated gzip"),
         pytest.param(lzma.compress(packed({ONLINE: "0\n" * 9000}))[:-40], "cannot be unpacked", id="truncated xz"),
-        pytest.param(packed({"sys/kernel/mm/hugepages/../../x": "0\n"}), "leads out of the archive", id="dots"),
+        pytest.param(packed({"sys/kernel/mm/hugepages/../../x": "0\n"}), "points outside the archive", id="dots"),
         pytest.param(packed({f"a/{ONLINE}": "0\n", f"b/{ONLINE}": "0\n"}), "several machines", id="two machines"),
-        pytest.param(packed({ONLINE: "0" * (1 << 21)}), "which no file of sysfs has", id="huge member"),
+        pytest.param(packed({ONLINE: "0" * (1 << 21)}), "too many for a sysfs file", id="huge member"),
         pytest.param(
             packed({}, link("sys/devices/system/cpu/x", ONLINE, tarfile.LNKTYPE)), "is a hard link", id="hard link"
         ),

@@ -92,7 +92,7 @@ def test_the_kernels_events_arrive() -> None:
             trigger.write_text("change")
             assert trigger.parent.name in told.get(timeout=10)
     except (OSError, HotplugError) as error:
-        pytest.skip(f"no kernel events can be made here: {error}")
+        pytest.skip(f"cannot trigger kernel events: {error}")
 
 
 @pytest.mark.real
@@ -105,7 +105,7 @@ def test_lost_events_are_reported_once_and_the_thread_sleeps_again() -> None:
         for _ in range(100):  # there is no reader yet
             trigger.write_text("change")
     except (OSError, HotplugError) as error:
-        pytest.skip(f"no kernel events can be made here: {error}")
+        pytest.skip(f"cannot trigger kernel events: {error}")
     with watched(events) as told:
         assert told.get(timeout=10).startswith("events were lost, ")
         assert woken("hotplug", 1.5) == 0

@@ -42,5 +42,5 @@ def test_missing_process_is_an_error_with_its_pid():
 def test_reused_pid_is_a_different_process(child):
     asked = Process.of(child.pid)
     asked.require()
-    with pytest.raises(TaskError, match="another than the one that asks"):
+    with pytest.raises(TaskError, match="is not the process that sent the request"):
         Process(child.pid, asked.started + 1).require()

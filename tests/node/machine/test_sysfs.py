@@ -75,7 +75,7 @@ def test_files_longer_than_a_page_are_read_whole(tmp_path: Path) -> None:
 def test_content_without_a_final_newline_is_used_and_noted(tmp_path: Path) -> None:
     sysfs = sysfs_with(tmp_path, cpulist=b"0-1")
     assert sysfs.cpu_list("cpulist") == CPUSet.parse("0-1")
-    assert sysfs.notes.lines() == ("cpulist does not end with a newline: cut short, or written by hand",)
+    assert sysfs.notes.lines() == ("cpulist does not end with a newline: truncated or edited manually",)
 
 
 @pytest.mark.parametrize("text", ["0-", "3-0", "a", "0-3;5", "0-99999", "\xff\xfe"])

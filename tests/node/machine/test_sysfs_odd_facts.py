@@ -59,18 +59,18 @@ def test_without_topology_files_all_cpus_not_listed_as_offline_are_online(tmp_pa
 def test_empty_online_list_falls_back_to_per_cpu_files_with_a_note(tmp_path: Path) -> None:
     topology = read_edited(tmp_path, regular(), {f"{CPU}/online": "\n"})
     assert str(topology.lists.online) == "0-3"
-    assert f"{CPU}/online is empty, so the files of each CPU were asked" in topology.notes
+    assert f"{CPU}/online is empty; using the per-CPU files instead" in topology.notes
 
 
 def test_truncated_online_list_is_an_error_if_cpus_are_missing(tmp_path: Path) -> None:
-    with pytest.raises(SysfsError, match=r"cpu/online: cut short: it ends after 0-1, but cpu2/online says 1"):
+    with pytest.raises(SysfsError, match=r"cpu/online: truncated: it ends after 0-1, but cpu2/online is 1"):
         read_edited(tmp_path, regular(), {f"{CPU}/online": "0-1"})
 
 
 def test_complete_online_list_overrides_per_cpu_files(tmp_path: Path) -> None:
     topology = read_edited(tmp_path, regular(), {f"{CPU}/online": "0-1\n"})
     assert str(topology.lists.online) == "0-1"
-    assert any("leaves out CPUs" in note for note in topology.notes)
+    assert any("omits CPUs" in note for note in topology.notes)
 
 
 def test_offline_cpus_are_removed_from_masks(tmp_path: Path) -> None:
@@ -85,7 +85,7 @@ def test_offline_cpus_are_removed_from_masks(tmp_path: Path) -> None:
 @pytest.mark.parametrize("part", ["", "sys", CPU])
 def test_directory_that_is_not_sysfs_is_an_error_with_its_path(tmp_path: Path, part: str) -> None:
     (tmp_path / part).mkdir(parents=True, exist_ok=True)
-    with pytest.raises(SysfsError, match=f"{tmp_path}/{CPU}: shows no online CPU"):
+    with pytest.raises(SysfsError, match=f"{tmp_path}/{CPU}: no online CPU found"):
         read_topology(tmp_path)
 
 
@@ -124,7 +124,7 @@ def test_without_ids_and_siblings_there_is_one_package(tmp_path: Path) -> None:
 def test_a_single_cpu_without_package_id_joins_its_siblings(tmp_path: Path) -> None:
     topology = read_edited(tmp_path, regular(packages=2, cores=2), {f"{CPU}/cpu3/topology/physical_package_id": "-1\n"})
     assert groups(topology.packages) == ["0-1", "2-3"]
-    assert any("placed by core_siblings" in note for note in topology.notes)
+    assert any("using core_siblings instead" in note for note in topology.notes)
 
 
 def test_sibling_sets_that_follow_the_node_do_not_split_a_package(tmp_path: Path) -> None:
@@ -237,7 +237,9 @@ def test_cpus_with_different_cache_trees_are_resolved_one_by_one(tmp_path: Path)
 def test_cache_that_spans_packages_is_noted(tmp_path: Path) -> None:
     edits: dict[str, str | None] = {f"{CPU}/cpu{n}/cache/index3/shared_cpu_list": "0-3\n" for n in range(4)}
     topology = read_edited(tmp_path, regular(packages=2, cores=2), edits)
-    assert "last-level cache said to be shared by several packages; not used for placement: CPUs 0-3" in topology.notes
+    assert (
+        "last-level cache is reported as shared by several sockets; not used for placement: CPUs 0-3" in topology.notes
+    )
 
 
 # --- NUMA ---

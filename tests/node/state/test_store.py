@@ -391,7 +391,7 @@ def test_real_full_disk_keeps_the_old_state_and_recovers_automatically(tmp_path:
         with pytest.raises(StateWriteError) as caught:
             store.save(small_state(2, pods=300))
         assert caught.value.errno == errno.ENOSPC
-        assert "free some space" in caught.value.hint
+        assert "free up space" in caught.value.hint
         assert (disk / "state" / "pinfold_state").read_bytes() == encode(small_state(1))
         store.save(small_state(3))  # a small state fits, because the partial file was removed
         (disk / "filler").unlink()
@@ -444,7 +444,7 @@ def test_low_disk_space_is_reported_before_a_save(tmp_path, monkeypatch):
     assert storage_problem(tmp_path) == ""
     assert "No such file" in storage_problem(tmp_path / "gone")
     monkeypatch.setattr("agent.node.state.store._LOW_SPACE_BYTES", 1 << 62)
-    assert "KiB are free" in storage_problem(tmp_path)
+    assert "KiB free" in storage_problem(tmp_path)
 
 
 @pytest.mark.real
@@ -455,6 +455,6 @@ def test_inode_exhaustion_is_reported_and_triggers_a_new_save(tmp_path):
         assert (storage_problem(disk), needs_saving(disk / "state")) == ("", False)
         for name in "ab":
             (disk / name).touch()
-        assert "no inode is free" in storage_problem(disk)
+        assert "no free inodes" in storage_problem(disk)
         assert needs_saving(disk / "state")
     assert needs_saving(disk / "state"), "unmounted"

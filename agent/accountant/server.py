@@ -335,7 +335,7 @@ class QueueServer:
             self._worker.record_crash(error, TICK_SECONDS)
 
     def _update_node_check(self) -> None:
-        """Missing nodes do not affect readiness: the webhook has its own rule for them."""
+        """Update the `nodes` health check. Missing nodes do not affect readiness; the webhook handles them itself."""
         counted, stale, missing = self.service.node_counts()
         self.health_checks.set("nodes", Check(True, f"{counted} counted, {stale} of them stale, {missing} missing"))
 

@@ -62,7 +62,9 @@ def test_standby_does_not_check_growth_against_its_own_ledger(after: str) -> Non
     [
         pytest.param(review(pod("p1", "4"), pod("p1", "1")), id="downsize"),
         pytest.param(upsize("p1", "4", "99", subResource="status"), id="no resize"),
-        pytest.param(review(pod("p1", "4", scheduler="other"), pod("p1", "99", scheduler="other")), id="not KAI's"),
+        pytest.param(
+            review(pod("p1", "4", scheduler="other"), pod("p1", "99", scheduler="other")), id="not scheduled by KAI"
+        ),
     ],
 )
 def test_standby_admits_reviews_that_need_no_accounting(body: bytes) -> None:
@@ -72,7 +74,11 @@ def test_standby_admits_reviews_that_need_no_accounting(body: bytes) -> None:
 
 
 @pytest.mark.parametrize(
-    "said", [pytest.param(["", WHY], id="lost while it decided"), pytest.param([WHY, ""], id="got while it decided")]
+    "said",
+    [
+        pytest.param(["", WHY], id="lease lost during the decision"),
+        pytest.param([WHY, ""], id="lease acquired during the decision"),
+    ],
 )
 def test_decision_is_discarded_if_replica_was_standby_at_start_or_finish(said: list[str]) -> None:
     left = iter(said)

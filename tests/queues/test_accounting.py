@@ -76,11 +76,11 @@ def test_pods_in_unknown_queues_are_still_counted() -> None:
 @pytest.mark.parametrize(
     ("base", "stamp", "taken", "cpus"),
     [
-        pytest.param((E1, 5), (E1, 6), Taken.APPLIED, 3, id="the next one"),
-        pytest.param((E1, 4), (E1, 5), Taken.OLD, 2, id="one that was applied before"),
-        pytest.param((E1, 6), (E1, 7), Taken.GAP, 2, id="one whose base never came"),
-        pytest.param((E1, 4), (E1, 6), Taken.GAP, 2, id="one that starts too early"),
-        pytest.param((E2, 0), (E2, 1), Taken.GAP, 2, id="one of a new epoch"),
+        pytest.param((E1, 5), (E1, 6), Taken.APPLIED, 3, id="next report"),
+        pytest.param((E1, 4), (E1, 5), Taken.OLD, 2, id="duplicate report"),
+        pytest.param((E1, 6), (E1, 7), Taken.GAP, 2, id="missing base"),
+        pytest.param((E1, 4), (E1, 6), Taken.GAP, 2, id="base is too old"),
+        pytest.param((E2, 0), (E2, 1), Taken.GAP, 2, id="new epoch"),
     ],
 )
 def test_incremental_report_applies_only_to_its_base(

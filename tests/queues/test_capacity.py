@@ -20,8 +20,8 @@ TREE = by_name(
         pytest.param(1, True, "", "", id="fits"),
         pytest.param(2, True, "OverLimit", "dept", id="an ancestor's limit"),
         pytest.param(1, False, "", "", id="within quota"),
-        pytest.param(2, False, "OverLimit", "dept", id="the root's limit is told before the leaf's quota"),
-        pytest.param(0, False, "", "", id="what is not asked for is not checked"),
+        pytest.param(2, False, "OverLimit", "dept", id="root limit is reported before leaf quota"),
+        pytest.param(0, False, "", "", id="unrequested resource is not checked"),
     ],
 )
 def test_job_must_fit_limits_and_non_preemptible_job_must_fit_quotas(

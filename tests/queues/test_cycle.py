@@ -147,16 +147,16 @@ def changed(objects: list[dict[str, Any]], **spec: Any) -> list[dict[str, Any]]:
 @pytest.mark.parametrize(
     ("new", "reason"),
     [
-        pytest.param(job("new", "dept", cpu=2), "queue dept has child queues", id="not in the lowest queue"),
+        pytest.param(job("new", "dept", cpu=2), "queue dept has child queues", id="not a leaf queue"),
         pytest.param(job("new", "teem", cpu=2), "did you mean team?", id="a misspelt queue"),
         pytest.param(job("new", "team", 2, spec={"minMember": 3}, cpu=2), "minMember is 3", id="a pod is missing"),
         pytest.param(changed(job("new", "team", cpu=2), schedulingGates=[{"name": "kueue"}]), "gate kueue", id="gated"),
         pytest.param(
             changed(job("new", "team", cpu=2), schedulerName="default-scheduler"),
             "uses the scheduler default-scheduler, not kai-scheduler",
-            id="another scheduler's",
+            id="another scheduler",
         ),
-        pytest.param(job("new", "team", on="n1", cpu=2), "it has no pending pods", id="it runs"),
+        pytest.param(job("new", "team", on="n1", cpu=2), "it has no pending pods", id="already running"),
     ],
 )
 def test_scheduler_ignores_unschedulable_jobs(new: list[dict[str, Any]], reason: str) -> None:
@@ -418,10 +418,10 @@ def parts(name: str, of: str, portion: str, pods: int = 1, on: str = "", device:
 @pytest.mark.parametrize(
     ("runs", "new", "reason"),
     [
-        pytest.param([("0.5", "a"), ("0.5", "b")], "0.6", "it needs a fraction of 0.6 GPUs", id="a larger part"),
-        pytest.param([("0.5", "a"), ("0.5", "b")], "", "it needs a whole GPU", id="a whole one"),
-        pytest.param([("0.5", "a"), ("0.5", "b")], "0.5", "", id="a part that is free"),
-        pytest.param([("0.5", "a"), ("0.5", "a")], "", "", id="both parts are on one device"),
+        pytest.param([("0.5", "a"), ("0.5", "b")], "0.6", "it needs a fraction of 0.6 GPUs", id="larger fraction"),
+        pytest.param([("0.5", "a"), ("0.5", "b")], "", "it needs a whole GPU", id="whole GPU"),
+        pytest.param([("0.5", "a"), ("0.5", "b")], "0.5", "", id="free fraction"),
+        pytest.param([("0.5", "a"), ("0.5", "a")], "", "", id="both fractions on one device"),
     ],
 )
 def test_two_half_gpus_do_not_satisfy_whole_gpu_request(runs: list[tuple[str, str]], new: str, reason: str) -> None:
@@ -464,7 +464,7 @@ def on(labels: Any = (), spec: Any = (), **allocatable: str) -> dict[str, Any]:
         pytest.param(
             on({"product": "A100"}), {"affinity": WANTS_H200}, "node affinity (product In H200)", id="affinity"
         ),
-        pytest.param(on({"product": "H200"}), {"affinity": WANTS_H200}, "", id="affinity that holds"),
+        pytest.param(on({"product": "H200"}), {"affinity": WANTS_H200}, "", id="matching affinity"),
         pytest.param(on(spec={"taints": [TAINT]}), {}, "does not tolerate its taint nvidia.com/gpu", id="taint"),
         pytest.param(on(spec={"taints": [TAINT]}), {"tolerations": [{"operator": "Exists"}]}, "", id="toleration"),
         pytest.param(on(spec={"unschedulable": True}), {}, "it is cordoned", id="cordoned"),
@@ -530,8 +530,8 @@ def test_every_decision_has_reason_and_matches_next_cycle(objects: QueueObjects,
 @pytest.mark.parametrize(
     ("runs", "moves"),
     [
-        pytest.param([("x", "n1", 2), ("y", "n2", 1), ("z", "n2", 2)], ["t/z-0"], id="the larger one alone"),
-        pytest.param([("x", "n1", 1), ("y", "n2", 1), ("z", "n2", 1)], ["t/y-0"], id="as few as possible"),
+        pytest.param([("x", "n1", 2), ("y", "n2", 1), ("z", "n2", 2)], ["t/z-0"], id="only the larger pod moves"),
+        pytest.param([("x", "n1", 1), ("y", "n2", 1), ("z", "n2", 1)], ["t/y-0"], id="fewest pods move"),
     ],
 )
 def test_consolidation_moves_pods_so_that_job_fits(runs: list[tuple[str, str, int]], moves: list[str]) -> None:

@@ -43,16 +43,16 @@ def seen(found: LeaseRecord | None, now: float = 0.0, standing: Standing | None 
 @pytest.mark.parametrize(
     ("found", "seconds"),
     [
-        pytest.param(held_by("b"), 15, id="another's is left alone for as long as it says"),
-        pytest.param(held_by("b", seconds=40), 40, id="also where that is longer than ours"),
-        pytest.param(held_by("b", seconds=0), 15, id="ours counts where it says nothing"),
-        pytest.param(GIVEN_BACK, 0, id="one that was given back is taken at once"),
-        pytest.param(MADE, 15, id="one that was never held may have been deleted under its holder"),
-        pytest.param(replace(MADE, duration_seconds=1), 1, id="however short"),
-        pytest.param(held_by(""), 15, id="one whose holder was edited away may have one yet"),
-        pytest.param(LeaseRecord("", 0, "", "", 0, "1"), 15, id="one that a person made too"),
-        pytest.param(held_by("a"), 0, id="one's own is renewed at once"),
-        pytest.param(None, 0, id="one that is not there is made at once"),
+        pytest.param(held_by("b"), 15, id="another holder's lease duration is respected"),
+        pytest.param(held_by("b", seconds=40), 40, id="even if longer than the local duration"),
+        pytest.param(held_by("b", seconds=0), 15, id="local duration is the default"),
+        pytest.param(GIVEN_BACK, 0, id="released lease is acquired immediately"),
+        pytest.param(MADE, 15, id="lease that never had a holder must expire"),
+        pytest.param(replace(MADE, duration_seconds=1), 1, id="even with a short duration"),
+        pytest.param(held_by(""), 15, id="lease with holder removed must expire"),
+        pytest.param(LeaseRecord("", 0, "", "", 0, "1"), 15, id="manually created lease must expire"),
+        pytest.param(held_by("a"), 0, id="own lease is renewed immediately"),
+        pytest.param(None, 0, id="missing lease is created immediately"),
     ],
 )
 def test_when_a_lease_may_be_claimed(found: LeaseRecord | None, seconds: float) -> None:

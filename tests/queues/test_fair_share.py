@@ -46,14 +46,14 @@ def wants(
     ("total", "shares", "expected"),
     [
         pytest.param(
-            10, [wants("a", 4, 4), wants("b", 9, 4)], {"a": 4, "b": 6}, id="quota first, the rest to who wants it"
+            10, [wants("a", 4, 4), wants("b", 9, 4)], {"a": 4, "b": 6}, id="quota first, then the surplus by request"
         ),
         pytest.param(4, [wants("a", 9, 4), wants("b", 9, 4)], {"a": 4, "b": 4}, id="quotas are never scaled down"),
         pytest.param(9, [wants("a", 9, weight=2), wants("b", 9)], {"a": 6, "b": 3}, id="over-quota by weight"),
         pytest.param(
             9, [wants("a", 1, weight=2), wants("b", 9)], {"a": 1, "b": 8}, id="a satisfied queue leaves more for others"
         ),
-        pytest.param(9, [wants("a", 9, limit=2), wants("b", 9)], {"a": 2, "b": 7}, id="a limit caps"),
+        pytest.param(9, [wants("a", 9, limit=2), wants("b", 9)], {"a": 2, "b": 7}, id="limit caps the fair share"),
         pytest.param(
             9, [wants("a", 9, quota=-1), wants("b", 9)], {"a": 9, "b": 0}, id="an unlimited quota is the whole amount"
         ),
@@ -61,10 +61,10 @@ def wants(
             9, [wants("a", 9, weight=0), wants("b", 2)], {"a": 0, "b": 2}, id="weight 0 gets nothing over quota"
         ),
         pytest.param(
-            5, [wants("a", 9, priority=200), wants("b", 9)], {"a": 5, "b": 0}, id="a higher level is served first"
+            5, [wants("a", 9, priority=200), wants("b", 9)], {"a": 5, "b": 0}, id="higher priority is served first"
         ),
-        pytest.param(3, [wants("b", 9), wants("a", 9)], {"a": 2, "b": 1}, id="an equal fraction goes by name"),
-        pytest.param(3, [wants("b", 9), wants("a", 9, created=5)], {"a": 1, "b": 2}, id="and before that by age"),
+        pytest.param(3, [wants("b", 9), wants("a", 9)], {"a": 2, "b": 1}, id="equal fractions are ordered by name"),
+        pytest.param(3, [wants("b", 9), wants("a", 9, created=5)], {"a": 1, "b": 2}, id="age precedes name"),
         pytest.param(
             1,
             [wants("a", 0.5), wants("b", 0.5), wants("c", 0.5)],
@@ -87,7 +87,7 @@ def wants(
             16,
             [wants("a", 2, weight=3), wants("b", 8, weight=2)],
             {"a": 2, "b": 8},
-            id="a fraction is forgotten once its queue has what it wants",
+            id="fraction is dropped once its queue is satisfied",
         ),
         pytest.param(
             1, [wants("a", 2, weight=0.5), wants("b", 2, weight=3)], {"a": 0, "b": 1}, id="the larger fraction"
@@ -102,13 +102,13 @@ def wants(
             4.75,
             [wants("a", 5), wants("b", 5), wants("c", 5)],
             {"a": 2, "b": 1.75, "c": 1},
-            id="the last one is a part",
+            id="last left-over is a fraction",
         ),
         pytest.param(
             2.5,
             [wants("a", 0.5), wants("b", 9), wants("c", 9, weight=3)],
             {"a": 0.5, "b": 1, "c": 1},
-            id="who gets exactly what it wants leaves no more for others",
+            id="exactly satisfied queue leaves no surplus",
         ),
         pytest.param(8, [wants("a", 8, usage=5.0)], {"a": 0}, id="with too much usage capacity stays unassigned"),
     ],

@@ -47,12 +47,10 @@ def test_group_needing_two_of_four_replicas_starts_with_two_and_grows_by_replica
 @pytest.mark.parametrize(
     ("held", "taken"),
     [
-        pytest.param("r0-a r0-b r1-a r1-b r1-c", "r1-c", id="a pod beyond a minimum goes first"),
-        pytest.param("r0-a r0-b r1-a r1-b r2-a r2-b", "r2-a r2-b", id="then a whole part beyond the minimum"),
+        pytest.param("r0-a r0-b r1-a r1-b r1-c", "r1-c", id="surplus pod is evicted first"),
+        pytest.param("r0-a r0-b r1-a r1-b r2-a r2-b", "r2-a r2-b", id="then a surplus subgroup"),
         pytest.param("r0-a r0-b r1-a r1-b", "r0-a r0-b r1-a r1-b", id="then all the rest"),
-        pytest.param(
-            "r0-a r0-b r0-c r0-d r1-a r1-b r1-c", "r0-d", id="the part that has most beyond its minimum gives"
-        ),
+        pytest.param("r0-a r0-b r0-c r0-d r1-a r1-b r1-c", "r0-d", id="subgroup with the largest surplus loses a pod"),
     ],
 )
 def test_gang_evicts_least_needed_pods_first(held: str, taken: str) -> None:
@@ -74,7 +72,7 @@ def test_gang_evicts_least_needed_pods_first(held: str, taken: str) -> None:
             "r0-a r1-a r1-b r2-a r2-b r3-a r3-b",
             "r1-a r1-b r2-a r2-b",
             "r3-a r3-b",
-            id="parts that have their minimum come first, then by name",
+            id="satisfied subgroups first, then by name",
         ),
     ],
 )

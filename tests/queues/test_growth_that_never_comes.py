@@ -58,7 +58,7 @@ def pass_time(found: Accountant, now: float) -> None:
 @pytest.mark.parametrize(
     "after",
     [
-        pytest.param(stored("x", 2, 3), id="taken back at once"),
+        pytest.param(stored("x", 2, 3), id="reverted immediately"),
         pytest.param(stored("x", 8, 2, actual=2, reason="Infeasible", about=2), id="infeasible"),
         pytest.param(stored("x", 8, 2, actual=2, reason="Infeasible"), id="infeasible, without a generation"),
     ],

@@ -98,10 +98,10 @@ def test_reservation_expires() -> None:
 @pytest.mark.parametrize(
     ("before", "after", "seen", "reserved"),
     [
-        pytest.param(4, 6, 2, 4, id="a second step before the first shows"),
-        pytest.param(2, 5, 2, 3, id="two requests from the same size: the larger"),
-        pytest.param(2, 3, 2, 2, id="and not the smaller"),
-        pytest.param(4, 3, 2, 2, id="a step back keeps what may already have been taken"),
+        pytest.param(4, 6, 2, 4, id="second resize before the first is reported"),
+        pytest.param(2, 5, 2, 3, id="two resizes from one size, larger last"),
+        pytest.param(2, 3, 2, 2, id="two resizes from one size, smaller last"),
+        pytest.param(4, 3, 2, 2, id="downsize retains the earlier reservation"),
     ],
 )
 def test_several_resizes_of_one_pod_reserve_up_to_the_largest_size(

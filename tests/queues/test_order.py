@@ -54,7 +54,7 @@ def contender(
             contender("r", held=2),
             False,
             OrderRule.UNDER_QUOTA_WITH_JOB,
-            id="one idle resource keeps a queue from being over",
+            id="one idle resource keeps a queue under its fair share",
         ),
         pytest.param(
             contender("l", held=2, job=1),
@@ -69,14 +69,14 @@ def contender(
             contender("r", job=1, quota=0, fair=1),
             False,
             OrderRule.ZERO_SHARE,
-            id="who would use what it is not due",
+            id="use of a zero share goes last",
         ),
         pytest.param(
             contender("l", held=1, quota=2),
             contender("r", held=1, quota=4, fair=4),
             False,
             OrderRule.DOMINANT_SHARE_WITH_JOB,
-            id="the less saturated one",
+            id="lower saturation",
         ),
         pytest.param(
             contender("l", held=2, victims=(1,)),
@@ -86,7 +86,11 @@ def contender(
             id="victims count",
         ),
         pytest.param(
-            contender("l", held=1, job=1), contender("r", held=2), True, OrderRule.DOMINANT_SHARE, id="what is held now"
+            contender("l", held=1, job=1),
+            contender("r", held=2),
+            True,
+            OrderRule.DOMINANT_SHARE,
+            id="current allocation",
         ),
         pytest.param(
             contender("l", quota=2, fair=2),
@@ -96,7 +100,7 @@ def contender(
             id="the smaller share",
         ),
         pytest.param(
-            contender("l", created=1), contender("r", created=2), True, OrderRule.CREATION_TIME, id="the older one"
+            contender("l", created=1), contender("r", created=2), True, OrderRule.CREATION_TIME, id="older queue"
         ),
         pytest.param(contender("l"), contender("r"), False, OrderRule.CREATION_TIME, id="equal: right first"),
     ],

@@ -174,14 +174,14 @@ def one_queue(view_of_it: AccountantView, **values: float) -> AccountantView:
             (4_000, 8_000),
             {"allocated": 16_000},
             {"held": 100, "mark quota": 25, "mark limit": 50},
-            id="or at what is held beyond it",
+            id="or at the allocation above the limit",
         ),
         pytest.param(
-            (-1, -1), {"allocated": 4_000}, {"held": 80}, id="without a limit there is room for more, and no mark"
+            (-1, -1), {"allocated": 4_000}, {"held": 80}, id="no limit: headroom and no mark"
         ),
-        pytest.param((-1, -1), {"allocated": 9_000}, {"held": 90}, id="up to what there is to divide"),
-        pytest.param((-1, -1), {"allocated": 12_000}, {"held": 100}, id="or held beyond that"),
-        pytest.param((0, 0), {"allocated": 1_000}, {"held": 100, "mark limit": 0}, id="a limit of nothing is marked"),
+        pytest.param((-1, -1), {"allocated": 9_000}, {"held": 90}, id="scale is capped at total capacity"),
+        pytest.param((-1, -1), {"allocated": 12_000}, {"held": 100}, id="or at the allocation above total capacity"),
+        pytest.param((0, 0), {"allocated": 1_000}, {"held": 100, "mark limit": 0}, id="zero limit is marked"),
     ],
 )  # fmt: skip
 def test_a_bar_shows_amounts_and_bounds_to_one_scale(
@@ -212,8 +212,8 @@ def test_bar_caption_shows_queue_amounts() -> None:
     ("queues", "columns"),
     [
         pytest.param([queue("q")], ["cpu"], id="nothing is used: one column without bars"),
-        pytest.param([queue("q", gpu=(2, 4))], ["gpu"], id="a quota is a use"),
-        pytest.param([queue("q", memory=GIB), queue("r", gpu=(0, 1))], ["memory", "gpu"], id="of any queue"),
+        pytest.param([queue("q", gpu=(2, 4))], ["gpu"], id="quota counts as use"),
+        pytest.param([queue("q", memory=GIB), queue("r", gpu=(0, 1))], ["memory", "gpu"], id="use by any queue counts"),
     ],
 )
 def test_unused_resources_have_no_column(queues: list[Queue], columns: list[str]) -> None:

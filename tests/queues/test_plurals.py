@@ -17,14 +17,14 @@ from tests.queues.test_page import shown
 
 
 def test_simulation_counts_rounds() -> None:
-    cluster = [node(), queue("team")]
+    cluster = [node("n1"), queue("team")]
     assert "1 round: no further changes" in run(cluster, "simulate").stdout.splitlines()
     assert "2 rounds: no further changes" in run([*cluster, workload("Job")], "simulate").stdout.splitlines()
 
 
 @pytest.mark.parametrize(("pods", "text"), [(1, "1 of 1 pending pod"), (2, "1 of 2 pending pods")])
 def test_reclaim_counts_pending_pods(pods: int, text: str) -> None:
-    documents = [node(), queue("team"), workload("Job", parallelism=pods)]
+    documents = [node("n1"), queue("team"), workload("Job", parallelism=pods)]
     assert run(documents, "reclaim", "--job", "w").stdout.splitlines()[0].endswith(text)
 
 

@@ -109,7 +109,11 @@ def test_a_build_pod_preempts_a_train_pod_with_the_classes_that_kai_installs(cla
             workload("Job", labelled({CLASS: "inference"}), {"labels": {CLASS: "build"}}), "build", id="owner over pod"
         ),
         pytest.param(workload("Deployment", labelled({CLASS: "typo"})), "inference", id="a class that does not exist"),
-        pytest.param(pod("w", labelled({CLASS: "typo"}, priorityClassName="build")), "train", id="hides the next"),
+        pytest.param(
+            pod("w", labelled({CLASS: "typo"}, priorityClassName="build")),
+            "train",
+            id="unknown label class hides the spec class",
+        ),
     ],
 )
 def test_pod_group_priority_class_is_resolved(manifest: Document, expected: str) -> None:

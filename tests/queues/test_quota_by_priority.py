@@ -101,7 +101,7 @@ def test_the_option_is_off_by_default_and_separate_from_in_quota_reclaim(options
 @pytest.mark.parametrize(
     ("cluster", "options", "victims"),
     [
-        pytest.param(contended(), DESIGN, ["default/running"], id="higher priority takes in-quota work"),
+        pytest.param(contended(), DESIGN, ["default/running"], id="higher priority reclaims in-quota work"),
         pytest.param(contended(), DESIGN[:1], [], id="the order alone leaves the quota protected"),
         pytest.param(contended(high_quota=7), DESIGN, [], id="the reclaimer must stay in quota"),
         pytest.param(contended(high_priority=100), DESIGN, [], id="the priority must be strictly higher"),

@@ -57,14 +57,14 @@ A, B = holds("a", 0, quota=8, fair=8, priority=90), holds("b", 8, quota=8, fair=
 @pytest.mark.parametrize(
     ("a", "b", "ask", "options", "allowed"),
     [
-        pytest.param(A, B, 8, OFF, False, id="without the flag quota protects"),
-        pytest.param(A, B, 8, ON, True, id="with it the higher priority takes"),
+        pytest.param(A, B, 8, OFF, False, id="quota protects without the flag"),
+        pytest.param(A, B, 8, ON, True, id="higher priority reclaims with the flag"),
         pytest.param(A, holds("b", 8, quota=8, fair=8, priority=90), 8, ON, False, id="equal priority"),
         pytest.param(
             holds("a", 1, quota=8, fair=9, priority=90), B, 8, ON, False, id="the reclaimer would leave its quota"
         ),
         pytest.param(
-            A, holds("b", 8, quota=2, fair=2, priority=80), 8, OFF, True, id="over quota anyone in quota may take"
+            A, holds("b", 8, quota=2, fair=2, priority=80), 8, OFF, True, id="over-quota victim needs no flag"
         ),
     ],
 )
@@ -153,11 +153,11 @@ def test_eligibility_checks_only_reclaimer_queue() -> None:
         pytest.param(9, holds("b", 9, quota=4, fair=8), OFF, True, id="over quota itself: victims over their share"),
         pytest.param(9, holds("b", 8, quota=4, fair=8), OFF, False, id="over quota itself: no queue within its share"),
         pytest.param(1, holds("b", 5, quota=4, fair=8), OFF, True, id="in quota: victims over quota"),
-        pytest.param(1, holds("b", 4, quota=4, fair=8), OFF, True, id="exactly at quota is no reason to drop"),
+        pytest.param(1, holds("b", 4, quota=4, fair=8), OFF, True, id="victim exactly at quota is a candidate"),
         pytest.param(1, holds("b", 3, quota=4, fair=8), OFF, False, id="in quota: no queue below quota"),
         pytest.param(1, holds("b", 3, quota=4, fair=8, priority=99), ON, True, id="flag: lower priority"),
         pytest.param(1, holds("b", 3, quota=4, fair=8), ON, False, id="flag: equal priority"),
-        pytest.param(1, holds("b", 3, quota=-1, fair=8), OFF, True, id="an unlimited quota says nothing"),
+        pytest.param(1, holds("b", 3, quota=-1, fair=8), OFF, True, id="unlimited quota is ignored"),
     ],
 )
 def test_victim_filter_selects_candidate_queues(
@@ -286,26 +286,30 @@ def mixed(name: str, held: Sequence[float], fair: Sequence[float], parent: str =
     [
         pytest.param(((1, 0, 9), (9, 9, 3)), ((9, 0, 6), (3, 9, 3)), (1, 0, 0), (1, 0, 0), True, id="only CPUs"),
         pytest.param(
-            ((1, 0, 9), (9, 9, 3)), ((9, 0, 6), (3, 9, 3)), (1, 0, 0), (1, 0, 1), False, id="GPUs it gives too"
+            ((1, 0, 9), (9, 9, 3)), ((9, 0, 6), (3, 9, 3)), (1, 0, 0), (1, 0, 1), False, id="victim also frees GPUs"
         ),
         pytest.param(
-            ((1, 9, 0), (9, 3, 9)), ((9, 6, 0), (3, 3, 9)), (1, 0, 0), (1, 1, 0), False, id="memory it gives too"
+            ((1, 9, 0), (9, 3, 9)), ((9, 6, 0), (3, 3, 9)), (1, 0, 0), (1, 1, 0), False, id="victim also frees memory"
         ),
         pytest.param(
-            ((9, 0, 1), (3, 9, 9)), ((6, 0, 9), (3, 9, 3)), (0, 0, 1), (1, 0, 1), False, id="CPUs it gives too"
+            ((9, 0, 1), (3, 9, 9)), ((6, 0, 9), (3, 9, 3)), (0, 0, 1), (1, 0, 1), False, id="victim also frees CPUs"
         ),
-        pytest.param(((9, 1, 0), (3, 9, 9)), ((6, 9, 9), (3, 3, 3)), (0, 1, 0), (0, 1, 1), True, id="no CPUs at stake"),
         pytest.param(
-            ((0, 9, 0), (9, 3, 9)), ((9, 6, 0), (3, 3, 9)), (1, 0, 0), (1, 0, 0), True, id="no memory at stake"
+            ((9, 1, 0), (3, 9, 9)), ((6, 9, 9), (3, 3, 3)), (0, 1, 0), (0, 1, 1), True, id="CPUs not involved"
         ),
-        pytest.param(((0, 0, 3), (9, 9, 2)), ((0, 0, 2), (9, 9, 1)), (0, 0, 1), (0, 0, 1), False, id="who is due one"),
+        pytest.param(
+            ((0, 9, 0), (9, 3, 9)), ((9, 6, 0), (3, 3, 9)), (1, 0, 0), (1, 0, 0), True, id="memory not involved"
+        ),
+        pytest.param(
+            ((0, 0, 3), (9, 9, 2)), ((0, 0, 2), (9, 9, 1)), (0, 0, 1), (0, 0, 1), False, id="sibling fair share of one"
+        ),
         pytest.param(
             ((0, 0, 0), (9, 9, 9)),
             ((9, 0, 9), (0, 9, 3)),
             (1, 0, 1),
             (1, 0, 1),
             True,
-            id="who is due nothing never loses",
+            id="zero sibling fair share is skipped",
         ),
         pytest.param(
             ((0, 0, 9), (9, 9, 3)),
@@ -313,16 +317,21 @@ def mixed(name: str, held: Sequence[float], fair: Sequence[float], parent: str =
             (1, 0, 1),
             (1, 0, 1),
             False,
-            id="but looks at what else it is due",
+            id="other resources are still compared",
         ),
         pytest.param(
-            ((0, 0, 4), (9, 9, 3)), ((0, 0, 6), (9, 9, 3)), (0, 0, 1), (0, 0, 1), False, id="as saturated as they"
+            ((0, 0, 4), (9, 9, 3)), ((0, 0, 6), (9, 9, 3)), (0, 0, 1), (0, 0, 1), False, id="equal saturation"
         ),
         pytest.param(
             ((0, 0, 1), (9, 9, 1)), ((0, 0, 9), (9, 9, 2)), (0, 0, 1), (0, 0, 1), True, id="a fair share of one"
         ),
         pytest.param(
-            ((0, 0, 0), (9, 9, 0)), ((0, 0, 9), (9, 9, 2)), (0, 0, 0.5), (0, 0, 1), False, id="due nothing, half of one"
+            ((0, 0, 0), (9, 9, 0)),
+            ((0, 0, 9), (9, 9, 2)),
+            (0, 0, 0.5),
+            (0, 0, 1),
+            False,
+            id="zero fair share, half a GPU allocated",
         ),
         pytest.param(
             ((0, 0, 0), (9, 9, 0)),
@@ -330,9 +339,11 @@ def mixed(name: str, held: Sequence[float], fair: Sequence[float], parent: str =
             (1, 0, 0),
             (1, 0, 1),
             True,
-            id="due nothing, holding nothing",
+            id="zero fair share, nothing allocated",
         ),
-        pytest.param(((0, 0, 9), (9, 9, -1)), ((0, 0, 9), (9, 9, 2)), (0, 0, 9), (0, 0, 1), True, id="due everything"),
+        pytest.param(
+            ((0, 0, 9), (9, 9, -1)), ((0, 0, 9), (9, 9, 2)), (0, 0, 9), (0, 0, 1), True, id="unlimited fair share"
+        ),
     ],
 )
 def test_saturation_covers_requested_and_reclaimed_resources(

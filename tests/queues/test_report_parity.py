@@ -127,12 +127,14 @@ def test_gpus_are_charged_from_report_alone(notes: dict[str, str], memory: int |
         pytest.param(
             {"kai.scheduler/preemptibility": "non-preemptible"}, "train", 50, False, id="the label counts first"
         ),
-        pytest.param({"kai.scheduler/preemptibility": "preemptible"}, "build", 100, True, id="either way"),
-        pytest.param({"kai.scheduler/preemptibility": "perhaps"}, "build", 100, False, id="a word it does not know"),
+        pytest.param(
+            {"kai.scheduler/preemptibility": "preemptible"}, "build", 100, True, id="also for the opposite value"
+        ),
+        pytest.param({"kai.scheduler/preemptibility": "perhaps"}, "build", 100, False, id="unknown label value"),
         pytest.param({}, "build", 100, False, id="then the priority"),
         pytest.param({}, "train", 99, True, id="below 100 is preemptible"),
-        pytest.param({}, "", 0, None, id="without a class the kind of workload decides, which only KAI knows"),
-        pytest.param({"priorityClassName": "build"}, "train", 50, None, id="another class, whose value the pod lacks"),
+        pytest.param({}, "", 0, None, id="unknown without a priority class"),
+        pytest.param({"priorityClassName": "build"}, "train", 50, None, id="unknown for a class other than the pod's"),
         pytest.param({"priorityClassName": "build"}, "build", 100, False, id="the same class"),
     ],
 )

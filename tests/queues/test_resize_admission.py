@@ -91,9 +91,7 @@ UNBOUNDED = ResourceQuantities(-1.0, -1.0, -1.0)
         pytest.param(
             {"cpu": "5", "memory": "1Gi"}, [LEAF, DEPT], True, ("leaf", "limit", 1000), id="the leaf's limit first"
         ),
-        pytest.param(
-            {"cpu": "4", "memory": "1Gi"}, [LEAF], False, ("leaf", "quota", 1000), id="the quota of fixed work"
-        ),
+        pytest.param({"cpu": "4", "memory": "1Gi"}, [LEAF], False, ("leaf", "quota", 1000), id="non-preemptible quota"),
         pytest.param({"cpu": "1", "memory": "9Gi"}, [LEAF, DEPT], False, None, id="memory is not bounded here"),
     ],
 )
@@ -174,13 +172,15 @@ def test_resizes_admitted_without_queue_check(old: Pod, new: Pod, options: Resiz
         pytest.param("Running", [], True, id="running"),
         pytest.param("Pending", [("PodScheduled", "True")], True, id="pending, and a node was found"),
         pytest.param("Pending", [("PodScheduled", "False")], False, id="pending, and none was found"),
-        pytest.param("Pending", [("Initialized", "True")], False, id="another condition says nothing of it"),
+        pytest.param("Pending", [("Initialized", "True")], False, id="other conditions are ignored"),
         pytest.param(
-            "Pending", [("PodScheduled", "False"), ("PodScheduled", "True")], False, id="the first one counts"
+            "Pending", [("PodScheduled", "False"), ("PodScheduled", "True")], False, id="first condition wins"
         ),
-        pytest.param("Pending", [("Ready", "False"), ("PodScheduled", "True")], True, id="the first of its kind"),
-        pytest.param("Succeeded", [("PodScheduled", "True")], False, id="ended"),
-        pytest.param("", [("PodScheduled", "True")], False, id="of no phase yet"),
+        pytest.param(
+            "Pending", [("Ready", "False"), ("PodScheduled", "True")], True, id="first PodScheduled condition"
+        ),
+        pytest.param("Succeeded", [("PodScheduled", "True")], False, id="terminated"),
+        pytest.param("", [("PodScheduled", "True")], False, id="no phase"),
     ],
 )
 def test_queues_are_charged_for_pods_that_have_a_node(
@@ -243,7 +243,7 @@ def test_missing_queue_stops_check_and_queue_without_resources_is_skipped() -> N
             pod({"cpu": "1"}), pod({"cpu": "2", "memory": "1Gi"}), {"cpu": "1", "memory": "1Gi"}, id="a new resource"
         ),
         pytest.param(
-            pod({"cpu": "2"}, actual=({"cpu": "3"},)), pod({"cpu": "4"}), {"cpu": "1"}, id="from what is occupied"
+            pod({"cpu": "2"}, actual=({"cpu": "3"},)), pod({"cpu": "4"}), {"cpu": "1"}, id="from the current size"
         ),
         pytest.param(
             pod({"cpu": "8"}, actual=({"cpu": "1"},), reason="Infeasible"),
@@ -278,14 +278,12 @@ def test_growth_is_new_spec_minus_current_size(old: Pod, new: Pod, delta: Sizes)
         pytest.param(
             pod({"cpu": "1"}, pod_level={"cpu": "4"}), pod({"cpu": "1"}, pod_level={"cpu": "3"}), None, id="shrinks"
         ),
-        pytest.param(
-            pod({"cpu": "1"}), pod({"cpu": "1"}, pod_level={"cpu": "3"}), "2", id="from what the containers hold"
-        ),
+        pytest.param(pod({"cpu": "1"}), pod({"cpu": "1"}, pod_level={"cpu": "3"}), "2", id="from the container sizes"),
         pytest.param(
             pod({"cpu": "1"}, pod_level={"cpu": "4"}, pod_level_actual={"cpu": "5"}),
             pod({"cpu": "1"}, pod_level={"cpu": "6"}),
             "1",
-            id="from what is actual",
+            id="from the actual size",
         ),
         pytest.param(
             pod({"cpu": "1"}, pod_level={"cpu": "4"}),

@@ -68,7 +68,7 @@ TWO = [queue("a", gpu=(8, -1), priority=90), queue("b", gpu=(8, -1), priority=80
             [runs("b1", "b", 8, preemptible=False), waits("a1", "a", 8)],
             ON,
             False,
-            id="not what cannot be preempted",
+            id="not from non-preemptible pods",
         ),
         pytest.param(TWO, [runs("b1", "b", 8), waits("a1", "a", 9)], ON, False, id="not beyond its own quota"),
     ],

@@ -85,7 +85,7 @@ def quota_of(
             1,
             [Victims("b", (amounts(gpu=1),))],
             None,
-            id="without any fair share the gate stops the reclaimer",
+            id="reclaimer without fair share is not eligible",
         ),
     ],
 )

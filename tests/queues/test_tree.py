@@ -23,7 +23,7 @@ def test_siblings_are_sorted_by_name_and_parents_come_first() -> None:
 @pytest.mark.parametrize(
     ("queues", "refused"),
     [
-        pytest.param([queue("a"), queue("a", priority=1)], {"a": QueueRefusal.DUPLICATE}, id="the second of one name"),
+        pytest.param([queue("a"), queue("a", priority=1)], {"a": QueueRefusal.DUPLICATE}, id="duplicate name"),
         pytest.param([queue("")], {"": QueueRefusal.NAMELESS}, id="no name"),
         pytest.param(
             [queue("a", "gone"), queue("b", "a")],
@@ -38,7 +38,7 @@ def test_siblings_are_sorted_by_name_and_parents_come_first() -> None:
                 "b": QueueRefusal.CYCLE,
                 "c": QueueRefusal.CYCLE,
             },
-            id="a cycle and what hangs on it",
+            id="cycle and its descendants",
         ),
         pytest.param([queue("a", "a")], {"a": QueueRefusal.CYCLE}, id="its own parent"),
         pytest.param(

@@ -19,15 +19,19 @@ CLASSES = [PriorityClass("train", 50), PriorityClass("build", 100), PriorityClas
 @pytest.mark.parametrize(
     ("said", "priority_class", "classes", "preemptible"),
     [
-        pytest.param(Preemptibility.PREEMPTIBLE, "build", CLASSES, True, id="the pod group's word wins"),
-        pytest.param(Preemptibility.NON_PREEMPTIBLE, "train", CLASSES, False, id="either way"),
+        pytest.param(Preemptibility.PREEMPTIBLE, "build", CLASSES, True, id="explicit preemptibility wins"),
+        pytest.param(Preemptibility.NON_PREEMPTIBLE, "train", CLASSES, False, id="also for the opposite value"),
         pytest.param(Preemptibility.UNSET, "train", CLASSES, True, id="below 100"),
-        pytest.param(Preemptibility.UNSET, "build", CLASSES, False, id="from 100 on"),
+        pytest.param(Preemptibility.UNSET, "build", CLASSES, False, id="100 or more"),
         pytest.param(Preemptibility.UNSET, "gone", CLASSES, True, id="an unknown class is the global default"),
         pytest.param(
-            Preemptibility.UNSET, "", [PriorityClass("top", 1000, global_default=True)], False, id="so is none"
+            Preemptibility.UNSET,
+            "",
+            [PriorityClass("top", 1000, global_default=True)],
+            False,
+            id="no class uses the global default",
         ),
-        pytest.param(Preemptibility.UNSET, "gone", [], True, id="and without any default 50"),
+        pytest.param(Preemptibility.UNSET, "gone", [], True, id="50 without a global default"),
     ],
 )
 def test_preemptibility_follows_group_setting_then_priority(

@@ -94,7 +94,7 @@ def _by_name(groups: Sequence[PodGroup], before: KnownObjects) -> Mapping[GroupK
 def in_batches(
     changes: ObjectChanges, pods: PodChanges | None, size: int
 ) -> Iterator[tuple[ObjectChanges, PodChanges | None]]:
-    """Split a change into steps of at most `size` pods or pod groups, so that reviews can be answered in between."""
+    """Split a change into batches of at most `size` pods or pod groups, so that reviews can run between them."""
     groups, items = list(changes.groups or ()), list((pods or {}).items())
     none: PodChanges | None = None if pods is None else {}
     yield replace(changes, groups=None if changes.groups is None else set(groups[:size])), none

@@ -1,4 +1,4 @@
-"""Options of the queue rules: arguments of KAI's plugin, the KAI release to follow, and pinfold's own."""
+"""Options of the queue rules: the arguments of KAI's plugin, the KAI release to follow, and pinfold's extensions."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ class Profile(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class QueueOptions:
-    """Settings of KAI's scheduler and its plugins, and pinfold's own."""
+    """The settings of KAI's scheduler and its plugins, and of pinfold's extensions."""
 
     k_value: float = 1.0  # how strongly past usage counts against a queue; a negative value is treated as 0
     saturation_multiplier: float = 1.0  # upstream's `relcaimerSaturationMultiplier`; a value below 1 is treated as 1

@@ -1,4 +1,4 @@
-"""Machines for tests of picking: drawn by hand, or regular ones by their measures."""
+"""CPU topologies for selection tests, built from a text drawing or from regular dimensions."""
 
 from __future__ import annotations
 
@@ -25,9 +25,10 @@ def drawn(drawing: str) -> CPUTopology:
 
 
 def regular(cpus: int, *, sockets: int = 1, numa: int = 1, smt: int = 1, cache_cores: int = 0) -> CPUTopology:
-    """A machine of equal parts, numbered as Linux does: first one thread of every core, then the second ones.
+    """Build a uniform machine, numbered as Linux does: the first thread of every core, then the second.
 
-    cache_cores: cores per uncore cache; 0 where the machine reports none. `numa` counts the nodes of the whole machine.
+    cache_cores: cores per uncore cache; 0 if the machine reports none.
+    numa: the number of NUMA nodes of the whole machine.
     """
     cores = cpus // smt
     return discover(

@@ -1,4 +1,4 @@
-"""Small nodes for tests: CPUs over NUMA nodes, memory per node, managers that are on, pods on one line."""
+"""Builders for small test nodes: CPUs and memory per NUMA node, resource managers, and pods."""
 
 from __future__ import annotations
 
@@ -15,7 +15,11 @@ GIB = 1 << 30
 
 
 def machine(nodes: Mapping[int, str], memory: Mapping[int, Mapping[str, int]] | None = None) -> Machine:
-    """nodes: NUMA id -> its online CPUs, one thread per core. memory: bytes by resource, 8 GiB each where not given."""
+    """Build a machine with one thread per core.
+
+    nodes: the online CPUs by NUMA id.
+    memory: bytes by resource; 8 GiB per node by default.
+    """
     cpus = [RawCPU(cpu, cpu, node, node) for node, text in nodes.items() for cpu in CPUSet.parse(text)]
     amounts = memory or {node: {"memory": 8 * GIB} for node in nodes}
     ids = sorted({*nodes, *amounts})
@@ -50,7 +54,7 @@ def managers(
 
 
 def policy(of: Managers) -> PolicyInForce:
-    """What a state written under these managers says of them."""
+    """Return the policy settings that a state written with these managers records."""
     return PolicyInForce(
         cpu_policy="none" if of.cpu is None else "static",
         cpu_options={"strict-cpu-reservation": "true"}
@@ -64,7 +68,7 @@ def policy(of: Managers) -> PolicyInForce:
 
 
 def cpus(default: str, pod_entries: Mapping[str, str] | None = None, **entries: Mapping[str, str]) -> CPUState:
-    """cpus("0,3", a={"app": "1-2"}): the pod uid "a" holds 1-2 in its container app."""
+    """Build a CPU state: cpus("0,3", a={"app": "1-2"}) allocates 1-2 to the container app of the pod with UID "a"."""
     return CPUState(
         CPUSet.parse(default),
         {uid: {name: CPUSet.parse(text) for name, text in sets.items()} for uid, sets in entries.items()},
@@ -79,7 +83,7 @@ def grants(cpu: CPUState | None = None, memory: MemoryState | None = None) -> Gr
 def pod(
     uid: str, *, cpu: str = "2", memory: str = "1Gi", pod_level: Mapping[str, str] | None = None, **others: str
 ) -> Pod:
-    """A Guaranteed pod with a container `app`, and others={"log": cpu} beside it."""
+    """Return a Guaranteed pod with a container `app`; a keyword such as log="500m" adds another container."""
 
     def sized(amount: str, size: str = memory) -> dict[str, object]:
         return {"requests": {"cpu": amount, "memory": size}, "limits": {"cpu": amount, "memory": size}}

@@ -1,4 +1,4 @@
-"""Looks at a node, one after the other, as the agent takes them."""
+"""A test node that is reconciled repeatedly, as the agent does it."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ ROOM = NodeCapacity({}, {name: Quantity.of(2**50) for name in ("cpu", "memory", 
 
 @dataclass
 class Node:
-    """A node of eight CPUs, CPU 0 reserved, and what the last look left there."""
+    """A node with eight CPUs (CPU 0 reserved), and the state after its last reconciliation."""
 
     managers: Managers = field(default_factory=lambda: node(regular(8)))
     room: NodeCapacity = ROOM
@@ -33,7 +33,10 @@ class Node:
         self.state = State(Epoch(0, "0" * 16), grants=fresh(self.managers))
 
     def reconcile(self, *pods: Pod | DesiredPod, retry: bool = False, **seen: Any) -> str:
-        """What happened: "admitted a, refused b". seen: the other fields of an observation."""
+        """Reconcile once, and format the decisions like "admitted a, refused b".
+
+        seen: additional fields of the observation.
+        """
         wanted = [pod if isinstance(pod, DesiredPod) else DesiredPod(pod) for pod in pods]
         plan = decide(self.managers, self.room, self.state, Observation(wanted, **seen), self.refused, retry=retry)
         return self.adopt(plan)
@@ -51,5 +54,5 @@ A, B, C = (named(name, guaranteed(count)) for name, count in (("a", "2"), ("b", 
 
 
 def nameless(name: str, cpus: str = "2") -> Pod:
-    """A pod whose manifest gives it no UID."""
+    """Return a pod whose manifest has no UID."""
     return replace(named(name, guaranteed(cpus)), uid="")

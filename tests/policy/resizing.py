@@ -1,4 +1,4 @@
-"""A node whose pods are resized: what a manifests source wants, what the kernel does, and what happened, on few lines."""
+"""A test node whose pods are resized: the desired manifests, the results of cgroup writes, and the decisions."""
 
 from __future__ import annotations
 
@@ -29,13 +29,13 @@ EXCLUSIVE = {
 
 
 def capacity(allocatable: str) -> NodeCapacity:
-    """A node of these allocatable amounts ("cpu=4 memory=8Gi") and room for 110 pods."""
+    """Return a node with these allocatable amounts ("cpu=4 memory=8Gi") and a limit of 110 pods."""
     values = {"pods": Quantity.of(110), **amounts(allocatable)}
     return NodeCapacity(values, values)
 
 
 class Node:
-    """Pods by name; `reconcile` decides about them as they are wanted now, `kernel` says what became of their sizes."""
+    """A test node with pods by name. `reconcile` decides on the desired pods, and `kernel` simulates the cgroup writes."""
 
     def __init__(self, managers: Managers, node: NodeCapacity) -> None:
         self.managers, self.node = managers, node
@@ -45,12 +45,12 @@ class Node:
         self.now = 0.0
 
     def want(self, *pods: Pod) -> list[Decision]:
-        """The source wants these pods as they are given here, beside those that it wants already."""
+        """Add these pods to the desired ones, or update them."""
         self.wanted |= {pod.name: pod for pod in pods}
         return self.reconcile()
 
     def end(self, name: str) -> list[Decision]:
-        """The source no longer wants this pod, and its containers have stopped."""
+        """Delete this pod, and stop its containers."""
         del self.wanted[name]
         return self.reconcile()
 
@@ -62,13 +62,13 @@ class Node:
         return list(plan.decisions)
 
     def kernel(self, errors: Mapping[str, str] | None = None, unsettled: str = "") -> list[Decision]:
-        """What became of the sizes: all in force, but for these."""
+        """Simulate the cgroup writes: all sizes are applied, except those of the given pods."""
         plan = settle(self.state, Actuation(errors or {}, frozenset(unsettled.split())))
         self.state = plan.state
         return list(plan.decisions)
 
     def restart(self) -> list[Decision]:
-        """The agent starts again from the state."""
+        """Restart the agent from its saved state."""
         return self.reconcile(retry=True)
 
     def record(self, name: str) -> PodRecord:
@@ -82,18 +82,18 @@ class Node:
 
 
 def exclusive_node(topology: CPUTopology, reserved: str = "0", **config: Any) -> Node:
-    """A node that resizes exclusive CPUs and memory in place. reserved, config: as for `tests.nodes.node`."""
+    """Return a node that resizes exclusive CPUs and memory in place. The arguments are those of `tests.nodes.node`."""
     managers = node(topology, reserved, feature_gates=EXCLUSIVE, **config)
     return Node(managers, capacity(f"cpu={topology.num_cpus - 1} memory=512Gi"))
 
 
 def cpu(count: int, memory: str = "1Gi") -> str:
-    """Amounts as `tests.pods.amounts` reads them."""
+    """Return resource amounts in the format that `tests.pods.amounts` parses."""
     return f"cpu={count} memory={memory}"
 
 
 def sizes(pod: Pod, requests: str, limits: str | None = None, *, container: str = "app") -> Pod:
-    """The pod with other sizes of one container."""
+    """Return the pod with different sizes for one container."""
     resources = ResourceRequirements(amounts(requests), amounts(requests if limits is None else limits))
     changed: tuple[Container, ...] = tuple(
         replace(each, resources=resources) if each.name == container else each for each in pod.containers

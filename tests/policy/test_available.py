@@ -1,4 +1,4 @@
-"""What one pod can get on a NUMA node now is what admission gives it there, and no more."""
+"""The amount reported as available on a NUMA node is exactly what admission can allocate to one pod there."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ TWO = regular(8, sockets=2, numa=2)
 
 
 def cpus(managers: Managers, *held: str) -> list[int]:
-    """What is available by NUMA node once pods of these sizes are here."""
+    """Return the available CPUs by NUMA node after admitting pods of these sizes."""
     grants = admitted(managers, *(named(f"p{number}", guaranteed(count)) for number, count in enumerate(held)))
     return [amounts["cpu"] for amounts in available(managers, grants).values()]
 

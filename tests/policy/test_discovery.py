@@ -1,4 +1,4 @@
-"""The policies' machine from plain facts: which ids name sockets, cores and uncore caches, and what memory counts."""
+"""Tests of building the machine model: socket, core and uncore cache ids, and memory amounts."""
 
 from __future__ import annotations
 

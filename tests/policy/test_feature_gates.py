@@ -1,4 +1,4 @@
-"""Which gates are on: defaults of a release, gates by name, and the two names that stand for every gate of a stage."""
+"""Tests of feature gates: the defaults of a release, explicit overrides, and AllAlpha and AllBeta."""
 
 from __future__ import annotations
 

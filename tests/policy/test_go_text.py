@@ -1,4 +1,4 @@
-"""Texts as Go prints them, where the kubelet's messages hold them."""
+"""Tests of the Go-style formatting used in the kubelet's messages."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Which configurations start. Every refusal with the kubelet's words is in tests/replay/records/startup.jsonl."""
+"""Tests of starting the resource managers. The kubelet's error messages are in tests/replay/records/startup.jsonl."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The occupancy report: everybody's amounts, per zone, during resizes, and what it adds up to."""
+"""Tests of the occupancy report: amounts per pod and zone, during resizes, and their totals."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ def report_of(node: Node) -> Occupancy:
 
 
 def held(report: Occupancy, uid: str) -> str:
-    """ "node-0: cpus 1-2 memory 1Gi" of one pod, in short."""
+    """Format one pod's allocation like "node-0: cpus 1-2 memory 1Gi"."""
     return " ".join(
         f"{zone}:{each.cpus}" + "".join(f"+{size / GIB:g}Gi" for size in each.memory.values())
         for zone, each in report.pods[uid].held.items()
@@ -86,7 +86,7 @@ def test_a_report_names_its_pods() -> None:
 
 
 def test_node_without_pinning_reports_policies_as_none() -> None:
-    """Schedulers then look at the node as a whole; during a pause they find nothing free in its zones."""
+    """Schedulers then consider only the whole node; during a pause they find nothing available in its zones."""
     node_ = Node(node(regular(8), topology_policy="single-numa-node"), capacity("cpu=7 memory=64Gi"))
     found = {}
     for pinning in Pinning:
@@ -100,7 +100,7 @@ def test_node_without_pinning_reports_policies_as_none() -> None:
 
 
 def test_a_pod_level_allocation_counts_once() -> None:
-    """KEP-5526: the pod has four CPUs, whatever its members share."""
+    """KEP-5526: the pod counts as four CPUs, however its containers share them."""
     managers = node(
         regular(8),
         topology_policy="best-effort",
@@ -148,11 +148,11 @@ def test_memory_split_per_numa_node_matches_tables() -> None:
     assert [zone.resources["memory"].held // GIB for zone in report.zones] == [22, 4]
 
 
-# --- laws -----------------------------------------------------------------------------------------------------------------
+# --- properties -----------------------------------------------------------------------------------------------------------
 
 
 def shared_pods(uid: str) -> st.SearchStrategy[Pod]:
-    """Burstable pods: nothing but the room on the node limits their resizes."""
+    """Return Burstable pods, whose resizes are limited only by the node's capacity."""
     return st.builds(
         lambda cpu, memory: named(uid, app(f"cpu={cpu} memory={memory}Gi", "cpu=64 memory=64Gi")),
         st.sampled_from(["500m", "1", "2"]),
@@ -162,7 +162,7 @@ def shared_pods(uid: str) -> st.SearchStrategy[Pod]:
 
 @st.composite
 def histories(draw: st.DrawFn) -> list[tuple[Node, Occupancy]]:
-    """A node through random admissions, ends, edits and answers of the kernel; a report of every generation."""
+    """Generate a report for every generation of random admissions, deletions, edits and cgroup write results."""
     managers: Managers = draw(nodes())
     gates = replace(
         managers.gates,
@@ -218,7 +218,7 @@ def test_unchanged_pod_entry_is_reused() -> None:
 
 
 def model_of(record: PodRecord) -> dict[str, Fraction]:
-    """An independent reading of the rule: the largest of three terms per container, then the busiest moment of the pod."""
+    """An independent model of effective requests: max(desired, allocated, actual) per container, then the pod's peak."""
     resize = record.resize
     terms = [record.pod, resize.actual or record.pod]
     if resize.state is not ResizeState.INFEASIBLE and resize.desired is not None:
@@ -288,7 +288,7 @@ def test_zones_are_the_sum_of_their_pods_and_nothing_is_counted_twice(history: l
 
 @given(histories())
 def test_totals_do_not_drop_before_scale_down_is_applied(history: list[tuple[Node, Occupancy]]) -> None:
-    """A pod's charge falls only when it ends, when its wish is withdrawn or refused for good, or when a shrink is in force."""
+    """A pod's charge falls only when it terminates, its resize is withdrawn or infeasible, or a scale-down is applied."""
     for (before, first), (after, second) in itertools.pairwise(history):
         for uid in set(first.pods) & set(second.pods):
             old, new = before.state.pods[uid].resize, after.state.pods[uid].resize

@@ -1,4 +1,4 @@
-"""The worked examples on the first pages of the packages say what the code does."""
+"""The worked examples in the package docstrings match the code's behavior."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def test_admission_docstring_example_matches_behavior():
     cpu = granted.grants.cpu
     app, log = (cpu.entries["a"][name] for name in ("app", "log"))
     whole, others = cpu.pod_entries["a"], cpu.default
-    assert f"the pod gets {whole}: `app` gets {app} for itself, `log` runs on {log}, other pods share {others}" in page
+    assert f"the pod gets {whole}: `app` gets {app} exclusively, `log` runs on {log}, other pods share {others}" in page
 
     refused = admit(rules, fresh(rules), pod("b", cpu="2", log="500m", pod_level={"cpu": "2", "memory": "4Gi"}))
     assert f"{refused.reason}: {refused.message.partition(', leaving')[0]}" in page

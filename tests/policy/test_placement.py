@@ -1,4 +1,4 @@
-"""How containers run under the grants: CPUs, memory nodes, isolation, CFS quota (KEP-5526, KEP-2625)."""
+"""Tests of each container's CPUs, memory nodes, isolation level and CFS quota (KEP-5526, KEP-2625)."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ def test_disabled_feature_gate_keeps_quota_on_exclusive_cpus() -> None:
 
 
 def test_containers_in_pod_shared_pool_keep_their_quota() -> None:
-    """The kubelet 1.36 lifts it, although they share their CPUs with each other."""
+    """Kubelet 1.36 removes the quota, although these containers share their CPUs with each other."""
     managers = node(regular(8), topology_policy="restricted", topology_scope="pod", feature_gates=PODS_ON)
     found = placed(managers, named("p", guaranteed("2", name="main"), app(name="side"), resources=BUDGET))
     assert (found["main"].isolation, found["main"].quota_disabled) == (Isolation.CONTAINER, True)

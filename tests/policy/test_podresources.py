@@ -1,4 +1,4 @@
-"""What PodResources tells: which pods and containers, in which order, and what of a pod-level allocation in which shape."""
+"""Tests of the PodResources view: which pods and containers are listed, their order, and pod-level allocations."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ WHOLE = sized("cpu=4 memory=4Gi", "cpu=4 memory=4Gi")
 
 
 def blocks(text: str) -> Blocks:
-    """ "1@0 2@0-1": GiB at NUMA nodes."""
+    """Parse memory blocks written as GiB@NUMA nodes: "1@0 2@0-1"."""
     parts = (part.split("@") for part in text.split())
     return tuple(MemoryBlock("memory", int(size) * GIB, CPUSet.parse(nodes).mask) for size, nodes in parts)
 
@@ -26,7 +26,7 @@ def blocks(text: str) -> Blocks:
 def grants(
     cpus: dict[str, str], memory: dict[str, str] | None = None, pod_cpus: str = "", pod_memory: str = ""
 ) -> Grants:
-    """What pod u1 holds: container -> CPUs, container -> blocks."""
+    """Return the grants of pod u1, from CPUs and blocks by container."""
     return Grants(
         CPUState(
             CPUSet.parse("0-1"),
@@ -42,7 +42,7 @@ def grants(
 
 
 def told(one: Pod, held: Grants, shape: Shape = Shape.V1_37) -> dict[str, str]:
-    """container -> CPUs told, with the pod's own under ""."""
+    """Return the reported CPUs by container, with the pod-level CPUs under ""."""
     (view,) = podresources_view([one], held, CPUSet(), shape).pods
     return {"": str(view.cpus), **{container.name: str(container.cpus) for container in view.containers}}
 

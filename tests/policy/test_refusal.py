@@ -1,4 +1,4 @@
-"""Refusals: the reason that a pod's status shows, the kubelet's words, a hint and the rule."""
+"""Tests of rejections: the status reason, the kubelet's message, the hint and the rule."""
 
 from __future__ import annotations
 

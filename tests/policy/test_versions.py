@@ -1,4 +1,4 @@
-"""What differs between Kubernetes 1.36, 1.37 and later versions."""
+"""Tests of the differences between Kubernetes 1.36, 1.37 and later versions."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
-"""Admission step by step as the kubelet's managers do it, on mutable tables, hints and CPUs by plain enumeration.
+"""A reference model of admission that follows the kubelet's managers step by step, with mutable tables and enumeration.
 
-What `agent.policy.admission.pod` is compared with. It leaves nothing behind where it refuses; devices, uneven cores and fractions
-of a byte are not modelled.
+`agent.policy.admission.pod` is compared with it. A rejection leaves no changes behind. Devices, uneven cores and
+fractional bytes are not modelled.
 """
 
 from __future__ import annotations
@@ -26,12 +26,12 @@ ANY = Hint(None, False)
 
 
 class Refused(Exception):  # noqa: N818 - not an error
-    """The pod is refused for this reason."""
+    """The pod is rejected for this reason."""
 
 
 @dataclass
 class Tables:
-    """What is given away: (pod, container) -> CPUs; (pod, container) -> resource -> [bytes, NUMA nodes]."""
+    """The allocations: (pod, container) -> CPUs, and (pod, container) -> resource -> [bytes, NUMA nodes]."""
 
     shared: set[int]
     machine: dict[int, NUMANodeState]
@@ -54,7 +54,7 @@ class ReferenceNode:
     # --- one pod ---
 
     def admit(self, pod: Pod) -> str:
-        """The reason of a refusal, "" where the pod is admitted."""
+        """Admit a pod, and return the rejection reason; "" if it is admitted."""
         before = copy.deepcopy(self.tables)
         self.reusable_cpus, self.reusable_memory = set(), {}
         try:
@@ -80,7 +80,7 @@ class ReferenceNode:
         self._return_memory(charged or {})
 
     def start(self, pod: Pod, name: str) -> None:
-        """A container starts: the memory of the ordinary init containers before it is over."""
+        """Start a container, which releases the memory of the regular init containers before it."""
         for container in pod.containers:
             if container.name == name:
                 return
@@ -139,7 +139,7 @@ class ReferenceNode:
                     held[resource] = (held[resource][0] - part, mask)
                     left -= part
 
-    # --- what a pod asks for ---
+    # --- pod requests ---
 
     def _guaranteed(self, pod: Pod) -> bool:
         gates = self.rules.gates
@@ -334,7 +334,7 @@ def memory_of(requests: ResourceList) -> Amounts:
 
 
 def peak(containers: list[tuple[ContainerKind, Amounts]]) -> Amounts:
-    """The most that is held at one time, resource by resource."""
+    """Return the peak concurrent amount of each resource."""
     result: Amounts = {}
     for resource in {name for _, amounts in containers for name in amounts}:
         sizes = [(kind, amounts.get(resource, 0)) for kind, amounts in containers]
@@ -348,7 +348,7 @@ def peak(containers: list[tuple[ContainerKind, Amounts]]) -> Amounts:
 
 
 def no_pool(pod: Pod, resource: str, slices: Mapping[str, Amounts], budget: int) -> bool:
-    """Whether some container without a slice of its own would find nothing left of the budget."""
+    """Return whether the pod shared pool would be empty while a container needs it."""
     sidecars = staying = 0
     shared = False
     for container in pod.containers:

@@ -1,4 +1,4 @@
-"""Advice to refused pods is followed, and then they are admitted: on random nodes, for random pods."""
+"""Following the hint of a rejection gets the pod admitted, on random nodes with random pods."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ POLICIES = ("none", "best-effort", "restricted", "single-numa-node")
 
 
 class Case:
-    """A random node that some pods have filled, and one that it refused."""
+    """A random, partly filled node, and a pod that it rejected."""
 
     def __init__(self, seed: int) -> None:
         self.random = random.Random(seed)
@@ -46,7 +46,7 @@ class Case:
         return node(self._topology, memory_gib=8, **{**self._config, "topology_policy": policy})
 
     def refusals(self) -> Iterator[tuple[Pod, Mapping[str, Any]]]:
-        """Each refused pod, with what `explain` says of it. Those that fit stay."""
+        """Yield each rejected pod with its `explain` result. Pods that fit stay admitted."""
         for number in range(8):
             size = self.random.randint(1, max(1, self.cpus // self.random.choice((1, 2, 4))))
             pod = named(f"p{number}", guaranteed(str(size), f"{self.random.choice((1, 1, 2, 5, 12))}Gi"))

@@ -1,4 +1,4 @@
-"""Choices of CPUs and memory that users have questioned: what is chosen, and with which setting or request it is another."""
+"""CPU and memory placements that users have questioned upstream, and the settings or requests that change them."""
 
 from __future__ import annotations
 
@@ -17,7 +17,10 @@ MIB = 2**20
 
 
 def with_memory(topology: str, memory: dict[int, dict[str, int]], policy: str, reserved: dict[int, int]) -> Managers:
-    """A node with both static policies. memory, reserved: NUMA node -> bytes."""
+    """Return a node with both static policies.
+
+    memory, reserved: bytes by NUMA node.
+    """
     config = ManagerConfig(
         cpu_policy="static",
         reserved_cpus=CPUSet.parse("0"),
@@ -41,7 +44,7 @@ def test_align_by_socket_needs_a_topology_policy(policy: str, given: str) -> Non
 
 
 def test_best_effort_rejects_on_emulated_numa_nodes_what_policy_none_admits() -> None:
-    """kubernetes#138495: `numa=fake=8` leaves all CPUs on node 0, where a small pod holds memory."""
+    """kubernetes#138495: `numa=fake=8` leaves all CPUs on node 0, where a small pod already has memory."""
     small, large = named("small", guaranteed("1", "100Mi")), named("large", guaranteed("1", "600Mi"))
     outcomes = {}
     for policy in ("best-effort", "none"):
@@ -53,7 +56,7 @@ def test_best_effort_rejects_on_emulated_numa_nodes_what_policy_none_admits() ->
 
 
 def test_best_effort_picks_socket_with_hugepages_over_socket_with_free_cpus() -> None:
-    """kubernetes#106270, with pages of 1 GiB in place of a card."""
+    """kubernetes#106270, with 1 GiB hugepages instead of a device."""
     memory = {0: {"memory": 8 * GIB, "hugepages-1Gi": 4 * GIB}, 1: {"memory": 8 * GIB, "hugepages-1Gi": 0}}
     managers = with_memory("0 1 2 3 4 5 6 7 |; 8 9 10 11 12 13 14 15", memory, "best-effort", {0: GIB})
     amounts = "cpu=6 memory=512Mi hugepages-1Gi=1Gi"

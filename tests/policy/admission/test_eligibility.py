@@ -1,4 +1,4 @@
-"""Which pods and containers get something of their own."""
+"""Tests of which pods and containers are eligible for exclusive CPUs and pinned memory."""
 
 from __future__ import annotations
 

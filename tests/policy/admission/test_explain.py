@@ -1,4 +1,4 @@
-"""Everything behind a verdict: what was asked, what every NUMA node has, who holds it, what would fit, who would have to go."""
+"""Tests of `explain`: requests, free resources and owners per NUMA node, what would fit, and which pods to delete."""
 
 from __future__ import annotations
 

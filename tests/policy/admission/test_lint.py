@@ -1,4 +1,4 @@
-"""Mistakes in pod files, found without a machine."""
+"""Tests of the lint findings for pod manifests."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The last check of an admission: what the node has left for pods."""
+"""Tests of node fit, the admission check against the node's allocatable resources."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""One pod after another on one node: what each gets, and why not."""
+"""Tests of pod admission on one node: the resulting allocations and the rejection reasons."""
 
 from __future__ import annotations
 
@@ -80,7 +80,7 @@ def test_rejection_returns_the_same_grants_object() -> None:
 
 
 def test_already_allocated_pod_skips_capacity_checks() -> None:
-    """kubernetes#129078: with full-pcpus-only and nothing free, the running pod is not refused."""
+    """kubernetes#129078: with full-pcpus-only and nothing free, the running pod is not rejected."""
     managers = node(T8S, cpu_options={"full-pcpus-only": "true"})
     pod = named("p", guaranteed("6"))
     grants = admitted(managers, pod)
@@ -110,7 +110,7 @@ def test_full_pcpus_only_rejection_includes_cpu_counts(count: str, expected: str
 
 
 def test_hybrid_cpu_cores_are_sized_by_sibling_lists() -> None:
-    """kubernetes#140495: one thread of a two-thread core is reserved, so no CPU of that core is given."""
+    """kubernetes#140495: one thread of a two-thread core is reserved, so no CPU of that core is allocated."""
     managers = node(drawn("0+1 2+3 4 5 6 7 8 9"), cpu_options={"full-pcpus-only": "true"})
     grants = admitted(managers, named("p", guaranteed("8")))
     assert grants.cpu.entries["p"]["app"] == CPUSet.parse("2-9")
@@ -132,7 +132,7 @@ def test_topology_policy_decides_whether_pod_may_span_numa_nodes() -> None:
 
 
 def test_an_init_container_anchors_its_pod_to_its_numa_node() -> None:
-    """kubernetes#123816: the kubelet's refusal stands."""
+    """kubernetes#123816: pinfold rejects the pod as the kubelet does."""
     managers = node(regular(16, numa=2), topology_policy="single-numa-node")
     pods = [named(name, init(whole("1"), whole("1")), guaranteed("6")) for name in ("one", "two")]
     grants = admitted(managers, pods[0])
@@ -163,7 +163,7 @@ def test_container_without_exclusive_request_produces_no_hints() -> None:
 
 
 def test_multi_node_memory_does_not_force_cpus_onto_both_nodes() -> None:
-    """As devices there would."""
+    """Devices on both nodes would spread the CPUs, but memory does not."""
     spread = {"distribute-cpus-across-numa": "true"}
     managers = node(
         regular(16, numa=2), cpu_options=spread, memory_policy="Static", topology_policy="best-effort", memory_gib=10
@@ -548,7 +548,7 @@ def test_pod_level_rejection_in_container_scope_uses_container_scope_message() -
 
 @pytest.mark.parametrize("policy", ["none", "best-effort", "restricted", "single-numa-node"])
 def test_shared_container_never_causes_rejection(policy: str) -> None:
-    """The kubelet 1.36 refuses such pods once any NUMA node holds a single-node block (docs/reference/differences.md)."""
+    """The kubelet 1.36 rejects such pods once any NUMA node holds a single-node block (docs/reference/differences.md)."""
     managers = node(T8N2, memory_policy="Static", **scoped("container", policy))
     grants = admitted(managers, named("first", guaranteed("1")))
     verdict = admit(managers, grants, pod_level("4", guaranteed("1", name="main"), app(name="side")))
@@ -575,7 +575,7 @@ def test_restored_pod_level_allocation_is_unchanged(machine: CPUTopology) -> Non
         assert verdict.grants is grants
 
 
-# --- what must stay shared ---------------------------------------------------------------------------------------------------
+# --- minimum shared pool -----------------------------------------------------------------------------------------------------
 
 
 def test_strict_reservation_leaves_one_cpu_in_shared_pool() -> None:

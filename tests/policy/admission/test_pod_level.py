@@ -1,4 +1,4 @@
-"""Pod-level CPUs: slices for some containers, a shared pool for the rest, and what must not become empty (KEP-5526)."""
+"""Tests of dividing a pod-level allocation into exclusive slices and the pod shared pool (KEP-5526)."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Laws of admission over random machines, configurations and histories."""
+"""Property tests of admission over random machines, configurations and histories."""
 
 from __future__ import annotations
 
@@ -63,7 +63,7 @@ def nodes(draw: st.DrawFn) -> Managers:
     reserved = draw(st.sampled_from(["0", "0,1"]))
     try:
         return node(topology, reserved, **config)
-    except AgentError:  # align-by-socket with the wrong policy or machine: refused at start, so another option set
+    except AgentError:  # align-by-socket is invalid for this policy or machine, so use other options
         return node(topology, reserved, **{**config, "cpu_options": {}})
 
 
@@ -102,7 +102,7 @@ def histories(draw: st.DrawFn) -> tuple[Managers, list[tuple[str, Any]]]:
 
 
 def play(managers: Managers, ops: list[tuple[str, Any]]) -> Iterator[tuple[Grants, dict[str, Pod]]]:
-    """Every state on the way, with the pods that run then."""
+    """Replay a history, and return each intermediate state with its running pods."""
     grants = fresh(managers)
     running: dict[str, Pod] = {}
     yield grants, {}

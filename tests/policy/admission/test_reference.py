@@ -1,4 +1,4 @@
-"""Admission equals the straightforward model in every step of random histories."""
+"""Admission matches the reference model at every step of random histories."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The reason why a container has no exclusive CPUs is true: the change that it names removes it."""
+"""The reported reason for a container having no exclusive CPUs is correct: the suggested change removes it."""
 
 from __future__ import annotations
 
@@ -103,7 +103,7 @@ def edit_pod(change: Change, spec: Json) -> None:
 
 
 def edit_config(settings_text: str, config: Json) -> None:
-    """Paste the settings of an advice into the configuration."""
+    """Apply the settings that the advice suggests to the configuration."""
     for each in settings_text.split(" and "):
         ((key, value),) = yaml.safe_load(each).items()
         config[key] = {**config[key], **value} if isinstance(value, dict) else value

@@ -1,4 +1,4 @@
-"""What every cgroup shall say: the rules of agent/policy/cgroups/intents.py, one case each."""
+"""Tests of the desired cgroup settings, with one case for each rule of agent/policy/cgroups/intents.py."""
 
 from __future__ import annotations
 
@@ -70,7 +70,7 @@ def test_exclusive_slice_has_no_quota_and_keeps_memory_limit() -> None:
 
 
 def test_container_resized_below_its_cpu_count_gets_quota_of_its_limit() -> None:
-    """Beside a kubelet: it accepts the resize, and the container holds its CPU for its life."""
+    """The kubelet accepts the resize, but the container keeps its exclusive CPU for its lifetime."""
     held = grants("0,3", db="1-2")
     assert of("db", held, pod(guaranteed("500m", name="db"))).settings.quota_us == 50_000
     assert of("db", held, pod(guaranteed("1", name="db"))).settings.quota_us == 100_000
@@ -103,7 +103,7 @@ def test_container_scope_removes_pod_quota_while_exclusive_slice_exists() -> Non
     ],
 )
 def test_shared_containers_together_stay_within_pod_limit(one: str, other: str, quotas: list[int]) -> None:
-    """A pod of 4 CPUs whose slice has 2: its workers get the other 2 together."""
+    """In a pod of 4 CPUs with an exclusive slice of 2, the workers share the other 2."""
     whole = pod(
         guaranteed("2", name="db"),
         app(one, name="a"),

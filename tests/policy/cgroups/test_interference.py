@@ -1,4 +1,4 @@
-"""The arithmetic of interference: noisy counters, thresholds, and laws for any input."""
+"""Tests of the interference calculation: noisy counters, thresholds, and properties for any input."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ START = Track(Subject(CPUSet.parse("2"), PurePosixPath("db")))
 
 
 def busy_cpu(*usages: float) -> Track:
-    """Sample a CPU that is never idle every ten seconds, with these totals of the owner."""
+    """Sample a never-idle CPU every ten seconds, with these cumulative usage values for its owner."""
     samples = (Sample(10.0 * turn, CgroupTimes(1, usage), CPUTimes(0.0, 0.0)) for turn, usage in enumerate(usages))
     return reduce(advance, samples, START)
 

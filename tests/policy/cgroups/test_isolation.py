@@ -1,4 +1,4 @@
-"""The isolation gap of a change, and drift between two looks."""
+"""Tests of the isolation gap of a change, and of drift detection."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Memory limits that wait until the use has fallen, and the order in which a pod's sizes are written."""
+"""Tests of memory limits that are postponed until usage falls, and of the write order during a resize."""
 
 from __future__ import annotations
 
@@ -24,13 +24,13 @@ def seen(quota_us: int, memory_bytes: int) -> Observed:
 
 
 def two(a: tuple[int, int], b: tuple[int, int]) -> Pod:
-    """A pod of two containers; (thousandths of a CPU, MiB) as limits of each."""
+    """Return a pod of two containers, with limits given as (millicores, MiB)."""
     sizes = {name: f"cpu={cpu}m memory={mib}Mi" for name, (cpu, mib) in {"a": a, "b": b}.items()}
     return named("p", *(app(size, size, name=name) for name, size in sizes.items()))
 
 
 def groups(of: Pod) -> dict[CgroupKey, Observed]:
-    """What the pod's cgroups say once its sizes are in force."""
+    """Return the observed cgroup settings of a pod whose sizes are applied."""
     intents = Intents(Grants(CPUState(ALL)), {"p": of}, CgroupOptions(frozenset({"p"})))
     keys: list[CgroupKey] = [POD, ContainerCgroup("p", "a"), ContainerCgroup("p", "b")]
     return {key: _as_told(seen(NO_LIMIT, NO_LIMIT), intents.of(key).settings) for key in keys}

@@ -1,4 +1,4 @@
-"""Cgroup names of both drivers and runtimes, written and read back; nothing hostile becomes a path."""
+"""Tests of building and parsing cgroup names for both drivers and runtimes, and of rejecting unsafe names."""
 
 from __future__ import annotations
 
@@ -135,7 +135,7 @@ def test_pod_uid_round_trips_through_cgroup_path(uid: str, driver: Driver, qos: 
 
 
 def _recorded() -> list[Path]:
-    """The listings with one cgroup a line, `PATH cpus=0-1 ...`; tables of other forms lie beside them."""
+    """Return the recorded listings with one cgroup per line (`PATH cpus=0-1 ...`), skipping other formats."""
     found = sorted((SHARED / "samples" / "kubelet").glob("*/cgroups-*.txt"))
     return [path for path in found if re.match(r"\S+ \w+=", path.read_text(encoding="utf-8"))]
 

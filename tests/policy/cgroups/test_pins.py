@@ -1,4 +1,4 @@
-"""Pins: the right writes in the right order, checked against a small strict model of the kernel's rules."""
+"""Tests of the cgroup writes and their order, checked against a strict model of the kernel's rules."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ def state(default: str, pod_entries: Mapping[str, str] | None = None, **entries:
 
 
 def key_of(name: str) -> CgroupKey:
-    """ "u" is a pod, "u_db" a container, "burstable" a QoS cgroup."""
+    """Parse a cgroup key: "u" is a pod, "u_db" a container, and "burstable" a QoS cgroup."""
     if name == "burstable":
         return QOSCgroup(QOSClass.BURSTABLE)
     uid, _, container = name.partition("_")
@@ -43,7 +43,7 @@ def key_of(name: str) -> CgroupKey:
 
 
 def seen(**sets: str) -> dict[CgroupKey, Observed]:
-    """seen(u_db="1-2"): what cgroups say, configured as effective; "-:0-7" is effective without being configured."""
+    """Build observed cgroups: seen(u_db="1-2") is configured and effective; "-:0-7" is effective but not configured."""
     found: dict[CgroupKey, Observed] = {}
     for name, text in sets.items():
         configured, colon, effective = text.partition(":")
@@ -53,7 +53,7 @@ def seen(**sets: str) -> dict[CgroupKey, Observed]:
 
 
 def short(plan: PinPlan) -> list[str]:
-    """ "shrink u_db 1-2" for every write."""
+    """Format each write like "shrink u_db 1-2"."""
     names = []
     for pin in plan.pins:
         match pin.key:
@@ -193,7 +193,7 @@ def test_memory_nodes_are_written_with_exclusive_cpuset() -> None:
 
 @dataclass
 class StrictKernel:
-    """cgroup v1's rules for CPU sets: children inside parents, nothing empty."""
+    """A model of cgroup v1's cpuset rules: children stay within their parents, and no cpuset is empty."""
 
     sets: dict[CgroupKey, CPUSet]
     parents: Mapping[CgroupKey, CgroupKey]
@@ -211,7 +211,7 @@ class StrictKernel:
 
 @dataclass(frozen=True)
 class Change:
-    """Grants before and after, of the same pods: a grant is new, gone, grown or shrunk, never moved."""
+    """The grants of the same pods before and after a change. An allocation may be added, removed or resized, but not moved."""
 
     before: Grants
     after: Grants
@@ -222,12 +222,12 @@ class Change:
 def changes(draw: st.DrawFn) -> Change:
     uids = [f"e{number}" for number in range(draw(st.integers(0, 4)))]
     owners = [draw(st.sampled_from(["", *uids])) for _ in range(8)]
-    owners[0] = ""  # something is always shared
+    owners[0] = ""  # the shared pool is never empty
     after = list(owners)
     for cpu in range(1, 8):
         if draw(st.booleans()):
             after[cpu] = draw(st.sampled_from(["", *uids]))
-    for uid in uids:  # what moves entirely is another pod's business
+    for uid in uids:  # an allocation never moves entirely
         kept = [cpu for cpu in range(8) if owners[cpu] == after[cpu] == uid]
         if not kept and uid in owners and uid in after:
             after = ["" if owner == uid else owner for owner in after]
@@ -242,7 +242,7 @@ def _granted(owners: list[str]) -> Grants:
 
 
 def _tree(change: Change) -> Mapping[CgroupKey, CgroupKey]:
-    """Every Guaranteed pod with a container of its own and a shared one; burstable pods below their QoS cgroup."""
+    """Build the cgroup tree: Guaranteed pods with one exclusive and one shared container, and Burstable pods."""
     parents: dict[CgroupKey, CgroupKey] = {}
     for uid in ("e0", "e1", "e2", "e3"):
         parents |= {ContainerCgroup(uid, name): PodCgroup(uid) for name in ("db", "helper")}

@@ -1,4 +1,4 @@
-"""What cgroups say after a release: as if pinfold had never been there."""
+"""Tests of the cgroup settings on a released node, which must be the same as without pinfold."""
 
 from __future__ import annotations
 

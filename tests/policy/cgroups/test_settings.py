@@ -1,4 +1,4 @@
-"""Conversions between CPUs, shares, weight and quota: the kubelet's, with the values a real node showed."""
+"""Tests of the kubelet's conversions between CPUs, shares, weight and quota, with values from a real node."""
 
 from __future__ import annotations
 

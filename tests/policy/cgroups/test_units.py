@@ -1,4 +1,4 @@
-"""Unit names of cgroups and cgroups of unit names, and settings as unit properties."""
+"""Tests of the mapping between cgroups and systemd unit names, and between settings and unit properties."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
-"""Picking CPUs the straightforward way, with sets and by trying everything: what the fast way is compared with.
+"""A reference implementation of CPU selection that uses sets and exhaustive search, to compare `take_cpus` with.
 
-It follows the kubelet's code step by step (cm/cpumanager/cpu_assignment.go), with each element's own size in place of the
-machine-wide averages, combinations that are remembered as they were, and subsets without enough whole groups passed over.
+It follows the kubelet's code step by step (cm/cpumanager/cpu_assignment.go), except that it uses each element's actual
+size instead of machine-wide averages, copies the best combination, and skips subsets without enough whole groups.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ def uncore_of(cpu: CPUInfo) -> int:
 
 
 class Accumulator:
-    """CPUs still free, CPUs taken, CPUs still needed."""
+    """The free CPUs, the selected CPUs, and the number still needed."""
 
     def __init__(self, topology: CPUTopology, available: Iterable[int], need: int, spread: bool) -> None:
         self.all = {cpu.id: cpu for cpu in topology.cpus}
@@ -131,7 +131,7 @@ def round_robin(free: list[int], subset: Sequence[int], groups: int, size: int) 
 
 
 def split_over(counts: Sequence[int], members: Sequence[int], groups: int, size: int) -> tuple[float, list[int]] | None:
-    """The balance of one combination and what is free on every node after it."""
+    """Return the balance score of one combination, and each node's free CPUs after it."""
     share, left = divmod(groups, len(members))
     even = [count - share * size if node in members else count for node, count in enumerate(counts)]
     able = [node for node in members if even[node] >= size]
@@ -152,7 +152,7 @@ def split_over(counts: Sequence[int], members: Sequence[int], groups: int, size:
 
 
 def split(counts: Sequence[int], width: int, groups: int, size: int) -> tuple[int, ...] | None:
-    """Groups per node of the best combination of `width` nodes."""
+    """Return the groups per node for the best combination of `width` nodes."""
     best: tuple[float, list[int]] | None = None
     for members in combinations(range(len(counts)), width):
         found = split_over(counts, members, groups, size)
@@ -179,7 +179,7 @@ def distributed(topology: CPUTopology, available: Iterable[int], n: int, *, size
 
 
 def reference_take_cpus(topology: CPUTopology, available: CPUSet, n: int, options: PickOptions) -> CPUSet:
-    """What `take_cpus` answers where enough CPUs are available."""
+    """Return the expected result of `take_cpus`, given that enough CPUs are available."""
     if n == 0:
         return CPUSet()
     if options.distribute_across_numa:

@@ -1,4 +1,4 @@
-"""Picking CPUs close together: one case for every rule of the packed algorithm, on machines small enough to check by eye."""
+"""Tests of packed CPU selection, with one case per rule on machines small enough to check by eye."""
 
 from __future__ import annotations
 
@@ -129,7 +129,7 @@ def test_cache_spanning_numa_nodes_is_selected_once() -> None:
 
 
 def test_numa_node_spanning_sockets_is_ordered_by_its_free_cpus() -> None:
-    """The middle node lies in both sockets, its free CPUs in the second one: there the node with fewer free CPUs comes first."""
+    """The middle node spans both sockets, but its free CPUs are in the second, so it is ordered within that socket."""
     assert taken(drawn("0 1 | 2 3 ; 4 5 | 6 7"), "0,4-6", 2, PACKED) == "0,6"
 
 
@@ -190,6 +190,6 @@ def test_selects_cpus_on_large_machine() -> None:
     ],
 )
 def test_request_stays_in_one_cache_if_its_first_cores_match_exactly(free: str, expected: str) -> None:
-    """Each of three caches has four cores of two threads; the second has five free CPUs both times."""
+    """Each of three caches has four two-thread cores; in both cases the second cache has five free CPUs."""
     topology = drawn("0+12 1+13 2+14 3+15 / 4+16 5+17 6+18 7+19 / 8+20 9+21 10+22 11+23")
     assert str(take_cpus(topology, CPUSet.parse(free), 5, PickOptions(prefer_uncore=True))) == expected

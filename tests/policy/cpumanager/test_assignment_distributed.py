@@ -1,4 +1,4 @@
-"""Distributing CPUs over NUMA nodes: how many nodes, how much from each, and what happens where it does not come out even."""
+"""Tests of distributing CPUs across NUMA nodes: the number of nodes, each node's share, and uneven remainders."""
 
 from __future__ import annotations
 

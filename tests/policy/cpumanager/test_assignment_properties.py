@@ -1,4 +1,4 @@
-"""What holds for every pick on every machine, even cores or not: and that the fast way is the straightforward one."""
+"""Property tests of CPU selection on even and uneven machines, including agreement with the reference implementation."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def even_machines(draw: st.DrawFn) -> CPUTopology:
 
 @st.composite
 def any_machines(draw: st.DrawFn) -> CPUTopology:
-    """Cores of one to four threads in places drawn at random: nodes over sockets, sockets over nodes, caches over both."""
+    """Generate machines with cores of one to four threads, in which nodes, sockets and caches overlap at random."""
     cores = draw(st.lists(st.tuples(*[st.integers(0, 3)] * 3, st.integers(1, 4)), min_size=1, max_size=12))
     threads = [(core, place) for core, place in enumerate(cores) for _ in range(place[3])]
     ids = draw(st.permutations(range(len(threads))))

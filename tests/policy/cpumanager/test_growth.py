@@ -1,4 +1,4 @@
-"""Exclusive sets that grow round what they hold, and shrink back towards what they began with."""
+"""Tests of growing an exclusive cpuset around its current CPUs, and of shrinking it towards the initial allocation."""
 
 from __future__ import annotations
 

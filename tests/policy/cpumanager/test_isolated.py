@@ -1,4 +1,4 @@
-"""`node.isolatedCPUs: exclusive`: who gets isolated CPUs, and that they are never shared or mixed with ordinary ones."""
+"""Tests of `node.isolatedCPUs: exclusive`: who gets isolated CPUs, and that they are never shared or mixed with others."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The static CPU policy piece by piece: what is reserved, who asks for whole CPUs, from where they are taken."""
+"""Tests of the static CPU policy: reserved CPUs, integer requests, and where CPUs are allocated from."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Which nodes the memory manager takes when the merged hint does not say, or does not suffice."""
+"""Tests of the NUMA nodes that the memory manager chooses if the merged hint names none, or too few."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Memory that grows and shrinks: on the nodes held, on more only where these lack it, never where it would break a group."""
+"""Tests of resizing memory: on the current NUMA nodes if possible, otherwise on more, and never breaking a group."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from tests.policy.topologymanager.hint_machines import GIB, families, memory_mac
 
 BLOCKS = (MemoryBlock("hugepages-2Mi", GIB, 0b10), MemoryBlock("memory", 4 * GIB, 0b101))
 UNALIGNED = Hint(None, False)
-FOUR = {node: memory_node(node, free) for node, free in enumerate((4, 8, 4, 8))}  # no other pod on it
+FOUR = {node: memory_node(node, free) for node, free in enumerate((4, 8, 4, 8))}  # no other pod has memory
 NEIGHBOUR = {**FOUR, 1: memory_node(1, 4, allocatable=8, assignments=1)}  # one pod has a part of node 1
 GROUP = {  # one pod has a part of nodes 0 and 1 together
     **FOUR,
@@ -71,7 +71,7 @@ def test_numa_nodes_of_resized_memory(
 
 
 def test_preferred_hint_is_not_extended_to_non_preferred() -> None:
-    """Two containers of one pod are aligned together; one of them alone would fit the large node, where it is not."""
+    """Two containers of a pod are aligned together; one of them alone would fit the large node, but is on another."""
     machine = {0: memory_node(0, 4), 1: memory_node(1, 8), 2: memory_node(2, 32)}
     request = {"memory": 6 * GIB}
     with pytest.raises(AllocationError, match="failed to find the extended preferred hint"):
@@ -83,7 +83,7 @@ def test_preferred_hint_is_not_extended_to_non_preferred() -> None:
 def test_resized_memory_fits_and_respects_numa_groups(
     machine: MachineState, request: dict[str, int], held: int, other: int, preferred: bool | None
 ) -> None:
-    """preferred: of the hint on the nodes `other`; None for a shrink, with `other` as the nodes of the first admission."""
+    """`preferred` applies to the hint on the nodes `other`. None means a shrink, with `other` as the initial nodes."""
     here = (1 << len(machine)) - 1
     affinity = None if preferred is None else Hint(other & here, preferred)
     try:
@@ -104,7 +104,7 @@ def test_resized_memory_fits_and_respects_numa_groups(
 
 
 def is_apart(machine: MachineState, nodes: int) -> bool:
-    """Whether one of these nodes serves other pods, and not in this very group."""
+    """Return whether one of these nodes serves other pods in a different group."""
     return any(machine[node].assignments and machine[node].cells != nodes for node in bits(nodes))
 
 

@@ -1,4 +1,4 @@
-"""Hugepages that are promised to no pod, and yet not there."""
+"""Tests of hugepages that are in use although they are not allocated to any pod."""
 
 from __future__ import annotations
 

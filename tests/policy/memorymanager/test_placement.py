@@ -1,4 +1,4 @@
-"""Where memory goes once hints are merged: under the hint, widened, or refused with the kubelet's words."""
+"""Tests of memory placement after the hint merge: on the hint's nodes, on more nodes, or rejected."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ ANY = Hint(None, False)
 
 
 def machine(**held: int) -> dict[int, NUMANodeState]:
-    """held: n0=3 puts a block of 3 GiB on node 0, n01=5 one of 5 GiB on nodes 0 and 1."""
+    """Build memory tables: n0=3 allocates a block of 3 GiB on node 0, and n01=5 one of 5 GiB on nodes 0 and 1."""
     state = fresh_machine_state(reserve(FOUR, {0: {"memory": GIB}}, {"memory": GIB}))
     for nodes, gib in held.items():
         state = charge(state, node_mask(int(digit) for digit in nodes[1:]), "memory", gib * GIB)
@@ -27,7 +27,7 @@ def machine(**held: int) -> dict[int, NUMANodeState]:
 
 
 def placed(state: dict[int, NUMANodeState], gib: int, hint: Hint, reusable_gib: int = 0) -> list[int]:
-    """The NUMA nodes of the block."""
+    """Allocate a block, and return its NUMA nodes."""
     spare = {hint.affinity: {"memory": reusable_gib * GIB}} if hint.affinity and reusable_gib else {}
     [block], _ = allocate_memory(state, {"memory": gib * GIB}, hint, spare)
     return [node for node in range(4) if block.nodes >> node & 1]

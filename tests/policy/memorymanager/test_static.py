@@ -113,7 +113,7 @@ def test_numa_node_without_memory_has_no_tables() -> None:
 
 
 def test_reservation_larger_than_numa_node_leaves_zero_allocatable() -> None:
-    """Upstream's unsigned subtraction wraps around and promises 16 EiB."""
+    """Upstream's unsigned subtraction wraps around and reports 16 EiB as allocatable."""
     manager = reserve(TWO, {0: {"memory": 100 * GIB}}, {"memory": 100 * GIB})
     assert shown(fresh_machine_state(manager)) == "0: 0/0 0x{0} 1: 0/8 0x{1}"
 

@@ -1,4 +1,4 @@
-"""How much of a promise lies on each NUMA node, where one block spans several."""
+"""Tests of how a multi-node memory block is split over its NUMA nodes."""
 
 from __future__ import annotations
 

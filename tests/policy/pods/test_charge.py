@@ -1,4 +1,4 @@
-"""What a pod with an open resize counts for, against new pods and against other resizes."""
+"""Tests of what a pod with an unfinished resize is charged, against new pods and against other resizes."""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
-"""What a pod asks for: aggregation, pod-level resources, overhead, and the status during a resize.
+"""Tests of a pod's total requests: aggregation, pod-level resources, overhead, and the status during a resize.
 
-The cases pin what Kubernetes 1.36 does, surprises included; the recorded vectors are run in tests/replay.
+The cases capture the behavior of Kubernetes 1.36, including its surprises; the recorded vectors are run in tests/replay.
 """
 
 from __future__ import annotations

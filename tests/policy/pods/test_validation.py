@@ -1,4 +1,4 @@
-"""What an API server refuses about resources, with its words and with the field."""
+"""Tests of resource validation, with the API server's messages and field paths."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Pods beside a kubelet: none is refused, none is moved, and what lacks is reported and tried again."""
+"""Tests of kubelet-managed pods: none is rejected or moved, and missing allocations are reported and retried."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ CAPACITY = NodeCapacity(amounts("cpu=8 memory=64Gi pods=110"), amounts("cpu=7 me
 
 @dataclass
 class Node:
-    """Eight CPUs, CPU 0 reserved, and what a kubelet lists on it."""
+    """A node with eight CPUs (CPU 0 reserved), and the pods that its kubelet lists."""
 
     managers: Managers = field(default_factory=lambda: node(regular(8)))
     state: State = field(default_factory=lambda: State(EPOCH))
@@ -51,7 +51,7 @@ class Node:
 
     @property
     def marks(self) -> dict[str, str]:
-        """Pod -> why it is degraded."""
+        """Return the degraded reason by pod."""
         records = self.state.pods.values()
         return {record.pod.name: record.degraded.reason for record in records if record.degraded is not None}
 
@@ -184,7 +184,7 @@ def test_unreachable_source_releases_nothing() -> None:
 
 
 def test_pod_is_taken_over_by_source_that_lists_it() -> None:
-    """Imported records carry `apiserver`; where only the kubelet is asked, it takes them over."""
+    """Imported records have the source `apiserver`; if only the kubelet is configured, it takes them over."""
     here = Node()
     here.reconcile(replace(listed("a", "2"), source="apiserver"))
     here.reconcile(listed("a", "2"), silent="")
@@ -217,7 +217,7 @@ def test_allocation_follows_accepted_resize_once_cpus_are_free() -> None:
 
 
 def test_accepted_resize_below_initial_allocation_releases_cpus() -> None:
-    """The kubelet has decided, so pinfold holds no more than the pod has."""
+    """The kubelet has accepted the resize, so pinfold allocates no more than the pod's new size."""
     here = Node()
     here.reconcile(listed("a", "4"), listed("b", "4"))
     assert here.reconcile(listed("a", "2"), listed("b", "4")) == [*RESIZED, (DecisionKind.PLACED, "b")]

@@ -1,4 +1,4 @@
-"""One turn with the node after another: who comes, who stays, who ends, who is tried again."""
+"""Tests of successive reconciliations: which pods are admitted, kept, released and retried."""
 
 from __future__ import annotations
 
@@ -77,7 +77,7 @@ def test_restart_at_any_point_yields_same_state() -> None:
     again = Node()
     again.state = replace(here.state, grants=refit(again.managers, here.state.grants))
     assert again.state == here.state
-    assert again.reconcile(A, B, C, retry=True) == "refused c"  # said once by the new process
+    assert again.reconcile(A, B, C, retry=True) == "refused c"  # logged once by the new process
     assert again.cpus == here.cpus
 
 

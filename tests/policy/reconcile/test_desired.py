@@ -1,4 +1,4 @@
-"""Which pods the sources want: under which UID, and whose manifest counts where two claim a UID or a name."""
+"""Tests of the desired pods: their UIDs, and which manifest wins if two share a UID or a name."""
 
 from __future__ import annotations
 
@@ -77,7 +77,7 @@ def test_manifest_without_uid_keeps_generated_uid() -> None:
 
 
 def test_unlisted_and_unknown_pods_are_terminated() -> None:
-    """A source that cannot be read wants its pods as before; what names a pod without a record wants it here."""
+    """An unreachable source still wants its pods, and a listed pod without a record is desired too."""
     here = Node()
     here.reconcile(A, DesiredPod(B, "apiserver"))
     assert ending(here.state, []) == {"a", "b"}

@@ -1,4 +1,4 @@
-"""Pods that wait until their devices are known, and pods whose devices turn out to be elsewhere."""
+"""Tests of pods that wait until their devices are known, and of pods whose devices are on other NUMA nodes."""
 
 from __future__ import annotations
 
@@ -28,14 +28,14 @@ ASKS = f"cpu=2 memory=1Gi {GPU}=1"
 
 
 def told(at: int | None = None, *, uid: str = "a", wait: float = 5.0, answering: bool = True) -> NodeDevices:
-    """What is known: nothing, or a device on this NUMA node in the pod's container app."""
+    """Return the reported devices: none, or one on this NUMA node for the pod's container app."""
     pods = {} if at is None else {uid: {"app": {GPU: (1 << at,)}}}
     return NodeDevices(pods, BOTH, answering, wait)
 
 
 @dataclass
 class Node:
-    """Sixteen CPUs on two NUMA nodes, and one look after another."""
+    """A node with sixteen CPUs on two NUMA nodes, reconciled repeatedly."""
 
     managers: Managers = field(default_factory=lambda: node(regular(16, numa=2), topology_policy="single-numa-node"))
     plan: Plan = field(default_factory=lambda: Plan(State(EPOCH)))

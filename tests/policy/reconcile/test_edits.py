@@ -1,4 +1,4 @@
-"""Edits of a running pod's manifest: one that would be refused ends nothing, and is named."""
+"""Tests of editing a running pod's manifest: an edit that would be rejected is reported and terminates nothing."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ def test_pod_keeps_running_while_edited_manifest_is_rejected(pod: Pod, why: str)
 
 
 def test_misspelled_key_does_not_terminate_pod() -> None:
-    """`resource:` would be admitted, without the CPUs that it was meant to ask for."""
+    """A pod with `resource:` would be admitted, but without the CPUs that it was meant to request."""
     finding = LintFinding(
         "unknown-field", LintSeverity.ERROR, "spec.containers[0].resource", "", "did you mean resources?"
     )

@@ -1,4 +1,4 @@
-"""Which changes of a pod's marks become Events."""
+"""Tests of the Events for pods that become unplaced or degraded, or recover."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Who may be evicted for want of room, and when."""
+"""Tests of which unplaced pods are evicted, and when."""
 
 from __future__ import annotations
 
@@ -49,14 +49,14 @@ def test_exempt_pods_are_never_evicted(who: Pod, controller: str, mark: PodProbl
 
 
 def node(*pods: Pod, source: str = "kubelet", **seen: Any) -> tuple[State, Observation]:
-    """These pods are here, unplaced, and listed with a ReplicaSet."""
+    """Return a node on which these pods are unplaced, and are listed as owned by a ReplicaSet."""
     records = {each.uid: PodRecord(each, source=source, unplaced=FULL) for each in pods}
     wanted = [DesiredPod(each, source, controller="ReplicaSet") for each in pods]
     return State(EPOCH, pods=records), replace(Observation(wanted), **seen)
 
 
 def chosen(state: State, seen: Observation, **waited: float) -> str:
-    """Who is evicted at 100 s, being unplaced since these seconds, if 10 s are enough."""
+    """Return the pod that is evicted at 100 s with a timeout of 10 s, given when each pod became unplaced."""
     found = next_eviction(state, seen, waited, {}, 100.0, 10.0)
     return found.name if found is not None else ""
 

@@ -1,4 +1,4 @@
-"""Pods that are here, look after look: who keeps what it has, and when it is given back."""
+"""Tests of admitted pods over successive reconciliations: when allocations are kept and when they are released."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from tests.policy.reconciling import A, B, Node, nameless
 
 
 def test_cpus_of_last_pod_are_released_without_another_event() -> None:
-    """kubernetes#107074: no other pod has to come before the grant is released."""
+    """kubernetes#107074: the allocation is released without waiting for another pod's admission."""
     here = Node(node(regular(4)))
     here.reconcile(A)
     assert here.reconcile() == "released a"

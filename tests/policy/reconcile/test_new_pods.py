@@ -1,4 +1,4 @@
-"""Pods that are wanted and not here: who is tried, under which UID, and what is said of those that are refused."""
+"""Tests of desired pods that are not admitted yet: retries, UIDs, and the logging of rejections."""
 
 from __future__ import annotations
 
@@ -22,10 +22,11 @@ from tests.policy.cpu_machines import regular
 from tests.policy.reconciling import ROOM, A, B, C, Node, nameless
 
 SMALL = NodeCapacity({}, {**ROOM.allocatable, "memory": Quantity.of(8 << 30), "pods": Quantity.of(3)})
-CPUS = named("x", guaranteed("6"))  # beside it the waiting pod has no exclusive CPUs
-MEMORY = named("y", app("memory=8Gi"))  # ... no memory
-MANY = tuple(named(name, app()) for name in "pqr")  # ... is one too many
-OTHERS = {"UnexpectedAdmissionError": (CPUS,), "OutOfmemory": (MEMORY,), "OutOfpods": MANY}  # by the reason they make
+CPUS = named("x", guaranteed("6"))  # leaves no exclusive CPUs for the waiting pod
+MEMORY = named("y", app("memory=8Gi"))  # leaves no memory for it
+MANY = tuple(named(name, app()) for name in "pqr")  # leaves no pod slot for it
+# by the rejection reason that they cause
+OTHERS = {"UnexpectedAdmissionError": (CPUS,), "OutOfmemory": (MEMORY,), "OutOfpods": MANY}
 
 
 def small_node() -> Node:
@@ -33,7 +34,7 @@ def small_node() -> Node:
 
 
 def said(happened: str, name: str) -> list[str]:
-    """What happened to one pod: ["refused c"]."""
+    """Return the decisions about one pod, such as ["refused c"]."""
     return [each for each in happened.split(", ") if each.endswith(f" {name}")]
 
 
@@ -57,7 +58,7 @@ def test_rejected_pod_is_retried_when_request_or_config_changes() -> None:
 
 
 def test_rejection_is_logged_again_only_if_pod_or_reason_changes() -> None:
-    """Its numbers differ with every other pod that comes or goes: they are shown, and are no news."""
+    """The amounts in the message change as other pods come and go; that is shown, but not logged again."""
     here = Node()
     here.reconcile(A, B, C)
     before = here.refused["default/c"].message
@@ -91,7 +92,7 @@ def test_a_waiting_pod_names_its_predecessor_and_is_tried_once_that_is_gone() ->
     here.reconcile(other, alive=frozenset({("a", "app")}))
     refused = here.refused["default/a"]
     assert (refused.reason, refused.message) == ("Waiting", "waits until the pod before it has ended (uid a)")
-    here.state = replace(here.state, pods={}, manifest_uids={}, grants=fresh(here.managers))  # by no look
+    here.state = replace(here.state, pods={}, manifest_uids={}, grants=fresh(here.managers))  # not by a reconciliation
     assert here.reconcile(other) == "admitted a"
 
 
@@ -215,7 +216,7 @@ def test_replacement_pod_does_not_reuse_uid_of_predecessor() -> None:
 
 
 def test_first_of_two_pods_with_same_name_is_tried() -> None:
-    """Otherwise each would be news beside the other, look after look."""
+    """Otherwise the two rejections would alternate, and be logged in every reconciliation."""
     here = Node()
     other = replace(C, uid="other")
     assert here.reconcile(A, B, C, other) == "admitted a, admitted b, refused c"
@@ -249,9 +250,9 @@ def test_duplicate_uid_does_not_hide_other_rejection_of_same_name() -> None:
 def test_each_reason_of_a_waiting_pod_is_logged_once_while_others_come_and_go(
     looks: Sequence[tuple[tuple[Pod, ...], str, bool]],
 ) -> None:
-    """The pod as it is wanted at each look: not at all, or with so many CPUs; its manifest gives no UID."""
+    """In each reconciliation the pod is either absent or requests some CPUs; its manifest has no UID."""
     here = small_node()
-    told: dict[str, set[str]] = {}  # CPUs asked for -> reasons that were said of this pod
+    told: dict[str, set[str]] = {}  # requested CPUs -> the reasons logged for this pod
     for number, (others, cpus, retry) in enumerate(looks):
         wanted = [*others, *([nameless("c", cpus)] if cpus else [])]
         happened = said(here.reconcile(*wanted, fresh_uids=[f"u{number}"], retry=retry), "c")

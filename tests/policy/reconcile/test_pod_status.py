@@ -1,4 +1,4 @@
-"""Pod statuses as kubelets write them, from the listed object to the pod's record."""
+"""Tests of converting the pod statuses that kubelets write into pod records."""
 
 from __future__ import annotations
 

@@ -33,7 +33,7 @@ def reconciled(managers: Managers, state: State | None, *wanted: DesiredPod, pau
 
 
 def explained(managers: Managers, state: State, wanted: DesiredPod, *, paused: bool = False) -> Explanation:
-    wanted = replace(wanted, pod=replace(wanted.pod, uid=""), source="manifests")  # as a file has it
+    wanted = replace(wanted, pod=replace(wanted.pod, uid=""), source="manifests")  # as in a manifest file
     (found,) = explain_each(managers, CAPACITY, state, [wanted], is_paused=paused)
     return found
 

@@ -1,4 +1,4 @@
-"""Beside a kubelet whose answers were recorded: pods start, are resized, crash, outlive a restart of the kubelet and end."""
+"""Replays recorded kubelet responses in which pods start, are resized, crash, survive a kubelet restart and terminate."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ ROOM = NodeCapacity(AMOUNTS, {**AMOUNTS, "cpu": Quantity.of(1)})  # pinfold keep
 
 
 def answers() -> Iterator[tuple[str, list[dict[str, Any]] | None]]:
-    """Step and whole list, in the order of time; None: nothing listens."""
+    """Return each step's pod list in time order; None if the kubelet was not listening."""
     pods: dict[str, Any] = {}
     for line in RECORDED.read_text(encoding="utf-8").splitlines()[1:]:
         found = json.loads(line)
@@ -35,14 +35,14 @@ def answers() -> Iterator[tuple[str, list[dict[str, Any]] | None]]:
 
 @cache
 def lives() -> Mapping[str, list[Mapping[str, PodOccupancy]]]:
-    """Step -> what is reported of the pods after each answer."""
+    """Return the reported pods after each response, by step."""
     here, listed, maker = Node(node(regular(2)), ROOM), ListedPods("kubelet"), OccupancyMaker(NodeIdentity("node1"))
     alive: frozenset[tuple[str, str]] = frozenset()
     found: dict[str, list[Mapping[str, PodOccupancy]]] = {}
     for step, pods in answers():
         if pods is not None:
             listed.replace(pods)
-        if not step.startswith("the kubelet"):  # containers run on while it restarts
+        if not step.startswith("the kubelet"):  # containers keep running while the kubelet restarts
             alive = frozenset(
                 (pod["metadata"]["uid"], each["name"])
                 for pod in pods or ()
@@ -74,7 +74,7 @@ def test_deleted_pod_keeps_allocation_until_containers_exit() -> None:
     assert here == [True, True, False, False]
 
 
-SIZES = {  # the last answer of a step: pod, CPU and memory that count for it, state of its resize
+SIZES = {  # for the last response of a step: the pod, its effective CPU and memory, and its resize state
     "bu grows to 100m: done": ("bu", "100m", None, "none"),
     "bu asks for 450m: deferred": ("bu", "450m", None, "deferred"),
     "bu asks for 100m again": ("bu", "100m", None, "none"),

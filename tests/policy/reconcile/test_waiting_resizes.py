@@ -1,4 +1,4 @@
-"""Resizes that wait: which of them are tried at a look, in which order, and what they free for others."""
+"""Tests of pending resizes: which are retried, in which order, and what they release for other pods."""
 
 from __future__ import annotations
 
@@ -28,7 +28,10 @@ def grown(pod: Pod, cpus: int) -> Pod:
 
 
 def happened(here: Node, *, retry: bool = False, **seen: Any) -> list[str]:
-    """A look: "resize-started a pod_resized" for each decision. seen: further fields of the observation."""
+    """Reconcile once, and format each decision like "resize-started a pod_resized".
+
+    seen: additional fields of the observation.
+    """
     wanted = [DesiredPod(pod) for pod in here.wanted.values()]
     observation = Observation(wanted, now_seconds=here.now + 1, **seen)
     plan = decide(here.managers, here.node, here.state, observation, here.refused, retry=retry)
@@ -62,7 +65,7 @@ def test_deferred_resize_is_retried_on_any_state_change() -> None:
     here.want(one, two)
     here.want(grown(one, 4))
     here.node = capacity("cpu=7 memory=8Gi")
-    here.wanted["two"] = grown(two, 5)  # a wish is a change, and nothing that has become free
+    here.wanted["two"] = grown(two, 5)  # a resize request changes the state, but releases nothing
     assert happened(here) == [
         "resize-requested two",
         "resize-started one periodic_retry",

@@ -1,4 +1,4 @@
-"""Containers that the state does not know: taken over where their cgroups prove it, left in the shared pool where not."""
+"""Tests of adoption: unknown containers keep an allocation that their cgroups prove, and otherwise stay shared."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""From a repair plan to the next state: what waits is marked, and first-admission sets follow what was exchanged."""
+"""Tests of applying a repair plan: pods with pending steps are marked, and initial allocations follow replacements."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ EIGHT = managers(machine({0: "0-7"}))
 
 
 def state(cpu: CPUState, on: Managers, *uids: str) -> State:
-    """A state written under these managers; every pod holds what it was first given."""
+    """Return a state written with these managers, in which every pod has its initial allocation."""
     held = grants(cpu)
     pods = {uid: replace(record, first=FirstGrant.of(held, uid)) for uid, record in records(*uids).items()}
     return State(Epoch(1, "0" * 16), generation=5, policy=policy(on), grants=held, pods=pods)
@@ -70,7 +70,7 @@ def test_pending_step_marks_pod_degraded_and_keeps_its_allocation() -> None:
 
 
 def test_repair_replaces_lost_cpu_in_initial_allocation() -> None:
-    """Else a later shrink would look for a CPU that the machine no longer has."""
+    """Otherwise a later scale-down would try to keep a CPU that the machine no longer has."""
     before = state(cpus("0,3-7", a={"app": "1-2"}), EIGHT, "a")
     now = only_without("0-1,3-7")
     plan, change = planned(before, now)
@@ -122,7 +122,7 @@ def blocks(size_gib: int, nodes: int, kind: str = "memory") -> Blocks:
 
 
 def shortened(first: Mapping[str, Blocks], left: Mapping[str, Blocks], pod_cpus: Blocks | None = None) -> FirstGrant:
-    """What becomes of a first grant where the whole plan leaves these blocks of it."""
+    """Return an initial allocation after a full repair that leaves these blocks."""
     record = PodRecord(pod("a"), first=FirstGrant(memory=first, pod_memory=pod_cpus))
     before = State(Epoch(1, "0" * 16), pods={"a": record})
     full, change = planned(state(cpus("0,3-7", a={"app": "1-2"}), EIGHT, "a"), only_without("0-1,3-7"))

@@ -1,4 +1,4 @@
-"""CPUs over a restart: in two places, in none, added, gone, reserved, policies changed. docs/concepts/state.md in tests."""
+"""Tests of the CPU repair rules in docs/concepts/state.md: duplicate, orphaned, new, offline and reserved CPUs."""
 
 from __future__ import annotations
 

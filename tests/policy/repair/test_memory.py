@@ -1,4 +1,4 @@
-"""Memory over a restart: drift, resize, nodes that come and go, tables that do not add up. docs/concepts/state.md in tests."""
+"""Tests of the memory repair rules in docs/concepts/state.md: drift, added and removed nodes, and inconsistent tables."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ def node(
 def holding(
     on: Managers, pods: Mapping[str, Mapping[str, Blocks]], pod_entries: Mapping[str, Blocks] | None = None
 ) -> MemoryState:
-    """A consistent state in which these pods hold these blocks."""
+    """Return a consistent state in which these pods have these blocks."""
     assert on.memory is not None
     memory = MemoryState({}, pods, pod_entries or {})
     return MemoryState(count(fresh_machine_state(on.memory), memory).machine, pods, pod_entries or {})
@@ -180,7 +180,7 @@ def test_inconsistent_tables_are_recomputed() -> None:
 
 
 def test_the_split_of_a_block_over_nodes_survives_a_restart() -> None:
-    # 24 GiB over both nodes, then 2, the first 2 end, 1 more: per-node numbers depend on the order of events
+    # allocate 24 GiB over both nodes, then 2, release the first, allocate 1: the split depends on this order
     on = node({n: {"memory": 22 * GIB} for n in (0, 1)}, reserved=MIB)
     assert on.memory is not None
     memory = MemoryState(

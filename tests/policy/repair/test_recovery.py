@@ -1,4 +1,4 @@
-"""What runs and is not in the state: proven by cgroups it is taken over, before anything new is given."""
+"""Tests of recovery: running pods that are missing from the state are adopted before new pods are admitted."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ A, B, C = pod("a"), pod("b", cpu="3"), pod("c")
 
 
 def held(tmp_path: Path, *pods: Pod, running: Running, strict: bool = False) -> tuple[str, list[DecisionKind]]:
-    """Who holds what once an agent without a state has looked; and what happened."""
+    """Return the allocations and the decisions after an agent without a state has reconciled once."""
     options = {"strict-cpu-reservation": "true"} if strict else {}
     with started(tmp_path, rules(managers(T8, options=options))) as state_manager:
         decisions = reconcile(state_manager, *pods, running=running)
@@ -97,7 +97,7 @@ def test_recovery_reports_adopted_and_unadopted_pods(tmp_path: Path) -> None:
 def test_failed_adoption_is_logged_once_while_source_is_unreachable(
     tmp_path: Path, pods: list[Pod], running: Running, events: list[DecisionKind]
 ) -> None:
-    """What runs is looked at again until every source has spoken, which may take long."""
+    """Recovery is repeated until every source has responded, which may take a long time."""
     with started(tmp_path) as state_manager:
         silent = frozenset({"apiserver"})
         assert [
@@ -122,7 +122,7 @@ def test_manifest_without_uid_is_matched_by_name_on_its_cgroup(tmp_path: Path) -
 
 
 def test_terminated_pods_are_released_before_running_pods_are_adopted(tmp_path: Path) -> None:
-    """The lost generation: a ended, and b came onto its CPUs."""
+    """In the lost generation, pod a terminated and pod b was allocated its CPUs."""
     with started(tmp_path) as state_manager:
         reconcile(state_manager, A)
         reconcile(state_manager, A)

@@ -1,4 +1,4 @@
-"""Grants over a restart: what running pods hold stays; pools and tables are fitted round it."""
+"""Tests of grants across a restart: allocations are kept, and pools and tables are rebuilt around them."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ ONE = "cpu=1 memory=3Gi"
 
 
 def running(managers: Managers) -> Grants:
-    """Two pods: one with CPUs and memory, one whose init container has ended."""
+    """Return two pods: one with CPUs and memory, and one whose init container has terminated."""
     pods = (named("a", guaranteed("2", "1Gi")), named("b", init(ONE, ONE), guaranteed("1", "2Gi")))
     return container_started(admitted(managers, *pods), pods[1], "app")
 
@@ -100,7 +100,7 @@ def test_reduced_memory_leaves_nothing_free_and_reports_shortage() -> None:
 
 
 def oversubscribed(machine: MachineState) -> list[tuple[int, str, int]]:
-    """(NUMA node, resource, bytes) for every table that holds more than is allocatable: after memory went away."""
+    """Return (NUMA node, resource, bytes) for every table with more allocated than allocatable memory."""
     return [
         (node, resource, table.reserved - table.allocatable)
         for node, state in sorted(machine.items())
@@ -120,7 +120,7 @@ def config_of(managers: Managers) -> ManagerConfig:
 
 
 def test_multi_node_split_survives_churn_of_other_pods() -> None:
-    """kubernetes#113130: the per-node numbers depend on history, so they are kept and not worked out anew."""
+    """kubernetes#113130: the per-node amounts depend on history, so they are saved and not recomputed."""
     managers = static(memory_gib=22)
     grants = admitted(managers, named("p1", guaranteed("1", "24Gi")), named("p2", guaranteed("1", "2Gi")))
     grants = admitted(managers, named("p3", guaranteed("1", "1Gi")), grants=remove(managers, grants, "p2"))
@@ -132,7 +132,7 @@ def test_multi_node_split_survives_churn_of_other_pods() -> None:
 
 @pytest.mark.parametrize("policy", ["best-effort", "restricted", "single-numa-node"])
 def test_pod_level_memory_is_restored_with_its_containers(policy: str) -> None:
-    """kubernetes#141069: one container's blocks are not held against the whole pod's request."""
+    """kubernetes#141069: one container's blocks are not compared with the whole pod's request."""
     managers = static(memory_gib=8, topology_policy=policy, topology_scope="pod", feature_gates=PODS_ON)
     pod = named(
         "c",

@@ -1,4 +1,4 @@
-"""The answer for one resize: in which order the checks are made, what is lacking, and what the pod holds after it."""
+"""Tests of one resize decision: the order of the checks, the shortfall, and the resulting allocation."""
 
 from __future__ import annotations
 
@@ -31,7 +31,10 @@ def judged(
     *others: Pod,
     room: str = "cpu=7 memory=64Gi",
 ) -> tuple[ResizeResult, Grants]:
-    """The answer, and what was held before. others: pods that run beside it."""
+    """Return the resize result, and the grants before it.
+
+    others: the other running pods.
+    """
     pods = (allocated, *others)
     held = admitted(managers, *pods)
     record = PodRecord(allocated, first=FirstGrant.of(held, allocated.uid))
@@ -97,7 +100,7 @@ SIDE = named("p", sidecar(cpu(1), cpu(1)), guaranteed("2"))
 
 
 def resized(cpus: int, memory: str = "2Gi") -> Pod:
-    """The pod with a pod-level allocation, with other resources of its own."""
+    """Return the pod with different pod-level resources."""
     return replace(WHOLE, resources=sized(cpu(cpus, memory), cpu(cpus, memory)))
 
 
@@ -157,7 +160,7 @@ def test_each_feature_gate_affects_only_its_own_resource(
 
 
 def test_pod_level_allocation_does_not_grow_after_pod_level_resources_are_disabled() -> None:
-    """It is Burstable by then: without a look at what it holds it would be resized like a pod that shares."""
+    """The pod is Burstable by then, so it would be resized like a shared pod if its allocation were ignored."""
     gates = ("PodLevelResources", "PodLevelResourceManagers", "InPlacePodLevelResourcesVerticalScaling")
     now = node(regular(8), feature_gates={**EXCLUSIVE, **dict.fromkeys(gates, False)}, **POD)
     held = refit(now, admitted(exclusive(**POD), WHOLE))

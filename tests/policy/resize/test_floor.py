@@ -1,4 +1,4 @@
-"""What a pinned pod can never lose, who has pins at all, and the node that a pod would have to itself."""
+"""Tests of the minimum that a pinned pod keeps in a resize, and of feasibility on an otherwise empty node."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ def pod_level(cpus: str, memory: str = "8Gi", *, main: str = "2", main_memory: s
 
 
 def refusal(config: dict[str, Any], old: Pod, new: Pod, *beside: Pod) -> PinnedResizeRefusal:
-    """Why this resize is refused where nothing is known of the first admission."""
+    """Return the rejection of this resize when the initial allocation is unknown."""
     managers = node(regular(16, numa=2), feature_gates=EXCLUSIVE, **config)
     with pytest.raises(PinnedResizeRefusal) as caught:
         resize_pinned(managers, admitted(managers, old, *beside), FirstGrant(), old, new)

@@ -1,4 +1,4 @@
-"""The life of a resize on a manifest node: the kubelet's answers, order and texts, and what a restart keeps."""
+"""Tests of the resize lifecycle on a standalone node: the kubelet's results, order and messages, and restarts."""
 
 from __future__ import annotations
 
@@ -274,7 +274,7 @@ def test_deferred_resize_proceeds_when_another_pod_shrinks() -> None:
 
 
 def node_of_shared_pods() -> Any:
-    """No static policy: Guaranteed pods may be resized too."""
+    """Return a node without a static policy, on which Guaranteed pods can be resized too."""
     return node(regular(64), cpu_policy="none")
 
 
@@ -286,7 +286,7 @@ def test_without_a_static_policy_guaranteed_pods_are_resized() -> None:
 
 
 def test_pod_level_sizes_of_a_pod_level_allocation_are_infeasible_by_default() -> None:
-    """The kubelet looks at containers only, and would leave the pod-level allocation as it is."""
+    """The kubelet checks only containers, and would leave the pod-level allocation unchanged."""
     managers = node(
         regular(8),
         topology_policy="best-effort",
@@ -345,7 +345,7 @@ def _event_name(event: DecisionKind) -> str:
 
 
 def _content(message: str) -> str:
-    """Without the generation, and of an error without the sizes: that kubelet still named those of the edit before."""
+    """Strip the generation from a message, and the sizes from an error: that kubelet reported the previous edit's."""
     kind, _, body = message.partition(": {")
     parsed = json.loads("{" + body) if body else {}
     parsed.pop("generation", None)

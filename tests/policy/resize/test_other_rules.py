@@ -1,4 +1,4 @@
-"""A pinned pod that is resized under other rules than those of its admission: the policy, the scope or the gates have changed."""
+"""Tests of resizing a pinned pod after the policy, the scope or the feature gates have changed."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ def pod_level(cpus: str = "4", memory: str = "4Gi") -> Pod:
 
 
 def resized(before: dict[str, Any], after: dict[str, Any], old: Pod, new: Pod) -> tuple[Grants, Grants]:
-    """What the pod held under the rules after, and what it holds once it is resized. Raises PinnedResizeRefusal."""
+    """Return the pod's allocation under the new configuration, before and after the resize. Raises PinnedResizeRefusal."""
     managers = under(**after)
     held = refit(managers, admitted(under(**before), old))
     return held, resize_pinned(managers, held, FirstGrant.of(held, "p"), old, new).grants

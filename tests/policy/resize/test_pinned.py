@@ -1,4 +1,4 @@
-"""Pinned resize by example: which CPUs and bytes come and go, and what is said where they cannot."""
+"""Examples of resizing pinned pods: which CPUs and bytes are added or released, and the rejection messages."""
 
 from __future__ import annotations
 
@@ -317,7 +317,7 @@ def test_in_pod_scope_memory_grows_on_the_node_of_its_pod() -> None:
 
 
 def test_memory_extends_to_numa_node_of_merged_hint() -> None:
-    """The near one, with prefer-closest-numa-nodes; the lowest one otherwise."""
+    """The nearest node is chosen with prefer-closest-numa-nodes, and the lowest one otherwise."""
     rows = {0: (10, 30, 12), 1: (30, 10, 30), 2: (12, 30, 10)}
     for closest, nodes in (("true", "0,2"), ("false", "0,1")):
         managers = node(
@@ -335,11 +335,11 @@ def test_memory_extends_to_numa_node_of_merged_hint() -> None:
         assert memory_of(after, "p") == f"app=15@{nodes}"
 
 
-# --- what is first ------------------------------------------------------------------------------------------------------
+# --- initial allocation -------------------------------------------------------------------------------------------------
 
 
 def test_current_allocation_is_floor_when_initial_one_is_unknown() -> None:
-    """A state imported from a kubelet's files does not name it."""
+    """A state imported from kubelet checkpoints does not record the initial allocation."""
     managers = node(regular(8), feature_gates=EXCLUSIVE)
     pod = named("p", guaranteed("4"))
     grants = admitted(managers, pod)

@@ -1,4 +1,4 @@
-"""The resize of a pod-level allocation: the pod's own CPUs and memory first, its slices inside it, the rest shared by the pod."""
+"""Tests of resizing a pod-level allocation, its exclusive slices and its pod shared pool."""
 
 from __future__ import annotations
 
@@ -59,12 +59,12 @@ def test_a_sidecars_slice_grows_inside_the_pod_level_allocation() -> None:
 
 
 def resized(pod: Pod, cpus: int, memory: str = "8Gi") -> Pod:
-    """The pod with other resources of its own."""
+    """Return the pod with different pod-level resources."""
     return replace(pod, resources=sized(cpu(cpus, memory), cpu(cpus, memory)))
 
 
 def with_init(own: int) -> Pod:
-    """A pod of six CPUs: an init container that shares, a sidecar, one with `own` CPUs, an app, and one that shares."""
+    """Return a pod of six CPUs with a shared init container, a sidecar, one with `own` CPUs, an app and a shared app."""
     kinds = (init(), sidecar(cpu(1), cpu(1)), init(cpu(own), cpu(own), name="own"), guaranteed("2"), app(name="side"))
     return resized(named("b", *kinds), 6)
 
@@ -85,7 +85,8 @@ def test_init_container_keeps_its_slice_while_all_cpus_are_available(own: int, s
     cpus = cpus_of(node.state.grants)
     assert cpus.startswith("b/init=1-8 b/sidecar=1")  # it ran before the sidecar took its slice
     assert cpus[cpus.index("b/own") :] == f"{expected} b=1-8 shared=0,9"
-    node.want(pod)  # back to its first size: the same slice for who runs on, and for the init container what it has now
+    # back to the initial size: running containers keep their slices, and the init container its current CPUs
+    node.want(pod)
     assert (
         cpus_of(node.state.grants)
         == f"b/init=1-6 b/sidecar=1 {expected.split()[0]} b/app=2-3 b/side=4-6 b=1-6 shared=0,7-9"
@@ -137,7 +138,7 @@ Z = named("y", guaranteed("3"))
 def test_shrinking_pod_level_allocation_does_not_move_running_containers(
     numa: int, sizes_in_turn: list[Pod], before: str, after: str
 ) -> None:
-    """before: at its largest."""
+    """`before` is the allocation at its largest."""
     node = exclusive_node(regular(16, numa=numa), topology_policy="best-effort", topology_scope="pod")
     seen = []
     for pod in sizes_in_turn:
@@ -216,7 +217,7 @@ def memory_pod(memory: str, cpus: int = 2) -> Pod:
 
 @pytest.mark.parametrize("cpu_policy", ["static", "none"])
 def test_pod_level_memory_grows_across_numa_nodes_and_shrinks_back(cpu_policy: str) -> None:
-    """What has no slice shares the rest of the pod's bytes, wherever these are; no policy of CPUs is needed for it."""
+    """Containers without a slice share the rest of the pod's memory, on any node and without a CPU policy."""
     managers: dict[str, Any] = {"cpu_policy": cpu_policy, "memory_policy": "Static", "memory_gib": 16}
     node = exclusive_node(regular(8, numa=2), topology_policy="best-effort", topology_scope="pod", **managers)
     node.want(memory_pod("6Gi"))
@@ -254,7 +255,7 @@ def test_shared_hugepages_stay_shared_when_memory_grows() -> None:
 
 
 def blocks_of(grants: Grants) -> dict[str, str]:
-    """What the containers of pod b hold, wherever it is: "hugepages-2Mi 2Mi, memory 3Gi"."""
+    """Format the memory of pod b's containers, without NUMA nodes: "hugepages-2Mi 2Mi, memory 3Gi"."""
     return {
         name: ", ".join(
             f"{block.type} {block.size // GIB}Gi" if block.size >= GIB else f"{block.type} {block.size >> 20}Mi"

@@ -1,4 +1,4 @@
-"""Laws of pinned resize (KEP-5554) over random machines, configurations, pods and histories."""
+"""Property tests of pinned resize (KEP-5554) over random machines, configurations, pods and histories."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ class Running:
 
 @st.composite
 def machines(draw: st.DrawFn) -> tuple[Managers, Grants, dict[str, Running]]:
-    """A node with some pods admitted, and perhaps one ended again."""
+    """Generate a node with some admitted pods, one of which may have terminated."""
     managers = draw(nodes())
     grants, running = fresh(managers), dict[str, Running]()
     for index in range(draw(st.integers(1, 5))):
@@ -49,7 +49,7 @@ def machines(draw: st.DrawFn) -> tuple[Managers, Grants, dict[str, Running]]:
 
 
 def resized(container: Container, cpus: int, memory: int) -> Container:
-    """The container with that many CPUs and GiB more (or fewer)."""
+    """Return the container with its CPUs and GiB changed by these amounts."""
 
     def change(amounts: Any) -> dict[str, Quantity]:
         changed = dict(amounts)
@@ -65,7 +65,7 @@ def resized(container: Container, cpus: int, memory: int) -> Container:
 
 @st.composite
 def edits(draw: st.DrawFn, pod: Pod) -> Pod:
-    """Another size of the pod's resizable containers, and of the pod itself where it has one."""
+    """Generate new sizes for the pod's resizable containers, and for its pod-level resources if it has any."""
     delta = st.sampled_from([-2, -1, 0, 0, 1, 1, 2, 3])
     containers = tuple(
         each if each.kind is ContainerKind.INIT else resized(each, draw(delta), draw(st.sampled_from([-1, 0, 0, 1, 2])))
@@ -79,7 +79,7 @@ def edits(draw: st.DrawFn, pod: Pod) -> Pod:
 
 def attempt(managers: Managers, grants: Grants, one: Running, desired: Pod) -> Grants | None:
     if exclusive_requests(desired, managers.gates).qos is not exclusive_requests(one.pod, managers.gates).qos:
-        return None  # the API server's rule: not a resize
+        return None  # the API server would not accept this as a resize
     try:
         return resize_pinned(managers, grants, one.first, one.pod, desired).grants
     except PinnedResizeRefusal:
@@ -88,7 +88,7 @@ def attempt(managers: Managers, grants: Grants, one: Running, desired: Pod) -> G
 
 @st.composite
 def histories(draw: st.DrawFn) -> tuple[Managers, list[tuple[Grants, dict[str, Running], str]]]:
-    """Every state of a node on which pods are resized one after the other, with the uid that was resized last."""
+    """Generate the successive states of a node whose pods are resized, each with the UID that was resized last."""
     managers, grants, running = draw(machines())
     states = [(grants, running, "")]
     for _ in range(draw(st.integers(1, 6))):

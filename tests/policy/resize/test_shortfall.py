@@ -1,4 +1,4 @@
-"""What a pinned pod lacks to grow, in numbers: anywhere on the node, or where a strict policy wants it."""
+"""Tests of the shortfall of a pinned pod's resize, node-wide or on the NUMA nodes that a strict policy requires."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ def p(cpus: int, memory: str = "1Gi") -> Pod:
 
 
 def pair(one: int, two: int) -> Pod:
-    """Two containers with CPUs and one that shares."""
+    """Return a pod with two exclusive containers and one shared container."""
     return named("p", guaranteed(str(one)), guaranteed(str(two), name="two"), guaranteed("500m", name="side"))
 
 
@@ -36,13 +36,13 @@ def q(cpus: int, memory: str = "1Gi") -> Pod:
 
 
 def two(memory: str) -> Pod:
-    """Two containers with memory of their own, and an init container that has as much before them."""
+    """Return a pod with two containers with pinned memory, after an init container with the same amount."""
     own = f"cpu=1 memory={memory}"
     return named("p", init(own, own), guaranteed("1", memory), guaranteed("1", memory, "two"))
 
 
 def lacks(managers: Managers, *pods: Pod) -> tuple[Shortfall, ...]:
-    """What the pod lacks to grow to the last of these, beside the others."""
+    """Return the shortfall for growing the pod to the last of these sizes, with the other pods admitted."""
     return pinned_shortfall(managers, admitted(managers, *pods[:-1]), pods[-1])
 
 

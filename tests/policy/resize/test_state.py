@@ -1,4 +1,4 @@
-"""Desired, allocated and actual sizes of a pod: how an API server would show them, and what may be in force between two."""
+"""Tests of a pod's desired, allocated and actual sizes: their API representation, and their maximum during a resize."""
 
 from __future__ import annotations
 
@@ -17,7 +17,10 @@ from tests.policy.resizing import sizes
 
 
 def pod(cpus: int, own: str = "") -> Pod:
-    """A pod of three containers, the app with so many CPUs. own: the pod's own requests and limits."""
+    """Return a pod of three containers whose app has this many CPUs.
+
+    own: the pod-level requests and limits.
+    """
     containers = (init("cpu=1", "cpu=1"), sidecar("cpu=1", "cpu=2"), app(f"cpu={cpus}", f"cpu={cpus + 10}"))
     return named("p", *containers, resources=sized(own, own) if own else None)
 
@@ -61,7 +64,7 @@ def test_unknown_sizes_default_to_allocated() -> None:
     assert spelt(settled.status.resources.requests) == "cpu=6"
     actual = replace(
         pod(2), containers=pod(2).containers[:1]
-    )  # of which two containers are not known, nor the pod's own
+    )  # the sizes of two containers and of the pod level are unknown
     shown = as_status(PodRecord(pod(4, "cpu=6"), resize=Resize(ResizeState.IN_PROGRESS, actual=actual)))
     assert both(shown.status.container_statuses[0].resources) == "cpu=4; cpu=14"
     assert shown.status.resources is not None

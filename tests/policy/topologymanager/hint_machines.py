@@ -1,4 +1,4 @@
-"""Machines, families of hints and distances for tests of hints and merge: by hand, and as strategies."""
+"""Machines, hint families and distances for the hint and merge tests, as builders and as Hypothesis strategies."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ Rows = dict[int, tuple[int, ...]]
 
 
 def cpus_per_node(*counts: int, sockets: int = 1) -> CPUTopology:
-    """A machine with so many single-thread CPUs in NUMA node 0, 1, ...; the nodes are shared out evenly over the sockets."""
+    """Build a machine with these numbers of single-thread CPUs per NUMA node, with the nodes spread evenly over sockets."""
     cpus: list[RawCPU] = []
     for node, count in enumerate(counts):
         for _ in range(count):
@@ -33,7 +33,10 @@ def memory_node(
     group: tuple[int, ...] = (),
     pages: int = 0,
 ) -> NUMANodeState:
-    """A NUMA node with `free` GiB of memory and `pages` GiB of 2 MiB pages free. group: the nodes of its cells, else itself."""
+    """Build a NUMA node with `free` GiB of memory and `pages` GiB of 2 MiB pages free.
+
+    group: the nodes of its memory group; by default only itself.
+    """
     most = free if allocatable is None else allocatable
     return NUMANodeState(
         assignments,
@@ -46,12 +49,12 @@ def memory_node(
 
 
 def flat_distances(nodes: int) -> Rows:
-    """Every other node is equally far."""
+    """Return NUMA distances in which all other nodes are equally far."""
     return {one: tuple(10 if one == other else 20 for other in range(nodes)) for one in range(nodes)}
 
 
 def socket_distances(nodes: int, sockets: int) -> Rows:
-    """Near within a socket, far between sockets."""
+    """Return NUMA distances that are short within a socket and long between sockets."""
 
     def distance(one: int, other: int) -> int:
         if one == other:
@@ -62,7 +65,7 @@ def socket_distances(nodes: int, sockets: int) -> Rows:
 
 
 def distances(nodes: int) -> st.SearchStrategy[Rows]:
-    """Flat, by sockets, or any."""
+    """Generate NUMA distances: flat, by socket, or arbitrary."""
     anything = st.lists(
         st.lists(st.sampled_from([11, 12, 16, 20, 32]), min_size=nodes, max_size=nodes), min_size=nodes, max_size=nodes
     ).map(lambda rows: {node: (*row[:node], 10, *row[node + 1 :]) for node, row in enumerate(rows)})
@@ -79,13 +82,13 @@ def topologies(draw: st.DrawFn, most_nodes: int, least_nodes: int = 1) -> CPUTop
 
 @st.composite
 def cpu_subsets(draw: st.DrawFn, topology: CPUTopology) -> CPUSet:
-    """Any of the machine's CPUs."""
+    """Generate any subset of the machine's CPUs."""
     return CPUSet(draw(st.integers(0, topology.all.mask)) & topology.all.mask)
 
 
 @st.composite
 def memory_machines(draw: st.DrawFn, most_nodes: int, least_nodes: int = 1) -> dict[int, NUMANodeState]:
-    """NUMA nodes with unequal memory: all free, or held by themselves or in groups, some stale or contradictory."""
+    """Generate NUMA nodes with unequal memory that are unused, used alone or grouped; some groups are inconsistent."""
     count, calm = draw(st.integers(least_nodes, most_nodes)), draw(st.booleans())
     machine = {}
     for node in range(count):
@@ -104,7 +107,7 @@ def memory_machines(draw: st.DrawFn, most_nodes: int, least_nodes: int = 1) -> d
 
 @st.composite
 def requests(draw: st.DrawFn) -> dict[str, int]:
-    """Memory, pages, or both; sometimes of no size."""
+    """Generate a request for memory, hugepages or both, sometimes of size zero."""
     memory, pages = draw(st.integers(0, 16)) * GIB, draw(st.integers(0, 4)) * GIB
     return draw(
         st.sampled_from([{"memory": memory}, {"memory": memory, "hugepages-2Mi": pages}, {"hugepages-2Mi": pages}])
@@ -113,14 +116,14 @@ def requests(draw: st.DrawFn) -> dict[str, int]:
 
 @st.composite
 def reusable_memory(draw: st.DrawFn, nodes: int) -> dict[NodeMask, dict[str, int]]:
-    """What finished init containers leave, for a few masks."""
+    """Generate the reusable memory of finished init containers, for a few masks."""
     masks = draw(st.sets(st.integers(1, (1 << nodes) - 1), max_size=2))
     return {mask: {"memory": draw(st.integers(0, 8)) * GIB, "hugepages-2Mi": GIB} for mask in masks}
 
 
 @st.composite
 def families(draw: st.DrawFn, nodes: int, *, sockets: bool = False) -> CapacityHints:
-    """Any family on this many nodes that has a mask: several needs, required nodes, listed masks, align-by-socket."""
+    """Generate a non-empty hint family on this many nodes, with requirements, required nodes, listed masks and sockets."""
     within = draw(st.integers(1, (1 << nodes) - 1))
     needs = []
     for _ in range(draw(st.integers(0, 3))):
@@ -145,14 +148,14 @@ def families(draw: st.DrawFn, nodes: int, *, sockets: bool = False) -> CapacityH
 
 
 def listed_hints(nodes: int) -> st.SearchStrategy[tuple[Hint, ...]]:
-    """Hints one by one, as for devices: any masks, none, and any node."""
+    """Generate explicitly listed hints, as for devices: arbitrary masks, no hints, or "any node"."""
     masks = st.one_of(st.none(), st.integers(0, (1 << nodes) - 1))
     return st.lists(st.builds(Hint, masks, st.booleans()), max_size=4).map(tuple)
 
 
 @st.composite
 def offers(draw: st.DrawFn, nodes: int) -> list[MergeHints]:
-    """One to three resources that name masks; memory and hugepages share a family."""
+    """Generate the hints of one to three resources; memory and hugepages share a family."""
     result = [MergeHints(draw(families(nodes, sockets=True)))]
     if draw(st.booleans()):
         result += [MergeHints(draw(families(nodes)))] * draw(st.integers(1, 2))

@@ -1,6 +1,6 @@
-"""Hints and merge by plain enumeration, rule by rule as the kubelet works: what the clever code is compared with.
+"""A reference implementation of hints and merge that enumerates as the kubelet does, to compare the search with.
 
-Every set of NUMA nodes, every combination of hints, the running best with its comparisons. Exponential on purpose.
+It visits every set of NUMA nodes and every combination of hints, so it is intentionally exponential.
 """
 
 from __future__ import annotations
@@ -81,7 +81,7 @@ def best_memory_hint(hints: Hints, containing: NodeMask) -> Hint | None:
 
 
 def filtered(providers: Providers) -> list[Hints]:
-    """Per resource the hints to combine: saying nothing is any node, preferred; no possibility is any node, not preferred."""
+    """Return the hints to combine per resource. No preference is "any node", preferred; impossible is the same, not preferred."""
     result: list[Hints] = []
     for provider in providers:
         if not provider:
@@ -96,7 +96,7 @@ def filtered(providers: Providers) -> list[Hints]:
 def merge(
     numa_nodes: NodeMask, distances: Mapping[int, Sequence[int]], policy: TopologyPolicy, providers: Providers
 ) -> tuple[Hint, bool]:
-    """The running best over every combination of hints."""
+    """Return the best merged hint over every combination of hints."""
     resources = considered(policy, providers)
     combinations = (merge_permutation(numa_nodes, permutation) for permutation in product(*resources))
     return choose(combinations, resources, numa_nodes, distances, policy)
@@ -105,9 +105,9 @@ def merge(
 def merge_folded(
     numa_nodes: NodeMask, distances: Mapping[int, Sequence[int]], policy: TopologyPolicy, providers: Providers
 ) -> tuple[Hint, bool]:
-    """The same, one resource after the other, with combinations dropped that another one equals so far."""
+    """Merge like `merge`, but one resource at a time, dropping equivalent partial combinations."""
     resources = considered(policy, providers)
-    # the intersection so far; the one mask all had so far, None = none had any, 0 = they differ; whether all are preferred
+    # (intersection so far, the common mask or None if none had one or 0 if they differ, whether all are preferred)
     partial: set[tuple[NodeMask, NodeMask | None, bool]] = {(numa_nodes, None, True)}
     for hints in resources:
         longer = set()

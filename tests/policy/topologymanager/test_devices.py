@@ -1,4 +1,4 @@
-"""Hints of devices that a kubelet has given: beside a plain enumeration of all sets of NUMA nodes, and in an admission."""
+"""Tests of the hints for kubelet-allocated devices, compared with enumeration and used in admission."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ GPU, NIC = "example.com/gpu", "example.com/nic"
 
 
 def said(hints: ProviderHints, resource: str = GPU) -> str:
-    """ "0 0-1? 1": the masks of a resource, with a mark at those that are not preferred."""
+    """Format a resource's hints like "0 0-1? 1", where "?" marks those that are not preferred."""
     if hints is None or hints[resource] is None:
         return "no preference"
     listed = enumerate_hints(hints[resource])
@@ -54,7 +54,7 @@ def test_hints_for_allocated_devices(nodes: int, held: tuple[int, ...], existing
 
 
 def reference(nodes: int, held: Sequence[int], existing: Sequence[int]) -> set[Hint]:
-    """Every set of nodes, one by one, as the kubelet's device manager goes through them."""
+    """Enumerate every set of NUMA nodes, as the kubelet's device manager does."""
     masks = [mask for mask in range(1, nodes + 1) if not mask & ~nodes]
     enough = [mask for mask in masks if sum(bool(each & mask) for each in existing) >= len(held)]
     fewest = min((mask.bit_count() for mask in enough), default=nodes.bit_count())
@@ -149,7 +149,7 @@ def test_strict_policy_rejects_pod_when_device_node_has_no_free_cpus() -> None:
 
 @given(st.data())
 def test_allocation_with_devices_stays_within_merged_affinity(data: st.DataObject) -> None:
-    """And under these policies every device is near to a node of it."""
+    """With these policies, every device is also local to a node of the affinity."""
     policy = data.draw(st.sampled_from(["restricted", "single-numa-node"]))
     scope = data.draw(st.sampled_from(["container", "pod"]))
     managers = node(regular(32, numa=4), topology_policy=policy, topology_scope=scope)

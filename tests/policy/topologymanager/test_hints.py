@@ -1,4 +1,4 @@
-"""What the managers say of NUMA placement: the rules by example, and everything against plain enumeration."""
+"""Tests of the CPU and memory hint providers, by example and against enumeration."""
 
 from __future__ import annotations
 
@@ -213,7 +213,7 @@ def test_hints_of_sixteen_nodes_can_be_enumerated() -> None:
 
 
 def test_unproven_preferred_size_is_marked_inexact() -> None:
-    """Amounts without a pattern on 64 nodes, tight in three resources at once: no fewer nodes than each of them needs alone."""
+    """With irregular amounts of three scarce resources on 64 nodes, the size is at least what each needs alone."""
     amounts = {f"hugepages-{k}Mi": [node * 7919 * k % 8191 for node in range(64)] for k in (1, 31, 577)}
     machine = {
         node: NUMANodeState(0, 1 << node, {r: MemoryTable(a[node], 0, a[node], 0, a[node]) for r, a in amounts.items()})

@@ -1,4 +1,4 @@
-"""Many hints become one: the rules by example, and everything against plain enumeration."""
+"""Tests of the hint merge, by example and against enumeration."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ def hints(text: str) -> ResourceHints:
 
 
 def shown(merged: Merged) -> str:
-    """The result in the same form, and whether it is admitted."""
+    """Format the merged hint in the notation of `hints`, with whether it is admitted."""
     affinity = merged.best.affinity
     nodes = "any" if affinity is None else "".join(str(node) for node in range(16) if affinity >> node & 1)
     return nodes + "+" * merged.best.preferred + (" admitted" if merged.admit else " refused")
@@ -56,7 +56,7 @@ def shown(merged: Merged) -> str:
 def merged(
     policy: TopologyPolicy, *resources: str, nodes: int = 3, rows: Mapping[int, tuple[int, ...]] | None = None
 ) -> Merged:
-    """Each resource from a provider of its own."""
+    """Merge hints, with a separate provider for each resource."""
     providers = [{f"r{rank}": hints(text)} for rank, text in enumerate(resources)]
     return merge((1 << nodes) - 1, rows or flat_distances(nodes), policy, providers)
 
@@ -193,7 +193,7 @@ def policies() -> st.SearchStrategy[TopologyPolicy]:
 
 
 def manager_hints(data: st.DataObject, most: int, least: int = 1) -> tuple[list[ProviderHints], int]:
-    """What the CPU and memory managers say on a machine with up to `most` NUMA nodes, some without CPUs; its node count."""
+    """Generate CPU and memory hints for a machine of up to `most` NUMA nodes, some without CPUs, and its node count."""
     machine = data.draw(memory_machines(most, least))
     topology = data.draw(topologies(len(machine), least))
     free, n = data.draw(cpu_subsets(topology)), data.draw(st.integers(1, topology.num_cpus))

@@ -1,4 +1,4 @@
-"""Which topology manager configurations start, and in which words the others are refused."""
+"""Tests of valid topology manager configurations, and of the error messages for invalid ones."""
 
 from __future__ import annotations
 

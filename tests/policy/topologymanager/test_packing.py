@@ -1,4 +1,4 @@
-"""Which NUMA nodes several families can have in common: the same as trying who leaves out what, one by one."""
+"""Tests of the bin-packing search for hint intersections, against exhaustive search."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ OTHER_COSTS = {0: (2, 0), 1: (2, 0), 3: (3, 2), 4: (4, 2)}
 
 @st.composite
 def slacks(draw: st.DrawFn) -> list[Slack]:
-    """Of one to three families with one or two needs; some nodes cost nothing, some have to stay, some families are alike."""
+    """Generate the slacks of one to three families, with free nodes, required nodes and identical families."""
     found = []
     for _ in range(draw(st.integers(1, 3))):
         needs = draw(st.integers(1, 2))
@@ -33,7 +33,7 @@ def slacks(draw: st.DrawFn) -> list[Slack]:
 
 
 def can_be_left_out(families: list[Slack], nodes: tuple[int, ...]) -> bool:
-    """Whether each of these nodes can be left out by some family, within what each can do without."""
+    """Return whether each of these nodes can be excluded by some family without exceeding its slack."""
     for owners in product(range(len(families)), repeat=len(nodes)):
         shares = [
             [node for node, owner in zip(nodes, owners, strict=True) if owner == rank] for rank in range(len(families))
@@ -44,7 +44,7 @@ def can_be_left_out(families: list[Slack], nodes: tuple[int, ...]) -> bool:
 
 
 def masks_in_common(families: list[Slack], nodes: int) -> list[int]:
-    """Every intersection that there is."""
+    """Return every possible intersection."""
     return [
         mask for mask in range(2**NODES) if not mask & ~nodes and can_be_left_out(families, node_ids(nodes & ~mask))
     ]

@@ -1,4 +1,4 @@
-"""Tables and packing give the same answer, both the one of plain enumeration; packing stays small on large machines."""
+"""The table search and the packing search both match enumeration, and packing stays fast on large machines."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ def drawn_distances(data: st.DataObject, nodes: int) -> NUMADistances | None:
 
 @pytest.fixture(scope="session")
 def most_nodes(pytestconfig: pytest.Config) -> int:
-    """How many nodes the properties are tried on."""
+    """Return the number of NUMA nodes for the property tests."""
     return 11 if pytestconfig.getoption("--exhaustive") else 7
 
 

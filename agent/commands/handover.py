@@ -218,7 +218,7 @@ def _check_settings(running: Kubelet, stopped: Kubelet, *, force: bool) -> None:
             raise BadInputError(problem, hint=f"{save}; or set them in pinfold's configuration and add --force")
         click.echo(f"warning: {visible(problem)}; its reserved CPUs, options and topology policy may not be imported")
     elif running.runs and (keys := settings_lost_on_stop(running, stopped)):
-        found = f"these settings are imported from the kubelet's files and systemd unit, but the running kubelet uses other values: {', '.join(keys)}"
+        found = f"the import reads the kubelet's files and unit, but the running kubelet differs in {', '.join(keys)}"
         click.echo(f"warning: {found}. To import the running values: {save}")
 
 

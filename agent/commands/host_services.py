@@ -163,7 +163,8 @@ def render(changes: Sequence[FileChange], after: Sequence[str], *, done: bool) -
         )
         yield from (f"  {each}" for each in after)
     else:
-        yield f"{plural(count, 'file')} to change; nothing was changed ({advice(on_host='add --apply to write them', in_pod=_IN_POD_HINT)})"
+        hint = advice(on_host="add --apply to write them", in_pod=_IN_POD_HINT)
+        yield f"{plural(count, 'file')} to change; nothing was changed ({hint})"
 
 
 def _require_pods_outside_host_units(config: Config) -> None:

@@ -84,7 +84,8 @@ class Session:
             )
         except ForbiddenError:
             _note(
-                "Warning: not allowed to list pods in all namespaces, so a stopped agent is detected only when its heartbeat expires."
+                "Warning: not allowed to list pods in all namespaces, "
+                "so a stopped agent is detected only when its heartbeat expires."
             )
             pods = None
         return Fleet(published, pods, self.agent_selector, now)

@@ -28,7 +28,7 @@ SETTINGS = ("--sysroot", str(MACHINE), "--set", "cpuManagerPolicy=static", "--se
 
 
 def run(capsys: pytest.CaptureFixture[str], *args: str | Path) -> tuple[int, str, str]:
-    """Exit status, standard output and standard error of `pinfold checkpoint ARGS`."""
+    """Run `pinfold checkpoint ARGS`, and return its exit status, standard output and standard error."""
     with pytest.raises(SystemExit) as exit_info:
         main(["checkpoint", *map(str, args)])
     output = capsys.readouterr()
@@ -36,7 +36,7 @@ def run(capsys: pytest.CaptureFixture[str], *args: str | Path) -> tuple[int, str
     return exit_info.value.code, output.out, output.err
 
 
-def test_verify_says_one_line_per_file_and_the_exit_status_is_the_answer(capsys: pytest.CaptureFixture[str]) -> None:
+def test_verify_prints_one_line_per_file_and_sets_exit_status(capsys: pytest.CaptureFixture[str]) -> None:
     good = CHECKPOINTS / "cpu_manager" / "v4" / "cpu_manager_state"
     assert run(capsys, "verify", good) == (0, f"{good}: valid (cpu v4)\n", "")
     status, out, _ = run(capsys, "verify", good, good.with_name("cpu_manager_state.damaged"))
@@ -63,13 +63,13 @@ def test_show_prints_every_kind_of_file(path: Path, capsys: pytest.CaptureFixtur
     assert set(shown) == {"file", "manager", "version", "verdict", "why", "note", "state"}
 
 
-def test_show_of_a_damaged_file_shows_the_verdict_only(capsys: pytest.CaptureFixture[str]) -> None:
+def test_show_prints_only_the_verdict_for_a_damaged_file(capsys: pytest.CaptureFixture[str]) -> None:
     status, out, _ = run(capsys, "show", CHECKPOINTS / "memory_manager" / "v1" / "memory_manager_state.damaged")
     assert status == 1
     assert out.count("\n") == 1
 
 
-def test_a_file_is_known_by_its_content_where_its_name_says_nothing(
+def test_manager_is_detected_from_content_if_file_name_is_unknown(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     for number, path in enumerate(sorted(CHECKPOINTS.glob("*/*/*_state"))):
@@ -78,12 +78,10 @@ def test_a_file_is_known_by_its_content_where_its_name_says_nothing(
     assert (status, out.count(": valid (")) == (0, len(list(tmp_path.iterdir())))
 
 
-def test_an_empty_directory_and_a_missing_file_are_wrong_use(
-    tmp_path: Path, capsys: pytest.CaptureFixture[str]
-) -> None:
+def test_empty_directory_and_missing_file_are_input_errors(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     status, _, err = run(capsys, "verify", tmp_path)
     assert status == 2
-    assert "no state file in it" in err
+    assert "no state files found" in err
     assert run(capsys, "show", tmp_path / "absent")[0] == 2
 
 
@@ -99,7 +97,7 @@ def kubelet_directory(folder: Path) -> Path:
     return folder
 
 
-def test_import_shows_first_and_writes_only_with_apply(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_import_writes_only_with_apply(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     kubelet, target = kubelet_directory(tmp_path / "kubelet"), tmp_path / "state"
     common = ("import", kubelet, *SETTINGS, "--set", f"state.directory={target}")
     status, _, err = run(capsys, *common)
@@ -116,18 +114,16 @@ def test_import_shows_first_and_writes_only_with_apply(tmp_path: Path, capsys: p
     )
     status, out, _ = run(capsys, *common, "--accept-unverified", "--pods", pods, "--apply")
     assert status == 0
-    assert "1 pods known by name" in out
+    assert "1 pod identified by name" in out
     state = decode((target / "pinfold_state").read_bytes())
     assert str(state.grants.cpu.entries["uid-a"]["app"]) == "1-2"
     assert state.pods["uid-a"].pod.namespaced_name == "default/web"
     status, _, err = run(capsys, *common, "--accept-unverified", "--apply")
     assert status == 2
-    assert "it has pods that hold CPUs or memory" in err
+    assert "already contains CPU or memory allocations" in err
 
 
-def test_import_knows_a_static_pod_by_its_copy_at_the_api_server(
-    tmp_path: Path, capsys: pytest.CaptureFixture[str]
-) -> None:
+def test_import_identifies_a_static_pod_by_its_mirror_pod(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     kubelet, uid = kubelet_directory(tmp_path / "kubelet"), "0123456789abcdef0123456789abcdef"
     file = kubelet / "cpu_manager_state"
     file.write_bytes(file.read_bytes().replace(b"uid-a", uid.encode()))
@@ -148,7 +144,10 @@ def test_import_knows_a_static_pod_by_its_copy_at_the_api_server(
 
 
 def hand_over(tmp_path: Path) -> tuple[str | Path, ...]:
-    """A node whose kubelet has given CPUs 1-2 away, and a configuration of pinfold that sets no policy; the options to use it."""
+    """Create a node whose kubelet has allocated CPUs 1-2, and a pinfold configuration without policies.
+
+    Return the command-line options that select them.
+    """
     root = tmp_path / "node"
     shutil.copytree(MACHINE, root)
     kubelet = root / "var/lib/kubelet"
@@ -167,25 +166,25 @@ def hand_over(tmp_path: Path) -> tuple[str | Path, ...]:
     return "--config", config
 
 
-def test_a_take_over_names_own_settings_that_differ_from_the_kubelets_and_a_missing_source(tmp_path, capsys):
+def test_import_warns_about_conflicting_settings_and_a_missing_pod_source(tmp_path, capsys):
     plan = ("import", "--plan", *hand_over(tmp_path), "--set")
     out = run(capsys, *plan, "reservedSystemCPUs=0")[1]
     assert "reservedSystemCPUs is 0, the kubelet has 0,16" in out
-    assert "no source names this kubelet" in out
+    assert "no pod source is configured for this kubelet" in out
     assert "warning" not in run(capsys, *plan, "reservedSystemCPUs=16,0", "--set", "sources.pods={}")[1]
 
 
 @pytest.mark.parametrize(("cpus", "ends"), [("1", True), ("1-8,17-24", True), ("1-7,17-23", False)])
-def test_the_way_back_leaves_whole_cores_out_where_the_kubelet_would_end_a_running_pod(tmp_path, capsys, cpus, ends):
+def test_export_omits_full_pcpus_only_if_kubelet_would_terminate_a_pod(tmp_path, capsys, cpus, ends):
     options, held = hand_over(tmp_path), CPUSet.parse(cpus)
     file = write_cpu_checkpoint("static", CPUState(CPUSet.parse("0-31") - held, {"db": {"app": held}}), CPUVersion.V2)
     (tmp_path / "node/var/lib/kubelet/cpu_manager_state").write_bytes(file)
     run(capsys, "import", "--apply", *options)
     out = run(capsys, "export", "--kubelet-version", "1.36", "--apply", *options)[1]
-    assert ("would end db" in out, "full-pcpus-only: 'true'" in out) == (ends, not ends)
+    assert ("would terminate db" in out, "full-pcpus-only: 'true'" in out) == (ends, not ends)
 
 
-def test_the_way_back_restores_an_isolated_host(tmp_path, capsys):
+def test_export_undoes_host_isolation(tmp_path, capsys):
     options, host = hand_over(tmp_path), ScriptedHost(tmp_path / "host")
     run(capsys, "import", "--apply", *options)
     for name in ("proc/irq", "proc/sys", "sys/devices/virtual"):
@@ -200,7 +199,7 @@ def test_the_way_back_restores_an_isolated_host(tmp_path, capsys):
     assert host.values() == before
 
 
-def test_a_second_take_over_follows_the_kubelet_and_loses_no_setting_of_the_first(tmp_path, capsys):
+def test_second_import_updates_settings_and_keeps_those_of_the_first(tmp_path, capsys):
     options = hand_over(tmp_path)
     run(capsys, "import", "--apply", *options)
     run(capsys, "export", "--kubelet-version", "1.36", "--apply", *options)
@@ -213,7 +212,7 @@ def test_a_second_take_over_follows_the_kubelet_and_loses_no_setting_of_the_firs
     assert (found.reservedSystemCPUs, found.topologyManagerPolicy) == ("0,8,16,24", "restricted")
 
 
-def test_one_command_takes_a_node_over_and_one_hands_it_back(
+def test_import_and_export_migrate_a_node_in_both_directions(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     options, kubelet = hand_over(tmp_path), tmp_path / "node/var/lib/kubelet"
@@ -235,10 +234,10 @@ def test_one_command_takes_a_node_over_and_one_hands_it_back(
     assert found.cpuManagerPolicyOptions == {"full-pcpus-only": "true"}
     assert run(capsys, "import", "--apply", *options)[:2] == (
         0,
-        f"nothing to take over: the kubelet of {kubelet} has given nothing away, and {tmp_path / 'state'} has 1 pods\n",
+        f"nothing to import: the kubelet has no allocations in {kubelet}, and {tmp_path / 'state'} has 1 pod\n",
     )
 
-    for word in ("written", "there already"):  # the second time changes nothing
+    for word in ("written", "unchanged"):  # the second time changes nothing
         status, out, _ = run(capsys, "export", "--kubelet-version", "1.34", "--apply", *options)
         assert status == 0
         assert f"{word}: {kubelet / 'cpu_manager_state'}" in out
@@ -249,16 +248,17 @@ def test_one_command_takes_a_node_over_and_one_hands_it_back(
     )
     status, _, err = run(capsys, "export", "--kubelet-version", "1.34", "--apply", *options)
     assert status == 2
-    assert "it has the node already" in err
+    assert "the node is already handed back" in err
 
     (tmp_path / "state/mode").write_text("released\n")
-    status, _, err = run(capsys, "import", "--apply", *options)  # the kubelet's word counts since it has the node back
+    # after a hand-back, the kubelet's checkpoints are authoritative
+    status, _, err = run(capsys, "import", "--apply", *options)
     assert (status, err) == (0, "")
     assert decode((tmp_path / "state/pinfold_state").read_bytes()).grants.cpu.default == CPUSet.parse("0-31")
     assert not (tmp_path / "state/mode").exists()
 
 
-def test_a_take_over_that_was_cut_off_goes_on(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_interrupted_import_resumes(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     options, kubelet = hand_over(tmp_path), tmp_path / "node/var/lib/kubelet"
     memory = kubelet / "memory_manager_state"
     memory.write_bytes((CHECKPOINTS / "memory_manager/v1/memory_manager_state").read_bytes())
@@ -267,17 +267,18 @@ def test_a_take_over_that_was_cut_off_goes_on(tmp_path: Path, capsys: pytest.Cap
     run(capsys, "import", "--apply", *options, *settings)
     after = {path.name: path.read_bytes() for path in kubelet.iterdir()}
     assert b'"None"' in after[memory.name]
-    for names in ([memory.name], ["cpu_manager_state", memory.name]):  # killed before these were replaced
+    # simulate an import that was killed before it replaced these files
+    for names in ([memory.name], ["cpu_manager_state", memory.name]):
         for name in names:
             (kubelet / name).write_bytes(before[name])
         (tmp_path / "etc/config.d/kubelet.yaml").unlink()
         out = run(capsys, "import", "--apply", *options, *settings)[1]
-        assert f"there already: {tmp_path / 'state'}" in out
+        assert f"unchanged: {tmp_path / 'state'}" in out
         assert {path.name: path.read_bytes() for path in kubelet.iterdir()} == after
         assert load(tmp_path / "etc/config.yaml").config.cpuManagerPolicy == "static"
 
 
-def test_a_take_over_needs_a_stopped_kubelet(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_import_requires_a_stopped_kubelet(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     options = hand_over(tmp_path)
     (tmp_path / "node/proc/7").mkdir(parents=True)
     (tmp_path / "node/proc/7/comm").write_text("kubelet\n")
@@ -289,7 +290,7 @@ def test_a_take_over_needs_a_stopped_kubelet(tmp_path: Path, capsys: pytest.Capt
 
 
 @pytest.mark.parametrize("text", [None, '{"policyName":"none","defaultCpuSet":"","checksum":1353318690}'])
-def test_nothing_is_taken_over_from_a_kubelet_that_pins_nothing(
+def test_nothing_is_imported_from_a_kubelet_without_allocations(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], text: str | None
 ) -> None:
     options, state = hand_over(tmp_path), tmp_path / "node/var/lib/kubelet/cpu_manager_state"
@@ -299,10 +300,10 @@ def test_nothing_is_taken_over_from_a_kubelet_that_pins_nothing(
         state.write_text(text)
     status, _, err = run(capsys, "import", "--apply", *options)
     assert status == 2
-    assert "given no CPUs and no memory away" in err
+    assert "has no CPU or memory allocations" in err
 
 
-def test_export_gives_back_what_import_took(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_export_reproduces_the_imported_checkpoints(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     kubelet, target, back = kubelet_directory(tmp_path / "kubelet"), tmp_path / "state", tmp_path / "back"
     back.mkdir()
     run(capsys, "import", kubelet, *SETTINGS, "--set", f"state.directory={target}", "--accept-unverified", "--apply")
@@ -316,11 +317,11 @@ def test_export_gives_back_what_import_took(tmp_path: Path, capsys: pytest.Captu
     assert json.loads(out)[0]["state"]["entries"] == {"uid-a": {"app": "1-2"}}
     status, _, err = run(capsys, "export", "--kubelet-version", "1.37", "--state", target, "--to", back)
     assert status == 2
-    assert "is there already" in err
+    assert "already exists" in err
     assert run(capsys, "export", "--kubelet-version", "1.37", "--state", target, "--to", back, "--force")[0] == 0
 
 
-def test_export_beside_a_kubelet_leaves_the_sizes_of_its_pods_alone(
+def test_export_does_not_overwrite_the_kubelets_allocated_pods_file(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     state, kubelet = small_state(), tmp_path / "kubelet"
@@ -337,7 +338,7 @@ def test_export_beside_a_kubelet_leaves_the_sizes_of_its_pods_alone(
     settings = [text for key, value in values.items() for text in ("--set", f"{key}={value}")]
     common: list[str | Path] = ["export", "--kubelet-version", "1.36", "--force", "--to", kubelet, *settings]
     out = run(capsys, *common, "--plan")[1]
-    assert "left alone: allocated_pods_state" in out
+    assert "skipped: allocated_pods_state" in out
     assert f"to write: {tmp_path}/kubelet/cpu_manager_state" in out
     out = run(capsys, *common, "--apply")[1]
     assert f"written: {kubelet / 'cpu_manager_state'}" in out
@@ -348,7 +349,7 @@ def test_export_beside_a_kubelet_leaves_the_sizes_of_its_pods_alone(
     assert (kubelet / "allocated_pods_state").read_text() == "the kubelet's own"
 
 
-def test_a_file_of_a_kubelet_that_pins_nothing_is_replaced(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_export_overwrites_a_checkpoint_with_policy_none(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     kubelet, target, back = kubelet_directory(tmp_path / "kubelet"), tmp_path / "state", tmp_path / "back"
     back.mkdir()
     run(capsys, "import", kubelet, *SETTINGS, "--set", f"state.directory={target}", "--accept-unverified", "--apply")
@@ -357,17 +358,15 @@ def test_a_file_of_a_kubelet_that_pins_nothing_is_replaced(tmp_path: Path, capsy
     assert run(capsys, "export", "--kubelet-version", "1.37", "--state", target, "--to", back)[0] == 0
 
 
-def test_export_of_a_damaged_state_is_refused(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_export_rejects_a_damaged_state(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     (tmp_path / "pinfold_state").write_bytes(encode(small_state())[:-5])
     status, _, err = run(capsys, "export", "--kubelet-version", "1.37", "--state", tmp_path)
     assert status == 2
     assert "cut off" in err
 
 
-def test_repair_lists_what_differs_and_repairs_it_with_apply(
-    tmp_path: Path, capsys: pytest.CaptureFixture[str]
-) -> None:
-    state = small_state(pods=3)  # made for 16 CPUs; pod uid-2 holds CPU 3
+def test_repair_lists_steps_and_performs_them_with_apply(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    state = small_state(pods=3)  # a state for 16 CPUs, in which pod uid-2 is allocated CPU 3
     pods = {uid: replace(record, first=FirstGrant.of(state.grants, uid)) for uid, record in state.pods.items()}
     stored(tmp_path, replace(state, pods=pods))
     common = ("repair", *SETTINGS, "--set", f"state.directory={tmp_path}")
@@ -386,7 +385,7 @@ def test_repair_lists_what_differs_and_repairs_it_with_apply(
     assert run(capsys, *common, "--set", "reservedSystemCPUs=0,3")[1] == "nothing to repair\n"
 
 
-def test_repair_of_a_state_that_an_agent_holds_is_refused(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_repair_rejects_a_state_that_is_locked_by_an_agent(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     stored(tmp_path, small_state())
     with StateStore(tmp_path):
         status, _, err = run(capsys, "repair", "--apply", *SETTINGS, "--set", f"state.directory={tmp_path}")
@@ -395,7 +394,7 @@ def test_repair_of_a_state_that_an_agent_holds_is_refused(tmp_path: Path, capsys
 
 
 @pytest.mark.shared
-def test_a_real_kubelets_directory_is_verified_and_taken_over(
+def test_checkpoints_of_a_real_kubelet_are_verified_and_imported(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     kubelet = SHARED / "samples" / "kubelet" / "vm-v2-2numa-smt"

@@ -34,9 +34,9 @@ def state(tmp_path):
 
 @pytest.fixture
 def cleanup(state, capsys):
-    """Runs the command; returns its exit status, its output, and its writes to the API server.
+    """Return a function that runs the command and returns its exit status, output and API server writes.
 
-    objects: by path, an object or a list, which is served one item per page.
+    Its argument `objects` maps each API path to an object, or to a list that is served one item per page.
     """
 
     def run(objects, *words):
@@ -64,7 +64,7 @@ def cleanup(state, capsys):
     return run
 
 
-def test_the_state_the_mode_and_only_pinfolds_reports_are_removed(cleanup, state):
+def test_cleanup_removes_state_mode_file_and_only_pinfolds_reports(cleanup, state):
     pods = [named("theirs", manager="exporter"), named("ours", manager="pinfold")]
     objects = {
         DAEMONSETS: [named("old", deletionTimestamp="now")],
@@ -80,7 +80,7 @@ def test_the_state_the_mode_and_only_pinfolds_reports_are_removed(cleanup, state
     assert {path.name for path in state.iterdir()} - {"pinfold_state.pid"} == {"report_epoch"}
 
 
-def test_an_isolated_host_is_restored_and_the_state_is_kept_until_that_has_worked(cleanup, state, tmp_path):
+def test_state_is_kept_until_host_isolation_is_undone(cleanup, state, tmp_path):
     host = ScriptedHost(tmp_path)
     before, mask = host.values(), tmp_path / "sys/devices/virtual/workqueue/cpumask"
     host.isolator().apply(goal("2", Part.INTERRUPTS, Part.WORKQUEUES))
@@ -95,7 +95,7 @@ def test_an_isolated_host_is_restored_and_the_state_is_kept_until_that_has_worke
 
 
 @pytest.mark.parametrize("topology", [{}, {TOPOLOGY: named("n1", manager="exporter")}], ids=["no CRD", "foreign"])
-def test_a_topology_object_that_pinfold_did_not_write_is_left_alone(cleanup, topology):
+def test_topology_object_of_another_exporter_is_kept(cleanup, topology):
     status, _, writes = cleanup({DAEMONSETS: [], PODS: [], **topology}, "node")
     assert (status, writes) == (0, [])
 
@@ -104,7 +104,7 @@ def test_a_topology_object_that_pinfold_did_not_write_is_left_alone(cleanup, top
     ("objects", "message"),
     [({DAEMONSETS: [named("pinfold")]}, "still installed: DaemonSet ns/pinfold"), ({}, "HTTP 404")],
 )
-def test_nothing_changes_unless_pinfold_is_known_to_be_deleted(cleanup, state, objects, message):
+def test_nothing_changes_unless_pinfold_is_known_to_be_uninstalled(cleanup, state, objects, message):
     status, output, writes = cleanup(objects, "node")
     assert (status, writes) == (3, [])
     assert message in output

@@ -14,7 +14,7 @@ def reload(agent: Agent) -> subprocess.CompletedProcess[str]:
     return subprocess.run(command, capture_output=True, text=True, stdin=subprocess.DEVNULL, timeout=60, check=False)
 
 
-def test_it_comes_back_when_the_new_configuration_is_in_force(tmp_path: Path) -> None:
+def test_reload_returns_once_the_new_configuration_is_in_effect(tmp_path: Path) -> None:
     with running(tmp_path) as agent:
         agent.config["topologyManagerPolicy"] = "restricted"
         agent.write_config()
@@ -23,7 +23,7 @@ def test_it_comes_back_when_the_new_configuration_is_in_force(tmp_path: Path) ->
         assert agent.status()["policy"]["topologyManagerPolicy"] == "restricted"
 
 
-def test_it_fails_with_what_is_wrong_each_time_and_the_configuration_before_stays(tmp_path: Path) -> None:
+def test_invalid_configuration_fails_every_reload_and_the_previous_one_stays(tmp_path: Path) -> None:
     with running(tmp_path) as agent:
         agent.config["reservedSystemCPUs"] = "77"
         agent.write_config()
@@ -37,7 +37,7 @@ def test_it_fails_with_what_is_wrong_each_time_and_the_configuration_before_stay
         assert not status["ready"]
 
 
-def test_without_an_agent_it_says_so(tmp_path: Path) -> None:
+def test_reload_fails_without_an_agent(tmp_path: Path) -> None:
     done = reload(Agent(tmp_path))
     assert done.returncode == 3
     assert "no agent answers" in done.stderr

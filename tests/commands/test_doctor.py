@@ -1,4 +1,4 @@
-"""`pinfold doctor` as a person runs it."""
+"""`pinfold doctor`: its checks, output formats and exit status."""
 
 from __future__ import annotations
 
@@ -30,15 +30,15 @@ def config(directory: Path, **values: object) -> list[str]:
     return ["--config", str(path)]
 
 
-def test_a_node_that_is_fit(tmp_path: Path) -> None:
+def test_healthy_node_passes(tmp_path: Path) -> None:
     result = CliRunner().invoke(
         command, config(tmp_path, cpuManagerPolicy="static", reservedSystemCPUs="0,16"), standalone_mode=False
     )
-    assert "this node is fit" in result.output
+    assert "pinfold can run on this node" in result.output
     assert result.return_value == 0
 
 
-def test_what_is_wrong_is_said_with_what_to_do_and_by_the_exit_status(tmp_path: Path) -> None:
+def test_failure_is_reported_with_a_hint_and_exit_status(tmp_path: Path) -> None:
     with served(lambda asked, to: to.json({"message": "no"}, 403)) as server:
         sources = {"kubelet": {"url": server.url}}
         flags = config(tmp_path, sources=sources, cpuManagerPolicy="static", reservedSystemCPUs="99")
@@ -50,7 +50,7 @@ def test_what_is_wrong_is_said_with_what_to_do_and_by_the_exit_status(tmp_path: 
     assert "2 failures" in result.output
 
 
-def test_json(tmp_path: Path) -> None:
+def test_json_output(tmp_path: Path) -> None:
     with served(lambda asked, to: to.json(pod_list())) as server:
         sources = {"kubelet": {"url": server.url}, "apiserver": {"url": server.url}}
         result = CliRunner().invoke(command, [*config(tmp_path, sources=sources), "-o", "json"], standalone_mode=False)
@@ -59,12 +59,12 @@ def test_json(tmp_path: Path) -> None:
     assert {"check": "source", "level": "ok", "text": "apiserver answers", "hint": ""} in answer["findings"]
 
 
-def test_the_pods_socket_is_asked(tmp_path: Path) -> None:
+def test_pods_socket_is_probed(tmp_path: Path) -> None:
     path, root = tmp_path / "pods.sock", tmp_path / "machine"
     shutil.copytree(TWO_SOCKETS, root)
     flags = config(tmp_path, sources={"pods": {"socket": str(path)}}, node={"root": str(root)})
     result = CliRunner().invoke(command, flags, standalone_mode=False)
-    assert "no kubelet runs, and pinfold waits for it" in result.output
+    assert "the kubelet is not running; pinfold will wait for it" in result.output
     assert result.return_value == 0
     (root / "proc/7").mkdir()
     (root / "proc/7/comm").write_text("kubelet\n")
@@ -78,7 +78,7 @@ def test_the_pods_socket_is_asked(tmp_path: Path) -> None:
     assert result.return_value == 0
 
 
-def test_every_other_program_that_pins_is_named(tmp_path: Path) -> None:
+def test_other_cpu_pinning_programs_are_reported(tmp_path: Path) -> None:
     root = tmp_path / "machine"
     shutil.copytree(TWO_SOCKETS, root)
     for pid, name, words in (
@@ -90,7 +90,7 @@ def test_every_other_program_that_pins_is_named(tmp_path: Path) -> None:
         (root / f"proc/{pid}").mkdir()
         (root / f"proc/{pid}/comm").write_text(f"{name}\n")
         (root / f"proc/{pid}/cmdline").write_text("\0".join([*words, ""]))
-    (tmp_path / "pinfold_state.pid").write_text("10\n")  # the agent that the command is about
+    (tmp_path / "pinfold_state.pid").write_text("10\n")  # the PID of the agent that is being diagnosed
     ScriptedV2(tmp_path / "cgroup")
     backend = {"backend": "cgroup", "cgroupRoot": str(tmp_path / "cgroup"), "systemd": "none"}
     flags = config(tmp_path, node={"root": str(root)}, enforcement=backend)
@@ -112,7 +112,7 @@ def test_every_other_program_that_pins_is_named(tmp_path: Path) -> None:
         ("", "ignore", ""),
     ],
 )
-def test_isolcpus(tmp_path: Path, isolated: str, key: str, warning: str) -> None:
+def test_isolcpus_are_checked(tmp_path: Path, isolated: str, key: str, warning: str) -> None:
     root = shutil.copytree(TWO_SOCKETS, tmp_path / "root", symlinks=True)
     (root / "sys/devices/system/cpu/isolated").write_text(f"{isolated}\n")
     node = {"root": str(root), "isolatedCPUs": key}

@@ -1,4 +1,4 @@
-"""`pinfold explain` offline: would this pod fit on that machine, where, and if not why; and mistakes without any machine."""
+"""`pinfold explain --offline` and `--lint`: placement, rejection reasons and manifest mistakes."""
 
 from __future__ import annotations
 
@@ -36,7 +36,10 @@ def run(capsys: pytest.CaptureFixture[str], *args: str) -> tuple[int, str]:
 
 
 def manifest(path: Path, *cpus: str, budget: str = "") -> str:
-    """A file with one Guaranteed pod per amount of CPUs; budget: the pod's own cpu."""
+    """Write a manifest with one Guaranteed pod for each CPU count.
+
+    budget: the pod-level CPU request.
+    """
     documents = []
     for number, amount in enumerate(cpus):
         spec: dict[str, Any] = {
@@ -63,7 +66,7 @@ def test_a_pod_that_fits_is_shown_with_its_cpus_and_the_rule(
     assert any(line.startswith("    NUMA 0: ") and " free of " in line for line in lines)
 
 
-def test_pods_of_one_file_come_one_after_the_other(capsys: pytest.CaptureFixture[str], tmp_path: Path) -> None:
+def test_pods_in_one_file_are_admitted_in_order(capsys: pytest.CaptureFixture[str], tmp_path: Path) -> None:
     status, out = run(capsys, *STATIC, "-o", "json", manifest(tmp_path / "web.yaml", "14", "16", "4"))
     first, second, third = json.loads(out)
     assert status == 1
@@ -74,15 +77,15 @@ def test_pods_of_one_file_come_one_after_the_other(capsys: pytest.CaptureFixture
     assert third["rule"].startswith("topologyManagerPolicy single-numa-node wants every resource on one")
 
 
-def test_node_fit_counts_the_pods_before_it(capsys: pytest.CaptureFixture[str], tmp_path: Path) -> None:
+def test_node_fit_counts_earlier_pods(capsys: pytest.CaptureFixture[str], tmp_path: Path) -> None:
     status, out = run(capsys, *STATIC[:2], "-o", "json", manifest(tmp_path / "web.yaml", "20", "20"))
     assert status == 1
     assert [each["reason"] for each in json.loads(out)] == ["", "OutOfcpu"]
     assert json.loads(out)[1]["rule"].startswith("node fit, judged last")
 
 
-def test_a_state_may_be_larger_than_a_pod_file(capsys: pytest.CaptureFixture[str], tmp_path: Path) -> None:
-    """Both were once read up to the bound of pod files."""
+def test_state_file_may_exceed_the_manifest_size_limit(capsys: pytest.CaptureFixture[str], tmp_path: Path) -> None:
+    """The size limit for manifests does not apply to state files."""
     state = tmp_path / "pinfold_state"
     state.write_bytes(encode(small_state(pods=1, note="x" * MAX_BYTES)))
     (tmp_path / "web.yaml").write_text(pod_text("web", "4"))
@@ -96,7 +99,7 @@ def test_a_state_may_be_larger_than_a_pod_file(capsys: pytest.CaptureFixture[str
     assert f"error: {state}: " in capsys.readouterr().err
 
 
-def test_lint_needs_no_machine_and_says_what_to_do(capsys: pytest.CaptureFixture[str], tmp_path: Path) -> None:
+def test_lint_needs_no_machine_and_gives_advice(capsys: pytest.CaptureFixture[str], tmp_path: Path) -> None:
     status, out = run(capsys, "--lint", manifest(tmp_path / "web.yaml", "2", budget="2"))
     assert status == 1
     assert "[empty-shared-pool]" in out
@@ -104,16 +107,16 @@ def test_lint_needs_no_machine_and_says_what_to_do(capsys: pytest.CaptureFixture
     assert "raise the pod's cpu in .spec.resources" in out
 
 
-def test_lint_of_a_good_file_has_nothing_to_say(capsys: pytest.CaptureFixture[str], tmp_path: Path) -> None:
+def test_lint_finds_no_problems_in_a_valid_file(capsys: pytest.CaptureFixture[str], tmp_path: Path) -> None:
     status, out = run(capsys, "--lint", manifest(tmp_path / "web.yaml", "2"))
-    assert (status, out.strip().endswith("pod default/pod-0: no mistakes found")) == (0, True)
+    assert (status, out.strip().endswith("pod default/pod-0: no problems found")) == (0, True)
 
 
 @pytest.mark.parametrize(("policy", "status"), [("none", 0), ("best-effort", 1)])
-def test_lint_and_explain_judge_by_the_same_settings(
+def test_lint_and_explain_use_the_same_settings(
     capsys: pytest.CaptureFixture[str], tmp_path: Path, policy: str, status: int
 ) -> None:
-    """The scope has an effect with a topology policy alone."""
+    """The scope has an effect only if a topology policy is set."""
     file = manifest(tmp_path / "web.yaml", "2", budget="2")
     settings = [
         "topologyManagerScope=pod",
@@ -128,7 +131,7 @@ def test_lint_and_explain_judge_by_the_same_settings(
     assert ("topologyManagerScope: pod has no effect" in out) is (policy == "none")
 
 
-def test_lint_goes_by_a_configuration_where_one_is_given(capsys: pytest.CaptureFixture[str], tmp_path: Path) -> None:
+def test_lint_uses_the_given_configuration(capsys: pytest.CaptureFixture[str], tmp_path: Path) -> None:
     file = manifest(tmp_path / "web.yaml", "2", budget="2")
     gate = "featureGates={PodLevelResourceManagers: false}"
     status, out = run(capsys, "--lint", "-o", "json", "--set", gate, file)
@@ -138,7 +141,7 @@ def test_lint_goes_by_a_configuration_where_one_is_given(capsys: pytest.CaptureF
     assert pod["place"].endswith("web.yaml:1")
 
 
-def test_lint_names_a_file_that_cannot_be_read(capsys: pytest.CaptureFixture[str], tmp_path: Path) -> None:
+def test_lint_reports_an_unreadable_file(capsys: pytest.CaptureFixture[str], tmp_path: Path) -> None:
     assert run(capsys, "--lint", str(tmp_path / "absent.yaml"))[0] == 2
 
 
@@ -146,16 +149,16 @@ def test_lint_names_a_file_that_cannot_be_read(capsys: pytest.CaptureFixture[str
     ("name", "status"),
     [("absent.yaml", 2), ("absent.json", 2), ("./some/where", 2), ("team-a/web", 3), ("web", 3), ("web.v2", 3)],
 )
-def test_a_file_that_is_not_there_is_no_pods_name(
+def test_missing_file_is_not_treated_as_a_pod_name(
     capsys: pytest.CaptureFixture[str], tmp_path: Path, name: str, status: int
 ) -> None:
-    """2: no such file; 3: no agent to ask about a pod of this name."""
+    """Exit status 2 means a missing file; 3 means that the argument is a pod name and no agent is running."""
     assert run(capsys, "--socket", str(tmp_path / "nobody.sock"), name)[0] == status
 
 
-@pytest.mark.parametrize("options", [STATIC, ("--lint",)], ids=["judged", "lint"])
+@pytest.mark.parametrize("options", [STATIC, ("--lint",)], ids=["offline", "lint"])
 @pytest.mark.parametrize("text", ["", "apiVersion: v1\nkind: List\nitems: []\n"], ids=["empty", "an empty list"])
-def test_a_file_without_a_pod_is_no_pod_that_fits(
+def test_file_without_pods_is_an_error(
     capsys: pytest.CaptureFixture[str], tmp_path: Path, options: tuple[str, ...], text: str
 ) -> None:
     path = tmp_path / "web.yaml"

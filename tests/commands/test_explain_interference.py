@@ -1,4 +1,4 @@
-"""`pinfold explain POD` names the causes of interference, from the files of a made-up /proc and /sys."""
+"""`pinfold explain POD` reports the causes of interference, based on a synthetic /proc and /sys."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ KTHREAD = 0x00200000
 
 
 class Host:
-    """A machine whose CPU 2 is exclusive. Threads and counters that `search` is given advance between the snapshots."""
+    """A machine with exclusive CPU 2. The threads and counters passed to `search` advance between the snapshots."""
 
     def __init__(self, root: Path) -> None:
         self.root, self.isolated = root, []
@@ -82,7 +82,7 @@ def host(tmp_path):
     return Host(tmp_path)
 
 
-def test_a_quiet_machine_has_no_cause(host):
+def test_idle_machine_has_no_interference_causes(host):
     allowed = os.sched_getaffinity(0)
     host.thread(HOST, "sleeper", 2, 500, state="S")
     assert list(finding_lines(host.search(lambda: host.thread(OTHER, "elsewhere", 0, 100)))) == [
@@ -117,7 +117,7 @@ def test_a_quiet_machine_has_no_cause(host):
         (HOST, "kswapd0", {"flags": KTHREAD}, ("kernel thread", "kswapd0"), "does not move"),
     ],
 )
-def test_names_who_ran_on_the_cpu(host, pid, name, thread, cause, remedy):
+def test_reports_tasks_that_ran_on_the_cpu(host, pid, name, thread, cause, remedy):
     host.thread(pid, name, 2, 10, **thread)
     found = host.causes(lambda: host.thread(pid, name, 2, 60, **thread))
     assert list(found) == [cause]
@@ -130,12 +130,12 @@ def test_does_not_advise_to_enable_host_isolation_twice(host):
     assert cause["remedy"].startswith("enforcement.hostIsolation is enabled")
 
 
-def test_a_threads_name_cannot_control_the_terminal(host):
+def test_control_characters_in_thread_names_are_escaped(host):
     lines = finding_lines(host.search(lambda: host.thread(HOST, "\x1b[2J\nx", 2, 60)))
     assert "cause: process \\u001b[2J\\nx " in "".join(lines)
 
 
-def test_own_threads_in_a_child_cgroup_are_not_blamed_but_counted(host):
+def test_own_threads_in_a_child_cgroup_are_counted_but_not_reported_as_a_cause(host):
     def run(ticks):
         for tid in (OWN, OWN + 10):
             host.thread(OWN, "db", 2, ticks, tid=tid)
@@ -153,7 +153,7 @@ def test_own_threads_in_a_child_cgroup_are_not_blamed_but_counted(host):
         ({}, 0o644, "the kernel does not say whether it is movable"),
     ],
 )
-def test_names_an_interrupt_and_whether_it_is_movable(host, irq, other_mode, movable):
+def test_reports_an_interrupt_and_whether_it_is_movable(host, irq, other_mode, movable):
     host.irq(40, "eth0-rx-2", 5, **irq)
     host.irq(41, "nvme0q1", 5, mode=other_mode)
     (cause,) = host.causes(lambda: host.irq(40, "eth0-rx-2", 5000, **irq)).values()
@@ -161,7 +161,7 @@ def test_names_an_interrupt_and_whether_it_is_movable(host, irq, other_mode, mov
     assert cause["message"].endswith(f"on CPU 2; {movable}")
 
 
-def test_names_a_busy_sibling_and_its_user(host):
+def test_reports_a_busy_smt_sibling_and_its_user(host):
     def change():
         host.idle({2: 10_000, 3: 0})
         host.thread(OTHER, "nginx", 3, 100)
@@ -170,17 +170,17 @@ def test_names_a_busy_sibling_and_its_user(host):
     assert message == "CPU 3, an SMT sibling of its CPUs, was 100% busy, mostly with container default/web/app"
 
 
-def test_names_steal(host):
+def test_reports_steal_time(host):
     assert list(host.causes(lambda: host.idle({2: 10_000}, steal=50))) == [("steal", "")]
 
 
-def test_names_remote_memory(host):
+def test_reports_remote_memory(host):
     host.put("cgroup/db/memory.numa_stat", f"anon N0={10 << 20} N1={30 << 20}")
     message = host.causes()["remote memory", "1"]["message"]
     assert message == "75% of its anonymous memory (30 MiB) is on NUMA node 1, but its CPUs are on node 0"
 
 
-def test_says_what_could_not_be_read(host):
+def test_reports_what_could_not_be_read(host):
     for name in ("proc/2", "sys/kernel"):
         shutil.rmtree(host.root / name)
     (host.root / "cgroup/db/memory.numa_stat").unlink()
@@ -189,7 +189,7 @@ def test_says_what_could_not_be_read(host):
     assert [each.partition(",")[0] for each in gaps] == wanted
 
 
-def test_unreadable_cgroups_are_not_the_absence_of_causes(host):
+def test_unreadable_cgroups_are_reported_as_not_checked(host):
     shutil.rmtree(host.root / "cgroup/db")
     finding = host.search()
     assert finding["causes"] is None

@@ -53,7 +53,7 @@ def socket(agent: Agent) -> tuple[str, Path]:
     return "--socket", agent.directory / "control.sock"
 
 
-def test_chart_is_checked_and_other_kinds_get_one_line(run: Run) -> None:
+def test_chart_is_checked_and_skipped_kinds_are_listed_in_one_line(run: Run) -> None:
     text = chart(SERVICE, workload("Deployment", pod=WITH_INIT, replicas=3), SERVICE, workload("CronJob"))
     status, out, err = run("explain", *STATIC, "-", stdin=text)
     assert (status, err) == (0, "note: skipped 2 Service\n")
@@ -71,7 +71,7 @@ def test_chart_is_checked_and_other_kinds_get_one_line(run: Run) -> None:
     assert "warning: spec.template.spec.initContainers[0]" in run("explain", "--lint", "-", stdin=text)[1]
 
 
-def test_hooks_and_idle_workloads_leave_their_room(run: Run) -> None:
+def test_hooks_and_idle_workloads_do_not_consume_resources(run: Run) -> None:
     hook = {"name": "migrate", "annotations": {"helm.sh/hook": "pre-install"}}
     large = sized(cpu=16)
     documents = (workload("Job", hook, large), workload("Deployment", pod=large, replicas=0))
@@ -81,7 +81,7 @@ def test_hooks_and_idle_workloads_leave_their_room(run: Run) -> None:
     assert json.loads(out)[3]["podsInTheWay"] == ["default/daemonset/web"]
 
 
-def test_directory_may_have_files_without_pods_but_no_empty_one(run: Run, tmp_path: Path) -> None:
+def test_directory_may_contain_files_without_pods_but_no_empty_file(run: Run, tmp_path: Path) -> None:
     (tmp_path / "service.yaml").write_text(chart(SERVICE))
     status, _, err = run("explain", "--lint", tmp_path)
     assert (status, "service.yaml: no pod in it: skipped 1 Service" in err) == (2, True)
@@ -92,7 +92,7 @@ def test_directory_may_have_files_without_pods_but_no_empty_one(run: Run, tmp_pa
     assert (status, "export.yaml: no pod in it: it is empty" in err) == (2, True)
 
 
-def test_other_commands_name_an_empty_file(run: Run, agent: Agent, tmp_path: Path) -> None:
+def test_other_commands_report_an_empty_file(run: Run, agent: Agent, tmp_path: Path) -> None:
     (empty := tmp_path / "export.yaml").write_text("")
     assert f"{empty}: no pod in it" in run("status", *socket(agent), "-f", empty)[2]
     queues = Path(__file__).resolve().parents[2] / "examples/queues/cluster.yaml"
@@ -115,7 +115,7 @@ def test_agent_without_a_kubelet_rejects_only_a_pod_for_its_device(run: Run, age
     assert [each["reason"] for each in json.loads(out)] == ["OutOfnvidia.com/gpu", ""]
 
 
-def test_agent_checks_a_large_chart_and_takes_no_workload_for_a_running_pod(run: Run, agent: Agent) -> None:
+def test_agent_checks_a_large_chart_without_confusing_workloads_with_running_pods(run: Run, agent: Agent) -> None:
     large = {"apiVersion": "v1", "kind": "ConfigMap", "data": {"file": "x" * MAX_BYTES}}
     status, out, err = run("explain", *socket(agent), "-o", "json", "-", stdin=chart(large, workload("Deployment")))
     (found,) = json.loads(out)
@@ -123,7 +123,7 @@ def test_agent_checks_a_large_chart_and_takes_no_workload_for_a_running_pod(run:
     assert found["containers"][0]["cpus"] not in ("", agent.cpus()["web"])
 
 
-def test_edit_gets_the_verdict_that_the_agent_then_gives(run: Run, agent: Agent) -> None:
+def test_explain_predicts_the_agents_decision_for_an_edit(run: Run, agent: Agent) -> None:
     agent.manifest("db", pod_text("db", "2"))
     agent.until_pod("db")
     status, out, _ = run("explain", *socket(agent), "-", stdin=pod_text("db", "4"))
@@ -136,7 +136,7 @@ def test_edit_gets_the_verdict_that_the_agent_then_gives(run: Run, agent: Agent)
     assert run("explain", *socket(agent), "-", stdin=pod_text("db", "4"))[0] == 1
 
 
-def test_status_gives_every_reason_only_for_a_named_pod(run: Run, agent: Agent) -> None:
+def test_status_shows_all_sharing_reasons_only_for_a_named_pod(run: Run, agent: Agent) -> None:
     agent.manifest("shared", pod_text("idle") + "---\n" + pod_text("almost", "1500m"))
     agent.until_pod("almost")
     out = run("status", *socket(agent))[1]

@@ -35,17 +35,17 @@ def secret_pod(name: str, cpu: int) -> str:
     return yaml.safe_dump({"apiVersion": "v1", "kind": "Pod", "metadata": metadata, "spec": {"containers": containers}})
 
 
-def seen(count: int) -> Callable[[Mapping[str, Any]], bool]:
+def has_pod_count(count: int) -> Callable[[Mapping[str, Any]], bool]:
     return lambda status: len(status["pods"]) + len(status["refused"]) == count
 
 
 @pytest.fixture(scope="module")
 def agent(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Agent]:
-    """An agent that has admitted, refused and released, and was started again in between."""
+    """An agent that has admitted, rejected and released pods, with a restart in between."""
     with running(tmp_path_factory.mktemp("agent")) as agent:
         for number, cpu in enumerate((4, 8, 40, 6)):
             agent.manifest(f"p{number}", secret_pod(str(number), cpu))
-            agent.until(seen(number + 1))
+            agent.until(has_pod_count(number + 1))
         agent.remove("p1")
         agent.until(lambda status: len(status["pods"]) == 2)
         agent.stop()
@@ -83,7 +83,7 @@ def archive(agent: Agent, tmp_path_factory: pytest.TempPathFactory) -> Path:
     return path
 
 
-def test_the_archive_holds_everything_and_says_so(archive: Path) -> None:
+def test_bundle_contains_and_lists_all_files(archive: Path) -> None:
     about = contents(archive)
     assert (about["layout"], about["redacted"], about["leftOut"]) == (1, True, {})
     wanted = {"versions.json", "config.json", "pinfold_state", "status.json", "topology.json", "decisions.jsonl"}
@@ -91,10 +91,10 @@ def test_the_archive_holds_everything_and_says_so(archive: Path) -> None:
     assert archive.stat().st_mode & 0o077 == 0
 
 
-def test_no_name_of_a_workload_leaves_the_house(archive: Path) -> None:
+def test_bundle_contains_no_workload_names(archive: Path) -> None:
     for name, content in members(archive).items():
         for secret in SECRETS:
-            assert secret.encode() not in content, f"{name} tells {secret}"
+            assert secret.encode() not in content, f"{name} contains {secret}"
 
 
 def test_decisions_replay_elsewhere_with_the_same_outcome(agent: Agent, archive: Path, tmp_path: Path) -> None:
@@ -111,7 +111,7 @@ def test_decisions_replay_elsewhere_with_the_same_outcome(agent: Agent, archive:
     assert done.stdout.split()[1] == str(len(records))
 
 
-def test_a_changed_outcome_is_found(archive: Path, tmp_path: Path) -> None:
+def test_replay_detects_a_changed_outcome(archive: Path, tmp_path: Path) -> None:
     lines = members(archive)["decisions.jsonl"].decode().replace('"assigned_cpus":"1-2,17-18"', '"assigned_cpus":"1-4"')
     path = tmp_path / "changed.jsonl"
     path.write_text(lines)
@@ -120,7 +120,7 @@ def test_a_changed_outcome_is_found(archive: Path, tmp_path: Path) -> None:
     assert "1-2,17-18" in done.stdout
 
 
-def test_the_state_stays_a_state_and_the_machine_a_machine(agent: Agent, archive: Path) -> None:
+def test_redacted_state_and_machine_capture_are_still_readable(agent: Agent, archive: Path) -> None:
     state = decode(members(archive)["pinfold_state"])
     held = [str(sets) for entries in state.grants.cpu.entries.values() for sets in entries.values()]
     assert sorted(held) == sorted(agent.cpus().values())
@@ -136,14 +136,14 @@ def test_names_are_kept_on_request(agent: Agent, tmp_path: Path) -> None:
     assert pinfold("replay", "--check", path).returncode == 0
 
 
-def test_two_archives_have_nothing_in_common_to_look_names_up_by(agent: Agent, archive: Path, tmp_path: Path) -> None:
+def test_pseudonyms_differ_between_bundles(agent: Agent, archive: Path, tmp_path: Path) -> None:
     other = tmp_path / "other.tar.gz"
     gathered(agent, other)
     names = [{pod["name"] for pod in json.loads(members(path)["status.json"])["pods"]} for path in (archive, other)]
     assert not names[0] & names[1]
 
 
-def test_the_size_is_bounded_and_what_is_missing_is_named(agent: Agent, tmp_path: Path) -> None:
+def test_size_is_limited_and_skipped_files_are_listed(agent: Agent, tmp_path: Path) -> None:
     path = tmp_path / "small.tar.gz"
     done = gathered(agent, path, "--max-bytes", "65536")
     assert done.returncode == 0
@@ -152,7 +152,7 @@ def test_the_size_is_bounded_and_what_is_missing_is_named(agent: Agent, tmp_path
         assert f"left out {name}" in done.stdout
 
 
-def test_without_an_agent_and_with_a_damaged_state_the_rest_is_gathered(tmp_path: Path) -> None:
+def test_bundle_is_collected_without_an_agent_and_with_a_damaged_state(tmp_path: Path) -> None:
     agent = Agent(tmp_path, {"node": {"root": str(TWO_SOCKETS)}})
     agent.write_config()
     agent.state.mkdir()

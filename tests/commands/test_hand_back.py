@@ -1,4 +1,4 @@
-"""The way back to the kubelet: its groups above the containers get every CPU, the containers keep theirs."""
+"""Hand-back to the kubelet: QoS and pod cgroups are reset to all CPUs, while containers keep their cpusets."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from agent.commands.hand_back import narrow_groups, widen
+from agent.commands.hand_back import restricted_cgroups, widen
 from agent.model.cpuset import CPUSet
 from agent.model.pod import QOSClass
 from agent.node.cgroups.hierarchy import Hierarchy, detect
@@ -26,7 +26,7 @@ def hierarchy(tmp_path: Path) -> Hierarchy:
 
 
 @pytest.mark.parametrize("driver", Driver)
-def test_what_pinfold_left_narrow_is_widened_from_the_top_and_no_container_moves(
+def test_restricted_parent_cgroups_are_widened_top_down_and_no_container_moves(
     hierarchy: Hierarchy, driver: Driver
 ) -> None:
     burstable, shared = qos_cgroup(driver, QOSClass.BURSTABLE), pod_cgroup(driver, QOSClass.BURSTABLE, "u-1")
@@ -39,14 +39,14 @@ def test_what_pinfold_left_narrow_is_widened_from_the_top_and_no_container_moves
     for leaf, pod in leaves.items():
         hierarchy.write(leaf, Settings(cpus=OWN if pod == exclusive else SHARED))
     before = {leaf: hierarchy.observe(leaf).effective for leaf in leaves}
-    narrow = narrow_groups(hierarchy, ALL, locate_kubepods(hierarchy))
+    narrow = restricted_cgroups(hierarchy, ALL, locate_kubepods(hierarchy))
     assert narrow[0] == burstable
-    assert set(narrow) == {burstable, shared, exclusive}  # the third pod inherits what is above it
+    assert set(narrow) == {burstable, shared, exclusive}  # the third pod inherits its parent's cpuset
     widen(hierarchy, narrow, ALL)
     assert {hierarchy.observe(group).effective for group in (burstable, shared, exclusive, untouched)} == {ALL}
     assert {leaf: hierarchy.observe(leaf).effective for leaf in leaves} == before
-    assert narrow_groups(hierarchy, ALL, locate_kubepods(hierarchy)) == []
+    assert restricted_cgroups(hierarchy, ALL, locate_kubepods(hierarchy)) == []
 
 
-def test_without_a_kubelets_cgroups_there_is_nothing_to_widen(hierarchy: Hierarchy) -> None:
-    assert narrow_groups(hierarchy, ALL, locate_kubepods(hierarchy)) == []
+def test_nothing_is_widened_without_kubelet_cgroups(hierarchy: Hierarchy) -> None:
+    assert restricted_cgroups(hierarchy, ALL, locate_kubepods(hierarchy)) == []

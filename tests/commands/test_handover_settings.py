@@ -1,4 +1,4 @@
-"""What goes with a node from its kubelet to pinfold."""
+"""The settings that are migrated between the kubelet and pinfold."""
 
 from __future__ import annotations
 
@@ -21,10 +21,11 @@ reservedSystemCPUs: "0-1"
 """
 
 
-def test_what_the_kubelet_has_is_kept_where_pinfold_says_nothing_itself(tmp_path: Path) -> None:
+def test_kubelet_settings_are_imported_unless_pinfold_sets_them(tmp_path: Path) -> None:
     kubelet, own = tmp_path / "var/lib/kubelet", tmp_path / "config.yaml"
     kubelet.mkdir(parents=True)
-    (kubelet / "config.yaml").write_text(KUBELET)  # its policies are off already; the state files say what they were
+    # its policies are already none; the checkpoints have the previous ones
+    (kubelet / "config.yaml").write_text(KUBELET)
     own.write_text(f"node: {{root: {tmp_path}}}\nreservedSystemCPUs: '0'\n")
     table = MemoryTable(total=1000, system_reserved=100, allocatable=900, reserved=0, free=900)
     memory = MemoryState({0: NUMANodeState(0, 1, {"memory": table})})
@@ -88,7 +89,7 @@ ALPHA, MANAGERS = "CPUManagerPolicyAlphaOptions", "PodLevelResourceManagers"
         ),
     ],
 )
-def test_kubelet_gets_the_gates_that_it_needs_and_knows(minor, ours, theirs, expected):
+def test_kubelet_gets_the_feature_gates_that_it_needs_and_supports(minor, ours, theirs, expected):
     config, current = Config.model_validate({**STATIC, **ours}), {"featureGates": theirs}
     managers = needs_pod_level_managers(config, current, minor)
     assert kubelet_settings(config, current, minor, pod_level_managers=managers).values.get("featureGates") == expected

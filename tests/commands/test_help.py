@@ -11,7 +11,7 @@ from agent.cli import cli
 
 
 def commands(group: click.Group, *path: str) -> Iterator[tuple[str, ...]]:
-    """Every command below a group, by its words."""
+    """Yield the path of every subcommand of a group, recursively."""
     context = click.Context(group)
     for name in group.list_commands(context):
         yield (*path, name)
@@ -23,5 +23,5 @@ def commands(group: click.Group, *path: str) -> Iterator[tuple[str, ...]]:
 @pytest.mark.parametrize("words", list(commands(cli)), ids=" ".join)
 def test_help_has_an_example_of_the_command_itself(words: tuple[str, ...], capsys: pytest.CaptureFixture[str]) -> None:
     cli.main([*words, "--help"], prog_name="pinfold", standalone_mode=False)
-    told = capsys.readouterr().out
-    assert f"pinfold {' '.join(words)}" in told.partition("Example")[2]
+    captured = capsys.readouterr().out
+    assert f"pinfold {' '.join(words)}" in captured.partition("Example")[2]

@@ -1,4 +1,4 @@
-"""`pinfold host-services` as an admin runs it; the files are read by a real systemd where there is one."""
+"""`pinfold host-services`. If systemd is installed, it also verifies the generated files."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ V1 = {
 
 
 class Host:
-    """A machine of two sockets, its cgroup version, and its /etc/systemd."""
+    """A two-socket machine with a cgroup version and an /etc/systemd directory."""
 
     def __init__(self, directory: Path) -> None:
         self.directory = directory
@@ -76,7 +76,7 @@ def host(tmp_path: Path) -> Host:
 
 
 @pytest.mark.parametrize(("version", "files"), [(2, V2), (1, V1)])
-def test_apply_writes_what_plan_shows_once_and_remove_leaves_nothing(
+def test_apply_writes_the_plan_idempotently_and_remove_deletes_all_files(
     host: Host, version: int, files: Mapping[str, str]
 ) -> None:
     host.boot(version)
@@ -97,7 +97,7 @@ def test_apply_writes_what_plan_shows_once_and_remove_leaves_nothing(
     assert "nothing to change" in host.run("--remove").output
 
 
-def test_after_a_removal_the_units_that_stay_narrow_are_named_with_what_widens_them(host: Host) -> None:
+def test_remove_prints_commands_to_widen_units_that_stay_restricted(host: Host) -> None:
     group = host.directory / "cgroup" / "system.slice"
     group.mkdir()
     (group / "cpuset.cpus").write_text("0,16\n")
@@ -111,7 +111,7 @@ def test_after_a_removal_the_units_that_stay_narrow_are_named_with_what_widens_t
     assert json.loads(host.run("--remove", "-o", "json").output)["next"] == []
 
 
-def test_other_reserved_cpus_replace_the_files_and_another_cgroup_version_takes_the_old_ones_away(host: Host) -> None:
+def test_drop_ins_follow_changes_of_reserved_cpus_and_cgroup_version(host: Host) -> None:
     host.run("--apply")
     host.values["reservedSystemCPUs"] = "0-1,16-17"
     assert "replace" in host.run().output
@@ -123,7 +123,7 @@ def test_other_reserved_cpus_replace_the_files_and_another_cgroup_version_takes_
     assert host.files() == V1
 
 
-def test_files_of_others_are_neither_replaced_nor_removed_and_stay_beside_ours(host: Host) -> None:
+def test_unrelated_drop_ins_are_neither_replaced_nor_removed(host: Host) -> None:
     theirs = host.systemd / "system" / "user.slice.d" / FILE_NAME
     theirs.parent.mkdir(parents=True)
     theirs.write_text("[Slice]\nCPUWeight=50\n")
@@ -138,7 +138,7 @@ def test_files_of_others_are_neither_replaced_nor_removed_and_stay_beside_ours(h
     assert host.files() == {"system/user.slice.d/10-weight.conf": "[Slice]\nCPUWeight=50\n"}
 
 
-def test_a_link_at_the_place_of_a_drop_in_is_not_followed(host: Host, tmp_path: Path) -> None:
+def test_symlink_at_a_drop_in_path_is_not_followed(host: Host, tmp_path: Path) -> None:
     elsewhere = tmp_path / "elsewhere"
     elsewhere.write_text(f"{MARK}\n")
     link = host.systemd / "system" / "user.slice.d" / FILE_NAME
@@ -149,7 +149,7 @@ def test_a_link_at_the_place_of_a_drop_in_is_not_followed(host: Host, tmp_path: 
     assert elsewhere.read_text() == f"{MARK}\n"
 
 
-def test_without_reserved_cpus_there_is_nothing_to_write(host: Host) -> None:
+def test_nothing_is_written_without_reserved_cpus(host: Host) -> None:
     host.values |= {"cpuManagerPolicy": "none", "reservedSystemCPUs": ""}
     result = host.run("--apply")
     assert isinstance(result.exception, ConfigError)
@@ -157,7 +157,7 @@ def test_without_reserved_cpus_there_is_nothing_to_write(host: Host) -> None:
     assert not host.files()
 
 
-def test_cpus_that_an_amount_has_chosen_are_used_with_a_warning_how_to_fix_them(host: Host) -> None:
+def test_cpus_reserved_by_amount_are_used_with_a_warning(host: Host) -> None:
     host.values |= {"reservedSystemCPUs": "", "systemReserved": {"cpu": "2"}}
     result = host.run("--apply", "-o", "json")
     (warning,) = json.loads(result.output)["warnings"]
@@ -169,7 +169,7 @@ def test_cpus_that_an_amount_has_chosen_are_used_with_a_warning_how_to_fix_them(
     ("key", "group"),
     [("parent", "system.slice/pinfold.service/pods"), ("kubeletCgroupRoot", "/user.slice/mine")],
 )
-def test_containers_inside_a_host_unit_are_not_narrowed_with_it(host: Host, key: str, group: str) -> None:
+def test_container_cgroups_inside_a_host_unit_are_rejected(host: Host, key: str, group: str) -> None:
     host.values["enforcement"][key] = group
     result = host.run("--apply")
     assert isinstance(result.exception, ConfigError)
@@ -177,12 +177,12 @@ def test_containers_inside_a_host_unit_are_not_narrowed_with_it(host: Host, key:
     assert not host.files()
 
 
-def test_a_kubelet_root_that_the_systemd_driver_makes_a_host_unit_is_rejected(host: Host) -> None:
+def test_kubelet_cgroup_root_that_maps_to_a_host_unit_is_rejected(host: Host) -> None:
     host.values["enforcement"]["kubeletCgroupRoot"] = "/system"
     assert "is inside system.slice" in str(host.run("--apply").exception)
 
 
-def test_shared_adds_the_pool_that_the_running_agent_shares_now(host: Host, tmp_path: Path) -> None:
+def test_shared_option_adds_the_current_shared_pool(host: Host, tmp_path: Path) -> None:
     with running(tmp_path / "agent", node={"root": str(TWO_SOCKETS)}, reservedSystemCPUs="0,16") as agent:
         agent.manifest("db", pod_text("db", "4"))
         agent.until_pod("db")
@@ -195,7 +195,7 @@ def test_shared_adds_the_pool_that_the_running_agent_shares_now(host: Host, tmp_
 
 
 @pytest.mark.parametrize("version", [1, 2])
-def test_systemd_itself_understands_the_files(host: Host, version: int) -> None:
+def test_systemd_accepts_the_generated_files(host: Host, version: int) -> None:
     tool = shutil.which("systemd-analyze")
     if tool is None:
         pytest.skip("systemd-analyze is not installed: apt-get install systemd")
@@ -215,4 +215,4 @@ def test_systemd_itself_understands_the_files(host: Host, version: int) -> None:
     assert verify() == ""
     broken = place / f"{units[0]}.d" / FILE_NAME
     broken.write_text(broken.read_text().replace("CPUs=", "Wrong=").replace("CPUAffinity=", "Wrong="))
-    assert "Unknown key" in verify()  # it did read them
+    assert "Unknown key" in verify()  # proves that systemd read the files

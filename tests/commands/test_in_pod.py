@@ -1,4 +1,4 @@
-"""What the chart's pods rely on: a fallback configuration, an observer that saves nothing, and hints without systemd."""
+"""Behavior that the chart's pods rely on: the fallback configuration, observe mode, and hints that avoid systemd."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from tests.node.cgroups.scripted_cgroup2 import ScriptedV2
 from tests.waiting import wait_until
 
 POD = {"PINFOLD_POD": "pinfold-x", "PINFOLD_NAMESPACE": "ns"}
-# Should a test start an agent by mistake, it fails before it touches this machine's default paths.
+# If a test starts an agent by mistake, the agent fails before it touches this machine's default paths.
 UNUSABLE = ("--set=state.directory=/dev/null/state", "--set=enforcement.backend=none")
 
 
@@ -46,7 +46,7 @@ def test_the_fallback_is_used_if_the_configuration_is_invalid(agent, tmp_path, w
 
 
 @pytest.mark.parametrize("is_empty", [False, True], ids=["the same", "empty"])
-def test_an_invalid_configuration_fails_if_the_fallback_is_no_alternative(agent, tmp_path, is_empty):
+def test_invalid_configuration_fails_without_a_usable_fallback(agent, tmp_path, is_empty):
     agent.config["reservedSystemCPUs"] = "4000"
     config, fallback = agent.write_config(), tmp_path / "fallback.yaml"
     fallback.write_text("" if is_empty else config.read_text())
@@ -56,7 +56,7 @@ def test_an_invalid_configuration_fails_if_the_fallback_is_no_alternative(agent,
     assert "fallback" not in output.replace(str(tmp_path), "")
 
 
-def test_an_observer_does_not_save_allocations_that_are_not_the_kubelets(tmp_path):
+def test_observe_mode_saves_only_the_kubelets_allocations(tmp_path):
     host = Host(tmp_path)
     kubeadm(host)
     enforcement = {"backend": "cgroup", "onKubeletPolicy": "observe", "cgroupRoot": str(tmp_path / "cgroup")}

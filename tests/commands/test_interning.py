@@ -9,7 +9,7 @@ from pathlib import PurePosixPath
 
 from click.testing import CliRunner
 
-from agent.commands import one_folder, run
+from agent.commands import run, run_directory
 
 
 def test_run_interns_no_path_components(monkeypatch, tmp_path):
@@ -18,7 +18,7 @@ def test_run_interns_no_path_components(monkeypatch, tmp_path):
     def parse_paths(*_):
         components.extend(PurePosixPath(f"{parent}/{name}").name for parent in ("burstable", "besteffort"))
 
-    monkeypatch.setattr(one_folder, "run_in", parse_paths)
+    monkeypatch.setattr(run_directory, "run_in", parse_paths)
     monkeypatch.setattr(run, "set_up", lambda verbose: None)
     monkeypatch.setattr(gc, "freeze", lambda: None)
     assert CliRunner().invoke(run.command, ["--directory", str(tmp_path)]).exit_code == 0

@@ -25,7 +25,7 @@ STATIC = {"cpuManagerPolicy": "static", "kubeReserved": {"cpu": "1"}}
 
 
 class Node(Host):
-    """A kubelet without a unit, as a container sees it, that has given CPUs 2-3 to a pod."""
+    """A kubelet without a systemd unit, as seen from a container, that has allocated CPUs 2-3 to a pod."""
 
     def __init__(self, folder, kubelet=STATIC, *, pod_level_pods=False, **own):
         super().__init__(folder)
@@ -76,7 +76,7 @@ def logged(caplog):
         ("", "cpu", Step.UNSUPPORTED),
     ],
 )
-def test_only_a_change_to_no_policy_or_to_pinfolds_is_migrated(written, configured, step):
+def test_only_a_change_to_none_or_to_pinfolds_policies_is_migrated(written, configured, step):
     def policies(text):
         return Policies("cpu" in text, "memory" in text)
 
@@ -94,7 +94,7 @@ def test_allocations_survive_an_import_and_an_export_while_the_api_server_is_dow
     assert "to roll back, restart the kubelet with {cpuManagerPolicy: static, kubeReserved: {cpu: '1'}}" in logged()
 
 
-def test_a_rollback_does_not_raise_a_reservation_that_rounds_up_to_pinfolds(tmp_path, logged):
+def test_rollback_keeps_a_fractional_cpu_reservation_that_rounds_up_to_pinfolds(tmp_path, logged):
     half = {"kubeReserved": {"cpu": "500m"}}
     node = Node(tmp_path, STATIC | half)
     node.restart(half)
@@ -117,7 +117,7 @@ def test_nothing_is_converted_while_the_kubelet_runs_with_an_edited_file(tmp_pat
     assert "waiting for the restart" in logged()
 
 
-def test_a_unit_that_changed_wins_over_the_flags_of_the_last_process(tmp_path):
+def test_changed_unit_overrides_the_flags_of_the_last_kubelet_process(tmp_path):
     node = Node(tmp_path, {"kubeReserved": {"cpu": "1"}})
     node.put("/proc/700/cmdline", "\0".join(["kubelet", "--config", CONFIG, "--cpu-manager-policy=static"]))
     host = Host(tmp_path / "outside")  # a container reaches the unit only through /proc
@@ -133,7 +133,7 @@ def test_a_unit_that_changed_wins_over_the_flags_of_the_last_process(tmp_path):
     assert node.policy == "none"
 
 
-def test_an_unreadable_configuration_is_not_taken_for_policy_none(tmp_path, logged):
+def test_unreadable_kubelet_config_is_not_treated_as_policy_none(tmp_path, logged):
     node = Node(tmp_path)
     node.migration.poll()
     node.stop()
@@ -163,16 +163,18 @@ def test_the_agent_is_stopped_and_its_state_replaced(tmp_path):
         ({}, {"reservedSystemCPUs": "2"}, "do not fit pinfold's configuration"),
     ],
 )
-def test_the_node_is_not_ready_while_pinfold_would_treat_it_differently(tmp_path, logged, kubelet, options, missing):
+def test_node_is_not_ready_while_pinfolds_settings_differ_from_the_kubelets(
+    tmp_path, logged, kubelet, options, missing
+):
     assert not Node(tmp_path, STATIC | kubelet, **options).migration.poll()
     assert missing in logged()
 
 
-def test_reserved_cpus_that_pinfold_chooses_anyway_are_not_demanded(tmp_path):
+def test_reserved_cpus_that_pinfold_would_choose_anyway_are_not_required(tmp_path):
     assert Node(tmp_path, STATIC | {"reservedSystemCPUs": "0"}).migration.poll()
 
 
-def test_a_kubelet_with_other_policies_than_pinfolds_gets_no_files_and_the_log_names_them(tmp_path, logged):
+def test_mismatched_kubelet_policies_are_logged_and_no_files_are_exported(tmp_path, logged):
     node = Node(tmp_path)
     node.restart({})
     assert not node.restart(STATIC | {"memoryManagerPolicy": "Static"})

@@ -11,7 +11,7 @@ from tests.agents import TWO_SOCKETS
 
 
 def test_error_names_the_path_and_the_cause(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    name = tmp_path / ("x" * 300)  # fails in stat(2) as an inaccessible directory does, but for root too
+    name = tmp_path / ("x" * 300)  # stat(2) fails, as for an inaccessible directory, but even for root
     with pytest.raises(SystemExit) as ended:
         main(
             ["checkpoint", "repair", "--plan", "--set", f"state.directory={name}", "--set", f"node.root={TWO_SOCKETS}"]

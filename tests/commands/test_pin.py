@@ -179,7 +179,7 @@ def pinned(node):
     return node
 
 
-def test_a_running_service_is_applied_only_after_its_restart(node):
+def test_running_service_is_pinned_only_after_its_restart(node):
     node.restart()
     first, second = node.pin("alias", cpu="2", memory="1Gi")
     assert first == "db.service: exclusive CPUs 1-2 (pod default/db)"
@@ -189,7 +189,7 @@ def test_a_running_service_is_applied_only_after_its_restart(node):
     assert (node.cpus(), node.pods()["db"]["enforcement"], node.pods()["db"]["phase"]) == ("1-2", "applied", "running")
 
 
-def test_a_stopped_service_has_no_verdict(pinned):
+def test_stopped_service_has_no_enforcement_status(pinned):
     pinned.stop()
     assert pinned.pods()["db"]["enforcement"] is None
 
@@ -203,13 +203,13 @@ def test_a_container_gets_a_slice_and_no_drop_in(node):
     assert (node.files(), node.hierarchy.children(ROOT)) == ({}, [])
 
 
-def test_a_fraction_is_reported_as_shared(node):
+def test_fractional_cpu_request_is_reported_as_shared(node):
     assert node.pin(cpu="500m", memory="1Gi")[0].startswith("db.service: shared CPUs 0-7")
 
 
 @pytest.mark.parametrize("count", [1, 4])
 def test_pinning_again_resizes_without_a_feature_gate(pinned, count):
-    assert pinned.pin(cpu=str(count))[1] == "It runs on them now"
+    assert pinned.pin(cpu=str(count))[1] == "It is now running on these CPUs"
     assert len(CPUSet.parse(pinned.cpus())) == count
     assert (pinned.saved / f"{SLICE}.d/cpus").read_text() == pinned.cpus()
     assert "memory: 1Gi" in (pinned.manifests / "pin-db.yaml").read_text()
@@ -255,14 +255,14 @@ def test_a_unit_with_conflicting_settings_is_rejected(node, settings, message):
     assert (node.pods(), node.files()) == ({}, {})
 
 
-def test_a_later_drop_in_rolls_the_pin_back(node):
+def test_overriding_drop_in_causes_a_rollback(node):
     node.overriding_slice = "system.slice"
     with pytest.raises(AgentError, match=r"a drop-in after zz-pinfold\.conf sets Slice=system\.slice"):
         node.pin(cpu="1", memory="1Gi")
     assert (node.pods(), node.files()) == ({}, {})
 
 
-def test_files_and_pods_of_others_are_left_alone(node):
+def test_unrelated_files_and_pods_are_not_changed(node):
     other = "{apiVersion: v1, kind: Pod, metadata: {name: db}, spec: {containers: [{name: a, image: b}]}}"
     (node.manifests / "mine.yaml").write_text(other)
     (node.manifests / "pin-shop.yaml").write_text("# mine")
@@ -290,23 +290,23 @@ def test_a_paused_node_rejects_a_resize(pinned):
     assert "cpu: '2'" in (pinned.manifests / "pin-db.yaml").read_text()
 
 
-def test_a_slice_that_was_overridden_later_is_named(pinned):
+def test_slice_that_was_overridden_later_is_reported(pinned):
     pinned.db["Slice"] = "other.slice"
     pinned.restart()
     assert "has Slice=other.slice" in pinned.pods()["db"]["enforcementReason"]
 
 
-def test_a_main_process_that_left_its_unit_is_not_applied(pinned):
+def test_main_process_outside_its_unit_is_reported_as_not_applied(pinned):
     pinned.kernel.end(PID)
     assert "has left the unit's cgroup" in pinned.pods()["db"]["enforcementReason"]
 
 
-def test_a_narrower_cpuset_of_the_unit_is_not_applied(pinned):
+def test_narrower_unit_cpuset_is_reported_as_not_applied(pinned):
     pinned.kernel.write(pinned.kernel.root / ROOT / SLICE / "db.service/cpuset.cpus", "2")
     assert "the CPUs are 2, not 1-2; remove AllowedCPUs=" in pinned.pods()["db"]["enforcementReason"]
 
 
-def test_threads_with_another_affinity_are_not_applied(pinned):
+def test_threads_with_a_different_affinity_are_reported_as_not_applied(pinned):
     if os.sched_getaffinity(0) == {1, 2}:
         pytest.skip("the test process has exactly the allocated CPUs")
     pinned.restart(os.getpid())
@@ -327,7 +327,7 @@ def test_an_unpinned_service_keeps_its_cpus_until_it_restarts(pinned):
 
 def test_pinning_again_cancels_the_unpin(pinned):
     pinned.unpin()
-    assert pinned.pin(cpu="3", memory="1Gi")[1] == "It runs on them now"
+    assert pinned.pin(cpu="3", memory="1Gi")[1] == "It is now running on these CPUs"
     assert (pinned.cpus(), pinned.pods()["db"]["phase"]) == ("1-3", "running")
 
 

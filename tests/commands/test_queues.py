@@ -18,7 +18,7 @@ def run(*args: str, text: str | None = None) -> Result:
     return CliRunner().invoke(command, list(args), input=text, standalone_mode=False)
 
 
-def answer(*args: str) -> tuple[int, Any]:
+def run_json(*args: str) -> tuple[int, Any]:
     result = run(*args, "-o", "json")
     assert result.exception is None
     return result.return_value, json.loads(result.stdout)
@@ -29,7 +29,7 @@ def test_status_shows_the_tree_with_bars() -> None:
     assert result.return_value == 0
     assert "  vision    200       cpu" in result.output
     assert "6.5 GPUs" in result.output
-    code, shown = answer("status", str(EXAMPLE))
+    code, shown = run_json("status", str(EXAMPLE))
     assert code == 0
     assert {each["name"]: each["fairShare"]["gpu"] for each in shown["queues"]} == {
         "research": 8,
@@ -58,30 +58,30 @@ def test_status_explains_a_fair_share() -> None:
         ([], 0, "NO_GROWTH"),
     ],
 )
-def test_check_resize_answers_by_exit_status(options: list[str], code: int, reason: str) -> None:
-    found, shown = answer("check-resize", str(EXAMPLE), "--pod", "vision/serve", *options)
+def test_check_resize_reports_its_result_by_exit_status(options: list[str], code: int, reason: str) -> None:
+    found, shown = run_json("check-resize", str(EXAMPLE), "--pod", "vision/serve", *options)
     assert (found, shown["reason"]) == (code, reason)
 
 
-def test_a_refused_resize_says_what_to_do_about_it() -> None:
+def test_rejected_resize_has_a_hint() -> None:
     result = run("check-resize", str(EXAMPLE), "--pod", "vision/serve", "--set", "main.cpu=12")
     assert "pod vision/serve (PodGroup serve), queue vision, cpu" in result.output
     assert "2 cores more would fit" in result.output
 
 
-def test_reclaim_says_who_could_give_and_why_not_the_others() -> None:
-    code, refused = answer("reclaim", str(EXAMPLE), "--job", "vision/urgent")
+def test_reclaim_lists_candidate_queues_and_why_others_are_excluded() -> None:
+    code, refused = run_json("reclaim", str(EXAMPLE), "--job", "vision/urgent")
     assert (code, refused["possible"], refused["victims"]) == (1, False, [])
     assert refused["candidates"]["language"]["steps"][-1]["amounts"] == {"allocated": 6, "quota": 8}
-    code, taken = answer("reclaim", str(EXAMPLE), "--job", "vision/urgent", "--in-quota-priority")
+    code, taken = run_json("reclaim", str(EXAMPLE), "--job", "vision/urgent", "--in-quota-priority")
     assert (code, taken["possible"]) == (0, True)
     assert [victim["job"] for victim in taken["victims"]] == ["language/pretrain"]
     text = run("reclaim", str(EXAMPLE), "--job", "vision/urgent", "--in-quota-priority").output
     assert "decision: reclaim" in text
 
 
-def test_simulate_plays_until_nothing_moves() -> None:
-    code, shown = answer("simulate", str(EXAMPLE), "--in-quota-priority")
+def test_simulate_runs_until_the_cluster_is_stable() -> None:
+    code, shown = run_json("simulate", str(EXAMPLE), "--in-quota-priority")
     assert (code, shown["looped"], shown["waiting"]) == (
         0,
         False,
@@ -93,7 +93,7 @@ def test_simulate_plays_until_nothing_moves() -> None:
     )
 
 
-def test_json_and_standard_input_are_read_and_a_total_can_be_given() -> None:
+def test_reads_json_and_standard_input_and_accepts_a_total() -> None:
     queues = {
         "kind": "List",
         "apiVersion": "v1",
@@ -104,7 +104,7 @@ def test_json_and_standard_input_are_read_and_a_total_can_be_given() -> None:
 
 
 @pytest.mark.parametrize(
-    ("args", "told"),
+    ("args", "message"),
     [
         (["status", "no/such/file"], "no/such/file"),
         (["check-resize", str(EXAMPLE), "--pod", "gone"], "default/gone"),
@@ -115,13 +115,13 @@ def test_json_and_standard_input_are_read_and_a_total_can_be_given() -> None:
         (["status", str(EXAMPLE), "--total", "disk=1"], "disk=1"),
     ],
 )
-def test_a_mistake_is_named(args: list[str], told: str) -> None:
+def test_invalid_arguments_are_reported(args: list[str], message: str) -> None:
     result = run(*args)
     assert result.exception is not None
-    assert told in str(result.exception)
+    assert message in str(result.exception)
 
 
-def test_a_broken_document_is_named_by_file_and_line(tmp_path: Path) -> None:
+def test_malformed_document_is_reported_with_file_and_line(tmp_path: Path) -> None:
     path = tmp_path / "broken.yaml"
     path.write_text("kind: Queue\n---\n[}\n")
     assert "broken.yaml:3" in str(run("status", str(path)).exception)
@@ -132,53 +132,61 @@ def write(path: Path, *documents: object) -> str:
     return str(path)
 
 
-def a_queue(name: str, **spec: object) -> dict[str, object]:
+def queue_object(name: str, **spec: object) -> dict[str, object]:
     unlimited = {each: {"quota": -1, "limit": -1, "overQuotaWeight": 1} for each in ("cpu", "memory", "gpu")}
     full = {"resources": unlimited, **spec}
     return {"apiVersion": "scheduling.run.ai/v2", "kind": "Queue", "metadata": {"name": name}, "spec": full}
 
 
-def a_group(**spec: object) -> dict[str, object]:
+def pod_group(**spec: object) -> dict[str, object]:
     return {"apiVersion": "scheduling.run.ai/v2alpha2", "kind": "PodGroup", "metadata": {"name": "g"}, "spec": spec}
 
 
 @pytest.mark.parametrize(
-    ("documents", "status", "said"),
+    ("documents", "status", "message"),
     [
         pytest.param([], 2, "no Queue in", id="an empty file"),
-        pytest.param([a_queue("a", parentqueue="b")], 2, "did you mean parentQueue?", id="a misspelt key"),
+        pytest.param([queue_object("a", parentqueue="b")], 2, "did you mean parentQueue?", id="a misspelt key"),
         pytest.param(
-            [a_queue("a"), a_group(minMembers=2)], 2, "did you mean minMember?", id="a misspelt key of a group"
+            [queue_object("a"), pod_group(minMembers=2)], 2, "did you mean minMember?", id="a misspelt key of a group"
         ),
         pytest.param(
-            [a_queue("a"), a_group(preemptibility="never")], 2, "'never' is not known", id="an unknown preemptibility"
+            [queue_object("a"), pod_group(preemptibility="never")],
+            2,
+            "'never' is not known",
+            id="an unknown preemptibility",
         ),
-        pytest.param([a_queue("a"), a_group(inventedLater=True)], 0, "a  ", id="a key that may be newer"),
-        pytest.param([{**a_queue("a"), "kind": "queue"}], 2, "queue is not read, Queue is", id="a misspelt kind"),
-        pytest.param([a_queue("a"), {"apiVersion": "v1", "kind": "Ｎｏｄｅ"}], 2, "Node is", id="full-width letters"),
+        pytest.param([queue_object("a"), pod_group(inventedLater=True)], 0, "a  ", id="a key that may be newer"),
+        pytest.param([{**queue_object("a"), "kind": "queue"}], 2, "queue is not read, Queue is", id="a misspelt kind"),
         pytest.param(
-            [a_queue("a", resources={"cpu": {"quota": "16"}})], 2, "must be a number", id="a number that is text"
+            [queue_object("a"), {"apiVersion": "v1", "kind": "Ｎｏｄｅ"}], 2, "Node is", id="full-width letters"
         ),
         pytest.param(
-            [a_queue("a"), {"apiVersion": "scheduling.volcano.sh/v1beta1", "kind": "Queue", "metadata": {"name": "b"}}],
+            [queue_object("a", resources={"cpu": {"quota": "16"}})], 2, "must be a number", id="a number that is text"
+        ),
+        pytest.param(
+            [
+                queue_object("a"),
+                {"apiVersion": "scheduling.volcano.sh/v1beta1", "kind": "Queue", "metadata": {"name": "b"}},
+            ],
             0,
             "Queue b is one of Volcano, and is not read",
             id="a queue of another scheduler",
         ),
         pytest.param(
-            [a_queue("a", resources={"cpu": {"quota": 16}})],
+            [queue_object("a", resources={"cpu": {"quota": 16}})],
             0,
             "the limit of cpu, gpu, memory is not set",
             id="no limit",
         ),
     ],
 )
-def test_what_is_not_understood_is_named(tmp_path: Path, documents: list[object], status: int, said: str) -> None:
+def test_unsupported_input_is_reported(tmp_path: Path, documents: list[object], status: int, message: str) -> None:
     result = run("status", write(tmp_path / "q.yaml", *documents))
     if isinstance(result.exception, AgentError):
-        assert (result.exception.exit_status, said in str(result.exception)) == (status, True)
+        assert (result.exception.exit_status, message in str(result.exception)) == (status, True)
     else:
-        assert (result.return_value, said in result.output) == (status, True)
+        assert (result.return_value, message in result.output) == (status, True)
 
 
 def test_yaml_may_begin_with_a_brace(tmp_path: Path) -> None:
@@ -188,7 +196,7 @@ def test_yaml_may_begin_with_a_brace(tmp_path: Path) -> None:
     assert "flow" in run("status", str(tmp_path / "q.yaml")).output
 
 
-def test_kais_own_settings_hold_unless_the_command_line_says_otherwise(tmp_path: Path) -> None:
+def test_kai_settings_apply_unless_overridden_on_the_command_line(tmp_path: Path) -> None:
     arguments = {"queuePriorityInQuotaReclaim": "true"}
     shard = {
         "apiVersion": "kai.scheduler/v1",
@@ -197,11 +205,11 @@ def test_kais_own_settings_hold_unless_the_command_line_says_otherwise(tmp_path:
         "spec": {"plugins": {"proportion": {"arguments": arguments}}},
     }
     extra = write(tmp_path / "shard.yaml", shard)
-    assert answer("reclaim", str(EXAMPLE), extra, "--job", "vision/urgent")[0] == 0
-    assert answer("reclaim", str(EXAMPLE), "--job", "vision/urgent")[0] == 1
+    assert run_json("reclaim", str(EXAMPLE), extra, "--job", "vision/urgent")[0] == 0
+    assert run_json("reclaim", str(EXAMPLE), "--job", "vision/urgent")[0] == 1
 
 
-def test_the_order_of_queues_can_be_seen(tmp_path: Path) -> None:
+def test_queue_order_is_shown(tmp_path: Path) -> None:
     pods = [
         {
             "apiVersion": "v1",
@@ -214,51 +222,53 @@ def test_the_order_of_queues_can_be_seen(tmp_path: Path) -> None:
         }
         for name in ("a", "b")
     ]
-    file = write(tmp_path / "q.yaml", a_queue("a", priority=50), a_queue("b", priority=90), *pods)
+    file = write(tmp_path / "q.yaml", queue_object("a", priority=50), queue_object("b", priority=90), *pods)
     assert run("status", file, "--order").output == "of the cluster: b before a by priority (-90, -50)\n"
 
 
-def test_a_whole_dump_is_read_with_what_stands_around_the_objects(tmp_path: Path) -> None:
-    """As `kubectl cluster-info dump` and `jq .items[]` write: JSON texts one after another, logs in between, directories."""
+def test_cluster_dump_with_interleaved_logs_is_read(tmp_path: Path) -> None:
+    """`kubectl cluster-info dump` and `jq .items[]` write concatenated JSON, interleaved logs, and directories."""
     logs = "==== START logs for container c of pod t/p ====\nkind: { \n==== END logs for container c of pod t/p ====\n"
-    first = {"kind": "QueueList", "apiVersion": "scheduling.run.ai/v2", "items": [a_queue("one")]}
+    first = {"kind": "QueueList", "apiVersion": "scheduling.run.ai/v2", "items": [queue_object("one")]}
     second = {
         "kind": "List",
         "apiVersion": "v1",
-        "items": [{"kind": "List", "apiVersion": "v1", "items": [a_queue("two")]}],
+        "items": [{"kind": "List", "apiVersion": "v1", "items": [queue_object("two")]}],
     }
     (tmp_path / "t").mkdir()
     (tmp_path / "t" / "dump.json").write_text(f"{json.dumps(first, indent=4)}\n{logs}{json.dumps(second)}\n")
-    assert [each["name"] for each in answer("status", "-f", str(tmp_path))[1]["queues"]] == ["one", "two"]
+    assert [each["name"] for each in run_json("status", "-f", str(tmp_path))[1]["queues"]] == ["one", "two"]
 
 
-def test_what_is_wrong_is_named_with_file_and_line(tmp_path: Path) -> None:
-    file = write(tmp_path / "q.yaml", a_queue("a"), a_queue("b", parentqueue="a"), a_queue("c", priority="high"))
+def test_invalid_object_is_reported_with_file_and_line(tmp_path: Path) -> None:
+    file = write(
+        tmp_path / "q.yaml", queue_object("a"), queue_object("b", parentqueue="a"), queue_object("c", priority="high")
+    )
     lines = Path(file).read_text().splitlines()
     result = run("status", file)
     assert result.return_value == 2
-    for told in ("parentqueue", "priority: high"):
-        line = next(number for number, text in enumerate(lines, 1) if told in text)
+    for message in ("parentqueue", "priority: high"):
+        line = next(number for number, text in enumerate(lines, 1) if message in text)
         assert f"q.yaml:{line}: " in result.output
 
 
-def test_a_file_that_is_no_list_of_objects_says_so(tmp_path: Path) -> None:
+def test_file_that_is_not_a_list_of_objects_is_reported(tmp_path: Path) -> None:
     (tmp_path / "q.yaml").write_text("No resources found in default namespace.\n")
     result = run("status", str(tmp_path / "q.yaml"))
     assert result.return_value == 2
     assert "'No resources found in default namespace.' is no Kubernetes object" in result.output
 
 
-def test_texts_of_objects_are_shown_and_never_obeyed(tmp_path: Path) -> None:
+def test_control_characters_in_objects_are_escaped(tmp_path: Path) -> None:
     evil = "q\x1b[2J\x07\nallocated"
-    group = a_group(queue=evil, priorityClassName=evil)
+    group = pod_group(queue=evil, priorityClassName=evil)
     pod = {
         "apiVersion": "v1",
         "kind": "Pod",
         "metadata": {"name": "p", "annotations": {"pod-group-name": "g"}},
         "spec": {"schedulerName": "kai-scheduler", "containers": []},
     }
-    file = write(tmp_path / "q.yaml", a_queue("a"), group, pod)
+    file = write(tmp_path / "q.yaml", queue_object("a"), group, pod)
     for command_line in (["status", file], ["simulate", file], ["reclaim", file, "--job", "g"]):
         output = run(*command_line).output
         assert "q\\u001b[2J\\u0007\\nallocated" in output

@@ -1,4 +1,4 @@
-"""The queue commands asking an accountant instead of reading files: same words, same exit status."""
+"""The queue commands give the same output and exit status with an accountant as with files."""
 
 from __future__ import annotations
 
@@ -43,27 +43,27 @@ COMMANDS = [
 
 
 @pytest.mark.parametrize("command", COMMANDS)
-def test_a_server_with_the_same_objects_says_what_the_files_say(server: str, command: list[str]) -> None:
+def test_server_and_files_give_the_same_output(server: str, command: list[str]) -> None:
     name, *options = command
     of_files, of_server = run(name, str(EXAMPLE), *options), run(name, "--server", server, *options)
     assert of_server.output == of_files.output
     assert of_server.return_value == of_files.return_value
 
 
-def test_json_comes_from_the_server_too(server: str) -> None:
+def test_server_returns_json_output(server: str) -> None:
     shown = json.loads(run("status", "--server", server, "-o", "json").output)
     assert shown["complete"] is True
     assert {each["name"] for each in shown["queues"]} == {"research", "vision", "language"}
 
 
-def test_a_pod_may_come_from_a_file_and_the_answer_from_the_server(server: str) -> None:
+def test_pod_from_a_file_is_checked_by_the_server(server: str) -> None:
     result = run("check-resize", str(EXAMPLE), "--server", server, "--pod", "vision/serve", "--set", "main.cpu=12")
     assert "resize rejected: pod vision/serve" in result.output
     assert result.return_value == 1
 
 
 @pytest.mark.parametrize(
-    ("command", "told"),
+    ("command", "message"),
     [
         (["status", str(EXAMPLE)], "FILE means nothing with --server"),
         (["status", "--total", "cpu=1"], "--total means nothing with --server"),
@@ -73,7 +73,9 @@ def test_a_pod_may_come_from_a_file_and_the_answer_from_the_server(server: str) 
         (["check-resize", "--pod", "a/b", "--scheduler-name", "x"], "--scheduler-name means nothing"),
     ],
 )
-def test_what_an_accountant_has_of_its_own_is_not_given(server: str, command: list[str], told: str) -> None:
+def test_options_that_the_accountant_configures_itself_are_rejected(
+    server: str, command: list[str], message: str
+) -> None:
     error = run(*command, "--server", server).exception
     assert isinstance(error, click.UsageError)
-    assert told in str(error)
+    assert message in str(error)

@@ -1,4 +1,4 @@
-"""`pinfold replay` from the command line: broken lines cost themselves only, and `--check` says what differs."""
+"""`pinfold replay`: an invalid line affects only its own record, and `--check` reports the differences."""
 
 from __future__ import annotations
 
@@ -20,14 +20,17 @@ PICK = {
 
 
 def replay(*args: str, standard_input: bytes = b"") -> tuple[int, str, str]:
-    """Exit status, standard output and standard error of `pinfold replay ARGS`, as a process: encodings are its own."""
+    """Run `pinfold replay ARGS`, and return its exit status, standard output and standard error.
+
+    It runs in a subprocess, so that its real stream encodings are tested.
+    """
     command = [sys.executable, "-m", "agent", "replay", *args]
     done = subprocess.run(command, input=standard_input, capture_output=True, timeout=60, check=False)
     return done.returncode, done.stdout.decode(), done.stderr.decode()
 
 
 def lines(*records: object) -> bytes:
-    """A file of records; bytes stand as they are."""
+    """Write a file of records. Records of type bytes are written unchanged."""
     return b"".join((each if isinstance(each, bytes) else json.dumps(each).encode()) + b"\n" for each in records)
 
 
@@ -44,7 +47,7 @@ def lines(*records: object) -> bytes:
     ],
 )
 @pytest.mark.parametrize("by_stdin", [False, True])
-def test_a_broken_line_is_answered_and_the_next_one_too(
+def test_invalid_line_does_not_affect_the_next_record(
     tmp_path: Path, broken: bytes, error: str, by_stdin: bool
 ) -> None:
     content = lines(MACHINE, broken, PICK)
@@ -57,7 +60,7 @@ def test_a_broken_line_is_answered_and_the_next_one_too(
     assert third["output"] == {"cpus": "0"}
 
 
-def test_check_names_what_differs_and_survives_wants_and_names_of_any_shape(tmp_path: Path) -> None:
+def test_check_reports_differences_and_tolerates_malformed_fields(tmp_path: Path) -> None:
     wants: list[object] = [5, [], "x", {"cpus": ["0"]}, {"error": 1}]
     records: list[object] = [MACHINE, PICK]
     records += [{**PICK, "id": "\ud800\x1b[31m", "want": want} for want in wants]
@@ -69,7 +72,7 @@ def test_check_names_what_differs_and_survives_wants_and_names_of_any_shape(tmp_
     assert "\x1b" not in out
 
 
-def test_a_damaged_archive_ends_with_what_is_wrong(tmp_path: Path) -> None:
+def test_damaged_archive_is_reported_as_an_error(tmp_path: Path) -> None:
     whole = gzip.compress(lines(MACHINE, *[PICK] * 2000))
     middle = len(whole) // 2
     for name, content in {"short.gz": whole[:middle], "bits.gz": whole[:middle] + b"\xff" * 64, "no.gz": b"{}"}.items():

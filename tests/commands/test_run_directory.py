@@ -1,4 +1,4 @@
-"""`pinfold run --directory`: the first hour. One folder, and the commands that it prints work as they stand."""
+"""`pinfold run --directory`: the files that it creates, the commands that it suggests, and agent discovery."""
 
 from __future__ import annotations
 
@@ -17,29 +17,29 @@ from agent.commands.found_agent import (
     PODRESOURCES_SOCKET,
     find_podresources_socket,
     find_socket,
-    noted,
-    tried_directory,
+    register_directory,
+    registered_directory,
 )
-from agent.commands.one_folder import write_settings
+from agent.commands.run_directory import write_settings
 from agent.config.load import load
 from tests.agents import PATIENCE_SECONDS
 from tests.marks import real_as_root
 
 
 @pytest.fixture
-def folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+def directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
     monkeypatch.delenv("PINFOLD_SOCKET", raising=False)
     return tmp_path / "my try"
 
 
 @pytest.fixture
-def steps(folder: Path, tmp_path: Path) -> Iterator[list[str]]:
-    """What the agent in this folder tells people to type."""
+def steps(directory: Path, tmp_path: Path) -> Iterator[list[str]]:
+    """Start an agent in the directory, and yield the commands that it suggests."""
     out = tmp_path / "out"
     with out.open("wb") as stream, (tmp_path / "log").open("wb") as log:
         process = subprocess.Popen(
-            [sys.executable, "-m", "agent", "run", "--directory", str(folder)], stdout=stream, stderr=log
+            [sys.executable, "-m", "agent", "run", "--directory", str(directory)], stdout=stream, stderr=log
         )
     end = time.monotonic() + PATIENCE_SECONDS
     while "Status page: http://127.0.0.1:" not in out.read_text():
@@ -52,7 +52,7 @@ def steps(folder: Path, tmp_path: Path) -> Iterator[list[str]]:
 
 
 @real_as_root
-def test_the_commands_that_are_printed_work_as_they_stand(folder: Path, steps: list[str], tmp_path: Path) -> None:
+def test_suggested_commands_work_as_printed(directory: Path, steps: list[str], tmp_path: Path) -> None:
     assert [step.split()[0] for step in steps][-3:] == ["pinfold", "pinfold", "cp"]
     script = f'pinfold() {{ {sys.executable} -m agent "$@"; }}\nset -e\n' + "\n".join(steps)
     script += "\nuntil pinfold status -o name | grep example; do sleep 0.1; done"
@@ -64,51 +64,53 @@ def test_the_commands_that_are_printed_work_as_they_stand(folder: Path, steps: l
 
 
 @real_as_root
-def test_a_second_start_keeps_what_people_have_edited(folder: Path, steps: list[str]) -> None:
-    from agent.commands.one_folder import prepare_folder
+def test_restart_keeps_user_edits(directory: Path, steps: list[str]) -> None:
+    from agent.commands.run_directory import prepare_directory
     from agent.model.cpuset import CPUSet
 
-    (folder / "config.yaml").write_text("cpuManagerPolicy: none\n")
-    assert prepare_folder(folder, CPUSet.parse("0-3")).read_text() == "cpuManagerPolicy: none\n"
+    (directory / "config.yaml").write_text("cpuManagerPolicy: none\n")
+    assert prepare_directory(directory, CPUSet.parse("0-3")).read_text() == "cpuManagerPolicy: none\n"
 
 
-def test_the_folder_is_found_as_long_as_its_agent_runs(folder: Path) -> None:
-    folder.mkdir()
-    with noted(folder):
-        assert tried_directory() is None, "no socket: a crash left the note"
-        (folder / "control.sock").touch()
-        assert tried_directory() == folder
-    assert tried_directory() is None
+def test_directory_is_found_while_its_agent_is_running(directory: Path) -> None:
+    directory.mkdir()
+    with register_directory(directory):
+        assert registered_directory() is None, "no socket: a crash left the note"
+        (directory / "control.sock").touch()
+        assert registered_directory() == directory
+    assert registered_directory() is None
 
 
-def test_the_last_agent_that_is_tried_is_the_one_that_is_found(folder: Path) -> None:
-    others = [folder / name for name in ("a", "b")]
+def test_most_recently_started_agent_is_found(directory: Path) -> None:
+    others = [directory / name for name in ("a", "b")]
     for each in others:
         each.mkdir(parents=True)
         (each / "control.sock").touch()
-    with noted(others[0]), noted(others[1]):
-        assert tried_directory() == others[1]
-    assert tried_directory() is None
+    with register_directory(others[0]), register_directory(others[1]):
+        assert registered_directory() == others[1]
+    assert registered_directory() is None
 
 
-def test_a_socket_in_a_directory_that_is_closed_to_the_user_is_there(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_socket_in_an_inaccessible_directory_is_assumed_to_exist(monkeypatch: pytest.MonkeyPatch) -> None:
     def closed(path: Path) -> bool:
         raise PermissionError(13, "Permission denied", path)
 
-    monkeypatch.setattr(Path, "exists", closed)  # root, who runs the tests, may enter every directory
+    monkeypatch.setattr(Path, "exists", closed)  # simulated, because root can enter every directory
     assert (find_socket(), find_podresources_socket()) == (CONTROL_SOCKET, PODRESOURCES_SOCKET)
 
 
-def test_what_people_configure_wins_over_the_folders_settings(folder: Path) -> None:
-    folder.mkdir()
-    (folder / "config.yaml").write_text("http: {port: 9}\nstate: {confirmNewCPUs: true}\n")
-    write_settings(folder, {"http.port": 1, "state.directory": "/x"})
-    found = load(folder / "config.yaml").config
+def test_user_configuration_overrides_generated_settings(directory: Path) -> None:
+    directory.mkdir()
+    (directory / "config.yaml").write_text("http: {port: 9}\nstate: {confirmNewCPUs: true}\n")
+    write_settings(directory, {"http.port": 1, "state.directory": "/x"})
+    found = load(directory / "config.yaml").config
     assert (found.http.port, found.state.directory, found.state.confirmNewCPUs) == (9, "/x", True)
 
 
 @real_as_root
-def test_every_command_reads_the_folders_configuration(folder: Path, steps: list[str], tmp_path: Path) -> None:
+def test_every_command_reads_the_configuration_in_the_directory(
+    directory: Path, steps: list[str], tmp_path: Path
+) -> None:
     archive = tmp_path / "support.tar.gz"
     with pytest.raises(SystemExit) as ended:
         main(["gather", "-o", str(archive)])

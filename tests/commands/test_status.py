@@ -1,4 +1,4 @@
-"""`pinfold status` of a running agent: tables, filters, names as people type them, and every form of the answer."""
+"""`pinfold status` with a running agent: tables, filters, pod name forms and output formats."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ import pytest
 import yaml
 
 from agent.cli import main
-from agent.commands.pods import names_file
+from agent.commands.pods import is_file_argument
 from agent.commands.status import render
 from agent.formats.documents import MAX_BYTES
 from tests.agents import Agent, pod_text, running
@@ -28,28 +28,28 @@ def agent(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Agent]:
 
 
 @pytest.fixture
-def ask(
+def invoke(
     agent: Agent, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> Callable[..., tuple[int, str, str]]:
     monkeypatch.setenv("PINFOLD_SOCKET", str(agent.directory / "control.sock"))
 
-    def asked(*words: str) -> tuple[int, str, str]:
+    def run(*words: str) -> tuple[int, str, str]:
         with pytest.raises(SystemExit) as ended:
             main(list(words))
-        said = capsys.readouterr()
+        captured = capsys.readouterr()
         assert isinstance(ended.value.code, int)
-        return ended.value.code, said.out, said.err
+        return ended.value.code, captured.out, captured.err
 
-    return asked
+    return run
 
 
 def rows(text: str) -> dict[str, list[str]]:
-    """First cell -> the others, of the lines that begin with a pod."""
+    """Return the table's pod rows, as a mapping from the first cell to the remaining cells."""
     return {words[0]: words[1:] for line in text.splitlines() if "/" in (words := line.split() or [""])[0]}
 
 
-def test_each_container_has_a_line_with_its_cpus(ask) -> None:
-    status, out, _ = ask("status")
+def test_each_container_has_a_line_with_its_cpus(invoke) -> None:
+    status, out, _ = invoke("status")
     assert status == 0
     assert out.startswith("ready  CPU policy static")
     assert rows(out)["default/db"][:5] == ["main", "Guaranteed", "1,17", "exclusive", "0"]
@@ -68,57 +68,57 @@ def test_each_container_has_a_line_with_its_cpus(ask) -> None:
     ],
     ids=" ".join,
 )
-def test_filters_leave_the_pods_that_are_asked_for(ask, words: tuple[str, ...], pods: list[str]) -> None:
-    assert ask("status", "-o", "name", *words)[1].splitlines() == pods
-    found = json.loads(ask("status", "-o", "json", *words)[1])
+def test_filters_select_the_requested_pods(invoke, words: tuple[str, ...], pods: list[str]) -> None:
+    assert invoke("status", "-o", "name", *words)[1].splitlines() == pods
+    found = json.loads(invoke("status", "-o", "json", *words)[1])
     assert [f"{pod['namespace']}/{pod['name']}" for pod in (*found["pods"], *found["refused"])] == pods
 
 
-def test_the_pods_of_a_file_can_be_asked_for(ask, tmp_path: Path) -> None:
+def test_pods_can_be_selected_by_manifest_file(invoke, tmp_path: Path) -> None:
     file = tmp_path / "web.yaml"
     file.write_text(pod_text("web"))
-    assert ask("status", "-o", "name", "-f", str(file))[1] == "default/web\n"
+    assert invoke("status", "-o", "name", "-f", str(file))[1] == "default/web\n"
 
 
-def test_cpus_of_a_pod_that_no_source_has_listed_are_named(ask) -> None:
-    status = json.loads(ask("status", "-o", "json")[1])
+def test_allocation_of_a_pod_that_no_source_has_listed_is_shown(invoke) -> None:
+    status = json.loads(invoke("status", "-o", "json")[1])
     assert "no source" not in "".join(render(status))
     status["numa"][0]["held"].append({"pod": "unknown/uid-a", "cpus": "6-7"})
     assert "unknown/uid-a holds CPUs 6-7; no source has listed this pod yet" in render(status)
 
 
-def test_yaml_says_what_json_says(ask) -> None:
-    assert yaml.safe_load(ask("status", "-o", "yaml")[1]) == json.loads(ask("status", "-o", "json")[1])
+def test_yaml_output_matches_json_output(invoke) -> None:
+    assert yaml.safe_load(invoke("status", "-o", "yaml")[1]) == json.loads(invoke("status", "-o", "json")[1])
 
 
 @pytest.mark.parametrize("command", ["status", "explain"])
-def test_a_misspelt_pod_is_answered_with_the_one_that_was_meant(ask, command: str) -> None:
-    status, _, err = ask(command, "bd")
+def test_misspelled_pod_name_gets_a_suggestion(invoke, command: str) -> None:
+    status, _, err = invoke(command, "bd")
     assert status == 2
     assert "no pod default/bd is here" in err
     assert "did you mean default/db?" in err
 
 
 @pytest.mark.parametrize("name", ["db", "pod/db", "default/db", "pod/default/db"])
-def test_explain_takes_the_same_names(ask, name: str) -> None:
-    status, out, _ = ask("explain", name)
+def test_explain_accepts_the_same_pod_name_forms(invoke, name: str) -> None:
+    status, out, _ = invoke("explain", name)
     assert (status, out.splitlines()[0]) == (0, "pod default/db  Guaranteed, admitted")
 
 
 @pytest.mark.parametrize(("text", "file"), [("-", True), ("web.yaml", True), ("a/b/c", True), ("pod/a/b", False)])
-def test_files_are_told_from_names(text: str, file: bool) -> None:
-    assert names_file(text) is file
+def test_file_paths_are_distinguished_from_pod_names(text: str, file: bool) -> None:
+    assert is_file_argument(text) is file
 
 
-def test_a_file_of_more_pods_than_an_agent_takes_is_judged_here(ask, tmp_path: Path, monkeypatch) -> None:
-    """All pods of a node as kubectl writes them; the configuration is the one of the agent that is asked."""
+def test_file_above_the_agents_size_limit_is_evaluated_locally(invoke, tmp_path: Path, monkeypatch) -> None:
+    """The file is the size of kubectl's output for a whole node. It is evaluated with the agent's configuration."""
     monkeypatch.setattr(
         "agent.commands.explain.find_config", lambda named: next(tmp_path.parent.glob("status*/config.yaml"))
     )
     file = tmp_path / "pods.yaml"
     file.write_text(pod_text("new", "4") + "# " + "x" * MAX_BYTES)
-    status, out, err = ask("explain", "-o", "json", str(file))
+    status, out, err = invoke("explain", "-o", "json", str(file))
     (answer,) = json.loads(out)
     assert (status, answer["admitted"]) == (0, True)
     assert {"default/db"} == {owner for node in answer["resources"][0]["nodes"] for owner in node["held"]}
-    assert "judged by this command" in err
+    assert "evaluated locally" in err

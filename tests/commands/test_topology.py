@@ -1,4 +1,4 @@
-"""`pinfold topology` from the command line: the three outputs, captured machines, and what it says of a wrong one."""
+"""`pinfold topology`: output formats, captured machines, and errors for invalid captures."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from tests.node.machine.sysfs_machines import EXAMPLE_ARCHIVE, FIXTURES
 
 
 def run(capsys: pytest.CaptureFixture[str], *args: str) -> tuple[int, str, str]:
-    """Exit status, standard output and standard error of `pinfold topology ARGS`."""
+    """Run `pinfold topology ARGS`, and return its exit status, standard output and standard error."""
     with pytest.raises(SystemExit) as exit_info:
         main(["topology", *args])
     output = capsys.readouterr()
@@ -27,7 +27,7 @@ def test_this_machine_is_shown_as_text(capsys: pytest.CaptureFixture[str]) -> No
     assert "CPUs 0" in out
 
 
-def test_text_is_the_golden_file(capsys: pytest.CaptureFixture[str]) -> None:
+def test_text_output_matches_the_golden_file(capsys: pytest.CaptureFixture[str]) -> None:
     machine = FIXTURES / "two-socket-smt"
     assert run(capsys, "--sysroot", str(machine)) == (0, (machine / "topology.golden").read_text(encoding="utf-8"), "")
 
@@ -39,14 +39,14 @@ def test_json_of_a_directory_and_of_its_archive_are_the_same(capsys: pytest.Capt
     assert json.loads(from_archive[1])["counts"]["cores"] == 16
 
 
-def test_svg_is_one_well_formed_picture(capsys: pytest.CaptureFixture[str]) -> None:
+def test_svg_output_is_well_formed(capsys: pytest.CaptureFixture[str]) -> None:
     status, out, _ = run(capsys, "--sysroot", str(EXAMPLE_ARCHIVE), "--output", "svg")
     assert status == 0
     assert ElementTree.fromstring(out).tag == "{http://www.w3.org/2000/svg}svg"
 
 
 @pytest.mark.parametrize(
-    ("name", "status", "said"),
+    ("name", "status", "message"),
     [
         pytest.param("missing", 2, "does not exist", id="no such path"),
         pytest.param(
@@ -57,8 +57,8 @@ def test_svg_is_one_well_formed_picture(capsys: pytest.CaptureFixture[str]) -> N
         pytest.param("unreadable", 3, "cpu0/topology/core_id: Is a directory", id="a file that cannot be read"),
     ],
 )
-def test_a_wrong_sysroot_is_named_with_what_to_do(
-    capsys: pytest.CaptureFixture[str], tmp_path: Path, name: str, status: int, said: str
+def test_invalid_sysroot_is_reported_with_a_hint(
+    capsys: pytest.CaptureFixture[str], tmp_path: Path, name: str, status: int, message: str
 ) -> None:
     (tmp_path / "empty").mkdir()
     (tmp_path / "text").write_text("not an archive")
@@ -69,7 +69,7 @@ def test_a_wrong_sysroot_is_named_with_what_to_do(
     (tmp_path / "unreadable/sys/devices/system/cpu/cpu0/topology/core_id").mkdir(parents=True)
     code, out, err = run(capsys, "--sysroot", str(tmp_path / name))
     assert (code, out) == (status, "")
-    assert said in err
+    assert message in err
 
 
 def test_an_error_comes_with_a_hint(capsys: pytest.CaptureFixture[str], tmp_path: Path) -> None:

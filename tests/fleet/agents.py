@@ -1,4 +1,4 @@
-"""Nodes beside a kubelet, without I/O: the agent's own decisions and reporter produce the objects that the plugin reads."""
+"""Simulated Kubernetes nodes. The agent's real decision and reporting code produces the objects that the plugin reads."""
 
 from __future__ import annotations
 
@@ -32,12 +32,12 @@ SELECTOR = "app.kubernetes.io/name=pinfold"
 
 
 def small(**config: Any) -> Managers:
-    """CPUs 0-3 and 4-7 on two NUMA nodes with 64 GiB each; CPU 0 and 1 GiB are reserved."""
+    """Return a machine with CPUs 0-3 and 4-7 on two NUMA nodes of 64 GiB each. CPU 0 and 1 GiB are reserved."""
     return node(regular(8, numa=2), **{"memory_policy": "Static", "topology_policy": "single-numa-node", **config})
 
 
 class Worker:
-    """One node. All its containers run, and the kernel confirms them, unless `show` is told otherwise."""
+    """A simulated node. All its containers are running and verified, unless overridden through `show`."""
 
     def __init__(self, managers: Managers | None = None, *pods: Pod, name: str = "n1", in_pod: bool = True) -> None:
         self.name, self.managers = name, managers or small()
@@ -53,20 +53,23 @@ class Worker:
     def run(self, *pods: Pod) -> None:
         """Bind more pods to the node."""
         self.pods |= {pod.name: pod for pod in pods}
-        seen = Observation([DesiredPod(pod, source="apiserver") for pod in self.pods.values()])
-        state = decide(self.managers, self._capacity, self.state, seen, {}).state
+        node_view = Observation([DesiredPod(pod, source="apiserver") for pod in self.pods.values()])
+        state = decide(self.managers, self._capacity, self.state, node_view, {}).state
         self.state = replace(state, generation=self.state.generation + 1)
         self.show()
 
     def show(self, **view: Any) -> None:
-        """Report the state with these fields of the view."""
+        """Publish the state, overriding these fields of the view."""
         applied = {pod.uid: {each.name: APPLIED for each in pod.containers} for pod in self.pods.values()}
         stamp = self.state.epoch, 10 * self.state.generation + list(Pinning).index(view.get("pinning", Pinning.ON))
         view = {"verification": Verification(applied), "report_stamp": stamp, **view}
         self._reporter.update(NodeView(self.state, self.managers, self._capacity, **view), (), 0.0)
 
     def topology(self, heartbeat: Heartbeat | None = None, *, status: bool = True) -> dict[str, Any]:
-        """The NodeResourceTopology object. status: as with `reports.kubernetes.status`."""
+        """Return the NodeResourceTopology object.
+
+        status: the value of `reports.kubernetes.status`.
+        """
         if not status:
             return encode_node_resource_topology(replace(self.reports[-1], status=None))
         document = encode_node_resource_topology(self.reports[-1])
@@ -74,7 +77,7 @@ class Worker:
         return document
 
     def pod(self, name: str) -> dict[str, Any]:
-        """A pod as the API server has it."""
+        """Return a Pod object as the API server would serve it."""
         document: dict[str, Any] = encode_pod(replace(self.pods[name], node_name=self.name))
         status = self.reports[-1].status
         assert status is not None
@@ -85,7 +88,7 @@ class Worker:
     def node(
         self, labels: dict[str, str] | None = None, allocatable: dict[str, str] | None = None, **spec: Any
     ) -> dict[str, Any]:
-        """The Node."""
+        """Return the Node object."""
         amounts = {name: str(amount) for name, amount in self._capacity.allocatable.items()} | (allocatable or {})
         return {
             "metadata": {"name": self.name, "labels": labels or {}},
@@ -93,9 +96,9 @@ class Worker:
             "status": {"allocatable": amounts},
         }
 
-    def seen(self, topology: dict[str, Any] | None = None) -> FleetNode:
-        """The plugin's view of the node, with a healthy agent pod."""
-        return seen(topology or self.topology(), [agent_pod(self.name)], self.name)
+    def node_view(self, topology: dict[str, Any] | None = None) -> FleetNode:
+        """Return the plugin's view of the node, with a healthy agent pod."""
+        return node_view(topology or self.topology(), [agent_pod(self.name)], self.name)
 
 
 class _Sink:
@@ -125,7 +128,7 @@ def agent_pod(
     }
 
 
-def seen(topology: dict[str, Any] | None, pods: list[dict[str, Any]] | None, name: str = "n1") -> FleetNode:
-    """The plugin's view of a node with this object and these agent pods; None if they may not be listed."""
+def node_view(topology: dict[str, Any] | None, pods: list[dict[str, Any]] | None, name: str = "n1") -> FleetNode:
+    """Return the plugin's view of a node from its topology object and the agent pods (None if listing them is forbidden)."""
     published = {} if topology is None else {name: decode_published(topology)}
     return Fleet(published, None if pods is None else agent_pods(pods), SELECTOR, NOW).node(name)

@@ -1,4 +1,4 @@
-"""`fit` predicts the agent's decision, and says when it can only estimate."""
+"""`fit` predicts the agent's decision, and marks results that are only estimates."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ from agent.node.machine.capture import open_sysroot
 from agent.policy.grants import fresh
 from agent.policy.managers import ManagerConfig, start
 from tests.agents import TWO_SOCKETS
-from tests.fleet.agents import NOW, Worker, seen, small
+from tests.fleet.agents import NOW, Worker, node_view, small
 from tests.nodes import named
 from tests.pods import app, guaranteed
 
@@ -51,16 +51,16 @@ def workload(document: dict[str, Any]) -> Workload:
 
 
 def fit(document: dict[str, Any], *workers: Worker) -> WorkloadFit:
-    return fit_workload(workload(document), [(decode_node(each.node()), each.seen()) for each in workers])
+    return fit_workload(workload(document), [(decode_node(each.node()), each.node_view()) for each in workers])
 
 
 def on(worker: Worker, pod_spec: dict[str, Any], agent: FleetNode | None = None, **node: Any) -> NodeFit:
-    nodes = [(decode_node(worker.node(**node)), agent or worker.seen())]
+    nodes = [(decode_node(worker.node(**node)), agent or worker.node_view())]
     return fit_workload(workload(manifest("Pod", pod_spec)), nodes).nodes[0]
 
 
 @pytest.mark.parametrize("path", MACHINES, ids=lambda path: path.name)
-def test_published_inputs_restore_every_captured_machine(path: Path) -> None:
+def test_admission_inputs_round_trip_for_every_captured_machine(path: Path) -> None:
     with open_sysroot(path) as root:
         machine = read_machine(Config.model_validate({"node": {"root": str(root)}}))
     managers = start(machine, ManagerConfig("static", reserved_cpu_millis=1000))
@@ -79,7 +79,7 @@ SIZES = st.lists(st.tuples(st.integers(1, 9), st.sampled_from(["1Gi", "3Gi", "7G
     st.sampled_from(["None", "Static"]),
     st.lists(SIZES, min_size=1, max_size=6),
 )
-def test_exact_result_is_what_the_agent_then_decides(
+def test_exact_result_matches_the_agents_decision(
     policy: str, scope: str, options: Any, memory: str, pods: Any
 ) -> None:
     machine = read_machine(Config.model_validate({"node": {"root": str(TWO_SOCKETS)}}))
@@ -92,7 +92,7 @@ def test_exact_result_is_what_the_agent_then_decides(
         pod = named(
             f"p{number}", *(guaranteed(str(cpus), size, f"c{index}") for index, (cpus, size) in enumerate(sizes))
         )
-        nodes = [(decode_node(worker.node(allocatable={"cpu": "999", "memory": "1Ti"})), worker.seen())]
+        nodes = [(decode_node(worker.node(allocatable={"cpu": "999", "memory": "1Ti"})), worker.node_view())]
         (predicted,) = fit_workload(Workload("pod/p", pod, 1), nodes).nodes
         worker.run(pod)
         unplaced = worker.state.pods[pod.uid].unplaced
@@ -103,7 +103,7 @@ def test_exact_result_is_what_the_agent_then_decides(
             assert (predicted.fits, predicted.reason.partition(":")[0]) == ("No", unplaced.reason)
 
 
-def test_replicas_use_up_the_nodes() -> None:
+def test_replicas_consume_node_resources() -> None:
     workers = Worker(name="n1"), Worker(small(), named("db", guaranteed("4")), name="n2")
     assert fit(manifest("Deployment", spec(), replicas=4), *workers).fits
     result = fit(manifest("Deployment", spec(), replicas=5), *workers)
@@ -140,7 +140,7 @@ ZONE_A = {"nodeSelectorTerms": [{"matchExpressions": [{"key": "zone", "operator"
         ({"containers": [{"name": "app"}]}, {}, "would not be pinned: QoS class BestEffort"),
     ],
 )
-def test_node_that_cannot_pin_has_its_reason(pod_spec: dict[str, Any], node: dict[str, Any], reason: str) -> None:
+def test_node_that_cannot_pin_reports_a_reason(pod_spec: dict[str, Any], node: dict[str, Any], reason: str) -> None:
     result = on(Worker(small(), named("busy", app("cpu=500m"))), pod_spec, **node)
     assert (result.fits, result.estimate) == ("No" if reason else "Yes", ())
     assert reason in result.reason
@@ -148,10 +148,10 @@ def test_node_that_cannot_pin_has_its_reason(pod_spec: dict[str, Any], node: dic
 
 def test_no_fit_without_a_working_agent_or_cpu_policy() -> None:
     worker = Worker()
-    assert on(worker, spec(), seen(None, [])).fits == "No"
-    assert on(worker, spec(), seen(worker.topology(), [])).fits == "No"
-    assert on(worker, spec(), worker.seen(worker.topology(Heartbeat(NOW - 999, 60)))).fits == "Unknown"
-    assert on(worker, spec(), seen(worker.topology(status=False), [])).fits == "Unknown"
+    assert on(worker, spec(), node_view(None, [])).fits == "No"
+    assert on(worker, spec(), node_view(worker.topology(), [])).fits == "No"
+    assert on(worker, spec(), worker.node_view(worker.topology(Heartbeat(NOW - 999, 60)))).fits == "Unknown"
+    assert on(worker, spec(), node_view(worker.topology(status=False), [])).fits == "Unknown"
     worker.show(paused=True, pinning=Pinning.PAUSED)
     assert on(worker, spec()).reason.startswith("Paused")
     assert on(Worker(small(cpu_policy="none")), spec()).reason.startswith(
@@ -167,7 +167,7 @@ def test_damaged_inputs_affect_only_their_node(change: dict[str, Any]) -> None:
     topology = worker.topology()
     annotations = topology["metadata"]["annotations"]
     annotations[ADMISSION] = json.dumps(json.loads(annotations[ADMISSION]) | change)
-    result = on(worker, spec(), worker.seen(topology))
+    result = on(worker, spec(), worker.node_view(topology))
     assert result.fits == "Unknown"
     assert ADMISSION in result.reason
 
@@ -183,7 +183,7 @@ def test_damaged_inputs_affect_only_their_node(change: dict[str, Any]) -> None:
 )
 def test_zones_alone_give_an_estimate(pod_spec: dict[str, Any], fits: str, numa: str) -> None:
     worker = Worker(small(), named("db", guaranteed("2")))
-    result = on(worker, pod_spec, worker.seen(worker.topology(status=False)))
+    result = on(worker, pod_spec, worker.node_view(worker.topology(status=False)))
     assert (result.fits, result.cpus, str(result.numa_nodes)) == (fits, None, numa)
     assert "reports.kubernetes.status" in result.estimate[0]
 
@@ -197,7 +197,7 @@ def test_zones_alone_give_an_estimate(pod_spec: dict[str, Any], fits: str, numa:
         (spec(runtimeClassName="kata"), "runtime class"),
     ],
 )
-def test_what_is_not_published_makes_an_estimate(pod_spec: dict[str, Any], why: str) -> None:
+def test_unevaluated_constraints_make_the_result_an_estimate(pod_spec: dict[str, Any], why: str) -> None:
     result = on(Worker(), pod_spec, allocatable={"example.com/nic": "2"})
     assert result.fits == "Yes"
     assert why in result.estimate[0]
@@ -259,7 +259,7 @@ def test_lists_are_read_and_other_objects_skipped() -> None:
         (json.dumps({"kind": "PyTorchJob", "spec": {"Worker": {"template": {"spec": spec()}}}}), "not supported"),
     ],
 )
-def test_bad_manifest_is_named(text: str, message: str) -> None:
+def test_invalid_manifest_is_reported(text: str, message: str) -> None:
     with pytest.raises(BadInputError, match=message):
         decode_workloads(text.encode(), "web.yaml")
 
@@ -268,7 +268,7 @@ def test_bad_manifest_is_named(text: str, message: str) -> None:
 @pytest.mark.parametrize("memory", ["None", "Static"])
 def test_estimate_spans_numa_nodes_where_the_policy_allows_it(policy: str, memory: str) -> None:
     worker = Worker(small(topology_policy=policy, memory_policy=memory))
-    estimated, exact = on(worker, spec("6"), worker.seen(worker.topology(status=False))), on(worker, spec("6"))
+    estimated, exact = on(worker, spec("6"), worker.node_view(worker.topology(status=False))), on(worker, spec("6"))
     assert (estimated.fits, estimated.numa_nodes) == (exact.fits, exact.numa_nodes)
 
 

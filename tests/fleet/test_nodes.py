@@ -1,4 +1,4 @@
-"""An agent is healthy only on evidence, and free resources are shown only while they are current."""
+"""Agent health in `kubectl pinfold nodes`. Free resources are shown only while the data is up to date."""
 
 from __future__ import annotations
 
@@ -10,13 +10,13 @@ from agent.fleet.output import node_result
 from agent.formats.heartbeat import HEARTBEAT, Heartbeat
 from agent.model.occupancy import STATUS_ANNOTATION, Pinning
 from agent.policy.cgroups.verification import Outcome, Verdict, Verification
-from tests.fleet.agents import NOW, Worker, agent_pod, seen, small
+from tests.fleet.agents import NOW, Worker, agent_pod, node_view, small
 from tests.nodes import named
 from tests.pods import guaranteed
 
 
 def cells(worker: Worker, *columns: str) -> list[str]:
-    return [node_result(worker.seen(), NOW).cells[column] for column in columns]
+    return [node_result(worker.node_view(), NOW).cells[column] for column in columns]
 
 
 def test_shows_policies_and_what_is_free_by_numa_node() -> None:
@@ -56,7 +56,7 @@ def test_mode_and_problems_are_shown(view: dict[str, Any], status: str, free: st
     worker = Worker(small(), named("db", guaranteed("2")))
     worker.show(**view)
     assert cells(worker, "STATUS", "FREE-CPUS") == [status, free]
-    assert reason in worker.seen().reason
+    assert reason in worker.node_view().reason
 
 
 @pytest.mark.parametrize(
@@ -75,29 +75,29 @@ def test_mode_and_problems_are_shown(view: dict[str, Any], status: str, free: st
 def test_object_of_a_dead_agent_does_not_look_healthy(
     heartbeat: Heartbeat, pods: Any, health: str, reason: str
 ) -> None:
-    result = node_result(seen(Worker().topology(heartbeat), pods), NOW)
+    result = node_result(node_view(Worker().topology(heartbeat), pods), NOW)
     assert (result.cells["STATUS"], result.cells["FREE-CPUS"], result.value["current"]) == (health, "<unknown>", False)
     assert reason in result.cells["REASON"]
 
 
-def test_recent_heartbeat_is_enough_without_a_pod_to_check() -> None:
-    assert seen(Worker(in_pod=False).topology(Heartbeat(NOW - 150, 60)), []).health == "Ready"
-    assert seen(Worker().topology(), None).health == "Ready"
+def test_recent_heartbeat_suffices_if_there_is_no_agent_pod_to_check() -> None:
+    assert node_view(Worker(in_pod=False).topology(Heartbeat(NOW - 150, 60)), []).health == "Ready"
+    assert node_view(Worker().topology(), None).health == "Ready"
 
 
-def test_running_pod_counts_during_an_update() -> None:
+def test_running_agent_pod_is_preferred_during_a_rolling_update() -> None:
     pods = [agent_pod(), agent_pod(waiting="ContainerCreating")]
-    assert {seen(Worker().topology(), each).health for each in (pods, pods[::-1])} == {"Ready"}
+    assert {node_view(Worker().topology(), each).health for each in (pods, pods[::-1])} == {"Ready"}
 
 
 def test_missing_data_is_never_healthy() -> None:
     plain = Worker().topology(status=False)
-    assert seen(None, []).health == "NoAgent"
-    assert seen(None, [agent_pod(ready=False)]).health == "NotReady"
+    assert node_view(None, []).health == "NoAgent"
+    assert node_view(None, [agent_pod(ready=False)]).health == "NotReady"
     for topology, pods in ((None, None), (None, [agent_pod()]), (plain, []), (plain, [agent_pod()])):
-        assert seen(topology, pods).health == "Unknown"
-    assert "reports.kubernetes.status" in seen(plain, []).reason
-    assert "another exporter" in seen({**plain, "attributes": []}, []).reason
+        assert node_view(topology, pods).health == "Unknown"
+    assert "reports.kubernetes.status" in node_view(plain, []).reason
+    assert "another exporter" in node_view({**plain, "attributes": []}, []).reason
 
 
 @pytest.mark.parametrize(
@@ -110,10 +110,10 @@ def test_missing_data_is_never_healthy() -> None:
         (HEARTBEAT, None, "is missing"),
     ],
 )
-def test_damaged_annotation_is_named(key: str, value: str | None, reason: str) -> None:
+def test_damaged_annotation_is_reported(key: str, value: str | None, reason: str) -> None:
     topology = Worker().topology()
     topology["metadata"]["annotations"][key] = value
-    node = seen(topology, [agent_pod()])
+    node = node_view(topology, [agent_pod()])
     assert (node.health, node.is_current) == ("Unknown", False)
     assert key in node.reason
     assert reason in node.reason

@@ -1,4 +1,4 @@
-"""A pod is Pinned only if the kernel confirms it and its agent is current; any other pod has its reason."""
+"""A pod is Pinned only if its cgroups are verified and its agent is up to date. Every other status has a reason."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from agent.formats.heartbeat import Heartbeat
 from agent.formats.node_pods import MIRROR
 from agent.model.occupancy import STATUS_ANNOTATION, Pinning
 from agent.policy.cgroups.verification import APPLIED, Outcome, Verdict, Verification
-from tests.fleet.agents import NOW, Worker, seen, small
+from tests.fleet.agents import NOW, Worker, node_view, small
 from tests.nodes import PODS_ON, named
 from tests.pods import app, guaranteed, init, sized
 
@@ -27,7 +27,7 @@ def row(document: dict[str, Any], node: FleetNode) -> dict[str, str]:
 
 
 def shown(worker: Worker, name: str) -> dict[str, str]:
-    return row(worker.pod(name), worker.seen())
+    return row(worker.pod(name), worker.node_view())
 
 
 def test_pinned_pod_has_its_cpus_and_numa_nodes() -> None:
@@ -107,7 +107,7 @@ def test_shared_init_container_does_not_confirm_the_pod() -> None:
         ({"cpu_policy": "none"}, [guaranteed("2")], "NotPinned", "cpuManagerPolicy is none"),
     ],
 )
-def test_pod_without_exclusive_cpus_has_its_reason(
+def test_pod_without_exclusive_cpus_reports_a_reason(
     config: dict[str, str], containers: Any, status: str, reason: str
 ) -> None:
     found = shown(Worker(small(**config), DB, named("web", *containers)), "web")
@@ -115,27 +115,27 @@ def test_pod_without_exclusive_cpus_has_its_reason(
     assert reason in found["REASON"]
 
 
-def test_shared_pod_is_annotated_only_while_the_kernel_disagrees() -> None:
+def test_shared_pod_is_annotated_only_while_its_cgroup_differs() -> None:
     worker = Worker(small(), named("web", app()))
     assert "annotations" not in worker.pod("web")["metadata"]
     worker.show(verification=Verification({"web": {"app": Verdict(Outcome.NOT_APPLIED, "the CPUs are 0-7")}}))
     assert shown(worker, "web")["STATUS"] == "NotApplied"
 
 
-def test_annotation_of_a_dead_agent_is_only_a_last_report() -> None:
+def test_annotation_of_a_dead_agent_is_shown_only_as_the_last_report() -> None:
     worker = Worker(small(), DB)
-    for node in (worker.seen(worker.topology(Heartbeat(NOW - 999, 60))), seen(worker.topology(), [])):
+    for node in (worker.node_view(worker.topology(Heartbeat(NOW - 999, 60))), node_view(worker.topology(), [])):
         found = row(worker.pod("db"), node)
         assert (found["STATUS"], found["CPUS"]) == ("Unknown", "<unknown>")
         assert found["REASON"].endswith("last report: Pinned on CPUs 4-7")
-    assert row(worker.pod("db"), seen(None, []))["REASON"] == "node n1 has no agent"
+    assert row(worker.pod("db"), node_view(None, []))["REASON"] == "node n1 has no agent"
 
 
-def test_release_counts_before_the_pod_is_annotated_again() -> None:
+def test_node_release_takes_precedence_over_an_outdated_pod_annotation() -> None:
     worker = Worker(small(), DB)
     before = worker.pod("db")
     worker.show(**RELEASED)
-    assert row(before, worker.seen())["STATUS"] == "NotPinned"
+    assert row(before, worker.node_view())["STATUS"] == "NotPinned"
 
 
 def test_missing_copied_or_damaged_annotation_is_unknown() -> None:
@@ -146,7 +146,7 @@ def test_missing_copied_or_damaged_annotation_is_unknown() -> None:
         ({"uid": "a-copy"}, "not reported"),
         ({"annotations": {STATUS_ANNOTATION: "pinned"}}, STATUS_ANNOTATION),
     ):
-        found = row({**pod, "metadata": pod["metadata"] | change}, worker.seen())
+        found = row({**pod, "metadata": pod["metadata"] | change}, worker.node_view())
         assert found["STATUS"] == "Unknown"
         assert reason in found["REASON"]
 
@@ -156,12 +156,12 @@ def test_static_pod_is_found_by_its_mirror_annotation() -> None:
     mirror = worker.pod("db")
     mirror["metadata"]["uid"] = "of-the-mirror"
     assert STATUS_ANNOTATION not in mirror["metadata"]["annotations"]
-    assert row(mirror, worker.seen())["CPUS"] == "4-7"
+    assert row(mirror, worker.node_view())["CPUS"] == "4-7"
 
 
 def test_finished_and_unscheduled_pods_are_not_pinned() -> None:
     worker = Worker(small(), DB)
-    assert row({**worker.pod("db"), "status": {"phase": "Succeeded"}}, worker.seen())["STATUS"] == "Finished"
+    assert row({**worker.pod("db"), "status": {"phase": "Succeeded"}}, worker.node_view())["STATUS"] == "Finished"
     waiting = {"conditions": [{"type": "PodScheduled", "message": "0/1 nodes are available"}]}
-    found = row({"metadata": {"name": "db"}, "spec": {}, "status": waiting}, worker.seen())
+    found = row({"metadata": {"name": "db"}, "spec": {}, "status": waiting}, worker.node_view())
     assert (found["STATUS"], found["REASON"]) == ("Pending", "not scheduled: 0/1 nodes are available")

@@ -1,4 +1,4 @@
-"""An API server on loopback that lists objects, and the plugin as kubectl runs it."""
+"""A loopback API server that lists objects, and a helper that runs the plugin through kubectl."""
 
 from __future__ import annotations
 
@@ -28,10 +28,14 @@ _DISCOVERY = {  # enough for `kubectl get nodes`
 
 @dataclass
 class APIServer:
-    """objects: by the plural of their kind. prefix: of all paths, as behind a proxy."""
+    """A minimal API server.
+
+    objects: the objects to serve, by plural resource name.
+    prefix: prepended to all paths, as behind a proxy.
+    """
 
     objects: dict[str, list[dict[str, Any]]]
-    forbidden: set[str] = field(default_factory=set)  # paths
+    forbidden: set[str] = field(default_factory=set)  # request paths that return 403
     prefix: str = ""
     requests: list[Asked] = field(default_factory=list)
 
@@ -73,7 +77,7 @@ def _matches(document: dict[str, Any], asked: Asked, namespace: str) -> bool:
 
 @dataclass
 class User:
-    """Someone with kubectl, the plugin and a kubeconfig."""
+    """A user's environment: kubectl, the plugin and a kubeconfig."""
 
     environment: dict[str, str]
 
@@ -91,7 +95,10 @@ class User:
 
 @contextmanager
 def user_of(server: APIServer, directory: Path, kubectl_directory: Path) -> Iterator[User]:
-    """Serve over TLS. KUBECONFIG lists two files; the contexts are `main`, and `team` with the namespace team."""
+    """Serve the API over TLS, and yield a user who can access it.
+
+    KUBECONFIG lists two files. The contexts are `main`, and `team` with the namespace team.
+    """
     pair = certificate(directory)
     with served(server.answer, pair) as part:
         cluster = {"server": part.url + server.prefix, "certificate-authority": str(pair[0])}

@@ -28,7 +28,7 @@ pytestmark = pytest.mark.real
 
 @pytest.fixture
 def server() -> APIServer:
-    """n1 has a pinned pod, n2 a problem with control characters in its text, and n3 no agent."""
+    """A cluster in which n1 has a pinned pod, n2 reports a problem with control characters, and n3 has no agent."""
     pods = (named("db", guaranteed("4")), replace(named("web", app()), namespace="team", labels={"tier": "front"}))
     first, second, bare = Worker(small(), *pods), Worker(name="n2"), Worker(name="n3")
     second.show(problems=("NRI: \x1b[2Jgone\nn9 Ready",))
@@ -133,14 +133,14 @@ def test_prompt_of_a_credential_plugin_is_shown(user: User, server: APIServer) -
 
 
 def test_server_url_with_a_path(server: APIServer, tmp_path: Path) -> None:
-    """kubectl before 1.34 needs help with it, so the machine's own kubectl is tried too."""
+    """kubectl before 1.34 drops the path, so the machine's own kubectl is tested too."""
     server.prefix = "/k8s/clusters/c-1"
     for program in filter(None, (packages.kubernetes() / "kubectl", shutil.which("kubectl"))):
         with user_of(server, tmp_path, Path(program).parent) as user:
             assert output(user, "nodes", "n1", "-o", "name") == "node/n1\n"
 
 
-def test_fit_lists_nodes_and_exits_with_the_result(user: User) -> None:
+def test_fit_lists_nodes_and_sets_exit_status(user: User) -> None:
     done = user.kubectl("pinfold", "fit", "-f", "-", stdin=pod_text("big", "4"))
     assert done.returncode == 0
     assert [line.split()[:3] for line in done.stdout.splitlines()[1:]] == [
@@ -169,26 +169,26 @@ def test_fit_lists_nodes_and_exits_with_the_result(user: User) -> None:
         ("fit -f -", 2, "standard input: no pod in it: it is empty"),
     ],
 )
-def test_mistakes_are_explained(user: User, arguments: str, status: int, message: str) -> None:
+def test_usage_errors_are_explained(user: User, arguments: str, status: int, message: str) -> None:
     done = user.kubectl("pinfold", *arguments.split())
     assert (done.returncode, done.stdout) == (status, "")
     assert message in done.stderr
     assert "Traceback" not in done.stderr
 
 
-def test_missing_definition_is_an_error(user: User, server: APIServer) -> None:
+def test_missing_crd_is_an_error(user: User, server: APIServer) -> None:
     del server.objects["noderesourcetopologies"]
     done = user.kubectl("pinfold", "pods")
     assert done.returncode == 3
     assert "no CustomResourceDefinition noderesourcetopologies.topology.node.k8s.io" in done.stderr
 
 
-def test_missing_permission_is_an_error_unless_heartbeats_can_stand_in(user: User, server: APIServer) -> None:
+def test_missing_permission_is_an_error_unless_heartbeats_can_be_used_instead(user: User, server: APIServer) -> None:
     server.forbidden = {"/api/v1/nodes", "/api/v1/pods"}
     done = user.kubectl("pinfold", "nodes")
     assert done.returncode == 3
     assert 'User "dev" cannot list it' in done.stderr
-    assert "ask for the verb list on nodes at the cluster scope" in done.stderr
+    assert "you need permission to list nodes at the cluster scope" in done.stderr
     done = user.kubectl("pinfold", "pods")
     assert (done.returncode, "Pinned" in done.stdout) == (0, True)
-    assert "noticed only by its heartbeat" in done.stderr
+    assert "detected only when its heartbeat expires" in done.stderr

@@ -1,0 +1,73 @@
+"""`pinfold demo` prints numbered steps with consistent results, and ends with what to try next."""
+
+from __future__ import annotations
+
+import os
+import re
+import shlex
+import subprocess
+import sys
+from collections import Counter
+from pathlib import Path
+
+import click
+import pytest
+
+from agent.cli import cli
+from agent.commands.run_directory import writable_hierarchy
+from agent.model.cpuset import CPUSet
+from tests.marks import real_as_root
+
+pytestmark = [pytest.mark.skipif(os.cpu_count() == 1, reason="needs a CPU that is not reserved")]
+
+
+@pytest.fixture(scope="module")
+def output(tmp_path_factory: pytest.TempPathFactory) -> str:
+    """The demo's standard output. The demo must leave no temporary files."""
+    temporary: Path = tmp_path_factory.mktemp("t")
+    command, environment = [sys.executable, "-m", "agent", "demo"], {**os.environ, "TMPDIR": str(temporary)}
+    result = subprocess.run(command, env=environment, capture_output=True, text=True, timeout=280, check=False)
+    assert result.returncode == 0, result.stderr
+    assert list(temporary.iterdir()) == []
+    return result.stdout
+
+
+@real_as_root
+def test_each_step_has_a_one_line_introduction_and_a_result(output: str) -> None:
+    assert re.findall(r"\n\n(\d)\. [A-Z].*\.\n   \S", output) == list("123456")
+
+
+@real_as_root
+def test_no_line_is_repeated_and_the_rejection_is_shown_once(output: str) -> None:
+    lines = Counter(line.strip() for line in output.splitlines() if line.strip())
+    assert [line for line, count in lines.items() if count > 1] == []
+    assert output.count("TopologyAffinityError") == 1
+    assert "unknown" not in output
+
+
+@real_as_root
+def test_shared_pool_shrinks_by_the_exclusive_cpu_and_grows_back(output: str) -> None:
+    before, during, after = map(CPUSet.parse, re.findall(r"^   the shared pool .*? CPUs? ([\d,-]+)", output, re.M))
+    (exclusive,) = map(CPUSet.parse, re.findall(r"pinned: exclusive CPU (\d+)$", output, re.M))
+    assert during == before - exclusive != before == after
+    affinities = list(map(CPUSet.parse, re.findall(r"processes on CPUs? ([\d,-]+)", output)))
+    is_enforced = writable_hierarchy(f"pinfold-test-probe-{os.getpid()}") is not None
+    assert affinities == ([before, during, after] if is_enforced else [])
+    assert ("You cannot write cgroups" in output) != is_enforced
+
+
+@real_as_root
+def test_free_cpu_counts_of_a_numa_node_agree(output: str) -> None:
+    counts = set(re.findall(r"(\d+)(?: CPUs?)?(?: free)? of (\d+)\b(?! ?[.GM])", output.partition("\n6. ")[2]))
+    assert len(counts) == len({free for free, _ in counts}), counts
+
+
+@real_as_root
+def test_suggested_commands_are_valid(output: str) -> None:
+    lines = output.partition("What to try next:\n")[2].splitlines()
+    assert lines
+    for line in lines:
+        program, name, *arguments = shlex.split(line, comments=True)
+        command = cli.get_command(click.Context(cli), name)
+        assert (program, command is not None) == ("pinfold", True)
+        command.make_context(name, arguments)

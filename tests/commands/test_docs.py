@@ -1,0 +1,97 @@
+"""`pinfold docs`: listing and printing the pages of the manual. tests/test_manual.py checks the references to them."""
+
+from __future__ import annotations
+
+import json
+import os
+import pty
+import subprocess
+import sys
+from collections import Counter
+from pathlib import Path
+
+import pytest
+
+from agent.cli import main
+from agent.commands.docs import manual_directory
+
+MANUAL = manual_directory()
+
+
+def docs(capsys: pytest.CaptureFixture[str], *arguments: str) -> tuple[object, str, str]:
+    """Run `pinfold docs`, and return its exit status, standard output and standard error."""
+    with pytest.raises(SystemExit) as exited:
+        main(["docs", *arguments])
+    return exited.value.code, *capsys.readouterr()
+
+
+def test_page_names_are_unique() -> None:
+    files = [path for path in MANUAL.rglob("*") if path.is_file()]
+    assert [name for name, count in Counter(path.name.lower() for path in files).items() if count > 1] == []
+
+
+def test_lists_every_page_under_its_section_with_its_title(capsys: pytest.CaptureFixture[str]) -> None:
+    status, output, _ = docs(capsys)
+    sections = {block.partition(":\n")[0]: block.splitlines()[1:] for block in output.split("\n\n")}
+    assert status == 0
+    assert list(sections)[:4] == ["Overview", "Guides", "Concepts", "Reference"]
+    for page in MANUAL.rglob("*.md"):
+        lines = sections["Overview" if page.parent == MANUAL else page.parent.name.capitalize()]
+        title = dict(line.split(maxsplit=1) for line in lines)[page.stem]
+        assert f"# {title}" in page.read_text(encoding="utf-8").splitlines()
+
+
+@pytest.mark.parametrize("name", ["resize", "Resize", "resize.md", "../guides/resize.md#limits"])
+def test_prints_a_page_unchanged(name: str, capsys: pytest.CaptureFixture[str]) -> None:
+    assert docs(capsys, name) == (0, (MANUAL / "guides/resize.md").read_text(encoding="utf-8"), "")
+
+
+@pytest.mark.parametrize("name", ["config.schema.json", "report.schema.json", "report.sample.json"])
+def test_prints_json_files_by_file_name(name: str, capsys: pytest.CaptureFixture[str]) -> None:
+    status, output, _ = docs(capsys, name)
+    assert (status, json.loads(output)) == (0, json.loads((MANUAL / "reference" / name).read_bytes()))
+
+
+@pytest.mark.parametrize(
+    ("name", "hint"),
+    [
+        ("kubernets", "did you mean kubernetes"),
+        ("trouble", "did you mean troubleshooting"),
+        ("../../pyproject.toml", "`pinfold docs` lists all pages"),
+        ("", "hint:  `pinfold docs` lists all pages"),
+    ],
+)
+def test_unknown_page_is_an_input_error_with_a_hint(name: str, hint: str, capsys: pytest.CaptureFixture[str]) -> None:
+    status, output, error = docs(capsys, name)
+    assert (status, output) == (2, "")
+    assert f"no such page: {name}" in error
+    assert hint in error
+
+
+def test_path_option_prints_the_location(capsys: pytest.CaptureFixture[str]) -> None:
+    assert docs(capsys, "--path")[1] == f"{MANUAL}\n"
+    assert docs(capsys, "--path", "glossary")[1] == f"{MANUAL / 'reference/glossary.md'}\n"
+
+
+def test_pager_is_used_only_on_a_terminal(tmp_path: Path) -> None:
+    pager, paged = tmp_path / "pager", tmp_path / "paged"
+    pager.write_text(f"#!/bin/sh\ncat > {paged}\n")
+    pager.chmod(0o755)
+    command, environment = [sys.executable, "-m", "agent", "docs", "glossary"], {**os.environ, "PAGER": str(pager)}
+    controller, terminal = pty.openpty()
+    try:
+        piped = subprocess.run(command, env=environment, stdin=terminal, capture_output=True, timeout=60, check=True)
+        assert not paged.exists()
+        subprocess.run(command, env=environment, stdin=terminal, stdout=terminal, timeout=60, check=True)
+    finally:
+        os.close(controller)
+        os.close(terminal)
+    assert paged.read_bytes().strip() == piped.stdout.strip() != b""
+
+
+def test_shell_completes_page_names() -> None:
+    request = {"_PINFOLD_COMPLETE": "bash_complete", "COMP_WORDS": "pinfold docs troub", "COMP_CWORD": "2"}
+    result = subprocess.run(
+        [sys.executable, "-m", "agent"], env={**os.environ, **request}, capture_output=True, timeout=60, check=True
+    )
+    assert result.stdout.split() == [b"plain,troubleshooting"]

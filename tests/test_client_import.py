@@ -1,0 +1,107 @@
+"""`pinfold.client` and `pinfold.proto` work in a program that has its own module named `agent`."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from tests.agents import pod_text, running
+
+OWN_AGENT = 'print("own agent imported")\nNAME = "own"\n'
+IMPORT_CLIENT = """\
+import sys
+before = list(sys.path), {name: dict(vars(each)) for name, each in sys.modules.items() if name.split(".")[0] == "agent"}
+from pinfold.client import NodeNow, connect, watch
+from pinfold.proto import Pod, StatusRequest
+after = list(sys.path), {name: dict(vars(each)) for name, each in sys.modules.items() if name.split(".")[0] == "agent"}
+assert before == after
+"""
+CALL_AGENT = """\
+import pickle
+with connect(sys.argv[1]) as node:
+    print(node.stub.Status(StatusRequest()).state.pods[0].name)
+    snapshot = next(watch(node))
+assert isinstance(snapshot, NodeNow) and all(isinstance(pod, Pod) for pod in snapshot.pods.values())
+assert pickle.loads(pickle.dumps(snapshot)) == snapshot
+"""
+
+
+@pytest.fixture(scope="module")
+def socket(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
+    """The gRPC socket of a running agent that has admitted the pod `db`."""
+    with running(tmp_path_factory.mktemp("node")) as agent:
+        agent.manifest("db", pod_text("db", "2"))
+        agent.until_pod("db")
+        yield agent.directory / "node.sock"
+
+
+def run_script(path: Path, source: str, *arguments: Path, **environment: str) -> list[str]:
+    """Write and run a script, whose directory is first on `sys.path`. Return its lines of output."""
+    path.write_text(source)
+    command = [sys.executable, "-W", "error", path, *arguments]
+    result = subprocess.run(
+        command, env={**os.environ, **environment}, capture_output=True, text=True, timeout=120, check=False
+    )
+    assert result.returncode == 0, result.stderr
+    return result.stdout.splitlines()
+
+
+@pytest.mark.parametrize("own_file", ["agent.py", "agent/__init__.py"])
+@pytest.mark.parametrize("first_import", ["", "import agent\n"], ids=["pinfold first", "agent first"])
+def test_client_works_and_leaves_a_shadowing_agent_unchanged(
+    own_file: str, first_import: str, socket: Path, tmp_path: Path
+) -> None:
+    (tmp_path / own_file).parent.mkdir(exist_ok=True)
+    (tmp_path / own_file).write_text(OWN_AGENT)
+    source = f"{first_import}{IMPORT_CLIENT}import agent\nprint(agent.NAME)\n{CALL_AGENT}"
+    assert run_script(tmp_path / "main.py", source, socket) == ["own agent imported", "own", "db"]
+
+
+@pytest.mark.parametrize("protobuf", ["upb", "python"])
+def test_client_works_in_a_script_named_agent(protobuf: str, socket: Path, tmp_path: Path) -> None:
+    source = IMPORT_CLIENT + CALL_AGENT
+    assert run_script(tmp_path / "agent.py", source, socket, PROTOCOL_BUFFERS_PYTHON_IMPLEMENTATION=protobuf) == ["db"]
+
+
+def test_submodules_of_a_shadowing_package_are_not_confused_with_pinfolds(socket: Path, tmp_path: Path) -> None:
+    (tmp_path / "agent").mkdir()
+    for name in ("__init__", "client", "proto"):
+        (tmp_path / "agent" / f"{name}.py").write_text('NAME = "own"\n')
+    source = f"import agent.client\n{IMPORT_CLIENT}import agent.proto\nprint(agent.client.NAME, agent.proto.NAME)\n"
+    assert run_script(tmp_path / "main.py", source + CALL_AGENT, socket) == ["own own", "db"]
+
+
+@pytest.mark.parametrize("order", ["pinfold.client, agent.client", "agent.client, pinfold.client"])
+def test_both_names_give_the_same_objects_if_nothing_shadows(order: str, tmp_path: Path) -> None:
+    source = f"""\
+import {order}
+from agent.proto import node_v1_pb2
+assert pinfold.client.__all__ == agent.client.__all__
+assert all(getattr(pinfold.client, name) is getattr(agent.client, name) for name in agent.client.__all__)
+assert all(getattr(pinfold.proto, name) is getattr(node_v1_pb2, name) for name in node_v1_pb2.DESCRIPTOR.message_types_by_name)
+print(agent.client.NodeNow.__module__)
+"""
+    assert run_script(tmp_path / "main.py", source) == ["agent.client"]
+
+
+@pytest.mark.long
+def test_mypy_sees_the_types_despite_a_shadowing_agent(tmp_path: Path) -> None:
+    (tmp_path / "agent.py").write_text(OWN_AGENT)
+    (tmp_path / "main.py").write_text(
+        "import agent\n"
+        "from pinfold.client import connect, watch\n"
+        "from pinfold.proto import StatusRequest\n"
+        "reveal_type(connect().stub.Status(StatusRequest()).state.node.shared_cpus)\n"
+        "reveal_type(next(watch(connect())).position.generation)\n"
+        "reveal_type(agent.NAME)\n"
+    )
+    command = [sys.executable, "-m", "mypy", "--strict", "main.py"]
+    result = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=280, check=False)
+    assert result.returncode == 0, result.stdout
+    revealed = [line.split('"')[1] for line in result.stdout.splitlines() if "Revealed type" in line]
+    assert [name.removeprefix("builtins.") for name in revealed] == ["str", "int", "str"]

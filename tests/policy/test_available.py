@@ -36,7 +36,7 @@ def cpus(managers: Managers, *held: str) -> list[int]:
     ("managers", "held", "expected"),
     [
         pytest.param(node(TWO), [], [3, 4], id="all but the reserved CPU"),
-        pytest.param(node(TWO), ["3"], [0, 4], id="what pods hold is gone"),
+        pytest.param(node(TWO), ["3"], [0, 4], id="allocated CPUs are excluded"),
         pytest.param(node(TWO, min_shared_cpus=2), ["3"], [0, 3], id="two CPUs stay shared, one of them reserved"),
         pytest.param(node(TWO, cpu_options={"strict-cpu-reservation": "true"}), ["3"], [0, 3], id="one stays shared"),
         pytest.param(
@@ -64,9 +64,9 @@ def test_numa_group_memory_is_unavailable_to_single_node_pod() -> None:
 @pytest.mark.parametrize(
     ("memory_policy", "rule", "expected"),
     [
-        pytest.param("Static", FreeHugepagesRule.REFUSE, [0, 1], id="what others took is not there"),
+        pytest.param("Static", FreeHugepagesRule.REFUSE, [0, 1], id="pages in use are excluded"),
         pytest.param("None", FreeHugepagesRule.REFUSE, [0, 2], id="without a memory manager too"),
-        pytest.param("Static", FreeHugepagesRule.WARN, [1, 1], id="a warning keeps no pod away"),
+        pytest.param("Static", FreeHugepagesRule.WARN, [1, 1], id="warn mode excludes nothing"),
     ],
 )
 def test_hugepages_in_use_are_unavailable(memory_policy: str, rule: FreeHugepagesRule, expected: list[int]) -> None:
@@ -101,7 +101,7 @@ def test_memory_is_available_once_scale_down_completes() -> None:
 
 @given(histories().filter(lambda history: history[0].cpu is not None), st.data())
 def test_admission_allocates_exactly_what_is_available(history: tuple, data: st.DataObject) -> None:
-    """A device holds the pod on the NUMA node that is asked about."""
+    """A device ties the pod to the NUMA node under test."""
     managers, ops = history
     *_, (grants, _) = play(managers, ops)
     config = replace(managers.config, topology_policy="best-effort", topology_scope="container", memory_policy="None")

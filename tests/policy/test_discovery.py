@@ -49,7 +49,7 @@ def test_a_regular_machine_keeps_the_kernels_ids(topology: Topology) -> None:
 @pytest.mark.parametrize(
     ("ids", "sockets"),
     [
-        pytest.param((36, 8442), {0: 36, 8: 8442}, id="huge ids are ids"),
+        pytest.param((36, 8442), {0: 36, 8: 8442}, id="very large ids are kept"),
         pytest.param((-1, -1), {0: 0, 8: 8}, id="no ids"),
         pytest.param((1, 1), {0: 0, 8: 8}, id="one id in two books"),
         pytest.param((None, 3), {0: 0, 8: 8}, id="an id for one of them only"),
@@ -69,7 +69,7 @@ def test_socket_ids_come_from_kernel_when_unique(
         pytest.param([("0-7", 4, None)], ["0-7"], id="level 4, no id, as large as the node"),
         pytest.param([("0-7", 2, 0)], [], id="level 2 is no uncore cache"),
         pytest.param([("0-15", 3, 0)], [], id="spans packages"),
-        pytest.param([("0-2", 3, 0), ("3-7", 3, 1)], [], id="cuts through a core"),
+        pytest.param([("0-2", 3, 0), ("3-7", 3, 1)], [], id="a cache that splits a core"),
         pytest.param([("0-7", None, None)], [], id="no cache shown"),
     ],
 )

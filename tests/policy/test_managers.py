@@ -17,10 +17,12 @@ from tests.policy.cpu_machines import drawn, regular
     ("config", "expected"),
     [
         pytest.param({}, 0, id="without strict reservation the reserved CPUs are shared"),
-        pytest.param({"cpu_options": {"strict-cpu-reservation": "true"}}, 1, id="with it one CPU stays"),
+        pytest.param(
+            {"cpu_options": {"strict-cpu-reservation": "true"}}, 1, id="with strict reservation one CPU stays"
+        ),
         pytest.param({"min_shared_cpus": 3}, 3, id="as configured"),
         pytest.param(
-            {"cpu_options": {"strict-cpu-reservation": "true"}, "min_shared_cpus": 0}, 0, id="none, on purpose"
+            {"cpu_options": {"strict-cpu-reservation": "true"}, "min_shared_cpus": 0}, 0, id="explicitly set to zero"
         ),
         pytest.param({"cpu_policy": "none", "reserved_cpus": CPUSet()}, 0, id="policy none"),
     ],

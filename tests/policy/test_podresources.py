@@ -90,10 +90,10 @@ AT_POD_LEVEL = grants({"proxy": "4-5", "own": "2-3", "shared": "4-5"}, pod_cpus=
         pytest.param(
             Shape.V1_37,
             {"": "2-5", "proxy": "", "own": "2-3", "shared": ""},
-            id="1.37 tells the pod-level allocation at pod level",
+            id="1.37 reports it at pod level",
         ),
         pytest.param(
-            Shape.V1_36, {"": "", "proxy": "4-5", "own": "2-3", "shared": "4-5"}, id="1.36 tells what the state holds"
+            Shape.V1_36, {"": "", "proxy": "4-5", "own": "2-3", "shared": "4-5"}, id="1.36 reports it per container"
         ),
     ],
 )

@@ -124,9 +124,9 @@ def _keep_if_same_sizes(before: Pod | None, now: Pod | None) -> Pod | None:
 def pins_stay(record: PodRecord, refusal: PinnedResizeRefusal, lacks: tuple[Shortfall, ...]) -> PodRecord:
     """Mark a pod as degraded because its allocation could not follow the kubelet's resize."""
     reason = PINS_KEPT if refusal.reason in _PERMANENT_REASONS else RESIZE_SHORT
-    text = f"the kubelet resized the pod, but its allocation is unchanged: {refusal}" + (
-        f"; {describe(lacks)}" if lacks else ""
-    )
+    text = f"the kubelet resized the pod, but its allocation is unchanged: {refusal}"
+    if lacks:
+        text += f"; {describe(lacks)}"
     return replace(record, degraded=PodProblem(reason, text))
 
 

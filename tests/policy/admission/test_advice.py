@@ -86,7 +86,7 @@ def test_following_the_hint_gets_the_pod_admitted(seed: int) -> None:
                 assert case.admits(with_amount(pod, "cpu", int(number[1]))), hint
             if policy := re.search(r"topologyManagerPolicy: ([a-z-]+)", hint):
                 assert case.admits(pod, policy=policy[1]), hint
-            if "wait until other pods end" in hint:
+            if "wait for other pods to terminate" in hint:
                 assert case.admits(pod, gone=everyone), hint
             if near := told["nearest"]:
                 assert case.admits(with_amount(pod, near["resource"], near["fits"]))
@@ -103,4 +103,4 @@ def test_hint_does_not_suggest_waiting_for_pod_larger_than_node() -> None:
     room = NodeCapacity({}, {name: Quantity.of(2**50) for name in ("cpu", "memory", "pods")})
     state = State(Epoch(1, "0" * 16), grants=fresh(managers))
     told = explain(managers, room, state, named("big", guaranteed("4"))).encoded
-    assert told["hint"] == "ask for at most 1 CPU; even without other pods this node has no room for it"
+    assert told["hint"] == "request at most 1 CPU; the pod would not fit on this node even without other pods"

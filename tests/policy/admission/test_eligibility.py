@@ -20,8 +20,8 @@ HALF = "cpu=1500m memory=1Gi"
 @pytest.mark.parametrize(
     ("what", "gates", "cpus", "memory"),
     [
-        pytest.param(pod(guaranteed("2")), OFF, {"app": 2}, {"app": GIB}, id="Guaranteed and whole"),
-        pytest.param(pod(app(HALF, HALF)), OFF, {}, {"app": GIB}, id="a fraction has memory only"),
+        pytest.param(pod(guaranteed("2")), OFF, {"app": 2}, {"app": GIB}, id="Guaranteed with integer CPUs"),
+        pytest.param(pod(app(HALF, HALF)), OFF, {}, {"app": GIB}, id="fractional CPU gets only memory"),
         pytest.param(pod(app("cpu=2 memory=1Gi", "cpu=3 memory=1Gi")), OFF, {}, {}, id="Burstable has nothing"),
         pytest.param(pod(app()), OFF, {}, {}, id="BestEffort has nothing"),
         pytest.param(
@@ -31,16 +31,16 @@ HALF = "cpu=1500m memory=1Gi"
             {"init": GIB, "sidecar": GIB, "app": GIB},
             id="every kind of container",
         ),
-        pytest.param(pod(guaranteed("2"), resources=BUDGET), OFF, {}, {}, id="a budget with the managers gate off"),
+        pytest.param(pod(guaranteed("2"), resources=BUDGET), OFF, {}, {}, id="pod level with the managers gate off"),
         pytest.param(
             pod(guaranteed("2"), app("cpu=1", "cpu=1", "b"), resources=BUDGET),
             ON,
             {"app": 2},
             {"app": GIB},
-            id="a budget: only who sets both and equal",
+            id="pod level: requests must equal limits",
         ),
         pytest.param(
-            pod(guaranteed("2"), resources=sized("cpu=4", "cpu=4")), ON, {}, {}, id="half a budget is not Guaranteed"
+            pod(guaranteed("2"), resources=sized("cpu=4", "cpu=4")), ON, {}, {}, id="partial pod-level resources"
         ),
     ],
 )

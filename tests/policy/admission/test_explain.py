@@ -103,7 +103,7 @@ def test_lists_newest_pods_to_delete_together_when_one_is_not_enough() -> None:
 
 
 def test_list_of_pods_to_delete_is_minimal() -> None:
-    """Only what is on one NUMA node together helps."""
+    """Only deleting pods from the same NUMA node makes room."""
     managers = node(TWO, topology_policy="single-numa-node")
     running = [named(f"p{n}", guaranteed("3", "1Mi")) for n in range(4)]  # two on each node
     found = derived(managers, running, named("p", guaranteed("7")))
@@ -119,11 +119,19 @@ def test_lists_no_pods_to_delete_for_pod_larger_than_node() -> None:
 @pytest.mark.parametrize(
     ("policy", "pod", "rule"),
     [
-        ("none", named("p", guaranteed("2")), "topologyManagerPolicy none asks for no alignment"),
-        ("restricted", named("p", guaranteed("2")), "topologyManagerPolicy restricted found a preferred place"),
-        ("best-effort", named("p", guaranteed("7")), "topologyManagerPolicy best-effort found no preferred place"),
-        ("none", named("p", guaranteed("20")), "what is taken must be free"),
-        ("none", named("a", guaranteed("2")), "a pod that holds its grants keeps them"),
+        ("none", named("p", guaranteed("2")), "topologyManagerPolicy none requires no NUMA alignment"),
+        (
+            "restricted",
+            named("p", guaranteed("2")),
+            "topologyManagerPolicy restricted found a preferred NUMA alignment",
+        ),
+        (
+            "best-effort",
+            named("p", guaranteed("7")),
+            "topologyManagerPolicy best-effort found no preferred NUMA alignment",
+        ),
+        ("none", named("p", guaranteed("20")), "the requested CPUs and memory must be free"),
+        ("none", named("a", guaranteed("2")), "already admitted; its allocation is unchanged"),
     ],
 )
 def test_describes_the_deciding_rule(policy: str, pod: Pod, rule: str) -> None:
@@ -157,12 +165,14 @@ def test_number_of_trial_admissions_is_bounded() -> None:
 @pytest.mark.parametrize(
     ("running", "said"),
     [
-        pytest.param([], "alignment of app: NUMA 0\n", id="the CPUs are where the hint says"),
-        pytest.param(ones(5), "alignment of app: NUMA 0, not preferred; its CPUs are on NUMA 0,1\n", id="some are not"),
+        pytest.param([], "alignment of app: NUMA 0\n", id="CPUs match the hint"),
+        pytest.param(
+            ones(5), "alignment of app: NUMA 0, not preferred; its CPUs are on NUMA 0,1\n", id="CPUs outside the hint"
+        ),
     ],
 )
 def test_names_numa_nodes_of_cpus_when_they_differ_from_hint(running: list[Pod], said: str) -> None:
-    """Memory is on node 0 alone; node 1 and the empty node 2 have none."""
+    """Only node 0 has memory; node 1 and the empty node 2 have none."""
     managers = node(TWO, topology_policy="best-effort", memory_policy="Static")
     memory = {0: {"memory": 64 * GIB}, 1: {"memory": 0}, 2: {"memory": 0}}
     managers = start(replace(managers.machine, numa_memory=memory), managers.config)
@@ -177,7 +187,7 @@ ROOM = NodeCapacity({}, dict.fromkeys(("cpu", "memory", "pods"), Quantity.of(2**
 
 
 def told(managers: Managers, running: Sequence[Pod], holding: Sequence[Pod], pod: Pod) -> str:
-    """What `explain` says of a pod beside those that run, of which some hold what they ask for."""
+    """Return the `explain` output for a pod, on a node with running pods of which some have their allocation."""
     records = {each.uid: PodRecord(each) for each in running}
     return explain(managers, ROOM, State(Epoch(1, "a"), grants=admitted(managers, *holding), pods=records), pod).text
 
@@ -191,7 +201,7 @@ def test_pod_admitted_before_static_policy_is_shown_with_its_current_cpus() -> N
 
 
 def test_edited_manifest_is_evaluated_as_replacement_for_running_pod() -> None:
-    """Five CPUs fit where three are held of seven, once these are gone."""
+    """Five of seven CPUs fit once the three of the running version are released."""
     pod, other = named("db", guaranteed("3")), named("web", guaranteed("2"))
     text = told(node(regular(8)), [pod, other], [pod, other], replace(named("db", guaranteed("5")), uid=""))
     assert text.startswith("pod default/db  Guaranteed, admitted\n")
@@ -200,7 +210,7 @@ def test_edited_manifest_is_evaluated_as_replacement_for_running_pod() -> None:
 
 def test_cpu_policy_none_is_reported_as_giving_no_exclusive_cpus() -> None:
     text = told(node(regular(8), cpu_policy="none"), [], [], named("db", guaranteed("2")))
-    assert "rule: cpuManagerPolicy none: no container gets CPUs of its own" in text
+    assert "rule: cpuManagerPolicy is none: no container gets exclusive CPUs" in text
 
 
 def test_paused_agent_explains_that_it_allocates_no_exclusive_cpus() -> None:

@@ -35,9 +35,9 @@ def budget(cpus: str, memory: str = "8Gi", more: str = "") -> ResourceRequiremen
     "good",
     [
         pytest.param(pod(app()), id="nothing asked"),
-        pytest.param(pod(app("cpu=100m memory=64Mi", "memory=128Mi")), id="shared CPUs, plainly"),
+        pytest.param(pod(app("cpu=100m memory=64Mi", "memory=128Mi")), id="ordinary shared pod"),
         pytest.param(pod(guaranteed("2")), id="exclusive CPUs"),
-        pytest.param(pod(init("", "cpu=1 memory=1Gi"), guaranteed("2")), id="limits alone are requests too"),
+        pytest.param(pod(init("", "cpu=1 memory=1Gi"), guaranteed("2")), id="requests default to limits"),
         pytest.param(
             pod(guaranteed("2"), app(name="side"), resources=budget("3")),
             id="a pod-level allocation with a shared pool",
@@ -47,7 +47,9 @@ def budget(cpus: str, memory: str = "8Gi", more: str = "") -> ResourceRequiremen
             id="a pod-level allocation of slices",
         ),
         pytest.param(pod(app(), resources=budget("2")), id="a pod-level allocation that all share"),
-        pytest.param(pod(app("cpu=1"), resources=sized("cpu=2 memory=1Gi", "cpu=4")), id="a Burstable budget"),
+        pytest.param(
+            pod(app("cpu=1"), resources=sized("cpu=2 memory=1Gi", "cpu=4")), id="Burstable pod-level resources"
+        ),
     ],
 )
 def test_valid_pod_has_no_findings(good: Pod) -> None:
@@ -57,11 +59,11 @@ def test_valid_pod_has_no_findings(good: Pod) -> None:
 @pytest.mark.parametrize(
     ("container", "rule", "field"),
     [
-        pytest.param(app("cpu=2", "cpu=1"), "invalid", "requests[cpu]", id="what an API server refuses"),
-        pytest.param(app("cpu=2000 memory=1Gi"), "too-many-cpus", "requests[cpu]", id="CPUs for millicores"),
-        pytest.param(app("cpu=500m", "memory=512m"), "too-few-bytes", "limits[memory]", id="thousandths of bytes"),
+        pytest.param(app("cpu=2", "cpu=1"), "invalid", "requests[cpu]", id="invalid for the API server"),
+        pytest.param(app("cpu=2000 memory=1Gi"), "too-many-cpus", "requests[cpu]", id="missing millicore suffix"),
+        pytest.param(app("cpu=500m", "memory=512m"), "too-few-bytes", "limits[memory]", id="memory in millibytes"),
         pytest.param(app("cpu=2 memory=1Gi"), "requests-alone", "requests[cpu]", id="requests without limits"),
-        pytest.param(app("memory=512"), "too-few-bytes", "requests[memory]", id="bytes for mebibytes"),
+        pytest.param(app("memory=512"), "too-few-bytes", "requests[memory]", id="missing memory suffix"),
         pytest.param(guaranteed("1500m"), "fractional-cpu", "requests[cpu]", id="one and a half CPUs"),
         pytest.param(app("cpu=2 memory=1Gi", "cpu=2"), "not-guaranteed", "limits[memory]", id="no memory limit"),
         pytest.param(
@@ -82,7 +84,7 @@ def test_names_container_that_makes_the_pod_burstable() -> None:
     (finding,) = lint(web)
     assert finding.path == "spec.initContainers[0].resources.requests[cpu]"
     assert finding.message == (
-        "restartable init container logs requests 100m cpu of its limit of 200m, "
+        "restartable init container logs requests 100m cpu with a limit of 200m, "
         "so the pod is not Guaranteed and container db gets none of 4 exclusive CPUs"
     )
     assert finding.advice == "make them equal: 200m"
@@ -119,25 +121,25 @@ def test_warns_when_pod_is_guaranteed_only_by_equal_sums() -> None:
             [guaranteed("2"), app(name="side")],
             budget("2"),
             [("empty-shared-pool", "requests[cpu]")],
-            id="exclusive CPUs that equal the budget, beside a container that shares",
+            id="no CPUs left for a shared container",
         ),
         pytest.param(
             [guaranteed("1", "8Gi"), app(name="side")],
             budget("2"),
             [("empty-shared-pool", "requests[memory]")],
-            id="the same of memory",
+            id="no memory left for a shared container",
         ),
         pytest.param(
             [app("cpu=1 memory=1Gi hugepages-2Mi=4Mi", "cpu=1 memory=1Gi hugepages-2Mi=4Mi"), app(name="side")],
             budget("2", more="hugepages-2Mi=4Mi"),
             [("empty-shared-pool", "requests[hugepages-2Mi]")],
-            id="the same of hugepages",
+            id="no hugepages left for a shared container",
         ),
         pytest.param(
             [sidecar("cpu=2 memory=1Gi", "cpu=2 memory=1Gi"), init("cpu=0"), guaranteed("1")],
             budget("2"),
             [("invalid", "requests[cpu]"), ("empty-shared-pool", "requests[cpu]")],
-            id="an init container behind a sidecar that has everything",
+            id="sidecar leaves nothing for an init container",
         ),
         pytest.param(
             [guaranteed("1")], budget("3500m"), [("fractional-budget", "requests[cpu]")], id="three and a half CPUs"
@@ -149,13 +151,13 @@ def test_warns_when_pod_is_guaranteed_only_by_equal_sums() -> None:
             [guaranteed("1")],
             sized("cpu=2 memory=1Gi", "cpu=4 memory=1Gi"),
             [("not-guaranteed", "requests[cpu]")],
-            id="a budget that is not Guaranteed",
+            id="pod level is not Guaranteed",
         ),
         pytest.param(
             [guaranteed("1")],
             sized("cpu=2 memory=1Gi", "cpu=2"),
             [("not-guaranteed", "limits[memory]")],
-            id="half a limit",
+            id="incomplete pod-level limits",
         ),
         pytest.param(
             [app("cpu=1", "cpu=1")], sized("cpu=2", "cpu=2"), [("not-guaranteed", "limits[memory]")], id="CPUs alone"

@@ -1,4 +1,4 @@
-"""What a refusal of the topology policy says: the numbers, the rule, and what would help."""
+"""Tests of the message, rule and hint of a TopologyAffinityError."""
 
 from __future__ import annotations
 
@@ -29,17 +29,18 @@ def spread_out(policy: str, ask: str = "4") -> AdmissionResult:
 def test_message_shows_free_and_assignable_cpus_of_each_numa_node() -> None:
     verdict = spread_out("restricted")
     assert verdict.message.endswith(
-        "cpu: asked 4; NUMA node 0 has 2 free of 6, NUMA node 1 has 2 free of 6, NUMA node 2 has 2 free of 6"
+        "cpu: requested 4; NUMA node 0 has 2 of 5 assignable CPUs free, "  # CPU 0 is reserved
+        "NUMA node 1 has 2 of 6 assignable CPUs free, NUMA node 2 has 2 of 6 assignable CPUs free"
     )
     assert verdict.rule == (
-        "topologyManagerPolicy restricted wants as few NUMA nodes as the request needs with everything on them free (1); "
-        "cpu has no such place"
+        "topologyManagerPolicy restricted requires the fewest NUMA nodes whose total capacity covers the request (1); "
+        "there is no such placement for cpu"
     )
     assert verdict.hint.startswith("at most 2 CPUs would fit on one NUMA node now")
 
 
 def test_single_numa_node_rule_requires_one_node() -> None:
-    assert "every resource on one and the same NUMA node; cpu has no such place" in spread_out("single-numa-node").rule
+    assert "a single NUMA node; there is no such placement for cpu" in spread_out("single-numa-node").rule
     assert spread_out("single-numa-node", "5").hint.startswith("at most 2 CPUs")
 
 
@@ -50,7 +51,7 @@ def test_single_numa_node_explains_request_larger_than_any_node() -> None:
 
 
 def anchored() -> AdmissionResult:
-    """kubernetes#123816."""
+    """Reproduce kubernetes#123816: an init container ties the pod to a full NUMA node."""
     managers = node(regular(16, numa=2), topology_policy="single-numa-node")
     pods = [named(name, init(ONE, ONE, name="setup"), guaranteed("6")) for name in ("one", "two")]
     return refused(admit(managers, admitted(managers, pods[0]), pods[1]))
@@ -58,7 +59,7 @@ def anchored() -> AdmissionResult:
 
 def test_hint_names_init_container_that_ties_pod_to_numa_node() -> None:
     hint = anchored().hint
-    assert hint.startswith("the CPUs of init container setup are used again, which ties the pod to NUMA node 0")
+    assert hint.startswith("the CPUs of init container setup are reused, which ties the pod to NUMA node 0")
     assert "topologyManagerScope: pod" in hint
     assert "too large for that node" in hint
 
@@ -68,8 +69,8 @@ def test_names_resources_that_fit_only_on_different_numa_nodes() -> None:
     managers = node(regular(8, numa=2), memory_gib=4, memory_policy="Static", topology_policy="single-numa-node")
     fillers = (named("cpus", guaranteed("3", "1Mi")), named("bytes", guaranteed("1", "3Gi")))
     verdict = refused(admit(managers, admitted(managers, *fillers), named("p", guaranteed("2", "2Gi"))))
-    assert verdict.rule.endswith("the same ones for all; cpu and memory have none in common")
-    assert f"memory: asked {2 * GIB}; NUMA node 0 has" in verdict.message
+    assert verdict.rule.endswith("a single NUMA node; cpu and memory have no preferred hint in common")
+    assert f"memory: requested {2 * GIB}; NUMA node 0 has" in verdict.message
     assert verdict.hint.startswith("request less of cpu or memory")
 
 
@@ -82,11 +83,11 @@ def test_hint_reports_total_free_when_request_exceeds_it() -> None:
 def test_message_summarizes_numa_nodes_beyond_the_first_eight() -> None:
     managers = node(regular(40, numa=20), topology_policy="single-numa-node")
     verdict = refused(admit(managers, admitted(managers), named("p", guaranteed("3"))))
-    assert "NUMA node 7 has 2 free of 2, 12 more nodes 24 free" in verdict.message
+    assert "NUMA node 7 has 2 of 2 assignable CPUs free, 12 more nodes have 24 free" in verdict.message
 
 
 def test_names_provider_that_has_no_hint() -> None:
     managers = node(regular(8, numa=2), topology_policy="restricted")
     devices = DeviceHints({"app": {"example.com/nic": (Hint(0b11, False),)}})
     verdict = admit(managers, admitted(managers), named("p", guaranteed("2")), devices)
-    assert verdict.rule.endswith("example.com/nic has no such place")
+    assert verdict.rule.endswith("there is no such placement for example.com/nic")

@@ -49,19 +49,19 @@ ROOM = NodeCapacity(
             None,
             id="reserved CPUs of OpenShift's platform",
         ),
-        pytest.param([], named("p", app("example.com/nic=0")), None, None, id="none of an unknown device"),
-        pytest.param([], named("p", app("ephemeral-storage=9Gi")), None, None, id="disks are the scheduler's business"),
+        pytest.param([], named("p", app("example.com/nic=0")), None, None, id="zero request for an unknown device"),
+        pytest.param([], named("p", app("ephemeral-storage=9Gi")), None, None, id="ephemeral storage is not checked"),
         pytest.param(
             [named("a", guaranteed("8"))],
             named("p", app("cpu=0 memory=1Gi")),
             None,
             None,
-            id="none of what is already overdrawn",
+            id="zero request for an overcommitted resource",
         ),
-        pytest.param([named(uid) for uid in "ab"], named("p"), None, None, id="as many pods as there may be"),
+        pytest.param([named(uid) for uid in "ab"], named("p"), None, None, id="exactly the pod limit"),
         pytest.param([named(uid) for uid in "abc"], named("p"), "OutOfpods", (1, 3, 3), id="pods"),
         pytest.param(
-            [named("p", guaranteed("7"))], named("p", guaranteed("7")), None, None, id="a pod is not in its own way"
+            [named("p", guaranteed("7"))], named("p", guaranteed("7")), None, None, id="a pod is not counted twice"
         ),
         pytest.param(
             [],
@@ -75,7 +75,7 @@ ROOM = NodeCapacity(
             named("p", app("cpu=1"), resources=sized("cpu=8", "cpu=8")),
             "OutOfcpu",
             (8000, 0, 7500),
-            id="the pod's own request counts",
+            id="the pod-level request counts",
         ),
     ],
 )
@@ -94,7 +94,7 @@ def test_pod_fit_against_allocatable_resources(
         f"Node didn't have enough resource: {reason.removeprefix('OutOf')}, requested: {requested}, used: {used}, "
         f"capacity: {capacity}"
     )
-    assert " left: request less, or delete other pods" in caught.value.hint or "needs a kubelet" in caught.value.hint
+    assert " left: request less, or delete other pods" in caught.value.hint or "device plugins" in caught.value.hint
     assert (caught.value.resource, caught.value.lacking) == (
         reason.removeprefix("OutOf"),
         requested + used - capacity,

@@ -56,7 +56,7 @@ def whole(cpus: str, memory: str = "1Gi") -> str:
             named("p", guaranteed("8")),
             "UnexpectedAdmissionError: Allocate failed due to not enough cpus available to satisfy request: "
             "requested=8, available=7, which is unexpected",
-            id="reserved CPUs are never given",
+            id="reserved CPUs are never allocated",
         ),
     ],
 )
@@ -68,7 +68,7 @@ def test_which_containers_get_exclusive_cpus(pod: Pod, expected: str) -> None:
 def test_rejection_for_too_few_free_cpus_has_a_hint() -> None:
     managers = node(T4)
     verdict = admit(managers, fresh(managers), named("p", guaranteed("4")))
-    assert verdict.hint == "request fewer CPUs, or wait until other pods end"
+    assert verdict.hint == "request fewer CPUs, or wait for other pods to terminate"
 
 
 def test_rejection_returns_the_same_grants_object() -> None:
@@ -226,7 +226,7 @@ def test_in_pod_scope_the_memory_of_a_pod_that_is_not_guaranteed_is_not_aligned(
 
 
 def test_prefer_closest_allocates_memory_on_nearest_numa_nodes() -> None:
-    """Node 2 is nearer to node 1 than node 0 is; what needs two nodes gets 1 and 2."""
+    """Node 2 is closer to node 1 than node 0 is, so a two-node request gets nodes 1 and 2."""
     rows = {0: (10, 30, 30), 1: (30, 10, 12), 2: (30, 12, 10)}
     for closest, nodes in (("true", "1,2"), ("false", "0,1")):
         managers = node(
@@ -332,7 +332,7 @@ def scoped(scope: str, policy: str = "best-effort") -> dict[str, Any]:
             pod_level("2", guaranteed("2", name="main"), app(name="side")),
             "EmptyPodSharedPoolError: pod rejected, sum of exclusive container cpu requests equals pod budget, "
             "leaving no cpus for shared containers",
-            id="an empty shared pool is refused",
+            id="an empty shared pool is rejected",
         ),
         pytest.param(
             pod_level("2", sidecar(whole("2"), whole("2")), init(), app()),
@@ -343,12 +343,12 @@ def scoped(scope: str, policy: str = "best-effort") -> dict[str, Any]:
             pod_level("2", guaranteed("2", name="one"), guaranteed("1", name="two")),
             "UnexpectedAdmissionError: Allocate failed due to not enough cpus available to satisfy request: "
             "requested=1, available=0, which is unexpected",
-            id="slices beyond the pod-level allocation leave no trace",
+            id="oversized slices change nothing",
         ),
         pytest.param(
             pod_level("3500m", guaranteed("2", name="main")),
             "shared=0-7",
-            id="a fractional budget gets no pod-level allocation",
+            id="fractional pod-level CPU gets no allocation",
         ),
     ],
 )
@@ -395,7 +395,10 @@ def test_pod_level_cpu_rejection_includes_amounts_regardless_of_memory_pool() ->
 
 @pytest.mark.parametrize(
     ("cpus", "said"),
-    [pytest.param("1", True, id="one CPU has a place"), pytest.param("1500m", False, id="a fraction has none")],
+    [
+        pytest.param("1", True, id="integer CPU is aligned"),
+        pytest.param("1500m", False, id="fractional CPU is not aligned"),
+    ],
 )
 def test_pod_level_allocation_records_its_numa_affinity(cpus: str, *, said: bool) -> None:
     managers = node(T8N2, **scoped("pod", "restricted"))
@@ -422,7 +425,7 @@ def test_container_without_hugepages_request_takes_none_from_pod() -> None:
 def test_pod_level_allocation_smaller_than_its_slices_has_a_hint() -> None:
     managers = node(regular(8), **scoped("pod"))
     pod = pod_level("2", guaranteed("2", name="one"), guaranteed("1", name="two"))
-    assert admit(managers, fresh(managers), pod).hint == "request fewer CPUs, or wait until other pods end"
+    assert admit(managers, fresh(managers), pod).hint == "request fewer CPUs, or wait for other pods to terminate"
 
 
 def test_devices_set_minimum_numa_node_count_for_pod_level_allocation() -> None:
@@ -471,8 +474,8 @@ def test_pod_level_allocation_must_leave_memory_for_shared_containers(
     verdict = admit(managers, fresh(managers), pod)
     assert (verdict.reason, verdict.message) == (reason, message)
     if reason:
-        assert verdict.hint.startswith("raise the pod's memory in .spec.resources")
-        assert verdict.rule.startswith("what the exclusive containers leave")
+        assert verdict.hint.startswith("increase memory in .spec.resources")
+        assert verdict.rule.startswith("exclusive containers must leave")
 
 
 def test_empty_pod_shared_cpu_pool_is_ignored_without_cpu_manager() -> None:
@@ -512,15 +515,17 @@ def test_cpu_with_two_owners_is_released_after_both_are_removed() -> None:
 @pytest.mark.parametrize(
     ("config", "shared", "held", "after"),
     [
-        pytest.param({}, "0,3-7", "1-2,9", "0-7", id="a CPU that the machine has lost does not return"),
+        pytest.param({}, "0,3-7", "1-2,9", "0-7", id="an offline CPU is not returned"),
         pytest.param(
-            {"cpu_options": {"strict-cpu-reservation": "true"}}, "3-7", "0-2", "1-7", id="nor one that is reserved now"
+            {"cpu_options": {"strict-cpu-reservation": "true"}},
+            "3-7",
+            "0-2",
+            "1-7",
+            id="a newly reserved CPU is not returned",
         ),
-        pytest.param(
-            {"cpu_policy": "none"}, "0,3-7", "1-2,9", "0-7", id="what static gave returns under policy none too"
-        ),
-        pytest.param({"cpu_policy": "none"}, "", "1-2", "", id="unless there is no shared pool any more"),
-        pytest.param({"cpu_policy": "none"}, "0,4-7", "1-3", "0-2,4-7", id="and nothing of another's"),
+        pytest.param({"cpu_policy": "none"}, "0,3-7", "1-2,9", "0-7", id="CPUs are returned under policy none too"),
+        pytest.param({"cpu_policy": "none"}, "", "1-2", "", id="no shared pool to return to"),
+        pytest.param({"cpu_policy": "none"}, "0,4-7", "1-3", "0-2,4-7", id="CPUs of another pod are not returned"),
     ],
 )
 def test_only_managed_cpus_return_to_shared_pool(config: dict[str, Any], shared: str, held: str, after: str) -> None:
@@ -563,7 +568,7 @@ def test_pod_level_resources_get_no_exclusive_cpus_with_managers_gate_off() -> N
 
 @pytest.mark.parametrize("machine", [T4, T6], ids=["T4", "T6"])
 def test_restored_pod_level_allocation_is_unchanged(machine: CPUTopology) -> None:
-    """kubernetes#140989: admitted again twice, nothing moves."""
+    """kubernetes#140989: readmitting the pod twice moves nothing."""
     managers = node(machine, **scoped("pod", "restricted"))
     pod = named("a", guaranteed("2", name="main"), resources=sized(whole("2"), whole("2")))
     held = CPUSet.parse("1-2")
@@ -593,11 +598,11 @@ def test_strict_reservation_leaves_one_cpu_in_shared_pool() -> None:
 @pytest.mark.parametrize(
     ("before", "after", "why"),
     [
-        pytest.param("0-7", "0-3", None, id="as many as must stay"),
+        pytest.param("0-7", "0-3", None, id="exactly the minimum remains"),
         pytest.param("0-7", "0-2", "requested=5, available=3", id="one fewer"),
-        pytest.param("0-3", "0", "requested=3, available=0", id="none could have been given"),
-        pytest.param("0-2", "0-2", None, id="who takes none is not to blame that there are too few"),
-        pytest.param("", "", None, id="not even where there are none"),
+        pytest.param("0-3", "0", "requested=3, available=0", id="no CPU was allocatable"),
+        pytest.param("0-2", "0-2", None, id="a shared pod is admitted below the minimum"),
+        pytest.param("", "", None, id="a shared pod is admitted with an empty pool"),
     ],
 )
 def test_allocation_leaves_minimum_shared_pool(before: str, after: str, why: str | None) -> None:
@@ -608,8 +613,8 @@ def test_allocation_leaves_minimum_shared_pool(before: str, after: str, why: str
         return
     with pytest.raises(AllocationError, match=why) as refused:
         check_minimum_shared_pool(managers, *pools, named("p"))
-    assert refused.value.rule.startswith("exclusive grants leave the shared containers their minimum")
-    assert refused.value.hint.startswith("ask for fewer CPUs, or lower the minimum")
+    assert refused.value.rule.startswith("the pod's exclusive CPUs must leave at least node.minSharedCPUs")
+    assert refused.value.hint.startswith("request fewer CPUs, or lower node.minSharedCPUs")
 
 
 def test_without_strict_reservation_the_reserved_cpus_are_the_shared_pool() -> None:
@@ -617,7 +622,7 @@ def test_without_strict_reservation_the_reserved_cpus_are_the_shared_pool() -> N
 
 
 def test_removing_pod_with_init_containers_releases_everything() -> None:
-    """kubernetes#107906: CPUs that init and app shared return once, and only with the pod."""
+    """kubernetes#107906: CPUs that an init and an app container both used are released once, with the pod."""
     managers = node(T6)
     pod = named("j", init(whole("1"), whole("1")), guaranteed("2"))
     grants = admitted(managers, pod)

@@ -22,32 +22,33 @@ INIT = "pod has shared init containers but no cpus available for them"
 @pytest.mark.parametrize(
     ("containers", "slices", "refused"),
     [
-        pytest.param([app(name="a"), app(name="b")], {"a": 4}, LONG, id="an app that shares finds nothing"),
-        pytest.param([app(name="a"), sidecar(name="s")], {"a": 4}, LONG, id="a sidecar that shares neither"),
+        pytest.param([app(name="a"), app(name="b")], {"a": 4}, LONG, id="nothing left for a shared app"),
+        pytest.param([app(name="a"), sidecar(name="s")], {"a": 4}, LONG, id="nothing left for a shared sidecar"),
         pytest.param(
             [app(name="a"), app(name="b")], {"a": 3, "b": 1}, None, id="no container shares: exactly full is fine"
         ),
         pytest.param([app(name="a"), app(name="b")], {"a": 3}, None, id="one CPU is left"),
-        pytest.param([init(name="i"), app(name="a")], {"i": 4}, None, id="an init container gives everything back"),
-        pytest.param([sidecar(name="s"), init(name="i")], {"s": 4}, INIT, id="an init container finds none"),
+        pytest.param([init(name="i"), app(name="a")], {"i": 4}, None, id="an init container releases its CPUs"),
+        pytest.param([sidecar(name="s"), init(name="i")], {"s": 4}, INIT, id="nothing left for an init container"),
+        pytest.param([init(name="i"), sidecar(name="s")], {"s": 4}, None, id="init container before the sidecar fits"),
+        pytest.param([app(name="a"), app(name="b")], {"a": 9}, LONG, id="more than the pod-level request"),
         pytest.param(
-            [init(name="i"), sidecar(name="s")], {"s": 4}, None, id="an init container before the sidecar does"
-        ),
-        pytest.param([app(name="a"), app(name="b")], {"a": 9}, LONG, id="more than the budget"),
-        pytest.param(
-            [sidecar(name="s"), init(name="i"), app(name="a")], {"s": 3, "a": 1}, None, id="one CPU beside the sidecar"
+            [sidecar(name="s"), init(name="i"), app(name="a")],
+            {"s": 3, "a": 1},
+            None,
+            id="one CPU left after the sidecar",
         ),
         pytest.param(
             [sidecar(name="s"), sidecar(name="t"), init(name="i")],
             {"s": 2, "t": 2},
             INIT,
-            id="two sidecars hold it all",
+            id="two sidecars use everything",
         ),
         pytest.param(
             [sidecar(name="s"), sidecar(name="t"), init(name="i")],
             {"t": 3},
             None,
-            id="a sidecar that shares holds none",
+            id="a shared sidecar has no slice",
         ),
     ],
 )
@@ -78,13 +79,13 @@ def test_empty_pool_message_names_the_resource() -> None:
             [sidecar(name="s"), init(name="i"), app(name="a"), app(name="b")],
             {"s": 1, "i": 3, "a": 2},
             "s=1 i=2-4 a=2-3 b=4",
-            id="a sidecar's slice is gone, an init container's comes back",
+            id="only init container slices are reused",
         ),
         pytest.param(
             [init(name="i"), sidecar(name="s"), init(name="j"), app(name="a")],
             {"s": 1, "a": 2},
             "i=1-4 s=1 j=2-4 a=2-3",
-            id="a shared init container runs on what is there then",
+            id="a shared init container gets the current pool",
         ),
         pytest.param(
             [sidecar(name="t"), app(name="a")], {"a": 3}, "t=4 a=1-3", id="a shared sidecar has the final pool"

@@ -98,8 +98,8 @@ def test_container_scope_removes_pod_quota_while_exclusive_slice_exists() -> Non
     ("one", "other", "quotas"),
     [
         pytest.param("", "", [100_000, 100_000], id="equal parts"),
-        pytest.param("cpu=1500m", "", [175_000, 25_000], id="a request first"),
-        pytest.param("", "cpu=500m", [75_000, 125_000], id="of the other one too"),
+        pytest.param("cpu=1500m", "", [175_000, 25_000], id="requests are served first"),
+        pytest.param("", "cpu=500m", [75_000, 125_000], id="both containers have requests"),
     ],
 )
 def test_shared_containers_together_stay_within_pod_limit(one: str, other: str, quotas: list[int]) -> None:
@@ -119,9 +119,9 @@ def test_shared_containers_together_stay_within_pod_limit(one: str, other: str, 
     ("level", "limit", "quota"),
     [
         pytest.param("4", "3", 200_000, id="the pod's limit minus its slices"),
-        pytest.param("4", "1500m", 150_000, id="its own limit where that is less"),
+        pytest.param("4", "1500m", 150_000, id="its own limit if that is lower"),
         pytest.param("4", "", 200_000, id="without a limit of its own"),
-        pytest.param("2", "1", 1_000, id="nothing left is the least the kernel takes"),
+        pytest.param("2", "1", 1_000, id="nothing left gives the minimum quota"),
     ],
 )
 def test_shared_containers_divide_pod_limit_left_by_exclusive_slices(level: str, limit: str, quota: int) -> None:

@@ -25,16 +25,16 @@ def grant(held: str) -> Pin:
 @pytest.mark.parametrize(
     ("timeline", "gap"),
     [
-        pytest.param([(shrink(WEB, "0-3", "0,3"), 10.1), (grant("0"), 10.2)], 0.0, id="none when others left before"),
-        pytest.param([(grant("0"), 10.1), (shrink(WEB, "0-3", "0,3"), 10.5)], 0.4, id="from grant to leaving"),
-        pytest.param([(shrink(WEB, "0-3", "0,3"), 10.25)], 0.25, id="drift mended: from the start of the change"),
+        pytest.param([(shrink(WEB, "0-3", "0,3"), 10.1), (grant("0"), 10.2)], 0.0, id="no gap if others left first"),
         pytest.param(
-            [(shrink(WEB, "0-1", "0"), 10.25), (shrink(JOB, "0-3", "0,3"), 10.5)], 0.5, id="the last one to leave"
+            [(grant("0"), 10.1), (shrink(WEB, "0-3", "0,3"), 10.5)], 0.4, id="from allocation to last removal"
         ),
+        pytest.param([(shrink(WEB, "0-3", "0,3"), 10.25)], 0.25, id="drift repair counts from the start"),
         pytest.param(
-            [(shrink(WEB, "0-3", "0,3"), None), (grant("0"), 10.2)], 0.0, id="none is known where a write failed"
+            [(shrink(WEB, "0-1", "0"), 10.25), (shrink(JOB, "0-3", "0,3"), 10.5)], 0.5, id="the last removal counts"
         ),
-        pytest.param([(shrink(WEB, "0,3", "0"), 10.3)], 0.0, id="leaving a shared CPU is no gap"),
+        pytest.param([(shrink(WEB, "0-3", "0,3"), None), (grant("0"), 10.2)], 0.0, id="failed writes are skipped"),
+        pytest.param([(shrink(WEB, "0,3", "0"), 10.3)], 0.0, id="shared CPUs cause no gap"),
         pytest.param([], 0.0, id="nothing to do"),
     ],
 )
@@ -69,7 +69,7 @@ RIGHT = Observed(MINE, MINE, 1, NO_LIMIT, 512, None, 4096)
         pytest.param(
             Observed(MINE, MINE, 1, 200_000, 512, None, 4096),
             [("quota", "-1", "200000", "kubelet")],
-            id="the quota of the spec came back",
+            id="the spec's quota was restored",
         ),
         pytest.param(
             Observed(MINE, MINE, 1, NO_LIMIT, None, 5, 8192),

@@ -98,7 +98,7 @@ def test_static_pod_uid_without_dashes_is_unchanged() -> None:
 
 @pytest.mark.parametrize("uid", ["", ".", "..", "a/b", "../x", "/etc", "a b", "a\n", "-a", "x" * 129, "é", "a\0b"])
 def test_uid_with_path_traversal_is_rejected(uid: str) -> None:
-    with pytest.raises(CgroupNameError, match="cannot name a cgroup") as caught:
+    with pytest.raises(CgroupNameError, match="is not a valid cgroup name") as caught:
         exec_cgroup(PurePosixPath("pinfold"), uid)
     assert caught.value.hint
     with pytest.raises(CgroupNameError):

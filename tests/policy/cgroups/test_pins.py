@@ -121,8 +121,8 @@ def test_nothing_is_written_when_settings_already_match() -> None:
     ("configured", "writes"),
     [
         pytest.param("-:0,3", ["shrink s_web 0,3"], id="inherited sets are made explicit"),
-        pytest.param("0-7:0,3", ["shrink s_web 0,3"], id="wider than its parent would spread later"),
-        pytest.param("0,3:0-7", ["widen s_web 0,3"], id="configured but not in effect is said again"),
+        pytest.param("0-7:0,3", ["shrink s_web 0,3"], id="a cpuset wider than its parent is narrowed"),
+        pytest.param("0,3:0-7", ["widen s_web 0,3"], id="configured but not effective is rewritten"),
     ],
 )
 def test_cpuset_must_be_both_configured_and_effective(configured: str, writes: list[str]) -> None:

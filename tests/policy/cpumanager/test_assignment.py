@@ -32,8 +32,8 @@ def taken(topology: CPUTopology, available: str, n: int, options: PickOptions) -
 @pytest.mark.parametrize(
     ("topology", "available", "n", "expected"),
     [
-        pytest.param(ONE_SOCKET, "0-7", 0, "", id="nothing asked for"),
-        pytest.param(ONE_SOCKET, "0-7", 8, "0-7", id="all of it"),
+        pytest.param(ONE_SOCKET, "0-7", 0, "", id="zero CPUs requested"),
+        pytest.param(ONE_SOCKET, "0-7", 8, "0-7", id="all free CPUs"),
         pytest.param(ONE_SOCKET, "1-7", 2, "1,5", id="a whole core before loose threads"),
         pytest.param(ONE_SOCKET, "1-7", 1, "4", id="a single CPU from the core that is used most"),
         pytest.param(ONE_SOCKET, "0-5,7", 1, "2", id="from a half-used core, though a free one has a lower id"),
@@ -45,7 +45,7 @@ def taken(topology: CPUTopology, available: str, n: int, options: PickOptions) -
         pytest.param(TWO_NODES, "1-7", 4, "2-3,6-7", id="a whole node before the fuller one"),
         pytest.param(TWO_NODES, "0-2,4-6", 4, "0-1,4-5", id="the free node whole, the partly used one stays"),
         pytest.param(TWO_NODES, "0-7", 6, "0-2,4-6", id="a whole node and a core of the other"),
-        pytest.param(NO_SMT, "1-7", 3, "1-3", id="what is left of the fuller node"),
+        pytest.param(NO_SMT, "1-7", 3, "1-3", id="the remainder of the fuller node"),
         pytest.param(NO_SMT, "1-7", 5, "1,4-7", id="a whole node and the fuller one's lowest"),
         pytest.param(NODES_IN_SOCKETS, "0-7", 4, "0-3", id="sockets first where they hold several nodes"),
         pytest.param(NODES_IN_SOCKETS, "1-7", 2, "2-3", id="a whole node of the fuller socket"),
@@ -53,7 +53,7 @@ def taken(topology: CPUTopology, available: str, n: int, options: PickOptions) -
         pytest.param(NODES_IN_SOCKETS, "0-2,4-5,7", 1, "2", id="equal sockets by id, in them the fuller node"),
         pytest.param(SOCKETS_IN_NODES, "0-7", 4, "0-3", id="nodes first where they hold several sockets"),
         pytest.param(SOCKETS_IN_NODES, "1-7", 2, "2-3", id="then a whole socket of the fuller node"),
-        pytest.param(CACHES_OF_TWO_SIZES, "0-7", 2, "0-1", id="caches play no part unless asked for"),
+        pytest.param(CACHES_OF_TWO_SIZES, "0-7", 2, "0-1", id="caches are ignored without the option"),
     ],
 )
 def test_packed_cpu_selection(topology: CPUTopology, available: str, n: int, expected: str) -> None:
@@ -80,25 +80,25 @@ def test_distributes_cpus_across_cores(topology: CPUTopology, available: str, n:
 @pytest.mark.parametrize(
     ("topology", "available", "n", "expected"),
     [
-        pytest.param(TWO_CACHES, "1-15", 7, "1-3,8-11", id="an odd count: the cache that has exactly so many"),
+        pytest.param(TWO_CACHES, "1-15", 7, "1-3,8-11", id="odd count: the cache with exactly that many"),
         pytest.param(TWO_CACHES, "1-15", 8, "4-7,12-15", id="a whole cache"),
         pytest.param(TWO_CACHES, "1-15", 6, "4-6,12-14", id="even: not from a cache whose first cores are partly used"),
         pytest.param(TWO_CACHES, "1-15", 5, "1-2,8-10", id="odd: a half core counts when it makes the number even out"),
         pytest.param(TWO_CACHES, "0-15", 5, "0-2,8-9", id="odd: the sibling of the last core is left"),
         pytest.param(TWO_CACHES, "0-2,4-5,8-10,12-13", 8, "0-2,4,8-10,12", id="no cache is large enough: whole cores"),
         pytest.param(THREE_CACHES, "1-11", 4, "4-7", id="the whole cache before the fuller one"),
-        pytest.param(THREE_CACHES, "1-11", 7, "1-7", id="a whole cache, the rest from the fullest that has it"),
+        pytest.param(THREE_CACHES, "1-11", 7, "1-7", id="a whole cache, then the fullest that fits"),
         pytest.param(THREE_CACHES, "0-11", 9, "0-8", id="two whole caches, the rest from the third"),
         pytest.param(THREE_CACHES, "1-3,5-7,9-11", 3, "1-3", id="equal caches by id"),
-        pytest.param(THREE_CACHES, "1-3,5-7,9-11", 4, "1-3,5", id="from no cache alone: packed"),
-        pytest.param(CACHES_OF_TWO_SIZES, "0-7", 2, "6-7", id="the smallest cache that has it"),
-        pytest.param(THREE_CACHES, "0-5,8-11", 2, "4-5", id="the fullest of equal caches that has it"),
+        pytest.param(THREE_CACHES, "1-3,5-7,9-11", 4, "1-3,5", id="no single cache fits: packed"),
+        pytest.param(CACHES_OF_TWO_SIZES, "0-7", 2, "6-7", id="the smallest cache that fits"),
+        pytest.param(THREE_CACHES, "0-5,8-11", 2, "4-5", id="the fullest equal cache that fits"),
         pytest.param(
             drawn("0+1 / 2+3 |; 4+5 6+7 / 8+9 10+11"),
             "0-1,4-10",
             3,
             "8-10",
-            id="a cache over two nodes has its turn where its free CPUs are",
+            id="a cache spanning nodes is ordered by its free CPUs",
         ),
         pytest.param(
             CACHES_OF_TWO_SIZES, "0-7", 3, "0-2", id="less than an average cache: no whole one, however small"
@@ -108,8 +108,8 @@ def test_distributes_cpus_across_cores(topology: CPUTopology, available: str, n:
         ),
         pytest.param(SMT4, "1-15", 8, "8-15", id="SMT 4: a whole cache"),
         pytest.param(SMT4, "0-15", 7, "0-6", id="SMT 4: one CPU of a core can be left"),
-        pytest.param(SMT4, "0-15", 5, "0-4", id="SMT 4: three cannot, cores and threads as without caches"),
-        pytest.param(NODES_IN_SOCKETS, "1-7", 2, "2-3", id="no caches reported: the socket is one"),
+        pytest.param(SMT4, "0-15", 5, "0-4", id="SMT 4: three threads cannot be dropped"),
+        pytest.param(NODES_IN_SOCKETS, "1-7", 2, "2-3", id="no caches reported: the socket is used"),
     ],
 )
 def test_uncore_alignment(topology: CPUTopology, available: str, n: int, expected: str) -> None:

@@ -31,15 +31,15 @@ def taken(topology: CPUTopology, available: str, n: int, options: PickOptions, m
 @pytest.mark.parametrize(
     ("available", "n", "expected"),
     [
-        pytest.param("0-15", 0, "", id="nothing asked for"),
-        pytest.param("0-15", 4, "0-3", id="one node when it holds them"),
+        pytest.param("0-15", 0, "", id="zero CPUs requested"),
+        pytest.param("0-15", 4, "0-3", id="one node if it has enough"),
         pytest.param("0-15", 6, "0-2,4-6", id="two nodes, evenly"),
         pytest.param("0-15", 7, "0-6", id="one left over goes to the first"),
-        pytest.param("1-15", 4, "4-7", id="a full node: the balance over all nodes is best so"),
-        pytest.param("1-15", 7, "4-10", id="left over goes where more is free"),
-        pytest.param("0-1,4-5,8-9,12-13", 4, "0-1,4-5", id="more nodes than the machine's size asks for"),
-        pytest.param("0-2,4,8-10,12", 6, "0-2,8-10", id="nodes that cannot give an even share are passed over"),
-        pytest.param("0-4,8,12", 6, "0-2,4,8,12", id="left over twice to the only node that has it"),
+        pytest.param("1-15", 4, "4-7", id="a whole node gives the best balance"),
+        pytest.param("1-15", 7, "4-10", id="the remainder goes to the freer node"),
+        pytest.param("0-1,4-5,8-9,12-13", 4, "0-1,4-5", id="more nodes than the minimum"),
+        pytest.param("0-2,4,8-10,12", 6, "0-2,8-10", id="nodes without an even share are skipped"),
+        pytest.param("0-4,8,12", 6, "0-2,4,8,12", id="the whole remainder from one node"),
         pytest.param("0-4", 5, "0-4", id="no number of nodes can share evenly: packed"),
     ],
 )
@@ -52,7 +52,7 @@ def test_distributes_cpus_across_numa_nodes(available: str, n: int, expected: st
     [
         pytest.param(THREE_SMT, "0-17", 8, "0-1,3-4,9-10,12-13", id="whole cores, evenly"),
         pytest.param(THREE_SMT, "0-17", 10, "0-4,9-13", id="a core left over"),
-        pytest.param(THREE_SMT, "0-17", 7, "0-3,9-11", id="no multiple of a core: packed, as if not asked for"),
+        pytest.param(THREE_SMT, "0-17", 7, "0-3,9-11", id="not a multiple of a core: packed"),
         pytest.param(
             THREE_SMT, "1-2,4-5,7-17", 10, "1-2,4-5,7,10-11,13-14,16", id="half reserved cores count for nothing"
         ),
@@ -65,7 +65,7 @@ def test_distributes_whole_cores_across_numa_nodes(
 
 
 def test_single_threads_on_two_nodes_do_not_count_as_whole_core() -> None:
-    """Four nodes of two free cores and a loose thread each: two such nodes have six CPUs but only four in whole cores."""
+    """Each of four nodes has a single free thread besides its whole cores, and such threads never add up to a core."""
     picked = take_cpus(FOUR_SMT, CPUSet(FOUR_SMT.all.mask & ~CPUSet.parse("0,3,6,9").mask), 14, CORES)
     assert len(picked) == 14
     cores = [core for core in FOUR_SMT.core_masks.values() if core & picked.mask]
@@ -85,8 +85,8 @@ def test_distribution_spreads_across_cores_within_each_node() -> None:
         pytest.param((6,) * 8, 6, 32, 1, (6, 6, 5, 5, 5, 5, 0, 0), id="six of them: two left over"),
         pytest.param((6,) * 8, 7, 40, 1, (6, 6, 6, 6, 6, 5, 5, 0), id="seven of them: five left over"),
         pytest.param((4, 5, 10), 3, 8, 1, (2, 2, 4), id="two left over go to the one with most"),
-        pytest.param((4, 5, 6), 3, 8, 1, (2, 3, 3), id="or to two"),
-        pytest.param((3, 3, 3), 2, 4, 1, (2, 2, 0), id="the first of equals"),
+        pytest.param((4, 5, 6), 3, 8, 1, (2, 3, 3), id="remainder of two from two nodes"),
+        pytest.param((3, 3, 3), 2, 4, 1, (2, 2, 0), id="a tie goes to the first node"),
         pytest.param((2, 2, 3), 3, 3, 2, (1, 1, 1), id="groups of two, one CPU stays"),
         pytest.param((2, 2, 3), 3, 4, 2, None, id="three CPUs are one group of two"),
         pytest.param((1, 4, 4), 3, 6, 1, None, id="a node that lacks the even share"),
@@ -109,9 +109,9 @@ def test_distribution_spreads_across_cores_within_each_node() -> None:
         pytest.param(
             (0, 11, 3, 6, 5, 9, 6), 7, 5, 4, (0, 2, 0, 1, 0, 1, 1), id="no even share: two to the one with most"
         ),
-        pytest.param((6, 9, 6, 9, 6, 6, 9), 4, 15, 2, (3, 4, 0, 4, 0, 0, 4), id="the first of equals that are apart"),
+        pytest.param((6, 9, 6, 9, 6, 6, 9), 4, 15, 2, (3, 4, 0, 4, 0, 0, 4), id="a tie between non-adjacent nodes"),
         pytest.param((2, 1), 1, 1, 1, (1, 0), id="one node of two"),
-        pytest.param((1, 1, 2), 2, 3, 1, (1, 0, 2), id="the one that can give more is last"),
+        pytest.param((1, 1, 2), 2, 3, 1, (1, 0, 2), id="the node with spare CPUs is last"),
     ],
 )
 def test_best_split_balances_free_cpus(
@@ -188,8 +188,8 @@ def test_search_work_does_not_grow_with_number_of_free_nodes(nodes: int, size: i
         pytest.param("0-15", 4, 2, "0-1,4-5", id="two nodes though one would do"),
         pytest.param("0-15", 4, 4, "0,4,8,12", id="all four"),
         pytest.param("0-15", 2, 4, "0,4", id="no more nodes than CPUs"),
-        pytest.param("0-15", 10, 2, "0-6,8-10", id="a floor below what is needed changes nothing"),
-        pytest.param("0,4-15", 12, 4, "4-15", id="not all can share evenly: as many as can"),
+        pytest.param("0-15", 10, 2, "0-6,8-10", id="a low minimum changes nothing"),
+        pytest.param("0,4-15", 12, 4, "4-15", id="as many nodes as can share evenly"),
         pytest.param("0-7", 4, 4, "0-1,4-5", id="nodes without free CPUs do not count"),
     ],
 )
@@ -201,8 +201,9 @@ UNEVEN_NODES = drawn("0 1 2 3 4 5 |; 6 7")
 
 
 def test_initial_node_count_is_based_on_average_node_size() -> None:
-    """Six CPUs are more than the four that an average node has, so the one node that holds them all is not tried alone: two
-    nodes cannot give three each, and the CPUs are packed, the smaller node first.
+    """Six CPUs exceed an average node's four, so the search starts with two nodes, although one node has six free.
+
+    Two nodes cannot provide three each, so the CPUs are packed, starting with the smaller node.
     """
     assert taken(UNEVEN_NODES, "0-7", 4, SINGLE) == "0-3"
     assert taken(UNEVEN_NODES, "0-7", 6, SINGLE) == "0-3,6-7"

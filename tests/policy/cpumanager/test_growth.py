@@ -39,40 +39,38 @@ def manager(topology: CPUTopology, options: StaticOptions, reserved: str = "0") 
         pytest.param(TWO_NODES, PLAIN, "3-7", "1-2", 3, None, "1-5", id="beyond its node once that is full"),
         pytest.param(TWO_NODES, PLAIN, "3-7", "1-2", 1, 0b10, "1-2,4", id="the hint's node first"),
         pytest.param(TWO_NODES, PLAIN, "3-7", "1-2", 5, 0b10, "1-7", id="then everywhere"),
-        pytest.param(TWO_NODES, PLAIN, "1-7", "1-2", 1, None, "1-3", id="what it holds is not free, whatever is said"),
+        pytest.param(TWO_NODES, PLAIN, "1-7", "1-2", 1, None, "1-3", id="current CPUs are never counted as free"),
         pytest.param(
             FOUR_NODES, PLAIN, "4-15", "1-3", 2, None, "1-5", id="the other node of its socket, then other sockets"
         ),
-        pytest.param(FOUR_NODES, PLAIN, "7-15", "1-3", 2, None, "1-3,7-8", id="there as far as it goes"),
-        pytest.param(FOUR_NODES, PLAIN, "2-3,8-15", "1,4-7", 4, None, "1-9", id="as admission would, where that fits"),
-        pytest.param(SMT, PLAIN, "2-3,9-11", "1", 1, None, "1,9", id="the half of its own core first"),
+        pytest.param(FOUR_NODES, PLAIN, "7-15", "1-3", 2, None, "1-3,7-8", id="the same socket until it is full"),
+        pytest.param(FOUR_NODES, PLAIN, "2-3,8-15", "1,4-7", 4, None, "1-9", id="the admission choice if it fits"),
+        pytest.param(SMT, PLAIN, "2-3,9-11", "1", 1, None, "1,9", id="the SMT sibling first"),
         pytest.param(SMT, PLAIN, "2-3,10-11", "1", 1, None, "1-2", id="else another core of its node"),
-        pytest.param(SMT, OVER_CORES, "2-3,9-11", "1", 1, None, "1-2", id="spread over cores: a core of its own"),
+        pytest.param(SMT, OVER_CORES, "2-3,9-11", "1", 1, None, "1-2", id="across cores: a separate core"),
         pytest.param(SMT, OVER_CORES, "9,4,12", "1", 1, None, "1,9", id="unless admission would have used its own"),
         pytest.param(SMT, OVER_CORES, "9", "1", 1, None, "1,9", id="its own core only if there is no other"),
         pytest.param(SMT, WHOLE, "2,3,10-11", "1,9", 2, None, "1-2,9-10", id="whole cores"),
-        pytest.param(SMT, WHOLE, "2,4-7,12-15", "1,9", 2, None, "1,4,9,12", id="not what is left of one"),
-        pytest.param(
-            CACHES, UNCORE, "3,5-7,8-11", "1-2,4", 2, None, "1-2,4-6", id="the caches it lies in, one that has it all"
-        ),
-        pytest.param(CACHES, UNCORE, "8-11", "1-2", 2, None, "1-2,8-9", id="then other ones"),
+        pytest.param(SMT, WHOLE, "2,4-7,12-15", "1,9", 2, None, "1,4,9,12", id="partly used cores are skipped"),
+        pytest.param(CACHES, UNCORE, "3,5-7,8-11", "1-2,4", 2, None, "1-2,4-6", id="a current cache with enough CPUs"),
+        pytest.param(CACHES, UNCORE, "8-11", "1-2", 2, None, "1-2,8-9", id="then other caches"),
         pytest.param(
             TWO_NODES, OVER_NUMA, "2-3,6-7", "1,5", 2, 0b11, "1-2,5-6", id="spread over nodes: evenly on both"
         ),
         pytest.param(
             TWO_NODES, OVER_NUMA, "1-2,5-6", "3,7", 2, None, "1,3,5,7", id="as many per node as admission would"
         ),
-        pytest.param(TWO_NODES, OVER_NUMA, "2-3,5-7", "1,4", 3, None, "1-2,4-6", id="an odd one where more is free"),
+        pytest.param(TWO_NODES, OVER_NUMA, "2-3,5-7", "1,4", 3, None, "1-2,4-6", id="the odd CPU from the freer node"),
         pytest.param(
             TWO_NODES, OVER_NUMA, "2,4,6", "1,3", 2, None, "1,3-4,6", id="all on one node where the other has its share"
         ),
         pytest.param(
-            TWO_NODES, OVER_CORES, "1,5", "3,7", 1, 0b10, "3,5,7", id="the hint's node before the other it is on"
+            TWO_NODES, OVER_CORES, "1,5", "3,7", 1, 0b10, "3,5,7", id="the hint's node before other current ones"
         ),
-        pytest.param(TWO_NODES, PLAIN, "2-3,5", "6", 2, 0b11, "2,5-6", id="its own node although another has them all"),
-        pytest.param(TWO_NODES, PLAIN, "2,6", "1,3-4", 1, None, "1-4", id="the lowest where it is on every node"),
+        pytest.param(TWO_NODES, PLAIN, "2-3,5", "6", 2, 0b11, "2,5-6", id="the current node before a freer one"),
+        pytest.param(TWO_NODES, PLAIN, "2,6", "1,3-4", 1, None, "1-4", id="lowest CPUs if on every node"),
         pytest.param(
-            CACHES, UNCORE, "2,5-6", "1,10-11", 2, None, "1-2,5,10-11", id="a cache it lies in before an emptier"
+            CACHES, UNCORE, "2,5-6", "1,10-11", 2, None, "1-2,5,10-11", id="a current cache before an emptier one"
         ),
     ],
 )
@@ -109,15 +107,15 @@ def test_full_pcpus_only_rejects_growth_by_partial_core() -> None:
 @pytest.mark.parametrize(
     ("options", "held", "first", "total", "expected"),
     [
-        pytest.param(PLAIN, "1-3,9", "1", 4, "1-3,9", id="to what it holds"),
+        pytest.param(PLAIN, "1-3,9", "1", 4, "1-3,9", id="to the current size"),
         pytest.param(PLAIN, "1-3,9", "1", 9, "1-3,9", id="never larger"),
-        pytest.param(PLAIN, "1-3,9", "1", 2, "1,9", id="back to the first set's own core"),
+        pytest.param(PLAIN, "1-3,9", "1", 2, "1,9", id="back to the initial core"),
         pytest.param(PLAIN, "1-3,9", "1", 3, "1-2,9", id="then to its node"),
-        pytest.param(PLAIN, "1-2,4,9", "1-2", 2, "1-2", id="to the first set"),
-        pytest.param(PLAIN, "1-2,4,9", "1-2", 1, "1-2", id="never below it"),
-        pytest.param(PLAIN, "1,4,9", "1-2", 2, "1,9", id="a CPU of the first set that has gone does not count"),
+        pytest.param(PLAIN, "1-2,4,9", "1-2", 2, "1-2", id="to the initial allocation"),
+        pytest.param(PLAIN, "1-2,4,9", "1-2", 1, "1-2", id="never below the initial allocation"),
+        pytest.param(PLAIN, "1,4,9", "1-2", 2, "1,9", id="an offline initial CPU is ignored"),
         pytest.param(WHOLE, "1-2,4,9-10,12", "1,9", 4, "1-2,9-10", id="by whole cores"),
-        pytest.param(PLAIN, "1,4,6", "4", 2, "4,6", id="what lies elsewhere goes first"),
+        pytest.param(PLAIN, "1,4,6", "4", 2, "4,6", id="remote CPUs are released first"),
     ],
 )
 def test_shrunk_cpuset_equals_initial_allocation_grown_to_that_size(

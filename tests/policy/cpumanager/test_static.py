@@ -66,8 +66,8 @@ def test_policy_options_map_to_selection_options(
 @pytest.mark.parametrize(
     ("options", "explicit", "count", "reserved", "physical"),
     [
-        pytest.param(PLAIN, "0", 1, "0", "0,4", id="given: with its sibling"),
-        pytest.param(PLAIN, "3,6", 2, "3,6", "2-3,6-7", id="given: of two cores"),
+        pytest.param(PLAIN, "0", 1, "0", "0,4", id="explicit: with its sibling"),
+        pytest.param(PLAIN, "3,6", 2, "3,6", "2-3,6-7", id="explicit: from two cores"),
         pytest.param(PLAIN, "", 2, "0,4", "0,4", id="picked: a core"),
         pytest.param(PLAIN, "", 3, "0-1,4", "0-1,4-5", id="picked: a core and a half"),
         pytest.param(PLAIN, "", 0, "", "", id="none"),
@@ -141,11 +141,11 @@ def test_peak_cpu_count_of_pod(counts: list[tuple[ContainerKind, int]], most: in
 @pytest.mark.parametrize(
     ("options", "shared", "cpus", "why"),
     [
-        pytest.param(WHOLE, "0-7", 0, None, id="nothing asked for"),
+        pytest.param(WHOLE, "0-7", 0, None, id="zero CPUs requested"),
         pytest.param(WHOLE, "0-7", 2, None, id="a core"),
         pytest.param(WHOLE, "0-7", 6, None, id="all but the reserved core"),
         pytest.param(PLAIN, "0-7", 3, None, id="parts of cores are fine without full-pcpus-only"),
-        pytest.param(PLAIN, "0-7", 9, None, id="and the number is for the pick to judge"),
+        pytest.param(PLAIN, "0-7", 9, None, id="availability is checked later"),
         pytest.param(WHOLE, "0-7", 1, "requested 1 cpus not multiple cpus per core = 2", id="one CPU of two"),
         pytest.param(WHOLE, "0-7", 3, "requested 3 cpus not multiple cpus per core = 2", id="half a core"),
         pytest.param(
@@ -153,10 +153,10 @@ def test_peak_cpu_count_of_pod(counts: list[tuple[ContainerKind, int]], most: in
             "0-7",
             8,
             "not enough free physical CPUs: available physical CPUs = 6, requested CPUs = 8,",
-            id="the reserved one",
+            id="the reserved core",
         ),
         pytest.param(
-            WHOLE, "1,5", 4, "not enough free physical CPUs: available physical CPUs = 2", id="not so many free"
+            WHOLE, "1,5", 4, "not enough free physical CPUs: available physical CPUs = 2", id="too few free cores"
         ),
     ],
 )
@@ -189,13 +189,13 @@ def test_full_pcpus_only_restricts_usable_cpus_and_allowed_counts(
     ("shared", "cpus", "affinity", "reusable", "expected"),
     [
         pytest.param("0-7", 2, None, "", "1,5", id="anywhere: the fuller node"),
-        pytest.param("0-7", 2, 0b10, "", "2,6", id="where the hint says"),
-        pytest.param("0-7", 3, 0b01, "", "1,4-5", id="a reserved CPU is not given, its sibling is"),
+        pytest.param("0-7", 2, 0b10, "", "2,6", id="on the hint's node"),
+        pytest.param("0-7", 3, 0b01, "", "1,4-5", id="the sibling of a reserved CPU is usable"),
         pytest.param("0-7", 4, 0b01, "", "1-2,4-5", id="what the hint lacks comes from elsewhere"),
         pytest.param("1-7", 7, 0b11, "", "1-7", id="all"),
         pytest.param("2-4,6-7", 2, 0b01, "1", "1,4", id="reusable ones count as free"),
-        pytest.param("4-7", 3, 0b01, "1", "1,4-5", id="and are taken like the others"),
-        pytest.param("0-7", 1, 0b100, "", "4", id="a node that the machine does not have holds none"),
+        pytest.param("4-7", 3, 0b01, "1", "1,4-5", id="reusable CPUs get no preference"),
+        pytest.param("0-7", 1, 0b100, "", "4", id="a nonexistent node has no CPUs"),
     ],
 )
 def test_cpus_come_from_the_hint_first(

@@ -40,21 +40,21 @@ def test_numa_nodes_and_bytes_are_derived_from_blocks() -> None:
 @pytest.mark.parametrize(
     ("machine", "gib", "held", "floor", "affinity", "nodes"),
     [
-        pytest.param(FOUR, 2, 0b11, 0b01, None, 0b01, id="a shrink returns to the nodes of the first admission"),
-        pytest.param(FOUR, 6, 0b11, 0b01, None, 0b11, id="and stays where these lack room"),
-        pytest.param(FOUR, 2, 0b11, 0, None, 0b11, id="and stays where no first admission is known"),
-        pytest.param(NEIGHBOUR, 2, 0b1100, 0b11, None, 0b1100, id="and stays where the first nodes serve another now"),
-        pytest.param(GROUP, 2, 0b1100, 0b1, None, 0b1100, id="and stays where the first node is in a group now"),
-        pytest.param(FOUR, 4, 0b01, 0b01, Hint(0b11, False), 0b01, id="a growth stays on the nodes held while it can"),
+        pytest.param(FOUR, 2, 0b11, 0b01, None, 0b01, id="a shrink returns to the initial nodes"),
+        pytest.param(FOUR, 6, 0b11, 0b01, None, 0b11, id="a shrink stays if the initial nodes are full"),
+        pytest.param(FOUR, 2, 0b11, 0, None, 0b11, id="a shrink stays if the initial nodes are unknown"),
+        pytest.param(NEIGHBOUR, 2, 0b1100, 0b11, None, 0b1100, id="a shrink stays if the initial nodes are in use"),
+        pytest.param(GROUP, 2, 0b1100, 0b1, None, 0b1100, id="a shrink stays if the initial node is grouped"),
+        pytest.param(FOUR, 4, 0b01, 0b01, Hint(0b11, False), 0b01, id="growth stays on the current nodes if it fits"),
         pytest.param(FOUR, 6, 0b01, 0b01, Hint(0b1001, False), 0b1001, id="then the hint's nodes are added"),
-        pytest.param(FOUR, 6, 0b01, 0b01, Hint(0b1000, False), 0b1001, id="and never those held left out"),
-        pytest.param(FOUR, 6, 0b01, 0b01, UNALIGNED, 0b11, id="without a hint as few more as will do"),
-        pytest.param(FOUR, 10, 0b100, 0b100, UNALIGNED, 0b110, id="and these need not be the first of the machine"),
-        pytest.param(NEIGHBOUR, 6, 0b01, 0b01, UNALIGNED, 0b101, id="round a node that serves another alone"),
+        pytest.param(FOUR, 6, 0b01, 0b01, Hint(0b1000, False), 0b1001, id="current nodes are never dropped"),
+        pytest.param(FOUR, 6, 0b01, 0b01, UNALIGNED, 0b11, id="without a hint the fewest nodes are added"),
+        pytest.param(FOUR, 10, 0b100, 0b100, UNALIGNED, 0b110, id="added nodes need not be the lowest"),
+        pytest.param(NEIGHBOUR, 6, 0b01, 0b01, UNALIGNED, 0b101, id="a node with single-node blocks is skipped"),
         pytest.param(FOUR, 20, 0b01, 0b01, Hint(0b11, False), 0b1011, id="a hint that is too small is extended"),
-        pytest.param(NEIGHBOUR, 6, 0b1, 0b1, Hint(0b11, False), None, id="a hint that breaks a group is no way"),
-        pytest.param(FOUR, 6, 0b110001, 0b1, UNALIGNED, 0b11, id="nodes that are gone are left"),
-        pytest.param(FOUR, 2, 0b10000, 0b10000, None, 0b1, id="also when there is nothing else"),
+        pytest.param(NEIGHBOUR, 6, 0b1, 0b1, Hint(0b11, False), None, id="a hint that breaks a group is ignored"),
+        pytest.param(FOUR, 6, 0b110001, 0b1, UNALIGNED, 0b11, id="removed nodes are dropped"),
+        pytest.param(FOUR, 2, 0b10000, 0b10000, None, 0b1, id="all current nodes were removed"),
         pytest.param(FOUR, 25, 0b01, 0b01, UNALIGNED, None, id="more than the machine has"),
     ],
 )  # fmt: skip
@@ -130,17 +130,19 @@ def test_hints_for_increased_memory_request() -> None:
     assert family is not None
     assert hints == dict.fromkeys(request, containing(family, 0b100))
     assert growth_hints(NEIGHBOUR, {"memory": 30 * GIB}, 0b100) == {"memory": ()}
-    assert growth_hints(NEIGHBOUR, {"memory": 6 * GIB}, 0b10) == {"memory": ()}  # others hold that node, alone
+    assert growth_hints(NEIGHBOUR, {"memory": 6 * GIB}, 0b10) == {
+        "memory": ()
+    }  # other pods have single-node blocks there
 
 
 @pytest.mark.parametrize(
     ("gib", "held", "hints"),
     [
-        pytest.param(6, 0b10, {"memory": (Hint(0b10, True),)}, id="one node, and one could do"),
-        pytest.param(6, 0b101, {"memory": (Hint(0b101, False),)}, id="two nodes, and one could do"),
-        pytest.param(12, 0b101, {"memory": (Hint(0b101, True),)}, id="two nodes, and one could not do"),
-        pytest.param(30, 0b1, {"memory": (Hint(0b1, True),)}, id="more than there is now: where it is is best"),
-        pytest.param(6, 0, None, id="nothing is held"),
+        pytest.param(6, 0b10, {"memory": (Hint(0b10, True),)}, id="one node, and one is enough"),
+        pytest.param(6, 0b101, {"memory": (Hint(0b101, False),)}, id="two nodes, but one is enough"),
+        pytest.param(12, 0b101, {"memory": (Hint(0b101, True),)}, id="two nodes, and both are needed"),
+        pytest.param(30, 0b1, {"memory": (Hint(0b1, True),)}, id="no longer fits: current nodes are preferred"),
+        pytest.param(6, 0, None, id="no current allocation"),
     ],
 )
 def test_unchanged_memory_hints_its_current_nodes(gib: int, held: int, hints: object) -> None:

@@ -52,7 +52,7 @@ def free(*mib: int) -> dict[int, dict[str, int]]:
             ["hugepages-2Mi: requested=536870912, really free=0 on NUMA nodes 0"],
             id="a size the kernel does not count has none free",
         ),
-        pytest.param({1: {}}, [], id="a node of which nothing is known misses nothing"),
+        pytest.param({1: {}}, [], id="an unreported node is not checked"),
     ],
 )
 def test_free_hugepages_are_checked_on_numa_nodes_of_pod(there: dict[int, dict[str, int]], expected: list[str]) -> None:

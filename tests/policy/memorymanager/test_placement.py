@@ -36,18 +36,18 @@ def placed(state: dict[int, NUMANodeState], gib: int, hint: Hint, reusable_gib: 
 @pytest.mark.parametrize(
     ("held", "gib", "hint", "nodes"),
     [
-        pytest.param({}, 2, Hint(0b100, True), [2], id="where the hint says"),
-        pytest.param({}, 2, ANY, [0], id="no hint: its own best"),
-        pytest.param({}, 4, ANY, [1], id="the first node that has it"),
-        pytest.param({}, 2, Hint(None, True), [0], id="any node, preferred: its own best is too"),
-        pytest.param({"n0": 2, "n1": 2, "n2": 2, "n3": 2}, 2, Hint(None, True), [1], id="any node that still has it"),
-        pytest.param({"n01": 2, "n23": 2}, 3, ANY, [0, 1], id="its own best, although more than would be needed"),
+        pytest.param({}, 2, Hint(0b100, True), [2], id="on the hint's node"),
+        pytest.param({}, 2, ANY, [0], id="no hint: the manager's best"),
+        pytest.param({}, 4, ANY, [1], id="the first node that fits"),
+        pytest.param({}, 2, Hint(None, True), [0], id="any node, preferred: the best is preferred"),
+        pytest.param({"n0": 2, "n1": 2, "n2": 2, "n3": 2}, 2, Hint(None, True), [1], id="any node that still fits"),
+        pytest.param({"n01": 2, "n23": 2}, 3, ANY, [0, 1], id="the manager's best, although not minimal"),
         pytest.param({}, 6, ANY, [0, 1], id="the fewest nodes"),
         pytest.param({}, 6, Hint(0b10, False), [0, 1], id="a hint without room is extended"),
-        pytest.param({}, 6, Hint(0b10, True), [0, 1], id="a preferred one is, to one that is preferred too"),
-        pytest.param({}, 4, Hint(0b1, False), [0, 1], id="one that is not may become one that is not"),
-        pytest.param({}, 9, Hint(0b1000, False), [0, 1, 3], id="extended by the lowest nodes that do"),
-        pytest.param({"n01": 2}, 1, Hint(0b11, False), [0, 1], id="a group takes more"),
+        pytest.param({}, 6, Hint(0b10, True), [0, 1], id="preferred is extended to preferred"),
+        pytest.param({}, 4, Hint(0b1, False), [0, 1], id="non-preferred is extended to non-preferred"),
+        pytest.param({}, 9, Hint(0b1000, False), [0, 1, 3], id="extended by the lowest nodes that fit"),
+        pytest.param({"n01": 2}, 1, Hint(0b11, False), [0, 1], id="an existing group is reused"),
     ],
 )
 def test_memory_is_allocated_on_nodes_with_enough_free(
@@ -109,7 +109,7 @@ def test_rejection_shows_free_memory_per_numa_node() -> None:
 
 
 def test_unknown_hugepage_size_is_rejected_by_name() -> None:
-    """The kubelet 1.36 crashes on it."""
+    """Kubelet 1.36 crashes on such a request."""
     with pytest.raises(AllocationError) as caught:
         check_page_sizes(machine(), {"memory": 1, "hugepages-1Gi": GIB})
     assert "no NUMA node has hugepages-1Gi" in str(caught.value)

@@ -58,13 +58,13 @@ def shown(state: Mapping[int, NUMANodeState], resource: str = "memory") -> str:
             {0: {"memory": GIB}, 1: {"memory": GIB}},
             {"memory": 3 * GIB},
             'the total amount "2Gi" of type "memory" is not equal to the value "3Gi" determined by Node Allocatable feature',
-            id="a sum that is not the node's",
+            id="the sum differs from the node's",
         ),
         pytest.param(
             RESERVED,
             {"memory": GIB, "hugepages-2Mi": 2**21},
             'the total amount "0" of type "hugepages-2Mi" is not equal to the value "2Mi" determined by Node Allocatable feature',
-            id="hugepages that no node keeps",
+            id="hugepages missing from reservedMemory",
         ),
         pytest.param(
             {0: {"memory": GIB, "hugepages-2Mi": 2**21}},
@@ -165,12 +165,16 @@ def test_memory_request_includes_only_memory_and_hugepages() -> None:
     ("containers", "gib"),
     [
         pytest.param([guaranteed("1", "2Gi"), guaranteed("1", "3Gi")], 5, id="apps add up"),
-        pytest.param([init("memory=4Gi"), init("memory=6Gi"), app("memory=1Gi")], 6, id="init one after the other"),
+        pytest.param(
+            [init("memory=4Gi"), init("memory=6Gi"), app("memory=1Gi")], 6, id="init containers run in sequence"
+        ),
         pytest.param([init("memory=6Gi"), init("memory=4Gi"), app("memory=1Gi")], 6, id="the largest in any order"),
-        pytest.param([sidecar("memory=2Gi"), init("memory=6Gi"), app("memory=1Gi")], 8, id="beside the sidecar before"),
-        pytest.param([init("memory=6Gi"), sidecar("memory=2Gi"), app("memory=3Gi")], 6, id="not beside a later one"),
+        pytest.param([sidecar("memory=2Gi"), init("memory=6Gi"), app("memory=1Gi")], 8, id="with an earlier sidecar"),
+        pytest.param([init("memory=6Gi"), sidecar("memory=2Gi"), app("memory=3Gi")], 6, id="without a later sidecar"),
         pytest.param([sidecar("memory=2Gi"), app("memory=3Gi")], 5, id="sidecars run with the apps"),
-        pytest.param([sidecar("memory=2Gi"), sidecar("memory=3Gi", name="b"), app()], 5, id="and with each other"),
+        pytest.param(
+            [sidecar("memory=2Gi"), sidecar("memory=3Gi", name="b"), app()], 5, id="sidecars run with each other"
+        ),
     ],
 )
 def test_peak_memory_request_of_pod(containers: list[object], gib: int) -> None:
@@ -222,12 +226,12 @@ def test_init_blocks_shrink_by_amount_reused() -> None:
     ("held", "taken", "left"),
     [
         pytest.param({"i1": 3, "i2": 4}, 5, {"i1": 0, "i2": 2}, id="one after the other"),
-        pytest.param({"i1": 3, "i2": 4}, 3, {"i1": 0, "i2": 4}, id="no further than what is taken"),
+        pytest.param({"i1": 3, "i2": 4}, 3, {"i1": 0, "i2": 4}, id="only by the reused amount"),
         pytest.param({"i1": 4, "i2": 4}, 5, {"i1": 0, "i2": 3}, id="to the last byte"),
         pytest.param({"i1": 3, "i2": 4}, 9, {"i1": 0, "i2": 0}, id="down to nothing"),
         pytest.param({"i1": 3, "i2": 4}, 2, {"i1": 1, "i2": 4}, id="a part"),
         pytest.param({"i1": 3, "s": 4}, 5, {"i1": 0, "s": 4}, id="a sidecar keeps its own"),
-        pytest.param({"i2": 4}, 3, {"i2": 1}, id="one that holds nothing is passed over"),
+        pytest.param({"i2": 4}, 3, {"i2": 1}, id="one without memory is skipped"),
         pytest.param({"i1": 3, "late": 4}, 5, {"i1": 0, "late": 4}, id="one that comes later is not touched"),
     ],
 )

@@ -50,16 +50,18 @@ def test_removed_numa_node_does_not_affect_other_splits() -> None:
             id="in the order of the nodes",
         ),
         pytest.param(
-            {0: {"memory": 3}}, (block(5, 1),), {0: {"memory": 3}}, {0: {"memory": 0}}, id="no more than there is"
+            {0: {"memory": 3}}, (block(5, 1),), {0: {"memory": 3}}, {0: {"memory": 0}}, id="capped at the pod's amount"
         ),
         pytest.param(
             {0: {"memory": 3}},
             (block(5, 0b10),),
             {},
             {0: {"memory": 3}},
-            id="nothing where the pod-level allocation is not",
+            id="nothing outside the pod's nodes",
         ),
-        pytest.param({0: {"memory": 3}}, (block(5, 1, "huge"),), {}, {0: {"memory": 3}}, id="nothing of another kind"),
+        pytest.param(
+            {0: {"memory": 3}}, (block(5, 1, "huge"),), {}, {0: {"memory": 3}}, id="nothing of another resource"
+        ),
         pytest.param(
             {0: {"memory": 9}}, (block(2, 1), block(3, 1)), {0: {"memory": 5}}, {0: {"memory": 4}}, id="blocks add up"
         ),

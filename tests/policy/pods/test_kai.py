@@ -11,14 +11,14 @@ from agent.policy.pods.kai import gpu_request
     ("annotations", "resources", "node_memory", "gpus"),
     [
         pytest.param({}, {"nvidia.com/gpu": "2", "cpu": "4"}, None, 2, id="whole devices"),
-        pytest.param({}, {"amd.com/gpu": "1"}, None, 1, id="of any vendor"),
+        pytest.param({}, {"amd.com/gpu": "1"}, None, 1, id="GPUs of any vendor"),
         pytest.param({"gpu-fraction": "0.5"}, {}, None, 0.5, id="a fraction"),
         pytest.param(
             {"gpu-fraction": "0.333", "gpu-fraction-num-devices": "3"}, {}, None, 0.99, id="fractions are hundredths"
         ),
         pytest.param({"gpu-memory": "5120"}, {}, 40960, 0.13, id="memory is rounded up to a hundredth of a device"),
         pytest.param({"gpu-memory": "2000", "gpu-fraction-num-devices": "2"}, {}, 8000, 0.5, id="on several devices"),
-        pytest.param({"gpu-memory": "2000"}, {}, None, 0, id="memory without a node counts nothing yet"),
+        pytest.param({"gpu-memory": "2000"}, {}, None, 0, id="memory counts as zero without a node"),
         pytest.param(
             {"gpu-fraction": "0.5", "gpu-memory": "9"}, {"nvidia.com/gpu": "4"}, 10, 0.5, id="the fraction wins"
         ),

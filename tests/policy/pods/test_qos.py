@@ -18,12 +18,14 @@ BOTH = "cpu=1 memory=1Gi"
     ("containers", "expected"),
     [
         pytest.param([app()], "BestEffort", id="nothing asked"),
-        pytest.param([app("cpu=0", "memory=0")], "BestEffort", id="zero is nothing"),
+        pytest.param([app("cpu=0", "memory=0")], "BestEffort", id="zero counts as unset"),
         pytest.param(
             [app("ephemeral-storage=1Gi", "example.com/device=1")], "BestEffort", id="only cpu and memory count"
         ),
         pytest.param([app(BOTH, BOTH)], "Guaranteed", id="requests equal limits"),
-        pytest.param([app("cpu=1000m memory=1Gi", "cpu=1.0 memory=1024Mi")], "Guaranteed", id="the number counts"),
+        pytest.param(
+            [app("cpu=1000m memory=1Gi", "cpu=1.0 memory=1024Mi")], "Guaranteed", id="amounts are compared by value"
+        ),
         pytest.param([app("", BOTH)], "Burstable", id="limits alone, before defaulting"),
         pytest.param([app("cpu=1", "cpu=1")], "Burstable", id="memory is missing"),
         pytest.param([app("cpu=1 memory=1Gi", "cpu=2 memory=1Gi")], "Burstable", id="a request below its limit"),
@@ -36,7 +38,9 @@ BOTH = "cpu=1 memory=1Gi"
             id="sums are compared, so unequal containers cancel out",
         ),
         pytest.param(
-            [app("memory=1Gi", BOTH), app("cpu=2 memory=1Gi", BOTH, "b")], "Guaranteed", id="an absent request too"
+            [app("memory=1Gi", BOTH), app("cpu=2 memory=1Gi", BOTH, "b")],
+            "Guaranteed",
+            id="a missing request cancels out too",
         ),
     ],
 )

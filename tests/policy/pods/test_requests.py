@@ -76,19 +76,21 @@ def test_missing_container_requests_can_be_defaulted() -> None:
     [
         pytest.param(None, "cpu=2 memory=1Gi", "cpu=2", id="no status: the spec"),
         pytest.param(reported("app", "cpu=3", "cpu=1"), "cpu=3 memory=1Gi", "cpu=2", id="the largest of the three"),
-        pytest.param(reported("app", "cpu=1", "cpu=4", "cpu=5"), "cpu=4 memory=1Gi", "cpu=5", id="the runtime's too"),
+        pytest.param(
+            reported("app", "cpu=1", "cpu=4", "cpu=5"), "cpu=4 memory=1Gi", "cpu=5", id="the actual size counts too"
+        ),
         pytest.param(reported("other", "cpu=9", "cpu=9"), "cpu=2 memory=1Gi", "cpu=2", id="another container's"),
         pytest.param(
             ContainerStatus("app", amounts("cpu=9")),
             "cpu=2 memory=1Gi",
             "cpu=2",
-            id="a status without resources says nothing",
+            id="a status without resources is ignored",
         ),
         pytest.param(
             ContainerStatus("app", None, sized("cpu=9"), listed=StatusList.EPHEMERAL),
             "cpu=2 memory=1Gi",
             "cpu=2",
-            id="an ephemeral container's",
+            id="ephemeral containers are ignored",
         ),
     ],
 )
@@ -120,7 +122,7 @@ def test_status_sizes_count_for_sidecars_but_not_init_containers() -> None:
         pytest.param((INFEASIBLE,), True, False, id="infeasible"),
         pytest.param((DEFERRED,), False, True, id="deferred"),
         pytest.param(
-            (PodCondition("PodResizePending", "False", "Infeasible"),), True, False, id="whatever its status field says"
+            (PodCondition("PodResizePending", "False", "Infeasible"),), True, False, id="the status field is ignored"
         ),
         pytest.param((DEFERRED, INFEASIBLE), False, True, id="only the first counts"),
         pytest.param(

@@ -45,7 +45,7 @@ def test_valid_container_resources_are_accepted(container: Container) -> None:
         pytest.param(
             app("cpus=1", "cpus=1"),
             ("limits[cpus]", "cpus", "must be a standard resource for containers"),
-            id="a name that means nothing",
+            id="an unknown resource name",
         ),
         pytest.param(
             app("", "requests.example.com/dev=1"),
@@ -79,7 +79,7 @@ def test_valid_container_resources_are_accepted(container: Container) -> None:
         pytest.param(
             app("cpu=1", "hugepages-big=2Mi"),
             ("limits[hugepages-big]", "2Mi", "2Mi is not positive integer multiple of hugepages-big"),
-            id="pages of no size",
+            id="an invalid page size",
         ),
         pytest.param(
             app("cpu=1", "hugepages-0=2Mi"),
@@ -102,9 +102,9 @@ def test_hugepages_without_cpu_or_memory_are_rejected() -> None:
     ("containers", "resources"),
     [
         pytest.param(
-            [app("cpu=1"), app("cpu=1", name="b")], sized("cpu=2", "cpu=2"), id="containers that fill the budget"
+            [app("cpu=1"), app("cpu=1", name="b")], sized("cpu=2", "cpu=2"), id="containers that fill the pod level"
         ),
-        pytest.param([app("memory=9Gi")], sized("cpu=2", "cpu=2"), id="a resource that the budget does not name"),
+        pytest.param([app("memory=9Gi")], sized("cpu=2", "cpu=2"), id="a resource not set at pod level"),
         pytest.param(
             [init("", "cpu=9"), app()], sized("cpu=2", "cpu=2"), id="an init container's limit above the pod's"
         ),
@@ -121,7 +121,7 @@ def test_valid_pod_level_resources_are_accepted(containers: list[Container], res
             [sidecar("cpu=1"), init("cpu=2"), app("cpu=1")],
             sized("cpu=2"),
             ("spec.resources.requests[cpu]", "2", "must be greater than or equal to aggregate container requests of 3"),
-            id="containers above the budget at their busiest moment",
+            id="peak container requests above the pod's",
         ),
         pytest.param(
             [init(), app("cpu=1"), app("cpu=1", "cpu=3", "b")],
@@ -143,7 +143,7 @@ def test_valid_pod_level_resources_are_accepted(containers: list[Container], res
             [app()],
             sized("cpu=1 ephemeral-storage=1Gi"),
             ("spec.resources.requests[ephemeral-storage]", "ephemeral-storage", "must be a standard resource for pods"),
-            id="what a pod-level list cannot hold",
+            id="an unsupported pod-level resource",
         ),
         pytest.param(
             [app()],

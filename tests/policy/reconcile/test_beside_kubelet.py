@@ -134,7 +134,7 @@ def test_terminating_pod_keeps_cpus_until_unlisted_and_tasks_exit() -> None:
     here.reconcile(listed("a", "2", running="app"))
     assert here.state.pods["a"].phase is PodPhase.RUNNING
     assert here.reconcile(listed("a", "2", deleted="2026-01-01T00:00:00Z")) == [(DecisionKind.TERMINATING, "a")]
-    assert here.last[0].message == "keeps what it holds until its containers have stopped"
+    assert here.last[0].message == "keeps its allocation until its containers have stopped"
     assert here.reconcile(alive="a") == []
     assert here.cpus == "a/app=1-2 shared=0,3-7"
     assert here.reconcile() == [(DecisionKind.RELEASED, "a")]
@@ -308,7 +308,7 @@ def test_paused_agent_makes_no_exclusive_allocations() -> None:
 
 
 def test_pod_keeps_memory_that_schedulers_count_for_its_lifetime() -> None:
-    """The larger of init containers and the others: an init container runs again when its sandbox is made anew."""
+    """The pod keeps the larger of its init and other requests, because init containers rerun in a recreated sandbox."""
     here = Node(node(regular(8), memory_policy="Static"))
     sizes = "cpu=1 memory=4Gi"
     pod = named("a", init(sizes, sizes), guaranteed("1"))

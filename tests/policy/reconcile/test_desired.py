@@ -64,7 +64,7 @@ def test_duplicate_uid_is_rejected_until_first_pod_is_gone() -> None:
     state = reconcile(START, [web]).state
     refused = reconcile(state, [db, web]).refused
     assert list(refused) == ["default/db"]
-    assert "has the uid of pod default/web" in refused["default/db"].message
+    assert "has the same uid as pod default/web" in refused["default/db"].message
     after = reconcile(state, [db])
     assert names(after) == ["default/db"]
 
@@ -112,12 +112,12 @@ RUNS = listed("a", running="app")
         pytest.param(RUNS, (), "a", id="an empty list"),
         pytest.param(RUNS, (listed("b"),), "a", id="a list without it"),
         pytest.param(listed("a"), (), "a", id="a pod whose containers may have started since"),
-        pytest.param(listed("a", terminal=True), (), "", id="it had ended"),
+        pytest.param(listed("a", terminal=True), (), "", id="it had terminated"),
+        pytest.param(listed("a", deleted="2026-01-01T00:00:00Z"), (), "", id="it was deleted and had stopped"),
         pytest.param(
-            listed("a", deleted="2026-01-01T00:00:00Z"), (), "", id="it was deleted, and nothing ran any more"
+            listed("a", deleted="2026-01-01T00:00:00Z", running="app"), (), "a", id="it was deleted and still running"
         ),
-        pytest.param(listed("a", deleted="2026-01-01T00:00:00Z", running="app"), (), "a", id="it was deleted, and ran"),
-        pytest.param(RUNS, (listed("a", "new"),), "", id="its successor is here"),
+        pytest.param(RUNS, (listed("a", "new"),), "", id="its successor is listed"),
         pytest.param(replace(RUNS, source="manifests"), (), "", id="its manifest was removed"),
     ],
 )

@@ -64,7 +64,10 @@ def test_a_pod_is_placed_once_its_devices_are_known() -> None:
     assert here.reconcile(told(), asking()) == [DecisionKind.WAITING]
     mark = here.plan.state.pods["a"].unplaced
     assert mark is not None
-    assert (mark.reason, mark.message) == (DEVICES_AWAITED, f"waits for the kubelet to tell its devices: {GPU}")
+    assert (mark.reason, mark.message) == (
+        DEVICES_AWAITED,
+        f"waiting for the kubelet to report the pod's devices: {GPU}",
+    )
     assert here.plan.decisions == (Decision(DecisionKind.WAITING, asking(), mark.reason, mark.message),)
     before = here.plan.state
     assert here.reconcile(told(), asking(), now=101.0) == []
@@ -78,15 +81,19 @@ def test_a_pod_is_placed_once_its_devices_are_known() -> None:
 @pytest.mark.parametrize(
     ("devices", "pod", "policy", "source"),
     [
-        pytest.param(told(wait=0.0), asking(), "single-numa-node", "kubelet", id="no pod is to wait"),
-        pytest.param(told(answering=False), asking(), "single-numa-node", "kubelet", id="there is no kubelet to ask"),
+        pytest.param(told(wait=0.0), asking(), "single-numa-node", "kubelet", id="waiting is disabled"),
+        pytest.param(told(answering=False), asking(), "single-numa-node", "kubelet", id="the kubelet is unreachable"),
         pytest.param(told(), asking(), "none", "kubelet", id="nothing is aligned"),
-        pytest.param(told(), asking(), "single-numa-node", "manifests", id="no kubelet gives it devices"),
+        pytest.param(told(), asking(), "single-numa-node", "manifests", id="not managed by a kubelet"),
         pytest.param(
             replace(told(), allocatable={}), asking(), "single-numa-node", "kubelet", id="no plugin has such devices"
         ),
         pytest.param(
-            told(), named("a", app(f"memory=1Gi {GPU}=1", f"{GPU}=1")), "restricted", "kubelet", id="nothing to place"
+            told(),
+            named("a", app(f"memory=1Gi {GPU}=1", f"{GPU}=1")),
+            "restricted",
+            "kubelet",
+            id="no exclusive request",
         ),
         pytest.param(
             told(),
@@ -100,14 +107,14 @@ def test_a_pod_is_placed_once_its_devices_are_known() -> None:
             named("a", app("cpu=2 memory=1Gi hugepages-2Mi=2Mi", "cpu=2 memory=1Gi hugepages-2Mi=2Mi")),
             "restricted",
             "kubelet",
-            id="hugepages are no devices",
+            id="hugepages are not devices",
         ),
         pytest.param(
             told(),
             named("a", app(f"cpu=2 memory=1Gi {GPU}=0", f"cpu=2 memory=1Gi {GPU}=0")),
             "restricted",
             "kubelet",
-            id="it asks for none of them",
+            id="zero devices requested",
         ),
     ],
 )
@@ -135,7 +142,7 @@ def test_memory_only_pod_waits_for_devices_if_memory_is_pinned(memory_policy: st
     assert (here.reconcile(told(), named("a", app(asks, asks))) == [DecisionKind.WAITING]) is waits
 
 
-@pytest.mark.parametrize("later", [pytest.param(105.0, id="at its end"), pytest.param(50.0, id="a clock set back")])
+@pytest.mark.parametrize("later", [pytest.param(105.0, id="at the timeout"), pytest.param(50.0, id="a clock set back")])
 def test_wait_for_devices_times_out(later: float) -> None:
     here = Node()
     here.reconcile(told(), asking())
@@ -191,10 +198,10 @@ def test_misaligned_devices_are_reported_without_moving_pod() -> None:
     ("held", "marked"),
     [
         pytest.param((0b01,), False, id="near"),
-        pytest.param((0b11,), False, id="near to both"),
-        pytest.param((0b01, 0b10), True, id="one of two is far"),
+        pytest.param((0b11,), False, id="local to both nodes"),
+        pytest.param((0b01, 0b10), True, id="one of two is remote"),
         pytest.param((0,), False, id="nowhere"),
-        pytest.param((0b100,), False, id="on a node that this machine has not"),
+        pytest.param((0b100,), False, id="on a nonexistent node"),
     ],
 )
 def test_device_is_misaligned_if_it_shares_no_numa_node_with_container_cpus(

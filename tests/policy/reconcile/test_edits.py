@@ -34,7 +34,7 @@ def edited(pod: Pod, source: str = "manifests") -> DesiredPod:
     ("pod", "why"),
     [
         pytest.param(named("a"), "spec.containers: Required value", id="no containers"),
-        pytest.param(named("a", guaranteed("6")), "not enough cpus available", id="no room beside the others"),
+        pytest.param(named("a", guaranteed("6")), "not enough cpus available", id="does not fit with the other pods"),
         pytest.param(named("a", app("hugepages-2Mi=3Mi", "hugepages-2Mi=3Mi")), "hugepages-2Mi", id="half a hugepage"),
     ],
 )
@@ -42,7 +42,7 @@ def test_pod_keeps_running_while_edited_manifest_is_rejected(pod: Pod, why: str)
     wanted, problems = keep_running(MANAGERS, ROOM, here(), [edited(pod), edited(OTHER)])
     assert [(each.pod, each.fingerprint) for each in wanted] == [(RUNNING, "old"), (replace(OTHER, uid=""), "new")]
     assert len(problems) == 1
-    assert problems[0].startswith("pod default/a runs on as it was, its edited manifest is refused: ")
+    assert problems[0].startswith("pod default/a keeps running unchanged because its edited manifest was rejected: ")
     assert why in problems[0]
 
 

@@ -28,8 +28,8 @@ def record(
     ("before", "after", "expected"),
     [
         pytest.param(None, record(), [], id="a pod that fits"),
-        pytest.param(None, record(FULL), ["Unplaced! no room"], id="one that does not"),
-        pytest.param(None, record(FULL, phase=PodPhase.ADMITTED), [], id="one that the kubelet may still refuse"),
+        pytest.param(None, record(FULL), ["Unplaced! no room"], id="a pod that does not fit"),
+        pytest.param(None, record(FULL, phase=PodPhase.ADMITTED), [], id="a pod that the kubelet may still reject"),
         pytest.param(record(FULL, phase=PodPhase.ADMITTED), record(FULL), ["Unplaced! no room"], id="it runs"),
         pytest.param(record(FULL), record(FULL), [], id="nothing new"),
         pytest.param(record(FULL), record(replace(FULL, message="less room")), [], id="the same reason"),
@@ -47,7 +47,7 @@ def test_events_for_unplaced_and_degraded_pods(
 
 
 def told(first: PodRecord | None, *then: PodRecord | None) -> list[list[str]]:
-    """What is told of one pod, record after record."""
+    """Return the Events for one pod over a sequence of records."""
     states = [replace(small_state(), pods={"db": each} if each is not None else {}) for each in (first, *then)]
     events = PodEvents(states[0])
     return [
@@ -68,7 +68,7 @@ def test_alternating_reasons_are_reported_once_until_pod_recovers(
 ) -> None:
     full, elsewhere = marked(FULL), marked(PodProblem("TopologyAffinityError", "not on one node"))
     assert [len(each) for each in told(None, full, elsewhere, full, elsewhere)] == [1, 1, 0, 0]
-    assert [len(each) for each in told(full, elsewhere, full)] == [1, 0]  # the first was told by the process before
+    assert [len(each) for each in told(full, elsewhere, full)] == [1, 0]  # the previous process reported the first
     assert [len(each) for each in told(None, full, record(), full)] == [1, 1, 1]
     assert [len(each) for each in told(None, full, None, full)] == [1, 0, 1]
 

@@ -25,9 +25,9 @@ def pod(name: str = "a", priority: int | None = None, *, klass: str = "", **anno
 @pytest.mark.parametrize(
     ("who", "controller", "mark", "why"),
     [
-        pytest.param(pod(), "ReplicaSet", FULL, "", id="a controller makes it anew"),
-        pytest.param(pod(priority=1_999_999_999), "Job", FULL, "", id="as important as users can make it"),
-        pytest.param(pod(source="api"), "StatefulSet", FULL, "", id="as a kubelet marks what the API server gave it"),
+        pytest.param(pod(), "ReplicaSet", FULL, "", id="a controller recreates it"),
+        pytest.param(pod(priority=1_999_999_999), "Job", FULL, "", id="the highest user priority"),
+        pytest.param(pod(source="api"), "StatefulSet", FULL, "", id="config source is the API server"),
         pytest.param(pod(), "", FULL, "no controller would make it anew", id="no controller"),
         pytest.param(pod(), "DaemonSet", FULL, "it would come back here", id="a daemon"),
         pytest.param(
@@ -87,15 +87,19 @@ def test_failed_eviction_does_not_block_other_evictions() -> None:
 @pytest.mark.parametrize(
     ("change", "seen"),
     [
-        pytest.param({"unplaced": None}, {}, id="it has its place"),
-        pytest.param({"phase": PodPhase.TERMINATING}, {}, id="it goes already"),
+        pytest.param({"unplaced": None}, {}, id="it is placed"),
+        pytest.param({"phase": PodPhase.TERMINATING}, {}, id="it is already terminating"),
         pytest.param({}, {"wanted": ()}, id="its source does not list it any more"),
         pytest.param(
-            {}, {"wanted": (DesiredPod(pod(), "kubelet", terminal=True, controller="Job"),)}, id="it has ended"
+            {}, {"wanted": (DesiredPod(pod(), "kubelet", terminal=True, controller="Job"),)}, id="it has terminated"
         ),
-        pytest.param({}, {"wanted": (DesiredPod(pod(), "manifests", controller="Job"),)}, id="no API server has it"),
-        pytest.param({}, {"wanted": (DesiredPod(pod(), "kubelet", controller="DaemonSet"),)}, id="it would come back"),
-        pytest.param({}, {"wanted": (DesiredPod(pod(), "kubelet"),)}, id="no controller would make it anew"),
+        pytest.param(
+            {}, {"wanted": (DesiredPod(pod(), "manifests", controller="Job"),)}, id="unknown to the API server"
+        ),
+        pytest.param(
+            {}, {"wanted": (DesiredPod(pod(), "kubelet", controller="DaemonSet"),)}, id="owned by a DaemonSet"
+        ),
+        pytest.param({}, {"wanted": (DesiredPod(pod(), "kubelet"),)}, id="it has no controller"),
     ],
 )
 def test_only_unplaced_pods_are_evicted(change: dict[str, Any], seen: dict[str, Any]) -> None:
@@ -123,7 +127,7 @@ def test_eviction_timer_starts_at_first_healthy_iteration() -> None:
     [
         pytest.param({}, False, id="not ready"),
         pytest.param({"paused": True}, True, id="paused"),
-        pytest.param({"silent_sources": frozenset({"apiserver"})}, True, id="a source is silent"),
+        pytest.param({"silent_sources": frozenset({"apiserver"})}, True, id="a source is unreachable"),
     ],
 )
 def test_eviction_timers_reset_while_agent_is_unhealthy(seen: dict[str, Any], *, ready: bool) -> None:

@@ -26,7 +26,7 @@ def test_a_pod_keeps_its_grant_until_its_containers_have_stopped() -> None:
     here.reconcile(A)
     seen = Observation(alive=frozenset({("a", "app")}))
     (terminating,) = decide(here.managers, here.room, here.state, seen, {}).decisions
-    assert terminating.message == "waits for its containers to stop"
+    assert terminating.message == "waiting for its containers to stop"
     assert here.reconcile(alive=seen.alive) == "terminating a"
     assert here.reconcile(alive=frozenset({("a", "app")})) == ""
     assert (here.state.pods["a"].phase, here.cpus) == (PodPhase.TERMINATING, "a/app=1-2 shared=0,3-7")
@@ -73,7 +73,7 @@ def test_grants_of_an_unknown_pod_without_containers_are_released() -> None:
     plan = decide(here.managers, here.room, here.state, Observation([DesiredPod(B)], cgroups_seen=True), {})
     (released,) = plan.decisions
     assert (released.event, released.pod.uid, released.pod.name) == (DecisionKind.RELEASED, "a", "a")
-    assert released.message == "its pod is not known here, and nothing of it runs"
+    assert released.message == "the pod is unknown and has no running containers"
     assert here.adopt(plan) == "released a"
     assert here.cpus == "b/app=3-6 shared=0-2,7"
 

@@ -91,7 +91,10 @@ def test_a_waiting_pod_names_its_predecessor_and_is_tried_once_that_is_gone() ->
     other = replace(named("a", guaranteed("4")), uid="other")
     here.reconcile(other, alive=frozenset({("a", "app")}))
     refused = here.refused["default/a"]
-    assert (refused.reason, refused.message) == ("Waiting", "waits until the pod before it has ended (uid a)")
+    assert (refused.reason, refused.message) == (
+        "Waiting",
+        "waiting for the previous pod of this name to terminate (uid a)",
+    )
     here.state = replace(here.state, pods={}, manifest_uids={}, grants=fresh(here.managers))  # not by a reconciliation
     assert here.reconcile(other) == "admitted a"
 
@@ -107,11 +110,11 @@ def test_two_pods_of_one_uid_are_distinguished_by_name() -> None:
 @pytest.mark.parametrize(
     "before",
     [
-        pytest.param(DesiredPod(C, terminal=True), id="has ended for good"),
+        pytest.param(DesiredPod(C, terminal=True), id="is in a terminal phase"),
         pytest.param(DesiredPod(replace(C, uid="other")), id="waits for another one of its name"),
         pytest.param(DesiredPod(replace(B, uid="a")), id="has the uid of another"),
         pytest.param(DesiredPod(A), id="is here"),
-        pytest.param(DesiredPod(replace(A, uid="heir")), id="waits for the pod before it"),
+        pytest.param(DesiredPod(replace(A, uid="heir")), id="waits for its predecessor"),
     ],
 )
 def test_skipped_pod_does_not_block_pods_listed_after_it(before: DesiredPod) -> None:
@@ -274,4 +277,4 @@ def test_hint_names_terminating_pod_that_will_make_room() -> None:
     here.reconcile(A, B)
     here.reconcile(B, alive=frozenset({("a", "app")}))
     assert here.reconcile(B, C, alive=frozenset({("a", "app")})) == "refused c"
-    assert here.refused["default/c"].hint == "wait: default/a is ending already, which makes room"
+    assert here.refused["default/c"].hint == "wait: default/a is already terminating, which will free enough resources"

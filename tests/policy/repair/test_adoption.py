@@ -118,8 +118,8 @@ def test_memory_is_adopted_if_bound_to_subset_of_numa_nodes() -> None:
     ("app_nodes", "log_nodes", "proven"),
     [
         pytest.param(0b10, 0b10, 0b10, id="all of it on one node"),
-        pytest.param(0b10, 0b01, None, id="together on all nodes: that proves nothing"),
-        pytest.param(0b11, 0b10, None, id="one that may go anywhere"),
+        pytest.param(0b10, 0b01, None, id="all nodes together prove nothing"),
+        pytest.param(0b11, 0b10, None, id="one container is unbound"),
     ],
 )
 def test_pod_level_memory_is_adopted_from_nodes_of_all_containers(

@@ -134,12 +134,12 @@ def shortened(first: Mapping[str, Blocks], left: Mapping[str, Blocks], pod_cpus:
 @pytest.mark.parametrize(
     ("first", "left", "then"),
     [
-        pytest.param(blocks(3, 0b01), blocks(3, 0b01), blocks(3, 0b01), id="what is left whole"),
+        pytest.param(blocks(3, 0b01), blocks(3, 0b01), blocks(3, 0b01), id="an intact block is kept"),
         pytest.param(blocks(3, 0b01), blocks(2, 0b01), blocks(2, 0b01), id="cut down to what is left"),
-        pytest.param(blocks(2, 0b01), blocks(5, 0b01), blocks(2, 0b01), id="never more than at first"),
+        pytest.param(blocks(2, 0b01), blocks(5, 0b01), blocks(2, 0b01), id="never above the initial size"),
         pytest.param(blocks(3, 0b11), blocks(3, 0b10), blocks(3, 0b10), id="on the nodes that are left"),
-        pytest.param(blocks(3, 0b01), blocks(3, 0b10), (), id="elsewhere is not the first block"),
-        pytest.param(blocks(3, 0b01), blocks(3, 0b01, "hugepages-2Mi"), (), id="nor another kind"),
+        pytest.param(blocks(3, 0b01), blocks(3, 0b10), (), id="a block on other nodes does not match"),
+        pytest.param(blocks(3, 0b01), blocks(3, 0b01, "hugepages-2Mi"), (), id="another resource does not match"),
         pytest.param(
             blocks(3, 0b11) + blocks(1, 0b11), blocks(2, 0b11) + blocks(1, 0b11), blocks(2, 0b11) + blocks(1, 0b11),
             id="each block once",

@@ -46,7 +46,12 @@ def written(online: str, reserved: str = "0", *, strict: bool = False, cpu_polic
     ("now", "before", "was", "steps", "after"),
     [
         pytest.param(
-            managers(T8), cpus("0,3-7", a={"app": "1-2"}), written("0-7"), [], "0,3-7", id="what fits is left alone"
+            managers(T8),
+            cpus("0,3-7", a={"app": "1-2"}),
+            written("0-7"),
+            [],
+            "0,3-7",
+            id="a matching state is unchanged",
         ),
         pytest.param(
             managers(T8),
@@ -54,7 +59,7 @@ def written(online: str, reserved: str = "0", *, strict: bool = False, cpu_polic
             written("0-7"),
             [(RepairRule.OWNER_KEEPS, True, "1-2")],
             "0,3-7",
-            id="in the pool and with a pod: the pod keeps them (cut off between two writes)",
+            id="both shared and allocated: the pod keeps them",
         ),
         pytest.param(
             managers(T8),
@@ -62,7 +67,7 @@ def written(online: str, reserved: str = "0", *, strict: bool = False, cpu_polic
             written("0-7"),
             [(RepairRule.OWNER_KEEPS, True, "1-3")],
             "0,4-7",
-            id="the same for a pod-level allocation",
+            id="both shared and in a pod-level allocation",
         ),
         pytest.param(
             managers(T8),
@@ -70,7 +75,7 @@ def written(online: str, reserved: str = "0", *, strict: bool = False, cpu_polic
             written("0-7"),
             [(RepairRule.ORPHANS_RETURN, True, "1-2")],
             "0-7",
-            id="neither held nor shared: back to the pool",
+            id="neither allocated nor shared: back to the pool",
         ),
         pytest.param(
             managers(T8),
@@ -78,7 +83,7 @@ def written(online: str, reserved: str = "0", *, strict: bool = False, cpu_polic
             None,
             [(RepairRule.ORPHANS_RETURN, True, "1-2")],
             "0-7",
-            id="the same from a kubelet's file",
+            id="orphans in a kubelet checkpoint",
         ),
         pytest.param(
             managers(T8),
@@ -94,7 +99,7 @@ def written(online: str, reserved: str = "0", *, strict: bool = False, cpu_polic
             None,
             [(RepairRule.CPUS_ADDED, True, "4-7")],
             "0-1,4-7",
-            id="the same in a kubelet's file with a pod",
+            id="more CPUs than in a kubelet checkpoint",
         ),
         pytest.param(
             managers(machine({0: "0-5"})),
@@ -200,7 +205,7 @@ def test_pod_stays_degraded_when_no_replacement_cpus_are_free() -> None:
     now = managers(machine({0: "0-3"}))
     found = plan(now, cpus("0", a={"app": "1,6", "log": "7"}, b={"app": "2-3"}), "a", "b", was=written("0-7"))
     assert found.whole.cpu == cpus("0", a={"app": "1"}, b={"app": "2-3"})
-    assert "2 CPUs fewer" in found.marks_after["a"].message
+    assert "lost 2 of its exclusive CPUs" in found.marks_after["a"].message
 
 
 def test_earlier_pod_keeps_cpu_that_is_allocated_twice() -> None:

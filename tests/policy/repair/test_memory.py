@@ -99,7 +99,7 @@ def test_shrunken_numa_node_degrades_pod_and_waits_for_confirmation() -> None:
     assert told(found) == [(RepairRule.MEMORY_CHANGED, True), (RepairRule.MEMORY_SHORT, False)]
     step = found.waiting[0]
     assert step.pods == ("a",)
-    assert f"test/pod-a holds {3 * GIB} bytes of memory on NUMA node 0" in step.text
+    assert f"test/pod-a is allocated {3 * GIB} bytes of memory on NUMA node 0" in step.text
     assert found.marks["a"].reason == "MemoryMissing"
     assert found.safe.memory.entries == memory.entries
     assert table(found.safe.memory, 0).free == 0

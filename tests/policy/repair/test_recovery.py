@@ -43,14 +43,14 @@ def held(tmp_path: Path, *pods: Pod, running: Running, strict: bool = False) -> 
     ("pods", "running", "expected"),
     [
         pytest.param([A, B], on(a="5-6", b="1-3"), "a=5-6 b=1-3 shared=0,4,7", id="both prove their CPUs"),
-        pytest.param([C, A], on(a="1-2"), "a=1-2 c=3-4 shared=0,5-7", id="a new one first in the list gets others"),
+        pytest.param([C, A], on(a="1-2"), "a=1-2 c=3-4 shared=0,5-7", id="a new pod listed first gets other CPUs"),
         pytest.param([A], on(a="0-7"), "a=1-2 shared=0,3-7", id="on the whole pool: nothing proven, admitted as new"),
-        pytest.param([A], on(a="1-3"), "a=1-2 shared=0,3-7", id="on more than it may have: nothing proven"),
-        pytest.param([A, B], on(a="1-2", b="2-4"), "a=1-2 b=3-5 shared=0,6-7", id="on the same: neither proven"),
-        pytest.param([], on(x="1-2"), "x=1-2 shared=0,3-7", id="no source names it: held back until it is gone"),
-        pytest.param([C], on(x="1-2"), "c=3-4 x=1-2 shared=0,5-7", id="and no other pod gets them"),
-        pytest.param([], on(x="0-7"), "shared=0-7", id="a stranger on the whole pool holds nothing"),
-        pytest.param([], on(x="0-1"), "shared=0-7", id="nor one on a reserved CPU"),
+        pytest.param([A], on(a="1-3"), "a=1-2 shared=0,3-7", id="on too many CPUs: not adopted"),
+        pytest.param([A, B], on(a="1-2", b="2-4"), "a=1-2 b=3-5 shared=0,6-7", id="on the same CPUs: neither adopted"),
+        pytest.param([], on(x="1-2"), "x=1-2 shared=0,3-7", id="unlisted pod: its CPUs are withheld"),
+        pytest.param([C], on(x="1-2"), "c=3-4 x=1-2 shared=0,5-7", id="withheld CPUs go to no other pod"),
+        pytest.param([], on(x="0-7"), "shared=0-7", id="unlisted pod on the whole pool"),
+        pytest.param([], on(x="0-1"), "shared=0-7", id="unlisted pod on a reserved CPU"),
     ],
 )
 def test_lost_state_is_rebuilt_from_running_containers(
@@ -89,9 +89,9 @@ def test_recovery_reports_adopted_and_unadopted_pods(tmp_path: Path) -> None:
             [replace(pod("large", cpu="20"), uid="")],
             on(large="0-7"),
             [DecisionKind.NOT_PROVEN, DecisionKind.REFUSED],
-            id="it proves nothing and is refused",
+            id="not adopted and then rejected",
         ),
-        pytest.param([], on(x="0-7"), [], id="no source names it, and it holds nothing"),
+        pytest.param([], on(x="0-7"), [], id="unlisted pod without exclusive CPUs"),
     ],
 )
 def test_failed_adoption_is_logged_once_while_source_is_unreachable(

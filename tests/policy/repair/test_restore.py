@@ -41,7 +41,7 @@ def test_under_the_same_managers_nothing_changes() -> None:
     [
         pytest.param({"cpu_options": {"strict-cpu-reservation": "true"}}, "4-7", id="reserved CPUs leave the pool"),
         pytest.param({"reserved": "0,7"}, "0,4-7", id="more are reserved: they stay shared"),
-        pytest.param({"reserved": "1"}, "0,4-7", id="a held one is reserved now: its pod keeps it"),
+        pytest.param({"reserved": "1"}, "0,4-7", id="a newly reserved CPU stays with its pod"),
         pytest.param({"topology_policy": "single-numa-node"}, "0,4-7", id="a stricter policy moves no pod"),
     ],
 )

@@ -53,7 +53,7 @@ WHOLE = named("p", guaranteed("2"), app(name="side"), resources=sized(cpu(4, "2G
     [
         pytest.param(
             exclusive(), WHOLE, replace(WHOLE, resources=sized("cpu=4", "cpu=4")), (), "infeasible", "invalid", (),
-            id="an API server would refuse it",
+            id="invalid for the API server",
         ),
         pytest.param(
             exclusive(), BURST, sizes(BURST, "cpu=9", "cpu=64"), (),
@@ -65,18 +65,18 @@ WHOLE = named("p", guaranteed("2"), app(name="side"), resources=sized(cpu(4, "2G
         ),
         pytest.param(
             exclusive(2, **SINGLE), P, sizes(P, cpu(5)), (),
-            "infeasible", "TopologyAffinityError", (Shortfall("cpu", 2000, 0b1),), id="not even alone on the node",
+            "infeasible", "TopologyAffinityError", (Shortfall("cpu", 2000, 0b1),), id="too large for an empty node",
         ),
         pytest.param(
             exclusive(), P, sizes(P, cpu(4)), (Q,),
-            "deferred", "OutOfcpu", (Shortfall("cpu", 1000), Shortfall("cpu", 1000)), id="room and free CPUs lack",
+            "deferred", "OutOfcpu", (Shortfall("cpu", 1000), Shortfall("cpu", 1000)), id="too little capacity and too few CPUs",
         ),
         pytest.param(
             exclusive(), P, sizes(P, cpu(4)), (WIDE,), "deferred", "OutOfcpu", (Shortfall("cpu", 1000),), id="room lacks"
         ),
         pytest.param(
             exclusive(2, **SINGLE), P, sizes(P, cpu(3)), (named("q", guaranteed("1")),),
-            "deferred", "TopologyAffinityError", (Shortfall("cpu", 1000, 0b1),), id="CPUs lack where its own are",
+            "deferred", "TopologyAffinityError", (Shortfall("cpu", 1000, 0b1),), id="too few CPUs on its NUMA node",
         ),
     ],
 )  # fmt: skip
@@ -108,7 +108,7 @@ def resized(cpus: int, memory: str = "2Gi") -> Pod:
     ("gates", "config", "allocated", "desired", "reason"),
     [
         pytest.param({"InPlacePodVerticalScaling": False}, {}, P, sizes(P, cpu(3)), "feature_gate_off", id="none"),
-        pytest.param(NO_POD_LEVEL, POD, WHOLE, resized(5), "plr_feature_gate_off", id="the pod's own"),
+        pytest.param(NO_POD_LEVEL, POD, WHOLE, resized(5), "plr_feature_gate_off", id="pod-level gate is off"),
         pytest.param(
             NO_CPU_GATE, {}, P, sizes(P, cpu(3)), "guaranteed_pod_cpu_manager_static_policy", id="exclusive CPUs"
         ),
@@ -145,7 +145,7 @@ def test_resize_is_infeasible_when_feature_gate_is_off(
 @pytest.mark.parametrize(
     ("gates", "config", "allocated", "desired"),
     [
-        pytest.param(NO_POD_LEVEL, {}, P, sizes(P, cpu(3)), id="containers without the gate of pods"),
+        pytest.param(NO_POD_LEVEL, {}, P, sizes(P, cpu(3)), id="containers without the pod-level gate"),
         pytest.param(NO_CPU_GATE, STATIC, P, sizes(P, cpu(2, "2Gi")), id="memory without the gate of CPUs"),
         pytest.param(NO_MEMORY_GATE, STATIC, P, sizes(P, cpu(3)), id="CPUs without the gate of memory"),
         pytest.param(NO_MEMORY_GATE, {**POD, **STATIC}, WHOLE, resized(5), id="CPUs of a pod-level allocation"),

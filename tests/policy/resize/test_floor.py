@@ -39,40 +39,41 @@ def refusal(config: dict[str, Any], old: Pod, new: Pod, *beside: Pod) -> PinnedR
     [
         pytest.param(
             {}, named("p", guaranteed("4")), named("p", guaranteed("2")),
-            "2 CPUs are fewer than the 4 that container", "ask for at least 4 CPUs", id="CPUs",
+            "cannot shrink to 2 CPUs, below its initial allocation of 4", "request at least 4 CPUs", id="CPUs",
         ),
         pytest.param(
             POD_LEVEL, named("p", guaranteed("4")), named("p", guaranteed("2")),
-            "2 CPUs are fewer than the 4 that container", "ask for at least 4 CPUs", id="CPUs in pod scope",
+            "cannot shrink to 2 CPUs, below its initial allocation of 4", "request at least 4 CPUs", id="CPUs in pod scope",
         ),
         pytest.param(
             BOTH, named("p", guaranteed("1", "4Gi")), named("p", guaranteed("1", "2Gi")),
-            "2147483648 bytes of memory are fewer than the 4294967296 that container", "ask for at least 4294967296 bytes",
+            "to 2147483648 bytes of memory, below its initial allocation of 4294967296", "request at least 4294967296 bytes",
             id="memory",
         ),
         pytest.param(
-            POD_LEVEL, pod_level("6"), pod_level("4"), "4 CPUs are fewer than the 6 that pod p", "ask for at least 6 CPUs",
+            POD_LEVEL, pod_level("6"), pod_level("4"), "pod p cannot shrink to 4 CPUs, below its initial allocation of 6", "request at least 6 CPUs",
             id="CPUs of a pod-level allocation",
         ),
         pytest.param(
             POD_LEVEL, pod_level("6"), pod_level("6", "6Gi"),
-            "6442450944 bytes of memory are fewer than the 8589934592 that pod p", "ask for at least 8589934592 bytes",
+            "pod p cannot shrink to 6442450944 bytes of memory, below its initial allocation of 8589934592","request at least 8589934592 bytes",
             id="memory of a pod-level allocation",
         ),
         pytest.param(
-            POD_LEVEL, pod_level("6"), pod_level("6", main="1"), '1 CPUs are fewer than the 2 that container "main"',
-            "ask for at least 2 CPUs", id="CPUs of a slice",
+            POD_LEVEL, pod_level("6"), pod_level("6", main="1"),
+            'container "main" cannot shrink to 1 CPU, below its initial allocation of 2',
+            "request at least 2 CPUs", id="CPUs of a slice",
         ),
         pytest.param(
             POD_LEVEL, pod_level("6"), pod_level("6", main_memory="1Gi"),
-            '1073741824 bytes of memory are fewer than the 2147483648 that container "main"',
-            "ask for at least 2147483648 bytes", id="memory of a slice",
+            'container "main" cannot shrink to 1073741824 bytes of memory, below its initial allocation of 2147483648',
+            "request at least 2147483648 bytes", id="memory of a slice",
         ),
         pytest.param(
             {**POD_LEVEL, "cpu_policy": "none"}, pod_level("6"),
             replace(pod_level("6"), containers=(app(name="main"), app(name="side"))),
-            '0 bytes of memory are fewer than the 2147483648 that container "main"', "ask for at least 2147483648 bytes",
-            id="memory of a slice that asks for none any more",
+            'container "main" cannot shrink to 0 bytes of memory, below its initial allocation of 2147483648',"request at least 2147483648 bytes",
+            id="a slice's memory request is removed",
         ),
     ],
 )  # fmt: skip
@@ -88,16 +89,16 @@ def test_current_allocation_is_floor_when_initial_one_is_unknown(
     ("old", "new", "message"),
     [
         pytest.param(
-            pod_level("6"), pod_level("5500m"), "pod p holds the exclusive CPUs 1-6 and keeps them for its life", id="ends"
+            pod_level("6"), pod_level("5500m"), "pod p keeps the exclusive CPUs 1-6 for its lifetime", id="ends"
         ),
         pytest.param(
-            pod_level("5500m", main="1500m"), pod_level("6", main="1500m"), "pod p would need 6 exclusive CPUs", id="begins"
+            pod_level("5500m", main="1500m"), pod_level("6", main="1500m"), "pod p would need exclusive CPUs", id="begins"
         ),
         pytest.param(
-            pod_level("6"), pod_level("6", main="1500m"), 'container "main" holds the exclusive CPUs 1-2', id="ends in a slice"
+            pod_level("6"), pod_level("6", main="1500m"), 'container "main" keeps the exclusive CPUs 1-2', id="a slice becomes shared"
         ),
         pytest.param(
-            pod_level("6", main="1500m"), pod_level("6"), 'container "main" would need 2 exclusive CPUs', id="begins in a slice"
+            pod_level("6", main="1500m"), pod_level("6"), 'container "main" would need 2 exclusive CPUs', id="a shared container becomes a slice"
         ),
     ],
 )  # fmt: skip
@@ -121,13 +122,13 @@ def test_increase_is_deferred_if_blocked_by_pods_and_infeasible_beyond_node() ->
     assert (later.never, later.reason, later.hint) == (
         False,
         "OutOfcpu",
-        "request fewer CPUs, or wait until other pods end",
+        "request fewer CPUs, or wait for other pods to terminate",
     )
     never = refusal({}, old, named("p", guaranteed("16")), named("q", guaranteed("9")))
     assert (never.never, never.reason, never.hint) == (
         True,
         "OutOfcpu",
-        "request fewer CPUs, or wait until other pods end",
+        "request fewer CPUs, or wait for other pods to terminate",
     )
 
 
@@ -135,7 +136,7 @@ def test_resize_that_empties_pod_shared_pool_is_infeasible_with_hint() -> None:
     refused = refusal(POD_LEVEL, pod_level("6"), pod_level("6", main="6"))
     assert (refused.never, refused.reason) == (True, EmptyPodSharedPoolError.reason)
     assert str(refused).startswith("pod rejected, sum of exclusive container cpu requests equals pod budget")
-    assert refused.hint.startswith("raise the pod's cpu")
+    assert refused.hint.startswith("increase cpu in .spec.resources")
 
 
 def test_pod_with_any_allocation_counts_as_pinned() -> None:
@@ -175,7 +176,7 @@ def test_alone_keeps_memory_blocks_when_memory_manager_is_disabled() -> None:
 
 
 def test_unchanged_size_is_not_validated_again() -> None:
-    """A set of three threads from before full-pcpus-only: the pod's memory may still grow."""
+    """The pod has three threads from before full-pcpus-only was enabled, and its memory may still grow."""
     managers = node(regular(16, smt=2), feature_gates=EXCLUSIVE)
     pod = named("p", guaranteed("3"))
     grants = admitted(managers, pod)
@@ -188,7 +189,7 @@ def test_partial_core_rejection_suggests_valid_count() -> None:
     pod = named("p", guaranteed("2"))
     with pytest.raises(PinnedResizeRefusal) as caught:
         resize_pinned(managers, admitted(managers, pod), FirstGrant(), pod, sizes(pod, cpu(3)))
-    assert caught.value.hint.startswith("ask for a multiple of 2 CPUs")
+    assert caught.value.hint.startswith("request a multiple of 2 CPUs")
 
 
 def test_pod_admitted_before_memory_manager_has_no_memory_floor() -> None:

@@ -128,7 +128,7 @@ def test_deferred_resize_reports_shortfall_and_proceeds_when_pod_terminates() ->
             {},
             "invalid",
             'spec: Invalid value: "Guaranteed": Pod QOS Class may not change as a result of resizing',
-            id="another quality of service",
+            id="a different QoS class",
         ),
         pytest.param(
             named("p", app("cpu=1 memory=1Gi", "cpu=2 memory=1Gi")),
@@ -136,7 +136,7 @@ def test_deferred_resize_reports_shortfall_and_proceeds_when_pod_terminates() ->
             {},
             "invalid",
             "spec.containers[0].resources.limits: resource limits cannot be removed",
-            id="a limit that is taken away",
+            id="a removed limit",
         ),
         pytest.param(
             named("p", app("cpu=1", "cpu=2")),
@@ -184,7 +184,7 @@ def test_rejected_resize_survives_restart_until_withdrawn() -> None:
     assert spelt(effective_requests(node.record("p"))) == "cpu=1 memory=1Gi", "an Infeasible target is not charged"
     (withdrawn,) = node.want(pod)
     assert withdrawn.event is DecisionKind.RESIZE_WITHDRAWN
-    assert withdrawn.message == "the manifest asks for what is allocated again"
+    assert withdrawn.message == "the manifest matches the allocated resources again"
     assert node.record("p").resize.state is ResizeState.NONE
     assert node.record("p").resize.generation == 3
 

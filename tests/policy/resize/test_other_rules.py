@@ -56,9 +56,9 @@ def resized(before: dict[str, Any], after: dict[str, Any], old: Pod, new: Pod) -
 def test_pod_keeps_its_cpus_after_cpu_policy_becomes_none(rules: dict[str, Any], old: Pod, new: Pod, held: str) -> None:
     with pytest.raises(PinnedResizeRefusal) as caught:
         resized({**BOTH, **rules}, {**NO_CPU_POLICY, **rules}, old, new)
-    assert f"pod p keeps the exclusive CPUs {held} until it ends" in str(caught.value)
+    assert f"pod p keeps the exclusive CPUs {held} until it terminates" in str(caught.value)
     assert (caught.value.never, caught.value.reason) == (True, "cpu_manager_policy_none")
-    assert caught.value.hint == "create the pod anew, or configure cpuManagerPolicy static again"
+    assert caught.value.hint == "recreate the pod, or set cpuManagerPolicy: static again"
 
 
 @pytest.mark.parametrize(
@@ -77,7 +77,7 @@ def test_memory_is_resized_and_cpus_are_kept_with_cpu_policy_none(
 
 
 def test_memory_of_no_longer_eligible_container_is_kept() -> None:
-    """The managers of pods with resources of their own were on when it was admitted, and are off."""
+    """PodLevelResourceManagers was enabled when the pod was admitted, and is now disabled."""
     before, after = resized(BOTH, {**NO_CPU_POLICY, "pod_level": False}, pod_level(), pod_level(memory="6Gi"))
     assert memory_of(after, "p") == memory_of(before, "p") == "app=2@0"
 

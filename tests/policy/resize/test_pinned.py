@@ -22,7 +22,7 @@ from tests.policy.resizing import EXCLUSIVE, cpu, exclusive_node, said, sizes
 @pytest.mark.parametrize(
     ("topology", "config", "steps"),
     [
-        pytest.param(regular(8), {}, {2: "1-2", 3: "1-3", 5: "1-5"}, id="a superset, back to the first (KEP-5554)"),
+        pytest.param(regular(8), {}, {2: "1-2", 3: "1-3", 5: "1-5"}, id="a superset, then the initial set (KEP-5554)"),
         pytest.param(
             regular(16, smt=2, numa=2), {}, {2: "1,9", 4: "1-2,9-10", 6: "1-3,9-11"}, id="whole cores of its node first"
         ),
@@ -37,7 +37,7 @@ from tests.policy.resizing import EXCLUSIVE, cpu, exclusive_node, said, sizes
             regular(16, numa=2),
             {"cpu_options": {"distribute-cpus-across-numa": "true"}},
             {2: "8-9", 10: "1-5,8-12"},
-            id="spread over NUMA nodes once one does not do",
+            id="across NUMA nodes if one is too small",
         ),
         pytest.param(
             regular(16, smt=2), {"cpu_options": {"full-pcpus-only": "true"}}, {2: "1,9", 4: "1-2,9-10"}, id="whole cores"
@@ -46,7 +46,7 @@ from tests.policy.resizing import EXCLUSIVE, cpu, exclusive_node, said, sizes
             regular(16, smt=2),
             {"cpu_options": {"distribute-cpus-across-cores": "true"}},
             {2: "1-2", 4: "1-4"},
-            id="across cores: a core of its own for every CPU",
+            id="across cores: a separate core for every CPU",
         ),
     ],
 )  # fmt: skip
@@ -82,7 +82,7 @@ def test_resize_below_initial_allocation_is_infeasible() -> None:
     resize = node.record("p").resize
     assert (resize.state, resize.reason) == (ResizeState.INFEASIBLE, "below_first_admission")
     assert resize.message == (
-        'Resize is infeasible: 1 CPUs are fewer than the 2 that container "app" got at its first admission (1-2)'
+        'Resize is infeasible: container "app" cannot shrink to 1 CPU, below its initial allocation of 2 (CPUs 1-2)'
     )
     assert node.cpus("p") == "1-4"
 
@@ -90,8 +90,8 @@ def test_resize_below_initial_allocation_is_infeasible() -> None:
 @pytest.mark.parametrize(
     ("before", "after", "text"),
     [
-        ("2", "1500m", "its new request is no whole number of CPUs"),
-        ("1500m", "2", "a running container cannot become exclusive"),
+        ("2", "1500m", "its new request is not a whole number of CPUs"),
+        ("1500m", "2", "a running container cannot leave the shared pool"),
     ],
 )
 def test_resize_cannot_switch_between_exclusive_and_shared_cpus(before: str, after: str, text: str) -> None:
@@ -247,10 +247,8 @@ def test_node_with_single_node_blocks_does_not_join_group() -> None:
 @pytest.mark.parametrize(
     ("scope", "affinity"),
     [
-        pytest.param(
-            "pod", Hint(0b11, True), id="nine CPUs need two nodes, as those of the pod at its admission would"
-        ),
-        pytest.param("container", None, id="seven CPUs of one container need one, which lacks them"),
+        pytest.param("pod", Hint(0b11, True), id="nine CPUs need two nodes, as at admission"),
+        pytest.param("container", None, id="seven CPUs need one node, which has too few"),
     ],
 )
 def test_pod_scope_aligns_increase_for_total_request_of_pod(scope: str, affinity: Hint | None) -> None:
@@ -343,7 +341,7 @@ def test_current_allocation_is_floor_when_initial_one_is_unknown() -> None:
     managers = node(regular(8), feature_gates=EXCLUSIVE)
     pod = named("p", guaranteed("4"))
     grants = admitted(managers, pod)
-    with pytest.raises(PinnedResizeRefusal, match="fewer than the 4") as caught:
+    with pytest.raises(PinnedResizeRefusal, match="below its initial allocation of 4") as caught:
         resize_pinned(managers, grants, FirstGrant(), pod, sizes(pod, cpu(2)))
     assert caught.value.never
     grown = resize_pinned(managers, grants, FirstGrant(), pod, sizes(pod, cpu(6))).grants

@@ -72,9 +72,9 @@ def with_init(own: int) -> Pod:
 @pytest.mark.parametrize(
     ("own", "sidecars", "expected"),
     [
-        pytest.param(2, 1, "b/own=2-3 b/app=2-3 b/side=4-8", id="what it has is still there"),
-        pytest.param(3, 1, "b/own=2-4 b/app=2-3 b/side=4-8", id="apps are no hindrance: they start later"),
-        pytest.param(3, 3, "b/own=2-3,6 b/app=2-3 b/side=6-8", id="a sidecar takes some of it: others in their place"),
+        pytest.param(2, 1, "b/own=2-3 b/app=2-3 b/side=4-8", id="its CPUs are still available"),
+        pytest.param(3, 1, "b/own=2-4 b/app=2-3 b/side=4-8", id="apps do not conflict: they start later"),
+        pytest.param(3, 3, "b/own=2-3,6 b/app=2-3 b/side=6-8", id="CPUs taken by a sidecar are replaced"),
     ],
 )
 def test_init_container_keeps_its_slice_while_all_cpus_are_available(own: int, sidecars: int, expected: str) -> None:
@@ -120,13 +120,13 @@ Z = named("y", guaranteed("3"))
         pytest.param(
             2, [halves(4, 1, 2), halves(9, 1, 5), halves(8, 2, 3)],
             "b/one=1 b/two=2-4,8-9 b/side=5-7 b=1-9", "b/one=1,8 b/two=2-4 b/side=5-7 b=1-8",
-            id="a slice that shrinks keeps nothing in the pod-level allocation but its first CPUs",
+            id="a shrinking slice keeps only its initial CPUs",
         ),
         pytest.param(
             1, [halves(5, 1, 2), Z, halves(11, 4, 5), halves(8, 2, 4), halves(6, 1, 4)],
             "b/one=1,4-5,9 b/two=2-3,10-12 b/side=13-14 y/app=6-8 b=1-5,9-14",
             "b/one=1 b/two=2-5 b/side=9 y/app=6-8 b=1-5,9",
-            id="where not all can stay the first pod-level allocation goes before the slices",
+            id="the initial allocation takes precedence over slices",
         ),
         pytest.param(
             2, [halves(5, 2, 2), halves(14, 6, 5), halves(9, 6, 2)],
@@ -276,10 +276,8 @@ def test_resize_does_not_restore_memory_of_terminated_init_container() -> None:
 @pytest.mark.parametrize(
     ("pod", "reason"),
     [
-        pytest.param(memory_pod("5Gi"), "below_first_admission", id="less than its first admission gave"),
-        pytest.param(
-            sizes(memory_pod("6Gi"), cpu(1, "6Gi")), "EmptyPodSharedPoolError", id="nothing is left for who shares"
-        ),
+        pytest.param(memory_pod("5Gi"), "below_first_admission", id="below the initial allocation"),
+        pytest.param(sizes(memory_pod("6Gi"), cpu(1, "6Gi")), "EmptyPodSharedPoolError", id="empty pod shared pool"),
     ],
 )
 def test_invalid_pod_level_memory_resizes_are_rejected(pod: Pod, reason: str) -> None:

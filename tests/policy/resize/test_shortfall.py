@@ -51,7 +51,7 @@ def lacks(managers: Managers, *pods: Pod) -> tuple[Shortfall, ...]:
     [
         pytest.param(8, 1, NONE, (p(2), q(4), p(3)), (), id="all there"),
         pytest.param(8, 1, NONE, (p(2), q(4), p(5)), (Shortfall("cpu", 2000),), id="anywhere"),
-        pytest.param(8, 2, BEST, (p(2), q(1), p(6)), (), id="no policy wants them on one node"),
+        pytest.param(8, 2, BEST, (p(2), q(1), p(6)), (), id="no strict topology policy"),
         pytest.param(8, 2, SINGLE, (p(2), q(1), p(6)), (Shortfall("cpu", 4000, 0b1),), id="on its own node"),
         pytest.param(8, 2, RESTRICTED, (p(2), q(1), p(6)), (), id="on as many nodes as it takes"),
         pytest.param(8, 2, SINGLE, (p(2), q(1), p(3)), (Shortfall("cpu", 1000, 0b1),), id="one on its own node"),
@@ -64,7 +64,7 @@ def lacks(managers: Managers, *pods: Pod) -> tuple[Shortfall, ...]:
             16, 2, {**RESTRICTED, **POD},
             (named("p", init("cpu=3 memory=1Gi", "cpu=3 memory=1Gi"), guaranteed("2")), q(5),
              named("p", init("cpu=3 memory=1Gi", "cpu=3 memory=1Gi"), guaranteed("3"))), (),
-            id="what its init container had is there for it",
+            id="init container CPUs are reusable",
         ),
         pytest.param(24, 3, RESTRICTED, (p(4), q(6), p(14)), (), id="on the emptiest other node"),
         pytest.param(
@@ -97,19 +97,19 @@ def test_no_shortfall_for_cpus_spanning_more_nodes_than_policy_allows() -> None:
     ("config", "pods", "expected"),
     [
         pytest.param(SINGLE, (p(1, "10Gi"), p(1, "16Gi")), (Shortfall("memory", GIB, 0b1),), id="on its own node"),
-        pytest.param(RESTRICTED, (p(1, "10Gi"), p(1, "16Gi")), (Shortfall("memory", GIB, 0b1),), id="one node could have it"),
+        pytest.param(RESTRICTED, (p(1, "10Gi"), p(1, "16Gi")), (Shortfall("memory", GIB, 0b1),), id="would fit on one node"),
         pytest.param(
             BEST, (p(1, "10Gi"), q(1, "10Gi"), p(1, "24Gi")), (Shortfall("memory", 3 * GIB),), id="on all nodes together"
         ),
         pytest.param(RESTRICTED, (p(1, "10Gi"), p(1, "24Gi")), (), id="on as many nodes as it takes"),
         pytest.param(
-            {**BEST, **POD}, (p(1, "10Gi"), q(1, "10Gi"), p(1, "24Gi")), (Shortfall("memory", 3 * GIB),), id="as a pod"
+            {**BEST, **POD}, (p(1, "10Gi"), q(1, "10Gi"), p(1, "24Gi")), (Shortfall("memory", 3 * GIB),), id="in pod scope"
         ),
         pytest.param(SINGLE, (p(1, "10Gi"), p(1, "10Gi")), (), id="nothing more"),
-        pytest.param(SINGLE, (p(1, "10Gi"), p(1, "15Gi")), (), id="all that there is"),
+        pytest.param(SINGLE, (p(1, "10Gi"), p(1, "15Gi")), (), id="exactly all memory"),
         pytest.param(
             SINGLE, (p(1, "10Gi"), q(1, "10Gi"), p(1, "16Gi")), (Shortfall("memory", GIB, 0b1),),
-            id="no node has room for it: its own lacks least",
+            id="fits on no node: its own is reported",
         ),
         pytest.param(
             SINGLE, (two("5Gi"), q(1, "3Gi"), two("8Gi")), (Shortfall("memory", GIB, 0b1),) * 2, id="each container"

@@ -74,8 +74,8 @@ def test_unknown_sizes_default_to_allocated() -> None:
 @pytest.mark.parametrize(
     ("state", "cpus"),
     [
-        pytest.param(ResizeState.DEFERRED, 8, id="the most of the three"),
-        pytest.param(ResizeState.INFEASIBLE, 4, id="a wish that can never be does not count"),
+        pytest.param(ResizeState.DEFERRED, 8, id="the maximum of the three"),
+        pytest.param(ResizeState.INFEASIBLE, 4, id="an infeasible size does not count"),
     ],
 )
 def test_effective_requests_per_container(state: ResizeState, cpus: int) -> None:
@@ -112,9 +112,9 @@ def test_largest_takes_maximum_of_each_amount() -> None:
 @pytest.mark.parametrize(
     ("actual", "error", "state"),
     [
-        pytest.param(None, "", ResizeState.NONE, id="all in force"),
-        pytest.param(pod(2), "", ResizeState.IN_PROGRESS, id="on its way"),
-        pytest.param(pod(2), "no", ResizeState.ERROR, id="it cannot be put in force"),
+        pytest.param(None, "", ResizeState.NONE, id="resize is complete"),
+        pytest.param(pod(2), "", ResizeState.IN_PROGRESS, id="resize is in progress"),
+        pytest.param(pod(2), "no", ResizeState.ERROR, id="resize failed to apply"),
     ],
 )
 def test_resize_state_without_pending_resize(actual: Pod | None, error: str, state: ResizeState) -> None:
@@ -178,11 +178,11 @@ WHOLE = named("p", app(), resources=sized("cpu=2 memory=1Gi", "cpu=2 memory=1Gi"
             id="a limit of the pod",
         ),
         pytest.param(
-            WHOLE, replace(WHOLE, resources=sized("cpu=2 memory=1Gi", "memory=1Gi")), False, [], id="which does not count"
+            WHOLE, replace(WHOLE, resources=sized("cpu=2 memory=1Gi", "memory=1Gi")), False, [], id="ignored with the gate off"
         ),
         pytest.param(
             named("p"), named("p", app("cpu=1", "cpu=2")), True,
-            ["spec: Pod QOS Class may not change as a result of resizing"], id="a container that was not there",
+            ["spec: Pod QOS Class may not change as a result of resizing"], id="a newly added container",
         ),
     ],
 )  # fmt: skip

@@ -37,15 +37,15 @@ def given_to(*masks: int, among: Sequence[int] = (), container: str = "app") -> 
 @pytest.mark.parametrize(
     ("nodes", "held", "existing", "hints"),
     [
-        pytest.param(0b11, (0b10,), (0b01, 0b10), "1 0-1?", id="one device is near to its node, and to all"),
-        pytest.param(0b11, (0b10,), (), "1 0-1?", id="what exists is not known: what was given counts"),
-        pytest.param(0b11, (0b01, 0b10), (), "0-1", id="two nodes are the fewest that there are"),
-        pytest.param(0b11, (0b01, 0b10), (0b01, 0b01, 0b10), "0-1?", id="one node could have given both"),
-        pytest.param(0b11, (0b11,), (0b11,), "0 1 0-1?", id="near to either of its nodes"),
-        pytest.param(0b111, (0b011, 0b110), (), "1 0-1? 0-2? 1-2? 0,2?", id="one node that both are near to"),
-        pytest.param(0b11, (0,), (0,), "no preference", id="its plugin tells no node"),
-        pytest.param(0b11, (0, 0b01), (0, 0b01), "no preference", id="one of them is nowhere"),
-        pytest.param(0b11, (0b100,), (0b100,), "no preference", id="near to a node that this machine has not"),
+        pytest.param(0b11, (0b10,), (0b01, 0b10), "1 0-1?", id="one device on one node"),
+        pytest.param(0b11, (0b10,), (), "1 0-1?", id="unknown inventory: allocated devices count"),
+        pytest.param(0b11, (0b01, 0b10), (), "0-1", id="two nodes are the minimum"),
+        pytest.param(0b11, (0b01, 0b10), (0b01, 0b01, 0b10), "0-1?", id="one node has enough devices"),
+        pytest.param(0b11, (0b11,), (0b11,), "0 1 0-1?", id="a device local to two nodes"),
+        pytest.param(0b111, (0b011, 0b110), (), "1 0-1? 0-2? 1-2? 0,2?", id="one node local to both devices"),
+        pytest.param(0b11, (0,), (0,), "no preference", id="the plugin reports no node"),
+        pytest.param(0b11, (0, 0b01), (0, 0b01), "no preference", id="one device has no node"),
+        pytest.param(0b11, (0b100,), (0b100,), "no preference", id="local to a nonexistent node"),
     ],
 )
 def test_hints_for_allocated_devices(nodes: int, held: tuple[int, ...], existing: tuple[int, ...], hints: str) -> None:
@@ -144,7 +144,7 @@ def test_strict_policy_rejects_pod_when_device_node_has_no_free_cpus() -> None:
         managers, grants, named("b", guaranteed("2")), device_hints(managers.machine.numa_mask, given_to(0b10))
     )
     assert verdict.reason == "TopologyAffinityError"
-    assert verdict.rule.endswith("example.com/gpu and cpu have none in common")
+    assert verdict.rule.endswith("example.com/gpu and cpu have no preferred hint in common")
 
 
 @given(st.data())

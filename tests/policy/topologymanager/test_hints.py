@@ -44,7 +44,7 @@ def shown(hints: ResourceHints) -> str:
     ("free", "reusable", "n", "expected"),
     [
         pytest.param("0-7", "", 2, "0+ 1+ 01", id="the fewest nodes are preferred"),
-        pytest.param("1-3,5-7", "", 4, "01", id="preferred is what could ever do, so nothing is on a busy machine"),
+        pytest.param("1-3,5-7", "", 4, "01", id="preference is based on an empty machine"),
         pytest.param("0-7", "", 6, "01+", id="more than a node has"),
         pytest.param("0-6", "", 8, "", id="more than is free"),
         pytest.param("1-7", "0", 2, "0+ 01", id="every mask has the nodes of reusable CPUs"),
@@ -90,7 +90,7 @@ def test_request_without_free_cpus_has_empty_hints() -> None:
             [memory_node(0, 1, allocatable=4), memory_node(1, 1, allocatable=4)],
             2,
             "01",
-            id="preferred is what allocatable memory would do, not free memory",
+            id="preference is based on allocatable memory",
         ),
         pytest.param(
             [memory_node(0, 4, assignments=1), memory_node(1, 4)], 2, "0+ 1+", id="a node used alone joins no group"
@@ -115,22 +115,25 @@ def test_request_without_free_cpus_has_empty_hints() -> None:
             [memory_node(0, 4), memory_node(1, 4), memory_node(2, 4, group=(1, 2))],
             2,
             "0+ 1+ 01 02 12 012",
-            id="wherever it is among the others",
+            id="a stale group at any position",
         ),
         pytest.param(
             [memory_node(0, 4), memory_node(1, 3, allocatable=1)],
             2,
             "0+ 01",
-            id="free beyond what is allocatable is none",
+            id="free is capped at allocatable",
         ),
         pytest.param(
-            [memory_node(0, 1), memory_node(1, 4, allocatable=1)], 2, "01+", id="nor does it make a node enough"
+            [memory_node(0, 1), memory_node(1, 4, allocatable=1)],
+            2,
+            "01+",
+            id="excess free memory does not qualify a node",
         ),
         pytest.param(
             [memory_node(0, 4), memory_node(1, 9, allocatable=16, assignments=1)],
             8,
             "1+",
-            id="what is allocatable on another node counts for nothing",
+            id="allocatable memory of other nodes is ignored",
         ),
         pytest.param([memory_node(0, 1), memory_node(1, 1)], 3, "", id="nowhere"),
     ],

@@ -65,7 +65,7 @@ def merged(
     ("resources", "expected"),
     [
         pytest.param(["0+ 1+ 01"], "0+ admitted", id="the lowest of the narrowest preferred masks"),
-        pytest.param(["0+ 1+", "1+ 2+"], "1+ admitted", id="what all prefer"),
+        pytest.param(["0+ 1+", "1+ 2+"], "1+ admitted", id="the mask that all prefer"),
         pytest.param(["0+ 01+", "01+ 012"], "01+ admitted", id="equal masks only: an overlap is not preferred"),
         pytest.param(["0+ 01", "12+ 012"], "01 refused", id="no common preferred mask: sized for the wider need"),
         pytest.param(["0 1", "2"], "012 refused", id="no overlap at all: every node, not preferred"),
@@ -97,12 +97,12 @@ def test_best_effort_admits_hint_that_restricted_would_choose() -> None:
     ("resources", "nodes", "expected"),
     [
         pytest.param(["0+ 1+", "1+ 01+"], 2, "1+ admitted", id="a node that all prefer"),
-        pytest.param(["0 1+", "0+ 1"], 2, "any refused", id="what is not preferred is not looked at"),
-        pytest.param(["01+", "01+"], 2, "any refused", id="nor are two nodes"),
+        pytest.param(["0 1+", "0+ 1"], 2, "any refused", id="non-preferred hints are ignored"),
+        pytest.param(["01+", "01+"], 2, "any refused", id="two-node hints are ignored"),
         pytest.param(["-", "1+"], 2, "1+ admitted", id="no preference restricts nothing"),
         pytest.param(["-"], 2, "any+ admitted", id="no hints"),
         pytest.param(["", "1+"], 2, "any refused", id="an impossible resource"),
-        pytest.param(["0+"], 1, "any+ admitted", id="the only node is every node, and that is any node"),
+        pytest.param(["0+"], 1, "any+ admitted", id="a single-node machine yields any node"),
         pytest.param(["any+", "any+ 1+"], 2, "1+ admitted", id="a node rather than any"),
     ],
 )

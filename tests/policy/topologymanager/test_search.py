@@ -77,27 +77,27 @@ ONLY_1 = CapacityHints(0b01, (), 1)
             id="a listed hint that is preferred",
         ),
         pytest.param(
-            [MergeHints((Hint(0b1, False), Hint(0b10, True))), MergeHints(ONLY_1)], None, 0b1, id="not one that is not",
+            [MergeHints((Hint(0b1, False), Hint(0b10, True))), MergeHints(ONLY_1)], None, 0b1, id="non-preferred listed hints are skipped",
         ),
         pytest.param(
             [MergeHints(CapacityHints(0b11, (), 1)), MergeHints(CapacityHints(0b1, (), 1, others=(0b10,)))], 0b1, 0b1,
-            id="the lower of one by the rule and a listed one",
+            id="the lower of a rule-based and a listed hint",
         ),
         pytest.param(
             [MergeHints(CapacityHints(0b111, (), 9, sockets={0: 0b10, 2: 0b10}, socket_count=1))], 0b1, 0b1,
-            id="a node in no socket beside aligned ones",
+            id="a node without a socket among aligned ones",
         ),
-        pytest.param([MergeHints((Hint(0b1000001, True), Hint(0b10, True)))], 0b1, 0b1, id="nodes that the machine has not"),
+        pytest.param([MergeHints((Hint(0b1000001, True), Hint(0b10, True)))], 0b1, 0b1, id="nodes that do not exist"),
         pytest.param(
-            [MergeHints((Hint(0b1000000, True), Hint(0b10, True)))], 0b10, 0b10, id="a hint of nothing but such nodes"
+            [MergeHints((Hint(0b1000000, True), Hint(0b10, True)))], 0b10, 0b10, id="a hint with only nonexistent nodes"
         ),
         pytest.param(
             [MergeHints((Hint(0b11, False), Hint(0b110, False))), MergeHints((Hint(0b101, False), Hint(0b111, False)))],
             None, 0b11, id="an overlap as wide as the wider of the narrowest",
         ),
-        pytest.param([MergeHints((Hint(0b111, False),)), MergeHints((Hint(0b1, False),))], None, 0b1, id="narrower if it must"),
+        pytest.param([MergeHints((Hint(0b111, False),)), MergeHints((Hint(0b1, False),))], None, 0b1, id="a narrower mask if necessary"),
         pytest.param(
-            [MergeHints((), anywhere=True), MergeHints((Hint(0b110, False),), anywhere=True)], None, 0b110, id="any node is all"
+            [MergeHints((), anywhere=True), MergeHints((Hint(0b110, False),), anywhere=True)], None, 0b110, id="any node means all nodes"
         ),
         pytest.param([MergeHints((Hint(0b110, True), Hint(0b1, True)))], 0b1, 0b1, id="the narrower of two that are preferred"),
         pytest.param(
@@ -106,11 +106,11 @@ ONLY_1 = CapacityHints(0b01, (), 1)
         ),
         pytest.param(
             [MergeHints((Hint(0b1, True),)), MergeHints((Hint(0b10, False),), anywhere=True, anywhere_preferred=True)], 0b1, 0b1,
-            id="one is enough to prefer it where the others prefer any node",
+            id="one preference suffices if the others accept any",
         ),
         pytest.param(
             [MergeHints(CapacityHints(0b110, (Requirement({1: 1, 2: 1}, 2),), 2, others=(0b011,)))], 0b011, 0b011,
-            id="a listed one that is lower than one by the rule",
+            id="a listed hint below a rule-based one",
         ),
     ],
 )  # fmt: skip
@@ -139,7 +139,7 @@ def test_preferred_hint_on_nonexistent_nodes_is_ignored() -> None:
                 MergeHints((Hint(0b110000000, False), Hint(0b001111100, False))),
             ],
             0b001111100,
-            id="wider than the wider need where all narrower ones miss each other",
+            id="wider if all narrower masks are disjoint",
         ),
         pytest.param(
             [
@@ -152,7 +152,7 @@ def test_preferred_hint_on_nonexistent_nodes_is_ignored() -> None:
         pytest.param(
             [MergeHints((Hint(0b10000, False),)), MergeHints(CapacityHints(0b1001101, (Requirement({3: 8}, 8),), 1))],
             None,
-            id="a listed mask and a family that miss each other",
+            id="a listed mask disjoint from a family",
         ),
         pytest.param(
             [
@@ -196,7 +196,7 @@ def test_packing_and_tables_find_intersection_on_nine_nodes(
     [
         pytest.param([0b1001, 0b110000], 1, 0b110000, id="of two masks"),
         pytest.param([0b1001, 0b111000000], 2, 0b011000000, id="a part of a wider one"),
-        pytest.param([0b1001, 0b110000], 3, 0b110000, id="narrower ones than are aimed at"),
+        pytest.param([0b1001, 0b110000], 3, 0b110000, id="narrower than the target size"),
     ],
 )
 def test_packing_and_tables_find_closest_intersection(listed: list[NodeMask], least: int, common: NodeMask) -> None:
@@ -271,7 +271,7 @@ def test_large_machine_search_is_exact_for_overlapping_masks(nodes: int) -> None
     cpu = CapacityHints(everything(nodes), (Requirement({nodes - 1: 4, nodes - 2: 4}, 4),), 1)
     memory = CapacityHints(everything(nodes) ^ 1, (Requirement(dict.fromkeys(range(1, nodes), 2), 6),), 3)
     found = CommonMasks([MergeHints(cpu), MergeHints(memory)], everything(nodes), None).best_intersection()
-    # three nodes, as memory needs three; its mask may hold nodes 4 and up only because the CPUs' mask leaves them out
+    # three nodes, as memory needs three; its mask may include nodes 4 and up only because the CPU mask excludes them
     assert (found.mask, found.exact) == (0b1110, True)
 
 
@@ -310,7 +310,7 @@ def test_listed_single_node_hint_is_merged_with_rule_based_hints() -> None:
 
 
 def awkward(nodes: int) -> list[MergeHints]:
-    """Amounts without any pattern in three needs at once, tight: what packing cannot prove within its budget."""
+    """Return irregular, tight amounts for three requirements, which packing cannot prove within its budget."""
     needs = [
         Requirement({node: node * 7919 * factor % 8191 for node in range(nodes)}, 4000 * nodes // 2)
         for factor in (1, 31, 577)
@@ -327,7 +327,7 @@ def test_exhausted_budget_returns_inexact_but_valid_intersection() -> None:
     assert found.mask is not None
     equal = [MergeHints(replace(o.hints, preferred_size=23)) for o in offers_ if isinstance(o.hints, CapacityHints)]
     assert not CommonMasks(equal, everything(64), None).best_preferred().exact
-    # every node outside can be left out by one of them: together they hold at least what is in the mask
+    # every node outside can be excluded by one of them: together they contain at least what is in the mask
     assert any(isinstance(o.hints, CapacityHints) and o.hints.admits(everything(64)) for o in offers_)
 
 
@@ -379,9 +379,9 @@ FEW = dict.fromkeys(range(10), 1)
     ("needs", "containing", "nodes"),
     [
         pytest.param([Requirement({**FEW, 4: 10}, 10)], [], [4], id="the node that has most"),
-        pytest.param([Requirement({**FEW, 4: 10}, 10)], [2], [2, 4], id="beside those that have to be in it"),
+        pytest.param([Requirement({**FEW, 4: 10}, 10)], [2], [2, 4], id="in addition to required nodes"),
         pytest.param([Requirement({0: 5, 1: 5, 2: 5}, 10)], [0], [0, 1], id="which count"),
-        pytest.param([Requirement({1: 9, 2: 1}, 10)], [0], [0, 1, 2], id="for what they have"),
+        pytest.param([Requirement({1: 9, 2: 1}, 10)], [0], [0, 1, 2], id="required nodes count towards the need"),
         pytest.param(
             [Requirement({4: 1000, 6: 600}, 1000), Requirement({5: 2}, 2)],
             [],
@@ -403,7 +403,7 @@ def test_zero_budget_still_returns_narrow_mask(
 
 
 def test_narrowest_size_improves_on_greedy_mask() -> None:
-    """Node 0 has the largest share, node 3 has enough of both; and node 0 is none of a family that has not got it."""
+    """Node 0 has the largest share, but only node 3 has enough of both; a family without node 0 never uses it."""
     both = CapacityHints(everything(9), (Requirement({0: 1, 3: 5, 8: 3}, 5), Requirement({0: 9, 1: 1, 3: 1}, 1)), 1)
     assert narrowest_size(both) == (1, True)
     assert narrowest_size(CapacityHints(0b1110, (Requirement({0: 8, 1: 5, 3: 1}, 6),), 1)) == (2, True)

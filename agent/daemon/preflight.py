@@ -114,7 +114,7 @@ def _host_isolation_warnings(loaded: LoadedConfig) -> Iterator[str]:
 def _version_warnings(loaded: LoadedConfig) -> Iterator[str]:
     version = loaded.config.kubeletVersion
     if is_at_least(version, NEWEST_MINOR + 1):
-        known = f"this pinfold version supports Kubernetes up to 1.{NEWEST_MINOR}, so some decisions may differ from that kubelet's"
+        known = f"this pinfold version supports Kubernetes up to 1.{NEWEST_MINOR}, so decisions may differ from that kubelet's"
         yield f"{loaded.origin('kubeletVersion')}: kubeletVersion {version}: {known}"
     for key in ("cpuManagerPolicyOptions", "topologyManagerPolicyOptions"):
         for name in newer_options(getattr(loaded.config, key), version):

@@ -1,4 +1,4 @@
-"""A node with a real containerd that has NRI, a kubelet that lists pods, and the agent beside them."""
+"""A test node with a real containerd with NRI enabled, a fake kubelet that lists pods, and the agent."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ FIRST_ACT = "busybox grep Cpus_allowed_list /proc/self/status"
 
 @dataclass
 class Node:
-    """Starts pods as a kubelet does: it lists them first, then has the runtime make them."""
+    """Starts pods as a kubelet does: lists them first, then creates them through the runtime."""
 
     runtime: Containerd
     root: str
@@ -36,7 +36,7 @@ class Node:
         to.json(pod_list(*self.pods.values()))
 
     def start(self, name: str, cpus: int = 0, attempt: int = 0) -> str:
-        """A pod, or its container anew, whose program prints its CPUs as its first act: these CPUs."""
+        """Start a pod, or restart its container, and return the CPUs that its program saw at startup."""
         uid = f"uid-{name}"
         if name not in self.sandboxes:
             self.pods[name] = pod(name, len(self.pods) + 1, str(cpus) if cpus else "")
@@ -58,7 +58,7 @@ class Node:
         return printed
 
     def stop(self, name: str) -> None:
-        """As a kubelet whose manifest has gone: it lists the pod no longer, then ends it."""
+        """Remove a pod from the list and then stop it, as a kubelet does when the manifest is deleted."""
         del self.pods[name]
         self.runtime.call("StopPodSandbox", {1: self.sandboxes[name][0]})
 
@@ -73,7 +73,11 @@ def gated_node(
     port: int = 0,
     backend: str = "cgroup",
 ) -> Iterator[Node]:
-    """gate: whether the agent has `enforcement.nri`. period: how often it asks the kubelet and compares cgroups by itself."""
+    """Run a test node.
+
+    gate: whether `enforcement.nri` is configured.
+    period: the interval at which the agent polls the kubelet and checks cgroups.
+    """
     with real_parent(frozenset({"cpuset", "cpu", "memory"})) as (hierarchy, parent):
         need_cpus(2, hierarchy)
         for qos in (QOSClass.BURSTABLE, QOSClass.BEST_EFFORT):

@@ -1,4 +1,4 @@
-"""A daemon's loop in a thread, over a state manager and sources of the test's own."""
+"""Runs a daemon's reconcile loop in a thread, with a state manager and sources provided by the test."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def looping(
     views=None,
     **outputs,
 ) -> Iterator[Daemon]:
-    """A daemon whose periodic enforcement never comes."""
+    """Run a daemon whose periodic resync never fires."""
     health_checks = HealthChecks()
     publisher = Publisher(state_manager, health_checks, views or NodeSnapshots(), lambda answers: None)
     daemon = Daemon(

@@ -210,7 +210,7 @@ class Simulation:
     # --- its environment ---
 
     def configure(self, **keys) -> None:
-        """Edit the configuration file; sections are merged."""
+        """Edit the configuration file, merging sections."""
         for key, value in keys.items():
             self.config[key] = {**self.config.get(key, {}), **value} if isinstance(value, dict) else value
         (self.folder / "config.yaml").write_text(yaml.safe_dump(self.config))

@@ -1,4 +1,4 @@
-"""The agent second beside a kubelet: its /pods from a server on loopback, its cgroups for real, the kernel's word for it."""
+"""The agent on a Kubernetes node, with a fake /pods endpoint and real cgroups that are read back from the kernel."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ pytestmark = pytest.mark.real
 
 @dataclass
 class FakeKubelet:
-    """Lists pods and has their cgroups made, each container with one process."""
+    """A fake kubelet that lists pods and creates their cgroups, with one process per container."""
 
     hierarchy: Hierarchy
     root: str
@@ -45,7 +45,7 @@ class FakeKubelet:
             to.json(pod_list(*self.pods.values()))
 
     def run(self, name: str, cpu: str = "") -> int:
-        """A pod whose container runs: its process."""
+        """Run a pod and return its container's process."""
         made = f"{len(self.pods):064x}"
         qos = QOSClass.GUARANTEED if cpu else QOSClass.BEST_EFFORT
         group = pod_cgroup(Driver.CGROUPFS, qos, f"uid-{name}", self.root)
@@ -103,7 +103,7 @@ def beside(tmp_path: Path) -> Iterator[Beside]:
                     kubelet.stop(name)
 
 
-def test_a_kubelets_pods_are_pinned_and_what_starts_later_starts_outside(beside: Beside) -> None:
+def test_kubelet_pods_are_pinned_and_later_pods_avoid_exclusive_cpus(beside: Beside) -> None:
     shared = beside.kubelet.run("web")
     pinned = beside.kubelet.run("db", "1")
     beside.until_affinity(pinned, {1})
@@ -116,7 +116,7 @@ def test_a_kubelets_pods_are_pinned_and_what_starts_later_starts_outside(beside:
     assert affinity(late) == {0}
 
 
-def test_a_pod_without_room_runs_unplaced_and_gets_its_cpu_when_it_frees(beside: Beside) -> None:
+def test_unplaced_pod_is_pinned_when_a_cpu_becomes_free(beside: Beside) -> None:
     first = beside.kubelet.run("a", "1")
     beside.until_affinity(first, {1})
     second = beside.kubelet.run("b", "1")
@@ -133,7 +133,7 @@ def test_a_pod_without_room_runs_unplaced_and_gets_its_cpu_when_it_frees(beside:
     beside.agent.until(lambda status: not any(each["unplaced"] for each in status["pods"]))
 
 
-def test_losing_the_kubelet_is_shown_and_moves_nothing_over_a_restart_of_the_agent(beside: Beside) -> None:
+def test_kubelet_outage_is_reported_and_moves_no_pod_across_agent_restart(beside: Beside) -> None:
     pinned = beside.kubelet.run("db", "1")
     beside.until_affinity(pinned, {1})
     beside.kubelet.broken = True
@@ -150,7 +150,7 @@ def test_losing_the_kubelet_is_shown_and_moves_nothing_over_a_restart_of_the_age
     assert beside.agent.cpus() == {"db": "1"}
 
 
-def test_a_quota_that_the_kubelet_writes_back_is_undone(beside: Beside) -> None:
+def test_quota_rewritten_by_kubelet_is_reverted(beside: Beside) -> None:
     pinned = beside.kubelet.run("db", "1")
     beside.until_affinity(pinned, {1})
     group = pod_cgroup(Driver.CGROUPFS, QOSClass.GUARANTEED, "uid-db", beside.kubelet.root)
@@ -161,7 +161,7 @@ def test_a_quota_that_the_kubelet_writes_back_is_undone(beside: Beside) -> None:
     beside.agent.until_logged('"kubelet"')
 
 
-def test_release_widens_everything_over_a_restart_and_going_on_pins_again(beside: Beside) -> None:
+def test_release_unpins_across_restart_and_resume_pins_again(beside: Beside) -> None:
     shared, pinned = beside.kubelet.run("web"), beside.kubelet.run("db", "1")
     beside.until_affinity(pinned, {1})
     beside.until_affinity(shared, {0})
@@ -190,7 +190,7 @@ def pinfold(*arguments: str) -> subprocess.CompletedProcess[str]:
     return subprocess.run(command, stdin=subprocess.DEVNULL, capture_output=True, text=True, check=False)
 
 
-def test_release_without_an_agent_leaves_nothing_in_force_and_stays_over_its_start(beside: Beside) -> None:
+def test_offline_release_unpins_all_and_persists_after_agent_start(beside: Beside) -> None:
     shared, pinned = beside.kubelet.run("web"), beside.kubelet.run("db", "1")
     beside.until_affinity(pinned, {1})
     beside.until_affinity(shared, {0})

@@ -122,7 +122,7 @@ def test_reload_applies_the_pod_quota(node):
     assert node.read("../cpu.max") == "100000 100000"
 
 
-def test_parent_has_the_weight_of_the_allocatable_cpus(node):
+def test_parent_cgroup_weight_matches_allocatable_cpus(node):
     weight = node.kernel.root / "pinfold/cpu.weight"
     assert node.kernel.read(weight) == "274"  # 7 CPUs
     node.hotplug(7)
@@ -143,7 +143,7 @@ def test_parent_weight_that_cannot_be_written_is_a_problem_until_it_is_repaired(
         assert node.views.read()[1].ready
 
 
-def test_narrow_parent_fails_readiness_and_is_widened_after_hotplug(node):
+def test_restricted_parent_cpuset_fails_readiness_and_is_extended_after_hotplug(node):
     node.kernel.end(PID)
     node.delete("db")
     parent = node.kernel.root / "pinfold"

@@ -1,4 +1,4 @@
-"""Every operation that writes, on a failing disk; and what reloads, hotplug and modes do on a working one."""
+"""Every write operation on a failing disk, and the effects of reloads, hotplug and modes on a healthy one."""
 
 from __future__ import annotations
 
@@ -113,7 +113,7 @@ def test_failed_write_is_retried_without_any_event(node, name, monkeypatch):
 
 
 @pytest.mark.parametrize("name", ["sighup", "hotplug"])
-def test_state_that_is_written_late_is_fitted_to_newer_rules(node, name, caplog):
+def test_late_state_write_is_repaired_to_match_newer_rules(node, name, caplog):
     caplog.set_level("INFO")
     node.disk.fault = "slow"
     node.apply("web")
@@ -219,7 +219,7 @@ def test_reload_writes_cgroups_at_once(node, reload):
     assert node.cgroup_cpus("web") == "2-7"
 
 
-def test_reload_names_only_sections_that_need_a_restart(node, caplog):
+def test_reload_logs_only_sections_that_need_a_restart(node, caplog):
     node.sighup(
         node={"maxPods": 5, "minSharedCPUs": 2, "freeHugepages": "refuse"},
         state={"confirmNewCPUs": True, "memoryTolerance": "1Gi"},
@@ -243,7 +243,7 @@ def test_reload_follows_another_manifest_directory(node):
 
 
 @pytest.mark.parametrize("reserved", ["nonsense", "0,99"])
-def test_invalid_configuration_leaves_the_last_valid_one_also_for_hotplug(node, reserved):
+def test_hotplug_uses_last_valid_configuration_after_invalid_reload(node, reserved):
     node.sighup(reservedSystemCPUs="0,2")
     node.sighup(reservedSystemCPUs=reserved)
     with pytest.raises(AgentError):
@@ -276,7 +276,7 @@ def test_kernel_event_makes_the_loop_read_the_machine(node, monkeypatch):
     monkeypatch.setattr(run, "KernelEvents", lambda: events)
     monkeypatch.setattr(run, "act_on", lambda actions: None)  # leave pytest's signal handlers alone
     with ExitStack() as stack:
-        run._watch(node.inbox, PodSources((), node.health), stack)
+        run._connect_inbox(node.inbox, PodSources((), node.health), stack)
         node.hotplug(2, event=False)
         events.queue.put("offline cpu2")
         wait_until(lambda: node.inbox.has_changes)
@@ -334,7 +334,7 @@ def test_status_of_a_released_node_shows_no_exclusive_container(node):
         assert "exclusive" not in text
 
 
-def test_pause_keeps_pins_and_offers_nothing(node):
+def test_pause_keeps_pinning_and_reports_no_available_cpus(node):
     node.call("pause", on=True)
     manifest = (node.folder / "manifests/db.json").read_text().replace('"db"', '"web"')
     assert not node.call("explain", manifest=manifest)["pods"][0]["json"]["admitted"]
@@ -358,7 +358,7 @@ def test_changed_report_has_a_greater_stamp_across_crashes(node, fault, clock_st
 
 
 @pytest.mark.parametrize("content", [b"", b"\xff" * 99])
-def test_reports_follow_those_of_an_earlier_release_without_a_readable_epoch(node, content):
+def test_report_stamps_increase_after_upgrade_with_unreadable_epoch(node, content):
     (node.directory / "report_epoch").write_bytes(content)
     node.now = 0
     node.restart()

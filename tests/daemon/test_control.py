@@ -1,4 +1,4 @@
-"""What the control socket takes and refuses, asked of a running agent."""
+"""Validation of control socket requests by a running agent."""
 
 from __future__ import annotations
 
@@ -31,9 +31,7 @@ def agent(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Agent]:
         ("repair", {"directory": "/", "apply": None}, "repair requires apply to be true or false, not None"),
     ],
 )
-def test_a_switch_is_true_or_false_and_nothing_happens_for_anything_else(
-    agent: Agent, method: str, params: dict[str, object], said: str
-) -> None:
+def test_rejects_non_boolean_flag_parameters(agent: Agent, method: str, params: dict[str, object], said: str) -> None:
     before = agent.status()
     with pytest.raises(RemoteError, match=said) as refused:
         agent.control.call(method, params)
@@ -52,12 +50,12 @@ def test_a_switch_is_true_or_false_and_nothing_happens_for_anything_else(
         {"exit_code": "0", "signal": None},
     ],
 )
-def test_how_a_command_ended_is_one_number(ended: dict[str, object]) -> None:
+def test_exec_finished_requires_one_integer_exit_status(ended: dict[str, object]) -> None:
     with pytest.raises(ExecGrantError, match="exactly one of exit_code and signal"):
         ExecFinished.decode({"uid": "u", "container": "c", **ended})
 
 
-def test_the_largest_manifest_can_be_explained_whatever_it_is_made_of(agent: Agent, tmp_path: Path) -> None:
+def test_explains_largest_manifest_even_if_fully_escaped(agent: Agent, tmp_path: Path) -> None:
     text = pod_text("web", "2")
     rest = MAX_BYTES - len(text) - len("# \n")
     path = tmp_path / "web.yaml"
@@ -69,7 +67,7 @@ def test_the_largest_manifest_can_be_explained_whatever_it_is_made_of(agent: Age
     assert json.loads(done.stdout)[0]["admitted"] is True
 
 
-def test_a_manifest_beyond_that_is_refused_by_its_size(agent: Agent, tmp_path: Path) -> None:
+def test_rejects_oversized_manifest(agent: Agent, tmp_path: Path) -> None:
     path = tmp_path / "web.yaml"
     path.write_text(pod_text("web", "2") + "# " + "\u00e9" * MAX_BYTES + "\n")
     command = [sys.executable, "-m", "agent", "explain", "--socket", str(agent.directory / "control.sock"), str(path)]
@@ -78,7 +76,7 @@ def test_a_manifest_beyond_that_is_refused_by_its_size(agent: Agent, tmp_path: P
     assert f"{MAX_BYTES >> 10} KiB" in done.stderr
 
 
-def test_a_reader_that_goes_away_ends_a_command_as_it_ends_others_without_a_word(tmp_path: Path) -> None:
+def test_command_exits_quietly_on_broken_pipe(tmp_path: Path) -> None:
     command = [sys.executable, "-m", "agent", "topology", "-o", "json", "--sysroot", str(TWO_SOCKETS)]
     process = subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE)
     assert process.stdout is not None
@@ -88,7 +86,7 @@ def test_a_reader_that_goes_away_ends_a_command_as_it_ends_others_without_a_word
 
 
 @pytest.mark.parametrize("option", ["--plan", "--apply"])
-def test_a_repair_where_there_is_no_state_says_so_and_makes_nothing(tmp_path: Path, option: str) -> None:
+def test_repair_without_state_reports_it_and_creates_nothing(tmp_path: Path, option: str) -> None:
     directory = tmp_path / "none"
     sets = (f"state.directory={directory}", f"node.root={TWO_SOCKETS}", f"control.socket={tmp_path}/no.sock")
     command = [sys.executable, "-m", "agent", "checkpoint", "repair", option]

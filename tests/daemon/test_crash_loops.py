@@ -1,4 +1,4 @@
-"""Kill loops: SIGKILL at random moments of a busy agent, hundreds of times; nothing is lost, nothing moves."""
+"""Sends SIGKILL to a busy agent hundreds of times at random moments; no allocation is lost or moved."""
 
 from __future__ import annotations
 
@@ -16,9 +16,11 @@ pytestmark = pytest.mark.long
 @pytest.mark.parametrize(
     "rounds", [pytest.param(8, id="short"), pytest.param(300, id="long", marks=pytest.mark.exhaustive)]
 )
-def test_after_every_kill_the_state_is_one_that_was_decided(tmp_path: Path, rounds: int) -> None:
-    """Manifests come and go while the agent is killed. After each restart every pod that kept its file and its uid has the
-    CPUs it had, and no CPU has two owners."""
+def test_state_is_consistent_after_every_kill(tmp_path: Path, rounds: int) -> None:
+    """Manifests are added and removed while the agent is killed repeatedly.
+
+    After each restart, every pod that kept its file and UID has the same CPUs, and no CPU has two owners.
+    """
     rng = random.Random(rounds)
     with running(tmp_path) as agent:
         wanted: set[str] = set()
@@ -46,7 +48,7 @@ def test_after_every_kill_the_state_is_one_that_was_decided(tmp_path: Path, roun
 
 
 def expand(cpus: str) -> list[int]:
-    """The ids of a CPU list."""
+    """Return the CPU IDs in a cpuset list."""
     ids: list[int] = []
     for part in filter(None, cpus.split(",")):
         low, _, high = part.partition("-")

@@ -1,4 +1,4 @@
-"""Whole decisions, from look to durable state, killed or failed at every one of their file operations (kubernetes#136604)."""
+"""Kills or fails a decision at each file operation between observation and saved state (kubernetes#136604)."""
 
 from __future__ import annotations
 
@@ -32,14 +32,19 @@ ON_7 = Running({"x": {"app": EffectiveCpuset(CPUSet.parse("6-7"), 1)}}, {"x": "t
 
 
 def damage(directory: Path) -> None:
-    """A byte of the state file is lost."""
+    """Corrupt one byte of the state file."""
     path = directory / "pinfold_state"
     path.write_bytes(path.read_bytes()[:-1])
 
 
 @dataclass(frozen=True)
 class Case:
-    """before: pods that are here already. act: the decision. prepare: what happened to the directory while the agent was down."""
+    """A decision to interrupt.
+
+    before: the pods that are already admitted.
+    act: makes the decision.
+    prepare: changes the state directory while the agent is down.
+    """
 
     act: Callable[[StateManager], object]
     before: tuple[Pod, ...] = (A, B)
@@ -96,11 +101,11 @@ def decide(directory: Path, case: Case, files: StruckOps) -> None:
 
 
 def comparable(state: State) -> State:
-    """Without what is random or counts."""
+    """Return the state without its random values and counters."""
     return replace(content(state), epoch=EPOCH)
 
 
-def test_a_kill_at_every_file_operation_leaves_exactly_before_or_after(tmp_path: Path, case: Case) -> None:
+def test_kill_at_any_file_operation_leaves_old_or_new_state(tmp_path: Path, case: Case) -> None:
     counting = StruckOps(nothing)
     decide(set_up(tmp_path / "undisturbed", case), case, counting)
     after = comparable(stored(tmp_path / "undisturbed"))
@@ -127,10 +132,8 @@ ERRORS = [errno.EIO, errno.ENOSPC, errno.EROFS, errno.EACCES, errno.ENOENT]
 @pytest.mark.parametrize(
     "turn", [0, *(pytest.param(turn, marks=pytest.mark.exhaustive) for turn in range(1, len(ERRORS)))]
 )
-def test_an_error_at_every_file_operation_is_refused_rolled_back_and_heals(
-    tmp_path: Path, case: Case, turn: int
-) -> None:
-    """Errors take turns over the operations; with --exhaustive each is tried at each."""
+def test_error_at_any_file_operation_rolls_back_and_recovers(tmp_path: Path, case: Case, turn: int) -> None:
+    """The error types rotate over the operations; with --exhaustive, every error is tried at every operation."""
     counting = StruckOps(nothing)
     decide(set_up(tmp_path / "undisturbed", case), case, counting)
     after = comparable(stored(tmp_path / "undisturbed"))
@@ -170,7 +173,7 @@ def operations_of_a_load(case: Case, origin: Path, copy: Path) -> int:
 
 
 def stored_beside(directory: Path, copy: Path) -> State:
-    """What a start would find now; the directory itself is held."""
+    """Return the state that a restart would load now, although the directory itself is locked."""
     return stored(shutil.copytree(directory, copy))
 
 
@@ -178,8 +181,8 @@ def stored_beside(directory: Path, copy: Path) -> State:
     "operations", [pytest.param(60, id="short"), pytest.param(1000, id="long", marks=pytest.mark.exhaustive)]
 )
 @pytest.mark.timeout(3600)
-def test_random_decisions_killed_at_random_moments(tmp_path: Path, operations: int) -> None:
-    """Pods come and go; every process is killed within its first few decisions, at a random file operation or at none."""
+def test_random_decisions_survive_random_kills(tmp_path: Path, operations: int) -> None:
+    """Pods are added and removed; each process is killed within its first few decisions, at a random file operation or none."""
     rng = random.Random(operations)
     wanted: dict[str, Pod] = {}
     states: list[State] = []
@@ -212,7 +215,7 @@ def test_random_decisions_killed_at_random_moments(tmp_path: Path, operations: i
 
 
 def check_sound(state: State) -> None:
-    """Every CPU is in exactly one place."""
+    """Assert that every CPU is in exactly one set."""
     held = [state.grants.cpu.held_by(uid) for uid in state.pods]
     assert sum(map(len, held)) == len(union(held))
     assert not state.grants.cpu.default & union(held)

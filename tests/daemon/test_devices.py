@@ -1,4 +1,4 @@
-"""CPUs go where the kubelet's devices are: a running agent beside a kubelet's /pods and its PodResources socket."""
+"""CPU alignment with the kubelet's devices, with a running agent and a fake kubelet (/pods and PodResources)."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ ALL = [device(GPU, "gpu-0", numa=0), device(GPU, "gpu-1", numa=1)]
 
 
 def asking(name: str, resource: str = GPU) -> dict[str, Any]:
-    """A pod that asks for a device, as a kubelet lists it."""
+    """Return a pod that requests a device, as a kubelet lists it."""
     made = listed(name, 1, "2")
     resources = made["spec"]["containers"][0]["resources"]
     resources["limits"][resource] = resources["requests"][resource] = "1"
@@ -42,7 +42,7 @@ def asking(name: str, resource: str = GPU) -> dict[str, Any]:
 
 @dataclass
 class Node:
-    """The two sockets of a kubelet, and the agent beside it."""
+    """A fake kubelet's two endpoints, and the agent that uses them."""
 
     path: Path
     resources: Kubelet
@@ -53,7 +53,7 @@ class Node:
     over: threading.Event = field(default_factory=threading.Event)
 
     def answer(self, asked: Asked, to: Answer) -> None:
-        """The kubelet lists the pods; the API server knows none and takes Events."""
+        """Serve the kubelet's pod list, and an API server that has no pods and accepts Events."""
         if asked.method == "POST":
             self.events.append((asked.body["reason"], asked.body["involvedObject"]["name"]))
             to.json(asked.body, 201)
@@ -80,7 +80,11 @@ class Node:
 
 @contextmanager
 def beside(tmp_path: Path, *, wait: float = 20.0, up: bool = True, period: float = 0.2) -> Iterator[Node]:
-    """up: whether the kubelet's PodResources socket is there. period: between two questions, where nothing changes."""
+    """Run the agent with a fake kubelet.
+
+    up: whether the kubelet's PodResources socket exists.
+    period: the poll interval while nothing changes.
+    """
     node = Node(tmp_path / "kubelet.sock", Kubelet(devices=ALL), port=free_port())
     upstream = {"socket": str(node.path), "periodSeconds": period, "timeoutSeconds": 1.0, "waitSeconds": wait}
     with served(node.answer) as server, serving(node.resources, node.path) if up else nullcontext():
@@ -111,7 +115,7 @@ def cpus(pod: Mapping[str, Any]) -> CPUSet:
     return CPUSet.parse(pod["containers"][0]["cpus"])
 
 
-def test_cpus_follow_a_device_that_becomes_known_after_the_pod(tmp_path: Path) -> None:
+def test_cpus_align_with_device_reported_after_the_pod(tmp_path: Path) -> None:
     with beside(tmp_path) as node:
         node.pods["a"] = asking("a")
         waiting = node.until("a", lambda pod: bool(pod["unplaced"]))
@@ -125,7 +129,7 @@ def test_cpus_follow_a_device_that_becomes_known_after_the_pod(tmp_path: Path) -
         assert node.resources.asked < 60
 
 
-def test_cpus_follow_a_device_whose_plugin_came_after_the_last_question(tmp_path: Path) -> None:
+def test_cpus_align_with_device_whose_plugin_registered_after_last_poll(tmp_path: Path) -> None:
     with beside(tmp_path, period=3600.0) as node:
         node.resources.devices = []
         node.pods["first"] = listed("first", 1, "2")
@@ -138,7 +142,7 @@ def test_cpus_follow_a_device_whose_plugin_came_after_the_last_question(tmp_path
         assert cpus(node.until("a", placed)) <= NODES[1]
 
 
-def test_a_device_where_no_cpus_are_left_leaves_the_pod_unplaced_with_the_reason(tmp_path: Path) -> None:
+def test_pod_is_unplaced_when_its_devices_numa_node_has_no_free_cpus(tmp_path: Path) -> None:
     with beside(tmp_path) as node:
         node.pods["big"] = listed("big", 1, "16")
         node.until("big", placed)
@@ -157,7 +161,7 @@ def test_a_device_where_no_cpus_are_left_leaves_the_pod_unplaced_with_the_reason
         assert cpus(node.until("a", placed)) <= NODES[where]
 
 
-def test_devices_that_turn_out_elsewhere_are_reported_and_no_pod_is_moved(tmp_path: Path) -> None:
+def test_misaligned_devices_are_reported_and_no_pod_is_moved(tmp_path: Path) -> None:
     with beside(tmp_path, wait=0.0) as node:
         node.pods["a"] = asking("a")
         before = cpus(node.until("a", placed))
@@ -176,7 +180,7 @@ def test_devices_that_turn_out_elsewhere_are_reported_and_no_pod_is_moved(tmp_pa
         assert [each.misaligned for each in now.pods.values()] == [pod["misaligned"]]
 
 
-def test_a_socket_that_is_not_there_is_no_preference_and_said_once(tmp_path: Path) -> None:
+def test_missing_upstream_socket_gives_no_hint_and_is_logged_once(tmp_path: Path) -> None:
     with beside(tmp_path, wait=300.0, up=False) as node:
         node.pods["a"], node.pods["b"] = asking("a"), asking("b")
         for name in node.pods:
@@ -186,7 +190,7 @@ def test_a_socket_that_is_not_there_is_no_preference_and_said_once(tmp_path: Pat
         assert node.agent.log().count("upstream PodResources does not answer") == 1
 
 
-def test_a_kubelet_that_answers_too_often_asked_is_waited_for(tmp_path: Path) -> None:
+def test_waits_for_rate_limited_kubelet(tmp_path: Path) -> None:
     with beside(tmp_path) as node:
         node.resources.refusal = grpc.StatusCode.RESOURCE_EXHAUSTED
         node.pods["a"] = asking("a")
@@ -196,13 +200,13 @@ def test_a_kubelet_that_answers_too_often_asked_is_waited_for(tmp_path: Path) ->
         assert cpus(node.until("a", placed)) <= NODES[1]
 
 
-def test_a_pod_does_not_wait_long_for_devices_that_never_become_known(tmp_path: Path) -> None:
+def test_wait_for_unreported_devices_times_out(tmp_path: Path) -> None:
     with beside(tmp_path, wait=0.5) as node:
         node.pods["a"] = asking("a")
         assert node.until("a", placed)["unplaced"] == ""
 
 
-def test_what_is_no_device_of_this_node_is_not_waited_for(tmp_path: Path) -> None:
+def test_does_not_wait_for_resource_that_is_not_a_device_on_this_node(tmp_path: Path) -> None:
     with beside(tmp_path, wait=300.0) as node:
         node.pods["first"] = asking("first")
         node.until("first", lambda pod: bool(pod["unplaced"]))
@@ -212,7 +216,7 @@ def test_what_is_no_device_of_this_node_is_not_waited_for(tmp_path: Path) -> Non
         assert node.until("a", placed)["unplaced"] == ""
 
 
-def test_recorded_decisions_with_devices_replay_to_the_same(tmp_path: Path) -> None:
+def test_decisions_with_devices_replay_identically(tmp_path: Path) -> None:
     with beside(tmp_path) as node:
         for number, name in enumerate("abcd"):
             node.pods[name] = asking(name)
@@ -231,7 +235,7 @@ def test_recorded_decisions_with_devices_replay_to_the_same(tmp_path: Path) -> N
 
 
 @pytest.mark.shared
-def test_a_recorded_kubelet_without_devices_says_nothing(shared_dir: Path) -> None:
+def test_recorded_kubelet_without_devices_has_no_effect(shared_dir: Path) -> None:
     folder = shared_dir / "samples" / "kubelet" / "vm-v2-2numa-smt"
     listing = v1.ListPodResourcesResponse.FromString(recorded(folder / "podresources-List.txt"))
     all_of_it = v1.AllocatableResourcesResponse.FromString(

@@ -1,4 +1,4 @@
-"""The agent when its disk is full or read-only: what is not durable is not acknowledged, and it heals by itself."""
+"""The agent on a full or read-only disk: unsaved decisions are not acknowledged, and it recovers automatically."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ def pods(agent: Agent) -> list[str]:
     return [pod["name"] for pod in agent.status()["pods"]]
 
 
-def test_a_full_disk_refuses_the_decision_and_heals_when_there_is_room(tmp_path: Path, small_disk: Path) -> None:
+def test_full_disk_rejects_decision_and_recovers_when_space_is_freed(tmp_path: Path, small_disk: Path) -> None:
     with running(tmp_path / "agent", state={"directory": str(small_disk / "state")}) as agent:
         agent.manifest("a", pod_text("a", "2"))
         agent.until_pod("a")
@@ -68,7 +68,7 @@ def test_a_full_disk_refuses_the_decision_and_heals_when_there_is_room(tmp_path:
         assert pods(agent) == ["b"]
 
 
-def test_a_read_only_disk_is_the_same(tmp_path: Path, small_disk: Path) -> None:
+def test_read_only_disk_rejects_decision_and_recovers(tmp_path: Path, small_disk: Path) -> None:
     with running(tmp_path / "agent", state={"directory": str(small_disk / "state")}) as agent:
         agent.manifest("a", pod_text("a", "2"))
         agent.until_pod("a")
@@ -80,7 +80,7 @@ def test_a_read_only_disk_is_the_same(tmp_path: Path, small_disk: Path) -> None:
         agent.until(lambda status: status["ready"] and len(status["pods"]) == 2)
 
 
-def test_a_lasting_fault_is_logged_once(tmp_path: Path, small_disk: Path) -> None:
+def test_persistent_disk_error_is_logged_once(tmp_path: Path, small_disk: Path) -> None:
     with running(tmp_path / "agent", state={"directory": str(small_disk / "state")}) as agent:
         agent.manifest("a", pod_text("a", "2"))
         agent.until_pod("a")
@@ -93,7 +93,7 @@ def test_a_lasting_fault_is_logged_once(tmp_path: Path, small_disk: Path) -> Non
         assert agent.log().count("state failed") == 1
 
 
-def test_a_quiet_node_is_not_ready_while_nothing_could_be_saved(tmp_path: Path, small_disk: Path) -> None:
+def test_idle_node_is_not_ready_while_state_cannot_be_saved(tmp_path: Path, small_disk: Path) -> None:
     with running(tmp_path / "agent", state={"directory": str(small_disk / "state")}) as agent:
         agent.manifest("a", pod_text("a", "2"))
         agent.until_pod("a")

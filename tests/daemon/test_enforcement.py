@@ -1,4 +1,4 @@
-"""Cgroups of a kubelet's pods on a scripted kernel: new containers get their grant at once, offline CPUs are never asked for."""
+"""Kubelet pod cgroups on a scripted kernel: new containers are pinned immediately, and offline CPUs are never written."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ FIRST, SECOND = "a" * 64, "b" * 64
 
 @dataclass
 class Node:
-    """A kernel, a kubelet's cgroups, and a pod source that says which containers run."""
+    """A scripted kernel, a kubelet's cgroups, and a pod source that reports the running containers."""
 
     kernel: ScriptedV2
     hierarchy: Hierarchy
@@ -63,7 +63,7 @@ def node(tmp_path: Path) -> Node:
     return Node(kernel, hierarchy, Enforcement(enforcer=enforcer, hierarchy=hierarchy, kubelet=kubelet))
 
 
-def test_a_restarted_container_gets_its_cpus_with_the_news_of_its_id(tmp_path: Path, node: Node) -> None:
+def test_restarted_container_is_pinned_when_its_new_id_is_reported(tmp_path: Path, node: Node) -> None:
     node.start_container(FIRST)
     node.instances = {FIRST: KEY}
     with started(tmp_path / "state") as state_manager, looping(state_manager, node.enforcement, node) as daemon:
@@ -85,7 +85,7 @@ HELD = State(
 )
 
 
-def test_one_container_is_pinned_by_itself(node: Node) -> None:
+def test_pins_a_single_container(node: Node) -> None:
     web = ContainerCgroup("web", "app")
     node.start_container(FIRST)
     node.start_container(SECOND, web)
@@ -97,7 +97,7 @@ def test_one_container_is_pinned_by_itself(node: Node) -> None:
         node.enforcement.pin(Target(HELD, ONLINE), "d" * 64, KEY)
 
 
-def test_cpus_that_are_offline_are_neither_wanted_nor_drift(node: Node) -> None:
+def test_offline_cpus_are_not_written_or_reported_as_drift(node: Node) -> None:
     web = ContainerCgroup("web", "app")
     node.start_container(FIRST)
     node.start_container(SECOND, web)

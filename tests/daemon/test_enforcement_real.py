@@ -1,4 +1,4 @@
-"""The agent against the kernel: real cgroups, real processes, what they may use read back from the kernel."""
+"""Enforcement with real cgroups and processes, whose allowed CPUs are read back from the kernel."""
 
 from __future__ import annotations
 
@@ -60,7 +60,7 @@ def until_affinity(pid: int, wanted: set[int]) -> None:
 
 
 def test_shared_processes_leave_exclusive_cpus_and_return(agent: Agent) -> None:
-    """Also over a SIGKILL of the agent: nothing moves (kubernetes#111705)."""
+    """Allocations also survive a SIGKILL of the agent (kubernetes#111705)."""
     agent.manifest("s1", pod_text("s1"))
     agent.manifest("s2", pod_text("s2"))
     status = agent.until(lambda status: len(status["pods"]) == 2)
@@ -116,7 +116,7 @@ def test_drift_is_repaired_within_a_period_and_counted(agent: Agent) -> None:
     process.wait(PATIENCE_SECONDS)
 
 
-def test_exec_passes_the_exit_code_and_runs_inside_the_grant(agent: Agent) -> None:
+def test_exec_runs_on_allocated_cpus_and_returns_exit_code(agent: Agent) -> None:
     agent.manifest("x", pod_text("x", "1"))
     agent.until(lambda status: len(status["pods"]) == 1)
     command = [
@@ -141,8 +141,8 @@ def test_exec_passes_the_exit_code_and_runs_inside_the_grant(agent: Agent) -> No
     assert "no pod default/nobody is here" in refused.stderr
 
 
-def test_a_lost_state_is_taken_over_from_what_runs_before_anything_is_given(agent: Agent) -> None:
-    """Both generations are damaged; a pod that came meanwhile and is first in the list gets nothing of what is held."""
+def test_lost_state_is_rebuilt_from_running_containers_before_admission(agent: Agent) -> None:
+    """Both state generations are damaged; a new pod that is first in the list gets none of the CPUs in use."""
     agent.manifest("x", pod_text("x", "1"))
     (before,) = agent.until(lambda status: len(status["pods"]) == 1)["pods"]
     epoch = agent.status()["epoch"]

@@ -1,4 +1,4 @@
-"""Pods without room are evicted slowly and told of: the steps with a clock of our own, and a running agent with an API server."""
+"""Rate-limited eviction of unplaced pods, tested with a fake clock and with a running agent and API server."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ from tests.waiting import wait_until
 
 @dataclass
 class Bench:
-    """Looks at unplaced pods at times of our choice: unplaced for 100 s, ten seconds between two evictions."""
+    """Drives evictions with a fake clock: pods are evicted after 100 s unplaced, at least 10 s apart."""
 
     now: float = 0.0
     evicted: list[str] = field(default_factory=list)
@@ -47,7 +47,7 @@ class Bench:
         )
 
     def update(self, now: float, *, ready: bool = True) -> list[str]:
-        """Who is being evicted since the last look."""
+        """Run one update and return the pods whose eviction has started since the last one."""
         self.now, self.evicted = now, []
         self.evictions.update(*node(*self.pods), ready=ready)
         return self.evicted
@@ -62,13 +62,13 @@ def test_pods_are_evicted_one_after_another() -> None:
     bench.answer("a", EvictionOutcome.EVICTED)
     bench.pods = bench.pods[1:]
     assert bench.update(151) == ["b"]
-    assert [each.message for each in bench.events] == ["no room on this node for 100 s: no room"]
+    assert [each.message for each in bench.events] == ["unplaced on this node for 100 s: no room"]
     bench.answer("b", EvictionOutcome.GONE)
     assert bench.update(152) == []
     assert [each.reason for each in bench.events] == ["EvictedUnplaced"]
 
 
-def test_between_two_evictions_lies_the_interval() -> None:
+def test_evictions_are_separated_by_the_interval() -> None:
     bench = Bench()
     bench.update(0)
     bench.update(100)
@@ -76,7 +76,7 @@ def test_between_two_evictions_lies_the_interval() -> None:
     assert [bench.update(now) for now in (101, 109, 110)] == [[], [], ["b"]]
 
 
-def test_a_disruption_budget_holds_up_its_own_pods_only_and_longer_each_time() -> None:
+def test_disruption_budget_backs_off_only_its_own_pods() -> None:
     bench = Bench()
     bench.update(0)
     assert bench.update(100) == ["a"]
@@ -92,7 +92,7 @@ def test_a_disruption_budget_holds_up_its_own_pods_only_and_longer_each_time() -
     assert [bench.update(now) for now in (300, 400, 401)] == [[], [], ["a"]]
 
 
-def test_a_server_that_fails_holds_up_every_eviction() -> None:
+def test_server_error_delays_all_evictions() -> None:
     bench = Bench()
     bench.update(0)
     assert bench.update(100) == ["a"]
@@ -100,7 +100,7 @@ def test_a_server_that_fails_holds_up_every_eviction() -> None:
     assert [bench.update(now) for now in (101, 160, 161)] == [[], [], ["a"]]
 
 
-def test_an_agent_that_is_not_ready_evicts_no_pod_and_begins_to_count_anew() -> None:
+def test_unready_agent_evicts_no_pod_and_resets_the_timer() -> None:
     bench = Bench()
     bench.update(0)
     assert bench.update(100, ready=False) == []
@@ -111,14 +111,14 @@ def test_an_agent_that_is_not_ready_evicts_no_pod_and_begins_to_count_anew() -> 
 
 
 def owned(name: str, kind: str = "ReplicaSet", cpu: str = "20") -> dict[str, Any]:
-    """A pod of a controller; two of 20 CPUs do not fit on a machine of 32."""
+    """Return a controller-owned pod; two pods of 20 CPUs do not fit on a machine with 32."""
     owner = {"apiVersion": "apps/v1", "kind": kind, "name": "it", "uid": "o", "controller": True}
     return listed(name, 1, cpu, metadata={"ownerReferences": [owner]} if kind else {})
 
 
 @dataclass
 class APIServer:
-    """Lists its pods, deletes those that are evicted, or answers as `refusals` say first."""
+    """A fake API server that lists its pods and deletes evicted ones, after first returning the errors in `refusals`."""
 
     pods: dict[str, Any]
     refusals: list[tuple[int, dict[str, str]]] = field(default_factory=list)
@@ -179,7 +179,7 @@ def unplaced(agent: Agent) -> set[str]:
     return {each["name"] for each in agent.status()["pods"] if each["unplaced"]}
 
 
-def test_a_pod_without_room_is_evicted_and_those_that_are_kept_stay(tmp_path: Path) -> None:
+def test_evicts_unplaced_pod_but_not_exempt_pods(tmp_path: Path) -> None:
     pods = {name: owned(name, kind) for name, kind in (("a-first", "Job"), ("web", "ReplicaSet"), ("bare", ""))}
     pods["daemon"] = owned("daemon", "DaemonSet")
     server = APIServer(pods)
@@ -195,10 +195,10 @@ def test_a_pod_without_room_is_evicted_and_those_that_are_kept_stay(tmp_path: Pa
             "failed": 0.0,
         }
         assert server.evictions == ["web"]
-        agent.until_logged("no room on this node for")
+        agent.until_logged("unplaced on this node for")
 
 
-def test_a_disruption_budget_is_asked_again_and_an_error_holds_up(tmp_path: Path) -> None:
+def test_retries_after_disruption_budget_and_backs_off_after_error(tmp_path: Path) -> None:
     server = APIServer({"first": owned("first"), "web": owned("web")}, [(429, {"Retry_After": "1"}), (500, {})])
     with beside(tmp_path, server, afterSeconds=0.2, intervalSeconds=0.1) as (agent, port):
         agent.until(lambda status: len(status["pods"]) == 1)
@@ -221,7 +221,7 @@ def test_a_paused_agent_evicts_no_pod(tmp_path: Path) -> None:
         wait_until(lambda: server.evictions == ["web"])
 
 
-def test_where_no_pod_could_be_evicted_the_configuration_is_refused() -> None:
+def test_rejects_eviction_config_when_no_pod_could_be_evicted() -> None:
     with pytest.raises(ConfigError, match=r"only a kubelet's pods can be evicted: configure sources\.apiserver"):
         load(None, {"enforcement.eviction": {}})
 
@@ -230,5 +230,5 @@ def test_without_an_api_server_the_agent_does_not_start() -> None:
     flags = {"enforcement.eviction": {}, "enforcement.backend": "none", "sources.kubelet.url": "http://127.0.0.1:1"}
     config = load(None, flags).config
     assert [str(fault) for fault in config_errors(config) if "API server" in str(fault)] == [
-        "sources.apiserver: no url, and the environment names no API server (KUBERNETES_SERVICE_HOST)"
+        "sources.apiserver: neither url nor KUBERNETES_SERVICE_HOST is set"
     ]

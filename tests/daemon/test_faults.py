@@ -1,5 +1,4 @@
-"""The running agent on a failing disk: refused, rolled back, not ready with the reason, well again by itself; and killed at
-every file operation of a decision."""
+"""A running agent on a failing disk, or killed at each file operation: rollback, readiness and automatic recovery."""
 
 from __future__ import annotations
 
@@ -20,7 +19,7 @@ pytestmark = pytest.mark.long
 
 @contextmanager
 def faulty(directory: Path) -> Iterator[tuple[Agent, Path]]:
-    """An agent with one pod, and the file that says how its disk fails."""
+    """Run an agent with one pod, and return it with the file that controls its disk faults."""
     faults = directory / "faults"
     launcher = ("-m", "tests.faulty_agent", str(faults))
     with launched(Agent(directory / "agent", {"node": {"root": str(TWO_SOCKETS)}}, launcher=launcher)) as agent:
@@ -47,7 +46,7 @@ def tell(faults: Path, text: str) -> None:
         ("open EROFS", "cannot open the state directory: Read-only file system"),
     ],
 )
-def test_a_decision_that_cannot_be_made_durable_did_not_happen(tmp_path: Path, fault: str, shown: str) -> None:
+def test_unsaved_decision_is_rolled_back(tmp_path: Path, fault: str, shown: str) -> None:
     with faulty(tmp_path) as (agent, faults):
         before = agent.status()
         stored = (agent.state / "pinfold_state").read_bytes()
@@ -81,7 +80,7 @@ def test_sighup_and_release_on_a_hung_disk_are_applied_when_it_recovers(tmp_path
         assert (str(stored(agent).policy.reserved_cpus), (agent.state / "mode").read_text()) == ("0,2", "released\n")
 
 
-def test_a_deleted_directory_is_named_and_used_again_once_it_is_there(tmp_path: Path) -> None:
+def test_deleted_state_directory_is_reported_and_reused_once_recreated(tmp_path: Path) -> None:
     with running(tmp_path) as agent:
         agent.manifest("a", pod_text("a", "2"))
         before = agent.until_pod("a")
@@ -98,7 +97,7 @@ def test_a_deleted_directory_is_named_and_used_again_once_it_is_there(tmp_path: 
         assert sorted(agent.cpus()) == ["a", "b"]
 
 
-def test_a_disk_that_fails_from_the_start_does_not_keep_the_agent_from_starting(tmp_path: Path) -> None:
+def test_agent_starts_despite_failing_disk(tmp_path: Path) -> None:
     with faulty(tmp_path) as (agent, faults):
         held = agent.cpus()
         agent.kill()
@@ -117,9 +116,7 @@ def test_a_disk_that_fails_from_the_start_does_not_keep_the_agent_from_starting(
     "places",
     [pytest.param(range(0, 17, 4), id="some"), pytest.param(range(17), id="all", marks=pytest.mark.exhaustive)],
 )
-def test_killed_at_a_file_operation_of_a_decision_the_agent_goes_on_from_before_or_after(
-    tmp_path: Path, places: range
-) -> None:
+def test_agent_killed_during_a_write_resumes_from_old_or_new_state(tmp_path: Path, places: range) -> None:
     with faulty(tmp_path) as (agent, faults):
         names = {"a"}
         for place in places:

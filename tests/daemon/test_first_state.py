@@ -1,7 +1,8 @@
-"""A state over another machine or configuration than it was made for: the table of docs/concepts/state.md, from start to start.
+"""Startup with a state that was saved for another machine or configuration (the table in docs/concepts/state.md).
 
-What each rule finds: tests/policy/test_repair_*.py. Here: what the agent makes of it. Safe steps are made by themselves, nothing
-running is touched, the rest waits over restarts, and goes when it is applied or when the pods concerned have ended.
+tests/policy/test_repair_*.py test what each rule detects; these tests cover what the agent does with it. Safe steps are
+applied automatically and running pods are not touched. Other steps stay pending across restarts until they are applied or the
+affected pods terminate.
 """
 
 from __future__ import annotations
@@ -27,7 +28,7 @@ MIB = 1 << 20
 
 
 def memory_rules(node0: int, node1: int, *, reserved: int = GIB, policy: str = "Static", **others: object) -> NodeRules:
-    """Two NUMA nodes of four CPUs and so many bytes; the memory policy Static with single NUMA nodes."""
+    """Return rules for two NUMA nodes of four CPUs and the given memory, with the Static memory policy and single-numa-node."""
     nodes = machine({0: "0-3", 1: "4-7"}, {0: {"memory": node0}, 1: {"memory": node1}})
     kept = {node: {"memory": reserved} for node in (0, 1)}
     of = managers(nodes, memory_policy=policy, reserved_memory=kept, topology_policy="single-numa-node")
@@ -48,8 +49,14 @@ def begin(directory: Path, *pods: Pod, under: NodeRules | None = None) -> None:
 
 @dataclass(frozen=True)
 class Row:
-    """One change under running pods a and b. made: rules of the safe steps. waits: of the others. after: who holds what then;
-    applied: and once an operator wants it. marks: UID -> reason."""
+    """One change made while pods a and b are running.
+
+    made: the rules of the safe steps.
+    waits: the rules of the steps that need confirmation.
+    after: the allocations after the safe steps.
+    applied: the allocations after all steps.
+    marks: the reason for each marked pod, by UID.
+    """
 
     under: NodeRules
     made: Sequence[RepairRule] = ()
@@ -117,7 +124,7 @@ ROWS = {
 
 
 @pytest.mark.parametrize("row", ROWS.values(), ids=ROWS)
-def test_a_change_under_running_pods(tmp_path: Path, row: Row) -> None:
+def test_repairs_state_after_change_with_running_pods(tmp_path: Path, row: Row) -> None:
     begin(tmp_path, A, B, under=row.was)
     for _ in range(2):  # the second start finds the same: what waits still waits, and nothing is made twice
         with started(tmp_path, row.under) as state_manager:
@@ -146,7 +153,7 @@ def marks(state_manager: StateManager) -> list[tuple[str, str]]:
     return [(uid, each.degraded.reason) for uid, each in state_manager.state.pods.items() if each.degraded]
 
 
-def test_what_waits_ends_with_the_pod_concerned(tmp_path: Path) -> None:
+def test_pending_repair_step_is_dropped_when_its_pod_terminates(tmp_path: Path) -> None:
     begin(tmp_path, A, B)
     with started(tmp_path, rules(managers(machine({0: "0-4,6-7"})))) as state_manager:
         reconcile(state_manager, A, B)
@@ -156,7 +163,7 @@ def test_what_waits_ends_with_the_pod_concerned(tmp_path: Path) -> None:
         assert held(state_manager) == "a=1-2 shared=0,3-4,6-7"
 
 
-def test_the_cpu_that_comes_back_is_all_that_is_needed(tmp_path: Path) -> None:
+def test_pending_repair_resolves_when_cpu_comes_back_online(tmp_path: Path) -> None:
     begin(tmp_path, A, B)
     with started(tmp_path, rules(managers(machine({0: "0-4,6-7"})))) as state_manager:
         reconcile(state_manager, A, B)
@@ -166,7 +173,7 @@ def test_the_cpu_that_comes_back_is_all_that_is_needed(tmp_path: Path) -> None:
         assert held(state_manager) == "a=1-2 b=3-5 shared=0,6-7"
 
 
-def test_new_pods_are_admitted_beside_what_waits_and_never_onto_it(tmp_path: Path) -> None:
+def test_new_pods_are_admitted_but_avoid_cpus_with_pending_repairs(tmp_path: Path) -> None:
     begin(tmp_path, A, B)
     with started(tmp_path, rules(managers(machine({0: "0-4,6-7"})))) as state_manager:
         reconcile(state_manager, A, B, pod("c"))
@@ -174,7 +181,7 @@ def test_new_pods_are_admitted_beside_what_waits_and_never_onto_it(tmp_path: Pat
         assert state_manager.repair.waiting
 
 
-def test_the_policy_off_and_on_again_loses_nothing(tmp_path: Path) -> None:
+def test_toggling_cpu_policy_keeps_allocations(tmp_path: Path) -> None:
     begin(tmp_path, A, B)
     off = rules(managers(T8, cpu_policy="none"))
     with started(tmp_path, off) as state_manager:
@@ -190,7 +197,7 @@ def test_the_policy_off_and_on_again_loses_nothing(tmp_path: Path) -> None:
         assert not state_manager.repair.steps
 
 
-def test_the_policy_off_is_over_when_the_last_holder_has_ended(tmp_path: Path) -> None:
+def test_switch_to_policy_none_completes_when_last_exclusive_pod_terminates(tmp_path: Path) -> None:
     begin(tmp_path, A)
     off = rules(managers(T8, cpu_policy="none"))
     with started(tmp_path, off) as state_manager:
@@ -202,7 +209,7 @@ def test_the_policy_off_is_over_when_the_last_holder_has_ended(tmp_path: Path) -
         assert held(state_manager) == "shared=0-7", "everybody is let out of the narrower pool"
 
 
-def test_first_admission_sets_follow_an_exchange(tmp_path: Path) -> None:
+def test_first_admission_cpusets_are_updated_after_cpu_replacement(tmp_path: Path) -> None:
     begin(tmp_path, A, B)
     with started(tmp_path, rules(managers(machine({0: "0-4,6-7"})))) as state_manager:
         reconcile(state_manager, A, B)
@@ -213,8 +220,8 @@ def test_first_admission_sets_follow_an_exchange(tmp_path: Path) -> None:
         }
 
 
-def test_two_pods_on_one_cpu_out_of_a_file_keep_it_from_every_other(tmp_path: Path) -> None:
-    """One of them ends: the CPU stays with the other."""
+def test_cpu_assigned_to_two_pods_in_state_file_is_not_allocated_again(tmp_path: Path) -> None:
+    """When one of the two pods terminates, the other keeps the CPU."""
     begin(tmp_path, A, B)
     twice = replace(stored(tmp_path), grants=Grants(cpus("0,4-7", a={"app": "1-2"}, b={"app": "2-3"})))
     put(tmp_path, twice)
@@ -242,8 +249,8 @@ def memory_held(state_manager: StateManager) -> dict[str, int]:
     }
 
 
-def test_memory_that_drifts_from_boot_to_boot_is_the_new_base(tmp_path: Path) -> None:
-    """kubernetes#131253: the first start after the amounts have changed."""
+def test_memory_drift_between_boots_becomes_new_baseline(tmp_path: Path) -> None:
+    """kubernetes#131253: the first start after the NUMA memory sizes have changed."""
     big = pod("big", memory="10Gi")
     begin(tmp_path, big, under=memory_rules(64 * GIB, 64 * GIB))
     with started(tmp_path, memory_rules(68676485120, 68762468352)) as state_manager:
@@ -255,8 +262,8 @@ def test_memory_that_drifts_from_boot_to_boot_is_the_new_base(tmp_path: Path) ->
         assert state_manager.state.grants.memory.machine[0].memory["memory"].total == 68676485120
 
 
-def test_memory_that_is_gone_leaves_the_pod_degraded_until_it_is_applied(tmp_path: Path) -> None:
-    """kubernetes#131253, where the pod no longer fits: named are pod, NUMA node and missing bytes."""
+def test_missing_memory_degrades_pod_until_repair_is_applied(tmp_path: Path) -> None:
+    """kubernetes#131253, when the pod no longer fits: the message names the pod, the NUMA node and the missing bytes."""
     big = pod("big", memory="10Gi")
     begin(tmp_path, big, under=memory_rules(64 * GIB, 64 * GIB))
     missing = 10 * GIB - 7 * GIB
@@ -279,7 +286,7 @@ def test_memory_that_is_gone_leaves_the_pod_degraded_until_it_is_applied(tmp_pat
 
 
 @pytest.mark.parametrize(("tolerance", "waits"), [(64 * MIB, 0), (16 * MIB, 1)])
-def test_the_tolerance_is_configured(tmp_path: Path, tolerance: int, waits: int) -> None:
+def test_memory_tolerance_is_configurable(tmp_path: Path, tolerance: int, waits: int) -> None:
     big = pod("big", memory="7Gi")
     begin(tmp_path, big, under=memory_rules(8 * GIB, 8 * GIB))
     with started(tmp_path, memory_rules(8 * GIB - 32 * MIB, 8 * GIB, tolerance_bytes=tolerance)) as state_manager:
@@ -287,7 +294,7 @@ def test_the_tolerance_is_configured(tmp_path: Path, tolerance: int, waits: int)
         assert len(state_manager.repair.waiting) == waits
 
 
-def test_the_memory_policy_off_and_on_again_loses_nothing(tmp_path: Path) -> None:
+def test_toggling_memory_policy_keeps_allocations(tmp_path: Path) -> None:
     big = pod("big", memory="5Gi")
     on, off = memory_rules(8 * GIB, 8 * GIB), memory_rules(8 * GIB, 8 * GIB, policy="None")
     begin(tmp_path, big, under=on)
@@ -301,7 +308,7 @@ def test_the_memory_policy_off_and_on_again_loses_nothing(tmp_path: Path) -> Non
         assert not state_manager.repair.steps
 
 
-def test_a_numa_node_that_vanishes_under_a_pod_waits(tmp_path: Path) -> None:
+def test_removal_of_numa_node_in_use_needs_confirmation(tmp_path: Path) -> None:
     big = pod("big", memory="5Gi")
     begin(tmp_path, big, under=memory_rules(8 * GIB, 8 * GIB))
     one = machine({1: "4-7"})
@@ -313,8 +320,8 @@ def test_a_numa_node_that_vanishes_under_a_pod_waits(tmp_path: Path) -> None:
         assert memory_held(state_manager) == {"big": 5 * GIB}
 
 
-def test_blocks_on_two_nodes_keep_their_split_over_a_restart(tmp_path: Path) -> None:
-    """kubernetes#113130: what came and went in between does not change the numbers that a start finds."""
+def test_memory_blocks_keep_their_numa_split_across_restart(tmp_path: Path) -> None:
+    """kubernetes#113130: pods that were added and removed meanwhile do not change the amounts restored at startup."""
     nodes = machine({0: "0-3", 1: "4-7"}, {node: {"memory": 22 * GIB} for node in (0, 1)})
     kept = {node: {"memory": GIB // 2} for node in (0, 1)}
     under = rules(managers(nodes, memory_policy="Static", reserved_memory=kept, topology_policy="best-effort"))

@@ -1,5 +1,4 @@
-"""An agent that has seen many pods come and go remembers none of them, wherever in it one looks: what is kept by name or UID and
-never dropped would grow for as long as the agent lives."""
+"""The agent retains no name or UID of a terminated pod anywhere in memory, which would be an unbounded leak."""
 
 from __future__ import annotations
 
@@ -21,7 +20,7 @@ SECONDS = 90  # by the simulated clock; some 100 pods more than there are at onc
 _NAME = re.compile(r"\b(?:static|pod)-\d+\b")
 
 
-def test_pods_that_have_ended_are_forgotten(tmp_path: Path) -> None:
+def test_terminated_pods_leave_no_references_in_memory(tmp_path: Path) -> None:
     world = World(tmp_path, random.Random(1))
     with counting(), world.living() as agent:
         for _ in range(SECONDS):
@@ -37,7 +36,7 @@ def test_pods_that_have_ended_are_forgotten(tmp_path: Path) -> None:
 
 
 def _texts(root: object) -> Iterator[str]:
-    """Every text that can be reached from there, but for queues with a bound: they keep the newest by design."""
+    """Return every string reachable from an object, except in bounded queues, which retain the newest entries by design."""
     seen: dict[int, object] = {}  # with the objects, so that no id comes twice
     stack = [root]
     while stack:

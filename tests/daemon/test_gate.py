@@ -1,4 +1,4 @@
-"""The gate between a fake runtime and the real loop: who waits, for how long, and what is counted."""
+"""The start gate between a fake runtime and the real loop: which containers wait, for how long, and the metrics."""
 
 from __future__ import annotations
 
@@ -121,7 +121,7 @@ class Node:
         return self.kernel.root / group
 
     def started(self) -> dict[str, int]:
-        """How containers started."""
+        """Return the start outcomes of the containers."""
         ((_, values),) = (each for each in self.counters.totals() if each[0].name == "pinfold_container_starts_total")
         return {outcome: count for (outcome,), count in values.items() if count}
 
@@ -193,7 +193,7 @@ def test_shared_containers_do_not_wait_while_every_cpu_is_shared(node: Node) -> 
     ("uid", "qos"),
     [("small", QOSClass.GUARANTEED), ("unlisted", QOSClass.BURSTABLE), ("unlisted", QOSClass.BEST_EFFORT)],
 )
-def test_shared_container_starts_outside_exclusive_cpus_although_no_cgroup_around_it_is_narrowed(node, uid, qos):
+def test_shared_container_avoids_exclusive_cpus_before_parent_cgroups_are_restricted(node, uid, qos):
     group = node.create_cgroup(uid, qos)
     node.runtime.call("StartContainer", request(uid, 0.5, f"/{pod_cgroup(Driver.CGROUPFS, qos, uid)}"))
     assert node.kernel.read(group / "cpuset.cpus.effective") == "0,2-7"
@@ -209,7 +209,7 @@ def test_shared_container_of_a_pinned_pod_starts_outside_its_exclusive_cpus(node
     assert node.kernel.read(group.parent / "cpuset.cpus.effective") == "0,2-7"
 
 
-def test_shared_container_of_a_pinned_pod_is_created_with_the_shared_pool_where_the_runtime_writes(tmp_path):
+def test_cri_backend_creates_shared_container_of_pinned_pod_in_shared_pool(tmp_path):
     with gated(tmp_path, in_creation=True) as node:
         node.list_pod(pod("mixed", cpu="2", proxy="200m"))
         response = node.runtime.call("CreateContainer", request("mixed", 0.2, name="proxy"))
@@ -258,7 +258,7 @@ def test_a_stuck_loop_delays_two_containers_at_most(tmp_path: Path) -> None:
         )
 
 
-def test_a_pod_of_which_no_source_tells_delays_its_container_until_the_deadline(tmp_path: Path) -> None:
+def test_container_of_unlisted_pod_waits_until_the_deadline(tmp_path: Path) -> None:
     with gated(tmp_path, wait=0.3) as node:
         node.runtime.call("StartContainer", request("stranger"))
         assert node.started() == {"unknown": 1}
@@ -269,7 +269,7 @@ def test_a_pod_of_which_no_source_tells_delays_its_container_until_the_deadline(
         assert not node.requests[0].response.done(), "the expired request was dropped"
 
 
-def test_the_end_of_a_pod_that_holds_something_wakes_the_loop(node: Node) -> None:
+def test_termination_of_pinned_pod_wakes_the_loop(node: Node) -> None:
     node.create_cgroup("db")
     before = node.woken
     node.runtime.call("StopPodSandbox", request("web"))
@@ -283,7 +283,7 @@ def test_the_end_of_a_pod_that_holds_something_wakes_the_loop(node: Node) -> Non
     assert node.woken == before + 2
 
 
-def test_a_new_pod_that_may_hold_something_has_the_sources_asked_before_its_containers_start(node: Node) -> None:
+def test_new_guaranteed_pod_triggers_source_poll_before_containers_start(node: Node) -> None:
     before = node.woken
     node.runtime.call("RunPodSandbox", request("db"))
     node.runtime.call("RunPodSandbox", request("web", 0, "/kubepods/besteffort/pod{uid}"))
@@ -292,7 +292,7 @@ def test_a_new_pod_that_may_hold_something_has_the_sources_asked_before_its_cont
     assert node.woken == before + 1
 
 
-def test_cri_o_gets_the_grant_when_it_creates_and_when_it_updates_the_container(tmp_path: Path) -> None:
+def test_cri_o_receives_cpuset_on_container_create_and_update(tmp_path: Path) -> None:
     with gated(tmp_path, name="cri-o") as node:
         node.create_cgroup("db")
         assert node.runtime.events == sum(1 << number - 1 for number in (1, 2, 3, 4, 6, 7, 8, 10, 11, 14))
@@ -309,7 +309,7 @@ def test_cri_o_gets_the_grant_when_it_creates_and_when_it_updates_the_container(
         assert node.runtime.call("CreateContainer", request("db")).payload == b"", "released: no container is pinned"
 
 
-def test_where_the_runtime_writes_the_cgroups_containers_are_created_with_their_grant(tmp_path: Path) -> None:
+def test_cri_backend_creates_containers_with_their_cpuset(tmp_path: Path) -> None:
     with gated(tmp_path, in_creation=True) as node:
         node.block_loop()  # it may be calling the runtime, which waits for the gate
         assert node.runtime.events == sum(1 << number - 1 for number in (1, 2, 3, 4, 10, 11))

@@ -78,7 +78,7 @@ def test_annotation_overrides_the_default_also_if_it_is_added_later(tmp_path, de
         pytest.param({}, {}, {"annotations": {"io.kubernetes.container.restartCount": "1"}}, id="restart"),
     ],
 )
-def test_never_held(tmp_path, changes, listed, container):
+def test_exempt_containers_are_never_held(tmp_path, changes, listed, container):
     with gated(tmp_path, unplaced="wait") as node:
         node.list_pod(replace(LARGE, **changes), **listed)
         node.list_pod(replace(LARGE, **changes))
@@ -115,7 +115,7 @@ def test_without_a_decision_only_listed_pods_that_request_exclusive_cpus_are_hel
         ("other", "", "v0.12.0", True),
     ],
 )
-def test_runtimes_that_validate(name, version, nri_version, expected):
+def test_detects_runtimes_that_support_validation(name, version, nri_version, expected):
     assert Runtime(name, version, nri_version, 2.0).validates is expected
 
 
@@ -130,10 +130,10 @@ def test_required_plugin_validates_and_creates_containers_with_their_cpus(tmp_pa
         assert (approved.status.code, approved.payload) == (0, b"")
 
 
-def test_status_says_that_an_old_runtime_cannot_require_the_plugin(tmp_path):
+def test_status_reports_that_old_runtime_cannot_require_the_plugin(tmp_path):
     with gated(tmp_path, required=True) as node:
         assert not node.runtime.events & VALIDATION
-        assert "containerd 2.1.9 cannot require plugins" in node.inbox.call("status", {})["problems"][0]
+        assert "containerd 2.1.9 does not support required plugins" in node.inbox.call("status", {})["problems"][0]
 
 
 def test_runtime_that_rejects_the_validation_event_is_connected_without_it(tmp_path):

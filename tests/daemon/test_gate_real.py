@@ -1,4 +1,4 @@
-"""A real containerd with NRI, a kubelet that lists pods, and the agent: what a program sees in its first moment."""
+"""The CPUs that a program sees at startup, with a real containerd with NRI, a fake kubelet and the agent."""
 
 from __future__ import annotations
 
@@ -26,12 +26,12 @@ def node(runtime: Containerd, tmp_path: Path) -> Iterator[Node]:
         yield node
 
 
-def test_a_program_finds_its_own_cpu_from_its_first_moment_on(node: Node) -> None:
+def test_program_starts_on_its_exclusive_cpu(node: Node) -> None:
     assert node.start("db", 1) == "1"
     assert node.start("web") == "0"
 
 
-def test_a_container_that_restarts_keeps_its_cpu_and_the_pods_end_returns_it_at_once(node: Node) -> None:
+def test_restarted_container_keeps_its_cpu_and_pod_deletion_releases_it(node: Node) -> None:
     assert node.start("db", 1) == "1"
     assert node.start("db", 1, attempt=1) == "1"
     assert node.start("next", 1) == "0", "there is no second exclusive CPU here: it runs unplaced"
@@ -39,7 +39,7 @@ def test_a_container_that_restarts_keeps_its_cpu_and_the_pods_end_returns_it_at_
     node.agent.until(lambda status: node.agent.cpus() == {"next": "1"})
 
 
-def test_twenty_pods_at_once_print_their_grants_while_the_agent_is_killed_and_restarted(node: Node) -> None:
+def test_twenty_concurrent_pods_start_pinned_across_agent_kill_and_restart(node: Node) -> None:
     assert node.start("db", 1) == "1"
     with ThreadPoolExecutor(10) as starting:
         restarted = starting.submit(node.start, "db", 1, 1)
@@ -55,7 +55,7 @@ def test_twenty_pods_at_once_print_their_grants_while_the_agent_is_killed_and_re
     assert node.agent.cpus() == {"db": "1"}
 
 
-def test_containers_start_without_the_agent_and_a_restarted_runtime_is_connected_again(node: Node) -> None:
+def test_containers_start_without_agent_and_gate_reconnects_after_runtime_restart(node: Node) -> None:
     node.agent.kill()
     assert node.start("db", 1) in ("0-1", "0", "1")
     node.agent.start()
@@ -68,9 +68,7 @@ def test_containers_start_without_the_agent_and_a_restarted_runtime_is_connected
     assert node.start("db", 1, attempt=1) == "1"
 
 
-def test_where_the_runtime_writes_the_cgroups_containers_are_created_with_their_cpu(
-    runtime: Containerd, tmp_path: Path
-) -> None:
+def test_cri_backend_creates_containers_with_their_cpu(runtime: Containerd, tmp_path: Path) -> None:
     with gated_node(runtime, tmp_path, backend="cri") as node:
         assert node.start("db", 1) == "1"
         assert node.start("web") == "0"

@@ -70,7 +70,7 @@ def states(status):
 
 @pytest.fixture
 def node(tmp_path):
-    """Its pod `db` has CPU 1."""
+    """A node whose pod `db` has CPU 1."""
     node = Node(tmp_path)
     node.start()
     node.apply("db")
@@ -80,12 +80,12 @@ def node(tmp_path):
 
 
 @pytest.mark.parametrize(("value", "is_on"), [(True, True), ({}, True), (False, False), (None, False)])
-def test_the_key_is_a_switch_or_a_section(value, is_on):
+def test_host_isolation_key_accepts_boolean_or_section(value, is_on):
     section = Config.model_validate({"enforcement": {"hostIsolation": value}}).enforcement.hostIsolation
     assert (section is not None and section.services and section.interrupts and section.workqueues) == is_on
 
 
-def test_the_host_follows_the_pods(node):
+def test_host_cpus_follow_exclusive_allocations(node):
     assert node.host.values()["system.slice"] == WITHOUT_1
     node.apply("cache", cpu="2")
     status = node.settled()
@@ -115,7 +115,7 @@ def test_the_host_is_restored_when_the_agent_no_longer_isolates(node, how):
     assert "hostIsolation" not in node.call("status")
 
 
-def test_a_restart_and_a_pause_change_nothing(node):
+def test_restart_and_pause_keep_host_isolated(node):
     writes = len(node.host.writes)
     node.restart()
     node.call("pause", on=True)
@@ -123,7 +123,7 @@ def test_a_restart_and_a_pause_change_nothing(node):
     assert len(node.host.writes) == writes
 
 
-def test_release_responds_once_the_host_is_restored_and_names_what_failed(node):
+def test_release_waits_for_host_restore_and_reports_failures(node):
     planned = node.call("release", apply=False)
     assert {"setting": "cgroup user.slice", "cpus": "1-4"} in planned["host"]
     assert node.host.values()["user.slice"] == "2-4"
@@ -147,7 +147,7 @@ def test_a_failed_write_is_a_problem_but_the_agent_stays_ready_and_the_pod_start
     assert status["ready"]
 
 
-def test_a_record_that_cannot_be_saved_is_one_problem_and_nothing_is_called_isolated(node):
+def test_unsaved_host_record_is_one_problem_and_no_part_is_reported_isolated(node):
     def full(name, number):
         if name == "write":
             raise OSError(errno.ENOSPC, "No space left on device")
@@ -159,7 +159,7 @@ def test_a_record_that_cannot_be_saved_is_one_problem_and_nothing_is_called_isol
     assert ["No space left" in each for each in status["problems"]] == [True]
 
 
-def test_a_container_waits_for_the_host(node, monkeypatch):
+def test_container_start_waits_for_host_isolation(node, monkeypatch):
     monkeypatch.setattr(host_isolation, "_WAIT_SECONDS", 60.0)
     node.host.strike = lambda name, number: time.sleep(0.02) if name == "setting" else None
     node.apply("cache", cpu="2")
@@ -167,7 +167,7 @@ def test_a_container_waits_for_the_host(node, monkeypatch):
     assert node.host.values()["workqueues"] == "0,4-7"
 
 
-def test_a_write_that_hangs_stops_neither_a_container_nor_the_loop(node, monkeypatch):
+def test_hung_write_blocks_neither_container_nor_loop(node, monkeypatch):
     monkeypatch.setattr(host_isolation, "_STALLED_SECONDS", 0.0)
     unblocked = threading.Event()
     node.host.strike = lambda name, number: unblocked.wait()
@@ -177,7 +177,7 @@ def test_a_write_that_hangs_stops_neither_a_container_nor_the_loop(node, monkeyp
         node.apply("third")
         status = node.until(lambda status: status["problems"])
         assert (set(states(status).values()), status["ready"]) == ({"pending"}, True)
-        assert "hangs" in status["problems"][0]
+        assert "is hanging" in status["problems"][0]
     finally:
         node.host.strike = nothing
         unblocked.set()
@@ -194,7 +194,7 @@ def test_a_cgroup_that_is_reset_or_new_is_restricted_without_an_iteration_of_the
         wait_until(lambda name=name, expected=expected: node.host.values()[name] == expected, name)
 
 
-def test_irqs_that_keep_returning_are_corrected_and_reported(node, monkeypatch):
+def test_irqs_moved_back_by_another_program_are_reverted_and_reported(node, monkeypatch):
     monkeypatch.setattr(host_isolation, "_RESYNC_SECONDS", 0.0)
     monkeypatch.setattr(host_isolation, "_POLL_SECONDS", 0.01)
     for _ in range(2):

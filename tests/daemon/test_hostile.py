@@ -1,4 +1,4 @@
-"""A whole agent among hostile manifests and hostile clients: nothing they send is obeyed, and all goes on."""
+"""A full agent with hostile manifests and clients: their input is never interpreted, and the agent keeps working."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ def get(agent: Agent, path: str) -> tuple[int, str]:
 
 
 def everything_answers(agent: Agent) -> None:
-    """All servers of the agent serve an honest client."""
+    """Assert that all servers of the agent still serve a well-behaved client."""
     assert agent.status()["pods"][0]["name"] == "good"
     assert get(agent, "/readyz")[0] == 200
     with grpc.insecure_channel(f"unix:{agent.socket}") as channel:
@@ -82,7 +82,7 @@ def hostile_manifests() -> Iterator[tuple[str, str]]:
     yield "bomb", "a: &a [x,x,x,x,x,x,x,x]\nb: &b [*a,*a,*a,*a,*a,*a,*a,*a]\nc: [*b,*b,*b,*b,*b,*b,*b,*b]\n"
 
 
-def test_what_manifests_say_is_shown_and_never_obeyed(agent: Agent) -> None:
+def test_manifest_text_is_escaped_and_never_interpreted(agent: Agent) -> None:
     manifests = list(hostile_manifests())
     for name, text in manifests:
         agent.manifest(name, text)
@@ -107,7 +107,7 @@ def test_what_manifests_say_is_shown_and_never_obeyed(agent: Agent) -> None:
 
 
 @pytest.mark.parametrize("server", ["http", "podresources", "node", "control"])
-def test_noise_on_one_socket_disturbs_no_other(agent: Agent, server: str) -> None:
+def test_garbage_on_one_socket_does_not_affect_others(agent: Agent, server: str) -> None:
     noise = random.Random(server)
     paths = {
         "podresources": agent.socket,
@@ -132,7 +132,7 @@ def test_noise_on_one_socket_disturbs_no_other(agent: Agent, server: str) -> Non
     everything_answers(agent)
 
 
-def test_json_of_every_kind_is_answered_on_the_control_socket(agent: Agent) -> None:
+def test_control_socket_responds_to_arbitrary_json(agent: Agent) -> None:
     for value in (
         "null",
         "[]",
@@ -151,12 +151,12 @@ def test_json_of_every_kind_is_answered_on_the_control_socket(agent: Agent) -> N
     everything_answers(agent)
 
 
-def test_the_sockets_are_closed_to_others(agent: Agent) -> None:
+def test_sockets_are_not_accessible_to_other_users(agent: Agent) -> None:
     sockets = {path.name: path.stat().st_mode & 0o777 for path in agent.directory.rglob("*.sock")}
     assert sockets == {"control.sock": 0o600, "kubelet.sock": 0o660, "node.sock": 0o660}
 
 
-def test_beyond_loopback_strangers_get_the_metrics_alone(tmp_path: Path) -> None:
+def test_unauthenticated_remote_clients_get_only_metrics(tmp_path: Path) -> None:
     ca, number = make_ca(tmp_path), free_port()
     server, client = make_pair(ca, tmp_path, "server", "node-1"), make_pair(ca, tmp_path, "client", "operator")
     section = {"address": "0.0.0.0", "port": number, "certificate": str(server.certificate), "key": str(server.key)}
@@ -187,7 +187,7 @@ def test_beyond_loopback_strangers_get_the_metrics_alone(tmp_path: Path) -> None
         {"clientCA": "c"},
     ],
 )
-def test_half_a_tls_configuration_is_refused(tmp_path: Path, section: dict[str, str]) -> None:
+def test_rejects_incomplete_tls_configuration(tmp_path: Path, section: dict[str, str]) -> None:
     agent = Agent(tmp_path, {"http": {"port": 9, **section}})
     path = agent.write_config()
     command = [sys.executable, "-m", "agent", "config", "show", "--config", str(path)]

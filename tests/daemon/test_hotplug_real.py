@@ -1,4 +1,4 @@
-"""CPUs that come and go: a captured machine whose files change, and real kernel events that say so to a running agent."""
+"""CPU hotplug: a captured machine whose sysfs files change, and real kernel uevents that notify a running agent."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ class Machine:
     event: Callable[[], object]
 
     def online(self, cpus: str, *, off: int | None = None, on: int | None = None) -> None:
-        """These CPUs are online from now on, and the kernel says that something has changed."""
+        """Set the online CPUs and trigger a kernel uevent."""
         (self.root / CPUS / "online").write_text(f"{cpus}\n")
         for cpu, state in ((off, "0"), (on, "1")):
             if cpu is not None:
@@ -52,7 +52,7 @@ def machine(tmp_path: Path) -> Iterator[Machine]:
         yield Machine(root, agent, lambda: trigger.write_text("change"))
 
 
-def test_a_shared_cpu_goes_and_comes_back(machine: Machine) -> None:
+def test_shared_cpu_goes_offline_and_comes_back(machine: Machine) -> None:
     machine.agent.manifest("db", pod_text("db", "2"))
     machine.agent.until_pod("db")
     machine.online("0-30", off=31)
@@ -65,7 +65,7 @@ def test_a_shared_cpu_goes_and_comes_back(machine: Machine) -> None:
     assert machine.agent.cpus() == {"db": "1,17"}
 
 
-def test_an_exclusive_cpu_goes_the_pod_is_marked_and_well_again_when_it_returns(machine: Machine) -> None:
+def test_pod_is_degraded_while_its_exclusive_cpu_is_offline(machine: Machine) -> None:
     machine.agent.manifest("db", pod_text("db", "2"))
     machine.agent.until_pod("db")
     machine.online("0-16,18-31", off=17)
@@ -80,7 +80,7 @@ def test_an_exclusive_cpu_goes_the_pod_is_marked_and_well_again_when_it_returns(
     assert machine.agent.cpus()["db"] == "1,17"
 
 
-def test_events_without_a_change_are_nothing(machine: Machine) -> None:
+def test_uevents_without_topology_change_are_ignored(machine: Machine) -> None:
     machine.agent.manifest("db", pod_text("db", "2"))
     before = machine.agent.until_pod("db")
     machine.event()
@@ -88,7 +88,7 @@ def test_events_without_a_change_are_nothing(machine: Machine) -> None:
     assert machine.agent.status()["generation"] == before["generation"]
 
 
-def test_a_tree_that_cannot_be_read_keeps_the_machine_and_says_so(machine: Machine) -> None:
+def test_unreadable_sysfs_keeps_previous_topology_and_is_reported(machine: Machine) -> None:
     machine.agent.manifest("db", pod_text("db", "2"))
     machine.agent.until_pod("db")
     (machine.root / CPUS / "online").rename(machine.root / CPUS / "away")

@@ -23,11 +23,11 @@ def manifest(name: str) -> str:
 
 
 def machine(directory: Path, free: int) -> str:
-    """Two NUMA nodes with 64 pages of 2 MiB each; free: how many of them are free."""
+    """Create a machine with two NUMA nodes of 64 hugepages of 2 MiB each, of which `free` are free."""
     return str(write_tree(directory, regular(2, 1, 2, 2, 2, hugepages={2048: (64, free)})))
 
 
-def test_too_few_free_pages_are_warned_of_and_the_pod_is_admitted(tmp_path: Path) -> None:
+def test_hugepage_shortage_warns_and_admits_pod(tmp_path: Path) -> None:
     with running(tmp_path, node={"root": machine(tmp_path / "root", 4)}) as agent:
         agent.manifest("web", manifest("web"))
         agent.until(lambda status: len(status["pods"]) == 1)
@@ -35,7 +35,7 @@ def test_too_few_free_pages_are_warned_of_and_the_pod_is_admitted(tmp_path: Path
         agent.until_logged("hugepages-2Mi: requested=67108864, really free=16777216 on NUMA nodes 0, 1")
 
 
-def test_by_option_the_pod_is_refused_and_admitted_once_they_are_free(tmp_path: Path) -> None:
+def test_option_rejects_pod_until_hugepages_are_free(tmp_path: Path) -> None:
     root = machine(tmp_path / "root", 4)
     with running(tmp_path, node={"root": root, "freeHugepages": "refuse"}) as agent:
         agent.manifest("web", manifest("web"))
@@ -60,7 +60,7 @@ def test_by_option_the_pod_is_refused_and_admitted_once_they_are_free(tmp_path: 
     ],
 )
 @pytest.mark.parametrize("online", [False, True])
-def test_explain_looks_at_the_free_pages_as_an_admission_does(
+def test_explain_checks_free_hugepages_like_admission(
     tmp_path: Path, rule: str, status: int, said: str, online: bool
 ) -> None:
     root = machine(tmp_path / "root", 4)
@@ -77,7 +77,7 @@ def test_explain_looks_at_the_free_pages_as_an_admission_does(
     assert ("free hugepages" in done.stdout) == bool(said)
 
 
-def test_reports_show_no_hugepages_for_which_a_pod_would_be_refused(tmp_path: Path) -> None:
+def test_reports_omit_hugepages_that_admission_would_reject(tmp_path: Path) -> None:
     spool, root = tmp_path / "spool", machine(tmp_path / "root", 4)
     settings = {
         "node": {"root": root, "freeHugepages": "refuse"},

@@ -1,4 +1,4 @@
-"""A disk or a cgroup write that hangs: the loop goes on, what is held stays held, and what was late counts once it has ended."""
+"""Hanging disk and cgroup writes: the loop continues, allocations are kept, and a late write counts once it completes."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ SOON = 0.05
 
 
 class Tap:
-    """Lets calls through while it is open."""
+    """A gate that blocks calls while it is closed."""
 
     def __init__(self) -> None:
         self.open = threading.Event()
@@ -49,7 +49,7 @@ class Tap:
 
 @dataclass
 class Kubelet:
-    """A pod source. instances: containers that run, by id."""
+    """A fake pod source; `instances` has the running containers by ID."""
 
     pods: list[Pod] = field(default_factory=list)
     instances: dict[str, ContainerCgroup] = field(default_factory=dict)
@@ -68,7 +68,7 @@ def disk() -> Iterator[Tap]:
     tap.open.set()
 
 
-def test_a_disk_that_hangs_holds_up_no_question_and_its_decision_counts_in_the_end(tmp_path: Path, disk: Tap) -> None:
+def test_hung_disk_blocks_no_request_and_its_write_commits_later(tmp_path: Path, disk: Tap) -> None:
     kubelet, inbox = Kubelet([pod("a")]), Inbox()
     with (
         started(tmp_path, files=StruckOps(disk.pass_through), calls=BoundedCalls(SOON, inbox.notify)) as state_manager,
@@ -93,7 +93,7 @@ def test_a_disk_that_hangs_holds_up_no_question_and_its_decision_counts_in_the_e
     assert stored(tmp_path).grants == shown.grants
 
 
-def test_a_disk_that_stays_silent_makes_the_agent_unready_until_it_answers(
+def test_hung_disk_fails_readiness_until_it_responds(
     tmp_path: Path, disk: Tap, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("agent.daemon.state._SLOW_WRITE_SECONDS", 0.1)
@@ -114,8 +114,8 @@ def test_a_disk_that_stays_silent_makes_the_agent_unready_until_it_answers(
         assert state_manager.state.pods.keys() == {"a", "b"}
 
 
-def test_a_process_that_ends_while_its_disk_hangs_keeps_the_directory(tmp_path: Path, disk: Tap) -> None:
-    """Else its late write could come after the first one of its successor."""
+def test_exiting_process_keeps_directory_lock_while_its_write_hangs(tmp_path: Path, disk: Tap) -> None:
+    """Otherwise its late write could land after the first write of its successor."""
     calls = BoundedCalls(SOON)
     with started(tmp_path, files=StruckOps(disk.pass_through), calls=calls) as state_manager:
         disk.open.clear()
@@ -129,7 +129,7 @@ def test_a_process_that_ends_while_its_disk_hangs_keeps_the_directory(tmp_path: 
 
 
 class SlowKernel(ScriptedV2):
-    """Writes to files below `hung` wait for the tap."""
+    """A kernel whose writes to files under `hung` block until the tap opens."""
 
     hung = "nothing"
 
@@ -143,9 +143,7 @@ class SlowKernel(ScriptedV2):
         super().write(path, text)
 
 
-def test_a_cgroup_write_that_hangs_holds_up_no_other_and_is_put_right_when_it_comes_late(
-    tmp_path: Path, disk: Tap
-) -> None:
+def test_hung_cgroup_write_blocks_no_other_and_is_corrected_on_completion(tmp_path: Path, disk: Tap) -> None:
     kernel = SlowKernel(tmp_path / "cgroup", disk)
     inbox = Inbox()
     calls = BoundedCalls(SOON, lambda: inbox.notify(Changed.CGROUPS))
@@ -191,7 +189,7 @@ def test_a_cgroup_write_that_hangs_holds_up_no_other_and_is_put_right_when_it_co
 
 
 class Away(ManifestDirectory):
-    """On a file system that answers only while the tap is open."""
+    """A manifest directory on a file system that responds only while the tap is open."""
 
     def __init__(self, path: Path, tap: Tap) -> None:
         super().__init__(path)
@@ -204,7 +202,7 @@ class Away(ManifestDirectory):
         return found
 
 
-def test_manifests_on_a_network_disk_that_hangs_end_no_pod(
+def test_hung_manifest_file_system_terminates_no_pod(
     tmp_path: Path, disk: Tap, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     (tmp_path / "manifests").mkdir()

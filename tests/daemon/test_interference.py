@@ -1,4 +1,4 @@
-"""What the agent measures on exclusive CPUs, and how the status, the metrics and the page show it."""
+"""Interference measurements on exclusive CPUs, and how the status, the metrics and the status page show them."""
 
 from __future__ import annotations
 
@@ -38,12 +38,12 @@ def text(node, **options):
     return click.unstyle("\n".join(render(node.call("status"), **options)))
 
 
-def test_one_sample_is_unknown_and_has_no_series(node):
+def test_single_sample_gives_unknown_reading_and_no_metrics(node):
     assert node.shares() == UNKNOWN
     assert series(node) == {'owners{state="quiet"}': 0, 'owners{state="disturbed"}': 0, 'owners{state="unknown"}': 1}
 
 
-def test_own_threads_that_wait_for_each_other_are_not_interference(node):
+def test_contention_between_own_threads_is_not_interference(node):
     node.elapse(own=20.0)  # `some` of cpu.pressure is 100 %
     assert node.shares() == ("quiet", 0.0, 0.0, 0.0)
 
@@ -59,7 +59,7 @@ def test_a_redacted_status_names_no_pod(node):
     assert not {"db", "main"} & set(reading.values())
 
 
-def test_lost_time_others_and_steal_are_shown(node):
+def test_reports_lost_time_foreign_usage_and_steal_time(node):
     node.elapse(own=14.0, others=5.6, full=2.5, steal=0.4)
     assert node.shares() == ("disturbed", 0.25, 0.28, 0.02)
     found = series(node)
@@ -72,7 +72,7 @@ def test_lost_time_others_and_steal_are_shown(node):
 
 
 @pytest.mark.parametrize(("seconds", "shown"), [({"others": 4.0}, "others 20%"), ({"steal": 2.0}, "steal 10%")])
-def test_an_idle_owner_is_disturbed_too(node, seconds, shown):
+def test_interference_is_reported_for_idle_container(node, seconds, shown):
     node.elapse(**seconds)
     assert shown in text(node)
 
@@ -83,7 +83,7 @@ def test_metrics_can_omit_the_names_of_pods(node):
     assert "db" not in "".join(series(node, pod_names=False))
 
 
-def test_a_disturbance_is_forgotten_after_a_minute_but_stays_in_the_counter(node):
+def test_interference_expires_after_a_minute_but_stays_in_the_counter(node):
     node.elapse(own=10.0, others=10.0, full=5.0)
     levels = []
     for _ in range(6):
@@ -138,13 +138,13 @@ def test_a_missing_file_is_unknown(node, name):
     assert node.call("status")["ready"]
 
 
-def test_a_cpu_that_has_gone_offline_is_not_taken_for_busy(node):
+def test_offline_cpu_is_not_counted_as_busy(node):
     node.online.remove(2)
     node.elapse()
     assert (node.reading()["level"], node.reading()["others"]) == ("unknown", None)
 
 
-def test_counters_that_go_back_restart_the_measurement(node):
+def test_counter_reset_restarts_the_measurement(node):
     node.elapse(own=10.0, others=10.0, full=5.0)
     node.counters["own"] = node.counters["full"] = 0
     node.elapse(own=1.0)
@@ -200,7 +200,7 @@ def test_a_pod_level_allocation_is_measured_as_a_whole_and_by_slice(tmp_path):
         assert series(node, pod_names=False)['disturbed{cpus="1-2",level="pod"}'] == 1
 
 
-def test_the_page_marks_disturbed_cpus_and_changes_only_with_what_it_shows(node):
+def test_status_page_marks_disturbed_cpus_and_updates_only_on_visible_change(node):
     live = StatusPage(node.views, "n1", lambda: read_topology(TWO_SOCKETS), node.daemon.interference).routes()["/live"]
 
     def poll(seen=""):
@@ -218,7 +218,7 @@ def test_the_page_marks_disturbed_cpus_and_changes_only_with_what_it_shows(node)
     assert "container main on CPUs 1-2: disturbed in the last 30 s: lost 25%, others 25%, steal 0%" in disturbed
 
 
-def test_backend_none_is_unknown(tmp_path):
+def test_interference_is_unknown_with_backend_none(tmp_path):
     with running(tmp_path) as agent:
         agent.manifest("db", pod_text("db", "2"))
         (reading,) = agent.until_pod("db")["interference"]

@@ -1,4 +1,4 @@
-"""Whether this node's kubelet pins too, from what it leaves on disk."""
+"""Detection of a conflicting kubelet policy from the kubelet's files."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from tests.shared import SHARED
 
 
 def read_kubelet_policy(directory, root, file=None):
-    """The policy of the kubelet in `directory`, which is linked into the machine `root`."""
+    """Return the policy of the kubelet in `directory`, which is linked into the machine root `root`."""
     root.mkdir(exist_ok=True)
     if not (root / "kubelet").exists():
         (root / "kubelet").symlink_to(directory)
@@ -48,7 +48,7 @@ def conflicts(config):
         pytest.param({"config.yaml": "- 1"}, [], id="no configuration at all"),
     ],
 )
-def test_what_the_files_say(tmp_path: Path, files: dict[str, str], expected: list[str]) -> None:
+def test_reads_policies_from_kubelet_files(tmp_path: Path, files: dict[str, str], expected: list[str]) -> None:
     for name, text in files.items():
         (tmp_path / name).write_text(text)
     assert [each.key for each in read_kubelet_policy(tmp_path, tmp_path / "root").conflicts()] == expected
@@ -65,7 +65,7 @@ def test_what_the_files_say(tmp_path: Path, files: dict[str, str], expected: lis
         pytest.param("static", "none", False, False, True, id="the flags of the next start are unknown"),
     ],
 )
-def test_what_a_kubelet_does_counts_where_its_files_contradict_each_other(
+def test_active_policy_wins_over_conflicting_kubelet_files(
     tmp_path: Path, configured: str, in_force: str, edited: bool, runs: bool, pins: bool
 ) -> None:
     (tmp_path / "config.yaml").write_text(f"cpuManagerPolicy: {configured}")
@@ -77,7 +77,7 @@ def test_what_a_kubelet_does_counts_where_its_files_contradict_each_other(
     assert bool([*read_kubelet_policy(tmp_path, tmp_path).conflicts()]) == pins
 
 
-def test_the_agent_refuses_or_observes_as_configured(tmp_path: Path) -> None:
+def test_agent_exits_or_observes_on_conflict_as_configured(tmp_path: Path) -> None:
     (tmp_path / "config.yaml").write_text("cpuManagerPolicy: static")
     values = {"node": {"kubeletRoot": str(tmp_path)}}
     with pytest.raises(KubeletConflictError, match="the kubelet runs with cpuManagerPolicy static") as refused:
@@ -95,14 +95,14 @@ def test_the_agent_refuses_or_observes_as_configured(tmp_path: Path) -> None:
     ("capture", "keys"),
     [("host-v1-2cpu", ["cpuManagerPolicy"]), ("vm-v2-2numa-smt", ["cpuManagerPolicy", "memoryManagerPolicy"])],
 )
-def test_a_real_kubelets_files_are_understood(tmp_path: Path, shared_dir: Path, capture: str, keys: list[str]) -> None:
+def test_parses_files_of_a_real_kubelet(tmp_path: Path, shared_dir: Path, capture: str, keys: list[str]) -> None:
     folder = SHARED / "samples/kubelet" / capture
     for config in (None, folder / "kubelet-config.yaml"):
         assert [each.key for each in read_kubelet_policy(folder, tmp_path, config).conflicts()] == keys
 
 
 @pytest.mark.shared
-def test_a_kubelet_whose_directory_is_not_here_is_asked_itself(tmp_path: Path, shared_dir: Path) -> None:
+def test_queries_configz_when_kubelet_directory_is_missing(tmp_path: Path, shared_dir: Path) -> None:
     configz = (SHARED / "samples/kubelet/host-v1-2cpu/configz.json").read_bytes()
 
     def answer(asked: Asked, to: Answer) -> None:
@@ -119,13 +119,13 @@ def test_a_kubelet_whose_directory_is_not_here_is_asked_itself(tmp_path: Path, s
     assert not conflicts(Config.model_validate(values)), "one that does not answer says nothing"
 
 
-def test_a_kubelet_that_begins_to_pin_later_is_noticed(tmp_path: Path) -> None:
+def test_detects_kubelet_that_enables_pinning_later(tmp_path: Path) -> None:
     state, watch = tmp_path / "cpu_manager_state", PolicyWatch(lambda: Kubelet(tmp_path))
     assert watch.problem() == ""
     state.write_text('{"policyName":"none"}')
     assert watch.problem() == ""
     state.write_text('{"policyName":"static"}')
     os.utime(state, (1, 1))
-    assert watch.problem().startswith(f"{state}: the kubelet runs with cpuManagerPolicy static, and moves the same")
+    assert watch.problem().startswith(f"{state}: the kubelet runs with cpuManagerPolicy static and pins the same")
     state.unlink()
     assert watch.problem() == ""

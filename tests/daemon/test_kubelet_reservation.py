@@ -22,7 +22,7 @@ from tests.node.machine.sysfs_tree import regular, write_tree
         ({"kubeReserved": ["cpu"]}, None),
     ],
 )
-def test_whole_cpus_that_a_kubelet_reserves(settings, expected):
+def test_counts_whole_cpus_reserved_by_kubelet(settings, expected):
     assert reserved_by_kubelet(settings) == expected
 
 
@@ -35,7 +35,7 @@ def test_whole_cpus_that_a_kubelet_reserves(settings, expected):
             {"reservedSystemCPUs": "0-3"},
             "the kubelet reserves CPUs 0-3 for the system, but pinfold can allocate 2-3 exclusively",
         ),
-        (None, "cannot read how many CPUs the kubelet reserves, and pinfold reserves 2 (0-1)"),
+        (None, "cannot read the kubelet's CPU reservation, and pinfold reserves 2 (0-1)"),
     ],
 )
 def test_doctor_compares_the_reservations(tmp_path, settings, warning):

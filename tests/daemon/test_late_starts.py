@@ -106,7 +106,7 @@ def test_container_whose_cgroup_was_written_after_the_deadline_is_reported(tmp_p
         assert marked(node) == ["db"]
 
 
-def test_metrics_and_status_page_get_the_container(node):
+def test_late_start_appears_in_metrics_and_status_page(node):
     assert node.views.read()[1].late_starts == {"db": ("app",)}
     assert node.views.read()[1].status()["pods"][0]["startedUnpinned"].startswith("container app started before")
 
@@ -143,7 +143,7 @@ def test_release_and_resume_report_nothing(tmp_path):
         pytest.param("2-4", "0,2-7", False, id="shrunk"),
     ],
 )
-def test_what_the_kernel_shows_of_a_container_that_should_have_cpus_2_and_3(container, of_pod, expected):
+def test_detects_unpinned_start_from_kernel_cpuset(container, of_pod, expected):
     key = ContainerCgroup("db", "app", ID)
     observed = {
         each: Observed(effective=CPUSet.parse(text)) for each, text in ((key, container), (PodCgroup("db"), of_pod))
@@ -197,7 +197,7 @@ def test_container_is_not_restarted_if_it_may_not_come_back_or_could_loop(tmp_pa
         ("Never", "Always", ("side", "main")),
     ],
 )
-def test_containers_that_the_kubelet_always_restarts(of_pod, of_container, expected):
+def test_identifies_containers_that_kubelet_always_restarts(of_pod, of_container, expected):
     listed = servers.pod("db")
     listed["spec"] |= {
         "restartPolicy": of_pod,
@@ -207,7 +207,7 @@ def test_containers_that_the_kubelet_always_restarts(of_pod, of_container, expec
     assert decode_node_pod(listed).restartable == expected
 
 
-def test_file_is_void_after_a_reboot(tmp_path):
+def test_late_starts_file_is_ignored_after_reboot(tmp_path):
     late = LateStarts(frozenset({ContainerCgroup("db", "app", ID)}), frozenset({ContainerCgroup("db", "app")}))
     file = LateStartsFile(tmp_path, FileOps(), "first")
     file.save(late)

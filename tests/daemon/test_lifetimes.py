@@ -1,4 +1,4 @@
-"""How long a pod holds what it was granted: from admission until it is proven to be gone, whatever its containers do."""
+"""Allocation lifetime: a pod keeps its allocation from admission until it is proven gone, whatever its containers do."""
 
 from __future__ import annotations
 
@@ -27,13 +27,13 @@ def cpus_of(state: State, uid: str) -> str:
 
 
 def with_init(uid: str, cpu: str = "1", memory: str = "2Gi") -> Pod:
-    """An init container that uses what the app container gets after it."""
+    """Return a pod whose app container reuses the resources of its init container."""
     main = pod(uid, cpu="2", memory=memory)
     before = Container("init", ContainerKind.INIT, pod("x", cpu=cpu, memory=memory).containers[0].resources)
     return replace(main, containers=(before, *main.containers))
 
 
-def test_admitted_running_terminating_gone(tmp_path: Path) -> None:
+def test_pod_lifecycle_from_admission_to_release(tmp_path: Path) -> None:
     steps: list[tuple[PodPhase | None, str]] = []
     with started(tmp_path) as state_manager:
 
@@ -77,7 +77,7 @@ def test_every_phase_survives_a_restart(tmp_path: Path, phase: str) -> None:
 
 
 def test_the_last_pod_is_released_without_another_event(tmp_path: Path) -> None:
-    """kubernetes#107074: nothing protects the pod that was admitted last."""
+    """kubernetes#107074: the most recently admitted pod is released like any other."""
     with started(tmp_path) as state_manager:
         reconcile(state_manager, A)
         (released,) = reconcile(state_manager)
@@ -87,8 +87,8 @@ def test_the_last_pod_is_released_without_another_event(tmp_path: Path) -> None:
     assert str(stored(tmp_path).grants.cpu.default) == "0-7"
 
 
-def test_a_container_that_restarts_has_its_grant_in_either_order_of_events(tmp_path: Path) -> None:
-    """kubernetes#90303: the grant belongs to the pod and the container's name; which instance runs does not matter."""
+def test_restarted_container_keeps_grant_in_either_event_order(tmp_path: Path) -> None:
+    """kubernetes#90303: the grant belongs to the pod and container name, not to a container instance."""
     with started(tmp_path) as state_manager:
         reconcile(state_manager, A)
         before = state_manager.state.grants
@@ -114,8 +114,8 @@ def test_a_crash_loop_writes_nothing(tmp_path: Path) -> None:
         assert state_manager.state is before
 
 
-def test_a_finished_init_container_takes_nothing_from_the_one_after_it(tmp_path: Path) -> None:
-    """kubernetes#107906: their CPUs are the same, and go back when the pod ends."""
+def test_finished_init_container_does_not_release_reused_cpus(tmp_path: Path) -> None:
+    """kubernetes#107906: both containers have the same CPUs, which are released when the pod terminates."""
     with started(tmp_path) as state_manager:
         reconcile(state_manager, with_init("a"))
         assert cpus_of(state_manager.state, "a") == "init=1 app=1-2"
@@ -145,7 +145,7 @@ def test_memory_of_a_finished_init_container_is_counted_once_over_restarts(tmp_p
         assert state_manager.state.grants.memory.machine[0].memory["memory"].reserved == 0
 
 
-def test_a_pod_made_again_under_its_name_waits_for_the_one_before(tmp_path: Path) -> None:
+def test_recreated_pod_waits_for_predecessor_with_same_name(tmp_path: Path) -> None:
     again = replace(A, uid="a2")
     with started(tmp_path) as state_manager:
         reconcile(state_manager, A, B)
@@ -160,7 +160,7 @@ def test_a_pod_made_again_under_its_name_waits_for_the_one_before(tmp_path: Path
         assert cpus_of(state_manager.state, "a2") == "app=1-2"
 
 
-def test_a_manifest_without_a_uid_that_comes_back_is_another_pod(tmp_path: Path) -> None:
+def test_restored_manifest_without_uid_is_a_new_pod(tmp_path: Path) -> None:
     nameless = replace(A, uid="")
     with started(tmp_path) as state_manager:
         reconcile(state_manager, nameless)
@@ -183,8 +183,8 @@ def seen_beside(
     )
 
 
-def test_a_finished_job_gives_its_cpus_to_the_next_and_is_not_listed_any_more(tmp_path: Path) -> None:
-    """kubernetes#119423: each CPU is with one container at most, in the state and in what monitoring agents see."""
+def test_finished_job_releases_its_cpus_and_is_no_longer_listed(tmp_path: Path) -> None:
+    """kubernetes#119423: each CPU belongs to at most one container, both in the state and in PodResources."""
     job, running = (
         DesiredPod(A, "apiserver", running="app"),
         DesiredPod(replace(B, uid="next"), "apiserver", running="app"),
@@ -208,7 +208,7 @@ def test_a_job_that_is_done_keeps_its_cpus_until_its_containers_have_stopped(tmp
         assert not state_manager.state.pods
 
 
-def test_a_source_that_cannot_be_read_releases_nothing_however_long(tmp_path: Path) -> None:
+def test_unreachable_source_never_releases_allocations(tmp_path: Path) -> None:
     with started(tmp_path) as state_manager:
         seen_beside(state_manager, DesiredPod(A, "apiserver"))
         before = state_manager.state
@@ -218,7 +218,7 @@ def test_a_source_that_cannot_be_read_releases_nothing_however_long(tmp_path: Pa
             assert state_manager.state == before
 
 
-def test_a_source_that_is_not_configured_any_more_releases_nothing_without_proof(tmp_path: Path) -> None:
+def test_removed_source_releases_nothing_without_proof_of_termination(tmp_path: Path) -> None:
     with started(tmp_path) as state_manager:
         seen_beside(state_manager, DesiredPod(A, "apiserver"))
     with started(tmp_path) as state_manager:
@@ -230,7 +230,7 @@ def test_a_source_that_is_not_configured_any_more_releases_nothing_without_proof
         assert not state_manager.state.pods
 
 
-def test_another_source_that_lists_the_pod_speaks_for_it_from_then_on(tmp_path: Path) -> None:
+def test_pod_moves_to_another_source_that_lists_it(tmp_path: Path) -> None:
     with started(tmp_path) as state_manager:
         seen_beside(state_manager, DesiredPod(A, "apiserver"))
         before = cpus_of(state_manager.state, "a")
@@ -241,8 +241,8 @@ def test_another_source_that_lists_the_pod_speaks_for_it_from_then_on(tmp_path: 
         assert not state_manager.state.pods
 
 
-def test_a_grant_without_a_record_stays_until_nothing_of_its_pod_runs(tmp_path: Path) -> None:
-    """As after an import without the kubelet's list of pods."""
+def test_grant_without_pod_record_is_kept_while_the_pod_has_processes(tmp_path: Path) -> None:
+    """This is the state after an import without the kubelet's pod list."""
     with started(tmp_path) as state_manager:
         reconcile(state_manager, A, B)
         state_manager.snapshot = replace(
@@ -257,7 +257,7 @@ def test_a_grant_without_a_record_stays_until_nothing_of_its_pod_runs(tmp_path: 
         assert str(state_manager.state.grants.cpu.default) == "0-2,6-7"
 
 
-def test_a_grant_without_a_record_is_its_pods_when_a_source_lists_it(tmp_path: Path) -> None:
+def test_grant_without_pod_record_is_adopted_when_a_source_lists_the_pod(tmp_path: Path) -> None:
     with started(tmp_path) as state_manager:
         reconcile(state_manager, A, B)
         before = state_manager.state.grants

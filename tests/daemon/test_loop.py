@@ -1,4 +1,4 @@
-"""The loop in trouble: the probe of liveness tells when something holds it up."""
+"""The liveness and readiness probes when the reconcile loop is stalled or a worker has crashed."""
 
 import threading
 
@@ -12,7 +12,7 @@ from tests.waiting import wait_until
 
 
 class HungSource:
-    """A source whose view comes only once the test lets it."""
+    """A pod source whose `view` blocks until the test releases it."""
 
     name = "hung"
 
@@ -45,7 +45,7 @@ def test_stalled_loop_fails_liveness_until_it_continues(tmp_path, monkeypatch):
 
 
 def test_stale_wakeup_does_not_delay_control_request(tmp_path, monkeypatch):
-    """Under churn there is always some news; what has piled up once would never become less."""
+    """Under constant churn there is always a new wakeup, so a backlog of wakeups would never drain."""
     source = HungSource()
     with started(tmp_path) as state_manager, looping(state_manager, observe_only(), source) as daemon:
         assert daemon.inbox.call("status", {})["ready"]

@@ -61,6 +61,6 @@ def test_works_with_the_status_page_disabled(tmp_path: Path) -> None:
         assert "pinfold_ready 1" in get(agent, "metrics", "/metrics")[1]
 
 
-def test_port_of_the_status_page_is_rejected() -> None:
+def test_rejects_metrics_port_equal_to_status_page_port() -> None:
     with pytest.raises(ValidationError, match=r"metrics\.port: 9557 is also http\.port"):
         Config.model_validate({"metrics": {"address": "0.0.0.0", "port": 9557}})

@@ -1,4 +1,4 @@
-"""What an observation contains, and when none is needed."""
+"""The contents of an observation, and when the loop skips observing."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ from tests.state_managers import started
 
 
 class Unreadable(Enforcement):
-    """Whose cgroups cannot be read."""
+    """An enforcement backend whose cgroups cannot be read."""
 
     def alive(self, uid: str) -> tuple[str, ...]:
         raise CgroupError(Path("pod") / uid, "cannot be read")

@@ -1,4 +1,4 @@
-"""What the real loop passes on: PodResources, reports, the decision log, evictions, and systemd's notifications."""
+"""The outputs of the real loop: PodResources, reports, the decision log, evictions and systemd notifications."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ def test_podresources_follow_pods_and_rules(node):
     assert v1.AllocatableResourcesResponse.FromString(node.answers[-1].allocatable).cpu_ids == [2, 3, 4, 5, 6, 7]
 
 
-def test_agent_with_a_newer_state_file_writes_and_offers_nothing(node):
+def test_agent_with_newer_state_file_writes_nothing_and_offers_no_cpus(node):
     (node.directory / NAME).write_bytes(newer_copy(node.directory / NAME, understood=True))
     files = {path: path.read_bytes() for path in node.directory.iterdir()}
     node.restart()

@@ -1,4 +1,4 @@
-"""A whole agent beside a kubelet that it knows by its Pods socket alone: admission, resize, ends of pods, a kubelet that goes."""
+"""A full agent whose only source is the kubelet's Pods API: admission, resize, termination and kubelet outages."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from tests.kube.sources.pods_service import Kubelet, serving
 
 
 def allocated(name: str, cpu: str, wanted: str = "", phase: str = "Running") -> dict[str, Any]:
-    """A Guaranteed pod with what its kubelet has allocated; `wanted`: what its spec asks for by now."""
+    """Return a Guaranteed pod with the resources that its kubelet has allocated; `wanted` is the request in its spec."""
     found = pod(name, 1, wanted or cpu)
     limits = {"cpu": cpu, "memory": "64Mi"}
     status = {
@@ -32,7 +32,7 @@ def allocated(name: str, cpu: str, wanted: str = "", phase: str = "Running") -> 
 
 
 def until_cpus(agent: Agent, **wanted: int) -> dict[str, str]:
-    """Which CPUs the pods hold, once they hold so many."""
+    """Wait until the pods have the given numbers of CPUs, and return those CPUs."""
 
     def held(status: Mapping[str, Any]) -> dict[str, int]:
         return {
@@ -51,7 +51,7 @@ def agent_config(tmp_path: Path) -> dict[str, Any]:
     return {"sources": sources, "resize": {"exclusive": True}}
 
 
-def test_pods_are_admitted_resized_and_released_as_the_kubelet_tells(
+def test_pods_are_admitted_resized_and_released_from_kubelet_events(
     tmp_path: Path, agent_config: dict[str, Any]
 ) -> None:
     kubelet = Kubelet()
@@ -75,9 +75,7 @@ def test_pods_are_admitted_resized_and_released_as_the_kubelet_tells(
         assert (kubelet.watched, kubelet.asked) == (1, [])
 
 
-def test_a_pod_that_does_not_fit_runs_unplaced_as_beside_any_kubelet(
-    tmp_path: Path, agent_config: dict[str, Any]
-) -> None:
+def test_pod_that_does_not_fit_runs_unplaced(tmp_path: Path, agent_config: dict[str, Any]) -> None:
     kubelet = Kubelet()
     kubelet.add(allocated("large", "24"))
     with serving(tmp_path / "pods.sock", kubelet), running(tmp_path, **agent_config) as agent:
@@ -90,7 +88,7 @@ def test_a_pod_that_does_not_fit_runs_unplaced_as_beside_any_kubelet(
 
 
 @pytest.mark.long
-def test_losing_the_kubelet_is_shown_and_moves_nothing_over_a_restart_of_the_agent(
+def test_kubelet_outage_is_reported_and_moves_no_pod_across_agent_restart(
     tmp_path: Path, agent_config: dict[str, Any]
 ) -> None:
     with socket.create_server(("127.0.0.1", 0)) as free:

@@ -1,4 +1,4 @@
-"""What `run` would refuse is what `config check` says, in the same words, before anything was changed."""
+"""`config check` reports the same errors as `run`, in the same words, without changing anything."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ os.execvp(command[0], command)
 
 
 class Place:
-    """A directory for one agent, and a configuration that it would start with."""
+    """A directory for one agent, with a valid configuration."""
 
     def __init__(self, directory: Path) -> None:
         self.directory = directory
@@ -66,7 +66,7 @@ def place(tmp_path: Path) -> Place:
     return Place(tmp_path)
 
 
-def test_a_configuration_that_is_right_is_said_to_be_and_nothing_is_made(place: Place) -> None:
+def test_valid_configuration_passes_and_creates_nothing(place: Place) -> None:
     done = place.call("config", "check")
     assert (done.returncode, done.stderr) == (0, "")
     assert done.stdout.startswith("the agent starts with this configuration\n")
@@ -90,18 +90,26 @@ def test_a_configuration_that_is_right_is_said_to_be_and_nothing_is_made(place: 
             {"backend": "cgroup", "parent": "/pinfold"},
             "enforcement.parent: '/pinfold' is not a relative",
         ),
-        ("enforcement", {"backend": "cri"}, "enforcement.backend cri needs"),
+        ("enforcement", {"backend": "cri"}, "enforcement.backend cri requires"),
         ("sources", {"apiserver": {"kubeconfig": "{dir}/absent"}}, "{dir}/absent"),
         ("reports", {"kubernetes": {}}, "KUBERNETES_SERVICE_HOST"),
         ("http", {"port": 9557, "certificate": "{dir}/absent", "key": "{dir}/absent"}, "{dir}/absent"),
-        ("http", {"port": 9557, "certificate": "{dir}/plain", "key": "{dir}/plain"}, "not PEM, or of the wrong kind"),
+        (
+            "http",
+            {"port": 9557, "certificate": "{dir}/plain", "key": "{dir}/plain"},
+            "not PEM, or the wrong type of PEM file",
+        ),
         ("control", {"socket": "{dir}/node.sock"}, "{dir}/node.sock: two sockets are configured with this path"),
         ("queues", {"enabled": True, "total": "cpu=lots"}, "queues.total: invalid quantity 'lots'"),
-        ("sources", {"kubelet": {"url": "https://127.0.0.1:999999"}}, "'https://127.0.0.1:999999' is not an address"),
+        (
+            "sources",
+            {"kubelet": {"url": "https://127.0.0.1:999999"}},
+            "'https://127.0.0.1:999999' is not a valid server URL",
+        ),
         ("topologyManagerScope", "node", 'topologyManagerScope (--topology-manager-scope) "node" must be one of'),
     ],
 )
-def test_what_the_start_would_refuse_the_check_says_first_and_both_leave_nothing_behind(
+def test_check_and_start_report_same_error_and_leave_no_files(
     place: Place, section: str, values: Any, said: str
 ) -> None:
     filled = json.loads(json.dumps(values).replace("{dir}", str(place.directory)))
@@ -117,12 +125,12 @@ def test_what_the_start_would_refuse_the_check_says_first_and_both_leave_nothing
     assert (place.directory / "plain").read_text() == "somebody's\n"
 
 
-def test_where_everything_is_reserved_the_check_says_that_nothing_is_left(place: Place) -> None:
+def test_check_reports_when_all_resources_are_reserved(place: Place) -> None:
     place.values["reservedSystemCPUs"] = "0-31"
     assert "CPUs: online 0-31, reserved 0-31, exclusive none\n" in place.call("config", "check").stdout
 
 
-def test_every_fault_is_named_not_the_first_alone(place: Place) -> None:
+def test_check_reports_all_errors(place: Place) -> None:
     place.values["podResources"]["group"] = "no-such-group"
     place.values["nodeService"]["group"] = "nor-this-one"
     place.values["reservedSystemCPUs"] = "99"
@@ -130,7 +138,7 @@ def test_every_fault_is_named_not_the_first_alone(place: Place) -> None:
     assert all(part in done.stderr for part in ("unknown CPU ID: 99", "no-such-group", "nor-this-one"))
 
 
-def test_a_gate_that_decides_nothing_is_a_warning_with_what_was_meant(place: Place) -> None:
+def test_unknown_feature_gate_warns_with_suggestion(place: Place) -> None:
     place.values[GATE] = {"PodLevelResourceManager": True, "GracefulNodeShutdown": True, "AllAlpha": False}
     done = place.call("config", "check")
     assert done.returncode == 0
@@ -150,7 +158,7 @@ def test_align_by_socket_without_a_topology_policy_is_a_warning(place: Place) ->
     assert not place.call("config", "check").stderr
 
 
-def test_gates_of_the_kubelets_own_file_are_its_business(place: Place) -> None:
+def test_feature_gates_in_kubelet_config_are_not_checked(place: Place) -> None:
     kubelet = place.directory / "kubelet.yaml"
     kubelet.write_text("kind: KubeletConfiguration\nfeatureGates: {GracefulNodeShutdown: true}\n")
     place.values["kubeletConfig"] = str(kubelet)
@@ -158,7 +166,7 @@ def test_gates_of_the_kubelets_own_file_are_its_business(place: Place) -> None:
     assert (done.returncode, done.stderr) == (0, "")
 
 
-def test_of_a_captured_machine_the_hosts_sockets_and_groups_are_not_looked_at(place: Place) -> None:
+def test_captured_machine_skips_socket_and_group_checks(place: Place) -> None:
     place.values["podResources"]["group"] = "no-such-group"
     done = place.call("config", "check", "--sysroot", str(TWO_SOCKETS))
     assert (done.returncode, done.stderr) == (0, "")
@@ -172,7 +180,7 @@ def test_empty_policies_mean_the_defaults_as_in_the_kubelet(place: Place) -> Non
     assert (done.returncode, done.stderr) == (0, "")
 
 
-def test_a_taken_http_port_is_refused_before_any_pod_is_touched(place: Place) -> None:
+def test_http_port_in_use_fails_before_any_pod_is_touched(place: Place) -> None:
     manifests = place.directory / "manifests"
     manifests.mkdir()
     (manifests / "db.yaml").write_text(pod_text("db", "4"))
@@ -189,7 +197,7 @@ def test_a_taken_http_port_is_refused_before_any_pod_is_touched(place: Place) ->
     assert not (place.directory / "state" / "pinfold_state").exists()
 
 
-def test_the_check_runs_beside_the_agent_that_uses_everything(tmp_path: Path) -> None:
+def test_check_passes_while_agent_is_running(tmp_path: Path) -> None:
     with socket.socket() as free:
         free.bind(("127.0.0.1", 0))
         port = free.getsockname()[1]
@@ -201,7 +209,7 @@ def test_the_check_runs_beside_the_agent_that_uses_everything(tmp_path: Path) ->
 
 
 @pytest.mark.parametrize(("gates", "state"), [({}, "on"), ({"AllAlpha": False}, "off"), ({"AllBeta": False}, "off")])
-def test_the_pod_level_managers_are_off_where_their_stage_or_what_they_need_is(
+def test_pod_level_managers_are_off_when_alpha_or_prerequisite_gate_is_off(
     place: Place, gates: dict[str, bool], state: str
 ) -> None:
     place.values[GATE] = gates
@@ -216,7 +224,10 @@ def test_the_pod_level_managers_are_off_where_their_stage_or_what_they_need_is(
 
 @dataclass
 class SilentManager:
-    """A service manager that takes calls and answers none, for programs that `launcher` starts. parts: needs it to be asked."""
+    """A service manager that accepts calls but never responds, for programs that `launcher` starts.
+
+    parts: the configuration that makes the agent call it.
+    """
 
     manager: ScriptedManager
     launcher: Sequence[str]
@@ -250,9 +261,7 @@ def silent(tmp_path_factory: pytest.TempPathFactory) -> Iterator[SilentManager]:
 
 
 @pytest.mark.real
-def test_a_manager_that_is_silent_is_waited_for_once_and_every_warning_is_said_once(
-    place: Place, silent: SilentManager
-) -> None:
+def test_unresponsive_systemd_is_probed_once_and_warnings_are_logged_once(place: Place, silent: SilentManager) -> None:
     place.values.update(silent.parts)
     gates = {"PodLevelResourceManager": True}
     agent = Agent(place.directory, {**place.values, GATE: gates}, launcher=silent.launcher)
@@ -266,9 +275,7 @@ def test_a_manager_that_is_silent_is_waited_for_once_and_every_warning_is_said_o
 
 @pytest.mark.real
 @pytest.mark.parametrize("words", [("config", "check"), ("run",)])
-def test_a_refused_start_asks_the_manager_no_more_than_once_either(
-    place: Place, silent: SilentManager, words: Sequence[str]
-) -> None:
+def test_failed_start_probes_systemd_at_most_once(place: Place, silent: SilentManager, words: Sequence[str]) -> None:
     place.values.update(silent.parts)
     place.values["podResources"]["group"] = "no-such-group"
     done = place.call(*words, launcher=silent.launcher)
@@ -279,9 +286,7 @@ def test_a_refused_start_asks_the_manager_no_more_than_once_either(
 
 
 @pytest.mark.real
-def test_the_check_of_a_sound_configuration_makes_the_backend_of_the_start_and_nothing_else(
-    place: Place, silent: SilentManager
-) -> None:
+def test_check_builds_the_backend_without_side_effects(place: Place, silent: SilentManager) -> None:
     place.values.update(silent.parts)
     done = place.call("config", "check", launcher=silent.launcher)
     (warning,) = done.stderr.splitlines()
@@ -294,7 +299,7 @@ def test_the_check_of_a_sound_configuration_makes_the_backend_of_the_start_and_n
 
 
 def cgroup_v1(directory: Path) -> Path:
-    """A tree in which a backend can be put together, with kubepods of a kubelet in it: a container that no source has named."""
+    """Create a cgroup v1 tree that a backend can use, with a kubepods container that no source lists."""
     for controller in ("cpuset", "cpu", "memory"):
         (directory / controller / "kubepods" / "podu-1" / ("c" * 64)).mkdir(parents=True)
     (directory / "cpuset" / "cpuset.cpus").write_text("0-31\n")
@@ -311,7 +316,7 @@ def with_runtime(place: Place) -> Config:
     return Config.model_validate(place.values)
 
 
-def test_the_runtimes_client_is_closed_with_what_it_was_made_for(place: Place) -> None:
+def test_runtime_client_is_closed_with_its_backend(place: Place) -> None:
     with ExitStack() as stack:
         kubelet = assemble(with_runtime(place), stack).enforcement.kubelet
         assert kubelet is not None
@@ -320,7 +325,7 @@ def test_the_runtimes_client_is_closed_with_what_it_was_made_for(place: Place) -
         kubelet.find()
 
 
-def test_a_runtime_without_nri_is_a_warning_that_names_its_switch(place: Place) -> None:
+def test_runtime_without_nri_warns_with_the_setting_to_enable_it(place: Place) -> None:
     place.values["sources"] = {"manifests": None, "kubelet": {"url": "http://127.0.0.1:1"}}
     place.values["enforcement"] = {"backend": "cgroup", "nri": {"socket": str(place.directory / "nri.sock")}}
     checked = place.call("config", "check")

@@ -89,7 +89,7 @@ def test_allocations_are_kept_while_the_api_server_is_down_for_minutes(node):
     assert node.lost() == []
 
 
-def test_list_that_is_still_being_filled_releases_nothing(node):
+def test_incomplete_pod_list_releases_nothing(node):
     for count in range(5):
         node.lists(*(ETCD, A, B, C)[:count])
         assert node.lost() == []
@@ -122,7 +122,7 @@ def test_youngest_pod_is_released_once_the_list_has_stopped_growing(node):
         pytest.param([A], 0, ["etcd"], id="files are read before the API server"),
     ],
 )
-def test_missing_static_pod(node, listed, after, lost):
+def test_missing_static_pod_is_released_only_when_list_is_complete(node, listed, after, lost):
     node.lists(*listed)
     node.lists(*listed, after=after)
     assert node.lost() == lost
@@ -141,7 +141,7 @@ def test_last_pods_of_a_running_kubelet_are_released(node):
     assert node.granted() == {}
 
 
-def test_api_server_proves_that_a_pod_is_gone_but_not_a_static_one(tmp_path):
+def test_api_server_proves_deletion_except_for_static_pods(tmp_path):
     node = Node(tmp_path, "kubelet", "apiserver")
     node.reboot()
     node.lists(source="kubelet")
@@ -151,7 +151,7 @@ def test_api_server_proves_that_a_pod_is_gone_but_not_a_static_one(tmp_path):
 
 
 @pytest.mark.parametrize("end", ["finished", "deleted"])
-def test_end_of_a_pod_in_the_watch_frees_its_cpus_for_its_successor_before_the_next_poll(tmp_path, end):
+def test_watched_pod_termination_frees_cpus_before_the_next_poll(tmp_path, end):
     node = Node(tmp_path, "kubelet", "apiserver")
     new = api("new", "2", 4)
     if end == "finished":

@@ -1,4 +1,4 @@
-"""A running agent whose pod waits while others come and go: each reason is logged and counted once, and the newest shown."""
+"""A pod stays rejected while others come and go: each reason is logged and counted once, and the newest is shown."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from tests.waiting import wait_until
 
 
 def refusals(agent: Agent) -> list[str]:
-    """The reasons that were logged of pod c, in their order."""
+    """Return the logged rejection reasons of pod c, in order."""
     lines = [json.loads(line) for line in agent.log().splitlines()]
     return [each["reason"] for each in lines if each["event"] == "refused" and each["pod"] == "default/c"]
 
@@ -23,7 +23,7 @@ def until_refused(agent: Agent, reasons: list[str]) -> None:
 
 
 def counted(agent: Agent) -> dict[str, float]:
-    """Reason -> how often the agent says that pods were refused for it."""
+    """Return the rejection counts from the agent's metrics, by reason."""
     url = f"http://127.0.0.1:{agent.config['http']['port']}/metrics"
     with urllib.request.urlopen(url, timeout=PATIENCE_SECONDS) as answer:
         text = answer.read().decode()
@@ -32,14 +32,14 @@ def counted(agent: Agent) -> dict[str, float]:
 
 
 def until_reason(agent: Agent, reason: str) -> str:
-    """The UID under which pod c is refused, once it is for this reason and no other pod is."""
+    """Wait until pod c is the only rejected pod and has this reason, then return its UID."""
     (refused,) = agent.until(lambda status: [each["reason"] for each in status["refused"]] == [reason])["refused"]
     uid: str = refused["uid"]
     return uid
 
 
-def test_reasons_that_take_turns_are_logged_and_counted_once_while_the_status_shows_the_newest(tmp_path: Path) -> None:
-    """Of 31 CPUs c wants 20: beside `own` they are not free, beside `mixed` they are, but the node has too little left."""
+def test_alternating_rejection_reasons_are_logged_once_and_status_shows_newest(tmp_path: Path) -> None:
+    """Pod c requests 20 of 31 CPUs. With pod `own` they are not free; with pod `mixed` they are, but allocatable is too low."""
     with running(tmp_path, http={"port": free_port()}) as agent:
         agent.manifest("own", pod_text("own", "12"))
         agent.until_pod("own")

@@ -1,4 +1,4 @@
-"""How long reports are on their way, by target."""
+"""The delivery delay of reports, by target."""
 
 from __future__ import annotations
 
@@ -7,13 +7,13 @@ from agent.serve.series import Counters
 
 
 def delays(counters: Counters) -> tuple[int, float]:
-    """How many delays of the target `kubernetes` were observed, and their sum in seconds."""
+    """Return the count and the sum in seconds of the delays observed for the target `kubernetes`."""
     (values,) = [values for series, values in counters.histograms() if series.name == "pinfold_report_delay_seconds"]
     histogram = values["kubernetes",]
     return sum(histogram.counts), histogram.total
 
 
-def test_the_delay_of_a_remote_report_runs_from_its_oldest_change_to_its_arrival() -> None:
+def test_remote_report_delay_is_measured_from_oldest_change() -> None:
     counters, times = Counters(), iter([14.0, 21.0])
     told = DeliveryStatus("kubernetes", counters, lambda: next(times))
     told.queued(10.0)
@@ -25,7 +25,7 @@ def test_the_delay_of_a_remote_report_runs_from_its_oldest_change_to_its_arrival
     assert delays(counters) == (2, 5.0)
 
 
-def test_an_arrival_without_a_change_has_no_delay() -> None:
+def test_delivery_without_a_change_records_no_delay() -> None:
     counters = Counters()
     DeliveryStatus("kubernetes", counters).delivered()  # a resync, or a beat
     assert delays(counters) == (0, 0.0)

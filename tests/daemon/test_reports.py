@@ -1,4 +1,4 @@
-"""Occupancy reports of a running agent: files that a reader takes one by one, over edits, kills and restarts."""
+"""Occupancy report files of a running agent, consumed one by one across edits, kills and restarts."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ def spooled(tmp_path: Path, **more: Any) -> dict[str, Any]:
 
 
 class Reader:
-    """Takes reports and keeps the newest, as an accountant does."""
+    """Consumes reports and keeps the newest, as an accountant does."""
 
     def __init__(self, spool: Path) -> None:
         self.spool = spool
@@ -36,7 +36,7 @@ class Reader:
             path.unlink()
 
     def cpus(self) -> dict[str, float]:
-        """Pod -> CPUs that it counts for."""
+        """Return the CPUs that each pod is charged for."""
         assert self.newest is not None
         return {pod.name: pod.allocated.cpu / NANO for pod in self.newest.pods.values()}
 
@@ -48,7 +48,7 @@ class Reader:
             time.sleep(0.02)
 
 
-def test_a_reader_follows_every_change_and_never_runs_backwards(tmp_path: Path) -> None:
+def test_spool_reader_sees_every_change_in_order(tmp_path: Path) -> None:
     with running(tmp_path, **spooled(tmp_path), resize={"exclusive": True}) as agent:
         reader = Reader(tmp_path / "spool")
         agent.manifest("db", pod_text("db", "2"))
@@ -68,7 +68,7 @@ def test_a_reader_follows_every_change_and_never_runs_backwards(tmp_path: Path) 
         assert reader.newest.allocatable["cpu"].value() == 31
 
 
-def test_untaken_reports_are_bounded_and_the_newest_stays(tmp_path: Path) -> None:
+def test_unread_reports_are_limited_and_newest_is_kept(tmp_path: Path) -> None:
     with running(tmp_path, **spooled(tmp_path, keep=3)) as agent:
         for number in range(4):
             add(agent, number)
@@ -82,7 +82,7 @@ def add(agent: Agent, number: int) -> None:
     agent.until_pod(f"p{number}")
 
 
-def test_a_spool_that_cannot_be_written_is_reported_once_and_nothing_else_suffers(tmp_path: Path) -> None:
+def test_unwritable_spool_is_reported_once_and_affects_nothing_else(tmp_path: Path) -> None:
     (tmp_path / "spool").write_text("in the way")
     with running(tmp_path, **spooled(tmp_path)) as agent:
         add(agent, 0)
@@ -94,7 +94,7 @@ def test_a_spool_that_cannot_be_written_is_reported_once_and_nothing_else_suffer
         agent.until_logged("reports are delivered again")
 
 
-def test_an_accountant_gets_reports_over_kills_of_the_agent(tmp_path: Path) -> None:
+def test_accountant_receives_reports_across_agent_kills(tmp_path: Path) -> None:
     accountant = Accountant()
     with listening(accountant) as url, running(tmp_path, reports={"accountant": {"url": url}}) as agent:
         add(agent, 0)
@@ -108,7 +108,7 @@ def test_an_accountant_gets_reports_over_kills_of_the_agent(tmp_path: Path) -> N
         wait_until(lambda: sorted(pod.name for pod in accountant.pods.values()) == ["p0", "p1"])
 
 
-def test_kubernetes_gets_the_nodes_object_and_knows_of_no_manifest_pods(tmp_path: Path) -> None:
+def test_topology_object_is_written_although_api_server_lacks_manifest_pods(tmp_path: Path) -> None:
     cluster = Cluster()
     with serving(cluster):
         config = {
@@ -125,7 +125,7 @@ def test_kubernetes_gets_the_nodes_object_and_knows_of_no_manifest_pods(tmp_path
 
 
 def available(cluster: Cluster) -> str:
-    """CPUs that the first zone of the only topology object has left."""
+    """Return the available CPUs in the first zone of the only topology object."""
     found: str = (
         next(iter(cluster.topologies.values()))["zones"][0]["resources"][0]["available"] if cluster.topologies else ""
     )

@@ -60,7 +60,7 @@ def test_first_admission_sets_survive_restarts(tmp_path: Path) -> None:
         agent.until_logged("resize-completed")
 
 
-def test_a_deferred_resize_survives_a_restart_and_is_taken_up_later(tmp_path: Path) -> None:
+def test_deferred_resize_survives_restart_and_is_retried(tmp_path: Path) -> None:
     with running(tmp_path, **EXCLUSIVE) as agent:
         agent.manifest("a", pod_text("a", "16"))
         agent.until_pod("a")

@@ -1,4 +1,4 @@
-"""Resize against the kernel: real processes in real cgroups keep running while their CPUs and bounds change."""
+"""Resize with real cgroups: processes keep running while their CPUs and limits change."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ pytestmark = pytest.mark.real
 
 
 def real_managers() -> Managers:
-    """The static policy on this machine. It may have two CPUs only, so nothing is reserved here (a kubelet would refuse)."""
+    """Return static-policy managers for this machine. It may have only two CPUs, so none is reserved (unlike a kubelet)."""
     machine = policy_machine(read_topology(Path("/")))
     config = ManagerConfig(
         cpu_policy="static",
@@ -65,7 +65,7 @@ def process() -> Iterator[subprocess.Popen[bytes]]:
 def test_a_running_process_grows_and_shrinks_with_its_container(
     agent: Agent, tmp_path: Path, process: subprocess.Popen[bytes]
 ) -> None:
-    """The fixture's agent only lends its cgroup; the resize is decided, saved and written here."""
+    """The fixture's agent only provides its cgroup; this test decides, saves and applies the resize itself."""
     managers = real_managers()
     parent = PurePosixPath(f"pinfold-test-daemon-{os.getpid()}") / "resize"
     hierarchy = detect(ROOT)
@@ -117,7 +117,7 @@ def burstable_text(memory: str, cpu: str = "200m") -> str:
 
 
 def limit_of(pid: int) -> int:
-    """The memory limit of the process' cgroup, in bytes."""
+    """Return the memory limit of the process's cgroup, in bytes."""
     for line in Path(f"/proc/{pid}/cgroup").read_text().splitlines():
         _, controllers, group = line.split(":", 2)
         base = ROOT / "memory" if "memory" in controllers.split(",") else ROOT if not controllers else None
@@ -127,7 +127,7 @@ def limit_of(pid: int) -> int:
     pytest.skip("no memory controller")
 
 
-def test_a_memory_limit_below_current_use_waits_with_an_error_until_the_use_falls(agent: Agent, tmp_path: Path) -> None:
+def test_memory_limit_below_usage_is_reported_and_applied_once_usage_falls(agent: Agent, tmp_path: Path) -> None:
     agent.manifest("b", burstable_text("128Mi"))
     agent.until_pod("b")
     release, script = tmp_path / "release", tmp_path / "hold.py"

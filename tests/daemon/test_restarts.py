@@ -1,4 +1,4 @@
-"""Restarts: a node full of pods that nothing moves, and readers that never see anything run backwards."""
+"""Restarts move no pod on a full node, and clients never see the epoch or generation decrease."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ def large_rules() -> NodeRules:
 
 
 def workload(count: int) -> list[Pod]:
-    """Pods of one and two exclusive CPUs, of pod-level allocations and of none."""
+    """Return a mix of pods: with one or two exclusive CPUs, with pod-level allocations, and shared."""
     kinds = [
         lambda uid: pod(uid, cpu="2"),
         lambda uid: pod(uid, cpu="1", log="1"),
@@ -42,7 +42,7 @@ def workload(count: int) -> list[Pod]:
 )
 @pytest.mark.timeout(3600)
 def test_restarts_with_200_running_pods_change_nothing(tmp_path: Path, restarts: int) -> None:
-    """Not a byte, and not one write."""
+    """The state file is byte-identical and is never written."""
     pods, under = workload(200), large_rules()
     with started(tmp_path, under) as state_manager:
         reconcile(state_manager, *pods)
@@ -68,7 +68,7 @@ def no_writes(name: str, number: int) -> None:
     "reboots", [pytest.param(5, id="short"), pytest.param(200, id="long", marks=pytest.mark.exhaustive)]
 )
 def test_reboots_with_drifting_memory_move_nothing(tmp_path: Path, reboots: int) -> None:
-    """Each boot has another boot id, and some MiB of memory are on the other NUMA node (kubernetes#131253)."""
+    """Each boot has a new boot ID, and a few MiB of memory move to the other NUMA node (kubernetes#131253)."""
     rng = random.Random(reboots)
     pods, under = workload(60), large_rules()
     with started(tmp_path, under) as state_manager:
@@ -99,7 +99,7 @@ def test_reboots_with_drifting_memory_move_nothing(tmp_path: Path, reboots: int)
 @pytest.mark.parametrize(
     "restarts", [pytest.param(3, id="short"), pytest.param(60, id="long", marks=pytest.mark.exhaustive)]
 )
-def test_the_whole_agent_restarted_changes_no_byte(tmp_path: Path, restarts: int) -> None:
+def test_agent_restart_leaves_state_file_unchanged(tmp_path: Path, restarts: int) -> None:
     with running(tmp_path) as agent:
         for number in range(8):
             agent.manifest(f"p{number}", pod_text(f"p{number}", str(number % 3 + 1)))
@@ -117,7 +117,7 @@ def test_the_whole_agent_restarted_changes_no_byte(tmp_path: Path, restarts: int
 
 
 class Reader:
-    """Keeps the greatest stamp it has seen of states that were published, as a monitoring agent or a scheduler does."""
+    """Tracks the highest stamp among the published states, as a monitoring agent or a scheduler does."""
 
     def __init__(self) -> None:
         self.seen: State | None = None
@@ -130,10 +130,10 @@ class Reader:
 
 
 @pytest.mark.parametrize("seed", range(12))
-def test_epoch_and_generation_never_run_backwards_whatever_happens_to_the_files(
+def test_epoch_and_generation_never_decrease_despite_file_damage(
     tmp_path: Path, seed: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Restarts, failing disks, one or both files damaged, previous put in place of current, and clocks set back."""
+    """Covers restarts, failing disks, one or both files damaged, the previous file replacing the current, and clock resets."""
     rng, reader = random.Random(seed), Reader()
     wanted: dict[str, Pod] = {}
     now = time.time_ns()

@@ -1,4 +1,4 @@
-"""What runs is restored before anything free is counted: files of running pods, taken over, started and admitted again."""
+"""Running pods are restored before free resources are counted: checkpoints are imported, loaded and admitted again."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ POD_LEVEL = pod("a", cpu="2", pod_level={"cpu": "2", "memory": "1Gi"})
 
 
 def taken_over(directory: Path, under: NodeRules, grants: Grants, *pods: Pod) -> None:
-    """The state as an import writes it."""
+    """Return the state that an import writes."""
     found = read_files({"cpu_manager_state": write_cpu_checkpoint("static", grants.cpu, CPUVersion.V4)})
     found = replace(found, grants=grants)
     records, uids = record_pods(found, pods)
@@ -84,7 +84,7 @@ def taken_over(directory: Path, under: NodeRules, grants: Grants, *pods: Pod) ->
         ),
     ],
 )
-def test_a_running_pod_is_as_it_was_after_start_and_start(
+def test_running_pod_is_unchanged_after_repeated_restarts(
     tmp_path: Path, under: NodeRules, state: CPUState, running: Pod | None, default: str
 ) -> None:
     pods = [running] if running is not None else []
@@ -99,7 +99,7 @@ def test_a_running_pod_is_as_it_was_after_start_and_start(
 
 
 def test_the_memory_of_a_pod_level_allocation_with_two_containers_is_reproduced(tmp_path: Path) -> None:
-    """kubernetes#141069: a container's blocks are no measure for its pod's request."""
+    """kubernetes#141069: a container's memory blocks do not determine its pod's request."""
     nodes = machine({0: "0-3", 1: "4-7"})
     kept: Mapping[int, Mapping[str, int]] = {0: {"memory": GIB}, 1: {"memory": GIB}}
     on = managers(nodes, memory_policy="Static", reserved_memory=kept, scope="pod", topology_policy="restricted")
@@ -117,8 +117,8 @@ def test_the_memory_of_a_pod_level_allocation_with_two_containers_is_reproduced(
 
 
 @pytest.mark.parametrize("version", list(CPUVersion))
-def test_every_version_means_the_same_and_a_wrong_checksum_is_noticed(version: CPUVersion) -> None:
-    """kubernetes#86676: the error names file, version and what to do next."""
+def test_checkpoint_versions_are_equivalent_and_bad_checksum_is_detected(version: CPUVersion) -> None:
+    """kubernetes#86676: the error names the file, the version and the remedy."""
     state = cpus("0,3-7", a={"app": "1-2"})
     folder = CHECKPOINTS / "cpu_manager" / str(version)
     data = (folder / "cpu_manager_state").read_bytes()

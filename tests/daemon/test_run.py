@@ -1,4 +1,4 @@
-"""The agent as a process: manifests in, grants out, over restarts and kills."""
+"""The agent as a process: allocations for manifests, across restarts and kills."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from tests.serve.clients import client, names
 from tests.waiting import wait_until
 
 
-def test_pods_come_and_go_with_their_files(tmp_path: Path) -> None:
+def test_pods_are_added_and_removed_with_their_manifests(tmp_path: Path) -> None:
     with running(tmp_path) as agent:
         agent.manifest("db", pod_text("db", "2"))
         agent.manifest("web", pod_text("web"))
@@ -27,7 +27,7 @@ def test_pods_come_and_go_with_their_files(tmp_path: Path) -> None:
         agent.until_logged("all pins stay")
 
 
-def test_a_broken_file_is_named_and_the_rest_go_on(tmp_path: Path) -> None:
+def test_invalid_manifest_is_reported_and_others_are_admitted(tmp_path: Path) -> None:
     with running(tmp_path) as agent:
         agent.manifest("a", "kind: Pod\nmetadata: {name: [broken")
         agent.manifest("b", pod_text("b", "2"))
@@ -36,7 +36,7 @@ def test_a_broken_file_is_named_and_the_rest_go_on(tmp_path: Path) -> None:
         assert status["ready"]
 
 
-def test_a_half_written_edit_keeps_what_ran_from_the_file(tmp_path: Path) -> None:
+def test_partially_written_manifest_keeps_its_pods(tmp_path: Path) -> None:
     with running(tmp_path) as agent:
         agent.manifest("db", pod_text("db", "2"))
         agent.until(lambda status: len(status["pods"]) == 1)
@@ -58,7 +58,7 @@ def test_two_manifests_with_one_uid_are_distinguished_by_name(tmp_path: Path) ->
         assert agent.cpus() == {"a": "1,17"}
 
 
-def test_a_pod_larger_than_the_machine_is_refused_with_the_numbers(tmp_path: Path) -> None:
+def test_pod_larger_than_machine_is_rejected_with_amounts(tmp_path: Path) -> None:
     with running(tmp_path) as agent:
         agent.manifest("huge", pod_text("huge", "64"))
         (refused,) = agent.until(lambda status: bool(status["refused"]))["refused"]
@@ -68,7 +68,7 @@ def test_a_pod_larger_than_the_machine_is_refused_with_the_numbers(tmp_path: Pat
         assert "would fit: cpu 31 instead of 64" in answer["text"]
 
 
-def test_a_pod_refused_for_lack_of_room_is_tried_again_when_something_is_freed(tmp_path: Path) -> None:
+def test_rejected_pod_is_retried_when_resources_are_freed(tmp_path: Path) -> None:
     with running(tmp_path) as agent:
         agent.manifest("a", pod_text("a", "20"))
         agent.until(lambda status: len(status["pods"]) == 1)
@@ -79,7 +79,7 @@ def test_a_pod_refused_for_lack_of_room_is_tried_again_when_something_is_freed(t
         assert not status["refused"]
 
 
-def test_what_an_api_server_would_refuse_is_refused(tmp_path: Path) -> None:
+def test_rejects_pod_that_api_server_would_reject(tmp_path: Path) -> None:
     with running(tmp_path) as agent:
         text = pod_text("odd", "2").replace("limits:", "requests: {cpu: '3'}\n      limits:")
         agent.manifest("odd", text)
@@ -88,7 +88,7 @@ def test_what_an_api_server_would_refuse_is_refused(tmp_path: Path) -> None:
         assert "requests[cpu]" in refused["message"]
 
 
-def test_a_restart_continues_exactly(tmp_path: Path) -> None:
+def test_restart_restores_identical_state(tmp_path: Path) -> None:
     with running(tmp_path) as agent:
         for name, cpu in (("a", "3"), ("b", "4"), ("c", "")):
             agent.manifest(name, pod_text(name, cpu))
@@ -102,7 +102,7 @@ def test_a_restart_continues_exactly(tmp_path: Path) -> None:
 
 
 @pytest.mark.long
-def test_kills_at_random_moments_lose_and_move_nothing(tmp_path: Path) -> None:
+def test_random_kills_lose_and_move_no_allocation(tmp_path: Path) -> None:
     """A short form of the kill loop; the long one is in tests/daemon/test_crash_loops.py."""
     rng = random.Random(7)
     with running(tmp_path) as agent:
@@ -121,7 +121,7 @@ def test_kills_at_random_moments_lose_and_move_nothing(tmp_path: Path) -> None:
         assert len(set(",".join(held.values()).split(","))) == 12
 
 
-def test_a_second_agent_on_the_same_state_directory_is_refused(tmp_path: Path) -> None:
+def test_second_agent_on_same_state_directory_is_rejected(tmp_path: Path) -> None:
     with running(tmp_path / "one") as first:
         second = Agent(tmp_path / "two", {**first.config, "state": {"directory": str(first.state)}})
         (tmp_path / "two").mkdir()
@@ -133,7 +133,7 @@ def test_a_second_agent_on_the_same_state_directory_is_refused(tmp_path: Path) -
         assert str(first.process.pid) in second.log()
 
 
-def test_a_socket_of_a_live_process_is_refused_and_one_of_a_dead_one_taken_over(tmp_path: Path) -> None:
+def test_socket_in_use_is_rejected_and_stale_socket_is_replaced(tmp_path: Path) -> None:
     with running(tmp_path / "one") as first:
         second = Agent(tmp_path / "two", {**first.config, "podResources": {"socket": str(first.socket)}})
         second.manifests.mkdir(parents=True)
@@ -165,7 +165,7 @@ def test_a_socket_of_a_live_process_is_refused_and_one_of_a_dead_one_taken_over(
     ],
     ids=lambda value: next(iter(value)) if isinstance(value, dict) else None,
 )
-def test_a_wrong_configuration_ends_at_start_with_what_is_wrong(
+def test_invalid_configuration_exits_at_startup_with_error(
     tmp_path: Path, config: dict[str, object], expected: str | None
 ) -> None:
     agent = Agent(tmp_path, {"node": {"root": str(TWO_SOCKETS)}, **config})
@@ -181,7 +181,7 @@ def test_a_wrong_configuration_ends_at_start_with_what_is_wrong(
     assert "Traceback" not in agent.log()
 
 
-def test_sighup_applies_what_can_change_live_and_names_what_needs_a_restart(tmp_path: Path) -> None:
+def test_sighup_applies_reloadable_keys_and_logs_those_that_need_restart(tmp_path: Path) -> None:
     with running(tmp_path) as agent:
         agent.manifest("big", pod_text("big", "31"))
         agent.until(lambda status: len(status["pods"]) == 1)
@@ -198,7 +198,7 @@ def test_sighup_applies_what_can_change_live_and_names_what_needs_a_restart(tmp_
         agent.until_logged('"state"')
 
 
-def test_shorter_periods_count_from_the_reload_on(tmp_path: Path) -> None:
+def test_shorter_periods_take_effect_on_reload(tmp_path: Path) -> None:
     def looking_every(seconds: float) -> dict[str, Any]:
         manifests = {"path": str(tmp_path / "manifests"), "periodSeconds": seconds}
         return {"sources": {"manifests": manifests}, "enforcement": {"backend": "none", "periodSeconds": seconds}}
@@ -211,7 +211,7 @@ def test_shorter_periods_count_from_the_reload_on(tmp_path: Path) -> None:
         agent.until_pod("a")
 
 
-def test_sighup_during_the_start_is_a_reload_after_it(tmp_path: Path) -> None:
+def test_sighup_during_startup_reloads_afterwards(tmp_path: Path) -> None:
     agent = Agent(tmp_path, {"node": {"root": str(TWO_SOCKETS)}})
     agent.start(wait=False)
     try:
@@ -224,7 +224,7 @@ def test_sighup_during_the_start_is_a_reload_after_it(tmp_path: Path) -> None:
         agent.kill()
 
 
-def test_a_reload_with_a_wrong_configuration_keeps_the_one_in_force(tmp_path: Path) -> None:
+def test_invalid_reload_keeps_previous_configuration(tmp_path: Path) -> None:
     with running(tmp_path) as agent:
         agent.config["reservedSystemCPUs"] = "77"
         agent.write_config()
@@ -237,14 +237,14 @@ def test_a_reload_with_a_wrong_configuration_keeps_the_one_in_force(tmp_path: Pa
         agent.until(lambda status: bool(status["ready"]))
 
 
-def test_explain_names_what_is_no_text(tmp_path: Path) -> None:
+def test_explain_reports_invalid_utf8(tmp_path: Path) -> None:
     with running(tmp_path) as agent:
         with pytest.raises(RemoteError, match="not UTF-8 text"):
             agent.control.call("explain", {"manifest": "a: \ud800", "file": "a.yaml"})
         assert "Traceback" not in agent.log()
 
 
-def test_exec_says_why_it_cannot(tmp_path: Path) -> None:
+def test_exec_reports_why_it_cannot_run(tmp_path: Path) -> None:
     with running(tmp_path) as agent:
         with pytest.raises(RemoteError, match=r"enforcement\.backend is none"):
             agent.control.call("exec-prepare", {"pod": "db", "container": "main"})
@@ -252,7 +252,7 @@ def test_exec_says_why_it_cannot(tmp_path: Path) -> None:
             agent.control.call("make-coffee", {})
 
 
-def test_an_edit_of_anything_else_ends_the_pod_and_admits_a_new_one(tmp_path: Path) -> None:
+def test_non_resize_edit_replaces_the_pod(tmp_path: Path) -> None:
     with running(tmp_path) as agent:
         agent.manifest("db", pod_text("db", "2"))
         (old,) = agent.until(lambda status: len(status["pods"]) == 1)["pods"]
@@ -262,7 +262,7 @@ def test_an_edit_of_anything_else_ends_the_pod_and_admits_a_new_one(tmp_path: Pa
         assert agent.cpus() == {"db": "1,17"}
 
 
-def test_pause_holds_over_a_restart_until_it_is_undone(tmp_path: Path) -> None:
+def test_pause_persists_across_restart_until_resumed(tmp_path: Path) -> None:
     with running(tmp_path) as agent:
         agent.manifest("a", pod_text("a", "2"))
         agent.until_pod("a")
@@ -281,7 +281,7 @@ def test_pause_holds_over_a_restart_until_it_is_undone(tmp_path: Path) -> None:
         assert agent.cpus() == {"a": "1,17", "b": "2,18"}
 
 
-def test_a_file_that_was_broken_while_the_agent_was_down_ends_nothing(tmp_path: Path) -> None:
+def test_manifest_broken_while_agent_was_down_terminates_no_pod(tmp_path: Path) -> None:
     with running(tmp_path) as agent:
         agent.manifest("db", pod_text("db", "2"))
         agent.manifest("web", pod_text("web", "1"))
@@ -298,8 +298,8 @@ def test_a_file_that_was_broken_while_the_agent_was_down_ends_nothing(tmp_path: 
         agent.until(lambda status: not status["pods"])
 
 
-def test_sockets_whose_files_are_removed_are_made_again(tmp_path: Path) -> None:
-    """By somebody who cleans up."""
+def test_removed_socket_files_are_recreated(tmp_path: Path) -> None:
+    """For example, a cleanup job may remove the socket files."""
     with running(tmp_path) as agent:
         agent.manifest("a", pod_text("a", "2"))
         agent.until_pod("a")

@@ -1,4 +1,4 @@
-"""What the section `sources` means for the clients of a kubelet."""
+"""How the `sources` section configures the kubelet and accountant clients."""
 
 from __future__ import annotations
 
@@ -12,14 +12,14 @@ from tests.certificates import make_ca
 from tests.kube.servers import pod_list, served
 
 
-def test_the_pods_socket_lies_below_the_configured_directory_of_the_kubelet(tmp_path: Path) -> None:
+def test_pods_socket_defaults_to_configured_kubelet_root(tmp_path: Path) -> None:
     config = Config.model_validate({"node": {"kubeletRoot": str(tmp_path)}, "sources": {"pods": {}}})
     ((name, fault),) = probe_sources(config)
     assert name == "pods"
     assert f"{tmp_path}/pods-api/pods-api.sock: no such socket" in str(fault)
 
 
-def test_a_kubelets_own_certificate_names_the_node(tmp_path: Path) -> None:
+def test_accepts_kubelet_certificate_for_node_name(tmp_path: Path) -> None:
     pair = make_ca(tmp_path, "node-a", "subjectAltName=DNS:node-a")
     with served(lambda asked, to: to.json(pod_list()), (pair.certificate, pair.key)) as part:
         kubelet = {"url": part.url, "caFile": str(pair.certificate)}

@@ -1,4 +1,4 @@
-"""The agent as a process over state files of all kinds: older, newer, made for another policy, taken over from a kubelet."""
+"""The agent as a process with various state files: older, newer, saved under another policy, or imported from a kubelet."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ def cpus_by_uid(agent: Agent) -> dict[str, dict[str, str]]:
 
 
 @pytest.mark.parametrize("schema", range(1, SCHEMA + 1))
-def test_a_state_of_every_schema_that_ever_was_is_gone_on_with(tmp_path: Path, schema: int) -> None:
+def test_loads_state_of_every_past_schema_version(tmp_path: Path, schema: int) -> None:
     old = CHECKPOINTS / "pinfold_state" / str(schema) / "pinfold_state"
     before = decode(old.read_bytes())
     agent_directory = tmp_path / "agent"
@@ -59,7 +59,7 @@ def test_a_state_of_every_schema_that_ever_was_is_gone_on_with(tmp_path: Path, s
 
 
 def newer_copy(path: Path, *, understood: bool) -> bytes:
-    """The file as a program of the next schema might have written it."""
+    """Return the state file as a version with the next schema might write it."""
     payload = json.loads(path.read_bytes().split(b"\n")[1])
     payload = {**payload, "schema": SCHEMA + 1, "moon": "full"} if understood else {"schema": SCHEMA + 1}
     text = json.dumps(payload).encode()
@@ -68,9 +68,7 @@ def newer_copy(path: Path, *, understood: bool) -> bytes:
 
 
 @pytest.mark.parametrize("understood", [True, False])
-def test_over_a_newer_file_the_agent_observes_keeps_everything_and_says_how_to_go_on(
-    tmp_path: Path, understood: bool
-) -> None:
+def test_newer_state_file_makes_agent_observe_only_with_hint(tmp_path: Path, understood: bool) -> None:
     with running(tmp_path) as agent:
         agent.manifest("a", pod_text("a", "2"))
         held = agent.until_pod("a")["pods"]
@@ -101,7 +99,7 @@ def test_over_a_newer_file_the_agent_observes_keeps_everything_and_says_how_to_g
 # --- another configuration, and `repair` over the control socket ---
 
 
-def test_a_policy_that_is_switched_off_and_on_under_running_pods_loses_nothing(tmp_path: Path) -> None:
+def test_toggling_policy_with_running_pods_keeps_allocations(tmp_path: Path) -> None:
     with running(tmp_path) as agent:
         agent.manifest("a", pod_text("a", "2"))
         agent.manifest("b", pod_text("b", "3"))
@@ -121,7 +119,7 @@ def test_a_policy_that_is_switched_off_and_on_under_running_pods_loses_nothing(t
         assert cpus_by_uid(agent) == before
 
 
-def test_repair_asks_the_running_agent_and_has_it_made(tmp_path: Path) -> None:
+def test_repair_is_applied_by_running_agent(tmp_path: Path) -> None:
     with running(tmp_path) as agent:
         agent.manifest("a", pod_text("a", "2"))
         agent.until_pod("a")
@@ -145,7 +143,7 @@ def test_repair_asks_the_running_agent_and_has_it_made(tmp_path: Path) -> None:
         assert "nowhere" in other.stderr, "not the running agent's state: looked for in its file"
 
 
-def test_a_plan_for_another_configuration_is_made_beside_the_running_agent_and_changes_nothing(tmp_path: Path) -> None:
+def test_repair_plan_for_other_configuration_does_not_affect_running_agent(tmp_path: Path) -> None:
     with running(tmp_path) as agent:
         agent.manifest("a", pod_text("a", "2"))
         agent.until_pod("a")
@@ -161,7 +159,7 @@ def test_a_plan_for_another_configuration_is_made_beside_the_running_agent_and_c
         assert (agent.state / "pinfold_state").read_bytes() == before
 
 
-def test_a_reload_that_reserves_what_a_pod_holds_takes_nothing(tmp_path: Path) -> None:
+def test_reload_that_reserves_allocated_cpus_keeps_allocations(tmp_path: Path) -> None:
     with running(tmp_path) as agent:
         agent.manifest("a", pod_text("a", "2"))
         agent.until_pod("a")
@@ -179,7 +177,7 @@ def test_a_reload_that_reserves_what_a_pod_holds_takes_nothing(tmp_path: Path) -
 # --- the kubelet's files ---
 
 
-def test_the_kubelets_files_are_kept_beside_the_state_and_never_read(tmp_path: Path) -> None:
+def test_kubelet_format_files_are_written_but_never_read(tmp_path: Path) -> None:
     directory = tmp_path / "agent" / "state"
     with running(tmp_path / "agent", state={"directory": str(directory), "kubeletFiles": True}) as agent:
         for name in ("a", "b"):
@@ -208,7 +206,7 @@ def same_as_state(agent: Agent) -> bool:
     return cpu_state(reading) == decode((agent.state / "pinfold_state").read_bytes()).grants.cpu
 
 
-def test_where_the_kubelets_files_cannot_be_written_nothing_is_refused(tmp_path: Path) -> None:
+def test_unwritable_kubelet_format_files_reject_no_pod(tmp_path: Path) -> None:
     directory = tmp_path / "agent" / "state"
     (directory / CPU_FILE).mkdir(parents=True)
     with running(tmp_path / "agent", state={"directory": str(directory), "kubeletFiles": True}) as agent:
@@ -218,7 +216,7 @@ def test_where_the_kubelets_files_cannot_be_written_nothing_is_refused(tmp_path:
 
 
 def kubelet_pod(uid: str, cpu: str) -> dict[str, Any]:
-    """As GET /pods tells of a static pod on node n1."""
+    """Return a static pod on node n1, as GET /pods lists it."""
     amounts = {"cpu": cpu, "memory": "64Mi"}
     return {
         "metadata": {
@@ -239,9 +237,7 @@ def kubelet_pod(uid: str, cpu: str) -> dict[str, Any]:
 @pytest.mark.parametrize(
     "last", ["0,3-15", "0,3-31"], ids=["file of a machine with 16 CPUs (kubernetes#79823)", "same machine"]
 )
-def test_a_node_is_taken_over_from_a_kubelet_runs_and_is_handed_back(
-    tmp_path: Path, version: CPUVersion, last: str
-) -> None:
+def test_node_is_migrated_from_kubelet_and_rolled_back(tmp_path: Path, version: CPUVersion, last: str) -> None:
     kubelet, back, directory = tmp_path / "kubelet", tmp_path / "back", tmp_path / "agent"
     for folder in (kubelet, back, directory):
         folder.mkdir()
@@ -271,7 +267,7 @@ def test_a_node_is_taken_over_from_a_kubelet_runs_and_is_handed_back(
     assert pinfold("checkpoint", "verify", back).returncode == 0
 
 
-def test_an_import_without_pods_holds_everything_until_a_source_lists_the_pods(tmp_path: Path) -> None:
+def test_import_without_pods_keeps_allocations_until_a_source_lists_them(tmp_path: Path) -> None:
     kubelet, directory = tmp_path / "kubelet", tmp_path / "agent"
     kubelet.mkdir()
     directory.mkdir()
@@ -290,7 +286,7 @@ def test_an_import_without_pods_holds_everything_until_a_source_lists_the_pods(t
 
 
 @pytest.mark.shared
-def test_a_real_kubelets_files_are_taken_over_by_a_running_agent(tmp_path: Path) -> None:
+def test_running_agent_imports_real_kubelet_checkpoints(tmp_path: Path) -> None:
     kubelet = SHARED / "samples" / "kubelet" / "vm-v2-2numa-smt"
     directory = tmp_path / "agent"
     directory.mkdir()

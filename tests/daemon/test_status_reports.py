@@ -24,7 +24,7 @@ from tests.waiting import wait_until
 
 
 class Denying(Cluster):
-    """Has an admission policy that denies patches of the pods in `denied`."""
+    """A fake cluster whose admission policy denies patches of the pods in `denied`."""
 
     denied: tuple[str, ...] = ()
 
@@ -48,7 +48,7 @@ def status(cluster: Cluster, pod: str) -> str:
     return cluster.pods[pod]["annotations"].get(STATUS_ANNOTATION, "")
 
 
-def test_pod_annotation_follows_a_change_of_the_verdict_alone() -> None:
+def test_pod_annotation_is_updated_when_only_the_verdict_changes() -> None:
     cluster, node = Cluster("db", "cache", "web"), worker()
     with writing(cluster, status=True, placement=False) as running:
         running.writer.submit(node.reports[-1])
@@ -59,7 +59,7 @@ def test_pod_annotation_follows_a_change_of_the_verdict_alone() -> None:
         assert status(cluster, "web") == ""
 
 
-def test_quiet_agent_renews_its_heartbeat_and_reports_a_stalled_loop() -> None:
+def test_idle_agent_renews_heartbeat_and_reports_stalled_loop() -> None:
     cluster, stalled, errors = Cluster("db", "cache", "web"), [], []
     with serving(cluster):
         options = WriterOptions(status=True, resync_seconds=0.05, topology_interval_seconds=0.0)

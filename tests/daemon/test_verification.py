@@ -88,7 +88,7 @@ class Node:
         ]
 
     def allowed(self, group):
-        """The CPUs of a cgroup's tasks, and the tightest quota on the way to it."""
+        """Return the CPUs of a cgroup's tasks, and the lowest quota among the cgroup and its ancestors."""
         quotas = [self.hierarchy.observe(each).quota_us for each in (group, *group.parents[:-1])]
         return str(self.hierarchy.observe(group).effective), min((each for each in quotas if each > 0), default=None)
 
@@ -148,7 +148,7 @@ def test_configured_cgroup_root_is_the_only_one_that_is_written(node):
         assert node.allowed(db) == ("0-7", 200_000)
 
 
-def test_container_without_any_cgroup_is_not_applied_in_every_view(node, caplog):
+def test_container_without_cgroup_is_shown_as_not_applied_in_every_view(node, caplog):
     node.list_pod("db", main="2")
     with node.agent():
         status, state = node.status(), node.manager.state
@@ -213,7 +213,7 @@ def test_container_outside_its_pods_cgroup_is_found_and_compared(node, cpus, mil
     assert (outcome, str(stray) in reason) == (expected, expected != "applied")
 
 
-def test_write_that_fails_is_the_reason(node, monkeypatch):
+def test_failed_write_is_reported_as_the_reason(node, monkeypatch):
     def write(path, text):
         raise OSError(errno.EROFS, "Read-only file system")
 
@@ -255,7 +255,7 @@ def test_unreadable_tasks_are_unknown_and_other_containers_are_still_pinned(node
         assert (node.verdict()[0], node.allowed(db)) == ("applied", ("1-2", None))
 
 
-def test_container_without_an_allocation_is_not_called_applied_unless_it_is_found(node):
+def test_container_without_allocation_is_applied_only_if_found(node):
     node.run_pod("db", main="2")
     node.list_pod("web", main="1")
     with node.agent(managers=start(rules().managers.machine, ManagerConfig())):
@@ -280,7 +280,7 @@ def test_inner_cgroup_of_crun_is_pinned_widened_and_released(node):
         assert (node.allowed(db), node.allowed(web)) == (("0-7", 200_000), ("0-7", 150_000))
 
 
-def test_subgroup_with_another_name_is_left_alone_and_not_called_applied(node):
+def test_unknown_subgroup_is_left_unchanged_and_not_reported_applied(node):
     db = run_with_crun(node, "db", "2", subgroup="custom")
     with node.agent():
         outcome, reason = node.verdict()
@@ -288,7 +288,7 @@ def test_subgroup_with_another_name_is_left_alone_and_not_called_applied(node):
         assert "the CFS quota is 2000m, not unlimited" in reason
 
 
-def test_cgroups_of_the_workload_stay_its_own(node):
+def test_cgroups_created_by_the_workload_are_left_unchanged(node):
     (instance,) = node.list_pod("db", main="2")
     scope = node.cgroup(node.pod_cgroup("db") / f"crio-{instance}.scope")
     own = [node.cgroup(scope / name, 300, "2", tasks=True) for name in ("container", "init.scope")]
@@ -391,7 +391,7 @@ def test_partition_outside_the_pods_only_matters_to_the_owner_of_its_cpus(node, 
         assert ("partition" in node.verdict()[1]) is (exclusive != "applied")
 
 
-def test_partition_that_prevents_a_resize_is_named(node):
+def test_partition_that_prevents_a_resize_is_reported(node):
     (db,), base = node.run_pod("db", main="2"), rules().managers
     gates = {"InPlacePodVerticalScalingExclusiveCPUs": True}
     with node.agent(managers=start(base.machine, replace(base.config, feature_gates=gates))):
@@ -429,7 +429,7 @@ def test_quotas_stay_if_their_feature_gate_is_off(node):
     ("mode", "outcome", "text"),
     [("none", "unknown", "backend is none"), ("pause", "applied", "paused"), ("release", "not applied", "released")],
 )
-def test_every_view_says_what_the_node_does_not_enforce(node, mode, outcome, text):
+def test_every_view_reports_when_enforcement_is_off(node, mode, outcome, text):
     node.run_pod("db", main="2")
     with node.agent(enforcement=observe_only() if mode == "none" else None):
         if mode != "none":

@@ -1,4 +1,4 @@
-"""HTTP servers on loopback that answer as a test tells them, well or badly, and remember what was asked."""
+"""Scriptable HTTP servers on loopback that record the requests they receive."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from tests.waiting import wait_until
 
 @dataclass(frozen=True)
 class Asked:
-    """One request: path, query, bearer token, method, body, headers, common name of the client's certificate."""
+    """A recorded request: path, query, bearer token, method, body, headers and client certificate common name."""
 
     path: str
     query: Mapping[str, str]
@@ -38,7 +38,7 @@ class Asked:
 
 
 class Answer:
-    """What a handler can do: answer whole, or open a stream and send it in pieces. Its connection is closed at the end."""
+    """A handler's response writer: sends a complete response, or streams it in chunks. The connection is closed afterwards."""
 
     def __init__(self, handler: BaseHTTPRequestHandler) -> None:
         self._handler = handler
@@ -73,7 +73,7 @@ class Answer:
 
 @dataclass
 class HTTPPart:
-    """A running server. asked: every request so far."""
+    """A running test server; `asked` has every request received so far."""
 
     url: str
     asked: list[Asked] = field(default_factory=list)
@@ -99,7 +99,11 @@ def served(
     *,
     keep_alive: bool = False,
 ) -> Iterator[HTTPPart]:
-    """A server on loopback. tls: its certificate and key. client_ca: clients must show a certificate of this CA."""
+    """Run a server on loopback.
+
+    tls: its certificate and key.
+    client_ca: the CA that must have signed the clients' certificates.
+    """
     part = HTTPPart("")
 
     class Handler(BaseHTTPRequestHandler):
@@ -150,7 +154,7 @@ def served(
 
 @dataclass
 class Proxy:
-    """A running proxy. targets: where clients wanted to go, HOST:PORT."""
+    """A running test proxy; `targets` has the HOST:PORT that each client requested."""
 
     url: str
     targets: list[str] = field(default_factory=list)
@@ -158,7 +162,7 @@ class Proxy:
 
 @contextmanager
 def proxy_to(part: HTTPPart, scheme: str = "http") -> Iterator[Proxy]:
-    """A proxy on loopback that leads to one server, whatever name a client asks for. scheme: http or socks5."""
+    """Run a proxy on loopback that forwards every request to one server. `scheme` is http or socks5."""
     found = Proxy("")
 
     class Handler(socketserver.StreamRequestHandler):
@@ -215,7 +219,7 @@ def certificate(directory: Path, *, address: str = "127.0.0.1") -> tuple[Path, P
 
 
 def pod(name: str, version: int = 1, cpu: str = "", *, uid: str = "", **parts: Any) -> dict[str, Any]:
-    """A pod as an API server sends it. parts: `metadata` and `status` members beside the usual ones."""
+    """Return a pod as an API server sends it; `parts` has additional `metadata` and `status` fields."""
     resources = {"requests": {"cpu": cpu, "memory": "64Mi"}, "limits": {"cpu": cpu, "memory": "64Mi"}} if cpu else {}
     return {
         "apiVersion": "v1",

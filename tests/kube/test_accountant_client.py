@@ -1,4 +1,4 @@
-"""Pushing to an accountant that goes away, forgets, answers late or not at all: in the end it has exactly what the node has."""
+"""Reports converge even if the accountant is unreachable, loses its state, or responds late or never."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ from tests.waiting import wait_until
 
 
 class Accountant:
-    """The contract of an accountant, and faults: before a report is taken, after it, and forgetting everything."""
+    """A fake accountant with injectable faults: before a report is accepted, after it, and loss of all state."""
 
     def __init__(self) -> None:
         self.stamp: Stamp | None = None
@@ -40,7 +40,7 @@ class Accountant:
         self.chance: random.Random | None = None
 
     def post(self, body: bytes) -> tuple[int, Any] | None:
-        """The answer; None to break off without one."""
+        """Handle a report and return the response; None to close the connection without one."""
         fault = self.fault
         if self.chance is not None:
             fault = self.chance.choice(["", "", "before", "after", "error", "forget"])
@@ -73,7 +73,7 @@ class Accountant:
 
 @contextmanager
 def listening(accountant: Accountant) -> Iterator[str]:
-    """The accountant on loopback; its address."""
+    """Serve the accountant on loopback and yield its address."""
 
     class Handler(BaseHTTPRequestHandler):
         def do_POST(self) -> None:
@@ -118,7 +118,7 @@ def impatient(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def has(accountant: Accountant, node: Node) -> bool:
-    """Whether the accountant has exactly what the node's report says."""
+    """Return whether the accountant's state matches the node's report exactly."""
     report = report_of(node)
     wanted = {uid: spelt(pod.terms.effective) for uid, pod in report.pods.items()}
     return accountant.stamp == report.stamp and wanted == {
@@ -134,7 +134,7 @@ def burstable(name: str, cpu: str) -> Any:
     return named(name, app(f"cpu={cpu} memory=1Gi", "cpu=8 memory=8Gi"))
 
 
-def test_one_whole_report_and_then_differences() -> None:
+def test_sends_full_report_then_deltas() -> None:
     accountant, node = Accountant(), small_node()
     with pushing(accountant) as (client, errors):
         for cpu in ("1", "2", "500m"):
@@ -146,7 +146,7 @@ def test_one_whole_report_and_then_differences() -> None:
         assert (accountant.whole, errors) == (1, [])
 
 
-def test_an_accountant_that_forgot_gets_the_whole_report() -> None:
+def test_resends_full_report_after_accountant_loses_state() -> None:
     accountant, node = Accountant(), small_node()
     with pushing(accountant) as (client, _):
         node.want(burstable("a", "1"))
@@ -159,7 +159,7 @@ def test_an_accountant_that_forgot_gets_the_whole_report() -> None:
         assert accountant.taken[-2:] == ["gap", "applied"]
 
 
-def test_a_quiet_node_is_not_a_silent_one() -> None:
+def test_heartbeats_keep_idle_node_from_going_stale() -> None:
     accountant, node = Accountant(), small_node()
     with pushing(accountant, beat_seconds=0.02) as (client, _):
         node.want(burstable("a", "1"))
@@ -168,7 +168,7 @@ def test_a_quiet_node_is_not_a_silent_one() -> None:
         assert accountant.whole == 1
 
 
-def test_heartbeats_come_no_more_often_than_the_accountant_asks() -> None:
+def test_heartbeat_interval_honors_accountants_request() -> None:
     accountant, began = Accountant(), time.monotonic()
     accountant.more = {"beatSeconds": 1}
     with pushing(accountant, beat_seconds=0.001) as (client, _):

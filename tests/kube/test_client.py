@@ -1,4 +1,4 @@
-"""How a server is reached: which certificates are accepted (those that Go programs accept), names, proxies, time-outs."""
+"""The HTTP client's connections: accepted certificates (the same as in Go), server names, proxies and timeouts."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ def ask(url: str, ca: Path) -> bytes:
     return Server(Access(url, ca_file=ca)).get("/", limit=100)
 
 
-def test_an_intermediate_certificate_is_an_anchor(tmp_path: Path) -> None:
+def test_intermediate_certificate_is_a_trust_anchor(tmp_path: Path) -> None:
     root = make_ca(tmp_path)
     between = sign(root, tmp_path, "between", "between", "basicConstraints=critical,CA:TRUE\n")
     server = make_pair(between, tmp_path, "server", "server")
@@ -49,7 +49,7 @@ def misnamed(ca: Pair, directory: Path) -> Pair:
 @pytest.mark.parametrize(
     ("make", "why"), [(expired, "expired"), (foreign, "issuer certificate"), (misnamed, "not valid for '127.0.0.1'")]
 )
-def test_a_wrong_certificate_is_refused(tmp_path: Path, make: Callable[[Pair, Path], Pair], why: str) -> None:
+def test_rejects_invalid_certificate(tmp_path: Path, make: Callable[[Pair, Path], Pair], why: str) -> None:
     ca = make_ca(tmp_path)
     server = make(ca, tmp_path)
     with served(lambda asked, to: to.json({}), (server.certificate, server.key)) as part:
@@ -58,7 +58,7 @@ def test_a_wrong_certificate_is_refused(tmp_path: Path, make: Callable[[Pair, Pa
         assert not part.asked
 
 
-def test_a_kubelet_shows_a_certificate_of_its_nodes_name(tmp_path: Path) -> None:
+def test_accepts_kubelet_certificate_for_node_name(tmp_path: Path) -> None:
     own = self_signed(tmp_path, "node-a")
     with served(lambda asked, to: to.json({}), own) as part:
         server = Server(Access(part.url, ca_file=own[0], other_name="node-a"))
@@ -70,7 +70,7 @@ def test_a_kubelet_shows_a_certificate_of_its_nodes_name(tmp_path: Path) -> None
 
 
 def self_signed(directory: Path, name: str) -> tuple[Path, Path]:
-    """As a kubelet makes it: its own authority, for the host's name alone."""
+    """Create a certificate as a kubelet does: with its own CA, for the host name only."""
     pair = make_ca(directory, name, f"subjectAltName=DNS:{name}")
     return pair.certificate, pair.key
 
@@ -97,11 +97,11 @@ def self_signed(directory: Path, name: str) -> tuple[Path, Path]:
         ("https://[fd00::1]:6443", {"HTTPS_PROXY": "http://p:1", "NO_PROXY": "[fd00::1]:6443"}, ""),
     ],
 )
-def test_proxies_of_the_environment_count_as_for_go_programs(url: str, environment: dict[str, str], proxy: str) -> None:
+def test_proxy_environment_variables_match_go_behavior(url: str, environment: dict[str, str], proxy: str) -> None:
     assert proxy_url(Access(url), environment) == proxy
 
 
-def test_a_proxy_of_the_environment_is_used_and_named(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_environment_proxy_is_used_and_named_in_errors(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     ca = make_ca(tmp_path)
     server = sign(ca, tmp_path, "server", "server", "subjectAltName=DNS:api.invalid\n")
     with served(lambda asked, to: to.json({}), (server.certificate, server.key)) as part, proxy_to(part) as proxy:
@@ -112,7 +112,7 @@ def test_a_proxy_of_the_environment_is_used_and_named(tmp_path: Path, monkeypatc
         ask("https://api.invalid:6443", ca.certificate)
 
 
-def test_the_time_out_that_has_passed_is_told(tmp_path: Path) -> None:
+def test_timeout_error_reports_elapsed_timeout(tmp_path: Path) -> None:
     done = threading.Event()
 
     def hangs(asked: Asked, to: Answer) -> None:
@@ -120,7 +120,7 @@ def test_the_time_out_that_has_passed_is_told(tmp_path: Path) -> None:
 
     with served(hangs) as part:
         server = Server(Access(part.url, timeout_seconds=0.2))
-        with pytest.raises(AccessError, match=r"no answer within 0.2 s"):
+        with pytest.raises(AccessError, match=r"timed out after 0.2 s"):
             list(server.lines("/", {}, limit=9, quiet_seconds=300.0, agreed=lambda: None))
         done.set()
 

@@ -30,7 +30,7 @@ def test_requests_share_a_connection_until_the_server_closes_it_or_fails():
         assert len(part.connections) == 3
 
 
-def test_the_unread_rest_of_a_response_is_not_taken_for_the_next():
+def test_unread_response_body_does_not_leak_into_next_response():
     with served(echo, keep_alive=True) as part:
         server = Server(Access(part.url))
         assert server.send("POST", "/a", b"{}", "application/json", limit=2) == b'{"'

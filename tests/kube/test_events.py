@@ -1,4 +1,4 @@
-"""Events against an API server that takes them, refuses them, or is away."""
+"""The Event writer against an API server that accepts Events, rejects them, or is unreachable."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ def told(number: int) -> PodEvent:
 
 @contextmanager
 def writing(statuses: list[int]) -> Iterator[tuple[EventWriter, HTTPPart, list[AgentError | None]]]:
-    """A writer and a server that answers with these statuses, then 201."""
+    """Run a writer and a server that responds with these statuses, then with 201."""
     faults: list[AgentError | None] = []
 
     def answer(asked: Asked, to: Answer) -> None:
@@ -44,7 +44,7 @@ def messages(part: HTTPPart) -> list[Any]:
     return [asked.body["message"] for asked in part.asked]
 
 
-def test_an_event_says_which_pod_and_why() -> None:
+def test_event_contains_pod_and_reason() -> None:
     with writing([]) as (writer, part, faults):
         writer.tell(told(1))
         part.until(lambda: faults == [None])
@@ -63,7 +63,7 @@ def test_an_event_says_which_pod_and_why() -> None:
         assert body["metadata"]["name"].startswith("p1.")
 
 
-def test_what_is_refused_is_not_sent_again_and_what_did_not_arrive_is() -> None:
+def test_retries_undelivered_events_but_not_rejected_ones() -> None:
     with writing([403, 500, 429]) as (writer, part, faults):
         writer.tell(told(1))
         writer.tell(told(2))
@@ -72,7 +72,7 @@ def test_what_is_refused_is_not_sent_again_and_what_did_not_arrive_is() -> None:
         assert [str(each).split(": ")[1] for each in faults if each is not None] == ["HTTP 403", "HTTP 500", "HTTP 429"]
 
 
-def test_the_oldest_go_where_too_many_wait() -> None:
+def test_full_queue_drops_oldest_events() -> None:
     hold = threading.Event()
 
     def answer(asked: Asked, to: Answer) -> None:

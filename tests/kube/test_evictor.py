@@ -1,4 +1,4 @@
-"""Evictions against an API server that takes them, refuses them, is slow, or is away."""
+"""The evictor against an API server that accepts evictions, rejects them, is slow, or is unreachable."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ POD = replace(named("web-1"), uid="u-1", namespace="shop")
 def evicting(
     status: int, headers: Mapping[str, str] | None = None, slow: threading.Event | None = None
 ) -> Iterator[tuple[Evictor, HTTPPart, list[EvictionResult]]]:
-    """An evictor, and a server that gives this answer, at once or once `slow` is set."""
+    """Run an evictor and a server that sends this response, immediately or once `slow` is set."""
     answers: list[EvictionResult] = []
 
     def answer(asked: Asked, to: Answer) -> None:
@@ -70,7 +70,7 @@ def test_an_eviction_names_the_pod_and_its_uid() -> None:
         pytest.param(503, {"Retry_After": "5"}, EvictionOutcome.FAILED, 5.0, id="overloaded"),
     ],
 )
-def test_answers_that_say_no(
+def test_maps_error_statuses_to_outcomes(
     status: int, headers: dict[str, str], outcome: EvictionOutcome, retry_after: float | None
 ) -> None:
     with evicting(status, headers) as (evictor, part, answers):
@@ -79,16 +79,16 @@ def test_answers_that_say_no(
         (answer,) = answers
         assert (answer.outcome, answer.retry_after) == (outcome, retry_after)
         assert f"said {status}" in answer.message
-        assert ("rbac-eviction.yaml" in answer.hint) is (status == 403)
+        assert ("`create` on pods/eviction" in answer.hint) is (status == 403)
 
 
-def test_a_server_that_is_slow_is_given_up_and_asked_the_same_again() -> None:
+def test_slow_server_times_out_and_retry_sends_same_request() -> None:
     slow = threading.Event()
     with evicting(201, slow=slow) as (evictor, part, answers):
         evictor.evict(POD)
         part.until(lambda: bool(answers))
         assert answers[0].outcome is EvictionOutcome.FAILED
-        assert "no answer within 0.3 s" in answers[0].message
+        assert "timed out after 0.3 s" in answers[0].message
         slow.set()
         evictor.evict(POD)
         part.until(lambda: len(answers) == 2)
@@ -96,7 +96,7 @@ def test_a_server_that_is_slow_is_given_up_and_asked_the_same_again() -> None:
         assert part.asked[0].body == part.asked[1].body
 
 
-def test_a_server_that_is_away_is_a_failure() -> None:
+def test_unreachable_server_fails_eviction() -> None:
     with evicting(201) as (_, part, _answers):
         away = part.url
     answers: list[EvictionResult] = []

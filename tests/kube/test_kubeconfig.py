@@ -1,4 +1,4 @@
-"""A kubeconfig as kubeadm writes one for the kubelet, and the kinds that cannot be used."""
+"""Kubeconfig parsing: a kubelet's kubeconfig as kubeadm writes it, and invalid or unsupported ones."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ def written(directory: Path, cluster: dict[str, Any], user: dict[str, Any], **pa
     return path
 
 
-def test_a_server_is_reached_with_the_authority_and_the_token_in_the_file(tmp_path: Path) -> None:
+def test_connects_with_inline_ca_and_token(tmp_path: Path) -> None:
     tls = certificate(tmp_path)
     authority = base64.b64encode(tls[0].read_bytes()).decode()
     with served(lambda asked, to: to.json({}), tls) as part:
@@ -45,7 +45,7 @@ def test_a_server_is_reached_with_the_authority_and_the_token_in_the_file(tmp_pa
         assert "secret" not in repr(access)
 
 
-def test_files_are_relative_to_it(tmp_path: Path) -> None:
+def test_paths_are_relative_to_kubeconfig(tmp_path: Path) -> None:
     user = {"client-certificate": "pki/client.pem", "client-key": "/abs/key.pem"}
     path = written(tmp_path, {"server": "https://10.0.0.1:6443", "certificate-authority": "ca.crt"}, user)
     assert read_kubeconfig(path) == Access(
@@ -84,18 +84,23 @@ def test_files_are_relative_to_it(tmp_path: Path) -> None:
             {},
             "user 'u': has client-key without client-certificate",
         ),
-        ({"server": "https://x", "proxy-url": "ftp://p"}, {}, {}, "cluster 'k': ftp://p is not a proxy"),
+        ({"server": "https://x", "proxy-url": "ftp://p"}, {}, {}, "cluster 'k': ftp://p is not a valid proxy URL"),
         ({"server": "https://x", "certificate-authority-data": "?"}, {}, {}, "not base64"),
-        ({"server": "http://10.0.0.1"}, {}, {}, "clear text"),
-        ({"server": "https://10.0.0.1", "insecure-skip-tls-verify": True}, {}, {}, "unchecked certificate"),
-        ({}, {}, {}, "not an address"),
+        ({"server": "http://10.0.0.1"}, {}, {}, "plain HTTP is allowed only"),
+        (
+            {"server": "https://10.0.0.1", "insecure-skip-tls-verify": True},
+            {},
+            {},
+            "TLS verification can be disabled only",
+        ),
+        ({}, {}, {}, "not a valid server URL"),
         ({}, {}, {"current-context": "nowhere"}, "no context named 'nowhere'"),
         ({}, {}, {"current-context": ""}, "no current-context"),
         ({}, {}, {"contexts": [{"name": "c", "context": {"cluster": "k"}}]}, "context 'c': has no user"),
         ({}, {}, {"clusters": 5}, "no cluster named 'k'"),
     ],
 )
-def test_what_cannot_be_used_is_refused(
+def test_rejects_unsupported_kubeconfig(
     tmp_path: Path, cluster: dict[str, Any], user: dict[str, Any], parts: dict[str, Any], expected: str
 ) -> None:
     with pytest.raises(AccessConfigError, match=expected):
@@ -103,7 +108,7 @@ def test_what_cannot_be_used_is_refused(
 
 
 @pytest.mark.parametrize("content", [b"\xff\xfe", b"a: [", b"- 1", b""])
-def test_garbage_is_refused(tmp_path: Path, content: bytes) -> None:
+def test_rejects_malformed_kubeconfig(tmp_path: Path, content: bytes) -> None:
     (tmp_path / "config").write_bytes(content)
     with pytest.raises(AccessConfigError):
         read_kubeconfig(tmp_path / "config")
@@ -111,17 +116,17 @@ def test_garbage_is_refused(tmp_path: Path, content: bytes) -> None:
         read_kubeconfig(tmp_path / "absent")
 
 
-def test_an_authority_that_is_no_certificate_is_an_error_when_it_is_used() -> None:
+def test_invalid_ca_certificate_fails_on_first_use() -> None:
     with pytest.raises(AccessError, match="certificate authority"):
         Server(Access("https://127.0.0.1:1", ca_data="not a certificate")).get("/", limit=1)
 
 
 def encoded(path: Path) -> str:
-    """As some tools write it: base64 in lines of 76."""
+    """Encode as base64 in lines of 76 characters, as some tools do."""
     return base64.encodebytes(path.read_bytes()).decode()
 
 
-def test_certificates_inside_the_file_in_several_lines_are_used(tmp_path: Path) -> None:
+def test_accepts_multiline_inline_certificates(tmp_path: Path) -> None:
     ca = make_ca(tmp_path)
     server, client = make_pair(ca, tmp_path, "server", "server"), make_pair(ca, tmp_path, "admin", "kubernetes-admin")
     cluster = {"certificate-authority": "absent", "certificate-authority-data": encoded(ca.certificate)}
@@ -133,7 +138,7 @@ def test_certificates_inside_the_file_in_several_lines_are_used(tmp_path: Path) 
         assert "PRIVATE" not in repr(access)
 
 
-def test_an_expired_client_certificate_is_named(tmp_path: Path) -> None:
+def test_reports_expired_client_certificate(tmp_path: Path) -> None:
     ca = make_ca(tmp_path)
     server = make_pair(ca, tmp_path, "server", "server")
     client = sign(ca, tmp_path, "old", "admin", "extendedKeyUsage=clientAuth\n", days=-1)
@@ -147,7 +152,7 @@ def test_an_expired_client_certificate_is_named(tmp_path: Path) -> None:
 
 
 def plugin(directory: Path, answer: str) -> dict[str, Any]:
-    """A plugin that notes its calls and what it is asked, and gives the number of the call as its token."""
+    """Create an exec plugin that records its calls and their input, and returns the call number as its token."""
     script = directory / "plugin"
     script.write_text(
         f"""#!/bin/sh
@@ -167,7 +172,7 @@ def token(expires: str = "") -> str:
     return f'echo "{{\\"apiVersion\\": \\"{API}\\", \\"kind\\": \\"ExecCredential\\", \\"status\\": {status}}}"'
 
 
-def test_the_token_of_a_plugin_is_kept_until_it_is_refused(tmp_path: Path) -> None:
+def test_plugin_token_is_cached_until_rejected(tmp_path: Path) -> None:
     tls = certificate(tmp_path)
     refused = {"t1"}
 
@@ -187,7 +192,7 @@ def test_the_token_of_a_plugin_is_kept_until_it_is_refused(tmp_path: Path) -> No
         assert base64.b64decode(request["spec"]["cluster"]["certificate-authority-data"]) == tls[0].read_bytes()
 
 
-def test_the_token_of_a_plugin_is_asked_for_anew_once_it_has_expired(tmp_path: Path) -> None:
+def test_plugin_token_is_renewed_after_expiry(tmp_path: Path) -> None:
     tls = certificate(tmp_path)
     user = plugin(tmp_path, token(', \\"expirationTimestamp\\": \\"2020-01-01T00:00:00Z\\"'))
     with served(lambda asked, to: to.json({}), tls) as part:
@@ -203,10 +208,10 @@ def test_the_token_of_a_plugin_is_asked_for_anew_once_it_has_expired(tmp_path: P
     [
         ({"command": "no-such-program", "installHint": "install it from ..."}, "No such file"),
         ({"args": []}, "exit status 3: no profile"),
-        ({"apiVersion": f"{API}beta1"}, "answers in"),
+        ({"apiVersion": f"{API}beta1"}, "returned apiVersion"),
     ],
 )
-def test_a_plugin_that_fails_is_named_with_the_reason(tmp_path: Path, change: dict[str, Any], why: str) -> None:
+def test_plugin_failure_is_reported_with_reason(tmp_path: Path, change: dict[str, Any], why: str) -> None:
     user = plugin(tmp_path, token())
     user["exec"] |= change
     server = Server(read_kubeconfig(written(tmp_path, {"server": "https://127.0.0.1:1"}, user)))

@@ -13,7 +13,7 @@ from agent.kube.sources.listed_pods import pod_list_items
 from tests.kube.servers import Answer, Asked, pod, pod_list, served
 
 
-def test_a_page_is_asked_for_once_the_one_before_has_been_used() -> None:
+def test_next_page_is_fetched_after_previous_is_consumed() -> None:
     asked_before: dict[str, int] = {}
 
     def answer(asked: Asked, to: Answer) -> None:

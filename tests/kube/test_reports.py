@@ -1,4 +1,4 @@
-"""What reaches an API server, and how often: against a small one of our own on loopback."""
+"""The content and frequency of report writes, against a small fake API server on loopback."""
 
 from __future__ import annotations
 
@@ -67,7 +67,7 @@ class Cluster:
         self.pods[name]["managers"] = [{"manager": "kai-exporter", "fieldsV1": fields}]
 
     def own_topology(self, owner: str) -> None:
-        """Another program or a person has written the object."""
+        """Make another program or a user the owner of the object."""
         self.topology_owner = owner
         self.topologies["worker-1"] = {"metadata": {"uid": f"of-{owner}", "resourceVersion": "7"}}
 
@@ -165,7 +165,7 @@ def serving(cluster: Cluster) -> Iterator[None]:
 
 
 class Running:
-    """A writer, and what it said. past: seconds that its clock is ahead."""
+    """A running writer and its recorded callbacks; `past` is the number of seconds that its clock is ahead."""
 
     def __init__(self, cluster: Cluster, options: WriterOptions, omitted: Callable[[AgentError], None]) -> None:
         self.errors: list[AgentError] = []
@@ -234,7 +234,7 @@ def test_the_object_and_the_annotations_follow_the_node_without_any_further_read
         assert cluster.reads() == reads
 
 
-def test_after_a_wait_the_newest_state_is_written_not_the_one_that_waited() -> None:
+def test_writes_newest_state_after_rate_limit_wait() -> None:
     cluster, node = Cluster(), small_node()
     with writing(cluster, topology_interval_seconds=0.5, topology_burst=1, placement=False) as running:
         running.show(node)
@@ -245,7 +245,7 @@ def test_after_a_wait_the_newest_state_is_written_not_the_one_that_waited() -> N
     assert cluster.writes() == 2
 
 
-def test_a_scheduler_with_a_cache_reads_the_object_again_when_less_is_there_for_the_same_pods() -> None:
+def test_invalidates_scheduler_cache_when_availability_drops_for_same_pods() -> None:
     cluster, node = Cluster(), small_node()
 
     def attribute() -> str:
@@ -263,7 +263,7 @@ def test_a_scheduler_with_a_cache_reads_the_object_again_when_less_is_there_for_
         assert [*values, attribute()] == ["8", "9", "9", "9"]
 
 
-def test_a_scheduler_with_a_cache_reads_the_object_again_when_the_last_pod_has_gone() -> None:
+def test_invalidates_scheduler_cache_when_last_pod_is_removed() -> None:
     cluster, node = Cluster(), small_node()
 
     def attribute() -> str:
@@ -279,7 +279,7 @@ def test_a_scheduler_with_a_cache_reads_the_object_again_when_the_last_pod_has_g
         wait_until(lambda: attribute() == "9", attribute)
 
 
-def test_a_request_that_the_end_of_the_agent_breaks_off_is_no_fault() -> None:
+def test_request_aborted_by_shutdown_is_not_an_error() -> None:
     cluster = Cluster()
     cluster.answers.clear()
     with writing(cluster) as running:
@@ -299,8 +299,8 @@ def test_a_burst_is_written_without_a_wait() -> None:
         assert cluster.writes() == 3
 
 
-def test_once_the_node_is_quiet_the_object_changes_once_more() -> None:
-    """A scheduler with a cache tries waiting pods again only then."""
+def test_object_is_rewritten_once_after_node_settles() -> None:
+    """A caching scheduler retries pending pods only after such a change."""
     cluster, node = Cluster(), small_node()
     with writing(cluster, pods_fingerprint=True, settled_seconds=0.05, placement=False) as running:
         running.show(node)
@@ -310,7 +310,7 @@ def test_once_the_node_is_quiet_the_object_changes_once_more() -> None:
         assert cluster.writes() == 2
 
 
-def test_an_obsolete_annotation_is_removed_and_strangers_are_left_alone() -> None:
+def test_removes_obsolete_annotation_and_ignores_unknown_pods() -> None:
     cluster, node = Cluster("web", "stranger"), busy_node()
     cluster.pods["web"]["annotations"][OBSERVED] = VALUE  # from before the pod shared
     cluster.pods["stranger"]["annotations"][OBSERVED] = "its own"
@@ -320,7 +320,7 @@ def test_an_obsolete_annotation_is_removed_and_strangers_are_left_alone() -> Non
         assert cluster.placement("stranger") == "its own"
 
 
-def test_a_pod_that_the_api_server_does_not_have_is_asked_for_once() -> None:
+def test_pod_missing_from_api_server_is_patched_only_once() -> None:
     cluster, node = Cluster(), busy_node()
     with writing(cluster) as running:
         running.show(node)
@@ -330,7 +330,7 @@ def test_a_pod_that_the_api_server_does_not_have_is_asked_for_once() -> None:
         assert not running.errors
 
 
-def test_pods_that_have_ended_are_forgotten() -> None:
+def test_terminated_pods_leave_no_references_in_memory() -> None:
     cluster, node = Cluster("web"), busy_node()
     with writing(cluster) as running:
         running.show(node)
@@ -351,7 +351,7 @@ def test_another_pod_of_the_same_name_is_never_annotated() -> None:
         assert cluster.placement("db") is None
 
 
-def test_an_api_server_that_is_away_is_tried_again_until_it_is_back() -> None:
+def test_retries_until_api_server_is_reachable() -> None:
     cluster = Cluster("db")
     cluster.fail = 1
     with writing(cluster) as running:
@@ -362,7 +362,7 @@ def test_an_api_server_that_is_away_is_tried_again_until_it_is_back() -> None:
 
 @pytest.mark.parametrize(("manager", "left"), [("pinfold", 0), ("nfd-master", 1)])
 def test_a_machine_with_gaps_in_its_numa_ids_has_no_object(manager: str, left: int) -> None:
-    """An older pinfold has left one; the annotations of the pods go on."""
+    """An older pinfold has left a topology object behind; pod annotations are still written."""
     cluster = Cluster("db")
     cluster.topologies["worker-1"] = {"metadata": {"uid": "old", "managedFields": [{"manager": manager}]}}
     report = report_of(busy_node())
@@ -381,8 +381,8 @@ def test_a_machine_with_gaps_in_its_numa_ids_has_no_object(manager: str, left: i
     assert [zone["name"] for zone in cluster.topologies["worker-1"]["zones"]] == ["node-0", "node-8"]
 
 
-def test_an_api_server_that_is_away_is_not_asked_without_a_pause(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The Node was never read, and the object would be written once more: both wait with the part that failed."""
+def test_backs_off_while_api_server_is_down(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The Node lookup and the extra write are both due, and both must wait for the backoff of the failed part."""
     cluster = Cluster("db")
     cluster.fail = 3
     with writing(cluster, settled_seconds=0.0) as running:
@@ -392,8 +392,8 @@ def test_an_api_server_that_is_away_is_not_asked_without_a_pause(monkeypatch: py
 
 
 def turns_of(running: Running, monkeypatch: pytest.MonkeyPatch) -> Iterator[int]:
-    """Counts how often the writer has looked for something to do."""
-    turns, quiet = itertools.count(), running.writer._quiet
+    """Count the iterations of the writer's loop."""
+    turns, quiet = itertools.count(), running.writer._seconds_until_due
 
     def counted(seen: Occupancy | None) -> float | None:
         next(turns)
@@ -403,8 +403,8 @@ def turns_of(running: Running, monkeypatch: pytest.MonkeyPatch) -> Iterator[int]
     return turns
 
 
-def test_a_writer_with_nothing_to_do_sleeps(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A machine without an object, and a pod whose refused annotation is not wanted any more."""
+def test_idle_writer_sleeps(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The machine has no topology object, and a pod's rejected annotation is no longer wanted."""
     cluster, node = Cluster("db"), busy_node()
     cluster.races = 1
     with writing(cluster) as running:
@@ -419,7 +419,7 @@ def test_a_writer_with_nothing_to_do_sleeps(monkeypatch: pytest.MonkeyPatch) -> 
     assert next(turns) < 20
 
 
-def test_an_object_that_another_exporter_owns_is_named_and_left_alone() -> None:
+def test_object_owned_by_another_exporter_is_reported_and_unchanged() -> None:
     cluster, node = Cluster("db"), busy_node()
     cluster.own_topology("rte")
     with writing(cluster) as running:
@@ -433,7 +433,7 @@ def test_an_object_that_another_exporter_owns_is_named_and_left_alone() -> None:
         assert cluster.placement("db") is not None
 
 
-def test_with_force_it_goes_on() -> None:
+def test_force_overwrites_another_exporter() -> None:
     cluster = Cluster("db")
     cluster.own_topology("rte")
     with writing(cluster, force=True) as running:
@@ -441,7 +441,7 @@ def test_with_force_it_goes_on() -> None:
         assert "zones" in cluster.topologies["worker-1"]
 
 
-def test_drift_is_mended_once_and_a_second_writer_is_named_and_left_alone() -> None:
+def test_drift_is_reverted_once_and_second_writer_is_reported() -> None:
     cluster, node = Cluster("db"), busy_node()
     with writing(cluster, resync_seconds=0.05) as running:
         running.show(node)
@@ -450,19 +450,19 @@ def test_drift_is_mended_once_and_a_second_writer_is_named_and_left_alone() -> N
         assert not running.errors
         cluster.overwrite("db", "[]")
         wait_until(lambda: bool(running.errors))
-        assert "is written by kai-exporter too" in str(running.errors[0])
+        assert "is also written by kai-exporter" in str(running.errors[0])
         reads = cluster.reads()
         wait_until(lambda: cluster.reads() > reads + 2)
         assert cluster.placement("db") == "[]"
 
 
-def test_without_the_definition_of_the_object_pods_are_annotated_and_it_follows_once_that_is_there() -> None:
+def test_missing_crd_does_not_block_annotations_and_object_follows_once_installed() -> None:
     cluster, node = Cluster("db"), busy_node()
     cluster.topologies_known = False
     with writing(cluster) as running:
         running.writer.submit(report_of(node))
         wait_until(lambda: cluster.placement("db") == VALUE, lambda: running.errors)
-        assert "noderesourcetopology-crd.yaml" in running.errors[0].hint
+        assert "install the NodeResourceTopology CRD" in running.errors[0].hint
         assert not running.done
         cluster.topologies_known = True
         running.past += 60
@@ -487,7 +487,7 @@ def test_an_object_is_written_once_its_other_owner_has_gone(object_goes: bool) -
         assert len(running.errors) == 1
 
 
-def test_what_a_person_edits_or_removes_is_written_again_and_named_once() -> None:
+def test_manual_edit_or_deletion_is_restored_and_reported_once() -> None:
     cluster, node = Cluster(), busy_node()
     with writing(cluster, resync_seconds=0.05, placement=False) as running:
         running.show(node)
@@ -498,28 +498,26 @@ def test_what_a_person_edits_or_removes_is_written_again_and_named_once() -> Non
         writes = cluster.writes()
         wait_until(lambda: cluster.writes() > writes + 2)
         assert running.mended == [
-            "NodeResourceTopology worker-1 had been removed",
-            "NodeResourceTopology worker-1 had been changed by kubectl-edit",
+            "NodeResourceTopology worker-1 was deleted",
+            "NodeResourceTopology worker-1 was changed by kubectl-edit",
         ]
         assert not running.errors
 
 
-def test_another_version_of_the_definition_is_named_and_the_object_follows_once_it_is_replaced() -> None:
+def test_outdated_crd_is_reported_and_object_follows_once_updated() -> None:
     cluster, node = Cluster(), busy_node()
     cluster.fields_known = False
     with writing(cluster, placement=False) as running:
         running.writer.submit(report_of(node))
         wait_until(lambda: bool(running.errors))
-        assert (
-            "another version of it: apply examples/kubernetes/noderesourcetopology-crd.yaml" in running.errors[0].hint
-        )
+        assert "different schema version: update the NodeResourceTopology CRD" in running.errors[0].hint
         cluster.fields_known = True
         running.past += 60
         running.show(node)
         assert "zones" in cluster.topologies["worker-1"]
 
 
-def test_a_patch_that_lost_against_other_writers_is_sent_again() -> None:
+def test_conflicting_patch_is_retried() -> None:
     cluster = Cluster("db")
     cluster.races = 1
     with writing(cluster, topology=False) as running:

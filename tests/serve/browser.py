@@ -35,7 +35,7 @@ def free_port() -> int:
 
 @dataclass
 class Browser:
-    """One browser window. url: of its WebDriver session."""
+    """One browser window; `url` is the address of its WebDriver session."""
 
     url: str
 
@@ -52,23 +52,23 @@ class Browser:
         self.call("POST", "/url", {"url": url})
 
     def run(self, script: str, *arguments: object) -> Any:
-        """What the function body `script` returns in the page."""
+        """Run the function body `script` in the page and return its result."""
         return self.call("POST", "/execute/sync", {"script": script, "args": list(arguments)})
 
     def point_at(self, selector: str) -> None:
-        """Move the mouse there."""
+        """Move the mouse over an element."""
         found = self.call("POST", "/element", {"using": "css selector", "value": selector})
         self.run("arguments[0].scrollIntoView({block: 'center'})", found)
         move = {"type": "pointerMove", "duration": 0, "x": 0, "y": 0, "origin": {_ELEMENT: found[_ELEMENT]}}
         self.call("POST", "/actions", {"actions": [{"type": "pointer", "id": "mouse", "actions": [move]}]})
 
     def type(self, selector: str, text: str) -> None:
-        """Write into a field."""
+        """Type text into a field."""
         found = self.call("POST", "/element", {"using": "css selector", "value": selector})
         self.call("POST", f"/element/{found[_ELEMENT]}/value", {"text": text})
 
     def until(self, script: str, wanted: Callable[[Any], bool] = bool) -> Any:
-        """What `script` returns once it is as wanted."""
+        """Wait until `script` returns the wanted result, and return it."""
         end, seen = time.monotonic() + PATIENCE_SECONDS, None
         while time.monotonic() < end:
             seen = self.run(script)
@@ -78,12 +78,12 @@ class Browser:
         raise AssertionError(f"not within {PATIENCE_SECONDS} s: {script}: {seen!r}")
 
     def complaints(self) -> list[str]:
-        """What the console has been told since the last time: errors, refused scripts, failed requests."""
+        """Return the console messages since the last call: errors, blocked scripts and failed requests."""
         return [entry["message"] for entry in self.call("POST", "/se/log", {"type": "browser"})]
 
 
 def missing() -> str:
-    """Why there is no browser here; "" where there is one."""
+    """Return why no browser is available; empty if there is one."""
     absent = [name for name in ("chromium", "chromedriver") if shutil.which(name) is None]
     return f"not installed: {', '.join(absent)} (Debian packages chromium and chromium-driver)" if absent else ""
 

@@ -29,18 +29,18 @@ def client(path: Path) -> Iterator[PodResourcesListerStub]:
 
 
 def raw_call(opened: grpc.Channel, method: str) -> Callable[..., bytes]:
-    """A method as bytes in, bytes out."""
+    """Return a callable for a gRPC method that takes and returns raw bytes."""
     call: Callable[..., bytes] = opened.unary_unary(method, request_serializer=bytes, response_deserializer=bytes)
     return call
 
 
 def names(stub: PodResourcesListerStub) -> list[str]:
-    """The pods of one List."""
+    """Call List and return the pod names."""
     return [pod.name for pod in stub.List(v1.ListPodResourcesRequest(), timeout=SECONDS).pod_resources]
 
 
 def code_of(stub: PodResourcesListerStub) -> str:
-    """The status code of one List."""
+    """Call List and return its status code."""
     try:
         stub.List(v1.ListPodResourcesRequest(), timeout=SECONDS)
     except grpc.RpcError as error:

@@ -1,4 +1,4 @@
-"""A server that stands for a kubelet's PodResources socket: real gRPC, answers as a test tells it."""
+"""A fake of the kubelet's PodResources socket: a real gRPC server with scripted responses."""
 
 from __future__ import annotations
 
@@ -15,7 +15,12 @@ from agent.proto import podresources_v1_pb2_grpc as v1_grpc
 
 
 class Kubelet(v1_grpc.PodResourcesListerServicer):
-    """hang: it never answers. refusal: what it answers instead. devices: all that the node has."""
+    """A fake kubelet.
+
+    hang: whether it never responds.
+    refusal: the error to return instead of a response.
+    devices: all devices of the node.
+    """
 
     def __init__(self, *pods: v1.PodResources, devices: list[v1.ContainerDevices] | None = None) -> None:
         self.pods = list(pods)

@@ -1,4 +1,4 @@
-"""HTTP/2 by hand, for clients that do what no gRPC library lets them do (RFC 9113)."""
+"""A minimal raw HTTP/2 client (RFC 9113), for behavior that gRPC libraries do not allow."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ INITIAL_WINDOW_SIZE = 4
 
 
 class RawClient:
-    """One connection. window: how many bytes of each answer the server may send before it is told that they were read."""
+    """One raw HTTP/2 connection; `window` is the initial flow-control window of each stream, in bytes."""
 
     def __init__(self, path: Path, window: int = 65535) -> None:
         self.socket = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
@@ -27,13 +27,13 @@ class RawClient:
         self.socket.sendall(data)
 
     def open_call(self, method: str) -> int:
-        """Begin a call without a message yet; its stream."""
+        """Start a call without sending its message, and return its stream ID."""
         stream, self._stream = self._stream, self._stream + 2
         self.send(frame(HEADERS, END_HEADERS, stream, call_headers(method)))
         return stream
 
     def call(self, method: str) -> None:
-        """A whole call with an empty message."""
+        """Send a complete call with an empty message."""
         self.send(frame(DATA, END_STREAM, self.open_call(method), bytes(5)))
 
     def close(self) -> None:
@@ -58,5 +58,5 @@ def frame(kind: int, flags: int, stream: int, payload: bytes) -> bytes:
 
 
 def literal(name: str, value: str) -> bytes:
-    """A header field that uses no table of HPACK."""
+    """Encode a header field as an HPACK literal without indexing."""
     return b"\0" + bytes([len(name)]) + name.encode() + bytes([len(value)]) + value.encode()

@@ -1,4 +1,4 @@
-"""Clients that start more than they wait for: what they may hold of the agent is bounded, and everybody gets an answer."""
+"""Bursts of concurrent calls: the resources that clients can use are limited, and every call gets a response."""
 
 from __future__ import annotations
 
@@ -53,7 +53,7 @@ def serving(loop: ServingLoop, *endpoints: Endpoint) -> Iterator[PodResourcesSer
 
 
 def outcomes(opened: grpc.Channel, calls: int) -> Counter[str]:
-    """Start so many calls at once and wait for all: "OK", or what the error says."""
+    """Start many calls at once and return each outcome: "OK" or the error message."""
     list_pods = opened.unary_unary(LIST, request_serializer=bytes, response_deserializer=bytes)
     started = [list_pods.future(b"", timeout=SECONDS) for _ in range(calls)]
     errors = [call.exception() for call in started]
@@ -63,7 +63,7 @@ def outcomes(opened: grpc.Channel, calls: int) -> Counter[str]:
     )
 
 
-def test_a_thousand_calls_at_once_are_answered_or_refused_as_the_kubelet_does(loop: ServingLoop, path: Path) -> None:
+def test_burst_of_1000_calls_is_rate_limited_like_kubelet(loop: ServingLoop, path: Path) -> None:
     with serving(loop, Endpoint(SocketAccess(path))), channel(path) as opened:
         for _ in range(3):
             seen = outcomes(opened, 1000)
@@ -71,20 +71,20 @@ def test_a_thousand_calls_at_once_are_answered_or_refused_as_the_kubelet_does(lo
             assert seen.total() == 1000
 
 
-def test_without_a_rate_limit_a_thousand_calls_at_once_are_all_answered(loop: ServingLoop, path: Path) -> None:
+def test_burst_of_1000_calls_succeeds_without_rate_limit(loop: ServingLoop, path: Path) -> None:
     with serving(loop, Endpoint(SocketAccess(path), limit=None)), channel(path) as opened:
         for _ in range(3):
             assert outcomes(opened, 1000) == {"OK": 1000}
 
 
 def until(opened: grpc.Channel, method: str, wanted: str) -> None:
-    """Call until the outcome is this: what others send or close is still being taken note of."""
+    """Repeat a call until it has this outcome, because the server may still be processing other clients."""
     call = raw_call(opened, method)
     wait_for_value(lambda: outcome(call), wanted)
 
 
 def outcome(call: Callable[..., bytes]) -> str:
-    """OK, or what the error says."""
+    """Return "OK" or the error message of a call."""
     try:
         call(b"", timeout=SECONDS)
     except grpc.RpcError as error:
@@ -93,7 +93,7 @@ def outcome(call: Callable[..., bytes]) -> str:
 
 
 def frames(stream: BinaryIO, until: Callable[[int, int], bool]) -> list[tuple[int, int, bytes]]:
-    """What the server sends, as (kind, flags, payload), up to the first frame for whose kind and flags `until` holds."""
+    """Return the server's frames as (kind, flags, payload), up to the first one that satisfies `until`."""
     seen: list[tuple[int, int, bytes]] = []
     while not seen or not until(*seen[-1][:2]):
         head = stream.read(9)
@@ -103,18 +103,18 @@ def frames(stream: BinaryIO, until: Callable[[int, int], bool]) -> list[tuple[in
 
 
 def settings(stream: BinaryIO) -> dict[int, int]:
-    """The server's."""
+    """Return the server's HTTP/2 settings."""
     *_, (_, _, payload) = frames(stream, lambda kind, flags: kind == SETTINGS and flags != ACK)
     return dict(struct.iter_unpack(">HI", payload))
 
 
-def test_the_server_says_how_many_calls_a_connection_may_have(loop: ServingLoop, path: Path) -> None:
+def test_server_advertises_stream_limit_per_connection(loop: ServingLoop, path: Path) -> None:
     with serving(loop, Endpoint(SocketAccess(path))), closing(RawClient(path)) as stranger:
         assert settings(stranger.socket.makefile("rb"))[MAX_CONCURRENT_STREAMS] == BOUNDS.streams
 
 
-def test_calls_beyond_that_are_refused_at_the_door(loop: ServingLoop, path: Path) -> None:
-    """Of a client that does not keep to what it has acknowledged."""
+def test_rejects_calls_beyond_stream_limit(loop: ServingLoop, path: Path) -> None:
+    """The client ignores the stream limit that it has acknowledged."""
     with serving(loop, Endpoint(SocketAccess(path))), closing(RawClient(path)) as stranger:
         stream = stranger.socket.makefile("rb")
         settings(stream)
@@ -126,8 +126,8 @@ def test_calls_beyond_that_are_refused_at_the_door(loop: ServingLoop, path: Path
             assert error == struct.pack(">I", REFUSED_STREAM)
 
 
-def test_all_connections_together_hold_a_bounded_number_of_calls(loop: ServingLoop, path: Path) -> None:
-    """Calls whose request never comes are open until the bound; from there on they are answered at once."""
+def test_calls_are_limited_across_all_connections(loop: ServingLoop, path: Path) -> None:
+    """Calls that never send a request stay open up to the limit; further calls are rejected immediately."""
     needed = BOUNDS.calls // BOUNDS.streams + 2
     with serving(loop, Endpoint(SocketAccess(path))), ExitStack() as stack:
         strangers = [stack.enter_context(closing(RawClient(path))) for _ in range(needed)]
@@ -141,7 +141,7 @@ def test_all_connections_together_hold_a_bounded_number_of_calls(loop: ServingLo
 
 
 def kept(stranger: socket.socket) -> bool:
-    """Whether the server has sent its settings, and not closed the connection at once."""
+    """Return whether the server sent its settings instead of closing the connection."""
     stranger.settimeout(SECONDS)
     try:
         return stranger.recv(1) != b""
@@ -149,9 +149,7 @@ def kept(stranger: socket.socket) -> bool:
         return False
 
 
-def test_connections_beyond_the_bound_are_closed_and_cost_no_other_socket_anything(
-    loop: ServingLoop, path: Path
-) -> None:
+def test_excess_connections_are_closed_without_affecting_other_sockets(loop: ServingLoop, path: Path) -> None:
     calm = path.with_name("calm.sock")
     with serving(loop, Endpoint(SocketAccess(path)), Endpoint(SocketAccess(calm), "calm")), ExitStack() as stack:
         accepted = 0
@@ -170,7 +168,7 @@ def test_connections_beyond_the_bound_are_closed_and_cost_no_other_socket_anythi
 
 @pytest.fixture
 def node(loop: ServingLoop, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
-    """The socket of a node service of which 100 kB may wait to be read."""
+    """Return the socket of a node service that allows 100 kB of unread responses."""
     view = with_pods(empty_view(), *(shared(f"pod-{number}") for number in range(20)))
     monkeypatch.setattr(node_service, "UNREAD_BYTES", 100_000)
     snapshots = NodeSnapshots()
@@ -185,7 +183,7 @@ def node(loop: ServingLoop, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> 
 STATUS = "/pinfold.node.v1.Node/Status"
 
 
-def test_unread_answers_of_the_node_service_are_bounded(node: Path) -> None:
+def test_unread_node_service_responses_are_limited(node: Path) -> None:
     with channel(node) as opened, ExitStack() as stack:
         status = raw_call(opened, STATUS)
         size = len(status(b"", timeout=SECONDS))
@@ -194,6 +192,6 @@ def test_unread_answers_of_the_node_service_are_bounded(node: Path) -> None:
             stranger = stack.enter_context(closing(RawClient(node, window=0)))
             for _ in range(BOUNDS.streams):
                 stranger.send(frame(DATA, END_STREAM, stranger.open_call(STATUS), bytes(5)))
-        until(opened, STATUS, "RESOURCE_EXHAUSTED: too many answers wait to be read")
+        until(opened, STATUS, "RESOURCE_EXHAUSTED: too many unread responses")
         stack.close()
         until(opened, STATUS, "OK")

@@ -1,4 +1,4 @@
-"""The control socket over a real unix socket: requests, errors, bounds, who may connect, life and death of the socket file."""
+"""The control socket over a real unix socket: requests, errors, limits, authorization and the socket file's lifecycle."""
 
 from __future__ import annotations
 
@@ -66,7 +66,7 @@ def connect(path: Path) -> socket.socket:
 
 
 def raw(path: Path, request: bytes) -> list[Any]:
-    """The decoded answers until the server closes; the request is all that is sent."""
+    """Send raw bytes and return the decoded responses until the server closes the connection."""
     with connect(path) as client:
         client.sendall(request)
         client.shutdown(socket.SHUT_WR)
@@ -75,7 +75,7 @@ def raw(path: Path, request: bytes) -> list[Any]:
 
 
 def patiently(path: Path) -> Mapping[str, Any]:
-    """An echo, asked for again while earlier connections are still on their way out."""
+    """Call the echo method, retrying while earlier connections are still closing."""
     while True:
         try:
             return ControlClient(path).call("echo", {})
@@ -85,13 +85,13 @@ def patiently(path: Path) -> Mapping[str, Any]:
 
 
 @pytest.mark.usefixtures("server")
-def test_a_method_gets_its_parameters_and_its_result_comes_back(path: Path) -> None:
+def test_method_receives_parameters_and_returns_result(path: Path) -> None:
     params = {"pod": "web/app", "ü": ["\n", 1, None]}
     assert ControlClient(path).call("echo", params) == {"params": params}
 
 
 @pytest.mark.usefixtures("server")
-def test_an_agent_error_arrives_as_it_would_have_been_shown(path: Path) -> None:
+def test_agent_error_reaches_client_unchanged(path: Path) -> None:
     with pytest.raises(RemoteError, match="no pod web/app") as caught:
         ControlClient(path).call("refuse", {})
     assert (caught.value.kind, caught.value.hint, caught.value.exit_status) == (
@@ -102,7 +102,7 @@ def test_an_agent_error_arrives_as_it_would_have_been_shown(path: Path) -> None:
 
 
 @pytest.mark.usefixtures("server")
-def test_a_bug_is_answered_without_details_and_logged(path: Path, caplog: pytest.LogCaptureFixture) -> None:
+def test_internal_error_is_logged_and_returned_without_details(path: Path, caplog: pytest.LogCaptureFixture) -> None:
     with pytest.raises(RemoteError, match="internal error"):
         ControlClient(path).call("fail", {})
     assert "a bug of ours" in caplog.text
@@ -110,7 +110,7 @@ def test_a_bug_is_answered_without_details_and_logged(path: Path, caplog: pytest
 
 
 @pytest.mark.usefixtures("server")
-def test_one_connection_may_ask_several_times(path: Path) -> None:
+def test_one_connection_serves_multiple_requests(path: Path) -> None:
     line = b'{"method": "echo", "params": {"n": %d}}\n'
     assert raw(path, line % 1 + line % 2) == [{"result": {"params": {"n": n}}} for n in (1, 2)]
     assert raw(path, b'{"method": "echo"}\n') == [{"result": {"params": {}}}]
@@ -123,16 +123,16 @@ def test_one_connection_may_ask_several_times(path: Path) -> None:
         (b"junk\n", "not JSON"),
         (b"\xff\xfe\n", "not JSON"),
         (b"[" * 60_000 + b"\n", "not JSON"),
-        (b"[]\n", "without a method"),
-        (b'{"method": 5}\n', "without a method"),
+        (b"[]\n", "has no method"),
+        (b'{"method": 5}\n', "has no method"),
         (b'{"method": "echo", "params": []}\n', "params is not an object"),
         (b'{"method": "what"}\n', "unknown method 'what'"),
-        (b'{"method": "echo"}', "without an end"),
+        (b'{"method": "echo"}', "is truncated or exceeds"),
         (b"x" * (MAX_REQUEST_BYTES + 2), f"within {MAX_REQUEST_BYTES} bytes"),
     ],
     ids=lambda value: value[:20] if isinstance(value, str) else None,
 )
-def test_what_is_no_request_is_refused_by_name(path: Path, request_line: bytes, message: str) -> None:
+def test_malformed_request_is_rejected_with_reason(path: Path, request_line: bytes, message: str) -> None:
     with connect(path) as client:
         client.sendall(request_line)
         client.shutdown(socket.SHUT_WR)
@@ -151,8 +151,8 @@ def test_a_client_that_hangs_up_disturbs_no_other_client(path: Path) -> None:
     assert "params" in patiently(path)
 
 
-def test_it_goes_on_once_descriptors_are_free_again(tmp_path: Path) -> None:
-    """An accept(2) that fails must not be its last."""
+def test_resumes_accepting_once_descriptors_are_free(tmp_path: Path) -> None:
+    """The server must keep accepting after accept(2) fails."""
     path = tmp_path / "own.sock"
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     with ControlServer(path, lambda method, params: {"method": method}), socket.socket(socket.AF_UNIX) as waiting:
@@ -168,13 +168,13 @@ def test_it_goes_on_once_descriptors_are_free_again(tmp_path: Path) -> None:
 
 
 @pytest.mark.usefixtures("server")
-def test_too_many_connections_get_an_answer_that_says_so(path: Path) -> None:
+def test_excess_connections_get_busy_error(path: Path) -> None:
     clients = [connect(path) for _ in range(MAX_CONNECTIONS)]
     try:
         for client in clients:  # answered: each holds its place
             client.sendall(b'{"method": "echo"}\n')
             assert client.recv(1)
-        with pytest.raises(RemoteError, match="open already") as caught:
+        with pytest.raises(RemoteError, match="too many control connections") as caught:
             ControlClient(path).call("echo", {})
         assert caught.value.kind == "ControlBusyError"
     finally:
@@ -210,7 +210,7 @@ def test_the_socket_is_for_its_owner_only(path: Path) -> None:
 
 @pytest.mark.real
 @pytest.mark.skipif(os.geteuid() != 0, reason="needs root to become another user")
-def test_another_user_is_refused_even_where_the_file_would_let_him() -> None:
+def test_rejects_other_user_despite_file_permissions() -> None:
     program = (
         "import os, socket, sys\n"
         "s = socket.socket(socket.AF_UNIX); os.setgid(65534); os.setuid(65534); s.connect(sys.argv[1])\n"
@@ -223,10 +223,10 @@ def test_another_user_is_refused_even_where_the_file_would_let_him() -> None:
             path.chmod(0o666)
             command = [sys.executable, "-c", program, str(path)]
             answer = subprocess.run(command, capture_output=True, text=True, check=True).stdout
-    assert "uid 65534 may not control the agent" in answer
+    assert "uid 65534 is not allowed to control the agent" in answer
 
 
-def test_a_second_server_is_refused_and_a_dead_ones_socket_taken_over(path: Path) -> None:
+def test_second_server_is_rejected_and_stale_socket_is_replaced(path: Path) -> None:
     with ControlServer(path, handler):
         second = ControlServer(path, handler)
         with pytest.raises(SocketInUseError):
@@ -239,14 +239,14 @@ def test_a_second_server_is_refused_and_a_dead_ones_socket_taken_over(path: Path
         assert ControlClient(path).call("echo", {}) == {"params": {}}
 
 
-def test_without_an_agent_the_client_says_what_to_start(path: Path) -> None:
-    with pytest.raises(AgentNotRunningError, match="no agent answers") as caught:
+def test_client_suggests_starting_agent_when_none_is_running(path: Path) -> None:
+    with pytest.raises(AgentNotRunningError, match="no agent is listening") as caught:
         ControlClient(path).call("status", {})
     assert "systemctl start pinfold" in caught.value.hint
 
 
 @pytest.mark.parametrize("answer", [b"", b"junk\n", b"{}\n", b'{"error": {}}\n', b"[]\n"])
-def test_an_answer_that_is_none_is_an_error_of_the_socket(tmp_path: Path, answer: bytes) -> None:
+def test_invalid_response_raises_socket_error(tmp_path: Path, answer: bytes) -> None:
     path = tmp_path / "s"
     with socket.socket(socket.AF_UNIX) as listener:
         listener.bind(os.fspath(path))
@@ -260,12 +260,12 @@ def test_an_answer_that_is_none_is_an_error_of_the_socket(tmp_path: Path, answer
 
         thread = threading.Thread(target=once)
         thread.start()
-        with pytest.raises(ControlSocketError, match="cut off or not ours"):
+        with pytest.raises(ControlSocketError, match="truncated or invalid response"):
             ControlClient(path).call("status", {})
         thread.join()
 
 
-def test_stopping_lets_a_request_under_way_finish(path: Path) -> None:
+def test_stop_lets_request_in_progress_finish(path: Path) -> None:
     entered, go_on = threading.Event(), threading.Event()
 
     def slow(method: str, params: Mapping[str, Any]) -> Mapping[str, Any]:
@@ -290,7 +290,7 @@ GRANT = ExecGrant(
 )
 
 
-def test_exec_values_go_over_the_wire_and_back() -> None:
+def test_exec_messages_round_trip() -> None:
     assert ExecGrant.decode(json.loads(json.dumps({**GRANT.encode(), "of_a_later_version": 1}))) == GRANT
     for finished in (ExecFinished("u", "db", 0), ExecFinished("u", "db", None, 9)):
         assert ExecFinished.decode(json.loads(json.dumps(finished.encode()))) == finished
@@ -299,7 +299,7 @@ def test_exec_values_go_over_the_wire_and_back() -> None:
 @pytest.mark.parametrize(
     "damage", [{"cgroups": ["relative"]}, {"cgroups": None}, {"cgroups": [5]}], ids=["relative", "absent", "number"]
 )
-def test_a_damaged_grant_is_refused(damage: dict[str, Any]) -> None:
+def test_rejects_malformed_exec_grant(damage: dict[str, Any]) -> None:
     with pytest.raises(ExecGrantError):
         ExecGrant.decode({**GRANT.encode(), **damage})
     with pytest.raises(ExecGrantError):
@@ -316,6 +316,6 @@ def test_a_damaged_grant_is_refused(damage: dict[str, Any]) -> None:
         {"uid": 5, "container": "db", "exit_code": 0, "signal": None},
     ],
 )
-def test_a_damaged_end_is_refused(params: dict[str, Any]) -> None:
+def test_rejects_malformed_exec_finished(params: dict[str, Any]) -> None:
     with pytest.raises(AgentError):
         ExecFinished.decode(params)

@@ -1,4 +1,4 @@
-"""Probes: what they are told when all is well, and when it is not."""
+"""The responses of the health endpoints for passing and failing checks."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ def ask(made: HealthChecks, path: str, **query: str) -> Response:
     return health_routes(made)[path](Request(path, query))
 
 
-def test_all_well_is_ok_in_a_word() -> None:
+def test_returns_ok_when_all_checks_pass() -> None:
     for path in ("/livez", "/healthz", "/readyz"):
         assert ask(health_checks(state=True), path) == Response("ok")
 
@@ -36,11 +36,11 @@ def test_a_failed_check_shows_its_reason_without_verbose() -> None:
     assert answer.body == "[+]loop ok\n[-]state failed: the disk is full\nreadyz check failed\n"
 
 
-def test_what_a_restart_would_not_mend_does_not_count_for_liveness() -> None:
+def test_readiness_only_check_does_not_affect_liveness() -> None:
     assert ask(health_checks(state=False), "/livez") == Response("ok")
 
 
-def test_a_check_changes_and_keeps_its_place() -> None:
+def test_updated_check_keeps_its_position() -> None:
     made = health_checks(state=False, sources=True)
     assert not made.is_ready()
     made.set("state", Check(True))
@@ -48,7 +48,7 @@ def test_a_check_changes_and_keeps_its_place() -> None:
     assert list(made.ready()) == ["loop", "state", "sources"]
 
 
-def test_a_watched_check_is_asked_when_a_client_asks() -> None:
+def test_probe_runs_on_each_health_request() -> None:
     made = HealthChecks()
     answers = iter([Check(True), Check(False, "stuck for 40 s")])
     made.watch("loop", lambda: next(answers), live=True)
@@ -56,5 +56,5 @@ def test_a_watched_check_is_asked_when_a_client_asks() -> None:
     assert "stuck for 40 s" in str(ask(made, "/livez").body)
 
 
-def test_an_agent_without_checks_is_well() -> None:
+def test_agent_without_checks_is_healthy() -> None:
     assert ask(HealthChecks(), "/readyz") == Response("ok")

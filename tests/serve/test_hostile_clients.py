@@ -1,4 +1,4 @@
-"""Clients that break the rules of PodResources: they get nothing, and the others notice nothing."""
+"""Misbehaving PodResources clients are rejected without affecting other clients."""
 
 from __future__ import annotations
 
@@ -52,9 +52,7 @@ def answers_well(path: Path) -> bool:
 
 
 @pytest.mark.parametrize("preface", [b"", PREFACE, b"GET / HTTP/1.1\r\n\r\n"], ids=["none", "http2", "http1"])
-def test_garbage_ends_the_connection_it_came_on(
-    server: PodResourcesServer, path: Path, seed: int, preface: bytes
-) -> None:
+def test_garbage_closes_its_connection(server: PodResourcesServer, path: Path, seed: int, preface: bytes) -> None:
     source = random.Random(seed)
     for _ in range(20):
         with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as stranger:
@@ -64,7 +62,7 @@ def test_garbage_ends_the_connection_it_came_on(
     assert answers_well(path)
 
 
-def test_a_request_that_is_no_message_is_refused_as_the_go_server_does(server: PodResourcesServer, path: Path) -> None:
+def test_undecodable_request_is_rejected_like_go_server(server: PodResourcesServer, path: Path) -> None:
     with channel(path) as opened:
         for method in ("List", "Get", "GetAllocatableResources"):
             with pytest.raises(grpc.RpcError, match="error unmarshalling request") as refusal:
@@ -73,16 +71,14 @@ def test_a_request_that_is_no_message_is_refused_as_the_go_server_does(server: P
     assert answers_well(path)
 
 
-def test_a_request_that_is_too_large_is_refused(server: PodResourcesServer, path: Path) -> None:
+def test_rejects_oversized_request(server: PodResourcesServer, path: Path) -> None:
     with channel(path) as opened, pytest.raises(grpc.RpcError) as refusal:
         raw_call(opened, LIST)(b"\x0a" + bytes(1 << 20), timeout=SECONDS)
     assert refusal.value.code() is grpc.StatusCode.RESOURCE_EXHAUSTED
     assert answers_well(path)
 
 
-def test_random_requests_get_an_answer_or_an_error_and_never_a_hang(
-    server: PodResourcesServer, path: Path, seed: int
-) -> None:
+def test_random_requests_never_hang(server: PodResourcesServer, path: Path, seed: int) -> None:
     source = random.Random(seed)
     with channel(path) as opened:
         get = raw_call(opened, "/v1.PodResourcesLister/Get")
@@ -93,14 +89,14 @@ def test_random_requests_get_an_answer_or_an_error_and_never_a_hang(
     assert answers_well(path)
 
 
-def test_calls_that_never_send_their_request_hold_up_no_other(server: PodResourcesServer, path: Path) -> None:
+def test_calls_without_request_do_not_block_others(server: PodResourcesServer, path: Path) -> None:
     with closing(RawClient(path)) as stranger:
         for _ in range(100):
             stranger.open_call(LIST)
         assert answers_well(path)
 
 
-def test_silent_connections_hold_up_no_other(server: PodResourcesServer, path: Path) -> None:
+def test_idle_connections_do_not_block_others(server: PodResourcesServer, path: Path) -> None:
     strangers = [socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) for _ in range(BOUNDS.connections - 8)]
     for stranger in strangers:
         stranger.connect(os.fspath(path))
@@ -109,7 +105,7 @@ def test_silent_connections_hold_up_no_other(server: PodResourcesServer, path: P
         stranger.close()
 
 
-def test_thousands_of_calls_at_once_are_all_answered(server: PodResourcesServer, path: Path) -> None:
+def test_thousands_of_concurrent_calls_all_complete(server: PodResourcesServer, path: Path) -> None:
     calm = path.with_name("calm.sock")
 
     def ask() -> None:
@@ -128,9 +124,7 @@ def resident_kib() -> int:
     return int(line.split()[1])
 
 
-def test_a_client_that_reads_nothing_costs_a_bounded_amount_and_only_its_own_group(
-    server: PodResourcesServer, path: Path
-) -> None:
+def test_non_reading_client_has_limited_cost_and_affects_only_its_group(server: PodResourcesServer, path: Path) -> None:
     assert answers_well(path)
     before = resident_kib()
     strangers = [RawClient(path, window=0) for _ in range(8)]

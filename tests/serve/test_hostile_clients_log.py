@@ -1,4 +1,4 @@
-"""Clients of a real agent that go in the middle of a call leave nothing in its log: anybody on the socket could fill it."""
+"""Clients that disconnect during a call are not logged, because any client could otherwise flood the agent's log."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from tests.serve.raw_http2 import RawClient
 LEAVERS = 30
 
 
-def test_clients_that_leave_before_their_answer_are_not_logged(tmp_path: Path) -> None:
+def test_clients_that_disconnect_early_are_not_logged(tmp_path: Path) -> None:
     with running(tmp_path) as agent:
         agent.manifest("p", pod_text("p", "1"))
         agent.until_pod("p")

@@ -1,4 +1,4 @@
-"""The HTTP server over real connections: what it answers, and what it refuses to wait for."""
+"""The HTTP server over real connections: responses, rejections and timeouts."""
 
 from __future__ import annotations
 
@@ -61,7 +61,7 @@ def ask(server: HTTPServer, target: str, method: str = "GET", **headers: str) ->
 
 
 def raw(server: HTTPServer, data: bytes) -> bytes:
-    """Send bytes; everything that comes back until the server closes."""
+    """Send raw bytes and return everything received until the server closes the connection."""
     with socket.create_connection((server.address, server.port), timeout=20) as connection:
         connection.sendall(data)
         received = b""
@@ -71,12 +71,12 @@ def raw(server: HTTPServer, data: bytes) -> bytes:
 
 
 def established(server: HTTPServer) -> int:
-    """How many clients the kernel has connected to the server (proc_pid_net(5))."""
+    """Return the number of established connections to the server, according to the kernel (proc_pid_net(5))."""
     sockets = [line.split() for line in Path("/proc/net/tcp").read_text().splitlines()[1:]]
     return sum(int(local.partition(":")[2], 16) == server.port and state == "01" for _, local, _, state, *_ in sockets)
 
 
-def test_a_path_is_answered_and_its_query_read(start: Start) -> None:
+def test_serves_path_and_parses_query(start: Start) -> None:
     server = start()
     assert ask(server, "/hello?name=me%20too&flag") == (200, "hello me too\n")
     assert ask(server, "/hello") == (200, "hello nobody\n")
@@ -89,25 +89,23 @@ def test_one_connection_serves_many_requests(start: Start) -> None:
         assert connection.getresponse().read() == f"hello {number}\n".encode()
 
 
-def test_head_gets_the_headers_alone(start: Start) -> None:
+def test_head_returns_only_headers(start: Start) -> None:
     connection = connect(start())
     connection.request("HEAD", "/hello")
     answer = connection.getresponse()
     assert (answer.read(), answer.headers["Content-Length"]) == (b"", "13")
 
 
-def test_an_unknown_path_is_answered_with_those_that_exist(start: Start) -> None:
-    assert ask(start(), "/") == (404, "not found; there is /broken /hello /large\n")
+def test_not_found_response_lists_available_paths(start: Start) -> None:
+    assert ask(start(), "/") == (404, "not found; available paths: /broken /hello /large\n")
 
 
 @pytest.mark.parametrize("method", ["POST", "PUT", "DELETE", "OPTIONS", "hello"])
-def test_only_reading_is_possible(start: Start, method: str) -> None:
-    assert ask(start(), "/hello", method) == (405, "read-only: GET or HEAD\n")
+def test_rejects_write_methods(start: Start, method: str) -> None:
+    assert ask(start(), "/hello", method) == (405, "only GET and HEAD are allowed\n")
 
 
-def test_a_bug_in_a_route_is_logged_and_answered_without_details(
-    start: Start, caplog: pytest.LogCaptureFixture
-) -> None:
+def test_route_exception_is_logged_and_returned_without_details(start: Start, caplog: pytest.LogCaptureFixture) -> None:
     server = start()
     assert ask(server, "/broken") == (500, "internal error; see the agent's log\n")
     assert "ZeroDivisionError" in caplog.text
@@ -115,14 +113,14 @@ def test_a_bug_in_a_route_is_logged_and_answered_without_details(
 
 
 @pytest.mark.parametrize("host", ["localhost", "127.0.0.1:9557", "LOCALHOST:1", "[::1]:9557", "127.8.8.8"])
-def test_who_means_this_machine_is_answered(start: Start, host: str) -> None:
+def test_accepts_loopback_host_headers(start: Start, host: str) -> None:
     assert ask(start(), "/hello", Host=host)[0] == 200
 
 
 @pytest.mark.parametrize(
     "host", ["attacker.example", "attacker.example:9557", "localhost.attacker.example", "10.0.0.1", ""]
 )
-def test_a_web_page_that_renames_this_machine_is_refused(start: Start, host: str) -> None:
+def test_rejects_dns_rebinding_host_header(start: Start, host: str) -> None:
     assert ask(start(), "/hello", Host=host)[0] == 421
 
 
@@ -145,14 +143,14 @@ def test_a_web_page_that_renames_this_machine_is_refused(start: Start, host: str
         (b"GET /" + b"x" * 100000, b"431"),
     ],
 )  # fmt: skip
-def test_a_malformed_request_is_refused_and_its_connection_closed(start: Start, data: bytes, status: bytes) -> None:
+def test_malformed_request_is_rejected_and_connection_closed(start: Start, data: bytes, status: bytes) -> None:
     server = start()
     assert raw(server, data).startswith(b"HTTP/1.1 " + status)
     assert ask(server, "/hello")[0] == 200
 
 
 @pytest.mark.parametrize("version", ["1.0", "1.1"])
-def test_a_connection_is_kept_unless_the_client_says_otherwise(start: Start, version: str) -> None:
+def test_connection_is_kept_alive_unless_client_requests_close(start: Start, version: str) -> None:
     server = start(idle_seconds=20.0)
     head = f"GET /hello HTTP/{version}\r\nHost: localhost\r\n".encode()
     assert raw(server, head + b"Connection: close\r\n\r\n").endswith(b"hello nobody\n")
@@ -165,7 +163,7 @@ def test_a_connection_is_kept_unless_the_client_says_otherwise(start: Start, ver
             assert client.recv(1) == b""
 
 
-def test_a_request_that_trickles_in_is_not_waited_for(start: Start) -> None:
+def test_slow_request_times_out(start: Start) -> None:
     server = start(request_seconds=0.2)
     with socket.create_connection((server.address, server.port), timeout=20) as slow:
         slow.sendall(b"GET /hello HTTP/1.1\r\n")
@@ -191,7 +189,7 @@ def test_an_idle_connection_is_closed(start: Start) -> None:
     assert raw(server, b"") == b""
 
 
-def test_a_client_that_does_not_take_its_answer_loses_it(start: Start, loop: ServingLoop) -> None:
+def test_client_that_does_not_read_response_is_disconnected(start: Start, loop: ServingLoop) -> None:
     server = start(answer_seconds=0.2)
     with socket.create_connection((server.address, server.port), timeout=20) as deaf:
         deaf.sendall(b"GET /large HTTP/1.1\r\nHost: localhost\r\n\r\n")
@@ -200,7 +198,7 @@ def test_a_client_that_does_not_take_its_answer_loses_it(start: Start, loop: Ser
     assert ask(server, "/hello")[0] == 200
 
 
-def test_a_connection_too_many_ends_the_oldest(start: Start) -> None:
+def test_excess_connection_closes_the_oldest(start: Start) -> None:
     server = start(connections=4)
     idle = [socket.create_connection((server.address, server.port), timeout=20) for _ in range(4)]
     assert ask(server, "/hello")[0] == 200
@@ -209,20 +207,20 @@ def test_a_connection_too_many_ends_the_oldest(start: Start) -> None:
         one.close()
 
 
-def test_a_large_answer_arrives_whole(start: Start) -> None:
+def test_large_response_arrives_complete(start: Start) -> None:
     connection = connect(start())
     connection.request("GET", "/large")
     assert len(connection.getresponse().read()) == 32 << 20
 
 
 @pytest.mark.parametrize("address", ["0.0.0.0", "192.0.2.1", "::", "localhost", "example.com"])
-def test_only_loopback_is_listened_on(start: Start, address: str) -> None:
+def test_listens_only_on_loopback(start: Start, address: str) -> None:
     with pytest.raises(HTTPAddressError, match="not a loopback address") as refusal:
         start(address)
     assert "127.0.0.1" in refusal.value.hint
 
 
-def test_a_port_in_use_is_named(start: Start) -> None:
+def test_reports_port_in_use(start: Start) -> None:
     server = start()
     with pytest.raises(HTTPAddressError, match=f"127.0.0.1 port {server.port}: ") as refusal:
         start(port=server.port)
@@ -239,8 +237,8 @@ def test_stop_closes_connections_and_the_port_can_be_used_again(start: Start) ->
     assert ask(start(port=server.port), "/hello")[0] == 200
 
 
-def test_a_client_that_is_still_sending_what_is_refused_reads_why(start: Start) -> None:
-    """Closed at once, the connection would be reset, and the refusal lost with it."""
+def test_client_still_sending_rejected_body_receives_the_error(start: Start) -> None:
+    """If the server closed immediately, the connection would be reset and the error response lost."""
     server = start()
     with socket.create_connection((server.address, server.port), timeout=20) as client:
         client.sendall(b"GET /hello HTTP/1.1\r\nHost: localhost\r\nContent-Length: 8000000\r\n\r\n")

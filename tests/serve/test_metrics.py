@@ -42,7 +42,7 @@ Samples = Mapping[tuple[str, frozenset[tuple[str, str]]], float]
 
 
 def state(default: str = "0-7", reserved: str = "0-1", pod_entries: dict[str, str] | None = None, **held: str) -> State:
-    """Static policy on eight CPUs, pod u1 with containers that hold these CPUs."""
+    """Return a static-policy state on eight CPUs, in which the containers of pod u1 have these CPUs."""
     return State(
         EPOCH,
         policy=PolicyInForce("static", reserved_cpus=CPUSet.parse(reserved)),
@@ -81,7 +81,7 @@ def scrape(
 
 
 def samples(text: str) -> Samples:
-    """(name, labels) -> value, as the text has them."""
+    """Parse a scrape into values by (name, labels)."""
     found = {}
     for line in text.splitlines():
         if not line.startswith("#"):
@@ -109,13 +109,13 @@ def test_cpus_that_an_app_reuses_from_an_init_container_count_once() -> None:
     assert value(text, "kubelet_cpu_manager_exclusive_cpu_allocation_count") == 4
 
 
-def test_nothing_is_held_on_an_empty_machine_and_every_node_is_there() -> None:
+def test_empty_machine_reports_zero_allocations_for_every_numa_node() -> None:
     text = scrape(state())
     assert value(text, "kubelet_cpu_manager_shared_pool_size_millicores") == 6000
     assert value(text, "kubelet_cpu_manager_allocation_per_numa", numa_node="1") == 0
 
 
-def test_with_cpu_policy_none_there_is_no_shared_pool_and_no_node_has_a_series() -> None:
+def test_cpu_policy_none_has_no_shared_pool_or_numa_series() -> None:
     text = scrape(State(EPOCH, grants=Grants(CPUState(CPUSet.parse("0-7")))))
     assert value(text, "kubelet_cpu_manager_shared_pool_size_millicores") == 0
     assert "allocation_per_numa{" not in text
@@ -123,9 +123,7 @@ def test_with_cpu_policy_none_there_is_no_shared_pool_and_no_node_has_a_series()
 
 
 @given(st.integers(0, 255), st.integers(0, 255), st.integers(0, 255), st.integers(0, 3))
-def test_every_online_cpu_of_a_node_is_held_reserved_or_free(
-    held: int, pod_cpus: int, default: int, reserved: int
-) -> None:
+def test_every_online_cpu_is_allocated_reserved_or_free(held: int, pod_cpus: int, default: int, reserved: int) -> None:
     text = scrape(
         state(str(CPUSet(default)), str(CPUSet(reserved)), {"u2": str(CPUSet(pod_cpus))}, main=str(CPUSet(held)))
     )
@@ -184,7 +182,7 @@ def test_renamed_series_are_served_under_both_names() -> None:
         assert value(text, name, resource_name="memory", source="node") == 0
 
 
-def test_every_label_set_exists_before_anything_happened() -> None:
+def test_every_label_set_is_initialized_at_startup() -> None:
     text = scrape(state())
     assert value(text, "kubelet_container_aligned_compute_resources_count", scope="pod", boundary="uncore_cache") == 0
     assert value(text, "kubelet_admission_rejections_total", reason="TopologyAffinityError") == 0
@@ -192,7 +190,7 @@ def test_every_label_set_exists_before_anything_happened() -> None:
     assert value(text, "kubelet_pod_resize_duration_milliseconds_count", success="false") == 0
 
 
-def test_a_reason_that_the_kubelet_does_not_count_by_name_is_other() -> None:
+def test_unknown_rejection_reason_is_counted_as_other() -> None:
     counters = Counters()
     counters.add("kubelet_admission_rejections_total", reason="SMTAlignmentError")
     counters.add("pinfold_admission_rejections_total", reason="SMTAlignmentError")
@@ -210,7 +208,7 @@ def test_a_reason_that_the_kubelet_does_not_count_by_name_is_other() -> None:
         ("resource_manager_allocations_total", {"resource_name": "cpu", "source": "moon"}),
     ],
 )
-def test_what_the_table_does_not_have_cannot_be_counted(name: str, labels: dict[str, str]) -> None:
+def test_rejects_metric_missing_from_table(name: str, labels: dict[str, str]) -> None:
     with pytest.raises(KeyError):
         Counters().add(name, **labels)
 
@@ -257,19 +255,19 @@ def test_podresources_calls_are_counted_as_the_kubelet_counts_them() -> None:
     ) == 100  # fmt: skip
 
 
-def test_the_kubelets_names_are_left_to_a_kubelet_that_serves_them() -> None:
+def test_kubelet_metric_names_can_be_disabled() -> None:
     names = {name for name, _ in samples(scrape(state(), calls=CALLS, kubelet_names=False))}
     assert names
     assert all(name.startswith("pinfold_") for name in names)
 
 
-def test_prometheus_own_reader_takes_the_text() -> None:
+def test_prometheus_parser_accepts_output() -> None:
     text = scrape(state("0-1", main="2-7"), calls=CALLS)
     families = list(text_string_to_metric_families(text))
     assert sum(len(family.samples) for family in families) == len(samples(text))
 
 
-def test_the_processes_own_series_can_be_served_beside() -> None:
+def test_process_metrics_can_be_served_too() -> None:
     registry = CollectorRegistry()
     ProcessCollector(registry=registry)
     text = write_metrics(registry.collect())
@@ -277,7 +275,7 @@ def test_the_processes_own_series_can_be_served_beside() -> None:
     assert value(text, "process_resident_memory_bytes") > 0
 
 
-def test_names_and_help_are_as_promtool_wants_ours() -> None:
+def test_names_and_help_pass_promtool_rules() -> None:
     for name, (kind, help_text) in declared(scrape(state(), calls=CALLS)).items():
         assert help_text
         if name.startswith("pinfold_"):
@@ -287,7 +285,7 @@ def test_names_and_help_are_as_promtool_wants_ours() -> None:
 
 
 def declared(text: str) -> dict[str, tuple[str, str]]:
-    """name -> (type, help)."""
+    """Return the (type, help) of each metric by name."""
     types = dict(re.findall(r"^# TYPE (\S+) (\S+)$", text, re.M))
     helps = dict(re.findall(r"^# HELP (\S+) (.*)$", text, re.M))
     assert types.keys() == helps.keys()
@@ -302,7 +300,7 @@ def test_no_label_or_help_breaks_a_line(label: str, help_text: str) -> None:
     assert [(sample.labels, sample.value) for sample in family.samples] == [({"l": label}, 1.5)]
 
 
-def test_the_table_has_no_name_twice() -> None:
+def test_metric_names_are_unique() -> None:
     names = [name for series in SERIES for name in (series.name, series.alias) if name]
     assert len(names) == len(set(names))
 
@@ -318,7 +316,7 @@ def without(labels: Iterable[tuple[str, str]], *names: str) -> frozenset[str]:
 
 
 @pytest.mark.shared
-def test_a_real_kubelets_series_are_all_here_with_its_types_labels_and_buckets(shared_dir: Path) -> None:
+def test_real_kubelet_series_match_in_types_labels_and_buckets(shared_dir: Path) -> None:
     ours = scrape(state(), calls=CALLS)
     our_types = {name: kind for name, (kind, _) in declared(ours).items()}
     our_labels = {(name, without(labels)) for name, labels in samples(ours)}
@@ -335,7 +333,7 @@ def test_a_real_kubelets_series_are_all_here_with_its_types_labels_and_buckets(s
 
 
 @pytest.mark.shared
-def test_the_gauges_of_a_real_kubelets_state_are_the_ones_it_served(shared_dir: Path) -> None:
+def test_gauges_match_those_of_real_kubelet_for_same_state(shared_dir: Path) -> None:
     node = shared_dir / "samples" / "kubelet" / "vm-v2-2numa-smt"
     grants = Grants(
         cpu_state(read_cpu_checkpoint((node / "cpu_manager_state").read_bytes())),

@@ -1,4 +1,4 @@
-"""How many changes are kept for watchers: so many, and so many bytes, with any number of pods."""
+"""The count and size limits on the changes that are retained for watchers, with any number of pods."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from tests.serve.views import empty_view
         pytest.param(2 * KEPT_BYTES, 1, id="the newest in any case"),
     ],
 )
-def test_kept_changes_have_a_bound(size: int, kept: int) -> None:
+def test_retained_changes_are_limited(size: int, kept: int) -> None:
     feed, view = NodeFeed("n1"), empty_view()
     for number in range(KEPT_CHANGES + 20):
         feed.show(replace(view, problems=(str(number), "x" * size)))

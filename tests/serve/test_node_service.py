@@ -61,7 +61,7 @@ def names(state: v1.State) -> list[str]:
     return [pod.name for pod in state.pods]
 
 
-def test_status_tells_pods_pools_numa_nodes_and_refusals(served: Served) -> None:
+def test_status_returns_pods_pools_numa_nodes_and_rejections(served: Served) -> None:
     served.show(with_pods(served.view, exclusive("db", 4), shared("web"), exclusive("huge", 40)))
     state = served.client.stub.Status(v1.StatusRequest()).state
     db, web = state.pods
@@ -83,7 +83,7 @@ def test_status_tells_pods_pools_numa_nodes_and_refusals(served: Served) -> None
     assert (state.position.generation, state.node.name, state.node.ready) == (2, "node-1", True)
 
 
-def test_watch_begins_whole_and_goes_on_with_what_changed(served: Served) -> None:
+def test_watch_sends_full_state_then_changes(served: Served) -> None:
     served.show(with_pods(served.view, exclusive("a", 2), shared("b")))
     events = served.events()
     first = next(events)
@@ -105,7 +105,7 @@ def test_watch_begins_whole_and_goes_on_with_what_changed(served: Served) -> Non
     assert (names(unready.state), list(unready.order)) == ([], [])
 
 
-def test_watch_resumes_with_nothing_but_later_changes(served: Served) -> None:
+def test_resumed_watch_sends_only_later_changes(served: Served) -> None:
     served.show(with_pods(served.view, exclusive("a", 1)))
     seen = next(served.events()).state.position
     served.show(with_pods(served.view, exclusive("a", 1), exclusive("b", 1)))
@@ -115,7 +115,7 @@ def test_watch_resumes_with_nothing_but_later_changes(served: Served) -> None:
     assert [names(next(events).state), list(next(events).removed_uids)] == [["b"], ["a"]]
 
 
-def test_unread_views_are_one_change(served: Served) -> None:
+def test_unread_views_merge_into_one_change(served: Served) -> None:
     served.show(with_pods(served.view, exclusive("a", 1)))
     seen = served.client.stub.Status(v1.StatusRequest()).state.position  # a stream could still be reading
     served.show(with_pods(served.view, exclusive("a", 1), exclusive("b", 1), shared("c")))
@@ -124,7 +124,7 @@ def test_unread_views_are_one_change(served: Served) -> None:
     assert (names(event.state), list(event.removed_uids)) == (["b", "c"], ["a"])
 
 
-def test_watch_resumed_at_the_newest_position_tells_the_node_at_once(served: Served) -> None:
+def test_watch_resumed_at_newest_position_sends_node_state_immediately(served: Served) -> None:
     seen = next(served.events()).state.position
     event = next(served.events(seen))
     assert (event.kind, event.state.node.name, names(event.state)) == (v1.WatchEvent.CHANGE, "node-1", [])
@@ -133,11 +133,11 @@ def test_watch_resumed_at_the_newest_position_tells_the_node_at_once(served: Ser
 @pytest.mark.parametrize(
     "unknown", [v1.Position(epoch="000000000001-ffffffffffffffff", generation=1), v1.Position(generation=7)]
 )
-def test_watch_from_a_position_of_another_line_begins_whole(served: Served, unknown: v1.Position) -> None:
+def test_watch_from_unknown_epoch_starts_with_full_state(served: Served, unknown: v1.Position) -> None:
     assert next(served.events(unknown)).kind == v1.WatchEvent.WHOLE
 
 
-def test_a_slow_reader_learns_what_it_lost_and_holds_up_no_other(served: Served) -> None:
+def test_slow_watcher_gets_lost_count_and_blocks_no_other(served: Served) -> None:
     problems = tuple(f"{number} " + "x" * 4000 for number in range(25))  # 100 kB a change: more than a connection holds
     slow, quick = served.events(), served.events()
     assert next(slow).kind == next(quick).kind == v1.WatchEvent.WHOLE
@@ -157,13 +157,13 @@ def test_a_slow_reader_learns_what_it_lost_and_holds_up_no_other(served: Served)
     assert lost + kinds.count(v1.WatchEvent.CHANGE) == changes
 
 
-def test_a_beat_shows_that_the_agent_lives(served: Served) -> None:
+def test_idle_watch_sends_heartbeats(served: Served) -> None:
     events = served.events(beat=1)
     whole, beat = next(events), next(events)
     assert (beat.kind, beat.state.position) == (v1.WatchEvent.BEAT, whole.state.position)
 
 
-def test_explain_judges_known_pods_and_manifests(served: Served) -> None:
+def test_explain_handles_known_pods_and_manifests(served: Served) -> None:
     served.show(with_pods(served.view, exclusive("a", 7), exclusive("b", 8), exclusive("late", 3)))
     stub = served.client.stub
     known = stub.Explain(v1.ExplainRequest(pod="default/late")).explanations[0]
@@ -179,7 +179,7 @@ def test_explain_judges_known_pods_and_manifests(served: Served) -> None:
     assert served.client.stub.Status(v1.StatusRequest()).state.position.generation == 2, "nothing is changed"
 
 
-def test_pods_explained_together_count_beside_each_other(served: Served) -> None:
+def test_pods_explained_together_compete_for_resources(served: Served) -> None:
     room = {**CAPACITY.allocatable, **amounts("pods=2")}
     served.show(replace(with_pods(served.view, shared("here")), capacity=replace(CAPACITY, allocatable=room)))
     manifest = "\n---\n".join((pod_text("first"), pod_text("second")))
@@ -197,9 +197,7 @@ def test_pods_explained_together_count_beside_each_other(served: Served) -> None
         (v1.ExplainRequest(manifest=b"x" * 40_000_000), grpc.StatusCode.RESOURCE_EXHAUSTED),
     ],
 )
-def test_explain_says_what_is_wrong_with_a_request(
-    served: Served, request_: v1.ExplainRequest, code: grpc.StatusCode
-) -> None:
+def test_explain_reports_invalid_requests(served: Served, request_: v1.ExplainRequest, code: grpc.StatusCode) -> None:
     with pytest.raises(grpc.RpcError) as refusal:
         served.client.stub.Explain(request_)
     assert refusal.value.code() is code
@@ -223,7 +221,7 @@ def test_health_follows_readiness_and_reflection_names_the_services(served: Serv
         }
 
 
-def test_the_client_goes_on_where_it_was_when_the_agent_comes_back(loop: ServingLoop, tmp_path: Path) -> None:
+def test_client_resumes_watch_after_agent_restart(loop: ServingLoop, tmp_path: Path) -> None:
     snapshots = NodeSnapshots()
     view = with_pods(empty_view(), exclusive("a", 1))
     snapshots.publish(view)
@@ -244,14 +242,14 @@ def test_the_client_goes_on_where_it_was_when_the_agent_comes_back(loop: Serving
         service.stop()
 
 
-def test_the_client_gives_up_after_its_patience(tmp_path: Path) -> None:
+def test_client_gives_up_after_timeout(tmp_path: Path) -> None:
     with connect(tmp_path / "nobody.sock") as client, pytest.raises(grpc.RpcError) as refusal:
         next(watch(client, patience_seconds=0.0))
     assert refusal.value.code() is grpc.StatusCode.UNAVAILABLE
 
 
 @pytest.mark.parametrize("method", ["Status", "Explain"])
-def test_no_bytes_stop_the_service(served: Served, method: str) -> None:
+def test_malformed_requests_do_not_stop_the_service(served: Served, method: str) -> None:
     with grpc.insecure_channel(f"unix:{served.socket}") as channel:
         call = channel.unary_unary(f"/{SERVICE}/{method}", None, None)
 

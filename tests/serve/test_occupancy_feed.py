@@ -1,4 +1,4 @@
-"""GetOccupancy and WatchOccupancy: a reader that applies what it gets always has the report of the generation it was told."""
+"""GetOccupancy and WatchOccupancy: a client that applies every event always has the report of that generation."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ def now(served: Served) -> tuple[v1.Position, dict[str, Any]]:
     return answer.position, json.loads(answer.report_json)
 
 
-def test_get_occupancy_is_the_state_in_force(served: Served) -> None:
+def test_get_occupancy_returns_applied_state(served: Served) -> None:
     served.show(with_pods(served.view, exclusive("db", 4), shared("web")))
     position, report = now(served)
     assert (report["node"], report["generation"]) == ("node-1", position.generation)
@@ -49,7 +49,7 @@ def test_get_occupancy_is_the_state_in_force(served: Served) -> None:
     assert held["web"] == {}
 
 
-def test_a_reader_of_whole_and_changes_has_what_a_full_report_says(served: Served) -> None:
+def test_applied_deltas_equal_full_report(served: Served) -> None:
     reader = Reader()
     events = iter(served.client.stub.WatchOccupancy(v1.WatchOccupancyRequest(), timeout=PATIENCE_SECONDS))
     reader.take(next(events))
@@ -60,7 +60,7 @@ def test_a_reader_of_whole_and_changes_has_what_a_full_report_says(served: Serve
     assert reader.kinds == [v1.OccupancyEvent.WHOLE, v1.OccupancyEvent.CHANGE, v1.OccupancyEvent.CHANGE]
 
 
-def test_a_reader_resumes_with_the_difference_and_begins_anew_from_an_unknown_place(served: Served) -> None:
+def test_watch_resumes_with_delta_or_full_report_for_unknown_position(served: Served) -> None:
     served.show(with_pods(served.view, exclusive("a", 2)))
     reader = Reader()
     first = served.client.stub.WatchOccupancy(v1.WatchOccupancyRequest(), timeout=PATIENCE_SECONDS)
@@ -79,7 +79,7 @@ def test_a_reader_resumes_with_the_difference_and_begins_anew_from_an_unknown_pl
     assert reader.pods == now(served)[1]["pods"]
 
 
-def test_a_beat_comes_where_nothing_changes(served: Served) -> None:
+def test_idle_watch_sends_heartbeats(served: Served) -> None:
     request = v1.WatchOccupancyRequest(beat_seconds=1)
     events = iter(served.client.stub.WatchOccupancy(request, timeout=PATIENCE_SECONDS))
     assert [next(events).kind for _ in range(2)] == [v1.OccupancyEvent.WHOLE, v1.OccupancyEvent.BEAT]

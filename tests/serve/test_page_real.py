@@ -43,7 +43,7 @@ def address(agent: Agent) -> str:
     return f"http://127.0.0.1:{agent.config['http']['port']}/"
 
 
-def test_every_cpu_shows_its_owner_without_a_complaint_of_the_browser(agent: Agent, browser: Browser) -> None:
+def test_every_cpu_shows_its_owner_without_console_errors(agent: Agent, browser: Browser) -> None:
     agent.manifest("db", pod_text("db", "4"))
     agent.manifest("web", pod_text("web"))
     agent.until(lambda status: len(status["pods"]) == 2)
@@ -59,7 +59,7 @@ def test_every_cpu_shows_its_owner_without_a_complaint_of_the_browser(agent: Age
     assert browser.complaints() == []
 
 
-def test_pointing_at_a_container_lights_its_cpus(agent: Agent, browser: Browser) -> None:
+def test_hovering_container_highlights_its_cpus(agent: Agent, browser: Browser) -> None:
     agent.manifest("db", pod_text("db", "4"))
     agent.until_pod("db")
     browser.open(address(agent))
@@ -95,7 +95,7 @@ def test_the_page_follows_changes_and_outlives_a_restart_of_the_agent(agent: Age
     assert browser.run("return window.sameDocument") is True
 
 
-def test_the_reasoning_of_a_refusal_is_one_link_away(agent: Agent, browser: Browser) -> None:
+def test_rejected_pod_links_to_its_explanation(agent: Agent, browser: Browser) -> None:
     agent.manifest("a", pod_text("a", "20"))
     agent.until_pod("a")
     agent.manifest("b", pod_text("b", "20"))
@@ -108,7 +108,7 @@ def test_the_reasoning_of_a_refusal_is_one_link_away(agent: Agent, browser: Brow
     assert browser.complaints() == []
 
 
-def test_what_a_manifest_says_stays_text(agent: Agent, browser: Browser) -> None:
+def test_manifest_text_is_escaped(agent: Agent, browser: Browser) -> None:
     hostile = "<img src=x onerror=document.title=1><script>document.title=2</script>"
     agent.manifest("bad", f"apiVersion: v1\nkind: Pod\nmetadata: {{name: '{hostile}'}}\nspec: {{containers: []}}\n")
     agent.until(lambda status: bool(status["problems"] or status["refused"]))
@@ -119,7 +119,7 @@ def test_what_a_manifest_says_stays_text(agent: Agent, browser: Browser) -> None
     assert browser.complaints() == []
 
 
-def test_a_phone_sees_everything_without_scrolling_the_page_sideways(agent: Agent, tmp_path: Path) -> None:
+def test_page_fits_phone_without_horizontal_scrolling(agent: Agent, tmp_path: Path) -> None:
     if why := missing():
         pytest.skip(why)
     agent.manifest("db", pod_text("db", "4"))
@@ -130,7 +130,7 @@ def test_a_phone_sees_everything_without_scrolling_the_page_sideways(agent: Agen
         assert widths[0] <= widths[1]
 
 
-def test_a_filter_finds_one_pod_among_many_and_lights_its_cpus(agent: Agent, browser: Browser) -> None:
+def test_filter_finds_pod_and_highlights_its_cpus(agent: Agent, browser: Browser) -> None:
     agent.manifest("web", "---\n".join(pod_text(f"web-{number}") for number in range(100)))
     agent.manifest("db", "---\n".join(pod_text(f"db-{number}", "2") for number in range(5)))
     agent.until(lambda status: len(status["pods"]) == 105)

@@ -1,4 +1,4 @@
-"""The PodResources server over real sockets, called with stubs as a monitoring agent has them."""
+"""The PodResources server over real sockets, called through generated stubs like a monitoring agent."""
 
 from __future__ import annotations
 
@@ -84,7 +84,7 @@ def test_every_method_sends_the_prepared_bytes(start: Start, path: Path) -> None
     ]
 
 
-def test_the_generated_clients_read_the_answers(start: Start, path: Path) -> None:
+def test_generated_clients_decode_responses(start: Start, path: Path) -> None:
     start()
     with client(path) as stub, channel(path) as opened:
         (first, second) = stub.List(v1.ListPodResourcesRequest(), timeout=SECONDS).pod_resources
@@ -123,7 +123,7 @@ def test_a_change_is_seen_by_the_next_call(start: Start, path: Path) -> None:
         assert names(stub) == ["a", "b"]
 
 
-def test_an_answer_is_of_one_state_even_while_states_change(start: Start, path: Path) -> None:
+def test_response_is_consistent_during_concurrent_updates(start: Start, path: Path) -> None:
     states = [pods(*(f"{letter}{number}" for number in range(50))) for letter in "abc"]
     server = start(answers=states[0])
     done = threading.Event()
@@ -144,19 +144,19 @@ def test_an_answer_is_of_one_state_even_while_states_change(start: Start, path: 
         writer.join()
 
 
-def test_an_answer_of_16_mib_arrives_whole(start: Start, path: Path) -> None:
+def test_response_of_16_mib_arrives_complete(start: Start, path: Path) -> None:
     answers = Answers(list=ANSWERS.list * ((16 << 20) // len(ANSWERS.list)))
     start(answers=answers)
     with channel(path) as opened:
         assert raw_call(opened, "/v1.PodResourcesLister/List")(b"", timeout=SECONDS) == answers.list
 
 
-def test_the_default_limit_is_the_kubelets() -> None:
+def test_default_rate_limit_matches_kubelet() -> None:
     assert (KUBELET_LIMIT.per_second, KUBELET_LIMIT.burst) == (100, 10)
     assert Endpoint(SocketAccess(Path("kubelet.sock"))).limit is KUBELET_LIMIT
 
 
-def test_above_the_limit_calls_are_refused_with_the_kubelets_code_and_text(start: Start, path: Path) -> None:
+def test_rate_limited_calls_get_kubelets_code_and_message(start: Start, path: Path) -> None:
     start(Endpoint(SocketAccess(path), limit=RateLimit(per_second=0.0001, burst=3)))
     with client(path) as stub:
         codes = [code_of(stub) for _ in range(5)]
@@ -170,7 +170,7 @@ def test_above_the_limit_calls_are_refused_with_the_kubelets_code_and_text(start
     )
 
 
-def test_client_groups_have_a_socket_and_a_budget_each(start: Start, path: Path) -> None:
+def test_each_client_group_has_its_own_socket_and_rate_limit(start: Start, path: Path) -> None:
     tight = RateLimit(per_second=0.0001, burst=1)
     other = path.with_name("dcgm.sock")
     server = start(
@@ -185,7 +185,7 @@ def test_client_groups_have_a_socket_and_a_budget_each(start: Start, path: Path)
     assert calls == {("default", "OK"): 1, ("default", "RESOURCE_EXHAUSTED"): 1, ("dcgm", "OK"): 1}
 
 
-def test_calls_are_counted_by_method_version_and_answer(start: Start, path: Path) -> None:
+def test_calls_are_counted_by_method_version_and_status(start: Start, path: Path) -> None:
     server = start()
     with client(path) as stub, channel(path) as opened:
         for _ in range(3):
@@ -210,7 +210,7 @@ def test_a_stopped_server_leaves_no_file_and_can_be_followed_by_another(start: S
         assert names(stub) == ["after"]
 
 
-def test_a_socket_in_use_is_refused_and_nothing_else_is_left_open(start: Start, loop: ServingLoop, path: Path) -> None:
+def test_socket_in_use_fails_start_and_leaves_nothing_open(start: Start, loop: ServingLoop, path: Path) -> None:
     start()
     free = path.with_name("free.sock")
     second = PodResourcesServer(loop, [Endpoint(SocketAccess(free)), Endpoint(SocketAccess(path))])
@@ -235,7 +235,7 @@ with ServingLoop() as loop:
 """
 
 
-def test_the_socket_of_a_killed_agent_is_taken_over(start: Start, path: Path) -> None:
+def test_stale_socket_of_killed_agent_is_replaced(start: Start, path: Path) -> None:
     command = [sys.executable, "-c", AGENT, os.fspath(path)]
     with subprocess.Popen(command, stdout=subprocess.PIPE) as agent:
         assert agent.stdout
@@ -247,7 +247,7 @@ def test_the_socket_of_a_killed_agent_is_taken_over(start: Start, path: Path) ->
         assert names(stub) == ["db-0", "web"]
 
 
-def test_a_path_with_signs_of_its_own_in_urls_is_a_path(start: Start, path: Path) -> None:
+def test_socket_path_may_contain_url_special_characters(start: Start, path: Path) -> None:
     odd = path.with_name("a %20 b?c#d.sock")
     start(Endpoint(SocketAccess(odd)))
     assert [one.name for one in path.parent.iterdir()] == [odd.name]
@@ -255,7 +255,7 @@ def test_a_path_with_signs_of_its_own_in_urls_is_a_path(start: Start, path: Path
         assert names(stub) == ["db-0", "web"]
 
 
-def test_eight_clients_at_once_all_get_whole_answers(start: Start, path: Path) -> None:
+def test_eight_concurrent_clients_get_complete_responses(start: Start, path: Path) -> None:
     start()
     seen: Counter[bytes] = Counter()
 
@@ -272,7 +272,7 @@ def test_eight_clients_at_once_all_get_whole_answers(start: Start, path: Path) -
     assert seen == {ANSWERS.list: 200}
 
 
-def test_an_idle_server_wakes_no_thread_of_ours(start: Start, path: Path) -> None:
+def test_idle_server_wakes_no_thread(start: Start, path: Path) -> None:
     start()
     with client(path) as stub:
         names(stub)

@@ -1,4 +1,4 @@
-"""`pinfold podresources check` against real servers: what it shows, and what it says when it cannot."""
+"""The output and the error messages of `pinfold podresources check` against real servers."""
 
 from __future__ import annotations
 
@@ -61,10 +61,10 @@ team-a/trainer  main       2-3   1Gi on NUMA 0-1   -
 team-a/trainer  logs       -     -                 -
 default/whole   (pod)      4-7   1000 B on NUMA 0  -
 default/whole   a          -     -                 -
-team-a/trainer logs: runs on the node's shared pool: CPUs of its own go to Guaranteed pods that ask for whole CPUs, and \
-come while the CPU policy is static
-team-a/trainer logs: memory of certain NUMA nodes takes a Guaranteed pod
-default/whole a: runs on the pod's shared pool: the pod's CPUs without its containers' own ones
+team-a/trainer logs: runs in the node's shared pool: exclusive CPUs require a Guaranteed pod with integer CPU \
+requests, admitted under the static CPU policy
+team-a/trainer logs: memory is pinned to NUMA nodes only for Guaranteed pods
+default/whole a: runs in the pod shared pool: the pod's CPUs minus its containers' exclusive CPUs
 default/whole a: uses the pod's memory, on the pod's NUMA nodes
 """
 
@@ -83,7 +83,7 @@ def server(loop: ServingLoop, path: Path) -> Iterator[PodResourcesServer]:
 
 
 def check(path: Path, *arguments: str) -> str:
-    """The output. Raises what the command raises."""
+    """Run the command and return its output; its exceptions propagate."""
     result = CliRunner().invoke(command, ["check", "--socket", os.fspath(path), *arguments])
     if result.exception and not isinstance(result.exception, SystemExit):
         raise result.exception
@@ -91,7 +91,7 @@ def check(path: Path, *arguments: str) -> str:
     return result.output
 
 
-def test_every_pod_is_shown_with_why_something_is_empty(server: PodResourcesServer, path: Path) -> None:
+def test_shows_every_pod_and_explains_empty_fields(server: PodResourcesServer, path: Path) -> None:
     assert check(path) == TEXT.format(path=path)
 
 
@@ -123,18 +123,18 @@ def test_json_has_lists_in_kernel_syntax_and_bytes(server: PodResourcesServer, p
         "why_no_memory": "",
         "devices": [],
     }
-    assert logs["why_no_cpus"].startswith("runs on the node's shared pool")
+    assert logs["why_no_cpus"].startswith("runs in the node's shared pool")
 
 
-def test_without_policies_the_policies_are_the_reason(server: PodResourcesServer, path: Path) -> None:
+def test_disabled_policies_explain_empty_fields(server: PodResourcesServer, path: Path) -> None:
     server.publish(AnswersEncoder().encode(PodResourcesView((PodView("web", "default", (ContainerView("c"),)),))))
     shown = check(path)
     assert "CPUs         none (CPU policy none)" in shown
-    assert "CPU policy none: no container gets CPUs of its own" in shown
-    assert "memory policy None: no container gets memory of certain NUMA nodes" in shown
+    assert "CPU policy none: no container gets exclusive CPUs" in shown
+    assert "memory policy None: no container's memory is pinned to NUMA nodes" in shown
 
 
-def test_a_node_without_pods_says_so(server: PodResourcesServer, path: Path) -> None:
+def test_reports_node_without_pods(server: PodResourcesServer, path: Path) -> None:
     server.publish(Answers())
     assert "no active pods" in check(path)
 
@@ -149,26 +149,26 @@ def test_devices_of_a_kubelet_are_shown(server: PodResourcesServer, path: Path) 
     assert "  nvidia.com/gpu GPU-0 GPU-1\n" in check(path)
 
 
-def test_nothing_that_another_program_sent_reaches_the_terminal_raw(server: PodResourcesServer, path: Path) -> None:
+def test_server_text_is_escaped_for_terminal(server: PodResourcesServer, path: Path) -> None:
     server.publish(AnswersEncoder().encode(PodResourcesView((PodView("a\x1b[2J\nb c", "default"),))))
     assert "default/a\\u001b[2J\\nb c  " in check(path)
 
 
 @pytest.mark.parametrize("cpu", [-1, 1 << 60])
-def test_impossible_cpu_ids_are_refused(server: PodResourcesServer, path: Path, cpu: int) -> None:
+def test_rejects_out_of_range_cpu_ids(server: PodResourcesServer, path: Path, cpu: int) -> None:
     server.publish(Answers(allocatable=v1.AllocatableResourcesResponse(cpu_ids=[cpu]).SerializeToString()))
-    with pytest.raises(PodResourcesCallError, match="impossible CPU ids"):
+    with pytest.raises(PodResourcesCallError, match="out-of-range CPU IDs"):
         check(path)
 
 
-def test_an_unknown_pod_is_the_answer_no(server: PodResourcesServer, path: Path) -> None:
+def test_unknown_pod_is_a_negative_result(server: PodResourcesServer, path: Path) -> None:
     with pytest.raises(PodNotFoundError, match="pod nope in namespace default not found") as refusal:
         check(path, "nope")
     assert refusal.value.exit_status == 1
     assert "active" in refusal.value.hint
 
 
-def test_a_pod_of_that_name_elsewhere_is_named(server: PodResourcesServer, path: Path) -> None:
+def test_suggests_pod_with_same_name_in_other_namespace(server: PodResourcesServer, path: Path) -> None:
     with pytest.raises(PodNotFoundError) as refusal:
         check(path, "trainer")
     assert "team-a/trainer" in refusal.value.hint
@@ -196,18 +196,18 @@ def refused(path: Path) -> AgentError:
     return refusal.value
 
 
-def test_a_missing_socket_is_named(path: Path) -> None:
+def test_reports_missing_socket(path: Path) -> None:
     assert "no such socket" in str(refused(path))
 
 
-def test_a_socket_that_a_dead_process_left_is_named(path: Path) -> None:
+def test_reports_stale_socket(path: Path) -> None:
     listener(path).close()
-    assert "no process listens" in str(refused(path))
+    assert "no process is listening" in str(refused(path))
 
 
 @contextmanager
 def as_nobody() -> Iterator[None]:
-    """Without root's right to connect everywhere."""
+    """Drop root's permission to connect to any socket."""
     mine = os.geteuid()
     if mine == 0:
         os.seteuid(65534)
@@ -217,7 +217,7 @@ def as_nobody() -> Iterator[None]:
         os.seteuid(mine)
 
 
-def test_a_socket_without_permission_is_named_with_its_owner() -> None:
+def test_permission_error_reports_socket_owner() -> None:
     with tempfile.TemporaryDirectory() as folder, listener(Path(folder) / "s" / "kubelet.sock") as made:
         made.listen()
         Path(folder).chmod(0o755)
@@ -230,7 +230,7 @@ def test_a_socket_without_permission_is_named_with_its_owner() -> None:
     assert "join the group that owns the socket" in refusal.hint
 
 
-def test_a_server_that_hangs_is_not_waited_for(path: Path) -> None:
+def test_hung_server_times_out(path: Path) -> None:
     with listener(path) as made:
         made.listen()
         with pytest.raises(PodResourcesCallError) as refusal:

@@ -1,4 +1,4 @@
-"""Devices of another PodResources server, merged into the answers of a running agent."""
+"""Devices from an upstream PodResources server are merged into the responses of a running agent."""
 
 from __future__ import annotations
 
@@ -59,7 +59,7 @@ def upstream(path: Path, period: float = 0.1) -> dict[str, object]:
     return {"socket": str(path), "periodSeconds": period, "timeoutSeconds": 0.3}
 
 
-def test_devices_are_merged_per_container_and_nothing_else(tmp_path: Path) -> None:
+def test_only_devices_are_merged_per_container(tmp_path: Path) -> None:
     path = tmp_path / "kubelet.sock"
     with serving(Kubelet(pod("a"), pod("elsewhere"), devices=[GPU]), path), running(tmp_path) as agent:
         agent.stop()
@@ -87,7 +87,7 @@ def test_devices_are_merged_per_container_and_nothing_else(tmp_path: Path) -> No
             ]
 
 
-def test_a_server_that_hangs_leaves_its_last_answer(tmp_path: Path) -> None:
+def test_hung_upstream_keeps_last_response(tmp_path: Path) -> None:
     path, port = tmp_path / "kubelet.sock", free_port()
     kubelet = Kubelet(pod("a"))
     section = {"socket": str(tmp_path / "pr" / "kubelet.sock"), "qps": 0, "upstream": upstream(path)}
@@ -104,7 +104,7 @@ def test_a_server_that_hangs_leaves_its_last_answer(tmp_path: Path) -> None:
             wait_for_value(lambda: sample(port, "pinfold_source_readable"), 1.0)
 
 
-def test_a_server_that_comes_late_and_goes_early_leaves_its_last_answer_and_an_age(tmp_path: Path) -> None:
+def test_upstream_outage_keeps_last_response_and_reports_its_age(tmp_path: Path) -> None:
     path, port = tmp_path / "kubelet.sock", free_port()
     section = {"socket": str(tmp_path / "pr" / "kubelet.sock"), "qps": 0, "upstream": upstream(path)}
     with running(tmp_path, podResources=section, http={"port": port}) as agent, asking(agent) as stub:
@@ -127,7 +127,7 @@ def test_a_new_pod_does_not_inherit_the_devices_of_its_name(tmp_path: Path) -> N
     assert not told.of("second", "default", "a")
 
 
-def test_a_new_pod_has_the_server_asked_at_once(tmp_path: Path) -> None:
+def test_new_pod_triggers_immediate_poll(tmp_path: Path) -> None:
     path = tmp_path / "kubelet.sock"
     kubelet = Kubelet(pod("a"))
     section = {"socket": str(tmp_path / "pr" / "kubelet.sock"), "qps": 0, "upstream": upstream(path, 3600)}
@@ -138,7 +138,7 @@ def test_a_new_pod_has_the_server_asked_at_once(tmp_path: Path) -> None:
             wait_for_value(lambda: list(container(stub, "a").devices), [GPU])
 
 
-def test_what_a_kubelet_prepares_after_it_has_admitted_a_pod_becomes_known_soon(tmp_path: Path) -> None:
+def test_resources_prepared_after_admission_are_picked_up_soon(tmp_path: Path) -> None:
     path = tmp_path / "kubelet.sock"
     unprepared, prepared = pod("a"), pod("a")
     unprepared.containers[0].ClearField("dynamic_resources")
@@ -155,7 +155,7 @@ def test_what_a_kubelet_prepares_after_it_has_admitted_a_pod_becomes_known_soon(
 
 
 @pytest.mark.long
-def test_devices_that_a_kubelet_learns_one_by_one_after_its_restart_all_become_known(tmp_path: Path) -> None:
+def test_devices_discovered_gradually_after_kubelet_restart_are_all_picked_up(tmp_path: Path) -> None:
     path, port = tmp_path / "kubelet.sock", free_port()
     section = {"socket": str(tmp_path / "pr" / "kubelet.sock"), "qps": 0, "upstream": upstream(path, 3600)}
     kubelet = Kubelet(devices=[GPU])
@@ -174,7 +174,7 @@ def test_devices_that_a_kubelet_learns_one_by_one_after_its_restart_all_become_k
             wait_for_value(lambda: allocatable(stub), [GPU])
 
 
-def test_the_longer_nothing_changes_the_less_is_asked(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_polling_backs_off_while_nothing_changes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(podresources_upstream, "FIRST_QUIET_SECONDS", 0.05)
     path = tmp_path / "kubelet.sock"
     kubelet = Kubelet(pod("a"))
@@ -189,7 +189,7 @@ def test_the_longer_nothing_changes_the_less_is_asked(tmp_path: Path, monkeypatc
         asker.stop()
 
 
-def test_devices_that_come_after_a_pod_has_waited_for_them_in_vain_become_known_soon(
+def test_devices_reported_after_wait_timeout_are_picked_up_soon(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(podresources_upstream, "FIRST_QUIET_SECONDS", 0.05)
@@ -209,7 +209,7 @@ def test_devices_that_come_after_a_pod_has_waited_for_them_in_vain_become_known_
 
 
 class Garbled(grpc.GenericRpcHandler):  # type: ignore[type-arg] # it is not generic when it runs
-    """Answers every call with bytes that are no message, until it is `well`."""
+    """A server that responds to every call with undecodable bytes until `well` is set."""
 
     well = False
 
@@ -217,7 +217,7 @@ class Garbled(grpc.GenericRpcHandler):  # type: ignore[type-arg] # it is not gen
         return grpc.unary_unary_rpc_method_handler(lambda request, context: b"" if self.well else b"\n\x03\n\x01\xff")
 
 
-def test_an_answer_that_cannot_be_read_is_a_fault_and_the_server_is_asked_again(tmp_path: Path) -> None:
+def test_undecodable_response_is_an_error_and_is_retried(tmp_path: Path) -> None:
     server, garbled = grpc.server(ThreadPoolExecutor(2)), Garbled()
     server.add_generic_rpc_handlers((garbled,))
     server.add_insecure_port(f"unix:{tmp_path / 'kubelet.sock'}")
@@ -236,7 +236,7 @@ def test_an_answer_that_cannot_be_read_is_a_fault_and_the_server_is_asked_again(
             server.stop(None).wait()
 
 
-def test_every_group_of_clients_has_its_socket_and_its_budget(tmp_path: Path) -> None:
+def test_each_client_group_has_its_own_socket_and_rate_limit(tmp_path: Path) -> None:
     port = free_port()
     group = {"socket": str(tmp_path / "pr-gpu" / "kubelet.sock"), "qps": 0.001, "burst": 2}
     section = {"socket": str(tmp_path / "pr" / "kubelet.sock"), "qps": 0, "clients": {"gpu": group}}
@@ -273,7 +273,7 @@ def sample(port: int, name: str) -> float:
     return found[0].value if found else -1.0
 
 
-def test_numa_nodes_that_a_plugin_invents_are_left_out_and_counted():
+def test_nonexistent_numa_nodes_are_removed_and_counted():
     stated = [v1.NUMANode(ID=node) for node in (1, -1, 7, 1, 0)]
     devices = [
         v1.ContainerDevices(resource_name="gpu", device_ids=["a"], topology=v1.TopologyInfo(nodes=stated)),

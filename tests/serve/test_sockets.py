@@ -21,7 +21,7 @@ LISTEN = (
 
 
 def serve(file: SocketFile) -> socket.socket:
-    """A server as the agent's are: claim, listen, expose."""
+    """Start a server the way the agent does: claim, listen, expose."""
     listener = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
     listener.bind(os.fspath(file.claim()))
     listener.listen()
@@ -55,14 +55,14 @@ def mode_of(path: Path) -> int:
     return stat.S_IMODE(path.stat().st_mode)
 
 
-def test_the_directory_is_made_for_owner_and_group_and_the_socket_has_its_mode(path: Path) -> None:
+def test_creates_directory_and_socket_with_configured_modes(path: Path) -> None:
     file = SocketFile(SocketAccess(path, mode=0o620))
     with serve(file):
         assert (mode_of(path.parent), mode_of(path)) == (0o750, 0o620)
         assert connects(path)
 
 
-def test_a_directory_that_is_there_keeps_its_mode(path: Path) -> None:
+def test_existing_directory_keeps_its_mode(path: Path) -> None:
     path.parent.mkdir()
     path.parent.chmod(0o700)
     with serve(SocketFile(SocketAccess(path))):
@@ -71,12 +71,12 @@ def test_a_directory_that_is_there_keeps_its_mode(path: Path) -> None:
 
 @pytest.mark.real
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root may give a file to any group")
-def test_the_group_owns_the_socket_and_the_directory_that_was_made_for_it(path: Path) -> None:
+def test_group_owns_socket_and_created_directory(path: Path) -> None:
     with serve(SocketFile(SocketAccess(path, group=12345))):
         assert (path.stat().st_gid, path.parent.stat().st_gid) == (12345, 12345)
 
 
-def test_a_group_may_be_named(path: Path) -> None:
+def test_group_can_be_given_by_name(path: Path) -> None:
     import grp
 
     name = grp.getgrgid(os.getegid()).gr_name
@@ -84,14 +84,14 @@ def test_a_group_may_be_named(path: Path) -> None:
         assert path.stat().st_gid == os.getegid()
 
 
-def test_an_unknown_group_is_refused_by_name(path: Path) -> None:
+def test_rejects_unknown_group(path: Path) -> None:
     with pytest.raises(SocketPathError, match="no such group: 'no-such-group'") as refusal:
         SocketFile(SocketAccess(path, group="no-such-group")).claim()
     assert "groupadd" in refusal.value.hint
     assert not path.parent.exists()
 
 
-def test_the_socket_of_a_dead_process_is_taken_over(path: Path, other_process: subprocess.Popen[str]) -> None:
+def test_replaces_stale_socket_of_dead_process(path: Path, other_process: subprocess.Popen[str]) -> None:
     other_process.send_signal(signal.SIGKILL)
     other_process.wait()
     assert path.is_socket()
@@ -99,13 +99,13 @@ def test_the_socket_of_a_dead_process_is_taken_over(path: Path, other_process: s
         assert connects(path)
 
 
-def test_the_socket_of_a_live_process_is_refused_by_its_name(path: Path, other_process: subprocess.Popen[str]) -> None:
+def test_socket_in_use_error_names_the_process(path: Path, other_process: subprocess.Popen[str]) -> None:
     with pytest.raises(SocketInUseError, match=rf"kubelet\.sock: in use by process {other_process.pid} \(python"):
         SocketFile(SocketAccess(path)).claim()
     assert connects(path)
 
 
-def test_a_process_that_lives_but_takes_no_connection_is_refused_too(path: Path) -> None:
+def test_rejects_socket_of_unresponsive_process(path: Path) -> None:
     path.parent.mkdir()
     with (
         socket.socket(socket.AF_UNIX) as listener,
@@ -122,7 +122,7 @@ def test_a_process_that_lives_but_takes_no_connection_is_refused_too(path: Path)
 
 
 @pytest.mark.parametrize("kind", ["file", "symlink"])
-def test_what_is_no_socket_is_left_alone(path: Path, kind: str) -> None:
+def test_non_socket_file_is_left_unchanged(path: Path, kind: str) -> None:
     path.parent.mkdir()
     if kind == "file":
         path.write_text("precious")
@@ -133,14 +133,14 @@ def test_what_is_no_socket_is_left_alone(path: Path, kind: str) -> None:
     assert path.is_symlink() or path.read_text() == "precious"
 
 
-def test_a_path_longer_than_the_kernel_allows_is_refused(tmp_path: Path) -> None:
+def test_rejects_path_longer_than_kernel_limit(tmp_path: Path) -> None:
     path = tmp_path / ("d" * 100) / "kubelet.sock"
     with pytest.raises(SocketPathError, match="longer than 102 bytes"):
         SocketFile(SocketAccess(path)).claim()
     assert not path.parent.exists()
 
 
-def test_a_directory_that_cannot_be_made_is_named_with_the_reason(tmp_path: Path) -> None:
+def test_reports_why_directory_cannot_be_created(tmp_path: Path) -> None:
     (tmp_path / "occupied").write_text("")
     path = tmp_path / "occupied" / "kubelet.sock"
     with pytest.raises(SocketPathError, match=r"occupied/kubelet\.sock: .*occupied is not a directory"):
@@ -154,7 +154,7 @@ def test_release_removes_our_socket(path: Path) -> None:
     assert list(path.parent.iterdir()) == []
 
 
-def test_release_leaves_the_socket_that_a_successor_has_put_there(path: Path) -> None:
+def test_release_keeps_socket_of_successor(path: Path) -> None:
     ours, successors = SocketFile(SocketAccess(path)), SocketFile(SocketAccess(path))
     serve(ours).close()
     with serve(successors):
@@ -162,7 +162,7 @@ def test_release_leaves_the_socket_that_a_successor_has_put_there(path: Path) ->
         assert connects(path)
 
 
-def test_what_a_crash_left_before_its_socket_was_exposed_is_no_hindrance(path: Path) -> None:
+def test_leftover_temporary_socket_does_not_block_start(path: Path) -> None:
     first = SocketFile(SocketAccess(path))
     listener = socket.socket(socket.AF_UNIX)
     listener.bind(os.fspath(first.claim()))

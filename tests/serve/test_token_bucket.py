@@ -1,4 +1,4 @@
-"""The rate limit, on a clock of the test's own."""
+"""The token bucket rate limiter, with a fake clock."""
 
 from __future__ import annotations
 
@@ -16,12 +16,12 @@ class Clock:
         return self.now
 
 
-def test_a_full_bucket_allows_a_burst_and_then_refuses() -> None:
+def test_full_bucket_allows_burst_then_rejects() -> None:
     bucket = TokenBucket(RateLimit(100.0, 10), Clock())
     assert [bucket.take() for _ in range(12)] == [True] * 10 + [False] * 2
 
 
-def test_a_token_comes_back_after_its_share_of_a_second() -> None:
+def test_tokens_refill_at_configured_rate() -> None:
     clock = Clock()
     bucket = TokenBucket(RateLimit(100.0, 1), clock)
     assert bucket.take()
@@ -31,7 +31,7 @@ def test_a_token_comes_back_after_its_share_of_a_second() -> None:
     assert bucket.take()
 
 
-def test_a_long_rest_saves_no_more_than_a_burst() -> None:
+def test_idle_bucket_is_capped_at_burst() -> None:
     clock = Clock()
     bucket = TokenBucket(RateLimit(100.0, 3), clock)
     clock.now += 3600
@@ -39,7 +39,7 @@ def test_a_long_rest_saves_no_more_than_a_burst() -> None:
 
 
 @given(st.lists(st.floats(0, 0.5), max_size=60), st.integers(1, 20), st.floats(0.5, 200))
-def test_never_more_than_the_burst_and_the_rate_together(pauses: list[float], burst: int, rate: float) -> None:
+def test_calls_never_exceed_burst_plus_rate(pauses: list[float], burst: int, rate: float) -> None:
     clock = Clock()
     bucket = TokenBucket(RateLimit(rate, burst), clock)
     allowed = 0

@@ -1,4 +1,4 @@
-"""Views of a node for tests of what is served: a small machine, and pods that were really decided on."""
+"""Node views for server tests: a small machine, and pods admitted by the real policy."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ CAPACITY = NodeCapacity(amounts("cpu=1000 memory=1Ti pods=1000"), amounts("cpu=1
 
 
 def exclusive(name: str, cpus: int) -> Pod:
-    """A pod whose one container has so many CPUs for itself."""
+    """Return a pod with one container that requests the given number of exclusive CPUs."""
     size = f"cpu={cpus} memory=1Gi"
     return named(name, app(size, size, name="main"))
 
@@ -40,7 +40,7 @@ def empty_view(managers: Managers | None = None) -> NodeView:
 
 
 def with_pods(view: NodeView, *pods: Pod) -> NodeView:
-    """The view once exactly these pods are wanted."""
+    """Return the view after reconciling exactly these pods."""
     seen = Observation([DesiredPod(pod) for pod in pods], now_seconds=1.0)
     plan = decide(view.managers, view.capacity, view.state, seen, view.refused)
     return replace(view, state=plan.state, refused=plan.refused)

@@ -1,4 +1,4 @@
-"""The kubelet's Pods service as a real gRPC server on a socket in the test, well-behaved or as a test tells it."""
+"""A fake of the kubelet's Pods API as a real gRPC server on a socket, either well-behaved or scripted."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ SYNCED = Event(type=v1alpha1.INITIAL_SYNC_COMPLETE)
 
 
 def pod_bytes(obj: Mapping[str, Any]) -> bytes:
-    """The message of a pod that is given as a JSON object."""
+    """Encode a JSON pod as a protobuf message."""
     pod = core.Pod()
     _fill(pod, obj)
     return pod.SerializeToString()
@@ -42,7 +42,7 @@ def modified(obj: Mapping[str, Any]) -> Event:
 
 
 def deleted(obj: Mapping[str, Any]) -> Event:
-    """As the kubelet tells it: of the pod only its names."""
+    """Return a DELETED event as the kubelet sends it, with only the pod's identifiers."""
     names = {key: obj["metadata"].get(key) for key in ("name", "namespace", "uid")}
     return Event(type=v1alpha1.DELETED, pod=pod_bytes({"metadata": names}))
 
@@ -79,7 +79,12 @@ def _fill_one(message: Any, value: Any) -> None:
 
 
 class Kubelet(PodsServicer):
-    """Serves `pods`. watches: what the first streams do instead of that; asked: UIDs of GetPod; watched: streams so far."""
+    """A fake kubelet that serves `pods`.
+
+    watches: scripted behaviors for the first streams.
+    asked: the UIDs requested with GetPod.
+    watched: the number of streams so far.
+    """
 
     def __init__(self, *watches: Watch, pods: Mapping[str, Mapping[str, Any]] | None = None) -> None:
         self.pods = dict(pods or {})
@@ -103,7 +108,7 @@ class Kubelet(PodsServicer):
                 stream.put(each)
 
     def cut(self) -> None:
-        """End every stream, as a kubelet does that restarts."""
+        """Close every stream, as a restarting kubelet does."""
         for stream in self._streams:
             stream.put(None)
 
@@ -121,7 +126,7 @@ class Kubelet(PodsServicer):
         return v1alpha1.ListPodsResponse(pods=[pod_bytes(each) for each in self.pods.values()])
 
     def well(self, context: grpc.ServicerContext) -> Iterator[Event]:
-        """Everything, then every change, until one of the two ends it."""
+        """Send all pods and then every change, until either side closes the stream."""
         mine: Events = queue.SimpleQueue()
         self._streams.append(mine)
         yield from map(added, list(self.pods.values()))
@@ -130,7 +135,7 @@ class Kubelet(PodsServicer):
 
 
 def follow(events: Events, context: grpc.ServicerContext) -> Iterator[Event]:
-    """Events as they come, up to None."""
+    """Yield events as they arrive, until None."""
     while context.is_active():
         try:
             event = events.get(timeout=0.02)
@@ -142,7 +147,7 @@ def follow(events: Events, context: grpc.ServicerContext) -> Iterator[Event]:
 
 
 def tells(*events: Event, then: grpc.StatusCode | None = None, text: str = "") -> Watch:
-    """A stream of these events that then ends with an error, or stays open."""
+    """Return a scripted stream that sends these events, then fails with an error or stays open."""
 
     def watch(context: grpc.ServicerContext) -> Iterator[Event]:
         yield from events
@@ -155,7 +160,7 @@ def tells(*events: Event, then: grpc.StatusCode | None = None, text: str = "") -
 
 @contextmanager
 def serving(path: Path, kubelet: PodsServicer | None) -> Iterator[None]:
-    """A server on this socket; None: one without the service. Its streams are cut at the end, as when a kubelet ends."""
+    """Run a server on this socket, without the service if the kubelet is None. Its streams are closed on exit."""
     server = grpc.server(ThreadPoolExecutor(8), options=[("grpc.max_send_message_length", -1)])
     if kubelet is not None:
         add_PodsServicer_to_server(kubelet, server)

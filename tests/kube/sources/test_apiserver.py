@@ -1,4 +1,4 @@
-"""The `apiserver` source against servers that behave as API servers do on bad days."""
+"""The `apiserver` source against failing and misbehaving API servers."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ Watch = Callable[[Answer, str], None]  # the stream, the resourceVersion that wa
 def followed(
     lists: list[object], watches: list[Watch], tls: tuple[Path, Path] | None = None, node: str = "n1", **access: Any
 ) -> Iterator[tuple[Feed, HTTPPart]]:
-    """A source and its server, which gives these answers in order and holds the watch after the last one open."""
+    """Run a source and a server that sends these responses in order, then keeps the last watch open."""
     release = threading.Event()
 
     def answer(asked: Asked, to: Answer) -> None:
@@ -75,7 +75,7 @@ def lists_of(part: HTTPPart) -> int:
     return sum(not asked.watch for asked in part.asked)
 
 
-def test_it_lists_once_then_watches_and_asks_for_this_node_alone() -> None:
+def test_lists_once_then_watches_only_this_node() -> None:
     change = sends(event("ADDED", pod("b", 12)), event("DELETED", pod("a", 13)), end=False)
     with followed([pod_list(pod("a", 9), version=10)], [change]) as (source, part):
         wait_until(lambda: names(source) == ["b"])
@@ -87,7 +87,7 @@ def test_it_lists_once_then_watches_and_asks_for_this_node_alone() -> None:
         assert source.view().wanted[0].source == "apiserver"
 
 
-def test_before_the_first_list_it_is_silent() -> None:
+def test_source_is_unsynced_before_first_list() -> None:
     with followed([refuses(500)], []) as (source, part):
         part.until(lambda: len(part.asked) > 1)
         view = source.view()
@@ -96,7 +96,7 @@ def test_before_the_first_list_it_is_silent() -> None:
         assert "HTTP 500: no: 500" in view.fault
 
 
-def test_a_watch_that_ends_goes_on_from_the_last_version_without_a_new_list() -> None:
+def test_closed_watch_resumes_from_last_version_without_relist() -> None:
     watches = [sends(event("ADDED", pod("b", 12))), sends(bookmark(40)), sends(event("ADDED", pod("c", 41)))]
     with followed([pod_list(pod("a", 9), version=10)], watches) as (source, part):
         part.until(lambda: len(part.asked) == 5)
@@ -105,7 +105,7 @@ def test_a_watch_that_ends_goes_on_from_the_last_version_without_a_new_list() ->
         assert lists_of(part) == 1
 
 
-def test_a_stream_cut_inside_an_event_loses_nothing_and_doubles_nothing() -> None:
+def test_truncated_event_is_neither_lost_nor_duplicated() -> None:
     def cut(to: Answer, version: str) -> None:
         to.open()
         to.send(event("ADDED", pod("b", 12)))
@@ -138,7 +138,7 @@ def test_repeated_and_late_events_change_nothing() -> None:
     ],
     ids=["410", "504", "410 in the stream", "500 in the stream", "no object", "no version", "unknown type"],
 )
-def test_where_a_watch_cannot_go_on_it_lists_again(gone: Watch) -> None:
+def test_relists_when_watch_cannot_resume(gone: Watch) -> None:
     lists: list[object] = [pod_list(pod("a", 9), version=10), pod_list(pod("b", 30), version=50)]
     with followed(lists, [gone]) as (source, part):
         wait_until(lambda: names(source) == ["b"])
@@ -146,7 +146,7 @@ def test_where_a_watch_cannot_go_on_it_lists_again(gone: Watch) -> None:
         wait_until(lambda: not source.view().fault)
 
 
-def test_a_server_that_is_busy_or_broken_is_asked_again_and_the_pods_stay() -> None:
+def test_retries_busy_or_failing_server_and_keeps_pods() -> None:
     bad = [refuses(500), refuses(429, Retry_After="1"), lambda to, version: to.raw(b"<html>", 200)]
     with followed([pod_list(pod("a", 9), version=10)], list(bad)) as (source, part):
         part.until(lambda: not source.view().fault and len(part.asked) == 5)
@@ -154,16 +154,16 @@ def test_a_server_that_is_busy_or_broken_is_asked_again_and_the_pods_stay() -> N
         assert lists_of(part) == 1
 
 
-def test_losing_the_server_is_shown_and_silent_and_releases_nothing() -> None:
+def test_server_outage_is_reported_and_releases_nothing() -> None:
     with followed([pod_list(pod("a", 9), version=10)], [refuses(503)]) as (source, _):
         wait_until(lambda: bool(source.view().fault))
         view = source.view()
         assert view.silent
         assert [each.pod.name for each in view.wanted] == ["a"]
-        assert "the pods known from there are kept" in view.fault
+        assert "known pods keep their allocations" in view.fault
 
 
-def test_a_token_is_read_anew_for_every_request_and_refusal_is_explained(tmp_path: Path) -> None:
+def test_token_is_reread_for_every_request_and_rejection_has_hint(tmp_path: Path) -> None:
     token = tmp_path / "token"
     token.write_text("old\n")
     tls = certificate(tmp_path)
@@ -177,7 +177,7 @@ def test_a_token_is_read_anew_for_every_request_and_refusal_is_explained(tmp_pat
         assert [asked.token for asked in part.asked][:2] == ["old", "new"]
 
 
-def test_a_certificate_of_another_server_is_refused_and_no_token_is_sent(tmp_path: Path) -> None:
+def test_rejects_untrusted_certificate_without_sending_token(tmp_path: Path) -> None:
     (tmp_path / "other").mkdir()
     ours, theirs = certificate(tmp_path), certificate(tmp_path / "other")
     token = tmp_path / "token"
@@ -190,7 +190,7 @@ def test_a_certificate_of_another_server_is_refused_and_no_token_is_sent(tmp_pat
         assert "secret" not in source.view().fault
 
 
-def test_a_certificate_for_another_name_is_refused(tmp_path: Path) -> None:
+def test_rejects_certificate_for_another_name(tmp_path: Path) -> None:
     tls = certificate(tmp_path, address="127.0.0.9")
     with followed([pod_list()], [], tls, ca_file=tls[0]) as (source, _):
         wait_until(lambda: bool(source.view().fault))
@@ -200,26 +200,26 @@ def test_a_certificate_for_another_name_is_refused(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("values", "expected"),
     [
-        ({"url": "http://10.0.0.1:8080"}, "clear text"),
-        ({"url": "http://127.0.0.1", "token_file": Path("t")}, "not sent in clear text"),
-        ({"url": "https://10.0.0.1", "verify": False}, "unchecked certificate"),
-        ({"url": "ftp://10.0.0.1"}, "not an address"),
-        ({"url": "https://"}, "not an address"),
+        ({"url": "http://10.0.0.1:8080"}, "plain HTTP is allowed only"),
+        ({"url": "http://127.0.0.1", "token_file": Path("t")}, "cannot be sent over plain HTTP"),
+        ({"url": "https://10.0.0.1", "verify": False}, "TLS verification can be disabled only"),
+        ({"url": "ftp://10.0.0.1"}, "not a valid server URL"),
+        ({"url": "https://"}, "not a valid server URL"),
     ],
 )
-def test_unsafe_addresses_are_refused(values: dict[str, Any], expected: str) -> None:
+def test_rejects_insecure_addresses(values: dict[str, Any], expected: str) -> None:
     with pytest.raises(AccessConfigError, match=expected):
         Access(**values)
 
 
-def test_pages_are_put_together() -> None:
+def test_merges_pages_of_a_list() -> None:
     pages: list[object] = [pod_list(pod("a"), more="t1", version=7), pod_list(pod("b", 2), more="t2", version=7)]
     with followed([*pages, pod_list(pod("c", 3), version=7)], []) as (source, part):
         wait_until(lambda: names(source) == ["a", "b", "c"])
         assert [asked.query.get("continue") for asked in part.asked[:3]] == [None, "t1", "t2"]
 
 
-def test_a_page_that_is_no_list_does_not_end_pods() -> None:
+def test_invalid_page_terminates_no_pod() -> None:
     lists: list[object] = [pod_list(pod("a"), version=10), {"kind": "Status"}, pod_list(version=20)]
     with followed(lists, [refuses(410)]) as (source, _):
         wait_until(lambda: "not a PodList" in source.view().fault)
@@ -227,7 +227,7 @@ def test_a_page_that_is_no_list_does_not_end_pods() -> None:
         wait_until(lambda: names(source) == [])
 
 
-def test_a_pod_that_cannot_be_read_keeps_its_last_form_and_is_named() -> None:
+def test_undecodable_pod_keeps_last_version_and_is_reported() -> None:
     broken = pod("a", 12)
     broken["spec"]["containers"][0]["resources"] = {"requests": {"cpu": "many"}}
     watch = sends(event("MODIFIED", broken), event("ADDED", {**pod("b", 13), "spec": 5}), end=False)
@@ -235,10 +235,10 @@ def test_a_pod_that_cannot_be_read_keeps_its_last_form_and_is_named() -> None:
         wait_until(lambda: len(source.view().problems) == 2)
         assert names(source) == ["a"]
         assert "cpu" in source.view().problems[0]
-        assert "its last form is used" in source.view().problems[0]
+        assert "its last valid version is used" in source.view().problems[0]
 
 
-def test_a_pod_of_another_node_is_passed_over() -> None:
+def test_ignores_pod_of_another_node() -> None:
     foreign = pod("b", 12, "2")
     foreign["spec"]["nodeName"] = "n2"
     with followed([pod_list(pod("a", 9), foreign, version=13)], []) as (source, _):
@@ -247,18 +247,18 @@ def test_a_pod_of_another_node_is_passed_over() -> None:
         assert "is bound to node n2" in source.view().problems[0]
 
 
-def test_an_event_without_end_is_given_up() -> None:
+def test_aborts_oversized_event() -> None:
     def endless(to: Answer, version: str) -> None:
         to.open()
         for _ in range(9):
             to.send_raw(b"x" * (1 << 20))
 
     with followed([pod_list(pod("a"), version=10)], [endless]) as (source, _):
-        wait_until(lambda: "a line of more than" in source.view().fault)
+        wait_until(lambda: "response line exceeds" in source.view().fault)
         assert names(source) == ["a"]
 
 
-def test_silence_beyond_the_end_of_a_watch_means_a_dead_server() -> None:
+def test_watch_that_outlasts_its_timeout_means_dead_server() -> None:
     def hangs(to: Answer, version: str) -> None:
         to.open()
         threading.Event().wait(20)
@@ -276,7 +276,7 @@ def test_silence_beyond_the_end_of_a_watch_means_a_dead_server() -> None:
             source.stop()
 
 
-def test_waits_grow_with_jitter_and_heed_the_server() -> None:
+def test_backoff_grows_with_jitter_and_honors_retry_after() -> None:
     rng = random.Random(1)
     waits = [backoff(failures, rng) for failures in range(20)]
     assert all(0.25 * 2**n <= wait <= 0.5 * 2**n for n, wait in enumerate(waits[:6]))

@@ -1,4 +1,4 @@
-"""The `kubelet` source against a /pods that is slow, huge, wrong, or a real one's."""
+"""The `kubelet` source against slow, oversized, invalid and recorded /pods responses."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from tests.waiting import wait_until
 
 @contextmanager
 def polled(*answers: Callable[[Answer], None], period: float = 0.02) -> Iterator[tuple[Feed, HTTPPart]]:
-    """A source and a kubelet that gives these answers, the last one for ever."""
+    """Run a source and a kubelet that sends these responses in order, repeating the last one."""
     left = list(answers)
 
     def answer(asked: Asked, to: Answer) -> None:
@@ -46,13 +46,13 @@ def names(source: Feed) -> list[str]:
     return [each.pod.name for each in source.view().wanted]
 
 
-def test_pods_come_and_go() -> None:
+def test_tracks_added_and_removed_pods() -> None:
     with polled(lists(pod("a")), lists(pod("b", 2), pod("a")), lists(pod("b", 2))) as (source, part):
         wait_until(lambda: names(source) == ["b"])
         assert {asked.path for asked in part.asked} == {"/pods"}
 
 
-def test_a_kubelet_that_goes_away_ends_no_pod(tmp_path: Path) -> None:
+def test_kubelet_outage_terminates_no_pod(tmp_path: Path) -> None:
     with polled(lists(pod("a")), lambda to: to.raw(b"busy", 500)) as (source, _):
         wait_until(lambda: bool(source.view().fault))
         assert source.view().silent
@@ -71,36 +71,36 @@ def test_a_kubelet_that_goes_away_ends_no_pod(tmp_path: Path) -> None:
     ],
     ids=["cut", "deep", "other kind", "no list", "no text", "too many"],
 )
-def test_an_answer_that_is_no_list_of_pods_ends_no_pod(bad: Callable[[Answer], None]) -> None:
+def test_invalid_pod_list_terminates_no_pod(bad: Callable[[Answer], None]) -> None:
     with polled(lists(pod("a")), bad) as (source, _):
         wait_until(lambda: bool(source.view().fault))
         assert names(source) == ["a"]
 
 
-def test_a_pod_without_uid_may_be_any_of_those_known_and_ends_none() -> None:
+def test_pod_without_uid_prevents_removal_of_known_pods() -> None:
     nameless = {"metadata": {"name": "a", "namespace": "default"}}
     with polled(lists(pod("a")), lists(nameless, pod("b"))) as (source, _):
         wait_until(lambda: names(source) == ["a", "b"])
         assert "has no uid" in source.view().problems[0]
 
 
-def test_an_answer_larger_than_any_node_needs_is_not_read_to_its_end(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_oversized_response_is_not_read_fully(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(kubelet_source, "MAX_BYTES", 10_000)
     with polled(lists(pod("a")), lambda to: to.raw(b" " * 20_000)) as (source, _):
         wait_until(lambda: "more than 10000 bytes" in source.view().fault)
 
 
-def test_a_slow_kubelet_is_given_up_and_asked_again() -> None:
+def test_slow_kubelet_times_out_and_is_retried() -> None:
     def slow(to: Answer) -> None:
         time.sleep(1.0)
         lists(pod("late"))(to)
 
     with polled(slow, lists(pod("a"))) as (source, _):
-        wait_until(lambda: "no answer within 0.5 s" in source.view().fault)
+        wait_until(lambda: "timed out after 0.5 s" in source.view().fault)
         wait_until(lambda: names(source) == ["a"])
 
 
-def test_an_unchanged_answer_is_a_sign_of_life_and_no_change() -> None:
+def test_unchanged_response_updates_only_last_contact() -> None:
     with polled(lists(pod("a"))) as (source, part):
         wait_until(lambda: bool(source.view().wanted))
         before = source.view()
@@ -109,8 +109,8 @@ def test_an_unchanged_answer_is_a_sign_of_life_and_no_change() -> None:
         assert source.view().wanted is before.wanted
 
 
-def test_an_answer_with_the_same_pods_in_another_order_is_no_change() -> None:
-    """As a real kubelet answers: compact, and each time beginning with another pod."""
+def test_reordered_pod_list_is_not_a_change() -> None:
+    """A real kubelet sends compact JSON, with the pods in a different order each time."""
 
     def compact(*pods: dict[str, object]) -> Callable[[Answer], None]:
         items = [{key: each[key] for key in ("metadata", "spec", "status")} for each in pods]
@@ -125,7 +125,7 @@ def test_an_answer_with_the_same_pods_in_another_order_is_no_change() -> None:
         assert source.view().wanted is first
 
 
-def test_pods_of_another_node_are_named_and_end_none() -> None:
+def test_pods_of_another_node_are_reported_and_terminate_none() -> None:
     other = pod("x")
     other["spec"]["nodeName"] = "n2"
     with polled(lists(pod("a")), lists(other)) as (source, _):
@@ -133,7 +133,7 @@ def test_pods_of_another_node_are_named_and_end_none() -> None:
         assert names(source) == ["a"]
 
 
-def test_a_kubelet_with_a_certificate_of_its_own_is_read_on_loopback(tmp_path: Path) -> None:
+def test_reads_kubelet_with_self_signed_certificate_on_loopback(tmp_path: Path) -> None:
     tls = certificate(tmp_path, address="10.0.0.7")
     with served(lambda asked, to: to.json(pod_list(pod("a"))), tls) as part:
         source = KubeletSource(Access(part.url, verify=False), 0.02).feed
@@ -146,7 +146,7 @@ def test_a_kubelet_with_a_certificate_of_its_own_is_read_on_loopback(tmp_path: P
 
 @pytest.mark.shared
 @pytest.mark.parametrize("capture", ["host-v1-2cpu", "host-v1-with-apiserver", "vm-v2-2numa-smt"])
-def test_a_real_kubelets_answer_is_read(shared_dir: Path, capture: str) -> None:
+def test_parses_response_of_real_kubelet(shared_dir: Path, capture: str) -> None:
     body = (SHARED / "samples/kubelet" / capture / "pods.json").read_bytes()
     items = json.loads(body)["items"]
     with polled(lambda to: to.raw(body)) as (source, _):
@@ -162,7 +162,7 @@ def test_a_real_kubelets_answer_is_read(shared_dir: Path, capture: str) -> None:
                     assert view.instances[found] == ContainerCgroup(uid, status["name"])
 
 
-def test_a_server_that_does_not_even_accept_does_not_hold_up_the_end() -> None:
+def test_unresponsive_server_does_not_delay_shutdown() -> None:
     with socket.create_server(("127.0.0.1", 0), backlog=0) as server:
         port = server.getsockname()[1]
         waiting = [socket.socket() for _ in range(3)]  # fill the backlog: further connections wait

@@ -1,4 +1,4 @@
-"""The manifest directory: what counts as said, what is named and passed over, and what keeps a pod."""
+"""The manifest directory: when edits take effect, which files are reported and skipped, and when pods are kept."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ def source(tmp_path: Path) -> ManifestDirectory:
         pytest.param(pod_text("a", "2", label="x"), id="another pod of the same name"),
     ],
 )
-def test_a_pod_ends_by_an_edit_only_when_two_looks_say_so(source: ManifestDirectory, short: str) -> None:
+def test_edit_removes_pod_only_after_two_reads_agree(source: ManifestDirectory, short: str) -> None:
     before = source.list().pods
     path = source.path / "a.yaml"
     path.write_text(short)
@@ -43,27 +43,27 @@ def test_a_pod_ends_by_an_edit_only_when_two_looks_say_so(source: ManifestDirect
     assert source.list().problems == ()
 
 
-def test_new_pods_of_an_edited_file_come_at_once(source: ManifestDirectory) -> None:
+def test_new_pods_in_edited_file_appear_immediately(source: ManifestDirectory) -> None:
     source.list()
     (source.path / "a.yaml").write_text(pod_text("b"))
     assert names(source.list()) == ["b", "a"]
     assert names(source.list()) == ["b"]
 
 
-def test_a_resize_is_taken_at_once(source: ManifestDirectory) -> None:
+def test_resize_applies_immediately(source: ManifestDirectory) -> None:
     source.list()
     (source.path / "a.yaml").write_text(pod_text("a", "3"))
     (pod,) = source.list().pods
     assert str(pod.pod.containers[0].resources.limits["cpu"]) == "3"
 
 
-def test_a_removed_file_ends_its_pods_at_once(source: ManifestDirectory) -> None:
+def test_removed_file_terminates_its_pods_immediately(source: ManifestDirectory) -> None:
     source.list()
     (source.path / "a.yaml").unlink()
     assert source.list() == Listing()
 
 
-def test_a_broken_edit_keeps_what_ran_for_as_long_as_it_lasts(source: ManifestDirectory) -> None:
+def test_invalid_edit_keeps_previous_pods(source: ManifestDirectory) -> None:
     source.list()
     (source.path / "a.yaml").write_text("kind: Pod\nmetadata: {name: a")
     for _ in range(3):
@@ -73,17 +73,17 @@ def test_a_broken_edit_keeps_what_ran_for_as_long_as_it_lasts(source: ManifestDi
 
 
 @pytest.mark.parametrize("text", ["", "# a.yaml\n", "kind: List\napiVersion: v1\nitems: []\n"])
-def test_a_file_without_a_pod_ends_none_and_is_named(source: ManifestDirectory, text: str) -> None:
+def test_file_without_pods_is_reported_and_terminates_none(source: ManifestDirectory, text: str) -> None:
     source.list()
     (source.path / "a.yaml").write_text(text)
     for _ in range(3):
         assert names(source.list()) == ["a"]
-    assert "a.yaml: holds no pod (remove the file" in source.list().problems[0]
+    assert "a.yaml: contains no pod (remove the file" in source.list().problems[0]
     (source.path / "a.yaml").unlink()
     assert names(source.list()) == []
 
 
-def test_what_is_not_a_file_is_named_and_never_opened(source: ManifestDirectory) -> None:
+def test_non_regular_file_is_reported_and_never_opened(source: ManifestDirectory) -> None:
     os.mkfifo(source.path / "fifo.yaml")
     (source.path / "directory.yaml").mkdir()
     (source.path / "device.yaml").symlink_to("/dev/zero")
@@ -96,25 +96,27 @@ def test_what_is_not_a_file_is_named_and_never_opened(source: ManifestDirectory)
     assert source.list() == listing
 
 
-def test_a_file_name_that_is_no_text_is_named_in_text(source: ManifestDirectory) -> None:
+def test_non_utf8_file_name_is_escaped_in_message(source: ManifestDirectory) -> None:
     (source.path / os.fsdecode(b"\xff.yaml")).write_bytes(b"broken: [")
     (problem,) = source.list().problems
     assert "\\xff.yaml" in problem.encode().decode()
 
 
-def test_one_file_too_many_is_named_and_ends_no_pod(source: ManifestDirectory, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_excess_file_is_reported_and_terminates_no_pod(
+    source: ManifestDirectory, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(manifest_directory, "MAX_FILES", 2)
     (source.path / "b.yaml").write_text(pod_text("b"))
     assert names(source.list()) == ["a", "b"]
     (source.path / "0.yaml").write_text(pod_text("zero"))
     listing = source.list()
     assert names(listing) == ["a", "b"]
-    assert "1 files are not read" in listing.problems[0]
+    assert "more than 2 files; 1 ignored" in listing.problems[0]
     (source.path / "a.yaml").unlink()
     assert (names(source.list()), source.list().problems) == (["zero", "b"], ())
 
 
-def test_a_name_in_two_files_is_a_problem(source: ManifestDirectory) -> None:
+def test_duplicate_pod_name_in_two_files_is_reported(source: ManifestDirectory) -> None:
     (source.path / "b.yaml").write_text(pod_text("a"))
     (problem,) = source.list().problems
     assert "b.yaml:" in problem
@@ -131,12 +133,12 @@ def test_a_directory_that_cannot_be_listed_keeps_its_pods(source: ManifestDirect
     tmp_path.unlink()
     listing = source.list()
     assert not listing.readable
-    assert "No such file or directory (make it, or name another in sources.manifests.path)" in listing.problems[0]
+    assert "No such file or directory (create it, or change sources.manifests.path)" in listing.problems[0]
     moved.rename(tmp_path)
     assert (names(source.list()), source.list().problems, source.list().readable) == (["a"], (), True)
 
 
-def test_files_that_are_not_read_are_named_where_they_hold_pods(source: ManifestDirectory) -> None:
+def test_ignored_files_that_contain_pods_are_reported(source: ManifestDirectory) -> None:
     for name in (
         "UPPER.YAML",
         "without-ending",

@@ -1,4 +1,4 @@
-"""The `pods` source against a kubelet's Pods service that is well, and against ones that are not."""
+"""The `pods` source against healthy and misbehaving kubelet Pods API servers."""
 
 from __future__ import annotations
 
@@ -64,7 +64,7 @@ def watching(path: Path, timeout: float = 10.0) -> Iterator[Feed]:
 
 @contextmanager
 def followed(directory: Path, kubelet: Kubelet, timeout: float = 10.0) -> Iterator[Feed]:
-    """A source and this kubelet."""
+    """Run a source against this fake kubelet."""
     with serving(directory / "pods.sock", kubelet), watching(directory / "pods.sock", timeout) as feed:
         yield feed
 
@@ -85,7 +85,7 @@ def kubelet_of(*pods: Any) -> Kubelet:
     return Kubelet(pods={each["metadata"]["uid"]: each for each in pods})
 
 
-def test_a_list_and_then_every_change_and_nothing_else_is_asked(tmp_path: Path) -> None:
+def test_follows_initial_list_and_changes_without_other_calls(tmp_path: Path) -> None:
     kubelet = kubelet_of(A, B)
     with followed(tmp_path, kubelet) as feed:
         until_names(feed, "a", "b")
@@ -99,13 +99,13 @@ def test_a_list_and_then_every_change_and_nothing_else_is_asked(tmp_path: Path) 
         assert (kubelet.watched, kubelet.asked) == (1, [])
 
 
-def test_an_empty_node_is_an_answer(tmp_path: Path) -> None:
+def test_empty_pod_list_is_valid(tmp_path: Path) -> None:
     with followed(tmp_path, Kubelet()) as feed:
         wait_until(lambda: feed.view().synced)
         assert feed.view().wanted == ()
 
 
-def test_a_list_counts_when_it_is_whole(tmp_path: Path) -> None:
+def test_list_applies_only_when_complete(tmp_path: Path) -> None:
     rest: Events = queue.SimpleQueue()
 
     def slowly(context: grpc.ServicerContext) -> Iterator[Event]:
@@ -120,7 +120,7 @@ def test_a_list_counts_when_it_is_whole(tmp_path: Path) -> None:
         until_names(feed, "a", "b")
 
 
-def test_half_a_list_takes_nothing_away_and_a_whole_one_replaces(tmp_path: Path) -> None:
+def test_partial_list_removes_no_pod_and_complete_list_replaces_all(tmp_path: Path) -> None:
     first = tells(added(A), added(B), SYNCED, then=CUT, text="shutting down")
     half = tells(added(A), then=CUT, text="half")
     gate: Events = queue.SimpleQueue()
@@ -139,7 +139,7 @@ def test_half_a_list_takes_nothing_away_and_a_whole_one_replaces(tmp_path: Path)
 
 
 @pytest.mark.parametrize("seed", [1, 2, 3])
-def test_after_any_history_the_pods_are_the_kubelets(tmp_path: Path, seed: int) -> None:
+def test_pods_match_kubelet_after_any_event_sequence(tmp_path: Path, seed: int) -> None:
     rng = random.Random(seed)
     kubelet = Kubelet()
     with followed(tmp_path, kubelet) as feed:
@@ -171,16 +171,16 @@ def test_after_any_history_the_pods_are_the_kubelets(tmp_path: Path, seed: int) 
 @pytest.mark.parametrize(
     ("code", "text", "said"),
     [
-        ("FAILED_PRECONDITION", "Kubelet is initializing", "does not know its pods yet"),
-        ("RESOURCE_EXHAUSTED", "rejected by rate limit", "100 calls a second"),
+        ("FAILED_PRECONDITION", "Kubelet is initializing", "has not synced its pods yet"),
+        ("RESOURCE_EXHAUSTED", "rejected by rate limit", "100 calls per second"),
         ("RESOURCE_EXHAUSTED", "watch client channel closed", "100 events behind"),
         ("UNAVAILABLE", "the connection is draining", "restarting"),
         ("UNIMPLEMENTED", "unknown method WatchPods", "featureGates: {PodsAPI: true}"),
-        ("INTERNAL", "error marshalling initial watch event pod", "are kept"),
-        ("UNKNOWN", "", "are kept"),
+        ("INTERNAL", "error marshalling initial watch event pod", "keep their allocations"),
+        ("UNKNOWN", "", "keep their allocations"),
     ],
 )
-def test_an_error_is_shown_with_what_it_means_and_asked_away(tmp_path: Path, code: str, text: str, said: str) -> None:
+def test_error_is_reported_with_hint_and_cleared_by_retry(tmp_path: Path, code: str, text: str, said: str) -> None:
     kubelet = Kubelet(
         tells(added(A), SYNCED, then=grpc.StatusCode[code], text=text),
         tells(then=grpc.StatusCode[code], text=text),
@@ -194,22 +194,22 @@ def test_an_error_is_shown_with_what_it_means_and_asked_away(tmp_path: Path, cod
         assert feed.view().fault == ""
 
 
-def test_a_server_without_the_service_says_which_gate_is_needed(tmp_path: Path) -> None:
+def test_missing_service_reports_required_feature_gate(tmp_path: Path) -> None:
     with serving(tmp_path / "pods.sock", None), watching(tmp_path / "pods.sock") as feed:
         until_fault(feed, "UNIMPLEMENTED")
         assert "PodsAPI" in feed.view().fault
         assert not feed.view().synced
 
 
-def test_repetitions_change_nothing(tmp_path: Path) -> None:
+def test_duplicate_events_change_nothing(tmp_path: Path) -> None:
     kubelet = Kubelet(tells(added(A), added(A), added(B), SYNCED, added(A), SYNCED, modified(B), deleted(C), added(C)))
     with followed(tmp_path, kubelet) as feed:
         until_names(feed, "a", "b", "c")
         assert kubelet.watched == 1
 
 
-def test_a_deferred_resize_shows_the_size_that_is_asked_for(tmp_path: Path) -> None:
-    """Recorded beside a kubelet 1.36.2: the list and GetPod have the desired size, a change has the allocated one."""
+def test_deferred_resize_shows_desired_size(tmp_path: Path) -> None:
+    """Recorded from kubelet 1.36.2: the list and GetPod have the desired size, but a change event has the allocated one."""
     kubelet = kubelet_of(A, B)
     pending = {"type": "PodResizePending", "status": "True", "reason": "Deferred", "message": "not enough cpu"}
     main = {"name": "main", "allocatedResources": {"cpu": "2", "memory": "64Mi"}}
@@ -258,15 +258,15 @@ def test_an_event_of_an_unknown_type_leads_to_a_new_list(tmp_path: Path) -> None
     ("data", "said"),
     [
         (b"{}", "2 bytes are not a core/v1 Pod"),
-        (b"", "without uid"),
+        (b"", "has no uid"),
         (
             pod_bytes({"metadata": {"name": "a", "namespace": "default"}}),
-            "pod default/a: an event about a pod without uid",
+            "pod default/a: the pod in a watch event has no uid",
         ),
     ],
     ids=["no message", "empty", "no uid"],
 )
-def test_an_unreadable_pod_is_named_and_ends_none(tmp_path: Path, data: bytes, said: str) -> None:
+def test_undecodable_pod_is_reported_and_terminates_none(tmp_path: Path, data: bytes, said: str) -> None:
     bad = Event(type=v1alpha1.ADDED, pod=data)
     whole = tells(added(A), SYNCED, then=CUT)
     kubelet = Kubelet(whole, tells(bad, added(B), SYNCED), pods={})  # `a` is not listed, but may be the unreadable one
@@ -277,44 +277,44 @@ def test_an_unreadable_pod_is_named_and_ends_none(tmp_path: Path, data: bytes, s
 
 
 @pytest.mark.parametrize("kind", ["ADDED", "MODIFIED", "DELETED"])
-def test_an_unreadable_change_is_named_and_ends_none(tmp_path: Path, kind: str) -> None:
+def test_undecodable_event_is_reported_and_terminates_none(tmp_path: Path, kind: str) -> None:
     bad = Event(type=v1alpha1.EventType.Value(kind), pod=b"\xff")
     with followed(tmp_path, Kubelet(tells(added(A), added(B), SYNCED, bad, added(C)))) as feed:
         until_names(feed, "a", "b", "c")
         assert len(feed.view().problems) == 1
 
 
-def test_a_pod_that_does_not_parse_keeps_its_last_form_and_the_others_go_on(tmp_path: Path) -> None:
+def test_invalid_pod_keeps_last_version_and_others_are_updated(tmp_path: Path) -> None:
     broken = pod("a", 1, "two")
     with followed(tmp_path, Kubelet(tells(added(A), SYNCED, modified(broken), added(B)))) as feed:
         until_names(feed, "a", "b")
         (problem,) = feed.view().problems
         assert "invalid quantity 'two'" in problem
-        assert "its last form is used" in problem
+        assert "its last valid version is used" in problem
 
 
-def test_a_message_of_absurd_size_is_not_read(tmp_path: Path) -> None:
+def test_rejects_oversized_message(tmp_path: Path) -> None:
     huge = pod("b", metadata={"annotations": {"x": "x" * (MAX_POD_BYTES + 1)}})
     with followed(tmp_path, Kubelet(tells(added(A), SYNCED, added(huge)), tells(added(A), SYNCED))) as feed:
         until_fault(feed, "RESOURCE_EXHAUSTED")
         assert names(feed) == ["a"]
 
 
-def test_more_pods_than_any_node_has_are_not_read(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_rejects_too_many_pods(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(pods_source, "MAX_PODS", 2)
     with followed(tmp_path, Kubelet(tells(added(A), SYNCED, then=CUT), tells(added(A), added(B), added(C)))) as feed:
         until_fault(feed, "more than 2 pods")
         assert names(feed) == ["a"]
 
 
-def test_a_list_that_does_not_end_is_given_up(tmp_path: Path) -> None:
+def test_incomplete_initial_list_times_out(tmp_path: Path) -> None:
     kubelet = Kubelet(tells(added(A)), pods={"uid-b": B})
     with followed(tmp_path, kubelet, timeout=0.3) as feed:
-        until_fault(feed, "no whole list of pods within 0.3 s")
+        until_fault(feed, "timed out after 0.3 s waiting for the initial pod list")
         until_names(feed, "b")
 
 
-def test_while_the_stream_stands_a_quiet_kubelet_is_there(tmp_path: Path) -> None:
+def test_idle_kubelet_is_healthy_while_stream_is_open(tmp_path: Path) -> None:
     kubelet = Kubelet(pods={"uid-a": A})
     with followed(tmp_path, kubelet) as feed:
         until_names(feed, "a")
@@ -330,7 +330,7 @@ def test_while_the_stream_stands_a_quiet_kubelet_is_there(tmp_path: Path) -> Non
         assert feed.view().heard == lost.heard
 
 
-def test_between_events_no_thread_of_ours_wakes(tmp_path: Path) -> None:
+def test_no_thread_wakes_between_events(tmp_path: Path) -> None:
     kubelet = kubelet_of(A)
     with followed(tmp_path, kubelet) as feed:
         until_names(feed, "a")
@@ -339,7 +339,7 @@ def test_between_events_no_thread_of_ours_wakes(tmp_path: Path) -> None:
         until_names(feed, "a", "b")
 
 
-def test_a_source_that_waits_for_its_list_can_be_ended(tmp_path: Path) -> None:
+def test_source_can_stop_while_waiting_for_initial_list(tmp_path: Path) -> None:
     kubelet = Kubelet(tells(added(A)))
     with followed(tmp_path, kubelet, timeout=3600.0) as feed:
         wait_until(lambda: kubelet.watched == 1)
@@ -358,7 +358,7 @@ with serving(Path(sys.argv[1]), Kubelet(pods={"uid-a": pod("a")})):
 """
 
 
-def test_a_kubelet_that_stands_still_is_found_out(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_keepalive_detects_frozen_kubelet(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(pods_socket, "KEEPALIVE_SECONDS", 1)
     monkeypatch.setattr(pods_socket, "PING_TIMEOUT_SECONDS", 1)
     path = tmp_path / "pods.sock"
@@ -395,7 +395,7 @@ def test_a_restarted_kubelet_is_followed_on_its_new_socket(tmp_path: Path) -> No
             assert not feed.view().silent
 
 
-def test_a_source_ends_at_once_in_every_situation(tmp_path: Path) -> None:
+def test_source_stops_immediately_in_every_state(tmp_path: Path) -> None:
     path = tmp_path / "pods.sock"
     with serving(path, Kubelet(tells(added(A)))), watching(path):
         time.sleep(0.1)  # in the middle of the list
@@ -408,19 +408,19 @@ def test_a_source_ends_at_once_in_every_situation(tmp_path: Path) -> None:
 # --- the socket ---
 
 
-def test_no_socket_says_what_serves_it(tmp_path: Path) -> None:
+def test_missing_socket_hint_names_the_feature_gate(tmp_path: Path) -> None:
     with pytest.raises(PodsError, match="no such socket") as found:
         probe(tmp_path / "none", 1.0)
     assert "featureGates: {PodsAPI: true}" in found.value.hint
 
 
-def test_a_file_is_no_socket(tmp_path: Path) -> None:
+def test_rejects_regular_file_as_socket(tmp_path: Path) -> None:
     (tmp_path / "file").touch()
     with pytest.raises(PodsError, match="is not a socket"):
         probe(tmp_path / "file", 1.0)
 
 
-def test_a_socket_without_a_server(tmp_path: Path) -> None:
+def test_reports_socket_without_server(tmp_path: Path) -> None:
     path = tmp_path / "pods.sock"
     subprocess.run(
         [sys.executable, "-c", f"import socket; socket.socket(socket.AF_UNIX).bind({str(path)!r})"], check=True
@@ -431,7 +431,7 @@ def test_a_socket_without_a_server(tmp_path: Path) -> None:
 
 @pytest.mark.real
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root can give a socket away")
-def test_a_socket_of_another_user_is_not_believed(tmp_path: Path) -> None:
+def test_rejects_socket_owned_by_another_user(tmp_path: Path) -> None:
     path = tmp_path / "pods.sock"
     with serving(path, kubelet_of(A)):
         assert probe(path, 5.0) == 1
@@ -443,7 +443,7 @@ def test_a_socket_of_another_user_is_not_believed(tmp_path: Path) -> None:
             assert not feed.view().synced
 
 
-def test_an_error_of_the_probe_has_its_meaning(tmp_path: Path) -> None:
+def test_probe_error_has_hint(tmp_path: Path) -> None:
     with serving(tmp_path / "pods.sock", None), pytest.raises(PodsError, match="UNIMPLEMENTED") as found:
         probe(tmp_path / "pods.sock", 5.0)
     assert "PodsAPI" in found.value.hint
@@ -454,7 +454,7 @@ def test_an_error_of_the_probe_has_its_meaning(tmp_path: Path) -> None:
 
 @pytest.mark.shared
 @pytest.mark.parametrize("capture", ["host-v1-2cpu", "host-v1-with-apiserver", "vm-v2-2numa-smt"])
-def test_a_real_kubelets_pods_are_what_its_http_port_says(shared_dir: Path, tmp_path: Path, capture: str) -> None:
+def test_pods_api_matches_http_endpoint_of_real_kubelet(shared_dir: Path, tmp_path: Path, capture: str) -> None:
     listed = json.loads((SHARED / "samples/kubelet" / capture / "pods.json").read_text())
     with served(lambda asked, to: to.json(pod_list(*listed["items"]))) as part:
         source = KubeletSource(Access(part.url)).feed

@@ -225,7 +225,7 @@ class ControlMethods:
         )
 
     def _interference(self, name: str) -> Mapping[str, Any]:
-        site = self.meter.site(self.state_manager.snapshot.target, self.verification(), name)
+        site = self.meter.diagnosis_inputs(self.state_manager.snapshot.target, self.verification(), name)
         isolation = self.host.status() if self.host is not None else None
         return {**site, "isolated": list(isolation["parts"]) if isolation else []}
 

@@ -99,7 +99,7 @@ class InterferenceMeter:
     def _is_virtual(self) -> bool:
         return is_virtual(self._root)
 
-    def site(self, target: Target, verification: Verification, name: str) -> Mapping[str, Any]:
+    def diagnosis_inputs(self, target: Target, verification: Verification, name: str) -> Mapping[str, Any]:
         """Return the data that `pinfold explain` needs to search for causes of interference in its own process.
 
         name: the pod's "namespace/name".

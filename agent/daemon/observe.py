@@ -93,7 +93,7 @@ class PodSources:
         wanted: dict[str, DesiredPod] = {}
         instances: dict[str, ContainerCgroup] = {}
         ended: dict[str, DesiredPod | None] = {}
-        kubelet_is_reachable = any(name != "apiserver" and not view.silent for name, view in views.items())
+        kubelet_is_reachable = any(name != "apiserver" and not view.is_stale for name, view in views.items())
         for name, view in views.items():
             self._report_health(name, view)
             for each in view.wanted:
@@ -116,7 +116,7 @@ class PodSources:
         return MergedPods(
             tuple(wanted.values()),
             frozenset(views),
-            frozenset(name for name, view in views.items() if view.silent),
+            frozenset(name for name, view in views.items() if view.is_stale),
             instances,
             frozenset().union(*(view.running for view in views.values())).difference(ended),
             frozenset().union(*(view.deleted for view in views.values())),
@@ -136,7 +136,7 @@ class PodSources:
         now = time.monotonic()
         views = {source.name: source.view() for source in self._sources}
         return {
-            name: SourceHealth(not view.silent, now - view.heard if view.heard else None)
+            name: SourceHealth(not view.is_stale, now - view.heard if view.heard else None)
             for name, view in views.items()
         }
 
@@ -179,11 +179,11 @@ class DeviceWatch:
         """Return the devices of the admitted pods, as the kubelet reports them."""
         if self._upstream is None:
             return NO_DEVICES
-        passed, state, answering = self._upstream.devices(), self._state_manager.state, self._upstream.answering
+        passed, state, answering = self._upstream.devices(), self._state_manager.state, self._upstream.is_reachable
         cached = self._cached
         if cached is None or cached[0] is not passed or cached[1] is not state or cached[2].answering != answering:
-            allocatable = passed.allocatable_nodes if self._upstream.known else None
-            devices = NodeDevices(_by_uid(passed, state), allocatable, answering, self._wait, passed.uids)
+            allocatable = passed.allocatable_nodes if self._upstream.has_responded else None
+            devices = NodeDevices(_devices_by_uid(passed, state), allocatable, answering, self._wait, passed.uids)
             self._cached = cached = (passed, state, devices)
         return cached[2]
 
@@ -207,7 +207,7 @@ def any_pod_awaits_devices(state: State) -> bool:
     return any(is_awaiting(record.unplaced) for record in state.pods.values())
 
 
-def _by_uid(passed: PassedDevices, state: State) -> Mapping[str, Mapping[str, Mapping[str, tuple[int, ...]]]]:
+def _devices_by_uid(passed: PassedDevices, state: State) -> Mapping[str, Mapping[str, Mapping[str, tuple[int, ...]]]]:
     """Key devices by pod UID. A pod admitted after the request has none, even if its name matches."""
     if not passed.nodes:
         return {}

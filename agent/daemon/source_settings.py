@@ -164,14 +164,14 @@ def probe_sources(
     if pods is not None:
         from agent.kube.sources.pods_api import probe
 
-        yield "pods", _error_of(lambda: probe(_pods_socket(config, pods), pods.timeoutSeconds))
+        yield "pods", _catch_error(lambda: probe(_pods_socket(config, pods), pods.timeoutSeconds))
     if kubelet is not None:
         from agent.kube.client import Server
         from agent.kube.sources.kubelet import MAX_BYTES
 
         yield (
             "kubelet",
-            _error_of(lambda: Server(_kubelet_access(config, kubelet, environment)).get("/pods", limit=MAX_BYTES)),
+            _catch_error(lambda: Server(_kubelet_access(config, kubelet, environment)).get("/pods", limit=MAX_BYTES)),
         )
     if apiserver is not None:
         from agent.kube.client import Server
@@ -180,11 +180,13 @@ def probe_sources(
         query = {"fieldSelector": f"spec.nodeName={node_name(config, environment)}", "limit": "1"}
         yield (
             "apiserver",
-            _error_of(lambda: Server(_apiserver_access(apiserver, environment)).get(PATH, query, limit=MAX_PAGE_BYTES)),
+            _catch_error(
+                lambda: Server(_apiserver_access(apiserver, environment)).get(PATH, query, limit=MAX_PAGE_BYTES)
+            ),
         )
 
 
-def _error_of(request: Callable[[], object]) -> AgentError | None:
+def _catch_error(request: Callable[[], object]) -> AgentError | None:
     try:
         request()
     except AgentError as error:

@@ -177,8 +177,8 @@ class Credentials:
 def _decode(output: str, plugin: ExecPlugin, where: str) -> _PluginCredentials:
     """Parse the ExecCredential that a plugin printed. Raises AccessError."""
     try:
-        answer = json.loads(output)
-        status = answer["status"]
+        credential = json.loads(output)
+        status = credential["status"]
         expires = status.get("expirationTimestamp")
         issued = _PluginCredentials(
             str(status.get("token") or ""),
@@ -188,9 +188,9 @@ def _decode(output: str, plugin: ExecPlugin, where: str) -> _PluginCredentials:
         )
     except (ValueError, KeyError, TypeError, AttributeError, RecursionError) as error:
         raise AccessError(f"{where}: its output is not an ExecCredential with a status") from error
-    if answer.get("apiVersion") != plugin.api_version:
+    if credential.get("apiVersion") != plugin.api_version:
         raise AccessError(
-            f"{where}: returned apiVersion {str(answer.get('apiVersion'))[:80]}, expected {plugin.api_version}"
+            f"{where}: returned apiVersion {str(credential.get('apiVersion'))[:80]}, expected {plugin.api_version}"
         )
     if not issued.token and not (issued.certificate and issued.key):
         raise AccessError(f"{where}: returned neither a token nor a certificate with its key")

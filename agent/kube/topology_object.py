@@ -129,7 +129,7 @@ class TopologyObject:
         if self._clock() < earliest:
             self._reports.pause(earliest - self._clock())
             report = self._reports.newest or report  # more may have changed meanwhile
-        renewed = self._renewed ^ self._caches_would_miss(report)
+        renewed = self._renewed ^ self._needs_cache_invalidation(report)
         wanted = self._encode(report, renewed=renewed)
         self._next_write = max(self._next_write, self._clock()) + interval
         is_changed = wanted != self._written
@@ -138,7 +138,7 @@ class TopologyObject:
             if is_changed and self._options.pods_fingerprint and not settling:
                 self._settle_at = self._clock() + self._options.settled_seconds
 
-    def _caches_would_miss(self, report: Occupancy) -> bool:
+    def _needs_cache_invalidation(self, report: Occupancy) -> bool:
         previous, running_only = self._last_report, self._options.running_pods_only
         return previous is not None and (
             offers_less(previous, report) or is_emptied(previous, report, running_pods_only=running_only)

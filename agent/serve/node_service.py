@@ -383,7 +383,7 @@ class NodeService:
         at = feed.find(resume) if request.HasField("resume") else None
         if at is None:
             at = feed.number
-            yield _whole(feed, 0)
+            yield _full_state_event(feed, 0)
         elif feed.number == at:
             yield v1.WatchEvent(kind=v1.WatchEvent.CHANGE, state=feed.state_without_pods()).SerializeToString()
         while True:
@@ -395,7 +395,7 @@ class NodeService:
                 yield change.event
             else:
                 lost, at = feed.number - at, feed.number
-                yield _whole(feed, lost)
+                yield _full_state_event(feed, lost)
 
     async def _get_occupancy(self, data: bytes, context: Context) -> bytes:
         await _decode(v1.GetOccupancyRequest, data, context)
@@ -467,7 +467,7 @@ async def _decode(kind: type[_M], data: bytes, context: Context) -> _M:
         raise AssertionError from error  # abort has raised
 
 
-def _whole(feed: NodeFeed, lost: int) -> bytes:
+def _full_state_event(feed: NodeFeed, lost: int) -> bytes:
     event = v1.WatchEvent(kind=v1.WatchEvent.WHOLE, state=feed.whole(), lost_changes=lost)
     return event.SerializeToString()
 

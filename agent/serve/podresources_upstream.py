@@ -102,12 +102,12 @@ class Upstream:
         return self._devices
 
     @property
-    def known(self) -> bool:
+    def has_responded(self) -> bool:
         """Whether the server has responded at least once."""
         return self._last_response_at is not None
 
     @property
-    def answering(self) -> bool:
+    def is_reachable(self) -> bool:
         """Whether the server is considered reachable; also true before the first poll."""
         return not self._is_unreachable
 

@@ -151,7 +151,7 @@ def test_error_at_any_file_operation_rolls_back_and_recovers(tmp_path: Path, cas
                 assert state_manager.write_error is caught
                 assert str(directory) in str(caught)
                 assert caught.hint
-                assert state_manager.state in (state, stored_beside(directory, tmp_path / f"copy-{place}"))
+                assert state_manager.state in (state, state_on_disk(directory, tmp_path / f"copy-{place}"))
                 case.act(state_manager)  # the disk is well again: only this one operation failed
             assert state_manager.write_error is None
         assert comparable(stored(directory)) == after
@@ -172,7 +172,7 @@ def operations_of_a_load(case: Case, origin: Path, copy: Path) -> int:
         return counting.count
 
 
-def stored_beside(directory: Path, copy: Path) -> State:
+def state_on_disk(directory: Path, copy: Path) -> State:
     """Return the state that a restart would load now, although the directory itself is locked."""
     return stored(shutil.copytree(directory, copy))
 
@@ -204,7 +204,7 @@ def test_random_decisions_survive_random_kills(tmp_path: Path, operations: int) 
         with started(tmp_path) as state_manager:
             found = state_manager.state
             assert found.stamp >= before.stamp
-            check_sound(found)
+            assert_cpus_partitioned(found)
             kept = {uid: cpus for uid, cpus in before.grants.cpu.entries.items() if uid in found.grants.cpu.entries}
             assert all(found.grants.cpu.entries[uid] == cpus for uid, cpus in kept.items())
             assert content(found) == content(before) or set(found.pods) <= set(wanted)
@@ -214,7 +214,7 @@ def test_random_decisions_survive_random_kills(tmp_path: Path, operations: int) 
     assert len({state.generation for state in states}) > operations // 3
 
 
-def check_sound(state: State) -> None:
+def assert_cpus_partitioned(state: State) -> None:
     """Assert that every CPU is in exactly one set."""
     held = [state.grants.cpu.held_by(uid) for uid in state.pods]
     assert sum(map(len, held)) == len(union(held))

@@ -32,7 +32,7 @@ NODES = (CPUSet.parse("0-7,16-23"), CPUSet.parse("8-15,24-31"))
 ALL = [device(GPU, "gpu-0", numa=0), device(GPU, "gpu-1", numa=1)]
 
 
-def asking(name: str, resource: str = GPU) -> dict[str, Any]:
+def pod_with_device(name: str, resource: str = GPU) -> dict[str, Any]:
     """Return a pod that requests a device, as a kubelet lists it."""
     made = listed(name, 1, "2")
     resources = made["spec"]["containers"][0]["resources"]
@@ -117,7 +117,7 @@ def cpus(pod: Mapping[str, Any]) -> CPUSet:
 
 def test_cpus_align_with_device_reported_after_the_pod(tmp_path: Path) -> None:
     with beside(tmp_path) as node:
-        node.pods["a"] = asking("a")
+        node.pods["a"] = pod_with_device("a")
         waiting = node.until("a", lambda pod: bool(pod["unplaced"]))
         assert "waits for the kubelet to tell its devices: example.com/gpu" in waiting["unplaced"]
         assert not placed(waiting)
@@ -138,7 +138,7 @@ def test_cpus_align_with_device_whose_plugin_registered_after_last_poll(tmp_path
         wait_until(lambda: node.resources.asked > asked)  # by now the agent knows that there are no devices
         node.resources.devices = ALL
         node.resources.pods = [holding("a", device(GPU, "gpu-1", numa=1))]
-        node.pods["a"] = asking("a")
+        node.pods["a"] = pod_with_device("a")
         assert cpus(node.until("a", placed)) <= NODES[1]
 
 
@@ -146,7 +146,7 @@ def test_pod_is_unplaced_when_its_devices_numa_node_has_no_free_cpus(tmp_path: P
     with beside(tmp_path) as node:
         node.pods["big"] = listed("big", 1, "16")
         node.until("big", placed)
-        node.pods["a"] = asking("a")
+        node.pods["a"] = pod_with_device("a")
         where = next(index for index, cpus_there in enumerate(NODES) if cpus(node.until("big", placed)) <= cpus_there)
         node.resources.pods = [holding("a", device(GPU, f"gpu-{where}", numa=where))]
         pod = node.until("a", lambda pod: "cannot be allocated" in pod["unplaced"])
@@ -163,7 +163,7 @@ def test_pod_is_unplaced_when_its_devices_numa_node_has_no_free_cpus(tmp_path: P
 
 def test_misaligned_devices_are_reported_and_no_pod_is_moved(tmp_path: Path) -> None:
     with beside(tmp_path, wait=0.0) as node:
-        node.pods["a"] = asking("a")
+        node.pods["a"] = pod_with_device("a")
         before = cpus(node.until("a", placed))
         far = next(index for index, there in enumerate(NODES) if not before <= there)
         node.resources.pods = [holding("a", device(GPU, f"gpu-{far}", numa=far))]
@@ -182,7 +182,7 @@ def test_misaligned_devices_are_reported_and_no_pod_is_moved(tmp_path: Path) -> 
 
 def test_missing_upstream_socket_gives_no_hint_and_is_logged_once(tmp_path: Path) -> None:
     with beside(tmp_path, wait=300.0, up=False) as node:
-        node.pods["a"], node.pods["b"] = asking("a"), asking("b")
+        node.pods["a"], node.pods["b"] = pod_with_device("a"), pod_with_device("b")
         for name in node.pods:
             assert placed(node.until(name, placed))
         assert node.agent is not None
@@ -193,7 +193,7 @@ def test_missing_upstream_socket_gives_no_hint_and_is_logged_once(tmp_path: Path
 def test_waits_for_rate_limited_kubelet(tmp_path: Path) -> None:
     with beside(tmp_path) as node:
         node.resources.refusal = grpc.StatusCode.RESOURCE_EXHAUSTED
-        node.pods["a"] = asking("a")
+        node.pods["a"] = pod_with_device("a")
         node.until("a", lambda pod: bool(pod["unplaced"]))
         node.resources.pods = [holding("a", device(GPU, "gpu-1", numa=1))]
         node.resources.refusal = None
@@ -202,24 +202,24 @@ def test_waits_for_rate_limited_kubelet(tmp_path: Path) -> None:
 
 def test_wait_for_unreported_devices_times_out(tmp_path: Path) -> None:
     with beside(tmp_path, wait=0.5) as node:
-        node.pods["a"] = asking("a")
+        node.pods["a"] = pod_with_device("a")
         assert node.until("a", placed)["unplaced"] == ""
 
 
 def test_does_not_wait_for_resource_that_is_not_a_device_on_this_node(tmp_path: Path) -> None:
     with beside(tmp_path, wait=300.0) as node:
-        node.pods["first"] = asking("first")
+        node.pods["first"] = pod_with_device("first")
         node.until("first", lambda pod: bool(pod["unplaced"]))
         node.resources.pods = [holding("first", device(GPU, "gpu-0", numa=0))]
         node.until("first", placed)  # by now all devices of the node are known
-        node.pods["a"] = asking("a", "example.com/licence")
+        node.pods["a"] = pod_with_device("a", "example.com/licence")
         assert node.until("a", placed)["unplaced"] == ""
 
 
 def test_decisions_with_devices_replay_identically(tmp_path: Path) -> None:
     with beside(tmp_path) as node:
         for number, name in enumerate("abcd"):
-            node.pods[name] = asking(name)
+            node.pods[name] = pod_with_device(name)
             node.until(name, lambda pod: bool(pod["unplaced"]))
             node.resources.pods = [
                 *node.resources.pods,

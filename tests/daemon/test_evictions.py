@@ -29,7 +29,7 @@ from tests.waiting import wait_until
 
 
 @dataclass
-class Bench:
+class EvictionHarness:
     """Drives evictions with a fake clock: pods are evicted after 100 s unplaced, at least 10 s apart."""
 
     now: float = 0.0
@@ -57,7 +57,7 @@ class Bench:
 
 
 def test_pods_are_evicted_one_after_another() -> None:
-    bench = Bench()
+    bench = EvictionHarness()
     assert [bench.update(now) for now in (0, 99, 100, 101, 150)] == [[], [], ["a"], [], []]  # "a" has not been answered
     bench.answer("a", EvictionOutcome.EVICTED)
     bench.pods = bench.pods[1:]
@@ -69,7 +69,7 @@ def test_pods_are_evicted_one_after_another() -> None:
 
 
 def test_evictions_are_separated_by_the_interval() -> None:
-    bench = Bench()
+    bench = EvictionHarness()
     bench.update(0)
     bench.update(100)
     bench.answer("a", EvictionOutcome.EVICTED)
@@ -77,7 +77,7 @@ def test_evictions_are_separated_by_the_interval() -> None:
 
 
 def test_disruption_budget_backs_off_only_its_own_pods() -> None:
-    bench = Bench()
+    bench = EvictionHarness()
     bench.update(0)
     assert bench.update(100) == ["a"]
     bench.answer("a", EvictionOutcome.REFUSED, retry_after=300.0)
@@ -93,7 +93,7 @@ def test_disruption_budget_backs_off_only_its_own_pods() -> None:
 
 
 def test_server_error_delays_all_evictions() -> None:
-    bench = Bench()
+    bench = EvictionHarness()
     bench.update(0)
     assert bench.update(100) == ["a"]
     bench.answer("a", EvictionOutcome.FAILED, retry_after=60.0)
@@ -101,7 +101,7 @@ def test_server_error_delays_all_evictions() -> None:
 
 
 def test_unready_agent_evicts_no_pod_and_resets_the_timer() -> None:
-    bench = Bench()
+    bench = EvictionHarness()
     bench.update(0)
     assert bench.update(100, ready=False) == []
     assert [bench.update(now) for now in (101, 200, 201)] == [[], [], ["a"]]

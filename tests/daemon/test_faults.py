@@ -28,7 +28,7 @@ def faulty(directory: Path) -> Iterator[tuple[Agent, Path]]:
         yield agent, faults
 
 
-def tell(faults: Path, text: str) -> None:
+def set_disk_fault(faults: Path, text: str) -> None:
     new = faults.with_suffix(".new")
     new.write_text(text)
     new.rename(faults)
@@ -50,7 +50,7 @@ def test_unsaved_decision_is_rolled_back(tmp_path: Path, fault: str, shown: str)
     with faulty(tmp_path) as (agent, faults):
         before = agent.status()
         stored = (agent.state / "pinfold_state").read_bytes()
-        tell(faults, fault)
+        set_disk_fault(faults, fault)
         agent.remove("a")
         agent.manifest("b", pod_text("b", "2"))
         status = agent.until(lambda status: not status["ready"])
@@ -59,7 +59,7 @@ def test_unsaved_decision_is_rolled_back(tmp_path: Path, fault: str, shown: str)
         assert shown in problem
         assert str(agent.state) in problem
         assert (agent.state / "pinfold_state").read_bytes() == stored
-        tell(faults, "")
+        set_disk_fault(faults, "")
         agent.until(lambda status: status["ready"] and [pod["name"] for pod in status["pods"]] == ["b"])
         agent.until_logged('"state failed"')
         assert agent.log().count('"state failed"') == 1
@@ -67,14 +67,14 @@ def test_unsaved_decision_is_rolled_back(tmp_path: Path, fault: str, shown: str)
 
 def test_sighup_and_release_on_a_hung_disk_are_applied_when_it_recovers(tmp_path: Path) -> None:
     with faulty(tmp_path) as (agent, faults):
-        tell(faults, "fsync hang")
+        set_disk_fault(faults, "fsync hang")
         agent.config["reservedSystemCPUs"] = "0,2"
         agent.write_config()
         agent.hang_up()
         assert agent.until(lambda status: not status["ready"])["cpus"]["reserved"] == "0"
         with pytest.raises(RemoteError, match="accepted, but not applied yet"):
             agent.control.call("release", {"apply": True})
-        tell(faults, "")
+        set_disk_fault(faults, "")
         status = agent.until(lambda status: status["ready"])
         assert (status["cpus"]["reserved"], status["released"]) == ("0,2", True)
         assert (str(stored(agent).policy.reserved_cpus), (agent.state / "mode").read_text()) == ("0,2", "released\n")
@@ -102,12 +102,12 @@ def test_agent_starts_despite_failing_disk(tmp_path: Path) -> None:
         held = agent.cpus()
         agent.kill()
         agent.config["reservedSystemCPUs"] = "0-1"  # the state would have to be fitted to it
-        tell(faults, "fsync EIO")
+        set_disk_fault(faults, "fsync EIO")
         agent.start()
         status = agent.until(lambda status: not status["ready"])
         assert "Input/output error" in status["problems"][0]
         assert agent.cpus() == held
-        tell(faults, "")
+        set_disk_fault(faults, "")
         agent.until(lambda status: "repair" in "".join(status["problems"]))
         assert agent.cpus() == held
 
@@ -121,11 +121,11 @@ def test_agent_killed_during_a_write_resumes_from_old_or_new_state(tmp_path: Pat
         names = {"a"}
         for place in places:
             before = stored(agent)
-            tell(faults, f"kill {place}")
+            set_disk_fault(faults, f"kill {place}")
             agent.manifest(f"p{place}", pod_text(f"p{place}", "1"))
             assert agent.process is not None
             agent.process.wait(30)
-            tell(faults, "")
+            set_disk_fault(faults, "")
             found = stored(agent)
             after = names | {f"p{place}"}
             assert found == before or {record.pod.name for record in found.pods.values()} == after

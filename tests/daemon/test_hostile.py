@@ -48,7 +48,7 @@ def get(agent: Agent, path: str) -> tuple[int, str]:
     return answer.status, text
 
 
-def everything_answers(agent: Agent) -> None:
+def assert_all_servers_respond(agent: Agent) -> None:
     """Assert that all servers of the agent still serve a well-behaved client."""
     assert agent.status()["pods"][0]["name"] == "good"
     assert get(agent, "/readyz")[0] == 200
@@ -88,7 +88,7 @@ def test_manifest_text_is_escaped_and_never_interpreted(agent: Agent) -> None:
         agent.manifest(name, text)
     try:
         agent.until(lambda status: len(status["problems"]) + len(status["refused"]) >= len(manifests) - len(ESCAPES))
-        everything_answers(agent)
+        assert_all_servers_respond(agent)
         page, metrics = get(agent, "/")[1], get(agent, "/metrics")[1]
         verbose = get(agent, "/readyz?verbose")[1]
         command = [sys.executable, "-m", "agent", "status", "--socket", str(agent.directory / "control.sock")]
@@ -129,7 +129,7 @@ def test_garbage_on_one_socket_does_not_affect_others(agent: Agent, server: str)
                 )
             except (BrokenPipeError, ConnectionResetError):
                 continue  # it has had enough already
-    everything_answers(agent)
+    assert_all_servers_respond(agent)
 
 
 def test_control_socket_responds_to_arbitrary_json(agent: Agent) -> None:
@@ -148,7 +148,7 @@ def test_control_socket_responds_to_arbitrary_json(agent: Agent) -> None:
             client.sendall(value.encode() + b"\n")
             answer = json.loads(client.makefile("rb").readline())
             assert isinstance(answer, dict)
-    everything_answers(agent)
+    assert_all_servers_respond(agent)
 
 
 def test_sockets_are_not_accessible_to_other_users(agent: Agent) -> None:

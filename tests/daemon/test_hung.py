@@ -36,7 +36,7 @@ from tests.waiting import wait_until
 SOON = 0.05
 
 
-class Tap:
+class CallGate:
     """A gate that blocks calls while it is closed."""
 
     def __init__(self) -> None:
@@ -62,13 +62,13 @@ class Kubelet:
 
 
 @pytest.fixture
-def disk() -> Iterator[Tap]:
-    tap = Tap()
+def disk() -> Iterator[CallGate]:
+    tap = CallGate()
     yield tap
     tap.open.set()
 
 
-def test_hung_disk_blocks_no_request_and_its_write_commits_later(tmp_path: Path, disk: Tap) -> None:
+def test_hung_disk_blocks_no_request_and_its_write_commits_later(tmp_path: Path, disk: CallGate) -> None:
     kubelet, inbox = Kubelet([pod("a")]), Inbox()
     with (
         started(tmp_path, files=StruckOps(disk.pass_through), calls=BoundedCalls(SOON, inbox.notify)) as state_manager,
@@ -94,7 +94,7 @@ def test_hung_disk_blocks_no_request_and_its_write_commits_later(tmp_path: Path,
 
 
 def test_hung_disk_fails_readiness_until_it_responds(
-    tmp_path: Path, disk: Tap, monkeypatch: pytest.MonkeyPatch
+    tmp_path: Path, disk: CallGate, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("agent.daemon.state._SLOW_WRITE_SECONDS", 0.1)
     monkeypatch.setattr("agent.daemon.loop._RETRY_SECONDS", 0.01)
@@ -114,7 +114,7 @@ def test_hung_disk_fails_readiness_until_it_responds(
         assert state_manager.state.pods.keys() == {"a", "b"}
 
 
-def test_exiting_process_keeps_directory_lock_while_its_write_hangs(tmp_path: Path, disk: Tap) -> None:
+def test_exiting_process_keeps_directory_lock_while_its_write_hangs(tmp_path: Path, disk: CallGate) -> None:
     """Otherwise its late write could land after the first write of its successor."""
     calls = BoundedCalls(SOON)
     with started(tmp_path, files=StruckOps(disk.pass_through), calls=calls) as state_manager:
@@ -129,11 +129,11 @@ def test_exiting_process_keeps_directory_lock_while_its_write_hangs(tmp_path: Pa
 
 
 class SlowKernel(ScriptedV2):
-    """A kernel whose writes to files under `hung` block until the tap opens."""
+    """A kernel whose writes to files under `hung` block until the gate opens."""
 
     hung = "nothing"
 
-    def __init__(self, root: Path, tap: Tap) -> None:
+    def __init__(self, root: Path, tap: CallGate) -> None:
         super().__init__(root)
         self._tap = tap
 
@@ -143,7 +143,7 @@ class SlowKernel(ScriptedV2):
         super().write(path, text)
 
 
-def test_hung_cgroup_write_blocks_no_other_and_is_corrected_on_completion(tmp_path: Path, disk: Tap) -> None:
+def test_hung_cgroup_write_blocks_no_other_and_is_corrected_on_completion(tmp_path: Path, disk: CallGate) -> None:
     kernel = SlowKernel(tmp_path / "cgroup", disk)
     inbox = Inbox()
     calls = BoundedCalls(SOON, lambda: inbox.notify(Changed.CGROUPS))
@@ -188,10 +188,10 @@ def test_hung_cgroup_write_blocks_no_other_and_is_corrected_on_completion(tmp_pa
         assert calls.late == 0
 
 
-class Away(ManifestDirectory):
-    """A manifest directory on a file system that responds only while the tap is open."""
+class HangingManifests(ManifestDirectory):
+    """A manifest directory on a file system that responds only while the gate is open."""
 
-    def __init__(self, path: Path, tap: Tap) -> None:
+    def __init__(self, path: Path, tap: CallGate) -> None:
         super().__init__(path)
         self._tap = tap
 
@@ -203,11 +203,11 @@ class Away(ManifestDirectory):
 
 
 def test_hung_manifest_file_system_terminates_no_pod(
-    tmp_path: Path, disk: Tap, monkeypatch: pytest.MonkeyPatch
+    tmp_path: Path, disk: CallGate, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     (tmp_path / "manifests").mkdir()
     (tmp_path / "manifests" / "a.yaml").write_text(pod_text("a", "2"))
-    monkeypatch.setattr("agent.daemon.observe.ManifestDirectory", lambda path: Away(path, disk))
+    monkeypatch.setattr("agent.daemon.observe.ManifestDirectory", lambda path: HangingManifests(path, disk))
     inbox, options = Inbox(), LoopOptions(manifests=tmp_path / "manifests")
     with (
         started(tmp_path / "state", rules(options=options), calls=BoundedCalls(SOON, inbox.notify)) as state_manager,

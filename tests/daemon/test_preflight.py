@@ -32,7 +32,7 @@ os.execvp(command[0], command)
 """
 
 
-class Place:
+class AgentDirectory:
     """A directory for one agent, with a valid configuration."""
 
     def __init__(self, directory: Path) -> None:
@@ -62,11 +62,11 @@ class Place:
 
 
 @pytest.fixture
-def place(tmp_path: Path) -> Place:
-    return Place(tmp_path)
+def place(tmp_path: Path) -> AgentDirectory:
+    return AgentDirectory(tmp_path)
 
 
-def test_valid_configuration_passes_and_creates_nothing(place: Place) -> None:
+def test_valid_configuration_passes_and_creates_nothing(place: AgentDirectory) -> None:
     done = place.call("config", "check")
     assert (done.returncode, done.stderr) == (0, "")
     assert done.stdout.startswith("the agent starts with this configuration\n")
@@ -110,7 +110,7 @@ def test_valid_configuration_passes_and_creates_nothing(place: Place) -> None:
     ],
 )
 def test_check_and_start_report_same_error_and_leave_no_files(
-    place: Place, section: str, values: Any, said: str
+    place: AgentDirectory, section: str, values: Any, said: str
 ) -> None:
     filled = json.loads(json.dumps(values).replace("{dir}", str(place.directory)))
     place.values[section] = {**place.values.get(section, {}), **filled} if isinstance(filled, dict) else filled
@@ -125,12 +125,12 @@ def test_check_and_start_report_same_error_and_leave_no_files(
     assert (place.directory / "plain").read_text() == "somebody's\n"
 
 
-def test_check_reports_when_all_resources_are_reserved(place: Place) -> None:
+def test_check_reports_when_all_resources_are_reserved(place: AgentDirectory) -> None:
     place.values["reservedSystemCPUs"] = "0-31"
     assert "CPUs: online 0-31, reserved 0-31, exclusive none\n" in place.call("config", "check").stdout
 
 
-def test_check_reports_all_errors(place: Place) -> None:
+def test_check_reports_all_errors(place: AgentDirectory) -> None:
     place.values["podResources"]["group"] = "no-such-group"
     place.values["nodeService"]["group"] = "nor-this-one"
     place.values["reservedSystemCPUs"] = "99"
@@ -138,7 +138,7 @@ def test_check_reports_all_errors(place: Place) -> None:
     assert all(part in done.stderr for part in ("unknown CPU ID: 99", "no-such-group", "nor-this-one"))
 
 
-def test_unknown_feature_gate_warns_with_suggestion(place: Place) -> None:
+def test_unknown_feature_gate_warns_with_suggestion(place: AgentDirectory) -> None:
     place.values[GATE] = {"PodLevelResourceManager": True, "GracefulNodeShutdown": True, "AllAlpha": False}
     done = place.call("config", "check")
     assert done.returncode == 0
@@ -148,7 +148,7 @@ def test_unknown_feature_gate_warns_with_suggestion(place: Place) -> None:
     assert lines[1].endswith("PodLevelResourceManager has no effect on pinfold, did you mean PodLevelResourceManagers?")
 
 
-def test_align_by_socket_without_a_topology_policy_is_a_warning(place: Place) -> None:
+def test_align_by_socket_without_a_topology_policy_is_a_warning(place: AgentDirectory) -> None:
     place.values["cpuManagerPolicyOptions"] = {"align-by-socket": "true"}
     place.values[GATE] = {"CPUManagerPolicyAlphaOptions": True}
     done = place.call("config", "check")
@@ -158,7 +158,7 @@ def test_align_by_socket_without_a_topology_policy_is_a_warning(place: Place) ->
     assert not place.call("config", "check").stderr
 
 
-def test_feature_gates_in_kubelet_config_are_not_checked(place: Place) -> None:
+def test_feature_gates_in_kubelet_config_are_not_checked(place: AgentDirectory) -> None:
     kubelet = place.directory / "kubelet.yaml"
     kubelet.write_text("kind: KubeletConfiguration\nfeatureGates: {GracefulNodeShutdown: true}\n")
     place.values["kubeletConfig"] = str(kubelet)
@@ -166,13 +166,13 @@ def test_feature_gates_in_kubelet_config_are_not_checked(place: Place) -> None:
     assert (done.returncode, done.stderr) == (0, "")
 
 
-def test_captured_machine_skips_socket_and_group_checks(place: Place) -> None:
+def test_captured_machine_skips_socket_and_group_checks(place: AgentDirectory) -> None:
     place.values["podResources"]["group"] = "no-such-group"
     done = place.call("config", "check", "--sysroot", str(TWO_SOCKETS))
     assert (done.returncode, done.stderr) == (0, "")
 
 
-def test_empty_policies_mean_the_defaults_as_in_the_kubelet(place: Place) -> None:
+def test_empty_policies_mean_the_defaults_as_in_the_kubelet(place: AgentDirectory) -> None:
     for key in ("cpuManagerPolicy", "memoryManagerPolicy", "topologyManagerPolicy", "topologyManagerScope"):
         place.values[key] = ""
     place.values["reservedSystemCPUs"] = ""
@@ -180,7 +180,7 @@ def test_empty_policies_mean_the_defaults_as_in_the_kubelet(place: Place) -> Non
     assert (done.returncode, done.stderr) == (0, "")
 
 
-def test_http_port_in_use_fails_before_any_pod_is_touched(place: Place) -> None:
+def test_http_port_in_use_fails_before_any_pod_is_touched(place: AgentDirectory) -> None:
     manifests = place.directory / "manifests"
     manifests.mkdir()
     (manifests / "db.yaml").write_text(pod_text("db", "4"))
@@ -210,7 +210,7 @@ def test_check_passes_while_agent_is_running(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize(("gates", "state"), [({}, "on"), ({"AllAlpha": False}, "off"), ({"AllBeta": False}, "off")])
 def test_pod_level_managers_are_off_when_alpha_or_prerequisite_gate_is_off(
-    place: Place, gates: dict[str, bool], state: str
+    place: AgentDirectory, gates: dict[str, bool], state: str
 ) -> None:
     place.values[GATE] = gates
     assert any(
@@ -223,7 +223,7 @@ def test_pod_level_managers_are_off_when_alpha_or_prerequisite_gate_is_off(
 
 
 @dataclass
-class SilentManager:
+class UnresponsiveManager:
     """A service manager that accepts calls but never responds, for programs that `launcher` starts.
 
     parts: the configuration that makes the agent call it.
@@ -235,7 +235,7 @@ class SilentManager:
 
 
 @pytest.fixture
-def silent(tmp_path_factory: pytest.TempPathFactory) -> Iterator[SilentManager]:
+def silent(tmp_path_factory: pytest.TempPathFactory) -> Iterator[UnresponsiveManager]:
     directory = tmp_path_factory.mktemp("silent")
     (directory / "run").mkdir()
     trial = ["unshare", "--mount", "mount", "--bind", str(directory / "run"), "/run"]
@@ -246,7 +246,7 @@ def silent(tmp_path_factory: pytest.TempPathFactory) -> Iterator[SilentManager]:
     (cgroups / "cgroup.controllers").write_text("cpuset cpu memory\n")  # all that is read of it without kubepods
     manager = ScriptedManager(directory, mute=True)
     with manager.listening():
-        yield SilentManager(
+        yield UnresponsiveManager(
             manager,
             ("-c", ON_ANOTHER_RUN, str(directory / "run")),
             {
@@ -261,7 +261,9 @@ def silent(tmp_path_factory: pytest.TempPathFactory) -> Iterator[SilentManager]:
 
 
 @pytest.mark.real
-def test_unresponsive_systemd_is_probed_once_and_warnings_are_logged_once(place: Place, silent: SilentManager) -> None:
+def test_unresponsive_systemd_is_probed_once_and_warnings_are_logged_once(
+    place: AgentDirectory, silent: UnresponsiveManager
+) -> None:
     place.values.update(silent.parts)
     gates = {"PodLevelResourceManager": True}
     agent = Agent(place.directory, {**place.values, GATE: gates}, launcher=silent.launcher)
@@ -275,7 +277,9 @@ def test_unresponsive_systemd_is_probed_once_and_warnings_are_logged_once(place:
 
 @pytest.mark.real
 @pytest.mark.parametrize("words", [("config", "check"), ("run",)])
-def test_failed_start_probes_systemd_at_most_once(place: Place, silent: SilentManager, words: Sequence[str]) -> None:
+def test_failed_start_probes_systemd_at_most_once(
+    place: AgentDirectory, silent: UnresponsiveManager, words: Sequence[str]
+) -> None:
     place.values.update(silent.parts)
     place.values["podResources"]["group"] = "no-such-group"
     done = place.call(*words, launcher=silent.launcher)
@@ -286,7 +290,7 @@ def test_failed_start_probes_systemd_at_most_once(place: Place, silent: SilentMa
 
 
 @pytest.mark.real
-def test_check_builds_the_backend_without_side_effects(place: Place, silent: SilentManager) -> None:
+def test_check_builds_the_backend_without_side_effects(place: AgentDirectory, silent: UnresponsiveManager) -> None:
     place.values.update(silent.parts)
     done = place.call("config", "check", launcher=silent.launcher)
     (warning,) = done.stderr.splitlines()
@@ -306,7 +310,7 @@ def cgroup_v1(directory: Path) -> Path:
     return directory
 
 
-def with_runtime(place: Place) -> Config:
+def with_runtime(place: AgentDirectory) -> Config:
     place.values["sources"] = {"kubelet": {"url": "http://127.0.0.1:9"}}
     place.values["enforcement"] = {
         "backend": "cri",
@@ -316,7 +320,7 @@ def with_runtime(place: Place) -> Config:
     return Config.model_validate(place.values)
 
 
-def test_runtime_client_is_closed_with_its_backend(place: Place) -> None:
+def test_runtime_client_is_closed_with_its_backend(place: AgentDirectory) -> None:
     with ExitStack() as stack:
         kubelet = assemble(with_runtime(place), stack).enforcement.kubelet
         assert kubelet is not None
@@ -325,7 +329,7 @@ def test_runtime_client_is_closed_with_its_backend(place: Place) -> None:
         kubelet.find()
 
 
-def test_runtime_without_nri_warns_with_the_setting_to_enable_it(place: Place) -> None:
+def test_runtime_without_nri_warns_with_the_setting_to_enable_it(place: AgentDirectory) -> None:
     place.values["sources"] = {"manifests": None, "kubelet": {"url": "http://127.0.0.1:1"}}
     place.values["enforcement"] = {"backend": "cgroup", "nri": {"socket": str(place.directory / "nri.sock")}}
     checked = place.call("config", "check")

@@ -27,7 +27,7 @@ T4, T6 = machine({0: "0-3"}), machine({0: "0-5"})
 POD_LEVEL = pod("a", cpu="2", pod_level={"cpu": "2", "memory": "1Gi"})
 
 
-def taken_over(directory: Path, under: NodeRules, grants: Grants, *pods: Pod) -> None:
+def imported_state(directory: Path, under: NodeRules, grants: Grants, *pods: Pod) -> None:
     """Return the state that an import writes."""
     found = read_files({"cpu_manager_state": write_cpu_checkpoint("static", grants.cpu, CPUVersion.V4)})
     found = replace(found, grants=grants)
@@ -88,7 +88,7 @@ def test_running_pod_is_unchanged_after_repeated_restarts(
     tmp_path: Path, under: NodeRules, state: CPUState, running: Pod | None, default: str
 ) -> None:
     pods = [running] if running is not None else []
-    taken_over(tmp_path, under, Grants(state), *pods)
+    imported_state(tmp_path, under, Grants(state), *pods)
     for _ in range(2):
         with started(tmp_path, under) as state_manager:
             decisions = reconcile(state_manager, *pods)
@@ -108,7 +108,7 @@ def test_the_memory_of_a_pod_level_allocation_with_two_containers_is_reproduced(
     held = MemoryState({}, {"c": {"app": blocks, "b": blocks}}, {"c": (MemoryBlock("memory", 2 * GIB, 1),)})
     held = replace(held, machine=count(fresh_machine_state(on.memory), held).machine)
     running = pod("c", cpu="1", b="1", pod_level={"cpu": "2", "memory": "2Gi"})
-    taken_over(tmp_path, rules(on), Grants(cpus("0-3,4-7"), held), running)
+    imported_state(tmp_path, rules(on), Grants(cpus("0-3,4-7"), held), running)
     for _ in range(2):
         with started(tmp_path, rules(on)) as state_manager:
             assert reconcile(state_manager, running) == ()

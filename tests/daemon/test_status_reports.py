@@ -23,7 +23,7 @@ from tests.pods import app, guaranteed
 from tests.waiting import wait_until
 
 
-class Denying(Cluster):
+class DenyingCluster(Cluster):
     """A fake cluster whose admission policy denies patches of the pods in `denied`."""
 
     denied: tuple[str, ...] = ()
@@ -88,7 +88,7 @@ def test_heartbeat_is_written_every_minute_despite_a_longer_resync() -> None:
 
 
 def test_denied_annotation_is_reported_and_retried_and_delays_no_other_pod() -> None:
-    cluster = Denying("db", "cache", "web")
+    cluster = DenyingCluster("db", "cache", "web")
     cluster.denied = ("db",)
     with writing(cluster, status=True, placement=False, resync_seconds=0.05) as running:
         running.writer.submit(worker().reports[-1])

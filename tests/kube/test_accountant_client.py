@@ -112,7 +112,7 @@ def pushing(accountant: Accountant, beat_seconds: float = 60.0) -> Iterator[tupl
 
 
 @pytest.fixture(autouse=True)
-def impatient(monkeypatch: pytest.MonkeyPatch) -> None:
+def short_backoff(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(accountant_client, "_FIRST_WAIT", 0.005)
     monkeypatch.setattr(accountant_client, "_LONGEST_WAIT", 0.01)
 

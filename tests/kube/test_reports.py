@@ -386,12 +386,12 @@ def test_backs_off_while_api_server_is_down(monkeypatch: pytest.MonkeyPatch) -> 
     cluster = Cluster("db")
     cluster.fail = 3
     with writing(cluster, settled_seconds=0.0) as running:
-        turns = turns_of(running, monkeypatch)
+        turns = count_iterations(running, monkeypatch)
         running.show(busy_node())
     assert next(turns) < 20
 
 
-def turns_of(running: Running, monkeypatch: pytest.MonkeyPatch) -> Iterator[int]:
+def count_iterations(running: Running, monkeypatch: pytest.MonkeyPatch) -> Iterator[int]:
     """Count the iterations of the writer's loop."""
     turns, quiet = itertools.count(), running.writer._seconds_until_due
 
@@ -408,7 +408,7 @@ def test_idle_writer_sleeps(monkeypatch: pytest.MonkeyPatch) -> None:
     cluster, node = Cluster("db"), busy_node()
     cluster.races = 1
     with writing(cluster) as running:
-        turns = turns_of(running, monkeypatch)
+        turns = count_iterations(running, monkeypatch)
         report = report_of(node)
         sparse = replace(report, zones=(report.zones[0], replace(report.zones[1], node=8)))
         for each in (sparse, replace(sparse, generation=2, pods={})):

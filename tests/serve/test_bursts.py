@@ -140,7 +140,7 @@ def test_calls_are_limited_across_all_connections(loop: ServingLoop, path: Path)
             until(opened, LIST, "OK")
 
 
-def kept(stranger: socket.socket) -> bool:
+def is_accepted(stranger: socket.socket) -> bool:
     """Return whether the server sent its settings instead of closing the connection."""
     stranger.settimeout(SECONDS)
     try:
@@ -156,7 +156,7 @@ def test_excess_connections_are_closed_without_affecting_other_sockets(loop: Ser
         for _ in range(3 * BOUNDS.connections):
             stranger = stack.enter_context(socket.socket(socket.AF_UNIX, socket.SOCK_STREAM))
             stranger.connect(os.fspath(path))
-            if kept(stranger):
+            if is_accepted(stranger):
                 accepted += 1
                 stranger.sendall(PREFACE + frame(SETTINGS, 0, 0, b""))  # or the handshake timeout would free its place
             else:

@@ -74,7 +74,7 @@ def raw(path: Path, request: bytes) -> list[Any]:
             return [json.loads(line) for line in answers]
 
 
-def patiently(path: Path) -> Mapping[str, Any]:
+def echo_with_retries(path: Path) -> Mapping[str, Any]:
     """Call the echo method, retrying while earlier connections are still closing."""
     while True:
         try:
@@ -148,7 +148,7 @@ def test_a_client_that_hangs_up_disturbs_no_other_client(path: Path) -> None:
     for _ in range(3 * MAX_CONNECTIONS):
         with connect(path) as client:
             client.sendall(b'{"method": "ec')
-    assert "params" in patiently(path)
+    assert "params" in echo_with_retries(path)
 
 
 def test_resumes_accepting_once_descriptors_are_free(tmp_path: Path) -> None:

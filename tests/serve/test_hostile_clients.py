@@ -46,7 +46,7 @@ def seed() -> int:
     return 20260101
 
 
-def answers_well(path: Path) -> bool:
+def responds_normally(path: Path) -> bool:
     with client(path) as stub:
         return len(names(stub)) == 4000
 
@@ -59,7 +59,7 @@ def test_garbage_closes_its_connection(server: PodResourcesServer, path: Path, s
             stranger.connect(os.fspath(path))
             with suppress(OSError):  # refused already
                 stranger.sendall(preface + source.randbytes(source.randrange(1, 4096)))
-    assert answers_well(path)
+    assert responds_normally(path)
 
 
 def test_undecodable_request_is_rejected_like_go_server(server: PodResourcesServer, path: Path) -> None:
@@ -68,14 +68,14 @@ def test_undecodable_request_is_rejected_like_go_server(server: PodResourcesServ
             with pytest.raises(grpc.RpcError, match="error unmarshalling request") as refusal:
                 raw_call(opened, f"/v1.PodResourcesLister/{method}")(b"\x0a\xff\xff", timeout=SECONDS)
             assert refusal.value.code() is grpc.StatusCode.INTERNAL
-    assert answers_well(path)
+    assert responds_normally(path)
 
 
 def test_rejects_oversized_request(server: PodResourcesServer, path: Path) -> None:
     with channel(path) as opened, pytest.raises(grpc.RpcError) as refusal:
         raw_call(opened, LIST)(b"\x0a" + bytes(1 << 20), timeout=SECONDS)
     assert refusal.value.code() is grpc.StatusCode.RESOURCE_EXHAUSTED
-    assert answers_well(path)
+    assert responds_normally(path)
 
 
 def test_random_requests_never_hang(server: PodResourcesServer, path: Path, seed: int) -> None:
@@ -86,21 +86,21 @@ def test_random_requests_never_hang(server: PodResourcesServer, path: Path, seed
             with pytest.raises(grpc.RpcError) as refusal:
                 get(source.randbytes(source.randrange(0, 64)), timeout=SECONDS)
             assert refusal.value.code() in (grpc.StatusCode.INTERNAL, grpc.StatusCode.UNKNOWN)
-    assert answers_well(path)
+    assert responds_normally(path)
 
 
 def test_calls_without_request_do_not_block_others(server: PodResourcesServer, path: Path) -> None:
     with closing(RawClient(path)) as stranger:
         for _ in range(100):
             stranger.open_call(LIST)
-        assert answers_well(path)
+        assert responds_normally(path)
 
 
 def test_idle_connections_do_not_block_others(server: PodResourcesServer, path: Path) -> None:
     strangers = [socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) for _ in range(BOUNDS.connections - 8)]
     for stranger in strangers:
         stranger.connect(os.fspath(path))
-    assert answers_well(path)
+    assert responds_normally(path)
     for stranger in strangers:
         stranger.close()
 
@@ -125,7 +125,7 @@ def resident_kib() -> int:
 
 
 def test_non_reading_client_has_limited_cost_and_affects_only_its_group(server: PodResourcesServer, path: Path) -> None:
-    assert answers_well(path)
+    assert responds_normally(path)
     before = resident_kib()
     strangers = [RawClient(path, window=0) for _ in range(8)]
     for stranger in strangers:
@@ -139,4 +139,4 @@ def test_non_reading_client_has_limited_cost_and_affects_only_its_group(server: 
         for stranger in strangers:
             stranger.close()
         wait_until(lambda: code_of(stub) == "OK")
-    assert answers_well(path)
+    assert responds_normally(path)

@@ -226,10 +226,10 @@ def test_undecodable_response_is_an_error_and_is_retried(tmp_path: Path) -> None
         asked = Upstream(loop, UpstreamAccess(tmp_path / "kubelet.sock", 0.05), frozenset[str], lambda: None)
         asked.start()
         try:
-            wait_for_value(lambda: asked.answering, False)
+            wait_for_value(lambda: asked.is_reachable, False)
             assert not asked.health().readable
             garbled.well = True
-            wait_for_value(lambda: asked.answering, True)
+            wait_for_value(lambda: asked.is_reachable, True)
             assert asked.health().readable
         finally:
             asked.stop()

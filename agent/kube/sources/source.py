@@ -35,7 +35,7 @@ class SourceView:
     heard: float = 0.0  # time.monotonic() of the last contact with the server; 0 if there was none
 
     @property
-    def silent(self) -> bool:
+    def is_stale(self) -> bool:
         """Whether the source is unsynced or unreachable, so that a pod it does not list may still be running."""
         return not self.synced or bool(self.fault)
 

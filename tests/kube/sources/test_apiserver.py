@@ -91,7 +91,7 @@ def test_source_is_unsynced_before_first_list() -> None:
     with followed([refuses(500)], []) as (source, part):
         part.until(lambda: len(part.asked) > 1)
         view = source.view()
-        assert view.silent
+        assert view.is_stale
         assert not view.synced
         assert "HTTP 500: no: 500" in view.fault
 
@@ -158,7 +158,7 @@ def test_server_outage_is_reported_and_releases_nothing() -> None:
     with followed([pod_list(pod("a", 9), version=10)], [refuses(503)]) as (source, _):
         wait_until(lambda: bool(source.view().fault))
         view = source.view()
-        assert view.silent
+        assert view.is_stale
         assert [each.pod.name for each in view.wanted] == ["a"]
         assert "known pods keep their allocations" in view.fault
 

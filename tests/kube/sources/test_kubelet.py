@@ -55,7 +55,7 @@ def test_tracks_added_and_removed_pods() -> None:
 def test_kubelet_outage_terminates_no_pod(tmp_path: Path) -> None:
     with polled(lists(pod("a")), lambda to: to.raw(b"busy", 500)) as (source, _):
         wait_until(lambda: bool(source.view().fault))
-        assert source.view().silent
+        assert source.view().is_stale
         assert names(source) == ["a"]
 
 

@@ -131,11 +131,11 @@ def test_partial_list_removes_no_pod_and_complete_list_replaces_all(tmp_path: Pa
     with followed(tmp_path, Kubelet(first, half, late)) as feed:
         until_fault(feed, "half")
         assert names(feed) == ["a", "b"]
-        assert feed.view().silent
+        assert feed.view().is_stale
         for event in (added(A), added(C), SYNCED):
             gate.put(event)
         until_names(feed, "a", "c")
-        assert not feed.view().silent
+        assert not feed.view().is_stale
 
 
 @pytest.mark.parametrize("seed", [1, 2, 3])
@@ -163,7 +163,7 @@ def test_pods_match_kubelet_after_any_event_sequence(tmp_path: Path, seed: int) 
 
         def held() -> tuple[dict[str, str], tuple[str, ...], bool]:
             view = feed.view()
-            return {each.pod.uid: each.pod.creation_timestamp for each in view.wanted}, view.problems, view.silent
+            return {each.pod.uid: each.pod.creation_timestamp for each in view.wanted}, view.problems, view.is_stale
 
         wait_until(lambda: held() == (wanted, (), False), held)
 
@@ -370,10 +370,10 @@ def test_keepalive_detects_frozen_kubelet(tmp_path: Path, monkeypatch: pytest.Mo
             with watching(path, timeout=1.0) as feed:
                 until_names(feed, "a")
                 process.send_signal(signal.SIGSTOP)
-                wait_until(lambda: feed.view().silent, feed.view)
+                wait_until(lambda: feed.view().is_stale, feed.view)
                 assert names(feed) == ["a"]
                 process.send_signal(signal.SIGCONT)
-                wait_until(lambda: not feed.view().silent, feed.view)
+                wait_until(lambda: not feed.view().is_stale, feed.view)
         finally:
             process.kill()
 
@@ -388,11 +388,11 @@ def test_a_restarted_kubelet_is_followed_on_its_new_socket(tmp_path: Path) -> No
     with watching(path) as feed:
         with serving(path, kubelet_of(A)):
             until_names(feed, "a")
-        wait_until(lambda: feed.view().silent, feed.view)
+        wait_until(lambda: feed.view().is_stale, feed.view)
         assert names(feed) == ["a"]
         with serving(path, kubelet_of(A, B)):
             until_names(feed, "a", "b")
-            assert not feed.view().silent
+            assert not feed.view().is_stale
 
 
 def test_source_stops_immediately_in_every_state(tmp_path: Path) -> None:

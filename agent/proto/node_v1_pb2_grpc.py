@@ -65,40 +65,39 @@ class NodeServicer:
     """Missing associated documentation comment in .proto file."""
 
     def Status(self, request, context):
-        """What the node holds now.
+        """Returns the current state of the node.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Watch(self, request, context):
-        """The same, and then every change, until the client ends it. The first event is whole, unless `resume` names a position from
-        which the agent still knows every change: then it is a CHANGE, perhaps without pods. A client that reads too slowly skips
-        changes: the stream says so and sends a whole state anew. One that reads nothing for a minute is cut off. No other client waits for it.
-        A BEAT comes where nothing changes for `beat_seconds`.
+        """Streams the current state and then every change. The first event is WHOLE, unless the agent still has every change
+        since `resume`; it is then a CHANGE, possibly without pods. A client that falls behind skips changes and receives a
+        new WHOLE event. A client that reads nothing for a minute is disconnected. A slow client never delays other
+        clients.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Explain(self, request, context):
-        """Would these pods fit, where, and if not why. Nothing is changed.
+        """Explains whether pods fit, where they would run, and why not. It changes nothing.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def GetOccupancy(self, request, context):
-        """The node occupancy report: what schedulers and queue accounting count.
+        """Returns the occupancy report, which schedulers and queue accounting use.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def WatchOccupancy(self, request, context):
-        """The same, and then what is different in every later one. The first event is WHOLE unless `resume` names a report that the agent
-        still knows. A client that reads slowly gets fewer changes, never less than what they say together. A BEAT comes where nothing
-        changes for `beat_seconds`.
+        """Streams the occupancy report and then its changes. The first event is WHOLE, unless the agent still has the report
+        that `resume` names. For a slow client, several changes are merged into one event.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -5,7 +5,7 @@ The kubelet's Pods service, version v1alpha1 (KEP-4188): the pods of its node, o
 gate PodsAPI.
 
 Package, service, message and field names and numbers are upstream's. Every `pod` is a serialized core/v1 Pod (core_v1.proto).
-Source: kubernetes/kubernetes, staging/src/k8s.io/kubelet/pkg/apis/pods/v1alpha1/api.proto (1.36); what the server does:
+Source: kubernetes/kubernetes, staging/src/k8s.io/kubelet/pkg/apis/pods/v1alpha1/api.proto (1.36); server behavior:
 pkg/kubelet/apis/pods/server.go.
 """
 
@@ -35,9 +35,9 @@ class _EventTypeEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_EventType.V
     ADDED: _EventType.ValueType  # 1
     MODIFIED: _EventType.ValueType  # 2
     DELETED: _EventType.ValueType  # 3
-    """Of the pod only name, namespace and uid are told."""
+    """The event contains only the pod's name, namespace and UID."""
     INITIAL_SYNC_COMPLETE: _EventType.ValueType  # 4
-    """Without a pod."""
+    """The event contains no pod."""
 
 class EventType(_EventType, metaclass=_EventTypeEnumTypeWrapper): ...
 
@@ -45,9 +45,9 @@ UNSPECIFIED: EventType.ValueType  # 0
 ADDED: EventType.ValueType  # 1
 MODIFIED: EventType.ValueType  # 2
 DELETED: EventType.ValueType  # 3
-"""Of the pod only name, namespace and uid are told."""
+"""The event contains only the pod's name, namespace and UID."""
 INITIAL_SYNC_COMPLETE: EventType.ValueType  # 4
-"""Without a pod."""
+"""The event contains no pod."""
 Global___EventType: _TypeAlias = EventType  # noqa: Y015
 
 @_typing.final

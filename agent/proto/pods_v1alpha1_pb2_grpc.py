@@ -55,7 +55,7 @@ class PodsServicer:
     """Missing associated documentation comment in .proto file."""
 
     def WatchPods(self, request, context):
-        """Every pod as ADDED, then INITIAL_SYNC_COMPLETE, then the changes. A watcher that is 100 events behind is cut off.
+        """Streams every pod as ADDED, then INITIAL_SYNC_COMPLETE, then changes. A watcher that falls 100 events behind is disconnected.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -68,7 +68,7 @@ class PodsServicer:
         raise NotImplementedError('Method not implemented!')
 
     def GetPod(self, request, context):
-        """NOT_FOUND for a pod that is not here.
+        """Returns NOT_FOUND if the pod is not on this node.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

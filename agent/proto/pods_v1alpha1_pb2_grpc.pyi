@@ -5,7 +5,7 @@ The kubelet's Pods service, version v1alpha1 (KEP-4188): the pods of its node, o
 gate PodsAPI.
 
 Package, service, message and field names and numbers are upstream's. Every `pod` is a serialized core/v1 Pod (core_v1.proto).
-Source: kubernetes/kubernetes, staging/src/k8s.io/kubelet/pkg/apis/pods/v1alpha1/api.proto (1.36); what the server does:
+Source: kubernetes/kubernetes, staging/src/k8s.io/kubelet/pkg/apis/pods/v1alpha1/api.proto (1.36); server behavior:
 pkg/kubelet/apis/pods/server.go.
 """
 
@@ -38,19 +38,19 @@ class PodsStub:
     @_typing.overload
     def __new__(cls, channel: _aio.Channel) -> PodsAsyncStub: ...
     WatchPods: _grpc.UnaryStreamMultiCallable[_pods_v1alpha1_pb2.WatchPodsRequest, _pods_v1alpha1_pb2.WatchPodsEvent]
-    """Every pod as ADDED, then INITIAL_SYNC_COMPLETE, then the changes. A watcher that is 100 events behind is cut off."""
+    """Streams every pod as ADDED, then INITIAL_SYNC_COMPLETE, then changes. A watcher that falls 100 events behind is disconnected."""
     ListPods: _grpc.UnaryUnaryMultiCallable[_pods_v1alpha1_pb2.ListPodsRequest, _pods_v1alpha1_pb2.ListPodsResponse]
     GetPod: _grpc.UnaryUnaryMultiCallable[_pods_v1alpha1_pb2.GetPodRequest, _pods_v1alpha1_pb2.GetPodResponse]
-    """NOT_FOUND for a pod that is not here."""
+    """Returns NOT_FOUND if the pod is not on this node."""
 
 @_typing.type_check_only
 class PodsAsyncStub(PodsStub):
     def __init__(self, channel: _aio.Channel) -> None: ...
     WatchPods: _aio.UnaryStreamMultiCallable[_pods_v1alpha1_pb2.WatchPodsRequest, _pods_v1alpha1_pb2.WatchPodsEvent]  # type: ignore[assignment]
-    """Every pod as ADDED, then INITIAL_SYNC_COMPLETE, then the changes. A watcher that is 100 events behind is cut off."""
+    """Streams every pod as ADDED, then INITIAL_SYNC_COMPLETE, then changes. A watcher that falls 100 events behind is disconnected."""
     ListPods: _aio.UnaryUnaryMultiCallable[_pods_v1alpha1_pb2.ListPodsRequest, _pods_v1alpha1_pb2.ListPodsResponse]  # type: ignore[assignment]
     GetPod: _aio.UnaryUnaryMultiCallable[_pods_v1alpha1_pb2.GetPodRequest, _pods_v1alpha1_pb2.GetPodResponse]  # type: ignore[assignment]
-    """NOT_FOUND for a pod that is not here."""
+    """Returns NOT_FOUND if the pod is not on this node."""
 
 class PodsServicer(metaclass=_abc_1.ABCMeta):
     @_abc_1.abstractmethod
@@ -59,7 +59,7 @@ class PodsServicer(metaclass=_abc_1.ABCMeta):
         request: _pods_v1alpha1_pb2.WatchPodsRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_abc.Iterator[_pods_v1alpha1_pb2.WatchPodsEvent], _abc.AsyncIterator[_pods_v1alpha1_pb2.WatchPodsEvent]]:
-        """Every pod as ADDED, then INITIAL_SYNC_COMPLETE, then the changes. A watcher that is 100 events behind is cut off."""
+        """Streams every pod as ADDED, then INITIAL_SYNC_COMPLETE, then changes. A watcher that falls 100 events behind is disconnected."""
 
     @_abc_1.abstractmethod
     def ListPods(
@@ -74,6 +74,6 @@ class PodsServicer(metaclass=_abc_1.ABCMeta):
         request: _pods_v1alpha1_pb2.GetPodRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_pods_v1alpha1_pb2.GetPodResponse, _abc.Awaitable[_pods_v1alpha1_pb2.GetPodResponse]]:
-        """NOT_FOUND for a pod that is not here."""
+        """Returns NOT_FOUND if the pod is not on this node."""
 
 def add_PodsServicer_to_server(servicer: PodsServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

@@ -80,56 +80,56 @@ class QueuesServicer:
     """Missing associated documentation comment in .proto file."""
 
     def ListQueues(self, request, context):
-        """Every queue with what it holds and what is due to it; violations; how far all of it can be trusted.
+        """Lists every queue with its allocation and fair share, any violations, and whether the data is complete.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def GetQueue(self, request, context):
-        """One queue, its path to the root, its children, its jobs, and how its fair share came about.
+        """Returns one queue with its ancestors, children and jobs, and the derivation of its fair share.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def GetFairShares(self, request, context):
-        """Fair shares alone.
+        """Returns the fair share of every queue.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def ListReservations(self, request, context):
-        """Growth that was admitted and that no report shows yet.
+        """Lists admitted resizes whose growth is not reported yet.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def ListNodes(self, request, context):
-        """Which nodes are accounted for, and by what.
+        """Lists the nodes that are accounted for, with the source of their data.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def CheckResize(self, request, context):
-        """May this pod be resized, and if not which queue stands in the way. Reserves nothing.
+        """Checks whether a resize would be admitted, and which queue would block it. It reserves nothing.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Reclaim(self, request, context):
-        """Who would be reclaimed for a job, and why not the others.
+        """Shows whether a job is scheduled in the next cycle, and which jobs are evicted for it.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Simulate(self, request, context):
-        """The scheduler's decisions run on, from what runs and waits now.
+        """Simulates scheduling cycles, starting from the running and pending jobs.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

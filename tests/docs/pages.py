@@ -1,4 +1,4 @@
-"""What is written for people and can be held to its word: pages, their fenced blocks and what stands in code marks."""
+"""Helpers that read the documentation pages, their fenced blocks and their inline code."""
 
 from __future__ import annotations
 
@@ -23,23 +23,23 @@ _MARKED = re.compile(r"`([^`]+)`")
 
 
 def name(page: Path) -> str:
-    """How a page is named in tests: from the repository's root."""
+    """Return the page's path relative to the repository root."""
     return str(page.relative_to(ROOT))
 
 
 def fenced(page: Path, *languages: str) -> list[str]:
-    """The fenced blocks of a page, in order; of some languages, or all."""
+    """Return a page's fenced blocks in order, optionally only those of the given languages."""
     found = _FENCED.findall(page.read_text(encoding="utf-8"))
     return [block for language, block in found if not languages or language in languages]
 
 
 def marked(page: Path) -> list[str]:
-    """What stands in code marks outside of fenced blocks."""
+    """Return the inline code spans outside fenced blocks."""
     return _MARKED.findall(_FENCED.sub("", page.read_text(encoding="utf-8")))
 
 
 def command_lines(page: Path) -> Iterator[str]:
-    """Every line that a reader would type: of shell blocks, indented blocks and code marks."""
+    """Yield every line of shell blocks, indented blocks and inline code."""
     for block in fenced(page, "", "sh", "bash"):
         yield from block.replace("\\\n", " ").splitlines()
     for block in _INDENTED.findall(_FENCED.sub("", page.read_text(encoding="utf-8"))):
@@ -48,7 +48,7 @@ def command_lines(page: Path) -> Iterator[str]:
 
 
 def literals(module: Path) -> Iterator[str]:
-    """The texts of a module, docstrings too; what is filled in is `X`."""
+    """Yield a module's string literals and docstrings, with `X` for each f-string field."""
     for node in ast.walk(ast.parse(module.read_text(encoding="utf-8"))):
         if isinstance(node, ast.Constant) and isinstance(node.value, str):
             yield node.value

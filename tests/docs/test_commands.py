@@ -1,7 +1,4 @@
-"""Every `pinfold ...` that a page, a help text or a hint tells people to type is a command with these options.
-
-What the commands do is for their own tests; this is so that no text names one that is not there any more.
-"""
+"""Every `pinfold ...` command line in a page, help text or hint uses commands and options that exist."""
 
 from __future__ import annotations
 
@@ -27,7 +24,7 @@ _TOLD = re.compile(r"`(pinfold [^`]+)`|: (pinfold (?!is )[a-z-]+(?: [a-z-]+)?(?:
 
 
 def words(line: str) -> list[str]:
-    """The words of one simple command, without comment, redirection and what follows it."""
+    """Return the words of the first simple command, without comments and redirections."""
     lexer = shlex.shlex(line, posix=True, punctuation_chars=True)
     lexer.whitespace_split = True
     lexer.commenters = "#"
@@ -48,8 +45,8 @@ def commands(line: str) -> Iterator[list[str]]:
         yield words(line[start.end() :])
 
 
-def complaint(arguments: list[str], command: click.Command = cli) -> str | None:
-    """What is wrong with a command line, None where nothing is. A value that is a placeholder is not looked at."""
+def usage_error(arguments: list[str], command: click.Command = cli) -> str | None:
+    """Return the usage error of a command line, or None if it is valid. Placeholders are not validated."""
     context = click.Context(command)
     while isinstance(command, click.Group) and arguments and not arguments[0].startswith("-"):
         if _HOLDER.match(arguments[0]):
@@ -78,8 +75,8 @@ def complaint(arguments: list[str], command: click.Command = cli) -> str | None:
     return None
 
 
-def told(text: str) -> Iterator[str]:
-    """Commands in a text of the program: in code marks, after a colon, and the lines of examples in help texts."""
+def mentioned_commands(text: str) -> Iterator[str]:
+    """Yield the commands in a message or help text: in backquotes, after a colon, or on an example line."""
     for marked, plain in _TOLD.findall(text):
         yield marked or plain
     yield from (line for line in text.splitlines() if re.match(r"\s+pinfold ", line))
@@ -99,9 +96,9 @@ def told(text: str) -> Iterator[str]:
         ("pinfold checkpoint export --kubelet-version X  # a comment", None),
     ],
 )
-def test_what_is_not_there_is_noticed(line: str, said: str | None) -> None:
+def test_unknown_commands_and_options_are_detected(line: str, said: str | None) -> None:
     (arguments,) = commands(line)
-    found = complaint(arguments)
+    found = usage_error(arguments)
     assert found is None if said is None else said in str(found)
 
 
@@ -111,7 +108,7 @@ def test_pages_name_commands_and_options_that_exist(page: Path) -> None:
         f"{line.strip()}: {why}"
         for line in command_lines(page)
         for arguments in commands(line)
-        if (why := complaint(arguments))
+        if (why := usage_error(arguments))
     ]
     assert not wrong
 
@@ -120,7 +117,7 @@ def test_pages_name_plugin_commands_and_options_that_exist() -> None:
     typed = [line.partition("kubectl pinfold ")[2] for page in PAGES for line in command_lines(page)]
     asked = [with_values(words(line)) for line in typed if line]
     assert len(asked) > 3
-    assert [why for arguments in asked if (why := complaint(arguments, plugin))] == []
+    assert [why for arguments in asked if (why := usage_error(arguments, plugin))] == []
 
 
 def test_help_texts_hints_and_configuration_files_name_commands_that_exist() -> None:
@@ -133,20 +130,20 @@ def test_help_texts_hints_and_configuration_files_name_commands_that_exist() -> 
         for path in sorted((ROOT / folder).rglob("*")):
             if path.suffix in (".yaml", ".service", ".conf"):
                 texts[str(path.relative_to(ROOT))] = [path.read_text(encoding="utf-8")]
-    found = [(where, line) for where, each in texts.items() for text in each for line in told(text)]
+    found = [(where, line) for where, each in texts.items() for text in each for line in mentioned_commands(text)]
     wrong = [
         f"{where}: {line}: {why}"
         for where, line in found
         for arguments in commands(line)
-        if (why := complaint(arguments))
+        if (why := usage_error(arguments))
     ]
     assert len(found) > 100
     assert not wrong
 
 
-def test_the_readme_has_every_command() -> None:
-    table = (ROOT / "README.md").read_text(encoding="utf-8").partition("## Commands")[2].partition("\n## ")[0]
-    assert set(re.findall(r"`pinfold ([a-z-]+)", table)) == set(COMMANDS)
+def test_command_reference_has_every_command() -> None:
+    page = (ROOT / "docs/reference/commands.md").read_text(encoding="utf-8")
+    assert set(re.findall(r"^#+ `?pinfold ([a-z-]+)", page, re.MULTILINE)) == set(COMMANDS)
 
 
 def test_every_command_has_an_example_in_its_help() -> None:
@@ -177,4 +174,4 @@ def test_python_commands_name_modules_and_files_that_exist(page: Path) -> None:
 def test_benchmarks_that_a_page_names_exist(page: Path) -> None:
     lines = [line for line in command_lines(page) if re.search(r"python -m benchmarks(?= |$)", line)]
     asked = [words(line.partition("-m benchmarks")[2]) for line in lines]
-    assert [why for arguments in asked if (why := complaint(arguments, benchmarks))] == []
+    assert [why for arguments in asked if (why := usage_error(arguments, benchmarks))] == []

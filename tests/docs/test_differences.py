@@ -1,4 +1,4 @@
-"""docs/reference/differences.md, the tests that hold each difference and the table that `replay --check` counts by agree."""
+"""The list of differences from the kubelet agrees with its tests and with the differences that `replay --check` accepts."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ def test_every_difference_has_a_name_a_reason_and_a_test() -> None:
     assert {name for name, _ in HELD} == set(names)
 
 
-def test_what_replay_counts_as_known_is_what_the_document_says() -> None:
+def test_replay_accepts_exactly_the_differences_marked_as_counted() -> None:
     assert {name for name, counted, _ in ROWS if counted} == {difference.name for difference in KNOWN}
     for difference in KNOWN:
         assert difference.reason

@@ -1,4 +1,4 @@
-"""Links between pages lead somewhere, and files that a page names are there."""
+"""Links between pages resolve, and the files that a page mentions exist."""
 
 from __future__ import annotations
 
@@ -16,13 +16,13 @@ _FILE = re.compile(r"(?:agent|tests|docs|examples|systemd|checkpoints|fixtures|b
 
 
 def anchors(page: Path) -> set[str]:
-    """What may stand behind `#`: the headings as a forge makes anchors of them."""
+    """Return the anchors that GitHub generates for the page's headings."""
     headings = _HEADING.findall(page.read_text(encoding="utf-8"))
     return {re.sub(r"[^\w -]", "", heading.lower()).replace(" ", "-") for heading in headings}
 
 
 @pytest.mark.parametrize("page", PAGES, ids=name)
-def test_links_lead_to_pages_and_headings(page: Path) -> None:
+def test_links_resolve_to_pages_and_headings(page: Path) -> None:
     for target in _LINK.findall(page.read_text(encoding="utf-8")):
         if "://" in target:
             continue
@@ -33,10 +33,16 @@ def test_links_lead_to_pages_and_headings(page: Path) -> None:
 
 
 @pytest.mark.parametrize("page", PAGES, ids=name)
-def test_files_that_a_page_names_are_there(page: Path) -> None:
+def test_mentioned_files_exist(page: Path) -> None:
     for text in marked(page):
         if _FILE.fullmatch(text):
             assert (ROOT / text).exists(), text
+
+
+def test_index_lists_every_page() -> None:
+    index = ROOT / "docs/README.md"
+    listed = {index.parent / target for target in _LINK.findall(index.read_text(encoding="utf-8"))}
+    assert set(index.parent.rglob("*.md")) - listed == {index}
 
 
 def test_every_page_can_be_reached_from_the_readme() -> None:

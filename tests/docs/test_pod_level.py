@@ -1,4 +1,4 @@
-"""docs/concepts/pod-level.md shows what its commands print for examples/pod-level, and the agent allocates the same."""
+"""The pod-level page shows the real output of its commands, and the agent makes the same allocations."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Runs the commands of the deployment guide, as written, in a copy of the checkout."""
+"""Runs the cluster commands of the guides, as written, in a copy of the checkout."""
 
 from __future__ import annotations
 
@@ -6,18 +6,35 @@ import re
 import shutil
 from pathlib import Path
 
-from tests.e2e.cluster import EXAMPLES, NODE, TIMEOUT_SECONDS, Cluster
+from tests.e2e.cluster import NODE, TIMEOUT_SECONDS, Cluster
 from tests.e2e.images import base_archive
 from tests.systemd.cache import REPOSITORY
-from tests.systemd.document import sections
+from tests.systemd.document import select
 
-SECTIONS = sections(EXAMPLES / "README.md")
 INSTALLATION = ("1. Build the image", "2. Prepare the node", "3. Deploy")
+# The sections that the cluster tests run, by guide.
+HEADINGS = {
+    "kubernetes.md": (
+        *INSTALLATION,
+        "4. Run a pinned pod",
+        "5. Test the release",
+        "Change a setting",
+        "Deploy without Helm",
+    ),
+    "migration.md": ("1. Enable migration", "2. Turn off the kubelet's policies", "Roll a node back"),
+    "monitoring.md": ("With the Prometheus Operator",),
+    "queues.md": ("4. Install the accountant", "Install the accountant without Helm"),
+    "upgrade.md": ("Move from the manifests to Helm", "Remove the Helm release", "Remove the manifests"),
+}
+SECTIONS = select(HEADINGS)
 BUILD_SECONDS = 600
 
 
 class Guide:
-    """outputs: what each command printed when it last ran."""
+    """A copy of the checkout in which sections of the guides are run.
+
+    outputs: the latest output of each command.
+    """
 
     def __init__(self, cluster: Cluster) -> None:
         self._cluster, self.clone = cluster, cluster.directory / "clone"
@@ -34,17 +51,17 @@ class Guide:
             self.outputs[command] = self._cluster.run("bash", "-ec", command, cwd=self.clone, timeout=timeout)
 
     def output(self, part: str) -> str:
-        """The output of the last command that contains `part`."""
+        """Return the output of the last command that contains `part`."""
         return [output for command, output in self.outputs.items() if part in command][-1]
 
 
 def commands(blocks: list[str]) -> list[str]:
-    """The commands of these blocks, for the test cluster's node."""
+    """Return the commands of these blocks, with `NODE` replaced by the test cluster's node."""
     return re.sub(r"\bNODE\b", NODE, "\n".join(blocks).replace("\\\n", "")).splitlines()
 
 
 def snippet(page: Path, language: str, containing: str = "") -> str:
-    """The page's only block in this language that contains this text."""
+    """Return the page's only block in this language that contains this text."""
     blocks = re.findall(rf"^```{language}\n(.*?)^```", page.read_text(), re.M | re.S)
     (found,) = (block for block in blocks if containing in block)
     return found

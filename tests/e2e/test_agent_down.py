@@ -34,7 +34,7 @@ def reboot(cluster, name):
     return cluster.first_cpus(name)
 
 
-def test_after_a_reboot_a_pod_has_its_cpu_and_is_reported_if_it_started_without(cluster):
+def test_pod_keeps_its_cpu_across_reboot_and_an_unpinned_start_is_reported(cluster):
     cluster.start(pod("pinned", ONE_CPU))
     cpus = assert_pinned(cluster.first_cpus("pinned"))
     if reboot(cluster, "pinned") == cpus:  # the kubelet starts all pods at once, so the agent is rarely first
@@ -44,7 +44,7 @@ def test_after_a_reboot_a_pod_has_its_cpu_and_is_reported_if_it_started_without(
     cluster.wait_for_affinity(cluster.pid("pinned"), cpus)
 
 
-def test_opt_in_restart_is_graceful_happens_once_and_spares_a_pod_that_would_not_return(cluster):
+def test_restart_unpinned_restarts_once_gracefully_and_only_with_restart_policy_always(cluster):
     script = "trap 'sleep 1; echo stopped >> /data/runs; exit 0' TERM; sleep 3600 & wait"
     main = container("main", ONE_CPU, script, volumeMounts=[{"name": "data", "mountPath": "/data"}])
     with cluster.configured(restartUnpinned=True):

@@ -1,4 +1,4 @@
-"""A release's life by the guide: test, change, a wrong value, uninstall and reinstall; and the same without Helm."""
+"""Tests, reconfigures, uninstalls and reinstalls pinfold as the guides describe, with and without Helm."""
 
 from __future__ import annotations
 
@@ -84,7 +84,7 @@ def wait_for_reports(cluster):
 
 
 def test_helm_test_passes_only_if_its_pod_is_pinned(cluster, guide):
-    guide.follow("Test the release")
+    guide.follow("5. Test the release")
     assert "Succeeded" in guide.output("helm test")
     cluster.upgrade({"config": {"cpuManagerPolicy": "none"}})
     cluster.wait_for_agent()
@@ -95,7 +95,7 @@ def test_helm_test_passes_only_if_its_pod_is_pinned(cluster, guide):
         cluster.kubectl("-n", "kube-system", "delete", "pod", "pinfold-test", "--ignore-not-found")
 
 
-def test_a_changed_value_is_applied_and_a_wrong_one_stops_the_rollout(cluster, guide, neighbour, db):
+def test_valid_value_is_rolled_out_and_invalid_value_stops_the_rollout(cluster, guide, neighbour, db):
     guide.follow("Change a setting")
     assert policy(cluster) == "restricted"
 
@@ -112,7 +112,7 @@ def test_a_changed_value_is_applied_and_a_wrong_one_stops_the_rollout(cluster, g
     assert_never_moved(cluster, "db", db)
 
 
-def test_an_agent_that_a_stopped_rollout_has_not_reached_survives_a_restart(cluster, neighbour):
+def test_restarted_agent_uses_fallback_config_when_configmap_is_invalid(cluster, neighbour):
     wrong = f'{{"data": {{"config.yaml": "{{cpuManagerPolicy: static, reservedSystemCPUs: \'{NO_SUCH_CPU}\'}}"}}}}'
     cluster.kubectl("-n", "kube-system", "patch", "configmap", "pinfold", "-p", wrong)
     cluster.kubectl("annotate", "pod", *AGENT, "refresh=volumes")
@@ -128,7 +128,7 @@ def test_an_agent_that_a_stopped_rollout_has_not_reached_survives_a_restart(clus
         cluster.kubectl("delete", "pod", *AGENT)
 
 
-def test_a_node_that_joins_a_pool_gets_its_settings_and_keeps_its_pins(cluster, db):
+def test_node_that_joins_a_pool_gets_its_settings_and_stays_pinned(cluster, db):
     cluster.upgrade({"pools": {"large": {"config": {"topologyManagerPolicy": "single-numa-node"}}}})
     cluster.kubectl("label", "node", NODE, "pinfold/pool=large")
     try:
@@ -142,7 +142,7 @@ def test_a_node_that_joins_a_pool_gets_its_settings_and_keeps_its_pins(cluster, 
 
 def test_uninstall_releases_the_node_and_a_later_install_pins_again(cluster, guide, neighbour, db):
     wait_for_reports(cluster)
-    guide.follow("Remove it")
+    guide.follow("Remove the Helm release")
     assert_released(cluster, neighbour)
     kinds = (
         "daemonsets,jobs,pods,configmaps,serviceaccounts,clusterroles,clusterrolebindings,validatingadmissionpolicies"
@@ -170,7 +170,7 @@ def test_uninstall_names_a_node_that_is_down_and_releases_the_others(cluster, ne
     assert_released(cluster, neighbour)
 
 
-def test_a_crd_that_another_program_has_installed_is_used_and_left_alone(cluster):
+def test_chart_uses_an_existing_crd_without_modifying_it(cluster):
     crd = yaml.safe_load((EXAMPLES / "noderesourcetopology-crd.yaml").read_text())
     name, versions = f"crd/{crd['metadata']['name']}", crd["spec"]["versions"]
     versions.append({**versions[0], "name": "v1alpha1", "storage": False})
@@ -193,7 +193,7 @@ def test_cleanup_manifest_changes_nothing_while_pinfold_is_installed(cluster, ne
         )
         cluster.kubectl("label", "node", NODE, "other=true")
         logs = ("-n", "kube-system", "logs", "daemonset/pinfold-cleanup", "-c", "release")
-        wait_until(lambda: "still installed" in cluster.kubectl(*logs, check=False), "the refusal", **POLLING)
+        wait_until(lambda: "still installed" in cluster.kubectl(*logs, check=False), "the cleanup's error", **POLLING)
         cluster.kubectl("label", "node", NODE, "other-")
         assert cluster.affinity(neighbour) == cluster.cpus - db
     assert_never_moved(cluster, "db", db)
@@ -254,7 +254,7 @@ def test_helm_adopts_the_released_manifests_without_moving_a_container(cluster, 
     assert policy(cluster) == "restricted"
 
 
-def test_without_helm_upgrade_change_removal_and_reinstallation_work(cluster, guide, neighbour, old_db):
+def test_manifests_support_upgrade_reconfiguration_removal_and_reinstallation(cluster, guide, neighbour, old_db):
     guide.follow("Deploy without Helm")
     assert_upgraded(cluster, neighbour, old_db)
 
@@ -269,7 +269,7 @@ def test_without_helm_upgrade_change_removal_and_reinstallation_work(cluster, gu
     assert_never_moved(cluster, "db", old_db, since=1)
 
     wait_for_reports(cluster)
-    guide.follow("Remove it without Helm")
+    guide.follow("Remove the manifests")
     assert_released(cluster, neighbour)
     guide.follow("Deploy without Helm")
     assert_pins_again(cluster, neighbour)

@@ -1,4 +1,4 @@
-"""One value gives an accountant that enforces limits, gets the agents' reports, and can be scraped."""
+"""`accountant.enabled` installs an accountant that enforces limits, receives the agents' reports and can be scraped."""
 
 from __future__ import annotations
 
@@ -31,8 +31,8 @@ def wait_for_rejection(cluster):
     wait_until(lambda: "exceeds limit" in cluster.resize("worker", {"cpu": "600m"}, check=False), "a denial", **POLLING)
 
 
-def test_the_accountant_works_with_a_generated_certificate_that_an_upgrade_keeps(cluster, guide, worker):
-    guide.follow("Enable the accountant")
+def test_accountant_enforces_limits_and_keeps_its_certificate_across_upgrades(cluster, guide, worker):
+    guide.follow("4. Install the accountant")
     cluster.wait_for_agent()
     wait_for_rejection(cluster)
     wait_until(lambda: cluster.metric('pinfold_reports_total{target="accountant"}'), "a report", **POLLING)
@@ -40,7 +40,7 @@ def test_the_accountant_works_with_a_generated_certificate_that_an_upgrade_keeps
     callers = cluster.get(*SYSTEM, "networkpolicy/pinfold-queues")["spec"]["ingress"][1]["from"]
     assert {"ipBlock": {"cidr": f"{cluster.agent_pod()['status']['hostIP']}/32"}} in callers
 
-    guide.follow("Monitor it")
+    guide.follow("With the Prometheus Operator")
     assert cluster.get(*SYSTEM, "secret/pinfold-queues-tls")["data"] == secret
     wait_for_rejection(cluster)
     assert cluster.resize("worker", {"cpu": "500m"}) == "pod/worker patched\n"

@@ -43,14 +43,14 @@ def wait_until_held(cluster, name):
     cluster.wait("jsonpath={.status.containerStatuses[0].state.waiting.reason}=CreateContainerError", f"pod/{name}")
 
 
-def test_with_the_annotation_it_runs_in_the_shared_pool_and_keeps_its_mark_when_it_has_finished(cluster, shared):
+def test_unplaced_pod_annotated_share_runs_in_shared_pool_and_stays_marked_after_completion(cluster, shared):
     cluster.apply(annotated(pod("extra", ONE_MORE, "sleep 1", restartPolicy="Never"), "share"))
     cluster.wait("jsonpath={.status.phase}=Succeeded", "pod/extra")
     assert cluster.first_cpus("extra") == shared
     assert_owner_is_warned(cluster, "extra")
 
 
-def test_by_default_it_waits_with_the_reason_and_starts_pinned(cluster, shared):
+def test_unplaced_pod_waits_by_default_and_starts_pinned_when_a_cpu_is_released(cluster, shared):
     cluster.apply(pod("extra", ONE_MORE, restartPolicy="Never"))
     wait_until_held(cluster, "extra")
     assert_owner_is_warned(cluster, "extra")
@@ -64,7 +64,7 @@ def test_by_default_it_waits_with_the_reason_and_starts_pinned(cluster, shared):
     wait_for_value(lambda: mark(cluster, "extra"), "", **POLLING)
 
 
-def test_a_node_that_waits_starts_critical_pods_and_evicts_a_held_one(cluster, shared):
+def test_wait_mode_starts_critical_pods_and_evicts_a_waiting_pod(cluster, shared):
     with cluster.configured(eviction={"afterSeconds": 10}, periodSeconds=2):
         for manifest in (
             pod("extra", ONE_MORE, priorityClassName="system-cluster-critical"),

@@ -1,33 +1,33 @@
-"""docs/guides/kubernetes.md works command by command."""
+"""Follows docs/guides/kubernetes.md, and checks the resulting image, permissions and pinned pod."""
 
 from __future__ import annotations
 
 import json
 import re
-from pathlib import Path
 
 import pytest
 
 from agent import __version__
-from tests.e2e.cluster import AGENT, EXAMPLES, NODE, allowed_cpus
-from tests.e2e.guide import INSTALLATION, SECTIONS, snippet
+from tests.e2e.cluster import AGENT, NODE, allowed_cpus
+from tests.e2e.guide import snippet
 from tests.e2e.packages import IMAGE_PYTHON
 from tests.e2e.workloads import assert_pinned, pod
+from tests.systemd.document import GUIDES
 
 pytestmark = [pytest.mark.real, pytest.mark.timeout(1200)]  # the first test builds the image
 
 
-def test_the_guide_ends_with_a_pod_that_is_pinned_from_its_first_instruction(cluster, guide, neighbour):
+def test_example_pod_is_pinned_from_its_first_instruction(cluster, guide, neighbour):
     assert 'daemon set "pinfold" successfully rolled out' in guide.output("rollout status daemonset/pinfold")
     assert "\nok       nri" in guide.output("pinfold doctor")
-    guide.follow("4. A pinned pod")
+    guide.follow("4. Run a pinned pod")
     cpus = assert_pinned(allowed_cpus(guide.output("kubectl logs")))
     assert cluster.affinity(cluster.pid("pinned")) == cpus
     assert cluster.affinity(neighbour) == cluster.cpus - cpus
     assert re.search(rf"default/pinned +main +Guaranteed +{cpus} +exclusive", guide.output("pinfold status"))
 
 
-def test_the_image_has_this_version_and_the_python_of_the_containerfile(cluster):
+def test_image_has_expected_pinfold_and_python_versions(cluster):
     assert cluster.in_agent("pinfold", "--version").startswith(f"pinfold {__version__} ")
     assert cluster.in_agent("python3", "--version").startswith(f"Python {IMAGE_PYTHON}.")
 
@@ -38,14 +38,14 @@ def test_the_image_has_bytecode_for_the_standard_library(cluster):
     )
 
 
-def test_the_guides_reservation_ends_the_warning_and_leaves_room_for_its_pod(cluster, guide):
+def test_documented_kubelet_reservation_clears_the_warning_and_fits_the_example_pod(cluster, guide):
     warning = "the kubelet reserves 0 CPUs, and pinfold reserves 1"
     assert warning in guide.output("pinfold doctor")
     assert warning in cluster.kubectl("logs", *AGENT, "--tail=-1")
     config = cluster.directory / "var/lib/kubelet/config.yaml"
-    with cluster.with_lines("kubelet", config, snippet(EXAMPLES / "README.md", "yaml", "kubeReserved")):
+    with cluster.with_lines("kubelet", config, snippet(GUIDES / "kubernetes.md", "yaml", "kubeReserved")):
         cluster.wait(f"jsonpath={{.status.allocatable.cpu}}={len(cluster.cpus) * 1000 - 500}m", "node", NODE)
-        guide.follow("4. A pinned pod")
+        guide.follow("4. Run a pinned pod")
         assert_pinned(allowed_cpus(guide.output("kubectl logs")))
         assert "the kubelet reserves" not in cluster.doctor()
     cluster.wait(f"jsonpath={{.status.allocatable.cpu}}={len(cluster.cpus)}", "node", NODE)
@@ -67,7 +67,7 @@ def test_the_service_account_has_the_documented_permissions_and_no_others(cluste
     assert permissions("pinfold") - permissions("default") == expected
 
 
-def test_the_agents_token_writes_only_its_annotations_and_events_on_its_own_node(cluster):
+def test_agent_token_can_write_only_its_own_annotations_and_events_on_its_own_node(cluster):
     cluster.apply(pod("here", nodeName=NODE), pod("elsewhere", nodeName="node2"))
     agent = cluster.get("pods", *AGENT)["items"][0]["metadata"]["name"]
     bound = ("--bound-object-kind=Pod", f"--bound-object-name={agent}")
@@ -121,8 +121,8 @@ def test_the_agent_is_not_privileged_and_has_one_capability(cluster):
     assert re.findall(r"^(?:CapBnd|NoNewPrivs|Seccomp):\s*(\w+)", status, re.M) == ["0000000000000002", "1", "2"]
 
 
-def test_the_commands_that_hints_name_work_in_the_agents_pod(cluster, guide):
-    guide.follow("4. A pinned pod")
+def test_commands_suggested_by_hints_work_in_the_agent_pod(cluster, guide):
+    guide.follow("4. Run a pinned pod")
     download = cluster.in_agent("pinfold", "gather").partition("to download it: ")[2]
     cluster.run("sh", "-ec", download)
     assert "pinfold/status.json" in cluster.run("tar", "tzf", download.split()[-1])
@@ -133,8 +133,3 @@ def test_the_commands_that_hints_name_work_in_the_agents_pod(cluster, guide):
     assert "CPUAffinity=0" in cluster.in_agent("pinfold", "host-services")
     for command in (["import"], ["export", "--kubelet-version=1.34"]):
         assert "systemctl" not in cluster.in_agent("pinfold", "checkpoint", *command, "--apply", check=False)
-
-
-def test_no_section_of_the_guide_is_left_out():
-    tests = "".join(path.read_text() for path in Path(__file__).parent.glob("test_*.py"))
-    assert [heading for heading in SECTIONS if f'follow("{heading}")' not in tests] == list(INSTALLATION[:2])

@@ -65,7 +65,7 @@ def test_fit_predicts_the_cpus_and_pods_shows_them(cluster, neighbour):
     assert "not enough cpus" in too_large["reason"]
 
 
-def test_paused_and_released_nodes_give_the_true_reason(cluster, neighbour):
+def test_reports_paused_and_released_nodes_as_the_reason_a_pod_is_not_pinned(cluster, neighbour):
     try:
         cluster.in_agent("pinfold", "pause")
         wait_for_node(cluster, "Ready,Paused")
@@ -104,7 +104,7 @@ def test_container_outside_its_cpuset_is_not_applied(cluster, neighbour):
     wait_for_node(cluster, "Degraded")
 
 
-def test_object_of_a_stopped_agent_does_not_look_healthy(cluster, neighbour):
+def test_stopped_agent_is_reported_as_down(cluster, neighbour):
     cluster.start(pod("pinned", ONE_CPU))
     pod_with_status(cluster, "pinned", "Pinned")
     with cluster.agent_down():
@@ -116,8 +116,8 @@ def test_object_of_a_stopped_agent_does_not_look_healthy(cluster, neighbour):
     assert pod_with_status(cluster, "pinned", "Pinned")["cpus"] == str(cluster.affinity(cluster.pid("pinned")))
 
 
-def test_documented_role_is_needed_and_enough(cluster):
-    assert "ask for the verb list on nodes at the cluster scope" in plugin(cluster, "nodes", "--as=viewer")
+def test_documented_role_is_necessary_and_sufficient(cluster):
+    assert "you need permission to list nodes at the cluster scope" in plugin(cluster, "nodes", "--as=viewer")
     cluster.kubectl("apply", "-f", "-", stdin=snippet(REPOSITORY / "docs/reference/kubectl.md", "yaml"))
     cluster.kubectl("create", "clusterrolebinding", "viewer", "--clusterrole=pinfold-view", "--user=viewer")
     try:

@@ -27,7 +27,7 @@ def verdicts(cluster, name):
     return [each["enforcement"] for found in pods if found["name"] == name for each in found["containers"]]
 
 
-def test_cgroup_root_of_kind_and_a_kubelet_without_quotas(cluster):
+def test_pins_with_custom_cgroup_root_and_cfs_quota_disabled(cluster):
     cluster.run("sh", "-ec", CREATE_ROOT)
     config = cluster.directory / "var/lib/kubelet/config.yaml"
     with cluster.with_lines("kubelet", config, "cgroupRoot: /kubelet\ncpuCFSQuota: false\n"):
@@ -45,7 +45,7 @@ def test_cgroup_root_of_kind_and_a_kubelet_without_quotas(cluster):
         cluster.kubectl("delete", "pods", "--all", "--grace-period=1")
 
 
-def test_tasks_that_leave_their_cgroup_fail_doctor_and_the_metric(cluster):
+def test_doctor_and_metric_report_tasks_that_left_their_cgroup(cluster):
     with cluster.configured(periodSeconds=1):
         cluster.start(pod("db", ONE_CPU))
         pid, series = cluster.pid("db"), 'pinfold_containers{enforcement="not_applied"}'
@@ -61,7 +61,7 @@ def test_tasks_that_leave_their_cgroup_fail_doctor_and_the_metric(cluster):
         assert "\nfailure  containers   default/db not applied" in cluster.doctor()
 
 
-def test_kubelet_starts_with_the_exported_files_and_printed_settings_and_is_taken_over_again(cluster, neighbour):
+def test_kubelet_starts_with_exported_state_and_can_be_migrated_again(cluster, neighbour):
     def pinfold(*words):
         return cluster.run(sys.executable, "-m", "agent", "checkpoint", *words, "--apply", "--config", own)
 

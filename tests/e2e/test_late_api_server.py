@@ -24,7 +24,7 @@ enforcement: {nri: {}, periodSeconds: 1}
 """
 
 
-def test_pods_keep_their_cpus_while_the_kubelet_lists_none_and_then_start_on_them(cluster):
+def test_allocations_survive_a_reboot_with_a_late_api_server(cluster):
     config, log = cluster.directory / "service.yaml", cluster.directory / "log/pinfold.log"
     config.write_text(CONFIG)
     command = shlex.join([sys.executable, "-m", "agent", "run", "--config", str(config)])

@@ -5,15 +5,12 @@ from __future__ import annotations
 import pytest
 
 from tests.e2e.cluster import AGENT, NODE, POLLING
-from tests.e2e.guide import commands
+from tests.e2e.guide import SECTIONS, commands
 from tests.e2e.workloads import ONE_CPU, WATCH, assert_never_moved, assert_pinned, pod
-from tests.systemd.cache import REPOSITORY
-from tests.systemd.document import sections
 from tests.waiting import wait_until
 
 pytestmark = [pytest.mark.real, pytest.mark.timeout(1200)]  # the first test builds the image
 
-PAGE = sections(REPOSITORY / "docs/guides/migration.md")
 STATIC = "cpuManagerPolicy: static\n"
 
 
@@ -61,7 +58,7 @@ def static_kubelet(cluster):
 
 def follow(cluster, guide, heading):
     """Run a section's commands. The node has no systemd, so the caller restarts the kubelet."""
-    for command in commands(PAGE[heading]):
+    for command in commands(SECTIONS[heading]):
         cluster.run("bash", "-ec", command.replace(" && systemctl restart kubelet", ""), cwd=guide.clone)
 
 
@@ -78,7 +75,7 @@ def wait_for_log(cluster, text):
 
 
 def wait_until_observing(cluster):
-    wait_until(lambda: "pinfold only watches" in cluster.doctor() and cluster.metric("pinfold_ready"), "", **POLLING)
+    wait_until(lambda: "pinfold only observes" in cluster.doctor() and cluster.metric("pinfold_ready"), "", **POLLING)
 
 
 def assert_isolated(cluster, cpus, probe):
@@ -93,12 +90,12 @@ def test_a_node_is_migrated_and_rolled_back_without_moving_a_container(cluster, 
     assert cluster.agent_pod()["status"]["containerStatuses"][0]["restartCount"] == 0
     assert "migration.enabled" in cluster.doctor()
 
-    follow(cluster, guide, "Enable migration")
+    follow(cluster, guide, "1. Enable migration")
     wait_for_log(cluster, "ready to import")
     restart_kubelet(cluster, static_kubelet, is_static=True)
     assert '"static"' in cluster.run("cat", "/var/lib/kubelet/cpu_manager_state"), "a restart alone migrates nothing"
 
-    follow(cluster, guide, "Migrate a node")
+    follow(cluster, guide, "2. Turn off the kubelet's policies")
     restart_kubelet(cluster, static_kubelet, is_static=False)
     wait_for_log(cluster, "imported")
     cluster.wait_for_agent()
@@ -121,7 +118,7 @@ def test_a_node_is_migrated_and_rolled_back_without_moving_a_container(cluster, 
     cluster.wait_for_affinity(cluster.pid("wide"), cluster.cpus)
 
 
-def test_an_observer_takes_over_when_the_kubelet_restarts_without_its_policy_and_state(cluster, static_kubelet):
+def test_observing_agent_takes_over_when_kubelet_restarts_with_policy_none(cluster, static_kubelet):
     cpus = assert_pinned(cluster.first_cpus("db"))
     wait_until_observing(cluster)
     cluster.node("stop", "kubelet")

@@ -7,18 +7,19 @@ import json
 import pytest
 import yaml
 
-from tests.e2e.cluster import EXAMPLES, NODE, POLLING
+from tests.e2e.cluster import NODE, POLLING
 from tests.e2e.guide import snippet
 from tests.e2e.prometheus import operator_crds, prometheus, scrape_config
 from tests.e2e.workloads import ONE_CPU, assert_pinned, pod
+from tests.systemd.document import GUIDES
 from tests.waiting import wait_for_value
 
 pytestmark = [pytest.mark.real, pytest.mark.timeout(1200)]  # the first test builds the image
 
 
-def test_prometheus_scrapes_by_the_pod_monitor_and_an_alert_names_the_node(cluster, guide):
+def test_pod_monitor_scrapes_the_agent_and_alerts_name_the_node(cluster, guide):
     with operator_crds(cluster):
-        guide.follow("Monitor it")
+        guide.follow("With the Prometheus Operator")
         cluster.wait_for_agent()
         monitor, rules, dashboard = (
             cluster.get("-n", "kube-system", name)
@@ -35,8 +36,8 @@ def test_prometheus_scrapes_by_the_pod_monitor_and_an_alert_names_the_node(clust
             wait_for_value(lambda: query(alert), [({"node": NODE}, 1)], **POLLING)
 
 
-def test_prometheus_scrapes_by_the_guides_configuration(cluster):
-    (job,) = yaml.safe_load(snippet(EXAMPLES / "README.md", "yaml", "scrape_configs"))["scrape_configs"]
+def test_documented_scrape_config_discovers_the_agent(cluster):
+    (job,) = yaml.safe_load(snippet(GUIDES / "monitoring.md", "yaml", "kubernetes_sd_configs"))["scrape_configs"]
     with prometheus(cluster, job, {"groups": []}) as query:
         wait_for_value(lambda: query("sum by (node) (pinfold_nri_connected)"), [({"node": NODE}, 1)], **POLLING)
 

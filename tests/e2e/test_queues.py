@@ -13,7 +13,9 @@ import pytest
 import yaml
 
 from tests.e2e.cluster import EXAMPLES, NODE, POLLING
+from tests.e2e.guide import SECTIONS
 from tests.e2e.workloads import pod
+from tests.systemd.cache import REPOSITORY
 from tests.waiting import wait_for_value, wait_until
 
 pytestmark = [pytest.mark.real, pytest.mark.timeout(1200)]  # the first test builds the image
@@ -63,7 +65,8 @@ def installed(machine, guide):
     crds = [f"crd/{each}.{GROUP}" for each in ("queues", "podgroups")]
     machine.wait("condition=Established", *crds)
     machine.apply(queue("team", 500), pod_group("job", "team"))
-    machine.run(EXAMPLES / "queues-install.sh")
+    (script,) = SECTIONS["Install the accountant without Helm"]
+    machine.run(REPOSITORY / script)
     yield machine
     for name in ("queues-webhook.yaml", "queues-network-policy.yaml", "queues.yaml"):
         machine.kubectl("delete", "-f", EXAMPLES / name, "--cascade=foreground")
@@ -243,7 +246,7 @@ def without_replicas(cluster):
         cluster.kubectl(*SYSTEM, "rollout", "status", "deployment/pinfold-queues")
 
 
-def test_without_any_replica_only_resizes_that_may_grow_a_pod_fail(cluster, racers):
+def test_only_growth_fails_while_no_replica_is_running(cluster, racers):
     def containers(**cpu):
         return [{"name": name, "resources": {"requests": {"cpu": amount}}} for name, amount in cpu.items()]
 

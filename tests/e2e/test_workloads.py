@@ -43,7 +43,7 @@ def shares_file(burstable_pod):
     return f"/sys/fs/cgroup/cpu/kubepods/burstable/pod{burstable_pod['metadata']['uid']}/cpu.shares"
 
 
-def test_agent_starts_and_pins_beside_pods_that_weigh_twice_the_shared_pool(cluster, light_node):
+def test_agent_starts_and_pins_while_the_shared_pool_is_overloaded(cluster, light_node):
     spin = "trap exit TERM; " + "(while :; do :; done) & " * 2 * len(cluster.cpus) + "wait"
     cluster.start(pod("busy", {"requests": {"cpu": "400m"}}, spin))
     # No scheduler would place a pod with this request, so the weight is written directly.

@@ -1,4 +1,4 @@
-"""What both virtual nodes share."""
+"""Fixtures that all virtual node scenarios share."""
 
 from __future__ import annotations
 

@@ -54,8 +54,8 @@ def status() -> Any:
     return ControlClient(Path("/run/pinfold/control.sock"), timeout_seconds=60.0).call("status", {})
 
 
-def grip(group: Path) -> dict[str, str]:
-    """What a cgroup and its first process may use, as the kernel says."""
+def cgroup_settings(group: Path) -> dict[str, str]:
+    """Return a cgroup's cpuset and quota, and the affinity of its first process."""
     found = {
         name: (group / name).read_text().strip()
         for name in ("cpuset.cpus", "cpuset.cpus.effective", "cpuset.mems", "cpu.max")
@@ -68,7 +68,7 @@ def grip(group: Path) -> dict[str, str]:
 
 
 def properties(unit: str, *names: str) -> dict[str, str]:
-    """What systemd says of a unit."""
+    """Return these properties of a systemd unit."""
     lines = sh("systemctl", "show", unit, *(f"--property={name}" for name in names))["said"].splitlines()
     return dict(line.split("=", 1) for line in lines if "=" in line)
 

@@ -14,7 +14,7 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path, PurePosixPath
 from typing import Any
 
-from tests.node_vm.guest import CGROUP, grip, install_unit, properties, run_steps, sh, status, until
+from tests.node_vm.guest import CGROUP, cgroup_settings, install_unit, properties, run_steps, sh, status, until
 
 PODS: dict[str, dict[str, Any]] = {}  # what the kubelet lists
 INSTANCE = "ab" * 32
@@ -34,7 +34,7 @@ def pod(name: str) -> Any:
 
 
 def allocations() -> list[Any]:
-    """The pods of the status, without the results of checking their containers."""
+    """Return the pods of the agent's status, without their enforcement results."""
     pods = status()["pods"]
     for container in (each for found in pods for each in found["containers"]):
         del container["enforcement"], container["enforcementReason"]
@@ -65,7 +65,7 @@ def scope_of(name: str, container: str) -> Path:
 
 
 def start_in(name: str, container: str) -> Path:
-    """A process in the container, by `pinfold exec` under systemd: its cgroup."""
+    """Start a process in the container with `pinfold exec` under systemd, and return its cgroup."""
     sh("systemd-run", f"--unit={name}-{container}", "pinfold", "exec", name, container, "--", "sleep", "100000")
     group = scope_of(name, container)
     until(lambda: (group / "cgroup.procs").read_text().split(), f"a process in {group}")
@@ -73,14 +73,14 @@ def start_in(name: str, container: str) -> Path:
 
 
 def repairs() -> list[str]:
-    """The agent's lines about drift, so far."""
+    """Return the agent's log lines about drift."""
     sh("journalctl", "--sync")
     lines = sh("journalctl", "--no-pager", "-u", "pinfold", "-o", "cat")["said"].splitlines()
     return [line for line in lines if "drift repaired" in line or "not kept" in line]
 
 
-def told_again(groups: dict[str, Path]) -> Any:
-    """A daemon-reload: what the cgroups say right after it and some looks later, and what the agent had to repair.
+def reload_systemd(groups: dict[str, Path]) -> Any:
+    """Run `systemctl daemon-reload`, and record the cgroups immediately, a few periods later, and the agent's repairs.
 
     control: an empty slice that is written directly. The kernel refuses to take the set from one that holds processes.
     """
@@ -88,16 +88,16 @@ def told_again(groups: dict[str, Path]) -> Any:
     sh("systemctl", "start", control.name)
     until((control / "cpuset.cpus").exists, "a slice without a pod")
     (control / "cpuset.cpus").write_text("0")
-    before, known = {name: grip(group) for name, group in groups.items()}, repairs()
+    before, known = {name: cgroup_settings(group) for name, group in groups.items()}, repairs()
     done = sh("systemctl", "daemon-reload")
-    at_once = {name: grip(group) for name, group in groups.items()}
+    at_once = {name: cgroup_settings(group) for name, group in groups.items()}
     time.sleep(4.0)  # periodSeconds is 1
     return {
         **done,
         "before": before,
         "at once": at_once,
-        "later": {name: grip(group) for name, group in groups.items()},
-        "control": grip(control)["cpuset.cpus"],
+        "later": {name: cgroup_settings(group) for name, group in groups.items()},
+        "control": cgroup_settings(control)["cpuset.cpus"],
         "repairs": [line for line in repairs() if line not in known],
     }
 
@@ -128,8 +128,14 @@ def exclusive() -> Any:
     until(lambda: len(status()["pods"]) == 2, "two pods")
     for name in ("db", "web"):
         GROUPS[name] = start_in(name, "main")
-    until(lambda: grip(GROUPS["db"])["affinity"] != grip(GROUPS["web"])["affinity"], "different CPUs")
-    return {name: {"container": grip(group), "pod": grip(group.parent)} for name, group in GROUPS.items()}
+    until(
+        lambda: cgroup_settings(GROUPS["db"])["affinity"] != cgroup_settings(GROUPS["web"])["affinity"],
+        "different CPUs",
+    )
+    return {
+        name: {"container": cgroup_settings(group), "pod": cgroup_settings(group.parent)}
+        for name, group in GROUPS.items()
+    }
 
 
 def pod_level() -> Any:
@@ -144,16 +150,16 @@ def pod_level() -> Any:
     GROUPS["own"] = groups["own"]
     return {
         "status": pod("bub"),
-        "pod": grip(groups["own"].parent),
-        **{name: grip(group) for name, group in groups.items()},
+        "pod": cgroup_settings(groups["own"].parent),
+        **{name: cgroup_settings(group) for name, group in groups.items()},
     }
 
 
 def drift() -> Any:
-    before = grip(GROUPS["db"])
+    before = cgroup_settings(GROUPS["db"])
     (GROUPS["db"] / "cpuset.cpus").write_text("0-7")
-    until(lambda: grip(GROUPS["db"]) == before, "the set as before")
-    return {"before": before, "after": grip(GROUPS["db"])}
+    until(lambda: cgroup_settings(GROUPS["db"]) == before, "the set as before")
+    return {"before": before, "after": cgroup_settings(GROUPS["db"])}
 
 
 def partition() -> Any:
@@ -167,7 +173,7 @@ def partition() -> Any:
     ControlClient(Path("/run/pinfold/control.sock"), timeout_seconds=60.0).call("look", {})
     seen = {
         "partition": (group / "cpuset.cpus.partition").read_text().strip(),
-        "web": grip(GROUPS["web"]),
+        "web": cgroup_settings(GROUPS["web"]),
         "status": {key: value for key, value in status().items() if key in ("ready", "enforcement")},
         "repairs": [line for line in repairs() if line not in known],
     }
@@ -177,7 +183,7 @@ def partition() -> Any:
 
 
 def daemon_reload() -> Any:
-    return told_again({**GROUPS, "pod of db": GROUPS["db"].parent})
+    return reload_systemd({**GROUPS, "pod of db": GROUPS["db"].parent})
 
 
 def transient_files(unit: str) -> list[str]:
@@ -185,7 +191,7 @@ def transient_files(unit: str) -> list[str]:
 
 
 def scope() -> Any:
-    """What systemd says of the units of `pinfold exec`, and what becomes of them."""
+    """Record the properties of the units of `pinfold exec`, and whether they are removed afterwards."""
     unit = properties(GROUPS["db"].name, "ActiveState", "Slice", "Delegate", "ControlGroup", "AllowedCPUs", "MemoryMax")
     pids = (GROUPS["db"] / "cgroup.procs").read_text().split()
     manifest("short", {}, {"main": {"limits": {"cpu": "500m", "memory": "64Mi"}}})
@@ -212,10 +218,13 @@ def scope() -> Any:
 
 
 def restart() -> Any:
-    """systemctl restart of the agent: processes and grants stay."""
+    """Stop and start the agent, and record the processes and allocations throughout."""
 
     def held() -> Any:
-        return {name: {**grip(group), "pids": (group / "cgroup.procs").read_text()} for name, group in GROUPS.items()}
+        return {
+            name: {**cgroup_settings(group), "pids": (group / "cgroup.procs").read_text()}
+            for name, group in GROUPS.items()
+        }
 
     before, known, pods = held(), repairs(), allocations()
     stopped = sh("systemctl", "stop", "pinfold", seconds=300)
@@ -241,7 +250,7 @@ def reload() -> Any:
 
 
 def host_services() -> Any:
-    """Services of the host leave for the reserved CPUs and come back; db and the agent's own groups stay."""
+    """Confine the host's services to the reserved CPUs and undo that, recording the affinities at each stage."""
     ran = []
 
     def now() -> dict[str, str]:
@@ -250,7 +259,7 @@ def host_services() -> Any:
         return {
             "journald": ",".join(map(str, sorted(os.sched_getaffinity(int(journald))))),
             "pid 1": ",".join(map(str, sorted(os.sched_getaffinity(1)))),
-            "db": grip(GROUPS["db"])["affinity"],
+            "db": cgroup_settings(GROUPS["db"])["affinity"],
             **{unit: path.read_text().strip() for unit, path in units.items() if path.exists()},
         }
 
@@ -263,17 +272,17 @@ def host_services() -> Any:
 
 
 def offline() -> Any:
-    """A CPU of db's goes and comes back."""
-    before = grip(GROUPS["db"])
+    """Take one of db's exclusive CPUs offline, and bring it back online."""
+    before = cgroup_settings(GROUPS["db"])
     cpu = before["affinity"].split(",")[-1]
     switch = Path(f"/sys/devices/system/cpu/cpu{cpu}/online")
     switch.write_text("0")
     marked = until(lambda: pod("db")["degraded"], "the mark")
-    during = {**grip(GROUPS["db"]), "online": status()["cpus"]["online"]}
+    during = {**cgroup_settings(GROUPS["db"]), "online": status()["cpus"]["online"]}
     switch.write_text("1")
     until(lambda: not pod("db")["degraded"], "no mark")
-    until(lambda: grip(GROUPS["db"]) == before, "all CPUs again")
-    return {"cpu": cpu, "before": before, "marked": marked, "during": during, "after": grip(GROUPS["db"])}
+    until(lambda: cgroup_settings(GROUPS["db"]) == before, "all CPUs again")
+    return {"cpu": cpu, "before": before, "marked": marked, "during": during, "after": cgroup_settings(GROUPS["db"])}
 
 
 def offline_shared() -> Any:
@@ -284,12 +293,14 @@ def offline_shared() -> Any:
     during = until(lambda: (shared := status()["cpus"]["shared"]) != before and shared, "a smaller pool")
     switch.write_text("1")
     until(lambda: status()["cpus"]["shared"] == before, "the pool as before")
-    until(lambda: grip(GROUPS["web"])["cpuset.cpus.effective"] == before, "the shared container on all of it")
+    until(
+        lambda: cgroup_settings(GROUPS["web"])["cpuset.cpus.effective"] == before, "the shared container on all of it"
+    )
     return {"cpu": cpu, "before": before, "during": during}
 
 
 def _restarted(kill: int) -> Any:
-    before = {name: grip(group) for name, group in GROUPS.items()}
+    before = {name: cgroup_settings(group) for name, group in GROUPS.items()}
     main, held = show("MainPID")["MainPID"], allocations()
     os.kill(int(main), kill)
     until(
@@ -299,7 +310,7 @@ def _restarted(kill: int) -> Any:
     until(lambda: show("MainPID")["MainPID"] not in (main, "0"), "another process")
     until(lambda: status()["ready"], "ready")
     until(lambda: show("ActiveState")["ActiveState"] != "activating", "systemd to receive READY=1")
-    after = {name: grip(group) for name, group in GROUPS.items()}
+    after = {name: cgroup_settings(group) for name, group in GROUPS.items()}
     return {"before": before, "after": after, "pods": allocations() == held, **show("ActiveState", "NRestarts")}
 
 
@@ -312,7 +323,7 @@ def watchdog() -> Any:
 
 
 def beside() -> Any:
-    """A kubelet with the systemd driver: slices and scopes as it makes them, and its /pods."""
+    """Simulate a kubelet with the systemd cgroup driver: its slices, its scopes and its /pods endpoint."""
 
     class Handler(BaseHTTPRequestHandler):
         def do_GET(self) -> None:
@@ -353,15 +364,18 @@ def beside() -> Any:
     }
     container = CGROUP / f"kubepods.slice/kubepods-podu_1.slice/cri-containerd-{INSTANCE}.scope"
     wanted = until(lambda: pod("gu")["containers"][0]["cpus"], "the kubelet's pod")
-    until(lambda: grip(container)["cpuset.cpus.effective"] == wanted, "its container pinned")
+    until(lambda: cgroup_settings(container)["cpuset.cpus.effective"] == wanted, "its container pinned")
     besteffort = CGROUP / "kubepods.slice/kubepods-besteffort.slice"
     burstable = CGROUP / "kubepods.slice/kubepods-burstable.slice"
     until(
-        lambda: {grip(qos)["cpuset.cpus.effective"] for qos in (besteffort, burstable)} == {status()["cpus"]["shared"]},
+        lambda: (
+            {cgroup_settings(qos)["cpuset.cpus.effective"] for qos in (besteffort, burstable)}
+            == {status()["cpus"]["shared"]}
+        ),
         "the QoS slices narrowed",
     )
     groups = {"container": container, "besteffort": besteffort, "burstable": burstable, "pod": container.parent}
-    first = {name: grip(group) for name, group in groups.items()}
+    first = {name: cgroup_settings(group) for name, group in groups.items()}
     kept = {unit.name: properties(unit.name, "AllowedCPUs")["AllowedCPUs"] for unit in groups.values()}
     return {
         **done,
@@ -369,7 +383,7 @@ def beside() -> Any:
         "shared": status()["cpus"]["shared"],
         **first,
         "kept": kept,
-        "reloaded": told_again(groups),
+        "reloaded": reload_systemd(groups),
         "problems": status()["problems"],
     }
 
@@ -385,7 +399,7 @@ def after_reboot() -> Any:
         "pods": [each for each in allocations() if each["name"] != "gu"],
         "epoch": status()["epoch"],
         **show("ActiveState", "NRestarts"),
-        "db": grip(start_in("db", "main")),
+        "db": cgroup_settings(start_in("db", "main")),
     }
 
 

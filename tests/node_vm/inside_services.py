@@ -88,7 +88,7 @@ def install() -> Any:
 
 
 def pin_service() -> Any:
-    ran = guide("Pin a service")
+    ran = guide("1. Pin a service")
     return ran | {
         "redis": service(REDIS),
         "memory": (CGROUP / "pinfold.slice/pinfold-pin.redis_server.slice/memory.max").read_text().strip(),
@@ -97,7 +97,7 @@ def pin_service() -> Any:
 
 
 def resize() -> Any:
-    return guide("Resize it") | {"redis": service(REDIS)}
+    return guide("2. Resize the service") | {"redis": service(REDIS)}
 
 
 def rejections() -> Any:
@@ -112,7 +112,7 @@ def rejections() -> Any:
 
 def podman() -> Any:
     sh("podman", "import", "/srv/busybox.tar", "busybox")
-    return guide("Pin a Podman container")
+    return guide("3. Pin a Podman container")
 
 
 def template() -> Any:
@@ -165,7 +165,7 @@ def agent_returns() -> Any:
 
 def docker() -> Any:
     sh("docker", "import", "/srv/busybox.tar", "busybox")
-    return guide("Pin a Docker container")
+    return guide("4. Pin a Docker container")
 
 
 def release() -> Any:
@@ -182,7 +182,7 @@ def unpin_running() -> Any:
 
 
 def unpin() -> Any:
-    ran = guide("Unpin")
+    ran = guide("5. Unpin the workloads")
     sh("systemctl", "kill", WORKER)
     until(lambda: not pods() and not list(CGROUP.glob("pinfold.slice/*.slice")), "the slices to be removed", 1.0)
     return ran | {"redis": service(REDIS), "files": files()}
@@ -200,7 +200,10 @@ def release_without_agent() -> Any:
 
 
 def command() -> Any:
-    return {"Write a pod": guide("Write a pod"), "Run a command in it": guide("Run a command in it")}
+    return {
+        "Write a pod manifest": guide("Write a pod manifest"),
+        "Run a command in a pod": guide("Run a command in a pod"),
+    }
 
 
 def supervised_command() -> Any:

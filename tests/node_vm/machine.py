@@ -30,7 +30,7 @@ class EmulatorCrashError(Exception):
 
 
 class Machine:
-    """One node. image: what `base_image` made. directory: for its disks and what it says."""
+    """A virtual node that boots the result of `base_image`, and keeps its disks and console output in a directory."""
 
     def __init__(self, image: Path, job: Path, directory: Path) -> None:
         self._image = image
@@ -76,7 +76,7 @@ class Machine:
         assert done.returncode == 0, f"{done.stderr}\n{_tail(console)}"
 
     def out(self) -> Path:
-        """What it left in /job/out."""
+        """Return a directory with the files that the guest wrote to /job/out."""
         found = self._directory / "out"
         shutil.rmtree(found, ignore_errors=True)
         run(["debugfs", "-R", f"rdump /out {self._directory}", str(self._job)])

@@ -36,7 +36,7 @@ def metric(seen: Seen, name: str) -> float:
     return float(line.split()[-1])
 
 
-def test_a_container_that_does_not_run_has_no_reading(everything: Seen) -> None:
+def test_container_that_is_not_running_has_no_measurement(everything: Seen) -> None:
     assert step(everything, "start")["before"] == []
 
 
@@ -59,7 +59,7 @@ def test_steal_is_unknown_under_a_hypervisor_that_does_not_report_it(everything:
     assert not [line for line in seen["metrics"] if "steal" in line]
 
 
-def test_a_busy_service_shows_within_a_minute(everything: Seen) -> None:
+def test_busy_service_is_detected_within_a_minute(everything: Seen) -> None:
     seen = step(everything, "busy_service")
     assert seen["seconds"] < 60
     assert seen["db"]["excess"] == "lost"
@@ -103,7 +103,7 @@ def test_explain_names_remote_memory(everything: Seen) -> None:
     assert ("remote memory", "1") in causes(everything)
 
 
-def test_a_user_who_cannot_see_other_processes_is_told_so(everything: Seen) -> None:
+def test_explain_reports_that_an_unprivileged_user_cannot_see_other_processes(everything: Seen) -> None:
     (finding,) = json.loads(step(everything, "busy_service")["as a user"]["said"])
     assert "unnamed" in [each["kind"] for each in finding["causes"]]
     assert [each.partition(",")[0] for each in finding["notChecked"]] == ["other processes"]

@@ -38,7 +38,7 @@ def using(host: Seen, cpus: CPUSet) -> set[str]:
     return {name for name, allowed in host.items() if CPUSet.parse(allowed) & cpus} - NOT_ISOLATED
 
 
-def test_a_busy_service_takes_nothing_from_a_busy_owner(everything: Seen) -> None:
+def test_busy_service_takes_no_time_from_an_exclusive_cpu(everything: Seen) -> None:
     seen = step(everything, "busy_service")
     assert seen["without"]["share"] < 95
     assert seen["without"]["full"] > 5
@@ -56,20 +56,20 @@ def test_the_host_loses_only_the_exclusive_cpu_and_pods_lose_nothing(everything:
     assert host["pinfold.slice"] == "0-7"
 
 
-def test_an_irq_of_only_the_exclusive_cpu_stays_on_its_numa_node(everything: Seen) -> None:
+def test_irq_bound_to_the_exclusive_cpu_moves_within_its_numa_node(everything: Seen) -> None:
     start = step(everything, "start")
     cpu = CPUSet.parse(start["cpu"])
     node = next(each for each in map(CPUSet.parse, ("0-3", "4-7")) if cpu <= each)
     assert step(everything, "busy_service")["host"][start["disk"]] == str(node - cpu)
 
 
-def test_the_status_names_what_is_isolated_and_what_cannot_be(everything: Seen) -> None:
+def test_status_lists_isolated_parts_and_unmovable_irqs(everything: Seen) -> None:
     seen = step(everything, "busy_service")
     assert seen["status"]["problems"] == []
     assert "services isolated; interrupts isolated except IRQ 0, IRQ 2; workqueues isolated" in seen["text"]
 
 
-def test_the_host_has_left_the_cpus_before_a_container_may_start(everything: Seen, exclusive: CPUSet) -> None:
+def test_host_is_isolated_before_the_container_starts(everything: Seen, exclusive: CPUSet) -> None:
     seen = step(everything, "first_instruction")
     assert len(exclusive) == 3
     assert using(seen["host"], exclusive) == set()
@@ -104,7 +104,7 @@ def test_release_restores_every_value_and_resuming_isolates_again(
     assert using(seen["resumed"], exclusive) == set()
 
 
-def test_an_agent_without_the_key_restores_what_a_killed_one_left(
+def test_agent_without_host_isolation_restores_values_left_by_a_killed_agent(
     everything: Seen, original: Seen, exclusive: CPUSet
 ) -> None:
     seen = step(everything, "key_removed_after_kill")
@@ -112,7 +112,7 @@ def test_an_agent_without_the_key_restores_what_a_killed_one_left(
     assert seen["host"] == original
 
 
-def test_irqbalance_keeps_its_own_ban_and_gets_ours_again_after_a_restart(everything: Seen, exclusive: CPUSet) -> None:
+def test_irqbalance_ban_is_merged_and_reapplied_after_its_restart(everything: Seen, exclusive: CPUSet) -> None:
     seen = step(everything, "irqbalance")
     assert seen["first"] == seen["second"] == str(exclusive | CPUSet.parse("7"))
     assert seen["restored"] == "7"

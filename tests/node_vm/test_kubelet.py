@@ -154,7 +154,7 @@ def test_broken_agent_does_not_keep_the_kubelet_from_starting(everything: Seen) 
     assert step(everything, "broken_agent") == {"fails": "active", "hangs": "active"}
 
 
-def test_member_of_a_pods_pool_starts_outside_the_slice_and_keeps_a_quota(everything: Seen) -> None:
+def test_pod_shared_pool_container_starts_outside_exclusive_cpus_and_keeps_its_quota(everything: Seen) -> None:
     seen = step(everything, "pod_pool")
     assert seen["slice"] == {"cpus": "2", "mems": "0", "quota": "max"}
     assert seen["member"] == {"cpus": "3", "mems": "0", "quota": "200000"}

@@ -1,6 +1,6 @@
-"""A whole node: the installed unit on cgroup v2 with systemd, two sockets and NUMA, through offline CPUs, kills and a reboot.
+"""Tests the installed unit on a virtual node with cgroup v2, systemd and two NUMA nodes, across hotplug, kills and a reboot.
 
-Two boots for all: `inside.py` does everything in there and writes down what it saw, each test here judges one part of that:
+All tests share two boots: `inside.py` runs the scenario and records the results, and each test checks one part of them:
     .venv/bin/python -m pytest tests/node_vm --long
 """
 
@@ -25,13 +25,13 @@ def cpus(text: str) -> CPUSet:
     return CPUSet.parse(text)
 
 
-def test_the_machine_is_read_as_it_was_built(everything: Seen) -> None:
+def test_topology_matches_the_virtual_machine(everything: Seen) -> None:
     topology = step(everything, "machine")["topology"]
     counts = topology["counts"]
     assert [counts[name] for name in ("online_cpus", "packages", "cores", "numa_nodes")] == [8, 2, 4, 2]
 
 
-def test_installing_reports_nothing_wrong_and_the_node_is_fit(everything: Seen) -> None:
+def test_installation_and_doctor_succeed(everything: Seen) -> None:
     assert [each for each in step(everything, "install")["ran"] if each["code"] != 0] == []
 
 
@@ -42,7 +42,7 @@ def test_the_unit_is_active_when_the_agent_is_ready(everything: Seen) -> None:
     assert seen["status"]["ready"]
 
 
-def test_exclusive_and_shared_containers_are_where_the_kernel_says(everything: Seen) -> None:
+def test_kernel_confines_exclusive_and_shared_containers_to_disjoint_cpus(everything: Seen) -> None:
     seen = step(everything, "exclusive")
     own, shared = seen["db"]["container"], seen["web"]["container"]
     assert len(cpus(own["cpuset.cpus.effective"])) == 2
@@ -64,7 +64,7 @@ def test_a_pod_level_allocation_confines_its_pod(everything: Seen) -> None:
     assert seen["pod"]["cpu.max"].split()[0] == seen["own"]["cpu.max"].split()[0] == "max"
 
 
-def test_what_others_write_to_the_cgroups_is_undone(everything: Seen) -> None:
+def test_cgroup_drift_is_repaired(everything: Seen) -> None:
     seen = step(everything, "drift")
     assert seen["after"] == seen["before"]
 
@@ -83,11 +83,11 @@ def assert_kept(reloaded: Seen) -> None:
     assert reloaded["repairs"] == []
 
 
-def test_a_daemon_reload_takes_nothing_from_containers_and_nothing_has_to_be_repaired(everything: Seen) -> None:
+def test_daemon_reload_preserves_cpusets_without_repairs(everything: Seen) -> None:
     assert_kept(step(everything, "daemon_reload"))
 
 
-def test_a_container_of_exec_is_a_delegated_scope_in_the_slice_of_its_pod(everything: Seen) -> None:
+def test_exec_runs_in_a_delegated_scope_under_the_pod_slice(everything: Seen) -> None:
     seen, own = step(everything, "scope"), step(everything, "exclusive")["db"]["container"]
     unit = seen["unit"]
     assert unit["ControlGroup"].startswith("/pinfold.slice/pinfold-pod")
@@ -97,14 +97,14 @@ def test_a_container_of_exec_is_a_delegated_scope_in_the_slice_of_its_pod(everyt
     assert len(seen["pids"]) == 2, "the command and its guard"
 
 
-def test_commands_can_follow_each_other_in_a_container_and_leave_no_unit(everything: Seen) -> None:
+def test_consecutive_exec_commands_leave_no_units_behind(everything: Seen) -> None:
     seen = step(everything, "scope")
     said = f"0::/{seen['group']}\nCpus_allowed_list:\t{seen['shared']}\n"
     assert seen["ran"] == [{"code": 0, "said": said}] * 5
     assert seen["left"] == []
 
 
-def test_what_exec_has_started_outlives_a_stop_of_the_agent_with_its_grant(everything: Seen) -> None:
+def test_exec_processes_and_allocations_survive_an_agent_restart(everything: Seen) -> None:
     seen = step(everything, "restart")
     assert seen["codes"] == [0, 0]
     assert seen["before"] == seen["down"] == seen["after"]
@@ -112,12 +112,12 @@ def test_what_exec_has_started_outlives_a_stop_of_the_agent_with_its_grant(every
     assert seen["repairs"] == []
 
 
-def test_a_reload_is_done_when_systemctl_returns(everything: Seen) -> None:
+def test_reload_succeeds_and_the_unit_stays_active(everything: Seen) -> None:
     seen = step(everything, "reload")
     assert (seen["code"], seen["ActiveState"]) == (0, "active")
 
 
-def test_services_of_the_host_leave_for_the_reserved_cpus_and_come_back(everything: Seen) -> None:
+def test_host_services_are_confined_to_reserved_cpus_and_restored(everything: Seen) -> None:
     seen = step(everything, "host_services")
     assert [each for each in seen["ran"] if each["code"] != 0] == []
     narrowed = {name: cpus(text) for name, text in seen["apply"].items()}
@@ -143,14 +143,14 @@ def test_a_shared_cpu_goes_offline_and_comes_back(everything: Seen) -> None:
 
 
 @pytest.mark.parametrize("name", ["killed", "watchdog"])
-def test_the_agent_is_started_again_and_moves_nothing(everything: Seen, name: str) -> None:
+def test_agent_restarts_without_moving_containers(everything: Seen, name: str) -> None:
     seen = step(everything, name)
     assert seen["before"] == seen["after"]
     assert seen["pods"]
     assert (seen["ActiveState"], int(seen["NRestarts"]) > 0) == ("active", True)
 
 
-def test_beside_a_kubelet_with_the_systemd_driver(everything: Seen) -> None:
+def test_pins_kubelet_containers_under_the_systemd_cgroup_driver(everything: Seen) -> None:
     seen = step(everything, "beside")
     assert seen["code"] == 0
     assert len(cpus(seen["cpus"])) == 2
@@ -174,7 +174,7 @@ def test_a_reboot_keeps_the_state(everything: Seen) -> None:
     assert cpus(after["db"]["affinity"]) == cpus(step(everything, "exclusive")["db"]["container"]["affinity"])
 
 
-def test_the_journal_is_for_people(everything: Seen) -> None:
+def test_journal_has_decisions_and_no_tracebacks(everything: Seen) -> None:
     lines = step(everything, "journal")["lines"]
     assert any(line.startswith("admitted pod=default/db ") for line in lines)
     assert any(line.startswith("hotplug events=") for line in lines)

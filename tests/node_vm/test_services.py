@@ -35,13 +35,13 @@ def missing_words(shown: str, printed: str) -> list[str]:
 
 
 @pytest.mark.parametrize("heading", sections(GUIDE))
-def test_the_guide_prints_what_it_shows(everything: Seen, heading: str) -> None:
+def test_commands_print_what_the_guide_shows(everything: Seen, heading: str) -> None:
     steps = {
-        "Pin a service": "pin_service",
-        "Resize it": "resize",
-        "Pin a Podman container": "podman",
-        "Pin a Docker container": "docker",
-        "Unpin": "unpin",
+        "1. Pin a service": "pin_service",
+        "2. Resize the service": "resize",
+        "3. Pin a Podman container": "podman",
+        "4. Pin a Docker container": "docker",
+        "5. Unpin the workloads": "unpin",
     }
     ran = step(everything, steps[heading]) if heading in steps else step(everything, "command")[heading]
     assert ran["code"] == 0, ran["said"]
@@ -106,7 +106,7 @@ def test_a_pinned_service_keeps_its_journal_and_its_firewall(everything: Seen) -
     assert "network denied" in step(everything, "boot_without_agent")["worker"]
 
 
-def test_the_agent_finds_the_services_where_they_started(everything: Seen) -> None:
+def test_restarted_agent_verifies_services_without_moving_them(everything: Seen) -> None:
     seen = step(everything, "agent_returns")
     assert seen["redis"] == step(everything, "boot_without_agent")["redis"]
     assert {name: pod["enforcement"] for name, pod in seen["pods"].items()} == {
@@ -123,7 +123,7 @@ def test_host_isolation_moves_other_services_off_the_pinned_cpus(everything: See
     assert CPUSet.parse(seen["host"][CPUS]) == CPUSet.parse("0-7") - pinned
 
 
-def test_release_also_lifts_the_saved_cpusets(everything: Seen) -> None:
+def test_release_also_resets_the_persisted_cpusets(everything: Seen) -> None:
     seen = step(everything, "release")
     saved = [text.split()[-1] for path, text in seen["released"]["files"].items() if "AllowedCPUs" in path]
     assert (seen["released"]["redis"][CPUS], saved) == ("0-7", ["AllowedCPUs=0-7"] * 3)
@@ -148,6 +148,6 @@ def test_unpinning_leaves_no_file_behind(everything: Seen) -> None:
     assert (seen["files"], seen["redis"]["cgroup"]) == ({}, "0::/system.slice/redis-server.service")
 
 
-def test_a_command_ends_with_the_unit_that_runs_it(everything: Seen) -> None:
+def test_exec_command_terminates_with_its_unit(everything: Seen) -> None:
     seen = step(everything, "supervised_command")
     assert (seen["stopped"], len(seen["other"]), seen["killed"]) == ([], 2, [])

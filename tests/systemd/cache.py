@@ -1,4 +1,4 @@
-"""What a test with a booted system needs and takes long to get, kept outside the tree: a root file system and wheels.
+"""Builds the root file system and wheels for tests that boot a system, and caches them outside the repository.
 
 Each lives in a directory named after the content of its recipe, so that another recipe makes another one and nothing grows
 stale by being edited. Everything can be built from nothing; deleting the cache costs time only.
@@ -34,7 +34,7 @@ OPTIONS = (
 
 
 def cache_directory() -> Path:
-    """Where it is kept: $XDG_CACHE_HOME/pinfold-tests, by default below ~/.cache."""
+    """Return the cache directory: $XDG_CACHE_HOME/pinfold-tests, by default below ~/.cache."""
     base = os.environ.get("XDG_CACHE_HOME")
     return (Path(base) if base else Path.home() / ".cache") / "pinfold-tests"
 
@@ -68,7 +68,7 @@ def cached_path(kind: str, recipe: tuple[str, ...]) -> Path:
 
 
 def kept(kind: str, recipe: tuple[str, ...], build: Callable[[Path], None]) -> Path:
-    """The directory of this kind that `build` fills by this recipe; built once."""
+    """Return the cached directory for this kind and recipe, calling `build` to fill it if it is missing."""
     path = cached_path(kind, recipe)
     path.parent.mkdir(parents=True, exist_ok=True)
     with _alone(path.with_suffix(".lock")):
@@ -102,7 +102,7 @@ def _alone(lock: Path) -> Iterator[None]:
 
 
 def run(command: list[str]) -> None:
-    """A command that must succeed; what it said where it did not."""
+    """Run a command, and fail with its output if it does not succeed."""
     done = subprocess.run(
         command,
         stdin=subprocess.DEVNULL,

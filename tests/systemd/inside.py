@@ -1,5 +1,7 @@
-"""Runs as root inside the booted container: follows docs/guides/install.md word by word, then treats the service as systemd and
-admins do, and writes down what it saw. Judging is left to test_service.py. Standard library only: this is not our Python.
+"""Follows the installation guides inside the booted container, exercises the service, and records the results.
+
+The assertions are in test_service.py. This script runs as root with the container's Python, so it can use only the
+standard library.
 
 Reads /job/install.json: {"parent": cgroup name, "sections": {heading: [block of commands, ...]}}. Writes /out/seen.json.
 """
@@ -26,7 +28,7 @@ SOCKET = Path("/run/pinfold/pod-resources/kubelet.sock")
 STATE = Path("/var/lib/pinfold/pinfold_state")
 CONFIG = Path("/etc/pinfold/config.d/zz-test.yaml")
 HOME = Path("/root/install")
-SECONDS = 60.0  # for one thing to happen, on a busy machine
+SECONDS = 60.0  # timeout of each wait, sized for a busy machine
 
 POD = """\
 apiVersion: v1
@@ -57,7 +59,7 @@ def run(*command: str, **options: Any) -> subprocess.CompletedProcess[str]:
 
 
 def unit(*properties: str) -> Seen:
-    """Properties of the unit; all of them as text."""
+    """Return these properties of the unit, as strings."""
     said = run("systemctl", "show", UNIT, f"--property={','.join(properties)}").stdout
     return dict(line.split("=", 1) for line in said.splitlines())
 
@@ -73,7 +75,7 @@ def until(what: str, done: Callable[[], Any], pause: float = 0.05) -> Any:
 
 
 def status() -> Seen:
-    """The agent's own account, {} where it does not answer."""
+    """Return the agent's status, or {} if the agent is unreachable."""
     asked = run("pinfold", "status", "-o", "json")
     try:
         answer: Seen = json.loads(asked.stdout)
@@ -83,12 +85,12 @@ def status() -> Seen:
 
 
 def pods() -> dict[str, str]:
-    """Pod -> CPUs of its container main."""
+    """Return the CPUs of each pod's first container, by pod name."""
     return {pod["name"]: pod["containers"][0]["cpus"] for pod in status().get("pods", ())}
 
 
 def follow(sections: dict[str, list[str]], heading: str, between: Callable[[], Any] = bool) -> list[Seen]:
-    """Run the commands of a section of the guides, block by block, as an admin pastes them."""
+    """Run the commands of a guide's section block by block, as an administrator would paste them."""
     ran = []
     for block in sections[heading]:
         done = run("bash", "-euo", "pipefail", "-c", block, cwd=HOME)
@@ -110,7 +112,7 @@ def installed_version() -> str:
 
 
 def write_pod(name: str, resources: str) -> None:
-    """A manifest, put there in one step."""
+    """Write a pod manifest atomically."""
     directory = Path("/etc/pinfold/manifests")
     new = directory / f".{name}"
     new.write_text(POD.format(name=name, resources=resources))
@@ -118,21 +120,21 @@ def write_pod(name: str, resources: str) -> None:
 
 
 def allowed(pid: int) -> str:
-    """The CPUs a process may run on, from the kernel."""
+    """Return the CPU affinity of a process, as the kernel reports it."""
     lines = Path(f"/proc/{pid}/status").read_text().splitlines()
     return next(line.split()[1] for line in lines if line.startswith("Cpus_allowed_list:"))
 
 
 def start_in(pod: str) -> int:
-    """A process in the pod's container by `pinfold exec`; its pid."""
+    """Start a process in the pod's container with `pinfold exec`, and return its PID."""
     pid_file = Path(f"/run/{pod}.pid")
     script = f"echo $$ > {pid_file}.new; mv {pid_file}.new {pid_file}; exec sleep 600"
     subprocess.Popen(["pinfold", "exec", pod, "main", "--", "sh", "-c", script], stdin=subprocess.DEVNULL)
     return int(until(f"a process in {pod}", lambda: pid_file.exists() and pid_file.read_text()))
 
 
-def answers(path: Path) -> bool:
-    """Whether a server accepts a connection there."""
+def is_listening(path: Path) -> bool:
+    """Return whether a server accepts connections on this Unix socket."""
     with socket.socket(socket.AF_UNIX) as client:
         try:
             client.connect(os.fspath(path))
@@ -142,14 +144,14 @@ def answers(path: Path) -> bool:
 
 
 def override(text: str) -> None:
-    """Settings of the unit for the next step only, as `systemctl edit --runtime` makes them."""
+    """Override settings of the unit, as `systemctl edit --runtime` does."""
     OVERRIDE.parent.mkdir(parents=True, exist_ok=True)
     OVERRIDE.write_text(text)
     run("systemctl", "daemon-reload")
 
 
 def journal(*arguments: str) -> list[Seen]:
-    """Entries about the unit, by itself or by systemd."""
+    """Return the journal entries about the unit, from both the agent and systemd."""
     said = run("journalctl", "--output=json", f"--unit={UNIT}", *arguments).stdout
     keep = ("MESSAGE", "PRIORITY", "_PID", "_COMM", "UNIT_RESULT", "EXIT_STATUS", "SYSLOG_IDENTIFIER")
     entries = [json.loads(line) for line in said.splitlines() if line.startswith("{")]
@@ -157,8 +159,8 @@ def journal(*arguments: str) -> list[Seen]:
 
 
 @contextlib.contextmanager
-def journal_of_this() -> Iterator[list[Seen]]:
-    """What the journal got during the block, filled in at its end."""
+def capture_journal() -> Iterator[list[Seen]]:
+    """Yield a list that is filled, on exit, with the journal entries written during the block."""
     cursor = run("journalctl", "--show-cursor", "--lines=0").stdout.partition("cursor: ")[2].strip()
     found: list[Seen] = []
     yield found
@@ -166,11 +168,15 @@ def journal_of_this() -> Iterator[list[Seen]]:
     found.extend(journal(f"--after-cursor={cursor}"))
 
 
-# --- the steps, in order; each gives what it saw ---
+# --- the steps, in order; each returns its observations ---
 
 
 class Steps:
-    """sections: of docs/guides/install.md and docs/guides/standalone.md. parent: the cgroup for everything that is made here."""
+    """The steps of the scenario.
+
+    sections: the shell blocks of the guides, by heading.
+    parent: the parent cgroup of all pods.
+    """
 
     def __init__(self, sections: dict[str, list[str]], parent: str) -> None:
         self.sections = sections
@@ -178,10 +184,10 @@ class Steps:
         self.pids: dict[str, int] = {}
 
     def program(self) -> Seen:
-        return {"ran": follow(self.sections, "The program")}
+        return {"ran": follow(self.sections, "2. Install the program")}
 
     def unit_files(self) -> Seen:
-        return {"ran": follow(self.sections, "The unit")}
+        return {"ran": follow(self.sections, "3. Install the systemd unit")}
 
     def verify(self) -> Seen:
         done = run("systemd-analyze", "verify", "--man=no", UNIT)
@@ -189,28 +195,28 @@ class Steps:
 
     def configuration(self) -> Seen:
         Path("/etc/pinfold/config.d/test.yaml").write_text(f"enforcement:\n  parent: {self.parent}\n")
-        return {"ran": follow(self.sections, "The configuration")}
+        return {"ran": follow(self.sections, "4. Configure the agent")}
 
     def start(self) -> Seen:
-        ran = follow(self.sections, "The start")
+        ran = follow(self.sections, "5. Start the agent")
         facts = unit("ActiveState", "UnitFileState", "StatusText", "WatchdogUSec", "NRestarts")
         return {"ran": ran, "unit": facts, "failed": self._failed()}
 
     def readiness(self) -> Seen:
-        """A start, held half-way: what does systemd say before and after READY?"""
+        """Suspend the agent during startup, and record the unit's state before and after it sends READY."""
         run("systemctl", "stop", UNIT)
         run("systemctl", "start", "--no-block", UNIT)
         pid = until("a process", main_pid, pause=0)
         os.kill(pid, signal.SIGSTOP)
         time.sleep(1)
         held = unit("ActiveState", "SubState", "StatusText")
-        listens = answers(SOCKET)
+        listens = is_listening(SOCKET)
         os.kill(pid, signal.SIGCONT)
         until("active", lambda: unit("ActiveState")["ActiveState"] == "active", pause=0)
         return {
             "held": held,
             "listens while held": listens,
-            "listens when active": answers(SOCKET),
+            "listens when active": is_listening(SOCKET),
             "unit": unit("StatusText", "NRestarts", "NotifyAccess"),
         }
 
@@ -222,7 +228,7 @@ class Steps:
         return {"code": done.returncode, "verdict": verdict, "open": opened}
 
     def sandbox(self) -> Seen:
-        """What the kernel says about the running agent."""
+        """Record the capabilities, mounts and directory permissions of the running agent."""
         pid = main_pid()
         facts = dict(line.split(":\t", 1) for line in Path(f"/proc/{pid}/status").read_text().splitlines())
         mounts = [line.split() for line in Path(f"/proc/{pid}/mountinfo").read_text().splitlines()]
@@ -237,14 +243,14 @@ class Steps:
         }
 
     def first_pod(self) -> Seen:
-        ran = follow(self.sections, "Write a pod", lambda: until("the pod", lambda: "web" in pods()))
+        ran = follow(self.sections, "Write a pod manifest", lambda: until("the pod", lambda: "web" in pods()))
         return {"ran": ran, "pods": pods()}
 
     def exec(self) -> Seen:
-        return {"ran": follow(self.sections, "Run a command in it")}
+        return {"ran": follow(self.sections, "Run a command in a pod")}
 
     def units(self) -> Seen:
-        """units.py, in the program that was installed."""
+        """Run units.py with the installed Python."""
         done = run("/opt/pinfold/bin/python", "/job/units.py")
         if done.returncode != 0:
             return {"error": done.stdout}
@@ -254,14 +260,14 @@ class Steps:
     def client(self) -> Seen:
         run("useradd", "--system", "--no-create-home", "exporter")
         before = run("runuser", "-u", "exporter", "--", "pinfold", "podresources", "check")
-        ran = follow(self.sections, "A monitoring agent")
+        ran = follow(self.sections, "Grant access to a host user")
         return {"ran": ran, "before": before.stdout, "control": self._as_exporter("pinfold", "status")}
 
     def _as_exporter(self, *command: str) -> str:
         return run("runuser", "-u", "exporter", "--", *command).stdout
 
     def enforcement(self) -> Seen:
-        """Written by the agent in its sandbox, read back from the kernel."""
+        """Record the affinity of processes that the sandboxed agent has pinned."""
         (Path("/etc/pinfold/manifests") / "web.yaml").unlink()
         write_pod("shared", "{}")
         until("the pods", lambda: pods().keys() == {"shared"})
@@ -285,8 +291,8 @@ class Steps:
 
     def reload(self) -> Seen:
         before = status()["policy"]
-        with journal_of_this() as entries:
-            ran = follow(self.sections, "Changing the configuration")
+        with capture_journal() as entries:
+            ran = follow(self.sections, "Change the configuration")
         return {
             "ran": ran,
             "before": before,
@@ -298,7 +304,7 @@ class Steps:
     def broken_reload(self) -> Seen:
         before = status()["policy"]
         CONFIG.write_text("reservedSystemCPUs: '999'\n")
-        with journal_of_this() as entries:
+        with capture_journal() as entries:
             done = run("systemctl", "reload", UNIT)
         seen = {
             "code": done.returncode,
@@ -309,12 +315,12 @@ class Steps:
             "journal": entries,
         }
         CONFIG.unlink()
-        seen["mended"] = run("systemctl", "reload", UNIT).returncode
+        seen["fixed"] = run("systemctl", "reload", UNIT).returncode
         seen["then"] = unit("ActiveState", "StatusText")
         return seen
 
     def stop(self) -> Seen:
-        """systemctl stop, and start again."""
+        """Stop the unit, and start it again."""
         held, inode = STATE.read_bytes(), SOCKET.parent.stat().st_ino
         began = time.monotonic()
         run("systemctl", "stop", UNIT)
@@ -326,26 +332,31 @@ class Steps:
             "sockets": [path.name for path in SOCKET.parent.iterdir()],
         }
         run("systemctl", "start", UNIT)
-        return {**seen, "same directory": SOCKET.parent.stat().st_ino == inode, "again": self._again()}
+        return {**seen, "same directory": SOCKET.parent.stat().st_ino == inode, "again": self._after_restart()}
 
-    def _again(self) -> Seen:
-        """After the agent has come back."""
-        return {"pods": pods(), "allowed": self._allowed(), "listens": answers(SOCKET), "state": self._held()}
+    def _after_restart(self) -> Seen:
+        """Record the pods, affinities and state after a restart of the agent."""
+        return {
+            "pods": pods(),
+            "allowed": self._allowed(),
+            "listens": is_listening(SOCKET),
+            "state": self._allocations(),
+        }
 
-    def _held(self) -> Seen:
+    def _allocations(self) -> Seen:
         held = status()
         return {key: held[key] for key in ("generation", "epoch", "cpus", "pods") if key in held}
 
     def kill(self) -> Seen:
-        """SIGKILL of the main process."""
-        held, inode, restarts = self._held(), SOCKET.parent.stat().st_ino, self._restarts()
+        """Kill the main process with SIGKILL."""
+        held, inode, restarts = self._allocations(), SOCKET.parent.stat().st_ino, self._restarts()
         file = STATE.read_bytes()
         os.kill(main_pid(), signal.SIGKILL)
         until("a restart", lambda: self._restarts() > restarts)
         until("active", lambda: unit("ActiveState")["ActiveState"] == "active")
         return {
             "before": held,
-            "again": self._again(),
+            "again": self._after_restart(),
             "same file": STATE.read_bytes() == file,
             "same directory": SOCKET.parent.stat().st_ino == inode,
         }
@@ -354,34 +365,34 @@ class Steps:
         return int(unit("NRestarts")["NRestarts"])
 
     def watchdog(self) -> Seen:
-        """The main process stops answering. The unit's 30 s would be long to wait for."""
+        """Suspend the main process until the watchdog restarts it. The watchdog is shortened from 30 s to 4 s."""
         override("[Service]\nWatchdogSec=4s\n")
         run("systemctl", "restart", UNIT)
-        time.sleep(5)  # a healthy agent feeds it
+        time.sleep(5)  # a healthy agent keeps notifying the watchdog
         healthy = unit("ActiveState", "NRestarts")
-        held = self._held()
-        with journal_of_this() as entries:
+        held = self._allocations()
+        with capture_journal() as entries:
             os.kill(main_pid(), signal.SIGSTOP)
             until("a restart", lambda: self._restarts() > int(healthy["NRestarts"]))
             until("active", lambda: unit("ActiveState")["ActiveState"] == "active")
         override("")
-        return {"healthy": healthy, "journal": entries, "before": held, "again": self._again()}
+        return {"healthy": healthy, "journal": entries, "before": held, "again": self._after_restart()}
 
     def wrong_at_start(self) -> Seen:
-        """A configuration that a restart cannot mend."""
+        """Start the unit with an invalid configuration, which restarting cannot fix."""
         run("systemctl", "stop", UNIT)
         CONFIG.write_text("cpuManagerPolicie: static\n")
-        with journal_of_this() as entries:
+        with capture_journal() as entries:
             done = run("systemctl", "start", UNIT)
             time.sleep(3)  # longer than RestartSec
         seen = {"code": done.returncode, "unit": unit("ActiveState", "SubState", "NRestarts", "ExecMainStatus")}
         CONFIG.unlink()
-        seen["mended"] = run("systemctl", "start", UNIT).returncode
-        return {**seen, "journal": entries, "again": self._again()}
+        seen["fixed"] = run("systemctl", "start", UNIT).returncode
+        return {**seen, "journal": entries, "again": self._after_restart()}
 
     def refusal(self) -> Seen:
-        """A pod that does not fit: a warning in the journal."""
-        with journal_of_this() as entries:
+        """Add a pod that does not fit, and record the warning in the journal."""
+        with capture_journal() as entries:
             write_pod("large", '{limits: {cpu: "4096", memory: 64Mi}}')
             until("the refusal", lambda: status()["refused"])
         return {"journal": entries, "all": journal("--boot")}
@@ -389,11 +400,11 @@ class Steps:
     def upgrade(self) -> Seen:
         before = installed_version()
         provide_wheel("new")
-        ran = follow(self.sections, "Upgrading")
-        return {"ran": ran, "again": self._again(), "versions": [before, installed_version()]}
+        ran = follow(self.sections, "Upgrade the systemd service")
+        return {"ran": ran, "again": self._after_restart(), "versions": [before, installed_version()]}
 
     def uninstall(self) -> Seen:
-        ran = follow(self.sections, "Removing it")
+        ran = follow(self.sections, "Remove the systemd service")
         places = ("/opt/pinfold", "/etc/pinfold", "/var/lib/pinfold", "/run/pinfold", "/usr/local/bin/pinfold")
         left = [place for place in places if Path(place).exists()]
         return {"ran": ran, "left": left, "unit": unit("LoadState"), "failed": self._failed()}
@@ -441,7 +452,7 @@ def main() -> None:
         began = time.monotonic()
         try:
             seen[name] = getattr(steps, name)()
-        except Exception:  # noqa: BLE001 - the rest may still tell something
+        except Exception:  # noqa: BLE001 - later steps may still succeed
             seen[name] = {"error": traceback.format_exc(), "journal": journal("--boot", "--lines=30")}
         seen[name]["took"] = round(time.monotonic() - began, 2)
         Path("/out/seen.json").write_text(json.dumps(seen, indent=1))

@@ -1,4 +1,4 @@
-"""The example configuration: right as it is, and right with what it leaves to uncomment."""
+"""Checks that the example configuration is valid, both as shipped and with its optional settings uncommented."""
 
 from __future__ import annotations
 
@@ -13,19 +13,19 @@ from agent.config.load import load
 from tests.agents import TWO_SOCKETS
 from tests.systemd.cache import REPOSITORY
 
-# where there is no checkout around the tests, the wheel has brought it
+# Without a checkout, use the copy that the wheel installed.
 IN_TREE = REPOSITORY / "systemd" / "config.yaml"
 EXAMPLE = IN_TREE if IN_TREE.exists() else Path(sysconfig.get_path("data")) / "share/pinfold/systemd/config.yaml"
 OFFERED = re.compile(r"#((?! [^ ]).+)")  # a setting; "# " and a word is prose
 
 
-def test_the_example_starts_an_agent_as_it_is() -> None:
+def test_example_config_is_valid() -> None:
     loaded = load(EXAMPLE)
     assert loaded.config.cpuManagerPolicy == "static"
-    assert "the agent starts with this configuration" in facts(loaded, TWO_SOCKETS)
+    assert "the configuration is valid" in facts(loaded, TWO_SOCKETS)
 
 
-def test_what_it_offers_in_comments_works_too(tmp_path: Path) -> None:
+def test_example_config_is_valid_with_optional_settings_uncommented(tmp_path: Path) -> None:
     lines = EXAMPLE.read_text().splitlines()
     offered = [found[1] if (found := OFFERED.fullmatch(line)) else line for line in lines]
     kubelet = "kubeletConfig: /var/lib/kubelet/config.yaml"
@@ -35,9 +35,9 @@ def test_what_it_offers_in_comments_works_too(tmp_path: Path) -> None:
     loaded = load(path)
     assert loaded.config.memoryManagerPolicy == "Static"
     assert loaded.config.cpuManagerPolicyOptions == {"full-pcpus-only": "true"}
-    assert "the agent starts with this configuration" in facts(loaded, TWO_SOCKETS)
+    assert "the configuration is valid" in facts(loaded, TWO_SOCKETS)
 
 
 @pytest.mark.parametrize("name", ["pinfold.service", "sysusers.d/pinfold.conf", "tmpfiles.d/pinfold.conf"])
-def test_what_an_admin_needs_lies_beside_it(name: str) -> None:
+def test_systemd_files_are_shipped_next_to_the_example_config(name: str) -> None:
     assert (EXAMPLE.parent / name).is_file()

@@ -1,4 +1,4 @@
-"""The offline bundle on a Debian 12 that has nothing but Python, in a network of its own without anybody in it."""
+"""Installs the offline bundle on a minimal Debian 12 that has Python but no network."""
 
 from __future__ import annotations
 
@@ -60,7 +60,7 @@ def inside(script: str, bundle: Path) -> subprocess.CompletedProcess[str]:
     return run_in(root_file_system(), script, {"/bundle": bundle}, f"pinfold-bundle-{os.getpid()}")
 
 
-def test_the_bundle_installs_and_upgrades_where_there_is_no_network(bundle: Path) -> None:
+def test_bundle_installs_and_upgrades_without_network(bundle: Path) -> None:
     done = inside(INSTALLED, bundle)
     assert done.returncode == 0, done.stdout
     assert f"pinfold {__version__} (commit " in done.stdout
@@ -71,5 +71,5 @@ def test_the_bundle_installs_and_upgrades_where_there_is_no_network(bundle: Path
 def test_a_damaged_bundle_installs_nothing(bundle: Path) -> None:
     done = inside(DAMAGED, bundle)
     assert done.returncode == 0, done.stdout
-    assert "the bundle is damaged: get it again; nothing has been installed" in done.stdout
+    assert "the bundle is damaged: download it again; nothing has been installed" in done.stdout
     assert "exit 3" in done.stdout

@@ -1,8 +1,8 @@
-"""The unit under a real systemd 252: installed as docs/guides/install.md says, booted in a container, watched from inside.
+"""Tests the unit under a real systemd 252 in a container, installed as docs/guides/install.md describes.
 
-One boot for all: `inside.py` does everything in there and writes down what it saw, each test here judges one part of that.
-What a container cannot show: cgroup v2 and what Delegate= does there. Here the v1 controllers are the host's, shown read-only by
-nspawn and made writable by `inside.py`, which runs as well in a virtual machine with v2.
+All tests share one boot: `inside.py` runs the scenario and records the results, and each test checks one part of them.
+The container cannot test cgroup v2 or Delegate=. It uses the host's v1 controllers, which nspawn mounts read-only and
+`inside.py` remounts writable.
 """
 
 from __future__ import annotations
@@ -22,15 +22,15 @@ from agent import __version__
 from release.bundle import build_wheel
 from tests.systemd.cache import REPOSITORY, dependency_wheels, root_file_system
 from tests.systemd.container import boot
-from tests.systemd.document import sections
+from tests.systemd.document import GUIDES, blocks, matches, select
 
-# the first run on a machine makes a root file system
+# The first run on a machine builds a root file system.
 pytestmark = [pytest.mark.real, pytest.mark.timeout(1500)]
 OLD_VERSION = "0.1.0"
 
 Seen = Mapping[str, Any]
-EXPOSURE = 3.0  # below this; systemd calls up to 4 OK
-# what `systemd-analyze security` finds open, and why; the unit says the same beside the line
+EXPOSURE = 3.0  # upper bound; systemd rates up to 4 as OK
+# The sandboxing that `systemd-analyze security` reports as missing, and why. The unit file has the same reasons.
 OPEN = {
     "UserOrDynamicUser": "the cgroup files of pods are root's",
     "CapabilityBoundingSet_CAP_DAC_FOWNER_IPC_OWNER": "cgroup hierarchies have mode 0555 at the top",
@@ -51,17 +51,25 @@ OPEN = {
 }
 
 
-def followed_sections() -> dict[str, list[str]]:
-    """Return the installation, and the sections of the standalone guide that do not need cgroup v2."""
-    standalone = sections(REPOSITORY / "docs" / "standalone.md")
-    pod = {heading: standalone[heading] for heading in ("Write a pod", "Run a command in it")}
-    return sections(REPOSITORY / "docs" / "install.md") | pod
+# The sections that `inside.py` runs, by guide. The other sections of the standalone guide need cgroup v2.
+HEADINGS = {
+    "install.md": (
+        "2. Install the program",
+        "3. Install the systemd unit",
+        "4. Configure the agent",
+        "5. Start the agent",
+        "Change the configuration",
+    ),
+    "monitoring.md": ("Grant access to a host user",),
+    "standalone.md": ("Write a pod manifest", "Run a command in a pod"),
+    "upgrade.md": ("Upgrade the systemd service", "Remove the systemd service"),
+}
 
 
 @pytest.fixture(scope="module")
 def everything(tmp_path_factory: pytest.TempPathFactory) -> Seen:
-    """What was seen, by step."""
-    _need_means()
+    """The results of the scenario, by step."""
+    _skip_without_prerequisites()
     root, wheels = root_file_system(), dependency_wheels()
     directory = tmp_path_factory.mktemp("systemd")
     job, out, dist = (directory / name for name in ("job", "out", "dist"))
@@ -72,7 +80,7 @@ def everything(tmp_path_factory: pytest.TempPathFactory) -> Seen:
     for name in ("inside.py", "units.py", "../waiting.py"):
         shutil.copy(Path(__file__).parent / name, job)
     group = f"pinfold-systemd-{os.getpid()}"
-    told = {"parent": group, "sections": followed_sections()}
+    told = {"parent": group, "sections": select(HEADINGS)}
     (job / "install.json").write_text(json.dumps(told))
     boot(root, job, out, {"/wheels": wheels, "/dist": dist}, group)
     seen: Seen = json.loads((out / "seen.json").read_text())
@@ -88,7 +96,7 @@ def _source_with_version(directory: Path, version: str) -> Path:
     return directory
 
 
-def _need_means() -> None:
+def _skip_without_prerequisites() -> None:
     if os.geteuid() != 0:
         pytest.skip("needs root to boot a container")
     for tool, package in (("systemd-nspawn", "systemd-container"), ("mmdebstrap", "mmdebstrap")):
@@ -99,7 +107,7 @@ def _need_means() -> None:
 
 
 def step(everything: Seen, name: str) -> Seen:
-    """What one step saw; fails with its own traceback where it could not be done."""
+    """Return the results of one step. Fail with the step's traceback if it raised an exception."""
     seen: Seen = everything[name]
     assert "error" not in seen, f"{seen['error']}\n{json.dumps(seen.get('journal'), indent=1)}"
     return seen
@@ -112,24 +120,31 @@ def step(everything: Seen, name: str) -> Seen:
         "uninstall",
     ],
 )
-def test_every_command_of_the_installation_document_works(everything: Seen, name: str) -> None:
+def test_guide_commands_succeed(everything: Seen, name: str) -> None:
     ran = step(everything, name)["ran"]
     assert ran
     assert [each for each in ran if each["code"] != 0] == []
 
 
-def test_every_section_with_commands_is_followed(everything: Seen) -> None:
-    told = followed_sections()
+def test_every_selected_guide_section_is_run(everything: Seen) -> None:
+    told = select(HEADINGS)
     ran = [each["commands"] for seen in everything.values() for each in seen.get("ran", ())]
-    assert sorted(ran) == sorted(block for blocks in told.values() for block in blocks)
+    assert sorted(ran) == sorted(block for section in told.values() for block in section)
 
 
-def test_systemd_finds_nothing_wrong_with_the_unit(everything: Seen) -> None:
+def test_commands_print_what_the_guides_show(everything: Seen) -> None:
+    printed = {each["commands"]: each["said"] for seen in everything.values() for each in seen.get("ran", ())}
+    shown = [block for page in HEADINGS for block in blocks(GUIDES / page) if block.output and block.text in printed]
+    assert shown
+    assert [printed[block.text] for block in shown if not matches(block.output, printed[block.text])] == []
+
+
+def test_systemd_analyze_verify_passes(everything: Seen) -> None:
     assert step(everything, "verify")["said"] == ""
     assert step(everything, "verify")["code"] == 0
 
 
-def test_the_exposure_is_below_the_bound(everything: Seen) -> None:
+def test_exposure_level_is_below_the_limit(everything: Seen) -> None:
     seen = step(everything, "security")
     found = re.search(r"Overall exposure level for pinfold\.service: ([\d.]+)", seen["verdict"])
     assert found is not None
@@ -137,17 +152,17 @@ def test_the_exposure_is_below_the_bound(everything: Seen) -> None:
     assert seen["code"] == 0
 
 
-def test_what_is_left_open_is_left_open_for_a_reason(everything: Seen) -> None:
+def test_missing_sandbox_options_are_exactly_the_justified_ones(everything: Seen) -> None:
     assert sorted(step(everything, "security")["open"]) == sorted(OPEN)
 
 
-def test_every_loosened_line_of_the_unit_has_a_comment() -> None:
+def test_every_relaxed_sandbox_option_has_a_comment() -> None:
     lines = (REPOSITORY / "systemd" / "pinfold.service").read_text().splitlines()
     loose = re.compile(r"\w+=(no|default|all|root|CAP_.*|AF_.*|@chown)$")
     assert [line for before, line in pairwise(lines) if loose.match(line) and before[:1] != "#"] == []
 
 
-def test_the_kernel_holds_the_agent_to_it(everything: Seen) -> None:
+def test_kernel_enforces_the_sandbox(everything: Seen) -> None:
     seen = step(everything, "sandbox")
     cap_dac_override = f"{1 << 1:016x}"
     assert seen["status"]["CapEff"] == seen["status"]["CapBnd"] == cap_dac_override
@@ -158,7 +173,7 @@ def test_the_kernel_holds_the_agent_to_it(everything: Seen) -> None:
     assert seen["mounts"]["/sys/fs/cgroup/cpuset"] == "rw"
 
 
-def test_directories_and_socket_have_the_owners_that_the_document_promises(everything: Seen) -> None:
+def test_directories_and_socket_have_documented_owners_and_modes(everything: Seen) -> None:
     assert step(everything, "sandbox")["directories"] == {
         "/run/pinfold": "750 root:pinfold",
         "/run/pinfold/pod-resources": "750 root:pinfold",
@@ -168,19 +183,19 @@ def test_directories_and_socket_have_the_owners_that_the_document_promises(every
     }
 
 
-def test_after_the_start_it_is_active_enabled_watched_and_says_how_it_is(everything: Seen) -> None:
+def test_started_unit_is_active_enabled_and_reports_its_status(everything: Seen) -> None:
     seen = step(everything, "start")
     assert seen["unit"] == {
         "ActiveState": "active",
         "UnitFileState": "enabled",
-        "StatusText": "ready: 0 pods, 0 refused, generation 1",
+        "StatusText": "ready: 0 pods, 0 rejected, generation 1",
         "WatchdogUSec": "30s",
         "NRestarts": "0",
     }
     assert seen["failed"] == ""
 
 
-def test_it_is_active_only_when_ready_and_then_its_sockets_answer(everything: Seen) -> None:
+def test_unit_becomes_active_only_after_sockets_are_listening(everything: Seen) -> None:
     seen = step(everything, "readiness")
     assert (seen["held"]["ActiveState"], seen["held"]["SubState"]) == ("activating", "start")
     assert not seen["listens while held"]
@@ -188,12 +203,12 @@ def test_it_is_active_only_when_ready_and_then_its_sockets_answer(everything: Se
     assert seen["unit"]["StatusText"].startswith("ready: ")
 
 
-def test_a_command_runs_on_the_pods_own_cpu(everything: Seen) -> None:
+def test_exec_runs_command_on_the_exclusive_cpu(everything: Seen) -> None:
     assert step(everything, "first_pod")["pods"] == {"web": "1"}
     assert "Cpus_allowed_list:\t1\n" in step(everything, "exec")["ran"][0]["said"]
 
 
-def test_systemd_makes_slices_and_scopes_as_it_is_asked_and_keeps_their_properties(everything: Seen) -> None:
+def test_systemd_creates_slices_and_scopes_and_preserves_their_properties(everything: Seen) -> None:
     seen = step(everything, "units")
     assert (seen["version"], seen["top"]) == (252, "")
     assert seen["moved"], "the process is in its scope"
@@ -211,7 +226,7 @@ def test_systemd_makes_slices_and_scopes_as_it_is_asked_and_keeps_their_properti
     assert not seen["left"], "no unit file stays behind"
 
 
-def test_systemds_refusals_are_errors_that_name_the_unit(everything: Seen) -> None:
+def test_systemd_errors_name_the_unit(everything: Seen) -> None:
     seen = step(everything, "units")
     kinds = {name: kind for name, (kind, _) in seen["refusals"].items()}
     assert kinds == {
@@ -220,17 +235,17 @@ def test_systemds_refusals_are_errors_that_name_the_unit(everything: Seen) -> No
         "no such process": "SystemdError",
         "wrong type": "SystemdError",
     }
-    assert seen["refusals"]["no such unit"][1].startswith("nosuch.scope: systemd refused to SetUnitProperties: ")
+    assert seen["refusals"]["no such unit"][1].startswith("nosuch.scope: systemd rejected SetUnitProperties: ")
 
 
-def test_only_a_member_of_the_group_reads_podresources(everything: Seen) -> None:
+def test_only_group_members_can_read_podresources(everything: Seen) -> None:
     seen = step(everything, "client")
-    assert "kubelet.sock: not permitted" in seen["before"]
+    assert "kubelet.sock: permission denied" in seen["before"]
     assert re.search(r"default/web +main +1 ", seen["ran"][0]["said"])
-    assert "control.sock: not permitted" in seen["control"], "the control socket is root's alone"
+    assert "control.sock: permission denied" in seen["control"], "the control socket is root's alone"
 
 
-def test_the_hardening_lets_the_agent_move_processes_off_an_exclusive_cpu(everything: Seen) -> None:
+def test_sandboxed_agent_moves_processes_off_an_exclusive_cpu(everything: Seen) -> None:
     seen = step(everything, "enforcement")
     assert seen["before"] == "0-1"
     assert seen["now"] == {"shared": "0", "pinned": "1"}
@@ -238,14 +253,14 @@ def test_the_hardening_lets_the_agent_move_processes_off_an_exclusive_cpu(everyt
     assert seen["status text"]["StatusText"].startswith("ready: 2 pods")
 
 
-def test_a_reload_returns_with_the_new_configuration_in_force(everything: Seen) -> None:
+def test_reload_returns_after_the_new_config_is_applied(everything: Seen) -> None:
     seen = step(everything, "reload")
     assert seen["before"]["topologyManagerPolicy"] == "best-effort"
     assert seen["after"]["topologyManagerPolicy"] == "restricted"
     assert (seen["unit"]["ActiveState"], seen["unit"]["NRestarts"]) == ("active", "0")
 
 
-def test_a_reload_of_a_wrong_configuration_fails_and_the_one_before_stays_in_force(everything: Seen) -> None:
+def test_invalid_reload_fails_and_keeps_the_previous_config(everything: Seen) -> None:
     seen = step(everything, "broken_reload")
     assert seen["code"] != 0
     assert seen["after"] == seen["before"]
@@ -256,11 +271,11 @@ def test_a_reload_of_a_wrong_configuration_fails_and_the_one_before_stays_in_for
     told = [entry for entry in seen["journal"] if "unknown CPU ID: 999" in entry["MESSAGE"]]
     assert {entry["PRIORITY"] for entry in told} == {"3"}
     assert len(told) == 2, "by the agent and by the reloading command"
-    assert seen["mended"] == 0
+    assert seen["fixed"] == 0
     assert seen["then"]["StatusText"].startswith("ready: ")
 
 
-def test_a_stop_is_clean_and_keeps_state_pins_and_the_sockets_directory(everything: Seen) -> None:
+def test_stop_preserves_state_pinning_and_the_socket_directory(everything: Seen) -> None:
     seen = step(everything, "stop")
     assert seen["unit"] == {"ActiveState": "inactive", "Result": "success", "ExecMainStatus": "0"}
     assert seen["seconds"] < 30, "the agent ends by itself, systemd need not kill it"
@@ -276,7 +291,7 @@ def assert_as_before(again: Seen) -> None:
     assert again["pods"] == again["allowed"] == {"shared": "0", "pinned": "1"}
 
 
-def test_a_killed_agent_is_started_again_and_nothing_moves(everything: Seen) -> None:
+def test_killed_agent_restarts_without_moving_processes(everything: Seen) -> None:
     seen = step(everything, "kill")
     assert_as_before(seen["again"])
     assert seen["again"]["state"] == seen["before"]
@@ -284,7 +299,7 @@ def test_a_killed_agent_is_started_again_and_nothing_moves(everything: Seen) -> 
     assert seen["same directory"]
 
 
-def test_an_agent_that_hangs_is_killed_by_the_watchdog_and_started_again(everything: Seen) -> None:
+def test_watchdog_restarts_a_hung_agent(everything: Seen) -> None:
     seen = step(everything, "watchdog")
     assert seen["healthy"] == {"ActiveState": "active", "NRestarts": "0"}
     assert "watchdog" in [entry.get("UNIT_RESULT") for entry in seen["journal"]]
@@ -292,18 +307,18 @@ def test_an_agent_that_hangs_is_killed_by_the_watchdog_and_started_again(everyth
     assert seen["again"]["state"] == seen["before"]
 
 
-def test_wrong_configuration_at_the_start_fails_once_says_so_and_does_not_loop(everything: Seen) -> None:
+def test_invalid_config_fails_startup_without_a_restart_loop(everything: Seen) -> None:
     seen = step(everything, "wrong_at_start")
     assert seen["code"] != 0
     assert seen["unit"] == {"ActiveState": "failed", "SubState": "failed", "NRestarts": "0", "ExecMainStatus": "2"}
     (error,) = [entry for entry in seen["journal"] if "pinfold: error:" in entry["MESSAGE"]]
     assert error["MESSAGE"].endswith("zz-test.yaml:1: cpuManagerPolicie: unknown key")
     assert error["PRIORITY"] == "3"
-    assert seen["mended"] == 0
+    assert seen["fixed"] == 0
     assert_as_before(seen["again"])
 
 
-def test_the_journal_has_lines_with_their_priorities(everything: Seen) -> None:
+def test_journal_entries_have_log_priorities(everything: Seen) -> None:
     seen = step(everything, "refusal")
     (refusal,) = [entry for entry in seen["journal"] if entry["MESSAGE"].startswith("refused ")]
     assert (refusal["PRIORITY"], refusal["SYSLOG_IDENTIFIER"]) == ("4", "pinfold")
@@ -317,11 +332,11 @@ def test_the_documented_upgrade_replaces_a_lower_version(everything: Seen) -> No
     assert step(everything, "upgrade")["versions"] == [OLD_VERSION, __version__]
 
 
-def test_an_upgrade_moves_nothing(everything: Seen) -> None:
+def test_upgrade_preserves_allocations(everything: Seen) -> None:
     assert_as_before(step(everything, "upgrade")["again"])
 
 
-def test_after_the_removal_nothing_is_left(everything: Seen) -> None:
+def test_removal_leaves_no_files_or_units(everything: Seen) -> None:
     seen = step(everything, "uninstall")
     assert seen["left"] == []
     assert seen["unit"] == {"LoadState": "not-found"}

@@ -1,6 +1,7 @@
-"""Runs as root inside the booted container, with pinfold's own Python: asks the real systemd for units, and says what it saw.
+"""Creates units through the real systemd inside the booted container, and prints the results as JSON.
 
-cgroup v1 has no cpusets of systemd's, so what is seen here are units, processes and properties; the CPUs are for tests/node_vm.
+Runs as root with pinfold's own Python. systemd does not manage cpusets on cgroup v1, so this script checks only units,
+processes and properties. tests/node_vm checks the CPUs.
 """
 
 from __future__ import annotations
@@ -24,8 +25,8 @@ WANTED = Settings(cpus=CPUSet.parse("0-1,17"), mems=1, quota_us=150_000, shares=
 NAMES = ("AllowedCPUs", "AllowedMemoryNodes", "MemoryMax", "CPUWeight", "CPUQuotaPerSecUSec")
 
 
-def said(unit: str) -> dict[str, str]:
-    """What systemd itself says of a unit."""
+def unit_properties(unit: str) -> dict[str, str]:
+    """Return the unit's properties as `systemctl show` reports them."""
     lines = subprocess.run(["systemctl", "show", unit], capture_output=True, text=True, check=True).stdout.splitlines()
     shown = dict(line.split("=", 1) for line in lines if "=" in line)
     return {name: shown[name] for name in (*NAMES, "Delegate") if name in shown}
@@ -37,7 +38,7 @@ def group_of(pid: int) -> str:
 
 
 def refusals(bus: SystemdBus, scope: str, inside: str, pid: int) -> dict[str, list[str]]:
-    """How the real manager says no."""
+    """Send invalid requests to systemd, and return the type and message of each error."""
     asked: dict[str, Callable[[], None]] = {
         "no such unit": lambda: bus.set_properties("nosuch.scope", properties_of(WANTED)),
         "exists": lambda: bus.start_scope(scope, inside, pid, "it", ()),
@@ -57,16 +58,16 @@ def main() -> None:
     bus = SystemdBus(timeout_seconds=30.0)  # of a busy machine
     pod, scope = pod_slice(ROOT, UID), container_scope(ROOT, UID, "main")
     bus.start_slice(pod.name, "A pod", properties_of(WANTED))
-    # not with our output: a reader of that would wait for it where something here fails
+    # The child must not inherit our output, or its reader would block if this script fails.
     child = subprocess.Popen(["sleep", "1000"], stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL)
     bus.start_scope(scope.name, pod.name, child.pid, "A container", properties_of(WANTED))
     seen: dict[str, Any] = {"version": bus.version(), "top": bus.control_group(), "scope": str(scope)}
     seen["moved"] = wait_until(lambda: group_of(child.pid) == f"/{scope}")
-    seen["said"] = [said(unit) for unit in (pod.name, scope.name)]
+    seen["said"] = [unit_properties(unit) for unit in (pod.name, scope.name)]
     for unit in (pod.name, scope.name):
         bus.set_properties(unit, properties_of(Settings(cpus=CPUSet.parse("1"))))
     subprocess.run(["systemctl", "daemon-reload"], check=True)
-    seen["after reload"] = [said(unit) for unit in (pod.name, scope.name)]
+    seen["after reload"] = [unit_properties(unit) for unit in (pod.name, scope.name)]
     seen["refusals"] = refusals(bus, scope.name, pod.name, child.pid)
     bus.stop(pod.name)
     seen["ended"] = child.wait(30)

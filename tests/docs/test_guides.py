@@ -1,0 +1,198 @@
+"""Runs the commands of the guides against a real agent, and checks that every shell block is run by some test.
+
+The agent runs on a captured machine with `enforcement.backend: none`, so these tests need no root. Commands that need a
+cluster, systemd or a cgroup v2 kernel are run by tests/e2e, tests/systemd and tests/node_vm.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import subprocess
+import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+
+import pytest
+
+from agent.commands.run_directory import EXAMPLE
+from agent.serve.control_client import CONTROL_SOCKET
+from tests.agents import PATIENCE_SECONDS, pod_text, running
+from tests.docs.pages import ROOT
+from tests.e2e.guide import HEADINGS as CLUSTER_HEADINGS
+from tests.e2e.guide import INSTALLATION
+from tests.serve.browser import free_port
+from tests.systemd.document import GUIDES, Block, blocks, matches, sections, select
+from tests.systemd.test_service import HEADINGS as SYSTEMD_HEADINGS
+from tests.waiting import wait_until
+
+# The sections that other test directories run. tests/node_vm runs the whole standalone guide.
+RUN_ELSEWHERE = {
+    (page, heading)
+    for headings in (CLUSTER_HEADINGS, SYSTEMD_HEADINGS, {"standalone.md": sections(GUIDES / "standalone.md")})
+    for page, each in headings.items()
+    for heading in each
+}
+# The guides that this module runs, with the CPU request of each pod that exists before their first command.
+INITIAL_PODS: dict[str, dict[str, str]] = {
+    "explain.md": {},
+    "install.md": {},
+    "monitoring.md": {"web": "2"},
+    "queues.md": {},
+    "resize.md": {},
+    "troubleshooting.md": {"web": "2"},
+    "upgrade.md": {"web": "2"},
+}
+_NEEDS_KUBELET_UNIT = "needs a kubelet under systemd; tests/e2e/test_kubelet_settings.py runs the pinfold commands"
+# The sections with `bash` blocks, which no test runs as written, and the reason.
+NOT_RUN = {
+    ("host-isolation.md", "Confine services to the reserved CPUs"): "changes the host's systemd; see tests/node_vm",
+    ("install.md", "1. Build the wheel"): "needs a package index; tests/systemd installs a wheel built from the tree",
+    ("install.md", "Install without network access"): "needs a package index; see tests/systemd/test_offline_bundle.py",
+    ("install.md", "Try pinfold without installing"): "needs a package index, a second terminal and root",
+    (
+        "kubernetes.md",
+        "Change a setting",
+    ): "needs a failed rollout, which tests/e2e/test_chart.py causes and rolls back",
+    ("migration.md", "Migrate a node without the chart"): _NEEDS_KUBELET_UNIT,
+    ("migration.md", "Roll back without the chart"): _NEEDS_KUBELET_UNIT,
+    ("queues.md", "3. Predict the scheduler's next cycle"): "exports the objects of the reader's cluster",
+    ("queues.md", "4. Install the accountant"): "needs the reader's pod; tests/e2e/test_queues.py sends the same patch",
+    ("resize.md", "Resize a pod on Kubernetes"): "needs a node with three CPUs; the test cluster may have only two",
+    ("upgrade.md", "Remove the systemd service"): "needs a cluster whose agent runs under systemd",
+    ("upgrade.md", "Upgrade the Helm release"): "needs an earlier release of the chart",
+}
+
+
+def local_blocks(page: str) -> list[Block]:
+    """Return the `sh` blocks of a guide that no other test directory runs."""
+    return [
+        each for each in blocks(GUIDES / page) if each.language == "sh" and (page, each.heading) not in RUN_ELSEWHERE
+    ]
+
+
+class Terminal:
+    """A reader's shell, in a directory that has an agent in `./try` and the repository's `examples`.
+
+    directory: the working directory.
+    port: the agent's HTTP port, which replaces the default port in commands.
+    """
+
+    def __init__(self, directory: Path, port: int) -> None:
+        self._directory, self._port = directory, port
+
+    def run(self, commands: str) -> subprocess.CompletedProcess[str]:
+        """Run commands until one fails, and return the exit status and the combined output."""
+        script = commands.replace(":9557", f":{self._port}").replace("/etc/pinfold", "try")
+        environment = {
+            "PATH": f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}",
+            "XDG_CACHE_HOME": str(self._directory),
+            "LC_ALL": "C.UTF-8",
+        }
+        return subprocess.run(
+            ["bash", "-euo", "pipefail", "-c", script],
+            cwd=self._directory,
+            env=environment,
+            stdin=subprocess.DEVNULL,
+            stdout=subprocess.PIPE,
+            stderr=subprocess.STDOUT,
+            text=True,
+            timeout=PATIENCE_SECONDS,
+            check=False,
+        )
+
+    def check(self, block: Block) -> None:
+        """Run a block and compare its output. The commands after a `sleep` are retried instead of sleeping."""
+        *before, last = re.split(r"(?m)^sleep \d+\n", block.text)
+        for commands in before:
+            done = self.run(commands)
+            assert (done.returncode, done.stdout) == (0, ""), commands
+        results = []
+
+        def prints_shown_output() -> bool:
+            results.append(done := self.run(last))
+            # Exit status 1 is a negative result, such as a rejected pod. The guide must show that result.
+            return done.returncode in ((0, 1) if block.output else (0,)) and matches(block.output, done.stdout)
+
+        def report() -> str:
+            return f"{block.heading}: `{last}` exited with {results[-1].returncode} and printed:\n{results[-1].stdout}"
+
+        if before:
+            wait_until(prints_shown_output, report)
+        else:
+            assert prints_shown_output(), report()
+
+
+@contextmanager
+def terminal(directory: Path, pods: dict[str, str]) -> Iterator[Terminal]:
+    """Start an agent with these pods in the layout of `pinfold run --directory ./try`, and yield a shell for it."""
+    if os.path.lexists(CONTROL_SOCKET.parent):
+        pytest.skip("pinfold is installed here, and the commands would reach that agent")
+    home, port = directory / "try", free_port()
+    (home / "config.d").mkdir(parents=True)
+    (home / "example.yaml").write_text(EXAMPLE)
+    (directory / "examples").symlink_to(ROOT / "examples")
+    (directory / "pinfold").mkdir()
+    (directory / "pinfold/directory").symlink_to(home)  # commands find the agent through this link
+    with running(home, http={"port": port}, podResources={"socket": f"{home}/pod-resources/kubelet.sock"}) as agent:
+        for name, cpu in pods.items():
+            agent.manifest(name, pod_text(name, cpu))
+            agent.until_pod(name)
+        agent.until(lambda status: status["ready"])
+        yield Terminal(directory, port)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("page", INITIAL_PODS)
+def test_commands_print_what_the_guide_shows(page: str, tmp_path: Path) -> None:
+    assert local_blocks(page)
+    with terminal(tmp_path, INITIAL_PODS[page]) as shell:
+        for block in local_blocks(page):
+            shell.check(block)
+
+
+def test_every_shell_block_is_run_or_listed_with_a_reason() -> None:
+    pages = [path.name for path in GUIDES.glob("*.md")]
+    assert [page for page in pages if local_blocks(page) and page not in INITIAL_PODS] == []
+    other = {
+        (page, block.heading)
+        for page in pages
+        for block in blocks(GUIDES / page)
+        if block.language not in ("sh", "text", "yaml", "toml")
+    }
+    assert other == NOT_RUN.keys()
+
+
+def test_cluster_tests_use_every_section_that_they_select() -> None:
+    source = "".join(path.read_text(encoding="utf-8") for path in (ROOT / "tests/e2e").glob("test_*.py"))
+    used = set(re.findall(r'(?:follow\((?:cluster, guide, )?|SECTIONS\[)"([^"]+)"', source))
+    assert used | set(INSTALLATION) == select(CLUSTER_HEADINGS).keys()
+
+
+@pytest.mark.parametrize(
+    ("tier", "headings"),
+    [
+        ("systemd/inside.py", select(SYSTEMD_HEADINGS)),
+        ("node_vm/inside_services.py", sections(GUIDES / "standalone.md")),
+    ],
+    ids=["systemd", "node_vm"],
+)
+def test_guest_scripts_use_every_section_that_they_receive(tier: str, headings: dict[str, list[str]]) -> None:
+    source = (ROOT / "tests" / tier).read_text(encoding="utf-8")
+    assert set(re.findall(r'(?:follow\(self.sections, |guide\()"([^"]+)"', source)) == headings.keys()
+
+
+@pytest.mark.parametrize(
+    ("shown", "printed", "expected"),
+    [
+        ("db  1-2  7s", "db 1-2 12s\n", True),
+        ("db  1-2", "db  1-3\n", False),
+        ("first\n...\nlast ...", "first\nsecond\nthird\nlast line\n", True),
+        ("first", "first\nsecond\n", False),
+        ("first ... last", "first\nlast\n", False),
+        ("", "unexpected\n", False),
+    ],
+)
+def test_shown_output_must_match_except_for_ellipses_and_ages(shown: str, printed: str, expected: bool) -> None:
+    assert matches(shown, printed) is expected

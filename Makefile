@@ -1,10 +1,10 @@
 PYTHON ?= python3
 BUILDER ?= buildah
-# More workers than the two cores of a small machine: many tests wait for another process.
+# More workers than a small machine has cores, because many tests wait for another process.
 WORKERS ?= 4
 BIN := .venv/bin
 PYTEST := $(BIN)/python -m pytest -q
-# By default the pinned version, which needs micromamba.
+# The default is the pinned Helm version, which is installed with micromamba.
 HELM ?= $(shell $(BIN)/python -m tests.e2e.packages helm)/helm
 VERSION = $(shell $(PYTHON) -c 'import agent; print(agent.__version__)')
 DEBIAN := buildah busybox-static chromium chromium-driver containerd curl e2fsprogs iproute2 iptables mmdebstrap openssl \
@@ -27,6 +27,7 @@ lint: venv ## Check style, types and generated code
 	$(BIN)/ruff format --check .
 	$(BIN)/mypy
 	$(BIN)/python -m agent.proto.generate --check
+	$(BIN)/python -m release.reference --check
 
 test: venv ## Run the default suite
 	$(PYTEST) -n $(WORKERS)
@@ -34,7 +35,7 @@ test: venv ## Run the default suite
 test-long: venv ## Run the slow tests that need no root
 	$(PYTEST) -n $(WORKERS) --long -m 'long and not real' --ignore tests/node_vm
 
-packages: venv ## As root: install the programs for the next three targets
+packages: venv ## As root: install the packages for test-root, test-e2e and test-vm
 	dpkg -s $(DEBIAN) > /dev/null 2>&1 || { apt-get -qq update && \
 		DEBIAN_FRONTEND=noninteractive apt-get -qq install -y --no-install-recommends $(DEBIAN) > /dev/null; }
 	$(BIN)/python -m tests.e2e.packages
@@ -58,12 +59,13 @@ dist: venv ## Build the wheel and the offline bundle in dist/
 	$(BIN)/python -m build --wheel --no-isolation
 	$(BIN)/python -m release.bundle
 
-lock: venv ## Rewrite requirements.lock; UPGRADE=1 takes the newest versions
+lock: venv ## Rewrite requirements.lock; UPGRADE=1 upgrades to the newest versions
 	$(BIN)/pip install -q uv
 	$(BIN)/python -m release.lock $(if $(UPGRADE),--upgrade)
 
-generate: venv ## Regenerate gRPC code, the manual page, completions, image tags and the manifests
+generate: venv ## Regenerate gRPC code, the man page, docs/reference, completions, image tags and the manifests
 	$(BIN)/python -m agent.proto.generate
 	$(BIN)/python -m release.man_page
+	$(BIN)/python -m release.reference
 	$(BIN)/python -m release.image_tags
 	$(BIN)/python -m release.chart $(HELM)

@@ -33,7 +33,7 @@ from agent.serve.series import Counters
 
 JSON = "application/json"
 HTML = "text/html; charset=utf-8"
-_MAX_RELEASE_BYTES = 4096
+MAX_RELEASE_BYTES = 4096
 QUERY_SECONDS = 120.0  # timeout of a forwarded query; a simulation can take a long time
 _MAX_HEARTBEAT_BYTES = 8192
 _REPORT_SECONDS = 5.0
@@ -80,8 +80,8 @@ class QueueAPI:
     def questions(self) -> Mapping[str, Posting]:
         """Return the read-only POST routes, which take a query in the request body."""
 
-        def posting(ask: Callable[[object], Answer], threads: Executor | None = None) -> Posting:
-            route = self._on_leader(_query_route(lambda request: ask(parse_question(request.body))))
+        def posting(run_query: Callable[[object], Answer], threads: Executor | None = None) -> Posting:
+            route = self._on_leader(_query_route(lambda request: run_query(parse_question(request.body))))
             return Posting(route, MAX_QUESTION_BYTES, threads)
 
         queries = self._questions
@@ -95,7 +95,7 @@ class QueueAPI:
         """Return the POST routes that change state: node reports and node release. They require an authorized client."""
         return {
             "/v1/reports": LoopPosting(self._handle_report, MAX_REPORT_BYTES),
-            "/v1/release": Posting(self._on_leader(self._release), _MAX_RELEASE_BYTES),
+            "/v1/release": Posting(self._on_leader(self._release), MAX_RELEASE_BYTES),
         }
 
     def _on_leader(self, route: Route) -> Route:
@@ -205,14 +205,14 @@ def _status(error: AgentError) -> HTTPStatus:
     return HTTPStatus.NOT_FOUND if isinstance(error, UnknownNameError) else HTTPStatus.BAD_REQUEST
 
 
-def _query_route(ask: Callable[[Request], Answer]) -> Route:
+def _query_route(run_query: Callable[[Request], Answer]) -> Route:
     """Wrap a query in a route that encodes its result.
 
     The response is JSON by default, text with ?output=text, and {"answer": JSON, "text": text} with ?output=both.
     """
 
     def route(request: Request) -> Response:
-        answer = ask(request)
+        answer = run_query(request)
         output = request.query.get("output")
         if answer.lines is None or output not in ("text", "both"):
             return _json(answer.encoded())

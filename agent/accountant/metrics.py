@@ -169,11 +169,13 @@ def _kai_gauges(prefix: str) -> Iterator[_Gauge]:
     yield gauge("queue_allocated_gpus", "Allocated GPUs.", lambda each: each.allocated.gpu)
     yield gauge("queue_allocated_cpu_cores", "Allocated CPU in cores.", lambda each: _cores(each.allocated.cpu))
     yield gauge("queue_allocated_memory_bytes", "Allocated memory in bytes.", lambda each: each.allocated.memory)
-    due = "Fair share of {}."
-    yield gauge("queue_fair_share_gpu", due.format("GPUs"), lambda each: each.fair_share.gpu, scheduler=True)
-    cores = due.format("CPU in cores")
+    fair_share_help = "Fair share of {}."
+    yield gauge(
+        "queue_fair_share_gpu", fair_share_help.format("GPUs"), lambda each: each.fair_share.gpu, scheduler=True
+    )
+    cores = fair_share_help.format("CPU in cores")
     yield gauge("queue_fair_share_cpu_cores", cores, lambda each: _cores(each.fair_share.cpu), scheduler=True)
-    gigabytes = due.format("memory in gigabytes (10^9 bytes)")
+    gigabytes = fair_share_help.format("memory in gigabytes (10^9 bytes)")
     yield gauge(
         "queue_fair_share_memory_gb", gigabytes, lambda each: _gigabytes(each.fair_share.memory), scheduler=True
     )

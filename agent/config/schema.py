@@ -28,10 +28,11 @@ class Section(BaseModel):
 
 PathText = Annotated[str, Field(min_length=1)]
 QuantityText = Annotated[str, Field(max_length=64)]
+SOCKET_MODE_PATTERN = "0?[0-7]{3}"
 
 
 def _check_socket_mode(text: str) -> str:
-    if not re.fullmatch("0?[0-7]{3}", text, re.ASCII):
+    if not re.fullmatch(SOCKET_MODE_PATTERN, text, re.ASCII):
         raise ValueError('expected three octal digits in quotes, such as "0660"')
     return text
 
@@ -233,7 +234,7 @@ class QueuesSection(Section):
     """The weight of past usage in fair shares. It takes effect only if a file in `queues.objects` contains past usage."""
     relcaimerSaturationMultiplier: float = 1.0
     """The factor applied to the reclaimer's saturation (allocation divided by fair share) before it is compared with the
-    victim's. The spelling is KAI-Scheduler's."""
+    victim's. A value below 1 counts as 1. The spelling is KAI-Scheduler's."""
     queuePriorityInQuotaReclaim: bool = False
     """Allow a queue to reclaim from a queue of lower priority even if that queue is within its quota."""
     forbidTakeBack: bool = False
@@ -258,7 +259,7 @@ class QueuesSection(Section):
     silentSeconds: Annotated[float, Field(gt=0, le=86400)] = 120.0
     """The time without a report after which a node is stale."""
     settleSeconds: Annotated[float, Field(ge=0, le=3600)] = 30.0
-    """How long the accountant waits after startup for reports from nodes that it does not know yet."""
+    """How long the accountant waits after startup for reports from unknown nodes, if there are no Node objects."""
     patienceSeconds: Annotated[float, Field(ge=0, le=3600)] = 60.0
     """How long two sources may disagree about a pod before the larger size is charged."""
     webhook: QueuesWebhookSection = QueuesWebhookSection()
@@ -805,7 +806,8 @@ class Config(Section):
     """Whether resources are aligned per `container` or per `pod`. Pod-level allocation requires `pod`. See
     `pinfold docs pod-level`."""
     topologyManagerPolicyOptions: dict[str, str] = {}
-    """Options of the Topology Manager policy: `prefer-closest-numa-nodes`, `max-allowable-numa-nodes`."""
+    """Options of the Topology Manager policy: `prefer-closest-numa-nodes` and `max-allowable-numa-nodes`. The latter is
+    validated but has no effect, because pinfold does not limit the number of NUMA nodes."""
     featureGates: dict[str, bool] = {}
     """Kubernetes feature gates, including `AllAlpha` and `AllBeta`. The defaults are those of `kubeletVersion`, except that
     `PodLevelResourceManagers` is enabled unless `kubeletConfig` is set."""

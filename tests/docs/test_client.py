@@ -1,4 +1,4 @@
-"""The program that docs/reference/grpc.md shows for reading the node service, run against an agent."""
+"""Runs the Python example of docs/reference/grpc.md against a real agent."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from tests.agents import PATIENCE_SECONDS, pod_text, running
 from tests.docs.pages import ROOT, fenced
 
 
-def test_the_program_shown_prints_what_the_agent_holds(tmp_path: Path) -> None:
+def test_python_example_prints_the_agents_pods(tmp_path: Path) -> None:
     (program,) = fenced(ROOT / "docs/reference/grpc.md", "python")
     with running(tmp_path) as agent:
         agent.manifest("a", pod_text("a", "2"))
@@ -27,7 +27,7 @@ def test_the_program_shown_prints_what_the_agent_holds(tmp_path: Path) -> None:
     assert done.stdout.rstrip().endswith("['a']")
 
 
-def test_watch_names_a_socket_that_does_not_answer(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+def test_watch_logs_the_path_of_an_unreachable_socket(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     with connect(tmp_path / "node.sock") as node, pytest.raises(grpc.RpcError):
         next(watch(node, patience_seconds=1))
     (message,) = caplog.messages

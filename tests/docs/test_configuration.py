@@ -1,4 +1,4 @@
-"""docs/reference/configuration.md has every key of the schema, and no other; configurations that pages show can be loaded."""
+"""Tests that docs/reference/configuration.md lists exactly the schema's keys, and that documented configurations load."""
 
 from __future__ import annotations
 
@@ -15,12 +15,14 @@ from agent.config.load import load
 from agent.config.schema import Config, Section
 from tests.docs.pages import PAGES, ROOT, fenced, name
 
-TABLES = (ROOT / "docs/reference/configuration.md").read_text(encoding="utf-8")
-_KEY = re.compile(r"`(\.?[A-Za-z]+(?:\.[A-Za-z]+)*)`")
+PAGE = (ROOT / "docs/reference/configuration.md").read_text(encoding="utf-8")
+ROWS = {
+    row[0].strip("`"): row for line in PAGE.splitlines() if line.startswith("| `") and (row := line[2:-2].split(" | "))
+}
 
 
 def keys(schema: type[Section], prefix: str = "") -> Iterator[str]:
-    """Dotted keys of the values below a section; a map of sections has NAME for its keys, a list of them is one value."""
+    """Yield the dotted keys of all values below a section. NAME stands for a map key, and [] for a list item."""
     for key, field in schema.model_fields.items():
         inner = list(sections(field.annotation))
         if not inner:
@@ -30,54 +32,49 @@ def keys(schema: type[Section], prefix: str = "") -> Iterator[str]:
 
 
 def sections(annotation: Any) -> Iterator[tuple[type[Section], str]]:
-    """The sections that a value may be, with the step that leads to each."""
+    """Yield the sections that a field can contain, each with the path step that leads to it."""
     if isinstance(annotation, type) and issubclass(annotation, Section):
         yield annotation, ""
     elif get_origin(annotation) is dict:
         yield from ((section, f".NAME{step}") for section, step in sections(get_args(annotation)[1]))
+    elif get_origin(annotation) is list:
+        yield from ((section, f"[]{step}") for section, step in sections(get_args(annotation)[0]))
     elif get_origin(annotation) is UnionType or "Union" in str(get_origin(annotation)):
         for each in get_args(annotation):
             yield from sections(each)
 
 
-def documented() -> set[str]:
-    """The keys of the tables. `.key` beside a whole one is that of the same section; a section's own row has its keys as text."""
-    found: set[str] = set()
-    for line in TABLES.splitlines():
-        cells = line.split(" | ")
-        if not line.startswith("| `"):
-            continue
-        section = ""
-        for key in _KEY.findall(cells[0]):
-            if not key.startswith("."):
-                section = key.rpartition(".")[0]
-                found.add(key)
-            else:
-                found |= {section + key} if section else {f"sources.{each}{key}" for each in ("kubelet", "apiserver")}
-        if len(cells) > 2:
-            found |= {
-                f"{key}.{inner}" for key in found & SECTIONS for inner in _KEY.findall(cells[-1]) if inner[0] != "."
-            }
-    return found
-
-
-SECTIONS = {key.rpartition(".")[0] for key in keys(Config)}
-
-
 def test_every_key_is_documented() -> None:
-    assert set(keys(Config)) - documented() == set()
+    assert set(keys(Config)) - ROWS.keys() == set()
 
 
 def test_every_documented_key_exists() -> None:
-    there = set(keys(Config)) | SECTIONS
-    rows = {key for line in TABLES.splitlines() if line.startswith("| `") for key in _KEY.findall(line.split(" | ")[0])}
-    assert {key for key in rows if not any(each == key or each.endswith(key) for each in there)} == set()
+    existing = set(keys(Config))
+    assert [key for key in ROWS if not any(re.match(rf"{re.escape(key)}($|\.|\[)", each) for each in existing)] == []
+
+
+@pytest.mark.parametrize(
+    "expected",
+    [
+        ("`node.root`", "string", "`/`", "yes"),
+        ("`node.name`", "string", '`""`', "no"),
+        ("`kubeletVersion`", "string", '`"1.36"`', "yes"),
+        ("`http.port`", "integer (≥ 0, ≤ 65535)", "`9557`", "no"),
+        ("`enforcement.nri`", "object", "unset", "no"),
+        ("`enforcement.hostIsolation.services`", "boolean", "`true`", "yes"),
+        ("`reports.spool.directory`", "string", "required", "no"),
+    ],
+    ids=lambda row: row[0],
+)
+def test_row_has_type_default_and_reload(expected: tuple[str, ...]) -> None:
+    assert tuple(ROWS[expected[0].strip("`")][:4]) == expected
 
 
 @pytest.mark.parametrize("page", PAGES, ids=name)
-def test_a_configuration_that_a_page_shows_can_be_loaded(page: Path, tmp_path: Path) -> None:
+def test_documented_configurations_load(page: Path, tmp_path: Path) -> None:
     for block in fenced(page, "yaml"):
-        if yaml.safe_load(block).keys() <= Config.model_fields.keys():
+        first = next(yaml.safe_load_all(block))
+        if isinstance(first, dict) and first.keys() <= Config.model_fields.keys():
             path = tmp_path / "config.yaml"
             path.write_text(block)
             load(path)

@@ -1,4 +1,4 @@
-"""Dashboard and alert rules name only series that the agent and the accountant serve, with labels that these have."""
+"""Checks the dashboard, the alert rules and the metrics reference against real scrapes of the agent and the accountant."""
 
 from __future__ import annotations
 
@@ -17,12 +17,15 @@ from prometheus_client.parser import text_string_to_metric_families
 
 from agent.accountant.metrics import QUEUE_SERIES, QueueMetrics
 from agent.serve.series import Counters
-from tests.accountant.clusters import report, service
+from release.reference.metrics import Family, parse
+from tests.accountant.clusters import Clock, report, service
 from tests.agents import PATIENCE_SECONDS, pod_text, running
 from tests.daemon.metered_node import metered
+from tests.docs.pages import PAGES, ROOT, fenced
+from tests.docs.pages import name as page_name
 from tests.serve.browser import free_port
 
-FOLDER = Path(__file__).resolve().parents[2] / "docs" / "monitoring"
+MONITORING = ROOT / "docs/monitoring"
 _SERIES = re.compile(r"\b((?:pinfold|kubelet|resource_manager|process)_\w+)(?:\{([^}]*)\})?")
 _LABEL = re.compile(r"(\w+)\s*(?:=~|!~|!=|=)")
 _GROUPED = re.compile(r"\bby \(([^)]*)\)")
@@ -31,7 +34,7 @@ _FROM_PROMETHEUS = {"instance", "job", "node", "le"}
 
 @pytest.fixture(scope="module")
 def served(tmp_path_factory: pytest.TempPathFactory) -> str:
-    """/metrics of an agent that has granted and refused something."""
+    """Return the metrics of an agent that has admitted one pod and rejected another."""
     port = free_port()
     upstream = {"upstream": {"socket": "/nowhere/kubelet.sock"}}
     with running(tmp_path_factory.mktemp("agent"), http={"port": port}) as agent:
@@ -50,15 +53,18 @@ def served(tmp_path_factory: pytest.TempPathFactory) -> str:
 
 @pytest.fixture(scope="module")
 def accountant() -> str:
-    """/metrics of an accountant with a queue above its limit."""
-    accounts = service()
+    """Return the metrics of an accountant with a stale node and a queue above its limit."""
+    clock = Clock()
+    accounts = service(clock=clock)
     accounts.take_report(report(1, {"p1": 20.0}))
+    clock.now += 1000
+    accounts.tick()
     return QueueMetrics(accounts, Counters(QUEUE_SERIES)).text().decode()
 
 
 @pytest.fixture(scope="module")
 def measured(tmp_path_factory: pytest.TempPathFactory) -> str:
-    """/metrics of an agent that has measured interference, which needs cgroups."""
+    """Return the metrics of an agent that has measured interference on simulated cgroups."""
     with metered(tmp_path_factory.mktemp("metered")) as node:
         node.elapse(own=5.0, others=5.0, full=5.0)
         return node.metrics()
@@ -66,7 +72,7 @@ def measured(tmp_path_factory: pytest.TempPathFactory) -> str:
 
 @pytest.fixture(scope="module")
 def labels(served: str, accountant: str, measured: str) -> dict[str, set[str]]:
-    """Series -> its labels."""
+    """Return the label names of each scraped series."""
     found: dict[str, set[str]] = {}
     for family in text_string_to_metric_families(served + accountant + measured):
         for sample in family.samples:
@@ -74,13 +80,20 @@ def labels(served: str, accountant: str, measured: str) -> dict[str, set[str]]:
     return found
 
 
+@pytest.fixture(scope="module")
+def families(served: str, accountant: str, measured: str) -> dict[str, Family]:
+    """Return the scraped metric families by name, each from the scrape in which it has the most labels."""
+    scraped = parse(served + accountant + measured)
+    return {each.name: each for each in sorted(scraped, key=lambda each: len(each.labels))}
+
+
 def alerts() -> list[dict[str, Any]]:
-    groups = yaml.safe_load((FOLDER / "alerts.yaml").read_text())["groups"]
+    groups = yaml.safe_load((MONITORING / "alerts.yaml").read_text())["groups"]
     return [rule for group in groups for rule in group["rules"]]
 
 
 def panels() -> list[dict[str, Any]]:
-    dashboard = json.loads((FOLDER / "dashboard.json").read_text())
+    dashboard = json.loads((MONITORING / "dashboard.json").read_text())
     return [panel for panel in dashboard["panels"] if panel["type"] != "row"]
 
 
@@ -102,24 +115,23 @@ def test_expressions_use_series_and_labels_that_exist(where: str, expression: st
         assert {label.strip() for label in group.split(",")} <= known, f"{where}: by ({group})"
 
 
-def test_the_readme_names_only_series_that_exist(labels: dict[str, set[str]]) -> None:
-    text = (FOLDER / "README.md").read_text()
-    families = {re.sub(r"_(bucket|sum|count)$", "", name) for name in labels} | set(labels)
-    for name, given in re.findall(r"`(pinfold_\w+)(?:\{([^}]*)\})?`", text):
-        assert name in families, name
-        assert set(given.split(",")) - {""} <= labels.get(name, set()), name
+@pytest.mark.parametrize("page", PAGES, ids=page_name)
+def test_pages_name_only_series_that_exist(page: Path, families: dict[str, Family]) -> None:
+    for name, given in re.findall(r"`(pinfold_\w+)(?:\{([^}]*)\})?`", page.read_text()):
+        if name not in ("pinfold_state", "pinfold_ledger"):  # these name files and file formats
+            family = families.get(name) or families.get(re.sub(r"_(bucket|sum|count)$", "", name))
+            assert family is not None, name
+            assert set(re.findall(r"(?:^|,) ?(\w+)", given)) <= family.labels.keys() | _FROM_PROMETHEUS, name
 
 
-def test_the_readme_names_every_series_of_our_own(served: str) -> None:
-    named = set(
-        re.findall(r"pinfold_\w+", (FOLDER / "README.md").read_text() + (FOLDER.parent / "reports.md").read_text())
-    )
-    families = re.findall(r"^# TYPE (pinfold_\w+)", served, re.MULTILINE)
-    assert len(families) > 20
-    assert [name for name in families if name not in named] == []
+def test_reference_lists_exactly_the_scraped_metrics_with_type_labels_and_help(families: dict[str, Family]) -> None:
+    page = (ROOT / "docs/reference/metrics.md").read_text()
+    rows = re.findall(r"^\| `(\w+)` \| (gauge|counter|histogram) \| (.*) \| (.*) \|$", page, re.MULTILINE)
+    listed = {name: (kind, set(re.findall(r"`(\w+)`", labels)), text) for name, kind, labels, text in rows}
+    assert listed == {name: (each.type, set(each.labels), each.help) for name, each in families.items()}
 
 
-def test_alerts_say_what_is_wrong_and_what_to_do() -> None:
+def test_alerts_have_unique_name_severity_summary_and_description() -> None:
     names = [rule["alert"] for rule in alerts()]
     assert len(set(names)) == len(names)
     for rule in alerts():
@@ -142,7 +154,7 @@ def test_panels_do_not_overlap_and_fit_the_width() -> None:
         taken |= cells
 
 
-def test_agent_panels_select_and_name_nodes() -> None:
+def test_agent_panels_filter_by_node_instead_of_instance() -> None:
     for panel in panels():
         for target in panel["targets"]:
             assert "instance" not in target["expr"] + target["legendFormat"], panel["title"]
@@ -161,8 +173,8 @@ def assert_accepted(*arguments: str | Path) -> None:
 
 
 @pytest.mark.real
-def test_promtool_accepts_rules_and_our_names(served: str, measured: str) -> None:
-    assert_accepted("check", "rules", FOLDER / "alerts.yaml")
+def test_promtool_accepts_rules_and_metric_names(served: str, measured: str) -> None:
+    assert_accepted("check", "rules", MONITORING / "alerts.yaml")
     complaints = [
         line for text in (served, measured) for line in promtool("check", "metrics", text=text).stderr.splitlines()
     ]
@@ -175,7 +187,7 @@ def test_promtool_accepts_the_dashboard_queries_and_the_scrape_example(tmp_path:
     rules = [{"record": f"query:{number}", "expr": text} for number, text in enumerate(queries)]
     (tmp_path / "rules.yaml").write_text(yaml.safe_dump({"groups": [{"name": "dashboard", "rules": rules}]}))
     assert_accepted("check", "rules", tmp_path / "rules.yaml")
-    (example,) = re.findall(r"```yaml\n(scrape_configs:.*?)```", (FOLDER / "README.md").read_text(), re.DOTALL)
+    (example,) = [each for each in fenced(ROOT / "docs/guides/monitoring.md", "yaml") if "static_configs" in each]
     (tmp_path / "prometheus.yaml").write_text(example)
     assert_accepted("check", "config", tmp_path / "prometheus.yaml")
     discovered = json.loads(
@@ -246,7 +258,7 @@ ZERO, ONE, RISING = "0x40", "1x40", "0+1x40"
         ),
     ],
 )
-def test_alert_fires_once_with_these_labels(
+def test_alert_fires_with_expected_labels(
     alert: str, series: list[tuple[str, dict[str, str], str]], firing: dict[str, str] | None, tmp_path: Path
 ) -> None:
     rule = next(each for each in alerts() if each["alert"] == alert)
@@ -264,12 +276,14 @@ def test_alert_fires_once_with_these_labels(
     ]
     case = {"eval_time": "30m", "alertname": alert, "exp_alerts": expected}
     test = {"interval": "1m", "input_series": given, "alert_rule_test": [case]}
-    (tmp_path / "test.yaml").write_text(yaml.safe_dump({"rule_files": [str(FOLDER / "alerts.yaml")], "tests": [test]}))
+    (tmp_path / "test.yaml").write_text(
+        yaml.safe_dump({"rule_files": [str(MONITORING / "alerts.yaml")], "tests": [test]})
+    )
     assert_accepted("test", "rules", tmp_path / "test.yaml")
 
 
-def test_agent_alerts_keep_and_name_the_node() -> None:
-    agent, _ = yaml.safe_load((FOLDER / "alerts.yaml").read_text())["groups"]
+def test_agent_alerts_preserve_node_label_and_show_it_in_summary() -> None:
+    agent, _ = yaml.safe_load((MONITORING / "alerts.yaml").read_text())["groups"]
     for rule in agent["rules"]:
         assert "$labels.node" in rule["annotations"]["summary"], rule["alert"]
         assert all("node" in group.split(", ") for group in _GROUPED.findall(rule["expr"])), rule["alert"]

@@ -1,0 +1,11 @@
+"""Generates the reference pages in docs/reference from the code. See `python -m release.reference --help`.
+
+A page is handwritten prose around generated regions (see `markdown.fill_regions`). Each page has one module here, whose
+`regions` function returns the content of its regions.
+"""
+
+from pathlib import Path
+
+ROOT = Path(__file__).resolve().parents[2]
+DOCS = ROOT / "docs"
+REFERENCE = DOCS / "reference"

@@ -1,0 +1,108 @@
+"""commands.md: the usage, options and examples of every command, from click."""
+
+from __future__ import annotations
+
+import inspect
+import re
+import textwrap
+from collections.abc import Iterator
+from pathlib import Path
+
+import click
+
+from agent.cli import cli
+from agent.kubectl.cli import cli as plugin
+from release.reference.markdown import blocks, fenced, link_pages, one_line, table
+
+_SUFFIX = re.compile(r"(?:^| {2})\[((?:(?!\] +\[).)+)\]$")  # click's "  [default: 5; required]"
+
+
+def regions() -> dict[str, str]:
+    """Return the generated regions of the page."""
+    return {"pinfold": describe_program(cli, "pinfold"), "kubectl": describe_program(plugin, "kubectl pinfold")}
+
+
+def walk(context: click.Context) -> Iterator[click.Context]:
+    """Yield the context of a command, followed by those of all its visible subcommands."""
+    yield context
+    if isinstance(group := context.command, click.Group):
+        for name in group.list_commands(context):
+            if (command := group.get_command(context, name)) is not None and not command.hidden:
+                yield from walk(click.Context(command, info_name=name, parent=context))
+
+
+def describe_program(command: click.Command, name: str) -> str:
+    """Describe a program, followed by an index of its subcommands and a section for each."""
+    root, *others = walk(click.Context(command, info_name=name))
+    index = table(("Command", "Description"), map(_index_row, others))
+    shared = _option_rows(root)
+    sections = (blocks(f"### {_path(each)}", _describe(each, shared)) for each in others)
+    return blocks(_describe(root, []), index, *sections)
+
+
+def _path(context: click.Context) -> str:
+    """Return the command's full name, without the arguments of its parents that `command_path` includes."""
+    parent = f"{_path(context.parent)} " if context.parent else ""
+    return f"{parent}{context.info_name}"
+
+
+def _index_row(context: click.Context) -> tuple[str, str]:
+    summary = _paragraphs(context.command)[0].partition(". ")[0].removesuffix(".")
+    return f"[`{_path(context)}`](#{_path(context).replace(' ', '-')})", f"{_escape(summary)}."
+
+
+def _describe(context: click.Context, shared: list[tuple[str, str, str]]) -> str:
+    """Describe one command, omitting the `shared` options that are listed for the whole program."""
+    usage = " ".join([_path(context), *context.command.collect_usage_pieces(context)])
+    options = table(("Option", "Default", "Description"), [row for row in _option_rows(context) if row not in shared])
+    paragraphs = _paragraphs(context.command)
+    examples = [each for each in paragraphs if each.startswith("\b\nExample")]
+    prose = [each for each in paragraphs if each not in examples]
+    return blocks(fenced("text", usage), *map(_paragraph, prose), options, *map(_examples, examples))
+
+
+def _paragraphs(command: click.Command) -> list[str]:
+    return inspect.cleandoc(command.help or "").partition("\f")[0].split("\n\n")
+
+
+def _paragraph(text: str) -> str:
+    """Format a paragraph of help text. As in click, one that begins with a backspace character keeps its lines."""
+    if text.startswith("\b\n"):
+        return fenced("text", textwrap.dedent(text.removeprefix("\b\n")))
+    return link_pages(_escape(text))
+
+
+def _examples(paragraph: str) -> str:
+    _, title, lines = paragraph.split("\n", 2)
+    return blocks(title, fenced("sh", textwrap.dedent(lines)))
+
+
+def _option_rows(context: click.Context) -> list[tuple[str, str, str]]:
+    rows = []
+    for parameter in context.command.params:
+        if not isinstance(parameter, click.Option) or (record := parameter.get_help_record(context)) is None:
+            continue
+        names, text = record
+        notes: list[str] = []
+        while match := _SUFFIX.search(text):
+            text, notes = text[: match.start()], [*match[1].split("; "), *notes]
+        default = next((note for note in notes if note.startswith("default: ")), _constant_default(parameter))
+        remarks = "".join(
+            " Required." if note == "required" else f" Range: `{note}`." for note in notes if note != default
+        )
+        description = link_pages(_escape(text)) + remarks
+        rows.append((f"`{names.strip()}`", _escape(default.removeprefix("default: ")), description))
+    return rows
+
+
+def _constant_default(option: click.Option) -> str:
+    """Return a default that the help text omits, unless it is empty or computed at run time."""
+    is_constant = isinstance(option.default, str | int | float | Path) and not isinstance(option.default, bool)
+    return str(option.default) if is_constant and option.default and not option.is_flag else ""
+
+
+def _escape(text: str) -> str:
+    """Escape the characters that Markdown would interpret outside code spans."""
+    parts = one_line(text).split("`")
+    parts[::2] = [re.sub(r"([<*$])", r"\\\1", part) for part in parts[::2]]
+    return "`".join(parts)

@@ -1,0 +1,54 @@
+"""configuration.md: every configuration key with its type, default and description."""
+
+from __future__ import annotations
+
+from agent.config.schema import Config, Section
+from agent.daemon.rules import _RELOADABLE_KEYS
+from release.reference.config_schema import config_schema
+from release.reference.markdown import blocks, link_pages, table
+from release.reference.schema_rows import Row, literal, rows
+
+_HEADER = ("Key", "Type", "Default", "Reload", "Description")
+
+
+def regions() -> dict[str, str]:
+    """Return the generated regions of the page."""
+    keys = list(rows(config_schema()))
+    sections = [name for name, field in Config.model_fields.items() if isinstance(field.default, Section)]
+    return {
+        "managers": _table([row for row in keys if _top(row) not in sections]),
+        "sections": _sections(keys, sections),
+    }
+
+
+def is_reloadable(key: str) -> bool:
+    """Return whether a reload applies a change of this dotted key."""
+    section, _, rest = key.partition(".")
+    return section not in _RELOADABLE_KEYS or rest.partition(".")[0] in _RELOADABLE_KEYS[section]
+
+
+def _top(row: Row) -> str:
+    return row.key.partition(".")[0]
+
+
+def _sections(keys: list[Row], names: list[str]) -> str:
+    parts = []
+    for name in names:
+        section, *members = (row for row in keys if _top(row) == name)
+        parts += [f"## {name}", link_pages(section.schema["description"]), _table(members)]
+    return blocks(*parts)
+
+
+def _table(keys: list[Row]) -> str:
+    return table(_HEADER, map(_cells, keys))
+
+
+def _cells(row: Row) -> tuple[str, ...]:
+    reload = "yes" if is_reloadable(row.key) else "no"
+    return f"`{row.key}`", row.type, _default(row), reload, link_pages(row.schema["description"])
+
+
+def _default(row: Row) -> str:
+    if row.required:
+        return "required"
+    return "unset" if row.schema["default"] is None else f"`{literal(row.schema['default'])}`"

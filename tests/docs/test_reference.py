@@ -1,0 +1,108 @@
+"""Tests for `python -m release.reference` and the pages that list commands, gRPC APIs and limits."""
+
+from __future__ import annotations
+
+import re
+import shutil
+
+import click
+import pytest
+
+from agent.cli import COMMANDS
+from agent.proto import node_v1_pb2, podresources_v1_pb2, queues_v1_pb2
+from release.reference import REFERENCE, ROOT, commands, limits
+from release.reference.__main__ import main
+from release.reference.markdown import fill_regions, link_pages, table
+
+REGION = "before\n<!-- BEGIN GENERATED a -->\nold\n<!-- END GENERATED -->\nafter\n"
+
+
+def test_committed_reference_is_up_to_date(capsys):
+    assert (main(["--check"]), capsys.readouterr().out) == (0, "")
+
+
+def test_check_reports_outdated_files_and_a_run_repairs_them(tmp_path, capsys):
+    directory = shutil.copytree(REFERENCE, tmp_path / "reference")
+    main([], directory)
+    page, schema = directory / "configuration.md", directory / "report.schema.json"
+    current = page.read_text()
+    page.write_text(current.replace("| `node.root` |", "| `.root` |"))
+    schema.unlink()
+    assert main(["--check"], directory) == 1
+    assert [line.partition(":")[0] for line in capsys.readouterr().out.splitlines()] == [str(page), str(schema)]
+    assert not schema.exists()
+    assert main([], directory) == 0
+    assert page.read_text() == current
+    assert schema.exists()
+
+
+def test_filling_a_region_preserves_the_prose_and_is_idempotent():
+    filled = fill_regions(REGION, {"a": r"new \1"})
+    assert re.fullmatch(r"before\n<!--.*-->\n\nnew \\1\n\n<!-- END GENERATED -->\nafter\n", filled)
+    assert fill_regions(filled, {"a": r"new \1"}) == filled
+
+
+@pytest.mark.parametrize("regions", [{}, {"a": "", "b": ""}])
+def test_rejects_page_with_extra_or_missing_region(regions):
+    with pytest.raises(ValueError, match="expected"):
+        fill_regions(REGION, regions)
+
+
+def test_table_cells_escape_pipes_and_newlines():
+    assert table(["A"], [["`a|b`\n  c"]]) == "| A |\n| --- |\n| `a\\|b` c |"
+
+
+def test_docs_command_becomes_a_link_to_an_existing_page():
+    assert link_pages("See `pinfold docs state`.") == "See [state.md](../concepts/state.md)."
+    with pytest.raises(ValueError, match="no such page"):
+        link_pages("See `pinfold docs nothing`.")
+
+
+def test_command_reference_does_not_depend_on_the_environment(monkeypatch):
+    expected = commands.regions()
+    for name, value in {"COLUMNS": "40", "PINFOLD_SOCKET": "/elsewhere", "HOME": "/nowhere", "NO_COLOR": "1"}.items():
+        monkeypatch.setenv(name, value)
+    assert commands.regions() == expected
+
+
+def test_command_reference_lists_every_command():
+    headings = set(re.findall(r"^### (.+)$", (REFERENCE / "commands.md").read_text(), re.MULTILINE))
+    assert {f"pinfold {name}" for name in COMMANDS} | {"pinfold config check", "kubectl pinfold nodes"} <= headings
+
+
+def test_option_rows_separate_the_default_from_the_range():
+    @click.command()
+    @click.option("--size", type=click.IntRange(0), help="A size.  [default: 5]")
+    @click.option("--rounds", type=click.IntRange(1), default=7, help="Rounds of <x>.")
+    def command(size, rounds):
+        """Do nothing."""
+
+    assert commands.describe_program(command, "tool").splitlines()[-2:] == [
+        "| `--size INTEGER RANGE` | 5 | A size. Range: `x>=0`. |",
+        r"| `--rounds INTEGER RANGE` | 7 | Rounds of \<x>. Range: `x>=1`. |",
+    ]
+
+
+def test_documented_environment_variables_occur_in_the_source():
+    section = (REFERENCE / "commands.md").read_text().partition("## Environment variables")[2].partition("\n## ")[0]
+    names = set(re.findall(r"`([A-Z_]+)`", " ".join(line.partition(" | ")[0] for line in section.splitlines())))
+    source = "".join(path.read_text() for path in (ROOT / "agent").rglob("*.py"))
+    assert len(names) > 10
+    assert [name for name in names if name not in source] == []
+
+
+@pytest.mark.parametrize("module", [node_v1_pb2, podresources_v1_pb2, queues_v1_pb2], ids=lambda each: each.__name__)
+def test_grpc_reference_describes_every_method_and_field(module):
+    page = (REFERENCE / "grpc.md").read_text()
+    for service in module.DESCRIPTOR.services_by_name.values():
+        for method in service.methods:
+            assert re.search(rf"^\| `{service.full_name}/{method.name}` \|.*\. \|$", page, re.MULTILINE), method.name
+    for message in module.DESCRIPTOR.message_types_by_name.values():
+        section = page.partition(f"#### {message.full_name}\n")[2].partition("\n#")[0]
+        for field in message.fields:
+            assert re.search(rf"^\| `{field.name}` \|.*\. \|$", section, re.MULTILINE), field.full_name
+
+
+@pytest.mark.parametrize(("count", "text"), [(2 << 30, "2 GiB"), (516 << 10, "516 KiB"), (1025, "1,025 bytes")])
+def test_sizes_are_formatted_without_rounding(count, text):
+    assert limits.size(count) == text

@@ -41,13 +41,13 @@ def grants(
     )
 
 
-def told(one: Pod, held: Grants, shape: Shape = Shape.V1_37) -> dict[str, str]:
+def reported_cpus(one: Pod, held: Grants, shape: Shape = Shape.V1_37) -> dict[str, str]:
     """Return the reported CPUs by container, with the pod-level CPUs under ""."""
     (view,) = podresources_view([one], held, CPUSet(), shape).pods
     return {"": str(view.cpus), **{container.name: str(container.cpus) for container in view.containers}}
 
 
-def told_memory(one: Pod, held: Grants, shape: Shape = Shape.V1_37) -> dict[str, Blocks]:
+def reported_memory(one: Pod, held: Grants, shape: Shape = Shape.V1_37) -> dict[str, Blocks]:
     (view,) = podresources_view([one], held, CPUSet(), shape).pods
     return {"": view.memory, **{container.name: container.memory for container in view.containers}}
 
@@ -61,7 +61,7 @@ def test_lists_sidecars_then_apps_and_omits_init_containers() -> None:
 @pytest.mark.parametrize("shape", Shape)
 def test_shared_container_reports_no_cpus(shape: Shape) -> None:
     one = pod(guaranteed("2", name="whole"), guaranteed("500m", name="fraction"))
-    assert told(one, grants({"whole": "2-3"}), shape) == {"": "", "whole": "2-3", "fraction": ""}
+    assert reported_cpus(one, grants({"whole": "2-3"}), shape) == {"": "", "whole": "2-3", "fraction": ""}
 
 
 @pytest.mark.parametrize("phase", ["Succeeded", "Failed"])
@@ -72,7 +72,7 @@ def test_terminated_or_rejected_pod_is_not_listed(phase: str) -> None:
 
 def test_terminating_pod_is_listed_until_it_exits() -> None:
     one = replace(pod(guaranteed("2")), deletion_timestamp="2026-01-01T00:00:00Z", status=PodStatus(phase="Running"))
-    assert told(one, grants({"app": "2-3"})) == {"": "", "app": "2-3"}
+    assert reported_cpus(one, grants({"app": "2-3"})) == {"": "", "app": "2-3"}
 
 
 def test_pods_are_listed_in_input_order() -> None:
@@ -98,22 +98,22 @@ AT_POD_LEVEL = grants({"proxy": "4-5", "own": "2-3", "shared": "4-5"}, pod_cpus=
     ],
 )
 def test_pod_level_allocation_is_reported_in_both_formats(shape: Shape, expected: dict[str, str]) -> None:
-    assert told(POD_LEVEL, AT_POD_LEVEL, shape) == expected
+    assert reported_cpus(POD_LEVEL, AT_POD_LEVEL, shape) == expected
 
 
 def test_containers_in_pod_shared_pool_report_no_cpus_in_1_37_format() -> None:
     one = pod(app(name="a"), app(name="b"), resources=WHOLE)
-    assert told(one, grants({"a": "2-5", "b": "2-5"}, pod_cpus="2-5")) == {"": "2-5", "a": "", "b": ""}
+    assert reported_cpus(one, grants({"a": "2-5", "b": "2-5"}, pod_cpus="2-5")) == {"": "2-5", "a": "", "b": ""}
 
 
 def test_container_with_whole_pod_level_allocation_reports_it_too() -> None:
     one = pod(guaranteed("4", "4Gi"), resources=WHOLE)
-    assert told(one, grants({"app": "2-5"}, pod_cpus="2-5")) == {"": "2-5", "app": "2-5"}
+    assert reported_cpus(one, grants({"app": "2-5"}, pod_cpus="2-5")) == {"": "2-5", "app": "2-5"}
 
 
 def test_in_container_scope_the_pod_level_stays_empty_and_containers_list_their_slices() -> None:
     one = pod(guaranteed("2", name="own"), app(name="shared"), resources=WHOLE)
-    assert told(one, grants({"own": "2-3"})) == {"": "", "own": "2-3", "shared": ""}
+    assert reported_cpus(one, grants({"own": "2-3"})) == {"": "", "own": "2-3", "shared": ""}
 
 
 def memory_case(first: Container) -> tuple[Pod, Grants]:
@@ -123,19 +123,19 @@ def memory_case(first: Container) -> tuple[Pod, Grants]:
 
 def test_pod_level_memory_is_reported_like_pod_level_cpus() -> None:
     one, held = memory_case(guaranteed("2", name="own"))
-    assert told_memory(one, held) == {"": blocks("4@0-1"), "own": blocks("1@0-1"), "shared": ()}
-    assert told_memory(one, held, Shape.V1_36) == {"": (), "own": blocks("1@0-1"), "shared": blocks("3@0-1")}
+    assert reported_memory(one, held) == {"": blocks("4@0-1"), "own": blocks("1@0-1"), "shared": ()}
+    assert reported_memory(one, held, Shape.V1_36) == {"": (), "own": blocks("1@0-1"), "shared": blocks("3@0-1")}
 
 
 def test_container_with_fractional_cpu_reports_its_pinned_memory() -> None:
     one, held = memory_case(guaranteed("1500m", name="own"))
-    assert told_memory(one, held)["own"] == blocks("1@0-1")
+    assert reported_memory(one, held)["own"] == blocks("1@0-1")
 
 
 @pytest.mark.parametrize("shape", Shape)
 def test_a_zero_sized_block_of_a_reused_init_container_is_listed(shape: Shape) -> None:
     one = pod(init(name="seed"), guaranteed("2"))
-    assert told_memory(one, grants({}, {"seed": "1@0", "app": "0@0"}), shape) == {"": (), "app": blocks("0@0")}
+    assert reported_memory(one, grants({}, {"seed": "1@0", "app": "0@0"}), shape) == {"": (), "app": blocks("0@0")}
 
 
 def test_allocatable_memory_has_one_block_per_node_and_nonempty_type() -> None:

@@ -60,7 +60,7 @@ def test_rejection_has_kubelet_reason_and_message(refusal: Refusal, reason: str,
 
 
 def test_hint_suggests_valid_cpu_count() -> None:
-    assert "4 would fit" in SMTAlignmentError.not_multiple(3, 2).hint
+    assert "such as 4" in SMTAlignmentError.not_multiple(3, 2).hint
     assert "at most 4 CPUs" in SMTAlignmentError.not_enough(5, 6, 2).hint
 
 

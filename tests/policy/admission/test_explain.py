@@ -8,6 +8,7 @@ from dataclasses import replace
 import pytest
 
 from agent.formats.explanation import explain
+from agent.formats.topology_text import format_bytes
 from agent.model.pod import Pod
 from agent.model.quantity import Quantity
 from agent.model.state import Epoch, Grants, PodRecord, State
@@ -180,13 +181,13 @@ def test_names_numa_nodes_of_cpus_when_they_differ_from_hint(running: list[Pod],
     room = NodeCapacity({}, dict.fromkeys(("cpu", "memory", "pods"), Quantity.of(2**50)))
     text = explain(managers, room, state, named("p", guaranteed("4", "4Gi"))).text
     assert said in text
-    assert "0 MiB free of 0 MiB" not in text
+    assert f"of {format_bytes(0)} free" not in text
 
 
 ROOM = NodeCapacity({}, dict.fromkeys(("cpu", "memory", "pods"), Quantity.of(2**50)))
 
 
-def told(managers: Managers, running: Sequence[Pod], holding: Sequence[Pod], pod: Pod) -> str:
+def explanation_text(managers: Managers, running: Sequence[Pod], holding: Sequence[Pod], pod: Pod) -> str:
     """Return the `explain` output for a pod, on a node with running pods of which some have their allocation."""
     records = {each.uid: PodRecord(each) for each in running}
     return explain(managers, ROOM, State(Epoch(1, "a"), grants=admitted(managers, *holding), pods=records), pod).text
@@ -194,22 +195,22 @@ def told(managers: Managers, running: Sequence[Pod], holding: Sequence[Pod], pod
 
 def test_pod_admitted_before_static_policy_is_shown_with_its_current_cpus() -> None:
     pod = named("db", guaranteed("2"))
-    text = told(node(regular(8)), [pod], [], pod)
+    text = explanation_text(node(regular(8)), [pod], [], pod)
     assert "  app  CPUs 0-7 (shared)" in text
-    assert "admitted under an earlier configuration of the node\n    to change that: recreate the pod" in text
-    assert "recreate" not in told(node(regular(8)), [pod], [pod], pod)
+    assert "admitted under an earlier configuration of the node\n    to fix: recreate the pod" in text
+    assert "recreate" not in explanation_text(node(regular(8)), [pod], [pod], pod)
 
 
 def test_edited_manifest_is_evaluated_as_replacement_for_running_pod() -> None:
     """Five of seven CPUs fit once the three of the running version are released."""
     pod, other = named("db", guaranteed("3")), named("web", guaranteed("2"))
-    text = told(node(regular(8)), [pod, other], [pod, other], replace(named("db", guaranteed("5")), uid=""))
+    text = explanation_text(node(regular(8)), [pod, other], [pod, other], replace(named("db", guaranteed("5")), uid=""))
     assert text.startswith("pod default/db  Guaranteed, admitted\n")
-    assert "a pod of this name runs here" in text
+    assert "a pod with this name is running" in text
 
 
 def test_cpu_policy_none_is_reported_as_giving_no_exclusive_cpus() -> None:
-    text = told(node(regular(8), cpu_policy="none"), [], [], named("db", guaranteed("2")))
+    text = explanation_text(node(regular(8), cpu_policy="none"), [], [], named("db", guaranteed("2")))
     assert "rule: cpuManagerPolicy is none: no container gets exclusive CPUs" in text
 
 
@@ -219,5 +220,5 @@ def test_paused_agent_explains_that_it_allocates_no_exclusive_cpus() -> None:
     asked = explain(managers, ROOM, state, named("p", guaranteed("2")), is_paused=True)
     assert not asked.verdict.admitted
     assert (asked.encoded["reason"], asked.encoded["nearest"]) == ("Paused", None)
-    assert "NUMA 0: 0 CPUs free of 7" in asked.text
+    assert "NUMA 0: 0 of 7 assignable CPUs free" in asked.text
     assert explain(managers, ROOM, state, named("q", app("cpu=2")), is_paused=True).verdict.admitted

@@ -85,7 +85,7 @@ def test_names_container_that_makes_the_pod_burstable() -> None:
     assert finding.path == "spec.initContainers[0].resources.requests[cpu]"
     assert finding.message == (
         "restartable init container logs requests 100m cpu with a limit of 200m, "
-        "so the pod is not Guaranteed and container db gets none of 4 exclusive CPUs"
+        "so the pod is not Guaranteed and no exclusive CPUs are allocated to container db"
     )
     assert finding.advice == "make them equal: 200m"
     assert str(finding) == f"warning: {finding.path}: {finding.message} [not-guaranteed]"

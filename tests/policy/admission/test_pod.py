@@ -199,7 +199,7 @@ def test_result_includes_merges_and_hint_of_each_container(scope: str, merges: l
     pod = named("p", guaranteed("5"), guaranteed("1", name="side"))
     too_large = admit(managers, fresh(managers), pod)
     assert too_large.claims == exclusive_requests(pod, managers.gates)
-    assert too_large.message.startswith("Resources cannot be allocated with Topology locality: cpu: asked ")
+    assert too_large.message.startswith("Resources cannot be allocated with Topology locality: cpu: requested ")
     assert [step.container for step in too_large.merges] == refused
     assert too_large.rule.startswith("topologyManagerPolicy single-numa-node wants ")
 
@@ -244,7 +244,7 @@ def test_memory_only_rejection_includes_amounts() -> None:
     managers = node(T8N2, cpu_policy="none", memory_policy="Static", topology_policy="single-numa-node", memory_gib=10)
     verdict = admit(managers, fresh(managers), named("p", guaranteed("1", "15Gi")))
     assert verdict.reason == "TopologyAffinityError"
-    assert f"memory: asked {15 * GIB}; NUMA node 0 has {9 * GIB} free" in verdict.message
+    assert f"memory: requested {15 * GIB}; NUMA node 0 has {9 * GIB} free" in verdict.message
     assert verdict.hint
 
 
@@ -376,7 +376,7 @@ def test_pod_level_rejection_uses_pod_scope_message() -> None:
     managers = node(T8N2, **scoped("pod", "single-numa-node"))
     verdict = admit(managers, fresh(managers), pod_level("5", guaranteed("2", name="main"), app(name="side")))
     assert verdict.message.startswith(
-        "Pod Scope pod with pod-level resources failed admission under pod-scope topology manager: cpu: asked 5; "
+        "Pod Scope pod with pod-level resources failed admission under pod-scope topology manager: cpu: requested 5; "
     )
 
 
@@ -384,13 +384,16 @@ def test_pod_level_memory_rejection_includes_amounts_regardless_of_cpu_pool() ->
     managers = node(T8N2, cpu_policy="none", memory_policy="Static", memory_gib=10, **scoped("pod", "single-numa-node"))
     pod = pod_level("2", guaranteed("2", name="main"), app(name="side"), memory="15Gi")
     verdict = admit(managers, fresh(managers), pod)
-    assert f": memory: asked {15 * GIB}; NUMA node 0 has {9 * GIB} free" in verdict.message
+    assert f": memory: requested {15 * GIB}; NUMA node 0 has {9 * GIB} free" in verdict.message
 
 
 def test_pod_level_cpu_rejection_includes_amounts_regardless_of_memory_pool() -> None:
     managers = node(T8N2, **scoped("pod", "single-numa-node"))
     pod = pod_level("5", guaranteed("2", "4Gi", name="main"), app(name="side"), memory="4Gi")
-    assert ": cpu: asked 5; NUMA node 0 has 3 free" in admit(managers, fresh(managers), pod).message
+    assert (
+        ": cpu: requested 5; NUMA node 0 has 3 of 3 assignable CPUs free"
+        in admit(managers, fresh(managers), pod).message
+    )
 
 
 @pytest.mark.parametrize(
@@ -547,7 +550,7 @@ def test_pod_level_rejection_in_container_scope_uses_container_scope_message() -
     verdict = admit(managers, fresh(managers), pod_level("6", guaranteed("5", name="main"), app(name="side")))
     assert verdict.reason == "TopologyAffinityError"
     assert verdict.message.startswith(
-        "Pod Scope pod with pod-level resources failed admission with a container-level topology manager: cpu: asked 5; "
+        "Pod Scope pod with pod-level resources failed admission with a container-level topology manager: cpu: requested 5; "
     )
 
 

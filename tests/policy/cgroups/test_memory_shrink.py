@@ -33,10 +33,10 @@ def groups(of: Pod) -> dict[CgroupKey, Observed]:
     """Return the observed cgroup settings of a pod whose sizes are applied."""
     intents = Intents(Grants(CPUState(ALL)), {"p": of}, CgroupOptions(frozenset({"p"})))
     keys: list[CgroupKey] = [POD, ContainerCgroup("p", "a"), ContainerCgroup("p", "b")]
-    return {key: _as_told(seen(NO_LIMIT, NO_LIMIT), intents.of(key).settings) for key in keys}
+    return {key: _after_write(seen(NO_LIMIT, NO_LIMIT), intents.of(key).settings) for key in keys}
 
 
-def _as_told(before: Observed, settings: Settings) -> Observed:
+def _after_write(before: Observed, settings: Settings) -> Observed:
     return Observed(
         settings.cpus or before.cpus,
         settings.cpus or before.effective,
@@ -62,7 +62,7 @@ def test_containers_never_exceed_pod_limit_during_resize(
     observed = groups(two(a, b))
     after = two(after_a, after_b)
     for pin in plan_for(after, observed):
-        observed[pin.key] = _as_told(observed[pin.key], pin.settings)
+        observed[pin.key] = _after_write(observed[pin.key], pin.settings)
         whole = observed[POD]
         parts = [observed[key] for key in observed if key != POD]
         assert sum(part.quota_us or 0 for part in parts) <= (whole.quota_us or 0)

@@ -103,8 +103,8 @@ def test_rejection_shows_free_memory_per_numa_node() -> None:
     with pytest.raises(AllocationError) as caught:
         placed(machine(n1=1), 16, ANY)
     assert caught.value.hint == (
-        f"memory: requested {16 * GIB} bytes, free NUMA node 0 {3 * GIB}, NUMA node 1 {3 * GIB}, "
-        f"NUMA node 2 {4 * GIB}, NUMA node 3 {4 * GIB}"
+        f"memory: requested {16 * GIB} bytes; free: {3 * GIB} on NUMA node 0, {3 * GIB} on NUMA node 1, "
+        f"{4 * GIB} on NUMA node 2, {4 * GIB} on NUMA node 3"
     )
 
 

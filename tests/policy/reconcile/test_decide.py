@@ -108,10 +108,10 @@ def test_the_first_check_that_fails_gives_the_reason(pod: Pod, reason: str) -> N
 
 @given(st.lists(st.lists(st.sampled_from([A, B, C]), unique_by=lambda pod: pod.uid, max_size=3), max_size=8), st.data())
 def test_only_desired_pods_have_allocations_after_any_reconciliations(
-    looks: list[list[Pod]], data: st.DataObject
+    iterations: list[list[Pod]], data: st.DataObject
 ) -> None:
     here = Node()
-    for pods in looks:
+    for pods in iterations:
         alive = frozenset((uid, "app") for uid in here.state.pods if data.draw(st.booleans()))
         here.reconcile(*pods, alive=alive)
         held = set(here.state.grants.cpu.entries)

@@ -27,7 +27,9 @@ BOTH: DeviceNodes = {GPU: (0b01, 0b10)}
 ASKS = f"cpu=2 memory=1Gi {GPU}=1"
 
 
-def told(at: int | None = None, *, uid: str = "a", wait: float = 5.0, answering: bool = True) -> NodeDevices:
+def reported_devices(
+    at: int | None = None, *, uid: str = "a", wait: float = 5.0, answering: bool = True
+) -> NodeDevices:
     """Return the reported devices: none, or one on this NUMA node for the pod's container app."""
     pods = {} if at is None else {uid: {"app": {GPU: (1 << at,)}}}
     return NodeDevices(pods, BOTH, answering, wait)
@@ -55,62 +57,76 @@ class Node:
         return self.plan.state.grants.cpu.entries.get("a", {}).get("app", CPUSet())
 
 
-def asking(*more: Container) -> Pod:
+def pod_with_device(*more: Container) -> Pod:
     return named("a", *more, app(ASKS, ASKS))
 
 
 def test_a_pod_is_placed_once_its_devices_are_known() -> None:
     here = Node()
-    assert here.reconcile(told(), asking()) == [DecisionKind.WAITING]
+    assert here.reconcile(reported_devices(), pod_with_device()) == [DecisionKind.WAITING]
     mark = here.plan.state.pods["a"].unplaced
     assert mark is not None
     assert (mark.reason, mark.message) == (
         DEVICES_AWAITED,
         f"waiting for the kubelet to report the pod's devices: {GPU}",
     )
-    assert here.plan.decisions == (Decision(DecisionKind.WAITING, asking(), mark.reason, mark.message),)
+    assert here.plan.decisions == (Decision(DecisionKind.WAITING, pod_with_device(), mark.reason, mark.message),)
     before = here.plan.state
-    assert here.reconcile(told(), asking(), now=101.0) == []
+    assert here.reconcile(reported_devices(), pod_with_device(), now=101.0) == []
     assert here.plan.state is before
-    assert here.reconcile(told(1), asking(), now=102.0) == [DecisionKind.PLACED]
+    assert here.reconcile(reported_devices(1), pod_with_device(), now=102.0) == [DecisionKind.PLACED]
     assert here.cpus <= CPUSet.parse("8-15")
-    assert here.plan.decisions[0].devices == told(1).of("a")
+    assert here.plan.decisions[0].devices == reported_devices(1).of("a")
     assert PodEvents(before).update(here.plan.state) == []
 
 
 @pytest.mark.parametrize(
     ("devices", "pod", "policy", "source"),
     [
-        pytest.param(told(wait=0.0), asking(), "single-numa-node", "kubelet", id="waiting is disabled"),
-        pytest.param(told(answering=False), asking(), "single-numa-node", "kubelet", id="the kubelet is unreachable"),
-        pytest.param(told(), asking(), "none", "kubelet", id="nothing is aligned"),
-        pytest.param(told(), asking(), "single-numa-node", "manifests", id="not managed by a kubelet"),
         pytest.param(
-            replace(told(), allocatable={}), asking(), "single-numa-node", "kubelet", id="no plugin has such devices"
+            reported_devices(wait=0.0), pod_with_device(), "single-numa-node", "kubelet", id="waiting is disabled"
         ),
         pytest.param(
-            told(),
+            reported_devices(answering=False),
+            pod_with_device(),
+            "single-numa-node",
+            "kubelet",
+            id="the kubelet is unreachable",
+        ),
+        pytest.param(reported_devices(), pod_with_device(), "none", "kubelet", id="nothing is aligned"),
+        pytest.param(
+            reported_devices(), pod_with_device(), "single-numa-node", "manifests", id="not managed by a kubelet"
+        ),
+        pytest.param(
+            replace(reported_devices(), allocatable={}),
+            pod_with_device(),
+            "single-numa-node",
+            "kubelet",
+            id="no plugin has such devices",
+        ),
+        pytest.param(
+            reported_devices(),
             named("a", app(f"memory=1Gi {GPU}=1", f"{GPU}=1")),
             "restricted",
             "kubelet",
             id="no exclusive request",
         ),
         pytest.param(
-            told(),
+            reported_devices(),
             named("a", init(ASKS, ASKS), app("cpu=2 memory=1Gi", "cpu=2 memory=1Gi")),
             "restricted",
             "kubelet",
             id="init containers are not listed",
         ),
         pytest.param(
-            replace(told(), allocatable=None),
+            replace(reported_devices(), allocatable=None),
             named("a", app("cpu=2 memory=1Gi hugepages-2Mi=2Mi", "cpu=2 memory=1Gi hugepages-2Mi=2Mi")),
             "restricted",
             "kubelet",
             id="hugepages are not devices",
         ),
         pytest.param(
-            told(),
+            reported_devices(),
             named("a", app(f"cpu=2 memory=1Gi {GPU}=0", f"cpu=2 memory=1Gi {GPU}=0")),
             "restricted",
             "kubelet",
@@ -127,10 +143,10 @@ def test_pod_is_placed_immediately_when_no_devices_are_awaited(
 
 
 def test_device_response_older_than_pod_does_not_end_wait() -> None:
-    before = replace(told(), allocatable={}, asked=frozenset({"other"}))
+    before = replace(reported_devices(), allocatable={}, asked=frozenset({"other"}))
     here = Node()
-    assert here.reconcile(before, asking()) == [DecisionKind.WAITING]
-    assert here.reconcile(replace(before, asked=frozenset({"other", "a"})), asking(), now=101.0) == [
+    assert here.reconcile(before, pod_with_device()) == [DecisionKind.WAITING]
+    assert here.reconcile(replace(before, asked=frozenset({"other", "a"})), pod_with_device(), now=101.0) == [
         DecisionKind.PLACED
     ]
 
@@ -139,32 +155,34 @@ def test_device_response_older_than_pod_does_not_end_wait() -> None:
 def test_memory_only_pod_waits_for_devices_if_memory_is_pinned(memory_policy: str, *, waits: bool) -> None:
     here = Node(node(regular(16, numa=2), memory_policy=memory_policy, topology_policy="single-numa-node"))
     asks = f"cpu=500m memory=1Gi {GPU}=1"
-    assert (here.reconcile(told(), named("a", app(asks, asks))) == [DecisionKind.WAITING]) is waits
+    assert (here.reconcile(reported_devices(), named("a", app(asks, asks))) == [DecisionKind.WAITING]) is waits
 
 
 @pytest.mark.parametrize("later", [pytest.param(105.0, id="at the timeout"), pytest.param(50.0, id="a clock set back")])
 def test_wait_for_devices_times_out(later: float) -> None:
     here = Node()
-    here.reconcile(told(), asking())
-    assert here.reconcile(told(), asking(), now=later) == [DecisionKind.PLACED]
+    here.reconcile(reported_devices(), pod_with_device())
+    assert here.reconcile(reported_devices(), pod_with_device(), now=later) == [DecisionKind.PLACED]
     assert len(here.cpus) == 2
 
 
 def test_pod_waiting_for_devices_does_not_block_others() -> None:
     here = Node()
-    pods = (asking(), replace(asking(), name="b", uid="b"))
-    assert here.reconcile(told(), *pods) == [DecisionKind.WAITING, DecisionKind.WAITING]
-    assert here.reconcile(told(1, uid="b"), *pods, now=101.0) == [DecisionKind.PLACED]
+    pods = (pod_with_device(), replace(pod_with_device(), name="b", uid="b"))
+    assert here.reconcile(reported_devices(), *pods) == [DecisionKind.WAITING, DecisionKind.WAITING]
+    assert here.reconcile(reported_devices(1, uid="b"), *pods, now=101.0) == [DecisionKind.PLACED]
     assert list(here.plan.state.grants.cpu.entries) == ["b"]
 
 
 def test_pod_that_does_not_fit_near_its_devices_is_unplaced() -> None:
     here = Node()
-    here.reconcile(told(1, uid="other"), replace(named("other", app("cpu=8 memory=1Gi", "cpu=8 memory=1Gi"))))
+    here.reconcile(
+        reported_devices(1, uid="other"), replace(named("other", app("cpu=8 memory=1Gi", "cpu=8 memory=1Gi")))
+    )
     first = here.plan.state
     other = named("other", app("cpu=8 memory=1Gi", "cpu=8 memory=1Gi"))
-    here.reconcile(told(), other, asking())
-    assert here.reconcile(told(1), other, asking()) == [DecisionKind.UNPLACED]
+    here.reconcile(reported_devices(), other, pod_with_device())
+    assert here.reconcile(reported_devices(1), other, pod_with_device()) == [DecisionKind.UNPLACED]
     (unplaced,) = here.plan.decisions
     mark = here.plan.state.pods["a"].unplaced
     assert mark is not None
@@ -172,19 +190,19 @@ def test_pod_that_does_not_fit_near_its_devices_is_unplaced() -> None:
     assert mark.message == f"{unplaced.message} ({unplaced.hint})"
     running = {uid: replace(record, phase=PodPhase.RUNNING) for uid, record in here.plan.state.pods.items()}
     assert [event.reason for event in PodEvents(first).update(replace(here.plan.state, pods=running))] == ["Unplaced"]
-    assert here.reconcile(told(1), asking()) == [DecisionKind.RELEASED, DecisionKind.PLACED]
+    assert here.reconcile(reported_devices(1), pod_with_device()) == [DecisionKind.RELEASED, DecisionKind.PLACED]
 
 
 def test_misaligned_devices_are_reported_without_moving_pod() -> None:
     here = Node()
-    here.reconcile(told(wait=0.0), asking())
+    here.reconcile(reported_devices(wait=0.0), pod_with_device())
     before = here.cpus
     assert here.plan.misaligned == {}
-    assert here.reconcile(told(1, wait=0.0), asking()) == []
+    assert here.reconcile(reported_devices(1, wait=0.0), pod_with_device()) == []
     mark = here.plan.misaligned["a"]
     assert (mark.reason, mark.message) == (
         DEVICES_ELSEWHERE,
-        f"container app: 1 of {GPU} on NUMA node 1, its CPUs on 0",
+        f"container app: 1 {GPU} on NUMA node 1, but its CPUs on NUMA node 0",
     )
     assert here.cpus == before
     (event,) = device_events({}, here.plan.misaligned, here.plan.state)
@@ -208,72 +226,74 @@ def test_device_is_misaligned_if_it_shares_no_numa_node_with_container_cpus(
     held: tuple[int, ...], *, marked: bool
 ) -> None:
     here = Node()
-    here.reconcile(told(0), asking())
+    here.reconcile(reported_devices(0), pod_with_device())
     devices = NodeDevices({"a": {"app": {GPU: held}}})
     assert bool(misaligned(here.managers, here.plan.state, devices)) is marked
 
 
 def test_shared_containers_are_never_misaligned() -> None:
     here = Node()
-    here.reconcile(told(), named("a", app("cpu=1500m memory=1Gi", "cpu=1500m memory=1Gi")))
-    assert misaligned(here.managers, here.plan.state, told(1)) == {}
+    here.reconcile(reported_devices(), named("a", app("cpu=1500m memory=1Gi", "cpu=1500m memory=1Gi")))
+    assert misaligned(here.managers, here.plan.state, reported_devices(1)) == {}
 
 
 def test_container_without_exclusive_cpus_is_aligned_by_its_memory() -> None:
     managers = node(regular(16, numa=2), memory_policy="Static", topology_policy="single-numa-node")
     here = Node(managers)
     asks = f"cpu=500m memory=1Gi {GPU}=1"
-    here.reconcile(told(wait=0.0), named("a", app(asks, asks)))
-    (mark,) = misaligned(here.managers, here.plan.state, told(1)).values()
-    assert mark.message.endswith("on NUMA node 1, its memory on 0")
+    here.reconcile(reported_devices(wait=0.0), named("a", app(asks, asks)))
+    (mark,) = misaligned(here.managers, here.plan.state, reported_devices(1)).values()
+    assert mark.message.endswith("on NUMA node 1, but its memory on NUMA node 0")
 
 
 @pytest.mark.parametrize(
     ("held", "where"),
     [
-        pytest.param(Grants(CPUState(pod_entries={"a": CPUSet.parse("8-15")})), "its CPUs on 1", id="CPUs"),
+        pytest.param(
+            Grants(CPUState(pod_entries={"a": CPUSet.parse("8-15")})), "but its CPUs on NUMA node 1", id="CPUs"
+        ),
         pytest.param(
             Grants(memory=MemoryState(pod_entries={"a": (MemoryBlock("memory", 1, 0b10),)})),
-            "its memory on 1",
+            "but its memory on NUMA node 1",
             id="memory",
         ),
     ],
 )
 def test_shared_container_is_aligned_by_pod_level_allocation(held: Grants, where: str) -> None:
     here = Node()
-    here.reconcile(told(), asking())
+    here.reconcile(reported_devices(), pod_with_device())
     state = replace(here.plan.state, grants=held, pods={"a": replace(here.plan.state.pods["a"], unplaced=None)})
-    (mark,) = misaligned(here.managers, state, told(0)).values()
+    (mark,) = misaligned(here.managers, state, reported_devices(0)).values()
     assert mark.message.endswith(f"on NUMA node 0, {where}")
-    assert misaligned(here.managers, state, told(1)) == {}
+    assert misaligned(here.managers, state, reported_devices(1)) == {}
 
 
 def test_multi_node_memory_is_aligned_with_devices_on_either_node() -> None:
     here = Node()
-    here.reconcile(told(), asking())
+    here.reconcile(reported_devices(), pod_with_device())
     blocks = (MemoryBlock("memory", 1, 0b10), MemoryBlock("hugepages-2Mi", 1, 0b01))
     held = Grants(memory=MemoryState(entries={"a": {"app": blocks}}))
     state = replace(here.plan.state, grants=held, pods={"a": replace(here.plan.state.pods["a"], unplaced=None)})
-    assert misaligned(here.managers, state, told(1)) == {}
+    assert misaligned(here.managers, state, reported_devices(1)) == {}
 
 
 def test_misalignment_is_detected_in_any_pod_order() -> None:
     here = Node()
-    here.reconcile(told(1), asking())
+    here.reconcile(reported_devices(1), pod_with_device())
     held = {uid: {"app": {GPU: (0b01,)}} for uid in ("unheard", "a")}
     marked = misaligned(here.managers, here.plan.state, NodeDevices(held))
     assert {uid: mark.message for uid, mark in marked.items()} == {
-        "a": f"container app: 1 of {GPU} on NUMA node 0, its CPUs on 1"
+        "a": f"container app: 1 {GPU} on NUMA node 0, but its CPUs on NUMA node 1"
     }
 
 
 def test_admission_decision_records_devices_of_pod() -> None:
     here = Node()
-    assert here.reconcile(told(1), asking()) == [DecisionKind.ADMITTED]
-    assert here.plan.decisions[0].devices == told(1).of("a")
+    assert here.reconcile(reported_devices(1), pod_with_device()) == [DecisionKind.ADMITTED]
+    assert here.plan.decisions[0].devices == reported_devices(1).of("a")
 
 
 def test_decision_for_other_pod_records_no_devices() -> None:
     here = Node()
-    here.reconcile(told(1, uid="other"), named("a", app("cpu=2 memory=1Gi", "cpu=2 memory=1Gi")))
+    here.reconcile(reported_devices(1, uid="other"), named("a", app("cpu=2 memory=1Gi", "cpu=2 memory=1Gi")))
     assert here.plan.decisions == (Decision(DecisionKind.ADMITTED, here.plan.state.pods["a"].pod),)

@@ -53,7 +53,7 @@ def test_misspelled_key_does_not_terminate_pod() -> None:
     )
     wanted, problems = keep_running(MANAGERS, ROOM, here(), [replace(edited(named("a", app())), findings=(finding,))])
     assert [(each.pod, each.fingerprint) for each in wanted] == [(RUNNING, "old")]
-    assert problems[0].endswith("is refused: spec.containers[0].resource: did you mean resources?")
+    assert problems[0].endswith("was rejected: spec.containers[0].resource: did you mean resources?")
     noted = replace(edited(named("a", app())), findings=(replace(finding, severity=LintSeverity.NOTE),))
     assert keep_running(MANAGERS, ROOM, here(), [noted]) == ([noted], ())
 

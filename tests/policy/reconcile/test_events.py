@@ -33,9 +33,14 @@ def record(
         pytest.param(record(FULL, phase=PodPhase.ADMITTED), record(FULL), ["Unplaced! no room"], id="it runs"),
         pytest.param(record(FULL), record(FULL), [], id="nothing new"),
         pytest.param(record(FULL), record(replace(FULL, message="less room")), [], id="the same reason"),
-        pytest.param(record(FULL), record(), ["Placed has what it asked for now"], id="placed"),
+        pytest.param(record(FULL), record(), ["Placed the pod now has its requested allocation"], id="placed"),
         pytest.param(record(), record(degraded=OFFLINE), ["CPUsOffline! CPU 3 is offline"], id="degraded"),
-        pytest.param(record(degraded=OFFLINE), record(), ["Restored has all of its CPUs and memory again"], id="well"),
+        pytest.param(
+            record(degraded=OFFLINE),
+            record(),
+            ["Restored the pod's full CPU and memory allocation is restored"],
+            id="well",
+        ),
         pytest.param(None, record(FULL, source="manifests"), [], id="not known to the API server"),
         pytest.param(record(FULL), None, [], id="gone"),
     ],
@@ -43,10 +48,10 @@ def record(
 def test_events_for_unplaced_and_degraded_pods(
     before: PodRecord | None, after: PodRecord | None, expected: list[str]
 ) -> None:
-    assert told(before, after) == [expected]
+    assert emitted_events(before, after) == [expected]
 
 
-def told(first: PodRecord | None, *then: PodRecord | None) -> list[list[str]]:
+def emitted_events(first: PodRecord | None, *then: PodRecord | None) -> list[list[str]]:
     """Return the Events for one pod over a sequence of records."""
     states = [replace(small_state(), pods={"db": each} if each is not None else {}) for each in (first, *then)]
     events = PodEvents(states[0])
@@ -67,14 +72,21 @@ def test_alternating_reasons_are_reported_once_until_pod_recovers(
     marked: Callable[[PodProblem], PodRecord],
 ) -> None:
     full, elsewhere = marked(FULL), marked(PodProblem("TopologyAffinityError", "not on one node"))
-    assert [len(each) for each in told(None, full, elsewhere, full, elsewhere)] == [1, 1, 0, 0]
-    assert [len(each) for each in told(full, elsewhere, full)] == [1, 0]  # the previous process reported the first
-    assert [len(each) for each in told(None, full, record(), full)] == [1, 1, 1]
-    assert [len(each) for each in told(None, full, None, full)] == [1, 0, 1]
+    assert [len(each) for each in emitted_events(None, full, elsewhere, full, elsewhere)] == [1, 1, 0, 0]
+    assert [len(each) for each in emitted_events(full, elsewhere, full)] == [
+        1,
+        0,
+    ]  # the previous process reported the first
+    assert [len(each) for each in emitted_events(None, full, record(), full)] == [1, 1, 1]
+    assert [len(each) for each in emitted_events(None, full, None, full)] == [1, 0, 1]
 
 
 def test_unplaced_and_degraded_events_are_independent() -> None:
-    assert [len(each) for each in told(None, record(FULL), record(FULL, FULL), record(degraded=FULL))] == [1, 1, 1]
+    assert [len(each) for each in emitted_events(None, record(FULL), record(FULL, FULL), record(degraded=FULL))] == [
+        1,
+        1,
+        1,
+    ]
 
 
 def test_pod_whose_container_is_being_created_gets_its_event_before_it_runs():

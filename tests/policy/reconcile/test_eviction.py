@@ -28,8 +28,8 @@ def pod(name: str = "a", priority: int | None = None, *, klass: str = "", **anno
         pytest.param(pod(), "ReplicaSet", FULL, "", id="a controller recreates it"),
         pytest.param(pod(priority=1_999_999_999), "Job", FULL, "", id="the highest user priority"),
         pytest.param(pod(source="api"), "StatefulSet", FULL, "", id="config source is the API server"),
-        pytest.param(pod(), "", FULL, "no controller would make it anew", id="no controller"),
-        pytest.param(pod(), "DaemonSet", FULL, "it would come back here", id="a daemon"),
+        pytest.param(pod(), "", FULL, "no controller would recreate it", id="no controller"),
+        pytest.param(pod(), "DaemonSet", FULL, "its DaemonSet would recreate it on this node", id="a daemon"),
         pytest.param(
             pod(mirror="0" * 32), "Node", FULL, "it is a static pod", id="the API server's copy of a static pod"
         ),
@@ -40,7 +40,7 @@ def pod(name: str = "a", priority: int | None = None, *, klass: str = "", **anno
         pytest.param(pod(), "Job", PodProblem("InvalidPod", ""), "it is invalid on every node", id="invalid"),
         pytest.param(pod(), "Job", PodProblem("Paused", ""), "the agent was paused", id="paused"),
         pytest.param(
-            pod(), "Job", PodProblem("DevicesAwaited", ""), "it waits for its devices", id="awaits its devices"
+            pod(), "Job", PodProblem("DevicesAwaited", ""), "it is waiting for its devices", id="awaits its devices"
         ),
     ],
 )

@@ -33,7 +33,7 @@ def small_node() -> Node:
     return Node(room=SMALL)
 
 
-def said(happened: str, name: str) -> list[str]:
+def decisions_about(happened: str, name: str) -> list[str]:
     """Return the decisions about one pod, such as ["refused c"]."""
     return [each for each in happened.split(", ") if each.endswith(f" {name}")]
 
@@ -141,7 +141,7 @@ def test_alternating_reasons_are_logged_once_but_always_shown() -> None:
     here = small_node()
     heard = []
     for reason in [*OTHERS] * 4:
-        heard.append(len(said(here.reconcile(*OTHERS[reason], C), "c")))
+        heard.append(len(decisions_about(here.reconcile(*OTHERS[reason], C), "c")))
         assert here.refused["default/c"].reason == reason
     assert heard == [1, 1, 1, *[0] * 9]
 
@@ -156,13 +156,13 @@ def test_unchanged_rejection_is_not_a_change_for_watchers() -> None:
 
 def test_reason_is_logged_again_after_pod_was_admitted_or_removed() -> None:
     here = small_node()
-    assert said(here.reconcile(CPUS, C), "c") == ["refused c"]
-    assert said(here.reconcile(C), "c") == ["admitted c"]
-    assert said(here.reconcile(), "c") == ["released c"]
+    assert decisions_about(here.reconcile(CPUS, C), "c") == ["refused c"]
+    assert decisions_about(here.reconcile(C), "c") == ["admitted c"]
+    assert decisions_about(here.reconcile(), "c") == ["released c"]
     here.reconcile(CPUS)
-    assert said(here.reconcile(CPUS, C), "c") == ["refused c"]
+    assert decisions_about(here.reconcile(CPUS, C), "c") == ["refused c"]
     here.reconcile(CPUS)
-    assert said(here.reconcile(CPUS, C), "c") == ["refused c"]
+    assert decisions_about(here.reconcile(CPUS, C), "c") == ["refused c"]
 
 
 @pytest.mark.parametrize(
@@ -181,8 +181,8 @@ def test_rejection_is_logged_again_for_different_pod(change: dict[str, object], 
     here.reconcile(CPUS, C)
     here.reconcile(MEMORY, C)
     changed = replace(C, **change)  # type: ignore[arg-type]
-    assert said(here.reconcile(CPUS, changed, retry=True), "c") == (["refused c"] if news else [])
-    assert said(here.reconcile(MEMORY, changed, retry=True), "c") == (["refused c"] if news else [])
+    assert decisions_about(here.reconcile(CPUS, changed, retry=True), "c") == (["refused c"] if news else [])
+    assert decisions_about(here.reconcile(MEMORY, changed, retry=True), "c") == (["refused c"] if news else [])
 
 
 def test_rejected_manifest_keeps_its_uid() -> None:
@@ -251,14 +251,14 @@ def test_duplicate_uid_does_not_hide_other_rejection_of_same_name() -> None:
     )
 )
 def test_each_reason_of_a_waiting_pod_is_logged_once_while_others_come_and_go(
-    looks: Sequence[tuple[tuple[Pod, ...], str, bool]],
+    iterations: Sequence[tuple[tuple[Pod, ...], str, bool]],
 ) -> None:
     """In each reconciliation the pod is either absent or requests some CPUs; its manifest has no UID."""
     here = small_node()
     told: dict[str, set[str]] = {}  # requested CPUs -> the reasons logged for this pod
-    for number, (others, cpus, retry) in enumerate(looks):
+    for number, (others, cpus, retry) in enumerate(iterations):
         wanted = [*others, *([nameless("c", cpus)] if cpus else [])]
-        happened = said(here.reconcile(*wanted, fresh_uids=[f"u{number}"], retry=retry), "c")
+        happened = decisions_about(here.reconcile(*wanted, fresh_uids=[f"u{number}"], retry=retry), "c")
         told = {asked: reasons for asked, reasons in told.items() if asked == cpus}
         now = here.refused.get("default/c")
         if now is None:

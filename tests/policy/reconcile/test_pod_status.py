@@ -16,7 +16,7 @@ from tests import nodes
 from tests.pods import sized, spelt
 from tests.policy.cpu_machines import regular
 from tests.policy.reconciling import Node
-from tests.replay.test_decision_record import differences, looks
+from tests.replay.test_decision_record import differences, record_iterations
 
 Json = dict[str, Any]
 IN_PROGRESS = [{"type": "PodResizeInProgress", "status": "True"}]
@@ -119,7 +119,9 @@ def test_a_qos_class_that_agrees_with_the_spec_changes_no_record() -> None:
 
 
 def test_a_decision_by_qos_class_replays() -> None:
-    records = list(looks(Node().managers, [[listed(pod(size("2"), {"resources": {}}, qosClass="Guaranteed"))]]))
+    records = list(
+        record_iterations(Node().managers, [[listed(pod(size("2"), {"resources": {}}, qosClass="Guaranteed"))]])
+    )
     assert records[1]["want"]["ops"][0]["pod"]["containers"][0]["assigned_cpus"] == "1-2"
     assert differences(records) == differences([dict(Redaction(b"key").record(each)) for each in records]) == []
 

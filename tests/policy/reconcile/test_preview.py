@@ -88,7 +88,7 @@ def test_other_edits_recreate_pod_unless_field_is_misspelled() -> None:
     edit = manifest(named("web", guaranteed("7")), "another image")
     found = explained(managers, state, edit)
     assert (found.encoded["admitted"], found.encoded["resize"]) == (True, None)
-    assert "it would be recreated" in found.text
+    assert "is running and would be recreated" in found.text
     typo = LintFinding("unknown-field", LintSeverity.ERROR, "spec.volume", "", "did you mean volumes?")
     found = explained(managers, state, replace(edit, findings=(typo,)))
     assert (found.encoded["admitted"], found.encoded["message"]) == (False, "spec.volume: did you mean volumes?")

@@ -24,7 +24,7 @@ AMOUNTS = {"cpu": Quantity.of(2), "memory": Quantity.of(16 << 30), "pods": Quant
 ROOM = NodeCapacity(AMOUNTS, {**AMOUNTS, "cpu": Quantity.of(1)})  # pinfold keeps a whole CPU, the kubelet half of one
 
 
-def answers() -> Iterator[tuple[str, list[dict[str, Any]] | None]]:
+def recorded_responses() -> Iterator[tuple[str, list[dict[str, Any]] | None]]:
     """Return each step's pod list in time order; None if the kubelet was not listening."""
     pods: dict[str, Any] = {}
     for line in RECORDED.read_text(encoding="utf-8").splitlines()[1:]:
@@ -34,12 +34,12 @@ def answers() -> Iterator[tuple[str, list[dict[str, Any]] | None]]:
 
 
 @cache
-def lives() -> Mapping[str, list[Mapping[str, PodOccupancy]]]:
+def reports_by_step() -> Mapping[str, list[Mapping[str, PodOccupancy]]]:
     """Return the reported pods after each response, by step."""
     here, listed, maker = Node(node(regular(2)), ROOM), ListedPods("kubelet"), OccupancyMaker(NodeIdentity("node1"))
     alive: frozenset[tuple[str, str]] = frozenset()
     found: dict[str, list[Mapping[str, PodOccupancy]]] = {}
-    for step, pods in answers():
+    for step, pods in recorded_responses():
         if pods is not None:
             listed.replace(pods)
         if not step.startswith("the kubelet"):  # containers keep running while the kubelet restarts
@@ -57,7 +57,9 @@ def lives() -> Mapping[str, list[Mapping[str, PodOccupancy]]]:
 
 
 def test_allocations_survive_kubelet_restart_with_empty_pod_list() -> None:
-    reports = [each for step, reports in lives().items() if step.startswith("the kubelet") for each in reports]
+    reports = [
+        each for step, reports in reports_by_step().items() if step.startswith("the kubelet") for each in reports
+    ]
     assert len(reports) == 4
     for pods in reports:
         assert pods.keys() == {"agent-node1", "bu", "gu", "mem", "pl"}
@@ -65,12 +67,12 @@ def test_allocations_survive_kubelet_restart_with_empty_pod_list() -> None:
 
 
 def test_restarted_container_keeps_same_cpu() -> None:
-    for pods in lives()["the container of gu dies and is started again"]:
+    for pods in reports_by_step()["the container of gu dies and is started again"]:
         assert [str(each.cpus) for each in pods["gu"].held.values()] == ["1"]
 
 
 def test_deleted_pod_keeps_allocation_until_containers_exit() -> None:
-    here = ["bu" in pods for pods in lives()["bu is deleted"]]
+    here = ["bu" in pods for pods in reports_by_step()["bu is deleted"]]
     assert here == [True, True, False, False]
 
 
@@ -89,7 +91,7 @@ SIZES = {  # for the last response of a step: the pod, its effective CPU and mem
 @pytest.mark.parametrize("step", SIZES)
 def test_effective_requests_of_resized_pod_follow_kubelet_status(step: str) -> None:
     name, cpu, memory, state = SIZES[step]
-    pod = lives()[step][-1][name]
+    pod = reports_by_step()[step][-1][name]
     found = {resource: str(amount) for resource, amount in pod.terms.effective.items()}
     assert found == {"cpu": cpu, **({"memory": memory} if memory else {})}
     assert pod.resize.state == state

@@ -27,7 +27,7 @@ def grown(pod: Pod, cpus: int) -> Pod:
     return sizes(pod, f"cpu={cpus}", "cpu=64")
 
 
-def happened(here: Node, *, retry: bool = False, **seen: Any) -> list[str]:
+def reconcile_and_describe(here: Node, *, retry: bool = False, **seen: Any) -> list[str]:
     """Reconcile once, and format each decision like "resize-started a pod_resized".
 
     seen: additional fields of the observation.
@@ -46,8 +46,8 @@ def test_deferred_resize_is_retried_after_possible_change() -> None:
     here.want(grown(one, 4))
     assert here.record("one").resize.state is ResizeState.DEFERRED
     here.node = capacity("cpu=7 memory=8Gi")
-    assert happened(here) == [], "the state shows no change"
-    assert happened(here, retry=True) == ["resize-started one periodic_retry"]
+    assert reconcile_and_describe(here) == [], "the state shows no change"
+    assert reconcile_and_describe(here, retry=True) == ["resize-started one periodic_retry"]
 
 
 def test_resize_that_stays_deferred_releases_nothing() -> None:
@@ -56,7 +56,7 @@ def test_resize_that_stays_deferred_releases_nothing() -> None:
     here.want(one, two, full)
     here.want(grown(one, 2), grown(two, 4))
     here.node = capacity("cpu=7 memory=8Gi")
-    assert happened(here, retry=True) == ["resize-started one periodic_retry"]
+    assert reconcile_and_describe(here, retry=True) == ["resize-started one periodic_retry"]
 
 
 def test_deferred_resize_is_retried_on_any_state_change() -> None:
@@ -66,7 +66,7 @@ def test_deferred_resize_is_retried_on_any_state_change() -> None:
     here.want(grown(one, 4))
     here.node = capacity("cpu=7 memory=8Gi")
     here.wanted["two"] = grown(two, 5)  # a resize request changes the state, but releases nothing
-    assert happened(here) == [
+    assert reconcile_and_describe(here) == [
         "resize-requested two",
         "resize-started one periodic_retry",
         "resize-deferred two OutOfcpu",
@@ -82,8 +82,8 @@ def test_infeasible_resize_is_retried_only_after_config_or_machine_change() -> N
     assert states == {"one": ResizeState.INFEASIBLE, "three": ResizeState.DEFERRED}
     here.node = capacity("cpu=12 memory=8Gi")
     del here.wanted["two"]
-    assert happened(here) == ["released two", "resize-started three pod_terminated"]
-    assert happened(here, retry=True) == ["resize-started one"]
+    assert reconcile_and_describe(here) == ["released two", "resize-started three pod_terminated"]
+    assert reconcile_and_describe(here, retry=True) == ["resize-started one"]
 
 
 def test_pause_delays_only_resizes_of_pinned_pods() -> None:
@@ -92,9 +92,9 @@ def test_pause_delays_only_resizes_of_pinned_pods() -> None:
     here.want(pinned, other)
     here.wanted |= {"pinned": sizes(pinned, cpu(3)), "shared": grown(other, 2)}
     requested = ["resize-requested pinned", "resize-requested shared"]
-    assert happened(here, paused=True) == [*requested, "resize-started shared"]
+    assert reconcile_and_describe(here, paused=True) == [*requested, "resize-started shared"]
     assert here.record("pinned").resize.state is ResizeState.PENDING
-    assert happened(here) == ["resize-started pinned"]
+    assert reconcile_and_describe(here) == ["resize-started pinned"]
 
 
 def test_terminating_pod_is_not_resized_and_blocks_no_other() -> None:
@@ -106,7 +106,10 @@ def test_terminating_pod_is_not_resized_and_blocks_no_other() -> None:
     here.node = capacity("cpu=9 memory=8Gi")
     del here.wanted["ends"]
     alive = frozenset({("ends", "app")})
-    assert happened(here, retry=True, alive=alive) == ["terminating ends", "resize-started stays periodic_retry"]
+    assert reconcile_and_describe(here, retry=True, alive=alive) == [
+        "terminating ends",
+        "resize-started stays periodic_retry",
+    ]
 
 
 def test_resources_released_by_resize_are_reused_in_same_reconciliation() -> None:
@@ -115,7 +118,7 @@ def test_resources_released_by_resize_are_reused_in_same_reconciliation() -> Non
     here.want(one, two)
     assert list(here.refused) == ["default/two"]
     here.wanted["one"] = grown(one, 3)
-    assert happened(here) == ["resize-requested one", "resize-started one", "admitted two"]
+    assert reconcile_and_describe(here) == ["resize-requested one", "resize-started one", "admitted two"]
 
 
 def test_retry_order_uses_qos_class_of_pod_level_resources() -> None:
@@ -127,5 +130,5 @@ def test_retry_order_uses_qos_class_of_pod_level_resources() -> None:
     here.want(replace(sure, resources=sized(cpu(2), cpu(2))))
     del here.wanted["full"]
     here.node = capacity("cpu=3 memory=8Gi")
-    assert happened(here) == ["released full", "resize-started sure pod_terminated"]
+    assert reconcile_and_describe(here) == ["released full", "resize-started sure pod_terminated"]
     assert here.record("one").resize.state is ResizeState.DEFERRED

@@ -33,7 +33,7 @@ def plan(
     return plan_repair(now, grants(cpu), pods if pods is not None else records(*uids), change)
 
 
-def told(found: RepairPlan) -> list[tuple[RepairRule, bool, str]]:
+def step_summaries(found: RepairPlan) -> list[tuple[RepairRule, bool, str]]:
     return [(step.rule, step.safe, str(step.cpus)) for step in found.steps]
 
 
@@ -167,7 +167,7 @@ def test_shared_pool_changes_are_safe_steps(
     after: str,
 ) -> None:
     found = plan(now, before, "a", was=was)
-    assert told(found) == steps
+    assert step_summaries(found) == steps
     assert str(found.safe.cpu.default) == after
     assert (found.safe.cpu.entries, found.safe.cpu.pod_entries) == (before.entries, before.pod_entries)
     assert found.whole == found.safe
@@ -177,7 +177,7 @@ def test_shared_pool_changes_are_safe_steps(
 
 def test_new_cpus_wait_for_confirmation_when_configured() -> None:
     found = plan(managers(T8), cpus("0-3"), was=written("0-3"), confirm_added=True)
-    assert told(found) == [(RepairRule.CPUS_ADDED, False, "4-7")]
+    assert step_summaries(found) == [(RepairRule.CPUS_ADDED, False, "4-7")]
     assert (str(found.safe.cpu.default), str(found.whole.cpu.default)) == ("0-3", "0-7")
 
 
@@ -185,7 +185,7 @@ def test_offline_exclusive_cpus_degrade_pod_until_replaced() -> None:
     now = managers(machine({0: "0-3", 1: "4-6"}))
     before = cpus("0-4,6", a={"app": "5,7"})
     found = plan(now, before, "a", was=written("0-7"))
-    assert told(found) == [(RepairRule.CPUS_LOST, False, "7")]
+    assert step_summaries(found) == [(RepairRule.CPUS_LOST, False, "7")]
     assert "test/pod-a" in found.steps[0].text
     assert found.safe.cpu.entries == before.entries
     assert found.marks["a"].reason == "CPUsOffline"
@@ -211,7 +211,7 @@ def test_pod_stays_degraded_when_no_replacement_cpus_are_free() -> None:
 def test_earlier_pod_keeps_cpu_that_is_allocated_twice() -> None:
     before = cpus("0,4-7", a={"app": "1-2"}, b={"app": "2-3"})
     found = plan(managers(T8), before, "b", "a", was=written("0-7"))
-    assert told(found) == [(RepairRule.TWO_OWNERS, False, "2")]
+    assert step_summaries(found) == [(RepairRule.TWO_OWNERS, False, "2")]
     assert found.steps[0].pods == ("a",)
     assert found.safe.cpu.entries == before.entries
     assert found.whole.cpu == cpus("0,5-7", b={"app": "2-3"}, a={"app": "1,4"})
@@ -223,7 +223,10 @@ def test_containers_of_one_pod_may_share_cpus() -> None:
 
 def test_newly_reserved_cpu_stays_with_pod_until_replaced() -> None:
     found = plan(managers(T8, reserved="0-1"), cpus("0,3-7", a={"app": "1-2"}), "a", was=written("0-7"))
-    assert told(found) == [(RepairRule.RESERVATION_CHANGED, True, "0-1"), (RepairRule.RESERVED_HELD, False, "1")]
+    assert step_summaries(found) == [
+        (RepairRule.RESERVATION_CHANGED, True, "0-1"),
+        (RepairRule.RESERVED_HELD, False, "1"),
+    ]
     assert found.safe.cpu == cpus("0,3-7", a={"app": "1-2"})
     assert found.whole.cpu == cpus("0-1,4-7", a={"app": "2-3"})
 
@@ -231,13 +234,13 @@ def test_newly_reserved_cpu_stays_with_pod_until_replaced() -> None:
 def test_empty_shared_pool_is_reported_as_pending_step() -> None:
     now = managers(machine({0: "0-2"}), options=STRICT)
     found = plan(now, cpus("3", a={"app": "1-2"}), "a", was=written("0-3", strict=True))
-    assert told(found) == [(RepairRule.CPUS_GONE, True, "3"), (RepairRule.SHARED_POOL_EMPTY, False, "")]
+    assert step_summaries(found) == [(RepairRule.CPUS_GONE, True, "3"), (RepairRule.SHARED_POOL_EMPTY, False, "")]
 
 
 def test_switch_to_policy_none_waits_while_pods_have_exclusive_cpus() -> None:
     before = cpus("0,3-7", a={"app": "1-2"})
     found = plan(managers(T8, cpu_policy="none"), before, "a", was=written("0-7"))
-    assert told(found) == [(RepairRule.POLICY_CHANGED, False, "")]
+    assert step_summaries(found) == [(RepairRule.POLICY_CHANGED, False, "")]
     assert "test/pod-a (1-2)" in found.steps[0].text
     assert found.safe.cpu == before
     assert found.whole.cpu == cpus("0-7"), "all are let out"
@@ -245,7 +248,7 @@ def test_switch_to_policy_none_waits_while_pods_have_exclusive_cpus() -> None:
 
 def test_switch_to_policy_none_is_safe_without_allocations() -> None:
     found = plan(managers(T8, cpu_policy="none"), cpus("0-7"), was=written("0-7"))
-    assert told(found) == [(RepairRule.POLICY_CHANGED, True, "")]
+    assert step_summaries(found) == [(RepairRule.POLICY_CHANGED, True, "")]
     assert found.safe.cpu == cpus("0-7"), "strictly reserved CPUs are for everybody too"
 
 

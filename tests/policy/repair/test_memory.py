@@ -54,7 +54,7 @@ def plan(now: Managers, memory: MemoryState, was: Managers | PolicyInForce | Non
     return plan_repair(now, grants(memory=memory), records(*uids), Change(before, policy(now)))
 
 
-def told(found: RepairPlan) -> list[tuple[RepairRule, bool]]:
+def step_summaries(found: RepairPlan) -> list[tuple[RepairRule, bool]]:
     return [(step.rule, step.safe) for step in found.steps]
 
 
@@ -73,7 +73,7 @@ def test_small_memory_drift_after_boot_is_accepted() -> None:
     memory = holding(node(), {"a": {"app": blocks(2 * GIB, 1)}})
     now = node({0: {"memory": 8 * GIB - 42 * MIB}, 1: {"memory": 8 * GIB + 42 * MIB}})
     found = plan(now, memory, node())
-    assert told(found) == [(RepairRule.MEMORY_DRIFT, True), (RepairRule.MEMORY_DRIFT, True)]
+    assert step_summaries(found) == [(RepairRule.MEMORY_DRIFT, True), (RepairRule.MEMORY_DRIFT, True)]
     assert f"NUMA node 0 has {8 * GIB - 42 * MIB} bytes of memory, {42 * MIB} less than before" == found.steps[0].text
     zero = table(found.safe.memory, 0)
     assert (zero.total, zero.reserved) == (8 * GIB - 42 * MIB, 2 * GIB)
@@ -85,7 +85,7 @@ def test_small_shortage_within_tolerance_is_accepted() -> None:
     memory = holding(node(), {"a": {"app": blocks(7 * GIB, 1)}})
     now = node({0: {"memory": 8 * GIB - 42 * MIB}, 1: {"memory": 8 * GIB}})
     found = plan(now, memory, node())
-    assert told(found) == [(RepairRule.MEMORY_DRIFT, True)]
+    assert step_summaries(found) == [(RepairRule.MEMORY_DRIFT, True)]
     assert not found.marks
     assert table(found.safe.memory, 0).free == 0
     assert found.safe.memory.entries == memory.entries
@@ -96,7 +96,7 @@ def test_shrunken_numa_node_degrades_pod_and_waits_for_confirmation() -> None:
     memory = holding(was, {"a": {"app": blocks(10 * GIB, 1)}})
     now = node({0: {"memory": 8 * GIB}, 1: {"memory": 64 * GIB}})
     found = plan(now, memory, was)
-    assert told(found) == [(RepairRule.MEMORY_CHANGED, True), (RepairRule.MEMORY_SHORT, False)]
+    assert step_summaries(found) == [(RepairRule.MEMORY_CHANGED, True), (RepairRule.MEMORY_SHORT, False)]
     step = found.waiting[0]
     assert step.pods == ("a",)
     assert f"test/pod-a is allocated {3 * GIB} bytes of memory on NUMA node 0" in step.text
@@ -121,7 +121,7 @@ def test_newest_pods_lose_memory_first() -> None:
 def test_changed_reservation_is_safe_if_all_pods_still_fit(reserved: int, waits: bool) -> None:
     memory = holding(node(), {"a": {"app": blocks(2 * GIB, 1)}})
     found = plan(node(reserved=reserved), memory, node())
-    assert told(found)[0] == (RepairRule.MEMORY_CHANGED, True)
+    assert step_summaries(found)[0] == (RepairRule.MEMORY_CHANGED, True)
     assert bool(found.waiting) == waits
     assert table(found.safe.memory, 0).system_reserved == reserved
 
@@ -130,7 +130,7 @@ def test_added_hugepages_reduce_allocatable_memory_of_their_node() -> None:
     was = node({n: {"memory": 8 * GIB, HUGE: GIB} for n in (0, 1)})
     memory = holding(was, {"a": {"app": blocks(GIB // 2, 1, HUGE)}})
     grown = plan(node({0: {"memory": 8 * GIB, HUGE: 2 * GIB}, 1: {"memory": 8 * GIB, HUGE: GIB}}), memory, was)
-    assert told(grown) == [(RepairRule.MEMORY_CHANGED, True)]
+    assert step_summaries(grown) == [(RepairRule.MEMORY_CHANGED, True)]
     assert table(grown.safe.memory, 0).allocatable == 5 * GIB
     assert table(grown.safe.memory, 0, HUGE).free == 2 * GIB - GIB // 2
     gone = plan(node({n: {"memory": 8 * GIB} for n in (0, 1)}), memory, was)
@@ -142,14 +142,14 @@ def test_added_hugepages_reduce_allocatable_memory_of_their_node() -> None:
 def test_new_numa_node_becomes_allocatable() -> None:
     memory = holding(node({0: {"memory": 8 * GIB}}), {"a": {"app": blocks(GIB, 1)}})
     found = plan(node(), memory, node({0: {"memory": 8 * GIB}}))
-    assert told(found) == [(RepairRule.NUMA_NODE_ADDED, True)]
+    assert step_summaries(found) == [(RepairRule.NUMA_NODE_ADDED, True)]
     assert table(found.safe.memory, 1).free == 8 * GIB
 
 
 def test_removed_unused_numa_node_is_dropped() -> None:
     memory = holding(node(), {"a": {"app": blocks(GIB, 1)}})
     found = plan(node({0: {"memory": 8 * GIB}}), memory, node())
-    assert told(found) == [(RepairRule.NUMA_NODE_GONE, True)]
+    assert step_summaries(found) == [(RepairRule.NUMA_NODE_GONE, True)]
     assert set(found.safe.memory.machine) == {0}
 
 
@@ -175,7 +175,7 @@ def test_inconsistent_tables_are_recomputed() -> None:
         NUMANodeState(1, 1, {"memory": MemoryTable(8 * GIB, GIB, 7 * GIB, GIB, 7 * GIB)}),
     ):
         found = plan(node(), MemoryState({**right.machine, 0: wrong}, right.entries), node())
-        assert told(found) == [(RepairRule.MEMORY_RECOUNTED, True)]
+        assert step_summaries(found) == [(RepairRule.MEMORY_RECOUNTED, True)]
         assert found.safe.memory == right
 
 
@@ -198,13 +198,13 @@ def test_the_split_of_a_block_over_nodes_survives_a_restart() -> None:
 def test_switch_to_policy_none_waits_while_pods_have_pinned_memory() -> None:
     memory = holding(node(), {"a": {"app": blocks(GIB, 1)}})
     found = plan(node(memory_policy="None"), memory, node())
-    assert told(found) == [(RepairRule.POLICY_CHANGED, False)]
+    assert step_summaries(found) == [(RepairRule.POLICY_CHANGED, False)]
     assert (found.safe.memory, found.whole.memory) == (memory, MemoryState())
 
 
 def test_enabling_static_policy_starts_with_empty_tables() -> None:
     found = plan(node(), MemoryState(), node(memory_policy="None"))
-    assert told(found) == [(RepairRule.POLICY_CHANGED, True)]
+    assert step_summaries(found) == [(RepairRule.POLICY_CHANGED, True)]
     assert table(found.safe.memory, 1).free == 8 * GIB
 
 

@@ -24,7 +24,7 @@ def exclusive(numa: int = 1, **config: Any) -> Managers:
     return node(regular(8, numa=numa), feature_gates=EXCLUSIVE, **config)
 
 
-def judged(
+def decide_on_node(
     managers: Managers,
     allocated: Pod,
     desired: Pod,
@@ -84,7 +84,7 @@ def test_rejected_resize_changes_nothing_and_reports_shortfall(
     managers: Managers, allocated: Pod, desired: Pod, others: tuple[Pod, ...], state: str, reason: str,
     shortfall: tuple[Shortfall, ...],
 ) -> None:  # fmt: skip
-    verdict, held = judged(managers, allocated, desired, *others)
+    verdict, held = decide_on_node(managers, allocated, desired, *others)
     assert (str(verdict.state), verdict.reason, verdict.shortfall) == (state, reason, shortfall)
     assert verdict.grants is held
     pinned = reason == "TopologyAffinityError"
@@ -136,7 +136,7 @@ def resized(cpus: int, memory: str = "2Gi") -> Pod:
 def test_resize_is_infeasible_when_feature_gate_is_off(
     gates: dict[str, bool], config: dict[str, Any], allocated: Pod, desired: Pod, reason: str
 ) -> None:
-    verdict, held = judged(node(regular(8), feature_gates=gates, **config), allocated, desired)
+    verdict, held = decide_on_node(node(regular(8), feature_gates=gates, **config), allocated, desired)
     assert (verdict.state, verdict.reason, verdict.shortfall) == (ResizeState.INFEASIBLE, reason, ())
     assert verdict.grants is held
     assert "disabled" in verdict.message or verdict.message.startswith("Resize is infeasible for Guaranteed Pods")
@@ -155,7 +155,7 @@ def test_resize_is_infeasible_when_feature_gate_is_off(
 def test_each_feature_gate_affects_only_its_own_resource(
     gates: dict[str, bool], config: dict[str, Any], allocated: Pod, desired: Pod
 ) -> None:
-    verdict, _ = judged(node(regular(8), feature_gates=gates, **config), allocated, desired)
+    verdict, _ = decide_on_node(node(regular(8), feature_gates=gates, **config), allocated, desired)
     assert verdict.state is ResizeState.IN_PROGRESS, verdict.message
 
 
@@ -171,14 +171,14 @@ def test_pod_level_allocation_does_not_grow_after_pod_level_resources_are_disabl
 
 
 def test_resize_result_includes_numa_affinity_of_grown_containers() -> None:
-    verdict, _ = judged(exclusive(2, topology_policy="best-effort"), P, sizes(P, cpu(3)))
+    verdict, _ = decide_on_node(exclusive(2, topology_policy="best-effort"), P, sizes(P, cpu(3)))
     assert verdict.state is ResizeState.IN_PROGRESS
     assert cpus_of(verdict.grants) == "p/app=1-3 shared=0,4-7"
     assert verdict.affinities == {"app": Affinity(0b1, preferred=True)}
 
 
 def test_node_without_allocatable_cpu_has_zero_capacity() -> None:
-    verdict, _ = judged(exclusive(), BURST, sizes(BURST, "cpu=2", "cpu=64"), room="memory=8Gi")
+    verdict, _ = decide_on_node(exclusive(), BURST, sizes(BURST, "cpu=2", "cpu=64"), room="memory=8Gi")
     assert verdict.message == "Node didn't have enough capacity: cpu, requested: 2000, capacity: 0"
 
 

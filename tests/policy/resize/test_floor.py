@@ -39,24 +39,29 @@ def refusal(config: dict[str, Any], old: Pod, new: Pod, *beside: Pod) -> PinnedR
     [
         pytest.param(
             {}, named("p", guaranteed("4")), named("p", guaranteed("2")),
-            "cannot shrink to 2 CPUs, below its initial allocation of 4", "request at least 4 CPUs", id="CPUs",
+            'container "app" cannot shrink to 2 CPUs, below its initial allocation of 4',
+            "request at least 4 CPUs", id="CPUs",
         ),
         pytest.param(
             POD_LEVEL, named("p", guaranteed("4")), named("p", guaranteed("2")),
-            "cannot shrink to 2 CPUs, below its initial allocation of 4", "request at least 4 CPUs", id="CPUs in pod scope",
+            'container "app" cannot shrink to 2 CPUs, below its initial allocation of 4',
+            "request at least 4 CPUs", id="CPUs in pod scope",
         ),
         pytest.param(
             BOTH, named("p", guaranteed("1", "4Gi")), named("p", guaranteed("1", "2Gi")),
-            "to 2147483648 bytes of memory, below its initial allocation of 4294967296", "request at least 4294967296 bytes",
+            'container "app" cannot shrink to 2147483648 bytes of memory, below its initial allocation of 4294967296',
+            "request at least 4294967296 bytes",
             id="memory",
         ),
         pytest.param(
-            POD_LEVEL, pod_level("6"), pod_level("4"), "pod p cannot shrink to 4 CPUs, below its initial allocation of 6", "request at least 6 CPUs",
+            POD_LEVEL, pod_level("6"), pod_level("4"), "pod p cannot shrink to 4 CPUs, below its initial allocation of 6",
+            "request at least 6 CPUs",
             id="CPUs of a pod-level allocation",
         ),
         pytest.param(
             POD_LEVEL, pod_level("6"), pod_level("6", "6Gi"),
-            "pod p cannot shrink to 6442450944 bytes of memory, below its initial allocation of 8589934592","request at least 8589934592 bytes",
+            "pod p cannot shrink to 6442450944 bytes of memory, below its initial allocation of 8589934592",
+            "request at least 8589934592 bytes",
             id="memory of a pod-level allocation",
         ),
         pytest.param(
@@ -72,7 +77,8 @@ def refusal(config: dict[str, Any], old: Pod, new: Pod, *beside: Pod) -> PinnedR
         pytest.param(
             {**POD_LEVEL, "cpu_policy": "none"}, pod_level("6"),
             replace(pod_level("6"), containers=(app(name="main"), app(name="side"))),
-            'container "main" cannot shrink to 0 bytes of memory, below its initial allocation of 2147483648',"request at least 2147483648 bytes",
+            'container "main" cannot shrink to 0 bytes of memory, below its initial allocation of 2147483648',
+            "request at least 2147483648 bytes",
             id="a slice's memory request is removed",
         ),
     ],
@@ -95,10 +101,12 @@ def test_current_allocation_is_floor_when_initial_one_is_unknown(
             pod_level("5500m", main="1500m"), pod_level("6", main="1500m"), "pod p would need exclusive CPUs", id="begins"
         ),
         pytest.param(
-            pod_level("6"), pod_level("6", main="1500m"), 'container "main" keeps the exclusive CPUs 1-2', id="a slice becomes shared"
+            pod_level("6"), pod_level("6", main="1500m"), 'container "main" keeps the exclusive CPUs 1-2',
+            id="a slice becomes shared"
         ),
         pytest.param(
-            pod_level("6", main="1500m"), pod_level("6"), 'container "main" would need 2 exclusive CPUs', id="a shared container becomes a slice"
+            pod_level("6", main="1500m"), pod_level("6"), 'container "main" would need exclusive CPUs',
+            id="a shared container becomes a slice"
         ),
     ],
 )  # fmt: skip

@@ -22,7 +22,7 @@ from tests.policy.cpu_machines import regular
 GPU, NIC = "example.com/gpu", "example.com/nic"
 
 
-def said(hints: ProviderHints, resource: str = GPU) -> str:
+def format_hints(hints: ProviderHints, resource: str = GPU) -> str:
     """Format a resource's hints like "0 0-1? 1", where "?" marks those that are not preferred."""
     if hints is None or hints[resource] is None:
         return "no preference"
@@ -30,7 +30,7 @@ def said(hints: ProviderHints, resource: str = GPU) -> str:
     return " ".join(f"{CPUSet(each.affinity or 0)}{'' if each.preferred else '?'}" for each in listed)
 
 
-def given_to(*masks: int, among: Sequence[int] = (), container: str = "app") -> PodDevices:
+def pod_devices(*masks: int, among: Sequence[int] = (), container: str = "app") -> PodDevices:
     return PodDevices({container: {GPU: masks}}, {GPU: tuple(among)} if among else {})
 
 
@@ -49,8 +49,8 @@ def given_to(*masks: int, among: Sequence[int] = (), container: str = "app") -> 
     ],
 )
 def test_hints_for_allocated_devices(nodes: int, held: tuple[int, ...], existing: tuple[int, ...], hints: str) -> None:
-    told = device_hints(nodes, given_to(*held, among=existing)).containers.get("app")
-    assert sorted(said(told).split()) == sorted(hints.split())
+    told = device_hints(nodes, pod_devices(*held, among=existing)).containers.get("app")
+    assert sorted(format_hints(told).split()) == sorted(hints.split())
 
 
 def reference(nodes: int, held: Sequence[int], existing: Sequence[int]) -> set[Hint]:
@@ -69,7 +69,7 @@ def test_device_hints_match_enumeration(data: st.DataObject) -> None:
     existing = data.draw(st.lists(near, min_size=1, max_size=6))
     held = data.draw(st.lists(st.sampled_from(range(len(existing))), min_size=1, unique=True))
     masks = [existing[index] for index in held]
-    told = device_hints(nodes, given_to(*masks, among=existing)).containers["app"]
+    told = device_hints(nodes, pod_devices(*masks, among=existing)).containers["app"]
     assert told is not None
     assert set(enumerate_hints(told[GPU])) == reference(nodes, masks, existing)
 
@@ -77,7 +77,7 @@ def test_device_hints_match_enumeration(data: st.DataObject) -> None:
 def test_multi_node_devices_on_large_machine_give_inexact_bound() -> None:
     nodes = (1 << 40) - 1
     existing = [0b11 << node for node in range(39)]
-    told = device_hints(nodes, given_to(*existing, among=existing)).containers["app"]
+    told = device_hints(nodes, pod_devices(*existing, among=existing)).containers["app"]
     assert told is not None
     hints = told[GPU]
     assert isinstance(hints, CapacityHints)
@@ -88,8 +88,8 @@ def test_multi_node_devices_on_large_machine_give_inexact_bound() -> None:
 def test_pod_hints_combine_devices_of_all_containers() -> None:
     devices = PodDevices({"a": {GPU: (0b01,)}, "b": {GPU: (0b10,), NIC: (0b10,)}}, {GPU: (0b01, 0b10)})
     hints = device_hints(0b11, devices)
-    assert [said(hints.containers[name]) for name in ("a", "b")] == ["0 0-1?", "1 0-1?"]
-    assert (said(hints.pod), said(hints.pod, NIC)) == ("0-1", "1 0-1?")
+    assert [format_hints(hints.containers[name]) for name in ("a", "b")] == ["0 0-1?", "1 0-1?"]
+    assert (format_hints(hints.pod), format_hints(hints.pod, NIC)) == ("0-1", "1 0-1?")
 
 
 def test_unknown_devices_give_no_preference() -> None:
@@ -97,7 +97,7 @@ def test_unknown_devices_give_no_preference() -> None:
 
 
 def test_devices_without_numa_node_give_no_preference() -> None:
-    assert device_hints(0b11, given_to(0)) == DeviceHints()
+    assert device_hints(0b11, pod_devices(0)) == DeviceHints()
 
 
 @pytest.mark.parametrize(
@@ -110,7 +110,7 @@ def test_devices_without_numa_node_give_no_preference() -> None:
     ],
 )
 def test_hints_for_single_node_devices_are_exact(nodes: int, existing: tuple[int, ...], size: int) -> None:
-    told = device_hints(nodes, given_to(*existing)).containers["app"]
+    told = device_hints(nodes, pod_devices(*existing)).containers["app"]
     assert told is not None
     hints = told[GPU]
     assert isinstance(hints, CapacityHints)
@@ -119,7 +119,7 @@ def test_hints_for_single_node_devices_are_exact(nodes: int, existing: tuple[int
 
 def test_cpus_follow_a_device_to_its_node() -> None:
     managers = node(regular(16, numa=2), topology_policy="single-numa-node")
-    hints = device_hints(managers.machine.numa_mask, given_to(0b10))
+    hints = device_hints(managers.machine.numa_mask, pod_devices(0b10))
     verdict = admit(managers, fresh(managers), named("p", guaranteed("2")), hints)
     assert verdict.grants.cpu.entries["p"]["app"] <= CPUSet.parse("8-15")
 
@@ -127,7 +127,7 @@ def test_cpus_follow_a_device_to_its_node() -> None:
 def test_pod_scope_aligns_all_containers_with_device_of_one() -> None:
     managers = node(regular(16, numa=2), topology_policy="restricted", topology_scope="pod")
     pod = named("p", guaranteed("2", name="a"), guaranteed("2", name="b"))
-    hints = device_hints(managers.machine.numa_mask, given_to(0b10, container="b"))
+    hints = device_hints(managers.machine.numa_mask, pod_devices(0b10, container="b"))
     granted = admit(managers, fresh(managers), pod, hints).grants.cpu.entries["p"]
     assert granted["a"] | granted["b"] <= CPUSet.parse("8-15")
 
@@ -138,10 +138,10 @@ def test_strict_policy_rejects_pod_when_device_node_has_no_free_cpus() -> None:
         managers,
         fresh(managers),
         named("a", guaranteed("8")),
-        device_hints(managers.machine.numa_mask, given_to(0b10)),
+        device_hints(managers.machine.numa_mask, pod_devices(0b10)),
     ).grants
     verdict = admit(
-        managers, grants, named("b", guaranteed("2")), device_hints(managers.machine.numa_mask, given_to(0b10))
+        managers, grants, named("b", guaranteed("2")), device_hints(managers.machine.numa_mask, pod_devices(0b10))
     )
     assert verdict.reason == "TopologyAffinityError"
     assert verdict.rule.endswith("example.com/gpu and cpu have no preferred hint in common")

@@ -38,7 +38,7 @@ def can_be_left_out(families: list[Slack], nodes: tuple[int, ...]) -> bool:
         shares = [
             [node for node, owner in zip(nodes, owners, strict=True) if owner == rank] for rank in range(len(families))
         ]
-        if all(affords(slack, share) for slack, share in zip(families, shares, strict=True)):
+        if all(fits_slack(slack, share) for slack, share in zip(families, shares, strict=True)):
             return True
     return False
 
@@ -50,7 +50,7 @@ def masks_in_common(families: list[Slack], nodes: int) -> list[int]:
     ]
 
 
-def affords(slack: Slack, nodes: list[int]) -> bool:
+def fits_slack(slack: Slack, nodes: list[int]) -> bool:
     if any(node not in slack.costs for node in nodes):
         return False
     return all(sum(slack.costs[node][need] for node in nodes) <= limit for need, limit in enumerate(slack.limits))

@@ -77,7 +77,8 @@ ONLY_1 = CapacityHints(0b01, (), 1)
             id="a listed hint that is preferred",
         ),
         pytest.param(
-            [MergeHints((Hint(0b1, False), Hint(0b10, True))), MergeHints(ONLY_1)], None, 0b1, id="non-preferred listed hints are skipped",
+            [MergeHints((Hint(0b1, False), Hint(0b10, True))), MergeHints(ONLY_1)], None, 0b1,
+            id="non-preferred listed hints are skipped",
         ),
         pytest.param(
             [MergeHints(CapacityHints(0b11, (), 1)), MergeHints(CapacityHints(0b1, (), 1, others=(0b10,)))], 0b1, 0b1,
@@ -95,9 +96,9 @@ ONLY_1 = CapacityHints(0b01, (), 1)
             [MergeHints((Hint(0b11, False), Hint(0b110, False))), MergeHints((Hint(0b101, False), Hint(0b111, False)))],
             None, 0b11, id="an overlap as wide as the wider of the narrowest",
         ),
-        pytest.param([MergeHints((Hint(0b111, False),)), MergeHints((Hint(0b1, False),))], None, 0b1, id="a narrower mask if necessary"),
+        pytest.param([MergeHints((Hint(0b111, False),)), MergeHints((Hint(0b1, False),))], None, 0b1, id="narrower if necessary"),
         pytest.param(
-            [MergeHints((), anywhere=True), MergeHints((Hint(0b110, False),), anywhere=True)], None, 0b110, id="any node means all nodes"
+            [MergeHints((), anywhere=True), MergeHints((Hint(0b110, False),), anywhere=True)], None, 0b110, id="any means all nodes"
         ),
         pytest.param([MergeHints((Hint(0b110, True), Hint(0b1, True)))], 0b1, 0b1, id="the narrower of two that are preferred"),
         pytest.param(
@@ -309,7 +310,7 @@ def test_listed_single_node_hint_is_merged_with_rule_based_hints() -> None:
     assert (found.mask, found.exact) == (0b110, True)
 
 
-def awkward(nodes: int) -> list[MergeHints]:
+def irregular_offers(nodes: int) -> list[MergeHints]:
     """Return irregular, tight amounts for three requirements, which packing cannot prove within its budget."""
     needs = [
         Requirement({node: node * 7919 * factor % 8191 for node in range(nodes)}, 4000 * nodes // 2)
@@ -321,7 +322,7 @@ def awkward(nodes: int) -> list[MergeHints]:
 
 
 def test_exhausted_budget_returns_inexact_but_valid_intersection() -> None:
-    offers_ = awkward(64)
+    offers_ = irregular_offers(64)
     found = CommonMasks(offers_, everything(64), None).best_intersection()
     assert not found.exact
     assert found.mask is not None
@@ -332,13 +333,13 @@ def test_exhausted_budget_returns_inexact_but_valid_intersection() -> None:
 
 
 def test_merge_is_inexact_after_exhausted_budget_even_without_preferred_hint() -> None:
-    said: list[ProviderHints] = [{"r": offer.hints} for offer in awkward(64)]
+    said: list[ProviderHints] = [{"r": offer.hints} for offer in irregular_offers(64)]
     policy = TopologyPolicy(TopologyPolicyName.BEST_EFFORT)
     assert not merge(everything(64), {}, policy, [*said, {"impossible": ()}]).exact
 
 
 def test_search_is_always_exact_up_to_twelve_nodes() -> None:
-    search = CommonMasks(awkward(12), everything(12), numa_distances(everything(12), flat_distances(12)))
+    search = CommonMasks(irregular_offers(12), everything(12), numa_distances(everything(12), flat_distances(12)))
     assert search.best_preferred().exact
     assert search.best_intersection().exact
 

@@ -7,6 +7,7 @@ import os
 import subprocess
 import sys
 import tempfile
+import textwrap
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
@@ -60,7 +61,7 @@ spec:
   containers:
     - name: server
       image: example
-      resources: {limits: {cpu: "20", memory: 1Gi}}
+      resources: {limits: {cpu: "18", memory: 1Gi}}
 """
 NEXT_STEPS = """\
 What to try next:
@@ -138,7 +139,9 @@ def _demo_exclusive_pod(directory: Path, client: ControlClient, pids: Sequence[i
     """
     _print_result([_describe_shared_pool(client, "is", pids)])
     if has_spare_cpu:
-        _print_step(2, "A Guaranteed pod requests 1 CPU. It gets an exclusive CPU, which leaves the shared pool.")
+        _print_step(
+            2, "A Guaranteed pod requests 1 CPU. It gets an exclusive CPU, which is removed from the shared pool."
+        )
     else:
         _print_step(2, "A Guaranteed pod requests 1 CPU. It is rejected, because this machine's only CPU is reserved.")
     manifest = _add_manifest(directory, "pinned.yaml", EXCLUSIVE_POD)
@@ -200,22 +203,31 @@ def _demo_captured_machine(directory: Path, root: Path) -> None:
         "evictionHard": {},
         "systemReserved": {"memory": "1Gi"},
         "reservedMemory": [{"numaNode": 0, "limits": {"memory": "1Gi"}}],
-        "topologyManagerPolicy": "restricted",
+        "topologyManagerPolicy": "single-numa-node",
         "topologyManagerScope": "pod",
         "enforcement": {"backend": "none"},
     }
     with _running_agent(directory, config) as client:
         _print_step(
-            4, "Guaranteed pods get exclusive CPUs and memory on the same NUMA node; other pods share the rest."
+            4, "Each Guaranteed pod gets exclusive CPUs and memory from one NUMA node. Other pods share the rest."
         )
         _add_manifest(directory, "pods.yaml", (files("agent.examples") / "pods.yaml").read_text(encoding="utf-8"))
         status = _wait_for_status(client, lambda status: len(status["pods"]) + len(status["refused"]) == 3)
         _print_result([*pod_lines(_without_enforcement(status)), "", *numa_table(status["numa"], wide=False)])
         _print_step(5, "Monitoring agents read the same allocations from the standard PodResources API.")
         _print_result(_podresources_lines(directory))
-        _print_step(6, "A pod that requests 20 CPUs does not fit. `pinfold explain` shows why, and what would fit.")
+        _print_step(
+            6, "A pod requests 18 CPUs, more than any one NUMA node has. `pinfold explain` shows what would fit."
+        )
         (result,) = client.call("explain", {"manifest": OVERSIZED_POD})["pods"]
-        _print_result(str(result["text"]).splitlines())
+        _print_result(_explanation_summary(result["text"]))
+
+
+def _explanation_summary(text: str) -> Iterator[str]:
+    """Yield the verdict, the reason, the rule and the suggestion of an explanation, without the details between them."""
+    lines = text.splitlines()
+    for line in (*lines[:3], lines[-1]):
+        yield from textwrap.wrap(line, 100, subsequent_indent="    ", break_on_hyphens=False)
 
 
 def _without_enforcement(status: Mapping[str, Any]) -> Mapping[str, Any]:

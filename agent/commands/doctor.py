@@ -214,7 +214,7 @@ def _check_running_agent(config: Config) -> Iterator[CheckResult]:
 
 def _source_result(name: str, fault: AgentError | None, kubelet: Kubelet) -> CheckResult:
     if fault is None:
-        return CheckResult("source", Severity.OK, f"{name} is reachable")
+        return CheckResult("source", Severity.OK, f"sources.{name} is reachable")
     if name in ("kubelet", "pods") and not kubelet.runs and not isinstance(fault, StatusError):
         text = f"{name}: the kubelet is not running; pinfold will wait for it ({fault})"
         return CheckResult("source", Severity.WARNING, text, fault.hint)

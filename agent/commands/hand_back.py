@@ -136,7 +136,7 @@ def _update_runtime(
 def _containers(hierarchy: Hierarchy, state: State, top: Kubepods | None) -> Mapping[str, ContainerCgroup]:
     """Return the containers of kubelet-managed pods by id.
 
-    A container with exclusive CPUs is identified by them. The others need no name, since all get the same settings.
+    A container with exclusive CPUs is identified by its cpuset. The others are left unnamed, since all get the same settings.
     """
     found: dict[str, ContainerCgroup] = {}
     for key, group in (find_kubepods(hierarchy, top, {}) if top is not None else {}).items():

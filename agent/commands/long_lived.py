@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import gc
 
-_YOUNG = 10_000  # objects; collecting them takes a few milliseconds
+_YOUNG = 10_000  # size of the young generation; collecting it takes a few milliseconds
 _MAX_COLLECTED = 3 * _YOUNG  # larger batches are frozen without being collected first
 _NEVER = 1 << 30
 # Frozen garbage cycles are freed only by a full collection, which runs when far more objects are frozen than the pods

@@ -24,7 +24,7 @@ _PROBLEM_STATES = (PodState.NOT_APPLIED, PodState.UNPLACED, PodState.NOT_PINNED,
 class Result:
     """One result, in all output formats."""
 
-    name: str  # for `-o name`, as kubectl accepts it; "" to omit it there
+    name: str  # KIND/NAME for `-o name`; "" omits the result from that format
     value: Mapping[str, Any]
     cells: Mapping[str, str]  # by column name, in column order
 

@@ -83,7 +83,7 @@ class StatusMaker:
 
         requested: the sum of the requests of all pods.
         """
-        before = self._verdicts  # every check creates new mappings, and Derived compares identities
+        before = self._verdicts  # reuse equal mappings, because Derived compares by identity
         self._verdicts = {
             uid: before[uid] if before.get(uid) == own else own for uid, own in node.verification.by_pod.items()
         }

@@ -102,7 +102,7 @@ def test_import_writes_only_with_apply(tmp_path: Path, capsys: pytest.CaptureFix
     common = ("import", kubelet, *SETTINGS, "--set", f"state.directory={target}")
     status, _, err = run(capsys, *common)
     assert status == 2
-    assert "carries no checksum" in err
+    assert "has no checksum" in err
     status, out, _ = run(capsys, *common, "--accept-unverified")
     assert (status, target.exists()) == (0, False)
     assert "pod uid uid-a has no record" in out
@@ -285,7 +285,7 @@ def test_import_requires_a_stopped_kubelet(tmp_path: Path, capsys: pytest.Captur
     assert run(capsys, "import", "--plan", *options)[0] == 0
     status, _, err = run(capsys, "import", "--apply", *options)
     assert status == 2
-    assert "the kubelet runs" in err
+    assert "the kubelet is running" in err
     assert not (tmp_path / "state").exists()
 
 
@@ -362,7 +362,7 @@ def test_export_rejects_a_damaged_state(tmp_path: Path, capsys: pytest.CaptureFi
     (tmp_path / "pinfold_state").write_bytes(encode(small_state())[:-5])
     status, _, err = run(capsys, "export", "--kubelet-version", "1.37", "--state", tmp_path)
     assert status == 2
-    assert "cut off" in err
+    assert "truncated" in err
 
 
 def test_repair_lists_steps_and_performs_them_with_apply(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
@@ -390,7 +390,7 @@ def test_repair_rejects_a_state_that_is_locked_by_an_agent(tmp_path: Path, capsy
     with StateStore(tmp_path):
         status, _, err = run(capsys, "repair", "--apply", *SETTINGS, "--set", f"state.directory={tmp_path}")
     assert status == 3
-    assert "held by another pinfold" in err
+    assert "locked by another pinfold" in err
 
 
 @pytest.mark.shared

@@ -40,4 +40,4 @@ def test_invalid_configuration_fails_every_reload_and_the_previous_one_stays(tmp
 def test_reload_fails_without_an_agent(tmp_path: Path) -> None:
     done = reload(Agent(tmp_path))
     assert done.returncode == 3
-    assert "no agent answers" in done.stderr
+    assert "no agent is listening" in done.stderr

@@ -57,9 +57,15 @@ def test_shared_pool_shrinks_by_the_exclusive_cpu_and_grows_back(output: str) ->
 
 
 @real_as_root
-def test_free_cpu_counts_of_a_numa_node_agree(output: str) -> None:
-    counts = set(re.findall(r"(\d+)(?: CPUs?)?(?: free)? of (\d+)\b(?! ?[.GM])", output.partition("\n6. ")[2]))
-    assert len(counts) == len({free for free, _ in counts}), counts
+def test_rejection_has_the_free_cpu_counts_of_the_table_and_a_suggestion(output: str) -> None:
+    expected = []
+    for row in re.findall(r"^   \d  .*", output, re.M):
+        node, cpus, reserved, _, free, _ = re.split(r"  +", row.strip())
+        assignable = CPUSet.parse(cpus) - CPUSet.parse(reserved.strip("-"))
+        expected.append((node, str(len(CPUSet.parse(free))), str(len(assignable))))
+    rejection = " ".join(output.partition("\n6. ")[2].split())
+    assert re.findall(r"NUMA (?:node )?(\d)\D+(\d+) of (\d+)", rejection) == expected != []
+    assert "would fit: cpu 16 instead of 18" in rejection
 
 
 @real_as_root

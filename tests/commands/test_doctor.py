@@ -46,7 +46,7 @@ def test_failure_is_reported_with_a_hint_and_exit_status(tmp_path: Path) -> None
     assert result.return_value == 1
     assert "unknown CPU ID: 99" in result.output
     assert "HTTP 403: no" in result.output
-    assert "-> the account may not do that" in result.output
+    assert "-> permission denied: check the account's RBAC rules" in result.output
     assert "2 failures" in result.output
 
 
@@ -56,7 +56,9 @@ def test_json_output(tmp_path: Path) -> None:
         result = CliRunner().invoke(command, [*config(tmp_path, sources=sources), "-o", "json"], standalone_mode=False)
     answer = json.loads(result.output)
     assert answer["ok"] is True
-    assert {"check": "source", "level": "ok", "text": "apiserver answers", "hint": ""} in answer["findings"]
+    assert {"check": "source", "level": "ok", "text": "sources.apiserver is reachable", "hint": ""} in answer[
+        "findings"
+    ]
 
 
 def test_pods_socket_is_probed(tmp_path: Path) -> None:
@@ -74,7 +76,7 @@ def test_pods_socket_is_probed(tmp_path: Path) -> None:
     assert result.return_value == 1
     with serving(path, Kubelet()):
         result = CliRunner().invoke(command, flags, standalone_mode=False)
-    assert "pods answers" in result.output
+    assert "pods is reachable" in result.output
     assert result.return_value == 0
 
 
@@ -98,7 +100,7 @@ def test_other_cpu_pinning_programs_are_reported(tmp_path: Path) -> None:
     lines = [line for line in result.output.splitlines() if line.split()[1:2] in (["kubelet"], ["services"])]
     assert [line.split()[0] for line in lines] == ["failure", "warning", "warning"]
     assert "the kubelet's --cpu-manager-policy (process 7): the kubelet runs with cpuManagerPolicy static" in lines[0]
-    assert "koordlet runs (process 8)" in lines[1]
+    assert "koordlet is running (process 8)" in lines[1]
     assert "pinfold runs (process 9): it is a second pinfold" in lines[2]
     assert result.return_value == 1
 

@@ -62,7 +62,7 @@ def test_a_pod_that_fits_is_shown_with_its_cpus_and_the_rule(
     lines = out.splitlines()
     assert lines[0] == "pod default/pod-0  Guaranteed, admitted"
     assert lines[1].startswith("  main  CPUs ")
-    assert "  rule: topologyManagerPolicy single-numa-node found a preferred place" in lines
+    assert "  rule: topologyManagerPolicy single-numa-node found a preferred NUMA alignment" in lines
     assert any(line.startswith("    NUMA 0: ") and " free of " in line for line in lines)
 
 
@@ -74,14 +74,14 @@ def test_pods_in_one_file_are_admitted_in_order(capsys: pytest.CaptureFixture[st
     assert third["podsInTheWay"] == ["default/pod-0", "default/pod-1"]
     held = {owner for resource in third["resources"] for node in resource["nodes"] for owner in node["held"]}
     assert held == {"default/pod-0", "default/pod-1"}
-    assert third["rule"].startswith("topologyManagerPolicy single-numa-node wants every resource on one")
+    assert third["rule"].startswith("topologyManagerPolicy single-numa-node requires all resources on a single")
 
 
 def test_node_fit_counts_earlier_pods(capsys: pytest.CaptureFixture[str], tmp_path: Path) -> None:
     status, out = run(capsys, *STATIC[:2], "-o", "json", manifest(tmp_path / "web.yaml", "20", "20"))
     assert status == 1
     assert [each["reason"] for each in json.loads(out)] == ["", "OutOfcpu"]
-    assert json.loads(out)[1]["rule"].startswith("node fit, judged last")
+    assert json.loads(out)[1]["rule"].startswith("the pod must fit the node's allocatable")
 
 
 def test_state_file_may_exceed_the_manifest_size_limit(capsys: pytest.CaptureFixture[str], tmp_path: Path) -> None:
@@ -104,7 +104,7 @@ def test_lint_needs_no_machine_and_gives_advice(capsys: pytest.CaptureFixture[st
     assert status == 1
     assert "[empty-shared-pool]" in out
     assert "error: spec.resources.requests[cpu]" in out
-    assert "raise the pod's cpu in .spec.resources" in out
+    assert "increase cpu in .spec.resources" in out
 
 
 def test_lint_finds_no_problems_in_a_valid_file(capsys: pytest.CaptureFixture[str], tmp_path: Path) -> None:
@@ -166,4 +166,4 @@ def test_file_without_pods_is_an_error(
     with pytest.raises(SystemExit) as exit_info:
         main(["explain", *options, str(path)])
     assert exit_info.value.code == 2
-    assert f"{path}: no pod in it" in capsys.readouterr().err
+    assert f"{path}: no pod found" in capsys.readouterr().err

@@ -86,8 +86,8 @@ def test_idle_machine_has_no_interference_causes(host):
     allowed = os.sched_getaffinity(0)
     host.thread(HOST, "sleeper", 2, 500, state="S")
     assert list(finding_lines(host.search(lambda: host.thread(OTHER, "elsewhere", 0, 100)))) == [
-        "  interference of container main on CPU 2: unknown: why",
-        "    no cause was found in a sample of one second",
+        "  interference for container main on CPU 2: unknown: why",
+        "    no cause found in a one-second sample",
     ]
     assert os.sched_getaffinity(0) == allowed
 
@@ -150,7 +150,7 @@ def test_own_threads_in_a_child_cgroup_are_counted_but_not_reported_as_a_cause(h
         ({"mode": 0o444}, 0o644, "it is not movable"),
         ({}, 0o444, "it is movable"),
         ({"chip": "IO-APIC"}, 0o644, "it is movable"),
-        ({}, 0o644, "the kernel does not say whether it is movable"),
+        ({}, 0o644, "the kernel does not report whether it is movable"),
     ],
 )
 def test_reports_an_interrupt_and_whether_it_is_movable(host, irq, other_mode, movable):

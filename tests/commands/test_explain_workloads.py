@@ -84,17 +84,17 @@ def test_hooks_and_idle_workloads_do_not_consume_resources(run: Run) -> None:
 def test_directory_may_contain_files_without_pods_but_no_empty_file(run: Run, tmp_path: Path) -> None:
     (tmp_path / "service.yaml").write_text(chart(SERVICE))
     status, _, err = run("explain", "--lint", tmp_path)
-    assert (status, "service.yaml: no pod in it: skipped 1 Service" in err) == (2, True)
+    assert (status, "service.yaml: no pod found: skipped 1 Service" in err) == (2, True)
     (tmp_path / "web.yaml").write_text(chart(workload("Deployment")))
     assert run("explain", "--lint", tmp_path)[0] == 0
     (tmp_path / "export.yaml").write_text("")
     status, _, err = run("explain", "--lint", tmp_path)
-    assert (status, "export.yaml: no pod in it: it is empty" in err) == (2, True)
+    assert (status, "export.yaml: no pod found: the input is empty" in err) == (2, True)
 
 
 def test_other_commands_report_an_empty_file(run: Run, agent: Agent, tmp_path: Path) -> None:
     (empty := tmp_path / "export.yaml").write_text("")
-    assert f"{empty}: no pod in it" in run("status", *socket(agent), "-f", empty)[2]
+    assert f"{empty}: no pod found" in run("status", *socket(agent), "-f", empty)[2]
     queues = Path(__file__).resolve().parents[2] / "examples/queues/cluster.yaml"
     assert f"note: {empty} is empty" in "".join(run("queues", "status", queues, empty)[1:])
 
@@ -156,7 +156,7 @@ def test_memory_of_grouped_numa_nodes_is_not_shown_as_exhausted(run: Run) -> Non
     text = pod_text("wide", "2", memory="70Gi") + "---\n" + pod_text("next", "2")
     status, out, _ = run("explain", *STATIC, *settings, "-", stdin=text)
     assert status == 0
-    assert "NUMA 1: 43.5 GiB free of 57.0 GiB, only for memory that spans NUMA 0,1" in out
+    assert "NUMA 1: 43.5 GiB of 57.0 GiB free, only for memory that spans NUMA 0,1" in out
 
 
 @pytest.mark.long

@@ -167,7 +167,7 @@ def test_bundle_is_collected_without_an_agent_and_with_a_damaged_state(tmp_path:
 def test_a_file_is_never_overwritten(agent: Agent, archive: Path) -> None:
     done = gathered(agent, archive)
     assert done.returncode == 2
-    assert "exists already" in done.stderr
+    assert "already exists" in done.stderr
 
 
 def test_an_archive_without_decisions_is_an_error(tmp_path: Path) -> None:
@@ -176,4 +176,4 @@ def test_an_archive_without_decisions_is_an_error(tmp_path: Path) -> None:
     archive.write(tmp_path / "support.tar.gz", {}, 0)
     done = pinfold("replay", tmp_path / "support.tar.gz")
     assert done.returncode == 2
-    assert "holds no decisions" in done.stderr
+    assert "contains no decisions" in done.stderr

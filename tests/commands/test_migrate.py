@@ -179,4 +179,4 @@ def test_mismatched_kubelet_policies_are_logged_and_no_files_are_exported(tmp_pa
     node.restart({})
     assert not node.restart(STATIC | {"memoryManagerPolicy": "Static"})
     assert node.policy == "none"
-    assert "to roll back, cpuManagerPolicy: static and memoryManagerPolicy: None" in logged()
+    assert "to roll back, set cpuManagerPolicy: static and memoryManagerPolicy: None" in logged()

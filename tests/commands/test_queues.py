@@ -41,7 +41,7 @@ def test_status_shows_the_tree_with_bars() -> None:
 
 def test_status_explains_a_fair_share() -> None:
     result = run("status", str(EXAMPLE), "--queue", "vision")
-    assert "queue research, gpu: fair share 8 GPUs of 8 GPUs of the cluster = quota 8 GPUs + " in result.output
+    assert "queue research, gpu: fair share 8 GPUs of 8 GPUs in the cluster = quota 8 GPUs + " in result.output
     assert "queue vision, gpu: fair share 3.5 GPUs of 8 GPUs that research divides = quota 3.5 GPUs + " in result.output
     with pytest.raises(AgentError, match="nobody"):
         raise run("status", str(EXAMPLE), "--queue", "nobody").exception or AssertionError
@@ -88,7 +88,7 @@ def test_simulate_runs_until_the_cluster_is_stable() -> None:
         {"language/pretrain": {"cpu": 8000, "memory": 64 * 2**30, "gpu": 2}},
     )
     assert (
-        "taken from language/pretrain by InQuotaQueuePriority"
+        "reclaiming from language/pretrain by InQuotaQueuePriority"
         in run("simulate", str(EXAMPLE), "--in-quota-priority").output
     )
 
@@ -153,13 +153,21 @@ def pod_group(**spec: object) -> dict[str, object]:
         pytest.param(
             [queue_object("a"), pod_group(preemptibility="never")],
             2,
-            "'never' is not known",
+            "'never' is unknown",
             id="an unknown preemptibility",
         ),
         pytest.param([queue_object("a"), pod_group(inventedLater=True)], 0, "a  ", id="a key that may be newer"),
-        pytest.param([{**queue_object("a"), "kind": "queue"}], 2, "queue is not read, Queue is", id="a misspelt kind"),
         pytest.param(
-            [queue_object("a"), {"apiVersion": "v1", "kind": "Ｎｏｄｅ"}], 2, "Node is", id="full-width letters"
+            [{**queue_object("a"), "kind": "queue"}],
+            2,
+            "queue is not supported; did you mean Queue?",
+            id="a misspelt kind",
+        ),
+        pytest.param(
+            [queue_object("a"), {"apiVersion": "v1", "kind": "Ｎｏｄｅ"}],
+            2,
+            "did you mean Node?",
+            id="full-width letters",
         ),
         pytest.param(
             [queue_object("a", resources={"cpu": {"quota": "16"}})], 2, "must be a number", id="a number that is text"
@@ -170,7 +178,7 @@ def pod_group(**spec: object) -> dict[str, object]:
                 {"apiVersion": "scheduling.volcano.sh/v1beta1", "kind": "Queue", "metadata": {"name": "b"}},
             ],
             0,
-            "Queue b is one of Volcano, and is not read",
+            "Queue b belongs to Volcano and is ignored",
             id="a queue of another scheduler",
         ),
         pytest.param(
@@ -223,7 +231,7 @@ def test_queue_order_is_shown(tmp_path: Path) -> None:
         for name in ("a", "b")
     ]
     file = write(tmp_path / "q.yaml", queue_object("a", priority=50), queue_object("b", priority=90), *pods)
-    assert run("status", file, "--order").output == "of the cluster: b before a by priority (-90, -50)\n"
+    assert run("status", file, "--order").output == "top level: b before a by priority (-90, -50)\n"
 
 
 def test_cluster_dump_with_interleaved_logs_is_read(tmp_path: Path) -> None:
@@ -256,7 +264,7 @@ def test_file_that_is_not_a_list_of_objects_is_reported(tmp_path: Path) -> None:
     (tmp_path / "q.yaml").write_text("No resources found in default namespace.\n")
     result = run("status", str(tmp_path / "q.yaml"))
     assert result.return_value == 2
-    assert "'No resources found in default namespace.' is no Kubernetes object" in result.output
+    assert "'No resources found in default namespace.' is not a Kubernetes object" in result.output
 
 
 def test_control_characters_in_objects_are_escaped(tmp_path: Path) -> None:

@@ -65,12 +65,12 @@ def test_pod_from_a_file_is_checked_by_the_server(server: str) -> None:
 @pytest.mark.parametrize(
     ("command", "message"),
     [
-        (["status", str(EXAMPLE)], "FILE means nothing with --server"),
-        (["status", "--total", "cpu=1"], "--total means nothing with --server"),
-        (["reclaim", "--job", "a/b", "--profile", "main"], "--profile means nothing"),
-        (["simulate", "--saturation-multiplier", "2"], "--saturation-multiplier means nothing"),
-        (["check-resize", "--pod", "a/b", "--strict"], "--strict means nothing"),
-        (["check-resize", "--pod", "a/b", "--scheduler-name", "x"], "--scheduler-name means nothing"),
+        (["status", str(EXAMPLE)], "FILE cannot be used with --server"),
+        (["status", "--total", "cpu=1"], "--total cannot be used with --server"),
+        (["reclaim", "--job", "a/b", "--profile", "main"], "--profile cannot be used"),
+        (["simulate", "--saturation-multiplier", "2"], "--saturation-multiplier cannot be used"),
+        (["check-resize", "--pod", "a/b", "--strict"], "--strict cannot be used"),
+        (["check-resize", "--pod", "a/b", "--scheduler-name", "x"], "--scheduler-name cannot be used"),
     ],
 )
 def test_options_that_the_accountant_configures_itself_are_rejected(

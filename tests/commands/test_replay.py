@@ -39,10 +39,10 @@ def lines(*records: object) -> bytes:
     [
         pytest.param(b"\xff\xfe", "not UTF-8", id="bytes that are no text"),
         pytest.param(b'{"kind": "\xe9"}', "not UTF-8", id="another encoding inside a text"),
-        pytest.param(b"{", "not JSON", id="cut off"),
-        pytest.param(b"[" * 100_000, "not JSON", id="nested without end"),
-        pytest.param(b"9" * 5000, "not JSON", id="a number without end"),
-        pytest.param(b"null", "a record is a JSON object", id="no object"),
+        pytest.param(b"{", "invalid JSON", id="cut off"),
+        pytest.param(b"[" * 100_000, "invalid JSON", id="nested without end"),
+        pytest.param(b"9" * 5000, "invalid JSON", id="a number without end"),
+        pytest.param(b"null", "a record must be a JSON object", id="no object"),
         pytest.param(b'{"kind": ["x"]}', "unknown kind", id="a kind that is no text"),
     ],
 )

@@ -53,7 +53,7 @@ def test_each_container_has_a_line_with_its_cpus(invoke) -> None:
     assert status == 0
     assert out.startswith("ready  CPU policy static")
     assert rows(out)["default/db"][:5] == ["main", "Guaranteed", "1,17", "exclusive", "0"]
-    assert "default/big refused: UnexpectedAdmissionError: " in out
+    assert "default/big rejected: UnexpectedAdmissionError: " in out
 
 
 @pytest.mark.parametrize(
@@ -84,7 +84,7 @@ def test_allocation_of_a_pod_that_no_source_has_listed_is_shown(invoke) -> None:
     status = json.loads(invoke("status", "-o", "json")[1])
     assert "no source" not in "".join(render(status))
     status["numa"][0]["held"].append({"pod": "unknown/uid-a", "cpus": "6-7"})
-    assert "unknown/uid-a holds CPUs 6-7; no source has listed this pod yet" in render(status)
+    assert "unknown/uid-a is allocated CPUs 6-7; no source has listed this pod yet" in render(status)
 
 
 def test_yaml_output_matches_json_output(invoke) -> None:
@@ -95,7 +95,7 @@ def test_yaml_output_matches_json_output(invoke) -> None:
 def test_misspelled_pod_name_gets_a_suggestion(invoke, command: str) -> None:
     status, _, err = invoke(command, "bd")
     assert status == 2
-    assert "no pod default/bd is here" in err
+    assert "pod default/bd not found on this node" in err
     assert "did you mean default/db?" in err
 
 

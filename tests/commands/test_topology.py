@@ -50,10 +50,10 @@ def test_svg_output_is_well_formed(capsys: pytest.CaptureFixture[str]) -> None:
     [
         pytest.param("missing", 2, "does not exist", id="no such path"),
         pytest.param(
-            "empty", 3, "empty/sys/devices/system/cpu: shows no online CPU", id="a directory that is no sysfs"
+            "empty", 3, "empty/sys/devices/system/cpu: no online CPU found", id="a directory that is no sysfs"
         ),
         pytest.param("text", 2, "text: cannot be unpacked", id="a file that is no archive"),
-        pytest.param("cut", 3, "cut/sys/devices/system/cpu/online: cut short", id="a truncated tree"),
+        pytest.param("cut", 3, "cut/sys/devices/system/cpu/online: truncated", id="a truncated tree"),
         pytest.param("unreadable", 3, "cpu0/topology/core_id: Is a directory", id="a file that cannot be read"),
     ],
 )
@@ -74,6 +74,6 @@ def test_invalid_sysroot_is_reported_with_a_hint(
 
 def test_an_error_comes_with_a_hint(capsys: pytest.CaptureFixture[str], tmp_path: Path) -> None:
     assert (
-        "hint:  give --sysroot (for an agent: node.root) the directory (or archive) that holds sys/ and proc/"
+        "hint:  set --sysroot (node.root for the agent) to the directory or archive that contains sys/ and proc/"
         in run(capsys, "--sysroot", str(tmp_path))[2]
     )

@@ -255,7 +255,7 @@ def test_lists_are_read_and_other_objects_skipped() -> None:
         (json.dumps(manifest("Pod", {"containers": []})), "containers: Required value"),
         (json.dumps(manifest("Deployment", spec("two"))), "web.yaml:1: deployment default/web: spec.template.spec"),
         (json.dumps(manifest("Pod", spec("-1"))), "Invalid value"),
-        (json.dumps(manifest("Pod", spec())).replace("limits", "limit"), "no such field"),
+        (json.dumps(manifest("Pod", spec())).replace("limits", "limit"), "unknown field"),
         (json.dumps({"kind": "PyTorchJob", "spec": {"Worker": {"template": {"spec": spec()}}}}), "not supported"),
     ],
 )

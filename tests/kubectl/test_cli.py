@@ -166,7 +166,7 @@ def test_fit_lists_nodes_and_sets_exit_status(user: User) -> None:
         ("nodes --request-timeout=soon", 3, "timeout"),
         ("fit", 2, "-f FILE"),
         ("fit -f absent.yaml", 2, "absent.yaml: No such file"),
-        ("fit -f -", 2, "standard input: no pod in it: it is empty"),
+        ("fit -f -", 2, "standard input: no pod found: the input is empty"),
     ],
 )
 def test_usage_errors_are_explained(user: User, arguments: str, status: int, message: str) -> None:

@@ -187,7 +187,7 @@ def _may_report(peer: str, node: str) -> bool:
 def error_responses(route: Route) -> Route:
     """Wrap a route so that an AgentError becomes a response."""
 
-    def answer(request: Request) -> Response:
+    def handle(request: Request) -> Response:
         try:
             return route(request)
         except AgentError as error:
@@ -196,7 +196,7 @@ def error_responses(route: Route) -> Route:
             # Close the connection: agents reuse theirs, and a new one may reach the leader.
             return replace(error_response(str(error), _status(error), error.hint), last=isinstance(error, StandbyError))
 
-    return answer
+    return handle
 
 
 def _status(error: AgentError) -> HTTPStatus:

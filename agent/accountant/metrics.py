@@ -242,10 +242,10 @@ class QueueMetrics:
 
     def text(self) -> bytes:
         """Return all metrics. They can be megabytes of text, so they are encoded in the worker thread."""
-        answers = not self._standby()
+        is_leader = not self._standby()
         help_text = "1 if this replica is the leader or runs without a Lease, 0 if it is a standby."
-        head = family_text("pinfold_queue_answers", _GAUGE, help_text, [("", float(answers))])
-        amounts = self._formatted_gauges(self._service.views()) if answers else ()
+        head = family_text("pinfold_queue_answers", _GAUGE, help_text, [("", float(is_leader))])
+        amounts = self._formatted_gauges(self._service.views()) if is_leader else ()
         return b"".join([head.encode(), *amounts, write_metrics(tallied(self._counters)).encode()])
 
     def _formatted_gauges(self, views: tuple[AccountantView, ...]) -> Sequence[bytes]:

@@ -22,7 +22,7 @@ from agent.model.state import Blocks, Grants, PodRecord, ResizeState, State
 from agent.policy.admission.advice import advised
 from agent.policy.admission.eligibility import exclusive_requests
 from agent.policy.admission.explain import Derivation, NUMAReport, aligned_nodes, derive
-from agent.policy.admission.lint import NEEDS_POD_SCOPE, LintFinding, lint_pod
+from agent.policy.admission.lint import NEEDS_POD_SCOPE, LintFinding, LintSeverity, lint_pod
 from agent.policy.admission.node_fit import NodeCapacity, PodAmounts, in_words
 from agent.policy.admission.placements import placements, with_shared_pool
 from agent.policy.admission.pod import INVALID_POD, admit_pod
@@ -48,6 +48,7 @@ from agent.policy.topologymanager.providers import enumerate_hints
 _LISTED_NODES = 4  # with more NUMA nodes, hints are summarized instead of listed
 _LISTED_HINTS = 6
 _UNLIMITED = Quantity.of(2**62)
+_SEVERITY_PREFIXES = tuple(f"{severity}: " for severity in LintSeverity)  # a lint finding has its own prefix
 
 
 @dataclass(frozen=True, slots=True)
@@ -341,7 +342,7 @@ def _build_explanation(
         notes = [*notes, unbalanced]
     lines = [
         *_render(derivation, grants, managers.gates, kind, outcome),
-        *(f"  note: {note.removeprefix('note: ')}" for note in notes),
+        *(f"  {note}" if note.startswith(_SEVERITY_PREFIXES) else f"  note: {note}" for note in notes),
     ]
     encoded = {
         **_encode(derivation, grants, managers.gates, "" if template is None else template.manifest.prefix),

@@ -22,6 +22,8 @@ from agent.model.quantity import Quantity
 from agent.replay.runner import BAD_RECORD, JSONObject
 
 _TOO_MANY_NODES = re.compile(r"unsupported on machines with more than \d+ NUMA Nodes")
+# the amounts that earlier versions appended to a TopologyAffinityError, in a wording that has changed
+_EARLIER_AMOUNTS = re.compile(r": [\w-]+: asked \d+; .*")
 _FLOAT_TOLERANCE = 1e-9
 _BY_PREFIX = frozenset({"message", "error", "new_error"})
 _AS_SET = frozenset({"hints", "memory", "pod_memory"})
@@ -250,7 +252,7 @@ def _compare_admission(record: JSONObject, output: JSONObject) -> str | None:
     if difference := compare(output.get("init"), want["init"], "init"):
         return difference
     for index in range(record.get("parity_until", len(ops))):
-        wanted = want["ops"][index]
+        wanted = _without_earlier_amounts(want["ops"][index])
         where = f"ops[{index}]"
         if (ops[index].get("boot") or {}).get("error"):
             return f"{where}: failed to start: {ops[index]['boot']['error']}"
@@ -259,6 +261,13 @@ def _compare_admission(record: JSONObject, output: JSONObject) -> str | None:
     if record["input"].keys() & {"before", "follows"}:
         return None  # the node starts with existing pods, so the ops do not show who may have allocations
     return _unsafe_ops(record["input"], ops)
+
+
+def _without_earlier_amounts(outcome: Any) -> Any:
+    """Return a recorded outcome without the amounts in an earlier version's wording, so that old logs still match."""
+    if isinstance(outcome, Mapping) and outcome.get("reason") == "TopologyAffinityError" and "message" in outcome:
+        return {**outcome, "message": _EARLIER_AMOUNTS.sub("", outcome["message"])}
+    return outcome
 
 
 def compare(have: Any, want: Any, where: str = "", key: str = "") -> str | None:

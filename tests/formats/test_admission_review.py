@@ -72,9 +72,9 @@ def test_other_requests_are_not_resizes(changes: dict[str, Any]) -> None:
 @pytest.mark.parametrize(
     ("body", "why"),
     [
-        (b"", "not JSON"),
-        (b"[" * 100_000, "not JSON"),
-        (b"\xff\xfe", "not JSON"),
+        (b"", "invalid JSON"),
+        (b"[" * 100_000, "invalid JSON"),
+        (b"\xff\xfe", "invalid JSON"),
         (b'{"apiVersion": NaN}', "NaN is not a valid JSON number"),
         (b"[]", "must be an object"),
         (b'{"apiVersion": "admission.k8s.io/v1beta1"}', "must be admission.k8s.io/v1"),
@@ -84,7 +84,7 @@ def test_other_requests_are_not_resizes(changes: dict[str, Any]) -> None:
         (json.dumps(review(dryRun="yes")).encode(), "request.dryRun: must be a boolean"),
         (json.dumps(review(object=[])).encode(), "request.object: must be an object"),
         (json.dumps(review(name="x" * 400)).encode(), "request.name: has 400 characters"),
-        (b" " * (MAX_BYTES + 1), "at most"),
+        (b" " * (MAX_BYTES + 1), "exceed the limit"),
     ],
 )
 def test_rejects_invalid_review_with_reason(body: bytes, why: str) -> None:
@@ -100,9 +100,9 @@ def test_rejects_invalid_review_with_reason(body: bytes, why: str) -> None:
         ({"object": pod(cpu="much")}, "much"),
         ({"object": pod(uid="u2")}, "different pods"),
         ({"object": {**pod(), "apiVersion": "v2"}}, "object has apiVersion 'v2'"),
-        ({"object": {**pod(), "spec": {}}}, "other containers"),
+        ({"object": {**pod(), "spec": {}}}, "different containers"),
         ({"oldObject": {**pod(), "spec": {}}}, "no containers"),
-        ({"object": {**pod(), "spec": {**pod()["spec"], "schedulerName": "x"}}}, "other schedulers"),
+        ({"object": {**pod(), "spec": {**pod()["spec"], "schedulerName": "x"}}}, "different schedulers"),
     ],
 )
 def test_rejects_review_without_valid_old_and_new_pod(changes: dict[str, Any], why: str) -> None:

@@ -53,7 +53,7 @@ def test_rejects_oversized_and_non_text_files() -> None:
     with pytest.raises(DocumentError, match="not UTF-8") as refused:
         decode_text(b"a: 1\nb: \xff")
     assert refused.value.line == 2
-    with pytest.raises(DocumentError, match="has more than"):
+    with pytest.raises(DocumentError, match="is larger than"):
         decode_text(b"#" * (MAX_BYTES + 1))
 
 
@@ -145,9 +145,9 @@ def _deep_by_aliases() -> str:
         pytest.param(_deep_by_aliases(), 2, "nested more than", id="aliases that nest"),
         pytest.param("[" * (MAX_DEPTH + 1) + "]" * (MAX_DEPTH + 1), 1, "nested more than", id="deep lists"),
         pytest.param("[" * 100_000, 1, "", id="very deep lists"),
-        pytest.param("a: b\n c: d", 2, "not YAML: mapping values are not allowed", id="no YAML"),
-        pytest.param("a: [1", 1, "not YAML", id="an open list"),
-        pytest.param("a: \x01", 1, "not YAML", id="a control character"),
+        pytest.param("a: b\n c: d", 2, "invalid YAML: mapping values are not allowed", id="no YAML"),
+        pytest.param("a: [1", 1, "invalid YAML", id="an open list"),
+        pytest.param("a: \x01", 1, "invalid YAML", id="a control character"),
     ],
 )
 def test_invalid_yaml_error_has_line_number(text: str, line: int, why: str) -> None:
@@ -270,7 +270,7 @@ def test_encoding_and_line_endings_do_not_change_the_value(data: bytes) -> None:
         pytest.param(b"```yaml\na: 1\n```\n", 1, "three backquotes", id="a code fence"),
         pytest.param(b"a: 1\n---\nb: 2\n", 2, "unexpected second document", id="two documents"),
         pytest.param(b"a: 1\nb: 2\na: 3\n", 3, "duplicate key 'a', first defined in line 1", id="a key twice"),
-        pytest.param(b"#" * 2000, 1, "has more than 1000 bytes", id="too large"),
+        pytest.param(b"#" * 2000, 1, "is larger than 1000 bytes", id="too large"),
     ],
 )
 def test_parse_error_states_likely_cause(data: bytes, line: int, why: str) -> None:

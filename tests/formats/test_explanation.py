@@ -24,6 +24,13 @@ def test_lint_note_has_one_prefix() -> None:
     assert not any(line.startswith("note: note:") for line in notes)
 
 
+def test_lint_warning_is_not_prefixed_as_note() -> None:
+    size = "cpu=1500m memory=1Gi"
+    lines = explained(empty_view(), named("web", app(size, size)))
+    assert any(line.startswith("warning: ") for line in lines)
+    assert not any(line.startswith("note: warning:") for line in lines)
+
+
 def test_burstable_pod_is_not_said_to_request_zero_cpus() -> None:
     assert "cpu: nothing exclusive to allocate" in explained(empty_view(), named("web", app("cpu=10")))
 

@@ -106,7 +106,7 @@ def test_invisible_characters_are_allowed_in_values_comments_and_block_scalars(t
 
 def test_unrelated_syntax_error_is_not_attributed_to_invisible_character() -> None:
     found = decode_manifests("a: |\n  \u00a0x\nb: y\u00a0z\n c: [\n".encode(), "web.yaml")
-    assert "not YAML" in str(found.problems[0])
+    assert "invalid YAML" in str(found.problems[0])
 
 
 def test_detects_every_unicode_space() -> None:

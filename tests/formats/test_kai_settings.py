@@ -49,7 +49,7 @@ def test_actions_are_ordered_by_priority(spec: dict[str, Any], actions: object) 
         ({"partitionlabelvalue": "x"}, "did you mean partitionLabelValue?"),
         ({"plugins": {"proportion": {"arguments": {"queuePriorityInQuotaReclam": "true"}}}},
          "did you mean queuePriorityInQuotaReclaim?"),
-        ({"plugins": {"proportion": {"arguments": {"queuePriorityInQuotaReclaim": "yes"}}}}, "'yes' cannot be read"),
+        ({"plugins": {"proportion": {"arguments": {"queuePriorityInQuotaReclaim": "yes"}}}}, "'yes' is invalid"),
         ({"minRuntime": {"preemptMinRuntime": "5 minutes"}}, "KAI-Scheduler uses its default"),
     ],
 )  # fmt: skip

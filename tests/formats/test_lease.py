@@ -41,7 +41,7 @@ def test_lease_update_preserves_unknown_fields() -> None:
 def test_invalid_lease_error_names_the_field(document: Any, why: str) -> None:
     with pytest.raises(LeaseError, match=why):
         decode_lease(json.dumps(document).encode())
-    with pytest.raises(LeaseError, match="not JSON"):
+    with pytest.raises(LeaseError, match="invalid JSON"):
         decode_lease(b"{")
 
 

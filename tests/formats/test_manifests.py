@@ -88,7 +88,7 @@ def test_accepts_supported_file_layouts(text: str, expected: list[str]) -> None:
     ("text", "expected"),
     [
         pytest.param(
-            "a: b: c\n", "web.yaml:11: not YAML: mapping values are not allowed in this context", id="no YAML"
+            "a: b: c\n", "web.yaml:11: invalid YAML: mapping values are not allowed in this context", id="no YAML"
         ),
         pytest.param("text\n", "web.yaml:11: a document must be an object with apiVersion, kind", id="text"),
         pytest.param("kind: Pod\n", "web.yaml:11: without a name: apiVersion and kind are required", id="no version"),
@@ -142,7 +142,7 @@ def test_invalid_document_is_reported_and_others_are_decoded(text: str, expected
 
 def test_invalid_json_error_has_file_line_number() -> None:
     assert problems(decode('{"apiVersion": "v1",\n "kind": "Pod"\n "metadata": {}}')) == [
-        "web.yaml:3: not JSON: Expecting ',' delimiter"
+        "web.yaml:3: invalid JSON: Expecting ',' delimiter"
     ]
 
 
@@ -151,7 +151,7 @@ def test_invalid_json_error_has_file_line_number() -> None:
     [
         (b"\xff", "web.yaml:1: not UTF-8 text"),
         (b"\xff\xfea", "web.yaml:1: not UTF-16 text"),
-        (b"a" * 10**6, "web.yaml:1: has more than 512 KiB"),
+        (b"a" * 10**6, "web.yaml:1: file is larger than 512 KiB"),
         (b"[" * 10**5, "web.yaml:1: "),
     ],
 )

@@ -179,7 +179,7 @@ def test_adjustments_match_recorded_bytes() -> None:
 
 def test_subscription_encodes_events_and_rejects_empty_set() -> None:
     assert nri.subscription([Event.START_CONTAINER, Event.STOP_CONTAINER]).events == 1 << 5 | 1 << 9
-    with pytest.raises(ValueError, match="all of them"):
+    with pytest.raises(ValueError, match="all events"):
         nri.subscription([])
 
 
@@ -199,11 +199,11 @@ def test_unknown_method_returns_unimplemented() -> None:
 @pytest.mark.parametrize(
     ("data", "message"),
     [
-        (b"HTTP/1.1 400 Bad Request\r\n\r\n", "connection 1213486160"),
-        (struct.pack(">II", 3, 10), "connection 3"),
+        (b"HTTP/1.1 400 Bad Request\r\n\r\n", "connection ID 1213486160"),
+        (struct.pack(">II", 3, 10), "connection ID 3"),
         (struct.pack(">II", 1, 0xFFFFFFFF), "a frame of 4294967295 bytes"),
         (struct.pack(">IIIIBB", 1, 10, 0xFFFFFFFF, 1, 1, 0), "a message of 4294967295 bytes"),
-        (struct.pack(">IIIIBB", 1, 10, 0, 1, 9, 0), "kind 9"),
+        (struct.pack(">IIIIBB", 1, 10, 0, 1, 9, 0), "message type 9"),
     ],
 )
 def test_rejects_invalid_stream_at_its_header(data: bytes, message: str) -> None:

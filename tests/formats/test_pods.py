@@ -167,7 +167,9 @@ def test_container_paths_are_indexed_per_list() -> None:
             id="two lists",
         ),
         pytest.param(
-            manifest(ephemeralContainers=[{"name": "app"}]), "spec.ephemeralContainers[0].name: app", id="ephemeral"
+            manifest(ephemeralContainers=[{"name": "app"}]),
+            "spec.ephemeralContainers[0].name: duplicate container name app",
+            id="ephemeral",
         ),
         pytest.param(manifest(containers=[{"name": "a"}] * 501), "spec.containers: has 501 elements", id="too many"),
         pytest.param(manifest(priority="high"), "spec.priority: must be an integer, not a string", id="priority"),

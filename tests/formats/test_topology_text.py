@@ -55,8 +55,8 @@ def test_block_spanning_several_parents_is_marked_partial(tmp_path: Path) -> Non
     nodes = (replace(machine.nodes[0], cpus=CPUSet.parse("0-2")), replace(machine.nodes[1], cpus=CPUSet.parse("3")))
     lines = render_text(read_topology(write_tree(tmp_path, replace(machine, nodes=nodes)))).splitlines()
     assert [line.split() for line in lines if "NUMA node 0" in line] == [
-        ["NUMA", "node", "0", "CPUs", "0-1", "16", "GiB,", "in", "part"],
-        ["NUMA", "node", "0", "CPUs", "2", "16", "GiB,", "in", "part"],
+        ["NUMA", "node", "0", "CPUs", "0-1", "16", "GiB,", "partial"],
+        ["NUMA", "node", "0", "CPUs", "2", "16", "GiB,", "partial"],
     ]
 
 

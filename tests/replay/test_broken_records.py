@@ -58,8 +58,8 @@ def test_whole_number_shares_compare_as_floats() -> None:
 @pytest.mark.parametrize(
     ("text", "error"),
     [
-        ("{", "not JSON"),
-        ("[" * 100_000, "not JSON"),
+        ("{", "invalid JSON"),
+        ("[" * 100_000, "invalid JSON"),
         ("[]", "a record must be a JSON object, not list"),
         ('{"kind": "weather", "id": 7}', "unknown kind 'weather'"),
         ('{"id": 7}', "unknown kind None"),

@@ -100,6 +100,18 @@ def test_detects_changed_outcome() -> None:
     assert "assigned_cpus" in differences(records)[0]
 
 
+def test_rejection_recorded_with_earlier_wording_of_amounts_still_matches() -> None:
+    strict = node(regular(8, sockets=2, numa=2), topology_policy="single-numa-node")
+    records = list(record_iterations(strict, [[DesiredPod(PODS["large"])]]))
+    outcome = records[1]["want"]["ops"][0]
+    assert outcome["reason"] == "TopologyAffinityError"
+    kubelet_message = outcome["message"].partition(": cpu: ")[0]
+    outcome["message"] = f"{kubelet_message}: cpu: asked 6; NUMA node 0 has 3 free of 4, NUMA node 1 has 4 free of 4"
+    assert differences(records) == []
+    outcome["message"] = "another message: cpu: asked 6; NUMA node 0 has 3 free of 4"
+    assert len(differences(records)) == 1
+
+
 def test_follows_record_requires_its_predecessor() -> None:
     machine, first, second = record_iterations(
         NODE, [[DesiredPod(PODS["small"])], [DesiredPod(PODS["small"]), DesiredPod(PODS["middle"])]]

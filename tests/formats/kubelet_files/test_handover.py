@@ -112,7 +112,7 @@ def test_export_lists_information_that_checkpoints_cannot_store() -> None:
         "resize (deferred), which starts again",
         "unplaced",
         "CPU 9 is offline",
-        "first-admission",
+        "original allocations",
         "UIDs generated for manifests",
     ):
         assert part in text

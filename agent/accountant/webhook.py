@@ -118,7 +118,7 @@ class ResizeWebhook:
         except ReviewedPodError as error:
             return self._unchecked(f"{review.namespace}/{review.name}", str(error), 400, "BadRequest"), UNREADABLE
         if not old.status.phase:
-            text = "the review is not complete: oldObject has no status.phase"
+            text = "incomplete review: oldObject has no status.phase"
             return self._unchecked(old.namespaced_name, text, 400, "BadRequest"), UNREADABLE
         why = self._standby()
         unknown = self._known_pods_only and not self._service.is_known(old)

@@ -437,7 +437,7 @@ def command() -> None:
 @click.option("--order", is_flag=True, help="Show the order in which queues are scheduled, and why.")
 @_RECLAIM[0]
 def status(context: QueueContext, name: str | None, order: bool) -> int:
-    """Show the allocation, quota, fair share and limit of every queue.
+    """Show each queue's allocation, quota, fair share and limit.
 
     \b
     Examples:
@@ -538,7 +538,7 @@ def check_resize(context: QueueContext, name: str, sizes: tuple[str, ...], stric
     return QueueFiles(objects, snapshot, options).status(0 if answer.allowed else 1)
 
 
-@command.command()
+@command.command(short_help="Show whether a job is scheduled, and which pods it evicts.")
 @context_options(reclaim=True)
 @click.option(
     "--job",

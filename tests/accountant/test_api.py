@@ -175,7 +175,7 @@ def test_simulation_starts_from_running_jobs(site: Site) -> None:
         ("/v1/check-resize", {"pod": "prod/p1"}, "pod not found"),
         ("/v1/check-resize", {"oldPod": 7}, "oldPod: must be a pod"),
         ("/v1/check-resize", [], "must be an object"),
-        ("/v1/reclaim", {}, "queue: required"),
+        ("/v1/reclaim", {}, "queue: is required"),
         ("/v1/reclaim", {"queue": "leaf", "resources": {"cpu": -1}}, "resources.cpu"),
         ("/v1/release", [], "must be an object"),
     ],

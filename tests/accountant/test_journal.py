@@ -153,7 +153,7 @@ def test_stopped_journal_writes_nothing(store: AccountantStore) -> None:
     one = Reservation("prod/p1", "leaf", True, CPUMemory(2000, 0), CPUMemory(1000, 0), 1e9)
     journal.write({"a": one}).result()
     journal.stop()
-    with pytest.raises(StoreError, match="ending"):
+    with pytest.raises(StoreError, match="shutting down"):
         journal.write({"b": one}).result()
     assert durable(store) == {"a"}
 

@@ -88,7 +88,7 @@ def test_view_covers_one_shard_and_metrics_cover_all() -> None:
     assert {each["total"]["cpu"] for each in shown.values()} == {64000}
     assert asked.queue("b").encoded()["shard"] == "large"
     assert asked.reclaim({"job": "prod/job"}).encoded()["shard"] == "large"
-    with pytest.raises(ShardError, match="no SchedulingShard small"):
+    with pytest.raises(ShardError, match="SchedulingShard small not found"):
         asked.queues("small")
     text = QueueMetrics(service, Counters(QUEUE_SERIES)).text().decode()
     shares = [line.split()[-1] for line in text.splitlines() if line.startswith("kai_queue_fair_share_cpu_cores{")]

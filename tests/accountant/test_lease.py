@@ -198,7 +198,7 @@ def test_request_timeout_is_shorter_than_renew_deadline(store: LeaseStore) -> No
         wait_until(lambda: candidate.term() == 1)
         slow.set()
         wait_until(lambda: candidate.term() == 0)
-        wait_until(lambda: "no answer within 0.2 s" in candidate.reason())
+        wait_until(lambda: "timed out after 0.2 s" in candidate.reason())
         slow.clear()
         go_on.set()
         wait_until(lambda: candidate.term() == 2)

@@ -146,7 +146,7 @@ def test_removed_journal_is_rewritten(tmp_path, harm):
 
 
 def test_full_disk_is_logged_once_and_journal_recovers_automatically(tmp_path, monkeypatch, caplog):
-    monkeypatch.setattr("agent.accountant.store._AGAIN_SECONDS", 0.05)
+    monkeypatch.setattr("agent.accountant.store._RETRY_SECONDS", 0.05)
     sync, full = os.fdatasync, [True]
 
     def fdatasync(descriptor):

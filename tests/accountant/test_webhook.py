@@ -220,7 +220,7 @@ def test_incomplete_review_reserves_nothing_and_reports_why(start: Start, part: 
     body = json.loads(upsize("p1", "1", "2"))
     del body["request"][part][key]
     hook = start(reporting(LEDGER, p1=1))
-    assert "is not complete" in hook.ask(json.dumps(body).encode())["warnings"][0]
+    assert "incomplete review" in hook.ask(json.dumps(body).encode())["warnings"][0]
     assert not hook.service.view().capture.ledger.reservations
 
 

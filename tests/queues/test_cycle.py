@@ -184,7 +184,7 @@ def test_jobs_start_by_priority_and_age_and_unschedulable_job_blocks_none() -> N
     assert [event.job for event in play(objects).events] == ["t/d-urgent", "t/c-old"]
     reason = answer(objects, "a-new").reason
     assert reason.startswith("jobs that are scheduled first use the free capacity: t/d-urgent, t/c-old")
-    assert reason.endswith("t/d-urgent has priority 75, t/a-new 50")
+    assert reason.endswith("t/d-urgent has priority 75, and t/a-new has 50")
 
 
 def test_reports_criterion_that_decided_queue_order() -> None:

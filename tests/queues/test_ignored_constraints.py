@@ -66,7 +66,7 @@ def test_an_ordinary_pod_has_nothing_to_report() -> None:
 def test_pod_with_resource_claim_is_not_shown_as_requesting_nothing() -> None:
     documents = [*CLUSTER, pod("w", template(0, **CLAIMS))]
     first, *_, last = run(documents, "reclaim", "--job", "w").stdout.splitlines()
-    assert "asks for nothing besides its resource claims" in first
+    assert "requests nothing besides its resource claims" in first
     assert last == "decision: it fits without victims; on n1; not checked: resource claims"
     assert "note: devices of resource claims are not counted; 1 pod has" in run(documents, "status").stdout
 

@@ -90,8 +90,14 @@ def test_terminal_pod_is_not_charged() -> None:
         (document(pods={"u1": {"name": "x"}}), "must have a namespace and a name"),
         (document(pods={"u1": {"namespace": "a", "name": "b", "gpus": -1}}), "number of devices"),
         (document(pods={"u1": {"namespace": "a", "name": "b", "effective": {"cpu": "lots"}}}), "effective"),
-        (document(pods={"u1": {"namespace": "a", "name": "b", "effective": {"cpu": "-4"}}}), "cpu: is less than 0"),
-        (document(pods={"u1": {"namespace": "a", "name": "b", "requested": {"memory": "-1n"}}}), "less than 0"),
+        (
+            document(pods={"u1": {"namespace": "a", "name": "b", "effective": {"cpu": "-4"}}}),
+            "cpu: must not be negative",
+        ),
+        (
+            document(pods={"u1": {"namespace": "a", "name": "b", "requested": {"memory": "-1n"}}}),
+            "must not be negative",
+        ),
         (document(pods={"u1": {"namespace": "a", "name": "b", "gpuMemory": {"devices": 1}}}), "number of devices"),
         (
             document(pods={"u1": {"namespace": "a", "name": "b", "gpuMemory": {"devices": 0, "mebibytes": 1}}}),

@@ -203,9 +203,9 @@ def test_reserved_amount_is_drawn_after_allocation() -> None:
 def test_bar_caption_shows_queue_amounts() -> None:
     whole = with_queues(queue("q", cpu=(4_500, -1)))
     page = Outline(render_page(one_queue(whole, allocated=250, fair=6_000)))
-    assert "cpu 0.25 · quota 4.5 · fair 6 · limit ∞" in page.text
+    assert "cpu 0.25 · quota 4.5 · fair share 6 · limit ∞" in page.text
     labels = [a["aria-label"] for _, a in page.elements if a.get("class") == "bar"]
-    assert labels == ["0.25 · quota 4.5 · fair 6 · limit ∞"]
+    assert labels == ["0.25 · quota 4.5 · fair share 6 · limit ∞"]
 
 
 @pytest.mark.parametrize(

@@ -84,7 +84,7 @@ def test_a_k_value_without_usage_is_reported(command: tuple[str, ...]) -> None:
         (HEAD + "queues: {a: {cpu: .nan}}", "queues[a].cpu: must be a number from 0 to 1"),
         (HEAD + "queues: {a: {gpu: true}}", "queues[a].gpu: must be a number from 0 to 1"),
         (HEAD + "queues: {a: {gpu: 50%}}", "queues[a].gpu: must be a number from 0 to 1"),
-        (HEAD + "queues: {a: {gpus: 0.5}}", "queues[a][gpus]: is not a resource of queues"),
+        (HEAD + "queues: {a: {gpus: 0.5}}", "queues[a][gpus]: is not a queue resource"),
         (HEAD + "queues: {a: 0.5}", "queues[a]: must be an object"),
         (HEAD + "queues: {c: {gpu: 0.5}}", "queue c does not exist"),
         (HEAD + "queues: [a]", "queues: must be an object"),

@@ -189,7 +189,7 @@ def test_a_bare_pod_has_the_topology_of_its_own_annotations() -> None:
     group = group_of(pod("w", annotations=preferred))
     assert (group.topology, group.topology_level, group.preferred_level) == ("hall", "rack", "host")
     unknown = pod("w", annotations={**ONE_RACK, "kai.scheduler/topology": "barn"})
-    assert "topology barn does not exist" in reclaim(unknown)[1]["reason"]
+    assert "topology barn, which does not exist" in reclaim(unknown)[1]["reason"]
 
 
 @pytest.mark.parametrize(

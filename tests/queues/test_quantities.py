@@ -54,7 +54,7 @@ def test_rejects_total_with_invalid_quantity() -> None:
         (GPU, 0.1 + 0.2, "0.30000000000000004 GPUs"),
         (MEMORY, 0.0, "0 bytes"),
         (MEMORY, 0.5, "0.5 bytes"),
-        (MEMORY, 1.0, "1 bytes"),
+        (MEMORY, 1.0, "1 byte"),
         (MEMORY, 1023.0, "1023 bytes"),
         (MEMORY, 1536.0 * 2**20, "1536 Mi"),
         (MEMORY, 3.0 * 2**30, "3 Gi"),

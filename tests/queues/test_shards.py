@@ -94,7 +94,7 @@ def test_job_is_looked_up_in_its_shard() -> None:
     assert [shard_of_job(objects, f"default/{name}") for name in ("a-0", "b-0", "nobody")] == ["default", "l", ""]
     with pytest.raises(ShardError, match=r"no scheduler handles default/c-0: it has the label .*node-pool=gone"):
         shard_of_job(objects, "default/c-0")
-    with pytest.raises(ShardError, match="no SchedulingShard x"):
+    with pytest.raises(ShardError, match="SchedulingShard x not found"):
         part_of(objects, "x")
 
 

@@ -83,7 +83,7 @@ def test_a_fair_share_is_explained_by_its_phases_from_the_top_down() -> None:
         " (requested 9 GPUs, quota 8 GPUs, limit 8 GPUs, over-quota weight 1)"
     )
     assert lines[5] == (
-        "queue a, gpu: fair share 7 GPUs of 8 GPUs that org divides = quota 3 GPUs + over-quota 4 GPUs + left-over 0 GPUs"
+        "queue a, gpu: fair share 7 GPUs of 8 GPUs in org = quota 3 GPUs + over-quota 4 GPUs + left-over 0 GPUs"
         " (requested 8 GPUs, quota 3 GPUs, limit unlimited, over-quota weight 1)"
     )
     assert len(lines) == 6

@@ -29,7 +29,7 @@ def test_exceeded_bounds_and_pods_without_queue_are_listed() -> None:
     found.take_report(delta("n0", 1, 2, u9=reported(1, "p9", group="")), 1)
     lines = list(accountant_lines(view(found)))
     assert "over: queue leaf: cpu allocated 15 cores, limit 10 cores" in lines
-    assert "uncharged: 1 pod of no queue" in lines
+    assert "uncharged: 1 pod in no queue" in lines
 
 
 def test_reserved_growth_is_shown_on_every_queue_of_the_path() -> None:
